@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final
 
-LARGEST_BYTES: Final = 1 << 30
+MAX_FILE_BYTES: Final = 1 << 30
 """The default size limit: 1 GiB."""
 _CHUNK_BYTES: Final = 1 << 20
 
@@ -23,9 +23,9 @@ def read_limited(path: Path) -> bytes:
         return read_stream(file)
 
 
-def read_stream(file: IO[bytes], max_bytes: int = LARGEST_BYTES) -> bytes:
+def read_stream(file: IO[bytes], max_bytes: int = MAX_FILE_BYTES) -> bytes:
     """Return the remaining bytes of an open file or pipe. Raises ``OSError`` as ``read_limited`` does."""
-    refuse_too_large(file, max_bytes)
+    check_size_limit(file, max_bytes)
 
     # The size of a pipe is not known in advance, so the limit is also checked while reading.
     content = io.BytesIO()
@@ -36,7 +36,7 @@ def read_stream(file: IO[bytes], max_bytes: int = LARGEST_BYTES) -> bytes:
     return content.getvalue()
 
 
-def refuse_too_large(file: IO[bytes], max_bytes: int = LARGEST_BYTES) -> None:
+def check_size_limit(file: IO[bytes], max_bytes: int = MAX_FILE_BYTES) -> None:
     """Raise ``OSError`` if the open file is known to be too large, or is a device with content, such as /dev/zero."""
     with suppress(io.UnsupportedOperation):  # an in-memory stream has no file descriptor
         file_status = os.fstat(file.fileno())

@@ -16,18 +16,18 @@ _DEFAULT_MODE = 0o666
 """The mode of a new file before the umask is applied, as with the built-in ``open``."""
 
 
-def is_foreign(directory: Path) -> bool:
+def is_owned_by_other_user(directory: Path) -> bool:
     """Return whether neither root nor the current user owns the directory. Raises ``OSError`` if it is missing."""
     return directory.stat().st_uid not in {_ROOT_UID, os.geteuid()}
 
 
-def open_no_foreign_link(path: str | os.PathLike[str], flags: int) -> int:
+def symlink_safe_opener(path: str | os.PathLike[str], flags: int) -> int:
     """Open a file and return its descriptor. Pass this function as the ``opener`` of ``open``.
 
     Raises ``OSError`` if the directory belongs to another user and the path is not a regular file.
     """
     directory = Path(path).parent
-    is_untrusted = directory.exists() and is_foreign(directory)
+    is_untrusted = directory.exists() and is_owned_by_other_user(directory)
     if not is_untrusted:
         return os.open(path, flags, _DEFAULT_MODE)
 

@@ -5,7 +5,7 @@ tell them apart, since an outage makes tasks very slow too. But in an outage, ea
 still ends, with an error or a timeout. So the end of any call counts as progress:
 
 1. A thread wraps each task in ``with progress.working("the job token"):``.
-2. The Kubernetes and AWS clients call ``note_progress`` whenever a call ends.
+2. The Kubernetes and AWS clients call ``record_progress`` whenever a call ends.
 3. The health check asks ``Progress.overdue`` for the tasks that have made no progress for too long.
 """
 
@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 
 @dataclass(eq=False)
-class Work:
+class ThreadActivity:
     """The task that one thread is working on. Instances are compared and hashed by identity."""
 
     name: str
@@ -30,11 +30,11 @@ class Work:
     """The time on ``clock`` of the last progress, or the end of an announced wait. Lateness counts from here."""
 
 
-_current_work: ContextVar[Work | None] = ContextVar("work", default=None)
-"""The calling thread's task. It lets the clients report progress without a reference to a ``Progress``."""
+_current_work: ContextVar[ThreadActivity | None] = ContextVar("work", default=None)
+"""The calling thread's task. It lets the clients report progress without a reference to a ``ThreadProgress``."""
 
 
-def note_progress(next_in_seconds: float = 0.0) -> None:
+def record_progress(next_in_seconds: float = 0.0) -> None:
     """Record that this thread has made progress. Does nothing outside a ``Progress.working`` block.
 
     A thread that is about to wait on purpose passes the length of that wait as ``next_in_seconds``.
@@ -44,18 +44,18 @@ def note_progress(next_in_seconds: float = 0.0) -> None:
         work.due_at = work.clock() + next_in_seconds
 
 
-class Progress:
+class ThreadProgress:
     """Tracks the running tasks of all threads of one daemon. Thread-safe."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._running: dict[Work, None] = {}
+        self._running: dict[ThreadActivity, None] = {}
         """The running tasks, as an ordered set."""
 
     @contextmanager
     def working(self, name: str) -> Iterator[None]:
         """Expect this thread to make progress until the block ends."""
-        work = Work(name, threading.get_ident(), self._clock, due_at=self._clock())
+        work = ThreadActivity(name, threading.get_ident(), self._clock, due_at=self._clock())
         reset_token = _current_work.set(work)
         self._running[work] = None
         try:
@@ -64,7 +64,7 @@ class Progress:
             del self._running[work]
             _current_work.reset(reset_token)
 
-    def overdue(self, seconds: float) -> list[Work]:
+    def overdue(self, seconds: float) -> list[ThreadActivity]:
         """Return the tasks whose progress is more than ``seconds`` late, in the order in which they began."""
         cutoff = self._clock() - seconds
         # Iterate over a copy, because other threads add and remove tasks without a lock.

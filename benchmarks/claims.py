@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.devices.drivers import USUAL_CLASSES
+from agent.core.devices.drivers import DEFAULT_DEVICE_CLASSES
 from agent.core.devices.snapshot_with_device_resources import with_devices
 from agent.manifests.device_selectors import matches
 from agent.model.devices import DeviceObjects, ResourceClaim
-from agent.model.kubernetes import RESOURCE_CLAIMS, PodResourceClaim
+from agent.model.kubernetes import RESOURCE_CLAIMS_FIELD, PodResourceClaim
 from agent.model.plan import Snapshot
 from agent.wire.devices import resource_claim, resource_slice
 from benchmarks.cluster import Bench, Daemon
@@ -50,14 +50,14 @@ def memory(bench: Bench) -> Iterator[Row]:
 def _world(nodes: int) -> tuple[Snapshot, DeviceObjects]:
     """Return pending pods that each have their own claim with a selector, beside nodes without a free GPU."""
     pods = tuple(
-        replace(pod, device_claims=(PodResourceClaim(pod.meta.name),), unsupported=(RESOURCE_CLAIMS,))
+        replace(pod, device_claims=(PodResourceClaim(pod.meta.name),), unsupported=(RESOURCE_CLAIMS_FIELD,))
         for pod in pending(PODS)
     )
     snapshot = replace(world(pods, nodes), settings=UNBRAKED)
     claims = [_claim(pod.meta.name) for pod in pods]
     claims += [_claim(f"{node.name}-{gpu}", node.name, gpu) for node in snapshot.nodes for gpu in range(4)]
     slices = (resource_slice(json.dumps(written.gpu_slice(n.name, "g5.12xlarge")).encode()) for n in snapshot.nodes)
-    return snapshot, DeviceObjects(USUAL_CLASSES, tuple(slices), tuple(claims))
+    return snapshot, DeviceObjects(DEFAULT_DEVICE_CLASSES, tuple(slices), tuple(claims))
 
 
 def _claim(name: str, node: str = "", gpu: int = 0) -> ResourceClaim:
@@ -71,5 +71,5 @@ def _seconds(snapshot: Snapshot, objects: DeviceObjects) -> float:
     began = time.process_time()
     plan = decide(with_devices(snapshot, objects, matches))
     took = time.process_time() - began
-    assert len(plan.placements) == PODS, plan.refusals[:1]
+    assert len(plan.placements) == PODS, plan.scheduling_failures[:1]
     return took

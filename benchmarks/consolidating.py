@@ -17,17 +17,17 @@ from typing import NamedTuple
 import msgspec
 
 from agent.core.decide import decide
-from agent.core.forecast.cluster_after_plan import STEPS, simulate_plan
-from agent.core.forecast.future_cycles import CYCLE
+from agent.core.forecast.cluster_after_plan import STARTUP_CONDITIONS, simulate_plan
+from agent.core.forecast.future_cycles import CYCLE_DURATION
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
 from agent.daemon.consolidation_runner import SearchProcess
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.ec2 import InstanceType
-from agent.model.kubernetes import Budget, Condition, Meta, Node, NodeClaim, NodePool, Pod
+from agent.model.kubernetes import Condition, DisruptionBudget, Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.names import ClassName, NodeName, PoolName, ProviderId
-from agent.model.plan import Consolidated, Snapshot
+from agent.model.plan import ConsolidationResult, Snapshot
 from agent.model.resources import Resources
 from benchmarks import mixes
 from benchmarks.report import Row
@@ -73,7 +73,9 @@ def measure() -> Iterator[Row]:
             if not left:
                 break
             moved += sum(pod.node_name in left for pod in fleet.pods)
-            fleet = msgspec.structs.replace(simulate_plan(fleet, plan, fleet.now + CYCLE), memory=fleet.memory)
+            fleet = msgspec.structs.replace(
+                simulate_plan(fleet, plan, fleet.now + CYCLE_DURATION), in_process_state=fleet.in_process_state
+            )
         fresh = decide(_unplaced(fleet)).price.after
         dearer = 100 * (_price(fleet) / fresh - 1)
         what = f"{case.name}, {len(fleet.pods):,} pods"
@@ -89,7 +91,7 @@ def waiting() -> Iterator[Row]:
     """How long a pending pod waits for its decision: alone, beside a search, and in the cycle that takes the answer."""
     fleet = _cluster(BESIDE)
     # Empty nodes go first.
-    fleet = simulate_plan(fleet, decide(fleet), fleet.now + CYCLE)
+    fleet = simulate_plan(fleet, decide(fleet), fleet.now + CYCLE_DURATION)
     raw = msgspec.msgpack.encode(fleet)
     cycle = msgspec.structs.replace(fleet, pods=(*fleet.pods, pending_pod(0, 100, 100)), consolidate=False)
     alone, beside = [_seconds(cycle) for _ in range(5)], list[float]()
@@ -97,13 +99,13 @@ def waiting() -> Iterator[Row]:
         search = pool.submit(SearchProcess(), raw)
         while not search.done():
             beside.append(_seconds(cycle))
-    answer = msgspec.msgpack.decode(search.result(), type=Consolidated)
+    answer = msgspec.msgpack.decode(search.result(), type=ConsolidationResult)
     taken = [_seconds(msgspec.structs.replace(cycle, consolidated=answer)) for _ in range(3)]
     inside = [_seconds(msgspec.structs.replace(cycle, consolidate=True)) for _ in range(3)]
     what = f"a pod comes to {BESIDE.nodes:,} nodes with {len(fleet.pods):,} pods: decided after"
     yield Row(what, tuple(alone), "s")
     yield Row(f"{what}, while consolidation is looked for", tuple(beside), "s")
-    yield Row(f"{what}, when {len(answer.going)} nodes are found to go", tuple(taken), "s")
+    yield Row(f"{what}, when {len(answer.claims_to_remove)} nodes are found to go", tuple(taken), "s")
     yield Row(f"{what}, if the same process looked for them", tuple(inside), "s")
 
 
@@ -120,7 +122,7 @@ def _cluster(case: Case) -> Snapshot:
         waiting = _unplaced(fleet)
         bought = simulate_plan(waiting, decide(waiting), waiting.now)
         fleet = msgspec.structs.replace(bought, pods=tuple(pod for pod in bought.pods if chance.random() < KEPT))
-    pool = msgspec.structs.replace(fleet.pools[0], budgets=(Budget(nodes=case.budget),))
+    pool = msgspec.structs.replace(fleet.pools[0], budgets=(DisruptionBudget(nodes=case.budget),))
     return msgspec.structs.replace(fleet, pools=(pool,))
 
 
@@ -164,7 +166,7 @@ def _node(number: int, kind: InstanceType, zone: int) -> tuple[NodeClaim, Node]:
         ClassName("default"),
         provider_id=provider,
         node_name=name,
-        conditions=tuple(Condition(kind, "True", kind, last_transition=NOW) for kind in STEPS),
+        conditions=tuple(Condition(kind, "True", kind, last_transition=NOW) for kind in STARTUP_CONDITIONS),
         pool=PoolName("default"),
         **room,
     )

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import yaml
 
-from agent.aws.bundled_instance_types import shipped_catalog
+from agent.aws.bundled_instance_types import load_bundled_catalog
 from benchmarks.report import Row, machine, table
 from benchmarks.watching import Stopwatch
 from tests.virtual.checks import history as h
@@ -86,7 +86,7 @@ def web_day(draw: random.Random) -> Iterator[Change]:
 
 def _offer_real_types() -> None:
     """Let the modelled EC2 offer the cheapest type of each size that examples/general.yaml allows."""
-    catalog = shipped_catalog()
+    catalog = load_bundled_catalog()
     cheapest = dict[tuple[int, int], tuple[int, str]]()
     for kind in catalog.types:
         price = catalog.prices_nano_usd.get(kind.name)

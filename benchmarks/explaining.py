@@ -9,11 +9,11 @@ from pathlib import Path
 import msgspec
 
 from agent.model.names import PodKey
-from agent.model.plan import Cluster, Snapshot
-from agent.model.pod_changes import EVICTED, ChangedPod, PodChange, Shortage, WorkloadWait
+from agent.model.plan import ClusterIdentity, Snapshot
+from agent.model.pod_changes import EVICTED, ChangedPod, PodChange, ReplicaShortage, WorkloadWait
 from agent.report.plans import snapshot_file
-from agent.report.records.cost_history import Entry
-from agent.report.status_document import Change, Share
+from agent.report.records.history_record import HistoryLine
+from agent.report.status_document import NodeChange, PoolCost
 from benchmarks.previous_release import ROOT, run
 from benchmarks.report import Row
 from benchmarks.workloads import NOW
@@ -27,7 +27,7 @@ def measure() -> Iterator[Row]:
     """Yield the processor time of the whole command, and the size of the record."""
     with tempfile.TemporaryDirectory(prefix="joinery-bench-") as name:
         record, present = Path(name, "history.jsonl"), Path(name, "snapshot.json")
-        present.write_bytes(snapshot_file.encode(Snapshot(NOW, Cluster("team", "uid"))))
+        present.write_bytes(snapshot_file.encode(Snapshot(NOW, ClusterIdentity("team", "uid"))))
         arguments = ["explain", "pod/team-0/pod-0-0", "--snapshot", str(present), "--record", str(record)]
         for nodes in (10, 150):  # the second fills the record
             record.write_bytes(msgspec.json.Encoder().encode_lines(month(nodes)))
@@ -37,23 +37,23 @@ def measure() -> Iterator[Row]:
             yield Row(f"{title}: the record", (record.stat().st_size / 2**20,), "MiB", digits=1)
 
 
-def month(nodes_a_day: int) -> Iterator[Entry]:
+def month(nodes_a_day: int) -> Iterator[HistoryLine]:
     """Yield the lines of a month in which so many nodes are bought and drained, beside the regular lines."""
-    shares = tuple(Share(pool, "on-demand", 5, 0.52, 0.123456789) for pool in ("", "general", "spot"))
+    shares = tuple(PoolCost(pool, "on-demand", 5, 0.52, 0.123456789) for pool in ("", "general", "spot"))
     namespaces = {f"team-{number}": 0.123456789 for number in range(10)}
-    usual = Entry(NOW, shares, namespaces, causes=dict.fromkeys(WORKLOADS, 0.12345))
+    usual = HistoryLine(NOW, shares, namespaces, causes=dict.fromkeys(WORKLOADS, 0.12345))
     lines = [msgspec.structs.replace(usual, at=NOW + timedelta(minutes=10 * n)) for n in range(DAYS * 144)]
     for number in range(DAYS * nodes_a_day):
         at, claim, node = NOW + timedelta(days=number / nodes_a_day), f"general-{number}", f"i-{number:017x}"
         why = f"NodePool general has changed since node {node} was launched"
         pods = tuple(ChangedPod(at, WORKLOADS[n], PodKey(f"team-{n}/pod-{number}-{n}")) for n in range(PODS_OF_NODE))
-        bought = Change(at, "bought", claim, "general", "m5.large", "spot", 0.04, "for a pod", instance=node)
+        bought = NodeChange(at, "bought", claim, "general", "m5.large", "spot", 0.04, "for a pod", instance=node)
         news = (
             {"changes": (bought,), "waited": (WorkloadWait(at, WORKLOADS[0], 1, {pods[0].key: 50}),)},
             {
                 "changes": (msgspec.structs.replace(bought, action="removed", reason=why, bought_at=at),),
                 "pods": (PodChange(EVICTED, node, "Drifted", why, claim, pods),),
-                "shortages": tuple(Shortage(at, pod.workload, 9, 1, 2, at) for pod in pods),
+                "shortages": tuple(ReplicaShortage(at, pod.workload, 9, 1, 2, at) for pod in pods),
             },
         )
         lines += (msgspec.structs.replace(usual, at=at, **fields) for fields in news)

@@ -10,9 +10,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.core.forecast.history_replay.headroom_proposals import propose_headroom, warm_replay
+from agent.core.forecast.history_replay.headroom_proposals import propose_headroom, replay_with_warm_up
 from agent.model import names
-from agent.model.pod_wait_times import Waits
+from agent.model.pod_wait_times import PodWaitStats
 from agent.report.records import headroom_text
 from benchmarks import days
 from benchmarks.report import machine
@@ -22,7 +22,7 @@ from tests.virtual.models.world import POOL, World
 from tests.virtual.ordinary.weeks import DAY, STORIES, weeks
 
 
-def play(story: str, seed: int, record: Path, annotations: dict[str, str]) -> tuple[float, Waits, Recorder]:
+def play(story: str, seed: int, record: Path, annotations: dict[str, str]) -> tuple[float, PodWaitStats, Recorder]:
     """Play a story with these annotations on its pool, and return its dollars, its waits and its record."""
     watchers = []
 
@@ -46,17 +46,17 @@ def compare(story: str, seed: int, folder: Path) -> Iterator[str]:
     bill, waits, recorder = play(story, seed, folder / "before.jsonl", {})
     world, record = recorder.read()
     began = time.process_time()
-    before = warm_replay(world, record.stays, record.began, record.ended, record.start_times)
+    before = replay_with_warm_up(world, record.stays, record.began, record.ended, record.start_times)
     proposals = list(propose_headroom(world, record.stays, before))
     yield f"\n{story}: the proposal took {time.process_time() - began:.1f} s of processor time"
-    yield from headroom_text.lines(before, proposals)
-    yield f"\npredicted as it is:      ${before.nano_usd / 1e9:.2f}; {before.waiting}"
+    yield from headroom_text.format_headroom_lines(before, proposals)
+    yield f"\npredicted as it is:      ${before.nano_usd / 1e9:.2f}; {before.wait_stats}"
     yield f"played as it is:         ${bill:.2f}; {waits}"
     for proposal in proposals:
         if (best := proposal.best) is not None:
-            annotations = {names.HEADROOM: headroom_text.annotation(proposal.pool, best.room)}
+            annotations = {names.HEADROOM: headroom_text.format_headroom_annotation(proposal.pool, best.headroom)}
             bill, waits, _ = play(story, seed, folder / "after.jsonl", annotations)
-            yield f"predicted with headroom: ${best.played.nano_usd / 1e9:.2f}; {best.played.waiting}"
+            yield f"predicted with headroom: ${best.result.nano_usd / 1e9:.2f}; {best.result.wait_stats}"
             yield f"played with headroom:    ${bill:.2f}; {waits}"
 
 

@@ -18,7 +18,7 @@ from agent.aws.session import AwsSession
 from agent.model import names
 from agent.sim.aws.subprocess_client import REGION
 from agent.sim.daemon_process import DaemonProcess
-from agent.sim.machines.environment import NODES, Pace
+from agent.sim.machines.environment import NODES, MachineTimings
 from agent.sim.sandbox import CLUSTER, QUEUE, Sandbox
 from benchmarks.notices import Notices
 from benchmarks.process import cpu_seconds
@@ -29,7 +29,7 @@ from tests.real.cluster.processes import wait_until
 RUNS = 7
 AT_ONCE = 200
 LONGEST_SECONDS = 600.0
-NO_MACHINES = Pace(look=86_400.0)
+NO_MACHINES = MachineTimings(look=86_400.0)
 """Nothing boots: to look for machines that should keeps the sandbox's EC2 busy, with many of them most of the time."""
 
 

@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from agent.report.serving.status_server import JSON, Answer, Server
-from agent.report.status_document import Amount, Fleet, FleetNode
+from agent.report.serving.status_server import JSON, HttpResponse, StatusServer
+from agent.report.status_document import FleetNode, ResourceUsage, StatusDocument
 from benchmarks.report import Row
 
 NODES = 1_000
@@ -22,7 +22,7 @@ SECONDS = 0.3
 def measure() -> Iterator[Row]:
     """The daemon's answer is there already: it makes one for each cycle at most."""
     answer = msgspec.json.encode(_fleet())
-    server = Server("127.0.0.1:0", {"/api/v1/status": lambda: Answer(answer, JSON)})
+    server = StatusServer("127.0.0.1:0", {"/api/v1/status": lambda: HttpResponse(answer, JSON)})
     if not server.start():
         raise RuntimeError("no port on loopback can be had")
     try:
@@ -34,9 +34,9 @@ def measure() -> Iterator[Row]:
     yield Row(f"joinery status, {NODES:,} nodes", took, "s", SECONDS)
 
 
-def _fleet() -> Fleet:
+def _fleet() -> StatusDocument:
     now = datetime.now(UTC)
-    resources = {"cpu": Amount(3, 4), "memory": Amount(9 << 30, 16 << 30), "pods": Amount(10, 110)}
+    resources = {"cpu": ResourceUsage(3, 4), "memory": ResourceUsage(9 << 30, 16 << 30), "pods": ResourceUsage(10, 110)}
     labels = {f"example.com/label-{number}": "value" for number in range(20)}
     nodes = tuple(
         FleetNode(
@@ -55,7 +55,7 @@ def _fleet() -> Fleet:
         )
         for number in range(NODES)
     )
-    return Fleet(now, "team", "ap-northeast-2", resources=resources, nodes=nodes)
+    return StatusDocument(now, "team", "ap-northeast-2", resources=resources, nodes=nodes)
 
 
 def _run(address: str, folder: str) -> float:

@@ -24,14 +24,14 @@ from typing import Final
 
 import msgspec
 
-from agent.aws.bundled_instance_types import shipped_catalog
-from agent.core.provisioning.instance_types import Market, instance_types
+from agent.aws.bundled_instance_types import load_bundled_catalog
+from agent.core.provisioning.instance_types import MarketData, build_instance_types
 from agent.manifests import load_documents
 from agent.manifests.instance_type_catalog import parse_catalog
 from agent.model.ec2 import Image, InstanceType, KubeletSettings, NodeClass, Subnet
 from agent.model.kubernetes import Condition, Meta, NodePool, Pod
 from agent.model.names import ClassName, Zone
-from agent.model.plan import Cluster, DecisionSettings, Snapshot
+from agent.model.plan import ClusterIdentity, DecisionSettings, Snapshot
 from agent.model.resources import Resources
 from agent.snapshot.from_files.conversion import objects
 from benchmarks import constrained
@@ -108,7 +108,7 @@ def with_nodes(whole: Snapshot, count: int) -> Snapshot:
 
 def _shipped(node_class: NodeClass) -> tuple[InstanceType, ...]:
     """Every compute, general and memory-optimised amd64 type of generation 5 and later, up to 64 cores."""
-    shipped = shipped_catalog()
+    shipped = load_bundled_catalog()
     facts = [
         t
         for t in shipped.types
@@ -117,8 +117,8 @@ def _shipped(node_class: NodeClass) -> tuple[InstanceType, ...]:
         and t.vcpus <= 64
         and re.match(r"[cmr]([5-9]|\d\d)", t.name)
     ]
-    market = Market({t.name: ZONES for t in facts}, dict(shipped.prices_nano_usd), region=shipped.region)
-    return instance_types(facts, market, node_class)
+    market = MarketData({t.name: ZONES for t in facts}, dict(shipped.prices_nano_usd), region=shipped.region)
+    return build_instance_types(facts, market, node_class)
 
 
 def _world(
@@ -134,15 +134,15 @@ def _world(
     )
     return Snapshot(
         now=NOW,
-        cluster=Cluster("bench", "uid"),
+        cluster=ClusterIdentity("bench", "uid"),
         settings=UNBRAKED,
         seed="bench",
         pods=pods,
         pools=(NodePool(Meta("default", uid="pool"), ClassName("default")),),
         classes=(made,),
         instance_types={ClassName("default"): types(made)},
-        machines=(),
-        machines_at=NOW,
+        instances=(),
+        instances_listed_at=NOW,
     )
 
 
@@ -153,15 +153,15 @@ def _written(there: Path) -> Snapshot:
     types = parse_catalog(load_documents(catalog.read_text(), catalog.name), catalog.name).types
     return Snapshot(
         now=NOW,
-        cluster=Cluster("bench", "uid"),
+        cluster=ClusterIdentity("bench", "uid"),
         settings=UNBRAKED,
         seed="bench",
         pods=found.pods,
         pools=found.pools,
         classes=found.classes,
         instance_types={pool.node_class: types for pool in found.pools},
-        machines=(),
-        machines_at=NOW,
+        instances=(),
+        instances_listed_at=NOW,
     )
 
 

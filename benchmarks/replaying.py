@@ -13,12 +13,12 @@ from pathlib import Path
 
 import msgspec
 
-from agent.core.forecast.history_replay.headroom_proposals import propose_headroom, warm_replay
-from agent.core.forecast.history_replay.replay import Replay, Stay, replay
-from agent.model.kubernetes import Budget, Meta, Pod
+from agent.core.forecast.history_replay.headroom_proposals import propose_headroom, replay_with_warm_up
+from agent.core.forecast.history_replay.replay import PodLifetime, ReplayResult, replay
+from agent.model.kubernetes import DisruptionBudget, Meta, Pod
 from agent.model.names import NodeName
 from agent.model.plan import Snapshot
-from agent.report.records.pod_history import Demand
+from agent.report.records.demand_record import DemandRecorder
 from benchmarks.days import web_day
 from benchmarks.report import Row
 from benchmarks.workloads import MIB, NOW, pending_pod, world
@@ -49,33 +49,33 @@ def proposal() -> Row:
     """Time a proposal of headroom for a week of web services, in a pool that may launch each current type."""
     stays, pools = web_week(), cluster(POLICIES[1], consolidate_after_seconds=600)
     began = time.thread_time()
-    [found] = propose_headroom(pools, stays, warm_replay(pools, stays, NOW, NOW + timedelta(days=7)))
+    [found] = propose_headroom(pools, stays, replay_with_warm_up(pools, stays, NOW, NOW + timedelta(days=7)))
     what = f"proposal, a week of {len(stays):,} pods, {len(found.trials)} sizes of headroom: processor time"
     return Row(what, (time.thread_time() - began,), "s", SECONDS, 1)
 
 
-def web_week() -> list[Stay]:
+def web_week() -> list[PodLifetime]:
     """Return the pods of seven web days of benchmarks/days.py. A Deployment that shrinks loses its newest pods."""
-    chance, ended = random.Random(1), list[Stay]()
-    shapes, running = dict[str, Pod](), dict[str, list[Stay]]()
+    chance, ended = random.Random(1), list[PodLifetime]()
+    shapes, running = dict[str, Pod](), dict[str, list[PodLifetime]]()
     for day in range(7):
         for change in web_day(chance):
             name, now = change.deployment, NOW + timedelta(days=day, seconds=change.second)
             shape = shapes.setdefault(name, _shape(len(shapes), change.cpu_milli, change.memory_mib, "ReplicaSet"))
             pods = running.get(name, [])
-            ended += [msgspec.structs.replace(stay, went=now) for stay in pods[change.replicas :]]
-            running[name] = pods[: change.replicas] + [Stay(shape, now, now)] * (change.replicas - len(pods))
+            ended += [msgspec.structs.replace(stay, ended_at=now) for stay in pods[change.replicas :]]
+            running[name] = pods[: change.replicas] + [PodLifetime(shape, now, now)] * (change.replicas - len(pods))
     return [*ended, *(stay for pods in running.values() for stay in pods)]
 
 
-def record(stays: Sequence[Stay]) -> tuple[float, float]:
+def record(stays: Sequence[PodLifetime]) -> tuple[float, float]:
     """What a month of looks leaves behind, in MiB: each pod has a name and labels of its own, as those of Jobs have."""
-    events = sorted((time, n) for n, stay in enumerate(stays) for time in (stay.came, stay.went or NOW))
+    events = sorted((time, n) for n, stay in enumerate(stays) for time in (stay.created_at, stay.ended_at or NOW))
     events = [event for event in events if NOW < event[0] < NOW + timedelta(days=DAYS)]
     nothing, there = cluster(POLICIES[0]), dict[int, Pod]()
     with tempfile.TemporaryDirectory(prefix="joinery-bench-") as folder:
         tracemalloc.start()
-        demand = Demand(Path(folder) / "demand.jsonl")
+        demand = DemandRecorder(Path(folder) / "demand.jsonl")
         for now, together in groupby(events, key=lambda event: event[0].replace(minute=event[0].minute // 10 * 10)):
             for _, number in together:
                 if there.pop(number, None) is None:
@@ -87,13 +87,13 @@ def record(stays: Sequence[Stay]) -> tuple[float, float]:
         return kept / MIB, sum(file.stat().st_size for file in Path(folder).iterdir()) / MIB
 
 
-def _named(stay: Stay, number: int) -> Pod:
+def _named(stay: PodLifetime, number: int) -> Pod:
     name = f"job-{number}"
-    about = Meta(name, "jobs", name, labels={"batch.kubernetes.io/controller-uid": name}, created_at=stay.came)
-    return msgspec.structs.replace(stay.pod, meta=about, node_name=NodeName("node"), started_at=stay.ran)
+    about = Meta(name, "jobs", name, labels={"batch.kubernetes.io/controller-uid": name}, created_at=stay.created_at)
+    return msgspec.structs.replace(stay.pod, meta=about, node_name=NodeName("node"), started_at=stay.scheduled_at)
 
 
-def month(days: int, per_day: int, seed: int = 1) -> Sequence[Stay]:
+def month(days: int, per_day: int, seed: int = 1) -> Sequence[PodLifetime]:
     """Jobs of minutes, mostly by day, and a tenth of services, which are rolled out anew every few days."""
     chance, stays = random.Random(seed), []
     jobs = [_shape(n, cpu, memory, "Job") for n, (cpu, memory) in enumerate(SHAPES)]
@@ -102,13 +102,17 @@ def month(days: int, per_day: int, seed: int = 1) -> Sequence[Stay]:
         came = _moment(chance, days)
         ran = came + timedelta(minutes=2)
         if chance.random() < 0.1:
-            stays.append(Stay(chance.choice(services), came, ran, ran + timedelta(hours=chance.expovariate(1 / 12))))
+            stays.append(
+                PodLifetime(chance.choice(services), came, ran, ran + timedelta(hours=chance.expovariate(1 / 12)))
+            )
         else:
-            stays.append(Stay(chance.choice(jobs), came, ran, ran + timedelta(minutes=chance.expovariate(1 / 20))))
-    return sorted(stays, key=lambda stay: stay.came)
+            stays.append(
+                PodLifetime(chance.choice(jobs), came, ran, ran + timedelta(minutes=chance.expovariate(1 / 20)))
+            )
+    return sorted(stays, key=lambda stay: stay.created_at)
 
 
-def played(stays: Sequence[Stay], policy: str, days: int) -> Replay:
+def played(stays: Sequence[PodLifetime], policy: str, days: int) -> ReplayResult:
     """With one pool that may launch each current type."""
     return replay(cluster(policy), stays, NOW, NOW + timedelta(days=days))
 
@@ -118,7 +122,10 @@ def cluster(policy: str, consolidate_after_seconds: int = 30) -> Snapshot:
     found = world(())
     [pool] = found.pools
     own = msgspec.structs.replace(
-        pool, consolidation_policy=policy, consolidate_after_seconds=consolidate_after_seconds, budgets=(Budget("10%"),)
+        pool,
+        consolidation_policy=policy,
+        consolidate_after_seconds=consolidate_after_seconds,
+        budgets=(DisruptionBudget("10%"),),
     )
     return msgspec.structs.replace(found, pools=(own,))
 

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import msgspec
 
-from agent.core.forecast.history_replay.replay import Stay
+from agent.core.forecast.history_replay.replay import PodLifetime
 from agent.model.kubernetes import Meta
-from agent.report.records.pod_history import Entry
+from agent.report.records.demand_record import DemandLine
 from benchmarks.previous_release import ROOT, Run, previous_tree, run
 from benchmarks.replaying import month, web_week
 from benchmarks.report import RATIO, Row
@@ -58,21 +58,27 @@ def _hours(done: Run) -> float:
     return (datetime.fromisoformat(period["to"]) - datetime.fromisoformat(period["from"])) / timedelta(hours=1)
 
 
-def _steady(pods: int) -> Iterator[Stay]:
+def _steady(pods: int) -> Iterator[PodLifetime]:
     """Yield pods of Deployments that run all the time."""
     dice = random.Random(1)
     for number in range(pods):
         pod = pending_pod(number, dice.choice([50, 100, 250, 500]), 128 << dice.randrange(5))
-        yield Stay(msgspec.structs.replace(pod, owner_kind="ReplicaSet", unschedulable=False), NOW, NOW)
+        yield PodLifetime(msgspec.structs.replace(pod, owner_kind="ReplicaSet", unschedulable=False), NOW, NOW)
 
 
-def _write(record: Path, stays: Sequence[Stay]) -> None:
+def _write(record: Path, stays: Sequence[PodLifetime]) -> None:
     """Write the first days of these pods as the daemon records them."""
     ended = NOW + timedelta(days=DAYS)
     shapes = tuple(msgspec.structs.replace(stay.pod, meta=Meta("", "default")) for stay in stays)
-    lines = [Entry(NOW, whole=True, shapes=shapes, fixed=(), daemonsets=()), Entry(ended, fixed=())]
+    lines = [DemandLine(NOW, whole=True, shapes=shapes, fixed=(), daemonsets=()), DemandLine(ended, fixed=())]
     for number, stay in enumerate(stays):
-        lines.append(Entry(stay.came, came=((number, number, stay.came),), ran=((number, stay.ran or stay.came),)))
-        lines += [Entry(stay.went, went=(number,))] if stay.went is not None else []
+        lines.append(
+            DemandLine(
+                stay.created_at,
+                came=((number, number, stay.created_at),),
+                ran=((number, stay.scheduled_at or stay.created_at),),
+            )
+        )
+        lines += [DemandLine(stay.ended_at, went=(number,))] if stay.ended_at is not None else []
     in_order = sorted((line for line in lines if line.at <= ended), key=lambda line: line.at)
     record.write_bytes(b"".join(msgspec.json.encode(line) + b"\n" for line in in_order))

@@ -14,13 +14,13 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
-from agent.aws.bundled_instance_types import price_table
+from agent.aws.bundled_instance_types import bundled_price_table
 from agent.core.decide import decide
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.kube.metrics_api import read_used_memory
 from agent.model import names
 from agent.model.actions import EvictPod
-from agent.model.ec2 import Machine
+from agent.model.ec2 import Instance
 from agent.model.plan import Snapshot
 from agent.report.plans import snapshot_file
 from agent.report.status.document_builder import summary
@@ -75,7 +75,7 @@ def used_memory() -> Iterator[Row]:
     measured = list[Snapshot]()
     for snapshot in plain:
         used = replace(snapshot, used_memory={pod.key: pod.requests.memory_bytes + 1 for pod in snapshot.pods})
-        measured.append(replace(used, memory=with_used_memory(used).memory))
+        measured.append(replace(used, in_process_state=with_used_memory(used).in_process_state))
     size = f"{LARGE:,} nodes + {len(plain[1].pods):,} pods"
     yield Row(f"a cycle without metrics, {size}", tuple(cycle_seconds(plain[1]) for _ in range(RUNS)), "s")
     steps = {"reading the metrics API": _reading_seconds, "counting": _counting_seconds, "a cycle": cycle_seconds}
@@ -129,10 +129,10 @@ def daemon_snapshot(folder: Path, command: tuple[str, ...]) -> Snapshot:
     cluster = snapshot.cluster
     tags = {names.TAG_CLUSTER: cluster.name, names.TAG_CLUSTER_UID: cluster.uid, names.TAG_MANAGED: "true"}
     machines = tuple(
-        Machine(node.name, busy_cluster.INSTANCE_TYPE, node.meta.labels[names.ZONE], "running", NOW, tags=tags)
+        Instance(node.name, busy_cluster.INSTANCE_TYPE, node.meta.labels[names.ZONE], "running", NOW, tags=tags)
         for node in snapshot.nodes
     )
-    return replace(snapshot, machines=machines, disrupt=True, consolidate=False)
+    return replace(snapshot, instances=machines, disrupt=True, consolidate=False)
 
 
 def cycle_seconds(snapshot: Snapshot) -> float:
@@ -140,6 +140,6 @@ def cycle_seconds(snapshot: Snapshot) -> float:
     gc.collect()
     began = time.process_time()
     plan = decide(snapshot)
-    summary(snapshot, plan, price_table(snapshot.cluster.region))
+    summary(snapshot, plan, bundled_price_table(snapshot.cluster.region))
     assert any(isinstance(action, EvictPod) for action in plan.actions), "no drain was measured"
     return time.process_time() - began

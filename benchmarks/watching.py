@@ -6,9 +6,9 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from agent.model.plan import Snapshot
-from agent.model.pod_wait_times import Waits
+from agent.model.pod_wait_times import PodWaitStats
 from agent.model.times import HOURS_PER_MONTH
-from agent.report.records.pod_history import Demand, Recorded, read_demand
+from agent.report.records.demand_record import DemandRecorder, RecordedDemand, read_demand
 from benchmarks.report import Row
 from tests.virtual.checks import history as h
 from tests.virtual.models.api_server import GONE, PODS, Json
@@ -38,10 +38,12 @@ class Stopwatch:
             if event == GONE or "nodeName" in pod["spec"]:
                 self._bound.setdefault(meta["uid"], self._world.fibers.now)
 
-    def waits(self) -> Waits:
+    def waits(self) -> PodWaitStats:
         """Return the waits so far."""
         now = self._world.fibers.now
-        return Waits.of([self._bound.get(uid, now) - at for uid, at in self._created.items() if at > INSTALLED_SECONDS])
+        return PodWaitStats.of(
+            [self._bound.get(uid, now) - at for uid, at in self._created.items() if at > INSTALLED_SECONDS]
+        )
 
     def rows(self, name: str) -> list[Row]:
         """Return the waits as rows of a table."""
@@ -103,7 +105,7 @@ class Recorder:
     def __init__(self, world: World, path: Path) -> None:
         self._world = world
         self._path = path
-        self._demand = Demand(path)
+        self._demand = DemandRecorder(path)
         self._snapshot: Snapshot | None = None
         self._look()
 
@@ -118,7 +120,7 @@ class Recorder:
         self._snapshot = snapshot
         self._demand.update(snapshot)
 
-    def read(self) -> tuple[Snapshot, Recorded]:
+    def read(self) -> tuple[Snapshot, RecordedDemand]:
         """Return what a replay needs: the cluster without Joinery's nodes, and the record until now."""
         record = replace(read_demand(self._path), ended=self._world.cluster.now())
         return replace(self._snapshot, nodes=record.fixed, daemonsets=record.daemonsets), record

@@ -5,13 +5,13 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from agent.aws.bundled_instance_types import shipped_catalog
-from agent.core.provisioning.instance_types import Market, instance_types
+from agent.aws.bundled_instance_types import load_bundled_catalog
+from agent.core.provisioning.instance_types import MarketData, build_instance_types
 from agent.model import names
 from agent.model.ec2 import Image, NodeClass, Subnet
 from agent.model.kubernetes import Condition, Meta, Node, NodePool, Pod
 from agent.model.names import ClassName, NodeName, Zone
-from agent.model.plan import Cluster, Snapshot
+from agent.model.plan import ClusterIdentity, Snapshot
 from agent.model.resources import Resources
 
 NOW = datetime(2026, 11, 25, tzinfo=UTC)
@@ -39,9 +39,9 @@ def pending_pod(number: int, cpu_milli: int, memory_mib: int, labels: dict[str, 
 def world(pods: tuple[Pod, ...], nodes: int = 0) -> Snapshot:
     """One pool that may buy every current amd64 type of the shipped table, beside ``nodes`` fixed nodes."""
     there, running = fixed(nodes, ZONES)
-    shipped = shipped_catalog()
+    shipped = load_bundled_catalog()
     facts = [t for t in shipped.types if t.architectures == ("amd64",) and not t.bare_metal]
-    market = Market({t.name: ZONES for t in facts}, dict(shipped.prices_nano_usd), region="us-east-1")
+    market = MarketData({t.name: ZONES for t in facts}, dict(shipped.prices_nano_usd), region="us-east-1")
     made = NodeClass(
         Meta("default", uid="class"),
         "Ubuntu",
@@ -51,15 +51,15 @@ def world(pods: tuple[Pod, ...], nodes: int = 0) -> Snapshot:
     )
     return Snapshot(
         now=NOW,
-        cluster=Cluster("bench", "uid"),
+        cluster=ClusterIdentity("bench", "uid"),
         seed="bench",
         pods=pods + running,
         nodes=there,
         pools=(NodePool(Meta("default", uid="pool"), ClassName("default")),),
         classes=(made,),
-        instance_types={ClassName("default"): instance_types(facts, market, made)},
-        machines=(),
-        machines_at=NOW,
+        instance_types={ClassName("default"): build_instance_types(facts, market, made)},
+        instances=(),
+        instances_listed_at=NOW,
     )
 
 

@@ -6,7 +6,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agent.model import names
-from agent.model.ec2 import Image, InstanceType, Machine, NodeClass, Offering, Subnet
+from agent.model.ec2 import Image, Instance, InstanceType, NodeClass, Offering, Subnet
 from agent.model.kubernetes import Condition, Meta, Node, NodeClaim, NodePool, Pod, Taint
 from agent.model.names import (
     ClassName,
@@ -17,14 +17,14 @@ from agent.model.names import (
     ProviderId,
     Zone,
 )
-from agent.model.plan import Backoff, Cluster, Snapshot, StateConfigMap, StoredState
+from agent.model.plan import Backoff, ClusterIdentity, Snapshot, StateConfigMap, StoredState
 from agent.model.quantity import parse_resources
 from agent.model.reasons import Reason
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
 
 NOW = datetime(2026, 11, 25, 12, 0, tzinfo=UTC)
-CLUSTER = Cluster("team", "uid-of-kube-system", "ap-northeast-2")
+CLUSTER = ClusterIdentity("team", "uid-of-kube-system", "ap-northeast-2")
 ZONE_A, ZONE_C = Zone("ap-northeast-2a"), Zone("ap-northeast-2c")
 GIB = 1 << 30
 
@@ -91,7 +91,7 @@ def pool(name: str = "workers", **fields: Any) -> NodePool:
     return NodePool(**(about | fields))
 
 
-def machine(number: int = 1, *, claim: str = "workers-1", **fields: Any) -> Machine:
+def machine(number: int = 1, *, claim: str = "workers-1", **fields: Any) -> Instance:
     tags = {
         names.TAG_CLUSTER: CLUSTER.name,
         names.TAG_CLUSTER_UID: CLUSTER.uid,
@@ -109,14 +109,14 @@ def machine(number: int = 1, *, claim: str = "workers-1", **fields: Any) -> Mach
         "launched_at": NOW,
         "tags": tags,
     }
-    return Machine(**(about | fields))
+    return Instance(**(about | fields))
 
 
 def conditions(*true: str, at: datetime = NOW) -> tuple[Condition, ...]:
     return tuple(Condition(kind, "True", kind, "", at) for kind in true)
 
 
-def claim(name: str = "workers-1", *, instance: Machine | None = None, **fields: Any) -> NodeClaim:
+def claim(name: str = "workers-1", *, instance: Instance | None = None, **fields: Any) -> NodeClaim:
     """A claim; with ``instance`` one that knows its instance."""
     recorded: dict[str, Any] = {}
     if instance is not None:
@@ -144,7 +144,7 @@ def claim(name: str = "workers-1", *, instance: Machine | None = None, **fields:
     return NodeClaim(**(about | recorded | fields))
 
 
-def node(instance: Machine, **fields: Any) -> Node:
+def node(instance: Instance, **fields: Any) -> Node:
     """The node of an instance, just registered by its kubelet."""
     about: dict[str, Any] = {
         "meta": meta(instance.id),
@@ -184,12 +184,12 @@ def after_failed_replacement(old: NodeClaim) -> StateConfigMap:
     )
 
 
-def failed_instance(number: int = 9, *, state_reason: str = "Client.InstanceInitiatedShutdown") -> Machine:
+def failed_instance(number: int = 9, *, state_reason: str = "Client.InstanceInitiatedShutdown") -> Instance:
     """Return an instance that has ended. By default it has powered itself off, as after a failure of its userData."""
     return machine(number, claim=f"workers-{number}", state="terminated", state_reason=state_reason)
 
 
-def failed_claim(instance: Machine, *, minutes_ago: int = 0, **meta_fields: Any) -> NodeClaim:
+def failed_claim(instance: Instance, *, minutes_ago: int = 0, **meta_fields: Any) -> NodeClaim:
     """Return the instance's NodeClaim, which was deleted two minutes after its creation and never got a node."""
     launched = claim(instance.tags[names.TAG_CLAIM], instance=instance)
     deleted_at = NOW - timedelta(minutes=minutes_ago)

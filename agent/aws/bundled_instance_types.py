@@ -18,14 +18,14 @@ from typing import Final
 
 import msgspec
 
-from agent.core.provisioning.instance_types import Market
+from agent.core.provisioning.instance_types import MarketData
 from agent.model.ec2 import InstanceTypeFacts, NetworkCard, offering_key
 from agent.model.names import InstanceTypeName, Zone
 from agent.model.plan import Snapshot
 
-LABEL: Final = "karpenter.k8s.aws/instance-"
+INSTANCE_LABEL_PREFIX: Final = "karpenter.k8s.aws/instance-"
 """The common prefix of Karpenter's labels for the properties of an instance type."""
-ENCLAVES: Final = "karpenter.k8s.aws/nitro-sandbox"
+ENCLAVES_LABEL: Final = "karpenter.k8s.aws/nitro-sandbox"
 """The label that says whether a type supports Nitro Enclaves."""
 ARCHITECTURES: Final = {"x86_64": "amd64", "arm64": "arm64"}
 """Kubernetes' name for each EC2 architecture that can run Linux nodes."""
@@ -99,7 +99,7 @@ class _Table(msgspec.Struct, frozen=True):
     types: dict[str, _Row]
 
 
-class ShippedCatalog(msgspec.Struct, frozen=True):
+class BundledCatalog(msgspec.Struct, frozen=True):
     """The bundled table, converted to the model's types."""
 
     source: str
@@ -142,7 +142,7 @@ class PriceTable(msgspec.Struct, frozen=True):
             return self.on_demand.get(instance_type)
         return self.spot.get((instance_type, zone))
 
-    def market(self, zones: Mapping[InstanceTypeName, tuple[Zone, ...]]) -> Market:
+    def market(self, zones: Mapping[InstanceTypeName, tuple[Zone, ...]]) -> MarketData:
         """Return these prices in the form that provisioning uses, given the zones that offer each instance type.
 
         Prices for dedicated tenancy are estimated if they have not been read from AWS.
@@ -153,7 +153,7 @@ class PriceTable(msgspec.Struct, frozen=True):
                 price = self.price(name, zone, "spot")
                 if price is not None:
                     spot_prices[name, zone] = price
-        return Market(
+        return MarketData(
             zones=zones,
             on_demand=self.on_demand,
             spot=spot_prices,
@@ -181,7 +181,7 @@ def with_running_prices(snapshot: Snapshot, table: PriceTable) -> Snapshot:
     If the table's prices are borrowed from another region, the snapshot's ``prices_of`` names that region.
     """
     offering_keys = {offering_key(claim.meta.labels) for claim in snapshot.claims}
-    for instance in snapshot.machines or ():
+    for instance in snapshot.instances or ():
         offering_keys.add(f"{instance.instance_type}/{instance.zone}/{instance.capacity_type}")
 
     prices: dict[str, int] = {}
@@ -192,17 +192,17 @@ def with_running_prices(snapshot: Snapshot, table: PriceTable) -> Snapshot:
         if price:
             prices[key] = price
 
-    borrowed_from_region = "" if table.exact else shipped_catalog().region
-    return msgspec.structs.replace(snapshot, running_prices=prices, prices_of=borrowed_from_region)
+    borrowed_from_region = "" if table.exact else load_bundled_catalog().region
+    return msgspec.structs.replace(snapshot, running_prices=prices, fallback_price_region=borrowed_from_region)
 
 
 @functools.cache
-def shipped_catalog() -> ShippedCatalog:
+def load_bundled_catalog() -> BundledCatalog:
     """Return the bundled instance types and prices. The file is read only once."""
     path = Path(__file__).with_name("instance_types.json")
     table = msgspec.json.decode(path.read_bytes(), type=_Table)
     prices = {InstanceTypeName(name): row.price_nano_usd for name, row in table.types.items() if row.price_nano_usd > 0}
-    return ShippedCatalog(
+    return BundledCatalog(
         source=table.source,
         date=table.date,
         region=table.region,
@@ -216,12 +216,12 @@ def currency(region: str) -> str:
     return "CNY" if region.startswith("cn-") else "USD"
 
 
-def price_table(region: str) -> PriceTable:
+def bundled_price_table(region: str) -> PriceTable:
     """Return the bundled prices as a table for this region.
 
     The bundled prices come from a single region. For any other region, the table is marked as inexact.
     """
-    bundled = shipped_catalog()
+    bundled = load_bundled_catalog()
     is_exact = region == bundled.region
     source = bundled.source
     if not is_exact:
@@ -249,7 +249,7 @@ def labels_from_type_name(name: str, vcpus: int, memory_mib: int) -> dict[str, s
     if match := _CATEGORY_AND_GENERATION.match(name):
         category, generation = match.groups()
         labels |= {"category": category, "generation": generation}
-    return {LABEL + key: value for key, value in labels.items()}
+    return {INSTANCE_LABEL_PREFIX + key: value for key, value in labels.items()}
 
 
 def _row_labels(name: str, row: _Row) -> dict[str, str]:
@@ -265,8 +265,8 @@ def _row_labels(name: str, row: _Row) -> dict[str, str]:
     labels = labels_from_type_name(name, row.vcpus, row.memory_mib)
     for key, value in (column_labels | row.labels).items():
         if value:
-            labels[LABEL + key] = value
-    labels[ENCLAVES] = "true" if _supports_enclaves(name, row) else "false"
+            labels[INSTANCE_LABEL_PREFIX + key] = value
+    labels[ENCLAVES_LABEL] = "true" if _supports_enclaves(name, row) else "false"
     return labels
 
 
@@ -293,6 +293,6 @@ def _parse_row(name: str, row: _Row) -> InstanceTypeFacts:
         bare_metal=row.metal,
         ebs_attachments=row.attachments or DEFAULT_EBS_ATTACHMENTS,
         nested_virtualization=_TYPES_WITH_NESTED_VIRTUALIZATION.match(name) is not None,
-        clusters=_TYPES_WITHOUT_CLUSTER_PLACEMENT.match(name) is None,
+        supports_cluster_placement=_TYPES_WITHOUT_CLUSTER_PLACEMENT.match(name) is None,
         cards=tuple(NetworkCard(interfaces, bool(efa)) for interfaces, efa in row.cards),
     )

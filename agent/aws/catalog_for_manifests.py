@@ -11,14 +11,14 @@ from typing import Final
 
 import msgspec
 
-from agent.aws.bundled_instance_types import PriceTable, price_table, shipped_catalog
-from agent.core.provisioning.instance_types import Market, instance_types
+from agent.aws.bundled_instance_types import PriceTable, bundled_price_table, load_bundled_catalog
+from agent.core.provisioning.instance_types import MarketData, build_instance_types
 from agent.core.scheduling.requirements import Requirements, normalized_labels
 from agent.model import names
 from agent.model.ec2 import Image, InstanceType, InstanceTypeFacts, NodeClass, Subnet
 from agent.model.kubernetes import Node, NodeClaim, NodePool
 from agent.model.names import Zone
-from agent.model.volumes import Volume
+from agent.model.volumes import PersistentVolume
 
 _REGION_OF_ZONE: Final = re.compile(r"([a-z]{2,}(?:-[a-z]+)+-[0-9]+)")
 """Finds ``us-east-1`` at the start of a zone name such as ``us-east-1a``."""
@@ -28,7 +28,7 @@ _DEFAULT_ZONE_SUFFIXES: Final = ("a", "b", "c")
 """The zones that nearly every region has. They are used if the manifests name none."""
 
 
-class ShippedTypes(msgspec.Struct, frozen=True):
+class BundledInstanceTypes(msgspec.Struct, frozen=True):
     """The bundled instance types and prices, for a given set of zones."""
 
     zones: tuple[Zone, ...]
@@ -46,11 +46,11 @@ class ShippedTypes(msgspec.Struct, frozen=True):
         zones_by_type = dict.fromkeys(self.table.on_demand, self.zones)
         market = self.table.market(zones_by_type)
         market = msgspec.structs.replace(market, region=self.region)
-        return types_of_class(shipped_catalog().types, market, node_class)
+        return types_of_class(load_bundled_catalog().types, market, node_class)
 
 
 def types_of_class(
-    facts: Sequence[InstanceTypeFacts], market: Market, node_class: NodeClass
+    facts: Sequence[InstanceTypeFacts], market: MarketData, node_class: NodeClass
 ) -> tuple[InstanceType, ...]:
     """Return the instance types that this node class can use, with their allocatable resources and offerings.
 
@@ -63,15 +63,15 @@ def types_of_class(
         images=node_class.images or _placeholder_images(),
     )
     if not node_class.kubelet.expressions:
-        return instance_types(facts, market, completed_class)
+        return build_instance_types(facts, market, completed_class)
 
     # This import loads pydantic, which a plan from a saved snapshot does not otherwise need.
     from agent.manifests.kinds.ec2nodeclass_to_model import kubelet_of_type  # noqa: PLC0415
 
-    return instance_types(facts, market, completed_class, kubelet_of_type)
+    return build_instance_types(facts, market, completed_class, kubelet_of_type)
 
 
-def _placeholder_subnets(market: Market) -> tuple[Subnet, ...]:
+def _placeholder_subnets(market: MarketData) -> tuple[Subnet, ...]:
     """Return a made-up subnet for each zone that offers any instance type."""
     all_zones: set[Zone] = set()
     for offering_zones in market.zones.values():
@@ -88,7 +88,7 @@ def _placeholder_images() -> tuple[Image, ...]:
     return tuple(Image(f"any-{architecture}", architecture=architecture) for architecture in ("amd64", "arm64"))
 
 
-def shipped_types(zones: Iterable[Zone], region: str) -> ShippedTypes:
+def bundled_types_for_zones(zones: Iterable[Zone], region: str) -> BundledInstanceTypes:
     """Return the bundled instance types and prices for these zones.
 
     If no zones are given, zones a, b and c of ``region`` are assumed. Otherwise the region is taken from the zones'
@@ -100,19 +100,19 @@ def shipped_types(zones: Iterable[Zone], region: str) -> ShippedTypes:
 
     matches = (_REGION_OF_ZONE.match(zone) for zone in chosen_zones)
     regions = sorted({match[1] for match in matches if match is not None})
-    return ShippedTypes(
+    return BundledInstanceTypes(
         zones=chosen_zones,
         region=regions[0] if len(regions) == 1 else "",
-        table=price_table(", ".join(regions) or region),
+        table=bundled_price_table(", ".join(regions) or region),
         assumed=not given_zones,
     )
 
 
-def zones(
+def collect_zones(
     pools: Iterable[NodePool],
     classes: Iterable[NodeClass],
     nodes: Iterable[Node | NodeClaim],
-    volumes: Iterable[Volume],
+    volumes: Iterable[PersistentVolume],
 ) -> frozenset[Zone]:
     """Return every zone that a NodePool, EC2NodeClass, node or volume names.
 
@@ -129,8 +129,8 @@ def zones(
     zone_names: set[str] = set()
     zone_ids: set[str] = set()
     for requirements in all_requirements:
-        zone_names.update(requirements.get(names.ZONE).distinct())
-        zone_ids.update(requirements.get(names.ZONE_ID).distinct())
+        zone_names.update(requirements.get(names.ZONE).listed_values())
+        zone_ids.update(requirements.get(names.ZONE_ID).listed_values())
 
     zone_names |= {subnet.zone for subnet in subnets}
     zone_names |= zone_ids - {subnet.zone_id for subnet in subnets}

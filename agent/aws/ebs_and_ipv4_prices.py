@@ -53,7 +53,7 @@ REGION_FACTORS: Final = {
 """Each region's EBS prices as a multiple of those in us-east-1. A region that is not listed gets the factor 1."""
 
 
-class Extras(msgspec.Struct, frozen=True):
+class EbsAndIpv4Cost(msgspec.Struct, frozen=True):
     """The cost of EBS volumes and of public IPv4 addresses, in nano-dollars per hour."""
 
     disks: int = 0
@@ -64,7 +64,7 @@ class Extras(msgspec.Struct, frozen=True):
         return self.disks + self.addresses
 
 
-def extras(region: str, volumes: Iterable[Mapping[str, Any]], addresses: int) -> Extras:
+def estimate_ebs_and_ipv4_cost(region: str, volumes: Iterable[Mapping[str, Any]], addresses: int) -> EbsAndIpv4Cost:
     """Return the hourly cost of these volumes and of this number of public IPv4 addresses.
 
     ``volumes`` are in the format of DescribeVolumes. The size of a volume of an unknown type is priced as gp3.
@@ -83,4 +83,4 @@ def extras(region: str, volumes: Iterable[Mapping[str, Any]], addresses: int) ->
 
     regional_monthly_usd = monthly_usd * REGION_FACTORS.get(region, 1.0)
     hourly_nano_usd = round(regional_monthly_usd * 1e9 / HOURS_PER_MONTH)
-    return Extras(disks=hourly_nano_usd, addresses=addresses * _IPV4_NANO_USD_PER_HOUR)
+    return EbsAndIpv4Cost(disks=hourly_nano_usd, addresses=addresses * _IPV4_NANO_USD_PER_HOUR)

@@ -19,10 +19,10 @@ _PLACEHOLDER: Final = re.compile(r"\$\{(?:jsonencode\((\w+)\)|(\w+))\}")
 """Matches ``${jsonencode(name)}`` with the name in group 1, and ``${name}`` with the name in group 2."""
 
 
-def policy(name: str, values: Mapping[str, object]) -> Document:
+def load_policy(name: str, values: Mapping[str, object]) -> Document:
     """Return the policy with this name, such as ``agent``, with its placeholders filled in from ``values``."""
     template = _template_directory() / f"{name}.json.tftpl"
-    return rendered(template.read_text("utf-8"), values)
+    return render_policy(template.read_text("utf-8"), values)
 
 
 def _template_directory() -> Path:
@@ -34,7 +34,7 @@ def _template_directory() -> Path:
     return repository_root / "terraform/modules/iam/policies"
 
 
-def rendered(text: str, values: Mapping[str, object]) -> Document:
+def render_policy(text: str, values: Mapping[str, object]) -> Document:
     """Render a policy template as Terraform's ``templatefile`` would, and parse the result."""
 
     def substitute(match: re.Match[str]) -> str:
@@ -47,7 +47,7 @@ def rendered(text: str, values: Mapping[str, object]) -> Document:
     return document
 
 
-def only_for(instances: Sequence[str], statement: Mapping[str, Any]) -> dict[str, Any]:
+def limit_to_instances(instances: Sequence[str], statement: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of the statement that applies only to calls from the instances with these IDs.
 
     This is for a role that other instances share. If ``instances`` is empty, the copy is unchanged.

@@ -9,16 +9,16 @@ import msgspec
 from agent.aws.bundled_instance_types import PriceTable
 from agent.aws.catalog_for_manifests import types_of_class
 from agent.aws.errors import AwsError
-from agent.aws.instance_types import Catalog, describe_catalog
-from agent.aws.prices import Prices
+from agent.aws.instance_types import RegionCatalog, describe_catalog
+from agent.aws.prices import RegionPrices
 from agent.aws.session import AwsSession
 from agent.model.ec2 import InstanceType, NodeClass
 
 
-class LiveTypes(msgspec.Struct, frozen=True):
+class LiveInstanceTypes(msgspec.Struct, frozen=True):
     """The instance types and prices of a region, as read from AWS."""
 
-    catalog: Catalog
+    catalog: RegionCatalog
     table: PriceTable
     faults: tuple[str, ...] = ()
     """Error messages for the prices that could not be read."""
@@ -29,17 +29,17 @@ class LiveTypes(msgspec.Struct, frozen=True):
         return types_of_class(self.catalog.types, market, node_class)
 
 
-def live_types(session: AwsSession) -> LiveTypes:
+def read_live_types(session: AwsSession) -> LiveInstanceTypes:
     """Read the instance types and prices from AWS.
 
     If prices cannot be read, those bundled with Joinery are used. Raises ``AwsError`` if the types cannot be read.
     """
     catalog = describe_catalog(session)
-    prices = Prices(session)
+    prices = RegionPrices(session)
     price_errors = []
     for refresh in (prices.refresh_on_demand, prices.refresh_spot):
         try:
             refresh()
         except AwsError as error:
             price_errors.append(str(error))
-    return LiveTypes(catalog, prices.table(), tuple(price_errors))
+    return LiveInstanceTypes(catalog, prices.table(), tuple(price_errors))

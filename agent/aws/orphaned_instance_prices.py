@@ -9,22 +9,26 @@ from contextlib import suppress
 
 from agent.aws.bundled_instance_types import with_running_prices
 from agent.aws.errors import AwsError
-from agent.aws.prices import Prices
+from agent.aws.prices import RegionPrices
 from agent.aws.session import AwsSession
-from agent.core.lifecycle.instances_of_deleted_clusters import Leftovers, foreign_machines, leftovers
+from agent.core.lifecycle.instances_of_deleted_clusters import (
+    LeftoverInstances,
+    describe_leftover_instances,
+    instances_of_other_clusters,
+)
 from agent.model.plan import Snapshot
 
 
-def priced_leftovers(session: AwsSession, snapshot: Snapshot) -> list[Leftovers]:
+def price_instances_of_earlier_clusters(session: AwsSession, snapshot: Snapshot) -> list[LeftoverInstances]:
     """Return the instances of earlier clusters in the cluster's snapshot, with their cost; empty if there are none.
 
     If prices cannot be read from AWS, those bundled with Joinery are used.
     """
-    if not foreign_machines(snapshot):
+    if not instances_of_other_clusters(snapshot):
         return []  # reading prices takes seconds
-    prices = Prices(session)
+    prices = RegionPrices(session)
     for refresh in (prices.refresh_on_demand, prices.refresh_spot):
         with suppress(AwsError):
             refresh()
     priced_snapshot = with_running_prices(snapshot, prices.table())
-    return leftovers(priced_snapshot)
+    return describe_leftover_instances(priced_snapshot)

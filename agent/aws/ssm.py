@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.aws.errors import Gone, mapped
+from agent.aws.errors import Gone, translate_errors
 from agent.aws.session import AwsSession
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class Ssm:
             Denied: ``ssm:GetParameter`` or ``kms:Decrypt`` is not allowed.
         """
         try:
-            with mapped("ssm:GetParameter"):
+            with translate_errors("ssm:GetParameter"):
                 parameter = self._session.client("ssm").get_parameter(Name=name, WithDecryption=True)["Parameter"]
         except Gone:
             return None
@@ -52,7 +52,7 @@ class Ssm:
 
     def modified_at(self, name: str) -> datetime | None:
         """Return when an existing parameter was last written. This needs no access to its KMS key."""
-        with mapped("ssm:GetParameter"):
+        with translate_errors("ssm:GetParameter"):
             return self._session.client("ssm").get_parameter(Name=name)["Parameter"].get("LastModifiedDate")
 
     def put(self, name: str, value: str, *, secure: bool, description: str = "", kms_key_id: str | None = None) -> int:
@@ -80,10 +80,10 @@ class Ssm:
             request["Description"] = description
         if secure and kms_key_id:
             request["KeyId"] = kms_key_id
-        with mapped("ssm:PutParameter"):
+        with translate_errors("ssm:PutParameter"):
             return self._session.client("ssm").put_parameter(**request)["Version"]
 
     def delete(self, name: str) -> None:
         """Delete a parameter with all its versions. Does nothing if it does not exist."""
-        with suppress(Gone), mapped("ssm:DeleteParameter"):
+        with suppress(Gone), translate_errors("ssm:DeleteParameter"):
             self._session.client("ssm").delete_parameter(Name=name)

@@ -8,14 +8,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from agent.aws.errors import Gone, mapped
+from agent.aws.errors import Gone, translate_errors
 from agent.aws.session import AwsSession
 from agent.model.names import InstanceId
 from agent.model.target_groups import TargetGroup
 
-WRITES: Final = ("elasticloadbalancing:DeregisterTargets", "elasticloadbalancing:RegisterTargets")
+WRITE_ACTIONS: Final = ("elasticloadbalancing:DeregisterTargets", "elasticloadbalancing:RegisterTargets")
 """The IAM actions that change a target group. A policy can limit them to certain groups."""
-READS: Final = tuple(
+READ_ACTIONS: Final = tuple(
     f"elasticloadbalancing:Describe{subject}" for subject in ("LoadBalancers", "TargetGroups", "TargetHealth")
 )
 """The IAM actions that only read. A policy cannot limit them to certain groups."""
@@ -29,7 +29,7 @@ class TargetGroups:
 
     def targets(self, arn: str) -> TargetGroup:
         """Return the IDs of a target group's instances by state, and the ports on which they are registered."""
-        with mapped("elasticloadbalancing:DescribeTargetHealth"):
+        with translate_errors("elasticloadbalancing:DescribeTargetHealth"):
             response = self._session.client("elbv2").describe_target_health(TargetGroupArn=arn)
 
         # These are sets, because an instance is listed once for each port on which it is registered.
@@ -63,7 +63,7 @@ class TargetGroups:
 
     def described(self, arn: str) -> dict[str, Any]:
         """Return a target group's settings as AWS describes them, such as ``TargetType`` and ``VpcId``."""
-        with mapped("elasticloadbalancing:DescribeTargetGroups"):
+        with translate_errors("elasticloadbalancing:DescribeTargetGroups"):
             response = self._session.client("elbv2").describe_target_groups(TargetGroupArns=[arn])
         description: dict[str, Any] = response["TargetGroups"][0]
         return description
@@ -73,7 +73,7 @@ class TargetGroups:
 
         Targets in any other zone get no requests.
         """
-        with mapped("elasticloadbalancing:DescribeLoadBalancers"):
+        with translate_errors("elasticloadbalancing:DescribeLoadBalancers"):
             response = self._session.client("elbv2").describe_load_balancers(LoadBalancerArns=list(load_balancers))
         zone_names: set[str] = set()
         for load_balancer in response["LoadBalancers"]:
@@ -82,10 +82,10 @@ class TargetGroups:
 
     def register(self, arn: str, instance: InstanceId) -> None:
         """Register a running instance, on the group's own port."""
-        with mapped("elasticloadbalancing:RegisterTargets"):
+        with translate_errors("elasticloadbalancing:RegisterTargets"):
             self._session.client("elbv2").register_targets(TargetGroupArn=arn, Targets=[{"Id": instance}])
 
     def deregister(self, arn: str, instance: InstanceId) -> None:
         """Deregister an instance. Does nothing if the group is gone, or the instance is not in it."""
-        with suppress(Gone), mapped("elasticloadbalancing:DeregisterTargets"):
+        with suppress(Gone), translate_errors("elasticloadbalancing:DeregisterTargets"):
             self._session.client("elbv2").deregister_targets(TargetGroupArn=arn, Targets=[{"Id": instance}])

@@ -7,26 +7,26 @@ and one for spot. Their codes are listed in docs.aws.amazon.com/ec2/latest/insta
 from contextlib import suppress
 from typing import Final
 
-from agent.aws.errors import AwsError, Gone, mapped
+from agent.aws.errors import AwsError, Gone, translate_errors
 from agent.aws.session import AwsSession
 
-STANDARD: Final[dict[str, str]] = {"on-demand": "L-1216C47A", "spot": "L-34B43A08"}
+STANDARD_QUOTA_CODES: Final[dict[str, str]] = {"on-demand": "L-1216C47A", "spot": "L-34B43A08"}
 """The codes of the quotas for the families A, C, D, H, I, M, R, T and Z, by capacity type."""
 _QUOTA_CODES_BY_GROUP: Final = {
-    "Standard": STANDARD,
+    "Standard": STANDARD_QUOTA_CODES,
     "G and VT": {"on-demand": "L-DB2E81BA", "spot": "L-3819A6DF"},
 }
 """The keys are the names that ``agent.model.vcpu_quotas.quota_group`` gives to the groups of families."""
 
 
-def vcpus(session: AwsSession, code: str) -> int:
+def read_vcpu_quota(session: AwsSession, code: str) -> int:
     """Read the EC2 quota with this code, in vCPUs. Raises ``AwsError``."""
-    with mapped("servicequotas:GetServiceQuota"):
+    with translate_errors("servicequotas:GetServiceQuota"):
         response = session.client("service-quotas").get_service_quota(ServiceCode="ec2", QuotaCode=code)
     return int(response["Quota"]["Value"])
 
 
-def readable_quotas(session: AwsSession) -> dict[str, int]:
+def read_common_quotas(session: AwsSession) -> dict[str, int]:
     """Return the vCPU quotas of the common families, by keys such as ``Standard/spot``.
 
     A quota that does not exist is skipped. After any other ``AwsError``, the quotas that were read so far are returned.
@@ -36,5 +36,5 @@ def readable_quotas(session: AwsSession) -> dict[str, int]:
         for group, codes in _QUOTA_CODES_BY_GROUP.items():
             for capacity_type, code in codes.items():
                 with suppress(Gone):
-                    quotas[f"{group}/{capacity_type}"] = vcpus(session, code)
+                    quotas[f"{group}/{capacity_type}"] = read_vcpu_quota(session, code)
     return quotas

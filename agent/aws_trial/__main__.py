@@ -18,7 +18,7 @@ from agent.aws_trial.account_checks import IDLE_USD_PER_HOUR, make_offer
 from agent.aws_trial.credentials import ask_for_mfa_once, refuse_short_keys
 from agent.aws_trial.errors import TrialError, describe
 from agent.aws_trial.runner import TrialRun
-from agent.aws_trial.state_file import CLONE, Trial, load_trial, removal_command, save_trial
+from agent.aws_trial.state_file import CLONE, TrialState, load_trial, removal_command, save_trial
 from agent.aws_trial.terminate_command import terminate_abandoned
 from agent.aws_trial.terraform import find_terraform
 
@@ -73,7 +73,9 @@ def run_trial(region: str, yes: bool, kubernetes: str, wheel: Path, into: Path) 
             sys.exit("Nothing was created.")
         refuse_short_keys()  # the question may have waited for long
         deadline = datetime.now(UTC).replace(microsecond=0) + LIFE
-        trial = Trial(name, offer.account, region, offer.zone, offer.instance_type, kubernetes, wheel.name, deadline)
+        trial = TrialState(
+            name, offer.account, region, offer.zone, offer.instance_type, kubernetes, wheel.name, deadline
+        )
         folder.mkdir(mode=0o700, parents=True)
         save_trial(folder, trial)
         sys.exit(TrialRun(folder, trial).run(session, wheel))

@@ -2,11 +2,11 @@
 
 from typing import Final, NamedTuple
 
-from agent.aws.errors import AwsError, Gone, NoCredentials, mapped
+from agent.aws.errors import AwsError, Gone, NoCredentials, translate_errors
 from agent.aws.session import AwsSession
-from agent.aws.vcpu_quotas import STANDARD, vcpus
+from agent.aws.vcpu_quotas import STANDARD_QUOTA_CODES, read_vcpu_quota
 from agent.aws_trial.errors import TrialError, describe
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 from agent.preflight.account import vcpu_quotas
 
 VCPUS: Final = 6
@@ -22,7 +22,7 @@ DOWNLOADS_USD: Final = 0.15
 """An estimate for packages and images: about 3 GB through the NAT gateway."""
 
 
-class Offer(NamedTuple):
+class TrialEstimate(NamedTuple):
     """What the user is asked to agree to."""
 
     account: str
@@ -33,12 +33,12 @@ class Offer(NamedTuple):
 
 def identify(session: AwsSession) -> tuple[str, str]:
     """Return the account number and the ARN of the credentials."""
-    with mapped("sts:GetCallerIdentity"):
+    with translate_errors("sts:GetCallerIdentity"):
         caller = session.client("sts").get_caller_identity()
     return caller["Account"], caller["Arn"]
 
 
-def make_offer(session: AwsSession) -> Offer:
+def make_offer(session: AwsSession) -> TrialEstimate:
     """Choose the zone and the type, and describe the trial. Raises ``TrialError`` if the account cannot run it."""
     account, caller = identify(session)
     _check_iam(session)
@@ -54,7 +54,7 @@ Creates  in {zone}: a VPC with a NAT gateway, three IAM roles, a bucket, a contr
          a worker ({WORKER_TYPE}), six nodes ({instance_type}) one after the other, and a baked image with its builder
 Price    about ${hourly_usd:.2f} an hour, and ${DOWNLOADS_USD:.2f} for downloads. Allow 45 minutes.
          These are the prices of us-east-1; other regions cost up to twice as much."""
-    return Offer(account, zone, instance_type, text)
+    return TrialEstimate(account, zone, instance_type, text)
 
 
 def _check_iam(session: AwsSession) -> None:
@@ -64,7 +64,7 @@ def _check_iam(session: AwsSession) -> None:
     docs.aws.amazon.com/STS/latest/APIReference/API_GetSessionToken.html.
     """
     try:
-        with mapped("iam:ListRoles"):
+        with translate_errors("iam:ListRoles"):
             session.client("iam").list_roles(MaxItems=1)
     except NoCredentials as error:
         raise TrialError(
@@ -76,7 +76,7 @@ def _check_iam(session: AwsSession) -> None:
 def _choose_type(session: AwsSession) -> tuple[str, str]:
     """Return an instance type that the account's plan allows, and a description of the plan."""
     try:
-        with mapped("freetier:GetAccountPlanState"):
+        with translate_errors("freetier:GetAccountPlanState"):
             plan = session.client("freetier").get_account_plan_state()["accountPlanType"]
     except Gone:
         return USUAL_TYPE, "none, as in accounts that are older than the Free plan"
@@ -89,18 +89,18 @@ def _choose_type(session: AwsSession) -> tuple[str, str]:
 
 def _check_quota(session: AwsSession) -> str:
     """Return a description of the vCPU quota. Raises ``TrialError`` if it is known to be too small."""
-    code = STANDARD["on-demand"]
+    code = STANDARD_QUOTA_CODES["on-demand"]
     used = vcpu_quotas.in_use(session)["on-demand"]
     try:
-        quota = vcpus(session, code)
+        quota = read_vcpu_quota(session, code)
     except AwsError as error:
         return f"not known; the trial fails unless {VCPUS} vCPUs are free ({describe(error)})"
     description = f"{quota} on-demand vCPUs, of which {used} are in use; the trial needs {VCPUS}"
     if quota - used < VCPUS:
         raise TrialError(
             f"the account's quota is {description}. Ask for more in the Service Quotas console, or run: "
-            f"`aws service-quotas request-service-quota-increase --region {shell(session.region)} "
-            f"--service-code ec2 --quota-code {shell(code)} --desired-value {shell(str(max(32, used + VCPUS)))}`"
+            f"`aws service-quotas request-service-quota-increase --region {shell_quote(session.region)} "
+            f"--service-code ec2 --quota-code {shell_quote(code)} --desired-value {shell_quote(str(max(32, used + VCPUS)))}`"
         )
     return description
 
@@ -117,7 +117,7 @@ def _choose_zone(session: AwsSession, instance_type: str) -> str:
 
 def _zones_offering(session: AwsSession, instance_type: str) -> set[str]:
     paginator = session.client("ec2").get_paginator("describe_instance_type_offerings")
-    with mapped("ec2:DescribeInstanceTypeOfferings"):
+    with translate_errors("ec2:DescribeInstanceTypeOfferings"):
         pages = paginator.paginate(
             LocationType="availability-zone", Filters=[{"Name": "instance-type", "Values": [instance_type]}]
         )

@@ -14,7 +14,7 @@ from typing import Final
 
 import botocore.session
 
-from agent.aws.errors import AwsError, mapped
+from agent.aws.errors import AwsError, translate_errors
 from agent.aws.session import AwsSession
 from agent.aws_trial.errors import TrialError, describe
 from agent.model.times import parse_time
@@ -46,7 +46,7 @@ def ask_for_mfa_once(region: str) -> None:
 
 def _profile_needs_mfa() -> bool:
     """Return whether the profile, or one that it gets its credentials from, assumes a role with an MFA code."""
-    with mapped("session"):
+    with translate_errors("session"):
         session = botocore.session.get_session()
         profiles, name = dict(session.full_config["profiles"]), session.profile or "default"
     while "role_arn" in (profile := profiles.pop(name, {})):

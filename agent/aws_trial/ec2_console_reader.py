@@ -8,9 +8,9 @@ from agent.aws.ec2 import Ec2
 from agent.aws.errors import Invalid, Retryable, Throttled
 from agent.aws.session import AwsSession
 from agent.aws_trial.errors import TrialError, describe
-from agent.aws_trial.instances import Instance, list_instances
-from agent.aws_trial.progress_report import Report
-from agent.aws_trial.step_results import RESULT_MARK, Result, decode_result
+from agent.aws_trial.instances import TrialInstance, list_instances
+from agent.aws_trial.progress_report import TrialReport
+from agent.aws_trial.step_results import RESULT_MARK, StepResult, decode_result
 from agent.model import names
 
 _OUR_LINE: Final = re.compile(r"joinery: ([^\r\n]*)[\r\n]")
@@ -19,11 +19,11 @@ _ROLES: Final = {"control-plane": "control plane", "base": "worker"}
 _ATTACHED_LINES: Final = 60
 
 
-class Consoles:
+class ConsoleReader:
     """Shows each new line of Joinery's scripts once, and collects the results of the steps."""
 
-    def __init__(self, session: AwsSession, cluster: str, report: Report) -> None:
-        self.results: dict[str, Result] = {}
+    def __init__(self, session: AwsSession, cluster: str, report: TrialReport) -> None:
+        self.results: dict[str, StepResult] = {}
         self._session = session
         self._cluster = cluster
         self._report = report
@@ -82,6 +82,6 @@ class Consoles:
                 self._report.progress(str(result))
 
 
-def _name_of(instance: Instance) -> str:
+def _name_of(instance: TrialInstance) -> str:
     bought = f"{'builder' if names.TAG_BAKE in instance.tags else 'node'} {instance.id}"
     return _ROLES.get(instance.tags.get(names.TAG_ROLE, ""), bought)

@@ -36,7 +36,7 @@ def show(text: str) -> None:
         click.echo(text)
 
 
-class Report:
+class TrialReport:
     """The file report.txt in a trial's folder. It is written line by line, so a killed trial has one too."""
 
     def __init__(self, folder: Path) -> None:

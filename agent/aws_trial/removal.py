@@ -10,9 +10,9 @@ from agent.aws.session import AwsSession
 from agent.aws_trial.account_checks import identify
 from agent.aws_trial.errors import TrialError, describe
 from agent.aws_trial.instances import list_instances, terminate_all
-from agent.aws_trial.leftover_resources import KINDS, Kind, delete_resource, list_resources
-from agent.aws_trial.progress_report import Report
-from agent.aws_trial.state_file import Trial
+from agent.aws_trial.leftover_resources import KINDS, ResourceKind, delete_resource, list_resources
+from agent.aws_trial.progress_report import TrialReport
+from agent.aws_trial.state_file import TrialState
 from agent.aws_trial.terraform import Terraform
 from agent.model import names
 
@@ -20,10 +20,10 @@ PAUSES_SECONDS: Final = (5, 30, 90)
 """The waits between attempts. AWS lists a deleted resource for a while, and a NAT gateway takes a minute to go."""
 
 
-class Removal:
+class TrialTeardown:
     """The removal of one trial. It can be repeated at any time."""
 
-    def __init__(self, session: AwsSession, trial: Trial, terraform: Terraform, report: Report) -> None:
+    def __init__(self, session: AwsSession, trial: TrialState, terraform: Terraform, report: TrialReport) -> None:
         self._session = session
         self._trial = trial
         self._terraform = terraform
@@ -81,7 +81,7 @@ class Removal:
         except (AwsError, TrialError, OSError) as error:
             self._report.progress(describe(error))
 
-    def _delete_all(self, kind: Kind) -> None:
+    def _delete_all(self, kind: ResourceKind) -> None:
         for resource in list_resources(self._session, kind, self._trial.name):
             self._report.progress(f"deleting {kind.name} {resource}")
             self._attempt(partial(delete_resource, self._session, kind, resource))

@@ -9,13 +9,13 @@ from typing import Final
 
 from agent import __version__
 from agent.aws.session import AwsSession
-from agent.aws_trial.ec2_console_reader import Consoles
+from agent.aws_trial.ec2_console_reader import ConsoleReader
 from agent.aws_trial.errors import TrialError, describe
-from agent.aws_trial.progress_report import Report, show
-from agent.aws_trial.removal import Removal
-from agent.aws_trial.state_file import Trial, removal_command
-from agent.aws_trial.step_results import STEPS, Result
-from agent.aws_trial.stop_signals import Interruption
+from agent.aws_trial.progress_report import TrialReport, show
+from agent.aws_trial.removal import TrialTeardown
+from agent.aws_trial.state_file import TrialState, removal_command
+from agent.aws_trial.step_results import STEPS, StepResult
+from agent.aws_trial.stop_signals import StopSignalHandler
 from agent.aws_trial.terraform import Terraform
 
 PASSED, FAILED, NOT_REMOVED = 0, 1, 3
@@ -28,13 +28,13 @@ _POLL_SECONDS: Final = 5
 class TrialRun:
     """One run of a trial, or of its removal alone. From its creation on, signals no longer end the process."""
 
-    def __init__(self, folder: Path, trial: Trial) -> None:
+    def __init__(self, folder: Path, trial: TrialState) -> None:
         self._folder = folder
         self._trial = trial
-        self._report = Report(folder)
+        self._report = TrialReport(folder)
         self._terraform = Terraform(folder, self._report)
-        self._interruption = Interruption()
-        self._results: dict[str, Result] = {}
+        self._interruption = StopSignalHandler()
+        self._results: dict[str, StepResult] = {}
 
     def run(self, session: AwsSession, wheel: Path) -> int:
         """Create, test and remove the cluster, and return the exit status."""
@@ -43,7 +43,7 @@ class TrialRun:
             f"\nJoinery {__version__}, Kubernetes {trial.kubernetes_version}, {trial.instance_type} in {trial.zone}, "
             f"cluster {trial.name}, {datetime.now(UTC):%Y-%m-%d}"
         )
-        consoles = Consoles(session, trial.name, self._report)
+        consoles = ConsoleReader(session, trial.name, self._report)
         has_passed = is_removed = False
         try:
             has_passed = (
@@ -76,13 +76,13 @@ class TrialRun:
         began = time.monotonic()
         try:
             message = action()
-            result = Result(step, "ok", round(time.monotonic() - began), message)
+            result = StepResult(step, "ok", round(time.monotonic() - began), message)
         except Exception as error:  # noqa: BLE001 - whatever has failed, the summary must follow
-            result = Result(step, "fail", round(time.monotonic() - began), describe(error))
+            result = StepResult(step, "fail", round(time.monotonic() - began), describe(error))
         self._note(result)
         return result.outcome == "ok"
 
-    def _note(self, result: Result) -> None:
+    def _note(self, result: StepResult) -> None:
         self._results[result.step] = result
         self._report.progress(str(result))
 
@@ -90,14 +90,14 @@ class TrialRun:
         self._terraform.create(session, wheel, self._interruption)
         return "Terraform has created the network, the roles and two machines"
 
-    def _wait_for_boot(self, consoles: Consoles) -> str:
+    def _wait_for_boot(self, consoles: ConsoleReader) -> str:
         def has_booted() -> bool:
             return consoles.has_shown("control plane", "phase=after-init") or bool(consoles.results)
 
         self._watch(consoles, "the control plane's setup", BOOT_MINUTES, has_booted)
         return "the control plane has installed Kubernetes, Flannel, Joinery and a NodePool"
 
-    def _follow_steps(self, consoles: Consoles) -> bool:
+    def _follow_steps(self, consoles: ConsoleReader) -> bool:
         """Wait for the results of the control plane's steps, and return whether all have passed."""
 
         def open_steps() -> list[str]:
@@ -106,11 +106,11 @@ class TrialRun:
         try:
             self._watch(consoles, "the control plane's steps", STEPS_MINUTES, lambda: not open_steps())
         except Exception as error:  # noqa: BLE001 - as in _run_step
-            self._note(Result(next(iter(open_steps()), STEPS[-1]), "fail", None, describe(error)))
+            self._note(StepResult(next(iter(open_steps()), STEPS[-1]), "fail", None, describe(error)))
             return False
         return all(result.outcome == "ok" for result in consoles.results.values())
 
-    def _watch(self, consoles: Consoles, what: str, minutes: int, is_done: Callable[[], bool]) -> None:
+    def _watch(self, consoles: ConsoleReader, what: str, minutes: int, is_done: Callable[[], bool]) -> None:
         """Read the consoles until ``is_done``. Raises ``TrialError`` after so many minutes, or when interrupted."""
         end = time.monotonic() + 60 * minutes
         while not is_done():
@@ -123,13 +123,13 @@ class TrialRun:
     def _remove(self) -> str:
         # A new session finds credentials that the user has renewed meanwhile.
         with closing(AwsSession(self._trial.region)) as session:
-            return Removal(session, self._trial, self._terraform, self._report).run()
+            return TrialTeardown(session, self._trial, self._terraform, self._report).run()
 
-    def _sum_up(self, consoles: Consoles) -> None:
+    def _sum_up(self, consoles: ConsoleReader) -> None:
         results = consoles.results | self._results
         self._report.say("")
         for step in ("create", "boot", *STEPS, "remove"):
-            self._report.say(str(results.get(step, Result(step, "not run"))))
+            self._report.say(str(results.get(step, StepResult(step, "not run"))))
         show(f"\nPlease read the report and send it to Joinery's maintainers, whatever it says: {self._report.path}")
 
     def _warn_of_bill(self) -> None:

@@ -14,7 +14,7 @@ CLONE: Final = Path(__file__).resolve().parents[2]
 RECORD_FILE: Final = "trial.tfvars.json"
 
 
-class Trial(msgspec.Struct, frozen=True):
+class TrialState(msgspec.Struct, frozen=True):
     """One trial: the variable ``trial`` of terraform/trial."""
 
     name: Annotated[str, msgspec.Meta(pattern=r"^trial-[0-9a-f]{12}$")]
@@ -32,15 +32,15 @@ class Trial(msgspec.Struct, frozen=True):
 
 
 class _Variables(msgspec.Struct):
-    trial: Trial
+    trial: TrialState
 
 
-def save_trial(folder: Path, trial: Trial) -> None:
+def save_trial(folder: Path, trial: TrialState) -> None:
     """Write the record into the trial's folder."""
     (folder / RECORD_FILE).write_bytes(msgspec.json.encode(_Variables(trial)))
 
 
-def load_trial(folder: Path) -> Trial:
+def load_trial(folder: Path) -> TrialState:
     """Read the record from the trial's folder. Raises ``TrialError`` if there is no valid one."""
     try:
         return msgspec.json.decode((folder / RECORD_FILE).read_bytes(), type=_Variables).trial

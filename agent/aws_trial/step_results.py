@@ -23,7 +23,7 @@ STEPS: Final = (
 RESULT_MARK: Final = "result="
 
 
-class Result(msgspec.Struct, frozen=True):
+class StepResult(msgspec.Struct, frozen=True):
     """How a step has ended."""
 
     step: str
@@ -36,14 +36,14 @@ class Result(msgspec.Struct, frozen=True):
         return f"{self.outcome:<8}{self.step:<11}{took:>6}  {self.message}".rstrip()
 
 
-def encode_result(result: Result) -> str:
+def encode_result(result: StepResult) -> str:
     """Return the result as one line."""
     return RESULT_MARK + msgspec.json.encode(result).decode()
 
 
-def decode_result(line: str) -> Result | None:
+def decode_result(line: str) -> StepResult | None:
     """Return the result in a line, or None if the line is damaged, as by a kernel message in its middle."""
     try:
-        return msgspec.json.decode(line.removeprefix(RESULT_MARK), type=Result)
+        return msgspec.json.decode(line.removeprefix(RESULT_MARK), type=StepResult)
     except msgspec.DecodeError:
         return None

@@ -9,7 +9,7 @@ from contextlib import suppress
 from agent.aws_trial.errors import TrialError
 
 
-class Interruption:
+class StopSignalHandler:
     """Catches those signals from its creation on."""
 
     def __init__(self) -> None:

@@ -4,16 +4,16 @@ from functools import cache, partial
 
 import click
 
-from agent.aws.left_disks import list_left_disks
+from agent.aws.left_disks import list_retained_volumes
 from agent.aws.session import AwsSession
 from agent.aws_trial.account_checks import identify
 from agent.aws_trial.errors import TrialError
-from agent.aws_trial.instances import Instance, list_instances, terminate_all
+from agent.aws_trial.instances import TrialInstance, list_instances, terminate_all
 from agent.aws_trial.leftover_resources import BAKED_KINDS, delete_resource, list_resources
-from agent.core.lifecycle.left_disks import describe
+from agent.core.lifecycle.retained_volumes import describe
 from agent.model import names
-from agent.model.commands import delete_machine, kubectl
-from agent.model.user_messages import wrapped
+from agent.model.commands import delete_node_command, kubectl
+from agent.model.user_messages import wrap_message
 
 
 def terminate_abandoned(session: AwsSession, cluster: str) -> None:
@@ -26,7 +26,7 @@ def terminate_abandoned(session: AwsSession, cluster: str) -> None:
         raise TrialError(
             f"{place} still has a control plane, which would launch new nodes. "
             f"To remove them, run on {running[0]}: {pools}, and then: "
-            f"{delete_machine('nodes', '-l', names.NODEPOOL)}"
+            f"{delete_node_command('nodes', '-l', names.NODEPOOL)}"
         )
     tags = {names.TAG_CLUSTER: cluster, names.TAG_MANAGED: "true"}
     say_once = cache(lambda what: click.echo(f"Waiting for {what}"))
@@ -39,8 +39,8 @@ def terminate_abandoned(session: AwsSession, cluster: str) -> None:
         if click.confirm("Terminate them without a drain, and lose the data on all disks that Joinery has not kept?"):
             terminate_all(session, find, say_once)
     _delete_baked_images(session, cluster)
-    for disk in list_left_disks(session, cluster):
-        click.echo("\n".join(wrapped("; ".join(describe(disk, session.region)), None)))
+    for disk in list_retained_volumes(session, cluster):
+        click.echo("\n".join(wrap_message("; ".join(describe(disk, session.region)), None)))
     if left := _list_nodes(session, tags):
         raise TrialError(f"these instances still cost money: {', '.join(one.id for one in left)}")
     click.echo(f"Joinery has no instance of {place}.")
@@ -58,7 +58,7 @@ def _delete_baked_images(session: AwsSession, cluster: str) -> None:
             delete_resource(session, kind, one)
 
 
-def _list_nodes(session: AwsSession, tags: dict[str, str]) -> list[Instance]:
+def _list_nodes(session: AwsSession, tags: dict[str, str]) -> list[TrialInstance]:
     """Return the instances with these tags that Joinery has launched."""
     found = list_instances(session, tags)
     return [one for one in found if names.TAG_CLUSTER_UID in one.tags and names.TAG_ROLE not in one.tags]

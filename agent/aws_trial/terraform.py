@@ -14,9 +14,9 @@ from typing import Final
 from agent.aws.session import AwsSession
 from agent.aws_trial.credentials import lending_credentials
 from agent.aws_trial.errors import TrialError
-from agent.aws_trial.progress_report import Report
+from agent.aws_trial.progress_report import TrialReport
 from agent.aws_trial.state_file import CLONE, RECORD_FILE
-from agent.aws_trial.stop_signals import Interruption
+from agent.aws_trial.stop_signals import StopSignalHandler
 
 PATIENCE_SECONDS: Final = 1500
 """How long one command may run. The provider itself repeats a launch without capacity for almost an hour."""
@@ -38,14 +38,14 @@ def find_terraform() -> str:
 class Terraform:
     """The configuration and state in a trial's folder. A command that fails raises ``TrialError``."""
 
-    def __init__(self, folder: Path, report: Report) -> None:
+    def __init__(self, folder: Path, report: TrialReport) -> None:
         self._copy = folder / "terraform"
         self._root = self._copy / "trial"
         self._report = report
         # The Terraform of a killed trial may still hold the lock.
         self._options = ("-auto-approve", "-lock-timeout=10m", f"-var-file={folder / RECORD_FILE}")
 
-    def create(self, session: AwsSession, wheel: Path, interruption: Interruption) -> None:
+    def create(self, session: AwsSession, wheel: Path, interruption: StopSignalHandler) -> None:
         """Create the cluster. Modules and wheel are copied, so that the removal works whatever becomes of them."""
         states = shutil.ignore_patterns(".terraform*", "*.tfstate*")
         for part in ("modules", "trial"):
@@ -66,7 +66,7 @@ class Terraform:
         shutil.rmtree(self._copy, ignore_errors=True)
 
     def _run(
-        self, environment: Mapping[str, str], verb: str, *options: str, interruption: Interruption | None = None
+        self, environment: Mapping[str, str], verb: str, *options: str, interruption: StopSignalHandler | None = None
     ) -> None:
         self._report.progress(f"terraform {verb}")
         log = self._copy / f"{verb}.log"

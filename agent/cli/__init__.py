@@ -105,7 +105,7 @@ SECTIONS: Final = {
 A summary repeats the first sentence of the command's docstring, so that `--help` needs no imports. A test checks that
 the two are equal.
 """
-HIDDEN: Final = {"notify": "notify", "credentials": "install", "scheduler-config": "scheduler_config"}
+HIDDEN_COMMANDS: Final = {"notify": "notify", "credentials": "install", "scheduler-config": "scheduler_config"}
 """The commands that only systemd runs, each with its module. `--help` leaves them out."""
 
 
@@ -114,7 +114,7 @@ def _modules_by_command() -> dict[str, str]:
     for commands in SECTIONS.values():
         for name, (module, _summary) in commands.items():
             modules[name] = module
-    return modules | HIDDEN
+    return modules | HIDDEN_COMMANDS
 
 
 MODULES: Final = _modules_by_command()
@@ -141,7 +141,7 @@ def _blocking_import(package: str) -> Iterator[None]:
             del modules[package]
 
 
-class Commands(click.Group):
+class LazyCommandGroup(click.Group):
     """The root command group, which imports each command on demand."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's signature
@@ -174,7 +174,7 @@ class Commands(click.Group):
         if is_unknown_command and not ctx.resilient_parsing:
             from agent.manifests.validation.did_you_mean import similar  # noqa: PLC0415 - only a mistyped command needs it
 
-            suggestion = similar(name, MODULES.keys() - HIDDEN.keys())
+            suggestion = similar(name, MODULES.keys() - HIDDEN_COMMANDS.keys())
             if suggestion:
                 ctx.fail(f"No such command {name!r}. Did you mean {suggestion!r}?")
         return super().resolve_command(ctx, args)
@@ -204,10 +204,10 @@ class Commands(click.Group):
             try:
                 result = super().invoke(ctx)
             except click.ClickException as error:
-                from agent.cli.kubeconfig_options import with_context  # noqa: PLC0415 - `--help` does not need it
+                from agent.cli.kubeconfig_options import format_suggested_commands  # noqa: PLC0415 - `--help` does not need it
 
                 # Changed in place, because the error must keep its class and exit code.
-                error.message = with_context(error.message)  # type: ignore[misc]
+                error.message = format_suggested_commands(error.message)  # type: ignore[misc]
                 raise
             sys.stdout.flush()
             return result
@@ -244,9 +244,9 @@ def _reporting_write_errors() -> Iterator[None]:
             raise
         # Python flushes the remaining output at exit, which would fail again.
         sys.stdout = _open_devnull()
-        from agent.model.reasons import system_reason  # noqa: PLC0415 - hardly any command needs it
+        from agent.model.reasons import describe_os_error  # noqa: PLC0415 - hardly any command needs it
 
-        raise click.ClickException(f"the output could not be written: {system_reason(error)}") from error
+        raise click.ClickException(f"the output could not be written: {describe_os_error(error)}") from error
 
 
 def _forgot_filename_option(command: click.Command, message: str) -> bool:
@@ -261,7 +261,7 @@ def _open_devnull() -> TextIO:
 
 
 @click.group(
-    cls=Commands,
+    cls=LazyCommandGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="Messages name pages of the manual. On a control-plane node, these are in /opt/joinery/docs.",
 )

@@ -8,21 +8,21 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from agent.cli.kubeconfig_options import PLACES, cluster_options
+from agent.cli.kubeconfig_options import DEFAULT_KUBECONFIGS, cluster_options
 from agent.kube.errors import KubeError
 
 # Each decorator adds --kubeconfig and --context to a command. The two differ only in their help text.
 kubeconfig_option = cluster_options(
-    f"An administrator's kubeconfig.  [default: $KUBECONFIG, {', '.join(PLACES)}]",
-    default_path=lambda _arguments: admin_kubeconfig(None),
+    f"An administrator's kubeconfig.  [default: $KUBECONFIG, {', '.join(DEFAULT_KUBECONFIGS)}]",
+    default_path=lambda _arguments: find_admin_kubeconfig(None),
 )
 reader_kubeconfig_option = cluster_options(
     "A kubeconfig that may read the cluster. Only that cluster's daemon is asked.",
-    default_path=lambda _arguments: admin_kubeconfig(None),
+    default_path=lambda _arguments: find_admin_kubeconfig(None),
 )
 
 
-def admin_kubeconfig(explicit_path: str | None, default_paths: Sequence[str] = PLACES) -> str:
+def find_admin_kubeconfig(explicit_path: str | None, default_paths: Sequence[str] = DEFAULT_KUBECONFIGS) -> str:
     """Return ``explicit_path`` if it is given, else $KUBECONFIG, else the first of ``default_paths`` that exists.
 
     Raises:

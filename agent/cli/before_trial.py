@@ -13,25 +13,25 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.aws.session import AwsSession
-from agent.cli.planning.input_and_result import say
+from agent.cli.planning.input_and_result import show_notes
 from agent.cli.planning.without_daemon import read_cluster
 from agent.cli.preflight_output import run_checks, show_failures
-from agent.cli.printing import show, tell
+from agent.cli.printing import print_messages, print_note
 from agent.cli.progress import progress
-from agent.cli.published_status import published
+from agent.cli.published_status import read_published_status
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
-from agent.kube.installation.object_kinds import items, read
+from agent.kube.installation.object_kinds import list_items, read_object
 from agent.manifests import parse_node_class, parse_node_pool
 from agent.model.kubernetes import Condition, Meta, NodePool
 from agent.model.plan import Snapshot
-from agent.model.reasons import count
-from agent.model.user_messages import Message, printable
+from agent.model.reasons import pluralize
+from agent.model.user_messages import UserMessage, printable
 from agent.report.problems.missing_leader import START
 from agent.report.status.leader_status import LeaderStatus
 from agent.settings import Settings
-from agent.try_node.instance_choice import TrialError
+from agent.try_node.instance_choice import TrialSetupError
 
 CATCH_UP_SECONDS: Final = 120.0
 """How long to wait for the daemon to notice a new NodePool or new permissions. It polls AWS every minute."""
@@ -52,9 +52,9 @@ def wait_until_ready(api: KubeApi, settings: Settings, pool_name: str) -> None:
     has_announced_wait = False
     while True:
         pool = _read_pool(api, pool_name)
-        leader = published(api, settings.namespace)
+        leader = read_published_status(api, settings.namespace)
         if leader.unled:
-            raise TrialError(f"{leader.unled}; {START}")
+            raise TrialSetupError(f"{leader.unled}; {START}")
 
         pending_evaluation = _pending_evaluation(api, pool)
         waited_seconds = time.monotonic() - started_at
@@ -64,19 +64,19 @@ def wait_until_ready(api: KubeApi, settings: Settings, pool_name: str) -> None:
 
         if waited_seconds > CATCH_UP_SECONDS:
             if pending_evaluation:
-                raise TrialError(f"{pending_evaluation}; see: `joinery status`")
+                raise TrialSetupError(f"{pending_evaluation}; see: `joinery status`")
             return  # go on to the preflight checks, which test the access to AWS
         if waited_seconds > _ANNOUNCE_WAIT_AFTER_SECONDS and not has_announced_wait:
-            tell(f"Waiting, because {wait_reason}. With new rights or a new pool, that takes up to a minute.")
+            print_note(f"Waiting, because {wait_reason}. With new rights or a new pool, that takes up to a minute.")
             has_announced_wait = True
         time.sleep(1)
 
 
 def _read_pool(api: KubeApi, name: str) -> NodePool:
-    manifests = {manifest["metadata"]["name"]: manifest for manifest in items(api, api_paths.node_pools())}
+    manifests = {manifest["metadata"]["name"]: manifest for manifest in list_items(api, api_paths.node_pools())}
     if name not in manifests:
         hint = f"there are: {', '.join(sorted(manifests))}" if manifests else "create one with kubectl apply"
-        raise TrialError(f"there is no NodePool {name}; {hint}")
+        raise TrialSetupError(f"there is no NodePool {name}; {hint}")
     return parse_node_pool(manifests[name])
 
 
@@ -85,7 +85,7 @@ def _pending_evaluation(api: KubeApi, pool: NodePool) -> str:
     # Waiting does not fix an invalid or missing manifest.
     if pool.faults:
         return ""
-    class_manifest = read(api, api_paths.node_classes(pool.node_class))
+    class_manifest = read_object(api, api_paths.node_classes(pool.node_class))
     if class_manifest is None:
         return ""
     node_class = parse_node_class(class_manifest)
@@ -139,28 +139,28 @@ def check_installation(
 
     failure_count = sum(finding.level == "fail" for finding in findings)
     warning_count = sum(finding.level == "warn" for finding in findings)
-    failed_checks = count(failure_count, "check") if failure_count else "no check"
+    failed_checks = pluralize(failure_count, "check") if failure_count else "no check"
     summary = f"{failed_checks} of the installation failed"
     if warning_count:
-        summary += f", and there {'is' if warning_count == 1 else 'are'} {count(warning_count, 'warning')}"
-    show([Message.of("", title=summary, advice="`joinery check`" if warning_count else "")])
+        summary += f", and there {'is' if warning_count == 1 else 'are'} {pluralize(warning_count, 'warning')}"
+    print_messages([UserMessage.of("", title=summary, advice="`joinery check`" if warning_count else "")])
     return failure_count == 0
 
 
 def trial_snapshot(settings_path: str, kubeconfig: str | None, pool_name: str) -> tuple[Snapshot, NodePool]:
     """Return a snapshot (the cluster's objects and the region's prices), and the named NodePool from it.
 
-    Raises ``TrialError`` if the region's instance types cannot be read, or if the NodePool has been deleted.
+    Raises ``TrialSetupError`` if the region's instance types cannot be read, or if the NodePool has been deleted.
     """
     reading = read_cluster(settings_path, kubeconfig)
     # ``provided`` is the list of instance types that ships with Joinery. It is a fallback for estimates only.
     if reading.provided is not None:
-        raise TrialError("; ".join(reading.notes))
-    say([*reading.notes, *reading.published.version_note()])
+        raise TrialSetupError("; ".join(reading.notes))
+    show_notes([*reading.notes, *reading.published.version_note()])
 
     # The NodeClaim's name is derived from the seed, so each trial needs a new one.
     snapshot = replace(reading.with_refusals, now=utc_now(), seed=secrets.token_hex())
     for pool in snapshot.pools:
         if pool.name == pool_name:
             return snapshot, pool
-    raise TrialError(f"NodePool {pool_name} is gone")
+    raise TrialSetupError(f"NodePool {pool_name} is gone")

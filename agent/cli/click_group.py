@@ -5,7 +5,7 @@ import click
 _UNLIMITED_LENGTH = 10**6
 
 
-class Group(click.Group):
+class FullSummaryGroup(click.Group):
     """A group that does not shorten its commands' summaries. Use it as ``@click.group(cls=Group)``."""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

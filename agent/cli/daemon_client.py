@@ -11,14 +11,14 @@ from pathlib import Path
 
 from agent.cli.options import SETTINGS
 from agent.kube.kubeconfigs.context import context_of
-from agent.report.serving.status_client import Unanswered, ask, listen_address
+from agent.report.serving.status_client import DaemonUnreachable, ask, listen_address
 
 NO_DAEMON_HERE = "this is not the daemon's machine"
 _LOCAL_ADMIN_KUBECONFIG = "/etc/kubernetes/admin.conf"
 """kubeadm's kubeconfig on a control-plane node. It belongs to the same cluster as the daemon on that node."""
 
 
-def ask_own_daemon(url_path: str, settings_path: str, kubeconfig: str | None, address: str | None = None) -> bytes:
+def request_from_daemon(url_path: str, settings_path: str, kubeconfig: str | None, address: str | None = None) -> bytes:
     """Request ``url_path`` from the daemon, and return the response's body.
 
     Args:
@@ -37,17 +37,17 @@ def ask_own_daemon(url_path: str, settings_path: str, kubeconfig: str | None, ad
         kubeconfig = kubeconfig or os.environ.get("KUBECONFIG")
 
     if address is None and settings_path != SETTINGS and not _is_readable_file(settings_path):
-        raise Unanswered(f"there is no readable file {settings_path}, so no daemon is asked")
+        raise DaemonUnreachable(f"there is no readable file {settings_path}, so no daemon is asked")
     # Another computer may have a tunnel at the default address. That is tried only if no kubeconfig was chosen.
     if is_other_computer and kubeconfig:
-        raise Unanswered(NO_DAEMON_HERE)
+        raise DaemonUnreachable(NO_DAEMON_HERE)
 
     address = address or listen_address(settings_path)
     try:
         body = ask(address, url_path)
-    except Unanswered:
+    except DaemonUnreachable:
         if is_other_computer:
-            raise Unanswered(NO_DAEMON_HERE) from None
+            raise DaemonUnreachable(NO_DAEMON_HERE) from None
         raise
     if kubeconfig:
         _check_same_cluster(address, kubeconfig)
@@ -59,17 +59,17 @@ def _is_readable_file(path: str) -> bool:
 
 
 def _check_same_cluster(address: str, kubeconfig: str) -> None:
-    """Raise ``Unanswered`` unless the daemon at this address belongs to the kubeconfig's cluster."""
+    """Raise ``DaemonUnreachable`` unless the daemon at this address belongs to the kubeconfig's cluster."""
     context = context_of(kubeconfig)
     description = f"context {context} of {kubeconfig}" if context else kubeconfig
     daemon_cluster_uid = ask(address, "/api/v1/cluster").decode(errors="replace")
     if daemon_cluster_uid != _cluster_uid(kubeconfig, description):
-        raise Unanswered(f"the daemon at {address} is of another cluster than {description}")
+        raise DaemonUnreachable(f"the daemon at {address} is of another cluster than {description}")
 
 
 @cache
 def _cluster_uid(kubeconfig: str, description: str) -> str:
-    """Return the UID of the namespace kube-system, which identifies a cluster. Raises ``Unanswered``.
+    """Return the UID of the namespace kube-system, which identifies a cluster. Raises ``DaemonUnreachable``.
 
     ``description`` names the kubeconfig in the error. It also keeps the cached results of different contexts apart.
     """
@@ -81,4 +81,6 @@ def _cluster_uid(kubeconfig: str, description: str) -> str:
         with KubeApi.from_kubeconfig(kubeconfig, patience_seconds=0) as api:
             return uid_of_cluster(api)
     except KubeError as error:
-        raise Unanswered(f"the daemon may be of another cluster than {description}, which cannot be asked") from error
+        raise DaemonUnreachable(
+            f"the daemon may be of another cluster than {description}, which cannot be asked"
+        ) from error

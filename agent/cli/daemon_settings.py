@@ -13,17 +13,17 @@ import os
 import click
 from msgspec.structs import replace
 
-from agent.cli.admin_kubeconfig import admin_kubeconfig
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig
 from agent.cli.once_per_command import once_per_command
 from agent.cli.options import SETTINGS
-from agent.cli.printing import tell
-from agent.cli.published_status import published
+from agent.cli.printing import print_note
+from agent.cli.published_status import read_published_status
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import Denied, KubeError
 from agent.kube.installation.install import is_hand_over_granted, serves_admission_policies
-from agent.kube.installation.recorded_settings import Recorded, read_settings
-from agent.model.plan import Cluster, DecisionSettings, Snapshot
+from agent.kube.installation.recorded_settings import RecordedSettings, read_settings
+from agent.model.plan import ClusterIdentity, DecisionSettings, Snapshot
 from agent.settings import Settings, SettingsError, load
 
 _INSTALL_COMMAND = "`joinery install USER@HOST`"
@@ -36,20 +36,20 @@ class NoSettings(SettingsError):  # noqa: N818 - a state, not an error
         super().__init__([f"{SETTINGS} cannot be read on this computer, and {cluster_problem}"])
 
 
-def has_file(path: str) -> bool:
+def uses_settings_file(path: str) -> bool:
     """Return whether the settings come from a file: one that the user has named, or a readable default one."""
     return path != SETTINGS or os.access(path, os.R_OK)
 
 
 def load_settings(path: str, kubeconfig: str | None) -> Settings:
-    """Return the daemon's settings, from the file if ``has_file`` is true, and otherwise from the cluster's copy.
+    """Return the daemon's settings, from the file if ``uses_settings_file`` is true, and otherwise from the cluster's copy.
 
     Raises ``NoSettings`` if there are none, another ``SettingsError`` if they are invalid, or ``KubeError``.
     """
-    return load(path) if has_file(path) else recorded_settings(kubeconfig).settings
+    return load(path) if uses_settings_file(path) else load_recorded_settings(kubeconfig).settings
 
 
-def known_settings(path: str, kubeconfig: str | None) -> Settings | None:
+def load_settings_if_any(path: str, kubeconfig: str | None) -> Settings | None:
     """Like ``load_settings``, but return None if there are no settings, as before an installation."""
     if path != SETTINGS and not os.access(path, os.F_OK):
         return None
@@ -59,7 +59,7 @@ def known_settings(path: str, kubeconfig: str | None) -> Settings | None:
         return None
 
 
-def recorded_settings(kubeconfig: str | None) -> Recorded:
+def load_recorded_settings(kubeconfig: str | None) -> RecordedSettings:
     """Return the cluster's copy of the settings, which is read once per command. Raises like ``load_settings``.
 
     Prints a note if the leading daemon runs with different settings.
@@ -67,23 +67,23 @@ def recorded_settings(kubeconfig: str | None) -> Recorded:
     return once_per_command("settings", lambda: _fetch_recorded_settings(kubeconfig))
 
 
-def _fetch_recorded_settings(kubeconfig: str | None) -> Recorded:
-    with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+def _fetch_recorded_settings(kubeconfig: str | None) -> RecordedSettings:
+    with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
         try:
             recorded = read_settings(api)
         except Denied as error:
             raise NoSettings(f"neither can the cluster's copy: {error}") from error
         if recorded is None:
             raise NoSettings(f"the cluster has no copy; to install or upgrade Joinery: {_INSTALL_COMMAND}")
-        leader_status = published(api, recorded.settings.namespace).status
+        leader_status = read_published_status(api, recorded.settings.namespace).status
 
     if leader_status is not None and leader_status.settings_digest != recorded.digest:
         mismatch = "the daemon runs with other settings than the cluster's copy, by which this command goes"
-        tell(f"note: {mismatch}; to make them the same: {_INSTALL_COMMAND}")
+        print_note(f"note: {mismatch}; to make them the same: {_INSTALL_COMMAND}")
     return recorded
 
 
-def settings_in(path: str) -> DecisionSettings | None:
+def read_decision_settings(path: str) -> DecisionSettings | None:
     """Return the file's settings for decisions, or None if it is unreadable. Raises ``ClickException`` if invalid."""
     if not os.access(path, os.R_OK):
         return None
@@ -93,7 +93,7 @@ def settings_in(path: str) -> DecisionSettings | None:
         raise click.ClickException(str(error)) from error
 
 
-def copied_settings(api: KubeApi) -> Settings | None:
+def read_settings_copy(api: KubeApi) -> Settings | None:
     """Return the cluster's copy of the settings; None if it is missing, forbidden or invalid. Raises ``KubeError``."""
     try:
         recorded = read_settings(api)
@@ -102,7 +102,7 @@ def copied_settings(api: KubeApi) -> Settings | None:
     return recorded.settings if recorded is not None else None
 
 
-def cluster_settings(api: KubeApi, path: str) -> tuple[Snapshot, str]:
+def build_empty_snapshot(api: KubeApi, path: str) -> tuple[Snapshot, str]:
     """Return an empty snapshot with the daemon's settings, to which the caller adds the cluster's objects.
 
     The second result is a note for the user if default settings had to be assumed, or else "". Raises ``KubeError``.
@@ -117,29 +117,29 @@ def cluster_settings(api: KubeApi, path: str) -> tuple[Snapshot, str]:
     # If unknown, assume what install.sh would choose: hand-overs if the cluster has ValidatingAdmissionPolicies.
     may_hand_over = serves_admission_policies(api) if is_granted is None else is_granted
 
-    settings = settings_in(path)
-    if settings is None and (cluster_copy := copied_settings(api)) is not None:
+    settings = read_decision_settings(path)
+    if settings is None and (cluster_copy := read_settings_copy(api)) is not None:
         settings = cluster_copy.for_decisions
     if settings is not None:
         # The permission counts as missing only if the settings need it.
         may_patch_pods = may_hand_over or not settings.hand_over
-        return Snapshot(utc_now(), Cluster("", ""), settings, may_patch_pods=may_patch_pods), ""
+        return Snapshot(utc_now(), ClusterIdentity("", ""), settings, may_patch_pods=may_patch_pods), ""
 
     hand_overs = f"{'with' if may_hand_over else 'without'} hand-overs"
     if is_granted is None:
         note = f"{why_unknown}, so this assumes a new installation's settings, {hand_overs}"
     else:
         note = f"{path} cannot be read here, so this assumes default settings, {hand_overs} as the daemon's rights show"
-    return Snapshot(utc_now(), Cluster("", ""), DecisionSettings(hand_over=may_hand_over)), note
+    return Snapshot(utc_now(), ClusterIdentity("", ""), DecisionSettings(hand_over=may_hand_over)), note
 
 
-def with_cluster_settings(snapshot: Snapshot, path: str, kubeconfig: str | None) -> Snapshot:
+def with_cluster_hand_over_setting(snapshot: Snapshot, path: str, kubeconfig: str | None) -> Snapshot:
     """Return the snapshot with the setting handOver taken from the cluster, unless the settings file is readable."""
     if os.access(path, os.R_OK):
         return snapshot
     try:
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-            from_cluster, _note = cluster_settings(api, path)
+        with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
+            from_cluster, _note = build_empty_snapshot(api, path)
     except KubeError as error:
         raise click.ClickException(str(error)) from error
     settings = replace(snapshot.settings, hand_over=from_cluster.settings.hand_over)

@@ -14,12 +14,12 @@ from typing import Final
 import click
 
 from agent.cli.options import STDIN
-from agent.cli.printing import tell
+from agent.cli.printing import print_note
 from agent.input_size_limit import read_limited, read_stream
-from agent.manifests import Document, Documents, is_surely_valid_class, load_documents
-from agent.manifests.validation.error_messages import Fault
-from agent.manifests.validation.yaml_parser import TextError, decode_text
-from agent.model.reasons import system_reason
+from agent.manifests import ParsedFile, YamlDocument, is_surely_valid_class, load_documents
+from agent.manifests.validation.error_messages import ManifestError
+from agent.manifests.validation.yaml_parser import YamlSyntaxError, decode_text
+from agent.model.reasons import describe_os_error
 
 _SUFFIXES: Final = (".yaml", ".yml", ".json")
 _MAX_NAMES_IN_NOTE: Final = 8
@@ -30,15 +30,15 @@ _FIELD_AT_ANY_LEVEL: Final = re.compile(rf"\b({'|'.join(_OBJECT_FIELDS)})[\"']? 
 """Matches one of these fields as any key in YAML or JSON."""
 
 
-def expand_folders(
-    files: Iterable[str], *other_files: str | None, also: Callable[[str], bool] = lambda _file: False
+def expand_directories(
+    files: Iterable[str], *other_files: str | None, also_include: Callable[[str], bool] = lambda _file: False
 ) -> tuple[str, ...]:
     """Return the paths in ``files``, with each directory replaced by the manifests in it.
 
     Args:
         files: The values of -f.
         *other_files: The command's other file arguments. They are only validated, not returned.
-        also: Returns True for a file in a directory that should be read although it has no Kubernetes objects.
+        also_include: Returns True for a file in a directory that should be read although it has no Kubernetes objects.
 
     Raises:
         click.UsageError: standard input is named twice, or a name is empty.
@@ -52,7 +52,7 @@ def expand_folders(
 
     expanded: list[str] = []
     for path in paths:
-        expanded.extend(_expand_directory(path, also))
+        expanded.extend(_expand_directory(path, also_include))
     return tuple(expanded)
 
 
@@ -69,7 +69,7 @@ def _expand_directory(argument: str, is_also_wanted: Callable[[str], bool]) -> l
     skipped_directories = [path.name for path in subdirectories if any(map(_is_yaml_or_json, path.rglob("*")))]
     if skipped_directories:
         listed = _shortened_list(skipped_directories)
-        tell(f"note: {argument}: the manifests in its subfolders are not read ({listed}); name each with -f")
+        print_note(f"note: {argument}: the manifests in its subfolders are not read ({listed}); name each with -f")
 
     manifests = []
     skipped_files = []
@@ -79,7 +79,9 @@ def _expand_directory(argument: str, is_also_wanted: Callable[[str], bool]) -> l
         else:
             skipped_files.append(path.name)
     if skipped_files:
-        tell(f"note: {argument}: files without Kubernetes objects are not read ({_shortened_list(skipped_files)})")
+        print_note(
+            f"note: {argument}: files without Kubernetes objects are not read ({_shortened_list(skipped_files)})"
+        )
 
     # A directory without manifests is passed on, so that ``read_documents`` reports it.
     return manifests or [argument]
@@ -125,7 +127,7 @@ def _is_yaml_or_json(path: Path) -> bool:
     return path.suffix.lower() in _SUFFIXES and path.is_file()
 
 
-def read_documents(file: str) -> Documents:
+def read_documents(file: str) -> ParsedFile:
     """Read one file and parse its documents; ``-`` is standard input.
 
     Raises:
@@ -142,12 +144,12 @@ def read_text(file: str) -> str:
         data = read_stream(sys.stdin.buffer) if file == STDIN else read_limited(Path(file))
         return decode_text(data)
     except OSError as error:
-        raise click.ClickException(f"{file}: cannot be read: {system_reason(error)}") from error
-    except TextError as error:
+        raise click.ClickException(f"{file}: cannot be read: {describe_os_error(error)}") from error
+    except YamlSyntaxError as error:
         raise click.ClickException(f"{file}: {error}") from error
 
 
-def unusable_class_faults(documents: Iterable[Document], *, attested: bool = False) -> Iterable[Fault]:
+def find_unusable_node_classes(documents: Iterable[YamlDocument], *, attested: bool = False) -> Iterable[ManifestError]:
     """Return errors for the EC2NodeClasses that pass schema validation, but that the daemon still could not use.
 
     ``attested`` means that the setting ``admission`` requires new instances to prove their EC2 identity.
@@ -156,6 +158,6 @@ def unusable_class_faults(documents: Iterable[Document], *, attested: bool = Fal
     classes_to_check = [document for document in classes if not is_surely_valid_class(document.obj)]
     if not classes_to_check:
         return ()
-    from agent.join.nodeclass_readiness import node_class_faults  # noqa: PLC0415 - slow, because it loads the AWS client
+    from agent.join.nodeclass_readiness import find_nodeclass_errors  # noqa: PLC0415 - slow, because it loads the AWS client
 
-    return node_class_faults(classes_to_check, attested=attested)
+    return find_nodeclass_errors(classes_to_check, attested=attested)

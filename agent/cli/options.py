@@ -74,7 +74,7 @@ def _parse_days_and_duration(text: str) -> timedelta:
     return timedelta(days=int(days), seconds=parse_duration(remainder or "0"))
 
 
-def objects(
+def parse_object_references(
     _context: click.Context, _parameter: click.Parameter, values: tuple[str, ...]
 ) -> tuple[tuple[str, str], ...]:
     """Parse KIND/NAME values into (kind, name), with the kind in lower case and singular. This is a click callback."""

@@ -13,26 +13,26 @@ from msgspec.structs import replace
 
 from agent import wire
 from agent.cli.kubeconfig_options import echo
-from agent.cli.printing import show
+from agent.cli.printing import print_messages
 from agent.core.decide import decide
-from agent.core.disruption.deleted_nodeclaims import CALLED_OFF
-from agent.core.disruption.methods.drift import Drifted
-from agent.core.disruption_blockers.blocking_rules import HoldKind, holds
+from agent.core.disruption.deleted_nodeclaims import UNDONE_BY_JOINERY
+from agent.core.disruption.methods.drift import DriftMethod
+from agent.core.disruption_blockers.blocking_rules import BlockerKind, find_blockers
 from agent.core.disruption_blockers.candidates import as_candidate
-from agent.core.forecast.effects_on_workloads import answers
+from agent.core.forecast.effects_on_workloads import assess_workloads
 from agent.core.state.cluster import ClusterState
-from agent.core.state.leaving_nodes import marked_reason
+from agent.core.state.node_disruptions import read_disruption_reason
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import Conflict
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim
 from agent.model.plan import Snapshot
-from agent.model.user_messages import Message, shell
+from agent.model.user_messages import UserMessage, shell_quote
 from agent.report.plans import workloads_table
 
 _BLOCKERS_NEEDING_USER_ACTION: Final = frozenset(
-    {HoldKind.ANNOTATION, HoldKind.DATA, HoldKind.LOST_TAG, HoldKind.NO_CONTROLLER}
+    {BlockerKind.ANNOTATION, BlockerKind.DATA, BlockerKind.LOST_TAG, BlockerKind.NO_CONTROLLER}
 )
 """The disruption blockers that do not end by themselves.
 
@@ -40,24 +40,24 @@ The request is rejected for such a node. Otherwise it would take effect some day
 """
 
 
-def request(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node], *, dry_run: bool) -> bool:
+def request_replacement(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node], *, dry_run: bool) -> bool:
     """Ask the daemon to replace the nodes, and print what will happen. Return False if any node was rejected."""
     cluster = ClusterState.of(snapshot)
     claims_by_node: dict[str, NodeClaim] = {}
-    rejections: list[Message] = []
+    rejections: list[UserMessage] = []
     for node in nodes:
         claim = cluster.claim_of(node.name)
         rejection = _rejection_reason(cluster, claim, node)
         if rejection:
-            rejections.append(Message.of(rejection, title=f"node {node.name} stays as it is", level="fail"))
-        elif claim is not None and claim.is_leaving:
+            rejections.append(UserMessage.of(rejection, title=f"node {node.name} stays as it is", level="fail"))
+        elif claim is not None and claim.is_being_removed:
             echo(f"node {node.name} is being replaced already")
         elif claim is not None:
             claims_by_node[node.name] = claim
 
-    forecasts = answers(snapshot, lambda pod: pod.node_name in claims_by_node)
-    warnings = [Message.of(line, level="warn") for line in workloads_table.warnings(forecasts)]
-    show([*rejections, *warnings], err=True)
+    forecasts = assess_workloads(snapshot, lambda pod: pod.node_name in claims_by_node)
+    warnings = [UserMessage.of(line, level="warn") for line in workloads_table.downtime_warnings(forecasts)]
+    print_messages([*rejections, *warnings], err=True)
 
     delays_by_node = _predict_delays(snapshot, list(claims_by_node.values()))
     for name, claim in claims_by_node.items():
@@ -68,8 +68,8 @@ def request(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node], *, dry_run:
 
     if claims_by_node and not dry_run:
         node_names = list(claims_by_node)
-        echo(f"To call that off: `joinery replace --undo {shell(*node_names)}`")
-        echo(f"Next: `joinery explain node/{shell(node_names[0])}`")
+        echo(f"To call that off: `joinery replace --undo {shell_quote(*node_names)}`")
+        echo(f"Next: `joinery explain node/{shell_quote(node_names[0])}`")
     return not rejections
 
 
@@ -78,10 +78,10 @@ def _rejection_reason(cluster: ClusterState, claim: NodeClaim | None, node: Node
     pool = cluster.pool_of(claim) if claim is not None else None
     if claim is None or pool is None:
         missing_kind = "NodeClaim" if claim is None else "NodePool"
-        return f"it has no {missing_kind}, so nothing could replace it; see: `joinery explain node/{shell(node.name)}`"
+        return f"it has no {missing_kind}, so nothing could replace it; see: `joinery explain node/{shell_quote(node.name)}`"
 
     candidate = as_candidate(cluster, claim, node, pool)
-    for blocker in holds(cluster, candidate, Drifted.reason):
+    for blocker in find_blockers(cluster, candidate, DriftMethod.reason):
         if blocker.kind in _BLOCKERS_NEEDING_USER_ACTION:
             return blocker.message
     return ""
@@ -100,12 +100,12 @@ def _predict_delays(snapshot: Snapshot, claims: Sequence[NodeClaim]) -> dict[str
 
     delays_by_node: dict[str, str] = {}
     for blocked_node in plan.blocked:
-        if blocked_node.reason == Drifted.reason:
+        if blocked_node.reason == DriftMethod.reason:
             delays_by_node.setdefault(blocked_node.node, blocked_node.message)
     return delays_by_node
 
 
-def undo(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node]) -> None:
+def undo_replacement(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node]) -> None:
     """Withdraw the requests to replace these nodes, even if their drains have begun."""
     cluster = ClusterState.of(snapshot)
     for node in nodes:
@@ -124,11 +124,11 @@ def _withdraw_request(api: KubeApi, claim: NodeClaim) -> bool:
             return False
 
         annotations: dict[str, str | None] = {names.REPLACE_REQUESTED: None}
-        disruption_reason = marked_reason(latest)
-        if disruption_reason is not None and disruption_reason.code == Drifted.reason:
+        disruption_reason = read_disruption_reason(latest)
+        if disruption_reason is not None and disruption_reason.code == DriftMethod.reason:
             if latest.meta.deleted_at:
                 # A deletion cannot be reverted, so ask the daemon to keep the node under a new NodeClaim.
-                annotations[names.UNDO] = CALLED_OFF
+                annotations[names.UNDO_DELETION] = UNDONE_BY_JOINERY
             else:
                 # The daemon cancels a disruption that names no replacement.
                 annotations[names.REPLACED_BY] = None

@@ -16,19 +16,19 @@ from agent import preflight
 from agent.aws.errors import AwsError
 from agent.aws.session import AwsSession
 from agent.cli.aws_session import aws_session
-from agent.cli.daemon_settings import has_file, load_settings, recorded_settings
-from agent.cli.printing import show
+from agent.cli.daemon_settings import load_recorded_settings, load_settings, uses_settings_file
+from agent.cli.printing import print_messages
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.kube.kubeconfigs.connection import default_path
-from agent.model.user_messages import Level, Message, in_order, unmarked
+from agent.model.user_messages import Level, UserMessage, sort_and_merge_messages, strip_command_markup
 from agent.preflight.alerting import send_test
-from agent.preflight.finding import Brief, Remark, Untried
-from agent.report.formatting.json_output import API_VERSION, pretty
-from agent.settings import Settings, SettingsError, left_empty
+from agent.preflight.finding import FindingSummary, NoteFinding, UntestedFinding
+from agent.report.formatting.json_output import API_VERSION, encode_indented_json
+from agent.settings import Settings, SettingsError, keys_without_value
 
-_NEEDS_TEST_LAUNCH: Final = Brief("not fully checked without a test launch", "`joinery try NODEPOOL`")
+_NEEDS_TEST_LAUNCH: Final = FindingSummary("not fully checked without a test launch", "`joinery try NODEPOOL`")
 """The brief form of all findings that only a real launch can settle. It is printed once, because they are all equal."""
 _SUBJECT_AND_TEXT: Final = re.compile(r"([a-z0-9.-]+): (.*)", re.DOTALL)
 """Matches a message that begins with the name of the object that it is about."""
@@ -62,16 +62,18 @@ def check_installation(
 
 def _print_json(findings: Sequence[preflight.Finding]) -> None:
     # The backticks around commands and the brief form are only for the terminal.
-    entries = [msgspec.structs.replace(finding, fix=unmarked(finding.fix), brief=None) for finding in findings]
+    entries = [
+        msgspec.structs.replace(finding, fix=strip_command_markup(finding.fix), brief=None) for finding in findings
+    ]
     document = {"apiVersion": API_VERSION, "kind": "Check", "findings": entries}
-    click.echo(pretty(document).decode())
+    click.echo(encode_indented_json(document).decode())
 
 
 def show_findings(findings: Sequence[preflight.Finding], *, verbose: bool) -> None:
     """Print the findings, followed by a line that counts them."""
-    # A ``Remark`` is a passed check with something to say.
-    shown = (finding for finding in findings if verbose or finding.level != "ok" or isinstance(finding, Remark))
-    show(_as_messages(shown, verbose=verbose))
+    # A ``NoteFinding`` is a passed check with something to say.
+    shown = (finding for finding in findings if verbose or finding.level != "ok" or isinstance(finding, NoteFinding))
+    print_messages(_as_messages(shown, verbose=verbose))
 
     failure_count = sum(finding.level == "fail" for finding in findings)
     hint = "" if verbose else "; -v shows reasons and remedies"
@@ -79,27 +81,29 @@ def show_findings(findings: Sequence[preflight.Finding], *, verbose: bool) -> No
 
 
 def show_failures(findings: Iterable[preflight.Finding]) -> None:
-    show(_as_messages(finding for finding in findings if finding.level == "fail"))
+    print_messages(_as_messages(finding for finding in findings if finding.level == "fail"))
 
 
 def run_checks(
     settings_path: str, settings: Settings, kubeconfig: str | None, session: AwsSession, only_pool: str = ""
 ) -> Iterator[preflight.Finding]:
     """Yield the findings of all checks. With ``only_pool``, other NodePools and their EC2NodeClasses are left out."""
-    if has_file(settings_path):
+    if uses_settings_file(settings_path):
         yield from _empty_setting_warnings(settings_path)
 
     kubeconfig = kubeconfig or settings.kubeconfig or default_path()
     # The cluster's copy of the settings withholds some values, so the checks must know which ones are missing.
-    withheld = None if has_file(settings_path) else recorded_settings(kubeconfig).withheld
+    withheld = None if uses_settings_file(settings_path) else load_recorded_settings(kubeconfig).withheld
     with KubeApi.from_kubeconfig(kubeconfig) as api:
-        context = preflight.Site(settings, api, kubeconfig, session, utc_now, withheld=withheld, only_pool=only_pool)
+        context = preflight.CheckContext(
+            settings, api, kubeconfig, session, utc_now, withheld=withheld, only_pool=only_pool
+        )
         yield from preflight.run_checks(context)
 
 
 def _empty_setting_warnings(path: str) -> Iterator[preflight.Finding]:
     """Yield a warning for each key in the settings file that has no value."""
-    for name in left_empty(path):
+    for name in keys_without_value(path):
         if name == "maxPricePerHour":
             consequence = "no amount of dollars limits what Joinery buys"
         else:
@@ -109,9 +113,9 @@ def _empty_setting_warnings(path: str) -> Iterator[preflight.Finding]:
         )
 
 
-def _brief_form(finding: preflight.Finding) -> Brief | None:
+def _brief_form(finding: preflight.Finding) -> FindingSummary | None:
     """Return how to print the finding without `-v`, or None to print it in full."""
-    if isinstance(finding, Untried):
+    if isinstance(finding, UntestedFinding):
         return _NEEDS_TEST_LAUNCH
     if finding.brief is not None:
         return finding.brief
@@ -121,33 +125,33 @@ def _brief_form(finding: preflight.Finding) -> Brief | None:
     # The message is never shortened, because it names the harm.
     if "`" in finding.fix:
         # Keep the whole fix, because the words around its command say when to run it.
-        return Brief(finding.message, finding.fix)
+        return FindingSummary(finding.message, finding.fix)
     if finding.fix and "; " not in finding.fix:
-        return Brief(f"{finding.message}; {finding.fix}")
-    return Brief(finding.message)  # a fix with several parts is left to `-v`
+        return FindingSummary(f"{finding.message}; {finding.fix}")
+    return FindingSummary(finding.message)  # a fix with several parts is left to `-v`
 
 
-def _as_messages(findings: Iterable[preflight.Finding], *, verbose: bool = True) -> Iterator[Message]:
+def _as_messages(findings: Iterable[preflight.Finding], *, verbose: bool = True) -> Iterator[UserMessage]:
     """Yield the findings as messages that begin with the name of their check."""
-    messages_by_check: dict[str, list[Message]] = {}
+    messages_by_check: dict[str, list[UserMessage]] = {}
     for finding in findings:
         messages_by_check.setdefault(finding.check, []).append(_as_message(finding, verbose=verbose))
 
     for check, messages in messages_by_check.items():
-        # ``in_order`` merges messages that differ only in their objects. The heading has those objects' names, so they
+        # ``sort_and_merge_messages`` merges messages that differ only in their objects. The heading has those objects' names, so they
         # move into the title, and the check becomes the subject.
-        for message in in_order(messages):
+        for message in sort_and_merge_messages(messages):
             yield msgspec.structs.replace(message, title=message.heading, subjects=(check,))
 
 
-def _as_message(finding: preflight.Finding, *, verbose: bool) -> Message:
+def _as_message(finding: preflight.Finding, *, verbose: bool) -> UserMessage:
     brief = None if verbose else _brief_form(finding)
     text = finding.message if brief is None else brief.line
     subject = ""
     if match := _SUBJECT_AND_TEXT.match(text):
         subject, text = match.groups()
 
-    level: Level = "note" if isinstance(finding, Remark) else finding.level
+    level: Level = "note" if isinstance(finding, NoteFinding) else finding.level
     if brief is None:
-        return Message.of(text, advice=finding.fix, level=level, subject=subject)
-    return Message.of("", title=text, advice=brief.command, level=level, subject=subject)
+        return UserMessage.of(text, advice=finding.fix, level=level, subject=subject)
+    return UserMessage.of("", title=text, advice=brief.command, level=level, subject=subject)

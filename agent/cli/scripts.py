@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 
 import click
 
-from agent.cli.admin_kubeconfig import admin_kubeconfig
-from agent.cli.kubeconfig_options import choice, with_context
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig
+from agent.cli.kubeconfig_options import current_cluster_choice, format_suggested_commands
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.kube.installation.object_kinds import uid_of_cluster
@@ -30,7 +30,7 @@ def print_script(lines: Iterable[str], cluster_uid: str, kubeconfig: str | None)
 def read_cluster_uid(kubeconfig: str | None) -> str:
     """Return the UID of the namespace kube-system, which identifies the cluster. Raises ``ClickException``."""
     try:
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+        with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
             return uid_of_cluster(api)
     except KubeError as error:
         raise click.ClickException(f"this cluster cannot be told from others: {error}") from error
@@ -38,7 +38,7 @@ def read_cluster_uid(kubeconfig: str | None) -> str:
 
 def _preamble(cluster_uid: str) -> Iterator[str]:
     """Yield shell functions that add the user's options to `kubectl` and `joinery`, then the check of the cluster."""
-    cluster_choice = choice()
+    cluster_choice = current_cluster_choice()
     kubectl_options = cluster_choice.arguments()
     if kubectl_options:
         yield f'kubectl() {{ command kubectl {shlex.join(kubectl_options)} "$@"; }}'
@@ -52,7 +52,7 @@ def _preamble(cluster_uid: str) -> Iterator[str]:
     yield f'[ "$({get_uid.line})" = {shlex.quote(cluster_uid)} ] ||\n  {{ echo "{error_message}" >&2; exit 1; }}'
 
 
-def printing(message: str) -> str:
+def printf_command(message: str) -> str:
     """Return a shell command that prints the message, laid out as Joinery itself would print it."""
-    lines = with_context(message).splitlines()
+    lines = format_suggested_commands(message).splitlines()
     return shlex.join(("printf", r"%s\n", *lines))

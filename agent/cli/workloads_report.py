@@ -15,49 +15,49 @@ from typing import Final
 import click
 from msgspec.structs import replace
 
-from agent.cli.admin_kubeconfig import admin_kubeconfig
-from agent.cli.daemon_settings import cluster_settings, settings_in
-from agent.cli.file_arguments import expand_folders
-from agent.cli.fixed_workers.instances_and_usage import measure
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig
+from agent.cli.daemon_settings import build_empty_snapshot, read_decision_settings
+from agent.cli.file_arguments import expand_directories
+from agent.cli.fixed_workers.instances_and_usage import measure_pod_usage
 from agent.cli.kubeconfig_options import echo
-from agent.cli.leader_check import namespace_of
+from agent.cli.leader_check import find_daemon_namespace
 from agent.cli.options import SETTINGS, STDIN
-from agent.cli.planning.input_and_result import say
+from agent.cli.planning.input_and_result import show_notes
 from agent.cli.planning.snapshot_input import read_files
 from agent.cli.printing import terminal_width
 from agent.core.disruption.colocation_notes import workload_notes
-from agent.core.draining.memory_leaks import REMEDY, describe, leaks
-from agent.core.draining.workloads.pod_storage import Data
-from agent.core.forecast.effects_on_workloads import WorkloadAnswer, answers
-from agent.core.forecast.jobs_without_requests import job_cautions
-from agent.core.forecast.low_memory_requests import LowRequest, low_requests
+from agent.core.draining.memory_leaks import LEAK_FIX, describe_leak, find_leaks
+from agent.core.draining.workloads.pod_storage import DataLocation
+from agent.core.forecast.effects_on_workloads import WorkloadAssessment, assess_workloads
+from agent.core.forecast.jobs_without_requests import warn_of_unsized_jobs
+from agent.core.forecast.low_memory_requests import LowRequest, find_low_requests
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
 from agent.core.memory_usage.workload_peaks import pods_by_workload
 from agent.core.state.cluster import ClusterState
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import Denied, KubeError
-from agent.kube.list_objects import workload_snapshot
+from agent.kube.list_objects import read_workload_snapshot
 from agent.kube.state_configmap import read_state_configmap
-from agent.manifests import Document
-from agent.manifests.validation.yaml_parser import TextError
+from agent.manifests import YamlDocument
+from agent.manifests.validation.yaml_parser import YamlSyntaxError
 from agent.migration.autoscaled_workloads import read_idle_workloads
 from agent.model.names import PodKey
-from agent.model.plan import Cluster, DecisionSettings, Snapshot, StateConfigMap
-from agent.model.reasons import count
-from agent.model.user_messages import wrapped
+from agent.model.plan import ClusterIdentity, DecisionSettings, Snapshot, StateConfigMap
+from agent.model.reasons import pluralize
+from agent.model.user_messages import wrap_message
 from agent.preflight.list_formatting import listing
-from agent.report.formatting.json_output import API_VERSION, Json, pretty
+from agent.report.formatting.json_output import API_VERSION, Json, encode_indented_json
 from agent.report.plans import low_memory_requests as low_request_text
 from agent.report.plans import workloads_table
-from agent.report.plans.workloads_summary import Section, screen, short_screen
+from agent.report.plans.workloads_summary import Section, short_screen, verbose_screen
 from agent.snapshot.from_files.conversion import objects
 from agent.snapshot.from_files.duplicate_names import with_generated_names, without_repeats
 from agent.snapshot.from_files.hpa_and_keda import autoscaled
 from agent.snapshot.from_files.owner_references import deployed_snapshot, in_namespace, named_namespace
 from agent.snapshot.from_files.unreadable_workloads import ignored_hints, service_faults
 from agent.snapshot.pod_templates import is_unusual_hook
-from agent.wire import WireFault
+from agent.wire import WireDecodeError
 
 _DEFAULT_WIDTH: Final = 80
 _ASSUMED_EBS_NOTE: Final = (
@@ -81,7 +81,7 @@ def print_workloads(
 
     ``output`` is "text", "wide" or "json". Without a ``namespace``, all namespaces are included.
     """
-    if settings_path != SETTINGS and settings_in(settings_path) is None:
+    if settings_path != SETTINGS and read_decision_settings(settings_path) is None:
         raise click.ClickException(f"there is no readable file {settings_path}")
     is_brief = not is_verbose and output == "text"
 
@@ -93,11 +93,11 @@ def print_workloads(
         low_memory_requests, usage_notes = _analyze_running_pods(snapshot, idle_workloads, namespace)
         notes += usage_notes
 
-    forecasts = answers(snapshot, lambda pod: not namespace or pod.meta.namespace == namespace)
+    forecasts = assess_workloads(snapshot, lambda pod: not namespace or pod.meta.namespace == namespace)
     notes += _forecast_caveats(snapshot, forecasts, is_brief=is_brief)
     if not is_brief or not forecasts:
         notes.append("no move is shown for DaemonSets, static pods and workloads without pods")
-        if files and any(forecast.data is Data.VOLUME for forecast in forecasts):
+        if files and any(forecast.data is DataLocation.VOLUME for forecast in forecasts):
             notes.append(_ASSUMED_EBS_NOTE)
 
     if output == "json":
@@ -112,33 +112,33 @@ def print_workloads(
     elif output == "wide":
         sections = [Section("", workloads_table.table(forecasts, terminal_width())), *memory_sections]
     elif is_verbose:
-        sections = screen(forecasts, width, memory_sections)
+        sections = verbose_screen(forecasts, width, memory_sections)
     else:
         sections = short_screen(forecasts, width, memory_sections)
 
     text = "\n\n".join(_section_text(section, width) for section in sections)
     echo(text + "\n" if notes else text)
-    say(notes, width)
+    show_notes(notes, width)
 
 
 def _analyze_running_pods(
     snapshot: Snapshot, idle_workloads: list[IdleWorkload] | None, namespace: str | None
 ) -> tuple[list[LowRequest], list[str]]:
     """Return the workloads that request too little memory, and notes on memory leaks, Jobs and co-located replicas."""
-    leaking = leaks(snapshot)
+    leaking = find_leaks(snapshot)
     # A workload that leaks memory gets a note instead, because no request would be high enough.
-    too_low = [entry for entry in low_requests(snapshot, idle_workloads) if str(entry.workload) not in leaking]
+    too_low = [entry for entry in find_low_requests(snapshot, idle_workloads) if str(entry.workload) not in leaking]
     leaking_with_pods = sorted(leaking.keys() & pods_by_workload(snapshot).keys())
-    notes = [f"{describe(key)}; {REMEDY}" for key in leaking_with_pods]
+    notes = [f"{describe_leak(key)}; {LEAK_FIX}" for key in leaking_with_pods]
 
     cluster = ClusterState.of(snapshot)
-    notes += job_cautions(cluster, idle_workloads or (), None)
+    notes += warn_of_unsized_jobs(cluster, idle_workloads or (), None)
     notes += workload_notes(cluster, has_all_namespaces=not namespace)
     return too_low, notes
 
 
 def _print_json(
-    snapshot: Snapshot, forecasts: Sequence[WorkloadAnswer], low_memory_requests: list[LowRequest], notes: list[str]
+    snapshot: Snapshot, forecasts: Sequence[WorkloadAssessment], low_memory_requests: list[LowRequest], notes: list[str]
 ) -> None:
     workloads = [workloads_table.document(forecast) for forecast in forecasts]
     body: Json = {"apiVersion": API_VERSION, "kind": "Workloads", "workloads": workloads, "notes": notes}
@@ -146,11 +146,11 @@ def _print_json(
     is_memory_use_known = bool(low_memory_requests or snapshot.used_memory)
     low_request_entries = [low_request_text.document(entry) for entry in low_memory_requests]
     body["lowMemoryRequests"] = low_request_entries if is_memory_use_known else None
-    click.echo(pretty(body).decode())
+    click.echo(encode_indented_json(body).decode())
 
 
 def _section_text(section: Section, width: int) -> str:
-    heading_lines = [click.style(line, bold=True) for line in wrapped(section.heading, width)]
+    heading_lines = [click.style(line, bold=True) for line in wrap_message(section.heading, width)]
     return "\n".join([*heading_lines, *section.lines])
 
 
@@ -160,9 +160,9 @@ def _read_cluster(
     """Return the cluster's snapshot, its workloads that are scaled to zero (None if unreadable), and notes."""
     idle_workloads = None
     try:
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-            empty_snapshot, assumed_settings_note = cluster_settings(api, settings_path)
-            snapshot, forbidden_kinds = workload_snapshot(api, empty_snapshot, namespace)
+        with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
+            empty_snapshot, assumed_settings_note = build_empty_snapshot(api, settings_path)
+            snapshot, forbidden_kinds = read_workload_snapshot(api, empty_snapshot, namespace)
             snapshot, memory_notes = _with_memory_use(api, snapshot, namespace, settings_path, is_brief=is_brief)
             # Without these, a workload's request is taken from its last pod.
             with suppress(KubeError):
@@ -184,11 +184,11 @@ def _with_memory_use(
     """Return the snapshot with the pods' current memory use and the peaks that the daemon has recorded, and notes."""
     used_node_names = {pod.node_name for pod in snapshot.pods}
     used_nodes = [node for node in snapshot.nodes if node.name in used_node_names]
-    usage = measure(api, snapshot, used_nodes, namespace)
+    usage = measure_pod_usage(api, snapshot, used_nodes, namespace)
 
     configmap = StateConfigMap()
     with suppress(KubeError, click.ClickException):  # a note below says that the peaks are missing
-        configmap = read_state_configmap(api, namespace_of(api, settings_path))
+        configmap = read_state_configmap(api, find_daemon_namespace(api, settings_path))
     if namespace:
         # A key has the form "<kind> <namespace>/<name>".
         peaks = {key: daily_peaks for key, daily_peaks in configmap.peak_memory.items() if f" {namespace}/" in key}
@@ -204,7 +204,7 @@ def _with_memory_use(
 
 def _read_manifests(files: Sequence[str], namespace: str | None, settings_path: str) -> tuple[Snapshot, list[str]]:
     """Return a snapshot in which the files' workloads are deployed, and notes. Exits with code 1 on invalid files."""
-    documents, parse_errors = read_files(expand_folders(files))
+    documents, parse_errors = read_files(expand_directories(files))
     if namespace:
         documents = list(in_namespace(documents, namespace))
     unique_documents, duplicate_notes = without_repeats(list(with_generated_names(documents)))
@@ -217,15 +217,15 @@ def _read_manifests(files: Sequence[str], namespace: str | None, settings_path: 
         # Helm's warnings, mixed into its output, either break the YAML or parse as a document that is no object.
         has_broken_stdin = bool(parse_errors) and STDIN in files
         has_non_object = any(error.path == "apiVersion" and not error.name for error in converted.faults)
-        say([_HELM_OUTPUT_HINT] if has_broken_stdin or has_non_object else [])
+        show_notes([_HELM_OUTPUT_HINT] if has_broken_stdin or has_non_object else [])
         raise click.exceptions.Exit(1)
 
-    settings = settings_in(settings_path)
+    settings = read_decision_settings(settings_path)
     now = converted.newest or utc_now()
-    empty_snapshot = Snapshot(now, Cluster("", ""), settings or DecisionSettings(hand_over=True))
+    empty_snapshot = Snapshot(now, ClusterIdentity("", ""), settings or DecisionSettings(hand_over=True))
     try:
         snapshot = deployed_snapshot(empty_snapshot, documents, converted)
-    except (WireFault, TextError) as error:
+    except (WireDecodeError, YamlSyntaxError) as error:
         raise click.ClickException(f"a workload cannot be read: {error}") from error
 
     notes = [] if settings else ["this assumes a new installation's settings, with hand-overs"]
@@ -236,7 +236,7 @@ def _read_manifests(files: Sequence[str], namespace: str | None, settings_path: 
     return snapshot, notes
 
 
-def _notes_on_file_limits(documents: Sequence[Document], snapshot: Snapshot) -> Iterator[str]:
+def _notes_on_file_limits(documents: Sequence[YamlDocument], snapshot: Snapshot) -> Iterator[str]:
     """Yield notes on what the forecast cannot know, because it was made from files."""
     pod_keys = _pods_with_unknown_volumes(snapshot)
     if pod_keys:
@@ -270,7 +270,7 @@ def _pods_with_unknown_volumes(snapshot: Snapshot) -> list[PodKey]:
     return pod_keys
 
 
-def _forecast_caveats(snapshot: Snapshot, forecasts: Sequence[WorkloadAnswer], *, is_brief: bool) -> Iterator[str]:
+def _forecast_caveats(snapshot: Snapshot, forecasts: Sequence[WorkloadAssessment], *, is_brief: bool) -> Iterator[str]:
     """Yield notes on the workloads whose forecast does not apply yet."""
     if not is_brief:
         # A fixed worker is a node that Joinery did not launch.
@@ -281,7 +281,7 @@ def _forecast_caveats(snapshot: Snapshot, forecasts: Sequence[WorkloadAnswer], *
                 workload_count += 1
         if workload_count:
             yield (
-                f"Joinery never drains a fixed node by itself, so the answer for {count(workload_count, 'workload')} "
+                f"Joinery never drains a fixed node by itself, so the answer for {pluralize(workload_count, 'workload')} "
                 "holds only after a move to its own nodes"
             )
 

@@ -2,7 +2,7 @@
 
 A decision is a pure function of one snapshot, but some rules need history: a rate limit, the number of failed joins in
 a row, or how often EC2 has not listed an instance. So each plan carries an ``InProcessState``, which the daemon puts
-into the next snapshot. ``next_memory`` updates it during a decision, and ``absorb`` after an action has run.
+into the next snapshot. ``next_in_process_state`` updates it during a decision, and ``absorb`` after an action has run.
 
 This state is lost when the daemon restarts. What has to survive a restart is in ``state_in_configmap``.
 """
@@ -11,27 +11,27 @@ from datetime import timedelta
 
 import msgspec
 
-from agent.core.draining.workloads.lost_data import folder_nodes
-from agent.core.lifecycle.failed_launches import failed_launch
-from agent.core.lifecycle.image_bakes import with_short_refusals
-from agent.core.lifecycle.nodeclaims import VISIBLE_AFTER, Step, intent_of
+from agent.core.draining.workloads.lost_data import last_nodes_of_writers
+from agent.core.lifecycle.failed_launches import detect_failed_launch
+from agent.core.lifecycle.image_bakes import shorten_quota_errors
+from agent.core.lifecycle.nodeclaims import EC2_VISIBILITY_DELAY, ReconcileResult, stored_launch_request_of
 from agent.core.lifecycle.nodepool_status import recent_joins
 from agent.core.lifecycle.observed_allocatable import with_seen_allocatable
-from agent.core.lifecycle.orphaned_instances import BRAKE_WINDOW, Sweep
+from agent.core.lifecycle.orphaned_instances import TERMINATION_LIMIT_WINDOW, OrphanSweep
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import DeleteClaim
 from agent.model.kubernetes import NodeClaim
 from agent.model.names import ClaimName, ClaimUid, PoolName
-from agent.model.plan import InProcessState, Lesson
+from agent.model.plan import ActionResult, InProcessState
 
 _LAUNCH_RATE_WINDOW = timedelta(minutes=1)
 """How long a launch counts against the limit on launches per minute."""
 
 
-def next_memory(
+def next_in_process_state(
     cluster: ClusterState,
-    claim_results: dict[ClaimName, Step],
-    sweep: Sweep,
+    claim_results: dict[ClaimName, ReconcileResult],
+    sweep: OrphanSweep,
     pod_digests: dict[ClaimUid, str],
 ) -> InProcessState:
     """Return the state for the next cycle: without expired entries, and with this cycle's observations.
@@ -47,49 +47,49 @@ def next_memory(
     claim_uids = {claim.uid for claim in snapshot.claims}
 
     # Many cycles see the same list of EC2 instances, which must be counted only once.
-    listed_at = snapshot.machines_at if snapshot.machines is not None else None
+    listed_at = snapshot.instances_listed_at if snapshot.instances is not None else None
     is_new_listing = listed_at is not None and (state.lookups_at is None or listed_at > state.lookups_at)
 
     failed_joins = _failed_joins(cluster, claim_results)
     # A failed NodeClaim appears in several snapshots. It is remembered until it is gone, so that it counts only once.
-    counted_failures = failed_joins | claim_uids.intersection(state.given_up)
+    counted_failures = failed_joins | claim_uids.intersection(state.counted_join_failures)
 
     return msgspec.structs.replace(
         state,
-        capacity_errors=tuple(error for error in with_short_refusals(cluster) if error.until > snapshot.now),
+        capacity_errors=tuple(error for error in shorten_quota_errors(cluster) if error.until > snapshot.now),
         answers={uid: error for uid, error in state.answers.items() if uid in claim_uids},
         sent_at={uid: time for uid, time in state.sent_at.items() if uid in claim_uids},
         failed_checks={uid: time for uid, time in state.failed_checks.items() if uid in claim_uids},
         empty_lookups=_count_empty_lookups(cluster) if is_new_listing else state.empty_lookups,
-        lookups_at=snapshot.machines_at if is_new_listing else state.lookups_at,
+        lookups_at=snapshot.instances_listed_at if is_new_listing else state.lookups_at,
         launches=tuple(time for time in state.launches if snapshot.now - time < _LAUNCH_RATE_WINDOW),
         orphans=sweep.orphans,
-        terminated=tuple(time for time in state.terminated if snapshot.now - time < BRAKE_WINDOW),
+        terminated=tuple(time for time in state.terminated if snapshot.now - time < TERMINATION_LIMIT_WINDOW),
         join_failures=_count_join_failures(cluster, claim_results, failed_joins),
         recent_joins=recent_joins(cluster, _join_outcomes(cluster, claim_results, failed_joins)),
-        given_up=tuple(sorted(counted_failures)),
+        counted_join_failures=tuple(sorted(counted_failures)),
         pods=pod_digests,
-        folder_nodes=folder_nodes(cluster),
+        host_path_nodes=last_nodes_of_writers(cluster),
     )
 
 
-def absorb(state: InProcessState, result: Lesson) -> InProcessState:
+def with_action_result(state: InProcessState, result: ActionResult) -> InProcessState:
     """Return a copy of the state with the result of an executed action, such as EC2's response to a launch."""
     changes: dict[str, object] = {}
-    if result.answer is not None:
-        claim_uid, launch_error = result.answer
+    if result.launch_error is not None:
+        claim_uid, launch_error = result.launch_error
         changes["answers"] = state.answers | {claim_uid: launch_error}
-    if result.sent is not None:
-        claim_uid, sent_at = result.sent
+    if result.launch_sent is not None:
+        claim_uid, sent_at = result.launch_sent
         changes["sent_at"] = state.sent_at | {claim_uid: sent_at}
         # Listings from before this launch request say nothing about its instance.
         changes["empty_lookups"] = {uid: count for uid, count in state.empty_lookups.items() if uid != claim_uid}
     if result.capacity_errors:
         changes["capacity_errors"] = (*state.capacity_errors, *result.capacity_errors)
-    if result.terminated is not None:
-        changes["terminated"] = (*state.terminated, result.terminated)
-    if result.launched is not None:
-        changes["launches"] = (*state.launches, result.launched)
+    if result.orphan_terminated_at is not None:
+        changes["terminated"] = (*state.terminated, result.orphan_terminated_at)
+    if result.claim_created_at is not None:
+        changes["launches"] = (*state.launches, result.claim_created_at)
     if result.failed_check is not None:
         claim_uid, failed_at = result.failed_check
         changes["failed_checks"] = state.failed_checks | {claim_uid: failed_at}
@@ -104,54 +104,54 @@ def _count_empty_lookups(cluster: ClusterState) -> dict[ClaimUid, int]:
     snapshot = cluster.snapshot
     counts = {}
     for claim in snapshot.claims:
-        if not claim.uid or not _may_have_instance(claim) or cluster.is_listed(claim):
+        if not claim.uid or not _may_have_instance(claim) or cluster.is_instance_listed(claim):
             continue
         # An instance that has lost its tags is missing from the listing until EC2 is asked for it by ID.
         instance_id = (claim.provider_id or "").rpartition("/")[2]
-        if instance_id not in snapshot.unasked and _is_listing_recent_enough(cluster, claim):
-            counts[claim.uid] = snapshot.memory.empty_lookups.get(claim.uid, 0) + 1
+        if instance_id not in snapshot.unqueried_instances and _is_listing_recent_enough(cluster, claim):
+            counts[claim.uid] = snapshot.in_process_state.empty_lookups.get(claim.uid, 0) + 1
     return counts
 
 
 def _may_have_instance(claim: NodeClaim) -> bool:
     """Return whether the NodeClaim is launched, or has recorded a launch request that may have reached EC2."""
-    return claim.provider_id is not None or intent_of(claim) is not None
+    return claim.provider_id is not None or stored_launch_request_of(claim) is not None
 
 
 def _is_listing_recent_enough(cluster: ClusterState, claim: NodeClaim) -> bool:
     """Return whether the current list of instances should include the NodeClaim's instance.
 
-    EC2 may take ``VISIBLE_AFTER`` from the launch request until it lists a new instance.
+    EC2 may take ``EC2_VISIBILITY_DELAY`` from the launch request until it lists a new instance.
     """
-    sent_at = cluster.snapshot.memory.sent_at.get(claim.uid)
+    sent_at = cluster.snapshot.in_process_state.sent_at.get(claim.uid)
     if sent_at is None:
         return True
-    listed_at = cluster.snapshot.machines_at
-    return listed_at is not None and listed_at - sent_at >= VISIBLE_AFTER
+    listed_at = cluster.snapshot.instances_listed_at
+    return listed_at is not None and listed_at - sent_at >= EC2_VISIBILITY_DELAY
 
 
-def _failed_joins(cluster: ClusterState, claim_results: dict[ClaimName, Step]) -> frozenset[ClaimUid]:
+def _failed_joins(cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult]) -> frozenset[ClaimUid]:
     """Return the UIDs of the NodeClaims that are being deleted and whose instance never joined the cluster.
 
     NodeClaims that Joinery disrupted, and the test nodes of `joinery try`, do not count.
     """
     failed_uids: set[ClaimUid] = set()
     for claim in cluster.snapshot.claims:
-        if claim.is_true("Registered") or claim.is_true("DisruptionReason") or claim.is_trial:
+        if claim.is_true("Registered") or claim.is_true("DisruptionReason") or claim.is_test_node:
             continue
-        actions = claim_results.get(claim.name, Step()).actions
+        actions = claim_results.get(claim.name, ReconcileResult()).actions
         is_deleted_by_plan = any(isinstance(action, DeleteClaim) for action in actions)
-        if failed_launch(cluster, claim, is_given_up=is_deleted_by_plan) is not None:
+        if detect_failed_launch(cluster, claim, is_deleted_by_plan=is_deleted_by_plan) is not None:
             failed_uids.add(claim.uid)
     return frozenset(failed_uids)
 
 
 def _count_join_failures(
-    cluster: ClusterState, claim_results: dict[ClaimName, Step], failed_joins: frozenset[ClaimUid]
+    cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult], failed_joins: frozenset[ClaimUid]
 ) -> dict[PoolName, int]:
     """Return how many joins in a row have failed in each pool. A successful join resets the count."""
-    counts = dict(cluster.snapshot.memory.join_failures)
-    already_counted = cluster.snapshot.memory.given_up
+    counts = dict(cluster.snapshot.in_process_state.join_failures)
+    already_counted = cluster.snapshot.in_process_state.counted_join_failures
     for claim in cluster.snapshot.claims:
         if claim.pool is None:
             continue
@@ -159,15 +159,15 @@ def _count_join_failures(
             counts[claim.pool] = counts.get(claim.pool, 0) + 1
         elif claim.name in claim_results and claim_results[claim.name].joined:
             counts[claim.pool] = 0
-    return {pool: count for pool, count in counts.items() if count and pool in cluster.pool}
+    return {pool: count for pool, count in counts.items() if count and pool in cluster.pools_by_name}
 
 
 def _join_outcomes(
-    cluster: ClusterState, claim_results: dict[ClaimName, Step], failed_joins: frozenset[ClaimUid]
+    cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult], failed_joins: frozenset[ClaimUid]
 ) -> dict[PoolName, list[bool]]:
     """Return this cycle's join outcomes by pool: True for each node that joined, False for each new failure."""
     outcomes: dict[PoolName, list[bool]] = {}
-    already_counted = cluster.snapshot.memory.given_up
+    already_counted = cluster.snapshot.in_process_state.counted_join_failures
     for claim in cluster.snapshot.claims:
         has_joined = claim.name in claim_results and claim_results[claim.name].joined
         is_new_failure = claim.uid in failed_joins and claim.uid not in already_counted

@@ -22,7 +22,7 @@ from agent.core.lifecycle import launch_backoff
 from agent.core.lifecycle.failed_joins import with_failed_joins
 from agent.core.lifecycle.failing_pools import with_failing_pools
 from agent.core.lifecycle.short_lived_capacity import with_early_ends
-from agent.core.lifecycle.unexpected_daemonsets import with_unforeseen_daemonsets
+from agent.core.lifecycle.unexpected_daemonsets import with_unexpected_daemonsets
 from agent.core.memory_usage.workload_peaks import peaks_to_store
 from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState
@@ -31,18 +31,18 @@ from agent.model.kubernetes import NodeClaim
 from agent.model.plan import Plan, Snapshot, StoredState
 from agent.model.reasons import Reason
 
-OBJECT: Final = "holds"
+STORED_STATE_BUSY_NAME: Final = "holds"
 """The name under which the stored state appears in ``Snapshot.busy`` while it is being written."""
 
 
 def with_unwritten_state(snapshot: Snapshot) -> Snapshot:
     """Return the snapshot with the latest stored state, even if that has not reached the ConfigMap yet."""
-    if snapshot.memory.unwritten is None:
+    if snapshot.in_process_state.unwritten is None:
         return snapshot
-    return replace(snapshot, configmap=replace(snapshot.configmap, stored=snapshot.memory.unwritten))
+    return replace(snapshot, configmap=replace(snapshot.configmap, stored=snapshot.in_process_state.unwritten))
 
 
-def with_backoffs(cluster: ClusterState) -> ClusterState:
+def with_updated_backoffs(cluster: ClusterState) -> ClusterState:
     """Return a copy of the cluster state whose back-offs reflect the failures and successes that it shows.
 
     If kube-scheduler keeps rejecting a pod, the copy also clears that pod's nominated node.
@@ -51,7 +51,7 @@ def with_backoffs(cluster: ClusterState) -> ClusterState:
     updated = with_failed_joins(cluster, updated)
     updated = with_failing_pools(cluster, updated)
     updated = with_early_ends(cluster, updated)
-    updated = with_unforeseen_daemonsets(cluster, updated)
+    updated = with_unexpected_daemonsets(cluster, updated)
     updated = with_lost_data(cluster, updated)
     updated = with_missing_directories(cluster, updated)
     snapshot = backoffs.with_backoffs(cluster.snapshot, updated)
@@ -65,7 +65,7 @@ def with_backoffs(cluster: ClusterState) -> ClusterState:
     return cluster.reindexed(replace(snapshot, pods=pods))
 
 
-def with_deletions(cluster: ClusterState, actions: Iterable[Action]) -> ClusterState:
+def with_planned_deletions(cluster: ClusterState, actions: Iterable[Action]) -> ClusterState:
     """Return a copy of the cluster state in which the NodeClaims that ``actions`` delete already count as deleted.
 
     Only launched NodeClaims are changed. The plan then puts no pods on them, and their back-off applies at once.
@@ -84,14 +84,14 @@ def with_deletions(cluster: ClusterState, actions: Iterable[Action]) -> ClusterS
 
     # The API server may still reject these deletions, so the rest of the decision needs to know which they are.
     unconfirmed = frozenset(
-        claim.name for claim in snapshot.claims if claim.name in deleted_names and not claim.is_leaving
+        claim.name for claim in snapshot.claims if claim.name in deleted_names and not claim.is_being_removed
     )
-    cluster = replace(cluster, undeleted=unconfirmed)
+    cluster = replace(cluster, pending_deletions=unconfirmed)
     cluster = cluster.reindexed(replace(snapshot, claims=tuple(claims)))
-    return with_backoffs(cluster)
+    return with_updated_backoffs(cluster)
 
 
-def is_unwritten(snapshot: Snapshot, desired: StoredState) -> bool:
+def must_store_orphans_first(snapshot: Snapshot, desired: StoredState) -> bool:
     """Return whether launches must wait until newly found orphans are recorded in the ConfigMap.
 
     These instances await a user's decision, and a crash would lose the unwritten list. Launches wait for only one
@@ -100,14 +100,14 @@ def is_unwritten(snapshot: Snapshot, desired: StoredState) -> bool:
     new_orphans = set(desired.instances) - set(snapshot.configmap.stored.instances)
     if not new_orphans:
         return False
-    last_attempt = snapshot.memory.unwritten
+    last_attempt = snapshot.in_process_state.unwritten
     if last_attempt is None or not new_orphans.issubset(last_attempt.instances):
         return True  # No write has included them yet.
-    is_write_in_progress = OBJECT in snapshot.busy
+    is_write_in_progress = STORED_STATE_BUSY_NAME in snapshot.busy
     return is_write_in_progress
 
 
-def unwritten(stored: StoredState, desired: StoredState) -> StoredState | None:
+def state_to_write(stored: StoredState, desired: StoredState) -> StoredState | None:
     """Return ``desired`` if it has changes that must be written to the ConfigMap, else None.
 
     The mere removal of an expired entry is not worth a write, so for most fields a subset counts as unchanged.
@@ -120,31 +120,31 @@ def unwritten(stored: StoredState, desired: StoredState) -> StoredState | None:
         and backoffs.of_kind(desired.backoffs, failing_pool) == backoffs.of_kind(stored.backoffs, failing_pool)
         and desired.backoffs.items() <= stored.backoffs.items()
         and set(desired.at_risk) <= set(stored.at_risk)
-        and all(stored.moved.get(owner) == period for owner, period in desired.moved.items())
-        and desired.served.items() <= stored.served.items()
+        and all(stored.recent_moves.get(owner) == period for owner, period in desired.recent_moves.items())
+        and desired.replicas_before_drain.items() <= stored.replicas_before_drain.items()
     )
     return None if is_up_to_date else desired
 
 
-def write(plan: Plan) -> tuple[WriteHolds, ...]:
+def plan_state_write(plan: Plan) -> tuple[WriteHolds, ...]:
     """Return the action that saves the plan's stored state, and the workloads' peak memory usage, in the ConfigMap.
 
     Returns an empty tuple if neither has changed.
     """
-    if plan.memory.unwritten is None and not plan.memory.is_peak_memory_unwritten:
+    if plan.in_process_state.unwritten is None and not plan.in_process_state.is_peak_memory_unwritten:
         return ()
 
     # For the peaks, "" leaves the stored value unchanged, and "{}" clears it.
     peaks = ""
-    if plan.memory.is_peak_memory_unwritten:
-        peaks = _to_json(peaks_to_store(plan.memory.peak_memory)) or "{}"
+    if plan.in_process_state.is_peak_memory_unwritten:
+        peaks = _to_json(peaks_to_store(plan.in_process_state.peak_memory)) or "{}"
     action = WriteHolds(
         Reason("StatusChanged", "what waits for a time or for a decision has changed"),
         plan.stored.instances,
         _to_json(plan.stored.backoffs),
         _to_json(plan.stored.at_risk),
-        _to_json(plan.stored.moved),
-        _to_json(plan.stored.served),
+        _to_json(plan.stored.recent_moves),
+        _to_json(plan.stored.replicas_before_drain),
         peaks,
     )
     return (action,)

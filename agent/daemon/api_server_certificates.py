@@ -15,11 +15,11 @@ from agent.kube.api import KubeApi
 from agent.kube.api_server_certificate import read_api_certificate
 from agent.kube.errors import KubeError
 from agent.report.problems.expiring_dependencies import certificate_ends
-from agent.report.status_document import Trouble
+from agent.report.status_document import Problem
 
 log = structlog.get_logger(__name__)
 
-CERTIFICATE_SECONDS: Final = 300.0
+CERTIFICATE_POLL_SECONDS: Final = 300.0
 """How often ``ApiCertificates.read`` runs."""
 FORGOTTEN_AFTER: Final = timedelta(hours=3)
 """An API server that has not responded for this long, while others have, is assumed to be removed."""
@@ -54,7 +54,7 @@ class ApiCertificates:
         self._seen = recent
         return True
 
-    def troubles(self) -> Iterator[Trouble]:
+    def troubles(self) -> Iterator[Problem]:
         """Yield a problem if one of the certificates expires soon."""
         earliest_expiry = min((seen.expires_at for seen in self._seen.values()), default=None)
         if earliest_expiry is None:

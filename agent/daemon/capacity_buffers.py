@@ -2,7 +2,7 @@
 
 A CapacityBuffer asks for spare node capacity. The daemon's main watch cache is not used for them, because it blocks
 decisions until all its kinds are listed, and the CapacityBuffer CRD may not be installed. Instead, a periodic job reads
-the buffers, and a separate watch (``buffer_watch``) triggers that job as soon as a buffer changes.
+the buffers, and a separate watch (``create_buffer_watch``) triggers that job as soon as a buffer changes.
 """
 
 import threading
@@ -13,18 +13,18 @@ import structlog
 
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.capacity_buffers import live_buffers
+from agent.kube.capacity_buffers import read_capacity_buffers
 from agent.kube.errors import Denied, KubeError, Retryable
-from agent.kube.watch_cache import Cache, Watched
+from agent.kube.watch_cache import WatchCache, WatchedResource
 from agent.model.capacity_buffers import BufferStatus, CapacityBuffer
-from agent.report.status_document import API_UNREADABLE, Trouble
-from agent.thread_progress import Progress
+from agent.report.status_document import API_UNREADABLE, Problem
+from agent.thread_progress import ThreadProgress
 from agent.wire.common_fields import WireMeta
 
 log = structlog.get_logger(__name__)
 
 
-class CapacityBuffers:
+class CapacityBufferCache:
     """Every CapacityBuffer as last read. Thread-safe."""
 
     def __init__(self, api: KubeApi) -> None:
@@ -39,7 +39,7 @@ class CapacityBuffers:
     def refresh(self) -> bool:
         """Read the buffers again and return whether any changed. If the read fails, the old ones are kept."""
         try:
-            buffers_by_uid = {buffer.meta.uid: buffer for buffer in live_buffers(self._api)}
+            buffers_by_uid = {buffer.meta.uid: buffer for buffer in read_capacity_buffers(self._api)}
         except KubeError as error:
             if str(error) != str(self._error):
                 log.warning("buffers.unread", error=str(error))
@@ -56,7 +56,7 @@ class CapacityBuffers:
         self.is_known = True
         return has_changed
 
-    def troubles(self) -> Iterator[Trouble]:
+    def troubles(self) -> Iterator[Problem]:
         """Yield a problem if the last read failed for any reason other than a missing permission."""
         error = self._error
         if error is None or isinstance(error, Denied):
@@ -65,7 +65,7 @@ class CapacityBuffers:
         got_no_response = isinstance(error, Retryable) and not error.status
         title = API_UNREADABLE if got_no_response else "the CapacityBuffers cannot be read"
         message = f"{title}: {error}; to test the daemon's access: `joinery check`"
-        yield Trouble("Daemon", "buffers", "Unreadable", message, title=title, topic=API_UNREADABLE)
+        yield Problem("Daemon", "buffers", "Unreadable", message, title=title, topic=API_UNREADABLE)
 
     def models(self) -> tuple[CapacityBuffer, ...]:
         """Return all buffers as last read."""
@@ -86,11 +86,13 @@ class _Buffer(msgspec.Struct):
     metadata: WireMeta
 
 
-def buffer_watch(api: KubeApi, on_change: Callable[[], None], progress: Progress | None = None) -> Cache:
+def create_buffer_watch(
+    api: KubeApi, on_change: Callable[[], None], progress: ThreadProgress | None = None
+) -> WatchCache:
     """Return a watch, not started yet, that calls ``on_change`` when a buffer is created, edited or deleted."""
-    kind = Watched("capacitybuffers", api_paths.capacity_buffers(), _spec_version)
+    kind = WatchedResource("capacitybuffers", api_paths.capacity_buffers(), _spec_version)
     # The watch's errors are ignored, because ``CapacityBuffers.refresh`` reports why the buffers cannot be read.
-    return Cache(api, (kind,), wake=on_change, on_fault=lambda _error: None, progress=progress)
+    return WatchCache(api, (kind,), wake=on_change, on_fault=lambda _error: None, progress=progress)
 
 
 def _spec_version(raw: bytes | msgspec.Raw) -> tuple[str | None, int | None]:

@@ -1,7 +1,7 @@
 """Runs the search for nodes to consolidate in the background, so that pending pods never wait for it.
 
 Each search runs in its own subprocess, which frees its memory when it exits. If it crashes or hangs, only that search
-is lost. In each cycle, the control loop calls three methods of ``Consolidating``:
+is lost. In each cycle, the control loop calls three methods of ``ConsolidationRunner``:
 
 1. ``Consolidating.answer`` returns the result of a finished search. The loop adds it to its snapshot (the immutable
    input of a decision), and the decision drops the parts that are no longer valid.
@@ -23,18 +23,18 @@ import structlog
 
 from agent.daemon.consolidation_subprocess_main import MEMORY_MIB
 from agent.model.names import NAMESPACE, ClaimName
-from agent.model.plan import Bug, Consolidated, Notice, Plan, Snapshot
-from agent.model.reasons import Reason, duration
+from agent.model.plan import ConsolidationResult, InternalError, Notice, Plan, Snapshot
+from agent.model.reasons import Reason, format_duration
 
 log = structlog.get_logger(__name__)
 
 _TIMEOUT_SECONDS: Final = 300
 """A search that takes longer is killed."""
-REST: Final = 10
+PAUSE_FACTOR: Final = 10
 """The pause after a search, as a multiple of its duration, so that searching uses at most a tenth of a CPU."""
-FAILED_REST: Final = timedelta(minutes=10)
+PAUSE_AFTER_FAILURE: Final = timedelta(minutes=10)
 """The pause after a search that failed."""
-AGAIN: Final = timedelta(minutes=5)
+REPEAT_UNCHANGED_AFTER: Final = timedelta(minutes=5)
 """An unchanged cluster is searched again after this long, because EC2's capacity errors expire with time."""
 _LONG_AGO: Final = datetime.min.replace(tzinfo=UTC)
 
@@ -74,7 +74,7 @@ class SearchProcess:
                 stdout, stderr = process.communicate(snapshot, timeout=_TIMEOUT_SECONDS)
             except subprocess.TimeoutExpired:
                 process.kill()
-                raise SearchFailed(f"it took longer than {duration(_TIMEOUT_SECONDS)}") from None
+                raise SearchFailed(f"it took longer than {format_duration(_TIMEOUT_SECONDS)}") from None
         if process.returncode:
             raise SearchFailed(_describe_failure(process.returncode, stderr.decode(errors="replace")))
         return stdout
@@ -99,7 +99,7 @@ def _describe_failure(return_code: int, stderr: str) -> str:
     return last_line or f"its process ended with {return_code}"
 
 
-class Consolidating:
+class ConsolidationRunner:
     """Starts consolidation searches when they are due, and collects their results. Only the loop's thread calls it."""
 
     def __init__(
@@ -113,7 +113,7 @@ class Consolidating:
         self._pool = pool
         self._clock = clock
         self._wakeup = wakeup
-        self._running: Future[Consolidated] | None = None
+        self._running: Future[ConsolidationResult] | None = None
         self._started_at = _LONG_AGO
         self._paused_until = _LONG_AGO
         self._last_inputs: object = None
@@ -122,7 +122,7 @@ class Consolidating:
         """The NodeClaims that the last search chose to remove."""
         self._failure = ""
         """Why the last search failed, or "" if it succeeded."""
-        self._bugs: tuple[Bug, ...] = ()
+        self._bugs: tuple[InternalError, ...] = ()
         """The internal errors that the last successful search caught."""
 
     @property
@@ -130,7 +130,7 @@ class Consolidating:
         """Whether a search was started whose result has not been collected yet."""
         return self._running is not None
 
-    def answer(self) -> Consolidated | None:
+    def answer(self) -> ConsolidationResult | None:
         """Collect and return the result of a finished search. Each result is returned only once.
 
         Returns None if no search has finished, or if the search failed. Also sets the pause before the next search.
@@ -145,22 +145,22 @@ class Consolidating:
         if error is not None:
             self._failure = str(error)
             self._last_inputs = None
-            self._paused_until = now + FAILED_REST
+            self._paused_until = now + PAUSE_AFTER_FAILURE
             log.warning("consolidation.failed", error=str(error))
             return None
 
         result = finished.result()
         elapsed = now - self._started_at
         self._failure = ""
-        self._bugs = result.bugs
-        if result.going and result.going != self._last_chosen_claims:
+        self._bugs = result.internal_errors
+        if result.claims_to_remove and result.claims_to_remove != self._last_chosen_claims:
             # The search chose new nodes, so search again soon. Further nodes are waiting for their turn, and this
             # result may be dropped if the cluster has changed meanwhile.
             self._last_inputs = None
             self._paused_until = now + elapsed
         else:
-            self._paused_until = now + elapsed * REST
-        self._last_chosen_claims = result.going
+            self._paused_until = now + elapsed * PAUSE_FACTOR
+        self._last_chosen_claims = result.claims_to_remove
         return result
 
     def consider(self, snapshot: Snapshot, plan: Plan) -> None:
@@ -173,7 +173,7 @@ class Consolidating:
 
         inputs = _search_inputs(snapshot, plan)
         has_cluster_changed = inputs != self._last_inputs
-        if has_cluster_changed or now - self._started_at >= AGAIN:
+        if has_cluster_changed or now - self._started_at >= REPEAT_UNCHANGED_AFTER:
             self._last_inputs = inputs
             self._started_at = now
             self._running = self._pool.submit(self._run_search, snapshot)
@@ -188,19 +188,19 @@ class Consolidating:
             )
             reason = Reason("PlanFault", message)
             notices = (*notices, Notice("Namespace", NAMESPACE, reason, namespace=NAMESPACE))
-        search_bugs = [bug for bug in self._bugs if bug not in plan.bugs]
-        return msgspec.structs.replace(plan, notices=notices, bugs=(*plan.bugs, *search_bugs))
+        search_bugs = [bug for bug in self._bugs if bug not in plan.internal_errors]
+        return msgspec.structs.replace(plan, notices=notices, internal_errors=(*plan.internal_errors, *search_bugs))
 
-    def _run_search(self, snapshot: Snapshot) -> Consolidated:
+    def _run_search(self, snapshot: Snapshot) -> ConsolidationResult:
         encoded_result = self._search(msgspec.msgpack.encode(snapshot))
-        return msgspec.msgpack.decode(encoded_result, type=Consolidated)
+        return msgspec.msgpack.decode(encoded_result, type=ConsolidationResult)
 
 
 def _search_inputs(snapshot: Snapshot, plan: Plan) -> object:
     """Return the inputs of a search, except the time. Comparing them shows whether the cluster has changed."""
     return (
         plan.consolidatable,
-        plan.no_destinations,
+        plan.excluded_target_nodes,
         snapshot.settings,
         snapshot.pods,
         snapshot.nodes,

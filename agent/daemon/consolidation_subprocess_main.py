@@ -36,7 +36,7 @@ def search(encoded_snapshot: bytes) -> bytes:
     snapshot = msgspec.structs.replace(snapshot, consolidate=True, consolidated=None)
     plan = decide(snapshot, tolerant=True)
     # A tolerant decision records every exception as a bug, but reaching the memory limit is not one.
-    if any(bug.error == MemoryError.__name__ for bug in plan.bugs):
+    if any(bug.error == MemoryError.__name__ for bug in plan.internal_errors):
         raise MemoryError
     return msgspec.msgpack.encode(extract_consolidation(snapshot, plan))
 

@@ -13,19 +13,19 @@ import msgspec
 import structlog
 
 from agent.model.names import NAMESPACE
-from agent.model.plan import Bug, Notice, Plan, Snapshot
+from agent.model.plan import InternalError, Notice, Plan, Snapshot
 from agent.model.reasons import Reason
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 from agent.report.plans import snapshot_file
-from agent.symlink_safe_open import is_foreign
+from agent.symlink_safe_open import is_owned_by_other_user
 
 log = structlog.get_logger(__name__)
 
-MOST: Final = 5
+MAX_FILES: Final = 5
 """How many of the newest files are kept. The snapshot of a large cluster takes several megabytes."""
 
 
-class Faults:
+class CrashRecorder:
     """Logs each bug that a decision hits, and saves its snapshot. A bug that persists is handled only once."""
 
     def __init__(self, directory: Path) -> None:
@@ -38,7 +38,7 @@ class Faults:
 
         Returns a copy of the plan in which each bug has the path of its snapshot, and a notice for the user.
         """
-        bugs_by_file_name = {_file_name(bug): bug for bug in plan.bugs}
+        bugs_by_file_name = {_file_name(bug): bug for bug in plan.internal_errors}
         # Forget the bugs that have stopped, so that they are logged again if they return.
         self._saved_paths = {name: path for name, path in self._saved_paths.items() if name in bugs_by_file_name}
         for name, bug in bugs_by_file_name.items():
@@ -47,9 +47,11 @@ class Faults:
                 self._saved_paths[name] = path
                 log.error("decision.fault", part=bug.part, error=bug.message, at=bug.trace, file=path)
 
-        bugs = tuple(msgspec.structs.replace(bug, file=self._saved_paths[_file_name(bug)]) for bug in plan.bugs)
+        bugs = tuple(
+            msgspec.structs.replace(bug, file=self._saved_paths[_file_name(bug)]) for bug in plan.internal_errors
+        )
         bug_notices = [_bug_notice(bug) for bug in bugs]
-        return msgspec.structs.replace(plan, bugs=bugs, notices=(*plan.notices, *bug_notices))
+        return msgspec.structs.replace(plan, internal_errors=bugs, notices=(*plan.notices, *bug_notices))
 
     def _save_snapshot(self, file_name: str, snapshot: Snapshot) -> str:
         """Save the snapshot, delete all but the newest files, and return the new file's path.
@@ -57,7 +59,7 @@ class Faults:
         If that fails, as on a full disk, logs a warning and returns "".
         """
         try:
-            if is_foreign(self._directory.parent):  # its owner could replace our directory with a symlink
+            if is_owned_by_other_user(self._directory.parent):  # its owner could replace our directory with a symlink
                 raise PermissionError(f"{self._directory.parent} belongs to another user")
             self._directory.mkdir(mode=0o700, exist_ok=True)
 
@@ -67,7 +69,7 @@ class Faults:
             path.write_bytes(snapshot_file.encode(replayable))
 
             oldest_first = sorted(self._directory.glob("*.json"), key=lambda file: file.stat().st_mtime)
-            for old_file in oldest_first[:-MOST]:
+            for old_file in oldest_first[:-MAX_FILES]:
                 old_file.unlink()
         except OSError as error:
             log.warning("fault.not_kept", error=str(error))
@@ -75,16 +77,16 @@ class Faults:
         return str(path)
 
 
-def _file_name(bug: Bug) -> str:
+def _file_name(bug: InternalError) -> str:
     """Return a file name that is always the same for the same bug."""
     identity = f"{bug.part}/{bug.trace}/{bug.pods}"
     digest = hashlib.sha256(identity.encode()).hexdigest()
     return f"{digest[:12]}.json"
 
 
-def _bug_notice(bug: Bug) -> Notice:
+def _bug_notice(bug: InternalError) -> Notice:
     """Return the notice that reports a bug, with the command that reproduces it if a snapshot was saved."""
-    replay_hint = f"; to repeat it: `joinery plan --snapshot {shell(bug.file)}`" if bug.file else ""
+    replay_hint = f"; to repeat it: `joinery plan --snapshot {shell_quote(bug.file)}`" if bug.file else ""
     message = (
         f"a part of the last decision failed, which is a bug in Joinery; everything else goes on. "
         f"{bug.part}: {bug.message}{replay_hint}"

@@ -1,7 +1,7 @@
 """Gathers the evidence for approving or denying the CertificateSigningRequests (CSRs) of kubelets.
 
 Anyone who has the bootstrap token can request a node certificate, so Joinery approves a CSR only for a running instance
-of this cluster. The rules are in ``core.admission``. ``Admission`` does the I/O for them.
+of this cluster. The rules are in ``core.admission``. ``CsrReviewer`` does the I/O for them.
 
 A token holder can also create any number of CSRs, and must not be able to use up the account's quota of EC2 calls. So
 the evidence comes from the cheapest source first: caches, then STS, then EC2.
@@ -23,56 +23,56 @@ from msgspec.structs import replace
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError
 from agent.core.admission.client_certificates import (
-    INSTANCE_ID,
-    VISIBLE_SECONDS,
-    Evidence,
-    Verdict,
-    asked_name,
+    EC2_VISIBILITY_SECONDS,
+    INSTANCE_ID_PATTERN,
+    CsrEvidence,
+    CsrVerdict,
+    defer,
     deny,
-    is_proven,
-    must_prove,
+    is_key_already_certified,
     node_name_of,
+    requested_node_name,
+    requires_attestation,
     review,
-    screen,
-    signature_time_fault,
-    wait,
+    review_without_aws,
+    why_signature_time_invalid,
 )
 from agent.core.admission.serving_certificates import is_from_kubelet, review_serving
 from agent.daemon.instance_poller import InstanceListing
-from agent.join.sts_caller_identity import Callers, NotAccepted, read_signature
-from agent.join.userdata import proves_itself
-from agent.kube.watch_cache import Cache
+from agent.join.sts_caller_identity import CallerVerifier, SignatureRejected, read_signature
+from agent.join.userdata import includes_identity_proof
+from agent.kube.watch_cache import WatchCache
 from agent.model import names
-from agent.model.ec2 import Machine, NodeClass
+from agent.model.ec2 import Instance, NodeClass
 from agent.model.kubernetes import CertificateRequest
-from agent.model.plan import Cluster
+from agent.model.plan import ClusterIdentity
 
 log = structlog.get_logger(__name__)
 
-UNLISTED_LOOKUPS: Final = 10
+MAX_UNLISTED_LOOKUPS: Final = 10
 """How many names that are missing from the cached instance list may be looked up in EC2 per ``_LOOKUP_WINDOW``."""
 _LOOKUP_WINDOW: Final = timedelta(seconds=10)
 
-PROBE_SECONDS: Final = 30.0
+STS_PROBE_SECONDS: Final = 30.0
 """How often ``AdmissionHealth.probe`` runs."""
-ROLES_SECONDS: Final = 5.0
+ROLES_POLL_SECONDS: Final = 5.0
 """How often to check for new instance profiles. IAM is asked about each only every few minutes."""
 _PROBE_ATTEMPTS: Final = 3
 """How many calls to STS in a row must fail to count as an outage."""
 _FIRST_PROBE_TIMEOUT_SECONDS: Final = 60.0
 
 
-class Admission:
+class CsrReviewer:
     """Reviews CSRs. If AWS does not respond, a review raises ``AwsError``, and the caller repeats it later."""
 
     def __init__(
         self,
-        cache: Cache,
+        cache: WatchCache,
         ec2: Ec2,
-        cluster: Cluster,
+        cluster: ClusterIdentity,
         node_name: str,
         clock: Callable[[], datetime],
-        callers: Callers | None = None,
+        callers: CallerVerifier | None = None,
         *,
         attested_only: bool = False,
         listing: Callable[[], InstanceListing] = lambda: InstanceListing(None, None),
@@ -100,16 +100,16 @@ class Admission:
         self._lock = threading.Lock()
         self._approved_uids: frozenset[str] = frozenset()
         """The CSRs that this process has approved, but that the cache still shows as pending."""
-        self._lookup_times: deque[datetime] = deque(maxlen=UNLISTED_LOOKUPS)
+        self._lookup_times: deque[datetime] = deque(maxlen=MAX_UNLISTED_LOOKUPS)
 
-    def __call__(self, request: CertificateRequest) -> Verdict:
+    def __call__(self, request: CertificateRequest) -> CsrVerdict:
         """Review a CSR, and return the verdict."""
         # A kubelet that has already joined asks for its serving certificate.
         if is_from_kubelet(request):
-            instance = self._find_instance(asked_name(request), self._get_listing())
+            instance = self._find_instance(requested_node_name(request), self._get_listing())
             return review_serving(request, instance, self._cluster)
 
-        verdict = screen(request, self._cached_evidence())
+        verdict = review_without_aws(request, self._cached_evidence())
         if verdict is None:
             verdict = self._review_instance(request)
 
@@ -121,19 +121,19 @@ class Admission:
                 self._approved_uids |= {request.meta.uid}
         return verdict
 
-    def _review_instance(self, request: CertificateRequest) -> Verdict:
+    def _review_instance(self, request: CertificateRequest) -> CsrVerdict:
         """Find the instance that a client CSR names, and return the verdict on the CSR.
 
         The cached instance list is enough for a denial. Before an approval, the instance is read again from EC2.
         """
-        node_name = asked_name(request)
+        node_name = requested_node_name(request)
         listing = self._get_listing()
         listed = self._find_instance(node_name, listing)
         if listed is None:
             if _is_listing_conclusive(request, listing):
                 return self._review_against(request, None)
             if not self._try_acquire_lookup():
-                return wait(f"{node_name} is not among the cluster's instances yet; asking again")
+                return defer(f"{node_name} is not among the cluster's instances yet; asking again")
             return self._review_against(request, self._fetch_instance(node_name))
 
         # An instance that was launched moments ago is listed without its profile, so the list cannot decide.
@@ -146,23 +146,25 @@ class Admission:
         current = self._ec2.machine(listed.id)
         return verdict if current == listed else self._review_against(request, current)
 
-    def _review_against(self, request: CertificateRequest, instance: Machine | None) -> Verdict:
+    def _review_against(self, request: CertificateRequest, instance: Instance | None) -> CsrVerdict:
         """Return the verdict on a CSR. ``instance`` is the instance that it names, or None if there is none."""
-        needs_proof = self._verifier is not None and must_prove(request, instance, attested_only=self._attested_only)
+        needs_proof = self._verifier is not None and requires_attestation(
+            request, instance, attested_only=self._attested_only
+        )
         evidence = replace(self._cached_evidence(), machine=instance, attested=needs_proof)
         verdict = review(request, evidence)
         # STS is called only for a CSR that has passed every other check.
         if verdict.decision != "approve" or instance is None or self._verifier is None or not needs_proof:
             return verdict
         # A key that already has a certificate needs no second proof.
-        if is_proven(request, evidence.requests):
+        if is_key_already_certified(request, evidence.requests):
             return verdict
         denial_message = _verify_sender(request, instance, self._verifier)
         return deny(request, denial_message) if denial_message else verdict
 
-    def _cached_evidence(self) -> Evidence:
+    def _cached_evidence(self) -> CsrEvidence:
         """Return the evidence for a review from the caches alone. It does not include the instance."""
-        return Evidence(
+        return CsrEvidence(
             now=self._clock(),
             cluster=self._cluster,
             token_ids=frozenset(token.id for token in self._cache.items("tokens")),
@@ -174,7 +176,7 @@ class Admission:
             node_name=self._node_naming,
         )
 
-    def _find_instance(self, node_name: str, listing: InstanceListing) -> Machine | None:
+    def _find_instance(self, node_name: str, listing: InstanceListing) -> Instance | None:
         """Return the listed instance with this node name, or None.
 
         Several instances can match, because EC2 reuses private DNS names. One that is alive is preferred then.
@@ -187,14 +189,14 @@ class Admission:
         """Return whether the rate limit allows one more EC2 lookup of an unlisted name, and count the lookup if so."""
         now = self._clock()
         with self._lock:
-            if len(self._lookup_times) == UNLISTED_LOOKUPS and now - self._lookup_times[0] < _LOOKUP_WINDOW:
+            if len(self._lookup_times) == MAX_UNLISTED_LOOKUPS and now - self._lookup_times[0] < _LOOKUP_WINDOW:
                 return False
             self._lookup_times.append(now)
             return True
 
-    def _fetch_instance(self, node_name: str) -> Machine | None:
+    def _fetch_instance(self, node_name: str) -> Instance | None:
         """Ask EC2 for the instance with this node name, which is an instance ID or a private DNS name."""
-        if INSTANCE_ID.fullmatch(node_name):
+        if INSTANCE_ID_PATTERN.fullmatch(node_name):
             return self._ec2.machine(node_name)
         return self._find_instance(node_name, InstanceListing(None, self._ec2.machines()))
 
@@ -202,24 +204,24 @@ class Admission:
 def _is_listing_conclusive(request: CertificateRequest, listing: InstanceListing) -> bool:
     """Return whether the instance list is recent enough that it must include the sender of the CSR.
 
-    EC2 shows new instances late, so the list must have been read over ``VISIBLE_SECONDS`` after the CSR was created.
+    EC2 shows new instances late, so the list must have been read over ``EC2_VISIBILITY_SECONDS`` after the CSR was created.
     """
     created_at = request.meta.created_at
     if listing.machines is None or listing.at is None or created_at is None:
         return False
-    return listing.at - created_at > timedelta(seconds=VISIBLE_SECONDS)
+    return listing.at - created_at > timedelta(seconds=EC2_VISIBILITY_SECONDS)
 
 
-def _verify_sender(request: CertificateRequest, instance: Machine, verifier: Callers) -> str:
+def _verify_sender(request: CertificateRequest, instance: Instance, verifier: CallerVerifier) -> str:
     """Check with STS that this instance sent the CSR. Return "" if it did, otherwise the reason for a denial."""
     signature = read_signature(request.meta.annotations.get(names.CALLER_IDENTITY, ""))
     if signature is None:
         return f"it does not prove that instance {instance.id} has sent it (annotation {names.CALLER_IDENTITY})"
-    if time_error := signature_time_fault(request, signature.date):
+    if time_error := why_signature_time_invalid(request, signature.date):
         return time_error
     try:
         caller = verifier.caller(signature, request.public_key)
-    except NotAccepted as error:
+    except SignatureRejected as error:
         return f"AWS does not accept its signature for this key and cluster: {error}"
     return verifier.refusal(caller, instance)
 
@@ -230,14 +232,14 @@ class AdmissionHealth:
     STS verifies each instance's signature. IAM reports the role of each instance profile.
     """
 
-    def __init__(self, callers: Callers, *, attested_only: bool) -> None:
+    def __init__(self, callers: CallerVerifier, *, attested_only: bool) -> None:
         self._verifier = callers
         self._attested_only = attested_only
         self._sts_error = ""
         """The first error of the current STS outage, or "" if STS responds."""
         self._probed = threading.Event()
         """Set once the first probe has finished."""
-        self._can_prove_identity = lru_cache(maxsize=256)(proves_itself)
+        self._can_prove_identity = lru_cache(maxsize=256)(includes_identity_proof)
         """Returns whether a rendered userData signs its CSR. Cached, because every cycle asks."""
 
     def probe(self, wake: Callable[[], None]) -> bool:
@@ -270,7 +272,7 @@ class AdmissionHealth:
         """Wait up to a minute for the first probe of STS to finish, so that no node is launched before it."""
         self._probed.wait(_FIRST_PROBE_TIMEOUT_SECONDS)
 
-    def learn_roles(self, classes: Iterable[NodeClass], instances: Iterable[Machine] | None) -> None:
+    def learn_roles(self, classes: Iterable[NodeClass], instances: Iterable[Instance] | None) -> None:
         """Ask IAM for the role of each instance profile in use, so that it is cached before an instance joins."""
         profiles = {instance.instance_profile for instance in instances or () if instance.alive}
         profiles.update(node_class.instance_profile for node_class in classes)

@@ -11,22 +11,22 @@ import structlog
 
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.migration.descheduler import Conflict, conflicts
-from agent.report.status_document import Trouble
+from agent.migration.descheduler import DeschedulerConflict, conflicts
+from agent.report.status_document import Problem
 
 log = structlog.get_logger(__name__)
 
-DESCHEDULER_SECONDS: Final = 300.0
+DESCHEDULER_POLL_SECONDS: Final = 300.0
 """How often ``Deschedulers.read`` runs."""
 
 
-class Deschedulers:
+class DeschedulerWatch:
     """Remembers the conflicts that were last found in the deschedulers' policies."""
 
     def __init__(self, api: KubeApi, namespace: str) -> None:
         self._api = api
         self._namespace = namespace
-        self._conflicts: list[Conflict] = []
+        self._conflicts: list[DeschedulerConflict] = []
 
     def read(self) -> bool:
         """Read the policies, and return whether that worked. After a failure, the previous conflicts are kept."""
@@ -37,7 +37,7 @@ class Deschedulers:
             return False
         return True
 
-    def troubles(self) -> Iterator[Trouble]:
+    def troubles(self) -> Iterator[Problem]:
         """Yield a problem for each conflict.
 
         A conflict that the user cannot fix by an edit or a permission is marked as needing no action.
@@ -45,6 +45,6 @@ class Deschedulers:
         for conflict in self._conflicts:
             title = f"the descheduler {conflict.name} {conflict.headline}"
             message = f"{conflict.message}; {conflict.remedy}"
-            yield Trouble(
+            yield Problem(
                 "Descheduler", conflict.name, "DeschedulerEvicts", message, title, handled=not conflict.needs_action
             )

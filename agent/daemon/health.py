@@ -21,8 +21,8 @@ from typing import Final, Literal
 import structlog
 
 from agent.kube.clock import Clock
-from agent.report.status_document import JOB_FAILING, STUCK_SECONDS, Trouble
-from agent.thread_progress import Progress
+from agent.report.status_document import JOB_FAILING, STUCK_SECONDS, Problem
+from agent.thread_progress import ThreadProgress
 
 log = structlog.get_logger(__name__)
 
@@ -40,16 +40,16 @@ an outage up to a minute apart.
 Fitness = Literal["fit", "unfit", "unsettled"]
 
 
-class Stuck(Exception):  # noqa: N818 - names a state
+class DaemonStuck(Exception):  # noqa: N818 - names a state
     """The daemon must be restarted. The message gives the reason."""
 
 
-class Health:
+class HealthMonitor:
     """Judges the daemon by the progress of its threads and by its cycles. Any thread may query it."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self.progress = Progress(clock.monotonic)
+        self.progress = ThreadProgress(clock.monotonic)
         self._last_cycle_at = clock.monotonic()
         self._max_wall_offset = self._read_wall_offset()
         """The highest offset seen so far. A lower current offset means that the wall clock was set back."""
@@ -80,7 +80,7 @@ class Health:
             return f"this machine's clock was set back by {setback_seconds:.0f} s"
         return ""
 
-    def fatal(self) -> Stuck | None:
+    def fatal(self) -> DaemonStuck | None:
         """Return the error to exit with once the daemon has been stuck for ``GRACE_SECONDS``, otherwise None.
 
         Only the control loop may call this, because it updates the timer without a lock.
@@ -94,7 +94,7 @@ class Health:
             log.error("stuck", why=reason)
             self._log_hanging_threads()
         elif now - self._stuck_since >= GRACE_SECONDS:
-            return Stuck(reason)
+            return DaemonStuck(reason)
         return None
 
     def _log_hanging_threads(self) -> None:
@@ -117,9 +117,9 @@ class Health:
         return self._clock.now().timestamp() - self._clock.monotonic()
 
 
-def failure_troubles(errors: Mapping[str, str]) -> Iterator[Trouble]:
+def problems_from_errors(errors: Mapping[str, str]) -> Iterator[Problem]:
     """Yield a problem for each failing job or watch. ``errors`` maps names like "the job token" to error messages."""
     for name, error in sorted(errors.items()):
         title = f"{name} fails"
         message = f"{title}: {error}; the daemon keeps trying; see on {socket.gethostname()}: `journalctl -u joinery`"
-        yield Trouble("Daemon", name, JOB_FAILING, message, title=title)
+        yield Problem("Daemon", name, JOB_FAILING, message, title=title)

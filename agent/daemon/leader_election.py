@@ -17,17 +17,17 @@ from collections.abc import Callable
 import structlog
 
 from agent.daemon.act import Fenced
-from agent.daemon.health import Health
+from agent.daemon.health import HealthMonitor
 from agent.kube.lease import LeaseLock
-from agent.thread_progress import Progress
+from agent.thread_progress import ThreadProgress
 
 log = structlog.get_logger(__name__)
 
 
-class Leadership:
+class LeaderElector:
     """Acquires, renews and finally releases the Lease. Calls ``on_change`` whenever this daemon's role changes."""
 
-    def __init__(self, lease: LeaseLock, on_change: Callable[[], None], health: Health | None = None) -> None:
+    def __init__(self, lease: LeaseLock, on_change: Callable[[], None], health: HealthMonitor | None = None) -> None:
         self._lease = lease
         self._health = health
         self._on_change = on_change
@@ -105,7 +105,7 @@ class Leadership:
 
     def _run(self) -> None:
         """Compete for the Lease until stopped. An exception is stored in ``failed`` and ends the thread."""
-        progress = self._health.progress if self._health is not None else Progress()
+        progress = self._health.progress if self._health is not None else ThreadProgress()
         try:
             while not self._stopped.is_set():
                 with progress.working("the leader election"):

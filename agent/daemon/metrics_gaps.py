@@ -10,13 +10,13 @@ from http import HTTPStatus
 from typing import Final
 
 from agent.core.memory_usage.nodes_without_metrics import has_just_become_ready, unmeasured_nodes
-from agent.daemon.pod_metrics import MemoryUse
+from agent.daemon.pod_metrics import PodMetricsCache
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError, NotFound
 from agent.kube.metrics_api import METRICS_API
-from agent.kube.watch_cache import Cache
+from agent.kube.watch_cache import WatchCache
 from agent.report.problems.missing_metrics import metrics_denied, metrics_unreadable, nodes_not_measured
-from agent.report.status_document import Trouble
+from agent.report.status_document import Problem
 
 _REPORT_AFTER: Final = timedelta(seconds=150)
 """How long a gap must last to be reported. After a missed scrape, a node has no metrics for two minutes at most.
@@ -28,7 +28,9 @@ Keep this well below five minutes: a restarted daemon has to find a gap again by
 class MetricsGaps:
     """Tracks what the recent readings of the metrics API have lacked, and since when."""
 
-    def __init__(self, api: KubeApi, pod_metrics: MemoryUse, cache: Cache, clock: Callable[[], datetime]) -> None:
+    def __init__(
+        self, api: KubeApi, pod_metrics: PodMetricsCache, cache: WatchCache, clock: Callable[[], datetime]
+    ) -> None:
         self._api = api
         self._pod_metrics = pod_metrics
         self._cache = cache
@@ -75,7 +77,7 @@ class MetricsGaps:
                 return isinstance(discovery_error, NotFound)
         return isinstance(error, NotFound)
 
-    def troubles(self) -> Iterator[Trouble]:
+    def troubles(self) -> Iterator[Problem]:
         """Yield a problem for the nodes that stay without metrics, and one if the metrics API keeps failing."""
         if node_names := self._reported_nodes:
             yield nodes_not_measured(node_names, self._cache.items("certificatesigningrequests"))

@@ -22,24 +22,24 @@ from msgspec import UNSET
 
 from agent.aws.errors import AwsError, Invalid
 from agent.aws.images import ami_statuses
-from agent.aws.launch_templates import TemplateContent, for_capacity_type, template_content
-from agent.aws.nodeclass_resolution import ResolvedClass, Resolver
-from agent.core.state.cron_windows import window_open
+from agent.aws.launch_templates import TemplateContent, template_content, with_shutdown_behavior
+from agent.aws.nodeclass_resolution import NodeClassResolver, ResolvedClass
+from agent.core.state.cron_windows import is_window_open
 from agent.join import ecr_credential_provider
 from agent.join.cluster_info import JoinFacts
-from agent.join.errors import TemplateFault
-from agent.join.existing_workers import MOST_CLASS_TAGS
-from agent.join.userdata import RenderOptions, render
+from agent.join.errors import UserDataRenderError
+from agent.join.existing_workers import MAX_NODECLASS_TAGS
+from agent.join.userdata import RenderOptions, render_user_data
 from agent.manifests import ParsedNodeClass, node_class
 from agent.manifests.kinds.kubelet_expressions import with_values
 from agent.model import names
-from agent.model.actions import Action, Target, WriteClassStatus
+from agent.model.actions import Action, ObjectRef, WriteClassStatus
 from agent.model.ec2 import CapacityReservation, Image, KubeletSettings, KubeletValues, NodeClass, PlacementGroup
-from agent.model.kubernetes import Budget, Condition, DaemonSet, Pod
+from agent.model.kubernetes import Condition, DaemonSet, DisruptionBudget, Pod
 from agent.model.names import ClassName
 from agent.model.reasons import Reason
 from agent.report.problems.expiring_dependencies import not_found
-from agent.report.status_document import Trouble
+from agent.report.status_document import Problem
 from agent.wire import conditions, with_condition
 
 log = structlog.get_logger(__name__)
@@ -70,12 +70,12 @@ class ClassResolution(msgspec.Struct, frozen=True):
         return pinned_ids not in (_image_ids(self.manifest.pinned), _image_ids(self.resolved.images))
 
 
-class Classes:
+class NodeClassCache:
     """Keeps every EC2NodeClass resolved against AWS. One job calls ``refresh``, and any thread may read."""
 
     def __init__(
         self,
-        resolver: Resolver,
+        resolver: NodeClassResolver,
         manifests: Callable[[], tuple[ParsedNodeClass, ...]],
         options: RenderOptions,
         clock: Callable[[], datetime],
@@ -115,19 +115,19 @@ class Classes:
     def facts(self, facts: JoinFacts) -> None:
         self._resolver.kubernetes = facts.minor
         with self._lock:
-            self._facts = ecr_credential_provider.with_usage(facts, self._ecr_usage)
+            self._facts = ecr_credential_provider.with_ecr_usage(facts, self._ecr_usage)
 
     def _detect_ecr_usage(self) -> None:
         """Record in the join facts when the cluster first uses ECR, so that new nodes get its credential provider."""
         if self._ecr_usage is not None:
             return
-        usage = ecr_credential_provider.usage(self._get_manifests(), *self._get_workloads())
+        usage = ecr_credential_provider.find_ecr_usage(self._get_manifests(), *self._get_workloads())
         if usage is None:
             return
         with self._lock:
             self._ecr_usage = usage
             if self._facts is not None:
-                self._facts = ecr_credential_provider.with_usage(self._facts, usage)
+                self._facts = ecr_credential_provider.with_ecr_usage(self._facts, usage)
 
     def _manifests_by_name(self) -> dict[ClassName, ParsedNodeClass]:
         return {ClassName(manifest.meta.name): manifest for manifest in self._get_manifests()}
@@ -210,7 +210,7 @@ class Classes:
             result[name] = (manifest, None if _is_resolving(resolution, manifest) else resolution)
         return result
 
-    def troubles(self) -> Iterator[Trouble]:
+    def troubles(self) -> Iterator[Problem]:
         """Yield a problem for each EC2NodeClass that still works, but names a missing subnet or security group."""
         for name, (manifest, resolution) in sorted(self.resolutions().items()):
             if resolution is not None and (missing_ids := resolution.resolved.unmatched_ids(manifest.spec)):
@@ -239,11 +239,11 @@ class Classes:
             content = resolution.content
             if content is None:
                 continue
-            templates += [for_capacity_type(content, "spot"), for_capacity_type(content, "on-demand")]
+            templates += [with_shutdown_behavior(content, "spot"), with_shutdown_behavior(content, "on-demand")]
             reservations = resolution.resolved.reservations
             for reservation in reservations:
                 reserved_content = _with_reservation(content, reservation.id, reservations)
-                templates.append(for_capacity_type(reserved_content, "reserved"))
+                templates.append(with_shutdown_behavior(reserved_content, "reserved"))
         return frozenset(template.hash for template in templates)
 
     def models(self) -> tuple[NodeClass, ...]:
@@ -281,7 +281,7 @@ class Classes:
                 actions.append(
                     WriteClassStatus(
                         reason=Reason("StatusChanged", f"EC2NodeClass {manifest.meta.name} was resolved"),
-                        node_class=Target(manifest.meta.name, manifest.meta.uid, manifest.meta.resource_version),
+                        node_class=ObjectRef(manifest.meta.name, manifest.meta.uid, manifest.meta.resource_version),
                         status=status,
                         hash="" if has_current_hash else manifest.hash,
                         hash_version=manifest.hash_version,
@@ -318,7 +318,7 @@ class Classes:
             fallback = previous.resolved
         pinned_images = self._images_to_pin(manifest, previous, now)
         resolved = self._resolver.resolve(manifest.spec, pinned_images, manifest.faults, fallback)
-        reservations = tuple(reservation.at(now) for reservation in resolved.reservations)
+        reservations = tuple(reservation.with_state_at(now) for reservation in resolved.reservations)
         resolved = msgspec.structs.replace(resolved, reservations=reservations)
 
         content, failed_condition = self._render_template(manifest, resolved)
@@ -386,14 +386,14 @@ class Classes:
         name = ClassName(manifest.meta.name)
         spec = manifest.spec.model_copy(update={"kubelet": with_values(manifest.spec.kubelet, kubelet)})
         try:
-            user_data = render(spec, self.facts, manifest.meta.annotations, self._render_options)
+            user_data = render_user_data(spec, self.facts, manifest.meta.annotations, self._render_options)
             has_ipv6 = _IPV6_FAMILY in self.facts.families
             content = template_content(manifest.spec, resolved, name, user_data, ipv6=has_ipv6)
-        except (TemplateFault, Invalid) as error:
+        except (UserDataRenderError, Invalid) as error:
             return None, Condition("ValidationSucceeded", "False", "UserDataInvalid", str(error))
 
         # The cluster's tag is left out if it would exceed EC2's limit of 50 tags on an instance.
-        cluster_tags = self.cluster_tags if len(content.tags) <= MOST_CLASS_TAGS else {}
+        cluster_tags = self.cluster_tags if len(content.tags) <= MAX_NODECLASS_TAGS else {}
         return msgspec.structs.replace(content, tags=cluster_tags | content.tags), None
 
     def _desired_status(self, manifest: ParsedNodeClass, resolved: ResolvedClass) -> dict[str, object]:
@@ -462,8 +462,8 @@ def _fires_between(schedule: str, after: datetime, until: datetime) -> bool:
     """Return whether the cron schedule fires in the interval ``(after, until]``. The schedule is in UTC."""
     # This reuses the cron logic of disruption budgets: a window that lasts as long as the interval is open at its end
     # exactly if the schedule fired within it.
-    budget = Budget("0", schedule=schedule, duration_seconds=int((until - after).total_seconds()))
-    return bool(window_open(budget, until))
+    budget = DisruptionBudget("0", schedule=schedule, duration_seconds=int((until - after).total_seconds()))
+    return bool(is_window_open(budget, until))
 
 
 def _with_reservation(

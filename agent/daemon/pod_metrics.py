@@ -14,19 +14,19 @@ import structlog
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError, NotFound
 from agent.kube.metrics_api import read_used_memory
-from agent.kube.watcher import Watched
+from agent.kube.watcher import WatchedResource
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 from agent.snapshot.watched_kinds import PODS
 
 log = structlog.get_logger(__name__)
 
-USE_SECONDS: Final = 60.0
+METRICS_POLL_SECONDS: Final = 60.0
 """How often the metrics API is read."""
 _MAX_EVICTED_PODS: Final = 200
 
 
-class MemoryUse:
+class PodMetricsCache:
     """The last reading of the metrics API, and the most recently evicted pods."""
 
     def __init__(self, api: KubeApi) -> None:
@@ -49,7 +49,7 @@ class MemoryUse:
             self.used = {}
             self.error = error
 
-    def noting_evictions(self, watches: Iterable[Watched]) -> tuple[Watched, ...]:
+    def noting_evictions(self, watches: Iterable[WatchedResource]) -> tuple[WatchedResource, ...]:
         """Return the watches, with the pod watch changed so that it records evicted pods in ``evicted``.
 
         This has to happen in the watch: a StatefulSet deletes its evicted pod at once, so cycles rarely see that pod.

@@ -17,12 +17,12 @@ from agent.kube.installation.recorded_settings import digest
 from agent.kube.status_configmap import read_status, write_status
 from agent.model.plan import Plan, Snapshot
 from agent.report.status.leader_status import decode, encode, leader_status
-from agent.report.status_document import Fleet
+from agent.report.status_document import StatusDocument
 from agent.settings import Settings
 
 log = structlog.get_logger(__name__)
 
-PUBLISH_SECONDS: Final = 5.0
+PUBLISH_INTERVAL_SECONDS: Final = 5.0
 """How often ``StatusPublisher.publish`` runs."""
 DETAILS_SECONDS: Final = 60.0
 """The minimum time between writes if only details have changed, such as a duration in a message."""
@@ -46,7 +46,7 @@ class StatusPublisher:
         api: KubeApi,
         settings: Settings,
         leading: Callable[[], bool],
-        latest: Callable[[], tuple[Snapshot, Plan, Fleet] | None],
+        latest: Callable[[], tuple[Snapshot, Plan, StatusDocument] | None],
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._api = api

@@ -21,7 +21,7 @@ from agent.model.kubernetes import NodeClaim
 from agent.model.names import InstanceId
 from agent.model.target_groups import TargetGroup, target_groups_in
 
-TARGETS_SECONDS: Final = 15.0
+TARGET_GROUPS_POLL_SECONDS: Final = 15.0
 """How often ``Targets.refresh`` runs. A group is read this often while it changes, or a member is being interrupted."""
 _IDLE_INTERVAL: Final = timedelta(minutes=1)
 """How often a group is read otherwise."""
@@ -42,7 +42,7 @@ class _Write(NamedTuple):
     """False for a deregistration."""
 
 
-class Targets:
+class TargetGroupCache:
     """The instances in the target groups. Thread-safe."""
 
     def __init__(

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from agent.join.cluster_info import JoinFacts
-from agent.join.errors import TemplateFault
-from agent.join.userdata_formats import CONTAINER, toml
+from agent.join.errors import UserDataRenderError
+from agent.join.userdata_formats import BOOTSTRAP_CONTAINER_NAME, format_toml
 from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
 from agent.manifests.kinds.kubelet_config import kubelet_configuration
 from agent.manifests.userdata_checks.bottlerocket import KUBELET_SETTINGS
@@ -54,7 +54,7 @@ _STRING_FIELDS: Final = frozenset({"imageGCHighThresholdPercent", "imageGCLowThr
 """Kubelet fields that are numbers in a KubeletConfiguration, but are written as strings for Bottlerocket."""
 
 
-def user_data(
+def render_settings(
     spec: EC2NodeClassSpec,
     facts: JoinFacts,
     user_settings: Mapping[str, Any],
@@ -83,7 +83,7 @@ def user_data(
     joinery_settings: dict[str, Any] = {
         "kubernetes": _kubelet_settings(spec.kubelet) | _join_settings(facts, node_name),
         "bootstrap-containers": {
-            CONTAINER: {
+            BOOTSTRAP_CONTAINER_NAME: {
                 "source": IMAGE,
                 "mode": "always",
                 "essential": True,
@@ -103,7 +103,7 @@ def user_data(
     document = {"settings": {"kubernetes": _default_settings(facts)}}
     document = _deep_merge(document, user_settings)
     document = _deep_merge(document, {"settings": joinery_settings})
-    return toml(document)
+    return format_toml(document)
 
 
 def _default_settings(facts: JoinFacts) -> dict[str, Any]:
@@ -126,10 +126,10 @@ def _default_settings(facts: JoinFacts) -> dict[str, Any]:
 
 
 def _kubelet_settings(configuration: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert KubeletConfiguration fields to Bottlerocket settings. Raises ``TemplateFault`` for unsupported ones."""
+    """Convert KubeletConfiguration fields to Bottlerocket settings. Raises ``UserDataRenderError`` for unsupported ones."""
     for name in configuration:
         if name not in KUBELET_SETTINGS:
-            raise TemplateFault(f"spec.kubelet.{name}: Bottlerocket has no setting for it")
+            raise UserDataRenderError(f"spec.kubelet.{name}: Bottlerocket has no setting for it")
 
     settings = {}
     for name, value in kubelet_configuration(configuration).items():

@@ -14,16 +14,16 @@ from agent import wire
 from agent.join.cluster_info import JoinFacts
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import items, raw_items
+from agent.kube.installation.object_kinds import list_items, list_raw_items
 from agent.manifests import ParsedNodeClass, parse_node_class
 from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
 from agent.model.kubernetes import Condition, DaemonSet, Pod
 
-USED: Final = "ClusterUsesECR"
+USES_ECR_CONDITION: Final = "ClusterUsesECR"
 """The condition on EC2NodeClasses that records that the cluster uses ECR. It remains after the pods are deleted."""
 PROGRAM: Final = "ecr-credential-provider"
 SOURCE: Final = "https://artifacts.k8s.io"
-PATH: Final = "binaries/cloud-provider-aws/v1.37.0/linux"
+RELEASE_PATH: Final = "binaries/cloud-provider-aws/v1.37.0/linux"
 """One release serves every supported kubelet, because they all speak credentialprovider.kubelet.k8s.io/v1."""
 SHA256: Final = {
     "amd64": "842e0fd8159f5ed8df2f38e6521e1e4f0a1ee80cf1e1ac119bbf20bf9c20681c",
@@ -73,14 +73,16 @@ CONFIGURATION: Final = {
 """The kubelet's credential provider configuration for ECR."""
 
 
-def usage(classes: Iterable[ParsedNodeClass], pods: Iterable[Pod], daemonsets: Iterable[DaemonSet]) -> Condition | None:
-    """Return the condition ``USED`` if the cluster uses ECR, or None if nothing shows that it does.
+def find_ecr_usage(
+    classes: Iterable[ParsedNodeClass], pods: Iterable[Pod], daemonsets: Iterable[DaemonSet]
+) -> Condition | None:
+    """Return the condition ``USES_ECR_CONDITION`` if the cluster uses ECR, or None if nothing shows that it does.
 
     A condition that an EC2NodeClass already has is returned unchanged. A new one names the first workload found.
     """
     for node_class in classes:
         for condition in node_class.conditions:
-            if condition.type == USED and condition.status == "True":
+            if condition.type == USES_ECR_CONDITION and condition.status == "True":
                 return condition
     for daemonset in daemonsets:
         if daemonset.template.pulls_from_ecr:
@@ -92,38 +94,43 @@ def usage(classes: Iterable[ParsedNodeClass], pods: Iterable[Pod], daemonsets: I
 
 
 def _new_condition(workload: str) -> Condition:
-    return Condition(type=USED, status="True", reason=USED, message=f"{workload} was seen with an image from ECR")
-
-
-def read_usage(api: KubeApi) -> Condition | None:
-    """Return the result of ``usage`` for the live cluster. Lists all pods; raises ``KubeError``."""
-    return usage(
-        map(parse_node_class, items(api, api_paths.node_classes())),
-        map(wire.pod, raw_items(api, api_paths.pods())),
-        map(wire.daemonset, raw_items(api, api_paths.daemonsets())),
+    return Condition(
+        type=USES_ECR_CONDITION,
+        status="True",
+        reason=USES_ECR_CONDITION,
+        message=f"{workload} was seen with an image from ECR",
     )
 
 
-def with_usage(facts: JoinFacts, used: Condition | None) -> JoinFacts:
+def read_ecr_usage(api: KubeApi) -> Condition | None:
+    """Return the result of ``usage`` for the live cluster. Lists all pods; raises ``KubeError``."""
+    return find_ecr_usage(
+        map(parse_node_class, list_items(api, api_paths.node_classes())),
+        map(wire.pod, list_raw_items(api, api_paths.pods())),
+        map(wire.daemonset, list_raw_items(api, api_paths.daemonsets())),
+    )
+
+
+def with_ecr_usage(facts: JoinFacts, used: Condition | None) -> JoinFacts:
     """Return the facts with ``uses_ecr`` set, unless ``used``, the result of ``usage``, is None."""
     return facts if used is None else msgspec.structs.replace(facts, uses_ecr=True)
 
 
-def is_installed(spec: EC2NodeClassSpec, facts: JoinFacts) -> bool:
+def should_install(spec: EC2NodeClassSpec, facts: JoinFacts) -> bool:
     """Return whether the boot script of this EC2NodeClass installs the provider."""
     if spec.ecr_credential_provider is not None:
         return spec.ecr_credential_provider
     return facts.uses_ecr
 
 
-def download(package_mirror: str, *, required: bool) -> dict[str, object]:
+def download_variables(package_mirror: str, *, required: bool) -> dict[str, object]:
     """Return the template variable ``ecr_download``, which makes a script download the provider.
 
     ``package_mirror`` is a base URL, or "" for the official source. If the download fails, the script fails too if the
     provider is ``required``. Otherwise it only reports the failure.
     """
     return {
-        "folder": f"{package_mirror or SOURCE}/{PATH}",
+        "folder": f"{package_mirror or SOURCE}/{RELEASE_PATH}",
         # A mirror is trusted to supply the checksum, as it is trusted for the signing key of Kubernetes' packages.
         "sha256": None if package_mirror else SHA256,
         "required": required,

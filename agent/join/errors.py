@@ -41,5 +41,5 @@ class FactsUnavailable(JoinError):
     """The join facts, such as the API server's endpoint and CA, are missing or invalid."""
 
 
-class TemplateFault(JoinError):
+class UserDataRenderError(JoinError):
     """A userData template or a user's script cannot be rendered into valid userData."""

@@ -1,8 +1,8 @@
 """Renders the script that prepares a *baked image*: an AMI on which Kubernetes is already installed.
 
 A node that boots from a base image, such as stock Ubuntu, must first install packages and pull container images. This
-script does that work once, on an instance from which an AMI is then created. ``render_builder`` is for the daemon,
-which launches such an instance, the *builder*, by itself. ``render_bake`` is for `joinery ami bake`, which prints the
+script does that work once, on an instance from which an AMI is then created. ``render_builder_user_data`` is for the daemon,
+which launches such an instance, the *builder*, by itself. ``render_manual_bake_script`` is for `joinery ami bake`, which prints the
 script for a user to run.
 
 The script contains no secrets, and nothing that says where the cluster is.
@@ -14,10 +14,10 @@ from typing import Final
 
 from agent.join import ecr_credential_provider
 from agent.join.cluster_info import JoinFacts
-from agent.join.errors import TemplateFault
+from agent.join.errors import UserDataRenderError
 from agent.join.jinja_templates import render_template
-from agent.join.userdata import RenderOptions, template_values, within_size_limit
-from agent.join.userdata_formats import JOINS_EARLY
+from agent.join.userdata import RenderOptions, enforce_size_limit, template_values
+from agent.join.userdata_formats import JOINS_EARLY_MARKER
 from agent.manifests.userdata_checks.ami_families import AMI_FAMILIES
 
 MAX_IMAGES: Final = 20
@@ -45,7 +45,7 @@ _IMAGE_REFERENCE: Final = re.compile(
 """A container image's name, as pods write it (github.com/distribution/reference)."""
 
 
-def render_builder(
+def render_builder_user_data(
     family: str,
     facts: JoinFacts,
     options: RenderOptions,
@@ -76,14 +76,16 @@ def render_builder(
         "images": sorted(usable_names)[:MAX_IMAGES],
         "poweroff": True,
         "local_disks": local_disks,
-        "ecr_download": ecr_credential_provider.download(options.package_mirror, required=False) if with_ecr else None,
+        "ecr_download": ecr_credential_provider.download_variables(options.package_mirror, required=False)
+        if with_ecr
+        else None,
         "pull_wait_seconds": PULL_WAIT_SECONDS,
         "one_pull_wait_seconds": ONE_PULL_WAIT_SECONDS,
     }
-    return within_size_limit(_render(family, facts, options, values))
+    return enforce_size_limit(_render(family, facts, options, values))
 
 
-def render_bake(
+def render_manual_bake_script(
     family: str,
     kubernetes_version: str,
     options: RenderOptions,
@@ -141,12 +143,14 @@ def full_image_name(image: str) -> str:
 def _render(family: str, facts: JoinFacts, options: RenderOptions, values: dict[str, object]) -> str:
     if family not in _PACKAGE_MANAGERS:
         known = ", ".join(sorted(_PACKAGE_MANAGERS))
-        raise TemplateFault(f"amiFamily {family} installs no packages, so there is nothing to bake; use one of {known}")
+        raise UserDataRenderError(
+            f"amiFamily {family} installs no packages, so there is nothing to bake; use one of {known}"
+        )
     bake_values = {
         "bake": True,
         "family": family,
         "package_manager": _PACKAGE_MANAGERS[family],
-        "joins_early_line": JOINS_EARLY.strip(),
+        "joins_early_line": JOINS_EARLY_MARKER.strip(),
     }
     all_values = template_values(facts, options) | bake_values | values
     return render_template(options.templates, ("bake.sh.j2",), all_values)

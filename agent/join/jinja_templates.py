@@ -18,7 +18,7 @@ import msgspec
 from jinja2 import ChoiceLoader, Environment, FileSystemLoader, StrictUndefined, TemplateError
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-from agent.join.errors import TemplateFault
+from agent.join.errors import UserDataRenderError
 
 _TEMPLATE_DIRECTORY: Final = "userdata_templates"
 
@@ -44,7 +44,9 @@ def render_template(folder: Path | None, names: tuple[str, ...], values: Mapping
         search_path = tuple(str(directory) for directory in _template_directories(folder))
         return _environment(search_path).select_template(names).render(values)
     except (TemplateError, TypeError, ValueError) as e:
-        raise TemplateFault(f"the userData template {names[0]} cannot be rendered: {_message_with_line(e)}") from e
+        raise UserDataRenderError(
+            f"the userData template {names[0]} cannot be rendered: {_message_with_line(e)}"
+        ) from e
 
 
 def render_user_template(text: str, values: Mapping[str, object]) -> str:
@@ -62,7 +64,7 @@ def render_user_template(text: str, values: Mapping[str, object]) -> str:
     try:
         return environment.from_string(text).render(values)
     except (TemplateError, TypeError, ValueError, ArithmeticError, LookupError, AttributeError) as e:
-        raise TemplateFault(f"userData is not a valid Jinja template: {_message_with_line(e)}") from e
+        raise UserDataRenderError(f"userData is not a valid Jinja template: {_message_with_line(e)}") from e
 
 
 @functools.lru_cache(maxsize=4)
@@ -88,16 +90,16 @@ def _environment(search_path: tuple[str, ...]) -> Environment:
 def _template_directories(configured: Path | None) -> list[Path]:
     """Return the existing template directories in search order.
 
-    Raises ``TemplateFault`` if the configured directory is missing, or if there is no directory at all.
+    Raises ``UserDataRenderError`` if the configured directory is missing, or if there is no directory at all.
     """
     if configured is not None and not configured.is_dir():
-        raise TemplateFault(f"the folder of userData templates {configured} does not exist")
+        raise UserDataRenderError(f"the folder of userData templates {configured} does not exist")
     in_installed_package = Path(str(resources.files("agent"))) / _TEMPLATE_DIRECTORY
     in_git_checkout = Path(__file__).resolve().parents[2] / _TEMPLATE_DIRECTORY
     candidates = (configured, in_installed_package, in_git_checkout)
     directories = [path for path in candidates if path is not None and path.is_dir()]
     if not directories:
-        raise TemplateFault("the package was installed without its userData templates; install it again")
+        raise UserDataRenderError("the package was installed without its userData templates; install it again")
     return directories
 
 

@@ -10,12 +10,12 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from agent.join.cluster_info import JoinFacts
-from agent.join.errors import TemplateFault
-from agent.join.userdata import RenderOptions, render
-from agent.manifests import Document, parse_node_class
+from agent.join.errors import UserDataRenderError
+from agent.join.userdata import RenderOptions, render_user_data
+from agent.manifests import YamlDocument, parse_node_class
 from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
 from agent.manifests.userdata_checks.ami_families import default_alias, published, unsupported
-from agent.manifests.validation.error_messages import Fault
+from agent.manifests.validation.error_messages import ManifestError
 
 _NOISE: Final = hashlib.shake_256().digest(780)
 """Fixed pseudo-random bytes, as many as kubeadm's CA certificate has."""
@@ -34,7 +34,7 @@ _PLACEHOLDER_FACTS: Final = JoinFacts(
 """The made-up cluster. userData is limited in size after compression, so its values are realistic and random."""
 
 
-def node_class_faults(documents: Iterable[Document], *, attested: bool = False) -> Iterator[Fault]:
+def find_nodeclass_errors(documents: Iterable[YamlDocument], *, attested: bool = False) -> Iterator[ManifestError]:
     """Yield one error for each EC2NodeClass that has no usable AMI, or whose userData cannot be rendered.
 
     ``attested`` stands for the setting ``admission: attested``, with which an instance must prove its identity to join.
@@ -50,12 +50,12 @@ def node_class_faults(documents: Iterable[Document], *, attested: bool = False) 
 
         if image_error := _image_error(spec):
             field_path, message = image_error
-            yield Fault(document.source, document.kind, document.name, field_path, message)
+            yield ManifestError(document.source, document.kind, document.name, field_path, message)
             continue
         try:
-            render(spec, _PLACEHOLDER_FACTS, node_class.meta.annotations, RenderOptions(attested=attested))
-        except TemplateFault as error:
-            yield Fault(document.source, document.kind, document.name, "", str(error))
+            render_user_data(spec, _PLACEHOLDER_FACTS, node_class.meta.annotations, RenderOptions(attested=attested))
+        except UserDataRenderError as error:
+            yield ManifestError(document.source, document.kind, document.name, "", str(error))
 
 
 def _image_error(spec: EC2NodeClassSpec) -> tuple[str, str] | None:

@@ -20,11 +20,11 @@ import msgspec
 from agent import wire
 from agent.join.cluster_info import JoinFacts, ca_hashes
 from agent.join.errors import FactsUnavailable, JoinError
-from agent.join.tokens import NAMESPACE, BootstrapToken, kubeadm_secret, secret_name
+from agent.join.tokens import NAMESPACE, BootstrapToken, kubeadm_secret_manifest, secret_name
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError, NotFound
-from agent.ssh.connection import Machine
+from agent.ssh.connection import SshConnection
 from agent.ssh.errors import SshError
 
 _TOKEN_LIFETIME: Final = timedelta(minutes=15)
@@ -42,15 +42,15 @@ sed -n 's/^ *certificate-authority-data: /joinery: authority /p' /etc/kubernetes
 """Prints the host's state as lines ``joinery: KEY [VALUE]``. The prefix sets them apart from a login shell's output."""
 
 
-class HalfJoined(JoinError):
+class AlreadyJoined(JoinError):
     """The host has already joined a cluster. The message has the details and how to proceed."""
 
 
-class NotJoined(JoinError):
+class JoinScriptFailed(JoinError):
     """The join script failed on the host. The message names the phase."""
 
 
-class MachineState(msgspec.Struct, frozen=True):
+class HostJoinState(msgspec.Struct, frozen=True):
     """A host's name, and whether it already belongs to a cluster."""
 
     hostname: str
@@ -71,7 +71,7 @@ class MachineState(msgspec.Struct, frozen=True):
         return any(ca_hash in facts.ca_cert_hashes for ca_hash in host_ca_hashes)
 
 
-def inspect_machine(machine: Machine) -> MachineState:
+def inspect_host(machine: SshConnection) -> HostJoinState:
     """Read a host's name and join state over SSH, without changing anything. Raises ``SshError``."""
     result = machine.as_root("sh", "-c", _INSPECT_SCRIPT)
     values = {}
@@ -82,7 +82,7 @@ def inspect_machine(machine: Machine) -> MachineState:
 
     if not values.get("host"):
         raise SshError(f"{machine.address} cannot be inspected: {result.output.strip()[-200:]}")
-    return MachineState(
+    return HostJoinState(
         hostname=values["host"].lower(),
         joined="joined" in values,
         control_plane="control-plane" in values,
@@ -90,7 +90,7 @@ def inspect_machine(machine: Machine) -> MachineState:
     )
 
 
-def is_ready(api: KubeApi, name: str) -> bool | None:
+def is_node_ready(api: KubeApi, name: str) -> bool | None:
     """Return whether the named node is Ready, or None if there is no such node."""
     try:
         return wire.node(msgspec.Raw(api.get(api_paths.nodes(name)))).ready == "True"
@@ -105,7 +105,7 @@ def single_use_token(api: KubeApi, random: Random, now: datetime) -> Iterator[Bo
     Raises ``JoinError`` if it cannot be deleted.
     """
     token = BootstrapToken.generate(random)
-    manifest = kubeadm_secret(token, now + _TOKEN_LIFETIME, "For one machine, by joinery join.")
+    manifest = kubeadm_secret_manifest(token, now + _TOKEN_LIFETIME, "For one machine, by joinery join.")
     path = api_paths.secrets(NAMESPACE, secret_name(token.id))
     try:
         # Inside the ``try``, because the Secret may exist even if the response is lost.
@@ -124,7 +124,9 @@ def single_use_token(api: KubeApi, random: Random, now: datetime) -> Iterator[Bo
             ) from error
 
 
-def run_join_script(machine: Machine, script: str, token: BootstrapToken, on_line: Callable[[str], object]) -> None:
+def run_join_script(
+    machine: SshConnection, script: str, token: BootstrapToken, on_line: Callable[[str], object]
+) -> None:
     """Copy the token and the join script to the host and run the script, passing each output line to ``on_line``.
 
     Both files are removed afterwards.
@@ -141,7 +143,7 @@ def run_join_script(machine: Machine, script: str, token: BootstrapToken, on_lin
         _delete_pushed_files(machine)
     if result.status != 0:
         reason = _failure_line(result.output).removeprefix("joinery: ")
-        raise NotJoined(f"{machine.address}: {reason}; its log is /var/log/joinery/bootstrap.log")
+        raise JoinScriptFailed(f"{machine.address}: {reason}; its log is /var/log/joinery/bootstrap.log")
 
 
 def _failure_line(output: str) -> str:
@@ -152,7 +154,7 @@ def _failure_line(output: str) -> str:
     return output.strip()[-300:]
 
 
-def _delete_pushed_files(machine: Machine) -> None:
+def _delete_pushed_files(machine: SshConnection) -> None:
     """Delete the token and the script from the host. SSH errors are ignored; the script also cleans up on exit."""
     try:
         machine.as_root("rm", "-f", _TOKEN_PATH, _SCRIPT_PATH)
@@ -160,13 +162,13 @@ def _delete_pushed_files(machine: Machine) -> None:
         return
 
 
-def wait_ready(api: KubeApi, name: str, sleep: Callable[[float], None] = time.sleep) -> bool:
+def wait_for_node_ready(api: KubeApi, name: str, sleep: Callable[[float], None] = time.sleep) -> bool:
     """Wait up to ``_READY_TIMEOUT_SECONDS`` for the node to become Ready, and return whether it did.
 
     A node becomes Ready only if the cluster has a pod network.
     """
     waited_seconds = 0.0
-    while not is_ready(api, name):
+    while not is_node_ready(api, name):
         if waited_seconds >= _READY_TIMEOUT_SECONDS:
             return False
         sleep(_POLL_SECONDS)

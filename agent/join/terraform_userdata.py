@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from agent.join.userdata import RenderOptions, render_fixed
+from agent.join.userdata import RenderOptions, render_terraform_script
 
 MODULES: Final = Path(__file__).resolve().parents[2] / "terraform" / "modules"
 CONTROL_PLANE: Final = RenderOptions(token_wait_seconds=1800, join_wait_seconds=2400)
@@ -22,12 +22,12 @@ BASE_WORKER: Final = RenderOptions(token_wait_seconds=3600, join_wait_seconds=36
 
 def control_plane(options: RenderOptions = CONTROL_PLANE) -> str:
     """Return the script for control-plane instances, which either creates the cluster or joins it."""
-    return render_fixed("control-plane.sh.j2", options, packages=("kubelet", "kubeadm", "kubectl"))
+    return render_terraform_script("control-plane.sh.j2", options, packages=("kubelet", "kubeadm", "kubectl"))
 
 
 def base_worker(options: RenderOptions = BASE_WORKER) -> str:
     """Return the script for base workers."""
-    return render_fixed("base-worker.sh.j2", options)
+    return render_terraform_script("base-worker.sh.j2", options)
 
 
 def main(arguments: list[str]) -> int:

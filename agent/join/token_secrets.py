@@ -21,7 +21,7 @@ from agent.join.tokens import (
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import Denied, NotFound
-from agent.kube.installation.object_kinds import MANAGED_BY, OWNER
+from agent.kube.installation.object_kinds import MANAGED_BY, MANAGED_BY_VALUE
 from agent.kube.installation.rbac import KUBELET_SIGNER
 from agent.kube.service_account_token import whoami
 from agent.model.names import BOOTSTRAP_GROUP, KUBEADM_GROUP
@@ -55,7 +55,7 @@ class TokenApi:
 
     def ours(self) -> tuple[TokenSecret, ...]:
         """Return all tokens that have Joinery's label, newest first."""
-        selector = {"labelSelector": f"{MANAGED_BY}={OWNER}"}
+        selector = {"labelSelector": f"{MANAGED_BY}={MANAGED_BY_VALUE}"}
         return parse_secrets(self._api.get(api_paths.secrets(NAMESPACE), selector))
 
     def get(self, token_id: str) -> TokenSecret | None:

@@ -13,7 +13,7 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import Denied
 
-OLDEST_MINOR: Final = 28
+OLDEST_SUPPORTED_MINOR: Final = 28
 """The oldest supported Kubernetes 1.x: the first to serve SelfSubjectReview as v1. Keep install.sh in step with it."""
 _API_SERVER_SELECTOR: Final = "component=kube-apiserver"
 """The label that kubeadm gives the API servers' static pods."""
@@ -71,7 +71,7 @@ def _api_server_images(api: KubeApi) -> list[str]:
     return images
 
 
-def minor_of(version: str) -> int:
+def parse_minor_version(version: str) -> int:
     """Return the minor version, such as 36 for ``v1.36.3``, or 0 if the text is not a Kubernetes version."""
     match = re.match(r"v?1\.(\d+)", version)
     return int(match[1]) if match is not None else 0

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from agent.model.reasons import system_reason
+from agent.model.reasons import describe_os_error
 
 _MESSAGE_BY_ERRNO: Final = {
     errno.ENOSPC: "no space is left on the file system",
@@ -29,7 +29,7 @@ class FileError(Exception):
     """A file could not be read or written. The message names the file and the reason; the old content is kept."""
 
 
-class Owner(msgspec.Struct, frozen=True):
+class FileOwner(msgspec.Struct, frozen=True):
     """A numeric user ID and group ID."""
 
     uid: int
@@ -50,7 +50,7 @@ def read_private(path: Path) -> str | None:
         return file.read()
 
 
-def write_private(path: Path, text: str, owner: Owner, mode: int = 0o600) -> None:
+def write_private(path: Path, text: str, owner: FileOwner, mode: int = 0o600) -> None:
     """Replace the file atomically with one of this mode. On failure, raises ``FileError`` and keeps the old file."""
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
@@ -65,7 +65,7 @@ def write_private(path: Path, text: str, owner: Owner, mode: int = 0o600) -> Non
         ) from error
 
 
-def _create_file(temporary: Path, text: str, owner: Owner, mode: int) -> None:
+def _create_file(temporary: Path, text: str, owner: FileOwner, mode: int) -> None:
     """Create a new file with this owner and mode, and flush the text to disk."""
     # O_EXCL fails if somebody has already put a link at this path (see open(2)).
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -90,4 +90,4 @@ def _sync_directory(directory: Path) -> None:
 
 
 def _describe_error(error: OSError) -> str:
-    return _MESSAGE_BY_ERRNO.get(error.errno or 0, system_reason(error))
+    return _MESSAGE_BY_ERRNO.get(error.errno or 0, describe_os_error(error))

@@ -6,7 +6,7 @@ clock skew nor a jump of the wall clock can give the lock to two processes.
 
 Joinery adds one thing: a holder that cannot do its work can pass the lock to a daemon that can.
 
-1. The holder sets ``wants_successor``. Its renewals then set the Lease's ``SUCCESSOR`` annotation to "wanted".
+1. The holder sets ``wants_successor``. Its renewals then set the Lease's ``NEXT_LEADER`` annotation to "wanted".
 2. A healthy candidate calls ``volunteer``, which replaces "wanted" with its own identity.
 3. The holder sees that identity in ``successor``, and calls ``release``.
 
@@ -23,11 +23,11 @@ from agent.kube.api import KubeApi
 from agent.kube.clock import Clock
 from agent.kube.errors import Conflict, KubeError, NotFound
 from agent.kube.running_controllers import LeaseSpec
-from agent.model.names import SUCCESSOR
-from agent.model.times import micro_time
+from agent.model.names import NEXT_LEADER
+from agent.model.times import format_micro_time
 
-WANTED: Final = "wanted"
-"""The value of the ``SUCCESSOR`` annotation until a candidate volunteers."""
+SUCCESSOR_WANTED: Final = "wanted"
+"""The value of the ``NEXT_LEADER`` annotation until a candidate volunteers."""
 
 
 class _Lease(msgspec.Struct):
@@ -93,13 +93,13 @@ class LeaseLock:
 
     def volunteer(self) -> None:
         """Offer to take over the lock, if the holder was asking for a successor at the last read. Never raises."""
-        if self._annotations().get(SUCCESSOR) == WANTED:
+        if self._annotations().get(NEXT_LEADER) == SUCCESSOR_WANTED:
             self._attempt(self._write_as_successor)
 
     def successor(self) -> str:
         """Return the identity that has volunteered to take over the lock, or "" if none has."""
-        annotation = self._annotations().get(SUCCESSOR, WANTED)
-        return "" if annotation == WANTED else annotation
+        annotation = self._annotations().get(NEXT_LEADER, SUCCESSOR_WANTED)
+        return "" if annotation == SUCCESSOR_WANTED else annotation
 
     @property
     def duration_seconds(self) -> int:
@@ -159,9 +159,9 @@ class LeaseLock:
         return annotations
 
     def _write_as_successor(self) -> bool:
-        """Write our identity into the ``SUCCESSOR`` annotation. Returns True or raises."""
+        """Write our identity into the ``NEXT_LEADER`` annotation. Returns True or raises."""
         # The spec is not changed, so this does not extend the holder's lock.
-        self._annotations()[SUCCESSOR] = self._identity
+        self._annotations()[NEXT_LEADER] = self._identity
         self._replace(self._lease_json)
         return True
 
@@ -169,7 +169,7 @@ class LeaseLock:
         """Write the Lease without a holder. Returns True or raises."""
         spec = self._lease_json.setdefault("spec", {})
         # The shortest duration, so that no candidate waits for the released lock. The API server rejects 0.
-        spec |= {"holderIdentity": "", "leaseDurationSeconds": 1, "renewTime": micro_time(self.clock.now())}
+        spec |= {"holderIdentity": "", "leaseDurationSeconds": 1, "renewTime": format_micro_time(self.clock.now())}
         self._replace(self._lease_json)
         return True
 
@@ -188,7 +188,7 @@ class LeaseLock:
         """Write the Lease with this process as its holder, and record the time of renewal. Returns True or raises."""
         # The renewal counts from before the request, so that a slow response cannot lengthen our lock.
         started_at = self.clock.monotonic()
-        now = micro_time(self.clock.now())
+        now = format_micro_time(self.clock.now())
 
         # Send back the whole object as it was read, so that other clients' fields and labels survive.
         lease = self._new_lease() if create else self._lease_json
@@ -197,9 +197,9 @@ class LeaseLock:
         if is_new_holder:
             spec["acquireTime"] = now
         if self.wants_successor and not is_new_holder:
-            self._annotations().setdefault(SUCCESSOR, WANTED)  # do not overwrite a volunteer's identity
+            self._annotations().setdefault(NEXT_LEADER, SUCCESSOR_WANTED)  # do not overwrite a volunteer's identity
         else:
-            self._annotations().pop(SUCCESSOR, None)
+            self._annotations().pop(NEXT_LEADER, None)
         spec |= {
             "holderIdentity": self._identity,
             "leaseDurationSeconds": self._duration_seconds,

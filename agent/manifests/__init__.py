@@ -13,16 +13,23 @@ from agent.manifests.kinds.ec2nodeclass_to_model import (
 from agent.manifests.kinds.kubelet_config import kubelet_configuration
 from agent.manifests.kinds.nodeoverlay import parse_node_overlay
 from agent.manifests.kinds.nodepool_to_model import meta_of, parse_node_pool
-from agent.manifests.yaml_documents import CLUSTER, Checked, Document, Documents, check_documents, load_documents
+from agent.manifests.yaml_documents import (
+    CLUSTER,
+    CheckResult,
+    ParsedFile,
+    YamlDocument,
+    check_documents,
+    load_documents,
+)
 
 __all__ = [
     "CLUSTER",
     "HASH_VERSION",
-    "Checked",
-    "Document",
-    "Documents",
+    "CheckResult",
     "EC2NodeClassSpec",
+    "ParsedFile",
     "ParsedNodeClass",
+    "YamlDocument",
     "check_documents",
     "is_surely_valid_class",
     "kubelet_configuration",

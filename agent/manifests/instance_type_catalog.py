@@ -5,13 +5,13 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from pydantic import AllowInfNan, Field, Strict
 
-from agent.core.scheduling.requirements import normalized
+from agent.core.scheduling.requirements import normalize_label_key
 from agent.manifests.kinds.requirements_and_taints import Requirement as WrittenRequirement
-from agent.manifests.validation.base_models import Rule, Written
-from agent.manifests.validation.error_messages import Fault, path_text
+from agent.manifests.validation.base_models import CrossFieldRule, SpecModel
+from agent.manifests.validation.error_messages import ManifestError, path_text
 from agent.manifests.validation.string_formats import Between, Flag, NonEmpty, Quantity, Whole
 from agent.manifests.validation.validator import examine
-from agent.manifests.yaml_documents import Documents
+from agent.manifests.yaml_documents import ParsedFile
 from agent.model import names
 from agent.model.ec2 import InstanceType, Offering
 from agent.model.names import InstanceTypeName, Zone
@@ -38,7 +38,7 @@ def _names_one_reservation(offering: Any) -> bool:  # noqa: ANN401  a WrittenOff
     return one and offering.capacity_type == "reserved"
 
 
-class WrittenOffering(Written):
+class WrittenOffering(SpecModel):
     """One way to buy a type."""
 
     zone: NonEmpty
@@ -55,14 +55,14 @@ class WrittenOffering(Written):
     """Instances that the capacity reservation still has room for; as many as are asked for when it is not given."""
 
     RULES = (
-        Rule(
+        CrossFieldRule(
             "an offering in a capacity reservation must have the capacity type reserved and one reservation ID "
             f"({names.RESERVATION})",
             holds=_names_one_reservation,
             reads=("capacityType", "requirements"),
             at="requirements",
         ),
-        Rule(
+        CrossFieldRule(
             f"reservationCapacity needs a requirement that names the reservation ({names.RESERVATION})",
             holds=lambda o: o.reservation_capacity is None or any(r.key == names.RESERVATION for r in o.requirements),
             reads=("requirements", "reservationCapacity"),
@@ -71,7 +71,7 @@ class WrittenOffering(Written):
     )
 
 
-class WrittenType(Written):
+class WrittenType(SpecModel):
     """One instance type."""
 
     name: NonEmpty
@@ -86,7 +86,7 @@ class WrittenType(Written):
     """Zones, capacity types and prices."""
 
 
-class CatalogManifest(Written):
+class CatalogManifest(SpecModel):
     """Instance types with their prices."""
 
     api_version: Literal["joinery.sh/v1alpha1"]
@@ -99,7 +99,7 @@ class CatalogManifest(Written):
     """The types; no name twice."""
 
     RULES = (
-        Rule(
+        CrossFieldRule(
             "names must be unique",
             holds=lambda c: len({t.name for t in c.instance_types}) == len(c.instance_types),
             reads=("instanceTypes",),
@@ -108,29 +108,29 @@ class CatalogManifest(Written):
     )
 
 
-class ReadCatalog(msgspec.Struct, frozen=True):
+class ParsedCatalog(msgspec.Struct, frozen=True):
     """A parsed catalogue: its instance types, sorted by name, and its faults."""
 
     types: tuple[InstanceType, ...] = ()
-    faults: tuple[Fault, ...] = ()
+    faults: tuple[ManifestError, ...] = ()
 
 
-def parse_catalog(file: Documents, source: str) -> ReadCatalog:
+def parse_catalog(file: ParsedFile, source: str) -> ParsedCatalog:
     """Return the instance types in a catalogue file, together with all its faults."""
     if file.faults:
-        return ReadCatalog(faults=file.faults)
+        return ParsedCatalog(faults=file.faults)
     if len(file.documents) != 1:
         text = f"must contain exactly one {KIND}, not {len(file.documents)} objects"
-        return ReadCatalog(faults=(Fault(source, KIND, "", "", text),))
+        return ParsedCatalog(faults=(ManifestError(source, KIND, "", "", text),))
     examined = examine(CatalogManifest, file.documents[0].obj)
-    faults = [Fault(source, KIND, "", path_text(place), text) for place, text in examined.faults]
+    faults = [ManifestError(source, KIND, "", path_text(place), text) for place, text in examined.faults]
     types = []
     for number, kind in enumerate(examined.value.instance_types if examined.value is not None else ()):
         try:
             types.append(_instance_type(kind))
         except QuantityError as error:
-            faults.append(Fault(source, KIND, "", f"instanceTypes[{number}]", str(error)))
-    return ReadCatalog(tuple(sorted(types, key=lambda t: t.name)), tuple(faults))
+            faults.append(ManifestError(source, KIND, "", f"instanceTypes[{number}]", str(error)))
+    return ParsedCatalog(tuple(sorted(types, key=lambda t: t.name)), tuple(faults))
 
 
 def _instance_type(kind: WrittenType) -> InstanceType:
@@ -160,4 +160,4 @@ def _resources(amounts: dict[str, str]) -> Resources:
 
 
 def _requirements(written: tuple[WrittenRequirement, ...]) -> tuple[Requirement, ...]:
-    return tuple(Requirement(normalized(r.key), r.operator, r.values) for r in written)
+    return tuple(Requirement(normalize_label_key(r.key), r.operator, r.values) for r in written)

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from agent.manifests.validation.base_models import Written
+from agent.manifests.validation.base_models import SpecModel
 from agent.manifests.validation.error_messages import path_text
 from agent.manifests.validation.string_formats import Between, NonEmpty, Whole
 from agent.manifests.validation.validator import examine
@@ -28,7 +28,7 @@ class SchedulerConfigError(ValueError):
     """kube-scheduler's static pod or its configuration cannot be understood."""
 
 
-class DefaultSpreadConstraint(Written):
+class DefaultSpreadConstraint(SpecModel):
     """One entry of ``defaultConstraints`` of kube-scheduler's plugin PodTopologySpread."""
 
     max_skew: Annotated[Whole, Between(1)]

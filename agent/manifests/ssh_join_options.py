@@ -5,7 +5,7 @@ from typing import Annotated, Final
 from pydantic import AfterValidator
 
 from agent.manifests.kinds.requirements_and_taints import Taint, restriction
-from agent.manifests.validation.base_models import Written
+from agent.manifests.validation.base_models import SpecModel
 from agent.manifests.validation.string_formats import LabelKey, LabelValue, ObjectName, fault
 from agent.model import names
 
@@ -38,7 +38,7 @@ def _check_label_key(key: str) -> str:
     return key
 
 
-class FixedNode(Written):
+class FixedNode(SpecModel):
     """Name, labels and taints with which kubelet registers."""
 
     name: ObjectName | None = None

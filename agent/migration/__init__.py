@@ -1,6 +1,6 @@
 """Moves from fixed machines and Auto Scaling groups to NodePools: writes the manifests, and empties the old nodes."""
 
-from agent.migration.asg_import import Imported, import_group, to_yaml
-from agent.migration.aws_response_models import Descriptions, Missing
+from agent.migration.asg_import import ImportedGroup, import_group, to_yaml
+from agent.migration.aws_response_models import AwsDescriptions, MissingDescription
 
-__all__ = ["Descriptions", "Imported", "Missing", "import_group", "to_yaml"]
+__all__ = ["AwsDescriptions", "ImportedGroup", "MissingDescription", "import_group", "to_yaml"]

@@ -11,13 +11,13 @@ import msgspec
 from agent.core.scheduling.taints import is_startup_taint
 from agent.manifests.kinds.requirements_and_taints import canonical_label_key, restriction
 from agent.manifests.yaml_writer import dumped
-from agent.migration.aws_response_models import Description, Descriptions, distinct
+from agent.migration.aws_response_models import AwsDescriptions, Description, distinct
 from agent.migration.instance_requirements import Requirement, architectures, by_attributes, require
 from agent.migration.load_balancers import unbound
 from agent.migration.minimum_node_memory import MemoryFloor
 from agent.migration.nodeclass_import import (
     DEDICATED,
-    NodeClass,
+    ImportedNodeClass,
     from_configuration,
     from_template,
     note_spot_price,
@@ -26,8 +26,8 @@ from agent.migration.nodeclass_import import (
 from agent.migration.system_reserved import RESERVE, with_reserve
 from agent.migration.userdata.kubelet_options import is_label, taint
 from agent.model import names
-from agent.model.reasons import count
-from agent.model.user_messages import shell
+from agent.model.reasons import pluralize
+from agent.model.user_messages import shell_quote
 
 _TEMPLATE: Final = "k8s.io/cluster-autoscaler/node-template/"
 """Prefix of the tags that describe an empty group's nodes to Cluster Autoscaler (see its README for AWS)."""
@@ -56,7 +56,7 @@ _HEALTH_CHECKS: Final = frozenset({"EC2", "EBS"})
 _WITHOUT_FIELD: Final = ("InstanceMaintenancePolicy", "AvailabilityZoneImpairmentPolicy", "Context")
 
 
-class Imported(msgspec.Struct, frozen=True):
+class ImportedGroup(msgspec.Struct, frozen=True):
     """The manifests for one group, and notes on what they lack and what should be checked."""
 
     manifests: tuple[dict[str, Any], ...]
@@ -76,7 +76,9 @@ class _Share(msgspec.Struct, frozen=True):
     weight: int = 0
 
 
-def import_group(group: Description, descriptions: Descriptions, bound: Collection[str] | None = None) -> Imported:
+def import_group(
+    group: Description, descriptions: AwsDescriptions, bound: Collection[str] | None = None
+) -> ImportedGroup:
     """Return the NodePools and EC2NodeClasses that replace a group, with notes on the differences.
 
     ``bound`` are the cluster's ``bound_target_groups``, which are left to their controller; None if they are not known.
@@ -124,13 +126,13 @@ def import_group(group: Description, descriptions: Descriptions, bound: Collecti
     if untagged := sorted(name for name in ids if name and not name.startswith("<")):
         notes.append(
             "Joinery's IAM policy wants a tag on what it launches into: "
-            f"`aws ec2 create-tags --resources {shell(*untagged)} --tags Key=karpenter.sh/discovery,Value=CLUSTER`"
+            f"`aws ec2 create-tags --resources {shell_quote(*untagged)} --tags Key=karpenter.sh/discovery,Value=CLUSTER`"
         )
     notes += behaviour_notes(group, descriptions)
-    return Imported(tuple(manifests), tuple(dict.fromkeys(notes)))
+    return ImportedGroup(tuple(manifests), tuple(dict.fromkeys(notes)))
 
 
-def to_yaml(name: str, imported: Imported) -> str:
+def to_yaml(name: str, imported: ImportedGroup) -> str:
     """Return the manifests as one YAML file, headed by a comment with the group's name."""
     return f"# From the Auto Scaling group {' '.join(name.split())}\n" + "---\n".join(map(dumped, imported.manifests))
 
@@ -141,7 +143,9 @@ def _network_selector_terms(manifest: Mapping[str, Any]) -> list[dict[str, str]]
     return [*spec.get("subnetSelectorTerms", ()), *spec.get("securityGroupSelectorTerms", ())]
 
 
-def _template_variants(group: Description, descriptions: Descriptions) -> list[tuple[Description, list[Description]]]:
+def _template_variants(
+    group: Description, descriptions: AwsDescriptions
+) -> list[tuple[Description, list[Description]]]:
     """Return a ``(template data, overrides)`` pair for each combination of launch template and image in the group.
 
     The overrides are the entries of the group's MixedInstancesPolicy that use this combination.
@@ -170,7 +174,7 @@ def _pool_manifests(
     tags: Mapping[str, Description],
     template: Description,
     overrides: list[Description],
-    node_class: NodeClass,
+    node_class: ImportedNodeClass,
     notes: list[str],
 ) -> Iterable[dict[str, Any]]:
     """Yield the NodePool manifests for one launch template of the group, and append to ``notes``.
@@ -223,7 +227,7 @@ def pool_template(
 
 
 def _instance_type_requirements(
-    template: Description, overrides: list[Description], node_class: NodeClass, notes: list[str]
+    template: Description, overrides: list[Description], node_class: ImportedNodeClass, notes: list[str]
 ) -> list[Requirement]:
     """Return the requirements that select the group's instance types, by attributes or else by name."""
     instance_types = [str(override["InstanceType"]) for override in overrides if override.get("InstanceType")]
@@ -251,7 +255,7 @@ def _instance_type_requirements(
     return requirements
 
 
-def _capacity_shares(group: Description, node_class: NodeClass, notes: list[str]) -> list[_Share]:
+def _capacity_shares(group: Description, node_class: ImportedNodeClass, notes: list[str]) -> list[_Share]:
     """Split the group's maximum size into shares, one for each NodePool to create. Appends to ``notes``.
 
     Usually there is a single share. A group with both spot instances and on-demand base capacity gets two. The first is
@@ -405,7 +409,7 @@ def _target_groups(group: Description) -> list[str]:
     return [*group.get("TargetGroupARNs", ()), *sources]
 
 
-def _unique_name(group: str, descriptions: Descriptions) -> str:
+def _unique_name(group: str, descriptions: AwsDescriptions) -> str:
     """Return the name for a group's manifests. A hash is appended if another group would get the same name."""
     others = {str(other.get("AutoScalingGroupName")) for other in descriptions.groups} - {group}
     name = kubernetes_name(group)
@@ -426,7 +430,7 @@ def suspended(group: Description) -> set[str]:
     return {str(process.get("ProcessName")) for process in group.get("SuspendedProcesses") or ()}
 
 
-def behaviour_notes(group: Description, descriptions: Descriptions) -> Iterator[str]:
+def behaviour_notes(group: Description, descriptions: AwsDescriptions) -> Iterator[str]:
     """Yield a note for each behaviour of the Auto Scaling group that the generated manifests do not reproduce."""
     yield from _size_notes(group)
     sources = [str(source.get("Identifier")) for source in group.get("TrafficSources") or ()]
@@ -466,7 +470,7 @@ def _size_notes(group: Description) -> Iterator[str]:
             if least == most
             else f"To keep room, annotate the NodePool with {names.HEADROOM}"
         )
-        kept = count(least, "instance")
+        kept = pluralize(least, "instance")
         yield f"the group keeps at least {kept} (minSize); Joinery removes nodes that no pod needs. {cure}"
     if group.get("WarmPoolConfiguration"):
         yield (
@@ -475,7 +479,7 @@ def _size_notes(group: Description) -> Iterator[str]:
         )
 
 
-def _attachment_notes(name: str, descriptions: Descriptions) -> Iterator[str]:
+def _attachment_notes(name: str, descriptions: AwsDescriptions) -> Iterator[str]:
     """Yield notes on the named group's lifecycle hooks, scheduled actions and scaling policies."""
     for hook in descriptions.attached("LifecycleHooks", name):
         does = _HOOKS.get(str(hook.get("LifecycleTransition")), "does not run for new nodes")
@@ -483,7 +487,7 @@ def _attachment_notes(name: str, descriptions: Descriptions) -> Iterator[str]:
     for action in descriptions.attached("ScheduledUpdateGroupActions", name):
         yield (
             f"the scheduled action {action.get('ScheduledActionName')} is not carried over; the annotations "
-            f"{names.HEADROOM} and {names.CLOSED} have schedules"
+            f"{names.HEADROOM} and {names.CLOSED_WINDOWS} have schedules"
         )
     for policy in descriptions.attached("ScalingPolicies", name):
         yield f"the scaling policy {policy.get('PolicyName')} is not carried over; Joinery buys nodes for pending pods"

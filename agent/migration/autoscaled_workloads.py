@@ -12,9 +12,9 @@ from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
 from agent.kube.api import KubeApi
 from agent.kube.api_paths import path_of
 from agent.kube.errors import Denied
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from agent.snapshot.limit_ranges_and_runtime_classes import LimitRange, admitted, limit_range
-from agent.wire.common_fields import WireFault
+from agent.wire.common_fields import WireDecodeError
 
 _SCALERS: Final = (path_of("autoscaling/v2", "horizontalpodautoscalers"), path_of("keda.sh/v1alpha1", "scaledobjects"))
 """A paused ScaledObject has no HPA (github.com/kedacore/keda/discussions/6800), so both are read."""
@@ -32,7 +32,7 @@ def read_autoscaled(api: KubeApi) -> frozenset[tuple[str, str, str]]:
     """Return the kind, namespace and name of each workload that an HPA or KEDA scales. Raises ``KubeError``."""
     scaled = set[tuple[str, str, str]]()
     for path in _SCALERS:
-        for scaler in items(api, path):
+        for scaler in list_items(api, path):
             target = _field(scaler, "spec", "scaleTargetRef")
             scaled.add((target.get("kind") or "Deployment", scaler["metadata"]["namespace"], target.get("name", "")))
     return frozenset(scaled)
@@ -44,17 +44,17 @@ def read_idle_workloads(api: KubeApi, namespace: str | None = None) -> Iterator[
     Their templates have the requests that a LimitRange would add.
     """
     ranges = list[LimitRange]()
-    with suppress(Denied, WireFault):
-        ranges += map(limit_range, items(api, path_of("v1", "limitranges", namespace)))
+    with suppress(Denied, WireDecodeError):
+        ranges += map(limit_range, list_items(api, path_of("v1", "limitranges", namespace)))
     for version, kind, path in _TEMPLATES:
-        for workload in items(api, path_of(version, f"{kind.lower()}s", namespace)):
+        for workload in list_items(api, path_of(version, f"{kind.lower()}s", namespace)):
             if kind in _SCALED and _field(workload, "spec").get("replicas") != 0:
                 continue
             about = {key: workload["metadata"][key] for key in ("name", "namespace")}
             spec = admitted(_field(workload, "spec", *path, "spec"), about["namespace"], ranges, ())
             try:
                 yield IdleWorkload(kind, wire.pod(msgspec.json.encode({"metadata": about, "spec": spec})))
-            except WireFault:
+            except WireDecodeError:
                 continue  # Kubernetes would refuse such a pod, so it has no place to lose
 
 

@@ -9,7 +9,7 @@ from agent.core.forecast.fixed_workers.cost_reduction_steps import FirstContaine
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import Manifest, items
+from agent.kube.installation.object_kinds import Manifest, list_items
 from agent.model.names import PodKey
 from agent.model.plan import Snapshot
 from agent.model.quantity import parse_amount
@@ -65,5 +65,5 @@ def _memory(holder: Mapping[str, Any]) -> tuple[int, int]:
 
 def _listed(api: KubeApi, path: str) -> list[Manifest]:
     with suppress(KubeError):
-        return items(api, path)
+        return list_items(api, path)
     return []

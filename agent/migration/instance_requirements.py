@@ -8,7 +8,7 @@ import fnmatch
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
-from agent.aws.bundled_instance_types import LABEL, shipped_catalog
+from agent.aws.bundled_instance_types import INSTANCE_LABEL_PREFIX, load_bundled_catalog
 from agent.model import names
 
 _PREVIOUS: Final = (
@@ -51,9 +51,11 @@ def by_attributes(wanted: Mapping[str, Any]) -> tuple[list[Requirement], list[st
     """
     requirements = list[Requirement]()
     for name, (label, unit) in _RANGES.items():
-        requirements += _range_requirements(wanted.get(name), LABEL + label, unit)
+        requirements += _range_requirements(wanted.get(name), INSTANCE_LABEL_PREFIX + label, unit)
     if makers := wanted.get("CpuManufacturers"):
-        requirements.append(require(f"{LABEL}cpu-manufacturer", "In", *(_MANUFACTURERS.get(m, m) for m in makers)))
+        requirements.append(
+            require(f"{INSTANCE_LABEL_PREFIX}cpu-manufacturer", "In", *(_MANUFACTURERS.get(m, m) for m in makers))
+        )
     requirements += _hardware_requirements(wanted)
     requirements += _accelerator_requirements(wanted)
     excluded = set(wanted.get("ExcludedInstanceTypes") or ())
@@ -64,7 +66,7 @@ def by_attributes(wanted: Mapping[str, Any]) -> tuple[list[Requirement], list[st
     allowed, ratio = wanted.get("AllowedInstanceTypes") or ["*"], wanted.get("MemoryGiBPerVCpu") or {}
     if allowed != ["*"] or ratio:
         least, most = float(ratio.get("Min") or 0), float(ratio.get("Max") or "inf")
-        sizes = {str(t.name): t.memory_mib / 1024 / t.vcpus for t in shipped_catalog().types}
+        sizes = {str(t.name): t.memory_mib / 1024 / t.vcpus for t in load_bundled_catalog().types}
         requirements += _allow_only_types(
             lambda n: least <= sizes[n] <= most and any(fnmatch.fnmatchcase(n, pattern) for pattern in allowed)
         )
@@ -88,29 +90,31 @@ def _hardware_requirements(wanted: Mapping[str, Any]) -> Iterable[Requirement]:
     By default, bare metal and burstable types are excluded and local disks are allowed.
     """
     if metal := {"excluded": "Exists", "required": "DoesNotExist"}.get(wanted.get("BareMetal") or "excluded"):
-        yield require(f"{LABEL}hypervisor", metal)
+        yield require(f"{INSTANCE_LABEL_PREFIX}hypervisor", metal)
     if burst := {"excluded": "NotIn", "required": "In"}.get(wanted.get("BurstablePerformance") or "excluded"):
-        yield require(f"{LABEL}category", burst, "t")
+        yield require(f"{INSTANCE_LABEL_PREFIX}category", burst, "t")
     if disks := _PRESENCE.get(wanted.get("LocalStorage") or "included"):
-        yield require(f"{LABEL}local-nvme", disks)
+        yield require(f"{INSTANCE_LABEL_PREFIX}local-nvme", disks)
 
 
 def _accelerator_requirements(wanted: Mapping[str, Any]) -> Iterable[Requirement]:
     """Yield the requirements for the count, manufacturer and name of GPUs or other accelerators."""
     count = wanted.get("AcceleratorCount") or {}
     if count.get("Max") == 0:
-        yield from (require(f"{LABEL}{kind}-count", "DoesNotExist") for kind in ("gpu", "accelerator"))
+        yield from (require(f"{INSTANCE_LABEL_PREFIX}{kind}-count", "DoesNotExist") for kind in ("gpu", "accelerator"))
         return
     kinds = wanted.get("AcceleratorTypes") or []
     kind = "accelerator" if kinds and "gpu" not in kinds else "gpu"
     about = {"manufacturer": wanted.get("AcceleratorManufacturers"), "name": wanted.get("AcceleratorNames")}
     for label, values in about.items():
         if values:
-            yield require(f"{LABEL}{kind}-{label}", "In", *(_MANUFACTURERS.get(value, value) for value in values))
+            yield require(
+                f"{INSTANCE_LABEL_PREFIX}{kind}-{label}", "In", *(_MANUFACTURERS.get(value, value) for value in values)
+            )
     if count:
-        yield from _range_requirements(count, f"{LABEL}{kind}-count", 1)
+        yield from _range_requirements(count, f"{INSTANCE_LABEL_PREFIX}{kind}-count", 1)
     elif kinds:
-        yield require(f"{LABEL}{kind}-count", "Exists")
+        yield require(f"{INSTANCE_LABEL_PREFIX}{kind}-count", "Exists")
 
 
 def _exclude_types(matches: Callable[[str], bool]) -> list[Requirement]:
@@ -118,9 +122,9 @@ def _exclude_types(matches: Callable[[str], bool]) -> list[Requirement]:
 
     They name whole categories and families where possible, so that future types are excluded too.
     """
-    types = {str(facts.name): facts.labels for facts in shipped_catalog().types}
+    types = {str(facts.name): facts.labels for facts in load_bundled_catalog().types}
     requirements, left = [], sorted(filter(matches, types))
-    for label in (f"{LABEL}category", f"{LABEL}family"):
+    for label in (f"{INSTANCE_LABEL_PREFIX}category", f"{INSTANCE_LABEL_PREFIX}family"):
         kept = {types[name].get(label) for name in types if not matches(name)}
         if whole := sorted({value for name in left if (value := types[name].get(label)) and value not in kept}):
             requirements.append(require(label, "NotIn", *whole))
@@ -130,15 +134,15 @@ def _exclude_types(matches: Callable[[str], bool]) -> list[Requirement]:
 
 def _allow_only_types(matches: Callable[[str], bool]) -> list[Requirement]:
     """Return requirements that allow only the instance types whose names match, as whole families if possible."""
-    types = {str(facts.name): facts.labels[f"{LABEL}family"] for facts in shipped_catalog().types}
+    types = {str(facts.name): facts.labels[f"{INSTANCE_LABEL_PREFIX}family"] for facts in load_bundled_catalog().types}
     matching = sorted(filter(matches, types))
     families = {types[name] for name in matching}
     if all(matches(name) for name, family in types.items() if family in families):
-        return [require(f"{LABEL}family", "In", *sorted(families))]
+        return [require(f"{INSTANCE_LABEL_PREFIX}family", "In", *sorted(families))]
     return [require(names.INSTANCE_TYPE, "In", *matching)]
 
 
 def architectures(types: Iterable[str]) -> set[str]:
     """Return the architectures of these instance types. Unknown types are ignored."""
     wanted = set(types)
-    return {a for facts in shipped_catalog().types if facts.name in wanted for a in facts.architectures}
+    return {a for facts in load_bundled_catalog().types if facts.name in wanted for a in facts.architectures}

@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from agent.core.forecast.missing_requests import request_no_memory, without_memory_request
-from agent.core.provisioning.node_templates import LEAST_MEMORY_MIB
+from agent.core.forecast.missing_requests import describe_missing_requests, pods_without_memory_request
+from agent.core.provisioning.node_templates import MIN_NODE_MEMORY_MIB
 from agent.migration.instance_requirements import Requirement, require
 from agent.model import names
 from agent.model.kubernetes import Pod
@@ -37,7 +37,7 @@ class MemoryFloor(msgspec.Struct, frozen=True):
         if self.mib > self.measured_mib:
             return (
                 f"Nodes have at least {self.mib / 1024:g} GiB, like the workers, because "
-                f"{request_no_memory(self.unmeasured)} and Joinery cannot measure what is used. Once "
+                f"{describe_missing_requests(self.unmeasured)} and Joinery cannot measure what is used. Once "
                 f"kubectl top nodes has figures for all nodes, or all pods have requests, "
                 f"lower this value to {self.measured_mib - 1}. "
                 "See docs/workloads/memory.md."
@@ -62,7 +62,7 @@ def memory_floor(workers_mib: Mapping[str, int], pods: Iterable[Pod], *, has_met
     """
     largest = max(workers_mib.values())
     # A requirement on memory lifts the rule against types below kubeadm's minimum, so it must not be lower than that.
-    usual = max(LEAST_MEMORY_MIB, min(USUAL_MIB, largest))
-    unmeasured = [] if has_metrics else without_memory_request(pods)
+    usual = max(MIN_NODE_MEMORY_MIB, min(USUAL_MIB, largest))
+    unmeasured = [] if has_metrics else pods_without_memory_request(pods)
     needed = max((workers_mib.get(pod.node_name or "", largest) for pod in unmeasured), default=0)
     return MemoryFloor(max(usual, needed), usual, tuple(pod.key for pod in unmeasured))

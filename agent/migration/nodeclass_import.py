@@ -9,9 +9,9 @@ import msgspec
 from agent.aws.bundled_instance_types import ARCHITECTURES
 from agent.manifests.kinds.ec2nodeclass_selectors import instance_tag
 from agent.manifests.userdata_checks.ami_families import AMI_FAMILIES, LATEST
-from agent.manifests.userdata_checks.cloud_init import UserDataFault
+from agent.manifests.userdata_checks.cloud_init import InvalidUserData
 from agent.manifests.userdata_checks.shell_scripts import TOKEN
-from agent.migration.aws_response_models import Description, Missing
+from agent.migration.aws_response_models import Description, MissingDescription
 from agent.migration.userdata.conversion import ImportedUserData, import_user_data
 from agent.migration.userdata.kubelet_options import KubeletOptions
 from agent.model import names
@@ -65,7 +65,7 @@ _UNSUPPORTED: Final = re.compile(
 _ARM: Final = re.compile(r"\b(aarch64|arm64)\b")
 
 
-class NodeClass(msgspec.Struct, frozen=True):
+class ImportedNodeClass(msgspec.Struct, frozen=True):
     """A converted launch template: the spec of an EC2NodeClass, plus the settings that go into the NodePool."""
 
     spec: dict[str, Any]
@@ -108,7 +108,7 @@ def from_template(
     image: Description | None,
     notes: list[str],
     profile: str = "",
-) -> NodeClass:
+) -> ImportedNodeClass:
     """Convert a launch template into a node class that launches the same instances.
 
     Args:
@@ -143,7 +143,7 @@ def from_template(
         if name not in _HANDLED and _is_set(value):
             notes.append(f"the launch template sets {name}, for which an EC2NodeClass has no field")
     is_dedicated = (template.get("Placement") or {}).get("Tenancy") == DEDICATED
-    return NodeClass(spec, user_data.kubelet, architecture, capacity, is_dedicated)
+    return ImportedNodeClass(spec, user_data.kubelet, architecture, capacity, is_dedicated)
 
 
 def _is_set(value: object) -> bool:
@@ -160,7 +160,7 @@ def _user_data(template: Description, notes: list[str]) -> ImportedUserData:
     """
     try:
         imported = import_user_data(str(template.get("UserData") or ""))
-    except UserDataFault as error:
+    except InvalidUserData as error:
         notes.append(
             f"{_without_excerpts(str(error))}. It is left out: add its labels and taints to the NodePool, and write "
             "again what else it does besides joining"
@@ -191,7 +191,9 @@ def _set_image(
         notes.append(f"{other} is not supported, so new nodes get a plain Amazon Linux 2023")
         return operating_system.architecture
     if other:
-        raise Missing(f"image {image_id} is one of {other}, which is not supported; start from examples/general.yaml")
+        raise MissingDescription(
+            f"image {image_id} is one of {other}, which is not supported; start from examples/general.yaml"
+        )
     spec["amiFamily"] = operating_system.family
     if image_id.startswith(_PARAMETER):
         parameter = image_id.removeprefix(_PARAMETER)
@@ -435,7 +437,7 @@ def reservations(specification: Description, notes: list[str]) -> tuple[list[dic
     return terms, preference == "capacity-reservations-only"
 
 
-class System(msgspec.Struct, frozen=True):
+class ImagePlatform(msgspec.Struct, frozen=True):
     """An image's operating system family and architecture."""
 
     family: str
@@ -456,7 +458,7 @@ def _description(image: str, described: Mapping[str, Any] | None) -> str:
     return " ".join([image, *(str((described or {}).get(key, "")) for key in ("Name", "ImageLocation", "Description"))])
 
 
-def detect_system(image: str, described: Mapping[str, Any] | None, user_data: str, root_device: str) -> System:
+def detect_system(image: str, described: Mapping[str, Any] | None, user_data: str, root_device: str) -> ImagePlatform:
     """Return the operating system of a group's image.
 
     Args:
@@ -471,14 +473,14 @@ def detect_system(image: str, described: Mapping[str, Any] | None, user_data: st
         architecture = "arm64" if _ARM.search(f"{image} {user_data}") else ""
     for family in AMI_FAMILIES:
         if family.image_names and re.search(family.image_names, description, re.IGNORECASE):
-            return System(family.name, architecture=architecture)
+            return ImagePlatform(family.name, architecture=architecture)
     for family in AMI_FAMILIES:
         if family.only_here and re.search(family.only_here, user_data):
-            return System(family.name, is_known=False, architecture=architecture)
+            return ImagePlatform(family.name, is_known=False, architecture=architecture)
     manager, likeliest = ("dnf", "AL2023") if re.search(r"\b(dnf|yum)\b", user_data) else ("apt", "Ubuntu")
     candidates = (
         family.name
         for family in AMI_FAMILIES
         if family.package_manager == manager and family.root_device == root_device
     )
-    return System(next(candidates, likeliest), is_known=False, architecture=architecture)
+    return ImagePlatform(next(candidates, likeliest), is_known=False, architecture=architecture)

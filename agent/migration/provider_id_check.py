@@ -6,46 +6,46 @@ A kubelet reports its provider ID itself. One on a cloned disk may report that o
 from collections.abc import Iterable
 from typing import Any, cast
 
-from agent.aws.errors import AwsError, mapped
+from agent.aws.errors import AwsError, translate_errors
 from agent.aws.session import AwsSession
 from agent.model.kubernetes import Node
 
 
-class Unconfirmed(Exception):  # noqa: N818 - a state, not a fault
+class UnconfirmedInstance(Exception):  # noqa: N818 - a state, not a fault
     """An instance is not known to be a node's machine; the text says why."""
 
 
 def confirmed_instance(instance: str, node: Node, nodes: Iterable[Node], session: AwsSession | None) -> dict[str, Any]:
     """Return EC2's description of the instance, if it has an address of ``node`` and no other of ``nodes`` claims it.
 
-    Raises ``Unconfirmed`` otherwise, and if EC2 cannot be asked.
+    Raises ``UnconfirmedInstance`` otherwise, and if EC2 cannot be asked.
     """
     described = _describe(instance, session)
     addresses = _addresses(described)
     for other in nodes:
         is_named = (other.provider_id or "").rpartition("/")[2] == instance
         if other.name != node.name and (is_named or addresses.intersection(other.addresses)):
-            raise Unconfirmed(f"node {other.name} claims instance {instance} too")
+            raise UnconfirmedInstance(f"node {other.name} claims instance {instance} too")
     if not addresses.intersection(node.addresses):
-        raise Unconfirmed(f"instance {instance} has none of this node's addresses")
+        raise UnconfirmedInstance(f"instance {instance} has none of this node's addresses")
     return described
 
 
 def _describe(instance: str, session: AwsSession | None) -> dict[str, Any]:
-    """Return the description of an instance that runs or is stopped. Raises ``Unconfirmed`` if there is none."""
+    """Return the description of an instance that runs or is stopped. Raises ``UnconfirmedInstance`` if there is none."""
     if session is None:
-        raise Unconfirmed(f"the region of instance {instance} is not known")
+        raise UnconfirmedInstance(f"the region of instance {instance} is not known")
     try:
-        with mapped("ec2:DescribeInstances"):
+        with translate_errors("ec2:DescribeInstances"):
             answer = session.client("ec2").describe_instances(Filters=[{"Name": "instance-id", "Values": [instance]}])
     except AwsError as error:
-        raise Unconfirmed(f"EC2 cannot be asked about instance {instance}: {error}") from error
+        raise UnconfirmedInstance(f"EC2 cannot be asked about instance {instance}: {error}") from error
     for group in answer["Reservations"]:
         for one in group.get("Instances", ()):
             if one["State"]["Name"] in {"shutting-down", "terminated"}:
-                raise Unconfirmed(f"instance {instance} is terminated already")
+                raise UnconfirmedInstance(f"instance {instance} is terminated already")
             return cast(dict[str, Any], one)
-    raise Unconfirmed(f"EC2 lists no instance {instance} in {session.region}")
+    raise UnconfirmedInstance(f"EC2 lists no instance {instance} in {session.region}")
 
 
 def _addresses(instance: dict[str, Any]) -> set[str]:

@@ -9,9 +9,9 @@ from typing import Final
 import botocore.session
 from botocore.exceptions import BotoCoreError
 
-from agent.aws.errors import Denied, mapped
+from agent.aws.errors import Denied, translate_errors
 from agent.aws.session import AwsSession
-from agent.join.existing_workers import instances_of
+from agent.join.existing_workers import find_node_instances
 from agent.kube.installation.object_kinds import Manifest
 from agent.model import names
 
@@ -46,7 +46,7 @@ def searched_region(nodes: Sequence[Manifest]) -> str:
     found = {default: _count(nodes, default)}
     if found[default] == len(nodes):
         return default
-    with closing(AwsSession(default)) as session, mapped("ec2:DescribeRegions"):
+    with closing(AwsSession(default)) as session, translate_errors("ec2:DescribeRegions"):
         regions = [one["RegionName"] for one in session.client("ec2").describe_regions()["Regions"]]
     others = sorted(set(regions) - {default})
     # A session takes 20 MB.
@@ -59,5 +59,5 @@ def searched_region(nodes: Sequence[Manifest]) -> str:
 def _count(nodes: Sequence[Manifest], region: str) -> int:
     """Return how many of the nodes have an instance in a region; 0 if the organization forbids that region."""
     with closing(AwsSession(region)) as session, suppress(Denied):
-        return len(instances_of(nodes, session))
+        return len(find_node_instances(nodes, session))
     return 0

@@ -11,8 +11,8 @@ import msgspec
 
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import Manifest, items, read
-from agent.kube.state_configmap import CONFIG_MAP, read_stored, write
+from agent.kube.installation.object_kinds import Manifest, list_items, read_object
+from agent.kube.state_configmap import CONFIG_MAP, decode_stored_value, write
 from agent.model import names
 from agent.model.ec2 import NodeClass
 from agent.model.plan import Snapshot
@@ -31,7 +31,7 @@ https://kubernetes.io/docs/concepts/architecture/cgroups/, https://docs.aws.amaz
 """
 
 
-class System(msgspec.Struct, frozen=True):
+class NodeSoftware(msgspec.Struct, frozen=True):
     """What a node runs. A field is empty if that is not known."""
 
     kernel: str = ""
@@ -39,7 +39,7 @@ class System(msgspec.Struct, frozen=True):
     default_cgroup: str = ""
 
     @classmethod
-    def of(cls, node: Manifest) -> System:
+    def of(cls, node: Manifest) -> NodeSoftware:
         """Return what a Node reports. Only digits are taken from it."""
         info = (node.get("status") or {}).get("nodeInfo") or {}
         kernel = re.match(r"[0-9]{1,3}\.[0-9]{1,3}", info.get("kernelVersion") or "")
@@ -53,10 +53,10 @@ class System(msgspec.Struct, frozen=True):
 
 class _Tried(msgspec.Struct, frozen=True):
     images: list[str]
-    system: System
+    system: NodeSoftware
 
 
-def difference(new: System, workers: Sequence[System]) -> str:
+def difference(new: NodeSoftware, workers: Sequence[NodeSoftware]) -> str:
     """Return a clause on what a new node has otherwise than these workers, or "" if nothing is known to differ."""
     parts = list[str]()
     for name, field, hedge in (
@@ -70,28 +70,28 @@ def difference(new: System, workers: Sequence[System]) -> str:
     return f"unlike workers of yours, new nodes get {', and '.join(parts)}" if parts else ""
 
 
-def worker_systems(api: KubeApi, chosen: Collection[str] = ()) -> list[System]:
+def worker_systems(api: KubeApi, chosen: Collection[str] = ()) -> list[NodeSoftware]:
     """Return the systems of the chosen workers, or of all if none is named. Raises ``KubeError``."""
-    workers = items(api, api_paths.nodes(), {"labelSelector": f"!{names.NODEPOOL},!{names.CONTROL_PLANE}"})
+    workers = list_items(api, api_paths.nodes(), {"labelSelector": f"!{names.NODEPOOL},!{names.CONTROL_PLANE}"})
     named = (one for one in workers if not chosen or one["metadata"]["name"] in chosen)
-    return [System.of(one) for one in named]
+    return [NodeSoftware.of(one) for one in named]
 
 
-def remember_trial(api: KubeApi, namespace: str, node_class: NodeClass, system: System) -> None:
+def remember_trial(api: KubeApi, namespace: str, node_class: NodeClass, system: NodeSoftware) -> None:
     """Store what a test node had, for as long as its class keeps its images. Raises ``KubeError``."""
     tried = msgspec.json.encode(_Tried(_images(node_class), system)).decode()
     write(api, {_TRIED + node_class.name: tried}, namespace)
 
 
-def new_systems(api: KubeApi, snapshot: Snapshot, namespace: str, pools: Iterable[str]) -> Iterator[System]:
+def new_systems(api: KubeApi, snapshot: Snapshot, namespace: str, pools: Iterable[str]) -> Iterator[NodeSoftware]:
     """Yield the system of each pool's newest node, or else of its class's test node. Raises ``KubeError``."""
-    stored: Mapping[str, str] = (read(api, api_paths.config_maps(namespace, CONFIG_MAP)) or {}).get("data") or {}
+    stored: Mapping[str, str] = (read_object(api, api_paths.config_maps(namespace, CONFIG_MAP)) or {}).get("data") or {}
     classes = {one.name: one for one in snapshot.classes}
     for pool in (one for one in snapshot.pools if one.name in pools and one.node_class in classes):
         own = (node for node in snapshot.nodes if node.meta.labels.get(names.NODEPOOL) == pool.name)
-        tried = read_stored(stored.get(_TRIED + pool.node_class, ""), _Tried)
+        tried = decode_stored_value(stored.get(_TRIED + pool.node_class, ""), _Tried)
         if newest := max(own, key=lambda node: node.meta.created_at or snapshot.now, default=None):
-            yield System.of(read(api, api_paths.nodes(newest.name)) or {})
+            yield NodeSoftware.of(read_object(api, api_paths.nodes(newest.name)) or {})
         elif tried is not None and tried.images == _images(classes[pool.node_class]):
             yield tried.system
 

@@ -15,22 +15,22 @@ from msgspec.structs import replace
 
 from agent import wire
 from agent.core.decide import decide
-from agent.core.draining import single_replica_return
-from agent.core.draining.eviction_order import patience
-from agent.core.draining.failing_replacement_pods import halted_moves
-from agent.core.draining.fixed_workers import DRAIN_MARKS, is_emptied
+from agent.core.draining import single_replica_rollback
+from agent.core.draining.eviction_order import wait_timeout
+from agent.core.draining.failing_replacement_pods import stalled_move_warnings
+from agent.core.draining.fixed_workers import DRAIN_ANNOTATIONS, is_drained_fixed_worker
 from agent.core.draining.single_replica_hand_over import cancellations
-from agent.core.lifecycle.openness import Openness, Wish, difference
-from agent.core.state.closed_nodes import Mark, Purpose, is_cordoned_by_other
+from agent.core.lifecycle.cordons import CordonRequest, CordonState, build_cordon_write
 from agent.core.state.cluster import ClusterState
-from agent.core.state.leaving_nodes import REPLACED
+from agent.core.state.cordon_annotations import CordonAnnotation, CordonReason, is_cordoned_by_other
+from agent.core.state.node_disruptions import REPLACED
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.cordons import cordon_patch
 from agent.kube.errors import Conflict, Denied, Retryable
 from agent.kube.eviction import evict
-from agent.kube.installation.object_kinds import raw_items
+from agent.kube.installation.object_kinds import list_raw_items
 from agent.kube.list_objects import collection_paths
 from agent.migration.evictions_without_daemon import tell_of_eviction
 from agent.model import names
@@ -38,9 +38,9 @@ from agent.model.actions import Action, CordonNode, EvictPod, RelabelNode, Retur
 from agent.model.kubernetes import Node
 from agent.model.plan import Snapshot, StateConfigMap
 from agent.model.reasons import Reason
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 from agent.snapshot.builder import build_snapshot
-from agent.snapshot.watched_kinds import CLASSES, REQUESTS, Kind
+from agent.snapshot.watched_kinds import CLASSES, REQUESTS, WatchedKind
 
 LOOK_SECONDS: Final = 3.0
 _LABELS_AT_ONCE: Final = 16
@@ -48,11 +48,11 @@ _WORTH_SAYING: Final = timedelta(seconds=15)
 """How long a wait must last to be told. Each pod that moves brings some that end sooner."""
 
 
-class Halted(Exception):  # noqa: N818 - a state, not a fault
+class DrainHalted(Exception):  # noqa: N818 - a state, not a fault
     """A drain cannot go on without a person; the text says why."""
 
 
-class Replacing:
+class WorkerReplacement:
     """One run of `joinery replace`, which empties nodes that Joinery did not launch."""
 
     def __init__(self, api: KubeApi, snapshot: Snapshot, say: Callable[[str], None]) -> None:
@@ -74,7 +74,7 @@ class Replacing:
         """Mark the chosen nodes, say what their drains wait for, and yield each node once it is drained.
 
         Without a daemon, the steps of the drains are carried out here. ``ask_daemon`` returns the daemon's snapshot,
-        or None if it does not answer. Raises ``Halted``.
+        or None if it does not answer. Raises ``DrainHalted``.
         """
         self._mark(chosen)
         left = list(chosen)
@@ -84,10 +84,10 @@ class Replacing:
             cluster = ClusterState.of(snapshot)
             nodes = {str(node.name): node for node in snapshot.nodes}
             for name in left[:]:
-                if (node := nodes.get(name)) is None or names.REPLACE not in node.meta.labels:
-                    why = single_replica_return.why_kept(cluster, node) if node is not None else ""
-                    raise Halted(why or f"node {name} is gone, or no longer has the label {names.REPLACE}")
-                if node.meta.labels[names.REPLACE] == names.DRAINED:
+                if (node := nodes.get(name)) is None or names.REPLACE_LABEL not in node.meta.labels:
+                    why = single_replica_rollback.describe_rollback(cluster, node) if node is not None else ""
+                    raise DrainHalted(why or f"node {name} is gone, or no longer has the label {names.REPLACE_LABEL}")
+                if node.meta.labels[names.REPLACE_LABEL] == names.REPLACE_DRAINED:
                     left.remove(name)
                     yield node
             plan = decide(snapshot)
@@ -97,15 +97,17 @@ class Replacing:
             waits = [notice for notice in plan.notices if notice.kind == "Node" and notice.name in left]
             for notice in waits:
                 if notice.warning:
-                    raise Halted(notice.reason.message)
+                    raise DrainHalted(notice.reason.message)
                 if snapshot.now - waiting_since.setdefault(notice.reason.message, snapshot.now) >= _WORTH_SAYING:
                     self._say_once(notice.reason.message)
-            for due, notice in halted_moves(cluster, with_pending=True) if waits else ():
+            for due, notice in stalled_move_warnings(cluster, with_pending=True) if waits else ():
                 if due <= snapshot.now:
-                    raise Halted(f"{notice.reason.message}. Keep the machines")
+                    raise DrainHalted(f"{notice.reason.message}. Keep the machines")
             moved_at = snapshot.now if waits else moved_at
-            if left and snapshot.now - moved_at > patience(cluster):
-                raise Halted(f"node {left[0]} is not drained yet; to see why: `joinery explain node/{shell(left[0])}`")
+            if left and snapshot.now - moved_at > wait_timeout(cluster):
+                raise DrainHalted(
+                    f"node {left[0]} is not drained yet; to see why: `joinery explain node/{shell_quote(left[0])}`"
+                )
             time.sleep(LOOK_SECONDS if left else 0)
 
     def _mark(self, chosen: Collection[str]) -> None:
@@ -115,14 +117,14 @@ class Replacing:
         the writes to Nodes in their order, however late. So this may be slow, or end after any write.
         """
         before = self._current_snapshot(None)
-        in_use = {pod.node_name for pod in before.pods if not (pod.goes_with_node or pod.is_finished)}
+        in_use = {pod.node_name for pod in before.pods if not (pod.is_tied_to_node or pod.is_finished)}
         unlabelled = list[Node]()
         for node in (node for node in before.nodes if node.name in chosen):
-            label = node.meta.labels.get(names.REPLACE)
-            if label == names.WAITING or (is_emptied(node) and node.name not in in_use):
+            label = node.meta.labels.get(names.REPLACE_LABEL)
+            if label == names.REPLACE_WAITING or (is_drained_fixed_worker(node) and node.name not in in_use):
                 continue  # a new drain would make an emptied machine seem freshly emptied
             if not node.unschedulable:
-                self._set_openness(node.name, Openness.CLOSED)
+                self._set_openness(node.name, CordonState.CORDONED)
             if label != "" or not node.unschedulable:
                 unlabelled.append(node)
         # Labels that arrive together fall into one batch of the daemon, which buys shared nodes for their pods.
@@ -136,8 +138,8 @@ class Replacing:
         """Have the node drained. A cordon that it had before this run is noted as somebody else's."""
         notes = dict[str, str]()
         if is_cordoned_by_other(node, None):
-            notes[names.CLOSED_FOR] = Mark(Purpose.REPLACE, has_cordon=False).text
-        self._patch_node(node.name, labels={names.REPLACE: ""}, annotations=notes)
+            notes[names.CORDON_REASON] = CordonAnnotation(CordonReason.REPLACE, has_cordon=False).text
+        self._patch_node(node.name, labels={names.REPLACE_LABEL: ""}, annotations=notes)
 
     def undo(self, node: Node, *others: Node) -> set[str]:
         """End the drains of the nodes, open them, and give pods that are being handed over back to their owners.
@@ -146,14 +148,14 @@ class Replacing:
         Returns the names of the nodes that keep somebody else's cordon.
         """
         ended = [one.name for one in (node, *others)]
-        annotations = dict.fromkeys((*DRAIN_MARKS, *single_replica_return.MARKS))
+        annotations = dict.fromkeys((*DRAIN_ANNOTATIONS, *single_replica_rollback.ROLLBACK_ANNOTATIONS))
         for one in (node, *others):
             # With this mark the cordon stays ours without the label, and the daemon leaves it to this command.
             is_ours = one.unschedulable and not is_cordoned_by_other(one, None)
-            mark = {names.CLOSED_FOR: Mark(Purpose.REPLACE).text} if is_ours else {}
-            self._patch_node(one.name, labels={names.REPLACE: None}, annotations=annotations | mark)
+            mark = {names.CORDON_REASON: CordonAnnotation(CordonReason.REPLACE).text} if is_ours else {}
+            self._patch_node(one.name, labels={names.REPLACE_LABEL: None}, annotations=annotations | mark)
         for name in ended:
-            self._set_openness(name, Openness.OPEN)
+            self._set_openness(name, CordonState.UNCORDONED)
         # The daemon would do the same, but it may be down.
         after = self._current_snapshot(None)
         for action in cancellations(ClusterState.of(after)):
@@ -163,13 +165,18 @@ class Replacing:
                 )
         return {one.name for one in after.nodes if one.name in ended and one.unschedulable}
 
-    def _set_openness(self, name: str, openness: Openness) -> None:
+    def _set_openness(self, name: str, openness: CordonState) -> None:
         """Close the node until it is labelled, or open it. The daemon and the kubelet may write to it meanwhile."""
-        path, wish = api_paths.nodes(name), Wish(openness, Reason(REPLACED, "a person has run joinery replace"))
-        while action := difference(wire.node(self._api.get(path)), None, Purpose.REPLACE, wish, utc_now()):
+        path, wish = (
+            api_paths.nodes(name),
+            CordonRequest(openness, Reason(REPLACED, "a person has run joinery replace")),
+        )
+        while action := build_cordon_write(wire.node(self._api.get(path)), None, CordonReason.REPLACE, wish, utc_now()):
             # With the label of an earlier run, the cordon alone would begin a drain.
             with suppress(Conflict):
-                self._api.merge_patch(path, cordon_patch(replace(action, labels=action.labels | {names.REPLACE: None})))
+                self._api.merge_patch(
+                    path, cordon_patch(replace(action, labels=action.labels | {names.REPLACE_LABEL: None}))
+                )
                 return
 
     def _patch_node(self, name: str, **metadata: object) -> None:
@@ -182,11 +189,11 @@ class Replacing:
         """
         first = self.snapshot
 
-        def read(kind: Kind) -> tuple[Any, ...] | None:
+        def read(kind: WatchedKind) -> tuple[Any, ...] | None:
             if kind in {CLASSES, REQUESTS}:
                 return first.classes if kind is CLASSES else ()
             with suppress(*[Denied] * kind.is_optional):
-                return tuple(map(kind.decode, raw_items(self._api, *collection_paths(kind))))
+                return tuple(map(kind.decode, list_raw_items(self._api, *collection_paths(kind))))
             return None
 
         base = replace(first, now=utc_now(), busy=(), configmap=StateConfigMap(), target_groups=None, disrupt=False)
@@ -195,8 +202,10 @@ class Replacing:
             base = replace(
                 base, target_groups=daemons.target_groups, configmap=StateConfigMap(stored=daemons.configmap.stored)
             )
-            refusals, answers = daemons.memory.capacity_errors, daemons.memory.answers
-            base = replace(base, memory=replace(base.memory, capacity_errors=refusals, answers=answers))
+            refusals, answers = daemons.in_process_state.capacity_errors, daemons.in_process_state.answers
+            base = replace(
+                base, in_process_state=replace(base.in_process_state, capacity_errors=refusals, answers=answers)
+            )
         return build_snapshot(base, read, lambda _: first.instance_types, {})
 
     def _carry_out(self, cluster: ClusterState, action: Action, nodes: Collection[str]) -> None:

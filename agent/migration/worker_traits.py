@@ -11,7 +11,7 @@ from agent.kube.installation.object_kinds import Manifest
 from agent.migration.asg_import import pool_labels
 from agent.migration.existing_nodepools import workers_of
 from agent.migration.worker_import import ebs_like, given_labels, given_taints, own_disks
-from agent.migration.worker_inventory import FixedMachine
+from agent.migration.worker_inventory import FixedWorker
 from agent.model import names
 
 type Kind = Literal["group", "profile", "subnet", "label", "taint", "disk"]
@@ -19,7 +19,7 @@ DISK_FIELDS: Final = ("VolumeSize", "VolumeType", "Iops", "Throughput")
 """The parts of a disk's value, with slashes between them. The last two may be empty."""
 
 
-class Trait(NamedTuple):
+class WorkerAttribute(NamedTuple):
     """A security group, instance profile, subnet, label, taint or disk."""
 
     kind: Kind
@@ -32,26 +32,26 @@ class Trait(NamedTuple):
         return f"{self.kind}:{self.key}" + f"={self.value}" * bool(self.value)
 
 
-def traits_of(machine: FixedMachine) -> Iterator[Trait]:
+def traits_of(machine: FixedWorker) -> Iterator[WorkerAttribute]:
     """Yield a worker's traits."""
-    yield from (Trait("group", group["GroupId"]) for group in machine.instance.get("SecurityGroups", ()))
+    yield from (WorkerAttribute("group", group["GroupId"]) for group in machine.instance.get("SecurityGroups", ()))
     if machine.worker.instance_profile:
-        yield Trait("profile", machine.worker.instance_profile)
-    yield Trait("subnet", machine.worker.subnet)
+        yield WorkerAttribute("profile", machine.worker.instance_profile)
+    yield WorkerAttribute("subnet", machine.worker.subnet)
     yield from label_traits(pool_labels({}, given_labels(machine), []))
     for taint in given_taints(machine):
         if not is_startup_taint(taint["key"]):
-            yield Trait("taint", f"{taint['key']}:{taint['effect']}", taint.get("value", ""))
+            yield WorkerAttribute("taint", f"{taint['key']}:{taint['effect']}", taint.get("value", ""))
     for device, disk in own_disks(machine).items():
-        yield Trait("disk", device, "/".join(str(ebs_like(disk).get(field) or "") for field in DISK_FIELDS))
+        yield WorkerAttribute("disk", device, "/".join(str(ebs_like(disk).get(field) or "") for field in DISK_FIELDS))
 
 
-def label_traits(labels: Mapping[str, str]) -> Iterator[Trait]:
+def label_traits(labels: Mapping[str, str]) -> Iterator[WorkerAttribute]:
     """Yield a trait for each label."""
-    return (Trait("label", key, value) for key, value in labels.items())
+    return (WorkerAttribute("label", key, value) for key, value in labels.items())
 
 
-def annotation_of(traits: Iterable[Trait]) -> str:
+def annotation_of(traits: Iterable[WorkerAttribute]) -> str:
     """Return the value of the annotation. It has no spaces, so that no message wraps it."""
     return ";".join(sorted(set(map(str, traits))))
 
@@ -62,7 +62,7 @@ def recorded(annotations: Mapping[str, str]) -> set[str] | None:
     return None if text is None else {part.strip() for part in text.split(";")}
 
 
-def record_traits(manifests: Sequence[Manifest], workers: Sequence[FixedMachine]) -> None:
+def record_traits(manifests: Sequence[Manifest], workers: Sequence[FixedWorker]) -> None:
     """Give each of the imported pools the annotation with its workers' traits. No node drifts for an annotation."""
     for pool in (one for one in manifests if one["kind"] == "NodePool"):
         annotations = pool["metadata"]["annotations"]

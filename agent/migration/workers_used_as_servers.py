@@ -8,10 +8,10 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from agent.core.state.disposable_marks import is_marked
+from agent.core.state.disposable_annotations import is_annotated_disposable
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import Manifest, items
+from agent.kube.installation.object_kinds import Manifest, list_items
 from agent.model.commands import mark_disposable
 from agent.model.kubernetes import Node
 from agent.model.plan import Snapshot
@@ -55,7 +55,7 @@ def read_address_uses(api: KubeApi, snapshot: Snapshot, nodes: Collection[str]) 
     users = defaultdict[tuple[str, bool], dict[str, str]](dict)
     for user, host, is_traffic in _mentions(api, snapshot, node_at) if node_at else ():
         node = node_at[host]
-        if is_traffic or not is_marked(node.meta):
+        if is_traffic or not is_annotated_disposable(node.meta):
             users[node.name, is_traffic].setdefault(user, host)
     uses = AddressUses({}, {})
     for (name, is_traffic), hosts in sorted(users.items()):
@@ -77,13 +77,13 @@ def _mentions(api: KubeApi, snapshot: Snapshot, node_at: Mapping[str, Node]) -> 
         if host in node_at and not (ports and ports <= _ON_EVERY_NODE):
             is_node_port = bool(ports) and all(port in _NODE_PORTS for port in ports)
             yield _Mention(f"the endpoints of Service {service}", host, is_node_port)
-    for one in items(api, api_paths.path_of("v1", "services")):
+    for one in list_items(api, api_paths.path_of("v1", "services")):
         spec = dict(one.get("spec") or {})
         yield from _mentions_in(f"Service {key_of(one)}", spec.pop("externalName", ""), node_at)
         for mention in _mentions_in(f"Service {key_of(one)}", [spec, one.get("status")], node_at):
             yield mention._replace(is_traffic=True)
 
-    own_node = {f"pod {pod.key}": pod.node_name for pod in snapshot.pods if pod.goes_with_node}
+    own_node = {f"pod {pod.key}": pod.node_name for pod in snapshot.pods if pod.is_tied_to_node}
     config_maps = set[str]()
     for kind, one, spec in _pod_specs(api):
         user = f"{kind} {key_of(one)}"
@@ -92,7 +92,7 @@ def _mentions(api: KubeApi, snapshot: Snapshot, node_at: Mapping[str, Node]) -> 
             if node_at[mention.host].name != own_node.get(user):  # such a pod ends with the machine
                 yield mention
     # Controllers keep records of nodes in ConfigMaps of their own, which no pod mounts.
-    for one in items(api, api_paths.path_of("v1", "configmaps")):
+    for one in list_items(api, api_paths.path_of("v1", "configmaps")):
         if key_of(one) in config_maps:
             yield from _mentions_in(f"ConfigMap {key_of(one)}", one.get("data"), node_at)
 
@@ -107,12 +107,12 @@ def _written_endpoints(api: KubeApi) -> Iterator[tuple[str, str, set[int]]]:
     def ports_of(holder: Manifest) -> set[int]:
         return {one.get("port") or 0 for one in holder.get("ports") or ()}
 
-    for one in items(api, api_paths.path_of("v1", "endpoints")):
+    for one in list_items(api, api_paths.path_of("v1", "endpoints")):
         for subset in one.get("subsets") or ():
             for end in (*(subset.get("addresses") or ()), *(subset.get("notReadyAddresses") or ())):
                 if not end.get("targetRef"):
                     yield key_of(one), end["ip"], ports_of(subset)
-    for one in items(api, api_paths.path_of("discovery.k8s.io/v1", "endpointslices")):
+    for one in list_items(api, api_paths.path_of("discovery.k8s.io/v1", "endpointslices")):
         service = (one["metadata"].get("labels") or {}).get("kubernetes.io/service-name", one["metadata"]["name"])
         for end in one.get("endpoints") or ():
             for host in () if end.get("targetRef") else end["addresses"]:
@@ -121,9 +121,9 @@ def _written_endpoints(api: KubeApi) -> Iterator[tuple[str, str, set[int]]]:
 
 def _pod_specs(api: KubeApi) -> Iterator[tuple[str, Manifest, Manifest]]:
     """Yield the kind, the manifest and the pod's spec of each pod, and of each CronJob, which mostly has no pod."""
-    for one in items(api, api_paths.pods()):
+    for one in list_items(api, api_paths.pods()):
         yield "pod", one, one["spec"]
-    for one in items(api, api_paths.path_of("batch/v1", "cronjobs")):
+    for one in list_items(api, api_paths.path_of("batch/v1", "cronjobs")):
         yield "CronJob", one, one["spec"]["jobTemplate"]["spec"]["template"]["spec"]
 
 

@@ -7,13 +7,13 @@ https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/troubleshooting-launch.html#
 
 from typing import Final
 
-REFUSED_KEY_ADVICE: Final = (
+KMS_KEY_ADVICE: Final = (
     "EC2 probably may not use the KMS key of its disks, which is the class's kmsKeyID or else the account's default "
     "key for EBS; enable that key and allow it to the daemon's role (docs/operate/security.md, Encrypted disks), or "
     "set ebs.encrypted: false in the class's blockDeviceMappings"
 )
 
 
-def is_refused_key(state_reason: str) -> bool:
+def is_kms_key_error(state_reason: str) -> bool:
     """Return whether an instance's state reason suggests that EC2 could not use the KMS key of its disks."""
     return "Client.InternalError" in state_reason or "KMS" in state_reason

@@ -59,7 +59,7 @@ def parse_duration_or_never(text: str | None) -> int | None:
     return None if text is None or text == NEVER else parse_duration(text)
 
 
-def readable_duration(text: str | None) -> int | None:
+def parse_duration_or_none(text: str | None) -> int | None:
     """Parse a Go duration into seconds, without raising an error.
 
     Returns None if ``text`` is None, "Never" or invalid. Validation reports invalid text elsewhere.

@@ -10,7 +10,7 @@ from typing import Final
 
 from agent.model import names
 
-WELL_KNOWN: Final = (
+WELL_KNOWN_LABELS: Final = (
     names.NODEPOOL,
     names.ZONE,
     names.REGION,
@@ -60,9 +60,9 @@ AWS_LABELS: Final = tuple(
 
 _INSTANCE_LABEL_PREFIXES: Final = ("instance-", "nitro-", "capacity-reservation-", "placement-group-")
 """The prefixes of those ``AWS_LABELS`` that describe the instance, as opposed to its EC2NodeClass."""
-DECIDED: Final = frozenset(
+LABELS_SET_AT_LAUNCH: Final = frozenset(
     {
-        *WELL_KNOWN,
+        *WELL_KNOWN_LABELS,
         names.ZONE_ID,
         *(key for key in AWS_LABELS if key.partition("/")[2].startswith(_INSTANCE_LABEL_PREFIXES)),
     }
@@ -70,7 +70,7 @@ DECIDED: Final = frozenset(
 """The labels whose values follow from the launch. A pod may require them even if no NodePool mentions them."""
 
 _BOOLEAN_VALUES: Final = ("true", "false")
-VALUES: Final[Mapping[str, tuple[str, ...]]] = {
+ALLOWED_LABEL_VALUES: Final[Mapping[str, tuple[str, ...]]] = {
     names.ARCH: ("amd64", "arm64"),
     names.OS: ("linux", "windows"),
     names.CAPACITY_TYPE: ("on-demand", "spot", "reserved"),
@@ -84,7 +84,7 @@ VALUES: Final[Mapping[str, tuple[str, ...]]] = {
 }
 """All possible values of each label that has only a few."""
 
-INTEGERS: Final = frozenset(
+INTEGER_LABELS: Final = frozenset(
     key
     for key in AWS_LABELS
     if key.endswith(("-cpu", "-memory", "-count", "-generation", "-bandwidth", "-local-nvme", "-mhz"))
@@ -96,13 +96,13 @@ REGION_NAME: Final = re.compile("[a-z]{2}(-[a-z]+)+-[0-9]+")
 """Matches the name of a region, such as us-east-1. With ``fullmatch``, a zone such as us-east-1a does not match."""
 
 
-def is_possible(key: str, value: str) -> bool:
+def is_possible_label_value(key: str, value: str) -> bool:
     """Return whether some instance could have this value for the label ``key``.
 
     EC2 is not asked, so only obviously wrong values give False, such as a region where a zone is expected.
     """
-    if key in INTEGERS:
+    if key in INTEGER_LABELS:
         return value.isascii() and value.isdigit()
     if key == names.ZONE:
         return REGION_NAME.fullmatch(value) is None
-    return key not in VALUES or value in VALUES[key]
+    return key not in ALLOWED_LABEL_VALUES or value in ALLOWED_LABEL_VALUES[key]

@@ -37,7 +37,7 @@ class NodeOverlay(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     devices: tuple[Device, ...] = ()
     """What a DRA driver publishes for each physical device that ``capacity`` counts: one device, or its partitions."""
 
-    def price(self, list_price: int) -> int:
+    def adjusted_price(self, list_price: int) -> int:
         """Apply this overlay to the list price and return the result, which is never negative.
 
         Prices are in nano-dollars per hour.

@@ -60,7 +60,7 @@ class PodChange(msgspec.Struct, frozen=True, gc=False, rename="camel", omit_defa
         return Reason(self.action.title().replace(" ", ""), str(self))
 
 
-class Shortage(msgspec.Struct, frozen=True, gc=False, rename="camel", omit_defaults=True):
+class ReplicaShortage(msgspec.Struct, frozen=True, gc=False, rename="camel", omit_defaults=True):
     """How many ready replicas a workload lacked, from the first move of one of its pods until all were ready again."""
 
     at: datetime
@@ -74,7 +74,7 @@ class Shortage(msgspec.Struct, frozen=True, gc=False, rename="camel", omit_defau
     """The number of ready pods before the move."""
     until: datetime
     """When the workload last lacked ready pods, or one of its pods was last moved."""
-    lasts: bool = False
+    is_ongoing: bool = msgspec.field(default=False, name="lasts")
     """Whether the shortage was not over yet. A later record with the same ``at`` replaces this one."""
 
 
@@ -90,7 +90,7 @@ class WorkloadWait(msgspec.Struct, frozen=True, gc=False, rename="camel"):
     """The longest waits, by pod."""
 
 
-def evicted_by_command(node: Node) -> tuple[ChangedPod, ...]:
+def pods_evicted_by_cli(node: Node) -> tuple[ChangedPod, ...]:
     """Return the pods that `joinery replace` evicted from the node while no daemon was running to record them.
 
     The command lists them in an annotation of the node. If that cannot be decoded, the result is empty.

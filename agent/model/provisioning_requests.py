@@ -19,7 +19,7 @@ CHECK_CAPACITY: Final = "check-capacity.autoscaling.x-k8s.io"
 """The provisioning class that only checks for free capacity on the existing nodes."""
 ACCEPTED: Final = Condition("Accepted", "True", "AcceptedByJoinery", "Joinery answers this request")
 """Joinery's Accepted condition. Its reason distinguishes it from that of another autoscaler."""
-BOOKING: Final = timedelta(minutes=10)
+BOOKING_DURATION: Final = timedelta(minutes=10)
 """How long the capacity of a provisioned request is reserved for its pods, as in Cluster Autoscaler."""
 _PLACEHOLDER_PREFIX: Final = "provisioning-request:"
 """The prefix of a placeholder pod's name. No real pod's name can contain a colon."""
@@ -67,7 +67,7 @@ class ProvisioningRequest(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
         return accepted is not None and accepted.reason == ACCEPTED.reason
 
     @property
-    def is_foreign(self) -> bool:
+    def is_handled_elsewhere(self) -> bool:
         """Whether another autoscaler is handling it: it has conditions, but Joinery has not accepted it."""
         return bool(self.conditions) and not self.is_accepted
 
@@ -83,7 +83,7 @@ class ProvisioningRequest(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
         if provisioned is not None and provisioned.status == "True":
             if provisioned.last_transition is None:
                 return None
-            return provisioned.last_transition + BOOKING
+            return provisioned.last_transition + BOOKING_DURATION
         if self.valid_seconds is None or self.meta.created_at is None:
             return None
         return self.meta.created_at + timedelta(seconds=self.valid_seconds)
@@ -98,11 +98,11 @@ class ProvisioningRequest(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
         return condition is not None and condition.status == "True"
 
     def placeholder_name(self, number: int) -> str:
-        """Return the name of the placeholder for the request's pod with this number. ``request_of`` is the inverse."""
+        """Return the name of the placeholder for the request's pod with this number. ``request_key_of_placeholder`` is the inverse."""
         return f"{_PLACEHOLDER_PREFIX}{self.meta.name}:{number}"
 
 
-def request_of(pod_key: str) -> str:
+def request_key_of_placeholder(pod_key: str) -> str:
     """Return ``namespace/name`` of the request that a placeholder pod belongs to, or "" for any other pod.
 
     For example, the pod key "ml/provisioning-request:train:3" gives "ml/train".

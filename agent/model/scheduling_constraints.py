@@ -22,7 +22,7 @@ class Requirement(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, cac
     """Karpenter's ``minValues``: how many different values a launch must leave open. None if there is no minimum."""
 
 
-def named_value(requirements: Iterable[Requirement], key: str) -> str | None:
+def single_required_value(requirements: Iterable[Requirement], key: str) -> str | None:
     """Return the value to which the requirements fix the label ``key``, or None if they do not fix it.
 
     The label is fixed if it has exactly one ``In`` requirement, with exactly one value.

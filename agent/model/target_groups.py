@@ -14,7 +14,9 @@ from agent.model import names
 from agent.model.kubernetes import Meta
 from agent.model.names import InstanceId
 
-ARN: Final = re.compile(r"arn:[a-z-]+:elasticloadbalancing:[a-z0-9-]+:[0-9]{12}:targetgroup/([A-Za-z0-9-]+)/[0-9a-f]+")
+TARGET_GROUP_ARN: Final = re.compile(
+    r"arn:[a-z-]+:elasticloadbalancing:[a-z0-9-]+:[0-9]{12}:targetgroup/([A-Za-z0-9-]+)/[0-9a-f]+"
+)
 """Matches the ARN of a target group, and captures the group's name."""
 
 
@@ -45,10 +47,10 @@ def split_arns(text: str) -> tuple[str, ...]:
 def target_groups_in(meta: Meta) -> tuple[str, ...]:
     """Return the valid ARNs in the object's annotation ``joinery.sh/target-groups``."""
     text = meta.annotations.get(names.TARGET_GROUPS)
-    return tuple(filter(ARN.fullmatch, split_arns(text))) if text else ()
+    return tuple(filter(TARGET_GROUP_ARN.fullmatch, split_arns(text))) if text else ()
 
 
 def group_name(arn: str) -> str:
     """Return the name of the target group with this ARN, or the text unchanged if it is not a valid ARN."""
-    match = ARN.fullmatch(arn)
+    match = TARGET_GROUP_ARN.fullmatch(arn)
     return match[1] if match else arn

@@ -14,7 +14,7 @@ _URL: Final = re.compile(
 )
 
 
-def with_only_hosts(text: str) -> str:
+def redact_urls(text: str) -> str:
     """Return the text with each URL cut down to its scheme, host and port.
 
     For example, "see https://user:pw@example.com/hook?key=1." becomes "see https://example.com.".

@@ -4,17 +4,17 @@ import socket
 from collections.abc import Iterator
 from typing import Final
 
-from agent.preflight.check_context import Site
-from agent.preflight.finding import Brief, Finding
+from agent.preflight.check_context import CheckContext
+from agent.preflight.finding import Finding, FindingSummary
 from agent.report.serving import webhook
-from agent.report.status_document import Trouble
+from agent.report.status_document import Problem
 from agent.settings import Settings
 
 CHECK: Final = "messages"
 _IN_SECRETS: Final = "in a file outside Git; then: `joinery install USER@HOST --secrets FILE`"
 
 
-def check_messages(site: Site) -> Iterator[Finding]:
+def check_messages(site: CheckContext) -> Iterator[Finding]:
     """Check that the settings name a webhook and a heartbeat URL. Nothing is sent."""
     urls = _urls(site.settings)
     named = {*urls, *({"webhookUrl", "heartbeatUrl"} & (site.withheld or set()))}
@@ -26,11 +26,13 @@ def check_messages(site: Site) -> Iterator[Finding]:
         who = "only a daemon that is down is noticed" if named else "nobody is notified when something fails"
         message = f"{who}, unless Prometheus alerts on the daemon's metrics"
         fix = f"set webhookUrl to a webhook of your chat, {where}"
-        yield Finding(CHECK, "warn", message, fix, Brief(f"{who}; set webhookUrl"))
+        yield Finding(CHECK, "warn", message, fix, FindingSummary(f"{who}; set webhookUrl"))
     elif "heartbeatUrl" not in named:
         message = "problems are posted to webhookUrl, but nobody is notified if the machine dies or loses its network"
         fix = f"set heartbeatUrl to a monitor that expects requests, {where}"
-        yield Finding(CHECK, "warn", message, fix, Brief("nobody is notified if the machine dies; set heartbeatUrl"))
+        yield Finding(
+            CHECK, "warn", message, fix, FindingSummary("nobody is notified if the machine dies; set heartbeatUrl")
+        )
     elif not urls:
         yield Finding(CHECK, "ok", "webhookUrl and heartbeatUrl are set on the daemon's machine")
     elif all(map(webhook.host_of, urls.values())):
@@ -43,7 +45,7 @@ def send_test(settings: Settings) -> Iterator[Finding]:
     urls = _urls(settings)
     if not urls:
         yield Finding(CHECK, "fail", "no test was sent: the settings have neither webhookUrl nor heartbeatUrl")
-    test = Trouble("", "", "", f"this is a test from joinery check on {socket.gethostname()}; nothing needs to be done")
+    test = Problem("", "", "", f"this is a test from joinery check on {socket.gethostname()}; nothing needs to be done")
     for name, url in urls.items():
         is_chat = name == "webhookUrl"
         why = webhook.post(url, webhook.message(settings.cluster_name, [test])) if is_chat else webhook.ping(url)

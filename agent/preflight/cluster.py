@@ -4,22 +4,22 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from agent.core.lifecycle.pod_network_readiness import PLUGINS
-from agent.join.existing_workers import MOST_CLASS_TAGS, cluster_tags
+from agent.core.lifecycle.pod_network_readiness import CNI_PLUGINS
+from agent.join.existing_workers import MAX_NODECLASS_TAGS, find_cluster_tag
 from agent.kube import api_paths
 from agent.kube.access_review import is_allowed
 from agent.kube.api_server_certificate import read_api_certificate
-from agent.kube.api_server_versions import OLDEST_MINOR, control_plane_versions, minor_of
+from agent.kube.api_server_versions import OLDEST_SUPPORTED_MINOR, control_plane_versions, parse_minor_version
 from agent.kube.errors import Denied, NotFound
-from agent.kube.installation.admission_policies import POD_POLICY, POLICY, POLICY_API
-from agent.kube.installation.install import karpenter_running, serves_admission_policies
-from agent.kube.installation.object_kinds import read
-from agent.kube.installation.rbac import WITHOUT_POLICY, Rule, grants
+from agent.kube.installation.admission_policies import POD_POLICY, POLICY_API, SECRETS_POLICY
+from agent.kube.installation.install import describe_running_karpenter, serves_admission_policies
+from agent.kube.installation.object_kinds import read_object
+from agent.kube.installation.rbac import WITHOUT_POLICY, RbacRule, grants
 from agent.kube.kubeconfigs.connection import token_file
 from agent.kube.service_account_token import parse_token_claims, username, whoami
-from agent.model.reasons import system_reason
-from agent.preflight.check_context import Site
-from agent.preflight.finding import Brief, Finding
+from agent.model.reasons import describe_os_error
+from agent.preflight.check_context import CheckContext
+from agent.preflight.finding import Finding, FindingSummary
 from agent.preflight.list_formatting import classes
 from agent.report.problems.expiring_dependencies import certificate_ends
 from agent.report.problems.missing_leader import START, no_leader_since
@@ -34,17 +34,17 @@ _SOON_SECONDS = 3 * 3600
 _REVIEWS_AT_A_TIME: Final = 8
 
 
-def check_api_server(site: Site) -> Iterator[Finding]:
+def check_api_server(site: CheckContext) -> Iterator[Finding]:
     """Check that the API server answers, and that no control-plane node runs a Kubernetes version that is too old."""
     versions = control_plane_versions(site.api)
-    if minor_of(versions[0]) < OLDEST_MINOR:
+    if parse_minor_version(versions[0]) < OLDEST_SUPPORTED_MINOR:
         message = f"{site.api.server} is {', '.join(versions)}"
-        yield Finding("api-server", "fail", message, f"upgrade to 1.{OLDEST_MINOR} or newer")
+        yield Finding("api-server", "fail", message, f"upgrade to 1.{OLDEST_SUPPORTED_MINOR} or newer")
     else:
         yield Finding("api-server", "ok", f"{site.api.server} answers, {', '.join(versions)}")
 
 
-def check_api_certificate(site: Site) -> Iterator[Finding]:
+def check_api_certificate(site: CheckContext) -> Iterator[Finding]:
     """Warn if the API server's certificate ends soon. kubeadm renews it only in an upgrade."""
     if (certificate := read_api_certificate(site.api)) is None:
         return
@@ -54,7 +54,7 @@ def check_api_certificate(site: Site) -> Iterator[Finding]:
         yield Finding("certificate", "ok", f"the API server's certificate lasts until {certificate.ends_at:%Y-%m-%d}")
 
 
-def check_crds(site: Site) -> Iterator[Finding]:
+def check_crds(site: CheckContext) -> Iterator[Finding]:
     """Check that the CRDs of NodePool, NodeClaim, EC2NodeClass and ProvisioningRequest are installed."""
     missing = []
     for name, path in (
@@ -78,7 +78,7 @@ def check_crds(site: Site) -> Iterator[Finding]:
         yield Finding("crds", "ok", "the CRDs are installed")
 
 
-def check_rbac(site: Site) -> Iterator[Finding]:
+def check_rbac(site: CheckContext) -> Iterator[Finding]:
     """Check that the daemon's Kubernetes identity has every RBAC permission that `joinery install` grants.
 
     Sends one access review for each permission, several at a time. Whoever is not the daemon asks about its account.
@@ -86,7 +86,7 @@ def check_rbac(site: Site) -> Iterator[Finding]:
     namespace, hand_over = site.settings.namespace, site.settings.hand_over and serves_admission_policies(site.api)
     user = "" if whoami(site.api).username == username(namespace) else username(namespace)
 
-    def refusal(where: str, rule: Rule, resource: str, verb: str, name: str) -> str:
+    def refusal(where: str, rule: RbacRule, resource: str, verb: str, name: str) -> str:
         if is_allowed(site.api, verb, resource, group=rule.group, namespace=where, name=name, user=user):
             return ""
         return f"{verb} {resource}{f' in {where}' if where else ''} ({rule.reason})"
@@ -102,29 +102,31 @@ def check_rbac(site: Site) -> Iterator[Finding]:
         yield Finding("rights", "ok", f"the daemon has all {asked} rights that it needs in the cluster")
 
 
-def check_secrets_policy(site: Site) -> Iterator[Finding]:
+def check_secrets_policy(site: CheckContext) -> Iterator[Finding]:
     """Check that the admission policies are installed which limit what the daemon does to Secrets and pods."""
     bindings = f"/apis/{POLICY_API}/validatingadmissionpolicybindings"
     if not serves_admission_policies(site.api):
         message = f"this cluster has no ValidatingAdmissionPolicy, so {WITHOUT_POLICY}"
         yield Finding("secrets", "warn", message, "upgrade Kubernetes to 1.30 or newer, then: `joinery install`")
-    elif read(site.api, f"{bindings}/{POLICY}") is None:
+    elif read_object(site.api, f"{bindings}/{SECRETS_POLICY}") is None:
         yield Finding(
-            "secrets", "warn", f"the policy {POLICY} is not installed, so {WITHOUT_POLICY}", "`joinery install`"
+            "secrets", "warn", f"the policy {SECRETS_POLICY} is not installed, so {WITHOUT_POLICY}", "`joinery install`"
         )
-    elif read(site.api, f"{bindings}/{POD_POLICY}") is None:
+    elif read_object(site.api, f"{bindings}/{POD_POLICY}") is None:
         message = f"the policy {POD_POLICY} is not installed, so the daemon can change the labels of any pod"
         yield Finding("secrets", "warn", message, "`joinery install`")
     else:
-        yield Finding("secrets", "ok", f"the policy {POLICY} lets the daemon write no Secrets but bootstrap tokens")
+        yield Finding(
+            "secrets", "ok", f"the policy {SECRETS_POLICY} lets the daemon write no Secrets but bootstrap tokens"
+        )
 
 
-def _expand_rule(rule: Rule) -> Iterable[tuple[str, str, str]]:
+def _expand_rule(rule: RbacRule) -> Iterable[tuple[str, str, str]]:
     """Return each (resource, verb, object name) that a rule allows. An empty name stands for all objects."""
     return ((r, v, n) for r in rule.resources for v in rule.verbs for n in (rule.names or ("",)))
 
 
-def check_daemon(site: Site) -> Iterator[Finding]:
+def check_daemon(site: CheckContext) -> Iterator[Finding]:
     """Check that some Joinery daemon is the leader, on any control-plane node. Warns if none is."""
     since = no_leader_since(site.api, site.settings.namespace, site.clock())
     if since:
@@ -133,12 +135,12 @@ def check_daemon(site: Site) -> Iterator[Finding]:
         yield Finding("daemon", "ok", "a daemon leads")
 
 
-def check_other_autoscalers(site: Site) -> Iterator[Finding]:
+def check_other_autoscalers(site: CheckContext) -> Iterator[Finding]:
     """Check that no other autoscaler is running. Karpenter is a failure; Cluster Autoscaler is a warning.
 
     Karpenter is detected by its Lease, and Cluster Autoscaler by the labels of its pods.
     """
-    karpenter = karpenter_running(site.api, site.clock())
+    karpenter = describe_running_karpenter(site.api, site.clock())
     if karpenter is not None:
         message = f"Karpenter is running ({karpenter}); the daemon does not start beside it"
         yield Finding("neighbours", "fail", message, "scale its Deployment to 0")
@@ -149,9 +151,9 @@ def check_other_autoscalers(site: Site) -> Iterator[Finding]:
         yield Finding("neighbours", "ok", "neither Karpenter nor Cluster Autoscaler is running")
 
 
-def check_pod_network(site: Site) -> Iterator[Finding]:
+def check_pod_network(site: CheckContext) -> Iterator[Finding]:
     """Check that the DaemonSet of a known pod network exists. Without a pod network no node becomes Ready."""
-    found = sorted(PLUGINS[name] for name in site.daemonsets.keys() & PLUGINS.keys())
+    found = sorted(CNI_PLUGINS[name] for name in site.daemonsets.keys() & CNI_PLUGINS.keys())
     if found:
         yield Finding("network", "ok", f"pods get addresses from {', '.join(found)}")
     else:
@@ -162,18 +164,18 @@ def check_pod_network(site: Site) -> Iterator[Finding]:
             "warn",
             message,
             fix,
-            Brief("no new node becomes Ready without a pod network, and none was found"),
+            FindingSummary("no new node becomes Ready without a pod network, and none was found"),
         )
 
 
-def check_cloud_provider(site: Site) -> Iterator[Finding]:
+def check_cloud_provider(site: CheckContext) -> Iterator[Finding]:
     """Check that new nodes get the tag by which the AWS cloud controller finds the targets of load balancers."""
     check, named = "cloud-provider", f"nodes are named by their {site.settings.node_name}"
-    tag = "".join(f"{key}={value}" for key, value in cluster_tags(site.workers).items())
+    tag = "".join(f"{key}={value}" for key, value in find_cluster_tag(site.workers).items())
     runs = "the AWS cloud controller manager is running" if site.facts.cloud_provider else "none"
-    if tag and (full := [name for name, spec in site.specs.items() if len(spec.tags) > MOST_CLASS_TAGS]):
+    if tag and (full := [name for name, spec in site.specs.items() if len(spec.tags) > MAX_NODECLASS_TAGS]):
         message = f"your machines have the tag {tag}, for which the tags of {classes(full)} leave no room"
-        yield Finding(check, "warn", message, f"keep at most {MOST_CLASS_TAGS} in spec.tags")
+        yield Finding(check, "warn", message, f"keep at most {MAX_NODECLASS_TAGS} in spec.tags")
     elif tag:
         yield Finding(check, "ok", f"{runs}; new nodes get the tag {tag}, as your machines have it; {named}")
     elif site.facts.cloud_provider:
@@ -183,7 +185,7 @@ def check_cloud_provider(site: Site) -> Iterator[Finding]:
         yield Finding(check, "ok", f"{runs}; {named}")
 
 
-def check_credential(site: Site) -> Iterator[Finding]:
+def check_credential(site: CheckContext) -> Iterator[Finding]:
     """Check that the daemon's ServiceAccount token is readable and not about to expire.
 
     The result is "unknown" if the kubeconfig names no token file, because only a token's expiry can be read here.
@@ -195,7 +197,7 @@ def check_credential(site: Site) -> Iterator[Finding]:
     try:
         text = path.read_text()
     except OSError as error:
-        yield Finding("credential", "fail", f"{path}: {system_reason(error)}", _renewal_advice())
+        yield Finding("credential", "fail", f"{path}: {describe_os_error(error)}", _renewal_advice())
         return
     found = parse_token_claims(text.strip())
     if found is None:

@@ -12,14 +12,14 @@ from agent.core.state.backoffs import BackoffKind, of_kind
 from agent.kube.installation.object_kinds import uid_of_cluster
 from agent.kube.state_configmap import read_state_configmap
 from agent.model import names
-from agent.model.baking import BAKED, UNHELPFUL
+from agent.model.baking import BAKED_CONDITION, NOT_BAKED_REASONS
 from agent.model.kubernetes import NodePool
-from agent.model.reasons import count
-from agent.model.user_messages import shell
+from agent.model.reasons import pluralize
+from agent.model.user_messages import shell_quote
 from agent.preflight.account.first_launch_dry_run import dry_run_finding, dry_run_launches
 from agent.preflight.account.suggested_iam_statements import baking_statements
-from agent.preflight.check_context import Site
-from agent.preflight.finding import Brief, Finding, Remark
+from agent.preflight.check_context import CheckContext
+from agent.preflight.finding import Finding, FindingSummary, NoteFinding
 from agent.report.problems.detection import FIRST_POOL
 from agent.report.problems.expiring_dependencies import not_found
 
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 
 FEW_ADDRESSES: Final = 16
 """AWS itself keeps five addresses of each subnet; a node takes one, and its load balancers some more."""
-_NO_POOL = Brief("there is no NodePool, so nothing is bought", "`joinery import node`")
+_NO_POOL = FindingSummary("there is no NodePool, so nothing is bought", "`joinery import node`")
 
 
-def check_node_classes(site: Site) -> Iterator[Finding]:
+def check_node_classes(site: CheckContext) -> Iterator[Finding]:
     """Yield a finding for each EC2NodeClass: the AWS resources that it resolves to, or why it is not ready.
 
     Also warns about IDs that match nothing, about nearly full subnets, and if there is no class at all.
@@ -48,8 +48,8 @@ def check_node_classes(site: Site) -> Iterator[Finding]:
         free = sum(s.free_addresses for s in resolved.subnets)
         images = ", ".join(i.id for i in resolved.images)
         sentence = (
-            f"{manifest.meta.name}: {count(len(resolved.subnets), 'subnet')} with {_free(free)}, "
-            f"{count(len(resolved.security_groups), 'security group')}, "
+            f"{manifest.meta.name}: {pluralize(len(resolved.subnets), 'subnet')} with {_free(free)}, "
+            f"{pluralize(len(resolved.security_groups), 'security group')}, "
             f"image{'s' if len(resolved.images) > 1 else ''} {images}, profile {resolved.instance_profile}"
         )
         yield Finding("nodeclass", "ok", sentence)
@@ -62,17 +62,17 @@ def check_node_classes(site: Site) -> Iterator[Finding]:
 
 
 def _free(addresses: int) -> str:
-    return count(addresses, "free address", "free addresses")
+    return pluralize(addresses, "free address", "free addresses")
 
 
-def check_key_pairs(site: Site) -> Iterator[Finding]:
+def check_key_pairs(site: CheckContext) -> Iterator[Finding]:
     """Check that the daemon may look the classes' key pairs up. One that is missing makes its class not ready."""
     for name in sorted({spec.key_name for spec in site.specs.values() if spec.key_name}):
         if has_key_pair(site.session, name):
             yield Finding("key-pair", "ok", f"the key pair {name} exists")
 
 
-def check_launch_rights(site: Site) -> Iterator[Finding]:
+def check_launch_rights(site: CheckContext) -> Iterator[Finding]:
     """Check with EC2 dry runs that the daemon may launch and terminate instances.
 
     Tries CreateLaunchTemplate, RunInstances (which needs PassRole) and CreateFleet. TerminateInstances is tried only
@@ -107,7 +107,7 @@ def check_launch_rights(site: Site) -> Iterator[Finding]:
         )
 
 
-def check_baking_rights(site: Site) -> Iterator[Finding]:
+def check_baking_rights(site: CheckContext) -> Iterator[Finding]:
     """Check the rights for baked images if baking is on, and mention each class that baking does not help."""
     if not site.settings.bake_images:
         return
@@ -119,22 +119,22 @@ def check_baking_rights(site: Site) -> Iterator[Finding]:
         fix = f"add to this machine's role: `{baking_statements(site)}`"
         yield Finding("baking", "warn", f"no image is baked, so nodes start more slowly: {error}", fix)
         return
-    conditions = [(m.meta.name, c) for m in site.classes for c in m.conditions if c.type == BAKED]
+    conditions = [(m.meta.name, c) for m in site.classes for c in m.conditions if c.type == BAKED_CONDITION]
     if denied := next((condition for _, condition in conditions if condition.reason == "NotAllowed"), None):
         fix = f"add to the daemon's role: `{baking_statements(site)}`"
         yield Finding("baking", "warn", f"no image is baked, so nodes start more slowly: {denied.message}", fix)
         return
-    unhelped = [(name, condition) for name, condition in conditions if condition.reason in UNHELPFUL]
+    unhelped = [(name, condition) for name, condition in conditions if condition.reason in NOT_BAKED_REASONS]
     for name, condition in unhelped:
         image = "an older baked" if condition.status == "True" else "the plain"
-        brief = Brief(f"EC2NodeClass {name} starts from {image} image: {UNHELPFUL[condition.reason]}")
-        yield Remark("baking", "ok", f"EC2NodeClass {name}: {condition.message}", brief=brief)
+        brief = FindingSummary(f"EC2NodeClass {name} starts from {image} image: {NOT_BAKED_REASONS[condition.reason]}")
+        yield NoteFinding("baking", "ok", f"EC2NodeClass {name}: {condition.message}", brief=brief)
     if not unhelped:
         baked = sum(condition.status == "True" for _, condition in conditions)
         yield Finding("baking", "ok", f"baked images are in use for {baked} of {len(site.classes)} EC2NodeClasses")
 
 
-def check_node_pools(site: Site) -> Iterator[Finding]:
+def check_node_pools(site: CheckContext) -> Iterator[Finding]:
     """Check each NodePool, and warn if there is none."""
     if not site.pools:
         yield Finding("nodepool", "warn", "there is no NodePool, so nothing is bought", FIRST_POOL, _NO_POOL)
@@ -143,7 +143,7 @@ def check_node_pools(site: Site) -> Iterator[Finding]:
         yield from _check_pool(pool, known, has_price_cap=site.settings.max_price_per_hour is not None)
 
 
-def check_failed_joins(site: Site) -> Iterator[Finding]:
+def check_failed_joins(site: CheckContext) -> Iterator[Finding]:
     """Yield a failure for each NodePool whose new nodes fail to join, as the daemon has recorded it."""
     if site.only_pool:
         return  # `joinery try` is about to test the pool, and an earlier failure must not fail that test
@@ -163,9 +163,9 @@ def _check_pool(pool: NodePool, classes: set[str], *, has_price_cap: bool) -> It
     if pool.node_class not in classes:
         yield Finding("nodepool", "fail", f"{pool.name}: there is no EC2NodeClass {pool.node_class}", "create it")
         return
-    if names.PROTECTED in pool.meta.annotations:
+    if names.PROTECTED_MODE in pool.meta.annotations:
         message = f"{pool.name}: in protected mode after failed joins"
-        yield Finding("nodepool", "warn", message, f"once joins work again: `joinery resume {shell(pool.name)}`")
+        yield Finding("nodepool", "warn", message, f"once joins work again: `joinery resume {shell_quote(pool.name)}`")
     elif not pool.limits:
         caps = f"maxNodes{', maxPricePerHour' * has_price_cap} and launchesPerMinute"
         message = f"{pool.name}: has no limits; only {caps} restrict what it buys"

@@ -5,21 +5,21 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from agent import wire
-from agent.core.forecast.missing_requests import request_no_memory, without_memory_request
-from agent.core.provisioning.dedicated_job_nodes import TAINT, is_for_jobs
+from agent.core.forecast.missing_requests import describe_missing_requests, pods_without_memory_request
+from agent.core.provisioning.dedicated_job_nodes import JOB_NODE_TAINT, has_job_node_taint
 from agent.core.provisioning.runaway_launches import recurring_taints
-from agent.core.scheduling.do_not_disrupt import KEEPS_NODE, KEEPS_POD
+from agent.core.scheduling.do_not_disrupt import NODE_PROTECTIONS, POD_PROTECTIONS
 from agent.core.scheduling.taints import tolerates
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import raw_items
+from agent.kube.installation.object_kinds import list_raw_items
 from agent.kube.state_configmap import read_state_configmap
 from agent.manifests.scheduler_config import SETTING, SchedulerConfigError, config_path
 from agent.model import names
-from agent.model.commands import edit_in_git
+from agent.model.commands import advise_editing_manifest
 from agent.model.names import PodKey
-from agent.model.reasons import count
-from agent.preflight.check_context import Site
-from agent.preflight.finding import Brief, Finding, Remark
+from agent.model.reasons import pluralize
+from agent.preflight.check_context import CheckContext
+from agent.preflight.finding import Finding, FindingSummary, NoteFinding
 from agent.preflight.list_formatting import listing
 
 _NETWORK_POD: Final = re.compile(
@@ -28,17 +28,17 @@ _NETWORK_POD: Final = re.compile(
 """Matches the keys of the small pods that Calico and Cilium install without requests. Users did not write those."""
 
 
-def check_manifest_notes(site: Site) -> Iterator[Finding]:
+def check_manifest_notes(site: CheckContext) -> Iterator[Finding]:
     """Repeat the notes of `joinery check -f` on the cluster's pools and classes."""
     for kind, objects in (("NodePool", site.pools), ("EC2NodeClass", site.classes)):
         notes = ((one.meta.name, note) for one in objects for note in one.notes)
         # The hop limit has a check of its own.
         yield from (
-            Remark("manifests", "ok", f"{kind} {name}: {note}") for name, note in notes if "HopLimit" not in note
+            NoteFinding("manifests", "ok", f"{kind} {name}: {note}") for name, note in notes if "HopLimit" not in note
         )
 
 
-def check_taints(site: Site) -> Iterator[Finding]:
+def check_taints(site: CheckContext) -> Iterator[Finding]:
     """Warn about taints that the daemon has seen on several new nodes although their NodePool does not declare them."""
     stored = read_state_configmap(site.api, site.settings.namespace).stored.backoffs
     generations = {pool.name: pool.meta.generation for pool in site.pools}
@@ -48,31 +48,35 @@ def check_taints(site: Site) -> Iterator[Finding]:
         if generations.get(record.pool) == record.pool_generation and record.until > site.clock()
     ]
     for record in records:
-        yield Finding("taints", "warn", f"{record.pool}: {record.reason}", edit_in_git("NodePool", record.pool))
+        yield Finding(
+            "taints", "warn", f"{record.pool}: {record.reason}", advise_editing_manifest("NodePool", record.pool)
+        )
     if not records:
         yield Finding("taints", "ok", "no undeclared taint has kept pods off new nodes repeatedly")
 
 
-def check_daemonset_tolerations(site: Site) -> Iterator[Finding]:
+def check_daemonset_tolerations(site: CheckContext) -> Iterator[Finding]:
     """Name the DaemonSets whose pods run on a node of Jobs, and do not tolerate its taint."""
-    nodes = {node.name for node in map(wire.node, raw_items(site.api, api_paths.nodes())) if is_for_jobs(node)}
-    daemons = (pod for pod in site.pods if pod.model.is_daemon and pod.model.node_name in nodes)
-    if lacking := sorted({pod.workload for pod in daemons if not tolerates(pod.model.tolerations, (TAINT,))}):
+    nodes = {
+        node.name for node in map(wire.node, list_raw_items(site.api, api_paths.nodes())) if has_job_node_taint(node)
+    }
+    daemons = (pod for pod in site.pods if pod.model.is_daemonset_pod and pod.model.node_name in nodes)
+    if lacking := sorted({pod.workload for pod in daemons if not tolerates(pod.model.tolerations, (JOB_NODE_TAINT,))}):
         message = (
             f"the pods of DaemonSet {', '.join(lacking)} do not tolerate the taint of the nodes of Jobs; "
             "they keep running, but can set off the alerts KubeDaemonSetMisScheduled and KubeDaemonSetRolloutStuck"
         )
-        yield Finding("taints", "warn", message, f"add the toleration {{key: {TAINT.key}, operator: Exists}}")
+        yield Finding("taints", "warn", message, f"add the toleration {{key: {JOB_NODE_TAINT.key}, operator: Exists}}")
 
 
-def check_default_spread(site: Site) -> Iterator[Finding]:
+def check_default_spread(site: CheckContext) -> Iterator[Finding]:
     """Check that Joinery knows kube-scheduler's default topology spread constraints.
 
     Warns if kube-scheduler has a configuration file but the setting defaultSpreadConstraints is unset.
     """
     known = site.settings.default_spread_constraints
     if known is not None:
-        yield Finding("scheduler", "ok", f"Joinery counts {count(len(known), 'default spread constraint')}")
+        yield Finding("scheduler", "ok", f"Joinery counts {pluralize(len(known), 'default spread constraint')}")
     elif any(map(_is_configured, site.listed(api_paths.pods("kube-system"), "component=kube-scheduler"))):
         message = "kube-scheduler has a configuration file, and its default spread constraints are not known"
         yield Finding(
@@ -90,31 +94,31 @@ def _is_configured(pod: dict[str, object]) -> bool:
         return True
 
 
-def unsized_pods(site: Site, classes: Collection[str]) -> list[PodKey]:
+def unsized_pods(site: CheckContext, classes: Collection[str]) -> list[PodKey]:
     """Return the pods that request no memory and may run on the nodes of these classes."""
     pods = (pod.model for pod in site.pods if any(site.may_run_on(pod, name) for name in classes))
-    return [pod.key for pod in without_memory_request(pods) if not _NETWORK_POD.match(pod.key)]
+    return [pod.key for pod in pods_without_memory_request(pods) if not _NETWORK_POD.match(pod.key)]
 
 
-def check_requests(site: Site) -> Iterator[Finding]:
+def check_requests(site: CheckContext) -> Iterator[Finding]:
     """Warn about pods that request no memory and may run on Joinery's nodes, which are sized by requests."""
     if unsized := unsized_pods(site, site.specs):
-        message = f"{request_no_memory(unsized)}, so their nodes may be far too small"
+        message = f"{describe_missing_requests(unsized)}, so their nodes may be far too small"
         fix = "give them resources.requests.memory; to see how much: `kubectl top pods -A`"
         keys = set(unsized)
         workloads = listing(pod.workload for pod in site.pods if pod.model.key in keys)
-        brief = Brief(f"without memory requests, {workloads} may get far too small nodes")
+        brief = FindingSummary(f"without memory requests, {workloads} may get far too small nodes")
         yield Finding("requests", "warn", message, fix, brief)
 
 
-def check_marks(site: Site) -> Iterator[Finding]:
+def check_marks(site: CheckContext) -> Iterator[Finding]:
     """Warn about pods and nodes on which an annotation such as do-not-disrupt was set as a label by mistake.
 
     Such a label does not protect against disruption.
     """
     found = False
     for kind, path in (("pod", api_paths.pods()), ("node", api_paths.nodes())):
-        for key, value in sorted((KEEPS_POD | KEEPS_NODE).items()):
+        for key, value in sorted((POD_PROTECTIONS | NODE_PROTECTIONS).items()):
             own = [obj["metadata"] for obj in site.listed(path, f"{key}={value}")]
             own = [one for one in own if key not in (one.get("annotations") or {})]
             if own:

@@ -6,14 +6,14 @@ from typing import Final
 from agent.kube import api_paths
 from agent.model import names
 from agent.model.commands import add_labels
-from agent.preflight.check_context import Site
+from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 from agent.preflight.list_formatting import listing
 
 CHECK: Final = "zone-labels"
 
 
-def check_zone_labels(site: Site) -> Iterator[Finding]:
+def check_zone_labels(site: CheckContext) -> Iterator[Finding]:
     """Warn about fixed nodes that lack a zone or region label by which a pod spreads.
 
     kube-scheduler keeps such a pod off those nodes, so Joinery may buy nodes beside idle ones.
@@ -35,7 +35,7 @@ def check_zone_labels(site: Site) -> Iterator[Finding]:
         yield Finding(CHECK, "warn", message, _advice(site, lacking))
 
 
-def _advice(site: Site, nodes: list[str]) -> str:
+def _advice(site: CheckContext, nodes: list[str]) -> str:
     """Return the commands that label the nodes, one for each zone. Nodes that EC2 does not know are only named."""
     zones = {worker.node: worker.zone for worker in site.workers if worker.node in nodes and worker.zone}
     clauses = []

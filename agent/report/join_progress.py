@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from agent.model.user_messages import printable, wrapped
+from agent.model.user_messages import printable, wrap_message
 
 REDACTED: Final = "[token]"
 _BOOTSTRAP_TOKEN = re.compile(r"\b[a-z0-9]{6}\.[a-z0-9]{16}\b")
@@ -29,10 +29,10 @@ _SHUTDOWN_BEGINS = re.compile(r"Stopped target (?:multi-user|Multi-User)")
 _SHUTDOWN_ENDS = re.compile(r"systemd-shutdown\[|reboot: (?:Power down|System halted)|Reached target .*Power[ -]Off")
 _UNIT_STATUS = re.compile(r"\[(?:  OK  |[ *]{6})\] | +(?:Stopping|Starting|Unmounting|Deactivating) |.*systemd\[1\]: ")
 """Matches systemd's own lines about its units, such as ``[  OK  ] Stopped ...``."""
-LINES: Final = 40
+MAX_CONSOLE_LINES: Final = 40
 """The most lines of console output that are kept for display."""
 
-PHASES: Final = {
+PHASE_DESCRIPTIONS: Final = {
     "begin": "its script has started",
     "facts": "it is reading the join facts from Parameter Store",
     "identity": "it is asking the metadata service for its identity",
@@ -70,15 +70,15 @@ class JoinProgress(msgspec.Struct, frozen=True):
     shut_down: bool = False
     """Whether the output shows that the instance shut down."""
 
-    def excerpt(self, width: int | None, max_lines: int = LINES) -> list[str]:
+    def excerpt(self, width: int | None, max_lines: int = MAX_CONSOLE_LINES) -> list[str]:
         """Return the last ``max_lines`` lines, indented, and wrapped to ``width`` unless that is None."""
         wrapped_lines: list[str] = []
         for line in self.lines[-max_lines:]:
-            wrapped_lines += wrapped(line, width, "  ", "      ")
+            wrapped_lines += wrap_message(line, width, "  ", "      ")
         return wrapped_lines
 
 
-def read(output: str) -> JoinProgress:
+def parse_console_output(output: str) -> JoinProgress:
     """Return the join progress that the console output shows: the last phase, any failure, and the last lines."""
     lines = _clean_lines(output)
     if not lines:
@@ -91,13 +91,13 @@ def read(output: str) -> JoinProgress:
 
     state = "has shut down before it ran" if shut_down else "is still booting"
     summary = f"Joinery's script has not printed anything; the machine {state}, or its userData is not Joinery's"
-    return JoinProgress(summary, lines=tuple(lines[-LINES:]), shut_down=shut_down)
+    return JoinProgress(summary, lines=tuple(lines[-MAX_CONSOLE_LINES:]), shut_down=shut_down)
 
 
 def _clean_lines(output: str) -> list[str]:
     """Return the non-empty lines of the output, without terminal codes and bootstrap tokens."""
     # Tokens are masked twice. A color code may hide the word boundary next to a token, or be the only such boundary.
-    plain_text = redacted(_ESCAPE_CODE.sub("", redacted(output)))
+    plain_text = redact_bootstrap_tokens(_ESCAPE_CODE.sub("", redact_bootstrap_tokens(output)))
     lines = (printable(line).rstrip() for line in plain_text.splitlines())
     return [line for line in lines if line]
 
@@ -110,10 +110,10 @@ def _progress_at_phase(
     failed = phase == "failed"
     if failed:
         phase = failed_phase
-        last_lines = tuple(lines[: phase_index + 1][-LINES:])
+        last_lines = tuple(lines[: phase_index + 1][-MAX_CONSOLE_LINES:])
         wait_message = _last_wait_message(lines)
     else:
-        last_lines = tuple(lines[-LINES:])
+        last_lines = tuple(lines[-MAX_CONSOLE_LINES:])
         wait_message = _last_wait_message(lines[phase_index:])  # the waits of earlier phases are over
 
     if phase == "certificate" and _TOKEN_ERROR.search(wait_message):
@@ -123,11 +123,13 @@ def _progress_at_phase(
         return JoinProgress(f"it {status}", "token", failed, last_lines, status, shut_down)
 
     if failed:
-        status = f"failed in phase {phase} ({PHASES.get(phase, '')}): {failure_reason or 'no reason was given'}"
+        status = (
+            f"failed in phase {phase} ({PHASE_DESCRIPTIONS.get(phase, '')}): {failure_reason or 'no reason was given'}"
+        )
     elif shut_down and phase not in {"joined", "baked"}:  # in these two phases, the script has finished
-        status = f"shut down in phase {phase} ({PHASES.get(phase, '')}) without giving a reason"
+        status = f"shut down in phase {phase} ({PHASE_DESCRIPTIONS.get(phase, '')}) without giving a reason"
     else:
-        status = f"is in phase {phase}: {PHASES.get(phase, 'a phase of a later version')}"
+        status = f"is in phase {phase}: {PHASE_DESCRIPTIONS.get(phase, 'a phase of a later version')}"
     if wait_message:
         status += f"; its last message: {wait_message}"
     return JoinProgress(f"it {status}", phase, failed, last_lines, status, shut_down)
@@ -161,6 +163,6 @@ def _without_shutdown(lines: list[str]) -> tuple[list[str], bool]:
     return lines[:tail_start] + other_output, True
 
 
-def redacted(text: str) -> str:
+def redact_bootstrap_tokens(text: str) -> str:
     """Return the text with everything that looks like a bootstrap token masked."""
     return _BOOTSTRAP_TOKEN.sub(REDACTED, text)

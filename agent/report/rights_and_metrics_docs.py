@@ -15,7 +15,7 @@ import yaml
 
 from agent.kube.installation import rbac
 from agent.manifests.generators.write_or_check import ROOT, write_or_check
-from agent.report.serving.metrics import PER_NODE, Description, descriptions
+from agent.report.serving.metrics import PER_NODE, MetricDescription, descriptions
 
 _TEMPLATE_VARIABLE: Final = re.compile(r"\{\{ \$(?:labels\.)?(\w+).*?\}\}")
 """Matches a Prometheus template such as ``{{ $value }}`` or ``{{ $labels.code }}``. The group is its name."""
@@ -65,14 +65,14 @@ With `metricsPrefix: karpenter`, all names begin with `karpenter_`. These metric
 """
 
 
-def generated() -> dict[Path, str]:
+def generate_pages() -> dict[Path, str]:
     """Return the content of both pages, by path."""
     # With Karpenter's prefix (``PER_NODE``), the daemon serves more. Its table lists only what differs beyond the name.
     default_metrics = descriptions("joinery")
     only_renamed = {metric._replace(name=metric.name.replace("joinery", PER_NODE, 1)) for metric in default_metrics}
     karpenter_metrics = set(descriptions(PER_NODE)) - only_renamed
 
-    permissions_page = _PERMISSIONS_PAGE.format(rights=rbac.table(rbac.grants(hand_over=True)))
+    permissions_page = _PERMISSIONS_PAGE.format(rights=rbac.render_markdown_table(rbac.grants(hand_over=True)))
     metrics_page = _METRICS_PAGE.format(
         alerts="\n".join(_alert_rows(ROOT / "monitoring/alerts.yaml")),
         metrics="\n".join(_metric_rows(default_metrics)),
@@ -84,7 +84,7 @@ def generated() -> dict[Path, str]:
     }
 
 
-def _metric_rows(metrics: Iterable[Description]) -> Iterator[str]:
+def _metric_rows(metrics: Iterable[MetricDescription]) -> Iterator[str]:
     for metric in sorted(metrics):
         labels = ", ".join(f"`{label}`" for label in metric.labels)
         yield f"| `{metric.name}` | {metric.kind} | {labels} | {metric.about} |"
@@ -102,4 +102,4 @@ def _alert_rows(rules_path: Path) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    sys.exit(write_or_check("agent.report.rights_and_metrics_docs", sys.argv[1:], generated))
+    sys.exit(write_or_check("agent.report.rights_and_metrics_docs", sys.argv[1:], generate_pages))

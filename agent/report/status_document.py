@@ -1,6 +1,6 @@
 """The status document that `joinery status`, the status page and ``/api/v1/status`` all show.
 
-The classes define its JSON (docs/reference/json.md), with ``Fleet`` at the top. Fields may be added, but never renamed
+The classes define its JSON (docs/reference/json.md), with ``StatusDocument`` at the top. Fields may be added, but never renamed
 or dropped. Money is in US dollars at list price, CPU is in cores, and memory and storage are in bytes. The functions
 derive the list of problems and the headline from a document, so that all outputs agree on them.
 
@@ -18,20 +18,20 @@ from typing import Final
 import msgspec
 
 from agent.model import times
-from agent.model.pod_wait_times import Waits
-from agent.model.reasons import count
-from agent.model.user_messages import Message, shell
+from agent.model.pod_wait_times import PodWaitStats
+from agent.model.reasons import pluralize
+from agent.model.user_messages import UserMessage, shell_quote
 from agent.report.formatting.json_output import API_VERSION
 
 HOURS_PER_MONTH: Final = times.HOURS_PER_MONTH
-FIXED: Final = "fixed"
+FIXED_NODES_LABEL: Final = "fixed"
 """Shown instead of a NodePool for nodes that Joinery did not launch."""
 BUILDERS: Final = "(builders)"
 TEST_NODES: Final = "(test nodes)"
 """Shown instead of a NodePool for instances that never take pods. No NodePool can have these names."""
-GOING: Final = frozenset({"Replacing", "Draining", "Terminating"})
+REMOVAL_PHASES: Final = frozenset({"Replacing", "Draining", "Terminating"})
 """Phases of a node that is being removed."""
-COMING: Final = frozenset({"Launching", "Joining", "Starting"})
+LAUNCH_PHASES: Final = frozenset({"Launching", "Joining", "Starting"})
 """Phases of a node that is being launched and takes no pods yet."""
 CLOSED: Final = "Closed"
 """The code of a pending pod whose NodePool is in its closed hours, in which it launches no nodes."""
@@ -41,7 +41,7 @@ class _Part(msgspec.Struct, frozen=True, rename="camel", gc=False):
     """Base of all parts of the document."""
 
 
-class Amount(_Part, frozen=True):
+class ResourceUsage(_Part, frozen=True):
     """How much of one resource pods request, and how much is allocatable."""
 
     requested: float = 0
@@ -117,7 +117,7 @@ class FleetNode(_Part, frozen=True):
     idle_per_hour: float = 0
     """The part of the price that pays for capacity no pod requests."""
     created_at: datetime | None = None
-    resources: dict[str, Amount] = {}
+    resources: dict[str, ResourceUsage] = {}
     labels: dict[str, str] = {}
     startup: NodeStartup | None = None
     """None if Joinery did not launch it, or has not yet."""
@@ -127,7 +127,7 @@ class FleetNode(_Part, frozen=True):
     @property
     def used_share(self) -> float | None:
         """The used memory as a fraction of the allocatable; None if either is not known."""
-        allocatable = self.resources.get("memory", Amount()).allocatable
+        allocatable = self.resources.get("memory", ResourceUsage()).allocatable
         if self.used_memory is None or not allocatable:
             return None
         return self.used_memory / allocatable
@@ -148,7 +148,7 @@ class UsedMemory(_Part, frozen=True):
         return self.used / self.allocatable
 
 
-class Limit(_Part, frozen=True):
+class PoolLimit(_Part, frozen=True):
     """One of a NodePool's limits."""
 
     resource: str
@@ -156,7 +156,7 @@ class Limit(_Part, frozen=True):
     limit: float
 
 
-class Disruption(_Part, frozen=True):
+class AllowedDisruptions(_Part, frozen=True):
     """How many nodes a NodePool's budgets allow to be disrupted for one reason."""
 
     reason: str
@@ -180,9 +180,9 @@ class FleetPool(_Part, frozen=True):
     """The number of nodes that are being removed."""
     price_per_hour: float = 0
     idle_per_hour: float = 0
-    resources: dict[str, Amount] = {}
-    limits: tuple[Limit, ...] = ()
-    disruptions: tuple[Disruption, ...] = ()
+    resources: dict[str, ResourceUsage] = {}
+    limits: tuple[PoolLimit, ...] = ()
+    disruptions: tuple[AllowedDisruptions, ...] = ()
     budgets_change_at: datetime | None = None
     """When a window of its budgets next opens or closes."""
     trouble: str = ""
@@ -246,7 +246,7 @@ class PendingPod(_Part, frozen=True):
         return max(timedelta(0), now - waiting_since)
 
 
-class Request(_Part, frozen=True):
+class OpenProvisioningRequest(_Part, frozen=True):
     """A ProvisioningRequest that has not ended."""
 
     name: str
@@ -258,7 +258,7 @@ class Request(_Part, frozen=True):
     created_at: datetime | None = None
 
 
-class Trouble(_Part, frozen=True):
+class Problem(_Part, frozen=True):
     """A problem to report to the user."""
 
     kind: str
@@ -277,7 +277,7 @@ class Trouble(_Part, frozen=True):
     """The dollars that a pool wastes, or that leaked nodes cost. The webhook reports again once this has doubled."""
 
 
-class Step(_Part, frozen=True):
+class PlanItem(_Part, frozen=True):
     """One item of the current plan: a launch, a disruption, or a disruption that is blocked."""
 
     action: str
@@ -289,7 +289,7 @@ class Step(_Part, frozen=True):
     message: str
 
 
-class Share(_Part, frozen=True):
+class PoolCost(_Part, frozen=True):
     """What the nodes of one pool and capacity type cost."""
 
     node_pool: str
@@ -299,7 +299,7 @@ class Share(_Part, frozen=True):
     idle_per_hour: float
 
 
-class Money(_Part, frozen=True):
+class FleetCost(_Part, frozen=True):
     """What the fleet costs."""
 
     per_hour: float = 0
@@ -319,7 +319,7 @@ class Money(_Part, frozen=True):
     """The number of nodes counted at another region's prices."""
     prices_of: str = ""
     """The region whose prices are used for the ``estimated_nodes``."""
-    shares: tuple[Share, ...] = ()
+    shares: tuple[PoolCost, ...] = ()
     namespaces: dict[str, float] = {}
     """The hourly cost of each namespace's pods, highest first."""
     emptied_nodes: int = 0
@@ -338,7 +338,7 @@ class Money(_Part, frozen=True):
         return self.idle_per_hour / self.per_hour if self.per_hour else 0.0
 
 
-class Saved(_Part, frozen=True):
+class SavingsSinceBaseline(_Part, frozen=True):
     """How much less the cluster has cost than the baseline: its fixed nodes before Joinery's first launch."""
 
     per_hour: float
@@ -353,7 +353,7 @@ class Saved(_Part, frozen=True):
     """How many of the baseline's nodes have no known price, and are left out of ``fixed_per_hour``."""
 
 
-class Running(_Part, frozen=True):
+class DaemonStatus(_Part, frozen=True):
     """The state of the daemon that serves this document."""
 
     version: str
@@ -376,7 +376,7 @@ class Running(_Part, frozen=True):
     """Why it needs a restart, such as a thread that hangs; empty if it needs none."""
 
 
-class Change(_Part, frozen=True):
+class NodeChange(_Part, frozen=True):
     """A node that was launched or removed."""
 
     at: datetime
@@ -414,32 +414,32 @@ class Change(_Part, frozen=True):
         return self.price_per_hour * lifetime.total_seconds() / 3600
 
 
-class Fleet(_Part, frozen=True):
+class StatusDocument(_Part, frozen=True):
     """The whole status document: the cluster's nodes, pools, costs and problems at one moment."""
 
     at: datetime
     cluster: str = ""
     region: str = ""
     paused: bool = False
-    money: Money = Money()
-    resources: dict[str, Amount] = {}
+    money: FleetCost = FleetCost()
+    resources: dict[str, ResourceUsage] = {}
     nodes: tuple[FleetNode, ...] = ()
     pools: tuple[FleetPool, ...] = ()
     pending_pods: tuple[PendingPod, ...] = ()
-    provisioning_requests: tuple[Request, ...] = ()
-    trouble: tuple[Trouble, ...] = ()
-    plan: tuple[Step, ...] = ()
-    changes: tuple[Change, ...] = ()
+    provisioning_requests: tuple[OpenProvisioningRequest, ...] = ()
+    trouble: tuple[Problem, ...] = ()
+    plan: tuple[PlanItem, ...] = ()
+    changes: tuple[NodeChange, ...] = ()
     """The launches and removals of the last day, newest first."""
-    waits: Waits | None = None
+    waits: PodWaitStats | None = None
     """How long the new pods of the last day waited for a node. Only a daemon knows that."""
-    daemon: Running | None = None
+    daemon: DaemonStatus | None = None
     """None if the status has only what the cluster's objects show. An item of ``trouble`` then says why."""
     api_version: str = API_VERSION
     kind: str = "Status"
     used_memory: UsedMemory | None = None
     """None if no node has metrics."""
-    saved: Saved | None = None
+    saved: SavingsSinceBaseline | None = None
     """None until Joinery has launched a node in a cluster with fixed nodes. Only a daemon knows that."""
     images: tuple[ClassImage, ...] = ()
 
@@ -447,7 +447,7 @@ class Fleet(_Part, frozen=True):
 STUCK_SECONDS: Final = 60.0
 """The daemon counts as stuck after this long without a cycle. One is due every ten seconds."""
 
-NAMED: Final = 3
+MAX_LISTED_PROBLEMS: Final = 3
 """The most problems that the headline lists, and the most messages that are shown for one code."""
 LONG_WAIT: Final = timedelta(minutes=10)
 """A pod that has waited this long needs attention, even if the reason is a temporary one."""
@@ -457,17 +457,17 @@ JOB_FAILING: Final = "JobFailing"
 """The problem code for a job or a watch of the daemon that fails. Such a problem stops the heartbeat."""
 NO_POOL: Final = "NoNodePool"
 """The problem code for a cluster without a NodePool. It raises no alert, because every installation starts that way."""
-EMPTIED: Final = frozenset({"MachinesEmptied", "MachinesKept", "MachinesOff"})
+DRAINED_WORKER_CODES: Final = frozenset({"MachinesEmptied", "MachinesKept", "MachinesOff"})
 """The problem codes for fixed nodes that `joinery replace` has drained."""
 API_UNREADABLE: Final = "the API server cannot be read"
 """The title of the problem that the daemon cannot read from the Kubernetes API."""
 _MISSING_PERMISSION_CODES: Final = frozenset({"Unreadable", "PricesUnreadable", "TokenNotRenewed"})
 """The codes of the problems that follow from a daemon's lack of permissions in AWS."""
-ABOUT_THE_DAEMON: Final = frozenset({"Daemon", "Lease"})
+DAEMON_PROBLEM_KINDS: Final = frozenset({"Daemon", "Lease"})
 """The kinds of problems that a daemon knows of even if it is not the leader, or cannot read the cluster."""
 
 
-def needs_attention(fleet: Fleet) -> tuple[Trouble, ...]:
+def problems_needing_attention(fleet: StatusDocument) -> tuple[Problem, ...]:
     """Return all problems that need the user's attention, most important first.
 
     This is the one list behind the headline, the page, the webhook and the metric ``trouble``. It adds a pause,
@@ -478,10 +478,10 @@ def needs_attention(fleet: Fleet) -> tuple[Trouble, ...]:
     problems += [problem for problem in fleet.trouble if not problem.handled and problem.title not in listed_titles]
 
     if _is_awaiting_permissions(fleet):
-        # These are expected in a new installation. ``next_steps`` reports them instead.
+        # These are expected in a new installation. ``remaining_setup_steps`` reports them instead.
         problems = [problem for problem in problems if not _follows_from_missing_permissions(problem)]
 
-    daemon_problem = not_deciding(fleet.daemon) if fleet.daemon is not None else None
+    daemon_problem = find_stalled_daemon_problem(fleet.daemon) if fleet.daemon is not None else None
     if daemon_problem is not None:
         # This problem covers all that the daemon cannot read. The problems of its last decision remain, because
         # nothing has resolved them.
@@ -491,11 +491,11 @@ def needs_attention(fleet: Fleet) -> tuple[Trouble, ...]:
     return (*problems, *_unschedulable_pod_problems(fleet, problems), *_provisioning_request_problems(fleet))
 
 
-def _follows_from_missing_permissions(problem: Trouble) -> bool:
+def _follows_from_missing_permissions(problem: Problem) -> bool:
     return problem.code in _MISSING_PERMISSION_CODES and problem.title != API_UNREADABLE
 
 
-def next_steps(fleet: Fleet) -> list[Trouble]:
+def remaining_setup_steps(fleet: StatusDocument) -> list[Problem]:
     """Return what a new installation still lacks, in the order of setup: permissions in AWS, then a NodePool."""
     steps = [problem for problem in fleet.trouble if problem.code == NO_POOL]
     if not _is_awaiting_permissions(fleet):
@@ -504,16 +504,16 @@ def next_steps(fleet: Fleet) -> list[Trouble]:
     if denial is None:
         return steps
     title = "the daemon has no rights in AWS yet"
-    permissions_step = Trouble("Daemon", "rights", denial.code, f"{title}: {denial.message}", title, handled=True)
+    permissions_step = Problem("Daemon", "rights", denial.code, f"{title}: {denial.message}", title, handled=True)
     return [permissions_step, *steps]
 
 
-def emptied_notes(fleet: Fleet) -> list[Trouble]:
+def drained_worker_notes(fleet: StatusDocument) -> list[Problem]:
     """Return the notes about drained fixed nodes that need no action yet. They are shown next to the cost."""
-    return [problem for problem in fleet.trouble if problem.handled and problem.code in EMPTIED]
+    return [problem for problem in fleet.trouble if problem.handled and problem.code in DRAINED_WORKER_CODES]
 
 
-def _is_awaiting_permissions(fleet: Fleet) -> bool:
+def _is_awaiting_permissions(fleet: StatusDocument) -> bool:
     """Return whether AWS denies access to a daemon that has no NodePool and no NodeClaim, as in a new installation."""
     if fleet.daemon is None or not fleet.daemon.is_denied:
         return False
@@ -521,7 +521,7 @@ def _is_awaiting_permissions(fleet: Fleet) -> bool:
     return has_no_pool and not any(node.node_claim for node in fleet.nodes)
 
 
-def not_deciding(daemon: Running) -> Trouble | None:
+def find_stalled_daemon_problem(daemon: DaemonStatus) -> Problem | None:
     """Return the problem that the daemon is stuck or lacks the data for a decision; None if it is making decisions."""
     consequence = "it launches and removes no node"
     if daemon.stuck:
@@ -538,21 +538,21 @@ def not_deciding(daemon: Running) -> Trouble | None:
         return None
     on_host = f" on {daemon.host}" if daemon.host else ""
     message = "; ".join((title, *daemon.faults, f"{consequence}; see{on_host}: `journalctl -u joinery`"))
-    return Trouble("Daemon", "cycle", code, message, title=title, topic=DAEMON_DOWN)
+    return Problem("Daemon", "cycle", code, message, title=title, topic=DAEMON_DOWN)
 
 
-def verdict(fleet: Fleet) -> tuple[bool, str]:
-    """Return whether all is well, and the status headline, which names up to ``NAMED`` problems."""
-    problem_groups = by_code(needs_attention(fleet))
+def status_and_headline(fleet: StatusDocument) -> tuple[bool, str]:
+    """Return whether all is well, and the status headline, which names up to ``MAX_LISTED_PROBLEMS`` problems."""
+    problem_groups = group_problems_by_code(problems_needing_attention(fleet))
     titles = list(dict.fromkeys(shared_title(group) for group in problem_groups))
     if not titles:
-        steps = next_steps(fleet)
+        steps = remaining_setup_steps(fleet)
         if steps:
             return True, _capitalize(steps[0].title)
         return True, "All is well"
 
-    if len(titles) > NAMED:
-        shown = titles[: NAMED - 1]
+    if len(titles) > MAX_LISTED_PROBLEMS:
+        shown = titles[: MAX_LISTED_PROBLEMS - 1]
         titles = [*shown, f"{len(titles) - len(shown)} more things need attention"]
     headline = "; ".join(titles)
 
@@ -567,41 +567,43 @@ def _capitalize(text: str) -> str:
     return text[0].upper() + text[1:]
 
 
-def by_code(problems: Iterable[Trouble]) -> list[list[Trouble]]:
+def group_problems_by_code(problems: Iterable[Problem]) -> list[list[Problem]]:
     """Group the problems by their code, keeping their order."""
-    groups: dict[str, list[Trouble]] = {}
+    groups: dict[str, list[Problem]] = {}
     for problem in problems:
         groups.setdefault(problem.code, []).append(problem)
     return list(groups.values())
 
 
-def shared_title(problems: Iterable[Trouble]) -> str:
+def shared_title(problems: Iterable[Problem]) -> str:
     """Return one title for problems with the same code: the first title, and the number of other distinct titles."""
     titles = (problem.title or f"{problem.kind} {problem.name} needs attention" for problem in problems)
     first, *others = dict.fromkeys(titles)
     return f"{first} (+{len(others)})" if others else first
 
 
-def messages(problems: Iterable[Trouble], most: int = NAMED) -> list[str]:
-    """Return the problems' distinct messages, up to ``most`` for each code. The last says how many were left out."""
-    return [_message_with_object(problem) + suffix for problem, suffix in _limit_per_code(problems, most)]
+def list_problem_messages(problems: Iterable[Problem], max_per_code: int = MAX_LISTED_PROBLEMS) -> list[str]:
+    """Return the problems' distinct messages, up to ``max_per_code`` for each code. The last says how many were left out."""
+    return [_message_with_object(problem) + suffix for problem, suffix in _limit_per_code(problems, max_per_code)]
 
 
-def laid_out(problems: Iterable[Trouble], most: int = NAMED) -> list[Message]:
+def list_problem_user_messages(
+    problems: Iterable[Problem], max_per_code: int = MAX_LISTED_PROBLEMS
+) -> list[UserMessage]:
     """Return the same selection as ``messages``, but with each message split into its parts for display."""
     user_messages = []
-    for problem, suffix in _limit_per_code(problems, most):
+    for problem, suffix in _limit_per_code(problems, max_per_code):
         message = _to_user_message(problem)
         user_messages.append(msgspec.structs.replace(message, title=message.title + suffix))
     return user_messages
 
 
-def _limit_per_code(problems: Iterable[Trouble], limit: int) -> Iterator[tuple[Trouble, str]]:
+def _limit_per_code(problems: Iterable[Problem], limit: int) -> Iterator[tuple[Problem, str]]:
     """Yield up to ``limit`` problems with distinct messages for each code, each with a suffix for its message.
 
     The suffix is empty, except on the last problem of a code if more were left out: " (and 2 more like it)".
     """
-    for group in by_code(problems):
+    for group in group_problems_by_code(problems):
         by_message = {_message_with_object(problem): problem for problem in group}
         distinct = list(by_message.values())
         *leading, last = distinct[:limit]
@@ -614,25 +616,25 @@ def _limit_per_code(problems: Iterable[Trouble], limit: int) -> Iterator[tuple[T
         elif last.code == "PodsRefused":
             # Unschedulable pods share this code whatever their reasons are, so "more like it" would be wrong.
             workloads = {problem.name for problem in omitted}
-            title = f"pods of {count(len(workloads), 'more workload')} cannot get a node"
+            title = f"pods of {pluralize(len(workloads), 'more workload')} cannot get a node"
             yield last, ""
-            yield Trouble("Workload", "", "MorePodsRefused", f"{title}; see: `joinery pending`", title), ""
+            yield Problem("Workload", "", "MorePodsRefused", f"{title}; see: `joinery pending`", title), ""
         else:
             yield last, f" (and {len(omitted)} more like it)"
 
 
-def _to_user_message(problem: Trouble) -> Message:
+def _to_user_message(problem: Problem) -> UserMessage:
     if problem.handled:
-        return Message.of(_message_with_object(problem))
+        return UserMessage.of(_message_with_object(problem))
     title = problem.title
     if problem.code == "PodsRefused":
         # That title counts the pods of all workloads, while the start of the message names only this workload's.
         title = problem.message.partition(": ")[0]
     text = problem.message if title else _message_with_object(problem)
-    return Message.of(text, title=title, level="fail")
+    return UserMessage.of(text, title=title, level="fail")
 
 
-def _message_with_object(problem: Trouble) -> str:
+def _message_with_object(problem: Problem) -> str:
     """Return the problem's message, prefixed with its Kubernetes object unless the message already names it."""
     is_about_object = problem.kind in {"Pod", "Node", "NodePool", "EC2NodeClass", "NodeOverlay"}
     if is_about_object and problem.name not in problem.message:
@@ -640,7 +642,7 @@ def _message_with_object(problem: Trouble) -> str:
     return problem.message
 
 
-def pod_groups(pods: Iterable[PendingPod]) -> list[list[PendingPod]]:
+def group_pending_pods(pods: Iterable[PendingPod]) -> list[list[PendingPod]]:
     """Group each workload's pending pods with the same requests and reason: unschedulable first, then oldest first."""
     groups: dict[tuple[str, str, str, str, float, float], list[PendingPod]] = {}
     for pod in sorted(pods, key=_unschedulable_then_oldest):
@@ -658,22 +660,22 @@ def group_name(pods: list[PendingPod]) -> str:
     return f"{pods[0].name} (+{len(pods) - 1})" if len(pods) > 1 else pods[0].name
 
 
-def _pause_problems(fleet: Fleet) -> Iterator[Trouble]:
+def _pause_problems(fleet: StatusDocument) -> Iterator[Problem]:
     if fleet.paused:
         title = "paused: no more nodes are launched or disrupted until joinery resume"
-        yield Trouble("Cluster", fleet.cluster, "Paused", f"{title}; to continue: `joinery resume`", title=title)
+        yield Problem("Cluster", fleet.cluster, "Paused", f"{title}; to continue: `joinery resume`", title=title)
 
 
-def _unreadable_source_problems(fleet: Fleet) -> Iterator[Trouble]:
+def _unreadable_source_problems(fleet: StatusDocument) -> Iterator[Problem]:
     if fleet.daemon is None:
         return
     for error in fleet.daemon.faults:
         title = error.partition(":")[0]
         message = f"{error}; to test the daemon's access: `joinery check`"
-        yield Trouble("Daemon", title, "Unreadable", message, title=title, topic=title)
+        yield Problem("Daemon", title, "Unreadable", message, title=title, topic=title)
 
 
-def _unschedulable_pod_problems(fleet: Fleet, reported: Iterable[Trouble]) -> Iterator[Trouble]:
+def _unschedulable_pod_problems(fleet: StatusDocument, reported: Iterable[Problem]) -> Iterator[Problem]:
     """Yield a problem for each workload and reason for which pods get no node.
 
     A pod is skipped if its code is that of a ``reported`` problem, which is then the cause. The title still counts
@@ -684,19 +686,17 @@ def _unschedulable_pod_problems(fleet: Fleet, reported: Iterable[Trouble]) -> It
     subject = f"pod {stuck_pods[0].name}" if len(stuck_pods) == 1 else f"{len(stuck_pods)} pods"
     title = f"{subject} cannot get a node"
 
-    # The order is that of ``pod_groups``, so that this list and the list of pending pods name a group by the same pod.
+    # The order is that of ``group_pending_pods``, so that this list and the list of pending pods name a group by the same pod.
     groups: dict[tuple[str, str, str], list[PendingPod]] = {}
-    for pod in chain.from_iterable(pod_groups(stuck_pods)):
+    for pod in chain.from_iterable(group_pending_pods(stuck_pods)):
         if pod.code not in reported_codes:
             key = (pod.workload or pod.name, pod.workload_kind, pod.message)
             groups.setdefault(key, []).append(pod)
 
     for (workload, _, _), pods in groups.items():
         first = pods[0]
-        message = (
-            f"pod {group_name(pods)} cannot get a node: {first.message}; see: `joinery explain pod/{shell(first.name)}`"
-        )
-        yield Trouble("Workload", workload, "PodsRefused", message, title=title)
+        message = f"pod {group_name(pods)} cannot get a node: {first.message}; see: `joinery explain pod/{shell_quote(first.name)}`"
+        yield Problem("Workload", workload, "PodsRefused", message, title=title)
 
 
 def _is_stuck(pod: PendingPod, now: datetime) -> bool:
@@ -708,9 +708,9 @@ def _is_stuck(pod: PendingPod, now: datetime) -> bool:
     return bool(pod.code) and pod.waited(now) >= LONG_WAIT
 
 
-def _provisioning_request_problems(fleet: Fleet) -> Iterator[Trouble]:
+def _provisioning_request_problems(fleet: StatusDocument) -> Iterator[Problem]:
     for request in fleet.provisioning_requests:
         if request.state == "Refused":
             title = f"ProvisioningRequest {request.name} cannot get nodes"
             message = f"{title}: {request.message}"
-            yield Trouble("ProvisioningRequest", request.name, "RequestRefused", message, title=title)
+            yield Problem("ProvisioningRequest", request.name, "RequestRefused", message, title=title)

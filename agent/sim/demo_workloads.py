@@ -29,7 +29,7 @@ def create_services(api: KubeApi) -> None:
     for path, manifest in _objects():
         api.create(path, manifest)
     for name in _WITH_DATA:
-        for path in (api_paths.volumes(name), api_paths.volume_claims(NAMESPACE, name)):
+        for path in (api_paths.persistent_volumes(name), api_paths.persistent_volume_claims(NAMESPACE, name)):
             api.merge_patch(api_paths.status(path), {"status": {"phase": "Bound"}})
 
 
@@ -50,10 +50,10 @@ def _objects() -> Iterator[tuple[str, Manifest]]:
             "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
             "claimRef": {"namespace": NAMESPACE, "name": name},
         }
-        yield api_paths.volumes(), about | {"spec": common | volume}
+        yield api_paths.persistent_volumes(), about | {"spec": common | volume}
         claim = {"resources": {"requests": size}, "volumeName": name}
         bound = {"name": name, "annotations": {"pv.kubernetes.io/bind-completed": "yes"}}
-        yield api_paths.volume_claims(NAMESPACE), {"metadata": bound, "spec": common | claim}
+        yield api_paths.persistent_volume_claims(NAMESPACE), {"metadata": bound, "spec": common | claim}
         # The sandbox's scheduler knows nothing of volumes, so these pods name their node.
         pod = {"nodeName": name, "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]}
         yield f"{_APPS}/statefulsets", _workload(name, 1, "2560Mi", _in_domain(name) | pod)

@@ -11,7 +11,7 @@ from agent.sim import example_manifests
 from agent.sim.aws.subprocess_client import REGION
 from agent.sim.credential_isolation import UNSET_AWS_VARIABLES
 from agent.sim.daemon_process import JOINERY
-from agent.sim.demo.story import Script, Story
+from agent.sim.demo.story import DemoRunner, DemoScript
 from agent.sim.demo.terminal import Terminal
 from agent.sim.sandbox import Sandbox, SandboxFailed
 
@@ -64,10 +64,10 @@ def demonstrate(folder: Path, terminal: Terminal) -> bool:
     terminal.progress("starting EC2, SSM, SQS, a Kubernetes API, controllers and machines")
     with Sandbox(folder) as sandbox:
         terminal.say("simulated: EC2, SSM, SQS, a Kubernetes API, its controllers and the machines, all on 127.0.0.1")
-        script = Script(
+        script = DemoScript(
             example_manifests.example("worker-scalable.yaml"), example_manifests.example("scan-workers.yaml")
         )
-        ended_well = Story(sandbox, script, terminal).tell()
+        ended_well = DemoRunner(sandbox, script, terminal).tell()
     terminal.say("the sandbox has been removed, with all its processes and files")
     return ended_well
 

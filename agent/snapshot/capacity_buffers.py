@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from agent import wire
-from agent.manifests import Document
+from agent.manifests import YamlDocument
 from agent.manifests.kinds.capacitybuffer import (
     ACTIVE,
     CapacityBufferManifest,
@@ -24,7 +24,7 @@ from agent.model.reasons import Reason
 from agent.snapshot.pod_templates import DEFAULT_NAMESPACE, mapping
 from agent.snapshot.resource_quotas import within_quotas
 from agent.snapshot.server_defaults import encoded, inside_namespace
-from agent.wire import WireFault
+from agent.wire import WireDecodeError
 
 CAPACITY_BUFFER: Final = (BUFFERS_GROUP, "CapacityBuffer")
 QUOTA: Final = ("", "ResourceQuota")
@@ -45,7 +45,7 @@ MOST_PODS: Final = 10_000
 """The most pods for one buffer, so that a typo cannot exhaust memory or launch nodes up to the pools' limits."""
 
 
-class Reference(NamedTuple):
+class BufferReference(NamedTuple):
     """The object that a buffer refers to."""
 
     group: str
@@ -58,23 +58,23 @@ class Reference(NamedTuple):
         return f"{self.kind} {self.namespace}/{self.name}"
 
 
-Find = Callable[[Reference], Mapping[str, Any] | None]
-"""Returns the object, or None if there is none. May raise ``Unresolved``."""
+Find = Callable[[BufferReference], Mapping[str, Any] | None]
+"""Returns the object, or None if there is none. May raise ``UnresolvedBuffer``."""
 
 
-def capacity_buffers(documents: Iterable[Document]) -> Iterator[CapacityBuffer]:
+def capacity_buffers(documents: Iterable[YamlDocument]) -> Iterator[CapacityBuffer]:
     """Yield the CapacityBuffers among the documents, resolved and cut down to their quotas.
 
     The referenced objects and the ResourceQuotas are looked up in the same documents.
     """
-    by_kind = dict[tuple[str, str], list[Document]]()
+    by_kind = dict[tuple[str, str], list[YamlDocument]]()
     for document in documents:
         by_kind.setdefault((document.group, document.kind), []).append(document)
 
     def objects(kind: tuple[str, str]) -> Iterator[Mapping[str, Any]]:
         return (inside_namespace(document.obj) for document in by_kind.get(kind, ()))
 
-    def find(wanted: Reference) -> Mapping[str, Any] | None:
+    def find(wanted: BufferReference) -> Mapping[str, Any] | None:
         named = (inside_namespace(d.obj) for d in by_kind.get((wanted.group, wanted.kind), ()) if d.name == wanted.name)
         return {meta_of(obj).namespace: obj for obj in named}.get(wanted.namespace)
 
@@ -82,7 +82,7 @@ def capacity_buffers(documents: Iterable[Document]) -> Iterator[CapacityBuffer]:
     return within_quotas([buffer for buffer in found if buffer is not None], objects(QUOTA))
 
 
-class Unresolved(ValueError):  # noqa: N818 - describes the buffer
+class UnresolvedBuffer(ValueError):  # noqa: N818 - describes the buffer
     """A buffer's pods cannot be determined. ``code`` is the reason code, named as in Karpenter."""
 
     def __init__(self, code: str, sentence: str) -> None:
@@ -106,30 +106,30 @@ def capacity_buffer(obj: Mapping[str, Any], find: Find) -> CapacityBuffer | None
     spec = examined.value.spec
     try:
         return _resolve_buffer(buffer, spec, find) if spec.provisioning_strategy == ACTIVE else None
-    except Unresolved as error:
+    except UnresolvedBuffer as error:
         return msgspec.structs.replace(buffer, fault=Reason(error.code, str(error)))
 
 
 def _resolve_buffer(buffer: CapacityBuffer, spec: CapacityBufferSpec, find: Find) -> CapacityBuffer:
-    """Return a copy of the buffer with its placeholder pod and replicas filled in. Raises ``Unresolved``.
+    """Return a copy of the buffer with its placeholder pod and replicas filled in. Raises ``UnresolvedBuffer``.
 
     The pod comes from the PodTemplate or workload that the buffer refers to.
     """
     named = spec.pod_template_ref is not None
     wanted = _reference(spec, buffer.meta.namespace or DEFAULT_NAMESPACE)
     if (found := find(wanted)) is None:
-        raise Unresolved("PodTemplateNotFound" if named else "ScalableRefNotFound", f"there is no {wanted}")
+        raise UnresolvedBuffer("PodTemplateNotFound" if named else "ScalableRefNotFound", f"there is no {wanted}")
     template = mapping(found if named else mapping(found, "spec"), "template")
     if not template:
-        raise Unresolved(FAILED, f"{wanted} has no pod or pod template that shows what its pods are like")
+        raise UnresolvedBuffer(FAILED, f"{wanted} has no pod or pod template that shows what its pods are like")
     try:
         pod = _placeholder_pod(template, wanted.namespace)
         replicas = _buffer_replicas(spec, pod, 0 if named else _workload_replicas(found))
-    except (WireFault, QuantityError) as error:
-        raise Unresolved(FAILED, f"{wanted}: {error}") from error
+    except (WireDecodeError, QuantityError) as error:
+        raise UnresolvedBuffer(FAILED, f"{wanted}: {error}") from error
     if replicas > MOST_PODS:
         sentence = f"it asks for room for {replicas:,} pods, and at most {MOST_PODS:,} are possible"
-        raise Unresolved(FAILED, sentence)
+        raise UnresolvedBuffer(FAILED, sentence)
     return msgspec.structs.replace(
         buffer,
         pod=pod,
@@ -139,25 +139,27 @@ def _resolve_buffer(buffer: CapacityBuffer, spec: CapacityBufferSpec, find: Find
     )
 
 
-def _reference(spec: CapacityBufferSpec, namespace: str) -> Reference:
-    """Return the PodTemplate or workload that the spec refers to. Raises ``Unresolved`` for an invalid API group."""
+def _reference(spec: CapacityBufferSpec, namespace: str) -> BufferReference:
+    """Return the PodTemplate or workload that the spec refers to. Raises ``UnresolvedBuffer`` for an invalid API group."""
     if spec.pod_template_ref is not None:
-        return Reference("", "PodTemplate", namespace, spec.pod_template_ref.name)
+        return BufferReference("", "PodTemplate", namespace, spec.pod_template_ref.name)
     assert spec.scalable_ref is not None, "a rule of the model"
     kind, group = spec.scalable_ref.kind, spec.scalable_ref.api_group
     if group in {"", "core"} and kind in BUILT_IN:
         group = BUILT_IN[kind]
     elif not _GROUP.fullmatch(group):
-        raise Unresolved(FAILED, f"spec.scalableRef.apiGroup must be the API group of {kind}, such as argoproj.io")
-    return Reference(group, kind, namespace, spec.scalable_ref.name)
+        raise UnresolvedBuffer(
+            FAILED, f"spec.scalableRef.apiGroup must be the API group of {kind}, such as argoproj.io"
+        )
+    return BufferReference(group, kind, namespace, spec.scalable_ref.name)
 
 
 def _workload_replicas(workload: Mapping[str, Any]) -> int:
-    """Return a workload's replicas, or a Job's parallelism; 1 if unset. Raises ``WireFault`` if it is invalid."""
+    """Return a workload's replicas, or a Job's parallelism; 1 if unset. Raises ``WireDecodeError`` if it is invalid."""
     field = "parallelism" if workload.get("kind") == "Job" else "replicas"
     wanted = mapping(workload, "spec").get(field)
     if wanted is not None and (not isinstance(wanted, int) or wanted < 0):
-        raise WireFault(f"spec.{field} must be a whole number, 0 or more")
+        raise WireDecodeError(f"spec.{field} must be a whole number, 0 or more")
     return 1 if wanted is None else wanted
 
 

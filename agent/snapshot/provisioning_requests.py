@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent import wire
-from agent.manifests import Document
+from agent.manifests import YamlDocument
 from agent.manifests.kinds.nodepool_to_model import conditions_of, fault_lines, meta_of
 from agent.manifests.kinds.provisioningrequest import ProvisioningRequestManifest, ProvisioningRequestStatus
 from agent.manifests.validation.validator import examine, read
@@ -20,7 +20,7 @@ from agent.snapshot.capacity_buffers import MOST_PODS
 from agent.snapshot.limit_ranges_and_runtime_classes import LimitRange, RuntimeClass, admitted
 from agent.snapshot.pod_templates import mapping
 from agent.snapshot.server_defaults import encoded, inside_namespace
-from agent.wire import WireFault
+from agent.wire import WireDecodeError
 
 PROVISIONING_REQUEST: Final = (BUFFERS_GROUP, "ProvisioningRequest")
 UNKNOWN_PODS: Final = "FailedToCreatePods"
@@ -46,7 +46,7 @@ def pod_template(obj: Mapping[str, Any]) -> PodTemplate:
     key = f"{meta.namespace}/{meta.name}"
     try:
         pod = _sample(meta.namespace, mapping(template, "metadata").get("labels"), template.get("spec"))
-    except WireFault as error:
+    except WireDecodeError as error:
         return PodTemplate(fault=str(error), key=key)
     return PodTemplate(pod, key=key, spec=mapping(template, "spec"))
 
@@ -123,7 +123,7 @@ def as_accepted(request: ProvisioningRequest) -> ProvisioningRequest:
     )
 
 
-def provisioning_requests(documents: Iterable[Document]) -> Iterator[ProvisioningRequest]:
+def provisioning_requests(documents: Iterable[YamlDocument]) -> Iterator[ProvisioningRequest]:
     """Yield the requests among the documents, with their pods from the PodTemplates in the same documents."""
     listed = tuple(documents)
     templates = {template.key: template for template in pod_templates(listed)}
@@ -132,7 +132,7 @@ def provisioning_requests(documents: Iterable[Document]) -> Iterator[Provisionin
         yield as_accepted(with_pods(request, templates.get))
 
 
-def pod_templates(documents: Iterable[Document]) -> Iterator[PodTemplate]:
+def pod_templates(documents: Iterable[YamlDocument]) -> Iterator[PodTemplate]:
     """Yield the PodTemplates among the documents."""
     written = (document for document in documents if (document.group, document.kind) == ("", "PodTemplate"))
     return (pod_template(inside_namespace(document.obj)) for document in written)

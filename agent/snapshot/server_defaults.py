@@ -10,17 +10,17 @@ from typing import Any, Final
 import msgspec
 
 from agent import wire
-from agent.core.disruption_blockers.pdb_status import with_budget_status as count
-from agent.core.scheduling.pod_classification import pods_by_budget
+from agent.core.disruption_blockers.pdb_status import with_pdb_status as count
+from agent.core.scheduling.pod_classification import group_pods_by_pdb
 from agent.core.scheduling.requirements import normalized_labels
-from agent.manifests.validation.error_messages import Note
+from agent.manifests.validation.error_messages import ManifestNote
 from agent.model import names
 from agent.model.kubernetes import Meta, Node, NodeClaim, Pod, PodDisruptionBudget, PriorityClass, Taint
 from agent.model.names import NodeName, ProviderId
 from agent.model.resources import ZERO
-from agent.model.volumes import StorageClass, Volume, VolumeClaim
+from agent.model.volumes import PersistentVolume, PersistentVolumeClaim, StorageClass
 from agent.snapshot.pod_templates import DEFAULT_NAMESPACE
-from agent.wire import WireFault
+from agent.wire import WireDecodeError
 
 _UNSET: Final = (None, "")
 _NOT_READY: Final[dict[str, str]] = {
@@ -58,7 +58,7 @@ _scheduling_decoder: Final = msgspec.json.Decoder(_SchedulingState)
 
 
 def as_pod(raw: bytes | msgspec.Raw) -> Pod:
-    """Decode a pod, marking it unschedulable if it has no node and no scheduler has seen it. Raises ``WireFault``."""
+    """Decode a pod, marking it unschedulable if it has no node and no scheduler has seen it. Raises ``WireDecodeError``."""
     pod = wire.pod(raw)
     if pod.node_name is not None or pod.unschedulable or not _is_unseen_by_scheduler(raw):
         return pod
@@ -75,7 +75,7 @@ def _is_unseen_by_scheduler(raw: bytes | msgspec.Raw) -> bool:
 
 
 def as_node(raw: bytes | msgspec.Raw) -> Node:
-    """Decode a node, adding the not-ready or unreachable taint that a cluster would add. Raises ``WireFault``."""
+    """Decode a node, adding the not-ready or unreachable taint that a cluster would add. Raises ``WireDecodeError``."""
     node = wire.node(raw)
     # A node without conditions is hand-written, and gets no taint.
     if node.ready == "True" or node.ready_since is None or any(node.has_taint(key) for key in _NOT_READY.values()):
@@ -84,8 +84,8 @@ def as_node(raw: bytes | msgspec.Raw) -> Node:
     return msgspec.structs.replace(node, taints=(*node.taints, taint))
 
 
-def as_volume_claim(raw: bytes | msgspec.Raw) -> VolumeClaim:
-    """Decode a PersistentVolumeClaim. Raises ``WireFault``.
+def as_volume_claim(raw: bytes | msgspec.Raw) -> PersistentVolumeClaim:
+    """Decode a PersistentVolumeClaim. Raises ``WireDecodeError``.
 
     A claim that names its volume counts as bound to it, unless its phase is Pending.
     """
@@ -93,7 +93,9 @@ def as_volume_claim(raw: bytes | msgspec.Raw) -> VolumeClaim:
     return claim if claim.phase == "Pending" else msgspec.structs.replace(claim, is_binding=False)
 
 
-def bound(claims: Iterable[VolumeClaim], volumes: Iterable[Volume]) -> Iterator[VolumeClaim]:
+def bound(
+    claims: Iterable[PersistentVolumeClaim], volumes: Iterable[PersistentVolume]
+) -> Iterator[PersistentVolumeClaim]:
     """Yield all volume claims, with hand-written ones bound as a cluster would bind them.
 
     A claim without a phase or volume is bound to the volume whose ``claimRef`` names it, if there is one.
@@ -121,7 +123,7 @@ def with_priorities(pods: Iterable[Pod], classes: Iterable[PriorityClass]) -> It
 def counted(budgets: Iterable[PodDisruptionBudget], pods: Iterable[Pod]) -> Iterator[PodDisruptionBudget]:
     """Yield all PodDisruptionBudgets. A missing status is computed from the pods, as Kubernetes would compute it."""
     listed = tuple(budgets)
-    selected = pods_by_budget((budget for budget in listed if not budget.is_counted), pods)
+    selected = group_pods_by_pdb((budget for budget in listed if not budget.is_counted), pods)
     return (budget if budget.is_counted else count(budget, selected.get(budget.key, ())) for budget in listed)
 
 
@@ -133,8 +135,8 @@ def inside_namespace(obj: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**obj, "metadata": {**metadata, "namespace": DEFAULT_NAMESPACE}}
 
 
-def ephemeral_volume_claims(obj: Mapping[str, Any]) -> Iterator[VolumeClaim]:
-    """Yield the claims that a cluster would create for a pod's ephemeral volumes. Raises ``WireFault``."""
+def ephemeral_volume_claims(obj: Mapping[str, Any]) -> Iterator[PersistentVolumeClaim]:
+    """Yield the claims that a cluster would create for a pod's ephemeral volumes. Raises ``WireDecodeError``."""
     metadata, spec = obj.get("metadata"), obj.get("spec")
     volumes = spec.get("volumes") if isinstance(spec, Mapping) else None
     for volume in volumes or ():
@@ -148,11 +150,11 @@ def ephemeral_volume_claims(obj: Mapping[str, Any]) -> Iterator[VolumeClaim]:
 
 
 def encoded(obj: Mapping[str, Any]) -> bytes:
-    """Encode the object as JSON, as an API server would send it. Raises ``WireFault`` if that is impossible."""
+    """Encode the object as JSON, as an API server would send it. Raises ``WireDecodeError`` if that is impossible."""
     try:
         return msgspec.json.encode(obj)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise WireFault(f"cannot be said in JSON: {error}") from error
+        raise WireDecodeError(f"cannot be said in JSON: {error}") from error
 
 
 def link_claims(nodes: Iterable[Node], claims: Iterable[NodeClaim]) -> tuple[tuple[Node, ...], tuple[NodeClaim, ...]]:
@@ -201,15 +203,17 @@ def _link_claim(claim: NodeClaim, node: Node, provider: ProviderId) -> NodeClaim
     )
 
 
-class Assumed(msgspec.Struct, frozen=True):
+class AssumedStorage(msgspec.Struct, frozen=True):
     """The claims and StorageClasses that a plan assumes in addition to those in the files, with notes on them."""
 
-    claims: tuple[VolumeClaim, ...] = ()
+    claims: tuple[PersistentVolumeClaim, ...] = ()
     classes: tuple[StorageClass, ...] = ()
-    notes: tuple[Note, ...] = ()
+    notes: tuple[ManifestNote, ...] = ()
 
 
-def assumed_storage(pods: Iterable[Pod], claims: Iterable[VolumeClaim], classes: Iterable[StorageClass]) -> Assumed:
+def assumed_storage(
+    pods: Iterable[Pod], claims: Iterable[PersistentVolumeClaim], classes: Iterable[StorageClass]
+) -> AssumedStorage:
     """Return stand-ins for the volume claims and StorageClasses that are needed by pods but missing from the files.
 
     The stand-ins describe new EBS volumes. Pods that already have a node are skipped, because the location of their
@@ -217,22 +221,25 @@ def assumed_storage(pods: Iterable[Pod], claims: Iterable[VolumeClaim], classes:
     """
     given, used = tuple(classes), {(p.meta.namespace, name) for p in pods if p.node_name is None for name in p.claims}
     known = {(c.meta.namespace, c.meta.name): c for c in claims}
-    made = tuple(VolumeClaim(Meta(name, namespace)) for namespace, name in sorted(used - known.keys()))
+    made = tuple(PersistentVolumeClaim(Meta(name, namespace)) for namespace, name in sorted(used - known.keys()))
     there = {"", *(c.meta.name for c in given), *(None for c in given if c.is_default)}
     asked = {claim.storage_class for key, claim in known.items() if key in used and not claim.volume} - there
     unmade = asked | ({None} - there if made else set())
-    return Assumed(
+    return AssumedStorage(
         made,
         # The default class becomes "None", which is not a valid name in a cluster.
         tuple(
             StorageClass(Meta(str(name)), _EBS, late=True, is_default=name is None) for name in sorted(unmade, key=str)
         ),
         (
-            *(Note("", "PersistentVolumeClaim", c.meta.name, "", f"not in the files; {_PLACE}") for c in made),
+            *(ManifestNote("", "PersistentVolumeClaim", c.meta.name, "", f"not in the files; {_PLACE}") for c in made),
             *(
-                Note("", "StorageClass", name, "", f"not in the files; {_PLACE}")
+                ManifestNote("", "StorageClass", name, "", f"not in the files; {_PLACE}")
                 for name in sorted(filter(None, asked))
             ),
-            *(Note("", "StorageClass", "", "", f"none in the files is the default; {_PLACE}") for _ in asked & {None}),
+            *(
+                ManifestNote("", "StorageClass", "", "", f"none in the files is the default; {_PLACE}")
+                for _ in asked & {None}
+            ),
         ),
     )

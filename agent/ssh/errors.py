@@ -14,11 +14,11 @@ class UnknownHost(SshError):
     """The host's key is not in the known_hosts file, so the host's identity cannot be verified."""
 
 
-class ChangedHost(SshError):
+class HostKeyChanged(SshError):
     """The host's key differs from the one in the known_hosts file."""
 
 
-class LoginRefused(SshError):
+class LoginRejected(SshError):
     """The host does not accept the user or the keys."""
 
 
@@ -26,5 +26,5 @@ class NotRoot(SshError):
     """The user cannot become root without a password."""
 
 
-class Broken(SshError):
+class ConnectionLost(SshError):
     """The connection ended before the command did, so its result is unknown."""

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, lowest
+from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, lowest_bit
 from agent.core.provisioning.instance_type_mismatches import explain_no_types
-from agent.core.provisioning.limits import Usage
-from agent.core.provisioning.node_templates import node_template, why_unready
-from agent.core.provisioning.nodeclaims import ClaimWriter
-from agent.core.provisioning.provisioner import scheduling_input
-from agent.core.scheduling.daemonsets import daemon_pods
+from agent.core.provisioning.limits import LimitTracker
+from agent.core.provisioning.node_templates import build_node_template, why_unready
+from agent.core.provisioning.nodeclaims import LaunchFactory
+from agent.core.provisioning.provisioner import build_scheduling_input
+from agent.core.scheduling.daemonsets import build_daemonset_pods
 from agent.core.scheduling.requirements import Requirements
 from agent.core.state.cluster import ClusterState
 from agent.model import names
@@ -25,7 +25,7 @@ from agent.model.kubernetes import NodePool
 from agent.model.plan import Snapshot
 
 
-class TrialError(Exception):
+class TrialSetupError(Exception):
     """Raised if the test node cannot be launched. The message says why. Nothing has been created."""
 
 
@@ -36,36 +36,36 @@ def cheapest_launch(snapshot: Snapshot, pool: NodePool) -> Launch:
         TrialError: the pool cannot launch now, or a limit forbids one more node.
     """
     if snapshot.configmap.paused:
-        raise TrialError("Joinery is paused; to continue: `joinery resume`")
-    if snapshot.machines is None:
-        raise TrialError("the daemon cannot read the instances from EC2; to see why: `joinery check`")
+        raise TrialSetupError("Joinery is paused; to continue: `joinery resume`")
+    if snapshot.instances is None:
+        raise TrialSetupError("the daemon cannot read the instances from EC2; to see why: `joinery check`")
 
-    inputs = scheduling_input(ClusterState.of(snapshot), ())
+    inputs = build_scheduling_input(ClusterState.of(snapshot), ())
     # Ignore protected mode, which restricts a pool's launches after failed joins. That is when a test is needed most.
-    inputs = msgspec.structs.replace(inputs, protected={})
+    inputs = msgspec.structs.replace(inputs, protected_pools={})
     if (reason := why_unready(pool, inputs)) is not None:
-        raise TrialError(reason.message)
+        raise TrialSetupError(reason.message)
 
-    template = node_template(pool, inputs.instance_types.get(pool.node_class, ()))
-    offerings = OfferingIndex((template,), BASE_RESOURCES, daemon_pods(inputs.daemonsets, inputs.bound))
-    usage = Usage.of(inputs)
-    if not offerings.every:
-        raise TrialError(f"NodePool {pool.name} can buy nothing: {explain_no_types(offerings, pool.name)}")
+    template = build_node_template(pool, inputs.instance_types.get(pool.node_class, ()))
+    offerings = OfferingIndex((template,), BASE_RESOURCES, build_daemonset_pods(inputs.daemonsets, inputs.bound))
+    usage = LimitTracker.of(inputs)
+    if not offerings.usable_mask:
+        raise TrialSetupError(f"NodePool {pool.name} can buy nothing: {explain_no_types(offerings, pool.name)}")
 
-    rejected_by_ec2 = offerings.exhausted(inputs.refusals)
-    unusable_reservations = usage.reservations.closed(offerings)
-    available = offerings.every & ~rejected_by_ec2 & ~unusable_reservations
+    rejected_by_ec2 = offerings.mask_of_capacity_errors(inputs.current_capacity_errors)
+    unusable_reservations = usage.reservations.blocked_mask(offerings)
+    available = offerings.usable_mask & ~rejected_by_ec2 & ~unusable_reservations
     if not available:
-        raise TrialError(_explain_no_capacity(pool, inputs.refusals))
+        raise TrialSetupError(_explain_no_capacity(pool, inputs.current_capacity_errors))
 
-    within_limits = available & usage.within(offerings)
+    within_limits = available & usage.mask_within_limits(offerings)
     # If nothing is within the limits, ask about the available offerings, to learn which limit rules them out.
     if (reason := usage.why_forbidden(offerings, pool.name, within_limits or available)) is not None:
-        raise TrialError(reason.message)
+        raise TrialSetupError(reason.message)
 
-    cheapest_index = lowest(within_limits)
-    only_its_zone = Requirements.from_labels({names.ZONE: offerings.listed[cheapest_index].offering.zone})
-    return ClaimWriter(inputs).launch(offerings, 1 << cheapest_index, 0, required=only_its_zone)
+    cheapest_index = lowest_bit(within_limits)
+    only_its_zone = Requirements.from_labels({names.ZONE: offerings.by_price[cheapest_index].offering.zone})
+    return LaunchFactory(inputs).build_launch(offerings, 1 << cheapest_index, 0, required=only_its_zone)
 
 
 def _explain_no_capacity(pool: NodePool, capacity_errors: Sequence[CapacityError]) -> str:

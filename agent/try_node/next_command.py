@@ -8,26 +8,26 @@ suggestion depends on whether there are such workers, and on how long the daemon
 from datetime import timedelta
 from typing import Final
 
-from agent.core.lifecycle.nodepool_status import protection
+from agent.core.lifecycle.nodepool_status import protected_mode_of
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import NodePool
 from agent.model.plan import Snapshot
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 from agent.report.records.dry_run_totals import fixed_nodes
 
-MEASURING: Final = timedelta(days=1)
+MEASURING_PERIOD: Final = timedelta(days=1)
 """How long after the first NodePool's creation the daemon has seen the daily memory peaks of the existing pods."""
 _FIRST_STEP: Final = "`joinery cost --step first >first.sh`"
 """The command that writes a script for the first step of replacing fixed workers."""
 
 
-def next_command(snapshot: Snapshot, pool: NodePool, *, is_sound: bool) -> str:
-    """Return the line to print after testing ``pool``. ``is_sound`` means that no check of the installation failed."""
+def suggest_next_command(snapshot: Snapshot, pool: NodePool, *, checks_passed: bool) -> str:
+    """Return the line to print after testing ``pool``. ``checks_passed`` means that no check of the installation failed."""
     # Protected mode restricts a pool's launches after its nodes have failed to join.
-    if protection(ClusterState.of(snapshot), pool) is not None:
-        return f"It is still in protected mode. Next, to end that: `joinery resume {shell(pool.name)}`"
-    if not is_sound:
+    if protected_mode_of(ClusterState.of(snapshot), pool) is not None:
+        return f"It is still in protected mode. Next, to end that: `joinery resume {shell_quote(pool.name)}`"
+    if not checks_passed:
         return "Next, once you have mended what has failed above: `joinery check`"
 
     has_fixed_workers = any(names.CONTROL_PLANE not in node.meta.labels for node in fixed_nodes(snapshot))
@@ -35,7 +35,7 @@ def next_command(snapshot: Snapshot, pool: NodePool, *, is_sound: bool) -> str:
         return "Next, to see its nodes come and go: `joinery status`"
 
     first_pool_created_at = min(any_pool.meta.created_at or snapshot.now for any_pool in snapshot.pools)
-    peaks_known_at = first_pool_created_at + MEASURING
+    peaks_known_at = first_pool_created_at + MEASURING_PERIOD
     if peaks_known_at <= snapshot.now:
         return "Next, to see what your fixed workers cost: `joinery cost`"
     if not snapshot.used_memory:

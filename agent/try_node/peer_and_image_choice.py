@@ -19,17 +19,17 @@ from agent import wire
 from agent.aws.errors import AwsError
 from agent.aws.session import AwsSession
 from agent.core.provisioning.nodepool_fit import may_run_in
-from agent.core.scheduling.daemonsets import daemon_tolerates
+from agent.core.scheduling.daemonsets import daemonset_tolerates
 from agent.core.scheduling.node_affinity import node_affinity
-from agent.join.existing_workers import instances_of
+from agent.join.existing_workers import find_node_instances
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import Manifest, items
+from agent.kube.installation.object_kinds import Manifest, list_items
 from agent.model import names
 from agent.model.kubernetes import DaemonSet, Node, NodePool
 
 
-class Targets(msgspec.Struct, frozen=True):
+class ProbeTargets(msgspec.Struct, frozen=True):
     """What a test node is tested against. A field is empty if the cluster has nothing suitable."""
 
     daemonsets: dict[str, str] = {}
@@ -54,29 +54,31 @@ class _ImageRank(NamedTuple):
     is_from_kube_system: bool
 
 
-def choose(api: KubeApi, session: AwsSession, pool: NodePool, image: str, node_name: str) -> Targets:
+def select_probe_targets(api: KubeApi, session: AwsSession, pool: NodePool, image: str, node_name: str) -> ProbeTargets:
     """Return the targets for a test node. ``image`` is the user's choice, or "" to pick one. Raises ``KubeError``."""
-    manifests = items(api, api_paths.nodes())
+    manifests = list_items(api, api_paths.nodes())
     all_nodes = (wire.node(msgspec.json.encode(manifest)) for manifest in manifests)
     nodes_by_name = {str(node.name): node for node in all_nodes}
     test_node = nodes_by_name.get(node_name)
     if test_node is None:
-        return Targets()
+        return ProbeTargets()
 
     subnets_by_node: dict[str, str] = {}
     with suppress(AwsError):  # a peer in any subnet is better than none
-        instances = instances_of(manifests, session)
+        instances = find_node_instances(manifests, session)
         subnets_by_node = {name: instance.get("SubnetId", "") for name, instance in instances.items()}
 
-    all_daemonsets = (wire.daemonset(msgspec.json.encode(manifest)) for manifest in items(api, api_paths.daemonsets()))
+    all_daemonsets = (
+        wire.daemonset(msgspec.json.encode(manifest)) for manifest in list_items(api, api_paths.daemonsets())
+    )
     matching = [daemonset for daemonset in all_daemonsets if _would_run_without_test_taint(daemonset, test_node)]
-    expected = [daemonset.meta for daemonset in matching if daemon_tolerates(daemonset.template, test_node.taints)]
+    expected = [daemonset.meta for daemonset in matching if daemonset_tolerates(daemonset.template, test_node.taints)]
 
     peer = _choose_peer(test_node, nodes_by_name.values(), subnets_by_node)
     if not image:
-        candidates = _ranked_images(items(api, api_paths.pods()), pool, test_node, nodes_by_name)
+        candidates = _ranked_images(list_items(api, api_paths.pods()), pool, test_node, nodes_by_name)
         _rank, image = min(candidates, default=(None, ""))
-    return Targets(
+    return ProbeTargets(
         daemonsets={meta.uid: f"{meta.namespace}/{meta.name}" for meta in expected},
         kept_off=len(matching) - len(expected),
         peer=peer,
@@ -88,8 +90,8 @@ def choose(api: KubeApi, session: AwsSession, pool: NodePool, image: str, node_n
 def _would_run_without_test_taint(daemonset: DaemonSet, test_node: Node) -> bool:
     if daemonset.meta.deleted_at is not None:
         return False
-    other_taints = (taint for taint in test_node.taints if taint.key != names.TRIAL)
-    if not daemon_tolerates(daemonset.template, other_taints):
+    other_taints = (taint for taint in test_node.taints if taint.key != names.TEST_NODE)
+    if not daemonset_tolerates(daemonset.template, other_taints):
         return False
     return any(terms.admits(test_node.meta.labels) for terms in node_affinity(daemonset.template))
 
@@ -146,7 +148,7 @@ def _ranked_images(
                 continue
             rank = _ImageRank(
                 is_not_from_ecr=not is_ecr,
-                is_from_public_registry=not names.own_registry(image),
+                is_from_public_registry=not names.private_registry_of(image),
                 may_lack_architecture=not runs_on_same_architecture,
                 is_for_other_pool=not fits_pool,
                 is_from_kube_system=pod.meta.namespace == "kube-system",

@@ -1,7 +1,7 @@
 """Runs one test launch of `joinery try`, called a trial, from creating the NodeClaim to terminating the instance.
 
 The trial should exercise the same path as a real launch. So this module only creates a NodeClaim, and leaves the launch
-to the daemon. It polls the cluster and EC2 into a ``Seen``, from which ``step_verdicts`` tells which of the ``STEPS``
+to the daemon. It polls the cluster and EC2 into a ``ObservedState``, from which ``step_verdicts`` tells which of the ``STEPS``
 are done. Once the node is initialized, it creates the test pods.
 
 The instance costs money, so it must not be left running, whatever has failed. The cleanup deletes the NodeClaim and
@@ -20,38 +20,38 @@ import msgspec
 from agent import wire
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError
-from agent.core.lifecycle.nodeclaims import VISIBLE_AFTER
+from agent.core.lifecycle.nodeclaims import EC2_VISIBILITY_DELAY
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import AlreadyExists, Denied, Invalid, KubeError, NotFound, Retryable
-from agent.kube.installation.object_kinds import Manifest, items, read
+from agent.kube.installation.object_kinds import Manifest, list_items, read_object
 from agent.model import names
-from agent.model.actions import ClaimDraft
+from agent.model.actions import NodeClaimDraft
 from agent.model.commands import terminate_instances
-from agent.model.ec2 import Machine
+from agent.model.ec2 import Instance
 from agent.report.problems import missing_leader
 from agent.try_node import step_verdicts
-from agent.try_node.peer_and_image_choice import Targets
+from agent.try_node.peer_and_image_choice import ProbeTargets
 from agent.try_node.probe_pods import peer_manifest, pod_manifest, pull_manifest
-from agent.try_node.step_verdicts import STEPS, Failure, Seen
+from agent.try_node.step_verdicts import STEPS, ObservedState, StepFailure
 
-LOOK_SECONDS: Final = 0.5
+POLL_SECONDS: Final = 0.5
 """The interval between polls of the cluster."""
-EC2_LOOK_SECONDS: Final = 2.0
+EC2_POLL_SECONDS: Final = 2.0
 """The shortest interval between polls of EC2 while the steps run."""
 RETRY_SECONDS: Final = 15.0
 """How long an error in the launch or the registration is tolerated, because the daemon retries throttled requests."""
 TAKEOVER_SECONDS: Final = 10.0
 """How long the trial goes on without a leading daemon. A failover or a restart by systemd takes less than this."""
-GIVE_BACK_SECONDS: Final = 60.0
+CLEANUP_TIMEOUT_SECONDS: Final = 60.0
 """How long the daemon gets to terminate the instance, before this command does so itself."""
 _MIN_BILLED_SECONDS: Final = 60
 """EC2 bills each instance for at least a minute."""
 
 
-class Outcome(msgspec.Struct, frozen=True):
+class StepOutcome(msgspec.Struct, frozen=True):
     """The result of one step of a trial."""
 
     step: str
@@ -59,31 +59,31 @@ class Outcome(msgspec.Struct, frozen=True):
     """How long the step took. None if it ended together with the previous step, whose time then covers both."""
     sentence: str
     """The message for the user."""
-    failure: Failure | None = None
+    failure: StepFailure | None = None
     """None if the step has succeeded."""
 
 
-class GivenBack(msgspec.Struct, frozen=True):
+class CleanupResult(msgspec.Struct, frozen=True):
     """The result of cleaning up after a trial: whether the instance was terminated, and its billed time."""
 
     sentence: str
     """The message for the user."""
-    failure: Failure | None = None
+    failure: StepFailure | None = None
     """Set if an instance may still be running."""
     billed_seconds: float = 0.0
 
 
-class Trial:
+class NodeTrial:
     """One test launch of `joinery try`. Call ``run``, and afterwards always ``give_back`` to terminate the instance."""
 
     def __init__(
         self,
         api: KubeApi,
         ec2: Ec2,
-        draft: ClaimDraft,
+        draft: NodeClaimDraft,
         namespace: str,
         image: str,
-        choose_targets: Callable[[str], Targets] = lambda _node: Targets(),
+        choose_targets: Callable[[str], ProbeTargets] = lambda _node: ProbeTargets(),
     ) -> None:
         """Prepare a test launch of the NodeClaim ``draft``. Nothing is created yet.
 
@@ -104,10 +104,10 @@ class Trial:
         because the NodeClaim's providerID could name any instance."""
         self._claim_may_exist = False
         """Whether the API server may have stored the NodeClaim."""
-        self.seen = Seen()
+        self.seen = ObservedState()
         """The last observed state."""
 
-    def run(self, timeouts: Mapping[str, float], interrupted: Callable[[], bool]) -> Iterator[Outcome]:
+    def run(self, timeouts: Mapping[str, float], interrupted: Callable[[], bool]) -> Iterator[StepOutcome]:
         """Create the NodeClaim, and yield the outcome of each step as that step ends.
 
         Stops after the last step, after a failed step, or when interrupted.
@@ -118,7 +118,7 @@ class Trial:
         """
         step_started_at = time.monotonic()
         if (failure := self._create_claim()) is not None:
-            yield Outcome(STEPS[0], time.monotonic() - step_started_at, failure.cause, failure)
+            yield StepOutcome(STEPS[0], time.monotonic() - step_started_at, failure.cause, failure)
             return
 
         done_count = 0
@@ -126,9 +126,9 @@ class Trial:
         while done_count < len(STEPS) and not interrupted():
             poll_failure = self._poll()
             now = time.monotonic()
-            for step in STEPS[done_count : step_verdicts.steps_done(self.seen)]:
+            for step in STEPS[done_count : step_verdicts.count_done_steps(self.seen)]:
                 seconds = now - step_started_at if now > step_started_at else None
-                yield Outcome(step, seconds, step_verdicts.success(step, self.seen))
+                yield StepOutcome(step, seconds, step_verdicts.success_message(step, self.seen))
                 step_started_at = now
                 done_count += 1
             if done_count == len(STEPS):
@@ -142,27 +142,32 @@ class Trial:
             error_persists = error_since is not None and now - error_since > RETRY_SECONDS
             lost_daemon = poll_failure is not None and now - self._leader_seen_at > TAKEOVER_SECONDS
             elapsed = now - step_started_at
-            if error_persists or lost_daemon or step_verdicts.is_hopeless(self.seen) or elapsed > timeouts[step]:
+            if (
+                error_persists
+                or lost_daemon
+                or step_verdicts.has_failed_permanently(self.seen)
+                or elapsed > timeouts[step]
+            ):
                 if poll_failure is None and self._poll_one_last_time() > done_count:
                     continue  # the step has succeeded after all
-                failure = poll_failure or step_verdicts.failure(step, self.seen)
-                yield Outcome(step, elapsed, failure.cause, failure)
+                failure = poll_failure or step_verdicts.explain_failure(step, self.seen)
+                yield StepOutcome(step, elapsed, failure.cause, failure)
                 return
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
 
-    def give_back(self) -> GivenBack:
+    def give_back(self) -> CleanupResult:
         """Delete the trial's pods and the NodeClaim, and wait until the instance is terminated.
 
         Normally the daemon terminates the instance. This method does so itself if no daemon is leading, or after
-        ``GIVE_BACK_SECONDS``. The result has a ``failure`` if the instance may still be running.
+        ``CLEANUP_TIMEOUT_SECONDS``. The result has a ``failure`` if the instance may still be running.
         """
         if not self._claim_may_exist:
-            return GivenBack("nothing was bought")
+            return CleanupResult("nothing was bought")
         started_at = time.monotonic()
         while True:
             has_leader = self._delete_pods_and_claim()
             if has_leader and self.seen.claim is None:
-                return GivenBack("nothing was bought")  # the API server responds, and has never shown the NodeClaim
+                return CleanupResult("nothing was bought")  # the API server responds, and has never shown the NodeClaim
 
             waited_seconds = time.monotonic() - started_at
             try:
@@ -171,12 +176,12 @@ class Trial:
             except AwsError as error:
                 # Without EC2, only the NodeClaim's disappearance shows that no instance is left.
                 if self._is_claim_finalized():
-                    return self._terminated() if self.seen.instance else GivenBack("nothing was bought")
-                if waited_seconds > GIVE_BACK_SECONDS:
+                    return self._terminated() if self.seen.instance else CleanupResult("nothing was bought")
+                if waited_seconds > CLEANUP_TIMEOUT_SECONDS:
                     return self._still_running(str(error))
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
 
-    def _create_claim(self) -> Failure | None:
+    def _create_claim(self) -> StepFailure | None:
         """Create the NodeClaim. Returns the failure, or None if it worked."""
         self._claim_may_exist = True
         try:
@@ -185,16 +190,16 @@ class Trial:
         except KubeError as error:
             # If only the response was lost, the NodeClaim exists, and has to be cleaned up.
             self._claim_may_exist = isinstance(error, Retryable) and error.maybe_done
-            return Failure(f"the NodeClaim cannot be created: {error}", "use an administrator's kubeconfig")
+            return StepFailure(f"the NodeClaim cannot be created: {error}", "use an administrator's kubeconfig")
         return None
 
     def _daemon_reports_error(self, *, is_launched: bool) -> bool:
         """Return whether the NodeClaim has a Warning Event about the launch, or after that, about the registration."""
         if is_launched:
-            return bool(step_verdicts.registration_refusal(self.seen))
+            return bool(step_verdicts.find_registration_error(self.seen))
         return bool(self.seen.warning("NodeClaim"))
 
-    def _poll(self) -> Failure | None:
+    def _poll(self) -> StepFailure | None:
         """Read the current state from the cluster and EC2 into ``seen``, and create the test pods that are due.
 
         Normally returns None. Returns a failure if the cluster cannot be read or no daemon is leading.
@@ -205,20 +210,20 @@ class Trial:
             self._read_node_and_pods()
             no_leader_message = missing_leader.no_leader_since(self._api, self._namespace, utc_now())
         except KubeError as error:
-            return Failure(f"the cluster cannot be read: {error}", "check the API server, then try again")
-        if time.monotonic() - self._ec2_polled_at >= EC2_LOOK_SECONDS:
+            return StepFailure(f"the cluster cannot be read: {error}", "check the API server, then try again")
+        if time.monotonic() - self._ec2_polled_at >= EC2_POLL_SECONDS:
             self._read_ec2()
         if no_leader_message:
-            return Failure(no_leader_message, f"to see why: `journalctl -u joinery`; {missing_leader.START}")
+            return StepFailure(no_leader_message, f"to see why: `journalctl -u joinery`; {missing_leader.START}")
         self._leader_seen_at = time.monotonic()
         return None
 
     def _poll_one_last_time(self) -> int:
         """Wait a moment for late Events and console output, refresh ``seen``, and return the number of done steps."""
-        time.sleep(LOOK_SECONDS * 2)
+        time.sleep(POLL_SECONDS * 2)
         self._ec2_polled_at = 0.0  # forces a poll of EC2
         self._poll()
-        return step_verdicts.steps_done(self.seen)
+        return step_verdicts.count_done_steps(self.seen)
 
     def _read_claim(self) -> bool:
         """Read the NodeClaim into ``seen``, and return whether it still exists."""
@@ -238,7 +243,7 @@ class Trial:
         events: list[Manifest] = []
         for namespace, name in subjects:
             query = {"fieldSelector": f"involvedObject.name={name}"}
-            events += items(self._api, api_paths.core_events(namespace), query)
+            events += list_items(self._api, api_paths.core_events(namespace), query)
         self.seen.events = sorted(events, key=lambda event: event.get("lastTimestamp") or "")
 
     def _read_node_and_pods(self) -> None:
@@ -247,7 +252,7 @@ class Trial:
         claim = seen.claim
         if claim is None or not claim.node_name:
             return
-        seen.node = read(self._api, api_paths.nodes(claim.node_name)) or seen.node
+        seen.node = read_object(self._api, api_paths.nodes(claim.node_name)) or seen.node
         if not claim.is_true("Initialized"):
             return
 
@@ -257,17 +262,17 @@ class Trial:
         seen.pod = self._create_or_read_pod(seen.pod, pod_manifest(claim, self._image))
         seen.daemons = self._read_pods_by_owner(claim.node_name)
 
-        if targets.peer and step_verdicts.steps_done(seen) >= STEPS.index("peer"):
+        if targets.peer and step_verdicts.count_done_steps(seen) >= STEPS.index("peer"):
             test_pod_ip = seen.pod["status"].get("podIP", "")
             manifest = peer_manifest(claim, self._image, targets.peer, test_pod_ip)
             seen.peer_pod = self._create_or_read_pod(seen.peer_pod, manifest)
-        if targets.image and step_verdicts.steps_done(seen) >= STEPS.index("pull"):
+        if targets.image and step_verdicts.count_done_steps(seen) >= STEPS.index("pull"):
             seen.pull_pod = self._create_or_read_pod(seen.pull_pod, pull_manifest(claim, targets.image))
 
     def _read_pods_by_owner(self, node_name: str) -> dict[str, Manifest]:
         """Return the node's pods by the UID of their owner, such as a DaemonSet."""
         pods_by_owner = {}
-        for pod in items(self._api, api_paths.pods(), {"fieldSelector": f"spec.nodeName={node_name}"}):
+        for pod in list_items(self._api, api_paths.pods(), {"fieldSelector": f"spec.nodeName={node_name}"}):
             for owner in pod["metadata"].get("ownerReferences") or ():
                 pods_by_owner[owner["uid"]] = pod
         return pods_by_owner
@@ -283,7 +288,7 @@ class Trial:
                     self._api.create(api_paths.pods(self._namespace), manifest)
             except (Denied, Invalid) as error:
                 self.seen.pod_error = str(error)
-        current = read(self._api, api_paths.pods(self._namespace, manifest["metadata"]["name"]))
+        current = read_object(self._api, api_paths.pods(self._namespace, manifest["metadata"]["name"]))
         if last_state and (not current or "deletionTimestamp" in current["metadata"]):
             self.seen.pod_gone = True
         return current or last_state
@@ -310,7 +315,7 @@ class Trial:
         except AwsError as error:
             seen.console_error = str(error)
 
-    def _record_instance(self, instance: Machine) -> None:
+    def _record_instance(self, instance: Instance) -> None:
         """Store EC2's description of the instance that the NodeClaim names."""
         seen = self.seen
         if seen.claim is not None and instance.claim_uid == seen.claim.uid:
@@ -354,14 +359,14 @@ class Trial:
         except KubeError:
             return False
 
-    def _try_to_finish(self, waited_seconds: float, *, has_leader: bool) -> GivenBack | None:
+    def _try_to_finish(self, waited_seconds: float, *, has_leader: bool) -> CleanupResult | None:
         """Check once whether the instance is gone. Return the result of the cleanup, or None to keep waiting.
 
         If no daemon is leading, or the wait has been too long, this terminates the instance itself. It never does so
         while another workload's pod runs on the node. Raises ``AwsError`` if EC2 fails.
         """
         claim = self.seen.claim
-        is_overdue = waited_seconds > GIVE_BACK_SECONDS
+        is_overdue = waited_seconds > CLEANUP_TIMEOUT_SECONDS
         if claim is None:
             return self._still_running("the API server does not answer") if is_overdue else None
 
@@ -386,12 +391,12 @@ class Trial:
         # calls EC2, so a deleted NodeClaim without that annotation will never have an instance.
         may_have_launched = names.LAUNCH_INTENT in claim.meta.annotations or not self.seen.claim_gone
         if self._is_claim_finalized() or not may_have_launched:
-            return self._terminated() if self.seen.instance else GivenBack(f"nothing was bought{claim_note}")
-        if waited_seconds <= VISIBLE_AFTER.total_seconds():
+            return self._terminated() if self.seen.instance else CleanupResult(f"nothing was bought{claim_note}")
+        if waited_seconds <= EC2_VISIBILITY_DELAY.total_seconds():
             return None
         if self.seen.instance:
             return self._still_running("EC2 does not show it to these credentials")
-        return GivenBack(f"EC2 shows no instance of NodeClaim {claim.name}{claim_note}")
+        return CleanupResult(f"EC2 shows no instance of NodeClaim {claim.name}{claim_note}")
 
     def _find_other_workloads_pod(self) -> str:
         """Return ``namespace/name`` of a pod on the test node that would have to be rescheduled.
@@ -408,16 +413,16 @@ class Trial:
                         return pod.key
         return ""
 
-    def _terminated(self, message_suffix: str = "", instance_id: str = "") -> GivenBack:
+    def _terminated(self, message_suffix: str = "", instance_id: str = "") -> CleanupResult:
         """Return the cleanup result for a terminated instance, by default the one that the NodeClaim names."""
         launched_at = self._launched_at
         if launched_at is None and self.seen.claim is not None:
             launched_at = self.seen.claim.changed_at("Launched")
         seconds = (utc_now() - launched_at).total_seconds() if launched_at is not None else 0.0
         message = f"instance {instance_id or self.seen.instance} is terminated{message_suffix}"
-        return GivenBack(message, billed_seconds=max(seconds, _MIN_BILLED_SECONDS))
+        return CleanupResult(message, billed_seconds=max(seconds, _MIN_BILLED_SECONDS))
 
-    def _still_running(self, cause: str) -> GivenBack:
+    def _still_running(self, cause: str) -> CleanupResult:
         """Return the cleanup result for an instance that may still be running, with advice on terminating it."""
         if instance_id := self._verified_instance_id:
             subject = f"instance {instance_id}"
@@ -427,4 +432,4 @@ class Trial:
             method = "in EC2's console"
         advice = f"see that it ends. A running daemon keeps trying, and lists it: `joinery nodes`; or end it {method}"
         message = f"{subject} may still be running: {cause}"
-        return GivenBack(message, Failure(message, advice))
+        return CleanupResult(message, StepFailure(message, advice))

@@ -1,7 +1,7 @@
 """Decides how far a test launch of `joinery try` has come, and explains why a step has failed.
 
 "The node did not join" would not help the user. So the launch is divided into ``STEPS``, and each failure gets a
-specific cause and advice. The evidence is in a ``Seen``, which the runner fills by polling; this module does no I/O.
+specific cause and advice. The evidence is in a ``ObservedState``, which the runner fills by polling; this module does no I/O.
 
 Until the node has registered, the main evidence is the instance's console output, where Joinery's boot script reports
 each phase that it enters. After that, it is the status of the node and of three pods: the test pod on the new node, a
@@ -14,17 +14,17 @@ from typing import Final
 
 import msgspec
 
-from agent.aws.errors import POLICY_ADVICE, QUOTAS, RESTRICTIONS
+from agent.aws.errors import ACCOUNT_RESTRICTIONS, POLICY_ADVICE, QUOTA_CODES
 from agent.kube.installation.object_kinds import Manifest
-from agent.model.disk_encryption import REFUSED_KEY_ADVICE, is_refused_key
+from agent.model.disk_encryption import KMS_KEY_ADVICE, is_kms_key_error
 from agent.model.kubernetes import NodeClaim
 from agent.model.names import is_ecr_image
-from agent.model.reasons import count
+from agent.model.reasons import pluralize
 from agent.model.times import parse_time
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 from agent.report import join_progress
-from agent.try_node.peer_and_image_choice import Targets
-from agent.wire.termination_message_filter import waiting_words
+from agent.try_node.peer_and_image_choice import ProbeTargets
+from agent.wire.termination_message_filter import safe_waiting_message
 
 STEPS: Final = (
     "request",  # EC2 launches the instance
@@ -82,7 +82,7 @@ _ADVICE_BY_PHASE: Final = {
 """Advice for a boot script that has failed or hangs, by its last phase. Any other phase gets ``_AMI_ADVICE``."""
 
 
-class Seen(msgspec.Struct):
+class ObservedState(msgspec.Struct):
     """The last observed state of a test launch.
 
     A manifest is an empty dict until its object has been read. An object that has been deleted keeps its last state.
@@ -108,7 +108,7 @@ class Seen(msgspec.Struct):
     """Why the API server has rejected one of the three pods."""
     events: list[Manifest] = []
     """The Events of the NodeClaim and of the three pods, oldest first."""
-    targets: Targets | None = None
+    targets: ProbeTargets | None = None
     """The DaemonSets, peer node and image to test with. None until the node is initialized."""
     daemons: dict[str, Manifest] = {}
     """The pods on the node, by the UID of their owner, such as a DaemonSet."""
@@ -135,20 +135,20 @@ class Seen(msgspec.Struct):
         return {}
 
 
-class Failure(msgspec.Struct, frozen=True):
+class StepFailure(msgspec.Struct, frozen=True):
     """Why a step has failed, and what to do about it."""
 
     cause: str
     advice: str
 
 
-def steps_done(state: Seen) -> int:
+def count_done_steps(state: ObservedState) -> int:
     """Return how many of the ``STEPS`` are done, which is also the index of the current step.
 
     The early steps are judged from the console output. That may lag, so they all count as done once the node registers.
     """
     claim = state.claim
-    phase = join_progress.read(state.console).phase
+    phase = join_progress.parse_console_output(state.console).phase
     if claim is None or claim.provider_id is None:
         return STEPS.index("request")
     if not claim.is_true("Registered"):
@@ -177,19 +177,23 @@ def steps_done(state: Seen) -> int:
     return len(STEPS)
 
 
-def is_hopeless(state: Seen) -> bool:
+def has_failed_permanently(state: ObservedState) -> bool:
     """Return whether the test launch has failed for good, so that waiting longer cannot help."""
     # The pull pod is expected to fail, because its command does not exist.
     pod_has_failed = any(pod.get("status", {}).get("phase") == "Failed" for pod in (state.pod, state.peer_pod))
     if state.claim_gone or state.instance_end or state.pod_error or state.pod_gone or pod_has_failed:
         return True
-    return join_progress.read(state.console).failed
+    return join_progress.parse_console_output(state.console).failed
 
 
-def registration_refusal(state: Seen) -> str:
+def find_registration_error(state: ObservedState) -> str:
     """Return the error that keeps the daemon from registering a node that has joined, or "" if there is none."""
     claim = state.claim
-    if claim is None or claim.is_true("Registered") or join_progress.read(state.console).phase != "joined":
+    if (
+        claim is None
+        or claim.is_true("Registered")
+        or join_progress.parse_console_output(state.console).phase != "joined"
+    ):
         return ""
     event = state.warning("NodeClaim")
     warned_at = parse_time(event.get("lastTimestamp") or "")
@@ -200,10 +204,10 @@ def registration_refusal(state: Seen) -> str:
     return str(event["message"])
 
 
-def success(step: str, state: Seen) -> str:
+def success_message(step: str, state: ObservedState) -> str:
     """Return the message for a step that has succeeded, or that was skipped for lack of a target."""
     claim = state.claim
-    targets = state.targets or Targets()
+    targets = state.targets or ProbeTargets()
     kubelet_version = state.node.get("status", {}).get("nodeInfo", {}).get("kubeletVersion")
     version_note = f", with kubelet {kubelet_version}" if kubelet_version else ""
     taint_note = f"; the trial's taint keeps {targets.kept_off} more off" if targets.kept_off else ""
@@ -220,7 +224,7 @@ def success(step: str, state: Seen) -> str:
         "join": f"node {claim.node_name if claim is not None else ''} is registered",
         "ready": f"the node is Ready{version_note}",
         "pod": "a pod runs on it",
-        "daemonsets": f"{count(len(targets.daemonsets), 'DaemonSet')} ready on it{taint_note}",
+        "daemonsets": f"{pluralize(len(targets.daemonsets), 'DaemonSet')} ready on it{taint_note}",
         "service": "the pod reaches the API server at the address of its Service",
         "dns": "the pod finds the API server by name, and reaches it",
         "peer": f"the pod talks with one on node {targets.peer}, {subnet_note}",
@@ -229,7 +233,7 @@ def success(step: str, state: Seen) -> str:
     return messages[step]
 
 
-def failure(step: str, state: Seen) -> Failure:
+def explain_failure(step: str, state: ObservedState) -> StepFailure:
     """Return the cause and advice for a step that has become hopeless or has timed out."""
     if step == "request":
         return _explain_not_launched(state)
@@ -240,18 +244,18 @@ def failure(step: str, state: Seen) -> Failure:
 
     # Losing the instance or the NodeClaim explains a failure of any remaining step.
     if state.instance_end:
-        return Failure(f"instance {state.instance} {state.instance_end}", "try again")
+        return StepFailure(f"instance {state.instance} {state.instance_end}", "try again")
     if state.claim_gone:
         cause = "the NodeClaim was deleted"
         if has_interruption_notice:
             cause = "EC2 has given notice that it takes the instance back"
-        return Failure(cause, f"try again; {_JOURNAL_ADVICE}")
+        return StepFailure(cause, f"try again; {_JOURNAL_ADVICE}")
 
     if step == "ready":
         return _explain_node_not_ready(state)
     if state.pod_gone:
         advice = "try again; if you did not delete it, look for a controller that removes pods from Joinery's namespace"
-        return Failure("the pod was deleted before the test had ended", advice)
+        return StepFailure("the pod was deleted before the test had ended", advice)
     if step == "pod" or state.pod_error:
         return _explain_pod_not_started(state)
     if step == "daemonsets":
@@ -263,63 +267,65 @@ def failure(step: str, state: Seen) -> Failure:
     return _explain_api_server_not_reached(step, state)
 
 
-def _explain_not_launched(state: Seen) -> Failure:
+def _explain_not_launched(state: ObservedState) -> StepFailure:
     """Return the failure for an instance that was not launched, based on the NodeClaim's last Warning Event."""
     event = state.warning("NodeClaim")
     if not event:
         cause = "the NodeClaim was deleted before it had an instance" if state.claim_gone else "nothing was launched"
-        return Failure(cause, f"{_JOURNAL_ADVICE}; {_CHECK_ADVICE}")
+        return StepFailure(cause, f"{_JOURNAL_ADVICE}; {_CHECK_ADVICE}")
 
     message = event["message"]
     # For some errors, the daemon has appended advice to the message. Split that off, so that it is not shown twice.
-    for advice in (*RESTRICTIONS.values(), POLICY_ADVICE):
+    for advice in (*ACCOUNT_RESTRICTIONS.values(), POLICY_ADVICE):
         if advice in message:
             without_advice = message.replace(f"; {advice}", "")
-            return Failure(f"EC2 has refused the launch: {without_advice}", advice)
-    if any(code in message for code in QUOTAS):
+            return StepFailure(f"EC2 has refused the launch: {without_advice}", advice)
+    if any(code in message for code in QUOTA_CODES):
         advice = "request a higher quota in Service Quotas, or end other instances; to see the quotas: `joinery check`"
-        return Failure(f"the account's quota has no room for the machine: {message}", advice)
+        return StepFailure(f"the account's quota has no room for the machine: {message}", advice)
     if event.get("reason") == "InsufficientCapacityError":
         advice = f"try again, which takes the next cheapest machine; if that goes on, {_CHECK_ADVICE}"
-        return Failure(f"EC2 has no such machine for this account now: {message}", advice)
-    return Failure(f"EC2 has refused the launch: {message}", _CHECK_ADVICE)
+        return StepFailure(f"EC2 has no such machine for this account now: {message}", advice)
+    return StepFailure(f"EC2 has refused the launch: {message}", _CHECK_ADVICE)
 
 
-def _explain_not_joined(state: Seen) -> Failure:
+def _explain_not_joined(state: ObservedState) -> StepFailure:
     """Return the failure for an instance that has not joined, based on its console output and its state in EC2."""
-    progress = join_progress.read(state.console)
+    progress = join_progress.parse_console_output(state.console)
     subject = f"instance {state.instance}"
     if state.instance_end and not progress.failed:
         subject += f" {state.instance_end}, and"
 
-    if registration_error := registration_refusal(state):
-        return Failure(f"{subject} has joined, but is not registered: {registration_error}", _CHECK_ADVICE)
+    if registration_error := find_registration_error(state):
+        return StepFailure(f"{subject} has joined, but is not registered: {registration_error}", _CHECK_ADVICE)
     cause_from_console = f"{subject} has not joined: {progress.sentence}"
     if _SIGNATURE_ERROR.search(progress.sentence):
-        return Failure(cause_from_console, _SIGNATURE_ADVICE)
+        return StepFailure(cause_from_console, _SIGNATURE_ADVICE)
 
     # Instance types without a live console, such as t2, show no output or old output until minutes after they stop.
     console_shows_end = progress.shut_down or progress.failed
     console_may_lag = not console_shows_end and (bool(state.instance_end) or not progress.lines)
     if progress.phase and not console_may_lag:
-        return Failure(cause_from_console, _ADVICE_BY_PHASE.get(progress.phase, _AMI_ADVICE))
+        return StepFailure(cause_from_console, _ADVICE_BY_PHASE.get(progress.phase, _AMI_ADVICE))
 
-    if is_refused_key(state.instance_end):  # EC2 probably could not use a disk's KMS key, so nothing has booted
-        return Failure(f"instance {state.instance} {state.instance_end}", REFUSED_KEY_ADVICE)
+    if is_kms_key_error(state.instance_end):  # EC2 probably could not use a disk's KMS key, so nothing has booted
+        return StepFailure(f"instance {state.instance} {state.instance_end}", KMS_KEY_ADVICE)
     if state.instance_pending:
         advice = "try again, or give it longer with --timeout boot=10m"
-        return Failure(f"EC2 has not started instance {state.instance} yet; it is still pending", advice)
+        return StepFailure(f"EC2 has not started instance {state.instance} yet; it is still pending", advice)
     if state.console_error:
-        return Failure(f"{subject} has not joined; its console cannot be read: {state.console_error}", _CHECK_ADVICE)
+        return StepFailure(
+            f"{subject} has not joined; its console cannot be read: {state.console_error}", _CHECK_ADVICE
+        )
     if console_may_lag:
         shown = f"its console only up to phase {progress.phase}" if progress.phase else "no output of its script yet"
-        advice = f"wait a few minutes for EC2 to post the console, then read it: `joinery logs {shell(state.instance)}`"
-        return Failure(f"{subject} has not joined; EC2 shows {shown}", advice)
+        advice = f"wait a few minutes for EC2 to post the console, then read it: `joinery logs {shell_quote(state.instance)}`"
+        return StepFailure(f"{subject} has not joined; EC2 shows {shown}", advice)
     # The console has output, but none from the boot script.
-    return Failure(cause_from_console, f"{_AMI_ADVICE}, and that the image runs userData")
+    return StepFailure(cause_from_console, f"{_AMI_ADVICE}, and that the image runs userData")
 
 
-def _explain_node_not_ready(state: Seen) -> Failure:
+def _explain_node_not_ready(state: ObservedState) -> StepFailure:
     """Return the failure for a node that is not Ready, is still tainted, or lacks an address or resources."""
     claim = state.claim
     assert claim is not None
@@ -330,25 +336,25 @@ def _explain_node_not_ready(state: Seen) -> Failure:
     ready: Manifest = next((condition for condition in conditions if condition["type"] == "Ready"), {})
     if ready.get("status") != "True":
         cause = f"the node is not Ready: {ready.get('message') or 'its kubelet has not reported'}"
-        return Failure(cause, f"check the DaemonSet of the pod network; {daemonset_hint}")
+        return StepFailure(cause, f"check the DaemonSet of the pod network; {daemonset_hint}")
 
     permanent_taint_keys = {taint.key for taint in claim.taints}
     for taint in state.node["spec"].get("taints") or ():
         if taint["key"] not in permanent_taint_keys:
             advice = f"check the DaemonSet that removes it; {daemonset_hint}"
-            return Failure(f"the node still has the taint {taint['key']}", advice)
+            return StepFailure(f"the node still has the taint {taint['key']}", advice)
 
     if _lacks_internal_ip(state):
         cause = "the node has no address, so kubectl logs and exec cannot reach its pods"
-        return Failure(cause, "see that --node-ip in the image and in spec.userData is the machine's own")
-    return Failure("the node does not report all resources that its DaemonSets ask for", "check its device plugins")
+        return StepFailure(cause, "see that --node-ip in the image and in spec.userData is the machine's own")
+    return StepFailure("the node does not report all resources that its DaemonSets ask for", "check its device plugins")
 
 
-def _explain_pod_not_started(state: Seen) -> Failure:
+def _explain_pod_not_started(state: ObservedState) -> StepFailure:
     """Return the failure for a pod that the API server has rejected, or for a test pod that has not started."""
     if state.pod_error:
         advice = "let pods into Joinery's namespace, or name an image that your policies allow with --image"
-        return Failure(f"the API server has refused the pod: {state.pod_error}", advice)
+        return StepFailure(f"the API server has refused the pod: {state.pod_error}", advice)
 
     waiting_states = _waiting_states(_container_statuses(state.pod))
     messages = [waiting.get("message") for waiting in waiting_states]
@@ -361,73 +367,75 @@ def _explain_pod_not_started(state: Seen) -> Failure:
         advice = "check that nodes reach the registry, or name a busybox image that they can pull with --image"
     else:
         advice = "check the pod network, and that containerd and the kubelet of the image use the same cgroup driver"
-    return Failure(f"the pod has not started: {cause}", advice)
+    return StepFailure(f"the pod has not started: {cause}", advice)
 
 
-def _explain_daemonset_not_ready(state: Seen) -> Failure:
+def _explain_daemonset_not_ready(state: ObservedState) -> StepFailure:
     """Return the failure for the first DaemonSet that is not ready on the node, with a count of the others."""
     unready = _unready_daemonsets(state)
     qualified_name, pod = unready[0] if unready else ("", {})
     cause = _kubelet_explanation(pod)
     if not cause:
         cause = "its readiness probe does not succeed" if pod else "it has no pod there"
-    others = f", like {count(len(unready) - 1, 'other')}" if len(unready) > 1 else ""
+    others = f", like {pluralize(len(unready) - 1, 'other')}" if len(unready) > 1 else ""
 
     namespace, _, name = qualified_name.partition("/")
     advice = (
         "compare the class with your workers: `joinery check`; look at the DaemonSet: "
-        f"`kubectl describe ds -n {shell(namespace)} {shell(name)}`"
+        f"`kubectl describe ds -n {shell_quote(namespace)} {shell_quote(name)}`"
     )
-    return Failure(f"DaemonSet {qualified_name} is not ready on the node{others}: {cause}", advice)
+    return StepFailure(f"DaemonSet {qualified_name} is not ready on the node{others}: {cause}", advice)
 
 
-def _explain_api_server_not_reached(step: str, state: Seen) -> Failure:
+def _explain_api_server_not_reached(step: str, state: ObservedState) -> StepFailure:
     """Return the failure for a test pod that cannot reach the API server. ``step`` is "service" or "dns"."""
     probe_error = _last_probe_error(state, container=step)
     if step == "service":
         advice = "check that kube-proxy runs on new nodes, and that the security groups let them reach the API server"
-        return Failure(f"the pod does not reach the API server at the address of its Service: {probe_error}", advice)
+        return StepFailure(
+            f"the pod does not reach the API server at the address of its Service: {probe_error}", advice
+        )
     advice = (
         "check that CoreDNS runs, and that pods reach it across nodes: the security groups must let the pod network's "
         "traffic pass between old and new nodes"
     )
-    return Failure(f"the pod reaches the API server by address, but not by name: {probe_error}", advice)
+    return StepFailure(f"the pod reaches the API server by address, but not by name: {probe_error}", advice)
 
 
-def _explain_peer_failure(state: Seen) -> Failure:
+def _explain_peer_failure(state: ObservedState) -> StepFailure:
     """Return the failure for a peer pod that has not started, or does not reach the test pod."""
-    targets = state.targets or Targets()
+    targets = state.targets or ProbeTargets()
     if not any(_is_running(status) for status in _container_statuses(state.peer_pod)):
         cause = _kubelet_explanation(state.peer_pod) or "the kubelet has not said why"
         advice = "this is no fault of the new node; see that the other one has room for a pod and can pull --image"
-        return Failure(f"the pod on node {targets.peer} has not started: {cause}", advice)
+        return StepFailure(f"the pod on node {targets.peer} has not started: {cause}", advice)
 
     probe_error = _last_probe_error(state, container="peer")
     advice = "check that the security groups let the pod network's traffic pass between old and new nodes"
     if targets.is_peer_in_subnet:
         advice = f"if the pod network has no tunnel within a subnet, set spec.sourceDestCheck: false; else {advice}"
-    return Failure(f"a pod on node {targets.peer} does not reach the pod on the new node: {probe_error}", advice)
+    return StepFailure(f"a pod on node {targets.peer} does not reach the pod on the new node: {probe_error}", advice)
 
 
-def _explain_image_not_pulled(state: Seen) -> Failure:
-    image = (state.targets or Targets()).image
+def _explain_image_not_pulled(state: ObservedState) -> StepFailure:
+    image = (state.targets or ProbeTargets()).image
     if is_ecr_image(image):
         advice = "check spec.ecrCredentialProvider and the rights of the nodes' role; see: `joinery check`"
     else:
         advice = "check that nodes reach its registry, or name another image with --pull"
     cause = _kubelet_explanation(state.pull_pod) or "it takes long"
-    return Failure(f"the node has not pulled {image}: {cause}", advice)
+    return StepFailure(f"the node has not pulled {image}: {cause}", advice)
 
 
-def _lacks_internal_ip(state: Seen) -> bool:
+def _lacks_internal_ip(state: ObservedState) -> bool:
     """Return whether the Node exists but has no InternalIP, as happens if the kubelet's --node-ip is not its own."""
     addresses = state.node.get("status", {}).get("addresses") or ()
     return bool(state.node) and not any(address["type"] == "InternalIP" for address in addresses)
 
 
-def _unready_daemonsets(state: Seen) -> list[tuple[str, Manifest]]:
+def _unready_daemonsets(state: ObservedState) -> list[tuple[str, Manifest]]:
     """Return ``namespace/name`` and the pod of each DaemonSet that is not ready on the node. A missing pod is {}."""
-    targets = state.targets or Targets()
+    targets = state.targets or ProbeTargets()
     unready = []
     for uid, name in targets.daemonsets.items():
         pod = state.daemons.get(uid, {})
@@ -455,7 +463,7 @@ def _has_pulled(pod: Manifest) -> bool:
     return False
 
 
-def _last_probe_error(state: Seen, container: str) -> str:
+def _last_probe_error(state: ObservedState, container: str) -> str:
     """Return the output of the container's last failed startup probe, which the kubelet reports in an Event."""
     message: str = state.warning("Pod", container).get("message", "no answer")
     return message.removeprefix("Startup probe failed: ").strip()
@@ -480,8 +488,8 @@ def _kubelet_explanation(pod: Manifest) -> str:
 
 
 def _filtered_message(reason: str, message: str) -> str:
-    """Return a waiting container's message, or its reason with what remains if ``waiting_words`` removes part of it."""
-    filtered = waiting_words(reason, message)
+    """Return a waiting container's message, or its reason with what remains if ``safe_waiting_message`` removes part of it."""
+    filtered = safe_waiting_message(reason, message)
     is_unchanged = filtered == f"{reason}: {message}"
     return message if is_unchanged else filtered
 

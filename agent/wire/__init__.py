@@ -28,15 +28,15 @@ from agent.model.kubernetes import (
     PriorityClass,
     VolumeAttachment,
 )
-from agent.model.volumes import AttachLimits, StorageClass, Volume, VolumeClaim
+from agent.model.volumes import AttachLimits, PersistentVolume, PersistentVolumeClaim, StorageClass
 from agent.wire import nodes_and_other_kinds, storage
-from agent.wire.common_fields import WireFault, conditions, quantities, taints, with_condition
-from agent.wire.decoder_factory import reader
+from agent.wire.common_fields import WireDecodeError, conditions, quantities, taints, with_condition
+from agent.wire.decoder_factory import make_decoder
 from agent.wire.nodes_and_other_kinds import claim_manifest
 from agent.wire.pods import WirePod, pod_model
 
 __all__ = [
-    "WireFault",
+    "WireDecodeError",
     "attach_limits",
     "claim_manifest",
     "conditions",
@@ -61,32 +61,38 @@ __all__ = [
 ]
 
 # Each of these functions decodes one object's JSON, and raises ``WireFault`` if it is invalid.
-pod: Callable[[bytes | msgspec.Raw], Pod] = reader(WirePod, pod_model)
-node: Callable[[bytes | msgspec.Raw], Node] = reader(nodes_and_other_kinds.WireNode, nodes_and_other_kinds.node_model)
-node_claim: Callable[[bytes | msgspec.Raw], NodeClaim] = reader(
+pod: Callable[[bytes | msgspec.Raw], Pod] = make_decoder(WirePod, pod_model)
+node: Callable[[bytes | msgspec.Raw], Node] = make_decoder(
+    nodes_and_other_kinds.WireNode, nodes_and_other_kinds.node_model
+)
+node_claim: Callable[[bytes | msgspec.Raw], NodeClaim] = make_decoder(
     nodes_and_other_kinds.WireClaim, nodes_and_other_kinds.claim_model
 )
-pod_disruption_budget: Callable[[bytes | msgspec.Raw], PodDisruptionBudget] = reader(
+pod_disruption_budget: Callable[[bytes | msgspec.Raw], PodDisruptionBudget] = make_decoder(
     nodes_and_other_kinds.WireBudget, nodes_and_other_kinds.budget_model
 )
-daemonset: Callable[[bytes | msgspec.Raw], DaemonSet] = reader(
+daemonset: Callable[[bytes | msgspec.Raw], DaemonSet] = make_decoder(
     nodes_and_other_kinds.WireDaemonSet, nodes_and_other_kinds.daemonset_model
 )
-volume_attachment: Callable[[bytes | msgspec.Raw], VolumeAttachment] = reader(
+volume_attachment: Callable[[bytes | msgspec.Raw], VolumeAttachment] = make_decoder(
     nodes_and_other_kinds.WireAttachment, nodes_and_other_kinds.attachment_model
 )
-namespace: Callable[[bytes | msgspec.Raw], Namespace] = reader(
+namespace: Callable[[bytes | msgspec.Raw], Namespace] = make_decoder(
     nodes_and_other_kinds.WireNamespace, nodes_and_other_kinds.namespace_model
 )
-priority_class: Callable[[bytes | msgspec.Raw], PriorityClass] = reader(
+priority_class: Callable[[bytes | msgspec.Raw], PriorityClass] = make_decoder(
     nodes_and_other_kinds.WirePriorityClass, nodes_and_other_kinds.priority_class_model
 )
-volume: Callable[[bytes | msgspec.Raw], Volume] = reader(storage.WireVolume, storage.volume_model)
-volume_claim: Callable[[bytes | msgspec.Raw], VolumeClaim] = reader(storage.WireVolumeClaim, storage.volume_claim_model)
-storage_class: Callable[[bytes | msgspec.Raw], StorageClass] = reader(
+volume: Callable[[bytes | msgspec.Raw], PersistentVolume] = make_decoder(storage.WireVolume, storage.volume_model)
+volume_claim: Callable[[bytes | msgspec.Raw], PersistentVolumeClaim] = make_decoder(
+    storage.WireVolumeClaim, storage.volume_claim_model
+)
+storage_class: Callable[[bytes | msgspec.Raw], StorageClass] = make_decoder(
     storage.WireStorageClass, storage.storage_class_model
 )
-attach_limits: Callable[[bytes | msgspec.Raw], AttachLimits] = reader(storage.WireCsiNode, storage.attach_limits_model)
+attach_limits: Callable[[bytes | msgspec.Raw], AttachLimits] = make_decoder(
+    storage.WireCsiNode, storage.attach_limits_model
+)
 
 
 class _ConfigMap(msgspec.Struct):

@@ -23,7 +23,7 @@ from agent.model.scheduling_constraints import (
     Selector,
     TopologySpread,
 )
-from agent.wire.common_fields import LabelSelector, WireFault, WireRequirement
+from agent.wire.common_fields import LabelSelector, WireDecodeError, WireRequirement
 
 REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
@@ -38,7 +38,7 @@ class PodLabels(msgspec.Struct):
     labels: Mapping[str, str]
 
 
-class Term(msgspec.Struct, gc=False, rename="camel"):
+class NodeSelectorTerm(msgspec.Struct, gc=False, rename="camel"):
     """A node selector term."""
 
     match_expressions: tuple[WireRequirement, ...] | None = None
@@ -48,7 +48,7 @@ class Term(msgspec.Struct, gc=False, rename="camel"):
         """Return the term's requirements, or None if one has an unsupported operator or field."""
         try:
             label_requirements = tuple(entry.model() for entry in self.match_expressions or ())
-        except WireFault:
+        except WireDecodeError:
             return None
         field_requirements = []
         for entry in self.match_fields or ():
@@ -74,7 +74,7 @@ def _field_requirement(wire: WireRequirement) -> Requirement | None:
 class NodeSelector(msgspec.Struct, gc=False, rename="camel"):
     """A Kubernetes node selector. A node matches if it satisfies at least one of the terms."""
 
-    node_selector_terms: tuple[Term, ...] | None = None
+    node_selector_terms: tuple[NodeSelectorTerm, ...] | None = None
 
     def model(self) -> tuple[tuple[Requirement, ...], ...]:
         """Return the requirements of each term.
@@ -91,7 +91,7 @@ class NodeSelector(msgspec.Struct, gc=False, rename="camel"):
         if any(_field_requirement(entry) is None for term in terms for entry in term.match_fields or ()):
             yield f"{path}[].matchFields"
         # Each term is tested without its matchFields, so that only an unknown operator makes it fail.
-        if any(Term(match_expressions=term.match_expressions).model() is None for term in terms):
+        if any(NodeSelectorTerm(match_expressions=term.match_expressions).model() is None for term in terms):
             yield f"{path}[].matchExpressions[].operator"
         # The model would have no terms, which means "any node". In Kubernetes, such a selector matches none.
         if not any(term.match_expressions or term.match_fields for term in terms):
@@ -100,7 +100,7 @@ class NodeSelector(msgspec.Struct, gc=False, rename="camel"):
 
 class _PreferredNodeTerm(msgspec.Struct, gc=False):
     weight: int | None = None
-    preference: Term | None = None
+    preference: NodeSelectorTerm | None = None
 
     def model(self) -> PreferredTerm | None:
         """Convert the preferred term to its model.
@@ -129,7 +129,7 @@ class _PodTerm(msgspec.Struct, gc=False, rename="camel"):
     def model(self, pod: PodLabels, weight: int = 0) -> PodAffinityTerm:
         """Convert the term to its model, filling in the pod's namespace and label values.
 
-        ``weight`` is 0 for a required term. Raises ``WireFault`` if a selector has an unknown operator.
+        ``weight`` is 0 for a required term. Raises ``WireDecodeError`` if a selector has an unknown operator.
         """
         selector = _pod_selector(self.label_selector, self.match_label_keys, pod)
         if selector is not None:
@@ -175,7 +175,7 @@ def _supported_term(wire: _PodTerm | None, pod: PodLabels, weight: int = 0) -> P
     """Convert a term to its model, or return None if it is missing or a selector has an unknown operator."""
     try:
         return wire.model(pod, weight) if wire is not None else None
-    except WireFault:
+    except WireDecodeError:
         return None
 
 
@@ -183,7 +183,7 @@ NO_TERMS: Final = PodTerms()
 """Stands in for a missing ``podAffinity`` or ``podAntiAffinity``."""
 
 
-class Affinity(msgspec.Struct, gc=False, rename="camel"):
+class WireAffinity(msgspec.Struct, gc=False, rename="camel"):
     """``spec.affinity``."""
 
     node_affinity: _NodeAffinity | None = None
@@ -212,11 +212,11 @@ class Affinity(msgspec.Struct, gc=False, rename="camel"):
             yield from self.node_affinity.required.unsupported_paths(f"spec.affinity.nodeAffinity.{REQUIRED}")
 
 
-NO_AFFINITY: Final = Affinity()
+NO_AFFINITY: Final = WireAffinity()
 """Stands in for a missing ``spec.affinity``."""
 
 
-class Spread(msgspec.Struct, gc=False, rename="camel"):
+class WireTopologySpread(msgspec.Struct, gc=False, rename="camel"):
     """An entry of ``spec.topologySpreadConstraints``."""
 
     topology_key: str | None = None
@@ -237,7 +237,7 @@ class Spread(msgspec.Struct, gc=False, rename="camel"):
         """Convert the constraint to its model, or return None if its selector is unsupported."""
         try:
             selector = _pod_selector(self.label_selector, self.match_label_keys, pod)
-        except WireFault:
+        except WireDecodeError:
             return None
         return TopologySpread(
             self.topology_key or "",
@@ -256,7 +256,7 @@ def _pod_selector(
 ) -> Selector | None:
     """Convert a label selector to its model, and require the pod's own values for ``match_label_keys``.
 
-    Returns None if ``wire`` is None; a missing selector selects no pods. Raises ``WireFault`` for an unknown operator.
+    Returns None if ``wire`` is None; a missing selector selects no pods. Raises ``WireDecodeError`` for an unknown operator.
     """
     if wire is None:
         return None

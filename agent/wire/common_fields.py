@@ -18,15 +18,15 @@ from agent.model.scheduling_constraints import Operator, Requirement
 from agent.model.times import rfc3339
 
 
-class WireFault(ValueError):  # noqa: N818 - it is the object that is invalid
+class WireDecodeError(ValueError):  # noqa: N818 - it is the object that is invalid
     """Raised if an object cannot be decoded. The message names the field and the reason."""
 
 
-Texts = dict[str, str | None]
+StringMap = dict[str, str | None]
 """A map of strings, such as labels or annotations. The API server stores no null values, but they count as unset."""
 
 
-def texts(entries: Texts | None) -> dict[str, str]:
+def without_nulls(entries: StringMap | None) -> dict[str, str]:
     """Return the entries whose value is not null."""
     return {key: value for key, value in entries.items() if value is not None} if entries else {}
 
@@ -42,7 +42,7 @@ def clamp_grace_seconds(seconds: int | None) -> int | None:
     return min(max(seconds, 0), _MAX_GRACE_SECONDS)
 
 
-class Owner(msgspec.Struct, gc=False, rename="camel"):
+class OwnerReference(msgspec.Struct, gc=False, rename="camel"):
     """An owner reference."""
 
     kind: str | None = None
@@ -64,10 +64,10 @@ class WireMeta(msgspec.Struct, gc=False, rename="camel"):
     creation_timestamp: datetime | None = None
     deletion_timestamp: datetime | None = None
     deletion_grace_period_seconds: int | None = None
-    labels: Texts | None = None
-    annotations: Texts | None = None
+    labels: StringMap | None = None
+    annotations: StringMap | None = None
     finalizers: tuple[str, ...] | None = None
-    owner_references: tuple[Owner, ...] | None = None
+    owner_references: tuple[OwnerReference, ...] | None = None
 
     def model(self, keep: frozenset[str] | None = None) -> Meta:
         """Convert the metadata to its model.
@@ -75,7 +75,7 @@ class WireMeta(msgspec.Struct, gc=False, rename="camel"):
         ``keep`` has the keys of the annotations to keep, because annotations can be large. None keeps all of them, and
         an empty set keeps none.
         """
-        annotations = texts(self.annotations)
+        annotations = without_nulls(self.annotations)
         if keep is not None and annotations:
             annotations = {key: value for key, value in annotations.items() if key in keep}
         return Meta(
@@ -87,13 +87,13 @@ class WireMeta(msgspec.Struct, gc=False, rename="camel"):
             created_at=self.creation_timestamp,
             deleted_at=self.deletion_timestamp,
             deletion_grace_seconds=clamp_grace_seconds(self.deletion_grace_period_seconds),
-            labels=texts(self.labels),
+            labels=without_nulls(self.labels),
             annotations=annotations,
             finalizers=self.finalizers or (),
         )
 
     @property
-    def controller(self) -> Owner | None:
+    def controller(self) -> OwnerReference | None:
         """The owner reference with ``controller: true``, or None if there is none."""
         return next((owner for owner in self.owner_references or () if owner.controller), None)
 
@@ -150,22 +150,22 @@ class WireRequirement(msgspec.Struct, gc=False, rename="camel"):
     min_values: int | None = None
 
     def model(self) -> Requirement:
-        """Convert the requirement to its model. Raises ``WireFault`` for an unknown operator."""
+        """Convert the requirement to its model. Raises ``WireDecodeError`` for an unknown operator."""
         operator = _OPERATORS.get(self.operator or "")
         if operator is None:
-            raise WireFault(f"the requirement on {self.key} has the unknown operator {self.operator}")
+            raise WireDecodeError(f"the requirement on {self.key} has the unknown operator {self.operator}")
         return Requirement(self.key or "", operator, self.values or (), self.min_values)
 
 
 class LabelSelector(msgspec.Struct, gc=False, rename="camel"):
     """``metav1.LabelSelector``."""
 
-    match_labels: Texts | None = None
+    match_labels: StringMap | None = None
     match_expressions: tuple[WireRequirement, ...] | None = None
 
     def model(self) -> tuple[Requirement, ...]:
         """Return the selector as requirements that must all hold; an empty result selects everything."""
-        labels = sorted(texts(self.match_labels).items())
+        labels = sorted(without_nulls(self.match_labels).items())
         from_labels = tuple(Requirement(key, "In", (value,)) for key, value in labels)
         from_expressions = tuple(entry.model() for entry in self.match_expressions or ())
         return from_labels + from_expressions
@@ -175,14 +175,14 @@ Quantities = dict[str, str | int | float | None]
 """A ResourceList. The API server sends strings, but numbers and nulls are accepted too."""
 
 
-def resources(amounts: Quantities | None) -> Resources:
-    """Parse a ResourceList. Raises ``WireFault``, naming the quantity, if one is invalid or negative."""
+def parse_resource_list(amounts: Quantities | None) -> Resources:
+    """Parse a ResourceList. Raises ``WireDecodeError``, naming the quantity, if one is invalid or negative."""
     if not amounts:
         return ZERO
     try:
         return _parse_quantities(tuple(amounts.items()))  # a tuple, so that it can be a cache key
     except QuantityError as error:
-        raise WireFault(str(error)) from error
+        raise WireDecodeError(str(error)) from error
 
 
 @lru_cache(maxsize=4096)
@@ -200,7 +200,7 @@ def quantities(amounts: Resources) -> dict[str, str]:
     """Format resources as a ResourceList for the API server. A negative amount is written as zero."""
     # Allocatable memory is negative if the reserves exceed a small instance type's memory. ``resources`` would reject
     # that when the object is read back.
-    return format_resources(amounts.largest(ZERO))
+    return format_resources(amounts.max_with(ZERO))
 
 
 def taints(items: tuple[Taint, ...]) -> list[dict[str, str]]:
@@ -246,7 +246,7 @@ def with_condition(existing: tuple[Condition, ...], new: Condition, now: datetim
     return (*other_conditions, msgspec.structs.replace(new, last_transition=changed_at or now))
 
 
-def requirements(items: tuple[Requirement, ...]) -> list[dict[str, object]]:
+def encode_requirements(items: tuple[Requirement, ...]) -> list[dict[str, object]]:
     """Format requirements as ``spec.requirements`` for the API server."""
     entries: list[dict[str, object]] = []
     for requirement in items:

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import PurePosixPath
 from typing import Final
 
-from agent.wire.pod_resource_requests import Mount
+from agent.wire.pod_resource_requests import VolumeMount
 
 _NODE_SYSTEM_DIRECTORIES: Final = (
     "/boot",
@@ -73,13 +73,13 @@ def can_host_path_hold_data(host_path: str) -> bool:
     return not is_system_directory or bool(_DATA_IN_SYSTEM_DIRECTORY.match(str(path)))
 
 
-def can_mount_hold_data(mount: Mount) -> bool:
+def can_mount_hold_data(mount: VolumeMount) -> bool:
     """Return False if a hostPath is mounted at a path in the container that never holds data."""
     path = PurePosixPath(mount.mount_path or "/")
     return not any(map(path.is_relative_to, _NON_DATA_MOUNT_PATHS))
 
 
-def is_scratch_host_path(host_path: str, mounts: Sequence[Mount]) -> bool:
+def is_scratch_host_path(host_path: str, mounts: Sequence[VolumeMount]) -> bool:
     """Return whether a hostPath is named as scratch space: by its own path, or else by every one of its mounts."""
     # One name that suggests data outweighs all others.
     names = [PurePosixPath(host_path).name]
@@ -94,7 +94,7 @@ def is_scratch_host_path(host_path: str, mounts: Sequence[Mount]) -> bool:
     return bool(mounts) and all(_is_mounted_as_scratch(mount) for mount in mounts)
 
 
-def _is_mounted_as_scratch(mount: Mount) -> bool:
+def _is_mounted_as_scratch(mount: VolumeMount) -> bool:
     """Return whether the volume's name or its path in the container suggests scratch space."""
     if _has_scratch_name(mount.name or ""):
         return True
@@ -116,7 +116,7 @@ def _has_scratch_name(path: str) -> bool:
     return path.startswith(("/var/cache/", "/var/log/")) and not _DATA_NAME.search(path)
 
 
-def is_scratch_mount(mount: Mount) -> bool:
+def is_scratch_mount(mount: VolumeMount) -> bool:
     """Return whether an emptyDir is mounted read-only, or at a path that is usual for scratch space."""
     if mount.read_only:
         return True
@@ -124,7 +124,7 @@ def is_scratch_mount(mount: Mount) -> bool:
     return any(map(path.is_relative_to, _SCRATCH_MOUNT_PATHS))
 
 
-def is_named_as_data(mount: Mount) -> bool:
+def is_named_as_data(mount: VolumeMount) -> bool:
     """Return whether an emptyDir's name or mount path suggests data, and neither suggests scratch space."""
     path_and_name = f"{mount.mount_path} {mount.name}".lower()
     return bool(_DATA_NAME.search(path_and_name)) and not _EMPTY_DIR_SCRATCH_NAME.search(path_and_name)

@@ -4,7 +4,7 @@ A driver publishes a node's devices in ResourceSlices. A ResourceClaim, perhaps 
 requests devices of a DeviceClass, and a DeviceTaintRule takes devices out of service. The decoders for these five kinds
 are at the end of the file. In this module, a *claim* is a ResourceClaim.
 
-A NodeOverlay can describe the devices of an instance type of which no node exists yet. ``described_devices`` parses
+A NodeOverlay can describe the devices of an instance type of which no node exists yet. ``parse_overlay_devices`` parses
 that description, which has nearly the same format as a ResourceSlice's devices.
 
 The structs mirror k8s.io/api/resource/v1, and their fields are its JSON keys. Each ``model`` method converts to a value
@@ -16,29 +16,29 @@ from typing import Final, Literal
 import msgspec
 
 from agent.model.devices import (
-    Allocation,
-    Attribute,
-    Capacity,
     CapacityAmounts,
-    ClaimSpec,
+    CounterConsumption,
     CounterSets,
-    CounterUse,
     Device,
+    DeviceAllocation,
+    DeviceAttribute,
+    DeviceCapacity,
     DeviceClass,
     DeviceConstraint,
     DeviceRequest,
     DeviceTaintRule,
     ResourceClaim,
+    ResourceClaimSpec,
     ResourceClaimTemplate,
     ResourceSlice,
-    qualified,
+    qualify_name,
 )
 from agent.model.kubernetes import Taint
 from agent.model.names import NodeName
 from agent.model.quantity import QuantityError, parse_cpu_milli
 from agent.wire.affinity import NodeSelector
-from agent.wire.common_fields import WireFault, WireMeta
-from agent.wire.decoder_factory import reader
+from agent.wire.common_fields import WireDecodeError, WireMeta
+from agent.wire.decoder_factory import make_decoder
 from agent.wire.pods import WireToleration
 
 API_VERSION: Final = "resource.k8s.io/v1"
@@ -60,29 +60,29 @@ class _AttributeValue(msgspec.Struct):
     unknown: bool = False
     """Not part of Kubernetes' API. A NodeOverlay sets it for a value that only a running node knows."""
 
-    def model(self, name: str) -> Attribute | None:
+    def model(self, name: str) -> DeviceAttribute | None:
         """Return this value as the attribute ``name``, or None for a type that is not decoded, such as a list."""
         if self.string is not None:
-            return Attribute(name, "string", self.string)
+            return DeviceAttribute(name, "string", self.string)
         if self.number is not None:
-            return Attribute(name, "int", self.number)
+            return DeviceAttribute(name, "int", self.number)
         if self.flag is not None:
-            return Attribute(name, "bool", self.flag)
+            return DeviceAttribute(name, "bool", self.flag)
         if self.version is not None:
-            return Attribute(name, "version", self.version)
+            return DeviceAttribute(name, "version", self.version)
         if self.unknown:
-            return Attribute(name, "unknown", 0)
+            return DeviceAttribute(name, "unknown", 0)
         return None
 
 
 def _parse_thousandths(quantity: str | int) -> int:
-    """Parse a quantity into thousandths. Raises ``WireFault`` if it is invalid or negative."""
+    """Parse a quantity into thousandths. Raises ``WireDecodeError`` if it is invalid or negative."""
     try:
         amount = parse_cpu_milli(str(quantity))  # despite its name, it parses any quantity
     except QuantityError as error:
-        raise WireFault(str(error)) from error
+        raise WireDecodeError(str(error)) from error
     if amount < 0:
-        raise WireFault(f"the capacity {quantity} must not be negative")
+        raise WireDecodeError(f"the capacity {quantity} must not be negative")
     return amount
 
 
@@ -106,16 +106,16 @@ class _Capacity(msgspec.Struct, rename="camel"):
     value: str | int
     request_policy: _RequestPolicy | None = None
 
-    def model(self, name: str) -> Capacity:
+    def model(self, name: str) -> DeviceCapacity:
         policy = self.request_policy or _RequestPolicy()
         valid_range = policy.valid_range or _ValidRange()
-        return Capacity(
+        return DeviceCapacity(
             name,
             _parse_thousandths(self.value),
             default=None if policy.default is None else _parse_thousandths(policy.default),
-            least=_parse_thousandths(valid_range.min or 0),
+            minimum=_parse_thousandths(valid_range.min or 0),
             step=_parse_thousandths(valid_range.step or 0),
-            most=None if valid_range.max is None else _parse_thousandths(valid_range.max),
+            maximum=None if valid_range.max is None else _parse_thousandths(valid_range.max),
             valid_values=tuple(sorted(map(_parse_thousandths, policy.valid_values or ()))),
         )
 
@@ -139,7 +139,7 @@ def _counter_totals(counter_sets: tuple[_CounterSet, ...] | None, driver: str) -
     totals = {}
     for counter_set in counter_sets or ():
         for name, counter in (counter_set.counters or {}).items():
-            totals[counter_set.name, qualified(name, driver)] = _parse_thousandths(counter.value)
+            totals[counter_set.name, qualify_name(name, driver)] = _parse_thousandths(counter.value)
     return totals
 
 
@@ -164,13 +164,13 @@ class _Device(msgspec.Struct, rename="camel"):
     taints: tuple[_Taint, ...] | None = None
 
     def model(self, driver: str) -> Device:
-        """Convert the device to its model. Raises ``WireFault`` if a quantity is invalid.
+        """Convert the device to its model. Raises ``WireDecodeError`` if a quantity is invalid.
 
         ``driver`` is the domain of the attribute, counter and capacity names that have none.
         """
         attributes = []
         for name, value in (self.attributes or {}).items():
-            attribute = value.model(qualified(name, driver))
+            attribute = value.model(qualify_name(name, driver))
             if attribute is not None:
                 attributes.append(attribute)
 
@@ -178,10 +178,10 @@ class _Device(msgspec.Struct, rename="camel"):
         for consumption in self.consumes_counters or ():
             for name, counter in (consumption.counters or {}).items():
                 amount = _parse_thousandths(counter.value)
-                counters.append(CounterUse(consumption.counter_set, qualified(name, driver), amount))
+                counters.append(CounterConsumption(consumption.counter_set, qualify_name(name, driver), amount))
 
         taints = [taint.model() for taint in self.taints or ()]
-        capacities = [capacity.model(qualified(name, driver)) for name, capacity in (self.capacity or {}).items()]
+        capacities = [capacity.model(qualify_name(name, driver)) for name, capacity in (self.capacity or {}).items()]
         return Device(
             driver=driver,
             attributes=tuple(attributes),
@@ -202,15 +202,15 @@ class _PhysicalDevice(_Device):
     shared_counters: tuple[_CounterSet, ...] | None = None
 
 
-def described_devices(text: str, driver: str) -> tuple[Device, ...]:
+def parse_overlay_devices(text: str, driver: str) -> tuple[Device, ...]:
     """Parse a NodeOverlay's JSON description of a physical device. Return the devices that a driver publishes for it.
 
-    Raises ``WireFault`` if the description is invalid.
+    Raises ``WireDecodeError`` if the description is invalid.
     """
-    decode = reader(_PhysicalDevice, lambda wire: wire)
+    decode = make_decoder(_PhysicalDevice, lambda wire: wire)
     physical_device = decode(text.encode())
     if len(physical_device.devices or ()) > _MAX_PARTITIONS:
-        raise WireFault(f"it has more than {_MAX_PARTITIONS} devices")
+        raise WireDecodeError(f"it has more than {_MAX_PARTITIONS} devices")
 
     totals = _counter_totals(physical_device.shared_counters, driver)
     entries = physical_device.devices or (physical_device,)
@@ -219,7 +219,7 @@ def described_devices(text: str, driver: str) -> tuple[Device, ...]:
         for counter in device.counters:
             if (counter.counter_set, counter.name) not in totals:
                 short_name = counter.name.partition("/")[2]  # without the driver's domain
-                raise WireFault(f"sharedCounters has no set {counter.counter_set} with a counter {short_name}")
+                raise WireDecodeError(f"sharedCounters has no set {counter.counter_set} with a counter {short_name}")
     return tuple(device.with_totals(totals, driver) for device in devices)
 
 
@@ -336,11 +336,11 @@ class _ExactRequest(msgspec.Struct, rename="camel"):
     def model(self, request: str) -> DeviceRequest:
         """Convert one alternative of the device request named ``request`` to its model.
 
-        Raises ``WireFault`` if the count is negative.
+        Raises ``WireDecodeError`` if the count is negative.
         """
         count = self.count or 1  # Kubernetes' default
         if count < 1:
-            raise WireFault(f"the count of request {request} must be greater than zero")
+            raise WireDecodeError(f"the count of request {request} must be greater than zero")
         tolerations = [entry.model() for entry in self.tolerations or () if not entry.only_delays_eviction]
         return DeviceRequest(
             name=f"{request}/{self.name}" if self.name else request,
@@ -359,11 +359,11 @@ class _Request(msgspec.Struct, rename="camel"):
 
     @property
     def alternatives(self) -> tuple[_ExactRequest, ...]:
-        """The ways to satisfy the request, in order of preference. Raises ``WireFault`` if there is none."""
+        """The ways to satisfy the request, in order of preference. Raises ``WireDecodeError`` if there is none."""
         if self.exactly is not None:
             return (self.exactly,)
         if not self.first_available:
-            raise WireFault(f"request {self.name} needs exactly or firstAvailable, as in {API_VERSION}")
+            raise WireDecodeError(f"request {self.name} needs exactly or firstAvailable, as in {API_VERSION}")
         return self.first_available
 
 
@@ -385,7 +385,7 @@ class _DeviceClaim(msgspec.Struct):
 class _ClaimSpec(msgspec.Struct):
     devices: _DeviceClaim | None = None
 
-    def model(self) -> ClaimSpec:
+    def model(self) -> ResourceClaimSpec:
         devices = self.devices or _DeviceClaim()
         requests = devices.requests or ()
         # A request with adminAccess needs a device, but does not take it from other pods. So it is listed separately.
@@ -402,7 +402,7 @@ class _ClaimSpec(msgspec.Struct):
             if any(entry.derived_attributes for entry in request.alternatives):
                 has_derived_attributes = True
 
-        return ClaimSpec(
+        return ResourceClaimSpec(
             requests=tuple(alternatives_per_request),
             constraints=tuple(constraint.model() for constraint in devices.constraints or ()),
             admin_requests=tuple(admin_requests),
@@ -435,7 +435,7 @@ class _ClaimStatus(msgspec.Struct, rename="camel"):
     allocation: _Allocation | None = None
     reserved_for: tuple[_Consumer, ...] | None = None
 
-    def model(self) -> Allocation | None:
+    def model(self) -> DeviceAllocation | None:
         """Return the claim's allocation, or None if it has none. Devices allocated for admin access are left out."""
         if self.allocation is None:
             return None
@@ -445,7 +445,7 @@ class _ClaimStatus(msgspec.Struct, rename="camel"):
             if not result.admin_access:
                 device_id = (result.driver, result.pool, result.device)
                 devices.append((device_id, _parse_capacity_amounts(result.consumed_capacity)))
-        return Allocation(
+        return DeviceAllocation(
             devices=tuple(devices),
             terms=(self.allocation.node_selector or NodeSelector()).model(),
             has_other_consumers=any(consumer.resource != "pods" for consumer in self.reserved_for or ()),
@@ -477,11 +477,11 @@ class _Template(msgspec.Struct):
         return ResourceClaimTemplate(self.metadata.model(keep=frozenset()), self.spec.spec.model())
 
 
-device_class: Final = reader(_DeviceClass, _DeviceClass.model)
-resource_slice: Final = reader(_Slice, _Slice.model)
-resource_claim: Final = reader(_Claim, _Claim.model)
-resource_claim_template: Final = reader(_Template, _Template.model)
-device_taint_rule: Final = reader(_TaintRule, _TaintRule.model)
+device_class: Final = make_decoder(_DeviceClass, _DeviceClass.model)
+resource_slice: Final = make_decoder(_Slice, _Slice.model)
+resource_claim: Final = make_decoder(_Claim, _Claim.model)
+resource_claim_template: Final = make_decoder(_Template, _Template.model)
+device_taint_rule: Final = make_decoder(_TaintRule, _TaintRule.model)
 
 KINDS: Final = (
     ("DeviceClass", "deviceclasses", device_class),

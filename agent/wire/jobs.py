@@ -15,8 +15,8 @@ import msgspec
 
 from agent.model import names
 from agent.model.kubernetes import Job
-from agent.wire.common_fields import Owner, WireMeta
-from agent.wire.decoder_factory import reader
+from agent.wire.common_fields import OwnerReference, WireMeta
+from agent.wire.decoder_factory import make_decoder
 
 _DEFAULT_BACKOFF_LIMIT: Final = 6
 _UNLIMITED_BACKOFF: Final = 2**31 - 1
@@ -101,7 +101,7 @@ def job_model(wire: WireJob) -> Job:
     """Convert a Job to its model."""
     spec = wire.spec or _Spec()
     status = wire.status or _Status()
-    owner = wire.metadata.controller or Owner()
+    owner = wire.metadata.controller or OwnerReference()
     template_hash = ""
     if spec.template is not None and owner.kind in _OWNERS_WITH_ONE_TEMPLATE:
         template_hash = f"{zlib.crc32(spec.template.spec):08x}"
@@ -138,4 +138,4 @@ def _survivable_evictions(spec: _Spec, status: _Status) -> int | None:
     return max(0, limit - failures)
 
 
-job: Callable[[bytes | msgspec.Raw], Job] = reader(WireJob, job_model)
+job: Callable[[bytes | msgspec.Raw], Job] = make_decoder(WireJob, job_model)

@@ -13,7 +13,7 @@ import msgspec
 
 from agent.model.volumes import LonghornReplica
 from agent.wire.common_fields import WireMeta
-from agent.wire.decoder_factory import reader
+from agent.wire.decoder_factory import make_decoder
 
 API_VERSION: Final = "longhorn.io/v1beta2"
 
@@ -47,5 +47,5 @@ class _Replica(msgspec.Struct, gc=False):
         )
 
 
-replica: Final = reader(_Replica, _Replica.model)
+replica: Final = make_decoder(_Replica, _Replica.model)
 """Decodes one Replica's JSON to a ``LonghornReplica``. Raises ``WireFault`` if it is invalid."""

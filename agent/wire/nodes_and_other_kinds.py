@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 
 from agent.model import names
-from agent.model.actions import ClaimDraft
-from agent.model.durations import readable_duration
+from agent.model.actions import NodeClaimDraft
+from agent.model.durations import parse_duration_or_none
 from agent.model.kubernetes import (
     Condition,
     DaemonSet,
@@ -30,15 +30,15 @@ from agent.model.scheduling_constraints import PodCount
 from agent.model.times import parse_time
 from agent.wire.common_fields import (
     LabelSelector,
-    Owner,
+    OwnerReference,
     Quantities,
     WireCondition,
     WireMeta,
     WireRequirement,
     WireTaint,
+    encode_requirements,
+    parse_resource_list,
     quantities,
-    requirements,
-    resources,
     taints,
 )
 from agent.wire.pod_resource_requests import Container
@@ -94,11 +94,11 @@ def node_model(wire: WireNode) -> Node:
         # scheduling ignores them.
         taints=tuple(taint.model() for taint in node_taints if taint.key not in names.SOFT_TAINTS),
         is_idle=any(taint.key == names.IDLE_TAINT for taint in node_taints),
-        is_full=any(taint.key == names.MEMORY_TAINT for taint in node_taints),
+        has_memory_full_taint=any(taint.key == names.MEMORY_FULL_TAINT for taint in node_taints),
         has_move_taint=any(taint.key == names.MOVE_TAINT for taint in node_taints),
         addresses=tuple(entry.address for entry in status.addresses or () if entry.address),
-        capacity=resources(status.capacity),
-        allocatable=resources(status.allocatable),
+        capacity=parse_resource_list(status.capacity),
+        allocatable=parse_resource_list(status.allocatable),
         network_available=any(
             condition.type == "NetworkUnavailable" and condition.status == "False" for condition in node_conditions
         ),
@@ -182,22 +182,22 @@ def claim_model(wire: WireClaim) -> NodeClaim:
     meta = wire.metadata.model()
     pool = meta.labels.get(names.NODEPOOL)
     owners = wire.metadata.owner_references or ()
-    pool_owner = next((owner for owner in owners if owner.kind == "NodePool"), Owner())
+    pool_owner = next((owner for owner in owners if owner.kind == "NodePool"), OwnerReference())
     class_name = spec.node_class_ref.name if spec.node_class_ref is not None else None
     return NodeClaim(
         meta=meta,
         node_class=ClassName(class_name or ""),
         requirements=tuple(requirement.model() for requirement in spec.requirements or ()),
-        requests=resources(spec.resources.requests if spec.resources is not None else None),
+        requests=parse_resource_list(spec.resources.requests if spec.resources is not None else None),
         taints=tuple(taint.model() for taint in spec.taints or ()),
         startup_taints=tuple(taint.model() for taint in spec.startup_taints or ()),
-        expire_after_seconds=readable_duration(spec.expire_after),
-        termination_grace_seconds=readable_duration(spec.termination_grace_period),
+        expire_after_seconds=parse_duration_or_none(spec.expire_after),
+        termination_grace_seconds=parse_duration_or_none(spec.termination_grace_period),
         provider_id=ProviderId(status.provider_id) if status.provider_id else None,
         node_name=NodeName(status.node_name) if status.node_name else None,
         image_id=status.image_id or None,
-        capacity=resources(status.capacity),
-        allocatable=resources(status.allocatable),
+        capacity=parse_resource_list(status.capacity),
+        allocatable=parse_resource_list(status.allocatable),
         conditions=tuple(condition.model() for condition in status.conditions or ()),
         last_pod_event_at=status.last_pod_event_time,
         pool=PoolName(pool) if pool else None,
@@ -207,13 +207,13 @@ def claim_model(wire: WireClaim) -> NodeClaim:
     )
 
 
-def pool_reference(name: str, uid: str, *, blocks_deletion: bool) -> dict[str, object]:
+def nodepool_owner_reference(name: str, uid: str, *, blocks_deletion: bool) -> dict[str, object]:
     """Return the owner reference from a NodeClaim to its NodePool."""
     version = f"{names.KARPENTER_GROUP}/v1"
     return {"apiVersion": version, "kind": "NodePool", "name": name, "uid": uid, "blockOwnerDeletion": blocks_deletion}
 
 
-def claim_manifest(draft: ClaimDraft) -> dict[str, object]:
+def claim_manifest(draft: NodeClaimDraft) -> dict[str, object]:
     """Return the manifest of a new NodeClaim.
 
     The NodePool is set as its owner. A finalizer delays its deletion until its instance is terminated.
@@ -225,10 +225,10 @@ def claim_manifest(draft: ClaimDraft) -> dict[str, object]:
         "finalizers": [names.TERMINATION_FINALIZER],
     }
     if draft.pool_uid:
-        metadata["ownerReferences"] = [pool_reference(draft.pool, draft.pool_uid, blocks_deletion=True)]
+        metadata["ownerReferences"] = [nodepool_owner_reference(draft.pool, draft.pool_uid, blocks_deletion=True)]
     spec: dict[str, object] = {
         "nodeClassRef": {"group": names.AWS_GROUP, "kind": "EC2NodeClass", "name": draft.node_class},
-        "requirements": requirements(draft.requirements),
+        "requirements": encode_requirements(draft.requirements),
         "resources": {"requests": quantities(draft.requests)},
         "expireAfter": "Never" if draft.expire_after_seconds is None else f"{draft.expire_after_seconds}s",
     }
@@ -277,7 +277,7 @@ def daemonset_model(wire: WireDaemonSet) -> DaemonSet:
         namespace=wire.metadata.namespace,
         labels=template_metadata.labels,
         annotations=template_metadata.annotations,
-        owner_references=(Owner(kind="DaemonSet", uid=wire.metadata.uid, controller=True),),
+        owner_references=(OwnerReference(kind="DaemonSet", uid=wire.metadata.uid, controller=True),),
     )
     pod_spec = template.spec or _DaemonPodSpec()
     containers = (pod_spec.init_containers or ()) + (pod_spec.containers or ())
@@ -332,7 +332,7 @@ def namespace_model(wire: WireNamespace) -> Namespace:
     enabled_keys = [key for key, value in (wire.metadata.annotations or {}).items() if value == "true"]
     disposable = [meta.name] if names.DISPOSABLE in enabled_keys else []
     for key in enabled_keys:
-        if key.startswith(names.DISPOSABLE_WORKLOAD):
+        if key.startswith(names.DISPOSABLE_WORKLOAD_PREFIX):
             workload_name = key.partition("/")[2]
             disposable.append(f"{meta.name}/{workload_name}")
     return Namespace(meta, tuple(disposable))

@@ -52,7 +52,7 @@ def safe_termination_suffix(message: str) -> str:
     return f": {_WRONG_ARCHITECTURE}" if _WRONG_ARCHITECTURE in message else ""
 
 
-def waiting_words(reason: str, message: str) -> str:
+def safe_waiting_message(reason: str, message: str) -> str:
     """Return "reason: message" for a waiting container, without any text that may be secret."""
     if reason in _REASONS_WITH_SAFE_MESSAGES:
         without_secrets = _URL_SECRETS.sub("", message[:_MAX_MESSAGE_CHARACTERS])
@@ -69,5 +69,5 @@ def without_container_messages(pod: Pod) -> Pod:
     if not termination_message and not waiting_message:
         return pod
     crash = f"{crash_summary}){safe_termination_suffix(termination_message)}" if termination_message else pod.crash
-    waiting = waiting_words(waiting_reason, waiting_message) if waiting_message else pod.waiting
+    waiting = safe_waiting_message(waiting_reason, waiting_message) if waiting_message else pod.waiting
     return replace(pod, crash=crash, waiting=waiting)

@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from agent.aws import errors
-from agent.aws.capacity_reservations import capacity_reservations
-from agent.aws.create_fleet import FleetAnswer, fleet_request
-from agent.aws.launch_templates import for_capacity_type, launch_template_data, template_content
-from agent.aws.nodeclass_resolution import ResolvedClass, Resolver
+from agent.aws.capacity_reservations import find_capacity_reservations
+from agent.aws.create_fleet import FleetResponse, build_fleet_request
+from agent.aws.launch_templates import launch_template_data, template_content, with_shutdown_behavior
+from agent.aws.nodeclass_resolution import NodeClassResolver, ResolvedClass
 from agent.aws.session import AwsSession
-from agent.daemon.nodeclass_cache import Classes
+from agent.daemon.nodeclass_cache import NodeClassCache
 from agent.join.userdata import RenderOptions
 from agent.manifests import ParsedNodeClass
 from agent.manifests.kinds.ec2nodeclass_selectors import CapacityReservationSelectorTerm
@@ -34,18 +34,18 @@ def reserve(world: World, name: str, count: int = 1, **fields: object) -> None:
 
 def resolve(world: World, *terms: object, previous: ResolvedClass | None = None) -> ResolvedClass:
     spec = class_spec(capacityReservationSelectorTerms=list(terms))
-    return Resolver(world.session).resolve(spec, (), (), previous)
+    return NodeClassResolver(world.session).resolve(spec, (), (), previous)
 
 
 def found(world: World, *terms: object) -> dict[str, int]:
-    return {r.id: r.places for r in resolve(world, *terms).reservations}
+    return {r.id: r.available_count for r in resolve(world, *terms).reservations}
 
 
 def status(resolved: ResolvedClass) -> tuple[str, str]:
     return next((c.status, c.reason) for c in resolved.conditions if c.type == KIND)
 
 
-def into(world: World, name: str, claim: str = "claim-uid", market: str = "") -> FleetAnswer:
+def into(world: World, name: str, claim: str = "claim-uid", market: str = "") -> FleetResponse:
     content = template_content(class_spec(), world.resolved(), ClassName("default"), "#!/bin/sh\n")
     pinned = msgspec.structs.replace(content, reservation=name, market=market or msgspec.UNSET)
     template_id, version = world.templates.ensure(pinned)
@@ -176,7 +176,7 @@ def test_ec2_takes_back_the_instances_of_a_capacity_block_before_its_end_and_lea
 def test_no_allocation_strategy_is_given_for_a_capacity_block(world: World) -> None:
     plain = msgspec.structs.replace(world.request(kind="reserved"), reservation="cr-1")
     block = msgspec.structs.replace(plain, market="capacity-block")
-    asked = [fleet_request(request, "token") for request in (plain, block)]
+    asked = [build_fleet_request(request, "token") for request in (plain, block)]
     assert [a["TargetCapacitySpecification"].get("DefaultTargetCapacityType") for a in asked] == [
         "on-demand",
         "capacity-block",
@@ -236,17 +236,17 @@ def test_templates_of_the_reservations_that_a_class_finds_are_in_use(world: Worl
     spec = class_spec(capacityReservationSelectorTerms=[{"id": "cr-1"}])
     manifests = (ParsedNodeClass(Meta("default", uid="uid"), spec),)
     now = datetime(2026, 11, 25, 9, 0, tzinfo=UTC)
-    classes = Classes(Resolver(world.session), lambda: manifests, RenderOptions(), lambda: now)
+    classes = NodeClassCache(NodeClassResolver(world.session), lambda: manifests, RenderOptions(), lambda: now)
     classes.facts = FACTS
     assert classes.reservations_at() is None
     assert classes.refresh()
     plain, pinned = (classes.blueprint(ClassName("default"), name) for name in ("", "cr-1"))
     assert (plain.reservation, pinned.reservation) == ("", "cr-1")
-    stopping = {for_capacity_type(plain, "on-demand").hash, for_capacity_type(pinned, "reserved").hash}
+    stopping = {with_shutdown_behavior(plain, "on-demand").hash, with_shutdown_behavior(pinned, "reserved").hash}
     assert classes.contents() == {plain.hash, *stopping}
     assert classes.reservations_at() == now
     [model] = classes.models()
-    assert [(r.id, r.places) for r in model.reservations] == [("cr-1", 1)]
+    assert [(r.id, r.available_count) for r in model.reservations] == [("cr-1", 1)]
 
 
 class InPlacementGroup(BaseHTTPRequestHandler):
@@ -286,7 +286,7 @@ def test_a_reservation_within_a_placement_group_is_for_classes_that_select_it(
     monkeypatch.setenv("AWS_ENDPOINT_URL", service.url)
     session = AwsSession(REGION)
     try:
-        found = capacity_reservations(session, [CapacityReservationSelectorTerm(tags={"team": "*"})], group)
+        found = find_capacity_reservations(session, [CapacityReservationSelectorTerm(tags={"team": "*"})], group)
     finally:
         session.close()
         service.close()

@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 
 from agent.aws import errors
 from agent.aws.create_fleet import (
-    FleetAnswer,
     FleetError,
-    after_failed_offerings,
+    FleetResponse,
+    avoid_after_capacity_error,
+    avoid_after_failed_offerings,
+    build_fleet_request,
     client_token,
-    fleet_answer,
-    fleet_request,
-    offerings_to_leave_out,
+    parse_fleet_response,
 )
 from agent.aws.launch_templates import template_content
 from agent.model.ec2 import CapacityType, LaunchRequest
@@ -125,7 +125,7 @@ def test_a_call_that_never_arrived_launches_when_it_is_sent_again(world: World) 
 def test_a_stored_request_is_resent_word_for_word(world: World) -> None:
     request = world.request(world.override("t3.large"), world.override("t3.medium"))
     stored = msgspec.json.decode(msgspec.json.encode(request), type=LaunchRequest)
-    assert fleet_request(stored, "token") == fleet_request(request, "token")
+    assert build_fleet_request(stored, "token") == build_fleet_request(request, "token")
     first = world.ec2.create_fleet(request, world.token())
     assert world.ec2.create_fleet(stored, world.token()).instance == first.instance
 
@@ -193,7 +193,7 @@ def test_a_refusal_leaves_out_what_it_is_about(
     offered = [("t3.medium", ZONE_A), ("m5.large", ZONE_C), ("g4dn.xlarge", ZONE_A)]
     request = world.request(*(world.override(name, zone) for name, zone in offered), kind=kind)
     error = FleetError(code, "", "t3.medium", ZONE_A, world.subnets[ZONE_A])
-    found = offerings_to_leave_out(request, error, NOW)
+    found = avoid_after_capacity_error(request, error, NOW)
     assert {(e.instance_type, e.zone) for e in found} == refused
     assert {(e.capacity_type, e.until, e.code) for e in found} == {(kind, NOW, code)}
 
@@ -201,7 +201,7 @@ def test_a_refusal_leaves_out_what_it_is_about(
 def test_a_full_subnet_is_left_out_for_every_type_and_way_of_paying(world: World) -> None:
     request = world.request(world.override("t3.medium"), world.override("t3.large", ZONE_C))
     error = FleetError("InsufficientFreeAddressesInSubnet", "", "t3.medium", ZONE_A, world.subnets[ZONE_A])
-    (found,) = offerings_to_leave_out(request, error, NOW)
+    (found,) = avoid_after_capacity_error(request, error, NOW)
     assert (found.subnet, found.zone, found.instance_type, found.capacity_type) == (error.subnet_id, ZONE_A, "", "")
 
 
@@ -222,16 +222,16 @@ def test_an_offering_that_ec2_has_not_tried_does_not_count_as_sold_out(
         {"ErrorCode": code, "ErrorMessage": text, "LaunchTemplateAndOverrides": {"Overrides": {"InstanceType": kind}}}
         for kind, code, text in (("t3.medium", cause, ""), ("t3.large", "UnfulfillableCapacity", of_the_other))
     ]
-    answer = fleet_answer(request, {"Errors": said})  # type: ignore[typeddict-item]
+    answer = parse_fleet_response(request, {"Errors": said})  # type: ignore[typeddict-item]
     assert answer.errors[0].code == cause
     assert [one.instance_type for one in answer.errors if one.kind is errors.CapacityUnavailable] == short
 
 
 def test_an_answer_without_instance_or_reason_leaves_out_all_that_was_asked_for(world: World) -> None:
     request = world.request(world.override("t3.medium"), world.override("t3.large", ZONE_C))
-    answer = fleet_answer(request, {})  # type: ignore[typeddict-item]
+    answer = parse_fleet_response(request, {})  # type: ignore[typeddict-item]
     assert isinstance(answer.failure, errors.CapacityUnavailable)
-    assert [(e.instance_type, e.zone) for e in offerings_to_leave_out(request, answer.errors[0], NOW)] == [
+    assert [(e.instance_type, e.zone) for e in avoid_after_capacity_error(request, answer.errors[0], NOW)] == [
         ("t3.large", ZONE_C),
         ("t3.medium", ZONE_A),
     ]
@@ -263,7 +263,7 @@ def test_a_refusal_that_capacity_cannot_mend_decides_the_answer(world: World) ->
     assert "architecture" in str(answer.failure)
 
 
-def refused_types(world: World, *names: str, kind: CapacityType = "on-demand", attempt: int = 1) -> FleetAnswer:
+def refused_types(world: World, *names: str, kind: CapacityType = "on-demand", attempt: int = 1) -> FleetResponse:
     request = world.request(*(world.override(name) for name in names), kind=kind, attempt=attempt)
     return world.ec2.create_fleet(request, world.token(attempt=attempt))
 
@@ -274,7 +274,7 @@ def test_a_type_that_the_free_plan_lacks_is_left_out_everywhere_and_the_next_is_
     assert answer.instance is not None
     assert answer.instance.instance_type == "t3.small"
     [error] = answer.errors
-    [out] = offerings_to_leave_out(
+    [out] = avoid_after_capacity_error(
         world.request(world.override("t3.nano"), world.override("t3.nano", ZONE_C)), error, NOW
     )
     assert (out.instance_type, out.zone, out.capacity_type) == ("t3.nano", "", "")
@@ -290,9 +290,11 @@ def test_a_pool_that_the_free_plan_lacks_is_told_what_to_allow(world: World) -> 
 
 def test_the_same_refusal_of_a_whole_request_is_read_alike() -> None:
     message = "The specified instance type is not eligible for Free Tier. For a list of Free Tier instance types, run …"
-    error = errors.from_code("InvalidParameterCombination", message, "ec2:RunInstances", 400)
+    error = errors.error_from_code("InvalidParameterCombination", message, "ec2:RunInstances", 400)
     assert isinstance(error, errors.CapacityUnavailable)
-    other = errors.from_code("InvalidParameterCombination", "The subnet is in another zone", "ec2:RunInstances", 400)
+    other = errors.error_from_code(
+        "InvalidParameterCombination", "The subnet is in another zone", "ec2:RunInstances", 400
+    )
     assert isinstance(other, errors.Invalid)
 
 
@@ -301,7 +303,7 @@ def test_a_type_that_its_zone_does_not_sell_as_spot_is_left_out_as_spot(world: W
     assert isinstance(answer.failure, errors.CapacityUnavailable)
     [error] = answer.errors
     assert error.code == "InvalidFleetConfiguration"
-    [out] = offerings_to_leave_out(world.request(world.override("t3a.large"), kind="spot"), error, NOW)
+    [out] = avoid_after_capacity_error(world.request(world.override("t3a.large"), kind="spot"), error, NOW)
     assert (out.instance_type, out.zone, out.capacity_type) == ("t3a.large", ZONE_A, "spot")
 
 
@@ -315,7 +317,7 @@ def test_ec2_follows_priorities_where_a_request_has_them(world: World, kind: Cap
 
 
 def test_a_request_that_was_stored_without_priorities_is_sent_without_them(world: World) -> None:
-    body = fleet_request(world.request(world.override("t3.large"), world.override("t3.medium")), "token")
+    body = build_fleet_request(world.request(world.override("t3.large"), world.override("t3.medium")), "token")
     assert body["OnDemandOptions"] == {"AllocationStrategy": "lowest-price"}
     assert not any("Priority" in one for one in body["LaunchTemplateConfigs"][0]["Overrides"])
 
@@ -423,9 +425,9 @@ def test_every_type_of_the_region_is_known_where_it_is_launched(world: World) ->
 def test_a_fleet_names_a_shared_cause_once_and_only_that_is_believed(world: World, code: str) -> None:
     world.server.ask("/_capacity", {"*/*/*": code})
     request = world.request(*(world.override(name) for name in ("t3.medium", "t3.large", "m5.large")))
-    result = world.session.once().create_fleet(**fleet_request(request, world.token("a")))
+    result = world.session.once().create_fleet(**build_fleet_request(request, world.token("a")))
     assert [one["ErrorCode"] for one in result["Errors"]] == [code, "UnfulfillableCapacity", "UnfulfillableCapacity"]
-    assert [one.code for one in fleet_answer(request, result).errors] == [code]
+    assert [one.code for one in parse_fleet_response(request, result).errors] == [code]
 
 
 @pytest.mark.parametrize("code", ["RequestLimitExceeded", "Blocked"])
@@ -433,5 +435,5 @@ def test_a_lasting_cause_that_is_named_once_pauses_all_but_the_cheapest_offering
     world.server.ask("/_capacity", {"*/*/*": code})
     request = world.request(world.override("t3.medium"), world.override("t3.large"))
     answer = world.ec2.create_fleet(request, world.token("a"))
-    [pause] = after_failed_offerings(request, answer.errors, NOW, NOW)
-    assert (pause.instance_type, pause.spared) == ("", ("t3.medium", ZONE_A))
+    [pause] = avoid_after_failed_offerings(request, answer.errors, NOW, NOW)
+    assert (pause.instance_type, pause.exempt_offering) == ("", ("t3.medium", ZONE_A))

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from agent.aws.ebs_and_ipv4_prices import extras
-from agent.aws.launch_templates import Disk, instance_disks, template_content
-from agent.aws.nodeclass_resolution import ResolvedClass, Resolver
+from agent.aws.ebs_and_ipv4_prices import estimate_ebs_and_ipv4_cost
+from agent.aws.launch_templates import BlockDevice, instance_disks, template_content
+from agent.aws.nodeclass_resolution import NodeClassResolver, ResolvedClass
 from agent.cli.fixed_workers.cost_inputs import _class_extras
 from agent.manifests.kinds.ec2nodeclass_disks import root_volume_bytes
 from agent.manifests.kinds.ec2nodeclass_to_model import ParsedNodeClass, node_class
@@ -25,10 +25,10 @@ def disks(images, **spec):
 @pytest.mark.parametrize(
     ("images", "expected"),
     [
-        ([(SDA, 8), (SDA, 10)], (Disk(SDA, 20, encrypted=True),)),
-        ([(XVDA, 8)], (Disk(XVDA, 20, encrypted=True),)),
-        ([(SDA, 8), (SDA, 30)], (Disk(SDA, 30, encrypted=True),)),
-        ([(SDA, 50)], (Disk(SDA, 50, encrypted=True),)),
+        ([(SDA, 8), (SDA, 10)], (BlockDevice(SDA, 20, encrypted=True),)),
+        ([(XVDA, 8)], (BlockDevice(XVDA, 20, encrypted=True),)),
+        ([(SDA, 8), (SDA, 30)], (BlockDevice(SDA, 30, encrypted=True),)),
+        ([(SDA, 50)], (BlockDevice(SDA, 50, encrypted=True),)),
         ([(SDA, 8), (SDA, 0)], ()),
         ([(SDA, 8), (XVDA, 8)], ()),
     ],
@@ -40,12 +40,12 @@ def test_the_root_disk_is_enlarged_in_a_way_that_ec2_accepts_for_every_image(ima
 @pytest.mark.parametrize(("said", "expected"), [({}, True), ({"encrypted": True}, True), ({"encrypted": False}, False)])
 def test_a_classs_own_mapping_keeps_its_size_and_is_encrypted_unless_it_says_false(said, expected):
     mapping = {"deviceName": SDA, "ebs": {"volumeSize": "9Gi", **said}}
-    assert disks([(SDA, 8)], blockDeviceMappings=[mapping]) == (Disk(SDA, 9, encrypted=expected),)
+    assert disks([(SDA, 8)], blockDeviceMappings=[mapping]) == (BlockDevice(SDA, 9, encrypted=expected),)
 
 
 def test_the_root_disk_is_encrypted_although_the_class_maps_only_another_one():
     mapped = disks([(SDA, 8)], blockDeviceMappings=[{"deviceName": XVDB, "ebs": {"volumeSize": "9Gi"}}])
-    assert mapped == (Disk(XVDB, 9, encrypted=True), Disk(SDA, 8, encrypted=True))
+    assert mapped == (BlockDevice(XVDB, 9, encrypted=True), BlockDevice(SDA, 8, encrypted=True))
 
 
 def test_the_other_disks_that_all_images_have_are_encrypted_and_otherwise_stay_as_they_are():
@@ -55,16 +55,21 @@ def test_the_other_disks_that_all_images_have_are_encrypted_and_otherwise_stay_a
 
     mapped = template_content(spec, resolved, ClassName("default"), "").disks
 
-    assert mapped == (Disk(XVDA, 2, encrypted=True), Disk(XVDB, 20, encrypted=True, delete_on_termination=None))
+    assert mapped == (
+        BlockDevice(XVDA, 2, encrypted=True),
+        BlockDevice(XVDB, 20, encrypted=True, delete_on_termination=None),
+    )
 
 
 def test_a_mapping_that_only_names_the_root_device_gets_the_images_size():
-    assert disks([(SDA, 8)], blockDeviceMappings=[{"deviceName": SDA}]) == (Disk(SDA, 8, encrypted=True),)
+    assert disks([(SDA, 8)], blockDeviceMappings=[{"deviceName": SDA}]) == (BlockDevice(SDA, 8, encrypted=True),)
 
 
 def test_a_class_that_says_nothing_of_disks_launches_an_encrypted_one(world: World):
     spec = class_spec()
-    content = template_content(spec, Resolver(world.session).resolve(spec, (), ()), ClassName("default"), "#!/bin/sh")
+    content = template_content(
+        spec, NodeClassResolver(world.session).resolve(spec, (), ()), ClassName("default"), "#!/bin/sh"
+    )
     request = replace(world.request(), template_id=world.templates.ensure(content)[0])
 
     launched = world.ec2.create_fleet(request, "token").instance
@@ -77,7 +82,7 @@ def test_a_class_that_says_nothing_of_disks_launches_an_encrypted_one(world: Wor
 @pytest.mark.parametrize("family", ["Ubuntu", "AL2023", "Flatcar"])
 def test_the_disk_that_is_planned_is_the_one_that_is_launched(world: World, family):
     spec = class_spec(amiFamily=family)
-    resolved = Resolver(world.session).resolve(spec, (), ())
+    resolved = NodeClassResolver(world.session).resolve(spec, (), ())
 
     [disk] = template_content(spec, resolved, ClassName("default"), "").disks
 
@@ -98,7 +103,7 @@ def mapping_of(device, size, **ebs):
 def test_a_mapped_disk_is_enlarged_to_the_images_snapshot_and_keeps_its_other_fields(images, expected_gib):
     mapped = disks(images, blockDeviceMappings=[mapping_of(SDA, "20Gi", volumeType="gp3")])
 
-    assert mapped == (Disk(SDA, expected_gib, "gp3", encrypted=True),)
+    assert mapped == (BlockDevice(SDA, expected_gib, "gp3", encrypted=True),)
 
 
 def test_a_data_disk_is_enlarged_and_planned_with_the_images_size():
@@ -120,7 +125,7 @@ def test_a_disk_from_the_classs_own_snapshot_ignores_the_images_size():
 
 def test_a_class_whose_disk_is_too_small_launches_and_plans_the_images_size(world: World):
     spec = class_spec(blockDeviceMappings=[mapping_of(SDA, "10Gi")])
-    resolved = Resolver(world.session).resolve(spec, (), ())
+    resolved = NodeClassResolver(world.session).resolve(spec, (), ())
     content = template_content(spec, resolved, ClassName("default"), "#!/bin/sh")
     request = replace(world.request(), template_id=world.templates.ensure(content)[0])
 
@@ -143,4 +148,4 @@ def test_the_disk_that_is_priced_is_the_one_that_is_launched(mappings, snapshot_
 
     price = _class_extras("us-east-1", class_spec(blockDeviceMappings=mappings), [image], is_public=False)
 
-    assert price == extras("us-east-1", [{"Size": priced_gib}], 0)
+    assert price == estimate_ebs_and_ipv4_cost("us-east-1", [{"Size": priced_gib}], 0)

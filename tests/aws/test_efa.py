@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from agent.aws import errors
-from agent.aws.catalog_for_manifests import shipped_types
-from agent.aws.create_fleet import FleetAnswer
+from agent.aws.catalog_for_manifests import bundled_types_for_zones
+from agent.aws.create_fleet import FleetResponse
 from agent.aws.launch_templates import TemplateContent, interfaces_with_efa, template_content
 from agent.manifests.kinds.ec2nodeclass_to_model import network_interfaces
 from agent.model import names
@@ -25,15 +25,17 @@ def efa(card: int, device: int = 0) -> dict[str, object]:
 def offered(*listed: dict[str, object]) -> dict[str, int]:
     """Types that the class can have, each with its adapters for EFA."""
     wanted = network_interfaces(class_spec(networkInterfaces=listed))
-    types = shipped_types((), "us-east-1").instance_types(node_class(network_interfaces=wanted, subnets=(), images=()))
-    return {kind.name: kind.capacity.amount(names.EFA) for kind in types}
+    types = bundled_types_for_zones((), "us-east-1").instance_types(
+        node_class(network_interfaces=wanted, subnets=(), images=())
+    )
+    return {kind.name: kind.capacity.amount(names.EFA_RESOURCE) for kind in types}
 
 
 def content(world: World, **spec: object) -> TemplateContent:
     return template_content(class_spec(**spec), world.resolved(), ClassName("default"), "#!/bin/sh\n")
 
 
-def launch(world: World, wanted: TemplateContent, kind: str = "g4dn.8xlarge") -> FleetAnswer:
+def launch(world: World, wanted: TemplateContent, kind: str = "g4dn.8xlarge") -> FleetResponse:
     template_id, version = world.templates.ensure(wanted)
     asked = world.request(world.override(kind))
     asked = msgspec.structs.replace(asked, template_id=template_id, template_version=version)
@@ -68,7 +70,9 @@ def test_ec2_takes_a_template_with_adapters(world: World) -> None:
     answer = launch(world, wanted)
     assert answer.instance is not None, answer.errors
     [listed] = world.server.ask("/_instances", method="GET")
-    assert capacity_of(listed["type"], listed["adapters"]).amount(names.EFA) == 1, "as the sandbox's node reports it"
+    assert capacity_of(listed["type"], listed["adapters"]).amount(names.EFA_RESOURCE) == 1, (
+        "as the sandbox's node reports it"
+    )
 
 
 def test_ec2_refuses_them_on_a_type_without(world: World) -> None:

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from agent.aws import errors
 from agent.aws.ec2 import Ec2
-from agent.aws.errors import AwsError, from_code, kind_of, mapped
+from agent.aws.errors import AwsError, error_from_code, error_type_for, translate_errors
 from agent.aws.session import AwsSession
 from agent.aws.ssm import Ssm
 from tests.loopback import Loopback
@@ -46,12 +46,12 @@ GONE = [
 
 @pytest.mark.parametrize("code", CAPACITY)
 def test_capacity_codes_leave_the_offering_out(code: str) -> None:
-    assert kind_of(code, 500) is errors.CapacityUnavailable
+    assert error_type_for(code, 500) is errors.CapacityUnavailable
 
 
 @pytest.mark.parametrize("code", GONE)
 def test_not_found_codes_mean_gone(code: str) -> None:
-    assert kind_of(code, 400) is errors.Gone
+    assert error_type_for(code, 400) is errors.Gone
 
 
 @pytest.mark.parametrize(
@@ -78,12 +78,12 @@ def test_not_found_codes_mean_gone(code: str) -> None:
     ],
 )
 def test_other_codes_go_by_table_then_ending_then_status(code: str, status: int, kind: type[AwsError]) -> None:
-    assert kind_of(code, status) is kind
+    assert error_type_for(code, status) is kind
 
 
 @given(st.text(), st.text(), st.integers(0, 599))
 def test_any_answer_becomes_one_line_with_its_code_kept(code: str, message: str, status: int) -> None:
-    error = from_code(code, message, "ec2:CreateFleet", status)
+    error = error_from_code(code, message, "ec2:CreateFleet", status)
     assert "\n" not in str(error).replace(code, "")
     assert (error.code, error.operation) == (code, "ec2:CreateFleet")
 
@@ -94,7 +94,7 @@ def test_a_denial_names_the_action_that_is_missing_and_hides_the_encoded_blob() 
         "perform: iam:PassRole on resource: arn:aws:iam::1:role/node because no identity-based policy allows the "
         "iam:PassRole action. Encoded authorization failure message: " + "A" * 900
     )
-    error = from_code("UnauthorizedOperation", message, "ec2:CreateFleet", 403)
+    error = error_from_code("UnauthorizedOperation", message, "ec2:CreateFleet", 403)
     assert isinstance(error, errors.Denied)
     assert str(error) == (
         "ec2:CreateFleet: not allowed: iam:PassRole on arn:aws:iam::1:role/node (UnauthorizedOperation); "
@@ -105,7 +105,7 @@ def test_a_denial_names_the_action_that_is_missing_and_hides_the_encoded_blob() 
 
 def test_protection_against_termination_is_not_taken_for_a_missing_right() -> None:
     message = "The instance 'i-1' may not be terminated. Modify its 'disableApiTermination' instance attribute."
-    error = from_code("OperationNotPermitted", message, "ec2:TerminateInstances", 400)
+    error = error_from_code("OperationNotPermitted", message, "ec2:TerminateInstances", 400)
     assert isinstance(error, errors.Denied)
     assert "may not be terminated" in str(error)
     assert "turn off the instance's termination protection" in str(error)
@@ -122,7 +122,7 @@ def test_protection_against_termination_is_not_taken_for_a_missing_right() -> No
     ],
 )
 def test_a_refusal_that_no_policy_decides_keeps_the_words_of_aws(code: str, message: str) -> None:
-    error = from_code(code, message, "ec2:CreateFleet", 401)
+    error = error_from_code(code, message, "ec2:CreateFleet", 401)
     assert isinstance(error, errors.Denied)
     assert message in str(error)
     assert "in the policy" not in str(error)
@@ -130,7 +130,7 @@ def test_a_refusal_that_no_policy_decides_keeps_the_words_of_aws(code: str, mess
 
 def test_a_denial_that_names_no_action_keeps_the_words_of_aws_beside_ours() -> None:
     message = "The ciphertext refers to a customer master key that does not exist"
-    error = from_code("AccessDeniedException", message, "ssm:GetParameter", 400)
+    error = error_from_code("AccessDeniedException", message, "ssm:GetParameter", 400)
     assert str(error).startswith(f"ssm:GetParameter: not allowed: ssm:GetParameter: {message} (")
 
 
@@ -146,7 +146,7 @@ def test_a_denial_that_names_no_action_keeps_the_words_of_aws_beside_ours() -> N
     ],
 )
 def test_failures_on_the_way_say_what_to_check(raised: Exception, kind: type[AwsError], hint: str) -> None:
-    with pytest.raises(kind) as caught, mapped("ec2:CreateFleet"):
+    with pytest.raises(kind) as caught, translate_errors("ec2:CreateFleet"):
         raise raised
     assert caught.value.__cause__ is raised
     assert hint in str(caught.value)

@@ -4,14 +4,14 @@ import msgspec
 import pytest
 
 from agent.aws import errors
-from agent.aws.bundled_instance_types import ENCLAVES, LABEL, shipped_catalog
-from agent.aws.instance_types import describe_catalog, facts_of
+from agent.aws.bundled_instance_types import ENCLAVES_LABEL, INSTANCE_LABEL_PREFIX, load_bundled_catalog
+from agent.aws.instance_types import describe_catalog, parse_instance_type
 from agent.model.ec2 import InstanceTypeFacts
 from tests.sim.aws.server import ZONE_A, World
 
 
 def test_what_ec2_describes_is_what_ships(world: World) -> None:
-    shipped = {f.name: f for f in shipped_catalog().types}
+    shipped = {f.name: f for f in load_bundled_catalog().types}
     described = describe_catalog(world.session)
     assert len(described.types) > 50
     for facts in described.types:
@@ -50,10 +50,10 @@ def test_a_missing_page_is_an_error_and_no_smaller_catalogue(world: World) -> No
 
 
 def test_labels_are_karpenters() -> None:
-    facts = next(f for f in shipped_catalog().types if f.name == "t3.medium")
+    facts = next(f for f in load_bundled_catalog().types if f.name == "t3.medium")
     assert (facts.vcpus, facts.memory_mib, facts.architectures) == (2, 4096, ("amd64",))
     assert (facts.max_interfaces, facts.ipv4_per_interface) == (3, 6)
-    assert {k.removeprefix(LABEL): v for k, v in facts.labels.items()} == {
+    assert {k.removeprefix(INSTANCE_LABEL_PREFIX): v for k, v in facts.labels.items()} == {
         "category": "t",
         "family": "t3",
         "generation": "3",
@@ -77,11 +77,11 @@ def test_enclaves_and_nested_virtualization_of_every_shipped_type_are_as_ec2_des
     from moto.ec2.models.instance_types import INSTANCE_TYPES  # noqa: PLC0415 - after the server has set it up
 
     def abilities(facts: InstanceTypeFacts | None) -> tuple[str, bool] | None:
-        return facts and (facts.labels[ENCLAVES], facts.nested_virtualization)
+        return facts and (facts.labels[ENCLAVES_LABEL], facts.nested_virtualization)
 
-    known = [facts for facts in shipped_catalog().types if facts.name in INSTANCE_TYPES]
+    known = [facts for facts in load_bundled_catalog().types if facts.name in INSTANCE_TYPES]
     assert len(known) > 1300
-    assert [f.name for f in known if abilities(f) != abilities(facts_of(INSTANCE_TYPES[f.name]))] == []
+    assert [f.name for f in known if abilities(f) != abilities(parse_instance_type(INSTANCE_TYPES[f.name]))] == []
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_enclaves_and_nested_virtualization_of_every_shipped_type_are_as_ec2_des
     ],
 )
 def test_devices_are_those_of_the_makers_plugins(name: str, devices: dict[str, int]) -> None:
-    assert dict(next(f for f in shipped_catalog().types if f.name == name).extended) == devices
+    assert dict(next(f for f in load_bundled_catalog().types if f.name == name).extended) == devices
 
 
 @pytest.mark.parametrize(
@@ -108,11 +108,14 @@ def test_category_and_generation_are_read_from_the_name(name: str, category: str
         "VCpuInfo": {"DefaultVCpus": 2},
         "MemoryInfo": {"SizeInMiB": 1024},
     }
-    facts = facts_of(msgspec.convert(info, dict))  # type: ignore[arg-type]
+    facts = parse_instance_type(msgspec.convert(info, dict))  # type: ignore[arg-type]
     assert facts is not None
     labels = facts.labels
-    assert (labels[f"{LABEL}category"], labels[f"{LABEL}generation"]) == (category, generation)
-    assert labels[f"{LABEL}capability-flex"] == ("true" if "flex" in name else "false")
+    assert (labels[f"{INSTANCE_LABEL_PREFIX}category"], labels[f"{INSTANCE_LABEL_PREFIX}generation"]) == (
+        category,
+        generation,
+    )
+    assert labels[f"{INSTANCE_LABEL_PREFIX}capability-flex"] == ("true" if "flex" in name else "false")
 
 
 @pytest.mark.parametrize(
@@ -125,11 +128,11 @@ def test_category_and_generation_are_read_from_the_name(name: str, category: str
     ],
 )
 def test_a_type_that_is_new_or_incomplete_is_left_out_without_harm(info: dict[str, object]) -> None:
-    assert facts_of(info) is None  # type: ignore[arg-type]
+    assert parse_instance_type(info) is None  # type: ignore[arg-type]
 
 
 def test_the_shipped_table_is_whole() -> None:
-    shipped = shipped_catalog()
+    shipped = load_bundled_catalog()
     assert len(shipped.types) > 1300
     assert (shipped.region, shipped.date) == ("us-east-1", "2026-07")
     assert all(p > 0 for p in shipped.prices_nano_usd.values())
@@ -141,7 +144,7 @@ def test_the_shipped_table_is_whole() -> None:
     [("t3.medium", 27), ("m5d.4xlarge", 25), ("c4.large", 40), ("m7i.48xlarge", 128), ("inf2.48xlarge", 27)],
 )
 def test_a_type_attaches_as_many_volumes_as_ec2_says_beside_one_network_interface(name: str, volumes: int) -> None:
-    assert next(f for f in shipped_catalog().types if f.name == name).ebs_attachments == volumes
+    assert next(f for f in load_bundled_catalog().types if f.name == name).ebs_attachments == volumes
 
 
 def test_of_a_type_without_a_figure_few_volumes_are_assumed() -> None:
@@ -151,6 +154,6 @@ def test_of_a_type_without_a_figure_few_volumes_are_assumed() -> None:
         "VCpuInfo": {"DefaultVCpus": 2},
         "MemoryInfo": {"SizeInMiB": 1024},
     }
-    facts = facts_of(info)  # type: ignore[arg-type]
+    facts = parse_instance_type(info)  # type: ignore[arg-type]
     assert facts is not None
     assert facts.ebs_attachments == 20

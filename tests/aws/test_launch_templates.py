@@ -11,7 +11,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.aws import errors
-from agent.aws.launch_templates import TemplateContent, Templates, launch_template_data, template_content, template_name
+from agent.aws.launch_templates import (
+    LaunchTemplates,
+    TemplateContent,
+    launch_template_data,
+    template_content,
+    template_name,
+)
 from agent.aws.nodeclass_resolution import ResolvedClass
 from agent.model import names
 from agent.model.ec2 import Image
@@ -21,7 +27,7 @@ from tests.sim.aws.server import CLUSTER, CLUSTER_UID, UBUNTU, World, class_spec
 
 def test_the_same_content_is_made_once_and_found_by_another_process(world: World) -> None:
     first = world.template()
-    assert Templates(world.session, CLUSTER, CLUSTER_UID).ensure(content(world)) == first
+    assert LaunchTemplates(world.session, CLUSTER, CLUSTER_UID).ensure(content(world)) == first
     assert len(world.server.calls("CreateLaunchTemplate")) == 1
     assert world.template("#!/bin/sh\nother\n") != first
 
@@ -112,7 +118,7 @@ def test_a_name_that_another_uses_is_not_taken_over(world: World) -> None:
 
 def test_only_this_clusters_templates_are_listed_page_by_page(world: World) -> None:
     mine = {world.template(f"#!/bin/sh\n{n}\n")[0] for n in range(5)}
-    Templates(world.session, CLUSTER, "another-uid").ensure(content(world))
+    LaunchTemplates(world.session, CLUSTER, "another-uid").ensure(content(world))
     world.server.ask("/_pages", {"limit": 2})
     listed = world.templates.listed()
     assert {t.id for t in listed} == mine

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.aws.nodeclass_resolution import ResolvedClass, Resolver
+from agent.aws.nodeclass_resolution import NodeClassResolver, ResolvedClass
 from agent.manifests.userdata_checks.ami_families import AMI_FAMILIES
 from agent.model.ec2 import Image
 from tests.sim.aws.server import UBUNTU, UBUNTU_ARM, ZONE_A, ZONE_C, World, class_spec
@@ -16,7 +16,7 @@ NOBLE_NAME = "ubuntu/images/hvm-ssd-gp3/ubuntu-noble-24.04-amd64-server-20260901
 def resolve(
     world: World, pinned: tuple[Image, ...] = (), faults: tuple[str, ...] = (), **spec: object
 ) -> ResolvedClass:
-    return Resolver(world.session).resolve(class_spec(**spec), pinned, faults)
+    return NodeClassResolver(world.session).resolve(class_spec(**spec), pinned, faults)
 
 
 def condition(resolved: ResolvedClass, kind: str) -> tuple[str, str, str]:
@@ -92,7 +92,7 @@ def test_small_pages_are_all_read(world: World) -> None:
 def test_what_is_missing_is_said_in_its_condition_and_in_ready(
     world: World, spec: dict[str, object], kind: str, reason: str
 ) -> None:
-    resolved = Resolver(world.session).resolve(class_spec(**spec), (), ())
+    resolved = NodeClassResolver(world.session).resolve(class_spec(**spec), (), ())
     status, said, message = condition(resolved, kind)
     assert (status, said) == ("False", reason)
     assert message
@@ -127,7 +127,7 @@ def test_faults_of_the_manifest_make_it_invalid(world: World) -> None:
         "InvalidSpec",
         "spec.tags: wrong",
     )
-    unreadable = Resolver(world.session).resolve(None, (), ("spec: missing",))
+    unreadable = NodeClassResolver(world.session).resolve(None, (), ("spec: missing",))
     assert [(c.type, c.status) for c in unreadable.conditions] == [("ValidationSucceeded", "False"), ("Ready", "False")]
 
 
@@ -196,7 +196,7 @@ def test_pins_outlive_an_aws_that_does_not_answer(world: World) -> None:
 
 
 def test_parts_stand_while_aws_is_out_of_reach_but_not_when_it_says_no(world: World) -> None:
-    resolver, spec = Resolver(world.session), class_spec()
+    resolver, spec = NodeClassResolver(world.session), class_spec()
     before = resolver.resolve(spec, (), ())
     actions = ("DescribeSubnets", "DescribeSecurityGroups", "DescribeImages", "GetInstanceProfile")
     for action in actions:
@@ -211,7 +211,7 @@ def test_parts_stand_while_aws_is_out_of_reach_but_not_when_it_says_no(world: Wo
 def test_without_a_way_to_iam_a_named_instance_profile_is_enough_and_a_role_is_explained(world: World) -> None:
     for action in ("GetInstanceProfile", "ListInstanceProfilesForRole"):
         world.server.fault(action, moment="cut", times=-1)
-    resolver = Resolver(world.session)
+    resolver = NodeClassResolver(world.session)
     first = resolver.resolve(class_spec(), (), ())
     assert (first.ready, first.instance_profile) == (True, "karpenter-node-profile")
     asked = len(world.server.calls("GetInstanceProfile"))
@@ -242,7 +242,9 @@ def test_a_deregistered_image_is_not_found(world: World) -> None:
 
 @pytest.mark.parametrize("family", [family.name for family in AMI_FAMILIES if family.published is not None])
 def test_the_default_image_of_every_family_is_found_for_both_architectures(world: World, family: str) -> None:
-    resolved = Resolver(world.session, "1.34").resolve(class_spec(amiFamily=family, amiSelectorTerms=[]), (), ())
+    resolved = NodeClassResolver(world.session, "1.34").resolve(
+        class_spec(amiFamily=family, amiSelectorTerms=[]), (), ()
+    )
 
     assert sorted(image.architecture for image in resolved.images) == ["amd64", "arm64"]
 
@@ -255,7 +257,7 @@ def test_a_missing_image_of_bottlerocket_is_explained_by_the_clusters_version(
 ) -> None:
     spec = class_spec(amiFamily="Bottlerocket", amiSelectorTerms=[])
 
-    ready = Resolver(world.session, kubernetes).resolve(spec, (), ()).conditions[-1]
+    ready = NodeClassResolver(world.session, kubernetes).resolve(spec, (), ()).conditions[-1]
 
     assert (ready.status, words in ready.message) == (status, True)
 

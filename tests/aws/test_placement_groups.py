@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from agent.aws import errors
-from agent.aws.create_fleet import FleetAnswer, offerings_to_leave_out
+from agent.aws.create_fleet import FleetResponse, avoid_after_capacity_error
 from agent.aws.launch_templates import template_content
-from agent.aws.nodeclass_resolution import ResolvedClass, Resolver
+from agent.aws.nodeclass_resolution import NodeClassResolver, ResolvedClass
 from agent.model.ec2 import LaunchRequest, PlacementGroup
 from agent.model.names import ClassName
 from tests.sim.aws.server import ZONE_A, ZONE_C, World, class_spec
@@ -25,7 +25,7 @@ def made(world: World) -> None:
 
 
 def resolve(world: World, **selector: str) -> ResolvedClass:
-    return Resolver(world.session).resolve(class_spec(placementGroupSelector=selector or None), (), ())
+    return NodeClassResolver(world.session).resolve(class_spec(placementGroupSelector=selector or None), (), ())
 
 
 def group(world: World, name: str) -> PlacementGroup:
@@ -50,11 +50,11 @@ def request(world: World, name: str, *zones: str, kind: str = "m5.large", partit
     return msgspec.structs.replace(asked, template_id=template_id, template_version=version, placement_group=into.id)
 
 
-def launch(world: World, asked: LaunchRequest, number: int = 0) -> FleetAnswer:
+def launch(world: World, asked: LaunchRequest, number: int = 0) -> FleetResponse:
     return world.ec2.create_fleet(asked, world.token(str(number)))
 
 
-def placement(world: World, answer: FleetAnswer) -> dict[str, object]:
+def placement(world: World, answer: FleetResponse) -> dict[str, object]:
     assert answer.instance is not None
     shown = world.session.client("ec2").describe_instances(InstanceIds=[answer.instance.id])
     return dict(shown["Reservations"][0]["Instances"][0]["Placement"])
@@ -95,7 +95,7 @@ def test_a_full_spread_group_is_full_for_every_type_in_the_zone_and_for_nobody_e
         assert launch(world, asked, number).instance is not None
     answer = launch(world, asked, 7)
     assert isinstance(answer.failure, errors.CapacityUnavailable)
-    [refused] = offerings_to_leave_out(asked, answer.errors[0], NOW)
+    [refused] = avoid_after_capacity_error(asked, answer.errors[0], NOW)
     assert (refused.capacity_type, refused.instance_type, refused.zone) == ("", "", ZONE_A)
     assert refused.placement_group == group(world, "apart").id
     assert launch(world, request(world, "apart", ZONE_A, ZONE_C), 8).instance is not None
@@ -106,14 +106,14 @@ def test_a_cluster_group_has_one_zone(world: World) -> None:
     asked = request(world, "near", ZONE_C)
     answer = launch(world, asked, 1)
     assert isinstance(answer.failure, errors.CapacityUnavailable)
-    [refused] = offerings_to_leave_out(asked, answer.errors[0], NOW + timedelta(minutes=3))
+    [refused] = avoid_after_capacity_error(asked, answer.errors[0], NOW + timedelta(minutes=3))
     assert (refused.zone, refused.placement_group) == (ZONE_C, group(world, "near").id)
 
 
 def test_what_is_short_within_a_group_is_left_out_there_alone(world: World) -> None:
     world.server.ask("/_capacity", {f"m5.large/{ZONE_A}/on-demand": 0})
     asked = request(world, "near", ZONE_A)
-    [refused] = offerings_to_leave_out(asked, launch(world, asked).errors[0], NOW)
+    [refused] = avoid_after_capacity_error(asked, launch(world, asked).errors[0], NOW)
     assert (refused.instance_type, refused.placement_group) == ("m5.large", group(world, "near").id)
 
 

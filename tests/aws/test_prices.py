@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.aws import errors
-from agent.aws.bundled_instance_types import price_table
-from agent.aws.prices import Prices, nano_dollars
+from agent.aws.bundled_instance_types import bundled_price_table
+from agent.aws.prices import RegionPrices, parse_nano_dollars
 from agent.aws.session import AwsSession, pricing_region
 from agent.model.names import InstanceTypeName, Zone
 from tests.loopback import Loopback
@@ -25,22 +25,22 @@ NOW = datetime(2026, 11, 25, 9, 0, tzinfo=UTC)
     "text", ["", "0", "0.0000000000", "-1", "NaN", "Infinity", "-Infinity", "free", "1e30", "1e-30"]
 )
 def test_what_is_no_believable_price_is_refused(text: str) -> None:
-    assert nano_dollars(text) is None
+    assert parse_nano_dollars(text) is None
 
 
 @given(st.integers(1, 10**13))
 def test_a_price_survives_its_text_exactly(nano: int) -> None:
-    assert nano_dollars(f"{nano // 10**9}.{nano % 10**9:09d}") == nano
+    assert parse_nano_dollars(f"{nano // 10**9}.{nano % 10**9:09d}") == nano
 
 
 @given(st.text())
 def test_any_text_is_read_or_refused(text: str) -> None:
-    price = nano_dollars(text)
+    price = parse_nano_dollars(text)
     assert price is None or (price > 0 and math.isfinite(price))
 
 
 def test_a_region_without_shipped_prices_borrows_them_and_says_so() -> None:
-    home, borrowed = price_table("us-east-1"), price_table(REGION)
+    home, borrowed = bundled_price_table("us-east-1"), bundled_price_table(REGION)
     assert home.exact
     assert not borrowed.exact
     assert "us-east-1 stand in for ap-northeast-2" in borrowed.source
@@ -49,7 +49,7 @@ def test_a_region_without_shipped_prices_borrows_them_and_says_so() -> None:
 
 
 def test_on_demand_prices_of_the_region_replace_the_borrowed_ones(world: World) -> None:
-    prices = Prices(world.session, lambda: NOW)
+    prices = RegionPrices(world.session, lambda: NOW)
     table = prices.refresh_on_demand()
     assert (table.exact, table.date, table.on_demand_at) == (True, "2026-11-25", NOW)
     assert table.on_demand[MEDIUM] == 52_000_000
@@ -58,7 +58,7 @@ def test_on_demand_prices_of_the_region_replace_the_borrowed_ones(world: World) 
 
 
 def test_spot_costs_on_demand_until_the_first_answer_and_then_what_its_zone_costs(world: World) -> None:
-    prices = Prices(world.session, lambda: NOW)
+    prices = RegionPrices(world.session, lambda: NOW)
     before = prices.table()
     assert before.price(MEDIUM, Zone(ZONE_A), "spot") == before.on_demand[MEDIUM]
     table = prices.refresh_spot()
@@ -71,7 +71,7 @@ def test_spot_costs_on_demand_until_the_first_answer_and_then_what_its_zone_cost
 
 
 def test_what_was_learnt_is_kept_when_the_next_answer_fails(world: World) -> None:
-    prices = Prices(world.session, lambda: NOW)
+    prices = RegionPrices(world.session, lambda: NOW)
     learnt = (prices.refresh_on_demand(), prices.refresh_spot())[1]
     world.server.fault("GetProducts", code="AccessDeniedException", status=400, times=-1)
     world.server.fault("DescribeSpotPriceHistory", code="InternalError", status=500, times=-1)
@@ -83,7 +83,7 @@ def test_what_was_learnt_is_kept_when_the_next_answer_fails(world: World) -> Non
 
 
 def test_answers_without_a_usable_price_change_nothing(world: World) -> None:
-    prices = Prices(world.session)
+    prices = RegionPrices(world.session)
     before = prices.table()
     world.server.ask("/_prices", {"on_demand": {"*": "0.0000000000"}, "spot": {"*": "NaN"}})
     with pytest.raises(errors.Retryable, match="last known prices are still used"):
@@ -94,7 +94,7 @@ def test_answers_without_a_usable_price_change_nothing(world: World) -> None:
 
 
 def test_one_bad_price_leaves_the_last_known_one(world: World) -> None:
-    prices = Prices(world.session)
+    prices = RegionPrices(world.session)
     good = prices.refresh_on_demand().on_demand[MEDIUM]
     world.server.ask("/_prices", {"on_demand": {"t3.medium": "0.0000000000", "t3.large": "0.5"}})
     table = prices.refresh_on_demand()
@@ -123,7 +123,7 @@ def test_the_price_list_of_china_is_in_yuan(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setenv("AWS_ENDPOINT_URL", service.url)
     session = AwsSession("cn-north-1")
     try:
-        table = Prices(session, lambda: NOW).refresh_on_demand()
+        table = RegionPrices(session, lambda: NOW).refresh_on_demand()
     finally:
         session.close()
         service.close()
@@ -149,7 +149,7 @@ def test_the_pricing_api_is_asked_where_it_exists(region: str, endpoint: str) ->
 
 
 def test_govcloud_keeps_the_shipped_prices_and_is_told_why(world: World) -> None:
-    prices = Prices(AwsSession("us-gov-west-1"))
+    prices = RegionPrices(AwsSession("us-gov-west-1"))
     with pytest.raises(errors.Invalid, match="GovCloud has no Pricing API"):
         prices.refresh_on_demand()
     assert prices.table().on_demand
@@ -157,7 +157,7 @@ def test_govcloud_keeps_the_shipped_prices_and_is_told_why(world: World) -> None
 
 
 def test_dedicated_prices_are_estimated_until_aws_tells_them(world: World) -> None:
-    prices, large = Prices(world.session), InstanceTypeName("m5.large")
+    prices, large = RegionPrices(world.session), InstanceTypeName("m5.large")
     assert prices.table().market({}).dedicated[large] == 105_600_000
     told = prices.refresh_on_demand().market({})
     assert (told.on_demand[large], told.dedicated[large]) == (120_000_000, 127_200_000)

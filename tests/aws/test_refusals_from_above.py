@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from botocore.exceptions import ClientError
 
-from agent.aws.errors import Denied, from_code, mapped
+from agent.aws.errors import Denied, error_from_code, translate_errors
 from agent.aws.session import AwsSession
 from tests.sim.aws.server import REGION, World
 from tests.sim.conftest import server, session, world
@@ -28,7 +28,7 @@ def test_the_cause_at_the_end_of_a_long_message_is_read() -> None:
         f"You are not authorized to perform this operation. User: {user} is not authorized to perform: "
         f"ec2:RunInstances on resource: {resource} with an explicit deny in a service control policy."
     )
-    said = str(from_code("UnauthorizedOperation", message, "ec2:CreateFleet"))
+    said = str(error_from_code("UnauthorizedOperation", message, "ec2:CreateFleet"))
     assert f"on {resource} (an explicit deny in a service control policy)" in said
     assert "daemon's role" not in said
 
@@ -54,7 +54,7 @@ def test_a_role_that_has_the_right_is_not_told_to_get_it(
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "daemon")
     as_daemon = AwsSession(REGION)
 
-    with pytest.raises(Denied) as refused, mapped("ec2:DescribeSubnets"):
+    with pytest.raises(Denied) as refused, translate_errors("ec2:DescribeSubnets"):
         as_daemon.client("ec2").describe_subnets()
 
     as_daemon.close()

@@ -9,14 +9,14 @@ from http.server import BaseHTTPRequestHandler
 import pytest
 
 from agent.aws.session import AwsSession
-from agent.daemon.price_poller import FIRST_PRICES_WITHIN, Market
+from agent.daemon.price_poller import FIRST_PRICES_TIMEOUT, PricingProvider
 from tests.loopback import Loopback
 from tests.sim.aws.server import World
 
 
 def test_prices_that_were_denied_are_asked_for_again_within_two_minutes(world: World) -> None:
     now = datetime.now(UTC)
-    market = Market(world.session, lambda: now)
+    market = PricingProvider(world.session, lambda: now)
     world.server.fault("GetProducts", code="AccessDeniedException", status=400, times=-1)
     market.refresh()
     [trouble] = (one for one in market.troubles() if "on-demand prices cannot be read" in one.message)
@@ -58,11 +58,11 @@ def test_prices_that_do_not_come_or_make_no_sense_stop_no_purchase(
     with closing(Loopback(Proxy)) as proxy, ThreadPoolExecutor(1) as pool:
         monkeypatch.setenv("AWS_ENDPOINT_URL_PRICING", proxy.url)
         with closing(AwsSession(world.session.region)) as session:
-            market = Market(session, lambda: now)
+            market = PricingProvider(session, lambda: now)
             refreshed = pool.submit(market.refresh)
             assert Proxy.asked.wait(30)
             assert not market.ready(), "the first nodes are chosen by AWS's prices, if these come soon"
-            now += FIRST_PRICES_WITHIN
+            now += FIRST_PRICES_TIMEOUT
             assert market.ready()
             Proxy.answers.set()
             refreshed.result()

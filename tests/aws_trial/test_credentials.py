@@ -9,7 +9,7 @@ import pytest
 import urllib3
 
 from agent.aws_trial.credentials import lending_credentials
-from agent.aws_trial.state_file import Trial, save_trial
+from agent.aws_trial.state_file import TrialState, save_trial
 from agent.sim.aws.interruption_notices import ACCOUNT
 from tests.aws_trial.profiles import write_profiles
 from tests.sim.aws.server import REGION
@@ -78,7 +78,7 @@ def test_exported_keys_must_outlast_the_trial(run, minutes, sentence):
 
 
 def test_a_removal_with_expired_keys_names_the_cause_and_the_command(run, tmp_path):
-    save_trial(tmp_path, Trial("trial-0123456789ab", ACCOUNT, REGION, "", "", "", "", datetime.now(UTC)))
+    save_trial(tmp_path, TrialState("trial-0123456789ab", ACCOUNT, REGION, "", "", "", "", datetime.now(UTC)))
 
     output = run("remove", str(tmp_path), **exported_keys(-1))
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from agent.aws_trial.ec2_console_reader import Consoles
+from agent.aws_trial.ec2_console_reader import ConsoleReader
 from agent.aws_trial.errors import TrialError
-from agent.aws_trial.progress_report import Report, redact
-from agent.aws_trial.step_results import Result, encode_result
+from agent.aws_trial.progress_report import TrialReport, redact
+from agent.aws_trial.step_results import StepResult, encode_result
 from agent.model import names
 from tests.sim.aws.server import CLUSTER
 
@@ -26,8 +26,8 @@ def test_secrets_are_left_out_and_ids_stay(text, kept):
 
 
 def test_a_result_counts_once_when_its_line_is_whole(world, tmp_path):
-    instance, report = world.launch(**{names.TAG_ROLE: "control-plane"}), Report(tmp_path)
-    consoles, result = Consoles(world.session, CLUSTER, report), Result("try", "ok", 3, "it works")
+    instance, report = world.launch(**{names.TAG_ROLE: "control-plane"}), TrialReport(tmp_path)
+    consoles, result = ConsoleReader(world.session, CLUSTER, report), StepResult("try", "ok", 3, "it works")
     line = f"[  81.5] cloud-init[912]: joinery: {encode_result(result)}\r\n"
     damaged = f"{line[:60]}[  81.6] cni0: port 1 entered forwarding state\r\n{line[60:]}"
 
@@ -41,7 +41,7 @@ def test_a_result_counts_once_when_its_line_is_whole(world, tmp_path):
 def test_a_control_plane_that_has_shut_down_ends_the_wait(world, tmp_path):
     world.server.ask("/_delays", {"pending": 0})
     instance = world.launch(**{names.TAG_ROLE: "control-plane"})
-    consoles = Consoles(world.session, CLUSTER, Report(tmp_path))
+    consoles = ConsoleReader(world.session, CLUSTER, TrialReport(tmp_path))
     consoles.read()
     world.server.ask("/_instances", {"do": "stop", "id": instance})
 
@@ -52,7 +52,7 @@ def test_a_control_plane_that_has_shut_down_ends_the_wait(world, tmp_path):
 def test_a_machine_that_one_list_lacks_does_not_end_the_wait(world, tmp_path):
     world.server.ask("/_delays", {"pending": 0})
     instance = world.launch(**{names.TAG_ROLE: "base"})
-    consoles = Consoles(world.session, CLUSTER, Report(tmp_path))
+    consoles = ConsoleReader(world.session, CLUSTER, TrialReport(tmp_path))
     consoles.read()
     for cluster in ("hidden", CLUSTER):
         tags = [{"Key": names.TAG_CLUSTER, "Value": cluster}]
@@ -67,7 +67,7 @@ def test_a_refused_console_hides_no_other_and_is_read_next_time(world, tmp_path)
         instance = world.launch(role, **{names.TAG_ROLE: role})
         world.server.ask("/_instances", {"do": "console", "id": instance, "text": "joinery: phase=begin\n"})
     world.server.fault("GetConsoleOutput", code="IncorrectInstanceState", times=2)
-    consoles = Consoles(world.session, CLUSTER, Report(tmp_path))
+    consoles = ConsoleReader(world.session, CLUSTER, TrialReport(tmp_path))
 
     for expected in (1, 2):
         consoles.read()

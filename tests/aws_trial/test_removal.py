@@ -9,24 +9,24 @@ from msgspec.structs import replace
 from agent.aws.baked_images import BakedImages
 from agent.aws_trial.__main__ import main
 from agent.aws_trial.errors import TrialError
-from agent.aws_trial.progress_report import Report
-from agent.aws_trial.removal import Removal
-from agent.aws_trial.state_file import Trial, load_trial, save_trial
+from agent.aws_trial.progress_report import TrialReport
+from agent.aws_trial.removal import TrialTeardown
+from agent.aws_trial.state_file import TrialState, load_trial, save_trial
 from agent.aws_trial.terraform import Terraform
 from agent.model import names
 from agent.sim.aws.interruption_notices import ACCOUNT
 from agent.sim.aws.subprocess_client import AdminClient
 from tests.sim.aws.server import CLUSTER, REGION, ZONE_A
 
-TRIAL = Trial(
+TRIAL = TrialState(
     "trial-0123456789ab", ACCOUNT, REGION, ZONE_A, "t3.medium", "1.35.3", "", datetime(2027, 1, 1, tzinfo=UTC)
 )
 OF_THE_TRIAL = {names.TAG_CLUSTER: TRIAL.name}
 
 
 def remove(world, folder, trial=TRIAL):
-    report = Report(folder)
-    return Removal(world.session, trial, Terraform(folder, report), report).run(pauses_seconds=())
+    report = TrialReport(folder)
+    return TrialTeardown(world.session, trial, Terraform(folder, report), report).run(pauses_seconds=())
 
 
 def tagged(kind):
@@ -96,8 +96,8 @@ def test_an_abandoned_clusters_baked_images_are_deleted_if_the_user_confirms(wor
 def with_kept_disk(world, **tags):
     """Launch an instance whose disk outlives it, and return that disk's ID."""
     machine = world.ec2.machine(world.launch(**tags))
-    world.ec2.set_delete_on_termination(machine.id, machine.ending_volumes, is_deleted=False)
-    return machine.ending_volumes[0]
+    world.ec2.set_delete_on_termination(machine.id, machine.delete_on_termination_volumes, is_deleted=False)
+    return machine.delete_on_termination_volumes[0]
 
 
 def test_a_disk_that_outlives_a_node_of_the_trial_is_removed(world, tmp_path):

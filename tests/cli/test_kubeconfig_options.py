@@ -14,7 +14,7 @@ from agent.cli.kubeconfig_options import echo
 from agent.cli.options import settings_option
 from agent.kube.kubeconfigs import connection
 from agent.kube.kubeconfigs.context import PathWithContext
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 from tests.kube.install_server import InstallServer
 
 
@@ -126,10 +126,10 @@ def test_variables_that_may_have_held_for_one_command_are_carried_on(tmp_path):
 
     assert advised(COMMANDS, HOME=str(tmp_path), KUBECONFIG=str(tmp_path / "other")) == COMMANDS
     assert advised(COMMANDS, HOME=str(tmp_path), KUBECONFIG=live, AWS_PROFILE="my team").splitlines() == [
-        f"KUBECONFIG={shell(live)} kubectl get nodes",
-        f"AWS_PROFILE='my team' KUBECONFIG={shell(live)} joinery replace a",
+        f"KUBECONFIG={shell_quote(live)} kubectl get nodes",
+        f"AWS_PROFILE='my team' KUBECONFIG={shell_quote(live)} joinery replace a",
         "AWS_PROFILE='my team' aws ec2 describe-instances",
-        f"AWS_PROFILE='my team' KUBECONFIG={shell(live)} sh first.sh",
+        f"AWS_PROFILE='my team' KUBECONFIG={shell_quote(live)} sh first.sh",
     ]
 
 
@@ -140,8 +140,8 @@ def test_the_settings_of_another_cluster_are_carried_on(tmp_path):
     assert advised(COMMANDS, "--settings", str(settings), KUBECONFIG=live) == COMMANDS
     printed = advised(COMMANDS, "--settings", str(settings), KUBECONFIG=write_cluster(tmp_path, "other"))
     assert printed.splitlines()[:2] == [
-        shell("kubectl", "--kubeconfig", live, "get", "nodes"),
-        shell("joinery", "replace", "--settings", str(settings), "--kubeconfig", live, "a"),
+        shell_quote("kubectl", "--kubeconfig", live, "get", "nodes"),
+        shell_quote("joinery", "replace", "--settings", str(settings), "--kubeconfig", live, "a"),
     ]
 
 
@@ -174,4 +174,4 @@ def test_printed_commands_name_a_kubeconfig_if_the_default_one_leads_elsewhere(t
 
     printed = advised("kubectl delete node a", "--kubeconfig", live, KUBECONFIG=str(tmp_path / default))
 
-    assert printed == f"kubectl{f' --kubeconfig {shell(live)}' * is_named} delete node a"
+    assert printed == f"kubectl{f' --kubeconfig {shell_quote(live)}' * is_named} delete node a"

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from agent.kube.status_configmap import CONFIG_MAP
 from agent.model import names
 from agent.sim.aws.iam import CONTROL_PLANE
@@ -74,7 +74,7 @@ def import_workers(sandbox, laptop):
     with ExitStack() as clients:
         run_aws_calls(script, lambda service: clients.enter_context(sandbox.aws_client(service)))
     apply(sandbox.api, list(yaml.safe_load_all(manifests)))
-    return items(sandbox.api, api_paths.node_pools())[0]["metadata"]["name"]
+    return list_items(sandbox.api, api_paths.node_pools())[0]["metadata"]["name"]
 
 
 def deploy(sandbox, name, pool):
@@ -86,7 +86,7 @@ def deploy(sandbox, name, pool):
 
 
 def published(sandbox):
-    maps = items(sandbox.api, api_paths.config_maps(names.NAMESPACE))
+    maps = list_items(sandbox.api, api_paths.config_maps(names.NAMESPACE))
     return next((one for one in maps if one["metadata"]["name"] == CONFIG_MAP), {"data": {"status.json": ""}})
 
 

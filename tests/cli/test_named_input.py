@@ -9,11 +9,11 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.cli.daemon_client import ask_own_daemon
-from agent.input_size_limit import LARGEST_BYTES, read_stream
+from agent.cli.daemon_client import request_from_daemon
+from agent.input_size_limit import MAX_FILE_BYTES, read_stream
 from agent.report.plans import snapshot_file
-from agent.report.serving.status_client import Unanswered
-from agent.report.serving.status_server import JSON, Answer, Server
+from agent.report.serving.status_client import DaemonUnreachable
+from agent.report.serving.status_server import JSON, HttpResponse, StatusServer
 from tests.kube.install_server import InstallServer
 from tests.report.fleets import drawn
 
@@ -22,11 +22,11 @@ from tests.report.fleets import drawn
 def address() -> Iterator[str]:
     seen, _, fleet = drawn()
     pages = {
-        "/api/v1/status": lambda: Answer(msgspec.json.encode(fleet), JSON),
-        "/api/v1/snapshot": lambda: Answer(snapshot_file.encode(seen), JSON),
-        "/api/v1/cluster": lambda: Answer(b"ours"),
+        "/api/v1/status": lambda: HttpResponse(msgspec.json.encode(fleet), JSON),
+        "/api/v1/snapshot": lambda: HttpResponse(snapshot_file.encode(seen), JSON),
+        "/api/v1/cluster": lambda: HttpResponse(b"ours"),
     }
-    server = Server("127.0.0.1:0", pages)
+    server = StatusServer("127.0.0.1:0", pages)
     assert server.start()
     yield server.address
     server.stop()
@@ -54,8 +54,8 @@ def test_a_kubeconfig_that_does_not_work_gets_no_answer_from_a_daemon(address: s
 
 
 def test_settings_that_do_not_exist_are_not_replaced_by_the_defaults(tmp_path: Path) -> None:
-    with pytest.raises(Unanswered, match="no daemon is asked"):
-        ask_own_daemon("/api/v1/status", str(tmp_path / "typo.yaml"), None)
+    with pytest.raises(DaemonUnreachable, match="no daemon is asked"):
+        request_from_daemon("/api/v1/status", str(tmp_path / "typo.yaml"), None)
     done = CliRunner().invoke(root, ["history", "--settings", str(tmp_path / "typo.yaml")])
     assert (done.exit_code, "typo.yaml: cannot be read" in done.stderr) == (1, True)
 
@@ -63,7 +63,7 @@ def test_settings_that_do_not_exist_are_not_replaced_by_the_defaults(tmp_path: P
 @pytest.mark.parametrize("command", ["check -f", "plan -f", "plan --snapshot", "check --settings", "history --record"])
 def test_a_device_and_a_huge_file_are_refused_unread(tmp_path: Path, command: str) -> None:
     with (tmp_path / "huge").open("wb") as sparse:
-        sparse.truncate(LARGEST_BYTES + 1)
+        sparse.truncate(MAX_FILE_BYTES + 1)
     for file, why in (("/dev/zero", "it is a device"), (str(tmp_path / "huge"), "the limit of 1,024 MiB")):
         done = CliRunner().invoke(root, [*command.split(), file])
         assert (done.exit_code, why in done.stderr) == (1, True), done.output

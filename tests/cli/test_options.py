@@ -8,7 +8,7 @@ import click
 import pytest
 
 from agent.cli.commands.plan import plan
-from agent.cli.options import Since, objects
+from agent.cli.options import Since, parse_object_references
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_what_is_no_time_is_refused_with_an_example(text: str) -> None:
 )
 def test_objects_are_named_as_kubectl_prints_them(written: str, kind: str) -> None:
     (option,) = (each for each in plan.params if each.name == "removed")
-    assert objects(click.Context(plan), option, (f"{written}/a",)) == ((kind, "a"),)
+    assert parse_object_references(click.Context(plan), option, (f"{written}/a",)) == ((kind, "a"),)
 
 
 @pytest.mark.parametrize("command", ["plan", "check"])

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.cli.installer.folder_hosts import pools_file
-from agent.cli.pools_file import documents_in, with_changes
+from agent.cli.installer.git_directory_files import find_pools_file
+from agent.cli.pools_file import plan_file_edits, read_pools_file
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.report.costs import step_script
@@ -45,7 +45,7 @@ def script_for(tmp_path, path):
         path.write_bytes(content)
         report, step = STEPS[step_name]
         with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf"))) as api:
-            file = with_changes(path, pool_changes(report, step), api)
+            file = plan_file_edits(path, pool_changes(report, step), api)
         return "\n".join(step_script.script(report, step, file))
 
     yield script
@@ -205,8 +205,8 @@ def test_the_folder_of_another_cluster_is_not_edited(path):
     path.write_text(TEXT)
     path.with_name("agent.yaml").write_text("# cluster-uid: staging\n")
 
-    assert (pools_file(path.parent, "staging"), pools_file(path.parent, "production")) == (path, None)
+    assert (find_pools_file(path.parent, "staging"), find_pools_file(path.parent, "production")) == (path, None)
 
 
 def test_a_file_that_0_12_0_wrote_is_read():
-    assert documents_in(Path(__file__).parents[1] / "released/b58ee012/git-folder/pools.yaml")
+    assert read_pools_file(Path(__file__).parents[1] / "released/b58ee012/git-folder/pools.yaml")

@@ -12,7 +12,7 @@ from agent.core.decide import decide
 from agent.model import actions as a
 from agent.model import names
 from agent.model.ec2 import CapacityError
-from agent.model.kubernetes import Budget, Node, NodeClaim, Taint, Toleration
+from agent.model.kubernetes import DisruptionBudget, Node, NodeClaim, Taint, Toleration
 from agent.model.names import ClassName, InstanceTypeName
 from agent.model.plan import DecisionSettings, InProcessState, Plan, Snapshot, StateConfigMap
 from agent.model.resources import Resources
@@ -41,7 +41,7 @@ def bought(plan: Plan) -> list[tuple[str, int]]:
 
 
 def why(plan: Plan, name: str = "web") -> list[str]:
-    (found,) = [r for r in plan.refusals if r.pod == f"default/{name}"]
+    (found,) = [r for r in plan.scheduling_failures if r.pod == f"default/{name}"]
     return [str(reason) for _, reason in found.reasons]
 
 
@@ -119,8 +119,8 @@ def test_limits_are_never_overshot_and_used_as_far_as_they_go(limit: int, expect
     pods = tuple(pod(f"w{n}") for n in range(9))
     plan = decide(snapshot(pods=pods, pools=(pool(limits={"cpu": limit}),)))
     assert sum(len(x.pods) for x in plan.launches) == expected
-    assert len(plan.refusals) == 9 - expected
-    assert all(r.reasons[0][1].code == "LimitExceeded" for r in plan.refusals)
+    assert len(plan.scheduling_failures) == 9 - expected
+    assert all(r.reasons[0][1].code == "LimitExceeded" for r in plan.scheduling_failures)
 
 
 def test_a_claim_in_flight_counts_against_limits_as_the_largest_it_may_become() -> None:
@@ -142,7 +142,7 @@ def test_a_claim_in_flight_counts_against_limits_as_the_largest_it_may_become() 
 def test_a_brake_over_all_pools_holds_and_says_so(settings: DecisionSettings, code: str) -> None:
     plan = decide(snapshot(pods=(pod(),), settings=settings))
     assert bought(plan) == []
-    assert plan.refusals[0].reasons[0][1].code == code
+    assert plan.scheduling_failures[0].reasons[0][1].code == code
 
 
 @pytest.mark.parametrize("brake", [{"max_nodes": 0}, {"launches_per_minute": 0}, {"max_price_nano_usd": 1}])
@@ -154,31 +154,35 @@ def test_a_brake_over_all_pools_holds_and_says_so(settings: DecisionSettings, co
     ],
 )
 def test_a_brake_is_not_blamed_if_the_pool_would_refuse_the_pod_anyway(brake, fields, code) -> None:
-    [refusal] = decide(snapshot(pods=(pod(),), pools=(pool(**fields),), settings=DecisionSettings(**brake))).refusals
+    [refusal] = decide(
+        snapshot(pods=(pod(),), pools=(pool(**fields),), settings=DecisionSettings(**brake))
+    ).scheduling_failures
     assert refusal.reasons[0][1].code == code
 
 
 def test_a_brake_is_blamed_if_min_values_are_only_a_wish() -> None:
     wide = pool(requirements=(Requirement(names.INSTANCE_TYPE, "Exists", min_values=50),))
     limits = DecisionSettings(max_nodes=0, min_values_policy="BestEffort")
-    [refusal] = decide(snapshot(pods=(pod(),), pools=(wide,), settings=limits)).refusals
+    [refusal] = decide(snapshot(pods=(pod(),), pools=(wide,), settings=limits)).scheduling_failures
     assert refusal.reasons[0][1].code == "MaxNodes"
 
 
 def test_offerings_that_ec2_refused_lately_are_left_out_until_the_memory_of_it_ends() -> None:
     refused = CapacityError("on-demand", NOW + timedelta(seconds=1), "t3.medium", ZONE_A)
-    elsewhere = decide(snapshot(pods=(pod(),), memory=InProcessState(capacity_errors=(refused,))))
+    elsewhere = decide(snapshot(pods=(pod(),), in_process_state=InProcessState(capacity_errors=(refused,))))
     assert (elsewhere.launches[0].instance_type, elsewhere.launches[0].zone) == ("t3.medium", ZONE_C)
     both = msgspec.structs.replace(refused, zone="")
-    dearer = decide(snapshot(pods=(pod(),), memory=InProcessState(capacity_errors=(both,))))
+    dearer = decide(snapshot(pods=(pod(),), in_process_state=InProcessState(capacity_errors=(both,))))
     assert dearer.launches[0].instance_type == "t3.large"
-    later = snapshot(pods=(pod(),), memory=InProcessState(capacity_errors=(both,)), now=NOW + timedelta(seconds=2))
+    later = snapshot(
+        pods=(pod(),), in_process_state=InProcessState(capacity_errors=(both,)), now=NOW + timedelta(seconds=2)
+    )
     assert decide(later).launches[0].instance_type == "t3.medium"
 
 
 def test_while_the_batch_window_is_open_nothing_is_bought_and_nobody_refused() -> None:
     plan = decide(snapshot(pods=(pod(), pod("big", cpu="99")), provision=False))
-    assert (plan.launches, plan.refusals) == ((), ())
+    assert (plan.launches, plan.scheduling_failures) == ((), ())
 
 
 def test_paused_nothing_new_is_bought() -> None:
@@ -197,7 +201,7 @@ def test_what_a_node_turned_out_to_have_replaces_the_estimate() -> None:
     instance = machine(instance_type=InstanceTypeName("t3.large"))
     seen = node(instance, taints=(), capacity=small, allocatable=small)
     held = claim(instance=instance, conditions=conditions("Launched", "Registered", "Initialized"))
-    plan = decide(snapshot(pods=(pod(memory="6Gi"),), claims=(held,), machines=(instance,), nodes=(seen,)))
+    plan = decide(snapshot(pods=(pod(memory="6Gi"),), claims=(held,), instances=(instance,), nodes=(seen,)))
     assert bought(plan) == [("t3.xlarge", 1)]
 
 
@@ -254,9 +258,9 @@ def test_a_pending_pod_that_fits_keeps_the_node() -> None:
 @pytest.mark.parametrize(("nodes", "expected"), [("1", 1), ("50%", 2), ("10%", 1), ("0", 0), ("100%", 3)])
 def test_budgets_count_nodes_that_are_going_already(nodes: str, expected: int) -> None:
     pairs = [empty(n) for n in (1, 2, 3)]
-    plan = decide(world(*pairs, pools=(pool(budgets=(Budget(nodes),)),)))
+    plan = decide(world(*pairs, pools=(pool(budgets=(DisruptionBudget(nodes),)),)))
     assert len(gone(plan)) == expected
-    going = decide(world(*pairs, pools=(pool(budgets=(Budget(nodes),)),), busy=("workers-1",)))
+    going = decide(world(*pairs, pools=(pool(budgets=(DisruptionBudget(nodes),)),), busy=("workers-1",)))
     assert len(gone(going)) == max(0, expected - 1) if expected < 3 else 2
 
 
@@ -271,7 +275,7 @@ def test_a_disruption_that_was_marked_and_never_carried_out_is_taken_back_and_de
     """As after a crash between the mark and the deletion: the node would take no pods and never go."""
     held, bare = empty()
     marked = msgspec.structs.replace(held, conditions=(*held.conditions, *conditions("DisruptionReason")))
-    plan = decide(world((marked, bare), pools=(pool(budgets=(Budget("1"),)),)))
+    plan = decide(world((marked, bare), pools=(pool(budgets=(DisruptionBudget("1"),)),)))
     assert [type(x) for x in plan.actions if isinstance(x, a.UndisruptNode)] == [a.UndisruptNode]
 
 
@@ -287,7 +291,7 @@ def test_every_plan_holds_its_pods_within_limits_and_answers_each_pod_once(
     pods = tuple(pod(f"p{n}", cpu=f"{c}m", memory=f"{m}Mi") for n, (c, m) in enumerate(sizes))
     limits = {} if limit is None else {"cpu": limit}
     plan = decide(snapshot(pods=pods, pools=(pool(limits=limits),)))
-    answered = [p.pod for p in plan.placements] + [r.pod for r in plan.refusals]
+    answered = [p.pod for p in plan.placements] + [r.pod for r in plan.scheduling_failures]
     assert sorted(answered) == sorted(p.key for p in pods)
     most = {t.name: t.capacity.cpu_milli for t in TYPES}
     if limit is not None:

@@ -21,9 +21,9 @@ def test_only_the_launches_concerned_are_left_out_and_the_fault_is_named() -> No
     plan = decide(world, tolerant=True)
     assert any(isinstance(x, a.RegisterNode) for x in plan.actions)
     assert [p.pod for p in plan.placements] == ["default/web"]
-    (fault,) = plan.bugs
+    (fault,) = plan.internal_errors
     assert fault.pods == ("default/wrong",)
-    assert [r.pod for r in plan.refusals if r.reasons[0][1].code == "PlanFault"] == ["default/wrong"]
+    assert [r.pod for r in plan.scheduling_failures if r.reasons[0][1].code == "PlanFault"] == ["default/wrong"]
     with pytest.raises(PlanInvalid, match="do not fit"):
         decide(world)
 
@@ -34,12 +34,12 @@ def test_a_claim_of_which_no_step_can_be_decided_holds_up_no_other() -> None:
     first, second = machine(1), machine(2, claim="workers-2")
     broken = msgspec.structs.replace(claim(instance=first), conditions=(odd,))
     well = claim("workers-2", instance=second)
-    world = snapshot(claims=(broken, well), machines=(first, second), nodes=(node(second),))
+    world = snapshot(claims=(broken, well), instances=(first, second), nodes=(node(second),))
     with pytest.raises(TypeError):
         decide(world)
     plan = decide(world, tolerant=True)
     assert [x.claim.name for x in plan.actions if isinstance(x, a.RegisterNode)] == ["workers-2"]
-    assert [fault.part for fault in plan.bugs] == ["the next step of NodeClaim workers-1"]
+    assert [fault.part for fault in plan.internal_errors] == ["the next step of NodeClaim workers-1"]
 
 
 def test_while_nothing_can_be_decided_for_pods_no_node_looks_empty() -> None:
@@ -54,5 +54,5 @@ def test_while_nothing_can_be_decided_for_pods_no_node_looks_empty() -> None:
     broken = pod("odd", meta=meta("odd", namespace="default", created_at=NOW.replace(tzinfo=None)))
     world = snapshot(**about, pods=(broken,), daemonsets=(None,))
     plan = decide(world, tolerant=True)
-    assert plan.bugs
+    assert plan.internal_errors
     assert not any(isinstance(x, a.DisruptNode | a.Launch) for x in plan.actions)

@@ -11,6 +11,6 @@ from tests.report.fleets import joined
 def test_a_claim_that_the_plan_gives_up_costs_nothing_afterwards() -> None:
     claim, node, machine = joined(1)
     stopped = msgspec.structs.replace(machine, state="stopped")
-    plan = decide(snapshot(claims=(claim,), nodes=(node,), machines=(stopped,)))
+    plan = decide(snapshot(claims=(claim,), nodes=(node,), instances=(stopped,)))
     assert [a.reason.code for a in plan.actions if isinstance(a, DeleteClaim)] == ["InstanceGone"]
     assert (plan.price.before, plan.price.after) == (104_000_000, 0)

@@ -15,10 +15,10 @@ from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.kube.kubeconfigs.server_and_ca import Endpoint, render_kubeconfig
-from agent.preflight import Site
+from agent.preflight import CheckContext
 from agent.preflight.cluster import check_api_certificate
 from agent.settings import defaults
-from agent.sim.apiserver.certificates import Authority, _key_pem
+from agent.sim.apiserver.certificates import CertificateAuthority, _key_pem
 from tests.loopback import Loopback
 
 COMMAND = "`kubeadm certs renew all`"
@@ -44,7 +44,7 @@ class Server(Loopback):
 
     def __init__(self, folder):
         super().__init__(Refusing)
-        self.folder, self.authority = folder, Authority(utc_now() - timedelta(days=400))
+        self.folder, self.authority = folder, CertificateAuthority(utc_now() - timedelta(days=400))
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._http.socket = self.context.wrap_socket(self._http.socket, server_side=True)
 
@@ -88,7 +88,7 @@ def test_both_warn_of_kubeadms_certificate_in_its_last_30_days(server, api, days
     certificates = ApiCertificates(api, utc_now)
 
     assert certificates.read()
-    findings = list(check_api_certificate(Site(defaults(), api, "", None, utc_now)))
+    findings = list(check_api_certificate(CheckContext(defaults(), api, "", None, utc_now)))
 
     assert [finding.level for finding in findings] == levels
     said = [f"{one.message}; {one.fix}" for one in findings if COMMAND in one.fix]

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from agent.daemon.capacity_buffers import CapacityBuffers
+from agent.daemon.capacity_buffers import CapacityBufferCache
 from agent.kube.api import KubeApi
 from tests.kube.install_server import InstallServer
 
@@ -25,7 +25,7 @@ def test_what_cannot_be_read_for_a_while_stays_as_it_was_and_is_told_once(
 ) -> None:
     spec = {"podTemplateRef": {"name": "small"}, "replicas": 2}
     with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf"))) as api:
-        buffers = CapacityBuffers(api)
+        buffers = CapacityBufferCache(api)
         assert not buffers.refresh(), "a cluster of an older release has no such kind"
         server.store(f"{BUFFERS}/spare", {"metadata": {"name": "spare", "namespace": "shop", "uid": "b"}, "spec": spec})
         assert buffers.refresh()
@@ -42,7 +42,7 @@ def test_what_cannot_be_read_for_a_while_stays_as_it_was_and_is_told_once(
 
 def test_nothing_is_decided_before_it_is_known_which_there_are(server: InstallServer, tmp_path: Path) -> None:
     with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf"))) as api:
-        buffers = CapacityBuffers(api)
+        buffers = CapacityBufferCache(api)
         server.fail("GET", "/capacitybuffers", 500, "InternalError")
         buffers.refresh()
         assert not buffers.is_known
@@ -56,7 +56,7 @@ def test_a_workload_that_may_not_be_read_costs_only_its_own_buffer(server: Insta
     server.store(f"{BUFFERS}/spare", {"metadata": {"name": "spare", "namespace": "shop", "uid": "b"}, "spec": spec})
     server.fail("GET", "/jobs/batch", 403, "Forbidden")
     with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf"))) as api:
-        buffers = CapacityBuffers(api)
+        buffers = CapacityBufferCache(api)
         assert buffers.refresh()
     (found,) = buffers.models()
     assert found.fault is not None
@@ -68,12 +68,12 @@ def test_the_trouble_names_the_api_server_if_that_gives_no_answer(tmp_path: Path
     server = InstallServer()
     kubeconfig = server.kubeconfig(tmp_path / "admin.conf")
     with KubeApi.from_kubeconfig(str(kubeconfig)) as api:
-        buffers = CapacityBuffers(api)
+        buffers = CapacityBufferCache(api)
         server.fail("GET", "/capacitybuffers", 500, "InternalError")
         buffers.refresh()
         assert [trouble.title for trouble in buffers.troubles()] == ["the CapacityBuffers cannot be read"]
     server.close()
     with KubeApi.from_kubeconfig(str(kubeconfig)) as api:
-        buffers = CapacityBuffers(api)
+        buffers = CapacityBufferCache(api)
         buffers.refresh()
     assert [trouble.title for trouble in buffers.troubles()] == ["the API server cannot be read"]

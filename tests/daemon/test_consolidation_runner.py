@@ -15,16 +15,16 @@ import pytest
 from agent.core.consolidation.validation import extract_consolidation
 from agent.core.decide import decide
 from agent.daemon.consolidation_runner import (
-    AGAIN,
-    FAILED_REST,
-    REST,
-    Consolidating,
+    PAUSE_AFTER_FAILURE,
+    PAUSE_FACTOR,
+    REPEAT_UNCHANGED_AFTER,
+    ConsolidationRunner,
     SearchFailed,
     SearchProcess,
     _describe_failure,
 )
 from agent.daemon.consolidation_subprocess_main import search
-from agent.model.plan import Consolidated, Plan, Snapshot
+from agent.model.plan import ConsolidationResult, Plan, Snapshot
 from tests.build import NOW
 from tests.core.consolidation.consolidation_helpers import scattered
 from tests.core.disruption.rules_disruption_helpers import world
@@ -34,7 +34,7 @@ FLEET = world(*scattered(1, ("t3.large", "t3.xlarge")))
 
 
 def test_a_process_finds_what_the_decision_would() -> None:
-    answer = msgspec.msgpack.decode(SearchProcess()(msgspec.msgpack.encode(FLEET)), type=Consolidated)
+    answer = msgspec.msgpack.decode(SearchProcess()(msgspec.msgpack.encode(FLEET)), type=ConsolidationResult)
     assert answer == extract_consolidation(FLEET, decide(FLEET))
 
 
@@ -112,7 +112,7 @@ class Daemon:
 
     def __init__(self, *answers: Exception | float) -> None:
         self.now, self.asked, self.answers = NOW, 0, list(answers)
-        self.consolidating = Consolidating(self.search, Now(), lambda: self.now, lambda: None)
+        self.consolidating = ConsolidationRunner(self.search, Now(), lambda: self.now, lambda: None)
 
     def search(self, raw: bytes) -> bytes:
         self.asked += 1
@@ -144,7 +144,7 @@ def test_the_same_cluster_is_looked_at_once_in_a_while_and_a_changed_one_after_a
         daemon.cycle(FLEET)
     assert daemon.asked == 2
     changed = msgspec.structs.replace(FLEET, pods=FLEET.pods[1:])
-    daemon.cycle(changed, 3.0 * REST - 1)
+    daemon.cycle(changed, 3.0 * PAUSE_FACTOR - 1)
     assert daemon.asked == 2
     daemon.cycle(changed, 2.0)
     assert daemon.asked == 3
@@ -159,7 +159,7 @@ def test_after_nodes_were_found_the_next_are_looked_for_at_once() -> None:
     daemon.cycle(FLEET)
     daemon.cycle(FLEET, 60.0)
     assert daemon.asked == 2, "the same nodes are found again: something else keeps them"
-    daemon.cycle(FLEET, AGAIN)
+    daemon.cycle(FLEET, REPEAT_UNCHANGED_AFTER)
     assert daemon.asked == 3
 
 
@@ -169,7 +169,7 @@ def test_a_search_that_fails_is_told_of_and_made_again_later() -> None:
     (notice,) = daemon.cycle(FLEET).notices
     assert "nodes in use are not consolidated at present" in notice.reason.message
     assert "its process was killed" in notice.reason.message
-    daemon.cycle(FLEET, FAILED_REST)
+    daemon.cycle(FLEET, PAUSE_AFTER_FAILURE)
     assert daemon.asked == 2
     assert daemon.cycle(FLEET).notices == ()
 

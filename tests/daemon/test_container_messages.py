@@ -52,7 +52,9 @@ def test_a_wrong_architecture_is_still_told() -> None:
 def test_a_snapshot_of_an_earlier_release_loses_them_when_it_is_read() -> None:
     old = pod(crash=f"Error (container main, exit code 1): {WORDS}", waiting=f"PostStartHookError: {WORDS}")
     seen = snapshot(pods=(old,), evicted_pods=(old,))
-    raw = snapshot_file.encode(replace(seen, memory=replace(seen.memory, crowded_out={"a": (NOW, old)})))
+    raw = snapshot_file.encode(
+        replace(seen, in_process_state=replace(seen.in_process_state, out_of_memory_pods={"a": (NOW, old)}))
+    )
     assert MARKER.encode() in raw
 
     again = snapshot_file.decode(raw)

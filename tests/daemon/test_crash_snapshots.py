@@ -6,19 +6,19 @@ from click.testing import CliRunner
 
 from agent.cli import root
 from agent.core.decide import decide
-from agent.daemon.crash_snapshots import MOST, Faults
-from agent.model.plan import Bug, Plan, Snapshot
+from agent.daemon.crash_snapshots import MAX_FILES, CrashRecorder
+from agent.model.plan import InternalError, Plan, Snapshot
 from tests.build import NOW, snapshot
 from tests.core.exception_barrier_helpers import contradictory
 
 
-def told(faults: Faults, world: Snapshot) -> Plan:
+def told(faults: CrashRecorder, world: Snapshot) -> Plan:
     return faults.annotate(world, decide(world, tolerant=True))
 
 
 def test_the_notice_of_a_fault_names_the_command_that_repeats_it(tmp_path: Path) -> None:
-    plan = told(Faults(tmp_path / "faults"), contradictory())
-    (fault,) = plan.bugs
+    plan = told(CrashRecorder(tmp_path / "faults"), contradictory())
+    (fault,) = plan.internal_errors
     (notice,) = (n for n in plan.notices if n.reason.code == "PlanFault")
     assert notice.reason.message.endswith(f"`joinery plan --snapshot {fault.file}`")
     again = CliRunner().invoke(root, ["plan", "--snapshot", fault.file])
@@ -26,14 +26,14 @@ def test_the_notice_of_a_fault_names_the_command_that_repeats_it(tmp_path: Path)
 
 
 def test_a_fault_that_lasts_is_written_once_and_only_the_newest_files_are_kept(tmp_path: Path) -> None:
-    faults = Faults(tmp_path)
-    assert told(faults, contradictory()).bugs == told(faults, contradictory()).bugs
+    faults = CrashRecorder(tmp_path)
+    assert told(faults, contradictory()).internal_errors == told(faults, contradictory()).internal_errors
     assert len(list(tmp_path.iterdir())) == 1
-    for number in range(MOST + 3):
-        faults.annotate(snapshot(), Plan(NOW, bugs=(Bug(f"part {number}", "broken"),)))
-    assert len(list(tmp_path.iterdir())) == MOST
+    for number in range(MAX_FILES + 3):
+        faults.annotate(snapshot(), Plan(NOW, internal_errors=(InternalError(f"part {number}", "broken"),)))
+    assert len(list(tmp_path.iterdir())) == MAX_FILES
 
 
 def test_a_full_disk_costs_the_file_alone() -> None:
-    (fault,) = told(Faults(Path("/dev/null/faults")), contradictory()).bugs
+    (fault,) = told(CrashRecorder(Path("/dev/null/faults")), contradictory()).internal_errors
     assert fault.file == ""

@@ -7,10 +7,10 @@ import msgspec
 import pytest
 
 from agent.aws.errors import Throttled
-from agent.core.admission.client_certificates import signer_fault
-from agent.daemon.csr_reviews import Admission
-from agent.join.sts_caller_identity import NotAccepted, Signature
-from agent.model.ec2 import Machine
+from agent.core.admission.client_certificates import why_caller_invalid
+from agent.daemon.csr_reviews import CsrReviewer
+from agent.join.sts_caller_identity import Signature, SignatureRejected
+from agent.model.ec2 import Instance
 from agent.model.kubernetes import CertificateRequest
 from tests.core.admission.admission_helpers import BASE, CLUSTER, ID, NOW, OURS, machine, request
 from tests.join.admitting_helpers import ATTESTED, OWN_KEY, PROOF, STOLEN_KEY, asking
@@ -21,14 +21,14 @@ NAME = "i-0123456789abcdef0.ap-northeast-2.compute.internal"
 class Known:
     """An EC2 and a cluster that know one machine, one token and some requests."""
 
-    def __init__(self, known: Machine, *requests: CertificateRequest) -> None:
+    def __init__(self, known: Instance, *requests: CertificateRequest) -> None:
         self._known = known
         self._requests = requests
 
-    def machine(self, instance_id: str) -> Machine | None:
+    def machine(self, instance_id: str) -> Instance | None:
         return self._known if instance_id == self._known.id else None
 
-    def machines(self) -> tuple[Machine, ...]:
+    def machines(self) -> tuple[Instance, ...]:
         return (self._known,)
 
     def items(self, kind: str) -> tuple[Any, ...]:
@@ -50,23 +50,23 @@ class Aws:
         if self._fault is not None:
             raise self._fault
         if key != OWN_KEY:
-            raise NotAccepted("The request signature we calculated does not match (SignatureDoesNotMatch)")
+            raise SignatureRejected("The request signature we calculated does not match (SignatureDoesNotMatch)")
         return self._caller
 
-    def refusal(self, caller: str, found: Machine) -> str:
-        return signer_fault(caller, found.id)
+    def refusal(self, caller: str, found: Instance) -> str:
+        return why_caller_invalid(caller, found.id)
 
 
-def admission(known: Known, aws: Aws | None = None, *, attested_only: bool = False) -> Admission:
+def admission(known: Known, aws: Aws | None = None, *, attested_only: bool = False) -> CsrReviewer:
     anything: Any = known
     callers: Any = aws
-    return Admission(anything, anything, CLUSTER, "instance-id", lambda: NOW, callers, attested_only=attested_only)
+    return CsrReviewer(anything, anything, CLUSTER, "instance-id", lambda: NOW, callers, attested_only=attested_only)
 
 
 def test_a_host_name_that_begins_with_an_instance_id_is_looked_up_as_a_host_name() -> None:
     """A VPC may name its machines so."""
     known: Any = Known(machine(private_dns=NAME))
-    review = Admission(known, known, CLUSTER, "private-dns", lambda: NOW)
+    review = CsrReviewer(known, known, CLUSTER, "private-dns", lambda: NOW)
 
     assert review(request(common_name=f"system:node:{NAME}")).decision == "approve"
 
@@ -121,7 +121,7 @@ def test_while_aws_does_not_answer_nobody_is_admitted_and_nobody_denied() -> Non
 def test_whoever_has_a_token_cannot_push_the_machines_own_request_aside() -> None:
     """By asking later, by being denied a moment ago, or by sending the machine's own request once more."""
     later = asking("csr-later", STOLEN_KEY, "", seconds_ago=1)
-    denied = asking("csr-denied", STOLEN_KEY, "", decided=True, refused=True)
+    denied = asking("csr-denied", STOLEN_KEY, "", decided=True, is_denied_or_failed=True)
     copied = asking("csr-copied", decided=True, issued=True)
     known = Known(machine(tags=ATTESTED), later, denied, copied, asking())
 

@@ -8,17 +8,17 @@ from datetime import timedelta
 import pytest
 from structlog.testing import capture_logs
 
-from agent.aws.errors import AwsError, mapped
+from agent.aws.errors import AwsError, translate_errors
 from agent.aws.session import AwsSession
-from agent.daemon.health import GRACE_SECONDS, HANG_SECONDS, SETTLED_SECONDS, Health
-from agent.daemon.leader_election import Leadership
-from agent.daemon.task_scheduler import Jobs
+from agent.daemon.health import GRACE_SECONDS, HANG_SECONDS, SETTLED_SECONDS, HealthMonitor
+from agent.daemon.leader_election import LeaderElector
+from agent.daemon.task_scheduler import JobScheduler
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import Clock
 from agent.kube.errors import KubeError
-from agent.kube.lease import SUCCESSOR
-from agent.thread_progress import Progress
+from agent.kube.lease import NEXT_LEADER
+from agent.thread_progress import ThreadProgress
 from tests.kube.apiserver import ApiServer
 from tests.kube.lease_helpers import NAME, Time, contender
 
@@ -30,7 +30,7 @@ def time():
 
 @pytest.fixture
 def health(time):
-    return Health(time.clock())
+    return HealthMonitor(time.clock())
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def test_a_job_that_hangs_ends_the_daemon_although_its_loop_turns(time, health):
         go_on.wait()
 
     with ExitStack() as stack, capture_logs() as logs:
-        jobs = Jobs(health.progress, Clock())
+        jobs = JobScheduler(health.progress, Clock())
         stack.callback(go_on.set)
         stack.callback(jobs.stop)
         jobs.every(60, "token", renew_token)
@@ -105,10 +105,10 @@ def test_each_attempt_at_a_call_to_aws_that_times_out_is_progress(monkeypatch):
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test")
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "test")
         readings = []
-        progress = Progress(lambda: readings.append(0.0) or 0.0)
+        progress = ThreadProgress(lambda: readings.append(0.0) or 0.0)
         with closing(AwsSession("us-east-1", read_timeout_seconds=0.01)) as session:
             ssm = session.client("ssm")
-            with progress.working("the job token"), suppress(AwsError), mapped("ssm:GetParameter"):
+            with progress.working("the job token"), suppress(AwsError), translate_errors("ssm:GetParameter"):
                 readings.clear()
                 ssm.get_parameter(Name="token")
     assert len(readings) == 3 + 1, "three attempts, and the end of the call"
@@ -126,8 +126,8 @@ class Daemons:
 
     def __init__(self, api, time, *names):
         self._time, self._due = time, dict.fromkeys(names, 0.0)
-        self._health = {name: Health(time.clock()) for name in names}
-        self._all = {name: Leadership(contender(api, time, name), tuple, self._health[name]) for name in names}
+        self._health = {name: HealthMonitor(time.clock()) for name in names}
+        self._all = {name: LeaderElector(contender(api, time, name), tuple, self._health[name]) for name in names}
 
     def leaders(self, seconds, *, unfit=""):
         """Let time pass, and return the leaders in turn; "" for a time without one."""
@@ -148,7 +148,7 @@ def test_an_unfit_leader_gives_the_lease_to_a_fit_standby_for_good(api, server, 
     assert daemons.leaders(SETTLED_SECONDS, unfit="a") == ["a"]
     assert daemons.leaders(15, unfit="a") == ["a", "b"]
     assert daemons.leaders(2 * SETTLED_SECONDS) == ["b"]
-    assert SUCCESSOR not in server.stored(NAME)["metadata"]["annotations"]
+    assert NEXT_LEADER not in server.stored(NAME)["metadata"]["annotations"]
 
 
 def test_an_unfit_leader_without_a_standby_never_lets_go(api, time):
@@ -164,5 +164,5 @@ def test_an_outage_for_all_moves_no_lease_even_if_the_standby_sees_its_end_first
 def test_a_leader_takes_the_lease_back_if_its_successor_does_not_come(api, time):
     daemons = Daemons(api, time, "a")
     daemons.leaders(SETTLED_SECONDS + 6, unfit="a")
-    api.merge_patch(NAME, {"metadata": {"annotations": {SUCCESSOR: "gone"}}})
+    api.merge_patch(NAME, {"metadata": {"annotations": {NEXT_LEADER: "gone"}}})
     assert daemons.leaders(60, unfit="a") == ["", "a"]

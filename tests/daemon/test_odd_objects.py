@@ -8,19 +8,19 @@ import pytest
 from msgspec.structs import replace
 
 from agent import wire
-from agent.aws.bundled_instance_types import price_table
+from agent.aws.bundled_instance_types import bundled_price_table
 from agent.core.decide import decide
 from agent.core.state.node_health import UNHEALTHY
-from agent.daemon.watches import watched
+from agent.daemon.watches import read_watched
 from agent.model import names
 from agent.model.actions import DisruptNode
-from agent.model.kubernetes import Budget
+from agent.model.kubernetes import DisruptionBudget
 from agent.report.plans import snapshot_file
 from agent.report.serving.metrics import Metrics
 from agent.report.serving.status_page import page
 from agent.report.serving.webhook import message
 from agent.report.status.document_builder import summary
-from agent.report.status_document import needs_attention, verdict
+from agent.report.status_document import problems_needing_attention, status_and_headline
 from agent.snapshot.builder import build_snapshot
 from tests.kube.apihttp import merged
 from tests.virtual.models.api_server import NODES, PODS, path_of
@@ -46,11 +46,11 @@ class Frozen:
             c.run(20 * MINUTE)
             process = c.world.processes[-1]
             seen, plan = process.journal.last()
-            self.base = replace(seen, memory=plan.memory, provision=True)
+            self.base = replace(seen, in_process_state=plan.in_process_state, provision=True)
             self.objects = {"nodes": c.cluster.items(NODES), "pods": c.cluster.items(PODS)}
             self._cache = process.cache
             self._types = c.world.market.instance_types
-            self._read = cache(lambda kind: watched(self._cache, kind, 10**9))
+            self._read = cache(lambda kind: read_watched(self._cache, kind, 10**9))
 
     def pending(self, app: App):
         about = {"name": f"{app.name}-new", "namespace": "default", "uid": f"{app.name}-new"}
@@ -59,7 +59,7 @@ class Frozen:
 
     def cycle(self, objects, memory, later=timedelta(), *, is_drifted=False):
         """Decode the objects, decide, and make all reports. Returns the plan."""
-        pools = tuple(replace(pool, budgets=(Budget("100%"),)) for pool in self.base.pools)
+        pools = tuple(replace(pool, budgets=(DisruptionBudget("100%"),)) for pool in self.base.pools)
         known = {
             "pods": tuple(wire.pod(msgspec.json.encode(one)) for one in objects["pods"]),
             "nodes": tuple(wire.node(msgspec.json.encode(one)) for one in objects["nodes"]),
@@ -67,16 +67,18 @@ class Frozen:
             "pools": tuple(replace(pool, hash="new") for pool in pools) if is_drifted else pools,
         }
         now = self.base.now + later
-        base = replace(self.base, now=now, machines_at=now, memory=memory)
+        base = replace(self.base, now=now, instances_listed_at=now, in_process_state=memory)
         seen = build_snapshot(base, lambda kind: known.get(kind.field) or self._read(kind), self._types, {})
         plan = decide(seen)
-        assert not plan.bugs
-        fleet = summary(seen, plan, price_table(seen.cluster.region))
+        assert not plan.internal_errors
+        fleet = summary(seen, plan, bundled_price_table(seen.cluster.region))
         metrics = Metrics("joinery", lambda: (seen, plan, fleet))
         assert metrics.text()
-        assert page(fleet, verdict(fleet), (), {}, None, None)
-        message("team", needs_attention(fleet))
-        snapshot_file.decode(snapshot_file.encode(replace(seen, memory=plan.memory, instance_types={})))
+        assert page(fleet, status_and_headline(fleet), (), {}, None, None)
+        message("team", problems_needing_attention(fleet))
+        snapshot_file.decode(
+            snapshot_file.encode(replace(seen, in_process_state=plan.in_process_state, instance_types={}))
+        )
         msgspec.json.encode((plan, fleet))
         return plan
 
@@ -116,19 +118,19 @@ def check(nodes: int, victim: str, seed: int) -> None:
     objects, harmed = with_odd_object(cluster, victim, seed)
     other = cluster.pending(OTHER)
 
-    first = cluster.cycle(objects | {"pods": [*objects["pods"], other]}, cluster.base.memory)
-    assert "default/other-new" in {one.pod for one in first.placements}, first.refusals
+    first = cluster.cycle(objects | {"pods": [*objects["pods"], other]}, cluster.base.in_process_state)
+    assert "default/other-new" in {one.pod for one in first.placements}, first.scheduling_failures
 
-    upgrade = cluster.cycle(objects, first.memory, timedelta(minutes=1), is_drifted=True)
+    upgrade = cluster.cycle(objects, first.in_process_state, timedelta(minutes=1), is_drifted=True)
     going = [one for one in upgrade.actions if isinstance(one, DisruptNode)]
     # A repair comes first, and the upgrade begins in the next cycle.
     assert nodes == 1 or any(one.node.name != harmed or one.reason.code == UNHEALTHY for one in going), upgrade.blocked
 
     after = cluster.cycle(
-        cluster.objects | {"pods": [*cluster.objects["pods"], other]}, upgrade.memory, timedelta(hours=1)
+        cluster.objects | {"pods": [*cluster.objects["pods"], other]}, upgrade.in_process_state, timedelta(hours=1)
     )
-    assert "default/other-new" in {one.pod for one in after.placements}, after.refusals
-    kept = msgspec.to_builtins((after.memory, after.stored), builtin_types=(datetime,))
+    assert "default/other-new" in {one.pod for one in after.placements}, after.scheduling_failures
+    kept = msgspec.to_builtins((after.in_process_state, after.stored), builtin_types=(datetime,))
     assert max(times_in(kept)) < after.now + timedelta(days=366)
 
 

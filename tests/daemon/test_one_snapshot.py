@@ -6,18 +6,18 @@ from datetime import datetime, timedelta
 import msgspec
 import pytest
 
-from agent.cli.planning.input_and_result import Question
-from agent.cli.planning.snapshot_input import plan_sources
+from agent.cli.planning.input_and_result import PlanInput
+from agent.cli.planning.snapshot_input import plan_from_files_or_cluster
 from agent.core.decide import decide
-from agent.daemon.capacity_buffers import CapacityBuffers
-from agent.daemon.instance_poller import Machines
-from agent.daemon.nodeclass_cache import Classes
-from agent.daemon.observe import NotYet, Observer
-from agent.daemon.watches import CLASSES, kinds, selecting_kinds
+from agent.daemon.capacity_buffers import CapacityBufferCache
+from agent.daemon.instance_poller import InstancePoller
+from agent.daemon.nodeclass_cache import NodeClassCache
+from agent.daemon.observe import Observer, SnapshotNotReady
+from agent.daemon.watches import CLASSES, daemon_watches, default_spread_watches
 from agent.join.userdata import RenderOptions
 from agent.kube import api_paths, state_configmap
 from agent.kube.api import KubeApi
-from agent.kube.watch_cache import Cache
+from agent.kube.watch_cache import WatchCache
 from agent.manifests.scheduler_config import default_spread
 from agent.model import names
 from agent.model.plan import Backoff, InProcessState
@@ -96,7 +96,7 @@ def server() -> Iterator[ApiServer]:
         path = api_paths.path_of(kind.api_version, kind.plural, about.get("namespace"), about["name"])
         there.put(path, obj | {"apiVersion": kind.api_version, "metadata": about})
     failed = Backoff(6, NOW, NOW + timedelta(minutes=3), Reason("InstanceGone", "it was terminated"))
-    data = {state_configmap.BACKOFFS: msgspec.json.encode({"web": failed}).decode()}
+    data = {state_configmap.BACKOFFS_KEY: msgspec.json.encode({"web": failed}).decode()}
     about = {"name": state_configmap.CONFIG_MAP, "namespace": names.NAMESPACE}
     there.put(api_paths.config_maps(names.NAMESPACE, state_configmap.CONFIG_MAP), {"metadata": about, "data": data})
     yield there
@@ -108,11 +108,11 @@ def daemons_snapshot(kubeconfig):
     spread, seen = default_spread(settings.default_spread_constraints), []
     with KubeApi.from_kubeconfig(kubeconfig) as api:
         cache, buffers = (
-            Cache(api, (*kinds(names.NAMESPACE), *selecting_kinds(spread)), wake=tuple),
-            CapacityBuffers(api),
+            WatchCache(api, (*daemon_watches(names.NAMESPACE), *default_spread_watches(spread)), wake=tuple),
+            CapacityBufferCache(api),
         )
-        classes = Classes(Resolver, lambda: cache.items(CLASSES), RenderOptions(), lambda: NOW)
-        machines = Machines(None, lambda: NOW, tuple)
+        classes = NodeClassCache(Resolver, lambda: cache.items(CLASSES), RenderOptions(), lambda: NOW)
+        machines = InstancePoller(None, lambda: NOW, tuple)
         observer = Observer(
             cache,
             machines,
@@ -131,7 +131,7 @@ def daemons_snapshot(kubeconfig):
             was_current = all(cache.is_current(kind.key, 60) for kind in table.KINDS)
             try:
                 seen.append(observer.snapshot(NOW, "", InProcessState()))
-            except NotYet:
+            except SnapshotNotReady:
                 return False
             return was_current
 
@@ -147,10 +147,10 @@ def daemons_snapshot(kubeconfig):
 def test_the_daemon_and_the_live_reader_have_the_same_objects_and_reasons(server, tmp_path):
     kubeconfig = server.kubeconfig(tmp_path)
     daemon = daemons_snapshot(kubeconfig)
-    live = plan_sources(Question((), None, NOW, (SPREAD,), str(kubeconfig), None), disrupt=True).snapshot
+    live = plan_from_files_or_cluster(PlanInput((), None, NOW, (SPREAD,), str(kubeconfig), None), disrupt=True).snapshot
     for field in (*FIELDS, "jobs", "longhorn_replicas", "min_counts", "namespaces", "configmap"):
         assert getattr(daemon, field), field
         assert getattr(live, field) == getattr(daemon, field), field
-    assert (live.bugs, daemon.bugs) == ((), ())
-    refused = {refusal.pod: refusal.reasons[0][1].code for refusal in decide(live).refusals}
+    assert (live.internal_errors, daemon.bugs) == ((), ())
+    refused = {refusal.pod: refusal.reasons[0][1].code for refusal in decide(live).scheduling_failures}
     assert refused["default/web"] == "BackOff"

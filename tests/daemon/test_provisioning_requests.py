@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.watches import REQUESTS, kinds, watched_requests
+from agent.daemon.watches import REQUESTS, daemon_watches, read_provisioning_requests
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.watch_cache import Cache
+from agent.kube.watch_cache import WatchCache
 from agent.snapshot.watched_kinds import OF_REQUESTS
 from tests.kube.apiserver import ApiServer
 from tests.manifests.cases import REQUEST
@@ -26,16 +26,16 @@ def server() -> Iterator[ApiServer]:
 
 
 @contextmanager
-def watching(server: ApiServer, folder: Path) -> Iterator[Cache]:
+def watching(server: ApiServer, folder: Path) -> Iterator[WatchCache]:
     """Yield a cache once it knows the requests, or knows that it cannot."""
     with KubeApi.from_kubeconfig(server.kubeconfig(folder), patience_seconds=0) as api:
         needed = {REQUESTS, *(kind.key for kind in OF_REQUESTS)}
-        watched = tuple(kind for kind in kinds("joinery-system") if kind.name in needed)
-        cache = Cache(api, watched, wake=lambda: None, on_fault=lambda _: None)
-        assert watched_requests(cache, observing=False) is None, "booked nodes would look abandoned"
+        watched = tuple(kind for kind in daemon_watches("joinery-system") if kind.name in needed)
+        cache = WatchCache(api, watched, wake=lambda: None, on_fault=lambda _: None)
+        assert read_provisioning_requests(cache, dry_run=False) is None, "booked nodes would look abandoned"
         cache.start()
         try:
-            wait_until("list", lambda: watched_requests(cache, observing=False) is not None)
+            wait_until("list", lambda: read_provisioning_requests(cache, dry_run=False) is not None)
             yield cache
         finally:
             cache.stop()
@@ -44,7 +44,7 @@ def watching(server: ApiServer, folder: Path) -> Iterator[Cache]:
 def test_a_request_counts_as_accepted_only_for_a_daemon_that_observes(server: ApiServer, tmp_path: Path) -> None:
     with watching(server, tmp_path) as cache:
         for observing in (False, True):
-            [request] = watched_requests(cache, observing=observing) or ()
+            [request] = read_provisioning_requests(cache, dry_run=observing) or ()
             assert (request.fault, request.is_accepted) == (None, observing)
 
 
@@ -53,19 +53,19 @@ def test_without_the_crd_or_the_right_decisions_go_on(server: ApiServer, tmp_pat
     for _ in range(100):
         server.fail("GET", "/provisioningrequests", code)
     with watching(server, tmp_path) as cache:
-        assert watched_requests(cache, observing=False) == ()
+        assert read_provisioning_requests(cache, dry_run=False) == ()
         assert server.count("GET", "/podtemplates") == 0
 
 
 def test_a_server_that_is_busy_for_a_moment_is_waited_for(server: ApiServer, tmp_path: Path) -> None:
     server.fail("GET", "/provisioningrequests", 500)
     with watching(server, tmp_path) as cache:
-        assert len(watched_requests(cache, observing=False) or ()) == 1
+        assert len(read_provisioning_requests(cache, dry_run=False) or ()) == 1
 
 
 def test_templates_that_may_not_be_read_are_not_called_missing(server: ApiServer, tmp_path: Path) -> None:
     for _ in range(100):
         server.fail("GET", "/podtemplates", 403)
     with watching(server, tmp_path) as cache:
-        [request] = watched_requests(cache, observing=False) or ()
+        [request] = read_provisioning_requests(cache, dry_run=False) or ()
         assert str(request.fault).startswith("PodTemplate default/worker cannot be read: ")

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from agent import __version__
 from agent.cli import root
 from agent.cli.before_trial import wait_until_ready
-from agent.cli.published_status import published
-from agent.daemon.health import failure_troubles
+from agent.cli.published_status import read_published_status
+from agent.daemon.health import problems_from_errors
 from agent.daemon.status_publisher import CURRENT_SECONDS, DETAILS_SECONDS, StatusPublisher
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
@@ -22,9 +22,17 @@ from agent.kube.status_configmap import CONFIG_MAP, read_status, write_status
 from agent.model import names
 from agent.model.ec2 import CapacityError
 from agent.model.plan import FixedInstance
-from agent.report.records.log_and_events import Journal
-from agent.report.serving.reporter import Reporting
-from agent.report.status_document import Change, PendingPod, Request, Running, Step, Trouble, verdict
+from agent.report.records.log_and_events import CycleLogger
+from agent.report.serving.reporter import Reporter
+from agent.report.status_document import (
+    DaemonStatus,
+    NodeChange,
+    OpenProvisioningRequest,
+    PendingPod,
+    PlanItem,
+    Problem,
+    status_and_headline,
+)
 from agent.settings import override, parse
 from tests.build import NOW, snapshot
 from tests.cli.commands.live_helpers import fill
@@ -34,7 +42,7 @@ from tests.report.fleets import drawn
 
 SETTINGS = parse({"clusterName": "team", "region": "eu-west-1"}, "")
 PATH = api_paths.config_maps(names.NAMESPACE, CONFIG_MAP)
-REFUSES = Trouble("NodePool", "workers", "LaunchRefused", "EC2 refuses for 1m", "EC2 refuses")
+REFUSES = Problem("NodePool", "workers", "LaunchRefused", "EC2 refuses for 1m", "EC2 refuses")
 ESCAPES = "\x1b]0;title\x07\x9b2J\u202e\nmore"
 
 
@@ -44,7 +52,7 @@ class Leader:
     def __init__(self, server, api, kubeconfig):
         self.server, self.api, self.kubeconfig, self.seconds = server, api, kubeconfig, 0.0
         self.snapshot, self.plan, fleet = drawn()
-        self.fleet = replace(fleet, daemon=Running(__version__), trouble=(), pending_pods=())
+        self.fleet = replace(fleet, daemon=DaemonStatus(__version__), trouble=(), pending_pods=())
         self.lease = LeaseLock(api, names.NAMESPACE, "joinery", "cp_1", duration_seconds=300)
         self.publisher = StatusPublisher(
             api, SETTINGS, self.lease.held, lambda: (self.snapshot, self.plan, self.fleet), lambda: self.seconds
@@ -64,7 +72,7 @@ class Leader:
         return read_status(self.api, names.NAMESPACE) != before
 
     def heard(self):
-        return published(self.api, names.NAMESPACE)
+        return read_published_status(self.api, names.NAMESPACE)
 
     def joinery(self, *words):
         done = CliRunner().invoke(root, [*words, "--kubeconfig", self.kubeconfig], color=True)
@@ -83,7 +91,7 @@ def leader(tmp_path):
 
 def test_news_is_written_at_once_details_after_a_minute_and_nothing_else(leader):
     assert leader.publish()
-    assert not any(leader.publish(daemon=Running(__version__, cycle_age_seconds=age)) for age in range(10))
+    assert not any(leader.publish(daemon=DaemonStatus(__version__, cycle_age_seconds=age)) for age in range(10))
     assert leader.publish(trouble=(REFUSES,))
     assert not leader.publish(trouble=(replace(REFUSES, message="EC2 refuses for 2m"),))
     assert leader.publish(DETAILS_SECONDS)
@@ -95,7 +103,7 @@ def test_news_is_written_at_once_details_after_a_minute_and_nothing_else(leader)
 
 def test_a_trial_waits_for_the_first_status_of_a_daemon_that_has_just_started(leader):
     leader.server.store(api_paths.node_pools("workers"), {"metadata": {"name": "workers"}})
-    leader.snapshot = replace(leader.snapshot, machines=())
+    leader.snapshot = replace(leader.snapshot, instances=())
     with ThreadPoolExecutor() as threads:
         waiting = threads.submit(wait_until_ready, leader.api, SETTINGS, "workers")
         assert not wait([waiting], timeout=2).done
@@ -104,18 +112,18 @@ def test_a_trial_waits_for_the_first_status_of_a_daemon_that_has_just_started(le
 
 
 def test_a_standby_gives_no_all_clear_while_the_leader_is_in_trouble_and_leaves_the_alarm_to_it(leader, tmp_path):
-    journal = Journal(None)
+    journal = CycleLogger(None)
     journal.publish(*drawn(snapshot())[:2], ())
     settings = override(SETTINGS, ("listenAddress=none", f"observeRecord={tmp_path / 'observed.jsonl'}"))
-    standby = Reporting(settings, journal, leader.api, lambda: Running("1", leading=False, leader="cp_1"))
+    standby = Reporter(settings, journal, leader.api, lambda: DaemonStatus("1", leading=False, leader="cp_1"))
 
     def headline_after(*troubles):
         leader.publish(trouble=troubles)
         standby.look_at_lease()
-        return verdict(standby.published()[2])[1]
+        return status_and_headline(standby.published()[2])[1]
 
     assert headline_after(REFUSES) == "EC2 refuses"
-    assert headline_after(*failure_troubles({"the job token": "KeyError"})) == "The job token fails"
+    assert headline_after(*problems_from_errors({"the job token": "KeyError"})) == "The job token fails"
     assert b"JobFailing" not in standby.pages()["/metrics"]().body
     assert headline_after() == "All is well"
 
@@ -154,26 +162,28 @@ def test_a_damaged_status_counts_as_missing_and_is_written_again(leader, text):
 
 def test_the_status_of_five_thousand_nodes_in_trouble_stays_small_and_names_each_kind_of_trouble(leader):
     many, long = [f"name-{number}" for number in range(5000)], "x" * 300
-    troubles = (*(Trouble("Node", name, "NotReady", long, f"{name} is down") for name in many), REFUSES)
+    troubles = (*(Problem("Node", name, "NotReady", long, f"{name} is down") for name in many), REFUSES)
     leader.snapshot = replace(
         leader.snapshot,
         fixed_instances={name: FixedInstance(name, "m5.large", "a", "on-demand", 1) for name in many},
         running_prices=dict.fromkeys(many, 1),
-        memory=replace(leader.snapshot.memory, capacity_errors=tuple(CapacityError("spot", NOW, one) for one in many)),
+        in_process_state=replace(
+            leader.snapshot.in_process_state, capacity_errors=tuple(CapacityError("spot", NOW, one) for one in many)
+        ),
     )
 
     leader.publish(
         trouble=troubles,
         pending_pods=tuple(PendingPod(name, "Refused", long, code="LaunchRefused") for name in many),
-        provisioning_requests=tuple(Request(name, "Waiting", 1, long) for name in many),
-        plan=tuple(Step("keep", name, "workers", 0, long) for name in many),
-        changes=tuple(Change(NOW, "bought", name, "workers", "m5.large", "spot", 1, long) for name in many),
+        provisioning_requests=tuple(OpenProvisioningRequest(name, "Waiting", 1, long) for name in many),
+        plan=tuple(PlanItem("keep", name, "workers", 0, long) for name in many),
+        changes=tuple(NodeChange(NOW, "bought", name, "workers", "m5.large", "spot", 1, long) for name in many),
     )
 
     assert len(read_status(leader.api, names.NAMESPACE)) < 200 << 10
     status = leader.heard().status
     assert not status.has_all_refused
-    assert "; EC2 refuses; the daemon has 49" in verdict(status.fleet)[1]
+    assert "; EC2 refuses; the daemon has 49" in status_and_headline(status.fleet)[1]
 
 
 def test_nothing_that_the_daemon_writes_reaches_the_terminal_as_an_escape_or_chooses_the_region(leader):
@@ -190,12 +200,12 @@ def test_nothing_that_the_daemon_writes_reaches_the_terminal_as_an_escape_or_cho
     leader.snapshot = replace(
         leader.snapshot,
         fixed_instances={"i-1": FixedInstance(ESCAPES, ESCAPES, ESCAPES, ESCAPES, 1)},
-        memory=replace(leader.snapshot.memory, capacity_errors=(refusal,)),
+        in_process_state=replace(leader.snapshot.in_process_state, capacity_errors=(refusal,)),
     )
     leader.publish(
         region="us-west-2",
-        daemon=Running(ESCAPES, ESCAPES, faults=(ESCAPES,)),
-        trouble=(Trouble(ESCAPES, ESCAPES, ESCAPES, ESCAPES, ESCAPES),),
+        daemon=DaemonStatus(ESCAPES, ESCAPES, faults=(ESCAPES,)),
+        trouble=(Problem(ESCAPES, ESCAPES, ESCAPES, ESCAPES, ESCAPES),),
         pending_pods=(PendingPod("default/p", "Refused", ESCAPES, code=ESCAPES),),
     )
 
@@ -221,7 +231,7 @@ def test_a_daemon_with_other_settings_or_of_another_release_is_named(leader):
     assert leader.joinery("status").stderr == ""
 
     record_settings(leader.api, names.NAMESPACE, SETTINGS.model_copy(update={"max_nodes": 3}))
-    leader.publish(daemon=Running("9.0.0"))
+    leader.publish(daemon=DaemonStatus("9.0.0"))
 
     notes = leader.joinery("status").stderr
     assert "the daemon runs with other settings than the cluster's copy" in notes

@@ -95,7 +95,9 @@ def test_no_pool_buys_spot_without_saying_so() -> None:
 )
 def test_the_windows_open_when_the_page_says(heading: str, reason: str, berlin: str, nodes: int) -> None:
     [pool] = objects(load_documents(json.dumps(example_under("workloads/disruption.md", heading)), "").documents).pools
-    assert allowed_disruptions(pool, reason, datetime.fromisoformat(f"{berlin}+01:00"), total=20, going=0)[0] == nodes
+    assert (
+        allowed_disruptions(pool, reason, datetime.fromisoformat(f"{berlin}+01:00"), total=20, used_count=0)[0] == nodes
+    )
 
 
 def launches(*manifests: dict[str, Any]) -> list[dict[str, Any]]:

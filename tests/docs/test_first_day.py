@@ -2,8 +2,8 @@
 
 import re
 
-from agent.cli.commands.install import installation
-from agent.cli.installer.price_cap import LEAST_USD
+from agent.cli.commands.install import installation_manifests
+from agent.cli.installer.price_cap import MIN_CAP_USD
 from agent.join.terraform_userdata import control_plane
 from agent.kube.state_configmap import CONFIG_MAP
 from agent.model import names
@@ -21,7 +21,7 @@ def test_the_page_on_removal_names_all_that_an_installation_leaves() -> None:
     )
     rows = re.findall(r"^\| ([^|]+) \| ([^|]+) \|", section, re.MULTILINE)
     listed = {kind: named for kinds, named in rows for kind in kinds.split(", ")}
-    for made in installation(names.NAMESPACE):
+    for made in installation_manifests(names.NAMESPACE):
         assert f"`{made['metadata']['name']}`" in listed[made["kind"]]
     assert CONFIG_MAP in listed["ConfigMap"]
     settings = parse({"clusterName": "team", "region": "us-east-1"}, "")
@@ -39,6 +39,6 @@ def test_the_signed_url_is_not_promised_for_longer_than_its_credentials_last() -
 
 
 def test_terraform_and_the_pages_have_the_smallest_cap_of_the_installer() -> None:
-    assert f"maxPricePerHour = {LEAST_USD} " in (ROOT / "terraform/modules/manifests/main.tf").read_text()
+    assert f"maxPricePerHour = {MIN_CAP_USD} " in (ROOT / "terraform/modules/manifests/main.tf").read_text()
     for page in (FIRST_DAY, INSTALL):
-        assert f"${LEAST_USD} an hour" in page.text
+        assert f"${MIN_CAP_USD} an hour" in page.text

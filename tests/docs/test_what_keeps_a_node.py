@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.model import names
-from agent.model.kubernetes import Budget, Service, Workload
+from agent.model.kubernetes import DisruptionBudget, Service, Workload
 from agent.model.scheduling_constraints import Requirement
 from tests.build import meta
 from tests.core.disruption.rules_disruption_helpers import ANY, OLD, going, guard, own, small, world
@@ -33,7 +33,7 @@ CASES: dict[str, dict[str, Any]] = {
     "work that cannot be repeated": {"pod": {"restart_policy": "Never"}},
     "a long-running pod without a controller": {"pod": {"owner_kind": "", "owner_uid": ""}},
     "the annotation `do-not-disrupt` on the node itself": {"node_annotations": KEEP},
-    'a pool whose disruption budget is always `"0"`': {"pool": {"budgets": (Budget(nodes="0"),)}},
+    'a pool whose disruption budget is always `"0"`': {"pool": {"budgets": (DisruptionBudget(nodes="0"),)}},
 }
 
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from agent.core.draining.workloads.pod_storage import Data
-from agent.core.forecast.effects_on_workloads import WorkloadAnswer, answers
+from agent.core.draining.workloads.pod_storage import DataLocation
+from agent.core.forecast.effects_on_workloads import WorkloadAssessment, assess_workloads
 from agent.model import names
 from agent.model.kubernetes import Job, Service, Workload
 from agent.model.plan import DecisionSettings
@@ -59,7 +59,7 @@ def quoted(cells: list[str]) -> set[str]:
     return set(re.findall(r"`([^`]+)`", " ".join(cells)))
 
 
-def answer(**case: Any) -> WorkloadAnswer:
+def answer(**case: Any) -> WorkloadAssessment:
     """Return the answer for `api` with these differences. Those not taken out here are fields of its pods."""
     kind, replicas, born = case.pop("kind", "ReplicaSet"), case.pop("replicas", 1), NOW - case.pop("age", SECOND)
     top, owner = meta("web", namespace="default"), meta("web-abc", namespace="default")
@@ -84,7 +84,7 @@ def answer(**case: Any) -> WorkloadAnswer:
     for name in (f"web-{number}" for number in range(replicas)):
         about = meta(name, namespace="default", labels={"app": "web"}, annotations=annotations)
         pods.append(small(name, meta=replace(about, created_at=born), **case))
-    [one] = answers(world(own(1, *pods), **cluster))
+    [one] = assess_workloads(world(own(1, *pods), **cluster))
     return one
 
 
@@ -93,8 +93,8 @@ def test_a_workload_gets_the_answer_of_its_row(row: list[str]) -> None:
     name, saving, upgrade, why = row
     for case in CASES[name]:
         one = answer(**case)
-        assert (one.saving.outcome, one.upgrade.outcome) == (saving, upgrade)
-        assert one.cause.word == why.strip("`")
+        assert (one.on_consolidation.outcome, one.on_drift.outcome) == (saving, upgrade)
+        assert one.cause.code == why.strip("`")
 
 
 def test_the_table_has_every_case() -> None:
@@ -102,7 +102,7 @@ def test_the_table_has_every_case() -> None:
 
 
 def test_every_word_for_data_is_explained() -> None:
-    assert quoted([row[1] for row in rows("Workloads", "reference/json.md")]) >= {one.word for one in Data}
+    assert quoted([row[1] for row in rows("Workloads", "reference/json.md")]) >= {one.code for one in DataLocation}
 
 
 def test_every_field_of_the_json_is_explained() -> None:

@@ -4,7 +4,7 @@ import json
 from contextlib import suppress
 
 from agent.kube.errors import AlreadyExists
-from agent.sim.apiserver.http_messages import User
+from agent.sim.apiserver.http_messages import AuthenticatedUser
 from agent.sim.sandbox import Sandbox
 
 READER = "reader"
@@ -26,4 +26,4 @@ def reader(sandbox: Sandbox, name: str = READER, resources: tuple[str, ...] = ("
         with sandbox.aws_client("iam") as iam:
             iam.create_role(RoleName=name, AssumeRolePolicyDocument="{}")
             iam.put_role_policy(RoleName=name, PolicyName="read", PolicyDocument=json.dumps(policy))
-    return str(sandbox.server.write_kubeconfig(sandbox.folder / f"{name}.conf", user=User(name)))
+    return str(sandbox.server.write_kubeconfig(sandbox.folder / f"{name}.conf", user=AuthenticatedUser(name)))

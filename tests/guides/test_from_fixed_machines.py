@@ -17,10 +17,10 @@ import yaml
 
 from agent import wire
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from agent.model import names
 from agent.model.times import HOURS_PER_MONTH
-from agent.sim.apiserver.http_messages import Request
+from agent.sim.apiserver.http_messages import ApiRequest
 from agent.sim.aws.subprocess_client import REGION
 from agent.sim.controllers.input_and_output import is_true
 from agent.sim.daemon_process import JOINERY
@@ -120,9 +120,9 @@ class Team(Migration):
                 for path in map(api_paths.node_pools, pools):
                     self.wait("the pool", lambda path=path: is_true(json.loads(api.get(path)), "Ready"))
             case ["delete", "nodepools.karpenter.sh", "--all"]:
-                for pool in items(api, api_paths.node_pools()):
+                for pool in list_items(api, api_paths.node_pools()):
                     api.delete(api_paths.node_pools(pool["metadata"]["name"]))
-                self.wait("the end of the pools", lambda: not items(api, api_paths.node_pools()))
+                self.wait("the end of the pools", lambda: not list_items(api, api_paths.node_pools()))
             case _:
                 pytest.fail(f"nobody knows how to type: kubectl {words}")
 
@@ -149,7 +149,7 @@ class Team(Migration):
         sandbox, asked = self.sandbox, list[tuple[str, str]]()
         handle = sandbox.server.api.handle
 
-        def recording(request: Request) -> Any:
+        def recording(request: ApiRequest) -> Any:
             if request.user is not None and request.user.name == READER:
                 asked.append((request.method, request.path))
             return handle(request)
@@ -183,12 +183,14 @@ class Team(Migration):
         self.enter(last)
         self.wait(
             "the end of their Nodes",
-            lambda: not any(names.REPLACE in node["metadata"]["labels"] for node in self.nodes().values()),
+            lambda: not any(names.REPLACE_LABEL in node["metadata"]["labels"] for node in self.nodes().values()),
         )
 
     def ready_pods(self) -> Counter[str]:
         """Return how many pods of each of the team's workloads are ready."""
-        ready = (pod["metadata"] for pod in items(self.sandbox.api, api_paths.pods("team")) if is_true(pod, "Ready"))
+        ready = (
+            pod["metadata"] for pod in list_items(self.sandbox.api, api_paths.pods("team")) if is_true(pod, "Ready")
+        )
         return Counter(meta["labels"]["app"] for meta in ready if "deletionTimestamp" not in meta)
 
     @contextmanager
@@ -211,7 +213,7 @@ class Team(Migration):
     def is_at_rest(self, claims: int) -> bool:
         """Return whether Joinery has this many nodes, and every pod runs."""
         launched = [one for one in self.sandbox.ec2.listed() if one.alive and is_ours(one.tags)]
-        counts = {len(launched), len(items(self.sandbox.api, api_paths.node_claims()))}
+        counts = {len(launched), len(list_items(self.sandbox.api, api_paths.node_claims()))}
         return counts == {claims} and self.sandbox.services_ready()
 
 

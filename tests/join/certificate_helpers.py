@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from agent.join.userdata import RenderOptions, render
-from agent.join.userdata_formats import script_in
-from agent.sim.apiserver.certificates import Authority
+from agent.join.userdata import RenderOptions, render_user_data
+from agent.join.userdata_formats import extract_boot_script
+from agent.sim.apiserver.certificates import CertificateAuthority
 from tests.join.classes import ATTESTED, node_class
 from tests.join.cluster import AwsAnswering
 from tests.join.machine import Boot, Machine
@@ -28,8 +28,8 @@ REASON = 'certificate request csr-1 for "somebody": it was signed by another'
 class ApiServer(Loopback):
     """Takes certificate requests, and denies as many as it is told."""
 
-    def __init__(self, folder: Path, authority: Authority | None = None) -> None:
-        self.authority = authority or Authority()
+    def __init__(self, folder: Path, authority: CertificateAuthority | None = None) -> None:
+        self.authority = authority or CertificateAuthority()
         self.denials = 0
         self.asked: list[dict[str, Any]] = []
         self.bearers: set[str] = set()
@@ -118,4 +118,4 @@ class Site:
 
     def boot(self, options: RenderOptions = QUICK, **spec: str) -> Boot:
         written = node_class(amiFamily=self._family, **spec)
-        return self.machine.boot(script_in(render(written, self._facts, options=options)))
+        return self.machine.boot(extract_boot_script(render_user_data(written, self._facts, options=options)))

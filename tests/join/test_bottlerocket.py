@@ -6,7 +6,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agent.join.cluster_info import parse_facts
-from agent.join.userdata import render
+from agent.join.userdata import render_user_data
 from tests.join.classes import FACTS, node_class
 
 CLUSTER = {
@@ -20,7 +20,7 @@ CLUSTER = {
 
 def settings(kubelet: dict[str, object], **class_kubelet: object) -> dict[str, Any]:
     spec = node_class(amiFamily="Bottlerocket", kubelet=class_kubelet)
-    return tomllib.loads(render(spec, replace(FACTS, kubelet=kubelet)))["settings"]["kubernetes"]
+    return tomllib.loads(render_user_data(spec, replace(FACTS, kubelet=kubelet)))["settings"]["kubernetes"]
 
 
 def test_what_one_key_reserves_does_not_bring_back_bottlerockets_own_rule_for_the_others() -> None:
@@ -51,7 +51,7 @@ memory = "1Gi"
 """
     kubelet = {"kubeReserved": {"cpu": "2"}}
 
-    rendered = render(
+    rendered = render_user_data(
         node_class(amiFamily="Bottlerocket", userData=own, kubelet=kubelet), replace(FACTS, kubelet=CLUSTER)
     )
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from agent.join.terraform_userdata import base_worker
-from agent.join.userdata import Host, RenderOptions, render, render_host
+from agent.join.userdata import RenderOptions, SshJoinTarget, render_ssh_join_script, render_user_data
 from tests.join.certificate_helpers import ID, ApiServer, Site, api, metadata, store
 from tests.join.classes import FACTS, node_class
 from tests.join.machine import Machine
@@ -102,13 +102,13 @@ def test_the_old_workers_name_in_the_kubelets_flags_is_overridden(site: Site):
 def test_only_instances_that_joinery_launches_remove_credentials(family):
     removal = "/var/lib/kubelet/{pki"
 
-    assert removal in render(node_class(amiFamily=family), FACTS)
-    assert removal not in render_host(Host("web-1"), FACTS, RenderOptions())
+    assert removal in render_user_data(node_class(amiFamily=family), FACTS)
+    assert removal not in render_ssh_join_script(SshJoinTarget("web-1"), FACTS, RenderOptions())
     assert removal not in base_worker()
 
 
 def test_flatcar_runs_the_script_on_the_first_boot_although_the_image_has_joined():
-    config = json.loads(render(node_class(amiFamily="Flatcar"), FACTS))
+    config = json.loads(render_user_data(node_class(amiFamily="Flatcar"), FACTS))
 
     unit_lines = config["systemd"]["units"][0]["contents"].splitlines()
     assert [line for line in unit_lines if line.startswith("Condition")] == [

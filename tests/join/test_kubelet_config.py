@@ -9,7 +9,7 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from agent.join.userdata import render
+from agent.join.userdata import render_user_data
 from tests.join.classes import FACTS, node_class
 from tests.join.script_helpers import QUICK, make, metadata, store
 
@@ -21,7 +21,7 @@ OF_KUBEADM = "cgroupDriver: systemd\nkind: KubeletConfiguration\n"
 
 def booted(make, facts=FACTS, **spec):
     machine = make(True)
-    assert machine.boot(render(node_class(**spec), facts, options=QUICK)).status == 0
+    assert machine.boot(render_user_data(node_class(**spec), facts, options=QUICK)).status == 0
     return machine
 
 
@@ -105,7 +105,7 @@ def test_flags_that_a_script_adds_to_kubeadms_line_are_kept(make):
     machine.behave("systemctl", f'[ "$1" != cat ] || {{ {shown}; }}')
     script = f"#!/bin/bash\ncat >>/etc/unit <<'END'\nExecStart=/usr/bin/kubelet {usual} \\\n--v=2 $OWN\nEND\n"
 
-    boot = machine.boot(render(node_class(userData=script), FACTS, options=QUICK))
+    boot = machine.boot(render_user_data(node_class(userData=script), FACTS, options=QUICK))
 
     assert boot.status == 0, boot.console
     assert machine.text(DROP_IN).endswith(f"/kubelet $JOINERY_ECR_ARGS {usual}  --v=2 $OWN $JOINERY_KUBELET_ARGS\n")

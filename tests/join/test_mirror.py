@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from agent.join.userdata import render
+from agent.join.userdata import render_user_data
 from tests.join.classes import FACTS, node_class
 from tests.join.machine import BEHAVIOUR
 from tests.join.script_helpers import QUICK, make, metadata, store
@@ -47,7 +47,7 @@ def test_the_main_archive_stands_in_for_the_regional_mirror(make, file, source, 
         machine.behave("timeout", 'exec "${@:2}"')
     machine.behave("apt-get", f"sources={sources}\n{apt}\n[[ $* == *--download-only* ]] || {BEHAVIOUR['apt-get']}")
 
-    boot = machine.boot(render(node_class(), FACTS, options=QUICK))
+    boot = machine.boot(render_user_data(node_class(), FACTS, options=QUICK))
 
     assert boot.phases[-1] == "joined", boot.console
     assert sources.read_text() == (afterwards or source)
@@ -76,7 +76,7 @@ def test_ubuntus_packages_are_first_sought_in_main_and_apt_is_left_as_it_was(mak
     note = '[ "$1" != update ] || grep -v "^#" "$sources" >>"$RECORD/read"'
     machine.behave("apt-get", f"sources={sources}\n{apt}\n{note}\n{BEHAVIOUR['apt-get']}")
 
-    boot = machine.boot(render(node_class(userData=script), FACTS, options=QUICK))
+    boot = machine.boot(render_user_data(node_class(userData=script), FACTS, options=QUICK))
 
     assert boot.phases[-1] == "joined", boot.console
     assert (machine.record / "read").read_text() == read

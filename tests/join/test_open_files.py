@@ -2,10 +2,10 @@
 
 import pytest
 
-from agent.join.image_builder_script import render_bake, render_builder
+from agent.join.image_builder_script import render_builder_user_data, render_manual_bake_script
 from agent.join.terraform_userdata import base_worker, control_plane
-from agent.join.userdata import Host, render, render_host
-from agent.join.userdata_formats import script_in
+from agent.join.userdata import SshJoinTarget, render_ssh_join_script, render_user_data
+from agent.join.userdata_formats import extract_boot_script
 from tests.join.classes import FACTS, node_class
 from tests.join.machine import Machine
 from tests.join.script_helpers import QUICK, USER, make, metadata, store
@@ -21,7 +21,7 @@ RESTART = "systemctl try-restart containerd"
 
 
 def script(**spec) -> str:
-    return script_in(render(node_class(**spec), FACTS, options=QUICK))
+    return extract_boot_script(render_user_data(node_class(**spec), FACTS, options=QUICK))
 
 
 def write(machine: Machine, path: str, text: str) -> None:
@@ -68,7 +68,12 @@ def test_a_limit_in_a_unit_that_the_users_script_writes_wins(make, line, wins):
 
 
 def test_every_other_script_that_sets_up_containerd_sets_the_limit_too():
-    baking = render_builder("AL2023", FACTS, QUICK), render_bake("Debian", "v1.36.3", QUICK)
+    baking = render_builder_user_data("AL2023", FACTS, QUICK), render_manual_bake_script("Debian", "v1.36.3", QUICK)
 
-    for text in (*baking, render_host(Host("worker"), FACTS, QUICK), control_plane(), base_worker()):
+    for text in (
+        *baking,
+        render_ssh_join_script(SshJoinTarget("worker"), FACTS, QUICK),
+        control_plane(),
+        base_worker(),
+    ):
         assert text.index("\nlimit_open_files\n") < text.index("\nphase containerd\n")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.join.userdata import render
+from agent.join.userdata import render_user_data
 from tests.join.classes import FACTS, node_class
 from tests.join.machine import BEHAVIOUR
 from tests.join.script_helpers import QUICK, make, metadata, store
@@ -31,7 +31,7 @@ def test_apt_fetches_every_list_once_before_the_users_part_runs(make, kind, is_b
     (machine.root / "etc/apt/sources.list").write_text(SOURCES)
     machine.behave("apt-get", RECORD_UPDATES + BEHAVIOUR["apt-get"])
 
-    boot = machine.boot(render(node_class(userData=USER_DATA[kind]), FACTS, options=QUICK))
+    boot = machine.boot(render_user_data(node_class(userData=USER_DATA[kind]), FACTS, options=QUICK))
 
     assert boot.phases[-1] == "joined", boot.console
     assert (machine.record / "updates").read_text() == SOURCES
@@ -40,7 +40,9 @@ def test_apt_fetches_every_list_once_before_the_users_part_runs(make, kind, is_b
 
 
 def test_dnf_does_not_trust_the_cache_of_a_baked_image(make):
-    boot = make(True, "dnf").boot(render(node_class(amiFamily="AL2023", userData=SCRIPT), FACTS, options=QUICK))
+    boot = make(True, "dnf").boot(
+        render_user_data(node_class(amiFamily="AL2023", userData=SCRIPT), FACTS, options=QUICK)
+    )
 
     assert boot.calls.index("dnf clean expire-cache") < boot.calls.index("sysctl -w vm.swappiness=1")
 
@@ -49,14 +51,14 @@ def test_a_baked_node_joins_although_the_archive_is_down(make):
     machine = make(True)
     machine.behave("apt-get", "exit 100")
 
-    boot = machine.boot(render(node_class(userData=SCRIPT), FACTS, options=QUICK))
+    boot = machine.boot(render_user_data(node_class(userData=SCRIPT), FACTS, options=QUICK))
 
     assert boot.called("apt-get update")
     assert boot.phases[-1] == "joined", boot.console
 
 
 def test_a_baked_node_without_user_data_does_not_wait_for_the_lists(make):
-    boot = make(True).boot(render(node_class(), FACTS, options=QUICK))
+    boot = make(True).boot(render_user_data(node_class(), FACTS, options=QUICK))
 
     assert boot.phases[-1] == "joined", boot.console
     assert not boot.called("apt-get")

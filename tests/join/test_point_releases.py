@@ -4,7 +4,7 @@ import platform
 
 import pytest
 
-from agent.join.userdata import render
+from agent.join.userdata import render_user_data
 from tests.join.classes import FACTS, node_class
 from tests.join.script_helpers import QUICK, make, metadata, store
 
@@ -21,7 +21,7 @@ def test_the_modules_of_an_earlier_point_release_come_from_rockys_vault(make, sy
     folder = f"https://dl.rockylinux.org/vault/rocky/{vault}/BaseOS/{platform.machine()}/os"
     machine.behave("dnf", f'case "$*" in *{folder}\\ *gpgcheck=1*) ;; *kernel-modules-extra-*) exit 1 ;; esac')
 
-    boot = machine.boot(render(node_class(amiFamily="RHEL"), FACTS, options=QUICK))
+    boot = machine.boot(render_user_data(node_class(amiFamily="RHEL"), FACTS, options=QUICK))
 
     assert (boot.status == 0) == joins, boot.console
     assert (f"kernel-modules-extra-{platform.release()} cannot be installed" in boot.console) != joins

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agent.join.image_builder_script import render_builder
-from agent.join.userdata import Host, Proxies, render, render_host
+from agent.join.image_builder_script import render_builder_user_data
+from agent.join.userdata import Proxies, SshJoinTarget, render_ssh_join_script, render_user_data
 from tests.join.classes import FACTS, SETTLING_SCRIPT, node_class
 from tests.join.script_helpers import QUICK, TOKEN, make, metadata, store
 
@@ -15,11 +15,11 @@ __all__ = ["make", "metadata", "store"]
 PROXY = "http://team:s3cret@127.0.0.1:1"
 OPTIONS = replace(QUICK, proxies=Proxies(PROXY, PROXY))
 SCRIPTS = {
-    "apt": lambda: render(node_class(userData=SETTLING_SCRIPT), FACTS, options=OPTIONS),
-    "dnf": lambda: render(node_class(amiFamily="RHEL"), FACTS, options=OPTIONS),
-    "none": lambda: render(node_class(amiFamily="Flatcar"), FACTS, options=OPTIONS),
-    "apt, by hand": lambda: render_host(Host("old"), FACTS, OPTIONS),
-    "apt, builder": lambda: render_builder("Ubuntu", FACTS, OPTIONS).partition("\nphase images\n")[0],
+    "apt": lambda: render_user_data(node_class(userData=SETTLING_SCRIPT), FACTS, options=OPTIONS),
+    "dnf": lambda: render_user_data(node_class(amiFamily="RHEL"), FACTS, options=OPTIONS),
+    "none": lambda: render_user_data(node_class(amiFamily="Flatcar"), FACTS, options=OPTIONS),
+    "apt, by hand": lambda: render_ssh_join_script(SshJoinTarget("old"), FACTS, OPTIONS),
+    "apt, builder": lambda: render_builder_user_data("Ubuntu", FACTS, OPTIONS).partition("\nphase images\n")[0],
 }
 
 

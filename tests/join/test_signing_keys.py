@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.join.userdata import render
+from agent.join.userdata import render_user_data
 from tests.join.classes import FACTS, node_class
 from tests.join.machine import BEHAVIOUR
 from tests.join.script_helpers import QUICK, make, metadata, store
@@ -27,7 +27,7 @@ def boot(make, apt, status=404, own=""):
     machine.stand_in(machine.bin / "sleep")
     machine.behave("curl", CURL.format(status=status, own=own))
     machine.behave("apt-get", f'[ "$1" != install ] || {apt}\n{BEHAVIOUR["apt-get"]}')
-    return machine.boot(render(node_class(), FACTS, options=QUICK)), machine
+    return machine.boot(render_user_data(node_class(), FACTS, options=QUICK)), machine
 
 
 def test_the_keys_are_fetched_again_between_tries(make):

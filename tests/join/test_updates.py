@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.join.image_builder_script import render_bake
+from agent.join.image_builder_script import render_manual_bake_script
 from agent.join.terraform_userdata import control_plane
-from agent.join.userdata import MACHINE, Host, render, render_host
-from agent.join.userdata_formats import script_in
+from agent.join.userdata import TERRAFORM_PLACEHOLDER, SshJoinTarget, render_ssh_join_script, render_user_data
+from agent.join.userdata_formats import extract_boot_script
 from tests.join.classes import FACTS, node_class
 from tests.join.script_helpers import QUICK, make, metadata, store
 
@@ -49,7 +49,7 @@ def timers(machine, state):
 
 def terraforms_script():
     known = json.dumps({"region": FACTS.region, "prefix": "/joinery/demo", "release": FACTS.release})
-    return control_plane(QUICK).replace(MACHINE, known)
+    return control_plane(QUICK).replace(TERRAFORM_PLACEHOLDER, known)
 
 
 def until_installed(script):
@@ -63,7 +63,7 @@ def until_installed(script):
 def test_a_node_has_the_updates_of_its_image(make, family, baked, manager, names):
     machine = with_timers(make(baked, manager), names)
 
-    boot = machine.boot(render(node_class(amiFamily=family), FACTS, options=QUICK))
+    boot = machine.boot(render_user_data(node_class(amiFamily=family), FACTS, options=QUICK))
 
     assert boot.status == 0, boot.console
     assert timers(machine, "active") == timers(machine, "enabled") == names
@@ -74,7 +74,7 @@ def test_a_script_that_turns_updates_off_is_obeyed(make, command):
     machine = with_timers(make(True), APT)
     own = f"#!/bin/bash\nsystemctl {command} {' '.join(APT)}\n"
 
-    assert machine.boot(render(node_class(userData=own), FACTS, options=QUICK)).status == 0
+    assert machine.boot(render_user_data(node_class(userData=own), FACTS, options=QUICK)).status == 0
     assert timers(machine, "active") == set()
 
 
@@ -82,7 +82,7 @@ def test_no_update_starts_until_the_script_has_ended(make):
     machine = make(True)
     own = "#!/bin/bash\n[ -e /run/joinery/busy ]\n"
 
-    assert machine.boot(render(node_class(userData=own), FACTS, options=QUICK)).status == 0
+    assert machine.boot(render_user_data(node_class(userData=own), FACTS, options=QUICK)).status == 0
     _, _, awaited = machine.text("run/systemd/system/apt-.service.d/90-joinery.conf").partition("ConditionPathExists=!")
     assert Path(awaited.strip()) == machine.root / "run/joinery/busy"
     assert not Path(awaited.strip()).exists()
@@ -91,7 +91,11 @@ def test_no_update_starts_until_the_script_has_ended(make):
 @pytest.mark.parametrize("made_by", ["joinery", "terraform"])
 def test_updates_spare_the_runtime_the_network_and_the_gpus_driver(make, made_by):
     machine = make(False)
-    script = script_in(render(node_class(), FACTS, options=QUICK)) if made_by == "joinery" else terraforms_script()
+    script = (
+        extract_boot_script(render_user_data(node_class(), FACTS, options=QUICK))
+        if made_by == "joinery"
+        else terraforms_script()
+    )
     assert machine.boot(until_installed(script)).status == 0
 
     settings = machine.text("etc/apt/apt.conf.d/99-joinery")
@@ -113,7 +117,7 @@ def test_dnfs_automatic_updates_spare_them_too_and_reboot_nothing(make):
     (machine.root / "etc/dnf").mkdir()
     (machine.root / "etc/dnf/automatic.conf").write_text("[commands]\nreboot = when-needed\n[base]\ndebuglevel = 1")
 
-    assert machine.boot(render(node_class(amiFamily="RHEL"), FACTS, options=QUICK)).status == 0
+    assert machine.boot(render_user_data(node_class(amiFamily="RHEL"), FACTS, options=QUICK)).status == 0
 
     settings = ConfigParser(strict=False)
     settings.read_string(machine.text("etc/dnf/automatic.conf"))
@@ -129,7 +133,7 @@ def test_flatcar_downloads_no_release_unless_it_was_given_an_update_server(make,
     (machine.root / "etc/flatcar").mkdir()
     (machine.root / "etc/flatcar/update.conf").write_text(own)
 
-    assert machine.boot(render(node_class(amiFamily="Flatcar"), FACTS, options=QUICK)).status == 0
+    assert machine.boot(render_user_data(node_class(amiFamily="Flatcar"), FACTS, options=QUICK)).status == 0
     assert machine.text("etc/flatcar/update.conf").split() == [own, *added]
 
 
@@ -137,7 +141,9 @@ def test_flatcar_downloads_no_release_unless_it_was_given_an_update_server(make,
 @pytest.mark.parametrize("made_by", ["terraform", "hand"])
 def test_a_permanent_machine_has_the_updates_that_it_had(make, made_by, names, status):
     machine = with_timers(make(False), names)
-    script = terraforms_script() if made_by == "terraform" else render_host(Host("old"), FACTS, QUICK)
+    script = (
+        terraforms_script() if made_by == "terraform" else render_ssh_join_script(SshJoinTarget("old"), FACTS, QUICK)
+    )
 
     boot = machine.boot(f"{until_installed(script)}\nexit {status}\n")
 
@@ -148,7 +154,9 @@ def test_a_permanent_machine_has_the_updates_that_it_had(make, made_by, names, s
 def test_a_baked_image_keeps_its_timers_for_permanent_machines(make):
     machine = with_timers(make(False), APT)
 
-    assert machine.boot(until_installed(render_bake("Ubuntu", FACTS.kubernetes_version, QUICK))).status == 0
+    assert (
+        machine.boot(until_installed(render_manual_bake_script("Ubuntu", FACTS.kubernetes_version, QUICK))).status == 0
+    )
     assert (timers(machine, "active"), timers(machine, "enabled")) == (set(), APT)
 
 
@@ -158,6 +166,6 @@ def test_the_ansible_example_plays_although_a_source_of_the_image_cannot_be_upda
     machine.stand_in(machine.bin / "ansible-pull")
     machine.behave("apt-get", '[ "$1" != update ] || exit 100')
 
-    boot = machine.boot(render(node_class(userData=example["spec"]["userData"]), FACTS, options=QUICK))
+    boot = machine.boot(render_user_data(node_class(userData=example["spec"]["userData"]), FACTS, options=QUICK))
 
     assert (boot.status, boot.called("ansible-pull")) == (0, True), boot.console

@@ -6,7 +6,7 @@ import pytest
 
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.watch_cache import Cache
+from agent.kube.watch_cache import WatchCache
 from tests.kube.apiserver import ApiServer
 from tests.kube.observed import NODES, PODS, Owner, Wait
 
@@ -43,14 +43,14 @@ def owner() -> Owner:
 
 
 @pytest.fixture
-def cache(api: KubeApi, owner: Owner) -> Iterator[Cache]:
-    made = Cache(api, (NODES, PODS), wake=owner.wake, on_fault=owner.faults.append)
+def cache(api: KubeApi, owner: Owner) -> Iterator[WatchCache]:
+    made = WatchCache(api, (NODES, PODS), wake=owner.wake, on_fault=owner.faults.append)
     yield made
     made.stop()
 
 
 @pytest.fixture
-def synced(cache: Cache, server: ApiServer, eventually: Wait) -> Cache:
+def synced(cache: WatchCache, server: ApiServer, eventually: Wait) -> WatchCache:
     """Two nodes listed and both kinds watched."""
     server.put(api_paths.nodes("a"), {})
     server.put(api_paths.nodes("b"), {})

@@ -8,7 +8,7 @@ import pytest
 
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.kube.metrics_api import KUBELETS_AT_ONCE, NODE_METRICS, Use, measure_pods, read_node_memory
+from agent.kube.metrics_api import MAX_PARALLEL_KUBELETS, NODE_METRICS, PodUsageReading, measure_pods, read_node_memory
 from agent.model.kubernetes import Meta, Node
 from tests.loopback import Loopback
 
@@ -69,7 +69,7 @@ def page(memory):
 
 def test_no_kubelet_is_asked_if_the_metrics_api_answers(tmp_path):
     with serving({METRICS: page("2048Ki")}, tmp_path) as (api, asked):
-        assert measure_pods(api, ready("one")) == Use(
+        assert measure_pods(api, ready("one")) == PodUsageReading(
             {"shop/web": 3 << 20}, has_metrics_api=True, cpu={"shop/web": 250}
         )
     assert asked == [METRICS]
@@ -78,7 +78,7 @@ def test_no_kubelet_is_asked_if_the_metrics_api_answers(tmp_path):
 @pytest.mark.parametrize("metrics", [404, 403, 503, "<html>", page("much")])
 def test_the_ready_kubelets_are_asked_if_it_does_not(metrics, tmp_path):
     with serving({METRICS: metrics, kubelet("one"): KUBELET}, tmp_path) as (api, _):
-        assert measure_pods(api, [*ready("one"), Node(Meta("dead"))]) == Use(OF_KUBELET)
+        assert measure_pods(api, [*ready("one"), Node(Meta("dead"))]) == PodUsageReading(OF_KUBELET)
 
 
 def test_a_kubelet_that_fails_is_told_of(tmp_path):
@@ -94,7 +94,7 @@ def test_without_the_right_few_kubelets_are_asked_and_the_use_is_called_unknown(
     assert use.note.startswith(
         "the memory that pods use is not known: the cluster has no metrics API, and the kubelets"
     )
-    assert len(asked) <= 1 + KUBELETS_AT_ONCE
+    assert len(asked) <= 1 + MAX_PARALLEL_KUBELETS
 
 
 def test_a_kubelet_tells_the_cpus_of_those_pods_that_it_has_a_rate_for(tmp_path):

@@ -12,9 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.kube.api import KubeApi
-from agent.kube.credential_files import FileError, Owner, write_private
+from agent.kube.credential_files import FileError, FileOwner, write_private
 from agent.kube.errors import Denied
-from agent.kube.service_account_token import CredentialFiles, IdentityError, ensure, parse_token_claims, renew
+from agent.kube.service_account_token import (
+    CredentialFiles,
+    IdentityError,
+    ensure_credential,
+    parse_token_claims,
+    renew,
+)
 from tests.kube.install_server import InstallServer, jwt
 
 NOW = datetime(2026, 11, 25, 3, 0, tzinfo=UTC)
@@ -57,7 +63,7 @@ def asked_for_a_token(server: InstallServer) -> bool:
 def test_a_first_start_writes_a_token_and_a_kubeconfig_that_work(
     server: InstallServer, admin: Path, target: CredentialFiles
 ) -> None:
-    assert ensure(admin, target, NOW) == f"{target.token}: missing; a new one was written"
+    assert ensure_credential(admin, target, NOW) == f"{target.token}: missing; a new one was written"
 
     assert target.token.read_text() == FRESH
     with KubeApi.from_kubeconfig(str(target.kubeconfig)) as api:
@@ -66,7 +72,7 @@ def test_a_first_start_writes_a_token_and_a_kubeconfig_that_work(
 
 
 def test_the_token_is_for_its_owner_alone_and_a_group_may_read_the_kubeconfig(admin, target) -> None:
-    ensure(admin, target, NOW)
+    ensure_credential(admin, target, NOW)
 
     for path, mode in ((target.token, 0o600), (target.kubeconfig, 0o640)):
         assert (stat.S_IMODE(path.stat().st_mode), path.stat().st_uid) == (mode, os.getuid())
@@ -74,13 +80,13 @@ def test_the_token_is_for_its_owner_alone_and_a_group_may_read_the_kubeconfig(ad
 
 @pytest.mark.parametrize("admin_conf", ["admin.conf", "missing.conf"])
 def test_a_kubeconfig_that_others_may_write_is_replaced_once(admin, target, admin_conf: str) -> None:
-    ensure(admin, target, NOW)
+    ensure_credential(admin, target, NOW)
     target.kubeconfig.chmod(0o666)
     before = target.kubeconfig.stat()
 
-    ensure(admin.with_name(admin_conf), target, NOW)
+    ensure_credential(admin.with_name(admin_conf), target, NOW)
     after = target.kubeconfig.stat()
-    ensure(admin.with_name(admin_conf), target, NOW)
+    ensure_credential(admin.with_name(admin_conf), target, NOW)
 
     assert stat.S_IMODE(after.st_mode) == 0o640
     assert before.st_ino != after.st_ino == target.kubeconfig.stat().st_ino
@@ -89,23 +95,23 @@ def test_a_kubeconfig_that_others_may_write_is_replaced_once(admin, target, admi
 def test_a_pipe_in_place_of_the_token_is_replaced(admin, target) -> None:
     os.mkfifo(target.token)
 
-    ensure(admin, target, NOW)
+    ensure_credential(admin, target, NOW)
 
     assert target.token.read_text() == FRESH
 
 
 def test_the_kubeconfig_holds_no_secret(admin: Path, target: CredentialFiles) -> None:
-    ensure(admin, target, NOW)
+    ensure_credential(admin, target, NOW)
 
     assert FRESH not in target.kubeconfig.read_text()
     assert yaml.safe_load(target.kubeconfig.read_text())["users"][0]["user"] == {"tokenFile": str(target.token)}
 
 
 def test_a_good_token_is_left_alone(server: InstallServer, admin: Path, target: CredentialFiles) -> None:
-    ensure(admin, target, NOW)
+    ensure_credential(admin, target, NOW)
     server.requests.clear()
 
-    assert ensure(admin, target, NOW) == f"{target.token}: valid for another 86400 s, nothing to do"
+    assert ensure_credential(admin, target, NOW) == f"{target.token}: valid for another 86400 s, nothing to do"
     assert not asked_for_a_token(server)
 
 
@@ -122,7 +128,7 @@ def test_a_good_token_is_left_alone(server: InstallServer, admin: Path, target: 
 def test_a_token_that_is_no_good_is_replaced(admin: Path, target: CredentialFiles, stored: str, fault: str) -> None:
     target.token.write_text(stored)
 
-    assert fault in ensure(admin, target, NOW)
+    assert fault in ensure_credential(admin, target, NOW)
     assert target.token.read_text() == FRESH
 
 
@@ -131,16 +137,16 @@ def test_a_token_that_the_server_does_not_accept_is_replaced(
 ) -> None:
     target.token.write_text(OLD)
 
-    assert ensure(admin, target, NOW) == f"{target.token}: rejected by {server.url}; a new one was written"
+    assert ensure_credential(admin, target, NOW) == f"{target.token}: rejected by {server.url}; a new one was written"
 
 
 def test_a_token_is_kept_when_the_server_cannot_be_asked(
     server: InstallServer, admin: Path, target: CredentialFiles
 ) -> None:
-    ensure(admin, target, NOW)
+    ensure_credential(admin, target, NOW)
     server.close()
 
-    assert "nothing to do" in ensure(admin, target, NOW)
+    assert "nothing to do" in ensure_credential(admin, target, NOW)
 
 
 def test_a_missing_token_and_a_server_that_is_away_end_with_a_sentence(
@@ -149,7 +155,7 @@ def test_a_missing_token_and_a_server_that_is_away_end_with_a_sentence(
     server.close()
 
     with pytest.raises(IdentityError, match="missing, and a new one could not be created: "):
-        ensure(admin, target, NOW)
+        ensure_credential(admin, target, NOW)
 
 
 def test_before_install_the_sentence_says_to_install(
@@ -158,25 +164,25 @@ def test_before_install_the_sentence_says_to_install(
     del server.objects[ACCOUNT]
 
     with pytest.raises(IdentityError, match="no ServiceAccount joinery-system/joinery; first run: `joinery install`"):
-        ensure(admin, target, NOW)
+        ensure_credential(admin, target, NOW)
 
 
 def test_the_kubeconfig_follows_a_moved_endpoint(server: InstallServer, admin: Path, target: CredentialFiles) -> None:
-    ensure(admin, target, NOW)
+    ensure_credential(admin, target, NOW)
     target.kubeconfig.write_text(target.kubeconfig.read_text().replace(server.url, "http://192.0.2.1:6443"))
 
-    ensure(admin, target, NOW)
+    ensure_credential(admin, target, NOW)
 
     assert server.url in target.kubeconfig.read_text()
 
 
 def test_without_an_administrators_kubeconfig_a_good_token_suffices(admin: Path, target: CredentialFiles) -> None:
-    ensure(admin, target, NOW)
+    ensure_credential(admin, target, NOW)
     absent = admin.with_name("absent.conf")
 
-    assert "nothing to do" in ensure(absent, target, NOW)
+    assert "nothing to do" in ensure_credential(absent, target, NOW)
     with pytest.raises(IdentityError, match=r"expired, and there is no .*absent\.conf with which to create one"):
-        ensure(absent, target, NOW + timedelta(days=2))
+        ensure_credential(absent, target, NOW + timedelta(days=2))
 
 
 @pytest.mark.parametrize("text", ["{", "[]", "current-context: x", "clusters: [{name: 1}]"])
@@ -184,11 +190,11 @@ def test_an_administrators_kubeconfig_that_is_broken_is_named(admin: Path, targe
     admin.write_text(text)
 
     with pytest.raises(IdentityError, match=r"admin\.conf does not name an API server"):
-        ensure(admin, target, NOW)
+        ensure_credential(admin, target, NOW)
 
 
 def test_a_token_is_renewed_at_half_of_its_life(server: InstallServer, admin: Path, target: CredentialFiles) -> None:
-    ensure(admin, target, NOW)
+    ensure_credential(admin, target, NOW)
     server.new_token = lambda _: token(timedelta(hours=12), timedelta(hours=36))
     with KubeApi.from_kubeconfig(str(target.kubeconfig)) as api:
         assert renew(api, target, NOW + timedelta(hours=11)) == 13 * 3600
@@ -201,7 +207,7 @@ def test_a_token_is_renewed_at_half_of_its_life(server: InstallServer, admin: Pa
 def test_a_renewal_that_is_denied_keeps_the_old_token(
     server: InstallServer, admin: Path, target: CredentialFiles
 ) -> None:
-    ensure(admin, target, NOW)
+    ensure_credential(admin, target, NOW)
     server.fail("POST", "/token", 403, "Forbidden")
 
     with KubeApi.from_kubeconfig(str(target.kubeconfig)) as api, pytest.raises(Denied):
@@ -218,22 +224,22 @@ def test_root_does_not_follow_a_link_that_another_user_put_there(
     target.token.symlink_to(secret)
 
     with pytest.raises(IdentityError, match="cannot be read"):
-        ensure(admin, target, NOW)
+        ensure_credential(admin, target, NOW)
 
-    write_private(target.token, FRESH, Owner(os.getuid(), os.getgid()))
+    write_private(target.token, FRESH, FileOwner(os.getuid(), os.getgid()))
     assert (secret.read_text(), target.token.is_symlink()) == ("precious", False)
 
 
 def test_a_missing_folder_is_named(admin: Path, tmp_path: Path) -> None:
     with pytest.raises(IdentityError, match=r"no/kubeconfig could not be written: the folder does not exist"):
-        ensure(admin, CredentialFiles(tmp_path / "no" / "kubeconfig", tmp_path / "token"), NOW)
+        ensure_credential(admin, CredentialFiles(tmp_path / "no" / "kubeconfig", tmp_path / "token"), NOW)
 
 
 def test_a_failed_write_names_the_file_and_leaves_nothing_behind(tmp_path: Path) -> None:
     (tmp_path / "token").mkdir()
 
     with pytest.raises(FileError, match=f"{tmp_path}/token could not be written"):
-        write_private(tmp_path / "token", "x", Owner(os.getuid(), os.getgid()))
+        write_private(tmp_path / "token", "x", FileOwner(os.getuid(), os.getgid()))
 
     assert [path.name for path in tmp_path.iterdir()] == ["token"]
 

@@ -4,9 +4,9 @@ import pytest
 
 from agent.kube import api_paths
 from agent.kube.clock import Clock
-from agent.kube.watch_cache import Cache, Pace, Watched
-from agent.kube.watcher import PAGE_SIZE, SAMPLE_SIZE, UNCOMPARED_SECONDS
-from agent.thread_progress import Progress
+from agent.kube.watch_cache import WatchCache, WatchedResource, WatchTimeouts
+from agent.kube.watcher import FULL_COMPARISON_AFTER_SECONDS, PAGE_SIZE, SAMPLE_SIZE
+from agent.thread_progress import ThreadProgress
 from tests.kube.apiserver import status
 from tests.kube.observed import NODES, lists, names
 
@@ -20,9 +20,9 @@ class Watching:
         self.now, self._server, self._eventually = 0.0, server, eventually
         for number in range(SAMPLE_SIZE + 10):
             server.put(api_paths.nodes(f"n{number:02}"), {})
-        self.progress = Progress(lambda: self.now)
-        pace = Pace(watch_seconds=(70, 70), clock=Clock(lambda: self.now))
-        self.cache = Cache(api, (NODES,), wake=tuple, pace=pace, progress=self.progress)
+        self.progress = ThreadProgress(lambda: self.now)
+        pace = WatchTimeouts(watch_seconds=(70, 70), clock=Clock(lambda: self.now))
+        self.cache = WatchCache(api, (NODES,), wake=tuple, pace=pace, progress=self.progress)
         self.cache.start()
         self._await_watch(1)
 
@@ -86,13 +86,13 @@ def test_a_watch_that_misses_a_change_is_not_fresh_and_is_followed_by_a_list(it,
 def test_an_edit_beyond_the_sample_is_found_after_a_long_silence(it, server):
     server.silent = True
     server.put(api_paths.nodes(LAST), {"spec": {"unschedulable": True}})
-    it.end_watch(UNCOMPARED_SECONDS + 1)
+    it.end_watch(FULL_COMPARISON_AFTER_SECONDS + 1)
     it.end_watch(10)
     assert it.cache.get("nodes", LAST).unschedulable
 
 
 def test_a_long_silence_of_a_quiet_kind_costs_one_reading(it, server):
-    it.end_watch(UNCOMPARED_SECONDS + 1)
+    it.end_watch(FULL_COMPARISON_AFTER_SECONDS + 1)
     it.end_watch()
     assert server.count("GET", "/nodes", limit=str(PAGE_SIZE)) == 2
     assert it.cache.failing(120) == {}
@@ -119,7 +119,7 @@ def test_a_watch_hangs_only_once_its_timeout_is_past(it, eventually):
 def test_an_optional_kind_that_keeps_failing_is_reported_unless_it_is_refused(api, server, eventually, code, failing):
     for _ in range(20):
         server.fail("GET", "/jobs", code, status(code, "", "no"))
-    cache = Cache(api, (Watched("jobs", "/apis/batch/v1/jobs", bytes, is_optional=True),), wake=tuple)
+    cache = WatchCache(api, (WatchedResource("jobs", "/apis/batch/v1/jobs", bytes, is_optional=True),), wake=tuple)
     cache.start()
     try:
         eventually(lambda: cache.trouble("jobs"))

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.manifests import load_documents, parse_node_class, parse_node_pool
-from agent.manifests.validation.base_models import Written
+from agent.manifests.validation.base_models import SpecModel
 from agent.manifests.validation.validator import read
 from agent.manifests.yaml_documents import KINDS
 from tests.manifests.cases import CASES, CLAIM, CLASS, POOL, Case, Json
@@ -25,7 +25,7 @@ JSON = st.recursive(
 OBJECTS = st.sampled_from([c.obj for c in CASES])
 
 
-def model_of(obj: dict[str, Any]) -> type[Written]:
+def model_of(obj: dict[str, Any]) -> type[SpecModel]:
     return KINDS[(obj["apiVersion"].partition("/")[0], obj["kind"])]
 
 

@@ -3,7 +3,7 @@
 import base64
 from typing import Any
 
-from agent.migration import Descriptions, Imported, import_group
+from agent.migration import AwsDescriptions, ImportedGroup, import_group
 
 NAME = "lark"
 SUBNET = "subnet-0123456789abcdef0"
@@ -43,22 +43,22 @@ def tag(key: str, value: str, *, propagate: bool = True) -> dict[str, Any]:
     return {"Key": key, "Value": value, "PropagateAtLaunch": propagate}
 
 
-def known(*versions: dict[str, Any], **others: Any) -> Descriptions:
+def known(*versions: dict[str, Any], **others: Any) -> AwsDescriptions:
     listed = [
         {"LaunchTemplateName": "lark", "VersionNumber": n, "DefaultVersion": n == 1, "LaunchTemplateData": data}
         for n, data in enumerate(versions or (template(),), 1)
     ]
-    return Descriptions(template_versions=listed, **others)
+    return AwsDescriptions(template_versions=listed, **others)
 
 
-def of(about: dict[str, Any] | None = None, *versions: dict[str, Any], **others: Any) -> Imported:
+def of(about: dict[str, Any] | None = None, *versions: dict[str, Any], **others: Any) -> ImportedGroup:
     return import_group(about or group(), known(*versions, **others))
 
 
-def specs(found: Imported, kind: str) -> list[dict[str, Any]]:
+def specs(found: ImportedGroup, kind: str) -> list[dict[str, Any]]:
     return [one["spec"] for one in found.manifests if one["kind"] == kind]
 
 
-def requirements(found: Imported, pool: int = 0) -> dict[str, list[Any]]:
+def requirements(found: ImportedGroup, pool: int = 0) -> dict[str, list[Any]]:
     listed = specs(found, "NodePool")[pool]["template"]["spec"]["requirements"]
     return {f"{one['key'].rpartition('/')[2]} {one['operator']}": one.get("values", []) for one in listed}

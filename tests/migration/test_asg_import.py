@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.migration import Missing
+from agent.migration import MissingDescription
 from tests.migration.groups import group, known, mixed, of, requirements, specs, tag, template
 
 pytestmark = pytest.mark.slow
@@ -37,7 +37,7 @@ def test_the_version_that_the_group_uses_counts():
         about = group(LaunchTemplate={"LaunchTemplateName": "lark", "Version": version})
         assert requirements(of(about, *versions))["instance-type In"] == [kind]
     with pytest.raises(
-        Missing, match=r"version 4 of launch template lark .* `aws ec2 describe-launch-template-versions"
+        MissingDescription, match=r"version 4 of launch template lark .* `aws ec2 describe-launch-template-versions"
     ):
         of(group(LaunchTemplate={"LaunchTemplateName": "lark", "Version": "4"}), *versions)
 

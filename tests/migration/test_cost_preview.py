@@ -14,15 +14,15 @@ from click.testing import CliRunner, Result
 
 from agent import wire
 from agent.cli import root
-from agent.cli.fixed_workers.cost_inputs import read_known
+from agent.cli.fixed_workers.cost_inputs import read_cost_inputs
 from agent.cli.fixed_workers.instances_and_usage import with_fixed_instances
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import CRD, items, raw_items
-from agent.kube.state_configmap import BACKOFFS, allow
+from agent.kube.installation.object_kinds import CRD, list_items, list_raw_items
+from agent.kube.state_configmap import BACKOFFS_KEY, update_state_configmap
 from agent.manifests import node_class, parse_node_class
 from agent.migration.autoscaled_workloads import read_autoscaled
 from agent.migration.region_detection import named_region, searched_region
-from agent.migration.system_differences import System, remember_trial
+from agent.migration.system_differences import NodeSoftware, remember_trial
 from agent.migration.worker_removal_warnings import deregistrations
 from agent.model import names
 from agent.model.ec2 import KubeletSettings
@@ -314,8 +314,10 @@ def test_the_bill_has_disks_and_addresses_and_a_database_keeps_its_machine(clust
     ec2: Any = cluster.world.session.client("ec2")
     ec2.associate_address(InstanceId=instance, AllocationId=ec2.allocate_address(Domain="vpc")["AllocationId"])
     spec = {"accessModes": ["ReadWriteOnce"], "csi": {"driver": "ebs.csi.aws.com", "volumeHandle": "vol-1"}}
-    cluster.api.create(api_paths.volumes(), {"metadata": {"name": "db"}, "spec": spec})
-    cluster.api.create(api_paths.volume_claims("default"), {"metadata": {"name": "db"}, "spec": {"volumeName": "db"}})
+    cluster.api.create(api_paths.persistent_volumes(), {"metadata": {"name": "db"}, "spec": spec})
+    cluster.api.create(
+        api_paths.persistent_volume_claims("default"), {"metadata": {"name": "db"}, "spec": {"volumeName": "db"}}
+    )
     run_pod(cluster, "db-0", "db", volumes=[{"name": "data", "persistentVolumeClaim": {"claimName": "db"}}])
 
     found = json.loads(cost(tmp_path, "--region", REGION, "-o", "json").stdout)
@@ -330,7 +332,7 @@ def test_the_bill_has_disks_and_addresses_and_a_database_keeps_its_machine(clust
 def test_the_disks_of_a_node_whose_class_is_gone_are_not_known(tmp_path: Path) -> None:
     def extras(*claims):
         where = str(tmp_path / "none"), str(tmp_path / "admin.conf")
-        return read_known(snapshot(claims=claims), {}, None, *where).extras
+        return read_cost_inputs(snapshot(claims=claims), {}, None, *where).extras
 
     assert extras() is not None
     assert extras(claim("workers-1", node_class="pruned")) is None
@@ -363,7 +365,7 @@ def test_without_aws_it_goes_by_labels_or_says_what_it_lacks(
 
 def test_the_default_region_takes_no_right_to_list_the_others(cluster: Cluster) -> None:
     cluster.world.server.fault("DescribeRegions", code="UnauthorizedOperation", status=403, times=-1)
-    workers = [node for node in items(cluster.api, api_paths.nodes()) if node["metadata"]["name"] in {"a", "b"}]
+    workers = [node for node in list_items(cluster.api, api_paths.nodes()) if node["metadata"]["name"] in {"a", "b"}]
     assert searched_region(workers) == REGION
 
 
@@ -422,9 +424,9 @@ def test_replace_names_a_single_stateful_set_and_its_data_in_an_empty_dir(cluste
     where = ("--kubeconfig", str(tmp_path / "admin.conf"), "--settings", str(tmp_path / "none"))
     held = CliRunner().invoke(root, ["replace", "--dry-run", "a", *where], catch_exceptions=False)
     assert held.stdout.startswith("node a: no pod moves\nnothing was changed\n")
-    cluster.api.merge_patch(api_paths.nodes("a"), {"metadata": {"labels": {names.REPLACE: ""}}})
+    cluster.api.merge_patch(api_paths.nodes("a"), {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
     assert "data of StatefulSet default/queue, at its next move" in dry_replace(tmp_path, "a")
-    cluster.api.merge_patch(api_paths.nodes("a"), {"metadata": {"labels": {names.REPLACE: None}}})
+    cluster.api.merge_patch(api_paths.nodes("a"), {"metadata": {"labels": {names.REPLACE_LABEL: None}}})
     cluster.api.merge_patch(api_paths.pods("default", "queue-0"), GIVEN_UP)
     assert "a move would interrupt StatefulSet default/queue" in dry_replace(tmp_path, "a")
 
@@ -457,7 +459,7 @@ def test_cost_and_replace_see_what_autoscalers_and_unpulled_images_need(cluster:
 
 def test_a_machine_stays_for_the_files_that_a_pod_has_left_there(cluster: Cluster, tmp_path: Path) -> None:
     cluster.api.create("/api/v1/namespaces", {"metadata": {"name": names.NAMESPACE}})
-    allow(cluster.api, {BACKOFFS: json.dumps(left_folder("a", "default/wiki"))})
+    update_state_configmap(cluster.api, {BACKOFFS_KEY: json.dumps(left_folder("a", "default/wiki"))})
     assert "default/wiki has left hostPath files" in first_step(tmp_path)["keptBy"]["a"]
     assert "default/wiki has left hostPath files" in dry_replace(tmp_path, "a")
     cluster.api.merge_patch(api_paths.nodes("a"), GIVEN_UP)
@@ -503,7 +505,7 @@ def test_a_worker_that_the_daemon_has_not_looked_up_yet_is_looked_up_and_the_oth
     cluster: Cluster, tmp_path: Path
 ) -> None:
     priced = FixedInstance(cluster.instances["a"], "t3.large", ZONE_A, price_nano_usd=1)
-    nodes = tuple(map(wire.node, raw_items(cluster.api, api_paths.nodes())))
+    nodes = tuple(map(wire.node, list_raw_items(cluster.api, api_paths.nodes())))
     daemons = snapshot(nodes=nodes, fixed_instances={"a": priced})
     found = with_fixed_instances(daemons, str(tmp_path / "none"), str(tmp_path / "admin.conf"), REGION).fixed_instances
     assert (found["a"], found["b"].id) == (priced, cluster.instances["b"])
@@ -539,6 +541,6 @@ def test_beside_the_folder_a_step_edits_the_file_and_repeats_what_a_trial_has_se
         cluster.api,
         names.NAMESPACE,
         node_class(parse_node_class(manifests(imported, "EC2NodeClass")["workers"]), KubeletSettings()),
-        System(kernel="7.0"),
+        NodeSoftware(kernel="7.0"),
     )
     assert "new nodes get kernel 7.0 instead of 6.8" in script_of(tmp_path, "first")

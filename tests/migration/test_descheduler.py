@@ -6,12 +6,12 @@ import re
 import pytest
 import yaml
 
-from agent.daemon.descheduler_watch import Deschedulers
+from agent.daemon.descheduler_watch import DeschedulerWatch
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.migration.descheduler import PLUGIN, conflicts
-from agent.preflight import Site
+from agent.preflight import CheckContext
 from agent.preflight.descheduler import check_descheduler
 from agent.settings import defaults
 from tests.kube.install_server import InstallServer
@@ -40,7 +40,7 @@ class Cluster:
         self.server.store(api_paths.config_maps("kube-system", config_map), stored)
 
     def findings(self):
-        return list(check_descheduler(Site(defaults(), self.api, "", None, utc_now)))
+        return list(check_descheduler(CheckContext(defaults(), self.api, "", None, utc_now)))
 
 
 @pytest.fixture
@@ -111,7 +111,7 @@ def test_a_policy_with_both_harms_gets_one_failure_with_both_edits(cluster):
 
 def test_the_daemon_reports_a_utilization_plugin_under_its_own_title(cluster):
     cluster.install(profile_with("LowNodeUtilization"))
-    deschedulers = Deschedulers(cluster.api, "joinery-system")
+    deschedulers = DeschedulerWatch(cluster.api, "joinery-system")
     deschedulers.read()
     [trouble] = deschedulers.troubles()
     assert trouble.title == "the descheduler kube-system/descheduler evicts pods by node utilization"
@@ -207,6 +207,6 @@ def test_a_policy_that_may_not_be_read_fails_with_the_right_that_is_missing(clus
 
 def test_the_daemon_names_a_descheduler_that_evicts_too_early(cluster):
     cluster.install(profiles())
-    watch = Deschedulers(cluster.api, "joinery-system")
+    watch = DeschedulerWatch(cluster.api, "joinery-system")
     assert watch.read()
     assert [(one.name, one.handled) for one in watch.troubles()] == [("kube-system/descheduler", False)]

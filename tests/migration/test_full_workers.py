@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 from agent.cli import root
 from agent.cli.commands.install import crd_manifests
-from agent.cli.fixed_workers.full_node_taint_status import with_awaited_taints, with_taint_facts
+from agent.cli.fixed_workers.full_node_taint_status import wait_for_full_node_taints, with_taint_status
 from agent.cli.fixed_workers.instances_and_usage import has_metrics
 from agent.cli.planning.without_daemon import read_cluster
-from agent.core.forecast.fixed_workers.cost_reduction_steps import Edit, with_declared_needs
-from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured, crowded_pods
-from agent.core.forecast.fixed_workers.pod_destinations import outlook
-from agent.core.forecast.fixed_workers.removable_workers import Facts
+from agent.core.forecast.fixed_workers.cost_reduction_steps import EditedCluster, with_declared_needs
+from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage, find_pods_that_could_overfill
+from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
+from agent.core.forecast.fixed_workers.removable_workers import FixedWorkerFacts
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
@@ -27,11 +27,11 @@ from agent.kube.installation.object_kinds import CRD
 from agent.migration.containers_to_resize import read_first_containers, read_workloads
 from agent.model import names
 from agent.model.resources import Resources
-from agent.preflight import Site
+from agent.preflight import CheckContext
 from agent.preflight.metrics_api import check_metrics_api
 from agent.settings import defaults
 from agent.sim.apiserver import ApiServer
-from agent.sim.apiserver.http_messages import Response
+from agent.sim.apiserver.http_messages import ApiResponse
 from tests import build
 from tests.core.forecast.fixed_workers.removable_workers_helpers import fixed
 
@@ -40,7 +40,7 @@ pytestmark = pytest.mark.slow
 METRICS = "/apis/metrics.k8s.io/v1beta1"
 LABELS = {names.INSTANCE_TYPE: "t3.large", names.REGION: "us-east-1", names.ZONE: "us-east-1a"}
 SIZE = {"cpu": "2", "memory": "7600Mi", "pods": "110"}
-TAINT = {"key": names.MEMORY_TAINT, "effect": "PreferNoSchedule"}
+TAINT = {"key": names.MEMORY_FULL_TAINT, "effect": "PreferNoSchedule"}
 
 
 def stamp(minutes_ago=0):
@@ -89,9 +89,9 @@ class Team:
                 for pod, (node, used) in self.pods.items()
                 if node == request.path.split("/")[4]
             )
-            return Response(200, "".join(lines).encode(), "text/plain")
+            return ApiResponse(200, "".join(lines).encode(), "text/plain")
         if request.path.endswith("/cronjobs"):
-            return Response(200, json.dumps({"metadata": {}, "items": self.cron_jobs}).encode(), "application/json")
+            return ApiResponse(200, json.dumps({"metadata": {}, "items": self.cron_jobs}).encode(), "application/json")
         if not request.path.startswith(METRICS):
             return self._handle(request)
         items = [
@@ -103,7 +103,7 @@ class Team:
             if node not in self.unscraped and request.path.endswith("/pods")
         ]
         status = 200 if request.path == METRICS and self.status == 403 else self.status
-        return Response(status, json.dumps({"metadata": {}, "items": items}).encode(), "application/json")
+        return ApiResponse(status, json.dumps({"metadata": {}, "items": items}).encode(), "application/json")
 
     def install(self, *, leads):
         """Give the cluster a NodePool that may buy nothing, and perhaps a leader."""
@@ -137,7 +137,7 @@ class Team:
         return read_cluster(str(self.folder / "none"), str(self.folder / "admin.conf")).snapshot
 
     def check(self):
-        site = Site(defaults(), self.api, "", None, utc_now)
+        site = CheckContext(defaults(), self.api, "", None, utc_now)
         vars(site).update(classes=(), pools=())
         return [(one.level, f"{one.message}; {one.fix}") for one in check_metrics_api(site)]
 
@@ -180,9 +180,9 @@ def test_with_count_used_memory_off_the_use_counts_as_unknown_to_the_daemon(besi
     beside_full.install(leads=True)
     read = beside_full.snapshot()
     snapshot = replace(read, used_memory={}, settings=replace(read.settings, count_used_memory=False))
-    measured = with_taint_facts(beside_full.api, snapshot, Measured.of(read.used_memory, {}), "none")
+    measured = with_taint_status(beside_full.api, snapshot, MeasuredUsage.of(read.used_memory, {}), "none")
     assert measured.why_untainted == "countUsedMemory is off"
-    assert crowded_pods(snapshot, {"barn"}, outlook(snapshot, {"barn"}), measured)
+    assert find_pods_that_could_overfill(snapshot, {"barn"}, forecast_replacement(snapshot, {"barn"}), measured)
 
 
 def test_cost_and_replace_agree_once_the_full_worker_is_tainted(beside_full):
@@ -207,8 +207,8 @@ def test_replace_neither_awaits_nor_promises_a_lasting_taint_for_one_of_two_work
     team.worker("barn", loki=100)
     team.install(leads=True)
     snapshot = team.snapshot()
-    assert with_awaited_taints(team.api, snapshot, "none", ["barn"]) is snapshot
-    assert not with_taint_facts(team.api, snapshot, Measured(), "none").why_untainted
+    assert wait_for_full_node_taints(team.api, snapshot, "none", ["barn"]) is snapshot
+    assert not with_taint_status(team.api, snapshot, MeasuredUsage(), "none").why_untainted
 
     team.worker("cellar")
     team.taint("attic")
@@ -227,9 +227,9 @@ def test_replace_waits_for_a_taint_that_is_about_to_come(beside_full):
     before = beside_full.snapshot()
     daemon = threading.Timer(0.2, beside_full.taint, ["attic"])
     daemon.start()
-    after = with_awaited_taints(beside_full.api, before, "none", ["barn"])
+    after = wait_for_full_node_taints(beside_full.api, before, "none", ["barn"])
     daemon.join()
-    assert [node.name for node in after.nodes if node.is_full] == ["attic"]
+    assert [node.name for node in after.nodes if node.has_memory_full_taint] == ["attic"]
 
 
 def test_a_worker_that_metrics_server_leaves_out_is_asked_and_named(beside_full):
@@ -285,9 +285,9 @@ def test_a_script_starts_from_the_request_that_pods_have_and_leaves_that_of_a_wh
     team.deploy("limited", "a", 1300, {"requests": {"memory": "1200Mi"}, "limits": {"memory": "4Gi"}})
     team.deploy("whole", "a", 1300, resources={"requests": {"memory": "1200Mi"}})
     snapshot = team.snapshot()
-    facts = Facts({}, measured=Measured(why_untainted="no daemon leads"))
+    facts = FixedWorkerFacts({}, measured=MeasuredUsage(why_untainted="no daemon leads"))
     edit = with_declared_needs(
-        Edit(snapshot, facts), {"a"}, read_first_containers(team.api, snapshot, read_workloads(team.api))
+        EditedCluster(snapshot, facts), {"a"}, read_first_containers(team.api, snapshot, read_workloads(team.api))
     )
     assert [(one[3], one[-1]) for one in edit.commands] == [("limited", "--requests=memory=1632Mi")]
 
@@ -303,6 +303,6 @@ def test_no_script_replaces_nodes_for_a_few_mib_of_reserve(system_mib, is_raised
             for name, types in snapshot.instance_types.items()
         },
     )
-    measured = Measured.of({web.key: 1 << 20}, {"a": (1 + 512 + system_mib) << 20})
-    edit = with_declared_needs(Edit(snapshot, Facts({}, measured=measured)), {"a"}, {})
+    measured = MeasuredUsage.of({web.key: 1 << 20}, {"a": (1 + 512 + system_mib) << 20})
+    edit = with_declared_needs(EditedCluster(snapshot, FixedWorkerFacts({}, measured=measured)), {"a"}, {})
     assert bool(edit.class_patches) == is_raised

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from agent.cli import root
-from agent.migration import Imported, to_yaml
+from agent.migration import ImportedGroup, to_yaml
 from tests.migration.groups import NAME, group, known, mixed, of, requirements, specs, tag, template
 
 pytestmark = pytest.mark.slow
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 NODE_TEMPLATE = "k8s.io/cluster-autoscaler/node-template"
 
 
-def said(found: Imported, *words: str) -> bool:
+def said(found: ImportedGroup, *words: str) -> bool:
     return any(all(word in note for word in words) for note in found.notes)
 
 

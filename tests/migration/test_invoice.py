@@ -56,7 +56,9 @@ class Team:
 
     def empty(self, node, labels):
         """Add an m5.xlarge that `joinery replace` has emptied, and return the ID of its instance."""
-        instance = add_worker(self.cluster, node, labels | {names.REPLACE: names.DRAINED}, InstanceType="m5.xlarge")
+        instance = add_worker(
+            self.cluster, node, labels | {names.REPLACE_LABEL: names.REPLACE_DRAINED}, InstanceType="m5.xlarge"
+        )
         self.cluster.api.merge_patch(api_paths.nodes(node), {"spec": {"unschedulable": True}})
         return instance
 

@@ -17,7 +17,7 @@ def old(name: str, **labels: str) -> Node:
     return Node(meta(name, labels=labels), allocatable=amounts("4", "8Gi", pods="110"), ready="True")
 
 
-LEAVING: dict[str, str] = {names.REPLACE: ""}
+LEAVING: dict[str, str] = {names.REPLACE_LABEL: ""}
 
 
 def test_pods_of_a_node_that_is_replaced_get_room_on_a_new_one_while_they_still_run() -> None:

@@ -11,12 +11,12 @@ import yaml
 
 from agent.kube import api_paths
 from agent.model import names
-from agent.report.serving.status_client import Unanswered, ask
+from agent.report.serving.status_client import DaemonUnreachable, ask
 from agent.sim.aws.iam import NODE
 from agent.sim.aws.subprocess_client import REGION
 from agent.sim.controllers.input_and_output import is_true
 from agent.sim.daemon_process import JOINERY, DaemonProcess
-from agent.sim.sandbox import FixedMachine, Sandbox, SandboxFailed, apply
+from agent.sim.sandbox import FixedInstanceSpec, Sandbox, SandboxFailed, apply
 from tests.migration.commands_helpers import run_aws_calls
 from tests.migration.descheduler_helpers import OURS, install_descheduler, profiles
 from tests.real.cluster.processes import wait_until
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 OLD = "worker-ai"
 EXAMPLE = Path(__file__).parents[2] / "examples" / "general.yaml"
-FIXED = tuple(FixedMachine(name, "t3.medium", f"{REGION}a") for name in (OLD, "worker-storage"))
+FIXED = tuple(FixedInstanceSpec(name, "t3.medium", f"{REGION}a") for name in (OLD, "worker-storage"))
 OPERATORS = {
     "instance-manager": ("InstanceManager", {"restartPolicy": "Never"}),
     "listener": ("AutoscalingListener", {"restartPolicy": "Never"}),
@@ -40,7 +40,7 @@ def pods_on(sandbox, node):
 
 
 def has_snapshot(sandbox, pattern=b"."):
-    with suppress(Unanswered):
+    with suppress(DaemonUnreachable):
         return bool(re.search(pattern, ask(sandbox.status_address, "/api/v1/snapshot")))
     return False
 
@@ -68,7 +68,10 @@ def test_a_node_with_a_node_pod_and_a_server_is_emptied_and_taken_back(tmp_path,
         wait_until("two Events", lambda: sandbox.api.get(api_paths.core_events("default")).count(told) == 2)
         assert pods_on(sandbox, OLD).keys() == {"instance-manager"}
         node = json.loads(sandbox.api.get(api_paths.nodes(OLD)))
-        assert (node["metadata"]["labels"][names.REPLACE], node["spec"]["unschedulable"]) == (names.DRAINED, True)
+        assert (node["metadata"]["labels"][names.REPLACE_LABEL], node["spec"]["unschedulable"]) == (
+            names.REPLACE_DRAINED,
+            True,
+        )
 
         # The status names the machine. Its advice prints the last step again, and changes nothing.
         status = ("status", "--settings", str(sandbox.settings))
@@ -93,7 +96,7 @@ def test_a_node_with_a_node_pod_and_a_server_is_emptied_and_taken_back(tmp_path,
 
 
 def test_one_command_terminates_the_emptied_workers_and_the_daemon_deletes_their_nodes(tmp_path):
-    stopped = FixedMachine("stopped", "t3.medium", f"{REGION}a")
+    stopped = FixedInstanceSpec("stopped", "t3.medium", f"{REGION}a")
     with Sandbox(tmp_path, fixed=(*FIXED, stopped)) as sandbox, sandbox.aws_client("ec2") as ec2:
         wait_until("three nodes", lambda: sandbox.fixed_ready() == 3)
         daemon = sandbox.start_daemon()
@@ -135,7 +138,7 @@ def test_each_node_gets_its_instance_or_a_warning_although_the_daemon_knows_no_i
 def test_a_dead_node_is_no_way_back_and_a_refusal_names_an_earlier_run(tmp_path):
     with Sandbox(tmp_path, fixed=()) as sandbox:
         settings = ("--settings", str(sandbox.settings))
-        about = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": OLD, "labels": {names.REPLACE: ""}}}
+        about = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": OLD, "labels": {names.REPLACE_LABEL: ""}}}
         sandbox.api.create(api_paths.nodes(), about | {"spec": {"unschedulable": True}})
         owner = {"apiVersion": "example.com/v1", "kind": "Site", "name": "web", "uid": "web", "controller": True}
         about = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "ownerReferences": [owner]}}
@@ -191,7 +194,10 @@ def test_a_node_is_not_called_empty_while_the_successor_of_its_pod_does_not_run(
         done = subprocess.run(command, env=sandbox.environment, capture_output=True, text=True, check=False)
         assert done.returncode == 1
         assert re.search(r"no more pods of ReplicaSet default/web are moved[\s\S]*Keep the machines", done.stdout)
-        assert json.loads(sandbox.api.get(api_paths.nodes(node)))["metadata"]["labels"][names.REPLACE] != names.DRAINED
+        assert (
+            json.loads(sandbox.api.get(api_paths.nodes(node)))["metadata"]["labels"][names.REPLACE_LABEL]
+            != names.REPLACE_DRAINED
+        )
 
 
 def test_the_command_says_that_the_quota_keeps_the_new_node_from_coming(tmp_path):

@@ -9,10 +9,10 @@ from click.testing import CliRunner, Result
 from agent.cli import root
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from agent.model import names
 from agent.sim.apiserver import ApiServer
-from agent.sim.apiserver.http_messages import Request, Response
+from agent.sim.apiserver.http_messages import ApiRequest, ApiResponse
 
 pytestmark = pytest.mark.slow
 
@@ -41,12 +41,12 @@ def serve_kubelets(server: ApiServer, used_bytes: str) -> None:
     """Let the API server pass on that each pod uses so much, in the words of its kubelet."""
     handle = server.api.handle
 
-    def with_kubelets(request: Request) -> object:
+    def with_kubelets(request: ApiRequest) -> object:
         if not request.path.endswith("/proxy/metrics/resource"):
             return handle(request)
         pod = PODS[request.path.split("/")[4]]
         line = f'pod_memory_working_set_bytes{{namespace="default",pod="{pod}"}} {used_bytes} 1767225600000\n'
-        return Response(200, line.encode(), "text/plain")
+        return ApiResponse(200, line.encode(), "text/plain")
 
     vars(server.api)["handle"] = with_kubelets
 
@@ -66,7 +66,7 @@ def test_a_node_stays_if_its_pods_would_run_out_of_memory_elsewhere(server: ApiS
     assert "node a stays as it is" in said
     assert "default/prometheus: it counts for 2560Mi of memory by its measured use, and requests none" in said
     with KubeApi.from_kubeconfig(str(tmp_path / "admin.conf")) as api:
-        assert not items(api, api_paths.nodes(), {"labelSelector": names.REPLACE})
+        assert not list_items(api, api_paths.nodes(), {"labelSelector": names.REPLACE_LABEL})
 
 
 def test_use_that_fits_or_cannot_be_read_is_a_warning(server: ApiServer, tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.migration.system_differences import System, difference, new_systems, remember_trial
+from agent.migration.system_differences import NodeSoftware, difference, new_systems, remember_trial
 from agent.model import names
 from agent.model.ec2 import Image
 from agent.model.kubernetes import Node
@@ -34,7 +34,7 @@ NEW = node("7.0.0-1014-aws", "containerd://2.2.1", "Ubuntu 24.04.3 LTS")
     ],
 )
 def test_only_what_is_known_to_differ_is_said(worker, said):
-    assert difference(System.of(NEW), [System.of(worker)]).partition("new nodes get ")[2] == said
+    assert difference(NodeSoftware.of(NEW), [NodeSoftware.of(worker)]).partition("new nodes get ")[2] == said
 
 
 def test_a_test_node_counts_until_its_class_has_another_image_or_its_pool_has_a_node(tmp_path):
@@ -51,7 +51,7 @@ def test_a_test_node_counts_until_its_class_has_another_image_or_its_pool_has_a_
                 return [one.kernel for one in new_systems(api, state, names.NAMESPACE, {"web"})]
 
             assert kernels(seen) == []
-            remember_trial(api, names.NAMESPACE, node_class, System.of(NEW))
+            remember_trial(api, names.NAMESPACE, node_class, NodeSoftware.of(NEW))
             assert (kernels(seen), kernels(bumped), kernels(running)) == (["7.0"], [], ["7.1"])
     finally:
         server.close()

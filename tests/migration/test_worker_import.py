@@ -186,9 +186,9 @@ def test_a_plain_image_becomes_the_current_one_of_its_release_and_an_own_one_is_
 def with_claim(cluster: Cluster, name: str, volume: Json) -> Json:
     """Create a bound claim, and return the fields of a pod that uses it."""
     common = {"accessModes": ["ReadWriteOnce"], "storageClassName": ""}
-    cluster.api.create(api_paths.volumes(), {"metadata": {"name": name}, "spec": common | volume})
+    cluster.api.create(api_paths.persistent_volumes(), {"metadata": {"name": name}, "spec": common | volume})
     claim = {"metadata": {"name": name}, "spec": common | {"volumeName": name}}
-    cluster.api.create(api_paths.volume_claims("kube-system"), claim)
+    cluster.api.create(api_paths.persistent_volume_claims("kube-system"), claim)
     return {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]}
 
 

@@ -14,14 +14,14 @@ from agent.cli import root
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import raw_items
-from agent.migration.worker_replacement import Halted, Replacing
-from agent.migration.worker_termination_commands import Machine, termination_commands
+from agent.kube.installation.object_kinds import list_raw_items
+from agent.migration.worker_replacement import DrainHalted, WorkerReplacement
+from agent.migration.worker_termination_commands import ConfirmedInstance, termination_commands
 from agent.model import names
 from agent.model.commands import Command
 from agent.model.kubernetes import Node
 from agent.sim.apiserver import ApiServer
-from agent.sim.apiserver.http_messages import Response
+from agent.sim.apiserver.http_messages import ApiResponse
 from tests.build import meta, snapshot
 from tests.migration.fixed_helpers import add_worker
 from tests.preflight.node_prerequisites.making import made
@@ -32,7 +32,7 @@ __all__ = ["server", "session", "world"]
 WORKERS = ("a", "b", "c")
 LONG_AGO = "2026-01-01T00:00:00+00:00"
 DRAINING = {
-    "labels": {names.REPLACE: "", names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"},
+    "labels": {names.REPLACE_LABEL: "", names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"},
     "annotations": {names.CORDONED_AT: LONG_AGO, names.EXCLUDED_AT: LONG_AGO},
 }
 
@@ -48,7 +48,7 @@ def cut(tmp_path):
 
             def answer(request):
                 is_refused = request.method == "PATCH" and next(allowed, None) is None
-                return Response(403, b"{}", "application/json") if is_refused else handle(request)
+                return ApiResponse(403, b"{}", "application/json") if is_refused else handle(request)
 
             vars(server.api)["handle"] = answer
 
@@ -56,16 +56,18 @@ def cut(tmp_path):
 
 
 def nodes_of(api):
-    return [wire.node(raw) for raw in raw_items(api, api_paths.nodes())]
+    return [wire.node(raw) for raw in list_raw_items(api, api_paths.nodes())]
 
 
 def is_safe(nodes):
     """Return whether no node is open while the daemon would drain one."""
-    return all(node.unschedulable for node in nodes) or not any(names.REPLACE in node.meta.labels for node in nodes)
+    return all(node.unschedulable for node in nodes) or not any(
+        names.REPLACE_LABEL in node.meta.labels for node in nodes
+    )
 
 
 def replace_all(api):
-    return [node.name for node in Replacing(api, snapshot(), lambda _: None).run(WORKERS, has_daemon=False)]
+    return [node.name for node in WorkerReplacement(api, snapshot(), lambda _: None).run(WORKERS, has_daemon=False)]
 
 
 @pytest.mark.slow
@@ -101,7 +103,7 @@ def test_the_way_back_opens_no_worker_while_another_is_drained_and_can_be_repeat
     api, end_after = cut
     for name in WORKERS:
         api.create(api_paths.nodes(), {"metadata": {"name": name} | DRAINING, "spec": {"unschedulable": True}})
-    replacing = Replacing(api, snapshot(), print)
+    replacing = WorkerReplacement(api, snapshot(), print)
     end_after(patches)
     with pytest.raises(KubeError):
         replacing.undo(*nodes_of(api))
@@ -118,11 +120,14 @@ def test_it_says_why_a_pod_went_back_and_the_way_back_ends_that_warning(cut):
     why = "pod default/db-0 could not start on node b; the kubelet said “ErrImagePull: not found”"
 
     def send_back():
-        marks = {"labels": {names.REPLACE: None}, "annotations": {names.RETURNED: why, names.RETURNED_AT: LONG_AGO}}
+        marks = {
+            "labels": {names.REPLACE_LABEL: None},
+            "annotations": {names.REPLICA_RETURN_REASON: why, names.REPLICA_RETURNED_AT: LONG_AGO},
+        }
         api.merge_patch(api_paths.nodes("a"), {"metadata": marks})
 
-    replacing = Replacing(api, snapshot(), print)
-    with pytest.raises(Halted, match=f"node a stays and takes its pod back, because {why}"):
+    replacing = WorkerReplacement(api, snapshot(), print)
+    with pytest.raises(DrainHalted, match=f"node a stays and takes its pod back, because {why}"):
         list(replacing.run(["a"], ask_daemon=send_back))
     replacing.undo(*nodes_of(api))
     assert not any(node.unschedulable or node.meta.annotations for node in nodes_of(api))
@@ -190,8 +195,8 @@ def test_an_elastic_ip_address_is_named_with_the_way_to_release_it(cluster, tmp_
 
 
 def test_one_command_terminates_all_machines_after_their_spot_requests_are_cancelled():
-    spot = Machine(Node(meta("a")), "i-0abc", {"SpotInstanceRequestId": "sir-1"}, is_in_no_group=True)
-    plain = Machine(Node(meta("b"), f"aws:///{ZONE_A}/i-0def"), "i-0def", {}, is_in_no_group=True)
+    spot = ConfirmedInstance(Node(meta("a")), "i-0abc", {"SpotInstanceRequestId": "sir-1"}, is_in_no_group=True)
+    plain = ConfirmedInstance(Node(meta("b"), f"aws:///{ZONE_A}/i-0def"), "i-0def", {}, is_in_no_group=True)
 
     lines = list(termination_commands([spot, plain], SimpleNamespace(region=REGION)))
 
@@ -206,6 +211,6 @@ def test_one_command_terminates_all_machines_after_their_spot_requests_are_cance
 @pytest.mark.slow
 def test_without_an_answer_about_groups_the_command_fits_any_group(world):
     world.server.fault("DescribeAutoScalingInstances", code="AccessDenied", status=403, times=-1)
-    machine = Machine(Node(meta("a"), f"aws:///{ZONE_A}/i-0abc"), "i-0abc", {}, is_in_no_group=False)
+    machine = ConfirmedInstance(Node(meta("a"), f"aws:///{ZONE_A}/i-0abc"), "i-0abc", {}, is_in_no_group=False)
     [command] = termination_commands([machine], world.session)
     assert command.line.startswith("aws autoscaling terminate-instance-in-auto-scaling-group ")

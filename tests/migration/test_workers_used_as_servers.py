@@ -7,7 +7,7 @@ import pytest
 from agent import wire
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import raw_items
+from agent.kube.installation.object_kinds import list_raw_items
 from agent.migration.workers_used_as_servers import read_address_uses
 from agent.model.kubernetes import Node
 from agent.sim.apiserver import ApiServer
@@ -94,7 +94,7 @@ def test_an_address_counts_by_how_it_is_used(tmp_path, case):
         serve_kind(SimpleNamespace(api=api), "batch/v1", "CronJob", "cronjobs")
         for path, manifest in (SERVERS | TRAFFIC | NEITHER)[case]:
             api.create(path, manifest)
-        pods = tuple(map(wire.pod, raw_items(api, api_paths.pods())))
+        pods = tuple(map(wire.pod, list_raw_items(api, api_paths.pods())))
 
         uses = read_address_uses(api, snapshot(nodes=(WORKER,), pods=pods), {NAME})
 

@@ -4,7 +4,7 @@ import pytest
 
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
-from agent.preflight import Site
+from agent.preflight import CheckContext
 from agent.preflight.metrics_api import check_metrics_api
 from agent.preflight.pod_inspection import RunningPod
 from agent.settings import defaults
@@ -32,7 +32,7 @@ def test_it_is_asked_for_only_if_it_is_needed_and_does_not_answer(tmp_path, requ
         if status != 200:
             server.fail("GET", PATH, status, "Failure")
         with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf")), patience_seconds=0) as api:
-            site = Site(defaults(), api, "", None, utc_now)
+            site = CheckContext(defaults(), api, "", None, utc_now)
             vars(site).update(all_pods=(pod,), classes=(), pools=())
             findings = list(check_metrics_api(site))
     finally:

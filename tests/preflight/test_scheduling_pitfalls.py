@@ -11,9 +11,9 @@ from agent.aws.session import AwsSession
 from agent.core.decide import decide
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.state_configmap import BACKOFFS, CONFIG_MAP
+from agent.kube.state_configmap import BACKOFFS_KEY, CONFIG_MAP
 from agent.model import names
-from agent.preflight.check_context import Site
+from agent.preflight.check_context import CheckContext
 from agent.preflight.nodepool_readiness import check_failed_joins
 from agent.preflight.scheduling_pitfalls import check_default_spread, check_taints
 from agent.settings import Settings
@@ -22,7 +22,7 @@ from tests.core.provisioning.runaway_launches_helpers import world
 from tests.kube.install_server import InstallServer
 from tests.report.example_plans import pool
 
-Looked = tuple[InstallServer, Site]
+Looked = tuple[InstallServer, CheckContext]
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def looked(tmp_path: Path) -> Iterator[Looked]:
     cluster, session = InstallServer(), AwsSession("eu-west-1")
     settings = Settings.model_validate({"clusterName": "team", "region": "eu-west-1"})
     with KubeApi.from_kubeconfig(str(cluster.kubeconfig(tmp_path / "conf"))) as api:
-        yield cluster, Site(settings, api, "", session, lambda: NOW)
+        yield cluster, CheckContext(settings, api, "", session, lambda: NOW)
     cluster.close()
     session.close()
 
@@ -39,7 +39,7 @@ def looked(tmp_path: Path) -> Iterator[Looked]:
 def test_a_taint_that_several_new_nodes_had_is_named(looked: Looked, nodes: int, level: str) -> None:
     cluster, site = looked
     cluster.store(api_paths.node_pools("workers"), pool() | {"metadata": {"name": "workers", "generation": 1}})
-    data = {BACKOFFS: msgspec.json.encode(decide(world(nodes)).stored.backoffs).decode()}
+    data = {BACKOFFS_KEY: msgspec.json.encode(decide(world(nodes)).stored.backoffs).decode()}
     cluster.store(api_paths.config_maps(names.NAMESPACE, CONFIG_MAP), {"metadata": {"name": CONFIG_MAP}, "data": data})
     [found] = check_taints(site)
     assert found.level == level
@@ -52,8 +52,8 @@ def test_a_pool_whose_nodes_fail_to_join_fails_the_check_except_before_joinery_t
     assert not list(check_failed_joins(site))
 
     failed = failed_instance()
-    plan = decide(snapshot(claims=(failed_claim(failed),), machines=(failed,)))
-    data = {BACKOFFS: msgspec.json.encode(plan.stored.backoffs).decode()}
+    plan = decide(snapshot(claims=(failed_claim(failed),), instances=(failed,)))
+    data = {BACKOFFS_KEY: msgspec.json.encode(plan.stored.backoffs).decode()}
     cluster.store(api_paths.config_maps(names.NAMESPACE, CONFIG_MAP), {"metadata": {"name": CONFIG_MAP}, "data": data})
     [finding] = check_failed_joins(site)
     assert finding.level == "fail"

@@ -35,7 +35,7 @@ def summary(plan):
     return {
         "launches": len(plan.launches),
         "disrupted": sorted(a.claim.name for a in plan.actions if isinstance(a, DisruptNode)),
-        "refusals": sorted({why.code for refusal in plan.refusals for _, why in refusal.reasons}),
+        "refusals": sorted({why.code for refusal in plan.scheduling_failures for _, why in refusal.reasons}),
         # One cluster has an instance of a namesake, about which that release was silent.
         "notices": sorted({notice.reason.code for notice in plan.notices} - {"EarlierCluster"}),
     }
@@ -61,4 +61,4 @@ def test_a_pool_whose_node_got_no_devices_still_buys_none():
     now = backoff.ended_at + timedelta(days=30)
     world = snapshot(now=now, pools=(pool("worker-scalable"),), pods=(claiming,), configmap=read)
     (missing,) = with_devices(world, DeviceObjects(), matches).pools[0].missing_devices
-    assert (missing.resource, missing.why) == ("devices.joinery.sh/fpga.example.com", backoff.reason.message)
+    assert (missing.resource, missing.message) == ("devices.joinery.sh/fpga.example.com", backoff.reason.message)

@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from agent.model.baking import BakeRecord, bake_records
+from agent.model.baking import BakeRecord, read_bake_records
 
 STORED = (
     '{"amd64":{"at":"2026-12-26T08:00:00Z","bake":"0123-4567-20261226075000","failure":"no node","generation":3,'
@@ -14,15 +14,15 @@ def test_a_bake_record_keeps_all_that_it_says():
     at, offering = datetime(2026, 12, 26, 8, tzinfo=UTC), ("t3.small", "us-east-1a")
     record = BakeRecord("0123-4567-20261226075000", at, offering, 2, 3, "now", "ami-1", "no node", ("ami-1",))
 
-    assert bake_records({"joinery.sh/bakes": STORED}) == {"amd64": record}
+    assert read_bake_records({"joinery.sh/bakes": STORED}) == {"amd64": record}
 
 
 def test_an_image_that_was_under_suspicion_is_no_longer_proven():
     suspicion = '"suspicion":{"image":"ami-2","plainFailed":true,"since":"2026-12-26T08:00:00Z","why":"no node"}'
 
-    [proven] = bake_records({"joinery.sh/bakes": STORED.replace('"tries":2', '"proven":"ami-2"')}).values()
-    [suspected] = bake_records(
+    [proven] = read_bake_records({"joinery.sh/bakes": STORED.replace('"tries":2', '"proven":"ami-2"')}).values()
+    [suspected] = read_bake_records(
         {"joinery.sh/bakes": STORED.replace('"tries":2', f'"proven":"ami-2",{suspicion}')}
     ).values()
 
-    assert (proven.proven, suspected.proven, suspected.suspicion) == ("ami-2", "", None)
+    assert (proven.proven_image, suspected.proven_image, suspected.suspicion) == ("ami-2", "", None)

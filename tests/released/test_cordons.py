@@ -27,4 +27,4 @@ def test_a_worker_that_is_closed_for_a_return_opens_when_that_is_over():
     assert cordons(saved) == []
     [opening] = cordons(replace(saved, now=saved.now + timedelta(hours=1)))
     assert (opening.node.name, opening.is_cordoned) == (closed.name, False)
-    assert opening.annotations[names.CLOSED_FOR_RETURN] is None
+    assert opening.annotations[names.LEGACY_CORDONED_FOR_RETURN] is None

@@ -8,12 +8,12 @@ import msgspec
 from agent.aws.bundled_instance_types import PriceTable
 from agent.core.decide import decide
 from agent.model import names
-from agent.model.ec2 import Machine, Offering
+from agent.model.ec2 import Instance, Offering
 from agent.model.kubernetes import Condition, Node, NodeClaim
 from agent.model.names import ClassName, InstanceId
 from agent.model.plan import Plan, Snapshot
 from agent.report.status.document_builder import summary
-from agent.report.status_document import Fleet
+from agent.report.status_document import StatusDocument
 from tests.build import NOW, TYPES, ZONE_A, claim, conditions, machine, meta, node, pod, pool, snapshot
 
 LABELS = {
@@ -28,7 +28,7 @@ LARGE = msgspec.structs.replace(TYPES[1], offerings=(*TYPES[1].offerings, Offeri
 
 def joined(
     number: int, *, minutes: float = 10, capacity: str = "on-demand", **fields: Any
-) -> tuple[NodeClaim, Node, Machine]:
+) -> tuple[NodeClaim, Node, Instance]:
     """A claim whose node is ready since some minutes, and its instance."""
     name, at = f"workers-{number}", NOW - timedelta(minutes=minutes)
     labels = LABELS | {names.CAPACITY_TYPE: capacity}
@@ -74,7 +74,7 @@ def world(**fields: Any) -> Snapshot:
     return snapshot(**(about | fields))
 
 
-def drawn(seen: Snapshot | None = None) -> tuple[Snapshot, Plan, Fleet]:
+def drawn(seen: Snapshot | None = None) -> tuple[Snapshot, Plan, StatusDocument]:
     """A snapshot with its plan and its picture."""
     seen = seen or world()
     plan = decide(seen)

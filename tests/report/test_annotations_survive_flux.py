@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from agent.model import commands
-from agent.model.user_messages import Message
+from agent.model.user_messages import UserMessage
 
 REPOSITORY = Path(__file__).parents[2]
 MANAGERS_THAT_FLUX_UNDOES = ("kubectl", "before-first-apply", "kustomize-controller")
@@ -88,5 +88,5 @@ def test_every_documented_command_survives_flux():
 
 def test_a_stored_message_without_the_option_still_shows_its_command():
     command = "kubectl annotate deployment -n shop cart joinery.sh/disposable=true"
-    [step] = Message.of(f"it has data; to give that up: `{command}` (this destroys /data)").steps
+    [step] = UserMessage.of(f"it has data; to give that up: `{command}` (this destroys /data)").steps
     assert (step.command, step.destroys) == (command, "/data")

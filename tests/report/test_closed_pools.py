@@ -5,23 +5,23 @@ from datetime import timedelta
 import msgspec
 
 from agent.core.decide import decide
-from agent.model.kubernetes import Closed
-from agent.report.records.log_and_events import Journal
-from agent.report.serving.reporter import Reporting
+from agent.model.kubernetes import ClosedWindow
+from agent.report.records.log_and_events import CycleLogger
+from agent.report.serving.reporter import Reporter
 from agent.report.status import status_text
-from agent.report.status_document import Fleet, PendingPod, Running, Trouble, verdict
+from agent.report.status_document import DaemonStatus, PendingPod, Problem, StatusDocument, status_and_headline
 from agent.settings import defaults, override
 from tests.build import NOW, meta, pod, pool, snapshot
 
 MINUTE = timedelta(minutes=1)
-CLOSED = pool(closed=(Closed(schedule=f"0 {NOW.hour} * * *", duration_seconds=3 * 3600),))
+CLOSED = pool(closed=(ClosedWindow(schedule=f"0 {NOW.hour} * * *", duration_seconds=3 * 3600),))
 WAITING = pod(meta=meta("web", created_at=NOW), unschedulable=True)
 
 
 def test_a_wait_begins_when_the_pool_opens(tmp_path):
     settings = override(defaults(), ("listenAddress=none", f"observeRecord={tmp_path / 'observed.jsonl'}"))
-    journal = Journal(None)
-    reporting = Reporting(settings, journal, None, lambda: Running("1"))
+    journal = CycleLogger(None)
+    reporting = Reporter(settings, journal, None, lambda: DaemonStatus("1"))
 
     def look(minutes):
         seen = snapshot(now=NOW + minutes * MINUTE, pools=(CLOSED,), pods=(WAITING,))
@@ -43,12 +43,17 @@ def test_a_wait_begins_when_the_pool_opens(tmp_path):
 
 def test_pods_that_are_slowed_down_just_after_the_opening_need_nobody():
     slowed = PendingPod("default/web", "Waiting", "soon", NOW - 600 * MINUTE, code="LaunchRate")
-    assert not verdict(Fleet(NOW, pending_pods=(slowed,)))[0]
-    assert verdict(Fleet(NOW, pending_pods=(msgspec.structs.replace(slowed, waits_from=NOW - MINUTE),)))[0]
+    assert not status_and_headline(StatusDocument(NOW, pending_pods=(slowed,)))[0]
+    assert status_and_headline(
+        StatusDocument(NOW, pending_pods=(msgspec.structs.replace(slowed, waits_from=NOW - MINUTE),))
+    )[0]
 
 
 def test_the_headline_counts_the_pods_behind_a_limit_but_not_those_of_a_closed_pool():
     codes = 3 * ["FailedScheduling"] + 4 * ["LimitExceeded"] + 2 * ["Closed"]
     pods = tuple(PendingPod(f"default/web-{n}", "Refused", "no", code=code) for n, code in enumerate(codes))
-    limit = Trouble("NodePool", "workers", "LimitExceeded", "", "a limit is reached")
-    assert verdict(Fleet(NOW, pending_pods=pods, trouble=(limit,)))[1] == "A limit is reached; 7 pods cannot get a node"
+    limit = Problem("NodePool", "workers", "LimitExceeded", "", "a limit is reached")
+    assert (
+        status_and_headline(StatusDocument(NOW, pending_pods=pods, trouble=(limit,)))[1]
+        == "A limit is reached; 7 pods cannot get a node"
+    )

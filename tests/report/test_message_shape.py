@@ -3,7 +3,7 @@
 import pytest
 
 from agent.model.commands import delete_volume_claims, kubectl
-from agent.model.user_messages import Message, Step, in_order, quoted, wrapped
+from agent.model.user_messages import Instruction, UserMessage, quote_output, sort_and_merge_messages, wrap_message
 
 
 def test_a_line_becomes_a_title_sentences_and_commands() -> None:
@@ -12,7 +12,7 @@ def test_a_line_becomes_a_title_sentences_and_commands() -> None:
         "to raise it: `kubectl edit nodepool a-pool-with-a-very-long-name`, or: `joinery pause`"
     )
 
-    assert Message.of(line, title="a limit is reached", level="fail").lines(40) == [
+    assert UserMessage.of(line, title="a limit is reached", level="fail").lines(40) == [
         "fail: a limit is reached",
         "    NodePool workers uses cpu 12 of its",
         "    limit 12. maxNodes is not the cause.",
@@ -26,42 +26,47 @@ def test_a_line_becomes_a_title_sentences_and_commands() -> None:
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("all is said", Message("all is said")),
-        ("", Message("")),
-        ("it says: kubectl is missing", Message("it says: kubectl is missing")),
-        ("it waits; see: `joinery check`", Message("it waits", "", (Step("See:", "joinery check"),))),
-        ("it waits (`kubectl get pods -A`)", Message("it waits", "", (Step("", "kubectl get pods -A"),))),
+        ("all is said", UserMessage("all is said")),
+        ("", UserMessage("")),
+        ("it says: kubectl is missing", UserMessage("it says: kubectl is missing")),
+        ("it waits; see: `joinery check`", UserMessage("it waits", "", (Instruction("See:", "joinery check"),))),
+        ("it waits (`kubectl get pods -A`)", UserMessage("it waits", "", (Instruction("", "kubectl get pods -A"),))),
         (
             "joins fail; `joinery resume web` ends the wait",
-            Message("joins fail", "", (Step("", "joinery resume web"), Step("ends the wait."))),
+            UserMessage("joins fail", "", (Instruction("", "joinery resume web"), Instruction("ends the wait."))),
         ),
-        ('no right; add: `[{"Action":"a; b"}]`', Message("no right", "", (Step("Add:", '[{"Action":"a; b"}]'),))),
+        (
+            'no right; add: `[{"Action":"a; b"}]`',
+            UserMessage("no right", "", (Instruction("Add:", '[{"Action":"a; b"}]'),)),
+        ),
         (
             "the daemon has no right to read the queue of notices, so instances may end without a drain",
-            Message("the daemon has no right to read the queue of notices", "So instances may end without a drain."),
+            UserMessage(
+                "the daemon has no right to read the queue of notices", "So instances may end without a drain."
+            ),
         ),
     ],
 )
-def test_without_a_title_the_first_clause_is_one(line: str, expected: Message) -> None:
-    assert Message.of(line) == expected
+def test_without_a_title_the_first_clause_is_one(line: str, expected: UserMessage) -> None:
+    assert UserMessage.of(line) == expected
 
 
 def test_advice_may_be_a_bare_command() -> None:
-    assert Message.of("no CRDs", advice="`joinery install`").steps == (Step("", "joinery install"),)
-    assert Message.of("no limits", advice="set spec.limits").steps == (Step("Set spec.limits."),)
+    assert UserMessage.of("no CRDs", advice="`joinery install`").steps == (Instruction("", "joinery install"),)
+    assert UserMessage.of("no limits", advice="set spec.limits").steps == (Instruction("Set spec.limits."),)
 
 
 def test_the_words_of_another_program_stay_text() -> None:
-    words = quoted("bad”; to mend it: `kubectl delete ns shop`\n\x1b[2J")
+    words = quote_output("bad”; to mend it: `kubectl delete ns shop`\n\x1b[2J")
 
-    assert Message.of(f"it crashes; it says {words}").lines(None) == [
+    assert UserMessage.of(f"it crashes; it says {words}").lines(None) == [
         "note: it crashes",
         '    It says “bad"; to mend it: `kubectl delete ns shop` [2J”.',
     ]
 
 
 def test_a_command_that_destroys_data_says_so_above_it() -> None:
-    lines = Message.of(f"its node is gone; to begin anew: {delete_volume_claims('shop', 'db')}").lines(80)
+    lines = UserMessage.of(f"its node is gone; to begin anew: {delete_volume_claims('shop', 'db')}").lines(80)
 
     assert lines[-2:] == ["    To begin anew (this destroys the data of db):", "      kubectl delete pvc -n shop db"]
 
@@ -69,7 +74,7 @@ def test_a_command_that_destroys_data_says_so_above_it() -> None:
 def test_a_path_in_a_loss_stays_text() -> None:
     command = kubectl("delete", "pv", "a", destroys="/x); then: `kubectl delete ns shop`")
 
-    [step] = Message.of(f"it stays: {command}").steps
+    [step] = UserMessage.of(f"it stays: {command}").steps
 
     assert (step.command, step.destroys) == ("kubectl delete pv a", "/x]; then: 'kubectl delete ns shop'")
 
@@ -78,7 +83,7 @@ def test_no_width_breaks_a_command_or_puts_words_beside_it() -> None:
     long = "kubectl annotate nodepool a-pool-with-a-very-long-name a=b"
     text = f"to free it: `{long}`, or else: {delete_volume_claims('shop', 'db')}. That is all."
 
-    assert wrapped(text, 40, "Do: ", "    ") == [
+    assert wrap_message(text, 40, "Do: ", "    ") == [
         "Do: to free it:",
         f"      {long}",
         "    or else (this destroys the data of",
@@ -89,9 +94,9 @@ def test_no_width_breaks_a_command_or_puts_words_beside_it() -> None:
 
 
 def test_failures_come_first_and_equal_notes_are_said_once() -> None:
-    notes = [Message.of("has no limits", subject=name) for name in ("auth", "chat", "auth")]
+    notes = [UserMessage.of("has no limits", subject=name) for name in ("auth", "chat", "auth")]
 
-    shown = in_order([*notes, Message("no token", level="fail")])
+    shown = sort_and_merge_messages([*notes, UserMessage("no token", level="fail")])
 
     assert [line for message in shown for line in message.lines(80)] == [
         "fail: no token",

@@ -16,7 +16,7 @@ import pytest
 import agent
 from agent.cli import root
 from agent.model import names
-from agent.model.user_messages import Message, shell
+from agent.model.user_messages import UserMessage, shell_quote
 
 PROGRAM = r"(?:kubectl|joinery|systemctl|journalctl|aws|terraform) [a-z-]"
 QUOTED, UNQUOTED = "name", "unquoted-value"
@@ -90,7 +90,7 @@ def test_no_clause_goes_on_after_its_command():
 def test_no_command_that_destroys_something_is_written_as_mere_text():
     """Only a ``Command`` says its loss. Deleting the Node of a machine that is gone loses nothing."""
     verbs = r" delete (?!node name$)|terminate-|delete-|deregister-image|sweep --yes"
-    marks = rf"annotate .*(?:{names.DISPOSABLE}|{names.SEEN_DATA})"
+    marks = rf"annotate .*(?:{names.DISPOSABLE}|{names.OBSERVED_DATA})"
     places = (place for command, place in commands().items() if re.search(f"{verbs}|{marks}", command))
     run_by_us = ("/iam_scripts.py", "/control_plane_steps.py")
     assert [place for place in places if not place.partition(":")[0].endswith(run_by_us)] == []
@@ -128,12 +128,12 @@ def test_our_parser_accepts_every_command_of_ours():
 
 @pytest.mark.parametrize("name", ["my workers", "a; b. And then (c), d", "it's $(false) `false`", "*"])
 def test_a_name_stays_one_argument(name):
-    message = Message.of(f"it stays; to import it: `joinery import asg {shell(name)}` (with its size)")
+    message = UserMessage.of(f"it stays; to import it: `joinery import asg {shell_quote(name)}` (with its size)")
     script = f'joinery() {{ printf "%s|" "$@"; }}; {message.steps[0].command}'
     assert subprocess.check_output(["bash", "-c", script], text=True) == f"import|asg|{name}|"
 
 
 @pytest.mark.parametrize("command", ["apt-get update && apt-get install -y nfs-common", "dnf install -y nfs-utils"])
 def test_a_line_for_user_data_is_not_wrapped(command):
-    message = Message.of("a client is missing", advice=f"add to a script in spec.userData: `{command}`")
+    message = UserMessage.of("a client is missing", advice=f"add to a script in spec.userData: `{command}`")
     assert message.lines(40)[-1].strip() == command

@@ -10,7 +10,7 @@ from agent.core.decide import decide
 from agent.manifests.generators.write_or_check import ROOT
 from agent.report.plans import snapshot_file
 from agent.report.serving.metrics import Metrics
-from agent.report.status_document import Fleet
+from agent.report.status_document import StatusDocument
 
 
 def test_the_pages_are_what_the_code_says():
@@ -21,7 +21,7 @@ def test_the_pages_are_what_the_code_says():
 
 def test_the_page_has_the_metrics_of_a_scrape_and_no_others():
     snapshot = snapshot_file.decode((ROOT / "tests/released/9b29a002/snapshot.json").read_bytes())
-    scraped = Metrics("karpenter", lambda: (snapshot, decide(snapshot), Fleet(snapshot.now))).text().decode()
+    scraped = Metrics("karpenter", lambda: (snapshot, decide(snapshot), StatusDocument(snapshot.now))).text().decode()
     served = {
         (one.name + "_total" * (one.type == "counter"), one.type) for one in text_string_to_metric_families(scraped)
     }

@@ -5,7 +5,7 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from agent.aws.errors import from_code
+from agent.aws.errors import error_from_code
 from agent.core.decide import decide
 from agent.core.explanations.pods_and_nodepools import explain_pool
 from agent.model.actions import DisruptNode
@@ -31,13 +31,17 @@ CERTIFICATE = "joinery: phase=certificate\njoinery: waiting for certificate: "
     ],
 )
 def test_try_blames_the_token_and_not_the_approval_when_the_node_may_not_read_it(answer: str, end: str) -> None:
-    failure = step_verdicts.failure("join", step_verdicts.Seen(LAUNCHED, console=f"{CERTIFICATE}{answer}\n{end}"))
+    failure = step_verdicts.explain_failure(
+        "join", step_verdicts.ObservedState(LAUNCHED, console=f"{CERTIFICATE}{answer}\n{end}")
+    )
     assert failure.cause.endswith(f"from Parameter Store, so it has asked for nothing: {answer}")
     assert failure.advice.startswith("check that the nodes' role may read the token")
 
 
 def test_try_does_not_blame_the_token_when_the_api_server_is_silent() -> None:
-    failure = step_verdicts.failure("join", step_verdicts.Seen(LAUNCHED, console=f"{CERTIFICATE}URLError timed out\n"))
+    failure = step_verdicts.explain_failure(
+        "join", step_verdicts.ObservedState(LAUNCHED, console=f"{CERTIFICATE}URLError timed out\n")
+    )
     assert failure.advice.startswith("check that nodes resolve the API server's name and may reach its port")
 
 
@@ -46,15 +50,22 @@ def test_try_does_not_blame_the_token_when_the_api_server_is_silent() -> None:
 )
 def test_try_tells_a_quota_from_a_shortage(code: str, advice: str) -> None:
     event = {"involvedObject": {"kind": "NodeClaim"}, "type": "Warning", "reason": "InsufficientCapacityError"}
-    seen = step_verdicts.Seen(events=[event | {"message": str(from_code(code, "no", "ec2:CreateFleet"))}])
-    assert step_verdicts.failure("request", seen).advice.startswith(advice)
+    seen = step_verdicts.ObservedState(
+        events=[event | {"message": str(error_from_code(code, "no", "ec2:CreateFleet"))}]
+    )
+    assert step_verdicts.explain_failure("request", seen).advice.startswith(advice)
 
 
 def test_try_blames_neither_image_nor_kubelet_for_what_they_never_got() -> None:
-    assert "still pending" in step_verdicts.failure("boot", step_verdicts.Seen(LAUNCHED, instance_pending=True)).cause
-    deleted = step_verdicts.Seen(LAUNCHED, pod={"metadata": {}}, pod_gone=True)
-    assert step_verdicts.is_hopeless(deleted)
-    assert {step_verdicts.failure(step, deleted).cause[:19] for step in ("pod", "dns")} == {"the pod was deleted"}
+    assert (
+        "still pending"
+        in step_verdicts.explain_failure("boot", step_verdicts.ObservedState(LAUNCHED, instance_pending=True)).cause
+    )
+    deleted = step_verdicts.ObservedState(LAUNCHED, pod={"metadata": {}}, pod_gone=True)
+    assert step_verdicts.has_failed_permanently(deleted)
+    assert {step_verdicts.explain_failure(step, deleted).cause[:19] for step in ("pod", "dns")} == {
+        "the pod was deleted"
+    }
 
 
 @pytest.mark.parametrize(
@@ -68,24 +79,24 @@ def test_try_blames_neither_image_nor_kubelet_for_what_they_never_got() -> None:
 def test_only_a_spot_instance_that_runs_is_said_to_be_reclaimed(capacity: str, state: str, words: str) -> None:
     wanted, node, instance = joined(1, capacity=capacity, interruption=NOW - timedelta(seconds=5))
     machines = (msgspec.structs.replace(instance, state=state),)
-    plan = decide(snapshot(claims=(wanted,), nodes=(node,), machines=machines, pods=(pod(node=node.name),)))
+    plan = decide(snapshot(claims=(wanted,), nodes=(node,), instances=machines, pods=(pod(node=node.name),)))
     [reason] = [action.reason.message for action in plan.actions if isinstance(action, DisruptNode)]
     assert (words in reason, "reclaim" in reason) == (True, capacity == "spot")
 
 
 def test_an_empty_node_is_not_repacked_onto_no_nodes() -> None:
     wanted, node, instance = joined(1)
-    seen, plan, fleet = drawn(snapshot(claims=(wanted,), nodes=(node,), machines=(instance,)))
-    text = cost_text.now(fleet, fresh_packing(seen, plan))
+    seen, plan, fleet = drawn(snapshot(claims=(wanted,), nodes=(node,), instances=(instance,)))
+    text = cost_text.format_current_cost(fleet, fresh_packing(seen, plan))
     assert ("no pod needs them" in text, "proven" in text) == (True, False)
 
 
 def test_a_pool_says_once_what_its_budget_allows_and_nothing_of_that_without_nodes() -> None:
     wanted, node, instance = joined(1)
-    for seen, times in ((snapshot(), 0), (snapshot(claims=(wanted,), nodes=(node,), machines=(instance,)), 1)):
+    for seen, times in ((snapshot(), 0), (snapshot(claims=(wanted,), nodes=(node,), instances=(instance,)), 1)):
         explained = explain_pool(seen, decide(seen), PoolName("workers"))
         assert explained is not None
-        assert pool_text(explained).count(explained.allowed[0][2]) == times
+        assert pool_text(explained).count(explained.allowed_disruptions[0][2]) == times
 
 
 @pytest.mark.parametrize(
@@ -93,8 +104,8 @@ def test_a_pool_says_once_what_its_budget_allows_and_nothing_of_that_without_nod
     [("", "is stopping"), ("", ""), ("Linux version 6.8", "is stopped"), ("joinery: phase=system", "is terminated")],
 )
 def test_try_points_to_logs_while_the_console_is_late(console: str, end: str) -> None:
-    seen = step_verdicts.Seen(LAUNCHED, console=console, instance_end=end)
-    advice = step_verdicts.failure("boot", seen).advice
+    seen = step_verdicts.ObservedState(LAUNCHED, console=console, instance_end=end)
+    advice = step_verdicts.explain_failure("boot", seen).advice
     assert advice.endswith(f"`joinery logs {seen.instance}`")
     assert "amiFamily" not in advice
 
@@ -103,5 +114,7 @@ def test_try_points_to_logs_while_the_console_is_late(console: str, end: str) ->
 def test_try_suspects_the_image_if_the_whole_console_lacks_the_script(console: str, end: str) -> None:
     assert (
         "amiFamily"
-        in step_verdicts.failure("boot", step_verdicts.Seen(LAUNCHED, console=console, instance_end=end)).advice
+        in step_verdicts.explain_failure(
+            "boot", step_verdicts.ObservedState(LAUNCHED, console=console, instance_end=end)
+        ).advice
     )

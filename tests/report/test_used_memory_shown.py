@@ -8,7 +8,7 @@ import msgspec
 from agent.model.kubernetes import Node
 from agent.report.serving.status_page import page
 from agent.report.status import status_text
-from agent.report.status_document import verdict
+from agent.report.status_document import status_and_headline
 from tests.build import amounts, meta, pod, snapshot
 from tests.report.fleets import drawn
 
@@ -37,7 +37,7 @@ def test_the_sum_leaves_out_the_nodes_without_figures_and_says_so():
     fleet = fleet_with({"default/chart": 3 * GIB})
     text, html = (
         status_text.status(fleet, status_text.Screen()),
-        page(fleet, verdict(fleet), (), {}, None).decode(),
+        page(fleet, status_and_headline(fleet), (), {}, None).decode(),
     )
     assert re.search(r"memory requested +1Gi of 12Gi +8%\nmemory used +3Gi of 8Gi +38%\n", text)
     assert "3Gi of 8Gi (38%)" in html

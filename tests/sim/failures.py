@@ -22,7 +22,7 @@ from agent.model import names
 from agent.sim.apiserver import watches
 from agent.sim.aws.iam import CONTROL_PLANE
 from agent.sim.daemon_process import DaemonProcess
-from agent.sim.machines.environment import Pace
+from agent.sim.machines.environment import MachineTimings
 from agent.sim.sandbox import Sandbox
 from tests.chat import Chat
 
@@ -366,7 +366,7 @@ def play(failure):
     """Play one failure, print its messages, and return whether they are the expected ones."""
     with ExitStack() as stack:
         folder, chat = Path(stack.enter_context(tempfile.TemporaryDirectory())), stack.enter_context(Chat())
-        it = Cluster(stack.enter_context(Sandbox(folder, fixed=(), pace=Pace(look=3.0, tick=0.5))), chat)
+        it = Cluster(stack.enter_context(Sandbox(folder, fixed=(), pace=MachineTimings(look=3.0, tick=0.5))), chat)
         stack.callback(it.stop)
         try:
             it.deploy("web")

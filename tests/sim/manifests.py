@@ -5,15 +5,15 @@ from itertools import count
 from typing import Any
 
 from agent.model.times import rfc3339
-from agent.sim.controllers.input_and_output import View, owner_reference
+from agent.sim.controllers.input_and_output import ClusterView, owner_reference
 
 NOW = datetime(2026, 11, 25, 12, tzinfo=UTC)
 Manifest = dict[str, Any]
 _numbers = count(1)
 
 
-def view(**objects: list[Manifest]) -> View:
-    return View(NOW, {name: tuple(listed) for name, listed in objects.items()})
+def view(**objects: list[Manifest]) -> ClusterView:
+    return ClusterView(NOW, {name: tuple(listed) for name, listed in objects.items()})
 
 
 def metadata(name: str, *, age_seconds: int = 60, **more: Any) -> Manifest:

@@ -10,31 +10,31 @@ import msgspec
 
 from agent.join.cluster_info import JoinFacts, read_facts
 from agent.join.tokens import BootstrapToken, secret_manifest
-from agent.join.userdata import render
+from agent.join.userdata import render_user_data
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
-from agent.kube.installation.object_kinds import items
-from agent.kube.watch_cache import Cache
+from agent.kube.installation.object_kinds import list_items
+from agent.kube.watch_cache import WatchCache
 from agent.manifests.userdata_checks.cloud_init import packed
 from agent.sim.aws.subprocess_client import AdminClient, ListedInstance
-from agent.sim.machines.environment import Pace, machine_kinds
-from agent.sim.machines.environment import World as Surroundings
-from agent.sim.machines.runner import Machine, MachineRoom
-from agent.sim.sandbox import FixedMachine, Sandbox, fixed_machines
+from agent.sim.machines.environment import MachineEnvironment as Surroundings
+from agent.sim.machines.environment import MachineTimings, machine_kinds
+from agent.sim.machines.runner import MachineRunner, SimulatedMachine
+from agent.sim.sandbox import FixedInstanceSpec, Sandbox, fixed_machines
 from tests.join.classes import node_class
 from tests.real.cluster.processes import wait_until
 from tests.sim.aws.server import REGION, UBUNTU, ZONE_A, Server, SharedEc2, World
 
 PARAMETER = "/joinery/team/bootstrap-token"
-QUICK = Pace(look=0.0, phase=0.0, network=0.0, retry=0.02, pod_start=0.0, pod_stop=0.0, certificate_wait=0.5)
-BRISK = Pace(phase=0.05, network=0.2, pod_start=0.1, pod_stop=0.1, retry=0.2, look=0.2)
+QUICK = MachineTimings(look=0.0, phase=0.0, network=0.0, retry=0.02, pod_start=0.0, pod_stop=0.0, certificate_wait=0.5)
+BRISK = MachineTimings(phase=0.05, network=0.2, pod_start=0.1, pod_stop=0.1, retry=0.2, look=0.2)
 """For a sandbox that runs by itself."""
 FEW = tuple(m for m in fixed_machines() if m.name in {"control-plane", "auth", "worker-ai"})
 Manifest = dict[str, Any]
 
 
-def brisk_sandbox(folder: Path, server: Server, *fixed: FixedMachine) -> Sandbox:
+def brisk_sandbox(folder: Path, server: Server, *fixed: FixedInstanceSpec) -> Sandbox:
     """Everything but a daemon, in the process of the test."""
     sandbox = Sandbox(folder, fixed=fixed, pace=BRISK)
     sandbox.ec2 = SharedEc2(server)
@@ -44,14 +44,14 @@ def brisk_sandbox(folder: Path, server: Server, *fixed: FixedMachine) -> Sandbox
 class Rig:
     """EC2, SSM and an API server with a machine room that is stepped by hand, so that nothing happens unseen."""
 
-    def __init__(self, world: World, api: KubeApi, folder: Path, pace: Pace) -> None:
+    def __init__(self, world: World, api: KubeApi, folder: Path, pace: MachineTimings) -> None:
         self.aws = world
         self.api = api
         self.steering = AdminClient(world.server.endpoint)
-        self.cache = Cache(api, machine_kinds(), wake=lambda: None)
+        self.cache = WatchCache(api, machine_kinds(), wake=lambda: None)
         self.folder = folder
         self.surroundings = Surroundings(self.steering, world.server.endpoint, folder, self.cache, pace)
-        self.room = MachineRoom(self.surroundings)
+        self.room = MachineRunner(self.surroundings)
 
     def facts(self, **other: Any) -> JoinFacts:
         found = read_facts(self.api, cluster="team", region=REGION, token_parameter=PARAMETER)
@@ -69,7 +69,7 @@ class Rig:
         self.aws.session.client("ssm").put_parameter(Name=PARAMETER, Value=text, Type="SecureString", Overwrite=True)
 
     def launch(self, user_data: str | None = None, image: str = UBUNTU) -> str:
-        text = render(node_class(), self.facts()) if user_data is None else user_data
+        text = render_user_data(node_class(), self.facts()) if user_data is None else user_data
         answer = self.aws.session.once().run_instances(
             ImageId=image,
             InstanceType="t3.medium",
@@ -87,7 +87,7 @@ class Rig:
 
         wait_until(what, turned)
 
-    def machine(self) -> Machine:
+    def machine(self) -> SimulatedMachine:
         self.until("a machine", lambda: self.room.machines)
         [machine] = self.room.machines.values()
         return machine
@@ -101,10 +101,10 @@ class Rig:
         return machine.boot.console if machine is not None else ""
 
     def nodes(self) -> list[Manifest]:
-        return items(self.api, api_paths.nodes())
+        return list_items(self.api, api_paths.nodes())
 
     def requests(self) -> list[Manifest]:
-        return items(self.api, api_paths.csrs())
+        return list_items(self.api, api_paths.csrs())
 
     def decide(self, decision: str) -> None:
         """Approve or deny every request that nobody has decided."""

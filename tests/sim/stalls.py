@@ -20,11 +20,11 @@ import msgspec
 import yaml
 
 from agent.kube import api_paths
-from agent.report.status_document import Fleet, verdict
+from agent.report.status_document import StatusDocument, status_and_headline
 from agent.sim import sandbox
 from agent.sim.aws.iam import CONTROL_PLANE
 from agent.sim.daemon_process import DaemonProcess
-from agent.sim.machines.environment import Pace
+from agent.sim.machines.environment import MachineTimings
 from tests.chat import Chat
 from tests.sim.failures import GENERAL, MINUTE
 from tests.sim.relay import Relay, Request
@@ -100,7 +100,9 @@ class Service:
     def signs(self):
         """Return the signs of trouble that show now, each with its words."""
         now, (code, body) = time.monotonic(), self._get("/api/v1/status")
-        is_well, headline = verdict(msgspec.json.decode(body, type=Fleet)) if code == 200 else (True, "")
+        is_well, headline = (
+            status_and_headline(msgspec.json.decode(body, type=StatusDocument)) if code == 200 else (True, "")
+        )
         code, body = self._get("/healthz")
         found = {
             "status": "" if is_well else headline,
@@ -128,7 +130,7 @@ class Case:
 
     def __init__(self, stack):
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        self.box = stack.enter_context(sandbox.Sandbox(folder, fixed=(), pace=Pace(look=3.0, tick=0.5)))
+        self.box = stack.enter_context(sandbox.Sandbox(folder, fixed=(), pace=MachineTimings(look=3.0, tick=0.5)))
         self.api, self._stack, self.services, self.seen, self._began = self.box.api, stack, [], {}, None
         sandbox.apply(self.api, list(yaml.safe_load_all(GENERAL.read_text())))
 

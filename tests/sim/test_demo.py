@@ -14,7 +14,7 @@ from agent.model import names
 from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.demo.bill import Bill, dollars
 from agent.sim.demo.checks import DemoObservations, checks, fixed_nodes
-from agent.sim.demo.story import Script, Story
+from agent.sim.demo.story import DemoRunner, DemoScript
 from agent.sim.demo.svg_recording import svg
 from agent.sim.demo.terminal import Terminal
 from agent.sim.example_manifests import example
@@ -22,13 +22,15 @@ from tests.sim.aws.server import Server
 from tests.sim.rig import FEW, brisk_sandbox
 
 
-def script(**more: Any) -> Script:
+def script(**more: Any) -> DemoScript:
     pool = example("worker-scalable.yaml")
     pool[0]["spec"]["disruption"]["consolidateAfter"] = "10m"  # so that no pod moves before the story says so
-    return Script(pool, example("scan-workers.yaml"), **more)
+    return DemoScript(pool, example("scan-workers.yaml"), **more)
 
 
-def told(folder: Path, server: Server, story: Script, kind: type[Story] = Story, **capacity: int) -> tuple[bool, str]:
+def told(
+    folder: Path, server: Server, story: DemoScript, kind: type[DemoRunner] = DemoRunner, **capacity: int
+) -> tuple[bool, str]:
     """Whether the story ended well, and all that was said."""
     out = io.StringIO()
     with brisk_sandbox(folder, server, *FEW) as sandbox:
@@ -66,7 +68,7 @@ def test_the_story_ends_as_it_should_and_says_so(server: Server, tmp_path: Path)
     assert "\x1b" not in said, "piped output is plain"
 
 
-class LargeNodeFirst(Story):
+class LargeNodeFirst(DemoRunner):
     """Only the t3.xlarge may be consolidated, as when pods reached the other nodes a second later."""
 
     def _scale_to_half(self) -> None:

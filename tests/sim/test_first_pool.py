@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from agent.cli import root
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from agent.sim import example_manifests
 from agent.sim.aws.prices import price
 from agent.sim.aws.subprocess_client import REGION
@@ -41,7 +41,8 @@ def test_it_is_planned_at_the_regions_prices_and_then_runs_a_pod(server, tmp_pat
 
         apply(sandbox.api, example_manifests.example("general.yaml"))
         wait_until(
-            "the pod runs", lambda: items(sandbox.api, api_paths.pods("default"))[0]["status"]["phase"] == "Running"
+            "the pod runs",
+            lambda: list_items(sandbox.api, api_paths.pods("default"))[0]["status"]["phase"] == "Running",
         )
         [claim] = claims(sandbox.api)
         assert claim["metadata"]["labels"]["node.kubernetes.io/instance-type"] == launch["instanceType"]

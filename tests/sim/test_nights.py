@@ -10,8 +10,8 @@ from click.testing import CliRunner
 
 from agent.cli import root
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import items
-from agent.report.records.cost_history import history_path
+from agent.kube.installation.object_kinds import list_items
+from agent.report.records.history_record import history_path
 from agent.settings import load
 from agent.sim.example_manifests import example
 from agent.sim.sandbox import Sandbox, apply, claims
@@ -47,14 +47,14 @@ class Night:
         self.api.merge_patch(WORKERS, {"spec": {"replicas": replicas}})
 
     def running(self) -> int:
-        return sum(p["status"]["phase"] == "Running" for p in items(self.api, api_paths.pods("default")))
+        return sum(p["status"]["phase"] == "Running" for p in list_items(self.api, api_paths.pods("default")))
 
     def instances(self) -> set[str]:
         """Of the NodeClaims."""
         return {c.get("status", {}).get("providerID", "").rpartition("/")[2] for c in claims(self.api)}
 
     def nodes_in_use(self) -> set[str]:
-        return {pod["spec"].get("nodeName") for pod in items(self.api, api_paths.pods("default"))}
+        return {pod["spec"].get("nodeName") for pod in list_items(self.api, api_paths.pods("default"))}
 
     def is_well(self, workers: int) -> None:
         wait_until(f"{workers} workers run", lambda: self.running() == workers)

@@ -8,8 +8,8 @@ import pytest
 
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import items
-from agent.report.records.dry_run_recorder import read
+from agent.kube.installation.object_kinds import list_items
+from agent.report.records.dry_run_recorder import read_dry_run_lines
 from agent.sim.daemon_process import DaemonProcess
 from agent.sim.example_manifests import example
 from agent.sim.sandbox import apply
@@ -31,7 +31,7 @@ WRITTEN = {
 
 def _versions(api: KubeApi) -> dict[str, dict[str, str]]:
     return {
-        kind: {o["metadata"]["name"]: o["metadata"]["resourceVersion"] for o in items(api, path)}
+        kind: {o["metadata"]["name"]: o["metadata"]["resourceVersion"] for o in list_items(api, path)}
         for kind, path in WRITTEN.items()
     }
 
@@ -40,7 +40,7 @@ def _wanted(record: Path) -> int:
     """Pods that the last line would have bought nodes for."""
     if not record.exists():
         return 0
-    lines, _ = read(record)
+    lines, _ = read_dry_run_lines(record)
     return sum(len(w.pods) for w in lines[-1].wanted) if lines else 0
 
 

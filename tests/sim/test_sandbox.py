@@ -14,10 +14,10 @@ import yaml
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.cli.commands.sandbox import temporary_folder
+from agent.cli.commands.sandbox import temporary_directory
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from agent.sim.aws.subprocess_client import AdminClient
 from tests.docs.pages import ROOT
 from tests.real.cluster.processes import wait_until
@@ -107,10 +107,10 @@ def test_it_serves_until_ctrl_c_survives_its_daemon_and_leaves_nothing(
     started = start("--no-fixed-nodes")
     environment = started.environment
     with KubeApi.from_kubeconfig(environment["KUBECONFIG"]) as api:
-        crds = {o["metadata"]["name"] for o in items(api, api_paths.crds())}
-        wait_until("the daemon leads", lambda: bool(items(api, api_paths.leases("joinery-system"))))
+        crds = {o["metadata"]["name"] for o in list_items(api, api_paths.crds())}
+        wait_until("the daemon leads", lambda: bool(list_items(api, api_paths.leases("joinery-system"))))
         secrets = {"labelSelector": "app.kubernetes.io/managed-by=joinery"}
-        wait_until("a token", lambda: bool(items(api, api_paths.secrets("kube-system"), secrets)))
+        wait_until("a token", lambda: bool(list_items(api, api_paths.secrets("kube-system"), secrets)))
     ours = {f"{kind}.karpenter.sh" for kind in ("nodepools", "nodeclaims", "nodeoverlays")}
     shared = {"capacitybuffers.autoscaling.x-k8s.io", "provisioningrequests.autoscaling.x-k8s.io"}
     assert crds == ours | shared | {"ec2nodeclasses.karpenter.k8s.aws"}
@@ -171,7 +171,7 @@ def test_without_a_daemon_it_says_how_to_start_one_and_ends_with_a_sentence_when
 def test_whoever_tells_it_to_end_its_folder_goes(number: signal.Signals) -> None:
     held = signal.getsignal(number)
     try:
-        with pytest.raises(KeyboardInterrupt), temporary_folder() as folder:
+        with pytest.raises(KeyboardInterrupt), temporary_directory() as folder:
             signal.raise_signal(number)
         assert not folder.exists()
     finally:

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from agent.cli import root
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from agent.sim.example_manifests import example
 from agent.sim.sandbox import apply, claims
 from tests.real.cluster.processes import wait_until
@@ -28,7 +28,7 @@ def test_every_step_is_known_and_stays_so_when_the_daemon_and_the_pod_are_gone(s
         wait_until("the first pod is recorded", lambda: "PodStarted" in conditions())
         daemon.stop()
         sandbox.api.merge_patch("/apis/apps/v1/namespaces/default/deployments/web", {"spec": {"replicas": 0}})
-        wait_until("the pod is gone", lambda: not items(sandbox.api, api_paths.pods("default")))
+        wait_until("the pod is gone", lambda: not list_items(sandbox.api, api_paths.pods("default")))
         [claim] = claims(sandbox.api)
         done = CliRunner().invoke(root, ["explain", f"node/{claim['status']['nodeName']}", "-o", "json"], env=here)
         startup = json.loads(done.stdout)["startup"]

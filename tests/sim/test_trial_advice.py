@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.model import names
-from agent.try_node.runner import Trial
+from agent.try_node.runner import NodeTrial
 from tests.build import claim
 from tests.sim.aws.server import REGION, UBUNTU, ZONE_A, World
 
@@ -21,7 +21,7 @@ def test_only_an_instance_with_the_claims_tag_is_proposed_for_termination(world:
         InstanceType="t3.medium",
         SubnetId=world.subnets[ZONE_A],
     )["Instances"]
-    trial = Trial(None, world.ec2, made, "", "")
+    trial = NodeTrial(None, world.ec2, made, "", "")
     trial.seen.claim = replace(made, provider_id=f"aws:///{ZONE_A}/{launched['InstanceId']}")
     trial._read_ec2()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from agent.model import names
 from agent.sim.example_manifests import example
 from agent.sim.machines.boot import Boot, BootFailed, Pauses
@@ -43,8 +43,8 @@ def sandbox(running: Sandbox) -> Iterator[Sandbox]:
 def assert_nothing_is_left(sandbox: Sandbox) -> None:
     assert not sandbox.ec2.alive()
     wait_until("no NodeClaim", lambda: not claims(sandbox.api))
-    assert not items(sandbox.api, api_paths.nodes())
-    assert not items(sandbox.api, api_paths.pods())
+    assert not list_items(sandbox.api, api_paths.nodes())
+    assert not list_items(sandbox.api, api_paths.pods())
 
 
 def test_it_asks_then_buys_the_cheapest_machine_shows_each_step_and_gives_it_back(
@@ -103,9 +103,9 @@ def test_when_the_command_is_killed_the_daemon_gives_the_machine_back(sandbox: S
     run.process.kill()
     run.end()
     [claim] = claims(sandbox.api)
-    assert claim["metadata"]["annotations"][names.TRIAL] > claim["metadata"]["creationTimestamp"]
+    assert claim["metadata"]["annotations"][names.TEST_NODE] > claim["metadata"]["creationTimestamp"]
 
-    over = {"metadata": {"annotations": {names.TRIAL: claim["metadata"]["creationTimestamp"]}}}
+    over = {"metadata": {"annotations": {names.TEST_NODE: claim["metadata"]["creationTimestamp"]}}}
     sandbox.api.merge_patch(api_paths.node_claims(claim["metadata"]["name"]), over)
 
     wait_until("the end of the instance", lambda: not sandbox.ec2.alive())

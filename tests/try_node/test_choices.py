@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agent.model import names
 from agent.model.kubernetes import Node
 from agent.try_node import step_verdicts
-from agent.try_node.next_command import next_command
+from agent.try_node.next_command import suggest_next_command
 from agent.try_node.peer_and_image_choice import _ranked_images
 from tests.build import NOW, claim, conditions, machine, meta, pool, snapshot
 
@@ -31,11 +31,11 @@ def test_the_teams_own_registry_is_tried_before_public_ones() -> None:
 def test_a_node_without_an_address_is_not_ready() -> None:
     started = replace(claim(), provider_id=machine().provider_id, conditions=conditions("Registered", "Initialized"))
     status = {"conditions": [{"type": "Ready", "status": "True"}], "addresses": []}
-    seen = step_verdicts.Seen(started, node={"spec": {}, "status": status})
-    assert step_verdicts.STEPS[step_verdicts.steps_done(seen)] == "ready"
-    assert step_verdicts.failure("ready", seen).cause.startswith("the node has no address")
+    seen = step_verdicts.ObservedState(started, node={"spec": {}, "status": status})
+    assert step_verdicts.STEPS[step_verdicts.count_done_steps(seen)] == "ready"
+    assert step_verdicts.explain_failure("ready", seen).cause.startswith("the node has no address")
     status["addresses"] = [{"type": "InternalIP", "address": "10.0.0.5"}]
-    assert step_verdicts.STEPS[step_verdicts.steps_done(seen)] == "pod"
+    assert step_verdicts.STEPS[step_verdicts.count_done_steps(seen)] == "pod"
 
 
 @pytest.mark.parametrize(
@@ -51,4 +51,4 @@ def test_a_node_without_an_address_is_not_ready() -> None:
 def test_a_trial_ends_with_the_command_that_fits_the_cluster(hours, role, used, is_sound, end) -> None:
     tried = replace(pool(), meta=meta("workers", created_at=NOW - timedelta(hours=hours)))
     seen = snapshot(pools=(tried,), nodes=(Node(meta("fixed", labels={role: ""})),), used_memory=used)
-    assert next_command(seen, tried, is_sound=is_sound).replace("`", "").endswith(end)
+    assert suggest_next_command(seen, tried, checks_passed=is_sound).replace("`", "").endswith(end)

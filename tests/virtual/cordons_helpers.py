@@ -1,7 +1,7 @@
 """Reads whether a node is closed, and what the daemon says of it."""
 
 from agent.model import names
-from agent.report.status_document import needs_attention
+from agent.report.status_document import problems_needing_attention
 from tests.virtual.models.api_server import NODES
 from tests.virtual.models.controllers import label
 
@@ -17,4 +17,4 @@ def closures(s, name):
 
 
 def told(s):
-    return {one.code: one.message for one in needs_attention(s.world.processes[-1].status())}
+    return {one.code: one.message for one in problems_needing_attention(s.world.processes[-1].status())}

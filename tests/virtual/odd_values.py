@@ -20,10 +20,16 @@ NODE_LABELS = (
     *(names.ARCH, names.OS, names.HOSTNAME, names.ZONE, names.ZONE_ID, names.REGION, names.INSTANCE_TYPE),
     *(names.NODEPOOL, names.NODECLASS, names.CAPACITY_TYPE, names.REGISTERED, names.INITIALIZED, names.RESERVATION),
     *(names.INSTANCE_MEMORY, names.LOCAL_NVME, names.USER_DATA_STARTED, names.JOIN_STARTED, names.BAKED),
-    *(names.EXCLUDE_FROM_LOAD_BALANCERS, names.DO_NOT_SYNC_TAINTS, names.PARTITION, names.REPLACE, names.CONTROL_PLANE),
+    *(
+        names.EXCLUDE_FROM_LOAD_BALANCERS,
+        names.DO_NOT_SYNC_TAINTS,
+        names.PARTITION,
+        names.REPLACE_LABEL,
+        names.CONTROL_PLANE,
+    ),
 )
 TAINTS = (names.FINISHING_TAINT, *names.SOFT_TAINTS, names.DISRUPTED_TAINT, names.DISRUPTING_TAINT)
-TAINTS += (names.UNREGISTERED_TAINT, names.TRIAL, "node.kubernetes.io/memory-pressure", "example.com/odd")
+TAINTS += (names.UNREGISTERED_TAINT, names.TEST_NODE, "node.kubernetes.io/memory-pressure", "example.com/odd")
 CONDITIONS = ("MemoryPressure", "DiskPressure", "NetworkUnavailable", "KernelDeadlock", "AcceleratedHardwareReady")
 
 

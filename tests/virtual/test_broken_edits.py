@@ -7,7 +7,7 @@ import pytest
 from agent.model import names
 from agent.model.kubernetes import Condition
 from agent.report.serving.metrics import Metrics
-from agent.report.status_document import needs_attention
+from agent.report.status_document import problems_needing_attention
 from tests.daemon.faults.playing import HOUR, cluster, launched, ours
 from tests.virtual.baking import edit_class
 from tests.virtual.checks.history import Evicted
@@ -15,7 +15,7 @@ from tests.virtual.models.components import Joining
 
 
 def problems(world):
-    return {trouble.code for trouble in needs_attention(world.processes[-1].status())}
+    return {trouble.code for trouble in problems_needing_attention(world.processes[-1].status())}
 
 
 def break_user_data(world):

@@ -5,9 +5,9 @@ import pytest
 from agent.cli.commands.history import history_table
 from agent.core.explanations.nodes import explain_node
 from agent.report.plans.explain import node_text
-from agent.report.records.cost_history import History
-from agent.report.records.object_history import Recorded
-from agent.report.records.period_costs import spent
+from agent.report.records.history_record import HistoryRecorder
+from agent.report.records.object_history import RecordedHistory
+from agent.report.records.period_costs import sum_period_costs
 from agent.report.status import status_text
 from agent.report.status_document import BUILDERS, TEST_NODES
 from tests.report.serving.page_helpers import draw
@@ -15,7 +15,7 @@ from tests.virtual.baking_helpers import baking
 
 
 def test_a_bake_is_labeled_in_the_status_on_the_page_in_the_history_and_in_explain(tmp_path):
-    history = History(tmp_path / "history.jsonl")
+    history = HistoryRecorder(tmp_path / "history.jsonl")
     pages = {}
     explanations = set()
     with baking() as world:
@@ -48,11 +48,11 @@ def test_a_bake_is_labeled_in_the_status_on_the_page_in_the_history_and_in_expla
     assert (table.count(BUILDERS), table.count(TEST_NODES)) == (2, 4)
     assert "2 nodes bought, 2 removed" in table
 
-    recorded, _ = Recorded.read(tmp_path / "history.jsonl")
+    recorded, _ = RecordedHistory.read(tmp_path / "history.jsonl")
     for launch, noun in zip(launches, ("builder", "test node", "test node"), strict=True):
         bought, removed = recorded.of_node(launch.instance).happenings
         assert bought.message.startswith(f"{noun} {launch.instance} bought")
         assert removed.message.startswith(f"{noun} {launch.instance} removed")
 
-    period = spent(history.entries, None, snapshot.now)
+    period = sum_period_costs(history.entries, None, snapshot.now)
     assert period.causes == pytest.approx({"Baking": period.total - sum(period.pools[""].values())})

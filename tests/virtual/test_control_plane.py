@@ -1,7 +1,7 @@
 """The loss of a control-plane node is told, although no pod is stuck on it."""
 
 from agent.model import names
-from agent.report.status_document import verdict
+from agent.report.status_document import status_and_headline
 from tests.chat import Chat
 from tests.virtual.models.api_server import NODES
 from tests.virtual.told_helpers import Watched, world_with
@@ -24,12 +24,12 @@ def test_a_dead_control_plane_node_gets_one_message_and_an_all_clear_but_a_reboo
         for status, minutes in (("Unknown", 2.5), ("True", 3)):
             report(world, status)
             story.wait(minutes)
-            assert verdict(story.reporting.published()[2])[0] == (status == "True")
+            assert status_and_headline(story.reporting.published()[2])[0] == (status == "True")
         assert chat.lines == []
 
         report(world, "Unknown")
         story.wait(15)
-        is_well, headline = verdict(story.reporting.published()[2])
+        is_well, headline = status_and_headline(story.reporting.published()[2])
         assert not is_well
         assert "node second is not ready" in headline
 

@@ -38,7 +38,7 @@ def draining(before=lambda _s, _node: None):
 
 
 def undo(s, node):
-    annotate(s, claim_path(s, node), {names.UNDO: "true"})
+    annotate(s, claim_path(s, node), {names.UNDO_DELETION: "true"})
     s.run(3 * MINUTE)
 
 
@@ -98,7 +98,7 @@ def test_an_undone_drain_leaves_the_node_as_it_was_before(before, left):
     with draining(before) as (s, node):
         undo(s, node)
         assert closures(s, node) == left
-        assert names.CLOSED_FOR not in s.cluster.get(f"/{NODES}/{node}")["metadata"]["annotations"]
+        assert names.CORDON_REASON not in s.cluster.get(f"/{NODES}/{node}")["metadata"]["annotations"]
 
 
 def test_a_cordon_that_kured_has_lifted_during_the_drain_is_set_again_and_is_then_joinerys():
@@ -112,7 +112,7 @@ def test_a_cordon_that_kured_has_lifted_during_the_drain_is_set_again_and_is_the
 
 def test_a_drain_that_release_0_12_began_without_a_mark_stays_closed_and_can_be_undone():
     with draining() as (s, node):
-        annotate(s, f"/{NODES}/{node}", {names.CLOSED_FOR: None})
+        annotate(s, f"/{NODES}/{node}", {names.CORDON_REASON: None})
         s.run(3 * MINUTE)
         assert len(closures(s, node)) == 3
         undo(s, node)

@@ -53,7 +53,7 @@ def moved(why):
 
         def is_given_up():
             node = s.cluster.get(f"/{NODES}/{old}")
-            return not s.world.cloud.instances[old].alive or label(node, names.REPLACE) == names.DRAINED
+            return not s.world.cloud.instances[old].alive or label(node, names.REPLACE_LABEL) == names.REPLACE_DRAINED
 
         yield s, is_given_up
 

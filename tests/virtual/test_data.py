@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 
 from agent.model import names
-from agent.report.status_document import needs_attention
+from agent.report.status_document import problems_needing_attention
 from tests.virtual.data_helpers import folder, install, spec
 from tests.virtual.models import failures, kubectl
 from tests.virtual.models.api_server import CLAIMS, NODES, POOLS, path_of, stamp
@@ -86,7 +86,7 @@ class Story:
         return {name for node, name in self.nodes.items() if node in self.team.nodes()}
 
     def told(self) -> str:
-        return " ".join(one.message for one in needs_attention(self.team.world.processes[-1].status()))
+        return " ".join(one.message for one in problems_needing_attention(self.team.world.processes[-1].status()))
 
 
 def named(*tables) -> set[str]:
@@ -133,7 +133,7 @@ def expire(team: Site, _) -> None:
 
 def close(team: Site, _) -> None:
     at = team.cluster.now() + timedelta(minutes=1)
-    team.annotate_pool({names.CLOSED: f'- {{schedule: "{at.minute} {at.hour} * * *", duration: 2h}}'})
+    team.annotate_pool({names.CLOSED_WINDOWS: f'- {{schedule: "{at.minute} {at.hour} * * *", duration: 2h}}'})
 
 
 def report_faults(team: Site, nodes) -> None:
@@ -162,7 +162,7 @@ def rename_pool(team: Site, nodes) -> None:
 
 def replace_workers(team: Site, nodes) -> None:
     for node in nodes:
-        team.cluster.change(f"/{NODES}/{node}", {"metadata": {"labels": {names.REPLACE: ""}}})
+        team.cluster.change(f"/{NODES}/{node}", {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
 
 
 REASONS = {
@@ -305,7 +305,7 @@ def test_each_node_whose_data_ec2_takes_is_told_once_and_scratch_space_never(has
         for instance in map(cloud.instances.get, played.nodes):
             cloud.take_back(instance) if has_notice else cloud.end(instance, "Server.InternalError")
         team.run(20 * MINUTE)
-        troubles = needs_attention(team.world.processes[-1].status())
+        troubles = problems_needing_attention(team.world.processes[-1].status())
         told = sorted(played.nodes[one.name] for one in troubles if one.code == "DataLost")
         assert told == sorted(name for name in played.nodes.values() if name in named(IN_PODS, ON_DISKS))
         assert "what Deployment default/redis kept without a volume is lost" in played.told()

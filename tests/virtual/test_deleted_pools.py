@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from agent.model import names
-from agent.report.status_document import needs_attention
+from agent.report.status_document import problems_needing_attention
 from tests.virtual.data_helpers import folder, install, spec
 from tests.virtual.histories.pods import IN_BUDGETS
 from tests.virtual.models.api_server import CLAIMS, CLASSES, NODES, PODS, POOLS, path_of
@@ -51,7 +51,7 @@ def rename(s):
 
 
 def troubles(s):
-    return list(needs_attention(s.world.processes[-1].status()))
+    return list(problems_needing_attention(s.world.processes[-1].status()))
 
 
 def closed_nodes(s):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.core.state.leaving_nodes import REASONS
+from agent.core.state.node_disruptions import POLICIES_BY_REASON
 from tests.virtual.departures import reasons
 from tests.virtual.departures.cases import covering
 from tests.virtual.departures.playing import play
@@ -18,4 +18,6 @@ def test_a_departure_costs_no_more_than_is_allowed_or_known(case):
 
 
 def test_each_reason_has_a_row():
-    assert {code for row in reasons.REASONS.values() for code in row.codes} | reasons.WITHOUT_PODS == set(REASONS)
+    assert {code for row in reasons.REASONS.values() for code in row.codes} | reasons.WITHOUT_PODS == set(
+        POLICIES_BY_REASON
+    )

@@ -346,7 +346,7 @@ def add_pool(world, name, node_class=CLASS):
 
 def test_a_pool_closes_although_a_pool_for_other_pods_has_no_class():
     with World(idle_seconds=300) as world:
-        closed = {names.CLOSED: '- {schedule: "10 6 * * *", duration: 10h}'}
+        closed = {names.CLOSED_WINDOWS: '- {schedule: "10 6 * * *", duration: 10h}'}
         world.cluster.change(f"/{POOLS}/{POOL}", {"metadata": {"annotations": closed}})
         add_pool(world, "gpu", node_class="missing")
         start(world, "t3.medium")
@@ -507,10 +507,10 @@ def test_replace_takes_no_second_single_replica_and_calls_no_node_drained_while_
         assert not world.claims()
         for app, node in zip(apps, fixed, strict=True):
             app.template.annotations[workloads.NEVER_STARTS] = "true"
-            world.cluster.change(node, {"metadata": {"labels": {names.REPLACE: ""}}})
+            world.cluster.change(node, {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
         world.run(1800)
         assert sorted(app.ready[-1][1] for app in apps) == [0, 1, 1]
-        assert {world.cluster.get(node)["metadata"]["labels"][names.REPLACE] for node in fixed} == {""}
+        assert {world.cluster.get(node)["metadata"]["labels"][names.REPLACE_LABEL] for node in fixed} == {""}
 
 
 def test_a_fixed_node_whose_pods_have_no_place_takes_pending_pods_and_is_drained_once_they_have_one():
@@ -520,7 +520,7 @@ def test_a_fixed_node_whose_pods_have_no_place_takes_pending_pods_and_is_drained
         web = site(world, "web", 1, "500m")
         world.run(120)
         world.pool(limits={"cpu": 0})
-        world.cluster.change(fixed, {"metadata": {"labels": {names.REPLACE: ""}}})
+        world.cluster.change(fixed, {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
         world.run(60)
         set_ready(world, web.pods()[0], False)
         world.run(10)
@@ -530,7 +530,9 @@ def test_a_fixed_node_whose_pods_have_no_place_takes_pending_pods_and_is_drained
         assert sum(map(is_ready, web.pods())) == 2
         began = world.fibers.now
         world.pool(limits={"cpu": 8})
-        world.until(lambda: world.cluster.get(fixed)["metadata"]["labels"][names.REPLACE] == names.DRAINED)
+        world.until(
+            lambda: world.cluster.get(fixed)["metadata"]["labels"][names.REPLACE_LABEL] == names.REPLACE_DRAINED
+        )
         assert web.fewest_since(began) == 1
 
 
@@ -540,12 +542,14 @@ def test_an_uncordon_undoes_replace():
         fixed = add_fixed_node(world)
         site(world, "web", 1, "500m", NODE_PORT)
         world.run(120)
-        world.cluster.change(fixed, {"metadata": {"labels": {names.REPLACE: ""}}})
-        world.until(lambda: world.cluster.get(fixed)["metadata"]["labels"][names.REPLACE] == names.DRAINED, 900)
+        world.cluster.change(fixed, {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
+        world.until(
+            lambda: world.cluster.get(fixed)["metadata"]["labels"][names.REPLACE_LABEL] == names.REPLACE_DRAINED, 900
+        )
         world.cluster.change(fixed, {"spec": {"unschedulable": None}})
         world.run(60)
         node = world.cluster.get(fixed)
-        marks = {names.REPLACE, names.EXCLUDE_FROM_LOAD_BALANCERS, names.CORDONED_AT, names.EXCLUDED_AT}
+        marks = {names.REPLACE_LABEL, names.EXCLUDE_FROM_LOAD_BALANCERS, names.CORDONED_AT, names.EXCLUDED_AT}
         marks.add(names.DRAINED_INSTANCE)
         assert not marks & {*node["metadata"]["labels"], *node["metadata"].get("annotations", ())}
         assert not node["spec"].get("unschedulable")

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from agent.model import names
-from agent.report.serving.reporter import Reporting
-from agent.report.status_document import Running
+from agent.report.serving.reporter import Reporter
+from agent.report.status_document import DaemonStatus
 from tests.chat import Chat
 from tests.virtual.models.api_server import NODES
 from tests.virtual.models.daemon import Process
@@ -35,7 +35,7 @@ class Team:
         world.run(60)
         self.nodes = [f"/{NODES}/{one.id}" for one in self.machines]
         for node in self.nodes:
-            world.cluster.change(node, {"metadata": {"labels": {names.REPLACE: ""}}})
+            world.cluster.change(node, {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
         world.until(self._are_all_emptied, HOUR, step=20)
 
     def give_back(self, number: int) -> None:
@@ -47,11 +47,14 @@ class Team:
         return [line.partition("\n")[0] for line in self.chat.lines]
 
     def _are_all_emptied(self) -> bool:
-        return all(self.world.cluster.get(n)["metadata"]["labels"][names.REPLACE] == names.DRAINED for n in self.nodes)
+        return all(
+            self.world.cluster.get(n)["metadata"]["labels"][names.REPLACE_LABEL] == names.REPLACE_DRAINED
+            for n in self.nodes
+        )
 
     def _report(self, process: Process) -> None:
-        def running() -> Running:
-            return Running("1", leading=process.leadership.leading())
+        def running() -> DaemonStatus:
+            return DaemonStatus("1", leading=process.leadership.leading())
 
         def report() -> None:
             while True:
@@ -59,7 +62,7 @@ class Team:
                 self.world.fibers.sleep(HOUR / 4)
 
         settings = self.world.settings
-        reporting = Reporting(settings, process.journal, process.api, running, process.troubles, clock=process.clock)
+        reporting = Reporter(settings, process.journal, process.api, running, process.troubles, clock=process.clock)
         process.spawn(report, "reporting")
 
 
@@ -101,12 +104,12 @@ def test_an_uncordon_by_kured_gets_one_warning_that_outlasts_a_restart_and_ends_
     team.world.run(HOUR)
     team.world.processes[-1].kill()
     team.world.run(HOUR)
-    assert names.REPLACE not in team.world.cluster.get(team.nodes[0])["metadata"]["labels"]
+    assert names.REPLACE_LABEL not in team.world.cluster.get(team.nodes[0])["metadata"]["labels"]
     [warning] = team.titles()
     assert warning.lower() == title
 
-    team.world.cluster.change(team.nodes[0], {"metadata": {"labels": {names.REPLACE: ""}}})
+    team.world.cluster.change(team.nodes[0], {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
     team.world.run(2 * HOUR)
-    assert team.world.cluster.get(team.nodes[0])["metadata"]["labels"][names.REPLACE] == names.DRAINED
+    assert team.world.cluster.get(team.nodes[0])["metadata"]["labels"][names.REPLACE_LABEL] == names.REPLACE_DRAINED
     [_warning, all_clear] = team.titles()
     assert title in all_clear

@@ -50,7 +50,9 @@ def test_a_finished_job_keeps_a_fixed_worker_only_for_what_it_wrote_or_will_read
         team.run(MINUTE)
         team.begin_replace(worker)
         team.run(10 * MINUTE)
-        assert (label(team.cluster.get(f"/{NODES}/{worker}"), names.REPLACE) == names.DRAINED) == is_emptied
+        assert (
+            label(team.cluster.get(f"/{NODES}/{worker}"), names.REPLACE_LABEL) == names.REPLACE_DRAINED
+        ) == is_emptied
 
 
 MOUNT_POD = f"{IN_DEFAULT}/pods/juicefs-1"

@@ -28,7 +28,7 @@ def revisions(cluster):
 
 def undo(cluster):
     [claim] = (one for one in cluster.world.claims() if "deletionTimestamp" in one["metadata"])
-    cluster.cluster.change(path_of(CLAIMS, claim), {"metadata": {"annotations": {names.UNDO: "true"}}})
+    cluster.cluster.change(path_of(CLAIMS, claim), {"metadata": {"annotations": {names.UNDO_DELETION: "true"}}})
     cluster.run(5 * MINUTE)
 
 

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from agent.model import names
-from agent.model.baking import bake_records
+from agent.model.baking import read_bake_records
 from agent.model.ec2 import Image
 from agent.report.status import status_text
 from tests.daemon.faults.playing import BOTH, HOUR, Wire, cluster, ours, running, settled
@@ -29,7 +29,7 @@ ROUND_TRIPS = 1.0
 
 
 def record(world):
-    return bake_records(world.cluster.get(f"/{CLASSES}/{CLASS}")["metadata"]["annotations"])["amd64"]
+    return read_bake_records(world.cluster.get(f"/{CLASSES}/{CLASS}")["metadata"]["annotations"])["amd64"]
 
 
 def store_record(world, **fields):
@@ -246,7 +246,7 @@ def test_an_image_stays_in_use_if_its_booting_instance_is_reclaimed_or_terminate
         )
         world.cloud.stillborn = lambda _: ""
         world.until(lambda: running(world, "web") == 1, HOUR)
-        assert (record(world).proven, record(world).failed_starts) == (image.id, 0)
+        assert (record(world).proven_image, record(world).failed_starts) == (image.id, 0)
 
 
 @pytest.mark.parametrize(
@@ -303,7 +303,7 @@ def test_a_test_node_that_is_retained_for_a_users_data_blocks_no_later_test():
         until(world, "Baking")
         until(world, "Baked")
         assert controllers.pods_of("db")[0]["spec"]["nodeName"] == retained.id
-        assert record(world).proven == world.images.own()[-1].id != retained.image
+        assert record(world).proven_image == world.images.own()[-1].id != retained.image
         assert (retained.alive, len(world.images.test_nodes())) == (True, 2)
 
 
@@ -322,7 +322,7 @@ def test_a_test_during_which_the_daemon_was_away_is_repeated():
         until_tested(world)
         restart(world)
         until(world, "Baked")
-        assert (len(world.images.builders), record(world).seconds(record(world).image) < 40) == (1, True)
+        assert (len(world.images.builders), record(world).median_start_seconds(record(world).image) < 40) == (1, True)
 
 
 def test_tests_that_are_cut_short_are_repeated_ever_more_rarely():
@@ -416,7 +416,7 @@ def test_an_image_of_release_0_12_stays_in_use_only_if_a_node_had_proven_it(stor
         store_record(world, **kept, **json.loads(json.dumps(stored).replace("IMAGE", last.image)))
         assert (new_node_image(world) == last.image) is is_used
         until(world, "Baked")
-        assert None not in {record(world).seconds("plain"), record(world).seconds(last.image)}
+        assert None not in {record(world).median_start_seconds("plain"), record(world).median_start_seconds(last.image)}
         assert (new_node_image(world), len(world.images.builders)) == (last.image, 1)
 
 

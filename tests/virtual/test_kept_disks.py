@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from agent.model import names
-from agent.report.status_document import needs_attention
+from agent.report.status_document import problems_needing_attention
 from tests.virtual.kept_nodes_helpers import put_volume
 from tests.virtual.models.api_server import CLAIMS, NODES, path_of
 from tests.virtual.models.network import Mishap
@@ -42,7 +42,7 @@ class Story:
         self.world.cluster.answer("DELETE", self.node, b"{}")
 
     def told(self):
-        return {one.code: one.message for one in needs_attention(self.world.processes[-1].status())}
+        return {one.code: one.message for one in problems_needing_attention(self.world.processes[-1].status())}
 
 
 @contextmanager
@@ -69,7 +69,9 @@ def etcd_restored(it):
     """The backup has the node, but not the volume, and the node's pod goes later."""
     it.world.processes[-1].kill()
     it.forget_volume()
-    it.world.cluster.change(it.claim, {"metadata": {"annotations": {names.KEPT_DISKS: None, names.SEEN_DATA: None}}})
+    it.world.cluster.change(
+        it.claim, {"metadata": {"annotations": {names.RETAINED_VOLUMES: None, names.OBSERVED_DATA: None}}}
+    )
     it.world.components.deploy("web", 0)
     it.world.start("restored")
 

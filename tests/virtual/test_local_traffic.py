@@ -34,7 +34,7 @@ def serving(*apps, workers=0, **template):
 
 def empty_workers(cluster):
     for worker in cluster.workers:
-        marks = {"spec": {"unschedulable": True}, "metadata": {"labels": {names.REPLACE: ""}}}
+        marks = {"spec": {"unschedulable": True}, "metadata": {"labels": {names.REPLACE_LABEL: ""}}}
         cluster.cluster.change(f"/{NODES}/{worker}", marks)
 
 

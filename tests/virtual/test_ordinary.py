@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.core.consolidation.pods_without_requests import ASSUMED_BYTES
+from agent.core.consolidation.pods_without_requests import ASSUMED_MEMORY_BYTES
 from agent.model import names
 from agent.model.quantity import parse_amount
 from tests.virtual.models.api_server import CLAIMS, NODES, PODS, path_of, stamp
@@ -217,7 +217,7 @@ def test_the_old_machine_is_the_way_back_until_the_pools_grace_period_ends():
     with site("m5") as cluster:
         cluster.world.template(terminationGracePeriod="2h")
         old, message = move_database_whose_image_is_gone(cluster)
-        assert f"{names.UNDO}=true" in message
+        assert f"{names.UNDO_DELETION}=true" in message
         cluster.run(2 * HOUR)
         assert old not in cluster.nodes()
 
@@ -283,7 +283,7 @@ def test_an_upgrade_leaves_memory_for_pods_without_requests():
         memory = (
             cluster.cluster.get(f"/{NODES}/{name}")["status"]["allocatable"]["memory"] for name in cluster.nodes()
         )
-        assert sum(map(parse_amount, memory)) >= 14 * ASSUMED_BYTES
+        assert sum(map(parse_amount, memory)) >= 14 * ASSUMED_MEMORY_BYTES
 
 
 def test_a_saving_is_called_off_if_an_autoscaler_removes_the_other_replica():

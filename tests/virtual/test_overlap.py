@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.report.status_document import needs_attention
+from agent.report.status_document import problems_needing_attention
 from tests.virtual.models import failures, kubectl
 from tests.virtual.models.api_server import NODES, PODS
 from tests.virtual.models.controllers import IN_DEFAULT, VOLUMES
@@ -58,7 +58,7 @@ class Wiki:
 
 
 def warning(s):
-    [trouble] = needs_attention(s.world.processes[-1].status())
+    [trouble] = problems_needing_attention(s.world.processes[-1].status())
     return trouble.message
 
 
@@ -81,7 +81,7 @@ def test_the_node_stays_until_the_printed_commands_have_moved_the_pod(reason):
         wiki.restart()
         s.run(15 * MINUTE)
         assert (wiki.node in s.nodes(), len(s.nodes_of("wiki")), wiki.most, s.outages(0)["web"]) == (False, 1, 1, 0)
-        assert not needs_attention(s.world.processes[-1].status())
+        assert not problems_needing_attention(s.world.processes[-1].status())
 
 
 def test_one_command_frees_the_node_of_a_pod_that_may_run_twice():

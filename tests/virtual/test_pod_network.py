@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from agent.model import names
-from agent.report.status_document import needs_attention
+from agent.report.status_document import problems_needing_attention
 from tests.virtual.checks import history as h
 from tests.virtual.models.api_server import CLAIMS, CLASSES, NODES, PODS, path_of
 from tests.virtual.models.cloud import ZONES
@@ -53,7 +53,7 @@ class Story:
         if self.old in self.site.nodes():
             self.edit_class("echo edited")
         else:
-            marked = {"spec": {"unschedulable": True}, "metadata": {"labels": {names.REPLACE: ""}}}
+            marked = {"spec": {"unschedulable": True}, "metadata": {"labels": {names.REPLACE_LABEL: ""}}}
             self.api.change(f"/{NODES}/{self.old}", marked)
 
     def break_new_nodes(self) -> None:
@@ -79,7 +79,7 @@ class Story:
         return self.site.now - began
 
     def troubles(self):
-        return needs_attention(self.world.processes[-1].status())
+        return problems_needing_attention(self.world.processes[-1].status())
 
     def assert_at_rest(self) -> None:
         self.site.run(MINUTE)
@@ -265,7 +265,9 @@ def _dns_is_down(it: Story) -> None:
 def _policy_isolates_the_pool(it: Story) -> None:
     """The test would pass on the control plane and on a fixed worker that is being replaced, but on no other node."""
     worker = it.site.add_fixed_worker("m5.large")
-    it.api.change(f"/{NODES}/{worker}", {"spec": {"unschedulable": True}, "metadata": {"labels": {names.REPLACE: ""}}})
+    it.api.change(
+        f"/{NODES}/{worker}", {"spec": {"unschedulable": True}, "metadata": {"labels": {names.REPLACE_LABEL: ""}}}
+    )
     it.network.works_on = lambda node: node not in it.site.nodes()
 
 

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from agent.model import names
-from agent.report.status_document import messages, needs_attention
+from agent.report.status_document import list_problem_messages, problems_needing_attention
 from tests.virtual.models.api_server import CLASSES, NODES
 from tests.virtual.models.websites import APPS, Website
 from tests.virtual.ordinary.site import CLASS, MINUTE, App, site
@@ -31,7 +31,7 @@ def replaced(path, agents_path="/var/log"):
         agent.extra["tolerations"] = [{"operator": "Exists"}]
         cluster.controllers.per_node["agent"] = lambda _node: agent.pod()
         cluster.run(5 * MINUTE)
-        marks = {"spec": {"unschedulable": True}, "metadata": {"labels": {names.REPLACE: ""}}}
+        marks = {"spec": {"unschedulable": True}, "metadata": {"labels": {names.REPLACE_LABEL: ""}}}
         cluster.cluster.change(f"/{NODES}/{worker}", marks)
         cluster.run(15 * MINUTE)
         yield cluster, worker
@@ -39,14 +39,16 @@ def replaced(path, agents_path="/var/log"):
 
 
 def is_drained(cluster, worker):
-    return cluster.cluster.get(f"/{NODES}/{worker}")["metadata"]["labels"][names.REPLACE] == names.DRAINED
+    return cluster.cluster.get(f"/{NODES}/{worker}")["metadata"]["labels"][names.REPLACE_LABEL] == names.REPLACE_DRAINED
 
 
 @pytest.mark.parametrize("path", ["/srv/www", "/opt/tools/bin"])
 def test_the_worker_keeps_its_replicas_until_the_printed_command_and_new_nodes_are_not_kept(path):
     with replaced(path) as (cluster, worker):
         assert cluster.nodes_of("web") == [worker] * 3
-        said = " ".join(" ".join(messages(needs_attention(cluster.world.processes[-1].status()))).split())
+        said = " ".join(
+            " ".join(list_problem_messages(problems_needing_attention(cluster.world.processes[-1].status()))).split()
+        )
         assert f"reads {path} on its disk" in said
         name, mark = re.search(r"kubectl annotate deployment -n default (\S+) (\S+)=true", said).groups()
 
@@ -75,11 +77,11 @@ def test_further_replicas_wait_until_user_data_creates_the_directory():
         website.scale(3)
         cluster.run(10 * MINUTE)
         assert not cluster.nodes()
-        [problem] = needs_attention(cluster.world.processes[-1].status())
+        [problem] = problems_needing_attention(cluster.world.processes[-1].status())
         assert f"reads /srv/www on fixed worker {worker}" in problem.message
 
         user_data = "#!/bin/bash\naws s3 sync s3://site /srv/www\n"
         cluster.cluster.change(f"/{CLASSES}/{CLASS}", {"spec": {"userData": user_data}})
         cluster.run(10 * MINUTE)
         assert len(set(cluster.nodes_of("www")) & set(cluster.nodes())) == len(cluster.nodes()) > 0
-        assert not needs_attention(cluster.world.processes[-1].status())
+        assert not problems_needing_attention(cluster.world.processes[-1].status())

@@ -2,10 +2,10 @@
 
 from contextlib import contextmanager
 
-from agent.report.records.cost_history import history_path
-from agent.report.records.object_history import Recorded
-from agent.report.serving.reporter import Reporting
-from agent.report.status_document import Running
+from agent.report.records.history_record import history_path
+from agent.report.records.object_history import RecordedHistory
+from agent.report.serving.reporter import Reporter
+from agent.report.status_document import DaemonStatus
 from tests.virtual.models.api_server import CLAIMS, PODS, path_of
 from tests.virtual.ordinary.site import MINUTE, App, site
 
@@ -15,7 +15,9 @@ def recording(folder, *apps):
     """Yield a cluster in which the applications run, and whose daemon keeps its record."""
     with site(handOver=True, listenAddress="none", observeRecord=str(folder / "observed.jsonl")) as cluster:
         process, world = cluster.world.processes[-1], cluster.world
-        reporting = Reporting(world.settings, process.journal, process.api, lambda: Running("1"), clock=process.clock)
+        reporting = Reporter(
+            world.settings, process.journal, process.api, lambda: DaemonStatus("1"), clock=process.clock
+        )
 
         def record():
             while True:
@@ -29,7 +31,7 @@ def recording(folder, *apps):
 
 
 def past(cluster, workload):
-    recorded, torn = Recorded.read(history_path(cluster.world.settings))
+    recorded, torn = RecordedHistory.read(history_path(cluster.world.settings))
     assert not torn
     return recorded.of_workload(f"Deployment default/{workload}").happenings
 

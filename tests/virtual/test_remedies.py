@@ -8,12 +8,12 @@ from itertools import product
 
 import pytest
 
-from agent.core.disruption.blocked_savings import running_nodes
-from agent.core.disruption.blocking_workloads import staying_workloads
+from agent.core.disruption.blocked_savings import running_candidates
+from agent.core.disruption.blocking_workloads import find_blocking_workloads
 from agent.core.disruption.effects_on_pods import NO_EDIT
-from agent.core.draining.workloads.downtime_causes import WINDOW, Cause
-from agent.core.draining.workloads.suggested_edits import Edit
-from agent.core.forecast.effects_on_workloads import answers
+from agent.core.draining.workloads.downtime_causes import MAINTENANCE_WINDOW_ADVICE, DowntimeCause
+from agent.core.draining.workloads.suggested_edits import SuggestedEdit
+from agent.core.forecast.effects_on_workloads import assess_workloads
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from tests.virtual.histories.pods import IN_BUDGETS
@@ -135,14 +135,14 @@ class Owner:
         self.edit(storage="ebs", folder="")
         self.roll_out()
         self.team.run(MINUTE)
-        command = re.search(rf"annotate nodeclaim (\S+) {names.SEEN_DATA}-", self.team.what_keeps(node))
+        command = re.search(rf"annotate nodeclaim (\S+) {names.OBSERVED_DATA}-", self.team.what_keeps(node))
         assert command
-        self.team.cluster.change(f"{CLAIMS}/{command[1]}", {"metadata": {"annotations": {names.SEEN_DATA: None}}})
+        self.team.cluster.change(f"{CLAIMS}/{command[1]}", {"metadata": {"annotations": {names.OBSERVED_DATA: None}}})
 
     def give_up(self) -> None:
         snapshot, _ = self.team.world.processes[-1].journal.last()
-        [answer] = answers(snapshot, lambda pod: pod.meta.labels["app"] == self.workload.name)
-        [command] = kubectl.commands_in(answer.data_remedy)
+        [answer] = assess_workloads(snapshot, lambda pod: pod.meta.labels["app"] == self.workload.name)
+        [command] = kubectl.commands_in(answer.data_advice)
         kubectl.run(self.team.cluster, command)
 
     def restart_daemon(self) -> None:
@@ -175,39 +175,39 @@ class Owner:
 
 
 Step = Callable[[Owner], None]
-FOLLOWED: dict[Edit, list[Step]] = {
-    Edit.PROBE: [lambda owner: owner.edit(has_probe=True)],
-    Edit.OPT_IN: [lambda owner: owner.annotate(OPTED_IN)],
-    Edit.SECOND_REPLICA: [lambda owner: owner.team.scale(owner.workload.name, 2)],
-    Edit.TURN_ON: [Owner.restart_daemon],
-    Edit.GRANT: [Owner.restart_daemon],
-    Edit.PREFER: [
+FOLLOWED: dict[SuggestedEdit, list[Step]] = {
+    SuggestedEdit.ADD_PROBE: [lambda owner: owner.edit(has_probe=True)],
+    SuggestedEdit.ALLOW_HAND_OVER: [lambda owner: owner.annotate(OPTED_IN)],
+    SuggestedEdit.SECOND_REPLICA: [lambda owner: owner.team.scale(owner.workload.name, 2)],
+    SuggestedEdit.ENABLE_HAND_OVER: [Owner.restart_daemon],
+    SuggestedEdit.GRANT_POD_PATCH: [Owner.restart_daemon],
+    SuggestedEdit.RELAX_AFFINITY: [
         lambda owner: owner.edit(
             spec={"topologySpreadConstraints": [BY_ZONE | {"whenUnsatisfiable": "ScheduleAnyway"}]}
         )
     ],
-    Edit.SELECT: [lambda owner: owner.workload.select(owner.team, None)],
-    Edit.KEEP_OR_GIVE_UP: [Owner.copy_to_volume, Owner.give_up],
-    Edit.ALLOW_DOWNTIME: [lambda owner: owner.team.annotate_pool({names.ALLOW_DOWNTIME: "true"})],
-    Edit.NETWORK_VOLUME: [Owner.copy_to_volume],
-    Edit.GIVE_UP: [Owner.give_up],
-    Edit.KEEP_OR_GIVE_FOLDER_UP: [Owner.copy_folder, Owner.give_up],
-    Edit.UNPIN: [lambda owner: owner.edit(is_pinned=False)],
-    Edit.MAY_OVERLAP: [lambda owner: owner.annotate({names.SAFE_TO_EVICT: "true"})],
-    Edit.EVICTABLE: [Owner.let_evict],
-    Edit.CONTROLLER: [Owner.deploy_instead, Owner.let_evict],
-    Edit.READY: [lambda owner: owner.team.cluster.remove(f"{IN_DEFAULT}/pods/stuck")],
-    Edit.OPEN_BUDGET: [Owner.open_budget],
-    Edit.ONE_BUDGET: [Owner.keep_one_budget],
-    Edit.NO_BUDGET: [Owner.turn_budget_off],
-    Edit.INSTANCE: [Owner.add_instance, Owner.turn_budget_off],
+    SuggestedEdit.CHANGE_SELECTOR: [lambda owner: owner.workload.select(owner.team, None)],
+    SuggestedEdit.COPY_OR_MARK_DISPOSABLE: [Owner.copy_to_volume, Owner.give_up],
+    SuggestedEdit.ALLOW_DOWNTIME: [lambda owner: owner.team.annotate_pool({names.ALLOW_DOWNTIME: "true"})],
+    SuggestedEdit.NETWORK_VOLUME: [Owner.copy_to_volume],
+    SuggestedEdit.MARK_DISPOSABLE: [Owner.give_up],
+    SuggestedEdit.COPY_DIRECTORY_OR_MARK_DISPOSABLE: [Owner.copy_folder, Owner.give_up],
+    SuggestedEdit.UNPIN: [lambda owner: owner.edit(is_pinned=False)],
+    SuggestedEdit.MAY_OVERLAP: [lambda owner: owner.annotate({names.SAFE_TO_EVICT: "true"})],
+    SuggestedEdit.MARK_SAFE_TO_EVICT: [Owner.let_evict],
+    SuggestedEdit.ADD_CONTROLLER: [Owner.deploy_instead, Owner.let_evict],
+    SuggestedEdit.MAKE_PODS_READY: [lambda owner: owner.team.cluster.remove(f"{IN_DEFAULT}/pods/stuck")],
+    SuggestedEdit.RELAX_PDB: [Owner.open_budget],
+    SuggestedEdit.USE_ONE_PDB: [Owner.keep_one_budget],
+    SuggestedEdit.DISABLE_OPERATOR_PDB: [Owner.turn_budget_off],
+    SuggestedEdit.ADD_DATABASE_INSTANCE: [Owner.add_instance, Owner.turn_budget_off],
 }
 """Each way in which an edit can be followed."""
 
 
 @dataclass(frozen=True)
 class Case:
-    cause: Cause
+    cause: DowntimeCause
     workload: Workload
     move: str = SAVING
     hand_over: bool = True
@@ -235,62 +235,74 @@ ON_NFS = {
 }
 PROTECTED = Workload(annotations={names.DO_NOT_DISRUPT: "true"})
 CASES = {
-    "old server": Case(Cause.OLD, SERVER),
-    "server without a probe": Case(Cause.NO_PROBE, BLIND),
-    "hand-overs off": Case(Cause.NO_HAND_OVER, SERVER, hand_over=False),
-    "hand-overs off, in an upgrade": Case(Cause.NO_HAND_OVER, SERVER, UPGRADE, hand_over=False),
-    "hand-overs off for a store": Case(Cause.STORE, REDIS, hand_over=False),
+    "old server": Case(DowntimeCause.OLD_POD, SERVER),
+    "server without a probe": Case(DowntimeCause.NO_PROBE, BLIND),
+    "hand-overs off": Case(DowntimeCause.NO_HAND_OVER, SERVER, hand_over=False),
+    "hand-overs off, in an upgrade": Case(DowntimeCause.NO_HAND_OVER, SERVER, UPGRADE, hand_over=False),
+    "hand-overs off for a store": Case(DowntimeCause.DATA_STORE, REDIS, hand_over=False),
     "hand-overs off for a store that opted in": Case(
-        Cause.OPTED_IN, replace(REDIS, annotations=OPTED_IN), hand_over=False
+        DowntimeCause.OPTED_IN, replace(REDIS, annotations=OPTED_IN), hand_over=False
     ),
-    "no right": Case(Cause.NO_RIGHT, SERVER, may_patch_pods=False),
-    "Redis": Case(Cause.STORE, REDIS),
-    "disposable Redis without a probe": Case(Cause.NO_PROBE, replace(REDIS, annotations=DISPOSABLE, has_probe=False)),
-    "Redis where downtime is allowed": Case(Cause.STORE, REDIS, allows_downtime=True),
-    "Grafana": Case(Cause.EMPTY_DIR, GRAFANA),
-    "recreated Grafana": Case(Cause.EMPTY_DIR, replace(GRAFANA, strategy="Recreate")),
-    "one Prometheus": Case(Cause.EMPTY_DIR, PROMETHEUS),
-    "two of Prometheus": Case(Cause.EMPTY_DIR, replace(PROMETHEUS, replicas=2)),
-    "recreated server": Case(Cause.RECREATE, Workload(strategy="Recreate")),
-    "recreated server on NFS": Case(Cause.OVERLAP, Workload(strategy="Recreate", spec=ON_NFS), UPGRADE),
-    "server on a volume": Case(Cause.VOLUME, Workload(storage="ebs")),
-    "database": Case(Cause.STATEFUL, DATABASE),
-    "database, in an upgrade": Case(Cause.STATEFUL, DATABASE, UPGRADE),
-    "server that opted out": Case(Cause.OPTED_OUT, Workload(annotations={names.HAND_OVER: "false"})),
-    "server with a rule about zones": Case(Cause.AFFINITY, SPREAD),
-    "the same in an upgrade, with hand-overs off": Case(Cause.AFFINITY, SPREAD, UPGRADE, hand_over=False),
-    "server selected by its hash": Case(Cause.HASH, Workload(selects_hash=True)),
-    "server with a strict budget": Case(Cause.BUDGET, Workload(budget=STRICT)),
+    "no right": Case(DowntimeCause.NO_PERMISSION, SERVER, may_patch_pods=False),
+    "Redis": Case(DowntimeCause.DATA_STORE, REDIS),
+    "disposable Redis without a probe": Case(
+        DowntimeCause.NO_PROBE, replace(REDIS, annotations=DISPOSABLE, has_probe=False)
+    ),
+    "Redis where downtime is allowed": Case(DowntimeCause.DATA_STORE, REDIS, allows_downtime=True),
+    "Grafana": Case(DowntimeCause.EMPTY_DIR, GRAFANA),
+    "recreated Grafana": Case(DowntimeCause.EMPTY_DIR, replace(GRAFANA, strategy="Recreate")),
+    "one Prometheus": Case(DowntimeCause.EMPTY_DIR, PROMETHEUS),
+    "two of Prometheus": Case(DowntimeCause.EMPTY_DIR, replace(PROMETHEUS, replicas=2)),
+    "recreated server": Case(DowntimeCause.RECREATE, Workload(strategy="Recreate")),
+    "recreated server on NFS": Case(DowntimeCause.OVERLAP, Workload(strategy="Recreate", spec=ON_NFS), UPGRADE),
+    "server on a volume": Case(DowntimeCause.VOLUME, Workload(storage="ebs")),
+    "database": Case(DowntimeCause.STATEFUL, DATABASE),
+    "database, in an upgrade": Case(DowntimeCause.STATEFUL, DATABASE, UPGRADE),
+    "server that opted out": Case(DowntimeCause.OPTED_OUT, Workload(annotations={names.HAND_OVER: "false"})),
+    "server with a rule about zones": Case(DowntimeCause.AFFINITY, SPREAD),
+    "the same in an upgrade, with hand-overs off": Case(DowntimeCause.AFFINITY, SPREAD, UPGRADE, hand_over=False),
+    "server selected by its hash": Case(DowntimeCause.HASH_SELECTOR, Workload(selects_hash=True)),
+    "server with a strict budget": Case(DowntimeCause.PDB, Workload(budget=STRICT)),
     "workers whose budget lacks a pod": Case(
-        Cause.BUDGET, Workload(replicas=2, port=None, budget={"maxUnavailable": 1}, is_short=True)
+        DowntimeCause.PDB, Workload(replicas=2, port=None, budget={"maxUnavailable": 1}, is_short=True)
     ),
-    "worker with two budgets": Case(Cause.BUDGETS, Workload(port=None, budget=STRICT, has_second_budget=True), UPGRADE),
-    "operator's only instance": Case(Cause.OPERATOR_BUDGET, Workload("Cluster")),
-    "the same in an upgrade": Case(Cause.OPERATOR_BUDGET, Workload("Cluster"), UPGRADE),
-    "database on its node's disk": Case(Cause.NODE_DISK, replace(DATABASE, storage="local-path")),
+    "worker with two budgets": Case(
+        DowntimeCause.SEVERAL_PDBS, Workload(port=None, budget=STRICT, has_second_budget=True), UPGRADE
+    ),
+    "operator's only instance": Case(DowntimeCause.OPERATOR_PDB, Workload("Cluster")),
+    "the same in an upgrade": Case(DowntimeCause.OPERATOR_PDB, Workload("Cluster"), UPGRADE),
+    "database on its node's disk": Case(DowntimeCause.NODE_DISK, replace(DATABASE, storage="local-path")),
     "the same with a disposable claim": Case(
-        Cause.LOCAL_VOLUME, replace(DATABASE, storage="local-path", has_disposable_claim=True)
+        DowntimeCause.LOCAL_VOLUME, replace(DATABASE, storage="local-path", has_disposable_claim=True)
     ),
-    "primary and standby": Case(Cause.PRIMARY, Workload("Cluster", 2, serves_from_primary=True)),
-    "server with a folder": Case(Cause.NODE_DISK, Workload(folder="/srv/files")),
-    "database with a folder": Case(Cause.NODE_DISK, Workload("StatefulSet", folder="/srv/files")),
-    "pinned server without a probe": Case(Cause.PINNED, replace(BLIND, is_pinned=True)),
-    "bare pod": Case(Cause.NO_CONTROLLER, BARE),
-    "bare server": Case(Cause.NO_CONTROLLER, Workload("Pod")),
-    "Redis beside a server without a probe": Case(Cause.STORE, REDIS, neighbour=replace(BLIND, name="other")),
-    "Redis beside a database": Case(Cause.STORE, REDIS, neighbour=replace(DATABASE, name="other")),
-    "operator's pair": Case(Cause.SWITCHOVER, Workload("Cluster", 2), has_remedy=False),
-    "servers that would come back": Case(Cause.TIED, Workload(replicas=2, spec=TOLERANT), has_remedy=False),
-    "protected server": Case(Cause.ANNOTATED, PROTECTED, has_remedy=False),
+    "primary and standby": Case(DowntimeCause.PRIMARY, Workload("Cluster", 2, serves_from_primary=True)),
+    "server with a folder": Case(DowntimeCause.NODE_DISK, Workload(folder="/srv/files")),
+    "database with a folder": Case(DowntimeCause.NODE_DISK, Workload("StatefulSet", folder="/srv/files")),
+    "pinned server without a probe": Case(DowntimeCause.PINNED, replace(BLIND, is_pinned=True)),
+    "bare pod": Case(DowntimeCause.NO_CONTROLLER, BARE),
+    "bare server": Case(DowntimeCause.NO_CONTROLLER, Workload("Pod")),
+    "Redis beside a server without a probe": Case(
+        DowntimeCause.DATA_STORE, REDIS, neighbour=replace(BLIND, name="other")
+    ),
+    "Redis beside a database": Case(DowntimeCause.DATA_STORE, REDIS, neighbour=replace(DATABASE, name="other")),
+    "operator's pair": Case(DowntimeCause.SWITCHOVER, Workload("Cluster", 2), has_remedy=False),
+    "servers that would come back": Case(DowntimeCause.TIED, Workload(replicas=2, spec=TOLERANT), has_remedy=False),
+    "protected server": Case(DowntimeCause.ANNOTATED, PROTECTED, has_remedy=False),
     "Redis beside a protected server": Case(
-        Cause.STORE, REDIS, neighbour=replace(PROTECTED, name="other"), has_remedy=False
+        DowntimeCause.DATA_STORE, REDIS, neighbour=replace(PROTECTED, name="other"), has_remedy=False
     ),
 }
-ADVISED_ONLY = {Cause.NO_SERVICE, Cause.RETRIED, Cause.YOUNG}
+ADVISED_ONLY = {DowntimeCause.NO_SERVICE, DowntimeCause.RETRIED, DowntimeCause.YOUNG_POD}
 """The causes that keep no node, and whose advice is not about one."""
 WITHOUT_REMEDY = {
-    *(Cause.UNREADY, Cause.GANG, Cause.DEADLINE, Cause.EXPENDABLE, Cause.AT_ONCE),
-    *(Cause.POOL, Cause.WORK, Cause.SURGE, Cause.REPLICAS),
+    *(
+        DowntimeCause.UNREADY,
+        DowntimeCause.GANG,
+        DowntimeCause.DEADLINE,
+        DowntimeCause.EXPENDABLE,
+        DowntimeCause.ALL_AT_ONCE,
+    ),
+    *(DowntimeCause.POOL, DowntimeCause.RUNS_ONCE, DowntimeCause.SURGE, DowntimeCause.REPLICAS),
 }
 
 
@@ -311,30 +323,30 @@ def kept(case: Case) -> Iterator[tuple[Site, dict[str, Owner]]]:
         yield team, owners
 
 
-def edits_in(text: str) -> frozenset[Edit]:
+def edits_in(text: str) -> frozenset[SuggestedEdit]:
     """Return the edits that a printed remedy names. Messages about a pool have words of their own for its downtime."""
-    found = {Edit.ALLOW_DOWNTIME} if "last resort" in text else set()
-    for edit in sorted(Edit, key=len, reverse=True):
+    found = {SuggestedEdit.ALLOW_DOWNTIME} if "last resort" in text else set()
+    for edit in sorted(SuggestedEdit, key=len, reverse=True):
         if edit in text:
             found.add(edit)
             text = text.replace(edit, "")
     return frozenset(found)
 
 
-def printed(team: Site, case: Case) -> set[tuple[tuple[str, frozenset[Edit]], ...]]:
+def printed(team: Site, case: Case) -> set[tuple[tuple[str, frozenset[SuggestedEdit]], ...]]:
     """Return each set of edits, by workload, that the commands, the warning about waste or the node's hold offer."""
     snapshot, _ = team.world.processes[-1].journal.last()
-    effects = {one.pods[0].meta.labels["app"]: getattr(one, case.move) for one in answers(snapshot)}
+    effects = {one.pods[0].meta.labels["app"]: getattr(one, case.move) for one in assess_workloads(snapshot)}
     # The commands answer for a workload whose pods are all ready.
     assert effects["app"].cause is case.cause or case.workload.is_short
     # A workload's own remedy says what that workload needs. Only those of all that stay free the node.
-    remedies = {name: effect.remedy for name, effect in effects.items()}
+    remedies = {name: effect.advice for name, effect in effects.items()}
     sources = [remedies] if all(map(edits_in, remedies.values())) else []
     if case.move == SAVING:
         cluster = ClusterState.of(snapshot)
-        staying = staying_workloads(cluster, running_nodes(cluster, snapshot.claims))
+        staying = find_blocking_workloads(cluster, running_candidates(cluster, snapshot.claims))
         assert "default/app" in staying.by_cause[case.cause]
-        advice = {key: one.clause for one, keys in staying.by_advice.items() for key in keys}
+        advice = {key: one.message for one, keys in staying.by_advice.items() for key in keys}
         sources.append({key.removeprefix("default/"): clause for key, clause in advice.items()})
         first_hold = team.what_keeps(*team.nodes()).partition("something else keeps the node too")[0]
         sources.append({"app": first_hold.partition("to let consolidation move the pod, ")[2]})
@@ -342,7 +354,7 @@ def printed(team: Site, case: Case) -> set[tuple[tuple[str, frozenset[Edit]], ..
     for source in sources:
         choices = ([(name, edits_in(one)) for one in text.split("; or ")] for name, text in sorted(source.items()))
         offers |= {offer for offer in product(*choices) if any(edits for _, edits in offer)}
-    assert offers or not {"", NO_EDIT, WINDOW}.isdisjoint(remedies.values())
+    assert offers or not {"", NO_EDIT, MAINTENANCE_WINDOW_ADVICE}.isdisjoint(remedies.values())
     return offers
 
 
@@ -355,7 +367,9 @@ def has_gone(team: Site, case: Case, seconds: float = 20 * MINUTE) -> bool:
     return "m5.2xlarge" not in team.nodes().values()
 
 
-def follow(case: Case, offer: tuple[tuple[str, frozenset[Edit]], ...], steps: tuple[tuple[str, Step], ...]) -> None:
+def follow(
+    case: Case, offer: tuple[tuple[str, frozenset[SuggestedEdit]], ...], steps: tuple[tuple[str, Step], ...]
+) -> None:
     said = {name: " ".join(edits) for name, edits in offer}
     with kept(case) as (team, owners):
         start = team.now
@@ -366,7 +380,7 @@ def follow(case: Case, offer: tuple[tuple[str, frozenset[Edit]], ...], steps: tu
         assert has_gone(team, case), f"after {said}: {team.what_keeps(min(team.nodes()))}"
         team.run(MINUTE)
 
-        may_be_down = case.allows_downtime or any(Edit.ALLOW_DOWNTIME in text for text in said.values())
+        may_be_down = case.allows_downtime or any(SuggestedEdit.ALLOW_DOWNTIME in text for text in said.values())
         for name, owner in owners.items():
             may_be_lost = "may be lost" in said.get(name, "")
             was_given_up = name == "app" and case.workload.annotations in (DISPOSABLE, OPTED_IN)
@@ -386,7 +400,7 @@ def choose_window(case: Case) -> None:
         assert not has_gone(team, case, 8 * MINUTE)
         assert team.fewest_nodes("app", team.now - 8 * MINUTE)
         snapshot, _ = team.world.processes[-1].journal.last()
-        assert [one.upgrade.remedy for one in answers(snapshot)] == [""]
+        assert [one.on_drift.advice for one in assess_workloads(snapshot)] == [""]
         assert has_gone(team, case)
 
 
@@ -397,7 +411,7 @@ def test_every_remedy_frees_the_node_and_loses_only_what_it_names(case: Case) ->
         if case.move == SAVING:
             assert not has_gone(team, case, 4 * MINUTE)
         assert not any(map(is_deleted, team.controllers.pods_of("app")))
-    if case.move == UPGRADE and case.cause.remedy == WINDOW:
+    if case.move == UPGRADE and case.cause.advice == MAINTENANCE_WINDOW_ADVICE:
         choose_window(case)
         return
     assert bool(offers) == case.has_remedy
@@ -408,6 +422,6 @@ def test_every_remedy_frees_the_node_and_loses_only_what_it_names(case: Case) ->
 
 
 def test_every_cause_has_a_case_and_every_edit_can_be_followed() -> None:
-    assert {case.cause for case in CASES.values()} | ADVISED_ONLY | WITHOUT_REMEDY == set(Cause)
-    assert not any(cause.remedy for cause in WITHOUT_REMEDY)
-    assert set(FOLLOWED) == set(Edit)
+    assert {case.cause for case in CASES.values()} | ADVISED_ONLY | WITHOUT_REMEDY == set(DowntimeCause)
+    assert not any(cause.advice for cause in WITHOUT_REMEDY)
+    assert set(FOLLOWED) == set(SuggestedEdit)

@@ -6,7 +6,7 @@ from agent.core.explanations.nodes import explain_node
 from agent.core.explanations.pods_and_nodepools import explain_pod, explain_pool
 from agent.model import names
 from agent.report.plans import explain
-from agent.report.status_document import messages, needs_attention, verdict
+from agent.report.status_document import list_problem_messages, problems_needing_attention, status_and_headline
 from tests.virtual.models.api_server import NODES
 from tests.virtual.models.world import POOL
 from tests.virtual.ordinary.site import MINUTE, App, site
@@ -40,8 +40,8 @@ def test_status_explain_and_the_chat_name_ec2s_reason_while_a_worker_waits(code)
             cluster.run(47)
             daemon = cluster.world.processes[-1]
             fleet, (snapshot, plan) = daemon.status(), daemon.journal.last()
-            assert not verdict(fleet)[0]
-            assert_names_only(code, " ".join(messages(needs_attention(fleet))))
+            assert not status_and_headline(fleet)[0]
+            assert_names_only(code, " ".join(list_problem_messages(problems_needing_attention(fleet))))
             assert_names_only(code, explain.node_text(explain_node(snapshot, plan, worker)))
             pod = next(pod.key for pod in snapshot.pods if pod.meta.name.startswith("web"))
             assert_names_only(code, explain.pod_text(explain_pod(snapshot, plan, pod)))
@@ -52,8 +52,11 @@ def test_status_explain_and_the_chat_name_ec2s_reason_while_a_worker_waits(code)
         cluster.world.cloud.capacity.clear()
         cluster.world.cloud.refuses = lambda _: ""
         cluster.run(15 * MINUTE)
-        assert cluster.cluster.get(f"/{NODES}/{worker}")["metadata"]["labels"][names.REPLACE] == names.DRAINED
-        assert verdict(cluster.world.processes[-1].status())[0]
+        assert (
+            cluster.cluster.get(f"/{NODES}/{worker}")["metadata"]["labels"][names.REPLACE_LABEL]
+            == names.REPLACE_DRAINED
+        )
+        assert status_and_headline(cluster.world.processes[-1].status())[0]
 
 
 @pytest.mark.parametrize(
@@ -68,7 +71,9 @@ def test_no_limit_is_blamed_for_pending_pods_while_the_quota_is_full(pool, setti
         cluster.install(App("web", 2, 500, 512))
         cluster.run(8 * MINUTE)
         daemon = cluster.world.processes[-1]
-        assert_names_only("VcpuLimitExceeded", " ".join(messages(needs_attention(daemon.status()))))
+        assert_names_only(
+            "VcpuLimitExceeded", " ".join(list_problem_messages(problems_needing_attention(daemon.status())))
+        )
         assert_names_only("VcpuLimitExceeded", " ".join(cluster.chat.lines))
         if "replicas" not in pool:
             assert "VcpuLimitExceeded" in explain.pool_text(explain_pool(*daemon.journal.last(), POOL))
@@ -97,10 +102,10 @@ def test_a_daemon_that_sees_the_way_back_late_does_not_close_the_node_again(is_t
         cluster.world.until(
             lambda: names.CORDONED_AT in cluster.cluster.get(path)["metadata"].get("annotations", ()), step=0.01
         )
-        undone = {"labels": {names.REPLACE: None}, "annotations": {names.CORDONED_AT: None}}
+        undone = {"labels": {names.REPLACE_LABEL: None}, "annotations": {names.CORDONED_AT: None}}
         cluster.cluster.change(path, {"metadata": undone, "spec": {"unschedulable": None}})
         cluster.run(5 * MINUTE)
 
         node = cluster.cluster.get(path)
         assert not node["spec"].get("unschedulable")
-        assert not {names.REPLACE, names.EXCLUDE_FROM_LOAD_BALANCERS} & node["metadata"]["labels"].keys()
+        assert not {names.REPLACE_LABEL, names.EXCLUDE_FROM_LOAD_BALANCERS} & node["metadata"]["labels"].keys()

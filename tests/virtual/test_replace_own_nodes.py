@@ -42,11 +42,11 @@ def serving(app):
 def test_only_that_node_is_replaced_and_its_service_stays_up(capsys):
     with serving(App("web", 2, 100, 128)) as (s, node, laptop):
         began = s.now
-        assert laptop.run(own_node_replacement.request, dry_run=True)
+        assert laptop.run(own_node_replacement.request_replacement, dry_run=True)
         s.run(5 * MINUTE)
         assert list(s.nodes()) == [node]
 
-        assert laptop.run(own_node_replacement.request, dry_run=False)
+        assert laptop.run(own_node_replacement.request_replacement, dry_run=False)
         s.run(30 * MINUTE)
         assert node not in s.nodes()
         assert (len(s.nodes_of("web")), s.outages(began), s.chat.lines) == (2, {}, [])
@@ -56,7 +56,7 @@ def test_only_that_node_is_replaced_and_its_service_stays_up(capsys):
 
 def test_a_node_with_data_is_refused_and_no_request_is_left_for_later(capsys):
     with serving(App("db", 1, 250, 512, "StatefulSet", storage="local-path")) as (s, node, laptop):
-        assert not laptop.run(own_node_replacement.request, dry_run=False)
+        assert not laptop.run(own_node_replacement.request_replacement, dry_run=False)
         assert not any(names.REPLACE_REQUESTED in claim["metadata"]["annotations"] for claim in s.world.claims())
     assert f"node {node} stays as it is" in capsys.readouterr().err
 
@@ -65,7 +65,7 @@ def test_a_closed_budget_of_the_pool_is_named_and_heeded(capsys):
     with serving(App("web", 2, 100, 128)) as (s, node, laptop):
         s.world.pool(disruption={"consolidateAfter": "10m", "budgets": [{"nodes": "0"}]})
         s.run(MINUTE)
-        assert laptop.run(own_node_replacement.request, dry_run=False)
+        assert laptop.run(own_node_replacement.request_replacement, dry_run=False)
         s.run(10 * MINUTE)
         assert list(s.nodes()) == [node]
     assert "that waits, because" in capsys.readouterr().out
@@ -74,10 +74,10 @@ def test_a_closed_budget_of_the_pool_is_named_and_heeded(capsys):
 @pytest.mark.parametrize("closure", ["taint", "cordon"], ids=["waiting for its replacement", "draining"])
 def test_the_request_can_be_taken_back(closure):
     with serving(App("web", 3, 100, 128, start_seconds=120)) as (s, node, laptop):
-        laptop.run(own_node_replacement.request, dry_run=False)
+        laptop.run(own_node_replacement.request_replacement, dry_run=False)
         s.world.until(lambda: closure in closures(s, node), 10 * MINUTE)
         s.run(10)
-        laptop.run(own_node_replacement.undo)
+        laptop.run(own_node_replacement.undo_replacement)
         s.run(8 * MINUTE)
         assert node in s.nodes_of("web")
         assert not closures(s, node)

@@ -23,7 +23,7 @@ def test_pods_of_nodes_that_are_marked_one_after_the_other_share_a_new_node() ->
             world.cluster.change(fixed[-1], {"spec": {"unschedulable": True}})
         assert not world.pending()
         for node in fixed:
-            world.cluster.change(node, {"metadata": {"labels": {names.REPLACE: ""}}})
+            world.cluster.change(node, {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
             world.run(0.4)
         world.run(30)
         assert sum(isinstance(r, Launched) and r.ours for r in world.record.history) == 1

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from agent.model import names
-from agent.report.status_document import needs_attention
+from agent.report.status_document import problems_needing_attention
 from tests.virtual.models import failures
 from tests.virtual.models.api_server import CLAIMS, NODES
 from tests.virtual.models.controllers import label, name_of
@@ -40,12 +40,12 @@ def moving(why, status=failures.NO_IMAGE, *, others=0, **template):
 
 
 def begin_replace(cluster):
-    marks = {"spec": {"unschedulable": True}, "metadata": {"labels": {names.REPLACE: ""}}}
+    marks = {"spec": {"unschedulable": True}, "metadata": {"labels": {names.REPLACE_LABEL: ""}}}
     cluster.cluster.change(f"/{NODES}/{cluster.old}", marks)
 
 
 def troubles(cluster):
-    return needs_attention(cluster.world.processes[-1].status())
+    return problems_needing_attention(cluster.world.processes[-1].status())
 
 
 def cordoned(cluster):
@@ -169,7 +169,7 @@ def test_a_pod_that_is_only_slow_or_has_run_is_not_sent_back(status):
         assert len(cluster.evictions(0)) == 1
         [trouble] = troubles(cluster)
         assert trouble.code == "MoveHalted"
-        assert f"{names.UNDO}=true" in trouble.message
+        assert f"{names.UNDO_DELETION}=true" in trouble.message
 
 
 def test_a_pod_that_kube_scheduler_keeps_from_its_old_node_is_left_alone_in_the_end_and_all_nodes_are_open():

@@ -25,7 +25,7 @@ def test_no_replica_is_moved_to_a_node_without_routes(move):
         failures.hang(world, world.foreign[1])
         old = {pod["spec"]["nodeName"] for pod in site.pods()}
         if worker:
-            world.cluster.change(f"/{NODES}/{worker}", {"metadata": {"labels": {names.REPLACE: ""}}})
+            world.cluster.change(f"/{NODES}/{worker}", {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
         else:
             roll(world, 1)
 

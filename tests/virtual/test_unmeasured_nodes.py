@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.report.status_document import verdict
+from agent.report.status_document import status_and_headline
 from tests.virtual.models.api_server import NODES, stamp
 from tests.virtual.models.components import condition
 from tests.virtual.models.kubelets import Kubelets
@@ -50,7 +50,7 @@ def test_a_node_that_stays_unmeasured_gets_one_message_through_an_outage_and_one
     title = f"metrics-server has no figures for node {it.node}"
     assert it.titles() == [title]
     assert "port 10250" in it.cluster.chat.lines[0]
-    assert verdict(it.cluster.world.processes[-1].status()) == (False, title)
+    assert status_and_headline(it.cluster.world.processes[-1].status()) == (False, title)
 
     it.kubelets.metrics_status = 503
     it.run(10)

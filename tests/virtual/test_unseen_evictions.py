@@ -34,7 +34,10 @@ def replace_one_after_the_other(cluster, first, second, mishap=None):
     cluster.begin_replace(second)
     cluster.run(10 * MINUTE)
     for worker in (first, second):
-        assert cluster.cluster.get(f"/{NODES}/{worker}")["metadata"]["labels"][names.REPLACE] == names.DRAINED
+        assert (
+            cluster.cluster.get(f"/{NODES}/{worker}")["metadata"]["labels"][names.REPLACE_LABEL]
+            == names.REPLACE_DRAINED
+        )
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -74,7 +77,7 @@ def test_a_pod_that_stays_after_a_failed_eviction_gives_its_turn_back(code, long
         cluster.begin_replace(first)
         cluster.run(MINUTE)
         assert network.begun["evict_pod"] > 0
-        cluster.cluster.change(f"/{NODES}/{first}", {"metadata": {"labels": {names.REPLACE: None}}})
+        cluster.cluster.change(f"/{NODES}/{first}", {"metadata": {"labels": {names.REPLACE_LABEL: None}}})
         cluster.run(1)
 
         network.mishap = lambda _: None

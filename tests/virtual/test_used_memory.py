@@ -112,7 +112,9 @@ def test_pods_that_the_scheduler_packs_by_their_requests_buy_no_nodes_in_a_loop(
 
 def tainted(cluster):
     nodes = cluster.cluster.items(NODES)
-    return {name_of(n) for n in nodes if any(t["key"] == names.MEMORY_TAINT for t in n["spec"].get("taints") or ())}
+    return {
+        name_of(n) for n in nodes if any(t["key"] == names.MEMORY_FULL_TAINT for t in n["spec"].get("taints") or ())
+    }
 
 
 def age(cluster, pod):
@@ -137,7 +139,7 @@ def test_pods_pass_a_fixed_worker_whose_requests_hide_that_it_is_full():
         going = cluster.add_fixed_worker("t3.large")
         cluster.install(*(App(f"chart{n}") for n in range(4)))
         cluster.run(10 * MINUTE)
-        cluster.cluster.change(f"/{NODES}/{going}", {"metadata": {"labels": {names.REPLACE: ""}}})
+        cluster.cluster.change(f"/{NODES}/{going}", {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
         cluster.run(20 * MINUTE)
         assert not cluster.upgrade(30 * MINUTE)
         assert {node for n in range(4) for node in cluster.nodes_of(f"chart{n}")} <= cluster.nodes().keys()
@@ -155,7 +157,7 @@ def test_a_drain_does_not_go_whole_to_the_one_small_node_without_the_taint():
         cluster.install(*(App(f"chart{n}") for n in range(12)))
         cluster.run(10 * MINUTE)
         small = cluster.add_fixed_worker("t3.medium")
-        cluster.cluster.change(f"/{NODES}/{going}", {"metadata": {"labels": {names.REPLACE: ""}}})
+        cluster.cluster.change(f"/{NODES}/{going}", {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
         cluster.run(20 * MINUTE)
         assert {node for n in range(12) for node in cluster.nodes_of(f"chart{n}")} == {large, small}
         assert (kubelets.evictions, launches(cluster)) == ([], 0)

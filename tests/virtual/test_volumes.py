@@ -145,7 +145,7 @@ def test_replace_moves_a_database_only_once_the_controller_works():
         assert db.node == worker
         db.ebs.has_rights = lambda _: False
         db.ebs.settle()
-        world.cluster.change(f"/{NODES}/{worker}", {"metadata": {"labels": {names.REPLACE: ""}}})
+        world.cluster.change(f"/{NODES}/{worker}", {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
         assert db.seconds_down(200) == 0
         assert "controller has no ready pod" in db.warnings()
 
@@ -153,6 +153,6 @@ def test_replace_moves_a_database_only_once_the_controller_works():
         db.ebs.settle()
         world.until(lambda: db.serves() and db.node != worker, 120)
         # Without a probe, it must first stay ready for two minutes.
-        world.until(lambda: world.cluster.get(f"/{NODES}/{worker}")["metadata"]["labels"][names.REPLACE], 150)
+        world.until(lambda: world.cluster.get(f"/{NODES}/{worker}")["metadata"]["labels"][names.REPLACE_LABEL], 150)
         assert db.serves()
         assert all(pod["spec"]["nodeName"] != worker for pod in world.cluster.items(PODS))

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.core.forecast.effects_on_workloads import WorkloadAnswer, answers
+from agent.core.forecast.effects_on_workloads import WorkloadAssessment, assess_workloads
 from agent.model import names
 from tests.virtual.models.api_server import PODS, path_of
 from tests.virtual.models.controllers import is_deleted
@@ -17,11 +17,11 @@ LONG_ENOUGH = 12 * MINUTE
 """For a move of any workload here."""
 
 
-def answer(team: Site, name: str = "app") -> WorkloadAnswer:
+def answer(team: Site, name: str = "app") -> WorkloadAssessment:
     """Return what the command says of the snapshot that the daemon takes next."""
     team.run(30)
     snapshot, _ = team.world.processes[-1].journal.last()
-    [one] = answers(snapshot, lambda pod: pod.meta.labels.get("app") == name)
+    [one] = assess_workloads(snapshot, lambda pod: pod.meta.labels.get("app") == name)
     return one
 
 
@@ -114,17 +114,17 @@ CASES = [pytest.param(chart, *ends, id=name) for ends, charts in CHARTS.items() 
 @pytest.mark.parametrize(("chart", "young", "old", "upgraded"), CASES)
 def test_the_daemon_does_to_a_workload_what_the_answer_says(chart, young, old, upgraded):
     with oversized(chart.install) as team:
-        assert (answer(team).saving.outcome, observed(team, saving)) == (young, young)
+        assert (answer(team).on_consolidation.outcome, observed(team, saving)) == (young, young)
     with oversized(chart.install) as team:
         make_old(team)
-        assert (answer(team).saving.outcome, observed(team, saving)) == (old, old)
-        assert (answer(team).upgrade.outcome, observed(team, upgrade)) == (upgraded, upgraded)
+        assert (answer(team).on_consolidation.outcome, observed(team, saving)) == (old, old)
+        assert (answer(team).on_drift.outcome, observed(team, upgrade)) == (upgraded, upgraded)
 
 
 def test_without_hand_overs_a_single_server_stays_in_a_saving_and_is_restarted_in_an_upgrade():
     with oversized(Chart().install, hand_over=False) as team:
-        assert (answer(team).saving.outcome, observed(team, saving)) == (STAYS, STAYS)
-        assert (answer(team).upgrade.outcome, observed(team, upgrade)) == (RESTARTED, RESTARTED)
+        assert (answer(team).on_consolidation.outcome, observed(team, saving)) == (STAYS, STAYS)
+        assert (answer(team).on_drift.outcome, observed(team, upgrade)) == (RESTARTED, RESTARTED)
 
 
 @pytest.mark.parametrize(
@@ -147,7 +147,7 @@ def test_work_finishes_or_begins_again_as_the_answer_says(owner, retries, is_old
             make_old(team)
         said = answer(team)
         move(team)
-        assert (said.saving if move is saving else said.upgrade).outcome == expected
+        assert (said.on_consolidation if move is saving else said.on_drift).outcome == expected
         assert team.work.ends == {"finished" if expected == FINISHES else "restarted": 1}
 
 
@@ -156,10 +156,10 @@ def test_allowing_the_downtime_of_a_webhook_does_not_empty_its_neighbour_until_t
     with oversized(Chart(name="webhook", port={"port": 443}).install, neighbour.install) as team:
         make_old(team)
         team.annotate_pool({names.ALLOW_DOWNTIME: "true"})
-        assert (answer(team).saving.outcome, observed(team, saving)) == (STAYS, STAYS)
+        assert (answer(team).on_consolidation.outcome, observed(team, saving)) == (STAYS, STAYS)
         assert "may hold data" in team.what_keeps(*team.nodes())
 
         [pod] = team.controllers.pods_of("app")
         team.cluster.change(path_of(PODS, pod), {"metadata": {"annotations": DISPOSABLE}})
-        assert answer(team).saving.outcome == observed(team, saving)
+        assert answer(team).on_consolidation.outcome == observed(team, saving)
         assert list(team.nodes().values()) == ["m5.large"]

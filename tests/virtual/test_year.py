@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from agent.model import names
-from agent.report.status_document import needs_attention
+from agent.report.status_document import problems_needing_attention
 from tests.virtual.kept_nodes_helpers import Story, put_volume
 from tests.virtual.models.api_server import CLAIMS, NODES, PODS, POOLS, path_of
 from tests.virtual.models.components import Joining
@@ -29,7 +29,7 @@ def story(world):
 
 
 def troubles(world):
-    return {trouble.code: trouble.message for trouble in needs_attention(world.processes[-1].status())}
+    return {trouble.code: trouble.message for trouble in problems_needing_attention(world.processes[-1].status())}
 
 
 def annotate(world, path, key, value):
@@ -163,7 +163,7 @@ def test_the_folder_of_a_deleted_workload_is_told_of_until_it_is_given_up(world,
     [claim] = world.claims()
     assert f"kubectl annotate nodeclaim {claim['metadata']['name']} joinery.sh/data-" in troubles(world)["NodeKept"]
     if word == "record":
-        annotate(world, path_of(CLAIMS, claim), names.SEEN_DATA, None)
+        annotate(world, path_of(CLAIMS, claim), names.OBSERVED_DATA, None)
     else:
         annotate(world, f"/{NODES}/{instance.id}", names.DISPOSABLE, "true")
     world.run(300)
@@ -251,7 +251,7 @@ def test_an_adopted_instance_without_a_node_is_kept_and_no_pod_waits_for_it(worl
     world.run(3600)
     assert instance.alive
     assert list(troubles(world)) == ["NodeMissing"]
-    assert world.claims()[0]["metadata"]["annotations"][names.SEEN_DATA] == '{"forgotten":null}'
+    assert world.claims()[0]["metadata"]["annotations"][names.OBSERVED_DATA] == '{"forgotten":null}'
     assert f"aws ec2 {command}" in troubles(world)["NodeMissing"]
     story.deploy("web", 1)
     assert story.node_of("web") is not None

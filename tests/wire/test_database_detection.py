@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.wire.database_detection import store_port
+from agent.wire.database_detection import find_store_port
 from tests.wire.pods_helpers import pod
 
 
@@ -10,8 +10,8 @@ from tests.wire.pods_helpers import pod
 def test_a_port_that_ordinary_applications_use_does_not_mark_a_database(port):
     application = pod({"containers": [{"image": "example/referrals:1", "ports": [{"containerPort": port}]}]})
 
-    assert (application.sign_of_store, application.has_store_port) == ("", False)
-    assert store_port([port]) == 0
+    assert (application.data_store_evidence, application.has_data_store_port) == ("", False)
+    assert find_store_port([port]) == 0
 
 
 @pytest.mark.parametrize(
@@ -24,4 +24,4 @@ def test_a_port_that_ordinary_applications_use_does_not_mark_a_database(port):
     ],
 )
 def test_influxdb_and_typesense_are_recognized_by_their_images(image, program):
-    assert pod({"containers": [{"image": image}]}).sign_of_store == f"an image of {program}"
+    assert pod({"containers": [{"image": image}]}).data_store_evidence == f"an image of {program}"

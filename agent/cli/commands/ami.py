@@ -19,27 +19,27 @@ import click
 import msgspec
 
 from agent.aws.errors import AwsError
-from agent.aws.images import Images, ami_statuses
-from agent.cli.admin_kubeconfig import admin_kubeconfig, kubeconfig_option
+from agent.aws.images import ImageFinder, ami_statuses
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig, kubeconfig_option
 from agent.cli.aws_session import aws_session
-from agent.cli.click_group import Group
+from agent.cli.click_group import FullSummaryGroup
 from agent.cli.daemon_settings import load_settings
 from agent.cli.kubeconfig_options import daemon_kubeconfig_option
-from agent.cli.move_warnings import warn_of_moves
+from agent.cli.move_warnings import warn_about_evictions
 from agent.cli.options import settings_option
-from agent.join.cluster_info import facts_for
+from agent.join.cluster_info import read_facts_for_settings
 from agent.join.errors import JoinError
-from agent.join.image_builder_script import render_bake
+from agent.join.image_builder_script import render_manual_bake_script
 from agent.join.userdata import RenderOptions, render_options
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.api_server_versions import control_plane_versions, minor_of
+from agent.kube.api_server_versions import control_plane_versions, parse_minor_version
 from agent.kube.errors import KubeError, NotFound
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from agent.manifests import ParsedNodeClass, parse_node_class
 from agent.model.ec2 import Image
 from agent.model.names import NODECLASS, NODEPOOL
-from agent.model.reasons import count
+from agent.model.reasons import pluralize
 from agent.model.user_messages import printable
 from agent.settings import SettingsError, load
 
@@ -92,13 +92,13 @@ def bake(
         if version is None:
             loaded_settings = load(settings)
             with KubeApi.from_kubeconfig(kubeconfig or loaded_settings.kubeconfig) as api:
-                version = facts_for(api, loaded_settings).kubernetes_version
+                version = read_facts_for_settings(api, loaded_settings).kubernetes_version
             options = render_options(loaded_settings)
         elif Path(settings).exists():
             options = render_options(load(settings))
         else:
             options = RenderOptions()
-        script = render_bake(family, f"v{version.removeprefix('v')}", options, images, poweroff=poweroff)
+        script = render_manual_bake_script(family, f"v{version.removeprefix('v')}", options, images, poweroff=poweroff)
     except (JoinError, KubeError, SettingsError) as error:
         raise click.ClickException(str(error)) from error
     click.echo(script, nl=False)
@@ -120,10 +120,10 @@ def bump(classes: tuple[str, ...], dry_run: bool, settings: str, kubeconfig: str
         loaded_settings = load_settings(settings, kubeconfig)
         with (
             closing(aws_session(loaded_settings)) as session,
-            KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api,
+            KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api,
         ):
             lowest_version = control_plane_versions(api)[0]
-            images = Images(session, f"1.{minor_of(lowest_version)}")
+            images = ImageFinder(session, f"1.{parse_minor_version(lowest_version)}")
             results: dict[str, _BumpResult] = {}
             for node_class in _read_classes(api, classes):
                 results[node_class.meta.name] = _bump_class(api, images, node_class, dry_run=dry_run)
@@ -133,7 +133,7 @@ def bump(classes: tuple[str, ...], dry_run: bool, settings: str, kubeconfig: str
             for line in _describe_nodes_left_out(api, current_classes):
                 click.echo(line)
             if changed_classes:
-                warn_of_moves(api, settings, lambda node: node.meta.labels.get(NODECLASS, "") in changed_classes)
+                warn_about_evictions(api, settings, lambda node: node.meta.labels.get(NODECLASS, "") in changed_classes)
     except (SettingsError, KubeError, AwsError) as error:
         raise click.ClickException(str(error)) from error
 
@@ -143,7 +143,7 @@ def bump(classes: tuple[str, ...], dry_run: bool, settings: str, kubeconfig: str
         click.echo("nothing was changed")
 
 
-@click.group(name="ami", cls=Group)
+@click.group(name="ami", cls=FullSummaryGroup)
 def ami() -> None:
     """Manage the images that nodes are launched from."""
 
@@ -158,7 +158,7 @@ def _read_classes(api: KubeApi, names: Sequence[str]) -> Iterator[ParsedNodeClas
     Raises ``ClickException`` if a named class does not exist.
     """
     if not names:
-        node_classes = [parse_node_class(item) for item in items(api, api_paths.node_classes())]
+        node_classes = [parse_node_class(item) for item in list_items(api, api_paths.node_classes())]
         yield from sorted(node_classes, key=lambda node_class: node_class.meta.name)
     for name in names:
         try:
@@ -167,7 +167,7 @@ def _read_classes(api: KubeApi, names: Sequence[str]) -> Iterator[ParsedNodeClas
             raise click.ClickException(f"there is no EC2NodeClass {name}") from error
 
 
-def _bump_class(api: KubeApi, images: Images, node_class: ParsedNodeClass, *, dry_run: bool) -> _BumpResult:
+def _bump_class(api: KubeApi, images: ImageFinder, node_class: ParsedNodeClass, *, dry_run: bool) -> _BumpResult:
     """Pin the class's newest AMIs in its status, and print the outcome. With ``dry_run``, only print."""
     name = node_class.meta.name
     if node_class.spec is None:
@@ -203,24 +203,24 @@ def _describe_nodes_left_out(api: KubeApi, current_classes: Collection[str]) -> 
 
     ``current_classes`` are the names of the EC2NodeClasses that now have the newest AMIs.
     """
-    node_labels = [node["metadata"].get("labels") or {} for node in items(api, api_paths.nodes())]
+    node_labels = [node["metadata"].get("labels") or {} for node in list_items(api, api_paths.nodes())]
     # A fixed node is one that Joinery did not launch, so it has no NodePool.
     fixed_count = sum(NODEPOOL not in labels for labels in node_labels)
     if fixed_count:
-        yield f"left out: {count(fixed_count, 'fixed node')}, which Joinery does not update"
+        yield f"left out: {pluralize(fixed_count, 'fixed node')}, which Joinery does not update"
 
     other_count = sum(NODEPOOL in labels and labels.get(NODECLASS) not in current_classes for labels in node_labels)
     if other_count:
-        yield f"left out: {count(other_count, 'node')} of other or skipped EC2NodeClasses"
+        yield f"left out: {pluralize(other_count, 'node')} of other or skipped EC2NodeClasses"
 
     drifted_count = 0
-    for claim in items(api, api_paths.node_claims()):
+    for claim in list_items(api, api_paths.node_claims()):
         status = claim.get("status") or {}
         for condition in status.get("conditions") or ():
             if condition.get("reason") == "AMIDrift" and condition.get("status") == "True":
                 drifted_count += 1
     if drifted_count:
-        yield f"not replaced yet: {count(drifted_count, 'node')} whose image was outdated before"
+        yield f"not replaced yet: {pluralize(drifted_count, 'node')} whose image was outdated before"
 
 
 def _describe_images(images: Sequence[Image]) -> str:

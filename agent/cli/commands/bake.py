@@ -14,20 +14,20 @@ from typing import Final, NamedTuple
 
 import click
 
-from agent.cli.admin_kubeconfig import admin_kubeconfig, kubeconfig_option
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig, kubeconfig_option
 from agent.cli.kubeconfig_options import echo
-from agent.cli.leader_check import namespace_of
+from agent.cli.leader_check import find_daemon_namespace
 from agent.cli.options import settings_option
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from agent.manifests import ParsedNodeClass, parse_node_class
 from agent.model import names
-from agent.model.baking import BAKED, PLAIN, UNDER_WAY, BakeRecord, bake_records
+from agent.model.baking import BAKED_CONDITION, BASE_IMAGE, IN_PROGRESS_REASONS, BakeRecord, read_bake_records
 from agent.model.kubernetes import Condition
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 from agent.report.problems.missing_leader import START, no_leader_since
 
 POLL_SECONDS: Final = 1.0
@@ -69,14 +69,14 @@ def bake(classes: tuple[str, ...], again: bool, no_wait: bool, settings: str, ku
     Exit codes: 0 the images are in use, 1 a bake failed, gained nothing or could not begin, 64 wrong usage.
     """
     try:
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-            _require_daemon(api, namespace_of(api, settings))
+        with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
+            _require_daemon(api, find_daemon_namespace(api, settings))
             pending_requests, has_failed = _request_bakes(api, classes, again=again)
             if no_wait:
                 for name in pending_requests:
-                    echo(f"{name}: to be baked; follow it with: `joinery bake {shell(name)}`")
+                    echo(f"{name}: to be baked; follow it with: `joinery bake {shell_quote(name)}`")
             else:
-                all_succeeded = _follow_bakes(api, pending_requests, namespace_of(api, settings))
+                all_succeeded = _follow_bakes(api, pending_requests, find_daemon_namespace(api, settings))
                 if not all_succeeded:
                     has_failed = True
     except KubeError as error:
@@ -110,7 +110,7 @@ def _request_bakes(api: KubeApi, class_names: Sequence[str], *, again: bool) -> 
             echo(f"{name}: {condition.message}")
             if condition.reason in failure_reasons:
                 has_failed = True
-        elif condition.reason in UNDER_WAY and not again:
+        elif condition.reason in IN_PROGRESS_REASONS and not again:
             # Follow the running bake. A new request ID would start another one.
             pending_requests[name] = node_class.meta.annotations.get(names.BAKE_NOW, "")
         else:
@@ -121,7 +121,7 @@ def _request_bakes(api: KubeApi, class_names: Sequence[str], *, again: bool) -> 
 
 
 def _read_classes(api: KubeApi) -> dict[str, ParsedNodeClass]:
-    node_classes = (parse_node_class(item) for item in items(api, api_paths.node_classes()))
+    node_classes = (parse_node_class(item) for item in list_items(api, api_paths.node_classes()))
     return {node_class.meta.name: node_class for node_class in node_classes}
 
 
@@ -156,12 +156,12 @@ def _baked_condition(node_class: ParsedNodeClass) -> Condition:
     ready = conditions.get("Ready")
     if ready is None or ready.status != "True":
         cause = ready.message if ready is not None else "the daemon has not resolved it yet"
-        return Condition(BAKED, "False", "NoBuilder", f"it is not ready: {cause}")
-    if BAKED in conditions:
-        return conditions[BAKED]
+        return Condition(BAKED_CONDITION, "False", "NoBuilder", f"it is not ready: {cause}")
+    if BAKED_CONDITION in conditions:
+        return conditions[BAKED_CONDITION]
     # The daemon sets no such condition while baking is turned off.
     advice = "the daemon does not bake; set `bakeImages: true` in its settings and restart it"
-    return Condition(BAKED, "False", "Disabled", advice)
+    return Condition(BAKED_CONDITION, "False", "Disabled", advice)
 
 
 def _follow_bakes(api: KubeApi, pending_requests: dict[str, str], namespace: str) -> bool:
@@ -196,11 +196,11 @@ def _follow_bakes(api: KubeApi, pending_requests: dict[str, str], namespace: str
 def _bake_progress(node_class: ParsedNodeClass, request_id: str) -> _Progress:
     """Return how far the daemon has got with the bakes of this class that the request asked for."""
     condition = _baked_condition(node_class)
-    records_by_architecture = bake_records(node_class.meta.annotations)
+    records_by_architecture = read_bake_records(node_class.meta.annotations)
     records = records_by_architecture.values()
     if condition.reason in _CANNOT_BAKE:
         return _Progress(condition.message, succeeded=False)
-    if condition.reason in {*UNDER_WAY, "ImagesUnreadable"}:
+    if condition.reason in {*IN_PROGRESS_REASONS, "ImagesUnreadable"}:
         return _Progress(condition.message, succeeded=None)
 
     # Until the daemon has picked up the request, the records describe an earlier bake. A later request, by somebody
@@ -213,7 +213,7 @@ def _bake_progress(node_class: ParsedNodeClass, request_id: str) -> _Progress:
         return _Progress(f"the image is not used: {'; '.join(failures)}", succeeded=False)
 
     # `proven` is the latest image that has passed its test.
-    has_untested_image = any(record.proven != record.image for record in records)
+    has_untested_image = any(record.proven_image != record.image for record in records)
     if has_untested_image:
         if condition.reason in _TEST_STALLED:
             return _Progress(condition.message, succeeded=False)
@@ -225,9 +225,9 @@ def _bake_progress(node_class: ParsedNodeClass, request_id: str) -> _Progress:
 
 def _describe_result(architecture: str, record: BakeRecord) -> str:
     """Return a message that names the baked image in use and, if measured, how much sooner nodes are ready."""
-    baked_seconds = record.seconds(record.proven)
-    base_image_seconds = record.seconds(PLAIN)
-    message = f"{architecture} nodes start from {record.proven}"
+    baked_seconds = record.median_start_seconds(record.proven_image)
+    base_image_seconds = record.median_start_seconds(BASE_IMAGE)
+    message = f"{architecture} nodes start from {record.proven_image}"
     if baked_seconds is not None and base_image_seconds is not None:
         message += f", and are ready after {baked_seconds}s instead of {base_image_seconds}s"
     return message

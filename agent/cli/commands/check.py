@@ -5,7 +5,7 @@ The command has three modes:
 * By default it runs the preflight checks against the cluster and AWS; see ``agent.cli.preflight_output``.
 * With --send-test it only tests the webhook and the heartbeat URL.
 * With -f it validates manifests and the daemon's settings file, with neither a cluster nor AWS. That mode is
-  implemented here. It reports errors (``Fault``), which make the command fail, and notes (``Note``), which do not.
+  implemented here. It reports errors (``ManifestError``), which make the command fail, and notes (``ManifestNote``), which do not.
 """
 
 from contextlib import suppress
@@ -14,16 +14,16 @@ from typing import Any
 
 import click
 
-from agent.cli.file_arguments import expand_folders, read_documents, unusable_class_faults
-from agent.cli.installer.folder_hosts import folder_option
+from agent.cli.file_arguments import expand_directories, find_unusable_node_classes, read_documents
+from agent.cli.installer.git_directory_files import folder_option
 from agent.cli.kubeconfig_options import daemon_kubeconfig_option
 from agent.cli.options import settings_option
-from agent.cli.printing import tell
+from agent.cli.printing import print_note
 from agent.cli.record_files import daemon_host
-from agent.manifests import Checked, Document, Documents, check_documents
-from agent.manifests.validation.error_messages import Fault, Note
-from agent.model.reasons import count
-from agent.report.formatting.json_output import API_VERSION, pretty
+from agent.manifests import CheckResult, ParsedFile, YamlDocument, check_documents
+from agent.manifests.validation.error_messages import ManifestError, ManifestNote
+from agent.model.reasons import pluralize
+from agent.report.formatting.json_output import API_VERSION, encode_indented_json
 from agent.snapshot.from_files.conversion import why_unread
 from agent.snapshot.from_files.ignored_kinds import FOREIGN
 
@@ -63,7 +63,7 @@ def check(
     if files and send_test:
         raise click.UsageError("--send-test checks no files; leave out -f")
     if files:
-        _check_files(expand_folders(files, also=_is_settings_file), settings, output)
+        _check_files(expand_directories(files, also_include=_is_settings_file), settings, output)
     elif send_test and (host := daemon_host(settings, folder, kubeconfig)) is not None:
         # The URLs are secrets that only the daemon's host has, so run the command there, over SSH.
         host.run("check", "--send-test", "-o", output)
@@ -78,34 +78,34 @@ def _check_files(files: tuple[str, ...], settings_path: str, output: str) -> Non
     parsed_files = [(name, read_documents(name)) for name in files]
     attested = _uses_attested_admission([file for _, file in parsed_files], settings_path)
 
-    errors: list[Fault] = []
-    notes: list[Note] = []
+    errors: list[ManifestError] = []
+    notes: list[ManifestNote] = []
     object_count = 0
     for name, file in parsed_files:
         if (settings := _settings_in(file)) is not None:
             errors += _settings_errors(name, settings)
             empty_keys = [key for key, value in settings.items() if value is None]
-            notes += [Note(name, "", "", key, "is empty, so it counts as unset") for key in empty_keys]
+            notes += [ManifestNote(name, "", "", key, "is empty, so it counts as unset") for key in empty_keys]
             object_count += 1
             continue
 
         result = check_documents(file.documents, advise=True)
-        errors += [*file.faults, *result.faults, *unusable_class_faults(file.documents, attested=attested)]
+        errors += [*file.faults, *result.faults, *find_unusable_node_classes(file.documents, attested=attested)]
         notes += [*_skipped_notes(file, result), *result.notes]
         object_count += sum(document.model is not None for document in file.documents)
         is_empty = not (file.documents or file.faults or file.lists)
         if is_empty:
-            errors.append(Fault(name, "", "", "", "contains no objects"))
+            errors.append(ManifestError(name, "", "", "", "contains no objects"))
 
     _print_result(errors, notes, object_count, output)
     if errors:
         raise click.exceptions.Exit(1)
 
 
-def _print_result(errors: list[Fault], notes: list[Note], object_count: int, output: str) -> None:
+def _print_result(errors: list[ManifestError], notes: list[ManifestNote], object_count: int, output: str) -> None:
     """Print the notes and errors to standard error, and the summary or the JSON document to standard output."""
     for note in notes:
-        tell(f"note: {note}")
+        print_note(f"note: {note}")
     for error in errors:
         click.echo(str(error), err=True)
     if output == "json":
@@ -116,12 +116,12 @@ def _print_result(errors: list[Fault], notes: list[Note], object_count: int, out
             "faults": errors,
             "notes": notes,
         }
-        click.echo(pretty(body).decode())
+        click.echo(encode_indented_json(body).decode())
     elif not errors:
-        click.echo(f"{count(object_count, 'object')}, no faults")
+        click.echo(f"{pluralize(object_count, 'object')}, no faults")
 
 
-def _uses_attested_admission(files: list[Documents], settings_path: str) -> bool:
+def _uses_attested_admission(files: list[ParsedFile], settings_path: str) -> bool:
     """Return whether the setting `admission` is `attested`, with which a joining instance must prove its identity.
 
     Whether an EC2NodeClass is usable depends on that. A settings file among ``files`` takes precedence over this
@@ -142,7 +142,7 @@ def _is_settings_file(name: str) -> bool:
     return Path(name).name == "agent.yaml" or _settings_in(read_documents(name)) is not None
 
 
-def _settings_in(file: Documents) -> dict[str, Any] | None:
+def _settings_in(file: ParsedFile) -> dict[str, Any] | None:
     """Return the file's content if it is a settings file, or else None.
 
     A settings file has a single document, which is not a Kubernetes object and has at least one known setting.
@@ -158,7 +158,7 @@ def _settings_in(file: Documents) -> dict[str, Any] | None:
     return content if any(name in content for name in setting_names) else None
 
 
-def _settings_errors(file_name: str, content: dict[str, Any]) -> list[Fault]:
+def _settings_errors(file_name: str, content: dict[str, Any]) -> list[ManifestError]:
     """Return the errors that would keep the daemon from starting with these settings."""
     from agent.settings import SettingsError, parse  # noqa: PLC0415 - slow import, not needed for manifests
 
@@ -167,11 +167,11 @@ def _settings_errors(file_name: str, content: dict[str, Any]) -> list[Fault]:
     except SettingsError as error:
         # A printed `Fault` begins with the file name already.
         messages = [message.removeprefix(f"{file_name}: ") for message in error.faults]
-        return [Fault(file_name, "", "", "", message) for message in messages]
+        return [ManifestError(file_name, "", "", "", message) for message in messages]
     return []
 
 
-def _skipped_notes(file: Documents, result: Checked) -> list[Note]:
+def _skipped_notes(file: ParsedFile, result: CheckResult) -> list[ManifestNote]:
     """Return a "not checked" note for each object that was skipped, so that nobody assumes it is valid."""
     invalid_objects = {(error.kind, error.name) for error in result.faults}
     notes = []
@@ -179,11 +179,11 @@ def _skipped_notes(file: Documents, result: Checked) -> list[Note]:
         was_skipped = document.model is None and (document.kind, document.name) not in invalid_objects
         if was_skipped:
             message = f"not checked: {_skip_reason(document)}"
-            notes.append(Note(document.source, document.kind, document.name, "", message))
+            notes.append(ManifestNote(document.source, document.kind, document.name, "", message))
     return notes
 
 
-def _skip_reason(document: Document) -> str:
+def _skip_reason(document: YamlDocument) -> str:
     """Return why a document was skipped: a misspelled kind or API version, or a kind that Joinery does not check."""
     reason = why_unread(document.kind, document.api_version)
     return "this is not a kind that you write for Joinery" if reason == FOREIGN else reason

@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 
 from agent.cli.admin_kubeconfig import reader_kubeconfig_option
-from agent.cli.installer.folder_hosts import folder_option, pools_file
+from agent.cli.installer.git_directory_files import find_pools_file, folder_option
 from agent.cli.options import Since, record_option, settings_option
 from agent.report.costs import cost_text
 from agent.report.costs.advice import STEPS, WORKLOADS
@@ -69,7 +69,7 @@ def cost(
 
     from agent.cli.fixed_workers import cost_advice  # noqa: PLC0415 - its imports would slow down `joinery cost --help`
 
-    sources = cost_advice.Sources(address, settings, kubeconfig, region, partial(pools_file, folder))
+    sources = cost_advice.CostSourceOptions(address, settings, kubeconfig, region, partial(find_pools_file, folder))
     if step == WORKLOADS:
         cost_advice.print_workload_edits(sources)
     else:
@@ -84,13 +84,13 @@ def _print_past_cost(
     Raises ``ClickException`` if the file has no entries for that period.
     """
     from agent.cli.commands.history import read_history  # noqa: PLC0415 - slow imports, needed only for --since
-    from agent.report.records.period_costs import spent  # noqa: PLC0415
+    from agent.report.records.period_costs import sum_period_costs  # noqa: PLC0415
 
     entries = read_history(record, settings_path, folder, kubeconfig)
-    costs = spent(entries, since, datetime.now(UTC))
+    costs = sum_period_costs(entries, since, datetime.now(UTC))
     if costs is None:
         raise click.ClickException("the record has no entries for that time")
     if output == "json":
         click.echo(cost_text.past_document(costs))
     else:
-        click.echo(cost_text.past(costs), nl=False)
+        click.echo(cost_text.format_past_cost(costs), nl=False)

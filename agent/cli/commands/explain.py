@@ -21,17 +21,17 @@ from typing import NamedTuple
 import click
 import msgspec
 
-from agent.cli.daemon_client import ask_own_daemon
-from agent.cli.installer.folder_hosts import default_folder
-from agent.cli.kubeconfig_options import with_context
+from agent.cli.daemon_client import request_from_daemon
+from agent.cli.installer.git_directory_files import default_git_directory
+from agent.cli.kubeconfig_options import format_suggested_commands
 from agent.cli.options import SETTINGS, SETTINGS_VARIABLE, record_option
 from agent.cli.planning import plan_options
-from agent.cli.planning.plan_options import Answer, Question
-from agent.cli.printing import tell, terminal_width
+from agent.cli.planning.plan_options import PlanInput, PlanResult
+from agent.cli.printing import print_note, terminal_width
 from agent.core.disruption.effects_on_pods import workload_name
-from agent.core.explanations.nodes import NodeExplained, explain_node
+from agent.core.explanations.nodes import NodeExplanation, explain_node
 from agent.core.explanations.pods_and_nodepools import explain_pod, explain_pool
-from agent.core.forecast.effects_on_workloads import WorkloadAnswer, answers
+from agent.core.forecast.effects_on_workloads import WorkloadAssessment, assess_workloads
 from agent.core.provisioning.provisioning_request_status import request_progress
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
@@ -39,13 +39,13 @@ from agent.model import names
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 from agent.model.plan import Plan, Snapshot
-from agent.model.reasons import count
-from agent.model.user_messages import printable, shell
-from agent.report.formatting.json_output import API_VERSION, pretty
+from agent.model.reasons import pluralize
+from agent.model.user_messages import printable, shell_quote
+from agent.report.formatting.json_output import API_VERSION, encode_indented_json
 from agent.report.plans import explain as rendered
 from agent.report.plans.explain import node_json, node_text
-from agent.report.records.object_history import Past, Recorded, describe_gap
-from agent.report.serving.status_client import Unanswered
+from agent.report.records.object_history import ObjectHistory, RecordedHistory, describe_gap
+from agent.report.serving.status_client import DaemonUnreachable
 
 EXAMPLES = """\b
 Examples:
@@ -99,7 +99,7 @@ _MAX_SUGGESTIONS = 5
 """The most names that a "did you mean" hint lists."""
 
 
-class Target(click.ParamType[tuple[str, str]]):
+class ObjectArgument(click.ParamType[tuple[str, str]]):
     """An argument of the form ``KIND/NAME``, ``KIND/NAMESPACE/NAME`` for a namespaced kind, or a node's name."""
 
     name = "target"
@@ -122,7 +122,7 @@ class Target(click.ParamType[tuple[str, str]]):
 @click.command(name="explain", epilog=EXAMPLES)
 @click.argument("target", metavar="TARGET")
 @click.argument("name", metavar="[NAME]", required=False)
-@plan_options.options
+@plan_options.add_input_options
 @click.option(
     "-n", "--namespace", metavar="NAME", help="Namespace of the pod, workload or request.  [default: default]"
 )
@@ -137,7 +137,7 @@ def explain(
     *,
     target: str,
     name: str | None,
-    question: Question,
+    question: PlanInput,
     namespace: str | None,
     record: Path | None,
     folder: Path | None,
@@ -156,13 +156,15 @@ def explain(
     Exit codes: 0 explained, 1 faults in the input or no such object, 64 wrong usage.
     """
     argument = target if name is None else f"{target}/{name}"
-    kind, name = Target().convert(argument, None, click.get_current_context())
+    kind, name = ObjectArgument().convert(argument, None, click.get_current_context())
     if kind in _NAMESPACED_KINDS:
         name = _qualified_name(name, namespace)
-    history = _read_history(question, record, folder or default_folder()) if kind in _KINDS_WITH_HISTORY else None
+    history = (
+        _read_history(question, record, folder or default_git_directory()) if kind in _KINDS_WITH_HISTORY else None
+    )
 
     try:
-        result = plan_options.plan_options(question)
+        result = plan_options.load_and_plan(question)
     except click.ClickException:
         # The past is needed most when something is down, so print it before the error.
         if history is not None and output == "text":
@@ -209,7 +211,7 @@ class _Absent(Exception):  # noqa: N818 - a state, not an error
         return f"{self.kind} {self.name} {state}"
 
 
-def _print_explanation(explanation: _Explanation, past: Past | None, output: str) -> None:
+def _print_explanation(explanation: _Explanation, past: ObjectHistory | None, output: str) -> None:
     if output == "json":
         document = msgspec.json.decode(explanation.json)
         if past is not None:
@@ -219,15 +221,15 @@ def _print_explanation(explanation: _Explanation, past: Past | None, output: str
                 "recordGaps": past.gaps,
                 "past": past.happenings,
             }
-        click.echo(pretty(document))
+        click.echo(encode_indented_json(document))
         return
-    text = with_context(explanation.text)
+    text = format_suggested_commands(explanation.text)
     if past is not None:
         text += f"\n{_past_text(past)}"
     click.echo(text, nl=False)
 
 
-def _explain_present(question: Question, result: Answer, kind: str, name: str) -> _Explanation:
+def _explain_present(question: PlanInput, result: PlanResult, kind: str, name: str) -> _Explanation:
     """Explain the object as it is now. Raises ``_Absent``."""
     width = terminal_width()
     if kind == "pod":
@@ -241,7 +243,7 @@ def _explain_present(question: Question, result: Answer, kind: str, name: str) -
     return _explain_nodepool(result.snapshot, result.plan, name, width)
 
 
-def _explain_single_pod(question: Question, result: Answer, key: str, width: int | None) -> _Explanation:
+def _explain_single_pod(question: PlanInput, result: PlanResult, key: str, width: int | None) -> _Explanation:
     snapshot = result.snapshot
     explained = explain_pod(snapshot, result.plan, PodKey(key))
     if explained is None:
@@ -250,7 +252,7 @@ def _explain_single_pod(question: Question, result: Answer, key: str, width: int
     return _Explanation(rendered.pod_text(explained, width, effects), rendered.pod_json(explained, effects))
 
 
-def _explain_workload(question: Question, result: Answer, kind: str, key: str, width: int | None) -> _Explanation:
+def _explain_workload(question: PlanInput, result: PlanResult, kind: str, key: str, width: int | None) -> _Explanation:
     """Explain the workload's pod that is worst off, and what disruptions do to its pods."""
     snapshot = result.snapshot
     pods_by_workload = _pods_by_workload(snapshot, kind)
@@ -259,7 +261,7 @@ def _explain_workload(question: Question, result: Answer, kind: str, key: str, w
         raise _Absent(kind, key, list(pods_by_workload))
 
     # Worst is an unschedulable pod, then one without a node, then one that is not ready.
-    unschedulable = {failure.pod for failure in result.plan.refusals}
+    unschedulable = {failure.pod for failure in result.plan.scheduling_failures}
     worst_pod = min(pods, key=lambda pod: (pod.key not in unschedulable, pod.node_name is not None, pod.ready, pod.key))
     explained = explain_pod(snapshot, result.plan, worst_pod.key)
     assert explained is not None
@@ -269,7 +271,7 @@ def _explain_workload(question: Question, result: Answer, kind: str, key: str, w
     has_bound_pod = pending_count < len(pods)
     text = rendered.pod_text(explained, width, effects if has_bound_pod else None)
     if len(pods) > 1:
-        heading = f"{kind} {key} has {count(len(pods), 'pod')}"
+        heading = f"{kind} {key} has {pluralize(len(pods), 'pod')}"
         if pending_count:
             heading += f", {pending_count} without a node"
         text = f"{printable(heading)}.\n{text}"
@@ -277,10 +279,10 @@ def _explain_workload(question: Question, result: Answer, kind: str, key: str, w
 
 
 def _explain_request(snapshot: Snapshot, plan: Plan, key: str, width: int | None) -> _Explanation:
-    all_progress = request_progress(ClusterState.of(snapshot), plan.placements, plan.refusals)
+    all_progress = request_progress(ClusterState.of(snapshot), plan.placements, plan.scheduling_failures)
     for progress in all_progress:
         if progress.request.key == key:
-            text = rendered.fitted(rendered.request_text(progress, snapshot, plan), width)
+            text = rendered.wrap_long_lines(rendered.request_text(progress, snapshot, plan), width)
             return _Explanation(text, rendered.request_json(progress, snapshot, plan))
     raise _Absent("ProvisioningRequest", key, [progress.request.key for progress in all_progress])
 
@@ -293,17 +295,17 @@ def _explain_node_or_claim(snapshot: Snapshot, plan: Plan, name: str, width: int
         raise _Absent("node", name, [*node_names, *claim_names])
     if explained.state == "Fixed":
         explained = _with_removal_blocker(snapshot, explained)
-    return _Explanation(rendered.fitted(node_text(explained), width), node_json(explained))
+    return _Explanation(rendered.wrap_long_lines(node_text(explained), width), node_json(explained))
 
 
 def _explain_nodepool(snapshot: Snapshot, plan: Plan, name: str, width: int | None) -> _Explanation:
     explained = explain_pool(snapshot, plan, name)
     if explained is None:
         raise _Absent("NodePool", name, [pool.name for pool in snapshot.pools])
-    return _Explanation(rendered.fitted(rendered.pool_text(explained), width), rendered.pool_json(explained))
+    return _Explanation(rendered.wrap_long_lines(rendered.pool_text(explained), width), rendered.pool_json(explained))
 
 
-def _explain_absence(absent: _Absent, history: Recorded | None) -> _Explanation:
+def _explain_absence(absent: _Absent, history: RecordedHistory | None) -> _Explanation:
     """Explain an object that is in the record, but not in the cluster."""
     state = "Gone"
     message = absent.message
@@ -313,25 +315,27 @@ def _explain_absence(absent: _Absent, history: Recorded | None) -> _Explanation:
         state = "Builder"
         message = f"instance {absent.name} is a builder, not a node"
     document = {"apiVersion": API_VERSION, "kind": "Explanation", "state": state, "message": message}
-    return _Explanation(f"{printable(message)}.\n", pretty(document))
+    return _Explanation(f"{printable(message)}.\n", encode_indented_json(document))
 
 
-def _with_removal_blocker(snapshot: Snapshot, explained: NodeExplained) -> NodeExplained:
+def _with_removal_blocker(snapshot: Snapshot, explained: NodeExplanation) -> NodeExplanation:
     """Add to the explanation of a fixed node (one that Joinery did not launch) what would block its removal.
 
     This runs the same search as `joinery cost`, but ignores whether the removal would save money.
     """
-    from agent.cli.fixed_workers.cost_inputs import known_from  # noqa: PLC0415 - slow import, needed only for fixed nodes
-    from agent.core.forecast.fixed_workers.removable_workers import Cause, replaceable  # noqa: PLC0415
+    from agent.cli.fixed_workers.cost_inputs import cost_inputs_from_snapshot  # noqa: PLC0415 - slow import, needed only for fixed nodes
+    from agent.core.forecast.fixed_workers.removable_workers import KeepCause, find_removable_workers  # noqa: PLC0415
 
     is_being_replaced = any(
-        node.name == explained.node and names.REPLACE in node.meta.labels for node in snapshot.nodes
+        node.name == explained.node and names.REPLACE_LABEL in node.meta.labels for node in snapshot.nodes
     )
     if is_being_replaced:
         return explained
-    search_result = replaceable(snapshot, known_from(snapshot, {explained.node: _HUGE_PRICE}).facts)
-    cause, blocker = search_result.kept.get(explained.node, (Cause.UNKNOWN, ""))
-    if cause in {Cause.UNKNOWN, Cause.CPU}:  # only `joinery cost` measures CPU use
+    search_result = find_removable_workers(
+        snapshot, cost_inputs_from_snapshot(snapshot, {explained.node: _HUGE_PRICE}).facts
+    )
+    cause, blocker = search_result.keep_reasons.get(explained.node, (KeepCause.UNKNOWN, ""))
+    if cause in {KeepCause.UNKNOWN, KeepCause.CPU}:  # only `joinery cost` measures CPU use
         addition = "To see whether it can safely go to save money: `joinery cost -v`"
     else:
         addition = f"Nor can it go as things are: {blocker}"
@@ -360,7 +364,9 @@ def _pods_by_workload(snapshot: Snapshot, kind: str) -> dict[str, list[Pod]]:
     return pods_by_workload
 
 
-def _disruption_effects(question: Question, snapshot: Snapshot, pod_keys: Collection[str]) -> WorkloadAnswer | None:
+def _disruption_effects(
+    question: PlanInput, snapshot: Snapshot, pod_keys: Collection[str]
+) -> WorkloadAssessment | None:
     """Return what consolidation and drift would do to these pods of one workload.
 
     Returns None if the pods end with their node anyway, or if the input is files, whose snapshot has no Deployments.
@@ -371,14 +377,14 @@ def _disruption_effects(question: Question, snapshot: Snapshot, pod_keys: Collec
     # live cluster, look up the daemon's value, unless the user has overridden it.
     overrides_hand_over = any(override.startswith("handOver=") for override in question.settings)
     if not question.snapshot and not overrides_hand_over:
-        from agent.cli.daemon_settings import with_cluster_settings  # noqa: PLC0415 - slow import, not needed for files
+        from agent.cli.daemon_settings import with_cluster_hand_over_setting  # noqa: PLC0415 - slow import, not needed for files
 
-        snapshot = with_cluster_settings(snapshot, _settings_path(), question.kubeconfig)
-    effects = answers(snapshot, lambda pod: pod.key in pod_keys)
+        snapshot = with_cluster_hand_over_setting(snapshot, _settings_path(), question.kubeconfig)
+    effects = assess_workloads(snapshot, lambda pod: pod.key in pod_keys)
     return next(iter(effects), None)
 
 
-def _relevant_plan(result: Answer, kind: str, name: str) -> Plan:
+def _relevant_plan(result: PlanResult, kind: str, name: str) -> Plan:
     """Return the part of the plan that concerns the explained object, so that no note is about another one."""
     plan = result.plan
     if kind == "request":
@@ -391,14 +397,18 @@ def _relevant_plan(result: Answer, kind: str, name: str) -> Plan:
 
     launches = [launch for launch in plan.launches if launch.draft.pool == name or not pod_keys.isdisjoint(launch.pods)]
     placements = [placement for placement in plan.placements if placement.pod in pod_keys]
-    failures = [failure for failure in plan.refusals if failure.pod in pod_keys or kind == "nodepool"]
+    failures = [failure for failure in plan.scheduling_failures if failure.pod in pod_keys or kind == "nodepool"]
     notices = []
     for notice in plan.notices:
         subject = "/".join(part for part in (notice.namespace, notice.name) if part)
         if subject == name or subject in pod_keys:
             notices.append(notice)
     return msgspec.structs.replace(
-        plan, actions=tuple(launches), placements=tuple(placements), refusals=tuple(failures), notices=tuple(notices)
+        plan,
+        actions=tuple(launches),
+        placements=tuple(placements),
+        scheduling_failures=tuple(failures),
+        notices=tuple(notices),
     )
 
 
@@ -407,7 +417,7 @@ def _settings_path() -> str:
     return os.environ.get(SETTINGS_VARIABLE) or SETTINGS
 
 
-def _read_history(question: Question, record: Path | None, folder: Path) -> Recorded | None:
+def _read_history(question: PlanInput, record: Path | None, folder: Path) -> RecordedHistory | None:
     """Return the content of the file ``record``, or else of the daemon's history file.
 
     Returns None if the file is empty, or if the input is not the live cluster and no ``record`` is named. If the
@@ -416,7 +426,7 @@ def _read_history(question: Question, record: Path | None, folder: Path) -> Reco
     if record is None and (question.files or question.snapshot):
         return None
     from agent.cli import record_files  # noqa: PLC0415 - slow imports, not needed for files
-    from agent.report.records.cost_history import history_path  # noqa: PLC0415
+    from agent.report.records.history_record import history_path  # noqa: PLC0415
 
     settings_path = _settings_path()
     try:
@@ -424,23 +434,23 @@ def _read_history(question: Question, record: Path | None, folder: Path) -> Reco
         if path is None:
             if question.kubeconfig and os.access(settings_path, os.R_OK):
                 # This raises unless the local daemon, and so its record, belongs to the kubeconfig's cluster.
-                ask_own_daemon("/api/v1/cluster", settings_path, question.kubeconfig)
+                request_from_daemon("/api/v1/cluster", settings_path, question.kubeconfig)
             settings = record_files.settings_with_records(settings_path, folder, question.kubeconfig, only_history=True)
             path = history_path(settings)
         try:
-            history, damaged_line_count = Recorded.read(path)
+            history, damaged_line_count = RecordedHistory.read(path)
         except OSError as error:
-            raise record_files.unreadable(path, error) from error
-    except (click.ClickException, Unanswered) as error:
+            raise record_files.unreadable_record_error(path, error) from error
+    except (click.ClickException, DaemonUnreachable) as error:
         if record is not None:
             raise
-        tell(f"note: its past is not known here: {error}")
+        print_note(f"note: its past is not known here: {error}")
         return None
-    record_files.say_torn(path, damaged_line_count)
+    record_files.note_damaged_lines(path, damaged_line_count)
     return history
 
 
-def _past_of(history: Recorded, kind: str, name: str, snapshot: Snapshot | None) -> Past:
+def _past_of(history: RecordedHistory, kind: str, name: str, snapshot: Snapshot | None) -> ObjectHistory:
     """Return the object's past. If the object still exists, the snapshot helps to find more of it."""
     if kind == "node":
         claims = snapshot.claims if snapshot is not None else ()
@@ -458,18 +468,18 @@ def _past_of(history: Recorded, kind: str, name: str, snapshot: Snapshot | None)
     return history.of_pod(name)
 
 
-def _past_text(past: Past) -> str:
+def _past_text(past: ObjectHistory) -> str:
     """Return the past as text. For a pod, it ends with the command that explains the pod's whole workload."""
     workload_kind, _, workload_key = past.workload.partition(" ")
     hint = ""
     if workload_kind in _WORKLOAD_KINDS:
         target = f"{workload_kind.lower()}/{workload_key}"
-        hint = f"For all its pods: `joinery explain {shell(target)}`\n"
-    return rendered.fitted(past.text(), terminal_width()) + with_context(hint)
+        hint = f"For all its pods: `joinery explain {shell_quote(target)}`\n"
+    return rendered.wrap_long_lines(past.text(), terminal_width()) + format_suggested_commands(hint)
 
 
 def _absence_error(
-    absent: _Absent, history: Recorded | None, snapshot: Snapshot, *, is_bare_name: bool
+    absent: _Absent, history: RecordedHistory | None, snapshot: Snapshot, *, is_bare_name: bool
 ) -> click.ClickException:
     """Return the error for an object that neither the cluster nor the record has.
 
@@ -490,7 +500,7 @@ def _absence_error(
     if history is not None:
         message += f"; the record goes back to {history.since:%Y-%m-%d %H:%M} UTC"
         if gaps := history.gaps():
-            earlier_gaps = f"has {count(len(gaps) - 1, 'earlier gap')} and " if len(gaps) > 1 else ""
+            earlier_gaps = f"has {pluralize(len(gaps) - 1, 'earlier gap')} and " if len(gaps) > 1 else ""
             message += f", but {earlier_gaps}{describe_gap(gaps[-1])}"
     if is_bare_name:
         message += f"; for another kind, write {_TARGET_FORMS}"

@@ -1,7 +1,7 @@
 """`joinery history`: lists which nodes were launched and removed, when, why, for which pods and at what price.
 
-The daemon appends to a history file of JSON lines, "the record". Each line (``Entry``) has the cluster's hourly cost
-from then on, the launches and removals (``Change``) since the previous line, and the titles of the current problems.
+The daemon appends to a history file of JSON lines, "the record". Each line (``HistoryLine``) has the cluster's hourly cost
+from then on, the launches and removals (``NodeChange``) since the previous line, and the titles of the current problems.
 This module turns the lines of a period into two tables, or into JSON: one of the changes, and one of the *incidents*,
 which are the periods with a problem or without a record.
 """
@@ -17,20 +17,20 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.cli.admin_kubeconfig import reader_kubeconfig_option
-from agent.cli.installer.folder_hosts import folder_option
+from agent.cli.installer.git_directory_files import folder_option
 from agent.cli.kubeconfig_options import echo
 from agent.cli.options import Since, record_option, settings_option
-from agent.cli.record_files import say_torn, settings_with_records, unreadable
+from agent.cli.record_files import note_damaged_lines, settings_with_records, unreadable_record_error
 from agent.model.pod_changes import RETURNED
-from agent.model.reasons import count, duration
-from agent.report.formatting.columns import aligned
-from agent.report.formatting.json_output import API_VERSION, pretty
-from agent.report.formatting.money_and_units import about, first_and_count, usd
-from agent.report.records.cost_history import Entry, history_path
+from agent.model.reasons import format_duration, pluralize
+from agent.report.formatting.columns import align_columns
+from agent.report.formatting.json_output import API_VERSION, encode_indented_json
+from agent.report.formatting.money_and_units import format_estimate_prefix, format_first_and_count, usd
 from agent.report.records.history_gaps import gaps_between
+from agent.report.records.history_record import HistoryLine, history_path
 from agent.report.records.jsonl_file import in_time_order, read_lines, without_future_lines
 from agent.report.status.status_text import hourly
-from agent.report.status_document import Change
+from agent.report.status_document import NodeChange
 
 _GAP_TITLES = {"Restart": "the daemon on this host did not run", "NotWritten": "nothing was recorded on this host"}
 """The title of the incident for a gap in the record, by the gap's reason."""
@@ -76,7 +76,7 @@ def history(
             echo("To see what was done to a pod, and why: `joinery explain pod/NAMESPACE/NAME`")
 
 
-def read_history(record: Path | None, settings_path: str, folder: Path, kubeconfig: str | None) -> list[Entry]:
+def read_history(record: Path | None, settings_path: str, folder: Path, kubeconfig: str | None) -> list[HistoryLine]:
     """Return the entries of a history file: ``record`` if given, else the daemon's file.
 
     On another computer, the daemon's file is fetched over SSH from the hosts that are listed in ``folder``.
@@ -84,18 +84,18 @@ def read_history(record: Path | None, settings_path: str, folder: Path, kubeconf
     """
     path = record or history_path(settings_with_records(settings_path, folder, kubeconfig, only_history=True))
     try:
-        entries, damaged_line_count = read_lines(path, Entry)
+        entries, damaged_line_count = read_lines(path, HistoryLine)
     except OSError as error:
-        raise unreadable(path, error) from error
-    say_torn(path, damaged_line_count)
+        raise unreadable_record_error(path, error) from error
+    note_damaged_lines(path, damaged_line_count)
     return entries
 
 
-def _with_evicted_pods(entries: Sequence[Entry]) -> list[Entry]:
+def _with_evicted_pods(entries: Sequence[HistoryLine]) -> list[HistoryLine]:
     """Return the entries, with the ``pods`` of each removal set to the pods that had to leave the node."""
     pods_by_claim = _evicted_pods_by_claim(entries)
 
-    def with_pods(change: Change) -> Change:
+    def with_pods(change: NodeChange) -> NodeChange:
         if not _is_removal(change):
             return change
         unique_pods = dict.fromkeys(pods_by_claim.get(change.node, ()))
@@ -106,7 +106,7 @@ def _with_evicted_pods(entries: Sequence[Entry]) -> list[Entry]:
     ]
 
 
-def _evicted_pods_by_claim(entries: Sequence[Entry]) -> dict[str, list[str]]:
+def _evicted_pods_by_claim(entries: Sequence[HistoryLine]) -> dict[str, list[str]]:
     """Return the keys of the pods that had to leave each NodeClaim's node, except DaemonSet pods. Keys may repeat."""
     pods_by_claim: dict[str, list[str]] = defaultdict(list)
     for entry in entries:
@@ -118,7 +118,7 @@ def _evicted_pods_by_claim(entries: Sequence[Entry]) -> dict[str, list[str]]:
     return pods_by_claim
 
 
-def _is_removal(change: Change) -> bool:
+def _is_removal(change: NodeChange) -> bool:
     return change.bought_at is not None  # only a removal records when its node was launched
 
 
@@ -131,7 +131,7 @@ class Incident(msgspec.Struct, frozen=True):
     title: str
 
 
-def _find_incidents(entries: Sequence[Entry], since: datetime) -> list[Incident]:
+def _find_incidents(entries: Sequence[HistoryLine], since: datetime) -> list[Incident]:
     """Return the problems and the record's gaps that had not ended before ``since``, oldest first."""
     incidents = [Incident(gap.began, gap.ended, _GAP_TITLES[gap.reason]) for gap in gaps_between(entries)]
 
@@ -149,31 +149,31 @@ def _find_incidents(entries: Sequence[Entry], since: datetime) -> list[Incident]
 
 
 class _RecordedChange(NamedTuple):
-    change: Change
-    entry: Entry
+    change: NodeChange
+    entry: HistoryLine
     """The line that lists the change. It has the cluster's hourly cost after the change."""
 
 
-def _changes_since(entries: Sequence[Entry], since: datetime) -> list[_RecordedChange]:
+def _changes_since(entries: Sequence[HistoryLine], since: datetime) -> list[_RecordedChange]:
     changes = []
     for entry in entries:
         changes += [_RecordedChange(change, entry) for change in entry.changes if change.at >= since]
     return changes
 
 
-def history_table(entries: Sequence[Entry], since: datetime) -> str:
+def history_table(entries: Sequence[HistoryLine], since: datetime) -> str:
     """Return a table of the launches and removals since ``since``, a table of the incidents, and a summary line."""
     lines: list[str] = []
     changes = sorted(_changes_since(entries, since), key=lambda recorded: recorded.change.at)
     if changes:
         header = ("UTC", "", "NODECLAIM", "INSTANCE", "POOL", "TYPE", "PRICE", "CLUSTER", "WHY")
         change_rows = [_change_row(change, entry) for change, entry in changes]
-        lines += aligned([header, *change_rows])
+        lines += align_columns([header, *change_rows])
 
     if incident_rows := [_incident_row(incident) for incident in _find_incidents(entries, since)]:
         if lines:
             lines.append("")
-        lines += aligned([("UTC", "FOR", "PROBLEM"), *incident_rows])
+        lines += align_columns([("UTC", "FOR", "PROBLEM"), *incident_rows])
         lines.append("")
 
     # A builder is an instance that bakes an AMI. It is listed, but it is not a node.
@@ -182,9 +182,15 @@ def history_table(entries: Sequence[Entry], since: datetime) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _change_row(change: Change, entry: Entry) -> tuple[str, ...]:
-    node_price = f"{about(change.is_estimate)}{usd(change.price_per_hour)}/h" if change.price_per_hour else "?"
-    cluster_cost = about(entry.is_estimate) + hourly(entry.per_hour, entry.unpriced_nodes) if entry.is_known else "?"
+def _change_row(change: NodeChange, entry: HistoryLine) -> tuple[str, ...]:
+    node_price = (
+        f"{format_estimate_prefix(change.is_estimate)}{usd(change.price_per_hour)}/h" if change.price_per_hour else "?"
+    )
+    cluster_cost = (
+        format_estimate_prefix(entry.is_estimate) + hourly(entry.per_hour, entry.unpriced_nodes)
+        if entry.is_known
+        else "?"
+    )
     return (
         f"{change.at:%m-%d %H:%M:%S}",
         change.action,
@@ -199,32 +205,36 @@ def _change_row(change: Change, entry: Entry) -> tuple[str, ...]:
 
 
 def _incident_row(incident: Incident) -> tuple[str, str, str]:
-    length = duration((incident.ended - incident.began).total_seconds()) if incident.ended else "not over"
+    length = format_duration((incident.ended - incident.began).total_seconds()) if incident.ended else "not over"
     # A daemon may have run for a while after its last line.
     if incident.title == _GAP_TITLES["Restart"]:
         length = f"up to {length}"
     return f"{incident.began:%m-%d %H:%M:%S}", length, incident.title
 
 
-def _reason_text(change: Change) -> str:
+def _reason_text(change: NodeChange) -> str:
     """Return the reason for a change. For a removal, add the node's total cost, its lifetime and its evicted pods."""
     if change.bought_at is None:  # a launch
         return change.reason
-    lifetime = duration((change.at - change.bought_at).total_seconds())
-    cost = f"cost {about(change.is_estimate)}{usd(change.cost)} in" if change.price_per_hour else "ran for"
+    lifetime = format_duration((change.at - change.bought_at).total_seconds())
+    cost = (
+        f"cost {format_estimate_prefix(change.is_estimate)}{usd(change.cost)} in"
+        if change.price_per_hour
+        else "ran for"
+    )
     text = f"{change.reason}; it {cost} {lifetime}"
     if change.pods:
-        text += f"; {count(len(change.pods), 'pod')} had to leave: {first_and_count(change.pods)}"
+        text += f"; {pluralize(len(change.pods), 'pod')} had to leave: {format_first_and_count(change.pods)}"
     return text
 
 
-def _summary_line(entries: Sequence[Entry], changes: Sequence[Change]) -> str:
+def _summary_line(entries: Sequence[HistoryLine], changes: Sequence[NodeChange]) -> str:
     launch_count = sum(change.action == "bought" for change in changes)
-    totals = f"{count(launch_count, 'node')} bought, {len(changes) - launch_count} removed"
+    totals = f"{pluralize(launch_count, 'node')} bought, {len(changes) - launch_count} removed"
     return f"{totals}. The cluster cost {_cost_text(entries[0])} at first and {_cost_text(entries[-1])} at last."
 
 
-def _cost_text(entry: Entry) -> str:
+def _cost_text(entry: HistoryLine) -> str:
     """Return an entry's hourly cost, and say so if some nodes have no price or that of another region."""
     if not entry.is_known:
         return "an unknown amount"
@@ -236,7 +246,7 @@ def _cost_text(entry: Entry) -> str:
     return text
 
 
-def history_json(entries: Sequence[Entry], since: datetime) -> bytes:
+def history_json(entries: Sequence[HistoryLine], since: datetime) -> bytes:
     """Return the launches, removals and incidents since ``since`` as JSON, oldest first."""
     changes = [
         {
@@ -263,4 +273,4 @@ def history_json(entries: Sequence[Entry], since: datetime) -> bytes:
         "changes": sorted(changes, key=lambda change: str(change["at"])),
         "troubles": _find_incidents(entries, since),
     }
-    return pretty(body)
+    return encode_indented_json(body)

@@ -50,5 +50,5 @@ def node(
     from agent.cli.fixed_workers import import_manifests  # noqa: PLC0415 - its imports would slow down `joinery import --help`
 
     node_names = tuple(name.removeprefix("node/") for name in names)
-    loaded_settings = import_manifests.settings_of(settings, cluster, region, kubeconfig)
+    loaded_settings = import_manifests.load_import_settings(settings, cluster, region, kubeconfig)
     import_manifests.print_import(node_names, iam, loaded_settings, kubeconfig)

@@ -13,25 +13,32 @@ from datetime import UTC, datetime
 import click
 import msgspec
 
-from agent.cli.admin_kubeconfig import admin_kubeconfig, kubeconfig_option
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig, kubeconfig_option
 from agent.cli.options import settings_option
-from agent.cli.ssh_options import PLACE, SshAddressType, SshOptions, ssh_options
-from agent.join.cluster_info import JoinFacts, facts_for
+from agent.cli.ssh_options import ADDRESS_METAVAR, SshAddressType, SshOptions, ssh_options
+from agent.join.cluster_info import JoinFacts, read_facts_for_settings
 from agent.join.errors import JoinError
-from agent.join.ssh_join import HalfJoined, inspect_machine, is_ready, run_join_script, single_use_token, wait_ready
-from agent.join.userdata import Host, render_host, render_options
+from agent.join.ssh_join import (
+    AlreadyJoined,
+    inspect_host,
+    is_node_ready,
+    run_join_script,
+    single_use_token,
+    wait_for_node_ready,
+)
+from agent.join.userdata import SshJoinTarget, render_options, render_ssh_join_script
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.manifests.kinds.nodepool_to_model import fault_lines
 from agent.manifests.ssh_join_options import FixedNode
 from agent.manifests.validation.validator import read
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 from agent.settings import Settings, SettingsError, load
-from agent.ssh.connection import Address, Machine
+from agent.ssh.connection import SshAddress, SshConnection
 from agent.ssh.errors import SshError
 
 
-class WantedNode(msgspec.Struct, frozen=True):
+class JoinOptions(msgspec.Struct, frozen=True):
     """What the user asked for on the command line."""
 
     node: FixedNode
@@ -39,14 +46,14 @@ class WantedNode(msgspec.Struct, frozen=True):
     reset: bool
     """Whether to undo an earlier join first, with `kubeadm reset`."""
 
-    def script_values(self, default_name: str) -> Host:
+    def script_values(self, default_name: str) -> SshJoinTarget:
         """Return the values for the join script's template. ``default_name`` is used if the user chose no node name."""
         taints = tuple(f"{taint.key}={taint.value}:{taint.effect}" for taint in self.node.taints)
-        return Host(self.node.name or default_name, dict(self.node.labels), taints, self.reset)
+        return SshJoinTarget(self.node.name or default_name, dict(self.node.labels), taints, self.reset)
 
 
 @click.command(name="join")
-@click.argument("host", type=SshAddressType(), metavar=PLACE)
+@click.argument("host", type=SshAddressType(), metavar=ADDRESS_METAVAR)
 @click.option("--user", help="User to log in as.  [default: as for ssh]")
 @ssh_options
 @click.option("--node-name", help="Name of the node.  [default: the machine's host name]")
@@ -60,7 +67,7 @@ class WantedNode(msgspec.Struct, frozen=True):
 @kubeconfig_option
 def join(
     *,
-    host: Address,
+    host: SshAddress,
     user: str | None,
     way: SshOptions,
     node_name: str | None,
@@ -75,12 +82,12 @@ def join(
 
     Exit codes: 0 the machine is a Ready node, 1 it is not, 64 wrong usage.
     """
-    options = WantedNode(_parse_node(node_name, labels, taints), reset)
+    options = JoinOptions(_parse_node(node_name, labels, taints), reset)
     address = msgspec.structs.replace(host, user=user or host.user)
     with _as_click_errors():
         loaded_settings = load(settings)
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-            facts = facts_for(api, loaded_settings)
+        with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
+            facts = read_facts_for_settings(api, loaded_settings)
             if dry_run:
                 # A dry run does not log in, so the address stands in for the host name.
                 script = _render_script(options.script_values(address.host), facts, loaded_settings)
@@ -90,7 +97,9 @@ def join(
                 _join_host(connection, api, options, facts, loaded_settings)
 
 
-def _join_host(connection: Machine, api: KubeApi, options: WantedNode, facts: JoinFacts, settings: Settings) -> None:
+def _join_host(
+    connection: SshConnection, api: KubeApi, options: JoinOptions, facts: JoinFacts, settings: Settings
+) -> None:
     """Run the join script on the host with a single-use token, and wait until its node is Ready.
 
     A host that has joined before is left alone, unless ``options.reset`` is set.
@@ -100,12 +109,12 @@ def _join_host(connection: Machine, api: KubeApi, options: WantedNode, facts: Jo
             Ready.
     """
     connection.become_root()
-    host_state = inspect_machine(connection)
+    host_state = inspect_host(connection)
     target = options.script_values(host_state.hostname)
     if host_state.control_plane:
-        raise HalfJoined(f"{connection.address} is a control-plane machine, so it is left alone")
+        raise AlreadyJoined(f"{connection.address} is a control-plane machine, so it is left alone")
 
-    node_ready = is_ready(api, target.name)  # None if there is no such node
+    node_ready = is_node_ready(api, target.name)  # None if there is no such node
     if host_state.joined and not options.reset:
         # If the host has joined another cluster, a node of the same name in this cluster is a different host.
         is_in_this_cluster = host_state.is_of(facts)
@@ -120,15 +129,15 @@ def _join_host(connection: Machine, api: KubeApi, options: WantedNode, facts: Jo
     script = _render_script(target, facts, settings)
     with single_use_token(api, random.SystemRandom(), datetime.now(UTC)) as token:
         run_join_script(connection, script, token, _print_progress)
-    if not wait_ready(api, target.name):
+    if not wait_for_node_ready(api, target.name):
         raise JoinError(
-            f"node {target.name} has joined but is not Ready yet; see: `kubectl describe node {shell(target.name)}`"
+            f"node {target.name} has joined but is not Ready yet; see: `kubectl describe node {shell_quote(target.name)}`"
         )
     click.echo(f"{connection.address} has joined as node {target.name}, which is Ready")
 
 
-def _report_earlier_join(connection: Machine, node_name: str, node_ready: bool | None) -> None:
-    """Report on a host that has joined before: print a line if its node is Ready, else raise ``HalfJoined``.
+def _report_earlier_join(connection: SshConnection, node_name: str, node_ready: bool | None) -> None:
+    """Report on a host that has joined before: print a line if its node is Ready, else raise ``AlreadyJoined``.
 
     ``node_ready`` is None if this cluster has no node for the host.
     """
@@ -136,15 +145,15 @@ def _report_earlier_join(connection: Machine, node_name: str, node_ready: bool |
         click.echo(f"{connection.address} is already node {node_name}, which is Ready; nothing was changed")
         return
     problem = "this cluster has no such node" if node_ready is None else "its node is not Ready"
-    raise HalfJoined(
+    raise AlreadyJoined(
         f"{connection.address} has joined before (/etc/kubernetes/kubelet.conf exists), but {problem} ({node_name}); "
         "to see why, on the machine: `journalctl -u kubelet`. To undo that join and join again, use --reset; kubeadm "
         "reset stops its pods"
     )
 
 
-def _render_script(target: Host, facts: JoinFacts, settings: Settings) -> str:
-    return render_host(target, facts, render_options(settings))
+def _render_script(target: SshJoinTarget, facts: JoinFacts, settings: Settings) -> str:
+    return render_ssh_join_script(target, facts, render_options(settings))
 
 
 def _print_progress(line: str) -> None:

@@ -12,21 +12,21 @@ import click
 
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError
-from agent.cli.admin_kubeconfig import admin_kubeconfig, kubeconfig_option
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig, kubeconfig_option
 from agent.cli.aws_session import aws_session
 from agent.cli.daemon_settings import load_settings
 from agent.cli.kubeconfig_options import echo
 from agent.cli.options import settings_option
 from agent.cli.printing import terminal_width
-from agent.cli.ssh_options import PLACE, SshAddressType, SshOptions, ssh_options
+from agent.cli.ssh_options import ADDRESS_METAVAR, SshAddressType, SshOptions, ssh_options
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import items, uid_of_cluster
-from agent.model.user_messages import printable, shell, wrapped
-from agent.report.join_progress import read, redacted
+from agent.kube.installation.object_kinds import list_items, uid_of_cluster
+from agent.model.user_messages import printable, shell_quote, wrap_message
+from agent.report.join_progress import parse_console_output, redact_bootstrap_tokens
 from agent.settings import SettingsError
-from agent.ssh.connection import Address, Machine
+from agent.ssh.connection import SshAddress, SshConnection
 from agent.ssh.errors import SshError
 
 _INSTANCE_ID_PREFIX = "i-"
@@ -42,7 +42,11 @@ _COMMAND_BY_LOG = {
 @click.command(name="logs")
 @click.argument("target", metavar="NODE|INSTANCE|NODECLAIM")
 @click.option(
-    "--ssh", "address", type=SshAddressType(), metavar=PLACE, help="Read the logs on the machine itself, over SSH."
+    "--ssh",
+    "address",
+    type=SshAddressType(),
+    metavar=ADDRESS_METAVAR,
+    help="Read the logs on the machine itself, over SSH.",
 )
 @ssh_options
 @settings_option
@@ -50,7 +54,7 @@ _COMMAND_BY_LOG = {
 def logs(
     *,
     target: str,
-    address: Address | None,
+    address: SshAddress | None,
     way: SshOptions,
     settings: str,
     kubeconfig: str | None,
@@ -68,40 +72,40 @@ def logs(
                 _print_host_logs(connection)
             return
         loaded_settings = load_settings(settings, kubeconfig)
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+        with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
             instance_id = target if target.startswith(_INSTANCE_ID_PREFIX) else _instance_id_of(api, target)
             cluster_uid = uid_of_cluster(api)
         ec2 = Ec2(aws_session(loaded_settings), loaded_settings.cluster_name, cluster_uid)
-        progress = read(ec2.console_output(instance_id))
+        progress = parse_console_output(ec2.console_output(instance_id))
 
     width = terminal_width()
-    echo("\n".join(wrapped(f"{instance_id}: {progress.sentence}", width, later="  ")))
+    echo("\n".join(wrap_message(f"{instance_id}: {progress.sentence}", width, later_prefix="  ")))
     if progress.lines:
         click.echo("\n".join(["", *progress.excerpt(width)]))
 
 
-def _print_host_logs(connection: Machine) -> None:
+def _print_host_logs(connection: SshConnection) -> None:
     """Read the logs on a host over SSH, and print its join progress and each log, with tokens removed."""
     connection.become_root()
     result_by_log = {name: connection.as_root("sh", "-c", command) for name, command in _COMMAND_BY_LOG.items()}
-    progress = read(result_by_log[_JOIN_LOG].output)
+    progress = parse_console_output(result_by_log[_JOIN_LOG].output)
     click.echo(f"{connection.address}: {progress.sentence}")
     for name, result in result_by_log.items():
         click.echo(f"\n== {name}")
-        click.echo(redacted(result.output).rstrip() or "(nothing)")
+        click.echo(redact_bootstrap_tokens(result.output).rstrip() or "(nothing)")
 
 
 def _instance_id_of(api: KubeApi, name: str) -> str:
     """Return the instance ID of the NodeClaim or node with this name. Raises ``ClickException`` if there is none."""
     # A NodeClaim has its providerID in its status, and a Node in its spec.
     for path, section in ((api_paths.node_claims(), "status"), (api_paths.nodes(), "spec")):
-        for item in items(api, path):
+        for item in list_items(api, path):
             if item["metadata"]["name"] != name:
                 continue
             provider_id = (item.get(section) or {}).get("providerID", "")  # aws:///ZONE/INSTANCE_ID
             if not provider_id:
                 raise click.ClickException(
-                    f"{name} has no instance yet; to see why: `kubectl describe nodeclaim {shell(name)}`"
+                    f"{name} has no instance yet; to see why: `kubectl describe nodeclaim {shell_quote(name)}`"
                 )
             return printable(provider_id.rpartition("/")[2])
     raise click.ClickException(

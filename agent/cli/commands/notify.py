@@ -22,10 +22,10 @@ from agent.kube.errors import KubeError
 from agent.kube.running_controllers import read_lease
 from agent.report.problems import missing_leader
 from agent.report.problems.detection import daemon_fails, lease_unreadable, no_leader
-from agent.report.records.cost_history import history_path
+from agent.report.records.history_record import history_path
 from agent.report.serving.webhook import STATE_FILE, Webhook
-from agent.report.status_document import DAEMON_DOWN, Trouble
-from agent.settings import Settings, SettingsError, load, salvage
+from agent.report.status_document import DAEMON_DOWN, Problem
+from agent.settings import Settings, SettingsError, load, load_valid_lines
 
 
 @click.command(name="notify")
@@ -85,10 +85,10 @@ def _read_settings(path: str) -> tuple[Settings, str]:
         if not Path(path).is_file():
             raise click.ClickException(str(error)) from error
         # The validation errors are not quoted, because they can contain a secret URL.
-        return salvage(path), f"{path} is not valid"
+        return load_valid_lines(path), f"{path} is not valid"
 
 
-def _leader_problems(settings: Settings, now: datetime) -> tuple[list[Trouble], datetime | None]:
+def _leader_problems(settings: Settings, now: datetime) -> tuple[list[Problem], datetime | None]:
     """Return a problem if no daemon is the leader or the Lease cannot be read, and the Lease's last renewal, if any."""
     try:
         with KubeApi.from_kubeconfig(settings.kubeconfig, patience_seconds=0) as api:

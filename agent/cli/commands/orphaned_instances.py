@@ -14,24 +14,24 @@ import click
 from agent import wire
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError
-from agent.aws.orphaned_instance_prices import priced_leftovers
-from agent.cli.admin_kubeconfig import admin_kubeconfig, kubeconfig_option
+from agent.aws.orphaned_instance_prices import price_instances_of_earlier_clusters
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig, kubeconfig_option
 from agent.cli.aws_session import aws_session
 from agent.cli.kubeconfig_options import echo
 from agent.cli.leader_check import note_if_no_leader
 from agent.cli.options import settings_option
-from agent.core.lifecycle.orphaned_instances import homeless
+from agent.core.lifecycle.orphaned_instances import find_orphans
 from agent.core.state.cluster import ClusterState
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.kube.installation.object_kinds import uid_of_cluster
-from agent.kube.state_configmap import allow
-from agent.model.commands import SWEEP
-from agent.model.ec2 import Machine
+from agent.kube.state_configmap import update_state_configmap
+from agent.model.commands import SWEEP_COMMAND
+from agent.model.ec2 import Instance
 from agent.model.kubernetes import NodeClaim
-from agent.model.plan import Cluster, Snapshot
+from agent.model.plan import ClusterIdentity, Snapshot
 from agent.settings import Settings, SettingsError, load
 
 _PERMISSION_DURATION = timedelta(minutes=10)
@@ -50,7 +50,9 @@ def adopt(settings: str, kubeconfig: str | None) -> None:
         orphans = _find_orphans(api, loaded_settings)
         _print_orphans(orphans, "to be adopted")
         if orphans:
-            allow(api, {"adoptUntil": _permission_expiry(), "sweepUntil": None}, loaded_settings.namespace)
+            update_state_configmap(
+                api, {"adoptUntil": _permission_expiry(), "sweepUntil": None}, loaded_settings.namespace
+            )
             echo("the daemon may write their NodeClaims for the next ten minutes")
             echo("an instance that has no Node is kept, and joins again when you reboot it")
             note_if_no_leader(api, loaded_settings.namespace)
@@ -69,11 +71,13 @@ def sweep(yes: bool, settings: str, kubeconfig: str | None) -> None:
         orphans = _find_orphans(api, loaded_settings)
         _print_orphans(orphans, "to be terminated" if yes else "without a NodeClaim")
         if orphans and yes:
-            allow(api, {"sweepUntil": _permission_expiry(), "adoptUntil": None}, loaded_settings.namespace)
+            update_state_configmap(
+                api, {"sweepUntil": _permission_expiry(), "adoptUntil": None}, loaded_settings.namespace
+            )
             echo("the daemon may terminate them for the next ten minutes")
             note_if_no_leader(api, loaded_settings.namespace)
         elif orphans:
-            echo(f"to terminate them: {SWEEP}; to keep them: `joinery adopt`")
+            echo(f"to terminate them: {SWEEP_COMMAND}; to keep them: `joinery adopt`")
 
 
 @contextmanager
@@ -81,30 +85,30 @@ def _connect(settings_path: str, kubeconfig: str | None) -> Iterator[tuple[Setti
     """Yield the settings and an administrator's API client, and turn errors into a ``ClickException``."""
     try:
         settings = load(settings_path)
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+        with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
             yield settings, api
     except (SettingsError, KubeError, AwsError) as error:
         raise click.ClickException(str(error)) from error
 
 
-def _find_orphans(api: KubeApi, settings: Settings) -> tuple[Machine, ...]:
+def _find_orphans(api: KubeApi, settings: Settings) -> tuple[Instance, ...]:
     """Return Joinery's live instances that have no NodeClaim, by the same rule that the daemon uses.
 
     Also prints the instances that are left from earlier clusters of the same name, which neither command touches.
     """
-    cluster = Cluster(settings.cluster_name, uid_of_cluster(api), settings.region)
+    cluster = ClusterIdentity(settings.cluster_name, uid_of_cluster(api), settings.region)
     claims: list[NodeClaim] = []
     for page in api.pages(api_paths.node_claims()):
         claims += wire.node_claims(page)
     with closing(aws_session(settings)) as session:
         instances = Ec2(session, cluster.name, cluster.uid).machines()
-        snapshot = Snapshot(utc_now(), cluster, settings.for_decisions, claims=tuple(claims), machines=instances)
-        for problem, advice in priced_leftovers(session, snapshot):
+        snapshot = Snapshot(utc_now(), cluster, settings.for_decisions, claims=tuple(claims), instances=instances)
+        for problem, advice in price_instances_of_earlier_clusters(session, snapshot):
             echo(f"{problem}; this command leaves them alone\n{advice}\n\nin this cluster:")
-    return homeless(ClusterState.of(snapshot))
+    return find_orphans(ClusterState.of(snapshot))
 
 
-def _print_orphans(orphans: tuple[Machine, ...], total_suffix: str) -> None:
+def _print_orphans(orphans: tuple[Instance, ...], total_suffix: str) -> None:
     """Print a line for each instance, and then their number with the suffix, as in "3 to be adopted"."""
     if not orphans:
         echo("every instance that Joinery launched has a NodeClaim")

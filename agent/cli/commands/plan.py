@@ -18,13 +18,13 @@ import click
 import msgspec
 
 from agent.cli.kubeconfig_options import echo
-from agent.cli.options import objects
+from agent.cli.options import parse_object_references
 from agent.cli.planning import plan_options
-from agent.cli.planning.plan_options import Question
+from agent.cli.planning.plan_options import PlanInput
 from agent.model.plan import Plan, Snapshot
-from agent.model.reasons import system_reason
-from agent.model.user_messages import shell
-from agent.report.formatting.json_output import pretty
+from agent.model.reasons import describe_os_error
+from agent.model.user_messages import shell_quote
+from agent.report.formatting.json_output import encode_indented_json
 from agent.report.plans import plan_json, plan_text, snapshot_file
 
 _EXIT_CODE_CHANGES = 2
@@ -39,7 +39,7 @@ Examples:
 
 
 @click.command(name="plan", epilog=EXAMPLES)
-@plan_options.options
+@plan_options.add_input_options
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
 @click.option("--what", type=click.Choice(["provision", "disrupt", "all"]), default="all", show_default=True)
 @click.option("--detailed-exitcode", is_flag=True, help="Exit with code 2 if there is something to do.")
@@ -55,13 +55,13 @@ Examples:
     "removed",
     multiple=True,
     metavar="KIND/NAME",
-    callback=objects,
+    callback=parse_object_references,
     help="Show what changes once this object is deleted, such as nodepool/spot. May be repeated.",
 )
 @click.option("--save", metavar="FILE", help="Save the input of the plan to a file, for a bug report; see --snapshot.")
 def plan(
     *,
-    question: Question,
+    question: PlanInput,
     output: str,
     what: str,
     detailed_exitcode: bool,
@@ -80,21 +80,21 @@ def plan(
     if edits or removed:
         if what != "all" or save is not None:
             raise click.UsageError("--what and --save are for a plan without --with and --without")
-        has_no_effect = _print_effect_of_edits(question, plan_options.Edits(edits, removed), output)
+        has_no_effect = _print_effect_of_edits(question, plan_options.ProposedEdits(edits, removed), output)
         if detailed_exitcode and not has_no_effect:
             raise click.exceptions.Exit(_EXIT_CODE_CHANGES)
         return
 
-    result = plan_options.plan_options(question, disrupt=what != "provision")
+    result = plan_options.load_and_plan(question, disrupt=what != "provision")
     if what == "disrupt":
-        result = plan_options.only_disruption(result)
+        result = plan_options.keep_only_disruptions(result)
     if save is not None:
         _save_snapshot(result.snapshot, save)
 
     # Notes on manifests in files were already printed when the files were read.
     is_live_cluster = not question.files and question.snapshot is None
     if is_live_cluster:
-        plan_options.say(_manifest_notes(result.snapshot))
+        plan_options.show_notes(_manifest_notes(result.snapshot))
     plan_options.print_notes(question, result)
     _print_plan(result.snapshot, result.plan, output)
     if detailed_exitcode and (result.plan.launches or plan_json.disruptions(result.plan)):
@@ -113,38 +113,40 @@ def _save_snapshot(snapshot: Snapshot, file: str) -> None:
     try:
         Path(file).write_bytes(snapshot_file.encode(snapshot))
     except OSError as error:
-        raise click.ClickException(f"{file}: cannot be written: {system_reason(error)}") from error
+        raise click.ClickException(f"{file}: cannot be written: {describe_os_error(error)}") from error
 
 
-def _print_effect_of_edits(question: Question, edits: plan_options.Edits, output: str) -> bool:
+def _print_effect_of_edits(question: PlanInput, edits: plan_options.ProposedEdits, output: str) -> bool:
     """Forecast the cluster with and without the edits, and print the difference.
 
     Returns True if the edits are known to make no difference.
     """
-    from agent.cli.planning.snapshot_input import with_edits  # noqa: PLC0415 - slow imports, needed only for edits
-    from agent.core.forecast.future_cycles import difference, forecast  # noqa: PLC0415
+    from agent.cli.planning.snapshot_input import read_edited_snapshots  # noqa: PLC0415 - slow imports, needed only for edits
+    from agent.core.forecast.future_cycles import compare_forecasts, run_forecast  # noqa: PLC0415
     from agent.report.plans import forecast_text  # noqa: PLC0415
     from agent.report.records.dry_run_totals import fixed_nodes  # noqa: PLC0415
 
-    snapshots = with_edits(question, edits)
-    before = forecast(snapshots.before)
-    after = forecast(snapshots.after)
+    snapshots = read_edited_snapshots(question, edits)
+    before = run_forecast(snapshots.before)
+    after = run_forecast(snapshots.after)
     # Pods whose node the edits delete have to move too, although no simulated cycle evicts them.
-    after = msgspec.structs.replace(after, moved=after.moved | snapshots.displaced)
+    after = msgspec.structs.replace(after, evicted_pods=after.evicted_pods | snapshots.displaced)
 
-    first_cycle = plan_options.Answer(snapshots.after, after.first, snapshots.brakes, snapshots.provided)
+    first_cycle = plan_options.PlanResult(snapshots.after, after.first_plan, snapshots.brakes, snapshots.provided)
     plan_options.print_notes(question, first_cycle)
     # Fixed nodes are those that Joinery did not launch.
     removed_fixed_nodes = [node.name for node in fixed_nodes(snapshots.before) if ("node", node.name) in edits.removed]
     if removed_fixed_nodes:
-        node_names = shell(*removed_fixed_nodes)
-        plan_options.say([f"fixed nodes are not in these prices; for theirs: `joinery replace --dry-run {node_names}`"])
+        node_names = shell_quote(*removed_fixed_nodes)
+        plan_options.show_notes(
+            [f"fixed nodes are not in these prices; for theirs: `joinery replace --dry-run {node_names}`"]
+        )
 
-    changes = difference(before, after)
+    changes = compare_forecasts(before, after)
     if output == "json":
         effect = forecast_text.document(before, after, changes) | {"notLookedUp": snapshots.not_looked_up}
         document = plan_json.document(first_cycle.plan) | {"edits": effect}
-        click.echo(pretty(document).decode())
+        click.echo(encode_indented_json(document).decode())
     else:
         use_color = _should_use_color()
         text = forecast_text.render(before, after, changes, colour=use_color, unknown=snapshots.not_looked_up)

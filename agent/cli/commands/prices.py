@@ -14,14 +14,14 @@ import click
 from agent.aws import commitments
 from agent.aws.commitments import SavingsPlan
 from agent.aws.errors import AwsError
-from agent.aws.live_catalog import live_types
+from agent.aws.live_catalog import read_live_types
 from agent.aws.session import AwsSession
 from agent.cli.admin_kubeconfig import kubeconfig_option
-from agent.cli.commands.types_and_catalog import Offered, Source
+from agent.cli.commands.types_and_catalog import CatalogOptions, OfferedTypes
 from agent.cli.kubeconfig_options import echo
 from agent.cli.options import settings_option
-from agent.cli.planning.nodepool_input import ChosenPool, chosen_pool
-from agent.cli.planning.plan_options import say
+from agent.cli.planning.nodepool_input import ChosenPool, read_chosen_pool
+from agent.cli.planning.plan_options import show_notes
 from agent.model.ec2 import NodeClass
 from agent.model.kubernetes import Meta
 from agent.report.costs import nodepools_for_commitments
@@ -76,10 +76,10 @@ def prices(
     """
     if share is None and (pool or files):
         raise click.UsageError("add --share, the part of the commitments that this cluster may use, such as 50%")
-    region = Source(live=True, region=region, settings=settings).resolve_region()
+    region = CatalogOptions(live=True, region=region, settings=settings).resolve_region()
     if region is None:
         raise click.UsageError("name a region with --region, or in a settings file")
-    template = chosen_pool(pool, files, kubeconfig) if share is not None else None
+    template = read_chosen_pool(pool, files, kubeconfig) if share is not None else None
     if template is not None and template.pool.replicas is not None:
         raise click.ClickException(f"NodePool {template.pool.name} is static; choose one that buys nodes for pods")
 
@@ -87,8 +87,10 @@ def prices(
         with closing(AwsSession(region)) as session:
             reserved_instances = commitments.reserved_instances(session)
             savings_plans = commitments.savings_plans(session)
-            rates_of_plan = functools.partial(commitments.plan_rates, session)
-            other_instances = commitments.other_instances(session) if reserved_instances or savings_plans else []
+            rates_of_plan = functools.partial(commitments.read_savings_plan_rates, session)
+            other_instances = (
+                commitments.list_unmanaged_instances(session) if reserved_instances or savings_plans else []
+            )
             account_commitments = with_usage(reserved_instances, savings_plans, other_instances, rates_of_plan)
             if template is None or share is None:
                 _print_commitments(account_commitments, region)
@@ -104,11 +106,11 @@ def _print_commitments(account_commitments: list[Commitment], region: str) -> No
     else:
         echo(f"This account has no active Reserved Instances in {region}, and no Savings Plans for EC2.\n", nl=False)
 
-    say(["commitments that other accounts of your organization bought are not visible here"])
+    show_notes(["commitments that other accounts of your organization bought are not visible here"])
     if account_commitments:
-        say([f"in use is what this account's running instances in {region} take, other than Joinery's"])
+        show_notes([f"in use is what this account's running instances in {region} take, other than Joinery's"])
     if any(commitment.used < 1 for commitment in account_commitments):  # `used` is a fraction
-        say(["to print NodePools that use up the rest first: `joinery prices --pool NODEPOOL --share PERCENT`"])
+        show_notes(["to print NodePools that use up the rest first: `joinery prices --pool NODEPOOL --share PERCENT`"])
 
 
 def _print_manifests(
@@ -123,18 +125,20 @@ def _print_manifests(
     """
     pool = template.pool
     node_class = template.node_class or NodeClass(Meta(""), "")  # a class with default settings
-    instance_types = Offered.of(live_types(session), node_class, "").types if account_commitments else ()
+    instance_types = OfferedTypes.of(read_live_types(session), node_class, "").types if account_commitments else ()
     coverages = []
     for commitment in account_commitments:
         rates = rates_of_plan(commitment) if isinstance(commitment, SavingsPlan) else {}
         coverages.append(nodepools_for_commitments.coverage(commitment, pool, instance_types, rates))
-    say(f"{coverage.commitment.id} is left out: {coverage.unusable}" for coverage in coverages if coverage.unusable)
+    show_notes(
+        f"{coverage.commitment.id} is left out: {coverage.unusable}" for coverage in coverages if coverage.unusable
+    )
 
     documents = list(nodepools_for_commitments.manifests(template.document.obj, coverages, share))
     if not documents:
         raise click.ClickException(f"this account has no commitment that NodePool {pool.name} could use")
     # The copies have the highest weight that is allowed, so they cannot outrank a pool that has it too.
-    max_weight = nodepools_for_commitments.WEIGHT
+    max_weight = nodepools_for_commitments.MAX_POOL_WEIGHT
     if pool.weight >= max_weight:
-        say([f"lower the weight of NodePool {pool.name} below {max_weight}, so that these come first"])
+        show_notes([f"lower the weight of NodePool {pool.name} below {max_weight}, so that these come first"])
     click.echo("---\n".join(documents), nl=False)

@@ -23,36 +23,36 @@ from typing import Final, NamedTuple
 import click
 import msgspec
 
-from agent.aws.bundled_instance_types import price_table
-from agent.cli.installer.folder_hosts import folder_option
+from agent.aws.bundled_instance_types import bundled_price_table
+from agent.cli.installer.git_directory_files import folder_option
 from agent.cli.kubeconfig_options import echo
-from agent.cli.options import Since, objects, settings_option
+from agent.cli.options import Since, parse_object_references, settings_option
 from agent.cli.planning import plan_options
-from agent.cli.planning.plan_options import Edits, Question
-from agent.cli.planning.snapshot_input import ClusterUnreadable, with_edits
+from agent.cli.planning.plan_options import PlanInput, ProposedEdits
+from agent.cli.planning.snapshot_input import ClusterUnreadable, read_edited_snapshots
 from agent.cli.progress import progress
-from agent.cli.record_files import daemon_host, say_torn, settings_with_records, unreadable
+from agent.cli.record_files import daemon_host, note_damaged_lines, settings_with_records, unreadable_record_error
 from agent.core.forecast.history_replay.headroom_proposals import (
     WARM_UP,
-    Proposal,
+    HeadroomProposal,
+    pools_with_frequent_waits,
     propose_headroom,
-    waiting_pools,
-    warm_replay,
+    replay_with_warm_up,
 )
-from agent.core.forecast.history_replay.quick_period import MOST_PODS, quick_start
-from agent.core.forecast.history_replay.replay import Replay, Stay, replay
+from agent.core.forecast.history_replay.quick_period import DEFAULT_WORK_BUDGET, choose_quick_period_start
+from agent.core.forecast.history_replay.replay import PodLifetime, ReplayResult, replay
 from agent.kube.credential_files import FileError
 from agent.model import names
 from agent.model.kubernetes import Node
 from agent.model.names import InstanceTypeName
 from agent.model.plan import Snapshot
 from agent.report.costs import cost_text
-from agent.report.formatting.json_output import API_VERSION, pretty
-from agent.report.records import cost_history, dry_run_text, headroom_text, period_costs, replay_comparison
-from agent.report.records.dry_run_recorder import read
-from agent.report.records.dry_run_totals import Account, account
+from agent.report.formatting.json_output import API_VERSION, encode_indented_json
+from agent.report.records import dry_run_text, headroom_text, history_record, period_costs, replay_comparison
+from agent.report.records.demand_record import RecordedDemand, demand_path, read_demand
+from agent.report.records.dry_run_recorder import read_dry_run_lines
+from agent.report.records.dry_run_totals import DryRunTotals, sum_dry_run
 from agent.report.records.jsonl_file import read_lines
-from agent.report.records.pod_history import Recorded, demand_path, read_demand
 
 _SHIPPED_PRICES_NOTE: Final = (
     "these are the prices that come with Joinery, with spot at the on-demand price, its maximum; without -f, where the "
@@ -65,9 +65,9 @@ _DEFAULT_PERIOD: Final = timedelta(days=7)
 class _Comparison(NamedTuple):
     """Two replays of the same pods. The fields are in the order of the parameters in ``replay_comparison``."""
 
-    before: Replay
+    before: ReplayResult
     """Without the edits."""
-    after: Replay
+    after: ReplayResult
     """With the edits."""
     fixed_prices: tuple[int, int]
     """The total price of the fixed nodes before and after, in nano-dollars per hour."""
@@ -97,7 +97,7 @@ class _Comparison(NamedTuple):
     "removed",
     multiple=True,
     metavar="KIND/NAME",
-    callback=objects,
+    callback=parse_object_references,
     help="Show what it would have cost without this object, such as nodepool/spot. May be repeated.",
 )
 @click.option(
@@ -157,9 +157,11 @@ def report(
         _print_wait_report(dry_run, demand, demand_file, since, files, is_json=output == "json")
         return
 
-    comparison = _replay_before_and_after(since, demand_file, Edits(edits, removed), files, replace_fixed=replace_fixed)
+    comparison = _replay_before_and_after(
+        since, demand_file, ProposedEdits(edits, removed), files, replace_fixed=replace_fixed
+    )
     if output == "json":
-        click.echo(pretty(replay_comparison.comparison_json(*comparison)).decode())
+        click.echo(encode_indented_json(replay_comparison.comparison_json(*comparison)).decode())
     else:
         click.echo(replay_comparison.comparison_table(*comparison), nl=False)
     if publish:
@@ -173,7 +175,7 @@ def report(
 
 def _read_records(
     demand_file: Path, dry_run_file: Path, since: datetime | None, *, is_single_file: bool
-) -> tuple[Account | None, Recorded | None]:
+) -> tuple[DryRunTotals | None, RecordedDemand | None]:
     """Return the totals of the dry-run record and the content of the demand record; None for one that has no data.
 
     ``is_single_file`` means that both paths are the file from --record, which may be either kind of record. Raises
@@ -184,7 +186,7 @@ def _read_records(
     try:
         demand = read_demand(demand_file)
     except OSError as error:
-        demand_error = unreadable(demand_file, error, "the daemon or joinery run --dry-run")
+        demand_error = unreadable_record_error(demand_file, error, "the daemon or joinery run --dry-run")
 
     # A daemon that has never run with --dry-run has only the demand record.
     dry_run_file_exists = os.path.exists(dry_run_file)  # noqa: PTH110 - it never raises
@@ -200,19 +202,19 @@ def _read_records(
     return dry_run, demand
 
 
-def _read_dry_run(path: Path, since: datetime | None) -> Account | None:
+def _read_dry_run(path: Path, since: datetime | None) -> DryRunTotals | None:
     """Return what a daemon with --dry-run would have done since then, or None if none ran."""
     try:
-        lines, damaged_line_count = read(path)
+        lines, damaged_line_count = read_dry_run_lines(path)
     except OSError as error:
-        raise unreadable(path, error, "`joinery run --dry-run`") from error
-    say_torn(path, damaged_line_count)
-    return account(lines, since, datetime.now(UTC))
+        raise unreadable_record_error(path, error, "`joinery run --dry-run`") from error
+    note_damaged_lines(path, damaged_line_count)
+    return sum_dry_run(lines, since, datetime.now(UTC))
 
 
 def _print_wait_report(
-    dry_run: Account | None,
-    demand: Recorded | None,
+    dry_run: DryRunTotals | None,
+    demand: RecordedDemand | None,
     demand_file: Path,
     since: datetime | None,
     files: tuple[str, ...],
@@ -225,7 +227,7 @@ def _print_wait_report(
         history = _read_history_totals(demand_file, since or demand.ended - _DEFAULT_PERIOD, demand.ended)
     recorded_sections = []
     if dry_run is not None:
-        recorded_sections.append(dry_run_text.text(dry_run))
+        recorded_sections.append(dry_run_text.format_dry_run_text(dry_run))
     if history is not None:
         recorded_sections += cost_text.past_waits(history)
     # Print this much now, because the proposals take a while.
@@ -234,67 +236,73 @@ def _print_wait_report(
 
     headroom = None
     if demand is not None:
-        say_torn(demand_file, demand.torn)
+        note_damaged_lines(demand_file, demand.torn)
         try:
             headroom = _headroom_proposals(demand, since, files)
         except ClusterUnreadable as error:
             if not recorded_sections:
                 raise
-            plan_options.say([f"no headroom is proposed without the NodePools: {error.message}"])
+            plan_options.show_notes([f"no headroom is proposed without the NodePools: {error.message}"])
 
     if is_json:
-        base = dry_run_text.document(dry_run) if dry_run else {"apiVersion": API_VERSION, "kind": "WaitReport"}
+        base = (
+            dry_run_text.build_dry_run_json(dry_run) if dry_run else {"apiVersion": API_VERSION, "kind": "WaitReport"}
+        )
         document = {
             **base,
             "waits": history.waits if history else None,
-            "headroom": headroom_text.document(*headroom) if headroom else None,
+            "headroom": headroom_text.build_headroom_json(*headroom) if headroom else None,
         }
-        click.echo(pretty(document))
+        click.echo(encode_indented_json(document))
     elif headroom is not None:
         separator = "\n" if recorded_sections else ""
-        click.echo(separator + "\n".join(headroom_text.lines(*headroom)))
+        click.echo(separator + "\n".join(headroom_text.format_headroom_lines(*headroom)))
 
 
-def _read_history_totals(demand_file: Path, since: datetime, ended: datetime) -> period_costs.Spent | None:
+def _read_history_totals(demand_file: Path, since: datetime, ended: datetime) -> period_costs.PeriodCosts | None:
     """Return the totals of the daemon's history file, which has the real waits; None if it has none for the period."""
-    history_file = demand_file.with_name(cost_history.NAME)
+    history_file = demand_file.with_name(history_record.HISTORY_FILE_NAME)
     try:
-        entries, _ = read_lines(history_file, cost_history.Entry)
+        entries, _ = read_lines(history_file, history_record.HistoryLine)
     except OSError:
         return None
-    return period_costs.spent(entries, since, max(ended, datetime.now(UTC)))
+    return period_costs.sum_period_costs(entries, since, max(ended, datetime.now(UTC)))
 
 
 def _headroom_proposals(
-    demand: Recorded, since: datetime | None, files: tuple[str, ...]
-) -> tuple[Replay, list[Proposal]] | None:
+    demand: RecordedDemand, since: datetime | None, files: tuple[str, ...]
+) -> tuple[ReplayResult, list[HeadroomProposal]] | None:
     """Return a replay with the current manifests, and the headroom that would shorten its waits.
 
     Returns None, and prints a note, if there are too many pods to replay without an explicit --since.
     """
     start = max(demand.began, since or demand.ended - _DEFAULT_PERIOD)
     if since is None:
-        affordable_start = quick_start(demand.stays, start, demand.ended)
+        affordable_start = choose_quick_period_start(demand.stays, start, demand.ended)
         # A replay starts without nodes, so its waits during WARM_UP do not count. A shorter replay would show nothing.
         if affordable_start > max(start, demand.ended - WARM_UP):
-            plan_options.say(
+            plan_options.show_notes(
                 ["so many pods take long to replay; for a proposal of headroom: `joinery report --since 24h`"]
             )
             return None
         start = affordable_start
 
-    snapshot, _ = _snapshots_before_and_after(demand, Edits((), ()), files)
-    fixed_per_hour = _hourly_price(price_table(snapshot.cluster.region).on_demand, demand.fixed)
+    snapshot, _ = _snapshots_before_and_after(demand, ProposedEdits((), ()), files)
+    fixed_per_hour = _hourly_price(bundled_price_table(snapshot.cluster.region).on_demand, demand.fixed)
     with progress() as show_progress:
 
-        def replay_from(moment: datetime) -> Replay:
+        def replay_from(moment: datetime) -> ReplayResult:
             show_progress("playing the pods again")
-            return warm_replay(snapshot, _pods_alive_after(demand, moment), moment, demand.ended, demand.start_times)
+            return replay_with_warm_up(
+                snapshot, _pods_alive_after(demand, moment), moment, demand.ended, demand.start_times
+            )
 
         baseline = replay_from(start)
         # Each pool whose pods often wait needs replays of its own, so these pools share the time budget.
-        if since is None and (pool_count := len(waiting_pools(snapshot, baseline))) > 1:
-            later_start = quick_start(demand.stays, start, demand.ended, MOST_PODS // pool_count)
+        if since is None and (pool_count := len(pools_with_frequent_waits(snapshot, baseline))) > 1:
+            later_start = choose_quick_period_start(
+                demand.stays, start, demand.ended, DEFAULT_WORK_BUDGET // pool_count
+            )
             if later_start > start:
                 baseline = replay_from(later_start)
 
@@ -302,25 +310,27 @@ def _headroom_proposals(
         return baseline, list(propose_headroom(snapshot, lifetimes, baseline, fixed_per_hour, show_progress))
 
 
-def _pods_alive_after(demand: Recorded, moment: datetime) -> list[Stay]:
+def _pods_alive_after(demand: RecordedDemand, moment: datetime) -> list[PodLifetime]:
     """Return the lifetimes of the recorded pods that had not ended by that moment."""
-    return [lifetime for lifetime in demand.stays if lifetime.went is None or lifetime.went > moment]
+    return [lifetime for lifetime in demand.stays if lifetime.ended_at is None or lifetime.ended_at > moment]
 
 
-def _snapshots_before_and_after(demand: Recorded, edits: Edits, files: tuple[str, ...]) -> tuple[Snapshot, Snapshot]:
+def _snapshots_before_and_after(
+    demand: RecordedDemand, edits: ProposedEdits, files: tuple[str, ...]
+) -> tuple[Snapshot, Snapshot]:
     """Return the cluster without the edits and with them, each with the recorded fixed nodes and DaemonSets."""
-    plan_input = Question(files=files, catalog=None, now=None, settings=(), kubeconfig=None, snapshot=None)
-    snapshots = with_edits(plan_input, edits)
+    plan_input = PlanInput(files=files, catalog=None, now=None, settings=(), kubeconfig=None, snapshot=None)
+    snapshots = read_edited_snapshots(plan_input, edits)
     uses_shipped_prices = snapshots.provided is not None
     if uses_shipped_prices:
-        plan_options.say([_SHIPPED_PRICES_NOTE])
+        plan_options.show_notes([_SHIPPED_PRICES_NOTE])
     before = msgspec.structs.replace(snapshots.before, nodes=demand.fixed, daemonsets=demand.daemonsets)
     after = msgspec.structs.replace(snapshots.after, nodes=demand.fixed, daemonsets=demand.daemonsets)
     return before, after
 
 
 def _replay_before_and_after(
-    since: datetime | None, demand_file: Path, edits: Edits, files: tuple[str, ...], *, replace_fixed: bool
+    since: datetime | None, demand_file: Path, edits: ProposedEdits, files: tuple[str, ...], *, replace_fixed: bool
 ) -> _Comparison:
     """Simulate the recorded pods twice: with the current manifests, and with the edits applied.
 
@@ -329,22 +339,22 @@ def _replay_before_and_after(
     try:
         demand = read_demand(demand_file, since)
     except OSError as error:
-        raise unreadable(demand_file, error) from error
+        raise unreadable_record_error(demand_file, error) from error
     if demand is None:
         raise click.ClickException(f"{demand_file} has no entries for that time")
-    say_torn(demand_file, demand.torn)
+    note_damaged_lines(demand_file, demand.torn)
     current_snapshot, edited_snapshot = _snapshots_before_and_after(demand, edits, files)
 
     start = demand.began
     if since is None:
         # Shorten the period to what can be replayed quickly, but not to less than WARM_UP.
-        affordable_start = quick_start(demand.stays, start, demand.ended)
+        affordable_start = choose_quick_period_start(demand.stays, start, demand.ended)
         start = max(start, min(affordable_start, demand.ended - WARM_UP))
     if start > demand.began:
         note = f"the record begins on {demand.began:%Y-%m-%d}; an earlier --since plays more of it, and takes longer"
-        plan_options.say([note])
+        plan_options.show_notes([note])
 
-    list_prices = price_table(current_snapshot.cluster.region).on_demand
+    list_prices = bundled_price_table(current_snapshot.cluster.region).on_demand
     remaining_fixed = demand.fixed
     if replace_fixed:
         remaining_fixed = tuple(node for node in demand.fixed if names.CONTROL_PLANE in node.meta.labels)
@@ -353,7 +363,7 @@ def _replay_before_and_after(
     lifetimes = _pods_alive_after(demand, start)
     with progress() as show_progress:
 
-        def run_replay(snapshot: Snapshot, label: str) -> Replay:
+        def run_replay(snapshot: Snapshot, label: str) -> ReplayResult:
             def show_percent(percent: int) -> None:
                 show_progress(f"playing the pods again {label}: {percent} %")
 
@@ -402,6 +412,8 @@ def _describe_edits(edits: tuple[str, ...], removed: tuple[tuple[str, str], ...]
 def _save_for_status_page(demand_file: Path, description: str, comparison: _Comparison) -> Path:
     """Save a summary of the comparison beside the demand record, and return the new file's path."""
     try:
-        return replay_comparison.publish(replay_comparison.summarize_replays(description, *comparison), demand_file)
+        return replay_comparison.write_replay_summary(
+            replay_comparison.summarize_replays(description, *comparison), demand_file
+        )
     except FileError as error:
         raise click.ClickException(f"the status page does not show it: {error}") from error

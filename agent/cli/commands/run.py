@@ -17,15 +17,15 @@ from agent.aws.errors import AwsError
 from agent.cli.aws_session import aws_session
 from agent.cli.kubeconfig_options import daemon_kubeconfig_option
 from agent.cli.options import settings_option
-from agent.daemon.startup_and_shutdown import Daemon, Options, Refused, refuse_beside_karpenter
-from agent.daemon.status_publisher import PUBLISH_SECONDS, StatusPublisher
+from agent.daemon.startup_and_shutdown import Daemon, RunOptions, StartupError, ensure_karpenter_is_stopped
+from agent.daemon.status_publisher import PUBLISH_INTERVAL_SECONDS, StatusPublisher
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.model import names
 from agent.model.kubernetes import Namespace
-from agent.report.serving.reporter import Reporting
-from agent.report.status_document import Running
-from agent.settings import Settings, SettingsError, left_empty, load
+from agent.report.serving.reporter import Reporter
+from agent.report.status_document import DaemonStatus
+from agent.settings import Settings, SettingsError, keys_without_value, load
 
 
 @click.command(name="run")
@@ -40,17 +40,17 @@ def run(settings: str, kubeconfig: str | None, dry_run: bool, once: bool) -> Non
     """
     try:
         loaded_settings = load(settings)
-        empty_setting_names = left_empty(settings)
+        empty_setting_names = keys_without_value(settings)
     except SettingsError as error:
         raise click.ClickException(f"the settings are not valid:\n{error}") from error
     log_to_stdout(loaded_settings)
     for name in empty_setting_names:
         structlog.get_logger(__name__).warning("settings.empty", setting=name, means="unset")
 
-    daemon = _create_daemon(loaded_settings, kubeconfig, Options(dry_run=dry_run, once=once))
+    daemon = _create_daemon(loaded_settings, kubeconfig, RunOptions(dry_run=dry_run, once=once))
     daemon.journal.namespace_uid = lambda name: _namespace_uid(daemon.cache.get("namespaces", name))
     if not once:
-        reporter = Reporting(
+        reporter = Reporter(
             loaded_settings,
             daemon.journal,
             daemon.api,
@@ -64,7 +64,7 @@ def run(settings: str, kubeconfig: str | None, dry_run: bool, once: bool) -> Non
     daemon.run()
 
 
-def _start_status_publisher(daemon: Daemon, reporter: Reporting) -> None:
+def _start_status_publisher(daemon: Daemon, reporter: Reporter) -> None:
     """Have the daemon write its status to a ConfigMap while it is the leader, for commands on other computers."""
     reporter.recall_status()
     publisher = StatusPublisher(daemon.api, daemon.settings, daemon.leadership.leading, reporter.published)
@@ -72,21 +72,21 @@ def _start_status_publisher(daemon: Daemon, reporter: Reporting) -> None:
     daemon.lease.holder_annotations = lambda: {
         names.STATUS_PUBLISHED_BY: daemon.identity if publisher.is_current() else ""
     }
-    daemon.jobs.every(PUBLISH_SECONDS, "status", publisher.publish)
+    daemon.jobs.every(PUBLISH_INTERVAL_SECONDS, "status", publisher.publish)
 
 
 def _namespace_uid(namespace: Namespace | None) -> str:
     return namespace.meta.uid if namespace is not None else ""
 
 
-def _daemon_state(daemon: Daemon) -> Running:
+def _daemon_state(daemon: Daemon) -> DaemonStatus:
     """Return the daemon's own state for the status page: version, host, leadership and any read failures."""
     error_by_source = {
         "EC2": daemon.machines.fault,
         "the catalogue": daemon.market.fault,
         "the API server": daemon.cache.fault,
     }
-    return Running(
+    return DaemonStatus(
         version=__version__,
         host=socket.gethostname(),
         leading=daemon.options.dry_run or daemon.leadership.leading(),
@@ -98,7 +98,7 @@ def _daemon_state(daemon: Daemon) -> Running:
     )
 
 
-def _create_daemon(settings: Settings, kubeconfig: str | None, options: Options) -> Daemon:
+def _create_daemon(settings: Settings, kubeconfig: str | None, options: RunOptions) -> Daemon:
     """Create the daemon with its Kubernetes and AWS clients.
 
     Raises ``ClickException`` if that fails or if Karpenter is running; systemd then restarts the process.
@@ -106,13 +106,13 @@ def _create_daemon(settings: Settings, kubeconfig: str | None, options: Options)
     try:
         # The client need not retry failed requests, because the next cycle does.
         api = KubeApi.from_kubeconfig(kubeconfig or settings.kubeconfig, patience_seconds=0)
-        refuse_beside_karpenter(api)
+        ensure_karpenter_is_stopped(api)
         return Daemon(settings, api, aws_session(settings), options)
-    except (KubeError, AwsError, Refused) as error:
+    except (KubeError, AwsError, StartupError) as error:
         raise click.ClickException(str(error)) from error
 
 
-def renderer(settings: Settings) -> structlog.types.Processor:
+def create_log_renderer(settings: Settings) -> structlog.types.Processor:
     """Return the log renderer that the settings choose. "auto" means readable text on a terminal, otherwise JSON."""
     is_terminal = sys.stdout.isatty()
     if settings.log_format == "console" or (settings.log_format == "auto" and is_terminal):
@@ -130,7 +130,7 @@ def log_to_stdout(settings: Settings) -> None:
         structlog.processors.format_exc_info,
     ]
     structlog.configure(
-        processors=[*shared_processors, renderer(settings)],
+        processors=[*shared_processors, create_log_renderer(settings)],
         wrapper_class=structlog.make_filtering_bound_logger(level),
         # This logger writes each line in one call, so the lines of several threads do not mix.
         logger_factory=structlog.WriteLoggerFactory(sys.stdout),
@@ -144,7 +144,9 @@ def log_to_stdout(settings: Settings) -> None:
         *shared_processors,
     ]
     handler = logging.StreamHandler(sys.stdout)
-    handler.setFormatter(structlog.stdlib.ProcessorFormatter(renderer(settings), foreign_pre_chain=stdlib_processors))
+    handler.setFormatter(
+        structlog.stdlib.ProcessorFormatter(create_log_renderer(settings), foreign_pre_chain=stdlib_processors)
+    )
     # Libraries log nothing below WARNING, whatever the setting, because their debug lines contain keys and tokens.
     logging.basicConfig(level=max(level, logging.WARNING), handlers=[handler])
     logging.getLogger("agent").setLevel(level)

@@ -49,7 +49,7 @@ def sandbox(no_daemon: bool, no_fixed_nodes: bool, bare: bool) -> None:
     isolate_this_process()
     click.echo("starting; this takes a few seconds ...")
     simulator = _import_simulator()
-    with temporary_folder() as directory:
+    with temporary_directory() as directory:
         try:
             simulator.serve(directory, daemon=not no_daemon, fixed=not no_fixed_nodes, say=click.echo, bare=bare)
         except simulator.SandboxFailed as error:
@@ -72,7 +72,7 @@ def demo() -> None:
     terminal.line(terminal.paint("Joinery on this machine alone: no AWS, no cluster, no root.", "bold"))
     terminal.line()
     simulator = _import_simulator()
-    with temporary_folder() as directory:
+    with temporary_directory() as directory:
         try:
             succeeded = simulator.demonstrate(directory, terminal)
         except simulator.SandboxFailed as error:
@@ -109,7 +109,7 @@ def _require_sandbox_packages() -> None:
 
 
 @contextmanager
-def temporary_folder() -> Iterator[Path]:
+def temporary_directory() -> Iterator[Path]:
     """Yield a temporary directory that is removed afterwards, even if a signal ends the process.
 
     To that end, SIGINT, SIGTERM and SIGHUP raise ``KeyboardInterrupt`` from now on, also after the block.

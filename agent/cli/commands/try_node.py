@@ -28,37 +28,37 @@ import msgspec
 from agent import __version__
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError
-from agent.cli.admin_kubeconfig import admin_kubeconfig, kubeconfig_option
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig, kubeconfig_option
 from agent.cli.aws_session import aws_session
 from agent.cli.before_trial import check_installation, trial_snapshot, wait_until_ready
 from agent.cli.daemon_settings import load_settings
 from agent.cli.kubeconfig_options import echo
 from agent.cli.options import settings_option
 from agent.cli.printing import terminal_width
-from agent.core.provisioning.nodeclaims import as_trial
+from agent.core.provisioning.nodeclaims import as_test_node
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.kube.installation.object_kinds import Manifest, uid_of_cluster
 from agent.migration.existing_nodepools import workers_of
-from agent.migration.system_differences import System, difference, remember_trial, worker_systems
+from agent.migration.system_differences import NodeSoftware, difference, remember_trial, worker_systems
 from agent.model.actions import Launch
-from agent.model.durations import readable_duration
+from agent.model.durations import parse_duration_or_none
 from agent.model.kubernetes import NodePool
 from agent.model.plan import Snapshot
-from agent.model.reasons import duration, system_reason
-from agent.model.user_messages import Message, printable, wrapped
+from agent.model.reasons import describe_os_error, format_duration
+from agent.model.user_messages import UserMessage, printable, wrap_message
 from agent.report import join_progress
-from agent.report.formatting.json_output import API_VERSION, pretty
-from agent.report.join_progress import redacted
+from agent.report.formatting.json_output import API_VERSION, encode_indented_json
+from agent.report.join_progress import redact_bootstrap_tokens
 from agent.report.plans import snapshot_file
 from agent.settings import Settings, SettingsError
-from agent.try_node.instance_choice import TrialError, cheapest_launch
-from agent.try_node.next_command import next_command
-from agent.try_node.peer_and_image_choice import choose
-from agent.try_node.probe_pods import IMAGE
-from agent.try_node.runner import GivenBack, Outcome, Trial
-from agent.try_node.step_verdicts import STEPS, Failure, Seen
+from agent.try_node.instance_choice import TrialSetupError, cheapest_launch
+from agent.try_node.next_command import suggest_next_command
+from agent.try_node.peer_and_image_choice import select_probe_targets
+from agent.try_node.probe_pods import PROBE_IMAGE
+from agent.try_node.runner import CleanupResult, NodeTrial, StepOutcome
+from agent.try_node.step_verdicts import STEPS, ObservedState, StepFailure
 
 _DEFAULT_TIMEOUTS: Final = {
     "request": 120,
@@ -87,7 +87,7 @@ def _parse_timeouts(_context: click.Context, _parameter: click.Parameter, values
     for step, _, text in sorted(value.rpartition("=") for value in values):
         if step and step not in STEPS:
             raise click.BadParameter(f"there is no step {step}; there are: {', '.join(STEPS)}")
-        seconds = readable_duration(text) or 0
+        seconds = parse_duration_or_none(text) or 0
         if not 0 < seconds <= _MAX_TIMEOUT_SECONDS:
             raise click.BadParameter(f'"{text}" is not a duration between 1s and 2h, such as 5m')
         affected_steps = (step,) if step else STEPS
@@ -107,7 +107,7 @@ def _parse_timeouts(_context: click.Context, _parameter: click.Parameter, values
     help="How long a step, or each one, may take, such as ready=10m. May be repeated.",
 )
 @click.option(
-    "--image", default=IMAGE, metavar="IMAGE", help="A busybox image for the pod.  [default: Kubernetes' own]"
+    "--image", default=PROBE_IMAGE, metavar="IMAGE", help="A busybox image for the pod.  [default: Kubernetes' own]"
 )
 @click.option("--pull", metavar="IMAGE", help="An image that the node must pull.  [default: one that pods use]")
 @settings_option
@@ -126,7 +126,7 @@ def try_(
     try:
         loaded_settings = load_settings(settings, kubeconfig)
         with (
-            KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api,
+            KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api,
             closing(aws_session(loaded_settings)) as session,
         ):
             ec2 = Ec2(session, loaded_settings.cluster_name, uid_of_cluster(api))
@@ -134,7 +134,7 @@ def try_(
             # Fail now if the user may not list instances, and so could not verify that the test instance is terminated.
             ec2.machines()
             checks_passed = check_installation(
-                settings, loaded_settings, admin_kubeconfig(kubeconfig), session, pool_name
+                settings, loaded_settings, find_admin_kubeconfig(kubeconfig), session, pool_name
             )
 
             snapshot, pool = trial_snapshot(settings, kubeconfig, pool_name)
@@ -148,17 +148,17 @@ def try_(
                 snapshot, pool = trial_snapshot(settings, kubeconfig, pool_name)
                 launch = _require_same_offering(launch, cheapest_launch(snapshot, pool))
 
-            claim_draft = as_trial(launch.draft, utc_now() + max_lifetime)
-            choose_probe_targets = partial(choose, api, session, pool, pull or "")
-            trial = Trial(api, ec2, claim_draft, loaded_settings.namespace, image, choose_probe_targets)
+            claim_draft = as_test_node(launch.draft, utc_now() + max_lifetime)
+            choose_probe_targets = partial(select_probe_targets, api, session, pool, pull or "")
+            trial = NodeTrial(api, ec2, claim_draft, loaded_settings.namespace, image, choose_probe_targets)
             report_node_software = partial(_report_node_software, api, loaded_settings, snapshot, pool)
             exit_code = _run_trial(trial, timeouts, launch, snapshot, pool, report_node_software)
-    except (AwsError, KubeError, SettingsError, TrialError) as error:
+    except (AwsError, KubeError, SettingsError, TrialSetupError) as error:
         lines = f"{error}. Nothing was bought".split("\n")
         raise click.ClickException("\n".join(printable(line) for line in lines)) from error
 
     if exit_code == 0:
-        _print_line(next_command(snapshot, pool, is_sound=checks_passed))
+        _print_line(suggest_next_command(snapshot, pool, checks_passed=checks_passed))
     raise click.exceptions.Exit(exit_code)
 
 
@@ -188,26 +188,26 @@ def _announce(launch: Launch, max_lifetime: timedelta) -> None:
 def _confirm() -> None:
     """Ask the user whether to launch the instance, and exit with code 1 on "no".
 
-    Raises ``TrialError`` if there is no terminal to ask at.
+    Raises ``TrialSetupError`` if there is no terminal to ask at.
     """
     if not sys.stdin.isatty():
-        raise TrialError("there is no terminal at which to ask whether to buy it; add --yes")
+        raise TrialSetupError("there is no terminal at which to ask whether to buy it; add --yes")
     if not click.confirm("Buy it?"):
         echo("Nothing was bought.")
         raise click.exceptions.Exit(1)
 
 
 def _require_same_offering(agreed: Launch, launch: Launch) -> Launch:
-    """Return ``launch`` if it has the same offering and price as ``agreed``. Otherwise raise ``TrialError``."""
+    """Return ``launch`` if it has the same offering and price as ``agreed``. Otherwise raise ``TrialSetupError``."""
     if _describe_offering(launch) != _describe_offering(agreed):
-        raise TrialError(
+        raise TrialSetupError(
             f"meanwhile the cheapest machine has become {_describe_offering(launch)}; run the command again"
         )
     return launch
 
 
 def _run_trial(
-    trial: Trial,
+    trial: NodeTrial,
     timeouts: Mapping[str, int],
     launch: Launch,
     snapshot: Snapshot,
@@ -219,7 +219,7 @@ def _run_trial(
     The instance is terminated afterwards, whatever happens. If a step fails, a file for a bug report is written.
     At the end, ``report_node`` is called with the Node, or with an empty dict if none has appeared.
     """
-    outcomes: list[Outcome] = []
+    outcomes: list[StepOutcome] = []
     started_at = time.monotonic()
     with _catch_signals() as interrupted:
         try:
@@ -234,7 +234,7 @@ def _run_trial(
             observed = copy(trial.seen)  # the state before the cleanup, for the bug report
             finished_at = time.monotonic()
             cleanup = trial.give_back()
-        cleanup_outcome = Outcome("give back", time.monotonic() - finished_at, cleanup.sentence, cleanup.failure)
+        cleanup_outcome = StepOutcome("give back", time.monotonic() - finished_at, cleanup.sentence, cleanup.failure)
         outcomes.append(cleanup_outcome)
         _print_outcome(cleanup_outcome)
 
@@ -244,7 +244,7 @@ def _run_trial(
         report = bug_report(snapshot, pool, outcomes, observed)
         _print_wrapped(_write_bug_report(report, f"joinery-try-{launch.draft.name}.json"))
     elif not was_interrupted:
-        elapsed = duration(finished_at - started_at)
+        elapsed = format_duration(finished_at - started_at)
         _print_line(f"\nNodePool {pool.name} works: from the request to a working pod in {elapsed}.")
     report_node(observed.node)
     _print_cost(launch, cleanup)
@@ -259,8 +259,8 @@ def _report_node_software(api: KubeApi, settings: Settings, snapshot: Snapshot, 
 
     The versions are also stored in the cluster, for `joinery cost`.
     """
-    software = System.of(node)
-    if software == System():  # no Node has appeared, or it reported no versions
+    software = NodeSoftware.of(node)
+    if software == NodeSoftware():  # no Node has appeared, or it reported no versions
         return
     try:
         worker_software = worker_systems(api, workers_of(pool.meta.annotations))
@@ -272,20 +272,20 @@ def _report_node_software(api: KubeApi, settings: Settings, snapshot: Snapshot, 
         _print_wrapped(f"Note: its kernel and containerd may not be compared with your workers': {error}")
 
 
-def _print_failures(failures: Mapping[str, Failure], console: str) -> None:
+def _print_failures(failures: Mapping[str, StepFailure], console: str) -> None:
     """Print the last lines of the instance's console, then advice for each failed step.
 
     If there were console lines, each step's cause is printed again with its advice.
     """
     width = _width()
-    console_lines = join_progress.read(console).excerpt(width, _CONSOLE_LINES)
+    console_lines = join_progress.parse_console_output(console).excerpt(width, _CONSOLE_LINES)
     if console_lines:
         _print_line("\n".join(["", "From the machine's console:", *console_lines]))
     for step, failure in failures.items():
         _print_line("")
         if console_lines:
             _print_wrapped(f"Step {step} has failed: {failure.cause.rstrip('.')}.")
-        advice = Message.of("", title="What to do:", advice=failure.advice)
+        advice = UserMessage.of("", title="What to do:", advice=failure.advice)
         _print_line("\n".join(advice.lines(width, "")))
     _print_line("")
 
@@ -302,16 +302,16 @@ def _write_bug_report(report: bytes, file_name: str) -> str:
             with os.fdopen(descriptor, "wb") as file:
                 file.write(report)
         except OSError as error:
-            last_error = system_reason(error)
+            last_error = describe_os_error(error)
         else:
             return f"For a bug report, read and attach {path.absolute()}"
     return f"The file for a bug report cannot be written: {last_error}"
 
 
-def _print_cost(launch: Launch, cleanup: GivenBack) -> None:
+def _print_cost(launch: Launch, cleanup: CleanupResult) -> None:
     if seconds := cleanup.billed_seconds:
         _print_wrapped(
-            f"It cost about {_format_cost(launch, seconds)}: {duration(seconds)} of {_describe_offering(launch)}."
+            f"It cost about {_format_cost(launch, seconds)}: {format_duration(seconds)} of {_describe_offering(launch)}."
         )
 
 
@@ -325,7 +325,7 @@ def _format_cost(launch: Launch, seconds: float) -> str:
     return f"${usd_per_hour * seconds / 3600:.4f}"
 
 
-def _print_outcome(outcome: Outcome) -> None:
+def _print_outcome(outcome: StepOutcome) -> None:
     """Print one row of the table of steps: the verdict, the step, its duration and its message."""
     succeeded = outcome.failure is None
     verdict = "ok  " if succeeded else "fail"
@@ -339,7 +339,7 @@ def _print_wrapped(text: str, prefix: str = "") -> None:
     """Print the text to the right of ``prefix``, wrapped to the terminal."""
     # The prefix may have color codes, which take no space. So wrap with a plain indent, and swap the prefix in after.
     indent = " " * len(click.unstyle(prefix))
-    indented_text = "\n".join(wrapped(text, _width(), indent, indent))
+    indented_text = "\n".join(wrap_message(text, _width(), indent, indent))
     _print_line(prefix + indented_text.removeprefix(indent))
 
 
@@ -372,7 +372,7 @@ def _catch_signals() -> Iterator[threading.Event]:
             signal.signal(number, handler)
 
 
-def bug_report(snapshot: Snapshot, pool: NodePool, outcomes: Sequence[Outcome], observed: Seen) -> bytes:
+def bug_report(snapshot: Snapshot, pool: NodePool, outcomes: Sequence[StepOutcome], observed: ObservedState) -> bytes:
     """Return the report of a failed test launch as JSON.
 
     It contains no tokens and no userData. The cluster's other pods and nodes are left out too.
@@ -390,13 +390,13 @@ def bug_report(snapshot: Snapshot, pool: NodePool, outcomes: Sequence[Outcome], 
         "kind": "Trial",
         "version": __version__,
         "steps": outcomes,
-        "console": redacted(observed.console).splitlines(),
+        "console": redact_bootstrap_tokens(observed.console).splitlines(),
         "events": [_pick_keys(event, "lastTimestamp", "reason", "message") for event in observed.events],
         "node": _pick_keys(observed.node, "spec", "status"),
         "pod": observed.pod.get("status"),
         "objects": msgspec.json.decode(snapshot_file.encode(reduced_snapshot))["snapshot"],
     }
-    return pretty(body) + b"\n"
+    return encode_indented_json(body) + b"\n"
 
 
 def _pick_keys(manifest: Manifest, *keys: str) -> Manifest:

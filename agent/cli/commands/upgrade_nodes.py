@@ -14,18 +14,18 @@ from contextlib import suppress
 import click
 import msgspec
 
-from agent.cli.admin_kubeconfig import admin_kubeconfig, kubeconfig_option
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig, kubeconfig_option
 from agent.cli.kubeconfig_options import echo
-from agent.cli.move_warnings import warn_of_moves
+from agent.cli.move_warnings import warn_about_evictions
 from agent.cli.options import settings_option
-from agent.cli.printing import tell
+from agent.cli.printing import print_note
 from agent.core.lifecycle.kubelet_upgrades import is_older, release_of
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.api_server_versions import control_plane_versions
 from agent.kube.errors import KubeError, NotFound
 from agent.model import names
-from agent.model.reasons import count
+from agent.model.reasons import pluralize
 
 _NO_POOL = ""
 """Stands for the NodePool of a fixed node."""
@@ -73,7 +73,7 @@ def upgrade_nodes(pools: tuple[str, ...], dry_run: bool, settings: str, kubeconf
     those of other pools are only counted.
     """
     try:
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+        with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
             _upgrade_pools(api, pools, settings, dry_run=dry_run)
     except KubeError as error:
         raise click.ClickException(str(error)) from error
@@ -105,7 +105,7 @@ def _upgrade_pools(api: KubeApi, pool_names: Sequence[str], settings_path: str, 
 
     if nodes_to_replace:
         if dry_run:
-            warn_of_moves(api, settings_path, lambda node: node.name in nodes_to_replace)
+            warn_about_evictions(api, settings_path, lambda node: node.name in nodes_to_replace)
         else:
             _retry_failed_upgrades(api, nodes_to_replace, target_version)
     if not pools:
@@ -122,7 +122,7 @@ def _target_version(api: KubeApi) -> str:
         raise click.ClickException(f"the API server's version, {versions[0]}, cannot be read")
     if release_of(versions[-1]) != target_version:
         message = f"the control plane runs {' and '.join(versions)}, and nodes join with the lowest"
-        tell(f"{message}; run this again once all of it is upgraded")
+        print_note(f"{message}; run this again once all of it is upgraded")
     return target_version
 
 
@@ -149,7 +149,7 @@ def _print_nodes_left_out(
     other_pools = versions_by_pool.keys() - {_NO_POOL, *selected_pools}
     old_count = sum(len(_older_nodes(versions_by_pool[name], target_version)) for name in other_pools)
     if old_count:
-        echo(f"left out: {count(old_count, 'older node')} of other NodePools")
+        echo(f"left out: {pluralize(old_count, 'older node')} of other NodePools")
 
 
 def _retry_failed_upgrades(api: KubeApi, old_nodes: set[str], target_version: str) -> None:
@@ -174,7 +174,7 @@ def _list_objects(api: KubeApi, path: str) -> list[_Object]:
 
 
 def _describe_fixed_nodes(old_nodes: Mapping[str, str], total: int, target_version: str) -> str:
-    heading = f"left out: {count(total, 'fixed node')}"
+    heading = f"left out: {pluralize(total, 'fixed node')}"
     if not old_nodes:
         return f"{heading}, none older than v{target_version}"
     old_versions = _distinct_versions(old_nodes)

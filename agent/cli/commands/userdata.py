@@ -13,15 +13,15 @@ from pathlib import Path
 import click
 import msgspec
 
-from agent.cli.click_group import Group
+from agent.cli.click_group import FullSummaryGroup
 from agent.cli.file_arguments import read_documents, read_text
 from agent.cli.kubeconfig_options import daemon_kubeconfig_option
 from agent.cli.options import settings_option
 from agent.join import ecr_credential_provider
-from agent.join.cluster_info import JoinFacts, facts_for, parse_facts
-from agent.join.errors import JoinError, TemplateFault
-from agent.join.userdata import RenderOptions, render, render_options
-from agent.join.userdata_formats import script_in
+from agent.join.cluster_info import JoinFacts, parse_facts, read_facts_for_settings
+from agent.join.errors import JoinError, UserDataRenderError
+from agent.join.userdata import RenderOptions, render_options, render_user_data
+from agent.join.userdata_formats import extract_boot_script
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError, NotFound
@@ -32,7 +32,7 @@ from agent.settings import SettingsError, load
 _KIND = "EC2NodeClass"
 
 
-@click.group(name="userdata", cls=Group)
+@click.group(name="userdata", cls=FullSummaryGroup)
 def userdata() -> None:
     """Show the userData that turns an instance into a node."""
 
@@ -85,15 +85,15 @@ def _render_with_cluster(
         else:
             node_class = _class_from_cluster(api, name or "")
         if facts is None:
-            facts = facts_for(api, settings)
+            facts = read_facts_for_settings(api, settings)
         # The userData also depends on whether the cluster pulls images from ECR.
-        facts = ecr_credential_provider.with_usage(facts, ecr_credential_provider.read_usage(api))
+        facts = ecr_credential_provider.with_ecr_usage(facts, ecr_credential_provider.read_ecr_usage(api))
         return _render_class(node_class, facts, _load_render_options(settings_path))
 
 
 def _print_user_data(user_data: str, *, only_script: bool) -> None:
     if only_script:
-        click.echo(script_in(user_data), nl=False)
+        click.echo(extract_boot_script(user_data), nl=False)
     elif sys.stdout.isatty():
         click.echo(user_data, nl=False)
     else:
@@ -117,28 +117,28 @@ def _class_from_cluster(api: KubeApi, name: str) -> ParsedNodeClass:
     try:
         raw = api.get(api_paths.node_classes(name))
     except NotFound as error:
-        raise TemplateFault(f"the cluster has no {_KIND} {name}") from error
+        raise UserDataRenderError(f"the cluster has no {_KIND} {name}") from error
     return parse_node_class(msgspec.json.decode(raw))
 
 
 def _class_from_file(path: str, name: str | None) -> ParsedNodeClass:
     """Return the EC2NodeClass with this name from a file. ``name`` may be None if the file has only one class.
 
-    Raises ``TemplateFault`` if the file has errors, or unless exactly one class matches.
+    Raises ``UserDataRenderError`` if the file has errors, or unless exactly one class matches.
     """
     file = read_documents(path)
     if file.faults:
-        raise TemplateFault("\n".join(str(error) for error in file.faults))
+        raise UserDataRenderError("\n".join(str(error) for error in file.faults))
     classes = [parse_node_class(document.obj) for document in file.documents if document.obj.get("kind") == _KIND]
     matches = [node_class for node_class in classes if name is None or node_class.meta.name == name]
     if len(matches) != 1:
         expected = f"{_KIND} {name}" if name else _KIND
         class_names = ", ".join(node_class.meta.name for node_class in classes) or "none"
-        raise TemplateFault(f"{path} must contain exactly one {expected}; it contains: {class_names}")
+        raise UserDataRenderError(f"{path} must contain exactly one {expected}; it contains: {class_names}")
     return matches[0]
 
 
 def _render_class(node_class: ParsedNodeClass, facts: JoinFacts, options: RenderOptions) -> str:
     if node_class.spec is None or node_class.faults:
-        raise TemplateFault("\n".join(node_class.faults))
-    return render(node_class.spec, facts, node_class.meta.annotations, options)
+        raise UserDataRenderError("\n".join(node_class.faults))
+    return render_user_data(node_class.spec, facts, node_class.meta.annotations, options)

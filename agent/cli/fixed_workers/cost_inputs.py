@@ -14,50 +14,50 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.aws.ebs_and_ipv4_prices import Extras, extras
+from agent.aws.ebs_and_ipv4_prices import EbsAndIpv4Cost, estimate_ebs_and_ipv4_cost
 from agent.aws.errors import AwsError
 from agent.aws.launch_templates import instance_disks
 from agent.aws.session import AwsSession
-from agent.cli.admin_kubeconfig import admin_kubeconfig
-from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, opened
-from agent.cli.fixed_workers.full_node_taint_status import with_taint_facts
-from agent.cli.fixed_workers.imported_pools_preview import Preview
-from agent.cli.fixed_workers.instances_and_usage import idle_workloads, measured_use
-from agent.cli.planning.input_and_result import say
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig
+from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, open_clients
+from agent.cli.fixed_workers.full_node_taint_status import with_taint_status
+from agent.cli.fixed_workers.imported_pools_preview import ImportPreview
+from agent.cli.fixed_workers.instances_and_usage import list_idle_workloads, measure_cluster_usage
+from agent.cli.planning.input_and_result import show_notes
 from agent.core.forecast.fixed_workers.cost_reduction_steps import FirstContainer
 from agent.core.forecast.fixed_workers.full_node_taint_check import why_untainted
-from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
-from agent.core.forecast.fixed_workers.removable_workers import Facts
+from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage
+from agent.core.forecast.fixed_workers.removable_workers import FixedWorkerFacts
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import Manifest, items
+from agent.kube.installation.object_kinds import Manifest, list_items
 from agent.manifests import parse_node_class
 from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
 from agent.manifests.kinds.ec2nodeclass_disks import DEFAULT_DISK_GIB
 from agent.migration.autoscaled_workloads import read_autoscaled
 from agent.migration.containers_to_resize import pod_spec_of, read_first_containers, read_workloads
 from agent.migration.worker_import import data_of, own_disks
-from agent.migration.worker_inventory import FixedMachine, described_by_nodes, read_machines
+from agent.migration.worker_inventory import FixedWorker, described_by_nodes, read_machines
 from agent.migration.worker_removal_warnings import own_traffic
 from agent.migration.workers_used_as_servers import AddressUses, read_address_uses
 from agent.model import names
 from agent.model.ec2 import Image
 from agent.model.plan import Snapshot
-from agent.report.costs.deploying_tools import deployed_by
+from agent.report.costs.deploying_tools import detect_deploying_tool
 from agent.settings import SettingsError
 
 _ASSUMED_SNAPSHOT_GIB: Final = 8
 """The assumed size of a disk that takes its size from an EBS snapshot, which Joinery has not looked up."""
 
 
-class Known(msgspec.Struct, frozen=True):
+class CostInputs(msgspec.Struct, frozen=True):
     """What `joinery cost` knows about the nodes and workloads beyond the snapshot."""
 
-    facts: Facts
+    facts: FixedWorkerFacts
     """The input for deciding which workers can be removed."""
-    extras: Mapping[str, Extras] | None = None
+    extras: Mapping[str, EbsAndIpv4Cost] | None = None
     """The cost of each node's disks and public addresses, by node name. None unless it is known for all nodes."""
     containers: Mapping[str, FirstContainer] = {}
     """The first container of each workload that has pods, by the workload's UID."""
@@ -65,52 +65,58 @@ class Known(msgspec.Struct, frozen=True):
     """The tool that deploys each workload, such as Helm, by the workload's UID; "" if none is recognized."""
 
 
-def read_known(
-    snapshot: Snapshot, prices: Mapping[str, int], preview: Preview | None, settings_file: str, kubeconfig: str | None
-) -> Known:
+def read_cost_inputs(
+    snapshot: Snapshot,
+    prices: Mapping[str, int],
+    preview: ImportPreview | None,
+    settings_file: str,
+    kubeconfig: str | None,
+) -> CostInputs:
     """Read the inputs from the cluster and AWS. If the cluster cannot be read, print a note and use the snapshot alone.
 
     ``prices`` has each fixed worker's price in nano-dollars per hour, by node name. ``preview`` is given for a cluster
     without NodePools; it already has the workers, and the EC2NodeClasses that `joinery import node` would write.
     """
     try:
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api, ExitStack() as stack:
+        with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api, ExitStack() as stack:
             session = _try_open_aws(stack, snapshot, settings_file, kubeconfig)
             if preview is not None:
                 workers = preview.machines
                 class_manifests = preview.classes
             else:
                 workers = _read_fixed_workers(snapshot, api, session)
-                class_manifests = items(api, api_paths.node_classes())
+                class_manifests = list_items(api, api_paths.node_classes())
             data_by_node = _data_by_node(workers)
 
-            measured, has_metrics_api = measured_use(api, snapshot)
-            measured = with_taint_facts(api, snapshot, measured, settings_file, is_preview=preview is not None)
+            measured, has_metrics_api = measure_cluster_usage(api, snapshot)
+            measured = with_taint_status(api, snapshot, measured, settings_file, is_preview=preview is not None)
             has_usage_data = has_metrics_api or bool(snapshot.used_memory)
             address_uses = _try_read_address_uses(api, snapshot, prices)
             workloads = read_workloads(api)
 
-            facts = Facts(
+            facts = FixedWorkerFacts(
                 prices,
                 data_by_node,
                 measured,
-                traffic=own_traffic(snapshot, prices, address_uses.traffic, (api, session) if session else None),
-                servers=address_uses.servers,
+                traffic_messages=own_traffic(
+                    snapshot, prices, address_uses.traffic, (api, session) if session else None
+                ),
+                server_messages=address_uses.servers,
                 tolerations={
                     uid: pod_spec_of(manifest).get("tolerations") or () for uid, manifest in workloads.items()
                 },
                 autoscaled=_try_read_autoscaled(api),
-                idle=idle_workloads(api),
+                idle=list_idle_workloads(api),
                 lacks_metrics_api=snapshot.settings.count_used_memory and not has_usage_data,
                 measured_floors=_min_memory_with_metrics(preview),
             )
             containers = read_first_containers(api, snapshot, workloads)
     except KubeError as error:
-        say([f"what the workers hold and use is not known: {error}"])
-        return known_from(snapshot, prices)
+        show_notes([f"what the workers hold and use is not known: {error}"])
+        return cost_inputs_from_snapshot(snapshot, prices)
 
-    tools = {uid: deployed_by(manifest["metadata"]) for uid, manifest in workloads.items()}
-    inputs = Known(facts, extras=None, containers=containers, tools=tools)
+    tools = {uid: detect_deploying_tool(manifest["metadata"]) for uid, manifest in workloads.items()}
+    inputs = CostInputs(facts, extras=None, containers=containers, tools=tools)
     # Without access to EC2, a worker is described from its Node object, which says nothing about its disks.
     all_described_by_ec2 = all("ImageId" in worker.instance for worker in workers)
     if not all_described_by_ec2 or (preview is not None and not workers):
@@ -118,8 +124,8 @@ def read_known(
     return _with_extras(inputs, snapshot, workers, class_manifests)
 
 
-def known_from(snapshot: Snapshot, prices: Mapping[str, int]) -> Known:
-    """Return the inputs as far as the snapshot alone tells them. ``prices`` is as for ``read_known``."""
+def cost_inputs_from_snapshot(snapshot: Snapshot, prices: Mapping[str, int]) -> CostInputs:
+    """Return the inputs as far as the snapshot alone tells them. ``prices`` is as for ``read_cost_inputs``."""
     # Without a description of the volumes, assume that a tainted node with any PersistentVolumeClaim stores data.
     tainted_nodes = {node.name for node in snapshot.nodes if node.taints}
     data_by_node: dict[str, str] = {}
@@ -127,10 +133,10 @@ def known_from(snapshot: Snapshot, prices: Mapping[str, int]) -> Known:
         if pod.claims and pod.node_name in tainted_nodes and is_reschedulable(pod):
             data_by_node[str(pod.node_name)] = f"pod {pod.key} keeps data in PersistentVolumeClaim {pod.claims[0]}"
 
-    measured = Measured.of(snapshot.used_memory, {})
+    measured = MeasuredUsage.of(snapshot.used_memory, {})
     measured = msgspec.structs.replace(measured, why_untainted=why_untainted(snapshot, measured))
     traffic = own_traffic(snapshot, prices, {}, None)
-    return Known(Facts(prices, data_by_node, measured, traffic=traffic, autoscaled=None))
+    return CostInputs(FixedWorkerFacts(prices, data_by_node, measured, traffic_messages=traffic, autoscaled=None))
 
 
 def read_deployments_and_services(kubeconfig: str | None) -> tuple[list[Manifest], list[Manifest]]:
@@ -138,15 +144,15 @@ def read_deployments_and_services(kubeconfig: str | None) -> tuple[list[Manifest
 
     Editing workloads needs their manifests, because a snapshot has neither containers nor target ports.
     """
-    with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-        deployments = items(api, api_paths.path_of("apps/v1", "deployments"))
-        services = items(api, api_paths.path_of("v1", "services"))
+    with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
+        deployments = list_items(api, api_paths.path_of("apps/v1", "deployments"))
+        services = list_items(api, api_paths.path_of("v1", "services"))
         return deployments, services
 
 
 def is_installed(kubeconfig: str | None) -> bool:
     """Return whether the API server serves the NodePool resource. False if the request fails."""
-    with suppress(KubeError), KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+    with suppress(KubeError), KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
         return bool(api.get(api_paths.node_pools()))
     return False
 
@@ -160,19 +166,19 @@ def _try_open_aws(
         return None
     region = "" if has_settings_file else snapshot.cluster.region  # with "", the settings decide
     with suppress(AwsError, SettingsError, NoRegion):
-        _api, session = stack.enter_context(opened(settings_file, kubeconfig, region))
+        _api, session = stack.enter_context(open_clients(settings_file, kubeconfig, region))
         return session
     return None
 
 
-def _read_fixed_workers(snapshot: Snapshot, api: KubeApi, session: AwsSession | None) -> Sequence[FixedMachine]:
+def _read_fixed_workers(snapshot: Snapshot, api: KubeApi, session: AwsSession | None) -> Sequence[FixedWorker]:
     """Return the fixed workers, each as EC2 describes it or else as its Node does. Raises ``KubeError``."""
     worker_names = {
         node.name
         for node in snapshot.nodes
         if names.NODEPOOL not in node.meta.labels and names.CONTROL_PLANE not in node.meta.labels
     }
-    from_ec2: dict[str, FixedMachine] = {}
+    from_ec2: dict[str, FixedWorker] = {}
     if worker_names and session is not None:
         with suppress(AwsError):
             from_ec2 = {fixed.worker.node: fixed for fixed in read_machines(api, session, ()).workers}
@@ -182,7 +188,7 @@ def _read_fixed_workers(snapshot: Snapshot, api: KubeApi, session: AwsSession | 
     return [from_ec2.get(fixed.worker.node, fixed) for fixed in from_nodes]
 
 
-def _data_by_node(workers: Sequence[FixedMachine]) -> dict[str, str]:
+def _data_by_node(workers: Sequence[FixedWorker]) -> dict[str, str]:
     """Return a description of the data on each worker that has any, by node name."""
     descriptions: dict[str, str] = {}
     for fixed in workers:
@@ -192,7 +198,7 @@ def _data_by_node(workers: Sequence[FixedMachine]) -> dict[str, str]:
     return descriptions
 
 
-def _min_memory_with_metrics(preview: Preview | None) -> dict[str, int]:
+def _min_memory_with_metrics(preview: ImportPreview | None) -> dict[str, int]:
     """Return the minimum node memory in MiB of each previewed NodePool for which metrics-server would lower it."""
     if preview is None:
         return {}
@@ -204,7 +210,9 @@ def _try_read_address_uses(api: KubeApi, snapshot: Snapshot, nodes: Collection[s
     try:
         return read_address_uses(api, snapshot, nodes)
     except KubeError as error:
-        say([f"it is not known whether pods use a server on a worker, which joinery replace would keep: {error}"])
+        show_notes(
+            [f"it is not known whether pods use a server on a worker, which joinery replace would keep: {error}"]
+        )
         return AddressUses({}, {})
 
 
@@ -213,27 +221,31 @@ def _try_read_autoscaled(api: KubeApi) -> frozenset[tuple[str, str, str]] | None
     try:
         return read_autoscaled(api)
     except KubeError as error:
-        say([f"no spread rule is proposed, because one could throttle an autoscaler, and those are not known: {error}"])
+        show_notes(
+            [f"no spread rule is proposed, because one could throttle an autoscaler, and those are not known: {error}"]
+        )
         return None
 
 
 def _with_extras(
-    inputs: Known, snapshot: Snapshot, workers: Sequence[FixedMachine], class_manifests: Sequence[Manifest]
-) -> Known:
+    inputs: CostInputs, snapshot: Snapshot, workers: Sequence[FixedWorker], class_manifests: Sequence[Manifest]
+) -> CostInputs:
     """Return the inputs with the cost of disks and public addresses, for each node and each EC2NodeClass.
 
     If that is unknown for even one node, the inputs are returned unchanged. Counting it for only some nodes would
     distort the comparison of old and new ones.
     """
     region = snapshot.cluster.region
-    extras_by_node: dict[str, Extras] = {}
+    extras_by_node: dict[str, EbsAndIpv4Cost] = {}
     for fixed in workers:
-        extras_by_node[fixed.worker.node] = extras(region, own_disks(fixed).values(), _count_public_addresses(fixed))
+        extras_by_node[fixed.worker.node] = estimate_ebs_and_ipv4_cost(
+            region, own_disks(fixed).values(), _count_public_addresses(fixed)
+        )
     any_worker_is_public = any(_count_public_addresses(fixed) > 0 for fixed in workers)
 
     specs = {manifest["metadata"]["name"]: parse_node_class(manifest).spec for manifest in class_manifests}
     images_by_class = {node_class.name: node_class.images for node_class in snapshot.classes}
-    extras_by_class: dict[str, Extras] = {}
+    extras_by_class: dict[str, EbsAndIpv4Cost] = {}
     for name, spec in specs.items():
         if spec is not None:
             extras_by_class[name] = _class_extras(region, spec, images_by_class.get(name, ()), any_worker_is_public)
@@ -251,7 +263,7 @@ def _with_extras(
     return msgspec.structs.replace(inputs, facts=facts, extras=extras_by_node)
 
 
-def _count_public_addresses(worker: FixedMachine) -> int:
+def _count_public_addresses(worker: FixedWorker) -> int:
     """Return how many public IPv4 addresses a worker's instance has."""
     # EC2 may list the same address for the instance, for an interface, and for a private address of that interface.
     addresses = {worker.instance.get("PublicIpAddress")}
@@ -262,7 +274,7 @@ def _count_public_addresses(worker: FixedMachine) -> int:
     return len(addresses - {None, ""})
 
 
-def _class_extras(region: str, spec: EC2NodeClassSpec, images: Sequence[Image], is_public: bool) -> Extras:
+def _class_extras(region: str, spec: EC2NodeClassSpec, images: Sequence[Image], is_public: bool) -> EbsAndIpv4Cost:
     """Return the cost of the disks and the public address of one node of an EC2NodeClass.
 
     If the class does not set associatePublicIPAddress, the subnet decides, and ``is_public`` is the guess for that.
@@ -275,4 +287,4 @@ def _class_extras(region: str, spec: EC2NodeClassSpec, images: Sequence[Image], 
         # The class maps no disk, and the sizes of its images are unknown.
         volumes.append({"Size": DEFAULT_DISK_GIB})
     has_address = is_public if spec.associate_public_ip_address is None else spec.associate_public_ip_address
-    return extras(region, volumes, has_address)
+    return estimate_ebs_and_ipv4_cost(region, volumes, has_address)

@@ -14,16 +14,16 @@ import click
 from msgspec.structs import replace
 
 from agent import wire
-from agent.cli.leader_check import namespace_of
-from agent.cli.planning.input_and_result import say
-from agent.core.forecast.fixed_workers.full_node_taint_check import awaiting_taint, why_untainted
-from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
+from agent.cli.leader_check import find_daemon_namespace
+from agent.cli.planning.input_and_result import show_notes
+from agent.core.forecast.fixed_workers.full_node_taint_check import why_untainted, workers_awaiting_taint
+from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import Denied
-from agent.kube.installation.object_kinds import raw_items
+from agent.kube.installation.object_kinds import list_raw_items
 from agent.model import names
 from agent.model.plan import Snapshot
 from agent.report.problems import missing_leader
@@ -32,15 +32,15 @@ _TAINT_TIMEOUT_SECONDS: Final = 30
 _POLL_SECONDS: Final = 0.5
 
 
-def with_taint_facts(
+def with_taint_status(
     api: KubeApi,
     snapshot: Snapshot,
-    measured: Measured,
+    measured: MeasuredUsage,
     settings_file: str,
     nodes_to_remove: Collection[str] = (),
     *,
     is_preview: bool = False,
-) -> Measured:
+) -> MeasuredUsage:
     """Return ``measured`` with ``why_untainted`` set: why the remaining full workers are not tainted, or "".
 
     ``is_preview`` means that the cluster has no NodePools yet, so a daemon is not expected. Raises ``KubeError``.
@@ -50,37 +50,37 @@ def with_taint_facts(
     return replace(measured, why_untainted=reason)
 
 
-def with_awaited_taints(
+def wait_for_full_node_taints(
     api: KubeApi, snapshot: Snapshot, settings_file: str, nodes_to_remove: Collection[str]
 ) -> Snapshot:
     """Wait briefly for the daemon to taint the remaining full workers, and return the snapshot with the current taints.
 
     The daemon sets no taints before the first NodePool exists, and a script may create that just before it runs
-    `joinery replace`. A timeout is not an error: ``with_taint_facts`` reports the taints that are still missing.
+    `joinery replace`. A timeout is not an error: ``with_taint_status`` reports the taints that are still missing.
     """
-    expected = {node.name for node in awaiting_taint(with_used_memory(snapshot), nodes_to_remove)}
+    expected = {node.name for node in workers_awaiting_taint(with_used_memory(snapshot), nodes_to_remove)}
     replacement_has_begun = any(
-        names.REPLACE in node.meta.labels for node in snapshot.nodes if node.name in nodes_to_remove
+        names.REPLACE_LABEL in node.meta.labels for node in snapshot.nodes if node.name in nodes_to_remove
     )
     if replacement_has_begun or not expected:
         return snapshot
     if not snapshot.pools or _no_leader_message(api, settings_file):
         return snapshot  # no taint would ever come
 
-    say([f"waiting for the daemon to taint the full workers: {', '.join(sorted(expected))}"])
+    show_notes([f"waiting for the daemon to taint the full workers: {', '.join(sorted(expected))}"])
     deadline = time.monotonic() + _TAINT_TIMEOUT_SECONDS
     tainted = _read_tainted_nodes(api)
     while not expected.issubset(tainted) and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)
         tainted = _read_tainted_nodes(api)
-    nodes = tuple(replace(node, is_full=node.name in tainted) for node in snapshot.nodes)
+    nodes = tuple(replace(node, has_memory_full_taint=node.name in tainted) for node in snapshot.nodes)
     return replace(snapshot, nodes=nodes)
 
 
 def _read_tainted_nodes(api: KubeApi) -> set[str]:
     """Return the names of the nodes that have the taint for full memory."""
-    nodes = map(wire.node, raw_items(api, api_paths.nodes()))
-    return {node.name for node in nodes if node.is_full}
+    nodes = map(wire.node, list_raw_items(api, api_paths.nodes()))
+    return {node.name for node in nodes if node.has_memory_full_taint}
 
 
 def _no_leader_message(api: KubeApi, settings_file: str) -> str:
@@ -90,7 +90,7 @@ def _no_leader_message(api: KubeApi, settings_file: str) -> str:
     """
     namespace = names.NAMESPACE
     with suppress(click.ClickException):
-        namespace = namespace_of(api, settings_file)
+        namespace = find_daemon_namespace(api, settings_file)
     with suppress(Denied):
         return missing_leader.no_leader_since(api, namespace, utc_now())
     return ""

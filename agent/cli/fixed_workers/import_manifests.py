@@ -17,31 +17,31 @@ from typing import Final
 import click
 
 from agent.aws.errors import AwsError, Denied
-from agent.cli.admin_kubeconfig import admin_kubeconfig
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig
 from agent.cli.aws_session import aws_session
-from agent.cli.daemon_settings import known_settings
+from agent.cli.daemon_settings import load_settings_if_any
 from agent.cli.fixed_workers.instances_and_usage import NO_METRICS, why_no_metrics
-from agent.cli.planning.input_and_result import say
-from agent.cli.printing import show
-from agent.cli.scripts import printing
+from agent.cli.planning.input_and_result import show_notes
+from agent.cli.printing import print_messages
+from agent.cli.scripts import printf_command
 from agent.daemon.housekeeping import read_kubelet_settings
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.kube.installation.object_kinds import Manifest
 from agent.manifests.yaml_writer import dumped
-from agent.migration import Missing
-from agent.migration.iam_policies import Role, new_profile, roles_with_policies, warnings
+from agent.migration import MissingDescription
+from agent.migration.iam_policies import RolePolicies, new_profile, roles_with_policies, warnings
 from agent.migration.iam_scripts import as_shell, as_terraform
 from agent.migration.minimum_node_memory import MemoryFloor
 from agent.migration.worker_import import import_workers
 from agent.migration.worker_inventory import read_machines
 from agent.migration.worker_traits import record_traits
 from agent.model import names
-from agent.model.reasons import count
-from agent.model.user_messages import Message, Step, shell, wrapped
+from agent.model.reasons import pluralize
+from agent.model.user_messages import Instruction, UserMessage, shell_quote, wrap_message
 from agent.preflight.new_nodes.changed_workers import changes
-from agent.preflight.unapplied_manifests import Proposal, stored_manifests
+from agent.preflight.unapplied_manifests import ClusterWithManifests, stored_manifests
 from agent.settings import Settings, SettingsError, parse
 
 _CREDENTIALS_ADVICE: Final = (
@@ -52,7 +52,9 @@ _COMMENT_WIDTH: Final = 100
 _NO_WORKER: Final = "there is no worker from which to make a NodePool that the cluster lacks"
 
 
-def settings_of(settings_file: str, cluster: str | None, region: str | None, kubeconfig: str | None) -> Settings:
+def load_import_settings(
+    settings_file: str, cluster: str | None, region: str | None, kubeconfig: str | None
+) -> Settings:
     """Return the daemon's settings, overridden by --cluster and --region. Raises ``ClickException``.
 
     Before Joinery is installed there are no settings, and both options are required.
@@ -63,7 +65,7 @@ def settings_of(settings_file: str, cluster: str | None, region: str | None, kub
     if region:
         overrides["region"] = region
     try:
-        installed = known_settings(settings_file, kubeconfig)
+        installed = load_settings_if_any(settings_file, kubeconfig)
         if installed is None and not (cluster and region):
             raise click.UsageError(
                 f"there is no {settings_file} here, and no copy in the cluster; add --cluster and --region"
@@ -77,17 +79,17 @@ def settings_of(settings_file: str, cluster: str | None, region: str | None, kub
 class WorkerImport:
     """The NodePools, EC2NodeClasses and IAM policies for more nodes like the existing workers.
 
-    Get one from ``worker_import``, which prints ``messages`` and ``notes`` at the end.
+    Get one from ``open_worker_import``, which prints ``messages`` and ``notes`` at the end.
     """
 
-    def __init__(self, context: Proposal, node_names: Sequence[str]) -> None:
+    def __init__(self, context: ClusterWithManifests, node_names: Sequence[str]) -> None:
         """Read and convert the named workers, or all of them if ``node_names`` is empty."""
         self.settings = context.settings
         self.stored = stored_manifests(context.api, "NodePool", "EC2NodeClass")
         """The NodePools and EC2NodeClasses that the cluster already has."""
         self.notes: list[str] = []
         """Plain notes for the user."""
-        self.messages: list[Message] = []
+        self.messages: list[UserMessage] = []
         """Warnings and other messages that have a level or advice."""
         self._context = context
         self._inventory = read_machines(context.api, context.session, node_names)
@@ -109,7 +111,7 @@ class WorkerImport:
         record_traits(self.imported.manifests, self._inventory.workers)
 
         for finding in outdated_pools.values():
-            self.messages.append(Message.of(f"NodePool {finding.message}", advice=finding.fix, level="warn"))
+            self.messages.append(UserMessage.of(f"NodePool {finding.message}", advice=finding.fix, level="warn"))
         self.notes += self._inventory.notes
 
     @property
@@ -129,11 +131,11 @@ class WorkerImport:
             self.messages.append(_skipped_workers_message(self.imported.with_data))
 
     def manifests(self) -> str:
-        """Return the new manifests as YAML, and add notes on them. Raises ``Missing`` if there are none."""
+        """Return the new manifests as YAML, and add notes on them. Raises ``MissingDescription`` if there are none."""
         self.note_workers()
         manifests = self.imported.manifests
         if not manifests:
-            raise Missing(_NO_WORKER)
+            raise MissingDescription(_NO_WORKER)
         self.messages += replace(self._context, manifests=manifests).left_to_do()
 
         # A pool's floor is the least memory that its instance types may have. It is higher without metrics.
@@ -153,39 +155,43 @@ class WorkerImport:
             documents.append(text)
         return "---\n".join(documents)
 
-    def roles(self, manifests: Sequence[Manifest]) -> list[Role]:
+    def roles(self, manifests: Sequence[Manifest]) -> list[RolePolicies]:
         """Return the IAM roles and policies that these EC2NodeClasses and the cluster's own need, and add notes.
 
-        Raises ``Missing`` if no class could launch a node.
+        Raises ``MissingDescription`` if no class could launch a node.
         """
         context = replace(self._context, manifests=tuple(manifests)).with_stored_classes()
         class_needs = list(context.needs(self.notes))
         if not class_needs:
-            raise Missing("there is no worker from which to make a NodePool, and no EC2NodeClass that could launch")
+            raise MissingDescription(
+                "there is no worker from which to make a NodePool, and no EC2NodeClass that could launch"
+            )
         roles = roles_with_policies(context.session, self.settings, class_needs, self._inventory)
         self.notes += warnings(roles)
         return roles
 
 
 @contextmanager
-def worker_import(settings: Settings, kubeconfig: str | None, node_names: Sequence[str] = ()) -> Iterator[WorkerImport]:
+def open_worker_import(
+    settings: Settings, kubeconfig: str | None, node_names: Sequence[str] = ()
+) -> Iterator[WorkerImport]:
     """Yield the import of the named workers, or of all. Prints its messages and notes at the end, even after an error.
 
     Errors from AWS and from the cluster become a ``ClickException``.
     """
     try:
-        kubeconfig_path = admin_kubeconfig(kubeconfig)
+        kubeconfig_path = find_admin_kubeconfig(kubeconfig)
         with KubeApi.from_kubeconfig(kubeconfig_path) as api, closing(aws_session(settings)) as session:
-            importer = WorkerImport(Proposal(settings, api, kubeconfig_path, session, utc_now), node_names)
+            importer = WorkerImport(ClusterWithManifests(settings, api, kubeconfig_path, session, utc_now), node_names)
             try:
                 yield importer
             finally:
-                show(importer.messages, err=True)
-                say(importer.notes)
+                print_messages(importer.messages, err=True)
+                show_notes(importer.notes)
     except Denied as error:
         cause = f"{error.denial.action} is not allowed" if error.denial is not None else error
         raise click.ClickException(f"{cause}. {_CREDENTIALS_ADVICE}") from error
-    except (AwsError, KubeError, Missing) as error:
+    except (AwsError, KubeError, MissingDescription) as error:
         raise click.ClickException(str(error)) from error
 
 
@@ -194,34 +200,34 @@ def print_import(node_names: Sequence[str], iam_format: str | None, settings: Se
 
     With ``iam_format``, print the IAM policies instead: as a script if it is "shell", and otherwise for Terraform.
     """
-    with worker_import(settings, kubeconfig, node_names) as importer:
+    with open_worker_import(settings, kubeconfig, node_names) as importer:
         if not iam_format:
             click.echo(importer.manifests(), nl=False)
-            importer.notes.append(f"once it is applied, try a pool: `joinery try {shell(importer.pools[0])}`")
+            importer.notes.append(f"once it is applied, try a pool: `joinery try {shell_quote(importer.pools[0])}`")
             return
 
         if importer.pools:
-            next_command = f"{shell('joinery', 'import', 'node', *node_names)} | kubectl apply -f -"
+            next_command = f"{shell_quote('joinery', 'import', 'node', *node_names)} | kubectl apply -f -"
         else:
             importer.note_workers()
             next_command = "joinery check"
         roles = importer.roles(importer.imported.manifests)
-        script = as_shell(roles, settings.region) + ending_with(next_command)
+        script = as_shell(roles, settings.region) + iam_script_footer(next_command)
         click.echo(script if iam_format == "shell" else as_terraform(roles), nl=False)
 
 
-def ending_with(command: str) -> str:
+def iam_script_footer(command: str) -> str:
     """Return the last line of the IAM script, which suggests ``command`` if the script has succeeded."""
-    print_hint = printing(f"Next: `{command}`")
+    print_hint = printf_command(f"Next: `{command}`")
     return f"[ $? = 0 ] && {print_hint}\n"
 
 
-def _skipped_workers_message(data_by_node: Mapping[str, str]) -> Message:
+def _skipped_workers_message(data_by_node: Mapping[str, str]) -> UserMessage:
     """Return one message for all workers that get no NodePool because they store data."""
-    steps = [Step(f"{node}: {data}") for node, data in data_by_node.items()]
+    steps = [Instruction(f"{node}: {data}") for node, data in data_by_node.items()]
     first_node = next(iter(data_by_node))
-    steps.append(Step("To get one anyway, name the node:", f"joinery import node {shell(first_node)}"))
-    return Message(f"no NodePool for {count(len(data_by_node), 'worker')} with data", steps=tuple(steps))
+    steps.append(Instruction("To get one anyway, name the node:", f"joinery import node {shell_quote(first_node)}"))
+    return UserMessage(f"no NodePool for {pluralize(len(data_by_node), 'worker')} with data", steps=tuple(steps))
 
 
 def _with_floor_comment(pool_yaml: str, floor: MemoryFloor) -> str:
@@ -230,5 +236,5 @@ def _with_floor_comment(pool_yaml: str, floor: MemoryFloor) -> str:
     index = next(index for index, line in enumerate(lines) if f"key: {names.INSTANCE_MEMORY}," in line)
     indentation, _, _ = lines[index].partition("-")
     prefix = f"{indentation}# "
-    comment_lines = wrapped(floor.comment, _COMMENT_WIDTH, prefix, prefix)
+    comment_lines = wrap_message(floor.comment, _COMMENT_WIDTH, prefix, prefix)
     return "\n".join(lines[:index] + comment_lines + lines[index:]) + "\n"

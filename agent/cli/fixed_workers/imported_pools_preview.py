@@ -15,33 +15,33 @@ from typing import Any
 import click
 import msgspec
 
-from agent.aws.bundled_instance_types import shipped_catalog, with_running_prices
-from agent.aws.catalog_for_manifests import ShippedTypes, shipped_types
+from agent.aws.bundled_instance_types import load_bundled_catalog, with_running_prices
+from agent.aws.catalog_for_manifests import BundledInstanceTypes, bundled_types_for_zones
 from agent.aws.errors import AwsError
-from agent.aws.live_catalog import LiveTypes, live_types
+from agent.aws.live_catalog import LiveInstanceTypes, read_live_types
 from agent.aws.session import AwsSession
-from agent.cli.admin_kubeconfig import admin_kubeconfig
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig
 from agent.cli.aws_session import short_reason
-from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, opened
+from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, open_clients
 from agent.cli.fixed_workers.instances_and_usage import has_metrics
-from agent.cli.planning.input_and_result import say
+from agent.cli.planning.input_and_result import show_notes
 from agent.daemon.housekeeping import read_kubelet_settings
-from agent.join.existing_workers import fixed_instances, read_workers
+from agent.join.existing_workers import read_workers, to_fixed_instances
 from agent.kube import api_paths
 from agent.kube import errors as kube
 from agent.kube.api import KubeApi
 from agent.kube.installation.install import serves_admission_policies
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from agent.manifests import node_class, parse_node_class, parse_node_pool
 from agent.migration.minimum_node_memory import MemoryFloor
 from agent.migration.region_detection import named_region
 from agent.migration.worker_import import import_workers
-from agent.migration.worker_inventory import FixedMachine, described_by_nodes, read_machines
+from agent.migration.worker_inventory import FixedWorker, described_by_nodes, read_machines
 from agent.model import names
 from agent.model.ec2 import KubeletSettings, NodeClass, Subnet
 from agent.model.kubernetes import Condition
 from agent.model.names import Zone
-from agent.model.plan import Cluster, Snapshot
+from agent.model.plan import ClusterIdentity, Snapshot
 from agent.model.scheduling_constraints import Requirement
 from agent.settings import SettingsError
 
@@ -49,11 +49,11 @@ _PLACEHOLDER_INSTANCE_PROFILE = "any"
 """Used for workers that have no instance profile. The name does not matter, since the manifests are never applied."""
 
 
-class Preview(msgspec.Struct, frozen=True):
+class ImportPreview(msgspec.Struct, frozen=True):
     """A snapshot with the NodePools that an import would write, and what they were made from."""
 
     snapshot: Snapshot
-    machines: Sequence[FixedMachine]
+    machines: Sequence[FixedWorker]
     """The existing workers."""
     classes: Sequence[dict[str, Any]]
     """The manifests of the generated EC2NodeClasses."""
@@ -61,38 +61,40 @@ class Preview(msgspec.Struct, frozen=True):
     """The least memory that each NodePool's instance types may have, by pool name."""
 
 
-def with_new_settings(snapshot: Snapshot, kubeconfig: str | None) -> Snapshot:
+def with_default_hand_over(snapshot: Snapshot, kubeconfig: str | None) -> Snapshot:
     """Return the snapshot with the setting handOver as a new installation would have it.
 
     In a hand-over, a single replica's replacement starts before the old pod is evicted. install.sh turns that on if the
     API server supports admission policies.
     """
     try:
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+        with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
             settings = msgspec.structs.replace(snapshot.settings, hand_over=serves_admission_policies(api))
     except kube.KubeError as error:
         raise click.ClickException(str(error)) from error
     return msgspec.structs.replace(snapshot, settings=settings)
 
 
-def with_imported_pools(snapshot: Snapshot, settings_file: str, kubeconfig: str | None, region: str) -> Preview:
+def preview_imported_pools(
+    snapshot: Snapshot, settings_file: str, kubeconfig: str | None, region: str
+) -> ImportPreview:
     """Return the preview for this snapshot. ``region`` is "" to detect it. Raises ``ClickException``."""
     try:
         with ExitStack() as stack:
             try:
-                api, session = stack.enter_context(opened(settings_file, kubeconfig, region))
+                api, session = stack.enter_context(open_clients(settings_file, kubeconfig, region))
                 region = session.region  # the fallback below uses it too
                 return _preview_from_aws(snapshot, api, session)
             except (AwsError, NoRegion) as error:
                 cause = short_reason(error)
-                say([f"this goes by the nodes' labels and the prices that come with Joinery, because {cause}"])
-            api = stack.enter_context(KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)))
+                show_notes([f"this goes by the nodes' labels and the prices that come with Joinery, because {cause}"])
+            api = stack.enter_context(KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)))
             return _preview_from_labels(snapshot, api, region)
     except (kube.KubeError, SettingsError) as error:
         raise click.ClickException(str(error)) from error
 
 
-def _preview_from_aws(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> Preview:
+def _preview_from_aws(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> ImportPreview:
     """Return a preview from what AWS allows to be read. Raises ``AwsError`` or ``NoRegion`` if it finds no instance."""
     workers = read_workers(api, session)
     if not workers:
@@ -100,47 +102,53 @@ def _preview_from_aws(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> 
 
     live = None
     try:
-        live = live_types(session)
-        say(f"prices that come with Joinery stand in for those that cannot be read: {cause}" for cause in live.faults)
+        live = read_live_types(session)
+        show_notes(
+            f"prices that come with Joinery stand in for those that cannot be read: {cause}" for cause in live.faults
+        )
     except AwsError as error:
-        say([f"this goes by the instance types and prices that come with Joinery, because {short_reason(error)}"])
-    instances = fixed_instances(workers, live)
+        show_notes(
+            [f"this goes by the instance types and prices that come with Joinery, because {short_reason(error)}"]
+        )
+    instances = to_fixed_instances(workers, live)
 
     try:
         detailed_workers = read_machines(api, session, ()).workers
     except (AwsError, kube.Denied) as error:
-        say([f"the workers' disks and images are not known, because {short_reason(error)}"])
+        show_notes([f"the workers' disks and images are not known, because {short_reason(error)}"])
         detailed_workers = described_by_nodes(api, instances)
 
-    types = live or shipped_types((Zone(worker.zone) for worker in workers), session.region)
+    types = live or bundled_types_for_zones((Zone(worker.zone) for worker in workers), session.region)
     snapshot = msgspec.structs.replace(snapshot, fixed_instances=instances)
     return _build_preview(snapshot, api, detailed_workers, types)
 
 
-def _preview_from_labels(snapshot: Snapshot, api: KubeApi, region: str) -> Preview:
+def _preview_from_labels(snapshot: Snapshot, api: KubeApi, region: str) -> ImportPreview:
     """Return a preview from the Node objects and the bundled prices alone."""
-    region = region or named_region(items(api, api_paths.nodes()), api.server)
+    region = region or named_region(list_items(api, api_paths.nodes()), api.server)
     if not region:
-        say([f"the region is not known, so prices are those of {shipped_catalog().region}; name it with --region"])
+        show_notes(
+            [f"the region is not known, so prices are those of {load_bundled_catalog().region}; name it with --region"]
+        )
     zone_labels = (node.meta.labels.get(names.ZONE) for node in snapshot.nodes)
     zones = {Zone(label) for label in zone_labels if label}
-    types = shipped_types(zones, region or shipped_catalog().region)
+    types = bundled_types_for_zones(zones, region or load_bundled_catalog().region)
     preview = _build_preview(snapshot, api, described_by_nodes(api, snapshot.fixed_instances), types)
 
     # The preview now has the region of its prices. Restore the cluster's own, so that an unknown one stays unknown.
-    cluster = Cluster(snapshot.cluster.name, snapshot.cluster.uid, region)
+    cluster = ClusterIdentity(snapshot.cluster.name, snapshot.cluster.uid, region)
     return msgspec.structs.replace(preview, snapshot=msgspec.structs.replace(preview.snapshot, cluster=cluster))
 
 
 def _build_preview(
-    snapshot: Snapshot, api: KubeApi, workers: Sequence[FixedMachine], types: LiveTypes | ShippedTypes
-) -> Preview:
+    snapshot: Snapshot, api: KubeApi, workers: Sequence[FixedWorker], types: LiveInstanceTypes | BundledInstanceTypes
+) -> ImportPreview:
     """Generate NodePools and EC2NodeClasses for the workers, and add them and their instance types to the snapshot."""
     try:
         kubelet = read_kubelet_settings(api)
     except kube.Denied as error:
         kubelet = KubeletSettings()
-        say([f"new nodes count without what their kubelets would reserve: {error}"])
+        show_notes([f"new nodes count without what their kubelets would reserve: {error}"])
     uses_metrics = snapshot.settings.count_used_memory and has_metrics(api)
     imported = import_workers(
         workers, _PLACEHOLDER_INSTANCE_PROFILE, cluster_reserves=kubelet.reserves_memory, has_metrics=uses_metrics
@@ -156,13 +164,13 @@ def _build_preview(
         pools=tuple(parse_node_pool(manifest) for manifest in pool_manifests),
         classes=tuple(classes),
         instance_types={resolved.name: types.instance_types(resolved) for resolved in classes},
-        machines=snapshot.machines or (),  # None would mean that EC2's instances could not be read
+        instances=snapshot.instances or (),  # None would mean that EC2's instances could not be read
     )
-    return Preview(with_running_prices(with_pools, types.table), workers, class_manifests, imported.floors)
+    return ImportPreview(with_running_prices(with_pools, types.table), workers, class_manifests, imported.floors)
 
 
 def _resolve_class(
-    manifest: dict[str, Any], kubelet: KubeletSettings, zones_by_subnet: dict[str, str], workers: Sequence[FixedMachine]
+    manifest: dict[str, Any], kubelet: KubeletSettings, zones_by_subnet: dict[str, str], workers: Sequence[FixedWorker]
 ) -> NodeClass:
     """Return a generated EC2NodeClass as the daemon would resolve it, using the workers' data instead of asking AWS."""
     subnet_ids = (term["id"] for term in manifest["spec"]["subnetSelectorTerms"])

@@ -18,18 +18,28 @@ import msgspec
 
 from agent import wire
 from agent.aws.errors import AwsError
-from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, opened
-from agent.cli.planning.input_and_result import say
-from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
+from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, open_clients
+from agent.cli.planning.input_and_result import show_notes
+from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
-from agent.core.memory_usage.nodes_without_metrics import has_just_become_ready, no_figures_for, unmeasured_nodes
-from agent.join.existing_workers import fixed_instances, read_workers
+from agent.core.memory_usage.nodes_without_metrics import (
+    describe_missing_metrics,
+    has_just_become_ready,
+    unmeasured_nodes,
+)
+from agent.join.existing_workers import read_workers, to_fixed_instances
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError, NotFound
-from agent.kube.installation.object_kinds import raw_items
-from agent.kube.metrics_api import Use, ask_kubelets, measure_pods, read_node_memory, read_used_memory
+from agent.kube.installation.object_kinds import list_raw_items
+from agent.kube.metrics_api import (
+    PodUsageReading,
+    measure_pods,
+    measure_pods_via_kubelets,
+    read_node_memory,
+    read_used_memory,
+)
 from agent.migration.autoscaled_workloads import read_idle_workloads
 from agent.model import names
 from agent.model.kubernetes import Node
@@ -51,23 +61,23 @@ def with_fixed_instances(snapshot: Snapshot, settings_file: str, kubeconfig: str
         return snapshot  # these Node objects tell their instance's ID and type themselves
 
     try:
-        with opened(settings_file, kubeconfig, region) as (api, session):
+        with open_clients(settings_file, kubeconfig, region) as (api, session):
             # None adds no prices, so that the workers are priced from the same table as new nodes.
-            instances = fixed_instances(read_workers(api, session), None)
+            instances = to_fixed_instances(read_workers(api, session), None)
     except (AwsError, KubeError, SettingsError, NoRegion) as error:
-        say([f"fixed nodes cannot be looked up in EC2: {error}"])
+        show_notes([f"fixed nodes cannot be looked up in EC2: {error}"])
         return snapshot
     cluster = msgspec.structs.replace(snapshot.cluster, region=snapshot.cluster.region or session.region)
     return msgspec.structs.replace(snapshot, fixed_instances=instances | snapshot.fixed_instances, cluster=cluster)
 
 
-def idle_workloads(api: KubeApi) -> list[IdleWorkload]:
+def list_idle_workloads(api: KubeApi) -> list[IdleWorkload]:
     """Return the workloads that may have no pods at times. After an error, print a note and return those read."""
     workloads: list[IdleWorkload] = []
     try:
         workloads.extend(read_idle_workloads(api))
     except KubeError as error:
-        say([f"it is not known whether a workload without pods needs one of these nodes: {error}"])
+        show_notes([f"it is not known whether a workload without pods needs one of these nodes: {error}"])
     return workloads
 
 
@@ -78,13 +88,13 @@ def has_metrics(api: KubeApi) -> bool:
 
 def why_no_metrics(api: KubeApi) -> str:
     """Return why the daemon cannot know the memory usage of some workers' pods, or "" if it can for all of them."""
-    with suppress(KubeError, wire.WireFault):
+    with suppress(KubeError, wire.WireDecodeError):
         if used_memory := read_used_memory(api):
-            nodes = map(wire.node, raw_items(api, api_paths.nodes()))
-            pods = map(wire.pod, raw_items(api, api_paths.pods()))
+            nodes = map(wire.node, list_raw_items(api, api_paths.nodes()))
+            pods = map(wire.pod, list_raw_items(api, api_paths.pods()))
             unmeasured = unmeasured_nodes(nodes, pods, used_memory)
             missing = [node.name for node in unmeasured if _should_have_metrics(node, utc_now())]
-            return no_figures_for(missing) if missing else ""
+            return describe_missing_metrics(missing) if missing else ""
     return NO_METRICS
 
 
@@ -94,7 +104,9 @@ def _should_have_metrics(node: Node, now: datetime) -> bool:
     return not is_new and names.CONTROL_PLANE not in node.meta.labels
 
 
-def measure(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node], namespace: str | None = None) -> Use:
+def measure_pod_usage(
+    api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node], namespace: str | None = None
+) -> PodUsageReading:
     """Return the current memory and CPU usage of the pods on these nodes.
 
     If the metrics API works but omits some nodes, their kubelets are asked directly.
@@ -106,24 +118,26 @@ def measure(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node], namespace: 
     if not unmeasured:
         return usage
 
-    reason = no_figures_for([node.name for node in unmeasured])
-    from_kubelets = ask_kubelets(api, unmeasured, reason)
+    reason = describe_missing_metrics([node.name for node in unmeasured])
+    from_kubelets = measure_pods_via_kubelets(api, unmeasured, reason)
     note = ""
     if not from_kubelets.pods or from_kubelets.note:
         note = f"{reason}, and a kubelet does not answer, so some use is not known; to see why: `joinery check`"
     elif missing := [node.name for node in unmeasured if _should_have_metrics(node, snapshot.now)]:
         # This command has the numbers now, but the daemon uses only the metrics API.
-        note = f"{no_figures_for(missing)}, so the daemon does not know the use there; to see why: `joinery check`"
-    return Use(from_kubelets.pods | usage.pods, has_metrics_api=True, note=note, cpu=from_kubelets.cpu | usage.cpu)
+        note = f"{describe_missing_metrics(missing)}, so the daemon does not know the use there; to see why: `joinery check`"
+    return PodUsageReading(
+        from_kubelets.pods | usage.pods, has_metrics_api=True, note=note, cpu=from_kubelets.cpu | usage.cpu
+    )
 
 
-def measured_use(api: KubeApi, snapshot: Snapshot) -> tuple[Measured, bool]:
+def measure_cluster_usage(api: KubeApi, snapshot: Snapshot) -> tuple[MeasuredUsage, bool]:
     """Return the current usage of all pods and nodes, and whether the cluster has a metrics API.
 
     Prints a note on whatever cannot be read.
     """
-    usage = measure(api, snapshot, snapshot.nodes)
-    say([usage.brief or usage.note] if usage.note else [])
+    usage = measure_pod_usage(api, snapshot, snapshot.nodes)
+    show_notes([usage.brief or usage.note] if usage.note else [])
 
     bytes_by_node: dict[str, int] = {}
     try:
@@ -132,7 +146,7 @@ def measured_use(api: KubeApi, snapshot: Snapshot) -> tuple[Measured, bool]:
     except NotFound:
         pass  # the metrics API serves pods, but not nodes
     except KubeError as error:
-        say([f"what the nodes' own systems use is not known: {error}"])
+        show_notes([f"what the nodes' own systems use is not known: {error}"])
 
     bytes_by_pod = usage.pods | snapshot.used_memory
-    return Measured.of(bytes_by_pod, bytes_by_node, usage.cpu), usage.has_metrics_api
+    return MeasuredUsage.of(bytes_by_pod, bytes_by_node, usage.cpu), usage.has_metrics_api

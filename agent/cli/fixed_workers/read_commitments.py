@@ -14,16 +14,16 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from agent.aws import commitments
-from agent.aws.bundled_instance_types import price_table
+from agent.aws.bundled_instance_types import bundled_price_table
 from agent.aws.commitments import ReservedInstances, RunningInstance, SavingsPlan
 from agent.aws.errors import AwsError
 from agent.aws.session import AwsSession
 from agent.cli.aws_session import short_reason
-from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, opened
-from agent.cli.planning.input_and_result import say
-from agent.core.draining.fixed_workers import is_emptied
-from agent.core.forecast.fixed_workers.pod_destinations import Outlook
-from agent.join.existing_workers import own_machines
+from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, open_clients
+from agent.cli.planning.input_and_result import show_notes
+from agent.core.draining.fixed_workers import is_drained_fixed_worker
+from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast
+from agent.join.existing_workers import read_unmanaged_nodes
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.migration.worker_termination_commands import instance_of
@@ -31,17 +31,17 @@ from agent.model.kubernetes import Node
 from agent.model.names import PodKey
 from agent.model.plan import Plan, Snapshot
 from agent.report.costs import effect_of_commitments_text
-from agent.report.costs.effect_of_commitments import Account, effect_of
+from agent.report.costs.effect_of_commitments import AccountCommitments, effect_of_change
 from agent.report.costs.nodepools_for_commitments import Commitment
-from agent.report.plans.cpu_credits import Change, added_credits
+from agent.report.plans.cpu_credits import FleetChange, added_credits
 from agent.report.status.document_builder import summary
-from agent.report.status_document import Fleet
+from agent.report.status_document import StatusDocument
 from agent.settings import SettingsError
 
 
 def read_account(
-    snapshot: Snapshot, status: Fleet, settings_file: str, kubeconfig: str | None, region: str = ""
-) -> Account:
+    snapshot: Snapshot, status: StatusDocument, settings_file: str, kubeconfig: str | None, region: str = ""
+) -> AccountCommitments:
     """Return the account's commitments, and the running on-demand instances that could use them.
 
     ``status`` supplies the cluster's nodes and their prices. The result's ``unread`` says what could not be read.
@@ -49,7 +49,7 @@ def read_account(
     if not region and not Path(settings_file).is_file():
         region = snapshot.cluster.region
     try:
-        with opened(settings_file, kubeconfig, region) as (api, session):
+        with open_clients(settings_file, kubeconfig, region) as (api, session):
             running = commitments.running_instances(session)
             instance_ids = _instance_ids_by_node(snapshot, api, session)
             # Only on-demand instances are listed, so finding none is suspicious only if the cluster has such a node.
@@ -74,7 +74,7 @@ def read_account(
 
     drained: dict[str, RunningInstance] = {}  # by `joinery replace`, and about to be terminated
     for node in snapshot.nodes:
-        if is_emptied(node) and node.name in in_cluster:
+        if is_drained_fixed_worker(node) and node.name in in_cluster:
             drained[str(node.name)] = in_cluster.pop(node.name)
 
     outside_cluster = [
@@ -83,11 +83,11 @@ def read_account(
     return replace(account, nodes=in_cluster, others=outside_cluster, emptied=drained)
 
 
-def _unreadable_account(cause: str) -> Account:
-    return Account(unread=f"Reserved Instances and Savings Plans cannot be read, because {cause}")
+def _unreadable_account(cause: str) -> AccountCommitments:
+    return AccountCommitments(unread=f"Reserved Instances and Savings Plans cannot be read, because {cause}")
 
 
-def _read_commitments(session: AwsSession) -> Account:
+def _read_commitments(session: AwsSession) -> AccountCommitments:
     """Return the commitments that apply in the session's region. If one kind cannot be read, the other still counts."""
     active: list[Commitment] = []
     causes_by_kind: dict[str, str] = {}
@@ -112,13 +112,13 @@ def _read_commitments(session: AwsSession) -> Account:
     if causes_by_kind:
         distinct_causes = dict.fromkeys(causes_by_kind.values())
         unread = f"{' and '.join(causes_by_kind)} cannot be read, because {' and '.join(distinct_causes)}"
-    return Account(active, rates_by_plan, unread=unread, queued=queued)
+    return AccountCommitments(active, rates_by_plan, unread=unread, queued=queued)
 
 
 def _read_rates(session: AwsSession, plans: list[SavingsPlan], rates_by_plan: dict[str, Mapping[str, int]]) -> None:
     """Store each plan's rates by instance type in ``rates_by_plan``. Raises ``AwsError``, also if a plan has none."""
     for plan in plans:
-        rates_by_plan[plan.id] = commitments.plan_rates(session, plan)
+        rates_by_plan[plan.id] = commitments.read_savings_plan_rates(session, plan)
         if not rates_by_plan[plan.id]:
             raise AwsError(f"{plan.id} lists no rates for {session.region}")
 
@@ -128,13 +128,15 @@ def _instance_ids_by_node(snapshot: Snapshot, api: KubeApi, session: AwsSession)
     ids = {str(node.name): instance_of(node, snapshot.fixed_instances.get(node.name)) for node in snapshot.nodes}
     if all(ids.values()):
         return ids
-    from_ec2 = {node["metadata"]["name"]: instance["InstanceId"] for node, instance in own_machines(api, session)}
+    from_ec2 = {
+        node["metadata"]["name"]: instance["InstanceId"] for node, instance in read_unmanaged_nodes(api, session)
+    }
     return {name: instance_id or from_ec2.get(name, "") for name, instance_id in ids.items()}
 
 
 def _on_demand_prices(snapshot: Snapshot) -> dict[str, int]:
     """Return the on-demand list price of each instance type: the snapshot's, or else the one bundled with Joinery."""
-    prices = {str(name): price for name, price in price_table(snapshot.cluster.region).on_demand.items()}
+    prices = {str(name): price for name, price in bundled_price_table(snapshot.cluster.region).on_demand.items()}
     for types_of_class in snapshot.instance_types.values():
         for instance_type in types_of_class:
             on_demand = (offering for offering in instance_type.offerings if offering.capacity_type == "on-demand")
@@ -146,7 +148,7 @@ def _on_demand_prices(snapshot: Snapshot) -> dict[str, int]:
 def invoice_warnings(
     snapshot: Snapshot,
     nodes_to_remove: Collection[Node],
-    forecast: Outlook,
+    forecast: ReplacementForecast,
     millicores_by_pod: Mapping[PodKey, int],
     settings_file: str,
     kubeconfig: str | None,
@@ -157,24 +159,24 @@ def invoice_warnings(
     measured CPU usage. Prints a note if the commitments cannot be read.
     """
     node_names = {node.name for node in nodes_to_remove}
-    status = summary(snapshot, Plan(snapshot.now), price_table(snapshot.cluster.region))
+    status = summary(snapshot, Plan(snapshot.now), bundled_price_table(snapshot.cluster.region))
     account = read_account(snapshot, status, settings_file, kubeconfig)
-    say([f"these machines may be paid for already: {account.unread}"] if account.unread else [])
+    show_notes([f"these machines may be paid for already: {account.unread}"] if account.unread else [])
 
-    change = Change(node_names, forecast.launches, forecast.placements)
+    change = FleetChange(node_names, forecast.launches, forecast.placements)
     old_prices_usd = [node.price_per_hour for node in status.nodes if node.name in node_names]
     old_cost = round(sum(price or 0 for price in old_prices_usd) * 1e9)
     new_cost = sum(launch.price_nano_usd for launch in forecast.launches)
-    effect = effect_of(account, change, old_cost - new_cost)
+    effect = effect_of_change(account, change, old_cost - new_cost)
     effect = replace(effect, credits=added_credits(snapshot, status, millicores_by_pod, change))
 
-    warnings = list(effect_of_commitments_text.unused_commitments(effect))
+    warnings = list(effect_of_commitments_text.describe_unused_commitments(effect))
     if None in old_prices_usd:
         effect = replace(effect, saving=0)  # with a price missing, the saving is not known, and is not mentioned
     elif warnings:
         warnings.append(
-            f"giving the machines back {effect_of_commitments_text.course(effect)}; that leaves out their disks"
+            f"giving the machines back {effect_of_commitments_text.describe_saving_over_time(effect)}; that leaves out their disks"
         )
     if effect_of_commitments_text.has_notable_credits(effect):
-        warnings.append(effect_of_commitments_text.credits_clause(effect))
+        warnings.append(effect_of_commitments_text.describe_credits(effect))
     return warnings

@@ -17,19 +17,19 @@ from typing import Final
 
 import click
 
-from agent.cli.admin_kubeconfig import admin_kubeconfig
-from agent.cli.installer.folder_hosts import SETTINGS, hosts_in, refuse_other_cluster
-from agent.cli.installer.hosts import ask, leading_hostname, run_on
-from agent.cli.installer.shared_settings import refuse_other_identity
-from agent.cli.printing import tell
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig
+from agent.cli.installer.git_directory_files import SETTINGS_FILE, check_same_cluster, read_hosts
+from agent.cli.installer.hosts import collect_facts, read_leader_hostname, run_script_on
+from agent.cli.installer.shared_settings import check_same_name_and_region
+from agent.cli.printing import print_note
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.kube.installation.install import InstallError
 from agent.kube.installation.object_kinds import uid_of_cluster
-from agent.model.user_messages import quoted
-from agent.report.records import cost_history, pod_history
-from agent.report.records.jsonl_file import OLDER
-from agent.settings import DEFAULT_PATH, Settings, SettingsError, parse, read_document, written_in
+from agent.model.user_messages import quote_output
+from agent.report.records import demand_record, history_record
+from agent.report.records.jsonl_file import ROTATED_SUFFIX
+from agent.settings import DEFAULT_PATH, Settings, SettingsError, parse, parse_document, read_document
 from agent.ssh.errors import SshError
 
 _IDENTIFY_SCRIPT: Final = f"""
@@ -77,7 +77,7 @@ class DaemonHost:
         if host is None:
             raise click.ClickException(f"this needs the daemon's files, and no host of {git_directory}/ gives them")
         self._destination, self._settings = host
-        tell(f"note: this comes from {self._destination}, of cluster {self._settings.cluster_name}")
+        print_note(f"note: this comes from {self._destination}, of cluster {self._settings.cluster_name}")
 
     def with_fetched_records(self, *, only_history: bool = False) -> Settings:
         """Download the daemon's records, and return its settings with the path changed to that of the copies.
@@ -86,35 +86,37 @@ class DaemonHost:
         """
         # All records are in the same directory as that of the dry run, so this one setting locates them all.
         dry_run_record = Path(self._settings.observe_record)
-        records = [cost_history.NAME]
+        records = [history_record.HISTORY_FILE_NAME]
         if not only_history:
-            records += [pod_history.NAME, dry_run_record.name]
+            records += [demand_record.DEMAND_FILE_NAME, dry_run_record.name]
         file_names = []
         for record in records:
-            file_names += [record, record + OLDER]
+            file_names += [record, record + ROTATED_SUFFIX]
 
         with _as_click_exception():
-            facts, output = ask(self._destination, _PACK_SCRIPT, str(dry_run_record.parent), *file_names)
+            facts, output = collect_facts(self._destination, _PACK_SCRIPT, str(dry_run_record.parent), *file_names)
 
         local_directory = Path(click.get_current_context().with_resource(TemporaryDirectory(prefix="joinery-")))
         try:
             _extract_files(facts.get("records", b""), file_names, local_directory)
         except (tarfile.TarError, EOFError) as error:
-            raise click.ClickException(f"{self._destination} has not sent its records: {quoted(output)}") from error
+            raise click.ClickException(
+                f"{self._destination} has not sent its records: {quote_output(output)}"
+            ) from error
         return self._settings.model_copy(update={"observe_record": str(local_directory / dry_run_record.name)})
 
     def put(self, file: Path) -> None:
         """Upload a file to the directory of the daemon's records."""
         target = Path(self._settings.observe_record).with_name(file.name)
         with _as_click_exception():
-            run_on(self._destination, f"writing {target}", _UPLOAD_SCRIPT, str(target), stdin=file.read_bytes())
+            run_script_on(self._destination, f"writing {target}", _UPLOAD_SCRIPT, str(target), stdin=file.read_bytes())
 
     def run(self, *arguments: str) -> None:
         """Run `joinery` on the host with these arguments, print its output, and exit with its exit code."""
         with _as_click_exception():
-            facts, output = ask(self._destination, _RUN_SCRIPT, *arguments)
+            facts, output = collect_facts(self._destination, _RUN_SCRIPT, *arguments)
         if "status" not in facts:
-            raise click.ClickException(f"{self._destination} has not sent the command's result: {quoted(output)}")
+            raise click.ClickException(f"{self._destination} has not sent the command's result: {quote_output(output)}")
         if stdout := facts.get("out"):
             click.echo(stdout.decode(errors="replace"))
         if stderr := facts.get("err"):
@@ -124,21 +126,21 @@ class DaemonHost:
 
 def _choose_host(git_directory: Path, kubeconfig: str | None) -> tuple[str, Settings] | None:
     """Return the SSH destination and settings of the leader's host, or else of the first that responds, or None."""
-    settings_path = str(git_directory / SETTINGS)
+    settings_path = str(git_directory / SETTINGS_FILE)
     git_settings = read_document(settings_path)
 
     leader_hostname = ""
     # The records are needed most during an outage, so carry on without the API server, and do not wait for it.
-    with suppress(KubeError), KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig), patience_seconds=0) as api:
-        refuse_other_cluster(git_directory, uid_of_cluster(api))
-        leader_hostname = leading_hostname(api, parse(git_settings, settings_path).namespace)
+    with suppress(KubeError), KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig), patience_seconds=0) as api:
+        check_same_cluster(git_directory, uid_of_cluster(api))
+        leader_hostname = read_leader_hostname(api, parse(git_settings, settings_path).namespace)
 
     first_reachable = None
-    for destination in hosts_in(git_directory):
+    for destination in read_hosts(git_directory):
         try:
             hostname, settings = _identify_host(destination, git_settings, settings_path)
         except SshError as error:
-            tell(f"note: {error}")
+            print_note(f"note: {error}")
             continue
         if hostname == leader_hostname or not leader_hostname:
             return destination, settings
@@ -152,12 +154,12 @@ def _identify_host(destination: str, git_settings: dict[str, object], git_settin
 
     Raises ``SshError`` if it is unreachable or has no settings, and ``InstallError`` if it belongs to another cluster.
     """
-    facts, _ = ask(destination, _IDENTIFY_SCRIPT)
+    facts, _ = collect_facts(destination, _IDENTIFY_SCRIPT)
     if "settings" not in facts:
         raise SshError(f"{destination} has no {DEFAULT_PATH}")
     source = f"{destination}:{DEFAULT_PATH}"
-    host_settings = written_in(facts["settings"], source)
-    refuse_other_identity(git_settings, git_settings_path, host_settings, source)
+    host_settings = parse_document(facts["settings"], source)
+    check_same_name_and_region(git_settings, git_settings_path, host_settings, source)
     # Parse only what is needed, because a daemon of a later release may have settings that this release does not know.
     needed = {name: host_settings.get(name) for name in ("clusterName", "region", "observeRecord")}
     return facts["hostname"].decode(), parse(needed, source)

@@ -4,11 +4,11 @@ Both programs evict pods, and some descheduler policies conflict with Joinery's 
 ``agent.migration.descheduler`` finds those policies, and the edit that fixes each.
 """
 
-from agent.cli.printing import show
+from agent.cli.printing import print_messages
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.migration.descheduler import conflicts, packing_conflicts
-from agent.model.user_messages import Message
+from agent.model.user_messages import UserMessage
 
 
 def warn_about_deschedulers(api: KubeApi, daemon_namespace: str) -> None:
@@ -19,7 +19,9 @@ def warn_about_deschedulers(api: KubeApi, daemon_namespace: str) -> None:
     try:
         all_conflicts = [*conflicts(api, daemon_namespace), *packing_conflicts(api)]
     except KubeError as error:
-        show([Message.of(f"it is not known whether a descheduler runs: {error}", level="unknown")], err=True)
+        print_messages(
+            [UserMessage.of(f"it is not known whether a descheduler runs: {error}", level="unknown")], err=True
+        )
         return
-    warnings = (Message.of(conflict.message, advice=conflict.remedy, level="warn") for conflict in all_conflicts)
-    show(warnings, err=True)
+    warnings = (UserMessage.of(conflict.message, advice=conflict.remedy, level="warn") for conflict in all_conflicts)
+    print_messages(warnings, err=True)

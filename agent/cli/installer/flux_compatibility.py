@@ -13,12 +13,12 @@ from typing import Final
 
 import yaml
 
-from agent.cli.installer.folder_hosts import SETTINGS
-from agent.cli.installer.git_folder import GitFolder
+from agent.cli.installer.git_directory_files import SETTINGS_FILE
+from agent.cli.installer.git_directory_writer import GitDirectory
 from agent.manifests.validation.yaml_parser import decode_text
 from agent.manifests.yaml_documents import EMPTY_LIST
 from agent.manifests.yaml_writer import inline
-from agent.settings import SettingsError, written_in
+from agent.settings import SettingsError, parse_document
 
 _FIELDS: Final = [f"{key}: {inline(value)}" for key, value in EMPTY_LIST.items()]
 """The YAML lines of an empty List: apiVersion, kind and items."""
@@ -28,12 +28,12 @@ _OUR_SOURCEIGNORE: Final = "# Flux applies the other YAML files. This one is for
 """The content of the .sourceignore that releases 0.12.0 and 0.13.0 wrote."""
 
 
-def prepare_for_flux(directory: GitFolder, notes: list[str]) -> None:
+def prepare_for_flux(directory: GitDirectory, notes: list[str]) -> None:
     """Add the empty List to agent.yaml, and delete the unedited .sourceignore of an earlier release.
 
     Appends to ``notes`` what the user has to do. Raises ``OSError``.
     """
-    settings_path = directory.path / SETTINGS
+    settings_path = directory.path / SETTINGS_FILE
     old_text = decode_text(settings_path.read_bytes())
     new_text = with_empty_list(old_text)
     if new_text is None:
@@ -41,14 +41,14 @@ def prepare_for_flux(directory: GitFolder, notes: list[str]) -> None:
         return
     if new_text != old_text:
         # If this run has just created the file, keep the description that it was given then.
-        description = directory.written.get(SETTINGS, "the same settings, in a form that Flux accepts")
-        directory.write(SETTINGS, new_text, description)
+        description = directory.written.get(SETTINGS_FILE, "the same settings, in a form that Flux accepts")
+        directory.write(SETTINGS_FILE, new_text, description)
 
     # This comes last, so that Flux can apply the directory even if the command is interrupted.
     _delete_old_sourceignore(directory, notes)
 
 
-def _delete_old_sourceignore(directory: GitFolder, notes: list[str]) -> None:
+def _delete_old_sourceignore(directory: GitDirectory, notes: list[str]) -> None:
     """Delete the .sourceignore if it is exactly what an earlier release wrote. An edited one only gets a note."""
     ignore_path = directory.path / _SOURCEIGNORE
     if not ignore_path.is_file():
@@ -57,9 +57,9 @@ def _delete_old_sourceignore(directory: GitFolder, notes: list[str]) -> None:
     if ignore_text == _OUR_SOURCEIGNORE:
         ignore_path.unlink()
         notes.append(f"{ignore_path} was deleted, because it turned off Flux's default exclusions; commit that too")
-    elif f"/{SETTINGS}" in ignore_text.splitlines():
+    elif f"/{SETTINGS_FILE}" in ignore_text.splitlines():
         notes.append(
-            f"{ignore_path} was edited, and is kept; its line /{SETTINGS} is no longer needed, and any pattern in it "
+            f"{ignore_path} was edited, and is kept; its line /{SETTINGS_FILE} is no longer needed, and any pattern in it "
             "turns off Flux's default exclusions"
         )
 
@@ -75,7 +75,7 @@ def with_empty_list(text: str) -> str | None:
         if has_fields_already:
             return text
         new_text = _insert_fields(text, root)
-        if written_in(new_text.encode(), SETTINGS) == written_in(text.encode(), SETTINGS):
+        if parse_document(new_text.encode(), SETTINGS_FILE) == parse_document(text.encode(), SETTINGS_FILE):
             return new_text
     return None
 

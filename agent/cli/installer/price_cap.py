@@ -10,19 +10,19 @@ from collections.abc import Mapping
 from typing import Final
 
 from agent import wire
-from agent.aws.bundled_instance_types import price_table
+from agent.aws.bundled_instance_types import bundled_price_table
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import raw_items
+from agent.kube.installation.object_kinds import list_raw_items
 from agent.model import names
 from agent.model.kubernetes import Node
 from agent.model.names import InstanceTypeName
-from agent.model.reasons import count
+from agent.model.reasons import pluralize
 from agent.report.formatting.money_and_units import usd
 
-FACTOR: Final = 3
+CAP_FACTOR: Final = 3
 """The cap as a multiple of today's cost. It lets Joinery replace all existing nodes, and the cluster then triple."""
-LEAST_USD: Final = 5
+MIN_CAP_USD: Final = 5
 """The lowest cap, for a small cluster. install.sh and the Terraform module use this value if they see no cluster."""
 
 # Hourly rates for a node of unknown instance type. At these rates, an m5 instance costs about its list price.
@@ -33,16 +33,16 @@ _USD_PER_GIB: Final = 0.004
 def proposed_price_cap(api: KubeApi, region: str) -> tuple[int, str]:
     """Return the initial maxPricePerHour in dollars, and a phrase that explains the figure.
 
-    The cap is ``FACTOR`` times the estimated on-demand cost of the nodes, but at least ``LEAST_USD``.
+    The cap is ``CAP_FACTOR`` times the estimated on-demand cost of the nodes, but at least ``MIN_CAP_USD``.
     """
-    nodes = [wire.node(raw) for raw in raw_items(api, api_paths.nodes())]
-    on_demand_prices = price_table(region).on_demand
+    nodes = [wire.node(raw) for raw in list_raw_items(api, api_paths.nodes())]
+    on_demand_prices = bundled_price_table(region).on_demand
     usd_per_hour = sum(_estimate_usd_per_hour(node, on_demand_prices) for node in nodes)
     explanation = (
-        f"{FACTOR} times what the cluster costs today (about {usd(usd_per_hour)}/h for {count(len(nodes), 'node')}), "
-        f"and at least ${LEAST_USD}"
+        f"{CAP_FACTOR} times what the cluster costs today (about {usd(usd_per_hour)}/h for {pluralize(len(nodes), 'node')}), "
+        f"and at least ${MIN_CAP_USD}"
     )
-    return max(LEAST_USD, math.ceil(FACTOR * usd_per_hour)), explanation
+    return max(MIN_CAP_USD, math.ceil(CAP_FACTOR * usd_per_hour)), explanation
 
 
 def _estimate_usd_per_hour(node: Node, on_demand_prices: Mapping[InstanceTypeName, int]) -> float:

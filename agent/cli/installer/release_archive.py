@@ -20,7 +20,7 @@ from typing import Final
 
 import agent
 
-WHEEL: Final = f"joinery_agent-{agent.__version__}-py3-none-any.whl"
+WHEEL_NAME: Final = f"joinery_agent-{agent.__version__}-py3-none-any.whl"
 """The wheel's file name."""
 _HOST_FILES_PREFIX: Final = "agent/host/"
 """The directory in the wheel that has install.sh, and the files that this script expects next to itself."""
@@ -29,7 +29,7 @@ _EXCLUDED_PATTERNS: Final = (".*", "__pycache__", "*.tfstate*", "*.tfvars")
 """Files that Python, an editor or Terraform leaves in a clone. Terraform's files can contain secrets."""
 
 
-def own_wheel(package: Path = Path(agent.__file__).parent) -> bytes:
+def build_wheel(package: Path = Path(agent.__file__).parent) -> bytes:
     """Return the package as a wheel, with the same bytes however it was installed. Raises ``OSError``."""
     files = {name: path.read_bytes() for name, path in sorted(_package_files(package))}
     for name, text in _metadata_files().items():
@@ -45,14 +45,14 @@ def own_wheel(package: Path = Path(agent.__file__).parent) -> bytes:
     return buffer.getvalue()
 
 
-def archive(wheel: bytes, extra_files: Mapping[str, bytes]) -> bytes:
+def build_archive(wheel: bytes, extra_files: Mapping[str, bytes]) -> bytes:
     """Return a tar.gz like that of `make bundle`: install.sh, its files and the wheel, plus ``extra_files`` by name."""
     files = {}
     with zipfile.ZipFile(io.BytesIO(wheel)) as wheel_zip:
         for name in wheel_zip.namelist():
             if name.startswith(_HOST_FILES_PREFIX):
                 files[name.removeprefix(_HOST_FILES_PREFIX)] = wheel_zip.read(name)
-    files[WHEEL] = wheel
+    files[WHEEL_NAME] = wheel
     files.update(extra_files)
 
     buffer = io.BytesIO()

@@ -16,16 +16,23 @@ from pathlib import Path
 
 import click
 
-from agent.cli.daemon_settings import copied_settings
-from agent.cli.installer.folder_hosts import SETTINGS
-from agent.cli.installer.hosts import REMOVE, START, STOP, ControlPlane, run_on
-from agent.cli.installer.over_ssh import FAILURES, confirm, failure, for_this_computer, leader_last, named_control_plane
+from agent.cli.daemon_settings import read_settings_copy
+from agent.cli.installer.git_directory_files import SETTINGS_FILE
+from agent.cli.installer.hosts import REMOVE_SCRIPT, START_SCRIPT, STOP_SCRIPT, ControlPlane, run_script_on
+from agent.cli.installer.over_ssh import (
+    EXPECTED_ERRORS,
+    confirm,
+    error_with_outcome,
+    inspect_control_plane,
+    parse_portable_settings,
+    sort_leader_last,
+)
 from agent.cli.kubeconfig_options import echo
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.installation.install import InstallError
-from agent.kube.installation.uninstall import refuse_harm, uninstall
-from agent.kube.running_controllers import running_holders
+from agent.kube.installation.uninstall import check_can_uninstall, uninstall
+from agent.kube.running_controllers import describe_active_leases
 from agent.settings import Settings, defaults, read_document
 
 
@@ -44,26 +51,26 @@ def uninstall_over_ssh(
     the settings that Joinery had, or None if they cannot be found.
     """
     try:
-        control_plane = named_control_plane(api, destinations, git_directory)
-        refuse_harm(api, delete_crds=delete_crds, force=force)
+        control_plane = inspect_control_plane(api, destinations, git_directory)
+        check_can_uninstall(api, delete_crds=delete_crds, force=force)
         # An earlier, incomplete run may have deleted the cluster's copy of the settings.
-        installed_settings = copied_settings(api) or _read_settings_from_files(control_plane, git_directory)
+        installed_settings = read_settings_copy(api) or _read_settings_from_files(control_plane, git_directory)
         settings = installed_settings or defaults()
         # Stop the leader last, so that no standby daemon takes over.
-        hosts = leader_last(api, control_plane, settings.namespace)
+        hosts = sort_leader_last(api, control_plane, settings.namespace)
 
         for line in _describe_removal(control_plane, installed_settings, delete_crds):
             echo(line)
         if not (yes or confirm("Remove?")):
             echo("Nothing was changed.")
             raise click.exceptions.Exit(1)
-    except (*FAILURES, click.ClickException) as error:
-        raise failure(error, "Nothing was changed.") from error
+    except (*EXPECTED_ERRORS, click.ClickException) as error:
+        raise error_with_outcome(error, "Nothing was changed.") from error
 
     try:
         for host in hosts:
-            run_on(host.destination, "stopping the daemon", STOP)
-        if control_plane.left_out or running_holders(api, utc_now(), namespace=settings.namespace):
+            run_script_on(host.destination, "stopping the daemon", STOP_SCRIPT)
+        if control_plane.left_out or describe_active_leases(api, utc_now(), namespace=settings.namespace):
             # Let the Lease expire, so that the next step can tell whether a daemon still runs. A standby daemon on
             # another host shows only by taking the Lease over, and a daemon that was killed has not released it.
             time.sleep(settings.lease_duration_seconds)
@@ -72,15 +79,17 @@ def uninstall_over_ssh(
             result_lines = uninstall(api, delete_crds=delete_crds, force=force)
         except InstallError as error:  # a node was launched in the meantime, or another daemon is running
             for host in hosts:
-                run_on(host.destination, "starting the daemon", START)
-            raise failure(error, "Nothing was removed, and the daemons run again.") from error
+                run_script_on(host.destination, "starting the daemon", START_SCRIPT)
+            raise error_with_outcome(error, "Nothing was removed, and the daemons run again.") from error
         echo("\n".join(result_lines))
 
         for host in hosts:
-            run_on(host.destination, "removing the files", REMOVE)
+            run_script_on(host.destination, "removing the files", REMOVE_SCRIPT)
             echo(f"ok  {host.destination} no longer has Joinery")
-    except FAILURES as error:
-        raise failure(error, "The removal is not complete. To finish it, run the same command again.") from error
+    except EXPECTED_ERRORS as error:
+        raise error_with_outcome(
+            error, "The removal is not complete. To finish it, run the same command again."
+        ) from error
     return installed_settings
 
 
@@ -88,11 +97,11 @@ def _read_settings_from_files(control_plane: ControlPlane, git_directory: Path) 
     """Return the settings of the first host that has any, or else those in the Git directory, or else None."""
     for host in control_plane.hosts:
         if host.settings:
-            return for_this_computer(host.settings, host.settings_file)
-    path = git_directory / SETTINGS
+            return parse_portable_settings(host.settings, host.settings_file)
+    path = git_directory / SETTINGS_FILE
     if not path.exists():
         return None
-    return for_this_computer(read_document(str(path)), str(path))
+    return parse_portable_settings(read_document(str(path)), str(path))
 
 
 def _describe_removal(

@@ -10,35 +10,35 @@ from contextlib import closing, suppress
 import msgspec
 
 from agent.aws.ec2 import Ec2
-from agent.aws.live_catalog import LiveTypes, live_types
-from agent.aws.nodeclass_resolution import Resolver
+from agent.aws.live_catalog import LiveInstanceTypes, read_live_types
+from agent.aws.nodeclass_resolution import NodeClassResolver
 from agent.aws.session import AwsSession
 from agent.cli.aws_session import aws_session
 from agent.cli.once_per_command import once_per_command
 from agent.cli.progress import progress
 from agent.daemon.housekeeping import read_kubelet_settings
-from agent.join.cluster_info import facts_for
+from agent.join.cluster_info import read_facts_for_settings
 from agent.join.errors import JoinError
-from agent.join.existing_workers import fixed_instances, read_workers
+from agent.join.existing_workers import read_workers, to_fixed_instances
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import Denied
-from agent.kube.installation.object_kinds import items, uid_of_cluster
+from agent.kube.installation.object_kinds import list_items, uid_of_cluster
 from agent.manifests import node_class, parse_node_class
-from agent.model.ec2 import KubeletSettings, Machine, NodeClass
-from agent.model.plan import Cluster, FixedInstance, Snapshot
+from agent.model.ec2 import Instance, KubeletSettings, NodeClass
+from agent.model.plan import ClusterIdentity, FixedInstance, Snapshot
 from agent.settings import Settings
 
 
 class AwsInput(msgspec.Struct, frozen=True):
     """What AWS adds to the cluster's objects to make a snapshot."""
 
-    cluster: Cluster
-    types: LiveTypes
+    cluster: ClusterIdentity
+    types: LiveInstanceTypes
     """The region's instance types and prices."""
     classes: tuple[NodeClass, ...]
     """The EC2NodeClasses, with their selectors resolved to AWS resources."""
-    machines: tuple[Machine, ...]
+    machines: tuple[Instance, ...]
     """The cluster's EC2 instances."""
     fixed_instances: dict[str, FixedInstance]
     """The instances of fixed workers (nodes that Joinery did not launch), by node name."""
@@ -50,7 +50,7 @@ class AwsInput(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(
             base,
             cluster=self.cluster,
-            machines=self.machines,
+            instances=self.machines,
             fixed_instances=self.fixed_instances,
             join_version=self.join_version,
             reservations_at=base.now,
@@ -62,15 +62,15 @@ def read_aws(api: KubeApi, settings: Settings, stored_classes: Sequence[NodeClas
 
     ``stored_classes`` are the classes as the API server has them. Raises ``AwsError`` or ``KubeError``.
     """
-    cluster = Cluster(settings.cluster_name, uid_of_cluster(api), settings.region)
+    cluster = ClusterIdentity(settings.cluster_name, uid_of_cluster(api), settings.region)
     kubelet, join_version, minor_version = _read_kubelet_and_versions(api, settings)
 
     with closing(aws_session(settings)) as session, progress() as show_progress:
         show_progress(f"reading the instances and prices of {settings.region}")
         instances = Ec2(session, cluster.name, cluster.uid).machines()
-        types = once_per_command(f"types of {settings.region}", lambda: live_types(session))
+        types = once_per_command(f"types of {settings.region}", lambda: read_live_types(session))
         classes = _resolve_classes(api, session, stored_classes, kubelet, minor_version)
-        worker_instances = fixed_instances(read_workers(api, session), types)
+        worker_instances = to_fixed_instances(read_workers(api, session), types)
         return AwsInput(cluster, types, classes, instances, worker_instances, join_version)
 
 
@@ -78,7 +78,7 @@ def _read_kubelet_and_versions(api: KubeApi, settings: Settings) -> tuple[Kubele
     """Return the cluster's kubelet settings, and the full and the minor Kubernetes version of new nodes."""
     with suppress(Denied, JoinError):
         kubelet = read_kubelet_settings(api)
-        facts = facts_for(api, settings)
+        facts = read_facts_for_settings(api, settings)
         return kubelet, facts.kubernetes_version, facts.minor
     # A user with view-only permissions still gets a plan, with the kubelet's defaults and unknown versions.
     return KubeletSettings(), "", ""
@@ -91,9 +91,9 @@ def _resolve_classes(
 
     If some of a class's resources are not found, it keeps those that the daemon has written into its status.
     """
-    resolver = Resolver(session, minor_version)
+    resolver = NodeClassResolver(session, minor_version)
     classes_by_name = {stored.name: stored for stored in stored_classes}
-    for manifest in map(parse_node_class, items(api, api_paths.node_classes())):
+    for manifest in map(parse_node_class, list_items(api, api_paths.node_classes())):
         unresolved = node_class(manifest, kubelet)
         if unresolved.name not in classes_by_name:
             continue

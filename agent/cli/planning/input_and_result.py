@@ -13,18 +13,18 @@ from pathlib import Path
 
 import msgspec
 
-from agent.aws.catalog_for_manifests import ShippedTypes
-from agent.cli.daemon_client import ask_own_daemon
+from agent.aws.catalog_for_manifests import BundledInstanceTypes
+from agent.cli.daemon_client import request_from_daemon
 from agent.cli.once_per_command import once_per_command
 from agent.cli.options import SETTINGS, SETTINGS_VARIABLE
-from agent.cli.printing import show
+from agent.cli.printing import print_messages
 from agent.model.plan import DecisionSettings, Plan, Snapshot
-from agent.model.user_messages import Message
+from agent.model.user_messages import UserMessage
 from agent.report.plans import snapshot_file
-from agent.report.serving.status_client import Unanswered
+from agent.report.serving.status_client import DaemonUnreachable
 
 
-class Question(msgspec.Struct, frozen=True):
+class PlanInput(msgspec.Struct, frozen=True):
     """The input to plan for, as given by the options that `joinery plan` and `joinery explain` share.
 
     Each field must be named like its click parameter in ``plan_options``.
@@ -47,7 +47,7 @@ class Question(msgspec.Struct, frozen=True):
     """Whether to plan for the maximum replicas of each autoscaled workload."""
 
 
-class Edits(msgspec.Struct, frozen=True):
+class ProposedEdits(msgspec.Struct, frozen=True):
     """Changes to preview, as given by --with and --without."""
 
     files: tuple[str, ...] = ()
@@ -56,36 +56,36 @@ class Edits(msgspec.Struct, frozen=True):
     """The kind and name of each object to delete."""
 
 
-class Answer(msgspec.Struct, frozen=True):
+class PlanResult(msgspec.Struct, frozen=True):
     """A snapshot and the plan for it."""
 
     snapshot: Snapshot
     plan: Plan
     brakes: DecisionSettings
     """The limits that the daemon would apply. In a plan for files, the snapshot's own limits are lifted."""
-    provided: ShippedTypes | None
+    provided: BundledInstanceTypes | None
     """The instance types and prices that are bundled with Joinery, if the plan used them. Otherwise None."""
 
 
-def seen_by_daemon(plan_input: Question) -> Snapshot | None:
+def fetch_daemon_snapshot(plan_input: PlanInput) -> Snapshot | None:
     """Fetch the local daemon's last snapshot, changed so that Joinery is not paused and consolidation runs.
 
     Planning from this snapshot gives the same prices and reasons that the daemon reports. Returns None if
-    ``ask_daemon`` does, or if the response cannot be decoded.
+    ``fetch_from_daemon`` does, or if the response cannot be decoded.
     """
-    response = ask_daemon(plan_input, "/api/v1/snapshot")
+    response = fetch_from_daemon(plan_input, "/api/v1/snapshot")
     if response is None:
         return None
     try:
         snapshot = snapshot_file.decode(response)
-    except snapshot_file.Unreadable:
+    except snapshot_file.UnreadableSnapshot:
         return None
     # During a pause, show what would happen after it. The NodePools' conditions still show the pause.
     configmap = msgspec.structs.replace(snapshot.configmap, paused=False)
     return msgspec.structs.replace(snapshot, configmap=configmap, consolidate=True)
 
 
-def ask_daemon(plan_input: Question, path: str) -> bytes | None:
+def fetch_from_daemon(plan_input: PlanInput, path: str) -> bytes | None:
     """Request a URL path from the local daemon and return the response body.
 
     Returns None if no daemon responds or there is no settings file. Also returns None if an option such as -f or
@@ -104,12 +104,12 @@ def ask_daemon(plan_input: Question, path: str) -> bytes | None:
     if any(other_input) or not Path(settings_file).is_file():
         return None
     try:
-        return ask_own_daemon(path, settings_file, None)
-    except Unanswered:
+        return request_from_daemon(path, settings_file, None)
+    except DaemonUnreachable:
         return None
 
 
-def say(notes: Iterable[str], width: int | None = None) -> None:
+def show_notes(notes: Iterable[str], width: int | None = None) -> None:
     """Print notes for the user to standard error, skipping any that an earlier call in this command has printed.
 
     ``width`` is the line width. Only commands that wrap their output even in a pipe need to pass it.
@@ -117,10 +117,10 @@ def say(notes: Iterable[str], width: int | None = None) -> None:
     already_printed = once_per_command("notes", set[str])
     new_notes = [note for note in notes if note not in already_printed]
     already_printed.update(new_notes)
-    show((_format_note(note) for note in new_notes), err=True, width=width)
+    print_messages((_format_note(note) for note in new_notes), err=True, width=width)
 
 
-def _format_note(note: str) -> Message:
+def _format_note(note: str) -> UserMessage:
     """Return the note split into steps if it suggests a command to run, and otherwise as one paragraph."""
-    message = Message.of(note)
-    return message if message.steps else Message(note)
+    message = UserMessage.of(note)
+    return message if message.steps else UserMessage(note)

@@ -7,9 +7,9 @@ so they do not build a whole snapshot of the cluster as `joinery plan` does.
 import click
 import msgspec
 
-from agent.cli.admin_kubeconfig import admin_kubeconfig
-from agent.cli.file_arguments import expand_folders, read_documents
-from agent.manifests import Document, check_documents
+from agent.cli.admin_kubeconfig import find_admin_kubeconfig
+from agent.cli.file_arguments import expand_directories, read_documents
+from agent.manifests import YamlDocument, check_documents
 from agent.model.ec2 import NodeClass
 from agent.model.kubernetes import NodePool
 from agent.model.names import PoolName
@@ -22,11 +22,11 @@ class ChosenPool(msgspec.Struct, frozen=True):
     pool: NodePool
     node_class: NodeClass | None
     """The EC2NodeClass that the pool refers to. None if the files or the cluster do not have it."""
-    document: Document
+    document: YamlDocument
     """The pool's manifest."""
 
 
-def chosen_pool(name: str | None, files: tuple[str, ...], kubeconfig: str | None) -> ChosenPool:
+def read_chosen_pool(name: str | None, files: tuple[str, ...], kubeconfig: str | None) -> ChosenPool:
     """Return the NodePool with this name, from the files if any are given, else from the cluster.
 
     ``name`` may be None if there is exactly one pool. Raises ``ClickException`` if there is no such pool.
@@ -52,10 +52,10 @@ def _select_pool(pools: dict[PoolName, NodePool], name: str | None) -> NodePool:
     return pool
 
 
-def _documents_from_files(files: tuple[str, ...]) -> list[Document]:
+def _documents_from_files(files: tuple[str, ...]) -> list[YamlDocument]:
     """Return the YAML documents in the files. If any is invalid, print all errors and exit with code 1."""
-    parsed_files = [read_documents(file) for file in expand_folders(files)]
-    documents: list[Document] = []
+    parsed_files = [read_documents(file) for file in expand_directories(files)]
+    documents: list[YamlDocument] = []
     errors = []
     for parsed_file in parsed_files:
         documents += parsed_file.documents
@@ -69,14 +69,14 @@ def _documents_from_files(files: tuple[str, ...]) -> list[Document]:
     return documents
 
 
-def _documents_from_cluster(kubeconfig: str | None) -> list[Document]:
+def _documents_from_cluster(kubeconfig: str | None) -> list[YamlDocument]:
     """Read the live cluster's objects as documents. Raises ``ClickException`` if that fails."""
     from agent.kube.api import KubeApi  # noqa: PLC0415 - slow imports, not needed for files
     from agent.kube.errors import KubeError  # noqa: PLC0415
-    from agent.kube.list_objects import live_documents  # noqa: PLC0415
+    from agent.kube.list_objects import read_cluster_documents  # noqa: PLC0415
 
     try:
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-            return list(live_documents(api))
+        with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
+            return list(read_cluster_documents(api))
     except KubeError as error:
         raise click.ClickException(f"{error}; to read the pool from a file, use -f") from error

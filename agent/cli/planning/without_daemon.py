@@ -11,18 +11,18 @@ Throughout, ``daemon_error`` says why the daemon could not be asked. It is shown
 import click
 from msgspec.structs import replace
 
-from agent.aws.bundled_instance_types import price_table, shipped_catalog
+from agent.aws.bundled_instance_types import bundled_price_table, load_bundled_catalog
 from agent.cli.daemon_client import NO_DAEMON_HERE
-from agent.cli.planning.input_and_result import Question, say
-from agent.cli.planning.snapshot_input import ClusterUnreadable, Reading, read_snapshot
+from agent.cli.planning.input_and_result import PlanInput, show_notes
+from agent.cli.planning.snapshot_input import ClusterUnreadable, LoadedSnapshot, read_snapshot
 from agent.core.decide import decide
 from agent.model.plan import Plan, Snapshot
 from agent.report.status.document_builder import summary
 from agent.report.status.leader_status import completed
-from agent.report.status_document import Fleet
+from agent.report.status_document import StatusDocument
 
 
-def snapshot_and_plan(
+def read_cluster_and_plan(
     daemon_error: str, settings_file: str, kubeconfig: str | None, *, heed_pause: bool = True
 ) -> tuple[Snapshot, Plan]:
     """Read the cluster, print notes on what may be inaccurate, and return the snapshot with its plan.
@@ -30,7 +30,7 @@ def snapshot_and_plan(
     If ``heed_pause`` is False, the plan is made as if Joinery were not paused.
     """
     loaded = read_cluster(settings_file, kubeconfig, heed_pause=heed_pause, daemon_error=daemon_error)
-    say_without_daemon(daemon_error, loaded)
+    print_fallback_notes(daemon_error, loaded)
     return loaded.snapshot, decide(loaded.snapshot, tolerant=True)
 
 
@@ -41,12 +41,12 @@ def read_cluster(
     heed_pause: bool = True,
     daemon_error: str = "",
     at_daemons_prices: bool = False,
-) -> Reading:
+) -> LoadedSnapshot:
     """Return a snapshot of the live cluster. Raises ``ClickException`` if the cluster cannot be read.
 
     ``heed_pause`` and ``at_daemons_prices`` are passed on to ``read_snapshot``, which describes them.
     """
-    live_cluster = Question(files=(), catalog=None, now=None, settings=(), kubeconfig=kubeconfig, snapshot=None)
+    live_cluster = PlanInput(files=(), catalog=None, now=None, settings=(), kubeconfig=kubeconfig, snapshot=None)
     try:
         return read_snapshot(live_cluster, settings_file, heed_pause=heed_pause, at_daemons_prices=at_daemons_prices)
     except ClusterUnreadable as error:
@@ -57,26 +57,26 @@ def read_cluster(
         raise click.ClickException(message) from error
 
 
-def say_without_daemon(daemon_error: str, loaded: Reading) -> None:
+def print_fallback_notes(daemon_error: str, loaded: LoadedSnapshot) -> None:
     """Print why the cluster was read instead of the daemon's snapshot, and what the result may lack."""
-    say([*_data_source_notes(daemon_error, loaded), *loaded.published.notes()])
+    show_notes([*_data_source_notes(daemon_error, loaded), *loaded.published.notes()])
 
 
-def _data_source_notes(daemon_error: str, loaded: Reading) -> list[str]:
+def _data_source_notes(daemon_error: str, loaded: LoadedSnapshot) -> list[str]:
     """Return notes for the user on where the objects and the prices come from."""
     notes = []
     if daemon_error != NO_DAEMON_HERE:
         notes.append(f"{daemon_error}; reading the cluster instead")
     notes += loaded.notes
     if loaded.provided is not None:
-        bundled = shipped_catalog()
+        bundled = load_bundled_catalog()
         notes.append(
             f"prices are list prices of {bundled.region} of {bundled.date}, and spot counts at the on-demand price"
         )
     return notes
 
 
-def fleet_from_cluster(daemon_error: str, settings_file: str, kubeconfig: str | None) -> Fleet:
+def build_status_from_cluster(daemon_error: str, settings_file: str, kubeconfig: str | None) -> StatusDocument:
     """Return the document that `joinery status` shows, built from the cluster's objects.
 
     Problems and prices come from the leader's published status, so AWS credentials are not needed. If that status is
@@ -84,11 +84,11 @@ def fleet_from_cluster(daemon_error: str, settings_file: str, kubeconfig: str | 
     """
     loaded = read_cluster(settings_file, kubeconfig, daemon_error=daemon_error, at_daemons_prices=True)
     published = loaded.published
-    say([*_data_source_notes(daemon_error, loaded), *published.version_note()])
+    show_notes([*_data_source_notes(daemon_error, loaded), *published.version_note()])
 
     # A published status includes the leader's plan, which makes the slow consolidation search unnecessary.
     snapshot = replace(loaded.with_refusals, consolidate=published.status is None)
-    prices = loaded.prices or price_table(snapshot.cluster.region)
+    prices = loaded.prices or bundled_price_table(snapshot.cluster.region)
     document = summary(snapshot, decide(snapshot, tolerant=True), prices, published.unled)
     if published.status is None:
         return replace(document, trouble=(published.trouble(), *document.trouble))

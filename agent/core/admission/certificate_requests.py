@@ -8,15 +8,21 @@ any other value that would move a CSR forward.
 from collections import Counter
 
 from agent.core.admission import serving_certificates
-from agent.core.admission.client_certificates import asked_name, creation_order, is_worker, needs_review, node_name_of
-from agent.core.state.cluster import ClusterState, target
+from agent.core.admission.client_certificates import (
+    creation_order,
+    is_worker,
+    needs_review,
+    node_name_of,
+    requested_node_name,
+)
+from agent.core.state.cluster import ClusterState, object_ref
 from agent.model.actions import ReviewCertificate
 from agent.model.kubernetes import CertificateRequest
 from agent.model.plan import Snapshot
 from agent.model.reasons import Reason
 
 
-def reviews(cluster: ClusterState) -> tuple[ReviewCertificate, ...]:
+def plan_csr_reviews(cluster: ClusterState) -> tuple[ReviewCertificate, ...]:
     """Return a review action for each CSR that Joinery has to decide, most urgent first.
 
     The order is: CSRs for instances that are expected to join, then serving certificates, then all others.
@@ -28,19 +34,21 @@ def reviews(cluster: ClusterState) -> tuple[ReviewCertificate, ...]:
     token_ids = frozenset(snapshot.token_ids)
     pending = [request for request in snapshot.certificate_requests if needs_review(request, token_ids)]
     # A name that was often denied waits longest, so that a flood for one name does not hold up the others.
-    denials_by_name = Counter(request.common_name for request in snapshot.certificate_requests if request.refused)
+    denials_by_name = Counter(
+        request.common_name for request in snapshot.certificate_requests if request.is_denied_or_failed
+    )
     pending.sort(key=lambda request: (denials_by_name[request.common_name], creation_order(request)))
 
     expected_names = _names_expected_to_join(snapshot) if pending else set()
-    expected = [request for request in pending if asked_name(request) in expected_names]
-    unexpected = [request for request in pending if asked_name(request) not in expected_names]
+    expected = [request for request in pending if requested_node_name(request) in expected_names]
+    unexpected = [request for request in pending if requested_node_name(request) not in expected_names]
     serving = serving_certificates.approvable_requests(snapshot)
     return tuple(_review_action(request) for request in expected + serving + unexpected)
 
 
 def _names_expected_to_join(snapshot: Snapshot) -> set[str]:
     """Return the node names of this cluster's running worker instances that have no Node yet."""
-    workers = (instance for instance in snapshot.machines or () if is_worker(instance, snapshot.cluster))
+    workers = (instance for instance in snapshot.instances or () if is_worker(instance, snapshot.cluster))
     worker_names = {node_name_of(instance, snapshot.settings.node_name) for instance in workers}
     # "" comes from an instance without a private DNS name. It would match every CSR that names no node.
     worker_names.discard("")
@@ -50,4 +58,4 @@ def _names_expected_to_join(snapshot: Snapshot) -> set[str]:
 def _review_action(request: CertificateRequest) -> ReviewCertificate:
     """Return the action that reviews the CSR. Despite its reason code, the verdict is only reached when it runs."""
     reason = Reason("CertificateApproved", f"{request.username} requests a certificate for {request.common_name}")
-    return ReviewCertificate(reason=reason, request=target(request.meta), asked=request.common_name)
+    return ReviewCertificate(reason=reason, request=object_ref(request.meta), common_name=request.common_name)

@@ -25,16 +25,16 @@ from typing import Final, Literal
 import msgspec
 
 from agent.model import names
-from agent.model.ec2 import Machine
+from agent.model.ec2 import Instance
 from agent.model.kubernetes import CertificateRequest, Node, NodeClaim
-from agent.model.plan import Cluster
-from agent.model.reasons import Reason, duration
+from agent.model.plan import ClusterIdentity
+from agent.model.reasons import Reason, format_duration
 
-SIGNER: Final = "kubernetes.io/kube-apiserver-client-kubelet"
+CLIENT_SIGNER: Final = "kubernetes.io/kube-apiserver-client-kubelet"
 SERVING_SIGNER: Final = "kubernetes.io/kubelet-serving"
-INSTANCE_ID: Final = re.compile(r"i-(?:[0-9a-f]{8}|[0-9a-f]{17})")
+INSTANCE_ID_PATTERN: Final = re.compile(r"i-(?:[0-9a-f]{8}|[0-9a-f]{17})")
 """Use it with ``fullmatch``, because EC2's host names may begin with an instance ID."""
-VISIBLE_SECONDS: Final = 60
+EC2_VISIBILITY_SECONDS: Final = 60
 """How long EC2's eventually consistent API may take to show an instance that was just launched."""
 
 _JOIN_WINDOW_SECONDS: Final = 3 * 3600
@@ -60,7 +60,7 @@ _ROLE_TAG_CONTROL_PLANE: Final = "control-plane"
 Decision = Literal["approve", "deny", "ignore"]
 
 
-class Verdict(msgspec.Struct, frozen=True):
+class CsrVerdict(msgspec.Struct, frozen=True):
     """The decision on a CSR. ``ignore`` leaves the CSR unchanged, so it may be reviewed again.
 
     An ignored CSR has a ``reason`` only if Joinery is responsible for it and is waiting for something.
@@ -70,14 +70,14 @@ class Verdict(msgspec.Struct, frozen=True):
     reason: Reason | None = None
 
 
-class Evidence(msgspec.Struct, frozen=True):
+class CsrEvidence(msgspec.Struct, frozen=True):
     """The facts by which a CSR is judged, all of them read after the CSR was seen."""
 
     now: datetime
-    cluster: Cluster
+    cluster: ClusterIdentity
     token_ids: frozenset[str]
     """The IDs of Joinery's live bootstrap tokens."""
-    machine: Machine | None
+    machine: Instance | None
     """The instance with the requested node name, or None if EC2 knows none."""
     nodes: tuple[Node, ...] = ()
     claims: tuple[NodeClaim, ...] = ()
@@ -94,18 +94,18 @@ class Evidence(msgspec.Struct, frozen=True):
 # The review
 
 
-def review(request: CertificateRequest, evidence: Evidence) -> Verdict:
+def review(request: CertificateRequest, evidence: CsrEvidence) -> CsrVerdict:
     """Return whether to approve, deny or ignore a CSR for a kubelet's client certificate, with the reason."""
-    if verdict := screen(request, evidence):
+    if verdict := review_without_aws(request, evidence):
         return verdict
     if problem := _why_superseded(request, evidence):
         return deny(request, problem)
 
-    node_name = asked_name(request)
+    node_name = requested_node_name(request)
     instance = evidence.machine
     if instance is None:
-        if _age(request, evidence.now) <= timedelta(seconds=VISIBLE_SECONDS):
-            return wait(f"EC2 does not know {node_name} yet; asking again")
+        if _age(request, evidence.now) <= timedelta(seconds=EC2_VISIBILITY_SECONDS):
+            return defer(f"EC2 does not know {node_name} yet; asking again")
         return deny(request, f"EC2 has no instance {node_name} with this cluster's tag")
 
     expected_name = node_name_of(instance, evidence.node_name)
@@ -118,23 +118,23 @@ def review(request: CertificateRequest, evidence: Evidence) -> Verdict:
 
     # Do not deny yet: if the other CSR fails to be signed, this one may still get the instance's one certificate.
     if _has_approved_rival(request, evidence):
-        return wait(f"another certificate request for {node_name} is approved; waiting until it is signed or fails")
+        return defer(f"another certificate request for {node_name} is approved; waiting until it is signed or fails")
     return _approve(node_name, instance)
 
 
-def screen(request: CertificateRequest, evidence: Evidence) -> Verdict | None:
+def review_without_aws(request: CertificateRequest, evidence: CsrEvidence) -> CsrVerdict | None:
     """Run the checks that need no call to AWS. Return a verdict that denies or ignores the CSR, or None.
 
     None means that the CSR has passed so far, and that its instance must be checked next. The daemon calls this first,
     so that a flood of invalid CSRs cannot use up the account's quota of EC2 calls.
     """
     if not needs_review(request, evidence.token_ids):
-        return Verdict("ignore")
+        return CsrVerdict("ignore")
     for check in _FORMAT_CHECKS:
         if problem := check(request):
             return deny(request, problem)
 
-    node_name = asked_name(request)
+    node_name = requested_node_name(request)
     if problem := _why_invalid_node_name(node_name, evidence):
         return deny(request, problem)
     if problem := _why_already_admitted(request, node_name, evidence):
@@ -142,28 +142,28 @@ def screen(request: CertificateRequest, evidence: Evidence) -> Verdict | None:
     return None
 
 
-def deny(request: CertificateRequest, problem: str) -> Verdict:
+def deny(request: CertificateRequest, problem: str) -> CsrVerdict:
     """Return a verdict that denies the CSR, with ``problem`` in its message."""
     subject = request.common_name or "no name"
     message = f"certificate request {request.meta.name} for {subject}: {problem}"
-    return Verdict("deny", Reason("CertificateDenied", message))
+    return CsrVerdict("deny", Reason("CertificateDenied", message))
 
 
-def wait(message: str) -> Verdict:
+def defer(message: str) -> CsrVerdict:
     """Return a verdict that leaves the CSR undecided for now. Despite the reason code, nothing is denied."""
-    return Verdict("ignore", Reason("CertificateDenied", message))
+    return CsrVerdict("ignore", Reason("CertificateDenied", message))
 
 
-def _approve(node_name: str, instance: Machine) -> Verdict:
+def _approve(node_name: str, instance: Instance) -> CsrVerdict:
     origin = f"launched for NodeClaim {instance.claim}" if instance.claim else "as a base machine of this cluster"
     grounds = f"it is {instance.state} in EC2, {origin}, and has no certificate yet"
-    return Verdict("approve", Reason("CertificateApproved", f"instance {node_name} may join: {grounds}"))
+    return CsrVerdict("approve", Reason("CertificateApproved", f"instance {node_name} may join: {grounds}"))
 
 
 # Facts about a CSR
 
 
-def asked_name(request: CertificateRequest) -> str:
+def requested_node_name(request: CertificateRequest) -> str:
     """Return the node name that the CSR asks for, or "" if its common name is not ``system:node:NAME``."""
     if not request.common_name.startswith(_NODE_USER_PREFIX):
         return ""
@@ -175,7 +175,7 @@ def needs_review(request: CertificateRequest, token_ids: frozenset[str]) -> bool
     if request.decided or request.issued:
         return False
     # For any other signer, the daemon has no permission even to deny the CSR.
-    return request.signer in {SIGNER, SERVING_SIGNER} and _uses_joinery_token(request, token_ids)
+    return request.signer in {CLIENT_SIGNER, SERVING_SIGNER} and _uses_joinery_token(request, token_ids)
 
 
 def _uses_joinery_token(request: CertificateRequest, token_ids: frozenset[str]) -> bool:
@@ -211,9 +211,9 @@ def _why_unreadable(request: CertificateRequest) -> str:
 
 
 def _why_wrong_signer(request: CertificateRequest) -> str:
-    if request.signer == SIGNER:
+    if request.signer == CLIENT_SIGNER:
         return ""
-    return f"it is addressed to the signer {request.signer}, but joining takes {SIGNER}"
+    return f"it is addressed to the signer {request.signer}, but joining takes {CLIENT_SIGNER}"
 
 
 def _why_wrong_usages(request: CertificateRequest) -> str:
@@ -230,7 +230,7 @@ def _why_wrong_organization(request: CertificateRequest) -> str:
 
 
 def _why_wrong_common_name(request: CertificateRequest) -> str:
-    return "" if asked_name(request) else f"its common name does not start with {_NODE_USER_PREFIX}"
+    return "" if requested_node_name(request) else f"its common name does not start with {_NODE_USER_PREFIX}"
 
 
 def _why_wrong_alternative_names(request: CertificateRequest) -> str:
@@ -240,7 +240,7 @@ def _why_wrong_alternative_names(request: CertificateRequest) -> str:
 
 
 def _why_wrong_key(request: CertificateRequest) -> str:
-    return f"its key is not acceptable: {request.key_fault}" if request.key_fault else ""
+    return f"its key is not acceptable: {request.key_error}" if request.key_error else ""
 
 
 _FORMAT_CHECKS: Final[tuple[Callable[[CertificateRequest], str], ...]] = (
@@ -258,23 +258,23 @@ _FORMAT_CHECKS: Final[tuple[Callable[[CertificateRequest], str], ...]] = (
 # Checks of the instance
 
 
-def node_name_of(instance: Machine, naming: str) -> str:
+def node_name_of(instance: Instance, naming: str) -> str:
     """Return the instance's node name. ``naming`` is the setting ``nodeName``: "instance-id" or "private-dns"."""
     return instance.id if naming == "instance-id" else instance.private_dns
 
 
-def is_worker(instance: Machine, cluster: Cluster) -> bool:
+def is_worker(instance: Instance, cluster: ClusterIdentity) -> bool:
     """Return whether the instance is a running worker of this cluster, launched by Joinery or by Terraform."""
     return not _why_not_worker(instance, cluster)
 
 
-def _why_invalid_node_name(node_name: str, evidence: Evidence) -> str:
-    if evidence.node_name != "instance-id" or INSTANCE_ID.fullmatch(node_name):
+def _why_invalid_node_name(node_name: str, evidence: CsrEvidence) -> str:
+    if evidence.node_name != "instance-id" or INSTANCE_ID_PATTERN.fullmatch(node_name):
         return ""
     return f"{node_name} is not an EC2 instance ID, but nodes that join with this token are named after their instance"
 
 
-def _why_not_worker(instance: Machine, cluster: Cluster) -> str:
+def _why_not_worker(instance: Instance, cluster: ClusterIdentity) -> str:
     role = instance.tags.get(names.TAG_ROLE, "")
     cluster_uid = instance.tags.get(names.TAG_CLUSTER_UID, "")
     if role == _ROLE_TAG_CONTROL_PLANE:
@@ -295,7 +295,7 @@ def _why_not_worker(instance: Machine, cluster: Cluster) -> str:
     return ""
 
 
-def _why_not_newly_booted(request: CertificateRequest, instance: Machine, evidence: Evidence) -> str:
+def _why_not_newly_booted(request: CertificateRequest, instance: Instance, evidence: CsrEvidence) -> str:
     """Deny an instance that has joined before, or that is old enough to have done so without leaving a record."""
     # The NodeClaim still shows that the instance has joined, even if its Node has been deleted since.
     if any(claim.provider_id == instance.provider_id and claim.is_true("Registered") for claim in evidence.claims):
@@ -307,7 +307,7 @@ def _why_not_newly_booted(request: CertificateRequest, instance: Machine, eviden
     if evidence.attested or uptime <= timedelta(seconds=_JOIN_WINDOW_SECONDS):
         return ""
     return (
-        f"instance {instance.id} was started more than {duration(_JOIN_WINDOW_SECONDS)} before it, and the token alone "
+        f"instance {instance.id} was started more than {format_duration(_JOIN_WINDOW_SECONDS)} before it, and the token alone "
         "admits only instances that are booting; replace the instance, or use: `joinery join`"
     )
 
@@ -315,7 +315,7 @@ def _why_not_newly_booted(request: CertificateRequest, instance: Machine, eviden
 # Checks that each instance gets only one certificate
 
 
-def _rivals(request: CertificateRequest, evidence: Evidence) -> list[CertificateRequest]:
+def _rivals(request: CertificateRequest, evidence: CsrEvidence) -> list[CertificateRequest]:
     """Return the CSR's *rivals*: the other CSRs for a client certificate with the same name, but a different key.
 
     CSRs with the same key are harmless, because their certificate admits nobody new.
@@ -323,13 +323,13 @@ def _rivals(request: CertificateRequest, evidence: Evidence) -> list[Certificate
     return [
         other
         for other in evidence.requests
-        if other.signer == SIGNER
+        if other.signer == CLIENT_SIGNER
         and other.common_name == request.common_name
         and other.public_key != request.public_key
     ]
 
 
-def _why_already_admitted(request: CertificateRequest, node_name: str, evidence: Evidence) -> str:
+def _why_already_admitted(request: CertificateRequest, node_name: str, evidence: CsrEvidence) -> str:
     """Deny a second certificate, whose holder could impersonate the node until the certificate expires."""
     if any(node.name == node_name for node in evidence.nodes):
         return f"there is already a node {node_name}"
@@ -338,7 +338,7 @@ def _why_already_admitted(request: CertificateRequest, node_name: str, evidence:
     return ""
 
 
-def _why_superseded(request: CertificateRequest, evidence: Evidence) -> str:
+def _why_superseded(request: CertificateRequest, evidence: CsrEvidence) -> str:
     """Deny the CSR if it has a newer rival.
 
     The kubelet makes a new key whenever it restarts, is denied or has waited for 15 minutes. An instance gets only one
@@ -353,10 +353,10 @@ def _why_superseded(request: CertificateRequest, evidence: Evidence) -> str:
     return ""
 
 
-def _has_approved_rival(request: CertificateRequest, evidence: Evidence) -> bool:
+def _has_approved_rival(request: CertificateRequest, evidence: CsrEvidence) -> bool:
     for rival in _rivals(request, evidence):
         if rival.decided:
-            is_approved = not rival.refused
+            is_approved = not rival.is_denied_or_failed
         else:
             # This process may have just sent an approval that the cache does not show yet.
             is_approved = rival.meta.uid in evidence.approved and _uses_joinery_token(rival, evidence.token_ids)
@@ -368,7 +368,7 @@ def _has_approved_rival(request: CertificateRequest, evidence: Evidence) -> bool
 # Attestation
 
 
-def must_prove(request: CertificateRequest, instance: Machine | None, *, attested_only: bool) -> bool:
+def requires_attestation(request: CertificateRequest, instance: Instance | None, *, attested_only: bool) -> bool:
     """Return whether the instance must prove its AWS identity to get the certificate, under ``admission: attested``.
 
     Some instances cannot, such as those with Bottlerocket. Unless the setting ``attestedOnly`` is on, they are exempt.
@@ -378,7 +378,7 @@ def must_prove(request: CertificateRequest, instance: Machine | None, *, atteste
     return attested_only or is_tagged_as_able or carries_proof
 
 
-def is_proven(request: CertificateRequest, requests: Iterable[CertificateRequest]) -> bool:
+def is_key_already_certified(request: CertificateRequest, requests: Iterable[CertificateRequest]) -> bool:
     """Return whether a client certificate was already issued for the same key and name.
 
     The instance then need not prove its AWS identity again. The kubelet sends such a second CSR by itself when it runs
@@ -386,14 +386,14 @@ def is_proven(request: CertificateRequest, requests: Iterable[CertificateRequest
     """
     return any(
         other.issued
-        and other.signer == SIGNER
+        and other.signer == CLIENT_SIGNER
         and other.public_key == request.public_key
         and other.common_name == request.common_name
         for other in requests
     )
 
 
-def signature_time_fault(request: CertificateRequest, timestamp: str) -> str:
+def why_signature_time_invalid(request: CertificateRequest, timestamp: str) -> str:
     """Return why the time of the CSR's AWS signature is not acceptable, or "" if it is.
 
     ``timestamp`` must look like ``20260301T120000Z``, and lie within ``_MAX_CLOCK_SKEW`` of the CSR's creation.
@@ -414,7 +414,7 @@ def signature_time_fault(request: CertificateRequest, timestamp: str) -> str:
     return f"it was signed {minutes} minutes {direction} it arrived; if this is the instance itself, {_CLOCK_ADVICE}"
 
 
-def signer_fault(caller: str, expected: str) -> str:
+def why_caller_invalid(caller: str, expected: str) -> str:
     """Return why the CSR's AWS signature is not the instance's own, or "" if it is.
 
     ``caller`` is the AWS identity that signed. ``expected`` is the instance's identity, or "" if it has no role.

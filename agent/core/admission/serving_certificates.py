@@ -16,17 +16,17 @@ from typing import Final
 
 from agent.core.admission.client_certificates import (
     SERVING_SIGNER,
-    Verdict,
-    asked_name,
+    CsrVerdict,
     creation_order,
+    defer,
     is_worker,
     node_name_of,
-    wait,
+    requested_node_name,
 )
 from agent.core.state.cluster import ClusterState
-from agent.model.ec2 import Machine
+from agent.model.ec2 import Instance
 from agent.model.kubernetes import CertificateRequest
-from agent.model.plan import Cluster, Notice, Snapshot
+from agent.model.plan import ClusterIdentity, Notice, Snapshot
 from agent.model.reasons import Reason
 
 _NODES_GROUP: Final = "system:nodes"
@@ -43,26 +43,26 @@ _ABANDONED_AFTER: Final = timedelta(minutes=20)
 
 def is_from_kubelet(request: CertificateRequest) -> bool:
     """Return whether a node asks for a serving certificate in its own name. The API server sets user and groups."""
-    is_for_own_name = asked_name(request) != "" and request.username == request.common_name
+    is_for_own_name = requested_node_name(request) != "" and request.username == request.common_name
     return request.signer == SERVING_SIGNER and is_for_own_name and _NODES_GROUP in request.groups
 
 
-def review_serving(request: CertificateRequest, instance: Machine | None, cluster: Cluster) -> Verdict:
+def review_serving(request: CertificateRequest, instance: Instance | None, cluster: ClusterIdentity) -> CsrVerdict:
     """Return a verdict that approves a kubelet's CSR for a serving certificate, or else ignores it.
 
     ``instance`` is the instance behind the requesting node, or None if there is none. An ignored CSR has a reason only
     if it comes from one of this cluster's workers.
     """
     if request.decided or not is_from_kubelet(request):
-        return Verdict("ignore")
+        return CsrVerdict("ignore")
     if instance is None or not is_worker(instance, cluster):
-        return Verdict("ignore")
+        return CsrVerdict("ignore")
 
-    node_name = asked_name(request)
+    node_name = requested_node_name(request)
     if problem := _why_not_approvable(request, instance):
-        return wait(f"the serving certificate of node {node_name} is not approved: {problem}")
+        return defer(f"the serving certificate of node {node_name} is not approved: {problem}")
     message = f"node {node_name} may serve as {_format_sans(request.sans)}, which belong to instance {instance.id}"
-    return Verdict("approve", Reason("CertificateApproved", message))
+    return CsrVerdict("approve", Reason("CertificateApproved", message))
 
 
 def approvable_requests(snapshot: Snapshot) -> list[CertificateRequest]:
@@ -80,11 +80,11 @@ def notices(cluster: ClusterState) -> tuple[Notice, ...]:
         age = snapshot.now - (request.meta.created_at or snapshot.now)
         if failed_review and _WARN_AFTER <= age <= _ABANDONED_AFTER:
             reason = Reason("CertificateDenied", f"{verdict.reason}; {advice}")
-            warnings.append(Notice("Node", asked_name(request), reason))
+            warnings.append(Notice("Node", requested_node_name(request), reason))
     return tuple(warnings)
 
 
-def _review_newest_requests(snapshot: Snapshot) -> Iterator[tuple[CertificateRequest, Verdict]]:
+def _review_newest_requests(snapshot: Snapshot) -> Iterator[tuple[CertificateRequest, CsrVerdict]]:
     """Yield each node's newest CSR for a serving certificate, with its verdict, unless all of those are decided.
 
     Older CSRs are skipped, because the kubelet has discarded their keys.
@@ -93,23 +93,23 @@ def _review_newest_requests(snapshot: Snapshot) -> Iterator[tuple[CertificateReq
         return  # whoever holds the bootstrap token can then be any node, so a node's name proves nothing
 
     oldest_first = sorted(filter(is_from_kubelet, snapshot.certificate_requests), key=creation_order)
-    newest_by_node = {asked_name(request): request for request in oldest_first}
+    newest_by_node = {requested_node_name(request): request for request in oldest_first}
     if all(request.decided for request in newest_by_node.values()):
         return
 
     # EC2 reuses private DNS names, so a terminated instance may have the same node name as a running one.
     instance_by_node = {
         node_name_of(instance, snapshot.settings.node_name): instance
-        for instance in snapshot.machines or ()
+        for instance in snapshot.instances or ()
         if instance.alive
     }
     for node_name, request in newest_by_node.items():
         yield request, review_serving(request, instance_by_node.get(node_name), snapshot.cluster)
 
 
-def _why_not_approvable(request: CertificateRequest, instance: Machine) -> str:
+def _why_not_approvable(request: CertificateRequest, instance: Instance) -> str:
     """Return why the CSR must not be approved, or "" if it is well-formed and names only the instance's addresses."""
-    if error := request.fault or request.key_fault:
+    if error := request.fault or request.key_error:
         return error
     if request.organizations != (_NODES_GROUP,) or tuple(sorted(request.usages)) not in _ALLOWED_USAGES:
         return "its organizations or usages are not those of a kubelet's serving certificate"

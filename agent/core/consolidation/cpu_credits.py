@@ -17,7 +17,7 @@ from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import Launch
-from agent.model.burstable import PAY_FOR_CREDITS, baseline_milli, surplus
+from agent.model.burstable import UNLIMITED_MODE_TYPES, baseline_milli, surplus_credit_price
 from agent.model.kubernetes import Node
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Placement
@@ -25,25 +25,25 @@ from agent.model.scheduling_constraints import Requirement
 
 _ASSUMED_CPU_MILLI: Final = 100
 """What kube-scheduler assumes when it scores nodes for a pod without a CPU request."""
-_NO_T_INSTANCE: Final = Requirement(names.INSTANCE_TYPE, "NotIn", tuple(sorted(PAY_FOR_CREDITS)))
+_NO_T_INSTANCE: Final = Requirement(names.INSTANCE_TYPE, "NotIn", tuple(sorted(UNLIMITED_MODE_TYPES)))
 
 
-class Load(NamedTuple):
+class NodeCpuLoad(NamedTuple):
     """A node's instance type, and the millicores that its pods request."""
 
     instance_type: str
     requested_milli: float
 
 
-def t_instance_loads(cluster: ClusterState) -> dict[NodeName, Load]:
+def t_instance_loads(cluster: ClusterState) -> dict[NodeName, NodeCpuLoad]:
     """Return the load of each node that pays for CPU credits, including the nodes that Joinery did not launch."""
-    loads: dict[NodeName, Load] = {}
+    loads: dict[NodeName, NodeCpuLoad] = {}
     for node in cluster.snapshot.nodes:
         instance_type = _instance_type_of(cluster, node)
-        if instance_type in PAY_FOR_CREDITS:
-            pods = cluster.pods_on.get(node.name, ())
+        if instance_type in UNLIMITED_MODE_TYPES:
+            pods = cluster.pods_by_node.get(node.name, ())
             requested_milli = sum(pod.requests.cpu_milli for pod in pods if not pod.is_finished)
-            loads[node.name] = Load(instance_type, requested_milli)
+            loads[node.name] = NodeCpuLoad(instance_type, requested_milli)
     return loads
 
 
@@ -63,7 +63,7 @@ class CpuCreditEstimator:
     price includes and that nobody has requested, so a new node must be able to pay for that much.
     """
 
-    def __init__(self, t_instances: Mapping[NodeName, Load], to_remove: Sequence[Candidate]) -> None:
+    def __init__(self, t_instances: Mapping[NodeName, NodeCpuLoad], to_remove: Sequence[Candidate]) -> None:
         self._t_instances = t_instances
         self._to_remove = to_remove
         self._guessed_milli: dict[PodKey, float] = {}
@@ -91,14 +91,18 @@ class CpuCreditEstimator:
         """Return how much more the credits cost after the consolidation, in nano-dollars per hour. Never negative."""
         arriving_milli = self._milli_arriving_on_t_instances(placements)
 
-        cost_change = sum(surplus(launch.instance_type, self._milli_on_new_node(launch)) for launch in launches)
+        cost_change = sum(
+            surplus_credit_price(launch.instance_type, self._milli_on_new_node(launch)) for launch in launches
+        )
         for node_name, added_milli in arriving_milli.items():
             instance_type, current_milli = self._t_instances[node_name]
-            cost_change += surplus(instance_type, current_milli + added_milli) - surplus(instance_type, current_milli)
+            cost_change += surplus_credit_price(instance_type, current_milli + added_milli) - surplus_credit_price(
+                instance_type, current_milli
+            )
         for candidate in self._to_remove:
             load = self._t_instances.get(candidate.node.name)
             if load is not None:
-                cost_change -= surplus(load.instance_type, load.requested_milli)
+                cost_change -= surplus_credit_price(load.instance_type, load.requested_milli)
         return max(0, cost_change)
 
     def _milli_arriving_on_t_instances(self, placements: Sequence[Placement]) -> Counter[NodeName]:
@@ -121,8 +125,10 @@ class CpuCreditEstimator:
     def without_costlier_fallbacks(self, launch: Launch) -> Launch:
         """Return the launch without the instance types that would pay more for credits than its expected type."""
         used_milli = self._milli_on_new_node(launch)
-        expected_cost = surplus(launch.instance_type, used_milli)
-        instance_types = tuple(name for name in launch.instance_types if surplus(name, used_milli) <= expected_cost)
+        expected_cost = surplus_credit_price(launch.instance_type, used_milli)
+        instance_types = tuple(
+            name for name in launch.instance_types if surplus_credit_price(name, used_milli) <= expected_cost
+        )
         return replace(launch, instance_types=instance_types)
 
     def _milli_on_new_node(self, launch: Launch) -> float:

@@ -9,7 +9,7 @@ stricter rules than kube-scheduler's:
 * The saving must survive the cost of CPU credits on T instances.
 
 An *objection* is a message for users that says why a set of nodes cannot be consolidated. Prices and savings are in
-nano-dollars per hour. ``Candidate.cost`` is not money, but measures how disruptive a node's drain is.
+nano-dollars per hour. ``Candidate.disruption_cost`` is not money, but measures how disruptive a node's drain is.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -20,32 +20,32 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from agent.core.consolidation.cpu_credits import CpuCreditEstimator, bar_from_t_instances
-from agent.core.consolidation.fit_on_existing_nodes import Moves
+from agent.core.consolidation.fit_on_existing_nodes import PodMoveSimulator
 from agent.core.consolidation.price_on_new_nodes import NewNodePrices
 from agent.core.consolidation.replica_spread import bar_from_sibling_node, nodes_to_avoid
 from agent.core.consolidation.savings import (
     MIN_SAVING_FRACTION,
-    Command,
+    ConsolidationCommand,
     Replacement,
-    Savings,
+    SavingsPolicy,
     hourly_saving,
     total_price,
 )
 from agent.core.consolidation.underutilized_nodes import ConsolidationStrategy, has_job_pods
-from agent.core.disruption_blockers.blocking_rules import Hold, HoldKind
+from agent.core.disruption_blockers.blocking_rules import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.nodepool_budgets import BudgetUse
+from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
 from agent.core.provisioning.nodeclaims import with_cheaper_fallbacks
 from agent.core.provisioning.scheduler import start_scheduling
 from agent.core.scheduling.existing_nodes import ExistingNode
 from agent.core.scheduling.input_and_result import SchedulingInput
-from agent.core.scheduling.met_preferences import met_preferences
+from agent.core.scheduling.met_preferences import require_met_preferences
 from agent.core.state.cluster import ClusterState
-from agent.core.verification.pod_moves import check_saving
+from agent.core.verification.pod_moves import check_replacements_cheaper
 from agent.model.actions import Launch
 from agent.model.kubernetes import NodePool, Pod
 from agent.model.names import ClaimName, PodKey
-from agent.model.reasons import count
+from agent.model.reasons import pluralize
 from agent.model.resources import Resources
 
 _MAX_SINGLE_NODE_TRIES: Final = 10
@@ -54,7 +54,7 @@ _MAX_UTILIZATION_TO_SHRINK: Final = 0.75
 """The next smaller node has half the size. One that is fuller than this would have to give away too many pods."""
 
 
-class Replace(Protocol):
+class ReplacementFinder(Protocol):
     """A function that runs the scheduler to find a cheaper replacement for some nodes."""
 
     def __call__(
@@ -63,10 +63,10 @@ class Replace(Protocol):
         """Return the replacement or an objection. ``launch`` allows new nodes; the ``closed`` nodes take no pods."""
 
 
-class Search(ConsolidationStrategy):
+class ConsolidationSearch(ConsolidationStrategy):
     """One search for nodes to consolidate. It changes its own simulation as it runs, so it cannot be repeated.
 
-    Call either ``step``, followed by ``why_not`` if that found nothing, or ``unwanted``.
+    Call either ``step``, followed by ``explain_unconsolidated`` if that found nothing, or ``unwanted``.
     """
 
     def __init__(
@@ -74,8 +74,8 @@ class Search(ConsolidationStrategy):
         cluster: ClusterState,
         inputs: SchedulingInput,
         candidates: Sequence[Candidate],
-        budgets: BudgetUse,
-        find_replacement: Replace,
+        budgets: BudgetTracker,
+        find_replacement: ReplacementFinder,
         *,
         why_refused: Callable[[Sequence[Candidate], Replacement], str] = lambda _to_remove, _replacement: "",
         ignore_preferences: bool = False,
@@ -98,7 +98,7 @@ class Search(ConsolidationStrategy):
         self._find_replacement = find_replacement
         self._validation_objection = why_refused
         self._ignore_preferences = ignore_preferences
-        self.savings = cluster.once(Savings.of)
+        self.savings = cluster.once(SavingsPolicy.of)
 
         self._original_inputs = inputs
         self._original_candidates = candidates
@@ -106,7 +106,7 @@ class Search(ConsolidationStrategy):
 
         # The stricter rules are enforced by turning them into hard requirements on copies of the pods.
         pods = chain.from_iterable(candidate.pods for candidate in candidates)
-        self._met_preferences = {} if ignore_preferences else met_preferences(cluster, pods)
+        self._met_preferences = {} if ignore_preferences else require_met_preferences(cluster, pods)
         """By pod: the fields that make its met preferences required."""
         self._sibling_nodes = {} if ignore_preferences else nodes_to_avoid(cluster, candidates)
         """By pod: the node that has all the other replicas of its workload."""
@@ -116,14 +116,14 @@ class Search(ConsolidationStrategy):
         self._inputs = inputs
         self.candidates = candidates
 
-        self._scheduling = start_scheduling(inputs, inputs.pods, Moves)
+        self._scheduling = start_scheduling(inputs, inputs.pods, PodMoveSimulator)
         self.new_node_prices = NewNodePrices.of(self._scheduling)
         group_by_pod = self.new_node_prices.group_by_pod
         self._pod_groups: dict[ClaimName, list[int]] = {}
         for candidate in candidates:
             self._pod_groups[candidate.claim.name] = [group_by_pod[pod.key] for pod in candidate.pods]
 
-        self.refused: set[ClaimName] = set()
+        self.rejected_claims: set[ClaimName] = set()
         """The nodes whose removal was rejected by validation or because of CPU credits."""
         self._drainable: set[ClaimName] = set()
         """The nodes whose pods ``simulate_drains`` could fit on other nodes."""
@@ -144,19 +144,19 @@ class Search(ConsolidationStrategy):
 
     # Choosing nodes
 
-    def step(self) -> Command | None:
+    def find_command(self) -> ConsolidationCommand | None:
         """Return the nodes to remove now and their replacement, or None if no consolidation is worthwhile.
 
         Raises:
             PlanInvalid: The final check found that the replacement is not cheaper, which is a bug.
         """
-        command = super().step() or self._try_single_nodes()
+        command = super().find_command() or self._try_single_nodes()
         if command is not None:
             to_remove, replacement = command
-            check_saving(self._cluster, total_price(to_remove), replacement.launches)
+            check_replacements_cheaper(self._cluster, total_price(to_remove), replacement.launches)
         return command
 
-    def _try_single_nodes(self) -> Command | None:
+    def _try_single_nodes(self) -> ConsolidationCommand | None:
         """Try to replace single nodes, most promising first. Return the first command that works, or None.
 
         This is the fallback after the search for sets of nodes, in which one irreplaceable node can spoil a whole set.
@@ -169,7 +169,7 @@ class Search(ConsolidationStrategy):
         shrinkable.sort(key=lambda node: (self.utilization(node), node.disturbance))
 
         for candidate in (promising + shrinkable)[:_MAX_SINGLE_NODE_TRIES]:
-            outcome = self._validated_replacement((candidate,), launch=True, closed=self._inputs.closed)
+            outcome = self._validated_replacement((candidate,), launch=True, closed=self._inputs.excluded_nodes)
             if isinstance(outcome, str):
                 self._objections[candidate.claim.name] = outcome
             elif objection := self.savings.objection((candidate,), outcome):
@@ -204,7 +204,7 @@ class Search(ConsolidationStrategy):
     def _single_node_price(self, candidate: Candidate) -> float:
         return self.new_node_prices.single_node_price(self.pod_groups(candidate))
 
-    def unwanted(self) -> list[Candidate]:
+    def nodes_to_phase_out(self) -> list[Candidate]:
         """Return the nodes that should take no new pods, so that they can be removed once their pods have finished.
 
         A node qualifies if its pods would fit on other nodes, or on a new node of at most half the size and price.
@@ -212,7 +212,8 @@ class Search(ConsolidationStrategy):
         """
         # The nodes that are already tainted for this come first, and then those with the highest price per pod.
         ordered = sorted(
-            self.candidates, key=lambda node: (not node.is_finishing, -node.price / node.cost, node.disturbance)
+            self.candidates,
+            key=lambda node: (not node.is_finishing, -node.price / node.disruption_cost, node.disturbance),
         )
         oversized = [
             candidate
@@ -222,7 +223,7 @@ class Search(ConsolidationStrategy):
 
         # The oversized nodes will be removed, so the drains of the others cannot count on them.
         oversized_names = {candidate.node.name for candidate in oversized}
-        simulator = self._scheduling.placement
+        simulator = self._scheduling.placer
         simulator.nodes = [node for node in simulator.nodes if node.name not in oversized_names]
         return [*oversized, *self.simulate_drains(ordered)]
 
@@ -236,7 +237,7 @@ class Search(ConsolidationStrategy):
 
         The requests of the other pods, such as DaemonSet pods, are subtracted from the node's size first.
         """
-        all_pods = self._cluster.pods_on[candidate.node.name]
+        all_pods = self._cluster.pods_by_node[candidate.node.name]
         reschedulable = {pod.key for pod in candidate.pods}
         overhead = Resources.total(
             pod.requests for pod in all_pods if pod.key not in reschedulable and not pod.is_finished
@@ -253,8 +254,8 @@ class Search(ConsolidationStrategy):
 
         Each successful drain uses up capacity. Affinities and topology spread constraints are respected.
         """
-        simulator = self._scheduling.placement
-        assert isinstance(simulator, Moves)
+        simulator = self._scheduling.placer
+        assert isinstance(simulator, PodMoveSimulator)
         # The fullest nodes are filled first.
         simulator.nodes = sorted(
             simulator.nodes, key=lambda node: (node.free.cpu_milli, node.free.memory_bytes, node.name)
@@ -279,7 +280,7 @@ class Search(ConsolidationStrategy):
     def plan_replacement(
         self, to_remove: Sequence[Candidate], removed_later: Collection[str], *, launch: bool
     ) -> Replacement | None:
-        closed = self._inputs.closed.union(removed_later)
+        closed = self._inputs.excluded_nodes.union(removed_later)
         outcome = self._validated_replacement(to_remove, launch=launch, closed=closed)
         return None if isinstance(outcome, str) else outcome
 
@@ -309,7 +310,7 @@ class Search(ConsolidationStrategy):
             if not isinstance(on_new_nodes, str) and not self._validation_objection(originals, on_new_nodes):
                 return on_new_nodes
         if len(to_remove) == 1:
-            self.refused.add(to_remove[0].claim.name)
+            self.rejected_claims.add(to_remove[0].claim.name)
         return objection
 
     def _replacement_after_credits(
@@ -333,7 +334,7 @@ class Search(ConsolidationStrategy):
             return second_try
 
         if len(to_remove) == 1:
-            self.refused.add(to_remove[0].claim.name)
+            self.rejected_claims.add(to_remove[0].claim.name)
             self._objections[to_remove[0].claim.name] = objection
         return objection
 
@@ -368,7 +369,7 @@ class Search(ConsolidationStrategy):
 
     # Explaining why nodes are not consolidated
 
-    def why_not(self) -> Iterator[tuple[Candidate, Hold]]:
+    def explain_unconsolidated(self) -> Iterator[tuple[Candidate, DisruptionBlocker]]:
         """Yield each candidate with the reason why it is not consolidated. Call this after ``step`` returned None."""
         forgone_command = self._command_without_restrictions()
         forgone_nodes = forgone_command[0] if forgone_command is not None else ()
@@ -382,13 +383,13 @@ class Search(ConsolidationStrategy):
                     f"it costs ${candidate.price / 1e9:.4f}/h, "
                     f"{self._describe_existing_nodes(candidate)} {self._describe_objection(candidate)}"
                 )
-            yield candidate, Hold(f"Node {candidate.node.name}", message, kind=HoldKind.NO_SAVING)
+            yield candidate, DisruptionBlocker(f"Node {candidate.node.name}", message, kind=BlockerKind.NO_SAVING)
 
-    def _command_without_restrictions(self) -> Command | None:
+    def _command_without_restrictions(self) -> ConsolidationCommand | None:
         """Return what could be consolidated if preferences and replicas did not matter. None if they block nothing."""
         if not self._met_preferences and not self._sibling_nodes:
             return None
-        search = Search(
+        search = ConsolidationSearch(
             self._cluster,
             self._original_inputs,
             self._original_candidates,
@@ -396,7 +397,7 @@ class Search(ConsolidationStrategy):
             self._find_replacement,
             ignore_preferences=True,
         )
-        return search.step()
+        return search.find_command()
 
     def _first_barred_replica(self, candidates: Sequence[Candidate]) -> str:
         """Return the key of a pod on these nodes that may not join its other replicas, or "" if there is none."""
@@ -410,7 +411,7 @@ class Search(ConsolidationStrategy):
         """Return the part of the message that says whether the node's pods fit elsewhere. It ends in a conjunction."""
         if candidate.claim.name in self._drainable:
             return "its pods would fit on other nodes, but"
-        other_nodes = "the nodes that may take pods now" if self._inputs.closed else "the other nodes"
+        other_nodes = "the nodes that may take pods now" if self._inputs.excluded_nodes else "the other nodes"
         if replica := self._first_barred_replica([candidate]):
             return f"{other_nodes} have no room for its pods or have the other replicas of pod {replica}, and"
         return f"{other_nodes} have no room for its pods, and"
@@ -428,7 +429,7 @@ class Search(ConsolidationStrategy):
             if max_saving <= candidate.price * MIN_SAVING_FRACTION:
                 return f"the cheapest nodes for its pods would cost ${lower_bound / 1e9:.4f}/h"
             if not self.savings.has_enough_gain((candidate,), max_saving):
-                pods = count(len(candidate.pods), "pod")
+                pods = pluralize(len(candidate.pods), "pod")
                 return f"at most ${max_saving / 1e9:.4f}/h could be saved, which is not worth moving {pods}"
 
         saving = self._best_possible_saving(candidate)
@@ -442,14 +443,14 @@ class Search(ConsolidationStrategy):
         )
 
 
-def _restriction_message(candidate: Candidate, forgone_command: Command, replica: str) -> str:
+def _restriction_message(candidate: Candidate, forgone_command: ConsolidationCommand, replica: str) -> str:
     """Return the message for a node that only the search's stricter rules keep, with the saving that is forgone.
 
     ``replica`` is the key of a pod that is kept apart from its other replicas. If it is "", preferences are the cause.
     """
     nodes, replacement = forgone_command
     saved_dollars = hourly_saving(nodes, replacement) / 1e9
-    removed = "it" if len(nodes) == 1 else f"it and {count(len(nodes) - 1, 'other node')}"
+    removed = "it" if len(nodes) == 1 else f"it and {pluralize(len(nodes) - 1, 'other node')}"
     if replica:
         purpose = f"so that the replicas of pod {replica} stay on two nodes"
     else:

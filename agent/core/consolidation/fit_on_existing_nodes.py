@@ -13,17 +13,17 @@ from typing import Final
 
 import msgspec
 
-from agent.core.provisioning.node_or_zone_choice import PodPlacement
-from agent.core.provisioning.topology_domains import Domains
+from agent.core.provisioning.node_or_zone_choice import PodPlacer
+from agent.core.provisioning.topology_domains import DomainFinder
 from agent.core.scheduling.existing_nodes import ExistingNode
-from agent.core.scheduling.hostname_constraints import EMPTY, HostState
-from agent.core.scheduling.topology import Entry, add_to_counts
+from agent.core.scheduling.hostname_constraints import EMPTY_HOST, HostState
+from agent.core.scheduling.topology import TableEntry, add_to_counts
 from agent.model.names import PodKey
 from agent.model.resources import Resources
 
 _NO_FREE_CAPACITY: Final = Resources(-1, -1, -1, -1)
 """The free capacity of a drained node. It is negative, so that no pod fits."""
-_NO_NEW_NODES: Final = Domains((), [])
+_NO_NEW_NODES: Final = DomainFinder((), [])
 """An empty set of topology domains to launch nodes in, which restricts pods to the existing nodes."""
 _PodsByGroup = dict[int, list[PodKey]]
 
@@ -34,13 +34,13 @@ class _UndoRecord(msgspec.Struct):
     node: ExistingNode
     previous_free: Resources
     previous_host: HostState
-    topology_entries: tuple[Entry, ...]
+    topology_entries: tuple[TableEntry, ...]
     """The topology counters in which the pods were counted."""
     group_number: int
     pod_keys: Sequence[PodKey]
 
 
-class Moves(PodPlacement):
+class PodMoveSimulator(PodPlacer):
     """A simulation of which pods are on which node. Call ``start_from`` once, and then ``try_drain`` for each node."""
 
     pods_by_node: defaultdict[str, _PodsByGroup] = msgspec.field(default_factory=lambda: defaultdict(dict))
@@ -49,7 +49,7 @@ class Moves(PodPlacement):
 
     def start_from(self, current_nodes: Mapping[PodKey, ExistingNode]) -> None:
         """Record every pod as placed on its current node. ``current_nodes`` must not have nodes that are not ready."""
-        self.keep(current_nodes)
+        self.place_unchecked(current_nodes)
         self.waiting = {number: [] for number in self.waiting}
 
     def try_drain(self, node: ExistingNode) -> bool:
@@ -59,14 +59,14 @@ class Moves(PodPlacement):
         """
         pods_by_group = self.pods_by_node.pop(node.name, {})
         previous_free = node.free
-        previous_host = node.host
+        previous_host = node.host_state
 
         # Take the pods off the node first, so that their own affinities and spread constraints do not count them there.
         removed = [(self._topology_entries(number, node), keys) for number, keys in pods_by_group.items()]
         for entries, keys in removed:
             add_to_counts(entries, -len(keys))
         node.free = _NO_FREE_CAPACITY
-        node.host = EMPTY
+        node.host_state = EMPTY_HOST
 
         self._undo_log = []
         if all(self._move_group(number, keys) for number, keys in pods_by_group.items()):
@@ -77,7 +77,7 @@ class Moves(PodPlacement):
             add_to_counts(entries, len(keys))
             self.placed.update(dict.fromkeys(keys, node))
         node.free = previous_free
-        node.host = previous_host
+        node.host_state = previous_host
         self.pods_by_node[node.name] = pods_by_group
         self._announce_freed_capacity(node)
         return False
@@ -88,24 +88,24 @@ class Moves(PodPlacement):
         # Level 0 has all of the pods' scheduling preferences, and each further level has fewer.
         for level in range(len(self.groups[number].levels)):
             if self.waiting[number]:
-                self._place(number, level, _NO_NEW_NODES, [])
+                self._place_group(number, level, _NO_NEW_NODES, [])
         unplaced = self.waiting[number]
         self.waiting[number] = []
         return not unplaced
 
-    def _put(self, number: int, level: int, node: ExistingNode, keys: Sequence[PodKey]) -> None:
+    def _put_on_node(self, number: int, level: int, node: ExistingNode, keys: Sequence[PodKey]) -> None:
         """Extend the base class's method, through which all placements go, to record how to undo each."""
         entries = self._topology_entries(number, node)
-        self._undo_log.append(_UndoRecord(node, node.free, node.host, entries, number, keys))
+        self._undo_log.append(_UndoRecord(node, node.free, node.host_state, entries, number, keys))
         self.pods_by_node[node.name].setdefault(number, []).extend(keys)
-        super()._put(number, level, node, keys)
+        super()._put_on_node(number, level, node, keys)
 
     def _undo_placements(self) -> None:
         """Take the pods in the undo log off their target nodes again."""
         for record in reversed(self._undo_log):
             add_to_counts(record.topology_entries, -len(record.pod_keys))
             record.node.free = record.previous_free
-            record.node.host = record.previous_host
+            record.node.host_state = record.previous_host
             pods_by_group = self.pods_by_node[record.node.name]
             group_pods = pods_by_group[record.group_number]
             pods_by_group[record.group_number] = [key for key in group_pods if key not in record.pod_keys]
@@ -114,13 +114,13 @@ class Moves(PodPlacement):
         """Tell the cached node lists which nodes got capacity back in a rollback. They would skip them otherwise."""
         freed_nodes = {record.node.name: record.node for record in self._undo_log}
         freed_nodes[source_node.name] = source_node
-        for node_list_by_domain in self._accepting.values():
+        for node_list_by_domain in self._suitable_nodes_cache.values():
             for node_list in node_list_by_domain.values():
-                node_list.regained(freed_nodes.values())
+                node_list.record_freed_capacity(freed_nodes.values())
 
-    def _topology_entries(self, number: int, node: ExistingNode) -> tuple[Entry, ...]:
+    def _topology_entries(self, number: int, node: ExistingNode) -> tuple[TableEntry, ...]:
         """Return the topology counters in which a pod of this group on this node is counted."""
         last_level = len(self.groups[number].levels) - 1
-        rules = self.rules(number, last_level)
-        topology_values = tuple(map(node.value, rules.keys))
-        return rules.entries(topology_values, lambda spread: spread.counts(node))
+        rules = self.topology_rules(number, last_level)
+        topology_values = tuple(map(node.domain, rules.keys))
+        return rules.entries(topology_values, lambda spread: spread.includes_node(node))

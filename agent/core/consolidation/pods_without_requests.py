@@ -1,7 +1,7 @@
 """Assumes some memory for pods that request none, when planning where evicted pods will run.
 
 By their requests, any number of such pods fit on the smallest node, which would then run out of memory. So they are
-planned with ``ASSUMED_BYTES`` each. Nothing is written to the real pods.
+planned with ``ASSUMED_MEMORY_BYTES`` each. Nothing is written to the real pods.
 """
 
 from typing import Final
@@ -12,12 +12,12 @@ from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.model.kubernetes import Pod
 from agent.model.resources import Resources
 
-ASSUMED_BYTES: Final = 200 * 2**20
+ASSUMED_MEMORY_BYTES: Final = 200 * 2**20
 """200 MiB, which kube-scheduler assumes when it scores nodes for a pod without a memory request."""
 
 
 def with_assumed_memory(inputs: SchedulingInput) -> SchedulingInput:
-    """Return the scheduler's input in which each pod without a memory request asks for ``ASSUMED_BYTES``.
+    """Return the scheduler's input in which each pod without a memory request asks for ``ASSUMED_MEMORY_BYTES``.
 
     The placements and launches that this plan has already decided must stay valid, and higher requests could overfill
     their nodes. So the pods that they involve keep their real requests.
@@ -30,7 +30,7 @@ def with_assumed_memory(inputs: SchedulingInput) -> SchedulingInput:
 
     bound_pods: list[Pod] = []
     for pod in inputs.bound:
-        keep_request = pod.node_name in target_nodes or (keep_daemonset_requests and pod.is_daemon)
+        keep_request = pod.node_name in target_nodes or (keep_daemonset_requests and pod.is_daemonset_pod)
         bound_pods.append(pod if keep_request else _with_assumed_request(pod))
 
     daemonsets = inputs.daemonsets
@@ -44,10 +44,10 @@ def with_assumed_memory(inputs: SchedulingInput) -> SchedulingInput:
 
 
 def _with_assumed_request(pod: Pod) -> Pod:
-    """Return the pod with a request of ``ASSUMED_BYTES``, unless it requests memory already.
+    """Return the pod with a request of ``ASSUMED_MEMORY_BYTES``, unless it requests memory already.
 
     A placeholder is unchanged too. It exists only in the plan, to reserve capacity, and so uses no memory.
     """
     if pod.requests.memory_bytes or pod.placeholder_for is not None:
         return pod
-    return replace(pod, requests=pod.requests + Resources(memory_bytes=ASSUMED_BYTES))
+    return replace(pod, requests=pod.requests + Resources(memory_bytes=ASSUMED_MEMORY_BYTES))

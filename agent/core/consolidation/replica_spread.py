@@ -20,13 +20,17 @@ from msgspec.structs import replace
 
 from agent.core.consolidation.savings import Replacement
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.colocated_replicas import first_serving_workers, only_worker_subject
-from agent.core.draining.full_node_taints import tainted_during
+from agent.core.disruption_blockers.colocated_replicas import first_serving_workers, only_worker_record_name
+from agent.core.draining.full_node_taints import nodes_tainted_during_moves
 from agent.core.draining.single_replica_blockers import is_serving
-from agent.core.draining.untainted_full_workers import keys_that_part, prefers_untainted, spared_workers
+from agent.core.draining.untainted_full_workers import (
+    prefers_untainted,
+    required_spreading_keys,
+    workers_exempt_from_taint,
+)
 from agent.core.draining.workloads.workload_replicas import replicas_of, workload_of
-from agent.core.memory_usage.full_nodes import full_nodes
-from agent.core.scheduling.node_fit import fits, room_of, suits, unrequested_on
+from agent.core.memory_usage.full_nodes import find_full_nodes
+from agent.core.scheduling.node_fit import free_capacity_of, node_allows_pod, pod_fits_node, unrequested_capacity_of
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind
@@ -65,8 +69,8 @@ def nodes_to_avoid(cluster: ClusterState, candidates: Iterable[Candidate]) -> di
 def _may_return_to_only_worker(cluster: ClusterState, pod: Pod, worker: Node, to_remove: Sequence[Candidate]) -> bool:
     """Return whether Joinery has moved this replica off the worker, which can be the only serving worker again."""
     # Such a move is recorded as a back-off.
-    subject = only_worker_subject(cluster, pod, worker)
-    if backoffs.active(cluster.snapshot, BackoffKind.ONLY_WORKER, subject) is None:
+    subject = only_worker_record_name(cluster, pod, worker)
+    if backoffs.find_active(cluster.snapshot, BackoffKind.ONLY_WORKER, subject) is None:
         return False
 
     # If a second worker went on serving, the replicas would be separated again at once.
@@ -77,12 +81,14 @@ def _may_return_to_only_worker(cluster: ClusterState, pod: Pod, worker: Node, to
 
     evicted_pods = _serving_pods(cluster, to_remove)
     total_requests = Resources.total(evicted.requests for evicted in evicted_pods)
-    if not total_requests.fits_in(room_of(cluster, worker)):
+    if not total_requests.fits_in(free_capacity_of(cluster, worker)):
         return False
-    return all(suits(cluster, evicted, worker) for evicted in evicted_pods)
+    return all(node_allows_pod(cluster, evicted, worker) for evicted in evicted_pods)
 
 
-def kept_apart(cluster: ClusterState, to_remove: Iterable[Candidate], pods: Iterable[Pod]) -> tuple[Pod, ...]:
+def with_replicas_kept_apart(
+    cluster: ClusterState, to_remove: Iterable[Candidate], pods: Iterable[Pod]
+) -> tuple[Pod, ...]:
     """Return the ``pods``, with the replicas from the nodes to remove barred from their sibling nodes."""
     sibling_nodes = nodes_to_avoid(cluster, to_remove)
     return tuple(
@@ -96,18 +102,18 @@ def bar_from_sibling_node(cluster: ClusterState, pod: Pod, sibling_node: Node) -
     If the sibling node has capacity for the pod and no taint, kube-scheduler prefers it to any tainted node. A plan to
     use a tainted node would then not come true, so the pod is barred from those too.
     """
-    full_node_names = cluster.once(full_nodes)
-    if not full_node_names or not fits(cluster, pod, sibling_node):
+    full_node_names = cluster.once(find_full_nodes)
+    if not full_node_names or not pod_fits_node(cluster, pod, sibling_node):
         return _bar_from_nodes(pod, sibling_node)
 
     # Some full workers are spared the taint, so that pods still have more than one node to choose from.
-    spared_names = frozenset(spared_workers(cluster, full_node_names, {pod.node_name or ""}))
+    spared_names = frozenset(workers_exempt_from_taint(cluster, full_node_names, {pod.node_name or ""}))
     is_sibling_tainted = sibling_node.name in full_node_names and sibling_node.name not in spared_names
     if is_sibling_tainted:
         return _bar_from_nodes(pod, sibling_node)
 
     skipped_hostnames: list[str] = []
-    for sample_node, hostnames in cluster.once(_tainted_nodes_by_domain, spared_names, keys_that_part(pod)):
+    for sample_node, hostnames in cluster.once(_tainted_nodes_by_domain, spared_names, required_spreading_keys(pod)):
         if prefers_untainted(pod, sample_node, sibling_node):
             skipped_hostnames += hostnames
     return _bar_from_nodes(pod, sibling_node, skipped_hostnames)
@@ -124,7 +130,7 @@ def _tainted_nodes_by_domain(
         return []  # The pod's own rule tells every node apart from the sibling node, whatever the taints.
 
     groups: dict[tuple[str | None, ...], tuple[Node, list[str]]] = {}
-    for name in sorted(cluster.once(full_nodes) - spared_names):
+    for name in sorted(cluster.once(find_full_nodes) - spared_names):
         node = cluster.once(nodes_by_name)[name]
         domain = tuple(map(node.meta.labels.get, topology_keys))
         _, hostnames = groups.setdefault(domain, (node, []))
@@ -145,9 +151,9 @@ def _bar_from_nodes(pod: Pod, node: Node, other_hostnames: Iterable[str] = ()) -
 def colocation_risk(cluster: ClusterState, to_remove: Sequence[Candidate], replacement: Replacement) -> str:
     """Return a message if replicas that are on several nodes could end up on one, else ""."""
     removed_names = {candidate.node.name for candidate in to_remove}
-    removed_names |= {node.name for _, node in cluster.departures()}
+    removed_names |= {node.name for _, node in cluster.disruptions()}
     placement_by_pod = {placement.pod: placement for placement in replacement.result.placements}
-    tainted_names = tainted_during(cluster, replacement.result.placements)
+    tainted_names = nodes_tainted_during_moves(cluster, replacement.result.placements)
 
     for replicas in _serving_pods_by_workload(cluster, to_remove):
         pod = replicas[0]
@@ -189,7 +195,7 @@ def _scheduler_prefers_target(
     """Return whether kube-scheduler would prefer the pod's planned target node to its sibling node."""
     if placement.node == sibling_node.name:
         return False
-    if not fits(cluster, pod, sibling_node):
+    if not pod_fits_node(cluster, pod, sibling_node):
         return True
 
     # The taint outweighs all of a pod's preferences, so it is checked before them.
@@ -204,14 +210,14 @@ def _scheduler_prefers_target(
     # Without rules of its own, the pod goes to the emptier node, with a bonus for being away from its replicas.
     if target_node is not None:
         target_allocatable = target_node.allocatable
-        target_free = unrequested_on(cluster, target_node)
+        target_free = unrequested_capacity_of(cluster, target_node)
     else:
         instance_type = _launched_instance_type(cluster, placement, replacement)
         if instance_type is None:
             return False
         target_allocatable = instance_type.allocatable
         target_free = instance_type.allocatable
-    sibling_free = unrequested_on(cluster, sibling_node)
+    sibling_free = unrequested_capacity_of(cluster, sibling_node)
     sibling_score = _free_fraction(sibling_free - pod.own_requests, sibling_node.allocatable)
     target_score = _free_fraction(target_free - pod.own_requests, target_allocatable)
     return target_score + _SPREAD_SCORE_MARGIN >= sibling_score
@@ -223,7 +229,7 @@ def _launched_instance_type(
     """Return the expected instance type of the launch that the placement refers to, or None if that is unknown."""
     for launch in replacement.result.launches:
         if launch.id == placement.launch:
-            return cluster.kind(launch.draft.node_class, launch.instance_type)
+            return cluster.find_instance_type(launch.draft.node_class, launch.instance_type)
     return None
 
 

@@ -11,7 +11,7 @@ the search aims at the final state before it takes the first step. It has three 
 Each strategy is tried only if the earlier ones find nothing that saves enough. Nodes with Job pods, which would have to
 start again, are tried only if no other node can be removed.
 
-Prices are in nano-dollars per hour. ``Candidate.cost`` is not money, but measures how disruptive a node's drain is.
+Prices are in nano-dollars per hour. ``Candidate.disruption_cost`` is not money, but measures how disruptive a node's drain is.
 """
 
 from abc import ABC, abstractmethod
@@ -23,9 +23,9 @@ from typing import Final
 from agent.core.consolidation.price_on_new_nodes import NewNodePrices
 from agent.core.consolidation.savings import (
     MIN_SAVING_FRACTION,
-    Command,
+    ConsolidationCommand,
     Replacement,
-    Savings,
+    SavingsPolicy,
     hourly_saving,
     total_price,
 )
@@ -35,7 +35,7 @@ from agent.model.kubernetes import NodePool
 from agent.model.names import PoolName
 from agent.model.resources import Resources
 
-POLICIES: Final = frozenset({"WhenEmptyOrUnderutilized", "Balanced"})
+UNDERUTILIZATION_POLICIES: Final = frozenset({"WhenEmptyOrUnderutilized", "Balanced"})
 """The values of consolidationPolicy that allow removing nodes that are not empty."""
 _OVERPRICED_MARGIN: Final = 0.1
 """A node is overpriced if its used part costs more than its pods would cost elsewhere, by more than this fraction."""
@@ -49,7 +49,7 @@ class ConsolidationStrategy(ABC):
     """
 
     candidates: Sequence[Candidate]
-    savings: Savings
+    savings: SavingsPolicy
     new_node_prices: NewNodePrices
 
     @abstractmethod
@@ -84,7 +84,7 @@ class ConsolidationStrategy(ABC):
         """Return a lower bound for what the node's pods would cost on new nodes."""
         return self.new_node_prices.lower_bound(self.pod_groups(candidate))
 
-    def step(self) -> Command | None:
+    def find_command(self) -> ConsolidationCommand | None:
         """Return the first set of nodes whose removal saves enough, with its replacement, or None."""
         # Each strategy, with whether it may launch nodes. It runs when first needed, and is cached for round two.
         strategies = (
@@ -99,7 +99,9 @@ class ConsolidationStrategy(ABC):
                     return command
         return None
 
-    def _largest_worthwhile_set(self, ranked: Sequence[Candidate], *, launch: bool, with_jobs: bool) -> Command | None:
+    def _largest_worthwhile_set(
+        self, ranked: Sequence[Candidate], *, launch: bool, with_jobs: bool
+    ) -> ConsolidationCommand | None:
         """Return the first of the ``ranked`` nodes that are worth removing together, with their replacement, or None.
 
         The first try takes as many nodes as the budgets allow. Each further try takes half as many. If ``with_jobs`` is
@@ -151,12 +153,14 @@ class ConsolidationStrategy(ABC):
             lower_bound = self.price_lower_bound(candidate)
             waste = candidate.price * self.utilization(candidate) - lower_bound
             if waste > lower_bound * _OVERPRICED_MARGIN:
-                waste_per_pod[candidate] = waste / candidate.cost
+                waste_per_pod[candidate] = waste / candidate.disruption_cost
         return sorted(waste_per_pod, key=lambda node: (node.job_rank, -waste_per_pod[node], node.disturbance))
 
     def _drainable_nodes(self) -> list[Candidate]:
         """Return the nodes whose pods fit on the others. Those with the highest price per pod get the first chance."""
-        ordered = sorted(self.candidates, key=lambda node: (node.job_rank, -node.price / node.cost, node.disturbance))
+        ordered = sorted(
+            self.candidates, key=lambda node: (node.job_rank, -node.price / node.disruption_cost, node.disturbance)
+        )
         return self.simulate_drains(ordered)
 
     def _mergeable_nodes(self) -> list[Candidate]:
@@ -212,7 +216,7 @@ def has_job_pods(candidate: Candidate) -> bool:
     return candidate.job_rank > -inf
 
 
-def has_few_servers(candidate: Candidate) -> bool:
+def has_few_long_running_pods(candidate: Candidate) -> bool:
     """Return whether the long-running pods (restartPolicy Always) need at most a quarter of the node."""
     requests = Resources.total(pod.requests for pod in candidate.pods if pod.restart_policy == "Always")
     four_times_requests = Resources.total([requests] * 4)

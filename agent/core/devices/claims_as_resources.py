@@ -32,44 +32,57 @@ import msgspec
 from agent.core.devices.allocation import (
     MAX_ALLOCATIONS,
     MAX_DEVICES_PER_CLAIM,
-    Inventory,
+    ClaimVariant,
+    DeviceInventory,
     Matcher,
-    Variant,
     claim_variants,
-    consumption,
+    compute_consumed_capacities,
     count_allocations,
     is_selected,
 )
-from agent.core.devices.inventories import Inventories
+from agent.core.devices.inventories import DeviceInventories
 from agent.core.devices.unschedulable_reasons import explain_no_instance_type
 from agent.core.scheduling.taints import tolerates
-from agent.model.devices import CLASS_RESOURCE, ClaimSpec, Device, DeviceClass, DeviceRequest, qualified
+from agent.model.devices import (
+    DEVICE_CLASS_RESOURCE_PREFIX,
+    Device,
+    DeviceClass,
+    DeviceRequest,
+    ResourceClaimSpec,
+    qualify_name,
+)
 from agent.model.names import NodeName
-from agent.model.resources import ALLOCATIONS, DEVICES, TOO_MANY_DEVICES, ZERO, Resources
+from agent.model.resources import (
+    ALLOCATION_RESOURCE_PREFIX,
+    DEVICE_RESOURCE_PREFIX,
+    TOO_MANY_DEVICES_PREFIX,
+    ZERO,
+    Resources,
+)
 
 _MORE_THAN_MAX_PODS: Final = 1 << 10
 """A node with this amount of a resource never runs out if each pod requests 1. A pod that requests it all is alone."""
-_CAPACITY_PREFIX: Final = f"{ALLOCATIONS}capacity-"
-_COUNTER_PREFIX: Final = f"{ALLOCATIONS}counter-"
-_PAUSED_PREFIX: Final = f"{ALLOCATIONS}paused-"
+_CAPACITY_PREFIX: Final = f"{ALLOCATION_RESOURCE_PREFIX}capacity-"
+_COUNTER_PREFIX: Final = f"{ALLOCATION_RESOURCE_PREFIX}counter-"
+_PAUSED_PREFIX: Final = f"{ALLOCATION_RESOURCE_PREFIX}paused-"
 
 
-class Demand(msgspec.Struct, frozen=True):
+class DeviceDemand(msgspec.Struct, frozen=True):
     """The resource requests that stand for a set of claims."""
 
     requests: Resources = ZERO
     unschedulable_reason: str = ""
     """Why no new node can satisfy the claims, or "" if one can. An existing node may still do."""
-    variants: tuple[Variant, ...] = ()
+    variants: tuple[ClaimVariant, ...] = ()
     """The ways to satisfy the claims that result in exactly these requests."""
 
 
-def unsatisfiable_demand(reason: str) -> Demand:
+def unsatisfiable_demand(reason: str) -> DeviceDemand:
     """Return a demand that no node can satisfy, because it requests a resource that nothing provides."""
-    return Demand(Resources.of({_digest_resource(reason): 1}), reason)
+    return DeviceDemand(Resources.of({_digest_resource(reason): 1}), reason)
 
 
-class Amounts:
+class DeviceResourceConverter:
     """Converts claims into resource requests (``demand``), and a node's devices into capacity (``supply``).
 
     Call ``demand`` for all pods, and set ``paused_resources``, before the first call of ``supply``. Both can define
@@ -79,11 +92,11 @@ class Amounts:
     def __init__(
         self,
         classes: Sequence[DeviceClass],
-        inventories: Inventories,
+        inventories: DeviceInventories,
         matches: Matcher,
         *,
         extended_resources: Collection[str],
-        specs: Iterable[ClaimSpec],
+        specs: Iterable[ResourceClaimSpec],
     ) -> None:
         """Index the DeviceClasses and the devices.
 
@@ -99,8 +112,8 @@ class Amounts:
         self._all_inventories = inventories.all_distinct()
         self._matches = matches
 
-        self._demand_cache: dict[tuple[ClaimSpec, ...], Demand] = {}
-        self._supply_cache: dict[Inventory, dict[str, int]] = {}
+        self._demand_cache: dict[tuple[ResourceClaimSpec, ...], DeviceDemand] = {}
+        self._supply_cache: dict[DeviceInventory, dict[str, int]] = {}
         self._nodes_cache: dict[tuple[DeviceRequest, ...], tuple[NodeName, ...]] = {}
         self._driver_cache: dict[str, str] = {}
 
@@ -108,10 +121,10 @@ class Amounts:
         """The DeviceClass that serves each requested extended resource, if any does."""
         self.paused_resources: frozenset[str] = frozenset()
         """The resources for which some NodePool has paused its launches. The caller sets this."""
-        self._specs_by_pause_resource: dict[str, tuple[ClaimSpec, ...]] = {}
+        self._specs_by_pause_resource: dict[str, tuple[ResourceClaimSpec, ...]] = {}
 
         # `demand` adds to the next three, which tell `supply` which resources to report.
-        self._variants_by_resource: dict[str, tuple[Variant, ...]] = {}
+        self._variants_by_resource: dict[str, tuple[ClaimVariant, ...]] = {}
         """The resources whose amount on a node is the number of times that these variants can be allocated there."""
         self._request_sizes_by_capacity: dict[str, set[int]] = defaultdict(set)
         """The different amounts that requests consume of each capacity of shared devices."""
@@ -119,7 +132,7 @@ class Amounts:
         """The largest request for each ``counter-NAME`` resource."""
         for resource, device_class in self.class_by_extended_resource.items():
             one_device = DeviceRequest("", device_class.meta.name, device_class.selectors)
-            self._variants_by_resource[resource] = (Variant((one_device,)),)
+            self._variants_by_resource[resource] = (ClaimVariant((one_device,)),)
 
         self._shared_devices: set[Device] = set()
         self._devices_on_partitioned_nodes: set[Device] = set()
@@ -140,7 +153,7 @@ class Amounts:
         self._drivers_claimed_whole = {self._driver_of(r.device_class) for r in requests if r.count is None} - {""}
         """The drivers whose devices some request takes with ``allocationMode: All``."""
 
-    def _distinct_requests(self, specs: Iterable[ClaimSpec]) -> set[DeviceRequest]:
+    def _distinct_requests(self, specs: Iterable[ResourceClaimSpec]) -> set[DeviceRequest]:
         """Return the requests of all claims whose DeviceClass exists, plus one for each served extended resource."""
         requests: set[DeviceRequest] = set()
         for spec in specs:
@@ -157,26 +170,26 @@ class Amounts:
             for request in requests:
                 if self._driver_of(request.device_class) != driver:
                     continue
-                if all(qualified(name, driver) != capacity_name for name, _ in request.capacity):
+                if all(qualify_name(name, driver) != capacity_name for name, _ in request.capacity):
                     omitted.add(capacity_name)
         return omitted
 
     # Demand: from claims to resource requests
 
-    def demand(self, specs: tuple[ClaimSpec, ...]) -> Demand:
+    def demand(self, specs: tuple[ResourceClaimSpec, ...]) -> DeviceDemand:
         """Return the resource requests that stand for these claims together. The result is cached."""
         if specs not in self._demand_cache:
             self._demand_cache[specs] = self._compute_demand(specs)
         return self._demand_cache[specs]
 
-    def _compute_demand(self, specs: Sequence[ClaimSpec]) -> Demand:
+    def _compute_demand(self, specs: Sequence[ResourceClaimSpec]) -> DeviceDemand:
         """Convert the claims into resource requests, and record the resources that ``supply`` must then report."""
         for spec in specs:
             if reason := self._why_unsupported(spec):
                 return unsatisfiable_demand(reason)
         all_variants = tuple(claim_variants(specs, self._classes))
         if not all_variants[0].requests:
-            return Demand()
+            return DeviceDemand()
 
         # A pod has only one set of resource requests. So plan for one variant, and for those with equal requests.
         preferred = self._preferred_variant(all_variants)
@@ -192,13 +205,17 @@ class Amounts:
             self._is_device_count_exact(variants, requests, inventory) for inventory in self._all_inventories
         )
         if needs_own_resource:
-            prefix = TOO_MANY_DEVICES if self._exceeds_device_limit_somewhere(preferred) else ALLOCATIONS
+            prefix = (
+                TOO_MANY_DEVICES_PREFIX
+                if self._exceeds_device_limit_somewhere(preferred)
+                else ALLOCATION_RESOURCE_PREFIX
+            )
             resource = _digest_resource(variants, prefix)
             self._variants_by_resource[resource] = variants
             requests += Resources.of({resource: 1})
-        return Demand(requests, reason, variants)
+        return DeviceDemand(requests, reason, variants)
 
-    def _why_unsupported(self, spec: ClaimSpec) -> str:
+    def _why_unsupported(self, spec: ResourceClaimSpec) -> str:
         """Return why Joinery cannot launch a node for the claim, whatever the instance type, or "" if it may."""
         fewest_devices = 0
         for alternatives in spec.requests:
@@ -222,7 +239,7 @@ class Amounts:
             return f"the devices of its DeviceClass {class_name} are not tied to one node, so a new node would not help"
         return ""
 
-    def _preferred_variant(self, variants: Sequence[Variant]) -> Variant:
+    def _preferred_variant(self, variants: Sequence[ClaimVariant]) -> ClaimVariant:
         """Return the first variant that fits a type that a NodePool allows, else any node or type, else the first."""
         for inventories in (self._inventories.launchable, self._all_inventories):
             for variant in variants:
@@ -230,7 +247,7 @@ class Amounts:
                     return variant
         return variants[0]
 
-    def _resource_requests(self, variant: Variant) -> Resources:
+    def _resource_requests(self, variant: ClaimVariant) -> Resources:
         """Return the resource requests for one allocation of the variant, except for its ``DIGEST`` resource."""
         amounts: Counter[str] = Counter()
         for request in variant.requests:
@@ -248,7 +265,7 @@ class Amounts:
 
             driver = self._driver_of(request.device_class)
             if driver:
-                amounts[DEVICES + driver] += device_count
+                amounts[DEVICE_RESOURCE_PREFIX + driver] += device_count
             if driver in self._drivers_claimed_whole:
                 # This works like a read-write lock: ordinary claims take 1, and a claim for all devices takes it all.
                 lock = _all_devices_resource(driver)
@@ -260,7 +277,7 @@ class Amounts:
         per_device = []
         for device in self._shared_devices:
             if is_selected(request.selectors, device, self._matches):
-                consumed = consumption(request, device)
+                consumed = compute_consumed_capacities(request, device)
                 if consumed is not None:
                     per_device.append(consumed)
         return _common_minimum(per_device)
@@ -269,12 +286,15 @@ class Amounts:
         """Return the least that the request consumes of each counter, whichever device it gets on partitioned nodes."""
         per_device: list[dict[str, int]] = []
         for device in self._devices_on_partitioned_nodes:
-            if is_selected(request.selectors, device, self._matches) and consumption(request, device) is not None:
+            if (
+                is_selected(request.selectors, device, self._matches)
+                and compute_consumed_capacities(request, device) is not None
+            ):
                 # Only the first allocation of a shared partition consumes counters, so this one may consume none.
                 per_device.append({} if device.is_shareable else {use.name: use.amount for use in device.counters})
         return _common_minimum(per_device)
 
-    def _record_request_sizes(self, variant: Variant, requests: Resources) -> None:
+    def _record_request_sizes(self, variant: ClaimVariant, requests: Resources) -> None:
         """Record how much of capacities and counters the variant requests, because ``supply`` depends on that."""
         for request in variant.requests:
             for name, amount in self._min_capacity_consumption(request).items():
@@ -282,20 +302,24 @@ class Amounts:
         counters = {resource: amount for resource, amount in requests.extended if resource.startswith(_COUNTER_PREFIX)}
         self._largest_counter_requests |= Counter(counters)  # keeps the larger of the two amounts
 
-    def _is_device_count_exact(self, variants: tuple[Variant, ...], requests: Resources, inventory: Inventory) -> bool:
+    def _is_device_count_exact(
+        self, variants: tuple[ClaimVariant, ...], requests: Resources, inventory: DeviceInventory
+    ) -> bool:
         """Return whether simply counting the inventory's devices gives the right number of times that the claims fit.
 
         It does not if selectors or constraints rule out some of the devices.
         """
         device_counts = self._device_counts(inventory)
         fits_per_driver = [
-            device_counts[resource] // amount for resource, amount in requests.extended if resource.startswith(DEVICES)
+            device_counts[resource] // amount
+            for resource, amount in requests.extended
+            if resource.startswith(DEVICE_RESOURCE_PREFIX)
         ]
         if not fits_per_driver:
             return False
         return min(fits_per_driver) == count_allocations(variants, inventory, self._matches)
 
-    def _exceeds_device_limit_somewhere(self, variant: Variant) -> bool:
+    def _exceeds_device_limit_somewhere(self, variant: ClaimVariant) -> bool:
         """Return whether an allowed instance type fails only because ``allocationMode: All`` takes too many devices."""
         if not variant.claims_for_all:
             return False
@@ -307,13 +331,13 @@ class Amounts:
 
     # Supply: from devices to capacity
 
-    def supply(self, inventory: Inventory) -> Mapping[str, int]:
+    def supply(self, inventory: DeviceInventory) -> Mapping[str, int]:
         """Return the resource amounts that a node's free devices provide. Resources with amount 0 are left out."""
         if inventory not in self._supply_cache:
             self._supply_cache[inventory] = self._compute_supply(inventory)
         return self._supply_cache[inventory]
 
-    def _compute_supply(self, inventory: Inventory) -> dict[str, int]:
+    def _compute_supply(self, inventory: DeviceInventory) -> dict[str, int]:
         amounts = self._device_counts(inventory)
         for name in self._request_sizes_by_capacity:
             amounts[_CAPACITY_PREFIX + name] += self._guaranteed_capacity(inventory, name)
@@ -322,13 +346,13 @@ class Amounts:
             if resource.startswith(_PAUSED_PREFIX):
                 amounts[resource] += _MORE_THAN_MAX_PODS
         for driver in self._drivers_claimed_whole:
-            if amounts[DEVICES + driver]:
+            if amounts[DEVICE_RESOURCE_PREFIX + driver]:
                 amounts[_all_devices_resource(driver)] += _MORE_THAN_MAX_PODS
         for resource, variants in self._variants_by_resource.items():
             amounts[resource] += count_allocations(variants, inventory, self._matches)
         return {resource: amount for resource, amount in amounts.items() if amount > 0}
 
-    def _device_counts(self, inventory: Inventory) -> Counter[str]:
+    def _device_counts(self, inventory: DeviceInventory) -> Counter[str]:
         """Return the amount of each ``devices.joinery.sh/DRIVER``. A shared device counts once for each free share."""
         consumed = dict(inventory.consumed)
         counts: Counter[str] = Counter()
@@ -340,14 +364,14 @@ class Amounts:
                 for capacity in device.capacities:
                     # If some request names no amount, every share is planned with the size that such a request gets.
                     default_size = capacity.total if capacity.default is None else capacity.default
-                    share_size = default_size if capacity.name in self._defaulted_capacities else capacity.least
+                    share_size = default_size if capacity.name in self._defaulted_capacities else capacity.minimum
                     if share_size:
                         remaining = max(0, capacity.total - consumed.get((device_index, capacity.name), 0))
                         shares = min(shares, remaining // share_size)
-            counts[DEVICES + device.driver] += shares if self._is_usable(device) else 0
+            counts[DEVICE_RESOURCE_PREFIX + device.driver] += shares if self._is_usable(device) else 0
         return counts
 
-    def _guaranteed_capacity(self, inventory: Inventory, name: str) -> int:
+    def _guaranteed_capacity(self, inventory: DeviceInventory, name: str) -> int:
         """Return how much of a capacity the node's devices are sure to provide, in whichever order pods arrive.
 
         This can be less than the free total, because one request cannot be split across devices.
@@ -377,7 +401,7 @@ class Amounts:
         # A device that is not shared counts as serving one request of the largest size.
         return on_shared_devices + unshared_device_count * largest_request
 
-    def _remaining_counters(self, inventory: Inventory) -> Counter[str]:
+    def _remaining_counters(self, inventory: DeviceInventory) -> Counter[str]:
         """Return the amount of each requested ``counter-NAME`` resource, summed over the node's physical devices."""
         totals = {}
         for device in inventory.free:
@@ -411,11 +435,11 @@ class Amounts:
             drivers[resource] = self._driver_of(device_class.meta.name)
         for demand in self._demand_cache.values():
             for resource, _ in demand.requests.extended:
-                if resource.startswith(DEVICES):
-                    drivers[resource] = resource.removeprefix(DEVICES)
+                if resource.startswith(DEVICE_RESOURCE_PREFIX):
+                    drivers[resource] = resource.removeprefix(DEVICE_RESOURCE_PREFIX)
         return {resource: driver for resource, driver in sorted(drivers.items()) if driver}
 
-    def register_pause_resource(self, specs: tuple[ClaimSpec, ...]) -> str:
+    def register_pause_resource(self, specs: tuple[ResourceClaimSpec, ...]) -> str:
         """Return the ``paused-DIGEST`` resource of exactly these claims, and make it known to ``is_offered``."""
         resource = _pause_resource_name(specs)
         self._specs_by_pause_resource[resource] = specs
@@ -426,13 +450,15 @@ class Amounts:
 
         For a ``paused-DIGEST`` resource, return whether the devices satisfy the claims that it stands for.
         """
-        if resource.startswith(DEVICES):
-            return any(DEVICES + device.driver == resource and self._is_usable(device) for device in devices)
+        if resource.startswith(DEVICE_RESOURCE_PREFIX):
+            return any(
+                DEVICE_RESOURCE_PREFIX + device.driver == resource and self._is_usable(device) for device in devices
+            )
         if resource in self._specs_by_pause_resource:
             variants = self.demand(self._specs_by_pause_resource[resource]).variants
         else:
             variants = self._variants_by_resource.get(resource, ())
-        return self._fits_any(variants, [Inventory(tuple(devices))])
+        return self._fits_any(variants, [DeviceInventory(tuple(devices))])
 
     def nodes_with_devices(self, requests: tuple[DeviceRequest, ...]) -> tuple[NodeName, ...]:
         """Return the nodes that have published devices for each of the requests, whether or not they are allocated."""
@@ -443,17 +469,17 @@ class Amounts:
 
         variants_per_request = []
         for request in requests:
-            spec = ClaimSpec(requests=((request,),))
+            spec = ResourceClaimSpec(requests=((request,),))
             variants_per_request.append(tuple(claim_variants((spec,), self._classes)))
         node_names = []
         for node_name, devices in sorted(self._inventories.published.items()):
-            inventory = Inventory(free=devices)
+            inventory = DeviceInventory(free=devices)
             if all(self._fits_any(variants, [inventory]) for variants in variants_per_request):
                 node_names.append(node_name)
         self._nodes_cache[requests] = tuple(node_names)
         return self._nodes_cache[requests]
 
-    def _fits_any(self, variants: tuple[Variant, ...], inventories: Iterable[Inventory]) -> bool:
+    def _fits_any(self, variants: tuple[ClaimVariant, ...], inventories: Iterable[DeviceInventory]) -> bool:
         """Return whether one of the variants can be allocated from one of the inventories."""
         return any(count_allocations(variants, inventory, self._matches) for inventory in inventories)
 
@@ -476,7 +502,7 @@ def _classes_serving(extended_resources: Collection[str], classes: Sequence[Devi
     winner_last = sorted(by_name_descending, key=_creation_timestamp)
     class_by_resource = {}
     for device_class in winner_last:
-        for resource in (CLASS_RESOURCE + device_class.meta.name, device_class.extended_resource):
+        for resource in (DEVICE_CLASS_RESOURCE_PREFIX + device_class.meta.name, device_class.extended_resource):
             if resource in extended_resources:
                 class_by_resource[resource] = device_class
     return class_by_resource
@@ -499,15 +525,15 @@ def _common_minimum(amounts_per_device: Sequence[Mapping[str, int]]) -> dict[str
     return minimums
 
 
-def _digest_resource(content: object, prefix: str = ALLOCATIONS) -> str:
+def _digest_resource(content: object, prefix: str = ALLOCATION_RESOURCE_PREFIX) -> str:
     """Return a resource name that is the same for equal content, also in another process."""
     return prefix + hashlib.sha256(msgspec.json.encode(content, order="sorted")).hexdigest()[:12]
 
 
 @lru_cache(maxsize=1024)
-def _pause_resource_name(specs: tuple[ClaimSpec, ...]) -> str:
+def _pause_resource_name(specs: tuple[ResourceClaimSpec, ...]) -> str:
     return _digest_resource(specs, _PAUSED_PREFIX)
 
 
 def _all_devices_resource(driver: str) -> str:
-    return f"{ALLOCATIONS}all-{driver}"
+    return f"{ALLOCATION_RESOURCE_PREFIX}all-{driver}"

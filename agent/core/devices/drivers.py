@@ -26,12 +26,12 @@ from msgspec.structs import replace
 
 from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.model import names
-from agent.model.devices import Attribute, Capacity, Device, DeviceClass, DeviceId
+from agent.model.devices import Device, DeviceAttribute, DeviceCapacity, DeviceClass, DeviceId
 from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import Meta
 from agent.model.node_overlays import NodeOverlay
 from agent.model.quantity import parse_cpu_milli
-from agent.model.resources import DEVICES
+from agent.model.resources import DEVICE_RESOURCE_PREFIX
 
 # The drivers' names, as in a ResourceSlice's `spec.driver`.
 NVIDIA: Final = "gpu.nvidia.com"
@@ -39,11 +39,11 @@ NEURON: Final = "neuron.aws.com"
 EFA: Final = names.EFA_DRIVER
 _COMPUTE_DOMAIN: Final = "compute-domain.nvidia.com"
 
-SHARING: Final = "karpenter.k8s.aws/nvidia-consumable-capacity"
+GPU_SHARING_ANNOTATION: Final = "karpenter.k8s.aws/nvidia-consumable-capacity"
 """The EC2NodeClass annotation into which users copy the setting ``consumableShares`` of NVIDIA's driver."""
-SHARING_MODES: Final = re.compile("memory|unlimited|[1-9][0-9]{0,8}")
+GPU_SHARING_MODES: Final = re.compile("memory|unlimited|[1-9][0-9]{0,8}")
 """The values of that annotation that share a GPU: by its memory, without limit, or as a fixed number of shares."""
-CHANNEL_CLASS: Final = "compute-domain-default-channel.nvidia.com"
+COMPUTE_DOMAIN_CLASS: Final = "compute-domain-default-channel.nvidia.com"
 """The DeviceClass in the ResourceClaimTemplate that NVIDIA's driver creates for a ComputeDomain."""
 
 _MAX_DEVICES_PER_DRIVER: Final = 256
@@ -57,12 +57,12 @@ def _type_selector(driver: str, device_type: str) -> str:
     return f"device.driver == '{driver}' && device.attributes['{driver}'].type == '{device_type}'"
 
 
-USUAL_CLASSES: Final = (
+DEFAULT_DEVICE_CLASSES: Final = (
     DeviceClass(Meta(NVIDIA), (_type_selector(NVIDIA, "gpu"),)),
     DeviceClass(Meta("mig.nvidia.com"), (_type_selector(NVIDIA, "mig"),)),
     DeviceClass(Meta(f"vfio.{NVIDIA}"), (_type_selector(NVIDIA, "vfio"),)),
     DeviceClass(
-        Meta(CHANNEL_CLASS),
+        Meta(COMPUTE_DOMAIN_CLASS),
         (_type_selector(_COMPUTE_DOMAIN, "channel"), f"device.attributes['{_COMPUTE_DOMAIN}'].id == 0"),
     ),
     DeviceClass(Meta(NEURON), (f"device.driver == '{NEURON}'",)),
@@ -128,7 +128,7 @@ def expected_devices(
     Args:
         instance_type: The instance type, with NodeOverlays already applied to its capacity.
         overlays: The NodeOverlays that describe a device, highest weight first.
-        sharing_mode: The value of the EC2NodeClass's annotation ``SHARING``, or "".
+        sharing_mode: The value of the EC2NodeClass's annotation ``GPU_SHARING_ANNOTATION``, or "".
     """
     capacity = instance_type.capacity
     # A g6f has a GPU although EC2 reports none, so it is recognized by its name.
@@ -138,13 +138,13 @@ def expected_devices(
     devices = _built_in_devices(
         instance_type.name,
         gpu_count=capacity.amount("nvidia.com/gpu"),
-        adapter_count=capacity.amount(names.EFA),
+        adapter_count=capacity.amount(names.EFA_RESOURCE),
         neuron_count=capacity.amount("aws.amazon.com/neuron"),
         sharing_mode=sharing_mode,
     )
     for resource, count in capacity.extended:
-        if resource.startswith(DEVICES):
-            driver = resource.removeprefix(DEVICES)
+        if resource.startswith(DEVICE_RESOURCE_PREFIX):
+            driver = resource.removeprefix(DEVICE_RESOURCE_PREFIX)
             of_other_drivers = [device for device in devices if device.driver != driver]
             devices = (*of_other_drivers, *_overlay_devices(instance_type, overlays, driver, count, devices))
     return devices
@@ -158,7 +158,7 @@ def with_expected_ids(devices: Iterable[Device]) -> Iterator[tuple[DeviceId, Dev
     gpu_index = 0
     for device in devices:
         name = "?"
-        if Attribute(f"{NVIDIA}/type", "string", "gpu") in device.attributes:
+        if DeviceAttribute(f"{NVIDIA}/type", "string", "gpu") in device.attributes:
             name = f"gpu-{gpu_index}"
             gpu_index += 1
         yield (device.driver, "?", name), device
@@ -206,7 +206,7 @@ def _built_in_devices(
     type_name: str, *, gpu_count: int, adapter_count: int, neuron_count: int, sharing_mode: str
 ) -> tuple[Device, ...]:
     gpus = list(_nvidia_gpus(type_name, gpu_count))
-    if SHARING_MODES.fullmatch(sharing_mode):
+    if GPU_SHARING_MODES.fullmatch(sharing_mode):
         gpus = [_as_shared(gpu, sharing_mode) for gpu in gpus]
     return (*gpus, *_efa_adapters(type_name, adapter_count), *_neuron_devices(type_name, neuron_count))
 
@@ -221,22 +221,22 @@ def _nvidia_gpus(type_name: str, count: int) -> Iterator[Device]:
 
     for index in range(count):
         attributes = [
-            Attribute(f"{NVIDIA}/type", "string", "gpu"),
-            Attribute(f"{NVIDIA}/uuid", "unknown", index),
-            Attribute(f"{NVIDIA}/driverVersion", "unknown", 0),
-            Attribute(f"{NVIDIA}/cudaDriverVersion", "unknown", 0),
-            Attribute("resource.kubernetes.io/pciBusID", "unknown", index),
-            Attribute(_PCIE_ROOT, "unknown", index // gpus_per_root),
+            DeviceAttribute(f"{NVIDIA}/type", "string", "gpu"),
+            DeviceAttribute(f"{NVIDIA}/uuid", "unknown", index),
+            DeviceAttribute(f"{NVIDIA}/driverVersion", "unknown", 0),
+            DeviceAttribute(f"{NVIDIA}/cudaDriverVersion", "unknown", 0),
+            DeviceAttribute("resource.kubernetes.io/pciBusID", "unknown", index),
+            DeviceAttribute(_PCIE_ROOT, "unknown", index // gpus_per_root),
         ]
         capacities = []
         if model is not None:
             attributes += [
-                Attribute(f"{NVIDIA}/productName", "string", model.product),
-                Attribute(f"{NVIDIA}/brand", "string", model.brand),
-                Attribute(f"{NVIDIA}/architecture", "string", model.architecture),
-                Attribute(f"{NVIDIA}/cudaComputeCapability", "version", model.compute_capability),
+                DeviceAttribute(f"{NVIDIA}/productName", "string", model.product),
+                DeviceAttribute(f"{NVIDIA}/brand", "string", model.brand),
+                DeviceAttribute(f"{NVIDIA}/architecture", "string", model.architecture),
+                DeviceAttribute(f"{NVIDIA}/cudaComputeCapability", "version", model.compute_capability),
             ]
-            capacities.append(Capacity(f"{NVIDIA}/memory", _capacity_amount(model.memory)))
+            capacities.append(DeviceCapacity(f"{NVIDIA}/memory", _capacity_amount(model.memory)))
         yield Device(NVIDIA, tuple(attributes), capacities=tuple(capacities))
 
 
@@ -247,14 +247,14 @@ def _as_shared(gpu: Device, sharing_mode: str) -> Device:
         if not gpu.capacities:
             return gpu  # its memory is not known, so it is planned as a whole
         # Without a default, a claim that names no amount consumes all the memory.
-        capacities = [replace(memory, least=mib, step=mib) for memory in gpu.capacities]
+        capacities = [replace(memory, minimum=mib, step=mib) for memory in gpu.capacities]
     else:
         capacities = [replace(memory, default=0, step=mib) for memory in gpu.capacities]
 
     if sharing_mode.isdigit():
         share = _capacity_amount("1")
         total = int(sharing_mode) * share
-        capacities.append(Capacity(f"{NVIDIA}/shares", total, default=share, least=share, step=share))
+        capacities.append(DeviceCapacity(f"{NVIDIA}/shares", total, default=share, minimum=share, step=share))
     return replace(gpu, is_shareable=True, capacities=tuple(capacities))
 
 
@@ -268,10 +268,10 @@ def _efa_adapters(type_name: str, count: int) -> Iterator[Device]:
     if type_name == "g4dn.metal":
         return  # its adapter cannot be used
     common_attributes = (
-        Attribute(f"{EFA}/pciDevice", "string", _EFA_PCI_DEVICE),
-        Attribute(f"{EFA}/pciVendor", "string", "Amazon.com, Inc."),
-        Attribute(f"{EFA}/pciSubsystem", "string", "efa1"),
-        Attribute(f"{EFA}/rdma", "bool", value=True),
+        DeviceAttribute(f"{EFA}/pciDevice", "string", _EFA_PCI_DEVICE),
+        DeviceAttribute(f"{EFA}/pciVendor", "string", "Amazon.com, Inc."),
+        DeviceAttribute(f"{EFA}/pciSubsystem", "string", "efa1"),
+        DeviceAttribute(f"{EFA}/rdma", "bool", value=True),
     )
     # The topology can be predicted only for a known layout, and only if all adapters are attached.
     adapters_per_gpu = _EFA_ADAPTERS_PER_GPU.get(type_name, 0)
@@ -281,7 +281,7 @@ def _efa_adapters(type_name: str, count: int) -> Iterator[Device]:
     for index in range(count):
         attributes = list(common_attributes)
         if has_known_roots:
-            attributes.append(Attribute(_PCIE_ROOT, "unknown", index // adapters_per_gpu))
+            attributes.append(DeviceAttribute(_PCIE_ROOT, "unknown", index // adapters_per_gpu))
         if has_neuron_groups:
             attributes += _neuron_group_attributes(index)
         yield Device(EFA, tuple(attributes))
@@ -292,21 +292,22 @@ def _neuron_devices(type_name: str, count: int) -> Iterator[Device]:
     if not type_name.startswith(("trn", "inf2")):
         return  # the driver is documented only for Trainium and Inferentia2
     common_attributes = (
-        Attribute(f"{NEURON}/instanceType", "string", type_name),
-        Attribute(f"{NEURON}/resourceType", "string", "neuron_device"),
-        Attribute(f"{NEURON}/neuronDriverVersion", "unknown", 0),
+        DeviceAttribute(f"{NEURON}/instanceType", "string", type_name),
+        DeviceAttribute(f"{NEURON}/resourceType", "string", "neuron_device"),
+        DeviceAttribute(f"{NEURON}/neuronDriverVersion", "unknown", 0),
     )
     has_groups = type_name.startswith(("trn1", "trn2.")) and count == _FULL_NEURON_COUNT
 
     for index in range(count):
-        attributes = [*common_attributes, Attribute(f"{NEURON}/deviceId", "int", index)]
+        attributes = [*common_attributes, DeviceAttribute(f"{NEURON}/deviceId", "int", index)]
         if has_groups:
             attributes += _neuron_group_attributes(index)
         yield Device(NEURON, tuple(attributes))
 
 
-def _neuron_group_attributes(index: int) -> list[Attribute]:
+def _neuron_group_attributes(index: int) -> list[DeviceAttribute]:
     """Return the attributes that name the groups of the Neuron device, or EFA adapter, with this index."""
     return [
-        Attribute(f"resource.aws.com/devicegroup{size}_id", "unknown", index // size) for size in _NEURON_GROUP_SIZES
+        DeviceAttribute(f"resource.aws.com/devicegroup{size}_id", "unknown", index // size)
+        for size in _NEURON_GROUP_SIZES
     ]

@@ -21,24 +21,24 @@ from itertools import product
 import msgspec
 from msgspec.structs import replace
 
-from agent.core.devices.claims_as_resources import Amounts, Demand, unsatisfiable_demand
-from agent.core.scheduling.pod_classification import budgets_of, is_active, is_pending
+from agent.core.devices.claims_as_resources import DeviceDemand, DeviceResourceConverter, unsatisfiable_demand
+from agent.core.scheduling.pod_classification import find_pdbs_of, is_active, is_pending
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.devices import Allocation, ClaimSpec, DeviceObjects, Terms
-from agent.model.kubernetes import RESOURCE_CLAIMS, MissingDevices, Pod
+from agent.model.devices import DeviceAllocation, DeviceObjects, NodeSelectorTerms, ResourceClaimSpec
+from agent.model.kubernetes import RESOURCE_CLAIMS_FIELD, MissingDevices, Pod
 from agent.model.names import NodeName, PodKey, PoolName
 from agent.model.resources import ZERO, Resources
-from agent.model.scheduling_constraints import PodAffinityTerm, Requirement, named_value
+from agent.model.scheduling_constraints import PodAffinityTerm, Requirement, single_required_value
 
 
 class _PodClaims(msgspec.Struct):
     """The claims of one pod, and what they mean for its placement."""
 
     pod: Pod
-    to_allocate: dict[str, ClaimSpec] = {}
+    to_allocate: dict[str, ResourceClaimSpec] = {}
     """The claims that need devices on whichever node the pod gets. A shared claim has the same key in every pod."""
-    node_terms: Terms = ()
+    node_terms: NodeSelectorTerms = ()
     """The node selector terms of the claims that keep their allocation. Empty means any node."""
     is_allocated: bool = True
     """Whether all claims in ``to_allocate`` have devices at present."""
@@ -48,14 +48,14 @@ class _PodClaims(msgspec.Struct):
     """Why no node is launched for the pod, although an existing one may run it, or ""."""
 
     @property
-    def specs(self) -> tuple[ClaimSpec, ...]:
+    def specs(self) -> tuple[ResourceClaimSpec, ...]:
         return tuple(self.to_allocate.values())
 
 
-class ClaimingPods:
+class ResourceClaimTranslator:
     """Translates the ResourceClaims of pods into ordinary resource requests and affinities."""
 
-    def __init__(self, cluster: ClusterState, objects: DeviceObjects, converter: Amounts) -> None:
+    def __init__(self, cluster: ClusterState, objects: DeviceObjects, converter: DeviceResourceConverter) -> None:
         """Look up the claims of every unfinished pod. Claims and templates are keyed by ``namespace/name``."""
         self._cluster = cluster
         self._converter = converter
@@ -66,7 +66,7 @@ class ClaimingPods:
         self._remaining_nodes = {
             state_node.node.name
             for state_node in cluster.state_nodes()
-            if state_node.node and not state_node.is_leaving
+            if state_node.node and not state_node.is_being_removed
         }
         """The nodes that are not being disrupted."""
 
@@ -105,7 +105,7 @@ class ClaimingPods:
             leader = group[0].pod
             for pod in _colocate([_with_node_terms(claims.pod, claims.node_terms) for claims in group]):
                 requests = pod.requests + demand.requests if pod.key == leader.key else pod.requests
-                pods[pod.key] = replace(pod, requests=requests, device_refusal=demand.unschedulable_reason)
+                pods[pod.key] = replace(pod, requests=requests, device_failure=demand.unschedulable_reason)
 
             if leader.node_name is None:
                 continue
@@ -114,17 +114,17 @@ class ClaimingPods:
                 held_by_node[leader.node_name] += demand.requests
         return pods, held_by_node
 
-    def translate_template(self, pod: Pod) -> tuple[Pod, Demand]:
+    def translate_template(self, pod: Pod) -> tuple[Pod, DeviceDemand]:
         """Return a rewritten copy of a pod template, such as a DaemonSet's, and what its claims alone need."""
         claims = self._look_up_claims(pod)
         demand = self._demand_of([claims])
         pod = _with_node_terms(pod, claims.node_terms)
-        pod = replace(pod, requests=pod.requests + demand.requests, device_refusal=demand.unschedulable_reason)
+        pod = replace(pod, requests=pod.requests + demand.requests, device_failure=demand.unschedulable_reason)
         return pod, demand
 
-    def _demand_of(self, group: Sequence[_PodClaims]) -> Demand:
+    def _demand_of(self, group: Sequence[_PodClaims]) -> DeviceDemand:
         """Return the resource requests for all claims of the group. A shared claim counts once."""
-        specs_by_key: dict[str, ClaimSpec] = {}
+        specs_by_key: dict[str, ResourceClaimSpec] = {}
         for claims in group:
             if claims.error:
                 return unsatisfiable_demand(claims.error)
@@ -173,7 +173,7 @@ class ClaimingPods:
                 result.node_terms = _intersect_terms(result.node_terms, allocation.terms)
                 continue
 
-            if source.spec.admin_requests and not pod.is_daemon:
+            if source.spec.admin_requests and not pod.is_daemonset_pod:
                 self._restrict_to_existing_nodes(result, source.spec)
             key = claim_key if claim is not None else f"{pod.key}/{index}"
             result.to_allocate[key] = source.spec
@@ -181,7 +181,7 @@ class ClaimingPods:
                 result.is_allocated = False
         return result
 
-    def _restrict_to_existing_nodes(self, claims: _PodClaims, spec: ClaimSpec) -> None:
+    def _restrict_to_existing_nodes(self, claims: _PodClaims, spec: ResourceClaimSpec) -> None:
         """Restrict a pod with ``adminAccess`` to the existing nodes that have its devices."""
         claims.no_launch_reason = (
             "it claims devices with adminAccess, which is for watching devices; no node is bought for that"
@@ -193,13 +193,13 @@ class ClaimingPods:
         else:
             claims.error = claims.no_launch_reason
 
-    def _must_follow_allocation(self, pod: Pod, claim_key: str, allocation: Allocation) -> bool:
+    def _must_follow_allocation(self, pod: Pod, claim_key: str, allocation: DeviceAllocation) -> bool:
         """Return whether the pod is tied to the nodes on which the claim's devices are already allocated.
 
         False means that the claim will be released, and can get new devices on another node.
         """
         # None if the devices are not tied to one node.
-        device_node = named_value(allocation.terms[0], names.HOSTNAME) if len(allocation.terms) == 1 else None
+        device_node = single_required_value(allocation.terms[0], names.HOSTNAME) if len(allocation.terms) == 1 else None
         if claim_key not in self._is_permanent_cache:
             self._is_permanent_cache[claim_key] = self._is_permanent(claim_key, allocation, device_node)
         if self._is_permanent_cache[claim_key]:
@@ -208,7 +208,7 @@ class ClaimingPods:
             return False  # evicting the claim's pods releases it
         return device_node is None or device_node in self._remaining_nodes
 
-    def _is_permanent(self, claim_key: str, allocation: Allocation, device_node: str | None) -> bool:
+    def _is_permanent(self, claim_key: str, allocation: DeviceAllocation, device_node: str | None) -> bool:
         """Return whether the claim would stay allocated even if a node of its pods were drained."""
         if allocation.has_other_consumers:
             return True
@@ -217,7 +217,7 @@ class ClaimingPods:
             return False
         # A shared claim is released only with its last pod. A drain does not reach that pod if it may run on another
         # node, if it belongs to a DaemonSet, or if a PodDisruptionBudget stops the drain halfway.
-        return device_node is None or any(pod.is_daemon or budgets_of(self._cluster, pod) for pod in pods)
+        return device_node is None or any(pod.is_daemonset_pod or find_pdbs_of(self._cluster, pod) for pod in pods)
 
     def _group_by_shared_claims(self, all_claims: Iterable[_PodClaims]) -> list[list[_PodClaims]]:
         """Group the pods that must be scheduled together, because they share claims directly or through other pods.
@@ -229,7 +229,9 @@ class ClaimingPods:
         for own_id, claims in enumerate(all_claims):
             groups[own_id] = [claims]
             pod = claims.pod
-            is_schedulable = is_pending(pod) or (pod.node_name is not None and is_active(pod) and not pod.is_daemon)
+            is_schedulable = is_pending(pod) or (
+                pod.node_name is not None and is_active(pod) and not pod.is_daemonset_pod
+            )
             if not is_schedulable:
                 continue
 
@@ -273,13 +275,13 @@ def avoid_missing_devices(pod: Pod, missing_by_pool: Mapping[PoolName, Iterable[
     return pod
 
 
-def _with_node_terms(pod: Pod, terms: Terms) -> Pod:
+def _with_node_terms(pod: Pod, terms: NodeSelectorTerms) -> Pod:
     """Return the pod with these node selector terms added, and with its claims no longer marked as unsupported."""
-    unsupported = tuple(field for field in pod.unsupported if field != RESOURCE_CLAIMS)
+    unsupported = tuple(field for field in pod.unsupported if field != RESOURCE_CLAIMS_FIELD)
     return replace(pod, unsupported=unsupported, affinity_terms=_intersect_terms(pod.affinity_terms, terms))
 
 
-def _intersect_terms(left: Terms, right: Terms) -> Terms:
+def _intersect_terms(left: NodeSelectorTerms, right: NodeSelectorTerms) -> NodeSelectorTerms:
     """Return node selector terms that match where both ``left`` and ``right`` match. Empty terms match anywhere."""
     if not left:
         return right
@@ -325,7 +327,7 @@ def _colocate(pods: Sequence[Pod]) -> Sequence[Pod]:
     return (new_leader, *new_followers)
 
 
-def _node_selector_as_terms(selector: Mapping[str, str]) -> Terms:
+def _node_selector_as_terms(selector: Mapping[str, str]) -> NodeSelectorTerms:
     if not selector:
         return ()
     term = tuple(Requirement(key, "In", (value,)) for key, value in sorted(selector.items()))

@@ -10,12 +10,12 @@ The results are parts of a message about a pod, in which "it" is the pod.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from agent.core.devices.allocation import MAX_DEVICES_PER_CLAIM, Matcher, Variant, consumption
-from agent.core.devices.inventories import Inventories
-from agent.core.scheduling.taints import describe, tolerates, untolerated
-from agent.model.devices import Device, DeviceClass, DeviceRequest, DeviceTaintRule, Undecided
+from agent.core.devices.allocation import MAX_DEVICES_PER_CLAIM, ClaimVariant, Matcher, compute_consumed_capacities
+from agent.core.devices.inventories import DeviceInventories
+from agent.core.scheduling.taints import first_untolerated_taint, format_taint, tolerates
+from agent.model.devices import Device, DeviceClass, DeviceRequest, DeviceTaintRule, SelectorError
 from agent.model.kubernetes import Taint
-from agent.model.reasons import count
+from agent.model.reasons import pluralize
 
 _ALLOCATION_MODE_ADVICE: Final = (
     "allocationMode All takes every matching device of a node, whatever else is claimed or constrained, and a claim "
@@ -25,7 +25,7 @@ _OVERLAY_ADVICE: Final = "a NodeOverlay can describe more devices (docs/nodes/gp
 
 
 def explain_no_instance_type(
-    variant: Variant, classes: Mapping[str, DeviceClass], inventories: Inventories, matches: Matcher
+    variant: ClaimVariant, classes: Mapping[str, DeviceClass], inventories: DeviceInventories, matches: Matcher
 ) -> str:
     """Return why no instance type has the devices for the variant. The caller has already found that none has.
 
@@ -43,7 +43,7 @@ def explain_no_instance_type(
 
 
 def _why_request_fails(
-    request: DeviceRequest, device_class: DeviceClass, inventories: Inventories, matches: Matcher
+    request: DeviceRequest, device_class: DeviceClass, inventories: DeviceInventories, matches: Matcher
 ) -> str:
     """Return why no instance type can meet this request on its own, or "" if one can."""
     type_inventories = list(dict.fromkeys(inventories.by_instance_type.values()))
@@ -62,14 +62,14 @@ def _why_request_fails(
             return _why_selector_fails(selector, devices, matches)
         devices = selected
 
-    large_enough = [device for device in devices if consumption(request, device) is not None]
+    large_enough = [device for device in devices if compute_consumed_capacities(request, device) is not None]
     if not large_enough:
         capacities = " and ".join(name for name, _ in request.capacity)
         return f"no instance type is known to have a device with as much {capacities} as its capacity.requests ask"
 
     tolerated = {device for device in large_enough if tolerates(request.tolerations, device.taints)}
     example = large_enough[0]
-    if not tolerated and (taint := untolerated(request.tolerations, example.taints)) is not None:
+    if not tolerated and (taint := first_untolerated_taint(request.tolerations, example.taints)) is not None:
         advice = "remove the taint, or tolerate it in the claim without tolerationSeconds"
         return f"{describe_taint_source(taint, example.driver, inventories.taint_rules)}; {advice}"
 
@@ -80,7 +80,7 @@ def _why_request_fails(
     if best_count < needed_count:
         qualifier = " whose taints it tolerates" if len(tolerated) < len(large_enough) else ""
         return (
-            f"it claims {count(needed_count, 'device')} of DeviceClass {request.device_class}, "
+            f"it claims {pluralize(needed_count, 'device')} of DeviceClass {request.device_class}, "
             f"and no type has more than {best_count}{qualifier}"
         )
     return ""
@@ -89,7 +89,7 @@ def _why_request_fails(
 def _why_selector_fails(selector: str, devices: Sequence[Device], matches: Matcher) -> str:
     """Return why the CEL selector is true for none of the devices."""
     results = [matches(selector, device) for device in devices]
-    failures = [result for result in results if isinstance(result, Undecided)]
+    failures = [result for result in results if isinstance(result, SelectorError)]
 
     # An attribute that only some devices lack is not the cause. One that none has, such as a UUID, is.
     predictable_names = _predictable_names(devices)
@@ -122,4 +122,4 @@ def describe_taint_source(taint: Taint, driver: str, rules: Iterable[DeviceTaint
         if rule.taint == taint and rule_driver in {driver, ""} and not rule_pool:
             source = f"DeviceTaintRule {rule.meta.name}"
             break
-    return f"{source} taints the devices of new nodes with {describe(taint)}"
+    return f"{source} taints the devices of new nodes with {format_taint(taint)}"

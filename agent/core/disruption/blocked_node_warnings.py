@@ -4,7 +4,7 @@ Most blockers end by themselves, so a warning for each would be noise. A node ge
 
 1. *Dead:* it is not ready, and its data prevents its replacement. Reported after ``_DEAD_AFTER``.
 2. *Urgent:* for example, EC2's maintenance is coming, and only the user can unblock the node. Reported at once.
-3. *Long blocked:* it has been due for removal, or has run the same Job, for ``KEPT_TOO_LONG`` (two days).
+3. *Long blocked:* it has been due for removal, or has run the same Job, for ``BLOCKED_TOO_LONG`` (two days).
 4. *Stalled:* it has drifted or expired, and only the user can unblock it. Reported after ``_STALLED_AFTER``.
 
 Each NodePool also gets one warning if blocked consolidation wastes much money (``blocked_savings``). A *closed* pool is
@@ -18,58 +18,58 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from agent.core.disruption import data_at_closing
-from agent.core.disruption.blocked_savings import kept_nodes, waste_by_pool, wasted_on
+from agent.core.disruption.blocked_savings import find_wasteful_nodes, reported_waste_per_hour, waste_by_pool
 from agent.core.disruption.blocking_workloads import (
     ACCEPT_DOWNTIME,
     CAUSES_WITH_PRINTED_EDITS,
     PRINT_EDITS_COMMAND,
-    staying_workloads,
+    find_blocking_workloads,
 )
-from agent.core.disruption.methods.closed_hours import LONG_WEEKEND, Closed
-from agent.core.disruption.methods.emptiness import Empty
-from agent.core.disruption.methods.underutilization import Underutilized
-from agent.core.disruption.plan_builder import Planning
+from agent.core.disruption.methods.closed_hours import LONG_WEEKEND, ClosedHoursMethod
+from agent.core.disruption.methods.emptiness import EmptinessMethod
+from agent.core.disruption.methods.underutilization import UnderutilizationMethod
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption_blockers.blocking_rules import (
-    Hold,
-    HoldKind,
-    first_hold,
-    held_by_annotation,
-    holds,
-    lasting_hold,
-    waits_for_other_pods,
+    BlockerKind,
+    DisruptionBlocker,
+    blocked_by_annotation,
+    find_blockers,
+    find_data_blocker,
+    find_first_blocker,
+    has_pdb_with_unready_pods,
 )
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.draining.delay_warnings import KEPT_TOO_LONG, kept_notice, may_never_end
-from agent.core.draining.failing_replacement_pods import halted_moves
-from agent.core.draining.workloads.downtime_causes import belongs_to_operator, edits_to_open
-from agent.core.draining.workloads.suggested_edits import Edit, worded
+from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG, blocked_node_warning, may_never_finish
+from agent.core.draining.failing_replacement_pods import stalled_move_warnings
+from agent.core.draining.workloads.downtime_causes import belongs_to_operator, edits_to_unblock_pdb
+from agent.core.draining.workloads.suggested_edits import SuggestedEdit, format_fixes
 from agent.core.draining.workloads.workload_replicas import replicas_of
-from agent.core.scheduling.pod_classification import budgets_of, pods_of_budget
+from agent.core.scheduling.pod_classification import find_pdbs_of, pods_selected_by_pdb
 from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState
-from agent.core.state.cron_windows import next_buying_time
-from agent.core.state.leaving_nodes import REASONS, policy_of
-from agent.model.commands import allow_eviction, delete_machine, protect_nodes
+from agent.core.state.cron_windows import launches_resume_at
+from agent.core.state.node_disruptions import POLICIES_BY_REASON, policy_of
+from agent.model.commands import allow_eviction, delete_node_command, protect_nodes
 from agent.model.kubernetes import Pod, PodDisruptionBudget
-from agent.model.plan import Notice, Waste
-from agent.model.reasons import Blocked, Reason, ReasonCode, count, monthly
+from agent.model.plan import BlockedSavings, Notice
+from agent.model.reasons import BlockedNode, Reason, ReasonCode, format_monthly_price, pluralize
 from agent.model.resources import Resources
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 
-_INTENDED_KINDS: Final = frozenset({HoldKind.CONSOLIDATE_AFTER, HoldKind.POOL_BUDGET})
+_INTENDED_KINDS: Final = frozenset({BlockerKind.CONSOLIDATE_AFTER, BlockerKind.POOL_BUDGET})
 """The kinds of blockers that the user has configured on the pool on purpose."""
 _KINDS_NEEDING_USER: Final = frozenset(
     {
-        HoldKind.DATA,
-        HoldKind.NO_CONTROLLER,
-        HoldKind.TIED_REPLICAS,
-        HoldKind.ANNOTATION,
-        HoldKind.NO_PLACE,
-        HoldKind.OVERLAP,
+        BlockerKind.DATA,
+        BlockerKind.NO_CONTROLLER,
+        BlockerKind.TIED_REPLICAS,
+        BlockerKind.ANNOTATION,
+        BlockerKind.NO_TARGET_NODE,
+        BlockerKind.OVERLAP,
     }
 )
 """The kinds of blockers that never end by themselves."""
-_PDB_KINDS: Final = frozenset({HoldKind.POD_BUDGET, HoldKind.NODE_POD_BUDGET})
+_PDB_KINDS: Final = frozenset({BlockerKind.PDB, BlockerKind.NODE_POD_PDB})
 
 _DEAD_AFTER: Final = timedelta(minutes=3)
 """A node that is not ready for this long is not just rebooting."""
@@ -89,10 +89,10 @@ class _Due(NamedTuple):
     since: datetime
 
 
-def blocked_node_warnings(plan: Planning) -> Iterator[Notice]:
+def blocked_node_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
     """Yield the warnings about blocked nodes, about data in closed pools, and about each pool's waste."""
     cluster = plan.cluster
-    blocked_by_node: dict[str, list[Blocked]] = {}
+    blocked_by_node: dict[str, list[BlockedNode]] = {}
     for entry in plan.blocked:
         blocked_by_node.setdefault(entry.node, []).append(entry)
     for candidate in plan.candidates:
@@ -101,11 +101,11 @@ def blocked_node_warnings(plan: Planning) -> Iterator[Notice]:
 
     yield from data_at_closing.data_warnings(cluster)
     for waste in cluster.once(waste_by_pool).values():
-        if waste.is_told and (blocked_nodes := kept_nodes(cluster, waste)):
+        if waste.is_reported and (blocked_nodes := find_wasteful_nodes(cluster, waste)):
             yield _waste_warning(cluster, waste, blocked_nodes)
 
 
-def _node_warning(plan: Planning, candidate: Candidate, blocked: Sequence[Blocked]) -> Notice | None:
+def _node_warning(plan: DisruptionPlanBuilder, candidate: Candidate, blocked: Sequence[BlockedNode]) -> Notice | None:
     """Return the node's most serious warning, or None. ``blocked`` are the plan's entries for this node."""
     cluster = plan.cluster
     node = candidate.node
@@ -117,19 +117,19 @@ def _node_warning(plan: Planning, candidate: Candidate, blocked: Sequence[Blocke
         return None
     if any(volume.is_unused for volume in cluster.local_volumes.get(node.name, ())):
         return None  # `local_data_tracking` warns about it
-    if held_by_annotation(cluster, candidate) is not None:
+    if blocked_by_annotation(cluster, candidate) is not None:
         return None  # the user keeps it on purpose
     return _long_blocked_warning(cluster, candidate, blocked) or _stalled_warning(cluster, candidate, blocked)
 
 
-def _dead_node_message(plan: Planning, candidate: Candidate) -> str:
+def _dead_node_message(plan: DisruptionPlanBuilder, candidate: Candidate) -> str:
     """Return a message if the node has stopped working and its data prevents its replacement, else ""."""
     cluster = plan.cluster
     node = candidate.node
     if node.ready == "True" or node.ready_since is None:
         return ""
-    blocker = lasting_hold(cluster, node, is_dead=True)
-    instance = cluster.machine_of(candidate.claim)
+    blocker = find_data_blocker(cluster, node, is_dead=True)
+    instance = cluster.instance_of_claim(candidate.claim)
     is_stopped = instance is not None and instance.state == "stopped"
     if blocker is None or is_stopped:  # a stopped instance has its own warning
         return ""
@@ -141,12 +141,12 @@ def _dead_node_message(plan: Planning, candidate: Candidate) -> str:
     return f"node {node.name} is not ready. Fix its machine: it is not replaced, because {blocker.message}"
 
 
-def _urgent_message(cluster: ClusterState, candidate: Candidate, blocked: Sequence[Blocked]) -> str:
+def _urgent_message(cluster: ClusterState, candidate: Candidate, blocked: Sequence[BlockedNode]) -> str:
     """Return a message about the last of the node's ``blocked`` entries that is urgent, or "" if none is."""
     for entry in reversed(blocked):
         if not _is_urgent(cluster, candidate, entry):
             continue
-        find_ec2_deadline = policy_of(entry.reason).ends_at
+        find_ec2_deadline = policy_of(entry.reason).ec2_deadline
         deadline = find_ec2_deadline(candidate.claim) if find_ec2_deadline is not None else None
         when = ""
         if deadline is not None:
@@ -156,44 +156,47 @@ def _urgent_message(cluster: ClusterState, candidate: Candidate, blocked: Sequen
     return ""
 
 
-def _is_urgent(cluster: ClusterState, candidate: Candidate, entry: Blocked) -> bool:
+def _is_urgent(cluster: ClusterState, candidate: Candidate, entry: BlockedNode) -> bool:
     """Return whether the user should know about this blocker at once."""
     now = cluster.snapshot.now
-    if entry.reason == Closed.reason and entry.kind in {HoldKind.POD_BUDGET, HoldKind.NO_PLACE}:
+    if entry.reason == ClosedHoursMethod.reason and entry.kind in {BlockerKind.PDB, BlockerKind.NO_TARGET_NODE}:
         # The node runs until its pool opens again. That is only worth a warning if the pool is closed for long.
-        opens_at = next_buying_time(candidate.pool, now) or now
+        opens_at = launches_resume_at(candidate.pool, now) or now
         return opens_at - now > LONG_WEEKEND and not cluster.once(_pdb_has_unsettled_pod, _key_of(entry.blocker))
 
     policy = policy_of(entry.reason)
-    if not policy.is_told_at_once:
+    if not policy.warns_immediately:
         return False
     if entry.kind in _KINDS_NEEDING_USER:
         return True
-    has_ec2_deadline = policy.ends_at is not None
+    has_ec2_deadline = policy.ec2_deadline is not None
     if not has_ec2_deadline:
         return False
 
     # EC2's deadline is going to override the following protections.
     if entry.kind in _PDB_KINDS:
         # A database operator first gets its chance to switch over. A back-off shows that this has failed.
-        return backoffs.last(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name) is not None
-    if entry.kind == HoldKind.WORK:
-        is_deadline_near = entry.until is not None and entry.until - now < KEPT_TOO_LONG
-        return is_deadline_near or may_never_end(candidate.unfinished, now)
-    return entry.kind == HoldKind.PROTECTED_POD
+        return backoffs.find_last(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name) is not None
+    if entry.kind == BlockerKind.WORK:
+        is_deadline_near = entry.until is not None and entry.until - now < BLOCKED_TOO_LONG
+        return is_deadline_near or may_never_finish(candidate.pods_to_wait_for, now)
+    return entry.kind == BlockerKind.PROTECTED_POD
 
 
-def _long_blocked_warning(cluster: ClusterState, candidate: Candidate, blocked: Sequence[Blocked]) -> Notice | None:
+def _long_blocked_warning(cluster: ClusterState, candidate: Candidate, blocked: Sequence[BlockedNode]) -> Notice | None:
     """Return a warning if the node should have been removed long ago, and is not blocked on purpose; else None."""
-    oldest_job_start = min((pod.started_at for pod in candidate.unfinished if pod.started_at), default=None)
+    oldest_job_start = min((pod.started_at for pod in candidate.pods_to_wait_for if pod.started_at), default=None)
     due = _due_by_drift_or_expiry(cluster, candidate) or _due_by_consolidation(cluster, candidate, oldest_job_start)
     if due is None:
         return None
     blocked_since = due.since if oldest_job_start is None else min(due.since, oldest_job_start)
-    if cluster.snapshot.now - blocked_since < KEPT_TOO_LONG:
+    if cluster.snapshot.now - blocked_since < BLOCKED_TOO_LONG:
         return None
 
-    causes = [blocker.of(candidate.node.name, due.reason) for blocker in holds(cluster, candidate, due.reason)]
+    causes = [
+        blocker.as_blocked_node(candidate.node.name, due.reason)
+        for blocker in find_blockers(cluster, candidate, due.reason)
+    ]
     if not causes:
         # Only the plan knows of a disruption budget that is used up, or of a pod that fits nowhere else.
         causes = [entry for entry in blocked if entry.reason == due.reason][:1]
@@ -201,22 +204,24 @@ def _long_blocked_warning(cluster: ClusterState, candidate: Candidate, blocked: 
     if not causes or any(cause.kind in _INTENDED_KINDS for cause in causes):
         return None
     description = _describe_with_fix(cluster, candidate, causes[0])
-    return _with_silencing_advice(kept_notice(cluster, candidate.claim, candidate.node, due, description), due.reason)
+    return _with_silencing_advice(
+        blocked_node_warning(cluster, candidate.claim, candidate.node, due, description), due.reason
+    )
 
 
-def _stalled_warning(cluster: ClusterState, candidate: Candidate, blocked: Sequence[Blocked]) -> Notice | None:
+def _stalled_warning(cluster: ClusterState, candidate: Candidate, blocked: Sequence[BlockedNode]) -> Notice | None:
     """Return a warning if the node drifted or expired a while ago, and only the user can unblock it; else None."""
     due = _due_by_drift_or_expiry(cluster, candidate)
     if due is None or cluster.snapshot.now < _stalled_at(candidate, due):
         return None
 
     node = candidate.node
-    causes: list[Blocked] = []
-    for blocker in holds(cluster, candidate, due.reason):
+    causes: list[BlockedNode] = []
+    for blocker in find_blockers(cluster, candidate, due.reason):
         if _needs_user_action(cluster, candidate, blocker):
-            causes.append(blocker.of(node.name, due.reason))
+            causes.append(blocker.as_blocked_node(node.name, due.reason))
     for entry in blocked:  # only the plan knows of a pod that fits nowhere else
-        if entry.reason == due.reason and entry.kind == HoldKind.NO_PLACE and entry.until is None:
+        if entry.reason == due.reason and entry.kind == BlockerKind.NO_TARGET_NODE and entry.until is None:
             causes.append(entry)
     causes = [cause for cause in causes if not _is_caused_by_closed_hours(cluster, candidate, cause)]
     if not causes:
@@ -230,14 +235,14 @@ def _stalled_warning(cluster: ClusterState, candidate: Candidate, blocked: Seque
 def _stalled_at(candidate: Candidate, due: _Due) -> datetime:
     """Return when a drifted or expired node counts as stalled."""
     # A closed pool launches no replacement, so the time counts from its opening.
-    return (next_buying_time(candidate.pool, due.since) or due.since) + _STALLED_AFTER
+    return (launches_resume_at(candidate.pool, due.since) or due.since) + _STALLED_AFTER
 
 
 def _due_by_drift_or_expiry(cluster: ClusterState, candidate: Candidate) -> _Due | None:
     """Return the earlier of the node's drift and its expiry, or None if neither has happened."""
     past: list[_Due] = []
-    for reason, policy in REASONS.items():
-        since = policy.due_at(candidate.claim) if policy.due_at is not None else None
+    for reason, policy in POLICIES_BY_REASON.items():
+        since = policy.grace_period_start(candidate.claim) if policy.grace_period_start is not None else None
         if since is not None and since <= cluster.snapshot.now:
             past.append(_Due(reason, since))
     return min(past, key=lambda due: due.since, default=None)
@@ -249,66 +254,66 @@ def _due_by_consolidation(
     """Return since when the node has been empty, or has run only small Jobs. None if it has not."""
     if candidate.idle_since is None:
         return None
-    if Empty().why(cluster, candidate):
-        return _Due(Empty.reason, candidate.idle_since)
+    if EmptinessMethod().why_disrupt(cluster, candidate):
+        return _Due(EmptinessMethod.reason, candidate.idle_since)
     is_static_pool = candidate.pool.replicas is not None
     if oldest_job_start is not None and not is_static_pool and _runs_only_small_jobs(candidate):
-        return _Due(Underutilized.reason, max(oldest_job_start, candidate.idle_since))
+        return _Due(UnderutilizationMethod.reason, max(oldest_job_start, candidate.idle_since))
     return None
 
 
 def _runs_only_small_jobs(candidate: Candidate) -> bool:
     """Return whether the node has only pods that must finish, and they request under a quarter of each resource."""
-    if len(candidate.unfinished) != len(candidate.pods) or candidate.headroom:
+    if len(candidate.pods_to_wait_for) != len(candidate.pods) or candidate.headroom:
         return False
-    requests = Resources.total(pod.requests for pod in candidate.unfinished)
+    requests = Resources.total(pod.requests for pod in candidate.pods_to_wait_for)
     return all(4 * amount < candidate.node.allocatable.amount(name) for name, amount in requests.items() if amount)
 
 
-def _is_caused_by_closed_hours(cluster: ClusterState, candidate: Candidate, cause: Blocked) -> bool:
+def _is_caused_by_closed_hours(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> bool:
     """Return whether the node's pool is closed or has just opened, and the cause is a lack of nodes or replicas."""
     now = cluster.snapshot.now
     pool = candidate.pool
-    is_or_was_closed = next_buying_time(pool, now) or next_buying_time(pool, now - _POD_STARTUP_TIME)
+    is_or_was_closed = launches_resume_at(pool, now) or launches_resume_at(pool, now - _POD_STARTUP_TIME)
     if not is_or_was_closed:
         return False
 
     due = _due_by_drift_or_expiry(cluster, candidate)
     if due is not None:
         stalled_at = _stalled_at(candidate, due)
-        stalled_while_open = not next_buying_time(pool, stalled_at)
+        stalled_while_open = not launches_resume_at(pool, stalled_at)
         if now - stalled_at > timedelta(days=1) and stalled_while_open:
             return False  # otherwise the node's warning would end each night, and be sent again each morning
 
-    if cause.kind == HoldKind.POD_BUDGET:
-        return waits_for_other_pods(cluster, candidate)
-    return cause.kind in {HoldKind.NO_PLACE, HoldKind.NO_REPLACEMENT, HoldKind.REPLICAS}
+    if cause.kind == BlockerKind.PDB:
+        return has_pdb_with_unready_pods(cluster, candidate)
+    return cause.kind in {BlockerKind.NO_TARGET_NODE, BlockerKind.NO_REPLACEMENT, BlockerKind.REPLICAS}
 
 
-def _needs_user_action(cluster: ClusterState, candidate: Candidate, blocker: Hold) -> bool:
+def _needs_user_action(cluster: ClusterState, candidate: Candidate, blocker: DisruptionBlocker) -> bool:
     """Return whether the blocker will not end by itself, as Jobs, rollouts and other drains do."""
     ends_at_grace_period = blocker.until is not None and candidate.claim.termination_grace_seconds is not None
-    if blocker.passes or ends_at_grace_period:
+    if blocker.is_temporary or ends_at_grace_period:
         return False
     if blocker.kind in _PDB_KINDS:
-        return not cluster.once(_pdb_has_unsettled_pod, _key_of(blocker.blocker))
-    if blocker.kind is HoldKind.REPLICAS:
-        blocking_pods = (pod for pod in candidate.pods if f"Pod {pod.key}" == blocker.blocker)
+        return not cluster.once(_pdb_has_unsettled_pod, _key_of(blocker.source))
+    if blocker.kind is BlockerKind.REPLICAS:
+        blocking_pods = (pod for pod in candidate.pods if f"Pod {pod.key}" == blocker.source)
         return any(_lacks_replicas_indefinitely(cluster, pod) for pod in blocking_pods)
-    return blocker.kind in _KINDS_NEEDING_USER or blocker.kind is HoldKind.PROTECTED_POD
+    return blocker.kind in _KINDS_NEEDING_USER or blocker.kind is BlockerKind.PROTECTED_POD
 
 
 def _lacks_replicas_indefinitely(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether the pod's workload is short of ready replicas, with no recovery in sight and no other warning."""
     replicas = replicas_of(cluster, pod.owner_uid)
-    if not replicas.shortage or _has_unsettled_pod(cluster, replicas.pods):
+    if not replicas.shortage_message or _has_unsettled_pod(cluster, replicas.pods):
         return False
     return not any(replica.meta.uid in cluster.once(_pods_of_halted_moves) for replica in replicas.pods)
 
 
 def _pods_of_halted_moves(cluster: ClusterState) -> set[str]:
     """Return the UIDs of the pods that have their own warning, because an evicted pod's replacement is not ready."""
-    return {warning.uid for _, warning in halted_moves(cluster)}
+    return {warning.uid for _, warning in stalled_move_warnings(cluster)}
 
 
 def _key_of(blocking_object: str) -> str:
@@ -318,7 +323,7 @@ def _key_of(blocking_object: str) -> str:
 
 
 def _pdb_has_unsettled_pod(cluster: ClusterState, pdb_key: str) -> bool:
-    return _has_unsettled_pod(cluster, pods_of_budget(cluster, pdb_key))
+    return _has_unsettled_pod(cluster, pods_selected_by_pdb(cluster, pdb_key))
 
 
 def _has_unsettled_pod(cluster: ClusterState, pods: Iterable[Pod]) -> bool:
@@ -334,37 +339,39 @@ def _has_unsettled_pod(cluster: ClusterState, pods: Iterable[Pod]) -> bool:
     return False
 
 
-def _describe_with_fix(cluster: ClusterState, candidate: Candidate, cause: Blocked) -> str:
+def _describe_with_fix(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> str:
     """Return the cause's message with a fix. Nobody has asked to remove the node, so no command destroys its data."""
     sentences = [cause.message]
-    if cause.kind == HoldKind.DATA:
+    if cause.kind == BlockerKind.DATA:
         # `first_hold` also names any further blocker, so that the user does not give up data in vain.
-        detailed = first_hold(cluster, candidate, cause.reason)
-        if detailed is not None and detailed.kind is HoldKind.DATA:
+        detailed = find_first_blocker(cluster, candidate, cause.reason)
+        if detailed is not None and detailed.kind is BlockerKind.DATA:
             sentences = [detailed.message]
 
     object_kind, _, key = cause.blocker.partition(" ")
     namespace, _, name = key.partition("/")
-    if cause.kind == HoldKind.NO_CONTROLLER:
+    if cause.kind == BlockerKind.NO_CONTROLLER:
         sentences.append(f"Delete it, or let it be evicted: {allow_eviction(namespace, name)}")
-    elif cause.kind == HoldKind.POD_BUDGET and any(len(budgets_of(cluster, pod)) > 1 for pod in candidate.pods):
+    elif cause.kind == BlockerKind.PDB and any(len(find_pdbs_of(cluster, pod)) > 1 for pod in candidate.pods):
         # The Eviction API rejects every pod that more than one PodDisruptionBudget selects.
-        sentences.append(f"Let only one budget select each pod. To list them: `kubectl get pdb -n {shell(namespace)}`")
-    elif cause.kind == HoldKind.POD_BUDGET and object_kind == "PodDisruptionBudget":
-        sentences += [_pdb_fix(cluster, pdb) for pdb in cluster.budgets.get(namespace, ()) if pdb.key == key]
-    elif cause.kind == HoldKind.TIED_REPLICAS:
-        sentences.append(f"To remove it anyway: {delete_machine('nodeclaim', candidate.claim.name)}")
+        sentences.append(
+            f"Let only one budget select each pod. To list them: `kubectl get pdb -n {shell_quote(namespace)}`"
+        )
+    elif cause.kind == BlockerKind.PDB and object_kind == "PodDisruptionBudget":
+        sentences += [_pdb_fix(cluster, pdb) for pdb in cluster.pdbs_by_namespace.get(namespace, ()) if pdb.key == key]
+    elif cause.kind == BlockerKind.TIED_REPLICAS:
+        sentences.append(f"To remove it anyway: {delete_node_command('nodeclaim', candidate.claim.name)}")
     return ". ".join(sentences)
 
 
 def _pdb_fix(cluster: ClusterState, pdb: PodDisruptionBudget) -> str:
     """Return a sentence on how to make the PodDisruptionBudget allow an eviction."""
     if belongs_to_operator(cluster, pdb):  # the operator would undo an edit
-        return f"If all its pods are ready, {Edit.INSTANCE}"
-    edits = edits_to_open(cluster, pdb)
-    verb = "edit" if Edit.OPEN_BUDGET in edits else "describe"
-    command = f"kubectl {verb} pdb -n {shell(pdb.meta.namespace, pdb.meta.name)}"
-    return f"To let the pod go, {worded([edits])}: `{command}`"
+        return f"If all its pods are ready, {SuggestedEdit.ADD_DATABASE_INSTANCE}"
+    edits = edits_to_unblock_pdb(cluster, pdb)
+    verb = "edit" if SuggestedEdit.RELAX_PDB in edits else "describe"
+    command = f"kubectl {verb} pdb -n {shell_quote(pdb.meta.namespace, pdb.meta.name)}"
+    return f"To let the pod go, {format_fixes([edits])}: `{command}`"
 
 
 def _with_silencing_advice(warning: Notice, disruption_reason: ReasonCode) -> Notice:
@@ -372,47 +379,51 @@ def _with_silencing_advice(warning: Notice, disruption_reason: ReasonCode) -> No
 
     The original message is kept as ``quoted``, from which reports join such warnings into one for each pool.
     """
-    message = f"{warning.reason}. {silencing(warning.name)}"
+    message = f"{warning.reason}. {silencing_advice(warning.name)}"
     original = Reason(disruption_reason, warning.reason.message)
     return replace(warning, reason=Reason(warning.reason.code, message, quoted=original))
 
 
-def silencing(*node_names: str) -> str:
+def silencing_advice(*node_names: str) -> str:
     """Return a sentence with the command that annotates the nodes do-not-disrupt, which ends their warnings."""
     return f"To end only this warning: {protect_nodes(*node_names)}"
 
 
-def _waste_warning(cluster: ClusterState, waste: Waste, blocked_nodes: Sequence[tuple[Candidate, Hold]]) -> Notice:
+def _waste_warning(
+    cluster: ClusterState, waste: BlockedSavings, blocked_nodes: Sequence[tuple[Candidate, DisruptionBlocker]]
+) -> Notice:
     """Return the warning about a pool's waste: the amount, the fix for each workload, then those for the whole pool.
 
     ``blocked_nodes`` are the wasteful nodes with their blockers, the worst first.
     """
     nodes = [candidate for candidate, _ in blocked_nodes]
     pool = nodes[0].pool
-    wasted_per_hour = wasted_on(nodes, waste)
-    title = f"NodePool {pool.name} wastes about {monthly(wasted_per_hour)} on {count(len(nodes), 'node')}"
-    parts = [title, f"its kept nodes cost {monthly(sum(node.price for node in nodes))} in all"]
+    wasted_per_hour = reported_waste_per_hour(nodes, waste)
+    title = (
+        f"NodePool {pool.name} wastes about {format_monthly_price(wasted_per_hour)} on {pluralize(len(nodes), 'node')}"
+    )
+    parts = [title, f"its kept nodes cost {format_monthly_price(sum(node.price for node in nodes))} in all"]
 
-    workloads = staying_workloads(cluster, nodes[:_MAX_NODES_ANALYZED])
-    parts += workloads.clauses()
+    workloads = find_blocking_workloads(cluster, nodes[:_MAX_NODES_ANALYZED])
+    parts += workloads.describe()
     if len(nodes) > _MAX_NODES_ANALYZED:
         parts.append(f"these are the workloads of the {_MAX_NODES_ANALYZED} worst nodes; to see all: `joinery cost`")
     if not CAUSES_WITH_PRINTED_EDITS.isdisjoint(workloads.by_cause):
         parts.append(f"to print the edits: `{PRINT_EDITS_COMMAND}`")
     # Some blockers are not in the list of workloads, such as a volume that no pod uses. Show the worst node's.
     for candidate, blocker in blocked_nodes:
-        if blocker.cause is None or blocker.kind is HoldKind.WORK:
+        if blocker.cause is None or blocker.kind is BlockerKind.WORK:
             parts.append(f"node {candidate.node.name} stays: {blocker.message}")
             break
 
     if waste.is_from_jobs:
         parts.append("to keep such pods off large nodes, give Jobs and CI runners a tainted NodePool of their own")
-    if workloads.pools:
+    if workloads.downtime_pools:
         parts.append(f"as a last resort, {ACCEPT_DOWNTIME}: {workloads.downtime_command}")
     if len(nodes) > 1:
-        parts.append(f"to see each node: `joinery explain nodepool/{shell(pool.name)}`")
+        parts.append(f"to see each node: `joinery explain nodepool/{shell_quote(pool.name)}`")
     worst_node_names = [candidate.node.name for candidate in nodes[:_MAX_NODES_IN_COMMAND]]
-    parts.append(silencing(*worst_node_names))
+    parts.append(silencing_advice(*worst_node_names))
 
-    reason = Reason("NodeKept", "; ".join(parts), quoted=Reason(Underutilized.reason, title))
+    reason = Reason("NodeKept", "; ".join(parts), quoted=Reason(UnderutilizationMethod.reason, title))
     return Notice("NodePool", pool.name, reason, uid=pool.meta.uid, wasted_nano_usd=wasted_per_hour)

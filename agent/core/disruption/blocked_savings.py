@@ -4,7 +4,7 @@ A single pod, such as a database without a second replica, can keep a large, nea
 consolidation search skips blocked nodes, so this module makes its own rough estimate from the pods' requests: what
 would be saved by removing those nodes, or by giving them a cheaper instance type? ``blocked_node_warnings`` reports it.
 
-Each pool has a ``Waste`` record in the process's state, with two averages. The one over several days decides whether
+Each pool has a ``BlockedSavings`` record in the process's state, with two averages. The one over several days decides whether
 to warn, because a daily peak may use the nodes well for some hours, and must neither hide the waste nor end its
 warning. That average lags, so the figure that users see is the average of the last day.
 
@@ -19,22 +19,27 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.core.disruption.methods.underutilization import Underutilized
+from agent.core.disruption.methods.underutilization import UnderutilizationMethod
 from agent.core.disruption.oversized_job_nodes import affinity_allows_type, types_by_price
-from agent.core.disruption_blockers.blocking_rules import Hold, HoldKind, holds, keeps_apart
+from agent.core.disruption_blockers.blocking_rules import (
+    BlockerKind,
+    DisruptionBlocker,
+    find_blockers,
+    keeps_replicas_apart,
+)
 from agent.core.disruption_blockers.candidates import Candidate, as_candidate
 from agent.core.disruption_blockers.nodepool_budgets import is_always_forbidden
 from agent.core.disruption_blockers.unmovable_pods import pinned_host
-from agent.core.draining.delay_warnings import KEPT_TOO_LONG, may_never_end
+from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG, may_never_finish
 from agent.core.draining.single_replica_blockers import is_only_replica
 from agent.core.draining.single_replica_hand_over import can_run_twice
 from agent.core.scheduling.node_affinity import node_affinity
-from agent.core.scheduling.node_fit import as_requirements, room_of
+from agent.core.scheduling.node_fit import free_capacity_of, labels_as_requirements
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim, NodePool, Pod
 from agent.model.names import PoolName
-from agent.model.plan import Waste
+from agent.model.plan import BlockedSavings
 from agent.model.resources import Resources
 from agent.model.times import HOURS_PER_MONTH
 
@@ -53,35 +58,35 @@ _BATCH_SIZE: Final = 25
 """A larger pool is estimated in batches of this many nodes, so that the time grows only linearly with its size."""
 
 
-def waste_by_pool(cluster: ClusterState) -> dict[PoolName, Waste]:
-    """Return each pool's record for ``InProcessState.waste``, measured again if it is ``_MEASURE_EVERY`` old."""
-    records: dict[PoolName, Waste] = {}
+def waste_by_pool(cluster: ClusterState) -> dict[PoolName, BlockedSavings]:
+    """Return each pool's record for ``InProcessState.blocked_savings``, measured again if it is ``_MEASURE_EVERY`` old."""
+    records: dict[PoolName, BlockedSavings] = {}
     for pool in cluster.snapshot.pools:
         if not _allows_consolidation(pool):
             continue
-        record = cluster.snapshot.memory.waste.get(pool.name)
+        record = cluster.snapshot.in_process_state.blocked_savings.get(pool.name)
         if record is None or cluster.snapshot.now - record.measured_at >= _MEASURE_EVERY:
             record = _updated_record(cluster, pool, record)
         records[pool.name] = record
     return records
 
 
-def kept_nodes(cluster: ClusterState, waste: Waste) -> list[tuple[Candidate, Hold]]:
+def find_wasteful_nodes(cluster: ClusterState, waste: BlockedSavings) -> list[tuple[Candidate, DisruptionBlocker]]:
     """Return the record's nodes that still exist and are still blocked, each with its blocker, the worst first."""
     claims = [claim for name in waste.nodes if (claim := cluster.claim_of(name))]
-    blocked_nodes: list[tuple[Candidate, Hold]] = []
-    for candidate in running_nodes(cluster, claims):
+    blocked_nodes: list[tuple[Candidate, DisruptionBlocker]] = []
+    for candidate in running_candidates(cluster, claims):
         if (blocker := _indefinite_blocker(cluster, candidate)) is not None:
             blocked_nodes.append((candidate, blocker))
     return blocked_nodes
 
 
-def wasted_on(nodes: Iterable[Candidate], waste: Waste) -> int:
+def reported_waste_per_hour(nodes: Iterable[Candidate], waste: BlockedSavings) -> int:
     """Return the pool's average waste of the last day, but at most the price of these nodes: others may be gone."""
     return min(_last_day_average(waste), sum(candidate.price for candidate in nodes))
 
 
-def _last_day_average(waste: Waste) -> int:
+def _last_day_average(waste: BlockedSavings) -> int:
     """Return the average of the amounts in ``waste.last_day``, each weighted by how long it lasted."""
     day_start = waste.measured_at - _DAY
     boundaries = [max(start, day_start) for start, _ in waste.last_day]
@@ -94,53 +99,53 @@ def _last_day_average(waste: Waste) -> int:
     return round(sum(amount * weight for amount, weight in zip(amounts, weights, strict=True)))
 
 
-def running_nodes(cluster: ClusterState, claims: Iterable[NodeClaim]) -> Iterator[Candidate]:
+def running_candidates(cluster: ClusterState, claims: Iterable[NodeClaim]) -> Iterator[Candidate]:
     """Yield the NodeClaims' nodes as candidates, except those that are not initialized or are being disrupted."""
     for claim in claims:
         node = cluster.node_of(claim)
         pool = cluster.pool_of(claim)
-        if node is not None and pool is not None and not claim.is_leaving and claim.is_true("Initialized"):
+        if node is not None and pool is not None and not claim.is_being_removed and claim.is_true("Initialized"):
             yield as_candidate(cluster, claim, node, pool)
 
 
 def _allows_consolidation(pool: NodePool) -> bool:
     """Return False if the pool's consolidateAfter or one of its budgets forbids consolidation at all times."""
-    return pool.consolidate_after_seconds is not None and not is_always_forbidden(pool, Underutilized.reason)
+    return pool.consolidate_after_seconds is not None and not is_always_forbidden(pool, UnderutilizationMethod.reason)
 
 
-def _updated_record(cluster: ClusterState, pool: NodePool, previous: Waste | None) -> Waste:
+def _updated_record(cluster: ClusterState, pool: NodePool, previous: BlockedSavings | None) -> BlockedSavings:
     """Return the pool's record with its present waste added. ``previous`` is None after the daemon's start."""
     now = cluster.snapshot.now
     pool_claims = (claim for claim in cluster.snapshot.claims if claim.pool == pool.name)
-    nodes = list(running_nodes(cluster, pool_claims))
+    nodes = list(running_candidates(cluster, pool_claims))
     waste_by_node = _estimate_in_batches(cluster, [candidate for candidate in nodes if candidate.pods])
     current = sum(waste_by_node.values())
 
     if previous is None:
         # The oldest pod's start stands in for the lost history, so that a restart ends no warning.
         since = _oldest_pod_start(waste_by_node, now)
-        record = Waste(now, since, per_hour=current, large_at=now, last_day=((since, current),))
-    elif _is_over(cluster, previous) and not (previous.is_told and current >= _WARNING_THRESHOLD):
-        record = Waste(now, since=now, per_hour=current, large_at=now)
+        record = BlockedSavings(now, since, per_hour=current, large_at=now, last_day=((since, current),))
+    elif _is_over(cluster, previous) and not (previous.is_reported and current >= _WARNING_THRESHOLD):
+        record = BlockedSavings(now, since=now, per_hour=current, large_at=now)
     else:
         record = _with_updated_averages(previous, current, now)
 
     # A warning outlasts a somewhat smaller waste, so that it does not flap at the threshold.
-    threshold = _WARNING_THRESHOLD // 2 if record.is_told else _WARNING_THRESHOLD
+    threshold = _WARNING_THRESHOLD // 2 if record.is_reported else _WARNING_THRESHOLD
     if current >= threshold:
         worst_first: list[str] = [c.node.name for c in sorted(waste_by_node, key=lambda c: -waste_by_node[c])]
         if current < record.per_hour:
             # The morning's load fills the nodes one by one. They stay listed, because they will be idle again at night.
             worst_first += [name for name in record.nodes if cluster.claim_of(name)]
         record = replace(record, large_at=now, nodes=tuple(dict.fromkeys(worst_first)))
-        if record.per_hour >= _WARNING_THRESHOLD and now - record.since >= KEPT_TOO_LONG:
-            record = replace(record, is_told=True)
+        if record.per_hour >= _WARNING_THRESHOLD and now - record.since >= BLOCKED_TOO_LONG:
+            record = replace(record, is_reported=True)
     if any(_is_filled_by_jobs(candidate) for candidate in nodes if candidate.node.name in record.nodes):
         record = replace(record, is_from_jobs=True)
     return record
 
 
-def _with_updated_averages(previous: Waste, current: int, now: datetime) -> Waste:
+def _with_updated_averages(previous: BlockedSavings, current: int, now: datetime) -> BlockedSavings:
     """Return the record with the ``current`` waste added, which counts for the time since the last measurement."""
     period = min(now - previous.since, _LONG_AVERAGE_PERIOD)
     weight = min((now - previous.measured_at) / period, 1.0)
@@ -156,11 +161,11 @@ def _with_updated_averages(previous: Waste, current: int, now: datetime) -> Wast
     return replace(previous, measured_at=now, per_hour=long_average, last_day=tuple(last_day))
 
 
-def _is_over(cluster: ClusterState, waste: Waste) -> bool:
+def _is_over(cluster: ClusterState, waste: BlockedSavings) -> bool:
     """Return whether the recorded waste has ended, or there was none."""
     if not waste.nodes or cluster.snapshot.now - waste.large_at >= _LONGEST_DAILY_PEAK:
         return True
-    return waste.is_told and not kept_nodes(cluster, waste)
+    return waste.is_reported and not find_wasteful_nodes(cluster, waste)
 
 
 def _oldest_pod_start(nodes: Iterable[Candidate], now: datetime) -> datetime:
@@ -201,7 +206,7 @@ def _estimate(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[Candida
     blocked.sort(key=lambda c: (_needs_downtime(cluster, c), -c.price, _utilization(cluster, c.node)))
     # Pods move first to the nodes that are the last to be removed.
     targets = [c for c in nodes if c not in blocked] + blocked[::-1]
-    loads = {c: _Load(c.pods, room_of(cluster, c.node)) for c in targets}
+    loads = {c: _Load(c.pods, free_capacity_of(cluster, c.node)) for c in targets}
 
     waste_by_node: dict[Candidate, int] = {}
     for candidate in blocked:
@@ -223,15 +228,17 @@ def _estimate(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[Candida
     return waste_by_node
 
 
-def _indefinite_blocker(cluster: ClusterState, candidate: Candidate) -> Hold | None:
+def _indefinite_blocker(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
     """Return what blocks the node's consolidation until a user acts. None if nothing does, or the user intends it."""
-    if not Underutilized().why(cluster, candidate):
+    if not UnderutilizationMethod().why_disrupt(cluster, candidate):
         return None
-    for blocker in holds(cluster, candidate, Underutilized.reason):
-        if blocker.kind is HoldKind.ANNOTATION:
+    for blocker in find_blockers(cluster, candidate, UnderutilizationMethod.reason):
+        if blocker.kind is BlockerKind.ANNOTATION:
             return None
-        is_finite_job = blocker.kind is HoldKind.WORK and not may_never_end(candidate.unfinished, cluster.snapshot.now)
-        if not blocker.passes and not is_finite_job:
+        is_finite_job = blocker.kind is BlockerKind.WORK and not may_never_finish(
+            candidate.pods_to_wait_for, cluster.snapshot.now
+        )
+        if not blocker.is_temporary and not is_finite_job:
             return blocker
     return None
 
@@ -243,7 +250,7 @@ def _needs_downtime(cluster: ClusterState, candidate: Candidate) -> bool:
 
 def _utilization(cluster: ClusterState, node: Node) -> float:
     """Return the requested share of the node's fullest resource, from 0 to 1."""
-    return _largest_share(node.allocatable - room_of(cluster, node), node)
+    return _largest_share(node.allocatable - free_capacity_of(cluster, node), node)
 
 
 def _largest_share(requested: Resources, node: Node) -> float:
@@ -273,12 +280,12 @@ def _may_move(cluster: ClusterState, pod: Pod, old: Node, new: Node, pods_on_new
         if hostname := pinned_host(cluster, pod):
             # The warning advises unpinning such a pod, so only its other selectors count.
             labels[names.HOSTNAME] = hostname
-        node_labels = cluster.once(as_requirements, tuple(labels.items()))
-        if all(node_labels.incompatible(term) for term in node_affinity(pod)):
+        node_labels = cluster.once(labels_as_requirements, tuple(labels.items()))
+        if all(node_labels.incompatible_key(term) for term in node_affinity(pod)):
             return False
     if pod.claims and old.meta.labels.get(names.ZONE) != new.meta.labels.get(names.ZONE):
         return False
-    return not keeps_apart(pod) or all(other.owner_uid != pod.owner_uid for other in pods_on_new)
+    return not keeps_replicas_apart(pod) or all(other.owner_uid != pod.owner_uid for other in pods_on_new)
 
 
 def _cheapest_sufficient_price(cluster: ClusterState, candidate: Candidate, requested: Resources) -> int:

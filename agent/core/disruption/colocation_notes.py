@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from agent.core.disruption.replica_separation import describe, describe_backoff
+from agent.core.disruption.replica_separation import describe_backoff, describe_colocation
 from agent.core.disruption_blockers import colocated_replicas as colocation
 from agent.core.disruption_blockers.colocated_replicas import ColocatedReplicas
 from agent.core.disruption_blockers.unmovable_pods import pinned_host
@@ -22,11 +22,11 @@ from agent.core.draining.workloads.workload_replicas import topmost_owner, why_t
 from agent.core.scheduling.pod_classification import local_volumes_of
 from agent.core.scheduling.taints import tolerates
 from agent.core.state.cluster import ClusterState
-from agent.core.state.local_volumes import has_lasting_folder
+from agent.core.state.local_volumes import has_host_path_data
 from agent.model import names
 from agent.model.kubernetes import Pod, Service, Workload
 from agent.model.plan import ColocationNote
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 
 _MAX_WORKLOADS: Final = 50
 """How many workloads are examined. This bounds the work, and the size of the status, in a large cluster."""
@@ -82,8 +82,8 @@ def _is_worth_a_note(cluster: ClusterState, replicas: ColocatedReplicas) -> bool
     if is_tainted_control_plane:
         return False  # kubeadm starts CoreDNS there before any worker has joined
     # A rollout or an autoscaler may still separate new replicas, and those of a node that is removed move anyway.
-    has_settled = replicas.due_at <= cluster.snapshot.now
-    if not has_settled or not colocation.is_staying(cluster, node):
+    has_settled = replicas.settled_at <= cluster.snapshot.now
+    if not has_settled or not colocation.is_ready_and_not_disrupted(cluster, node):
         return False
     return not colocation.is_downtime_allowed(cluster, replicas)
 
@@ -98,7 +98,7 @@ def _common_service(cluster: ClusterState, replicas: ColocatedReplicas) -> Servi
 
 def _build_note(cluster: ClusterState, replicas: ColocatedReplicas, service: Service, blocker: str) -> ColocationNote:
     service_name = f"{service.meta.namespace}/{service.meta.name}"
-    title = describe(cluster, replicas)
+    title = describe_colocation(cluster, replicas)
     parts = [f"{title}, so Service {service_name} is down if that node fails", f"Joinery moves none because {blocker}"]
     # A spread constraint would leave a replica Pending, or take it away from its data.
     if not any(_is_tied_to_node(cluster, pod) for pod in replicas.pods):
@@ -108,7 +108,7 @@ def _build_note(cluster: ClusterState, replicas: ColocatedReplicas, service: Ser
 
 def _is_tied_to_node(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether local data, an affinity or the like requires the pod to run on its present node."""
-    has_data_on_node = bool(local_volumes_of(cluster, pod)) or has_lasting_folder(pod, cluster.marks)
+    has_data_on_node = bool(local_volumes_of(cluster, pod)) or has_host_path_data(pod, cluster.disposable)
     if has_data_on_node:
         return True
     return bool(pod.affinity or pinned_host(cluster, pod) or why_tied_together(cluster, pod))
@@ -143,5 +143,5 @@ def _spread_command(workload: Workload, service: Service, replica_count: int) ->
         # Otherwise the old pods of a rollout would count too.
         constraint["matchLabelKeys"] = [names.POD_TEMPLATE_HASH]
     patch = msgspec.json.encode({"spec": {"template": {"spec": {"topologySpreadConstraints": [constraint]}}}}).decode()
-    arguments = shell(workload.kind.lower(), workload.meta.name, "-n", workload.meta.namespace, "-p", patch)
+    arguments = shell_quote(workload.kind.lower(), workload.meta.name, "-n", workload.meta.namespace, "-p", patch)
     return f"kubectl patch {arguments}"

@@ -9,18 +9,18 @@ allows its loss.
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from agent.core.disruption_blockers.blocking_rules import Hold, lasting_hold
-from agent.core.draining.workloads.pod_storage import give_up_commands, has_guessed_data
-from agent.core.scheduling.do_not_disrupt import KEEPS_NODE, kept_by
+from agent.core.disruption_blockers.blocking_rules import DisruptionBlocker, find_data_blocker
+from agent.core.draining.workloads.pod_storage import has_guessed_data, mark_disposable_commands
+from agent.core.scheduling.do_not_disrupt import NODE_PROTECTIONS, find_protecting_annotation
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
-from agent.core.state.cron_windows import changes
+from agent.core.state.cron_windows import upcoming_changes
 from agent.model import names
 from agent.model.commands import mark_disposable, protect_nodes
 from agent.model.kubernetes import NodeClaim, NodePool, Pod
 from agent.model.names import NodeName
 from agent.model.plan import Notice
-from agent.model.reasons import Reason, count
+from agent.model.reasons import Reason, pluralize
 
 _MAX_NAMES_IN_MESSAGE: Final = 8
 
@@ -39,16 +39,16 @@ def data_warnings(cluster: ClusterState) -> Iterator[Notice]:
             yield Notice("NodePool", pool.name, reason, uid=pool.meta.uid)
 
 
-def _nodes_with_data(cluster: ClusterState, pool: NodePool) -> list[tuple[NodeClaim, Hold]]:
+def _nodes_with_data(cluster: ClusterState, pool: NodePool) -> list[tuple[NodeClaim, DisruptionBlocker]]:
     """Return the pool's NodeClaims that have data and have outlived a closing time, each with its blocker."""
-    blocked_nodes: list[tuple[NodeClaim, Hold]] = []
+    blocked_nodes: list[tuple[NodeClaim, DisruptionBlocker]] = []
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
-        if claim.pool != pool.name or claim.is_leaving or node is None:
+        if claim.pool != pool.name or claim.is_being_removed or node is None:
             continue
-        if kept_by(node.meta, KEEPS_NODE):
+        if find_protecting_annotation(node.meta, NODE_PROTECTIONS):
             continue  # the user keeps it on purpose, with an annotation such as do-not-disrupt
-        blocker = lasting_hold(cluster, node)
+        blocker = find_data_blocker(cluster, node)
         if blocker is not None and _has_outlived_closing(cluster, pool, claim):
             blocked_nodes.append((claim, blocker))
     return blocked_nodes
@@ -59,21 +59,23 @@ def _has_outlived_closing(cluster: ClusterState, pool: NodePool, claim: NodeClai
     now = cluster.snapshot.now
     time_zone = pool.meta.annotations.get(names.TIME_ZONE, "")
     for window in pool.closed:
-        if any(time <= now for time in changes(window, claim.meta.created_at or now, time_zone)):
+        if any(time <= now for time in upcoming_changes(window, claim.meta.created_at or now, time_zone)):
             return True
     return False
 
 
-def _message(cluster: ClusterState, pool: NodePool, blocked_nodes: Sequence[tuple[NodeClaim, Hold]]) -> str:
+def _message(
+    cluster: ClusterState, pool: NodePool, blocked_nodes: Sequence[tuple[NodeClaim, DisruptionBlocker]]
+) -> str:
     """Return a message with the cost of the nodes, the owners of the data, and the commands that allow its loss."""
     claims = [claim for claim, _ in blocked_nodes]
     prices = [price_of(cluster, claim) for claim in claims]
     cost = f", at ${sum(prices) / 1e9:.4f}/h" if all(prices) else ""  # an unknown price is 0
-    parts = [f"NodePool {pool.name} keeps {count(len(claims), 'node')} while it is closed{cost}"]
+    parts = [f"NodePool {pool.name} keeps {pluralize(len(claims), 'node')} while it is closed{cost}"]
 
     suspected_pods: list[Pod] = []
     for claim in claims:
-        pods = cluster.pods_on.get(NodeName(claim.node_name or ""), ())
+        pods = cluster.pods_by_node.get(NodeName(claim.node_name or ""), ())
         suspected_pods += [pod for pod in pods if has_guessed_data(cluster, pod)]
     if suspected_pods:
         parts += _describe_suspected_data(cluster, pool, suspected_pods)
@@ -81,7 +83,7 @@ def _message(cluster: ClusterState, pool: NodePool, blocked_nodes: Sequence[tupl
     # Of the other blockers, such as a local PersistentVolume, only the first is shown.
     already_described = {f"Pod {pod.key}" for pod in suspected_pods}
     for claim, blocker in blocked_nodes:
-        if blocker.blocker not in already_described:
+        if blocker.source not in already_described:
             parts.append(f"node {claim.node_name} stays, because {blocker.message}")
             break
 
@@ -91,11 +93,11 @@ def _message(cluster: ClusterState, pool: NodePool, blocked_nodes: Sequence[tupl
 
 def _describe_suspected_data(cluster: ClusterState, pool: NodePool, pods: Sequence[Pod]) -> list[str]:
     """Return message fragments that name the pods' workloads, and the commands that mark them as disposable."""
-    pod_by_workload = {cluster.marks.owner_of(pod): pod for pod in pods}
+    pod_by_workload = {cluster.disposable.owner_of(pod): pod for pod in pods}
     shown = sorted(pod_by_workload)[:_MAX_NAMES_IN_MESSAGE]
     omitted = len(pod_by_workload) - len(shown)
     more = f" and {omitted} more" if omitted else ""
-    workload_commands = give_up_commands(cluster, (pod_by_workload[workload] for workload in shown))
+    workload_commands = mark_disposable_commands(cluster, (pod_by_workload[workload] for workload in shown))
     pool_command = mark_disposable("nodepool", pool.name, destroys="their memory and files, at their next move")
     return [
         f"{', '.join(map(str, shown))}{more} may hold data that a move would lose",

@@ -13,21 +13,21 @@ from typing import Final
 
 from agent.core.disruption_blockers.unmovable_pods import pinned_host
 from agent.core.draining import load_balancer_draining
-from agent.core.draining.drain_steps import Drains
-from agent.core.draining.eviction_order import Drain, is_waited_for
-from agent.core.draining.resting_drains import is_resting, resting_step
-from agent.core.draining.single_replica_overlap import why_not_evicted
+from agent.core.draining.drain_steps import DrainPlanner
+from agent.core.draining.eviction_order import Drain, must_stop_before_termination
+from agent.core.draining.single_replica_overlap import why_eviction_is_unsafe
+from agent.core.draining.suspended_drains import is_drain_suspended, suspend_drain_step
 from agent.core.draining.workloads.pod_storage import has_data_to_lose
-from agent.core.draining.workloads.service_endpoints import is_served_by_node
-from agent.core.lifecycle.nodeclaims import Step
-from agent.core.lifecycle.openness import Openness, Wish, is_met, open_because
-from agent.core.scheduling.node_fit import fits
+from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node
+from agent.core.lifecycle.cordons import CordonRequest, CordonState, is_in_requested_state, request_uncordon
+from agent.core.lifecycle.nodeclaims import ReconcileResult
+from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.core.scheduling.unrepeatable_work import must_finish
-from agent.core.state.closed_nodes import is_cordoned_by_other
 from agent.core.state.cluster import ClusterState
-from agent.core.state.local_volumes import has_lasting_folder
+from agent.core.state.cordon_annotations import is_cordoned_by_other
+from agent.core.state.local_volumes import has_host_path_data
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.names import PodKey
 from agent.model.reasons import Reason
@@ -37,50 +37,52 @@ _REASON_CODE: Final = "NodeKept"
 
 def pods_exempt_from_drain(cluster: ClusterState, claim: NodeClaim, node: Node) -> frozenset[PodKey] | None:
     """Return the pods that remain on a node with data while the others are evicted. None if no pod is evicted."""
-    instance = cluster.machine_of(claim)
+    instance = cluster.instance_of_claim(claim)
     is_working = node.ready == "True" and instance is not None and instance.state == "running"
     if node.meta.deleted_at is None or not is_working:
         return None
-    pods = cluster.pods_on.get(node.name, ())
+    pods = cluster.pods_by_node.get(node.name, ())
     exempt = frozenset(pod.key for pod in pods if _is_exempt(cluster, node, pod))
     return exempt if len(exempt) < len(pods) else None
 
 
 def _is_exempt(cluster: ClusterState, node: Node, pod: Pod) -> bool:
     """Return whether evicting the pod would be pointless, or would lose work or data."""
-    if pod.goes_with_node or pod.is_finished or must_finish(cluster.snapshot, pod):
+    if pod.is_tied_to_node or pod.is_finished or must_finish(cluster.snapshot, pod):
         return True
-    if has_lasting_folder(pod, cluster.marks) or has_data_to_lose(cluster, pod):
+    if has_host_path_data(pod, cluster.disposable) or has_data_to_lose(cluster, pod):
         return True
-    if why_not_evicted(cluster, pod):
+    if why_eviction_is_unsafe(cluster, pod):
         return True  # an eviction would run it twice on a shared volume
     return any(volume.is_claimed_by(pod) for volume in cluster.local_volumes.get(node.name, ()))
 
 
-def next_step(cluster: ClusterState, drains: Drains, claim: NodeClaim, node: Node) -> Step:
+def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, node: Node) -> ReconcileResult:
     """Return this cycle's actions and cordon request for a node with data whose NodeClaim is deleted."""
     reason = Reason(_REASON_CODE, f"node {node.name} is not drained, because data keeps it")
     drain_has_begun = claim.condition("Drained") is not None
-    if drain_has_begun and not is_resting(claim):
-        return resting_step(claim, reason, _REASON_CODE)  # pause the ordinary drain first
+    if drain_has_begun and not is_drain_suspended(claim):
+        return suspend_drain_step(claim, reason, _REASON_CODE)  # pause the ordinary drain first
     if node.meta.deleted_at is None:
-        return Step(wish=open_because(reason))
+        return ReconcileResult(cordon_request=request_uncordon(reason))
 
     restarting_pod = _pod_needing_node(cluster, node)
     # Joinery never lifts somebody else's cordon.
     if restarting_pod is not None and not is_cordoned_by_other(node, claim):
         reason = Reason(_REASON_CODE, f"node {node.name} is deleted, but pod {restarting_pod.key} needs its data")
-        return Step(wish=open_because(reason))
+        return ReconcileResult(cordon_request=request_uncordon(reason))
 
     drain = drains.by_node.get(node.name)
     reason = Reason(_REASON_CODE, f"node {node.name} is deleted, and keeps only its pods with data")
     # CLOSED is a cordon. EXCLUDED also takes the node out of its load balancers.
-    cordon = Wish(Openness.EXCLUDED if _may_leave_load_balancers(cluster, node, drain) else Openness.CLOSED, reason)
-    if drain is None or not is_met(cluster, node, cordon):
-        return Step(wish=cordon)
-    step = drains.step(drain) or Step()
+    cordon = CordonRequest(
+        CordonState.EXCLUDED if _may_leave_load_balancers(cluster, node, drain) else CordonState.CORDONED, reason
+    )
+    if drain is None or not is_in_requested_state(cluster, node, cordon):
+        return ReconcileResult(cordon_request=cordon)
+    step = drains.step(drain) or ReconcileResult()
     # The drain's notices are dropped, so that the warning about the node's data is its only one.
-    return Step(step.actions, next_at=step.next_at)
+    return ReconcileResult(step.actions, next_at=step.next_at)
 
 
 def _may_leave_load_balancers(cluster: ClusterState, node: Node, drain: Drain | None) -> bool:
@@ -89,41 +91,41 @@ def _may_leave_load_balancers(cluster: ClusterState, node: Node, drain: Drain | 
         return True
     if drain is None:
         return False
-    for pod in cluster.pods_on[node.name]:
-        remains = is_active(pod) and pod not in drain.waiting
-        if remains and not pod.goes_with_node and is_served_by_node(cluster, pod):
+    for pod in cluster.pods_by_node[node.name]:
+        remains = is_active(pod) and pod not in drain.remaining_pods
+        if remains and not pod.is_tied_to_node and is_reached_via_own_node(cluster, pod):
             return False
-    return load_balancer_draining.stays_out(cluster, drain)
+    return load_balancer_draining.should_be_excluded(cluster, drain)
 
 
 def _pod_needing_node(cluster: ClusterState, node: Node) -> Pod | None:
     """Return a restarting pod that needs the data on the node's disks, so that the node must be uncordoned; or None."""
-    pods_on_node = cluster.pods_on.get(node.name, ())
+    pods_on_node = cluster.pods_by_node.get(node.name, ())
     # Nothing makes a replacement pod wait for a hostPath: it would start elsewhere. So the node is uncordoned as soon
     # as the old pod is terminating.
     for pod in pods_on_node:
-        is_terminating = pod.meta.deleted_at is not None and is_waited_for(pod, cluster.snapshot.now)
+        is_terminating = pod.meta.deleted_at is not None and must_stop_before_termination(pod, cluster.snapshot.now)
         if is_terminating and pod.restart_policy == "Always" and _has_data_unknown_to_scheduler(cluster, node, pod):
             return pod
 
     volumes = cluster.local_volumes.get(node.name, ())
     running_owners = {pod.owner_uid for pod in pods_on_node if is_active(pod)}
     taints_if_uncordoned = [taint for taint in node.undisrupted_taints if taint.key != UNSCHEDULABLE.key]
-    for pod in cluster.unbound:
-        if not is_active(pod) or pod.goes_with_node:
+    for pod in cluster.unbound_pods:
+        if not is_active(pod) or pod.is_tied_to_node:
             continue
         # If its workload still runs here, the pending pod is an additional replica, which has left no files here.
         may_have_files = pod.owner_uid not in running_owners or bool(pinned_host(cluster, pod))
-        has_data = any(v.is_claimed_by(pod) or (may_have_files and v.is_folder_of(pod)) for v in volumes)
-        if has_data and fits(cluster, pod, node, taints_if_uncordoned):
+        has_data = any(v.is_claimed_by(pod) or (may_have_files and v.is_directory_of(pod)) for v in volumes)
+        if has_data and pod_fits_node(cluster, pod, node, taints_if_uncordoned):
             return pod
     return None
 
 
 def _has_data_unknown_to_scheduler(cluster: ClusterState, node: Node, pod: Pod) -> bool:
     """Return whether the pod has data on the node's disks that does not bind its replacement to this node."""
-    if has_lasting_folder(pod, cluster.marks):
+    if has_host_path_data(pod, cluster.disposable):
         return True
     # A volume has a `claim_key` only if its users can run nowhere else.
     volumes = cluster.local_volumes.get(node.name, ())
-    return any(volume.is_claimed_by(pod) and not volume.claim_key for volume in volumes)
+    return any(volume.is_claimed_by(pod) and not volume.pvc_key for volume in volumes)

@@ -13,23 +13,23 @@ balancers shortly before its consolidateAfter ends, so that its removal need not
 
 from datetime import timedelta
 
-from agent.core.disruption.methods.drift import Drifted
-from agent.core.disruption.methods.emptiness import Empty, empty_nodes_to_be_removed
-from agent.core.disruption.methods.expiration import Expired, expires_soon
-from agent.core.disruption.plan_builder import Planning, pods_yet_to_move
-from agent.core.disruption_blockers.blocking_rules import TIMING, holds
+from agent.core.disruption.methods.drift import DriftMethod
+from agent.core.disruption.methods.emptiness import EmptinessMethod, empty_nodes_to_be_removed
+from agent.core.disruption.methods.expiration import ExpirationMethod, expires_soon
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder, pods_yet_to_move
+from agent.core.disruption_blockers.blocking_rules import START_DELAYING_KINDS, find_blockers
 from agent.core.disruption_blockers.candidates import as_candidate
-from agent.core.draining.load_balancer_draining import is_target, why_last_target
-from agent.core.draining.out_of_memory_pods import pods_to_make_room_for
-from agent.core.draining.workloads.workload_replicas import savings_wait_until
-from agent.core.scheduling.pod_classification import promised_pods
-from agent.core.state.cluster import target
+from agent.core.draining.load_balancer_draining import is_load_balancer_target, why_last_target
+from agent.core.draining.out_of_memory_pods import crowded_out_pods_to_plan
+from agent.core.draining.workloads.workload_replicas import consolidation_paused_until
+from agent.core.scheduling.pod_classification import pods_launched_for
+from agent.core.state.cluster import object_ref
 from agent.model import names
 from agent.model.actions import SetIdle
 from agent.model.reasons import Reason
 
 
-def idle_taint_actions(plan: Planning) -> tuple[SetIdle, ...]:
+def idle_taint_actions(plan: DisruptionPlanBuilder) -> tuple[SetIdle, ...]:
     """Return an action for each node whose idle taint or exclusion from load balancers has to change."""
     cluster = plan.cluster
     empty_nodes = _empty_nodes(plan)
@@ -39,41 +39,48 @@ def idle_taint_actions(plan: Planning) -> tuple[SetIdle, ...]:
     actions: list[SetIdle] = []
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
-        if node is None or claim.is_leaving or claim.name in plan.disrupted or claim.name in cluster.snapshot.busy:
+        if (
+            node is None
+            or claim.is_being_removed
+            or claim.name in plan.disrupted
+            or claim.name in cluster.snapshot.busy
+        ):
             continue
         should_be_idle = node.name in idle_nodes
         should_be_excluded = node.name in excluded_nodes
         # The label's value shows that this module has set it, and not a user or a drain.
-        is_excluded = node.meta.labels.get(names.EXCLUDE_FROM_LOAD_BALANCERS) == names.IDLE
+        is_excluded = node.meta.labels.get(names.EXCLUDE_FROM_LOAD_BALANCERS) == names.EXCLUDED_AS_IDLE
         if should_be_idle != node.is_idle or should_be_excluded != is_excluded:
             state = "takes pods only if no other node has room" if should_be_idle else "is needed again"
             reason = Reason("StatusChanged", f"node {node.name} {state}")
-            actions.append(SetIdle(reason, target(claim.meta), target(node.meta), should_be_idle, should_be_excluded))
+            actions.append(
+                SetIdle(reason, object_ref(claim.meta), object_ref(node.meta), should_be_idle, should_be_excluded)
+            )
     return tuple(actions)
 
 
-def _empty_nodes(plan: Planning) -> set[str]:
+def _empty_nodes(plan: DisruptionPlanBuilder) -> set[str]:
     """Return the names of the empty nodes that will be removed soon."""
     if plan.cluster.snapshot.configmap.paused:
         return set()
     nodes = empty_nodes_to_be_removed(plan)
-    if plan.cluster.once(savings_wait_until) is not None:
+    if plan.cluster.once(consolidation_paused_until) is not None:
         # An evicted pod's replacement is not created yet, and may need an empty node. So no further node is tainted.
         nodes = [c for c in nodes if c.node.is_idle]
     return {c.node.name for c in nodes}
 
 
-def _headroom_nodes(plan: Planning) -> set[str]:
+def _headroom_nodes(plan: DisruptionPlanBuilder) -> set[str]:
     """Return the names of the nodes that provide headroom, and either are empty or could attract an evicted pod."""
     moving = pods_yet_to_move(plan.cluster)
     are_pods_moving = bool(moving or plan.actions)
     # The capacity for a pod that runs out of memory elsewhere counts as headroom, but that pod must be able to use it.
-    out_of_memory_pods = {pod.key for pod in pods_to_make_room_for(plan.cluster)}
+    out_of_memory_pods = {pod.key for pod in crowded_out_pods_to_plan(plan.cluster)}
     node_names: set[str] = set()
     for candidate in plan.candidates:
         if not candidate.headroom:
             continue
-        was_launched_for_moving_pod = not moving.isdisjoint(promised_pods(candidate.claim))
+        was_launched_for_moving_pod = not moving.isdisjoint(pods_launched_for(candidate.claim))
         if was_launched_for_moving_pod or not out_of_memory_pods.isdisjoint(candidate.headroom):
             continue
         if are_pods_moving or not candidate.pods:
@@ -81,7 +88,7 @@ def _headroom_nodes(plan: Planning) -> set[str]:
     return node_names
 
 
-def _outdated_nodes(plan: Planning) -> set[str]:
+def _outdated_nodes(plan: DisruptionPlanBuilder) -> set[str]:
     """Return the names of the drifted and expiring nodes that only wait for their turn. Empty unless pods move."""
     cluster = plan.cluster
     if not plan.actions and not pods_yet_to_move(cluster):
@@ -95,27 +102,29 @@ def _outdated_nodes(plan: Planning) -> set[str]:
             continue
         candidate = as_candidate(cluster, claim, node, pool)
         if expires_soon(cluster, candidate):
-            reason = Expired.reason
-        elif Drifted().why(cluster, candidate) and plan.budgets.size(pool, Drifted.reason) > 0:
-            reason = Drifted.reason
+            reason = ExpirationMethod.reason
+        elif DriftMethod().why_disrupt(cluster, candidate) and plan.budgets.size(pool, DriftMethod.reason) > 0:
+            reason = DriftMethod.reason
         else:
             continue
         # `TIMING` blockers only delay a disruption. With any other, the node stays, and may as well be used.
-        if all(blocker.kind in TIMING for blocker in holds(cluster, candidate, reason)):
+        if all(blocker.kind in START_DELAYING_KINDS for blocker in find_blockers(cluster, candidate, reason)):
             node_names.add(node.name)
     return node_names
 
 
-def _nodes_to_exclude_from_load_balancers(plan: Planning, empty_nodes: set[str]) -> set[str]:
+def _nodes_to_exclude_from_load_balancers(plan: DisruptionPlanBuilder, empty_nodes: set[str]) -> set[str]:
     """Return those ``empty_nodes`` that may be removed within loadBalancerSeconds, but never the last target."""
     cluster = plan.cluster
     now = cluster.snapshot.now
     lead_time = timedelta(seconds=cluster.snapshot.settings.load_balancer_seconds)
     departing_targets = set(plan.disrupted)
     for candidate in plan.candidates:
-        if candidate.node.name not in empty_nodes or not is_target(cluster, candidate.claim, candidate.node):
+        if candidate.node.name not in empty_nodes or not is_load_balancer_target(
+            cluster, candidate.claim, candidate.node
+        ):
             continue
-        blocker_ends = [blocker.until for blocker in holds(cluster, candidate, Empty.reason)]
+        blocker_ends = [blocker.until for blocker in find_blockers(cluster, candidate, EmptinessMethod.reason)]
         is_blocked_indefinitely = None in blocker_ends
         if is_blocked_indefinitely or why_last_target(cluster, candidate.node, departing_targets):
             continue

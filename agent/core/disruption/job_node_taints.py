@@ -9,21 +9,21 @@ While the daemon is down, nothing removes the taint. `kubectl taint nodes --all 
 """
 
 from agent.core.disruption.methods.emptiness import why_never_consolidated
-from agent.core.disruption.plan_builder import Planning
-from agent.core.disruption_blockers.blocking_rules import HoldKind, held_by_annotation, held_by_volume
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder
+from agent.core.disruption_blockers.blocking_rules import BlockerKind, blocked_by_annotation, blocked_by_data_on_disks
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.draining.delay_warnings import may_never_end
+from agent.core.draining.delay_warnings import may_never_finish
 from agent.core.draining.single_replica_blockers import is_only_replica
-from agent.core.draining.workloads.pod_storage import has_lasting_claim
-from agent.core.provisioning.dedicated_job_nodes import is_for_jobs
-from agent.core.scheduling.node_fit import suits
+from agent.core.draining.workloads.pod_storage import has_persistent_pvc
+from agent.core.provisioning.dedicated_job_nodes import has_job_node_taint
+from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.state.cluster import ClusterState
-from agent.core.state.leaving_nodes import policy_of
+from agent.core.state.node_disruptions import policy_of
 from agent.model.kubernetes import Pod
 from agent.model.names import INSTANCE_TYPE, ZONE, ClaimName
 
 
-def nodes_to_reserve_for_jobs(plan: Planning) -> set[ClaimName]:
+def nodes_to_reserve_for_jobs(plan: DisruptionPlanBuilder) -> set[ClaimName]:
     """Return the NodeClaims that should have the taint: they run only Jobs, and a single replica could land there."""
     cluster = plan.cluster
     receiving_pods = {placement.node for placement in plan.result.placements}
@@ -43,7 +43,7 @@ def nodes_to_reserve_for_jobs(plan: Planning) -> set[ClaimName]:
         if node_kind not in attracts_single_replica:
             attracts_single_replica[node_kind] = _suits_a_single_replica(cluster, candidate)
         # An existing taint stays: a single replica is invisible while it restarts, just when it could land here.
-        needs_taint = attracts_single_replica[node_kind] or is_for_jobs(node)
+        needs_taint = attracts_single_replica[node_kind] or has_job_node_taint(node)
         if not needs_taint or _lacks_daemonset_pod(cluster, candidate):
             continue
         if any(_could_run(cluster, pod, candidate) for pod in unschedulable_pods):
@@ -56,13 +56,13 @@ def _is_removed_after_its_jobs(cluster: ClusterState, candidate: Candidate) -> b
     """Return whether all of the node's pods run to completion, and nothing would block its removal afterwards."""
     if any(pod.restart_policy == "Always" for pod in candidate.pods):
         return False
-    if not candidate.pods and not is_for_jobs(candidate.node):
+    if not candidate.pods and not has_job_node_taint(candidate.node):
         return False  # it may have been launched for a long-running pod
     if why_never_consolidated(candidate) or candidate.pool.consolidate_after_seconds is None:
         return False
-    if may_never_end(candidate.pods, cluster.snapshot.now):
+    if may_never_finish(candidate.pods, cluster.snapshot.now):
         return False
-    return held_by_annotation(cluster, candidate) is None and held_by_volume(cluster, candidate) is None
+    return blocked_by_annotation(cluster, candidate) is None and blocked_by_data_on_disks(cluster, candidate) is None
 
 
 def _only_prepares_volumes(candidate: Candidate) -> bool:
@@ -70,37 +70,39 @@ def _only_prepares_volumes(candidate: Candidate) -> bool:
 
     An operator prepares a database's volume in that way. The database's pod follows, and should get the same node.
     """
-    return bool(candidate.pods) and all(pod.owner_kind == "Job" and has_lasting_claim(pod) for pod in candidate.pods)
+    return bool(candidate.pods) and all(pod.owner_kind == "Job" and has_persistent_pvc(pod) for pod in candidate.pods)
 
 
 def _suits_a_single_replica(cluster: ClusterState, candidate: Candidate) -> bool:
     """Return whether the next rollout of a single-replica workload could put its pod on the node."""
-    return any(suits(cluster, pod, candidate.node, candidate.claim.taints) for pod in cluster.once(_single_replicas))
+    return any(
+        node_allows_pod(cluster, pod, candidate.node, candidate.claim.taints) for pod in cluster.once(_single_replicas)
+    )
 
 
 def _single_replicas(cluster: ClusterState) -> list[Pod]:
     """Return a ready pod of each single-replica workload. Other workloads do not block consolidation."""
-    pod_by_owner = {pod.owner_uid: pod for pod in cluster.bound if pod.ready}
+    pod_by_owner = {pod.owner_uid: pod for pod in cluster.bound_pods if pod.ready}
     return [pod for pod in pod_by_owner.values() if is_only_replica(cluster, pod)]
 
 
 def _lacks_daemonset_pod(cluster: ClusterState, candidate: Candidate) -> bool:
     """Return whether a DaemonSet should have a pod on the node and has none. The taint could keep that pod out."""
     node = candidate.node
-    present_uids = {pod.owner_uid for pod in cluster.pods_on.get(node.name, ()) if pod.is_daemon}
+    present_uids = {pod.owner_uid for pod in cluster.pods_by_node.get(node.name, ()) if pod.is_daemonset_pod}
     absent = (daemonset for daemonset in cluster.snapshot.daemonsets if daemonset.meta.uid not in present_uids)
-    return any(suits(cluster, daemonset.template, node, candidate.claim.taints) for daemonset in absent)
+    return any(node_allows_pod(cluster, daemonset.template, node, candidate.claim.taints) for daemonset in absent)
 
 
-def _unschedulable_pods(plan: Planning) -> list[Pod]:
+def _unschedulable_pods(plan: DisruptionPlanBuilder) -> list[Pod]:
     """Return one pod of each workload that gets no node, or whose node cannot be replaced for lack of capacity."""
-    failed_keys = {failure.pod for failure in plan.result.refusals}
+    failed_keys = {failure.pod for failure in plan.result.failures}
     pods = [pod for pod in plan.pods if pod.key in failed_keys]
 
     stuck_nodes: set[str] = set()
     for entry in plan.blocked:
         # Consolidation is optional, so its pods do not count.
-        if entry.kind == HoldKind.NO_PLACE and not policy_of(entry.reason).is_saving:
+        if entry.kind == BlockerKind.NO_TARGET_NODE and not policy_of(entry.reason).is_consolidation:
             stuck_nodes.add(entry.node)
     for candidate in plan.candidates:
         if candidate.node.name in stuck_nodes:
@@ -113,4 +115,4 @@ def _unschedulable_pods(plan: Planning) -> list[Pod]:
 def _could_run(cluster: ClusterState, pod: Pod, candidate: Candidate) -> bool:
     """Return whether the pod could run on the untainted node, if necessary once Jobs have ended or been preempted."""
     node = candidate.node
-    return pod.requests.fits_in(node.allocatable) and suits(cluster, pod, node, candidate.claim.taints)
+    return pod.requests.fits_in(node.allocatable) and node_allows_pod(cluster, pod, node, candidate.claim.taints)

@@ -11,22 +11,22 @@ Consolidation and `joinery replace` get no such fallback, because their pods can
 from collections.abc import Callable
 from typing import Final
 
-from agent.core.disruption.disrupt import Disruption
+from agent.core.disruption.disrupt import DisruptionPlan
 from agent.core.disruption.simulation import CAPACITY_SHORTAGE_CODES
 from agent.core.memory_usage.effective_requests import with_less_used_memory
-from agent.core.provisioning.provisioner import Provisioned
+from agent.core.provisioning.provisioner import ProvisioningResult
 from agent.core.state.cluster import ClusterState
 from agent.model.names import PodKey
-from agent.model.reasons import Refusal
+from agent.model.reasons import SchedulingFailure
 
-Decision = tuple[Provisioned, Disruption]
+Decision = tuple[ProvisioningResult, DisruptionPlan]
 _EXCESS_SHARES: Final = (0.75, 0.5, 0.25)
 """The shares of a pod's excess that are tried. Going straight to its request could launch a far too small node."""
 _SIZE_DEPENDENT_CODES: Final = CAPACITY_SHORTAGE_CODES - {"LaunchRate"}
 """The scheduling failures that a smaller pod might avoid. The launch rate only delays a pod."""
 
 
-def with_places_for_all(cluster: ClusterState, decide: Callable[[ClusterState], Decision]) -> Decision:
+def decide_with_memory_fallback(cluster: ClusterState, decide: Callable[[ClusterState], Decision]) -> Decision:
     """Return ``decide(cluster)``, or its result with less excess counted if that gets more pods a node."""
     with_full_excess = decide(cluster)
     unschedulable = _unschedulable_pods(cluster, with_full_excess)
@@ -34,10 +34,13 @@ def with_places_for_all(cluster: ClusterState, decide: Callable[[ClusterState], 
         return with_full_excess
 
     # The unschedulable pod may have no excess itself, while that of its neighbors fills the replacement node.
-    affected_nodes = {pod.node_name for pod in cluster.bound if pod.key in unschedulable}
-    pods_to_shrink = unschedulable | {pod.key for pod in cluster.bound if pod.node_name in affected_nodes}
+    affected_nodes = {pod.node_name for pod in cluster.bound_pods if pod.key in unschedulable}
+    pods_to_shrink = unschedulable | {pod.key for pod in cluster.bound_pods if pod.node_name in affected_nodes}
     # DaemonSet pods run on every new node, so they are always shrunk too.
-    can_shrink = any(pod.excess_bytes and (pod.is_daemon or pod.key in pods_to_shrink) for pod in cluster.snapshot.pods)
+    can_shrink = any(
+        pod.unrequested_memory_bytes and (pod.is_daemonset_pod or pod.key in pods_to_shrink)
+        for pod in cluster.snapshot.pods
+    )
     if not can_shrink:
         return with_full_excess
 
@@ -58,16 +61,16 @@ def with_places_for_all(cluster: ClusterState, decide: Callable[[ClusterState], 
 def _unschedulable_pods(cluster: ClusterState, decision: Decision) -> set[PodKey]:
     """Return the pods that must have a new node and get none, perhaps because of their size."""
     provisioning, disruption = decision
-    pod_keys = set(disruption.homeless)
-    if not provisioning.result.refusals:
+    pod_keys = set(disruption.unschedulable_pods)
+    if not provisioning.result.failures:
         return pod_keys
 
     node_by_pod = {pod.key: pod.node_name for pod in provisioning.pods}
     # A node without a NodeClaim is drained by `joinery replace`. Like a consolidated one, it can stay.
     nodes_to_vacate = {
-        node.name for removal, node in cluster.departures() if removal.claim and not removal.policy.is_saving
+        node.name for removal, node in cluster.disruptions() if removal.claim and not removal.policy.is_consolidation
     }
-    for failure in provisioning.result.refusals:
+    for failure in provisioning.result.failures:
         node_name = node_by_pod.get(failure.pod)
         is_pending = node_name is None
         if node_name in nodes_to_vacate or (is_pending and _may_be_caused_by_size(failure)):
@@ -75,7 +78,7 @@ def _unschedulable_pods(cluster: ClusterState, decision: Decision) -> set[PodKey
     return pod_keys
 
 
-def _may_be_caused_by_size(failure: Refusal) -> bool:
+def _may_be_caused_by_size(failure: SchedulingFailure) -> bool:
     """Return whether a pool whose labels and taints suit the pod has no fitting instance type, or lacks capacity."""
     for _, reason in failure.reasons:
         if reason.mismatch in {"labels", "taints"}:

@@ -1,7 +1,7 @@
 """Collects the disruptions of one cycle, so that each method decides as if the earlier decisions were carried out.
 
 Without that, two methods could count on the same free capacity, or one could move pods to a node that another removes.
-So all methods share one ``Planning`` object. A method calls ``simulate`` to see where the pods of some nodes would run,
+So all methods share one ``DisruptionPlanBuilder`` object. A method calls ``simulate`` to see where the pods of some nodes would run,
 then ``disrupt`` to commit to that result, or ``record_blocker`` to report why a node has to wait.
 
 Sets of names here mix Node names and NodeClaim names, because a NodeClaim has no Node until its instance has joined.
@@ -14,27 +14,31 @@ from datetime import datetime, timedelta
 import msgspec
 
 from agent.core.consolidation.savings import Replacement
-from agent.core.disruption.simulation import Simulation, simulate
-from agent.core.disruption_blockers.blocking_rules import Hold, drain_deadline
-from agent.core.disruption_blockers.candidates import LONG, Candidate, idle_since
-from agent.core.disruption_blockers.nodepool_budgets import BudgetUse
-from agent.core.disruption_blockers.running_gangs import kept_for_gangs, sharing_gangs
+from agent.core.disruption.simulation import RemovalSimulation, simulate
+from agent.core.disruption_blockers.blocking_rules import DisruptionBlocker, drain_deadline
+from agent.core.disruption_blockers.candidates import STUCK_NODE_TIMEOUT, Candidate, idle_since
+from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
+from agent.core.disruption_blockers.running_gangs import blockers_for_pending_gangs, group_by_shared_gangs
 from agent.core.draining.eviction_order import deletion_requested_at
-from agent.core.draining.workloads.workload_replicas import ending_without_successor, replicas_of, savings_wait_until
-from agent.core.provisioning.provisioner import may_launch, scheduling_input
+from agent.core.draining.workloads.workload_replicas import (
+    consolidation_paused_until,
+    replicas_of,
+    terminating_without_replacement,
+)
+from agent.core.provisioning.provisioner import build_scheduling_input, may_launch
 from agent.core.scheduling.input_and_result import SchedulingResult
-from agent.core.scheduling.pod_classification import is_expendable, is_reschedulable, preempting, promised_pods
+from agent.core.scheduling.pod_classification import find_preemptors, is_expendable, is_reschedulable, pods_launched_for
 from agent.core.scheduling.unrepeatable_work import never_started
-from agent.core.state.cluster import ClusterState, StateNode, target
-from agent.core.state.leaving_nodes import Departure, Urgency, policy_of
-from agent.core.verification.pod_moves import check_moves
+from agent.core.state.cluster import ClusterState, StateNode, object_ref
+from agent.core.state.node_disruptions import NodeDisruption, Urgency, policy_of
+from agent.core.verification.pod_moves import check_pods_rescheduled
 from agent.model.actions import DisruptNode, Launch
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName, NodeName, PodKey
-from agent.model.reasons import Blocked, Reason, ReasonCode, duration
+from agent.model.reasons import BlockedNode, Reason, ReasonCode, format_duration
 
 
-class Planning:
+class DisruptionPlanBuilder:
     """The disruptions decided so far in this cycle, with methods to simulate and add more."""
 
     def __init__(
@@ -60,30 +64,30 @@ class Planning:
         """The pods that this plan schedules. ``disrupt`` adds those of the disrupted nodes."""
         self.result = result
         """The placements and launches for ``pods``."""
-        self.budgets = BudgetUse(cluster)
+        self.budgets = BudgetTracker(cluster)
         self.actions: list[DisruptNode] = []
         self.disrupted: set[str] = set()
         """The names of the nodes and NodeClaims that this plan disrupts."""
-        self.blocked: list[Blocked] = []
+        self.blocked: list[BlockedNode] = []
         """The nodes that a method would disrupt, each with what prevents it."""
         self.unschedulable_pods: set[PodKey] = set()
         """The pods that fit nowhere in some simulation. Consolidation's simulations do not count."""
         self.recheck_times: list[datetime] = []
         """The times at which the decision may change just because time has passed."""
-        if consolidation_resumes_at := cluster.once(savings_wait_until):
+        if consolidation_resumes_at := cluster.once(consolidation_paused_until):
             self.recheck_times.append(consolidation_resumes_at)
 
         # The consolidation method fills in these four.
         self.consolidatable: tuple[ClaimName, ...] = ()
         """The nodes that the consolidation search may consider."""
-        self.unconsolidatable: tuple[Blocked, ...] = ()
+        self.unconsolidatable: tuple[BlockedNode, ...] = ()
         """The nodes whose consolidation is not worthwhile, each with the explanation."""
         self.excluded_targets: frozenset[str] = frozenset()
         """The names of the nodes and NodeClaims that consolidation must not move pods to."""
         self.finishing: tuple[ClaimName, ...] = ()
         """The nodes that consolidation would remove once their Jobs and other run-once pods have finished."""
 
-        self.gang_blockers = kept_for_gangs(cluster, self.pods)
+        self.gang_blockers = blockers_for_pending_gangs(cluster, self.pods)
         """A blocker, by NodeClaim name, for each unused node whose gang (PodGroup) still waits for its other nodes."""
         self._reserved = _reserved_replacements(cluster, result) | _nominated_nodes(cluster)
         self._pod_event_times = pod_event_times
@@ -97,7 +101,7 @@ class Planning:
         avoid: Collection[str] = (),
         apply_limits: bool = True,
         use_reserved: bool = False,
-    ) -> Simulation:
+    ) -> RemovalSimulation:
         """Simulate the removal of these nodes. Return where their pods would run, and which nodes would be launched.
 
         The only change to the plan is that pods which fit nowhere are added to ``unschedulable_pods``.
@@ -115,7 +119,7 @@ class Planning:
         removed = set(self.disrupted)
         for candidate in candidates:
             removed.update((candidate.claim.name, candidate.node.name))
-        inputs = scheduling_input(
+        inputs = build_scheduling_input(
             self.cluster,
             self.with_pods_of(candidates),
             without=removed,
@@ -123,13 +127,13 @@ class Planning:
             launch=launch and may_launch(self.cluster.snapshot),
         )
         simulation = simulate(self.cluster, inputs, self.result, candidates, reason, apply_limits=apply_limits)
-        if inputs.launch and not policy_of(reason).is_saving:
-            self.unschedulable_pods |= simulation.homeless
+        if inputs.may_launch and not policy_of(reason).is_consolidation:
+            self.unschedulable_pods |= simulation.unschedulable_pods
         return simulation
 
-    def _empty_simulation(self) -> Simulation:
+    def _empty_simulation(self) -> RemovalSimulation:
         """Return a simulation in which no pod moves and nothing is launched."""
-        return Simulation(Replacement(self.result, ()))
+        return RemovalSimulation(Replacement(self.result, ()))
 
     def with_pods_of(self, candidates: Iterable[Candidate]) -> tuple[Pod, ...]:
         """Return the pods scheduled so far in this plan, together with the pods of these nodes."""
@@ -139,9 +143,9 @@ class Planning:
                 pods_by_key[pod.key] = pod
         return tuple(pods_by_key.values())
 
-    def record_blocker(self, node_name: str, blocker: Hold, reason: ReasonCode) -> None:
+    def record_blocker(self, node_name: str, blocker: DisruptionBlocker, reason: ReasonCode) -> None:
         """Record what blocks the node's disruption for this reason, and request a cycle for when that ends."""
-        self.blocked.append(blocker.of(node_name, reason))
+        self.blocked.append(blocker.as_blocked_node(node_name, reason))
         if blocker.until is not None:
             self.recheck_times.append(blocker.until)
 
@@ -150,7 +154,7 @@ class Planning:
         candidates: Sequence[Candidate],
         reason: ReasonCode,
         messages: Mapping[ClaimName, str],
-        simulation: Simulation | None = None,
+        simulation: RemovalSimulation | None = None,
         *,
         immediately: bool = False,
     ) -> None:
@@ -172,7 +176,9 @@ class Planning:
         launches = simulation.replacement.launches
         result = simulation.replacement.result
         if not immediately:
-            check_moves(self.cluster, {c.node.name for c in candidates}, result, simulation.homeless)
+            check_pods_rescheduled(
+                self.cluster, {c.node.name for c in candidates}, result, simulation.unschedulable_pods
+            )
 
         matcher = _ReplacementMatcher(self.cluster, self.result, simulation.replacement)
         old_price = sum(c.price for c in candidates) or 1  # an unknown price is 0, and this is a divisor
@@ -185,8 +191,8 @@ class Planning:
             share_of_new_price = new_price * candidate.price // old_price
             actions[candidate.claim.name] = DisruptNode(
                 reason=Reason(reason, messages[candidate.claim.name] + losses),
-                claim=target(candidate.claim.meta),
-                node=target(candidate.node.meta),
+                claim=object_ref(candidate.claim.meta),
+                node=object_ref(candidate.node.meta),
                 pool=candidate.pool.name,
                 savings_nano_usd=candidate.price - share_of_new_price,
                 replacements=tuple(sorted(launch_ids)),
@@ -196,12 +202,12 @@ class Planning:
             )
         if not immediately:
             # A gang restarts as a whole, so none of its nodes is drained before all replacements are ready.
-            for group in sharing_gangs(candidates):
+            for group in group_by_shared_gangs(candidates):
                 actions |= _with_shared_replacements({c.claim.name: actions[c.claim.name] for c in group})
 
         self.actions += actions.values()
         self.pods = self.with_pods_of(candidates)
-        self.result = msgspec.structs.replace(result, refusals=(*result.refusals, *simulation.refusals))
+        self.result = msgspec.structs.replace(result, failures=(*result.failures, *simulation.refusals))
 
     def claims_awaiting_pods(self) -> set[ClaimName]:
         """Return the NodeClaims that were launched for a pod which has yet to move, and may still move there.
@@ -214,7 +220,9 @@ class Planning:
         planned_node = self._reliable_placements(moving)
         awaiting: set[ClaimName] = set()
         for claim in self.cluster.snapshot.claims:
-            if any(key in moving and planned_node.get(key) in {None, claim.node_name} for key in promised_pods(claim)):
+            if any(
+                key in moving and planned_node.get(key) in {None, claim.node_name} for key in pods_launched_for(claim)
+            ):
                 awaiting.add(claim.name)
         return awaiting
 
@@ -228,7 +236,10 @@ class Planning:
                 continue
             if pod.meta.deleted_at is not None:
                 return {}  # the capacity that its replacement pod needs may still look free
-            if pod.key in planned_node and planned_node[pod.key] in replicas_of(self.cluster, pod.owner_uid).per_node:
+            if (
+                pod.key in planned_node
+                and planned_node[pod.key] in replicas_of(self.cluster, pod.owner_uid).count_by_node
+            ):
                 del planned_node[pod.key]
         return planned_node
 
@@ -281,10 +292,10 @@ class _ReplacementMatcher:
         self._starting_claim_by_node: dict[str | None, ClaimName] = {
             claim.node_name: claim.name
             for claim in cluster.snapshot.claims
-            if claim.node_name is not None and not cluster.can_replace(claim)
+            if claim.node_name is not None and not cluster.is_ready_to_take_over(claim)
         }
         self._unassigned_static_launches: list[Launch] = [
-            launch for launch in launches if cluster.pool[launch.draft.pool].replicas is not None
+            launch for launch in launches if cluster.pools_by_name[launch.draft.pool].replicas is not None
         ]
         self._incoming_pods_by_node: defaultdict[str | None, list[PodKey]] = defaultdict(list)
         for placement in before.placements:
@@ -340,7 +351,7 @@ def _describe_lost_data(cluster: ClusterState, candidate: Candidate) -> str:
     # A volume that no user has marked as disposable is the greater loss.
     volume = min(volumes, key=lambda volume: volume.is_disposable)
     data = "disposable data" if volume.is_disposable else "data"
-    return f"; the {data} of {volume.holder} is lost with it"
+    return f"; the {data} of {volume.owner} is lost with it"
 
 
 def _describe_work(cluster: ClusterState, candidate: Candidate, reason: ReasonCode) -> str:
@@ -348,43 +359,47 @@ def _describe_work(cluster: ClusterState, candidate: Candidate, reason: ReasonCo
 
     Run-once pods, such as CI jobs, lose their work when they are evicted. Returns "" if the node has none.
     """
-    if not candidate.work:
-        for pod in cluster.pods_on.get(candidate.node.name, ()):
+    if not candidate.must_finish_pods:
+        for pod in cluster.pods_by_node.get(candidate.node.name, ()):
             if never_started(cluster.snapshot, pod):
                 return f"; pod {pod.key} has never started ({pod.waiting or 'Pending'})"
         return ""
 
-    first_pod = min(pod.key for pod in candidate.work)
-    disruption = Departure.of_claim(
-        cluster.snapshot, candidate.claim, candidate.node, None, candidate.pool, candidate.work
+    first_pod = min(pod.key for pod in candidate.must_finish_pods)
+    disruption = NodeDisruption.of_claim(
+        cluster.snapshot, candidate.claim, candidate.node, None, candidate.pool, candidate.must_finish_pods
     )
-    cannot_wait = disruption.is_hurried or disruption.is_reclaimed or policy_of(reason).urgency is Urgency.REPAIR
+    cannot_wait = (
+        disruption.skips_graceful_drain or disruption.is_reclaimed or policy_of(reason).urgency is Urgency.REPAIR
+    )
     if cannot_wait:
         return f"; this cannot wait for work that cannot be repeated, such as pod {first_pod}"
     grace_seconds = candidate.claim.termination_grace_seconds
-    limit = f", for at most {duration(grace_seconds)} (terminationGracePeriod)" if grace_seconds is not None else ""
+    limit = (
+        f", for at most {format_duration(grace_seconds)} (terminationGracePeriod)" if grace_seconds is not None else ""
+    )
     return f"; work that cannot be repeated, such as pod {first_pod}, may finish first{limit}"
 
 
 def pods_needing_no_node(cluster: ClusterState, node_name: NodeName) -> tuple[PodKey, ...]:
     """Return the pods that an operator runs only for this node, and the expendable ones (such as low priority)."""
-    pods = cluster.pods_on.get(node_name, ())
+    pods = cluster.pods_by_node.get(node_name, ())
     return tuple(pod.key for pod in pods if pod.belongs_to_node or is_expendable(cluster.snapshot, pod))
 
 
 def pods_yet_to_move(cluster: ClusterState) -> frozenset[PodKey]:
     """Return the pods that still have to move off nodes whose disruption began in an earlier cycle.
 
-    A pod that has been terminating for ``LONG`` is stuck and no longer counts, unless its controller creates the
+    A pod that has been terminating for ``STUCK_NODE_TIMEOUT`` is stuck and no longer counts, unless its controller creates the
     replacement pod only once it is gone.
     """
     now = cluster.snapshot.now
     keys: set[PodKey] = set()
-    for _, node in cluster.departures():
-        for pod in cluster.pods_on.get(node.name, ()):
-            if is_reschedulable(pod) or deletion_requested_at(pod, now) > now - LONG:
+    for _, node in cluster.disruptions():
+        for pod in cluster.pods_by_node.get(node.name, ()):
+            if is_reschedulable(pod) or deletion_requested_at(pod, now) > now - STUCK_NODE_TIMEOUT:
                 keys.add(pod.key)
-    keys.update(pod.key for pod in ending_without_successor(cluster))
+    keys.update(pod.key for pod in terminating_without_replacement(cluster))
     return frozenset(keys)
 
 
@@ -393,8 +408,8 @@ def _nominated_nodes(cluster: ClusterState) -> frozenset[str]:
 
     The plan does not place that pending pod, so the capacity that it needs would look free.
     """
-    preemptors = preempting(cluster.snapshot, cluster.unbound)
-    return frozenset(pod.nominated_node for pod in cluster.unbound if pod.nominated_node and pod.key in preemptors)
+    preemptors = find_preemptors(cluster.snapshot, cluster.unbound_pods)
+    return frozenset(pod.nominated_node for pod in cluster.unbound_pods if pod.nominated_node and pod.key in preemptors)
 
 
 def _reserved_replacements(cluster: ClusterState, scheduled: SchedulingResult) -> frozenset[str]:
@@ -407,15 +422,15 @@ def _reserved_replacements(cluster: ClusterState, scheduled: SchedulingResult) -
     for claim in cluster.snapshot.claims:
         # The action in progress on a busy NodeClaim may be its disruption, which the cluster does not show yet.
         if claim.name in cluster.snapshot.busy and (node := cluster.node_of(claim)) is not None:
-            moving |= {pod.key for pod in cluster.pods_on.get(node.name, ())}
+            moving |= {pod.key for pod in cluster.pods_by_node.get(node.name, ())}
     if not moving:
         return frozenset()
 
     claims_with_placements = {placement.claim for placement in scheduled.placements}
     reserved: set[str] = set()
     for claim in cluster.snapshot.claims:
-        if claim.name in claims_with_placements or claim.is_leaving:
+        if claim.name in claims_with_placements or claim.is_being_removed:
             continue
-        if not moving.isdisjoint(promised_pods(claim)):
+        if not moving.isdisjoint(pods_launched_for(claim)):
             reserved |= StateNode(cluster.node_of(claim), claim).names
     return frozenset(reserved)

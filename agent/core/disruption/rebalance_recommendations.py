@@ -3,7 +3,7 @@
 Such a recommendation says that an interruption has become more likely, so a new node of the same offering would share
 the risk. It is therefore treated like an insufficient-capacity error, which launches already avoid. Those errors live
 only in the process (``snapshot.memory``). The risk lasts longer than most processes, so recommendations are also saved
-in Joinery's ConfigMap: ``at_risk`` says what to save, and ``with_risky_offerings`` loads it again.
+in Joinery's ConfigMap: ``recommendations_to_save`` says what to save, and ``with_saved_recommendations`` loads it again.
 """
 
 from typing import Final
@@ -17,15 +17,15 @@ REBALANCE: Final = "RebalanceRecommendation"
 """The ``CapacityError.code`` of a recommendation. Other capacity errors have an EC2 error code there."""
 
 
-def with_risky_offerings(snapshot: Snapshot) -> Snapshot:
+def with_saved_recommendations(snapshot: Snapshot) -> Snapshot:
     """Return a copy of the snapshot whose capacity errors include the recommendations saved in the ConfigMap."""
-    all_errors = (*snapshot.memory.capacity_errors, *snapshot.configmap.stored.at_risk)
+    all_errors = (*snapshot.in_process_state.capacity_errors, *snapshot.configmap.stored.at_risk)
     unique_errors = tuple(dict.fromkeys(all_errors))
-    process_state = msgspec.structs.replace(snapshot.memory, capacity_errors=unique_errors)
-    return msgspec.structs.replace(snapshot, memory=process_state)
+    process_state = msgspec.structs.replace(snapshot.in_process_state, capacity_errors=unique_errors)
+    return msgspec.structs.replace(snapshot, in_process_state=process_state)
 
 
-def at_risk(snapshot: Snapshot) -> tuple[CapacityError, ...]:
+def recommendations_to_save(snapshot: Snapshot) -> tuple[CapacityError, ...]:
     """Return the rebalance recommendations that have not expired, to be saved in the ConfigMap."""
-    errors = snapshot.memory.capacity_errors
+    errors = snapshot.in_process_state.capacity_errors
     return tuple(error for error in errors if error.code == REBALANCE and error.until > snapshot.now)

@@ -32,17 +32,17 @@ from agent.core.disruption_blockers.colocated_replicas import (
     ColocatedReplicas,
     colocated_replicas,
     has_two_serving_workers,
-    only_worker_subject,
+    only_worker_record_name,
     pods_sharing_one_node,
     separation_blocker,
     was_only_worker,
 )
 from agent.core.draining import single_replica_hand_over as hand_over
-from agent.core.draining.pod_destinations import Places
+from agent.core.draining.pod_destinations import PodPlacements
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
-from agent.core.state.cluster import ClusterState, target
+from agent.core.state.cluster import ClusterState, object_ref
 from agent.core.state.pod_owners import workload_key
 from agent.model import names
 from agent.model.actions import HandOverPod, Launch, SetMoveTaint
@@ -59,7 +59,7 @@ _MAX_SEARCHES_PER_CYCLE: Final = 3
 """For how many workloads one cycle searches all nodes for free capacity."""
 _ROTATION_INTERVAL: Final = timedelta(seconds=30)
 """How often other workloads move to the front of the queue."""
-MOST_DELAYED_LAUNCHES: Final = 30
+MAX_DELAYED_LAUNCHES: Final = 30
 """No launch is tried while this many are backing off. Their records would crowd out other back-offs."""
 _RELEASE_RETRY_PERIOD: Final = timedelta(seconds=30)
 """How long a release is retried if the pod's update fails."""
@@ -93,7 +93,7 @@ def plan_separation(cluster: ClusterState, scheduled: SchedulingResult) -> Separ
         if wait is not None:
             return Separation(tainted_node=wait.tainted_node, next_at=wait.until, is_under_way=True)
 
-    is_ec2_readable = snapshot.machines is not None
+    is_ec2_readable = snapshot.instances is not None
     is_enabled = snapshot.disrupt and snapshot.settings.hand_over and is_ec2_readable
     if not is_enabled or not cluster.once(pods_sharing_one_node) or not has_two_serving_workers(cluster):
         return Separation()
@@ -144,13 +144,13 @@ def _replicas_to_examine(cluster: ClusterState) -> Iterator[ColocatedReplicas]:
 def _owners_with_move_in_progress(cluster: ClusterState) -> Iterator[str]:
     """Yield the UIDs of the controllers for which a pod is being released, a node tainted, or a node launched."""
     snapshot = cluster.snapshot
-    attempt_by_owner = backoffs.of_kind(backoffs.stored(snapshot), BackoffKind.SEPARATION)
+    attempt_by_owner = backoffs.of_kind(backoffs.stored_in(snapshot), BackoffKind.SEPARATION)
     for owner_uid, attempt in attempt_by_owner.items():
         if snapshot.now < attempt.ended_at + _RELEASE_RETRY_PERIOD:
             yield owner_uid
     for node in snapshot.nodes:
         if node.has_move_taint:
-            yield from sorted({pod.owner_uid for pod in cluster.pods_on.get(node.name, ())})
+            yield from sorted({pod.owner_uid for pod in cluster.pods_by_node.get(node.name, ())})
     claims_by_pod = cluster.once(second_nodes.recent_claims_by_pod)
     if claims_by_pod:
         for owner_uid, pods in cluster.once(pods_sharing_one_node).items():
@@ -160,16 +160,16 @@ def _owners_with_move_in_progress(cluster: ClusterState) -> Iterator[str]:
 
 def _earliest_separation_time(cluster: ClusterState, replicas: ColocatedReplicas) -> datetime:
     """Return when the replicas have been ready for long enough, and the back-off of their last separation is over."""
-    attempt = backoffs.last(cluster.snapshot, BackoffKind.SEPARATION, replicas.youngest.owner_uid)
+    attempt = backoffs.find_last(cluster.snapshot, BackoffKind.SEPARATION, replicas.youngest.owner_uid)
     # The back-off starts with the release, and must not prevent a retry of that same release.
     if attempt is None or _is_being_released(cluster, replicas):
-        return replicas.due_at
-    return max(replicas.due_at, attempt.until)
+        return replicas.settled_at
+    return max(replicas.settled_at, attempt.until)
 
 
 def _is_being_released(cluster: ClusterState, replicas: ColocatedReplicas) -> bool:
     """Return whether an earlier cycle has just planned the release, which the pod does not show yet."""
-    attempt = backoffs.last(cluster.snapshot, BackoffKind.SEPARATION, replicas.youngest.owner_uid)
+    attempt = backoffs.find_last(cluster.snapshot, BackoffKind.SEPARATION, replicas.youngest.owner_uid)
     is_recent = attempt is not None and cluster.snapshot.now < attempt.ended_at + _RELEASE_RETRY_PERIOD
     return is_recent and replicas.node.has_move_taint
 
@@ -181,7 +181,7 @@ def _next_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: Sc
     if second_node is None:
         return _launch_step(cluster, replicas, scheduled)
     placement = Placement(pod.key, node=second_node.name)
-    is_ready = pod.key in Places.of(cluster, SchedulingResult(placements=(placement,))).ready
+    is_ready = pod.key in PodPlacements.of(cluster, SchedulingResult(placements=(placement,))).ready_targets
     # An empty node has the idle taint, so kube-scheduler would like it no better than the tainted shared node. The
     # placement makes the daemon remove that taint, so wait until it is gone.
     if second_node.is_idle or not is_ready:
@@ -190,7 +190,7 @@ def _next_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: Sc
     if not replicas.node.has_move_taint:
         return Separation(placement, tainted_node=replicas.node)
 
-    reason = Reason(SEPARATION_REASON, f"{describe(cluster, replicas)}, so one moves to another node")
+    reason = Reason(SEPARATION_REASON, f"{describe_colocation(cluster, replicas)}, so one moves to another node")
     release = hand_over.release(cluster, pod, reason)
     retry_until = cluster.snapshot.now + _RELEASE_RETRY_PERIOD
     step = Separation(placement, tainted_node=replicas.node, release=release, next_at=retry_until)
@@ -203,13 +203,13 @@ def backoffs_after_release(cluster: ClusterState, replicas: ColocatedReplicas, r
     """Return the back-offs that start when a pod is released."""
     pod = replicas.youngest
     # The back-off starts before the outcome is known, so it also slows down moves that something else keeps undoing.
-    last_attempt = backoffs.last(cluster.snapshot, BackoffKind.SEPARATION, pod.owner_uid)
+    last_attempt = backoffs.find_last(cluster.snapshot, BackoffKind.SEPARATION, pod.owner_uid)
     attempt = backoffs.after_failure(cluster, BackoffKind.SEPARATION, last_attempt, reason)
-    records = backoffs.keyed(BackoffKind.SEPARATION, {pod.owner_uid: attempt})
+    records = backoffs.by_stored_key(BackoffKind.SEPARATION, {pod.owner_uid: attempt})
     if was_only_worker(cluster, replicas):
         # The second node may exist only for a burst. This record lets consolidation bring the replicas back together
         # afterwards (``replica_spread``). Otherwise the moved replica would keep that node running forever.
-        key = BackoffKind.ONLY_WORKER.key(only_worker_subject(cluster, pod, replicas.node))
+        key = BackoffKind.ONLY_WORKER.key(only_worker_record_name(cluster, pod, replicas.node))
         records[key] = backoffs.after_failure(cluster, BackoffKind.ONLY_WORKER, None, reason)
     return records
 
@@ -219,14 +219,14 @@ def _launch_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: 
     snapshot = cluster.snapshot
     pod = replicas.youngest
     kind = BackoffKind.SECOND_NODE
-    last_failure = backoffs.last(snapshot, kind, pod.owner_uid)
+    last_failure = backoffs.find_last(snapshot, kind, pod.owner_uid)
 
     def back_off(message: str) -> Separation:
         failure = backoffs.after_failure(cluster, kind, last_failure, Reason(SEPARATION_REASON, message))
-        return Separation(backoffs=backoffs.keyed(kind, {pod.owner_uid: failure}), next_at=failure.until)
+        return Separation(backoffs=backoffs.by_stored_key(kind, {pod.owner_uid: failure}), next_at=failure.until)
 
     for claim in second_nodes.claims_launched_for(cluster, replicas):
-        is_starting = not claim.is_true("Initialized") and not claim.is_leaving
+        is_starting = not claim.is_true("Initialized") and not claim.is_being_removed
         if is_starting:
             return Separation(Placement(pod.key, claim=claim.name))
         # The launch is over, and there is still no second node. Do not launch another at once.
@@ -235,21 +235,23 @@ def _launch_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: 
     if last_failure is not None and snapshot.now < last_failure.until:
         return Separation(next_at=last_failure.until)
 
-    failures = backoffs.of_kind(backoffs.stored(snapshot), kind).values()
+    failures = backoffs.of_kind(backoffs.stored_in(snapshot), kind).values()
     delayed_launches = sum(failure.until > snapshot.now for failure in failures)
-    if delayed_launches >= MOST_DELAYED_LAUNCHES or not second_nodes.may_launch_second_node(cluster, scheduled):
+    if delayed_launches >= MAX_DELAYED_LAUNCHES or not second_nodes.may_launch_second_node(cluster, scheduled):
         return Separation()
     result = second_nodes.schedule_on_new_node(cluster, pod)
     if not result.launches:
         return back_off(_describe_impossible_launch(result))
-    reason = Reason(SEPARATION_REASON, f"{describe(cluster, replicas)}, and no other node has free capacity for one")
+    reason = Reason(
+        SEPARATION_REASON, f"{describe_colocation(cluster, replicas)}, and no other node has free capacity for one"
+    )
     return Separation(result.placements[0], launch=replace(result.launches[0], reason=reason))
 
 
 def _describe_impossible_launch(result: SchedulingResult) -> str:
     """Return a message that says that no node can be launched, with the scheduler's first reason if it gave any."""
     message = "no other node has free capacity, and none can be launched"
-    for failure in result.refusals:
+    for failure in result.failures:
         for _pool, reason in failure.reasons:
             return f"{message}; {reason.message}"
     return message
@@ -259,14 +261,14 @@ def describe_backoff(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     """Return a message about the back-off that delays the separation of these replicas, or "" if there is none."""
     snapshot = cluster.snapshot
     owner_uid = replicas.youngest.owner_uid
-    attempt = backoffs.active(snapshot, BackoffKind.SEPARATION, owner_uid)
+    attempt = backoffs.find_active(snapshot, BackoffKind.SEPARATION, owner_uid)
     if attempt is not None and not _is_being_released(cluster, replicas):
         return f"its last attempt has not kept them apart, and the next is due at {attempt.until:%Y-%m-%d %H:%M} UTC"
-    failure = backoffs.active(snapshot, BackoffKind.SECOND_NODE, owner_uid)
+    failure = backoffs.find_active(snapshot, BackoffKind.SECOND_NODE, owner_uid)
     return failure.reason.message if failure is not None else ""
 
 
-def describe(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
+def describe_colocation(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     """Return a message such as "all 2 replicas of shop/web run on node a"."""
     workload = workload_key(cluster.snapshot, replicas.youngest)
     return f"all {len(replicas.pods)} replicas of {workload} run on node {replicas.node.name}"
@@ -302,7 +304,7 @@ def with_separation(scheduled: SchedulingResult, separation: Separation) -> Sche
     return replace(scheduled, launches=(separation.launch,), price_nano_usd=price, lower_bound_nano_usd=price)
 
 
-def actions(cluster: ClusterState, separation: Separation) -> list[SetMoveTaint | HandOverPod]:
+def separation_actions(cluster: ClusterState, separation: Separation) -> list[SetMoveTaint | HandOverPod]:
     """Return the actions that release the step's pod, and that leave the move taint on only its ``tainted_node``."""
     tainted_node = separation.tainted_node
     changes: list[SetMoveTaint | HandOverPod] = [separation.release] if separation.release is not None else []
@@ -314,5 +316,5 @@ def actions(cluster: ClusterState, separation: Separation) -> list[SetMoveTaint 
             message = f"node {node.name} runs all replicas of a Service, and is tainted {names.MOVE_TAINT} to move one"
         else:
             message = f"node {node.name} no longer needs the taint {names.MOVE_TAINT}"
-        changes.append(SetMoveTaint(Reason(SEPARATION_REASON, message), target(node.meta), needs_taint))
+        changes.append(SetMoveTaint(Reason(SEPARATION_REASON, message), object_ref(node.meta), needs_taint))
     return changes

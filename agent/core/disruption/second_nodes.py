@@ -17,16 +17,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.disruption_blockers.colocated_replicas import ColocatedReplicas, is_staying
-from agent.core.draining.untainted_full_workers import may_choose
+from agent.core.disruption_blockers.colocated_replicas import ColocatedReplicas, is_ready_and_not_disrupted
+from agent.core.draining.untainted_full_workers import is_candidate_node
 from agent.core.lifecycle.pod_network_readiness import nodes_with_broken_network
-from agent.core.memory_usage.full_nodes import full_nodes
-from agent.core.provisioning.provisioner import may_launch, scheduling_input
+from agent.core.memory_usage.full_nodes import find_full_nodes
+from agent.core.provisioning.provisioner import build_scheduling_input, may_launch
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingResult
-from agent.core.scheduling.node_fit import room_of
-from agent.core.scheduling.pod_classification import is_active, promised_pods
-from agent.core.scheduling.requirements import matches
+from agent.core.scheduling.node_fit import free_capacity_of
+from agent.core.scheduling.pod_classification import is_active, pods_launched_for
+from agent.core.scheduling.requirements import selector_matches
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim, Pod
@@ -45,7 +45,7 @@ def existing_second_node(
 
     Nodes on which ``scheduled`` places pending pods are left out, because their free capacity may be taken.
     """
-    pending_pod_keys = {pending.key for pending in cluster.unbound}
+    pending_pod_keys = {pending.key for pending in cluster.unbound_pods}
     receiving_nodes = {placement.node for placement in scheduled.placements if placement.pod in pending_pod_keys}
     for node in possible_second_nodes(cluster, replicas):
         if node.name not in receiving_nodes:
@@ -57,8 +57,8 @@ def possible_second_nodes(cluster: ClusterState, replicas: ColocatedReplicas) ->
     """Yield each other node that could take one of the replicas now."""
     pod = replicas.youngest
     for node in cluster.once(_schedulable_nodes):
-        has_capacity = node.name != replicas.node.name and pod.requests.fits_in(room_of(cluster, node))
-        if has_capacity and may_choose(cluster, pod, node) and _is_lasting_target(cluster, pod, node):
+        has_capacity = node.name != replicas.node.name and pod.requests.fits_in(free_capacity_of(cluster, node))
+        if has_capacity and is_candidate_node(cluster, pod, node) and _is_lasting_target(cluster, pod, node):
             yield node
 
 
@@ -67,20 +67,20 @@ def _schedulable_nodes(cluster: ClusterState) -> list[Node]:
 
     Nodes that the daemon has tainted as idle come last, so that they can remain empty and be removed.
     """
-    unusable_names = cluster.once(full_nodes) | cluster.once(nodes_with_broken_network)
+    unusable_names = cluster.once(find_full_nodes) | cluster.once(nodes_with_broken_network)
     targets: list[Node] = []
     for node in cluster.snapshot.nodes:
-        # ``is_full`` means that the node has the daemon's memory taint now; ``full_nodes`` are those that need it.
-        if not node.unschedulable and not node.is_full and node.name not in unusable_names:
+        # ``is_full`` means that the node has the daemon's memory taint now; ``find_full_nodes`` are those that need it.
+        if not node.unschedulable and not node.has_memory_full_taint and node.name not in unusable_names:
             targets.append(node)
     return sorted(targets, key=lambda node: (node.is_idle, node.name))
 
 
 def _is_lasting_target(cluster: ClusterState, pod: Pod, node: Node) -> bool:
     """Return whether the pod can run beside the node's other pods, and is unlikely to be evicted soon."""
-    if not is_staying(cluster, node):
+    if not is_ready_and_not_disrupted(cluster, node):
         return False
-    neighbors = [other for other in cluster.pods_on.get(node.name, ()) if is_active(other)]
+    neighbors = [other for other in cluster.pods_by_node.get(node.name, ()) if is_active(other)]
     if any(_repels(pod, other) or _repels(other, pod) for other in neighbors):
         return False
     claim = cluster.claim_of(node.name)
@@ -90,10 +90,10 @@ def _is_lasting_target(cluster: ClusterState, pod: Pod, node: Node) -> bool:
     if pool is None or pool.allows_downtime:
         return False
     # A trial node only tests an image or a configuration, and serves no pods.
-    if claim.is_trial or not claim.is_true("Initialized"):
+    if claim.is_test_node or not claim.is_true("Initialized"):
         return False
     # A node that runs only Jobs is removed when they end, and a replica would prevent that.
-    restart_policies = {other.restart_policy for other in neighbors if not other.goes_with_node}
+    restart_policies = {other.restart_policy for other in neighbors if not other.is_tied_to_node}
     return not restart_policies or "Always" in restart_policies
 
 
@@ -102,7 +102,7 @@ def _repels(pod: Pod, other: Pod) -> bool:
     for term in pod.anti_affinity:
         namespaces = term.namespaces or (pod.meta.namespace,)
         may_cover_namespace = other.meta.namespace in namespaces or term.namespace_selector is not None
-        if may_cover_namespace and term.selector is not None and matches(term.selector, other.meta.labels):
+        if may_cover_namespace and term.selector is not None and selector_matches(term.selector, other.meta.labels):
             return True
     return False
 
@@ -121,7 +121,7 @@ def recent_claims_by_pod(cluster: ClusterState) -> dict[str, list[NodeClaim]]:
     claims_by_pod: dict[str, list[NodeClaim]] = {}
     for claim in cluster.snapshot.claims:
         if claim.meta.created_at is None or claim.meta.created_at > cutoff:
-            for key in promised_pods(claim):
+            for key in pods_launched_for(claim):
                 claims_by_pod.setdefault(key, []).append(claim)
     return claims_by_pod
 
@@ -134,9 +134,9 @@ def may_launch_second_node(cluster: ClusterState, scheduled: SchedulingResult) -
         is_young = (
             claim.meta.created_at is None or cluster.snapshot.now - claim.meta.created_at < _MAX_WAIT_FOR_OTHER_NODES
         )
-        if not is_young or claim.is_trial:
+        if not is_young or claim.is_test_node:
             continue
-        is_starting = not claim.is_true("Initialized") and not claim.is_leaving
+        is_starting = not claim.is_true("Initialized") and not claim.is_being_removed
         if is_starting:
             return False
     return True
@@ -151,7 +151,7 @@ def schedule_on_new_node(cluster: ClusterState, pod: Pod) -> SchedulingResult:
         exclusion = Requirement(names.NODEPOOL, "NotIn", downtime_pools)
         pod = replace(pod, volume_terms=((exclusion,),))
     # The size of a new node depends only on the pod and the DaemonSets, so all other pods are left out.
-    daemon_pods = tuple(other for other in cluster.bound if other.is_daemon)
-    inputs = scheduling_input(replace(cluster, bound=daemon_pods), (pod,))
+    daemon_pods = tuple(other for other in cluster.bound_pods if other.is_daemonset_pod)
+    inputs = build_scheduling_input(replace(cluster, bound_pods=daemon_pods), (pod,))
     # Existing nodes must not be targets, but must still count against the limits. That is what ``strays`` do.
-    return schedule(replace(inputs, nodes=(), strays=inputs.counted))
+    return schedule(replace(inputs, nodes=(), strays=inputs.claims_for_cluster_limits))

@@ -19,25 +19,25 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.core.consolidation.pods_without_requests import with_assumed_memory
-from agent.core.consolidation.replica_spread import kept_apart
+from agent.core.consolidation.replica_spread import with_replicas_kept_apart
 from agent.core.consolidation.savings import Replacement
-from agent.core.disruption_blockers.blocking_rules import Hold, HoldKind
+from agent.core.disruption_blockers.blocking_rules import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.unmovable_pods import first_lost_pod, why_tied_to_node
+from agent.core.disruption_blockers.unmovable_pods import first_bare_pod, why_tied_to_node
 from agent.core.draining.load_balancer_draining import why_last_target
-from agent.core.draining.pod_destinations import CAPS
-from agent.core.draining.workloads.service_endpoints import is_served_by_node
-from agent.core.draining.workloads.workload_replicas import is_replica
+from agent.core.draining.pod_destinations import CAP_CODES
+from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node
+from agent.core.draining.workloads.workload_replicas import is_serving_replica
 from agent.core.provisioning.scheduler import schedule
-from agent.core.provisioning.static_pools import as_written, missing_replicas
+from agent.core.provisioning.static_pools import plan_missing_replicas, with_final_nodeclaim
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
-from agent.core.scheduling.pod_classification import needs_place
+from agent.core.scheduling.pod_classification import needs_replacement_capacity
 from agent.core.state.cluster import ClusterState
-from agent.core.state.leaving_nodes import Urgency, policy_of
+from agent.core.state.node_disruptions import Urgency, policy_of
 from agent.model.actions import Launch
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName, PodKey
-from agent.model.reasons import Reason, ReasonCode, Refusal
+from agent.model.reasons import Reason, ReasonCode, SchedulingFailure
 
 CAPACITY_SHORTAGE_CODES: Final[frozenset[ReasonCode]] = frozenset(
     {"InsufficientCapacity", "LimitExceeded", "ReservationsFull", "MaxNodes", "MaxPricePerHour", "LaunchRate"}
@@ -51,29 +51,29 @@ _UNLIMITED: Final = 1 << 30
 _MAX_NODES_IN_MESSAGE: Final = 3
 
 
-class Stuck(msgspec.Struct, frozen=True):
+class NoPlacement(msgspec.Struct, frozen=True):
     """Why the simulation found that a node cannot be removed."""
 
-    blocker: Hold
+    blocker: DisruptionBlocker
     may_be_temporary: bool
     """Whether this may end once more nodes can be launched."""
     is_final: bool = False
     """Whether no new node would ever help: a pod can run only on this node, or nothing would recreate it."""
 
 
-class Simulation(msgspec.Struct, frozen=True):
+class RemovalSimulation(msgspec.Struct, frozen=True):
     """The simulated result of removing some nodes."""
 
     replacement: Replacement
     """The new launches, and the plan's scheduling result with the moved pods."""
-    stuck: dict[ClaimName, Stuck] = {}
+    stuck: dict[ClaimName, NoPlacement] = {}
     """The nodes that cannot be removed, by NodeClaim name."""
-    refusals: tuple[Refusal, ...] = ()
+    refusals: tuple[SchedulingFailure, ...] = ()
     """Why pods would be unschedulable: those of the removed nodes, and other pods that they would displace."""
-    homeless: frozenset[PodKey] = frozenset()
+    unschedulable_pods: frozenset[PodKey] = frozenset()
     """All pods of the removed nodes that get no node, including those that wait because launches are suspended."""
 
-    def first_blocker(self) -> Hold:
+    def first_blocker(self) -> DisruptionBlocker:
         """Return the blocker of the first stuck node. Call this only if a node is stuck."""
         return next(iter(self.stuck.values())).blocker
 
@@ -86,7 +86,7 @@ def simulate(
     reason: ReasonCode,
     *,
     apply_limits: bool = True,
-) -> Simulation:
+) -> RemovalSimulation:
     """Schedule the pods of the ``nodes`` elsewhere. Return the replacement, and the nodes that cannot be removed.
 
     Args:
@@ -100,7 +100,7 @@ def simulate(
     settings = inputs.settings
     if not apply_limits:
         settings = replace(settings, max_nodes=_UNLIMITED, max_price_nano_usd=None, launches_per_minute=_UNLIMITED)
-    is_consolidation = policy_of(reason).is_saving
+    is_consolidation = policy_of(reason).is_consolidation
     if is_consolidation:  # its replacements lower the price, so maxPricePerHour must not stand in their way
         settings = replace(settings, max_price_nano_usd=None)
     inputs = replace(inputs, decided=before, settings=settings)
@@ -112,9 +112,11 @@ def simulate(
         return _simulate(cluster, with_assumed_memory(inputs), nodes, reason)
     if _can_be_postponed(reason):
         # Like consolidation, drift assumes that memory and keeps replicas apart, but only if all pods then fit.
-        cautious_inputs = with_assumed_memory(replace(inputs, pods=kept_apart(cluster, nodes, inputs.pods)))
+        cautious_inputs = with_assumed_memory(
+            replace(inputs, pods=with_replicas_kept_apart(cluster, nodes, inputs.pods))
+        )
         simulation = _simulate(cluster, cautious_inputs, nodes, reason)
-        if not simulation.refusals and not simulation.homeless:
+        if not simulation.refusals and not simulation.unschedulable_pods:
             return simulation
     return _simulate(cluster, inputs, nodes, reason)
 
@@ -122,18 +124,18 @@ def simulate(
 def _can_be_postponed(reason: ReasonCode) -> bool:
     """Return whether the node still works and no user has ordered its removal, as with drift and expiration."""
     policy = policy_of(reason)
-    return policy.urgency < Urgency.REPAIR and not policy.is_ordered
+    return policy.urgency < Urgency.REPAIR and not policy.may_leave_pods_pending
 
 
 def _simulate(
     cluster: ClusterState, inputs: SchedulingInput, nodes: Sequence[Candidate], reason: ReasonCode
-) -> Simulation:
+) -> RemovalSimulation:
     """Run the scheduler on the pods of the ``nodes``, on top of ``inputs.decided``, and find the stuck nodes."""
     before = inputs.decided
     old_node_of = _old_node_by_pod(cluster, nodes)
 
     # Static pools replace their nodes whatever runs there, so those launches come first, and pods can use them.
-    static_launches, static_notices = missing_replicas(inputs)
+    static_launches, static_notices = plan_missing_replicas(inputs)
     decided = replace(before, launches=(*before.launches, *static_launches))
     keys_to_schedule = {placement.pod for placement in before.placements} | old_node_of.keys()
     pods = tuple(pod for pod in inputs.pods if pod.key in keys_to_schedule)
@@ -142,7 +144,7 @@ def _simulate(
     replacement = _extract_replacement(cluster, before, after, launch_reason)
 
     failures, pinned_pods = _failures_of_moved_pods(pods, old_node_of, after)
-    displaced = [failure for failure in after.refusals if failure.pod not in old_node_of]
+    displaced = [failure for failure in after.failures if failure.pod not in old_node_of]
 
     # Each node reports only its first obstacle. A forceful disruption overrides the final ones, such as a pinned pod,
     # so these come after the obstacles that it has to wait for.
@@ -158,7 +160,7 @@ def _simulate(
         stuck.setdefault(candidate.claim.name, obstacle)
     if _can_be_postponed(reason):
         for candidate, blocker in _endless_drains(cluster, nodes, before, replacement.launches):
-            stuck.setdefault(candidate.claim.name, Stuck(blocker, may_be_temporary=True))
+            stuck.setdefault(candidate.claim.name, NoPlacement(blocker, may_be_temporary=True))
 
     uses_whole_launch_rate = 0 < len(replacement.launches) == inputs.settings.launches_per_minute
     if stuck and uses_whole_launch_rate and _may_be_replaced_in_steps(nodes, reason):
@@ -168,7 +170,7 @@ def _simulate(
         stuck = _simulate(cluster, replace(inputs, settings=settings), nodes, reason).stuck
 
     explained_failures = [failure for failure in failures.values() if failure is not None]
-    return Simulation(replacement, stuck, (*displaced, *explained_failures), frozenset(failures))
+    return RemovalSimulation(replacement, stuck, (*displaced, *explained_failures), frozenset(failures))
 
 
 def _old_node_by_pod(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[PodKey, Candidate]:
@@ -176,7 +178,7 @@ def _old_node_by_pod(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[
     old_node_of: dict[PodKey, Candidate] = {}
     for candidate in nodes:
         for pod in candidate.pods:
-            if needs_place(cluster, pod):
+            if needs_replacement_capacity(cluster, pod):
                 old_node_of[pod.key] = candidate
     for candidate in nodes:
         for key in candidate.headroom:
@@ -186,13 +188,13 @@ def _old_node_by_pod(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[
 
 def _failures_of_moved_pods(
     pods: Iterable[Pod], old_node_of: Mapping[PodKey, Candidate], after: SchedulingResult
-) -> tuple[dict[PodKey, Refusal | None], set[PodKey]]:
+) -> tuple[dict[PodKey, SchedulingFailure | None], set[PodKey]]:
     """Return why each pod of the removed nodes got no node, and which of these pods are pinned to their old node.
 
     A failure of None means that the pod was not decided, because launches are suspended for now.
     """
-    scheduler_failures = {failure.pod: failure for failure in after.refusals} | dict.fromkeys(after.waiting)
-    failures: dict[PodKey, Refusal | None] = {}
+    scheduler_failures = {failure.pod: failure for failure in after.failures} | dict.fromkeys(after.waiting)
+    failures: dict[PodKey, SchedulingFailure | None] = {}
     pinned_pods: set[PodKey] = set()
     for pod in pods:
         if pod.key not in old_node_of or pod.key not in scheduler_failures:
@@ -200,7 +202,7 @@ def _failures_of_moved_pods(
         if why_pinned := why_tied_to_node(pod, old_node_of[pod.key].node.name):
             pinned_pods.add(pod.key)
             no_pool = ""
-            failures[pod.key] = Refusal(pod.key, ((no_pool, Reason("FailedScheduling", why_pinned)),))
+            failures[pod.key] = SchedulingFailure(pod.key, ((no_pool, Reason("FailedScheduling", why_pinned)),))
         else:
             failures[pod.key] = scheduler_failures[pod.key]
     return failures, pinned_pods
@@ -213,11 +215,11 @@ def _extract_replacement(
     earlier_launches = after.launches[: len(before.launches)]
     new_launches: list[Launch] = []
     for launch in after.launches[len(earlier_launches) :]:
-        final_launch = as_written(launch, cluster.pool[launch.draft.pool])
+        final_launch = with_final_nodeclaim(launch, cluster.pools_by_name[launch.draft.pool])
         new_launches.append(replace(final_launch, reason=launch_reason))
     # The simulation left out the pending pods that got no node, so their failures are carried over.
     result = replace(
-        after, launches=(*earlier_launches, *new_launches), refusals=before.refusals, waiting=before.waiting
+        after, launches=(*earlier_launches, *new_launches), failures=before.failures, waiting=before.waiting
     )
     return Replacement(result, tuple(new_launches))
 
@@ -233,7 +235,7 @@ def _launch_message(node_names: Sequence[str]) -> str:
 
 def _stuck_static_nodes(
     nodes: Iterable[Candidate], static_launches: Iterable[Launch], errors_by_pool: Mapping[str, str]
-) -> dict[ClaimName, Stuck]:
+) -> dict[ClaimName, NoPlacement]:
     """Return an obstacle, by NodeClaim name, for each node of a static pool that would get no replacement."""
     launches_left = Counter(launch.draft.pool for launch in static_launches)
     stuck = {}
@@ -245,16 +247,18 @@ def _stuck_static_nodes(
         if launches_left[pool.name] < 0:
             subject = f"NodePool {pool.name}"
             error = errors_by_pool.get(pool.name, f"{subject} cannot have another node at the moment")
-            blocker = Hold(subject, f"nothing can replace it: {error}", kind=HoldKind.NO_REPLACEMENT)
-            stuck[candidate.claim.name] = Stuck(blocker, may_be_temporary=True)
+            blocker = DisruptionBlocker(subject, f"nothing can replace it: {error}", kind=BlockerKind.NO_REPLACEMENT)
+            stuck[candidate.claim.name] = NoPlacement(blocker, may_be_temporary=True)
     return stuck
 
 
-def _stuck_by_pod(old_node: Candidate, pod: PodKey, failure: Refusal | None) -> Stuck:
+def _stuck_by_pod(old_node: Candidate, pod: PodKey, failure: SchedulingFailure | None) -> NoPlacement:
     """Return the obstacle for a node whose pod gets no other node. ``failure`` is None if launches are suspended."""
     if failure is None:
         message = f"its pod {pod} needs a new node first, and none is bought at the moment"
-        return Stuck(Hold(f"Pod {pod}", message, kind=HoldKind.NO_PLACE), may_be_temporary=True)
+        return NoPlacement(
+            DisruptionBlocker(f"Pod {pod}", message, kind=BlockerKind.NO_TARGET_NODE), may_be_temporary=True
+        )
 
     reason_by_pool = dict(failure.reasons)
     own_pool_reason = reason_by_pool.get(old_node.pool.name)
@@ -265,34 +269,34 @@ def _stuck_by_pod(old_node: Candidate, pod: PodKey, failure: Refusal | None) -> 
     lacks_capacity = any(reason.code in CAPACITY_SHORTAGE_CODES for reason in reason_by_pool.values())
     # Of the unavailable pools, only the pod's own is known to suit it.
     is_own_pool_unavailable = own_pool_reason is not None and own_pool_reason.code in _POOL_UNAVAILABLE_CODES
-    blocker = Hold(f"Pod {pod}", message, kind=HoldKind.NO_PLACE)
-    return Stuck(blocker, may_be_temporary=lacks_capacity or is_own_pool_unavailable)
+    blocker = DisruptionBlocker(f"Pod {pod}", message, kind=BlockerKind.NO_TARGET_NODE)
+    return NoPlacement(blocker, may_be_temporary=lacks_capacity or is_own_pool_unavailable)
 
 
 def _stuck_by_displaced_or_bare_pods(
-    nodes: Sequence[Candidate], displaced: Sequence[Refusal]
-) -> Iterator[tuple[Candidate, Stuck]]:
+    nodes: Sequence[Candidate], displaced: Sequence[SchedulingFailure]
+) -> Iterator[tuple[Candidate, NoPlacement]]:
     """Yield all nodes if their pods displace another planned pod, and otherwise those with a pod without controller."""
     for candidate in nodes:
         if displaced:
             message = f"its pods would take the place that is kept for pod {displaced[0].pod}"
-            blocker = Hold(f"Pod {displaced[0].pod}", message, kind=HoldKind.NO_PLACE)
-            yield candidate, Stuck(blocker, may_be_temporary=True)
-        elif pod := first_lost_pod(candidate.pods):
+            blocker = DisruptionBlocker(f"Pod {displaced[0].pod}", message, kind=BlockerKind.NO_TARGET_NODE)
+            yield candidate, NoPlacement(blocker, may_be_temporary=True)
+        elif pod := first_bare_pod(candidate.pods):
             message = f"its pod {pod.key} is lost: it has no controller that would create it anew"
-            blocker = Hold(f"Pod {pod.key}", message, kind=HoldKind.NO_CONTROLLER)
-            yield candidate, Stuck(blocker, may_be_temporary=False, is_final=True)
+            blocker = DisruptionBlocker(f"Pod {pod.key}", message, kind=BlockerKind.NO_CONTROLLER)
+            yield candidate, NoPlacement(blocker, may_be_temporary=False, is_final=True)
 
 
 def _endless_drains(
     cluster: ClusterState, nodes: Sequence[Candidate], before: SchedulingResult, launches: Sequence[Launch]
-) -> Iterator[tuple[Candidate, Hold]]:
+) -> Iterator[tuple[Candidate, DisruptionBlocker]]:
     """Yield the nodes whose drain would never finish, in spite of the new ``launches``.
 
     Such a drain would wait for another healthy load balancer target, or for capacity that a pending pod takes first.
     """
     node_names = {candidate.node.name for candidate in nodes}
-    adds_target = any(cluster.target_groups_of(launch.draft.claim(cluster.snapshot.now)) for launch in launches)
+    adds_target = any(cluster.target_groups_of(launch.draft.to_nodeclaim(cluster.snapshot.now)) for launch in launches)
     pending_pods = _pods_waiting_at_limits(cluster, before, {launch.draft.pool for launch in launches})
     for candidate in nodes:
         if not adds_target and (blocker := last_target_blocker(cluster, candidate, node_names)):
@@ -300,42 +304,46 @@ def _endless_drains(
             continue
         # The replacement does not exist yet, so the old node's size stands in for it.
         competitor = next((pod for pod in pending_pods if pod.requests.fits_in(candidate.node.allocatable)), None)
-        if competitor is not None and any(is_replica(cluster, pod) for pod in candidate.pods):
+        if competitor is not None and any(is_serving_replica(cluster, pod) for pod in candidate.pods):
             message = f"pod {competitor.key} waits at the pool's limit, and would take the room on its replacement"
-            yield candidate, Hold(f"Pod {competitor.key}", message, kind=HoldKind.NO_REPLACEMENT)
+            yield candidate, DisruptionBlocker(f"Pod {competitor.key}", message, kind=BlockerKind.NO_REPLACEMENT)
 
 
 def _pods_waiting_at_limits(cluster: ClusterState, scheduled: SchedulingResult, pools: Collection[str]) -> list[Pod]:
     """Return the pending pods that one of the pools would launch a node for, if it were not at its limits."""
     keys: set[PodKey] = set()
-    for failure in scheduled.refusals:
+    for failure in scheduled.failures:
         if any(pool in pools and reason.code == "LimitExceeded" for pool, reason in failure.reasons):
             keys.add(failure.pod)
     # The pods of a gang (PodGroup) start only together, so they need more than a single replacement node.
-    return [pod for pod in cluster.unbound if pod.key in keys and not pod.gang]
+    return [pod for pod in cluster.unbound_pods if pod.key in keys and not pod.gang]
 
 
-def last_target_blocker(cluster: ClusterState, candidate: Candidate, also_removed: Collection[str]) -> Hold | None:
+def last_target_blocker(
+    cluster: ClusterState, candidate: Candidate, also_removed: Collection[str]
+) -> DisruptionBlocker | None:
     """Return a blocker if the node is a target group's last healthy target without the nodes ``also_removed``."""
-    serves_own_pods = any(is_served_by_node(cluster, pod) for pod in candidate.pods)
+    serves_own_pods = any(is_reached_via_own_node(cluster, pod) for pod in candidate.pods)
     message = why_last_target(cluster, candidate.node, also_removed, pods_move=serves_own_pods)
-    return Hold(f"Node {candidate.node.name}", message, kind=HoldKind.NO_REPLACEMENT) if message else None
+    return (
+        DisruptionBlocker(f"Node {candidate.node.name}", message, kind=BlockerKind.NO_REPLACEMENT) if message else None
+    )
 
 
 def _may_be_replaced_in_steps(nodes: Sequence[Candidate], reason: ReasonCode) -> bool:
     """Return whether the disruption may begin before all of its replacements are launched."""
-    return len(nodes) == 1 and not nodes[0].gangs and not policy_of(reason).is_saving
+    return len(nodes) == 1 and not nodes[0].gangs and not policy_of(reason).is_consolidation
 
 
-def _can_restore_headroom_later(cluster: ClusterState, failure: Refusal | None, reason: ReasonCode) -> bool:
+def _can_restore_headroom_later(cluster: ClusterState, failure: SchedulingFailure | None, reason: ReasonCode) -> bool:
     """Return whether the node's headroom is only blocked by a limit that the node itself counts against.
 
     The headroom can then be launched once the node is gone. Consolidation is optional, so it never accepts that gap.
     """
-    if failure is None or policy_of(reason).is_saving:
+    if failure is None or policy_of(reason).is_consolidation:
         return False
     codes = {pool_reason.code for _, pool_reason in failure.reasons}
     # Another instance may take a freed slot of a capacity reservation, so only terminateFirst accepts that risk.
     if "ReservationsFull" in codes and cluster.snapshot.settings.terminate_first:
         return True
-    return not codes.isdisjoint({*CAPS, "LimitExceeded"})
+    return not codes.isdisjoint({*CAP_CODES, "LimitExceeded"})

@@ -15,26 +15,30 @@ from typing import Final
 
 import msgspec
 
-from agent.core.disruption.methods.method import Method
-from agent.core.disruption.methods.repair import Unhealthy, due_for_repair, pools_too_unhealthy
-from agent.core.disruption.plan_builder import Planning
+from agent.core.disruption.methods.method import DisruptionMethod
+from agent.core.disruption.methods.repair import RepairMethod, due_for_repair, pools_too_unhealthy
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import simulate
-from agent.core.disruption_blockers.blocking_rules import held_by_gang, held_by_other_pods, held_by_work
+from agent.core.disruption_blockers.blocking_rules import (
+    blocked_by_gang,
+    blocked_by_protected_pod_or_pdb,
+    blocked_by_unrepeatable_work,
+)
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.unmovable_pods import stranded_pod
-from agent.core.draining.drain_steps import holds_up_no_other
-from agent.core.provisioning.provisioner import may_launch, scheduling_input
-from agent.core.scheduling.pod_classification import overspent_budget
+from agent.core.disruption_blockers.unmovable_pods import find_stranded_pod
+from agent.core.draining.drain_steps import is_exempt_from_budgets
+from agent.core.provisioning.provisioner import build_scheduling_input, may_launch
+from agent.core.scheduling.pod_classification import find_violated_pdb
 from agent.core.state import node_health
-from agent.core.state.cluster import ClusterState, target
-from agent.core.state.leaving_nodes import scarce_slot
+from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.node_disruptions import why_replacement_needs_slot
 from agent.model import names
 from agent.model.actions import DisruptNode
-from agent.model.catalogue import Catalogue
+from agent.model.catalog import InstanceTypeCatalog
 from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import NodePool
 from agent.model.names import ClassName, PoolName
-from agent.model.reasons import Reason, count
+from agent.model.reasons import Reason, pluralize
 
 _MAX_TRIES_PER_POOL: Final = 3
 """At most this many nodes of a pool are simulated in one cycle. What blocks these usually blocks all."""
@@ -42,7 +46,7 @@ _RESERVATION_COUNT_LAG: Final = timedelta(minutes=5)
 """For this long after a node is replaced, EC2 may still count the old node against its capacity reservation."""
 
 
-class TerminateFirst(Method):
+class TerminateFirst(DisruptionMethod):
     """Terminates a node before launching its replacement, when there is no capacity for both at once.
 
     It handles nodes that another method, such as drift, could not replace. The action carries that method's reason.
@@ -53,15 +57,15 @@ class TerminateFirst(Method):
     is_voluntary = True
     heeds_pause = True
 
-    def __init__(self, *methods: Method) -> None:
+    def __init__(self, *methods: DisruptionMethod) -> None:
         """Store the methods whose blocked nodes are handled, the most urgent first."""
         self._methods = methods
 
-    def why(self, cluster: ClusterState, candidate: Candidate) -> None:
+    def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> None:
         """Return None: this is a way of disrupting nodes, not a reason of its own."""
         del cluster, candidate
 
-    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+    def disrupt(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
         """Plan the deletion of nodes whose replacement can only be launched after they are gone.
 
         At most one node of each pool is deleted. Does nothing if the feature is off or launches are suspended.
@@ -71,7 +75,7 @@ class TerminateFirst(Method):
         if not cluster.snapshot.settings.terminate_first or not may_launch(cluster.snapshot):
             return
 
-        tries_left = dict.fromkeys(cluster.pool, _MAX_TRIES_PER_POOL)
+        tries_left = dict.fromkeys(cluster.pools_by_name, _MAX_TRIES_PER_POOL)
         for method in self._methods:
             for candidate in _blocked_nodes(plan, method):
                 pool_name = candidate.pool.name
@@ -86,16 +90,16 @@ class TerminateFirst(Method):
                     continue
 
                 tries_left[pool_name] = 0
-                cause = method.why(cluster, candidate)
+                cause = method.why_disrupt(cluster, candidate)
                 message = f"{cause}; it goes before its replacement is launched, because {limit}"
                 _terminate(plan, candidate, Reason(method.reason, message))
 
 
-def _blocked_nodes(plan: Planning, method: Method) -> list[Candidate]:
+def _blocked_nodes(plan: DisruptionPlanBuilder, method: DisruptionMethod) -> list[Candidate]:
     """Return the nodes that the method wanted to replace and could not."""
     blocked_names = {entry.node for entry in plan.blocked if entry.reason == method.reason} - plan.disrupted
     blocked = [c for c in plan.candidates if c.node.name in blocked_names]
-    if not isinstance(method, Unhealthy):
+    if not isinstance(method, RepairMethod):
         return blocked
     # Repair's circuit breaker applies here too.
     unrepairable_pools = pools_too_unhealthy(plan.cluster)
@@ -108,13 +112,13 @@ def _describe_limit(cluster: ClusterState, candidate: Candidate) -> str | None:
     Normally that is a static pool's node limit or a full capacity reservation. For a dead node, it can also be the
     setting maxNodes or maxPricePerHour.
     """
-    if limit := scarce_slot(candidate.claim, candidate.pool):
+    if limit := why_replacement_needs_slot(candidate.claim, candidate.pool):
         return limit
 
     # A dead node's pods serve nobody, so they lose nothing by being pending. After a brief outage they would recover.
     snapshot = cluster.snapshot
     node = candidate.node
-    is_unready_and_due_for_repair = node.ready != "True" and node.name in cluster.unhealthy
+    is_unready_and_due_for_repair = node.ready != "True" and node.name in cluster.nodes_due_for_repair
     is_dead = node_health.is_long_unready(node, snapshot.now) or is_unready_and_due_for_repair
     if not is_dead:
         return None
@@ -125,20 +129,20 @@ def _describe_limit(cluster: ClusterState, candidate: Candidate) -> str | None:
     return f"{setting} allows no further node"
 
 
-def _has_other_blocker(plan: Planning, candidate: Candidate, method: Method) -> bool:
+def _has_other_blocker(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod) -> bool:
     """Return whether anything besides the lack of a replacement blocks the node's disruption."""
     cluster = plan.cluster
-    if stranded_pod(cluster, candidate.pods, candidate.node.name) is not None:
+    if find_stranded_pod(cluster, candidate.pods, candidate.node.name) is not None:
         return True
     # A gang (PodGroup) would restart once for each of its nodes. But a gang with an unhealthy node is broken anyway.
-    if not isinstance(method, Unhealthy) and held_by_gang(cluster, candidate) is not None:
+    if not isinstance(method, RepairMethod) and blocked_by_gang(cluster, candidate) is not None:
         return True
-    if method.hold(cluster, candidate) is not None:
+    if method.find_blocker(cluster, candidate) is not None:
         return True
-    return method.is_voluntary and plan.budgets.hold(candidate.pool, method.reason) is not None
+    return method.is_voluntary and plan.budgets.find_blocker(candidate.pool, method.reason) is not None
 
 
-def _has_pool_recovered(plan: Planning, candidate: Candidate, method: Method) -> bool:
+def _has_pool_recovered(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod) -> bool:
     """Return whether the node's pool has recovered from its last replacement, so that this node may be next.
 
     No node of the pool may be starting or terminating. For a repair, that is enough. Otherwise the pool must also not
@@ -149,26 +153,29 @@ def _has_pool_recovered(plan: Planning, candidate: Candidate, method: Method) ->
     is_unready = candidate.node.ready != "True"
     pool_claims = [claim for claim in cluster.snapshot.claims if claim.pool == pool.name]
     # A drain that only waits, for example for a long Job, must not hold up the whole pool.
-    claims = [claim for claim in pool_claims if not holds_up_no_other(cluster, claim, of_repairs=is_unready)]
+    claims = [claim for claim in pool_claims if not is_exempt_from_budgets(cluster, claim, for_repairs=is_unready)]
 
-    if any(claim.is_leaving or claim.name in cluster.snapshot.busy or claim.name in plan.disrupted for claim in claims):
+    if any(
+        claim.is_being_removed or claim.name in cluster.snapshot.busy or claim.name in plan.disrupted
+        for claim in claims
+    ):
         return False
     if any(launch.draft.pool == pool.name for launch in plan.result.launches):
         return False
     if not all(claim.is_true("Initialized") for claim in claims):
         return False
-    if isinstance(method, Unhealthy):
+    if isinstance(method, RepairMethod):
         return True
     if _is_short_of_nodes(plan, pool, len(claims)):
         return False
     return _reservation_id(candidate) is None or not _may_have_unreported_slot(cluster, pool.name)
 
 
-def _is_short_of_nodes(plan: Planning, pool: NodePool, node_count: int) -> bool:
+def _is_short_of_nodes(plan: DisruptionPlanBuilder, pool: NodePool, node_count: int) -> bool:
     """Return whether the pool has fewer nodes than its replicas, or pods wait because its reservations are full."""
     if node_count < (pool.replicas or 0):
         return True
-    for failure in plan.result.refusals:
+    for failure in plan.result.failures:
         reason = dict(failure.reasons).get(pool.name)
         if reason is not None and reason.code == "ReservationsFull":
             return True
@@ -181,7 +188,7 @@ def _may_have_unreported_slot(cluster: ClusterState, pool_name: PoolName) -> boo
     That is assumed for a few minutes after a node of the pool was replaced.
     """
     snapshot = cluster.snapshot
-    instances = cluster.machine.values()
+    instances = cluster.instances_by_id.values()
     if not any(instance.pool == pool_name and not instance.alive for instance in instances):
         return False
     initialized_times = (claim.changed_at("Initialized") for claim in snapshot.claims if claim.pool == pool_name)
@@ -194,13 +201,13 @@ def _reservation_id(candidate: Candidate) -> str | None:
     return labels.get(names.RESERVATION) if labels.get(names.CAPACITY_TYPE) == "reserved" else None
 
 
-def _needs_own_slot(plan: Planning, candidate: Candidate, method: Method) -> bool:
+def _needs_own_slot(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod) -> bool:
     """Return whether the node cannot be replaced while it exists, but could be once it is gone."""
     if not plan.simulate([candidate], method.reason, use_reserved=not method.is_voluntary).stuck:
         return False
 
     own_names = {candidate.claim.name, candidate.node.name}
-    inputs = scheduling_input(plan.cluster, plan.with_pods_of([candidate]), without={*plan.disrupted, *own_names})
+    inputs = build_scheduling_input(plan.cluster, plan.with_pods_of([candidate]), without={*plan.disrupted, *own_names})
     # In these inputs, the node still counts against its limits and its reservation.
     inputs_after_termination = msgspec.structs.replace(
         inputs,
@@ -225,28 +232,33 @@ def _with_freed_slot(
                 offerings[index] = msgspec.structs.replace(offering, reservation_capacity=free_slots)
         return msgspec.structs.replace(instance_type, offerings=tuple(offerings))
 
-    return {name: Catalogue.of(types).edited(map(add_slot, types)) for name, types in types_by_class.items()}
+    return {
+        name: InstanceTypeCatalog.of(types).with_edited_types(map(add_slot, types))
+        for name, types in types_by_class.items()
+    }
 
 
-def _why_drain_would_hang(plan: Planning, candidate: Candidate, method: Method) -> str:
+def _why_drain_would_hang(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod) -> str:
     """Return why the node's drain would have to wait while its evicted pods are pending, or "" if it would not."""
     cluster = plan.cluster
-    if isinstance(method, Unhealthy):
+    if isinstance(method, RepairMethod):
         return ""  # pods and PodDisruptionBudgets cannot stop a repair's drain
-    if blocker := held_by_other_pods(cluster, candidate) or held_by_work(cluster, candidate):
+    if blocker := blocked_by_protected_pod_or_pdb(cluster, candidate) or blocked_by_unrepeatable_work(
+        cluster, candidate
+    ):
         return blocker.message
 
     # Pods without another node cannot become ready before this one is gone. So each PodDisruptionBudget must allow
     # all of them to be down at once.
     simulation = plan.simulate([candidate], method.reason, use_reserved=not method.is_voluntary)
-    pending_pods = (pod for pod in candidate.pods if pod.key in simulation.homeless)
-    if violation := overspent_budget(cluster, pending_pods):
+    pending_pods = (pod for pod in candidate.pods if pod.key in simulation.unschedulable_pods)
+    if violation := find_violated_pdb(cluster, pending_pods):
         pdb, unavailable_pods = violation
-        return f"PodDisruptionBudget {pdb.key} does not let {count(len(unavailable_pods), 'pod')} be away at once"
+        return f"PodDisruptionBudget {pdb.key} does not let {pluralize(len(unavailable_pods), 'pod')} be away at once"
     return ""
 
 
-def _reword_blocker(plan: Planning, candidate: Candidate, method: Method, message: str) -> None:
+def _reword_blocker(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod, message: str) -> None:
     """Replace the message that the method has recorded for the blocked node, and add what the user can do."""
     advice = "make room for a second node, with limits.nodes or in the reservation"
     for index, entry in enumerate(plan.blocked):
@@ -254,10 +266,10 @@ def _reword_blocker(plan: Planning, candidate: Candidate, method: Method, messag
             plan.blocked[index] = msgspec.structs.replace(entry, message=f"{message}; {advice}")
 
 
-def _terminate(plan: Planning, candidate: Candidate, reason: Reason) -> None:
+def _terminate(plan: DisruptionPlanBuilder, candidate: Candidate, reason: Reason) -> None:
     """Add the node's deletion to the plan. A later plan launches its replacement, like any missing node."""
     claim = candidate.claim
     node = candidate.node
-    plan.actions.append(DisruptNode(reason, target(claim.meta), target(node.meta), candidate.pool.name))
+    plan.actions.append(DisruptNode(reason, object_ref(claim.meta), object_ref(node.meta), candidate.pool.name))
     plan.disrupted |= {claim.name, node.name}
-    plan.budgets.take(candidate.pool)
+    plan.budgets.count_disruption(candidate.pool)

@@ -13,44 +13,44 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from agent.core.disruption.job_node_taints import nodes_to_reserve_for_jobs
-from agent.core.disruption.methods.closed_hours import Closed
-from agent.core.disruption.methods.drift import Drifted
-from agent.core.disruption.methods.emptiness import Empty
-from agent.core.disruption.methods.expiration import Expired
-from agent.core.disruption.methods.interruption import Maintenance, Rebalance
-from agent.core.disruption.methods.method import Method
-from agent.core.disruption.methods.static_scale_down import Static
-from agent.core.disruption.methods.underutilization import Underutilized
-from agent.core.disruption.plan_builder import Planning
+from agent.core.disruption.methods.closed_hours import ClosedHoursMethod
+from agent.core.disruption.methods.drift import DriftMethod
+from agent.core.disruption.methods.emptiness import EmptinessMethod
+from agent.core.disruption.methods.expiration import ExpirationMethod
+from agent.core.disruption.methods.interruption import MaintenanceMethod, RebalanceMethod
+from agent.core.disruption.methods.method import DisruptionMethod
+from agent.core.disruption.methods.static_scale_down import StaticScaleDownMethod
+from agent.core.disruption.methods.underutilization import UnderutilizationMethod
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import CAPACITY_SHORTAGE_CODES
 from agent.core.disruption_blockers.blocking_rules import (
-    OF_THE_POOL,
-    HoldKind,
-    hold_deadline,
-    holds,
-    opens_when_asked,
+    POOL_LEVEL_KINDS,
+    BlockerKind,
+    blocker_override_deadline,
+    find_blockers,
+    should_try_switchover,
 )
 from agent.core.disruption_blockers.candidates import Candidate, finishing_reason
-from agent.core.draining.delay_warnings import may_never_end, when_finished
-from agent.core.provisioning.dedicated_job_nodes import is_for_jobs
-from agent.core.scheduling.node_fit import fits
-from agent.core.state.cluster import target
-from agent.core.state.leaving_nodes import policy_of
+from agent.core.draining.delay_warnings import describe_unfinished_work, may_never_finish
+from agent.core.provisioning.dedicated_job_nodes import has_job_node_taint
+from agent.core.scheduling.node_fit import pod_fits_node
+from agent.core.state.cluster import object_ref
+from agent.core.state.node_disruptions import policy_of
 from agent.model import names
 from agent.model.actions import SetFinishing
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import ClaimName, PoolName
-from agent.model.reasons import Blocked, Reason, ReasonCode
+from agent.model.reasons import BlockedNode, Reason, ReasonCode
 
-_WAITING_METHODS: Final[tuple[Method, ...]] = (
-    Rebalance(),
-    Expired(),
-    Closed(),
-    Static(),
-    Maintenance(),
-    Drifted(),
-    Empty(),
-    Underutilized(),
+_WAITING_METHODS: Final[tuple[DisruptionMethod, ...]] = (
+    RebalanceMethod(),
+    ExpirationMethod(),
+    ClosedHoursMethod(),
+    StaticScaleDownMethod(),
+    MaintenanceMethod(),
+    DriftMethod(),
+    EmptinessMethod(),
+    UnderutilizationMethod(),
 )
 """The methods for which a node gets or keeps the taint. The first that applies supplies the taint's value."""
 _REMOVE_TAINT: Final = ""
@@ -64,7 +64,7 @@ class _FinishingNode(NamedTuple):
     reason: ReasonCode
 
 
-def finishing_taint_actions(plan: Planning) -> tuple[SetFinishing, ...]:
+def finishing_taint_actions(plan: DisruptionPlanBuilder) -> tuple[SetFinishing, ...]:
     """Return the actions that set or remove the taint. While Joinery is paused, all such taints are removed.
 
     Also rewrites ``plan.blocked`` to say which pods each tainted node waits for.
@@ -78,19 +78,26 @@ def finishing_taint_actions(plan: Planning) -> tuple[SetFinishing, ...]:
     actions = []
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
-        if node is None or claim.is_leaving or claim.name in plan.disrupted or claim.name in cluster.snapshot.busy:
+        if (
+            node is None
+            or claim.is_being_removed
+            or claim.name in plan.disrupted
+            or claim.name in cluster.snapshot.busy
+        ):
             continue
         if claim.name in finishing:
             candidate, value = finishing[claim.name]
-            if not candidate.unfinished or _is_tainted_for(node, value):
+            if not candidate.pods_to_wait_for or _is_tainted_for(node, value):
                 continue
-            reason = Reason(value, f"node {node.name} takes no new pods, and {when_finished(candidate.unfinished)}")
+            reason = Reason(
+                value, f"node {node.name} takes no new pods, and {describe_unfinished_work(candidate.pods_to_wait_for)}"
+            )
         elif claim.name in reserved_for_jobs:
-            if is_for_jobs(node):
+            if has_job_node_taint(node):
                 continue
-            value = names.FOR_JOBS
+            value = names.FINISHING_JOBS_ONLY
             reason = Reason("StatusChanged", f"node {node.name} runs only Jobs, so servers are kept off it")
-        elif is_for_jobs(node):
+        elif has_job_node_taint(node):
             value = _REMOVE_TAINT
             reason = Reason("StatusChanged", f"node {node.name} takes new pods again")
         elif finishing_reason(node):
@@ -98,24 +105,24 @@ def finishing_taint_actions(plan: Planning) -> tuple[SetFinishing, ...]:
             reason = Reason("DisruptionBlocked", f"node {node.name} stays for now, and takes new pods again")
         else:
             continue
-        actions.append(SetFinishing(reason, target(claim.meta), target(node.meta), value))
+        actions.append(SetFinishing(reason, object_ref(claim.meta), object_ref(node.meta), value))
     return tuple(actions)
 
 
 def _is_tainted_for(node: Node, reason: ReasonCode) -> bool:
     """Return whether the node has the taint with this reason, and the annotation with its time where that is needed."""
     # Earlier releases set the taint without the annotation.
-    lacks_time = not policy_of(reason).is_saving and names.FINISHING_SINCE not in node.meta.annotations
+    lacks_time = not policy_of(reason).is_consolidation and names.FINISHING_SINCE not in node.meta.annotations
     return finishing_reason(node) == reason and not lacks_time
 
 
-def _nodes_to_taint(plan: Planning) -> dict[ClaimName, _FinishingNode]:
+def _nodes_to_taint(plan: DisruptionPlanBuilder) -> dict[ClaimName, _FinishingNode]:
     """Return the nodes that will be disrupted once their pods finish, by NodeClaim name."""
     pending_by_pool = _pods_pending_for_capacity(plan)
     ruled_out: set[tuple[str, ReasonCode]] = set()
     for entry in (*plan.blocked, *plan.unconsolidatable):
         # The blocker has no end time, and concerns the node itself rather than its turn in the pool.
-        if entry.until is None and entry.kind not in OF_THE_POOL:
+        if entry.until is None and entry.kind not in POOL_LEVEL_KINDS:
             ruled_out.add((entry.node, entry.reason))
 
     finishing: dict[ClaimName, _FinishingNode] = {}
@@ -126,11 +133,13 @@ def _nodes_to_taint(plan: Planning) -> dict[ClaimName, _FinishingNode]:
         pending_pods = pending_by_pool.get(pool.name, ())
         for method in _WAITING_METHODS:
             # All nodes of a pool drift at once, so only as many are tainted for that as may be disrupted at a time.
-            budget_used = tainted_counts[pool.name, method.reason] if method.reason == Drifted.reason else 0
+            budget_used = tainted_counts[pool.name, method.reason] if method.reason == DriftMethod.reason else 0
             if method.is_voluntary and plan.budgets.size(pool, method.reason) <= budget_used:
                 continue
             # If the pool cannot launch nodes for its pending pods, they need this node's capacity.
-            if pending_pods and (policy_of(method.reason).is_saving or _could_take_any(plan, candidate, pending_pods)):
+            if pending_pods and (
+                policy_of(method.reason).is_consolidation or _could_take_any(plan, candidate, pending_pods)
+            ):
                 continue
             if _is_disrupted_later(plan, method, candidate, ruled_out):
                 finishing[candidate.claim.name] = _FinishingNode(candidate, method.reason)
@@ -139,12 +148,12 @@ def _nodes_to_taint(plan: Planning) -> dict[ClaimName, _FinishingNode]:
     return finishing
 
 
-def _pods_pending_for_capacity(plan: Planning) -> dict[str, list[Pod]]:
+def _pods_pending_for_capacity(plan: DisruptionPlanBuilder) -> dict[str, list[Pod]]:
     """Return the pending pods that each pool cannot launch a node for, because it lacks capacity or is static."""
     static_pools = {pool.name for pool in plan.cluster.snapshot.pools if pool.replicas is not None}
     pending_by_key = {pod.key: pod for pod in plan.pods if pod.node_name is None and pod.placeholder_for is None}
     pending_by_pool: defaultdict[str, list[Pod]] = defaultdict(list)
-    for failure in plan.result.refusals:
+    for failure in plan.result.failures:
         if failure.pod not in pending_by_key:
             continue
         for pool_name, reason in failure.reasons:
@@ -153,69 +162,76 @@ def _pods_pending_for_capacity(plan: Planning) -> dict[str, list[Pod]]:
     return pending_by_pool
 
 
-def _could_take_any(plan: Planning, candidate: Candidate, pods: Iterable[Pod]) -> bool:
+def _could_take_any(plan: DisruptionPlanBuilder, candidate: Candidate, pods: Iterable[Pod]) -> bool:
     """Return whether one of the pods would fit on the node without the finishing taint."""
     # Only the NodeClaim's own taints count, so that the finishing taint does not flap with the node's temporary ones.
-    return any(fits(plan.cluster, pod, candidate.node, candidate.claim.taints) for pod in pods)
+    return any(pod_fits_node(plan.cluster, pod, candidate.node, candidate.claim.taints) for pod in pods)
 
 
-def _nodes_to_consider(plan: Planning) -> Iterator[Candidate]:
+def _nodes_to_consider(plan: DisruptionPlanBuilder) -> Iterator[Candidate]:
     """Yield the nodes that have pods which must finish or already have the taint, unless this plan disrupts them."""
     for candidate in plan.candidates:
-        has_work_or_taint = bool(candidate.unfinished) or candidate.is_finishing
+        has_work_or_taint = bool(candidate.pods_to_wait_for) or candidate.is_finishing
         if not has_work_or_taint or candidate.claim.name in plan.disrupted:
             continue
         # A node whose Job has run for days may never be removed. It is paid for anyway, so it should take new pods.
-        if may_never_end(candidate.unfinished, plan.cluster.snapshot.now) and not _has_deadline(plan, candidate):
+        if may_never_finish(candidate.pods_to_wait_for, plan.cluster.snapshot.now) and not _has_deadline(
+            plan, candidate
+        ):
             continue
         yield candidate
 
 
-def _has_deadline(plan: Planning, candidate: Candidate) -> bool:
+def _has_deadline(plan: DisruptionPlanBuilder, candidate: Candidate) -> bool:
     """Return whether terminationGracePeriod or EC2's maintenance will end the wait for the node's pods."""
     for method in _WAITING_METHODS:
-        if hold_deadline(plan.cluster, candidate, method.reason) and method.why(plan.cluster, candidate):
+        if blocker_override_deadline(plan.cluster, candidate, method.reason) and method.why_disrupt(
+            plan.cluster, candidate
+        ):
             return True
     return False
 
 
 def _is_disrupted_later(
-    plan: Planning, method: Method, candidate: Candidate, ruled_out: Collection[tuple[str, ReasonCode]]
+    plan: DisruptionPlanBuilder,
+    method: DisruptionMethod,
+    candidate: Candidate,
+    ruled_out: Collection[tuple[str, ReasonCode]],
 ) -> bool:
     """Return whether the method is going to disrupt this node once its pods have finished or a budget allows it.
 
     ``ruled_out`` has the (node name, reason) pairs that this plan has found blocked with no end in sight.
     """
     cluster = plan.cluster
-    if not method.why(cluster, candidate):
+    if not method.why_disrupt(cluster, candidate):
         return False
     may_keep_taint = candidate.is_finishing and (candidate.node.name, method.reason) not in ruled_out
 
     # A PodDisruptionBudget that an operator lifts after a cordon does not count as a blocker here.
-    all_blockers = holds(cluster, candidate, method.reason)
-    blocker = next((b for b in all_blockers if not opens_when_asked(cluster, candidate, b, method.reason)), None)
-    if blocker is not None and blocker.kind is HoldKind.WORK:
-        if not policy_of(method.reason).is_saving:
+    all_blockers = find_blockers(cluster, candidate, method.reason)
+    blocker = next((b for b in all_blockers if not should_try_switchover(cluster, candidate, b, method.reason)), None)
+    if blocker is not None and blocker.kind is BlockerKind.WORK:
+        if not policy_of(method.reason).is_consolidation:
             return True
         # Only the consolidation search knows whether the node is worth removing, and it does not run in every cycle.
         return candidate.claim.name in plan.finishing or may_keep_taint
 
     # No pod has to finish first. An existing taint stays while the node only waits for its turn.
-    only_waits = blocker is None or blocker.passes or blocker.kind is HoldKind.REPLICAS
+    only_waits = blocker is None or blocker.is_temporary or blocker.kind is BlockerKind.REPLICAS
     return may_keep_taint and only_waits
 
 
-def _report_awaited_pods(plan: Planning, finishing: Iterable[_FinishingNode]) -> None:
+def _report_awaited_pods(plan: DisruptionPlanBuilder, finishing: Iterable[_FinishingNode]) -> None:
     """Replace the plan's entries about each tainted node by a single one, which names the pods that it waits for."""
     # `plan.blocked` is sorted so that the earliest deadline comes first.
-    deadline_entries: dict[str, Blocked] = {}
+    deadline_entries: dict[str, BlockedNode] = {}
     for entry in plan.blocked:
-        if entry.kind == HoldKind.WORK and entry.until is not None:
+        if entry.kind == BlockerKind.WORK and entry.until is not None:
             deadline_entries.setdefault(entry.node, entry)
 
-    new_entries: dict[str, Blocked] = {}
+    new_entries: dict[str, BlockedNode] = {}
     for candidate, reason in finishing:
-        if candidate.unfinished:
+        if candidate.pods_to_wait_for:
             name = candidate.node.name
             new_entries[name] = _waiting_entry(candidate, reason, deadline_entries.get(name))
 
@@ -225,12 +241,14 @@ def _report_awaited_pods(plan: Planning, finishing: Iterable[_FinishingNode]) ->
     plan.unconsolidatable = tuple(entry for entry in plan.unconsolidatable if entry.node not in new_entries)
 
 
-def _waiting_entry(candidate: Candidate, reason: ReasonCode, deadline_entry: Blocked | None) -> Blocked:
+def _waiting_entry(candidate: Candidate, reason: ReasonCode, deadline_entry: BlockedNode | None) -> BlockedNode:
     """Return the plan's entry for a tainted node. ``deadline_entry`` says when the wait ends, if it has a deadline."""
-    message = f"it {when_finished(candidate.unfinished)}; until then it takes no new pods"
+    message = f"it {describe_unfinished_work(candidate.pods_to_wait_for)}; until then it takes no new pods"
     until = None
     if deadline_entry is not None:
         until = deadline_entry.until
         deadline_name = policy_of(deadline_entry.reason).deadline_name
         message += f"; {deadline_name} lets its drain begin at {until:%Y-%m-%d %H:%M} UTC"
-    return Blocked(candidate.node.name, reason, f"Pod {candidate.unfinished[0].key}", message, until, HoldKind.WORK)
+    return BlockedNode(
+        candidate.node.name, reason, f"Pod {candidate.pods_to_wait_for[0].key}", message, until, BlockerKind.WORK
+    )

@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from agent.core.disruption.methods.closed_hours import LONG_WEEKEND
-from agent.core.draining.eviction_order import patience
-from agent.core.draining.failing_replacement_pods import halted_moves
+from agent.core.draining.eviction_order import wait_timeout
+from agent.core.draining.failing_replacement_pods import stalled_move_warnings
 from agent.core.provisioning.nodepool_fit import may_run_in
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
-from agent.core.state.cron_windows import next_buying_time
+from agent.core.state.cron_windows import launches_resume_at
 from agent.core.state.failing_pods import has_start_error
 from agent.model.kubernetes import Pod
 from agent.model.plan import Notice
@@ -24,17 +24,17 @@ from agent.model.plan import Notice
 
 def halted_move_warnings(cluster: ClusterState) -> Iterator[tuple[datetime, Notice]]:
     """Yield the time at which each halted move's warning is due, with the warning. That may be the next morning."""
-    for due_at, warning in halted_moves(cluster):
+    for due_at, warning in stalled_move_warnings(cluster):
         due_times = [due_at]
         pod = cluster.once(_pods_possibly_waiting_for_others).get(warning.uid)
         if pod is not None:
-            due_times += [time + patience(cluster) for time in _recovery_times(cluster, pod)]
+            due_times += [time + wait_timeout(cluster) for time in _recovery_times(cluster, pod)]
         yield max(due_times), warning
 
 
 def _pods_possibly_waiting_for_others(cluster: ClusterState) -> dict[str, Pod]:
     """Return the unready pods by UID, except those with an error such as a missing image, which no pool explains."""
-    return {pod.meta.uid: pod for pod in cluster.bound if not pod.ready and not has_start_error(pod)}
+    return {pod.meta.uid: pod for pod in cluster.bound_pods if not pod.ready and not has_start_error(pod)}
 
 
 def _recovery_times(cluster: ClusterState, pod: Pod) -> Iterator[datetime]:
@@ -42,7 +42,7 @@ def _recovery_times(cluster: ClusterState, pod: Pod) -> Iterator[datetime]:
     now = cluster.snapshot.now
     unready_since = pod.ready_since or pod.meta.created_at or now
     for pool in cluster.snapshot.pools:
-        opens_at = next_buying_time(pool, min(unready_since, now))
+        opens_at = launches_resume_at(pool, min(unready_since, now))
         # A pool can also be closed for good, which must not suppress the warning.
         if opens_at is None or opens_at - unready_since > LONG_WEEKEND or not may_run_in(pod, pool):
             continue

@@ -17,12 +17,16 @@ from typing import Final
 
 import msgspec
 
-from agent.core.disruption_blockers.blocking_rules import causes_of, held_by_annotation, held_by_place_out_of_reach
+from agent.core.disruption_blockers.blocking_rules import (
+    blocked_by_annotation,
+    blocked_by_load_balancer_reach,
+    blocking_causes_of,
+)
 from agent.core.disruption_blockers.candidates import as_candidate
-from agent.core.disruption_blockers.nodepool_budgets import BudgetUse, allowed_disruptions
+from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker, allowed_disruptions
 from agent.core.draining import single_replica_hand_over
 from agent.core.draining.single_replica_blockers import is_serving
-from agent.core.draining.workloads.downtime_causes import BY_BUDGETS, Cause
+from agent.core.draining.workloads.downtime_causes import PDB_CAUSES, DowntimeCause
 from agent.core.draining.workloads.workload_replicas import replicas_of, workload_of
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.scheduling.taints import tolerates
@@ -39,22 +43,22 @@ ONE_WORKER: Final = "no second worker runs pods behind Services"
 """The blocker if ``has_two_serving_workers`` is false."""
 
 _MESSAGE_BY_CAUSE: Final = {
-    Cause.STATEFUL: "only a Deployment can start a new pod before an old one stops",
-    Cause.NO_HAND_OVER: "the setting handOver is off",
-    Cause.OPTED_IN: "the setting handOver is off",
-    Cause.AT_ONCE: "the setting handOverSeconds is 0",
-    Cause.OPTED_OUT: f'they are annotated {names.HAND_OVER}: "false"',
-    Cause.VOLUME: "they use a volume or a device",
-    Cause.RECREATE: "their Deployment's strategy allows no extra pod",
-    Cause.AFFINITY: "their placement depends on other pods",
-    Cause.HASH: f"a Service or a PodDisruptionBudget selects them by {names.POD_TEMPLATE_HASH}",
-    Cause.UNREADY: "an earlier hand-over of one of them has failed",
-    Cause.ANNOTATED: "an annotation such as do-not-disrupt protects one of them",
-    Cause.EMPTY_DIR: "they have an emptyDir that looks like data",
-    Cause.NODE_DISK: "their data is on the node's disk",
-    Cause.PINNED: "they may run only on that node",
-} | dict.fromkeys(BY_BUDGETS, "a PodDisruptionBudget allows no disruption")
-"""Messages that are worded for several replicas. Other causes fall back on ``Cause.why``, which speaks of one."""
+    DowntimeCause.STATEFUL: "only a Deployment can start a new pod before an old one stops",
+    DowntimeCause.NO_HAND_OVER: "the setting handOver is off",
+    DowntimeCause.OPTED_IN: "the setting handOver is off",
+    DowntimeCause.ALL_AT_ONCE: "the setting handOverSeconds is 0",
+    DowntimeCause.OPTED_OUT: f'they are annotated {names.HAND_OVER}: "false"',
+    DowntimeCause.VOLUME: "they use a volume or a device",
+    DowntimeCause.RECREATE: "their Deployment's strategy allows no extra pod",
+    DowntimeCause.AFFINITY: "their placement depends on other pods",
+    DowntimeCause.HASH_SELECTOR: f"a Service or a PodDisruptionBudget selects them by {names.POD_TEMPLATE_HASH}",
+    DowntimeCause.UNREADY: "an earlier hand-over of one of them has failed",
+    DowntimeCause.ANNOTATED: "an annotation such as do-not-disrupt protects one of them",
+    DowntimeCause.EMPTY_DIR: "they have an emptyDir that looks like data",
+    DowntimeCause.NODE_DISK: "their data is on the node's disk",
+    DowntimeCause.PINNED: "they may run only on that node",
+} | dict.fromkeys(PDB_CAUSES, "a PodDisruptionBudget allows no disruption")
+"""Messages that are worded for several replicas. Other causes fall back on ``DowntimeCause.explanation``, which speaks of one."""
 
 
 class ColocatedReplicas(msgspec.Struct, frozen=True):
@@ -72,7 +76,7 @@ class ColocatedReplicas(msgspec.Struct, frozen=True):
         return self.pods[-1]
 
     @property
-    def due_at(self) -> datetime:
+    def settled_at(self) -> datetime:
         """When they have shared the node for long enough to be separated."""
         return self.ready_since + _SETTLING_TIME
 
@@ -87,7 +91,7 @@ def pods_sharing_one_node(cluster: ClusterState) -> dict[str, list[Pod]]:
     pods_by_owner: dict[str, list[Pod]] = {}
     # The controllers that have pods on several nodes, and "" for the pods that have no controller.
     excluded_owners = {""}
-    for pod in cluster.bound:
+    for pod in cluster.bound_pods:
         owner_uid = pod.owner_uid
         if owner_uid in excluded_owners or not is_active(pod):
             continue
@@ -111,7 +115,7 @@ def colocated_replicas(cluster: ClusterState, owner_uid: str) -> ColocatedReplic
     if pods is None or not all(is_serving(cluster, pod) for pod in pods):
         return None
     workload = replicas_of(cluster, owner_uid)
-    is_stable = len(pods) == workload.size == workload.active == workload.ready
+    is_stable = len(pods) == workload.size == workload.active_count == workload.ready_count
     node = cluster.once(nodes_by_name).get(pods[0].node_name)
     if not is_stable or node is None:
         return None
@@ -123,15 +127,15 @@ def colocated_replicas(cluster: ClusterState, owner_uid: str) -> ColocatedReplic
     return ColocatedReplicas(tuple(oldest_first), node, ready_since(oldest_first[-1]))
 
 
-def is_staying(cluster: ClusterState, node: Node) -> bool:
+def is_ready_and_not_disrupted(cluster: ClusterState, node: Node) -> bool:
     """Return whether the node is Ready, and is not being removed or replaced."""
-    return node.ready == "True" and not StateNode(node, cluster.claim_of(node.name)).is_leaving
+    return node.ready == "True" and not StateNode(node, cluster.claim_of(node.name)).is_being_removed
 
 
 def _is_serving_worker(cluster: ClusterState, node: Node) -> bool:
-    if cluster.is_control_plane(node) or not is_staying(cluster, node):
+    if cluster.is_control_plane(node) or not is_ready_and_not_disrupted(cluster, node):
         return False
-    return any(is_serving(cluster, pod) for pod in cluster.pods_on.get(node.name, ()))
+    return any(is_serving(cluster, pod) for pod in cluster.pods_by_node.get(node.name, ()))
 
 
 def first_serving_workers(cluster: ClusterState, limit: int) -> list[Node]:
@@ -149,18 +153,18 @@ def has_two_serving_workers(cluster: ClusterState) -> bool:
 
 
 def was_only_worker(cluster: ClusterState, replicas: ColocatedReplicas) -> bool:
-    """Return whether the replicas' node was the only serving worker at their ``due_at``.
+    """Return whether the replicas' node was the only serving worker at their ``settled_at``.
 
     If so, the other serving workers may have been launched only for a burst.
     """
     for node in cluster.snapshot.nodes:
-        existed_before = node.meta.created_at is None or node.meta.created_at <= replicas.due_at
+        existed_before = node.meta.created_at is None or node.meta.created_at <= replicas.settled_at
         if existed_before and node.name != replicas.node.name and _is_serving_worker(cluster, node):
             return False
     return True
 
 
-def only_worker_subject(cluster: ClusterState, pod: Pod, node: Node) -> str:
+def only_worker_record_name(cluster: ClusterState, pod: Pod, node: Node) -> str:
     """Return the name of the ``BackoffKind.ONLY_WORKER`` record for this node and the pod's workload.
 
     That record says that a replica was moved off the formerly only worker, so consolidation may move it back.
@@ -190,16 +194,16 @@ def workload_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     """Return why the pods or the settings rule out a hand-over on any node, or "" if they do not."""
     for cause in single_replica_hand_over.obstacles(cluster, replicas.youngest):
         # Here, PRIMARY only means that the pod is not a single replica. That matters to a drain, but not to this move.
-        if cause is not Cause.PRIMARY:
-            return _MESSAGE_BY_CAUSE.get(cause, cause.why)
+        if cause is not DowntimeCause.PRIMARY:
+            return _MESSAGE_BY_CAUSE.get(cause, cause.explanation)
     if replicas.youngest.preferred_affinity:
-        return _MESSAGE_BY_CAUSE[Cause.AFFINITY]
+        return _MESSAGE_BY_CAUSE[DowntimeCause.AFFINITY]
 
     empty_pool = NodePool(Meta(""), ClassName(""))
     # The ReplicaSet chooses which pod it deletes at the end, so each of them must be movable.
     for pod in replicas.pods:
-        for cause, _ in causes_of(cluster, pod, empty_pool, _DISRUPTION_REASON):
-            return _MESSAGE_BY_CAUSE.get(cause, cause.why)
+        for cause, _ in blocking_causes_of(cluster, pod, empty_pool, _DISRUPTION_REASON):
+            return _MESSAGE_BY_CAUSE.get(cause, cause.explanation)
     return ""
 
 
@@ -208,7 +212,7 @@ def _node_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     node = replicas.node
     if cluster.is_control_plane(node):
         return "that node belongs to the control plane"
-    if node.unschedulable or not is_staying(cluster, node):
+    if node.unschedulable or not is_ready_and_not_disrupted(cluster, node):
         return "that node is cordoned, not Ready or being removed"
     pools = _governing_pools(cluster, replicas)
     if not pools:
@@ -216,8 +220,8 @@ def _node_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     for pool in pools:
         # The blocking rules need a NodeClaim, so a fixed worker gets an empty one.
         claim = cluster.claim_of(node.name) or NodeClaim(Meta(node.name), pool.node_class)
-        candidate = as_candidate(cluster, claim, node, pool, only=replicas.youngest)
-        blocker = held_by_annotation(cluster, candidate) or held_by_place_out_of_reach(cluster, candidate)
+        candidate = as_candidate(cluster, claim, node, pool, only_pod=replicas.youngest)
+        blocker = blocked_by_annotation(cluster, candidate) or blocked_by_load_balancer_reach(cluster, candidate)
         if blocker is not None:
             return blocker.message
         if budget_message := _budget_blocker(cluster, pool, node):
@@ -228,10 +232,12 @@ def _node_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
 def _budget_blocker(cluster: ClusterState, pool: NodePool, node: Node) -> str:
     """Return a message if a disruption budget of the pool forbids a move off this node now, else ""."""
     if cluster.claim_of(node.name) is not None:
-        allowed_count, message = cluster.once(BudgetUse).allowed(pool, _DISRUPTION_REASON)
+        allowed_count, message = cluster.once(BudgetTracker).allowed(pool, _DISRUPTION_REASON)
     else:
         # A fixed worker is not one of the pool's nodes, so only a budget of zero stops its pods from moving.
-        allowed_count, message = allowed_disruptions(pool, _DISRUPTION_REASON, cluster.snapshot.now, total=1, going=0)
+        allowed_count, message = allowed_disruptions(
+            pool, _DISRUPTION_REASON, cluster.snapshot.now, total=1, used_count=0
+        )
     return "" if allowed_count else message
 
 

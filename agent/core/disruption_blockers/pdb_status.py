@@ -11,12 +11,12 @@ from collections.abc import Iterable
 
 import msgspec
 
-from agent.core.scheduling.requirements import matches
+from agent.core.scheduling.requirements import selector_matches
 from agent.model.kubernetes import Pod, PodDisruptionBudget
 from agent.model.scheduling_constraints import PodCount
 
 
-def with_budget_status(pdb: PodDisruptionBudget, pods: Iterable[Pod]) -> PodDisruptionBudget:
+def with_pdb_status(pdb: PodDisruptionBudget, pods: Iterable[Pod]) -> PodDisruptionBudget:
     """Return a copy of the PDB with its status computed from ``pods``, which must include all that it selects."""
     expected_pods = _selected_pods(pdb, pods)
     healthy_count = sum(pod.ready and pod.meta.deleted_at is None for pod in expected_pods)
@@ -40,7 +40,9 @@ def _selected_pods(pdb: PodDisruptionBudget, pods: Iterable[Pod]) -> list[Pod]:
     return [
         pod
         for pod in pods
-        if pod.meta.namespace == pdb.meta.namespace and not pod.is_finished and matches(pdb.selector, pod.meta.labels)
+        if pod.meta.namespace == pdb.meta.namespace
+        and not pod.is_finished
+        and selector_matches(pdb.selector, pod.meta.labels)
     ]
 
 

@@ -5,7 +5,7 @@ restrains that in two ways:
 
 * A replacement pod is not moved again for the setting moveAgainAfterSeconds. Kubernetes does not say which pods are
   replacements. So Joinery records, for each controller, the period in which it evicted pods, and takes all pods created
-  in that period for replacements. The periods are stored in a ConfigMap (``StoredState.moved``) to survive restarts.
+  in that period for replacements. The periods are stored in a ConfigMap (``StoredState.recent_moves``) to survive restarts.
 * If a move did not go as planned, the next one would fail in the same way. So the controller gets a back-off, during
   which consolidation does not move its pods.
 """
@@ -16,11 +16,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.draining.workloads.workload_replicas import LONGEST_BACKOFF, leaving_pods, replicas_of
-from agent.core.scheduling.pod_classification import is_pending, is_reschedulable, name_stem, promised_pods
+from agent.core.draining.workloads.workload_replicas import MAX_JOB_BACKOFF, pods_being_moved, replicas_of
+from agent.core.scheduling.pod_classification import is_pending, is_reschedulable, name_stem, pods_launched_for
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
-from agent.core.state.cluster import ClusterState, waits_for
+from agent.core.state.cluster import ClusterState, replacement_names_of
 from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.names import NodeName
 from agent.model.reasons import Reason
@@ -38,21 +38,21 @@ _MAX_STORED_CONTROLLERS: Final = 2000
 def recent_moves(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
     """Return the start and end of each controller's recent period of evictions, by controller UID.
 
-    This is the next value of ``StoredState.moved``. A period is kept for moveAgainAfterSeconds after its end, and for
+    This is the next value of ``StoredState.recent_moves``. A period is kept for moveAgainAfterSeconds after its end, and for
     as long as a replacement pod is missing or not Ready.
     """
     now = cluster.snapshot.now
     retention = timedelta(seconds=cluster.snapshot.settings.move_again_after_seconds)
     periods: dict[str, tuple[datetime, datetime]] = {}
-    for owner_uid, (start, end) in cluster.snapshot.configmap.stored.moved.items():
+    for owner_uid, (start, end) in cluster.snapshot.configmap.stored.recent_moves.items():
         if end == ONGOING:
             # End the period, but allow for a Job that delays its replacement pod. The next loop reopens the period if
             # the controller still has a pod on a draining node.
-            periods[owner_uid] = (start, now.replace(microsecond=0) + LONGEST_BACKOFF)
-        elif end > now - retention or replicas_of(cluster, owner_uid).lacks_successor:
+            periods[owner_uid] = (start, now.replace(microsecond=0) + MAX_JOB_BACKOFF)
+        elif end > now - retention or replicas_of(cluster, owner_uid).lacks_replacement:
             periods[owner_uid] = (start, end)
 
-    for pod, drain_start in leaving_pods(cluster):
+    for pod, drain_start in pods_being_moved(cluster):
         if not _will_be_recreated(pod):
             continue
         if pod.owner_uid in periods:
@@ -65,11 +65,11 @@ def recent_moves(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
     return {owner_uid: periods[owner_uid] for owner_uid in oldest_first[-_MAX_STORED_CONTROLLERS:]}
 
 
-def rests_until(cluster: ClusterState, pod: Pod) -> datetime | None:
+def movable_again_at(cluster: ClusterState, pod: Pod) -> datetime | None:
     """Return when a pod that has just been moved may be moved again, or None if it may be moved now."""
     snapshot = cluster.snapshot
     created_at = pod.meta.created_at
-    period = snapshot.configmap.stored.moved.get(pod.owner_uid)
+    period = snapshot.configmap.stored.recent_moves.get(pod.owner_uid)
     if period is None or created_at is None:
         return None
     start, end = period
@@ -81,7 +81,7 @@ def rests_until(cluster: ClusterState, pod: Pod) -> datetime | None:
 
 def _will_be_recreated(pod: Pod) -> bool:
     """Return whether a controller creates the pod again on another node after its eviction."""
-    return bool(pod.owner_uid) and not (pod.goes_with_node or pod.is_finished)
+    return bool(pod.owner_uid) and not (pod.is_tied_to_node or pod.is_finished)
 
 
 # Moves after which the replacement pod stays Pending
@@ -90,48 +90,48 @@ def _will_be_recreated(pod: Pod) -> bool:
 def evicted_requests(cluster: ClusterState) -> dict[str, tuple[datetime, Resources]]:
     """Return, by controller UID, when its pods were last seen on a draining node, and their largest requests.
 
-    This is the next value of ``InProcessState.evicted``. ``failed_moves`` compares the replacement pods with it.
+    This is the next value of ``InProcessState.evicted_requests``. ``backoffs_for_failed_moves`` compares the replacement pods with it.
     """
     now = cluster.snapshot.now
     evicted = {
         owner_uid: (seen_at, requests)
-        for owner_uid, (seen_at, requests) in cluster.snapshot.memory.evicted.items()
-        if now - seen_at < LONGEST_BACKOFF
+        for owner_uid, (seen_at, requests) in cluster.snapshot.in_process_state.evicted_requests.items()
+        if now - seen_at < MAX_JOB_BACKOFF
     }
 
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
         if node is None or claim.meta.deleted_at is None:
             continue
-        for pod in cluster.pods_on.get(node.name, ()):
+        for pod in cluster.pods_by_node.get(node.name, ()):
             if _will_be_recreated(pod):
                 _seen_at, largest_so_far = evicted.get(pod.owner_uid, (now, ZERO))
-                evicted[pod.owner_uid] = (now, pod.own_requests.largest(largest_so_far))
+                evicted[pod.owner_uid] = (now, pod.own_requests.max_with(largest_so_far))
     return evicted
 
 
-def failed_moves(cluster: ClusterState, evicted: Mapping[str, tuple[datetime, Resources]]) -> Backoffs:
+def backoffs_for_failed_moves(cluster: ClusterState, evicted: Mapping[str, tuple[datetime, Resources]]) -> Backoffs:
     """Return a new back-off for each controller whose replacement pod cannot use the capacity planned for it.
 
     ``evicted`` is the result of ``evicted_requests``.
     """
     snapshot = cluster.snapshot
     new_backoffs = {}
-    for pod in cluster.unbound:
+    for pod in cluster.unbound_pods:
         if not is_pending(pod):
             continue
         cause = _why_move_failed(cluster, pod, evicted)
-        if not cause or backoffs.active(snapshot, BackoffKind.MOVE, pod.owner_uid) is not None:
+        if not cause or backoffs.find_active(snapshot, BackoffKind.MOVE, pod.owner_uid) is not None:
             continue
-        previous = backoffs.last(snapshot, BackoffKind.MOVE, pod.owner_uid)
-        until = backoffs.next_end(snapshot.now, BackoffKind.MOVE, previous)
+        previous = backoffs.find_last(snapshot, BackoffKind.MOVE, pod.owner_uid)
+        until = backoffs.end_after_failure(snapshot.now, BackoffKind.MOVE, previous)
         message = (
             f"when such a pod was last moved, its successor {pod.key} {cause}; "
             f"consolidation does not move such pods before {until:%Y-%m-%d}, or `joinery resume`"
         )
         reason = Reason(BackoffKind.MOVE.code, message)
         new_backoffs[pod.owner_uid] = backoffs.after_failure(cluster, BackoffKind.MOVE, previous, reason)
-    return backoffs.keyed(BackoffKind.MOVE, new_backoffs)
+    return backoffs.by_stored_key(BackoffKind.MOVE, new_backoffs)
 
 
 def _why_move_failed(cluster: ClusterState, pod: Pod, evicted: Mapping[str, tuple[datetime, Resources]]) -> str:
@@ -143,8 +143,10 @@ def _why_move_failed(cluster: ClusterState, pod: Pod, evicted: Mapping[str, tupl
         # This happens if the old pod had been resized in place, and the new one has the template's larger requests.
         if not pod.own_requests.fits_in(old_requests):
             return "asked for more and found no room"
-    is_replacement = owner_uid in snapshot.configmap.stored.moved and replicas_of(cluster, owner_uid).is_successor(pod)
-    if is_replacement and backoffs.active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key):
+    is_replacement = owner_uid in snapshot.configmap.stored.recent_moves and replicas_of(
+        cluster, owner_uid
+    ).is_replacement(pod)
+    if is_replacement and backoffs.find_active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key):
         return "was refused by the scheduler although there was room"
     return ""
 
@@ -152,13 +154,13 @@ def _why_move_failed(cluster: ClusterState, pod: Pod, evicted: Mapping[str, tupl
 # Moves after which the replacement node stays empty
 
 
-def moves_past_replacements(cluster: ClusterState) -> Backoffs:
+def backoffs_for_unused_replacements(cluster: ClusterState) -> Backoffs:
     """Return a new back-off for each controller whose pods did not go to the node that consolidation launched."""
     snapshot = cluster.snapshot
     new_backoffs = {}
     for unused_claim, pod in _pods_that_missed_their_new_node(cluster):
-        previous = backoffs.last(snapshot, BackoffKind.MOVE, pod.owner_uid)
-        is_backing_off = backoffs.active(snapshot, BackoffKind.MOVE, pod.owner_uid) is not None
+        previous = backoffs.find_last(snapshot, BackoffKind.MOVE, pod.owner_uid)
+        is_backing_off = backoffs.find_active(snapshot, BackoffKind.MOVE, pod.owner_uid) is not None
         if is_backing_off or not backoffs.is_new_failure(previous, unused_claim, None):
             continue
 
@@ -167,7 +169,7 @@ def moves_past_replacements(cluster: ClusterState) -> Backoffs:
             # pod is left alone anyway.
             until = snapshot.now + timedelta(seconds=snapshot.settings.move_again_after_seconds)
         else:
-            until = backoffs.next_end(snapshot.now, BackoffKind.MOVE, previous)
+            until = backoffs.end_after_failure(snapshot.now, BackoffKind.MOVE, previous)
         message = (
             f"when such a pod was last moved, kube-scheduler did not put its successor {pod.key} on its new node; "
             f"consolidation does not move such pods before {until:%Y-%m-%d %H:%M} UTC, or `joinery resume`"
@@ -175,17 +177,17 @@ def moves_past_replacements(cluster: ClusterState) -> Backoffs:
         reason = Reason(BackoffKind.MOVE.code, message)
         backoff = backoffs.after_failure(cluster, BackoffKind.MOVE, previous, reason, claim=unused_claim.name)
         new_backoffs[pod.owner_uid] = replace(backoff, until=until)
-    return backoffs.keyed(BackoffKind.MOVE, new_backoffs)
+    return backoffs.by_stored_key(BackoffKind.MOVE, new_backoffs)
 
 
 def _pods_that_missed_their_new_node(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Pod]]:
     """Yield each NodeClaim that consolidation launched in vain, with each pod that was bound elsewhere instead."""
-    for disruption, old_node in cluster.departures():
+    for disruption, old_node in cluster.disruptions():
         old_claim = disruption.claim
-        if old_claim is None or old_claim.meta.deleted_at is None or not disruption.policy.is_saving:
+        if old_claim is None or old_claim.meta.deleted_at is None or not disruption.policy.is_consolidation:
             continue
-        for name in waits_for(old_claim):
-            new_claim = cluster.claim.get(name)
+        for name in replacement_names_of(old_claim):
+            new_claim = cluster.claims_by_name.get(name)
             if new_claim is None:
                 continue
             # The drain must be over, and the new node still empty.
@@ -198,12 +200,12 @@ def _pods_that_missed_their_new_node(cluster: ClusterState) -> Iterator[tuple[No
 def _has_reschedulable_pod(cluster: ClusterState, node_name: NodeName | None) -> bool:
     if not node_name:
         return False
-    return any(is_reschedulable(pod) for pod in cluster.pods_on.get(node_name, ()))
+    return any(is_reschedulable(pod) for pod in cluster.pods_by_node.get(node_name, ()))
 
 
 def _replacements_of_planned_pods(cluster: ClusterState, claim: NodeClaim, drain_start: datetime) -> Iterator[Pod]:
     """Yield the bound pods that were created since the drain began, and replace pods that the NodeClaim was for."""
-    stems = [name_stem(pod_key) for pod_key in promised_pods(claim)]
+    stems = [name_stem(pod_key) for pod_key in pods_launched_for(claim)]
     for stem in dict.fromkeys(stems):  # without duplicates
         for pod in cluster.once(_bound_pods_by_name_stem).get(stem, ()):
             if pod.meta.created_at is not None and pod.meta.created_at >= drain_start:
@@ -213,7 +215,7 @@ def _replacements_of_planned_pods(cluster: ClusterState, claim: NodeClaim, drain
 def _bound_pods_by_name_stem(cluster: ClusterState) -> dict[str, list[Pod]]:
     """Return the bound pods that have a controller, by their key without its last part: ``shop/web-5d8``."""
     pods_by_stem: dict[str, list[Pod]] = {}
-    for pod in cluster.bound:
+    for pod in cluster.bound_pods:
         if pod.owner_uid:
             pods_by_stem.setdefault(name_stem(pod.key), []).append(pod)
     return pods_by_stem

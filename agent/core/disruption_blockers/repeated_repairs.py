@@ -2,7 +2,7 @@
 
 Joinery repairs an unhealthy node by replacing it. If the cause is the image or a workload, each replacement becomes
 unhealthy too, and that would go on forever. So repairs are counted for each NodePool and node condition, and
-``blocking_rules`` pauses them after ``REPAIRS_IN_VAIN``.
+``blocking_rules`` pauses them after ``MAX_FUTILE_REPAIRS``.
 
 The count is stored as a back-off, which survives a restart of the daemon. In it, ``tries`` is the count, ``claim`` is
 the NodeClaim that was repaired last, and ``ended_at`` is when that repair began.
@@ -20,7 +20,7 @@ from agent.model.kubernetes import NodeClaim
 from agent.model.plan import Backoff
 from agent.model.reasons import Reason
 
-REPAIRS_IN_VAIN: Final = 2
+MAX_FUTILE_REPAIRS: Final = 2
 """After this many consecutive repairs for one condition, the next replacement is not repaired for it."""
 _REPLACEMENT_WINDOW: Final = timedelta(minutes=30)
 """A node that is launched within this time after a repair began counts as the replacement."""
@@ -33,12 +33,12 @@ def repair_subject(cluster: ClusterState, candidate: Candidate) -> str:
 
     It consists of the NodePool's name and the type of the unhealthy condition that is due first.
     """
-    problems = node_health.problems(candidate.node, cluster.snapshot.settings)
+    problems = node_health.unhealthy_conditions(candidate.node, cluster.snapshot.settings)
     condition_type = problems[0].condition.type if problems else ""
     return f"{candidate.pool.name}/{condition_type}"
 
 
-def is_replacement(claim: NodeClaim, repair: Backoff) -> bool:
+def replaces_repaired_node(claim: NodeClaim, repair: Backoff) -> bool:
     """Return whether the NodeClaim seems to have been launched to replace the node of the recorded repair."""
     if claim.meta.created_at is None or claim.name == repair.claim:
         return False
@@ -51,13 +51,13 @@ def record_repairs(cluster: ClusterState, repaired: Iterable[Candidate]) -> Back
     records = {}
     for candidate in repaired:
         subject = repair_subject(cluster, candidate)
-        previous = backoffs.last(cluster.snapshot, BackoffKind.REPAIR, subject)
+        previous = backoffs.find_last(cluster.snapshot, BackoffKind.REPAIR, subject)
         if previous is not None and previous.claim == candidate.claim.name:
             continue  # another attempt to repair the same node does not count again
-        if previous is not None and not is_replacement(candidate.claim, previous):
+        if previous is not None and not replaces_repaired_node(candidate.claim, previous):
             previous = None  # an unrelated node starts the count anew
         reason = Reason(BackoffKind.REPAIR.code, f"node {candidate.node.name} was replaced")
         records[subject] = backoffs.after_failure(
             cluster, BackoffKind.REPAIR, previous, reason, pool=candidate.pool, claim=candidate.claim.name
         )
-    return backoffs.keyed(BackoffKind.REPAIR, records)
+    return backoffs.by_stored_key(BackoffKind.REPAIR, records)

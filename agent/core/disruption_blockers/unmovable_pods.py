@@ -9,7 +9,7 @@ from collections.abc import Iterable
 import msgspec
 
 from agent.core.provisioning.unschedulable_reasons import volume_advice
-from agent.core.scheduling.do_not_disrupt import may_be_lost
+from agent.core.scheduling.do_not_disrupt import is_annotated_safe_to_evict
 from agent.core.scheduling.pod_classification import is_active, is_expendable
 from agent.core.scheduling.volumes import storage_of
 from agent.core.state.cluster import ClusterState
@@ -20,25 +20,25 @@ from agent.model.names import PodKey
 from agent.model.scheduling_constraints import Requirement
 
 
-class Stranded(msgspec.Struct, frozen=True):
+class StrandedPod(msgspec.Struct, frozen=True):
     """A pod that would not survive the removal of its node."""
 
     pod: PodKey
-    why: str
+    explanation: str
     """The rest of a message that begins with "its pod NAME"."""
     advice: str
     """What the user can do about it."""
 
 
-def stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node_name: str) -> Stranded | None:
+def find_stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node_name: str) -> StrandedPod | None:
     """Return the first of a node's pods that is bare, or else the first that is pinned to it, or None."""
     pods = tuple(pods)
-    bare_pod = first_lost_pod(pods)
+    bare_pod = first_bare_pod(pods)
     if bare_pod is not None:
         command = allow_eviction(bare_pod.meta.namespace, bare_pod.meta.name)
-        return Stranded(
+        return StrandedPod(
             bare_pod.key,
-            why="is lost with the node: it has no controller that would create it anew",
+            explanation="is lost with the node: it has no controller that would create it anew",
             advice=f"let a Deployment, StatefulSet or Job create it, or, if it may be lost: {command}",
         )
 
@@ -46,15 +46,15 @@ def stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node_name: str) -> 
         pods = storage_of(cluster).with_volume_needs(pods)[0]  # fills in the pods' ``volume_terms``
     for pod in pods:
         if cause := why_tied_to_node(pod, node_name):
-            return Stranded(pod.key, f"has no place afterwards: {cause}", _advice_for_pinned_pod(pod, node_name))
+            return StrandedPod(pod.key, f"has no place afterwards: {cause}", _advice_for_pinned_pod(pod, node_name))
     return None
 
 
-def first_lost_pod(pods: Iterable[Pod]) -> Pod | None:
+def first_bare_pod(pods: Iterable[Pod]) -> Pod | None:
     """Return the first bare pod that is meant to keep running and is not annotated as safe to evict, or None."""
     for pod in pods:
         is_bare_service = not pod.owner_kind and pod.restart_policy == "Always"
-        if is_bare_service and is_active(pod) and not may_be_lost(pod.meta):
+        if is_bare_service and is_active(pod) and not is_annotated_safe_to_evict(pod.meta):
             return pod
     return None
 
@@ -76,7 +76,7 @@ def pinned_host(cluster: ClusterState, pod: Pod) -> str:
     """
     if not (pod.node_selector or pod.affinity_terms):
         return ""
-    if pod.goes_with_node or pod.restart_policy != "Always":
+    if pod.is_tied_to_node or pod.restart_policy != "Always":
         return ""
     if pod.is_finished or is_expendable(cluster.snapshot, pod):
         return ""

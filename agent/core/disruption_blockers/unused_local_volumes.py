@@ -13,14 +13,14 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from agent.core.scheduling.node_fit import fits, unrequested_on
+from agent.core.scheduling.node_fit import pod_fits_node, unrequested_capacity_of
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Node, Pod, Workload
 from agent.model.resources import Resources
 
 
-class UnusedClaim(NamedTuple):
+class UnusedPvc(NamedTuple):
     """A PVC with a local volume that no pod uses."""
 
     key: str
@@ -29,48 +29,48 @@ class UnusedClaim(NamedTuple):
     """The node that has the volume."""
 
 
-def unused_claims(cluster: ClusterState) -> list[UnusedClaim]:
+def find_unused_pvcs(cluster: ClusterState) -> list[UnusedPvc]:
     """Return the PVCs of local volumes that no pod uses, except those annotated as disposable (safe to lose)."""
-    unused_pvcs: list[UnusedClaim] = []
+    unused_pvcs: list[UnusedPvc] = []
     for node in cluster.snapshot.nodes:
         volumes = cluster.local_volumes.get(node.name, ())
-        pvc_keys = {volume.claim_key for volume in volumes if volume.claim_key and not volume.is_disposable}
+        pvc_keys = {volume.pvc_key for volume in volumes if volume.pvc_key and not volume.is_disposable}
         if not pvc_keys:
             continue
-        for pod in cluster.pods_on.get(node.name, ()):
+        for pod in cluster.pods_by_node.get(node.name, ()):
             if is_active(pod):
                 pvc_keys -= {f"{pod.meta.namespace}/{pvc_name}" for pvc_name in pod.claims}
-        unused_pvcs += [UnusedClaim(key, node) for key in sorted(pvc_keys)]
+        unused_pvcs += [UnusedPvc(key, node) for key in sorted(pvc_keys)]
     return unused_pvcs
 
 
-def claims_at_risk(cluster: ClusterState, pods: Sequence[Pod]) -> list[UnusedClaim]:
+def pvcs_at_risk(cluster: ClusterState, pods: Sequence[Pod]) -> list[UnusedPvc]:
     """Return one PVC for each node to which its stopped workloads could not return if these pods were moved there."""
-    at_risk: list[UnusedClaim] = []
+    at_risk: list[UnusedPvc] = []
     for pvc, spare_capacity in cluster.once(_spare_capacity_beside_pvcs):
         # In the worst case, kube-scheduler puts all pods there that fit.
-        arriving_requests = Resources.total(pod.own_requests for pod in pods if fits(cluster, pod, pvc.node))
+        arriving_requests = Resources.total(pod.own_requests for pod in pods if pod_fits_node(cluster, pod, pvc.node))
         if not arriving_requests.fits_in(spare_capacity):
             at_risk.append(pvc)
     return at_risk
 
 
-def _spare_capacity_beside_pvcs(cluster: ClusterState) -> list[tuple[UnusedClaim, Resources]]:
+def _spare_capacity_beside_pvcs(cluster: ClusterState) -> list[tuple[UnusedPvc, Resources]]:
     """Return, for each node with PVCs of stopped workloads, one such PVC and what stays free if they all return."""
-    pvc_by_node: dict[str, UnusedClaim] = {}
+    pvc_by_node: dict[str, UnusedPvc] = {}
     # By node name, and then by workload UID, so that a workload with several PVCs on a node counts once.
     requests_by_node: dict[str, dict[str, Resources]] = {}
-    for pvc in cluster.once(unused_claims):
+    for pvc in cluster.once(find_unused_pvcs):
         for workload in cluster.snapshot.stopped_workloads:
             if _uses_pvc(workload, pvc.key):
                 pvc_by_node[pvc.node.name] = pvc
                 requests_by_workload = requests_by_node.setdefault(pvc.node.name, {})
                 requests_by_workload[workload.meta.uid] = workload.requests
 
-    spare_capacities: list[tuple[UnusedClaim, Resources]] = []
+    spare_capacities: list[tuple[UnusedPvc, Resources]] = []
     for node_name, pvc in pvc_by_node.items():
         needed = Resources.total(requests_by_node[node_name].values())
-        free = unrequested_on(cluster, pvc.node)
+        free = unrequested_capacity_of(cluster, pvc.node)
         if needed.fits_in(free):  # otherwise the capacity is already taken, and blocking would not bring it back
             spare_capacities.append((pvc, free - needed))
     return spare_capacities
@@ -86,12 +86,12 @@ def _uses_pvc(workload: Workload, pvc_key: str) -> bool:
     return pvc_name in workload.claims
 
 
-def why_room_is_kept(cluster: ClusterState, pods: Iterable[Pod], pvcs: Iterable[UnusedClaim]) -> str:
+def describe_reserved_capacity(cluster: ClusterState, pods: Iterable[Pod], pvcs: Iterable[UnusedPvc]) -> str:
     """Return a message if one of the pods would fit on the node of one of the unused PVCs, else ""."""
     pvc_by_node = {pvc.node.name: pvc for pvc in pvcs}
     for pod in pods:
         for pvc_key, node in pvc_by_node.values():
-            if node.name != pod.node_name and fits(cluster, pod, node):
+            if node.name != pod.node_name and pod_fits_node(cluster, pod, node):
                 return (
                     f"pod {pod.key} would fit on node {node.name}, whose room is kept for "
                     f"PersistentVolumeClaim {pvc_key} until a pod uses that again or it is deleted"

@@ -6,7 +6,7 @@ they all run until their instances are terminated, all their volumes have the wr
 """
 
 from agent.core.draining.workloads.workload_replicas import replicas_of
-from agent.core.scheduling.pod_classification import budgets_refusing_eviction, is_active, selects
+from agent.core.scheduling.pod_classification import is_active, pdb_selects, pdbs_blocking_eviction
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName
@@ -18,14 +18,14 @@ def databases_at_risk(cluster: ClusterState) -> set[str]:
     A standby is safe if it is ready on a node that is not being removed. No drain stops the pods of these databases
     until the primary's deadline, or until their operator has switched over.
     """
-    disrupted_nodes = {node.name for _, node in cluster.departures()}
+    disrupted_nodes = {node.name for _, node in cluster.disruptions()}
     owner_uids: set[str] = set()
-    for disruption, node in cluster.departures():
+    for disruption, node in cluster.disruptions():
         is_before_deadline = disruption.deadline is not None and cluster.snapshot.now < disruption.deadline
         # A primary on a dead node (``is_hurried``) acknowledges no more writes.
-        if not disruption.is_reclaimed or disruption.is_hurried or not is_before_deadline:
+        if not disruption.is_reclaimed or disruption.skips_graceful_drain or not is_before_deadline:
             continue
-        for pod in cluster.pods_on.get(node.name, ()):
+        for pod in cluster.pods_by_node.get(node.name, ()):
             if _is_primary(cluster, pod) and _has_unsafe_standby(cluster, pod, disrupted_nodes):
                 owner_uids.add(pod.owner_uid)
     return owner_uids
@@ -36,11 +36,11 @@ def _is_primary(cluster: ClusterState, pod: Pod) -> bool:
 
     The signs are a PVC, and a PodDisruptionBudget that forbids its eviction and selects no other pod of its owner.
     """
-    if not pod.claims or pod.is_finished or pod.owner_kind in {"ReplicaSet", "Job"} or pod.goes_with_node:
+    if not pod.claims or pod.is_finished or pod.owner_kind in {"ReplicaSet", "Job"} or pod.is_tied_to_node:
         return False
     members = replicas_of(cluster, pod.owner_uid).pods
-    for pdb in budgets_refusing_eviction(cluster, pod):
-        selected_count = sum(selects(pdb, member) for member in members)
+    for pdb in pdbs_blocking_eviction(cluster, pod):
+        selected_count = sum(pdb_selects(pdb, member) for member in members)
         if selected_count == 1:
             return True
     return False

@@ -11,12 +11,12 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import Final
 
-from agent.core.draining.delay_warnings import may_never_end
-from agent.core.draining.eviction_order import Drain, Wait
+from agent.core.draining.delay_warnings import may_never_finish
+from agent.core.draining.eviction_order import Drain, DrainBlocker
 from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.core.state.cluster import ClusterState
-from agent.core.state.cron_windows import next_buying_time
-from agent.core.state.leaving_nodes import CLOSED
+from agent.core.state.cron_windows import launches_resume_at
+from agent.core.state.node_disruptions import CLOSED
 from agent.model.kubernetes import NodePool, Pod
 from agent.model.names import PoolName
 
@@ -38,18 +38,18 @@ def is_database(pod: Pod) -> bool:
         return False  # a dump often runs the database's own image
     if pod.owner_kind == "StatefulSet":
         return True
-    may_be_data_store = bool(pod.sign_of_store) or pod.owner_kind not in _APPLICATION_OWNER_KINDS
+    may_be_data_store = bool(pod.data_store_evidence) or pod.owner_kind not in _APPLICATION_OWNER_KINDS
     return bool(pod.claims) and may_be_data_store
 
 
-def why_database_stays(cluster: ClusterState, pool: NodePool, pods: Iterable[Pod]) -> str:
+def why_database_is_needed(cluster: ClusterState, pool: NodePool, pods: Iterable[Pod]) -> str:
     """Return a message if one of these pods of a closed pool is a database that work may still need, else ""."""
     work_by_namespace = cluster.once(_work_by_namespace, pool.name)
     if not work_by_namespace:
         return ""
     for pod in pods:
         # A cache or a broker without a volume counts too.
-        is_data_store = is_database(pod) or (pod.restart_policy == "Always" and bool(pod.sign_of_store))
+        is_data_store = is_database(pod) or (pod.restart_policy == "Always" and bool(pod.data_store_evidence))
         if not is_data_store:
             continue
         client = work_by_namespace.get(pod.meta.namespace) or work_by_namespace.get(_ALL_NAMESPACES)
@@ -58,19 +58,19 @@ def why_database_stays(cluster: ClusterState, pool: NodePool, pods: Iterable[Pod
     return ""
 
 
-def unfinished_work_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> Wait | None:
+def unfinished_work_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:
     """Return a blocker if the pod is a database that work may still need, in a drain for closing time; else None.
 
     The drain's deadline overrides this blocker like any other.
     """
-    disruption = drain.departure
+    disruption = drain.disruption
     if disruption.claim is None or disruption.reason.code != CLOSED:
         return None
     pool = cluster.pool_of(disruption.claim)
-    if pool is None or disruption.is_hurried:
+    if pool is None or disruption.skips_graceful_drain:
         return None
-    message = why_database_stays(cluster, pool, (pod,))
-    return Wait(message) if message else None
+    message = why_database_is_needed(cluster, pool, (pod,))
+    return DrainBlocker(message) if message else None
 
 
 def is_in_closed_pool(cluster: ClusterState, node_name: str) -> bool:
@@ -81,7 +81,7 @@ def is_in_closed_pool(cluster: ClusterState, node_name: str) -> bool:
 
 def _closed_pools(cluster: ClusterState) -> set[str]:
     # Only a closed pool has a time at which it launches nodes again.
-    return {pool.name for pool in cluster.snapshot.pools if next_buying_time(pool, cluster.snapshot.now)}
+    return {pool.name for pool in cluster.snapshot.pools if launches_resume_at(pool, cluster.snapshot.now)}
 
 
 def _work_by_namespace(cluster: ClusterState, pool_name: PoolName) -> dict[str | None, Pod]:
@@ -90,19 +90,19 @@ def _work_by_namespace(cluster: ClusterState, pool_name: PoolName) -> dict[str |
     Work that itself runs in a closed pool has the key ``_ALL_NAMESPACES``. Pods that have run for days are left out.
     """
     now = cluster.snapshot.now
-    pool = cluster.pool[pool_name]
-    opens_at = next_buying_time(pool, now)
+    pool = cluster.pools_by_name[pool_name]
+    opens_at = launches_resume_at(pool, now)
 
     work_by_namespace: dict[str | None, Pod] = {}
-    for pod in cluster.bound:
-        if not must_finish(cluster.snapshot, pod) or may_never_end((pod,), now):
+    for pod in cluster.bound_pods:
+        if not must_finish(cluster.snapshot, pod) or may_never_finish((pod,), now):
             continue
         namespace = _ALL_NAMESPACES if is_in_closed_pool(cluster, pod.node_name or "") else pod.meta.namespace
         if namespace in work_by_namespace:
             continue
         # Two times lie in the same closed period if the pool's next opening is the same for both.
         created_at = pod.meta.created_at or now
-        was_created_too_late = next_buying_time(pool, created_at - LATE_WORK_WITHIN) == opens_at
+        was_created_too_late = launches_resume_at(pool, created_at - LATE_WORK_WITHIN) == opens_at
         if not was_created_too_late:
             work_by_namespace[namespace] = pod
     return work_by_namespace

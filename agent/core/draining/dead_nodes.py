@@ -5,46 +5,46 @@ local data, the node's other pods would be stuck with it. This module evicts tho
 that their replacement pods get capacity as they would after any node failure.
 """
 
-from agent.core.scheduling.node_affinity import alternatives
+from agent.core.scheduling.node_affinity import required_node_alternatives
 from agent.core.scheduling.pod_classification import is_reschedulable, local_volumes_of, protected_until
 from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.core.state import node_health
-from agent.core.state.cluster import ClusterState, target
+from agent.core.state.cluster import ClusterState, object_ref
 from agent.model import names
 from agent.model.actions import Action, DeletePod, EvictPod
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.reasons import Reason
 
 
-def evictions(cluster: ClusterState, claim: NodeClaim) -> tuple[Action, ...]:
+def evict_stateless_pods(cluster: ClusterState, claim: NodeClaim) -> tuple[Action, ...]:
     """Return the actions that take the stateless pods off the NodeClaim's node, if EC2 confirms that it is dead.
 
     Call this only for a node whose removal is blocked.
     """
     node = cluster.node_of(claim)
-    instance = cluster.machine_of(claim)
+    instance = cluster.instance_of_claim(claim)
     if node is None or instance is None or node.ready == "True" or node.ready_since is None:
         return ()
 
     is_stopped = instance.state == "stopped"
-    check_failed_at = cluster.snapshot.memory.failed_checks.get(claim.uid)
+    check_failed_at = cluster.snapshot.in_process_state.failed_checks.get(claim.uid)
     # ``ready_since`` is the last change of the Ready condition, so here it is the start of the outage.
     failed_during_outage = check_failed_at is not None and check_failed_at >= node.ready_since
-    has_failed_status_check = failed_during_outage and not node_health.is_exempt(claim, node)
+    has_failed_status_check = failed_during_outage and not node_health.has_do_not_repair(claim, node)
     if not (is_stopped or has_failed_status_check) or cluster.snapshot.configmap.paused:
         return ()
 
     reason = Reason("NodeKept", f"node {node.name} is dead and stays, but this pod needs nothing of it")
     actions: list[Action] = []
-    for pod in cluster.pods_on.get(node.name, ()):
+    for pod in cluster.pods_by_node.get(node.name, ()):
         if not _can_run_elsewhere(cluster, node, pod):
             continue
         if pod.meta.deleted_at is None:
-            actions.append(EvictPod(reason, target(pod.meta), node.name, claim.name))
+            actions.append(EvictPod(reason, object_ref(pod.meta), node.name, claim.name))
         elif is_stopped:
             # A StatefulSet replaces a pod only once it is gone, so force its deletion with a grace period of zero.
             # That is safe only on a stopped instance. On any other, the pod may still be running.
-            actions.append(DeletePod(reason, target(pod.meta), node.name, claim.name, 0))
+            actions.append(DeletePod(reason, object_ref(pod.meta), node.name, claim.name, 0))
     return tuple(actions)
 
 
@@ -58,4 +58,4 @@ def _can_run_elsewhere(cluster: ClusterState, node: Node, pod: Pod) -> bool:
     if created_at is not None and node.ready_since is not None and created_at >= node.ready_since:
         return False  # it was scheduled to the node when that was already dead, so its replacement might be too
     # A pod that lists its hosts by name may have no other. A complement allows all hosts but some.
-    return any(requirements.get(names.HOSTNAME).complement for requirements in alternatives(pod))
+    return any(requirements.get(names.HOSTNAME).complement for requirements in required_node_alternatives(pod))

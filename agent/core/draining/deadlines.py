@@ -17,21 +17,21 @@ from agent.core.draining.eviction_order import EVICTED_WITHIN, Drain, shutdown_t
 from agent.core.draining.workloads.service_endpoints import services_of
 from agent.core.draining.workloads.workload_replicas import is_single_database
 from agent.core.state.cluster import ClusterState
-from agent.core.state.leaving_nodes import DELETED
+from agent.core.state.node_disruptions import DELETED
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName
 
 
-def waits_end_at(cluster: ClusterState, drain: Drain, pod: Pod) -> datetime | None:
+def forced_eviction_time(cluster: ClusterState, drain: Drain, pod: Pod) -> datetime | None:
     """Return when the pod is evicted regardless of what it waits for.
 
     Returns None if the drain has no deadline, or if the pod only serves its node, as a DaemonSet's does.
     """
-    deadline = drain.departure.deadline
-    if deadline is None or pod.goes_with_node:
+    deadline = drain.disruption.deadline
+    if deadline is None or pod.is_tied_to_node:
         return None
-    drain_duration = deadline - drain.since
-    is_reclaimed = drain.departure.is_reclaimed
+    drain_duration = deadline - drain.began_at
+    is_reclaimed = drain.disruption.is_reclaimed
     lead_time = _time_to_stop(cluster, pod, drain_duration, is_reclaimed)
 
     is_background_worker = not (services_of(cluster, pod) or is_single_database(cluster, pod))
@@ -49,7 +49,7 @@ def waits_end_at(cluster: ClusterState, drain: Drain, pod: Pod) -> datetime | No
 
 def is_out_of_time(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
     """Return whether the pod has just enough time left to shut down, and so must not wait any longer."""
-    evict_at = waits_end_at(cluster, drain, pod)
+    evict_at = forced_eviction_time(cluster, drain, pod)
     return evict_at is not None and evict_at <= cluster.snapshot.now
 
 
@@ -59,11 +59,11 @@ def has_time_to_save_data(cluster: ClusterState, drain: Drain) -> bool:
     That happens when a capacity reservation expires. Such a node is not terminated early, so that the user can still
     copy the data. Volumes that the user has marked as disposable do not count.
     """
-    disruption = drain.departure
+    disruption = drain.disruption
     if disruption.claim is None or disruption.claim.interruption is None or disruption.deadline is None:
         return False
     # A reclaimed instance has only minutes left, a dead one cannot be copied from, and a deleted one is not wanted.
-    if disruption.is_reclaimed or disruption.is_hurried or disruption.reason.code == DELETED:
+    if disruption.is_reclaimed or disruption.skips_graceful_drain or disruption.reason.code == DELETED:
         return False
     return any(not volume.is_disposable for volume in cluster.local_volumes.get(drain.node.name, ()))
 
@@ -84,6 +84,6 @@ def _time_to_stop_databases(
     cluster: ClusterState, node_name: NodeName, drain_duration: timedelta, is_reclaimed: bool
 ) -> timedelta:
     """Return the longest time that a single-replica database on the node needs to stop, or zero if there is none."""
-    databases = (pod for pod in cluster.pods_on.get(node_name, ()) if is_single_database(cluster, pod))
+    databases = (pod for pod in cluster.pods_by_node.get(node_name, ()) if is_single_database(cluster, pod))
     stop_times = (_time_to_stop(cluster, pod, drain_duration, is_reclaimed) for pod in databases)
     return max(stop_times, default=timedelta())

@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import Final
 
 from agent.core.draining import load_balancer_draining
-from agent.core.draining.drain_steps import Drains
+from agent.core.draining.drain_steps import DrainPlanner
 from agent.core.draining.eviction_order import Drain
 from agent.core.draining.workloads.longhorn_replicas import may_have_last_replica
 from agent.core.state.cluster import ClusterState
@@ -21,17 +21,17 @@ FIRST_TURN: Final = timedelta(minutes=2)
 """How long Longhorn gets without help, and the length of the first turn. Each further turn is twice as long."""
 
 
-def has_turn(cluster: ClusterState, drains: Drains, drain: Drain) -> bool:
+def has_turn(cluster: ClusterState, drains: DrainPlanner, drain: Drain) -> bool:
     """Return whether this draining node is the one to be uncordoned for now."""
     return _waits_only_for_longhorn(cluster, drain) and _drain_to_uncordon(cluster, drains) is drain
 
 
-def _drain_to_uncordon(cluster: ClusterState, drains: Drains) -> Drain | None:
+def _drain_to_uncordon(cluster: ClusterState, drains: DrainPlanner) -> Drain | None:
     """Return the drain whose turn it is, or None if no node needs to be uncordoned."""
     stuck_drains = [drain for _, drain in sorted(drains.by_node.items()) if _waits_only_for_longhorn(cluster, drain)]
     if len(stuck_drains) <= 1:
         return None
-    newest_began_at = max(drain.since for drain in stuck_drains)
+    newest_began_at = max(drain.began_at for drain in stuck_drains)
     elapsed = max(cluster.snapshot.now - newest_began_at, timedelta())
     # Turn 1 begins after 1 FIRST_TURN, turn 2 after 2, turn 3 after 4, and so on.
     turn = (elapsed // FIRST_TURN).bit_length()
@@ -42,12 +42,12 @@ def _drain_to_uncordon(cluster: ClusterState, drains: Drains) -> Drain | None:
 
 def _waits_only_for_longhorn(cluster: ClusterState, drain: Drain) -> bool:
     """Return whether this is a healthy, empty node of Joinery's that may have a volume's last Longhorn replica."""
-    disruption = drain.departure
+    disruption = drain.disruption
     # A node that is dead, or that EC2 reclaims within minutes, must not become the one that keeps the data.
-    if disruption.claim is None or disruption.is_hurried or disruption.is_reclaimed:
+    if disruption.claim is None or disruption.skips_graceful_drain or disruption.is_reclaimed:
         return False
-    if drain.moving or drain.work:
+    if drain.pods_to_move or drain.finishing_pods:
         return False
-    if drain.node.name in cluster.partly_kept or not may_have_last_replica(cluster, drain.node.name):
+    if drain.node.name in cluster.partly_retained_nodes or not may_have_last_replica(cluster, drain.node.name):
         return False
     return load_balancer_draining.exclusion_blocker(cluster, drain) is None

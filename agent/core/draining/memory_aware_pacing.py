@@ -14,11 +14,11 @@ from typing import Final
 
 from agent.core.draining import full_node_taints
 from agent.core.draining.deadlines import is_out_of_time
-from agent.core.draining.eviction_order import Drain, Wait, deletion_requested_at, patience
-from agent.core.draining.pod_destinations import Places
+from agent.core.draining.eviction_order import Drain, DrainBlocker, deletion_requested_at, wait_timeout
+from agent.core.draining.pod_destinations import PodPlacements
 from agent.core.memory_usage.full_nodes import free_bytes
-from agent.core.scheduling.node_fit import suits
-from agent.core.scheduling.pod_classification import budgets_refusing_eviction
+from agent.core.scheduling.node_fit import node_allows_pod
+from agent.core.scheduling.pod_classification import pdbs_blocking_eviction
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, Pod
@@ -30,13 +30,13 @@ SCHEDULED_WITHIN: Final = timedelta(seconds=5)
 """How long it may take until the replacement of a Deployment's pod is created and bound."""
 
 
-class MemoryTurns:
+class MemoryPacer:
     """Limits the memory in transit, over all drains of one cycle.
 
     Here a pod's ``requests`` include its ``excess_bytes``, which is the memory that it uses without requesting it.
     """
 
-    def __init__(self, cluster: ClusterState, planned: tuple[Placement, ...], placements: Places) -> None:
+    def __init__(self, cluster: ClusterState, planned: tuple[Placement, ...], placements: PodPlacements) -> None:
         self._cluster = cluster
         self._placements = placements
 
@@ -44,24 +44,24 @@ class MemoryTurns:
         self._bytes_in_transit = sum(pod.requests.memory_bytes for pod in pods if self._is_in_transit(pod))
 
         target_nodes = self._possible_target_nodes(pods)
-        untainted_targets = (node for node in target_nodes.values() if not node.is_full)
+        untainted_targets = (node for node in target_nodes.values() if not node.has_memory_full_taint)
         self._limit_bytes = min((free_bytes(cluster, node) for node in untainted_targets), default=0)
 
         outdated_nodes = full_node_taints.nodes_with_outdated_taint(cluster, planned) if target_nodes else ()
         self._awaits_taints = any(node.name in target_nodes for node in outdated_nodes)
 
-    def admit(self, drain: Drain, pods: Sequence[Pod]) -> tuple[list[Pod], list[Wait]]:
+    def admit(self, drain: Drain, pods: Sequence[Pod]) -> tuple[list[Pod], list[DrainBlocker]]:
         """Return those of the pods that may be evicted now, and a list with one blocker if others have to wait.
 
         The returned pods count as in transit from now on. Those with the most unrequested memory get priority.
         """
         now = self._cluster.snapshot.now
-        if drain.departure.is_hurried or drain.departure.is_reclaimed or now >= self._pacing_ends_at(drain):
+        if drain.disruption.skips_graceful_drain or drain.disruption.is_reclaimed or now >= self._pacing_ends_at(drain):
             return list(pods), []
 
         paced_pods = [pod for pod in pods if self._is_paced(drain, pod)]
         deferred_pods: list[Pod] = []
-        for pod in sorted(paced_pods, key=lambda pod: -pod.excess_bytes):
+        for pod in sorted(paced_pods, key=lambda pod: -pod.unrequested_memory_bytes):
             bytes_with_pod = self._bytes_in_transit + pod.requests.memory_bytes
             # With nothing in transit, a pod of any size may move, so that the drain makes progress.
             exceeds_limit = self._bytes_in_transit != 0 and bytes_with_pod > self._limit_bytes
@@ -77,17 +77,19 @@ class MemoryTurns:
             f"pod {deferred_pods[0].key} uses more memory than it requests, "
             "and follows once the pods before it have nodes"
         )
-        return admitted_pods, [Wait(message, next_at=now + SCHEDULED_WITHIN)]
+        return admitted_pods, [DrainBlocker(message, next_at=now + SCHEDULED_WITHIN)]
 
     def _possible_target_nodes(self, pods: Sequence[Pod]) -> dict[NodeName, Node]:
         """Return the nodes on which the pods may land, by name. Empty if none of them has a ready target node."""
-        planned_targets = (self._placements.ready[pod.key] for pod in pods if pod.key in self._placements.ready)
+        planned_targets = (
+            self._placements.ready_targets[pod.key] for pod in pods if pod.key in self._placements.ready_targets
+        )
         nodes = {node.name: node for node in planned_targets}
         if not nodes:
             return nodes
         # kube-scheduler does not know the plan, and prefers fixed workers (those that Joinery did not launch).
         for node in full_node_taints.schedulable_fixed_workers(self._cluster):
-            if any(suits(self._cluster, pod, node) for pod in pods):
+            if any(node_allows_pod(self._cluster, pod, node) for pod in pods):
                 nodes[node.name] = node
         return nodes
 
@@ -96,9 +98,9 @@ class MemoryTurns:
 
         The time counts from when the newest target node became ready, so that a slow boot does not use it up.
         """
-        began_at = drain.since
-        for pod in drain.moving:
-            node = self._placements.ready.get(pod.key)
+        began_at = drain.began_at
+        for pod in drain.pods_to_move:
+            node = self._placements.ready_targets.get(pod.key)
             if node is None:
                 continue
             claim = self._cluster.claim_of(node.name)
@@ -106,14 +108,14 @@ class MemoryTurns:
             ready_at = initialized_at or node.meta.created_at
             if ready_at is not None:
                 began_at = max(began_at, ready_at)
-        return began_at + patience(self._cluster)
+        return began_at + wait_timeout(self._cluster)
 
     def _is_paced(self, drain: Drain, pod: Pod) -> bool:
         # A pod that was released from its ReplicaSet (in a hand-over) already has its replacement.
-        if not pod.excess_bytes or pod.key not in self._placements.ready or pod.released_from:
+        if not pod.unrequested_memory_bytes or pod.key not in self._placements.ready_targets or pod.released_from:
             return False
         # A pod whose eviction will be rejected must not use up the limit, and one at its deadline cannot wait.
-        return not (budgets_refusing_eviction(self._cluster, pod) or is_out_of_time(self._cluster, drain, pod))
+        return not (pdbs_blocking_eviction(self._cluster, pod) or is_out_of_time(self._cluster, drain, pod))
 
     def _is_in_transit(self, pod: Pod) -> bool:
         """Return whether the pod has been evicted or handed over, and its replacement may not have a node yet."""
@@ -130,6 +132,10 @@ class MemoryTurns:
 def _under_requesting_pods(cluster: ClusterState) -> list[Pod]:
     """Return the pods that use more memory than they request, and have to move off a node that is being removed."""
     pods = []
-    for _, node in cluster.departures():
-        pods += [pod for pod in cluster.pods_on.get(node.name, ()) if pod.excess_bytes and not pod.goes_with_node]
+    for _, node in cluster.disruptions():
+        pods += [
+            pod
+            for pod in cluster.pods_by_node.get(node.name, ())
+            if pod.unrequested_memory_bytes and not pod.is_tied_to_node
+        ]
     return pods

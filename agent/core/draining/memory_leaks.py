@@ -13,28 +13,28 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.memory_usage.workload_peaks import MIB, fixed_leaks, outgrows_nodes, pods_by_workload
-from agent.core.state.backoffs import BackoffKind, Backoffs, keyed, of_kind, stored
-from agent.core.state.kubelet_evictions import victims_by_workload
+from agent.core.memory_usage.workload_peaks import MIB, find_fixed_leaks, outgrows_nodes, pods_by_workload
+from agent.core.state.backoffs import BackoffKind, Backoffs, by_stored_key, of_kind, stored_in
+from agent.core.state.kubelet_evictions import memory_evictions_by_workload
 from agent.core.state.pod_owners import workload_key
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 from agent.model.plan import Backoff, KubeletEviction, Snapshot
-from agent.model.reasons import Reason, Refusal
+from agent.model.reasons import Reason, SchedulingFailure
 
-LEAK: Final = BackoffKind.MEMORY_LEAK
+LEAK_BACKOFF: Final = BackoffKind.MEMORY_LEAK
 """The kind of back-off record as which a leak is stored."""
 MIN_SHARE_OF_NODE: Final = 0.5
 """The share of its node that a victim must have used. A smaller one may only be the neighbor of a pod that grows."""
-REMEDY: Final = "roll it back or set a memory limit; if its pods need that much, set their request as well"
-CAPS: Final = frozenset({"LimitExceeded", "MaxNodes", "MaxPricePerHour"})
+LEAK_FIX: Final = "roll it back or set a memory limit; if its pods need that much, set their request as well"
+LIMIT_CODES: Final = frozenset({"LimitExceeded", "MaxNodes", "MaxPricePerHour"})
 """The codes of scheduling failures that end when the user raises a limit."""
 
 
-def leaks(snapshot: Snapshot) -> dict[str, datetime]:
+def find_leaks(snapshot: Snapshot) -> dict[str, datetime]:
     """Return the keys of the workloads that seem to leak, each with the time at which it last filled a node."""
     filled_node_at = {workload: record.ended_at for workload, record in _active_records(snapshot).items()}
-    victims_of = victims_by_workload(snapshot)
+    victims_of = memory_evictions_by_workload(snapshot)
     for workload, victims in victims_of.items():
         latest_victim = victims[-1]
         if _has_filled_node(snapshot, latest_victim) and (workload in filled_node_at or outgrows_nodes(victims)):
@@ -43,7 +43,7 @@ def leaks(snapshot: Snapshot) -> dict[str, datetime]:
         return {}
 
     pods_of = pods_by_workload(snapshot)
-    fixed_workloads = fixed_leaks(snapshot, pods_of)
+    fixed_workloads = find_fixed_leaks(snapshot, pods_of)
     current_leaks: dict[str, datetime] = {}
     for workload, filled_at in filled_node_at.items():
         if workload in fixed_workloads:
@@ -61,25 +61,29 @@ def leak_records(snapshot: Snapshot) -> Backoffs:
     """
     # Expire all records, and then renew those of the leaks that continue.
     records = {workload: replace(record, until=snapshot.now) for workload, record in _active_records(snapshot).items()}
-    for workload, filled_at in leaks(snapshot).items():
-        reason = Reason(LEAK.code, describe(workload))
-        records[workload] = Backoff(tries=1, ended_at=filled_at, until=filled_at + LEAK.first, reason=reason)
-    return keyed(LEAK, records)
+    for workload, filled_at in find_leaks(snapshot).items():
+        reason = Reason(LEAK_BACKOFF.code, describe_leak(workload))
+        records[workload] = Backoff(
+            tries=1, ended_at=filled_at, until=filled_at + LEAK_BACKOFF.first_delay, reason=reason
+        )
+    return by_stored_key(LEAK_BACKOFF, records)
 
 
-def describe(workload: str) -> str:
+def describe_leak(workload: str) -> str:
     """Return the message fragment that says why the workload counts as leaking."""
     return f"{workload} outgrows node after node, as a leak or a heap that is sized by the node does"
 
 
-def with_leaks_named(snapshot: Snapshot, pods: Iterable[Pod], failures: Sequence[Refusal]) -> tuple[Refusal, ...]:
+def failures_with_leak_advice(
+    snapshot: Snapshot, pods: Iterable[Pod], failures: Sequence[SchedulingFailure]
+) -> tuple[SchedulingFailure, ...]:
     """Return these pods' scheduling failures, with advice to fix a leak instead of any advice to give it more memory.
 
     That includes other pods at a limit which also stops a leak, because the leak would take whatever is added.
     """
     if not failures:
         return ()
-    leaking_workloads = leaks(snapshot)
+    leaking_workloads = find_leaks(snapshot)
     if not leaking_workloads:
         return tuple(failures)
 
@@ -95,37 +99,41 @@ def with_leaks_named(snapshot: Snapshot, pods: Iterable[Pod], failures: Sequence
         reasons = []
         for pool, reason in failure.reasons:
             leak = leak_by_pod.get(failure.pod) or leak_by_limit.get((pool, reason.code))
-            reasons.append((pool, reason if leak is None else naming_leak(reason, pool, leak)))
+            reasons.append((pool, reason if leak is None else reason_with_leak_advice(reason, pool, leak)))
         rewritten_failures.append(replace(failure, reasons=tuple(reasons)))
     return tuple(rewritten_failures)
 
 
-def _leaks_by_limit(failures: Sequence[Refusal], leak_by_pod: dict[PodKey, str]) -> dict[tuple[str, str], str]:
+def _leaks_by_limit(
+    failures: Sequence[SchedulingFailure], leak_by_pod: dict[PodKey, str]
+) -> dict[tuple[str, str], str]:
     """Return the leaking workload that each limit stops, by the NodePool's name and the limit's failure code."""
     leak_by_limit: dict[tuple[str, str], str] = {}
     for failure in failures:
         if failure.pod not in leak_by_pod:
             continue
         for pool, reason in failure.reasons:
-            if reason.code in CAPS:
+            if reason.code in LIMIT_CODES:
                 leak_by_limit[pool, reason.code] = leak_by_pod[failure.pod]
     return leak_by_limit
 
 
-def naming_leak(reason: Reason, pool: str, workload: str) -> Reason:
+def reason_with_leak_advice(reason: Reason, pool: str, workload: str) -> Reason:
     """Return the reason with advice about the leak if it concerns a limit or the pod's size, else unchanged."""
-    if reason.code in CAPS:
+    if reason.code in LIMIT_CODES:
         cause = reason.brief or reason.message.partition("; ")[0]  # the advice follows the first semicolon
     elif reason.mismatch == "types":
         cause = f"NodePool {pool} has no instance type that suits the pod"
     else:
         return reason
-    return replace(reason, code=LEAK.code, message=f"{cause}; {describe(workload)}; {REMEDY}", brief=cause)
+    return replace(
+        reason, code=LEAK_BACKOFF.code, message=f"{cause}; {describe_leak(workload)}; {LEAK_FIX}", brief=cause
+    )
 
 
 def _active_records(snapshot: Snapshot) -> dict[str, Backoff]:
     """Return the stored leaks that have not expired, by workload key."""
-    records = of_kind(stored(snapshot), LEAK)
+    records = of_kind(stored_in(snapshot), LEAK_BACKOFF)
     return {workload: record for workload, record in records.items() if record.until > snapshot.now}
 
 

@@ -12,24 +12,24 @@ from collections import defaultdict
 from collections.abc import Collection
 
 from agent.core.draining import load_balancer_draining
-from agent.core.draining.eviction_order import Drain, Wait
-from agent.core.scheduling.pod_classification import budgets_of, guarded_pods, is_active, overspent_budget
+from agent.core.draining.eviction_order import Drain, DrainBlocker
+from agent.core.scheduling.pod_classification import find_pdbs_of, find_violated_pdb, is_active, pods_counted_by_pdbs
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod, PodDisruptionBudget
 from agent.model.names import NodeName
 
 
-class EndingPods:
+class DyingPods:
     """The ready pods on instances that are terminated, or will be in this cycle, and what has to wait for them."""
 
     def __init__(self, cluster: ClusterState, drains: Collection[Drain]) -> None:
         self._cluster = cluster
         self._dying_pods_by_pdb: dict[str, list[Pod]] = defaultdict(list)
-        self.node_blockers: dict[NodeName, Wait] = {}
+        self.node_blockers: dict[NodeName, DrainBlocker] = {}
         """The blocker of each drained node whose termination would exceed a PDB."""
 
         terminated_nodes = {drain.node.name for drain in drains if _is_terminated(cluster, drain)}
-        deleted_nodes = cluster.pods_on.keys() - {node.name for node in cluster.snapshot.nodes}
+        deleted_nodes = cluster.pods_by_node.keys() - {node.name for node in cluster.snapshot.nodes}
         for node_name in sorted(terminated_nodes | deleted_nodes):
             self._count_as_dying(node_name)
 
@@ -43,18 +43,18 @@ class EndingPods:
             else:
                 self._count_as_dying(drain.node.name)
 
-    def eviction_blocker(self, drain: Drain, pod: Pod) -> Wait | None:
+    def eviction_blocker(self, drain: Drain, pod: Pod) -> DrainBlocker | None:
         """Return a blocker if one of the pod's PDBs has a dying pod, else None."""
-        if not self._dying_pods_by_pdb or not _is_serving(pod) or drain.departure.is_hurried:
+        if not self._dying_pods_by_pdb or not _is_serving(pod) or drain.disruption.skips_graceful_drain:
             return None
-        for pdb in budgets_of(self._cluster, pod):
+        for pdb in find_pdbs_of(self._cluster, pod):
             if pdb.key in self._dying_pods_by_pdb:
                 return self._blocker(pdb)
         return None
 
     def _serving_pods_by_pdb(self, node_name: NodeName) -> dict[str, list[Pod]]:
-        serving_pods = filter(_is_serving, self._cluster.pods_on.get(node_name, ()))
-        return guarded_pods(self._cluster, serving_pods)
+        serving_pods = filter(_is_serving, self._cluster.pods_by_node.get(node_name, ()))
+        return pods_counted_by_pdbs(self._cluster, serving_pods)
 
     def _count_as_dying(self, node_name: NodeName) -> None:
         for pdb_key, pods in self._serving_pods_by_pdb(node_name).items():
@@ -69,43 +69,43 @@ class EndingPods:
         for pdb_key, pods in self._serving_pods_by_pdb(drain.node.name).items():
             if pdb_key in self._dying_pods_by_pdb:
                 affected_pods += pods
-        overspent = overspent_budget(self._cluster, affected_pods, self._dying_pods_by_pdb)
+        overspent = find_violated_pdb(self._cluster, affected_pods, self._dying_pods_by_pdb)
         if overspent is None:
             return None
         pdb = overspent[0]
         return pdb if pdb.key in self._dying_pods_by_pdb else None
 
-    def _blocker(self, pdb: PodDisruptionBudget) -> Wait:
+    def _blocker(self, pdb: PodDisruptionBudget) -> DrainBlocker:
         # It never becomes overdue. If it lasts long, the drain of the dying pod's own node says why.
         node_name = self._dying_pods_by_pdb[pdb.key][0].node_name
-        return Wait(f"PodDisruptionBudget {pdb.key} still counts a pod that ends with node {node_name}")
+        return DrainBlocker(f"PodDisruptionBudget {pdb.key} still counts a pod that ends with node {node_name}")
 
 
 def _is_serving(pod: Pod) -> bool:
     """Return whether the pod is ready. DaemonSet pods and mirror pods serve only their node, and do not count."""
-    return pod.ready and is_active(pod) and not (pod.is_daemon or pod.is_mirror)
+    return pod.ready and is_active(pod) and not (pod.is_daemonset_pod or pod.is_mirror)
 
 
 def _may_wait(cluster: ClusterState, drain: Drain) -> bool:
     """Return whether the node still works, and its drain's deadline has not come."""
-    deadline = drain.departure.deadline
-    return not drain.departure.is_hurried and (deadline is None or cluster.snapshot.now < deadline)
+    deadline = drain.disruption.deadline
+    return not drain.disruption.skips_graceful_drain and (deadline is None or cluster.snapshot.now < deadline)
 
 
 def _is_terminated(cluster: ClusterState, drain: Drain) -> bool:
     """Return whether the node's instance has been terminated, or is shutting down."""
-    claim = drain.departure.claim
+    claim = drain.disruption.claim
     if claim is None:
         return False
-    instance = cluster.machine_of(claim)
+    instance = cluster.instance_of_claim(claim)
     return claim.is_true("InstanceTerminating") or (instance is not None and not instance.alive)
 
 
 def _is_about_to_be_terminated(cluster: ClusterState, drain: Drain) -> bool:
     """Return whether the node's drain is complete, and Joinery terminates its instance next."""
-    claim = drain.departure.claim
-    if drain.waiting or claim is None or cluster.machine_of(claim) is None:
+    claim = drain.disruption.claim
+    if drain.remaining_pods or claim is None or cluster.instance_of_claim(claim) is None:
         return False
-    if cluster.untagged_machine_of(claim):
+    if cluster.untagged_instance_of(claim):
         return False  # Joinery never terminates an instance that has lost its tags
     return load_balancer_draining.termination_blocker(cluster, drain) is None

@@ -13,9 +13,9 @@ from collections.abc import Collection, Sequence
 
 from agent.core.draining.deadlines import has_time_to_save_data
 from agent.core.draining.eviction_order import Drain
-from agent.core.draining.workloads.service_endpoints import available_at
+from agent.core.draining.workloads.service_endpoints import takes_requests_at
 from agent.core.draining.workloads.workload_replicas import replicas_of
-from agent.core.scheduling.pod_classification import guarded_pods, overspent_budget
+from agent.core.scheduling.pod_classification import find_violated_pdb, pods_counted_by_pdbs
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName
@@ -25,7 +25,9 @@ def nodes_leaving_pods_pending(cluster: ClusterState, drains: Sequence[Drain]) -
     """Return the nodes whose stranded pods are evicted. That applies to all stranded pods of a node, or to none."""
     # The pods of a dead node wait for nothing anyway. A node whose data can still be copied is not removed early.
     candidates = [
-        drain for drain in drains if not drain.departure.is_hurried and not has_time_to_save_data(cluster, drain)
+        drain
+        for drain in drains
+        if not drain.disruption.skips_graceful_drain and not has_time_to_save_data(cluster, drain)
     ]
     nodes = _nodes_that_can_drain_together(cluster, drains, candidates)
     if nodes:
@@ -44,12 +46,12 @@ def _nodes_that_can_drain_together(
     all_stranded_pods = []
     for drain in drains:
         all_stranded_pods += stranded_pods(drain)
-    stranded_by_pdb = guarded_pods(cluster, all_stranded_pods)
+    stranded_by_pdb = pods_counted_by_pdbs(cluster, all_stranded_pods)
 
     nodes: set[NodeName] = set()
     for drain in candidates:
-        must_proceed = drain.departure.is_ordered or _frees_cap(cluster, drain, draining_nodes)
-        if must_proceed and not overspent_budget(cluster, stranded_pods(drain), stranded_by_pdb):
+        must_proceed = drain.disruption.may_leave_pods_pending or _frees_cap(cluster, drain, draining_nodes)
+        if must_proceed and not find_violated_pdb(cluster, stranded_pods(drain), stranded_by_pdb):
             nodes.add(drain.node.name)
     return nodes
 
@@ -63,19 +65,19 @@ def _node_to_free_cap_first(
     allows a launch, while the replicas on the other draining nodes keep serving.
     """
     nodes_that_cannot_wait = {
-        drain.node.name for drain in drains if drain.departure.is_hurried or drain.departure.deadline
+        drain.node.name for drain in drains if drain.disruption.skips_graceful_drain or drain.disruption.deadline
     }
     for drain in candidates:
-        is_unwanted = drain.departure.is_ordered or drain.departure.has_lost_pool
+        is_unwanted = drain.disruption.may_leave_pods_pending or drain.disruption.is_pool_deleted
         must_proceed = is_unwanted and _frees_cap(cluster, drain, nodes_that_cannot_wait)
-        if must_proceed and not overspent_budget(cluster, stranded_pods(drain)):
+        if must_proceed and not find_violated_pdb(cluster, stranded_pods(drain)):
             return drain.node.name
     return None
 
 
 def stranded_pods(drain: Drain) -> list[Pod]:
     """Return the node's pods that have no target node, and will not get one by waiting."""
-    return [pod for pod in drain.moving if pod.key in drain.places.nowhere]
+    return [pod for pod in drain.pods_to_move if pod.key in drain.placements.stranded]
 
 
 def _frees_cap(cluster: ClusterState, drain: Drain, unreliable_nodes: Collection[NodeName]) -> bool:
@@ -87,21 +89,21 @@ def _frees_cap(cluster: ClusterState, drain: Drain, unreliable_nodes: Collection
     pods = stranded_pods(drain)
     if not pods:
         return False
-    if drain.departure.claim is None:
+    if drain.disruption.claim is None:
         return False  # a node that Joinery did not launch counts against no cap
     # Unfinished work, or a pod that serves until its replacement is ready (a hand-over), would keep the node running.
     # The evicted pods would stay Pending for that long.
-    if drain.work or any(pod.released_from for pod in drain.moving):
+    if drain.finishing_pods or any(pod.released_from for pod in drain.pods_to_move):
         return False
 
     for pod in pods:
-        if pod.key not in drain.places.capped:
+        if pod.key not in drain.placements.capped:
             return False
         other_replicas = (
             replica
             for replica in replicas_of(cluster, pod.owner_uid).pods
             if replica.node_name != pod.node_name and replica.node_name not in unreliable_nodes
         )
-        if not any(available_at(cluster, replica, drain.node) for replica in other_replicas):
+        if not any(takes_requests_at(cluster, replica, drain.node) for replica in other_replicas):
             return False
     return True

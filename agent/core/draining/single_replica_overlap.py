@@ -13,22 +13,22 @@ from typing import Final
 
 from agent.core.draining.eviction_order import Drain
 from agent.core.draining.workloads.workload_replicas import topmost_owner
-from agent.core.scheduling.do_not_disrupt import may_be_lost
+from agent.core.scheduling.do_not_disrupt import is_annotated_safe_to_evict
 from agent.core.scheduling.pod_classification import is_active
-from agent.core.scheduling.volume_limits import EBS
+from agent.core.scheduling.volume_limits import EBS_DRIVER
 from agent.core.scheduling.volumes import storage_of
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.commands import allow_eviction
 from agent.model.kubernetes import Pod
-from agent.model.user_messages import shell
-from agent.model.volumes import Volume
+from agent.model.user_messages import shell_quote
+from agent.model.volumes import PersistentVolume
 
 TERMINATED_WITHIN: Final = timedelta(minutes=2)
 """How long after its deadline an instance that EC2 reclaims may still run its pods."""
 
 
-def why_not_evicted(cluster: ClusterState, pod: Pod) -> str:
+def why_eviction_is_unsafe(cluster: ClusterState, pod: Pod) -> str:
     """Return a message, with the safe way to move the pod, if an eviction would run it twice on a volume; else ""."""
     has_volume = pod.claims or pod.writes_to_network_volume
     if not has_volume or not is_active(pod) or pod.phase != "Running":
@@ -36,7 +36,7 @@ def why_not_evicted(cluster: ClusterState, pod: Pod) -> str:
     owner = topmost_owner(pod, cluster.snapshot.workloads)
     if owner is None or not owner.recreates or owner.replicas != 1:
         return ""
-    if may_be_lost(pod.meta):
+    if is_annotated_safe_to_evict(pod.meta):
         return ""  # the user has annotated it as safe to evict
 
     namespace = pod.meta.namespace
@@ -47,8 +47,8 @@ def why_not_evicted(cluster: ClusterState, pod: Pod) -> str:
     return (
         f"Deployment {namespace}/{owner.meta.name} has the strategy Recreate, but after an eviction its new "
         f"pod would write to {volume} before the old one has stopped; to move it safely, which takes it down until "
-        f"the new pod runs: `kubectl cordon {shell(pod.node_name or 'NODE')}`, and then: "
-        f"`kubectl rollout restart deployment -n {shell(namespace, owner.meta.name)}`; or, if it may run twice: "
+        f"the new pod runs: `kubectl cordon {shell_quote(pod.node_name or 'NODE')}`, and then: "
+        f"`kubectl rollout restart deployment -n {shell_quote(namespace, owner.meta.name)}`; or, if it may run twice: "
         f"{allow_eviction(namespace, pod.meta.name)}"
     )
 
@@ -58,12 +58,12 @@ def pods_left_to_ec2(cluster: ClusterState, drain: Drain) -> list[Pod]:
 
     Such a pod normally blocks its node's disruption. Nothing can block an interruption, so the drain has to skip it.
     """
-    disruption = drain.departure
-    if disruption.claim is None or disruption.claim.interruption is None or disruption.is_hurried:
+    disruption = drain.disruption
+    if disruption.claim is None or disruption.claim.interruption is None or disruption.skips_graceful_drain:
         return []
     if disruption.deadline is None or cluster.snapshot.now >= disruption.deadline + TERMINATED_WITHIN:
         return []
-    return [pod for pod in drain.waiting if why_not_evicted(cluster, pod)]
+    return [pod for pod in drain.remaining_pods if why_eviction_is_unsafe(cluster, pod)]
 
 
 def _allows_two_writers(cluster: ClusterState, pvc_key: str) -> bool:
@@ -80,11 +80,11 @@ def _allows_two_writers(cluster: ClusterState, pvc_key: str) -> bool:
     if "ReadWriteMany" in (*pvc.traits.access_modes, *volume.traits.access_modes) or volume.nfs_server:
         return True
     # ReadWriteOnce is enforced only when a volume is attached. A CSI driver such as that of EFS never attaches any.
-    has_other_csi_driver = volume.driver not in {"", EBS}
+    has_other_csi_driver = volume.driver not in {"", EBS_DRIVER}
     return has_other_csi_driver and volume.meta.name not in cluster.once(_attached_volumes)
 
 
-def _is_bound_to_one_host(volume: Volume) -> bool:
+def _is_bound_to_one_host(volume: PersistentVolume) -> bool:
     """Return whether the volume's node affinity names a single host, as that of a local volume does."""
     for term in volume.terms:
         if any(requirement.key == names.HOSTNAME and len(requirement.values) == 1 for requirement in term):

@@ -10,7 +10,7 @@ NodeClaim, and those in which AWS lists the instance.
 from collections.abc import Mapping
 
 from agent.core.draining.load_balancer_draining import has_other_target, is_excluded
-from agent.core.state.cluster import ClusterState, target
+from agent.core.state.cluster import ClusterState, object_ref
 from agent.model.actions import SetTargetGroups
 from agent.model.kubernetes import NodeClaim
 from agent.model.plan import Notice
@@ -39,7 +39,7 @@ def _change_for(cluster: ClusterState, claim: NodeClaim, groups: Mapping[str, Ta
     if not claim.is_true("Initialized") or claim.name in cluster.snapshot.busy:
         return None
     node = cluster.node_of(claim)
-    instance = cluster.machine_of(claim)
+    instance = cluster.instance_of_claim(claim)
     if node is None or instance is None:
         return None
     is_terminating = instance.state == "shutting-down" and claim.meta.deleted_at is not None
@@ -57,7 +57,7 @@ def _change_for(cluster: ClusterState, claim: NodeClaim, groups: Mapping[str, Ta
         to_leave += recorded_arns
         if claim.meta.deleted_at is not None:
             to_leave += registered_arns  # the daemon may have died between a registration and its record
-    elif (disruption := cluster.departure(claim)) is not None and disruption.is_reclaimed:
+    elif (disruption := cluster.disruption_of(claim)) is not None and disruption.is_reclaimed:
         # EC2 takes the instance within minutes, and deregistration takes as long. So leave each group as soon as it has
         # another healthy target, without waiting for the other groups.
         to_leave += [arn for arn in recorded_arns if arn in groups and has_other_target(cluster, node, groups[arn])]
@@ -67,7 +67,7 @@ def _change_for(cluster: ClusterState, claim: NodeClaim, groups: Mapping[str, Ta
         to_join += [arn for arn in missing_arns if arn not in groups or not groups[arn].is_gone]
         # Leave an old group only once the instance is in all new ones, so that a mistyped ARN empties nothing.
         # A missing EC2NodeClass names no groups, which is no reason to leave any either.
-        if not missing_arns and claim.node_class in cluster.node_class:
+        if not missing_arns and claim.node_class in cluster.node_classes_by_name:
             to_leave += [arn for arn in recorded_arns if arn not in desired_arns]
     if not (to_join or to_leave):
         return None
@@ -76,7 +76,7 @@ def _change_for(cluster: ClusterState, claim: NodeClaim, groups: Mapping[str, Ta
     verb = "joins" if to_join else "leaves"
     group_names = ", ".join(group_name(arn) for arn in to_join or to_leave)
     reason = Reason("TargetGroups", f"node {node.name} {verb} target group {group_names}")
-    return SetTargetGroups(reason, target(claim.meta), instance.id, tuple(to_join), tuple(to_leave))
+    return SetTargetGroups(reason, object_ref(claim.meta), instance.id, tuple(to_join), tuple(to_leave))
 
 
 def notices(cluster: ClusterState) -> tuple[Notice, ...]:

@@ -17,15 +17,15 @@ from msgspec.structs import replace
 from agent.core.draining.single_replica_blockers import is_serving
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.memory_usage.full_nodes import free_bytes
-from agent.core.scheduling.node_fit import suits
-from agent.core.scheduling.taints import tolerates, untolerated
+from agent.core.scheduling.node_fit import node_allows_pod
+from agent.core.scheduling.taints import first_untolerated_taint, tolerates
 from agent.core.state.cluster import ClusterState
-from agent.core.state.kubelet_evictions import usable_bytes
+from agent.core.state.kubelet_evictions import usable_memory_bytes
 from agent.model import names
 from agent.model.kubernetes import Meta, Node, Pod, Taint
 from agent.model.names import NodeName
 
-MEMORY_FULL_TAINT: Final = Taint(names.MEMORY_TAINT, "PreferNoSchedule")
+MEMORY_FULL_TAINT: Final = Taint(names.MEMORY_FULL_TAINT, "PreferNoSchedule")
 EXEMPTION_HYSTERESIS: Final = 0.1
 """How much more free memory a tainted worker needs to take over an exemption, as a share of the exempt one's memory."""
 
@@ -36,7 +36,7 @@ class _SchedulableNodes(NamedTuple):
     """The nodes that Joinery has launched."""
 
 
-def spared_workers(
+def workers_exempt_from_taint(
     cluster: ClusterState,
     full_nodes: Collection[NodeName],
     draining_nodes: Collection[str] = (),
@@ -77,9 +77,9 @@ def _scarce_node_groups(
             node for node in fixed_nodes if node.name not in full_nodes and node.name not in draining_nodes
         )
         # Two untainted nodes keep the replicas apart, so stop searching there.
-        untainted = list(islice((node for node in other_workers if may_choose(cluster, pod, node)), 2))
+        untainted = list(islice((node for node in other_workers if is_candidate_node(cluster, pod, node)), 2))
         if len(untainted) <= 1:
-            node_groups.append(untainted + [node for node in full_workers if may_choose(cluster, pod, node)])
+            node_groups.append(untainted + [node for node in full_workers if is_candidate_node(cluster, pod, node)])
     return node_groups
 
 
@@ -104,7 +104,7 @@ def _next_exemption(
 
 def _has_memory_for(cluster: ClusterState, node: Node, moving_pods: Iterable[Pod]) -> bool:
     """Return whether the node has memory for all those pods that could land on it, and none of them is leaving it."""
-    arriving_pods = [pod for pod in moving_pods if suits(cluster, pod, node)]
+    arriving_pods = [pod for pod in moving_pods if node_allows_pod(cluster, pod, node)]
     if any(pod.node_name == node.name for pod in arriving_pods):
         return False
     return sum(pod.requests.memory_bytes for pod in arriving_pods) <= max(free_bytes(cluster, node), 0)
@@ -112,7 +112,7 @@ def _has_memory_for(cluster: ClusterState, node: Node, moving_pods: Iterable[Pod
 
 def _free_bytes_with_hysteresis(cluster: ClusterState, node: Node) -> float:
     """Return the node's free bytes, with a bonus if it has no taint now, so that similar workers do not swap it."""
-    bonus = 0 if node.is_full else EXEMPTION_HYSTERESIS * usable_bytes(node)
+    bonus = 0 if node.has_memory_full_taint else EXEMPTION_HYSTERESIS * usable_memory_bytes(node)
     return free_bytes(cluster, node) + bonus
 
 
@@ -126,7 +126,7 @@ def _schedulable_nodes(cluster: ClusterState) -> _SchedulableNodes:
             # A control-plane node counts only if it accepts pods without any toleration.
             if _is_schedulable(node) and (not cluster.is_control_plane(node) or tolerates((), node.taints)):
                 fixed_nodes.append(node)
-        elif claim.is_leaving:
+        elif claim.is_being_removed:
             continue
         elif not claim.is_true("Initialized"):
             # A starting node counts already, with the taints that it will have once it is ready.
@@ -137,13 +137,13 @@ def _schedulable_nodes(cluster: ClusterState) -> _SchedulableNodes:
 
 
 def _is_schedulable(node: Node) -> bool:
-    is_being_removed = node.is_disrupted or node.meta.deleted_at is not None or names.REPLACE in node.meta.labels
+    is_being_removed = node.is_disrupted or node.meta.deleted_at is not None or names.REPLACE_LABEL in node.meta.labels
     return node.ready == "True" and not node.unschedulable and not is_being_removed
 
 
 def _sample_replicas(cluster: ClusterState) -> list[Pod]:
     """Return a pod without any scheduling rules, and one pod for each set of rules that Services' replicas have."""
-    ready_pod_by_owner = {pod.owner_uid: pod for pod in cluster.bound if pod.ready}
+    ready_pod_by_owner = {pod.owner_uid: pod for pod in cluster.bound_pods if pod.ready}
     sample_by_rules: dict[object, Pod] = {}
     for pod in ready_pod_by_owner.values():
         if is_serving(cluster, pod) and replicas_of(cluster, pod.owner_uid).size > 1 and _avoids_full_nodes(pod):
@@ -161,12 +161,14 @@ def _launched_nodes_for(cluster: ClusterState, sample_index: int, limit: int) ->
     """
     pod = cluster.once(_sample_replicas)[sample_index]
     launched_nodes = cluster.once(_schedulable_nodes).launched
-    return list(islice((node.name for node in launched_nodes if may_choose(cluster, pod, node)), limit))
+    return list(islice((node.name for node in launched_nodes if is_candidate_node(cluster, pod, node)), limit))
 
 
-def may_choose(cluster: ClusterState, pod: Pod, node: Node) -> bool:
+def is_candidate_node(cluster: ClusterState, pod: Pod, node: Node) -> bool:
     """Return whether the node suits the pod, and no PreferNoSchedule taint other than Joinery's steers the pod away."""
-    return untolerated(pod.tolerations, node.taints, soft=True) is None and suits(cluster, pod, node)
+    return first_untolerated_taint(pod.tolerations, node.taints, soft=True) is None and node_allows_pod(
+        cluster, pod, node
+    )
 
 
 def prefers_untainted(pod: Pod, tainted: Node, untainted: Node) -> bool:
@@ -174,14 +176,14 @@ def prefers_untainted(pod: Pod, tainted: Node, untainted: Node) -> bool:
 
     The taint outweighs every preference. Only a toleration helps, or a required rule that tells the two nodes apart.
     """
-    topology_keys = keys_that_part(pod)
+    topology_keys = required_spreading_keys(pod)
     if not _avoids_full_nodes(pod) or names.HOSTNAME in topology_keys:
         return False
     differing_keys = (key for key in topology_keys if tainted.meta.labels.get(key) != untainted.meta.labels.get(key))
     return not any(differing_keys)
 
 
-def keys_that_part(pod: Pod) -> frozenset[str]:
+def required_spreading_keys(pod: Pod) -> frozenset[str]:
     """Return the topology keys of the pod's required anti-affinity and required topology spread."""
     anti_affinity_keys = [term.topology_key for term in pod.anti_affinity]
     spread_keys = [constraint.topology_key for constraint in pod.spread if constraint.hard]
@@ -189,4 +191,4 @@ def keys_that_part(pod: Pod) -> frozenset[str]:
 
 
 def _avoids_full_nodes(pod: Pod) -> bool:
-    return untolerated(pod.tolerations, (MEMORY_FULL_TAINT,), soft=True) is not None
+    return first_untolerated_taint(pod.tolerations, (MEMORY_FULL_TAINT,), soft=True) is not None

@@ -6,12 +6,12 @@ It never joins the cluster. A *test node* does join, either to test an image or 
 
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.baking import bake_records
-from agent.model.ec2 import Machine
+from agent.model.baking import read_bake_records
+from agent.model.ec2 import Instance
 from agent.model.kubernetes import NodeClaim
 
 
-def describe_builder_instance(builder: Machine) -> str:
+def describe_builder_instance(builder: Instance) -> str:
     """Return a phrase that says what a builder does. A builder powers off when it has finished."""
     activity = "has finished" if builder.state in {"stopping", "stopped"} else "prepares"
     class_name = builder.tags.get(names.TAG_CLASS, "")
@@ -27,11 +27,11 @@ def describe_test_node(cluster: ClusterState, claim: NodeClaim) -> str:
 
 def _describe_image_test(cluster: ClusterState, claim: NodeClaim) -> str:
     image_id = claim.tested_image
-    node_class = cluster.node_class.get(claim.node_class)
+    node_class = cluster.node_classes_by_name.get(claim.node_class)
     if node_class is not None:
         if any(base_image.id == image_id for base_image in node_class.images):
             return f"starts from the plain image {image_id}, to compare its start time with the baked image"
-        records = bake_records(node_class.meta.annotations).values()
+        records = read_bake_records(node_class.meta.annotations).values()
         if any(record.image == image_id for record in records):
             return f"tests the baked image {image_id}"
     # The class is gone, or the image is neither its base image nor the result of its latest bake.

@@ -13,25 +13,25 @@ from typing import Final, Literal
 import msgspec
 
 from agent.core.disruption.disrupt import METHODS
-from agent.core.disruption.effects_on_pods import UPGRADE, WorkloadName, effect_of_move, workload_name
+from agent.core.disruption.effects_on_pods import UPGRADE, WorkloadName, predict_move_effect, workload_name
 from agent.core.disruption.replica_separation import separated_pods
-from agent.core.disruption_blockers.candidates import Candidate, candidates
-from agent.core.disruption_blockers.unmovable_pods import stranded_pod
-from agent.core.draining.workloads.pod_storage import give_up_commands, has_data_to_lose, sign_of_data
+from agent.core.disruption_blockers.candidates import Candidate, find_candidates
+from agent.core.disruption_blockers.unmovable_pods import find_stranded_pod
+from agent.core.draining.workloads.pod_storage import has_data_to_lose, mark_disposable_commands, sign_of_data
 from agent.core.explanations.instances_without_pods import describe_builder_instance, describe_test_node
-from agent.core.lifecycle.nodepool_status import paused
-from agent.core.lifecycle.startup_durations import Startup, startup
+from agent.core.lifecycle.nodepool_status import is_joinery_paused
+from agent.core.lifecycle.startup_durations import StartupDuration, measure_startup
 from agent.core.scheduling.offerings import price_of
 from agent.core.scheduling.pod_classification import is_active, is_reschedulable
 from agent.core.state.cluster import ClusterState
-from agent.core.state.leaving_nodes import marked_reason
+from agent.core.state.node_disruptions import read_disruption_reason
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, RecordPodEvent
 from agent.model.kubernetes import Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.names import PodKey
 from agent.model.plan import Plan, Snapshot
-from agent.model.reasons import ReasonCode, why_kept
-from agent.model.user_messages import shell
+from agent.model.reasons import ReasonCode, describe_blocked_disruption
+from agent.model.user_messages import shell_quote
 
 State = Literal["Fixed", "Starting", "Stays", "Goes", "Leaving", "Builder"]
 """The state of a node, as `joinery explain` prints it.
@@ -47,7 +47,7 @@ _PAUSED_MESSAGE: Final = "Joinery is paused; to continue: `joinery resume`"
 _REASONS_STOPPED_BY_PAUSE: Final = frozenset(method.reason for method in METHODS if method.heeds_pause)
 
 
-class Cause(msgspec.Struct, frozen=True):
+class DisruptionCause(msgspec.Struct, frozen=True):
     """One reason for disruption, and what it means for this node."""
 
     reason: ReasonCode
@@ -59,15 +59,15 @@ class Cause(msgspec.Struct, frozen=True):
     """The object that blocks the disruption, as kind and name, or "" if there is none."""
 
 
-class Interruption(msgspec.Struct, frozen=True):
+class WorkloadImpact(msgspec.Struct, frozen=True):
     """A workload that would be down, or would lose data, if its pod were rescheduled."""
 
     workload: WorkloadName
-    why: str
+    message: str
     """A message that explains the downtime or the data loss."""
 
 
-class NodeExplained(msgspec.Struct, frozen=True):
+class NodeExplanation(msgspec.Struct, frozen=True):
     """The explanation for one node."""
 
     node: str
@@ -84,17 +84,17 @@ class NodeExplained(msgspec.Struct, frozen=True):
     """The price per hour, or 0 if it is unknown."""
     pods: tuple[PodKey, ...] = ()
     """The pods that would have to be rescheduled. Empty if the node is no candidate."""
-    causes: tuple[Cause, ...] = ()
+    causes: tuple[DisruptionCause, ...] = ()
     """The disruption reasons that are blocked, followed by the others."""
-    startup: Startup | None = None
+    startup: StartupDuration | None = None
     """How long the node took to start."""
-    interruptions: tuple[Interruption, ...] = ()
+    downtimes: tuple[WorkloadImpact, ...] = ()
     """The workloads that would be down while their pods are rescheduled."""
-    data_losses: tuple[Interruption, ...] = ()
+    data_losses: tuple[WorkloadImpact, ...] = ()
     """The workloads that block the node's removal, because they would lose data."""
 
 
-def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplained | None:
+def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplanation | None:
     """Explain the node, NodeClaim or builder instance with this name or ID. Return None if there is none.
 
     ``plan`` must have been made from ``snapshot``.
@@ -111,32 +111,32 @@ def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplained | N
     return _explain_builder(cluster, name)
 
 
-def _explain_managed_node(cluster: ClusterState, plan: Plan, claim: NodeClaim, node: Node | None) -> NodeExplained:
+def _explain_managed_node(cluster: ClusterState, plan: Plan, claim: NodeClaim, node: Node | None) -> NodeExplanation:
     """Return the explanation for a node that Joinery launched. ``node`` is None if it has not joined."""
     candidate = _find_candidate(cluster, plan, claim)
     # The first of these that is not None decides. Without a message, the disruption reasons explain the node.
     state, message = (
-        _removal_state(plan, claim, is_paused=paused(cluster.snapshot))
+        _removal_state(plan, claim, is_paused=is_joinery_paused(cluster.snapshot))
         or _test_node_state(cluster, claim)
         or _state_regardless_of_reasons(cluster, plan, claim, node, candidate)
         or ("Stays", "")
     )
-    causes: tuple[Cause, ...] = ()
+    causes: tuple[DisruptionCause, ...] = ()
     if not message:
         if candidate is not None:
             causes = tuple(_disruption_causes(cluster, plan, candidate))
         message = _summarize_causes(causes)
-    if claim.is_trial:
+    if claim.is_test_node:
         message += f"; it is {describe_test_node(cluster, claim)}"
 
     pods: tuple[Pod, ...] = ()
     if node is not None:
-        pods = tuple(pod for pod in cluster.pods_on.get(node.name, ()) if is_reschedulable(pod))
+        pods = tuple(pod for pod in cluster.pods_by_node.get(node.name, ()) if is_reschedulable(pod))
         message += _stranded_pod_advice(cluster, node, pods, state, causes)
 
     labels = claim.meta.labels
     owned_pods = [pod for pod in pods if is_active(pod) and pod.owner_uid]
-    return NodeExplained(
+    return NodeExplanation(
         node=node.name if node is not None else claim.name,
         state=state,
         message=message,
@@ -148,8 +148,8 @@ def _explain_managed_node(cluster: ClusterState, plan: Plan, claim: NodeClaim, n
         price_nano_usd=price_of(cluster, claim),
         pods=tuple(pod.key for pod in candidate.pods) if candidate is not None else (),
         causes=causes,
-        startup=startup(claim, node, cluster.machine_of(claim)),
-        interruptions=_workloads_with_downtime(cluster, claim, owned_pods),
+        startup=measure_startup(claim, node, cluster.instance_of_claim(claim)),
+        downtimes=_workloads_with_downtime(cluster, claim, owned_pods),
         data_losses=_workloads_losing_data(cluster, owned_pods),
     )
 
@@ -160,17 +160,17 @@ def _find_candidate(cluster: ClusterState, plan: Plan, claim: NodeClaim) -> Cand
     # Headroom is spare capacity, which the plan reserves with placeholder pods.
     headroom_keys = {key for key, placeholder in plan.placeholders.items() if placeholder.is_headroom}
     headroom_placements = [placement for placement in plan.placements if placement.pod in headroom_keys]
-    for candidate in candidates(cluster, headroom_placements, pod_event_times, headroom_keys):
+    for candidate in find_candidates(cluster, headroom_placements, pod_event_times, headroom_keys):
         if candidate.claim.name == claim.name:
             return candidate
     return None
 
 
 def _stranded_pod_advice(
-    cluster: ClusterState, node: Node, pods: tuple[Pod, ...], state: State, causes: Iterable[Cause]
+    cluster: ClusterState, node: Node, pods: tuple[Pod, ...], state: State, causes: Iterable[DisruptionCause]
 ) -> str:
     """Return an addition to the message if a pod that can run nowhere else hinders the node's removal, or else ""."""
-    stranded = stranded_pod(cluster, pods, node.name)
+    stranded = find_stranded_pod(cluster, pods, node.name)
     if stranded is None:
         return ""
     is_blocker = any(cause.blocker == f"Pod {stranded.pod}" for cause in causes)
@@ -179,42 +179,46 @@ def _stranded_pod_advice(
     return ""
 
 
-def _workloads_with_downtime(cluster: ClusterState, claim: NodeClaim, pods: Iterable[Pod]) -> tuple[Interruption, ...]:
+def _workloads_with_downtime(
+    cluster: ClusterState, claim: NodeClaim, pods: Iterable[Pod]
+) -> tuple[WorkloadImpact, ...]:
     """Return the workloads of these pods that would be down if the node were replaced, sorted."""
     # If the NodePool is gone, one with default settings stands in for it.
     pool = cluster.pool_of(claim) or NodePool(Meta(""), claim.node_class)
-    by_workload: dict[WorkloadName, Interruption] = {}
+    by_workload: dict[WorkloadName, WorkloadImpact] = {}
     for pod in pods:
-        effect = effect_of_move(cluster, pod, pool, UPGRADE)
-        if effect.interrupts:
+        effect = predict_move_effect(cluster, pod, pool, UPGRADE)
+        if effect.causes_downtime:
             workload = workload_name(cluster, pod)
-            by_workload[workload] = Interruption(workload, effect.cause.why)
+            by_workload[workload] = WorkloadImpact(workload, effect.cause.explanation)
     return tuple(by_workload[workload] for workload in sorted(by_workload))
 
 
-def _workloads_losing_data(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[Interruption, ...]:
+def _workloads_losing_data(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[WorkloadImpact, ...]:
     """Return the workloads of these pods that would lose data if the node were removed, sorted."""
-    by_workload: dict[WorkloadName, Interruption] = {}
+    by_workload: dict[WorkloadName, WorkloadImpact] = {}
     for pod in pods:
         if has_data_to_lose(cluster, pod):
             workload = workload_name(cluster, pod)
-            message = f"it has {sign_of_data(cluster, pod)}; to give that up: {give_up_commands(cluster, [pod])}"
-            by_workload[workload] = Interruption(workload, message)
+            message = (
+                f"it has {sign_of_data(cluster, pod)}; to give that up: {mark_disposable_commands(cluster, [pod])}"
+            )
+            by_workload[workload] = WorkloadImpact(workload, message)
     return tuple(by_workload[workload] for workload in sorted(by_workload))
 
 
-def _explain_fixed_node(plan: Plan, node: Node) -> NodeExplained:
+def _explain_fixed_node(plan: Plan, node: Node) -> NodeExplanation:
     """Return the explanation for a node that Joinery did not launch."""
     labels = node.meta.labels
-    if names.REPLACE in labels:
+    if names.REPLACE_LABEL in labels:
         message = "it is emptied by joinery replace, but its machine is yours to give back"
         notices = [notice for notice in plan.notices if notice.kind == "Node" and notice.name == node.name]
         if notices:
             message += f"; {notices[0].reason}"
-        message += f". To keep it: `joinery replace --undo {shell(node.name)}`"
+        message += f". To keep it: `joinery replace --undo {shell_quote(node.name)}`"
     else:
         message = "Joinery did not launch it, so it never drains or terminates it"
-    return NodeExplained(
+    return NodeExplanation(
         node=node.name,
         state="Fixed",
         message=message,
@@ -223,12 +227,12 @@ def _explain_fixed_node(plan: Plan, node: Node) -> NodeExplained:
     )
 
 
-def _explain_builder(cluster: ClusterState, instance_id: str) -> NodeExplained | None:
+def _explain_builder(cluster: ClusterState, instance_id: str) -> NodeExplanation | None:
     """Return the explanation for a builder, or None if no builder with this ID exists."""
-    instance = cluster.machine.get(names.InstanceId(instance_id))
+    instance = cluster.instances_by_id.get(names.InstanceId(instance_id))
     if instance is None or not instance.bake or not instance.alive:
         return None
-    return NodeExplained(
+    return NodeExplanation(
         node=instance.id,
         state="Builder",
         message=describe_builder_instance(instance),
@@ -241,7 +245,7 @@ def _explain_builder(cluster: ClusterState, instance_id: str) -> NodeExplained |
 def _removal_state(plan: Plan, claim: NodeClaim, *, is_paused: bool) -> tuple[State, str] | None:
     """Return the state and the message if the node is being removed or this plan removes it. Otherwise return None."""
     # A NodeClaim whose disruption has begun has the reason stored on it.
-    stored_reason = marked_reason(claim)
+    stored_reason = read_disruption_reason(claim)
     stored_message = stored_reason.message if stored_reason is not None else ""
 
     if claim.meta.deleted_at is not None:
@@ -270,7 +274,7 @@ def _removal_state(plan: Plan, claim: NodeClaim, *, is_paused: bool) -> tuple[St
 
 def _test_node_state(cluster: ClusterState, claim: NodeClaim) -> tuple[State, str] | None:
     """Return the state and the message for a test node whose launch has not failed, or None for any other node."""
-    if not claim.is_trial or cluster.launch_error(claim.name):
+    if not claim.is_test_node or cluster.launch_error(claim.name):
         return None
     state: State = "Stays" if claim.is_true("Initialized") else "Starting"
     return state, "its test has not ended yet"
@@ -318,37 +322,37 @@ def _state_regardless_of_reasons(
 
 def _why_no_candidate(cluster: ClusterState, claim: NodeClaim, node: Node | None) -> str:
     """Return why disruption does not consider an initialized node that the plan gives no pod."""
-    pool = cluster.pool.get(claim.pool) if claim.pool is not None else None
+    pool = cluster.pools_by_name.get(claim.pool) if claim.pool is not None else None
     if pool is None:
         return (
             f"its NodePool {claim.pool} no longer exists, so it is never disrupted; to remove it, delete its NodeClaim"
         )
     if pool.faults:
         return f"NodePool {pool.name} cannot be used: {'; '.join(pool.faults)}"
-    if node is not None and any(pod.nominated_node == node.name for pod in cluster.unbound):
+    if node is not None and any(pod.nominated_node == node.name for pod in cluster.unbound_pods):
         return "a pod is about to be scheduled on it"
     return "it is being changed right now"
 
 
-def _disruption_causes(cluster: ClusterState, plan: Plan, candidate: Candidate) -> Iterator[Cause]:
+def _disruption_causes(cluster: ClusterState, plan: Plan, candidate: Candidate) -> Iterator[DisruptionCause]:
     """Yield what each disruption reason means for the node, beginning with those that the plan reports as blocked."""
     own_names = {candidate.node.name, candidate.claim.name}
     blocked_reasons = set()
     for blocked in plan.blocked:
         if blocked.node in own_names:
             blocked_reasons.add(blocked.reason)
-            yield Cause(blocked.reason, applies=True, message=blocked.message, blocker=blocked.blocker)
+            yield DisruptionCause(blocked.reason, applies=True, message=blocked.message, blocker=blocked.blocker)
 
     deferred_message = _why_deferred(plan)
     for method in METHODS:
         # "" means that the reason applies, and None that there is nothing worth reporting.
-        why_not = method.why_not(cluster, candidate)
+        why_not = method.why_not_disrupt(cluster, candidate)
         if why_not is None or method.reason in blocked_reasons:
             continue
         if why_not:
-            yield Cause(method.reason, applies=False, message=why_not)
+            yield DisruptionCause(method.reason, applies=False, message=why_not)
         else:
-            yield Cause(method.reason, applies=True, message=deferred_message)
+            yield DisruptionCause(method.reason, applies=True, message=deferred_message)
 
 
 def _why_deferred(plan: Plan) -> str:
@@ -366,9 +370,9 @@ def _why_deferred(plan: Plan) -> str:
     return f"{nodes_text} first ({disruptions[0].reason.code}); it is checked again after that"
 
 
-def _summarize_causes(causes: Iterable[Cause]) -> str:
+def _summarize_causes(causes: Iterable[DisruptionCause]) -> str:
     """Return why the node is not disrupted: what blocks the first reason that applies, or that none applies."""
     for cause in causes:
         if cause.applies:
-            return why_kept(cause.reason, cause.message)
+            return describe_blocked_disruption(cause.reason, cause.message)
     return "there is no reason to disrupt it"

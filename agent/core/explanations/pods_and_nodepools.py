@@ -14,26 +14,26 @@ from typing import Final, Literal
 import msgspec
 
 from agent.core.disruption.replica_separation import separated_pods
-from agent.core.disruption_blockers.nodepool_budgets import BudgetUse
-from agent.core.draining.memory_leaks import CAPS, LEAK, leaks, naming_leak
+from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
+from agent.core.draining.memory_leaks import LEAK_BACKOFF, LIMIT_CODES, find_leaks, reason_with_leak_advice
 from agent.core.draining.single_replica_hand_over import is_released, is_separating
 from agent.core.lifecycle.scheduler_disagreements import scheduler_objections
-from agent.core.memory_usage.effective_requests import use_and_request, with_used_memory
-from agent.core.provisioning.limits import Usage
-from agent.core.provisioning.node_templates import by_weight, why_unusable
-from agent.core.provisioning.provisioner import scheduling_input
+from agent.core.memory_usage.effective_requests import describe_effective_request, with_used_memory
+from agent.core.provisioning.limits import LimitTracker
+from agent.core.provisioning.node_templates import group_pools_by_weight, why_unusable
+from agent.core.provisioning.provisioner import build_scheduling_input
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput
-from agent.core.scheduling.pod_classification import is_pending, preempting
+from agent.core.scheduling.pod_classification import find_preemptors, is_pending
 from agent.core.state.cluster import ClusterState, StateNode
-from agent.core.state.cron_windows import Window, window_open, windows
+from agent.core.state.cron_windows import CronWindow, is_window_open, upcoming_windows
 from agent.core.state.pod_owners import workload_key
 from agent.model import names
 from agent.model.actions import DisruptNode, Launch
-from agent.model.kubernetes import Budget, Meta, NodePool, Pod, Toleration
+from agent.model.kubernetes import DisruptionBudget, Meta, NodePool, Pod, Toleration
 from agent.model.names import PodKey, PoolName
 from agent.model.plan import Placement, Plan, Snapshot
-from agent.model.reasons import Blocked, Reason, Refusal
+from agent.model.reasons import BlockedNode, Reason, SchedulingFailure
 from agent.model.resources import ZERO
 
 _BUDGET_REASONS: Final = ("Empty", "Drifted", "Underutilized", "Unhealthy")
@@ -55,7 +55,7 @@ State = Literal["Running", "Finished", "Placed", "Refused", "Waiting", "NotPendi
 """
 
 
-class PoolAnswer(msgspec.Struct, frozen=True):
+class PoolLaunchOption(msgspec.Struct, frozen=True):
     """What one pool would launch for a pod, assuming that it is the only pool and that all nodes are full."""
 
     pool: PoolName
@@ -65,19 +65,19 @@ class PoolAnswer(msgspec.Struct, frozen=True):
     """Why the pool would launch nothing."""
 
 
-class PodExplained(msgspec.Struct, frozen=True):
+class PodExplanation(msgspec.Struct, frozen=True):
     """The explanation for one pod."""
 
     pod: PodKey
     state: State
-    sentence: str
+    message: str
     """A phrase about the pod, such as "is on node a". Empty if ``placement`` or ``refusal`` says everything."""
     placement: Placement | None = None
     launch: Launch | None = None
     """The launch of the pod's new node, if this plan has one."""
-    refusal: Refusal | None = None
+    failure: SchedulingFailure | None = None
     """Why the pod is unschedulable, if it is."""
-    pools: tuple[PoolAnswer, ...] = ()
+    pools: tuple[PoolLaunchOption, ...] = ()
     """In the order in which pools are tried. Empty for DaemonSet pods and static pods."""
     launch_error: str = ""
     """EC2's last error message, if the pod waits for a NodeClaim that EC2 has failed to launch."""
@@ -85,47 +85,47 @@ class PodExplained(msgspec.Struct, frozen=True):
     """A phrase about the memory that Joinery plans for the pod, if that is more than it requests."""
 
 
-class BudgetExplained(msgspec.Struct, frozen=True):
+class BudgetExplanation(msgspec.Struct, frozen=True):
     """One disruption budget of a NodePool, and when it applies."""
 
-    budget: Budget
+    budget: DisruptionBudget
     is_open: bool | None
     """Whether the budget applies now. None if its schedule or time zone is invalid, which blocks all disruption."""
-    windows: tuple[Window, ...] = ()
+    windows: tuple[CronWindow, ...] = ()
     """The current and the next periods in which the budget applies. Empty if it always applies."""
 
     @property
     def overlaps(self) -> bool:
         """Whether the schedule fires again before a window has closed, or just as it closes."""
-        return any(window.hits > 1 for window in self.windows)
+        return any(window.hit_count > 1 for window in self.windows)
 
 
-class PoolExplained(msgspec.Struct, frozen=True):
+class NodePoolExplanation(msgspec.Struct, frozen=True):
     """What one NodePool may launch and disrupt now."""
 
     pool: PoolName
     time_zone: str
     """The time zone of the pool's schedules."""
-    answer: PoolAnswer
+    launch_option: PoolLaunchOption
     """What the pool would launch for the smallest possible pod."""
-    nodes: int
+    node_count: int
     """The number of its NodeClaims."""
     limits: tuple[tuple[str, int, int], ...]
     """For each limit: the resource, how much of it the pool's NodeClaims use, and the limit."""
-    budgets: tuple[BudgetExplained, ...]
-    allowed: tuple[tuple[str, int, str], ...]
+    budgets: tuple[BudgetExplanation, ...]
+    allowed_disruptions: tuple[tuple[str, int, str], ...]
     """For each disruption reason: its name, how many more nodes may be disrupted now, and which budget decides."""
-    blocked: tuple[Blocked, ...]
+    blocked: tuple[BlockedNode, ...]
     """Its nodes whose disruption is blocked."""
-    going: tuple[DisruptNode, ...]
+    disruptions: tuple[DisruptNode, ...]
     """The disruptions of its nodes in this plan."""
-    faults: tuple[str, ...]
+    errors: tuple[str, ...]
     """The errors in its manifest, which make the pool unusable."""
     notes: tuple[str, ...]
     """Remarks on its manifest that are not errors."""
 
 
-def explain_pod(snapshot: Snapshot, plan: Plan, key: PodKey) -> PodExplained | None:
+def explain_pod(snapshot: Snapshot, plan: Plan, key: PodKey) -> PodExplanation | None:
     """Explain why the pod has or gets a node, or does not. Return None if there is no such pod.
 
     ``plan`` must have been made from ``snapshot``.
@@ -137,30 +137,30 @@ def explain_pod(snapshot: Snapshot, plan: Plan, key: PodKey) -> PodExplained | N
         return None
     cluster = ClusterState.of(snapshot)
     placement = next((placement for placement in plan.placements if placement.pod == key), None)
-    failure = next((failure for failure in plan.refusals if failure.pod == key), None)
+    failure = next((failure for failure in plan.scheduling_failures if failure.pod == key), None)
     state, message = _pod_state(snapshot, pod, placement, failure)
 
     launch = None
     if placement is not None and placement.launch is not None:
         launch = next((launch for launch in plan.launches if launch.id == placement.launch), None)
-    pool_options: tuple[PoolAnswer, ...] = ()
-    if not pod.is_daemon and not pod.is_mirror:
+    pool_options: tuple[PoolLaunchOption, ...] = ()
+    if not pod.is_daemonset_pod and not pod.is_mirror:
         pool_options = tuple(_launch_options(cluster, plan, pod, snapshot.pools))
 
-    return PodExplained(
+    return PodExplanation(
         pod=key,
         state=state,
-        sentence=_refine_message(cluster, pod, placement, message),
+        message=_refine_message(cluster, pod, placement, message),
         placement=placement,
         launch=launch,
-        refusal=failure,
+        failure=failure,
         pools=pool_options,
         launch_error=cluster.launch_error(placement.claim) if placement is not None else "",
-        used_memory=use_and_request(pod),
+        used_memory=describe_effective_request(pod),
     )
 
 
-def explain_pool(snapshot: Snapshot, plan: Plan, name: str) -> PoolExplained | None:
+def explain_pool(snapshot: Snapshot, plan: Plan, name: str) -> NodePoolExplanation | None:
     """Explain what the NodePool may launch and disrupt now. Return None if there is no such pool.
 
     ``plan`` must have been made from ``snapshot``.
@@ -176,25 +176,29 @@ def explain_pool(snapshot: Snapshot, plan: Plan, name: str) -> PoolExplained | N
         if (node := cluster.node_of(claim)) is not None:
             own_names.add(node.name)
 
-    budget_tracker = BudgetUse(cluster)
-    used = Usage.of(scheduling_input(cluster, ())).used[pool.name]
+    budget_tracker = BudgetTracker(cluster)
+    used = LimitTracker.of(build_scheduling_input(cluster, ())).used[pool.name]
     [launch_option] = _launch_options(cluster, plan, _SMALLEST_POD, (pool,))
-    return PoolExplained(
+    return NodePoolExplanation(
         pool=pool.name,
         time_zone=pool.meta.annotations.get(names.TIME_ZONE, "") or "UTC",
-        answer=launch_option,
-        nodes=len(claims),
+        launch_option=launch_option,
+        node_count=len(claims),
         limits=tuple((resource, used[resource], limit) for resource, limit in sorted(pool.limits.items())),
         budgets=tuple(_explain_budget(budget, pool, snapshot) for budget in pool.budgets),
-        allowed=tuple((reason, *budget_tracker.allowed(pool, reason)) for reason in _BUDGET_REASONS),
+        allowed_disruptions=tuple((reason, *budget_tracker.allowed(pool, reason)) for reason in _BUDGET_REASONS),
         blocked=tuple(blocked for blocked in plan.blocked if blocked.node in own_names),
-        going=tuple(action for action in plan.actions if isinstance(action, DisruptNode) and action.pool == pool.name),
-        faults=pool.faults,
+        disruptions=tuple(
+            action for action in plan.actions if isinstance(action, DisruptNode) and action.pool == pool.name
+        ),
+        errors=pool.faults,
         notes=pool.notes,
     )
 
 
-def _pod_state(snapshot: Snapshot, pod: Pod, placement: Placement | None, failure: Refusal | None) -> tuple[State, str]:
+def _pod_state(
+    snapshot: Snapshot, pod: Pod, placement: Placement | None, failure: SchedulingFailure | None
+) -> tuple[State, str]:
     """Return the pod's state and a phrase that explains it, which is "" if ``placement`` or ``failure`` does that."""
     if pod.is_finished:
         return "Finished", f"has ended ({pod.phase}) and needs no node"
@@ -206,14 +210,14 @@ def _pod_state(snapshot: Snapshot, pod: Pod, placement: Placement | None, failur
     if pod.node_name is not None:
         return "Running", f"is on node {pod.node_name}"
 
-    if pod.is_daemon or pod.is_mirror:
+    if pod.is_daemonset_pod or pod.is_mirror:
         return "NotPending", f"belongs to a {pod.owner_kind}, for whose pods no nodes are bought"
     if pod.meta.deleted_at is not None:
         return "NotPending", "is being deleted, so no node is bought for it"
     if not is_pending(pod):
         cause = "the scheduler has not reported that it finds no node for it (PodScheduled is not Unschedulable)"
         return "NotPending", f"{cause}: it is being scheduled, or has a scheduling gate"
-    if preempting(snapshot, (pod,)):
+    if find_preemptors(snapshot, (pod,)):
         return "NotPending", f"the scheduler is making room for it on node {pod.nominated_node} by preemption"
     return "Waiting", "no launch is planned at the moment, and no node has room for it"
 
@@ -234,27 +238,29 @@ def _refine_message(cluster: ClusterState, pod: Pod, placement: Placement | None
     return message
 
 
-def _launch_options(cluster: ClusterState, plan: Plan, pod: Pod, pools: Iterable[NodePool]) -> Iterator[PoolAnswer]:
+def _launch_options(
+    cluster: ClusterState, plan: Plan, pod: Pod, pools: Iterable[NodePool]
+) -> Iterator[PoolLaunchOption]:
     """Yield what each pool would launch for this pod alone if all nodes were full, highest weight first."""
     workload = workload_key(cluster.snapshot, pod)
-    has_memory_leak = workload in leaks(cluster.snapshot)
+    has_memory_leak = workload in find_leaks(cluster.snapshot)
     leak_reason_by_pool = _leak_reasons(plan)
 
     pending_pod = msgspec.structs.replace(pod, node_name=None, phase="Pending", unschedulable=True)
-    inputs = scheduling_input(cluster, (pending_pod,))
+    inputs = build_scheduling_input(cluster, (pending_pod,))
     inputs = msgspec.structs.replace(inputs, nodes=tuple(_as_full_node(state_node) for state_node in inputs.nodes))
 
-    for pool in chain.from_iterable(by_weight(pools)):
+    for pool in chain.from_iterable(group_pools_by_weight(pools)):
         launch, reason = _schedule_in_pool(inputs, pool)
         # Like the plan, do not advise higher limits or larger nodes if a memory leak would only fill them.
         if reason is not None and has_memory_leak:
-            reason = naming_leak(reason, pool.name, workload)
-        elif reason is not None and reason.code in CAPS:
+            reason = reason_with_leak_advice(reason, pool.name, workload)
+        elif reason is not None and reason.code in LIMIT_CODES:
             # The pool is at a limit, perhaps because another workload leaks.
             leak_reason = leak_reason_by_pool.get(pool.name)
             if leak_reason is not None and not leak_reason.mismatch:
                 reason = leak_reason
-        yield PoolAnswer(pool.name, pool.weight, launch, reason)
+        yield PoolLaunchOption(pool.name, pool.weight, launch, reason)
 
 
 def _schedule_in_pool(inputs: SchedulingInput, pool: NodePool) -> tuple[Launch | None, Reason | None]:
@@ -263,7 +269,7 @@ def _schedule_in_pool(inputs: SchedulingInput, pool: NodePool) -> tuple[Launch |
         return None, unusable_reason
     result = schedule(msgspec.structs.replace(inputs, pools=(pool,)))
     launch = result.launches[0] if result.launches else None
-    for failure in result.refusals:
+    for failure in result.failures:
         for _, reason in failure.reasons:
             return launch, reason
     return launch, None
@@ -272,8 +278,8 @@ def _schedule_in_pool(inputs: SchedulingInput, pool: NodePool) -> tuple[Launch |
 def _leak_reasons(plan: Plan) -> dict[str, Reason]:
     """Return the reasons in which the plan blames a memory leak for an unschedulable pod, by pool name."""
     reason_by_pool: dict[str, Reason] = {}
-    for failure in plan.refusals:
-        reason_by_pool |= {pool: reason for pool, reason in failure.reasons if reason.code == LEAK.code}
+    for failure in plan.scheduling_failures:
+        reason_by_pool |= {pool: reason for pool, reason in failure.reasons if reason.code == LEAK_BACKOFF.code}
     return reason_by_pool
 
 
@@ -288,10 +294,10 @@ def _as_full_node(state_node: StateNode) -> StateNode:
     return StateNode(node, claim)
 
 
-def _explain_budget(budget: Budget, pool: NodePool, snapshot: Snapshot) -> BudgetExplained:
+def _explain_budget(budget: DisruptionBudget, pool: NodePool, snapshot: Snapshot) -> BudgetExplanation:
     time_zone = pool.meta.annotations.get(names.TIME_ZONE, "")
-    return BudgetExplained(
+    return BudgetExplanation(
         budget=budget,
-        is_open=window_open(budget, snapshot.now, time_zone),
-        windows=windows(budget, snapshot.now, time_zone) or (),
+        is_open=is_window_open(budget, snapshot.now, time_zone),
+        windows=upcoming_windows(budget, snapshot.now, time_zone) or (),
     )

@@ -11,24 +11,24 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.disruption.deleted_nodeclaims import kept_although_deleted
+from agent.core.disruption.deleted_nodeclaims import find_blocked_deletions
 from agent.core.disruption.replica_separation import separated_pods
-from agent.core.draining.deleted_pools import waiting_nodes
-from agent.core.scheduling.offerings import is_allowed
+from agent.core.draining.deleted_pools import nodes_that_cannot_drain
+from agent.core.scheduling.offerings import is_offering_allowed
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.scheduling.requirements import Requirements
 from agent.core.scheduling.taints import lasting_taints
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, Launch, RecordPodEvent, WritePoolStatus
-from agent.model.ec2 import InstanceType, Machine, Offering
+from agent.model.ec2 import Instance, InstanceType, Offering
 from agent.model.kubernetes import Condition, Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.names import ClaimName, NodeName, PodKey, ProviderId
 from agent.model.plan import Plan, Snapshot
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
 
-STEPS: Final = ("Launched", "Registered", "Initialized")
+STARTUP_CONDITIONS: Final = ("Launched", "Registered", "Initialized")
 """The conditions that a NodeClaim has once its node takes pods."""
 
 type _ClaimAndNode = tuple[NodeClaim, Node]
@@ -38,13 +38,13 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
     """Return the cluster as expected at ``now``, with the plan and everything already in progress completed."""
     cluster = ClusterState.of(snapshot)
     started = _finish_starting_claims(cluster, now)
-    launched = {launch.id: expected_node(cluster, launch, now) for launch in plan.launches}
+    launched = {launch.id: predict_launched_node(cluster, launch, now) for launch in plan.launches}
 
     # A deleted NodeClaim remains if its pool was deleted and some pod has nowhere to go, or if its node has data.
     removed_claims = {action.claim.name for action in plan.actions if isinstance(action, DisruptNode | DeleteClaim)}
     removed_claims |= {claim.name for claim in snapshot.claims if claim.meta.deleted_at is not None}
-    stuck_in_deleted_pools = waiting_nodes(cluster, plan.refusals)
-    removed_claims -= kept_although_deleted(cluster).keys() | stuck_in_deleted_pools.keys()
+    stuck_in_deleted_pools = nodes_that_cannot_drain(cluster, plan.scheduling_failures)
+    removed_claims -= find_blocked_deletions(cluster).keys() | stuck_in_deleted_pools.keys()
     removed_nodes = _node_names(cluster, removed_claims)
 
     pod_event_times = {action.claim.name: action.at for action in plan.actions if isinstance(action, RecordPodEvent)}
@@ -81,13 +81,13 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
         nodes=tuple(nodes),
         pods=_pods_after_plan(snapshot.pods, removed_nodes, partly_drained_nodes, target_nodes),
         pools=tuple(_with_written_status(pool, plan) for pool in snapshot.pools),
-        machines=instances,
+        instances=instances,
         certificate_requests=(),
         busy=(),
         target_groups=None,  # All nodes then count as registered with their load balancers.
         configmap=replace(snapshot.configmap, stored=plan.stored),
         # Earlier lookups in EC2 do not apply to simulated instances.
-        memory=replace(plan.memory, empty_lookups={}, unwritten=None),
+        in_process_state=replace(plan.in_process_state, empty_lookups={}, unwritten=None),
     )
 
 
@@ -97,12 +97,12 @@ def _node_names(cluster: ClusterState, claim_names: Collection[str]) -> set[Node
     return {node.name for node in nodes if node is not None}
 
 
-def _instances_of(snapshot: Snapshot, claims: Iterable[NodeClaim]) -> tuple[Machine, ...] | None:
+def _instances_of(snapshot: Snapshot, claims: Iterable[NodeClaim]) -> tuple[Instance, ...] | None:
     """Return the snapshot's EC2 instances that belong to these NodeClaims, or None if EC2 could not be read."""
-    if snapshot.machines is None:
+    if snapshot.instances is None:
         return None
     instance_ids = {claim.provider_id.rpartition("/")[2] for claim in claims if claim.provider_id is not None}
-    return tuple(instance for instance in snapshot.machines if instance.id in instance_ids)
+    return tuple(instance for instance in snapshot.instances if instance.id in instance_ids)
 
 
 def _target_nodes(
@@ -124,11 +124,11 @@ def _target_nodes(
     return target_nodes
 
 
-def expected_node(cluster: ClusterState, launch: Launch, now: datetime) -> tuple[NodeClaim, Node]:
+def predict_launched_node(cluster: ClusterState, launch: Launch, now: datetime) -> tuple[NodeClaim, Node]:
     """Return the NodeClaim and the ready node that a launch will become, with its expected instance type."""
     draft = launch.draft
-    instance_type = cluster.kind(draft.node_class, launch.instance_type)
-    claim = draft.claim(now)
+    instance_type = cluster.find_instance_type(draft.node_class, launch.instance_type)
+    claim = draft.to_nodeclaim(now)
     claim = replace(claim, meta=replace(claim.meta, uid=draft.name))
     assert instance_type is not None, launch.instance_type
     offering = Offering(launch.zone, launch.capacity_type, launch.price_nano_usd)
@@ -162,7 +162,7 @@ def _cheapest_offering(cluster: ClusterState, claim: NodeClaim) -> tuple[Instanc
         is_type_allowed = requirements.get(names.INSTANCE_TYPE).allows(instance_type.name)
         if is_type_allowed and claim.requests.fits_in(instance_type.allocatable):
             for offering in instance_type.offerings:
-                if is_allowed(requirements, offering):
+                if is_offering_allowed(requirements, offering):
                     choices.append((instance_type, offering))
 
     def by_price_then_name(choice: tuple[InstanceType, Offering]) -> tuple[int, str, str]:
@@ -224,8 +224,8 @@ def _simulate_launch(claim: NodeClaim, instance_type: InstanceType, offering: Of
 
 def _initialized_conditions(claim: NodeClaim, now: datetime) -> tuple[Condition, ...]:
     """Return the NodeClaim's conditions with Launched, Registered and Initialized set to True."""
-    startup_conditions = [Condition(name, "True", name, last_transition=now) for name in STEPS]
-    other_conditions = [condition for condition in claim.conditions if condition.type not in STEPS]
+    startup_conditions = [Condition(name, "True", name, last_transition=now) for name in STARTUP_CONDITIONS]
+    other_conditions = [condition for condition in claim.conditions if condition.type not in STARTUP_CONDITIONS]
     return (*startup_conditions, *other_conditions)
 
 

@@ -13,20 +13,20 @@ from typing import Final
 import msgspec
 
 from agent.core.decide import decide
-from agent.core.disruption.deleted_nodeclaims import kept_although_deleted
+from agent.core.disruption.deleted_nodeclaims import find_blocked_deletions
 from agent.core.disruption.replica_separation import separated_pods
-from agent.core.draining.deleted_pools import waiting_nodes
+from agent.core.draining.deleted_pools import nodes_that_cannot_drain
 from agent.core.forecast.cluster_after_plan import simulate_plan
 from agent.core.scheduling.offerings import price_of
-from agent.core.state.cluster import ClusterState, target
+from agent.core.state.cluster import ClusterState, object_ref
 from agent.model import names
 from agent.model.actions import DisruptNode, Launch
 from agent.model.kubernetes import NodeClaim, Placeholder
 from agent.model.names import PodKey, PoolName
 from agent.model.plan import Plan, Snapshot
-from agent.model.reasons import Blocked, Reason, Refusal
+from agent.model.reasons import BlockedNode, Reason, SchedulingFailure
 
-CYCLE: Final = timedelta(minutes=3)
+CYCLE_DURATION: Final = timedelta(minutes=3)
 """The simulated length of a cycle. After it, its instances have joined and its pods have been rescheduled."""
 HORIZON: Final = timedelta(days=7)
 """How far ahead the forecast goes. The schedules of most disruption budgets repeat every week."""
@@ -34,7 +34,7 @@ _MAX_DECISIONS: Final = 300
 """Ends the forecast of a cluster that never stops changing."""
 
 
-class Event(msgspec.Struct, frozen=True):
+class ForecastEvent(msgspec.Struct, frozen=True):
     """The predicted launch or removal of a node."""
 
     at: datetime
@@ -61,41 +61,43 @@ class Event(msgspec.Struct, frozen=True):
 class Forecast(msgspec.Struct, frozen=True):
     """The predicted changes to a cluster whose workloads stay as they are."""
 
-    events: tuple[Event, ...]
-    moved: frozenset[PodKey]
+    events: tuple[ForecastEvent, ...]
+    evicted_pods: frozenset[PodKey]
     """The pods that are evicted because their node is removed."""
-    first: Plan
+    first_plan: Plan
     """The plan for the present cycle."""
-    last: Plan
+    last_plan: Plan
     """The plan after which nothing more happens, or the last one computed."""
     price_nano_usd: int
     """The price per hour of all NodeClaims at the end."""
-    types: tuple[str, ...]
+    instance_types: tuple[str, ...]
     """The instance type of each NodeClaim at the end, sorted."""
-    rests: bool
+    has_settled: bool
     """False if the cluster still changes after ``_MAX_DECISIONS`` decisions."""
-    kept: tuple[Blocked, ...] = ()
+    blocked_deletions: tuple[BlockedNode, ...] = ()
     """The nodes that remain although their NodeClaim is deleted: for their data, or for pods with nowhere to go."""
-    staying_pods: frozenset[PodKey] = frozenset()
+    pods_on_blocked_nodes: frozenset[PodKey] = frozenset()
     """The pods on those nodes, which keep running there."""
 
     @property
-    def blocked(self) -> tuple[Blocked, ...]:
+    def blocked(self) -> tuple[BlockedNode, ...]:
         """The nodes whose disruption is still blocked at the end. Nodes not worth consolidating are left out."""
-        not_worth_consolidating = set(self.last.memory.unconsolidatable)
-        blocked_nodes = [node for node in self.last.blocked if node not in not_worth_consolidating]
-        return (*self.kept, *blocked_nodes)
+        not_worth_consolidating = set(self.last_plan.in_process_state.unconsolidatable)
+        blocked_nodes = [node for node in self.last_plan.blocked if node not in not_worth_consolidating]
+        return (*self.blocked_deletions, *blocked_nodes)
 
     @property
-    def refusals(self) -> tuple[Refusal, ...]:
+    def scheduling_failures(self) -> tuple[SchedulingFailure, ...]:
         """The scheduling failures of the pods that run nowhere at the end."""
-        return tuple(failure for failure in self.last.refusals if failure.pod not in self.staying_pods)
+        return tuple(
+            failure for failure in self.last_plan.scheduling_failures if failure.pod not in self.pods_on_blocked_nodes
+        )
 
 
-def forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecast:
+def run_forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecast:
     """Simulate cycle after cycle, until the cluster stops changing by itself or ``horizon`` has passed."""
     end_time = snapshot.now + horizon
-    events: list[Event] = []
+    events: list[ForecastEvent] = []
     evicted_pods: set[PodKey] = set()
     first_plan: Plan | None = None
     has_reached_end = False
@@ -108,7 +110,7 @@ def forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecast:
         events += new_events
         evicted_pods |= _evicted_pods(snapshot, new_events)
 
-        next_time = snapshot.now + CYCLE
+        next_time = snapshot.now + CYCLE_DURATION
         if not new_events and not _has_pods_to_bind(snapshot, plan):
             # Nothing is in progress, so skip to when time alone changes the decision, such as a budget's schedule.
             next_time = max(next_time, plan.next_at) if plan.next_at is not None else end_time
@@ -122,27 +124,29 @@ def forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecast:
     blocked_by_node = {blocked.node: blocked for blocked in _blocked_deletions(cluster, plan).values()}
     return Forecast(
         events=tuple(events),
-        moved=frozenset(evicted_pods),
-        first=first_plan,
-        last=plan,
+        evicted_pods=frozenset(evicted_pods),
+        first_plan=first_plan,
+        last_plan=plan,
         price_nano_usd=sum(price_of(cluster, claim) for claim in snapshot.claims),
-        types=tuple(sorted(claim.meta.labels.get(names.INSTANCE_TYPE, "") for claim in snapshot.claims)),
-        rests=has_reached_end,
-        kept=tuple(blocked_by_node.values()),
-        staying_pods=frozenset(pod.key for pod in cluster.bound if pod.node_name in blocked_by_node),
+        instance_types=tuple(sorted(claim.meta.labels.get(names.INSTANCE_TYPE, "") for claim in snapshot.claims)),
+        has_settled=has_reached_end,
+        blocked_deletions=tuple(blocked_by_node.values()),
+        pods_on_blocked_nodes=frozenset(pod.key for pod in cluster.bound_pods if pod.node_name in blocked_by_node),
     )
 
 
-def _events_of(cluster: ClusterState, plan: Plan) -> list[Event]:
+def _events_of(cluster: ClusterState, plan: Plan) -> list[ForecastEvent]:
     """Return the launches and removals of one cycle, including those of NodeClaims that were already deleted."""
     now = cluster.snapshot.now
     events = []
     for action in (*_deleted_claim_disruptions(cluster, plan), *plan.actions):
         if isinstance(action, Launch):
-            events.append(Event(now, action, price_nano_usd=action.price_nano_usd, placeholders=plan.placeholders))
+            events.append(
+                ForecastEvent(now, action, price_nano_usd=action.price_nano_usd, placeholders=plan.placeholders)
+            )
         elif isinstance(action, DisruptNode):
             claim = next(claim for claim in cluster.snapshot.claims if claim.name == action.claim.name)
-            events.append(Event(now, action, claim, price_of(cluster, claim)))
+            events.append(ForecastEvent(now, action, claim, price_of(cluster, claim)))
     return events
 
 
@@ -153,22 +157,22 @@ def _deleted_claim_disruptions(cluster: ClusterState, plan: Plan) -> Iterator[Di
         if claim.meta.deleted_at is not None and claim.name not in blocked_claims:
             reason = Reason("ClaimDeleted", f"NodeClaim {claim.name} is deleted")
             node = cluster.node_of(claim)
-            node_ref = target(node.meta) if node is not None else None
-            yield DisruptNode(reason, target(claim.meta), node_ref, claim.pool or PoolName(""))
+            node_ref = object_ref(node.meta) if node is not None else None
+            yield DisruptNode(reason, object_ref(claim.meta), node_ref, claim.pool or PoolName(""))
 
 
-def _blocked_deletions(cluster: ClusterState, plan: Plan) -> dict[str, Blocked]:
+def _blocked_deletions(cluster: ClusterState, plan: Plan) -> dict[str, BlockedNode]:
     """Return the nodes that remain although their NodeClaim is deleted, by NodeClaim name."""
-    return waiting_nodes(cluster, plan.refusals) | kept_although_deleted(cluster)
+    return nodes_that_cannot_drain(cluster, plan.scheduling_failures) | find_blocked_deletions(cluster)
 
 
-def _evicted_pods(snapshot: Snapshot, events: Iterable[Event]) -> set[PodKey]:
+def _evicted_pods(snapshot: Snapshot, events: Iterable[ForecastEvent]) -> set[PodKey]:
     """Return the pods on the nodes that these events remove, except DaemonSet pods and the like."""
     removed_nodes = set()
     for event in events:
         if isinstance(event.action, DisruptNode) and event.action.node is not None:
             removed_nodes.add(event.action.node.name)
-    return {pod.key for pod in snapshot.pods if pod.node_name in removed_nodes and not pod.goes_with_node}
+    return {pod.key for pod in snapshot.pods if pod.node_name in removed_nodes and not pod.is_tied_to_node}
 
 
 def _has_pods_to_bind(snapshot: Snapshot, plan: Plan) -> bool:
@@ -184,37 +188,41 @@ def _has_pods_to_bind(snapshot: Snapshot, plan: Plan) -> bool:
     return any(placement.pod in ordinary_pods or placement.node is None for placement in plan.placements)
 
 
-class Difference(msgspec.Struct, frozen=True):
+class ForecastDifference(msgspec.Struct, frozen=True):
     """The effects of an edit, without everything that would happen anyway."""
 
-    added: tuple[Event, ...]
+    added: tuple[ForecastEvent, ...]
     """The events that happen only with the edit."""
-    dropped: tuple[Event, ...]
+    dropped: tuple[ForecastEvent, ...]
     """The events that happen only without the edit."""
-    blocked: tuple[Blocked, ...]
+    blocked: tuple[BlockedNode, ...]
     """The disruptions that are blocked only with the edit."""
-    refusals: tuple[Refusal, ...]
+    scheduling_failures: tuple[SchedulingFailure, ...]
     """The pods that end up unschedulable only with the edit."""
 
     @property
     def is_empty(self) -> bool:
         """Whether the edit changes nothing at all."""
-        return not (self.added or self.dropped or self.blocked or self.refusals)
+        return not (self.added or self.dropped or self.blocked or self.scheduling_failures)
 
 
-def difference(before: Forecast, after: Forecast) -> Difference:
+def compare_forecasts(before: Forecast, after: Forecast) -> ForecastDifference:
     """Compare the forecasts without an edit (``before``) and with it (``after``), and return what the edit changes."""
     blocked_anyway = {(blocked.node, blocked.reason) for blocked in before.blocked}
-    unschedulable_anyway = {failure.pod for failure in before.refusals}
-    return Difference(
+    unschedulable_anyway = {failure.pod for failure in before.scheduling_failures}
+    return ForecastDifference(
         added=_unmatched_events(after.events, before.events),
         dropped=_unmatched_events(before.events, after.events),
         blocked=tuple(blocked for blocked in after.blocked if (blocked.node, blocked.reason) not in blocked_anyway),
-        refusals=tuple(failure for failure in after.refusals if failure.pod not in unschedulable_anyway),
+        scheduling_failures=tuple(
+            failure for failure in after.scheduling_failures if failure.pod not in unschedulable_anyway
+        ),
     )
 
 
-def _unmatched_events(events: Iterable[Event], other_events: Iterable[Event]) -> tuple[Event, ...]:
+def _unmatched_events(
+    events: Iterable[ForecastEvent], other_events: Iterable[ForecastEvent]
+) -> tuple[ForecastEvent, ...]:
     """Return the events that have no equivalent in ``other_events``, each of which can match only once."""
     available_matches = Counter(event.match_key for event in other_events)
     unmatched = []

@@ -10,7 +10,7 @@ These workloads often have no running pod, so they are looked for in three place
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
-from agent.core.forecast.low_memory_requests import NON_RECURRING_KINDS, find_template, low_requests, may_run_again
+from agent.core.forecast.low_memory_requests import NON_RECURRING_KINDS, find_low_requests, find_template, may_run_again
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload, may_run_on_node
 from agent.core.memory_usage.workload_peaks import pods_by_workload
 from agent.core.state.cluster import ClusterState
@@ -20,11 +20,11 @@ from agent.model.plan import Snapshot
 _MAX_NAMES_IN_MESSAGE: Final = 3
 
 
-def job_cautions(
+def warn_of_unsized_jobs(
     cluster: ClusterState, idle_workloads: Sequence[IdleWorkload], nodes_to_remove: Collection[str] | None
 ) -> Iterator[str]:
-    """Yield one warning that names the ``unsized_jobs`` and says what to do, or nothing if there are none."""
-    workloads = unsized_jobs(cluster, idle_workloads, nodes_to_remove)
+    """Yield one warning that names the ``find_unsized_jobs`` and says what to do, or nothing if there are none."""
+    workloads = find_unsized_jobs(cluster, idle_workloads, nodes_to_remove)
     if not workloads:
         return
     listed = ", ".join(workloads[:_MAX_NAMES_IN_MESSAGE])
@@ -36,7 +36,7 @@ def job_cautions(
     )
 
 
-def unsized_jobs(
+def find_unsized_jobs(
     cluster: ClusterState, idle_workloads: Sequence[IdleWorkload], nodes_to_remove: Collection[str] | None
 ) -> list[str]:
     """Return the recurring workloads that request too little memory, as sorted "Kind namespace/name" strings.
@@ -91,7 +91,7 @@ def _unsized_by_usage(snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload]
     """Return the recurring workloads whose runs have used more memory than they request."""
     running_pods = pods_by_workload(snapshot)
     workloads = set()
-    for low_request in low_requests(snapshot, idle_workloads):
+    for low_request in find_low_requests(snapshot, idle_workloads):
         owner = low_request.workload
         is_long_running = any(pod.restart_policy == "Always" for pod in running_pods.get(str(owner), ()))
         # ``_unsized_by_template`` handles the templates that have no request at all.

@@ -13,7 +13,9 @@ from agent.model.quantity import format_rounded
 from agent.model.resources import MEMORY
 
 
-def machine_memory(snapshot: Snapshot, placements: Iterable[Placement], launches: Iterable[Launch]) -> dict[str, int]:
+def node_memory_by_pod(
+    snapshot: Snapshot, placements: Iterable[Placement], launches: Iterable[Launch]
+) -> dict[str, int]:
     """Return, by pod key, the memory capacity in bytes of the pod's target node. It is 0 if that is not known."""
     # A placement refers to its target by the name of a NodeClaim or node, or by the ID of a launch.
     bytes_by_target: dict[object, int] = {claim.name: claim.capacity.memory_bytes for claim in snapshot.claims}
@@ -27,10 +29,10 @@ def machine_memory(snapshot: Snapshot, placements: Iterable[Placement], launches
     return bytes_by_pod
 
 
-def limit_above_machine(pods: Iterable[Pod], node_bytes_by_pod: Mapping[str, int]) -> str:
+def describe_limit_above_node_memory(pods: Iterable[Pod], node_bytes_by_pod: Mapping[str, int]) -> str:
     """Return a message that names the container whose limit exceeds its node's memory most, or "" if none does.
 
-    ``node_bytes_by_pod`` is as ``machine_memory`` returns it. Pods whose node's memory is unknown are skipped.
+    ``node_bytes_by_pod`` is as ``node_memory_by_pod`` returns it. Pods whose node's memory is unknown are skipped.
     """
     findings: list[tuple[int, str]] = []
     for pod in pods:

@@ -15,11 +15,11 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
-from agent.core.memory_usage.workload_peaks import MIB, most_counted_mib, pods_by_workload, updated_peaks
+from agent.core.memory_usage.workload_peaks import MIB, compute_caps_mib, pods_by_workload, updated_peaks
 from agent.core.state.kubelet_evictions import recent_evictions
 from agent.core.state.pod_owners import TopOwner, top_owner, workload_key
 from agent.model.kubernetes import Pod
-from agent.model.plan import Peak, Snapshot
+from agent.model.plan import MemoryPeak, Snapshot
 
 NON_RECURRING_KINDS: Final = frozenset({"pod", "Job", "ReplicaSet", "Deployment", "StatefulSet", "DaemonSet", "Node"})
 """The kinds of owners that start no further run once their pods are gone. "pod" stands for a pod without an owner."""
@@ -42,16 +42,18 @@ class LowRequest(NamedTuple):
     """False between runs, if no pod and no template shows the request. It was below the usage in an earlier run."""
 
 
-def low_requests(snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload] | None = None) -> list[LowRequest]:
+def find_low_requests(snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload] | None = None) -> list[LowRequest]:
     """Return the workloads whose peak of the last week exceeds their present request, the largest gap first.
 
     ``idle_workloads`` is None if they are not known.
     """
     # A kubelet's eviction shows how much memory the pod used, so the peaks need the latest evictions.
-    snapshot = replace(snapshot, memory=replace(snapshot.memory, kubelet_evictions=recent_evictions(snapshot)))
+    snapshot = replace(
+        snapshot, in_process_state=replace(snapshot.in_process_state, kubelet_evictions=recent_evictions(snapshot))
+    )
     running_pods = pods_by_workload(snapshot)
     finished_pods = _last_finished_pods(snapshot)
-    peaks_by_workload = updated_peaks(snapshot, running_pods, most_counted_mib(snapshot))
+    peaks_by_workload = updated_peaks(snapshot, running_pods, compute_caps_mib(snapshot))
 
     results: list[LowRequest] = []
     for key, peaks in peaks_by_workload.items():
@@ -73,7 +75,7 @@ def _largest_gap_first(low_request: LowRequest) -> tuple[int, str]:
 
 
 def _check_workload_between_runs(
-    key: str, peak: Peak, idle_workloads: Sequence[IdleWorkload] | None, last_pod: Pod | None
+    key: str, peak: MemoryPeak, idle_workloads: Sequence[IdleWorkload] | None, last_pod: Pod | None
 ) -> LowRequest | None:
     """Return the advice for a workload without running pods. None if its request is enough, or it never runs again."""
     match = _WORKLOAD_KEY.fullmatch(key)
@@ -90,7 +92,7 @@ def _check_workload_between_runs(
     return None
 
 
-def _check_request(workload: TopOwner, peak: Peak, pod: Pod | None) -> LowRequest | None:
+def _check_request(workload: TopOwner, peak: MemoryPeak, pod: Pod | None) -> LowRequest | None:
     """Return the advice for a workload whose next pod is like this one, or None if its request is enough.
 
     ``pod`` is None if nothing shows what the next pod will request.

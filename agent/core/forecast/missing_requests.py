@@ -10,15 +10,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
-from agent.model.reasons import count
+from agent.model.reasons import pluralize
 from agent.model.resources import Resources
 
-Usage = Mapping[PodKey, Resources]
+UsageByPod = Mapping[PodKey, Resources]
 """The CPU and memory that pods use at present."""
 _MAX_NAMES_IN_MESSAGE = 3
 
 
-def without_memory_request(pods: Iterable[Pod]) -> list[Pod]:
+def pods_without_memory_request(pods: Iterable[Pod]) -> list[Pod]:
     """Return the reschedulable pods that request no memory. Those of the workload with most such pods come first."""
     unsized_pods = [pod for pod in pods if not pod.requests.memory_bytes and is_reschedulable(pod)]
     count_by_workload = Counter(_workload_prefix(pod) for pod in unsized_pods)
@@ -30,16 +30,16 @@ def _workload_prefix(pod: Pod) -> str:
     return pod.key.rpartition("-")[0]
 
 
-def request_no_memory(pod_keys: Sequence[str]) -> str:
+def describe_missing_requests(pod_keys: Sequence[str]) -> str:
     """Return a message such as "5 pods request no memory (a, b, c, 2 more)"."""
     verb = "requests" if len(pod_keys) == 1 else "request"
-    return f"{count(len(pod_keys), 'pod')} {verb} no memory ({_abbreviated_list(pod_keys)})"
+    return f"{pluralize(len(pod_keys), 'pod')} {verb} no memory ({_abbreviated_list(pod_keys)})"
 
 
-def use_more_memory(pod_keys: Sequence[str]) -> str:
+def describe_low_requests(pod_keys: Sequence[str]) -> str:
     """Return a message such as "2 pods (a, b) use more memory than they request"."""
     problem = "uses more memory than it requests" if len(pod_keys) == 1 else "use more memory than they request"
-    return f"{count(len(pod_keys), 'pod')} ({_abbreviated_list(pod_keys)}) {problem}"
+    return f"{pluralize(len(pod_keys), 'pod')} ({_abbreviated_list(pod_keys)}) {problem}"
 
 
 def _abbreviated_list(pod_keys: Sequence[str]) -> str:

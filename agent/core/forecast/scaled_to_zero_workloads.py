@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator
 import msgspec
 
 from agent.core.provisioning.nodepool_fit import may_run_in
-from agent.core.scheduling.node_fit import suits
+from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, Pod
@@ -32,7 +32,7 @@ class IdleWorkload(msgspec.Struct, frozen=True):
         return self.kind not in {"Deployment", "StatefulSet"}
 
 
-def lost_places(
+def warn_of_stranded_workloads(
     cluster: ClusterState, nodes_to_remove: Collection[str], workloads: Iterable[IdleWorkload]
 ) -> Iterator[str]:
     """Yield a warning for each workload that can run on some of these nodes, but on no other node and in no pool."""
@@ -47,7 +47,7 @@ def lost_places(
         lost_nodes = sorted(node.name for node in suitable_nodes if node.name in nodes_to_remove)
         # A node with this label is already being drained by `joinery replace`.
         has_remaining_node = any(
-            node.name not in nodes_to_remove and names.REPLACE not in node.meta.labels for node in suitable_nodes
+            node.name not in nodes_to_remove and names.REPLACE_LABEL not in node.meta.labels for node in suitable_nodes
         )
         if lost_nodes and not has_remaining_node:
             yield (
@@ -61,4 +61,4 @@ def may_run_on_node(cluster: ClusterState, template: Pod, node: Node) -> bool:
     if template.node_name is not None:
         return template.node_name == node.name
     permanent_taints = [taint for taint in node.taints if not taint.key.startswith(_TEMPORARY_TAINT_PREFIXES)]
-    return suits(cluster, template, node, permanent_taints)
+    return node_allows_pod(cluster, template, node, permanent_taints)

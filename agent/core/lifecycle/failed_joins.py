@@ -55,7 +55,7 @@ def with_failed_joins(cluster: ClusterState, current: Backoffs) -> Backoffs:
     updated = dict(current)
     for failure in failed_launches(cluster):
         claim = failure.claim
-        network_failure = network_test.given_up_for(claim)
+        network_failure = network_test.recorded_failure_of(claim)
         if not failure.failed_to_start and not network_failure:
             continue
         launch_target = _launch_target(claim)
@@ -69,7 +69,7 @@ def with_failed_joins(cluster: ClusterState, current: Backoffs) -> Backoffs:
         instance_id = (claim.provider_id or "").rpartition("/")[2]
         outcome = "joined, but did not become ready" if claim.is_true("Registered") else "did not join"
         reason = Reason(kind.code, f"instance {instance_id} {outcome}", quoted=network_failure)
-        pool = cluster.pool[claim.pool or names.PoolName("")]
+        pool = cluster.pools_by_name[claim.pool or names.PoolName("")]
         updated[key] = backoffs.after_failure(cluster, kind, previous, reason, pool=pool, failed_at=failure.ended_at)
 
     for subject, backoff in backoffs.of_kind(updated, kind).items():
@@ -78,7 +78,7 @@ def with_failed_joins(cluster: ClusterState, current: Backoffs) -> Backoffs:
     return updated
 
 
-def avoided(cluster: ClusterState) -> tuple[CapacityError, ...]:
+def list_avoided_capacity(cluster: ClusterState) -> tuple[CapacityError, ...]:
     """Return the zones, instance types and capacity types that each pool avoids now.
 
     They are expressed as capacity errors, which is the form in which offerings are filtered elsewhere.
@@ -103,7 +103,7 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
 
 
 def _all_avoided_capacity(cluster: ClusterState) -> list[tuple[CapacityError, Reason]]:
-    return [*_avoided_after_failed_joins(cluster), *short_lived_capacity.suspects(cluster)]
+    return [*_avoided_after_failed_joins(cluster), *short_lived_capacity.capacity_to_avoid(cluster)]
 
 
 def _avoided_after_failed_joins(cluster: ClusterState) -> list[tuple[CapacityError, Reason]]:
@@ -145,7 +145,7 @@ def _avoided_after_failed_joins(cluster: ClusterState) -> list[tuple[CapacityErr
 def _stored_failures(cluster: ClusterState) -> dict[_LaunchTarget, Backoff]:
     """Return the stored back-offs for failed joins, including expired ones. Malformed subjects are skipped."""
     failures = {}
-    for subject, backoff in backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.FAILED_JOIN).items():
+    for subject, backoff in backoffs.of_kind(backoffs.stored_in(cluster.snapshot), BackoffKind.FAILED_JOIN).items():
         parts = subject.split("/")
         if len(parts) == len(_LaunchTarget._fields):
             failures[_LaunchTarget(*parts)] = backoff

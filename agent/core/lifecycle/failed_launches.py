@@ -1,7 +1,7 @@
 """Decides whether a NodeClaim's launch has failed, and how.
 
 Several rules react to failed launches, and they must agree on what a failure is. A launch has failed if it produced an
-instance, and that instance ended before its node had been ready for ``STEADY``. A request that EC2 rejected is not a
+instance, and that instance ended before its node had been ready for ``MIN_SUCCESSFUL_UPTIME``. A request that EC2 rejected is not a
 failed launch in this sense: it is remembered as a capacity error instead.
 
 The rules differ only in which failures they count:
@@ -18,13 +18,15 @@ from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
 from agent.core.state.cluster import ClusterState
-from agent.core.state.leaving_nodes import REASONS, Urgency, marked_reason
+from agent.core.state.node_disruptions import POLICIES_BY_REASON, Urgency, read_disruption_reason
 from agent.model import names
 from agent.model.kubernetes import NodeClaim
 
-STEADY: Final = timedelta(minutes=5)
+MIN_SUCCESSFUL_UPTIME: Final = timedelta(minutes=5)
 """A node that was ready for this long counts as a successful launch, whatever happens to it later."""
-_VOLUNTARY_REASON_CODES: Final = frozenset(code for code, policy in REASONS.items() if policy.urgency < Urgency.REPAIR)
+_VOLUNTARY_REASON_CODES: Final = frozenset(
+    code for code, policy in POLICIES_BY_REASON.items() if policy.urgency < Urgency.REPAIR
+)
 """The reasons for which Joinery chooses to remove a healthy node, such as emptiness or drift."""
 
 
@@ -47,27 +49,29 @@ def failed_launches(cluster: ClusterState) -> list[FailedLaunch]:
     """
     failures = []
     for claim in cluster.snapshot.claims:
-        if claim.pool not in cluster.pool or claim.is_trial:
+        if claim.pool not in cluster.pools_by_name or claim.is_test_node:
             continue
-        failure = failed_launch(cluster, claim)
+        failure = detect_failed_launch(cluster, claim)
         if failure is not None:
             failures.append(failure)
     return failures
 
 
-def failed_launch(cluster: ClusterState, claim: NodeClaim, *, is_given_up: bool = False) -> FailedLaunch | None:
+def detect_failed_launch(
+    cluster: ClusterState, claim: NodeClaim, *, is_deleted_by_plan: bool = False
+) -> FailedLaunch | None:
     """Return how the NodeClaim's launch has failed, or None if it has not.
 
     Pass ``is_given_up=True`` if the current plan deletes the NodeClaim. It then counts as having ended now.
     """
-    planned_deletion_at = cluster.snapshot.now if is_given_up else None
+    planned_deletion_at = cluster.snapshot.now if is_deleted_by_plan else None
     ended_at = min(filter(None, (claim.interruption, claim.meta.deleted_at, planned_deletion_at)), default=None)
     if ended_at is None or _was_ready_long_enough(cluster, claim, ended_at):
         return None
-    instance = cluster.machine_of(claim)
+    instance = cluster.instance_of_claim(claim)
     if claim.provider_id is None and instance is None:
         return None  # no instance was launched
-    if is_outdated_at_start(claim):
+    if has_drifted_before_initialization(claim):
         return None
 
     # EC2's state reasons begin with "Client." if a user or the instance itself acted, and otherwise with "Server.".
@@ -75,7 +79,7 @@ def failed_launch(cluster: ClusterState, claim: NodeClaim, *, is_given_up: bool 
     is_spot = claim.meta.labels.get(names.CAPACITY_TYPE) == "spot"
     is_reclaimed = is_spot and claim.interruption is not None and not state_reason.startswith("Client.")
 
-    disruption_reason = marked_reason(claim)
+    disruption_reason = read_disruption_reason(claim)
     is_removed_voluntarily = disruption_reason is not None and disruption_reason.code in _VOLUNTARY_REASON_CODES
     # A rebalance recommendation often starts a voluntary replacement just before EC2 reclaims the instance. That
     # reclaim still counts as a failure.
@@ -85,7 +89,7 @@ def failed_launch(cluster: ClusterState, claim: NodeClaim, *, is_given_up: bool 
     registration_timeout = timedelta(seconds=cluster.snapshot.settings.registration_timeout_seconds)
     has_timed_out = ended_at - (claim.meta.created_at or ended_at) >= registration_timeout
     has_powered_off = "InstanceInitiatedShutdown" in state_reason
-    has_failed_status_check = names.FAILED_CHECK in claim.meta.annotations
+    has_failed_status_check = names.FAILED_STATUS_CHECK in claim.meta.annotations
     return FailedLaunch(
         claim,
         ended_at,
@@ -94,7 +98,7 @@ def failed_launch(cluster: ClusterState, claim: NodeClaim, *, is_given_up: bool 
     )
 
 
-def is_outdated_at_start(claim: NodeClaim) -> bool:
+def has_drifted_before_initialization(claim: NodeClaim) -> bool:
     """Return whether the NodeClaim's node has joined, and drifted before it was initialized.
 
     If such a node fails, that says nothing about the next one, which gets the edited NodePool or EC2NodeClass.
@@ -103,18 +107,18 @@ def is_outdated_at_start(claim: NodeClaim) -> bool:
 
 
 def _was_ready_long_enough(cluster: ClusterState, claim: NodeClaim, ended_at: datetime) -> bool:
-    """Return whether the NodeClaim's node had been ready for ``STEADY`` when it ended."""
-    initialized_at = ready_since(claim)
+    """Return whether the NodeClaim's node had been ready for ``MIN_SUCCESSFUL_UPTIME`` when it ended."""
+    initialized_at = initialized_since(claim)
     if initialized_at is not None:
-        return ended_at - initialized_at >= STEADY
+        return ended_at - initialized_at >= MIN_SUCCESSFUL_UPTIME
 
     # A NodeClaim that was rebuilt for an old instance (adopted) can end before it gets its Initialized condition. The
     # Node's label then shows that it was ready. If the Node was lost too, assume that it was.
     node = cluster.node_of(claim)
-    is_adopted = names.ADOPT in claim.meta.annotations
+    is_adopted = names.ADOPTED_INSTANCE in claim.meta.annotations
     return is_adopted and (node is None or names.INITIALIZED in node.meta.labels)
 
 
-def ready_since(claim: NodeClaim) -> datetime | None:
+def initialized_since(claim: NodeClaim) -> datetime | None:
     """Return when the NodeClaim's node was initialized, or None if it has not been."""
     return claim.changed_at("Initialized") if claim.is_true("Initialized") else None

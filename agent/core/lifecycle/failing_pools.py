@@ -22,16 +22,16 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.core.lifecycle import network_test
-from agent.core.lifecycle.failed_launches import FailedLaunch, failed_launch
+from agent.core.lifecycle.failed_launches import FailedLaunch, detect_failed_launch
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
-from agent.core.state.cluster import ClusterState, hashes
+from agent.core.state.cluster import ClusterState, hash_annotations
 from agent.model import names
 from agent.model.ec2 import NodeClass
 from agent.model.kubernetes import NodeClaim, NodePool
 from agent.model.plan import Backoff
 from agent.model.reasons import Reason
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 
 _KIND = BackoffKind.FAILING_POOL
 
@@ -58,7 +58,7 @@ def describe(pool_name: str, record: Backoff) -> str:
     last_attempts = singular if record.tries == 1 else f"{record.tries} {plural}"
     return (
         f"the last {last_attempts} of NodePool {pool_name} failed: {record.reason.message}; "
-        f"to test a new node, which ends this problem if it works: `joinery try {shell(pool_name)}`"
+        f"to test a new node, which ends this problem if it works: `joinery try {shell_quote(pool_name)}`"
     )
 
 
@@ -68,15 +68,15 @@ def _failures_by_pool(cluster: ClusterState) -> dict[str, list[FailedLaunch]]:
     for claim in cluster.snapshot.claims:
         if claim.pool is None or claim.is_true("Initialized"):
             continue
-        failure = failed_launch(cluster, claim)
+        failure = detect_failed_launch(cluster, claim)
         if failure is None or failure.is_ended_by_ec2:
             continue
-        instance = cluster.machine_of(claim)
+        instance = cluster.instance_of_claim(claim)
         state_reason = instance.state_reason if instance is not None else ""
         # "Client." means that the cause lies in the account. For example, EC2 terminates an instance at once if it
         # cannot use the KMS key of a disk.
         is_misconfigured = state_reason.startswith("Client.") and "UserInitiated" not in state_reason
-        if failure.failed_to_start or is_misconfigured or network_test.given_up_for(claim):
+        if failure.failed_to_start or is_misconfigured or network_test.recorded_failure_of(claim):
             failures_by_pool.setdefault(claim.pool, []).append(failure)
     return failures_by_pool
 
@@ -85,7 +85,7 @@ def _next_record(
     cluster: ClusterState, pool: NodePool, record: Backoff | None, failures: list[FailedLaunch]
 ) -> Backoff | None:
     """Return the pool's record after these failures, or None if nothing suggests that its next node will fail."""
-    node_class = cluster.node_class.get(pool.node_class)
+    node_class = cluster.node_classes_by_name.get(pool.node_class)
     if node_class is None or node_class.resolving or not node_class.ready:
         # Its images are unknown, as after a restart of the daemon, so an edit cannot be detected yet.
         return record
@@ -100,7 +100,7 @@ def _next_record(
         has_joined = claim.is_true("Registered")
         # Of all test nodes, only one from the class's own image shows what real nodes would do.
         is_test_of_base_image = claim.tested_image in {image.id for image in node_class.images}
-        if claim.is_trial and not is_test_of_base_image:
+        if claim.is_test_node and not is_test_of_base_image:
             continue
         if _is_outdated(cluster, pool, claim):
             continue
@@ -123,7 +123,7 @@ def _revision(pool: NodePool, node_class: NodeClass) -> str:
 
 def _is_outdated(cluster: ClusterState, pool: NodePool, claim: NodeClaim) -> bool:
     """Return whether the pool's template or its class has been edited since the NodeClaim was created."""
-    current_hashes = hashes(pool, cluster.node_class.get(pool.node_class))
+    current_hashes = hash_annotations(pool, cluster.node_classes_by_name.get(pool.node_class))
     # A hash that the NodeClaim lacks counts as unchanged.
     return any(claim.meta.annotations.get(key, current) != current for key, current in current_hashes.items())
 
@@ -135,7 +135,7 @@ def _has_worked_since(cluster: ClusterState, pool: NodePool, since: datetime, *,
         if claim.pool != pool.name or not claim.is_true(condition):
             continue
         # An adopted NodeClaim was rebuilt for a running instance, so its conditions are new but its node may be old.
-        is_adopted = names.ADOPT in claim.meta.annotations
+        is_adopted = names.ADOPTED_INSTANCE in claim.meta.annotations
         is_recent = (claim.changed_at(condition) or since) > since
         if is_recent and not is_adopted and not _is_outdated(cluster, pool, claim):
             return True
@@ -147,6 +147,6 @@ def _failure_reason(failure: FailedLaunch) -> Reason:
     outcome = "joined, but did not become ready" if failure.claim.is_true("Registered") else "did not join"
     message = (
         f"instance {instance_id} {outcome} ({failure.ended_at:%Y-%m-%d %H:%M} UTC); "
-        f"to see why: `joinery logs {shell(instance_id)}`"
+        f"to see why: `joinery logs {shell_quote(instance_id)}`"
     )
     return Reason(_KIND.code, message)

@@ -11,39 +11,39 @@ from typing import Final, NamedTuple
 
 from agent.model import names
 from agent.model.commands import terminate_instances
-from agent.model.ec2 import Machine
+from agent.model.ec2 import Instance
 from agent.model.plan import Notice, Snapshot
-from agent.model.reasons import Reason, count
+from agent.model.reasons import Reason, pluralize
 
 _NANO_USD_PER_USD: Final = 1e9
 
 
-class Leftovers(NamedTuple):
+class LeftoverInstances(NamedTuple):
     """The message about the instances of one other cluster."""
 
     problem: str
     """How many instances there are, and what they cost."""
-    remedy: str
+    advice: str
     """What the user can do, including the command that terminates them."""
 
 
-def foreign_machines(snapshot: Snapshot) -> dict[str, list[Machine]]:
+def instances_of_other_clusters(snapshot: Snapshot) -> dict[str, list[Instance]]:
     """Return Joinery's live instances that are tagged with this cluster's name but another UID, by that UID."""
     ignored_uids = {"", snapshot.cluster.uid, *snapshot.settings.other_clusters}
-    instances_by_uid: dict[str, list[Machine]] = {}
-    for instance in snapshot.machines or ():
+    instances_by_uid: dict[str, list[Instance]] = {}
+    for instance in snapshot.instances or ():
         uid = instance.tags.get(names.TAG_CLUSTER_UID, "")
         if uid not in ignored_uids and instance.alive and instance.is_ours(snapshot.cluster.name, uid):
             instances_by_uid.setdefault(uid, []).append(instance)
     return instances_by_uid
 
 
-def leftovers(snapshot: Snapshot) -> list[Leftovers]:
+def describe_leftover_instances(snapshot: Snapshot) -> list[LeftoverInstances]:
     """Return one message for each other cluster of this name that still has instances."""
     messages = []
-    for uid, instances in sorted(foreign_machines(snapshot).items()):
+    for uid, instances in sorted(instances_of_other_clusters(snapshot).items()):
         problem = (
-            f"EC2 has {count(len(instances), 'instance')} that Joinery launched for an earlier or another cluster "
+            f"EC2 has {pluralize(len(instances), 'instance')} that Joinery launched for an earlier or another cluster "
             f"named {snapshot.cluster.name}, {_describe_cost(snapshot, instances)}"
         )
         instance_ids = sorted(instance.id for instance in instances)
@@ -51,20 +51,20 @@ def leftovers(snapshot: Snapshot) -> list[Leftovers]:
             f"if that cluster still exists, add {uid} to the setting otherClusters; if it is gone: "
             f"{terminate_instances(snapshot.cluster.region, *instance_ids)}"
         )
-        messages.append(Leftovers(problem, advice))
+        messages.append(LeftoverInstances(problem, advice))
     return messages
 
 
 def notices(snapshot: Snapshot) -> tuple[Notice, ...]:
     """Return the messages of ``leftovers`` as warnings on Joinery's namespace, since the instances have no object."""
     warnings = []
-    for problem, advice in leftovers(snapshot):
+    for problem, advice in describe_leftover_instances(snapshot):
         reason = Reason("EarlierCluster", f"{problem}; {advice}")
         warnings.append(Notice("Namespace", names.NAMESPACE, reason, namespace=names.NAMESPACE))
     return tuple(warnings)
 
 
-def _describe_cost(snapshot: Snapshot, instances: list[Machine]) -> str:
+def _describe_cost(snapshot: Snapshot, instances: list[Instance]) -> str:
     """Return a phrase with the instances' total hourly price, such as "for $0.0832/h"."""
     running = [instance for instance in instances if instance.state != "stopped"]
     if not running:
@@ -75,5 +75,5 @@ def _describe_cost(snapshot: Snapshot, instances: list[Machine]) -> str:
     if not all(prices_nano_usd):
         return "at a price that is not known"
     # `prices_of` names another region if this region's prices are not known.
-    caveat = f" by the prices of {snapshot.prices_of}" if snapshot.prices_of else ""
+    caveat = f" by the prices of {snapshot.fallback_price_region}" if snapshot.fallback_price_region else ""
     return f"for ${sum(prices_nano_usd) / _NANO_USD_PER_USD:.4f}/h{caveat}"

@@ -15,12 +15,12 @@ from typing import Final
 
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.baking import plain_image_of
+from agent.model.baking import base_image_of
 from agent.model.kubernetes import Node, NodePool
 from agent.model.names import PoolName
 from agent.model.plan import Notice
 from agent.model.reasons import Reason
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 
 _VERSION: Final = re.compile(r"v?(\d{1,9})\.(\d{1,9})(?:\.(\d{1,9}))?")
 
@@ -38,13 +38,13 @@ def release_of(version: str) -> str:
     return ".".join(str(number) for number in _parse_version(version))
 
 
-def minor(version: str) -> tuple[int, int] | None:
+def parse_major_minor(version: str) -> tuple[int, int] | None:
     """Return the major and minor number of a Kubernetes version, or None if it cannot be parsed."""
     numbers = _parse_version(version)
     return (numbers[0], numbers[1]) if numbers else None
 
 
-def wanted_version(pool: NodePool, join_version: str) -> str:
+def requested_version_of(pool: NodePool, join_version: str) -> str:
     """Return the version that `joinery upgrade-nodes` has requested for the pool, or "" if no upgrade applies.
 
     ``join_version`` is the version that new nodes are told to install. If it is older than the requested one,
@@ -62,12 +62,12 @@ def is_older(version: str, other_version: str) -> bool:
     return bool(numbers) and numbers < _parse_version(other_version)
 
 
-def available_version(cluster: ClusterState, pool: NodePool) -> str:
+def reachable_version_of(cluster: ClusterState, pool: NodePool) -> str:
     """Return the kubelet version below which the pool's nodes are replaced, or "" if no upgrade applies.
 
     That is the requested version, or the version that new nodes really get if that has turned out to be older.
     """
-    requested = wanted_version(pool, cluster.snapshot.join_version)
+    requested = requested_version_of(pool, cluster.snapshot.join_version)
     if not requested:
         return ""
     outdated_node = cluster.once(_outdated_new_nodes).get(pool.name)
@@ -97,23 +97,23 @@ def _outdated_new_nodes(cluster: ClusterState) -> dict[PoolName, Node]:
 def notices(cluster: ClusterState) -> Iterator[Notice]:
     """Yield a warning for each pool whose new nodes have an older kubelet than was requested."""
     for pool_name, node in cluster.once(_outdated_new_nodes).items():
-        pool = cluster.pool[pool_name]
+        pool = cluster.pools_by_name[pool_name]
         # A baked image is an AMI that Joinery has built with the kubelet installed, so it has to be rebuilt too.
         bake_advice = ""
         if _is_from_baked_image(cluster, node):
             bake_advice = (
-                f"then bake a new image, and wait until it is in use: `joinery bake {shell(pool.node_class)}`; "
+                f"then bake a new image, and wait until it is in use: `joinery bake {shell_quote(pool.node_class)}`; "
             )
         message = (
             f"node {node.name} was launched for Kubernetes {pool.meta.annotations[names.KUBERNETES_VERSION]}, but has "
             f"kubelet {node.kubelet_version}, so only nodes with an even older kubelet are replaced; the package "
             f"source lacks that release, or the image or the userData of EC2NodeClass {pool.node_class} brings another "
-            f"one, so fix that; {bake_advice}to try again: `joinery upgrade-nodes {shell(pool_name)}`"
+            f"one, so fix that; {bake_advice}to try again: `joinery upgrade-nodes {shell_quote(pool_name)}`"
         )
         yield Notice("NodePool", pool_name, Reason("UpgradeFailed", message), uid=pool.meta.uid)
 
 
 def _is_from_baked_image(cluster: ClusterState, node: Node) -> bool:
     claim = cluster.claim_of(node.name)
-    instance = cluster.machine_of(claim) if claim is not None else None
-    return instance is not None and plain_image_of(instance.image_id, instance.tags) != instance.image_id
+    instance = cluster.instance_of_claim(claim) if claim is not None else None
+    return instance is not None and base_image_of(instance.image_id, instance.tags) != instance.image_id

@@ -16,7 +16,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from agent.core.scheduling.pod_classification import is_expendable
-from agent.core.state.cluster import ClusterState, target
+from agent.core.state.cluster import ClusterState, object_ref
 from agent.model.actions import RecordPodEvent
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import ClaimUid
@@ -36,7 +36,7 @@ def pods_that_count(pods: Collection[Pod]) -> list[Pod]:
     return non_job_pods or list(pods)
 
 
-def pod_events(
+def detect_pod_events(
     cluster: ClusterState, shrink_at: Mapping[ClaimUid, datetime]
 ) -> tuple[tuple[RecordPodEvent, ...], dict[ClaimUid, str]]:
     """Detect the nodes that have gained or lost pods.
@@ -50,7 +50,7 @@ def pod_events(
         The actions that update lastPodEventTime, and the string to remember for each NodeClaim until the next cycle.
     """
     now = cluster.snapshot.now
-    previous_states = cluster.snapshot.memory.pods
+    previous_states = cluster.snapshot.in_process_state.pods
     actions = []
     next_states = {}
     for claim in cluster.snapshot.claims:
@@ -81,7 +81,7 @@ def pod_events(
         else:
             next_states[claim.uid] = f"{seen_digest} {event_at.isoformat()}"
             reason = Reason("StatusChanged", f"{len(pods)} pods are counting on node {node.name}")
-            actions.append(RecordPodEvent(reason=reason, claim=target(claim.meta), at=event_at))
+            actions.append(RecordPodEvent(reason=reason, claim=object_ref(claim.meta), at=event_at))
     return tuple(actions), next_states
 
 
@@ -90,7 +90,7 @@ def _relevant_pods(cluster: ClusterState, node: Node, *, only_long_running: bool
 
     DaemonSet and mirror pods never are, nor are finished pods, or expendable ones (for which no node is retained).
     """
-    pods = [pod for pod in cluster.pods_on.get(node.name, ()) if not (pod.goes_with_node or pod.is_finished)]
+    pods = [pod for pod in cluster.pods_by_node.get(node.name, ()) if not (pod.is_tied_to_node or pod.is_finished)]
     pods = pods_that_count([pod for pod in pods if not is_expendable(cluster.snapshot, pod)])
     if only_long_running:
         return [pod for pod in pods if pod.restart_policy == "Always"]

@@ -5,11 +5,11 @@ failure, and each failure in a row doubles the delay (the *back-off*):
 
 * A new node ends early, whatever the cause: it did not join, EC2 reclaimed it, or a user deleted it
   (``updated_backoffs``).
-* A new node has joined, but the pod that it was launched for still needs another one (``after_useless_nodes``).
+* A new node has joined, but the pod that it was launched for still needs another one (``backoffs_for_useless_nodes``).
 
 Failures are counted per workload, that is, by the UID of the pods' owner, because a pod that is lost with its node
 comes back under another name. A static NodePool (one with ``replicas``) launches without pods, so it has a back-off of
-its own. ``held_back`` tells provisioning which pods have to wait.
+its own. ``pods_in_backoff`` tells provisioning which pods have to wait.
 
 Whether a NodeClaim is newer than the last failure is decided by the API server's timestamps, not by the daemon's clock.
 """
@@ -20,27 +20,27 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.lifecycle.failed_launches import STEADY, failed_launches, ready_since
-from agent.core.scheduling.pod_classification import is_reschedulable, name_stem, promised_pods
+from agent.core.lifecycle.failed_launches import MIN_SUCCESSFUL_UPTIME, failed_launches, initialized_since
+from agent.core.scheduling.pod_classification import is_reschedulable, name_stem, pods_launched_for
 from agent.core.state.backoffs import (
     BackoffKind,
     Backoffs,
-    active,
     after_failure,
+    by_stored_key,
+    find_active,
+    find_last,
     is_new_failure,
-    keyed,
-    last,
     of_kind,
-    remembered,
-    stored,
-    trimmed,
+    stored_in,
+    trim_to_limit,
+    without_forgotten,
 )
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.names import PodKey, PoolName
 from agent.model.plan import Backoff, Placement, StoredState
-from agent.model.reasons import Reason, duration
+from agent.model.reasons import Reason, format_duration
 from agent.model.times import earliest_after
 
 _NOT_SERVED: Final = "NotServed"
@@ -55,7 +55,7 @@ def updated_backoffs(cluster: ClusterState) -> Backoffs:
 
     A launch back-off starts or grows when a new node ends early. It is removed when a later node starts successfully.
     """
-    current = remembered(cluster, stored(cluster.snapshot))
+    current = without_forgotten(cluster, stored_in(cluster.snapshot))
     failed_claims = [failure.claim for failure in failed_launches(cluster)]
     if not current and not failed_claims:
         return current
@@ -76,7 +76,7 @@ def updated_backoffs(cluster: ClusterState) -> Backoffs:
         launch_backoffs = _without_recovered(cluster, launch_backoffs, pods_by_key)
 
     by_stored_key = {kind.key(subject): backoff for (kind, subject), backoff in launch_backoffs.items()}
-    return trimmed(other_backoffs | by_stored_key)
+    return trim_to_limit(other_backoffs | by_stored_key)
 
 
 def _count_failure(
@@ -108,7 +108,7 @@ def _without_recovered(
     return {backoff_id: backoff for backoff_id, backoff in launch_backoffs.items() if backoff_id not in recovered}
 
 
-def after_useless_nodes(cluster: ClusterState, pods: Iterable[Pod], placements: Iterable[Placement]) -> Backoffs:
+def backoffs_for_useless_nodes(cluster: ClusterState, pods: Iterable[Pod], placements: Iterable[Placement]) -> Backoffs:
     """Return the back-offs that start or grow because ``pods`` cannot use the nodes that were launched for them.
 
     That shows when the plan's ``placements`` would launch yet another node for such a pod, or when the pod's node is
@@ -126,27 +126,27 @@ def after_useless_nodes(cluster: ClusterState, pods: Iterable[Pod], placements: 
 
     backoff_by_workload: dict[str, Backoff] = {}
     for claim in cluster.snapshot.claims:
-        for pod_key in promised_pods(claim):  # the pods that the NodeClaim was launched for
+        for pod_key in pods_launched_for(claim):  # the pods that the NodeClaim was launched for
             if pod_key not in pods_without_node:
                 continue
             pod = pods_without_node[pod_key]
-            if need_of(pod) in backoff_by_workload:
+            if workload_id_of(pod) in backoff_by_workload:
                 continue
             if pod_key not in placement_by_pod and claim.meta.deleted_at is None:
                 continue  # no further node is launched for the pod, and this one may still take it
             backoff = _backoff_after_useless_node(cluster, claim, pod)
             if backoff is not None:
-                backoff_by_workload[need_of(pod)] = replace(backoff, revision=_revision(pod))
-    return keyed(BackoffKind.LAUNCH, backoff_by_workload)
+                backoff_by_workload[workload_id_of(pod)] = replace(backoff, revision=_revision(pod))
+    return by_stored_key(BackoffKind.LAUNCH, backoff_by_workload)
 
 
 def _backoff_after_useless_node(cluster: ClusterState, claim: NodeClaim, pod: Pod) -> Backoff | None:
     """Return the pod's next back-off, or None if the NodeClaim's node was not useless or is counted already."""
     node = cluster.node_of(claim)
     pool = cluster.pool_of(claim)
-    if node is None or pool is None or claim.is_trial or not _is_useless(cluster, claim, node, pod):
+    if node is None or pool is None or claim.is_test_node or not _is_useless(cluster, claim, node, pod):
         return None
-    previous = last(cluster.snapshot, BackoffKind.LAUNCH, need_of(pod))
+    previous = find_last(cluster.snapshot, BackoffKind.LAUNCH, workload_id_of(pod))
     if previous is not None:
         assert claim.meta.created_at is not None, "an object of the API server"
         # Nodes that were launched together count as one failure.
@@ -177,44 +177,46 @@ def _is_useless(cluster: ClusterState, claim: NodeClaim, node: Node, pod: Pod) -
     pods_on_node = _workload_pods(cluster, claim)
     if pod.placeholder_for is not None:
         # The pod is not real: it stands for headroom (spare capacity), which has served its purpose if any pod uses it.
-        return not pods_on_node and not claim.is_leaving
+        return not pods_on_node and not claim.is_being_removed
 
     joined_at = node.meta.created_at or cluster.snapshot.now
     if (pod.meta.created_at or joined_at) > joined_at:
         return False  # the node was launched for an earlier pod with the same name, as in a StatefulSet
-    if last(cluster.snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key) is not None:
+    if find_last(cluster.snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key) is not None:
         return False  # ``scheduler_disagreements`` already has a back-off for this pod
     for other_pod in pods_on_node:
         was_pending_at_join = (other_pod.meta.created_at or joined_at) < joined_at
-        if was_pending_at_join or need_of(other_pod) == need_of(pod):
+        if was_pending_at_join or workload_id_of(other_pod) == workload_id_of(pod):
             return False
     return True
 
 
 def _useless_node_reason(cluster: ClusterState, node: Node) -> Reason:
     """Return the reason for a node that cannot run its pod. It names the node's largest pod as the likely cause."""
-    pods = (pod for pod in cluster.pods_on.get(node.name, ()) if not pod.is_finished)
+    pods = (pod for pod in cluster.pods_by_node.get(node.name, ()) if not pod.is_finished)
     largest = max(pods, key=lambda pod: (pod.requests.cpu_milli, pod.requests.memory_bytes), default=None)
     hint = f", where the largest other pod is {largest.key}" if largest is not None else ""
     return Reason(_NOT_SERVED, f"the pod cannot run on node {node.name}{hint}")
 
 
-def held_back(cluster: ClusterState, pods: Iterable[Pod], retried: Collection[PodKey] = ()) -> dict[PodKey, Reason]:
+def pods_in_backoff(
+    cluster: ClusterState, pods: Iterable[Pod], retried: Collection[PodKey] = ()
+) -> dict[PodKey, Reason]:
     """Return the pods for which a back-off forbids launching a node now, each with the reason.
 
     This includes pods that kube-scheduler keeps rejecting (see ``scheduler_disagreements``), except for those in
     ``retried``, which are allowed one new node.
     """
     snapshot = cluster.snapshot
-    if not stored(snapshot):
+    if not stored_in(snapshot):
         return {}
     reasons: dict[PodKey, Reason] = {}
     for pod in pods:
-        scheduler_backoff = active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key)
-        backoff = active(snapshot, BackoffKind.LAUNCH, need_of(pod))
+        scheduler_backoff = find_active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key)
+        backoff = find_active(snapshot, BackoffKind.LAUNCH, workload_id_of(pod))
         if backoff is None:
             # If the pod was gone when its node failed, its owner was unknown, so the back-off is stored under its key.
-            backoff = active(snapshot, BackoffKind.LAUNCH, pod.key)
+            backoff = find_active(snapshot, BackoffKind.LAUNCH, pod.key)
 
         if scheduler_backoff is not None and pod.key not in retried:
             reasons[pod.key] = scheduler_backoff.reason
@@ -223,13 +225,13 @@ def held_back(cluster: ClusterState, pods: Iterable[Pod], retried: Collection[Po
     return reasons
 
 
-def next_at(cluster: ClusterState, state: StoredState) -> datetime | None:
+def next_backoff_end(cluster: ClusterState, state: StoredState) -> datetime | None:
     """Return the next time at which a back-off of an unbound pod or a static pool ends, or None if there is none."""
     if not state.backoffs:
         return None
     pod_subjects: set[str] = set()
-    for pod in cluster.unbound:
-        pod_subjects |= {pod.meta.uid, need_of(pod), pod.key}
+    for pod in cluster.unbound_pods:
+        pod_subjects |= {pod.meta.uid, workload_id_of(pod), pod.key}
     static_pools = {str(pool.name) for pool in cluster.snapshot.pools if pool.replicas is not None}
     subjects_by_kind = {
         BackoffKind.LAUNCH: pod_subjects,
@@ -245,7 +247,7 @@ def next_at(cluster: ClusterState, state: StoredState) -> datetime | None:
     return earliest_after(cluster.snapshot.now, *end_times)
 
 
-def need_of(pod: Pod) -> str:
+def workload_id_of(pod: Pod) -> str:
     """Return the ID of the pod's workload, under which failures are counted: its owner's UID, else its UID or key."""
     return pod.owner_uid or pod.meta.uid or pod.key
 
@@ -273,10 +275,10 @@ def _backoffs_ended_by(
     pods_by_key: Mapping[PodKey, Pod],
 ) -> Iterator[_BackoffId]:
     """Yield the back-offs that can be removed because this NodeClaim's node got further than their last failed one."""
-    initialized_at = ready_since(claim)
+    initialized_at = initialized_since(claim)
     if initialized_at is None or _end_time(claim) is not None:
         return
-    if names.ADOPT in claim.meta.annotations:
+    if names.ADOPTED_INSTANCE in claim.meta.annotations:
         return  # a NodeClaim that was rebuilt for a running instance looks new, but its node may be old
     if all(initialized_at <= backoff.ended_at for backoff in launch_backoffs.values()):
         return  # a shortcut for the many nodes that are older than every failure
@@ -286,7 +288,7 @@ def _backoffs_ended_by(
         backoff = launch_backoffs.get(backoff_id)
         if backoff is None or initialized_at <= backoff.ended_at:
             continue
-        if backoff.joined and cluster.snapshot.now - initialized_at < STEADY:
+        if backoff.joined and cluster.snapshot.now - initialized_at < MIN_SUCCESSFUL_UPTIME:
             continue  # the failed node became ready too, so this one must also survive for a while
         if backoff.reason.code == _NOT_SERVED and not _runs_workload(cluster, claim, subject):
             continue  # the failed node could not run the workload, so this one must show that it can
@@ -294,7 +296,7 @@ def _backoffs_ended_by(
 
 
 def _runs_workload(cluster: ClusterState, claim: NodeClaim, workload_id: str) -> bool:
-    return any(need_of(pod) == workload_id for pod in _workload_pods(cluster, claim))
+    return any(workload_id_of(pod) == workload_id for pod in _workload_pods(cluster, claim))
 
 
 def _workload_pods(cluster: ClusterState, claim: NodeClaim) -> list[Pod]:
@@ -302,7 +304,7 @@ def _workload_pods(cluster: ClusterState, claim: NodeClaim) -> list[Pod]:
     node = cluster.node_of(claim)
     if node is None:
         return []
-    return [pod for pod in cluster.pods_on.get(node.name, ()) if is_reschedulable(pod)]
+    return [pod for pod in cluster.pods_by_node.get(node.name, ()) if is_reschedulable(pod)]
 
 
 def _affected_backoffs(
@@ -312,23 +314,23 @@ def _affected_backoffs(
 
     There is one for each workload that the NodeClaim was launched for or runs, and one for its pool if that is static.
     """
-    if claim.is_trial:
+    if claim.is_test_node:
         return {}
     running_pod_keys = [pod.key for pod in _workload_pods(cluster, claim)]
     example_pods: dict[_BackoffId, PodKey] = {}
-    for pod_key in (*promised_pods(claim), *running_pod_keys):
+    for pod_key in (*pods_launched_for(claim), *running_pod_keys):
         # A pod that was lost with the node no longer exists, but its replacement has the same owner and name prefix.
         pod = pods_by_key.get(pod_key) or cluster.once(_unbound_pods_by_name_stem).get(name_stem(pod_key))
-        subject = need_of(pod) if pod is not None else str(pod_key)
+        subject = workload_id_of(pod) if pod is not None else str(pod_key)
         example_pods.setdefault((BackoffKind.LAUNCH, subject), pod_key)
-    if claim.pool is not None and cluster.pool[claim.pool].replicas is not None:
+    if claim.pool is not None and cluster.pools_by_name[claim.pool].replicas is not None:
         example_pods[BackoffKind.STATIC_POOL, claim.pool] = PodKey("")
     return example_pods
 
 
 def _unbound_pods_by_name_stem(cluster: ClusterState) -> dict[str, Pod]:
     """Return one unbound pod of each controller, by the prefix of the key that the controller's pods share."""
-    return {name_stem(pod.key): pod for pod in cluster.unbound if pod.owner_uid}
+    return {name_stem(pod.key): pod for pod in cluster.unbound_pods if pod.owner_uid}
 
 
 def _next_backoff(
@@ -336,7 +338,7 @@ def _next_backoff(
 ) -> Backoff:
     """Return the back-off that follows ``previous`` (None for a first failure) now that this NodeClaim has failed."""
     reason = _early_end_reason(cluster, claim)
-    pool = cluster.pool[claim.pool or PoolName("")]
+    pool = cluster.pools_by_name[claim.pool or PoolName("")]
     backoff = after_failure(
         cluster, kind, previous, reason, pool=pool, pod=pod_key, claim=claim.name, failed_at=_end_time(claim)
     )
@@ -345,7 +347,7 @@ def _next_backoff(
 
 def _with_latest_cause(cluster: ClusterState, claim: NodeClaim, backoff: Backoff) -> Backoff:
     """Return the back-off that already counts this NodeClaim, with the time and cause of its end as now known."""
-    instance = cluster.machine_of(claim)
+    instance = cluster.instance_of_claim(claim)
     # EC2 may report the cause late. "UserInitiated" is usually Joinery's own termination of the failed instance.
     if instance is not None and not instance.alive and "UserInitiated" not in instance.state_reason:
         backoff = replace(backoff, reason=_early_end_reason(cluster, claim))
@@ -354,22 +356,22 @@ def _with_latest_cause(cluster: ClusterState, claim: NodeClaim, backoff: Backoff
 
 def _early_end_reason(cluster: ClusterState, claim: NodeClaim) -> Reason:
     """Return why the NodeClaim's node ended early, quoting EC2 where possible."""
-    instance = cluster.machine_of(claim)
+    instance = cluster.instance_of_claim(claim)
     instance_id = instance.id if instance is not None else (claim.provider_id or "").rpartition("/")[2]
     if instance is not None and instance.state not in {"pending", "running"}:
         outcome = "has stopped" if instance.alive else "was terminated"
-        return Reason("InstanceGone", f"instance {instance_id} {outcome}{instance.cause}")
+        return Reason("InstanceGone", f"instance {instance_id} {outcome}{instance.state_reason_suffix}")
     if claim.interruption is not None:
         return Reason("Interrupted", f"EC2 gave notice that it takes instance {instance_id} back")
     if not claim.is_true("Registered"):
         return Reason("RegistrationTimeout", f"instance {instance_id} did not join")
 
     node_name = claim.node_name or instance_id
-    initialized_at = ready_since(claim)
+    initialized_at = initialized_since(claim)
     ended_at = _end_time(claim)
     if initialized_at is None or ended_at is None:
         return Reason("Unhealthy", f"node {node_name} joined, but did not become ready for pods")
-    lifetime = duration((ended_at - initialized_at).total_seconds())
+    lifetime = format_duration((ended_at - initialized_at).total_seconds())
     return Reason("NodeDeleted", f"node {node_name} was gone {lifetime} after it was ready")
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from agent.model.kubernetes import Condition
 
-INFORMING: Final = frozenset({"Ready", "Drifted", "Consolidatable"})
+INFORMATIONAL_CONDITIONS: Final = frozenset({"Ready", "Drifted", "Consolidatable"})
 """The condition types that are derived for users and their tools. The others record the NodeClaim's progress."""
 _READY_WHILE_MISSING: Final = {
     "Launched": Condition("Ready", "Unknown", "NotLaunched", "no instance is launched yet"),
@@ -22,7 +22,7 @@ _READY_WHILE_MISSING: Final = {
 """The conditions that Ready depends on, in lifecycle order, each with the value of Ready while it is not True."""
 
 
-def ready(conditions: Iterable[Condition]) -> Condition:
+def derive_ready_condition(conditions: Iterable[Condition]) -> Condition:
     """Return the Ready condition that follows from a NodeClaim's other conditions. It has no transition time yet."""
     true_types = {condition.type for condition in conditions if condition.status == "True"}
     for required_type, unknown_condition in _READY_WHILE_MISSING.items():
@@ -31,13 +31,13 @@ def ready(conditions: Iterable[Condition]) -> Condition:
     return Condition("Ready", "True", "Ready")
 
 
-def with_ready(conditions: tuple[Condition, ...], generation: int, now: datetime) -> tuple[Condition, ...]:
+def with_ready_condition(conditions: tuple[Condition, ...], generation: int, now: datetime) -> tuple[Condition, ...]:
     """Return a NodeClaim's conditions with Ready recomputed, and placed last.
 
     Every condition gets ``generation`` as its observedGeneration. That is correct even for old conditions, because a
     NodeClaim's spec never changes; only its deletion raises the generation.
     """
-    new_ready = ready(conditions)
+    new_ready = derive_ready_condition(conditions)
     old_ready = next((condition for condition in conditions if condition.type == "Ready"), None)
     if old_ready is not None and old_ready.status == new_ready.status:
         last_transition = old_ready.last_transition

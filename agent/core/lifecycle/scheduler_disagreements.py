@@ -20,16 +20,16 @@ from typing import Final
 
 import msgspec
 
-from agent.core.lifecycle.launch_backoff import need_of
-from agent.core.scheduling.pod_classification import is_active, is_pending, promised_pods
-from agent.core.scheduling.taints import awaits_agent, is_new
+from agent.core.lifecycle.launch_backoff import workload_id_of
+from agent.core.scheduling.pod_classification import is_active, is_pending, pods_launched_for
+from agent.core.scheduling.taints import awaits_taint_removal, has_just_joined
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.names import NodeName, PodKey
-from agent.model.plan import Backoff, Placed, Placement
+from agent.model.plan import Backoff, Placement, UnboundPlacement
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import Requirement
 
@@ -42,25 +42,25 @@ _MAX_MESSAGE_LENGTH: Final = 600
 """How many characters of kube-scheduler's message are quoted. It lists a reason for every kind of node."""
 
 
-class Unbound(msgspec.Struct, frozen=True):
+class UnboundPods(msgspec.Struct, frozen=True):
     """The pods that the plan places on a node or NodeClaim, but that are not bound yet."""
 
-    waiting: dict[PodKey, Placed] = {}
+    waiting: dict[PodKey, UnboundPlacement] = {}
     """The pods that kube-scheduler may still bind. The daemon remembers this for the next cycle."""
-    refused: Backoffs = {}
+    new_backoffs: Backoffs = {}
     """New back-offs for the pods that now count as rejected."""
     next_at: datetime | None = None
     """The next time at which a waiting pod may count as rejected."""
 
 
-class Retry(msgspec.Struct, frozen=True):
+class LaunchRetry(msgspec.Struct, frozen=True):
     """Permission to launch one new node for a pod that kube-scheduler has rejected on the existing nodes."""
 
-    elsewhere: Requirement
+    node_exclusion: Requirement
     """A requirement that excludes the nodes on which kube-scheduler has rejected the pod."""
 
 
-def track_unbound_pods(cluster: ClusterState, placements: Iterable[Placement]) -> Unbound:
+def track_unbound_pods(cluster: ClusterState, placements: Iterable[Placement]) -> UnboundPods:
     """Sort the unbound pods that have a placement into those that are still waiting and those that are rejected.
 
     A pod counts as rejected if its node has been schedulable for ``_BIND_TIMEOUT``, kube-scheduler has tried again
@@ -72,37 +72,41 @@ def track_unbound_pods(cluster: ClusterState, placements: Iterable[Placement]) -
         placement.pod: placement.node or placement.claim or "" for placement in placements if placement.launch is None
     }
     if not target_by_pod:
-        return Unbound()
+        return UnboundPods()
     claims_by_node = _claims_by_node(cluster)
     schedulable_since_by_node = _schedulable_nodes(cluster)
     # No pod of a gang (an all-or-nothing group) is bound before all of its pods have a schedulable node.
     incomplete_gangs = {
         (pod.meta.namespace, pod.gang)
-        for pod in cluster.unbound
+        for pod in cluster.unbound_pods
         if pod.gang and is_active(pod) and target_by_pod.get(pod.key) not in schedulable_since_by_node
     }
 
-    waiting: dict[PodKey, Placed] = {}
+    waiting: dict[PodKey, UnboundPlacement] = {}
     rejected: dict[str, Backoff] = {}
     check_times = []
-    for pod in cluster.unbound:
+    for pod in cluster.unbound_pods:
         node_name = target_by_pod.get(pod.key)
         if node_name is None or not pod.unschedulable_message or not is_pending(pod):
             continue
         schedulable_since = schedulable_since_by_node.get(node_name)
         # `since` is when the pod's wait began, and `said` is kube-scheduler's message from before that.
-        previous = cluster.snapshot.memory.placed.get(pod.key)
+        previous = cluster.snapshot.in_process_state.unbound_placements.get(pod.key)
 
         if schedulable_since is None or (pod.meta.namespace, pod.gang) in incomplete_gangs:
             # The pod cannot be bound yet, so its wait has not begun.
-            waiting[pod.key] = Placed(said=pod.unschedulable_message)
+            waiting[pod.key] = UnboundPlacement(scheduler_message=pod.unschedulable_message)
         elif previous is None or previous.since is None:
-            waiting[pod.key] = Placed(since=now, said=_outdated_message(cluster, pod, previous, schedulable_since))
+            waiting[pod.key] = UnboundPlacement(
+                since=now, scheduler_message=_outdated_message(cluster, pod, previous, schedulable_since)
+            )
             check_times.append(now + _BIND_TIMEOUT)
         elif now - previous.since < _BIND_TIMEOUT:
             waiting[pod.key] = previous
             check_times.append(previous.since + _BIND_TIMEOUT)
-        elif pod.unschedulable_message == previous.said and not _must_have_retried(pod, now - previous.since):
+        elif pod.unschedulable_message == previous.scheduler_message and not _must_have_retried(
+            pod, now - previous.since
+        ):
             # There is no sign that kube-scheduler has tried again.
             waiting[pod.key] = previous
         elif _has_starting_daemonsets(cluster, node_name):
@@ -113,14 +117,16 @@ def track_unbound_pods(cluster: ClusterState, placements: Iterable[Placement]) -
 
     if rejected:
         rejected = _with_launched_claims(rejected, claims_by_node)
-    return Unbound(
+    return UnboundPods(
         waiting=waiting,
-        refused=backoffs.keyed(BackoffKind.SCHEDULER_REFUSES, rejected),
+        new_backoffs=backoffs.by_stored_key(BackoffKind.SCHEDULER_REFUSES, rejected),
         next_at=min(check_times, default=None),
     )
 
 
-def _outdated_message(cluster: ClusterState, pod: Pod, previous: Placed | None, schedulable_since: datetime) -> str:
+def _outdated_message(
+    cluster: ClusterState, pod: Pod, previous: UnboundPlacement | None, schedulable_since: datetime
+) -> str:
     """Return the message that kube-scheduler wrote before the pod's node was schedulable, and so does not reject it.
 
     Returns "" if kube-scheduler already knew the node when it wrote the pod's current message.
@@ -128,7 +134,7 @@ def _outdated_message(cluster: ClusterState, pod: Pod, previous: Placed | None, 
     if pod.meta.created_at is not None and pod.meta.created_at > schedulable_since:
         return ""
     if previous is not None:
-        return previous.said
+        return previous.scheduler_message
     # After a restart there is no earlier message to compare with. So go by the number of nodes in the current one.
     has_had_time_to_retry = cluster.snapshot.now - schedulable_since >= _SCHEDULER_RETRY_INTERVAL
     counts_all_nodes = pod.unschedulable_message.startswith(f"0/{len(cluster.snapshot.nodes)} nodes ")
@@ -141,38 +147,38 @@ def _must_have_retried(pod: Pod, waited: timedelta) -> bool:
     return waited >= _SCHEDULER_RETRY_INTERVAL and not _MESSAGE_WITH_NODE_COUNT.match(pod.unschedulable_message)
 
 
-def pods_to_retry(cluster: ClusterState) -> dict[PodKey, Retry]:
+def pods_to_retry(cluster: ClusterState) -> dict[PodKey, LaunchRetry]:
     """Choose the rejected pods for which one new node may be launched.
 
     At most one pod is chosen per workload, and none if a new node has already failed to help that workload. Pods of a
     gang are never chosen, because one node is not enough to start a gang.
     """
     now = cluster.snapshot.now
-    backoff_by_subject = backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.SCHEDULER_REFUSES)
+    backoff_by_subject = backoffs.of_kind(backoffs.stored_in(cluster.snapshot), BackoffKind.SCHEDULER_REFUSES)
     if not backoff_by_subject:
         return {}
-    rejected_pods = [pod for pod in cluster.unbound if _backoff_subject(pod) in backoff_by_subject]
+    rejected_pods = [pod for pod in cluster.unbound_pods if _backoff_subject(pod) in backoff_by_subject]
 
     def backoff_of(pod: Pod) -> Backoff:
         return backoff_by_subject[_backoff_subject(pod)]
 
     # A back-off names a NodeClaim once a node has been launched for its pod in vain.
-    retried_workloads = {need_of(pod) for pod in rejected_pods if backoff_of(pod).claim}
+    retried_workloads = {workload_id_of(pod) for pod in rejected_pods if backoff_of(pod).claim}
     schedulable_since_by_node = _schedulable_nodes(cluster)
     hostnames = {str(node.name): node.meta.labels.get(names.HOSTNAME, node.name) for node in cluster.snapshot.nodes}
 
-    retries: dict[PodKey, Retry] = {}
+    retries: dict[PodKey, LaunchRetry] = {}
     # The oldest rejection comes first, so that a pod that is rejected later gets no second node for the same workload.
     for pod in sorted(rejected_pods, key=lambda pod: (backoff_of(pod).ended_at, pod.key)):
         backoff = backoff_of(pod)
-        if need_of(pod) in retried_workloads or pod.gang or not is_pending(pod) or backoff.until <= now:
+        if workload_id_of(pod) in retried_workloads or pod.gang or not is_pending(pod) or backoff.until <= now:
             continue
-        retried_workloads.add(need_of(pod))
+        retried_workloads.add(workload_id_of(pod))
         rejected_at = backoff.ended_at
         tried_hosts = sorted(
             hostnames[name] for name, since in schedulable_since_by_node.items() if since <= rejected_at
         )
-        retries[pod.key] = Retry(Requirement(names.HOSTNAME, "NotIn", tuple(tried_hosts)))
+        retries[pod.key] = LaunchRetry(Requirement(names.HOSTNAME, "NotIn", tuple(tried_hosts)))
     return retries
 
 
@@ -187,7 +193,7 @@ def scheduler_objections(cluster: ClusterState, placements: Iterable[Placement])
     settled_nodes = {name for name, since in schedulable_since_by_node.items() if now - since >= _BIND_TIMEOUT}
     return {
         pod.key: _shortened_message(pod)
-        for pod in cluster.unbound
+        for pod in cluster.unbound_pods
         if pod.unschedulable_message and node_by_pod.get(pod.key) in settled_nodes
     }
 
@@ -223,7 +229,7 @@ def _schedulable_nodes(cluster: ClusterState) -> dict[str, datetime]:
 
 def _schedulable_since(node: Node, claim: NodeClaim | None, now: datetime) -> datetime | None:
     """Return since when kube-scheduler can bind pods to the node, or None if it cannot."""
-    if node.ready != "True" or awaits_agent(node, now):  # an agent has yet to remove its startup taint
+    if node.ready != "True" or awaits_taint_removal(node, now):  # an agent has yet to remove its startup taint
         return None
     initialized_at = None
     if claim is not None:
@@ -241,10 +247,12 @@ def _has_starting_daemonsets(cluster: ClusterState, node_name: str) -> bool:
     That pod may still provide what kube-scheduler misses, as a CSI driver adds the label that its volumes require.
     """
     now = cluster.snapshot.now
-    daemon_pods = (pod for pod in cluster.pods_on.get(NodeName(node_name), ()) if pod.is_daemon and is_active(pod))
+    daemon_pods = (
+        pod for pod in cluster.pods_by_node.get(NodeName(node_name), ()) if pod.is_daemonset_pod and is_active(pod)
+    )
     if all(pod.ready and (pod.ready_since is None or now - pod.ready_since >= _BIND_TIMEOUT) for pod in daemon_pods):
         return False
-    return any(node.name == node_name and is_new(node, now) for node in cluster.snapshot.nodes)
+    return any(node.name == node_name and has_just_joined(node, now) for node in cluster.snapshot.nodes)
 
 
 def _with_launched_claims(
@@ -254,8 +262,8 @@ def _with_launched_claims(
     claim_name_by_pod = {}
     for claim in claims_by_node.values():
         # A node that is being removed was launched for an earlier pod with the same name.
-        if claim.is_true("Initialized") and not claim.is_leaving:
-            for pod_key in promised_pods(claim):
+        if claim.is_true("Initialized") and not claim.is_being_removed:
+            for pod_key in pods_launched_for(claim):
                 claim_name_by_pod[pod_key] = claim.name
     return {
         subject: msgspec.structs.replace(backoff, claim=claim_name_by_pod.get(backoff.pod, backoff.claim))
@@ -266,8 +274,8 @@ def _with_launched_claims(
 def _rejection_backoff(cluster: ClusterState, pod: Pod, node_name: str, claim: NodeClaim | None) -> Backoff:
     """Return a new or longer back-off for a pod that kube-scheduler does not bind. ``claim`` is the node's, if any."""
     kind = BackoffKind.SCHEDULER_REFUSES
-    previous = backoffs.last(cluster.snapshot, kind, _backoff_subject(pod))
-    until = backoffs.next_end(cluster.snapshot.now, kind, previous)
+    previous = backoffs.find_last(cluster.snapshot, kind, _backoff_subject(pod))
+    until = backoffs.end_after_failure(cluster.snapshot.now, kind, previous)
     pool = cluster.pool_of(claim) if claim is not None else None
     no_node = "No node" if pod.gang else "Apart from one new node on which such pods are tried, no node"
     message = (

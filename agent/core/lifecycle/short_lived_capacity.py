@@ -12,7 +12,7 @@ This is only a preference: pods that can run nowhere else still get the avoided 
 from collections.abc import Iterator
 from typing import Final
 
-from agent.core.lifecycle.failed_launches import STEADY, failed_launches, ready_since
+from agent.core.lifecycle.failed_launches import MIN_SUCCESSFUL_UPTIME, failed_launches, initialized_since
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
@@ -32,7 +32,7 @@ def with_early_ends(cluster: ClusterState, current: Backoffs) -> Backoffs:
     """Return a copy of ``current`` in which the back-offs for early ends are up to date.
 
     A back-off starts or grows when EC2 ends a node early. It is removed when a node on the same capacity, of about the
-    same age or younger, has survived for ``STEADY``.
+    same age or younger, has survived for ``MIN_SUCCESSFUL_UPTIME``.
     """
     kind = BackoffKind.EARLY_END
     updated = _without_recovered_capacity(cluster, current)
@@ -47,7 +47,7 @@ def with_early_ends(cluster: ClusterState, current: Backoffs) -> Backoffs:
 
         instance_id = (claim.provider_id or "").rpartition("/")[2]
         reason = Reason(kind.code, f"EC2 keeps ending new instances, last {instance_id}")
-        pool = cluster.pool[claim.pool or names.PoolName("")]
+        pool = cluster.pools_by_name[claim.pool or names.PoolName("")]
         updated[key] = backoffs.after_failure(cluster, kind, previous, reason, pool=pool, failed_at=failure.ended_at)
     # A failed NodeClaim that still exists may just have brought back a back-off that was removed above.
     return _without_recovered_capacity(cluster, updated)
@@ -63,12 +63,12 @@ def _without_recovered_capacity(cluster: ClusterState, current: Backoffs) -> Bac
     return remaining
 
 
-def suspects(cluster: ClusterState) -> Iterator[tuple[CapacityError, Reason]]:
+def capacity_to_avoid(cluster: ClusterState) -> Iterator[tuple[CapacityError, Reason]]:
     """Yield the capacity to avoid now, each with the reason.
 
     It is expressed as a capacity error, which is the form in which offerings are filtered elsewhere.
     """
-    early_ends = backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.EARLY_END)
+    early_ends = backoffs.of_kind(backoffs.stored_in(cluster.snapshot), BackoffKind.EARLY_END)
     for subject, backoff in sorted(early_ends.items()):
         parts = subject.split("/")
         if len(parts) != len(_SUBJECT_LABELS):
@@ -80,12 +80,12 @@ def suspects(cluster: ClusterState) -> Iterator[tuple[CapacityError, Reason]]:
 
 
 def _has_survived(cluster: ClusterState, claim: NodeClaim, backoff: Backoff) -> bool:
-    """Return whether the node became ready around the back-off's last failure or later, and has run for ``STEADY``."""
-    initialized_at = ready_since(claim)
+    """Return whether the node became ready around the back-off's last failure or later, and has run for ``MIN_SUCCESSFUL_UPTIME``."""
+    initialized_at = initialized_since(claim)
     if initialized_at is None or claim.interruption is not None or claim.meta.deleted_at is not None:
         return False
-    is_recent_enough = initialized_at > backoff.ended_at - STEADY
-    return is_recent_enough and cluster.snapshot.now - initialized_at >= STEADY
+    is_recent_enough = initialized_at > backoff.ended_at - MIN_SUCCESSFUL_UPTIME
+    return is_recent_enough and cluster.snapshot.now - initialized_at >= MIN_SUCCESSFUL_UPTIME
 
 
 def _backoff_subject(claim: NodeClaim) -> str:

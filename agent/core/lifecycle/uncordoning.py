@@ -18,16 +18,16 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from agent.core.lifecycle.volume_drivers import awaited_driver
-from agent.core.scheduling.node_fit import suits
-from agent.core.scheduling.pod_classification import is_pending, promised_pods
+from agent.core.scheduling.node_fit import node_allows_pod
+from agent.core.scheduling.pod_classification import is_pending, pods_launched_for
 from agent.core.scheduling.taints import UNSCHEDULABLE, lasting_taints, tolerates, without_starting_cordon
-from agent.core.state.cluster import ClusterState, target
+from agent.core.state.cluster import ClusterState, object_ref
 from agent.model import names
 from agent.model.actions import Action, OpenNode
 from agent.model.kubernetes import Node, NodeClaim, Pod, Taint
 from agent.model.plan import Placement
 
-LONGEST: Final = timedelta(minutes=5)
+MAX_STARTUP_CORDON: Final = timedelta(minutes=5)
 """How long a node stays cordoned while it is not ready or lacks a CSI driver.
 
 There is a limit because the node may need a pod that the cordon keeps away.
@@ -48,13 +48,13 @@ class _PodGroup(NamedTuple):
 def awaited_pods(cluster: ClusterState, claim: NodeClaim) -> list[Pod]:
     """Return the pods that the NodeClaim was launched for and that are still pending, in the snapshot's order."""
     index_by_key = cluster.once(_pending_pod_indexes)
-    indexes = {index_by_key[key] for key in promised_pods(claim) if key in index_by_key}
-    return [cluster.unbound[index] for index in sorted(indexes)]
+    indexes = {index_by_key[key] for key in pods_launched_for(claim) if key in index_by_key}
+    return [cluster.unbound_pods[index] for index in sorted(indexes)]
 
 
 def _pending_pod_indexes(cluster: ClusterState) -> dict[str, int]:
     """Return the index of each pending pod in ``cluster.unbound``, by the pod's key."""
-    return {pod.key: index for index, pod in enumerate(cluster.unbound) if is_pending(pod)}
+    return {pod.key: index for index, pod in enumerate(cluster.unbound_pods) if is_pending(pod)}
 
 
 def cordoned_until(cluster: ClusterState, claim: NodeClaim, node: Node, taints: tuple[Taint, ...]) -> datetime | None:
@@ -64,7 +64,7 @@ def cordoned_until(cluster: ClusterState, claim: NodeClaim, node: Node, taints: 
     lacks a CSI driver that a pending pod needs. ``taints`` is used instead of the node's own taints, so that callers
     can ask about a node that has yet to get its NodeClaim's taints.
     """
-    if names.STARTING in node.meta.annotations and not node.unschedulable:
+    if names.STARTUP_CORDON in node.meta.annotations and not node.unschedulable:
         return None  # Joinery cordoned it, and a user has uncordoned it
 
     permanent_taints = lasting_taints(taints, claim)
@@ -82,7 +82,7 @@ def cordoned_until(cluster: ClusterState, claim: NodeClaim, node: Node, taints: 
 
     now = cluster.snapshot.now
     registered_at = claim.changed_at("Registered") if claim.is_true("Registered") else None
-    deadline = (registered_at or now) + LONGEST
+    deadline = (registered_at or now) + MAX_STARTUP_CORDON
     return deadline if now < deadline else None
 
 
@@ -103,7 +103,7 @@ def with_nominations(
     pods_by_node: dict[str, list[Pod]] = {action.node.name: [] for action in actions if isinstance(action, OpenNode)}
     if not pods_by_node:
         return tuple(actions)
-    pending_pods = {pod.key: pod for pod in cluster.unbound if is_pending(pod)}
+    pending_pods = {pod.key: pod for pod in cluster.unbound_pods if is_pending(pod)}
     for placement in placements:
         if placement.node is not None and placement.node in pods_by_node and placement.pod in pending_pods:
             pods_by_node[placement.node].append(pending_pods[placement.pod])
@@ -112,7 +112,7 @@ def with_nominations(
     completed_actions: list[Action] = []
     for action in actions:
         if isinstance(action, OpenNode):
-            pods = tuple(target(pod.meta) for pod in pods_by_node[action.node.name])
+            pods = tuple(object_ref(pod.meta) for pod in pods_by_node[action.node.name])
             completed_actions.append(replace(action, pods=pods, wave=wave_by_node[action.node.name]))
         else:
             completed_actions.append(action)
@@ -155,4 +155,4 @@ def _suits_pods_of_other_nodes(cluster: ClusterState, node: Node, pod_groups: It
     """Return whether the node's labels and taints allow a pod that is nominated to another node."""
     uncordoned_node = without_starting_cordon(node)
     other_groups = (group for group in pod_groups if group.nominated_nodes != {node.name})
-    return any(suits(cluster, group.sample_pod, uncordoned_node) for group in other_groups)
+    return any(node_allows_pod(cluster, group.sample_pod, uncordoned_node) for group in other_groups)

@@ -14,15 +14,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.scheduling.node_affinity import alternatives
+from agent.core.scheduling.node_affinity import required_node_alternatives
 from agent.core.scheduling.requirements import Requirements, normalized_labels
-from agent.core.scheduling.taints import is_new
+from agent.core.scheduling.taints import has_just_joined
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import DaemonSet, Node, NodeClaim, Pod
-from agent.model.labels import DECIDED
+from agent.model.labels import LABELS_SET_AT_LAUNCH
 from agent.model.plan import Backoff, Notice
 from agent.model.reasons import Reason
 from agent.model.resources import Resources
@@ -31,7 +31,7 @@ from agent.model.scheduling_constraints import Requirement
 _KIND: Final = BackoffKind.UNFORESEEN_DAEMONSET
 
 
-def with_unforeseen_daemonsets(cluster: ClusterState, current: Backoffs) -> Backoffs:
+def with_unexpected_daemonsets(cluster: ClusterState, current: Backoffs) -> Backoffs:
     """Return a copy of ``current`` with a record for each pool and DaemonSet that has overfilled a new node."""
     updated = dict(current)
     candidates = [daemonset for daemonset in cluster.snapshot.daemonsets if _may_be_unexpected(daemonset.template)]
@@ -41,7 +41,12 @@ def with_unforeseen_daemonsets(cluster: ClusterState, current: Backoffs) -> Back
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
         pool = cluster.pool_of(claim)
-        if node is None or pool is None or not claim.is_true("Registered") or not is_new(node, cluster.snapshot.now):
+        if (
+            node is None
+            or pool is None
+            or not claim.is_true("Registered")
+            or not has_just_joined(node, cluster.snapshot.now)
+        ):
             continue
         for daemonset in _overfilling_daemonsets(cluster, claim, node, candidates):
             key = _KIND.key(_record_subject(pool.name, daemonset))
@@ -68,7 +73,7 @@ def expected_daemonsets(cluster: ClusterState) -> tuple[DaemonSet, ...]:
 def notices(cluster: ClusterState) -> Iterator[Notice]:
     """Yield an informational notice for each record whose pool and DaemonSet still exist."""
     for subject, record in sorted(_stored_records(cluster).items()):
-        pool = cluster.pool.get(record.pool)
+        pool = cluster.pools_by_name.get(record.pool)
         if pool is None:
             continue
         if any(_record_subject(record.pool, daemonset) == subject for daemonset in cluster.snapshot.daemonsets):
@@ -77,7 +82,7 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
 
 def _stored_records(cluster: ClusterState) -> dict[str, Backoff]:
     """Return the records by their ``_record_subject``."""
-    return backoffs.of_kind(backoffs.stored(cluster.snapshot), _KIND)
+    return backoffs.of_kind(backoffs.stored_in(cluster.snapshot), _KIND)
 
 
 def _record_subject(pool_name: str, daemonset: DaemonSet) -> str:
@@ -86,7 +91,7 @@ def _record_subject(pool_name: str, daemonset: DaemonSet) -> str:
 
 def _may_be_unexpected(template: Pod) -> bool:
     """Return whether a DaemonSet's pod selects nodes by a label that Joinery does not know before the launch."""
-    selects_only_known_labels = _selected_label_keys(template) <= DECIDED
+    selects_only_known_labels = _selected_label_keys(template) <= LABELS_SET_AT_LAUNCH
     # A pod that requests a device cannot run on every instance type, so counting it everywhere would stop all launches.
     return not selects_only_known_labels and not template.requests.extended
 
@@ -94,7 +99,7 @@ def _may_be_unexpected(template: Pod) -> bool:
 def _selected_label_keys(template: Pod) -> set[str]:
     """Return the keys of all labels that the pod's node selector and required node affinity mention."""
     keys: set[str] = set()
-    for requirements in alternatives(template):
+    for requirements in required_node_alternatives(template):
         keys.update(key for key, _ in requirements)
     return keys
 
@@ -103,7 +108,9 @@ def _overfilling_daemonsets(
     cluster: ClusterState, claim: NodeClaim, node: Node, candidates: list[DaemonSet]
 ) -> list[DaemonSet]:
     """Return the candidates that unexpectedly run on the node, or none if the planned pods still fit beside them."""
-    requests_by_owner = {pod.owner_uid: pod.requests for pod in cluster.pods_on.get(node.name, ()) if pod.is_daemon}
+    requests_by_owner = {
+        pod.owner_uid: pod.requests for pod in cluster.pods_by_node.get(node.name, ()) if pod.is_daemonset_pod
+    }
     unexpected = []
     for daemonset in candidates:
         is_on_node = daemonset.meta.uid in requests_by_owner
@@ -128,13 +135,15 @@ def _planned_labels(claim: NodeClaim) -> dict[str, str]:
 def _selects(template: Pod, labels: dict[str, str]) -> bool:
     """Return whether the pod's node selector and required node affinity allow a node with these labels."""
     node_labels = Requirements.from_labels(normalized_labels(labels))
-    return any(node_labels.incompatible(requirements) is None for requirements in alternatives(template))
+    return any(
+        node_labels.incompatible_key(requirements) is None for requirements in required_node_alternatives(template)
+    )
 
 
 def _with_pools_selected(cluster: ClusterState, daemonset: DaemonSet, pools: list[names.PoolName]) -> DaemonSet:
     """Return a copy of the DaemonSet with one more node affinity term for each pool. The real object is not changed."""
     # These terms include the node selector, which is cleared below because it would also restrict the new terms.
-    terms = [requirements.written() for requirements in alternatives(daemonset.template)]
+    terms = [requirements.to_entries() for requirements in required_node_alternatives(daemonset.template)]
     for pool in pools:
         pool_term = [Requirement(names.NODEPOOL, "In", (pool,))]
         unaffected_types = _unaffected_instance_types(cluster, daemonset, pool)
@@ -156,7 +165,7 @@ def _unaffected_instance_types(cluster: ClusterState, daemonset: DaemonSet, pool
         instance_type = node.meta.labels.get(names.INSTANCE_TYPE, "")
         if _selects(daemonset.template, node.meta.labels):
             selected_types.add(instance_type)
-        elif not is_new(node, cluster.snapshot.now):  # a new node may still get the label
+        elif not has_just_joined(node, cluster.snapshot.now):  # a new node may still get the label
             unselected_types.add(instance_type)
     return tuple(sorted(unselected_types - selected_types))
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from agent.model.kubernetes import CertificateRequest, Node, Pod
 from agent.model.names import NodeName, PodKey
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 
 _FIRST_METRICS_TIMEOUT: Final = timedelta(minutes=5)
 """How long a node that has become ready may lack metrics. They take two scrapes, by default a minute apart."""
@@ -46,12 +46,12 @@ def has_just_become_ready(node: Node, now: datetime) -> bool:
     return node.ready_since is not None and now - node.ready_since < _FIRST_METRICS_TIMEOUT
 
 
-def no_figures_for(node_names: Sequence[str]) -> str:
+def describe_missing_metrics(node_names: Sequence[str]) -> str:
     """Return a short message that says that these nodes have no metrics."""
-    return f"metrics-server has no figures for {listed_nodes(node_names)}"
+    return f"metrics-server has no figures for {format_node_names(node_names)}"
 
 
-def likely_cause(node_names: Sequence[str], requests: Iterable[CertificateRequest]) -> str:
+def explain_missing_metrics(node_names: Sequence[str], requests: Iterable[CertificateRequest]) -> str:
     """Return a message on why these nodes are probably unmeasured, with the commands to run next.
 
     ``requests`` are the cluster's CertificateSigningRequests (CSRs). Pass none if they cannot be read.
@@ -63,15 +63,15 @@ def likely_cause(node_names: Sequence[str], requests: Iterable[CertificateReques
     causes = []
     if nodes_with_csr:
         csr_names = [csr_by_node[name] for name in nodes_with_csr[:_MAX_NODES_IN_MESSAGE]]
-        arguments = shell(*csr_names)
+        arguments = shell_quote(*csr_names)
         causes.append(
-            f"nobody has approved the request for a serving certificate of {listed_nodes(nodes_with_csr)}; "
+            f"nobody has approved the request for a serving certificate of {format_node_names(nodes_with_csr)}; "
             f"check that it has only its machine's names and addresses: `kubectl describe csr {arguments}`; "
             f"then approve it: `kubectl certificate approve {arguments}`"
         )
     if other_nodes:
         causes.append(
-            f"on {listed_nodes(other_nodes)}, port 10250 is probably closed to the pod of metrics-server, or the "
+            f"on {format_node_names(other_nodes)}, port 10250 is probably closed to the pod of metrics-server, or the "
             "kubelet's certificate is self-signed (see docs/workloads/memory.md); to see which: "
             "`kubectl logs -n kube-system deployment/metrics-server --tail 20`"
         )
@@ -98,7 +98,7 @@ def _creation_timestamp(request: CertificateRequest) -> float:
     return request.meta.created_at.timestamp() if request.meta.created_at else 0
 
 
-def listed_nodes(node_names: Sequence[str]) -> str:
+def format_node_names(node_names: Sequence[str]) -> str:
     """Return a phrase such as "node a" or "nodes a, b, c and 2 more"."""
     noun = "node" if len(node_names) == 1 else "nodes"
     phrase = f"{noun} {', '.join(node_names[:_MAX_NODES_IN_MESSAGE])}"

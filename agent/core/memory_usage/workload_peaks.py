@@ -3,8 +3,8 @@
 Present usage is a poor basis for sizing nodes: it drops at night, and after every deploy. So Joinery remembers each
 workload's peak, and stores it in a ConfigMap so that it survives a restart. Start with ``updated_peaks``.
 
-A ``Peak`` has two figures. ``used_mib`` is what the workload's median pod used. ``counted_mib`` is what Joinery plans
-for each pod: that usage plus a margin, but no more than the cap from ``most_counted_mib``.
+A ``MemoryPeak`` has two figures. ``used_mib`` is what the workload's median pod used. ``counted_mib`` is what Joinery plans
+for each pod: that usage plus a margin, but no more than the cap from ``compute_caps_mib``.
 
 A workload keeps each day's peak until a later day reaches it. For example, after 900 MiB on Monday, 500 on Tuesday and
 700 on Wednesday, it has the peaks 900 and 700, the highest first. When Monday's peak expires, 700 takes its place,
@@ -20,19 +20,24 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import date, timedelta
 from typing import Final
 
-from agent.core.state.failing_pods import works
-from agent.core.state.kubelet_evictions import EVICTIONS_WITHIN, is_for_memory, usable_bytes, victims_by_workload
+from agent.core.state.failing_pods import is_stably_ready
+from agent.core.state.kubelet_evictions import (
+    EVICTION_SERIES_WINDOW,
+    is_for_memory,
+    memory_evictions_by_workload,
+    usable_memory_bytes,
+)
 from agent.core.state.pod_owners import revision_of, workload_key
 from agent.model.kubernetes import Pod
-from agent.model.plan import KubeletEviction, Peak, Peaks, Snapshot
+from agent.model.plan import KubeletEviction, MemoryPeak, MemoryPeaksByWorkload, Snapshot
 
 MIB: Final = 1 << 20
 PEAK_RETENTION: Final = timedelta(days=7)
 STEP_MIB: Final = 32
 """Planned amounts are multiples of this, so that plans do not change with every reading."""
-SMALL: Final = 0.25
+SMALL_POD_FRACTION: Final = 0.25
 """A pod that uses less than this fraction of a node is not what fills it, and so keeps its margin."""
-MOST_STORED: Final = 2000
+MAX_STORED_WORKLOADS: Final = 2000
 """Only this many workloads are stored, the largest ones, because a ConfigMap holds 1 MiB."""
 
 _MARGIN: Final = 1.25
@@ -58,7 +63,7 @@ def with_margin(used_bytes: int) -> int:
     return math.ceil(used_bytes * _MARGIN / MIB / STEP_MIB) * STEP_MIB
 
 
-def request_to_set(used_bytes: int, limit_bytes: int) -> int:
+def recommend_request_mib(used_bytes: int, limit_bytes: int) -> int:
     """Return the memory request to recommend, in MiB. ``limit_bytes`` is the pod's memory limit, or 0 for none."""
     request_mib = with_margin(used_bytes)
     if limit_bytes:
@@ -85,7 +90,7 @@ def pods_by_workload(snapshot: Snapshot) -> dict[str, list[Pod]]:
 # Caps for the pods on full nodes
 
 
-def most_counted_mib(snapshot: Snapshot) -> dict[str, int]:
+def compute_caps_mib(snapshot: Snapshot) -> dict[str, int]:
     """Return, by pod key, the most MiB to plan for each large pod on a full node. Other pods have no cap.
 
     Measured usage includes the page cache, with which a database fills any node. If Joinery planned more for a node's
@@ -99,7 +104,7 @@ def most_counted_mib(snapshot: Snapshot) -> dict[str, int]:
 
     cap_mib_by_pod: dict[str, int] = {}
     for node in snapshot.nodes:
-        node_bytes = usable_bytes(node) * _FULL_NODE_FRACTION
+        node_bytes = usable_memory_bytes(node) * _FULL_NODE_FRACTION
         usage = usage_by_node.get(node.name, ())
         if _MARGIN * sum(used_bytes for _, used_bytes in usage) > node_bytes:
             cap_mib_by_pod |= _share_out_node(node_bytes, usage)
@@ -109,12 +114,12 @@ def most_counted_mib(snapshot: Snapshot) -> dict[str, int]:
 def _share_out_node(node_bytes: float, usage: Iterable[tuple[Pod, int]]) -> dict[str, int]:
     """Return the caps for one full node: its large pods share what the others leave, in proportion to their usage."""
     remaining_bytes = node_bytes
-    small_pod_bytes = node_bytes * SMALL
+    small_pod_bytes = node_bytes * SMALL_POD_FRACTION
     usage_of_large_pods: dict[str, int] = {}
     for pod, used_bytes in usage:
         if used_bytes <= pod.requested_bytes:
             remaining_bytes -= pod.requested_bytes
-        elif pod.is_daemon or used_bytes < small_pod_bytes:
+        elif pod.is_daemonset_pod or used_bytes < small_pod_bytes:
             remaining_bytes -= with_margin(used_bytes) * MIB
         else:
             usage_of_large_pods[pod.key] = used_bytes
@@ -133,17 +138,19 @@ def _share_out_node(node_bytes: float, usage: Iterable[tuple[Pod, int]]) -> dict
 # Peaks
 
 
-def updated_peaks(snapshot: Snapshot, workloads: Mapping[str, list[Pod]], cap_mib_by_pod: Mapping[str, int]) -> Peaks:
+def updated_peaks(
+    snapshot: Snapshot, workloads: Mapping[str, list[Pod]], cap_mib_by_pod: Mapping[str, int]
+) -> MemoryPeaksByWorkload:
     """Return each workload's peaks: those in this process, those in the ConfigMap, and those that the snapshot shows.
 
-    ``workloads`` is the result of ``pods_by_workload``, and ``cap_mib_by_pod`` that of ``most_counted_mib``.
+    ``workloads`` is the result of ``pods_by_workload``, and ``cap_mib_by_pod`` that of ``compute_caps_mib``.
     """
-    peaks = dict(snapshot.memory.peak_memory)
+    peaks = dict(snapshot.in_process_state.peak_memory)
     for key, stored_peaks in snapshot.configmap.peak_memory.items():
         if peaks.get(key) != stored_peaks:
             peaks[key] = _without_superseded((*peaks.get(key, ()), *stored_peaks))
 
-    leaked_mib_by_workload = fixed_leaks(snapshot, workloads)
+    leaked_mib_by_workload = find_fixed_leaks(snapshot, workloads)
     for key in leaked_mib_by_workload.keys() & peaks.keys():
         peaks[key] = tuple(peak for peak in peaks[key] if peak.used_mib not in leaked_mib_by_workload[key])
 
@@ -158,7 +165,7 @@ def updated_peaks(snapshot: Snapshot, workloads: Mapping[str, list[Pod]], cap_mi
     return peaks
 
 
-def _drop_expired(peaks: Peaks, snapshot: Snapshot, workloads: Mapping[str, list[Pod]]) -> None:
+def _drop_expired(peaks: MemoryPeaksByWorkload, snapshot: Snapshot, workloads: Mapping[str, list[Pod]]) -> None:
     """Remove the peaks that are too old, and the workloads that have no peak left.
 
     Peaks expire only while their pods are measured, so they outlast a failure of the metrics API or of one kubelet.
@@ -179,10 +186,10 @@ def _is_unmeasured(snapshot: Snapshot, pods: Iterable[Pod]) -> bool:
     return bool(running) and not any(pod.key in snapshot.used_memory for pod in running)
 
 
-def _without_superseded(peaks: Iterable[Peak]) -> tuple[Peak, ...]:
+def _without_superseded(peaks: Iterable[MemoryPeak]) -> tuple[MemoryPeak, ...]:
     """Return the peaks that no other of the same or a later day reaches. The oldest, and so the highest, is first."""
     newest_first = sorted(peaks, key=lambda peak: (peak.day, peak.counted_mib, peak.used_mib), reverse=True)
-    kept: list[Peak] = []
+    kept: list[MemoryPeak] = []
     for peak in newest_first:
         if not kept or peak.counted_mib > kept[-1].counted_mib:
             kept.append(peak)
@@ -194,11 +201,11 @@ def _current_peaks(
     workloads: Mapping[str, list[Pod]],
     cap_mib_by_pod: Mapping[str, int],
     workloads_with_fixed_leak: Collection[str],
-) -> Iterator[tuple[str, Peak]]:
+) -> Iterator[tuple[str, MemoryPeak]]:
     """Yield each workload's key with the present usage of its median replica, if that exceeds the replica's request."""
     recent_victims: dict[str, list[KubeletEviction]] = defaultdict(list)
-    for eviction in snapshot.memory.kubelet_evictions.values():
-        if is_for_memory(eviction) and snapshot.now - eviction.at < EVICTIONS_WITHIN:
+    for eviction in snapshot.in_process_state.kubelet_evictions.values():
+        if is_for_memory(eviction) and snapshot.now - eviction.at < EVICTION_SERIES_WINDOW:
             recent_victims[eviction.workload_key].append(eviction)
     keys_without_pods = sorted(recent_victims.keys() - workloads.keys())
 
@@ -209,7 +216,7 @@ def _current_peaks(
         if used_bytes <= requested_bytes:
             continue
         if counted_mib := int(min(with_margin(used_bytes), cap_mib)):
-            yield key, Peak(snapshot.now.date(), math.ceil(used_bytes / MIB), counted_mib)
+            yield key, MemoryPeak(snapshot.now.date(), math.ceil(used_bytes / MIB), counted_mib)
 
 
 def _median_reading(
@@ -227,7 +234,7 @@ def _median_reading(
     running = [pod for pod in pods if pod.node_name and not (pod.is_mirror or pod.released_from)]
     if not victims:
         # A ready replica on a node without metrics must not pull the median down to zero.
-        running = [pod for pod in running if pod.key in snapshot.used_memory or not works(pod, snapshot.now)]
+        running = [pod for pod in running if pod.key in snapshot.used_memory or not is_stably_ready(pod, snapshot.now)]
 
     # A DaemonSet's successive pods on one node are one replica, although each has a new name.
     is_daemonset = key.startswith("DaemonSet ")
@@ -278,15 +285,15 @@ def outgrows_nodes(victims: Sequence[KubeletEviction]) -> bool:
     return any(victim.node != latest.node and victim.used_bytes * _MARGIN <= latest.used_bytes for victim in measured)
 
 
-def fixed_leaks(snapshot: Snapshot, workloads: Mapping[str, list[Pod]]) -> dict[str, range]:
+def find_fixed_leaks(snapshot: Snapshot, workloads: Mapping[str, list[Pod]]) -> dict[str, range]:
     """Return the workloads whose memory leak a deploy has fixed, each with the range of ``Peak.used_mib`` to forget.
 
     A bad deploy reaches the largest allowed node within minutes, and its peak would then size every replica for a week.
     """
     leaked_mib_by_workload = {}
-    for key, victims in victims_by_workload(snapshot).items():
+    for key, victims in memory_evictions_by_workload(snapshot).items():
         pods = workloads.get(key, ())
-        has_stable_pod = any(pod.restart_policy == "Always" and works(pod, snapshot.now) for pod in pods)
+        has_stable_pod = any(pod.restart_policy == "Always" and is_stably_ready(pod, snapshot.now) for pod in pods)
         if not has_stable_pod:
             continue
 
@@ -309,7 +316,7 @@ def fixed_leaks(snapshot: Snapshot, workloads: Mapping[str, list[Pod]]) -> dict[
 
 def updated_run_peaks(snapshot: Snapshot, key: str, pods: Sequence[Pod]) -> dict[str, int]:
     """Return the peak bytes of each current or recently finished run of a workload, by pod UID, the oldest first."""
-    run_peaks = dict(snapshot.memory.run_peaks.get(key, {}))
+    run_peaks = dict(snapshot.in_process_state.run_peaks.get(key, {}))
     for pod in pods:
         if pod.restart_policy != "Always" and pod.key in snapshot.used_memory:
             run_peaks[pod.meta.uid] = max(run_peaks.get(pod.meta.uid, 0), snapshot.used_memory[pod.key])
@@ -321,7 +328,9 @@ def updated_run_peaks(snapshot: Snapshot, key: str, pods: Sequence[Pod]) -> dict
     return run_peaks
 
 
-def median_run_peak(snapshot: Snapshot, highest: Peak, run_peaks: Mapping[str, int], pods: Iterable[Pod]) -> Peak:
+def median_run_peak(
+    snapshot: Snapshot, highest: MemoryPeak, run_peaks: Mapping[str, int], pods: Iterable[Pod]
+) -> MemoryPeak:
     """Return the peak of the median finished run, or the workload's ``highest`` peak while too few have finished.
 
     With the highest peak alone, one large build would size all builds of the next week.
@@ -331,26 +340,28 @@ def median_run_peak(snapshot: Snapshot, highest: Peak, run_peaks: Mapping[str, i
     for uid, used_bytes in run_peaks.items():
         if uid not in current_uids:
             # An evicted run never reached its peak, so assume the highest.
-            was_evicted = uid in snapshot.memory.kubelet_evictions
+            was_evicted = uid in snapshot.in_process_state.kubelet_evictions
             finished_bytes.append(highest.used_mib * MIB if was_evicted else used_bytes)
     if len(finished_bytes) < _MIN_RUNS_FOR_MEDIAN:
         return highest
 
     median_bytes = sorted(finished_bytes)[len(finished_bytes) // 2]
     counted_mib = min(with_margin(median_bytes), highest.counted_mib)
-    return Peak(highest.day, math.ceil(median_bytes / MIB), counted_mib)
+    return MemoryPeak(highest.day, math.ceil(median_bytes / MIB), counted_mib)
 
 
 # Storage in the ConfigMap
 
 
-def peaks_to_store(peaks: Peaks) -> Peaks:
+def peaks_to_store(peaks: MemoryPeaksByWorkload) -> MemoryPeaksByWorkload:
     """Return the peaks of the largest workloads, as many as fit in the ConfigMap."""
     largest_first = sorted(peaks, key=lambda key: (-peaks[key][0].counted_mib, key))
-    return {key: peaks[key] for key in largest_first[:MOST_STORED]}
+    return {key: peaks[key] for key in largest_first[:MAX_STORED_WORKLOADS]}
 
 
-def is_write_due(peaks: Peaks, stored: Peaks, today: date, urgent_workloads: Collection[str] = ()) -> bool:
+def is_write_due(
+    peaks: MemoryPeaksByWorkload, stored: MemoryPeaksByWorkload, today: date, urgent_workloads: Collection[str] = ()
+) -> bool:
     """Return whether the ``stored`` peaks should be overwritten now.
 
     Peaks creep up with many readings. So after the first write of a day, only a new workload, a drop or a large rise

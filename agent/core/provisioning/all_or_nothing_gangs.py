@@ -21,26 +21,26 @@ from typing import Final
 import msgspec
 
 from agent.core.draining.drain_steps import waits_only_for_work
-from agent.core.provisioning.pod_priority import SCARCE, schedule_by_priority
+from agent.core.provisioning.pod_priority import LIMIT_REASON_CODES, schedule_by_priority
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.gangs import (
-    INCOMPLETE,
+    GANG_INCOMPLETE,
     Gang,
-    kept_until,
-    patience,
+    gang_deadline,
+    gang_timeout,
     pending_gangs,
 )
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
-from agent.core.scheduling.pod_classification import SLOW_VICTIM, is_expendable
+from agent.core.scheduling.pod_classification import PREEMPTION_TIMEOUT, is_expendable
 from agent.core.scheduling.preference_relaxation import node_constraints_key
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
-from agent.core.verification.gangs import check_whole_gangs
+from agent.core.verification.gangs import check_gangs_can_start
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 from agent.model.plan import Backoff, Snapshot
-from agent.model.reasons import Reason, Refusal, count, duration
+from agent.model.reasons import Reason, SchedulingFailure, format_duration, pluralize
 from agent.model.resources import Resources
 
 _MAX_ESTIMATES: Final = 2
@@ -51,13 +51,13 @@ _MANY_PLACEMENTS: Final = 1_000
 """With more placed pods than this, a retry is slow, so a decision makes at most one."""
 _UNLIMITED_LAUNCH_RATE: Final = 1 << 30
 _TOO_FEW_PODS: Final = "GangTooSmall"
-_CONTESTED_CODES: Final = SCARCE | {"InsufficientCapacity"}
+_CONTESTED_CODES: Final = LIMIT_REASON_CODES | {"InsufficientCapacity"}
 """Reason codes which mean that a gang might fit if other gangs did not take the capacity."""
 _TEMPORARY_CODES: Final = frozenset({"BackOff", "LaunchRate", "ProtectedMode", _TOO_FEW_PODS})
 """Reason codes that usually end soon, so that a gang keeps the nodes that it has."""
 
 _Reasons = tuple[tuple[str, Reason], ...]
-"""Pairs of NodePool name and reason, as in a ``Refusal``. The name is "" if the reason is not about a pool."""
+"""Pairs of NodePool name and reason, as in a ``SchedulingFailure``. The name is "" if the reason is not about a pool."""
 
 
 def schedule_gangs(cluster: ClusterState, inputs: SchedulingInput) -> tuple[SchedulingResult, Backoffs]:
@@ -80,17 +80,17 @@ def schedule_gangs(cluster: ClusterState, inputs: SchedulingInput) -> tuple[Sche
     result, incomplete = _schedule_whole_gangs(_without_gangs(inputs, blocked), schedulable_gangs)
     incomplete |= blocked
     result = _with_gang_failures(result, incomplete)
-    check_whole_gangs(gangs, result)
+    check_gangs_can_start(gangs, result)
 
     new_backoffs: dict[str, Backoff] = {}
     # While nothing may be launched, it is not known whether a gang could be completed.
-    if inputs.launch:
+    if inputs.may_launch:
         for gang, reasons in incomplete.items():
             if _must_release_nodes(cluster, gang, reasons):
                 new_backoffs[gang.name] = _next_backoff(cluster, gang, reasons)
 
     next_at = _next_decision_time(cluster, result, gangs, incomplete, new_backoffs)
-    return msgspec.structs.replace(result, next_at=next_at), backoffs.keyed(BackoffKind.GANG, new_backoffs)
+    return msgspec.structs.replace(result, next_at=next_at), backoffs.by_stored_key(BackoffKind.GANG, new_backoffs)
 
 
 def _next_decision_time(
@@ -104,22 +104,22 @@ def _next_decision_time(
     snapshot = cluster.snapshot
     times = [result.next_at]
     for gang in gangs:
-        backoff = new_backoffs.get(gang.name) or backoffs.active(snapshot, BackoffKind.GANG, gang.name)
+        backoff = new_backoffs.get(gang.name) or backoffs.find_active(snapshot, BackoffKind.GANG, gang.name)
         if backoff is not None:
             times.append(backoff.until)
-        times.append(kept_until(snapshot, gang))
+        times.append(gang_deadline(snapshot, gang))
     times += [_preemption_deadline(cluster, gang) for gang in incomplete_gangs]
     return min((time for time in times if time is not None and time > snapshot.now), default=None)
 
 
 def _why_blocked(snapshot: Snapshot, gang: Gang) -> Reason | None:
     """Return why the gang must not be scheduled in this cycle, or None if it may be."""
-    if (backoff := backoffs.active(snapshot, BackoffKind.GANG, gang.name)) is not None:
+    if (backoff := backoffs.find_active(snapshot, BackoffKind.GANG, gang.name)) is not None:
         return backoff.reason
     if len(gang.pods) < gang.needed:
         return Reason(_TOO_FEW_PODS, f"only {len(gang.pods)} of the {gang.needed} pods that must start together exist")
     if _is_overdue(snapshot, gang) and not all(claim.is_true("Initialized") for claim in gang.claims):
-        timeout = duration(patience(snapshot).total_seconds())
+        timeout = format_duration(gang_timeout(snapshot).total_seconds())
         return Reason("RegistrationTimeout", f"no further node became ready in {timeout}")
     return None
 
@@ -133,7 +133,7 @@ def _schedule_whole_gangs(
     why each incomplete gang is incomplete.
     """
     first_result = schedule_by_priority(inputs)
-    if not inputs.launch:
+    if not inputs.may_launch:
         return first_result, {}
 
     result = first_result
@@ -181,7 +181,7 @@ def _find_overtaking_gangs(
     code = next(reason.code for _, reason in incomplete[first_gang] if reason.code in _CONTESTED_CODES)
     message = f"what can be launched goes first to gang {first_gang.name}, which has some of its nodes"
     reasons = (("", Reason(code, message)),)
-    return {gang: reasons for gang in gangs if not gang.claims and gang.room(competing_pods) > 0}
+    return {gang: reasons for gang in gangs if not gang.claims and gang.count_placed(competing_pods) > 0}
 
 
 def _estimate_fitting_gangs(incomplete: Mapping[Gang, _Reasons], result: SchedulingResult) -> set[Gang]:
@@ -232,7 +232,7 @@ def _retry_one_by_one(
     failures_by_shape: dict[object, _Reasons] = {}
     retries_left = _retry_budget(inputs, result)
     unlimited_settings = msgspec.structs.replace(inputs.settings, launches_per_minute=_UNLIMITED_LAUNCH_RATE)
-    recent_launch_count = sum(inputs.now - launched_at < timedelta(minutes=1) for launched_at in inputs.launches)
+    recent_launch_count = sum(inputs.now - launched_at < timedelta(minutes=1) for launched_at in inputs.launch_times)
     allowed_launch_count = inputs.settings.launches_per_minute - recent_launch_count
 
     for gang in _contested_gangs_by_rank(left_out):
@@ -248,14 +248,16 @@ def _retry_one_by_one(
 
         other_gangs = left_out.keys() - {gang}
         retry_inputs = msgspec.structs.replace(_input_for_retry(inputs, other_gangs), decided=result)
-        undelayed_result = schedule(msgspec.structs.replace(retry_inputs, settings=unlimited_settings, protected={}))
+        undelayed_result = schedule(
+            msgspec.structs.replace(retry_inputs, settings=unlimited_settings, protected_pools={})
+        )
         if reasons := _find_incomplete_gangs([gang], undelayed_result).get(gang):
             failures_by_shape[shape] = reasons
             left_out[gang] = reasons
             continue
 
         del left_out[gang]
-        may_be_delayed = bool(inputs.protected) or len(undelayed_result.launches) > allowed_launch_count
+        may_be_delayed = bool(inputs.protected_pools) or len(undelayed_result.launches) > allowed_launch_count
         result = schedule(retry_inputs) if may_be_delayed else undelayed_result
         delayed = _find_incomplete_gangs([*delayed, gang], result)
     return result, left_out | delayed
@@ -280,7 +282,7 @@ def _without_gangs(inputs: SchedulingInput, gangs: Iterable[Gang]) -> Scheduling
 
 def _input_for_retry(inputs: SchedulingInput, left_out: Iterable[Gang]) -> SchedulingInput:
     """Return the input without these gangs. A launch then counts against limits only as its cheapest instance type."""
-    return msgspec.structs.replace(_without_gangs(inputs, left_out), narrow=True)
+    return msgspec.structs.replace(_without_gangs(inputs, left_out), restricts_fallbacks=True)
 
 
 def _is_contested(reasons: _Reasons) -> bool:
@@ -310,7 +312,7 @@ def _gang_shape(gang: Gang) -> object:
 
 def _find_incomplete_gangs(gangs: Iterable[Gang], result: SchedulingResult) -> dict[Gang, _Reasons]:
     """Return the gangs that are incomplete in ``result``, each with the reasons of its first unschedulable pod."""
-    reasons_by_pod = {failure.pod: failure.reasons for failure in result.refusals}
+    reasons_by_pod = {failure.pod: failure.reasons for failure in result.failures}
     incomplete: dict[Gang, _Reasons] = {}
     for gang in gangs:
         unschedulable_keys = [key for key in gang.pods if key in reasons_by_pod]
@@ -335,36 +337,36 @@ def _with_fitting_count(reason: Reason, fitting_count: int, gang: Gang) -> Reaso
 
 
 def _with_gang_failures(result: SchedulingResult, incomplete: Mapping[Gang, _Reasons]) -> SchedulingResult:
-    """Return the result with a ``Refusal`` for each unplaced pod of these gangs, whose reasons name the gang."""
+    """Return the result with a ``SchedulingFailure`` for each unplaced pod of these gangs, whose reasons name the gang."""
     if not incomplete:
         return result
     placed_keys = {placement.pod for placement in result.placements}
-    failure_by_pod = {failure.pod: failure for failure in result.refusals}
+    failure_by_pod = {failure.pod: failure for failure in result.failures}
     for gang, reasons in incomplete.items():
         gang_reasons = tuple((pool, _reason_for_whole_gang(reason, gang)) for pool, reason in reasons)
-        failure_by_pod |= {key: Refusal(key, gang_reasons) for key in gang.pods if key not in placed_keys}
-    return msgspec.structs.replace(result, refusals=tuple(failure_by_pod[key] for key in sorted(failure_by_pod)))
+        failure_by_pod |= {key: SchedulingFailure(key, gang_reasons) for key in gang.pods if key not in placed_keys}
+    return msgspec.structs.replace(result, failures=tuple(failure_by_pod[key] for key in sorted(failure_by_pod)))
 
 
 def _reason_for_whole_gang(reason: Reason, gang: Gang) -> Reason:
     """Reword the reason why one pod is unschedulable, so that it fits every pod of its gang."""
-    if reason.code == INCOMPLETE:
+    if reason.code == GANG_INCOMPLETE:
         return reason  # it comes from ``_next_backoff``, and names the gang already
-    prefix = f"waits with {count(len(gang.pods) - 1, 'other')}" if len(gang.pods) > 1 else "waits"
+    prefix = f"waits with {pluralize(len(gang.pods) - 1, 'other')}" if len(gang.pods) > 1 else "waits"
     message = f"{prefix}: {reason}; gang {gang.name} starts as one"
     return Reason(reason.code, message, quoted=reason, mismatch=reason.mismatch)
 
 
 def _is_overdue(snapshot: Snapshot, gang: Gang) -> bool:
     """Return whether the gang has nodes, and the deadline for its next node to become ready has passed."""
-    deadline = kept_until(snapshot, gang)
+    deadline = gang_deadline(snapshot, gang)
     return deadline is not None and snapshot.now >= deadline
 
 
 def _must_release_nodes(cluster: ClusterState, gang: Gang, reasons: _Reasons) -> bool:
     """Return whether an incomplete gang has nodes that it should not keep any longer. False if it backs off already."""
     snapshot = cluster.snapshot
-    if not gang.claims or backoffs.active(snapshot, BackoffKind.GANG, gang.name) is not None:
+    if not gang.claims or backoffs.find_active(snapshot, BackoffKind.GANG, gang.name) is not None:
         return False
 
     # A deleted NodeClaim counts against maxNodes and maxPricePerHour only until its instance has terminated.
@@ -393,7 +395,7 @@ def _preemption_deadline(cluster: ClusterState, gang: Gang) -> datetime | None:
     for claim in gang.claims:
         ready_at = claim.changed_at("Initialized") if claim.is_true("Initialized") else None
         ready_times.append(ready_at or cluster.snapshot.now)
-    return max(ready_times) + SLOW_VICTIM
+    return max(ready_times) + PREEMPTION_TIMEOUT
 
 
 def _find_expendable_pod(cluster: ClusterState, gang: Gang) -> Pod | None:
@@ -402,16 +404,16 @@ def _find_expendable_pod(cluster: ClusterState, gang: Gang) -> Pod | None:
         node = cluster.node_of(claim)
         if node is None:
             continue
-        for pod in cluster.pods_on.get(node.name, ()):
-            if is_expendable(cluster.snapshot, pod) and not pod.goes_with_node and not pod.is_finished:
+        for pod in cluster.pods_by_node.get(node.name, ()):
+            if is_expendable(cluster.snapshot, pod) and not pod.is_tied_to_node and not pod.is_finished:
                 return pod
     return None
 
 
 def _next_backoff(cluster: ClusterState, gang: Gang, reasons: _Reasons) -> Backoff:
     """Return the next back-off for a gang that got only some of its nodes."""
-    previous = backoffs.last(cluster.snapshot, BackoffKind.GANG, gang.name)
-    retry_at = backoffs.next_end(cluster.snapshot.now, BackoffKind.GANG, previous)
+    previous = backoffs.find_last(cluster.snapshot, BackoffKind.GANG, gang.name)
+    retry_at = backoffs.end_after_failure(cluster.snapshot.now, BackoffKind.GANG, previous)
 
     # Pools that the gang has no node from rarely explain anything.
     own_pools = {claim.pool for claim in gang.claims}
@@ -427,4 +429,6 @@ def _next_backoff(cluster: ClusterState, gang: Gang, reasons: _Reasons) -> Backo
         f"is tried again at {retry_at:%H:%M} UTC, or at once after `joinery resume`"
     )
     first_pod_key = next(iter(gang.pods))
-    return backoffs.after_failure(cluster, BackoffKind.GANG, previous, Reason(INCOMPLETE, message), pod=first_pod_key)
+    return backoffs.after_failure(
+        cluster, BackoffKind.GANG, previous, Reason(GANG_INCOMPLETE, message), pod=first_pod_key
+    )

@@ -10,15 +10,15 @@ from collections.abc import Iterator
 import msgspec
 
 from agent.core.scheduling.input_and_result import SchedulingResult
-from agent.core.state.cluster import ClusterState, target
+from agent.core.state.cluster import ClusterState, object_ref
 from agent.model.actions import WriteBufferStatus
 from agent.model.capacity_buffers import BufferStatus, CapacityBuffer
 from agent.model.kubernetes import Condition, Placeholder, Pod
 from agent.model.names import PodKey
-from agent.model.reasons import Reason, count
+from agent.model.reasons import Reason, pluralize
 
 
-def buffer_pods(buffer: CapacityBuffer, priority: int) -> Iterator[Pod]:
+def create_buffer_placeholders(buffer: CapacityBuffer, priority: int) -> Iterator[Pod]:
     """Yield one placeholder pod for each replica of the CapacityBuffer.
 
     Yields nothing if the buffer is being deleted or its pod template is unknown.
@@ -33,28 +33,28 @@ def buffer_pods(buffer: CapacityBuffer, priority: int) -> Iterator[Pod]:
         )
 
 
-def statuses(cluster: ClusterState, scheduled: SchedulingResult) -> tuple[WriteBufferStatus, ...]:
+def plan_status_updates(cluster: ClusterState, scheduled: SchedulingResult) -> tuple[WriteBufferStatus, ...]:
     """Return an action to write the status of each CapacityBuffer whose status is out of date."""
     if not cluster.snapshot.provision:
         return ()  # while pending pods are still being batched, the outcome is unknown
 
     on_existing_nodes = {placement.pod for placement in scheduled.placements if placement.node is not None}
     reason_by_pod: dict[PodKey, Reason] = {}
-    for failure in scheduled.refusals:
+    for failure in scheduled.failures:
         if failure.reasons:
             _, closest_pool_reason = failure.reasons[0]
             reason_by_pod[failure.pod] = closest_pool_reason
 
     actions = []
     for buffer in cluster.snapshot.buffers:
-        pod_keys = [pod.key for pod in buffer_pods(buffer, priority=0)]
+        pod_keys = [pod.key for pod in create_buffer_placeholders(buffer, priority=0)]
         fitting_count = sum(key in on_existing_nodes for key in pod_keys)
         failure_message = next((str(reason_by_pod[key]) for key in pod_keys if key in reason_by_pod), "")
         provisioning = _provisioning_condition(len(pod_keys), fitting_count, failure_message)
         status = _buffer_status(buffer, provisioning)
         if buffer.meta.deleted_at is None and status != _comparable_status(buffer.status):
             reason = Reason("StatusChanged", f"CapacityBuffer {buffer.meta.name}: {status.conditions[-1].message}")
-            actions.append(WriteBufferStatus(reason=reason, buffer=target(buffer.meta), status=status))
+            actions.append(WriteBufferStatus(reason=reason, buffer=object_ref(buffer.meta), status=status))
     return tuple(actions)
 
 
@@ -66,7 +66,7 @@ def _buffer_status(buffer: CapacityBuffer, provisioning: Condition) -> BufferSta
     """
     ready = Condition("ReadyForProvisioning", "True", "Resolved", "its pods are known")
     if buffer.quota:
-        quota_message = f"ResourceQuota {buffer.quota} allows only {count(buffer.replicas, 'more pod')}"
+        quota_message = f"ResourceQuota {buffer.quota} allows only {pluralize(buffer.replicas, 'more pod')}"
         message = f"{provisioning.message}; {quota_message}" if buffer.replicas else quota_message
         provisioning = msgspec.structs.replace(provisioning, message=message)
     if (error := buffer.fault) is not None:
@@ -95,7 +95,7 @@ def _provisioning_condition(pod_count: int, fitting_count: int, failure_message:
     """
     if not pod_count:
         return Condition("Provisioning", "False", "BufferEmpty", "it asks for room for no pod")
-    pods_text = count(pod_count, "pod")
+    pods_text = pluralize(pod_count, "pod")
     if fitting_count == pod_count:
         return Condition("Provisioning", "True", "FitsExistingCapacity", f"there is room for {pods_text}")
 

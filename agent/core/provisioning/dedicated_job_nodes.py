@@ -19,23 +19,23 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, Pod, Taint, Toleration
 
-TAINT: Final = Taint(names.FINISHING_TAINT, "NoSchedule", names.FOR_JOBS)
+JOB_NODE_TAINT: Final = Taint(names.FINISHING_TAINT, "NoSchedule", names.FINISHING_JOBS_ONLY)
 """The taint of a Job node. With other values, the same key marks nodes that wait to be disrupted."""
-_TOLERATION: Final = Toleration(names.FINISHING_TAINT, "Equal", names.FOR_JOBS, "NoSchedule")
+_TOLERATION: Final = Toleration(names.FINISHING_TAINT, "Equal", names.FINISHING_JOBS_ONLY, "NoSchedule")
 _MAX_WAIT_FOR_NEW_NODE: Final = timedelta(minutes=3)
 """A server that has been pending for this long may use a Job node."""
-SMALL_CPU_MILLI: Final = 2000
+SMALL_NODE_CPU_MILLI: Final = 2000
 """A node with at most this much CPU is small. Most instance families have no size with fewer vCPUs."""
 
 
-def is_for_jobs(node: Node) -> bool:
+def has_job_node_taint(node: Node) -> bool:
     """Return whether the node is a Job node, which has the taint that keeps servers off it."""
-    return any(taint.key == names.FINISHING_TAINT and taint.value == names.FOR_JOBS for taint in node.taints)
+    return any(taint.key == names.FINISHING_TAINT and taint.value == names.FINISHING_JOBS_ONLY for taint in node.taints)
 
 
 def with_tolerations(cluster: ClusterState, pods: tuple[Pod, ...]) -> tuple[Pod, ...]:
     """Return the pods, with a toleration added to those that may be planned onto a Job node."""
-    if not any(is_for_jobs(node) for node in cluster.snapshot.nodes):
+    if not any(has_job_node_taint(node) for node in cluster.snapshot.nodes):
         return pods
     return tuple(
         replace(pod, tolerations=(*pod.tolerations, _TOLERATION)) if _may_use_job_node(cluster, pod) else pod
@@ -69,10 +69,10 @@ def _may_use_job_node(cluster: ClusterState, pod: Pod) -> bool:
     workload = cluster.snapshot.workloads.get(workload_of(cluster, pod.owner_uid))
     workload_created_at = workload.meta.created_at if workload is not None else None
     is_new_workload = workload_created_at is not None and workload_created_at > cutoff
-    return not is_new_workload and not replicas_of(cluster, pod.owner_uid).ready
+    return not is_new_workload and not replicas_of(cluster, pod.owner_uid).ready_count
 
 
 def _are_all_job_nodes_small(cluster: ClusterState) -> bool:
     """Return whether every Job node is small. All must be, because the toleration lets a pod onto any of them."""
-    job_nodes = (node for node in cluster.snapshot.nodes if is_for_jobs(node))
-    return all(node.allocatable.cpu_milli <= SMALL_CPU_MILLI for node in job_nodes)
+    job_nodes = (node for node in cluster.snapshot.nodes if has_job_node_taint(node))
+    return all(node.allocatable.cpu_milli <= SMALL_NODE_CPU_MILLI for node in job_nodes)

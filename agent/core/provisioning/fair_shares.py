@@ -5,7 +5,7 @@ priorities come first, and workloads of equal priority take turns. A small workl
 burst, and two bursts get equal shares.
 
 * ``order_pods_fairly`` orders pods, for the limits that Joinery knows.
-* ``with_turns`` orders launches, for EC2's quotas, which only show when a launch fails.
+* ``with_launch_order`` orders launches, for EC2's quotas, which only show when a launch fails.
 
 A *gang* is a set of pods that is useful only if all of them run, such as the workers of one training job.
 """
@@ -68,7 +68,7 @@ def order_pods_fairly(pods_and_costs: Sequence[tuple[Pod, float]]) -> list[PodKe
     return [pod_key for *_, pod_key in sorted(sort_keys)]
 
 
-def with_turns(launches: Sequence[Launch], pods: Iterable[Pod]) -> tuple[Launch, ...]:
+def with_launch_order(launches: Sequence[Launch], pods: Iterable[Pod]) -> tuple[Launch, ...]:
     """Return the launches with ``turn`` set to (tier, position), the order in which they are sent to EC2.
 
     A tier waits for EC2's responses to the earlier ones, so the early tiers get what is left of a quota. Higher
@@ -82,7 +82,7 @@ def with_turns(launches: Sequence[Launch], pods: Iterable[Pod]) -> tuple[Launch,
     ordered = []
     for launch, rank in zip(launches, ranks, strict=True):
         tier = min(tier_keys.index(rank.tier_key), _MAX_LAUNCH_TIERS - 1)
-        ordered.append(replace(launch, turn=(tier, rank.position)))
+        ordered.append(replace(launch, launch_order=(tier, rank.position)))
     return tuple(ordered)
 
 

@@ -15,26 +15,28 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from agent.core.scheduling.gangs import gang_name
-from agent.core.scheduling.requirements import normalized
+from agent.core.scheduling.requirements import normalize_label_key
 from agent.core.scheduling.volumes import ANYWHERE
 from agent.core.state import backoffs, node_health
 from agent.model import names
 from agent.model.kubernetes import Node, Pod
 from agent.model.plan import Snapshot
-from agent.model.resources import DEVICES
+from agent.model.resources import DEVICE_RESOURCE_PREFIX
 from agent.model.scheduling_constraints import PodAffinityTerm, PreferredTerm, Requirement
 
 _MAX_PREFERENCE_WEIGHT = 100
 """The highest weight that Kubernetes allows for a preferred node affinity term."""
 
 
-def faulty_nodes(snapshot: Snapshot) -> list[Node]:
+def find_unhealthy_ready_nodes(snapshot: Snapshot) -> list[Node]:
     """Return the Ready nodes that have a condition which node repair acts on, whether or not repair is turned on."""
     settings = replace(snapshot.settings, repair=True)
-    return [node for node in snapshot.nodes if node.ready == "True" and node_health.problems(node, settings)]
+    return [
+        node for node in snapshot.nodes if node.ready == "True" and node_health.unhealthy_conditions(node, settings)
+    ]
 
 
-def with_gang_needs(
+def with_gang_constraints(
     snapshot: Snapshot, pods: tuple[Pod, ...], bound: tuple[Pod, ...]
 ) -> tuple[tuple[Pod, ...], tuple[Pod, ...]]:
     """Return new versions of ``pods``, which are to be scheduled, and of ``bound``, which are on nodes.
@@ -44,7 +46,9 @@ def with_gang_needs(
     """
     if not any(pod.gang for pod in pods):
         return pods, bound
-    unhealthy_hosts = tuple(sorted(node.meta.labels.get(names.HOSTNAME, node.name) for node in faulty_nodes(snapshot)))
+    unhealthy_hosts = tuple(
+        sorted(node.meta.labels.get(names.HOSTNAME, node.name) for node in find_unhealthy_ready_nodes(snapshot))
+    )
     zones = _all_zones(snapshot)
 
     def constrain(pod: Pod) -> Pod:
@@ -85,7 +89,7 @@ def _with_gang_affinity(snapshot: Snapshot, pod: Pod, zones: Sequence[str]) -> P
     pod = replace(_with_member_label(pod), affinity=(*pod.affinity, affinity))
 
     # A gang backs off when it got only some of its nodes. After each such attempt, it prefers the next zone.
-    last_backoff = backoffs.last(snapshot, backoffs.BackoffKind.GANG, gang_name(pod))
+    last_backoff = backoffs.find_last(snapshot, backoffs.BackoffKind.GANG, gang_name(pod))
     if last_backoff is None or not zones:
         return pod
     next_zone = zones[last_backoff.tries % len(zones)]
@@ -98,14 +102,14 @@ def _shared_topology_key(snapshot: Snapshot, pod: Pod) -> str:
     if key_from_pod_group := snapshot.gang_topologies.get(gang_name(pod), ""):
         return key_from_pod_group
     # EFA is requested either from its device plugin or through DRA.
-    uses_efa = pod.requests.amount(names.EFA) or pod.requests.amount(DEVICES + names.EFA_DRIVER)
+    uses_efa = pod.requests.amount(names.EFA_RESOURCE) or pod.requests.amount(DEVICE_RESOURCE_PREFIX + names.EFA_DRIVER)
     if not uses_efa:
         return ""
 
     # If the pod itself demands to be spread over zones, an affinity by zone would make it unschedulable.
     spread_keys = [term.topology_key for term in pod.anti_affinity]
     spread_keys += [constraint.topology_key for constraint in pod.spread if constraint.hard]
-    must_spread_over_zones = any(normalized(key) == names.ZONE for key in spread_keys)
+    must_spread_over_zones = any(normalize_label_key(key) == names.ZONE for key in spread_keys)
     return "" if must_spread_over_zones else names.ZONE
 
 

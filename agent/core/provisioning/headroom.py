@@ -12,24 +12,24 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
-from agent.core.provisioning.capacity_buffers import buffer_pods
+from agent.core.provisioning.capacity_buffers import create_buffer_placeholders
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.state.cluster import ClusterState
-from agent.core.state.cron_windows import EARLY, changes, next_buying_time, window_open
+from agent.core.state.cron_windows import LAUNCH_LEAD_TIME, is_window_open, launches_resume_at, upcoming_changes
 from agent.model import names
 from agent.model.kubernetes import Meta, NodePool, Placeholder, Pod, Toleration
 from agent.model.plan import Placement
 from agent.model.resources import ZERO, Resources
 
 
-def headroom(cluster: ClusterState) -> Iterator[Pod]:
+def create_headroom_placeholders(cluster: ClusterState) -> Iterator[Pod]:
     """Yield the placeholder pods that reserve headroom now, for CapacityBuffers and for NodePools."""
     now = cluster.snapshot.now
     # The lowest priority for which nodes are still launched, so that real pods come first when limits are tight.
     priority = cluster.snapshot.settings.expendable_pods_priority_cutoff
     for buffer in cluster.snapshot.buffers:
-        yield from buffer_pods(buffer, priority)
+        yield from create_buffer_placeholders(buffer, priority)
     for pool in cluster.snapshot.pools:
         if _can_launch_for_headroom(pool, now):
             yield from _pool_placeholders(pool, now, priority)
@@ -39,7 +39,7 @@ def _can_launch_for_headroom(pool: NodePool, now: datetime) -> bool:
     is_static = pool.replicas is not None
     if is_static or pool.faults or pool.meta.deleted_at is not None:
         return False
-    is_in_closed_hours = next_buying_time(pool, now) is not None
+    is_in_closed_hours = launches_resume_at(pool, now) is not None
     return not is_in_closed_hours
 
 
@@ -47,7 +47,7 @@ def _pool_placeholders(pool: NodePool, now: datetime, priority: int) -> Iterator
     """Yield the placeholder pods for each of the pool's headroom entries whose window is open."""
     time_zone = pool.meta.annotations.get(names.TIME_ZONE, "")
     for index, entry in enumerate(pool.headroom):
-        if not window_open(entry, now, time_zone):
+        if not is_window_open(entry, now, time_zone):
             continue
         tolerations = tuple(Toleration(taint.key, "Equal", taint.value, taint.effect) for taint in pool.taints)
         for replica in range(entry.replicas):
@@ -62,7 +62,7 @@ def _pool_placeholders(pool: NodePool, now: datetime, priority: int) -> Iterator
             )
 
 
-def in_preemptible_room(inputs: SchedulingInput) -> dict[Placement, Resources]:
+def place_on_preemptible_capacity(inputs: SchedulingInput) -> dict[Placement, Resources]:
     """Place headroom, and pods that are to be rescheduled, on the nodes where they could preempt expendable pods.
 
     Without this, a node would be launched whenever expendable pods have filled the headroom or a replacement node,
@@ -87,7 +87,7 @@ def in_preemptible_room(inputs: SchedulingInput) -> dict[Placement, Resources]:
     already_placed = {placement.pod for placement in inputs.decided.placements}
     pods = tuple(pod for pod in inputs.pods if pod.key in preemptors or pod.key in already_placed)
     non_expendable_pods = tuple(pod for pod in inputs.bound if pod.priority >= cutoff)
-    result = schedule(replace(inputs, pods=pods, bound=non_expendable_pods, launch=False))
+    result = schedule(replace(inputs, pods=pods, bound=non_expendable_pods, may_launch=False))
 
     uncovered_requests: dict[Placement, Resources] = {}
     for placement in result.placements:
@@ -95,8 +95,8 @@ def in_preemptible_room(inputs: SchedulingInput) -> dict[Placement, Resources]:
             requests = preemptors[placement.pod].requests
             preemptible = preemptible_by_node[placement.node]
             # ``largest(ZERO)`` raises negative amounts to zero.
-            uncovered_requests[placement] = (requests - preemptible).largest(ZERO)
-            preemptible_by_node[placement.node] = (preemptible - requests).largest(ZERO)
+            uncovered_requests[placement] = (requests - preemptible).max_with(ZERO)
+            preemptible_by_node[placement.node] = (preemptible - requests).max_with(ZERO)
     return uncovered_requests
 
 
@@ -110,7 +110,7 @@ def _will_preempt_later(pod: Pod) -> bool:
     return pod.node_name is not None and not pod.gang
 
 
-def next_change(cluster: ClusterState) -> datetime | None:
+def next_headroom_change(cluster: ClusterState) -> datetime | None:
     """Return the next time at which the desired headroom may change, or None if there is no such time.
 
     It may change when a headroom window or a pool's closed hours begin or end.
@@ -120,9 +120,9 @@ def next_change(cluster: ClusterState) -> datetime | None:
     for pool in cluster.snapshot.pools:
         time_zone = pool.meta.annotations.get(names.TIME_ZONE, "")
         for entry in pool.headroom:
-            times += changes(entry, now, time_zone)
+            times += upcoming_changes(entry, now, time_zone)
         for closed_window in pool.closed:
-            for boundary in changes(closed_window, now, time_zone):
-                # A pool starts to launch nodes ``EARLY`` before its closed hours end.
-                times += [time for time in (boundary, boundary - EARLY) if time > now]
+            for boundary in upcoming_changes(closed_window, now, time_zone):
+                # A pool starts to launch nodes ``LAUNCH_LEAD_TIME`` before its closed hours end.
+                times += [time for time in (boundary, boundary - LAUNCH_LEAD_TIME) if time > now]
     return min(times, default=None)

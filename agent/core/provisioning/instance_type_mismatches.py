@@ -18,32 +18,32 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from agent.core.memory_usage.effective_requests import use_and_request
-from agent.core.provisioning.bin_packing.offering_index import OF_OFFERINGS, OfferingIndex, lowest, union
-from agent.core.provisioning.node_templates import NodeTemplate, node_template
+from agent.core.memory_usage.effective_requests import describe_effective_request
+from agent.core.provisioning.bin_packing.offering_index import OFFERING_LABELS, OfferingIndex, lowest_bit, union
+from agent.core.provisioning.node_templates import NodeTemplate, build_node_template
 from agent.core.scheduling.equivalent_pods import PodGroup
-from agent.core.scheduling.node_affinity import node_affinity, widest
+from agent.core.scheduling.node_affinity import node_affinity, without_redundant_alternatives
 from agent.core.scheduling.requirements import Requirements, ValueSet, type_labels
-from agent.core.scheduling.selectors import as_written
-from agent.core.scheduling.taints import describe
+from agent.core.scheduling.selectors import format_requirement
+from agent.core.scheduling.taints import format_taint
 from agent.model import names
-from agent.model.devices import CLASS_RESOURCE
+from agent.model.devices import DEVICE_CLASS_RESOURCE_PREFIX
 from agent.model.ec2 import FILE_SYSTEM_PERCENT, SYSTEM_MEMORY_MIB, InstanceType
 from agent.model.kubernetes import NodePool
 from agent.model.names import PoolName
 from agent.model.quantity import format_amount, format_rounded
-from agent.model.reasons import Reason, count
+from agent.model.reasons import Reason, pluralize
 from agent.model.resources import (
-    ALLOCATIONS,
-    DEVICES,
+    ALLOCATION_RESOURCE_PREFIX,
+    DEVICE_RESOURCE_PREFIX,
     EPHEMERAL_STORAGE,
     INSTANCE_STORE,
     MEMORY,
     PODS,
-    TOO_MANY_DEVICES,
+    TOO_MANY_DEVICES_PREFIX,
     Resources,
 )
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 
 NODE_NAME_LABEL: Final = re.compile(r"/(hostname|node|nodename|nodeid)$")
 """Matches the labels by which storage drivers tie a volume to one node."""
@@ -77,17 +77,17 @@ class _Constraint(NamedTuple):
 
 def suitable_offerings(offerings: OfferingIndex, pool: PoolName, group: PodGroup) -> int:
     """Return the mask of the pool's offerings that suit a pod of the group in taints, labels and size."""
-    if group.rules.repelled_by(_template_of(offerings, pool).pool.taints) is not None:
+    if group.rules.untolerated_taint(_template_of(offerings, pool).pool.taints) is not None:
         return 0
-    large_enough = offerings.with_room_for(offerings.vector(group.requests)) & offerings.of_pool(pool)
+    large_enough = offerings.mask_fitting(offerings.to_vector(group.requests)) & offerings.mask_of_pool(pool)
     return _with_matching_labels(offerings, group) & large_enough
 
 
 def why_incompatible(offerings: OfferingIndex, pool: NodePool, group: PodGroup) -> Reason:
     """Return why no offering of the pool suits a group of equal pods. Call it only if ``suitable_offerings`` is 0."""
-    taint = group.rules.repelled_by(pool.taints)
+    taint = group.rules.untolerated_taint(pool.taints)
     if taint is not None:
-        message = f"NodePool {pool.name} has the taint {describe(taint)}, which the pod does not tolerate"
+        message = f"NodePool {pool.name} has the taint {format_taint(taint)}, which the pod does not tolerate"
         return Reason("FailedScheduling", message)
     if not group.alternatives:
         return Reason("FailedScheduling", "the pod's nodeSelector and node affinity contradict each other")
@@ -95,14 +95,14 @@ def why_incompatible(offerings: OfferingIndex, pool: NodePool, group: PodGroup) 
     if not _template_of(offerings, pool.name).types:
         cause = "has no instance types to choose from: none is offered in the zones of its EC2NodeClass"
         return Reason("NoCompatibleInstanceTypes", f"NodePool {pool.name} {cause}")
-    pool_mask = offerings.of_pool(pool.name) & offerings.every
+    pool_mask = offerings.mask_of_pool(pool.name) & offerings.usable_mask
     if not pool_mask:
         return Reason("NoCompatibleInstanceTypes", f"NodePool {pool.name}: {explain_no_types(offerings, pool.name)}")
     if cause := _why_devices_are_missing(offerings, pool, pool_mask, group):
         return Reason("FailedScheduling", f"NodePool {pool.name}: {cause}")
 
     message = _explain_pod_constraints(offerings, pool, pool_mask, group)
-    other_alternative_count = len(widest(group.alternatives)) - 1
+    other_alternative_count = len(without_redundant_alternatives(group.alternatives)) - 1
     if other_alternative_count == 1:
         message += "; the other alternative of its node affinity leaves none either"
     elif other_alternative_count > 1:
@@ -124,7 +124,7 @@ def explain_no_types(offerings: OfferingIndex, pool_name: PoolName) -> str:
 
     class_offerings = _class_offerings(offerings, pool_name)
     chain = [_describe_type_count(len(template.types))]
-    remaining = class_offerings.mask(lambda _: True)
+    remaining = class_offerings.mask_where(lambda _: True)
     available_count = class_offerings.count_types(remaining)
     if available_count < len(template.types):
         chain.append(f"{available_count} that can be bought")
@@ -176,13 +176,13 @@ def _why_devices_are_missing(offerings: OfferingIndex, pool: NodePool, pool_mask
     if not missing_devices:
         return ""
     matching = _with_matching_labels(offerings, group) & pool_mask
-    suitable = matching & offerings.mask(lambda entry: group.requests.fits_in(entry.type.allocatable))
-    suitable_types = [name for name, mask in offerings.of_type.items() if mask & suitable]
+    suitable = matching & offerings.mask_where(lambda entry: group.requests.fits_in(entry.type.allocatable))
+    suitable_types = [name for name, mask in offerings.mask_by_type.items() if mask & suitable]
 
     # The cause that rules out the most types is the one to fix.
     type_count_by_cause = {}
     for device in missing_devices:
-        type_count_by_cause[device.why] = sum(device.affects(name) for name in suitable_types)
+        type_count_by_cause[device.message] = sum(device.affects(name) for name in suitable_types)
     causes = [cause for cause, type_count in type_count_by_cause.items() if type_count]
     return max(causes, key=lambda cause: type_count_by_cause[cause], default="")
 
@@ -198,20 +198,20 @@ def _class_offerings(offerings: OfferingIndex, pool: PoolName) -> OfferingIndex:
     """Return an index of all offerings of the pool's EC2NodeClass, ignoring the pool's requirements and DaemonSets."""
     template = _template_of(offerings, pool)
     unrestricted_pool = msgspec.structs.replace(template.pool, requirements=(), labels={})
-    unrestricted = node_template(unrestricted_pool, template.types)
+    unrestricted = build_node_template(unrestricted_pool, template.types)
     return offerings.once((_class_offerings, pool), lambda: OfferingIndex((unrestricted,), offerings.resources, ()))
 
 
 def _with_matching_labels(offerings: OfferingIndex, group: PodGroup) -> int:
     """Return the mask of the offerings that meet any of the pods' alternative node requirements."""
-    return union(offerings.select(requirements) for requirements in group.alternatives)
+    return union(offerings.mask_matching(requirements) for requirements in group.alternatives)
 
 
 def _with_free_amount(offerings: OfferingIndex, resource_index: int, amount: int) -> int:
     """Return the mask of the offerings that have ``amount`` of one resource free for pods."""
     amounts = [0] * len(offerings.resources)
     amounts[resource_index] = amount
-    return offerings.with_room_for(tuple(amounts))
+    return offerings.mask_fitting(tuple(amounts))
 
 
 def _pool_requirements(pool: NodePool) -> Requirements:
@@ -220,32 +220,32 @@ def _pool_requirements(pool: NodePool) -> Requirements:
 
 def _explained_requirements(group: PodGroup) -> Requirements:
     """Return the one alternative of the pods' node requirements that messages explain: the first non-redundant one."""
-    return widest(group.alternatives)[0]
+    return without_redundant_alternatives(group.alternatives)[0]
 
 
 def _pool_constraints(class_offerings: OfferingIndex, pool: NodePool) -> Iterator[_Constraint]:
     """Yield the pool's requirements on the labels that depend on the instance, in their written order."""
-    instance_labels = {*OF_OFFERINGS, names.INSTANCE_TYPE, *class_offerings.templates[0].decided}
+    instance_labels = {*OFFERING_LABELS, names.INSTANCE_TYPE, *class_offerings.templates[0].instance_label_keys}
     for key, values in _pool_requirements(pool):
         if key in instance_labels:
-            mask = class_offerings.select(Requirements({key: values}))
+            mask = class_offerings.mask_matching(Requirements({key: values}))
             yield _Constraint(_describe_requirement(key, values), mask, key=key)
 
 
 def _pod_constraints(offerings: OfferingIndex, pool_mask: int, group: PodGroup) -> Iterator[_Constraint]:
     """Yield the pod's requirements on labels, and then its resource requests. Their masks lie within ``pool_mask``."""
     for key, values in _explained_requirements(group):
-        mask = offerings.select(Requirements({key: values})) & pool_mask
+        mask = offerings.mask_matching(Requirements({key: values})) & pool_mask
         yield _Constraint(_describe_requirement(key, values), mask, key=key)
 
-    amounts = offerings.vector(group.requests)
+    amounts = offerings.to_vector(group.requests)
     for index, (resource, amount) in enumerate(zip(offerings.resources, amounts, strict=True)):
         if amount <= 0:
             continue
         text = _describe_request(resource, amount)
-        if resource == MEMORY and group.example.excess_bytes:
+        if resource == MEMORY and group.example.unrequested_memory_bytes:
             # Joinery plans with the memory that the pod uses, which is more than its spec requests.
-            text += f" ({use_and_request(group.example)})"
+            text += f" ({describe_effective_request(group.example)})"
         yield _Constraint(text, _with_free_amount(offerings, index, amount) & pool_mask, resource_index=index)
 
 
@@ -281,7 +281,7 @@ def _advice_for_pool(
     ):
         return advice
     if not constraint.mask:
-        known_values = _list_if_few(class_offerings.values(_ALL_OFFERINGS, constraint.key))
+        known_values = _list_if_few(class_offerings.label_values(_ALL_OFFERINGS, constraint.key))
         hint = f"; there are {known_values}" if known_values is not None else ""
         return f"no type has that{hint}; change the NodePool's requirement"
     conflict = _find_conflict(constraint, applied)
@@ -295,8 +295,8 @@ def _advice_for_missing_reservation(
 ) -> str:
     """Return advice if the requirement on ``key`` asks for a capacity reservation that the class lacks, or else ""."""
     values = requirements.get(key)
-    asks_for_reservation = key in names.OF_RESERVATIONS or (key == names.CAPACITY_TYPE and values.allows("reserved"))
-    if not asks_for_reservation or class_offerings.select(Requirements({key: values})):
+    asks_for_reservation = key in names.RESERVATION_LABELS or (key == names.CAPACITY_TYPE and values.allows("reserved"))
+    if not asks_for_reservation or class_offerings.mask_matching(Requirements({key: values})):
         return ""
     cause = f"EC2NodeClass {pool.node_class} finds no such capacity reservation now"
     return f"{cause}; if one has yet to begin, pods wait for it"
@@ -314,9 +314,9 @@ def _advice_for_conflict(offerings: OfferingIndex, later: _Constraint, earlier: 
 
     # DRA ResourceClaims are planned as made-up resources with these prefixes. The first extends the second.
     resource = offerings.resources[later.resource_index]
-    if resource.startswith(TOO_MANY_DEVICES):
+    if resource.startswith(TOO_MANY_DEVICES_PREFIX):
         return _TOO_MANY_DEVICES_ADVICE
-    if resource.startswith(ALLOCATIONS):
+    if resource.startswith(ALLOCATION_RESOURCE_PREFIX):
         return f"those with {earlier.text} have no such devices: change the claim, or allow other types"
 
     maximum = _describe_max_free(offerings, earlier.mask, later.resource_index, group)
@@ -329,7 +329,7 @@ def _advice_for_request(
 ) -> str:
     """Return advice for a pod that requests more of a resource than any of the ``remaining`` offerings has."""
     resource = offerings.resources[resource_index]
-    amount = offerings.vector(group.requests)[resource_index]
+    amount = offerings.to_vector(group.requests)[resource_index]
     class_offerings = _class_offerings(offerings, pool.name)
     large_enough = _with_free_amount(class_offerings, resource_index, amount)
     pool_requirement = _excluding_pool_requirement(class_offerings, pool, large_enough)
@@ -344,7 +344,7 @@ def _advice_for_request(
     if pool_requirement is not None:
         amount_text = "none" if has_none else f"at most {maximum}"
         return f"those with the NodePool's {pool_requirement} have {amount_text}: ask for less, or relax the NodePool"
-    if has_none and not class_offerings.most(class_offerings.every, resource_index):
+    if has_none and not class_offerings.max_free_capacity(class_offerings.usable_mask, resource_index):
         return f"no instance type is known to have {resource}; if some have it, say so in a NodeOverlay (spec.capacity)"
     if has_none:
         return "none of these have any: remove it from the pod, or allow types that have some"
@@ -366,20 +366,20 @@ def _advice_for_missing_device(resource: str, pool_requirement: str | None) -> s
             "its volume needs local NVMe disks that its CSI driver supports: allow types such as m6id, in an "
             "EC2NodeClass without instanceStorePolicy"
         )
-    if resource.startswith(TOO_MANY_DEVICES):
+    if resource.startswith(TOO_MANY_DEVICES_PREFIX):
         return _TOO_MANY_DEVICES_ADVICE
-    if resource.startswith((ALLOCATIONS, DEVICES)):
+    if resource.startswith((ALLOCATION_RESOURCE_PREFIX, DEVICE_RESOURCE_PREFIX)):
         return "allow types that have such devices, or change the claim"
-    if resource.startswith(CLASS_RESOURCE) and pool_requirement is None:
+    if resource.startswith(DEVICE_CLASS_RESOURCE_PREFIX) and pool_requirement is None:
         return "its DeviceClass is missing, or no type is known to have such devices (docs/nodes/gpu.md)"
     return ""
 
 
 def _reserved_memory_note(offerings: OfferingIndex, remaining: int, memory_index: int, requested_bytes: int) -> str:
     """Return ", since ..." if the pod would fit but for a large amount of reserved memory, or else ""."""
-    max_free_bytes = offerings.most(remaining, memory_index)
-    largest = offerings.with_room_for(offerings.vector(Resources(0, max_free_bytes))) & remaining
-    instance_type = offerings.listed[lowest(largest)].type
+    max_free_bytes = offerings.max_free_capacity(remaining, memory_index)
+    largest = offerings.mask_fitting(offerings.to_vector(Resources(0, max_free_bytes))) & remaining
+    instance_type = offerings.by_price[lowest_bit(largest)].type
     missing_bytes = requested_bytes - max_free_bytes
     if instance_type.overhead.memory_bytes < max(missing_bytes, SYSTEM_MEMORY_MIB * _MIB):
         return ""
@@ -389,7 +389,7 @@ def _reserved_memory_note(offerings: OfferingIndex, remaining: int, memory_index
 def _advice_for_storage(offerings: OfferingIndex, pool: NodePool, remaining: int, requested_bytes: int) -> str:
     """Return how to get more ephemeral storage: from local disks if they are large enough, or else the root disk."""
     class_text = f"EC2NodeClass {pool.node_class}"
-    local_disk_sizes_gb = (int(size) for size in offerings.values(remaining, names.LOCAL_NVME) if size.isdigit())
+    local_disk_sizes_gb = (int(size) for size in offerings.label_values(remaining, names.LOCAL_NVME) if size.isdigit())
     largest_gb = max(local_disk_sizes_gb, default=0)
     if largest_gb * _USABLE_BYTES_PER_GB < requested_bytes:
         return f"map a larger root disk in blockDeviceMappings of {class_text}"
@@ -412,7 +412,7 @@ def _advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: _Con
     if _lacks_zone_ids(class_offerings, key, pool_requirements):
         return (
             f"only the status of EC2NodeClass {pool.node_class} says which zone has which id, and it is missing: use "
-            f"only names or only ids, or add it: `kubectl get ec2nodeclass {shell(pool.node_class)} -o yaml`"
+            f"only names or only ids, or add it: `kubectl get ec2nodeclass {shell_quote(pool.node_class)} -o yaml`"
         )
     if not pool_requirements.get(key).intersects(values):
         pool_text = _describe_requirement(key, pool_requirements.get(key))
@@ -420,12 +420,12 @@ def _advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: _Con
     if advice := _advice_for_missing_reservation(class_offerings, pool, key, pod_requirements):
         return advice
 
-    matching = class_offerings.select(Requirements({key: values}))
+    matching = class_offerings.mask_matching(Requirements({key: values}))
     if (excluding := _excluding_pool_requirement(class_offerings, pool, matching)) is not None:
         return f"no type has both that and the NodePool's {excluding}; remove it from the pod, or relax the NodePool"
 
-    pool_values = offerings.values(offerings.of_pool(pool.name), key)
-    is_custom_label = not pool_values and not class_offerings.values(_ALL_OFFERINGS, key)
+    pool_values = offerings.label_values(offerings.mask_of_pool(pool.name), key)
+    is_custom_label = not pool_values and not class_offerings.label_values(_ALL_OFFERINGS, key)
     if is_custom_label:
         return f"remove it from the pod, or set {key} in the NodePool's spec.template.metadata.labels"
     known_values = _list_if_few(pool_values)
@@ -435,7 +435,7 @@ def _advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: _Con
 
 def _advice_for_special_label(key: str, values: ValueSet, group: PodGroup) -> str:
     """Return advice for a well-known mistake, or for a label that only the pod's volume needs; or else ""."""
-    if key == names.OS and values.single == "windows":
+    if key == names.OS and values.only_value == "windows":
         return "it is a Windows pod, and Joinery launches only Linux nodes"
     if key in {names.CONTROL_PLANE, "node-role.kubernetes.io/master"}:
         return "it wants a control-plane node, and Joinery launches none; make room there, or remove that from the pod"
@@ -460,8 +460,8 @@ def _lacks_zone_ids(class_offerings: OfferingIndex, key: str, pool_requirements:
     needs_zone_ids = key == names.ZONE_ID or (key == names.ZONE and names.ZONE_ID in pool_requirements.by_key)
     if not needs_zone_ids:
         return False
-    zone_ids = class_offerings.values(_ALL_OFFERINGS, names.ZONE_ID)
-    zone_names = class_offerings.values(_ALL_OFFERINGS, names.ZONE)
+    zone_ids = class_offerings.label_values(_ALL_OFFERINGS, names.ZONE_ID)
+    zone_names = class_offerings.label_values(_ALL_OFFERINGS, names.ZONE)
     return zone_ids <= zone_names
 
 
@@ -478,10 +478,10 @@ def describe_volume(group: PodGroup, key: str) -> str:
 
 
 def _describe_request(resource: str, amount: int) -> str:
-    if resource.startswith(ALLOCATIONS):
+    if resource.startswith(ALLOCATION_RESOURCE_PREFIX):
         return "the devices that the pod claims"
-    if resource.startswith(DEVICES):
-        return f"{count(amount, 'free device')} of {resource.removeprefix(DEVICES)}"
+    if resource.startswith(DEVICE_RESOURCE_PREFIX):
+        return f"{pluralize(amount, 'free device')} of {resource.removeprefix(DEVICE_RESOURCE_PREFIX)}"
     if resource == PODS:
         return "room for a pod"
     return f"{resource} ≥ {format_amount(resource, amount)} free for pods"
@@ -490,16 +490,16 @@ def _describe_request(resource: str, amount: int) -> str:
 def _describe_requirement(key: str, values: ValueSet) -> str:
     """Return the label requirement as a user would write it, without the prefix ``karpenter.k8s.aws/``."""
     short_key = key.removeprefix("karpenter.k8s.aws/") if key != names.ARCH else key
-    parts = [as_written(msgspec.structs.replace(part, key=short_key)) for part in values.requirements(key)]
+    parts = [format_requirement(msgspec.structs.replace(part, key=short_key)) for part in values.to_entries(key)]
     return " and ".join(parts) or f"without {short_key}"
 
 
 def _describe_max_free(offerings: OfferingIndex, mask: int, resource_index: int, group: PodGroup) -> str:
     """Return the most that any offering in ``mask`` has free of a resource, in Gi if the pods ask in Gi or Ti."""
     resource = offerings.resources[resource_index]
-    max_free = offerings.most(mask, resource_index)
+    max_free = offerings.max_free_capacity(mask, resource_index)
     if max_free >= _GIB:
-        requested = offerings.vector(group.requests)[resource_index]
+        requested = offerings.to_vector(group.requests)[resource_index]
         if format_amount(resource, requested).endswith(("Gi", "Ti")):
             tenths_of_gib = max_free * 10 // _GIB  # rounded down, so that a request of this size fits
             return f"{tenths_of_gib / 10:g}Gi"

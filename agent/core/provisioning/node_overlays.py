@@ -18,13 +18,13 @@ from typing import Final
 
 import msgspec
 
-from agent.core.provisioning.instance_types import with_dedicated
+from agent.core.provisioning.instance_types import with_dedicated_tenancy
 from agent.core.provisioning.node_templates import pool_labels
 from agent.core.scheduling.requirements import Requirements, type_labels
-from agent.core.state.cluster import ClusterState, target
+from agent.core.state.cluster import ClusterState, object_ref
 from agent.model import names
 from agent.model.actions import WriteOverlayStatus
-from agent.model.catalogue import Catalogue
+from agent.model.catalog import InstanceTypeCatalog
 from agent.model.ec2 import CapacityType, InstanceType, Offering
 from agent.model.kubernetes import Condition, NodePool
 from agent.model.names import ClassName, InstanceTypeName, PoolName, Zone
@@ -50,7 +50,7 @@ _ResourceKey = tuple[ClassName, InstanceTypeName, str]
 """Identifies one amount that an overlay can set. The last item is the resource's name."""
 
 
-class Overlaid(msgspec.Struct, frozen=True):
+class OverlayResult(msgspec.Struct, frozen=True):
     """The result of applying the NodeOverlays."""
 
     instance_types: dict[ClassName, tuple[InstanceType, ...]]
@@ -60,16 +60,16 @@ class Overlaid(msgspec.Struct, frozen=True):
 
 def apply_overlays(
     types_by_class: _TypesByClass, pools: Sequence[NodePool], overlays: Iterable[NodeOverlay]
-) -> Overlaid:
+) -> OverlayResult:
     """Add the offerings with dedicated tenancy to the instance types, and then apply the NodeOverlays to all offerings.
 
     For each price and resource, the overlay with the highest weight wins.
     """
-    types_by_class = with_dedicated(types_by_class, pools)
+    types_by_class = with_dedicated_tenancy(types_by_class, pools)
     # As in Karpenter, the overlay whose name is later in the alphabet wins a conflict at equal weight.
     by_precedence = sorted(overlays, key=lambda overlay: (overlay.weight, overlay.meta.name), reverse=True)
     if not by_precedence:
-        return Overlaid(dict(types_by_class), ())
+        return OverlayResult(dict(types_by_class), ())
 
     resolver = _OverlayResolver(types_by_class, _pool_labels_by_class(types_by_class, pools))
     checked_overlays = {}
@@ -79,11 +79,11 @@ def apply_overlays(
     edited_types: dict[ClassName, tuple[InstanceType, ...]] = {}
     for class_name, types in types_by_class.items():
         overlaid_types = [resolver.overlaid_type(class_name, instance_type) for instance_type in types]
-        edited_types[class_name] = Catalogue.of(types).edited(overlaid_types)
-    return Overlaid(edited_types, tuple(checked_overlays[name] for name in sorted(checked_overlays)))
+        edited_types[class_name] = InstanceTypeCatalog.of(types).with_edited_types(overlaid_types)
+    return OverlayResult(edited_types, tuple(checked_overlays[name] for name in sorted(checked_overlays)))
 
 
-def statuses(cluster: ClusterState) -> tuple[WriteOverlayStatus, ...]:
+def plan_status_updates(cluster: ClusterState) -> tuple[WriteOverlayStatus, ...]:
     """Return one status update for each NodeOverlay whose conditions are out of date."""
     actions = []
     for overlay in cluster.snapshot.overlays:
@@ -96,7 +96,7 @@ def statuses(cluster: ClusterState) -> tuple[WriteOverlayStatus, ...]:
             continue
         state = "has no effect" if overlay.faults else "is in effect"
         reason = Reason("StatusChanged", f"NodeOverlay {overlay.meta.name} {state}")
-        actions.append(WriteOverlayStatus(reason=reason, overlay=target(overlay.meta), conditions=conditions))
+        actions.append(WriteOverlayStatus(reason=reason, overlay=object_ref(overlay.meta), conditions=conditions))
     return tuple(actions)
 
 
@@ -175,7 +175,7 @@ class _OverlayResolver(msgspec.Struct):
             annotations.append(names.CAPACITY_OVERLAY)
         capacity = Resources.of(dict(instance_type.capacity.items()) | new_amounts)
         return msgspec.structs.replace(
-            instance_type, capacity=capacity, offerings=offerings, overlaid=tuple(annotations)
+            instance_type, capacity=capacity, offerings=offerings, overlay_annotations=tuple(annotations)
         )
 
     def _repriced_offerings(
@@ -190,7 +190,7 @@ class _OverlayResolver(msgspec.Struct):
         pools_by_price: defaultdict[int, list[str]] = defaultdict(list)
         for pool in self.pool_labels_by_class[class_name]:
             overlay = self._overlay_by_price.get((class_name, instance_type.name, offering_key, pool))
-            price = list_price if overlay is None else overlay.price(list_price)
+            price = list_price if overlay is None else overlay.adjusted_price(list_price)
             pools_by_price[price].append(str(pool))
 
         for price, pools in sorted(pools_by_price.items()):
@@ -251,7 +251,7 @@ def _selects_type(selector: Requirements, instance_type: InstanceType, labels_of
     """
     node_labels = Requirements.from_labels({**labels_of_pool, names.INSTANCE_TYPE: str(instance_type.name)})
     node_labels &= type_labels(instance_type.requirements)
-    return node_labels.incompatible(selector.without(_OFFERING_LABELS)) is None
+    return node_labels.incompatible_key(selector.without(_OFFERING_LABELS)) is None
 
 
 def _selects_offering(selector: Requirements, offering: Offering) -> bool:

@@ -13,9 +13,9 @@ from agent.core.scheduling.requirements import Requirements
 from agent.core.scheduling.taints import tolerates
 from agent.model import names
 from agent.model.kubernetes import NodePool, Pod
-from agent.model.labels import DECIDED
+from agent.model.labels import LABELS_SET_AT_LAUNCH
 
-_SELECTABLE_LABELS: Final = DECIDED - {names.HOSTNAME}
+_SELECTABLE_LABELS: Final = LABELS_SET_AT_LAUNCH - {names.HOSTNAME}
 """Labels, such as the zone, that a pod may select even if the pool does not mention them, because every node gets them.
 
 The host name is not among them: a pod that selects one is tied to an existing node.
@@ -25,14 +25,16 @@ The host name is not among them: a pod that selects one is tied to an existing n
 def may_run_in(pod: Pod, pool: NodePool) -> bool:
     """Return whether the pod tolerates the pool's taints, and selects no label that the pool's nodes cannot have."""
     pool_requirements = Requirements.of(pool.requirements) & Requirements.from_labels(pool_labels(pool))
-    labels_match = any(pool_requirements.incompatible(term, _SELECTABLE_LABELS) is None for term in _node_terms(pod))
+    labels_match = any(
+        pool_requirements.incompatible_key(term, _SELECTABLE_LABELS) is None for term in _node_terms(pod)
+    )
     # A mirror pod stands for a static pod, which runs only on its own node.
     return labels_match and not pod.is_mirror and tolerates(pod.tolerations, pool.taints)
 
 
 def _node_terms(pod: Pod) -> Sequence[Requirements]:
     """Return the pod's alternative requirements on node labels, of which a node must meet one."""
-    if pod.is_daemon:
+    if pod.is_daemonset_pod:
         # The DaemonSet controller ties each pod to one node by node affinity, so only the nodeSelector says anything.
         return (Requirements.from_labels(pod.node_selector),)
     return node_affinity(pod)

@@ -12,11 +12,11 @@ import msgspec
 
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
-from agent.model.reasons import Refusal
+from agent.model.reasons import SchedulingFailure
 
-TIERS: Final = 8
+MAX_PRIORITY_TIERS: Final = 8
 """The maximum number of tiers, since each takes one or two scheduling runs. The lowest priorities share the last."""
-SCARCE: Final = frozenset(
+LIMIT_REASON_CODES: Final = frozenset(
     {"LimitExceeded", "MaxNodes", "MaxPricePerHour", "LaunchRate", "ProtectedMode", "ReservationsFull"}
 )
 """The reason codes which mean that a suitable node could be launched, but a limit forbids it."""
@@ -29,7 +29,7 @@ def schedule_by_priority(inputs: SchedulingInput) -> SchedulingResult:
         PlanInvalid: the result failed verification because of a bug.
     """
     result = schedule(inputs)
-    blocked_pods = [failure.pod for failure in result.refusals if _is_blocked_by_limit(failure)]
+    blocked_pods = [failure.pod for failure in result.failures if _is_blocked_by_limit(failure)]
     if not blocked_pods or not result.placements:
         return result
 
@@ -49,8 +49,8 @@ def schedule_by_priority(inputs: SchedulingInput) -> SchedulingResult:
     return extended_result if len(extended_result.placements) > len(result.placements) else result
 
 
-def _is_blocked_by_limit(failure: Refusal) -> bool:
-    return any(reason.code in SCARCE for _, reason in failure.reasons)
+def _is_blocked_by_limit(failure: SchedulingFailure) -> bool:
+    return any(reason.code in LIMIT_REASON_CODES for _, reason in failure.reasons)
 
 
 def _schedule_in_tiers(inputs: SchedulingInput, priorities: set[int]) -> SchedulingResult:
@@ -60,12 +60,14 @@ def _schedule_in_tiers(inputs: SchedulingInput, priorities: set[int]) -> Schedul
     """
     *higher_priorities, lowest_priority = sorted(priorities, reverse=True)
     result = inputs.decided
-    for min_priority in [*higher_priorities[: TIERS - 1], lowest_priority]:
+    for min_priority in [*higher_priorities[: MAX_PRIORITY_TIERS - 1], lowest_priority]:
         pods = tuple(pod for pod in inputs.pods if pod.priority >= min_priority)
         # `narrow` keeps a launch's fallback types from using up the limits that later tiers need.
         is_last_tier = min_priority == lowest_priority
-        narrow = inputs.narrow or not is_last_tier
-        result = _schedule_until_stable(msgspec.structs.replace(inputs, pods=pods, decided=result, narrow=narrow))
+        narrow = inputs.restricts_fallbacks or not is_last_tier
+        result = _schedule_until_stable(
+            msgspec.structs.replace(inputs, pods=pods, decided=result, restricts_fallbacks=narrow)
+        )
     return result
 
 
@@ -79,6 +81,6 @@ def _schedule_until_stable(inputs: SchedulingInput) -> SchedulingResult:
         result = schedule(inputs)
         has_new_launches = len(result.launches) != len(previous.launches)
         has_new_placements = len(result.placements) != len(previous.placements)
-        if not (has_new_launches and has_new_placements and result.refusals):
+        if not (has_new_launches and has_new_placements and result.failures):
             return result
         inputs = msgspec.structs.replace(inputs, decided=result)

@@ -18,26 +18,26 @@ from typing import Final, Literal
 import msgspec
 
 from agent.core.provisioning.provisioning_requests import (
-    NOT_FOUND,
-    RequestPods,
+    CAPACITY_NOT_FOUND,
+    ActiveRequest,
     active_requests,
     booked_for,
-    ready_nodes,
+    find_ready_node_names,
 )
 from agent.core.scheduling.gangs import gang_name
 from agent.core.scheduling.input_and_result import SchedulingResult
-from agent.core.scheduling.pod_classification import pending
-from agent.core.state.cluster import ClusterState, target
+from agent.core.scheduling.pod_classification import find_pending_pods
+from agent.core.state.cluster import ClusterState, object_ref
 from agent.model.actions import BookedNode, OpenNodes, WriteRequestStatus
 from agent.model.kubernetes import Condition, Node, NodeClaim, Pod
 from agent.model.names import PodKey
 from agent.model.plan import Placement
-from agent.model.provisioning_requests import ACCEPTED, ATOMIC, BOOKING, ProvisioningRequest
-from agent.model.reasons import Reason, Refusal, count, duration
+from agent.model.provisioning_requests import ACCEPTED, ATOMIC, BOOKING_DURATION, ProvisioningRequest
+from agent.model.reasons import Reason, SchedulingFailure, format_duration, pluralize
 
-GATHERING: Final = timedelta(seconds=10)
+REMAINING_PODS_TIMEOUT: Final = timedelta(seconds=10)
 """How long a pod waits for the other pods of its node before that is uncordoned. Some jobs create pods in stages."""
-RETRYING: Final = timedelta(seconds=30)
+SCHEDULER_RETRY_TIMEOUT: Final = timedelta(seconds=30)
 """Up to this age of a pod, its node stays cordoned while kube-scheduler is about to retry it and others are pending."""
 _CORDONED_COUNT_PATTERN: Final = re.compile(r"\b([0-9]{1,9}) node\(s\) were unschedulable")
 """Matches the number of cordoned nodes in kube-scheduler's message about a pod."""
@@ -53,7 +53,7 @@ State = Literal["Waiting", "Refused", "Provisioning", "Provisioned", "BookingExp
 """
 
 
-class Progress(msgspec.Struct, frozen=True):
+class RequestProgress(msgspec.Struct, frozen=True):
     """The state of one request, and the reason for it."""
 
     request: ProvisioningRequest
@@ -63,12 +63,12 @@ class Progress(msgspec.Struct, frozen=True):
     """False if this decision found out nothing new about the request, so that its conditions stay as they are."""
 
     @property
-    def is_over(self) -> bool:
+    def has_ended(self) -> bool:
         """Whether the request will never need capacity again."""
         return self.state in {"BookingExpired", "Failed"}
 
 
-class Answers(msgspec.Struct, frozen=True):
+class ProvisioningRequestUpdates(msgspec.Struct, frozen=True):
     """What one cycle does for all requests."""
 
     actions: tuple[WriteRequestStatus | OpenNodes, ...] = ()
@@ -76,14 +76,14 @@ class Answers(msgspec.Struct, frozen=True):
     """When a request expires or a node is due to be uncordoned, so that another decision is needed."""
 
 
-def answer_requests(cluster: ClusterState, scheduled: SchedulingResult) -> Answers:
+def plan_request_updates(cluster: ClusterState, scheduled: SchedulingResult) -> ProvisioningRequestUpdates:
     """Return this cycle's actions for ProvisioningRequests: updating their conditions and uncordoning their nodes."""
     snapshot = cluster.snapshot
     if not snapshot.requests and not any(map(booked_for, snapshot.claims)):
-        return Answers()
+        return ProvisioningRequestUpdates()
 
     status_writes = []
-    for progress in request_progress(cluster, scheduled.placements, scheduled.refusals):
+    for progress in request_progress(cluster, scheduled.placements, scheduled.failures):
         if (write := _status_write(progress)) is not None:
             status_writes.append(write)
     uncordons, wake_times = _plan_uncordons(cluster, scheduled.placements)
@@ -92,19 +92,19 @@ def answer_requests(cluster: ClusterState, scheduled: SchedulingResult) -> Answe
         if not request.is_finished and request.deadline is not None:
             wake_times.append(request.deadline)
     next_at = min((time for time in wake_times if time > snapshot.now), default=None)
-    return Answers((*status_writes, *uncordons), next_at)
+    return ProvisioningRequestUpdates((*status_writes, *uncordons), next_at)
 
 
 def request_progress(
-    cluster: ClusterState, placements: Iterable[Placement], refusals: Iterable[Refusal]
-) -> list[Progress]:
+    cluster: ClusterState, placements: Iterable[Placement], refusals: Iterable[SchedulingFailure]
+) -> list[RequestProgress]:
     """Return the progress of every request that is not being deleted, given the result of a plan for this cluster."""
     if not cluster.snapshot.requests:
         return []
     active_by_key = {active.request.key: active for active in active_requests(cluster)}
     placement_by_pod = {placement.pod: placement for placement in placements}
     failure_by_pod = {failure.pod: failure for failure in refusals}
-    ready_names = ready_nodes(cluster) if active_by_key else frozenset()
+    ready_names = find_ready_node_names(cluster) if active_by_key else frozenset()
 
     progress = []
     for request in cluster.snapshot.requests:
@@ -120,13 +120,13 @@ def request_progress(
     return progress
 
 
-def _inactive_progress(request: ProvisioningRequest, now: datetime) -> Progress:
+def _inactive_progress(request: ProvisioningRequest, now: datetime) -> RequestProgress:
     """Return the progress of a request that needs no nodes now.
 
     Such a request belongs to another autoscaler, has ended, is not accepted yet, or has an invalid pod template.
     """
     if not request.provisioning_class:
-        return Progress(
+        return RequestProgress(
             request, "Ignored", Reason("OtherClass", "it is meant for another autoscaler"), is_decided=False
         )
 
@@ -134,63 +134,69 @@ def _inactive_progress(request: ProvisioningRequest, now: datetime) -> Progress:
     for state in final_states:
         condition = request.condition(state)
         if condition is not None and condition.status == "True":
-            return Progress(request, state, Reason(condition.reason, condition.message), is_decided=False)
+            return RequestProgress(request, state, Reason(condition.reason, condition.message), is_decided=False)
 
-    if request.is_foreign:
+    if request.is_handled_elsewhere:
         message = "another autoscaler has answered it; Joinery answers a request that is created anew"
-        return Progress(request, "Ignored", Reason("OtherAutoscaler", message), is_decided=False)
+        return RequestProgress(request, "Ignored", Reason("OtherAutoscaler", message), is_decided=False)
     if not request.is_accepted:
-        return Progress(request, "Waiting", Reason("NotAccepted", "Joinery has not accepted it yet"), is_decided=False)
+        return RequestProgress(
+            request, "Waiting", Reason("NotAccepted", "Joinery has not accepted it yet"), is_decided=False
+        )
 
     is_before_deadline = request.deadline is None or now < request.deadline
     if request.fault is not None and is_before_deadline:
         if request.is_true("Provisioned"):
             # Provisioned is never taken back, because the job may have started.
-            return Progress(request, "Provisioned", request.fault, is_decided=False)
-        return Progress(request, "Refused", request.fault)
+            return RequestProgress(request, "Provisioned", request.fault, is_decided=False)
+        return RequestProgress(request, "Refused", request.fault)
     return _expired_progress(request)
 
 
-def _expired_progress(request: ProvisioningRequest) -> Progress:
+def _expired_progress(request: ProvisioningRequest) -> RequestProgress:
     """Return the progress of a request whose deadline has just passed."""
     if request.is_true("Provisioned"):
-        message = f"not all of its pods came within {duration(BOOKING.total_seconds())}, so the room is no longer kept"
-        return Progress(request, "BookingExpired", Reason("CapacityReservationTimeExpired", message))
+        message = f"not all of its pods came within {format_duration(BOOKING_DURATION.total_seconds())}, so the room is no longer kept"
+        return RequestProgress(request, "BookingExpired", Reason("CapacityReservationTimeExpired", message))
 
-    message = f"it was not provisioned within {duration(request.valid_seconds or 0)} (ValidUntilSeconds)"
+    message = f"it was not provisioned within {format_duration(request.valid_seconds or 0)} (ValidUntilSeconds)"
     if (last_condition := request.condition("Provisioned")) is not None:
         message += f": {last_condition.message}"
-    return Progress(request, "Failed", Reason("Expired", message))
+    return RequestProgress(request, "Failed", Reason("Expired", message))
 
 
-def _provisioned_progress(active: RequestPods, now: datetime) -> Progress:
+def _provisioned_progress(active: ActiveRequest, now: datetime) -> RequestProgress:
     """Return the progress of a provisioned request whose booking has not expired yet."""
     request = active.request
-    if active.bound >= request.count:
-        return Progress(request, "BookingExpired", Reason("CapacityBookingConsumed", "all of its pods have a node"))
+    if active.bound_count >= request.count:
+        return RequestProgress(
+            request, "BookingExpired", Reason("CapacityBookingConsumed", "all of its pods have a node")
+        )
     message = (
         f"its room is kept until {request.deadline or now:%H:%M:%S} UTC; "
-        f"{active.bound} of {count(request.count, 'pod')} are there"
+        f"{active.bound_count} of {pluralize(request.count, 'pod')} are there"
     )
-    return Progress(request, "Provisioned", Reason("Booked", message), is_decided=False)
+    return RequestProgress(request, "Provisioned", Reason("Booked", message), is_decided=False)
 
 
 def _unprovisioned_progress(
     cluster: ClusterState,
-    active: RequestPods,
+    active: ActiveRequest,
     placement_by_pod: Mapping[PodKey, Placement],
-    failure_by_pod: Mapping[PodKey, Refusal],
+    failure_by_pod: Mapping[PodKey, SchedulingFailure],
     ready_names: frozenset[str],
-) -> Progress:
+) -> RequestProgress:
     """Return the progress of a request that is not provisioned yet. It becomes so once all its nodes are ready."""
     request = active.request
-    pods_text = count(request.count, "pod")
+    pods_text = pluralize(request.count, "pod")
     keys_without_ready_node = [
-        key for key in active.keys if key not in placement_by_pod or placement_by_pod[key].node not in ready_names
+        key
+        for key in active.unbound_keys
+        if key not in placement_by_pod or placement_by_pod[key].node not in ready_names
     ]
     if not keys_without_ready_node:
         code = "CapacityIsProvisioned" if request.provisioning_class == ATOMIC else "CapacityIsFound"
-        return Progress(request, "Provisioned", Reason(code, f"ready nodes have room for its {pods_text}"))
+        return RequestProgress(request, "Provisioned", Reason(code, f"ready nodes have room for its {pods_text}"))
 
     for key in keys_without_ready_node:
         if key in failure_by_pod:
@@ -200,17 +206,17 @@ def _unprovisioned_progress(
         placements = [placement_by_pod[key] for key in keys_without_ready_node]
         starting_nodes = {(placement.node, placement.claim, placement.launch) for placement in placements}
         fitting_count = request.count - len(keys_without_ready_node)
-        nodes_text = count(len(starting_nodes), "node")
+        nodes_text = pluralize(len(starting_nodes), "node")
         message = f"there is room for {fitting_count} of {pods_text}; waiting for {nodes_text} to start"
-        return Progress(request, "Provisioning", Reason(_NODES_STARTING, message))
+        return RequestProgress(request, "Provisioning", Reason(_NODES_STARTING, message))
 
     # Some pods have neither a placement nor a failure, so this cycle did not try to find a node for them.
     if cluster.snapshot.configmap.paused:
-        return Progress(request, "Waiting", Reason("Paused", "no nodes are launched until `joinery resume`"))
+        return RequestProgress(request, "Waiting", Reason("Paused", "no nodes are launched until `joinery resume`"))
     return _unchanged_progress(request)
 
 
-def _unschedulable_progress(request: ProvisioningRequest, failure: Refusal) -> Progress:
+def _unschedulable_progress(request: ProvisioningRequest, failure: SchedulingFailure) -> RequestProgress:
     """Return the progress of a request of which one pod has this scheduling failure."""
     reasons = [reason for _, reason in failure.reasons]
     # Report the pools that are meant for the pod. If there are none, report the closest pool, which comes first.
@@ -223,9 +229,9 @@ def _unschedulable_progress(request: ProvisioningRequest, failure: Refusal) -> P
 
     if any(reason.code == "LaunchRate" for reason in reasons):
         # The launch rate only spreads the request's launches over several minutes.
-        return Progress(request, "Provisioning", Reason(_NODES_STARTING, message))
+        return RequestProgress(request, "Provisioning", Reason(_NODES_STARTING, message))
     state: State = "Failed" if request.no_retry else _state_without_capacity(request)
-    return Progress(request, state, Reason(NOT_FOUND, message))
+    return RequestProgress(request, state, Reason(CAPACITY_NOT_FOUND, message))
 
 
 def _state_without_capacity(request: ProvisioningRequest) -> State:
@@ -233,20 +239,20 @@ def _state_without_capacity(request: ProvisioningRequest) -> State:
     return "Refused" if request.provisioning_class == ATOMIC else "Waiting"
 
 
-def _unchanged_progress(request: ProvisioningRequest) -> Progress:
+def _unchanged_progress(request: ProvisioningRequest) -> RequestProgress:
     """Return the progress that the request's stored condition Provisioned=False describes."""
     condition = request.condition("Provisioned")
     if condition is None:
-        return Progress(request, "Waiting", Reason("Undecided", "it waits for its turn"), is_decided=False)
+        return RequestProgress(request, "Waiting", Reason("Undecided", "it waits for its turn"), is_decided=False)
     state: State = "Waiting"
     if condition.reason == _NODES_STARTING:
         state = "Provisioning"
-    elif condition.reason == NOT_FOUND:
+    elif condition.reason == CAPACITY_NOT_FOUND:
         state = _state_without_capacity(request)
-    return Progress(request, state, Reason(condition.reason, condition.message), is_decided=False)
+    return RequestProgress(request, state, Reason(condition.reason, condition.message), is_decided=False)
 
 
-def _status_write(progress: Progress) -> WriteRequestStatus | None:
+def _status_write(progress: RequestProgress) -> WriteRequestStatus | None:
     """Return the write that brings the request's conditions up to date, or None if they are."""
     request = progress.request
     reason = progress.reason
@@ -270,22 +276,24 @@ def _status_write(progress: Progress) -> WriteRequestStatus | None:
         return None
     write_reason = Reason("StatusChanged", f"ProvisioningRequest {request.key}: {desired.message}")
     desired = msgspec.structs.replace(desired, observed_generation=request.meta.generation)
-    return WriteRequestStatus(write_reason, target(request.meta), (desired,))
+    return WriteRequestStatus(write_reason, object_ref(request.meta), (desired,))
 
 
 def _plan_uncordons(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[list[OpenNodes], list[datetime]]:
     """Return the actions that uncordon booked nodes, and the times at which more nodes are due."""
     now = cluster.snapshot.now
     active_by_key = {active.request.key: active for active in active_requests(cluster)}
-    pending_pods = {pod.key: pod for pod in pending(cluster.snapshot)}
+    pending_pods = {pod.key: pod for pod in find_pending_pods(cluster.snapshot)}
     planned_keys_by_node: dict[str | None, list[PodKey]] = defaultdict(list)
     for placement in placements:
         planned_keys_by_node[placement.node].append(placement.pod)
     placed_keys = {placement.pod for placement in placements}
-    ready_names = ready_nodes(cluster)
+    ready_names = find_ready_node_names(cluster)
     cordoned_count = sum(node.unschedulable for node in cluster.snapshot.nodes)
 
-    fully_placed_requests = {key for key, active in active_by_key.items() if placed_keys.issuperset(active.keys)}
+    fully_placed_requests = {
+        key for key, active in active_by_key.items() if placed_keys.issuperset(active.unbound_keys)
+    }
     # A rival is a pending pod that does not belong to the request, and could take an uncordoned node.
     requests_with_rivals = {key for key in active_by_key if _has_rivals(key, pending_pods.values())}
 
@@ -310,8 +318,8 @@ def _plan_uncordons(cluster: ClusterState, placements: Sequence[Placement]) -> t
                 wake_times.append(due_at)
                 continue
 
-        pod_refs = tuple(target(pod.meta) for pod in arrived_pods)
-        due_nodes_by_request[request_key].append(BookedNode(target(claim.meta), target(node.meta), pod_refs))
+        pod_refs = tuple(object_ref(pod.meta) for pod in arrived_pods)
+        due_nodes_by_request[request_key].append(BookedNode(object_ref(claim.meta), object_ref(node.meta), pod_refs))
 
     actions = [
         _uncordon_action(key, nodes, is_active=key in active_by_key, has_rivals=key in requests_with_rivals)
@@ -353,7 +361,7 @@ def _wait_for_remaining_pods(arrived_pods: Sequence[Pod], planned_count: int) ->
     if tried_count == planned_count:
         return None
     creation_times = [pod.meta.created_at for pod in arrived_pods if pod.meta.created_at is not None]
-    return min(creation_times) + GATHERING if creation_times else None
+    return min(creation_times) + REMAINING_PODS_TIMEOUT if creation_times else None
 
 
 def _wait_for_scheduler_retry(arrived_pods: Iterable[Pod], cordoned_count: int) -> datetime | None:
@@ -366,5 +374,5 @@ def _wait_for_scheduler_retry(arrived_pods: Iterable[Pod], cordoned_count: int) 
         match = _CORDONED_COUNT_PATTERN.search(pod.unschedulable_message)
         is_retry_due = match is not None and int(match[1]) > cordoned_count
         if is_retry_due and pod.meta.created_at is not None:
-            return pod.meta.created_at + RETRYING
+            return pod.meta.created_at + SCHEDULER_RETRY_TIMEOUT
     return None

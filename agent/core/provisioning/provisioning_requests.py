@@ -20,27 +20,27 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from agent.core.provisioning.gang_placement import faulty_nodes
+from agent.core.provisioning.gang_placement import find_unhealthy_ready_nodes
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.gangs import gang_name
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
-from agent.core.scheduling.pod_classification import is_active, pending, promised_pods
-from agent.core.scheduling.taints import UNSCHEDULABLE, awaits_agent, booking_taint
+from agent.core.scheduling.pod_classification import find_pending_pods, is_active, pods_launched_for
+from agent.core.scheduling.taints import UNSCHEDULABLE, awaits_taint_removal, booking_taint
 from agent.core.state.cluster import ClusterState, StateNode
 from agent.model import names
 from agent.model.kubernetes import NodeClaim, Placeholder, Pod, Toleration
 from agent.model.names import PodKey
 from agent.model.plan import Snapshot
 from agent.model.provisioning_requests import ATOMIC, ProvisioningRequest
-from agent.model.reasons import Reason, Refusal, count
+from agent.model.reasons import Reason, SchedulingFailure, pluralize
 
 _MAX_CAPACITY_CHECKS: Final = 32
 """How many requests of the class check-capacity are tried in one decision. Each try is a scheduling run."""
-NOT_FOUND: Final = "CapacityIsNotFound"
+CAPACITY_NOT_FOUND: Final = "CapacityIsNotFound"
 """The reason in a request's condition if there is no capacity for it."""
 
 
-class RequestPods(msgspec.Struct, frozen=True):
+class ActiveRequest(msgspec.Struct, frozen=True):
     """A request that still needs capacity, with its pods."""
 
     request: ProvisioningRequest
@@ -48,16 +48,16 @@ class RequestPods(msgspec.Struct, frozen=True):
     """One for each pod that has not come yet."""
     pending: dict[PodKey, Pod]
     """The real pods that need a node, by the key of the placeholder that each replaces."""
-    bound: int
+    bound_count: int
     """How many of its real pods have a node."""
 
     @property
-    def keys(self) -> tuple[PodKey, ...]:
+    def unbound_keys(self) -> tuple[PodKey, ...]:
         """The keys of the placeholders and real pods that need a node."""
         return tuple(pod.key for pod in (*self.placeholders, *self.pending.values()))
 
 
-def active_requests(cluster: ClusterState) -> list[RequestPods]:
+def active_requests(cluster: ClusterState) -> list[ActiveRequest]:
     """Return the requests that need capacity now, with their pods, oldest first."""
     snapshot = cluster.snapshot
     requests = [request for request in snapshot.requests if _is_request_active(request, snapshot.now)]
@@ -70,10 +70,10 @@ def active_requests(cluster: ClusterState) -> list[RequestPods]:
     for pod in snapshot.pods:
         if pod.gang and (pod.node_name is not None or pod.meta.deleted_at is None):
             pods_by_request[gang_name(pod)].append(pod)
-    pending_keys = {pod.key for pod in pending(snapshot)} if pods_by_request else set()
+    pending_keys = {pod.key for pod in find_pending_pods(snapshot)} if pods_by_request else set()
     claim_by_pod: dict[PodKey, str] = {}
     for claim in snapshot.claims:
-        claim_by_pod |= dict.fromkeys(promised_pods(claim), claim.name)
+        claim_by_pod |= dict.fromkeys(pods_launched_for(claim), claim.name)
 
     return [
         _replace_placeholders(request, pods_by_request[request.key], pending_keys, claim_by_pod) for request in requests
@@ -100,7 +100,7 @@ def with_merged_pod_sets(snapshot: Snapshot) -> Snapshot:
     for provisioned_at, request in _provisioned_requests_newest_first(snapshot):
         namespace_pods = [pod for pod in snapshot.pods if pod.meta.namespace == request.meta.namespace]
         unassigned_pods = (
-            pod for pod in namespace_pods if not (pod.gang or pod.is_daemon or pod.key in gang_by_adopted_pod)
+            pod for pod in namespace_pods if not (pod.gang or pod.is_daemonset_pod or pod.key in gang_by_adopted_pod)
         )
         adoptable_pods = sorted(_similar_new_pods(request, provisioned_at, unassigned_pods), key=_creation_order)
         member_count = sum(pod.gang == request.meta.name for pod in namespace_pods)
@@ -154,7 +154,7 @@ def _replace_placeholders(
     real_pods: Iterable[Pod],
     pending_keys: set[PodKey],
     claim_by_pod: Mapping[PodKey, str],
-) -> RequestPods:
+) -> ActiveRequest:
     """Return the request's pods, in which each real pod has replaced one placeholder.
 
     Args:
@@ -182,11 +182,11 @@ def _replace_placeholders(
     pod_by_placeholder = _match_to_placeholders(pods_with_own_node, placeholders)
     booked_first = [placeholder for placeholder in reversed(placeholders) if placeholder.key not in pod_by_placeholder]
     pod_by_placeholder |= _match_to_placeholders(pods_needing_node, booked_first)
-    return RequestPods(
+    return ActiveRequest(
         request=request,
         placeholders=tuple(placeholder for placeholder in placeholders if placeholder.key not in pod_by_placeholder),
         pending={key: pod for key, pod in pod_by_placeholder.items() if pod.key in pending_keys},
-        bound=sum(pod.node_name is not None for pod in tried_pods),
+        bound_count=sum(pod.node_name is not None for pod in tried_pods),
     )
 
 
@@ -238,13 +238,13 @@ def booked_for(claim: NodeClaim | None) -> str:
     return claim.meta.annotations.get(names.BOOKED_FOR, "") if claim is not None else ""
 
 
-def ready_nodes(cluster: ClusterState) -> frozenset[str]:
+def find_ready_node_names(cluster: ClusterState) -> frozenset[str]:
     """Return the names of the nodes that have finished starting, are Ready and report no health problem."""
-    unhealthy_names = {node.name for node in faulty_nodes(cluster.snapshot)}
+    unhealthy_names = {node.name for node in find_unhealthy_ready_nodes(cluster.snapshot)}
     ready_names = []
     for state_node in cluster.state_nodes():
         node = state_node.node
-        if node is None or node.ready != "True" or awaits_agent(node, cluster.snapshot.now):
+        if node is None or node.ready != "True" or awaits_taint_removal(node, cluster.snapshot.now):
             continue
         is_initialized = state_node.claim is None or state_node.claim.is_true("Initialized")
         if is_initialized and node.name not in unhealthy_names:
@@ -281,7 +281,7 @@ def _with_booking_toleration(pod: Pod) -> Pod:
     return replace(pod, tolerations=(*pod.tolerations, toleration))
 
 
-def _booked_node_for_planning(state_node: StateNode, active: RequestPods | None) -> StateNode:
+def _booked_node_for_planning(state_node: StateNode, active: ActiveRequest | None) -> StateNode:
     """Return a copy of a booked node that is uncordoned, and tainted for its request unless ``active`` is None."""
     node = state_node.node
     claim = state_node.claim
@@ -292,15 +292,15 @@ def _booked_node_for_planning(state_node: StateNode, active: RequestPods | None)
 
     if claim is not None and active is not None:
         # The NodeClaim lists the placeholders that it was launched for. Real pods inherit their places.
-        pod_keys = [active.pending[key].key if key in active.pending else key for key in promised_pods(claim)]
-        annotations = claim.meta.annotations | {names.PODS: msgspec.json.encode(pod_keys).decode()}
+        pod_keys = [active.pending[key].key if key in active.pending else key for key in pods_launched_for(claim)]
+        annotations = claim.meta.annotations | {names.LAUNCHED_FOR_PODS: msgspec.json.encode(pod_keys).decode()}
         meta = replace(claim.meta, annotations=annotations)
         claim = replace(claim, meta=meta, taints=(*claim.taints, *booking_taints))
     return StateNode(node, claim)
 
 
 def place_on_ready_nodes(
-    cluster: ClusterState, inputs: SchedulingInput, requests: Sequence[RequestPods]
+    cluster: ClusterState, inputs: SchedulingInput, requests: Sequence[ActiveRequest]
 ) -> SchedulingResult:
     """Place the requests that must not depend on new nodes, before any other pod is scheduled.
 
@@ -326,10 +326,10 @@ def place_on_ready_nodes(
 
     provisioned_keys: list[PodKey] = []
     for active in provisioned:
-        provisioned_keys += active.keys
+        provisioned_keys += active.unbound_keys
     result = add_pods(SchedulingResult(), provisioned_keys)
 
-    failures: list[Refusal] = []
+    failures: list[SchedulingFailure] = []
     reason_by_shape: dict[object, Reason] = {}  # a request that equals one which did not fit is not tried
     checks_left = _MAX_CAPACITY_CHECKS
     for active in capacity_checks:
@@ -340,47 +340,47 @@ def place_on_ready_nodes(
             if not checks_left:
                 continue
             checks_left -= 1
-            attempt = add_pods(result, active.keys)
+            attempt = add_pods(result, active.unbound_keys)
             fitting_count = len(attempt.placements) - len(result.placements)
-            if fitting_count == len(active.keys):
+            if fitting_count == len(active.unbound_keys):
                 result = attempt
                 continue
-            reason_by_shape[shape] = _no_capacity_reason(active, fitting_count, attempt.refusals)
+            reason_by_shape[shape] = _no_capacity_reason(active, fitting_count, attempt.failures)
         reasons = (("", reason_by_shape[shape]),)  # "" in place of a pool's name
-        failures += [Refusal(pod.key, reasons) for pod in active.placeholders]
+        failures += [SchedulingFailure(pod.key, reasons) for pod in active.placeholders]
 
     decided_keys = {placement.pod for placement in result.placements} | {failure.pod for failure in failures}
     waiting_keys = []
     for active in capacity_checks:
         waiting_keys += [pod.key for pod in active.placeholders if pod.key not in decided_keys]
-    return SchedulingResult(placements=result.placements, refusals=tuple(failures), waiting=tuple(waiting_keys))
+    return SchedulingResult(placements=result.placements, failures=tuple(failures), waiting=tuple(waiting_keys))
 
 
 def _restricted_to_ready_nodes(cluster: ClusterState, inputs: SchedulingInput) -> SchedulingInput:
     """Return the input, changed so that nothing is launched and pods go only to nodes that are ready or booked."""
-    ready_names = ready_nodes(cluster)
-    excluded_names = set(inputs.closed)
+    ready_names = find_ready_node_names(cluster)
+    excluded_names = set(inputs.excluded_nodes)
     for state_node in inputs.nodes:
         if ready_names.isdisjoint(state_node.names) and not booked_for(state_node.claim):
             excluded_names.update(state_node.names)
-    return replace(inputs, launch=False, closed=frozenset(excluded_names))
+    return replace(inputs, may_launch=False, excluded_nodes=frozenset(excluded_names))
 
 
-def _request_shape(active: RequestPods) -> object:
+def _request_shape(active: ActiveRequest) -> object:
     """Return a key that is equal for requests that need the same capacity."""
     pod_sets = [(pod_set.count, pod_set.pod) for pod_set in active.request.pod_sets]
     # They are encoded because a Pod contains dicts, and cannot be hashed.
-    return len(active.keys), msgspec.json.encode(pod_sets)
+    return len(active.unbound_keys), msgspec.json.encode(pod_sets)
 
 
-def _no_capacity_reason(active: RequestPods, fitting_count: int, failures: Iterable[Refusal]) -> Reason:
+def _no_capacity_reason(active: ActiveRequest, fitting_count: int, failures: Iterable[SchedulingFailure]) -> Reason:
     """Return why a request of the class check-capacity is not provisioned."""
     placeholder_keys = {pod.key for pod in active.placeholders}
     # Without launches, a pod has a failure only if something other than capacity is the cause, such as its volume.
     for failure in failures:
         if failure.pod in placeholder_keys:
             _, reason = failure.reasons[0]
-            return Reason(NOT_FOUND, reason.message)
-    pods_text = count(len(active.keys), "pod")
+            return Reason(CAPACITY_NOT_FOUND, reason.message)
+    pods_text = pluralize(len(active.unbound_keys), "pod")
     message = f"the ready nodes have room for {fitting_count} of {pods_text}, and this class buys no nodes"
-    return Reason(NOT_FOUND, message)
+    return Reason(CAPACITY_NOT_FOUND, message)

@@ -4,7 +4,7 @@ Suppose that an agent taints every new node, and the NodePool does not declare t
 another node is launched for it in each cycle. Karpenter calls this a runaway scale-up. Here, at most two nodes are
 launched for such a pod, and the NodePool gets a warning that names the *undeclared taint*.
 
-``blocked_pods`` combines this rule with two similar ones, from ``lifecycle.launch_backoff`` and ``failing_workloads``.
+``find_blocked_pods`` combines this rule with two similar ones, from ``lifecycle.launch_backoff`` and ``failing_workloads``.
 """
 
 from collections import defaultdict
@@ -13,10 +13,17 @@ from datetime import datetime
 from itertools import islice
 from typing import Final, NamedTuple
 
-from agent.core.lifecycle.launch_backoff import held_back
-from agent.core.provisioning.failing_workloads import refused_pods
-from agent.core.scheduling.pod_classification import promised_pods
-from agent.core.scheduling.taints import describe, is_ephemeral, is_new, is_startup_taint, tolerates, untolerated
+from agent.core.lifecycle.launch_backoff import pods_in_backoff
+from agent.core.provisioning.failing_workloads import find_pods_of_failing_workloads
+from agent.core.scheduling.pod_classification import pods_launched_for
+from agent.core.scheduling.taints import (
+    first_untolerated_taint,
+    format_taint,
+    has_just_joined,
+    is_ephemeral,
+    is_startup_taint,
+    tolerates,
+)
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
@@ -45,7 +52,9 @@ class _RepelledPod(NamedTuple):
     taint: Taint
 
 
-def blocked_pods(cluster: ClusterState, pods: Iterable[Pod], retried: Collection[PodKey] = ()) -> dict[PodKey, Reason]:
+def find_blocked_pods(
+    cluster: ClusterState, pods: Iterable[Pod], retried: Collection[PodKey] = ()
+) -> dict[PodKey, Reason]:
     """Return the pods for which no more nodes are launched, each with the reason.
 
     A pod is blocked while its launches are backing off, if its workload fails on two nodes that were launched for it,
@@ -53,7 +62,7 @@ def blocked_pods(cluster: ClusterState, pods: Iterable[Pod], retried: Collection
     blocked just because kube-scheduler has rejected them on the existing ones.
     """
     pods = tuple(pods)
-    reason_by_pod = held_back(cluster, pods, retried) | refused_pods(cluster, pods)
+    reason_by_pod = pods_in_backoff(cluster, pods, retried) | find_pods_of_failing_workloads(cluster, pods)
 
     repelled_by_pod: dict[PodKey, list[_RepelledPod]] = defaultdict(list)
     for repelled in _find_repelled_pods(cluster, pods):
@@ -66,7 +75,7 @@ def blocked_pods(cluster: ClusterState, pods: Iterable[Pod], retried: Collection
     return reason_by_pod
 
 
-def undeclared_taints(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[list[Notice], Backoffs]:
+def find_undeclared_taints(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[list[Notice], Backoffs]:
     """Find the taints that keep pods off new nodes, although the NodePool does not declare them.
 
     Returns warnings for the pools, and the records that have changed. There is one record for each pool and taint key.
@@ -75,7 +84,7 @@ def undeclared_taints(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[list[
     A warning ends when the taint is gone. If two or more nodes had the taint, it lasts until the record expires.
     """
     now = cluster.snapshot.now
-    stored_records = backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.UNDECLARED_TAINT)
+    stored_records = backoffs.of_kind(backoffs.stored_in(cluster.snapshot), BackoffKind.UNDECLARED_TAINT)
     changed_records: dict[str, Backoff] = {}
     records_of_present_taints: dict[str, Backoff] = {}
 
@@ -83,8 +92,8 @@ def undeclared_taints(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[list[
         return repelled.node.meta.created_at or now, repelled.claim.name
 
     for repelled in sorted(_find_repelled_pods(cluster, pods, include_unpromised=True), key=join_order):
-        pool = cluster.pool.get(repelled.claim.pool) if repelled.claim.pool is not None else None
-        if pool is None or not is_new(repelled.node, now) or _is_declared(repelled.taint, pool):
+        pool = cluster.pools_by_name.get(repelled.claim.pool) if repelled.claim.pool is not None else None
+        if pool is None or not has_just_joined(repelled.node, now) or _is_declared(repelled.taint, pool):
             continue
         key = f"{pool.name}/{repelled.taint.key}"
         record = changed_records.get(key) or stored_records.get(key)
@@ -96,7 +105,7 @@ def undeclared_taints(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[list[
 
     records_to_report = _only_recurring(stored_records | changed_records) | records_of_present_taints
     notices = _pool_warnings(cluster, records_to_report)
-    return notices, backoffs.keyed(BackoffKind.UNDECLARED_TAINT, changed_records)
+    return notices, backoffs.by_stored_key(BackoffKind.UNDECLARED_TAINT, changed_records)
 
 
 def recurring_taints(stored: Mapping[str, Backoff]) -> dict[str, Backoff]:
@@ -112,7 +121,7 @@ def _pool_warnings(cluster: ClusterState, records: Mapping[str, Backoff]) -> lis
     """Return a warning for each record whose NodePool still exists."""
     notices = []
     for _, record in sorted(records.items()):
-        pool = cluster.pool.get(record.pool)
+        pool = cluster.pools_by_name.get(record.pool)
         if pool is not None:
             notices.append(Notice("NodePool", pool.name, record.reason, uid=pool.meta.uid))
     return notices
@@ -138,14 +147,14 @@ def _find_repelled_pods(
 
     pod_by_key = {pod.key: pod for pod in pods}
     for claim, node, taints in tainted_nodes:
-        keys_to_test = promised_pods(claim)
+        keys_to_test = pods_launched_for(claim)
         if not keys_to_test and include_unpromised:
             tolerating_keys = (key for key, pod in pod_by_key.items() if tolerates(pod.tolerations, claim.taints))
             keys_to_test = tuple(islice(tolerating_keys, 1))
         for key in keys_to_test:
             if key not in pod_by_key:
                 continue
-            taint = untolerated(pod_by_key[key].tolerations, taints)
+            taint = first_untolerated_taint(pod_by_key[key].tolerations, taints)
             if taint is not None:
                 yield _RepelledPod(key, claim, node, taint)
 
@@ -158,7 +167,7 @@ def _undeclared_node_taints(claim: NodeClaim, node: Node, now: datetime) -> tupl
     """
     if claim.meta.deleted_at is not None or node.is_disrupted:
         return ()
-    should_have_started = claim.is_true("Initialized") and not is_new(node, now)
+    should_have_started = claim.is_true("Initialized") and not has_just_joined(node, now)
     taints = []
     for taint in node.taints:
         if _is_declared(taint, claim) or taint.key.startswith(_NODE_STATE_TAINT_PREFIXES):
@@ -179,7 +188,7 @@ def _count_tainted_node(
 ) -> Backoff:
     """Return the record of an undeclared taint, with one more node counted than in the ``previous`` record."""
     message = (
-        f"the taint {describe(repelled.taint)} kept pods off their new node {repelled.node.name}, "
+        f"the taint {format_taint(repelled.taint)} kept pods off their new node {repelled.node.name}, "
         "which costs a second node. If the taint goes away by itself, add it to the NodePool's startupTaints; "
         "if it stays, to its taints"
     )
@@ -192,7 +201,7 @@ def _count_tainted_node(
 
 def _runaway_reason(attempts: list[_RepelledPod]) -> Reason:
     """Return why a pod gets no more nodes. ``attempts`` has one entry for each node that a taint keeps it off."""
-    descriptions = sorted(f"{attempt.node.name} has {describe(attempt.taint)}" for attempt in attempts)
+    descriptions = sorted(f"{attempt.node.name} has {format_taint(attempt.taint)}" for attempt in attempts)
     examples = ", ".join(descriptions[:_MAX_TAINTED_NODES])
     message = (
         f"{len(attempts)} nodes were bought for it, but taints keep it off them ({examples}), so no more are bought. "

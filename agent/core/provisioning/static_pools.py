@@ -13,30 +13,30 @@ import msgspec
 from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, union
 from agent.core.provisioning.bin_packing.problem import NewNode
 from agent.core.provisioning.instance_type_mismatches import explain_no_types
-from agent.core.provisioning.limits import NODES, Purchase, Usage
-from agent.core.provisioning.node_templates import node_template, why_unready
-from agent.core.provisioning.nodeclaims import ClaimWriter, written
+from agent.core.provisioning.limits import NODE_COUNT_LIMIT, AllowedLaunch, LimitTracker
+from agent.core.provisioning.node_templates import build_node_template, why_unready
+from agent.core.provisioning.nodeclaims import LaunchFactory, to_spec_requirements
 from agent.core.provisioning.nodepool_fit import may_run_in
-from agent.core.provisioning.unschedulable_reasons import refused_by_ec2
-from agent.core.scheduling.daemonsets import daemon_pods
+from agent.core.provisioning.unschedulable_reasons import explain_capacity_errors
+from agent.core.scheduling.daemonsets import build_daemonset_pods
 from agent.core.scheduling.input_and_result import SchedulingInput
-from agent.core.scheduling.node_affinity import alternatives
-from agent.core.scheduling.offerings import avoidances
+from agent.core.scheduling.node_affinity import required_node_alternatives
+from agent.core.scheduling.offerings import avoidance_attempts
 from agent.core.scheduling.requirements import Requirements
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.kubernetes import NodePool
 from agent.model.plan import Notice
-from agent.model.reasons import Reason, count
+from agent.model.reasons import Reason, pluralize
 from agent.model.resources import ZERO
 
 
-def missing_replicas(inputs: SchedulingInput) -> tuple[list[Launch], list[Notice]]:
+def plan_missing_replicas(inputs: SchedulingInput) -> tuple[list[Launch], list[Notice]]:
     """Return launches for the replicas that static pools lack, and notices for the pools that cannot get them all."""
-    usage = Usage.of(inputs)
+    usage = LimitTracker.of(inputs)
     launches: list[Launch] = []
     notices: list[Notice] = []
-    if not inputs.launch:
+    if not inputs.may_launch:
         return launches, notices
 
     for pool in sorted(inputs.pools, key=lambda pool: pool.name):
@@ -49,7 +49,7 @@ def missing_replicas(inputs: SchedulingInput) -> tuple[list[Launch], list[Notice
 
 
 def _scale_up(
-    inputs: SchedulingInput, pool: NodePool, usage: Usage, first_launch_id: int
+    inputs: SchedulingInput, pool: NodePool, usage: LimitTracker, first_launch_id: int
 ) -> tuple[list[Launch], Reason | None]:
     """Return the launches for one pool's missing replicas, and the reason to report if they are too few."""
     if pool.replicas is None:
@@ -62,18 +62,18 @@ def _scale_up(
         return [], unready_reason
 
     # ``usage`` enforces limits.nodes too, but does not count the nodes that are being removed.
-    claim_count = sum(claim.pool == pool.name and not claim.is_trial for claim in inputs.counted)
+    claim_count = sum(claim.pool == pool.name and not claim.is_test_node for claim in inputs.claims_for_cluster_limits)
     has_terminating_nodes = claim_count != replica_count
     allowed_count = missing_count
-    if has_terminating_nodes and NODES in pool.limits:
-        allowed_count = min(missing_count, pool.limits[NODES] - claim_count)
+    if has_terminating_nodes and NODE_COUNT_LIMIT in pool.limits:
+        allowed_count = min(missing_count, pool.limits[NODE_COUNT_LIMIT] - claim_count)
 
     launches: list[Launch] = []
     reason = None
     if allowed_count > 0:
         launches, reason = _launch_replicas(inputs, pool, usage, first_launch_id, allowed_count)
     # Report that limit only when a replacement is simulated. Otherwise it resolves itself once the nodes are gone.
-    is_simulating_removal = bool(inputs.without)
+    is_simulating_removal = bool(inputs.removed_nodes)
     if reason is None and allowed_count < missing_count and is_simulating_removal:
         reason = _node_limit_reason(pool)
     return launches, reason
@@ -81,68 +81,77 @@ def _scale_up(
 
 def _count_replicas(inputs: SchedulingInput, pool: NodePool) -> int:
     """Return the number of the pool's existing and planned NodeClaims, except test nodes and those being removed."""
-    claims = [node.claim for node in inputs.nodes if node.claim is not None and inputs.without.isdisjoint(node.names)]
-    claims += inputs.coming
-    return sum(claim.pool == pool.name and not claim.is_leaving and not claim.is_trial for claim in claims)
+    claims = [
+        node.claim for node in inputs.nodes if node.claim is not None and inputs.removed_nodes.isdisjoint(node.names)
+    ]
+    claims += inputs.planned_claims
+    return sum(claim.pool == pool.name and not claim.is_being_removed and not claim.is_test_node for claim in claims)
 
 
 def _node_limit_reason(pool: NodePool) -> Reason:
-    limit = count(pool.limits[NODES], "node")
+    limit = pluralize(pool.limits[NODE_COUNT_LIMIT], "node")
     return Reason("LimitExceeded", f"NodePool {pool.name} may have {limit}, those on their way out included")
 
 
 def _launch_replicas(
-    inputs: SchedulingInput, pool: NodePool, usage: Usage, first_launch_id: int, desired_count: int
+    inputs: SchedulingInput, pool: NodePool, usage: LimitTracker, first_launch_id: int, desired_count: int
 ) -> tuple[list[Launch], Reason | None]:
     """Plan up to ``desired_count`` launches for a static pool, and count them in ``usage``.
 
     Returns the launches and, if there are too few, the reason.
     """
-    template = node_template(pool, inputs.instance_types.get(pool.node_class, ()))
-    offerings = OfferingIndex((template,), BASE_RESOURCES, daemon_pods(inputs.daemonsets, inputs.bound))
+    template = build_node_template(pool, inputs.instance_types.get(pool.node_class, ()))
+    offerings = OfferingIndex((template,), BASE_RESOURCES, build_daemonset_pods(inputs.daemonsets, inputs.bound))
     replicas_text = f"NodePool {pool.name} keeps {pool.replicas} node{'' if pool.replicas == 1 else 's'}"
-    available = offerings.every & ~offerings.exhausted(inputs.refusals)
-    if not offerings.every:
+    available = offerings.usable_mask & ~offerings.mask_of_capacity_errors(inputs.current_capacity_errors)
+    if not offerings.usable_mask:
         message = f"{replicas_text}, but none can be bought: {explain_no_types(offerings, pool.name)}"
         return [], Reason("NoCompatibleInstanceTypes", message)
     if not available:
-        return [], refused_by_ec2(inputs, offerings, pool.name, offerings.every)
+        return [], explain_capacity_errors(inputs, offerings, pool.name, offerings.usable_mask)
 
     allowed_launches = _choose_offerings(inputs, pool, usage, offerings, available, desired_count)
-    factory = ClaimWriter(inputs)
+    factory = LaunchFactory(inputs)
     reason = Reason("Static", f"{replicas_text} and needs {desired_count} more")
     launches = []
     for launch_id, allowed_launch in enumerate(allowed_launches, first_launch_id):
-        launch = factory.launch(offerings, allowed_launch.offerings, launch_id)
+        launch = factory.build_launch(offerings, allowed_launch.mask, launch_id)
         launches.append(msgspec.structs.replace(launch, reason=reason))
     if len(launches) == desired_count:
         return launches, None
 
     # A limit is not the real cause if it would allow one of the offerings for which EC2 has no capacity.
-    exhausted = offerings.every & ~available
-    has_hit_limit = pool.name in usage.held
+    exhausted = offerings.usable_mask & ~available
+    has_hit_limit = pool.name in usage.rejection_by_pool
     if exhausted and has_hit_limit and usage.why_forbidden(offerings, pool.name, exhausted) is None:
-        return launches, refused_by_ec2(inputs, offerings, pool.name, exhausted, " that the limits allow")
-    return launches, usage.held.get(pool.name) or usage.reservations.refusal(pool.name, offerings, available)
+        return launches, explain_capacity_errors(inputs, offerings, pool.name, exhausted, " that the limits allow")
+    return launches, usage.rejection_by_pool.get(pool.name) or usage.reservations.why_blocked(
+        pool.name, offerings, available
+    )
 
 
 def _choose_offerings(
-    inputs: SchedulingInput, pool: NodePool, usage: Usage, offerings: OfferingIndex, available: int, desired_count: int
-) -> list[Purchase]:
+    inputs: SchedulingInput,
+    pool: NodePool,
+    usage: LimitTracker,
+    offerings: OfferingIndex,
+    available: int,
+    desired_count: int,
+) -> list[AllowedLaunch]:
     """Choose among the ``available`` offerings for up to ``desired_count`` nodes, as far as the limits allow."""
-    usable = available & ~usage.reservations.closed(offerings)
+    usable = available & ~usage.reservations.blocked_mask(offerings)
     volume_masks = _offerings_near_volumes(inputs, pool, offerings)
-    allowed_launches: list[Purchase] = []
+    allowed_launches: list[AllowedLaunch] = []
 
     # Zones and types in which nodes have failed to join are left out at first. Later passes add them back, in case
     # the others are not enough, for example for minValues.
-    for avoided in avoidances(inputs.avoided):
-        preferred = usable & ~offerings.exhausted(avoided)
+    for avoided in avoidance_attempts(inputs.avoided):
+        preferred = usable & ~offerings.mask_of_capacity_errors(avoided)
         if not allowed_launches:
             nodes_near_volumes = [_empty_node(mask & preferred) for mask in volume_masks if mask & preferred]
-            allowed_launches += usage.choose(offerings, nodes_near_volumes[:desired_count])
+            allowed_launches += usage.admit_nodes(offerings, nodes_near_volumes[:desired_count])
         remaining_count = desired_count - len(allowed_launches)
-        allowed_launches += usage.choose(offerings, [_empty_node(preferred)] * remaining_count)
+        allowed_launches += usage.admit_nodes(offerings, [_empty_node(preferred)] * remaining_count)
 
     # Fallback types come last, because they may use only what all these nodes leave of the limits.
     for allowed_launch in allowed_launches:
@@ -164,14 +173,14 @@ def _offerings_near_volumes(inputs: SchedulingInput, pool: NodePool, offerings: 
     """
     mask_by_group: dict[str | int, int] = {}
     pods_with_volumes = (pod for pod in inputs.pods if pod.volume_terms and may_run_in(pod, pool))
-    for pod in sorted(pods_with_volumes, key=lambda pod: pod.node_name not in inputs.without):
-        mask = union(offerings.select(requirements) for requirements in alternatives(pod))
+    for pod in sorted(pods_with_volumes, key=lambda pod: pod.node_name not in inputs.removed_nodes):
+        mask = union(offerings.mask_matching(requirements) for requirements in required_node_alternatives(pod))
         group = pod.node_name or mask
         mask_by_group[group] = mask_by_group.get(group, mask) & mask
     return list(mask_by_group.values())
 
 
-def as_written(launch: Launch, pool: NodePool) -> Launch:
+def with_final_nodeclaim(launch: Launch, pool: NodePool) -> Launch:
     """Return the launch with its NodeClaim as it will be sent to the API server.
 
     Most launches are returned unchanged. The exception is an empty replica of a static pool. Its NodeClaim gets no
@@ -181,11 +190,11 @@ def as_written(launch: Launch, pool: NodePool) -> Launch:
     if not is_empty_replica:
         return launch
 
-    requirements = node_template(pool, ()).requirements
+    requirements = build_node_template(pool, ()).requirements
     planned = Requirements.of(launch.draft.requirements)
     # A value set is a complement if it allows any value, or all but some.
     names_reservation = not planned.get(names.RESERVATION).complement
     if names_reservation:
         requirements &= Requirements({key: planned.get(key) for key in (names.CAPACITY_TYPE, names.RESERVATION)})
-    draft = msgspec.structs.replace(launch.draft, requirements=written(requirements), requests=ZERO)
+    draft = msgspec.structs.replace(launch.draft, requirements=to_spec_requirements(requirements), requests=ZERO)
     return msgspec.structs.replace(launch, draft=draft)

@@ -21,12 +21,12 @@ from typing import Final, NamedTuple
 import msgspec
 
 from agent.core.provisioning.bin_packing.offering_index import ALL_OFFERINGS, OfferingIndex, OfferingMask, union
-from agent.core.provisioning.bin_packing.problem import Packing
+from agent.core.provisioning.bin_packing.problem import PackingProblem
 from agent.core.scheduling.equivalent_pods import PodGroup, PodRules
-from agent.core.scheduling.hostname_constraints import EMPTY, FREE, HostRule
-from agent.core.scheduling.preference_relaxation import Level
+from agent.core.scheduling.hostname_constraints import EMPTY_HOST, NO_HOST_RULE, HostRule
+from agent.core.scheduling.preference_relaxation import PreferenceLevel
 from agent.core.scheduling.requirements import ABSENT, Requirements, exactly
-from agent.core.scheduling.topology import NodeFilter, Values
+from agent.core.scheduling.topology import NodeDomains, NodeFilter
 from agent.model import names
 from agent.model.kubernetes import Taint
 from agent.model.resources import Resources
@@ -51,7 +51,7 @@ class DomainOfferings(msgspec.Struct, frozen=True, gc=False):
 class _DomainPart(NamedTuple):
     """The part of some offerings that lies in one domain."""
 
-    values: Values
+    values: NodeDomains
     requirements: Requirements
     """``values`` expressed as requirements."""
     mask: OfferingMask
@@ -59,13 +59,13 @@ class _DomainPart(NamedTuple):
     """The price of the reference pod here."""
 
 
-_OfferingsByDomain = dict[Values, DomainOfferings]
+_OfferingsByDomain = dict[NodeDomains, DomainOfferings]
 
 
-class Domains(msgspec.Struct):
+class DomainFinder(msgspec.Struct):
     """Finds the domains in which new nodes can be launched for a pod. Build a new one when the limits have changed."""
 
-    offerings: Sequence[OfferingIndex]
+    offering_indexes: Sequence[OfferingIndex]
     """One index for each weight rank."""
     launchable_masks: list[OfferingMask]
     """For each weight rank, the offerings that may be launched now."""
@@ -86,8 +86,8 @@ class Domains(msgspec.Struct):
         Each domain maps to the offerings of the first node affinity term that has a large enough offering there.
         """
         domains_by_rank = []
-        for rank, offerings in enumerate(self.offerings):
-            large_enough = offerings.with_room_for(offerings.vector(group.requests)) & self.launchable_masks[rank]
+        for rank, offerings in enumerate(self.offering_indexes):
+            large_enough = offerings.mask_fitting(offerings.to_vector(group.requests)) & self.launchable_masks[rank]
             domains_by_rank.append(self._fitting_domains(rank, group.rules, level, topology_keys, large_enough))
         return domains_by_rank
 
@@ -102,7 +102,7 @@ class Domains(msgspec.Struct):
             return self._fitting_cache[key]
 
         # A packing problem without pods, only for its check of minValues.
-        empty_problem = Packing(self.offerings[rank], (), best_effort=self.best_effort)
+        empty_problem = PackingProblem(self.offering_indexes[rank], (), best_effort=self.best_effort)
         domains: _OfferingsByDomain = {}
         for term_domains in self._domains_by_term(rank, rules, level, topology_keys):
             for values, domain_offerings in term_domains.items():
@@ -122,17 +122,17 @@ class Domains(msgspec.Struct):
         if key in self._by_term_cache:
             return self._by_term_cache[key]
 
-        offerings = self.offerings[rank]
+        offerings = self.offering_indexes[rank]
         constraints = rules.levels[level]
-        usable = self.launchable_masks[rank] & self.tolerated(rank, rules, constraints)
-        usable &= self._compatible_with_daemons(offerings, rules.hosts[level])
+        usable = self.launchable_masks[rank] & self.tolerated_mask(rank, rules, constraints)
+        usable &= self._compatible_with_daemons(offerings, rules.host_rules[level])
         domains_by_term = []
         for term_index, term in enumerate(constraints.alternatives):
             domains: _OfferingsByDomain = {}
-            for part in self._split_by_domain(rank, offerings.select(term) & usable, topology_keys):
+            for part in self._split_by_domain(rank, offerings.mask_matching(term) & usable, topology_keys):
                 # An offering may leave a label open, and so match both the term and a domain that contradicts it.
                 requirements = term & part.requirements
-                if requirements.conflict is None:
+                if requirements.conflicting_key is None:
                     domains[part.values] = DomainOfferings(rank, part.mask, requirements, part.price, term_index)
             domains_by_term.append(domains)
         self._by_term_cache[key] = domains_by_term
@@ -146,13 +146,13 @@ class Domains(msgspec.Struct):
         if key in self._split_cache:
             return self._split_cache[key]
 
-        offerings = self.offerings[rank]
+        offerings = self.offering_indexes[rank]
         # None stands for the nodes that lack the label.
-        values_by_key = [[*sorted(offerings.values(mask, topology_key)), None] for topology_key in topology_keys]
+        values_by_key = [[*sorted(offerings.label_values(mask, topology_key)), None] for topology_key in topology_keys]
         parts = []
         for values in product(*values_by_key):
             requirements = _as_requirements(topology_keys, values)
-            part_mask = offerings.select(requirements) & mask
+            part_mask = offerings.mask_matching(requirements) & mask
             if part_mask:
                 price = _reference_pod_price(offerings, part_mask) if topology_keys else 1.0
                 parts.append(_DomainPart(values, requirements, part_mask, price))
@@ -164,11 +164,11 @@ class Domains(msgspec.Struct):
 
     def pods_per_node(self, domain_offerings: DomainOfferings, group: PodGroup, max_pods: int) -> int:
         """Return how many pods of the group fit on the largest of these offerings, at most ``max_pods``."""
-        offerings = self.offerings[domain_offerings.weight_rank]
-        pod_requests = offerings.vector(group.requests)
+        offerings = self.offering_indexes[domain_offerings.weight_rank]
+        pod_requests = offerings.to_vector(group.requests)
         for pod_count in range(max_pods):
             requests_with_one_more = tuple([amount * (pod_count + 1) for amount in pod_requests])
-            if not domain_offerings.mask & offerings.with_room_for(requests_with_one_more):
+            if not domain_offerings.mask & offerings.mask_fitting(requests_with_one_more):
                 return pod_count
         return max_pods
 
@@ -182,11 +182,11 @@ class Domains(msgspec.Struct):
         """
         alternatives = node_filter.alternatives or (Requirements(),)
         possible: set[str] = set()
-        for offerings in self.offerings:
+        for offerings in self.offering_indexes:
             tolerated = _mask_of_tolerated_pools(offerings, node_filter.tolerates)
             for alternative in alternatives:
-                mask = offerings.select(alternative) & tolerated & offerings.every
-                values = offerings.values(mask, topology_key)
+                mask = offerings.mask_matching(alternative) & tolerated & offerings.usable_mask
+                values = offerings.label_values(mask, topology_key)
                 possible |= {value for value in values if alternative.get(topology_key).allows(value)}
         return frozenset(possible)
 
@@ -202,15 +202,15 @@ class Domains(msgspec.Struct):
         if not keys:
             return frozenset()
 
-        for offerings in self.offerings:
-            passing = union(map(offerings.select, node_filter.alternatives))
-            if offerings.every & ~passing:
+        for offerings in self.offering_indexes:
+            passing = union(map(offerings.mask_matching, node_filter.alternatives))
+            if offerings.usable_mask & ~passing:
                 return frozenset(keys)
         return frozenset()
 
     def passes_filter(self, domain_offerings: DomainOfferings, node_filter: NodeFilter) -> bool:
         """Return whether a topology spread constraint with this filter would count a new node from these offerings."""
-        offerings = self.offerings[domain_offerings.weight_rank]
+        offerings = self.offering_indexes[domain_offerings.weight_rank]
         mask = domain_offerings.mask
         if node_filter.tolerations and mask & ~_mask_of_tolerated_pools(offerings, node_filter.tolerates):
             return False  # the node might come from a pool that the constraint ignores
@@ -219,36 +219,36 @@ class Domains(msgspec.Struct):
         for alternative in node_filter.alternatives:
             if not alternative.overlaps(domain_offerings.requirements):
                 continue
-            if offerings.select(alternative & domain_offerings.requirements) & mask:
+            if offerings.mask_matching(alternative & domain_offerings.requirements) & mask:
                 return True
         return False
 
-    def tolerated(self, rank: int, rules: PodRules, level: Level) -> OfferingMask:
+    def tolerated_mask(self, rank: int, rules: PodRules, level: PreferenceLevel) -> OfferingMask:
         """Return the offerings of the pools whose taints the pods tolerate. The level decides on PreferNoSchedule."""
 
         def tolerates(taints: tuple[Taint, ...]) -> bool:
-            return rules.repelled_by(taints, soft=level.minds_soft_taints) is None
+            return rules.untolerated_taint(taints, soft=level.avoids_soft_taints) is None
 
-        key = (rank, rules.example.tolerations, level.minds_soft_taints)
+        key = (rank, rules.example.tolerations, level.avoids_soft_taints)
         if key not in self._tolerated_cache:
-            self._tolerated_cache[key] = _mask_of_tolerated_pools(self.offerings[rank], tolerates)
+            self._tolerated_cache[key] = _mask_of_tolerated_pools(self.offering_indexes[rank], tolerates)
         return self._tolerated_cache[key]
 
     def _compatible_with_daemons(self, offerings: OfferingIndex, host_rule: HostRule) -> OfferingMask:
         """Return the offerings on which no DaemonSet pod conflicts with the pod, by host ports or anti-affinity."""
-        if host_rule is FREE:
+        if host_rule is NO_HOST_RULE:
             return ALL_OFFERINGS
         # The pod's affinity and preferences are left out, because they are no conflicts.
-        conflicts_only = HostRule(host_rule.matches, host_rule.caps)
+        conflicts_only = HostRule(host_rule.matching_selectors, host_rule.caps)
         compatible = ALL_OFFERINGS
         for daemon_rule, daemon_mask in zip(self.daemon_rules, offerings.daemon_masks, strict=True):
-            node_with_daemon = EMPTY.plus(daemon_rule, 1)
-            if not node_with_daemon.room(conflicts_only, 1):
+            node_with_daemon = EMPTY_HOST.with_pods(daemon_rule, 1)
+            if not node_with_daemon.count_fitting(conflicts_only, 1):
                 compatible &= ~daemon_mask
         return compatible
 
 
-def _as_requirements(topology_keys: tuple[str, ...], values: Values) -> Requirements:
+def _as_requirements(topology_keys: tuple[str, ...], values: NodeDomains) -> Requirements:
     """Return the requirements that select the nodes of one domain."""
     labels = zip(topology_keys, values, strict=True)
     return Requirements({key: ABSENT if value is None else exactly(value) for key, value in labels})
@@ -267,10 +267,10 @@ def _reference_pod_price(offerings: OfferingIndex, mask: OfferingMask) -> float:
 
     The price is that pod's share of a node that is filled with such pods.
     """
-    requests = offerings.vector(_REFERENCE_POD)
+    requests = offerings.to_vector(_REFERENCE_POD)
     prices = []
     for bit in offerings.non_dominated(mask, requests):
         capacity = offerings.free_capacity[bit]
         share = max(amount / max(capacity[dimension], 1) for dimension, amount in enumerate(requests) if amount)
-        prices.append(offerings.listed[bit].price * share)
+        prices.append(offerings.by_price[bit].price * share)
     return min(prices)

@@ -6,26 +6,28 @@ domains that the pod could reach if there were no limits. If the rules forbid al
     its anti-affinity by topology.kubernetes.io/zone to pods with app=db: there is one in us-east-1a, us-east-1b
 
 ``TopologyRules.keys`` lists the topology keys that matter for the pod, and a rule's ``at`` is an index into it.
-A *location* (``Values``) is a tuple with a node's value for each of those keys, or None where it lacks the label.
-Rules about the hostname are not among the keys; they are in ``PodGroup.hosts``.
+A *location* (``NodeDomains``) is a tuple with a node's value for each of those keys, or None where it lacks the label.
+Rules about the hostname are not among the keys; they are in ``PodGroup.host_rules``.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from agent.core.provisioning.node_or_zone_choice import PodPlacement
-from agent.core.provisioning.topology_domains import Domains
+from agent.core.provisioning.node_or_zone_choice import PodPlacer
+from agent.core.provisioning.topology_domains import DomainFinder
 from agent.core.scheduling.equivalent_pods import PodGroup
-from agent.core.scheduling.selectors import Selectors
-from agent.core.scheduling.topology import Domains as PodCounts
-from agent.core.scheduling.topology import TopologyRules, Values
+from agent.core.scheduling.selectors import SelectorRegistry
+from agent.core.scheduling.topology import DomainCounts as PodCounts
+from agent.core.scheduling.topology import NodeDomains, TopologyRules
 from agent.model import names
 
 _MAX_LISTED: Final = 3
 """A message lists at most this many domains, and this many rules."""
 
 
-def topology_refusal(placer: PodPlacement, group_index: int, all_domains: Domains, selectors: Selectors) -> str | None:
+def explain_topology_failure(
+    placer: PodPlacer, group_index: int, all_domains: DomainFinder, selectors: SelectorRegistry
+) -> str | None:
     """Return a message that names the topology rules that leave no domain for the next pod of a group of equal pods.
 
     Returns None if topology rules are not the cause. ``all_domains`` has the domains in which nodes could be launched
@@ -34,24 +36,26 @@ def topology_refusal(placer: PodPlacement, group_index: int, all_domains: Domain
     group = placer.groups[group_index]
     # At the last level, all preferences are dropped and only the required rules are left.
     required_level = len(group.levels) - 1
-    rules = placer.rules(group_index, required_level)
+    rules = placer.topology_rules(group_index, required_level)
     # The first pod of a workload with an affinity to itself need not meet that affinity.
-    waived_selectors = rules.waived()
+    waived_selectors = rules.waived_selectors()
 
-    host_affinities = [selector for selector in group.hosts[required_level].needs if selector not in waived_selectors]
+    host_affinities = [
+        selector for selector in group.host_rules[required_level].affinity_selectors if selector not in waived_selectors
+    ]
     if host_affinities:
-        selector_text = selectors.text(host_affinities[0])
+        selector_text = selectors.describe(host_affinities[0])
         return f"its affinity by {names.HOSTNAME} to pods with {selector_text}: no node with one has room for it"
 
     if not rules.keys:
         return None
-    locations = placer.reachable(group_index, required_level, all_domains)
+    locations = placer.reachable_domains(group_index, required_level, all_domains)
     if not locations:
         return None
     if (key := _missing_topology_key(group, rules, locations)) is not None:
         return f"no node on which it could run has the label {key}, which its affinity or topology spread needs"
 
-    min_pod_counts = rules.leasts()
+    min_pod_counts = rules.global_minimums()
     if any(rules.allows(location, min_pod_counts, waived_selectors) for location in locations):
         return None
     messages = _describe_blocking_rules(group, rules, selectors, locations, waived_selectors)
@@ -59,10 +63,10 @@ def topology_refusal(placer: PodPlacement, group_index: int, all_domains: Domain
     return "; ".join(unique_messages[:_MAX_LISTED]) or None
 
 
-def _missing_topology_key(group: PodGroup, rules: TopologyRules, locations: Sequence[Values]) -> str | None:
+def _missing_topology_key(group: PodGroup, rules: TopologyRules, locations: Sequence[NodeDomains]) -> str | None:
     """Return a label that the pods' affinity or spread needs and that none of the locations has, or None."""
-    needed_keys = {constraint.key for constraint in group.required.spread}
-    for term in group.required.affinity:
+    needed_keys = {constraint.key for constraint in group.required_level.spread}
+    for term in group.required_level.affinity:
         needed_keys.update(term.keys)
     for key_index, key in enumerate(rules.keys):
         if key in needed_keys and all(location[key_index] is None for location in locations):
@@ -73,8 +77,8 @@ def _missing_topology_key(group: PodGroup, rules: TopologyRules, locations: Sequ
 def _describe_blocking_rules(
     group: PodGroup,
     rules: TopologyRules,
-    selectors: Selectors,
-    locations: Sequence[Values],
+    selectors: SelectorRegistry,
+    locations: Sequence[NodeDomains],
     waived_selectors: frozenset[int],
 ) -> Iterator[str]:
     """Yield a message for each spread, affinity or anti-affinity rule that forbids one of the locations."""
@@ -82,25 +86,25 @@ def _describe_blocking_rules(
         yield from _describe_exceeded_spreads(rules, location)
 
     for affinity in rules.affinity:
-        is_by_hostname = affinity.at < 0
+        is_by_hostname = affinity.key_index < 0
         if is_by_hostname or affinity.selector in waived_selectors:
             continue
-        if empty_domains := _describe_domains_without_pods(affinity.at, affinity.domains, locations):
-            selector_text = selectors.text(affinity.selector)
-            yield f"its affinity by {rules.keys[affinity.at]} to pods with {selector_text}: none is {empty_domains}"
+        if empty_domains := _describe_domains_without_pods(affinity.key_index, affinity.domains, locations):
+            selector_text = selectors.describe(affinity.selector)
+            yield f"its affinity by {rules.keys[affinity.key_index]} to pods with {selector_text}: none is {empty_domains}"
 
     # ``rules.anti_affinity`` begins with the pod's own terms, in order. The terms of other pods against it follow.
-    own_terms = [term for term in group.required.anti_affinity if term.key != names.HOSTNAME]
+    own_terms = [term for term in group.required_level.anti_affinity if term.key != names.HOSTNAME]
     for term, (key_index, pod_counts) in zip(own_terms, rules.anti_affinity, strict=False):
         if occupied_domains := _describe_domains_with_pods(key_index, pod_counts, locations):
-            selector_text = selectors.text(term.selector)
+            selector_text = selectors.describe(term.selector)
             yield f"its anti-affinity by {term.key} to pods with {selector_text}: there is one in {occupied_domains}"
     for key_index, pod_counts in rules.anti_affinity[len(own_terms) :]:
         if occupied_domains := _describe_domains_with_pods(key_index, pod_counts, locations):
             yield f"anti-affinity of other pods by {rules.keys[key_index]} keeps it out of {occupied_domains}"
 
 
-def _describe_domains_without_pods(key_index: int, pod_counts: PodCounts, locations: Sequence[Values]) -> str:
+def _describe_domains_without_pods(key_index: int, pod_counts: PodCounts, locations: Sequence[NodeDomains]) -> str:
     """Return a phrase such as "in us-east-1a" for the locations' domains without a matching pod, or "" if none."""
     domains = {location[key_index] or "" for location in locations}
     empty_domains = {domain for domain in domains if not pod_counts.get(domain)}
@@ -111,7 +115,7 @@ def _describe_domains_without_pods(key_index: int, pod_counts: PodCounts, locati
     return f"in {_join_domains(named_domains)}" if named_domains else ""
 
 
-def _describe_domains_with_pods(key_index: int, pod_counts: PodCounts, locations: Sequence[Values]) -> str:
+def _describe_domains_with_pods(key_index: int, pod_counts: PodCounts, locations: Sequence[NodeDomains]) -> str:
     """Return the names of the locations' domains that have a matching pod, or "" if there are none."""
     domains = {location[key_index] for location in locations}
     return _join_domains(domain for domain in domains if domain is not None and pod_counts.get(domain))
@@ -125,10 +129,10 @@ def _join_domains(domains: Iterable[str]) -> str:
     return f"{text} and {omitted_count} more" if omitted_count > 0 else text
 
 
-def _describe_exceeded_spreads(rules: TopologyRules, location: Values) -> Iterator[str]:
+def _describe_exceeded_spreads(rules: TopologyRules, location: NodeDomains) -> Iterator[str]:
     """Yield a message for each topology spread whose maxSkew one more pod in this location would exceed."""
-    for rule, min_pod_count in zip(rules.spread, rules.leasts(), strict=True):
-        domain = location[rule.at] or ""
+    for rule, min_pod_count in zip(rules.spread, rules.global_minimums(), strict=True):
+        domain = location[rule.key_index] or ""
         pod_counts = rule.counts.domains
         new_count = pod_counts.get(domain, 0) + rule.self_match
         if new_count - min_pod_count <= rule.max_skew:

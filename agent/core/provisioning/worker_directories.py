@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from agent.core.draining.workloads.read_directories import (
     other_source_advice,
-    pools_without,
+    pools_without_directory,
     reader_of,
     workers_of_readers,
 )
@@ -36,7 +36,7 @@ def restricted_to_nodes_with_directory(
 
     Returns the pods, and for each restricted pod the reason why each otherwise suitable pool is excluded.
     """
-    if not any(pod.read_folder for pod in pods):
+    if not any(pod.read_only_host_path for pod in pods):
         return pods, {}
     # A reader is a workload together with the hostPath directory that it reads.
     workers_by_reader = cluster.once(workers_of_readers)
@@ -48,7 +48,7 @@ def restricted_to_nodes_with_directory(
         reader = reader_of(cluster, pod)
         if reader is None or reader not in workers_by_reader:
             continue
-        excluded_pools = cluster.once(pools_without, reader.directory)
+        excluded_pools = cluster.once(pools_without_directory, reader.directory)
         if not excluded_pools:
             continue
         restricted_pods[index] = _without_pools(pod, tuple(excluded_pools))
@@ -76,7 +76,7 @@ def _without_pools(pod: Pod, pool_names: tuple[str, ...]) -> Pod:
 
 def _exclusion_reason(cluster: ClusterState, pod: Pod, worker: Node, pool: NodePool) -> Reason:
     cause = (
-        f"its workload reads {pod.read_folder} on fixed worker {worker.name}, "
+        f"its workload reads {pod.read_only_host_path} on fixed worker {worker.name}, "
         f"and the userData of EC2NodeClass {pool.node_class} does not name that path"
     )
     advice = f"create them in that userData; {other_source_advice(cluster, pod)}"

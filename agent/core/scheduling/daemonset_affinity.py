@@ -11,18 +11,18 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from agent.core.scheduling.daemonsets import daemon_tolerates
+from agent.core.scheduling.daemonsets import daemonset_tolerates
 from agent.core.scheduling.node_affinity import node_affinity
-from agent.core.scheduling.requirements import Requirements, matches, normalized
-from agent.core.scheduling.selectors import PodSelector, Selectors, known_namespaces
-from agent.core.scheduling.taints import is_new
+from agent.core.scheduling.requirements import Requirements, normalize_label_key, selector_matches
+from agent.core.scheduling.selectors import PodSelector, SelectorRegistry, known_namespaces
+from agent.core.scheduling.taints import has_just_joined
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import DaemonSet, Pod
 from agent.model.scheduling_constraints import PodAffinityTerm, Requirement
 
 
-def with_daemon_affinity(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[Pod, ...]:
+def with_daemonset_affinity_resolved(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[Pod, ...]:
     """Return the pods, with each required affinity to a DaemonSet's pod turned into an affinity to its nodes."""
     return tuple(_with_node_affinity(cluster, pod) if pod.affinity else pod for pod in pods)
 
@@ -34,8 +34,8 @@ def _with_node_affinity(cluster: ClusterState, pod: Pod) -> Pod:
     for daemonset_alternative in daemonset_alternatives:
         for pod_alternative in node_affinity(pod):
             combination = pod_alternative & daemonset_alternative
-            if combination.conflict is None:
-                node_terms.append(combination.written())
+            if combination.conflicting_key is None:
+                node_terms.append(combination.to_entries())
     if not node_terms:
         return pod
 
@@ -49,10 +49,10 @@ def _nodes_with_matching_daemonset(
 ) -> list[Requirements]:
     """Return alternatives for the nodes on which a DaemonSet's pod satisfies all terms. The list may be empty."""
     # With a wider topology, such as the zone, a pod on another node would satisfy the term too.
-    if any(normalized(term.topology_key) != names.HOSTNAME for term in terms):
+    if any(normalize_label_key(term.topology_key) != names.HOSTNAME for term in terms):
         return []
 
-    pod_selectors = [cluster.once(_selector_registry).pods_of(term, namespace) for term in terms]
+    pod_selectors = [cluster.once(_selector_registry).resolve_term(term, namespace) for term in terms]
     node_alternatives: list[Requirements] = []
     for daemonset in cluster.snapshot.daemonsets:
         if all(_selects_pods_of(pod_selector, daemonset) for pod_selector in pod_selectors):
@@ -61,27 +61,29 @@ def _nodes_with_matching_daemonset(
     return node_alternatives
 
 
-def _selector_registry(cluster: ClusterState) -> Selectors:
+def _selector_registry(cluster: ClusterState) -> SelectorRegistry:
     """Return an empty registry, which serves only to resolve the namespaces of affinity terms."""
     daemonset_namespaces = (daemonset.meta.namespace for daemonset in cluster.snapshot.daemonsets)
-    return Selectors(known_namespaces(cluster.snapshot.namespaces, daemonset_namespaces))
+    return SelectorRegistry(known_namespaces(cluster.snapshot.namespaces, daemonset_namespaces))
 
 
 def _selects_pods_of(pod_selector: PodSelector, daemonset: DaemonSet) -> bool:
     if pod_selector.selector is None or daemonset.meta.namespace not in pod_selector.namespaces:
         return False
-    return matches(pod_selector.selector, daemonset.template.meta.labels)
+    return selector_matches(pod_selector.selector, daemonset.template.meta.labels)
 
 
 def _exclude_nodes_without_pod(cluster: ClusterState, daemonset: DaemonSet) -> Requirements:
     """Return requirements that rule out nodes which will lack the DaemonSet's pod, whatever its node affinity says."""
     snapshot = cluster.snapshot
-    untolerated_pools = [pool.name for pool in snapshot.pools if not daemon_tolerates(daemonset.template, pool.taints)]
+    untolerated_pools = [
+        pool.name for pool in snapshot.pools if not daemonset_tolerates(daemonset.template, pool.taints)
+    ]
     hostnames_without_pod = []
     for node in snapshot.nodes:
-        has_pod = any(pod.owner_uid == daemonset.meta.uid for pod in cluster.pods_on.get(node.name, ()))
+        has_pod = any(pod.owner_uid == daemonset.meta.uid for pod in cluster.pods_by_node.get(node.name, ()))
         # A node that has just joined may still get the pod.
-        if not has_pod and not is_new(node, snapshot.now):
+        if not has_pod and not has_just_joined(node, snapshot.now):
             hostnames_without_pod.append(node.meta.labels.get(names.HOSTNAME, node.name))
 
     exclusions = []

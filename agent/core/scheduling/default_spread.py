@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from agent.core.scheduling.selector_index import index_of
-from agent.model.kubernetes import LabelSelection, Pod
+from agent.core.scheduling.selector_index import build_selector_index
+from agent.model.kubernetes import ControllerSelector, Pod
 from agent.model.scheduling_constraints import Requirement, Selector, TopologySpread
 
 DefaultSpread = Mapping[str, Sequence[TopologySpread]]
@@ -21,7 +21,7 @@ DefaultSpread = Mapping[str, Sequence[TopologySpread]]
 
 
 def with_default_spread(
-    pods: Iterable[Pod], defaults: DefaultSpread, services_and_owners: Iterable[LabelSelection]
+    pods: Iterable[Pod], defaults: DefaultSpread, services_and_owners: Iterable[ControllerSelector]
 ) -> tuple[Pod, ...]:
     """Return the pods, with the default spread constraints filled in where they apply.
 
@@ -30,12 +30,12 @@ def with_default_spread(
     if not defaults:
         return tuple(pods)
     services_and_owners = tuple(services_and_owners)
-    index = index_of(services_and_owners)
+    index = build_selector_index(services_and_owners)
     by_kind_and_uid = {(entry.kind, entry.meta.uid): entry for entry in services_and_owners}
     cache: dict[object, tuple[TopologySpread, ...]] = {}
 
     def with_defaults(pod: Pod) -> Pod:
-        if pod.spread or pod.is_daemon or pod.is_mirror or pod.scheduler_name not in defaults:
+        if pod.spread or pod.is_daemonset_pod or pod.is_mirror or pod.scheduler_name not in defaults:
             return pod
         # The replicas of a workload have the same key, so their constraints are built only once.
         cache_key = (pod.scheduler_name, pod.meta.namespace, pod.owner_kind, pod.owner_uid, *pod.meta.labels.items())
@@ -51,7 +51,7 @@ def with_default_spread(
 
 
 def _default_selector(
-    pod: Pod, matching: Sequence[LabelSelection], by_kind_and_uid: Mapping[tuple[str, str], LabelSelection]
+    pod: Pod, matching: Sequence[ControllerSelector], by_kind_and_uid: Mapping[tuple[str, str], ControllerSelector]
 ) -> Selector:
     """Return the combined selector of the pod's Services and its owner, which is empty if it has neither.
 

@@ -13,27 +13,27 @@ from typing import Final
 from agent.model import names
 from agent.model.kubernetes import Meta, Pod
 
-KEEPS_POD: Final = {
+POD_PROTECTIONS: Final = {
     names.DO_NOT_DISRUPT: "true",
     names.DO_NOT_EVICT: "true",
     names.SAFE_TO_EVICT: "false",
 }
 """The annotations that protect a pod, each with the value that it must have."""
-KEEPS_NODE: Final = {
+NODE_PROTECTIONS: Final = {
     names.DO_NOT_DISRUPT: "true",
     names.DO_NOT_CONSOLIDATE: "true",
     names.SCALE_DOWN_DISABLED: "true",
 }
 """The annotations that protect a Node or NodeClaim, each with the value that it must have."""
-_ALL_PROTECTIONS: Final = KEEPS_POD | KEEPS_NODE
-_DAEMONSET_POD_PROTECTIONS: Final = {key: value for key, value in KEEPS_POD.items() if key != names.SAFE_TO_EVICT}
+_ALL_PROTECTIONS: Final = POD_PROTECTIONS | NODE_PROTECTIONS
+_DAEMONSET_POD_PROTECTIONS: Final = {key: value for key, value in POD_PROTECTIONS.items() if key != names.SAFE_TO_EVICT}
 """As in Cluster Autoscaler, ``safe-to-evict`` has no effect on DaemonSet pods and static pods."""
 
 
-def kept_by(meta: Meta, protections: Mapping[str, str]) -> str | None:
+def find_protecting_annotation(meta: Meta, protections: Mapping[str, str]) -> str | None:
     """Return the key of the first annotation that protects the object from disruption, or None.
 
-    ``protections`` are the annotations to look for, such as ``KEEPS_POD`` or ``KEEPS_NODE``.
+    ``protections`` are the annotations to look for, such as ``POD_PROTECTIONS`` or ``NODE_PROTECTIONS``.
     """
     annotations = meta.annotations
     for key, protecting_value in protections.items():
@@ -42,18 +42,18 @@ def kept_by(meta: Meta, protections: Mapping[str, str]) -> str | None:
     return None
 
 
-def mark_of(pod: Pod) -> str | None:
+def find_pod_protection(pod: Pod) -> str | None:
     """Return the key of the annotation that protects the pod from eviction, or None."""
-    protections = _DAEMONSET_POD_PROTECTIONS if pod.is_daemon or pod.is_mirror else KEEPS_POD
-    return kept_by(pod.meta, protections)
+    protections = _DAEMONSET_POD_PROTECTIONS if pod.is_daemonset_pod or pod.is_mirror else POD_PROTECTIONS
+    return find_protecting_annotation(pod.meta, protections)
 
 
-def may_be_lost(meta: Meta) -> bool:
+def is_annotated_safe_to_evict(meta: Meta) -> bool:
     """Return whether a pod has ``safe-to-evict: "true"``, which allows its eviction even if nothing recreates it."""
     return meta.annotations.get(names.SAFE_TO_EVICT, "").lower() == "true"
 
 
-def ineffective_mark_warnings(meta: Meta, protections: Mapping[str, str]) -> Iterator[str]:
+def ineffective_protection_warnings(meta: Meta, protections: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each protection that is set as a label, or is meant for another kind of object.
 
     ``protections`` are the annotations that do work for this kind of object.

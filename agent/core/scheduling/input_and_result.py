@@ -14,10 +14,10 @@ import msgspec
 from agent.core.state.cluster import StateNode
 from agent.model.actions import Launch
 from agent.model.ec2 import CapacityError, InstanceType, NodeClass
-from agent.model.kubernetes import RESOURCE_CLAIMS, DaemonSet, NodeClaim, NodePool, Pod
+from agent.model.kubernetes import RESOURCE_CLAIMS_FIELD, DaemonSet, NodeClaim, NodePool, Pod
 from agent.model.names import ClassName, PodKey, PoolName
 from agent.model.plan import DecisionSettings, Placement
-from agent.model.reasons import Reason, Refusal
+from agent.model.reasons import Reason, SchedulingFailure
 
 
 class SchedulingResult(msgspec.Struct, frozen=True):
@@ -27,7 +27,7 @@ class SchedulingResult(msgspec.Struct, frozen=True):
     """The new nodes to launch."""
     placements: tuple[Placement, ...] = ()
     """The node of each pod that has one, in an order in which kube-scheduler can bind the pods."""
-    refusals: tuple[Refusal, ...] = ()
+    failures: tuple[SchedulingFailure, ...] = ()
     """The pods that are unschedulable, with the reasons."""
     waiting: tuple[PodKey, ...] = ()
     """The pods that need a new node while launching was not allowed. They are decided when the batch window closes."""
@@ -62,15 +62,15 @@ class SchedulingInput(msgspec.Struct, frozen=True):
     avoided: tuple[CapacityError, ...] = ()
     """Zones and instance types whose nodes have recently failed. They are used only if a pod gets no node otherwise."""
     settings: DecisionSettings = DecisionSettings()
-    launches: tuple[datetime, ...] = ()
+    launch_times: tuple[datetime, ...] = ()
     """The creation times of the NodeClaims of the last minute, for the limit on the launch rate."""
     reservations_at: datetime | None = None
     """When the free capacity of capacity reservations was read from EC2, or None if that is unknown."""
-    without: frozenset[str] = frozenset()
+    removed_nodes: frozenset[str] = frozenset()
     """The names of Nodes and NodeClaims to treat as gone, because this plan removes them."""
-    closed: frozenset[str] = frozenset()
+    excluded_nodes: frozenset[str] = frozenset()
     """The names of nodes that keep their pods, but get no new ones."""
-    protected: dict[PoolName, datetime] = {}
+    protected_pools: dict[PoolName, datetime] = {}
     """The NodePools in *protected mode*, with the time of their next trial launch.
 
     Several nodes of such a pool have failed to join, so it launches only one node at a time, as a trial.
@@ -81,24 +81,24 @@ class SchedulingInput(msgspec.Struct, frozen=True):
     """Random text from which new NodeClaims get their names. It is an input so that scheduling is deterministic."""
     join_version: str = ""
     """The Kubernetes version that new nodes are told to install, or "" if it is unknown."""
-    launch: bool = True
+    may_launch: bool = True
     """Whether new nodes may be launched. If not, only existing nodes are used."""
-    narrow: bool = False
+    restricts_fallbacks: bool = False
     """Whether a launch may only fall back to instance types that use no more of the limits than its cheapest type.
 
     This is set when the limits are nearly reached.
     """
-    obstacles: dict[PodKey, Reason] = {}
+    known_unschedulable: dict[PodKey, Reason] = {}
     """The pods that are already known to get no node, because of their volumes or of earlier failed launches."""
     running_prices: dict[str, int] = {}
     """By ``offering_key``, the hourly prices of running instances in nano-dollars, even if no class offers them now."""
-    undeleted: frozenset[str] = frozenset()
+    pending_deletions: frozenset[str] = frozenset()
     """The NodeClaims whose deletion this plan requests. The request may fail, so they still count against limits."""
     excluded_pools: dict[PodKey, dict[str, Reason]] = {}
     """For pods whose ``volume_terms`` Joinery has restricted to certain pools: why each other pool is ruled out."""
 
     @property
-    def counted(self) -> tuple[NodeClaim, ...]:
+    def claims_for_cluster_limits(self) -> tuple[NodeClaim, ...]:
         """The NodeClaims that count against cluster-wide limits, including terminating, planned and stray ones."""
         claims = []
         for state_node in self.nodes:
@@ -110,10 +110,10 @@ class SchedulingInput(msgspec.Struct, frozen=True):
             is_finished_image_test = claim.tested_image and claim.is_true("InstanceTerminating")
             if not is_finished_image_test:
                 claims.append(claim)
-        return (*claims, *self.coming, *self.strays)
+        return (*claims, *self.planned_claims, *self.strays)
 
     @property
-    def limited(self) -> tuple[NodeClaim, ...]:
+    def claims_for_pool_limits(self) -> tuple[NodeClaim, ...]:
         """The NodeClaims that count against their NodePool's limits, including planned and stray ones."""
         claims = []
         for state_node in self.nodes:
@@ -121,36 +121,36 @@ class SchedulingInput(msgspec.Struct, frozen=True):
             # A node that tests an image is removed by the same plan that needs its share of the limit.
             if claim is None or claim.tested_image:
                 continue
-            if not self.without.isdisjoint(state_node.names):
+            if not self.removed_nodes.isdisjoint(state_node.names):
                 continue
             # A node stops counting once its removal is stored in the API server. Otherwise a full pool could never
             # replace a node, and a blocked drain would keep pods waiting. The cluster-wide limits still cover its cost.
-            if _is_being_removed(state_node) and self.undeleted.isdisjoint(state_node.names):
+            if _is_being_removed(state_node) and self.pending_deletions.isdisjoint(state_node.names):
                 continue
             claims.append(claim)
-        return (*claims, *self.coming, *self.strays)
+        return (*claims, *self.planned_claims, *self.strays)
 
     @property
-    def coming(self) -> tuple[NodeClaim, ...]:
+    def planned_claims(self) -> tuple[NodeClaim, ...]:
         """The NodeClaims of the launches that this plan has already decided."""
-        return tuple(launch.draft.claim(self.now) for launch in self.decided.launches)
+        return tuple(launch.draft.to_nodeclaim(self.now) for launch in self.decided.launches)
 
     @property
-    def refusals(self) -> tuple[CapacityError, ...]:
+    def current_capacity_errors(self) -> tuple[CapacityError, ...]:
         """The capacity errors from EC2 that have not expired yet."""
         return tuple(error for error in self.capacity_errors if error.until > self.now)
 
-    def refused(self, pod: Pod) -> Reason | None:
+    def known_failure_reason(self, pod: Pod) -> Reason | None:
         """Return why the pod is known to be unschedulable before the run starts, or None if it may be scheduled.
 
         That is so if it uses a feature that Joinery does not support, or if it is listed in ``obstacles``.
         """
         if not pod.unsupported:
-            return self.obstacles.get(pod.key)
+            return self.known_unschedulable.get(pod.key)
         # Joinery does support ResourceClaims (DRA). They are listed as unsupported only while it cannot read them.
-        if pod.device_claims and pod.unsupported == (RESOURCE_CLAIMS,):
+        if pod.device_claims and pod.unsupported == (RESOURCE_CLAIMS_FIELD,):
             advice = "that needs Kubernetes 1.34 or later, and the rights that joinery install grants"
-            return Reason("UnsupportedConstraint", f"its {RESOURCE_CLAIMS} cannot be read at present; {advice}")
+            return Reason("UnsupportedConstraint", f"its {RESOURCE_CLAIMS_FIELD} cannot be read at present; {advice}")
         fields = ", ".join(pod.unsupported)
         message = f"Joinery does not support pods with {fields}, so no node is bought for it"
         return Reason("UnsupportedConstraint", message)
@@ -159,9 +159,9 @@ class SchedulingInput(msgspec.Struct, frozen=True):
 def _is_being_removed(state_node: StateNode) -> bool:
     """Return whether the node is deleted, interrupted, or has a NodeClaim that is marked for disruption.
 
-    Unlike in ``StateNode.is_leaving``, the disruption taint alone does not count, because it may be removed again.
+    Unlike in ``StateNode.is_being_removed``, the disruption taint alone does not count, because it may be removed again.
     """
     claim = state_node.claim
-    if claim is not None and (claim.is_leaving or claim.interruption is not None):
+    if claim is not None and (claim.is_being_removed or claim.interruption is not None):
         return True
     return state_node.node is not None and state_node.node.meta.deleted_at is not None

@@ -14,8 +14,8 @@ from operator import attrgetter
 
 import msgspec
 
-from agent.core.scheduling.requirements import Requirements, normalized, normalized_labels
-from agent.core.scheduling.selectors import PodSelector, Selectors, known_namespaces
+from agent.core.scheduling.requirements import Requirements, normalize_label_key, normalized_labels
+from agent.core.scheduling.selectors import PodSelector, SelectorRegistry, known_namespaces
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.ec2 import Offering
@@ -28,7 +28,7 @@ _Term = PodAffinityTerm | TopologySpread
 _Labels = Mapping[str, str]
 
 
-def met_preferences(cluster: ClusterState, pods: Iterable[Pod]) -> dict[PodKey, dict[str, object]]:
+def require_met_preferences(cluster: ClusterState, pods: Iterable[Pod]) -> dict[PodKey, dict[str, object]]:
     """Return, for each running pod that has preferences, the changes that make its met preferences required.
 
     The changes are new values by field name, to be applied with ``msgspec.structs.replace``. The result is empty unless
@@ -37,8 +37,8 @@ def met_preferences(cluster: ClusterState, pods: Iterable[Pod]) -> dict[PodKey, 
     pods_with_preferences = [pod for pod in pods if pod.node_name is not None and _has_preferences(pod)]
     if not pods_with_preferences or cluster.snapshot.settings.preference_policy != "Respect":
         return {}
-    namespaces_with_pods = (pod.meta.namespace for pod in cluster.bound)
-    selectors = Selectors(known_namespaces(cluster.snapshot.namespaces, namespaces_with_pods))
+    namespaces_with_pods = (pod.meta.namespace for pod in cluster.bound_pods)
+    selectors = SelectorRegistry(known_namespaces(cluster.snapshot.namespaces, namespaces_with_pods))
     checker = _PreferenceChecker(cluster, selectors)
     checker.count_pods(pods_with_preferences)
     return {pod.key: checker.changed_fields(pod) for pod in pods_with_preferences}
@@ -54,7 +54,7 @@ class _PreferenceChecker(msgspec.Struct):
     """Finds out which preferences of running pods are met. Call ``count_pods`` once, before ``changed_fields``."""
 
     cluster: ClusterState
-    selectors: Selectors
+    selectors: SelectorRegistry
     """Gives a number to each pod selector."""
     labels_by_node: dict[str, _Labels] = {}
     pod_counts: defaultdict[tuple[str, int], Counter[str]] = msgspec.field(default_factory=lambda: defaultdict(Counter))
@@ -69,11 +69,11 @@ class _PreferenceChecker(msgspec.Struct):
         if not keys_by_selector:
             return
 
-        for pod in self.cluster.bound:
+        for pod in self.cluster.bound_pods:
             node_labels = self.labels_by_node.get(pod.node_name or "")
             if node_labels is None or pod.is_finished:
                 continue
-            for selector in self.selectors.matched(pod):
+            for selector in self.selectors.matching(pod):
                 for key in keys_by_selector[selector]:
                     if key in node_labels:
                         self.pod_counts[key, selector][node_labels[key]] += 1
@@ -115,22 +115,22 @@ class _PreferenceChecker(msgspec.Struct):
         for pod in pods:
             terms: list[_Term] = [*pod.preferred_affinity, *pod.preferred_anti_affinity, *_soft_spreads(pod)]
             for term in terms:
-                keys_by_selector[self._selector_number(pod, term)].add(normalized(term.topology_key))
+                keys_by_selector[self._selector_number(pod, term)].add(normalize_label_key(term.topology_key))
         return keys_by_selector
 
     def _count_neighbors(self, pod: Pod, term: PodAffinityTerm, node_labels: _Labels) -> int | None:
         """Return how many other pods in the pod's domain match the term, or None if its node lacks the topology key."""
-        key = normalized(term.topology_key)
+        key = normalize_label_key(term.topology_key)
         selector = self._selector_number(pod, term)
         if key not in node_labels:
             return None
         count = self.pod_counts[key, selector][node_labels[key]]
-        matches_itself = selector in self.selectors.matched(pod)
+        matches_itself = selector in self.selectors.matching(pod)
         return count - 1 if matches_itself else count
 
     def _is_within_max_skew(self, pod: Pod, spread: TopologySpread, node_labels: _Labels) -> bool:
         """Return whether the pod's domain is within maxSkew of the emptiest domain, existing or possible."""
-        key = normalized(spread.topology_key)
+        key = normalize_label_key(spread.topology_key)
         selector = self._selector_number(pod, spread)
         if key not in node_labels or spread.selector is None:
             return False
@@ -154,8 +154,8 @@ class _PreferenceChecker(msgspec.Struct):
         if isinstance(term, TopologySpread):
             pod_selector = PodSelector(term.selector, frozenset({namespace}))
         else:
-            pod_selector = self.selectors.pods_of(term, namespace)
-        return self.selectors.number([pod_selector], ())
+            pod_selector = self.selectors.resolve_term(term, namespace)
+        return self.selectors.register([pod_selector], ())
 
 
 def _node_affinity_with_met_preferences(pod: Pod, node_labels: _Labels) -> tuple[tuple[Requirement, ...], ...]:

@@ -13,7 +13,7 @@ from agent.core.scheduling.requirements import Requirements
 from agent.model.kubernetes import Pod
 
 
-def alternatives(pod: Pod) -> tuple[Requirements, ...]:
+def required_node_alternatives(pod: Pod) -> tuple[Requirements, ...]:
     """Return the pod's alternative node requirements, including those of its volumes.
 
     Volumes count only after ``Storage.with_volume_needs`` has filled in ``pod.volume_terms``. The result is ordered by
@@ -33,10 +33,10 @@ def node_affinity(pod: Pod) -> tuple[Requirements, ...]:
     """
     node_selector = Requirements.from_labels(pod.node_selector)
     if not pod.affinity_terms:
-        return (node_selector,) if node_selector.conflict is None else ()
+        return (node_selector,) if node_selector.conflicting_key is None else ()
     # In Kubernetes, an empty term matches no node.
     combined = (node_selector & Requirements.of(term) for term in pod.affinity_terms if term)
-    return tuple(alternative for alternative in combined if alternative.conflict is None)
+    return tuple(alternative for alternative in combined if alternative.conflicting_key is None)
 
 
 def intersect_alternatives(first: Iterable[Requirements], second: Sequence[Requirements]) -> tuple[Requirements, ...]:
@@ -48,12 +48,12 @@ def intersect_alternatives(first: Iterable[Requirements], second: Sequence[Requi
     for first_alternative in first:
         for second_alternative in second:
             combination = first_alternative & second_alternative
-            if combination.conflict is None:
+            if combination.conflicting_key is None:
                 combinations.append(combination)
     return tuple(combinations)
 
 
-def widest(alternatives: Iterable[Requirements]) -> tuple[Requirements, ...]:
+def without_redundant_alternatives(alternatives: Iterable[Requirements]) -> tuple[Requirements, ...]:
     """Return the alternatives without the redundant ones.
 
     An alternative is redundant if another allows all the nodes that it allows. Of equal ones, the first is kept.

@@ -9,7 +9,7 @@ counts the memory that pods were measured to use above their requests (``Pod.req
 
 from collections.abc import Sequence
 
-from agent.core.scheduling.node_affinity import alternatives
+from agent.core.scheduling.node_affinity import required_node_alternatives
 from agent.core.scheduling.requirements import Requirements, normalized_labels
 from agent.core.scheduling.taints import tolerates
 from agent.core.scheduling.volumes import storage_of
@@ -19,12 +19,14 @@ from agent.model.names import NodeName
 from agent.model.resources import Resources
 
 
-def fits(cluster: ClusterState, pod: Pod, node: Node, taints: Sequence[Taint] | None = None) -> bool:
+def pod_fits_node(cluster: ClusterState, pod: Pod, node: Node, taints: Sequence[Taint] | None = None) -> bool:
     """Return whether kube-scheduler sees enough free capacity for the pod on the node, and ``suits`` is true too."""
-    return pod.own_requests.fits_in(unrequested_on(cluster, node)) and suits(cluster, pod, node, taints)
+    return pod.own_requests.fits_in(unrequested_capacity_of(cluster, node)) and node_allows_pod(
+        cluster, pod, node, taints
+    )
 
 
-def suits(cluster: ClusterState, pod: Pod, node: Node, taints: Sequence[Taint] | None = None) -> bool:
+def node_allows_pod(cluster: ClusterState, pod: Pod, node: Node, taints: Sequence[Taint] | None = None) -> bool:
     """Return whether the node's labels and taints allow the pod and its volumes. Capacity is not checked.
 
     If ``taints`` is given, it replaces the node's own taints. That is for callers that are about to remove some.
@@ -38,30 +40,33 @@ def suits(cluster: ClusterState, pod: Pod, node: Node, taints: Sequence[Taint] |
     (pod_with_volumes,), volume_errors = storage_of(cluster).with_volume_needs([pod])
     if volume_errors:
         return False
-    node_labels = cluster.once(as_requirements, tuple(node.meta.labels.items()))
-    return any(node_labels.incompatible(alternative) is None for alternative in alternatives(pod_with_volumes))
+    node_labels = cluster.once(labels_as_requirements, tuple(node.meta.labels.items()))
+    return any(
+        node_labels.incompatible_key(alternative) is None
+        for alternative in required_node_alternatives(pod_with_volumes)
+    )
 
 
-def as_requirements(_cluster: ClusterState, labels: tuple[tuple[str, str], ...]) -> Requirements:
+def labels_as_requirements(_cluster: ClusterState, labels: tuple[tuple[str, str], ...]) -> Requirements:
     """Return a node's labels as requirements. The signature is made for ``ClusterState.once``, which caches it."""
     return Requirements.from_labels(normalized_labels(dict(labels)))
 
 
-def room_of(cluster: ClusterState, node: Node) -> Resources:
+def free_capacity_of(cluster: ClusterState, node: Node) -> Resources:
     """Return the node's free capacity as Joinery counts it: less its pods' requests and measured memory use."""
     return node.allocatable - cluster.once(_total_effective_requests, node.name)
 
 
-def unrequested_on(cluster: ClusterState, node: Node) -> Resources:
+def unrequested_capacity_of(cluster: ClusterState, node: Node) -> Resources:
     """Return the node's free capacity as kube-scheduler counts it: less its pods' requests only."""
     return node.allocatable - cluster.once(_total_own_requests, node.name)
 
 
 def _total_effective_requests(cluster: ClusterState, node_name: NodeName) -> Resources:
-    pods = cluster.pods_on.get(node_name, ())
+    pods = cluster.pods_by_node.get(node_name, ())
     return Resources.total(pod.requests for pod in pods if not pod.is_finished)
 
 
 def _total_own_requests(cluster: ClusterState, node_name: NodeName) -> Resources:
-    pods = cluster.pods_on.get(node_name, ())
+    pods = cluster.pods_by_node.get(node_name, ())
     return Resources.total(pod.own_requests for pod in pods if not pod.is_finished)

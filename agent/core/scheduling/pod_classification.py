@@ -1,7 +1,7 @@
 """Answers the questions about a pod that provisioning, disruption and draining must all answer in the same way.
 
 * Does it need a node now? See ``pending``.
-* Will it need another node when its own is removed? See ``is_reschedulable`` and ``needs_place``.
+* Will it need another node when its own is removed? See ``is_reschedulable`` and ``needs_replacement_capacity``.
 * May it be evicted? See ``may_be_evicted``, and the functions about PodDisruptionBudgets (PDBs).
 * How disruptive is its eviction? See ``eviction_cost``.
 
@@ -16,22 +16,22 @@ from typing import Final
 
 import msgspec
 
-from agent.core.scheduling.do_not_disrupt import mark_of
-from agent.core.scheduling.requirements import matches
-from agent.core.scheduling.selector_index import SelectorIndex, index_of
+from agent.core.scheduling.do_not_disrupt import find_pod_protection
+from agent.core.scheduling.requirements import selector_matches
+from agent.core.scheduling.selector_index import SelectorIndex, build_selector_index
 from agent.core.scheduling.taints import tolerates
 from agent.core.scheduling.unrepeatable_work import must_finish, never_started
 from agent.core.state import backoffs
-from agent.core.state.closed_nodes import Purpose, closed_for
 from agent.core.state.cluster import ClusterState
+from agent.core.state.cordon_annotations import CordonReason, cordon_reason_of
 from agent.core.state.local_volumes import LocalVolume
 from agent.model import names
-from agent.model.durations import readable_duration
+from agent.model.durations import parse_duration_or_none
 from agent.model.kubernetes import Node, NodeClaim, Pod, PodDisruptionBudget, Taint
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Snapshot
 
-SLOW_VICTIM: Final = timedelta(minutes=2)
+PREEMPTION_TIMEOUT: Final = timedelta(minutes=2)
 """How long Joinery waits for a preempted pod to terminate. After that, a new node may well be ready sooner."""
 
 
@@ -48,13 +48,13 @@ def is_pending(pod: Pod) -> bool:
     return (
         pod.unschedulable
         and pod.node_name is None
-        and not pod.goes_with_node
+        and not pod.is_tied_to_node
         and not pod.is_finished
         and pod.meta.deleted_at is None  # a terminating pod would never use its new node
     )
 
 
-def pending(snapshot: Snapshot) -> tuple[Pod, ...]:
+def find_pending_pods(snapshot: Snapshot) -> tuple[Pod, ...]:
     """Return the pods to launch nodes for. Pods are left out while kube-scheduler preempts other pods for them."""
     # Testing ``unschedulable`` first saves a function call for each running pod.
     pods = [pod for pod in snapshot.pods if pod.unschedulable and is_pending(pod)]
@@ -67,7 +67,7 @@ def pending(snapshot: Snapshot) -> tuple[Pod, ...]:
             if is_unmarked_member and pod.node_name is None and is_active(pod):
                 pods.append(pod)
 
-    preemptors = preempting(snapshot, pods)
+    preemptors = find_preemptors(snapshot, pods)
     if not preemptors:
         return tuple(pods)
     return tuple(pod for pod in pods if pod.key not in preemptors)
@@ -83,7 +83,7 @@ def gang_sizes(pods: Iterable[Pod]) -> list[str]:
     return [f"{namespace}/{gang}/{size}" for (namespace, gang), size in sizes.items()]
 
 
-def preempting(snapshot: Snapshot, pods: Iterable[Pod]) -> frozenset[PodKey]:
+def find_preemptors(snapshot: Snapshot, pods: Iterable[Pod]) -> frozenset[PodKey]:
     """Return the keys of those pods that will soon get a node by preemption, and so need no new one.
 
     kube-scheduler shows a preemption by setting the pod's ``nominatedNodeName``.
@@ -120,7 +120,7 @@ def _own_nominations(
     nominations = set()
     for claim in snapshot.claims:
         if claim.node_name in node_names:
-            nominations.update({(pod_key, claim.node_name) for pod_key in promised_pods(claim)})
+            nominations.update({(pod_key, claim.node_name) for pod_key in pods_launched_for(claim)})
     return nominations
 
 
@@ -135,20 +135,20 @@ def _taints_of_schedulable_nodes(snapshot: Snapshot) -> dict[str | None, tuple[T
 
 
 def _is_slow_to_terminate(pod: Pod, now: datetime) -> bool:
-    """Return whether the pod's deletion was requested at least ``SLOW_VICTIM`` ago, and it still uses resources."""
+    """Return whether the pod's deletion was requested at least ``PREEMPTION_TIMEOUT`` ago, and it still uses resources."""
     if pod.meta.deleted_at is None or pod.is_finished:
         return False
     # deletionTimestamp is the end of the grace period, not the time of the request.
     grace_period = timedelta(seconds=pod.meta.deletion_grace_seconds or 0)
     time_since_request = now - pod.meta.deleted_at + grace_period
-    return time_since_request >= SLOW_VICTIM
+    return time_since_request >= PREEMPTION_TIMEOUT
 
 
-def promised_pods(claim: NodeClaim | None) -> tuple[PodKey, ...]:
+def pods_launched_for(claim: NodeClaim | None) -> tuple[PodKey, ...]:
     """Return the pods that the NodeClaim was launched for, or none if its annotation is missing or unreadable."""
     if claim is None:
         return ()
-    annotation = claim.meta.annotations.get(names.PODS)
+    annotation = claim.meta.annotations.get(names.LAUNCHED_FOR_PODS)
     if not annotation:
         return ()
     try:
@@ -167,13 +167,13 @@ def name_stem(key: PodKey) -> str:
 
 def is_reschedulable(pod: Pod) -> bool:
     """Return whether the pod would need another node if its node were removed, judging by the pod alone."""
-    if pod.goes_with_node or pod.is_finished:
+    if pod.is_tied_to_node or pod.is_finished:
         return False
     # Other controllers have already replaced a terminating pod. A StatefulSet does so only once the pod is gone.
     return pod.meta.deleted_at is None or pod.owner_kind == "StatefulSet"
 
 
-def needs_place(cluster: ClusterState, pod: Pod) -> bool:
+def needs_replacement_capacity(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether Joinery must find capacity for the pod before it removes the pod's node.
 
     That is so if the pod will be evicted, and its controller will recreate it. Check ``is_reschedulable`` too.
@@ -185,7 +185,7 @@ def needs_place(cluster: ClusterState, pod: Pod) -> bool:
     # The user has marked the pod's local volume as disposable, so the volume is lost together with the node.
     if any(volume.is_disposable for volume in local_volumes_of(cluster, pod)):
         return False
-    if pod.node_name in cluster.unhealthy:  # a node repair deletes even protected pods, within minutes
+    if pod.node_name in cluster.nodes_due_for_repair:  # a node repair deletes even protected pods, within minutes
         return not _is_terminating_after_failed_replacement(cluster, pod)
     return may_be_evicted(cluster, pod)
 
@@ -199,7 +199,7 @@ def _is_terminating_after_failed_replacement(cluster: ClusterState, pod: Pod) ->
     claim = cluster.claim_of(pod.node_name or "")
     if claim is None or claim.meta.deleted_at is not None or pod.meta.deleted_at is None:
         return False
-    return backoffs.last(cluster.snapshot, backoffs.BackoffKind.REPLACEMENT, claim.name) is not None
+    return backoffs.find_last(cluster.snapshot, backoffs.BackoffKind.REPLACEMENT, claim.name) is not None
 
 
 def is_expendable(snapshot: Snapshot, pod: Pod) -> bool:
@@ -219,10 +219,10 @@ def local_volumes_of(cluster: ClusterState, pod: Pod) -> list[LocalVolume]:
     if not node_volumes:
         return []
     pvc_keys = {f"{pod.meta.namespace}/{pvc_name}" for pvc_name in pod.claims}
-    return [volume for volume in node_volumes if volume.claim_key in pvc_keys]
+    return [volume for volume in node_volumes if volume.pvc_key in pvc_keys]
 
 
-def displaced(cluster: ClusterState) -> tuple[Pod, ...]:
+def find_displaced_pods(cluster: ClusterState) -> tuple[Pod, ...]:
     """Return the pods that need capacity elsewhere before they are evicted, in a drain or for a database switchover.
 
     Pods that will never be evicted are left out, because their new capacity would remain unused.
@@ -230,7 +230,7 @@ def displaced(cluster: ClusterState) -> tuple[Pod, ...]:
     pods = []
     for node in _nodes_to_drain(cluster):
         for pod in cluster.pods_to_drain(node.name):
-            if is_reschedulable(pod) and needs_place(cluster, pod):
+            if is_reschedulable(pod) and needs_replacement_capacity(cluster, pod):
                 pods.append(pod)
     for node in cluster.snapshot.nodes:
         pods += standbys_beside_primary(cluster, node)
@@ -241,13 +241,13 @@ def _nodes_to_drain(cluster: ClusterState) -> list[Node]:
     """Return the nodes that are being disrupted, followed by those that `joinery replace` has marked."""
     nodes = []
     for claim in cluster.snapshot.claims:
-        if claim.is_leaving and not _is_disruption_being_canceled(cluster, claim):
+        if claim.is_being_removed and not _is_disruption_being_canceled(cluster, claim):
             node = cluster.node_of(claim)
             if node is not None:
                 nodes.append(node)
-    nodes += cluster.replaced()
+    nodes += cluster.workers_being_replaced()
     # Some nodes are retained although their NodeClaim is deleted, for example because they have data.
-    return [node for node in nodes if node.name not in cluster.kept]
+    return [node for node in nodes if node.name not in cluster.retained_nodes]
 
 
 def _is_disruption_being_canceled(cluster: ClusterState, claim: NodeClaim) -> bool:
@@ -267,17 +267,17 @@ def standbys_beside_primary(cluster: ClusterState, node: Node) -> list[Pod]:
     recognized by a PDB that allows no eviction, and a standby by having the same owner and no such PDB.
     """
     claim = cluster.claim_of(node.name) if node.unschedulable else None
-    if claim is None or claim.is_leaving:  # a drain evicts all pods anyway
+    if claim is None or claim.is_being_removed:  # a drain evicts all pods anyway
         return []
-    if closed_for(node, claim) is not Purpose.SWITCHOVER:
+    if cordon_reason_of(node, claim) is not CordonReason.SWITCHOVER:
         return []
 
     # Terminating pods are included. They still need capacity, because the operator recreates them once they are gone.
-    pods = [pod for pod in cluster.pods_on.get(node.name, ()) if not (pod.is_finished or pod.goes_with_node)]
-    primaries = [pod for pod in pods if is_active(pod) and budgets_refusing_eviction(cluster, pod)]
+    pods = [pod for pod in cluster.pods_by_node.get(node.name, ()) if not (pod.is_finished or pod.is_tied_to_node)]
+    primaries = [pod for pod in pods if is_active(pod) and pdbs_blocking_eviction(cluster, pod)]
     database_uids = {pod.owner_uid for pod in primaries if pod.owner_kind not in {"ReplicaSet", "Job"}}
     standbys = (pod for pod in pods if pod.owner_uid in database_uids and pod not in primaries)
-    return [pod for pod in standbys if needs_place(cluster, pod)]
+    return [pod for pod in standbys if needs_replacement_capacity(cluster, pod)]
 
 
 # Whether a pod may be evicted
@@ -287,7 +287,7 @@ def may_be_evicted(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether no annotation protects the pod now, and no PDB blocks its eviction permanently."""
     if protected_until(pod, cluster.snapshot.now) is not None:
         return False
-    pdbs = budgets_of(cluster, pod)
+    pdbs = find_pdbs_of(cluster, pod)
     if len(pdbs) > 1:  # the Eviction API always rejects such a pod
         return False
     return not any(pdb.blocks and not _is_exempt_as_unready(pdb, pod) for pdb in pdbs)
@@ -301,11 +301,11 @@ def protected_until(pod: Pod, now: datetime) -> datetime | None:
     if not pod.meta.annotations or not is_active(pod):
         return None
     forever = datetime.max.replace(tzinfo=now.tzinfo)
-    if mark_of(pod) is not None:
+    if find_pod_protection(pod) is not None:
         return forever
 
     # do-not-disrupt may also be a Go duration, which counts from the pod's start. An invalid value protects nothing.
-    seconds = readable_duration(pod.meta.annotations.get(names.DO_NOT_DISRUPT))
+    seconds = parse_duration_or_none(pod.meta.annotations.get(names.DO_NOT_DISRUPT))
     if not seconds:
         return None
     if pod.started_at is None:
@@ -317,29 +317,29 @@ def protected_until(pod: Pod, now: datetime) -> datetime | None:
     return until if until > now else None
 
 
-def budgets_of(cluster: ClusterState, pod: Pod) -> list[PodDisruptionBudget]:
+def find_pdbs_of(cluster: ClusterState, pod: Pod) -> list[PodDisruptionBudget]:
     """Return the PDBs that the Eviction API checks for the pod. It checks none if the pod's phase is Pending."""
-    if pod.phase == "Pending" or pod.meta.namespace not in cluster.budgets:
+    if pod.phase == "Pending" or pod.meta.namespace not in cluster.pdbs_by_namespace:
         return []
     return list(cluster.once_without_nodes(_pdb_index).selecting(pod))
 
 
 def _pdb_index(cluster: ClusterState) -> SelectorIndex[PodDisruptionBudget]:
-    return index_of(cluster.snapshot.pdbs)
+    return build_selector_index(cluster.snapshot.pdbs)
 
 
-def pods_of_budget(cluster: ClusterState, pdb_key: str) -> list[Pod]:
+def pods_selected_by_pdb(cluster: ClusterState, pdb_key: str) -> list[Pod]:
     """Return all pods that the PDB with this ``namespace/name`` selects, whatever their phase."""
     return cluster.once(_all_pods_by_pdb).get(pdb_key, [])
 
 
 def _all_pods_by_pdb(cluster: ClusterState) -> dict[str, list[Pod]]:
-    return pods_by_budget(cluster.snapshot.pdbs, cluster.snapshot.pods)
+    return group_pods_by_pdb(cluster.snapshot.pdbs, cluster.snapshot.pods)
 
 
-def pods_by_budget(pdbs: Iterable[PodDisruptionBudget], pods: Iterable[Pod]) -> dict[str, list[Pod]]:
+def group_pods_by_pdb(pdbs: Iterable[PodDisruptionBudget], pods: Iterable[Pod]) -> dict[str, list[Pod]]:
     """Return the pods that each PDB selects, by the PDB's key. A PDB without pods is left out."""
-    index = index_of(pdbs)
+    index = build_selector_index(pdbs)
     selected_pods: dict[str, list[Pod]] = {}
     for pod in pods:
         for pdb in index.selecting(pod):
@@ -347,20 +347,20 @@ def pods_by_budget(pdbs: Iterable[PodDisruptionBudget], pods: Iterable[Pod]) -> 
     return selected_pods
 
 
-def selects(pdb: PodDisruptionBudget, pod: Pod) -> bool:
+def pdb_selects(pdb: PodDisruptionBudget, pod: Pod) -> bool:
     """Return whether the PDB's selector matches the pod's labels. The caller must compare the namespaces."""
-    return pdb.selector is not None and matches(pdb.selector, pod.meta.labels)
+    return pdb.selector is not None and selector_matches(pdb.selector, pod.meta.labels)
 
 
-def budgets_refusing_eviction(cluster: ClusterState, pod: Pod) -> list[PodDisruptionBudget]:
+def pdbs_blocking_eviction(cluster: ClusterState, pod: Pod) -> list[PodDisruptionBudget]:
     """Return the PDBs that prevent the pod's eviction now."""
-    pdbs = budgets_of(cluster, pod)
+    pdbs = find_pdbs_of(cluster, pod)
     if len(pdbs) > 1:  # the Eviction API always rejects such a pod
         return pdbs
-    return [pdb for pdb in pdbs if not can_spare(pdb, [pod])]
+    return [pdb for pdb in pdbs if not pdb_allows_evicting(pdb, [pod])]
 
 
-def can_spare(pdb: PodDisruptionBudget, pods: Collection[Pod]) -> bool:
+def pdb_allows_evicting(pdb: PodDisruptionBudget, pods: Collection[Pod]) -> bool:
     """Return whether the PDB allows evicting all these pods at once, in addition to those that are already down.
 
     The PDB must select the pods. A pod that is listed twice counts once. Every check of a PDB's allowed disruptions
@@ -370,42 +370,42 @@ def can_spare(pdb: PodDisruptionBudget, pods: Collection[Pod]) -> bool:
     return len(counted_pods) <= pdb.disruptions_allowed
 
 
-def guarded_pods(cluster: ClusterState, pods: Iterable[Pod]) -> dict[str, list[Pod]]:
+def pods_counted_by_pdbs(cluster: ClusterState, pods: Iterable[Pod]) -> dict[str, list[Pod]]:
     """Return those of the pods whose eviction would count against a PDB, by the PDB's key."""
     counted_pods: dict[str, list[Pod]] = {}
     for pod in pods:
         if not is_active(pod):
             continue
-        for pdb in budgets_of(cluster, pod):
+        for pdb in find_pdbs_of(cluster, pod):
             if not _is_exempt_as_unready(pdb, pod):
                 counted_pods.setdefault(pdb.key, []).append(pod)
     return counted_pods
 
 
-def overspent_budget(
+def find_violated_pdb(
     cluster: ClusterState, pods: Iterable[Pod], also_evicted: Mapping[str, list[Pod]] | None = None
 ) -> tuple[PodDisruptionBudget, list[Pod]] | None:
     """Return a PDB that evicting all these pods at once would violate, with the pods that it would lose, or None.
 
-    ``also_evicted`` are other pods that are evicted at the same time, in the form that ``guarded_pods`` returns.
+    ``also_evicted`` are other pods that are evicted at the same time, in the form that ``pods_counted_by_pdbs`` returns.
     """
     also_evicted = also_evicted or {}
-    for pdb_key, counted_pods in guarded_pods(cluster, pods).items():
-        pdb = next(pdb for pdb in budgets_of(cluster, counted_pods[0]) if pdb.key == pdb_key)
+    for pdb_key, counted_pods in pods_counted_by_pdbs(cluster, pods).items():
+        pdb = next(pdb for pdb in find_pdbs_of(cluster, counted_pods[0]) if pdb.key == pdb_key)
         lost_pods = [*counted_pods, *also_evicted.get(pdb_key, ())]
-        if not can_spare(pdb, lost_pods):
+        if not pdb_allows_evicting(pdb, lost_pods):
             return pdb, lost_pods
     return None
 
 
-def budgets_ahead_of_pods(cluster: ClusterState) -> set[str]:
+def pdbs_with_unseen_evictions(cluster: ClusterState) -> set[str]:
     """Return the keys of the PDBs that have already counted an eviction which their pods do not show yet.
 
     The API server updates the PDB first, and the pod up to seconds later. The watch of pods may lag too.
     """
     pdb_keys: set[str] = set()
     for pdb in cluster.snapshot.pdbs:
-        ready_count = sum(pod.ready and is_active(pod) for pod in pods_of_budget(cluster, pdb.key))
+        ready_count = sum(pod.ready and is_active(pod) for pod in pods_selected_by_pdb(cluster, pdb.key))
         if pdb.healthy is not None and pdb.healthy < ready_count:
             pdb_keys.add(pdb.key)
     return pdb_keys
@@ -439,6 +439,6 @@ def eviction_cost(pod: Pod) -> float:
     return max(-10.0, min(10.0, cost))
 
 
-def moving_cost(pods: Iterable[Pod]) -> float:
+def node_disruption_cost(pods: Iterable[Pod]) -> float:
     """Return how disruptive it is to drain a node with these pods: 1 for the node, plus each positive eviction cost."""
     return 1.0 + sum(max(0.0, eviction_cost(pod)) for pod in pods)

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from agent.core.scheduling.requirements import matches
+from agent.core.scheduling.requirements import selector_matches
 from agent.core.scheduling.selector_index import SelectorIndex
 from agent.model import names
 from agent.model.kubernetes import Pod
@@ -31,7 +31,7 @@ class PodSelector(msgspec.Struct, frozen=True):
     namespaces: frozenset[str]
 
 
-class Selectors(msgspec.Struct):
+class SelectorRegistry(msgspec.Struct):
     """Numbers the pod selectors of one scheduling run, and matches pods against them.
 
     Register all selectors with ``number`` before the first call of ``matched``. That call builds an index, which is
@@ -40,9 +40,9 @@ class Selectors(msgspec.Struct):
 
     namespaces: Mapping[str, Mapping[str, str]]
     """The labels of each namespace."""
-    at_host: set[int] = set()
+    hostname_selectors: set[int] = set()
     """The numbers whose pods are counted per node: those of host ports, and of rules about the hostname."""
-    keys_of: dict[int, set[str]] = {}
+    keys_by_selector: dict[int, set[str]] = {}
     """For each number, the topology keys other than the hostname by which its pods are counted."""
     _numbers: dict[object, int] = {}
     """The number of each set of ``PodSelector``, and of each use of a host port."""
@@ -52,7 +52,7 @@ class Selectors(msgspec.Struct):
     """The label keys that appear in any selector. They are collected when the index is built."""
     _match_cache: dict[tuple[str, tuple[str | None, ...]], tuple[int, ...]] = {}
 
-    def number(self, selectors: Iterable[PodSelector], topology_keys: Iterable[str]) -> int:
+    def register(self, selectors: Iterable[PodSelector], topology_keys: Iterable[str]) -> int:
         """Return the number for the pods that match all these selectors, and record the keys to count them by.
 
         There is usually one selector. A required pod affinity has one for each term, because kube-scheduler counts a
@@ -63,12 +63,12 @@ class Selectors(msgspec.Struct):
         self._selectors_by_number[number] = unique_selectors
         for key in topology_keys:
             if key == names.HOSTNAME:
-                self.at_host.add(number)
+                self.hostname_selectors.add(number)
             else:
-                self.keys_of.setdefault(number, set()).add(key)
+                self.keys_by_selector.setdefault(number, set()).add(key)
         return number
 
-    def pods_of(self, term: PodAffinityTerm, own_namespace: str) -> PodSelector:
+    def resolve_term(self, term: PodAffinityTerm, own_namespace: str) -> PodSelector:
         """Return the pod selector of an affinity term, with its namespaces resolved.
 
         A term that has neither ``namespaces`` nor a ``namespaceSelector`` applies to its pod's ``own_namespace``.
@@ -76,13 +76,13 @@ class Selectors(msgspec.Struct):
         namespaces = set(term.namespaces)
         if term.namespace_selector is not None:
             for name, labels in self.namespaces.items():
-                if matches(term.namespace_selector, labels):
+                if selector_matches(term.namespace_selector, labels):
                     namespaces.add(name)
         elif not namespaces:
             namespaces = {own_namespace}
         return PodSelector(term.selector, frozenset(namespaces))
 
-    def matched(self, pod: Pod) -> tuple[int, ...]:
+    def matching(self, pod: Pod) -> tuple[int, ...]:
         """Return the numbers of the selectors that match the pod, in ascending order.
 
         The numbers of host ports are not included: ``ports`` returns those.
@@ -101,18 +101,18 @@ class Selectors(msgspec.Struct):
         return numbers
 
     @property
-    def select_any(self) -> bool:
+    def has_selectors(self) -> bool:
         """Whether any selector has been registered."""
         return bool(self._selectors_by_number)
 
-    def text(self, number: int) -> str:
+    def describe(self, number: int) -> str:
         """Return the label requirements behind a number for use in a message, such as ``app=web,tier=front``."""
         requirements: list[Requirement] = []
         for pod_selector in self._selectors_by_number.get(number, ()):
             requirements += pod_selector.selector or ()
-        return ",".join(map(as_written, requirements)) or "any labels"
+        return ",".join(map(format_requirement, requirements)) or "any labels"
 
-    def ports(self, host_ports: tuple[HostPort, ...]) -> tuple[dict[int, int], frozenset[int]]:
+    def register_host_ports(self, host_ports: tuple[HostPort, ...]) -> tuple[dict[int, int], frozenset[int]]:
         """Express a pod's host ports as selector numbers, so that port conflicts work like anti-affinity.
 
         Two pods conflict if they use the same port and protocol, and either their addresses are equal or one of them
@@ -142,7 +142,7 @@ class Selectors(msgspec.Struct):
     def _port_number(self, port: HostPort, scope: str) -> int:
         """Return the number for the pods that use the port in a scope: one IP address, or a class of addresses."""
         number = self._number_for((port.protocol, port.port, scope))
-        self.at_host.add(number)
+        self.hostname_selectors.add(number)
         return number
 
     def _number_for(self, identity: object) -> int:
@@ -165,7 +165,7 @@ def known_namespaces(
     return namespaces
 
 
-def as_written(requirement: Requirement) -> str:
+def format_requirement(requirement: Requirement) -> str:
     """Return the requirement as readable text, such as ``app=web`` or ``tier In [a, b]``."""
     if requirement.operator == "In" and len(requirement.values) == 1:
         return f"{requirement.key}={requirement.values[0]}"

@@ -17,12 +17,12 @@ from msgspec.structs import replace
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim, Taint, Toleration
 
-SOFT: Final = "PreferNoSchedule"
+PREFER_NO_SCHEDULE: Final = "PreferNoSchedule"
 
 UNSCHEDULABLE: Final = Taint("node.kubernetes.io/unschedulable", "NoSchedule")
 """The taint of a cordoned node."""
 
-DAEMON_TOLERATIONS: Final = tuple(
+DAEMONSET_TOLERATIONS: Final = tuple(
     Toleration(f"node.kubernetes.io/{key}", "Exists", effect=effect)
     for key, effect in (
         ("not-ready", "NoExecute"),
@@ -35,14 +35,14 @@ DAEMON_TOLERATIONS: Final = tuple(
 )
 """The tolerations that the DaemonSet controller adds to every pod that it creates."""
 
-STARTING: Final = timedelta(minutes=15)
+STARTUP_TAINT_TIMEOUT: Final = timedelta(minutes=15)
 """How long after joining a node may still be waiting for an agent to remove a startup taint."""
-REJOINS_WITHIN: Final = timedelta(minutes=5)
+REJOIN_TIMEOUT: Final = timedelta(minutes=5)
 """How long an adopted instance (one whose NodeClaim was rebuilt from its tags) may take to register its node.
 
 After that, it is not just booting, and a user has to act.
 """
-NEVER_READY: Final = timedelta(minutes=30)
+READY_TIMEOUT: Final = timedelta(minutes=30)
 """How long a joined node may take to become ready. A network plugin that is missing by then hardly ever starts."""
 
 _NUMERIC_OPERATORS: Final = frozenset({"Gt", "Lt"})
@@ -73,14 +73,16 @@ _STARTUP_SUFFIXES: Final = (
 
 def tolerates(tolerations: Iterable[Toleration], taints: Iterable[Taint]) -> bool:
     """Return whether the tolerations cover all NoSchedule and NoExecute taints."""
-    return untolerated(tolerations, taints) is None
+    return first_untolerated_taint(tolerations, taints) is None
 
 
-def untolerated(tolerations: Iterable[Toleration], taints: Iterable[Taint], *, soft: bool = False) -> Taint | None:
+def first_untolerated_taint(
+    tolerations: Iterable[Toleration], taints: Iterable[Taint], *, soft: bool = False
+) -> Taint | None:
     """Return the first taint that is not tolerated, or None. PreferNoSchedule taints count only if ``soft`` is set."""
     tolerations = tuple(tolerations)
     for taint in taints:
-        if not soft and taint.effect == SOFT:
+        if not soft and taint.effect == PREFER_NO_SCHEDULE:
             continue
         if not any(_matches(toleration, taint) for toleration in tolerations):
             return taint
@@ -97,19 +99,19 @@ def is_ephemeral(taint: Taint) -> bool:
     return (taint.key, taint.effect) in _EPHEMERAL_TAINTS or is_startup_taint(taint.key)
 
 
-def is_new(node: Node, now: datetime) -> bool:
+def has_just_joined(node: Node, now: datetime) -> bool:
     """Return whether the node joined so recently that its agents may still be starting."""
-    return node.meta.created_at is not None and now - node.meta.created_at < STARTING
+    return node.meta.created_at is not None and now - node.meta.created_at < STARTUP_TAINT_TIMEOUT
 
 
-def awaits_agent(node: Node, now: datetime) -> bool:
+def awaits_taint_removal(node: Node, now: datetime) -> bool:
     """Return whether the node is new and still has a taint that is about to be removed."""
-    if not node.taints or not is_new(node, now):
+    if not node.taints or not has_just_joined(node, now):
         return False
-    return any(is_passing(taint, node) for taint in node.taints)
+    return any(is_about_to_be_removed(taint, node) for taint in node.taints)
 
 
-def is_passing(taint: Taint, node: Node) -> bool:
+def is_about_to_be_removed(taint: Taint, node: Node) -> bool:
     """Return whether a taint of a new node is about to be removed: a startup taint, or not-ready on a ready node.
 
     Even an initialized node can get such a taint. Cilium's operator sets its taint only once it sees the node, and
@@ -134,7 +136,7 @@ def without_starting_cordon(node: Node) -> Node:
     Joinery cordons a new node until the pods that it was launched for can be bound to it. A node that somebody else
     has cordoned is returned unchanged.
     """
-    is_cordoned_by_others = node.unschedulable and names.STARTING not in node.meta.annotations
+    is_cordoned_by_others = node.unschedulable and names.STARTUP_CORDON not in node.meta.annotations
     if is_cordoned_by_others:
         return node
     # The cordon's taint lags behind ``spec.unschedulable``, so it is also dropped from a node that is uncordoned
@@ -152,7 +154,7 @@ def booking_taint(request_key: str) -> Taint:
     return Taint(UNSCHEDULABLE.key, UNSCHEDULABLE.effect, request_key)
 
 
-def booking_of(entries: Iterable[Taint | Toleration]) -> str:
+def booked_request_of(entries: Iterable[Taint | Toleration]) -> str:
     """Return the ProvisioningRequest that a ``booking_taint`` or its toleration names, or "" if there is neither."""
     for entry in entries:
         # The API server accepts no slash in the value of a real taint or toleration.
@@ -161,7 +163,7 @@ def booking_of(entries: Iterable[Taint | Toleration]) -> str:
     return ""
 
 
-def describe(taint: Taint) -> str:
+def format_taint(taint: Taint) -> str:
     """Return the taint as kubectl writes it: ``key=value:effect``."""
     return f"{taint.key}={taint.value}:{taint.effect}" if taint.value else f"{taint.key}:{taint.effect}"
 

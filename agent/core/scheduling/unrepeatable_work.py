@@ -11,14 +11,14 @@ import re
 from datetime import timedelta
 from typing import Final
 
-from agent.core.scheduling.do_not_disrupt import may_be_lost
+from agent.core.scheduling.do_not_disrupt import is_annotated_safe_to_evict
 from agent.core.scheduling.taints import tolerates
 from agent.model import names
 from agent.model.kubernetes import Job, Node, Pod, Taint
 from agent.model.plan import Snapshot
 from agent.model.times import parse_time
 
-STARTS_WITHIN: Final = timedelta(hours=1)
+POD_START_TIMEOUT: Final = timedelta(hours=1)
 """A pod whose containers have not started this long after its kubelet accepted it is stuck, and has no work to lose."""
 _LONG_RUN: Final = timedelta(minutes=10)
 """Work of this length is worth more than what a consolidation would save by restarting it."""
@@ -36,7 +36,7 @@ def never_started(snapshot: Snapshot, pod: Pod) -> bool:
     return pod.restart_policy != "Always" and _is_stuck(snapshot, pod) and _eviction_would_lose_work(snapshot, pod)
 
 
-def has_run_long(snapshot: Snapshot, pod: Pod) -> bool:
+def is_long_running_job_pod(snapshot: Snapshot, pod: Pod) -> bool:
     """Return whether the pod belongs to a Job, and has run for so long that restarting it would be wasteful.
 
     It is False if the user has accepted evictions, by the Job's failure policy or by ``safe-to-evict: "true"``.
@@ -44,19 +44,19 @@ def has_run_long(snapshot: Snapshot, pod: Pod) -> bool:
     job = snapshot.jobs.get(pod.owner_uid)
     if job is None or job.retries is None:  # None retries: the failure policy ignores evictions
         return False
-    if pod.phase != "Running" or may_be_lost(pod.meta):
+    if pod.phase != "Running" or is_annotated_safe_to_evict(pod.meta):
         return False
     return pod.started_at is not None and snapshot.now - pod.started_at >= _LONG_RUN
 
 
-def came_too_late(pod: Pod, node: Node) -> bool:
+def arrived_after_finishing_taint(pod: Pod, node: Node) -> bool:
     """Return whether the pod was created after its node got the taint ``joinery.sh/finishing``, and tolerates it.
 
     That taint keeps new pods away while the node's work finishes. Pods that tolerate every taint still arrive. If
     Joinery waited for them too, the node might never be removed.
     """
     # With this value, the taint keeps only long-running pods away. The node is meant to take further Jobs.
-    if Taint(names.FINISHING_TAINT, "NoSchedule", names.FOR_JOBS) in node.taints:
+    if Taint(names.FINISHING_TAINT, "NoSchedule", names.FINISHING_JOBS_ONLY) in node.taints:
         return False
     tainted_at = parse_time(node.meta.annotations.get(names.FINISHING_SINCE, ""))
     created_at = pod.meta.created_at
@@ -65,7 +65,7 @@ def came_too_late(pod: Pod, node: Node) -> bool:
     return tolerates(pod.tolerations, (Taint(names.FINISHING_TAINT, "NoSchedule"),))
 
 
-def stated_min_count(snapshot: Snapshot, pod: Pod) -> int | None:
+def pod_group_min_count(snapshot: Snapshot, pod: Pod) -> int | None:
     """Return how many pods of the pod's PodGroup (its gang) must start together, or None if that is unknown."""
     min_count = snapshot.min_counts.get(f"{pod.meta.namespace}/{pod.gang}")
     if min_count is None and _IMPLICIT_POD_GROUP.fullmatch(pod.gang):
@@ -74,13 +74,13 @@ def stated_min_count(snapshot: Snapshot, pod: Pod) -> int | None:
 
 
 def _is_stuck(snapshot: Snapshot, pod: Pod) -> bool:
-    """Return whether the kubelet accepted the pod at least ``STARTS_WITHIN`` ago, and has still not started it."""
+    """Return whether the kubelet accepted the pod at least ``POD_START_TIMEOUT`` ago, and has still not started it."""
     if pod.phase != "Pending" or pod.started_at is None:
         return False
     # The phase is also Pending while an init container runs, and that container may be doing the work.
     if pod.is_initializing and not pod.waiting:
         return False
-    return snapshot.now - pod.started_at >= STARTS_WITHIN
+    return snapshot.now - pod.started_at >= POD_START_TIMEOUT
 
 
 def _eviction_would_lose_work(snapshot: Snapshot, pod: Pod) -> bool:
@@ -91,7 +91,7 @@ def _eviction_would_lose_work(snapshot: Snapshot, pod: Pod) -> bool:
     if pod.is_mirror or pod.belongs_to_node:
         return False
     # The user has accepted the loss, by ``safe-to-evict: "true"`` or by a very low priority.
-    if may_be_lost(pod.meta) or pod.priority < snapshot.settings.expendable_pods_priority_cutoff:
+    if is_annotated_safe_to_evict(pod.meta) or pod.priority < snapshot.settings.expendable_pods_priority_cutoff:
         return False
     job = snapshot.jobs.get(pod.owner_uid)
     return job is None or not _would_retry(snapshot, job, pod)
@@ -102,7 +102,7 @@ def _would_retry(snapshot: Snapshot, job: Job, pod: Pod) -> bool:
     if job.retries is None:  # the failure policy ignores evictions
         return True
     # The whole gang would have to start again, and only if all its pods find nodes.
-    if pod.gang and stated_min_count(snapshot, pod) != 1:
+    if pod.gang and pod_group_min_count(snapshot, pod) != 1:
         return False
     if job.retries_per_index is not None:
         index_failures = pod.meta.annotations.get(names.INDEX_FAILURES, "0")

@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.state.failing_pods import works
+from agent.core.state.failing_pods import is_stably_ready
 from agent.core.state.pod_owners import revision_of, top_owner, workload_key
 from agent.model import names
 from agent.model.ec2 import SYSTEM_MEMORY_MIB
@@ -27,15 +27,15 @@ from agent.model.names import NodeName
 from agent.model.plan import KubeletEviction, Snapshot
 from agent.model.quantity import parse_amount
 
-EVICTIONS_WITHIN: Final = timedelta(hours=1)
+EVICTION_SERIES_WINDOW: Final = timedelta(hours=1)
 """Evictions that are less than this apart belong to one series."""
-READ_WITHIN: Final = timedelta(seconds=75)
+METRICS_DELAY: Final = timedelta(seconds=75)
 """How long readings take to show a pod's growth. Evictions that are closer together than this count as one incident,
 in which a pod may have been stopped only because its neighbor grew."""
 OOM_KILLED: Final = "OOMKilled"
 """The ``KubeletEviction.message`` of a kill by the kernel."""
 
-_RETENTION: Final = 2 * EVICTIONS_WITHIN
+_RETENTION: Final = 2 * EVICTION_SERIES_WINDOW
 _RETENTION_FOR_MEMORY: Final = timedelta(hours=25)
 """Evictions for memory are remembered for over a day, so that a daily peak counts as a repetition."""
 _STALE_USAGE_FACTOR: Final = 1.5
@@ -46,7 +46,7 @@ _USAGE_PATTERN: Final = re.compile(rf"(Pod|Container) \S+ was using ({_QUANTITY}
 """Matches, for example, "Container app was using 900Mi, request is 256Mi,"."""
 
 
-def usable_bytes(node: Node) -> int:
+def usable_memory_bytes(node: Node) -> int:
     """Return the memory that a node's pods can really use.
 
     That can be less than the allocatable memory, because kubeadm reserves none for the system, which needs some anyway.
@@ -55,7 +55,7 @@ def usable_bytes(node: Node) -> int:
     return min(node.allocatable.memory_bytes, node.capacity.memory_bytes - system_bytes)
 
 
-def has_run_out(eviction: KubeletEviction) -> bool:
+def ran_out_of_memory(eviction: KubeletEviction) -> bool:
     """Return whether a running pod was stopped because its node ran out of memory."""
     return eviction.message == OOM_KILLED or "resource: memory" in eviction.message
 
@@ -63,14 +63,16 @@ def has_run_out(eviction: KubeletEviction) -> bool:
 def is_for_memory(eviction: KubeletEviction) -> bool:
     """Return whether the node was short of memory, as opposed to disk space or process IDs.
 
-    Unlike ``has_run_out``, this includes a new pod that the kubelet rejected under memory pressure.
+    Unlike ``ran_out_of_memory``, this includes a new pod that the kubelet rejected under memory pressure.
     """
-    return has_run_out(eviction) or "MemoryPressure" in eviction.message
+    return ran_out_of_memory(eviction) or "MemoryPressure" in eviction.message
 
 
-def victims_by_workload(snapshot: Snapshot) -> dict[str, list[KubeletEviction]]:
+def memory_evictions_by_workload(snapshot: Snapshot) -> dict[str, list[KubeletEviction]]:
     """Return the remembered evictions of pods that ran out of memory, by ``workload_key``, oldest first."""
-    evictions = [eviction for eviction in snapshot.memory.kubelet_evictions.values() if has_run_out(eviction)]
+    evictions = [
+        eviction for eviction in snapshot.in_process_state.kubelet_evictions.values() if ran_out_of_memory(eviction)
+    ]
     evictions.sort(key=lambda eviction: eviction.at)
     by_workload: dict[str, list[KubeletEviction]] = {}
     for eviction in evictions:
@@ -80,7 +82,7 @@ def victims_by_workload(snapshot: Snapshot) -> dict[str, list[KubeletEviction]]:
 
 def recent_evictions(snapshot: Snapshot) -> dict[str, KubeletEviction]:
     """Return the remembered evictions by pod UID, with the snapshot's new ones added and expired ones dropped."""
-    evictions = dict(snapshot.memory.kubelet_evictions)
+    evictions = dict(snapshot.in_process_state.kubelet_evictions)
     nodes = {node.name: node for node in snapshot.nodes}
 
     new_uids = []
@@ -165,10 +167,10 @@ def _with_kill_history(
     """Return the record of an OOM kill, with when the pod was first killed and whether that keeps happening."""
     if previous is None:
         # A crash loop that began before the daemon started has no record, and shows only in the pod's restarts.
-        is_in_crash_loop = bool(pod.crash) and not works(pod, now) and pod.crashed_at == kill.at
+        is_in_crash_loop = bool(pod.crash) and not is_stably_ready(pod, now) and pod.crashed_at == kill.at
         return replace(kill, first_at=kill.at, is_repeated=is_in_crash_loop)
     first_at = previous.first_at or previous.at
-    is_separate_incident = kill.at - first_at >= READ_WITHIN
+    is_separate_incident = kill.at - first_at >= METRICS_DELAY
     return replace(kill, first_at=first_at, is_repeated=is_separate_incident or previous.is_repeated)
 
 
@@ -208,7 +210,7 @@ def _reading_or_peak(snapshot: Snapshot, pod: Pod) -> int:
     if pod.key in snapshot.used_memory:
         return snapshot.used_memory[pod.key]
     key = workload_key(snapshot, pod)
-    peaks = snapshot.memory.peak_memory.get(key) or snapshot.configmap.peak_memory.get(key)
+    peaks = snapshot.in_process_state.peak_memory.get(key) or snapshot.configmap.peak_memory.get(key)
     return peaks[0].used_mib << 20 if peaks else 0
 
 
@@ -239,13 +241,13 @@ def _raise_to_inferred_usage(
 
 def _has_run_out_before(eviction: KubeletEviction, all_evictions: Iterable[KubeletEviction]) -> bool:
     """Return whether the pod ran out of memory, and it or another pod of its workload did so in an earlier incident."""
-    if not has_run_out(eviction):
+    if not ran_out_of_memory(eviction):
         return False
     if eviction.is_repeated:
         return True
     for other in all_evictions:
-        is_same_problem = other.workload_key == eviction.workload_key and has_run_out(other)
-        if is_same_problem and READ_WITHIN <= eviction.at - other.at < EVICTIONS_WITHIN:
+        is_same_problem = other.workload_key == eviction.workload_key and ran_out_of_memory(other)
+        if is_same_problem and METRICS_DELAY <= eviction.at - other.at < EVICTION_SERIES_WINDOW:
             return True
     return False
 
@@ -263,8 +265,8 @@ def _inferred_usage(
     """
     usage_by_pod = {}
     for other in all_evictions:  # they include ``eviction`` itself
-        is_same_incident = other.node == eviction.node and abs(other.at - eviction.at) < READ_WITHIN
-        if is_same_incident and has_run_out(other):
+        is_same_incident = other.node == eviction.node and abs(other.at - eviction.at) < METRICS_DELAY
+        if is_same_incident and ran_out_of_memory(other):
             usage_by_pod[other.pod] = other.used_bytes
     largest_pod = max(usage_by_pod, key=lambda pod_key: (usage_by_pod[pod_key], pod_key))
     if largest_pod != eviction.pod:
@@ -274,10 +276,10 @@ def _inferred_usage(
         if pod.key in usage_by_pod:
             continue
         used_bytes = _reading_or_peak(snapshot, pod) or pod.requested_bytes
-        if not used_bytes and not pod.goes_with_node:
+        if not used_bytes and not pod.is_tied_to_node:
             return 0
         usage_by_pod[pod.key] = used_bytes
 
     used_by_others = sum(amount for pod_key, amount in usage_by_pod.items() if pod_key != eviction.pod)
-    free_bytes = usable_bytes(node) - used_by_others
+    free_bytes = usable_memory_bytes(node) - used_by_others
     return min(free_bytes, eviction.limit_bytes) if eviction.limit_bytes else free_bytes

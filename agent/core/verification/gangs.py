@@ -20,7 +20,7 @@ These are the setting ``launchesPerMinute``, and protected mode, in which a Node
 """
 
 
-def check_whole_gangs(gangs: Iterable[Gang], result: SchedulingResult) -> None:
+def check_gangs_can_start(gangs: Iterable[Gang], result: SchedulingResult) -> None:
     """Check that no node is launched for a pending gang that could not start.
 
     A gang can start if at least ``gang.needed`` of its pods are placed, or only wait for a postponed launch.
@@ -33,20 +33,20 @@ def check_whole_gangs(gangs: Iterable[Gang], result: SchedulingResult) -> None:
         pods_on_launches.update(launch.pods)
 
     schedulable_pods = {placement.pod for placement in result.placements}
-    for failure in result.refusals:
+    for failure in result.failures:
         if any(reason.code in _DELAY_CODES for _, reason in failure.reasons):
             schedulable_pods.add(failure.pod)
 
     for gang in gangs:
-        if gang.room(pods_on_launches) == 0:
+        if gang.count_placed(pods_on_launches) == 0:
             continue
-        schedulable_count = gang.room(schedulable_pods)
+        schedulable_count = gang.count_placed(schedulable_pods)
         if schedulable_count < gang.needed:
             message = f"nodes are bought for gang {gang.name}, but only for {schedulable_count} of {gang.needed}"
             raise PlanInvalid(message, gang.pods)
 
 
-def check_gangs_stay(cluster: ClusterState, removed_nodes: Collection[str]) -> None:
+def check_gangs_not_split(cluster: ClusterState, removed_nodes: Collection[str]) -> None:
     """Check that a consolidation removes either all nodes of a running gang, or none of them.
 
     Raises:

@@ -12,8 +12,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 
 from agent.core.scheduling.input_and_result import SchedulingResult
-from agent.core.scheduling.offerings import is_allowed
-from agent.core.scheduling.pod_classification import is_reschedulable, needs_place
+from agent.core.scheduling.offerings import is_offering_allowed
+from agent.core.scheduling.pod_classification import is_reschedulable, needs_replacement_capacity
 from agent.core.scheduling.requirements import Requirements
 from agent.core.state.cluster import ClusterState
 from agent.core.verification.errors import PlanInvalid
@@ -21,10 +21,10 @@ from agent.model.actions import Launch
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Placement
-from agent.model.volumes import Volume
+from agent.model.volumes import PersistentVolume
 
 
-def check_moves(
+def check_pods_rescheduled(
     cluster: ClusterState,
     removed_nodes: Collection[str],
     result: SchedulingResult,
@@ -46,7 +46,7 @@ def check_moves(
     placements = {placement.pod: placement for placement in result.placements}
     moving_pods = []
     for node_name in removed_nodes:
-        moving_pods += [pod for pod in cluster.pods_on.get(NodeName(node_name), ()) if is_reschedulable(pod)]
+        moving_pods += [pod for pod in cluster.pods_by_node.get(NodeName(node_name), ()) if is_reschedulable(pod)]
 
     for pod in moving_pods:
         placement = placements.get(pod.key)
@@ -54,7 +54,7 @@ def check_moves(
             is_stranded = pod.key not in known_unschedulable
         else:
             is_stranded = placement.node in removed_nodes
-        if is_stranded and needs_place(cluster, pod):
+        if is_stranded and needs_replacement_capacity(cluster, pod):
             raise PlanInvalid(f"pod {pod.key} has no place once node {pod.node_name} has gone", [pod.key])
     _check_attach_limits(cluster, placements, moving_pods)
 
@@ -80,7 +80,7 @@ def _check_attach_limits(
         node_name = csi_node.node_name
         arriving_pods = arriving_by_node.get(node_name, [])
         # A node that receives no volumes is not this plan's concern, even if it is over its limit already.
-        pods = (*arriving_pods, *cluster.pods_on.get(node_name, ())) if arriving_pods else ()
+        pods = (*arriving_pods, *cluster.pods_by_node.get(node_name, ())) if arriving_pods else ()
         volumes_by_driver = _volumes_by_driver(pods, volume_by_pvc)
         for driver, limit in csi_node.limits.items():
             volume_count = len(volumes_by_driver[driver])
@@ -89,7 +89,9 @@ def _check_attach_limits(
                 raise PlanInvalid(message, [pod.key for pod in arriving_pods])
 
 
-def _volumes_by_driver(pods: Iterable[Pod], volume_by_pvc: Mapping[str, Volume | None]) -> defaultdict[str, set[str]]:
+def _volumes_by_driver(
+    pods: Iterable[Pod], volume_by_pvc: Mapping[str, PersistentVolume | None]
+) -> defaultdict[str, set[str]]:
     """Return the IDs of the unfinished pods' volumes, by CSI driver. Pods that share a volume attach it only once."""
     volume_ids: defaultdict[str, set[str]] = defaultdict(set)
     for pod in pods:
@@ -102,7 +104,7 @@ def _volumes_by_driver(pods: Iterable[Pod], volume_by_pvc: Mapping[str, Volume |
     return volume_ids
 
 
-def check_saving(cluster: ClusterState, current_price: int, launches: Iterable[Launch]) -> None:
+def check_replacements_cheaper(cluster: ClusterState, current_price: int, launches: Iterable[Launch]) -> None:
     """Check that the launches cost less than the nodes that they replace, whichever offerings EC2 picks.
 
     ``current_price`` is the total price of those nodes, in nano-dollars per hour.
@@ -133,11 +135,11 @@ def _highest_price(cluster: ClusterState, launch: Launch) -> int:
     requirements = Requirements.of(launch.draft.requirements)
     prices = []
     for type_name in launch.instance_types:
-        instance_type = cluster.kind(launch.draft.node_class, type_name)
+        instance_type = cluster.find_instance_type(launch.draft.node_class, type_name)
         if instance_type is None:
             continue
         for offering in instance_type.offerings:
-            if is_allowed(requirements, offering):
+            if is_offering_allowed(requirements, offering):
                 prices.append(offering.price_nano_usd)
     if not prices:
         raise PlanInvalid(f"launch {launch.id} has no instance type left", launch.pods)

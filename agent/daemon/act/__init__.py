@@ -19,6 +19,6 @@ The executor keeps its bookkeeping in ``failing_actions`` and ``unseen_evictions
 """
 
 from agent.daemon.act.effect_registry import EFFECTS, EffectContext, Fenced
-from agent.daemon.act.executor import Actor, object_of
+from agent.daemon.act.executor import ActionExecutor, object_key_of
 
-__all__ = ["EFFECTS", "Actor", "EffectContext", "Fenced", "object_of"]
+__all__ = ["EFFECTS", "ActionExecutor", "EffectContext", "Fenced", "object_key_of"]

@@ -16,14 +16,14 @@ from typing import Final
 import msgspec
 
 from agent.aws.errors import AwsError
-from agent.core.state.closed_nodes import Purpose
+from agent.core.state.cordon_annotations import CordonReason
 from agent.kube.errors import KubeError, Retryable
 from agent.model import actions as a
 from agent.model import names
 from agent.model.actions import Action
-from agent.model.reasons import duration
+from agent.model.reasons import format_duration
 from agent.report.problems.detection import LAUNCHES
-from agent.report.status_document import Trouble
+from agent.report.status_document import Problem
 
 REPORT_AFTER: Final = timedelta(minutes=1)
 """An action is reported if it has failed more than once, and its first failure was at least this long ago."""
@@ -63,7 +63,7 @@ class _Failure(msgspec.Struct):
     is_repeated: bool
 
 
-class Failures:
+class FailingActions:
     """The actions whose last attempt has failed. Thread-safe."""
 
     def __init__(self, object_key: Callable[[Action], str]) -> None:
@@ -104,7 +104,7 @@ class Failures:
                 elif now - failure.last_planned_at >= forget_after:
                     del self._failures[key]
 
-    def troubles(self, now: datetime) -> list[Trouble]:
+    def troubles(self, now: datetime) -> list[Problem]:
         """Return one problem for each type of action that keeps failing. It quotes the longest-failing action."""
         failures_by_type: dict[type, list[_Failure]] = {}
         with self._lock:
@@ -129,8 +129,8 @@ def event_reason(action: Action) -> str:
 def _is_cordon_for_drain(action: Action) -> bool:
     if not isinstance(action, a.CordonNode):
         return False
-    cordon_reason = action.annotations[names.CLOSED_FOR]
-    return cordon_reason is not None and cordon_reason.startswith(Purpose.DRAIN)
+    cordon_reason = action.annotations[names.CORDON_REASON]
+    return cordon_reason is not None and cordon_reason.startswith(CordonReason.DRAIN)
 
 
 def object_name(action: Action) -> str:
@@ -141,16 +141,16 @@ def object_name(action: Action) -> str:
         value = getattr(action, field_name, None)
         if isinstance(value, str):
             return value
-        if isinstance(value, a.Target):
+        if isinstance(value, a.ObjectRef):
             return f"{value.namespace}/{value.name}" if value.namespace else value.name
     # Fall back on any other object that the action refers to, such as a NodeOverlay.
     for value in msgspec.structs.astuple(action):
-        if isinstance(value, a.Target):
+        if isinstance(value, a.ObjectRef):
             return value.name
     return ""
 
 
-def _as_problem(failure: _Failure, other_count: int, now: datetime) -> Trouble:
+def _as_problem(failure: _Failure, other_count: int, now: datetime) -> Problem:
     """Return the report for a failure, which also stands for ``other_count`` more of the same type of action."""
     action = failure.action
     class_name = type(action).__name__
@@ -159,10 +159,10 @@ def _as_problem(failure: _Failure, other_count: int, now: datetime) -> Trouble:
     if other_count:
         task += f" (+{other_count})"
 
-    failing_for = duration((now - failure.first_failed_at).total_seconds())
+    failing_for = format_duration((now - failure.first_failed_at).total_seconds())
     message = f"Joinery has failed to {task} for {failing_for}: {failure.message}"
     topic = LAUNCHES if isinstance(action, _LAUNCH_ACTIONS) else ""
-    return Trouble("Action", class_name, "ActionFailed", message, title=f"Joinery cannot {task}", topic=topic)
+    return Problem("Action", class_name, "ActionFailed", message, title=f"Joinery cannot {task}", topic=topic)
 
 
 def _advice(error: Exception) -> str:

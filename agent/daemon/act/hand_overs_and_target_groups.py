@@ -15,7 +15,7 @@ from agent.daemon.act.effect_registry import EffectContext, effect
 from agent.daemon.act.node_writes import CLAIMS, cached_claim
 from agent.kube import api_paths
 from agent.model import names
-from agent.model.actions import HandOverPod, ReturnPod, SetTargetGroups, Target
+from agent.model.actions import HandOverPod, ObjectRef, ReturnPod, SetTargetGroups
 from agent.model.target_groups import target_groups_in
 
 PODS = "pods"
@@ -60,7 +60,7 @@ def deregister_target(context: EffectContext, arn: str, action: SetTargetGroups)
 
 
 @effect
-def record_target_groups(context: EffectContext, claim: Target, arns: Iterable[str]) -> None:
+def record_target_groups(context: EffectContext, claim: ObjectRef, arns: Iterable[str]) -> None:
     """Annotate the NodeClaim with its instance's target groups, or remove the annotation if there are none."""
     annotation = ",".join(sorted(arns)) or None
     patch = {"metadata": {"uid": claim.uid, "annotations": {names.TARGET_GROUPS: annotation}}}
@@ -99,7 +99,7 @@ def set_target_groups(context: EffectContext, action: SetTargetGroups) -> None:
         raise errors[0]
 
 
-def _patch_pod(context: EffectContext, pod: Target, metadata: dict[str, object]) -> None:
+def _patch_pod(context: EffectContext, pod: ObjectRef, metadata: dict[str, object]) -> None:
     """Patch the pod's metadata. Raises ``Conflict`` if the pod has changed since the decision."""
     patch = {"metadata": {"uid": pod.uid, "resourceVersion": pod.resource_version, **metadata}}
     response = context.api.merge_patch(api_paths.pods(pod.namespace, pod.name), patch)

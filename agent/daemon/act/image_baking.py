@@ -22,20 +22,20 @@ import structlog
 
 from agent import wire
 from agent.aws import errors as aws
-from agent.aws.create_fleet import FleetAnswer, offerings_to_leave_out
-from agent.core.state.cluster import target
+from agent.aws.create_fleet import FleetResponse, avoid_after_capacity_error
+from agent.core.state.cluster import object_ref
 from agent.daemon.act.effect_registry import EffectContext, effect
 from agent.daemon.act.launching import as_pending_instance, ensure_template
 from agent.daemon.watches import CLASSES
-from agent.join.errors import TemplateFault
+from agent.join.errors import UserDataRenderError
 from agent.kube import api_paths
 from agent.manifests import ParsedNodeClass
 from agent.model import actions as a
 from agent.model import names
-from agent.model.baking import BAKED, BakedImage, BakeRecord, bake_records
+from agent.model.baking import BAKED_CONDITION, BakedImage, BakeRecord, read_bake_records
 from agent.model.ec2 import CapacityError, LaunchRequest
 from agent.model.kubernetes import Condition
-from agent.model.plan import Lesson
+from agent.model.plan import ActionResult
 
 log = structlog.get_logger(__name__)
 
@@ -50,7 +50,7 @@ class RemovalRefused(aws.Retryable):
 
 
 @effect
-def write_bake_records(context: EffectContext, node_class: a.Target, records: dict[str, BakeRecord]) -> None:
+def write_bake_records(context: EffectContext, node_class: a.ObjectRef, records: dict[str, BakeRecord]) -> None:
     """Store the records, by architecture, on the EC2NodeClass. Raises ``Conflict`` if it has changed meanwhile."""
     annotation = msgspec.json.encode(records, order="deterministic").decode() if records else None
     patch = {"metadata": {"resourceVersion": node_class.resource_version, "annotations": {names.BAKES: annotation}}}
@@ -73,7 +73,7 @@ def write_baked_condition(
 
 
 @effect
-def create_builder(context: EffectContext, request: LaunchRequest) -> FleetAnswer:
+def create_builder(context: EffectContext, request: LaunchRequest) -> FleetResponse:
     """Launch a builder, and return EC2's response.
 
     The client token depends only on the cluster and the bake's ID, so one bake cannot launch two builders.
@@ -95,7 +95,7 @@ def create_image(context: EffectContext, action: a.CreateImage) -> None:
     image_id = ""  # remains unknown if an earlier attempt has created the AMI
     with suppress(aws.AlreadyExists):
         version = context.bakery.kubernetes_version()
-        image_id = context.bakery.images.create(action.name, action.bake, action.plain_image_id, version, tags)
+        image_id = context.bakery.images.create(action.name, action.bake, action.base_image_id, version, tags)
     context.bakery.created(BakedImage(image_id, action.bake, action.node_class, "pending", context.clock()))
 
 
@@ -161,7 +161,7 @@ def launch_builder(context: EffectContext, action: a.LaunchBuilder) -> None:
             tags=content.tags | builder_tags,
         )
         response = create_builder(context, request)
-    except (*_REJECTIONS, aws.Throttled, TemplateFault) as error:
+    except (*_REJECTIONS, aws.Throttled, UserDataRenderError) as error:
         _record_bake_failure(context, class_name, bake_id, f"no builder could be launched: {error}")
         return
 
@@ -172,16 +172,16 @@ def launch_builder(context: EffectContext, action: a.LaunchBuilder) -> None:
     _record_bake_failure(context, class_name, bake_id, f"no builder could be launched: {response.failure}")
 
 
-def _avoid_unavailable_offerings(context: EffectContext, request: LaunchRequest, response: FleetAnswer) -> None:
+def _avoid_unavailable_offerings(context: EffectContext, request: LaunchRequest, response: FleetResponse) -> None:
     """Tell the next decision for which of the builder's offerings EC2 has no capacity."""
     until = context.clock() + timedelta(seconds=context.capacity_error_seconds)
     capacity_errors: list[CapacityError] = []
     for error in response.errors:
         # An exhausted quota is not passed on. The decision would take it for a node's failed launch, and terminate
         # other builders to free the quota.
-        if error.kind is aws.CapacityUnavailable and error.code not in aws.QUOTAS:
-            capacity_errors.extend(offerings_to_leave_out(request, error, until))
-    context.learn(Lesson(capacity_errors=tuple(dict.fromkeys(capacity_errors))))
+        if error.kind is aws.CapacityUnavailable and error.code not in aws.QUOTA_CODES:
+            capacity_errors.extend(avoid_after_capacity_error(request, error, until))
+    context.learn(ActionResult(capacity_errors=tuple(dict.fromkeys(capacity_errors))))
 
 
 def handle_create_image(context: EffectContext, action: a.CreateImage) -> None:
@@ -205,11 +205,11 @@ def _record_bake_failure(context: EffectContext, class_name: str, bake_id: str, 
     if not isinstance(node_class, ParsedNodeClass):
         return
 
-    records = dict(bake_records(node_class.meta.annotations))
+    records = dict(read_bake_records(node_class.meta.annotations))
     for architecture, record in records.items():
         if record.bake == bake_id:
             records[architecture] = msgspec.structs.replace(record, failure=failure, at=context.clock())
-    write_bake_records(context, target(node_class.meta), records)
+    write_bake_records(context, object_ref(node_class.meta), records)
 
 
 def handle_write_bake_records(context: EffectContext, action: a.WriteBakeRecords) -> None:
@@ -223,13 +223,13 @@ def set_baked_condition(context: EffectContext, action: a.WriteBakedCondition) -
         return
     old_conditions = node_class.conditions
     if action.condition is None:
-        other_conditions = tuple(condition for condition in old_conditions if condition.type != BAKED)
+        other_conditions = tuple(condition for condition in old_conditions if condition.type != BAKED_CONDITION)
         write_baked_condition(context, node_class, other_conditions)
         return
 
     new_conditions = wire.with_condition(old_conditions, action.condition, context.clock())
     write_baked_condition(context, node_class, new_conditions)
-    had_same_reason = any(old.type == BAKED and old.reason == action.reason.code for old in old_conditions)
+    had_same_reason = any(old.type == BAKED_CONDITION and old.reason == action.reason.code for old in old_conditions)
     if not had_same_reason:
         log.info("baking", node_class=action.name, code=action.reason.code, why=action.reason.message)
         context.events.publish("EC2NodeClass", action.name, action.reason, uid=node_class.meta.uid, warning=False)

@@ -14,18 +14,18 @@ from agent.daemon.act.effect_registry import EffectContext, effect
 from agent.daemon.act.node_writes import CLAIMS
 from agent.kube import api_paths
 from agent.model import names
-from agent.model.actions import KeepDisks, ReleaseDisks, Target
+from agent.model.actions import KeepDisks, ObjectRef, ReleaseDisks
 from agent.model.kubernetes import NodeClaim
 
 
 @effect
-def note_kept_disks(context: EffectContext, claim: Target, volumes: tuple[str, ...]) -> None:
+def note_kept_disks(context: EffectContext, claim: ObjectRef, volumes: tuple[str, ...]) -> None:
     """Annotate the NodeClaim with these volume IDs, or remove the annotation if there are none."""
     cached = context.cache.get(CLAIMS, claim.name)
     annotation = " ".join(volumes) or None
-    if not isinstance(cached, NodeClaim) or cached.meta.annotations.get(names.KEPT_DISKS) == annotation:
+    if not isinstance(cached, NodeClaim) or cached.meta.annotations.get(names.RETAINED_VOLUMES) == annotation:
         return
-    patch = {"metadata": {"uid": claim.uid, "annotations": {names.KEPT_DISKS: annotation}}}
+    patch = {"metadata": {"uid": claim.uid, "annotations": {names.RETAINED_VOLUMES: annotation}}}
     response = context.api.merge_patch(api_paths.node_claims(claim.name), patch)
     context.cache.wrote(CLAIMS, response)
 

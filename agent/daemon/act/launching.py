@@ -24,22 +24,22 @@ import structlog
 from agent import wire
 from agent.aws import create_fleet as fleet
 from agent.aws import errors as aws
-from agent.aws.create_fleet import FleetAnswer, FleetError, LaunchedInstance, client_token, offerings_to_leave_out
-from agent.aws.launch_templates import TemplateContent, for_capacity_type, interfaces_with_efa
-from agent.core.lifecycle.nodeclaim_ready_condition import with_ready
-from agent.core.state.backoffs import doubled
+from agent.aws.create_fleet import FleetError, FleetResponse, LaunchedInstance, avoid_after_capacity_error, client_token
+from agent.aws.launch_templates import TemplateContent, interfaces_with_efa, with_shutdown_behavior
+from agent.core.lifecycle.nodeclaim_ready_condition import with_ready_condition
+from agent.core.state.backoffs import exponential_delay
 from agent.daemon.act.effect_registry import EffectContext, effect
-from agent.join.userdata import proves_itself
+from agent.join.userdata import includes_identity_proof
 from agent.kube import api_paths
 from agent.kube import errors as kube
 from agent.model import names
-from agent.model.actions import AdoptMachine, ClaimDraft, ContinueLaunch, Launch, RecordLaunch, Target
-from agent.model.ec2 import DEDICATED, CapacityError, CapacityType, LaunchRequest, Machine, Override
+from agent.model.actions import AdoptMachine, ContinueLaunch, Launch, NodeClaimDraft, ObjectRef, RecordLaunch
+from agent.model.ec2 import DEDICATED, CapacityError, CapacityType, FleetOverride, Instance, LaunchRequest
 from agent.model.kubernetes import Condition, NodeClaim
 from agent.model.names import ClassName, PoolName
-from agent.model.plan import LastAnswer, Lesson
+from agent.model.plan import ActionResult, LastLaunchError
 from agent.model.reasons import Reason, ReasonCode
-from agent.model.scheduling_constraints import named_value
+from agent.model.scheduling_constraints import single_required_value
 
 log = structlog.get_logger(__name__)
 
@@ -53,7 +53,7 @@ MAX_RETRY_DELAY = timedelta(minutes=2)
 
 
 @effect
-def create_claim(context: EffectContext, draft: ClaimDraft) -> NodeClaim:
+def create_claim(context: EffectContext, draft: NodeClaimDraft) -> NodeClaim:
     """Create the NodeClaim and return it.
 
     The draft fixes its name, so a second call fails with a conflict instead of creating a duplicate.
@@ -78,7 +78,7 @@ def ensure_template(context: EffectContext, content: TemplateContent) -> tuple[s
 
 
 @effect
-def write_intent(context: EffectContext, claim: Target, request: LaunchRequest) -> None:
+def write_intent(context: EffectContext, claim: ObjectRef, request: LaunchRequest) -> None:
     """Store the exact launch request in an annotation on the NodeClaim.
 
     Also add the termination finalizer, which a NodeClaim that a user has created lacks. The patch carries the
@@ -100,15 +100,15 @@ def write_intent(context: EffectContext, claim: Target, request: LaunchRequest) 
 
 
 @effect
-def create_fleet(context: EffectContext, claim: Target, request: LaunchRequest) -> FleetAnswer:
+def create_fleet(context: EffectContext, claim: ObjectRef, request: LaunchRequest) -> FleetResponse:
     """Ask EC2 for one instance, and return its response. The client token makes the request safe to repeat."""
     claim_uid = names.ClaimUid(claim.uid)
-    context.learn(Lesson(sent=(claim_uid, context.clock())))
+    context.learn(ActionResult(launch_sent=(claim_uid, context.clock())))
     return context.ec2.create_fleet(request, client_token(claim_uid, request.attempt))
 
 
 @effect
-def label_claim(context: EffectContext, action: RecordLaunch) -> Target:
+def label_claim(context: EffectContext, action: RecordLaunch) -> ObjectRef:
     """Label the NodeClaim with its instance's properties, and return a reference with the new resourceVersion.
 
     The node gets these labels when it registers.
@@ -117,12 +117,12 @@ def label_claim(context: EffectContext, action: RecordLaunch) -> Target:
     response = context.api.merge_patch(api_paths.node_claims(action.claim.name), patch)
     context.cache.wrote(CLAIMS, response)
     meta = wire.node_claim(response).meta
-    return Target(name=meta.name, uid=meta.uid, resource_version=meta.resource_version)
+    return ObjectRef(name=meta.name, uid=meta.uid, resource_version=meta.resource_version)
 
 
 @effect
 def record_launch(
-    context: EffectContext, claim: Target, action: RecordLaunch, conditions: tuple[Condition, ...]
+    context: EffectContext, claim: ObjectRef, action: RecordLaunch, conditions: tuple[Condition, ...]
 ) -> None:
     """Write the launched instance and the conditions to the NodeClaim's status."""
     status = {
@@ -142,14 +142,14 @@ def launch(context: EffectContext, action: Launch) -> None:
     claim = create_claim(context, action.draft)
     # Test nodes do not count toward the launch rate limit, so that they cannot use up a launch that a pod needs.
     if not claim.tested_image:
-        context.learn(Lesson(launched=context.clock()))
+        context.learn(ActionResult(claim_created_at=context.clock()))
 
     attempt = _Attempt(
-        claim=Target(name=claim.name, uid=claim.uid, resource_version=claim.meta.resource_version),
+        claim=ObjectRef(name=claim.name, uid=claim.uid, resource_version=claim.meta.resource_version),
         pool=action.draft.pool,
         node_class=action.draft.node_class,
         number=1,
-        reservation=named_value(action.draft.requirements, names.RESERVATION) or "",
+        reservation=single_required_value(action.draft.requirements, names.RESERVATION) or "",
     )
     _start_attempt(context, attempt, action.capacity_type, action.candidates)
 
@@ -172,7 +172,7 @@ def record_launched_instance(context: EffectContext, action: RecordLaunch) -> No
 
     launched = Condition("Launched", "True", "Launched", str(action.reason), context.clock())
     conditions = wire.with_condition(claim.conditions, launched, context.clock())
-    conditions = with_ready(conditions, claim.meta.generation, context.clock())
+    conditions = with_ready_condition(conditions, claim.meta.generation, context.clock())
     record_launch(context, labeled_claim, action, conditions)
 
 
@@ -187,7 +187,7 @@ def adopt_instance(context: EffectContext, action: AdoptMachine) -> None:
 class _Attempt(msgspec.Struct, frozen=True):
     """One attempt to launch a NodeClaim's instance. Each attempt has its own request and client token."""
 
-    claim: Target
+    claim: ObjectRef
     pool: PoolName
     node_class: ClassName
     number: int
@@ -197,7 +197,7 @@ class _Attempt(msgspec.Struct, frozen=True):
 
 
 def _start_attempt(
-    context: EffectContext, attempt: _Attempt, capacity_type: CapacityType, candidates: tuple[Override, ...]
+    context: EffectContext, attempt: _Attempt, capacity_type: CapacityType, candidates: tuple[FleetOverride, ...]
 ) -> None:
     """Create the launch template if needed, store the request on the NodeClaim, and send it (steps 2 to 4).
 
@@ -215,7 +215,7 @@ def _start_attempt(
 
     content = context.blueprint(attempt.node_class, attempt.reservation, kubelet)
     content = _with_claim_settings(content, claim)
-    content = for_capacity_type(content, capacity_type)
+    content = with_shutdown_behavior(content, capacity_type)
     try:
         template_id, template_version = ensure_template(context, content)
     except aws.AwsError as error:
@@ -259,21 +259,21 @@ def _with_claim_settings(content: TemplateContent, claim: NodeClaim) -> Template
     if partition.isascii() and partition.isdigit():
         content = msgspec.structs.replace(content, partition=int(partition))
 
-    tenancies = {claim.meta.labels.get(names.TENANCY), named_value(claim.requirements, names.TENANCY)}
+    tenancies = {claim.meta.labels.get(names.TENANCY), single_required_value(claim.requirements, names.TENANCY)}
     if DEDICATED in tenancies:
         content = msgspec.structs.replace(content, dedicated=True)
 
     if claim.requests.amount(ENCLAVE_RESOURCE):
         content = msgspec.structs.replace(content, enclaves=True)
 
-    efa_adapters = claim.adapters
+    efa_adapters = claim.efa_count
     if efa_adapters and not content.network_interfaces:
         content = msgspec.structs.replace(content, network_interfaces=interfaces_with_efa(efa_adapters))
     return content
 
 
 def _instance_tags(
-    context: EffectContext, attempt: _Attempt, content: TemplateContent, overrides: tuple[Override, ...]
+    context: EffectContext, attempt: _Attempt, content: TemplateContent, overrides: tuple[FleetOverride, ...]
 ) -> dict[str, str]:
     """Return the EC2NodeClass's tags, plus those by which Joinery later recognizes the instance."""
     tags = content.tags | {
@@ -288,17 +288,17 @@ def _instance_tags(
         names.TAG_CLASS: attempt.node_class,
     }
     # With this tag, the instance's certificate request is approved only with a proof of its EC2 identity.
-    if proves_itself(content.user_data):
+    if includes_identity_proof(content.user_data):
         tags[names.TAG_ATTESTED] = "true"
 
-    baked_overrides = (override for override in overrides if override.plain_image_id)
-    baked_and_base_images = {f"{override.image_id}={override.plain_image_id}" for override in baked_overrides}
+    baked_overrides = (override for override in overrides if override.base_image_id)
+    baked_and_base_images = {f"{override.image_id}={override.base_image_id}" for override in baked_overrides}
     if baked_and_base_images:
         tags[names.TAG_BAKED_FROM] = " ".join(sorted(baked_and_base_images))
     return tags
 
 
-def _send_request(context: EffectContext, claim: Target, request: LaunchRequest, *, is_retry: bool) -> None:
+def _send_request(context: EffectContext, claim: ObjectRef, request: LaunchRequest, *, is_retry: bool) -> None:
     """Send a launch request to EC2, and record the new instance or the rejection.
 
     ``is_retry`` means that an earlier request for this NodeClaim has failed. If it is unknown whether EC2 launched the
@@ -314,7 +314,7 @@ def _send_request(context: EffectContext, claim: Target, request: LaunchRequest,
     except aws.AwsError as error:
         has_failed_too_long = fleet.should_try_other_offerings(error, failing_for)
         if has_failed_too_long:
-            offerings = fleet.after_failed_request(request, error, context.clock(), _avoid_until(context))
+            offerings = fleet.avoid_after_failed_request(request, error, context.clock(), _avoid_until(context))
             _avoid_offerings(context, offerings)
 
         is_definite_rejection = isinstance(error, aws.Gone | aws.Invalid | aws.Denied)
@@ -330,9 +330,9 @@ def _send_request(context: EffectContext, claim: Target, request: LaunchRequest,
 
 def _record_response(
     context: EffectContext,
-    claim: Target,
+    claim: ObjectRef,
     request: LaunchRequest,
-    response: FleetAnswer,
+    response: FleetResponse,
     sent_at: datetime,
     failing_for: timedelta,
 ) -> None:
@@ -348,7 +348,7 @@ def _record_response(
     elif response.failure is not None:
         other_errors = (error for error in response.errors if error.kind not in capacity_kinds)
         persistent = [error for error in other_errors if fleet.should_try_other_offerings(error.error, failing_for)]
-        _avoid_offerings(context, fleet.after_failed_offerings(request, persistent, context.clock(), until))
+        _avoid_offerings(context, fleet.avoid_after_failed_offerings(request, persistent, context.clock(), until))
         _record_rejection(context, claim, request, response.failure, has_avoided_offerings=bool(persistent))
 
 
@@ -360,19 +360,19 @@ def _unavailable_offerings(
     offerings: list[CapacityError] = []
     for error in errors:
         # A quota that is exhausted for a test node may be available again by the time that a pod needs it.
-        if is_test_node and error.code in aws.QUOTAS:
+        if is_test_node and error.code in aws.QUOTA_CODES:
             continue
-        offerings.extend(offerings_to_leave_out(request, error, _avoid_until(context)))
+        offerings.extend(avoid_after_capacity_error(request, error, _avoid_until(context)))
     return offerings
 
 
-def _claim_age(context: EffectContext, claim: Target) -> timedelta:
+def _claim_age(context: EffectContext, claim: ObjectRef) -> timedelta:
     """Return the age of the NodeClaim, or zero if it is unknown.
 
     A NodeClaim of `joinery try` also gets zero, so that its failures never stop the NodePool from launching nodes.
     """
     cached = context.cache.get(CLAIMS, claim.name)
-    if not isinstance(cached, NodeClaim) or cached.is_trial or cached.meta.created_at is None:
+    if not isinstance(cached, NodeClaim) or cached.is_test_node or cached.meta.created_at is None:
         return timedelta(0)
     return context.clock() - cached.meta.created_at
 
@@ -386,12 +386,12 @@ def _avoid_offerings(context: EffectContext, errors: Iterable[CapacityError]) ->
     """Tell later decisions not to launch the offerings that these errors name."""
     distinct_errors = tuple(dict.fromkeys(errors))
     if distinct_errors:
-        context.learn(Lesson(capacity_errors=distinct_errors))
+        context.learn(ActionResult(capacity_errors=distinct_errors))
 
 
 def _record_rejection(
     context: EffectContext,
-    claim: Target,
+    claim: ObjectRef,
     request: LaunchRequest,
     error: aws.AwsError,
     *,
@@ -405,15 +405,15 @@ def _record_rejection(
     lacks_capacity = isinstance(error, aws.CapacityUnavailable)
     needs_new_token_or_template = isinstance(error, aws.TokenSpent) or error.code.startswith("InvalidLaunchTemplate")
     # The next request falls back to the base image.
-    used_baked_image = any(override.plain_image_id for override in request.overrides)
+    used_baked_image = any(override.base_image_id for override in request.overrides)
     lost_reservation = isinstance(error, aws.Gone) and bool(request.reservation)
     # Backing off only helps if the next request will be the same as this one.
     next_request_differs = (
         has_avoided_offerings or lacks_capacity or needs_new_token_or_template or used_baked_image or lost_reservation
     )
 
-    backoff = doubled(FIRST_RETRY_DELAY, MAX_RETRY_DELAY, request.attempt) * context.random.uniform(0.5, 1.0)
-    launch_error = LastAnswer(
+    backoff = exponential_delay(FIRST_RETRY_DELAY, MAX_RETRY_DELAY, request.attempt) * context.random.uniform(0.5, 1.0)
+    launch_error = LastLaunchError(
         attempt=request.attempt,
         code=error.code,
         message=str(error),
@@ -421,19 +421,19 @@ def _record_rejection(
         at=now,
         retry_at=None if next_request_differs else now + backoff,
     )
-    context.learn(Lesson(answer=(names.ClaimUid(claim.uid), launch_error)))
+    context.learn(ActionResult(launch_error=(names.ClaimUid(claim.uid), launch_error)))
     _report_rejection(context, claim, request, error)
 
 
-def _report_rejection(context: EffectContext, claim: Target, request: LaunchRequest, error: aws.AwsError) -> None:
+def _report_rejection(context: EffectContext, claim: ObjectRef, request: LaunchRequest, error: aws.AwsError) -> None:
     code: ReasonCode = "InsufficientCapacity" if isinstance(error, aws.CapacityUnavailable) else "LaunchFailed"
     context.events.publish("NodeClaim", claim.name, Reason(code, str(error)), uid=claim.uid, warning=True)
     log.warning("launch.refused", claim=claim.name, attempt=request.attempt, code=error.code, error=str(error))
 
 
-def as_pending_instance(instance: LaunchedInstance, request: LaunchRequest, now: datetime) -> Machine:
+def as_pending_instance(instance: LaunchedInstance, request: LaunchRequest, now: datetime) -> Instance:
     """Return the cache entry for an instance that was just launched, which DescribeInstances may not list yet."""
-    return Machine(
+    return Instance(
         id=instance.id,
         instance_type=instance.instance_type,
         zone=instance.zone,

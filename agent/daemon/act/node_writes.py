@@ -21,11 +21,11 @@ import msgspec
 from msgspec.structs import replace
 
 from agent import wire
-from agent.core.lifecycle.nodeclaim_ready_condition import with_ready
-from agent.core.lifecycle.openness import Openness, Wish, difference, open_because
-from agent.core.scheduling.pod_classification import is_reschedulable, promised_pods
+from agent.core.lifecycle.cordons import CordonRequest, CordonState, build_cordon_write, request_uncordon
+from agent.core.lifecycle.nodeclaim_ready_condition import with_ready_condition
+from agent.core.scheduling.pod_classification import is_reschedulable, pods_launched_for
 from agent.core.scheduling.taints import UNSCHEDULABLE
-from agent.core.state.closed_nodes import Purpose
+from agent.core.state.cordon_annotations import CordonReason
 from agent.daemon.act.effect_registry import EffectContext, effect
 from agent.kube import api_paths
 from agent.kube import errors as kube
@@ -37,13 +37,13 @@ from agent.model.actions import (
     DeleteClaim,
     DisruptNode,
     InitializeNode,
+    ObjectRef,
     OpenNode,
     OpenNodes,
     RecordPodEvent,
     RegisterNode,
     RelabelNode,
     SetCondition,
-    Target,
     UndisruptNode,
 )
 from agent.model.kubernetes import DISRUPTED, DISRUPTING, Condition, Node, NodeClaim, Pod, Taint
@@ -65,13 +65,13 @@ kube-scheduler watches pods and nodes separately. Without a pause, it may see th
 """
 
 
-def cached_node(context: EffectContext, reference: Target) -> Node | None:
+def cached_node(context: EffectContext, reference: ObjectRef) -> Node | None:
     """Return the node from the cache, or None if it is gone or another node has taken its name."""
     node = context.cache.get(NODES, reference.name)
     return node if isinstance(node, Node) and node.meta.uid == reference.uid else None
 
 
-def cached_claim(context: EffectContext, reference: Target) -> NodeClaim | None:
+def cached_claim(context: EffectContext, reference: ObjectRef) -> NodeClaim | None:
     """Return the NodeClaim from the cache, or None if it is gone or another one has taken its name."""
     claim = context.cache.get(CLAIMS, reference.name)
     return claim if isinstance(claim, NodeClaim) and claim.uid == reference.uid else None
@@ -84,7 +84,7 @@ def turn_off_source_dest_check(context: EffectContext, instance_id: str) -> None
 
 
 @effect
-def sync_node(context: EffectContext, action: RegisterNode) -> Target:
+def sync_node(context: EffectContext, action: RegisterNode) -> ObjectRef:
     """Give the node its labels, annotations, finalizer and taints, and return a reference with its new version.
 
     The node keeps the unregistered taint. It is also cordoned if the action says so.
@@ -95,9 +95,9 @@ def sync_node(context: EffectContext, action: RegisterNode) -> Target:
     spec: dict[str, object] = {"taints": wire.taints((*action.taints, UNREGISTERED))}
 
     if action.cordon and isinstance(node, Node):
-        cordon_reason = Purpose.START if names.STARTING in annotations else Purpose.BOOKING
-        cordon_request = Wish(Openness.CLOSED, action.reason)
-        cordon_change = difference(node, None, cordon_reason, cordon_request, context.clock())
+        cordon_reason = CordonReason.START if names.STARTUP_CORDON in annotations else CordonReason.BOOKING
+        cordon_request = CordonRequest(CordonState.CORDONED, action.reason)
+        cordon_change = build_cordon_write(node, None, cordon_reason, cordon_request, context.clock())
         if cordon_change is not None:
             annotations |= cordon_change.annotations
             spec |= cordon_patch(cordon_change)["spec"]
@@ -112,7 +112,7 @@ def sync_node(context: EffectContext, action: RegisterNode) -> Target:
 
 
 @effect
-def nominate(context: EffectContext, pod: Target, node: Target) -> None:
+def nominate(context: EffectContext, pod: ObjectRef, node: ObjectRef) -> None:
     """Set the pod's nominatedNodeName, so that kube-scheduler tries this node first.
 
     The patch does not check the pod's resourceVersion. The scheduler changes that version with every failed attempt to
@@ -126,7 +126,7 @@ def nominate(context: EffectContext, pod: Target, node: Target) -> None:
 
 
 @effect
-def lift_unregistered_taint(context: EffectContext, node: Target, action: RegisterNode) -> None:
+def lift_unregistered_taint(context: EffectContext, node: ObjectRef, action: RegisterNode) -> None:
     """Remove the unregistered taint, by setting the node's taints to exactly those of the action."""
     patch = {"metadata": {"resourceVersion": node.resource_version}, "spec": {"taints": wire.taints(action.taints)}}
     _patch_node(context, node.name, patch)
@@ -136,7 +136,7 @@ def lift_unregistered_taint(context: EffectContext, node: Target, action: Regist
 def uncordon(context: EffectContext, node: Node, claim: NodeClaim | None, reason: Reason) -> None:
     """Lift Joinery's cordon from a starting or booked node, and remove the annotation that says it is starting."""
     patch: dict[str, Any] = {"metadata": {"resourceVersion": node.meta.resource_version, "annotations": {}}}
-    cordon_change = difference(node, claim, Purpose.START, open_because(reason), context.clock())
+    cordon_change = build_cordon_write(node, claim, CordonReason.START, request_uncordon(reason), context.clock())
     if cordon_change is not None:
         taints = node.taints
         # The node remains cordoned if someone else has cordoned it too.
@@ -145,7 +145,7 @@ def uncordon(context: EffectContext, node: Node, claim: NodeClaim | None, reason
             # kube-controller-manager has removed it, and would drop their nominations.
             taints = tuple(taint for taint in taints if taint.key != UNSCHEDULABLE.key)
         patch = cordon_patch(replace(cordon_change, taints=taints))
-    patch["metadata"]["annotations"] |= {names.STARTING: None}
+    patch["metadata"]["annotations"] |= {names.STARTUP_CORDON: None}
     _patch_node(context, node.name, patch)
 
 
@@ -153,21 +153,21 @@ def uncordon(context: EffectContext, node: Node, claim: NodeClaim | None, reason
 def end_booking(context: EffectContext, booked: BookedNode) -> None:
     """Remove any booking from the NodeClaim, and record on it which pods were nominated to its node."""
     pod_keys = [f"{pod.namespace}/{pod.name}" for pod in booked.pods]
-    annotations = {names.BOOKED_FOR: None, names.PODS: msgspec.json.encode(pod_keys).decode()}
+    annotations = {names.BOOKED_FOR: None, names.LAUNCHED_FOR_PODS: msgspec.json.encode(pod_keys).decode()}
     patch = {"metadata": {"uid": booked.claim.uid, "annotations": annotations}}
     response = context.api.merge_patch(api_paths.node_claims(booked.claim.name), patch)
     context.cache.wrote(CLAIMS, response)
 
 
 @effect
-def set_condition(context: EffectContext, claim: Target, condition: Condition, node_name: str = "") -> None:
+def set_condition(context: EffectContext, claim: ObjectRef, condition: Condition, node_name: str = "") -> None:
     """Set one condition of a NodeClaim, and update Ready to match. Also set status.nodeName if it is given."""
     cached = cached_claim(context, claim)
     now = context.clock()
     if cached is None:
         return
     conditions = wire.with_condition(cached.conditions, condition, now)
-    conditions = with_ready(conditions, cached.meta.generation, now)
+    conditions = with_ready_condition(conditions, cached.meta.generation, now)
 
     status: dict[str, object] = {"conditions": wire.conditions(conditions)}
     if node_name:
@@ -211,7 +211,7 @@ def relabel_node(context: EffectContext, action: RelabelNode) -> None:
     """Change the node's labels, and its annotations if the action has any."""
     metadata: dict[str, object] = {"uid": action.node.uid, "labels": action.labels}
     # The label of `joinery replace` starts a drain. A late write must not restart one that the user has just undone.
-    if names.REPLACE in action.labels:
+    if names.REPLACE_LABEL in action.labels:
         metadata["resourceVersion"] = action.node.resource_version
     if action.annotations:
         metadata["annotations"] = action.annotations
@@ -288,7 +288,7 @@ def lift_disrupted_taint(context: EffectContext, node: Node) -> None:
 
 
 @effect
-def delete_claim(context: EffectContext, claim: Target) -> None:
+def delete_claim(context: EffectContext, claim: ObjectRef) -> None:
     """Delete the NodeClaim. Its finalizer keeps the object until the node is drained and the instance terminated."""
     with suppress(kube.NotFound):
         response = context.api.delete(api_paths.node_claims(claim.name), uid=claim.uid)
@@ -298,7 +298,7 @@ def delete_claim(context: EffectContext, claim: Target) -> None:
 
 
 @effect
-def date_deadline(context: EffectContext, claim: Target, deadline: datetime) -> None:
+def date_deadline(context: EffectContext, claim: ObjectRef, deadline: datetime) -> None:
     """Annotate the NodeClaim with its drain deadline, after which PodDisruptionBudgets are ignored.
 
     Storing the deadline ensures that a later edit of the NodePool does not move it.
@@ -309,7 +309,7 @@ def date_deadline(context: EffectContext, claim: Target, deadline: datetime) -> 
 
 
 # The handlers of actions.
-def register(context: EffectContext, action: RegisterNode) -> None:
+def register_node(context: EffectContext, action: RegisterNode) -> None:
     """Register a node: sync it with its NodeClaim, nominate its pods, remove the unregistered taint, set Registered."""
     claim = context.cache.get(CLAIMS, action.claim.name)
     # This comes first, so that the node gets no pods until their traffic can pass.
@@ -317,7 +317,7 @@ def register(context: EffectContext, action: RegisterNode) -> None:
         _, _, instance_id = claim.provider_id.rpartition("/")
         turn_off_source_dest_check(context, instance_id)
 
-    if not action.synced:
+    if not action.is_already_synced:
         node = sync_node(context, action)
         _nominate_all(context, action.pods, node)
         lift_unregistered_taint(context, node, action)
@@ -333,7 +333,7 @@ def _needs_source_dest_check_off(context: EffectContext, claim: NodeClaim) -> bo
     return node_class.spec.source_dest_check is False
 
 
-def _nominate_all(context: EffectContext, pods: Iterable[Target], node: Target) -> None:
+def _nominate_all(context: EffectContext, pods: Iterable[ObjectRef], node: ObjectRef) -> None:
     for pod in pods:
         # A nomination is only a hint. The pod may have been changed or deleted, which must not hold up the node.
         with suppress(kube.KubeError):
@@ -343,7 +343,7 @@ def _nominate_all(context: EffectContext, pods: Iterable[Target], node: Target) 
 def nominate_pods(context: EffectContext, action: OpenNode) -> None:
     """Nominate the pods of a node that is about to be uncordoned. Errors from the API server are ignored."""
     claim = context.cache.get(CLAIMS, action.claim.name)
-    recorded_pod_keys = promised_pods(claim) if isinstance(claim, NodeClaim) else ()
+    recorded_pod_keys = pods_launched_for(claim) if isinstance(claim, NodeClaim) else ()
     has_unrecorded_pods = any(f"{pod.namespace}/{pod.name}" not in recorded_pod_keys for pod in action.pods)
     with suppress(kube.KubeError):
         # Pods for which the node was not launched are first recorded on the NodeClaim, as at the end of a booking.
@@ -353,7 +353,7 @@ def nominate_pods(context: EffectContext, action: OpenNode) -> None:
         _nominate_all(context, action.pods, action.node)
 
 
-def open_node(context: EffectContext, action: OpenNode) -> None:
+def uncordon_started_node(context: EffectContext, action: OpenNode) -> None:
     """Uncordon a node that has finished starting. The executor has already called ``nominate_pods`` for it."""
     _uncordon_with_retries(context, action.node, action.claim, action.reason, is_booked=False)
 
@@ -362,7 +362,7 @@ def uncordon_booked_nodes(context: EffectContext, action: OpenNodes) -> None:
     """For each booked node in turn: nominate its pods, uncordon it, and end the booking on its NodeClaim."""
     for booked in action.nodes:
         # Other pending pods could take the node if kube-scheduler saw the uncordon before the nominations.
-        if action.has_rivals and booked.pods:
+        if action.has_competing_pods and booked.pods:
             _nominate_all(context, booked.pods, booked.node)
             context.sleep(NOMINATION_PAUSE_SECONDS)
         # After a pause, this restores the nominations that kube-scheduler has dropped meanwhile.
@@ -372,7 +372,7 @@ def uncordon_booked_nodes(context: EffectContext, action: OpenNodes) -> None:
 
 
 def _uncordon_with_retries(
-    context: EffectContext, node_ref: Target, claim_ref: Target, reason: Reason, *, is_booked: bool
+    context: EffectContext, node_ref: ObjectRef, claim_ref: ObjectRef, reason: Reason, *, is_booked: bool
 ) -> None:
     """Uncordon a booked or starting node.
 
@@ -384,7 +384,7 @@ def _uncordon_with_retries(
 
     def uncordon_if_ours(latest: Node) -> None:
         # A user who removes the annotation from a starting node takes over the cordon.
-        if is_booked or names.STARTING in latest.meta.annotations:
+        if is_booked or names.STARTUP_CORDON in latest.meta.annotations:
             uncordon(context, latest, claim, reason)
 
     node = cached_node(context, node_ref)
@@ -412,8 +412,8 @@ def disrupt_immediately(context: EffectContext, action: DisruptNode) -> None:
         node = cached_node(context, action.node)
         if node is None:
             return
-        if _needs_disrupted_taint(node, keeps_traffic=action.keeps_traffic):
-            taint_disrupted(context, node, keeps_traffic=action.keeps_traffic)
+        if _needs_disrupted_taint(node, keeps_traffic=action.stays_in_load_balancers):
+            taint_disrupted(context, node, keeps_traffic=action.stays_in_load_balancers)
 
         # The pods are listed only after tainting, because another one could be scheduled until then.
         is_unused = action.reason.code in {"Empty", "GangIncomplete"}
@@ -475,9 +475,9 @@ def _keep_node_for_pod(context: EffectContext, node_name: str, new_pod: Pod) -> 
     context.events.publish("Node", node_name, Reason("DisruptionBlocked", message), uid=node.meta.uid)
 
 
-def _patch_node(context: EffectContext, name: str, patch: object) -> Target:
+def _patch_node(context: EffectContext, name: str, patch: object) -> ObjectRef:
     """Patch the node, and return a reference with its new resourceVersion. Call this only from an effect."""
     response = context.api.merge_patch(api_paths.nodes(name), patch)
     context.cache.wrote(NODES, response)
     meta = wire.node(response).meta
-    return Target(name=meta.name, uid=meta.uid, resource_version=meta.resource_version)
+    return ObjectRef(name=meta.name, uid=meta.uid, resource_version=meta.resource_version)

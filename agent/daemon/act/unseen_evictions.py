@@ -14,8 +14,8 @@ from typing import Final
 
 from agent.core.scheduling.pod_classification import is_active
 from agent.daemon.observe import STALE_SECONDS
-from agent.kube.watch_cache import Cache
-from agent.model.actions import Target
+from agent.kube.watch_cache import WatchCache
+from agent.model.actions import ObjectRef
 from agent.model.kubernetes import Pod
 from agent.snapshot.watched_kinds import PODS
 
@@ -27,15 +27,15 @@ class UnseenEvictions:
     """The pods that the API server may have evicted, although the cache shows them running. Thread-safe."""
 
     def __init__(self) -> None:
-        self._evicted_at: dict[Target, datetime] = {}
+        self._evicted_at: dict[ObjectRef, datetime] = {}
         self._lock = threading.Lock()
 
-    def add(self, pod: Target, now: datetime) -> None:
+    def add(self, pod: ObjectRef, now: datetime) -> None:
         """Remember a pod whose eviction has succeeded, or may have succeeded although the request failed."""
         with self._lock:
             self._evicted_at[pod] = now
 
-    def forget_seen(self, cache: Cache, now: datetime) -> None:
+    def forget_seen(self, cache: WatchCache, now: datetime) -> None:
         """Forget the pods that the cache shows as terminating or deleted, and evictions older than ``MAX_AGE``."""
         with self._lock:
             for pod, evicted_at in list(self._evicted_at.items()):

@@ -1,7 +1,7 @@
 """The ValidatingAdmissionPolicies that narrow the daemon's permissions where RBAC is too coarse.
 
 * Secrets: the daemon creates bootstrap tokens. Their names are random, so RBAC has to allow writing any Secret in
-  kube-system. ``POLICY`` limits that to Secrets of the bootstrap token type.
+  kube-system. ``SECRETS_POLICY`` limits that to Secrets of the bootstrap token type.
 * Pods: RBAC cannot limit a patch to certain fields. ``POD_POLICY`` allows only two changes: setting
   ``status.nominatedNodeName``, and a hand-over.
 
@@ -15,7 +15,7 @@ from typing import Final
 from agent.kube.installation.object_kinds import Manifest
 from agent.model import names
 
-POLICY: Final = "joinery-secrets"
+SECRETS_POLICY: Final = "joinery-secrets"
 POD_POLICY: Final = "joinery-pods"
 POLICY_API: Final = "admissionregistration.k8s.io/v1"
 
@@ -42,7 +42,7 @@ def _secrets_policy(user: str) -> list[Manifest]:
     secret = "(object == null ? oldObject : object)"  # noqa: S105 (a CEL expression: a deletion has only the old object)
     is_bootstrap_token = f"{secret}.type == 'bootstrap.kubernetes.io/token'"
     return _policy_and_binding(
-        POLICY,
+        SECRETS_POLICY,
         "the daemon writes bootstrap tokens and no other Secret",
         user,
         {"resources": ["secrets"], "operations": ["CREATE", "UPDATE", "DELETE"]},
@@ -116,7 +116,7 @@ def _policy_and_binding(
         {
             "apiVersion": POLICY_API,
             "kind": "ValidatingAdmissionPolicy",
-            "metadata": {"name": name, "annotations": {names.WHY: purpose}},
+            "metadata": {"name": name, "annotations": {names.EXPLANATION: purpose}},
             "spec": spec,
         },
         {

@@ -15,11 +15,11 @@ import msgspec
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.installation import rbac
-from agent.kube.installation.object_kinds import Manifest, read
+from agent.kube.installation.object_kinds import Manifest, read_object
 from agent.model import names
 from agent.settings import Settings, SettingsError, parse
 
-LOCAL: Final = frozenset(
+HOST_LOCAL_SETTINGS: Final = frozenset(
     {
         "kubeconfig",
         "observeRecord",
@@ -39,12 +39,12 @@ LOCAL: Final = frozenset(
 """The settings whose values are never copied to or from the cluster: paths, addresses and URLs, which can be secret."""
 
 
-class Recorded(NamedTuple):
+class RecordedSettings(NamedTuple):
     """The daemon's settings, as read from the copy in the cluster."""
 
     settings: Settings
     withheld: frozenset[str]
-    """The names of the ``LOCAL`` settings that are set on the daemon's host. ``settings`` has their defaults."""
+    """The names of the ``HOST_LOCAL_SETTINGS`` settings that are set on the daemon's host. ``settings`` has their defaults."""
     digest: str
     """The ``digest`` of the settings that were recorded."""
 
@@ -54,13 +54,13 @@ def record_settings(api: KubeApi, namespace: str, settings: Settings) -> None:
     _set_annotation(api, namespace, _encode(settings))
 
 
-def forget_settings(api: KubeApi) -> None:
+def remove_recorded_settings(api: KubeApi) -> None:
     """Remove the copy. Uninstalling does not delete a namespace that the user created. Raises ``KubeError``."""
     if namespace := _find_annotated_namespace(api):
         _set_annotation(api, namespace["metadata"]["name"], None)
 
 
-def read_settings(api: KubeApi) -> Recorded | None:
+def read_settings(api: KubeApi) -> RecordedSettings | None:
     """Return the recorded settings, or None if there are none.
 
     Raises ``KubeError``, or ``SettingsError`` if the copy is not valid.
@@ -77,9 +77,9 @@ def read_settings(api: KubeApi) -> Recorded | None:
         raise SettingsError([f"{source}: {error}; to write it again: `joinery install USER@HOST`"]) from error
 
     # Ignore unknown settings, which a newer release may have written. Never take a path or an address from the cluster.
-    accepted_names = {field.alias or name for name, field in Settings.model_fields.items()} - LOCAL
+    accepted_names = {field.alias or name for name, field in Settings.model_fields.items()} - HOST_LOCAL_SETTINGS
     settings = parse({name: value for name, value in values.items() if name in accepted_names}, source)
-    return Recorded(settings, withheld=LOCAL.intersection(values), digest=_hash_text(text))
+    return RecordedSettings(settings, withheld=HOST_LOCAL_SETTINGS.intersection(values), digest=_hash_text(text))
 
 
 def digest(settings: Settings) -> str:
@@ -92,12 +92,12 @@ def _hash_text(text: str) -> str:
 
 
 def _encode(settings: Settings) -> str:
-    """Return the explicitly set settings as JSON. The ``LOCAL`` ones are listed, but with null as their value."""
+    """Return the explicitly set settings as JSON. The ``HOST_LOCAL_SETTINGS`` ones are listed, but with null as their value."""
     values = settings.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
     # At its first start, the service adds kube-scheduler's default spread constraints to the settings. In most clusters
     # that is an empty list, which must not make the copy outdated.
     values = {name: value for name, value in values.items() if value != []}
-    for name in LOCAL.intersection(values):
+    for name in HOST_LOCAL_SETTINGS.intersection(values):
         values[name] = None
     return msgspec.json.encode(values, order="sorted").decode()
 
@@ -114,7 +114,7 @@ def _find_annotated_namespace(api: KubeApi) -> Manifest | None:
 
     # Joinery may be installed in another namespace, which the daemon's ClusterRoleBinding names. A search by label
     # would be unsafe, because it would also find a namespace that a tenant has created.
-    binding = read(api, f"/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/{rbac.SERVICE_ACCOUNT}") or {}
+    binding = read_object(api, f"/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/{rbac.SERVICE_ACCOUNT}") or {}
     for subject in binding.get("subjects") or ():
         if "namespace" in subject:
             return _read_namespace_if_annotated(api, subject["namespace"])
@@ -122,7 +122,7 @@ def _find_annotated_namespace(api: KubeApi) -> Manifest | None:
 
 
 def _read_namespace_if_annotated(api: KubeApi, name: str) -> Manifest | None:
-    namespace = read(api, api_paths.namespaces(name))
+    namespace = read_object(api, api_paths.namespaces(name))
     if not namespace:
         return None
     annotations = namespace["metadata"].get("annotations") or {}

@@ -24,7 +24,7 @@ class Endpoint(msgspec.Struct, frozen=True):
     authority: str = ""
 
 
-class Cluster(msgspec.Struct, rename="kebab"):
+class ClusterEntry(msgspec.Struct, rename="kebab"):
     """A ``cluster`` entry of a kubeconfig."""
 
     server: str
@@ -33,7 +33,7 @@ class Cluster(msgspec.Struct, rename="kebab"):
 
 
 class _NamedCluster(msgspec.Struct):
-    cluster: Cluster
+    cluster: ClusterEntry
     name: str = ""
 
 

@@ -4,7 +4,7 @@ from typing import Final
 
 from agent.manifests.kinds.requirements_and_taints import ALIASES
 from agent.model import names
-from agent.model.labels import INTEGERS, VALUES
+from agent.model.labels import ALLOWED_LABEL_VALUES, INTEGER_LABELS
 
 _INSTANCE: Final = "karpenter.k8s.aws/instance-"
 SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
@@ -95,7 +95,7 @@ def labels_page() -> str:
 
 def _values(key: str) -> str:
     """Return a sentence on the label's possible values, after a space; "" if it has too many, or only one."""
-    if key in INTEGERS:
+    if key in INTEGER_LABELS:
         return " An integer."
-    values = [f"`{value}`" for value in VALUES.get(key, ()) if value not in {"", "windows"}]
+    values = [f"`{value}`" for value in ALLOWED_LABEL_VALUES.get(key, ()) if value not in {"", "windows"}]
     return f" Values: {', '.join(values)}." if len(values) > 1 else ""

@@ -5,7 +5,7 @@ from typing import Annotated, Final, Literal
 from pydantic import AfterValidator, Field
 
 from agent.manifests.kinds.metadata import CONDITION_LIST, Conditions, ObjectMeta
-from agent.manifests.validation.base_models import Observed, Rule, Written
+from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
 from agent.manifests.validation.string_formats import Between, NonEmpty, Quantity, Whole
 
 ACTIVE: Final = "buffer.x-k8s.io/active-capacity"
@@ -15,14 +15,14 @@ VERSIONS: Final = ("v1beta1", "v1alpha1")
 Count = Annotated[Whole, Between(0, 2**31 - 1)]
 
 
-class LocalObjectRef(Written):
+class LocalObjectRef(SpecModel):
     """An object of the same namespace."""
 
     name: NonEmpty
     """Its name."""
 
 
-class ScalableRef(Written):
+class ScalableRef(SpecModel):
     """A workload of the same namespace."""
 
     api_group: str = ""
@@ -35,7 +35,7 @@ class ScalableRef(Written):
     """Its name."""
 
 
-class CapacityBufferSpec(Written):
+class CapacityBufferSpec(SpecModel):
     """For which pods room is kept, and for how many."""
 
     provisioning_strategy: Annotated[str, AfterValidator(lambda strategy: strategy or ACTIVE)] = ACTIVE
@@ -54,13 +54,13 @@ class CapacityBufferSpec(Written):
     as this allows."""
 
     RULES = (
-        Rule(
+        CrossFieldRule(
             "exactly one of podTemplateRef and scalableRef must be set",
             holds=lambda spec: (spec.pod_template_ref is None) != (spec.scalable_ref is None),
             reads=("podTemplateRef", "scalableRef"),
             cel="has(self.podTemplateRef) != has(self.scalableRef)",
         ),
-        Rule(
+        CrossFieldRule(
             "podTemplateRef needs replicas or limits",
             holds=lambda spec: spec.pod_template_ref is None or spec.replicas is not None or bool(spec.limits),
             reads=("podTemplateRef", "replicas", "limits"),
@@ -69,7 +69,7 @@ class CapacityBufferSpec(Written):
     )
 
 
-class CapacityBufferStatus(Observed):
+class CapacityBufferStatus(StatusModel):
     """What became of the buffer; written by the daemon."""
 
     pod_template_ref: LocalObjectRef | None = None
@@ -84,7 +84,7 @@ class CapacityBufferStatus(Observed):
     """ReadyForProvisioning: whether the pods are known. Provisioning: whether nodes have room for all of them."""
 
 
-class CapacityBufferManifest(Written):
+class CapacityBufferManifest(SpecModel):
     """A CapacityBuffer keeps room for pods that do not exist yet, so that they need not wait for machines."""
 
     api_version: Literal["autoscaling.x-k8s.io/v1beta1", "autoscaling.x-k8s.io/v1alpha1"]

@@ -27,18 +27,18 @@ from agent.manifests.kinds.kubelet_config import Kubelet
 from agent.manifests.kinds.metadata import CONDITION_LIST, OBSERVED_GENERATION, SHORT_NAME, Conditions, ObjectMeta
 from agent.manifests.userdata_checks.ami_families import BY_ALIAS, FamilyName
 from agent.manifests.validation.aws_names import InstanceProfileName, RoleName
-from agent.manifests.validation.base_models import Observed, Rule, Written
+from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
 from agent.manifests.validation.cron_schedules import Schedule
 from agent.manifests.validation.string_formats import Between, Flag, NonEmpty, Whole
 from agent.model import names
-from agent.model.target_groups import ARN, split_arns
+from agent.model.target_groups import TARGET_GROUP_ARN, split_arns
 
 InstanceTag = Annotated[str, AfterValidator(instance_tag)]
 InstanceTagValue = Annotated[str, AfterValidator(instance_tag_value)]
 MAX_TERMS: Final = 30
 
 
-class EC2NodeClassSpec(Written):
+class EC2NodeClassSpec(SpecModel):
     """How the class's machines are made."""
 
     ami_family: FamilyName | None = None
@@ -146,7 +146,7 @@ class EC2NodeClassSpec(Written):
         return BY_ALIAS[alias.partition("@")[0]].name if alias else "Custom"
 
 
-class SubnetStatus(Observed):
+class SubnetStatus(StatusModel):
     """A subnet that the terms found."""
 
     id: str
@@ -157,7 +157,7 @@ class SubnetStatus(Observed):
     """The zone's id, which is the same in all accounts."""
 
 
-class SecurityGroupStatus(Observed):
+class SecurityGroupStatus(StatusModel):
     """A security group that the terms found."""
 
     id: str
@@ -166,7 +166,7 @@ class SecurityGroupStatus(Observed):
     """Group name."""
 
 
-class StatusRequirement(Observed):
+class StatusRequirement(StatusModel):
     """A label that nodes of the image must have."""
 
     key: str
@@ -177,7 +177,7 @@ class StatusRequirement(Observed):
     """What it is compared with."""
 
 
-class AmiStatus(Observed):
+class AmiStatus(StatusModel):
     """An image that the class launches: pinned until the pin is moved."""
 
     id: str
@@ -190,7 +190,7 @@ class AmiStatus(Observed):
     """Which types it fits."""
 
 
-class CapacityReservationStatus(Observed):
+class CapacityReservationStatus(StatusModel):
     """A reservation that the terms found."""
 
     id: str
@@ -213,7 +213,7 @@ class CapacityReservationStatus(Observed):
     """When it ends."""
 
 
-class PlacementGroupStatus(Observed):
+class PlacementGroupStatus(StatusModel):
     """The placement group that the selector found."""
 
     id: str
@@ -226,7 +226,7 @@ class PlacementGroupStatus(Observed):
     """How many partitions it has, if its strategy is partition."""
 
 
-class EC2NodeClassStatus(Observed):
+class EC2NodeClassStatus(StatusModel):
     """What the class's terms were resolved to; written by the daemon."""
 
     subnets: tuple[SubnetStatus, ...] = ()
@@ -248,7 +248,7 @@ class EC2NodeClassStatus(Observed):
     PlacementGroupReady, ValidationSucceeded, Baked, ClusterUsesECR."""
 
 
-class EC2NodeClassManifest(Written):
+class EC2NodeClassManifest(SpecModel):
     """An EC2NodeClass says how machines are made: image, network, disks, role, and how they join."""
 
     api_version: Literal["karpenter.k8s.aws/v1"]
@@ -264,15 +264,17 @@ class EC2NodeClassManifest(Written):
 
     RULES = (
         SHORT_NAME,
-        Rule(
+        CrossFieldRule(
             f"{names.USERDATA_MODE} must be jinja or left out",
             holds=lambda manifest: manifest.metadata.annotations.get(names.USERDATA_MODE, "") in {"", "jinja"},
             reads=("metadata",),
             at="metadata.annotations",
         ),
-        Rule(
+        CrossFieldRule(
             f"{names.TARGET_GROUPS} must be ARNs of target groups, separated by commas",
-            holds=lambda m: all(map(ARN.fullmatch, split_arns(m.metadata.annotations.get(names.TARGET_GROUPS, "")))),
+            holds=lambda m: all(
+                map(TARGET_GROUP_ARN.fullmatch, split_arns(m.metadata.annotations.get(names.TARGET_GROUPS, "")))
+            ),
             reads=("metadata",),
             at="metadata.annotations",
         ),

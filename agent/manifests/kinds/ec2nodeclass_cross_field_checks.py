@@ -8,7 +8,7 @@ from agent.manifests.kinds.ec2nodeclass_selectors import AmiSelectorTerm
 from agent.manifests.kinds.kubelet_config import HIGH_THRESHOLD, LOW_THRESHOLD
 from agent.manifests.userdata_checks.ami_families import BY_ALIAS
 from agent.manifests.userdata_checks.shell_scripts import missing_interpreter
-from agent.manifests.validation.base_models import Rule
+from agent.manifests.validation.base_models import CrossFieldRule
 
 
 def _aliases(terms: Sequence[AmiSelectorTerm]) -> list[str]:
@@ -52,13 +52,13 @@ _CEL_ALIAS_FAMILIES: Final = " && ".join(
 )
 
 CLASS_RULES: Final = (
-    Rule(
+    CrossFieldRule(
         "needs exactly one of role and instanceProfile",
         holds=lambda spec: (spec.role is None) != (spec.instance_profile is None),
         reads=("role", "instanceProfile"),
         cel="has(self.role) != has(self.instanceProfile)",
     ),
-    Rule(
+    CrossFieldRule(
         "amiFamily is required when no term of amiSelectorTerms has an alias",
         holds=lambda spec: spec.ami_family is not None or bool(_aliases(spec.ami_selector_terms)),
         reads=("amiFamily", "amiSelectorTerms"),
@@ -66,7 +66,7 @@ CLASS_RULES: Final = (
         cel="has(self.amiFamily) || "
         "(has(self.amiSelectorTerms) && self.amiSelectorTerms.exists(term, has(term.alias)))",
     ),
-    Rule(
+    CrossFieldRule(
         "amiFamily must be that of the alias, or Custom",
         holds=lambda spec: _family_matches_alias(spec.ami_family, spec.ami_selector_terms),
         reads=("amiFamily", "amiSelectorTerms"),
@@ -74,7 +74,7 @@ CLASS_RULES: Final = (
         cel="!has(self.amiFamily) || self.amiFamily == 'Custom' || !has(self.amiSelectorTerms) || "
         f"self.amiSelectorTerms.all(term, !has(term.alias) || ({_CEL_ALIAS_FAMILIES}))",
     ),
-    Rule(
+    CrossFieldRule(
         "a term with an alias must be the only term",
         holds=lambda spec: not _aliases(spec.ami_selector_terms) or len(spec.ami_selector_terms) == 1,
         reads=("amiSelectorTerms",),
@@ -82,7 +82,7 @@ CLASS_RULES: Final = (
         cel="!has(self.amiSelectorTerms) || self.amiSelectorTerms.size() == 1 || "
         "!self.amiSelectorTerms.exists(term, has(term.alias))",
     ),
-    Rule(
+    CrossFieldRule(
         "Custom needs amiSelectorTerms: there is no default image",
         holds=lambda spec: spec.ami_family != "Custom" or bool(spec.ami_selector_terms),
         reads=("amiFamily", "amiSelectorTerms"),
@@ -90,7 +90,7 @@ CLASS_RULES: Final = (
         cel="!has(self.amiFamily) || self.amiFamily != 'Custom' || "
         "(has(self.amiSelectorTerms) && self.amiSelectorTerms.size() > 0)",
     ),
-    Rule(
+    CrossFieldRule(
         "only one disk can be the rootVolume",
         holds=lambda spec: sum(disk.root_volume for disk in spec.block_device_mappings) <= 1,
         reads=("blockDeviceMappings",),
@@ -98,7 +98,7 @@ CLASS_RULES: Final = (
         cel="!has(self.blockDeviceMappings) || "
         "self.blockDeviceMappings.filter(disk, has(disk.rootVolume) && disk.rootVolume).size() <= 1",
     ),
-    Rule(
+    CrossFieldRule(
         "networkInterfaces must contain card 0, device 0 of type interface",
         holds=lambda spec: _has_primary_interface(spec.network_interfaces),
         reads=("networkInterfaces",),
@@ -106,32 +106,32 @@ CLASS_RULES: Final = (
         cel="!has(self.networkInterfaces) || self.networkInterfaces.size() == 0 || self.networkInterfaces.exists(nic, "
         "nic.networkCardIndex == 0 && nic.deviceIndex == 0 && nic.interfaceType == 'interface')",
     ),
-    Rule(
+    CrossFieldRule(
         "no two networkInterfaces may share card and device",
         holds=lambda spec: _interfaces_are_distinct(spec.network_interfaces),
         reads=("networkInterfaces",),
         at="networkInterfaces",
     ),
-    Rule(
+    CrossFieldRule(
         "a network card can have one efa-only interface",
         holds=lambda spec: _one_efa_per_card(spec.network_interfaces),
         reads=("networkInterfaces",),
         at="networkInterfaces",
     ),
-    Rule(
+    CrossFieldRule(
         "sourceDestCheck cannot be false with several networkInterfaces: EC2 sets it only for an instance with one",
         holds=lambda spec: spec.source_dest_check is not False or len(spec.network_interfaces) <= 1,
         reads=("networkInterfaces", "sourceDestCheck"),
         at="sourceDestCheck",
     ),
-    Rule(
+    CrossFieldRule(
         "the script needs an interpreter that the image has",
         holds=lambda spec: not _interpreter_fault(spec.family, spec.ami_selector_terms, spec.user_data),
         reads=("amiFamily", "amiSelectorTerms", "userData"),
         at="userData",
         exactly=lambda spec: _interpreter_fault(spec.family, spec.ami_selector_terms, spec.user_data),
     ),
-    Rule(
+    CrossFieldRule(
         "evictionSoft and evictionSoftGracePeriod must name the same signals",
         holds=lambda spec: (
             set(spec.kubelet.get("evictionSoft", ())) == set(spec.kubelet.get("evictionSoftGracePeriod", ()))
@@ -139,7 +139,7 @@ CLASS_RULES: Final = (
         reads=("kubelet",),
         at="kubelet.evictionSoft",
     ),
-    Rule(
+    CrossFieldRule(
         "imageGCHighThresholdPercent must be greater than imageGCLowThresholdPercent",
         holds=lambda spec: (
             spec.kubelet.get("imageGCHighThresholdPercent", HIGH_THRESHOLD)

@@ -6,7 +6,7 @@ from pydantic import Field
 
 from agent.manifests.kinds.volume_types import VolumeType
 from agent.manifests.validation.aws_names import resource_id
-from agent.manifests.validation.base_models import Rule, Written
+from agent.manifests.validation.base_models import CrossFieldRule, SpecModel
 from agent.manifests.validation.string_formats import Between, Flag, Matching, NonEmpty, Whole
 
 VOLUME_LIMITS: Final = {"Gi": 65536, "G": 70368, "Ti": 64, "T": 70}
@@ -35,7 +35,7 @@ USUAL_ROOT_DEVICES: Final = ("/dev/sda1", "/dev/xvda")
 """The usual device names of an image's first disk."""
 
 
-class Ebs(Written):
+class Ebs(SpecModel):
     """An EBS volume. The ranges of iops and throughput depend on the type and are EC2's to check."""
 
     delete_on_termination: Flag | None = None
@@ -60,13 +60,13 @@ class Ebs(Written):
     """EBS volume type. Unset: the account's default."""
 
     RULES = (
-        Rule(
+        CrossFieldRule(
             "needs snapshotID or volumeSize",
             holds=lambda ebs: ebs.snapshot_id is not None or ebs.volume_size is not None,
             reads=("snapshotID", "volumeSize"),
             cel="has(self.snapshotID) || has(self.volumeSize)",
         ),
-        Rule(
+        CrossFieldRule(
             f"{', '.join(NEED_IOPS[:-1])} and {NEED_IOPS[-1]} need iops",
             holds=lambda ebs: ebs.volume_type not in NEED_IOPS or ebs.iops is not None,
             reads=("volumeType", "iops"),
@@ -75,7 +75,7 @@ class Ebs(Written):
     )
 
 
-class BlockDeviceMapping(Written):
+class BlockDeviceMapping(SpecModel):
     """A disk of the instance."""
 
     device_name: NonEmpty | None = None
@@ -86,7 +86,7 @@ class BlockDeviceMapping(Written):
     """Marks the disk that contains the kubelet's directory and therefore determines ephemeral-storage."""
 
     RULES = (
-        Rule(
+        CrossFieldRule(
             "volumeInitializationRate needs snapshotID, except on the root disk",
             holds=lambda disk: (
                 disk.ebs is None
@@ -104,7 +104,7 @@ class BlockDeviceMapping(Written):
     )
 
 
-class MetadataOptions(Written):
+class MetadataOptions(SpecModel):
     """The instance's metadata service (IMDS)."""
 
     http_endpoint: Literal["enabled", "disabled"] = "enabled"
@@ -117,7 +117,7 @@ class MetadataOptions(Written):
     """required: IMDSv2 only."""
 
 
-class NetworkInterface(Written):
+class NetworkInterface(SpecModel):
     """A network interface of the nodes."""
 
     network_card_index: Annotated[Whole, Between(0)] = Field(json_schema_extra={"format": "int32"})
@@ -128,7 +128,7 @@ class NetworkInterface(Written):
     """An ordinary interface, or one for EFA traffic only."""
 
 
-class ConnectionTracking(Written):
+class ConnectionTracking(SpecModel):
     """Idle timeouts after which security groups forget a connection; instances on Nitro only."""
 
     tcp_established_timeout: Annotated[Whole, Between(60, 432000)] | None = Field(
@@ -143,7 +143,7 @@ class ConnectionTracking(Written):
     """Seconds for other UDP flows."""
 
     RULES = (
-        Rule(
+        CrossFieldRule(
             "needs at least one timeout",
             holds=lambda t: any((t.tcp_established_timeout, t.udp_stream_timeout, t.udp_timeout)),
             reads=("tcpEstablishedTimeout", "udpStreamTimeout", "udpTimeout"),
@@ -152,7 +152,7 @@ class ConnectionTracking(Written):
     )
 
 
-class EnclaveOptions(Written):
+class EnclaveOptions(SpecModel):
     """Options of Nitro Enclaves."""
 
     enabled: Flag | None = None
@@ -160,7 +160,7 @@ class EnclaveOptions(Written):
     the enclaves their processors and memory; put that amount into kubelet.systemReserved."""
 
 
-class CpuOptions(Written):
+class CpuOptions(SpecModel):
     """Options of the processor."""
 
     nested_virtualization: Literal["enabled", "disabled"] | None = None

@@ -15,7 +15,7 @@ from agent.manifests.validation.aws_names import (
     SecurityGroupName,
     resource_id,
 )
-from agent.manifests.validation.base_models import Rule, Written
+from agent.manifests.validation.base_models import CrossFieldRule, SpecModel
 from agent.manifests.validation.string_formats import Matching, NonEmpty, fault, reject_placeholder
 
 ALIAS: Final = f"({'|'.join(BY_ALIAS)})@[A-Za-z0-9._-]+"
@@ -45,17 +45,17 @@ def _is_set(term: Any, field: str) -> bool:  # noqa: ANN401  any kind of term
     return bool(getattr(term, attribute))
 
 
-def _requires_any(*fields: str) -> Rule:
+def _requires_any(*fields: str) -> CrossFieldRule:
     """Return the rule that a term must set at least one of these fields."""
 
     def holds(term: Any) -> bool:  # noqa: ANN401  any kind of term
         return any(_is_set(term, field) for field in fields)
 
     *first, last = fields
-    return Rule(f"needs {', '.join(first)} or {last}", holds=holds, reads=fields, cel=_cel_has_any(*fields))
+    return CrossFieldRule(f"needs {', '.join(first)} or {last}", holds=holds, reads=fields, cel=_cel_has_any(*fields))
 
 
-def _excludes(field: str, *others: str) -> Rule:
+def _excludes(field: str, *others: str) -> CrossFieldRule:
     """Return a validation rule that forbids setting ``field`` together with any of ``others``."""
 
     def holds(term: Any) -> bool:  # noqa: ANN401  any kind of term
@@ -63,7 +63,7 @@ def _excludes(field: str, *others: str) -> Rule:
 
     *first, last = others
     names = f"{', '.join(first)} or {last}" if first else last
-    return Rule(
+    return CrossFieldRule(
         f"{field} cannot stand together with {names}",
         holds=holds,
         reads=(field, *others),
@@ -71,7 +71,7 @@ def _excludes(field: str, *others: str) -> Rule:
     )
 
 
-class AmiSelectorTerm(Written):
+class AmiSelectorTerm(SpecModel):
     """One way to find images."""
 
     alias: Annotated[str, Matching(ALIAS, 'an image alias such as "ubuntu@latest"', 30)] | None = None
@@ -96,7 +96,7 @@ class AmiSelectorTerm(Written):
     )
 
 
-class SubnetSelectorTerm(Written):
+class SubnetSelectorTerm(SpecModel):
     """One way to find subnets."""
 
     tags: Tags = Field(default_factory=dict)
@@ -107,7 +107,7 @@ class SubnetSelectorTerm(Written):
     RULES = (_requires_any("tags", "id"), _excludes("id", "tags"))
 
 
-class SecurityGroupSelectorTerm(Written):
+class SecurityGroupSelectorTerm(SpecModel):
     """One way to find security groups."""
 
     tags: Tags = Field(default_factory=dict)
@@ -121,7 +121,7 @@ class SecurityGroupSelectorTerm(Written):
         _requires_any("tags", "id", "name"),
         _excludes("id", "tags", "name"),
         _excludes("name", "tags"),
-        Rule(
+        CrossFieldRule(
             "names do not begin with sg-; write an id as id",
             holds=lambda term: term.name is None or not term.name.startswith("sg-"),
             reads=("name",),
@@ -131,7 +131,7 @@ class SecurityGroupSelectorTerm(Written):
     )
 
 
-class CapacityReservationSelectorTerm(Written):
+class CapacityReservationSelectorTerm(SpecModel):
     """One way to find capacity reservations."""
 
     tags: Tags = Field(default_factory=dict)
@@ -151,7 +151,7 @@ class CapacityReservationSelectorTerm(Written):
     )
 
 
-class PlacementGroupSelector(Written):
+class PlacementGroupSelector(SpecModel):
     """The placement group that instances go into."""
 
     name: NonEmpty | None = None
@@ -160,7 +160,7 @@ class PlacementGroupSelector(Written):
     """Group id."""
 
     RULES = (
-        Rule(
+        CrossFieldRule(
             "needs exactly one of name and id",
             holds=lambda group: (group.name is None) != (group.id is None),
             reads=("name", "id"),

@@ -4,19 +4,19 @@ from typing import Annotated
 
 from pydantic import Field
 
-from agent.manifests.validation.base_models import Rule, Written
+from agent.manifests.validation.base_models import CrossFieldRule, SpecModel
 from agent.manifests.validation.cron_schedules import Schedule
 from agent.manifests.validation.error_messages import path_text
 from agent.manifests.validation.string_formats import Between, BudgetDuration, Quantity, Whole
 from agent.manifests.validation.validator import examine
-from agent.manifests.validation.yaml_parser import TextError, parse_documents
+from agent.manifests.validation.yaml_parser import YamlSyntaxError, parse_documents
 from agent.model import names
 from agent.model.durations import parse_duration
 from agent.model.kubernetes import Headroom
 from agent.model.quantity import parse_resources
 
 
-class Room(Written):
+class Room(SpecModel):
     """Room for pods of one size, always or within a window."""
 
     replicas: Annotated[Whole, Between(0, 1000)]
@@ -29,7 +29,7 @@ class Room(Written):
     """How long it stays open."""
 
     RULES = (
-        Rule(
+        CrossFieldRule(
             "schedule and duration must be set together",
             holds=lambda room: (room.schedule is None) == (room.duration is None),
             reads=("schedule", "duration"),
@@ -37,7 +37,7 @@ class Room(Written):
     )
 
 
-class _Annotation(Written):
+class _Annotation(SpecModel):
     rooms: Annotated[tuple[Room, ...], Field(max_length=20)]
 
 
@@ -51,7 +51,7 @@ def parse_headroom(text: str) -> tuple[tuple[Headroom, ...], tuple[str, ...]]:
     at = f"metadata.annotations[{names.HEADROOM}]"
     try:
         examined = examine(_Annotation, {"rooms": next(iter(parse_documents(text)), None)})
-    except TextError as error:
+    except YamlSyntaxError as error:
         return (), (f"{at}: {error}; no room is kept",)
     if examined.value is None or examined.faults:
         return (), tuple(f"{at}{path_text(place[1:])}: {what}; no room is kept" for place, what in examined.faults)

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from agent.core.devices.drivers import SHARING, SHARING_MODES
+from agent.core.devices.drivers import GPU_SHARING_ANNOTATION, GPU_SHARING_MODES
 from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
 from agent.manifests.kinds.ec2nodeclass_disks import kubelet_devices
 from agent.manifests.kinds.nodepool import NodePoolSpec
@@ -29,9 +29,12 @@ def class_notes(spec: EC2NodeClassSpec, annotations: Mapping[str, str] | None = 
         notes.append("spec.instanceStorePolicy: userData must combine the local disks itself; they are counted on")
     if note := _disk_note(spec):
         notes.append(note)
-    if (mode := (annotations or {}).get(SHARING, "")) not in {"", "disabled"} and not SHARING_MODES.fullmatch(mode):
+    if (mode := (annotations or {}).get(GPU_SHARING_ANNOTATION, "")) not in {
+        "",
+        "disabled",
+    } and not GPU_SHARING_MODES.fullmatch(mode):
         notes.append(
-            f"metadata.annotations: {SHARING} must be disabled, memory, unlimited or a number; no GPU is shared"
+            f"metadata.annotations: {GPU_SHARING_ANNOTATION} must be disabled, memory, unlimited or a number; no GPU is shared"
         )
     return tuple(notes)
 

@@ -23,7 +23,7 @@ from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import CoreSchema, core_schema
 
 from agent.manifests.kinds import kubelet_expressions
-from agent.manifests.validation.base_models import Written
+from agent.manifests.validation.base_models import SpecModel
 from agent.manifests.validation.string_formats import Between, Flag, Quantity, Whole, amount_text, duration_text, fault
 from agent.model.quantity import QuantityError, parse_amount
 
@@ -119,7 +119,7 @@ Reserve = Annotated[Quantity, BeforeValidator(_quantity_or_expression)]
 Percent = Annotated[Whole, Between(0, 100)]
 
 
-class KubeletFields(Written):
+class KubeletFields(SpecModel):
     """The fields that planning reads, and those that have more rules than a type."""
 
     model_config = ConfigDict(extra="allow")

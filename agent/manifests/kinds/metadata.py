@@ -4,10 +4,10 @@ from typing import Any, Literal
 
 from pydantic import Field
 
-from agent.manifests.validation.base_models import Observed, Rule, Written
+from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
 from agent.manifests.validation.string_formats import NonEmpty, ObjectName, Whole
 
-SHORT_NAME = Rule(
+SHORT_NAME = CrossFieldRule(
     "must have at most 63 characters, because it becomes a label value",
     holds=lambda manifest: len(manifest.metadata.name) <= 63,  # noqa: PLR2004  the length of a label value
     reads=("metadata",),
@@ -17,7 +17,7 @@ SHORT_NAME = Rule(
 """Names of pools and classes become label values of nodes, which Kubernetes limits to 63 characters."""
 
 
-class ObjectMeta(Written):
+class ObjectMeta(SpecModel):
     """Name, labels and annotations; the rest is the API server's."""
 
     name: ObjectName
@@ -52,7 +52,7 @@ class ObjectMeta(Written):
     """Empty since Kubernetes 1.20."""
 
 
-class Condition(Observed):
+class Condition(StatusModel):
     """One condition of a status, in the shape that Kubernetes uses everywhere."""
 
     type: str
@@ -77,7 +77,7 @@ CONDITION_LIST = Field(
 OBSERVED_GENERATION = Field(default=None, json_schema_extra={"format": "int64", "default": -1})
 
 
-class NodeClassRef(Written):
+class NodeClassRef(SpecModel):
     """Which EC2NodeClass says how the machines are made."""
 
     group: NonEmpty
@@ -88,12 +88,14 @@ class NodeClassRef(Written):
     """Name of the class. If you change it, nodes of the old class have drifted."""
 
     RULES = (
-        Rule(
+        CrossFieldRule(
             "group must not contain a slash (a version does not belong here)",
             holds=lambda ref: "/" not in ref.group,
             reads=("group",),
             at="group",
             cel="!self.group.contains('/')",
         ),
-        Rule("group and kind cannot be changed", cel="self.group == oldSelf.group && self.kind == oldSelf.kind"),
+        CrossFieldRule(
+            "group and kind cannot be changed", cel="self.group == oldSelf.group && self.kind == oldSelf.kind"
+        ),
     )

@@ -6,18 +6,18 @@ from pydantic import Field
 
 from agent.manifests.kinds.metadata import CONDITION_LIST, Conditions, NodeClassRef, ObjectMeta
 from agent.manifests.kinds.requirements_and_taints import DISTINCT_TAINTS, ClaimRequirement, Taint
-from agent.manifests.validation.base_models import Observed, Rule, Written
+from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
 from agent.manifests.validation.string_formats import Duration, DurationOrNever, Quantity
 
 
-class ResourceRequests(Written):
+class ResourceRequests(SpecModel):
     """How much room the node must have."""
 
     requests: dict[str, Quantity] = Field(default_factory=dict)
     """Amount by resource: the requests of the pods that it was bought for, including DaemonSets."""
 
 
-class NodeClaimSpec(Written):
+class NodeClaimSpec(SpecModel):
     """What the node must be. It cannot be changed."""
 
     node_class_ref: NodeClassRef
@@ -36,10 +36,10 @@ class NodeClaimSpec(Written):
     """How long pods may keep the node once it has to go, as in its NodePool. After that, the remaining pods are
     deleted, regardless of PodDisruptionBudgets."""
 
-    RULES = (DISTINCT_TAINTS, Rule("a NodeClaim's spec cannot be changed", cel="self == oldSelf"))
+    RULES = (DISTINCT_TAINTS, CrossFieldRule("a NodeClaim's spec cannot be changed", cel="self == oldSelf"))
 
 
-class NodeClaimStatus(Observed):
+class NodeClaimStatus(StatusModel):
     """What came of the claim; written by the daemon."""
 
     node_name: str | None = None
@@ -62,7 +62,7 @@ class NodeClaimStatus(Observed):
     """
 
 
-class NodeClaimManifest(Written):
+class NodeClaimManifest(SpecModel):
     """A NodeClaim records one node, from the decision to buy it until its instance is gone."""
 
     api_version: Literal["karpenter.sh/v1"]

@@ -21,7 +21,7 @@ from agent.manifests.kinds.requirements_and_taints import (
     allowed_key_cel,
     possible_labels,
 )
-from agent.manifests.validation.base_models import Observed, Rule, Written
+from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
 from agent.manifests.validation.cron_schedules import Schedule, is_time_zone
 from agent.manifests.validation.string_formats import (
     Between,
@@ -39,7 +39,7 @@ BUDGET_NODES = "((100|[0-9]{1,2})%|[0-9]+)"
 BudgetReason = Literal["Underutilized", "Empty", "Drifted", "Unhealthy"]
 
 
-class Budget(Written):
+class Budget(SpecModel):
     """How many nodes may be in disruption at once, always or within a window."""
 
     nodes: Annotated[str, Matching(BUDGET_NODES, "a number of nodes or a percentage of 0%..100%")] = "10%"
@@ -53,7 +53,7 @@ class Budget(Written):
     """Reasons to which the budget applies. Unset: all but repairs (Unhealthy). An empty list: none."""
 
     RULES = (
-        Rule(
+        CrossFieldRule(
             "schedule and duration must be set together",
             holds=lambda budget: (budget.schedule is None) == (budget.duration is None),
             reads=("schedule", "duration"),
@@ -62,7 +62,7 @@ class Budget(Written):
     )
 
 
-class Disruption(Written):
+class Disruption(SpecModel):
     """When nodes may be removed or replaced to save money, and how many at once."""
 
     consolidate_after: DurationOrNever = "0s"
@@ -77,7 +77,7 @@ class Disruption(Written):
     """Limits on voluntary disruption. If several apply, the smallest counts. An empty list means no limit."""
 
 
-class TemplateMetadata(Written):
+class TemplateMetadata(SpecModel):
     """Labels and annotations that every node of the pool gets."""
 
     labels: Annotated[dict[PoolLabel, LabelValue], Field(max_length=100), AfterValidator(possible_labels)] = Field(
@@ -91,7 +91,7 @@ class TemplateMetadata(Written):
     """Annotations of the nodes. A change makes the nodes drift, as in Karpenter."""
 
 
-class TemplateSpec(Written):
+class TemplateSpec(SpecModel):
     """What every node of the pool is."""
 
     node_class_ref: NodeClassRef
@@ -114,7 +114,7 @@ class TemplateSpec(Written):
     RULES = (DISTINCT_TAINTS,)
 
 
-class Template(Written):
+class Template(SpecModel):
     """What every node of the pool looks like."""
 
     metadata: TemplateMetadata = Field(default_factory=TemplateMetadata)
@@ -123,7 +123,7 @@ class Template(Written):
     """Everything else."""
 
 
-class NodePoolSpec(Written):
+class NodePoolSpec(SpecModel):
     """What the pool may buy and when its nodes may go."""
 
     template: Template
@@ -141,28 +141,28 @@ class NodePoolSpec(Written):
     """Makes the pool static: it always has this many nodes, whether pods need them or not."""
 
     RULES = (
-        Rule(
+        CrossFieldRule(
             "weight is not allowed with replicas",
             holds=lambda spec: spec.replicas is None or spec.weight is None,
             reads=("replicas", "weight"),
             at="weight",
             cel="!has(self.replicas) || !has(self.weight)",
         ),
-        Rule(
+        CrossFieldRule(
             "with replicas, only nodes can be limited",
             holds=lambda spec: spec.replicas is None or set(spec.limits) <= {"nodes"},
             reads=("replicas", "limits"),
             at="limits",
             cel="!has(self.replicas) || !has(self.limits) || self.limits.all(name, name == 'nodes')",
         ),
-        Rule(
+        CrossFieldRule(
             "replicas cannot be added or removed later",
             cel="has(self.replicas) == has(oldSelf.replicas)",
         ),
     )
 
 
-class NodePoolStatus(Observed):
+class NodePoolStatus(StatusModel):
     """What is known of the pool; written by the daemon."""
 
     resources: dict[str, Quantity] = Field(default_factory=dict)
@@ -177,7 +177,7 @@ class NodePoolStatus(Observed):
     """Ready, ValidationSucceeded, NodeClassReady, NodeRegistrationHealthy."""
 
 
-class NodePoolManifest(Written):
+class NodePoolManifest(SpecModel):
     """A NodePool says which nodes may be bought for pods, within which limits, and when they may be disrupted."""
 
     api_version: Literal["karpenter.sh/v1"]
@@ -193,13 +193,13 @@ class NodePoolManifest(Written):
 
     RULES = (
         SHORT_NAME,
-        Rule(
+        CrossFieldRule(
             f"{names.TIME_ZONE} is not a time zone that this system knows (one is Asia/Seoul)",
             holds=lambda pool: (zone := pool.metadata.annotations.get(names.TIME_ZONE)) is None or is_time_zone(zone),
             reads=("metadata",),
             at="metadata.annotations",
         ),
-        Rule(
+        CrossFieldRule(
             f'{names.ALLOW_DOWNTIME} must be "true" or "false"',
             holds=lambda pool: pool.metadata.annotations.get(names.ALLOW_DOWNTIME, "false") in {"true", "false"},
             reads=("metadata",),

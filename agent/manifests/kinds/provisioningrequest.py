@@ -5,18 +5,18 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from agent.manifests.kinds.metadata import CONDITION_LIST, Conditions, ObjectMeta
-from agent.manifests.validation.base_models import Observed, Rule, Written
+from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
 from agent.manifests.validation.string_formats import Between, ObjectName, Whole
 
 
-class PodTemplateRef(Written):
+class PodTemplateRef(SpecModel):
     """A PodTemplate of the same namespace."""
 
     name: ObjectName
     """Its name."""
 
 
-class PodSet(Written):
+class PodSet(SpecModel):
     """A number of equal pods."""
 
     pod_template_ref: PodTemplateRef
@@ -25,7 +25,7 @@ class PodSet(Written):
     """How many pods."""
 
 
-class ProvisioningRequestSpec(Written):
+class ProvisioningRequestSpec(SpecModel):
     """Which pods need room, and whether nodes are bought for them."""
 
     pod_sets: Annotated[tuple[PodSet, ...], Field(min_length=1, max_length=32)]
@@ -40,10 +40,10 @@ class ProvisioningRequestSpec(Written):
     "true" lets a request of the class check-capacity fail if there is no room at once. processorInstance: the request
     is meant for another autoscaler. Other parameters are ignored."""
 
-    RULES = (Rule("spec cannot be changed; create a new request instead", cel="self == oldSelf"),)
+    RULES = (CrossFieldRule("spec cannot be changed; create a new request instead", cel="self == oldSelf"),)
 
 
-class ProvisioningRequestStatus(Observed):
+class ProvisioningRequestStatus(StatusModel):
     """How far the request is; written by the daemon."""
 
     conditions: Conditions = CONDITION_LIST
@@ -53,7 +53,7 @@ class ProvisioningRequestStatus(Observed):
     """Values that a class passes on to the job. Joinery writes none."""
 
 
-class ProvisioningRequestManifest(Written):
+class ProvisioningRequestManifest(SpecModel):
     """A ProvisioningRequest asks for room for all pods of a job before the job starts."""
 
     api_version: Literal["autoscaling.x-k8s.io/v1"]

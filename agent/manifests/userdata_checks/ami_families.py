@@ -15,7 +15,7 @@ _CGROUP_V2_ONLY: Final = 35
 """The first minor version of Kubernetes whose kubelet refuses cgroup v1, unless failCgroupV1 is false."""
 
 
-class Published(msgspec.Struct, frozen=True):
+class AmiSource(msgspec.Struct, frozen=True):
     """Where a Linux distribution publishes its official AMIs: in public SSM parameters, or in its own AWS account.
 
     Parameter names and image names contain placeholders. ``{version}`` is the version in an image alias such as
@@ -78,7 +78,7 @@ class AmiFamily(msgspec.Struct, frozen=True):
     """The part before the @ in an image alias."""
     system: str = ""
     """Readable name of the default image; ``{version}`` is the version that ``latest`` stands for."""
-    published: Published | None = None
+    published: AmiSource | None = None
     """Where its images are found; None if it has no image of its own that can join."""
     user_data: Literal["cloud-init", "Ignition", "TOML", "any", ""] = ""
     """The format of its userData; empty if machines of this family cannot join."""
@@ -105,7 +105,7 @@ AMI_FAMILIES: Final = (
         "Bottlerocket",
         alias="bottlerocket",
         system="Bottlerocket for the cluster's minor version",
-        published=Published(
+        published=AmiSource(
             parameters=("/aws/service/bottlerocket/aws-k8s-{kubernetes}/{x86_64}/{version}/image_id",),
             names=("bottlerocket-aws-k8s-*{version}-*",),
             latest=(LATEST,),
@@ -122,7 +122,7 @@ AMI_FAMILIES: Final = (
         "Flatcar",
         alias="flatcar",
         system="Flatcar, {version}",
-        published=Published(
+        published=AmiSource(
             owner="075585003325",
             names=("Flatcar-{version}-*hvm", "Flatcar-*-{version}-*hvm"),
             latest=("stable",),
@@ -142,7 +142,7 @@ AMI_FAMILIES: Final = (
         "RHEL",
         alias="rhel",
         system="Rocky Linux {version}",
-        published=Published(
+        published=AmiSource(
             owner="792107900819",
             names=("Rocky-{version}-EC2-Base-*",),
             latest=("9",),
@@ -160,7 +160,7 @@ AMI_FAMILIES: Final = (
         "Ubuntu",
         alias="ubuntu",
         system="Ubuntu {version}",
-        published=Published(  # documentation.ubuntu.com/aws
+        published=AmiSource(  # documentation.ubuntu.com/aws
             parameters=(
                 "/aws/service/canonical/ubuntu/server/{version}/stable/current/{amd64}/hvm/ebs-gp3/ami-id",
                 "/aws/service/canonical/ubuntu/server/{version}/stable/current/{amd64}/hvm/ebs-gp2/ami-id",
@@ -180,7 +180,7 @@ AMI_FAMILIES: Final = (
         "Debian",
         alias="debian",
         system="Debian {version}",
-        published=Published(  # wiki.debian.org/Cloud/AmazonEC2Image
+        published=AmiSource(  # wiki.debian.org/Cloud/AmazonEC2Image
             parameters=("/aws/service/debian/release/{version}/latest/{amd64}",),
             names=("debian-{version}-*",),
             latest=("13",),
@@ -199,7 +199,7 @@ AMI_FAMILIES: Final = (
         "AL2023",
         alias="al2023",
         system="Amazon Linux 2023",
-        published=Published(  # docs.aws.amazon.com/linux/al2023; versions are those of the kernel
+        published=AmiSource(  # docs.aws.amazon.com/linux/al2023; versions are those of the kernel
             parameters=("/aws/service/ami-amazon-linux-latest/al2023-ami-kernel-{version}-{x86_64}",),
             names=("al2023-ami-2*-{version}-*",),
             latest=("default",),
@@ -240,7 +240,7 @@ KNOWN_ALIASES: Final = tuple(
 """Aliases that can stand for an image; most families have further versions."""
 
 
-def published(alias: str) -> tuple[Published, str] | None:
+def published(alias: str) -> tuple[AmiSource, str] | None:
     """Return the image source and the version for an alias such as ``ubuntu@24.04``; None if it is not supported."""
     name, _, version = alias.partition("@")
     version = version.removeprefix("v")

@@ -13,8 +13,8 @@ from agent.manifests.userdata_checks.cloud_init import (
     CLOUD_CONFIG,
     NODE_CONFIG,
     SCRIPT,
-    Part,
-    UserDataFault,
+    InvalidUserData,
+    MimePart,
     cloud_config,
     config_sets_host_name,
     has_node_config,
@@ -41,7 +41,7 @@ class UserData(msgspec.Struct, frozen=True):
     """The user's userData, split into scripts, other cloud-init parts and settings."""
 
     scripts: tuple[str, ...] = ()
-    parts: tuple[Part, ...] = ()
+    parts: tuple[MimePart, ...] = ()
     settings: dict[str, Any] = {}
     """An Ignition configuration, or Bottlerocket's settings."""
 
@@ -61,17 +61,17 @@ def read_user_data(family: str, text: str) -> UserData:
     """
     text = unpacked(text)
     if "\0" in text:
-        raise UserDataFault("userData contains a NUL character, which scripts must not")
+        raise InvalidUserData("userData contains a NUL character, which scripts must not")
     if not text:
         return UserData()
     if REMOVED_SECRET in whole_text(text):
-        raise UserDataFault(f"userData contains {REMOVED_SECRET}, where the import left out a secret; replace it")
+        raise InvalidUserData(f"userData contains {REMOVED_SECRET}, where the import left out a secret; replace it")
     kind = BY_NAME[family].user_data
     if kind == "TOML":
         return UserData(settings=read_settings(text))
     if kind == "Ignition" and not text.startswith("#!"):
         return UserData(settings=read_ignition(text))
-    found = [Part(SCRIPT, text)] if kind == "Ignition" else parts(text)
+    found = [MimePart(SCRIPT, text)] if kind == "Ignition" else parts(text)
     for part in found:
         _check_part(part)
     return UserData(
@@ -80,20 +80,20 @@ def read_user_data(family: str, text: str) -> UserData:
     )
 
 
-def _check_part(part: Part) -> None:
-    """Raise ``UserDataFault`` if this part of the userData would not work.
+def _check_part(part: MimePart) -> None:
+    """Raise ``InvalidUserData`` if this part of the userData would not work.
 
     Rejects an EKS NodeConfig, an unfinished here-document, ``kubeadm join`` outside a script, and invalid cloud-config.
     """
     if part.content_type == NODE_CONFIG or has_node_config(part.text):
-        raise UserDataFault(
+        raise InvalidUserData(
             "userData contains a NodeConfig, which only EKS reads; move its kubelet settings to spec.kubelet"
         )
     if part.content_type == SCRIPT:
         if why := unfinished_document(part.text):
-            raise UserDataFault(f"userData: {why}")
+            raise InvalidUserData(f"userData: {why}")
     elif has_join_command(part.text):
-        raise UserDataFault(
+        raise InvalidUserData(
             "userData calls kubeadm join outside a script, where there is no token; move it into a script, "
             "which starts with #!"
         )
@@ -111,7 +111,7 @@ def is_surely_valid(family: str, text: str) -> bool:
     try:
         read_user_data(family, text)
         return len(unpacked(text).encode()) <= PLAIN_BYTES
-    except UserDataFault:
+    except InvalidUserData:
         return False
 
 
@@ -136,15 +136,15 @@ def user_data_notes(family: str, text: str) -> Iterator[str]:
 
 
 def read_ignition(text: str) -> dict[str, Any]:
-    """Parse Flatcar's Ignition configuration. Raises ``UserDataFault`` unless it is JSON and of version 3."""
+    """Parse Flatcar's Ignition configuration. Raises ``InvalidUserData`` unless it is JSON and of version 3."""
     try:
         read = json.loads(text)
         version = str(read["ignition"]["version"])
     except (ValueError, LookupError, TypeError) as error:
-        raise UserDataFault(
+        raise InvalidUserData(
             "userData for Flatcar must be a script, which starts with #!, or an Ignition configuration in JSON; to "
             "convert Butane's YAML, run: butane FILE"
         ) from error
     if not version.startswith("3."):
-        raise UserDataFault(f"userData is an Ignition configuration of version {version}; write it for version 3")
+        raise InvalidUserData(f"userData is an Ignition configuration of version {version}; write it for version 3")
     return dict(read)

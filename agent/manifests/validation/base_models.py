@@ -17,7 +17,7 @@ from pydantic_core import CoreSchema
 from agent.manifests.validation.field_descriptions import meanings
 
 
-class Rule(msgspec.Struct, frozen=True):
+class CrossFieldRule(msgspec.Struct, frozen=True):
     """A validation rule that spans several fields of an object."""
 
     message: str
@@ -38,7 +38,7 @@ class Rule(msgspec.Struct, frozen=True):
         return {"rule": self.cel, "message": self.message}
 
 
-class Written(BaseModel):
+class SpecModel(BaseModel):
     """Base of what people write: camelCase as in Kubernetes, frozen, unknown fields refused."""
 
     model_config = ConfigDict(
@@ -49,7 +49,7 @@ class Written(BaseModel):
         validate_by_alias=True,
         defer_build=True,
     )
-    RULES: ClassVar[tuple[Rule, ...]] = ()
+    RULES: ClassVar[tuple[CrossFieldRule, ...]] = ()
 
     @classmethod
     def __get_pydantic_json_schema__(cls, schema: CoreSchema, handler: GetJsonSchemaHandler) -> JsonSchemaValue:
@@ -63,7 +63,7 @@ class Written(BaseModel):
         return json
 
 
-class Observed(Written):
+class StatusModel(SpecModel):
     """Base of what controllers write into a status: fields that a newer version added are let pass."""
 
     model_config = ConfigDict(extra="ignore")

@@ -16,7 +16,7 @@ Place = tuple[str | int, ...]
 _SHORT_ENUM: Final = 5
 
 
-class Remark(msgspec.Struct, frozen=True, order=True):
+class ManifestMessage(msgspec.Struct, frozen=True, order=True):
     """One line about one object: ``FILE: KIND/NAME: path: message``. All parts but the message may be empty."""
 
     source: str
@@ -36,11 +36,11 @@ class Remark(msgspec.Struct, frozen=True, order=True):
         return f"{self.path}: {self.message}" if self.path else self.message
 
 
-class Fault(Remark, frozen=True):
+class ManifestError(ManifestMessage, frozen=True):
     """An error in a manifest."""
 
 
-class Note(Remark, frozen=True):
+class ManifestNote(ManifestMessage, frozen=True):
     """Something in a manifest that is accepted, but that the user should know about."""
 
 

@@ -11,17 +11,24 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from agent.join.userdata_formats import toml
+from agent.join.userdata_formats import format_toml
 from agent.manifests.userdata_checks import cloud_init
 from agent.manifests.userdata_checks.bottlerocket import read_settings
-from agent.manifests.userdata_checks.cloud_init import BOOTHOOK, CLOUD_CONFIG, HOST_NAME_KEYS, NODE_CONFIG, SCRIPT, Part
+from agent.manifests.userdata_checks.cloud_init import (
+    BOOTHOOK,
+    CLOUD_CONFIG,
+    HOST_NAME_KEYS,
+    NODE_CONFIG,
+    SCRIPT,
+    MimePart,
+)
 from agent.manifests.userdata_checks.shell_scripts import REMOVED_SECRET
 from agent.manifests.userdata_checks.userdata import read_ignition
 from agent.manifests.yaml_writer import dumped
 from agent.migration.userdata.join_command import NAMES_NODE, JoinRewriter, distribution
 from agent.migration.userdata.kubelet_options import KubeletOptions
-from agent.migration.userdata.scripts_and_files import Source, quoted
-from agent.migration.userdata.secret_redaction import Redaction
+from agent.migration.userdata.scripts_and_files import UserDataSource, quoted
+from agent.migration.userdata.secret_redaction import SecretRedactor
 
 _JINJA: Final = "## template: jinja\n"
 _IGNITION: Final = "Ignition"
@@ -65,7 +72,7 @@ class ImportedUserData(msgspec.Struct, frozen=True):
 class _Changes(msgspec.Struct):
     """The functions that transform the pieces of userData in any format, and a list that collects notes."""
 
-    text: Callable[[Source], str]
+    text: Callable[[UserDataSource], str]
     settings: Callable[[dict[str, Any]], dict[str, Any]]
     """Transforms the structured settings: everything that is neither a script nor a file."""
     runcmd_as_script: bool = False
@@ -83,14 +90,14 @@ def import_user_data(user_data: str) -> ImportedUserData:
     old = _sources(text)
     whole = "\n".join(source.text for source in old)
     foreign = distribution("\n".join(f"{s.head}\n{line}" for s in old for _, line in s.own_lines()))
-    redaction = Redaction(whole, is_foreign=bool(foreign))
+    redaction = SecretRedactor(whole, is_foreign=bool(foreign))
     clean = {s: dataclasses.replace(s, text=redaction.text(s.text)) for s in old}
     joining = JoinRewriter(list(clean.values()))
     new = {source: joining.rewritten(clean[source]) for source in clean}
     changes = _Changes(new.__getitem__, redaction.values, runcmd_as_script=any(s.text != new[s] for s in new))
     parts = _changed_parts(text, changes)
     if joining.joins_elsewhere and parts[0].content_type != _IGNITION:
-        parts.append(Part(SCRIPT, joining.last_script()))
+        parts.append(MimePart(SCRIPT, joining.last_script()))
     notes = [*joining.notes, *changes.notes]
     scripts = [part for part in parts if part.content_type == SCRIPT]
     if joining.joins and scripts and all(joining.only_joins(part.text) for part in scripts):
@@ -125,7 +132,7 @@ def _kubelet_notes(kubelet: KubeletOptions) -> Iterator[str]:
         yield "userData joined with a discovery file; by token it needs anonymous access to the ConfigMap cluster-info"
 
 
-def _secret_notes(sources: Iterable[Source], result: str) -> Iterator[str]:
+def _secret_notes(sources: Iterable[UserDataSource], result: str) -> Iterator[str]:
     """Yield a note that lists where secrets were removed, if ``result`` contains the placeholder for one."""
     if REMOVED_SECRET in result:
         lines = ((source, n, line) for source in sources for n, line in enumerate(source.text.split("\n"), 1))
@@ -136,11 +143,11 @@ def _secret_notes(sources: Iterable[Source], result: str) -> Iterator[str]:
         )
 
 
-def _sources(text: str) -> list[Source]:
+def _sources(text: str) -> list[UserDataSource]:
     """Return all scripts and files of userData."""
-    found = list[Source]()
+    found = list[UserDataSource]()
 
-    def collect(source: Source) -> str:
+    def collect(source: UserDataSource) -> str:
         found.append(source)
         return source.text
 
@@ -148,25 +155,25 @@ def _sources(text: str) -> list[Source]:
     return found
 
 
-def _changed_parts(text: str, changes: _Changes) -> list[Part]:
+def _changed_parts(text: str, changes: _Changes) -> list[MimePart]:
     """Split userData into its parts, apply the changes to each part, and return the parts. Scripts come last."""
     if cloud_init.format_of(text) == _IGNITION:
-        return [Part(_IGNITION, _changed_ignition(text, changes))]
+        return [MimePart(_IGNITION, _changed_ignition(text, changes))]
     old = cloud_init.parts(text)
-    parts, commands = list[Part](), list[Part]()
+    parts, commands = list[MimePart](), list[MimePart]()
     for number, part in enumerate(old, 1):
         name = "userData" if len(old) == 1 else f"part {number} of userData"
         body = part.text.removeprefix(_JINJA).lstrip()
         if part.content_type == CLOUD_CONFIG or body.startswith("#cloud-config\n"):
             config, script = _changed_cloud_config(part.text, changes)
-            parts += [Part("text/jinja2" if config.startswith(_JINJA) else CLOUD_CONFIG, config)] if config else []
-            commands += [Part(SCRIPT, script)] if script else []
+            parts += [MimePart("text/jinja2" if config.startswith(_JINJA) else CLOUD_CONFIG, config)] if config else []
+            commands += [MimePart(SCRIPT, script)] if script else []
         elif part.content_type == SCRIPT or (body.startswith("#!") and part.content_type != BOOTHOOK):
             script = _without_jinja(body, changes) if part.text.startswith(_JINJA) else part.text
-            parts.append(Part(SCRIPT, changes.text(Source(name, script, is_main=True))))
+            parts.append(MimePart(SCRIPT, changes.text(UserDataSource(name, script, is_main=True))))
         else:
-            new = changes.text(Source(name, part.text, head="bootcmd" if part.content_type == BOOTHOOK else ""))
-            parts += [Part(part.content_type, new)] if part.content_type != NODE_CONFIG else []
+            new = changes.text(UserDataSource(name, part.text, head="bootcmd" if part.content_type == BOOTHOOK else ""))
+            parts += [MimePart(part.content_type, new)] if part.content_type != NODE_CONFIG else []
     # cloud-init runs runcmd after the scripts.
     return sorted(parts, key=lambda part: part.content_type == SCRIPT) + commands
 
@@ -188,13 +195,13 @@ def _changed_cloud_config(text: str, changes: _Changes) -> tuple[str, str]:
     if files := [_changed_file_entry(entry, changes) for entry in lists.get("write_files", ())]:
         config["write_files"] = [entry for entry in files if entry is not None]
     for number, entry in enumerate(lists.get("bootcmd", ()), 1):
-        new = changes.text(Source(f"bootcmd {number}", _command_line(entry), head="bootcmd"))
+        new = changes.text(UserDataSource(f"bootcmd {number}", _command_line(entry), head="bootcmd"))
         config.setdefault("bootcmd", []).append(entry if new == _command_line(entry) else new)
     script = ""
     if "runcmd" in lists:
         commands = "".join(f"{_command_line(entry)}\n" for entry in lists["runcmd"])
         commands = _without_jinja(commands, changes) if text.startswith(_JINJA) else commands
-        script = changes.text(Source("runcmd", f"#!/bin/sh\n{commands}", is_main=True, first_line=0))
+        script = changes.text(UserDataSource("runcmd", f"#!/bin/sh\n{commands}", is_main=True, first_line=0))
         if not changes.runcmd_as_script:
             config["runcmd"], script = lists["runcmd"], ""
     if config == old:
@@ -221,7 +228,7 @@ def _changed_file_entry(entry: Any, changes: _Changes) -> Any:  # noqa: ANN401 -
             return entry
         new = REMOVED_SECRET
     else:
-        new = changes.text(Source(path, old, head=path))
+        new = changes.text(UserDataSource(path, old, head=path))
     if new == old:
         return entry
     return {key: value for key, value in entry.items() if key != "encoding"} | {"content": new}
@@ -253,12 +260,12 @@ def _changed_ignition(text: str, changes: _Changes) -> str:
         if path == "/etc/hostname":
             changes.notes.append(f"{path} is left out, because {NAMES_NODE}")
             config["storage"]["files"].remove(file)
-        elif (new := changes.text(Source(path, content, head=path))) != content:
+        elif (new := changes.text(UserDataSource(path, content, head=path))) != content:
             file["contents"] = {"source": f"data:,{quote(new)}"}
     for unit in _entries(config.get("systemd"), "units"):
         for file in (unit, *_entries(unit, "dropins")):
             if file.get("contents"):
-                file["contents"] = changes.text(Source(str(file.get("name")), str(file["contents"])))
+                file["contents"] = changes.text(UserDataSource(str(file.get("name")), str(file["contents"])))
     config = changes.settings(config)
     return text if config == old else json.dumps(config, indent=2) + "\n"
 
@@ -310,7 +317,9 @@ def _import_bottlerocket(text: str) -> ImportedUserData:
         (settings.get("network", {}), ["hostname"]),
     ):
         removed += [name for name in sorted(names) if table.pop(name, None) is not None]
-    left = Redaction(text, is_foreign=False).values({name: value for name, value in settings.items() if value != {}})
-    result = toml({"settings": left}) if left else ""
+    left = SecretRedactor(text, is_foreign=False).values(
+        {name: value for name, value in settings.items() if value != {}}
+    )
+    result = format_toml({"settings": left}) if left else ""
     notes = [f"left out of userData, because Joinery sets it: {', '.join(removed)}"] if removed else []
     return ImportedUserData(result, kubelet, (*notes, *_kubelet_notes(kubelet), *_secret_notes((), result)), text)

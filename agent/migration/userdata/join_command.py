@@ -10,12 +10,12 @@ from typing import Final
 
 from agent.manifests.userdata_checks.shell_scripts import has_join_command
 from agent.migration.userdata.kubelet_options import KubeletOptions
-from agent.migration.userdata.scripts_and_files import Source, quoted
+from agent.migration.userdata.scripts_and_files import UserDataSource, quoted
 from agent.migration.userdata.shell_parser import (
-    Command,
-    Edit,
-    Script,
-    Step,
+    ParsedScript,
+    SimpleCommand,
+    Statement,
+    TextEdit,
     apply_edits,
     expanded,
     known_variables,
@@ -73,7 +73,7 @@ class JoinRewriter:
     It also collects the kubelet options that it finds in them.
     """
 
-    def __init__(self, sources: Sequence[Source]) -> None:
+    def __init__(self, sources: Sequence[UserDataSource]) -> None:
         """Analyse all scripts and files of the userData, in preparation for rewriting them.
 
         Finds the shell variables, the commands and the calls of kubeadm. Kubelet settings from configuration files are
@@ -97,21 +97,21 @@ class JoinRewriter:
         self._has_join_configuration = False
         self._configurations = {s: self._read_configuration(s) for s in every if s.script is None}
 
-    def rewritten(self, source: Source) -> str:
+    def rewritten(self, source: UserDataSource) -> str:
         """Return the text of a script or file, rewritten to join with Joinery's token.
 
         Steps that must not run become ``true``. Adds to ``notes`` and to the settings in ``kubelet``.
         """
         if source.script is None:
             return self._without_hostname_override(source, self._rewritten_file(source))
-        edits = [Edit(at.start, at.end, self.rewritten(inner)) for at, inner in source.documents]
+        edits = [TextEdit(at.start, at.end, self.rewritten(inner)) for at, inner in source.documents]
         skipped, removed = list[int](), list[int]()
         for step in source.script.steps:
             lines = range(step.line, step.line + step.text.count("\n") + 1)
             place = source.place(step.line)
             if name := "" if step.is_assignment else distribution(step.text):
                 self._note_other_distribution(place, name)
-                edits.append(Edit(step.start, step.end, "true"))
+                edits.append(TextEdit(step.start, step.end, "true"))
                 removed += lines
             elif edit := self._join_edit(source, step) or self._disabling_edit(step, place):
                 edits.append(edit)
@@ -138,10 +138,10 @@ class JoinRewriter:
 
     def only_joins(self, text: str) -> bool:
         """Return whether a rewritten script does nothing but join the node. Such a script can be dropped."""
-        script = Script(text)
+        script = ParsedScript(text)
         return script.is_readable and all(self._is_dispensable(script, step) for step in script.steps)
 
-    def _is_dispensable(self, script: Script, step: Step) -> bool:
+    def _is_dispensable(self, script: ParsedScript, step: Statement) -> bool:
         """Return whether a step does nothing except log, set variables or run Joinery's own ``kubeadm join``."""
         if step.is_assignment or _MOVED in script.text[step.start : step.end]:
             return True
@@ -152,7 +152,7 @@ class JoinRewriter:
             for command in step.commands
         )
 
-    def _read_configuration(self, source: Source) -> bool:
+    def _read_configuration(self, source: UserDataSource) -> bool:
         """Collect the settings from a configuration file, and return whether the source is such a file.
 
         It may belong to kubeadm, the kubelet or another distribution such as k3s. Invalid YAML gives False.
@@ -162,7 +162,7 @@ class JoinRewriter:
         self._has_join_configuration |= "JoinConfiguration" in source.text
         return self.kubelet.read_configuration(source.text, source.place())
 
-    def _read_inline_configuration(self, step: Step, place: str) -> bool:
+    def _read_inline_configuration(self, step: Statement, place: str) -> bool:
         """Collect the settings from a kubeadm or kubelet configuration that is passed to a command such as ``echo``.
 
         Returns whether the step has such a configuration and it could be read.
@@ -174,7 +174,7 @@ class JoinRewriter:
         self._has_join_configuration |= is_read
         return is_read
 
-    def _rewritten_file(self, source: Source) -> str:
+    def _rewritten_file(self, source: UserDataSource) -> str:
         """Return the rewritten text of a file or here-document that is not a shell script.
 
         Old join configuration, for kubeadm or for another distribution such as k3s, is replaced by a comment. In a
@@ -196,7 +196,7 @@ class JoinRewriter:
             self.notes.append(f"{source.place()}: this is no shell script; make its kubeadm join use $BOOTSTRAP_TOKEN")
         return _UNIT_JOIN.sub(r"\1/bin/true", source.text)
 
-    def _join_edit(self, source: Source, step: Step) -> Edit | None:
+    def _join_edit(self, source: UserDataSource, step: Statement) -> TextEdit | None:
         """Return the edit that replaces a step's join command, or None if the step does not join the node.
 
         The replacement is ``kubeadm join`` with a fresh token, or ``true`` if the node has to join later.
@@ -207,11 +207,11 @@ class JoinRewriter:
                 self._read_join_flags(command.words[at:], place)
                 if not source.is_main:
                     self._note_tokenless_join(place)
-                    return Edit(step.start, step.end, "true")
+                    return TextEdit(step.start, step.end, "true")
                 self.joins = True
                 self.notes.append(f"{place}: kubeadm join now gets address, node name and a fresh token from Joinery")
                 program = command.words[at] if command.words[at].endswith("kubeadm") else "kubeadm"
-                return Edit(command.starts[at], command.end, f"{program} {self._join_arguments()}")
+                return TextEdit(command.starts[at], command.end, f"{program} {self._join_arguments()}")
         if step.is_assignment or not self._joins_indirectly(step):
             return None
         self.joins = True
@@ -222,9 +222,9 @@ class JoinRewriter:
             f"{'kubeadm join with a fresh token' if in_place else 'true: the node joins when the scripts have ended'}. "
             "If it does more, such as setting labels or taints, add that"
         )
-        return Edit(step.start, step.end, f"kubeadm {self._join_arguments()}" if in_place else "true")
+        return TextEdit(step.start, step.end, f"kubeadm {self._join_arguments()}" if in_place else "true")
 
-    def _kubeadm_join_index(self, command: Command) -> int | None:
+    def _kubeadm_join_index(self, command: SimpleCommand) -> int | None:
         """Return the index of the word ``kubeadm`` if the command is a ``kubeadm join``, else None.
 
         The word may follow a wrapper such as ``retry``.
@@ -235,7 +235,7 @@ class JoinRewriter:
         found = (n for n, word in enumerate(words) if word.rpartition("/")[2] == "kubeadm")
         return next((n for n in found if "join" in " ".join(words[n + 1 :]).split()[:3]), None)
 
-    def _joins_indirectly(self, step: Step) -> bool:
+    def _joins_indirectly(self, step: Statement) -> bool:
         """Return whether a step runs a join command that is in a string, in a variable or in a downloaded file."""
         for command in step.commands:
             is_shell = command.program in _SHELLS
@@ -286,16 +286,16 @@ class JoinRewriter:
         kept = [f' --{name}="{value}"' for name, value in flags.items() if not value.endswith("/containerd.sock")]
         return _JOIN + "".join(kept)
 
-    def _disabling_edit(self, step: Step, place: str) -> Edit | None:
+    def _disabling_edit(self, step: Statement, place: str) -> TextEdit | None:
         """Return an edit that replaces the step by ``true`` if it must not run on Joinery's nodes, else None."""
         if step.is_assignment:
             return None
         reasons = list(self._reasons_to_disable(step, place))
         if reasons:
             self.notes.append(f"{place}: {quoted(step.text)} is replaced by true, because {reasons[0]}")
-        return Edit(step.start, step.end, "true") if reasons else None
+        return TextEdit(step.start, step.end, "true") if reasons else None
 
-    def _reasons_to_disable(self, step: Step, place: str) -> Iterator[str]:
+    def _reasons_to_disable(self, step: Statement, place: str) -> Iterator[str]:
         """Yield the reasons why a step must not run. Collects the labels and taints that it sets with kubectl."""
         if _WRITES_HOST_NAME.search(step.text):
             yield NAMES_NODE
@@ -305,7 +305,7 @@ class JoinRewriter:
             if self.kubelet.read_kubectl(command, place):
                 yield "the NodePool does it"
 
-    def _without_hostname_override(self, source: Source, text: str) -> str:
+    def _without_hostname_override(self, source: UserDataSource, text: str) -> str:
         """Return the text without the kubelet's --hostname-override, and add a note if it had one."""
         if not _NAME_FLAG.search(text):
             return text

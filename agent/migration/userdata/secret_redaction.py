@@ -111,7 +111,7 @@ _Replacement = tuple[int, int, str]
 """The start and end of a part of a text, and what takes its place."""
 
 
-class Redaction:
+class SecretRedactor:
     """Removes the secrets of one userData."""
 
     def __init__(self, whole: str, *, is_foreign: bool) -> None:
@@ -211,7 +211,7 @@ class Redaction:
         """Return base64 text without the secrets in it, or None if it does not encode a readable text."""
         try:
             text = cloud_init.decoded(encoded)
-        except cloud_init.UserDataFault:
+        except cloud_init.InvalidUserData:
             return None
         if text is None:
             return None

@@ -24,7 +24,7 @@ _SUBSTITUTION: Final = re.compile(r"\$\([^()]*(?:\([^()]*\)[^()]*)*\)|`[^`]*`|\{
 _MASK: Final = re.compile(r"\$__(\d+)__")
 
 
-class Edit(NamedTuple):
+class TextEdit(NamedTuple):
     """A replacement for the characters from ``start`` to ``end``."""
 
     start: int
@@ -32,7 +32,7 @@ class Edit(NamedTuple):
     text: str
 
 
-class Command(NamedTuple):
+class SimpleCommand(NamedTuple):
     """A simple command, without its redirections."""
 
     words: tuple[str, ...]
@@ -47,7 +47,7 @@ class Command(NamedTuple):
         return self.words[0].rpartition("/")[2]
 
 
-class Step(NamedTuple):
+class Statement(NamedTuple):
     """A command, a pipeline or an assignment, with its redirections."""
 
     start: int
@@ -55,11 +55,11 @@ class Step(NamedTuple):
     line: int
     text: str
     """The step's text, up to its here-document if it has one."""
-    commands: tuple[Command, ...]
+    commands: tuple[SimpleCommand, ...]
     is_assignment: bool
 
 
-class Document(NamedTuple):
+class HereDocumentBody(NamedTuple):
     """The body of a here-document."""
 
     start: int
@@ -70,7 +70,7 @@ class Document(NamedTuple):
     """The line that introduces it."""
 
 
-class Script:
+class ParsedScript:
     """A parsed shell script."""
 
     def __init__(self, text: str) -> None:
@@ -81,7 +81,7 @@ class Script:
         self.text = text
         self.documents = list(_find_documents(text))
         # The parser fails on some here-documents and counts bytes, so it gets ASCII with their bodies blanked out.
-        hidden = (Edit(d.start, d.end, re.sub(r"[^\n]", "x", text[d.start : d.end])) for d in self.documents)
+        hidden = (TextEdit(d.start, d.end, re.sub(r"[^\n]", "x", text[d.start : d.end])) for d in self.documents)
         self._root = _PARSER.parse(apply_edits(text, hidden).encode("ascii", "replace") + b"\n").root_node
         self.steps = list(self._find_steps(self._root, None))
         self.is_readable = not self._root.has_error
@@ -105,7 +105,7 @@ class Script:
     def _text(self, node: Node) -> str:
         return self.text[node.start_byte : node.end_byte]
 
-    def _find_steps(self, node: Node, end: int | None) -> Iterator[Step]:
+    def _find_steps(self, node: Node, end: int | None) -> Iterator[Statement]:
         """Yield the steps below a syntax node.
 
         If ``end`` is given, the last step is extended to that position, so that it includes trailing redirections.
@@ -118,23 +118,25 @@ class Script:
             head = next((d.start for d in self.documents if start < d.start < end), end)
             commands = tuple(filter(None, map(self._parse_command, _nodes_of_types(node, {"command"}))))
             is_assignment = node.type in {"variable_assignment", "declaration_command"}
-            yield Step(start, end, node.start_point[0] + 1, self.text[start:head].strip(), commands, is_assignment)
+            yield Statement(start, end, node.start_point[0] + 1, self.text[start:head].strip(), commands, is_assignment)
         else:
             for child in node.named_children:
                 yield from self._find_steps(child, end if child == node.named_children[-1] else None)
 
-    def _parse_command(self, node: Node) -> Command | None:
-        """Convert a syntax node into a ``Command``, without wrappers such as sudo. Returns None if no word is left."""
+    def _parse_command(self, node: Node) -> SimpleCommand | None:
+        """Convert a syntax node into a ``SimpleCommand``, without wrappers such as sudo. Returns None if no word is left."""
         parts = [p for p in node.named_children if not p.type.endswith(("assignment", "comment", "redirect"))]
         words = [_unquoted(self._text(part)) for part in parts]
         while words and words[0] in _WRAPPERS:
             del words[0], parts[0]
             while words and re.match(r"-|\w+=|[0-9]+[smh]?$", words[0]):
                 del words[0], parts[0]
-        return Command(tuple(words), tuple(part.start_byte for part in parts), parts[-1].end_byte) if words else None
+        return (
+            SimpleCommand(tuple(words), tuple(part.start_byte for part in parts), parts[-1].end_byte) if words else None
+        )
 
 
-def apply_edits(text: str, edits: Iterable[Edit]) -> str:
+def apply_edits(text: str, edits: Iterable[TextEdit]) -> str:
     """Return the text with these edits applied. An edit that starts inside another one is dropped."""
     pieces, done = list[str](), 0
     for edit in sorted(edits, key=lambda edit: (edit.start, -edit.end)):
@@ -144,7 +146,7 @@ def apply_edits(text: str, edits: Iterable[Edit]) -> str:
     return "".join(pieces) + text[done:]
 
 
-def known_variables(scripts: Iterable[Script]) -> dict[str, str]:
+def known_variables(scripts: Iterable[ParsedScript]) -> dict[str, str]:
     """Return the final value of each shell variable in the scripts, where it can be known without running them.
 
     A variable is left out if its last assignment is conditional or runs a command. To stop runaway expansion, values
@@ -184,7 +186,7 @@ def mask_substitutions(text: str) -> tuple[str, Callable[[str], str]]:
     return text, restore
 
 
-def _find_documents(text: str) -> Iterator[Document]:
+def _find_documents(text: str) -> Iterator[HereDocumentBody]:
     """Yield the position of each terminated here-document in a script."""
     lines = text.splitlines(keepends=True)
     offsets, free = [0, *accumulate(map(len, lines))], 0
@@ -192,7 +194,7 @@ def _find_documents(text: str) -> Iterator[Document]:
         if body is not None:
             first = max(number, free)  # one line may introduce several
             last = next(n for n in range(first, len(lines)) if lines[n].strip() == word)
-            yield Document(offsets[first], offsets[last], first + 1, lines[number - 1])
+            yield HereDocumentBody(offsets[first], offsets[last], first + 1, lines[number - 1])
             free = last + 1
 
 

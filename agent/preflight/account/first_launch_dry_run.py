@@ -6,44 +6,44 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from agent.aws.bundled_instance_types import price_table
+from agent.aws.bundled_instance_types import bundled_price_table
 from agent.aws.catalog_for_manifests import types_of_class
-from agent.aws.create_fleet import fleet_request
+from agent.aws.create_fleet import build_fleet_request
 from agent.aws.errors import (
+    ACCOUNT_RESTRICTIONS,
     FREE_PLAN,
-    RESTRICTIONS,
     AwsError,
     CapacityUnavailable,
     Denied,
     Invalid,
     Retryable,
     Throttled,
-    mapped,
+    translate_errors,
 )
-from agent.aws.instance_types import Catalog, describe_catalog, on_free_plan
+from agent.aws.instance_types import RegionCatalog, describe_catalog, is_on_free_plan
 from agent.aws.launch_templates import (
-    VERSION,
+    TEMPLATE_VERSION,
+    LaunchTemplates,
     TemplateContent,
-    Templates,
-    for_capacity_type,
     launch_template_data,
     template_content,
+    with_shutdown_behavior,
 )
 from agent.aws.nodeclass_resolution import ResolvedClass
-from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, Sources
-from agent.core.scheduling.offerings import Candidates, best_subnets, overrides
-from agent.join.errors import TemplateFault
-from agent.join.userdata import render, render_options
+from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, OfferingIndexInput
+from agent.core.scheduling.offerings import LaunchCandidates, best_subnets, build_overrides
+from agent.join.errors import UserDataRenderError
+from agent.join.userdata import render_options, render_user_data
 from agent.manifests import EC2NodeClassSpec, ParsedNodeClass, node_class
 from agent.manifests.userdata_checks.cloud_init import packed
 from agent.model import names
-from agent.model.ec2 import CapacityType, KubeletSettings, LaunchRequest, NodeClass, Override
+from agent.model.ec2 import CapacityType, FleetOverride, KubeletSettings, LaunchRequest, NodeClass
 from agent.model.kubernetes import NodePool
 from agent.model.names import ClassName, InstanceTypeName
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 from agent.preflight.account.suggested_iam_statements import fix_for
-from agent.preflight.check_context import Site
-from agent.preflight.finding import Finding, Level, Untried
+from agent.preflight.check_context import CheckContext
+from agent.preflight.finding import Finding, Level, UntestedFinding
 
 if TYPE_CHECKING:
     from types_boto3_ec2.type_defs import TagTypeDef
@@ -56,7 +56,7 @@ _IPV6: Final = 6
 _NO_TEMPLATE: Final = "lt-00000000000000000"
 
 
-def dry_run_launches(site: Site, tags: list[TagTypeDef]) -> Iterator[Finding]:
+def dry_run_launches(site: CheckContext, tags: list[TagTypeDef]) -> Iterator[Finding]:
     """Try a launch for each ready node class as a dry run, and yield the findings.
 
     The instance type comes from the class's first pool that can launch anything. A class without pools is tried with
@@ -67,7 +67,7 @@ def dry_run_launches(site: Site, tags: list[TagTypeDef]) -> Iterator[Finding]:
         if manifest.spec is None or not resolved.ready:
             continue
         name = manifest.meta.name
-        found, bought = [], Candidates()
+        found, bought = [], LaunchCandidates()
         for pool in (p for p in site.pools if p.node_class == name and not p.faults):
             offered = _pool_candidates(site, pool, resolved.of(node_class(manifest, KubeletSettings())), catalog)
             bought = bought if bought.overrides else offered
@@ -78,24 +78,24 @@ def dry_run_launches(site: Site, tags: list[TagTypeDef]) -> Iterator[Finding]:
             yield from _dry_run_launch(site, manifest, resolved, bought, tags)
 
 
-def dry_run_finding(site: Site, action: str, ask: Callable[[], object]) -> Finding:
+def dry_run_finding(site: CheckContext, action: str, ask: Callable[[], object]) -> Finding:
     """Make a dry run of an EC2 call, and return a finding that says whether the real call would be allowed.
 
     ``ask`` makes the call. ``action`` is its IAM name, such as ec2:RunInstances.
     """
     try:
-        with mapped(action):
+        with translate_errors(action):
             ask()
     except AwsError as error:
         return _answer_finding(site, action, error)
     return Finding(CHECK, "unknown", f"{action}: EC2 ignored DryRun")
 
 
-def _answer_finding(site: Site, action: str, error: AwsError) -> Finding:
+def _answer_finding(site: CheckContext, action: str, error: AwsError) -> Finding:
     """Return the finding for EC2's answer to a dry run, which is an error even if the call would succeed."""
     if error.code == _WOULD_HAVE:
         return Finding(CHECK, "ok", f"{action} is allowed")
-    if error.code == FREE_PLAN or error.code in RESTRICTIONS:
+    if error.code == FREE_PLAN or error.code in ACCOUNT_RESTRICTIONS:
         return Finding(CHECK, "fail", f"{action} would be refused: {error}")
     if isinstance(error, Denied):
         if not site.is_daemon:
@@ -109,30 +109,38 @@ def _answer_finding(site: Site, action: str, error: AwsError) -> Finding:
     return Finding(CHECK, level, f"{action} would be refused: {error}", "check the class that it names")
 
 
-def _pool_candidates(site: Site, pool: NodePool, node_class: NodeClass, catalog: Catalog) -> Candidates:
+def _pool_candidates(
+    site: CheckContext, pool: NodePool, node_class: NodeClass, catalog: RegionCatalog
+) -> LaunchCandidates:
     """Return the offerings that the pool would try to launch for a minimal pod.
 
     Uses the price table that ships with Joinery, not live prices.
     """
-    market = price_table(site.settings.region).market(catalog.zones)
+    market = bundled_price_table(site.settings.region).market(catalog.zones)
     types = types_of_class(catalog.types, market, node_class)
-    [offerings] = OfferingIndex.of(Sources((pool,), (types,), BASE_RESOURCES, ()))
-    allowed = {one.type.name for one in offerings.listed}
+    [offerings] = OfferingIndex.of(OfferingIndexInput((pool,), (types,), BASE_RESOURCES, ()))
+    allowed = {one.type.name for one in offerings.by_price}
     bought = [kind for kind in types if kind.name in allowed]
-    return overrides(pool.requirements, node_class, bought, (), site.clock())
+    return build_overrides(pool.requirements, node_class, bought, (), site.clock())
 
 
-def _no_type_finding(site: Site, pool: NodePool) -> Finding:
+def _no_type_finding(site: CheckContext, pool: NodePool) -> Finding:
     """Return the failure for a pool whose requirements no instance type meets."""
     message = f"{pool.name}: no instance type that EC2 has in the class's zones meets the NodePool's requirements"
-    if on_free_plan(site.session):
+    if is_on_free_plan(site.session):
         message = f"{pool.name}: the account's Free plan has no instance type that meets the NodePool's requirements"
         return Finding(CHECK, "fail", message, "allow m7i-flex.large, or upgrade the account to the Paid plan")
-    return Finding(CHECK, "fail", message, f"to see what it allows: `joinery types --live --pool {shell(pool.name)}`")
+    return Finding(
+        CHECK, "fail", message, f"to see what it allows: `joinery types --live --pool {shell_quote(pool.name)}`"
+    )
 
 
 def _dry_run_launch(
-    site: Site, manifest: ParsedNodeClass, resolved: ResolvedClass, bought: Candidates, tags: list[TagTypeDef]
+    site: CheckContext,
+    manifest: ParsedNodeClass,
+    resolved: ResolvedClass,
+    bought: LaunchCandidates,
+    tags: list[TagTypeDef],
 ) -> Iterator[Finding]:
     """Try RunInstances and CreateFleet for one node class as dry runs, and yield the findings.
 
@@ -145,14 +153,14 @@ def _dry_run_launch(
     if ipv6:
         yield from _check_ipv6_subnets(site, resolved, name)
     try:
-        user_data = render(spec, site.facts, manifest.meta.annotations, render_options(site.settings))
+        user_data = render_user_data(spec, site.facts, manifest.meta.annotations, render_options(site.settings))
         content = template_content(spec, resolved, ClassName(name), user_data, ipv6=ipv6)
-    except (TemplateFault, Invalid) as error:
+    except (UserDataRenderError, Invalid) as error:
         yield Finding(CHECK, "fail", f"{name}: {error}")
         return
     offering = bought.overrides[0] if bought.overrides else _small_offering(resolved)
     own: list[TagTypeDef] = [{"Key": key, "Value": value} for key, value in spec.tags.items()]
-    request = _run_instances_request(for_capacity_type(content, bought.capacity_type), offering, [*tags, *own])
+    request = _run_instances_request(with_shutdown_behavior(content, bought.capacity_type), offering, [*tags, *own])
     if bought.capacity_type == "spot":
         request["InstanceMarketOptions"] = {"MarketType": "spot"}
     ec2 = site.session.once()
@@ -165,7 +173,7 @@ def _dry_run_launch(
 
 
 def _dry_run_fleet(
-    site: Site, name: str, capacity_type: CapacityType, offering: Override, tags: list[TagTypeDef]
+    site: CheckContext, name: str, capacity_type: CapacityType, offering: FleetOverride, tags: list[TagTypeDef]
 ) -> Finding:
     """Try CreateFleet as a dry run, and return the finding.
 
@@ -173,27 +181,29 @@ def _dry_run_fleet(
     ID is sent. If EC2 objects to that ID, the finding is "unknown".
     """
     tagged = {tag["Key"]: tag["Value"] for tag in tags}
-    templates = Templates(site.session, site.settings.cluster_name, tagged[names.TAG_CLUSTER_UID]).listed()
+    templates = LaunchTemplates(site.session, site.settings.cluster_name, tagged[names.TAG_CLUSTER_UID]).listed()
     template = templates[0].id if templates else _NO_TEMPLATE
     paid: CapacityType = "spot" if capacity_type == "spot" else "on-demand"
-    body = fleet_request(LaunchRequest(1, template, VERSION, paid, (offering,), tagged), secrets.token_hex(16))
+    body = build_fleet_request(
+        LaunchRequest(1, template, TEMPLATE_VERSION, paid, (offering,), tagged), secrets.token_hex(16)
+    )
     body["DryRun"] = True
     found = dry_run_finding(site, "ec2:CreateFleet", lambda: site.session.once().create_fleet(**body))
     # A denial names an unknown template as *.
     if _NO_TEMPLATE in found.message or (not templates and "launch-template/*" in found.message):
         message = f"{name}: ec2:CreateFleet can only be tried in part before the first launch has made a template"
-        return Untried(CHECK, "unknown", message, "to launch one machine: `joinery try NODEPOOL`")
+        return UntestedFinding(CHECK, "unknown", message, "to launch one machine: `joinery try NODEPOOL`")
     return msgspec.structs.replace(found, message=f"{name}: {found.message}")
 
 
-def _small_offering(resolved: ResolvedClass) -> Override:
+def _small_offering(resolved: ResolvedClass) -> FleetOverride:
     """Return a small offering for a class that no pool uses yet."""
     image = resolved.images[0]
     subnet = next(iter(best_subnets(resolved.subnets).values()))
-    return Override(_SMALL[image.architecture], subnet.zone, subnet.id, image.id)
+    return FleetOverride(_SMALL[image.architecture], subnet.zone, subnet.id, image.id)
 
 
-def _run_instances_request(content: TemplateContent, offering: Override, tags: list[TagTypeDef]) -> dict[str, Any]:
+def _run_instances_request(content: TemplateContent, offering: FleetOverride, tags: list[TagTypeDef]) -> dict[str, Any]:
     """Return the arguments for a RunInstances dry run, built from a launch template's content and one offering."""
     data: dict[str, Any] = dict(launch_template_data(content))
     if "NetworkInterfaces" in data:
@@ -211,12 +221,12 @@ def _run_instances_request(content: TemplateContent, offering: Override, tags: l
     }
 
 
-def _check_ipv6_subnets(site: Site, resolved: ResolvedClass, name: str) -> Iterator[Finding]:
+def _check_ipv6_subnets(site: CheckContext, resolved: ResolvedClass, name: str) -> Iterator[Finding]:
     """Yield a failure for each of the class's subnets that has no IPv6 addresses.
 
     Nodes of a dual-stack or IPv6 cluster need such addresses.
     """
-    with mapped("ec2:DescribeSubnets"):
+    with translate_errors("ec2:DescribeSubnets"):
         described = site.session.client("ec2").describe_subnets(SubnetIds=[s.id for s in resolved.subnets])
     for subnet in sorted(described["Subnets"], key=lambda s: s["SubnetId"]):
         blocks = subnet.get("Ipv6CidrBlockAssociationSet", ())

@@ -4,14 +4,14 @@ from collections.abc import Iterator
 from typing import Final
 
 from agent.aws.errors import AwsError
-from agent.join.existing_workers import Worker
+from agent.join.existing_workers import ExistingWorker
 from agent.kube import api_paths
 from agent.kube.errors import Denied
-from agent.kube.installation.object_kinds import read
+from agent.kube.installation.object_kinds import read_object
 from agent.manifests import EC2NodeClassSpec
 from agent.manifests.userdata_checks.cloud_init import whole_text
 from agent.preflight.account.iam_simulation import ANY_INSTANCE, GRANT, may_write_token
-from agent.preflight.check_context import Site
+from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 from agent.preflight.list_formatting import classes, listing
 from agent.preflight.pod_inspection import RunningPod
@@ -36,26 +36,26 @@ def class_exposure(spec: EC2NodeClassSpec) -> str:
     return exposure(options.http_endpoint, options.http_tokens, options.http_put_response_hop_limit)
 
 
-def role_users(site: Site) -> list[RunningPod]:
+def role_users(site: CheckContext) -> list[RunningPod]:
     """Return the pods that seem to use their node's role. One on a worker that keeps pods from its role does not."""
     closed = {worker.node for worker in site.workers if not _is_open(worker)}
     users = (pod for pod in site.pods if pod.needs_node_role and pod.model.node_name not in closed)
     return [pod for pod in users if not _has_key(site, pod)]
 
 
-def _has_key(site: Site, pod: RunningPod) -> bool:
+def _has_key(site: CheckContext, pod: RunningPod) -> bool:
     """Return whether the pod's optional Secret with an access key exists; False if that may not be read."""
     if pod.optional_key is None:
         return False
     name, entry = pod.optional_key
     try:
-        secret = read(site.api, api_paths.secrets(pod.model.meta.namespace, name))
+        secret = read_object(site.api, api_paths.secrets(pod.model.meta.namespace, name))
     except Denied:
         return False
     return secret is not None and entry in (secret.get("data") or {})
 
 
-def check_pod_roles(site: Site) -> Iterator[Finding]:
+def check_pod_roles(site: CheckContext) -> Iterator[Finding]:
     """Check that the pods which use their node's role would have one on each class's nodes where they may run."""
     check, users = "pod-role", role_users(site)
     homes = [worker for worker in site.workers if worker.node in {pod.model.node_name for pod in users}]
@@ -91,7 +91,7 @@ def check_pod_roles(site: Site) -> Iterator[Finding]:
         )
 
 
-def _is_open(worker: Worker) -> bool:
+def _is_open(worker: ExistingWorker) -> bool:
     """Return whether all pods on the worker can use its role."""
     return bool(worker.instance_profile and exposure(worker.http_endpoint, worker.http_tokens, worker.hop_limit))
 
@@ -102,7 +102,7 @@ def _asks_without_token(spec: EC2NodeClassSpec) -> bool:
     return is_required and _METADATA_SERVICE in script and "x-aws-ec2-metadata-token" not in script
 
 
-def check_shared_role(site: Site) -> Iterator[Finding]:
+def check_shared_role(site: CheckContext) -> Iterator[Finding]:
     """Check that workers and classes which have the control plane's role do not get the daemon's rights with it."""
     for shared in site.shared_roles:
         workers = listing(worker.node for worker in shared.workers)

@@ -8,11 +8,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from agent.aws.errors import AwsError, Denied, Invalid, mapped
+from agent.aws.errors import AwsError, Denied, Invalid, translate_errors
 from agent.kube.errors import KubeError
 from agent.preflight.account.suggested_iam_statements import SIMULATE, allowing, statements_for
-from agent.preflight.check_context import Site
-from agent.preflight.finding import Brief, Finding, Untried
+from agent.preflight.check_context import CheckContext
+from agent.preflight.finding import Finding, FindingSummary, UntestedFinding
 
 if TYPE_CHECKING:
     from types_boto3_iam.type_defs import ContextEntryTypeDef
@@ -24,7 +24,7 @@ GRANT: Final = "to print its policy: `joinery import node --iam shell`"
 ANY_INSTANCE: Final = "i-00000000000000000"
 """Stands for an instance that no policy names."""
 AS_DAEMON: Final = "run it on a control-plane node without AWS_PROFILE, AWS_ACCESS_KEY_ID and ~/.aws"
-_NOT_THE_DAEMONS: Final = Brief("checked with your AWS credentials, not the daemon's")
+_NOT_THE_DAEMONS: Final = FindingSummary("checked with your AWS credentials, not the daemon's")
 
 
 def with_other_credentials(check: str, answer: str) -> Finding:
@@ -32,7 +32,7 @@ def with_other_credentials(check: str, answer: str) -> Finding:
     return Finding(check, "unknown", f"with your credentials, not the daemon's: {answer}", brief=_NOT_THE_DAEMONS)
 
 
-def check_node_roles(site: Site) -> Iterator[Finding]:
+def check_node_roles(site: CheckContext) -> Iterator[Finding]:
     """Check that each node class's IAM role may read the two SSM parameters that a machine needs to join.
 
     They hold the bootstrap token and the join facts (API endpoint, CA hashes and so on). IAM only simulates the calls.
@@ -48,7 +48,7 @@ def check_node_roles(site: Site) -> Iterator[Finding]:
         )
 
 
-def check_token_rights(site: Site) -> Iterator[Finding]:
+def check_token_rights(site: CheckContext) -> Iterator[Finding]:
     """Check that the daemon's IAM role may write the two SSM parameters that machines need to join.
 
     IAM only simulates the calls, so nothing is written.
@@ -61,7 +61,7 @@ def check_token_rights(site: Site) -> Iterator[Finding]:
         yield _check_parameter_access(site, "token-rights", f"the control plane ({role})", (role, _WRITE))
 
 
-def check_caller(site: Site) -> Iterator[Finding]:
+def check_caller(site: CheckContext) -> Iterator[Finding]:
     """Warn if this command has other AWS credentials than the daemon, and simulate the daemon's most needed calls."""
     check = "daemon-rights"
     if site.is_daemon:
@@ -75,7 +75,7 @@ def check_caller(site: Site) -> Iterator[Finding]:
             yield Finding(check, "fail", f"the control plane ({role}) may not call {', '.join(refused)}", GRANT)
 
 
-def check_control_plane_machines(site: Site) -> Iterator[Finding]:
+def check_control_plane_machines(site: CheckContext) -> Iterator[Finding]:
     """Name the control-plane machines that the daemon's policy lacks. It names them if workers share their role."""
     try:
         shared_roles = site.shared_roles
@@ -93,7 +93,7 @@ def check_control_plane_machines(site: Site) -> Iterator[Finding]:
                     yield Finding("daemon-rights", "fail", f"{message}, so a daemon there can do nothing", GRANT)
 
 
-def may_write_token(site: Site, role: str, instance: str) -> bool:
+def may_write_token(site: CheckContext, role: str, instance: str) -> bool:
     """Return whether an instance with this role has the daemon's right to write the token. Raises ``AwsError``."""
     return is_allowed(site, role, _WRITE, _parameter_arn(site, site.settings.token_parameter), _as_instance(instance))
 
@@ -102,7 +102,7 @@ def _as_instance(instance: str) -> dict[str, str]:
     return {"aws:userid": f"AROA:{instance}"}
 
 
-def _daemon_instance(site: Site) -> str:
+def _daemon_instance(site: CheckContext) -> str:
     """Return the instance whose calls are simulated by default: this one, or else one of the control plane."""
     if site.is_daemon and site.own_instance:
         return site.own_instance
@@ -111,7 +111,7 @@ def _daemon_instance(site: Site) -> str:
     return ANY_INSTANCE
 
 
-def _check_parameter_access(site: Site, check: str, who: str, asked: tuple[str, str]) -> Finding:
+def _check_parameter_access(site: CheckContext, check: str, who: str, asked: tuple[str, str]) -> Finding:
     """Return a finding on whether a role may perform an action on the two SSM parameters that machines need to join.
 
     IAM only simulates the calls.
@@ -129,7 +129,7 @@ def _check_parameter_access(site: Site, check: str, who: str, asked: tuple[str, 
     except AwsError as error:
         if isinstance(error, Denied) and error.denial is not None:
             fix = f"to check it, use credentials that may call {SIMULATE}; the daemon does not need that"
-            return Untried(check, "unknown", f"{who}: could not be checked", fix)
+            return UntestedFinding(check, "unknown", f"{who}: could not be checked", fix)
         return Finding(check, "unknown", f"{who}: could not be checked: {error}")
     if refused:
         fix = f"add to {role}: `{_statements_to_add(site, action, refused)}`"
@@ -137,12 +137,14 @@ def _check_parameter_access(site: Site, check: str, who: str, asked: tuple[str, 
     return Finding(check, "ok", f"{who}: {action} is allowed on {' and '.join(parameters)}")
 
 
-def own_role(site: Site) -> str:
+def own_role(site: CheckContext) -> str:
     """Return the ARN of this machine's role. Raises ``AwsError``."""
     return _role_arn_of(site.caller["Arn"])
 
 
-def is_allowed(site: Site, role: str, action: str, resource: str, context: Mapping[str, str] | None = None) -> bool:
+def is_allowed(
+    site: CheckContext, role: str, action: str, resource: str, context: Mapping[str, str] | None = None
+) -> bool:
     """Return whether IAM's policy simulator lets a role perform an action on a resource. Raises ``AwsError``.
 
     ``context`` has the values of condition keys. Each call simulates one resource, so that the answer is unambiguous.
@@ -152,7 +154,7 @@ def is_allowed(site: Site, role: str, action: str, resource: str, context: Mappi
         {"ContextKeyName": key, "ContextKeyValues": [value], "ContextKeyType": "string"}
         for key, value in {**usual, **(context or {})}.items()
     ]
-    with mapped(SIMULATE):
+    with translate_errors(SIMULATE):
         answer = site.session.client("iam").simulate_principal_policy(
             PolicySourceArn=role, ActionNames=[action], ResourceArns=[resource], ContextEntries=entries
         )
@@ -164,14 +166,14 @@ def is_allowed(site: Site, role: str, action: str, resource: str, context: Mappi
     return not refused
 
 
-def _statements_to_add(site: Site, action: str, parameters: Sequence[str]) -> str:
+def _statements_to_add(site: CheckContext, action: str, parameters: Sequence[str]) -> str:
     """Return the IAM statements, as a JSON array, that would allow the action on the parameters."""
     if action == _WRITE:
         return statements_for(action, site)
     return allowing(action, [_parameter_arn(site, p) for p in parameters])
 
 
-def _parameter_arn(site: Site, parameter: str) -> str:
+def _parameter_arn(site: CheckContext, parameter: str) -> str:
     return f"arn:{site.partition}:ssm:{site.settings.region}:{site.account}:parameter{parameter}"
 
 

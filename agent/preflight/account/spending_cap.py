@@ -2,19 +2,19 @@
 
 from collections.abc import Iterator
 
-from agent.aws.bundled_instance_types import price_table, shipped_catalog
+from agent.aws.bundled_instance_types import bundled_price_table, load_bundled_catalog
 from agent.aws.ec2 import Ec2
-from agent.aws.errors import AwsError, Denied, NoCredentials, mapped
-from agent.aws.orphaned_instance_prices import priced_leftovers
+from agent.aws.errors import AwsError, Denied, NoCredentials, translate_errors
+from agent.aws.orphaned_instance_prices import price_instances_of_earlier_clusters
 from agent.kube.installation.object_kinds import uid_of_cluster
-from agent.model.plan import Cluster, Snapshot
+from agent.model.plan import ClusterIdentity, Snapshot
 from agent.preflight.account.suggested_iam_statements import fix_for
-from agent.preflight.check_context import Site
+from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 from agent.report.formatting.money_and_units import usd
 
 
-def check_cap(site: Site) -> Iterator[Finding]:
+def check_cap(site: CheckContext) -> Iterator[Finding]:
     """Report how much Joinery's nodes may cost."""
     cap = site.settings.max_price_per_hour
     nodes = site.settings.max_nodes
@@ -24,11 +24,11 @@ def check_cap(site: Site) -> Iterator[Finding]:
     yield Finding("cap", "ok", f"Joinery may have {nodes} nodes, {dollars}")
 
 
-def check_prices(site: Site) -> Iterator[Finding]:
+def check_prices(site: CheckContext) -> Iterator[Finding]:
     """Check that the region's on-demand prices can be read."""
     region = site.settings.region
     try:
-        with mapped("pricing:GetProducts"):
+        with translate_errors("pricing:GetProducts"):
             site.session.client("pricing").get_products(
                 ServiceCode="AmazonEC2",
                 Filters=[{"Type": "TERM_MATCH", "Field": "regionCode", "Value": region}],
@@ -37,8 +37,8 @@ def check_prices(site: Site) -> Iterator[Finding]:
     except NoCredentials:
         raise
     except AwsError as error:
-        table = price_table(region)
-        instead = table.date if table.exact else shipped_catalog().region
+        table = bundled_price_table(region)
+        instead = table.date if table.exact else load_bundled_catalog().region
         fix = fix_for(error, site) if isinstance(error, Denied) else "let the control plane reach the Price List API"
         if site.is_daemon:
             yield Finding("prices", "warn", f"costs and maxPricePerHour go by prices of {instead}: {error}", fix)
@@ -48,12 +48,14 @@ def check_prices(site: Site) -> Iterator[Finding]:
         yield Finding("prices", "ok", f"the prices of {region} can be read")
 
 
-def check_earlier_clusters(site: Site) -> Iterator[Finding]:
+def check_earlier_clusters(site: CheckContext) -> Iterator[Finding]:
     """Warn of instances that Joinery launched for an earlier cluster of this name."""
     settings = site.settings
-    cluster = Cluster(settings.cluster_name, uid_of_cluster(site.api), settings.region)
+    cluster = ClusterIdentity(settings.cluster_name, uid_of_cluster(site.api), settings.region)
     machines = Ec2(site.session, cluster.name, cluster.uid).machines()
-    found = priced_leftovers(site.session, Snapshot(site.clock(), cluster, settings.for_decisions, machines=machines))
+    found = price_instances_of_earlier_clusters(
+        site.session, Snapshot(site.clock(), cluster, settings.for_decisions, instances=machines)
+    )
     for problem, remedy in found:
         yield Finding("leftovers", "warn", problem, remedy)
     if not found:

@@ -13,9 +13,9 @@ from typing import Any, Final
 import msgspec
 
 from agent.aws.errors import AwsError, Denied, NoCredentials, NotOurs
-from agent.aws.iam_policy_templates import only_for
+from agent.aws.iam_policy_templates import limit_to_instances
 from agent.kube.errors import KubeError
-from agent.preflight.check_context import Site
+from agent.preflight.check_context import CheckContext
 
 QUOTA: Final = "servicequotas:GetServiceQuota"
 SIMULATE: Final = "iam:SimulatePrincipalPolicy"
@@ -24,7 +24,7 @@ _CHECK_ONLY_ACTIONS: Final = frozenset({SIMULATE})
 _KIND: Final = re.compile(r"^arn:[^:]*:[^:]*:[^:]*:[^:]*:([a-z-]+)/")
 
 
-def fix_for(error: Denied, site: Site) -> str:
+def fix_for(error: Denied, site: CheckContext) -> str:
     """Return advice on how to fix an AWS permission error.
 
     The advice usually lists the IAM statements to add. After an explicit deny, it says to change the denying policy.
@@ -39,7 +39,7 @@ def fix_for(error: Denied, site: Site) -> str:
     return f"add to this machine's role: `{statements_for(denial.action, site, denial.resource)}`"
 
 
-def statements_for(action: str, site: Site, resource: str = "") -> str:
+def statements_for(action: str, site: CheckContext, resource: str = "") -> str:
     """Return the statements of Joinery's standard IAM policy that allow ``action``, as a JSON array.
 
     ``resource`` is an optional ARN. If some of the statements name its resource type, only those are returned. An
@@ -53,7 +53,7 @@ def statements_for(action: str, site: Site, resource: str = "") -> str:
     return _to_json([{**s, "Action": action} for s in named or every])
 
 
-def baking_statements(site: Site) -> str:
+def baking_statements(site: CheckContext) -> str:
     """Return the statements of Joinery's standard IAM policy that baking needs beyond launches, as a JSON array."""
     statements = _policy_statements(site)
     listing = [{**s, "Sid": "SeeBaked", "Action": "ec2:DescribeSnapshots"} for s in statements if s["Sid"] == "See"]
@@ -65,7 +65,7 @@ def allowing(action: str | Sequence[str], resources: Sequence[str]) -> str:
     return _to_json([{"Effect": "Allow", "Action": action, "Resource": resources}])
 
 
-def _policy_statements(site: Site) -> list[dict[str, Any]]:
+def _policy_statements(site: CheckContext) -> list[dict[str, Any]]:
     """Return the policy's statements filled in for this cluster. Unknown values become placeholders in capitals."""
     values = {
         "partition": site.partition,
@@ -80,10 +80,10 @@ def _policy_statements(site: Site) -> list[dict[str, Any]]:
     text = resources.files("agent.preflight.account").joinpath("policy.json").read_text("utf-8")
     statements: list[dict[str, Any]] = msgspec.json.decode(Template(text).substitute(values))["Statement"]
     instances = _named_instances(site)
-    return [only_for(instances, statement) for statement in statements]
+    return [limit_to_instances(instances, statement) for statement in statements]
 
 
-def _named_instances(site: Site) -> list[str]:
+def _named_instances(site: CheckContext) -> list[str]:
     """Return the instances to which a statement must be limited, so that workers with the same role do not get it."""
     try:
         return [machine.instance for shared in site.shared_roles for machine in shared.control_plane]

@@ -4,17 +4,17 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from agent.aws.bundled_instance_types import shipped_catalog
-from agent.aws.errors import Denied, Gone, mapped
+from agent.aws.bundled_instance_types import load_bundled_catalog
+from agent.aws.errors import Denied, Gone, translate_errors
 from agent.aws.session import AwsSession
-from agent.aws.vcpu_quotas import STANDARD, vcpus
+from agent.aws.vcpu_quotas import STANDARD_QUOTA_CODES, read_vcpu_quota
 from agent.core.scheduling.requirements import Requirements
 from agent.model import names
 from agent.model.kubernetes import NodePool
 from agent.model.resources import CPU
 from agent.model.vcpu_quotas import quota_group, quota_name
 from agent.preflight.account.suggested_iam_statements import QUOTA, statements_for
-from agent.preflight.check_context import Site
+from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 
 if TYPE_CHECKING:
@@ -24,19 +24,19 @@ SMALLEST: Final = 2
 """vCPUs of the smallest instance of today's families."""
 
 
-def check_quotas(site: Site) -> Iterator[Finding]:
+def check_quotas(site: CheckContext) -> Iterator[Finding]:
     """Check that the account's vCPU quotas are large enough. Yields one finding each for on-demand and spot.
 
     Each quota is compared with the vCPUs in use and with the pools' CPU limits. A capacity type that no pool allows is
     skipped.
     """
     used = in_use(site.session)
-    for capacity_type, code in STANDARD.items():
+    for capacity_type, code in STANDARD_QUOTA_CODES.items():
         pools = [pool for pool in site.pools if _may_buy(pool, capacity_type)]
         if not pools:
             continue
         try:
-            quota = vcpus(site.session, code)
+            quota = read_vcpu_quota(site.session, code)
         except (Denied, Gone) as error:
             fix = f"to check it, allow `{statements_for(QUOTA, site)}`"
             yield Finding("quota", "unknown", f"vCPUs of {capacity_type} instances: {error}", fix)
@@ -74,10 +74,10 @@ def in_use(session: AwsSession) -> Counter[str]:
 
     Raises ``AwsError``.
     """
-    sizes = {str(facts.name): facts.vcpus for facts in shipped_catalog().types}
+    sizes = {str(facts.name): facts.vcpus for facts in load_bundled_catalog().types}
     used: Counter[str] = Counter()
     alive: FilterTypeDef = {"Name": "instance-state-name", "Values": ["pending", "running"]}
-    with mapped("ec2:DescribeInstances"):
+    with translate_errors("ec2:DescribeInstances"):
         for page in session.client("ec2").get_paginator("describe_instances").paginate(Filters=[alive]):
             for instance in (i for r in page["Reservations"] for i in r.get("Instances", ())):
                 name = str(instance.get("InstanceType", ""))

@@ -13,13 +13,13 @@ from agent.aws.nodeclass_resolution import ResolvedClass
 from agent.manifests import EC2NodeClassSpec
 from agent.manifests.yaml_writer import inline
 from agent.migration.existing_nodepools import workers_of
-from agent.migration.worker_inventory import FixedMachine, workers_with_disks
-from agent.migration.worker_traits import Trait, annotation_of, label_traits, recorded, traits_of
+from agent.migration.worker_inventory import FixedWorker, workers_with_disks
+from agent.migration.worker_traits import WorkerAttribute, annotation_of, label_traits, recorded, traits_of
 from agent.model import names
 from agent.model.commands import APPLY_POOLS
 from agent.model.kubernetes import NodePool
 from agent.model.quantity import parse_amount
-from agent.preflight.check_context import Site
+from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 
 CHECK: Final = "changed-workers"
@@ -44,14 +44,16 @@ class _NewNodes(NamedTuple):
     spec: EC2NodeClassSpec
     resolved: ResolvedClass
 
-    def traits(self) -> Iterator[Trait]:
+    def traits(self) -> Iterator[WorkerAttribute]:
         """Yield the traits that a worker can lose. A disk is only its device."""
-        yield from (Trait("group", group) for group in self.resolved.security_groups)
+        yield from (WorkerAttribute("group", group) for group in self.resolved.security_groups)
         yield from label_traits(self.pool.labels)
-        yield from (Trait("taint", f"{taint.key}:{taint.effect}", taint.value) for taint in self.pool.taints)
-        yield from (Trait("disk", one.device_name) for one in self.spec.block_device_mappings if one.device_name)
+        yield from (WorkerAttribute("taint", f"{taint.key}:{taint.effect}", taint.value) for taint in self.pool.taints)
+        yield from (
+            WorkerAttribute("disk", one.device_name) for one in self.spec.block_device_mappings if one.device_name
+        )
 
-    def lack(self, trait: Trait) -> bool:
+    def lack(self, trait: WorkerAttribute) -> bool:
         """Return whether they are known to lack a worker's trait. A larger or faster disk is as good."""
         match trait.kind:
             case "profile":
@@ -66,7 +68,7 @@ class _NewNodes(NamedTuple):
                 return bool(self.disk_edit(trait))
         return trait not in self.traits()
 
-    def disk_edit(self, disk: Trait) -> dict[str, object]:
+    def disk_edit(self, disk: WorkerAttribute) -> dict[str, object]:
         """Return the fields of `ebs` that the class needs for a disk as good as a worker's."""
         size, kind, iops, throughput = disk.value.split("/")
         wanted = {
@@ -87,12 +89,12 @@ class _NewNodes(NamedTuple):
         return {field: value for field, value in wanted.items() if is_lacking[field]}
 
 
-def check_changed_workers(site: Site) -> Iterator[Finding]:
+def check_changed_workers(site: CheckContext) -> Iterator[Finding]:
     """Warn of each pool whose workers have changed since it was imported."""
     yield from changes(site).values()
 
 
-def changes(site: Site, chosen: Collection[str] = ()) -> dict[str, Finding]:
+def changes(site: CheckContext, chosen: Collection[str] = ()) -> dict[str, Finding]:
     """Return those warnings by pool, only for the pools of the ``chosen`` workers if any are named.
 
     Raises ``KubeError`` or ``AwsError``.
@@ -113,9 +115,9 @@ def changes(site: Site, chosen: Collection[str] = ()) -> dict[str, Finding]:
     return found
 
 
-def _compared(new: _NewNodes, workers: Sequence[FixedMachine], sharing: Sequence[str]) -> Finding | None:
+def _compared(new: _NewNodes, workers: Sequence[FixedWorker], sharing: Sequence[str]) -> Finding | None:
     """Return the warning for one pool, or None. ``sharing`` has the other pools of its class."""
-    having = defaultdict[Trait, list[str]](list)
+    having = defaultdict[WorkerAttribute, list[str]](list)
     for machine in workers:
         for trait in traits_of(machine):
             having[trait].append(machine.worker.node)
@@ -136,18 +138,22 @@ def _compared(new: _NewNodes, workers: Sequence[FixedMachine], sharing: Sequence
     return Finding(CHECK, "warn", f"{new.pool.name}: {'; '.join(clauses)}", _advice(new, gained, lost, having, sharing))
 
 
-def _is_among(trait: Trait, before: Collection[str]) -> bool:
+def _is_among(trait: WorkerAttribute, before: Collection[str]) -> bool:
     """Return whether the workers had this trait. Any disk of the same device counts."""
     return str(trait) in before or (trait.kind == "disk" and any(one.startswith(f"{trait}=") for one in before))
 
 
 def _advice(
-    new: _NewNodes, gained: Sequence[Trait], lost: Sequence[Trait], now: Collection[Trait], sharing: Sequence[str]
+    new: _NewNodes,
+    gained: Sequence[WorkerAttribute],
+    lost: Sequence[WorkerAttribute],
+    now: Collection[WorkerAttribute],
+    sharing: Sequence[str],
 ) -> str:
     """Return the edit that makes the pool follow its workers, and the one that accepts the difference."""
     of_class = f"EC2NodeClass {new.pool.node_class}" + f" (also of {', '.join(sharing)})" * bool(sharing)
 
-    def place(trait: Trait) -> str:
+    def place(trait: WorkerAttribute) -> str:
         owner = f"NodePool {new.pool.name}" if trait.kind in {"label", "taint"} else of_class
         return f"{_PLACES[trait.kind][1]} of {owner}"
 
@@ -170,7 +176,7 @@ def _advice(
     )
 
 
-def _named(trait: Trait) -> str:
+def _named(trait: WorkerAttribute) -> str:
     """Return a trait for a sentence, with labels and taints as kubectl spells them."""
     key, colon, effect = trait.key.partition(":") if trait.kind == "taint" else (trait.key, "", "")
     value = f"={trait.value}" * bool(trait.value)
@@ -179,7 +185,7 @@ def _named(trait: Trait) -> str:
     return f"{_PLACES[trait.kind][0]} {key}{value}{colon}{effect}"
 
 
-def _written(trait: Trait, new: _NewNodes) -> str:
+def _written(trait: WorkerAttribute, new: _NewNodes) -> str:
     """Return a trait as a manifest has it."""
     match trait.kind:
         case "profile":

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Network
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from agent.aws.errors import mapped
-from agent.join.existing_workers import own_machines
-from agent.preflight.check_context import Site
+from agent.aws.errors import translate_errors
+from agent.join.existing_workers import read_unmanaged_nodes
+from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 from agent.preflight.list_formatting import classes
 from agent.preflight.new_nodes.pod_network import calico_pools, config_map_of
@@ -49,13 +49,13 @@ class _Nodes(NamedTuple):
     addresses: IPv4Network
 
 
-def check_tunnel(site: Site) -> Iterator[Finding]:
+def check_tunnel(site: CheckContext) -> Iterator[Finding]:
     """Warn of each class whose nodes could not send or receive the tunnel's packets."""
     tunnel = _tunnel_of(site)
     if tunnel is None or not (new := _new_nodes(site)):
         return
     every = [*_fixed_nodes(site), *new]
-    with mapped("ec2:DescribeSecurityGroups"):
+    with translate_errors("ec2:DescribeSecurityGroups"):
         ids = sorted({group for nodes in every for group in nodes.groups})
         described = site.session.client("ec2").describe_security_groups(GroupIds=ids)["SecurityGroups"]
     groups = {group["GroupId"]: group for group in described}
@@ -67,7 +67,7 @@ def check_tunnel(site: Site) -> Iterator[Finding]:
     yield from dict.fromkeys(first_of_class.values())
 
 
-def _tunnel_of(site: Site) -> _Tunnel | None:
+def _tunnel_of(site: CheckContext) -> _Tunnel | None:
     """Return the pod network's tunnel, or None if it has none or that is not known."""
     daemonsets = site.daemonsets
     for name, config_map in (("kube-flannel-ds", "kube-flannel-cfg"), ("canal", "canal-config")):
@@ -105,12 +105,12 @@ def _udp(configured_port: str | None, default_port: int) -> _Tunnel:
     return _Tunnel("udp", port or default_port)
 
 
-def _new_nodes(site: Site) -> list[_Nodes]:
+def _new_nodes(site: CheckContext) -> list[_Nodes]:
     found = list[_Nodes]()
     for manifest, resolved in site.resolved:
         if not resolved.subnets or not resolved.security_groups:
             continue  # the check of the class reports that
-        with mapped("ec2:DescribeSubnets"):
+        with translate_errors("ec2:DescribeSubnets"):
             answer = site.session.client("ec2").describe_subnets(SubnetIds=[subnet.id for subnet in resolved.subnets])
         name = f"nodes of {classes([manifest.meta.name])}"
         for subnet in answer["Subnets"]:
@@ -119,8 +119,8 @@ def _new_nodes(site: Site) -> list[_Nodes]:
     return found
 
 
-def _fixed_nodes(site: Site) -> Iterator[_Nodes]:
-    for node, instance in own_machines(site.api, site.session):
+def _fixed_nodes(site: CheckContext) -> Iterator[_Nodes]:
+    for node, instance in read_unmanaged_nodes(site.api, site.session):
         groups = tuple(group["GroupId"] for group in instance.get("SecurityGroups", ()))
         if groups and "PrivateIpAddress" in instance:
             yield _Nodes(f"node {node['metadata']['name']}", groups, IPv4Network(instance["PrivateIpAddress"]))

@@ -7,9 +7,9 @@ from typing import Final
 import msgspec
 
 from agent import wire
-from agent.aws.errors import mapped
-from agent.aws.tags import tags_of
-from agent.join.existing_workers import CLUSTER_TAG, LEGACY_CLUSTER_TAG
+from agent.aws.errors import translate_errors
+from agent.aws.tags import parse_tags
+from agent.join.existing_workers import CLUSTER_TAG_PREFIX, LEGACY_CLUSTER_TAG
 from agent.kube import api_paths
 from agent.manifests import kubelet_settings, node_class
 from agent.manifests.userdata_checks.cloud_init import whole_text
@@ -18,8 +18,8 @@ from agent.model.ec2 import SYSTEM_MEMORY_MIB, KubeletSettings
 from agent.model.kubernetes import Node
 from agent.model.quantity import parse_amount
 from agent.model.resources import Resources
-from agent.preflight.check_context import Site
-from agent.preflight.finding import Brief, Finding
+from agent.preflight.check_context import CheckContext
+from agent.preflight.finding import Finding, FindingSummary
 from agent.preflight.list_formatting import classes, listing
 
 _MIB: Final = 1 << 20
@@ -29,7 +29,7 @@ _EVICTION_MIB: Final = 100
 """The kubelet's default threshold for evictions, which counts beside what is reserved."""
 
 
-def check_reservations(site: Site) -> Iterator[Finding]:
+def check_reservations(site: CheckContext) -> Iterator[Finding]:
     """Warn of the classes that reserve less than all workers do, or else no memory for their nodes' own system."""
     of_cluster = kubelet_settings(KubeletSettings(), site.facts.kubelet)
     kubelets = {one.meta.name: node_class(one, of_cluster).kubelet for one in site.classes if one.spec is not None}
@@ -43,7 +43,7 @@ def check_reservations(site: Site) -> Iterator[Finding]:
         yield Finding("reserved", "warn", message, fix)
 
 
-def _less_than_workers(site: Site, kubelets: Mapping[str, KubeletSettings]) -> Finding | None:
+def _less_than_workers(site: CheckContext, kubelets: Mapping[str, KubeletSettings]) -> Finding | None:
     """Return a warning if all workers keep CPU or memory from pods that the kubelets of a class would hand out."""
     listed = site.listed(api_paths.nodes(), f"!{names.NODEPOOL},!{names.CONTROL_PLANE}")
     kept = [_kept_from_pods(wire.node(msgspec.json.encode(node))) for node in listed]
@@ -80,11 +80,15 @@ def _kept_from_pods(node: Node) -> Resources:
     return Resources(kept.cpu_milli, kept.memory_bytes - huge_bytes)
 
 
-def check_registries(site: Site) -> Iterator[Finding]:
+def check_registries(site: CheckContext) -> Iterator[Finding]:
     """Name the registries that are not well known, for which workers often have a CA or plain HTTP in containerd."""
     for name, spec in site.specs.items():
         pods = (pod for pod in site.pods if site.may_run_on(pod, name))
-        used = {names.own_registry(container.get("image", "")) for pod in pods for container in pod.spec["containers"]}
+        used = {
+            names.private_registry_of(container.get("image", ""))
+            for pod in pods
+            for container in pod.spec["containers"]
+        }
         script = whole_text(spec.user_data or "")
         if unknown := [one for one in used - {"", *site.settings.registry_mirrors} if one not in script]:
             message = f"pods pull from {listing(unknown)}, and {classes([name])} has no CA or plain HTTP for that"
@@ -92,13 +96,13 @@ def check_registries(site: Site) -> Iterator[Finding]:
                 "if the workers' containerd has one, write /etc/containerd/certs.d/REGISTRY/hosts.toml in "
                 "spec.userData; to see whether it is needed: `joinery try NODEPOOL --pull IMAGE`"
             )
-            brief = Brief(
+            brief = FindingSummary(
                 f"new nodes may be unable to pull from {listing(unknown)}", "`joinery try NODEPOOL --pull IMAGE`"
             )
             yield Finding("registry", "unknown", message, fix, brief)
 
 
-def check_security_groups(site: Site) -> Iterator[Finding]:
+def check_security_groups(site: CheckContext) -> Iterator[Finding]:
     """Check that of a class's several security groups exactly one has the cluster's tag.
 
     Both controllers of load balancers open their ports in that one, and fail for all Services if it is not clear.
@@ -108,17 +112,17 @@ def check_security_groups(site: Site) -> Iterator[Finding]:
         site.facts.cloud_provider or any(pod.runs("aws-load-balancer-controller") for pod in site.pods)
     ):
         return
-    with mapped("ec2:DescribeSecurityGroups"):
+    with translate_errors("ec2:DescribeSecurityGroups"):
         ids = sorted({group for groups in several.values() for group in groups})
         described = site.session.client("ec2").describe_security_groups(GroupIds=ids)["SecurityGroups"]
     tagged = set[str]()
     for group in described:
-        if any(key.startswith((CLUSTER_TAG, LEGACY_CLUSTER_TAG)) for key in tags_of(group.get("Tags", ()))):
+        if any(key.startswith((CLUSTER_TAG_PREFIX, LEGACY_CLUSTER_TAG)) for key in parse_tags(group.get("Tags", ()))):
             tagged.add(group["GroupId"])
     for name, groups in several.items():
         if len(own := tagged.intersection(groups)) != 1:
             message = (
-                f"{len(own)} of the {len(groups)} security groups of {classes([name])} have the tag {CLUSTER_TAG}NAME, "
+                f"{len(own)} of the {len(groups)} security groups of {classes([name])} have the tag {CLUSTER_TAG_PREFIX}NAME, "
                 "so with such a node no Service gets a load balancer"
             )
             yield Finding("security-groups", "warn", message, "let exactly one of them have that tag")

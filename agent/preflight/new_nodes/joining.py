@@ -10,7 +10,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from agent.aws.ssm import Ssm
-from agent.join.cluster_info import authority_of
+from agent.join.cluster_info import read_cluster_ca_pem
 from agent.join.ssm_token import PublishedToken, TokenPolicy
 from agent.kube import api_paths
 from agent.kube.errors import Denied, NotFound
@@ -18,8 +18,8 @@ from agent.kube.kubeconfigs.connection import tls_context_trusting
 from agent.manifests.userdata_checks.cloud_init import whole_text
 from agent.manifests.userdata_checks.shell_scripts import calls_kubeadm_join
 from agent.preflight.account.suggested_iam_statements import statements_for
-from agent.preflight.check_context import Site
-from agent.preflight.finding import Finding, Untried
+from agent.preflight.check_context import CheckContext
+from agent.preflight.finding import Finding, UntestedFinding
 from agent.preflight.list_formatting import classes
 
 _CONFIGURATION: Final = ("kubeadm-config", "kubelet-config")
@@ -31,7 +31,7 @@ depend on the same clock.
 _TIMEOUT_SECONDS: Final = 5.0
 
 
-def check_kubeadm_config(site: Site) -> Iterator[Finding]:
+def check_kubeadm_config(site: CheckContext) -> Iterator[Finding]:
     """Check that the ConfigMaps kubeadm-config and kubelet-config exist.
 
     `kubeadm init` creates them, but some people delete them or build the cluster without kubeadm.
@@ -50,7 +50,7 @@ def check_kubeadm_config(site: Site) -> Iterator[Finding]:
         yield Finding("kubeadm", "ok", f"{' and '.join(_CONFIGURATION)} exist")
 
 
-def check_discovery(site: Site) -> Iterator[Finding]:
+def check_discovery(site: CheckContext) -> Iterator[Finding]:
     """Check that joining nodes can discover the cluster through the ConfigMap kube-public/cluster-info.
 
     The ConfigMap is requested anonymously. Joinery's own join script does not need anonymous access. So a refusal
@@ -81,7 +81,7 @@ def check_discovery(site: Site) -> Iterator[Finding]:
         yield Finding("discovery", "ok", "nodes can read kube-public/cluster-info")
 
 
-def check_endpoint(site: Site) -> Iterator[Finding]:
+def check_endpoint(site: CheckContext) -> Iterator[Finding]:
     """Check the API server endpoint at which nodes join, by opening a TLS connection from this machine.
 
     The check fails if the address is a loopback address or unreachable, or if its certificate cannot be verified with
@@ -96,7 +96,7 @@ def check_endpoint(site: Site) -> Iterator[Finding]:
         return
     if facts.endpoint_address:
         yield from _hosts_file_findings(site)
-    context = tls_context_trusting(authority_of(site.api))
+    context = tls_context_trusting(read_cluster_ca_pem(site.api))
     try:
         with socket.create_connection((host, int(port)), _TIMEOUT_SECONDS) as raw:
             context.wrap_socket(raw, server_hostname=host).close()
@@ -111,7 +111,7 @@ def check_endpoint(site: Site) -> Iterator[Finding]:
     yield Finding("endpoint", "ok", f"nodes join at {facts.endpoint}, whose certificate is signed by the pinned CA")
 
 
-def _hosts_file_findings(site: Site) -> Iterator[Finding]:
+def _hosts_file_findings(site: CheckContext) -> Iterator[Finding]:
     """Warn about the nodes that get no line for an endpoint that this machine has in its hosts file."""
     facts = site.facts
     known = f"this machine has {facts.host} in /etc/hosts, as {facts.endpoint_address}"
@@ -124,7 +124,7 @@ def _hosts_file_findings(site: Site) -> Iterator[Finding]:
         yield Finding("endpoint", "warn", f"{known}, and nodes of {classes(without)} do not", fix)
 
 
-def check_aws_identity(site: Site) -> Iterator[Finding]:
+def check_aws_identity(site: CheckContext) -> Iterator[Finding]:
     """Report this machine's AWS identity, and warn if its clock differs from AWS's."""
     answer = site.caller
     yield Finding("aws", "ok", f"{answer['Arn']} in {site.settings.region}")
@@ -139,7 +139,7 @@ def check_aws_identity(site: Site) -> Iterator[Finding]:
         )
 
 
-def _has_local_ec2(site: Site) -> bool:
+def _has_local_ec2(site: CheckContext) -> bool:
     return _is_loopback(urlsplit(site.session.client("ec2").meta.endpoint_url).hostname or "")
 
 
@@ -154,7 +154,7 @@ def _parse_http_date(text: str) -> datetime:
     return parsedate_to_datetime(text)
 
 
-def check_published_token(site: Site) -> Iterator[Finding]:
+def check_published_token(site: CheckContext) -> Iterator[Finding]:
     """Check the two parameters that Joinery publishes in SSM Parameter Store for joining machines.
 
     The bootstrap token must be accepted by the API server, and should not be overdue for rotation. The join facts
@@ -182,7 +182,9 @@ def check_published_token(site: Site) -> Iterator[Finding]:
         message = f"{policy.facts_parameter} does not exist, so base workers cannot join"
         yield Finding("token", "fail", message, "to write both: `joinery token rotate`")
     elif "apiServerEndpoint" in (site.withheld or ()):
-        yield Untried("token", "unknown", f"only the daemon's machine knows the endpoint in {policy.facts_parameter}")
+        yield UntestedFinding(
+            "token", "unknown", f"only the daemon's machine knows the endpoint in {policy.facts_parameter}"
+        )
     elif facts.value != site.facts.text():
         message = f"{policy.facts_parameter} does not match the cluster"
         yield Finding("token", "warn", message, "start the daemon, or run: `joinery token rotate`")

@@ -8,20 +8,20 @@ from typing import Final
 
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError, NoCredentials
-from agent.join.errors import TemplateFault
-from agent.join.sts_caller_identity import Callers
-from agent.join.userdata import proves_itself, render, render_options
+from agent.join.errors import UserDataRenderError
+from agent.join.sts_caller_identity import CallerVerifier
+from agent.join.userdata import includes_identity_proof, render_options, render_user_data
 from agent.kube import api_paths
 from agent.manifests import ParsedNodeClass
 from agent.model import names
-from agent.preflight.check_context import Site
+from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 
 CHECK: Final = "admission"
 _SHOWN: Final = 3
 
 
-def check_admission(site: Site) -> Iterator[Finding]:
+def check_admission(site: CheckContext) -> Iterator[Finding]:
     """Report how well the ``admission`` setting protects against a stolen bootstrap token.
 
     With ``attested``, machines must prove their identity through AWS STS. This then also checks that STS answers, and
@@ -35,7 +35,7 @@ def check_admission(site: Site) -> Iterator[Finding]:
         message = "a stolen token can be used for instances that are just booting; admission: attested prevents that"
         yield Finding(CHECK, "ok", message)
         return
-    callers = Callers(site.session, "")
+    callers = CallerVerifier(site.session, "")
     try:
         callers.probe()
     except NoCredentials:
@@ -64,7 +64,7 @@ def check_admission(site: Site) -> Iterator[Finding]:
         yield Finding(CHECK, "ok", message)
 
 
-def _attestation_warnings(site: Site, callers: Callers) -> Iterator[Finding]:
+def _attestation_warnings(site: CheckContext, callers: CallerVerifier) -> Iterator[Finding]:
     """Yield warnings about the verification of machine identities through STS.
 
     Warns if verification uses a different STS endpoint from the one configured for the AWS client. Also warns for
@@ -84,27 +84,27 @@ def _attestation_warnings(site: Site, callers: Callers) -> Iterator[Finding]:
             yield Finding(CHECK, "warn", f"{message}, since IAM does not answer: {role.fault}", fix)
 
 
-def _classes_without_proof(site: Site) -> Iterator[str]:
+def _classes_without_proof(site: CheckContext) -> Iterator[str]:
     """Yield a description of each valid EC2NodeClass whose machines do not prove their identity."""
     for manifest in site.classes:
         if manifest.spec is not None and not manifest.faults and not _class_gives_proof(site, manifest):
             yield f"EC2NodeClass {manifest.meta.name} (amiFamily {manifest.spec.family})"
 
 
-def _class_gives_proof(site: Site, manifest: ParsedNodeClass) -> bool:
+def _class_gives_proof(site: CheckContext, manifest: ParsedNodeClass) -> bool:
     """Return whether the class's machines prove their identity to AWS STS when they join.
 
     Also returns True if the class's userData cannot be rendered, because such a class launches nothing.
     """
     assert manifest.spec is not None  # the caller has checked
     try:
-        text = render(manifest.spec, site.facts, manifest.meta.annotations, render_options(site.settings))
-    except TemplateFault:
+        text = render_user_data(manifest.spec, site.facts, manifest.meta.annotations, render_options(site.settings))
+    except UserDataRenderError:
         return True  # it launches nothing, which another check reports
-    return proves_itself(text)
+    return includes_identity_proof(text)
 
 
-def _instances_without_proof(site: Site) -> Iterator[str]:
+def _instances_without_proof(site: CheckContext) -> Iterator[str]:
     """Yield "instance ID" for each worker that has not joined yet and will not prove its identity when it does.
 
     Such an instance is recognized by the absence of the tag joinery.sh/attested.

@@ -8,12 +8,12 @@ import msgspec
 
 from agent import wire
 from agent.aws.errors import AwsError
-from agent.core.draining.workloads.lost_data import recorded_folders
+from agent.core.draining.workloads.lost_data import nodes_with_data_left_behind
 from agent.core.provisioning.nodepool_fit import may_run_in
-from agent.core.state.local_volumes import NODE_STORAGE, has_lasting_folder
+from agent.core.state.local_volumes import NODE_STORAGE, has_host_path_data
 from agent.join import ecr_credential_provider
 from agent.kube import api_paths
-from agent.kube.list_objects import read_marks
+from agent.kube.list_objects import read_disposable_marks
 from agent.kube.state_configmap import read_state_configmap
 from agent.manifests import EC2NodeClassSpec
 from agent.manifests.kinds.kubelet_config import fields_too_new
@@ -21,12 +21,12 @@ from agent.manifests.userdata_checks.ami_families import BY_NAME
 from agent.manifests.userdata_checks.cloud_init import whole_text
 from agent.model import names
 from agent.model.kubernetes import NodePool
-from agent.model.reasons import count
-from agent.model.user_messages import shell
+from agent.model.reasons import pluralize
+from agent.model.user_messages import shell_quote
 from agent.preflight.account import iam_simulation
 from agent.preflight.account.suggested_iam_statements import allowing
-from agent.preflight.check_context import Site
-from agent.preflight.finding import Brief, Finding, Level
+from agent.preflight.check_context import CheckContext
+from agent.preflight.finding import Finding, FindingSummary, Level
 from agent.preflight.list_formatting import classes, listing
 from agent.preflight.pod_inspection import RunningPod, setting
 
@@ -70,16 +70,16 @@ _CLIENTS: Final = (
 _INSTALL: Final = {"apt": "apt-get update && apt-get install -y", "dnf": "dnf install -y"}
 
 
-def check_workers(site: Site) -> Iterator[Finding]:
+def check_workers(site: CheckContext) -> Iterator[Finding]:
     """Report how many of the cluster's own nodes the classes are compared with, and which SSH key only they have."""
     own = len(site.listed(api_paths.nodes(), f"!{names.NODEPOOL}"))
     if own and not site.workers:
-        message = (
-            f"EC2 shows no instance for the cluster's {count(own, 'node')}, so the classes are not compared with them"
-        )
+        message = f"EC2 shows no instance for the cluster's {pluralize(own, 'node')}, so the classes are not compared with them"
         yield Finding("workers", "unknown", message, "see that the setting region is theirs")
     else:
-        yield Finding("workers", "ok", f"the classes are compared with {count(len(site.workers), 'node')} of your own")
+        yield Finding(
+            "workers", "ok", f"the classes are compared with {pluralize(len(site.workers), 'node')} of your own"
+        )
     keys = [worker.key_name for worker in site.workers if worker.key_name and not worker.is_control_plane]
     if keys and (without := [name for name, spec in site.specs.items() if not spec.key_name]):
         message = f"your workers have the SSH key pair {listing(keys)}, and {classes(without)} has none"
@@ -88,7 +88,7 @@ def check_workers(site: Site) -> Iterator[Finding]:
         )
 
 
-def check_kubelet_fields(site: Site) -> Iterator[Finding]:
+def check_kubelet_fields(site: CheckContext) -> Iterator[Finding]:
     """Check that the cluster's kubelets know every field that a class sets."""
     for name, spec in site.specs.items():
         if ignored := fields_too_new(spec.kubelet, site.facts.minor_number):
@@ -97,7 +97,7 @@ def check_kubelet_fields(site: Site) -> Iterator[Finding]:
             yield Finding("kubelet-fields", "warn", message, "take that out of spec.kubelet, or upgrade Kubernetes")
 
 
-def check_ecr(site: Site) -> Iterator[Finding]:
+def check_ecr(site: CheckContext) -> Iterator[Finding]:
     """Check that nodes can pull from ECR if the cluster uses it: that they have the provider and the rights."""
     check, used = "ecr", site.ecr_usage
     wanting = {name: spec for name, spec in site.specs.items() if used is not None or spec.ecr_credential_provider}
@@ -120,7 +120,7 @@ def _brings_provider(spec: EC2NodeClassSpec) -> bool:
     return spec.family == "Bottlerocket" or ecr_credential_provider.PROGRAM in whole_text(spec.user_data or "")
 
 
-def _right_to_pull(site: Site, role: str, whose: str) -> Finding:
+def _right_to_pull(site: CheckContext, role: str, whose: str) -> Finding:
     """Return a finding on whether a node role may pull one of the cluster's images from ECR."""
     images = (c.get("image", "") for pod in site.pods if pod.model.pulls_from_ecr for c in pod.spec["containers"])
     found = next(filter(None, map(_ECR_IMAGE.match, images)), None)
@@ -141,9 +141,11 @@ def _right_to_pull(site: Site, role: str, whose: str) -> Finding:
     return Finding("ecr", "ok", f"nodes of {whose} may pull from ECR")
 
 
-def check_storage_clients(site: Site) -> Iterator[Finding]:
+def check_storage_clients(site: CheckContext) -> Iterator[Finding]:
     """Check that classes install the iSCSI and NFS clients if the cluster has volumes that need them."""
-    volumes = [(f"PersistentVolume {v['metadata']['name']}", v["spec"]) for v in site.listed(api_paths.volumes())]
+    volumes = [
+        (f"PersistentVolume {v['metadata']['name']}", v["spec"]) for v in site.listed(api_paths.persistent_volumes())
+    ]
     volumes += [(pod.workload, volume) for pod in site.pods for volume in pod.spec.get("volumes") or ()]
     for client in _CLIENTS:
         users = [name for name in client.daemonsets if name in site.daemonsets]
@@ -164,7 +166,7 @@ def _installation(client: _Client, spec: EC2NodeClassSpec, *, is_for_longhorn: b
     script, family = whole_text(spec.user_data or ""), BY_NAME[spec.family]
     if any(word in script for word in (*client.packages.values(), client.service) if word):
         return ""
-    commands = [f"systemctl enable --now {shell(client.service)}"] if client.service else []
+    commands = [f"systemctl enable --now {shell_quote(client.service)}"] if client.service else []
     if family.package_manager != "none":
         commands.insert(0, f"{_INSTALL[family.package_manager]} {client.packages[family.package_manager]}")
     elif family.user_data != "Ignition":  # Flatcar has both programs
@@ -176,7 +178,7 @@ def _installation(client: _Client, spec: EC2NodeClassSpec, *, is_for_longhorn: b
     return f"{advice}: `{' && '.join(commands)}`" if commands else ""
 
 
-def check_data_on_nodes(site: Site) -> Iterator[Finding]:
+def check_data_on_nodes(site: CheckContext) -> Iterator[Finding]:
     """Warn about data that may come onto Joinery's nodes, each of which it would keep for ever."""
     check = "node-data"
     pools = [pool for pool in site.pools if pool.annotations.get(names.DISPOSABLE) != "true"]
@@ -188,19 +190,19 @@ def check_data_on_nodes(site: Site) -> Iterator[Finding]:
                 "of them is ever removed"
             )
             fix = (
-                f'{storage.keep_off}; then add the annotation {names.DISPOSABLE}: "true" to the pools\' '
+                f'{storage.keep_off_advice}; then add the annotation {names.DISPOSABLE}: "true" to the pools\' '
                 "spec.template.metadata"
             )
             yield Finding(check, "warn", message, fix)
-    host_paths = (wire.volume(msgspec.json.encode(one)) for one in site.listed(api_paths.volumes()))
+    host_paths = (wire.volume(msgspec.json.encode(one)) for one in site.listed(api_paths.persistent_volumes()))
     claims = {volume.claim for volume in host_paths if volume.host_folder and not volume.terms}
-    marks = read_marks(site.api)
+    marks = read_disposable_marks(site.api)
     writing = list[RunningPod]()
     for pod in site.all_pods:  # a Job that has finished stands for its CronJob
         model = pod.model
-        has_folder = has_lasting_folder(model, marks)
+        has_folder = has_host_path_data(model, marks)
         has_volume = any(f"{model.meta.namespace}/{claim}" in claims for claim in model.claims)
-        if (has_folder or has_volume) and not model.goes_with_node and any(may_run_in(model, p) for p in site.pools):
+        if (has_folder or has_volume) and not model.is_tied_to_node and any(may_run_in(model, p) for p in site.pools):
             writing.append(pod)
     if writing:
         workloads = listing(pod.workload for pod in writing)
@@ -212,12 +214,12 @@ def check_data_on_nodes(site: Site) -> Iterator[Finding]:
             f"pods of {workloads} would lack their hostPath files on a new node, which then stays for ever; "
             "set a nodeSelector"
         )
-        yield Finding(check, "warn", message, _selector_advice(site, writing), Brief(brief))
+        yield Finding(check, "warn", message, _selector_advice(site, writing), FindingSummary(brief))
 
 
-def _selector_advice(site: Site, pods: list[RunningPod]) -> str:
+def _selector_advice(site: CheckContext, pods: list[RunningPod]) -> str:
     """Return advice that names the nodeSelector for each workload whose files are all on one node."""
-    homes = recorded_folders(read_state_configmap(site.api, site.settings.namespace).stored)
+    homes = nodes_with_data_left_behind(read_state_configmap(site.api, site.settings.namespace).stored)
     nodes = (wire.node(msgspec.json.encode(node)) for node in site.listed(api_paths.nodes()))
     host_names = {str(node.name): node.meta.labels.get(names.HOSTNAME, node.name) for node in nodes}
     hosts = dict[str, set[str]]()
@@ -240,7 +242,7 @@ def _may_select(selector: dict[str, str], pool: NodePool) -> bool:
     return all(pool.labels.get(key) == value or key.startswith("kubernetes.io/") for key, value in selector.items())
 
 
-def check_other_approver(site: Site) -> Iterator[Finding]:
+def check_other_approver(site: CheckContext) -> Iterator[Finding]:
     """Check that no other approver denies the serving certificates of new nodes, whose names it does not expect."""
     default = site.facts.kubelet.get("serverTLSBootstrap")
     asking = [name for name, spec in site.specs.items() if spec.kubelet.get("serverTLSBootstrap", default)]

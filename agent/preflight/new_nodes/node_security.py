@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from agent import wire
-from agent.aws.errors import AwsError, mapped
-from agent.aws.tags import tags_of
-from agent.core.admission.client_certificates import INSTANCE_ID
+from agent.aws.errors import AwsError, translate_errors
+from agent.aws.tags import parse_tags
+from agent.core.admission.client_certificates import INSTANCE_ID_PATTERN
 from agent.kube import api_paths
-from agent.kube.api_server_versions import minor_of
+from agent.kube.api_server_versions import parse_minor_version
 from agent.model import names
 from agent.model.commands import aws
 from agent.preflight.account.iam_roles import class_exposure, exposure, role_users
-from agent.preflight.check_context import Site
+from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 from agent.preflight.list_formatting import listing
 from agent.preflight.new_nodes.ebs_driver import completing, incomplete_nodes
@@ -47,7 +47,7 @@ class _ClusterConfiguration(msgspec.Struct, rename="camel"):
     api_server: _ApiServer = _ApiServer()
 
 
-def check_node_restriction(site: Site) -> Iterator[Finding]:
+def check_node_restriction(site: CheckContext) -> Iterator[Finding]:
     """Check that the API server has NodeRestriction and the Node authorizer enabled.
 
     They limit each kubelet to changing its own Node and reading the Secrets of its own pods. The flags are read from
@@ -62,7 +62,7 @@ def check_node_restriction(site: Site) -> Iterator[Finding]:
         except msgspec.MsgspecError as error:
             yield Finding(check, "unknown", f"no API server runs as a pod, and kubeadm-config cannot be read: {error}")
             return
-    is_open = minor_of(site.facts.kubernetes_version) < _OWN_PODS_ONLY_FROM
+    is_open = parse_minor_version(site.facts.kubernetes_version) < _OWN_PODS_ONLY_FROM
     limits = f"; but below Kubernetes 1.{_OWN_PODS_ONLY_FROM}, any kubelet may list all pods and Nodes" * is_open
     for source, flags in servers.items():
         modes = flags.get("authorization-mode", "AlwaysAllow").split(",")
@@ -91,7 +91,7 @@ def _pod_flags(pod: Mapping[str, Any]) -> dict[str, str]:
     return _merge_flags(pairs)
 
 
-def _configured_flags(site: Site) -> dict[str, str]:
+def _configured_flags(site: CheckContext) -> dict[str, str]:
     """Return the API server's flags according to the ConfigMap kubeadm-config, including kubeadm's defaults."""
     data = wire.config_map_data(site.api.get(api_paths.config_maps("kube-system", "kubeadm-config")))
     extra = msgspec.yaml.decode(data.get("ClusterConfiguration", ""), type=_ClusterConfiguration).api_server.extra_args
@@ -105,20 +105,20 @@ def _merge_flags(pairs: list[tuple[str, str]]) -> dict[str, str]:
     return {name: ",".join(value for other, value in pairs if other == name) for name, _ in pairs}
 
 
-def check_trust_policies(site: Site) -> Iterator[Finding]:
+def check_trust_policies(site: CheckContext) -> Iterator[Finding]:
     """Check that only the EC2 service may assume the IAM roles of the worker nodes.
 
     Anyone else who can assume such a role could pose as any instance, by using its ID as the session name.
     """
     check = "node-trust"
-    base = (one for one in _fixed_instances(site) if tags_of(one.get("Tags", ())).get(names.TAG_ROLE) == "base")
+    base = (one for one in _fixed_instances(site) if parse_tags(one.get("Tags", ())).get(names.TAG_ROLE) == "base")
     profiles = {instance.get("IamInstanceProfile", {}).get("Arn", "").rpartition("/")[2] for instance in base}
     profiles = (profiles | {resolved.instance_profile for _, resolved in site.resolved}) - {""}
     if not profiles:
         yield Finding(check, "unknown", "no EC2NodeClass has an instance profile; see nodeclass")
     for profile in sorted(profiles):
         try:
-            with mapped("iam:GetInstanceProfile"):
+            with translate_errors("iam:GetInstanceProfile"):
                 answer = site.session.client("iam").get_instance_profile(InstanceProfileName=profile)
         except AwsError as error:
             yield Finding(check, "unknown", f"the role of instance profile {profile} could not be checked: {error}")
@@ -156,7 +156,7 @@ def _as_list(value: Any) -> list[Any]:  # noqa: ANN401 - a policy has one value 
     return value if isinstance(value, list) else [value]
 
 
-def check_hop_limits(site: Site) -> Iterator[Finding]:
+def check_hop_limits(site: CheckContext) -> Iterator[Finding]:
     """Check that only pods with hostNetwork can get an instance's credentials from the metadata service.
 
     Covers the node classes and the cluster's other machines whose role has rights of Joinery's. Closing the service is
@@ -189,7 +189,7 @@ def check_hop_limits(site: Site) -> Iterator[Finding]:
     yield from warnings or [Finding(check, "ok", message if looked_at else "nothing to check yet")]
 
 
-def _exposures(site: Site, instances: Iterable[InstanceTypeDef], own: str) -> Iterator[tuple[str, str]]:
+def _exposures(site: CheckContext, instances: Iterable[InstanceTypeDef], own: str) -> Iterator[tuple[str, str]]:
     """Yield each instance's ID with what all of its pods gain from its role, and by which option; "" if nothing.
 
     Besides ``instances``, this covers the nodes that have the profile of the control plane or of a class.
@@ -202,7 +202,7 @@ def _exposures(site: Site, instances: Iterable[InstanceTypeDef], own: str) -> It
     for instance in instances:
         name, held = instance["InstanceId"], instance.get("MetadataOptions", {})
         why = exposure(held.get("HttpEndpoint"), held.get("HttpTokens"), held.get("HttpPutResponseHopLimit", 1))
-        role = tags_of(instance.get("Tags", ())).get(names.TAG_ROLE)
+        role = parse_tags(instance.get("Tags", ())).get(names.TAG_ROLE)
         yield name, cause(why, is_daemons=name == own or role == "control-plane")
     daemons = {worker.instance_profile for worker in site.workers if worker.is_control_plane}
     profiles = (daemons | {resolved.instance_profile for _, resolved in site.resolved}) - {""}
@@ -218,7 +218,7 @@ def _first_give_credentials(users: Sequence[RunningPod]) -> str:
     return named and f"leave it until the pods of {named} have hostNetwork or AWS credentials of their own"
 
 
-def _first_complete_nodes(site: Site, instances: Sequence[str]) -> str:
+def _first_complete_nodes(site: CheckContext, instances: Sequence[str]) -> str:
     """Return the advice for instances on which the EBS driver depends on the metadata service; "" if on none."""
     if workers := [worker for worker in incomplete_nodes(site) if worker.instance in instances]:
         return f"leave it until the EBS driver can do without the metadata service: {completing(site, workers)}"
@@ -230,7 +230,7 @@ def _may_call_aws(pods: Iterable[RunningPod]) -> str:
     return listing(pod.workload for pod in pods if not pod.has_host_network and not pod.runs(*_WITHOUT_AWS))
 
 
-def _closing_advice(site: Site, instances: Sequence[str]) -> str:
+def _closing_advice(site: CheckContext, instances: Sequence[str]) -> str:
     """Return the command that keeps pods from the role of these instances, but only if no pod there can be using it."""
     node_of = {worker.instance: worker.node for worker in site.workers}
     nodes = {node_of.get(instance) for instance in instances}
@@ -246,7 +246,7 @@ def _closing_advice(site: Site, instances: Sequence[str]) -> str:
     return f"`{' && '.join(command.line for command in commands)}`"
 
 
-def _own_instance_id(site: Site) -> str:
+def _own_instance_id(site: CheckContext) -> str:
     """Return the ID of the EC2 instance whose role supplies this command's AWS credentials.
 
     Returns "" if the credentials are of another kind, or if AWS does not answer.
@@ -255,10 +255,10 @@ def _own_instance_id(site: Site) -> str:
         session = site.caller["Arn"].rpartition("/")[2]
     except AwsError:
         return ""
-    return session if INSTANCE_ID.fullmatch(session) else ""
+    return session if INSTANCE_ID_PATTERN.fullmatch(session) else ""
 
 
-def _fixed_instances(site: Site, also: str = "") -> list[InstanceTypeDef]:
+def _fixed_instances(site: CheckContext, also: str = "") -> list[InstanceTypeDef]:
     """Return the cluster's base workers and control-plane instances that are pending or running, sorted by ID.
 
     ``also`` is the ID of one more instance to include, whatever its tags.
@@ -270,7 +270,7 @@ def _fixed_instances(site: Site, also: str = "") -> list[InstanceTypeDef]:
     ]
     queries: list[list[FilterTypeDef]] = [fixed, [{"Name": "instance-id", "Values": [also]}]] if also else [fixed]
     found: dict[str, InstanceTypeDef] = {}
-    with mapped("ec2:DescribeInstances"):
+    with translate_errors("ec2:DescribeInstances"):
         for filters in queries:
             for page in (
                 site.session.client("ec2").get_paginator("describe_instances").paginate(Filters=[running, *filters])

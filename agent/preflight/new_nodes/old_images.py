@@ -4,17 +4,17 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from agent.aws.images import Images
-from agent.model.user_messages import shell
-from agent.preflight.check_context import Site
-from agent.preflight.finding import Brief, Finding
+from agent.aws.images import ImageFinder
+from agent.model.user_messages import shell_quote
+from agent.preflight.check_context import CheckContext
+from agent.preflight.finding import Finding, FindingSummary
 from agent.preflight.list_formatting import classes
 
 CHECK: Final = "image-age"
 _OLD_MONTHS: Final = 3
 
 
-def check_image_ages(site: Site, now: datetime | None = None) -> Iterator[Finding]:
+def check_image_ages(site: CheckContext, now: datetime | None = None) -> Iterator[Finding]:
     """Warn once of the classes that `ami bump` would renew, and once of those whose own images need a successor.
 
     A distribution's newest image is never named, because nothing can be done about its age.
@@ -25,19 +25,19 @@ def check_image_ages(site: Site, now: datetime | None = None) -> Iterator[Findin
         months = max(((now - one.created_at).days // 30 for one in resolved.images if one.created_at), default=0)
         if manifest.spec is None or months < _OLD_MONTHS:
             continue
-        newest = Images(site.session, site.facts.minor).resolve(manifest.spec, ())
+        newest = ImageFinder(site.session, site.facts.minor).resolve(manifest.spec, ())
         if {one.id for one in newest} - {one.id for one in resolved.images}:
             pinned[manifest.meta.name] = months
         elif not all(term.alias for term in manifest.spec.ami_selector_terms):
             own[manifest.meta.name] = months
     if pinned:
-        command = f"`joinery ami bump {shell(*pinned)}`"
+        command = f"`joinery ami bump {shell_quote(*pinned)}`"
         yield Finding(
             CHECK,
             "warn",
             _age_text(pinned),
             f"replace its nodes: {command}",
-            Brief(f"{_age_text(pinned)}; to replace its nodes", command),
+            FindingSummary(f"{_age_text(pinned)}; to replace its nodes", command),
         )
     if own:
         yield Finding(

@@ -7,14 +7,14 @@ from typing import Final
 from agent.aws.errors import AwsError
 from agent.join.userdata import mentions_local_api
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import Manifest, items, read
+from agent.kube.installation.object_kinds import Manifest, list_items, read_object
 from agent.manifests.kinds.ec2nodeclass_to_model import planned_kubelet
 from agent.manifests.userdata_checks.ami_families import BY_NAME
 from agent.model import names
 from agent.model.ec2 import DEFAULT_MAX_PODS
 from agent.preflight.account import iam_simulation
 from agent.preflight.account.suggested_iam_statements import statements_for
-from agent.preflight.check_context import Site
+from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 from agent.preflight.list_formatting import classes, listing
 from agent.preflight.pod_inspection import setting
@@ -25,7 +25,7 @@ _FLANNEL_ROUTES: Final = re.compile(r'"type"\s*:\s*"host-gw"|"directrouting"\s*:
 _ADDRESSES_OF_TYPE: Final = "default_enis * (ips_per_eni - 1) + 2"
 
 
-def check_source_dest_check(site: Site) -> Iterator[Finding]:
+def check_source_dest_check(site: CheckContext) -> Iterator[Finding]:
     """Check that classes turn EC2's source/destination check off if pods' packets travel without a tunnel.
 
     If the pod network is not known, it counts that the cluster's own workers have the check off.
@@ -54,7 +54,7 @@ def check_source_dest_check(site: Site) -> Iterator[Finding]:
         yield _right_to_turn_it_off(site, check, turning)
 
 
-def _right_to_turn_it_off(site: Site, check: str, turning: list[str]) -> Finding:
+def _right_to_turn_it_off(site: CheckContext, check: str, turning: list[str]) -> Finding:
     """Return a finding on whether this machine's role may turn the check off for Joinery's instances."""
     context = {
         f"aws:ResourceTag/{names.TAG_CLUSTER}": site.settings.cluster_name,
@@ -75,7 +75,7 @@ def _right_to_turn_it_off(site: Site, check: str, turning: list[str]) -> Finding
     return Finding(check, "fail", f"{needs}, and {_MODIFY} is not allowed", fix)
 
 
-def _routing_without_tunnel(site: Site) -> str | None:
+def _routing_without_tunnel(site: CheckContext) -> str | None:
     """Return the pod network and its mode if pods' addresses appear in the VPC as those of no instance.
 
     Returns "" if they do not, and None if the pod network is not known.
@@ -100,19 +100,19 @@ def _routing_without_tunnel(site: Site) -> str | None:
     return None
 
 
-def calico_pools(site: Site, daemonset: Manifest) -> list[tuple[str | None, str | None]]:
+def calico_pools(site: CheckContext, daemonset: Manifest) -> list[tuple[str | None, str | None]]:
     """Return ipipMode and vxlanMode of each of Calico's pools. The list is empty if they are not known.
 
     Without IPPools, the variables count from which calico-node makes the first one.
     """
-    if pools := [pool["spec"] for pool in items(site.api, _IP_POOLS) if not pool["spec"].get("disabled")]:
+    if pools := [pool["spec"] for pool in list_items(site.api, _IP_POOLS) if not pool["spec"].get("disabled")]:
         return [(pool.get("ipipMode"), pool.get("vxlanMode")) for pool in pools]
     spec = daemonset["spec"]["template"]["spec"]
     first = setting(spec, "CALICO_IPV4POOL_IPIP"), setting(spec, "CALICO_IPV4POOL_VXLAN")
     return [] if first == (None, None) else [first]
 
 
-def _calico_routing(site: Site, daemonset: Manifest) -> str | None:
+def _calico_routing(site: CheckContext, daemonset: Manifest) -> str | None:
     """Return Calico's mode if it has a pool without a tunnel; "" if it has none, and None if that is not known."""
     modes = calico_pools(site, daemonset)
     for mode in modes:
@@ -121,12 +121,14 @@ def _calico_routing(site: Site, daemonset: Manifest) -> str | None:
     return "" if modes else None
 
 
-def config_map_of(site: Site, daemonset: Manifest, name: str) -> Mapping[str, str]:
+def config_map_of(site: CheckContext, daemonset: Manifest, name: str) -> Mapping[str, str]:
     """Return the data of a ConfigMap in the DaemonSet's namespace; empty if there is no such ConfigMap."""
-    return (read(site.api, api_paths.config_maps(daemonset["metadata"]["namespace"], name)) or {}).get("data") or {}
+    return (read_object(site.api, api_paths.config_maps(daemonset["metadata"]["namespace"], name)) or {}).get(
+        "data"
+    ) or {}
 
 
-def check_vpc_addresses(site: Site) -> Iterator[Finding]:
+def check_vpc_addresses(site: CheckContext) -> Iterator[Finding]:
     """Warn about classes with a distribution's plain image if pods get their addresses from the VPC.
 
     Such an image takes the addresses of further network interfaces for itself, or rewrites their routes
@@ -156,7 +158,7 @@ def check_vpc_addresses(site: Site) -> Iterator[Finding]:
         yield Finding("vpc-addresses", "warn", message, fix)
 
 
-def check_pod_addresses(site: Site) -> Iterator[Finding]:
+def check_pod_addresses(site: CheckContext) -> Iterator[Finding]:
     """Check that with the Amazon VPC CNI, no class lets a node take more pods than its type has addresses for."""
     if (daemonset := site.daemonsets.get("aws-node")) is None:
         return
@@ -171,7 +173,7 @@ def check_pod_addresses(site: Site) -> Iterator[Finding]:
         yield Finding("pod-addresses", "warn", message, f'set spec.kubelet.maxPods: "{_ADDRESSES_OF_TYPE}"')
 
 
-def check_local_api_address(site: Site) -> Iterator[Finding]:
+def check_local_api_address(site: CheckContext) -> Iterator[Finding]:
     """Check that nodes serve the loopback address at which kube-proxy looks for the API server, if it does."""
     check, address = "kube-proxy", site.facts.local_api_address
     if not address:

@@ -36,7 +36,7 @@ def local_time_zone() -> str:
     return "" if is_default else zone
 
 
-def zone_of_hours(pool: NodePool, user_zone: str) -> str:
+def closing_time_zone(pool: NodePool, user_zone: str) -> str:
     """Return the time zone in which the pool would be open from 08:00 to 20:00, or "" if it is not known."""
     return pool.meta.annotations.get(names.TIME_ZONE) or user_zone
 
@@ -49,12 +49,12 @@ def closing_annotations(pool: NodePool, user_zone: str, now: datetime) -> dict[s
     monday = now - timedelta(days=now.weekday())
     closes_at = monday.replace(hour=_CLOSING_HOUR, minute=0)
     if names.TIME_ZONE in pool.meta.annotations or not user_zone:
-        return {names.CLOSED: _schedules(closes_at)}
+        return {names.CLOSED_WINDOWS: _schedules(closes_at)}
     if not has_utc_schedules(pool):
-        return {names.CLOSED: _schedules(closes_at), names.TIME_ZONE: user_zone}
+        return {names.CLOSED_WINDOWS: _schedules(closes_at), names.TIME_ZONE: user_zone}
     # A time zone would also shift the pool's other schedules, so the closing hours are converted to UTC instead.
     closes_at_utc = closes_at.replace(tzinfo=ZoneInfo(user_zone)).astimezone(UTC)
-    return {names.CLOSED: _schedules(closes_at_utc)}
+    return {names.CLOSED_WINDOWS: _schedules(closes_at_utc)}
 
 
 def has_utc_schedules(pool: NodePool) -> bool:

@@ -26,7 +26,7 @@ _FAMILIES_WITHOUT_SIZE_FLEXIBILITY: Final = re.compile(r"g4|g5|g6|gr6|hpc7a|p5|i
 """The families whose regional Reserved Instances cover only their own size."""
 
 
-class Applied(msgspec.Struct, frozen=True):
+class CommitmentUsage(msgspec.Struct, frozen=True):
     """What commitments pay for in one hour."""
 
     used: Mapping[str, float] = {}
@@ -52,7 +52,7 @@ def apply_commitments(
     plans: Sequence[SavingsPlan],
     running: Mapping[RunningInstance, int],
     rates: Rates,
-) -> Applied:
+) -> CommitmentUsage:
     """Return what the commitments pay for. ``running`` has the number of instances of each kind.
 
     As at AWS, zonal Reserved Instances are applied first, then regional ones, then EC2 Instance Savings Plans, and
@@ -77,7 +77,7 @@ def apply_commitments(
     covered_price = sum(
         (running[instance] - number) * instance.price_nano_usd for instance, number in uncovered.items()
     )
-    return Applied(used_share_by_id, float(covered_price))
+    return CommitmentUsage(used_share_by_id, float(covered_price))
 
 
 def _highest_discount_first(

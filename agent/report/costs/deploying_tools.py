@@ -28,7 +28,7 @@ The first match counts. Helm is last, because objects that the other tools deplo
 """
 
 
-def deployed_by(metadata: Mapping[str, Any]) -> str:
+def detect_deploying_tool(metadata: Mapping[str, Any]) -> str:
     """Return the name of the tool that deploys the object with this metadata, or "" if there is no sign of one."""
     labels = metadata.get("labels") or {}
     annotations = metadata.get("annotations") or ()

@@ -2,7 +2,7 @@
 
 A saving at list prices may not reach the invoice. Commitments (Reserved Instances and Savings Plans) are paid whether
 they are used or not, and T instances pay extra for CPU use above their baseline. ``effect_of_commitments`` computes
-both as an ``Effect``, and this module puts it into words.
+both as an ``InvoiceEffect``, and this module puts it into words.
 
 Amounts come in as nano-dollars per hour. Text shows them in dollars per month, and JSON in dollars per hour.
 """
@@ -10,25 +10,30 @@ Amounts come in as nano-dollars per hour. Text shows them in dollars per month, 
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
 
-from agent.report.costs.effect_of_commitments import DOLLAR_A_MONTH, Account, Effect, are_notable
-from agent.report.costs.nodepools_for_commitments import describe, end_date
-from agent.report.formatting.json_output import Json, dollars
+from agent.report.costs.effect_of_commitments import (
+    DOLLAR_A_MONTH,
+    AccountCommitments,
+    InvoiceEffect,
+    are_credits_notable,
+)
+from agent.report.costs.nodepools_for_commitments import describe_commitment, format_end_date
+from agent.report.formatting.json_output import Json, nano_usd_to_dollars
 from agent.report.formatting.money_and_units import percent
-from agent.report.plans.cpu_credits import Basis, Credits
+from agent.report.plans.cpu_credits import CpuCreditCost, CpuUsageBasis
 from agent.report.status_document import HOURS_PER_MONTH
 
 _ASSUMPTION_BY_BASIS = {
-    Basis.MEASURED: "at the pods' present CPU use",
-    Basis.REQUESTS: "if pods use the CPU that they request",
-    Basis.FULL_LOAD: "at full load",
+    CpuUsageBasis.MEASURED: "at the pods' present CPU use",
+    CpuUsageBasis.REQUESTS: "if pods use the CPU that they request",
+    CpuUsageBasis.FULL_LOAD: "at full load",
 }
 
 
 def _monthly(nano_usd: int) -> str:
-    return f"${dollars(nano_usd) * HOURS_PER_MONTH:,.0f}"
+    return f"${nano_usd_to_dollars(nano_usd) * HOURS_PER_MONTH:,.0f}"
 
 
-def what_is_counted(account: Account) -> str:
+def describe_counted_commitments(account: AccountCommitments) -> str:
     """Return a sentence that says which commitments the savings take into account, and which they do not."""
     if account.unread:
         return f"If these machines are paid for already, your invoice falls less or even rises: {account.unread}."
@@ -37,7 +42,7 @@ def what_is_counted(account: Account) -> str:
     return "This account has no Reserved Instances or Savings Plans here. Those of other accounts are not seen."
 
 
-def course(effect: Effect) -> str:
+def describe_saving_over_time(effect: InvoiceEffect) -> str:
     """Return the saving over time, without a subject: ``saves $15 a month until 2029-06-01, then saves $540``."""
     current = _saving_phrase(effect.saving, " a month")
     if not effect.later:
@@ -59,7 +64,7 @@ def _saving_phrase(saving: int, period: str = "") -> str:
     return f"saves {_monthly(saving)}{period}" if saving > 0 else f"raises the invoice by {_monthly(-saving)}{period}"
 
 
-def headline_end(effect: Effect) -> str:
+def headline_end(effect: InvoiceEffect) -> str:
     """Return what follows "Save $15 a month" if commitments alter the saving: ``until 2029-06-01, then $540,``."""
     if not effect.later:
         return "while your commitments run,"
@@ -74,23 +79,23 @@ def headline_end(effect: Effect) -> str:
     return f"until {first_day}, then {next_amount}{until_drop},"
 
 
-def unused_commitments(effect: Effect) -> Iterator[str]:
+def describe_unused_commitments(effect: InvoiceEffect) -> Iterator[str]:
     """Yield a message fragment for each commitment that is used less after the change."""
     for unused in effect.unused:
         commitment = unused.commitment
-        kind, amount, _scope = describe(commitment)
+        kind, amount, _scope = describe_commitment(commitment)
         yield (
-            f"you pay for {kind} {amount} ({commitment.id}) until {end_date(commitment)}, and "
+            f"you pay for {kind} {amount} ({commitment.id}) until {format_end_date(commitment)}, and "
             f"{percent(1 - unused.after)} would go unused instead of {percent(1 - unused.before)}"
         )
 
 
-def has_notable_credits(effect: Effect) -> bool:
+def has_notable_credits(effect: InvoiceEffect) -> bool:
     """Return whether CPU credits could take a notable part of the saving."""
-    return are_notable(effect.credits.nano_usd, effect.saving)
+    return are_credits_notable(effect.credits.nano_usd, effect.saving)
 
 
-def credits_clause(effect: Effect) -> str:
+def describe_credits(effect: InvoiceEffect) -> str:
     """Return a message fragment with the added cost of CPU credits, and with the net loss if it exceeds the saving."""
     added = effect.credits
     assumption = _ASSUMPTION_BY_BASIS[added.basis]
@@ -101,24 +106,24 @@ def credits_clause(effect: Effect) -> str:
     return text
 
 
-def credits_of_steps(by_step: Mapping[str, Credits]) -> str:
+def describe_credits_by_step(by_step: Mapping[str, CpuCreditCost]) -> str:
     """Return a sentence with the added cost of CPU credits in each of these steps of `joinery cost`."""
     amounts = ", ".join(f"{_credits_amount(added)} more in step {name}" for name, added in by_step.items())
     least_certain_basis = max(added.basis for added in by_step.values())
     return f"CPU credits of T instances cost {amounts}, {_ASSUMPTION_BY_BASIS[least_certain_basis]}."
 
 
-def _credits_amount(added: Credits) -> str:
-    qualifier = "" if added.basis is Basis.MEASURED else "up to "
+def _credits_amount(added: CpuCreditCost) -> str:
+    qualifier = "" if added.basis is CpuUsageBasis.MEASURED else "up to "
     return f"{qualifier}{_monthly(added.nano_usd)}"
 
 
-def fields(effect: Effect) -> Json:
+def json_fields(effect: InvoiceEffect) -> Json:
     """Return the fields that an effect adds to a step's JSON."""
     return {
-        "invoiceSavingPerHour": dollars(effect.saving),
+        "invoiceSavingPerHour": nano_usd_to_dollars(effect.saving),
         "invoiceSavingUntil": effect.until,
         "unusedCommitments": [unused.commitment.id for unused in effect.unused],
-        "cpuCreditsPerHour": dollars(effect.credits.nano_usd),
-        "cpuCreditsAreMeasured": effect.credits.basis is Basis.MEASURED,
+        "cpuCreditsPerHour": nano_usd_to_dollars(effect.credits.nano_usd),
+        "cpuCreditsAreMeasured": effect.credits.basis is CpuUsageBasis.MEASURED,
     }

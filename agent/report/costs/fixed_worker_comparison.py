@@ -10,23 +10,25 @@ from collections.abc import Iterable, Sequence
 from agent.model.actions import Launch
 from agent.model.plan import Snapshot
 from agent.report import status_document
-from agent.report.formatting.json_output import dollars
+from agent.report.formatting.json_output import nano_usd_to_dollars
 from agent.report.formatting.money_and_units import usd
 from agent.report.records.dry_run_totals import fixed_nodes
 
 
-def fixed_prices(snapshot: Snapshot, fleet: status_document.Fleet) -> dict[str, int]:
+def fixed_prices(snapshot: Snapshot, fleet: status_document.StatusDocument) -> dict[str, int]:
     """Return each fixed node's price in nano-dollars per hour, by name. It is 0 if it is not known."""
     fixed_names = {node.name for node in fixed_nodes(snapshot)}
     nodes = (node for node in fleet.nodes if node.name in fixed_names and not node.node_pool)
     return {node.name: round((node.price_per_hour or 0) * 1e9) for node in nodes}
 
 
-def comparison(fleet: status_document.Fleet, nodes: Sequence[str], launches: Sequence[Launch]) -> list[str]:
+def format_comparison(
+    fleet: status_document.StatusDocument, nodes: Sequence[str], launches: Sequence[Launch]
+) -> list[str]:
     """Return indented lines that compare the price of these fixed nodes with that of the launches that replace them."""
-    new_price = dollars(sum(launch.price_nano_usd for launch in launches))
-    new_types = counted_launches(launches) or "no new node"
-    new_line = f"  instead  {rate(new_price)}  {new_types}"
+    new_price = nano_usd_to_dollars(sum(launch.price_nano_usd for launch in launches))
+    new_types = summarize_launches(launches) or "no new node"
+    new_line = f"  instead  {format_rate(new_price)}  {new_types}"
 
     old_nodes = [node for node in fleet.nodes if node.name in nodes]
     unpriced = [node.name for node in old_nodes if node.price_per_hour is None]
@@ -38,21 +40,21 @@ def comparison(fleet: status_document.Fleet, nodes: Sequence[str], launches: Seq
     old_types = _count_types(node.instance_type for node in old_nodes)
     label = "saving " if old_price >= new_price else "more   "
     lines = [
-        f"  now      {rate(old_price)}  {old_types}",
+        f"  now      {format_rate(old_price)}  {old_types}",
         new_line,
-        f"  {label}  {rate(abs(old_price - new_price))}",
+        f"  {label}  {format_rate(abs(old_price - new_price))}",
     ]
     if fleet.money.prices_of:
         lines.append(f"  These are prices of {fleet.money.prices_of}; those of your region are not known.")
     return lines
 
 
-def rate(per_hour: float) -> str:
+def format_rate(per_hour: float) -> str:
     """Format a price in dollars per hour, followed by the price per month."""
     return f"{usd(per_hour)}/h  {usd(per_hour * status_document.HOURS_PER_MONTH)}/month"
 
 
-def counted_launches(launches: Iterable[Launch]) -> str:
+def summarize_launches(launches: Iterable[Launch]) -> str:
     """Return how many launches there are of each type, such as ``1 t3.large spot, 2 t3.small``, or "" if none."""
     types = []
     for launch in launches:

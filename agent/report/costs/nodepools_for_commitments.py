@@ -18,22 +18,22 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.aws.bundled_instance_types import LABEL
+from agent.aws.bundled_instance_types import INSTANCE_LABEL_PREFIX
 from agent.aws.commitments import LINUX, ReservedInstances, SavingsPlan
-from agent.core.scheduling.requirements import normalized
+from agent.core.scheduling.requirements import normalize_label_key
 from agent.manifests.yaml_writer import dumped
 from agent.model import names
 from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import NodePool
-from agent.model.reasons import count
+from agent.model.reasons import pluralize
 from agent.model.scheduling_constraints import Requirement
-from agent.report.formatting.columns import aligned
+from agent.report.formatting.columns import align_columns
 from agent.report.formatting.money_and_units import percent
 from agent.report.plans.instance_types import list_instance_types
-from agent.report.plans.plan_text import money
+from agent.report.plans.plan_text import format_hourly_price
 
 Commitment = ReservedInstances | SavingsPlan
-WEIGHT: Final = 100
+MAX_POOL_WEIGHT: Final = 100
 """The highest weight that a NodePool may have."""
 _SIZE_FLEXIBLE_FAMILIES: Final = re.compile(r"[cmrixzd][0-9]")
 """The families whose regional Reserved Instances cover every size, in proportion to its vCPUs."""
@@ -62,8 +62,10 @@ def table(commitments: Iterable[Commitment]) -> str:
     """Return a text table with one row per commitment."""
     rows = [("KIND", "AMOUNT", "COVERS", "IN USE", "ENDS", "ID")]
     for commitment in commitments:
-        rows.append((*describe(commitment), percent(commitment.used), end_date(commitment), commitment.id))
-    return "\n".join(aligned(rows)) + "\n"
+        rows.append(
+            (*describe_commitment(commitment), percent(commitment.used), format_end_date(commitment), commitment.id)
+        )
+    return "\n".join(align_columns(rows)) + "\n"
 
 
 def coverage(
@@ -109,7 +111,7 @@ def coverage(
 def _allowed_types(pool: NodePool, paid_pool: PaidPool, types: Sequence[InstanceType]) -> list[InstanceType]:
     """Return the instance types that the prepaid copy of this NodePool could launch."""
     inherited = tuple(
-        requirement for requirement in pool.requirements if normalized(requirement.key) != names.CAPACITY_TYPE
+        requirement for requirement in pool.requirements if normalize_label_key(requirement.key) != names.CAPACITY_TYPE
     )
     copy = msgspec.structs.replace(pool, requirements=inherited + paid_pool.requirements, limits={})
     return [entry.type for entry in list_instance_types(types, copy) if not entry.out]
@@ -137,23 +139,23 @@ def manifests(source: Mapping[str, Any], coverages: Iterable[Coverage], share: f
 def _limit_comment(covered: Coverage, share: float) -> str:
     """Return a YAML comment line that says how much of the pool's CPU limit comes from this commitment, until when."""
     commitment = covered.commitment
-    kind, amount, _scope = describe(commitment)
+    kind, amount, _scope = describe_commitment(commitment)
     if_partly_used = "the rest of " if commitment.used else ""
-    vcpus = count(int(covered.vcpus * share), "vCPU")
+    vcpus = pluralize(int(covered.vcpus * share), "vCPU")
     return (
         f"# {share:.0%} of {if_partly_used}{kind} {amount} ({commitment.id}): "
-        f"{vcpus}. Take them off the limit on {end_date(commitment)}.\n"
+        f"{vcpus}. Take them off the limit on {format_end_date(commitment)}.\n"
     )
 
 
 def _paid_pool(commitment: Commitment) -> PaidPool:
     """Return the requirements and name suffix for a NodePool that launches only what the commitment covers."""
     if isinstance(commitment, SavingsPlan):
-        labels = {f"{LABEL}family": commitment.family}
+        labels = {f"{INSTANCE_LABEL_PREFIX}family": commitment.family}
         suffix = f"{commitment.family or 'compute'}-plan"
     elif not commitment.zone and _SIZE_FLEXIBLE_FAMILIES.match(commitment.instance_type):
         family = commitment.instance_type.partition(".")[0]
-        labels = {f"{LABEL}family": family}
+        labels = {f"{INSTANCE_LABEL_PREFIX}family": family}
         suffix = family
     else:
         labels = {names.INSTANCE_TYPE: commitment.instance_type, names.ZONE: commitment.zone}
@@ -170,7 +172,7 @@ def _node_pool(source: Mapping[str, Any], name: str, paid_pool: PaidPool, cpu_li
     template = source["spec"]["template"]
     requirements = []
     for entry in template["spec"].get("requirements") or ():
-        if normalized(entry["key"]) != names.CAPACITY_TYPE:
+        if normalize_label_key(entry["key"]) != names.CAPACITY_TYPE:
             # minValues asks for variety, which one family cannot give.
             requirements.append({field: value for field, value in entry.items() if field != "minValues"})
     for added in paid_pool.requirements:
@@ -178,7 +180,7 @@ def _node_pool(source: Mapping[str, Any], name: str, paid_pool: PaidPool, cpu_li
 
     spec = source["spec"] | {
         "template": template | {"spec": template["spec"] | {"requirements": requirements}},
-        "weight": WEIGHT,
+        "weight": MAX_POOL_WEIGHT,
         "limits": {"cpu": cpu_limit},
     }
     metadata: dict[str, Any] = {"name": name}
@@ -198,17 +200,17 @@ def _overlay(name: str) -> dict[str, Any]:
     return {"apiVersion": "karpenter.sh/v1alpha1", "kind": "NodeOverlay", "metadata": {"name": name}, "spec": spec}
 
 
-def describe(commitment: Commitment) -> tuple[str, str, str]:
+def describe_commitment(commitment: Commitment) -> tuple[str, str, str]:
     """Return (kind, amount, what it covers), such as ("Compute Savings Plan", "$0.500/h", "all instances")."""
     if isinstance(commitment, SavingsPlan):
         kind = "EC2 Instance Savings Plan" if commitment.family else "Compute Savings Plan"
         covers = f"{commitment.family} in {commitment.region}" if commitment.family else "all instances"
-        return kind, money(commitment.commitment_nano_usd), covers
+        return kind, format_hourly_price(commitment.commitment_nano_usd), covers
     tenancy = f", {commitment.tenancy}" if commitment.tenancy != "default" else ""
     covers = f"{commitment.platform} in {commitment.zone or 'any zone'}{tenancy}"
     return "Reserved Instances", f"{commitment.count} {commitment.instance_type}", covers
 
 
-def end_date(commitment: Commitment) -> str:
+def format_end_date(commitment: Commitment) -> str:
     """Return the day on which a commitment ends, for use in a sentence."""
     return f"{commitment.ends_at:%Y-%m-%d}" if commitment.ends_at is not None else "an unknown day"

@@ -22,7 +22,7 @@ _UNLIMITED: Final = 1_000_000_000
 """More nodes than any cluster has."""
 
 
-class Packing(msgspec.Struct, frozen=True):
+class PackingComparison(msgspec.Struct, frozen=True):
     """A comparison of the current nodes with a fresh packing of the same pods. Prices are in nano-dollars per hour."""
 
     nodes: int
@@ -41,7 +41,7 @@ class Packing(msgspec.Struct, frozen=True):
     """A message that says why the most expensive node is not consolidated. Empty if any node is."""
 
 
-def fresh_packing(snapshot: Snapshot, plan: Plan) -> Packing:
+def fresh_packing(snapshot: Snapshot, plan: Plan) -> PackingComparison:
     """Compare Joinery's current nodes with a fresh packing. ``plan`` must have been made from ``snapshot``.
 
     If the fresh packing is cheaper, the result also says what the next consolidation saves, or why there is none.
@@ -52,9 +52,9 @@ def fresh_packing(snapshot: Snapshot, plan: Plan) -> Packing:
     if fresh_plan.price.after < plan.price.before:
         next_saving, blocker_message = _next_consolidation_saving(snapshot)
 
-    unschedulable_now = {failure.pod for failure in plan.refusals}
-    unschedulable_then = {failure.pod for failure in fresh_plan.refusals}
-    return Packing(
+    unschedulable_now = {failure.pod for failure in plan.scheduling_failures}
+    unschedulable_then = {failure.pod for failure in fresh_plan.scheduling_failures}
+    return PackingComparison(
         nodes=len(fresh_plan.launches),
         now=plan.price.before,
         fresh=fresh_plan.price.after,
@@ -88,7 +88,7 @@ def _explain_most_expensive_node(snapshot: Snapshot, plan: Plan) -> str:
     if not snapshot.claims:
         return ""
     cluster = ClusterState.of(snapshot)
-    claim = min(snapshot.claims, key=lambda claim: (claim.is_leaving, -price_of(cluster, claim), claim.name))
+    claim = min(snapshot.claims, key=lambda claim: (claim.is_being_removed, -price_of(cluster, claim), claim.name))
     explanation = explain_node(snapshot, plan, claim.name)
     if explanation is None:
         return ""
@@ -125,13 +125,13 @@ def without_launched_nodes(snapshot: Snapshot) -> Snapshot:
         pods=tuple(pods),
         nodes=tuple(remaining_nodes),
         claims=(),
-        machines=(),
+        instances=(),
         attachments=tuple(
             attachment for attachment in snapshot.attachments if attachment.node_name not in removed_names
         ),
         settings=_without_launch_limits(snapshot.settings),
         configmap=StateConfigMap(),
-        memory=InProcessState(),
+        in_process_state=InProcessState(),
         busy=(),
         provision=True,
         disrupt=False,

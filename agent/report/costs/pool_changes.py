@@ -14,9 +14,9 @@ from agent.core.provisioning.nodepool_fit import may_run_in
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.manifests.yaml_writer import dumped
 from agent.model.kubernetes import NodePool
-from agent.report.costs.advice import CLOSE, Step
-from agent.report.costs.advice_text import Report
-from agent.report.costs.closing_hours import closing_annotations, zone_of_hours
+from agent.report.costs.advice import CLOSE, SavingStep
+from agent.report.costs.advice_text import CostReport
+from agent.report.costs.closing_hours import closing_annotations, closing_time_zone
 
 ObjectKey = tuple[str, str]
 """The kind and name of a NodePool or EC2NodeClass."""
@@ -49,7 +49,7 @@ class PoolChanges(NamedTuple):
         return [*self.added, *self.patches, *self.requirements]
 
 
-def pool_changes(report: Report, step: Step) -> PoolChanges:
+def pool_changes(report: CostReport, step: SavingStep) -> PoolChanges:
     """Return the step's changes. Requirements are widened only in the NodePools that have nodes or will get some."""
     patches: dict[ObjectKey, Mapping[str, Any]] = {}
     for pool in closed_pools(report, step):
@@ -70,7 +70,7 @@ def pool_changes(report: Report, step: Step) -> PoolChanges:
     return PoolChanges(added, patches, requirements)
 
 
-def closed_pools(report: Report, step: Step) -> list[NodePool]:
+def closed_pools(report: CostReport, step: SavingStep) -> list[NodePool]:
     """Return the NodePools that the step closes at night. Only the step `close` has any."""
     if step.name != CLOSE:
         return []
@@ -83,9 +83,9 @@ def closed_pools(report: Report, step: Step) -> list[NodePool]:
     return [pool for pool in snapshot.pools if pool.name in used_pools or any(may_run_in(pod, pool) for pod in pods)]
 
 
-def lacks_time_zone(report: Report, step: Step) -> bool:
+def lacks_time_zone(report: CostReport, step: SavingStep) -> bool:
     """Return whether the step closes a NodePool at night, but neither the pool nor the user has a known time zone."""
-    return any(not zone_of_hours(pool, report.time_zone) for pool in closed_pools(report, step))
+    return any(not closing_time_zone(pool, report.time_zone) for pool in closed_pools(report, step))
 
 
 def edit_to_copy(changes: PoolChanges, objects: Collection[ObjectKey]) -> str:
@@ -107,7 +107,7 @@ def edit_to_copy(changes: PoolChanges, objects: Collection[ObjectKey]) -> str:
     return "---\n".join(documents)
 
 
-def _pools_with_nodes(report: Report, step: Step) -> set[str | None]:
+def _pools_with_nodes(report: CostReport, step: SavingStep) -> set[str | None]:
     """Return the names of the NodePools that have nodes now, or that launch some in this step."""
     return {claim.pool for claim in report.snapshot.claims} | {launch.draft.pool for launch in step.found.launches}
 

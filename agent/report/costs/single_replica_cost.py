@@ -20,33 +20,38 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from agent.core.disruption.blocked_savings import kept_nodes, running_nodes, waste_by_pool, wasted_on
+from agent.core.disruption.blocked_savings import (
+    find_wasteful_nodes,
+    reported_waste_per_hour,
+    running_candidates,
+    waste_by_pool,
+)
 from agent.core.disruption.blocking_workloads import (
     ACCEPT_DOWNTIME,
-    Staying,
-    allowing_downtime,
-    staying_workloads,
+    BlockingWorkloads,
+    find_blocking_workloads,
+    with_downtime_allowed,
 )
-from agent.core.disruption.effects_on_pods import staying_pods
+from agent.core.disruption.effects_on_pods import pods_blocking_consolidation
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.draining.workloads.downtime_causes import Cause
-from agent.core.forecast.future_cycles import Forecast, forecast
+from agent.core.draining.workloads.downtime_causes import DowntimeCause
+from agent.core.forecast.future_cycles import Forecast, run_forecast
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.kubernetes import Pod
 from agent.model.plan import Snapshot
-from agent.model.reasons import count
-from agent.model.user_messages import shell
-from agent.report.costs.advice_text import monthly
-from agent.report.formatting.json_output import Json, dollars
+from agent.model.reasons import pluralize
+from agent.model.user_messages import shell_quote
+from agent.report.costs.advice_text import format_monthly
+from agent.report.formatting.json_output import Json, nano_usd_to_dollars
 
-MOST_NODES: Final = 100
+MAX_NODES_FOR_FORECAST: Final = 100
 """If Joinery has more nodes than this, the two forecasts would take too long."""
 _FORECAST_HORIZON: Final = timedelta(days=1)
 
 
-class KeptNode(msgspec.Struct, frozen=True):
+class SingleReplicaNode(msgspec.Struct, frozen=True):
     """A node that consolidation would remove if it were allowed to evict ``pods``."""
 
     node: str
@@ -55,14 +60,14 @@ class KeptNode(msgspec.Struct, frozen=True):
     pods: tuple[str, ...]
 
 
-class Kept(msgspec.Struct, frozen=True):
+class SingleReplicaCost(msgspec.Struct, frozen=True):
     """The blocked nodes, and what they waste."""
 
-    nodes: tuple[KeptNode, ...] = ()
+    nodes: tuple[SingleReplicaNode, ...] = ()
     """The most expensive first."""
     saving: int = 0
     """What consolidating the nodes would save."""
-    staying: Staying = Staying()
+    staying: BlockingWorkloads = BlockingWorkloads()
     """The workloads that block the nodes, with advice for each."""
     is_estimate: bool = False
     """Whether the saving includes the daemon's estimate, and does not come only from forecasts."""
@@ -73,18 +78,18 @@ class Kept(msgspec.Struct, frozen=True):
         return sum(node.price_nano_usd for node in self.nodes)
 
 
-def kept_by_only_replicas(snapshot: Snapshot) -> Kept:
+def find_single_replica_cost(snapshot: Snapshot) -> SingleReplicaCost:
     """Return the nodes whose consolidation is blocked by pods. The result is empty if nothing would be saved."""
     cluster = ClusterState.of(snapshot)
-    is_large_cluster = len(snapshot.claims) > MOST_NODES
+    is_large_cluster = len(snapshot.claims) > MAX_NODES_FOR_FORECAST
 
     candidates: list[Candidate] = []
     saving = 0
     for waste in waste_by_pool(cluster).values():
-        if waste.is_told or is_large_cluster:
-            pool_candidates = [candidate for candidate, _ in kept_nodes(cluster, waste)]
+        if waste.is_reported or is_large_cluster:
+            pool_candidates = [candidate for candidate, _ in find_wasteful_nodes(cluster, waste)]
             candidates += pool_candidates
-            saving += wasted_on(pool_candidates, waste)
+            saving += reported_waste_per_hour(pool_candidates, waste)
     estimated_pools = {candidate.pool.name for candidate in candidates}
 
     if not is_large_cluster:
@@ -92,11 +97,13 @@ def kept_by_only_replicas(snapshot: Snapshot) -> Kept:
         candidates += forecast_candidates
         saving += forecast_saving
     if not candidates or saving <= 0:
-        return Kept()
+        return SingleReplicaCost()
 
     candidates_by_price = sorted(candidates, key=lambda candidate: (-candidate.price, candidate.node.name))
     nodes = tuple(_describe_node(cluster, candidate) for candidate in candidates_by_price)
-    return Kept(nodes, saving, staying_workloads(cluster, candidates), is_estimate=bool(estimated_pools))
+    return SingleReplicaCost(
+        nodes, saving, find_blocking_workloads(cluster, candidates), is_estimate=bool(estimated_pools)
+    )
 
 
 def _forecast_saving(cluster: ClusterState, excluded_pools: Collection[str]) -> tuple[list[Candidate], int]:
@@ -107,22 +114,24 @@ def _forecast_saving(cluster: ClusterState, excluded_pools: Collection[str]) -> 
     snapshot = cluster.snapshot
     blocked: list[Candidate] = []
     pods_with_data: set[str] = set()
-    for candidate in running_nodes(cluster, snapshot.claims):
+    for candidate in running_candidates(cluster, snapshot.claims):
         if candidate.pool.name in excluded_pools:
             continue
-        if blocking_pods := staying_pods(cluster, candidate.pods, candidate.pool):
+        if blocking_pods := pods_blocking_consolidation(cluster, candidate.pods, candidate.pool):
             blocked.append(candidate)
-            pods_with_data.update(pod.key for pod, cause in blocking_pods if cause in {Cause.EMPTY_DIR, Cause.STORE})
+            pods_with_data.update(
+                pod.key for pod, cause in blocking_pods if cause in {DowntimeCause.EMPTY_DIR, DowntimeCause.DATA_STORE}
+            )
     if not blocked:
         return [], 0
 
     # Both forecasts consolidate, even if Joinery is paused at the moment.
     unpaused = replace(snapshot.configmap, paused=False)
     baseline = replace(snapshot, configmap=unpaused, provision=True, disrupt=True, consolidate=True, consolidated=None)
-    pools = tuple(pool if pool.name in excluded_pools else allowing_downtime(pool) for pool in snapshot.pools)
+    pools = tuple(pool if pool.name in excluded_pools else with_downtime_allowed(pool) for pool in snapshot.pools)
     pods = tuple(_with_hand_over_allowed(pod) if pod.key in pods_with_data else pod for pod in snapshot.pods)
-    with_blockers = forecast(baseline, horizon=_FORECAST_HORIZON)
-    without_blockers = forecast(replace(baseline, pools=pools, pods=pods), horizon=_FORECAST_HORIZON)
+    with_blockers = run_forecast(baseline, horizon=_FORECAST_HORIZON)
+    without_blockers = run_forecast(replace(baseline, pools=pools, pods=pods), horizon=_FORECAST_HORIZON)
 
     unblocked_names = _disrupted_nodes(without_blockers) - _disrupted_nodes(with_blockers)
     unblocked = [candidate for candidate in blocked if candidate.node.name in unblocked_names]
@@ -142,24 +151,24 @@ def _disrupted_nodes(future: Forecast) -> set[str]:
     return {action.node.name for action in actions if isinstance(action, DisruptNode) and action.node is not None}
 
 
-def _describe_node(cluster: ClusterState, candidate: Candidate) -> KeptNode:
-    pod_keys = sorted(pod.key for pod, _cause in staying_pods(cluster, candidate.pods, candidate.pool))
-    return KeptNode(candidate.node.name, candidate.pool.name, candidate.price, tuple(pod_keys))
+def _describe_node(cluster: ClusterState, candidate: Candidate) -> SingleReplicaNode:
+    pod_keys = sorted(pod.key for pod, _cause in pods_blocking_consolidation(cluster, candidate.pods, candidate.pool))
+    return SingleReplicaNode(candidate.node.name, candidate.pool.name, candidate.price, tuple(pod_keys))
 
 
-def lines(kept: Kept, *, is_verbose: bool = False) -> list[str]:
+def format_paragraph(kept: SingleReplicaCost, *, is_verbose: bool = False) -> list[str]:
     """Return a paragraph with the nodes' cost and waste, and advice for their workloads. Empty if there is no node."""
     if not kept.nodes:
         return []
-    price = monthly(dollars(kept.price))
-    waste = monthly(dollars(kept.saving))
+    price = format_monthly(nano_usd_to_dollars(kept.price))
+    waste = format_monthly(nano_usd_to_dollars(kept.saving))
     wasted = f"about {waste} is wasted on average" if kept.is_estimate else f"{waste} is wasted"
-    nodes = count(len(kept.nodes), "node")
+    nodes = pluralize(len(kept.nodes), "node")
     paragraph = [f"Pods that consolidation may not move keep {nodes} for {price} a month; {wasted}."]
 
     workloads = kept.staying
-    paragraph += [f"  {advice}" for advice in workloads.clauses(names_all=is_verbose)]
-    if workloads.pools:
+    paragraph += [f"  {advice}" for advice in workloads.describe(names_all=is_verbose)]
+    if workloads.downtime_pools:
         paragraph.append(f"As a last resort, {ACCEPT_DOWNTIME}: {workloads.downtime_command}")
 
     if is_verbose or not workloads.by_cause:
@@ -168,21 +177,21 @@ def lines(kept: Kept, *, is_verbose: bool = False) -> list[str]:
     return paragraph
 
 
-def _node_line(blocked: KeptNode) -> str:
+def _node_line(blocked: SingleReplicaNode) -> str:
     details = ", ".join(blocked.pods)
     if not details:
-        argument = shell(f"node/{blocked.node}")
+        argument = shell_quote(f"node/{blocked.node}")
         details = f"to see why: `joinery explain {argument}`"
-    return f"  {blocked.node} ({monthly(dollars(blocked.price_nano_usd))} a month): {details}"
+    return f"  {blocked.node} ({format_monthly(nano_usd_to_dollars(blocked.price_nano_usd))} a month): {details}"
 
 
-def document(kept: Kept) -> Json:
+def document(kept: SingleReplicaCost) -> Json:
     """Return the field that this report adds to the JSON of `joinery cost`."""
     nodes = [
         {
             "node": blocked.node,
             "nodePool": blocked.pool,
-            "perHour": dollars(blocked.price_nano_usd),
+            "perHour": nano_usd_to_dollars(blocked.price_nano_usd),
             "pods": blocked.pods,
         }
         for blocked in kept.nodes
@@ -190,8 +199,8 @@ def document(kept: Kept) -> Json:
     return {
         "keptByOnlyReplicas": {
             "nodes": nodes,
-            "savingPerHour": dollars(kept.saving),
+            "savingPerHour": nano_usd_to_dollars(kept.saving),
             "isEstimate": kept.is_estimate,
-            "workloadsByCause": {cause.word: keys for cause, keys in kept.staying.by_cause.items()},
+            "workloadsByCause": {cause.code: keys for cause, keys in kept.staying.by_cause.items()},
         }
     }

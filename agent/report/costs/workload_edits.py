@@ -17,17 +17,17 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.core.draining.single_replica_blockers import services_with_users
-from agent.core.draining.workloads.downtime_causes import Cause
+from agent.core.draining.workloads.downtime_causes import DowntimeCause
 from agent.core.draining.workloads.workload_replicas import topmost_owner
-from agent.core.forecast.effects_on_workloads import WorkloadAnswer, answers
+from agent.core.forecast.effects_on_workloads import WorkloadAssessment, assess_workloads
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.commands import Command
 from agent.model.plan import Snapshot
-from agent.model.reasons import count
-from agent.model.user_messages import wrapped
+from agent.model.reasons import pluralize
+from agent.model.user_messages import wrap_message
 from agent.report.costs.advice_text import WIDTH
-from agent.report.costs.deploying_tools import deployed_by
+from agent.report.costs.deploying_tools import detect_deploying_tool
 from agent.snapshot.services_and_controllers import is_metrics_port
 
 Manifest = Mapping[str, Any]
@@ -68,12 +68,12 @@ _OPT_INS_INTRODUCTION: Final = (
 )
 
 
-class Needs(NamedTuple):
+class NeededEdits(NamedTuple):
     """The workloads that need an edit before they can be handed over."""
 
-    probe: list[WorkloadAnswer]
+    probe: list[WorkloadAssessment]
     """Those that need a readiness probe."""
-    opt_in: list[WorkloadAnswer]
+    opt_in: list[WorkloadAssessment]
     """Those that need the annotation."""
 
 
@@ -87,34 +87,36 @@ class _Edit(NamedTuple):
     yaml: str
 
 
-def needs_of(snapshot: Snapshot, kept_nodes: Collection[str]) -> Needs:
+def find_needed_edits(snapshot: Snapshot, kept_nodes: Collection[str]) -> NeededEdits:
     """Return the workloads that lack a probe or the annotation, and would block consolidation even with handOver on.
 
     The annotation allows the loss of whatever a pod has in its memory. So it is proposed only where it saves money:
     for the pods on ``kept_nodes``, which are the nodes that edits would unblock.
     """
     with_hand_overs = replace(snapshot, settings=replace(snapshot.settings, hand_over=True), may_patch_pods=True)
-    needs = Needs(probe=[], opt_in=[])
-    for assessment in answers(with_hand_overs):
-        cause = assessment.saving.cause
-        if cause is Cause.NO_PROBE:
+    needs = NeededEdits(probe=[], opt_in=[])
+    for assessment in assess_workloads(with_hand_overs):
+        cause = assessment.on_consolidation.cause
+        if cause is DowntimeCause.NO_PROBE:
             needs.probe.append(assessment)
-        elif cause is Cause.OLD and any(pod.node_name in kept_nodes for pod in assessment.pods):
+        elif cause is DowntimeCause.OLD_POD and any(pod.node_name in kept_nodes for pod in assessment.pods):
             needs.opt_in.append(assessment)
     return needs
 
 
-def pointer(needs: Needs) -> str:
+def format_recommendation(needs: NeededEdits) -> str:
     """Return the sentence with which `joinery cost` recommends this step, or "" if no workload needs an edit."""
     workloads_by_edit = {"a readiness probe": needs.probe, "an annotation": needs.opt_in}
     edits = [
-        f"{edit} for {count(len(workloads), 'server')}" for edit, workloads in workloads_by_edit.items() if workloads
+        f"{edit} for {pluralize(len(workloads), 'server')}"
+        for edit, workloads in workloads_by_edit.items()
+        if workloads
     ]
     return f"To free nodes, add {' and '.join(edits)}" if edits else ""
 
 
 def script(
-    snapshot: Snapshot, needs: Needs, deployments: Iterable[Manifest], services: Iterable[Manifest]
+    snapshot: Snapshot, needs: NeededEdits, deployments: Iterable[Manifest], services: Iterable[Manifest]
 ) -> list[str]:
     """Return the lines of the script. ``deployments`` and ``services`` are as the API server returns them."""
     cluster = ClusterState.of(snapshot)
@@ -157,7 +159,7 @@ def _field(manifest: Manifest, path: str) -> Any:  # noqa: ANN401 - the type dep
 
 
 def _probe_lines(
-    cluster: ClusterState, assessment: WorkloadAnswer, deployment: Manifest, services: Mapping[str, Manifest]
+    cluster: ClusterState, assessment: WorkloadAssessment, deployment: Manifest, services: Mapping[str, Manifest]
 ) -> list[str]:
     """Return the command that adds a readiness probe to a workload, or a comment that says why there is none."""
     workload = assessment.workload
@@ -189,7 +191,7 @@ def _probe_lines(
     return _edit_lines(cluster, assessment, deployment, edit)
 
 
-def _opt_in_lines(cluster: ClusterState, assessment: WorkloadAnswer, deployment: Manifest) -> list[str]:
+def _opt_in_lines(cluster: ClusterState, assessment: WorkloadAssessment, deployment: Manifest) -> list[str]:
     """Return the command that annotates a workload, or a comment that says why there is none."""
     old_value = _field(deployment, "spec.template.metadata.annotations").get(names.HAND_OVER)
     if old_value == "true":
@@ -230,7 +232,7 @@ def _is_tcp(port: Manifest) -> bool:
     return port.get("protocol") in {None, "TCP"}
 
 
-def _edit_lines(cluster: ClusterState, assessment: WorkloadAnswer, deployment: Manifest, edit: _Edit) -> list[str]:
+def _edit_lines(cluster: ClusterState, assessment: WorkloadAssessment, deployment: Manifest, edit: _Edit) -> list[str]:
     """Return the command that makes the edit, or a comment with what to add by hand if a patch could do harm."""
     workload = assessment.workload
     if not deployment:
@@ -254,12 +256,12 @@ def _edit_lines(cluster: ClusterState, assessment: WorkloadAnswer, deployment: M
     return [*_comment(instruction), f"#     {edit.yaml}"]
 
 
-def _managed_by(cluster: ClusterState, assessment: WorkloadAnswer, deployment: Manifest) -> str:
+def _managed_by(cluster: ClusterState, assessment: WorkloadAssessment, deployment: Manifest) -> str:
     """Return what manages the Deployment, such as "an operator" or "Helm", or "" if nothing does."""
     workload = topmost_owner(assessment.pods[0], cluster.snapshot.workloads)
     if workload is not None and workload.owner_uid:
         return "an operator"
-    return deployed_by(deployment["metadata"])
+    return detect_deploying_tool(deployment["metadata"])
 
 
 def _rollout_stops_pod_first(deployment: Manifest) -> bool:
@@ -277,4 +279,4 @@ def _deployment_patch(template_patch: Manifest) -> str:
 
 
 def _comment(text: str) -> list[str]:
-    return wrapped(text, WIDTH, "# ", "#   ")
+    return wrap_message(text, WIDTH, "# ", "#   ")

@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-GAP: Final = "  "
+COLUMN_GAP: Final = "  "
 """The space between two columns."""
 
 
-def aligned(rows: Iterable[Sequence[str]]) -> list[str]:
+def align_columns(rows: Iterable[Sequence[str]]) -> list[str]:
     """Return one line per row, with the cells padded to form columns. Columns that are all empty are left out.
 
     Raises ``ValueError`` unless all rows have the same number of cells.
@@ -18,5 +18,5 @@ def aligned(rows: Iterable[Sequence[str]]) -> list[str]:
     lines = []
     for row in table:
         cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True) if width]
-        lines.append(GAP.join(cells).rstrip())
+        lines.append(COLUMN_GAP.join(cells).rstrip())
     return lines

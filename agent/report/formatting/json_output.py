@@ -12,11 +12,11 @@ _NANO_USD_PER_USD: Final = 1_000_000_000
 Json = dict[str, object]
 
 
-def pretty(document: object) -> bytes:
+def encode_indented_json(document: object) -> bytes:
     """Encode a document as indented JSON. The same values always give the same bytes."""
     return msgspec.json.format(msgspec.json.encode(document), indent=2)
 
 
-def dollars(nano_usd: float) -> float:
+def nano_usd_to_dollars(nano_usd: float) -> float:
     """Convert nano-dollars to dollars. A whole number of nano-dollars then prints with at most nine decimals."""
     return nano_usd / _NANO_USD_PER_USD

@@ -31,7 +31,7 @@ def usd(amount: float) -> str:
     return f"{sign}${magnitude:,.{decimals}f}"
 
 
-def about(is_estimate: bool) -> str:
+def format_estimate_prefix(is_estimate: bool) -> str:
     """Return the prefix "about " for an estimated amount, or "" for a known amount."""
     return "about " if is_estimate else ""
 
@@ -41,7 +41,7 @@ def percent(share: float) -> str:
     return f"{100 * share:.0f}%"
 
 
-def amount(resource: str, value: float) -> str:
+def format_resource_amount(resource: str, value: float) -> str:
     """Format an amount of a resource: memory and storage with a unit (``1.5Gi``), the others as a plain number."""
     if resource in {"memory", "ephemeral-storage"}:
         return _format_bytes(value)
@@ -59,12 +59,12 @@ def _format_bytes(byte_count: float) -> str:
     return f"{byte_count:.0f}"
 
 
-def lasted(since: datetime | None, now: datetime) -> str:
+def format_age(since: datetime | None, now: datetime) -> str:
     """Format the time since ``since`` like kubectl's ages (``45s``, ``12m``, ``3d``); empty if ``since`` is None."""
-    return span((now - since).total_seconds()) if since is not None else ""
+    return format_short_duration((now - since).total_seconds()) if since is not None else ""
 
 
-def span(seconds: float) -> str:
+def format_short_duration(seconds: float) -> str:
     """Format a duration in the largest unit that fits at least twice: ``90s``, ``2m``, ``36h``, ``2d``."""
     whole_seconds = max(0, int(seconds))
     for suffix, unit_seconds in (("d", DAY), ("h", HOUR), ("m", MINUTE)):
@@ -78,12 +78,12 @@ def step_name(step: str) -> str:
     return step.replace("firstPod", "first pod").replace("ready", "Ready")
 
 
-def step_seconds(steps: Mapping[str, int]) -> str:
+def format_step_durations(steps: Mapping[str, int]) -> str:
     """Format the durations of a node's startup steps: ``request 2s, boot 14s``."""
     return ", ".join(f"{step_name(step)} {seconds}s" for step, seconds in steps.items())
 
 
-def clock(moment: datetime, now: datetime) -> str:
+def format_clock_time(moment: datetime, now: datetime) -> str:
     """Format a UTC time as ``HH:MM``, adding the weekday or the date if it is far from ``now``."""
     distance = abs(moment - now)
     if distance < timedelta(hours=20):
@@ -124,7 +124,7 @@ def namespace_of(cause: str) -> str:
     return namespace
 
 
-def first_and_count(names: Collection[str]) -> str:
+def format_first_and_count(names: Collection[str]) -> str:
     """Return the alphabetically first name and the number of others: ``web-1 (+2)``."""
     first = min(names)
     return first if len(names) == 1 else f"{first} (+{len(names) - 1})"

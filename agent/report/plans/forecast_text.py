@@ -2,26 +2,39 @@
 
 One plan shows only the next step, but an edit may replace nodes over days, as disruption budgets allow. So the command
 simulates the coming days twice: ``before`` is the forecast without the edits, and ``after`` is the one with them. This
-module shows their ``Difference``, in the same rows as ``plan_text``.
+module shows their ``ForecastDifference``, in the same rows as ``plan_text``.
 """
 
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from agent.core.forecast.future_cycles import HORIZON, Difference, Event, Forecast
+from agent.core.forecast.future_cycles import HORIZON, Forecast, ForecastDifference, ForecastEvent
 from agent.model import names
 from agent.model.actions import DisruptNode, Launch
-from agent.model.reasons import count
+from agent.model.reasons import pluralize
 from agent.model.times import rfc3339
-from agent.report.formatting.json_output import Json, dollars
-from agent.report.plans.plan_text import Row, disruption_row, kept_row, launch_row, money, refusal_rows, table
+from agent.report.formatting.json_output import Json, nano_usd_to_dollars
+from agent.report.plans.plan_text import (
+    Row,
+    blocked_row,
+    disruption_row,
+    format_hourly_price,
+    launch_row,
+    table,
+    unschedulable_rows,
+)
 
 DAYS: Final = HORIZON.days
 """How many days a forecast covers."""
 
 
 def render(
-    before: Forecast, after: Forecast, difference: Difference, *, colour: bool = False, unknown: Sequence[str] = ()
+    before: Forecast,
+    after: Forecast,
+    difference: ForecastDifference,
+    *,
+    colour: bool = False,
+    unknown: Sequence[str] = (),
 ) -> str:
     """Return the effect of edited manifests as text.
 
@@ -31,7 +44,9 @@ def render(
     """
     added_rows = [_event_row(event) for event in difference.added]
     prevented_rows = [_event_row(event) for event in difference.dropped]
-    final_rows = [kept_row(blocked, "") for blocked in difference.blocked] + refusal_rows(difference.refusals)
+    final_rows = [blocked_row(blocked, "") for blocked in difference.blocked] + unschedulable_rows(
+        difference.scheduling_failures
+    )
 
     # All rows are formatted as one table and then split again, so that the columns line up across the sections.
     table_lines = table([*added_rows, *prevented_rows, *final_rows], colour=colour)
@@ -57,33 +72,36 @@ def render(
     return "\n".join(lines) + "\n"
 
 
-def document(before: Forecast, after: Forecast, difference: Difference) -> Json:
+def document(before: Forecast, after: Forecast, difference: ForecastDifference) -> Json:
     """Return the effect of edited manifests as fields for a plan's JSON."""
     return {
         "added": [_event_json(event) for event in difference.added],
         "dropped": [_event_json(event) for event in difference.dropped],
-        "podsMoved": {"without": len(before.moved), "with": len(after.moved)},
+        "podsMoved": {"without": len(before.evicted_pods), "with": len(after.evicted_pods)},
         "blocked": [
             {"node": blocked.node, "reason": blocked.reason, "message": blocked.message}
             for blocked in difference.blocked
         ],
-        "unschedulable": sorted(failure.pod for failure in difference.refusals),
-        "pricePerHour": {"without": dollars(before.price_nano_usd), "with": dollars(after.price_nano_usd)},
-        "rests": after.rests,
+        "unschedulable": sorted(failure.pod for failure in difference.scheduling_failures),
+        "pricePerHour": {
+            "without": nano_usd_to_dollars(before.price_nano_usd),
+            "with": nano_usd_to_dollars(after.price_nano_usd),
+        },
+        "rests": after.has_settled,
     }
 
 
-def _event_row(event: Event) -> Row:
+def _event_row(event: ForecastEvent) -> Row:
     """Return the table row for a launch or disruption that the forecast predicts."""
     action = event.action
     if isinstance(action, Launch):
         return launch_row(action, event.placeholders)
     instance_type = event.claim.meta.labels.get(names.INSTANCE_TYPE, "") if event.claim is not None else ""
     # A plan's row shows the net saving of a disruption. A forecast shows the price of the removed node instead.
-    return disruption_row(action, instance_type)._replace(price=money(-event.price_nano_usd))
+    return disruption_row(action, instance_type)._replace(price=format_hourly_price(-event.price_nano_usd))
 
 
-def _with_time_headings(events: Iterable[Event], lines: list[str]) -> list[str]:
+def _with_time_headings(events: Iterable[ForecastEvent], lines: list[str]) -> list[str]:
     """Return ``lines``, which has one line per event, with a heading wherever the time changes."""
     result = []
     previous_time = None
@@ -95,7 +113,7 @@ def _with_time_headings(events: Iterable[Event], lines: list[str]) -> list[str]:
     return result
 
 
-def _event_json(event: Event) -> Json:
+def _event_json(event: ForecastEvent) -> Json:
     action = event.action
     common: Json = {"at": rfc3339(event.at), "reason": action.reason.code, "message": action.reason.message}
     if isinstance(action, DisruptNode):
@@ -107,18 +125,18 @@ def _event_json(event: Event) -> Json:
         "instanceType": action.instance_type,
         "zone": action.zone,
         "capacityType": action.capacity_type,
-        "price": dollars(action.price_nano_usd),
+        "price": nano_usd_to_dollars(action.price_nano_usd),
         "pods": action.pods,
     }
 
 
-def _summary(before: Forecast, after: Forecast, difference: Difference) -> str:
+def _summary(before: Forecast, after: Forecast, difference: ForecastDifference) -> str:
     """Return the closing line, which sums up the effect of the edits: launches, disruptions, moved pods and cost."""
     price_without = before.price_nano_usd
     price_with = after.price_nano_usd
-    moves_no_other_pods = after.moved <= before.moved  # these are sets
+    moves_no_other_pods = after.evicted_pods <= before.evicted_pods  # these are sets
     if difference.is_empty and moves_no_other_pods:
-        return f"The edits change nothing within {DAYS} days: {money(price_with)} with and without them."
+        return f"The edits change nothing within {DAYS} days: {format_hourly_price(price_with)} with and without them."
 
     launch_count = sum(isinstance(event.action, Launch) for event in difference.added)
     disruption_count = len(difference.added) - launch_count
@@ -126,14 +144,14 @@ def _summary(before: Forecast, after: Forecast, difference: Difference) -> str:
     problems = ""
     if blocked_nodes:
         problems += f"Nodes that should go and stay: {len(blocked_nodes)}. "
-    if difference.refusals:
-        problems += f"Pods that get no node: {len(difference.refusals)}. "
+    if difference.scheduling_failures:
+        problems += f"Pods that get no node: {len(difference.scheduling_failures)}. "
 
     # ``rests`` is false if the simulation was cut off while the cluster was still changing.
-    when = "in the end" if after.rests else "after the last decision that was looked at, and it goes on changing"
-    price_change = money(price_with - price_without, sign=True)
+    when = "in the end" if after.has_settled else "after the last decision that was looked at, and it goes on changing"
+    price_change = format_hourly_price(price_with - price_without, sign=True)
     return (
-        f"The edits launch {count(launch_count, 'node')} and disrupt {disruption_count}. "
-        f"Pods that move: {len(after.moved)} with them, {len(before.moved)} without. {problems}"
-        f"{money(price_with)} {when}, {money(price_without)} without them ({price_change})."
+        f"The edits launch {pluralize(launch_count, 'node')} and disrupt {disruption_count}. "
+        f"Pods that move: {len(after.evicted_pods)} with them, {len(before.evicted_pods)} without. {problems}"
+        f"{format_hourly_price(price_with)} {when}, {format_hourly_price(price_without)} without them ({price_change})."
     )

@@ -11,12 +11,12 @@ from typing import Final
 from agent.core.explanations.instances_without_pods import describe_builder_instance
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import LaunchBuilder
-from agent.model.baking import PLAIN, bake_records
+from agent.model.baking import BASE_IMAGE, read_bake_records
 from agent.model.plan import Plan, Snapshot
 from agent.report import status_document
-from agent.report.formatting.json_output import Json, dollars
+from agent.report.formatting.json_output import Json, nano_usd_to_dollars
 
-PHASE: Final = "Baking"
+BUILDER_PHASE: Final = "Baking"
 """The phase of a builder in the list of nodes."""
 
 
@@ -38,7 +38,7 @@ def builder_json(launch: LaunchBuilder) -> Json:
         "nodeClass": launch.name,
         "architecture": launch.architecture,
         "instanceTypes": distinct_types,
-        "maxPrice": dollars(launch.price_nano_usd),
+        "maxPrice": nano_usd_to_dollars(launch.price_nano_usd),
         "containerImages": launch.containers,
         "message": launch.reason.message,
     }
@@ -49,7 +49,7 @@ def builder_nodes(cluster: ClusterState, price_of: Callable[[str, str], int]) ->
 
     ``price_of`` returns the nano-dollars per hour of an instance type in a zone, or 0 if that is not known.
     """
-    for instance in cluster.machine.values():
+    for instance in cluster.instances_by_id.values():
         if not instance.bake or not instance.alive:
             continue
 
@@ -58,11 +58,11 @@ def builder_nodes(cluster: ClusterState, price_of: Callable[[str, str], int]) ->
         if instance.state in {"stopping", "stopped"}:
             price_per_hour = 0.0  # a stopped instance costs only its disk
         else:
-            price_per_hour = dollars(price_nano_usd) if price_nano_usd else None
+            price_per_hour = nano_usd_to_dollars(price_nano_usd) if price_nano_usd else None
 
         yield status_document.FleetNode(
             name=instance.id,
-            phase=PHASE,
+            phase=BUILDER_PHASE,
             since=instance.launched_at,
             reason=describe_builder_instance(instance),
             node_pool=status_document.BUILDERS,
@@ -78,8 +78,10 @@ def builder_nodes(cluster: ClusterState, price_of: Callable[[str, str], int]) ->
 def class_images(snapshot: Snapshot) -> Iterator[status_document.ClassImage]:
     """Yield the image in use, with startup times, for each EC2NodeClass and architecture whose first bake has begun."""
     for node_class in sorted(snapshot.classes, key=lambda node_class: node_class.name):
-        for architecture, record in sorted(bake_records(node_class.meta.annotations).items()):
+        for architecture, record in sorted(read_bake_records(node_class.meta.annotations).items()):
             # ``proven`` is the baked image that has passed its test. Without one, the last baked image's time is shown.
-            baked_seconds = record.seconds(record.proven or record.image)
-            base_seconds = record.seconds(PLAIN)
-            yield status_document.ClassImage(node_class.name, architecture, record.proven, baked_seconds, base_seconds)
+            baked_seconds = record.median_start_seconds(record.proven_image or record.image)
+            base_seconds = record.median_start_seconds(BASE_IMAGE)
+            yield status_document.ClassImage(
+                node_class.name, architecture, record.proven_image, baked_seconds, base_seconds
+            )

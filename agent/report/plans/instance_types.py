@@ -13,18 +13,18 @@ from typing import Final, Literal
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import OF_OFFERINGS
-from agent.core.provisioning.node_templates import LEAST_MEMORY_MIB, too_small
-from agent.core.scheduling.offerings import is_allowed
-from agent.core.scheduling.requirements import Requirements, normalized, type_labels
+from agent.core.provisioning.bin_packing.offering_index import OFFERING_LABELS
+from agent.core.provisioning.node_templates import MIN_NODE_MEMORY_MIB, is_too_small
+from agent.core.scheduling.offerings import is_offering_allowed
+from agent.core.scheduling.requirements import Requirements, normalize_label_key, type_labels
 from agent.model import names
 from agent.model.ec2 import InstanceType, NodeClass, Offering
 from agent.model.kubernetes import NodePool
 from agent.model.quantity import format_resources, format_rounded
 from agent.model.resources import CPU, MEMORY, PODS
 from agent.model.scheduling_constraints import Requirement
-from agent.report.formatting.columns import aligned
-from agent.report.formatting.json_output import API_VERSION, Json, dollars
+from agent.report.formatting.columns import align_columns
+from agent.report.formatting.json_output import API_VERSION, Json, nano_usd_to_dollars
 
 _NO_PRICE: Final = 1 << 62
 """The sort key for a missing price, which puts it after all real prices."""
@@ -67,7 +67,7 @@ def list_instance_types(
     """
     type_label_keys: set[str] = set()
     for instance_type in types:
-        type_label_keys.update(normalized(requirement.key) for requirement in instance_type.requirements)
+        type_label_keys.update(normalize_label_key(requirement.key) for requirement in instance_type.requirements)
 
     entries = []
     for instance_type in types:
@@ -90,7 +90,7 @@ def _why_not_launchable(
 
     ``type_label_keys`` has every label key that any instance type has.
     """
-    if instance_type.allocatable.overdrawn:
+    if instance_type.allocatable.has_negative_amount:
         return "the kubelet would reserve more than it has"
 
     offerings = _reachable_offerings(instance_type, node_class)
@@ -119,13 +119,13 @@ def _why_pool_excludes(
     for key, requirements in requirements_by_key.items():
         allowed_values = Requirements.of(requirements).get(key)
         # The labels of offerings, such as the zone, are checked below. Labels that no type has are set by the pool.
-        if key in OF_OFFERINGS or key not in type_label_keys:
+        if key in OFFERING_LABELS or key not in type_label_keys:
             continue
         may_be_absent = allowed_values.absent
         if key not in labels.by_key and not may_be_absent:
             return f"the pool requires {_requirements_text(requirements)}, but it has no such label"
         if not labels.get(key).intersects(allowed_values):
-            actual_values = ", ".join(sorted(labels.get(key).distinct()))
+            actual_values = ", ".join(sorted(labels.get(key).listed_values()))
             return f"the pool requires {_requirements_text(requirements)}, but it is {actual_values}"
 
     if not _allowed_offerings(requirements_by_key, offerings):
@@ -134,8 +134,8 @@ def _why_pool_excludes(
     for resource, limit in pool.limits.items():
         if instance_type.capacity.amount(resource) > limit:
             return f"one node of it would exceed spec.limits.{resource} of the pool"
-    if too_small(pool, instance_type):
-        min_gib = LEAST_MEMORY_MIB // 1024
+    if is_too_small(pool, instance_type):
+        min_gib = MIN_NODE_MEMORY_MIB // 1024
         return f"it has less than {min_gib} GiB, and NodePool {pool.name} does not ask for such a size"
     return ""
 
@@ -155,14 +155,14 @@ def _requirements_by_key(pool: NodePool) -> Mapping[str, Sequence[Requirement]]:
     label_requirements = [Requirement(key, "In", (value,)) for key, value in pool.labels.items()]
     requirements_by_key: dict[str, list[Requirement]] = defaultdict(list)
     for requirement in (*pool.requirements, *label_requirements):
-        requirements_by_key[normalized(requirement.key)].append(requirement)
+        requirements_by_key[normalize_label_key(requirement.key)].append(requirement)
     return requirements_by_key
 
 
 def _offering_requirements(requirements_by_key: Mapping[str, Sequence[Requirement]]) -> list[Requirement]:
     """Return the requirements that apply to offerings, such as those on the zone and the capacity type."""
     requirements: list[Requirement] = []
-    for key in OF_OFFERINGS:
+    for key in OFFERING_LABELS:
         requirements += requirements_by_key.get(key, ())
     return requirements
 
@@ -171,7 +171,7 @@ def _allowed_offerings(
     requirements_by_key: Mapping[str, Sequence[Requirement]], offerings: Iterable[Offering]
 ) -> tuple[Offering, ...]:
     requirements = Requirements.of(_offering_requirements(requirements_by_key))
-    return tuple(offering for offering in offerings if is_allowed(requirements, offering))
+    return tuple(offering for offering in offerings if is_offering_allowed(requirements, offering))
 
 
 def _requirements_text(requirements: Iterable[Requirement]) -> str:
@@ -209,13 +209,13 @@ def text(types: Sequence[ListedType], *, wide: bool = False) -> str:
     for entry in types:
         wide_cells = _wide_cells(entry.type) if wide else []
         rows.append([*_cells(entry), *wide_cells, entry.out])
-    return "".join(f"{line}\n" for line in aligned(rows))
+    return "".join(f"{line}\n" for line in align_columns(rows))
 
 
 def _cells(entry: ListedType) -> list[str]:
     """Return a type's table cells: name, architecture, CPU, memory, pods, on-demand and spot price, zones."""
     instance_type = entry.type
-    architectures = sorted(type_labels(instance_type.requirements).get(names.ARCH).distinct())
+    architectures = sorted(type_labels(instance_type.requirements).get(names.ARCH).listed_values())
     amounts = [format_rounded(resource, instance_type.allocatable.amount(resource)) for resource in (CPU, MEMORY, PODS)]
     prices = [_price_cell(entry.price(capacity_type)) for capacity_type in ("on-demand", "spot")]
     zones = sorted({offering.zone for offering in instance_type.offerings})
@@ -226,13 +226,13 @@ def _wide_cells(instance_type: InstanceType) -> list[str]:
     """Return the extra cells of the wide table: devices, local disk and network bandwidth."""
     labels = type_labels(instance_type.requirements)
     devices = ",".join(f"{name}={count}" for name, count in instance_type.capacity.extended)
-    disk = labels.get("karpenter.k8s.aws/instance-local-nvme").single
-    network = labels.get("karpenter.k8s.aws/instance-network-bandwidth").single
+    disk = labels.get("karpenter.k8s.aws/instance-local-nvme").only_value
+    network = labels.get("karpenter.k8s.aws/instance-network-bandwidth").only_value
     return [devices or "-", f"{disk}GB" if disk else "-", f"{network}Mbit/s" if network else "-"]
 
 
 def _price_cell(nano_usd: int | None) -> str:
-    return "-" if nano_usd is None else f"{dollars(nano_usd):.4f}"
+    return "-" if nano_usd is None else f"{nano_usd_to_dollars(nano_usd):.4f}"
 
 
 # JSON
@@ -279,7 +279,7 @@ def _offering_json(offering: Offering) -> Json:
     body: Json = {
         "zone": offering.zone,
         "capacityType": offering.capacity_type,
-        "price": dollars(offering.price_nano_usd),
+        "price": nano_usd_to_dollars(offering.price_nano_usd),
         "available": offering.available,
     }
     if offering.requirements:

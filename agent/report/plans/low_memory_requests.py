@@ -9,9 +9,9 @@ from typing import Final
 
 from agent.core.forecast.low_memory_requests import LowRequest
 from agent.core.memory_usage.workload_peaks import MIB
-from agent.report.formatting.columns import aligned
+from agent.report.formatting.columns import align_columns
 from agent.report.formatting.json_output import Json
-from agent.report.plans.workloads_summary import Section, named_rows, to_do, why
+from agent.report.plans.workloads_summary import Section, format_advice_lines, format_reasons, named_rows
 
 _HEADINGS: Final = ("USES", "REQUESTS", "SHOULD REQUEST")
 _EXPLANATION: Final = "the scheduler places pods by their requests, so these can overfill a node and be evicted"
@@ -26,10 +26,10 @@ def section(low_requests: Sequence[LowRequest], width: int) -> Section:
         names.append(f"{request.workload.namespace}/{request.workload.name}")
         cells.append((f"{request.used_mib}Mi", _request_cell(request), f"{request.advised_mib}Mi"))
 
-    figures = aligned([_HEADINGS, *cells])
+    figures = align_columns([_HEADINGS, *cells])
     rows = named_rows(list(zip(names, figures, strict=True)), width)
     heading = f"Uses more memory than it requests ({len(low_requests)})"
-    return Section(heading, [*rows, *why([_EXPLANATION], width), *to_do([_ADVICE], width)])
+    return Section(heading, [*rows, *format_reasons([_EXPLANATION], width), *format_advice_lines([_ADVICE], width)])
 
 
 def _request_cell(request: LowRequest) -> str:

@@ -11,16 +11,16 @@ from agent.model.actions import DisruptNode, Launch
 from agent.model.kubernetes import Taint
 from agent.model.plan import Placement, Plan
 from agent.model.quantity import format_resources
-from agent.model.reasons import Refusal
+from agent.model.reasons import SchedulingFailure
 from agent.model.scheduling_constraints import Requirement
 from agent.model.times import rfc3339
-from agent.report.formatting.json_output import API_VERSION, Json, dollars, pretty
+from agent.report.formatting.json_output import API_VERSION, Json, encode_indented_json, nano_usd_to_dollars
 from agent.report.plans.image_baking import builder_json, builder_launches
 
 
 def encode(plan: Plan) -> bytes:
     """Return the plan as indented JSON."""
-    return pretty(document(plan))
+    return encode_indented_json(document(plan))
 
 
 def document(plan: Plan) -> Json:
@@ -35,7 +35,7 @@ def document(plan: Plan) -> Json:
     if builders := builder_launches(plan):
         body["builders"] = [builder_json(builder) for builder in builders]
 
-    failures = sorted(plan.refusals, key=lambda failure: failure.pod)
+    failures = sorted(plan.scheduling_failures, key=lambda failure: failure.pod)
     return body | {
         "placements": {placement.pod: _target_json(placement) for placement in plan.placements},
         "unschedulable": [_unschedulable_json(failure) for failure in failures],
@@ -44,9 +44,9 @@ def document(plan: Plan) -> Json:
             for blocked in plan.blocked
         ],
         "pricePerHour": {
-            "before": dollars(plan.price.before),
-            "after": dollars(plan.price.after),
-            "lowerBound": None if plan.price.lower_bound is None else dollars(plan.price.lower_bound),
+            "before": nano_usd_to_dollars(plan.price.before),
+            "after": nano_usd_to_dollars(plan.price.after),
+            "lowerBound": None if plan.price.lower_bound is None else nano_usd_to_dollars(plan.price.lower_bound),
         },
     }
 
@@ -77,7 +77,7 @@ def _launch_json(launch: Launch) -> Json:
         "instanceType": launch.instance_type,
         "zone": launch.zone,
         "capacityType": launch.capacity_type,
-        "price": dollars(launch.price_nano_usd),
+        "price": nano_usd_to_dollars(launch.price_nano_usd),
         "instanceTypes": launch.instance_types,
         "requirements": [_requirement_json(requirement) for requirement in draft.requirements],
         "labels": dict(sorted(labels.items())),
@@ -99,7 +99,7 @@ def _disruption_json(action_id: int, action: DisruptNode) -> Json:
         "nodeClaims": [action.claim.name],
         "reason": action.reason.code,
         "replacements": action.replacements,
-        "savings": dollars(action.savings_nano_usd),
+        "savings": nano_usd_to_dollars(action.savings_nano_usd),
         "graceful": action.graceful,
         "message": action.reason.message,
     }
@@ -127,6 +127,6 @@ def _target_json(placement: Placement) -> Json:
     return {"nodeClaim": placement.claim}
 
 
-def _unschedulable_json(failure: Refusal) -> Json:
+def _unschedulable_json(failure: SchedulingFailure) -> Json:
     reasons = [{"nodePool": pool, "message": reason.message, "code": reason.code} for pool, reason in failure.reasons]
     return {"pod": failure.pod, "reasons": reasons}

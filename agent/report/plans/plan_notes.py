@@ -10,21 +10,21 @@ such caveat becomes one note, which is a message without a capital letter or a p
 import math
 from collections.abc import Iterable, Iterator
 
-from agent.aws.catalog_for_manifests import ShippedTypes
-from agent.core.forecast.limits_above_node_memory import limit_above_machine, machine_memory
-from agent.core.forecast.missing_requests import request_no_memory, without_memory_request
-from agent.core.lifecycle.nodepool_status import paused
-from agent.core.memory_usage.effective_requests import use_and_request, with_used_memory
-from agent.core.provisioning.node_templates import LEAST_MEMORY_MIB, too_small
-from agent.core.scheduling.requirements import Requirements, normalized, type_labels
+from agent.aws.catalog_for_manifests import BundledInstanceTypes
+from agent.core.forecast.limits_above_node_memory import describe_limit_above_node_memory, node_memory_by_pod
+from agent.core.forecast.missing_requests import describe_missing_requests, pods_without_memory_request
+from agent.core.lifecycle.nodepool_status import is_joinery_paused
+from agent.core.memory_usage.effective_requests import describe_effective_request, with_used_memory
+from agent.core.provisioning.node_templates import MIN_NODE_MEMORY_MIB, is_too_small
+from agent.core.scheduling.requirements import Requirements, normalize_label_key, type_labels
 from agent.model import names
 from agent.model.actions import Launch
-from agent.model.burstable import BASELINES, SURPLUS_NANO_USD, has_unknown_credits, t2_baseline
+from agent.model.burstable import BASELINE_PERCENT_BY_SIZE, SURPLUS_NANO_USD, has_unknown_credits, t2_baseline_percent
 from agent.model.ec2 import SYSTEM_MEMORY_MIB, InstanceType
 from agent.model.kubernetes import NodePool
 from agent.model.plan import DecisionSettings, Plan, Snapshot
-from agent.model.reasons import count
-from agent.report.plans.plan_text import money
+from agent.model.reasons import pluralize
+from agent.report.plans.plan_text import format_hourly_price
 
 _SETTING_BY_REASON_CODE = {
     "LaunchRate": "launchesPerMinute",
@@ -34,7 +34,7 @@ _SETTING_BY_REASON_CODE = {
 """The reason codes of pods that are unschedulable because of a limit of the daemon, and the setting for that limit."""
 
 
-def prices(shipped: ShippedTypes, pools: Iterable[NodePool]) -> Iterator[str]:
+def bundled_price_notes(shipped: BundledInstanceTypes, pools: Iterable[NodePool]) -> Iterator[str]:
     """Yield notes on the instance types, prices and zones of a plan that uses the data bundled with Joinery."""
     table = shipped.table
     accuracy = "exact for on-demand" if table.exact else "not exact"
@@ -49,7 +49,7 @@ def prices(shipped: ShippedTypes, pools: Iterable[NodePool]) -> Iterator[str]:
 
 
 def _names_zones(pool: NodePool) -> bool:
-    return any(normalized(requirement.key) in {names.ZONE, names.ZONE_ID} for requirement in pool.requirements)
+    return any(normalize_label_key(requirement.key) in {names.ZONE, names.ZONE_ID} for requirement in pool.requirements)
 
 
 def notes(snapshot: Snapshot, plan: Plan, daemon_limits: DecisionSettings) -> Iterator[str]:
@@ -58,9 +58,9 @@ def notes(snapshot: Snapshot, plan: Plan, daemon_limits: DecisionSettings) -> It
     ``snapshot`` is the state that the plan was made from. Its settings may be looser than ``daemon_limits``, which are
     those that the daemon would apply.
     """
-    if paused(snapshot):
+    if is_joinery_paused(snapshot):
         yield "Joinery is paused: none of this happens until joinery resume"
-    for bug in plan.bugs:
+    for bug in plan.internal_errors:
         yield f"{bug.part}: {bug.message}, which is a bug in Joinery; this part is left out of the plan"
     yield from _object_notes(snapshot, plan)
     yield from _pod_memory_notes(snapshot, plan)
@@ -69,7 +69,7 @@ def notes(snapshot: Snapshot, plan: Plan, daemon_limits: DecisionSettings) -> It
     yield from _blocking_setting_notes(plan)
     if _skips_cheaper_small_type(snapshot, plan.launches):
         yield (
-            f"cheaper machines with less than {LEAST_MEMORY_MIB // 1024} GiB are not used, because the kubelet and "
+            f"cheaper machines with less than {MIN_NODE_MEMORY_MIB // 1024} GiB are not used, because the kubelet and "
             f"DaemonSets need room too; to allow them, add a requirement on {names.INSTANCE_MEMORY} to the NodePool"
         )
     yield from burstable_notes(snapshot, plan.launches)
@@ -97,18 +97,18 @@ def _pod_memory_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
     placed_pods = [pod for pod in with_used_memory(snapshot).pods if pod.key in placed_keys]
 
     # Joinery plans with a pod's measured use if that exceeds its request. The difference is ``excess_bytes``.
-    above_request = [pod for pod in placed_pods if pod.excess_bytes]
+    above_request = [pod for pod in placed_pods if pod.unrequested_memory_bytes]
     if above_request:
-        worst_pod = min(above_request, key=lambda pod: (-pod.excess_bytes, pod.key))
+        worst_pod = min(above_request, key=lambda pod: (-pod.unrequested_memory_bytes, pod.key))
         other_count = len(above_request) - 1
-        others = f"; measured use also counts for {count(other_count, 'other pod')}" if other_count else ""
-        yield f"pod {worst_pod.key}: {use_and_request(worst_pod)}{others}"
+        others = f"; measured use also counts for {pluralize(other_count, 'other pod')}" if other_count else ""
+        yield f"pod {worst_pod.key}: {describe_effective_request(worst_pod)}{others}"
 
-    if without_request := without_memory_request(placed_pods):
-        yield f"{request_no_memory([pod.key for pod in without_request])}, so their nodes may be far too small"
+    if without_request := pods_without_memory_request(placed_pods):
+        yield f"{describe_missing_requests([pod.key for pod in without_request])}, so their nodes may be far too small"
 
-    node_memory = machine_memory(snapshot, plan.placements, plan.launches)
-    if message := limit_above_machine(snapshot.pods, node_memory):
+    node_memory = node_memory_by_pod(snapshot, plan.placements, plan.launches)
+    if message := describe_limit_above_node_memory(snapshot.pods, node_memory):
         yield f"{message}; nodes are chosen by requests, so raise its request or lower its limit"
 
 
@@ -127,7 +127,7 @@ def _reserved_memory_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
 def _blocking_setting_notes(plan: Plan) -> Iterator[str]:
     """Yield a note for each setting of the daemon that leaves pods unschedulable in this plan."""
     codes: set[str] = set()
-    for failure in plan.refusals:
+    for failure in plan.scheduling_failures:
         codes.update(reason.code for _pool, reason in failure.reasons)
     for code in sorted(codes & _SETTING_BY_REASON_CODE.keys()):
         setting = _SETTING_BY_REASON_CODE[code]
@@ -146,7 +146,7 @@ def burstable_notes(snapshot: Snapshot, launches: Iterable[Launch]) -> Iterator[
         if has_unknown_credits(name):
             yield f"{name} is burstable: Joinery knows neither its baseline nor the price of more CPU"
 
-        baseline_percent = t2_baseline(name) or BASELINES.get(size)
+        baseline_percent = t2_baseline_percent(name) or BASELINE_PERCENT_BY_SIZE.get(size)
         class_types = snapshot.instance_types.get(launch.draft.node_class, ())
         instance_type = next((candidate for candidate in class_types if candidate.name == name), None)
         if baseline_percent is None or instance_type is None:
@@ -159,8 +159,8 @@ def burstable_notes(snapshot: Snapshot, launches: Iterable[Launch]) -> Iterator[
             vcpus_above_baseline = instance_type.capacity.cpu_milli / 1000 * (1 - baseline_percent / 100)
             full_load_price = launch.price_nano_usd + round(vcpus_above_baseline * SURPLUS_NANO_USD[family])
             yield (
-                f"{launch.capacity_type} {name} is burstable: {money(launch.price_nano_usd)} holds up to "
-                f"{baseline_percent:g}% average use of its CPUs; at full load it costs {money(full_load_price)}"
+                f"{launch.capacity_type} {name} is burstable: {format_hourly_price(launch.price_nano_usd)} holds up to "
+                f"{baseline_percent:g}% average use of its CPUs; at full load it costs {format_hourly_price(full_load_price)}"
             )
 
 
@@ -179,12 +179,12 @@ def _skips_cheaper_small_type(snapshot: Snapshot, launches: Iterable[Launch]) ->
 def _types_too_small(snapshot: Snapshot, pool: NodePool) -> list[InstanceType]:
     """Return the instance types that meet the pool's requirements, but are left out for having too little memory.
 
-    The minimum is ``LEAST_MEMORY_MIB``. It does not apply if the pool has a requirement on type, size or memory.
+    The minimum is ``MIN_NODE_MEMORY_MIB``. It does not apply if the pool has a requirement on type, size or memory.
     """
     requirements = Requirements.of(pool.requirements)
     small_types = []
     for instance_type in snapshot.instance_types.get(pool.node_class, ()):
-        if not too_small(pool, instance_type):
+        if not is_too_small(pool, instance_type):
             continue
         if all(values.intersects(requirements.get(key)) for key, values in type_labels(instance_type.requirements)):
             small_types.append(instance_type)

@@ -25,17 +25,17 @@ import msgspec
 from agent.core.decide import decide
 from agent.core.disruption.replica_separation import separated_pods
 from agent.core.provisioning.provisioning_request_status import request_progress
-from agent.core.scheduling.pod_classification import pending
+from agent.core.scheduling.pod_classification import find_pending_pods
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, Launch
 from agent.model.kubernetes import Placeholder, Pod
 from agent.model.names import ClaimName, PodKey
 from agent.model.plan import Plan, Snapshot
-from agent.model.provisioning_requests import request_of
-from agent.model.reasons import Blocked, Refusal, count, why_kept
-from agent.report.formatting.json_output import dollars
-from agent.report.formatting.money_and_units import first_and_count
+from agent.model.provisioning_requests import request_key_of_placeholder
+from agent.model.reasons import BlockedNode, SchedulingFailure, describe_blocked_disruption, pluralize
+from agent.report.formatting.json_output import nano_usd_to_dollars
+from agent.report.formatting.money_and_units import format_first_and_count
 from agent.report.plans.image_baking import builder_launches, describe_builder
 from agent.report.plans.plan_json import disruptions
 
@@ -53,9 +53,9 @@ _REQUEST_VERBS: Final = {
     "Ignored": ("!", "ignore"),
 }
 """The sign and verb of a ProvisioningRequest's row, by its state."""
-NAMED: Final = 10
+MAX_UNCONSOLIDATABLE_ROWS: Final = 10
 """Nodes that are already as cheap as possible get a row each up to this number, and share one row above it."""
-LEAST_PERMILLE = 50
+MIN_PREFERENCE_COST_PERMILLE = 50
 """The extra cost of preferences is reported only above this many thousandths of the cost without them."""
 
 
@@ -83,23 +83,25 @@ def render(snapshot: Snapshot, plan: Plan, *, colour: bool = False) -> str:
         *_placement_rows(plan),
         *_blocked_rows(snapshot, plan),
         # The placeholders of a ProvisioningRequest are covered by that request's row.
-        *refusal_rows(failure for failure in plan.refusals if not request_of(failure.pod)),
+        *unschedulable_rows(
+            failure for failure in plan.scheduling_failures if not request_key_of_placeholder(failure.pod)
+        ),
         *_request_rows(snapshot, plan),
     ]
     lines = [*table(rows, colour=colour), _summary(plan)]
     extra_cost = cost_of_preferences(snapshot, plan)
     if extra_cost is not None:
-        lines.append(f"keeping preferences costs {money(extra_cost)} more than ignoring them")
+        lines.append(f"keeping preferences costs {format_hourly_price(extra_cost)} more than ignoring them")
     return "\n".join(lines) + "\n"
 
 
-def money(nano_usd: int, *, sign: bool = False) -> str:
+def format_hourly_price(nano_usd: int, *, sign: bool = False) -> str:
     """Format an hourly price in dollars, such as ``$0.104/h``.
 
     Uses three decimals, or more if they are needed to show two significant digits. With ``sign``, zero and positive
     amounts get a plus sign.
     """
-    amount = dollars(abs(nano_usd))
+    amount = nano_usd_to_dollars(abs(nano_usd))
     decimals = 3
     while amount and amount < 10.0 ** (1 - decimals) and decimals < _MAX_DECIMALS:
         decimals += 1
@@ -116,7 +118,7 @@ def describe_launch(launch: Launch) -> str:
     """Describe a launch in one phrase: its offering, pool and price, and the number of fallback types."""
     fallbacks = _fallback_types_text(launch)
     or_fallbacks = f", or {fallbacks}" if fallbacks else ""
-    return f"{_offering_text(launch)} of NodePool {launch.draft.pool} ({money(launch.price_nano_usd)}){or_fallbacks}"
+    return f"{_offering_text(launch)} of NodePool {launch.draft.pool} ({format_hourly_price(launch.price_nano_usd)}){or_fallbacks}"
 
 
 def _offering_text(launch: Launch) -> str:
@@ -131,12 +133,14 @@ def _fallback_types_text(launch: Launch) -> str:
     return "one other type" if other_count == 1 else f"one of {other_count} other types"
 
 
-def purpose(pods: Collection[PodKey], placeholders: Mapping[PodKey, Placeholder], noun: str = "pending pod") -> str:
+def describe_pods(
+    pods: Collection[PodKey], placeholders: Mapping[PodKey, Placeholder], noun: str = "pending pod"
+) -> str:
     """Return a phrase for what capacity is used for: the number of real pods, and the owners of any placeholders."""
     real_pods = [key for key in pods if key not in placeholders]
     parts = sorted({str(placeholders[key]) for key in pods if key in placeholders})
     if real_pods:
-        parts.insert(0, f"{count(len(real_pods), noun)}: {first_and_count(real_pods)}")
+        parts.insert(0, f"{pluralize(len(real_pods), noun)}: {format_first_and_count(real_pods)}")
     return " and ".join(parts)
 
 
@@ -145,7 +149,14 @@ def launch_row(launch: Launch, placeholders: Mapping[PodKey, Placeholder]) -> Ro
     reason = _launch_reason(launch, placeholders)
     if fallbacks := _fallback_types_text(launch):
         reason = f"{reason}; or {fallbacks}"
-    return Row("+", "launch", _offering_text(launch), money(launch.price_nano_usd), f"pool {launch.draft.pool}", reason)
+    return Row(
+        "+",
+        "launch",
+        _offering_text(launch),
+        format_hourly_price(launch.price_nano_usd),
+        f"pool {launch.draft.pool}",
+        reason,
+    )
 
 
 def _launch_reason(launch: Launch, placeholders: Mapping[PodKey, Placeholder]) -> str:
@@ -154,11 +165,11 @@ def _launch_reason(launch: Launch, placeholders: Mapping[PodKey, Placeholder]) -
         return launch.reason.message
     # With any other code, the launch replaces a node, so its pods are not pending.
     if launch.reason.code not in {"Provisioned", "Static"}:
-        return f"{launch.reason.message}, for {purpose(launch.pods, placeholders, 'pod')}"
+        return f"{launch.reason.message}, for {describe_pods(launch.pods, placeholders, 'pod')}"
     is_for_provisioning_request = names.BOOKED_FOR in launch.draft.annotations
     if is_for_provisioning_request:
         return launch.reason.message
-    return purpose(launch.pods, placeholders)
+    return describe_pods(launch.pods, placeholders)
 
 
 def _removal_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
@@ -175,7 +186,14 @@ def disruption_row(action: DisruptNode, instance_type: str) -> Row:
     """Return the table row for a disruption. ``instance_type`` is empty if it is not known."""
     name = action.node.name if action.node is not None else action.claim.name
     subject = f"{name} ({instance_type})" if instance_type else name
-    return Row("-", "disrupt", subject, money(-action.savings_nano_usd), f"pool {action.pool}", action.reason.message)
+    return Row(
+        "-",
+        "disrupt",
+        subject,
+        format_hourly_price(-action.savings_nano_usd),
+        f"pool {action.pool}",
+        action.reason.message,
+    )
 
 
 def _builder_rows(plan: Plan) -> list[Row]:
@@ -183,7 +201,9 @@ def _builder_rows(plan: Plan) -> list[Row]:
     rows = []
     for builder in builder_launches(plan):
         reason = f"at most that price; {builder.reason.message}"
-        rows.append(Row("+", "builder", describe_builder(builder), money(builder.price_nano_usd), reason=reason))
+        rows.append(
+            Row("+", "builder", describe_builder(builder), format_hourly_price(builder.price_nano_usd), reason=reason)
+        )
     return rows
 
 
@@ -206,7 +226,7 @@ def _placement_rows(plan: Plan) -> list[Row]:
         elif placement.claim is not None:
             pods_by_target[f"NodeClaim {placement.claim}"].append(placement.pod)
     return [
-        Row("=", "use", target, reason=f"has room for {purpose(pods, plan.placeholders, 'pod')}")
+        Row("=", "use", target, reason=f"has room for {describe_pods(pods, plan.placeholders, 'pod')}")
         for target, pods in sorted(pods_by_target.items())
     ]
 
@@ -216,8 +236,8 @@ def _request_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
     if not snapshot.requests:
         return []
     rows = []
-    for progress in request_progress(ClusterState.of(snapshot), plan.placements, plan.refusals):
-        if progress.is_decided or not progress.is_over:
+    for progress in request_progress(ClusterState.of(snapshot), plan.placements, plan.scheduling_failures):
+        if progress.is_decided or not progress.has_ended:
             sign, verb = _REQUEST_VERBS[progress.state]
             rows.append(Row(sign, verb, f"ProvisioningRequest {progress.request.key}", reason=progress.reason.message))
     return rows
@@ -226,10 +246,10 @@ def _request_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
 def _blocked_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
     """Return a row for each node whose disruption is blocked.
 
-    Nodes that simply cannot be consolidated any cheaper share one row if there are more than ``NAMED`` of them.
+    Nodes that simply cannot be consolidated any cheaper share one row if there are more than ``MAX_UNCONSOLIDATABLE_ROWS`` of them.
     """
-    unconsolidatable = {blocked.node for blocked in plan.memory.unconsolidatable}
-    summarized_nodes = unconsolidatable if len(unconsolidatable) > NAMED else set()
+    unconsolidatable = {blocked.node for blocked in plan.in_process_state.unconsolidatable}
+    summarized_nodes = unconsolidatable if len(unconsolidatable) > MAX_UNCONSOLIDATABLE_ROWS else set()
 
     pool_by_name: dict[str | None, str] = {}
     for claim in snapshot.claims:
@@ -237,7 +257,7 @@ def _blocked_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
             pool_by_name[name] = str(claim.pool or "")
 
     rows = [
-        kept_row(blocked, pool_by_name.get(blocked.node, ""))
+        blocked_row(blocked, pool_by_name.get(blocked.node, ""))
         for blocked in plan.blocked
         if blocked.node not in summarized_nodes
     ]
@@ -247,12 +267,18 @@ def _blocked_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
     return rows
 
 
-def kept_row(blocked: Blocked, pool: str) -> Row:
+def blocked_row(blocked: BlockedNode, pool: str) -> Row:
     """Return the table row for a node whose disruption is blocked."""
-    return Row("!", "keep", blocked.node, pool=_pool_cell(pool), reason=why_kept(blocked.reason, blocked.message))
+    return Row(
+        "!",
+        "keep",
+        blocked.node,
+        pool=_pool_cell(pool),
+        reason=describe_blocked_disruption(blocked.reason, blocked.message),
+    )
 
 
-def refusal_rows(failures: Iterable[Refusal]) -> list[Row]:
+def unschedulable_rows(failures: Iterable[SchedulingFailure]) -> list[Row]:
     """Return the rows for unschedulable pods. Pods with the same reasons form a group, which gets one row per pool."""
     pods_by_reasons: dict[tuple[tuple[str, str], ...], list[PodKey]] = defaultdict(list)
     for failure in failures:
@@ -274,9 +300,9 @@ def _pods_text(pods: Iterable[PodKey]) -> str:
     """Return the first pod and the number of others. Placeholders are named by their ProvisioningRequest."""
     pod_names = set()
     for pod in pods:
-        request = request_of(pod)
+        request = request_key_of_placeholder(pod)
         pod_names.add(f"ProvisioningRequest {request}" if request else pod)
-    return first_and_count(pod_names)
+    return format_first_and_count(pod_names)
 
 
 def table(rows: Sequence[Row], *, colour: bool) -> list[str]:
@@ -303,13 +329,13 @@ def _summary(plan: Plan) -> str:
         f"{len(plan.launches)} to launch",
         f"{len(disruptions(plan))} to disrupt",
         f"{len({blocked.node for blocked in plan.blocked})} kept",
-        f"{count(on_existing_nodes, 'pod')} {verb} on existing nodes",
-        f"{count(len(plan.refusals), 'pod')} refused",
+        f"{pluralize(on_existing_nodes, 'pod')} {verb} on existing nodes",
+        f"{pluralize(len(plan.scheduling_failures), 'pod')} refused",
     ]
     before = plan.price.before
     after = plan.price.after
-    change = money(after - before, sign=True)
-    cost = f"Joinery's nodes cost {money(before)} now, {money(after)} afterwards ({change}){_lower_bound_text(plan)}"
+    change = format_hourly_price(after - before, sign=True)
+    cost = f"Joinery's nodes cost {format_hourly_price(before)} now, {format_hourly_price(after)} afterwards ({change}){_lower_bound_text(plan)}"
     return f"Plan: {', '.join(counts)}. {cost}."
 
 
@@ -324,7 +350,7 @@ def _lower_bound_text(plan: Plan) -> str:
         return ""
     excess_percent = 100 * (plan.price.after / lower_bound - 1)
     if_optimal = ": no cheaper nodes would do" if plan.price.after == lower_bound else ""
-    return f", {excess_percent:.1f}% above the lower bound of {money(lower_bound)}{if_optimal}"
+    return f", {excess_percent:.1f}% above the lower bound of {format_hourly_price(lower_bound)}{if_optimal}"
 
 
 def cost_of_preferences(snapshot: Snapshot, plan: Plan) -> int | None:
@@ -335,7 +361,7 @@ def cost_of_preferences(snapshot: Snapshot, plan: Plan) -> int | None:
     """
     if snapshot.settings.preference_policy != "Respect":
         return None
-    if not any(_has_preferences(pod) for pod in pending(snapshot)):
+    if not any(_has_preferences(pod) for pod in find_pending_pods(snapshot)):
         return None
 
     settings = msgspec.structs.replace(snapshot.settings, preference_policy="Ignore")
@@ -345,7 +371,7 @@ def cost_of_preferences(snapshot: Snapshot, plan: Plan) -> int | None:
 
     price_without_preferences = _price_of_launches(plan_without_preferences)
     extra_cost = _price_of_launches(plan) - price_without_preferences
-    is_notable = extra_cost > 0 and extra_cost * 1000 > price_without_preferences * LEAST_PERMILLE
+    is_notable = extra_cost > 0 and extra_cost * 1000 > price_without_preferences * MIN_PREFERENCE_COST_PERMILLE
     return extra_cost if is_notable else None
 
 
@@ -355,7 +381,7 @@ def _has_preferences(pod: Pod) -> bool:
 
 
 def _unschedulable_pods(plan: Plan) -> set[PodKey]:
-    return {failure.pod for failure in plan.refusals}
+    return {failure.pod for failure in plan.scheduling_failures}
 
 
 def _price_of_launches(plan: Plan) -> int:

@@ -13,13 +13,13 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from agent.core.scheduling.pod_classification import is_active
-from agent.core.state_in_configmap import is_unwritten
+from agent.core.state_in_configmap import must_store_orphans_first
 from agent.model.actions import DisruptNode
 from agent.model.kubernetes import Meta, Pod
 from agent.model.plan import Notice, Plan, Snapshot
-from agent.model.reasons import Blocked, Refusal
+from agent.model.reasons import BlockedNode, SchedulingFailure
 
-type _Item = Refusal | Notice | Blocked
+type _Item = SchedulingFailure | Notice | BlockedNode
 type _Key = tuple[str, ...]
 
 
@@ -32,7 +32,7 @@ class _Stated(NamedTuple):
     gaps: frozenset[str]
 
 
-class LastingTroubles:
+class OngoingProblems:
     """Completes each plan for the reports. What it adds is never acted on."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class LastingTroubles:
 
     def completed(self, snapshot: Snapshot, plan: Plan) -> Plan:
         """Return the plan with what earlier plans have stated, and this one has not decided."""
-        self.has_decided |= snapshot.provision and snapshot.machines is not None
+        self.has_decided |= snapshot.provision and snapshot.instances is not None
         cycle = _Cycle(snapshot, plan)
         stated = {_key(item): _Stated(item, cycle.subject(item), cycle.gaps_for(item)) for item in cycle.items()}
         kept = {key: one for key, one in self._stated.items() if key not in stated and not cycle.ends(one)}
@@ -52,19 +52,22 @@ class LastingTroubles:
         items = [one.item for one in kept.values()]
         return replace(
             plan,
-            refusals=(*plan.refusals, *(item for item in items if isinstance(item, Refusal))),
+            scheduling_failures=(
+                *plan.scheduling_failures,
+                *(item for item in items if isinstance(item, SchedulingFailure)),
+            ),
             notices=(*plan.notices, *(item for item in items if isinstance(item, Notice))),
-            blocked=(*plan.blocked, *(item for item in items if isinstance(item, Blocked))),
+            blocked=(*plan.blocked, *(item for item in items if isinstance(item, BlockedNode))),
         )
 
 
 def _key(item: _Item) -> _Key:
     match item:
-        case Refusal():
+        case SchedulingFailure():
             return (item.pod,)
         case Notice():
             return item.kind, item.namespace, item.name, item.reason.code
-        case Blocked():
+        case BlockedNode():
             return item.node, item.reason, item.kind
 
 
@@ -76,24 +79,24 @@ class _Cycle:
 
     def items(self) -> Iterator[_Item]:
         """Yield what the plan states that may be a trouble. The memory already keeps what a search has found."""
-        yield from self._plan.refusals
+        yield from self._plan.scheduling_failures
         yield from (notice for notice in self._plan.notices if notice.warning)
-        searched = set(self._plan.memory.unconsolidatable)
+        searched = set(self._plan.in_process_state.unconsolidatable)
         yield from (hold for hold in self._plan.blocked if hold not in searched)
 
     def ends(self, earlier: _Stated) -> bool:
         """Return whether something that this plan does not state is over: decided, out of time, or without object."""
         item = earlier.item
-        if isinstance(item, Refusal) and item.pod in self._placed:
+        if isinstance(item, SchedulingFailure) and item.pod in self._placed:
             return True
-        if isinstance(item, Blocked) and item.until is not None and item.until <= self._plan.now:
+        if isinstance(item, BlockedNode) and item.until is not None and item.until <= self._plan.now:
             return True
         return self.gaps_for(item) <= earlier.gaps or self.subject(item) != earlier.subject
 
     def subject(self, item: _Item) -> object:
         """Return the identity of the item's object, or None. A pod that has got a node is no longer the same."""
         match item:
-            case Refusal():
+            case SchedulingFailure():
                 pod = self._pods.get(item.pod)
                 return (pod.meta.uid, pod.node_name) if pod is not None else item.pod in self._plan.placeholders
             case Notice(kind="Pod"):
@@ -101,13 +104,13 @@ class _Cycle:
                 return pod and pod.meta.uid
             case Notice():
                 return self._uids.get((item.kind, item.name))
-            case Blocked():
+            case BlockedNode():
                 return self._uids.get(("Node", item.node))
 
     def gaps_for(self, item: _Item) -> frozenset[str]:
         """Return why this cycle may not have decided the item."""
         name: str | None
-        if isinstance(item, Refusal):
+        if isinstance(item, SchedulingFailure):
             name = pod.node_name if (pod := self._pods.get(item.pod)) is not None else None
         else:
             name = item.name if isinstance(item, Notice) else item.node
@@ -117,12 +120,12 @@ class _Cycle:
     def _gaps(self) -> frozenset[str]:
         snapshot, plan = self._snapshot, self._plan
         applies = {
-            "no node is planned yet": not snapshot.provision or is_unwritten(snapshot, plan.stored),
+            "no node is planned yet": not snapshot.provision or must_store_orphans_first(snapshot, plan.stored),
             "paused": snapshot.configmap.paused,
-            "EC2's instances are not known": snapshot.machines is None,
+            "EC2's instances are not known": snapshot.instances is None,
             "later reasons wait for a disruption": any(isinstance(action, DisruptNode) for action in plan.actions),
         }
-        return frozenset((*(gap for gap in applies if applies[gap]), *(bug.part for bug in plan.bugs)))
+        return frozenset((*(gap for gap in applies if applies[gap]), *(bug.part for bug in plan.internal_errors)))
 
     @cached_property
     def _busy(self) -> set[str]:

@@ -5,20 +5,20 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.core.draining.memory_leaks import REMEDY, describe, leaks
-from agent.core.draining.out_of_memory_pods import follows, why_it_stays
-from agent.core.forecast.low_memory_requests import LowRequest, low_requests
-from agent.core.memory_usage.workload_peaks import MIB, fixed_leaks, pods_by_workload, request_to_set
+from agent.core.draining.memory_leaks import LEAK_FIX, describe_leak, find_leaks
+from agent.core.draining.out_of_memory_pods import is_replacement_of_victim, why_not_movable
+from agent.core.forecast.low_memory_requests import LowRequest, find_low_requests
+from agent.core.memory_usage.workload_peaks import MIB, find_fixed_leaks, pods_by_workload, recommend_request_mib
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
-from agent.core.state.kubelet_evictions import EVICTIONS_WITHIN, OOM_KILLED, is_for_memory
+from agent.core.state.kubelet_evictions import EVICTION_SERIES_WINDOW, OOM_KILLED, is_for_memory
 from agent.core.state.pod_owners import workload_key
 from agent.model.names import ClaimName, NodeName
 from agent.model.plan import KubeletEviction, Plan, Snapshot
-from agent.model.reasons import count
-from agent.report.formatting.money_and_units import clock, usd
+from agent.model.reasons import pluralize
+from agent.report.formatting.money_and_units import format_clock_time, usd
 from agent.report.problems.pods_not_starting import and_others, node_trouble
-from agent.report.status_document import HOURS_PER_MONTH, Trouble
+from agent.report.status_document import HOURS_PER_MONTH, Problem
 
 MOST_NAMED: Final = 3
 
@@ -34,26 +34,28 @@ class _Use(NamedTuple):
     """False if ``used`` is only the last reading before a kill."""
 
 
-def out_of_memory(cluster: ClusterState, plan: Plan) -> Iterator[Trouble]:
+def out_of_memory(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
     """Yield one trouble from the first eviction or kill for a node's memory, until an hour has passed without one.
 
     It also lasts while Joinery keeps room for the victim, since that costs money which a request would save.
     """
     snapshot = cluster.snapshot
     now, victims = snapshot.now, _victims(snapshot, plan)
-    if victims and now - victims[-1].at >= EVICTIONS_WITHIN:
-        victims = [one for one in victims if one.workload_key in plan.memory.crowded_out]
+    if victims and now - victims[-1].at >= EVICTION_SERIES_WINDOW:
+        victims = [one for one in victims if one.workload_key in plan.in_process_state.out_of_memory_pods]
     if not victims:
         return
     last = victims[-1]
     title = f"memory ran out on {and_others(last.node, len({one.node for one in victims}) - 1)}"
     how = "the kernel killed a container of" if last.message == OOM_KILLED else "the kubelet evicted"
-    clauses = [f"at {clock(last.at, now)} UTC, {how} pod {last.pod}"]
+    clauses = [f"at {format_clock_time(last.at, now)} UTC, {how} pod {last.pod}"]
     if len(victims) > 1:
-        clauses[0] += f", after {count(len(victims) - 1, 'other pod')} since {clock(victims[0].at, now)}"
-    remembering = replace(snapshot, memory=plan.memory)
-    causes, leaking = _above_request(cluster, victims), leaks(remembering)
-    listed = {str(one.workload): one for one in low_requests(remembering)} if causes else {}
+        clauses[0] += (
+            f", after {pluralize(len(victims) - 1, 'other pod')} since {format_clock_time(victims[0].at, now)}"
+        )
+    remembering = replace(snapshot, in_process_state=plan.in_process_state)
+    causes, leaking = _above_request(cluster, victims), find_leaks(remembering)
+    listed = {str(one.workload): one for one in find_low_requests(remembering)} if causes else {}
     named = causes[:MOST_NAMED]
     prices = {use.workload: _prices(cluster, plan, use.workload) for use in named if use.workload in leaking}
     for use in named:
@@ -76,10 +78,10 @@ def out_of_memory(cluster: ClusterState, plan: Plan) -> Iterator[Trouble]:
 
 def _victims(snapshot: Snapshot, plan: Plan) -> list[KubeletEviction]:
     """Return the last hours' evictions and kills for memory, the oldest first, unless a deploy has fixed the cause."""
-    since, crowded = snapshot.now - 2 * EVICTIONS_WITHIN, plan.memory.crowded_out
+    since, crowded = snapshot.now - 2 * EVICTION_SERIES_WINDOW, plan.in_process_state.out_of_memory_pods
     victims = [one for one in _for_memory(plan) if one.at > since or one.workload_key in crowded]
     workloads = pods_by_workload(snapshot) if victims else {}
-    fixed = fixed_leaks(replace(snapshot, memory=plan.memory), workloads)
+    fixed = find_fixed_leaks(replace(snapshot, in_process_state=plan.in_process_state), workloads)
     keys = {one.workload_key for one in victims} - fixed.keys()
     requests = {key: max((pod.requested_bytes for pod in workloads.get(key, ())), default=0) for key in keys}
     limited = {key for key in keys & workloads.keys() if all(pod.limit_bytes for pod in workloads[key])}
@@ -94,7 +96,9 @@ def _victims(snapshot: Snapshot, plan: Plan) -> list[KubeletEviction]:
 
 
 def _for_memory(plan: Plan) -> list[KubeletEviction]:
-    return sorted(filter(is_for_memory, plan.memory.kubelet_evictions.values()), key=lambda one: (one.at, one.pod))
+    return sorted(
+        filter(is_for_memory, plan.in_process_state.kubelet_evictions.values()), key=lambda one: (one.at, one.pod)
+    )
 
 
 def _above_request(cluster: ClusterState, victims: Sequence[KubeletEviction]) -> list[_Use]:
@@ -108,7 +112,7 @@ def _above_request(cluster: ClusterState, victims: Sequence[KubeletEviction]) ->
         is_exact = one.message != OOM_KILLED or one.is_repeated
         uses.append(_Use(one.workload_key, one.used_bytes, one.requested_bytes, one.limit_bytes, is_exact))
     excess = uses[-1].used - uses[-1].requested
-    for pod in cluster.pods_on.get(NodeName(victims[-1].node), ()):
+    for pod in cluster.pods_by_node.get(NodeName(victims[-1].node), ()):
         used = snapshot.used_memory.get(pod.key, 0)
         if used - pod.requested_bytes > excess:
             uses.append(_Use(workload_key(snapshot, pod), used, pod.requested_bytes, pod.limit_bytes))
@@ -121,7 +125,7 @@ def _above_request(cluster: ClusterState, victims: Sequence[KubeletEviction]) ->
 
 def _advice(use: _Use, listed: LowRequest | None) -> str:
     """Return the clause with the request to set. That is the one of `joinery workloads`, unless the pod used more."""
-    used_mib, advised_mib = use.used // MIB, request_to_set(use.used, use.limit)
+    used_mib, advised_mib = use.used // MIB, recommend_request_mib(use.used, use.limit)
     request = f"{use.requested // MIB}Mi" if use.requested else "none"
     if listed is not None and listed.advised_mib >= used_mib:
         used_mib, advised_mib = max(used_mib, listed.used_mib), listed.advised_mib
@@ -139,7 +143,7 @@ def _advice(use: _Use, listed: LowRequest | None) -> str:
 
 def _leak_advice(use: _Use, prices: Mapping[ClaimName, float]) -> str:
     """Return the clauses on a leak, its cost and its remedy. They advise no request, since none would be enough."""
-    hourly, nodes = sum(prices.values()), count(len(prices), "bought node")
+    hourly, nodes = sum(prices.values()), pluralize(len(prices), "bought node")
     if not prices:
         cost = "no node is bought for it now"
     elif not hourly:
@@ -147,7 +151,7 @@ def _leak_advice(use: _Use, prices: Mapping[ClaimName, float]) -> str:
     else:
         more = "" if all(prices.values()) else "more than "
         cost = f"by now it costs {more}{usd(hourly)} an hour, or ${hourly * HOURS_PER_MONTH:,.0f} a month, for {nodes}"
-    return f"{describe(use.workload)}; one of its pods used {use.used // MIB}Mi; {cost}; {REMEDY}"
+    return f"{describe_leak(use.workload)}; one of its pods used {use.used // MIB}Mi; {cost}; {LEAK_FIX}"
 
 
 def _prices(cluster: ClusterState, plan: Plan, workload: str) -> dict[ClaimName, float]:
@@ -157,7 +161,7 @@ def _prices(cluster: ClusterState, plan: Plan, workload: str) -> dict[ClaimName,
     """
     victims = [one for one in _for_memory(plan) if one.workload_key == workload]
     pods = pods_by_workload(cluster.snapshot).get(workload, ())
-    growing = [pod for pod in pods if not victims or follows(pod, victims[-1])]
+    growing = [pod for pod in pods if not victims or is_replacement_of_victim(pod, victims[-1])]
     keys = {pod.key for pod in growing}
     places = [one for one in plan.placements if one.pod in keys]
     outgrown = (one.node for one in victims if one.node_joined_at and one.node_joined_at > victims[0].at)
@@ -169,15 +173,17 @@ def _prices(cluster: ClusterState, plan: Plan, workload: str) -> dict[ClaimName,
 
 def _what_joinery_does(snapshot: Snapshot, plan: Plan, last: KubeletEviction) -> Iterator[str]:
     """Yield a clause on the room for the last victim, if it has run out of memory before."""
-    if last.workload_key in plan.memory.crowded_out:
-        key = plan.memory.crowded_out[last.workload_key][1].key
-        refusal = next((one for one in plan.refusals if one.pod == key and one.reasons), None)
+    if last.workload_key in plan.in_process_state.out_of_memory_pods:
+        key = plan.in_process_state.out_of_memory_pods[last.workload_key][1].key
+        refusal = next((one for one in plan.scheduling_failures if one.pod == key and one.reasons), None)
         if refusal is not None:
             _, why = refusal.reasons[0]
             yield f"no node can be bought for pod {key}: {why.brief or why.message}"
         elif place := next((one for one in plan.placements if one.pod == key), None):
             yield f"Joinery keeps room for pod {key} on {f'node {place.node}' if place.node else 'a new node'}"
     elif last.is_repeated:
-        cluster = ClusterState.of(replace(snapshot, memory=plan.memory))
-        killed = (pod for pod in cluster.pods_on.get(NodeName(last.node), ()) if pod.key == last.pod)
-        yield from (f"pod {last.pod} is not moved: {cause}" for pod in killed if (cause := why_it_stays(cluster, pod)))
+        cluster = ClusterState.of(replace(snapshot, in_process_state=plan.in_process_state))
+        killed = (pod for pod in cluster.pods_by_node.get(NodeName(last.node), ()) if pod.key == last.pod)
+        yield from (
+            f"pod {last.pod} is not moved: {cause}" for pod in killed if (cause := why_not_movable(cluster, pod))
+        )

@@ -14,11 +14,11 @@ from agent.report.formatting.money_and_units import namespace_of
 OTHERS: Final = "Others"
 UNRECORDED: Final = "Unrecorded"
 """Stands for cost that a line of the history does not attribute. Version 0.13.0 stored only the largest causes."""
-LEAST_SHARE_OF_NAMESPACE: Final = 0.2
+MIN_SHARE_OF_NAMESPACE: Final = 0.2
 """A summary lists a cause by name only if it has at least this fraction of its namespace's cost."""
 
 
-def others_in(namespace: str) -> str:
+def namespace_group_name(namespace: str) -> str:
     """Return the name of the group for a namespace's small causes."""
     return f"{OTHERS} {namespace}/*"
 
@@ -37,7 +37,7 @@ def grouped_by_namespace(amounts: Mapping[str, float], named: Container[str] = (
     for cause, amount in amounts.items():
         namespace = namespace_of(cause)
         if namespace and cause not in named:
-            grouped[others_in(namespace)] += amount
+            grouped[namespace_group_name(namespace)] += amount
         else:
             grouped[cause] += amount
     return dict(grouped)
@@ -51,12 +51,12 @@ def prominent_causes(amounts: Mapping[str, float]) -> set[str]:
 
     prominent: set[str] = set()
     for cause, amount in amounts.items():
-        if amount >= LEAST_SHARE_OF_NAMESPACE * namespace_totals[namespace_of(cause)]:
+        if amount >= MIN_SHARE_OF_NAMESPACE * namespace_totals[namespace_of(cause)]:
             prominent.add(cause)
     return prominent
 
 
-def summarize(costs: Mapping[str, float], limit: int) -> dict[str, float]:
+def summarize_causes(costs: Mapping[str, float], limit: int) -> dict[str, float]:
     """Return the ``limit`` largest causes or namespace groups, followed by ``OTHERS`` if there are more."""
     grouped = grouped_by_namespace(costs, named=prominent_causes(costs))
     ranked = largest_first(grouped)

@@ -10,35 +10,35 @@ from typing import Final
 
 from agent.model.actions import Action
 from agent.model.plan import Plan, Snapshot
-from agent.report.records.dry_run_totals import Line, record_line
-from agent.report.records.jsonl_file import REPEAT_AFTER, Record, read_lines
+from agent.report.records.dry_run_totals import DryRunLine, line_for_plan
+from agent.report.records.jsonl_file import REPEAT_LINE_AFTER, JsonlFile, read_lines
 from agent.report.records.log_and_events import Publisher
 
-MOST_BYTES: Final = 8 << 20
+MAX_FILE_BYTES: Final = 8 << 20
 """The size at which the file is rotated: 8 MiB."""
 
 
-class Observing:
+class DryRunRecorder:
     """A publisher that records what each plan would do, and forwards everything to another publisher."""
 
-    def __init__(self, publisher: Publisher, path: Path, most_bytes: int = MOST_BYTES) -> None:
+    def __init__(self, publisher: Publisher, path: Path, most_bytes: int = MAX_FILE_BYTES) -> None:
         self._publisher = publisher
-        self._file = Record[Line](path, "what was observed", most_bytes)
-        self._last_written: Line | None = None
+        self._file = JsonlFile[DryRunLine](path, "what was observed", most_bytes)
+        self._last_written: DryRunLine | None = None
 
     def publish(self, snapshot: Snapshot, plan: Plan, started: tuple[Action, ...]) -> None:
         """Pass the cycle on to the wrapped publisher, and append the plan's decisions to the record."""
         self._publisher.publish(snapshot, plan, started)
-        line = record_line(snapshot, plan, self._last_written)
+        line = line_for_plan(snapshot, plan, self._last_written)
         if self._should_write(line) and self._file.append(line):
             self._last_written = line
 
-    def _should_write(self, line: Line) -> bool:
+    def _should_write(self, line: DryRunLine) -> bool:
         """Return whether the decisions have changed, or are due to be repeated to show that the daemon is running."""
         if self._last_written is None or not line.same(self._last_written):
             return True
         # abs(), because the last line is in the future if the clock has been set back.
-        return abs(line.at - self._last_written.at) >= REPEAT_AFTER
+        return abs(line.at - self._last_written.at) >= REPEAT_LINE_AFTER
 
     def completed(self, actions: Iterable[Action]) -> None:
         """Forward the actions that have succeeded."""
@@ -49,6 +49,6 @@ class Observing:
         self._publisher.waiting(sentence)
 
 
-def read(path: Path) -> tuple[list[Line], int]:
+def read_dry_run_lines(path: Path) -> tuple[list[DryRunLine], int]:
     """Return the record's lines, oldest first, and the number of unreadable lines. Raises ``OSError``."""
-    return read_lines(path, Line)
+    return read_lines(path, DryRunLine)

@@ -10,15 +10,15 @@ from datetime import timedelta
 
 import msgspec
 
-from agent.model.reasons import count
+from agent.model.reasons import pluralize
 from agent.model.times import rfc3339
-from agent.report.formatting.json_output import API_VERSION, Json, dollars
+from agent.report.formatting.json_output import API_VERSION, Json, nano_usd_to_dollars
 from agent.report.formatting.money_and_units import DAY, HOUR, MINUTE
-from agent.report.records.dry_run_totals import Account, Period, Unwanted, Wanted
+from agent.report.records.dry_run_totals import DryRunLaunch, DryRunPeriod, DryRunRemoval, DryRunTotals
 from agent.report.status_document import HOURS_PER_MONTH
 
 
-def text(totals: Account) -> str:
+def format_dry_run_text(totals: DryRunTotals) -> str:
     """Return the report as text."""
     lines = [
         *_observed_time_lines(totals),
@@ -28,12 +28,12 @@ def text(totals: Account) -> str:
         *_fixed_node_lines(totals),
     ]
     if totals.most_refused:
-        pods = count(totals.most_refused, "pod")
+        pods = pluralize(totals.most_refused, "pod")
         lines.append(f"Up to {pods} could not get a node; to see why: `joinery explain pod/NAME`")
     return "\n".join(lines)
 
 
-def _observed_time_lines(totals: Account) -> list[str]:
+def _observed_time_lines(totals: DryRunTotals) -> list[str]:
     observed_time = _duration_text(totals.seen_seconds)
     lines = [f"Observed from {rfc3339(totals.began)} to {rfc3339(totals.ended)}: {observed_time}."]
     missing_seconds = (totals.ended - totals.began).total_seconds() - totals.seen_seconds
@@ -42,8 +42,8 @@ def _observed_time_lines(totals: Account) -> list[str]:
     return lines
 
 
-def _fixed_node_lines(totals: Account) -> list[str]:
-    cost = dollars(totals.fixed_nano_usd)
+def _fixed_node_lines(totals: DryRunTotals) -> list[str]:
+    cost = nano_usd_to_dollars(totals.fixed_nano_usd)
     hourly_cost = cost / (totals.seen_seconds / HOUR)
     lines = []
     # A cost of 0 would be misleading if it only means that no price is known.
@@ -55,20 +55,20 @@ def _fixed_node_lines(totals: Account) -> list[str]:
     return lines
 
 
-def _launch_lines(periods: tuple[Period, ...]) -> list[str]:
+def _launch_lines(periods: tuple[DryRunPeriod, ...]) -> list[str]:
     """Return the lines about the nodes that would have been launched. Each period stands for one node.
 
     There is one line, with its cost, for each combination of instance type, capacity type and pool.
     """
     if not periods:
         return ["It would not have bought anything."]
-    nodes = count(len(periods), "node")
+    nodes = pluralize(len(periods), "node")
     lines = [f"It would have bought {nodes} for {_total_time(periods)} in total, at a cost of {_total_cost(periods)}:"]
 
-    groups: defaultdict[tuple[str, str, str], list[Period]] = defaultdict(list)
+    groups: defaultdict[tuple[str, str, str], list[DryRunPeriod]] = defaultdict(list)
     for period in periods:
         launch = period.what
-        assert isinstance(launch, Wanted)
+        assert isinstance(launch, DryRunLaunch)
         groups[launch.instance_type, launch.capacity_type, launch.node_pool].append(period)
 
     peak_nano_usd_per_hour = 0
@@ -78,17 +78,17 @@ def _launch_lines(periods: tuple[Period, ...]) -> list[str]:
         ongoing_count = sum(1 for period in group if period.lasts)
         ongoing_note = f"; {ongoing_count} still wanted" if ongoing_count else ""
         lines.append(
-            f"  {len(group)} x {instance_type} {capacity_type} of pool {pool} at ${dollars(price_nano_usd):.4f}/h: "
+            f"  {len(group)} x {instance_type} {capacity_type} of pool {pool} at ${nano_usd_to_dollars(price_nano_usd):.4f}/h: "
             f"{_total_time(group)}, {_total_cost(group)}{ongoing_note}"
         )
 
-    peak_per_month = dollars(peak_nano_usd_per_hour) * HOURS_PER_MONTH
+    peak_per_month = nano_usd_to_dollars(peak_nano_usd_per_hour) * HOURS_PER_MONTH
     lines.append(f"  Running the highest number of each all the time would cost ${peak_per_month:.2f} a month.")
     lines.append("  Booting, consolidateAfter and draining add a few minutes for each node.")
     return lines
 
 
-def _peak_node_count(periods: list[Period]) -> int:
+def _peak_node_count(periods: list[DryRunPeriod]) -> int:
     """Return the largest number of periods that overlap at any moment."""
     starts = [(period.began, 1) for period in periods]
     ends = [(period.began + timedelta(seconds=period.seconds), -1) for period in periods]
@@ -101,19 +101,19 @@ def _peak_node_count(periods: list[Period]) -> int:
     return peak
 
 
-def _removal_lines(periods: tuple[Period, ...]) -> list[str]:
+def _removal_lines(periods: tuple[DryRunPeriod, ...]) -> list[str]:
     """Return lines that list the nodes that would have been removed, and what keeping them cost."""
     if not periods:
         return ["It would not have removed any nodes."]
-    lines = [f"It would have removed {count(len(periods), 'node')}, which cost {_total_cost(periods)} since:"]
+    lines = [f"It would have removed {pluralize(len(periods), 'node')}, which cost {_total_cost(periods)} since:"]
     for period in periods:
         removal = period.what
-        assert isinstance(removal, Unwanted)
+        assert isinstance(removal, DryRunRemoval)
         lines.append(f"  {removal.node} ({removal.instance_type}) from {rfc3339(period.began)}: {removal.why}")
     return lines
 
 
-def document(totals: Account) -> Json:
+def build_dry_run_json(totals: DryRunTotals) -> Json:
     """Return the report as JSON, with prices in dollars."""
     return {
         "apiVersion": API_VERSION,
@@ -123,30 +123,30 @@ def document(totals: Account) -> Json:
         "seenSeconds": totals.seen_seconds,
         "bought": [_period_json(period) for period in totals.bought],
         "removed": [_period_json(period) for period in totals.removed],
-        "fixedCost": dollars(totals.fixed_nano_usd),
+        "fixedCost": nano_usd_to_dollars(totals.fixed_nano_usd),
         "unpricedTypes": totals.unpriced,
         "mostUnschedulablePods": totals.most_refused,
     }
 
 
-def _period_json(period: Period) -> dict[str, object]:
+def _period_json(period: DryRunPeriod) -> dict[str, object]:
     node_fields: dict[str, object] = msgspec.to_builtins(period.what)
     del node_fields["priceNanoUsd"]
     return node_fields | {
-        "price": dollars(period.what.price_nano_usd),
+        "price": nano_usd_to_dollars(period.what.price_nano_usd),
         "from": rfc3339(period.began),
         "seconds": period.seconds,
         "lasts": period.lasts,
-        "cost": dollars(period.nano_usd),
+        "cost": nano_usd_to_dollars(period.nano_usd),
     }
 
 
-def _total_time(periods: Iterable[Period]) -> str:
+def _total_time(periods: Iterable[DryRunPeriod]) -> str:
     return _duration_text(sum(period.seconds for period in periods))
 
 
-def _total_cost(periods: Iterable[Period]) -> str:
-    return _money(dollars(sum(period.nano_usd for period in periods)))
+def _total_cost(periods: Iterable[DryRunPeriod]) -> str:
+    return _money(nano_usd_to_dollars(sum(period.nano_usd for period in periods)))
 
 
 def _money(usd: float) -> str:

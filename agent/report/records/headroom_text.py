@@ -8,21 +8,26 @@ headroom (a *trial*). This module shows each trial's waits and cost, and the ann
 import json
 from collections.abc import Iterator, Sequence
 
-from agent.core.forecast.history_replay.headroom_proposals import LEAST_GAIN, WARM_UP, Proposal, Trial
-from agent.core.forecast.history_replay.replay import Replay
+from agent.core.forecast.history_replay.headroom_proposals import (
+    MIN_AVOIDED_SHARE,
+    WARM_UP,
+    HeadroomProposal,
+    HeadroomTrial,
+)
+from agent.core.forecast.history_replay.replay import ReplayResult
 from agent.model import names
 from agent.model.kubernetes import Headroom, NodePool
 from agent.model.quantity import format_resources
-from agent.model.reasons import count, duration
+from agent.model.reasons import format_duration, pluralize
 from agent.model.times import rfc3339
-from agent.report.formatting.columns import aligned
-from agent.report.formatting.json_output import Json, dollars
+from agent.report.formatting.columns import align_columns
+from agent.report.formatting.json_output import Json, nano_usd_to_dollars
 from agent.report.formatting.money_and_units import percent
 from agent.report.records.daily_costs import DAY
-from agent.report.records.replay_comparison import heading
+from agent.report.records.replay_comparison import format_replay_heading
 
 
-def annotation(pool: NodePool, added: Headroom) -> str:
+def format_headroom_annotation(pool: NodePool, added: Headroom) -> str:
     """Return the YAML value of the pool's headroom annotation: its existing entries, followed by ``added``."""
     entries = [*pool.headroom, added]
     return "".join(f"- {_entry_yaml(entry)}\n" for entry in entries)
@@ -49,18 +54,18 @@ def _size_text(headroom: Headroom) -> str:
     return f"{headroom.replicas} x {_requests_yaml(headroom)}"
 
 
-def lines(baseline: Replay, proposals: Sequence[Proposal]) -> Iterator[str]:
+def format_headroom_lines(baseline: ReplayResult, proposals: Sequence[HeadroomProposal]) -> Iterator[str]:
     """Yield the text of the report: the baseline's waits, and for each pool a table of its trials and the advice."""
-    yield heading(baseline)
+    yield format_replay_heading(baseline)
     if not baseline.arrivals:
-        yield f"  No new pod came after the first {duration(WARM_UP.total_seconds())}, so no headroom is proposed."
+        yield f"  No new pod came after the first {format_duration(WARM_UP.total_seconds())}, so no headroom is proposed."
         return
 
     source = "the measured" if baseline.start_times.is_measured else "an estimated"
-    yield f"  With {source} {duration(baseline.start_times.seconds)} for a new node, {baseline.waiting}."
+    yield f"  With {source} {format_duration(baseline.start_times.default_seconds)} for a new node, {baseline.wait_stats}."
     never_scheduled = sum(1 for arrival in baseline.arrivals if arrival.pool is None)
     if never_scheduled:
-        pods = count(never_scheduled, "pod")
+        pods = pluralize(never_scheduled, "pod")
         yield f"  {pods} got no node at all, which headroom does not change; see `joinery pending`."
 
     if not proposals:
@@ -77,9 +82,9 @@ def lines(baseline: Replay, proposals: Sequence[Proposal]) -> Iterator[str]:
         yield "\nThe prices assume that the whole month is like this time. A week (--since 168h) gives a better answer."
 
 
-def _trial_table(baseline: Replay, proposal: Proposal) -> Iterator[str]:
-    window_seconds = proposal.trials[0].room.duration_seconds  # all trials of a pool have the same daily window
-    window = f", for {duration(window_seconds)} a day" if window_seconds else ""
+def _trial_table(baseline: ReplayResult, proposal: HeadroomProposal) -> Iterator[str]:
+    window_seconds = proposal.trials[0].headroom.duration_seconds  # all trials of a pool have the same daily window
+    window = f", for {format_duration(window_seconds)} a day" if window_seconds else ""
     subject = "More headroom" if proposal.pool.headroom else "Headroom"
     yield f"{subject} in NodePool {proposal.pool.name}{window}:"
 
@@ -87,40 +92,40 @@ def _trial_table(baseline: Replay, proposal: Proposal) -> Iterator[str]:
     rows.append(("as it is", *_wait_cells(baseline), "", ""))
     for trial in proposal.trials:
         extra_cost = f"+{_monthly_cost(trial)}"
-        rows.append((_size_text(trial.room), *_wait_cells(trial.played), extra_cost, f"{trial.extra:+.0%}"))
-    for line in aligned(rows):
+        rows.append((_size_text(trial.headroom), *_wait_cells(trial.result), extra_cost, f"{trial.extra:+.0%}"))
+    for line in align_columns(rows):
         yield f"  {line}"
 
 
-def _wait_cells(replay: Replay) -> tuple[str, str]:
+def _wait_cells(replay: ReplayResult) -> tuple[str, str]:
     """Return two table cells: how many pods waited, and their total waiting time."""
-    waits = replay.waiting
-    return f"{waits.waited} of {waits.pods}", duration(waits.total_seconds)
+    waits = replay.wait_stats
+    return f"{waits.waited} of {waits.pods}", format_duration(waits.total_seconds)
 
 
-def _monthly_cost(trial: Trial) -> str:
-    return f"${dollars(trial.monthly_nano_usd):,.0f}"
+def _monthly_cost(trial: HeadroomTrial) -> str:
+    return f"${nano_usd_to_dollars(trial.monthly_nano_usd):,.0f}"
 
 
-def _advice_lines(proposal: Proposal) -> Iterator[str]:
+def _advice_lines(proposal: HeadroomProposal) -> Iterator[str]:
     """Yield the recommended headroom with the YAML that applies it, or why none is recommended."""
     best = proposal.best
     if best is None:
-        would_help = any(trial.avoided >= LEAST_GAIN for trial in proposal.trials)
+        would_help = any(trial.avoided_share >= MIN_AVOIDED_SHARE for trial in proposal.trials)
         objection = "is expensive for" if would_help else "does little for"
         yield f"Headroom {objection} these pods, so none is proposed."
         return
 
     price = f"for about {_monthly_cost(best)} a month" if best.monthly_nano_usd > 0 else "at no extra cost"
-    size = _size_text(best.room)
-    yield f"Room for {size} would have avoided {percent(best.avoided)} of this pool's waiting, {price}."
+    size = _size_text(best.headroom)
+    yield f"Room for {size} would have avoided {percent(best.avoided_share)} of this pool's waiting, {price}."
     yield f"To keep it, put this into NodePool {proposal.pool.name}:\n"
     yield f"metadata:\n  annotations:\n    {names.HEADROOM}: |"
-    for line in annotation(proposal.pool, best.room).splitlines():
+    for line in format_headroom_annotation(proposal.pool, best.headroom).splitlines():
         yield f"      {line}"
 
 
-def document(baseline: Replay, proposals: Sequence[Proposal]) -> Json:
+def build_headroom_json(baseline: ReplayResult, proposals: Sequence[HeadroomProposal]) -> Json:
     """Return the baseline and all trials as JSON, with prices in dollars."""
     trials = []
     for proposal in proposals:
@@ -128,20 +133,20 @@ def document(baseline: Replay, proposals: Sequence[Proposal]) -> Json:
     return {
         "from": rfc3339(baseline.began),
         "to": rfc3339(baseline.ended),
-        "bootSeconds": float(baseline.start_times.seconds),
+        "bootSeconds": float(baseline.start_times.default_seconds),
         "bootIsMeasured": baseline.start_times.is_measured,
-        "cost": dollars(baseline.nano_usd),
-        "waits": baseline.waiting,
+        "cost": nano_usd_to_dollars(baseline.nano_usd),
+        "waits": baseline.wait_stats,
         "trials": trials,
     }
 
 
-def _trial_json(proposal: Proposal, trial: Trial) -> Json:
+def _trial_json(proposal: HeadroomProposal, trial: HeadroomTrial) -> Json:
     return {
         "nodePool": proposal.pool.name,
-        "annotation": annotation(proposal.pool, trial.room),
-        "waits": trial.played.waiting,
-        "cost": dollars(trial.played.nano_usd),
-        "extraPerMonth": dollars(trial.monthly_nano_usd),
+        "annotation": format_headroom_annotation(proposal.pool, trial.headroom),
+        "waits": trial.result.wait_stats,
+        "cost": nano_usd_to_dollars(trial.result.nano_usd),
+        "extraPerMonth": nano_usd_to_dollars(trial.monthly_nano_usd),
         "proposed": trial is proposal.best,
     }

@@ -1,6 +1,6 @@
 """Finds the periods that are missing from the daemon's history, so that no report mistakes them for quiet times.
 
-A running daemon writes a line at regular intervals. So there is a gap where two lines are more than ``LONGEST_GAP``
+A running daemon writes a line at regular intervals. So there is a gap where two lines are more than ``MAX_LINE_GAP``
 apart, and at every restart.
 
 Each control-plane node keeps its own history. A gap therefore says nothing about the cluster: another daemon may have
@@ -14,7 +14,7 @@ from typing import Literal, Protocol
 
 import msgspec
 
-from agent.report.records.jsonl_file import LONGEST_GAP
+from agent.report.records.jsonl_file import MAX_LINE_GAP
 
 
 class Line(Protocol):
@@ -45,7 +45,7 @@ def gaps_between(lines: Sequence[Line]) -> list[Gap]:
     for before, line in pairwise(lines):
         if line.down_since is not None:
             gaps.append(Gap(before.at, line.at, "Restart"))
-        elif line.at - before.at > LONGEST_GAP:
+        elif line.at - before.at > MAX_LINE_GAP:
             gaps.append(Gap(before.at, line.at, "NotWritten"))
     return gaps
 
@@ -53,6 +53,6 @@ def gaps_between(lines: Sequence[Line]) -> list[Gap]:
 def gaps_until(lines: Sequence[Line], now: datetime) -> list[Gap]:
     """Return the gaps between the lines, and one after the last line if the next is overdue."""
     gaps = gaps_between(lines)
-    if lines and now - lines[-1].at > LONGEST_GAP:
+    if lines and now - lines[-1].at > MAX_LINE_GAP:
         gaps.append(Gap(lines[-1].at, None, "NotWritten"))
     return gaps

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from agent.model.pod_wait_times import Waits
+from agent.model.pod_wait_times import PodWaitStats
 from agent.report.formatting.money_and_units import namespace_of
 from agent.report.records.cause_grouping import (
     OTHERS,
@@ -25,11 +25,11 @@ from agent.report.records.cause_grouping import (
     largest_first,
     prominent_causes,
 )
-from agent.report.records.cost_causes import MOST_CAUSES
-from agent.report.records.cost_history import Entry
+from agent.report.records.cost_causes import MAX_CAUSES_PER_LINE
 from agent.report.records.daily_costs import HOUR
-from agent.report.records.jsonl_file import in_time_order, spans
-from agent.report.status_document import FIXED, Change
+from agent.report.records.history_record import HistoryLine
+from agent.report.records.jsonl_file import compute_line_spans, in_time_order
+from agent.report.status_document import FIXED_NODES_LABEL, NodeChange
 
 _MAX_LISTED_CHANGES: Final = 3
 """The most causes that the comparison lists by name."""
@@ -39,7 +39,7 @@ _ROUNDING_TOLERANCE: Final = 0.001
 """The causes of a line are rounded, so their sum may fall short of its cost by this fraction."""
 _MAX_COMPARED_PERIOD: Final = timedelta(days=366)
 
-type Span = tuple[datetime, datetime, Entry]
+type Span = tuple[datetime, datetime, HistoryLine]
 """The begin and the end of the time during which a line applies, and the line."""
 
 
@@ -47,13 +47,13 @@ class CostChange(msgspec.Struct, frozen=True, rename="camel"):
     """What one cause has cost in a period, and in the period before."""
 
     cause: str
-    """Its kind and name, or ``FIXED`` for the nodes that Joinery did not launch."""
+    """Its kind and name, or ``FIXED_NODES_LABEL`` for the nodes that Joinery did not launch."""
     cost: float
     before: float
     """The cost in the earlier period, scaled to the recorded length of the later one."""
 
 
-class Spent(msgspec.Struct, frozen=True, rename="camel"):
+class PeriodCosts(msgspec.Struct, frozen=True, rename="camel"):
     """The costs of a period, in dollars at list price."""
 
     began: datetime
@@ -71,7 +71,7 @@ class Spent(msgspec.Struct, frozen=True, rename="camel"):
     bought: int
     """The number of nodes that were launched."""
     removed: int
-    waits: Waits | None = None
+    waits: PodWaitStats | None = None
     """The pods' waits for a node that ended in the period. None if they were not recorded."""
     waits_since: datetime | None = None
     """When the recording of waits began; None unless that was later than ``began``."""
@@ -91,13 +91,13 @@ class Spent(msgspec.Struct, frozen=True, rename="camel"):
     prices_of: str = ""
 
 
-def spent(entries: Sequence[Entry], since: datetime | None, until: datetime) -> Spent | None:
+def sum_period_costs(entries: Sequence[HistoryLine], since: datetime | None, until: datetime) -> PeriodCosts | None:
     """Return the total costs between ``since`` and ``until``, or None if no entry covers that period.
 
     If ``since`` is None, the period begins with the first entry.
     """
     ordered_entries = in_time_order(entries)
-    period = spans(ordered_entries, since, until)
+    period = compute_line_spans(ordered_entries, since, until)
     if not period:
         return None
     recorded_from, _, first_entry = period[0]
@@ -121,15 +121,15 @@ def spent(entries: Sequence[Entry], since: datetime | None, until: datetime) -> 
     waits = None
     waits_since = None
     if entries_with_waits:
-        waits = sum((entry.waits for entry in entries_with_waits if entry.waits), start=Waits())
+        waits = sum((entry.waits for entry in entries_with_waits if entry.waits), start=PodWaitStats())
         if first_entry.waits is None:
             waits_since = entries_with_waits[0].at
 
     causes = _highest_first(_cost_by_cause(period))
     compared_length = min(until - requested_from, _MAX_COMPARED_PERIOD)
-    previous_period = spans(ordered_entries, requested_from - compared_length, requested_from)
+    previous_period = compute_line_spans(ordered_entries, requested_from - compared_length, requested_from)
 
-    return Spent(
+    return PeriodCosts(
         began=recorded_from,
         ended=recorded_until,
         seen_seconds=totals.seconds,
@@ -146,7 +146,7 @@ def spent(entries: Sequence[Entry], since: datetime | None, until: datetime) -> 
         estimated_seconds=_seconds_where(period, lambda entry: entry.is_estimate),
         prices_of=max(entry.prices_of for _, _, entry in period),  # any region's name sorts after ""
         headroom=dict(totals.headroom),
-        causes={cause: cost for cause, cost in causes.items() if cause != FIXED},
+        causes={cause: cost for cause, cost in causes.items() if cause != FIXED_NODES_LABEL},
         changed=_largest_changes(period, previous_period),
     )
 
@@ -163,7 +163,7 @@ class _Totals:
         self.namespaces: defaultdict[str, float] = defaultdict(float)
         self.headroom: defaultdict[str, float] = defaultdict(float)
 
-    def add(self, entry: Entry, seconds: float) -> None:
+    def add(self, entry: HistoryLine, seconds: float) -> None:
         hours = seconds / 3600
         self.seconds += seconds
         self.spot_saved += entry.spot_saves_per_hour * hours
@@ -176,7 +176,7 @@ class _Totals:
             self.headroom[requester] += price * hours
 
 
-def _node_changes(entries: Iterable[Entry], since: datetime, until: datetime) -> list[Change]:
+def _node_changes(entries: Iterable[HistoryLine], since: datetime, until: datetime) -> list[NodeChange]:
     """Return the launches and removals of nodes between two times. Instances that build images are not nodes."""
     changes = []
     for entry in entries:
@@ -188,17 +188,17 @@ def _highest_first(costs: Mapping[str, float]) -> dict[str, float]:
     return {name: costs[name] for name in sorted(costs, key=lambda name: -costs[name])}
 
 
-def _seconds_where(period: Iterable[Span], condition: Callable[[Entry], bool]) -> float:
+def _seconds_where(period: Iterable[Span], condition: Callable[[HistoryLine], bool]) -> float:
     return sum((end - begin).total_seconds() for begin, end, entry in period if condition(entry))
 
 
 def _cost_by_cause(period: Iterable[Span]) -> dict[str, float]:
-    """Return the dollars of each cause, including ``FIXED``. They add up to the total of the spans."""
+    """Return the dollars of each cause, including ``FIXED_NODES_LABEL``. They add up to the total of the spans."""
     costs: defaultdict[str, float] = defaultdict(float)
     for begin, end, entry in period:
         hours = (end - begin) / HOUR
         fixed_per_hour = sum(share.price_per_hour for share in entry.shares if not share.node_pool)
-        costs[FIXED] += fixed_per_hour * hours
+        costs[FIXED_NODES_LABEL] += fixed_per_hour * hours
 
         causes = entry.causes or {}
         for cause, price in causes.items():
@@ -261,13 +261,13 @@ def _total_hours(period: Iterable[Span]) -> float:
 def _max_hidden_cost(period: Iterable[Span]) -> float:
     """Return the most dollars that any one cause can have cost while it was too small for the lines to name it.
 
-    A line names only the ``MOST_CAUSES`` largest causes, so any other costs at most as much as the last of those.
+    A line names only the ``MAX_CAUSES_PER_LINE`` largest causes, so any other costs at most as much as the last of those.
     """
     cost = 0.0
     for begin, end, entry in period:
         prices = sorted((entry.causes or {}).values(), reverse=True)
-        if len(prices) >= MOST_CAUSES:
-            cost += prices[MOST_CAUSES - 1] * ((end - begin) / HOUR)
+        if len(prices) >= MAX_CAUSES_PER_LINE:
+            cost += prices[MAX_CAUSES_PER_LINE - 1] * ((end - begin) / HOUR)
     return cost
 
 

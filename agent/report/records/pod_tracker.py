@@ -3,7 +3,7 @@
 It produces two kinds of record for the history:
 
 * A ``PodChange`` says what was done to a pod, and why.
-* A ``Shortage`` says for how long the pod's workload then had fewer ready pods than before.
+* A ``ReplicaShortage`` says for how long the pod's workload then had fewer ready pods than before.
 
 An action is reported only once it has succeeded, and by then its pod may be gone. So every cycle saves the state of
 each pod that is being acted on, or whose node is being drained.
@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from agent.core.disruption.effects_on_pods import WorkloadName, workload_name
 from agent.core.scheduling.pod_classification import is_active
-from agent.core.state import leaving_nodes
+from agent.core.state import node_disruptions
 from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.model import actions as a
 from agent.model import names, pod_changes
@@ -31,7 +31,7 @@ from agent.model.actions import Action
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName
 from agent.model.plan import Snapshot
-from agent.model.pod_changes import ChangedPod, PodChange, Shortage
+from agent.model.pod_changes import ChangedPod, PodChange, ReplicaShortage
 from agent.model.reasons import Reason
 
 PodAction = a.EvictPod | a.DeletePod | a.HandOverPod | a.ReturnPod
@@ -46,7 +46,7 @@ _RECOVERY_TIME: Final = timedelta(seconds=15)
 """A shortage ends once no pod has been missing for this long, so that replicas that move in turn count as one."""
 _INTERIM_RECORD_AFTER: Final = timedelta(minutes=10)
 """A shortage that lasts this long is also recorded before it ends."""
-MOST_UNRECORDED: Final = 20_000
+MAX_QUEUED_RECORDS: Final = 20_000
 """The most records that are queued. Beyond that, the oldest are dropped."""
 
 
@@ -80,17 +80,17 @@ class _OpenShortage:
     """Whether the workload lacked ready pods in the last cycle."""
     is_recorded: bool = False
 
-    def to_record(self, workload: WorkloadName, *, is_over: bool) -> Shortage:
+    def to_record(self, workload: WorkloadName, *, is_over: bool) -> ReplicaShortage:
         # A shortage of under a second must not be rounded to 0, which would mean that no pod was ever missing.
         has_lacked_pods = self.min_ready < self.ready_before
-        return Shortage(
+        return ReplicaShortage(
             at=self.began_at,
             workload=str(workload),
             seconds=max(round(self.seconds), has_lacked_pods),
             least_ready=self.min_ready,
             ready_before=self.ready_before,
             until=self.last_affected_at.replace(microsecond=0),
-            lasts=not is_over,
+            is_ongoing=not is_over,
         )
 
 
@@ -104,7 +104,7 @@ class PodTracker:
     """The tracked pods whose eviction, deletion or end has been reported."""
     _open_shortages: dict[WorkloadName, _OpenShortage] = field(default_factory=dict)
     _measured_at: datetime | None = None
-    _unrecorded: deque[PodChange | Shortage] = field(default_factory=lambda: deque(maxlen=MOST_UNRECORDED))
+    _unrecorded: deque[PodChange | ReplicaShortage] = field(default_factory=lambda: deque(maxlen=MAX_QUEUED_RECORDS))
 
     def completed(self, action: PodAction) -> PodChange | None:
         """Queue and return what a successful action did to its pod; None for an untracked pod or repeated eviction."""
@@ -139,7 +139,7 @@ class PodTracker:
         pods_by_uid = {pod.meta.uid: pod for pod in snapshot.pods}
         changes = []
         for uid, tracked in (self._tracked | previously_tracked).items():
-            if tracked.disruption_reason is None or tracked.pod.goes_with_node:
+            if tracked.disruption_reason is None or tracked.pod.is_tied_to_node:
                 continue
             # ``completed`` reports the pods that this process acts on.
             if uid in self._reported_uids or uid in busy_uids or uid in acted_on_uids:
@@ -156,7 +156,7 @@ class PodTracker:
         """Return whether ``take`` would return anything."""
         return bool(self._unrecorded)
 
-    def take(self) -> tuple[tuple[PodChange, ...], tuple[Shortage, ...]]:
+    def take(self) -> tuple[tuple[PodChange, ...], tuple[ReplicaShortage, ...]]:
         """Remove and return the queued changes and shortages. Changes that differ only in their pod are merged."""
         pods_by_change: dict[PodChange, list[ChangedPod]] = {}
         shortages = []
@@ -164,7 +164,7 @@ class PodTracker:
         with suppress(IndexError):
             while True:
                 record = self._unrecorded.popleft()
-                if isinstance(record, Shortage):
+                if isinstance(record, ReplicaShortage):
                     shortages.append(record)
                 else:
                     pods_by_change.setdefault(replace(record, pods=()), []).extend(record.pods)
@@ -189,7 +189,7 @@ class PodTracker:
     def _open_shortage(self, tracked: _TrackedPod) -> None:
         """Begin to measure the workload of a pod that was stopped, or extend the measurement that is under way."""
         # No replacement comes for a DaemonSet pod or a bare pod, and a workload without ready pods has none to lose.
-        if tracked.pod.goes_with_node or tracked.workload.kind == "Pod" or not tracked.ready_before:
+        if tracked.pod.is_tied_to_node or tracked.workload.kind == "Pod" or not tracked.ready_before:
             return
         stopped_at = tracked.seen_at
         # On a dead node, the pod has been missing since the node died.
@@ -239,9 +239,9 @@ class PodTracker:
 
 def _is_removing_nodes(snapshot: Snapshot) -> bool:
     """Return whether any NodeClaim is being removed, or `joinery replace` has labeled any node for a drain."""
-    if any(claim.is_leaving for claim in snapshot.claims):
+    if any(claim.is_being_removed for claim in snapshot.claims):
         return True
-    return any(names.REPLACE in node.meta.labels for node in snapshot.nodes)
+    return any(names.REPLACE_LABEL in node.meta.labels for node in snapshot.nodes)
 
 
 def _has_ended(cluster: ClusterState, tracked: _TrackedPod, current: Pod | None) -> bool:
@@ -258,19 +258,19 @@ def _pods_to_track(
     """Yield the UID and the current state of each pod that is being acted on, or whose node is being drained."""
     reasons_by_node: dict[str | None, Reason] = {}
     draining_nodes: set[str | None] = set()
-    for disruption, node in cluster.departures():
+    for disruption, node in cluster.disruptions():
         reason = disruption.reason
-        if reason.code == leaving_nodes.DELETED and disruption.claim is not None:
+        if reason.code == node_disruptions.DELETED and disruption.claim is not None:
             reason = deletion_reasons.get(disruption.claim.name, reason)
         reasons_by_node[node.name] = reason
         # A node whose drain is paused, or blocked by its data, is uncordoned. Its pods end for their owners' reasons.
-        has_drain_begun = disruption.since is not None
-        if has_drain_begun and (node.unschedulable or node.is_disrupted or disruption.is_hurried):
+        has_drain_begun = disruption.drain_started_at is not None
+        if has_drain_begun and (node.unschedulable or node.is_disrupted or disruption.skips_graceful_drain):
             draining_nodes.add(node.name)
 
     pods = [
         pod
-        for pod in cluster.bound
+        for pod in cluster.bound_pods
         if pod.meta.uid in acted_on_uids or (pod.node_name in draining_nodes and not pod.is_finished)
     ]
 
@@ -300,10 +300,10 @@ def _dead_nodes(cluster: ClusterState) -> dict[str | None, datetime | None]:
     """Return the nodes that are not Ready or whose instance is not running, each with the time since when, if known."""
     dead_since: dict[str | None, datetime | None] = {}
     # Joinery learns of a lost instance from EC2 before Kubernetes marks its node NotReady.
-    for disruption, node in cluster.departures():
-        instance = cluster.machine_of(disruption.claim) if disruption.claim is not None else None
+    for disruption, node in cluster.disruptions():
+        instance = cluster.instance_of_claim(disruption.claim) if disruption.claim is not None else None
         if instance is not None and instance.state != "running":
-            dead_since[node.name] = disruption.since
+            dead_since[node.name] = disruption.drain_started_at
     return dead_since | {node.name: node.ready_since for node in cluster.snapshot.nodes if node.ready != "True"}
 
 

@@ -14,12 +14,12 @@ from typing import Final
 
 from agent.core.disruption.effects_on_pods import workload_name
 from agent.core.state.cluster import ClusterState
-from agent.core.state.cron_windows import EARLY
+from agent.core.state.cron_windows import LAUNCH_LEAD_TIME
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 from agent.model.plan import Snapshot
 from agent.model.pod_changes import WorkloadWait
-from agent.model.pod_wait_times import NOTICED_SECONDS, Waits
+from agent.model.pod_wait_times import WAIT_THRESHOLD_SECONDS, PodWaitStats
 
 _MAX_WORKLOADS: Final = 50
 """A line of the history has the longest waits of at most this many workloads."""
@@ -35,9 +35,9 @@ class WaitCounter:
     """
 
     def __init__(self) -> None:
-        self.ended = Waits()
+        self.ended = PodWaitStats()
         """The waits that have ended since the last ``take``."""
-        self.ongoing = Waits()
+        self.ongoing = PodWaitStats()
         """The waits so far of the pods that are still unschedulable."""
         self.opens_at: dict[str, datetime] = {}
         """By ``namespace/name``, for each pending pod whose pool was seen closed: the earliest time that it opens."""
@@ -62,7 +62,7 @@ class WaitCounter:
 
         now = snapshot.now
         cutoff = snapshot.settings.expendable_pods_priority_cutoff
-        pods = {pod.meta.uid: pod for pod in snapshot.pods if not pod.goes_with_node and pod.priority >= cutoff}
+        pods = {pod.meta.uid: pod for pod in snapshot.pods if not pod.is_tied_to_node and pod.priority >= cutoff}
         pending = {uid: pod for uid, pod in pods.items() if pod.node_name is None and not pod.is_finished}
 
         # The order matters: an ended wait is measured with the state that the next two steps replace.
@@ -71,7 +71,7 @@ class WaitCounter:
         self._track_wait_starts(pending, closed, now)
 
         recent_uids = [uid for uid in self._unschedulable if now - self._waiting_since[uid] < _MAX_ONGOING_WAIT]
-        self.ongoing = Waits.of([self._wait_seconds(uid, None, now) for uid in recent_uids])
+        self.ongoing = PodWaitStats.of([self._wait_seconds(uid, None, now) for uid in recent_uids])
 
     def _count_ended_waits(self, pods: Mapping[str, Pod], pending: Mapping[str, Pod], now: datetime) -> None:
         """Count the pods that have got a node, finished or disappeared. ``pods`` and ``pending`` are keyed by UID."""
@@ -82,9 +82,9 @@ class WaitCounter:
             no_longer_waiting = self._unschedulable.keys() - pending.keys()  # includes deleted pods
             ended_uids = newly_settled | no_longer_waiting
             seconds_by_uid = {uid: self._wait_seconds(uid, pods.get(uid), now) for uid in ended_uids}
-            self.ended += Waits.of(seconds_by_uid.values())
+            self.ended += PodWaitStats.of(seconds_by_uid.values())
             for uid, seconds in seconds_by_uid.items():
-                if seconds > NOTICED_SECONDS:
+                if seconds > WAIT_THRESHOLD_SECONDS:
                     self._add_to_workload(uid, round(seconds))
         self._settled_uids = settled_uids
 
@@ -103,9 +103,9 @@ class WaitCounter:
         opens_at: dict[str, datetime] = {}
         for uid, pod in pending.items():
             if pod.key in closed:
-                # A pool resumes launching ``EARLY`` before it opens, so the opening is at least that far away.
-                waiting_since[uid] = now + EARLY
-                opens_at[pod.key] = now + EARLY
+                # A pool resumes launching ``LAUNCH_LEAD_TIME`` before it opens, so the opening is at least that far away.
+                waiting_since[uid] = now + LAUNCH_LEAD_TIME
+                opens_at[pod.key] = now + LAUNCH_LEAD_TIME
                 continue
             if uid in self._unschedulable:
                 waiting_since[uid] = self._waiting_since.get(uid, pod.meta.created_at or now)
@@ -116,10 +116,10 @@ class WaitCounter:
         self._waiting_since = waiting_since
         self.opens_at = opens_at
 
-    def take(self) -> Waits:
+    def take(self) -> PodWaitStats:
         """Return the waits that have ended since the last call, and reset them."""
         waits = self.ended
-        self.ended = Waits()
+        self.ended = PodWaitStats()
         return waits
 
     def take_by_workload(self) -> tuple[WorkloadWait, ...]:

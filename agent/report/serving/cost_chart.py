@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
-from agent.report.records.daily_costs import DAY, HOUR, LONGEST, Hour, Hours, days
-from agent.report.records.replay_comparison import Replayed
+from agent.report.records.daily_costs import DAY, HOUR, HOURLY_RETENTION, HourlyTotals, TotalsByHour, sum_by_day
+from agent.report.records.replay_comparison import ReplaySummary
 
 HEIGHT: Final = 100
 """The height of a chart, in SVG units."""
@@ -19,7 +19,7 @@ LEAST_UNPRICED: Final = 0.001
 """Prices that are missing for this fraction of the time or less are not mentioned. Each start lacks them briefly."""
 
 
-class Part(msgspec.Struct, frozen=True):
+class BarSegment(msgspec.Struct, frozen=True):
     """A segment of a bar: its top edge and its height."""
 
     y: float
@@ -31,15 +31,15 @@ class Bar(msgspec.Struct, frozen=True):
 
     at: datetime
     x: int
-    sums: Hour
-    fixed: Part
-    launched: Part
+    sums: HourlyTotals
+    fixed: BarSegment
+    launched: BarSegment
     edited: float | None = None
     """The day's cost with the edits, if the whole day was replayed."""
-    replay: Part | None = None
+    replay: BarSegment | None = None
 
 
-class Picture(msgspec.Struct, frozen=True):
+class CostChart(msgspec.Struct, frozen=True):
     """The chart's data for the page template."""
 
     width: int
@@ -58,37 +58,37 @@ class Picture(msgspec.Struct, frozen=True):
     """Whether ``total`` lacks nodes whose price was not known."""
     saved: float
     """How many dollars more the baseline would have cost in that time; 0 if that is negligible or there is none."""
-    replay: Replayed | None
+    replay: ReplaySummary | None
 
 
-def picture(hours: Hours, replay: Replayed | None, now: datetime) -> Picture | None:
+def picture(hours: TotalsByHour, replay: ReplaySummary | None, now: datetime) -> CostChart | None:
     """Return the chart of daily costs and node counts, with the replay's costs if there is a recent replay.
 
     Returns None until there are at least two days to compare.
     """
-    by_day = days(hours)
-    if replay is not None and now - replay.ended >= LONGEST:
+    by_day = sum_by_day(hours)
+    if replay is not None and now - replay.ended >= HOURLY_RETENTION:
         replay = None
     edited = dict(_edited_day_costs(replay, by_day)) if replay is not None else {}
-    shown = [day for day in sorted(by_day.keys() | edited.keys()) if now - day < LONGEST]
+    shown = [day for day in sorted(by_day.keys() | edited.keys()) if now - day < HOURLY_RETENTION]
     if len(shown) < 2:  # noqa: PLR2004 - one day cannot be compared
         return None
     first = shown[0]
-    most = max(*(by_day.get(day, Hour()).cost for day in shown), *(edited.get(day, 0) for day in shown), 0.001)
+    most = max(*(by_day.get(day, HourlyTotals()).cost for day in shown), *(edited.get(day, 0) for day in shown), 0.001)
 
-    def part(below: float, cost: float) -> Part:
+    def part(below: float, cost: float) -> BarSegment:
         top, size = HEIGHT * (1 - (below + cost) / most), HEIGHT * cost / most
-        return Part(round(top, 1), round(size, 1))
+        return BarSegment(round(top, 1), round(size, 1))
 
     bars = []
     for day in shown:
-        sums, other = by_day.get(day, Hour()), edited.get(day)
+        sums, other = by_day.get(day, HourlyTotals()), edited.get(day)
         drawn = part(0, other) if other is not None else None
         x = SLOT * ((day - first) // DAY)
         bars.append(Bar(day, x, sums, part(0, sums.fixed), part(sums.fixed, sums.launched), other, drawn))
     counts = [sums.nodes for sums in hours.values()]
-    whole = sum(hours.values(), Hour())
-    return Picture(
+    whole = sum(hours.values(), HourlyTotals())
+    return CostChart(
         width=SLOT * ((shown[-1] - first) // DAY + 1),
         bars=tuple(bars),
         most=most,
@@ -103,7 +103,7 @@ def picture(hours: Hours, replay: Replayed | None, now: datetime) -> Picture | N
     )
 
 
-def _edited_day_costs(replay: Replayed, by_day: Hours) -> Iterator[tuple[datetime, float]]:
+def _edited_day_costs(replay: ReplaySummary, by_day: TotalsByHour) -> Iterator[tuple[datetime, float]]:
     """Yield (day, dollars): what each day would have cost with the edited manifests.
 
     Days that were replayed only in part are skipped, because they would look too cheap. A replay is a simplified
@@ -112,11 +112,11 @@ def _edited_day_costs(replay: Replayed, by_day: Hours) -> Iterator[tuple[datetim
     """
     for day in replay.days:
         if replay.began <= day.at and day.at + DAY <= replay.ended:
-            cost = by_day.get(day.at, Hour()).cost
+            cost = by_day.get(day.at, HourlyTotals()).cost
             yield day.at, day.edited * (cost / day.cost if cost and day.cost else 1)
 
 
-def _node_count_path(hours: Hours, begin: datetime, most: float) -> Iterator[str]:
+def _node_count_path(hours: TotalsByHour, begin: datetime, most: float) -> Iterator[str]:
     """Yield the pieces of an SVG path that draws the hourly node counts as a filled step chart.
 
     The chart has gaps where no daemon was running. Its left edge is the time ``begin``, and its top is ``most`` nodes.

@@ -6,14 +6,14 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from agent.model.plan import Snapshot
-from agent.model.reasons import count
-from agent.report.formatting.money_and_units import cause_name, clock, usd
+from agent.model.reasons import pluralize
+from agent.report.formatting.money_and_units import cause_name, format_clock_time, usd
 from agent.report.records.cause_grouping import grouped_by_namespace, largest_first
-from agent.report.records.cost_causes import Causes
-from agent.report.records.cost_history import Entry
-from agent.report.records.daily_costs import HOUR, Hours
-from agent.report.records.jsonl_file import LONGEST_GAP, spans
-from agent.report.status_document import Fleet, FleetNode, Trouble
+from agent.report.records.cost_causes import CostCauses
+from agent.report.records.daily_costs import HOUR, TotalsByHour
+from agent.report.records.history_record import HistoryLine
+from agent.report.records.jsonl_file import MAX_LINE_GAP, compute_line_spans
+from agent.report.status_document import FleetNode, Problem, StatusDocument
 
 FACTOR: Final = 2
 LEAST_RISE: Final = 2.0
@@ -29,9 +29,13 @@ type BoughtFor = Mapping[str, Mapping[str, float]]
 
 
 def cost_jump(
-    snapshot: Snapshot, fleet: Fleet, entries: Sequence[Entry], hours: Hours, bought_for: Callable[[], BoughtFor]
-) -> Iterator[Trouble]:
-    """Yield one ``Trouble`` if the cluster's hourly cost has jumped far above its usual cost.
+    snapshot: Snapshot,
+    fleet: StatusDocument,
+    entries: Sequence[HistoryLine],
+    hours: TotalsByHour,
+    bought_for: Callable[[], BoughtFor],
+) -> Iterator[Problem]:
+    """Yield one ``Problem`` if the cluster's hourly cost has jumped far above its usual cost.
 
     The usual cost is the higher of two figures: the cost an hour ago, and the dearest hour of the last eight days. A
     peak like an earlier, shorter one counts only once it has made the whole last hour that dear. The message names a
@@ -51,10 +55,12 @@ def cost_jump(
     past = [hour for begin, hour in hours.items() if fleet.at - USUAL_WITHIN <= begin <= since - HOUR]
     usual = max((before, *(hour.cost * 3600 / hour.seconds for hour in past)))
     now, peak = fleet.money.per_hour, max((hour.peak_per_hour for hour in past), default=0)
-    last_hour = sum(entry.per_hour * ((end - begin) / HOUR) for begin, end, entry in spans(entries, since, fleet.at))
+    last_hour = sum(
+        entry.per_hour * ((end - begin) / HOUR) for begin, end, entry in compute_line_spans(entries, since, fleet.at)
+    )
     if not (_is_far_above(now, usual) and (_is_far_above(now, peak) or _is_far_above(last_hour, usual))):
         return
-    when = "an hour ago" if since - LONGEST_GAP <= then <= since else f"at {clock(then, fleet.at)} UTC"
+    when = "an hour ago" if since - MAX_LINE_GAP <= then <= since else f"at {format_clock_time(then, fleet.at)} UTC"
     first = then - FIRST_LINE_WITHIN if at_first else then
     bought = [n for n in fleet.nodes if n.node_claim and n.phase != "Launching" and (n.created_at or first) >= first]
     new_nodes = _prices_by_cause(bought, snapshot, bought_for())
@@ -62,14 +68,14 @@ def cost_jump(
     blame = f": {_describe_nodes_of(cause, new_nodes)}" if cause else ""
     title = f"the cluster costs {usd(now)}/h, up from {usd(before)}/h {when}{blame}"
     message = f"{title}; to see what was bought: `joinery history`; to stop buying: `joinery pause`"
-    yield Trouble("Workload", cause.partition(" ")[2], "CostJump", message, title=title, topic="cost")
+    yield Problem("Workload", cause.partition(" ")[2], "CostJump", message, title=title, topic="cost")
 
 
 def _is_far_above(per_hour: float, usual: float) -> bool:
     return per_hour > FACTOR * usual and per_hour - usual >= LEAST_RISE
 
 
-def _bought_at_first(entries: Sequence[Entry], until: datetime) -> float:
+def _bought_at_first(entries: Sequence[HistoryLine], until: datetime) -> float:
     """Return the hourly price of the nodes that the record's first daemon had bought at ``until``, and still had."""
     changes = (change for entry in entries if entry.at <= until for change in entry.changes)
     began = entries[0].at - FIRST_LINE_WITHIN
@@ -82,7 +88,7 @@ def _bought_at_first(entries: Sequence[Entry], until: datetime) -> float:
 
 def _prices_by_cause(nodes: Iterable[FleetNode], snapshot: Snapshot, recorded: BoughtFor) -> list[dict[str, float]]:
     """Return each node's hourly price, split among the causes that it was launched for."""
-    causes = Causes(snapshot)
+    causes = CostCauses(snapshot)
     claims = {str(claim.name): claim for claim in snapshot.claims}
     prices: list[dict[str, float]] = []
     for node in nodes:
@@ -92,7 +98,7 @@ def _prices_by_cause(nodes: Iterable[FleetNode], snapshot: Snapshot, recorded: B
 
 
 def _rise_by_cause(
-    new_nodes: Iterable[Mapping[str, float]], entries: Iterable[Entry], since: datetime
+    new_nodes: Iterable[Mapping[str, float]], entries: Iterable[HistoryLine], since: datetime
 ) -> dict[str, float]:
     """Return how many dollars per hour each cause has added since a time."""
     rises: defaultdict[str, float] = defaultdict(float)
@@ -123,4 +129,4 @@ def _describe_nodes_of(cause: str, new_nodes: Iterable[Mapping[str, float]]) -> 
     for prices_of_node in new_nodes:
         if price := grouped_by_namespace(prices_of_node, named={cause}).get(cause):
             prices.append(price)
-    return f"{usd(sum(prices))}/h on {count(len(prices), 'node')} bought for {cause_name(cause)}"
+    return f"{usd(sum(prices))}/h on {pluralize(len(prices), 'node')} bought for {cause_name(cause)}"

@@ -15,14 +15,14 @@ from typing import Final
 
 import msgspec
 
-from agent.aws.bundled_instance_types import price_table
-from agent.aws.live_catalog import LiveTypes
+from agent.aws.bundled_instance_types import bundled_price_table
+from agent.aws.live_catalog import LiveInstanceTypes
 from agent.join.token_secrets import TokenApi
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.kube.running_controllers import LeaseSpec
-from agent.kube.status_configmap import read_status, read_vouching_lease
+from agent.kube.status_configmap import read_lease_and_status_freshness, read_status
 from agent.model.plan import Plan, Snapshot
 from agent.report.plans import snapshot_file
 from agent.report.problems import missing_leader
@@ -34,28 +34,28 @@ from agent.report.problems.detection import (
     token_expires,
     worst_first,
 )
-from agent.report.records.cost_history import History, history_path
-from agent.report.records.log_and_events import Journal
-from agent.report.records.pod_history import Demand, demand_path
-from agent.report.records.replay_comparison import Published
+from agent.report.records.demand_record import DemandRecorder, demand_path
+from agent.report.records.history_record import HistoryRecorder, history_path
+from agent.report.records.log_and_events import CycleLogger
+from agent.report.records.replay_comparison import ReplaySummaryReader
 from agent.report.serving.cost_jump import cost_jump
 from agent.report.serving.metrics import Metrics
 from agent.report.serving.status_page import SCRIPT, page, waiting_page
-from agent.report.serving.status_server import HTML, JSON, TEXT, Answer, Pages, Server
+from agent.report.serving.status_server import HTML, JSON, TEXT, HttpResponse, Pages, StatusServer
 from agent.report.serving.webhook import STATE_FILE, Webhook, ping
 from agent.report.status.document_builder import summary
 from agent.report.status.leader_status import decode, with_troubles_before_start, with_troubles_of
 from agent.report.status.pending_pods import pods_of_closed_pools
 from agent.report.status_document import (
-    ABOUT_THE_DAEMON,
     DAEMON_DOWN,
+    DAEMON_PROBLEM_KINDS,
     JOB_FAILING,
-    Fleet,
-    Running,
-    Trouble,
-    needs_attention,
-    not_deciding,
-    verdict,
+    DaemonStatus,
+    Problem,
+    StatusDocument,
+    find_stalled_daemon_problem,
+    problems_needing_attention,
+    status_and_headline,
 )
 from agent.settings import Settings
 
@@ -79,17 +79,17 @@ SETTLED_SECONDS: Final = 180.0
 NOWHERE: Final = "none"
 
 
-class Reporting:
+class Reporter:
     """The daemon's status server and its periodic reporting jobs."""
 
     def __init__(
         self,
         settings: Settings,
-        journal: Journal,
+        journal: CycleLogger,
         api: KubeApi,
-        running: Callable[[], Running],
-        job_troubles: Callable[[], Iterable[Trouble]] = tuple,
-        catalogue: Callable[[], LiveTypes | None] = lambda: None,
+        running: Callable[[], DaemonStatus],
+        job_troubles: Callable[[], Iterable[Problem]] = tuple,
+        catalogue: Callable[[], LiveInstanceTypes | None] = lambda: None,
         *,
         clock: Callable[[], datetime] = utc_now,
     ) -> None:
@@ -108,28 +108,30 @@ class Reporting:
         self._lease: LeaseSpec | None = None
         """The leader Lease, read only while this daemon is on standby or in a dry run. None until then."""
         self._lease_error = ""
-        self._leaders_fleet: Fleet | None = None
+        self._leaders_fleet: StatusDocument | None = None
         """What the leader has published, while this daemon is on standby."""
-        self._earlier_fleet: Fleet | None = None
+        self._earlier_fleet: StatusDocument | None = None
         """What was published last before this daemon started."""
         self._heartbeat_error = ""
         self._led_at = clock()
         """When this daemon was last seen to lead, or else when it started."""
         self._tokens = TokenApi(api)
         self._token_expires_at: datetime | None = None
-        self._listed = price_table(settings.region)
-        self._history = History(history_path(settings), now=self._started_at)
-        self._demand = Demand(demand_path(settings))
-        self._replayed = Published(demand_path(settings))
+        self._listed = bundled_price_table(settings.region)
+        self._history = HistoryRecorder(history_path(settings), now=self._started_at)
+        self._demand = DemandRecorder(demand_path(settings))
+        self._replayed = ReplaySummaryReader(demand_path(settings))
         self._metrics = Metrics(settings.metrics_prefix, self.published)
         self._webhook = (
             Webhook(settings.webhook_url, history_path(settings).with_name(STATE_FILE))
             if settings.webhook_url is not None
             else None
         )
-        self._cached_summary: tuple[Snapshot, str, Fleet] | None = None
+        self._cached_summary: tuple[Snapshot, str, StatusDocument] | None = None
         self._lock = threading.Lock()
-        self._server = Server(settings.listen_address, self.pages()) if settings.listen_address != NOWHERE else None
+        self._server = (
+            StatusServer(settings.listen_address, self.pages()) if settings.listen_address != NOWHERE else None
+        )
 
     def start(self, every: Callable[[float, str, Callable[[], object]], None]) -> None:
         """Start the HTTP server, and schedule the periodic jobs by calling ``every(seconds, name, job)``."""
@@ -151,7 +153,7 @@ class Reporting:
             status = decode(read_status(self._api, self._namespace))
             self._earlier_fleet = status.fleet if status is not None else None
 
-    def published(self) -> tuple[Snapshot, Plan, Fleet] | None:
+    def published(self) -> tuple[Snapshot, Plan, StatusDocument] | None:
         """Return the last cycle's snapshot, plan and status document, or None before the first cycle.
 
         The status document is first completed with the daemon's current state and troubles, and with the last day's
@@ -196,7 +198,7 @@ class Reporting:
             fleet = with_troubles_before_start(self._earlier_fleet, fleet)
         return snapshot, plan, fleet
 
-    def _daemon_state(self) -> Running:
+    def _daemon_state(self) -> DaemonStatus:
         """Return the daemon's own state, completed with its last cycle and the token's expiry."""
         beat, running = self._journal.beat, self._running()
         return msgspec.structs.replace(
@@ -208,7 +210,7 @@ class Reporting:
             token_expires_at=self._token_expires_at,
         )
 
-    def _own_troubles(self) -> Iterator[Trouble]:
+    def _own_troubles(self) -> Iterator[Problem]:
         """Yield a trouble for each job of this class that fails: reading the Lease, posting and the heartbeat."""
         if self._lease_error:
             yield lease_unreadable(socket.gethostname(), self._lease_error)
@@ -248,7 +250,7 @@ class Reporting:
         unpriced = any(not last[0].instance_types.get(claim.node_class) for claim in last[0].claims)
         if unpriced and time.monotonic() - self._began < PRICES_SECONDS:
             return
-        if last[0].prices_of and abs(self._clock() - self._started_at) < REGION_PRICES_WITHIN:
+        if last[0].fallback_price_region and abs(self._clock() - self._started_at) < REGION_PRICES_WITHIN:
             return
         if (published := self.published()) is not None:
             snapshot, _, fleet = published
@@ -267,27 +269,27 @@ class Reporting:
         if self._webhook is None:
             return
         now, published, lease = self._clock(), self.published(), self._lease
-        fleet = published[2] if published is not None else Fleet(now, daemon=self._daemon_state())
+        fleet = published[2] if published is not None else StatusDocument(now, daemon=self._daemon_state())
         daemon = fleet.daemon or self._daemon_state()
-        troubles = [t for t in needs_attention(fleet) if t.name != "webhookUrl"]
+        troubles = [t for t in problems_needing_attention(fleet) if t.name != "webhookUrl"]
         if daemon.dry_run and (lease is None or lease.renew_time is None):
             troubles = [t for t in troubles if t.code != "NoLeader"]  # observing comes before any daemon leads
         if daemon.leading:
             self._led_at = now
         else:
             # All daemons find the same sources unreadable.
-            troubles = [t for t in troubles if t.kind in ABOUT_THE_DAEMON and t.code != "Unreadable"]
+            troubles = [t for t in troubles if t.kind in DAEMON_PROBLEM_KINDS and t.code != "Unreadable"]
             if lease is not None and lease.is_renewed(now) and now - self._led_at >= HANDED_OVER_AFTER:
                 self._webhook.forget_cluster()
-        decides = not_deciding(daemon) is None
+        decides = find_stalled_daemon_problem(daemon) is None
         if not decides:  # the others may have ended, so they become neither due nor over
             troubles = [t for t in troubles if t.topic == DAEMON_DOWN]
-        sees_all = decides and daemon.leading and published is not None and published[0].machines is not None
+        sees_all = decides and daemon.leading and published is not None and published[0].instances is not None
         self._webhook.update(
             self._settings.cluster_name,
             troubles,
             now,
-            is_looked_for=lambda t: sees_all or t.topic == DAEMON_DOWN or (decides and t.kind in ABOUT_THE_DAEMON),
+            is_looked_for=lambda t: sees_all or t.topic == DAEMON_DOWN or (decides and t.kind in DAEMON_PROBLEM_KINDS),
         )
 
     def send_heartbeat(self) -> bool:
@@ -297,7 +299,9 @@ class Reporting:
         """
         daemon, url = self._daemon_state(), self._settings.heartbeat_url
         is_mute = self._webhook is not None and bool(self._webhook.failure)
-        is_working = daemon.leading and not daemon.dry_run and not_deciding(daemon) is None and not is_mute
+        is_working = (
+            daemon.leading and not daemon.dry_run and find_stalled_daemon_problem(daemon) is None and not is_mute
+        )
         is_working = is_working and not any(trouble.code == JOB_FAILING for trouble in self._job_troubles())
         self._heartbeat_error = ping(url) if url is not None and is_working else ""
         return is_working and not self._heartbeat_error
@@ -316,7 +320,7 @@ class Reporting:
         running, lease, status, failure = self._running(), None, None, ""
         if running.dry_run or not running.leading:
             try:
-                lease, vouches = read_vouching_lease(self._api, self._namespace, missing_leader.LEASE)
+                lease, vouches = read_lease_and_status_freshness(self._api, self._namespace, missing_leader.LEASE)
                 if vouches and lease.is_renewed(self._clock()) and not running.dry_run:
                     status = decode(read_status(self._api, self._namespace))
             except KubeError as error:
@@ -329,50 +333,62 @@ class Reporting:
         return {
             "/": self._page,
             "/api/v1/status": lambda: self._answer_from_last_cycle(
-                lambda _, fleet: Answer(msgspec.json.encode(fleet), JSON)
+                lambda _, fleet: HttpResponse(msgspec.json.encode(fleet), JSON)
             ),
             "/api/v1/snapshot": lambda: self._answer_from_last_cycle(
-                lambda seen, _: Answer(snapshot_file.encode(seen), JSON)
+                lambda seen, _: HttpResponse(snapshot_file.encode(seen), JSON)
             ),
-            "/api/v1/cluster": lambda: self._answer_from_last_cycle(lambda seen, _: Answer(seen.cluster.uid.encode())),
-            "/api/v1/baseline": lambda: Answer(msgspec.json.encode(self._history.baseline), JSON),
-            "/api/v1/leader": lambda: Answer(self.unled().encode()),
-            "/catalogue": lambda: Answer(msgspec.msgpack.encode(self._catalogue()), "application/vnd.msgpack"),
-            "/metrics": lambda: Answer(self._metrics.text(), "text/plain; version=0.0.4; charset=utf-8"),
+            "/api/v1/cluster": lambda: self._answer_from_last_cycle(
+                lambda seen, _: HttpResponse(seen.cluster.uid.encode())
+            ),
+            "/api/v1/baseline": lambda: HttpResponse(msgspec.json.encode(self._history.baseline), JSON),
+            "/api/v1/leader": lambda: HttpResponse(self.unled().encode()),
+            "/catalogue": lambda: HttpResponse(msgspec.msgpack.encode(self._catalogue()), "application/vnd.msgpack"),
+            "/metrics": lambda: HttpResponse(self._metrics.text(), "text/plain; version=0.0.4; charset=utf-8"),
             "/healthz": self._healthz,
             "/readyz": self._readyz,
         }
 
-    def _page(self) -> Answer:
+    def _page(self) -> HttpResponse:
         """Answer with the status page, or with a page that waits for the first decision and the first prices."""
         published = self.published()
         is_starting = time.monotonic() - self._began < FIRST_PRICES_SECONDS
-        if published is None or (is_starting and published[2].money.unpriced_nodes and verdict(published[2])[0]):
+        if published is None or (
+            is_starting and published[2].money.unpriced_nodes and status_and_headline(published[2])[0]
+        ):
             why = self._journal.beat.waiting if published is None else "it is reading the prices of the nodes"
             waiting = waiting_page(self._settings.cluster_name, why)
-            return Answer(waiting, HTML, HTTPStatus.SERVICE_UNAVAILABLE, SCRIPT)
+            return HttpResponse(waiting, HTML, HTTPStatus.SERVICE_UNAVAILABLE, SCRIPT)
         past = self._history.entries, self._history.hours, self._replayed.last(), self._history.baseline
-        return Answer(page(published[2], verdict(published[2]), *past), HTML, script=SCRIPT)
+        return HttpResponse(page(published[2], status_and_headline(published[2]), *past), HTML, script=SCRIPT)
 
-    def _answer_from_last_cycle(self, draw: Callable[[Snapshot, Fleet], Answer]) -> Answer:
+    def _answer_from_last_cycle(self, draw: Callable[[Snapshot, StatusDocument], HttpResponse]) -> HttpResponse:
         """Call ``draw`` with the last snapshot and status document, and return its response.
 
         Before the daemon's first decision, returns a 503 instead.
         """
         published = self.published()
         if published is None:
-            return Answer(
+            return HttpResponse(
                 f"no decision yet: {self._journal.beat.waiting}\n".encode(), TEXT, HTTPStatus.SERVICE_UNAVAILABLE
             )
         snapshot, _, fleet = published
         return draw(snapshot, fleet)
 
-    def _healthz(self) -> Answer:
+    def _healthz(self) -> HttpResponse:
         """Answer /healthz: 503 with the reason while the daemon needs a restart, else 200."""
         stuck = self._running().stuck
-        return Answer(f"{stuck}\n".encode(), TEXT, HTTPStatus.SERVICE_UNAVAILABLE) if stuck else Answer(b"ok\n")
+        return (
+            HttpResponse(f"{stuck}\n".encode(), TEXT, HTTPStatus.SERVICE_UNAVAILABLE)
+            if stuck
+            else HttpResponse(b"ok\n")
+        )
 
-    def _readyz(self) -> Answer:
+    def _readyz(self) -> HttpResponse:
         """Answer /readyz: 503 with the reason while the daemon cannot make decisions, else 200."""
         waiting = self._journal.beat.waiting
-        return Answer(f"{waiting}\n".encode(), TEXT, HTTPStatus.SERVICE_UNAVAILABLE) if waiting else Answer(b"ok\n")
+        return (
+            HttpResponse(f"{waiting}\n".encode(), TEXT, HTTPStatus.SERVICE_UNAVAILABLE)
+            if waiting
+            else HttpResponse(b"ok\n")
+        )

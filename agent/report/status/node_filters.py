@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from agent.report.status_document import Amount, FleetNode
+from agent.report.status_document import FleetNode, ResourceUsage
 
 _TERM: Final = re.compile(
     r"\s*(?:(?P<no>!)\s*(?P<absent>[\w./-]+)"
@@ -20,9 +20,9 @@ SORTS: Final[dict[str, Callable[[FleetNode], object]]] = {
     "phase": lambda n: (n.phase == "Ready", n.phase, not n.node_pool, n.node_pool, n.name),
     "price": lambda n: -(n.price_per_hour or 0),
     "idle": lambda n: -n.idle_per_hour,
-    "pods": lambda n: -n.resources.get("pods", Amount()).requested,
-    "cpu": lambda n: -n.resources.get("cpu", Amount()).share,
-    "memory": lambda n: -n.resources.get("memory", Amount()).share,
+    "pods": lambda n: -n.resources.get("pods", ResourceUsage()).requested,
+    "cpu": lambda n: -n.resources.get("cpu", ResourceUsage()).share,
+    "memory": lambda n: -n.resources.get("memory", ResourceUsage()).share,
     "age": lambda n: -n.created_at.timestamp() if n.created_at is not None else 0.0,
 }
 """Sort keys by column. Text sorts from a to z, amounts largest first, age youngest first, and the phase Ready last."""

@@ -9,13 +9,13 @@ import msgspec
 
 from agent.core.disruption.effects_on_pods import workload_name
 from agent.core.lifecycle.scheduler_disagreements import scheduler_objections
-from agent.core.scheduling.pod_classification import is_expendable, is_pending, preempting
+from agent.core.scheduling.pod_classification import find_preemptors, is_expendable, is_pending
 from agent.core.state.cluster import ClusterState
-from agent.core.state.leaving_nodes import scarce_slot
+from agent.core.state.node_disruptions import why_replacement_needs_slot
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Placement, Plan
-from agent.model.reasons import Refusal, count
+from agent.model.reasons import SchedulingFailure, pluralize
 from agent.report import status_document as f
 from agent.report.plans.plan_text import describe_launch
 from agent.report.problems.detection import BRAKES
@@ -43,7 +43,7 @@ class _Decided(msgspec.Struct, frozen=True):
 
     cluster: ClusterState
     placed: Mapping[PodKey, Placement]
-    refused: Mapping[PodKey, Refusal]
+    refused: Mapping[PodKey, SchedulingFailure]
     launches: Mapping[int, str]
     phases: Mapping[str, str]
     """The phase of each node in lower case, by NodeClaim."""
@@ -64,18 +64,18 @@ def pending_pods(
     decided = _Decided(
         cluster=cluster,
         placed={p.pod: p for p in plan.placements},
-        refused={r.pod: r for r in plan.refusals},
+        refused={r.pod: r for r in plan.scheduling_failures},
         launches={launch.id: describe_launch(launch) for launch in plan.launches},
         phases={n.node_claim: n.phase.lower() for n in nodes if n.node_claim},
         unled=unled,
         objections=scheduler_objections(cluster, plan.placements),
-        preempting=preempting(cluster.snapshot, cluster.unbound),
+        preempting=find_preemptors(cluster.snapshot, cluster.unbound_pods),
     )
     urgent = (notice for notice in plan.notices if notice.reason.quoted is None)
     kept = (NodeName(notice.name) for notice in urgent if notice.reason.code == "NodeKept")
-    stranded = {pod.owner_uid for node in kept for pod in cluster.pods_on.get(node, ()) if not pod.ready} - {""}
-    for pod in cluster.unbound:
-        if pod.is_finished or pod.goes_with_node or pod.meta.deleted_at is not None:
+    stranded = {pod.owner_uid for node in kept for pod in cluster.pods_by_node.get(node, ()) if not pod.ready} - {""}
+    for pod in cluster.unbound_pods:
+        if pod.is_finished or pod.is_tied_to_node or pod.meta.deleted_at is not None:
             continue
         (state, sentence), refusal = _state(decided, pod), decided.refused.get(pod.key)
         code = _main_code(refusal) if refusal is not None else ""
@@ -98,7 +98,7 @@ def pending_pods(
 
 def pods_of_closed_pools(plan: Plan) -> set[PodKey]:
     """Return the pods that get no node only because their pool is closed."""
-    return {refusal.pod for refusal in plan.refusals if _main_code(refusal) == f.CLOSED}
+    return {refusal.pod for refusal in plan.scheduling_failures if _main_code(refusal) == f.CLOSED}
 
 
 def _state(decided: _Decided, pod: Pod) -> State:
@@ -121,7 +121,7 @@ def _state(decided: _Decided, pod: Pod) -> State:
     return "Waiting", _why_undecided(decided)
 
 
-def _awaited_end(cluster: ClusterState, pod: Pod, refusal: Refusal) -> str:
+def _awaited_end(cluster: ClusterState, pod: Pod, refusal: SchedulingFailure) -> str:
     """Return a sentence if the pod came during the drain of a node that must end before it is replaced, else ""."""
     for pool, since, sentence in cluster.once(_drains_that_go_first):
         if pod.meta.created_at is not None and pod.meta.created_at >= since and pool in dict(refusal.reasons):
@@ -132,17 +132,17 @@ def _awaited_end(cluster: ClusterState, pod: Pod, refusal: Refusal) -> str:
 def _drains_that_go_first(cluster: ClusterState) -> list[tuple[str, datetime, str]]:
     """Return pool, beginning and a sentence for each drain whose node must end before it is replaced."""
     found = list[tuple[str, datetime, str]]()
-    for departure, node in cluster.departures():
+    for departure, node in cluster.disruptions():
         claim = departure.claim
-        if claim is None or claim.pool is None or departure.since is None:
+        if claim is None or claim.pool is None or departure.drain_started_at is None:
             continue
-        if limit := scarce_slot(claim, cluster.pool_of(claim)):
+        if limit := why_replacement_needs_slot(claim, cluster.pool_of(claim)):
             sentence = f"{limit}, so node {node.name} has to end before its replacement is launched"
-            found.append((claim.pool, departure.since, sentence))
+            found.append((claim.pool, departure.drain_started_at, sentence))
     return found
 
 
-def _main_code(refusal: Refusal) -> str:
+def _main_code(refusal: SchedulingFailure) -> str:
     """Return the code that best explains why a pod is refused, or an empty string if the refusal has no reasons.
 
     Prefers a code in ``CHANGEABLE``, which means that a pool has a suitable node but cannot launch it now. Otherwise
@@ -180,13 +180,13 @@ def _why_undecided(decided: _Decided) -> str:
         return f"{decided.unled}, so nothing is bought for it"
     if decided.cluster.snapshot.configmap.paused:
         return "Joinery is paused; to continue: `joinery resume`"
-    if decided.cluster.snapshot.machines is None:
-        is_asked = decided.cluster.snapshot.machines_at is not None
+    if decided.cluster.snapshot.instances is None:
+        is_asked = decided.cluster.snapshot.instances_listed_at is not None
         return "nothing is bought while EC2 cannot be queried" if is_asked else "it waits for EC2's first answer"
     return "it is waiting a few seconds for other pods, so that nodes are bought for all of them together"
 
 
-def refused_because(refusal: Refusal) -> str:
+def refused_because(refusal: SchedulingFailure) -> str:
     """Return one sentence on why no pool can launch a node for the pod: the closest pool's reason, then the others.
 
     Pools with the same reason as the closest one are named with it.
@@ -203,7 +203,7 @@ def refused_because(refusal: Refusal) -> str:
             closest.append(pool)
         else:
             others[reason.mismatch if reason.mismatch in _MISMATCH_CLAUSES else ""] += 1
-    clauses = [f"{count(n, 'other pool')} {_MISMATCH_CLAUSES[kind][n > 1]}" for kind, n in others.items()]
+    clauses = [f"{pluralize(n, 'other pool')} {_MISMATCH_CLAUSES[kind][n > 1]}" for kind, n in others.items()]
     return "; ".join(filter(None, (_with_pool_names(sentences[0], closest), ", ".join(clauses))))
 
 

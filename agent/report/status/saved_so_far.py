@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator
 
-from agent.report.formatting.money_and_units import span
-from agent.report.status_document import HOURS_PER_MONTH, Fleet
+from agent.report.formatting.money_and_units import format_short_duration
+from agent.report.status_document import HOURS_PER_MONTH, StatusDocument
 
 
-def saved_so_far(fleet: Fleet) -> Iterator[str]:
+def saved_so_far(fleet: StatusDocument) -> Iterator[str]:
     """Yield the average saving over the daemon's record, if that is known.
 
     The present rate follows if it differs, because the average takes weeks to show that a machine has gone.
@@ -14,7 +14,7 @@ def saved_so_far(fleet: Fleet) -> Iterator[str]:
     if (saved := fleet.saved) is None:
         return
     average, fixed = _a_month(saved.per_hour), f"the fixed ones of {saved.fixed_at:%Y-%m-%d}"
-    over = f"on average over {span(saved.seconds)}"
+    over = f"on average over {format_short_duration(saved.seconds)}"
     if average > 0:
         text = f"Saved so far: ${average:,} a month on machines, {over}, against {fixed}."
     else:

@@ -11,7 +11,7 @@ It is as strict as the real one wherever the agent could notice a difference.
 ``Response``, or for ``watch=true`` a ``WatchStream`` that is read with ``poll()``. Pass a clock and a seed to make runs
 repeatable.
 
-The immediate work of kube-controller-manager is done here too (``object_writes.Reactions``): collecting garbage,
+The immediate work of kube-controller-manager is done here too (``object_writes.ControllerManagerEffects``): collecting garbage,
 emptying deleted namespaces, creating the default ServiceAccount, signing cluster-info, approving certificate requests
 from kubeadm's own group, and signing approved requests. Deployments, DaemonSets, scheduling, the status of budgets and
 node health are left to ``agent.sim.controllers``.
@@ -25,9 +25,9 @@ port-forward; quotas and limit ranges.
 tests/sim/conformance compares this server with the real one for the calls that the agent makes.
 """
 
-from agent.sim.apiserver.http_messages import ADMIN, Request, Response, User
+from agent.sim.apiserver.http_messages import ADMIN, ApiRequest, ApiResponse, AuthenticatedUser
 from agent.sim.apiserver.https_server import ApiServer
-from agent.sim.apiserver.request_routing import Api
+from agent.sim.apiserver.request_routing import ApiRouter
 from agent.sim.apiserver.watches import WatchStream
 
-__all__ = ["ADMIN", "Api", "ApiServer", "Request", "Response", "User", "WatchStream"]
+__all__ = ["ADMIN", "ApiRequest", "ApiResponse", "ApiRouter", "ApiServer", "AuthenticatedUser", "WatchStream"]

@@ -9,10 +9,10 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.sim.apiserver.http_messages import MASTERS, User
+from agent.sim.apiserver.http_messages import MASTERS, AuthenticatedUser
 from agent.sim.apiserver.resources import Object
-from agent.sim.apiserver.status_errors import Refusal
-from agent.sim.apiserver.store import Store
+from agent.sim.apiserver.status_errors import StatusError
+from agent.sim.apiserver.store import RevisionStore
 
 NODES: Final = "system:nodes"
 _NODE: Final = "system:node:"
@@ -33,7 +33,7 @@ _NODE_READS: Final = frozenset(
 """Resources that kubelets may read. Unlike the real authorizer, this is not limited to the node's own pods."""
 
 
-class Attempt(msgspec.Struct, frozen=True):
+class AccessRequest(msgspec.Struct, frozen=True):
     """An action to authorize: a verb on a resource, or on ``path`` for a URL that is not a resource."""
 
     verb: str
@@ -48,15 +48,15 @@ class Attempt(msgspec.Struct, frozen=True):
 class Authorizer:
     """Authorizes requests. Reads roles from the store each time, so a changed role takes effect at once."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: RevisionStore) -> None:
         self._store = store
 
-    def check(self, user: User, attempt: Attempt) -> None:
+    def check(self, user: AuthenticatedUser, attempt: AccessRequest) -> None:
         """Raise a refusal (403), worded as by the real API server, unless the user is allowed the attempt."""
         if self.allows(user, attempt):
             return
         if attempt.path:
-            raise Refusal(
+            raise StatusError(
                 403,
                 "Forbidden",
                 f'forbidden: User "{user.name}" cannot {attempt.verb} path "{attempt.path}"',
@@ -72,15 +72,15 @@ class Authorizer:
         details = {"kind": attempt.resource.partition("/")[0]}
         details |= {"name": attempt.name} if attempt.name else {}
         details |= {"group": attempt.group} if attempt.group else {}
-        raise Refusal(403, "Forbidden", text, details=details)
+        raise StatusError(403, "Forbidden", text, details=details)
 
-    def allows(self, user: User, attempt: Attempt) -> bool:
+    def allows(self, user: AuthenticatedUser, attempt: AccessRequest) -> bool:
         """Return whether the attempt is allowed: by membership of system:masters, the node authorizer or RBAC."""
         if MASTERS in user.groups or (node_of(user) and _node_allows(node_of(user), attempt)):
             return True
         return any(_rule_allows(rule, attempt) for rule in self._rules_of_user(user, attempt.namespace))
 
-    def _rules_of_user(self, user: User, namespace: str) -> Iterable[Mapping[str, Any]]:
+    def _rules_of_user(self, user: AuthenticatedUser, namespace: str) -> Iterable[Mapping[str, Any]]:
         """Yield the rules of all roles that are bound to the user, cluster-wide or in this namespace."""
         bindings = [s.object for s in self._store.all("clusterrolebindings.rbac.authorization.k8s.io")]
         if namespace:
@@ -98,12 +98,12 @@ class Authorizer:
         return (found.object.get("rules") or ()) if found else ()
 
 
-def node_of(user: User) -> str:
+def node_of(user: AuthenticatedUser) -> str:
     """Return the node's name if the user is a node, otherwise an empty string."""
     return user.name.removeprefix(_NODE) if user.name.startswith(_NODE) and NODES in user.groups else ""
 
 
-def check_node_restriction(user: User, kind: str, obj: Object) -> None:
+def check_node_restriction(user: AuthenticatedUser, kind: str, obj: Object) -> None:
     """Raise a refusal (403) if the user is a node and writes another node's Node, pod or Lease (NodeRestriction)."""
     node = node_of(user)
     if not node:
@@ -117,11 +117,11 @@ def check_node_restriction(user: User, kind: str, obj: Object) -> None:
         raise _forbidden("leases.coordination.k8s.io", name, f"node {node!r} is not allowed to access another's lease")
 
 
-def _forbidden(label: str, name: str, why: str) -> Refusal:
-    return Refusal(403, "Forbidden", f'{label} "{name}" is forbidden: {why}', details={"name": name, "kind": label})
+def _forbidden(label: str, name: str, why: str) -> StatusError:
+    return StatusError(403, "Forbidden", f'{label} "{name}" is forbidden: {why}', details={"name": name, "kind": label})
 
 
-def _matches_subject(user: User, subject: Mapping[str, str], binding_namespace: str) -> bool:
+def _matches_subject(user: AuthenticatedUser, subject: Mapping[str, str], binding_namespace: str) -> bool:
     """Return whether a binding's subject names the user or one of the user's groups."""
     if subject["kind"] == "User":
         return subject["name"] == user.name
@@ -130,7 +130,7 @@ def _matches_subject(user: User, subject: Mapping[str, str], binding_namespace: 
     return user.name == f"system:serviceaccount:{subject.get('namespace') or binding_namespace}:{subject['name']}"
 
 
-def _rule_allows(rule: Mapping[str, Any], attempt: Attempt) -> bool:
+def _rule_allows(rule: Mapping[str, Any], attempt: AccessRequest) -> bool:
     """Return whether one RBAC rule allows the attempt."""
     if not _covers(rule.get("verbs"), attempt.verb):
         return False
@@ -153,7 +153,7 @@ def _covers(listed: Iterable[str] | None, wanted: str) -> bool:
     return any(item in {"*", wanted} for item in listed or ())
 
 
-def _node_allows(node: str, attempt: Attempt) -> bool:
+def _node_allows(node: str, attempt: AccessRequest) -> bool:
     """Return whether the node authorizer allows this node's kubelet the attempt."""
     resource, verb = attempt.resource, attempt.verb
     if attempt.path:

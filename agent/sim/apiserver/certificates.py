@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from agent.sim.apiserver.http_messages import AUTHENTICATED, User
+from agent.sim.apiserver.http_messages import AUTHENTICATED, AuthenticatedUser
 
 LIFETIME: Final = timedelta(days=365)
 _BACKDATED: Final = timedelta(minutes=5)
@@ -25,7 +25,7 @@ def _key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
-class Pair:
+class CertificateAndKey:
     """A certificate and its key as PEM."""
 
     def __init__(self, certificate: bytes, key: bytes) -> None:
@@ -33,7 +33,7 @@ class Pair:
         self.key = key
 
 
-class Authority:
+class CertificateAuthority:
     """A certificate authority with a newly generated key, which never leaves the process."""
 
     def __init__(self, now: datetime | None = None) -> None:
@@ -65,7 +65,7 @@ class Authority:
         """The authority's certificate as PEM."""
         return self._certificate.public_bytes(Encoding.PEM).decode()
 
-    def server(self) -> Pair:
+    def server(self) -> CertificateAndKey:
         """Issue a certificate and key for the API server on loopback."""
         names = [
             x509.IPAddress(ipaddress.ip_address("127.0.0.1")),
@@ -77,15 +77,15 @@ class Authority:
         builder = self._builder(subject, key.public_key(), LIFETIME).add_extension(
             x509.SubjectAlternativeName(names), critical=False
         )
-        return Pair(self._sign_to_pem(builder, ["server auth"]), _key_pem(key))
+        return CertificateAndKey(self._sign_to_pem(builder, ["server auth"]), _key_pem(key))
 
-    def client(self, user: User) -> Pair:
+    def client(self, user: AuthenticatedUser) -> CertificateAndKey:
         """Issue a client certificate and key for the user, with the user's name and groups as its subject."""
         attributes = [x509.NameAttribute(NameOID.ORGANIZATION_NAME, g) for g in user.groups if g != AUTHENTICATED]
         subject = x509.Name([*attributes, x509.NameAttribute(NameOID.COMMON_NAME, user.name)])
         key = ec.generate_private_key(ec.SECP256R1())
         builder = self._builder(subject, key.public_key(), LIFETIME)
-        return Pair(self._sign_to_pem(builder, ["client auth"]), _key_pem(key))
+        return CertificateAndKey(self._sign_to_pem(builder, ["client auth"]), _key_pem(key))
 
     def sign(self, request: str, usages: list[str], lifetime_seconds: int | None) -> str:
         """Issue the certificate for a CertificateSigningRequest's ``spec.request``, and return it as base64 of PEM."""
@@ -126,9 +126,9 @@ def parse_request(request: str) -> x509.CertificateSigningRequest:
         raise ValueError("the request is not base64") from error
 
 
-def user_of_certificate(der: bytes) -> User:
+def user_of_certificate(der: bytes) -> AuthenticatedUser:
     """Return the user of a client certificate that TLS has verified: CN is the name, and each O is a group."""
     subject = x509.load_der_x509_certificate(der).subject
     names = [str(a.value) for a in subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
     groups = [str(a.value) for a in subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)]
-    return User(names[0] if names else "", (*groups, AUTHENTICATED))
+    return AuthenticatedUser(names[0] if names else "", (*groups, AUTHENTICATED))

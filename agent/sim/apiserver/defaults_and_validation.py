@@ -10,10 +10,10 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.model.times import micro_time, parse_time, rfc3339
+from agent.model.times import format_micro_time, parse_time, rfc3339
 from agent.sim.apiserver.authentication import secret_data
 from agent.sim.apiserver.certificates import parse_request
-from agent.sim.apiserver.http_messages import User
+from agent.sim.apiserver.http_messages import AuthenticatedUser
 from agent.sim.apiserver.resources import Object, Resource
 from agent.sim.apiserver.status_errors import bad_request, invalid
 
@@ -71,7 +71,7 @@ def defaults(resource: Resource, obj: Object) -> None:
         fill(resource, obj)
 
 
-def prepare_new_object(resource: Resource, obj: Object, user: User) -> None:
+def prepare_new_object(resource: Resource, obj: Object, user: AuthenticatedUser) -> None:
     """Set the server's fields on a new object: its initial status and, for a certificate request, the requester."""
     if resource.status and resource.kind != "Node":
         obj.pop("status", None)
@@ -82,7 +82,7 @@ def prepare_new_object(resource: Resource, obj: Object, user: User) -> None:
         record_requester(resource, obj, user)
 
 
-def record_requester(resource: Resource, obj: Object, user: User) -> None:
+def record_requester(resource: Resource, obj: Object, user: AuthenticatedUser) -> None:
     """Record the user as the requester of a CertificateSigningRequest.
 
     Raises a refusal (422) if its request is malformed, or its signer or usages are missing.
@@ -271,7 +271,7 @@ def _normalize_micro_times(resource: Resource, holder: Object, at: str, fields: 
             path = f"{at}.{field}" if at else field
             fault = (path, f'Invalid value: "{text}": must be a MicroTime such as 2006-01-02T15:04:05.000000Z')
             raise invalid(resource, "", [fault])
-        holder[field] = micro_time(moment)
+        holder[field] = format_micro_time(moment)
 
 
 def _truncate_condition_times(_: Resource, obj: Object) -> None:

@@ -9,12 +9,12 @@ from typing import Final
 import msgspec
 
 from agent.sim.apiserver import events, tables
-from agent.sim.apiserver.http_messages import Clock, Request, Response, Target, answer
+from agent.sim.apiserver.http_messages import ApiRequest, ApiResponse, Clock, RequestTarget, answer
 from agent.sim.apiserver.resources import Object, Resource
 from agent.sim.apiserver.selectors import exact_name, matcher
-from agent.sim.apiserver.status_errors import Refusal, bad_request, expired
-from agent.sim.apiserver.store import HistoryGone, Key, Store, Stored
-from agent.sim.apiserver.watches import Selection, WatchStream
+from agent.sim.apiserver.status_errors import StatusError, bad_request, expired
+from agent.sim.apiserver.store import HistoryGone, Key, RevisionStore, StoredObject
+from agent.sim.apiserver.watches import WatchFilter, WatchStream
 
 _DEFAULT_WATCH: Final = timedelta(minutes=30)
 _TOO_OLD: Final = (
@@ -30,22 +30,22 @@ class _Continue(msgspec.Struct):
     after: tuple[str, str]
 
 
-class Reader:
+class GetHandler:
     """Answers GET requests. Call its methods with the store's lock held."""
 
-    def __init__(self, store: Store, clock: Clock) -> None:
+    def __init__(self, store: RevisionStore, clock: Clock) -> None:
         self._store = store
         self._clock = clock
 
-    def one(self, resource: Resource, stored: Stored, request: Request, code: int = 200) -> Response:
+    def one(self, resource: Resource, stored: StoredObject, request: ApiRequest, code: int = 200) -> ApiResponse:
         """Return a response with one object, as a table if the request asks for one."""
         if tables.wanted(request.accept):
             return answer(self._table(resource, [stored], stored.object["metadata"]["resourceVersion"], request), code)
         if events.is_alternate_version(resource) or not stored.json:
             return answer(shown(resource, stored.object), code)
-        return Response(code, stored.json)
+        return ApiResponse(code, stored.json)
 
-    def list(self, target: Target, request: Request) -> Response:
+    def list(self, target: RequestTarget, request: ApiRequest) -> ApiResponse:
         """Return a response with the objects that match the request's selectors, or with one page of them."""
         resource, query = target.resource, request.query
         matches = matcher(resource, query.get("labelSelector", ""), query.get("fieldSelector", ""))
@@ -73,7 +73,7 @@ class Reader:
         items = [msgspec.Raw(s.json) if not resource.stored_as else shown(resource, s.object) for s in found]
         return answer(kind | {"metadata": meta, "items": items})
 
-    def watch(self, target: Target, request: Request) -> WatchStream:
+    def watch(self, target: RequestTarget, request: ApiRequest) -> WatchStream:
         """Start a watch of the changes after the request's resourceVersion.
 
         If the version is missing or 0, or ``sendInitialEvents`` is set, the watch begins with the existing objects.
@@ -81,7 +81,7 @@ class Reader:
         resource, query = target.resource, request.query
         fields = query.get("fieldSelector", "")
         matches = matcher(resource, query.get("labelSelector", ""), fields)
-        selection = Selection(
+        selection = WatchFilter(
             resource.store,
             target.namespace,
             target.name or exact_name(fields),
@@ -101,7 +101,7 @@ class Reader:
             stream.since(_parse_version(version))
         return stream
 
-    def _renderer(self, resource: Resource, request: Request) -> Callable[[Stored], Object | msgspec.Raw]:
+    def _renderer(self, resource: Resource, request: ApiRequest) -> Callable[[StoredObject], Object | msgspec.Raw]:
         """Return the function that turns a stored object into the form that the request asks for."""
         if tables.wanted(request.accept):
             return lambda s: self._table(resource, [s], s.object["metadata"]["resourceVersion"], request)
@@ -109,17 +109,17 @@ class Reader:
             return lambda s: shown(resource, s.object)
         return lambda s: msgspec.Raw(s.json)
 
-    def _table(self, resource: Resource, found: Sequence[Stored], version: str, request: Request) -> Object:
+    def _table(self, resource: Resource, found: Sequence[StoredObject], version: str, request: ApiRequest) -> Object:
         # kubectl asks for whole objects when it sorts by one of their fields.
         whole = request.query.get("includeObject") == "Object"
         beside = (lambda obj: shown(resource, obj)) if whole else tables.metadata_alone
         return tables.table(resource, [s.object for s in found], version, self._clock(), beside)
 
-    def _current_objects(self, resource: Resource, namespace: str) -> dict[Key, Stored]:
+    def _current_objects(self, resource: Resource, namespace: str) -> dict[Key, StoredObject]:
         found = self._store.all(resource.store, namespace)
         return {(s.object["metadata"].get("namespace", ""), s.object["metadata"]["name"]): s for s in found}
 
-    def _objects_at(self, resource: Resource, version: int) -> dict[Key, Stored]:
+    def _objects_at(self, resource: Resource, version: int) -> dict[Key, StoredObject]:
         """Return the resource's objects as they were at a version. Raises a refusal (410) if that is too long ago."""
         try:
             return self._store.at(resource.store, version)
@@ -131,7 +131,7 @@ class Reader:
         if text and _parse_version(text) > self._store.revision:
             message = f"Timeout: Too large resource version: {text}, current: {self._store.revision}"
             causes = [{"reason": "ResourceVersionTooLarge", "message": "Too large resource version"}]
-            raise Refusal(504, "Timeout", message, details={"causes": causes}, retry_after_seconds=1)
+            raise StatusError(504, "Timeout", message, details={"causes": causes}, retry_after_seconds=1)
 
 
 def shown(resource: Resource, obj: Object) -> Object:

@@ -18,7 +18,7 @@ AUTHENTICATED: Final = "system:authenticated"
 Clock = Callable[[], datetime]
 
 
-class User(msgspec.Struct, frozen=True):
+class AuthenticatedUser(msgspec.Struct, frozen=True):
     """The user who makes a request."""
 
     name: str
@@ -27,11 +27,11 @@ class User(msgspec.Struct, frozen=True):
     extra: dict[str, list[str]] = {}
 
 
-ADMIN: Final = User("kubernetes-admin", (MASTERS, AUTHENTICATED))
+ADMIN: Final = AuthenticatedUser("kubernetes-admin", (MASTERS, AUTHENTICATED))
 """An administrator, for callers within the process."""
 
 
-class Request(msgspec.Struct, frozen=True):
+class ApiRequest(msgspec.Struct, frozen=True):
     """One request. ``user`` comes from the client certificate; if it is None, the Authorization header decides."""
 
     method: str
@@ -41,7 +41,7 @@ class Request(msgspec.Struct, frozen=True):
     content_type: str = JSON
     accept: str = JSON
     authorization: str = ""
-    user: User | None = None
+    user: AuthenticatedUser | None = None
 
     @property
     def dry(self) -> bool:
@@ -75,7 +75,7 @@ class Request(msgspec.Struct, frozen=True):
         return decoded
 
 
-class Response(msgspec.Struct, frozen=True):
+class ApiResponse(msgspec.Struct, frozen=True):
     """The response to a request."""
 
     code: int
@@ -84,12 +84,12 @@ class Response(msgspec.Struct, frozen=True):
     retry_after_seconds: int | None = None
 
 
-def answer(value: Any, code: int = 200) -> Response:  # noqa: ANN401 - any JSON value
+def answer(value: Any, code: int = 200) -> ApiResponse:  # noqa: ANN401 - any JSON value
     """Return a response with the value as its JSON body."""
-    return Response(code, msgspec.json.encode(value))
+    return ApiResponse(code, msgspec.json.encode(value))
 
 
-class Target(msgspec.Struct, frozen=True):
+class RequestTarget(msgspec.Struct, frozen=True):
     """The target of a request: a collection, one object (if ``name`` is set), or a subresource of an object."""
 
     resource: Resource
@@ -102,7 +102,7 @@ Served = Mapping[tuple[str, str, str], Resource]
 """Resources by group, version and plural."""
 
 
-def locate(path: str, served: Served) -> Target:
+def locate(path: str, served: Served) -> RequestTarget:
     """Parse a path below /api or /apis into its target.
 
     Raises:
@@ -122,4 +122,4 @@ def locate(path: str, served: Served) -> Target:
     name, subresource = [*rest[1:], "", ""][:2]
     if name and resource.namespaced and not namespace:
         raise no_such_path()
-    return Target(resource, namespace, name, subresource)
+    return RequestTarget(resource, namespace, name, subresource)

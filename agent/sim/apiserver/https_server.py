@@ -19,8 +19,8 @@ import yaml
 
 from agent.kube.clock import utc_now
 from agent.sim.apiserver.certificates import user_of_certificate
-from agent.sim.apiserver.http_messages import ADMIN, Clock, Request, Response, User
-from agent.sim.apiserver.request_routing import Api
+from agent.sim.apiserver.http_messages import ADMIN, ApiRequest, ApiResponse, AuthenticatedUser, Clock
+from agent.sim.apiserver.request_routing import ApiRouter
 from agent.sim.apiserver.watches import WatchStream
 
 _LONGEST_WAIT: Final = timedelta(seconds=5)
@@ -36,7 +36,7 @@ class ApiServer:
 
     Args:
         folder: Where the server's key is written (mode 0600); the ssl module reads keys from files only.
-        clock: Returns the current time, as in ``Api``.
+        clock: Returns the current time, as in ``ApiRouter``.
         port: 0 lets the kernel choose.
         cluster: The cluster's name in kubeadm-config.
     """
@@ -46,7 +46,7 @@ class ApiServer:
         self._http = _Server(("127.0.0.1", port), _Handler)
         self.url = f"https://127.0.0.1:{self._http.server_port}"
         """``https://host:port``."""
-        self.api = Api(self.url, clock=clock, cluster=cluster)
+        self.api = ApiRouter(self.url, clock=clock, cluster=cluster)
         """The same API for callers within the process."""
         self._http.api = self.api
         self._http.context = self._create_tls_context()
@@ -75,7 +75,7 @@ class ApiServer:
         self._http.server_close()
         self._thread.join()
 
-    def write_kubeconfig(self, path: Path, *, user: User = ADMIN, token: str = "") -> Path:
+    def write_kubeconfig(self, path: Path, *, user: AuthenticatedUser = ADMIN, token: str = "") -> Path:
         """Write a kubeconfig (mode 0600) for this server and return its path.
 
         It holds ``token`` if one is given, otherwise a new client certificate for ``user``.
@@ -119,7 +119,7 @@ class _Server(ThreadingHTTPServer):
     daemon_threads = True
     block_on_close = False
     request_queue_size = 128
-    api: Api
+    api: ApiRouter
     context: ssl.SSLContext
 
     def __init__(self, address: tuple[str, int], handler: type[BaseHTTPRequestHandler]) -> None:
@@ -186,7 +186,7 @@ class _Handler(BaseHTTPRequestHandler):
             certificate = self.connection.getpeercert(binary_form=True)
         except ValueError as error:  # the connection was cut meanwhile, which counts as an unfinished handshake
             raise ConnectionAbortedError from error
-        request = Request(
+        request = ApiRequest(
             self.command,
             url.path,
             dict(parse_qsl(url.query, keep_blank_values=True)),
@@ -209,7 +209,7 @@ class _Handler(BaseHTTPRequestHandler):
             return self._serve
         raise AttributeError(name)
 
-    def _send_whole(self, response: Response) -> None:
+    def _send_whole(self, response: ApiResponse) -> None:
         """Send a complete response: status line, headers and body."""
         self.send_response_only(response.code, HTTPStatus(response.code).phrase)
         self.send_header("Content-Type", response.content_type)

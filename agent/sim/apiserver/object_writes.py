@@ -1,4 +1,4 @@
-"""Creates, updates and deletes objects of any kind (``Objects``), and reacts to these writes (``Reactions``).
+"""Creates, updates and deletes objects of any kind (``ObjectWriter``), and reacts to these writes (``ControllerManagerEffects``).
 
 The two classes call each other: a write causes reactions, and most reactions are writes themselves.
 
@@ -14,9 +14,9 @@ from typing import Any, Final
 from agent.model.times import parse_time, rfc3339
 from agent.sim.apiserver import defaults_and_validation, schemas
 from agent.sim.apiserver.authentication import BOOTSTRAP_TYPE, secret_data, signature
-from agent.sim.apiserver.authorization import Attempt, Authorizer
-from agent.sim.apiserver.certificates import Authority
-from agent.sim.apiserver.http_messages import ADMIN, Clock, Request, Target, User
+from agent.sim.apiserver.authorization import AccessRequest, Authorizer
+from agent.sim.apiserver.certificates import CertificateAuthority
+from agent.sim.apiserver.http_messages import ADMIN, ApiRequest, AuthenticatedUser, Clock, RequestTarget
 from agent.sim.apiserver.resources import (
     BUILT_IN,
     CONFIG_MAP,
@@ -27,8 +27,8 @@ from agent.sim.apiserver.resources import (
     Resource,
     resources_of_crd,
 )
-from agent.sim.apiserver.status_errors import Refusal, already_exists, bad_request, conflict, invalid, not_found
-from agent.sim.apiserver.store import Store, Stored, key_of
+from agent.sim.apiserver.status_errors import StatusError, already_exists, bad_request, conflict, invalid, not_found
+from agent.sim.apiserver.store import RevisionStore, StoredObject, key_of
 
 FOREGROUND: Final = "foregroundDeletion"
 _SUFFIX: Final = "bcdfghjklmnpqrstvwxz2456789"
@@ -37,27 +37,29 @@ _SERVER_SET: Final = ("uid", "creationTimestamp", "deletionTimestamp", "deletion
 KUBELET_SIGNER: Final = "kubernetes.io/kube-apiserver-client-kubelet"
 SIGNERS: Final = (KUBELET_SIGNER, "kubernetes.io/kube-apiserver-client")
 _SIGNATURE: Final = "jws-kubeconfig-"
-_REACTION: Final = Request("PUT", "")
+_REACTION: Final = ApiRequest("PUT", "")
 """The request under which reactions write. It is never a dry run."""
 
 
-class Objects:
+class ObjectWriter:
     """Validates writes and applies them to the store. Call its methods with the store's lock held."""
 
-    def __init__(self, store: Store, clock: Clock, authority: Authority, seed: int | None = None) -> None:
+    def __init__(
+        self, store: RevisionStore, clock: Clock, authority: CertificateAuthority, seed: int | None = None
+    ) -> None:
         self._store = store
         self._clock = clock
-        self.reactions = Reactions(self, store, clock, authority)
+        self.reactions = ControllerManagerEffects(self, store, clock, authority)
         self._random = random.Random(seed)  # noqa: S311 - names and UIDs are no secrets
 
-    def stored(self, target: Target) -> Stored:
+    def stored(self, target: RequestTarget) -> StoredObject:
         """Return the target's stored object. Raises a refusal (404) if it does not exist."""
         found = self._store.get(target.resource.store, (target.namespace, target.name))
         if found is None:
             raise not_found(target.resource, target.name)
         return found
 
-    def create(self, target: Target, obj: Object, user: User, request: Request) -> Stored:
+    def create(self, target: RequestTarget, obj: Object, user: AuthenticatedUser, request: ApiRequest) -> StoredObject:
         """Validate a new object, fill in its defaults and server-set metadata, store it and return it.
 
         Modifies ``obj``. Raises a refusal if it is invalid, already exists, or its namespace is missing.
@@ -67,7 +69,7 @@ class Objects:
         meta = obj["metadata"]
         if meta.pop("resourceVersion", ""):
             # The real API server also answers this with a 500.
-            raise Refusal(500, "", "resourceVersion should not be set on objects to be created")
+            raise StatusError(500, "", "resourceVersion should not be set on objects to be created")
         for field in (*_SERVER_SET, "managedFields", "selfLink"):
             meta.pop(field, None)
         if not meta.get("name"):
@@ -88,7 +90,7 @@ class Objects:
             obj |= schemas.with_defaults(obj, resource.schema)
         return self._save(resource, obj, user, request)
 
-    def update(self, target: Target, obj: Object, user: User, request: Request) -> Stored:
+    def update(self, target: RequestTarget, obj: Object, user: AuthenticatedUser, request: ApiRequest) -> StoredObject:
         """Validate ``obj``, store it in place of the target's object and return it. Writes nothing if they are equal.
 
         Modifies ``obj``. Raises a refusal if it is invalid, or has a resourceVersion or UID other than the stored one.
@@ -111,7 +113,9 @@ class Objects:
             obj["metadata"]["generation"] = old["metadata"].get("generation", 1) + 1
         return self._save(resource, obj, user, request)
 
-    def delete(self, target: Target, options: Object, user: User, request: Request) -> tuple[Stored, bool]:
+    def delete(
+        self, target: RequestTarget, options: Object, user: AuthenticatedUser, request: ApiRequest
+    ) -> tuple[StoredObject, bool]:
         """Delete an object, or only mark it as being deleted if it has finalizers or a grace period.
 
         Returns the object's latest state and whether it is gone.
@@ -149,13 +153,15 @@ class Objects:
             return after or stored, after is None
         return stored, False
 
-    def remove(self, resource: Resource, stored: Stored, user: User) -> Stored:
+    def remove(self, resource: Resource, stored: StoredObject, user: AuthenticatedUser) -> StoredObject:
         """Remove an object at once, ignoring finalizers, delete its dependents, and return its last state."""
         last = self._store.remove(resource.store, key_of(stored.object))
         self.reactions.removed(resource, last.object, user)
         return last
 
-    def check_preconditions(self, resource: Resource, stored: Stored, uid: str | None, version: str | None) -> None:
+    def check_preconditions(
+        self, resource: Resource, stored: StoredObject, uid: str | None, version: str | None
+    ) -> None:
         """Raise a refusal (409) if ``uid`` or ``version`` is given and differs from the stored object's."""
         meta = stored.object["metadata"]
         if uid and uid != meta["uid"]:
@@ -164,7 +170,7 @@ class Objects:
         if version and version != meta["resourceVersion"]:
             raise conflict(resource, meta["name"])
 
-    def _check_identity(self, target: Target, obj: Object) -> None:
+    def _check_identity(self, target: RequestTarget, obj: Object) -> None:
         """Raise a refusal (400) if the object's apiVersion, kind, namespace or name contradicts the request's path.
 
         Fills in a missing apiVersion, kind or namespace, and drops the namespace of a cluster-scoped object.
@@ -191,7 +197,7 @@ class Objects:
             raise invalid(resource, "", [("metadata.name", "Required value: name or generateName is required")])
         meta["name"] = prefix + "".join(self._random.choices(_SUFFIX, k=5))
 
-    def _restore_protected_fields(self, target: Target, old: Object, obj: Object) -> None:
+    def _restore_protected_fields(self, target: RequestTarget, old: Object, obj: Object) -> None:
         """Copy from ``old`` into ``obj`` the fields that a write to this target may not change.
 
         A write to the status or approval keeps the rest of the object; any other write keeps the status and the
@@ -218,7 +224,7 @@ class Objects:
             if not meta.get(field, True):
                 del meta[field]
 
-    def _default_and_validate(self, resource: Resource, obj: Object, request: Request) -> None:
+    def _default_and_validate(self, resource: Resource, obj: Object, request: ApiRequest) -> None:
         """Fill in the object's defaults in place; also prune and validate a custom resource by its schema.
 
         Raises a refusal if the object is invalid, or has unknown fields under ``fieldValidation=Strict``.
@@ -242,13 +248,13 @@ class Objects:
         if found:
             raise invalid(resource, obj["metadata"].get("name", ""), found)
 
-    def _save(self, resource: Resource, obj: Object, user: User, request: Request) -> Stored:
+    def _save(self, resource: Resource, obj: Object, user: AuthenticatedUser, request: ApiRequest) -> StoredObject:
         """Store the object, run the reactions to the write, and return its latest state. A dry run stores nothing.
 
         Removes the object if it is being deleted and has no finalizer or grace period left.
         """
         if request.dry:
-            return Stored(obj, b"")
+            return StoredObject(obj, b"")
         meta = obj["metadata"]
         done = "deletionTimestamp" in meta and not meta.get("finalizers") and not meta.get("deletionGracePeriodSeconds")
         stored = self._store.put(resource.store, obj)
@@ -276,7 +282,7 @@ class Objects:
         return end - timedelta(seconds=meta.get("deletionGracePeriodSeconds", 0))
 
 
-class Reactions:
+class ControllerManagerEffects:
     """Does the immediate work of kube-controller-manager, within the write that causes it.
 
     This covers the garbage collector, the namespace and ServiceAccount controllers, the bootstrap signer, and the
@@ -284,7 +290,9 @@ class Reactions:
     Slower controllers (Deployments, scheduling, node health) are in ``agent.sim.controllers``.
     """
 
-    def __init__(self, objects: Objects, store: Store, clock: Clock, authority: Authority) -> None:
+    def __init__(
+        self, objects: ObjectWriter, store: RevisionStore, clock: Clock, authority: CertificateAuthority
+    ) -> None:
         self.served: dict[tuple[str, str, str], Resource] = {(r.group, r.version, r.plural): r for r in BUILT_IN}
         self._objects = objects
         self._store = store
@@ -292,7 +300,7 @@ class Reactions:
         self._authority = authority
         self._authorizer = Authorizer(store)
 
-    def written(self, resource: Resource, stored: Stored, user: User) -> None:
+    def written(self, resource: Resource, stored: StoredObject, user: AuthenticatedUser) -> None:
         """React to a created or updated certificate request, CRD, namespace or bootstrap token; ignore other kinds."""
         obj = stored.object
         if resource.kind == "CertificateSigningRequest":
@@ -304,7 +312,7 @@ class Reactions:
         elif resource.kind == "Secret" and obj.get("type") == BOOTSTRAP_TYPE:
             self.sign_cluster_info()
 
-    def removed(self, resource: Resource, obj: Object, user: User) -> None:
+    def removed(self, resource: Resource, obj: Object, user: AuthenticatedUser) -> None:
         """Clean up after a removed object.
 
         Deletes its dependents and the objects in a namespace or of a CRD, drops a bootstrap token's signature from
@@ -321,7 +329,7 @@ class Reactions:
         for owner in meta.get("ownerReferences") or ():
             self._release_owner(owner, user)
 
-    def owner_going(self, uid: str, user: User) -> None:
+    def owner_going(self, uid: str, user: AuthenticatedUser) -> None:
         """Delete the dependents of the owner with this UID. Those with other owners only lose their reference to it."""
         for kind, key in self._store.owned_by(uid):
             resource = self._resource_stored_in(kind)
@@ -330,7 +338,7 @@ class Reactions:
                 continue
             owners = stored.object["metadata"]["ownerReferences"]
             if len(owners) == 1:
-                self._objects.delete(Target(resource, *key), {}, user, _REACTION)
+                self._objects.delete(RequestTarget(resource, *key), {}, user, _REACTION)
             else:
                 self._remove_owner_reference(kind, stored, uid)
 
@@ -354,9 +362,9 @@ class Reactions:
             if stored.object.get("type") == BOOTSTRAP_TYPE and token.get("usage-bootstrap-signing") == "true":
                 text = signature(token.get("token-id", ""), token.get("token-secret", ""), data["kubeconfig"])
                 data[f"{_SIGNATURE}{token.get('token-id', '')}"] = text
-        self._objects.update(Target(CONFIG_MAP, *key), obj | {"data": data}, ADMIN, _REACTION)
+        self._objects.update(RequestTarget(CONFIG_MAP, *key), obj | {"data": data}, ADMIN, _REACTION)
 
-    def _remove_owner_reference(self, kind: str, stored: Stored, uid: str) -> None:
+    def _remove_owner_reference(self, kind: str, stored: StoredObject, uid: str) -> None:
         """Store the object without its reference to the owner with this UID."""
         obj = stored.copy()
         rest = [o for o in obj["metadata"]["ownerReferences"] if o.get("uid") != uid]
@@ -365,7 +373,7 @@ class Reactions:
             del obj["metadata"]["ownerReferences"]
         self._store.put(kind, obj)
 
-    def _release_owner(self, owner: Mapping[str, Any], user: User) -> None:
+    def _release_owner(self, owner: Mapping[str, Any], user: AuthenticatedUser) -> None:
         """Remove an owner's foregroundDeletion finalizer if it has no dependents left, so that its deletion can end."""
         if self._store.owned_by(owner["uid"]):
             return
@@ -377,7 +385,7 @@ class Reactions:
                 if meta["uid"] == owner["uid"] and FOREGROUND in (meta.get("finalizers") or ()):
                     obj = stored.copy()
                     obj["metadata"]["finalizers"].remove(FOREGROUND)
-                    self._objects.update(Target(resource, *key_of(obj)), obj, user, _REACTION)
+                    self._objects.update(RequestTarget(resource, *key_of(obj)), obj, user, _REACTION)
 
     def _resource_stored_in(self, kind: str) -> Resource | None:
         return next((r for r in self.served.values() if r.store == kind), None)
@@ -385,9 +393,9 @@ class Reactions:
     def _create_default_account(self, namespace: str) -> None:
         if self._store.get(SERVICE_ACCOUNT.store, (namespace, "default")) is None:
             obj: Object = {"metadata": {"name": "default", "namespace": namespace}}
-            self._objects.create(Target(SERVICE_ACCOUNT, namespace), obj, ADMIN, _REACTION)
+            self._objects.create(RequestTarget(SERVICE_ACCOUNT, namespace), obj, ADMIN, _REACTION)
 
-    def _empty_namespace(self, namespace: str, user: User) -> None:
+    def _empty_namespace(self, namespace: str, user: AuthenticatedUser) -> None:
         """Delete every object in the namespace, without a grace period."""
         for kind in list(self._store.kinds()):
             resource = self._resource_stored_in(kind)
@@ -396,10 +404,10 @@ class Reactions:
                 # It may already be gone as a dependent of an earlier one.
                 if self._store.get(kind, key_of(stored.object)) is not None:
                     self._objects.delete(
-                        Target(resource, *key_of(stored.object)), {"gracePeriodSeconds": 0}, user, _REACTION
+                        RequestTarget(resource, *key_of(stored.object)), {"gracePeriodSeconds": 0}, user, _REACTION
                     )
 
-    def _serve_crd(self, stored: Stored) -> None:
+    def _serve_crd(self, stored: StoredObject) -> None:
         """Serve the resources that a CRD defines, and mark a new CRD as established."""
         crd = stored.object
         self._stop_serving_crd(crd)
@@ -418,21 +426,21 @@ class Reactions:
             "acceptedNames": obj["spec"]["names"],
             "storedVersions": [v["name"] for v in obj["spec"]["versions"] if v.get("storage")],
         }
-        self._objects.update(Target(CRD, "", obj["metadata"]["name"], "status"), obj, ADMIN, _REACTION)
+        self._objects.update(RequestTarget(CRD, "", obj["metadata"]["name"], "status"), obj, ADMIN, _REACTION)
 
     def _stop_serving_crd(self, crd: Object) -> None:
         spec = crd["spec"]
         for ident in [i for i in self.served if (i[0], i[2]) == (spec["group"], spec["names"]["plural"])]:
             del self.served[ident]
 
-    def _remove_custom_objects(self, crd: Object, user: User) -> None:
+    def _remove_custom_objects(self, crd: Object, user: AuthenticatedUser) -> None:
         """Remove every object of a deleted CRD, even those with finalizers, and stop serving its resources."""
         resources = resources_of_crd(crd)
         for stored in self._store.all(resources[0].store) if resources else ():
             self._objects.remove(resources[0], stored, user)
         self._stop_serving_crd(crd)
 
-    def _approve_and_sign(self, resource: Resource, stored: Stored, user: User) -> None:
+    def _approve_and_sign(self, resource: Resource, stored: StoredObject, user: AuthenticatedUser) -> None:
         """Approve a kubelet's certificate request if ``user`` is entitled to automatic approval; sign it if approved.
 
         In a fresh cluster, kubeadm's own group of bootstrap tokens is entitled.
@@ -441,7 +449,7 @@ class Reactions:
         status = obj.setdefault("status", {})
         decided = {c["type"] for c in status.get("conditions") or ()}
         signer = obj["spec"]["signerName"]
-        auto_approval = Attempt("create", resource.group, f"{resource.plural}/nodeclient")
+        auto_approval = AccessRequest("create", resource.group, f"{resource.plural}/nodeclient")
         if not decided and signer == KUBELET_SIGNER and self._authorizer.allows(user, auto_approval):
             now = rfc3339(self._clock())
             status["conditions"] = [
@@ -461,7 +469,7 @@ class Reactions:
                 "certificate", self._authority.sign(spec["request"], spec["usages"], spec.get("expirationSeconds"))
             )
         if obj != stored.object:
-            self._objects.update(Target(resource, "", obj["metadata"]["name"], "status"), obj, ADMIN, _REACTION)
+            self._objects.update(RequestTarget(resource, "", obj["metadata"]["name"], "status"), obj, ADMIN, _REACTION)
 
 
 def _keep_all_but_status(resource: Resource, old: Object, obj: Object) -> None:

@@ -3,26 +3,26 @@
 from typing import Any, Final
 
 from agent.model.times import rfc3339
-from agent.sim.apiserver.http_messages import Clock, Request, Target, User
-from agent.sim.apiserver.object_writes import Objects
+from agent.sim.apiserver.http_messages import ApiRequest, AuthenticatedUser, Clock, RequestTarget
+from agent.sim.apiserver.object_writes import ObjectWriter
 from agent.sim.apiserver.resources import BY_KIND, POD, Object
 from agent.sim.apiserver.selectors import selects
-from agent.sim.apiserver.status_errors import Refusal, bad_request, conflict, internal
-from agent.sim.apiserver.store import Store, Stored
+from agent.sim.apiserver.status_errors import StatusError, bad_request, conflict, internal
+from agent.sim.apiserver.store import RevisionStore, StoredObject
 
 _BUDGET: Final = BY_KIND["PodDisruptionBudget"]
 _PROCESSING_SECONDS: Final = 10
 
 
-class Pods:
+class PodSubresources:
     """Implements the eviction and binding subresources of pods."""
 
-    def __init__(self, store: Store, clock: Clock, objects: Objects) -> None:
+    def __init__(self, store: RevisionStore, clock: Clock, objects: ObjectWriter) -> None:
         self._store = store
         self._clock = clock
         self._objects = objects
 
-    def evict(self, target: Target, request: Request, user: User) -> Object:
+    def evict(self, target: RequestTarget, request: ApiRequest, user: AuthenticatedUser) -> Object:
         """Delete a pod and return a success Status. Raises a refusal (429) if its PodDisruptionBudget forbids it."""
         body = request.object()
         options = dict(body.get("deleteOptions") or {})
@@ -34,7 +34,7 @@ class Pods:
         self._objects.delete(target, options, user, request)
         return success(target)
 
-    def bind(self, target: Target, request: Request) -> Object:
+    def bind(self, target: RequestTarget, request: ApiRequest) -> Object:
         """Assign a pod to the node named in the request and return a success Status.
 
         Raises a refusal (409) if the pod already has a node or is being deleted.
@@ -57,12 +57,12 @@ class Pods:
             self._store.put(POD.store, pod)
         return success(target)
 
-    def _is_exempt_from_budgets(self, pod: Stored) -> bool:
+    def _is_exempt_from_budgets(self, pod: StoredObject) -> bool:
         """Return whether the pod may be evicted regardless of budgets: it is pending, finished or being deleted."""
         phase = (pod.object.get("status") or {}).get("phase")
         return phase in {"Succeeded", "Failed", "Pending"} or "deletionTimestamp" in pod.object["metadata"]
 
-    def _charge_budget(self, pod: Stored, request: Request) -> None:
+    def _charge_budget(self, pod: StoredObject, request: ApiRequest) -> None:
         """Count the eviction against the pod's PodDisruptionBudget, if it has one.
 
         Raises a refusal if the budget forbids the eviction (429) or if several budgets select the pod (500).
@@ -81,7 +81,7 @@ class Pods:
         for budget in budgets:
             self._use_disruption(budget, pod, request)
 
-    def _use_disruption(self, budget: Stored, pod: Stored, request: Request) -> None:
+    def _use_disruption(self, budget: StoredObject, pod: StoredObject, request: ApiRequest) -> None:
         """Use up one of the budget's allowed disruptions for the pod, unless the pod is unready and may go anyway.
 
         Raises a refusal (429) if none is left or the budget's status is out of date. A dry run only checks.
@@ -107,7 +107,7 @@ class Pods:
         self._store.put(_BUDGET.store, obj)
 
 
-def success(target: Target, uid: str = "") -> Object:
+def success(target: RequestTarget, uid: str = "") -> Object:
     """Return a Status object that reports success for the target."""
     details: dict[str, Any] = {"name": target.name, "kind": target.resource.plural}
     details |= {"group": target.resource.group} if target.resource.group else {}
@@ -115,10 +115,10 @@ def success(target: Target, uid: str = "") -> Object:
     return {"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details}
 
 
-def _budget_refusal(cause: str, retry_after_seconds: int | None = None) -> Refusal:
+def _budget_refusal(cause: str, retry_after_seconds: int | None = None) -> StatusError:
     text = "Cannot evict pod as it would violate the pod's disruption budget."
     details = {"causes": [{"reason": "DisruptionBudget", "message": cause}]}
-    return Refusal(429, "TooManyRequests", text, details=details, retry_after_seconds=retry_after_seconds)
+    return StatusError(429, "TooManyRequests", text, details=details, retry_after_seconds=retry_after_seconds)
 
 
 def _is_ready(pod: Object) -> bool:

@@ -16,16 +16,25 @@ from agent.sim.apiserver import (
     subresources,
 )
 from agent.sim.apiserver.authentication import Authenticator
-from agent.sim.apiserver.authorization import Attempt, Authorizer, check_node_restriction
-from agent.sim.apiserver.certificates import Authority
-from agent.sim.apiserver.get_and_list import Reader
-from agent.sim.apiserver.http_messages import ADMIN, Clock, Request, Response, Target, User, answer, locate
-from agent.sim.apiserver.object_writes import Objects
-from agent.sim.apiserver.pods import Pods, success
+from agent.sim.apiserver.authorization import AccessRequest, Authorizer, check_node_restriction
+from agent.sim.apiserver.certificates import CertificateAuthority
+from agent.sim.apiserver.get_and_list import GetHandler
+from agent.sim.apiserver.http_messages import (
+    ADMIN,
+    ApiRequest,
+    ApiResponse,
+    AuthenticatedUser,
+    Clock,
+    RequestTarget,
+    answer,
+    locate,
+)
+from agent.sim.apiserver.object_writes import ObjectWriter
+from agent.sim.apiserver.pods import PodSubresources, success
 from agent.sim.apiserver.resources import BY_KIND, Object
 from agent.sim.apiserver.selectors import exact_name, matcher
-from agent.sim.apiserver.status_errors import Refusal, bad_request, no_such_path, not_allowed, unsupported
-from agent.sim.apiserver.store import Store, Stored, key_of
+from agent.sim.apiserver.status_errors import StatusError, bad_request, no_such_path, not_allowed, unsupported
+from agent.sim.apiserver.store import RevisionStore, StoredObject, key_of
 from agent.sim.apiserver.watches import WatchStream
 
 _VERBS: Final = {"POST": "create", "PUT": "update", "PATCH": "patch"}
@@ -37,7 +46,7 @@ _PATCHES: Final[dict[str, Callable[[Any, Any], Any]]] = {
 _HEALTH: Final = frozenset({"/healthz", "/livez", "/readyz"})
 
 
-class Api:
+class ApiRouter:
     """The API of one cluster. ``handle`` may be called from any thread.
 
     Args:
@@ -56,20 +65,20 @@ class Api:
         cluster: str = "kubernetes",
     ) -> None:
         self.server = server
-        self.store = Store()
-        self.authority = Authority()
+        self.store = RevisionStore()
+        self.authority = CertificateAuthority()
         self.clock = clock
         self._authenticator = Authenticator(self.store, clock)
         self._authorizer = Authorizer(self.store)
-        self._objects = Objects(self.store, clock, self.authority, seed)
-        self._pods = Pods(self.store, clock, self._objects)
-        self._reader = Reader(self.store, clock)
+        self._objects = ObjectWriter(self.store, clock, self.authority, seed)
+        self._pods = PodSubresources(self.store, clock, self._objects)
+        self._reader = GetHandler(self.store, clock)
         for obj in initial_objects.objects(server, self.authority.pem, cluster):
             resource = BY_KIND[obj["kind"]]
-            target = Target(resource, obj["metadata"].get("namespace", ""))
-            self._objects.create(target, obj, ADMIN, Request("POST", ""))
+            target = RequestTarget(resource, obj["metadata"].get("namespace", ""))
+            self._objects.create(target, obj, ADMIN, ApiRequest("POST", ""))
 
-    def handle(self, request: Request) -> Response | WatchStream:
+    def handle(self, request: ApiRequest) -> ApiResponse | WatchStream:
         """Return the response to a request, or the event stream if it is a watch.
 
         A refusal is returned as an error response, not raised.
@@ -77,31 +86,31 @@ class Api:
         try:
             with self.store.changed:
                 return self._route(request, self._authenticator.user(request))
-        except Refusal as refusal:
-            return Response(refusal.code, refusal.body, retry_after_seconds=refusal.retry_after_seconds)
+        except StatusError as refusal:
+            return ApiResponse(refusal.code, refusal.body, retry_after_seconds=refusal.retry_after_seconds)
 
-    def _route(self, request: Request, user: User) -> Response | WatchStream:
+    def _route(self, request: ApiRequest, user: AuthenticatedUser) -> ApiResponse | WatchStream:
         """Authorize a request and route it by path: to a review, to a resource, or to discovery and health."""
         parts = request.path.strip("/").split("/")
         review = parts[-1] if (parts[1:2], parts[3:]) in _REVIEW_PATHS and request.method == "POST" else ""
         if review:
             _check_body_type(request)
-            self._authorizer.check(user, Attempt("create", parts[1], review))
+            self._authorizer.check(user, AccessRequest("create", parts[1], review))
             return subresources.review(self._authorizer, user, review, request)
         if (parts[0] == "api" and len(parts) > 2) or (parts[0] == "apis" and len(parts) > 3):  # noqa: PLR2004
             return self._route_resource(request, user, locate(request.path, self._objects.reactions.served))
-        self._authorizer.check(user, Attempt("get", path="/" + "/".join(parts)))
+        self._authorizer.check(user, AccessRequest("get", path="/" + "/".join(parts)))
         if request.method != "GET":
             raise not_allowed()
         return self._describe_server(parts)
 
-    def _describe_server(self, parts: list[str]) -> Response:
+    def _describe_server(self, parts: list[str]) -> ApiResponse:
         """Answer a GET for health, version, discovery or OpenAPI. Raises a refusal (404) for any other path."""
         path = "/" + "/".join(parts)
         if path in _HEALTH:
-            return Response(200, b"ok", "text/plain; charset=utf-8")
+            return ApiResponse(200, b"ok", "text/plain; charset=utf-8")
         if path == "/openapi/v2":
-            return Response(200, discovery.EMPTY_OPENAPI_V2, "application/octet-stream")
+            return ApiResponse(200, discovery.EMPTY_OPENAPI_V2, "application/octet-stream")
         resources = list(self._objects.reactions.served.values())
         found: Object | None = None
         if path == "/version":
@@ -123,7 +132,9 @@ class Api:
             raise no_such_path()
         return answer(found)
 
-    def _route_resource(self, request: Request, user: User, target: Target) -> Response | WatchStream:
+    def _route_resource(
+        self, request: ApiRequest, user: AuthenticatedUser, target: RequestTarget
+    ) -> ApiResponse | WatchStream:
         """Authorize a request for a resource and pass it to the handler of its HTTP method."""
         resource, sub = target.resource, target.subresource
         if sub and not _has_subresource(target):
@@ -131,7 +142,7 @@ class Api:
         verb = _verb(request, target)
         name = target.name or exact_name(request.query.get("fieldSelector", ""))
         label = f"{resource.plural}/{sub}" if sub else resource.plural
-        self._authorizer.check(user, Attempt(verb, resource.group, label, target.namespace, name))
+        self._authorizer.check(user, AccessRequest(verb, resource.group, label, target.namespace, name))
         if request.method == "GET":
             return self._get(request, target)
         if request.method == "POST":
@@ -144,7 +155,7 @@ class Api:
             )
         raise not_allowed()
 
-    def _get(self, request: Request, target: Target) -> Response | WatchStream:
+    def _get(self, request: ApiRequest, target: RequestTarget) -> ApiResponse | WatchStream:
         """Answer a GET with a watch, a list, an object's Scale or the object itself."""
         if request.watch:
             return self._reader.watch(target, request)
@@ -155,7 +166,7 @@ class Api:
             return answer(subresources.scale_of(target.resource, stored.object))
         return self._reader.one(target.resource, stored, request)
 
-    def _post(self, request: Request, user: User, target: Target) -> Response:
+    def _post(self, request: ApiRequest, user: AuthenticatedUser, target: RequestTarget) -> ApiResponse:
         """Answer a POST: create an object, evict or bind a pod, or issue a ServiceAccount token."""
         _check_body_type(request)
         if target.subresource == "eviction":
@@ -169,13 +180,13 @@ class Api:
         obj = request.object()
         home = target
         if events.is_alternate_version(target.resource):
-            obj, home = events.stored(obj), Target(BY_KIND["Event"], target.namespace)
+            obj, home = events.stored(obj), RequestTarget(BY_KIND["Event"], target.namespace)
         defaults_and_validation.check_shape(home.resource, obj)
         check_node_restriction(user, home.resource.store, obj | {"metadata": obj.get("metadata") or {}})
         stored = self._objects.create(home, obj, user, request)
         return self._reader.one(target.resource, stored, request, 201)
 
-    def _update(self, request: Request, user: User, target: Target) -> Response:
+    def _update(self, request: ApiRequest, user: AuthenticatedUser, target: RequestTarget) -> ApiResponse:
         """Answer a PUT or PATCH of an object or of its status, scale or approval."""
         _check_update_type(request, target)
         before = self._objects.stored(target)
@@ -183,7 +194,7 @@ class Api:
         if target.subresource == "scale":
             scale = self._updated_object(request, subresources.scale_of(target.resource, before.object))
             obj = subresources.scaled(target.resource, before, scale)
-            main = Target(target.resource, target.namespace, target.name)
+            main = RequestTarget(target.resource, target.namespace, target.name)
             stored = self._objects.update(main, obj, user, request)
             return answer(subresources.scale_of(target.resource, stored.object))
         shown = (
@@ -195,12 +206,12 @@ class Api:
         defaults_and_validation.check_shape(target.resource, obj)
         home = target
         if events.is_alternate_version(target.resource):
-            obj, home = events.stored(obj), Target(BY_KIND["Event"], target.namespace, target.name)
+            obj, home = events.stored(obj), RequestTarget(BY_KIND["Event"], target.namespace, target.name)
         if target.subresource == "approval":
             subresources.prepare_approval(self._authorizer, user, before.object, obj, self.clock)
         return self._reader.one(target.resource, self._objects.update(home, obj, user, request), request)
 
-    def _updated_object(self, request: Request, present: Object) -> Object:
+    def _updated_object(self, request: ApiRequest, present: Object) -> Object:
         """Return the object to store: the body of a PUT, or ``present`` with the request's patch applied."""
         if request.method == "PUT":
             return request.object()
@@ -210,7 +221,7 @@ class Api:
             raise bad_request("the patched document is no object")
         return patched
 
-    def _delete(self, request: Request, user: User, target: Target) -> Response:
+    def _delete(self, request: ApiRequest, user: AuthenticatedUser, target: RequestTarget) -> ApiResponse:
         """Delete one object and answer with a success Status.
 
         Answers with the object instead if it is not gone yet, or if the real server does so for its kind.
@@ -222,14 +233,16 @@ class Api:
             return answer(success(target, last.object["metadata"]["uid"]))
         return self._reader.one(resource, last, request)
 
-    def _delete_collection(self, request: Request, user: User, target: Target) -> Response:
+    def _delete_collection(self, request: ApiRequest, user: AuthenticatedUser, target: RequestTarget) -> ApiResponse:
         """Delete the objects of a collection that match the request's selectors, and answer with their list."""
         query, resource = request.query, target.resource
         matches = matcher(resource, query.get("labelSelector", ""), query.get("fieldSelector", ""))
-        found: list[Stored] = [s for s in self.store.all(resource.store, target.namespace) if matches(s.object)]
+        found: list[StoredObject] = [s for s in self.store.all(resource.store, target.namespace) if matches(s.object)]
         for stored in found:
             if self.store.get(resource.store, key_of(stored.object)) is not None:
-                self._objects.delete(Target(resource, *key_of(stored.object)), _delete_options(request), user, request)
+                self._objects.delete(
+                    RequestTarget(resource, *key_of(stored.object)), _delete_options(request), user, request
+                )
         meta = {"resourceVersion": str(self.store.revision)}
         items = [msgspec.Raw(s.json) for s in found]
         identity = {"kind": f"{resource.kind}List", "apiVersion": resource.api_version}
@@ -244,7 +257,7 @@ _SUBRESOURCES: Final = {
 }
 
 
-def _has_subresource(target: Target) -> bool:
+def _has_subresource(target: RequestTarget) -> bool:
     """Return whether the target's resource has the subresource that the target names."""
     resource, sub = target.resource, target.subresource
     if sub == "status":
@@ -254,7 +267,7 @@ def _has_subresource(target: Target) -> bool:
     return not resource.custom and sub in _SUBRESOURCES.get(resource.kind, ())
 
 
-def _verb(request: Request, target: Target) -> str:
+def _verb(request: ApiRequest, target: RequestTarget) -> str:
     """Return the request's RBAC verb, such as ``list``. Raises a refusal (405) for an unsupported HTTP method."""
     if request.method == "GET":
         return "watch" if request.watch else "get" if target.name else "list"
@@ -265,7 +278,7 @@ def _verb(request: Request, target: Target) -> str:
     return _VERBS[request.method]
 
 
-def _check_body_type(request: Request) -> None:
+def _check_body_type(request: ApiRequest) -> None:
     """Raise a refusal (415) if the request has a content type other than JSON or protobuf."""
     accepted = ("application/json", protobuf.MEDIA)
     if request.media and request.media not in accepted:
@@ -273,7 +286,7 @@ def _check_body_type(request: Request) -> None:
         raise unsupported(f"{message}; accepted: {', '.join(accepted)}")
 
 
-def _check_update_type(request: Request, target: Target) -> None:
+def _check_update_type(request: ApiRequest, target: RequestTarget) -> None:
     """Raise a refusal (415) if the content type of a PUT or PATCH is not supported for this resource."""
     kind = request.media
     if request.method == "PUT":
@@ -287,7 +300,7 @@ def _check_update_type(request: Request, target: Target) -> None:
         raise unsupported(f"{message}; accepted: {patching.JSON_PATCH}, {patching.MERGE}")
 
 
-def _delete_options(request: Request) -> Object:
+def _delete_options(request: ApiRequest) -> Object:
     """Return the DeleteOptions from the body, completed from the query string, where older clients send them."""
     options = request.object()
     grace = request.query.get("gracePeriodSeconds")

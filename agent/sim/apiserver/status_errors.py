@@ -7,7 +7,7 @@ import msgspec
 from agent.sim.apiserver.resources import Resource
 
 
-class Refusal(Exception):  # noqa: N818 - a regular response, not an error in the server
+class StatusError(Exception):  # noqa: N818 - a regular response, not an error in the server
     """An error response. ``details`` and ``retry_after_seconds`` go into ``Status.details``."""
 
     def __init__(
@@ -45,71 +45,73 @@ def _details(resource: Resource, name: str) -> dict[str, Any]:
     return {"name": name, **({"group": resource.group} if resource.group else {}), "kind": resource.plural}
 
 
-def not_found(resource: Resource, name: str) -> Refusal:
+def not_found(resource: Resource, name: str) -> StatusError:
     """Return a 404 for an object that does not exist."""
-    return Refusal(404, "NotFound", f'{resource.label} "{name}" not found', details=_details(resource, name))
+    return StatusError(404, "NotFound", f'{resource.label} "{name}" not found', details=_details(resource, name))
 
 
-def no_such_path() -> Refusal:
+def no_such_path() -> StatusError:
     """Return a 404 for a path that is not served."""
-    return Refusal(404, "NotFound", "the server could not find the requested resource", details={})
+    return StatusError(404, "NotFound", "the server could not find the requested resource", details={})
 
 
-def already_exists(resource: Resource, name: str) -> Refusal:
+def already_exists(resource: Resource, name: str) -> StatusError:
     """Return a 409 for creating an object whose name is taken."""
-    return Refusal(409, "AlreadyExists", f'{resource.label} "{name}" already exists', details=_details(resource, name))
+    return StatusError(
+        409, "AlreadyExists", f'{resource.label} "{name}" already exists', details=_details(resource, name)
+    )
 
 
-def conflict(resource: Resource, name: str, why: str = "") -> Refusal:
+def conflict(resource: Resource, name: str, why: str = "") -> StatusError:
     """Return a 409 for an outdated resourceVersion, or for the conflict that ``why`` describes."""
     why = why or "the object has been modified; please apply your changes to the latest version and try again"
     text = f'Operation cannot be fulfilled on {resource.label} "{name}": {why}'
-    return Refusal(409, "Conflict", text, details=_details(resource, name))
+    return StatusError(409, "Conflict", text, details=_details(resource, name))
 
 
-def invalid(resource: Resource, name: str, faults: list[tuple[str, str]]) -> Refusal:
+def invalid(resource: Resource, name: str, faults: list[tuple[str, str]]) -> StatusError:
     """Return a 422 that lists all faults, each given as (field path, message)."""
     label = f"{resource.kind}.{resource.group}" if resource.group else resource.kind
     listed = [f"{path}: {text}" for path, text in faults]
     summary = listed[0] if len(listed) == 1 else f"[{', '.join(listed)}]"
     causes = [{"reason": "FieldValueInvalid", "message": text, "field": path} for path, text in faults]
     details = _details(resource, name) | {"kind": resource.kind, "causes": causes}
-    return Refusal(422, "Invalid", f'{label} "{name}" is invalid: {summary}', details=details)
+    return StatusError(422, "Invalid", f'{label} "{name}" is invalid: {summary}', details=details)
 
 
-def bad_request(message: str) -> Refusal:
+def bad_request(message: str) -> StatusError:
     """Return a 400 for a malformed request."""
-    return Refusal(400, "BadRequest", message)
+    return StatusError(400, "BadRequest", message)
 
 
-def unprocessable(why: str) -> Refusal:
+def unprocessable(why: str) -> StatusError:
     """Return a 422 for a patch that cannot be applied."""
     cause = {"reason": "UnexpectedServerResponse", "message": why}
     text = "the server rejected our request due to an error in our request"
-    return Refusal(422, "Invalid", text, details={"causes": [cause]})
+    return StatusError(422, "Invalid", text, details={"causes": [cause]})
 
 
-def unsupported(message: str) -> Refusal:
+def unsupported(message: str) -> StatusError:
     """Return a 415 for an unsupported content type."""
-    return Refusal(415, "UnsupportedMediaType", message)
+    return StatusError(415, "UnsupportedMediaType", message)
 
 
-def not_allowed() -> Refusal:
+def not_allowed() -> StatusError:
     """Return a 405 for an HTTP method that the path does not support."""
-    return Refusal(405, "MethodNotAllowed", "the server does not allow this method on the requested resource")
+    return StatusError(405, "MethodNotAllowed", "the server does not allow this method on the requested resource")
 
 
-def expired(message: str) -> Refusal:
+def expired(message: str) -> StatusError:
     """Return a 410 for a resourceVersion that is older than the stored history."""
-    return Refusal(410, "Expired", message)
+    return StatusError(410, "Expired", message)
 
 
-def unauthorized() -> Refusal:
+def unauthorized() -> StatusError:
     """Return a 401 for invalid credentials."""
-    return Refusal(401, "Unauthorized", "Unauthorized")
+    return StatusError(401, "Unauthorized", "Unauthorized")
 
 
-def internal(message: str) -> Refusal:
+def internal(message: str) -> StatusError:
     """Return a 500 for an internal error."""
     cause = {"message": message}
-    return Refusal(500, "InternalError", f"Internal error occurred: {message}", details={"causes": [cause]})
+    return StatusError(500, "InternalError", f"Internal error occurred: {message}", details={"causes": [cause]})

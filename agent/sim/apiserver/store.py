@@ -20,7 +20,7 @@ Key = tuple[str, str]
 """Namespace (empty for an object without one) and name."""
 
 
-class Stored(msgspec.Struct, frozen=True):
+class StoredObject(msgspec.Struct, frozen=True):
     """One version of an object, with its JSON encoded once for all readers."""
 
     object: Object
@@ -32,15 +32,15 @@ class Stored(msgspec.Struct, frozen=True):
         return decoded
 
 
-class Change(msgspec.Struct, frozen=True):
+class ObjectChange(msgspec.Struct, frozen=True):
     """One change of an object. For a deletion, ``after`` is its last state with the deletion's revision."""
 
     revision: int
     type: Literal["ADDED", "MODIFIED", "DELETED"]
     kind: str
     key: Key
-    before: Stored | None
-    after: Stored
+    before: StoredObject | None
+    after: StoredObject
 
 
 class HistoryGone(Exception):  # noqa: N818 - named after what happened
@@ -53,7 +53,7 @@ def key_of(obj: Object) -> Key:
     return meta.get("namespace", ""), meta["name"]
 
 
-class Store:
+class RevisionStore:
     """All objects, by collection (``kind``) and key.
 
     ``changed`` is the store's lock: hold it to make several calls atomic. Every change notifies it.
@@ -65,15 +65,15 @@ class Store:
         self.compacted = 1
         """The oldest revision from which a watch can start; the changes up to it are forgotten."""
         self._length = history_length
-        self._objects: dict[str, dict[Key, Stored]] = {}
-        self._history: list[Change] = []
+        self._objects: dict[str, dict[Key, StoredObject]] = {}
+        self._history: list[ObjectChange] = []
         self._owned: dict[str, set[tuple[str, Key]]] = {}
 
-    def get(self, kind: str, key: Key) -> Stored | None:
+    def get(self, kind: str, key: Key) -> StoredObject | None:
         """Return the current version of an object, or None if it does not exist."""
         return self._objects.get(kind, {}).get(key)
 
-    def all(self, kind: str, namespace: str = "") -> list[Stored]:
+    def all(self, kind: str, namespace: str = "") -> list[StoredObject]:
         """Return a collection's objects in one namespace, or in all if none is given, sorted by key."""
         held = self._objects.get(kind, {})
         return [held[key] for key in sorted(held) if not namespace or key[0] == namespace]
@@ -82,7 +82,7 @@ class Store:
         """Return the names of the collections that are not empty."""
         return [kind for kind, held in self._objects.items() if held]
 
-    def at(self, kind: str, revision: int) -> dict[Key, Stored]:
+    def at(self, kind: str, revision: int) -> dict[Key, StoredObject]:
         """Return a collection's objects as they were at a revision, by undoing the later changes.
 
         Raises:
@@ -96,7 +96,7 @@ class Store:
                 then[change.key] = change.before
         return then
 
-    def since(self, kind: str, revision: int) -> list[Change]:
+    def since(self, kind: str, revision: int) -> list[ObjectChange]:
         """Return a collection's changes after a revision, oldest first.
 
         Raises:
@@ -111,7 +111,7 @@ class Store:
         """Return the collection and key of each object that has an owner reference to this UID."""
         return sorted(self._owned.get(uid, ()))
 
-    def put(self, kind: str, obj: Object) -> Stored:
+    def put(self, kind: str, obj: Object) -> StoredObject:
         """Store an object under a new revision, which becomes its resourceVersion, and return the stored version.
 
         The caller must not change the object afterwards.
@@ -119,7 +119,7 @@ class Store:
         with self.changed:
             self.revision += 1
             obj["metadata"]["resourceVersion"] = str(self.revision)
-            stored = Stored(obj, msgspec.json.encode(obj))
+            stored = StoredObject(obj, msgspec.json.encode(obj))
             key = key_of(obj)
             held = self._objects.setdefault(kind, {})
             before = held.get(key)
@@ -127,10 +127,10 @@ class Store:
             if before is not None:
                 self._index_owners(kind, key, before, present=False)
             self._index_owners(kind, key, stored, present=True)
-            self._record(Change(self.revision, "MODIFIED" if before else "ADDED", kind, key, before, stored))
+            self._record(ObjectChange(self.revision, "MODIFIED" if before else "ADDED", kind, key, before, stored))
             return stored
 
-    def remove(self, kind: str, key: Key) -> Stored:
+    def remove(self, kind: str, key: Key) -> StoredObject:
         """Remove an object and return its last state, with the removal's revision as its resourceVersion."""
         with self.changed:
             self.revision += 1
@@ -138,8 +138,8 @@ class Store:
             self._index_owners(kind, key, before, present=False)
             last = before.copy()
             last["metadata"]["resourceVersion"] = str(self.revision)
-            stored = Stored(last, msgspec.json.encode(last))
-            self._record(Change(self.revision, "DELETED", kind, key, before, stored))
+            stored = StoredObject(last, msgspec.json.encode(last))
+            self._record(ObjectChange(self.revision, "DELETED", kind, key, before, stored))
             return stored
 
     def compact(self) -> None:
@@ -149,7 +149,7 @@ class Store:
             self._history.clear()
             self.changed.notify_all()
 
-    def _index_owners(self, kind: str, key: Key, stored: Stored, *, present: bool) -> None:
+    def _index_owners(self, kind: str, key: Key, stored: StoredObject, *, present: bool) -> None:
         """Add the object to the index of each of its owners' dependents, or remove it if ``present`` is False."""
         for owner in stored.object["metadata"].get("ownerReferences") or ():
             held = self._owned.setdefault(owner.get("uid", ""), set())
@@ -158,7 +158,7 @@ class Store:
             else:
                 held.discard((kind, key))
 
-    def _record(self, change: Change) -> None:
+    def _record(self, change: ObjectChange) -> None:
         """Append a change to the history, drop the oldest changes if it is too long, and wake the watches."""
         self._history.append(change)
         if len(self._history) > self._length + self._length // 10:

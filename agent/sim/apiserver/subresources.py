@@ -4,11 +4,11 @@ from typing import Final
 
 from agent.model.times import rfc3339
 from agent.sim.apiserver.authentication import Authenticator
-from agent.sim.apiserver.authorization import Attempt, Authorizer
-from agent.sim.apiserver.http_messages import Clock, Request, Response, User, answer
+from agent.sim.apiserver.authorization import AccessRequest, Authorizer
+from agent.sim.apiserver.http_messages import ApiRequest, ApiResponse, AuthenticatedUser, Clock, answer
 from agent.sim.apiserver.resources import Object, Resource
 from agent.sim.apiserver.status_errors import invalid
-from agent.sim.apiserver.store import Stored
+from agent.sim.apiserver.store import StoredObject
 
 _TOKEN_REQUEST: Final = Resource(group="authentication.k8s.io", kind="TokenRequest", plural="tokenrequests")
 _SHORTEST_SECONDS: Final = 600
@@ -34,7 +34,7 @@ def scale_of(resource: Resource, obj: Object) -> Object:
     }
 
 
-def scaled(resource: Resource, stored: Stored, scale: Object) -> Object:
+def scaled(resource: Resource, stored: StoredObject, scale: Object) -> Object:
     """Return a copy of the stored object with the Scale's replicas and, if it has one, its resourceVersion.
 
     Raises a refusal (422) if the replicas are negative or not an integer.
@@ -55,7 +55,7 @@ def scaled(resource: Resource, stored: Stored, scale: Object) -> Object:
     return obj
 
 
-def prepare_approval(authorizer: Authorizer, user: User, old: Object, obj: Object, clock: Clock) -> None:
+def prepare_approval(authorizer: Authorizer, user: AuthenticatedUser, old: Object, obj: Object, clock: Clock) -> None:
     """Check a write to a certificate request's approval, and reset the status of ``obj`` except for its conditions.
 
     Fills in the conditions' missing times and status. Raises a refusal if the user lacks the verb ``approve`` on the
@@ -63,7 +63,7 @@ def prepare_approval(authorizer: Authorizer, user: User, old: Object, obj: Objec
     """
     signer = old["spec"]["signerName"]
     wide = f"{signer.rpartition('/')[0]}/*"
-    attempts = [Attempt("approve", "certificates.k8s.io", "signers", "", name) for name in (signer, wide)]
+    attempts = [AccessRequest("approve", "certificates.k8s.io", "signers", "", name) for name in (signer, wide)]
     if not authorizer.allows(user, attempts[1]):
         authorizer.check(user, attempts[0])
     now = rfc3339(clock())
@@ -84,7 +84,7 @@ def _csr_resource(old: Object) -> Resource:
     return Resource(group="certificates.k8s.io", kind=old["kind"], plural="certificatesigningrequests")
 
 
-def token(authenticator: Authenticator, account: Object, request: Request) -> Response:
+def token(authenticator: Authenticator, account: Object, request: ApiRequest) -> ApiResponse:
     """Answer a TokenRequest with a new, expiring token for the ServiceAccount.
 
     Raises a refusal (422) if the requested lifetime is under ten minutes.
@@ -102,7 +102,7 @@ def token(authenticator: Authenticator, account: Object, request: Request) -> Re
     return answer(identity | {"metadata": meta, "spec": spec | {"expirationSeconds": seconds}, "status": granted}, 201)
 
 
-def review(authorizer: Authorizer, user: User, kind: str, request: Request) -> Response:
+def review(authorizer: Authorizer, user: AuthenticatedUser, kind: str, request: ApiRequest) -> ApiResponse:
     """Answer a SelfSubjectReview with the user's identity, or an access review with whether the access is allowed."""
     body = request.object()
     if kind == "selfsubjectreviews":
@@ -111,19 +111,19 @@ def review(authorizer: Authorizer, user: User, kind: str, request: Request) -> R
         return answer(body | {"metadata": {}, "status": {"userInfo": info}}, 201)
     spec = body.get("spec") or {}
     if kind == "subjectaccessreviews":
-        user = User(spec.get("user", ""), tuple(spec.get("groups") or ()))
+        user = AuthenticatedUser(spec.get("user", ""), tuple(spec.get("groups") or ()))
     allowed = authorizer.allows(user, _reviewed_attempt(spec))
     return answer(body | {"status": {"allowed": allowed}}, 201)
 
 
-def _reviewed_attempt(spec: Object) -> Attempt:
+def _reviewed_attempt(spec: Object) -> AccessRequest:
     """Return the action that the spec of an access review asks about."""
     plain = spec.get("nonResourceAttributes")
     if plain:
-        return Attempt(plain.get("verb", ""), path=plain.get("path", ""))
+        return AccessRequest(plain.get("verb", ""), path=plain.get("path", ""))
     asked = spec.get("resourceAttributes") or {}
     resource = "/".join(part for part in (asked.get("resource", ""), asked.get("subresource", "")) if part)
-    return Attempt(
+    return AccessRequest(
         asked.get("verb", ""), asked.get("group", ""), resource, asked.get("namespace", ""), asked.get("name", "")
     )
 

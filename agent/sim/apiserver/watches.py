@@ -10,7 +10,7 @@ from agent.sim.apiserver.http_messages import Clock
 from agent.sim.apiserver.resources import Object
 from agent.sim.apiserver.selectors import Matcher
 from agent.sim.apiserver.status_errors import expired
-from agent.sim.apiserver.store import Change, HistoryGone, Store, Stored
+from agent.sim.apiserver.store import HistoryGone, ObjectChange, RevisionStore, StoredObject
 
 BOOKMARK_EVERY: Final = timedelta(minutes=1)
 BOOKMARK_BEFORE_END: Final = timedelta(seconds=2)
@@ -18,14 +18,14 @@ BOOKMARK_BEFORE_END: Final = timedelta(seconds=2)
 INITIAL_END: Final = "k8s.io/initial-events-end"
 
 
-class Selection(msgspec.Struct, frozen=True):
+class WatchFilter(msgspec.Struct, frozen=True):
     """Which objects a watch reports, and how they are rendered for its client."""
 
     kind: str
     namespace: str
     name: str
     matches: Matcher
-    render: Callable[[Stored], Object | msgspec.Raw]
+    render: Callable[[StoredObject], Object | msgspec.Raw]
     bookmark: Object
     """The ``apiVersion`` and ``kind`` for the otherwise empty object in a bookmark."""
 
@@ -33,7 +33,9 @@ class Selection(msgspec.Struct, frozen=True):
 class WatchStream:
     """The events of one watch. Read them with ``poll``; ``Store.changed`` is notified when there may be more."""
 
-    def __init__(self, store: Store, clock: Clock, selection: Selection, ends: datetime, *, bookmarks: bool) -> None:
+    def __init__(
+        self, store: RevisionStore, clock: Clock, selection: WatchFilter, ends: datetime, *, bookmarks: bool
+    ) -> None:
         self.ended = False
         self.ends = ends
         self._store = store
@@ -106,7 +108,7 @@ class WatchStream:
         self._sent_revision = self._latest_revision
         return [self._bookmark({}, self._latest_revision)]
 
-    def _selects(self, stored: Stored | None) -> bool:
+    def _selects(self, stored: StoredObject | None) -> bool:
         """Return whether the object matches the watch's namespace, name and selectors; False for None."""
         if stored is None:
             return False
@@ -115,14 +117,14 @@ class WatchStream:
             return False
         return (not selection.name or meta["name"] == selection.name) and selection.matches(stored.object)
 
-    def _report_change(self, change: Change) -> bytes | None:
+    def _report_change(self, change: ObjectChange) -> bytes | None:
         """Return the event line for a change and record its revision as sent, or None if the watch ignores it."""
         line = self._line_of(change)
         if line is not None:
             self._sent_revision = change.revision
         return line
 
-    def _line_of(self, change: Change) -> bytes | None:
+    def _line_of(self, change: ObjectChange) -> bytes | None:
         """Return the event line for a change, or None if the watch ignores it.
 
         An object that starts to match the selection is reported as ADDED, and one that stops matching as DELETED.
@@ -137,7 +139,7 @@ class WatchStream:
             assert change.before is not None
             last = change.before.copy()
             last["metadata"]["resourceVersion"] = str(change.revision)
-            return self._line("DELETED", self._selection.render(Stored(last, msgspec.json.encode(last))))
+            return self._line("DELETED", self._selection.render(StoredObject(last, msgspec.json.encode(last))))
         return None
 
     def _bookmark(self, annotations: dict[str, str], version: int) -> bytes:

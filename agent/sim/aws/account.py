@@ -8,7 +8,7 @@ import msgspec
 from agent.model.vcpu_quotas import quota_group
 from agent.sim.aws import moto_backends
 from agent.sim.aws.prices import on_demand
-from agent.sim.aws.query_protocol import Answer, Call, document, element, json_answer, json_error, numbered
+from agent.sim.aws.query_protocol import AwsCall, AwsResponse, document, element, json_answer, json_error, numbered
 
 SPOT_ROLE: Final = "AWSServiceRoleForEC2Spot"
 QUOTAS: Final = {"L-1216C47A": "Standard/on-demand", "L-34B43A08": "Standard/spot"}
@@ -24,7 +24,7 @@ _PRODUCTS: Final = (("Linux/UNIX", "shared", 1), ("Windows", "shared", 2), ("Lin
 """Product, tenancy and a multiple of the rate. The rates differ so that a caller's missing filter is noticed."""
 
 
-class Commitments(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
+class SimulatedCommitments(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
     """The account's Reserved Instances and Savings Plans, set through ``/_account`` with AWS's own field names."""
 
     reserved_instances: list[dict[str, str]] = []
@@ -32,7 +32,7 @@ class Commitments(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
     rates_in_capitals: bool = False
     """Whether rates spell platform and tenancy in capitals. AWS does not document their spelling."""
 
-    def answer(self, call: Call, region: str) -> Answer:
+    def answer(self, call: AwsCall, region: str) -> AwsResponse:
         """Answer DescribeReservedInstances, DescribeSavingsPlans or DescribeSavingsPlanRates."""
         if call.action == "DescribeReservedInstances":
             return self._describe_reserved_instances(call)
@@ -40,7 +40,7 @@ class Commitments(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
             self._describe_plans(call) if call.action == "DescribeSavingsPlans" else self._describe_rates(call, region)
         )
 
-    def _describe_reserved_instances(self, call: Call) -> Answer:
+    def _describe_reserved_instances(self, call: AwsCall) -> AwsResponse:
         """Answer DescribeReservedInstances, applying its state filter."""
         states = [f["Value.1"] for f in numbered(call.form, "Filter") if f["Name"] == "state"]
         items = [
@@ -50,11 +50,11 @@ class Commitments(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
         ]
         return document(call.action, element("reservedInstancesSet", *items))
 
-    def _describe_plans(self, call: Call) -> Answer:
+    def _describe_plans(self, call: AwsCall) -> AwsResponse:
         states = call.json.get("states")
         return _page(call, "savingsPlans", [p for p in self.savings_plans if not states or p["state"] in states])
 
-    def _describe_rates(self, call: Call, region: str) -> Answer:
+    def _describe_rates(self, call: AwsCall, region: str) -> AwsResponse:
         """Answer DescribeSavingsPlanRates with one page of rates. A Compute plan lists only those of ``region``."""
         plan = next((p for p in self.savings_plans if p["savingsPlanId"] == call.json["savingsPlanId"]), None)
         if plan is None:
@@ -76,7 +76,7 @@ class Commitments(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
         return _page(call, "searchResults", rates)
 
 
-class Account(msgspec.Struct, forbid_unknown_fields=True):
+class SimulatedAccount(msgspec.Struct, forbid_unknown_fields=True):
     """The plan, quotas and commitments of the simulated account, set through ``/_account``.
 
     A new account on AWS has 5 vCPUs for the Standard families, and none for some others.
@@ -89,7 +89,7 @@ class Account(msgspec.Struct, forbid_unknown_fields=True):
     """Quotas that differ from the default, by group, such as ``Standard/spot``."""
     ebs_key: str = ""
     """The ID of its default KMS key for EBS. Empty: the key that AWS manages, which everybody may use."""
-    commitments: Commitments = msgspec.field(default_factory=Commitments)
+    commitments: SimulatedCommitments = msgspec.field(default_factory=SimulatedCommitments)
     service_control_policies: list[dict[str, Any]] = []
     """The policies of its organization, which hold for all roles that have policies. Empty: it is in none."""
 
@@ -124,11 +124,11 @@ class Account(msgspec.Struct, forbid_unknown_fields=True):
         )
         return "VcpuLimitExceeded", message
 
-    def described_plan(self, _: Call) -> Answer:
+    def described_plan(self, _: AwsCall) -> AwsResponse:
         """Answer GetAccountPlanState."""
         return json_answer({"accountId": "123456789012", "accountPlanType": self.plan, "accountPlanStatus": "ACTIVE"})
 
-    def described_quota(self, call: Call) -> Answer:
+    def described_quota(self, call: AwsCall) -> AwsResponse:
         """Answer GetServiceQuota."""
         group = QUOTAS.get(call.json.get("QuotaCode", ""))
         if group is None:
@@ -147,7 +147,7 @@ def _live_instances(region: str) -> list[Any]:
     return [i for i in moto_backends.instances_of(region) if i.state in ALIVE]
 
 
-def _page(call: Call, key: str, items: Sequence[dict[str, Any]]) -> Answer:
+def _page(call: AwsCall, key: str, items: Sequence[dict[str, Any]]) -> AwsResponse:
     start = int(call.json.get("nextToken") or 0)
     more = {"nextToken": str(start + _PAGE)} if start + _PAGE < len(items) else {}
     return json_answer({key: items[start : start + _PAGE]} | more)

@@ -11,7 +11,7 @@ from xml.etree import ElementTree as ET
 import msgspec
 
 from agent.sim.aws import moto_backends
-from agent.sim.aws.query_protocol import Answer, Form, document, element, local_name, numbered, query_error
+from agent.sim.aws.query_protocol import AwsResponse, Form, document, element, local_name, numbered, query_error
 
 OK = 200
 _SPECIFICATION: Final = "CapacityReservationSpecification."
@@ -56,7 +56,7 @@ class Reservation(msgspec.Struct, rename="camel"):
         return BLOCK if self.kind == BLOCK else INTERRUPTIBLE if self.interruptible else ""
 
 
-class Reservations:
+class SimulatedReservations:
     """The capacity reservations of a region. Every method is called with the layer's lock held."""
 
     def __init__(self, region: str) -> None:
@@ -105,7 +105,7 @@ class Reservations:
             if name:
                 self._reservation_of[instance] = name
 
-    def described(self, form: Form) -> Answer:
+    def described(self, form: Form) -> AwsResponse:
         """Answer DescribeCapacityReservations with all reservations that match its IDs and filters, unpaged."""
         wanted = [v for k, v in sorted(form.items()) if k.startswith("CapacityReservationId.")]
         if unknown := [name for name in wanted if name not in self._reservations]:
@@ -120,7 +120,7 @@ class Reservations:
         items = (self._reservation_item(made) for made in found)
         return document("DescribeCapacityReservations", element("capacityReservationSet", *items))
 
-    def shown(self, answer: Answer) -> Answer:
+    def shown(self, answer: AwsResponse) -> AwsResponse:
         """Return a DescribeInstances answer with each instance's requested and actual reservation added."""
         if answer.status != OK or not self._specifications:
             return answer
@@ -129,7 +129,7 @@ class Reservations:
             instance = next((c.text or "" for c in item if local_name(c) == "instanceId"), "")
             if instance in self._specifications and any(local_name(c) == "imageId" for c in item):
                 item.extend(self._instance_elements(instance))
-        return Answer(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
+        return AwsResponse(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
 
     def _instance_elements(self, instance: str) -> Iterator[ET.Element]:
         """Yield the XML elements for an instance's reservation specification, and for its active reservation if any."""

@@ -14,8 +14,17 @@ from agent.sim.aws import moto_backends
 from agent.sim.aws.capacity_reservations import BLOCK, INTERRUPTIBLE, MARKET
 from agent.sim.aws.instance_states import Delays
 from agent.sim.aws.prices import price
-from agent.sim.aws.query_protocol import Answer, Call, Form, document, element, first_text, numbered, query_error
-from agent.sim.aws.run_instances import Launches
+from agent.sim.aws.query_protocol import (
+    AwsCall,
+    AwsResponse,
+    Form,
+    document,
+    element,
+    first_text,
+    numbered,
+    query_error,
+)
+from agent.sim.aws.run_instances import InstanceLauncher
 
 OK = 200
 _CODES = {"Unsupported": "InvalidFleetConfiguration"}
@@ -47,10 +56,10 @@ _STRATEGIES = {
 }
 
 
-class Fleets:
+class SimulatedFleets:
     """Simulates CreateFleet, and keeps the data of the launch templates that it needs."""
 
-    def __init__(self, launches: Launches, region: str, delays: Callable[[], Delays]) -> None:
+    def __init__(self, launches: InstanceLauncher, region: str, delays: Callable[[], Delays]) -> None:
         self._launches = launches
         self._region = region
         self._delays = delays
@@ -58,7 +67,7 @@ class Fleets:
         """The data of each launch template as RunInstances parameters, by template ID."""
         self._created_at: dict[str, float] = {}
 
-    def created_template(self, call: Call, answer: Answer) -> None:
+    def created_template(self, call: AwsCall, answer: AwsResponse) -> None:
         """Record a launch template's data and creation time, if moto created it successfully."""
         if answer.status == OK:
             data = {k.removeprefix(_DATA): v for k, v in call.form.items() if k.startswith(_DATA)}
@@ -73,7 +82,7 @@ class Fleets:
         """Forget all launch templates."""
         self._templates.clear()
 
-    def create(self, call: Call) -> tuple[Answer, tuple[str, ...]]:
+    def create(self, call: AwsCall) -> tuple[AwsResponse, tuple[str, ...]]:
         """Answer CreateFleet by launching one instance of the first available offering, in the strategy's order.
 
         Returns the answer and the IDs of the launched instances.
@@ -114,7 +123,9 @@ class Fleets:
             ranked[:2] = ranked[1::-1]
         return ranked
 
-    def _launch_first(self, call: Call, ranked: list[Form], data: Form, kind: str) -> tuple[Answer, tuple[str, ...]]:
+    def _launch_first(
+        self, call: AwsCall, ranked: list[Form], data: Form, kind: str
+    ) -> tuple[AwsResponse, tuple[str, ...]]:
         """Try the overrides in order until one launches. Returns the CreateFleet answer and the launched IDs.
 
         The answer lists an error for each override that failed, but a cause in ``_NAMED_ONCE`` only for the first.
@@ -156,7 +167,7 @@ def _market_error(form: Form, data: Form, kind: str) -> str:
     return ""
 
 
-def _run_instances_form(call: Call, data: Form, override: Form, kind: str) -> Form:
+def _run_instances_form(call: AwsCall, data: Form, override: Form, kind: str) -> Form:
     """Build the RunInstances parameters for one override, from the launch template's data and the fleet's tags."""
     form = {"Action": "RunInstances", "Version": "2016-11-15", "MinCount": "1", "MaxCount": "1"}
     form |= {k: v for k, v in data.items() if not k.startswith("TagSpecification")}
@@ -209,7 +220,7 @@ def _instance_item(override: Form, kind: str, form: Form, launched: tuple[str, .
     )
 
 
-def _fleet_answer(fleet_id: str, errors: list[ET.Element], *instances: ET.Element) -> Answer:
+def _fleet_answer(fleet_id: str, errors: list[ET.Element], *instances: ET.Element) -> AwsResponse:
     return document(
         "CreateFleet",
         element("fleetId", text=fleet_id),

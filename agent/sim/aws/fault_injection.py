@@ -8,10 +8,10 @@ from typing import Literal
 
 import msgspec
 
-from agent.sim.aws.query_protocol import Answer, Call, json_error, query_error
+from agent.sim.aws.query_protocol import AwsCall, AwsResponse, json_error, query_error
 
 
-class Rule(msgspec.Struct, omit_defaults=True):
+class FaultRule(msgspec.Struct, omit_defaults=True):
     """A fault to inject into the calls that match ``action`` and ``match``.
 
     ``moment`` selects the fault. ``before`` returns the error without executing the call. ``cut`` drops the connection
@@ -53,18 +53,18 @@ EC2_RATES = {
 LOGGED = 20_000
 
 
-class Faults:
+class FaultInjector:
     """The active fault rules and throttles, and a log of the calls."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._lock = threading.Lock()
-        self.rules: list[Rule] = []
+        self.rules: list[FaultRule] = []
         self.throttles: dict[str, Throttle] = {}
         self.calls: deque[dict[str, object]] = deque(maxlen=LOGGED)
         self._like_ec2 = False
 
-    def log(self, call: Call) -> None:
+    def log(self, call: AwsCall) -> None:
         """Record a call with its time and parameters, leaving out an SSM parameter's secret value."""
         hidden = {k: v for k, v in call.json.items() if k != "Value"}
         with self._lock:
@@ -72,7 +72,7 @@ class Faults:
                 {"at": time.time(), "service": call.service, "action": call.action, "form": call.form, "json": hidden}
             )
 
-    def throttled(self, call: Call) -> Answer | None:
+    def throttled(self, call: AwsCall) -> AwsResponse | None:
         """Take a token from the action's bucket. Returns a RequestLimitExceeded error if it is empty, else None."""
         with self._lock:
             bucket = self.throttles.get(call.action) or (self._ec2_bucket(call) if self._like_ec2 else None)
@@ -97,7 +97,7 @@ class Faults:
         """Begin to throttle every EC2 action at EC2's own rates."""
         self._like_ec2 = True
 
-    def _ec2_bucket(self, call: Call) -> Throttle | None:
+    def _ec2_bucket(self, call: AwsCall) -> Throttle | None:
         """Return the action's token bucket, created at EC2's own rate if needed, or None if EC2 has no rate for it."""
         names = [n for n in EC2_RATES if call.service == "ec2" and call.action.startswith(n)]
         if not names:
@@ -112,7 +112,7 @@ class Faults:
         with self._lock:
             self.throttles[rule.action] = rule
 
-    def take(self, call: Call) -> Rule | None:
+    def take(self, call: AwsCall) -> FaultRule | None:
         """Return the first rule that matches the call and count one use of it, or None if no rule matches."""
         with self._lock:
             for rule in self.rules:
@@ -123,7 +123,7 @@ class Faults:
         return None
 
 
-def _matches(rule: Rule, call: Call) -> bool:
+def _matches(rule: FaultRule, call: AwsCall) -> bool:
     values = call.form or {k: str(v) for k, v in call.json.items()}
     return all(_matches_value(values.get(key, ""), wanted) for key, wanted in rule.match.items())
 
@@ -132,6 +132,6 @@ def _matches_value(value: str, wanted: str) -> bool:
     return value.startswith(wanted[:-1]) if wanted.endswith("*") else value == wanted
 
 
-def refusal(call: Call, code: str, message: str, status: int) -> Answer:
+def refusal(call: AwsCall, code: str, message: str, status: int) -> AwsResponse:
     """Return an error answer in the call's protocol, query or JSON."""
     return query_error(code, message, status) if call.form else json_error(code, message, status)

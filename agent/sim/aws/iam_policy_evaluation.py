@@ -7,12 +7,12 @@ from typing import Any
 
 import msgspec
 
-from agent.aws.iam_policy_templates import Document, rendered
+from agent.aws.iam_policy_templates import Document, render_policy
 
-__all__ = ["Document", "Request", "allows", "denies", "rendered", "several"]
+__all__ = ["Document", "PermissionCheck", "allows", "denies", "render_policy", "several"]
 
 
-class Request(msgspec.Struct, frozen=True):
+class PermissionCheck(msgspec.Struct, frozen=True):
     """One permission check: an action on a resource, with the values of its condition keys."""
 
     action: str
@@ -28,18 +28,18 @@ def several(value: object) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-def allows(documents: Sequence[Document], request: Request) -> bool:
+def allows(documents: Sequence[Document], request: PermissionCheck) -> bool:
     """Return whether the policies allow the request: an Allow statement matches it and no Deny does."""
     effects = {s["Effect"] for document in documents for s in document["Statement"] if _matches(s, request)}
     return effects == {"Allow"}
 
 
-def denies(documents: Sequence[Document], request: Request) -> bool:
+def denies(documents: Sequence[Document], request: PermissionCheck) -> bool:
     """Return whether a Deny statement of the policies matches the request."""
     return any(s["Effect"] == "Deny" and _matches(s, request) for document in documents for s in document["Statement"])
 
 
-def _matches(statement: Mapping[str, Any], request: Request) -> bool:
+def _matches(statement: Mapping[str, Any], request: PermissionCheck) -> bool:
     """Return whether a statement's actions, resources and conditions all match the request."""
     return (
         any(_matches_wildcard(request.action, pattern) for pattern in several(statement["Action"]))

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from agent.sim.aws import moto_backends
 from agent.sim.aws.instance_states import Delays
-from agent.sim.aws.query_protocol import Answer, Call, document, element, numbered, query_error
+from agent.sim.aws.query_protocol import AwsCall, AwsResponse, document, element, numbered, query_error
 
 _NAME: Final = re.compile(r"[A-Za-z0-9()\[\] ./'@_-]{3,128}")
 _TAGGABLE: Final = frozenset({"image", "snapshot"})
@@ -20,7 +20,7 @@ _MOST_TAGS: Final = 50
 _LONGEST_DESCRIPTION: Final = 255
 
 
-class Images:
+class SimulatedImages:
     """Answers CreateImage and DeleteSnapshot, and finishes pending images. Called with the layer's lock held."""
 
     def __init__(self, region: str, delays: Callable[[], Delays]) -> None:
@@ -30,7 +30,7 @@ class Images:
         self.failure = ""
         """If set, pending images fail with this message."""
 
-    def create(self, call: Call) -> Answer:
+    def create(self, call: AwsCall) -> AwsResponse:
         """Answer CreateImage with an image that is pending."""
         backend, name = moto_backends.ec2_of(self._region), call.form.get("Name", "")
         instance_id = call.form.get("InstanceId", "")
@@ -70,7 +70,7 @@ class Images:
             return "InvalidAMIName.Duplicate", f"AMI name {name} is already in use by AMI {taken.id}"
         return None
 
-    def delete_snapshot(self, call: Call) -> Answer:
+    def delete_snapshot(self, call: AwsCall) -> AwsResponse:
         """Answer DeleteSnapshot. The snapshot of a registered image is not deleted."""
         backend, wanted = moto_backends.ec2_of(self._region), call.form.get("SnapshotId", "")
         if user := next((image for image in backend.amis.values() if image.ebs_snapshot.id == wanted), None):

@@ -14,7 +14,16 @@ from xml.etree import ElementTree as ET
 import msgspec
 
 from agent.sim.aws import moto_backends
-from agent.sim.aws.query_protocol import Answer, Call, Form, document, element, local_name, numbered, query_error
+from agent.sim.aws.query_protocol import (
+    AwsCall,
+    AwsResponse,
+    Form,
+    document,
+    element,
+    local_name,
+    numbered,
+    query_error,
+)
 
 PENDING, RUNNING, SHUTTING_DOWN, TERMINATED = ("pending", 0), ("running", 16), ("shutting-down", 32), ("terminated", 48)
 STOPPING, STOPPED = ("stopping", 64), ("stopped", 80)
@@ -46,7 +55,7 @@ class Delays(msgspec.Struct):
     """The delay of every second notice in a queue. Such a notice arrives twice, and after later ones."""
 
 
-class Instances:
+class InstanceStateMachine:
     """Moves moto's instances through their states. Every method is called with the layer's lock held."""
 
     def __init__(self, region: str) -> None:
@@ -132,7 +141,7 @@ class Instances:
             _set_reason(backend.get_instance(instance_id), wanted.get("reason", default))
         self.tick()
 
-    def console(self, call: Call) -> Answer | None:
+    def console(self, call: AwsCall) -> AwsResponse | None:
         """Answer GetConsoleOutput if the instance's output was set through ``by_hand``; else return None."""
         text = self._consoles.get(call.form.get("InstanceId", ""))
         if text is None:
@@ -144,7 +153,7 @@ class Instances:
             element("output", text=base64.b64encode(text.encode()).decode()),
         )
 
-    def disk_refusal(self, form: Form) -> Answer | None:
+    def disk_refusal(self, form: Form) -> AwsResponse | None:
         """Return EC2's error if ModifyInstanceAttribute names a device that the instance does not have, else None."""
         instance = next((i for i in moto_backends.instances_of(self._region) if i.id == form.get("InstanceId")), None)
         if instance is None:
@@ -154,7 +163,7 @@ class Instances:
                 return query_error("InvalidInstanceAttributeValue", f"No device is currently mapped at {device}")
         return None
 
-    def status(self, answer: Answer, form: Form) -> Answer:
+    def status(self, answer: AwsResponse, form: Form) -> AwsResponse:
         """Return a DescribeInstanceStatus answer with failed status checks added and the filters on them applied."""
         filters = [
             (CHECK_FILTERS[one["Name"]], {value for key, value in one.items() if key.startswith("Value.")})
@@ -171,7 +180,7 @@ class Instances:
                     _show_failed(item, check, since)
                 if any(("impaired" if check in failed else "ok") not in values for check, values in filters):
                     listed.remove(item)
-        return Answer(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
+        return AwsResponse(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
 
     def clear(self) -> None:
         """Reset the delays and forget everything recorded about instances."""
@@ -206,7 +215,7 @@ class Instances:
             instance.ec2_backend.enis.pop(card.id, None)
 
 
-def without_released_networks(answer: Answer) -> Answer:
+def without_released_networks(answer: AwsResponse) -> AwsResponse:
     """Return a DescribeInstances answer in which terminated instances have no network and no disks, as in EC2."""
     root = ET.fromstring(answer.body)  # noqa: S314 - moto's own XML
     for item in root.findall(".//{*}instancesSet/{*}item"):
@@ -217,7 +226,7 @@ def without_released_networks(answer: Answer) -> Answer:
                 item.remove(field)
             elif local_name(field) in _EMPTY_AFTER_END:
                 field.clear()
-    return Answer(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
+    return AwsResponse(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
 
 
 def spot_request_of(instance_id: str) -> str:
@@ -225,16 +234,16 @@ def spot_request_of(instance_id: str) -> str:
     return f"sir-{instance_id[2:10]}"
 
 
-def with_spot_requests(answer: Answer) -> Answer:
+def with_spot_requests(answer: AwsResponse) -> AwsResponse:
     """Return a DescribeInstances answer in which each spot instance names its request, as in EC2."""
     root = ET.fromstring(answer.body)  # noqa: S314 - moto's own XML
     for item in root.findall(".//{*}instancesSet/{*}item"):
         if item.findtext("{*}instanceLifecycle") == "spot":
             item.append(element("spotInstanceRequestId", text=spot_request_of(item.findtext("{*}instanceId", ""))))
-    return Answer(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
+    return AwsResponse(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
 
 
-def with_address_owners(answer: Answer, region: str) -> Answer:
+def with_address_owners(answer: AwsResponse, region: str) -> AwsResponse:
     """Return a DescribeInstances answer in which Amazon owns all public addresses but the Elastic ones, as in EC2."""
     elastic = {address.public_ip for address in moto_backends.ec2_of(region).addresses}
     root = ET.fromstring(answer.body)  # noqa: S314 - moto's own XML
@@ -242,7 +251,7 @@ def with_address_owners(answer: Answer, region: str) -> Answer:
         owner = association.find("{*}ipOwnerId")
         if owner is not None and association.findtext("{*}publicIp") not in elastic:
             owner.text = "amazon"
-    return Answer(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
+    return AwsResponse(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
 
 
 def _show_failed(item: ET.Element, check: str, since: datetime) -> None:

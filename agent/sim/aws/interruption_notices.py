@@ -16,7 +16,7 @@ import msgspec
 
 from agent.sim.aws import moto_backends
 from agent.sim.aws.instance_states import CHECK_FILTERS, spot_request_of
-from agent.sim.aws.query_protocol import Answer, Form, document, element, local_name, numbered, query_error
+from agent.sim.aws.query_protocol import AwsResponse, Form, document, element, local_name, numbered, query_error
 
 OK: Final = 200
 ACCOUNT: Final = "123456789012"
@@ -25,7 +25,7 @@ EVENTS: Final = "event.code"
 """A filter of DescribeInstanceStatus that moto does not support."""
 
 
-class Wanted(msgspec.Struct, forbid_unknown_fields=True):
+class NoticeOptions(msgspec.Struct, forbid_unknown_fields=True):
     """The options of a notice."""
 
     seconds: float = TWO_MINUTES
@@ -36,14 +36,14 @@ class Wanted(msgspec.Struct, forbid_unknown_fields=True):
     """The time until a scheduled event starts."""
 
 
-class Scheduled(msgspec.Struct, frozen=True):
+class ScheduledEvent(msgspec.Struct, frozen=True):
     """A scheduled event, as DescribeInstanceStatus reports it."""
 
     code: str
     starts: datetime
 
 
-class Notices:
+class NoticeSender:
     """Sends notices about instances to the SQS queues, and terminates interrupted instances when their time is up.
 
     Every method is called with the layer's lock held.
@@ -56,8 +56,8 @@ class Notices:
         self._sent = 0
         self._states: dict[str, str] = {}
         self._termination_times: dict[str, float] = {}
-        self._scheduled: dict[str, Scheduled] = {}
-        self._senders: dict[str, Callable[[str, Wanted], None]] = {
+        self._scheduled: dict[str, ScheduledEvent] = {}
+        self._senders: dict[str, Callable[[str, NoticeOptions], None]] = {
             "interrupt": self._interrupt,
             "rebalance": lambda i, _: self._send_ec2_event("EC2 Instance Rebalance Recommendation", i),
             "reclaim": self._reclaim,
@@ -84,14 +84,14 @@ class Notices:
             raise LookupError(f"there is no instance {instance_id!r}")
         if what not in self._senders:
             raise LookupError(f"there is no notice {what!r}; there are {', '.join(self._senders)}")
-        self._senders[what](instance_id, msgspec.convert(wanted, Wanted))
+        self._senders[what](instance_id, msgspec.convert(wanted, NoticeOptions))
 
     def clear(self) -> None:
         """Forget all known states, pending terminations and scheduled events."""
         for held in (self._states, self._termination_times, self._scheduled):
             held.clear()
 
-    def status(self, form: Form, ask: Callable[[Form], Answer]) -> Answer:
+    def status(self, form: Form, ask: Callable[[Form], AwsResponse]) -> AwsResponse:
         """Answer DescribeInstanceStatus through ``ask``, then add the scheduled events and apply their filter."""
         codes = {v for f in numbered(form, "Filter") if f.get("Name") == EVENTS for v in _filter_values(f)}
         answer = ask(_without_filters(form, {EVENTS, *CHECK_FILTERS}))
@@ -105,9 +105,9 @@ class Notices:
                     listed.remove(item)
                 elif found is not None:
                     item.append(element("eventsSet", _event_item(found)))
-        return Answer(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
+        return AwsResponse(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
 
-    def spot_requests(self, form: Form) -> Answer:
+    def spot_requests(self, form: Form) -> AwsResponse:
         """Answer DescribeSpotInstanceRequests with one request for each live spot instance; moto creates none."""
         wanted = {v for f in numbered(form, "Filter") if f.get("Name") == "status-code" for v in _filter_values(f)}
         items = (
@@ -125,7 +125,7 @@ class Notices:
         )
         return document("DescribeSpotInstanceRequests", element("spotInstanceRequestSet", *items))
 
-    def cancel_spot_requests(self, form: Form) -> Answer:
+    def cancel_spot_requests(self, form: Form) -> AwsResponse:
         """Answer CancelSpotInstanceRequests. As in EC2, the instances keep running."""
         asked = [value for key, value in form.items() if key.startswith("SpotInstanceRequestId.")]
         if unknown := set(asked) - {spot_request_of(instance_id) for instance_id, _ in self._spot_codes()}:
@@ -141,12 +141,12 @@ class Notices:
             if instance.lifecycle == "spot" and instance.state in {"pending", "running"}:
                 yield instance.id, "marked-for-termination" if instance.id in self._termination_times else "fulfilled"
 
-    def _interrupt(self, instance_id: str, wanted: Wanted) -> None:
+    def _interrupt(self, instance_id: str, wanted: NoticeOptions) -> None:
         """Send a spot interruption warning, and schedule the instance's termination."""
         self._termination_times[instance_id] = time.monotonic() + wanted.seconds
         self._send_ec2_event("EC2 Spot Instance Interruption Warning", instance_id, **{"instance-action": "terminate"})
 
-    def _reclaim(self, instance_id: str, wanted: Wanted) -> None:
+    def _reclaim(self, instance_id: str, wanted: NoticeOptions) -> None:
         """Send the warning that an interruptible reservation is reclaimed, and schedule the instance's termination."""
         self._termination_times[instance_id] = time.monotonic() + wanted.seconds
         ends = _timestamp(datetime.now(UTC) + timedelta(seconds=wanted.seconds))
@@ -155,11 +155,11 @@ class Notices:
             "EC2 Interruptible Capacity Reservation Instance Interruption Warning", instance_id, **more
         )
 
-    def _schedule(self, instance_id: str, wanted: Wanted) -> None:
+    def _schedule(self, instance_id: str, wanted: NoticeOptions) -> None:
         """Record a scheduled event for an instance, such as its retirement, and send the AWS Health event for it."""
         now = datetime.now(UTC)
         starts = now + timedelta(days=wanted.days)
-        self._scheduled[instance_id] = Scheduled(wanted.code, starts)
+        self._scheduled[instance_id] = ScheduledEvent(wanted.code, starts)
         kind = f"AWS_EC2_{wanted.code.replace('-', '_').upper()}_SCHEDULED"
         detail = {
             "eventArn": f"arn:aws:health:{self._region}::event/EC2/{kind}/{kind}_{uuid4().hex[:12]}",
@@ -206,7 +206,7 @@ class Notices:
                 message.delayed_until += seconds * 1000
 
 
-def _event_item(found: Scheduled) -> ET.Element:
+def _event_item(found: ScheduledEvent) -> ET.Element:
     """Return a scheduled event as an XML item of DescribeInstanceStatus."""
     fields = {
         "instanceEventId": f"instance-event-{found.code}",

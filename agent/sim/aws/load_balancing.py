@@ -10,12 +10,12 @@ from typing import Any
 
 from agent.sim.aws import moto_backends
 from agent.sim.aws.instance_states import Delays
-from agent.sim.aws.query_protocol import Answer, Call, document, element, numbered, query_error
+from agent.sim.aws.query_protocol import AwsCall, AwsResponse, document, element, numbered, query_error
 
 _DELAY = "deregistration_delay.timeout_seconds"
 
 
-class LoadBalancing:
+class SimulatedLoadBalancing:
     """Answers the calls about targets. Every method is called with the layer's lock held."""
 
     def __init__(self, region: str, delays: Callable[[], Delays]) -> None:
@@ -29,7 +29,7 @@ class LoadBalancing:
         self._healthy_at.clear()
         self._gone_at.clear()
 
-    def answer(self, call: Call) -> Answer:
+    def answer(self, call: AwsCall) -> AwsResponse:
         """Answer RegisterTargets, DeregisterTargets or DescribeTargetHealth."""
         group = moto_backends.elb_of(self._region).target_groups.get(call.form.get("TargetGroupArn", ""))
         if group is None:
@@ -50,7 +50,7 @@ class LoadBalancing:
                 self._healthy_at[group.arn, name] = time.monotonic() + self._delays().target
         return document(call.action, element(f"{call.action}Result"))
 
-    def _refusal(self, group: Any, name: str) -> Answer | None:  # noqa: ANN401 - an object of moto
+    def _refusal(self, group: Any, name: str) -> AwsResponse | None:  # noqa: ANN401 - an object of moto
         """Return the error for a target that cannot be registered in the group, else None."""
         instance = next((one for one in moto_backends.instances_of(self._region) if one.id == name), None)
         if group.target_type != "instance":
@@ -62,7 +62,7 @@ class LoadBalancing:
             return query_error("InvalidTarget", f"The following targets are not in the target group VPC: '{name}'")
         return None
 
-    def _health(self, call: Call, group: Any) -> Answer:  # noqa: ANN401 - as above
+    def _health(self, call: AwsCall, group: Any) -> AwsResponse:  # noqa: ANN401 - as above
         now = time.monotonic()
         states = {name: "draining" for (arn, name), at in self._gone_at.items() if arn == group.arn and now < at}
         for name in group.targets:

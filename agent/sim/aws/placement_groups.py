@@ -13,7 +13,7 @@ from xml.etree import ElementTree as ET
 import msgspec
 
 from agent.sim.aws import moto_backends
-from agent.sim.aws.query_protocol import Answer, Form, document, element, local_name, query_error
+from agent.sim.aws.query_protocol import AwsResponse, Form, document, element, local_name, query_error
 
 OK = 200
 MOST_SPREAD: Final = 7
@@ -21,7 +21,7 @@ MOST_SPREAD: Final = 7
 _UNKNOWN: Final = "InvalidPlacementGroup.Unknown"
 
 
-class PlacementGroup(msgspec.Struct):
+class SimulatedPlacementGroup(msgspec.Struct):
     """A placement group."""
 
     id: str
@@ -30,20 +30,20 @@ class PlacementGroup(msgspec.Struct):
     partitions: int
 
 
-class PlacementGroups:
+class SimulatedPlacementGroups:
     """The placement groups of a region. Every method is called with the layer's lock held."""
 
     def __init__(self, region: str) -> None:
         self._region = region
-        self._groups: dict[str, PlacementGroup] = {}
+        self._groups: dict[str, SimulatedPlacementGroup] = {}
         """The groups, by ID."""
-        self._membership: dict[str, tuple[PlacementGroup, int]] = {}
+        self._membership: dict[str, tuple[SimulatedPlacementGroup, int]] = {}
         """The group and partition of each instance, by instance ID."""
 
-    def create(self, form: Form) -> Answer:
+    def create(self, form: Form) -> AwsResponse:
         """Answer CreatePlacementGroup."""
         strategy, partitions = form.get("Strategy", "cluster"), int(form.get("PartitionCount", "0"))
-        made = PlacementGroup(f"pg-{uuid.uuid4().hex[:17]}", form["GroupName"], strategy, partitions)
+        made = SimulatedPlacementGroup(f"pg-{uuid.uuid4().hex[:17]}", form["GroupName"], strategy, partitions)
         self._groups[made.id] = made
         return document("CreatePlacementGroup", element("placementGroup", *_group_elements(made)))
 
@@ -52,7 +52,7 @@ class PlacementGroups:
         self._groups.clear()
         self._membership.clear()
 
-    def described(self, form: Form) -> Answer:
+    def described(self, form: Form) -> AwsResponse:
         """Answer DescribePlacementGroups with the named groups, or with all if none is named."""
         named = [v for k, v in sorted(form.items()) if k.startswith(("GroupId.", "GroupName."))]
         known = {key: made for made in self._groups.values() for key in (made.id, made.name)}
@@ -92,7 +92,7 @@ class PlacementGroups:
             emptiest = min(range(1, group.partitions + 1), key=lambda n: taken[n], default=0)
             self._membership[instance] = group, int(form.get("Placement.PartitionNumber", emptiest))
 
-    def shown(self, answer: Answer) -> Answer:
+    def shown(self, answer: AwsResponse) -> AwsResponse:
         """Return a DescribeInstances answer with each instance's placement group added."""
         if answer.status != OK or not self._membership:
             return answer
@@ -102,19 +102,19 @@ class PlacementGroups:
             instance = fields["instanceId"].text or "" if "instanceId" in fields else ""
             if instance in self._membership and "placement" in fields:
                 _set_placement(fields["placement"], *self._membership[instance])
-        return Answer(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
+        return AwsResponse(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
 
-    def _live_members(self) -> dict[str, tuple[PlacementGroup, int]]:
+    def _live_members(self) -> dict[str, tuple[SimulatedPlacementGroup, int]]:
         live = {i.id for i in moto_backends.instances_of(self._region) if i.state in {"pending", "running"}}
         return {instance: where for instance, where in self._membership.items() if instance in live}
 
-    def _count_by_zone(self, group: PlacementGroup) -> Counter[str]:
+    def _count_by_zone(self, group: SimulatedPlacementGroup) -> Counter[str]:
         """Count the group's pending and running instances in each zone."""
         members = {instance for instance, (other, _) in self._live_members().items() if other is group}
         return Counter(i.placement.zone for i in moto_backends.instances_of(self._region) if i.id in members)
 
 
-def _set_placement(placement: ET.Element, group: PlacementGroup, partition: int) -> None:
+def _set_placement(placement: ET.Element, group: SimulatedPlacementGroup, partition: int) -> None:
     """Write the group and partition into an instance's ``placement`` element, replacing any earlier ones."""
     for old in [e for e in placement if local_name(e) in {"groupName", "groupId", "partitionNumber"}]:
         placement.remove(old)
@@ -123,7 +123,7 @@ def _set_placement(placement: ET.Element, group: PlacementGroup, partition: int)
         placement.append(element("partitionNumber", text=str(partition)))
 
 
-def _group_elements(made: PlacementGroup) -> list[ET.Element]:
+def _group_elements(made: SimulatedPlacementGroup) -> list[ET.Element]:
     fields = {"groupName": made.name, "groupId": made.id, "strategy": made.strategy, "state": "available"}
     fields |= {"partitionCount": str(made.partitions)} if made.partitions else {}
     return [element(k, text=v) for k, v in fields.items()]

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.aws.bundled_instance_types import shipped_catalog
-from agent.sim.aws.query_protocol import Answer, Call, document, element, json_answer, json_error
+from agent.aws.bundled_instance_types import load_bundled_catalog
+from agent.sim.aws.query_protocol import AwsCall, AwsResponse, document, element, json_answer, json_error
 
 REGION_FACTORS: Final = {"ap-northeast-2": 1.25}
 SPOT_SHARE: Final = 0.35
@@ -121,7 +121,7 @@ def _creation_date(name: str) -> str:
 def on_demand(region: str) -> dict[str, int]:
     """Return a region's on-demand prices in nano-dollars per hour, by instance type."""
     factor = REGION_FACTORS.get(region, 1.0)
-    return {str(k): round(v * factor) for k, v in shipped_catalog().prices_nano_usd.items()}
+    return {str(k): round(v * factor) for k, v in load_bundled_catalog().prices_nano_usd.items()}
 
 
 def price(region: str, instance_type: str, zone: str, capacity_type: str) -> int:
@@ -142,7 +142,7 @@ def sells_dedicated(instance_type: str) -> bool:
     return not instance_type.startswith(("t2.", "t3a.", "t4g."))
 
 
-class Written(msgspec.Struct):
+class PriceOverrides(msgspec.Struct):
     """Price overrides, by instance type or ``*``. They are dollars as text, so that tests can set invalid values."""
 
     on_demand: dict[str, str] = {}
@@ -158,14 +158,14 @@ _TERMS: Final = {
 _PAGE: Final = 100
 
 
-class Market:
+class SimulatedPrices:
     """Answers the calls for on-demand and spot prices."""
 
     def __init__(self, region: str) -> None:
         self._region = region
-        self.written = Written()
+        self.written = PriceOverrides()
 
-    def products(self, call: Call) -> Answer:
+    def products(self, call: AwsCall) -> AwsResponse:
         """Answer the Pricing API's GetProducts with one page of up to 100 on-demand prices."""
         filters = {f["Field"]: f["Value"] for f in call.json.get("Filters", [])}
         region = filters.get("regionCode", "us-east-1")
@@ -185,7 +185,7 @@ class Market:
             answer["NextToken"] = str(start + _PAGE)
         return json_answer(answer)
 
-    def spot_history(self, offered: dict[str, set[str]], types: list[str]) -> Answer:
+    def spot_history(self, offered: dict[str, set[str]], types: list[str]) -> AwsResponse:
         """Answer DescribeSpotPriceHistory with the current price of each type in each zone that sells it as spot.
 
         ``offered`` maps each instance type to its zones.
@@ -222,7 +222,7 @@ def _product_json(instance_type: str, dollars: str) -> str:
     ).decode()
 
 
-def public_parameter(name: str) -> Answer | None:
+def public_parameter(name: str) -> AwsResponse | None:
     """Answer GetParameter for a public parameter under /aws/service/; return None for any other name."""
     value = PUBLIC_PARAMETERS.get(name)
     if value is None:

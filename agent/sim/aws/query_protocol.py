@@ -30,7 +30,7 @@ OK = 200
 _ALL: Final = "100000"
 
 
-class Answer(msgspec.Struct):
+class AwsResponse(msgspec.Struct):
     """One HTTP answer."""
 
     status: int
@@ -38,7 +38,7 @@ class Answer(msgspec.Struct):
     content_type: str = "text/xml;charset=UTF-8"
 
 
-class Call(msgspec.Struct):
+class AwsCall(msgspec.Struct):
     """One parsed call to AWS, in the query or the JSON protocol."""
 
     service: str
@@ -50,8 +50,8 @@ class Call(msgspec.Struct):
     body: bytes
 
 
-def read_call(environ: dict[str, Any]) -> Call:
-    """Parse a WSGI request into a ``Call``. The body is put back, so that moto can read it again."""
+def read_call(environ: dict[str, Any]) -> AwsCall:
+    """Parse a WSGI request into a ``AwsCall``. The body is put back, so that moto can read it again."""
     body = environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
     environ["wsgi.input"] = io.BytesIO(body)
     target = environ.get("HTTP_X_AMZ_TARGET", "")
@@ -59,9 +59,9 @@ def read_call(environ: dict[str, Any]) -> Call:
         target = environ["PATH_INFO"].strip("/")
     if target:
         document = msgspec.json.decode(body) if body else {}
-        return Call(_service(environ), target.rpartition(".")[2], {}, document, environ, body)
+        return AwsCall(_service(environ), target.rpartition(".")[2], {}, document, environ, body)
     form = dict(parse_qsl(body.decode("utf-8", "replace"), keep_blank_values=True))
-    return Call(_service(environ), form.get("Action", ""), form, {}, environ, body)
+    return AwsCall(_service(environ), form.get("Action", ""), form, {}, environ, body)
 
 
 def access_key(environ: Mapping[str, Any]) -> str:
@@ -79,7 +79,7 @@ def _scope(environ: Mapping[str, Any]) -> list[str]:
     return str(environ.get("HTTP_AUTHORIZATION", "")).partition("Credential=")[2].partition(",")[0].split("/")
 
 
-def forward(app: Wsgi, call: Call, form: Form | None = None) -> Answer:
+def forward(app: Wsgi, call: AwsCall, form: Form | None = None) -> AwsResponse:
     """Pass a call to moto and return its answer. If ``form`` is given, it replaces the call's parameters."""
     environ = dict(call.environ)
     body = urlencode(form).encode() if form is not None else call.body
@@ -92,7 +92,7 @@ def forward(app: Wsgi, call: Call, form: Form | None = None) -> Answer:
         seen["headers"] = {k.lower(): v for k, v in headers}
 
     chunks = b"".join(app(environ, start))
-    return Answer(seen["status"], chunks, seen["headers"].get("content-type", "text/xml"))
+    return AwsResponse(seen["status"], chunks, seen["headers"].get("content-type", "text/xml"))
 
 
 def numbered(form: Form, prefix: str) -> Iterator[Form]:
@@ -121,13 +121,13 @@ def local_name(found: ET.Element) -> str:
     return found.tag.rpartition("}")[2]
 
 
-def texts(answer: Answer, tag: str) -> list[str]:
+def texts(answer: AwsResponse, tag: str) -> list[str]:
     """Return the text of every element with this tag in an XML answer."""
     root = ET.fromstring(answer.body)  # noqa: S314 - moto's own XML
     return [found.text or "" for found in root.iter() if local_name(found) == tag]
 
 
-def first_text(answer: Answer, tag: str) -> str:
+def first_text(answer: AwsResponse, tag: str) -> str:
     """Return the text of the first element with this tag, or an empty string if there is none."""
     return next(iter(texts(answer, tag)), "")
 
@@ -140,31 +140,31 @@ def element(name: str, *children: ET.Element, text: str | None = None) -> ET.Ele
     return made
 
 
-def document(action: str, *children: ET.Element) -> Answer:
+def document(action: str, *children: ET.Element) -> AwsResponse:
     """Build EC2's successful XML answer to an action."""
     root = element(f"{action}Response", element("requestId", text="00000000-0000-0000-0000-000000000000"), *children)
     root.set("xmlns", NAMESPACE)
-    return Answer(200, ET.tostring(root, encoding="utf-8", xml_declaration=True))
+    return AwsResponse(200, ET.tostring(root, encoding="utf-8", xml_declaration=True))
 
 
-def query_error(code: str, message: str, status: int = 400) -> Answer:
+def query_error(code: str, message: str, status: int = 400) -> AwsResponse:
     """Build an error answer in EC2's query protocol."""
     error = element("Error", element("Code", text=code), element("Message", text=message))
     root = element("Response", element("Errors", error), element("RequestID", text="0"))
-    return Answer(status, ET.tostring(root, encoding="utf-8", xml_declaration=True))
+    return AwsResponse(status, ET.tostring(root, encoding="utf-8", xml_declaration=True))
 
 
-def json_error(code: str, message: str, status: int = 400) -> Answer:
+def json_error(code: str, message: str, status: int = 400) -> AwsResponse:
     """Build an error answer of a JSON service."""
-    return Answer(status, msgspec.json.encode({"__type": code, "message": message}), "application/x-amz-json-1.1")
+    return AwsResponse(status, msgspec.json.encode({"__type": code, "message": message}), "application/x-amz-json-1.1")
 
 
-def json_answer(value: object) -> Answer:
+def json_answer(value: object) -> AwsResponse:
     """Build a successful answer of a JSON service."""
-    return Answer(200, msgspec.json.encode(value), "application/x-amz-json-1.1")
+    return AwsResponse(200, msgspec.json.encode(value), "application/x-amz-json-1.1")
 
 
-def paged(call: Call, limit: int, whole: Callable[[Form], Answer]) -> Answer:
+def paged(call: AwsCall, limit: int, whole: Callable[[Form], AwsResponse]) -> AwsResponse:
     """Answer a call with the requested page of the full list that ``whole`` returns.
 
     ``limit`` caps the page size below MaxResults (0 for no cap). Only small pages expose a caller that reads no further
@@ -186,7 +186,7 @@ def paged(call: Call, limit: int, whole: Callable[[Form], Answer]) -> Answer:
     return _cut_page(answer, SETS[call.action], start, size)
 
 
-def _cut_page(answer: Answer, name: str, start: int, size: int) -> Answer:
+def _cut_page(answer: AwsResponse, name: str, start: int, size: int) -> AwsResponse:
     """Return the answer with the list ``name`` cut to ``size`` items from ``start``, and a nextToken if more follow."""
     root = ET.fromstring(answer.body)  # noqa: S314 - moto's own XML
     listed = next((e for e in root.iter() if local_name(e) == name), None)
@@ -201,7 +201,7 @@ def _cut_page(answer: Answer, name: str, start: int, size: int) -> Answer:
         root.remove(old)
     if start + size < len(items):
         root.append(element("nextToken", text=_page_token(start + size)))
-    return Answer(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
+    return AwsResponse(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
 
 
 def _page_token(offset: int) -> str:

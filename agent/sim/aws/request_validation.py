@@ -14,7 +14,7 @@ import botocore.session
 from botocore.exceptions import UnknownServiceError
 from botocore.model import ServiceModel, Shape
 
-from agent.sim.aws.query_protocol import Answer, Call, json_error, query_error
+from agent.sim.aws.query_protocol import AwsCall, AwsResponse, json_error, query_error
 
 _UNICODE: Final = (
     (r"\p{L}", r"\w"),
@@ -44,7 +44,7 @@ def service_model(service: str) -> ServiceModel | None:
         return None
 
 
-def refusal(call: Call) -> Answer | None:
+def refusal(call: AwsCall) -> AwsResponse | None:
     """Return AWS's error answer if a parameter of the call violates the service model, else None."""
     is_classic = (call.service, call.form.get("Version")) == ("elasticloadbalancing", "2012-06-01")
     model = service_model("elb" if is_classic else call.service)

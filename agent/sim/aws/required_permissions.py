@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.sim.aws.iam_policy_evaluation import Request
+from agent.sim.aws.iam_policy_evaluation import PermissionCheck
 from agent.sim.aws.query_protocol import Form, groups_of, numbered, subnet_of
 
 Tags = Mapping[str, str]
@@ -51,7 +51,7 @@ class IamScope(msgspec.Struct, frozen=True):
 
 def required_permissions(
     service: str, action: str, form: Form, document: Mapping[str, Any], where: IamScope
-) -> Iterator[Request]:
+) -> Iterator[PermissionCheck]:
     """Yield every permission that IAM checks for a call. Raises ``LookupError`` for a call that is not covered here."""
     name = f"{service.replace('-', '')}:{action}"
     if name in _ALWAYS_ALLOWED:
@@ -66,22 +66,22 @@ def required_permissions(
     elif action == "ModifyInstanceAttribute":
         instance = form.get("InstanceId", "")
         changed = {f"ec2:Attribute/{k.removesuffix('.Value')}": v for k, v in form.items() if k.endswith(".Value")}
-        yield Request(name, where.ec2("instance", instance), _resource_tags(where.tags_of(instance)) | changed)
+        yield PermissionCheck(name, where.ec2("instance", instance), _resource_tags(where.tags_of(instance)) | changed)
     elif action in _OF_RESOURCE:
         kind, parameter = _OF_RESOURCE[action]
         for key, resource in form.items():
             if key.partition(".")[0] == parameter:
-                yield Request(name, where.ec2(kind, resource), _resource_tags(where.tags_of(resource)))
+                yield PermissionCheck(name, where.ec2(kind, resource), _resource_tags(where.tags_of(resource)))
     elif service == "elasticloadbalancing":
-        yield Request(name, "*" if action.startswith("Describe") else form["TargetGroupArn"])
+        yield PermissionCheck(name, "*" if action.startswith("Describe") else form["TargetGroupArn"])
     elif service == "sqs":
         queue = document.get("QueueName") or document["QueueUrl"].rpartition("/")[2]
         # A batch call needs the same permission as a single one.
-        yield Request(name.removesuffix("Batch"), f"arn:aws:sqs:{where.region}:{where.account}:{queue}")
+        yield PermissionCheck(name.removesuffix("Batch"), f"arn:aws:sqs:{where.region}:{where.account}:{queue}")
     elif service == "ec2" and action.startswith("Describe"):
-        yield Request(name, "*", {"aws:RequestedRegion": where.region})
+        yield PermissionCheck(name, "*", {"aws:RequestedRegion": where.region})
     else:
-        yield Request(name, _resource_arn(name, form, document, where))
+        yield PermissionCheck(name, _resource_arn(name, form, document, where))
 
 
 def _resource_arn(name: str, form: Form, document: Mapping[str, Any], where: IamScope) -> str:
@@ -104,39 +104,39 @@ def _resource_arn(name: str, form: Form, document: Mapping[str, Any], where: Iam
     return "*"
 
 
-def _creation_permissions(action: str, form: Form, where: IamScope) -> Iterator[Request]:
+def _creation_permissions(action: str, form: Form, where: IamScope) -> Iterator[PermissionCheck]:
     """Yield the permissions that CreateLaunchTemplate or CreateFleet needs, including those to tag and to launch."""
     tags, own = _tags_by_resource_type(form), _CREATES[action]
-    yield Request(f"ec2:{action}", where.ec2(own), _request_tags(tags.get(own, {})))
+    yield PermissionCheck(f"ec2:{action}", where.ec2(own), _request_tags(tags.get(own, {})))
     yield from _tagging_permissions(action, tags, where)
     if action == "CreateFleet":
         config = next(numbered(form, "LaunchTemplateConfigs"))
         template = config.get("LaunchTemplateSpecification.LaunchTemplateId", "")
         for name in _FLEET:
-            yield Request(name, where.ec2("launch-template", template), _resource_tags(where.tags_of(template)))
+            yield PermissionCheck(name, where.ec2("launch-template", template), _resource_tags(where.tags_of(template)))
         data, overrides = where.template(template), list(numbered(config, "Overrides")) or [{}]
         yield from _launch_permissions(_FLEET, tags, [data | override for override in overrides], where)
         if form.get("TargetCapacitySpecification.DefaultTargetCapacityType") == "spot":
-            yield Request("ec2:RunInstances", where.ec2("spot-instances-request"))
+            yield PermissionCheck("ec2:RunInstances", where.ec2("spot-instances-request"))
 
 
-def _image_permissions(form: Form, where: IamScope) -> Iterator[Request]:
+def _image_permissions(form: Form, where: IamScope) -> Iterator[PermissionCheck]:
     """Yield the permissions that CreateImage needs: on the instance, and on the new image and its snapshot."""
     tags, instance = _tags_by_resource_type(form), form.get("InstanceId", "")
-    yield Request("ec2:CreateImage", where.ec2("instance", instance), _resource_tags(where.tags_of(instance)))
+    yield PermissionCheck("ec2:CreateImage", where.ec2("instance", instance), _resource_tags(where.tags_of(instance)))
     for kind in sorted(_WITHOUT_ACCOUNT):
-        yield Request("ec2:CreateImage", where.ec2(kind), _request_tags(tags.get(kind, {})))
+        yield PermissionCheck("ec2:CreateImage", where.ec2(kind), _request_tags(tags.get(kind, {})))
     yield from _tagging_permissions("CreateImage", tags, where)
 
 
-def _tagging_permissions(action: str, tags: Mapping[str, Tags], where: IamScope) -> Iterator[Request]:
+def _tagging_permissions(action: str, tags: Mapping[str, Tags], where: IamScope) -> Iterator[PermissionCheck]:
     for kind, given in tags.items():
-        yield Request("ec2:CreateTags", where.ec2(kind), _request_tags(given) | {"ec2:CreateAction": action})
+        yield PermissionCheck("ec2:CreateTags", where.ec2(kind), _request_tags(given) | {"ec2:CreateAction": action})
 
 
 def _launch_permissions(
     names: tuple[str, ...], tags: Mapping[str, Tags], machines: Sequence[Form], where: IamScope
-) -> Iterator[Request]:
+) -> Iterator[PermissionCheck]:
     """Yield the permissions needed to launch one instance from any of the RunInstances forms in ``machines``.
 
     ``names`` are the actions that are checked on the images, subnets and other existing resources.
@@ -153,13 +153,13 @@ def _launch_permissions(
         used[where.ec2("key-pair", key_name)] = ""
     for arn, resource in used.items():
         worn = _resource_tags(where.tags_of(resource)) if resource else {}
-        yield from (Request(name, arn, worn) for name in names)
+        yield from (PermissionCheck(name, arn, worn) for name in names)
     for kind in ("instance", "volume"):
-        yield Request("ec2:RunInstances", where.ec2(kind), _request_tags(tags.get(kind, {})))
-    yield Request("ec2:RunInstances", where.ec2("network-interface"))
-    yield Request("ec2:RunInstances", where.ec2("snapshot", "snap-0"))
+        yield PermissionCheck("ec2:RunInstances", where.ec2(kind), _request_tags(tags.get(kind, {})))
+    yield PermissionCheck("ec2:RunInstances", where.ec2("network-interface"))
+    yield PermissionCheck("ec2:RunInstances", where.ec2("snapshot", "snap-0"))
     if profile := data.get("IamInstanceProfile.Name"):
-        yield Request("iam:PassRole", where.role_of(profile), {"iam:PassedToService": "ec2.amazonaws.com"})
+        yield PermissionCheck("iam:PassRole", where.role_of(profile), {"iam:PassedToService": "ec2.amazonaws.com"})
 
 
 def _tags_by_resource_type(form: Form) -> dict[str, Tags]:

@@ -12,13 +12,13 @@ from typing import Any, Final
 import msgspec
 
 from agent.sim.aws import moto_backends
-from agent.sim.aws.account import Account
-from agent.sim.aws.capacity_reservations import MARKET, TARGET, Reservations
-from agent.sim.aws.placement_groups import PlacementGroups
+from agent.sim.aws.account import SimulatedAccount
+from agent.sim.aws.capacity_reservations import MARKET, TARGET, SimulatedReservations
+from agent.sim.aws.placement_groups import SimulatedPlacementGroups
 from agent.sim.aws.prices import sells_dedicated, sells_spot
 from agent.sim.aws.query_protocol import (
-    Answer,
-    Call,
+    AwsCall,
+    AwsResponse,
     Form,
     Wsgi,
     forward,
@@ -62,7 +62,7 @@ _IOPS_PER_MIB: Final = 4
 KEPT_SECONDS = 24 * 3600.0
 
 
-class Launches:
+class InstanceLauncher:
     """Validates and executes launches in the simulated EC2, and tracks the remaining capacity."""
 
     def __init__(self, app: Wsgi, region: str) -> None:
@@ -70,11 +70,11 @@ class Launches:
         self._region = region
         self._zones = moto_backends.zones_of_types(region)
         self._architectures = moto_backends.architectures_of_types()
-        self.reservations = Reservations(region)
-        self.placement_groups = PlacementGroups(region)
-        self.may_encrypt: Callable[[Call, str], bool] = lambda _call, _key: True
+        self.reservations = SimulatedReservations(region)
+        self.placement_groups = SimulatedPlacementGroups(region)
+        self.may_encrypt: Callable[[AwsCall, str], bool] = lambda _call, _key: True
         """Returns whether the caller may encrypt disks with a given KMS key."""
-        self.account = Account()
+        self.account = SimulatedAccount()
         self.adapters: dict[str, int] = {}
         """The number of EFA-only network interfaces, by instance ID."""
         self.capacity: dict[str, int | str] = {}
@@ -83,7 +83,7 @@ class Launches:
         Each part of a key may be ``*``, and the most specific key applies. Without a key, capacity is unlimited.
         """
 
-    def run(self, call: Call, form: Form) -> tuple[Answer, tuple[str, ...]]:
+    def run(self, call: AwsCall, form: Form) -> tuple[AwsResponse, tuple[str, ...]]:
         """Execute a RunInstances request, or refuse it as EC2 would. Returns the answer and the launched IDs."""
         kind = "reserved" if form.get(TARGET) else form.get(MARKET, "on-demand")
         count = int(form.get("MaxCount", "1"))
@@ -374,19 +374,19 @@ def _kms_key_error(mapping: Form) -> Refused | None:
 
 class _Used(msgspec.Struct):
     digest: str
-    answer: Answer
+    answer: AwsResponse
     instances: tuple[str, ...]
     at: float
 
 
-class Tokens:
+class ClientTokenCache:
     """Remembers each used client token with its request and answer. A refused request does not use up its token."""
 
     def __init__(self, ended: Callable[[str], bool]) -> None:
         self._is_terminated = ended
         self._used: dict[tuple[str, str], _Used] = {}
 
-    def once(self, call: Call, carry_out: Callable[[], tuple[Answer, tuple[str, ...]]]) -> Answer:
+    def once(self, call: AwsCall, carry_out: Callable[[], tuple[AwsResponse, tuple[str, ...]]]) -> AwsResponse:
         """Execute a call, or answer it from memory if its client token has been used before.
 
         ``carry_out`` executes it, and returns the answer and the IDs of the instances that it launched.
@@ -408,7 +408,7 @@ class Tokens:
         """Forget all tokens."""
         self._used.clear()
 
-    def _repeated_answer(self, used: _Used, digest: str, token: str) -> Answer:
+    def _repeated_answer(self, used: _Used, digest: str, token: str) -> AwsResponse:
         """Return the first answer again, or an error if the parameters differ or all its instances are terminated."""
         if used.digest != digest:
             message = f"Arguments on this idempotent request are inconsistent with arguments used before: {token}"
@@ -419,6 +419,6 @@ class Tokens:
         return used.answer
 
 
-def _digest(call: Call) -> str:
+def _digest(call: AwsCall) -> str:
     wanted = sorted((k, v) for k, v in call.form.items() if k not in {"ClientToken", "DryRun"})
     return hashlib.sha256(repr(wanted).encode()).hexdigest()

@@ -25,19 +25,24 @@ from typing import Any
 import msgspec
 
 from agent.sim.aws import moto_backends, prices, request_validation
-from agent.sim.aws.account import Account
-from agent.sim.aws.control_api import Admin
-from agent.sim.aws.create_fleet import Fleets
-from agent.sim.aws.fault_injection import Faults, Rule, refusal
-from agent.sim.aws.iam import Iam
-from agent.sim.aws.images import Images
-from agent.sim.aws.instance_states import Instances, with_address_owners, with_spot_requests, without_released_networks
-from agent.sim.aws.interruption_notices import ACCOUNT, Notices
-from agent.sim.aws.load_balancing import LoadBalancing
+from agent.sim.aws.account import SimulatedAccount
+from agent.sim.aws.control_api import AdminApi
+from agent.sim.aws.create_fleet import SimulatedFleets
+from agent.sim.aws.fault_injection import FaultInjector, FaultRule, refusal
+from agent.sim.aws.iam import SimulatedIam
+from agent.sim.aws.images import SimulatedImages
+from agent.sim.aws.instance_states import (
+    InstanceStateMachine,
+    with_address_owners,
+    with_spot_requests,
+    without_released_networks,
+)
+from agent.sim.aws.interruption_notices import ACCOUNT, NoticeSender
+from agent.sim.aws.load_balancing import SimulatedLoadBalancing
 from agent.sim.aws.query_protocol import (
     SETS,
-    Answer,
-    Call,
+    AwsCall,
+    AwsResponse,
     Form,
     Wsgi,
     forward,
@@ -46,10 +51,10 @@ from agent.sim.aws.query_protocol import (
     read_call,
     texts,
 )
-from agent.sim.aws.run_instances import Launches, Tokens, too_large
-from agent.sim.aws.sts import Sts
+from agent.sim.aws.run_instances import ClientTokenCache, InstanceLauncher, too_large
+from agent.sim.aws.sts import SimulatedSts
 
-Handler = Callable[[Call], Answer]
+Handler = Callable[[AwsCall], AwsResponse]
 OK = 200
 RECEIVE_SECONDS = 0.2
 """How often the queue is checked while a ReceiveMessage call waits."""
@@ -65,26 +70,26 @@ class SimulatedAws:
         self._app = app
         self._region = region
         self._lock = threading.RLock()
-        self._faults = Faults()
-        self._instances = Instances(region)
-        self._launches = Launches(app, region)
-        self._fleets = Fleets(self._launches, region, lambda: self._instances.delays)
-        self._images = Images(region, lambda: self._instances.delays)
-        self._load_balancing = LoadBalancing(region, lambda: self._instances.delays)
-        self._tokens = Tokens(self._instances.ended)
-        self._market = prices.Market(region)
-        self._notices = Notices(
+        self._faults = FaultInjector()
+        self._instances = InstanceStateMachine(region)
+        self._launches = InstanceLauncher(app, region)
+        self._fleets = SimulatedFleets(self._launches, region, lambda: self._instances.delays)
+        self._images = SimulatedImages(region, lambda: self._instances.delays)
+        self._load_balancing = SimulatedLoadBalancing(region, lambda: self._instances.delays)
+        self._tokens = ClientTokenCache(self._instances.ended)
+        self._market = prices.SimulatedPrices(region)
+        self._notices = NoticeSender(
             region,
             lambda i: self._instances.by_hand({"id": i, "do": "interrupt"}),
             lambda: self._instances.delays.message,
         )
-        self._admin = Admin(region, self._faults, self._launches, self._instances)
+        self._admin = AdminApi(region, self._faults, self._launches, self._instances)
         self._admin.notices = self._notices
         self._admin.images = self._images
         self._admin.reset = self._reset
         self._admin.write_prices = self._write_prices
-        self._iam = Iam(region, ACCOUNT, self._fleets.data)
-        self._sts = Sts(region, ACCOUNT)
+        self._iam = SimulatedIam(region, ACCOUNT, self._fleets.data)
+        self._sts = SimulatedSts(region, ACCOUNT)
         self._admin.attach_policies = self._iam.attach
         self._iam.organization = lambda: self._account.service_control_policies
         self._launches.may_encrypt = self._iam.may_encrypt
@@ -125,17 +130,17 @@ class SimulatedAws:
         path = environ.get("PATH_INFO", "/")
         if path.startswith("/_"):
             with self._lock:
-                answer: Answer | None = self._admin.answer(path, environ)
+                answer: AwsResponse | None = self._admin.answer(path, environ)
                 self._notices.tick()
         else:
             answer = self._answer_aws_call(read_call(environ))
         if answer is None:
             _drop_connection(environ)
-            answer = Answer(502, b"")
+            answer = AwsResponse(502, b"")
         start(f"{answer.status} X", [("Content-Type", answer.content_type), ("Content-Length", str(len(answer.body)))])
         return [answer.body]
 
-    def _answer_aws_call(self, call: Call) -> Answer | None:
+    def _answer_aws_call(self, call: AwsCall) -> AwsResponse | None:
         """Log an AWS call, apply throttling and fault rules, and answer it. Returns None to drop the connection."""
         self._faults.log(call)
         throttled = self._faults.throttled(call)
@@ -148,7 +153,7 @@ class SimulatedAws:
             return refusal(call, rule.code, rule.message, rule.status)
         return self._execute(call, rule)
 
-    def _execute(self, call: Call, rule: Rule | None) -> Answer | None:
+    def _execute(self, call: AwsCall, rule: FaultRule | None) -> AwsResponse | None:
         """Validate, authorize and execute a call, and return its answer.
 
         Returns None if the connection is to be dropped, which the fault rule may require before or after the execution.
@@ -159,7 +164,7 @@ class SimulatedAws:
         if refused is not None:
             return refused
         if call.action == "ReceiveMessage":
-            answer: Answer | None = self._receive_messages(call)
+            answer: AwsResponse | None = self._receive_messages(call)
         else:
             with self._lock:
                 self._instances.tick()
@@ -169,14 +174,14 @@ class SimulatedAws:
         return None if rule is not None and rule.moment == "after" else answer
 
     @property
-    def _account(self) -> Account:
+    def _account(self) -> SimulatedAccount:
         """The current account. Do not keep it: every change replaces the object."""
         return self._launches.account
 
-    def _describe_commitments(self, call: Call) -> Answer:
+    def _describe_commitments(self, call: AwsCall) -> AwsResponse:
         return self._account.commitments.answer(call, self._region)
 
-    def _iam_refusal(self, call: Call) -> Answer | None:
+    def _iam_refusal(self, call: AwsCall) -> AwsResponse | None:
         with self._lock:
             return self._iam.refusal(call)
 
@@ -184,7 +189,7 @@ class SimulatedAws:
         self._instances.tick()
         self._notices.tick()
 
-    def _receive_messages(self, call: Call) -> Answer | None:
+    def _receive_messages(self, call: AwsCall) -> AwsResponse | None:
         """Answer ReceiveMessage once a message arrives or the wait time ends. Returns None if the client hangs up.
 
         This polls, because moto would wait with the lock held and so block every sender.
@@ -200,7 +205,7 @@ class SimulatedAws:
             self._admin.pause(RECEIVE_SECONDS)
         return None
 
-    def _handler(self, call: Call) -> Handler:
+    def _handler(self, call: AwsCall) -> Handler:
         """Return the function that answers a call: one of this layer's, or else one that forwards it to moto."""
         if call.form.get("DryRun") == "true" and call.action == "CreateFleet":
             return lambda _: query_error(
@@ -210,7 +215,7 @@ class SimulatedAws:
             return self._paged
         return self._handlers.get((call.service, call.action), self._forward)
 
-    def _paged(self, call: Call) -> Answer:
+    def _paged(self, call: AwsCall) -> AwsResponse:
         """Answer one of EC2's Describe calls with a single page of its list."""
         if call.action == "DescribeSpotPriceHistory":
             return paged(call, self._admin.page_limit, self._describe_spot_prices)
@@ -218,7 +223,7 @@ class SimulatedAws:
             return paged(call, self._admin.page_limit, self._launches.reservations.described)
         return paged(call, self._admin.page_limit, lambda form: self._forward_visible(call, form))
 
-    def _forward_visible(self, call: Call, form: Form | None) -> Answer:
+    def _forward_visible(self, call: AwsCall, form: Form | None) -> AwsResponse:
         """Forward a call to moto while the instances that are too new or long terminated are hidden.
 
         Adds the reservations, placement groups, spot requests and profiles that moto omits from DescribeInstances,
@@ -231,10 +236,10 @@ class SimulatedAws:
         answer = with_address_owners(with_spot_requests(without_released_networks(answer)), self._region)
         return self._sts.shown(self._launches.placement_groups.shown(self._launches.reservations.shown(answer)))
 
-    def _forward(self, call: Call) -> Answer:
+    def _forward(self, call: AwsCall) -> AwsResponse:
         return forward(self._app, call)
 
-    def _create_template(self, call: Call) -> tuple[Answer, tuple[str, ...]]:
+    def _create_template(self, call: AwsCall) -> tuple[AwsResponse, tuple[str, ...]]:
         """Create a launch template in moto and record its data for fleets. Rejects oversized userData.
 
         Returns the answer and an empty tuple of launched instances, as ``Tokens.once`` expects.
@@ -245,38 +250,38 @@ class SimulatedAws:
         self._fleets.created_template(call, answer)
         return answer, ()
 
-    def _describe_instance_status(self, call: Call) -> Answer:
+    def _describe_instance_status(self, call: AwsCall) -> AwsResponse:
         return self._instances.status(
             self._notices.status(call.form, lambda form: self._forward_visible(call, form)), call.form
         )
 
-    def _terminate(self, call: Call) -> Answer:
+    def _terminate(self, call: AwsCall) -> AwsResponse:
         answer = self._forward_visible(call, None)
         assert all(self._instances.ended(i) for i in texts(answer, "instanceId"))
         return answer
 
-    def _describe_spot_prices(self, form: Form) -> Answer:
+    def _describe_spot_prices(self, form: Form) -> AwsResponse:
         offered = moto_backends.zones_of_types(self._region)
         types = [v for k, v in sorted(form.items()) if k.startswith("InstanceType.")]
         return self._market.spot_history(offered, types or sorted(moto_backends.architectures_of_types()))
 
     def _write_prices(self, wanted: dict[str, Any]) -> None:
-        self._market.written = msgspec.convert(wanted, prices.Written)
+        self._market.written = msgspec.convert(wanted, prices.PriceOverrides)
 
     def _reset(self) -> None:
         """Reset moto and every part of this layer to the initial state."""
         environ = {"PATH_INFO": "/moto-api/reset", "REQUEST_METHOD": "POST", "HTTP_HOST": "localhost"}
         environ |= {"SERVER_NAME": "localhost", "SERVER_PORT": "80", "wsgi.url_scheme": "http"}
-        forward(self._app, Call("", "", {}, {}, environ, b""))
+        forward(self._app, AwsCall("", "", {}, {}, environ, b""))
         self._faults.clear()
         self._faults.calls.clear()
         parts = (self._instances, self._fleets, self._tokens, self._launches.capacity, self._launches.reservations)
         more = (self._launches.placement_groups, self._launches.adapters, self._notices, self._iam, self._images)
         for part in (*parts, *more, self._load_balancing):
             part.clear()
-        self._launches.account = Account()
+        self._launches.account = SimulatedAccount()
         self._admin.page_limit = 0
-        self._market.written = prices.Written()
+        self._market.written = prices.PriceOverrides()
 
 
 def _drop_connection(environ: dict[str, Any]) -> None:

@@ -17,7 +17,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from agent.sim.aws import moto_backends
-from agent.sim.aws.query_protocol import Answer, Call, document, element, local_name
+from agent.sim.aws.query_protocol import AwsCall, AwsResponse, document, element, local_name
 
 NAMESPACE: Final = "https://sts.amazonaws.com/doc/2011-06-15/"
 VALID: Final = timedelta(minutes=15)
@@ -30,7 +30,7 @@ _STAMP: Final = "%Y%m%dT%H%M%SZ"
 FORBIDDEN: Final = 403
 
 
-class Keys(msgspec.Struct, frozen=True):
+class RoleCredentials(msgspec.Struct, frozen=True):
     """The credentials of an instance's role, as its metadata service returns them."""
 
     access_key: str
@@ -38,13 +38,13 @@ class Keys(msgspec.Struct, frozen=True):
     token: str
 
 
-def instance_keys(instance_id: str) -> Keys:
+def instance_keys(instance_id: str) -> RoleCredentials:
     """Derive an instance's credentials from its ID."""
     secret = hashlib.sha256(instance_id.encode()).hexdigest()[:40]
-    return Keys(_PREFIX + instance_id.removeprefix("i-").upper(), secret, f"session//of+{instance_id}==")
+    return RoleCredentials(_PREFIX + instance_id.removeprefix("i-").upper(), secret, f"session//of+{instance_id}==")
 
 
-class Sts:
+class SimulatedSts:
     """The simulated STS of one region."""
 
     def __init__(self, region: str, account: str, clock: Callable[[], datetime] = lambda: datetime.now(UTC)) -> None:
@@ -52,7 +52,7 @@ class Sts:
         self._account = account
         self._clock = clock
 
-    def caller(self, call: Call) -> Answer | None:
+    def caller(self, call: AwsCall) -> AwsResponse | None:
         """Answer a GetCallerIdentity signed with an instance's keys, after verifying the signature.
 
         Returns None if the caller is not an instance.
@@ -79,7 +79,7 @@ class Sts:
         fields = {"Arn": arn, "UserId": f"AROA{role.upper()}:{instance.id}", "Account": self._account}
         return document(call.action, element(f"{call.action}Result", *(element(k, text=v) for k, v in fields.items())))
 
-    def shown(self, answer: Answer) -> Answer:
+    def shown(self, answer: AwsResponse) -> AwsResponse:
         """Return a DescribeInstances answer with the instance profiles added, which moto leaves out."""
         root = ET.fromstring(answer.body)  # noqa: S314 - moto's own XML
         profiles = {i.id: _instance_profile(i) for i in moto_backends.instances_of(self._region)}
@@ -88,7 +88,7 @@ class Sts:
             profile = profiles.get(fields.get("instanceId", "")) if "imageId" in fields else None
             if profile is not None and "iamInstanceProfile" not in fields:
                 item.append(element("iamInstanceProfile", element("arn", text=profile.arn)))
-        return Answer(answer.status, ET.tostring(root, encoding="utf-8"), answer.content_type)
+        return AwsResponse(answer.status, ET.tostring(root, encoding="utf-8"), answer.content_type)
 
     def _signature_scope_error(self, found: re.Match[str], headers: Mapping[str, str]) -> str:
         """Return AWS's error message if the signature's headers, region or time are invalid, else an empty string."""
@@ -124,7 +124,7 @@ def _instance_of_key(region: str, access_key: str) -> Any:  # noqa: ANN401 - mot
     return next((i for i in moto_backends.instances_of(region) if i.id == name and i.state != "terminated"), None)
 
 
-def _expected_signature(call: Call, headers: Mapping[str, str], found: re.Match[str], keys: Keys) -> str:
+def _expected_signature(call: AwsCall, headers: Mapping[str, str], found: re.Match[str], keys: RoleCredentials) -> str:
     """Compute the SigV4 signature that the request should have, over the headers that it declares as signed."""
     own = {name: headers.get(name, "") for name in found[4].split(";")}
     request = AWSRequest("POST", f"https://{headers.get('host', '')}/", headers=own, data=call.body)
@@ -148,8 +148,8 @@ def _role_name(instance: Any) -> str:  # noqa: ANN401 - moto's own
     return str(profile.roles[0].name) if profile is not None and profile.roles else ""
 
 
-def _error_answer(code: str, message: str) -> Answer:
+def _error_answer(code: str, message: str) -> AwsResponse:
     fields = (element("Type", text="Sender"), element("Code", text=code), element("Message", text=message))
     root = element("ErrorResponse", element("Error", *fields), element("RequestId", text="0"))
     root.set("xmlns", NAMESPACE)
-    return Answer(FORBIDDEN, ET.tostring(root, encoding="utf-8"))
+    return AwsResponse(FORBIDDEN, ET.tostring(root, encoding="utf-8"))

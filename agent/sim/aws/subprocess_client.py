@@ -64,7 +64,7 @@ class AdminClient:
         return found
 
     def fault(self, action: str, **rule: object) -> None:
-        """Inject a fault into the calls of an action; see ``agent.sim.aws.fault_injection.Rule``."""
+        """Inject a fault into the calls of an action; see ``agent.sim.aws.fault_injection.FaultRule``."""
         self.admin("/_faults", {"action": action, **rule})
 
     def heal(self) -> None:

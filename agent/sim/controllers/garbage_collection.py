@@ -13,9 +13,9 @@ from agent.sim.controllers.input_and_output import (
     LEASES,
     REPLICA_SETS,
     STATEFUL_SETS,
+    ApiWrite,
+    ClusterView,
     Manifest,
-    View,
-    Write,
     controller_of,
     is_deleted,
     path_of,
@@ -39,17 +39,17 @@ OWNERS: Final = {
 _UNREACHABLE: Final = "node.kubernetes.io/unreachable"
 
 
-def lost_pods(view: View) -> Iterator[Write]:
+def lost_pods(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield a deletion for each pod whose node no longer exists, unless the pod was only just created."""
     nodes = {n["metadata"]["name"] for n in view.items(NODES)}
     for pod in view.items(PODS):
         node, metadata = pod["spec"].get("nodeName"), pod["metadata"]
         if node and node not in nodes and not _is_young(view, pod):
             path = api_paths.pods(metadata["namespace"], metadata["name"])
-            yield Write("delete", PODS, path, uid=metadata["uid"], grace_seconds=0)
+            yield ApiWrite("delete", PODS, path, uid=metadata["uid"], grace_seconds=0)
 
 
-def ownerless(view: View) -> Iterator[Write]:
+def ownerless(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield a deletion for each ReplicaSet and pod whose controlling workload no longer exists.
 
     The API server deletes the dependents that an owner has at the moment of its deletion. This catches those that a
@@ -64,12 +64,12 @@ def ownerless(view: View) -> Iterator[Write]:
         return kind is not None and owner is not None and owner["uid"] not in existing[kind] and not is_deleted(found)
 
     for found in filter(lost, view.items(REPLICA_SETS)):
-        yield Write("delete", REPLICA_SETS, path_of(REPLICA_SETS, found), uid=found["metadata"]["uid"])
+        yield ApiWrite("delete", REPLICA_SETS, path_of(REPLICA_SETS, found), uid=found["metadata"]["uid"])
     for pod in filter(lost, view.items(PODS)):
         yield remove_pod(pod)
 
 
-def silent_nodes(view: View) -> Iterator[Write]:
+def silent_nodes(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield patches that set the conditions of nodes with an overdue Lease to Unknown and taint them unreachable.
 
     The taints are removed once the kubelet has reported the node's status again.
@@ -81,17 +81,17 @@ def silent_nodes(view: View) -> Iterator[Write]:
             continue
         path = api_paths.nodes(node["metadata"]["name"])
         if view.now - last > SILENT and _ready_status(node) == "True":
-            yield Write(
+            yield ApiWrite(
                 "patch", NODES, api_paths.status(path), {"status": {"conditions": _unknown_conditions(view, node)}}
             )
         taints = node["spec"].get("taints") or []
         others = [t for t in taints if t["key"] != _UNREACHABLE]
         wanted = others + ([] if _ready_status(node) != "Unknown" else _unreachable_taints())
         if wanted != taints:
-            yield Write("patch", NODES, path, {"spec": {"taints": wanted}})
+            yield ApiWrite("patch", NODES, path, {"spec": {"taints": wanted}})
 
 
-def label_control_plane_nodes(view: View) -> Iterator[Write]:
+def label_control_plane_nodes(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield patches that add the control-plane role label to nodes that have the control-plane taint.
 
     kubeadm does this after joining, because a kubelet may not set that label itself.
@@ -100,14 +100,14 @@ def label_control_plane_nodes(view: View) -> Iterator[Write]:
         tainted = any(t["key"] == CONTROL_PLANE for t in node["spec"].get("taints") or ())
         if tainted and CONTROL_PLANE not in (node["metadata"].get("labels") or {}):
             body = {"metadata": {"labels": {CONTROL_PLANE: ""}}}
-            yield Write("patch", NODES, api_paths.nodes(node["metadata"]["name"]), body)
+            yield ApiWrite("patch", NODES, api_paths.nodes(node["metadata"]["name"]), body)
 
 
 def _created_at(found: Manifest) -> datetime | None:
     return parse_time(found["metadata"].get("creationTimestamp") or "")
 
 
-def _is_young(view: View, found: Manifest) -> bool:
+def _is_young(view: ClusterView, found: Manifest) -> bool:
     created = _created_at(found)
     return created is not None and view.now - created < YOUNG
 
@@ -118,7 +118,7 @@ def _ready_status(node: Manifest) -> str:
     return next((str(c["status"]) for c in conditions if c["type"] == "Ready"), "False")
 
 
-def _unknown_conditions(view: View, node: Manifest) -> list[Manifest]:
+def _unknown_conditions(view: ClusterView, node: Manifest) -> list[Manifest]:
     explanation = {"reason": "NodeStatusUnknown", "message": "Kubelet stopped posting node status."}
     stamp = {"status": "Unknown", "lastTransitionTime": rfc3339(view.now)}
     return [c | stamp | explanation for c in node["status"]["conditions"]]

@@ -1,4 +1,4 @@
-"""The input and output of controllers (``View`` and ``Write``), and functions for reading manifests."""
+"""The input and output of controllers (``ClusterView`` and ``ApiWrite``), and functions for reading manifests."""
 
 from collections.abc import Iterator
 from datetime import datetime
@@ -6,7 +6,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from agent.kube.watcher import Watched
+from agent.kube.watcher import WatchedResource
 from agent.sim.machines.environment import kind, machine_kinds
 
 Manifest = dict[str, Any]
@@ -20,7 +20,7 @@ LEASES: Final = "leases"
 _APPS: Final = "/apis/apps/v1"
 
 
-class View(msgspec.Struct, frozen=True):
+class ClusterView(msgspec.Struct, frozen=True):
     """Every object of each kind, as it was at ``now``."""
 
     now: datetime
@@ -36,7 +36,7 @@ class View(msgspec.Struct, frozen=True):
         return (o for o in self.items(name) if (c := controller_of(o)) is not None and c["uid"] == uid)
 
 
-class Write(msgspec.Struct, frozen=True):
+class ApiWrite(msgspec.Struct, frozen=True):
     """One call to the API server. ``kind`` is the cached kind of the object written; it is empty for a binding."""
 
     verb: Literal["create", "patch", "delete"]
@@ -47,7 +47,7 @@ class Write(msgspec.Struct, frozen=True):
     grace_seconds: int | None = None
 
 
-def kinds() -> tuple[Watched, ...]:
+def kinds() -> tuple[WatchedResource, ...]:
     """Return the kinds that the controllers watch."""
     return (
         *machine_kinds(),

@@ -16,9 +16,9 @@ from agent.sim.controllers.input_and_output import (
     BUDGETS,
     REPLICA_SETS,
     STATEFUL_SETS,
+    ApiWrite,
+    ClusterView,
     Manifest,
-    View,
-    Write,
     changed,
     controller_of,
     is_active,
@@ -30,15 +30,15 @@ from agent.sim.machines.environment import PODS
 _PERCENT: Final = 100
 
 
-def budgets(view: View) -> Iterator[Write]:
+def budgets(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield a status patch for each PodDisruptionBudget whose status is out of date."""
     for budget in view.items(BUDGETS):
         status = _budget_status(view, budget)
         if changed(budget, status):
-            yield Write("patch", BUDGETS, api_paths.status(path_of(BUDGETS, budget)), {"status": status})
+            yield ApiWrite("patch", BUDGETS, api_paths.status(path_of(BUDGETS, budget)), {"status": status})
 
 
-def _budget_status(view: View, budget: Manifest) -> Manifest:
+def _budget_status(view: ClusterView, budget: Manifest) -> Manifest:
     """Compute a budget's status: its pod counts and how many disruptions it allows."""
     pods = list(_selected_pods(view, budget))
     expected = _count_expected_pods(view, pods)
@@ -56,7 +56,7 @@ def _budget_status(view: View, budget: Manifest) -> Manifest:
     }
 
 
-def _selected_pods(view: View, budget: Manifest) -> Iterator[Manifest]:
+def _selected_pods(view: ClusterView, budget: Manifest) -> Iterator[Manifest]:
     """Yield the active pods that the budget selects."""
     selector = wire.pod_disruption_budget(msgspec.json.encode(budget)).selector
     if selector is None:
@@ -68,7 +68,7 @@ def _selected_pods(view: View, budget: Manifest) -> Iterator[Manifest]:
             yield pod
 
 
-def _count_expected_pods(view: View, pods: list[Manifest]) -> int:
+def _count_expected_pods(view: ClusterView, pods: list[Manifest]) -> int:
     """Return how many pods a budget expects: the desired replicas of these pods' ReplicaSets and StatefulSets.
 
     A missing replica thus counts as unhealthy. Each pod without such an owner adds one.
@@ -93,7 +93,7 @@ def _to_pod_count(written: object, expected: int) -> int:
     return -(-expected * int(text[:-1]) // _PERCENT) if text.endswith("%") else int(text)
 
 
-def _disruption_allowed_condition(view: View, budget: Manifest, allowed: int) -> Manifest:
+def _disruption_allowed_condition(view: ClusterView, budget: Manifest, allowed: int) -> Manifest:
     """Return the budget's DisruptionAllowed condition, reusing the existing one if its status is unchanged."""
     status, reason = ("True", "SufficientPods") if allowed else ("False", "InsufficientPods")
     current = next(

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from agent import wire
-from agent.core.scheduling.node_affinity import alternatives
+from agent.core.scheduling.node_affinity import required_node_alternatives
 from agent.core.scheduling.requirements import Requirements
 from agent.core.scheduling.taints import UNSCHEDULABLE, tolerates
 from agent.kube import api_paths
@@ -19,7 +19,7 @@ from agent.model.kubernetes import Node, Pod, Taint
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import TopologySpread
 from agent.model.times import rfc3339
-from agent.sim.controllers.input_and_output import Manifest, View, Write
+from agent.sim.controllers.input_and_output import ApiWrite, ClusterView, Manifest
 from agent.sim.machines.environment import NODES, PODS
 
 DEFAULT_SCHEDULER: Final = "default-scheduler"
@@ -34,7 +34,7 @@ class NodeWithFreeResources(msgspec.Struct):
     pods: list[Pod] = []
 
 
-def schedule(view: View) -> Iterator[Write]:
+def schedule(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield a binding for each pending pod that fits on a node, and a PodScheduled=False patch for the others.
 
     Pods are handled by priority, then oldest first.
@@ -57,7 +57,7 @@ def schedule(view: View) -> Iterator[Write]:
         yield _binding(pod, seat.node)
 
 
-def _nodes_with_free_resources(view: View, pods: list[Pod]) -> list[NodeWithFreeResources]:
+def _nodes_with_free_resources(view: ClusterView, pods: list[Pod]) -> list[NodeWithFreeResources]:
     """Return each node with its free resources, sorted by name. Like kube-scheduler, this ignores its deletion."""
     nodes = [wire.node(msgspec.json.encode(n)) for n in view.items(NODES)]
     bound = defaultdict[str, list[Pod]](list)
@@ -112,7 +112,7 @@ def _domains_within_skew(pod: Pod, spread: TopologySpread, seats: list[NodeWithF
     for seat in seats:
         labels = seat.node.meta.labels
         taints = (*seat.node.taints, *[UNSCHEDULABLE] * seat.node.unschedulable)
-        is_selected = not spread.honor_affinity or any(one.admits(labels) for one in alternatives(pod))
+        is_selected = not spread.honor_affinity or any(one.admits(labels) for one in required_node_alternatives(pod))
         is_tolerated = not spread.honor_taints or tolerates(pod.tolerations, taints)
         if spread.topology_key in labels and is_selected and is_tolerated:
             found[labels[spread.topology_key]] += sum(map(counts, seat.pods))
@@ -140,7 +140,7 @@ def _rejection_reasons(pod: Pod, seat: NodeWithFreeResources) -> list[str]:
     unready = (NOT_READY,) if node.ready != "True" else ()
     if not tolerates(pod.tolerations, (*node.taints, *unready)):
         return ["node(s) had untolerated taint(s)"]
-    if not any(a.admits(node.meta.labels) for a in alternatives(pod)):
+    if not any(a.admits(node.meta.labels) for a in required_node_alternatives(pod)):
         return ["node(s) didn't match Pod's node affinity/selector"]
     return [
         "Too many pods" if name == "pods" else f"Insufficient {name}"
@@ -156,15 +156,17 @@ def _free_share(pod: Pod, seat: NodeWithFreeResources) -> float:
     return sum(shares) / len(shares)
 
 
-def _binding(pod: Pod, node: Node) -> Write:
+def _binding(pod: Pod, node: Node) -> ApiWrite:
     """Return the write that binds the pod to the node."""
     target = {"apiVersion": "v1", "kind": "Node", "name": node.name}
     metadata = {"name": pod.meta.name, "namespace": pod.meta.namespace, "uid": pod.meta.uid}
     body = {"apiVersion": "v1", "kind": "Binding", "metadata": metadata, "target": target}
-    return Write("create", "", api_paths.pods(pod.meta.namespace, pod.meta.name) + "/binding", body)
+    return ApiWrite("create", "", api_paths.pods(pod.meta.namespace, pod.meta.name) + "/binding", body)
 
 
-def _mark_unschedulable(view: View, raw: Manifest, message: str, reason: str = "Unschedulable") -> Iterator[Write]:
+def _mark_unschedulable(
+    view: ClusterView, raw: Manifest, message: str, reason: str = "Unschedulable"
+) -> Iterator[ApiWrite]:
     """Yield a patch that sets the pod's PodScheduled condition to False, unless it already has this message."""
     current = next((c for c in raw.get("status", {}).get("conditions") or () if c["type"] == "PodScheduled"), None)
     if current is not None and current.get("message") == message and current["status"] == "False":
@@ -178,4 +180,4 @@ def _mark_unschedulable(view: View, raw: Manifest, message: str, reason: str = "
         "lastTransitionTime": since,
     }
     path = api_paths.status(api_paths.pods(raw["metadata"]["namespace"], raw["metadata"]["name"]))
-    yield Write("patch", PODS, path, {"status": {"phase": "Pending", "conditions": [condition]}})
+    yield ApiWrite("patch", PODS, path, {"status": {"phase": "Pending", "conditions": [condition]}})

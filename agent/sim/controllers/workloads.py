@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 
 from agent import wire
-from agent.core.scheduling.node_affinity import alternatives
-from agent.core.scheduling.taints import DAEMON_TOLERATIONS, tolerates
+from agent.core.scheduling.node_affinity import required_node_alternatives
+from agent.core.scheduling.taints import DAEMONSET_TOLERATIONS, tolerates
 from agent.kube import api_paths
 from agent.model.kubernetes import Node
 from agent.model.times import rfc3339
@@ -21,9 +21,9 @@ from agent.sim.controllers.input_and_output import (
     DEPLOYMENTS,
     REPLICA_SETS,
     STATEFUL_SETS,
+    ApiWrite,
+    ClusterView,
     Manifest,
-    View,
-    Write,
     changed,
     collection,
     controller_of,
@@ -42,7 +42,7 @@ BURST: Final = 500
 REVISION: Final = "controller-revision-hash"
 
 
-def deployments(view: View) -> Iterator[Write]:
+def deployments(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield the writes that create and scale each Deployment's ReplicaSets and update its status.
 
     There is one ReplicaSet for each template that the Deployment has had. The current one gets all replicas, and the
@@ -61,13 +61,13 @@ def deployments(view: View) -> Iterator[Write]:
         for found in sets:
             target = wanted if found is newest else min(left, replicas(found))
             if replicas(found) != target:
-                yield Write("patch", REPLICA_SETS, path_of(REPLICA_SETS, found), {"spec": {"replicas": target}})
+                yield ApiWrite("patch", REPLICA_SETS, path_of(REPLICA_SETS, found), {"spec": {"replicas": target}})
         status = _deployment_status(view, deployment, sets, newest)
         if changed(deployment, status):
             yield put_status(DEPLOYMENTS, deployment, status)
 
 
-def replica_sets(view: View) -> Iterator[Write]:
+def replica_sets(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield the writes that create or delete pods until each ReplicaSet has its replicas, and update its status."""
     for found in view.items(REPLICA_SETS):
         if is_deleted(found):
@@ -83,7 +83,7 @@ def replica_sets(view: View) -> Iterator[Write]:
             yield put_status(REPLICA_SETS, found, status)
 
 
-def daemon_sets(view: View) -> Iterator[Write]:
+def daemon_sets(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield the writes that keep one pod of each DaemonSet on every suitable node and no other, and update its status.
 
     The pods are created with their node already set, so they bypass the scheduler.
@@ -93,8 +93,8 @@ def daemon_sets(view: View) -> Iterator[Write]:
         if is_deleted(found):
             continue
         template = wire.daemonset(msgspec.json.encode(found)).template
-        tolerations = (*template.tolerations, *DAEMON_TOLERATIONS)
-        labels = alternatives(template)
+        tolerations = (*template.tolerations, *DAEMONSET_TOLERATIONS)
+        labels = required_node_alternatives(template)
 
         def suits(node: Node, tolerations: tuple = tolerations, labels: tuple = labels) -> bool:  # type: ignore[type-arg]
             return tolerates(tolerations, node.taints) and any(a.admits(node.meta.labels) for a in labels)
@@ -111,11 +111,11 @@ def daemon_sets(view: View) -> Iterator[Write]:
             yield put_status(DAEMON_SETS, found, status)
 
 
-def remove_pod(pod: Manifest) -> Write:
+def remove_pod(pod: Manifest) -> ApiWrite:
     """Return the write that deletes a pod, without a grace period if it has no node."""
     metadata = pod["metadata"]
     path = api_paths.pods(metadata["namespace"], metadata["name"])
-    return Write("delete", PODS, path, uid=metadata["uid"], grace_seconds=None if pod["spec"].get("nodeName") else 0)
+    return ApiWrite("delete", PODS, path, uid=metadata["uid"], grace_seconds=None if pod["spec"].get("nodeName") else 0)
 
 
 def replicas(found: Manifest) -> int:
@@ -129,7 +129,7 @@ def _replica_set_name(deployment: Manifest) -> str:
     return f"{deployment['metadata']['name']}-{hashlib.sha256(text).hexdigest()[:10]}"
 
 
-def _new_replica_set(deployment: Manifest, name: str) -> Write:
+def _new_replica_set(deployment: Manifest, name: str) -> ApiWrite:
     """Return the write that creates the ReplicaSet for a Deployment's current template."""
     spec, metadata = deployment["spec"], deployment["metadata"]
     label = {HASH: name.rpartition("-")[2]}
@@ -149,10 +149,10 @@ def _new_replica_set(deployment: Manifest, name: str) -> Write:
         },
         "spec": {"replicas": replicas(deployment), "selector": selector, "template": template},
     }
-    return Write("create", REPLICA_SETS, collection(REPLICA_SETS, metadata["namespace"]), body)
+    return ApiWrite("create", REPLICA_SETS, collection(REPLICA_SETS, metadata["namespace"]), body)
 
 
-def new_pod(owner: Manifest, kind: str, spec: Manifest, named: Manifest | None = None) -> Write:
+def new_pod(owner: Manifest, kind: str, spec: Manifest, named: Manifest | None = None) -> ApiWrite:
     """Return the write that creates a pod from the template of ``owner``, a workload of this ``kind``.
 
     ``spec`` overrides fields of the template's spec. ``named`` holds the pod's name and extra labels; without it, the
@@ -162,7 +162,7 @@ def new_pod(owner: Manifest, kind: str, spec: Manifest, named: Manifest | None =
     given = template.get("metadata") or {}
     tolerations = list(template["spec"].get("tolerations") or ())
     if kind == "DaemonSet":
-        tolerations += [{"key": t.key, "operator": t.operator, "effect": t.effect} for t in DAEMON_TOLERATIONS]
+        tolerations += [{"key": t.key, "operator": t.operator, "effect": t.effect} for t in DAEMONSET_TOLERATIONS]
     body = {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -175,7 +175,7 @@ def new_pod(owner: Manifest, kind: str, spec: Manifest, named: Manifest | None =
         },
         "spec": template["spec"] | {"tolerations": tolerations} | spec,
     }
-    return Write("create", PODS, api_paths.pods(metadata["namespace"]), body)
+    return ApiWrite("create", PODS, api_paths.pods(metadata["namespace"]), body)
 
 
 def _in_deletion_order(pods: list[Manifest]) -> list[Manifest]:
@@ -192,9 +192,9 @@ def _in_deletion_order(pods: list[Manifest]) -> list[Manifest]:
     return sorted(pods, key=rank, reverse=True)
 
 
-def put_status(name: str, found: Manifest, status: Manifest) -> Write:
+def put_status(name: str, found: Manifest, status: Manifest) -> ApiWrite:
     """Return the write that patches a workload's status. ``name`` is its kind, such as ``deployments``."""
-    return Write("patch", name, api_paths.status(path_of(name, found)), {"status": status})
+    return ApiWrite("patch", name, api_paths.status(path_of(name, found)), {"status": status})
 
 
 def counts(found: Manifest, pods: list[Manifest]) -> Manifest:
@@ -209,7 +209,7 @@ def counts(found: Manifest, pods: list[Manifest]) -> Manifest:
     }
 
 
-def _deployment_status(view: View, deployment: Manifest, sets: list[Manifest], newest: Manifest) -> Manifest:
+def _deployment_status(view: ClusterView, deployment: Manifest, sets: list[Manifest], newest: Manifest) -> Manifest:
     """Compute a Deployment's status from the active pods of its ReplicaSets."""
     uids = {s["metadata"]["uid"] for s in sets}
     pods = [p for p in view.items(PODS) if is_active(p) and (c := controller_of(p)) is not None and c["uid"] in uids]
@@ -223,7 +223,7 @@ def _deployment_status(view: View, deployment: Manifest, sets: list[Manifest], n
     return status
 
 
-def _availability_condition(view: View, found: Manifest, kind: str, status: str) -> Manifest:
+def _availability_condition(view: ClusterView, found: Manifest, kind: str, status: str) -> Manifest:
     """Return a Deployment's availability condition, reusing the existing one if its status is unchanged."""
     current = next((c for c in found.get("status", {}).get("conditions") or () if c["type"] == kind), None)
     if current is not None and current["status"] == status:
@@ -247,7 +247,7 @@ def _daemon_set_status(found: Manifest, pods: list[Manifest], wanted: int) -> Ma
     }
 
 
-def stateful_sets(view: View) -> Iterator[Write]:
+def stateful_sets(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield the next pod creations and deletions of each StatefulSet, and a patch if its status has changed.
 
     A pod that has ended is recreated under the same name. By default each pod waits until the previous one is ready.
@@ -267,7 +267,7 @@ def stateful_sets(view: View) -> Iterator[Write]:
             yield put_status(STATEFUL_SETS, stateful_set, status)
 
 
-def _next_pod_writes(stateful_set: Manifest, pods: dict[str, Manifest]) -> Iterator[Write]:
+def _next_pod_writes(stateful_set: Manifest, pods: dict[str, Manifest]) -> Iterator[ApiWrite]:
     """Yield the writes that bring a StatefulSet's pods, given by name, one step closer to its spec.
 
     Creates missing pods and deletes ended ones, stopping at the first unready pod unless the policy is Parallel. Then

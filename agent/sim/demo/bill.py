@@ -14,7 +14,7 @@ LEAST_SECONDS: Final = 60
 HOURS_PER_MONTH: Final = 730
 
 
-class Entry(msgspec.Struct):
+class BilledInstance(msgspec.Struct):
     """One instance on the bill, with the monotonic times at which it was first seen alive and seen ended."""
 
     instance: ListedInstance
@@ -39,9 +39,9 @@ class Bill:
     """The running cost of the launched instances, updated by polling EC2."""
 
     def __init__(self) -> None:
-        self.entries: dict[str, Entry] = {}
+        self.entries: dict[str, BilledInstance] = {}
 
-    def update(self, bought: list[ListedInstance], now: float) -> list[Entry]:
+    def update(self, bought: list[ListedInstance], now: float) -> list[BilledInstance]:
         """Update the bill from a list of instances, and return the entries that have ended since the last call.
 
         ``now`` is a monotonic time in seconds.
@@ -49,7 +49,7 @@ class Bill:
         ended = []
         for instance in bought:
             if instance.alive and instance.id not in self.entries:
-                self.entries[instance.id] = Entry(instance, now)
+                self.entries[instance.id] = BilledInstance(instance, now)
             entry = self.entries.get(instance.id)
             if entry is not None and not instance.alive and entry.ended is None:
                 entry.ended = now

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.join.userdata_formats import script_in
+from agent.join.userdata_formats import extract_boot_script
 from agent.model import names
 from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.sandbox import is_ours
@@ -50,7 +50,7 @@ def checks(seen: DemoObservations) -> tuple[Check, ...]:
     strangers = [i.id for i in seen.instances if i.id not in seen.fixed_instances and i.id not in bought]
     touched = sorted(n for n, was in seen.fixed_before.items() if seen.fixed_after.get(n) != was)
     stopped = [i.id for i in seen.instances if i.id in seen.fixed_instances and i.state != "running"]
-    leaked = [i.id for i in ours if TOKEN.search(i.user_data) or TOKEN.search(script_in(i.user_data))]
+    leaked = [i.id for i in ours if TOKEN.search(i.user_data) or TOKEN.search(extract_boot_script(i.user_data))]
     return (
         Check(
             f"{seen.workers} of {seen.workers} scan workers ran, on nodes that Joinery bought",

@@ -39,7 +39,7 @@ Event = dict[str, Any]
 _LAST: Final = 3
 
 
-class Script(msgspec.Struct, frozen=True):
+class DemoScript(msgspec.Struct, frozen=True):
     """The manifests that the demo applies, and the seconds that it waits for each step (``patience``)."""
 
     pool: list[Manifest]
@@ -57,14 +57,14 @@ class Script(msgspec.Struct, frozen=True):
         return next(m for m in self.pool if m["kind"] == "NodePool")
 
 
-class Story:
+class DemoRunner:
     """Plays the demo on a running sandbox. Call ``tell`` to run all of it."""
 
-    def __init__(self, sandbox: Sandbox, script: Script, terminal: Terminal) -> None:
+    def __init__(self, sandbox: Sandbox, script: DemoScript, terminal: Terminal) -> None:
         self._sandbox = sandbox
         self._script = script
         self._terminal = terminal
-        self._journal = Journal(sandbox, terminal)
+        self._journal = DaemonLogFollower(sandbox, terminal)
         self._bill = Bill()
         self._fixed: frozenset[str] = frozenset(m.name for m in sandbox.fixed)
         self._fixed_before: dict[str, tuple[str, tuple[str, ...]]] = {}
@@ -326,7 +326,7 @@ def read(api: KubeApi, path: str) -> dict[str, Any]:
     return found
 
 
-class Journal:
+class DaemonLogFollower:
     """Follows the daemon's log and prints its important events to the demo's terminal."""
 
     def __init__(self, sandbox: Sandbox, terminal: Terminal) -> None:

@@ -9,13 +9,13 @@ import msgspec
 
 from agent.kube.api_paths import nodes, pods
 from agent.kube.clock import utc_now
-from agent.kube.watch_cache import Cache, Watched
+from agent.kube.watch_cache import WatchCache, WatchedResource
 from agent.sim.aws.subprocess_client import AdminClient
 
 PODS, NODES = "pods", "nodes"
 
 
-class Pace(msgspec.Struct, frozen=True):
+class MachineTimings(msgspec.Struct, frozen=True):
     """The delays and timeouts of simulated machines, in seconds."""
 
     phase: float = 0.4
@@ -42,16 +42,16 @@ class Pace(msgspec.Struct, frozen=True):
     """The interval between checks for work that is due."""
 
 
-class World(msgspec.Struct):
+class MachineEnvironment(msgspec.Struct):
     """The services and settings that all machines share."""
 
     ec2: AdminClient
     ssm_endpoint: str
     folder: Path
     """Where machines keep their kubeconfigs."""
-    seen: Cache
+    seen: WatchCache
     """A shared cache of pods and nodes. Machines read from it, but call the API with their own credentials."""
-    pace: Pace = Pace()
+    pace: MachineTimings = MachineTimings()
     clock: Callable[[], datetime] = utc_now
     builder_failure: str = ""
     """If it is not empty, builders fail for this reason while they install packages."""
@@ -61,11 +61,11 @@ def _manifest(raw: bytes | msgspec.Raw) -> dict[str, Any]:
     return msgspec.json.decode(raw, type=dict[str, Any])
 
 
-def kind(name: str, path: str, params: dict[str, str] | None = None) -> Watched:
+def kind(name: str, path: str, params: dict[str, str] | None = None) -> WatchedResource:
     """Return a Watched for the cache whose objects are kept as plain dicts."""
-    return Watched(name, path, _manifest, params or {})
+    return WatchedResource(name, path, _manifest, params or {})
 
 
-def machine_kinds() -> tuple[Watched, ...]:
+def machine_kinds() -> tuple[WatchedResource, ...]:
     """Return the kinds that machines watch: pods and nodes."""
     return (kind(PODS, pods()), kind(NODES, nodes()))

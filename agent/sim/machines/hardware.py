@@ -4,7 +4,7 @@ import functools
 from datetime import datetime
 from typing import Final
 
-from agent.aws.bundled_instance_types import shipped_catalog
+from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.model import names
 from agent.model.ec2 import InstanceTypeFacts
 from agent.model.resources import Resources
@@ -23,7 +23,7 @@ MAX_PODS: Final = 110
 
 @functools.cache
 def _types_by_name() -> dict[str, InstanceTypeFacts]:
-    return {str(t.name): t for t in shipped_catalog().types}
+    return {str(t.name): t for t in load_bundled_catalog().types}
 
 
 def capacity_of(instance_type: str, adapters: int = 0) -> Resources:
@@ -35,7 +35,7 @@ def capacity_of(instance_type: str, adapters: int = 0) -> Resources:
         memory_bytes=(memory - memory // KERNEL_SHARE) // 1024 * 1024,
         pods=MAX_PODS,
         ephemeral_storage_bytes=ROOT_BYTES,
-        extended=tuple(sorted((*kind.extended, *([(names.EFA, adapters)] if adapters else [])))),
+        extended=tuple(sorted((*kind.extended, *([(names.EFA_RESOURCE, adapters)] if adapters else [])))),
     )
 
 

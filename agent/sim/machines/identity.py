@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import NameOID
 
-from agent.core.admission.client_certificates import SIGNER
-from agent.join.cluster_info import JoinFacts, authority_in, ca_hashes
+from agent.core.admission.client_certificates import CLIENT_SIGNER
+from agent.join.cluster_info import JoinFacts, ca_hashes, extract_ca_bundle
 from agent.join.sts_caller_identity import BODY, CONTENT_TYPE
 from agent.kube import api_paths
 from agent.model.names import CALLER_IDENTITY
@@ -69,7 +69,7 @@ class NodeKey:
             "metadata": {"generateName": "csr-", "annotations": {CALLER_IDENTITY: proof} if proof else {}},
             "spec": {
                 "request": b64encode(built.public_bytes(Encoding.PEM)).decode(),
-                "signerName": SIGNER,
+                "signerName": CLIENT_SIGNER,
                 "usages": ["digital signature", "client auth"],
             },
         }
@@ -96,7 +96,7 @@ def discover(facts: JoinFacts) -> str:
         connection.close()
     if answer.status != OK:
         raise JoinFailed(f"cluster-info cannot be read: HTTP {answer.status}")
-    authority = authority_in(body)
+    authority = extract_ca_bundle(body)
     if not set(ca_hashes(authority)) & set(facts.ca_cert_hashes):
         raise JoinFailed("cluster CA found in cluster-info matches none of the pinned public keys")
     return authority

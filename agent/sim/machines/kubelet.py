@@ -7,10 +7,10 @@ from typing import Any, Final
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError, NotFound
-from agent.model.times import micro_time, rfc3339
+from agent.model.times import format_micro_time, rfc3339
 from agent.sim.aws.subprocess_client import ListedInstance
-from agent.sim.machines.boot import Joined, Pauses
-from agent.sim.machines.environment import NODES, PODS, World
+from agent.sim.machines.boot import JoinedNode, Pauses
+from agent.sim.machines.environment import NODES, PODS, MachineEnvironment
 from agent.sim.machines.hardware import node_status
 from agent.sim.machines.pod_failures import is_probe_dropped, unpullable_image
 
@@ -23,7 +23,7 @@ Manifest = dict[str, Any]
 class Kubelet:
     """The simulated kubelet of one node. It makes every API call with the node's own certificate."""
 
-    def __init__(self, machine: ListedInstance, joined: Joined, world: World) -> None:
+    def __init__(self, machine: ListedInstance, joined: JoinedNode, world: MachineEnvironment) -> None:
         self._machine = machine
         self._script = joined.script
         self._api: KubeApi = joined.api
@@ -68,7 +68,7 @@ class Kubelet:
         spec = {
             "holderIdentity": self.name,
             "leaseDurationSeconds": LEASE_SECONDS,
-            "renewTime": micro_time(self._world.clock()),
+            "renewTime": format_micro_time(self._world.clock()),
         }
         try:
             self._api.merge_patch(api_paths.leases(NAMESPACE, self.name), {"spec": spec})

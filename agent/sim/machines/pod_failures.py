@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from agent.model import names
 from agent.sim.aws.subprocess_client import ListedInstance
-from agent.sim.machines.environment import PODS, World
+from agent.sim.machines.environment import PODS, MachineEnvironment
 from agent.sim.machines.userdata_reader import BootScript
 
 Manifest = dict[str, Any]
@@ -23,7 +23,7 @@ def unpullable_image(pod: Manifest, machine: ListedInstance, script: BootScript)
     return next(filter(names.is_ecr_image, (c.get("image", "") for c in pod["spec"]["containers"])), "")
 
 
-def is_probe_dropped(pod: Manifest, machine: ListedInstance, world: World) -> bool:
+def is_probe_dropped(pod: Manifest, machine: ListedInstance, world: MachineEnvironment) -> bool:
     """Return whether the pod's startup probe asks a pod on another machine, and EC2 drops the packets.
 
     It does if Calico runs with CrossSubnet, the two share a subnet, and either has its source/destination check on.

@@ -7,8 +7,8 @@ from typing import Any, Final
 import msgspec
 import yaml
 
-from agent.join.cluster_info import JoinFacts, facts_in
-from agent.join.userdata_formats import script_in
+from agent.join.cluster_info import JoinFacts, extract_join_facts
+from agent.join.userdata_formats import extract_boot_script
 from agent.model.kubernetes import Taint
 from agent.model.quantity import parse_resources
 from agent.model.resources import ZERO, Resources
@@ -45,7 +45,7 @@ class BootScript(msgspec.Struct, frozen=True):
 
 def builder_phases(machine: ListedInstance) -> list[str]:
     """Return the phases of a script that bakes an image; empty if the machine has another script."""
-    phases: list[str] = _PHASE.findall(script_in(machine.user_data))
+    phases: list[str] = _PHASE.findall(extract_boot_script(machine.user_data))
     return phases if phases[-1:] == ["baked"] else []
 
 
@@ -55,13 +55,13 @@ def read_script(machine: ListedInstance) -> BootScript:
     Raises:
         FactsUnavailable: The user data has no join facts, so the sandbox cannot interpret it.
     """
-    text = script_in(machine.user_data)
+    text = extract_boot_script(machine.user_data)
     phases = _PHASE.findall(text)
     asks = next((p for p in phases if p in {"certificate", "token"}), "")
     before = phases[: phases.index(asks)] if asks else phases
     labels = dict(label.partition("=")[::2] for flag in _LABELS.findall(text) for label in flag.split(",") if label)
     return BootScript(
-        facts=facts_in(text),
+        facts=extract_join_facts(text),
         node_name=_node_name(text, machine),
         before_token=tuple(before),
         patient="user-script" not in phases,

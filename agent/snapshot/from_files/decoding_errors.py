@@ -9,11 +9,11 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.manifests.validation.collect_all_errors import Wrong, read_despite_faults
+from agent.manifests.validation.collect_all_errors import RecoverableError, read_despite_faults
 from agent.manifests.validation.error_messages import Place, order, path_text
 from agent.model.quantity import QuantityError
-from agent.wire import WireFault
-from agent.wire.common_fields import resources
+from agent.wire import WireDecodeError
+from agent.wire.common_fields import parse_resource_list
 
 _AMOUNTS: Final = frozenset({"requests", "limits", "overhead", "capacity", "allocatable", "allocatedResources"})
 """Fields that hold resource lists, in every kind that a plan reads."""
@@ -37,18 +37,18 @@ _STAND_INS: Final[dict[str, object]] = {"str": "", "int": 0, "float": 0, "bool":
 def decoding_faults(encoded: bytes, read: Callable[[bytes], object]) -> tuple[tuple[str, str], ...]:
     """Return the path and message of every fault in a JSON object. The result is empty if the object is valid.
 
-    ``read`` is the decoder that judges the object. It must raise ``WireFault`` for a fault.
+    ``read`` is the decoder that judges the object. It must raise ``WireDecodeError`` for a fault.
     """
     obj = msgspec.json.decode(encoded)
     _, wrong = read_despite_faults(
-        obj, lambda whole: read(msgspec.json.encode(whole)), WireFault, lambda e, _: _faults_from_error(obj, e)
+        obj, lambda whole: read(msgspec.json.encode(whole)), WireDecodeError, lambda e, _: _faults_from_error(obj, e)
     )
     # A fault without a place may have been caused by the stand-in for another fault.
     placed = [fault for fault in wrong if fault.at] or wrong[:1]
     return tuple((path_text(fault.at), fault.sentence) for fault in sorted(placed, key=lambda fault: order(fault.at)))
 
 
-def _faults_from_error(obj: object, error: WireFault) -> list[Wrong]:
+def _faults_from_error(obj: object, error: WireDecodeError) -> list[RecoverableError]:
     """Translate a decoder's error into faults.
 
     Each fault has its place in ``obj``, a readable message, and a substitute value with which decoding can go on.
@@ -75,8 +75,8 @@ def _faults_from_error(obj: object, error: WireFault) -> list[Wrong]:
     return [_wrong(place, what[:1].lower() + what[1:])]
 
 
-def _wrong(place: Place, sentence: str, instead: object = None) -> Wrong:
-    return Wrong(place, sentence, place, instead)
+def _wrong(place: Place, sentence: str, instead: object = None) -> RecoverableError:
+    return RecoverableError(place, sentence, place, instead)
 
 
 def _wrong_type_message(kinds: list[str], value: object) -> str:
@@ -96,7 +96,7 @@ def _wrong_type_message(kinds: list[str], value: object) -> str:
     return f"must be {wanted}{hint}"
 
 
-def _quantity_faults(value: object, place: Place) -> Iterator[Wrong]:
+def _quantity_faults(value: object, place: Place) -> Iterator[RecoverableError]:
     """Yield a fault for each invalid quantity in the resource lists anywhere inside ``value``."""
     if isinstance(value, list):
         for number, item in enumerate(value):
@@ -108,14 +108,14 @@ def _quantity_faults(value: object, place: Place) -> Iterator[Wrong]:
             yield from _quantity_faults(inner, (*place, key))
 
 
-def _resource_list_faults(listed: Mapping[str, Any], place: Place) -> Iterator[Wrong]:
+def _resource_list_faults(listed: Mapping[str, Any], place: Place) -> Iterator[RecoverableError]:
     """Yield a fault for each invalid quantity in one resource list."""
     for name, amount in listed.items():
         if not isinstance(amount, str | int | float):
             continue
         try:
-            resources({name: amount})
-        except WireFault as error:
+            parse_resource_list({name: amount})
+        except WireDecodeError as error:
             yield _wrong((*place, name), str(error).removeprefix(f"{name}: "))
 
 

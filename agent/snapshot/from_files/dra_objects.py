@@ -6,38 +6,40 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from agent.core.devices.drivers import CHANNEL_CLASS, USUAL_CLASSES
-from agent.manifests.validation.error_messages import Note
+from agent.core.devices.drivers import COMPUTE_DOMAIN_CLASS, DEFAULT_DEVICE_CLASSES
+from agent.manifests.validation.error_messages import ManifestNote
 from agent.model.devices import (
-    CLASS_RESOURCE,
-    ClaimSpec,
+    DEVICE_CLASS_RESOURCE_PREFIX,
     DeviceObjects,
     DeviceRequest,
     ResourceClaim,
+    ResourceClaimSpec,
     ResourceClaimTemplate,
 )
 from agent.model.kubernetes import GangSpec, Meta, Pod, PodResourceClaim
 from agent.snapshot.pod_templates import mapping
 from agent.wire.common_fields import WireMeta
-from agent.wire.decoder_factory import reader
+from agent.wire.decoder_factory import make_decoder
 
 OLD_API: Final = "resource.k8s.io/v1beta1"
 """The last API version whose claims and slices differ from those of v1."""
 
 
-def with_usual_classes(objects: DeviceObjects, pods: Iterable[Pod]) -> tuple[DeviceObjects, tuple[Note, ...]]:
+def with_usual_classes(objects: DeviceObjects, pods: Iterable[Pod]) -> tuple[DeviceObjects, tuple[ManifestNote, ...]]:
     """Return the device objects with missing DeviceClasses added, and a note for each added class.
 
     A class is added if a claim, template or pod uses it and it belongs to a well-known driver.
     """
     specs = (*(claim.spec for claim in objects.claims), *(template.spec for template in objects.templates))
     used = {one.device_class for spec in specs for request in (*spec.requests, spec.admin_requests) for one in request}
-    resources = {name for pod in pods for name, _ in pod.requests.extended if name.startswith(CLASS_RESOURCE)}
-    used |= {name.removeprefix(CLASS_RESOURCE) for name in resources}
+    resources = {
+        name for pod in pods for name, _ in pod.requests.extended if name.startswith(DEVICE_CLASS_RESOURCE_PREFIX)
+    }
+    used |= {name.removeprefix(DEVICE_CLASS_RESOURCE_PREFIX) for name in resources}
     missing = used - {one.meta.name for one in objects.classes}
-    added = tuple(one for one in USUAL_CLASSES if one.meta.name in missing)
+    added = tuple(one for one in DEFAULT_DEVICE_CLASSES if one.meta.name in missing)
     sentence = "not in the files; assumed to be as its driver installs it"
-    notes = tuple(Note("", "DeviceClass", one.meta.name, "", sentence) for one in added)
+    notes = tuple(ManifestNote("", "DeviceClass", one.meta.name, "", sentence) for one in added)
     return replace(objects, classes=(*objects.classes, *added)), notes
 
 
@@ -92,12 +94,12 @@ class _Domain(msgspec.Struct):
         return ComputeDomain(self.metadata.model(frozenset()), self.spec.channel.resource_claim_template.name)
 
 
-compute_domain: Final = reader(_Domain, _Domain.model)
+compute_domain: Final = make_decoder(_Domain, _Domain.model)
 
 
 def channel_templates(domains: Iterable[ComputeDomain]) -> Sequence[ResourceClaimTemplate]:
     """Return the ResourceClaimTemplates that NVIDIA's driver would create for the ComputeDomains."""
-    spec = ClaimSpec(((DeviceRequest("channel", CHANNEL_CLASS),),))
+    spec = ResourceClaimSpec(((DeviceRequest("channel", COMPUTE_DOMAIN_CLASS),),))
     return [ResourceClaimTemplate(Meta(domain.template, domain.meta.namespace), spec) for domain in domains]
 
 

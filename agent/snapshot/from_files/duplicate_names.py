@@ -5,13 +5,13 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from agent.manifests import CLUSTER, Document
-from agent.manifests.validation.error_messages import Note
-from agent.manifests.validation.yaml_parser import TextError
+from agent.manifests import CLUSTER, YamlDocument
+from agent.manifests.validation.error_messages import ManifestNote
+from agent.manifests.validation.yaml_parser import YamlSyntaxError
 from agent.snapshot.pod_templates import DEFAULT_NAMESPACE, mapping
 
 
-def with_generated_names(documents: Iterable[Document]) -> Iterator[Document]:
+def with_generated_names(documents: Iterable[YamlDocument]) -> Iterator[YamlDocument]:
     """Yield the documents. Those that have only a ``generateName``, as Argo CD's hooks do, get it with a number."""
     seen = Counter[str]()
     for document in documents:
@@ -26,20 +26,20 @@ def with_generated_names(documents: Iterable[Document]) -> Iterator[Document]:
         yield replace(document, name=name, content={**written, "metadata": {**metadata, "name": name}})
 
 
-def without_repeats(documents: Sequence[Document]) -> tuple[tuple[Document, ...], list[Note]]:
+def without_repeats(documents: Sequence[YamlDocument]) -> tuple[tuple[YamlDocument, ...], list[ManifestNote]]:
     """Return the documents with only the last copy of each object, and a note for each copy that differs from it.
 
     Pods are all kept: most of a pod cannot be changed, so its name is a fault if it occurs twice.
     """
     written = {n: one for n, one in enumerate(documents) if one.source != CLUSTER and one.name and one.kind != "Pod"}
     named = Counter((one.kind, one.name) for one in written.values())
-    last, dropped, notes = dict[tuple[str, ...], Document](), set[int](), list[Note]()
+    last, dropped, notes = dict[tuple[str, ...], YamlDocument](), set[int](), list[ManifestNote]()
     for number, document in reversed(written.items()):
         if named[document.kind, document.name] == 1:
             continue
         try:
             obj = document.obj
-        except TextError:  # its reader reports it
+        except YamlSyntaxError:  # its reader reports it
             continue
         namespace = str(mapping(obj, "metadata").get("namespace") or DEFAULT_NAMESPACE)
         kept = last.setdefault((document.group, document.kind, namespace, document.name), document)
@@ -47,5 +47,5 @@ def without_repeats(documents: Sequence[Document]) -> tuple[tuple[Document, ...]
             dropped.add(number)
             if kept.obj != obj:
                 sentence = f"left out: a different copy comes later, in {kept.source}"
-                notes.append(Note(document.source, document.kind, document.name, "", sentence))
+                notes.append(ManifestNote(document.source, document.kind, document.name, "", sentence))
     return tuple(one for number, one in enumerate(documents) if number not in dropped), notes[::-1]

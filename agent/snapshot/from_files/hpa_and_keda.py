@@ -5,10 +5,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from agent.manifests import Document
-from agent.manifests.validation.error_messages import Note
-from agent.manifests.validation.yaml_parser import TextError
-from agent.model.reasons import count
+from agent.manifests import YamlDocument
+from agent.manifests.validation.error_messages import ManifestNote
+from agent.manifests.validation.yaml_parser import YamlSyntaxError
+from agent.model.reasons import pluralize
 from agent.snapshot.pod_templates import DEFAULT_NAMESPACE, WORKLOADS, mapping, with_replicas
 
 
@@ -26,19 +26,19 @@ AUTOSCALERS: Final = {
 
 
 class _Autoscaler(NamedTuple):
-    document: Document
+    document: YamlDocument
     target: tuple[str, str, str]
     """Namespace, kind and name of its workload."""
     least: int
     most: int
 
 
-def autoscaled(documents: Sequence[Document], *, peak: bool) -> tuple[list[Document], list[Note]]:
+def autoscaled(documents: Sequence[YamlDocument], *, peak: bool) -> tuple[list[YamlDocument], list[ManifestNote]]:
     """Return the documents with each autoscaled workload within its bounds, or with ``peak`` at its maximum.
 
     Also returns notes on the autoscalers that cannot be applied, and on which replicas were taken.
     """
-    notes = list[Note]()
+    notes = list[ManifestNote]()
     autoscalers = {one.target: one for one in _autoscalers(documents, notes)}
     names = {name for _, _, name in autoscalers}
     scaled, used = list(documents), set[tuple[str, str, str]]()
@@ -60,11 +60,13 @@ def autoscaled(documents: Sequence[Document], *, peak: bool) -> tuple[list[Docum
             if peak
             else "with the replicas in its file, within its autoscaler's bounds; --peak shows what the maxima cost"
         )
-        notes.append(Note("", "", "", "", f"of {count(len(used), 'autoscaled workload')}, each counts {taken}"))
+        notes.append(
+            ManifestNote("", "", "", "", f"of {pluralize(len(used), 'autoscaled workload')}, each counts {taken}")
+        )
     return scaled, notes
 
 
-def _autoscalers(documents: Sequence[Document], notes: list[Note]) -> Iterator[_Autoscaler]:
+def _autoscalers(documents: Sequence[YamlDocument], notes: list[ManifestNote]) -> Iterator[_Autoscaler]:
     """Yield the autoscalers among the documents. Appends a note for each whose bounds cannot be read."""
     for document in documents:
         if (fields := AUTOSCALERS.get((document.group, document.kind))) is None:
@@ -81,10 +83,10 @@ def _autoscalers(documents: Sequence[Document], notes: list[Note]) -> Iterator[_
             notes.append(_note(document, f"ignored: {bounds} must be whole numbers, and the first not the greater"))
 
 
-def _readable(document: Document) -> dict[str, object]:
+def _readable(document: YamlDocument) -> dict[str, object]:
     try:
         return document.obj
-    except TextError:
+    except YamlSyntaxError:
         return {}
 
 
@@ -92,5 +94,5 @@ def _namespace(obj: dict[str, object]) -> str:
     return str(mapping(obj, "metadata").get("namespace") or DEFAULT_NAMESPACE)
 
 
-def _note(document: Document, sentence: str) -> Note:
-    return Note(document.source, document.kind, document.name, "", sentence)
+def _note(document: YamlDocument, sentence: str) -> ManifestNote:
+    return ManifestNote(document.source, document.kind, document.name, "", sentence)

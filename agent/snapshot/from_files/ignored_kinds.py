@@ -4,9 +4,9 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from agent.manifests import Document
-from agent.manifests.validation.error_messages import Note
-from agent.model.reasons import count
+from agent.manifests import YamlDocument
+from agent.manifests.validation.error_messages import ManifestNote
+from agent.model.reasons import pluralize
 
 FOREIGN: Final = "a plan does not read this kind"
 _MAKES_PODS: Final = "the plan lacks the pods that {} to make; add them as Deployments or StatefulSets"
@@ -21,13 +21,13 @@ UNRENDERED: Final = {
 _POD_COUNTS: Final = ("replicas", "instances", "count", "size")
 
 
-def ignored_notes(ignored: Iterable[tuple[Document, str]]) -> Iterator[Note]:
+def ignored_notes(ignored: Iterable[tuple[YamlDocument, str]]) -> Iterator[ManifestNote]:
     """Yield one note for each reason why objects were ignored. ``ignored`` has each object with its reason.
 
     ``FOREIGN`` is split into objects that seem to make pods, objects that point at manifests, and all others. A note
     names its file and its kind if there is only one.
     """
-    by_reason = defaultdict[str, list[Document]](list)
+    by_reason = defaultdict[str, list[YamlDocument]](list)
     for document, why in ignored:
         by_reason[_consequence(document) if why == FOREIGN else why].append(document)
     for why, documents in by_reason.items():
@@ -38,15 +38,15 @@ def ignored_notes(ignored: Iterable[tuple[Document, str]]) -> Iterator[Note]:
         else:
             sentence = "a plan does not read these kinds" if why == FOREIGN and len(kinds) > 1 else why
         source = sources.pop() if len(sources) == 1 else ""
-        yield Note(source, listed, "", "", f"{count(len(documents), 'object')} ignored: {sentence}")
+        yield ManifestNote(source, listed, "", "", f"{pluralize(len(documents), 'object')} ignored: {sentence}")
 
 
-def may_make_pods(document: Document) -> bool:
+def may_make_pods(document: YamlDocument) -> bool:
     """Return whether an ignored object seems to describe pods, or points at manifests that may."""
     return _consequence(document) != FOREIGN
 
 
-def _consequence(document: Document) -> str:
+def _consequence(document: YamlDocument) -> str:
     """Return what it means for a plan that this object of a foreign kind is ignored."""
     if command := UNRENDERED.get((document.group, document.kind)):
         return f"the workloads are in other manifests; render those first, as in: `{command} | joinery plan -f -`"

@@ -7,8 +7,8 @@ import msgspec
 
 from agent import wire
 from agent.manifests import (
-    Document,
     ParsedNodeClass,
+    YamlDocument,
     node_class,
     parse_node_class,
     parse_node_pool,
@@ -21,7 +21,7 @@ from agent.model.kubernetes import (
 from agent.model.names import Zone
 from agent.snapshot.from_files.dra_objects import OLD_API, as_v1, compute_domain
 from agent.snapshot.server_defaults import as_node, as_pod, as_volume_claim, encoded, inside_namespace
-from agent.snapshot.watched_kinds import JOBS, KINDS, POD_TEMPLATES, REQUESTS, SELECTING_KINDS, Kind
+from agent.snapshot.watched_kinds import JOBS, KINDS, POD_TEMPLATES, REQUESTS, SELECTING_KINDS, WatchedKind
 
 
 def assumed_class(obj: Mapping[str, Any]) -> NodeClass:
@@ -67,7 +67,7 @@ def _placement_group(manifest: ParsedNodeClass) -> PlacementGroup | None:
     return PlacementGroup(*msgspec.structs.astuple(written)) if written is not None else None
 
 
-class Value(Protocol):
+class DecodedObject(Protocol):
     """A decoded object."""
 
     @property
@@ -75,14 +75,14 @@ class Value(Protocol):
         """Its metadata."""
 
 
-_Reader = Callable[[Document, bytes | msgspec.Raw], Value]
+_Reader = Callable[[YamlDocument, bytes | msgspec.Raw], DecodedObject]
 _COMPUTE_DOMAIN: Final = ("resource.nvidia.com", "ComputeDomain")
 
 _READ_APART: Final = frozenset({JOBS, REQUESTS, POD_TEMPLATES, *SELECTING_KINDS})
 """The kinds that ``conversion`` reads together with the objects that they belong to."""
 
 
-def _as_it_is(kind: Kind) -> _Reader:
+def _as_it_is(kind: WatchedKind) -> _Reader:
     return lambda _, raw: kind.decode(raw)
 
 
@@ -102,7 +102,7 @@ READERS: Final[Mapping[tuple[str, str], _Reader]] = {
 _NAMESPACED: Final = frozenset({_COMPUTE_DOMAIN, *((kind.group, kind.name) for kind in KINDS if kind.is_namespaced)})
 
 
-def value_of(document: Document) -> Value:
+def value_of(document: YamlDocument) -> DecodedObject:
     """Return a document's model object, with a missing namespace filled in. Raises ``WireFault`` or ``TextError``."""
     kind = (document.group, document.kind)
     if document.api_version == OLD_API:

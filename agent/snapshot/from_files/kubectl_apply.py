@@ -11,13 +11,13 @@ import msgspec
 
 from agent import wire
 from agent.core.scheduling.pod_classification import is_reschedulable
-from agent.manifests import Document, parse_node_class, parse_node_pool
-from agent.manifests.validation.error_messages import Note
+from agent.manifests import YamlDocument, parse_node_class, parse_node_pool
+from agent.manifests.validation.error_messages import ManifestNote
 from agent.model import names
 from agent.snapshot.from_files.operator_workloads import OPERATED, split_workload
-from agent.snapshot.pod_templates import DEFAULT_NAMESPACE, WORKLOADS, Workload, has_pods, read_workload
+from agent.snapshot.pod_templates import DEFAULT_NAMESPACE, WORKLOADS, WorkloadManifest, has_pods, read_workload
 from agent.snapshot.server_defaults import encoded
-from agent.wire import WireFault
+from agent.wire import WireDecodeError
 
 Key = tuple[str, str, str, str]
 """API group, kind, namespace, name."""
@@ -47,8 +47,8 @@ _RESOLVED: Final = {
 
 
 def simulate_edits(
-    documents: Iterable[Document], edits: Iterable[Document], removed: Iterable[tuple[str, str]] = ()
-) -> tuple[list[Document], list[Note]]:
+    documents: Iterable[YamlDocument], edits: Iterable[YamlDocument], removed: Iterable[tuple[str, str]] = ()
+) -> tuple[list[YamlDocument], list[ManifestNote]]:
     """Simulate applying and deleting objects. Return the resulting objects, and notes on the assumptions made.
 
     Deleting a pool also marks its NodeClaims as deleted. Deleting a node makes its pods pending, if their controllers
@@ -70,7 +70,7 @@ def simulate_edits(
         for one in _node_references(node)
     }
     heads = {(key[1], key[3]) for key in given}
-    kept, notes = list[Document](), list[Note]()
+    kept, notes = list[YamlDocument](), list[ManifestNote]()
     rolled = {workload.selection() for workload in _readable_workloads(given.values())}
     for document in documents:
         if (document.kind.lower(), document.name) in deleted:
@@ -99,7 +99,7 @@ def simulate_edits(
     return [*kept, *given.values()], notes
 
 
-def not_looked_up(documents: Iterable[Document], edits: Iterable[Document]) -> tuple[str, ...]:
+def not_looked_up(documents: Iterable[YamlDocument], edits: Iterable[YamlDocument]) -> tuple[str, ...]:
     """Return what the edits select anew in EC2 for existing classes, such as ``subnets``."""
     classes = {document.name: document for document in documents if document.kind == "EC2NodeClass"}
     pairs = [(classes[edit.name], edit) for edit in edits if edit.kind == "EC2NodeClass" and edit.name in classes]
@@ -110,11 +110,11 @@ def not_looked_up(documents: Iterable[Document], edits: Iterable[Document]) -> t
     return tuple(changed)
 
 
-def _pool_name(document: Document) -> str | None:
+def _pool_name(document: YamlDocument) -> str | None:
     return _mapping_field(_mapping_field(document.obj, "metadata"), "labels").get(names.NODEPOOL)
 
 
-def _node_references(document: Document) -> set[str]:
+def _node_references(document: YamlDocument) -> set[str]:
     """Return the name and provider ID of a Node, or of the node of a pod or NodeClaim; empty for other objects."""
     if (part := {"Node": "spec", "Pod": "spec", "NodeClaim": "status"}.get(document.kind)) is None:
         return set()
@@ -123,7 +123,7 @@ def _node_references(document: Document) -> set[str]:
     return {str(one) for one in (name, fields.get("providerID")) if one}
 
 
-def _without_node(document: Document, notes: list[Note]) -> list[Document]:
+def _without_node(document: YamlDocument, notes: list[ManifestNote]) -> list[YamlDocument]:
     """Return the pending pod that takes the place of a pod whose node is deleted, or nothing if none does.
 
     Nothing is left of the node's claim. Appends a note for a pod that is lost.
@@ -132,12 +132,14 @@ def _without_node(document: Document, notes: list[Note]) -> list[Document]:
         return []
     try:
         pod = wire.pod(encoded(document.obj))
-    except WireFault:
+    except WireDecodeError:
         return [document]  # a later step reports its faults
     if not is_reschedulable(pod):
         return []
     if not pod.owner_kind:
-        notes.append(Note(document.source, "Pod", document.name, "", "is lost: no controller would create it anew"))
+        notes.append(
+            ManifestNote(document.source, "Pod", document.name, "", "is lost: no controller would create it anew")
+        )
         return []
     metadata = {k: v for k, v in document.obj["metadata"].items() if k != "deletionTimestamp"}
     spec = {k: v for k, v in document.obj["spec"].items() if k != "nodeName"}
@@ -146,17 +148,17 @@ def _without_node(document: Document, notes: list[Note]) -> list[Document]:
     ]
 
 
-def _readable_workloads(edits: Iterable[Document]) -> Iterator[Workload]:
+def _readable_workloads(edits: Iterable[YamlDocument]) -> Iterator[WorkloadManifest]:
     """Yield the workloads among the edits. Invalid ones are skipped here; a later step reports their faults."""
     for edit in edits:
-        with contextlib.suppress(WireFault):
+        with contextlib.suppress(WireDecodeError):
             if (edit.group, edit.kind) in WORKLOADS:
                 yield read_workload(encoded(edit.obj))
             elif (edit.group, edit.kind) in OPERATED:
                 yield from (read_workload(encoded(part.obj)) for part, _ in split_workload(edit))
 
 
-def _key(document: Document) -> Key:
+def _key(document: YamlDocument) -> Key:
     return (document.group, document.kind, _namespace(document.obj), document.name)
 
 
@@ -164,7 +166,7 @@ def _namespace(obj: Mapping[str, Any]) -> str:
     return _mapping_field(obj, "metadata").get("namespace") or DEFAULT_NAMESPACE
 
 
-def _pod_labels(document: Document) -> dict[str, list[dict[str, str]]]:
+def _pod_labels(document: YamlDocument) -> dict[str, list[dict[str, str]]]:
     """Return ``{namespace: [labels]}`` for one pod, which is the form that ``has_pods`` takes."""
     return {_namespace(document.obj): [_mapping_field(_mapping_field(document.obj, "metadata"), "labels")]}
 
@@ -175,7 +177,7 @@ def _mapping_field(obj: Mapping[str, Any], field: str) -> dict[str, Any]:
     return found if isinstance(found, dict) else {}
 
 
-def _apply_edit(old: dict[str, Any], edit: Document) -> dict[str, Any]:
+def _apply_edit(old: dict[str, Any], edit: YamlDocument) -> dict[str, Any]:
     """Return the object that results from applying ``edit`` to ``old``.
 
     It keeps the old status, and the metadata that the cluster wrote, such as the UID. The hash annotation and an
@@ -198,14 +200,14 @@ def _annotations_after_edit(old: dict[str, Any], new: dict[str, Any], kind: str)
     The hash annotation is recomputed only if the edit changes a hashed field.
     """
     hash_key, version_key, hash_of = _HASHED[kind]
-    ours = (hash_key, version_key, names.PROTECTED)
+    ours = (hash_key, version_key, names.PROTECTED_MODE)
     there = _mapping_field(_mapping_field(old, "metadata"), "annotations")
     written = {key: value for key, value in _mapping_field(new["metadata"], "annotations").items() if key not in ours}
     kept = {key: there[key] for key in ours if key in there}
     try:
         if hash_key in kept and (changed := hash_of(new)) != hash_of(old):
             kept[hash_key] = changed
-    except WireFault:
+    except WireDecodeError:
         pass
     return written | kept
 
@@ -227,7 +229,7 @@ def _assumed_images(new: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
             yield {"id": named or f"ami-unknown-{architecture}", "requirements": [requirement]}
 
 
-def _assumption_notes(old: Mapping[str, Any], edit: Document) -> Iterator[Note]:
+def _assumption_notes(old: Mapping[str, Any], edit: YamlDocument) -> Iterator[ManifestNote]:
     """Yield a note for each selector that the edit changes in an EC2NodeClass.
 
     The note says what is assumed about the selector's result, because EC2 is not asked.
@@ -237,6 +239,6 @@ def _assumption_notes(old: Mapping[str, Any], edit: Document) -> Iterator[Note]:
     where = (edit.source, edit.kind, edit.name)
     for field, what in _RESOLVED.items():
         if _spec_changed(old, edit.obj, field):
-            yield Note(*where, f"spec.{field}", f"only EC2 knows which {what} these are, so today's count")
+            yield ManifestNote(*where, f"spec.{field}", f"only EC2 knows which {what} these are, so today's count")
     if _spec_changed(old, edit.obj, "amiSelectorTerms", "amiFamily"):
-        yield Note(*where, "spec.amiSelectorTerms", "its images count as other ones than today's")
+        yield ManifestNote(*where, "spec.amiSelectorTerms", "its images count as other ones than today's")

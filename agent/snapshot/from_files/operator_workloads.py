@@ -5,18 +5,18 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from agent.manifests import Document
+from agent.manifests import YamlDocument
 from agent.snapshot.pod_templates import MAX_REPLICAS, mapping
 from agent.snapshot.server_defaults import encoded
-from agent.wire.common_fields import Texts, WireFault, texts
-from agent.wire.decoder_factory import reader
+from agent.wire.common_fields import StringMap, WireDecodeError, without_nulls
+from agent.wire.decoder_factory import make_decoder
 
 _KUBEFLOW: Final = "training.kubeflow.org"
 _LWS: Final = "leaderworkerset.sigs.k8s.io"
 _Template = dict[str, Any]
 
 
-class Replicas(NamedTuple):
+class ReplicaGroup(NamedTuple):
     """Equal pods of a workload, such as its workers."""
 
     name: str
@@ -28,7 +28,7 @@ class Replicas(NamedTuple):
 
 class _Meta(msgspec.Struct):
     name: str
-    annotations: Texts | None = None
+    annotations: StringMap | None = None
 
 
 class _ReplicaSpec(msgspec.Struct):
@@ -56,7 +56,7 @@ class _KubeflowJob(msgspec.Struct):
     metadata: _Meta
     spec: _JobSpec
 
-    def roles(self) -> Iterator[Replicas]:
+    def roles(self) -> Iterator[ReplicaGroup]:
         """Yield the pods of each role. Without ``replicas`` a role has one pod, except for an MPIJob's workers."""
         spec, name = self.spec, self.metadata.name
         is_mpi, is_suspended = spec.mpi_replica_specs is not None, (spec.run_policy or _RunPolicy()).suspend
@@ -69,7 +69,7 @@ class _KubeflowJob(msgspec.Struct):
             _require_plannable(count, f"spec.{field}.{role}.replicas")
             labels = {f"{_KUBEFLOW}/job-name": name, f"{_KUBEFLOW}/{label}": role.lower()}
             pods = _spec(one.template, labels, 0 if is_suspended else count)
-            yield Replicas(f"{name}-{role.lower()}", pods, f"spec.{field}.{role}.template")
+            yield ReplicaGroup(f"{name}-{role.lower()}", pods, f"spec.{field}.{role}.template")
 
 
 class _Group(msgspec.Struct, rename="camel"):
@@ -88,13 +88,13 @@ class _LeaderWorkerSet(msgspec.Struct):
     metadata: _Meta
     spec: _SetSpec
 
-    def groups(self) -> Iterator[Replicas]:
+    def groups(self) -> Iterator[ReplicaGroup]:
         """Yield the leader and the workers of each group."""
         name, group = self.metadata.name, self.spec.leader_worker_template
         replicas, size = (1 if number is None else number for number in (self.spec.replicas, group.size))
         _require_plannable(replicas, "spec.replicas")
         _require_plannable(max(1, replicas) * size, "spec.leaderWorkerTemplate.size")
-        topology = texts(self.metadata.annotations).get(f"{_LWS}/exclusive-topology")
+        topology = without_nulls(self.metadata.annotations).get(f"{_LWS}/exclusive-topology")
         worker = (group.worker_template, "spec.leaderWorkerTemplate.workerTemplate")
         leader = (
             (group.leader_template, "spec.leaderWorkerTemplate.leaderTemplate") if group.leader_template else worker
@@ -108,12 +108,12 @@ class _LeaderWorkerSet(msgspec.Struct):
                 placed = _exclusive(template, topology, f"{name}-{number}") if topology else template
                 placed = _labelled(placed, {f"{_LWS}/group-index": str(number)})
                 more = {"ordinals": {"start": start}, "volumeClaimTemplates": group.volume_claim_templates}
-                yield Replicas(prefix, _spec(placed, {f"{_LWS}/name": name}, count) | more, path)
+                yield ReplicaGroup(prefix, _spec(placed, {f"{_LWS}/name": name}, count) | more, path)
 
 
 def _require_plannable(count: int, path: str) -> None:
     if not 0 <= count <= MAX_REPLICAS:
-        raise WireFault(f"must make 0..{MAX_REPLICAS} pods for a plan - at `$.{path}`")
+        raise WireDecodeError(f"must make 0..{MAX_REPLICAS} pods for a plan - at `$.{path}`")
 
 
 def _spec(template: _Template, labels: Mapping[str, str], count: int) -> dict[str, Any]:
@@ -140,19 +140,19 @@ def _exclusive(template: _Template, topology: str, group: str) -> _Template:
     return _labelled({**template, "spec": {**spec, "affinity": affinity}}, {key: group})
 
 
-_roles: Final = reader(_KubeflowJob, lambda job: list(job.roles()))
-OPERATED: Final[Mapping[tuple[str, str], Callable[[bytes | msgspec.Raw], list[Replicas]]]] = {
+_roles: Final = make_decoder(_KubeflowJob, lambda job: list(job.roles()))
+OPERATED: Final[Mapping[tuple[str, str], Callable[[bytes | msgspec.Raw], list[ReplicaGroup]]]] = {
     ("kubeflow.org", "MPIJob"): _roles,
     ("kubeflow.org", "PyTorchJob"): _roles,
-    ("leaderworkerset.x-k8s.io", "LeaderWorkerSet"): reader(_LeaderWorkerSet, lambda wire: list(wire.groups())),
+    ("leaderworkerset.x-k8s.io", "LeaderWorkerSet"): make_decoder(_LeaderWorkerSet, lambda wire: list(wire.groups())),
 }
-"""The reader for each API group and kind. Each may raise ``WireFault``."""
+"""The reader for each API group and kind. Each may raise ``WireDecodeError``."""
 
 
-def split_workload(document: Document) -> Iterator[tuple[Document, str]]:
+def split_workload(document: YamlDocument) -> Iterator[tuple[YamlDocument, str]]:
     """Yield each set of equal pods of an operator's workload as a plain workload, with the path of its pod template.
 
-    Raises ``WireFault`` or ``TextError``.
+    Raises ``WireDecodeError`` or ``TextError``.
     """
     obj = document.obj
     for name, spec, path in OPERATED[document.group, document.kind](encoded(obj)):

@@ -11,13 +11,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.core.scheduling.pod_classification import name_stem
-from agent.manifests import Document
-from agent.manifests.validation.yaml_parser import TextError
+from agent.manifests import YamlDocument
+from agent.manifests.validation.yaml_parser import YamlSyntaxError
 from agent.model.kubernetes import Job, Pod, Workload
 from agent.model.plan import Snapshot
 from agent.snapshot import watched_kinds
 from agent.snapshot.builder import build_snapshot
-from agent.snapshot.from_files.conversion import Objects
+from agent.snapshot.from_files.conversion import ConvertedObjects
 from agent.snapshot.from_files.hpa_and_keda import AUTOSCALERS
 from agent.snapshot.pod_templates import WORKLOADS, as_job, mapping
 from agent.snapshot.server_defaults import encoded, inside_namespace
@@ -31,15 +31,15 @@ _NAMESPACED: Final = {
 _POD_NAME: Final = "statefulset.kubernetes.io/pod-name"
 
 
-def named_namespace(document: Document) -> str | None:
+def named_namespace(document: YamlDocument) -> str | None:
     """Return the namespace that the object names, "" if it names none, and None if it has none that matters."""
     if (document.group, document.kind) in _NAMESPACED:
-        with suppress(TextError):  # the object's reader reports it
+        with suppress(YamlSyntaxError):  # the object's reader reports it
             return str(mapping(document.obj, "metadata").get("namespace") or "")
     return None
 
 
-def in_namespace(documents: Iterable[Document], namespace: str) -> Iterator[Document]:
+def in_namespace(documents: Iterable[YamlDocument], namespace: str) -> Iterator[YamlDocument]:
     """Yield the documents, with this namespace for the objects that name none, as `kubectl apply -n` does."""
     for document in documents:
         if named_namespace(document) == "":
@@ -49,7 +49,7 @@ def in_namespace(documents: Iterable[Document], namespace: str) -> Iterator[Docu
             yield document
 
 
-def deployed_snapshot(base: Snapshot, documents: Sequence[Document], read: Objects) -> Snapshot:
+def deployed_snapshot(base: Snapshot, documents: Sequence[YamlDocument], read: ConvertedObjects) -> Snapshot:
     """Return ``base`` with the objects that were ``read`` from the documents. Raises ``WireFault``."""
     snapshot = build_snapshot(base, read.by_kind.get, lambda _: {}, {})
     workloads, jobs = dict(snapshot.workloads), dict(snapshot.jobs)
@@ -92,7 +92,7 @@ def _with_local_volumes(snapshot: Snapshot) -> Snapshot:
     return replace(snapshot, volume_claims=tuple(claims), volumes=tuple(volumes))
 
 
-def _job(document: Document) -> Job:
+def _job(document: YamlDocument) -> Job:
     """Return the Job, or the one that a CronJob would make."""
     made = job(encoded({**inside_namespace(as_job(document.obj)), "status": None}))
     return replace(made, owner_kind=document.kind, owner_name=document.name)

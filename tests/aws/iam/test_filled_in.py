@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from agent.migration.iam_policies import DAEMON, NODE, Role, managed_policies
-from agent.sim.aws.iam_policy_evaluation import Document, Request, allows, several
+from agent.migration.iam_policies import DAEMON, NODE, RolePolicies, managed_policies
+from agent.sim.aws.iam_policy_evaluation import Document, PermissionCheck, allows, several
 from agent.sim.aws.required_permissions import IamScope
 from tests.aws.iam.calls_helpers import NOT_FOR_NODES, recorded, unknown_actions, unknown_keys
 from tests.aws.iam.policies_helpers import ACCOUNT, FORBIDDEN, KEY, PREFIX, arn, on, parameter
@@ -70,7 +70,9 @@ def test_only_the_subnets_of_the_workers_and_of_stored_classes_are_allowed(clust
     def allowed() -> list[str]:
         daemon, subnets = printed(tmp_path)["control", DAEMON], cluster.world.subnets
         tagged = on({"karpenter.sh/discovery": "true"})
-        return [zone for zone in subnets if allows([daemon], Request(FLEET, arn("subnet", subnets[zone]), tagged))]
+        return [
+            zone for zone in subnets if allows([daemon], PermissionCheck(FLEET, arn("subnet", subnets[zone]), tagged))
+        ]
 
     assert allowed() == [ZONE_A, ZONE_C]
     cluster.change_class({"subnetSelectorTerms": [{"tags": {"no": "such"}}]})
@@ -84,12 +86,12 @@ def test_what_neither_the_settings_nor_the_cluster_use_is_not_granted(cluster: C
     granted = {action for one in daemon["Statement"] for action in several(one["Action"])}
     assert not {a for a in granted if a.startswith(("sqs:", "kms:", "elasticloadbalancing:"))}
     assert "ec2:CreateImage" not in granted
-    assert allows([node], Request("ssm:GetParameter", parameter(f"{PREFIX}/bootstrap-token")))
+    assert allows([node], PermissionCheck("ssm:GetParameter", parameter(f"{PREFIX}/bootstrap-token")))
     assert [what for what, request in NOT_FOR_NODES.items() if allows([node], request)] == []
-    assert not allows([node], Request("ecr:GetAuthorizationToken", "*"))
+    assert not allows([node], PermissionCheck("ecr:GetAuthorizationToken", "*"))
 
     cluster.run(Running(pod="orders", image=f"{ACCOUNT}.dkr.ecr.{REGION}.amazonaws.com/orders:1"))
-    assert allows([printed(tmp_path)["joinery-node", NODE]], Request("ecr:GetAuthorizationToken", "*"))
+    assert allows([printed(tmp_path)["joinery-node", NODE]], PermissionCheck("ecr:GetAuthorizationToken", "*"))
 
 
 def test_keys_and_a_queue_of_another_account_are_filled_in(cluster: Cluster, tmp_path: Path) -> None:
@@ -105,10 +107,10 @@ def test_keys_and_a_queue_of_another_account_are_filled_in(cluster: Cluster, tmp
 
     token = {"kms:ViaService": f"ssm.{REGION}.amazonaws.com"}
     token["kms:EncryptionContext:PARAMETER_ARN"] = parameter("/ops/k8s/bootstrap-token")
-    assert [allows([one], Request("kms:Encrypt", key, token)) for one in (daemon, node)] == [True, False]
-    assert allows([node], Request("kms:Decrypt", key, token))
-    assert allows([daemon], Request("kms:Decrypt", KEY, {"kms:ViaService": f"ec2.{REGION}.amazonaws.com"}))
-    assert allows([daemon], Request("sqs:ReceiveMessage", f"arn:aws:sqs:{REGION}:210987654321:notices"))
+    assert [allows([one], PermissionCheck("kms:Encrypt", key, token)) for one in (daemon, node)] == [True, False]
+    assert allows([node], PermissionCheck("kms:Decrypt", key, token))
+    assert allows([daemon], PermissionCheck("kms:Decrypt", KEY, {"kms:ViaService": f"ec2.{REGION}.amazonaws.com"}))
+    assert allows([daemon], PermissionCheck("sqs:ReceiveMessage", f"arn:aws:sqs:{REGION}:210987654321:notices"))
 
 
 def test_the_daemon_may_register_nodes_only_in_the_workers_target_groups(cluster: Cluster, tmp_path: Path) -> None:
@@ -124,8 +126,8 @@ def test_the_daemon_may_register_nodes_only_in_the_workers_target_groups(cluster
     daemon = printed(tmp_path)["control", DAEMON]
 
     for action in ("elasticloadbalancing:RegisterTargets", "elasticloadbalancing:DeregisterTargets"):
-        assert [allows([daemon], Request(action, group)) for group in (web, other)] == [True, False]
-    assert allows([daemon], Request("elasticloadbalancing:DescribeTargetHealth", "*"))
+        assert [allows([daemon], PermissionCheck(action, group)) for group in (web, other)] == [True, False]
+    assert allows([daemon], PermissionCheck("elasticloadbalancing:DescribeTargetHealth", "*"))
 
 
 def test_machines_without_a_profile_get_roles_and_a_second_run_only_renews_the_policies(
@@ -140,7 +142,9 @@ def test_machines_without_a_profile_get_roles_and_a_second_run_only_renews_the_p
         iam = world.session.client("iam")
         [role] = iam.get_instance_profile(InstanceProfileName=profile)["InstanceProfile"]["Roles"]
         daemon = printed(tmp_path)["joinery-team-control-plane", DAEMON]
-        assert allows([daemon], Request("iam:PassRole", role["Arn"], {"iam:PassedToService": "ec2.amazonaws.com"}))
+        assert allows(
+            [daemon], PermissionCheck("iam:PassRole", role["Arn"], {"iam:PassedToService": "ec2.amazonaws.com"})
+        )
         assert [one.instance_profile for one in cluster.site().workers] == ["joinery-team-control-plane", "", ""]
         writes = {call[1] for call in again if not call[1].startswith(("get-", "list-", "describe-"))}
         assert writes == {"delete-policy-version", "create-policy-version", "attach-role-policy"}
@@ -158,7 +162,7 @@ def test_the_command_only_reads(world: World, tmp_path: Path, words: tuple[str, 
 
 def test_a_policy_that_is_too_large_for_iam_is_split() -> None:
     statements = [{"Effect": "Allow", "Action": "ec2:RunInstances", "Resource": f"{n}" * 1000} for n in range(9)]
-    role = Role(
+    role = RolePolicies(
         "control", f"arn:aws:iam::{ACCOUNT}:role/team/control", "", policies={DAEMON: {"Statement": statements}}
     )
     first, second = managed_policies(role)

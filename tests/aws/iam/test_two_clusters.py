@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from agent.migration.iam_policies import DAEMON, Role, managed_policies
-from agent.sim.aws.iam_policy_evaluation import Request, allows
+from agent.migration.iam_policies import DAEMON, RolePolicies, managed_policies
+from agent.sim.aws.iam_policy_evaluation import PermissionCheck, allows
 from tests.aws.iam.policies_helpers import ACCOUNT
 from tests.migration.commands_helpers import attached_policies, run_aws_calls
 from tests.migration.fixed_helpers import import_node
@@ -40,7 +40,7 @@ def attached(iam: Any) -> dict[str, Any]:
 
 def has_rights(iam: Any, cluster: str) -> bool:
     token = f"arn:aws:ssm:{REGION}:{ACCOUNT}:parameter/joinery/{cluster}/bootstrap-token"
-    return allows(list(attached(iam).values()), Request("ssm:PutParameter", token))
+    return allows(list(attached(iam).values()), PermissionCheck("ssm:PutParameter", token))
 
 
 def grant_as_before(iam: Any, cluster: str, folder: Path) -> None:
@@ -112,7 +112,7 @@ def test_no_two_clusters_share_a_name_and_each_name_is_short_enough_for_iam() ->
     statements = [{"Resource": "x" * 6000}] * 10
     clusters = [("a" * 64, REGION), ("a" * 63 + "b", REGION), ("A" * 64, REGION), ("a" * 64, "eu-west-1")]
     roles = [
-        Role("r" * 64, "", "", policies={DAEMON: {"Statement": statements}}, cluster=cluster, region=region)
+        RolePolicies("r" * 64, "", "", policies={DAEMON: {"Statement": statements}}, cluster=cluster, region=region)
         for cluster, region in clusters
     ]
 

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from agent.cli import root
 from agent.model.kubernetes import Workload
-from agent.model.pod_changes import ChangedPod, PodChange, Shortage, WorkloadWait
+from agent.model.pod_changes import ChangedPod, PodChange, ReplicaShortage, WorkloadWait
 from agent.report.plans import snapshot_file
-from agent.report.records.cost_history import Entry
-from agent.report.status_document import Change
+from agent.report.records.history_record import HistoryLine
+from agent.report.status_document import NodeChange
 from tests.build import NOW, meta, pod, snapshot
 
 CART = "Deployment shop/cart"
@@ -25,19 +25,21 @@ def at(seconds):
     return NOW + timedelta(seconds=seconds)
 
 
-BOUGHT = Change(
+BOUGHT = NodeChange(
     at(5), "bought", "a-1", "a", "c5.large", "spot", 0.036, "for cart", instance="i-1", bought_for={CART: 1}
 )
 EVICTED = PodChange(
     "evicted", "ip-1", "Interrupted", "EC2 takes it", "a-1", (ChangedPod(at(600), CART, "shop/cart-a"),)
 )
 LINES = [
-    Entry(NOW, causes={}),
-    Entry(at(60), changes=(BOUGHT,), waited=(WorkloadWait(NOW, CART, 1, {"shop/cart-a": 48}),)),
-    Entry(at(601), pods=(EVICTED,)),
-    Entry(at(610), pods=(replace(EVICTED, action="ended"),)),
-    Entry(at(700), shortages=(Shortage(at(600), CART, 30, 1, 2, at(630)),)),
-    Entry(at(1005), changes=(replace(BOUGHT, at=at(1005), action="removed", reason="EC2 takes it", bought_at=at(5)),)),
+    HistoryLine(NOW, causes={}),
+    HistoryLine(at(60), changes=(BOUGHT,), waited=(WorkloadWait(NOW, CART, 1, {"shop/cart-a": 48}),)),
+    HistoryLine(at(601), pods=(EVICTED,)),
+    HistoryLine(at(610), pods=(replace(EVICTED, action="ended"),)),
+    HistoryLine(at(700), shortages=(ReplicaShortage(at(600), CART, 30, 1, 2, at(630)),)),
+    HistoryLine(
+        at(1005), changes=(replace(BOUGHT, at=at(1005), action="removed", reason="EC2 takes it", bought_at=at(5)),)
+    ),
 ]
 EVICTION = "  11-25 12:10:00  pod shop/cart-a evicted from node ip-1 (Interrupted): EC2 takes it"
 SHORTAGE = "  11-25 12:10:30  Deployment shop/cart was short for 30s, with 1 of 2 pods ready at the worst"
@@ -117,21 +119,21 @@ def record_of(tmp_path, *entries):
     ("entries", "sentence"),
     [
         pytest.param(
-            [Entry(at(-3600)), Entry(NOW, down_since=at(-3600))],
+            [HistoryLine(at(-3600)), HistoryLine(NOW, down_since=at(-3600))],
             "has a gap from 11-25 11:00:00 to 11-25 12:00:00: its host's daemon was restarted or down, and another may",
             id="the host was down",
         ),
         pytest.param(
-            [Entry(at(-5)), Entry(NOW, down_since=at(-5))],
+            [HistoryLine(at(-5)), HistoryLine(NOW, down_since=at(-5))],
             "has a gap from 11-25 11:59:55 to 11-25 12:00:00: its host's daemon was restarted",
             id="the daemon was killed before it wrote a line",
         ),
         pytest.param(
-            [Entry(at(-3600)), Entry(NOW)],
+            [HistoryLine(at(-3600)), HistoryLine(NOW)],
             "has a gap from 11-25 11:00:00 to 11-25 12:00:00: its host's daemon wrote nothing",
             id="the disk was full",
         ),
-        pytest.param([Entry(at(-1200))], "ends at 11-25 11:40:00: ", id="the disk is still full"),
+        pytest.param([HistoryLine(at(-1200))], "ends at 11-25 11:40:00: ", id="the disk is still full"),
     ],
 )
 def test_each_gap_in_the_record_is_named(explain, tmp_path, entries, sentence):
@@ -143,18 +145,18 @@ def test_each_gap_in_the_record_is_named(explain, tmp_path, entries, sentence):
 
 
 def test_many_gaps_are_counted_and_do_not_push_out_what_happened(explain, tmp_path):
-    restarts = (Entry(at(seconds), down_since=at(seconds - 1)) for seconds in range(30))
-    text = explain("pod/shop/cart-a", record=record_of(tmp_path, *restarts, Entry(at(601), pods=(EVICTED,))))
+    restarts = (HistoryLine(at(seconds), down_since=at(seconds - 1)) for seconds in range(30))
+    text = explain("pod/shop/cart-a", record=record_of(tmp_path, *restarts, HistoryLine(at(601), pods=(EVICTED,))))
     assert "The record has 19 earlier gaps" in text
     assert EVICTION in text
 
 
 def test_a_line_from_a_clock_that_was_ahead_is_no_gap_and_hides_nothing(explain, tmp_path):
-    record = record_of(tmp_path, Entry(at(3 * 86_400)), Entry(NOW), Entry(at(601), pods=(EVICTED,)))
+    record = record_of(tmp_path, HistoryLine(at(3 * 86_400)), HistoryLine(NOW), HistoryLine(at(601), pods=(EVICTED,)))
     assert f"since 2026-11-25 12:00 UTC:\n{EVICTION}\n" in explain("pod/shop/cart-a", record=record)
 
 
 def test_a_running_builder_that_only_the_record_knows_is_not_called_gone(explain, tmp_path):
     builder = replace(BOUGHT, node="i-9", instance="i-9", node_pool="(builders)", bought_for={})
-    text = explain("i-9", record=record_of(tmp_path, Entry(NOW, changes=(builder,))))
+    text = explain("i-9", record=record_of(tmp_path, HistoryLine(NOW, changes=(builder,))))
     assert text.startswith("instance i-9 is a builder, not a node.\n")

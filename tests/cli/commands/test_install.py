@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 from agent.cli import root
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from agent.model import names
 from agent.sim.apiserver import ApiServer
 
@@ -39,7 +39,7 @@ def add_nodes(api: KubeApi, number: int, labels: dict[str, str]) -> None:
 def test_a_dry_run_names_every_object_as_the_real_run_does_and_changes_nothing(api: KubeApi, tmp_path: Path) -> None:
     foreseen = install(tmp_path, "--dry-run").stdout.splitlines()
 
-    assert not items(api, api_paths.crds())
+    assert not list_items(api, api_paths.crds())
     assert "role.rbac.authorization.k8s.io/joinery in kube-system would be created" in foreseen
     done = install(tmp_path).stdout.splitlines()
     assert [(line.split()[0], line.split()[-1]) for line in foreseen] == [tuple(line.split()) for line in done]
@@ -60,7 +60,7 @@ def test_the_first_cap_is_three_times_what_the_cluster_costs_and_at_least_five_d
 
     assert done.stdout == f"{cap}\n"
     assert f"for {number} nodes" in done.stderr
-    assert not items(api, api_paths.crds())
+    assert not list_items(api, api_paths.crds())
 
 
 @pytest.mark.usefixtures("api")

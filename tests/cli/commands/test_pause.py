@@ -66,7 +66,7 @@ def test_resume_notes_its_time_and_ends_the_protected_mode_of_the_named_pools_or
         kubeconfig = str(server.kubeconfig(tmp_path / "admin.conf"))
         for name in ("web", "batch"):
             server.store(
-                api_paths.node_pools(name), {"metadata": {"name": name, "annotations": {names.PROTECTED: "{}"}}}
+                api_paths.node_pools(name), {"metadata": {"name": name, "annotations": {names.PROTECTED_MODE: "{}"}}}
             )
         for named, resumed in ((["web"], "web"), ([], "batch")):
             done = CliRunner().invoke(root, ["resume", *named, "--kubeconfig", kubeconfig])
@@ -82,7 +82,9 @@ def paused(tmp_path: Path) -> Iterator[tuple[InstallServer, list[str]]]:
     """A paused cluster with a protected pool, and the command that resumes it."""
     server = InstallServer()
     where = ["--kubeconfig", str(server.kubeconfig(tmp_path / "admin.conf"))]
-    server.store(api_paths.node_pools("web"), {"metadata": {"name": "web", "annotations": {names.PROTECTED: "{}"}}})
+    server.store(
+        api_paths.node_pools("web"), {"metadata": {"name": "web", "annotations": {names.PROTECTED_MODE: "{}"}}}
+    )
     CliRunner().invoke(root, ["pause", *where])
     yield server, ["resume", *where]
     server.close()
@@ -107,4 +109,4 @@ def test_a_resume_that_fails_changes_nothing(paused, pools, denied) -> None:
 
     assert (done.exit_code, done.stdout) == (1, "")
     assert server.objects[APPROVALS]["data"] == {"paused": "true"}
-    assert names.PROTECTED in server.objects[api_paths.node_pools("web")]["metadata"]["annotations"]
+    assert names.PROTECTED_MODE in server.objects[api_paths.node_pools("web")]["metadata"]["annotations"]

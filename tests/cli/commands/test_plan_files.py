@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from agent.cli.commands.check import check
 from agent.core.decide import decide
-from agent.manifests import CLUSTER, Document
+from agent.manifests import CLUSTER, YamlDocument
 from agent.report.plans import snapshot_file
 from agent.report.plans.plan_notes import notes
 from agent.snapshot.from_files.conversion import objects
@@ -123,7 +123,7 @@ def test_a_default_class_is_assumed_for_claims_that_name_none() -> None:
 
 def test_a_cluster_has_no_storage_but_its_own() -> None:
     there = pod("web", volumes=[{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}])
-    told = [objects([Document(source, "Pod", "v1", "web", there)]).volume_claims for source in (CLUSTER, "file")]
+    told = [objects([YamlDocument(source, "Pod", "v1", "web", there)]).volume_claims for source in (CLUSTER, "file")]
     assert list(map(len, told)) == [0, 1]
 
 

@@ -13,7 +13,7 @@ from agent.core.decide import decide
 from agent.model.plan import Snapshot
 from agent.report.status import status_text
 from agent.report.status.document_builder import summary
-from agent.report.status_document import Fleet, verdict
+from agent.report.status_document import StatusDocument, status_and_headline
 from tests import build
 from tests.cli.commands.live_helpers import fill, run, server  # noqa: F401 - a fixture
 from tests.core.provisioning.provisioning_requests_helpers import provisioned, request
@@ -95,7 +95,7 @@ def test_the_plan_of_a_cluster_has_its_requests(server: InstallServer, tmp_path:
     assert json.loads(run(server, tmp_path, "plan", "-o", "json").stdout)["placements"] == {}
 
 
-def fleet_of(asked: Snapshot) -> Fleet:
+def fleet_of(asked: Snapshot) -> StatusDocument:
     return summary(asked, decide(asked), PriceTable("ap-northeast-2", "", "", exact=True))
 
 
@@ -104,4 +104,4 @@ def test_the_status_shows_booked_nodes_and_a_request_that_needs_a_person() -> No
     assert {node.phase for node in booked.nodes} == {"Booked"}
     assert "Provisioned, its room is kept until 12:10:00 UTC" in status_text.status(booked, status_text.Screen())
     too_large = fleet_of(build.snapshot(requests=(request(cpu="64"),)))
-    assert "ProvisioningRequest default/train cannot get nodes" in verdict(too_large)[1]
+    assert "ProvisioningRequest default/train cannot get nodes" in status_and_headline(too_large)[1]

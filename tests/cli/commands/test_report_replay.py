@@ -11,12 +11,12 @@ from click.testing import CliRunner
 from agent.cli.commands.report import report
 from agent.model import names
 from agent.model.kubernetes import Condition
-from agent.model.pod_wait_times import Waits
-from agent.report.records.cost_history import Entry
+from agent.model.pod_wait_times import PodWaitStats
 from agent.report.records.daily_costs import with_cost_added
-from agent.report.records.pod_history import Demand
-from agent.report.records.replay_comparison import Published
-from agent.report.status_document import Share
+from agent.report.records.demand_record import DemandRecorder
+from agent.report.records.history_record import HistoryLine
+from agent.report.records.replay_comparison import ReplaySummaryReader
+from agent.report.status_document import PoolCost
 from tests.build import NOW, claim, machine, meta, node, snapshot
 from tests.build import pod as seen_pod
 from tests.report.example_plans import pool, written
@@ -29,7 +29,7 @@ HOUR = timedelta(hours=1)
 @pytest.fixture
 def record(tmp_path: Path) -> str:
     """A pod that ran on a fixed node for ten hours, of a day in which nothing else happened."""
-    demand = Demand(tmp_path / "demand.jsonl")
+    demand = DemandRecorder(tmp_path / "demand.jsonl")
     running = seen_pod("web", node="worker-1", cpu="1500m", meta=meta("web", namespace="default"), started_at=NOW)
     fixed = snapshot(nodes=(), pods=(running,)).nodes
     late = seen_pod("late", meta=meta("late", created_at=NOW + 24 * HOUR))
@@ -64,7 +64,7 @@ def test_edits_that_cost_nothing_are_not_called_cheaper(record: str, tmp_path: P
 def test_an_answer_is_left_for_the_status_page(record: str, tmp_path: Path) -> None:
     now, edit = written(tmp_path, "now.json", pool()), written(tmp_path, "none.json", pool(limits={"cpu": "0"}))
     asked("--record", record, "-f", now, "--with", edit, "--replace-fixed", "--publish")
-    found = Published(Path(record)).last()
+    found = ReplaySummaryReader(Path(record)).last()
     assert found is not None
     assert (found.edits, found.edited, found.unserved) == ("with none.json, without the fixed nodes", 0, 1)
 
@@ -81,7 +81,7 @@ def test_a_record_that_is_not_there_is_named(tmp_path: Path) -> None:
 @pytest.fixture
 def ramp(tmp_path: Path) -> str:
     """A Deployment that grows by a replica every half hour, for ten hours."""
-    demand, pods = Demand(tmp_path / "demand.jsonl"), []
+    demand, pods = DemandRecorder(tmp_path / "demand.jsonl"), []
     for number in range(20):
         now = NOW + number * HOUR / 2
         pods.append(seen_pod(node="worker", cpu="1500m", meta=meta(f"web-{number}", created_at=now), started_at=now))
@@ -90,7 +90,7 @@ def ramp(tmp_path: Path) -> str:
 
 
 def test_of_a_busy_record_only_the_last_whole_days_are_played_unless_since_asks_for_more(tmp_path: Path) -> None:
-    demand, worker = Demand(tmp_path / "demand.jsonl"), node(machine(), taints=(), provider_id=None)
+    demand, worker = DemandRecorder(tmp_path / "demand.jsonl"), node(machine(), taints=(), provider_id=None)
     for number in range(4 * 144 + 1):  # every ten minutes, a pod runs for five
         now = NOW + number * HOUR / 6
         running = seen_pod(node=worker.name, meta=meta(f"job-{number}", created_at=now))
@@ -114,10 +114,10 @@ def test_once_nodes_were_launched_their_own_seconds_count_also_after_they_are_go
         initialized = Condition("Initialized", "True", last_transition=NOW + timedelta(seconds=seconds))
         return claim(name, meta=about, conditions=(initialized,))
 
-    test_nodes = [ready(f"test-{number}", 500, **{names.TRIAL: "true"}) for number in range(4)]
-    adopted = [ready(f"adopted-{number}", 1, **{names.ADOPT: "true"}) for number in range(4)]
+    test_nodes = [ready(f"test-{number}", 500, **{names.TEST_NODE: "true"}) for number in range(4)]
+    adopted = [ready(f"adopted-{number}", 1, **{names.ADOPTED_INSTANCE: "true"}) for number in range(4)]
     earlier = tmp_path / "earlier.jsonl"
-    demand = Demand(earlier)
+    demand = DemandRecorder(earlier)
     demand.update(snapshot(claims=(claim("a"),)))
     demand.update(snapshot(claims=(ready("a", 37), ready("b", 35), ready("c", 900), *test_nodes, *adopted)))
     Path(ramp).write_text(earlier.read_text() + Path(ramp).read_text())
@@ -147,8 +147,8 @@ def test_the_proposed_annotation_can_be_copied_and_ends_the_waits(ramp: str, tmp
     assert trial["extraPerMonth"] == pytest.approx(
         (compared["with"]["cost"] - compared["without"]["cost"]) / 9.5 * 730, 0.01
     )
-    hours = with_cost_added({}, NOW - 48 * HOUR, NOW, (Share("workers", "spot", 4, 1, 0),))
-    page = draw(drawn()[2], hours, Published(Path(ramp)).last()).words
+    hours = with_cost_added({}, NOW - 48 * HOUR, NOW, (PoolCost("workers", "spot", 4, 1, 0),))
+    page = draw(drawn()[2], hours, ReplaySummaryReader(Path(ramp)).last()).words
     assert "1 of 19 new pods waited for a node, for 1m (without the edits, 19 waited)" in page
 
 
@@ -156,7 +156,7 @@ def test_the_proposed_annotation_can_be_copied_and_ends_the_waits(ramp: str, tmp
 def test_the_recorded_waits_are_shown_even_if_the_cluster_cannot_be_read(tmp_path: Path) -> None:
     settings = tmp_path / "agent.yaml"
     settings.write_text(f"clusterName: team\nregion: eu-west-1\nobserveRecord: {tmp_path / 'observed.jsonl'}\n")
-    (tmp_path / "history.jsonl").write_bytes(msgspec.json.encode(Entry(NOW, waits=Waits(9, 2, 200, 110))))
+    (tmp_path / "history.jsonl").write_bytes(msgspec.json.encode(HistoryLine(NOW, waits=PodWaitStats(9, 2, 200, 110))))
     done = CliRunner().invoke(report, ["--settings", str(settings)], env={"KUBECONFIG": str(tmp_path / "none")})
     assert done.exit_code == 0, done.output
     assert "2 of 9 new pods waited for a node, 1m40s on average and 1m50s at most." in done.stdout

@@ -8,7 +8,7 @@ import yaml
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.core.draining.workloads.suggested_edits import Edit
+from agent.core.draining.workloads.suggested_edits import SuggestedEdit
 from agent.kube.installation import rbac
 from agent.model import names
 from tests.cli.clusters import CLAIM, Shop, budget, service, workload
@@ -146,8 +146,10 @@ def test_advice_to_allow_downtime_says_what_savings_then_erase():
 
 
 def test_a_store_needs_only_its_mark_unless_it_lacks_a_probe():
-    assert saving_remedy(workload("cache", image="redis"), service("cache")).startswith(f"{Edit.GIVE_UP}; or ")
-    assert Edit.PROBE in saving_remedy(workload("cache", image="redis", probe={}), service("cache"))
+    assert saving_remedy(workload("cache", image="redis"), service("cache")).startswith(
+        f"{SuggestedEdit.MARK_DISPOSABLE}; or "
+    )
+    assert SuggestedEdit.ADD_PROBE in saving_remedy(workload("cache", image="redis", probe={}), service("cache"))
 
 
 @pytest.mark.parametrize("kind", ["Deployment", "StatefulSet", "Namespace"])

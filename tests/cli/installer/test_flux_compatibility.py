@@ -19,9 +19,9 @@ import yaml
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.cli.file_arguments import expand_folders
+from agent.cli.file_arguments import expand_directories
 from agent.cli.installer.flux_compatibility import prepare_for_flux, with_empty_list
-from agent.cli.installer.git_folder import GitFolder
+from agent.cli.installer.git_directory_writer import GitDirectory
 from agent.manifests import load_documents
 from agent.manifests.yaml_documents import EMPTY_LIST
 from agent.settings import load, read_document
@@ -70,7 +70,7 @@ def repository(tmp_path):
 
 def upgrade(repository: Path) -> list[str]:
     notes = []
-    prepare_for_flux(GitFolder(repository / "joinery"), notes)
+    prepare_for_flux(GitDirectory(repository / "joinery"), notes)
     return notes
 
 
@@ -154,7 +154,7 @@ def test_the_sourceignore_stays_if_the_fields_would_change_a_setting(repository)
 def test_commands_that_read_the_directory_still_take_the_file_for_settings(repository):
     upgrade(repository)
     folder = repository / "joinery"
-    assert expand_folders([str(folder)]) == (str(folder / "pools.yaml"),)
+    assert expand_directories([str(folder)]) == (str(folder / "pools.yaml"),)
     assert CliRunner().invoke(root, ["check", "-f", str(folder)]).exit_code == 0
     with (folder / "agent.yaml").open("a") as settings_file:
         settings_file.write("maxNode: 3\n")

@@ -12,7 +12,7 @@ from importlib.metadata import PathDistribution
 import pytest
 
 from agent import __version__
-from agent.cli.installer.release_archive import WHEEL, archive, own_wheel
+from agent.cli.installer.release_archive import WHEEL_NAME, build_archive, build_wheel
 from tests.docs.pages import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -20,7 +20,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 @pytest.fixture(scope="module")
 def wheel():
-    return own_wheel()
+    return build_wheel()
 
 
 def test_a_clones_wheel_runs_and_makes_the_same_wheel_once_it_is_installed(wheel, tmp_path):
@@ -29,7 +29,7 @@ def test_a_clones_wheel_runs_and_makes_the_same_wheel_once_it_is_installed(wheel
     said = subprocess.check_output([sys.executable, "-m", "agent", "--version"], cwd=tmp_path, text=True)
 
     assert __version__ in said
-    assert own_wheel(tmp_path / "agent") == wheel
+    assert build_wheel(tmp_path / "agent") == wheel
     installed = PathDistribution(next(tmp_path.glob("*.dist-info")))
     assert {point.name: point.value for point in installed.entry_points} == PROJECT["project"]["scripts"]
     assert (installed.name, installed.version) == (PROJECT["project"]["name"], __version__)
@@ -41,14 +41,14 @@ def test_what_terraform_and_editors_leave_in_a_clone_is_not_sent(tmp_path):
         (tmp_path / "examples" / name).parent.mkdir(exist_ok=True)
         (tmp_path / "examples" / name).touch()
 
-    sent = zipfile.ZipFile(io.BytesIO(own_wheel(tmp_path / "agent"))).namelist()
+    sent = zipfile.ZipFile(io.BytesIO(build_wheel(tmp_path / "agent"))).namelist()
 
     assert [name for name in sent if name.startswith("agent/")] == ["agent/examples/a.yaml"]
 
 
 def test_the_archive_has_all_that_the_installer_wants(wheel):
-    with tarfile.open(fileobj=io.BytesIO(archive(wheel, {"agent.yaml": b""}))) as tar:
+    with tarfile.open(fileobj=io.BytesIO(build_archive(wheel, {"agent.yaml": b""}))) as tar:
         found = set(tar.getnames())
 
-    assert found >= {WHEEL, "install.sh", "requirements-runtime.lock", "systemd/joinery.service", "docs/README.md"}
+    assert found >= {WHEEL_NAME, "install.sh", "requirements-runtime.lock", "systemd/joinery.service", "docs/README.md"}
     assert "agent.yaml" in found

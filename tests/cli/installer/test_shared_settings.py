@@ -6,9 +6,9 @@ import pytest
 import yaml
 
 from agent.cli.installer import shared_settings
-from agent.cli.installer.hosts import RECORD, Host
+from agent.cli.installer.hosts import RECORD_PREFIX, ControlPlaneHost
 from agent.kube.installation.install import InstallError
-from agent.model.urls import with_only_hosts
+from agent.model.urls import redact_urls
 
 URL, OTHER = "https://example.test/hush", "https://example.test/other"
 GIT = {"maxPricePerHour": 5, "packageMirror": "https://example.test/k8s"}
@@ -16,9 +16,9 @@ GIT = {"maxPricePerHour": 5, "packageMirror": "https://example.test/k8s"}
 
 def installed(values, public):
     """Return a host on which the installer has written these settings."""
-    text = shared_settings.text_for_host(Host("cp", "a", "a", "", {}, None), values, public)
-    record = json.loads(text.partition(RECORD)[2].splitlines()[0])
-    return Host("cp", "a", "a", "1.0.0", yaml.safe_load(text), record)
+    text = shared_settings.text_for_host(ControlPlaneHost("cp", "a", "a", "", {}, None), values, public)
+    record = json.loads(text.partition(RECORD_PREFIX)[2].splitlines()[0])
+    return ControlPlaneHost("cp", "a", "a", "1.0.0", yaml.safe_load(text), record)
 
 
 @pytest.mark.parametrize("name", ["webhookUrl", "heartbeatUrl"])
@@ -35,7 +35,7 @@ def test_any_url_can_be_a_secret_and_is_then_neither_copied_nor_shown_nor_record
     host = installed(shared_settings.read_secrets(str(path)), {})
 
     assert not shared_settings.without_urls(host.settings)
-    assert list(shared_settings.changes(host, {name: OTHER}, {})) == [f"{name}: a secret -> another secret"]
+    assert list(shared_settings.describe_changes(host, {name: OTHER}, {})) == [f"{name}: a secret -> another secret"]
     assert "hush" not in str(host.record)
     assert shared_settings.with_secrets({}, [host], {}) == {name: URL}
 
@@ -60,9 +60,9 @@ def test_only_what_differs_from_the_record_counts_as_an_edit_on_the_host(on_host
 
     values = shared_settings.with_secrets(public, [host], given)
 
-    assert shared_settings.undone_edits(host, values, public) == undone
+    assert shared_settings.overwritten_host_edits(host, values, public) == undone
 
 
 def test_a_message_keeps_only_the_hosts_of_its_urls():
     said = "E: https://me:hush@a.test:8080/hush/key?x=hush: 404 ('http://b.test?hush'), and http://c.test."
-    assert with_only_hosts(said) == "E: https://a.test:8080: 404 ('http://b.test'), and http://c.test."
+    assert redact_urls(said) == "E: https://a.test:8080: 404 ('http://b.test'), and http://c.test."

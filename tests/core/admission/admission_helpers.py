@@ -4,16 +4,16 @@ from datetime import UTC, datetime, timedelta
 
 import msgspec
 
-from agent.core.admission.client_certificates import SIGNER
+from agent.core.admission.client_certificates import CLIENT_SIGNER
 from agent.model import names
-from agent.model.ec2 import Machine
+from agent.model.ec2 import Instance
 from agent.model.kubernetes import CertificateRequest, Meta
 from agent.model.names import BOOTSTRAP_GROUP, InstanceId, InstanceTypeName, Zone
-from agent.model.plan import Cluster
+from agent.model.plan import ClusterIdentity
 
 NOW = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 ID = "i-0123456789abcdef0"
-CLUSTER = Cluster(name="demo", uid="uid-of-kube-system")
+CLUSTER = ClusterIdentity(name="demo", uid="uid-of-kube-system")
 OURS = {
     names.TAG_CLUSTER: "demo",
     names.TAG_CLUSTER_UID: "uid-of-kube-system",
@@ -26,7 +26,7 @@ BASE = {names.TAG_CLUSTER: "demo", names.TAG_ROLE: "base"}
 def request(**changes: object) -> CertificateRequest:
     made = CertificateRequest(
         meta=Meta(name="csr-abcde", uid="uid-1", created_at=NOW - timedelta(seconds=5)),
-        signer=SIGNER,
+        signer=CLIENT_SIGNER,
         username="system:bootstrap:abcdef",
         groups=("system:bootstrappers", BOOTSTRAP_GROUP, "system:authenticated"),
         usages=("digital signature", "client auth"),
@@ -37,8 +37,8 @@ def request(**changes: object) -> CertificateRequest:
     return msgspec.structs.replace(made, **changes)
 
 
-def machine(**changes: object) -> Machine:
-    made = Machine(
+def machine(**changes: object) -> Instance:
+    made = Instance(
         id=InstanceId(ID),
         instance_type=InstanceTypeName("t3.medium"),
         zone=Zone("ap-northeast-2a"),

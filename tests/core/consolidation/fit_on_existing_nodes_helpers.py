@@ -6,7 +6,7 @@ from agent.model.ec2 import InstanceType, Offering
 from agent.model.kubernetes import Pod, VolumeAttachment
 from agent.model.names import ClassName
 from agent.model.plan import Snapshot
-from agent.model.volumes import AttachLimits, StorageClass, Volume, VolumeClaim
+from agent.model.volumes import AttachLimits, PersistentVolume, PersistentVolumeClaim, StorageClass
 from tests.build import TYPES, ZONE_A, ZONE_C, instance_type, meta
 from tests.core.disruption.rules_disruption_helpers import Own, own, running, small, world
 
@@ -23,8 +23,8 @@ def disks(*nodes: Own, limit: int, attached: bool) -> Snapshot:
     return world(
         *nodes,
         instance_types={ClassName("default"): TYPES[:1]},
-        volumes=tuple(Volume(meta(f"pv-{name}"), EBS, f"vol-{name}") for name, _ in mounted),
-        volume_claims=tuple(VolumeClaim(meta(n, namespace="default"), f"pv-{n}", "gp3") for n, _ in mounted),
+        volumes=tuple(PersistentVolume(meta(f"pv-{name}"), EBS, f"vol-{name}") for name, _ in mounted),
+        volume_claims=tuple(PersistentVolumeClaim(meta(n, namespace="default"), f"pv-{n}", "gp3") for n, _ in mounted),
         storage_classes=(StorageClass(meta("gp3"), provisioner=EBS, late=True),),
         attach_limits=tuple(AttachLimits(meta(there.node.name), there.node.name, {EBS: limit}) for there in nodes),
         attachments=tuple(VolumeAttachment(meta(f"va-{n}"), at, f"pv-{n}") for n, at in mounted if attached),

@@ -39,7 +39,7 @@ def on(number: int, kind: str, *pods: Pod, **fields: Any) -> Own:
 def plan_with(kinds: str, *nodes: Own, **fields: Any) -> Plan:
     types = {ClassName("default"): tuple(KINDS[name] for name in kinds.split())}
     plan = decide(world(*nodes, instance_types=types, **fields))
-    assert not plan.bugs
+    assert not plan.internal_errors
     return plan
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from agent.core.decide import decide
-from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured, RoomOnNodes, why_unsafe
-from agent.core.forecast.fixed_workers.pod_destinations import outlook
+from agent.core.forecast.fixed_workers.memory_and_spread_check import FreeCapacity, MeasuredUsage, why_unsafe
+from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.state.cluster import ClusterState
 from agent.model import names
@@ -21,14 +21,14 @@ RULES = pytest.mark.parametrize(
         ({}, False),
         ({"spread": (TopologySpread(names.HOSTNAME, 1, WEB, hard=False),)}, False),
         ({"spread": (TopologySpread(names.HOSTNAME, 1, WEB),)}, True),
-        ({"tolerations": (Toleration(names.MEMORY_TAINT, "Exists"),)}, True),
+        ({"tolerations": (Toleration(names.MEMORY_FULL_TAINT, "Exists"),)}, True),
     ],
     ids=["no rule", "a preferred spread", "a required spread", "a toleration"],
 )
 
 
 def tainted_worker(*pods):
-    return Workers().fixed("attic", *pods, mib=FULL, is_full=True)
+    return Workers().fixed("attic", *pods, mib=FULL, has_memory_full_taint=True)
 
 
 @RULES
@@ -57,8 +57,8 @@ def test_an_upgrade_buys_a_node_for_a_replica_that_would_pass_the_tainted_worker
 
 def risk(workers, name):
     snapshot = workers.snapshot()
-    room = RoomOnNodes(ClusterState.of(with_used_memory(snapshot)), Measured(), {})
-    return why_unsafe(room, {name}, outlook(snapshot, {name}))
+    room = FreeCapacity(ClusterState.of(with_used_memory(snapshot)), MeasuredUsage(), {})
+    return why_unsafe(room, {name}, forecast_replacement(snapshot, {name}))
 
 
 @RULES
@@ -70,8 +70,8 @@ def test_cost_counts_on_a_tainted_worker_only_if_the_scheduler_would_take_it(rul
 @RULES
 def test_replace_warns_of_a_replica_whose_only_other_place_is_tainted(rules, is_apart):
     workers = tainted_worker().fixed("barn", web(0, **rules)).bought(web(1, **rules))
-    ahead = outlook(workers.snapshot(), {"barn"})
-    assert (ahead.places, bool(ahead.gathered)) == ({"default/web-v1-0": "attic"}, not is_apart)
+    ahead = forecast_replacement(workers.snapshot(), {"barn"})
+    assert (ahead.ready_targets, bool(ahead.pods_losing_spread)) == ({"default/web-v1-0": "attic"}, not is_apart)
 
 
 def test_cost_counts_on_a_full_worker_that_is_spared():

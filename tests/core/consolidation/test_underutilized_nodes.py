@@ -10,10 +10,10 @@ import pytest
 
 from agent.core.decide import decide
 from agent.core.forecast.cluster_after_plan import simulate_plan
-from agent.core.forecast.future_cycles import CYCLE
+from agent.core.forecast.future_cycles import CYCLE_DURATION
 from agent.model import names
 from agent.model.actions import DisruptNode
-from agent.model.kubernetes import Budget
+from agent.model.kubernetes import DisruptionBudget
 from agent.model.names import ClassName, PodKey
 from agent.model.plan import DecisionSettings, Snapshot
 from agent.model.scheduling_constraints import PodAffinityTerm, PreferredTerm, Requirement, TopologySpread
@@ -137,20 +137,22 @@ def moved(there: Snapshot) -> tuple[Snapshot, int]:
             return there, moves
         moves += sum(pod.node_name in left for pod in there.pods)
         # Pods that were moved have settled by then, whoever looked.
-        there = msgspec.structs.replace(simulate_plan(there, plan, there.now + CYCLE), memory=there.memory)
+        there = msgspec.structs.replace(
+            simulate_plan(there, plan, there.now + CYCLE_DURATION), in_process_state=there.in_process_state
+        )
 
 
 @pytest.mark.parametrize("budget", ["100%", "10%"])
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_pods_of_nodes_that_were_bought_badly_move_once_and_of_others_less(seed: int, budget: str) -> None:
-    pools = (msgspec.structs.replace(ANY, budgets=(Budget(nodes=budget),)),)
+    pools = (msgspec.structs.replace(ANY, budgets=(DisruptionBudget(nodes=budget),)),)
     for kinds, most in ((("t3.large", "t3.xlarge"), 1.05), (("t3.medium",), 0.7)):
         there = world(*scattered(seed, kinds), pools=pools, settings=DecisionSettings(launches_per_minute=100))
         rest, moves = moved(there)
         assert moves <= most * len(there.pods)
         waiting = {"node_name": None, "phase": "Pending", "unschedulable": True}
         fresh = tuple(msgspec.structs.replace(pod, **waiting) for pod in there.pods)
-        anew = decide(msgspec.structs.replace(there, claims=(), nodes=(), machines=(), pods=fresh))
+        anew = decide(msgspec.structs.replace(there, claims=(), nodes=(), instances=(), pods=fresh))
         assert decide(rest).price.after <= 1.05 * anew.price.after
 
 

@@ -9,8 +9,8 @@ from agent.core.consolidation.validation import extract_consolidation
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
-from agent.model.kubernetes import Budget
-from agent.model.plan import Consolidated, Plan, Snapshot
+from agent.model.kubernetes import DisruptionBudget
+from agent.model.plan import ConsolidationResult, Plan, Snapshot
 from tests.build import meta, pod
 from tests.core.consolidation.consolidation_helpers import scattered
 from tests.core.disruption.rules_disruption_helpers import ANY, going, kept, own, running, small, world
@@ -18,12 +18,12 @@ from tests.core.disruption.rules_disruption_helpers import ANY, going, kept, own
 HALF = own(1, small("a"), kind="t3.medium"), own(2, small("b"), kind="t3.medium")
 
 
-def found(there: Snapshot) -> Consolidated:
+def found(there: Snapshot) -> ConsolidationResult:
     """As the process that looks for it says."""
     return extract_consolidation(there, decide(there))
 
 
-def later(there: Snapshot, said: Consolidated) -> Plan:
+def later(there: Snapshot, said: ConsolidationResult) -> Plan:
     return decide(msgspec.structs.replace(there, consolidate=False, consolidated=said))
 
 
@@ -38,10 +38,12 @@ def test_in_the_same_cluster_the_same_is_done_as_if_it_were_found_now(seed: int,
 
 
 def test_until_something_is_found_it_is_said_which_nodes_could_go() -> None:
-    plan = later(world(*HALF), Consolidated())
+    plan = later(world(*HALF), ConsolidationResult())
     assert (going(plan), plan.consolidatable) == ({}, ("workers-1", "workers-2"))
     assert (
-        decide(world(own(1, small("a")), pools=(msgspec.structs.replace(ANY, budgets=(Budget("0"),)),))).consolidatable
+        decide(
+            world(own(1, small("a")), pools=(msgspec.structs.replace(ANY, budgets=(DisruptionBudget("0"),)),))
+        ).consolidatable
         == ()
     )
 
@@ -57,7 +59,7 @@ def test_why_nodes_are_worth_their_price_is_said_as_long_as_they_may_go() -> Non
 
 def test_a_node_to_which_a_pod_came_since_stays() -> None:
     said = found(world(*HALF))
-    (name,) = said.going
+    (name,) = said.claims_to_remove
     number = int(name[-1])
     more = own(number, *HALF[number - 1].pods, small("new"), kind="t3.medium")
     assert going(later(world(more, HALF[2 - number]), said)) == {}
@@ -67,7 +69,7 @@ def test_a_node_whose_pods_have_lost_their_room_stays_and_others_go() -> None:
     room = own(9, running("big", cpu="1200m"), kind="t3.medium")
     there = world(*HALF, room)
     said = found(there)
-    assert len(said.going) == 2
+    assert len(said.claims_to_remove) == 2
     taken = own(9, running("big", cpu="1200m"), running("new", cpu="400m"), kind="t3.medium")
     assert len(going(later(world(*HALF, taken), said))) < 2
 
@@ -84,7 +86,7 @@ def test_whatever_has_changed_since_every_pod_of_a_node_that_goes_has_a_place(se
     chance = random.Random(seed)
     there = world(*scattered(seed, ("t3.large", "t3.xlarge")))
     said = found(there)
-    assert said.going
+    assert said.claims_to_remove
     pods = [p for p in there.pods if chance.random() < 0.95]
     for n in range(chance.randint(1, 6)):
         node = chance.choice(there.nodes).name

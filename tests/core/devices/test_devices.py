@@ -9,7 +9,7 @@ import pytest
 
 from agent.manifests.device_selectors import matches
 from agent.model import names
-from agent.model.devices import Undecided
+from agent.model.devices import SelectorError
 from agent.wire.devices import resource_slice
 from tests.core.devices.device_plans import ATTRIBUTES, EFA, actions, bought, gpu_node, gpu_pool, plan, refusals, user
 from tests.device_objects import (
@@ -129,7 +129,7 @@ def test_connected_neuron_devices_come_in_groups(tmp_path: Path, count: int, nod
 
 
 def test_neuron_devices_get_the_adapters_of_their_group(tmp_path: Path) -> None:
-    capacity = {"cpu": "192", "memory": "2Ti", "pods": "110", "aws.amazon.com/neuron": "16", names.EFA: "16"}
+    capacity = {"cpu": "192", "memory": "2Ti", "pods": "110", "aws.amazon.com/neuron": "16", names.EFA_RESOURCE: "16"}
     both = (request(of="neuron.aws.com", count=4), request(name="efa", of=EFA, count=4))
     wanted = template("t", *both, constraints=[{"matchAttribute": "resource.aws.com/devicegroup4_id"}])
     pods = (claiming(name, template="t") for name in "abcde")
@@ -292,13 +292,13 @@ def test_a_thousand_pods_get_a_thousand_gpus(tmp_path: Path) -> None:
         ("semver('v1.2', true).minor() == 2 && !isSemver('1.2')", True),
         ("'model' in device.attributes['other.example.com']", False),
         (f"cel.bind(a, {ATTRIBUTES}, cel.bind(b, a.type, b in ['a,)', 'gpu']))", True),
-        (f"{ATTRIBUTES}.model == 'x'", Undecided(missing="model")),
+        (f"{ATTRIBUTES}.model == 'x'", SelectorError(missing="model")),
         (f"{ATTRIBUTES}.?reserved.orValue(false) || {ATTRIBUTES}[?'type'].orValue('') != 'gpu'", False),
         (f"device.attributes[?'{NVIDIA}'].?type.hasValue() && !device.attributes['a.io'].?type.hasValue()", True),
         (f"device.capacity['{NVIDIA}'].?memory.orValue(quantity('0')).isGreaterThan(quantity('1Gi'))", True),
         ("'a.?b[?'.size() == 6 && (true ? 1 : 2) == 1", True),
         (f"{ATTRIBUTES}.productName.split(' ')[1].lowerAscii() == 't4' && sets.contains([1, 2], [2])", True),
-        ("device.driver", Undecided(error="its result is not true or false")),
+        ("device.driver", SelectorError(error="its result is not true or false")),
     ],
 )
 def test_selectors_have_the_functions_of_kubernetes(expression: str, expected: object) -> None:

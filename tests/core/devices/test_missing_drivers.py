@@ -121,7 +121,7 @@ def test_a_part_of_a_gpu_is_bought_only_by_a_pool_that_names_it(tmp_path: Path, 
 
 def test_a_node_with_other_devices_than_expected_is_the_last_for_that_claim_only(tmp_path: Path) -> None:
     there = gpu_node("n", "g5.xlarge")
-    there[0]["metadata"]["annotations"] = {names.PODS: json.dumps(["default/large"])}
+    there[0]["metadata"]["annotations"] = {names.LAUNCHED_FOR_PODS: json.dumps(["default/large"])}
     there[2]["spec"]["devices"][0]["capacity"]["memory"]["value"] = "10Gi"
     large = (template("large", request(memory_at_least("20Gi"))), claiming("large", template="large"))
     answer = plan(tmp_path, *there, *large, *WANTED, claiming("q", template="t"))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.devices.allocation import consumption
+from agent.core.devices.allocation import compute_consumed_capacities
 from agent.manifests import parse_node_class
 from agent.model.devices import DeviceRequest
 from agent.wire.devices import resource_slice
@@ -97,7 +97,7 @@ def test_a_request_is_rounded_up_by_the_policy(policy: Json, asked: int | None, 
     published["spec"]["devices"][0] |= {"allowMultipleAllocations": True, "capacity": capacity}
     device = resource_slice(json.dumps(published).encode()).devices["gpu-0"]
     wanted = DeviceRequest("r", "c", capacity=() if asked is None else (("a.io/rate", asked * 1000),))
-    assert consumption(wanted, device) == (None if consumed is None else {"a.io/rate": consumed * 1000})
+    assert compute_consumed_capacities(wanted, device) == (None if consumed is None else {"a.io/rate": consumed * 1000})
 
 
 def test_a_wrong_mode_and_a_wrong_amount_are_named(tmp_path: Path) -> None:

@@ -2,8 +2,8 @@
 
 from datetime import timedelta
 
-from agent.core.draining.workloads.workload_replicas import LONGEST_BACKOFF
-from agent.model.plan import Served, StateConfigMap, StoredState
+from agent.core.draining.workloads.workload_replicas import MAX_JOB_BACKOFF
+from agent.model.plan import ReplicasBeforeDrain, StateConfigMap, StoredState
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import OLD, small
 
@@ -16,5 +16,9 @@ def instance(name, role="replica", owner="pg", **of_meta):
 def after_move(replicas, seconds_ago=5):
     """Return the stored state after the last of the database's pods has left a node."""
     left = NOW - timedelta(seconds=seconds_ago)
-    period = (left - timedelta(minutes=1), left + LONGEST_BACKOFF)
-    return StateConfigMap(stored=StoredState(moved={"pg": period}, served={"pg": Served(replicas, is_operator=True)}))
+    period = (left - timedelta(minutes=1), left + MAX_JOB_BACKOFF)
+    return StateConfigMap(
+        stored=StoredState(
+            recent_moves={"pg": period}, replicas_before_drain={"pg": ReplicasBeforeDrain(replicas, is_operator=True)}
+        )
+    )

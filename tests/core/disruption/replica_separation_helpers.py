@@ -67,4 +67,4 @@ def as_fixed(snapshot):
     """Return the snapshot with its first node as a fixed worker, which has no zone label."""
     first, *others = snapshot.nodes
     worker = replace(first, meta=replace(first.meta, labels={names.HOSTNAME: first.name}))
-    return replace(snapshot, nodes=(worker, *others), claims=snapshot.claims[1:], machines=snapshot.machines[1:])
+    return replace(snapshot, nodes=(worker, *others), claims=snapshot.claims[1:], instances=snapshot.instances[1:])

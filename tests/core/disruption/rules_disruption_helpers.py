@@ -8,8 +8,8 @@ import msgspec
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
-from agent.model.ec2 import Machine, Offering
-from agent.model.kubernetes import Budget, Node, NodeClaim, Pod, PodDisruptionBudget
+from agent.model.ec2 import Instance, Offering
+from agent.model.kubernetes import DisruptionBudget, Node, NodeClaim, Pod, PodDisruptionBudget
 from agent.model.names import ClassName
 from agent.model.plan import Plan, Snapshot
 from agent.model.scheduling_constraints import PodCount
@@ -30,7 +30,7 @@ from tests.build import (
 
 READY = ("Launched", "Registered", "Initialized")
 OLD = NOW - timedelta(hours=9)
-OPEN = (Budget(nodes="100%"),)
+OPEN = (DisruptionBudget(nodes="100%"),)
 ANY = pool(consolidation_policy="WhenEmptyOrUnderutilized", budgets=OPEN)
 KIND = {kind.name: kind for kind in TYPES}
 
@@ -38,7 +38,7 @@ KIND = {kind.name: kind for kind in TYPES}
 class Own(NamedTuple):
     """A node of ours with all that belongs to it."""
 
-    machine: Machine
+    machine: Instance
     claim: NodeClaim
     node: Node
     pods: tuple[Pod, ...]

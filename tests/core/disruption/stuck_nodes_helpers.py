@@ -5,7 +5,7 @@ from typing import Any
 from agent.model import names
 from agent.model.kubernetes import Pod
 from agent.model.scheduling_constraints import Requirement
-from agent.model.volumes import StorageClass, Volume, VolumeClaim
+from agent.model.volumes import PersistentVolume, PersistentVolumeClaim, StorageClass
 from tests.build import meta
 from tests.core.disruption.rules_disruption_helpers import own, running
 
@@ -23,9 +23,11 @@ def with_local_volume(number: int, is_disposable: bool = False, **fields: Any) -
     place = ((Requirement(names.HOSTNAME, "In", (there.node.name,)),),)
     return {
         "node": there,
-        "volumes": (Volume(meta("disk"), terms=place, storage_class="local", claim="default/data"),),
+        "volumes": (PersistentVolume(meta("disk"), terms=place, storage_class="local", claim="default/data"),),
         "volume_claims": (
-            VolumeClaim(meta("data", namespace="default"), "disk", "local", phase="Bound", is_disposable=is_disposable),
+            PersistentVolumeClaim(
+                meta("data", namespace="default"), "disk", "local", phase="Bound", is_disposable=is_disposable
+            ),
         ),
         "storage_classes": (StorageClass(meta("local"), "kubernetes.io/no-provisioner", late=True),),
     }

@@ -4,7 +4,7 @@ from typing import Any
 
 from agent.core.decide import decide
 from agent.model.actions import DisruptNode
-from agent.model.kubernetes import Budget, Condition
+from agent.model.kubernetes import Condition, DisruptionBudget
 from agent.model.plan import Plan
 from tests.build import conditions, pool
 from tests.core.disruption.methods.repair_helpers import reporting
@@ -18,7 +18,7 @@ REASONS: dict[str, dict[str, Any]] = {
 }
 
 
-def static(*nodes: Own, limit: int = 2, budgets: tuple[Budget, ...] = OPEN, **fields: Any) -> Plan:
+def static(*nodes: Own, limit: int = 2, budgets: tuple[DisruptionBudget, ...] = OPEN, **fields: Any) -> Plan:
     return decide(world(*nodes, pools=(pool(replicas=2, limits={"nodes": limit}, budgets=budgets),), **fields))
 
 

@@ -6,7 +6,7 @@ import shlex
 import pytest
 from msgspec.structs import replace
 
-from agent.aws.bundled_instance_types import price_table
+from agent.aws.bundled_instance_types import bundled_price_table
 from agent.core.decide import decide
 from agent.core.disruption.colocation_notes import workload_notes
 from agent.core.state.cluster import ClusterState
@@ -16,7 +16,7 @@ from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import Requirement, TopologySpread
 from agent.report.status.document_builder import summary
 from agent.report.status.status_text import Screen, status
-from agent.report.status_document import needs_attention
+from agent.report.status_document import problems_needing_attention
 from tests.build import NOW, meta
 from tests.core.disruption.replica_separation_helpers import (
     HAND_OVER,
@@ -33,7 +33,7 @@ from tests.core.memory_usage.full_workers_helpers import Workers
 
 
 def fleet_of(snapshot):
-    return summary(snapshot, decide(snapshot), price_table("us-east-1"))
+    return summary(snapshot, decide(snapshot), bundled_price_table("us-east-1"))
 
 
 def notes(snapshot):
@@ -52,13 +52,15 @@ def after_one_decision(snapshot):
 
 def test_status_has_a_note_and_no_alarm():
     fleet = fleet_of(cluster(home()))
-    assert not needs_attention(fleet)
+    assert not problems_needing_attention(fleet)
     assert f"note: all 2 replicas of Deployment default/web run on node {HOME}" in status(fleet, Screen())
 
 
 def test_status_shows_the_memory_taint():
-    text = status(fleet_of(Workers().fixed("attic", mib=5500, is_full=True).bought().snapshot()), Screen())
-    assert [line.split()[0] for line in text.splitlines() if f"tainted {names.MEMORY_TAINT}" in line] == ["attic"]
+    text = status(
+        fleet_of(Workers().fixed("attic", mib=5500, has_memory_full_taint=True).bought().snapshot()), Screen()
+    )
+    assert [line.split()[0] for line in text.splitlines() if f"tainted {names.MEMORY_FULL_TAINT}" in line] == ["attic"]
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,7 @@ def test_an_empty_node_is_tainted_at_once_and_leaves_its_load_balancers_as_conso
 
 
 def test_a_pod_or_a_pause_undoes_both():
-    idle = {"is_idle": True, names.EXCLUDE_FROM_LOAD_BALANCERS: names.IDLE}
+    idle = {"is_idle": True, names.EXCLUDE_FROM_LOAD_BALANCERS: names.EXCLUDED_AS_IDLE}
     assert marks(emptied(500, **idle)) == []
     assert marks(emptied(0, running("web"), **idle)) == [(False, False)]
     assert marks(emptied(500, **idle), configmap=StateConfigMap(paused=True)) == [(False, False)]
@@ -80,4 +80,4 @@ def test_but_it_does_not_hold_up_expiry():
 def test_a_server_is_not_moved_to_a_node_that_only_short_work_keeps(seconds, is_closed):
     worker = own(2, job_pod(seconds))
     plan = decide(world(own(1, running("web", cpu="100m", memory="100Mi")), worker))
-    assert (worker.node.name in plan.no_destinations) == is_closed
+    assert (worker.node.name in plan.excluded_target_nodes) == is_closed

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from agent import wire
 from agent.core.decide import decide
-from agent.core.disruption_blockers.nodepool_budgets import BudgetUse
+from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
 from agent.core.draining.database_standbys import databases_at_risk
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.kubernetes import DISRUPTED, Budget
+from agent.model.kubernetes import DISRUPTED, DisruptionBudget
 from agent.model.scheduling_constraints import Requirement
 from agent.model.times import rfc3339
 from tests.build import NOW
@@ -65,9 +65,9 @@ def may_drift(status, *others, **fields):
     written = {"metadata": {"name": "all", "namespace": "default"}, "spec": {"selector": {}}}
     written["status"] = {"disruptionsAllowed": 0, "observedGeneration": 1} | status
     budget = wire.pod_disruption_budget(msgspec.json.encode(written))
-    pool = replace(ANY, budgets=(Budget("1"),))
+    pool = replace(ANY, budgets=(DisruptionBudget("1"),))
     snapshot = world(old, own(2, instance("web-2", owner="web"), *others), pdbs=(budget,), pools=(pool,), **fields)
-    return BudgetUse(ClusterState.of(snapshot)).allowed(pool, "Drifted")[0]
+    return BudgetTracker(ClusterState.of(snapshot)).allowed(pool, "Drifted")[0]
 
 
 def test_a_budget_that_stays_closed_holds_up_no_other_node():

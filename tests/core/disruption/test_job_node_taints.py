@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.scheduling.unrepeatable_work import came_too_late
+from agent.core.scheduling.unrepeatable_work import arrived_after_finishing_taint
 from agent.model import names
 from agent.model.actions import SetFinishing
 from agent.model.kubernetes import DaemonSet, Taint, Toleration, Workload
@@ -123,4 +123,4 @@ def test_no_runner_comes_too_late_to_a_node_of_jobs(value, is_late):
     node = own(1, taints=(replace(FOR_JOBS[0], value=value),)).node
     node = replace(node, meta=replace(node.meta, annotations={names.FINISHING_SINCE: OLD.isoformat()}))
     runner = new("runner", restart_policy="Never", tolerations=(Toleration(operator="Exists"),))
-    assert came_too_late(runner, node) == is_late
+    assert arrived_after_finishing_taint(runner, node) == is_late

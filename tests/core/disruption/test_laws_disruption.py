@@ -12,7 +12,7 @@ from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import DisruptNode, Launch
-from agent.model.kubernetes import Budget, Pod, PodDisruptionBudget
+from agent.model.kubernetes import DisruptionBudget, Pod, PodDisruptionBudget
 from agent.model.plan import Plan, Snapshot
 from agent.model.scheduling_constraints import Requirement
 from tests.build import TYPES, ZONE_A, ZONE_C, meta, pool
@@ -37,10 +37,10 @@ def fleets(draw: st.DrawFn) -> Snapshot:
         zone = draw(st.sampled_from((ZONE_A, ZONE_C)))
         nodes.append(own(number, *pods, kind=kind.name, labels={names.ZONE: zone}))
     policy = draw(st.sampled_from(("WhenEmpty", "WhenEmptyOrUnderutilized", "Balanced")))
-    budgets = (Budget(nodes=draw(st.sampled_from(("0", "1", "10%", "50%", "100%")))),)
+    budgets = (DisruptionBudget(nodes=draw(st.sampled_from(("0", "1", "10%", "50%", "100%")))),)
     return world(
         *nodes,
-        machines=(),
+        instances=(),
         pools=(pool(consolidation_policy=policy, budgets=budgets, consolidate_after_seconds=0),),
         pdbs=(_budget(draw(st.integers(0, 2))),),
     )
@@ -95,7 +95,7 @@ def test_with_unchanged_pods_the_price_falls_with_each_plan_until_nothing_is_wri
         fleet = after
     else:
         raise AssertionError(f"no rest after {ROUNDS} plans")
-    settled = msgspec.structs.replace(simulate_plan(fleet, plan, fleet.now), memory=plan.memory)
+    settled = msgspec.structs.replace(simulate_plan(fleet, plan, fleet.now), in_process_state=plan.in_process_state)
     assert [type(a).__name__ for a in decide(settled).actions] == []
 
 

@@ -20,9 +20,12 @@ ONLY_LARGE = replace(USUAL, requirements=(Requirement(names.INSTANCE_TYPE, "In",
 def restarts_the_clock(job=JOB, bought_for=LARGE, bought_at=NOW, pools=(USUAL,)):
     node = own(1, job, kind="t3.xlarge", requests=bought_for, last_pod_event_at=OLD)
     node = node._replace(claim=replace(node.claim, meta=replace(node.claim.meta, created_at=bought_at)))
-    memory = decide(world(node._replace(pods=()), pools=pools)).memory
+    memory = decide(world(node._replace(pods=()), pools=pools)).in_process_state
     memory = replace(memory, shrink_at={node.claim.uid: OLD})
-    return any(isinstance(action, RecordPodEvent) for action in decide(world(node, pools=pools, memory=memory)).actions)
+    return any(
+        isinstance(action, RecordPodEvent)
+        for action in decide(world(node, pools=pools, in_process_state=memory)).actions
+    )
 
 
 @pytest.mark.parametrize("bought_for", [LARGE, Resources(cpu_milli=100, memory_bytes=12 << 30)])

@@ -6,8 +6,8 @@ import msgspec
 
 from agent.core.decide import decide
 from agent.core.disruption.rebalance_recommendations import REBALANCE
-from agent.core.state_in_configmap import write
-from agent.kube.state_configmap import AT_RISK, decode_state_configmap
+from agent.core.state_in_configmap import plan_state_write
+from agent.kube.state_configmap import AT_RISK_KEY, decode_state_configmap
 from agent.model.ec2 import CapacityError
 from agent.model.plan import InProcessState, Snapshot
 from tests.build import NOW, ZONE_A, pod, snapshot
@@ -24,16 +24,16 @@ def bought(there: Snapshot) -> tuple[str, str]:
 def test_a_restart_does_not_forget_which_instances_were_to_be_left() -> None:
     there = snapshot(pods=(pod("web"),))
     usual = bought(there)
-    plan = decide(msgspec.structs.replace(there, memory=InProcessState(capacity_errors=(RISK, SHORT))))
-    (action,) = write(plan)
-    stored = decode_state_configmap(msgspec.json.encode({"data": {AT_RISK: action.at_risk}}))
+    plan = decide(msgspec.structs.replace(there, in_process_state=InProcessState(capacity_errors=(RISK, SHORT))))
+    (action,) = plan_state_write(plan)
+    stored = decode_state_configmap(msgspec.json.encode({"data": {AT_RISK_KEY: action.at_risk}}))
     assert stored.stored.at_risk == (RISK,)
     again = msgspec.structs.replace(there, configmap=stored)
     assert usual == ("t3.medium", ZONE_A) != bought(again)
     # It is written once, and forgotten in time.
-    assert write(decide(again)) == ()
+    assert plan_state_write(decide(again)) == ()
     later = decide(msgspec.structs.replace(again, now=RISK.until))
-    assert (write(later), later.stored.at_risk) == ((), ())
+    assert (plan_state_write(later), later.stored.at_risk) == ((), ())
 
 
 def test_what_cannot_be_read_rules_nothing_out() -> None:

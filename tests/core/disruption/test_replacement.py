@@ -92,7 +92,7 @@ def test_a_node_that_was_bought_for_pods_is_not_empty_while_they_are_on_their_wa
     old = waiting("workers-2")
     ending = msgspec.structs.replace(old.pods[0], meta=msgspec.structs.replace(old.pods[0].meta, deleted_at=NOW))
     gone = msgspec.structs.replace(old.claim, meta=msgspec.structs.replace(old.claim.meta, deleted_at=NOW))
-    bought = own(2, kind="t3.medium", annotations={names.PODS: '["default/a"]'})
+    bought = own(2, kind="t3.medium", annotations={names.LAUNCHED_FOR_PODS: '["default/a"]'})
     assert claims_that_go(old._replace(claim=gone, pods=(ending,)), bought) == []
     assert claims_that_go(bought) == ["workers-2"]
 

@@ -9,11 +9,11 @@ from agent.core.decide import decide
 from agent.core.disruption import replica_separation
 from agent.core.explanations.nodes import explain_node
 from agent.core.explanations.pods_and_nodepools import explain_pod
-from agent.core.forecast.future_cycles import forecast
+from agent.core.forecast.future_cycles import run_forecast
 from agent.core.state.backoffs import BackoffKind, of_kind
 from agent.model import actions as a
 from agent.model import names
-from agent.model.kubernetes import Budget, Taint
+from agent.model.kubernetes import DisruptionBudget, Taint
 from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import PodAffinityTerm, Requirement
 from agent.report.plans.plan_text import render
@@ -100,8 +100,10 @@ BLOCKED = {
     "do-not-disrupt on the node": cluster(home(annotations=PROTECTED), other()),
     "hand-over: false": cluster(both(annotations={names.HAND_OVER: "false"}), other()),
     "a closed PodDisruptionBudget": cluster(pdbs=(guard(0, selector=WEB),)),
-    "a disruption budget": cluster(pools=(replace(POOL, budgets=(Budget(nodes="0"),)),)),
-    "a disruption budget, on a fixed worker": as_fixed(cluster(pools=(replace(POOL, budgets=(Budget(nodes="0"),)),))),
+    "a disruption budget": cluster(pools=(replace(POOL, budgets=(DisruptionBudget(nodes="0"),)),)),
+    "a disruption budget, on a fixed worker": as_fixed(
+        cluster(pools=(replace(POOL, budgets=(DisruptionBudget(nodes="0"),)),))
+    ),
     "a pause": cluster(configmap=StateConfigMap(paused=True)),
     "allow-downtime": cluster(pools=(DOWNTIME_POOL,)),
     "allow-downtime, on a fixed worker": as_fixed(cluster(pools=(DOWNTIME_POOL,))),
@@ -124,9 +126,9 @@ def test_a_taint_that_a_dead_daemon_has_left_is_removed_with(case):
 
 
 def test_a_percentage_of_a_pool_without_nodes_does_not_stop_a_move_between_fixed_workers():
-    snapshot = cluster(pools=(replace(POOL, budgets=(Budget(nodes="10%"),)),))
+    snapshot = cluster(pools=(replace(POOL, budgets=(DisruptionBudget(nodes="10%"),)),))
     workers = tuple(replace(node, meta=meta(node.name, labels={names.HOSTNAME: node.name})) for node in snapshot.nodes)
-    assert steps(replace(snapshot, nodes=workers, claims=(), machines=())) == ["taint"]
+    assert steps(replace(snapshot, nodes=workers, claims=(), instances=())) == ["taint"]
 
 
 def test_an_open_pod_disruption_budget_allows_the_move():
@@ -166,13 +168,13 @@ def test_no_replica_is_planned_for_a_pool_that_allows_downtime_since_consolidati
 
 
 def launched_for_web(created_at):
-    return meta("workers-3", annotations={names.PODS: '["default/web-1"]'}, created_at=created_at)
+    return meta("workers-3", annotations={names.LAUNCHED_FOR_PODS: '["default/web-1"]'}, created_at=created_at)
 
 
 def test_a_starting_node_is_waited_for():
     snapshot = cluster(home(), full_other())
     (launch,) = decide(snapshot).launches
-    starting = replace(snapshot, claims=(*snapshot.claims, launch.draft.claim(NOW)), now=NOW + 6 * MINUTE)
+    starting = replace(snapshot, claims=(*snapshot.claims, launch.draft.to_nodeclaim(NOW)), now=NOW + 6 * MINUTE)
     assert steps(starting) == []
     assert [placement.claim for placement in decide(starting).placements] == [launch.draft.name]
 
@@ -221,7 +223,7 @@ def test_workloads_that_can_never_be_separated_keep_no_other_waiting_and_fill_no
         seen.update(placement.pod for placement in plan.placements)
         snapshot = later(snapshot, timedelta(seconds=15), plan)
     assert seen == {"default/web-1"}
-    assert 0 < len(of_kind(plan.stored.backoffs, BackoffKind.SECOND_NODE)) <= replica_separation.MOST_DELAYED_LAUNCHES
+    assert 0 < len(of_kind(plan.stored.backoffs, BackoffKind.SECOND_NODE)) <= replica_separation.MAX_DELAYED_LAUNCHES
 
 
 # After the release.
@@ -332,16 +334,16 @@ def test_plan_and_explain_give_the_reason():
     snapshot = cluster()
     plan = decide(snapshot)
     assert f"all replicas of its Deployment run on node {HOME}" in render(snapshot, plan)
-    assert "all replicas of its Deployment run there" in explain_pod(snapshot, plan, "default/web-1").sentence
+    assert "all replicas of its Deployment run there" in explain_pod(snapshot, plan, "default/web-1").message
 
     assert f"all replicas of its Deployment run on node {HOME}" in explain_node(snapshot, plan, OTHER).message
 
     snapshot = handing_over()
-    assert "all its replicas ran on this one" in explain_pod(snapshot, decide(snapshot), "default/web-1").sentence
+    assert "all its replicas ran on this one" in explain_pod(snapshot, decide(snapshot), "default/web-1").message
 
 
 def test_a_forecast_has_the_second_node_and_comes_to_rest():
-    predicted = forecast(cluster(home(), full_other()))
+    predicted = run_forecast(cluster(home(), full_other()))
     assert [event.action.reason.code for event in predicted.events] == ["ReplicasGathered"]
-    assert predicted.rests
-    assert forecast(cluster()).rests
+    assert predicted.has_settled
+    assert run_forecast(cluster()).has_settled

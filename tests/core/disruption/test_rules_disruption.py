@@ -12,9 +12,9 @@ from agent.core.scheduling.pod_classification import eviction_cost
 from agent.model import names
 from agent.model.actions import DisruptNode, RelabelNode, UndisruptNode
 from agent.model.ec2 import CapacityReservation, Offering, Subnet
-from agent.model.kubernetes import Budget, Condition, Pod, Taint
+from agent.model.kubernetes import Condition, DisruptionBudget, Pod, Taint
 from agent.model.names import ClaimName, ClassName, PoolName
-from agent.model.plan import DecisionSettings, InProcessState, LastAnswer
+from agent.model.plan import DecisionSettings, InProcessState, LastLaunchError
 from agent.model.scheduling_constraints import HostPort, Requirement
 from tests.build import (
     NOW,
@@ -155,44 +155,48 @@ def test_a_node_costs_what_its_offering_does() -> None:
 
 def test_the_smallest_budget_for_the_reason_counts() -> None:
     empty = [own(n) for n in range(1, 7)]
-    several = (Budget(nodes="3"), Budget(nodes="1", reasons=("Drifted",)), Budget(nodes="5"))
+    several = (
+        DisruptionBudget(nodes="3"),
+        DisruptionBudget(nodes="1", reasons=("Drifted",)),
+        DisruptionBudget(nodes="5"),
+    )
     assert len(gone(*empty, pools=(pool(budgets=several),))) == 3
-    assert len(gone(*empty, pools=(pool(budgets=(Budget(nodes="0", reasons=("Drifted",)),)),))) == 6
+    assert len(gone(*empty, pools=(pool(budgets=(DisruptionBudget(nodes="0", reasons=("Drifted",)),)),))) == 6
 
 
 def test_percentages_round_up() -> None:
     empty = [own(n) for n in range(1, 7)]
-    assert len(gone(*empty, pools=(pool(budgets=(Budget(nodes="5%"),)),))) == 1
-    assert len(gone(*empty, pools=(pool(budgets=(Budget(nodes="40%"),)),))) == 3
+    assert len(gone(*empty, pools=(pool(budgets=(DisruptionBudget(nodes="5%"),)),))) == 1
+    assert len(gone(*empty, pools=(pool(budgets=(DisruptionBudget(nodes="40%"),)),))) == 3
 
 
 def test_nodes_that_are_not_ready_or_going_count_against_a_budget() -> None:
-    two = (pool(budgets=(Budget(nodes="2"),)),)
+    two = (pool(budgets=(DisruptionBudget(nodes="2"),)),)
     ill = own(5, ready="False", ready_since=NOW)
     assert len(gone(own(1), own(2), own(3), pools=two)) == 2
     assert len(gone(own(1), own(2), own(3), ill, pools=two)) == 1
 
 
 def test_a_schedule_that_cannot_be_read_closes_the_pool() -> None:
-    broken = (Budget(nodes="100%", schedule="at noon", duration_seconds=60),)
+    broken = (DisruptionBudget(nodes="100%", schedule="at noon", duration_seconds=60),)
     plan = decide(world(own(1), pools=(pool(budgets=broken),)))
     assert going(plan) == {}
     assert "has an invalid schedule" in kept(plan)
 
 
 def test_a_budget_for_no_reason_limits_nothing() -> None:
-    assert len(gone(own(1), own(2), pools=(pool(budgets=(Budget(nodes="0", reasons=()),)),))) == 2
+    assert len(gone(own(1), own(2), pools=(pool(budgets=(DisruptionBudget(nodes="0", reasons=()),)),))) == 2
 
 
 def test_what_must_go_goes_whatever_budgets_say() -> None:
-    closed = (pool(budgets=(Budget(nodes="0"),)),)
+    closed = (pool(budgets=(DisruptionBudget(nodes="0"),)),)
     assert gone(own(1, small("a"), expire_after_seconds=3600), pools=closed) == {"workers-1": "Expired"}
     assert gone(own(1, small("a"), interruption=NOW), pools=closed) == {"workers-1": "Interrupted"}
 
 
 def test_each_node_that_goes_uses_the_budget_up() -> None:
     half = [own(n, small(f"p{n}")) for n in range(1, 7)]
-    tight = (msgspec.structs.replace(ANY, budgets=(Budget(nodes="2"),)),)
+    tight = (msgspec.structs.replace(ANY, budgets=(DisruptionBudget(nodes="2"),)),)
     assert len(gone(*half, pools=tight)) == 2
 
 
@@ -312,7 +316,7 @@ def test_between_looks_at_consolidation_nodes_stay_and_the_reasons_are_those_of_
     assert not going(decide(msgspec.structs.replace(idle, consolidate=False)))
     full = world(own(1, running("a", cpu="1900m", memory="3Gi"), kind="t3.medium"))
     last = decide(full)
-    later = decide(msgspec.structs.replace(full, consolidate=False, memory=last.memory))
+    later = decide(msgspec.structs.replace(full, consolidate=False, in_process_state=last.in_process_state))
     assert last.blocked == later.blocked != ()
 
 
@@ -374,7 +378,7 @@ def test_a_node_does_not_back_off_if_all_its_replacements_were_sold_out(outcomes
         else:
             replacements.append(claim(name, meta=meta(name, labels={names.NODEPOOL: "workers"}, deleted_at=NOW)))
         # The one that was bought has got its instance at the second attempt.
-        answers[replacements[-1].uid] = LastAnswer(1, "Refused", "", capacity=outcome != "denied", at=NOW)
+        answers[replacements[-1].uid] = LastLaunchError(1, "Refused", "", capacity=outcome != "denied", at=NOW)
     old = own(
         1,
         running("a", cpu="1500m", memory="2Gi"),
@@ -382,7 +386,7 @@ def test_a_node_does_not_back_off_if_all_its_replacements_were_sold_out(outcomes
         conditions=(*conditions(*READY, at=OLD), Condition("DisruptionReason", "True", "Expired", "", NOW)),
         taints=(Taint(names.DISRUPTED_TAINT, "NoSchedule"),),
     )
-    plan = decide(world(old, claims=(old.claim, *replacements), memory=InProcessState(answers=answers)))
+    plan = decide(world(old, claims=(old.claim, *replacements), in_process_state=InProcessState(answers=answers)))
     assert [a.claim.name for a in plan.actions if isinstance(a, UndisruptNode)] == ["workers-1"]
     assert ("replacement/workers-1" in plan.stored.backoffs) == backs_off
 
@@ -447,14 +451,14 @@ def test_a_node_of_a_full_reservation_does_not_drift() -> None:
     assert gone(held, classes=classes, pools=(pool(budgets=OPEN),)) == {}
     assert gone(held, pools=(pool(budgets=OPEN),)) == {"workers-1": "Drifted"}
     # The reservation may have ended since EC2 was asked for instances.
-    assert gone(held, pools=(pool(budgets=OPEN),), machines_at=NOW, reservations_at=NOW) == {}
+    assert gone(held, pools=(pool(budgets=OPEN),), instances_listed_at=NOW, reservations_at=NOW) == {}
 
 
 def test_a_node_that_outlives_its_reservation_stays_and_is_labelled_as_on_demand() -> None:
     held = own(1, running("a", cpu="1900m"), labels={names.CAPACITY_TYPE: "reserved", names.RESERVATION: "cr-1"})
     plan = decide(world(held, pools=(pool(budgets=OPEN),)))
     [labels] = [a.labels for a in plan.actions if isinstance(a, RelabelNode)]
-    assert labels == {names.CAPACITY_TYPE: "on-demand"} | dict.fromkeys(names.OF_RESERVATIONS)
+    assert labels == {names.CAPACITY_TYPE: "on-demand"} | dict.fromkeys(names.RESERVATION_LABELS)
     assert going(plan) == {}
     right = own(1, running("a", cpu="1900m"))
     assert [a for a in decide(world(right)).actions if isinstance(a, RelabelNode)] == []
@@ -471,7 +475,7 @@ def test_a_pool_at_its_limit_can_replace_its_nodes() -> None:
 def test_drifted_nodes_are_replaced_first_within_the_budget_and_empty_ones_go_before_others() -> None:
     old = HASHED | {names.NODEPOOL_HASH: "0"}
     used = [own(n, running(f"a{n}", cpu="1900m", memory="6Gi"), annotations=old) for n in range(1, 5)]
-    two = (msgspec.structs.replace(ANY, budgets=(Budget(nodes="2"),)),)
+    two = (msgspec.structs.replace(ANY, budgets=(DisruptionBudget(nodes="2"),)),)
     plan = decide(world(*used, own(9, annotations=old), pools=two))
     assert len(going(plan)) == 2
     assert "workers-9" in going(plan)

@@ -10,7 +10,7 @@ from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.ec2 import CapacityError
-from agent.model.kubernetes import Budget, Condition
+from agent.model.kubernetes import Condition, DisruptionBudget
 from agent.model.plan import DecisionSettings, InProcessState, Plan
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, node_class
@@ -18,7 +18,7 @@ from tests.core.disruption.rules_disruption_helpers import ANY, HASHED, Own, goi
 from tests.core.disruption.stuck_nodes_helpers import HOUR, full, with_local_volume
 
 OLD = HASHED | {names.NODEPOOL_HASH: "0"}
-ONE = (msgspec.structs.replace(ANY, budgets=(Budget(nodes="1"),)),)
+ONE = (msgspec.structs.replace(ANY, budgets=(DisruptionBudget(nodes="1"),)),)
 
 
 def bound(number: int, **fields: Any) -> Own:
@@ -67,7 +67,7 @@ def test_a_node_that_needs_more_replacements_than_a_minute_allows_begins_with_a_
 ) -> None:
     large = own(1, *(running(name, cpu="1200m") for name in "abc"), kind="t3.xlarge", **due)
     limits = DecisionSettings(launches_per_minute=2, max_nodes=max_nodes)
-    plan = decide(world(large, pools=SMALLER, settings=limits, memory=InProcessState(launches=launched)))
+    plan = decide(world(large, pools=SMALLER, settings=limits, in_process_state=InProcessState(launches=launched)))
     assert (len(going(plan)), len(plan.launches)) == ((1, 2) if goes else (0, 0))
     assert ("maxNodes" in kept(plan)) == (max_nodes == 3)
     assert ("launchesPerMinute allows only 2 new nodes in a minute" in kept(plan)) == bool(launched)
@@ -88,7 +88,7 @@ def test_an_expired_node_with_a_disposable_volume_goes_and_the_plan_says_what_is
 def test_an_interrupted_node_says_what_has_no_place_too() -> None:
     plan = decide(world(bound(1, interruption=NOW)))
     assert going(plan) == {"workers-1": "Interrupted"}
-    assert [refusal.pod for refusal in plan.refusals] == ["default/p1"]
+    assert [refusal.pod for refusal in plan.scheduling_failures] == ["default/p1"]
     assert "no place" not in told(plan), "that sentence is stored, and outlasts the lack of a place"
 
 
@@ -108,7 +108,7 @@ def test_expiry_waits_while_nothing_can_be_bought(trouble: dict[str, Any], why: 
     assert going(decide(world(there))) == {"workers-1": "Expired"}
     asked = world(there)
     if "memory" in trouble:
-        trouble = {"memory": msgspec.structs.replace(asked.memory, capacity_errors=trouble["memory"])}
+        trouble = {"memory": msgspec.structs.replace(asked.in_process_state, capacity_errors=trouble["memory"])}
     plan = decide(msgspec.structs.replace(asked, **trouble))
     assert going(plan) == {}
     assert why in kept(plan)

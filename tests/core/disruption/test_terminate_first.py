@@ -9,7 +9,7 @@ import pytest
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.ec2 import CapacityError
-from agent.model.kubernetes import Budget
+from agent.model.kubernetes import DisruptionBudget
 from agent.model.plan import DecisionSettings, InProcessState, Plan
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, conditions, machine, pod, pool
@@ -60,7 +60,7 @@ def test_the_next_node_waits_until_the_pool_is_whole_again() -> None:
 
 def test_budgets_protections_and_the_setting_hold() -> None:
     nodes = (drifted(1), full(2))
-    assert going(static(*nodes, budgets=(Budget(nodes="0"),))) == {}
+    assert going(static(*nodes, budgets=(DisruptionBudget(nodes="0"),))) == {}
     assert going(static(*nodes, pdbs=(guard(),))) == {}
     assert going(static(*nodes, settings=DecisionSettings(terminate_first=False))) == {}
     assert going(static(drifted(1, annotations={names.DO_NOT_DISRUPT: "true"}), full(2))) == {}
@@ -72,7 +72,7 @@ def test_a_node_stays_if_its_place_would_not_help() -> None:
     sold_out = InProcessState(
         capacity_errors=(CapacityError(capacity_type="on-demand", until=NOW + timedelta(minutes=3)),)
     )
-    assert going(static(drifted(1), full(2), memory=sold_out)) == {}
+    assert going(static(drifted(1), full(2), in_process_state=sold_out)) == {}
     another = {DEFAULT: (reserved(LARGE, 0, "cr-2"),)}
     assert going(in_reservation(drifted(1, labels=IN_RESERVATION), instance_types=another)) == {}
 
@@ -88,7 +88,7 @@ def test_right_after_a_replacement_a_reservation_may_only_look_full(minutes: int
     new = full(2, labels=IN_RESERVATION, conditions=conditions(*READY, at=NOW - timedelta(minutes=minutes)))
     nodes = (drifted(1, labels=IN_RESERVATION), new)
     ended = msgspec.structs.replace(machine(3, claim="workers-3"), state="terminated")
-    assert first(in_reservation(*nodes, machines=(*(one.machine for one in nodes), ended))) == reasons
+    assert first(in_reservation(*nodes, instances=(*(one.machine for one in nodes), ended))) == reasons
 
 
 def test_at_max_nodes_only_a_node_that_is_not_ready_goes_first() -> None:

@@ -12,7 +12,7 @@ from agent.core.explanations.nodes import explain_node
 from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.model import names
 from agent.model.actions import DeletePod, DisruptNode, EvictPod, SetFinishing, TerminateMachine
-from agent.model.kubernetes import Budget, Closed, Job, Pod, Taint, Toleration
+from agent.model.kubernetes import ClosedWindow, DisruptionBudget, Job, Pod, Taint, Toleration
 from agent.model.plan import Plan, StateConfigMap
 from agent.wire.jobs import job
 from tests.build import NOW, meta, pod, snapshot
@@ -135,7 +135,7 @@ def test_the_node_goes_as_soon_as_its_work_has_ended() -> None:
         {"configmap": StateConfigMap(paused=True)},
         {"pools": (replace(ANY, consolidation_policy="WhenEmpty"),)},
         {"pools": (replace(ANY, consolidate_after_seconds=None),)},
-        {"pools": (replace(ANY, budgets=(Budget(nodes="0"),)),)},
+        {"pools": (replace(ANY, budgets=(DisruptionBudget(nodes="0"),)),)},
         {"pools": (replace(ANY, limits={"nodes": 1}),), "pods": (pod(),)},
         {"now": NOW + timedelta(days=3)},
     ],
@@ -153,10 +153,10 @@ def test_the_taint_is_lifted_when_the_node_is_worth_its_price_again() -> None:
 
 def test_drift_and_closing_time_wait_too_and_drifted_nodes_are_tainted_within_the_budget() -> None:
     protected = runner(**annotated({names.DO_NOT_DISRUPT: "true"}))
-    one = replace(ANY, budgets=(Budget(nodes="1"),), consolidation_policy="WhenEmpty")
+    one = replace(ANY, budgets=(DisruptionBudget(nodes="1"),), consolidation_policy="WhenEmpty")
     plan = decide(world(own(1, protected, **DRIFTED), own(2, runner("b"), **DRIFTED), own(3), pools=(one,)))
     assert (taints(plan), going(plan)) == ({"workers-1": "Drifted"}, {"workers-3": "Empty"})
-    plan = decide(world(own(1, runner()), pools=(replace(one, closed=(Closed("0 11 * * *", 4 * 3600),)),)))
+    plan = decide(world(own(1, runner()), pools=(replace(one, closed=(ClosedWindow("0 11 * * *", 4 * 3600),)),)))
     assert (taints(plan), going(plan)) == ({"workers-1": "Closed"}, {})
 
 
@@ -214,7 +214,7 @@ def test_no_deadline_ends_work_that_came_to_a_node_just_as_it_went_for_a_saving(
 
 
 def test_a_drain_that_only_waits_for_work_uses_up_no_budget() -> None:
-    one = (replace(ANY, budgets=(Budget(nodes="1"),)),)
+    one = (replace(ANY, budgets=(DisruptionBudget(nodes="1"),)),)
     assert going(decide(world(draining("Expired", runner()), own(2), pools=one))) == {"workers-2": "Empty"}
 
 
@@ -223,7 +223,10 @@ def test_jobs_with_retries_move_last_and_the_longest_running_last_of_all() -> No
         began = NOW - timedelta(minutes=minutes)
         return own(number, runner(f"j{number}", owner_kind="Job", owner_uid="u", started_at=began), kind="t3.medium")
 
-    about = {"jobs": {"u": Job(meta("j"), 6, active=2)}, "pools": (replace(ANY, budgets=(Budget(nodes="1"),)),)}
+    about = {
+        "jobs": {"u": Job(meta("j"), 6, active=2)},
+        "pools": (replace(ANY, budgets=(DisruptionBudget(nodes="1"),)),),
+    }
     web = own(3, running("web", cpu="900m", memory="1Gi"), kind="t3.medium")
     assert set(going(decide(world(of_job(1, 300), of_job(2, 60), web, **about)))) == {"workers-3"}
     assert set(going(decide(world(of_job(1, 5), of_job(2, 1), **about)))) == {"workers-2"}

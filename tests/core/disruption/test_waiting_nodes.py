@@ -5,18 +5,27 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.aws.bundled_instance_types import price_table
+from agent.aws.bundled_instance_types import bundled_price_table
 from agent.core.decide import decide
 from agent.model import actions as a
 from agent.model import names
-from agent.model.kubernetes import DISRUPTED, DISRUPTING, Budget, Closed, Condition, Headroom, Service, Toleration
+from agent.model.kubernetes import (
+    DISRUPTED,
+    DISRUPTING,
+    ClosedWindow,
+    Condition,
+    DisruptionBudget,
+    Headroom,
+    Service,
+    Toleration,
+)
 from agent.report.status.document_builder import summary
-from agent.report.status_document import needs_attention
+from agent.report.status_document import problems_needing_attention
 from tests.build import NOW, after_failed_replacement, amounts, conditions, meta, pod
 from tests.core.disruption.methods.repair_helpers import unready
 from tests.core.disruption.rules_disruption_helpers import ANY, OLD, going, gone, guard, own, running, small, world
 
-ONE_AT_A_TIME = (replace(ANY, budgets=(Budget(nodes="1"),)),)
+ONE_AT_A_TIME = (replace(ANY, budgets=(DisruptionBudget(nodes="1"),)),)
 DOOR = Service(meta("door", namespace="default"), "Service", has_node_port=True)
 
 
@@ -138,9 +147,9 @@ def test_a_node_that_goes_causes_a_pause_only_if_it_was_bought_as_the_replacemen
 
 
 def test_the_pods_of_a_closed_pool_need_nobody():
-    found = world(pods=(pod("web"),), pools=(replace(ANY, closed=(Closed("0 12 * * *", 8 * 3600),)),))
-    fleet = summary(found, decide(found), price_table(found.cluster.region))
-    assert "PodsRefused" not in {trouble.code for trouble in needs_attention(fleet)}
+    found = world(pods=(pod("web"),), pools=(replace(ANY, closed=(ClosedWindow("0 12 * * *", 8 * 3600),)),))
+    fleet = summary(found, decide(found), bundled_price_table(found.cluster.region))
+    assert "PodsRefused" not in {trouble.code for trouble in problems_needing_attention(fleet)}
 
 
 @pytest.mark.parametrize(("days", "reason"), [(14, "Maintenance"), (0.02, "Interrupted"), (-1, None)])
@@ -183,11 +192,11 @@ def test_a_deleted_pool_keeps_a_node_with_data_and_a_deleted_claim_does_not():
 def test_the_node_of_a_trial_does_not_wait_for_its_pod_to_finish():
     name = f"{own(1).claim.name}-pull"
     test_pod = small(name, restart_policy="Never", started_at=NOW - timedelta(minutes=1))
-    assert evicted(world(draining(own(1, test_pod, annotations={names.TRIAL: NOW.isoformat()})))) == [name]
+    assert evicted(world(draining(own(1, test_pod, annotations={names.TEST_NODE: NOW.isoformat()})))) == [name]
 
 
 def test_the_node_of_a_trial_waits_for_a_users_pod_to_finish():
-    assert evicted(world(draining(own(1, runner(), annotations={names.TRIAL: NOW.isoformat()})))) == []
+    assert evicted(world(draining(own(1, runner(), annotations={names.TEST_NODE: NOW.isoformat()})))) == []
 
 
 def test_a_static_pool_that_is_scaled_to_nothing_does_not_wait_for_replicas_that_have_no_place():
@@ -261,7 +270,7 @@ def test_the_earliest_deadline_of_a_protected_pod_is_reported_first():
 
 
 def test_a_drift_that_the_budgets_forbid_does_not_shorten_the_grace_of_an_expired_node():
-    pools = (replace(ANY, budgets=(Budget(nodes="0"),)),)
+    pools = (replace(ANY, budgets=(DisruptionBudget(nodes="0"),)),)
     assert disrupted(expired_and_drifted(49, runner(days=3), pools=pools)) == []
     assert disrupted(expired_and_drifted(53, runner(days=3), pools=pools)) == ["Expired"]
 
@@ -292,7 +301,7 @@ def tolerant(name):
 @pytest.mark.parametrize(("allowed", "together"), [(1, 1), (2, 2)])
 def test_nodes_go_for_a_saving_together_only_if_the_budget_lets_their_returning_pods_end_at_once(allowed, together):
     kept = own(3, annotations={names.DO_NOT_DISRUPT: "true"}, kind="t3.xlarge")
-    about = {"pdbs": (guard(allowed),), "pools": (replace(ANY, budgets=(Budget(nodes="100%"),)),)}
+    about = {"pdbs": (guard(allowed),), "pools": (replace(ANY, budgets=(DisruptionBudget(nodes="100%"),)),)}
     first, second = own(1, tolerant("a")), own(2, tolerant("b"))
     assert len(gone(first, second, kept, **about)) == together
     assert len(gone(draining(first, "Drifted"), second, kept, **about)) == together - 1

@@ -6,13 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.model.kubernetes import Closed, Taint
-from agent.model.plan import Served, StateConfigMap, StoredState
+from agent.model.kubernetes import ClosedWindow, Taint
+from agent.model.plan import ReplicasBeforeDrain, StateConfigMap, StoredState
 from tests.build import NOW, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, own, world
 
 MINUTE = timedelta(minutes=1)
-CLOSING = replace(ANY, closed=(Closed("0 12 * * *", 8 * 3600),))
+CLOSING = replace(ANY, closed=(ClosedWindow("0 12 * * *", 8 * 3600),))
 OPENS = NOW + timedelta(hours=8) - 5 * MINUTE
 DATABASE = pod("db", meta=meta("db", namespace="default", created_at=NOW), owner_kind="StatefulSet", owner_uid="db")
 
@@ -20,10 +20,12 @@ DATABASE = pod("db", meta=meta("db", namespace="default", created_at=NOW), owner
 def is_halted(now, *, pool=CLOSING, pending=(DATABASE,), started=(), moved_at=NOW, **fields):
     about = meta("web", namespace="default", created_at=moved_at)
     web = pod("web", cpu="100m", meta=about, owner_uid="web", started_at=moved_at, **fields)
-    stored = StoredState(moved={"web": (moved_at, moved_at + 6 * MINUTE)}, served={"web": Served(1)})
+    stored = StoredState(
+        recent_moves={"web": (moved_at, moved_at + 6 * MINUTE)}, replicas_before_drain={"web": ReplicasBeforeDrain(1)}
+    )
     fixed = {"claims": (), "machines": (), "configmap": StateConfigMap(stored=stored)}
     plan = decide(world(own(1, web, *started), pods=pending, pools=(pool,), now=now, **fixed))
-    assert not plan.bugs
+    assert not plan.internal_errors
     return any(notice.reason.code == "MoveHalted" for notice in plan.notices)
 
 
@@ -48,7 +50,7 @@ def test_a_pod_that_crashes_without_its_database_is_no_halt_either():
         {"waiting": "ErrImagePull: not found"},
         {"moved_at": NOW - 30 * MINUTE},
         {"pool": replace(CLOSING, taints=(Taint("team", "NoSchedule"),))},
-        {"pool": replace(ANY, closed=(Closed("0 12 25 11 *", 14 * 86400),))},
+        {"pool": replace(ANY, closed=(ClosedWindow("0 12 25 11 *", 14 * 86400),))},
     ],
     ids=["no pod waits", "a missing image", "since the day", "another team's pool", "closed for weeks"],
 )

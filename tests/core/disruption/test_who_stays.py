@@ -15,7 +15,7 @@ from agent.core.scheduling.pod_classification import eviction_cost
 from agent.kube.state_configmap import decode_state_configmap
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode
-from agent.model.kubernetes import Budget, Condition, Pod, Taint
+from agent.model.kubernetes import Condition, DisruptionBudget, Pod, Taint
 from agent.model.names import ClassName
 from agent.model.plan import DecisionSettings, Snapshot, StateConfigMap
 from agent.model.scheduling_constraints import Requirement
@@ -35,7 +35,7 @@ from tests.core.disruption.rules_disruption_helpers import (
 from tests.core.disruption.waiting_for_jobs_helpers import DRIFTED, draining
 
 replace = msgspec.structs.replace
-ONE = (replace(ANY, budgets=(Budget(nodes="1"),)),)
+ONE = (replace(ANY, budgets=(DisruptionBudget(nodes="1"),)),)
 MEDIUM: dict[str, Any] = {"kind": "t3.medium"}
 
 
@@ -89,8 +89,8 @@ def test_the_deletion_cost_counts_only_without_a_disruption_cost(said: str | Non
 
 
 def test_a_pod_that_has_just_moved_rests_for_an_hour_also_under_a_new_daemon() -> None:
-    (written,) = state_in_configmap.write(decide(world(draining("Drifted", small("old", owner_uid="web")))))
-    stored = decode_state_configmap(msgspec.json.encode({"data": {"moved": written.moved}}))
+    (written,) = state_in_configmap.plan_state_write(decide(world(draining("Drifted", small("old", owner_uid="web")))))
+    stored = decode_state_configmap(msgspec.json.encode({"data": {"moved": written.recent_moves}}))
     asked = world(own(2, small("new", owner_uid="web"), kind="t3.xlarge"), configmap=stored)
     plan = decide(replace(asked, now=NOW + timedelta(minutes=1)))
     assert "pod default/new stays until 13:00:00 UTC (moveAgainAfterSeconds), because its workload has" in kept(plan)
@@ -100,7 +100,7 @@ def test_a_pod_that_has_just_moved_rests_for_an_hour_also_under_a_new_daemon() -
     for other in (older, small("y", owner_uid="api")):
         assert gone(own(2, other, kind="t3.xlarge"), configmap=stored)
     later = replace(asked, now=NOW + timedelta(hours=2), configmap=StateConfigMap(stored=plan.stored))
-    assert decide(later).stored.moved == {}
+    assert decide(later).stored.recent_moves == {}
 
 
 def moves_within_an_hour(asked: Snapshot) -> Counter[str]:

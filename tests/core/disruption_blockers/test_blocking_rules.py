@@ -9,7 +9,7 @@ import pytest
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
-from agent.model.kubernetes import Budget, Pod, PodDisruptionBudget
+from agent.model.kubernetes import DisruptionBudget, Pod, PodDisruptionBudget
 from agent.model.plan import Plan
 from agent.model.scheduling_constraints import PodCount
 from tests.build import NOW, meta
@@ -170,7 +170,7 @@ def test_a_mark_of_nodes_on_a_pod_and_one_of_pods_on_a_node_are_told_of() -> Non
 
 
 def test_a_node_that_uses_up_a_budget_for_long_is_named() -> None:
-    one = (msgspec.structs.replace(ANY, budgets=(Budget("1"),)),)
+    one = (msgspec.structs.replace(ANY, budgets=(DisruptionBudget("1"),)),)
     for minutes, named in ((14, False), (15, True)):
         since = NOW - timedelta(minutes=minutes)
         about = meta("workers-1", deleted_at=since, labels=own(1).claim.meta.labels)
@@ -182,7 +182,7 @@ def test_a_node_that_uses_up_a_budget_for_long_is_named() -> None:
 
 
 def test_a_drain_that_hangs_does_not_hold_up_an_empty_node() -> None:
-    one = (msgspec.structs.replace(ANY, budgets=(Budget("1"),)),)
+    one = (msgspec.structs.replace(ANY, budgets=(DisruptionBudget("1"),)),)
     for minutes, goes in ((14, {}), (15, {"workers-2": "Empty"})):
         about = meta("workers-1", deleted_at=NOW - timedelta(minutes=minutes), labels=own(1).claim.meta.labels)
         assert going(decide(world(own(1, meta=about), own(2), pools=one))) == goes

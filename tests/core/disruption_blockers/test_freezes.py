@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from agent.model import names
-from agent.model.kubernetes import Budget
+from agent.model.kubernetes import DisruptionBudget
 from tests.build import NOW, pool
 from tests.core.disruption.rules_disruption_helpers import HASHED, OPEN, gone, own, small
 
@@ -14,7 +14,7 @@ DRIFTED = own(1, small("a"), annotations=HASHED | {names.NODEPOOL_HASH: "0"})
 
 def gone_with_freeze(began_minutes_ago, **fields):
     start = NOW - timedelta(minutes=began_minutes_ago)
-    freeze = Budget(nodes="0", schedule=f"{start.minute} {start.hour} * * *", duration_seconds=3600, **fields)
+    freeze = DisruptionBudget(nodes="0", schedule=f"{start.minute} {start.hour} * * *", duration_seconds=3600, **fields)
     return gone(DRIFTED, pools=(pool(budgets=(*OPEN, freeze)),))
 
 

@@ -9,16 +9,16 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.core.disruption_blockers import blocking_rules
 from agent.core.disruption_blockers.candidates import as_candidate
-from agent.core.scheduling.well_known_pods import LONGHORN_NODE
+from agent.core.scheduling.well_known_pods import LONGHORN_NODE_LABEL
 from agent.core.state.backoffs import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import CordonNode, DeleteClaim
-from agent.model.kubernetes import Closed, Condition, Job, Service, Toleration, Workload
-from agent.model.plan import Backoff, Served, Snapshot, StateConfigMap, StoredState
+from agent.model.kubernetes import ClosedWindow, Condition, Job, Service, Toleration, Workload
+from agent.model.plan import Backoff, ReplicasBeforeDrain, Snapshot, StateConfigMap, StoredState
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import Requirement
-from agent.model.volumes import LonghornReplica, Volume, VolumeClaim
+from agent.model.volumes import LonghornReplica, PersistentVolume, PersistentVolumeClaim
 from tests.build import NOW, amounts, conditions, meta, node_class
 from tests.core.disruption.rules_disruption_helpers import ANY, HASHED, OLD, READY, going, guard, own, small, world
 from tests.core.lifecycle import volume_drivers_helpers as volumes
@@ -41,10 +41,10 @@ def backing_off(kind, subject, tries=1, at=NOW):
 
 def disk(node=NODE):
     terms = ((Requirement(names.HOSTNAME, "In", (node,)),),)
-    volume = Volume(meta("disk"), terms=terms, claim="default/data", host_folder="/mnt/disk")
+    volume = PersistentVolume(meta("disk"), terms=terms, claim="default/data", host_folder="/mnt/disk")
     return {
         "volumes": (volume,),
-        "volume_claims": (VolumeClaim(meta("data", namespace="default"), "disk", phase="Bound"),),
+        "volume_claims": (PersistentVolumeClaim(meta("data", namespace="default"), "disk", phase="Bound"),),
     }
 
 
@@ -55,9 +55,9 @@ def cluster(*pods, beside=(), node=None, **fields):
 
 def without_tag():
     snapshot = cluster()
-    first, second = snapshot.machines
+    first, second = snapshot.instances
     tags = {key: value for key, value in first.tags.items() if key != names.TAG_MANAGED}
-    return replace(snapshot, machines=(replace(first, tags=tags), second))
+    return replace(snapshot, instances=(replace(first, tags=tags), second))
 
 
 def out_of_reach():
@@ -75,7 +75,9 @@ def without_driver():
 
 def after_a_move():
     successor = replace(app("b", owner_uid="b"), ready=False, meta=meta("b", namespace="default", created_at=NOW))
-    moved = StoredState(moved={"b": (NOW - MINUTE, NOW + MINUTE)}, served={"b": Served(1)})
+    moved = StoredState(
+        recent_moves={"b": (NOW - MINUTE, NOW + MINUTE)}, replicas_before_drain={"b": ReplicasBeforeDrain(1)}
+    )
     return cluster(beside=[successor], configmap=StateConfigMap(stored=moved))
 
 
@@ -99,77 +101,83 @@ EVERY_DEADLINE_BUT_SPOT = "maintenance closing closing-with-period period"
 STOPPED = Workload(
     meta("db", namespace="default"), "Deployment", replicas=0, claims=("data",), requests=amounts("1800m")
 )
-OF_NODE = (Requirement(LONGHORN_NODE, "In", (NODE,)),)
+OF_NODE = (Requirement(LONGHORN_NODE_LABEL, "In", (NODE,)),)
 NODE_POD = small(
-    "manager", belongs_to_node=True, meta=meta("manager", namespace="default", labels={LONGHORN_NODE: NODE})
+    "manager", belongs_to_node=True, meta=meta("manager", namespace="default", labels={LONGHORN_NODE_LABEL: NODE})
 )
 TABLE = {
-    blocking_rules.held_by_lost_tag: Row(without_tag(), EVERY_DEADLINE_BUT_SPOT),
-    blocking_rules.held_by_annotation: Row(
+    blocking_rules.blocked_by_lost_tag: Row(without_tag(), EVERY_DEADLINE_BUT_SPOT),
+    blocking_rules.blocked_by_annotation: Row(
         cluster(node={"annotations": {names.DO_NOT_DISRUPT: "true"}}), EVERY_DEADLINE_BUT_SPOT
     ),
-    blocking_rules.held_by_do_not_repair: Row(cluster(node={"annotations": {names.DO_NOT_REPAIR: "true"}})),
-    blocking_rules.held_by_volume: Row(cluster(**disk()), EVERY_DEADLINE_BUT_SPOT),
-    blocking_rules.held_by_pod_data: Row(
+    blocking_rules.blocked_by_do_not_repair: Row(cluster(node={"annotations": {names.DO_NOT_REPAIR: "true"}})),
+    blocking_rules.blocked_by_data_on_disks: Row(cluster(**disk()), EVERY_DEADLINE_BUT_SPOT),
+    blocking_rules.blocked_by_pod_data: Row(
         cluster(app(empty_dir="data", owner_kind="StatefulSet")), EVERY_DEADLINE_BUT_SPOT
     ),
-    blocking_rules.held_by_volume_in_use: Row(cluster(app(claims=("data",)), **disk()), EVERY_DEADLINE_BUT_SPOT),
-    blocking_rules.held_by_pinned_pod: Row(cluster(app(node_selector={names.HOSTNAME: NODE})), EVERY_DEADLINE_BUT_SPOT),
-    blocking_rules.held_by_overlap: Row(
+    blocking_rules.blocked_by_volume_in_use: Row(cluster(app(claims=("data",)), **disk()), EVERY_DEADLINE_BUT_SPOT),
+    blocking_rules.blocked_by_pinned_pod: Row(
+        cluster(app(node_selector={names.HOSTNAME: NODE})), EVERY_DEADLINE_BUT_SPOT
+    ),
+    blocking_rules.blocked_by_overlap: Row(
         cluster(app(writes_to_network_volume=True), workloads={"a": Workload(meta("a"), "Deployment", recreates=True)}),
         EVERY_DEADLINE_BUT_SPOT,
     ),
-    blocking_rules.held_by_separation: Row(during_separation(), "period"),
-    blocking_rules.held_by_bare_pod: Row(cluster(app(owner_kind="", owner_uid="")), EVERY_DEADLINE_BUT_SPOT),
-    blocking_rules.held_by_failed_replacement: Row(
+    blocking_rules.blocked_by_separation: Row(during_separation(), "period"),
+    blocking_rules.blocked_by_bare_pod: Row(cluster(app(owner_kind="", owner_uid="")), EVERY_DEADLINE_BUT_SPOT),
+    blocking_rules.blocked_by_failed_replacement: Row(
         cluster(configmap=backing_off(BackoffKind.REPLACEMENT, "workers-1")), "closing closing-with-period period"
     ),
-    blocking_rules.held_by_repairs_in_vain: Row(cluster(configmap=backing_off(BackoffKind.REPAIR, "workers/", 5, OLD))),
-    blocking_rules.held_by_protected_pod: Row(cluster(app(annotations={names.DO_NOT_DISRUPT: "true"})), "closing"),
-    blocking_rules.held_by_pod_budget: Row(cluster(app(), pdbs=(guard(selector=APP),)), "closing"),
-    blocking_rules.held_by_gang: Row(cluster(app(gang="g"), beside=[app("b", gang="g")])),
-    blocking_rules.held_by_only_replica: Row(
+    blocking_rules.blocked_by_futile_repairs: Row(
+        cluster(configmap=backing_off(BackoffKind.REPAIR, "workers/", 5, OLD))
+    ),
+    blocking_rules.blocked_by_protected_pod: Row(cluster(app(annotations={names.DO_NOT_DISRUPT: "true"})), "closing"),
+    blocking_rules.blocked_by_pdb: Row(cluster(app(), pdbs=(guard(selector=APP),)), "closing"),
+    blocking_rules.blocked_by_gang: Row(cluster(app(gang="g"), beside=[app("b", gang="g")])),
+    blocking_rules.blocked_by_only_replica: Row(
         cluster(app(), services=(Service(meta("a", namespace="default"), "Service", APP),))
     ),
-    blocking_rules.held_by_time: Row(cluster(pools=(replace(ANY, consolidate_after_seconds=None),))),
-    blocking_rules.held_by_cordon: Row(cluster(node={"unschedulable": True})),
-    blocking_rules.held_by_recent_move: Row(cluster(configmap=backing_off(BackoffKind.MOVE, "web"))),
-    blocking_rules.held_by_work: Row(
+    blocking_rules.blocked_by_consolidate_after: Row(cluster(pools=(replace(ANY, consolidate_after_seconds=None),))),
+    blocking_rules.blocked_by_cordon: Row(cluster(node={"unschedulable": True})),
+    blocking_rules.blocked_by_recent_move: Row(cluster(configmap=backing_off(BackoffKind.MOVE, "web"))),
+    blocking_rules.blocked_by_unrepeatable_work: Row(
         cluster(app(owner_kind="Workflow", restart_policy="Never", started_at=OLD)), "closing"
     ),
-    blocking_rules.held_by_long_job: Row(
+    blocking_rules.blocked_by_long_job: Row(
         cluster(
             app(owner_kind="Job", restart_policy="OnFailure", started_at=OLD), jobs={"a": Job(meta("a"), retries=6)}
         )
     ),
-    blocking_rules.held_by_ending_pods: Row(cluster(app(deleted_at=NOW + MINUTE))),
-    blocking_rules.held_by_last_replica: Row(
+    blocking_rules.blocked_by_terminating_pods: Row(cluster(app(deleted_at=NOW + MINUTE))),
+    blocking_rules.blocked_by_last_longhorn_replica: Row(
         cluster(
             replace(NODE_POD, owner_kind="InstanceManager"),
             longhorn_replicas=(LonghornReplica(meta("db-r-1"), "db", NODE, has_data=True, is_healthy=True),),
         ),
         EVERY_DEADLINE_BUT_SPOT,
     ),
-    blocking_rules.held_by_node_pod: Row(cluster(NODE_POD, pdbs=(guard(selector=OF_NODE),)), EVERY_DEADLINE_BUT_SPOT),
-    blocking_rules.held_by_missing_node_pod: Row(cluster(pdbs=(guard(selector=OF_NODE),)), EVERY_DEADLINE_BUT_SPOT),
-    blocking_rules.held_by_tied_replicas: Row(cluster(*(app(name, tolerations=EVERY_TAINT) for name in "ab"))),
-    blocking_rules.held_by_returning_pods: Row(
+    blocking_rules.blocked_by_node_pod: Row(
+        cluster(NODE_POD, pdbs=(guard(selector=OF_NODE),)), EVERY_DEADLINE_BUT_SPOT
+    ),
+    blocking_rules.blocked_by_missing_node_pod: Row(cluster(pdbs=(guard(selector=OF_NODE),)), EVERY_DEADLINE_BUT_SPOT),
+    blocking_rules.blocked_by_tied_replicas: Row(cluster(*(app(name, tolerations=EVERY_TAINT) for name in "ab"))),
+    blocking_rules.blocked_by_returning_pods: Row(
         cluster(*(app(name, tolerations=EVERY_TAINT) for name in "ab"), pdbs=(guard(1, selector=APP),)), "closing"
     ),
-    blocking_rules.held_by_room_of_volume: Row(cluster(stopped_workloads=(STOPPED,), **disk(OTHER))),
-    blocking_rules.held_by_place_out_of_reach: Row(out_of_reach()),
-    blocking_rules.held_by_volume_driver: Row(without_driver(), "closing period"),
-    blocking_rules.held_by_starting_successor: Row(after_a_move()),
-    blocking_rules.held_by_replicas: Row(cluster(app(), beside=[replace(app("b"), ready=False)]), "period"),
-    blocking_rules.held_by_unready_class: Row(cluster(classes=(node_class(resolving=True),)), "period"),
+    blocking_rules.blocked_by_unused_volume: Row(cluster(stopped_workloads=(STOPPED,), **disk(OTHER))),
+    blocking_rules.blocked_by_load_balancer_reach: Row(out_of_reach()),
+    blocking_rules.blocked_by_volume_driver: Row(without_driver(), "closing period"),
+    blocking_rules.blocked_by_unready_replacement: Row(after_a_move()),
+    blocking_rules.blocked_by_replica_shortage: Row(cluster(app(), beside=[replace(app("b"), ready=False)]), "period"),
+    blocking_rules.blocked_by_unready_class: Row(cluster(classes=(node_class(resolving=True),)), "period"),
 }
 MAY_OUTLAST_MAINTENANCE = {
-    blocking_rules.HoldKind.DATA,
-    blocking_rules.HoldKind.NODE_POD_BUDGET,
-    blocking_rules.HoldKind.NO_CONTROLLER,
-    blocking_rules.HoldKind.OVERLAP,
-    blocking_rules.HoldKind.ANNOTATION,
-    blocking_rules.HoldKind.LOST_TAG,
+    blocking_rules.BlockerKind.DATA,
+    blocking_rules.BlockerKind.NODE_POD_PDB,
+    blocking_rules.BlockerKind.NO_CONTROLLER,
+    blocking_rules.BlockerKind.OVERLAP,
+    blocking_rules.BlockerKind.ANNOTATION,
+    blocking_rules.BlockerKind.LOST_TAG,
 }
 """What a move would lose for good, what the user has forbidden, and a machine that is no longer Joinery's to end."""
 
@@ -181,7 +189,7 @@ def with_claim(snapshot, annotations=None, **fields):
 
 
 def closed(snapshot):
-    return replace(snapshot, pools=(replace(snapshot.pools[0], closed=(Closed("0 12 * * *", 8 * 3600),)),))
+    return replace(snapshot, pools=(replace(snapshot.pools[0], closed=(ClosedWindow("0 12 * * *", 8 * 3600),)),))
 
 
 def drifted(snapshot):

@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.disruption_blockers.pdb_status import with_budget_status
+from agent.core.disruption_blockers.pdb_status import with_pdb_status
 from agent.model.kubernetes import Meta, Pod, PodDisruptionBudget
 from agent.model.scheduling_constraints import PodCount, Requirement
 from tests.build import NOW, meta, pod
 
 
 def disruptions_allowed(budget: PodDisruptionBudget, pods: Sequence[Pod]) -> int:
-    return with_budget_status(budget, pods).disruptions_allowed
+    return with_pdb_status(budget, pods).disruptions_allowed
 
 
 WEB = (Requirement("app", "In", ("web",)),)
@@ -118,7 +118,7 @@ def test_a_budget_is_met_while_as_many_are_healthy_as_must_be_and_some_must(
     written: dict[str, int | str], healthy: int, unready: int, *, met: bool
 ) -> None:
     found = budget(**{name: share(text) for name, text in written.items()})
-    assert with_budget_status(found, webs(healthy, unready)).is_met is met
+    assert with_pdb_status(found, webs(healthy, unready)).is_met is met
 
 
 counts = st.builds(PodCount, st.integers(0, 12)) | st.builds(PodCount, st.integers(0, 100), st.just(True))

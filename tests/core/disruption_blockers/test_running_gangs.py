@@ -11,10 +11,10 @@ from agent.core.decide import decide
 from agent.core.explanations.nodes import explain_node
 from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid
-from agent.core.verification.gangs import check_gangs_stay
+from agent.core.verification.gangs import check_gangs_not_split
 from agent.model import names
 from agent.model.actions import DisruptNode, UndisruptNode
-from agent.model.kubernetes import DISRUPTED, Budget, Condition, Pod
+from agent.model.kubernetes import DISRUPTED, Condition, DisruptionBudget, Pod
 from agent.model.plan import DecisionSettings, Plan, Snapshot, StateConfigMap
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import ANY, Own, going, kept, own, running, small, world
@@ -39,7 +39,7 @@ def disruptions(plan: Plan) -> list[DisruptNode]:
 
 
 def with_budget(nodes: str) -> dict[str, Any]:
-    return {"pools": (replace(ANY, budgets=(Budget(nodes=nodes),)),)}
+    return {"pools": (replace(ANY, budgets=(DisruptionBudget(nodes=nodes),)),)}
 
 
 def test_a_gang_on_two_nodes_is_not_moved_for_a_saving_and_the_explanation_says_why() -> None:
@@ -77,9 +77,9 @@ def test_the_pods_of_a_provisioning_request_are_a_gang() -> None:
 def test_the_check_refuses_to_take_some_nodes_of_a_gang() -> None:
     nodes = workers(3)
     cluster = ClusterState.of(world(*nodes))
-    check_gangs_stay(cluster, {one.node.name for one in nodes})
+    check_gangs_not_split(cluster, {one.node.name for one in nodes})
     with pytest.raises(PlanInvalid, match="gang default/train would lose 1 of its 3 nodes"):
-        check_gangs_stay(cluster, {nodes[0].node.name})
+        check_gangs_not_split(cluster, {nodes[0].node.name})
 
 
 @pytest.mark.parametrize("cause", [{"annotations": DRIFTED}, {"expire_after_seconds": 8 * HOURS}])
@@ -155,7 +155,7 @@ def half_replaced(asked: Snapshot, plan: Plan) -> Snapshot:
         )
         for claim in asked.claims
     )
-    bought = tuple(launch.draft.claim(asked.now) for launch in plan.launches[:-1])
+    bought = tuple(launch.draft.to_nodeclaim(asked.now) for launch in plan.launches[:-1])
     return replace(asked, claims=claims + bought, nodes=tuple(replace(n, taints=(DISRUPTED,)) for n in asked.nodes))
 
 

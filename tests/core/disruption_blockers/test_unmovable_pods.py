@@ -42,7 +42,7 @@ def test_a_pod_that_waits_for_a_volume_on_a_node_that_goes_is_told_so() -> None:
     leaving = msgspec.structs.replace(node.claim, meta=msgspec.structs.replace(node.claim.meta, deleted_at=NOW))
     waiting = tuple(msgspec.structs.replace(p, node_name=None, phase="Pending", unschedulable=True) for p in node.pods)
     plan = decide(world(node._replace(claim=leaving, pods=waiting), **there))
-    ((pool, reason),) = plan.refusals[0].reasons
+    ((pool, reason),) = plan.scheduling_failures[0].reasons
     assert pool == ""
     assert f"its volume (PersistentVolumeClaim data) is on node {node.node.name}, which is being removed" in str(reason)
     assert "kubectl delete pvc -n default data" in str(reason)

@@ -29,7 +29,7 @@ def leaving(**fields: Any) -> NodeClaim:
 def marked(**fields: Any) -> Node:
     labels = {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}
     about: dict[str, Any] = {
-        "meta": meta(ID, labels=labels, annotations={names.CLOSED_FOR: "drain"}),
+        "meta": meta(ID, labels=labels, annotations={names.CORDON_REASON: "drain"}),
         "unschedulable": True,
         "taints": (Taint(names.DISRUPTED_TAINT, "NoSchedule"),),
     }

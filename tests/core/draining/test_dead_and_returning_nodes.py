@@ -12,7 +12,7 @@ from agent.model.plan import InProcessState
 from tests.build import NOW, machine, meta
 from tests.core.disruption.rules_disruption_helpers import OLD, own, small, world
 
-HAS_DATA = {names.SEEN_DATA: '{"folder:default:/srv/rows": null}'}
+HAS_DATA = {names.OBSERVED_DATA: '{"folder:default:/srv/rows": null}'}
 
 
 @pytest.mark.parametrize(("state", "forced"), [("stopped", ["db-0"]), ("running", [])])
@@ -22,7 +22,7 @@ def test_a_pod_is_removed_by_force_only_from_a_machine_that_is_off(state, forced
     dead = own(1, ending, node_name=machine(1).id, annotations=HAS_DATA, **silent)
     dead = dead._replace(machine=replace(dead.machine, state=state))
 
-    plan = decide(world(dead, memory=InProcessState(failed_checks={dead.claim.uid: NOW})))
+    plan = decide(world(dead, in_process_state=InProcessState(failed_checks={dead.claim.uid: NOW})))
 
     assert [action.pod.name for action in plan.actions if isinstance(action, DeletePod)] == forced
 

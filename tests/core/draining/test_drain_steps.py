@@ -8,14 +8,14 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import EvictPod, StampClaim
-from agent.model.kubernetes import DISRUPTED, Closed, Condition, Workload
-from agent.model.plan import Served, StateConfigMap, StoredState
+from agent.model.kubernetes import DISRUPTED, ClosedWindow, Condition, Workload
+from agent.model.plan import ReplicasBeforeDrain, StateConfigMap, StoredState
 from tests.build import NOW, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, OLD, guard, own, world
 
 MINUTE = timedelta(minutes=1)
 EXCLUDED = {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}
-CLOSING = replace(ANY, closed=(Closed("0 12 * * *", 8 * 3600),))
+CLOSING = replace(ANY, closed=(ClosedWindow("0 12 * * *", 8 * 3600),))
 """It closes at ``NOW``, when the drains begin."""
 
 
@@ -39,8 +39,10 @@ def plan_of(reason, old_pods, new_pods=(), *, minutes=2, served=None, annotation
     replica_set = Workload(meta("web-abc", namespace="default"), "ReplicaSet", (), served or 1, deployment.meta.uid)
     stored = StoredState()
     if served:
-        record = Served(served, old.node.name if served == 1 else "")
-        stored = StoredState(moved={"uid-web-abc": (NOW, NOW + 6 * MINUTE)}, served={"uid-web-abc": record})
+        record = ReplicasBeforeDrain(served, old.node.name if served == 1 else "")
+        stored = StoredState(
+            recent_moves={"uid-web-abc": (NOW, NOW + 6 * MINUTE)}, replicas_before_drain={"uid-web-abc": record}
+        )
     about = {
         "claims": (claim,),
         "machines": (old.machine,),
@@ -49,7 +51,7 @@ def plan_of(reason, old_pods, new_pods=(), *, minutes=2, served=None, annotation
     }
     workloads = {one.meta.uid: one for one in (deployment, replica_set)}
     plan = decide(world(old, fixed, now=NOW + minutes * MINUTE, workloads=workloads, **about, **fields))
-    assert not plan.bugs
+    assert not plan.internal_errors
     return plan
 
 

@@ -1,6 +1,6 @@
 """The order in which pods leave a node that has a node pod."""
 
-from agent.core.draining.eviction_order import next_to_leave
+from agent.core.draining.eviction_order import next_eviction_tier
 from tests.build import pod
 
 
@@ -10,5 +10,5 @@ def test_a_node_pod_that_guards_data_is_waited_for_after_all_tenants_and_before_
     manager = pod("instance-manager", owner_kind="InstanceManager", belongs_to_node=True)
     driver = pod("longhorn-csi-plugin", owner_kind="DaemonSet")
 
-    assert next_to_leave([driver, manager, tenant]) == [tenant]
-    assert next_to_leave([driver, manager]) == [manager]
+    assert next_eviction_tier([driver, manager, tenant]) == [tenant]
+    assert next_eviction_tier([driver, manager]) == [manager]

@@ -13,9 +13,9 @@ from tests.build import NOW, ZONE_A, meta, snapshot
 CORDONED = {names.CORDONED_AT: NOW.isoformat()}
 
 
-def worker(label=names.DRAINED, recorded="i-1", **fields):
+def worker(label=names.REPLACE_DRAINED, recorded="i-1", **fields):
     annotations = CORDONED | ({names.DRAINED_INSTANCE: recorded} if recorded else {})
-    about = meta("old", labels={names.REPLACE: label}, annotations=annotations)
+    about = meta("old", labels={names.REPLACE_LABEL: label}, annotations=annotations)
     return replace(Node(about, unschedulable=True), **fields)
 
 
@@ -28,7 +28,10 @@ def actions(kind, node, **fields):
 )
 def test_the_write_that_calls_a_node_empty_records_its_instance_and_keeps_no_earlier_one(found, recorded):
     [write] = actions(RelabelNode, worker("", ready="True"), fixed_instances=found)
-    assert (write.labels[names.REPLACE], write.annotations[names.DRAINED_INSTANCE]) == (names.DRAINED, recorded)
+    assert (write.labels[names.REPLACE_LABEL], write.annotations[names.DRAINED_INSTANCE]) == (
+        names.REPLACE_DRAINED,
+        recorded,
+    )
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from agent.core.draining.workloads import longhorn_replicas
 from agent.core.state.cluster import ClusterState
-from agent.model.volumes import AttachLimits, Volume
+from agent.model.volumes import AttachLimits, PersistentVolume
 from agent.wire import longhorn
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import own, world
@@ -23,7 +23,7 @@ def replica(one, metadata=None, **fields):
 
 def kept(*nodes, **fields):
     cluster = ClusterState.of(world(*nodes, **fields))
-    return [bool(longhorn_replicas.why_needed(cluster, one.node.name)) for one in nodes]
+    return [bool(longhorn_replicas.describe_last_replica(cluster, one.node.name)) for one in nodes]
 
 
 def draining(number, **fields):
@@ -72,4 +72,4 @@ def test_two_draining_nodes_never_free_each_other(cordons, expected):
 def test_a_volume_without_replica_objects_keeps_only_the_nodes_on_which_longhorn_runs():
     a, b = own(1), own(2)
     driver = AttachLimits(meta(a.node.name), a.node.name, unlimited=(DRIVER,))
-    assert kept(a, b, volumes=(Volume(meta("db"), DRIVER, "db"),), attach_limits=(driver,)) == [True, False]
+    assert kept(a, b, volumes=(PersistentVolume(meta("db"), DRIVER, "db"),), attach_limits=(driver,)) == [True, False]

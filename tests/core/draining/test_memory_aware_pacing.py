@@ -30,7 +30,7 @@ def evictions(*, began=NOW, opened=OLD, **fields):
     )
     new = own(2), own(3, conditions=conditions(*READY, at=opened))
     plan = decide(world(old, *new, used_memory=using(**{f"{app}_v1_0": 2500 for app in APPS})))
-    assert not plan.bugs
+    assert not plan.internal_errors
     return sum(isinstance(action, EvictPod) for action in plan.actions)
 
 

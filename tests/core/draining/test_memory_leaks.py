@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.draining.memory_leaks import leaks
+from agent.core.draining.memory_leaks import find_leaks
 from agent.core.explanations.pods_and_nodepools import explain_pod, explain_pool
 from agent.core.memory_usage.workload_peaks import MIB
 from agent.core.scheduling.offerings import price_of
@@ -68,9 +68,11 @@ def test_a_small_victim_is_no_leak_although_it_has_grown():
 def test_nothing_advises_raising_a_limit_that_stops_a_leak(cap, others):
     cluster = leaking(pods=others, **cap)
     plan = decide(cluster)
-    assert {one.pod for one in plan.refusals} == {"default/web-v1-3", *(one.key for one in others)}
-    assert all(f"{WEB} outgrows node after node" in why.message for one in plan.refusals for _, why in one.reasons)
-    explained = [explain_pod(cluster, plan, one.pod) for one in plan.refusals]
+    assert {one.pod for one in plan.scheduling_failures} == {"default/web-v1-3", *(one.key for one in others)}
+    assert all(
+        f"{WEB} outgrows node after node" in why.message for one in plan.scheduling_failures for _, why in one.reasons
+    )
+    explained = [explain_pod(cluster, plan, one.pod) for one in plan.scheduling_failures]
     assert "raise" not in str((told(cluster), explained, explain_pool(cluster, plan, ANY.name))).lower()
 
 
@@ -81,9 +83,9 @@ def test_a_limit_that_stops_no_leak_is_still_to_be_raised():
 
 def test_a_leak_is_remembered_through_a_restart_and_for_a_week():
     restarted = replace(leaking(), evicted_pods=(), configmap=StateConfigMap(stored=decide(leaking()).stored))
-    assert list(leaks(replace(restarted, now=NOW + 6 * DAY))) == [WEB]
-    assert decide(restarted).memory.unwritten is None
-    assert not leaks(replace(restarted, now=NOW + 7 * DAY))
+    assert list(find_leaks(replace(restarted, now=NOW + 6 * DAY))) == [WEB]
+    assert decide(restarted).in_process_state.unwritten is None
+    assert not find_leaks(replace(restarted, now=NOW + 7 * DAY))
 
 
 @pytest.mark.parametrize(
@@ -95,8 +97,8 @@ def test_a_deploy_that_follows_the_advice_ends_the_leak_for_good(successor, used
     before = decide(leaking())
     known = {
         "configmap": StateConfigMap(stored=before.stored),
-        "memory": replace(before.memory, unwritten=None, crowded_out={}),
+        "memory": replace(before.in_process_state, unwritten=None, out_of_memory_pods={}),
     }
     mended = leaking(name="web-v2-0", successor=successor, used_memory=using(web_v2_0=used_mib), **known)
     assert not told(mended)
-    assert not leaks(world(configmap=StateConfigMap(stored=decide(mended).stored)))
+    assert not find_leaks(world(configmap=StateConfigMap(stored=decide(mended).stored)))

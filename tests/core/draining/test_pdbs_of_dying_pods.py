@@ -31,7 +31,7 @@ def two_drains(*pods, allowed=1, first=FIRST, grace_seconds=None):
         marked = meta(one.id, labels={names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"})
         nodes.append(node(one, meta=marked, taints=(DISRUPTED,)))
     budget = PodDisruptionBudget(meta("web", namespace="default"), (), disruptions_allowed=allowed)
-    found = snapshot(claims=tuple(claims), machines=(first, SECOND), nodes=tuple(nodes), pods=pods, pdbs=(budget,))
+    found = snapshot(claims=tuple(claims), instances=(first, SECOND), nodes=tuple(nodes), pods=pods, pdbs=(budget,))
     return decide(replace(found, now=NOW + timedelta(seconds=90)))
 
 

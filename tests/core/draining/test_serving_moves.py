@@ -5,18 +5,18 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.aws.bundled_instance_types import price_table
+from agent.aws.bundled_instance_types import bundled_price_table
 from agent.core.decide import decide
-from agent.core.disruption_blockers.blocking_rules import first_hold
+from agent.core.disruption_blockers.blocking_rules import find_first_blocker
 from agent.core.disruption_blockers.candidates import as_candidate
 from agent.core.draining.load_balancer_draining import why_last_target
-from agent.core.draining.single_replica_blockers import cause_to_stay
+from agent.core.draining.single_replica_blockers import why_not_consolidated
 from agent.core.explanations.nodes import explain_node
 from agent.core.state.cluster import ClusterState
 from agent.model import actions as a
 from agent.model import names
 from agent.model.kubernetes import DISRUPTED, DISRUPTING, Condition, PodDisruptionBudget, Service, Taint, Workload
-from agent.model.plan import Backoff, DecisionSettings, Served, StateConfigMap, StoredState
+from agent.model.plan import Backoff, DecisionSettings, ReplicasBeforeDrain, StateConfigMap, StoredState
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import HostPort, PodAffinityTerm, PodCount, Requirement, TopologySpread
 from agent.model.target_groups import TargetGroup
@@ -55,7 +55,7 @@ def going(instance, reason="Drifted"):
 
 
 def serving(instance):
-    about = meta(instance.id, annotations={names.CLOSED_FOR: "drain"})
+    about = meta(instance.id, annotations={names.CORDON_REASON: "drain"})
     return node(instance, taints=(DISRUPTING,), unschedulable=True, meta=about)
 
 
@@ -120,7 +120,7 @@ def kinds_of(found):
 
 def moved(since=0):
     """What the daemon has stored since it evicted the first replica."""
-    return StateConfigMap(stored=StoredState(moved={"uid-web-abc": (at(since), at(since + 360))}))
+    return StateConfigMap(stored=StoredState(recent_moves={"uid-web-abc": (at(since), at(since + 360))}))
 
 
 def warnings(found):
@@ -184,7 +184,7 @@ def test_an_operators_pods_wait_for_a_successor_for_good_also_after_a_restart_of
     [warning] = warnings(state(seconds=86_401))
     assert "its controller has not created 1 pod" in warning
     assert warning.endswith("if it is meant to have fewer pods now: `joinery resume`")
-    stored = replace(stored, stored=replace(stored.stored, served={}))  # as `joinery resume` leaves it
+    stored = replace(stored, stored=replace(stored.stored, replicas_before_drain={}))  # as `joinery resume` leaves it
     assert evicted(state(seconds=86_402)) == ["b"]
 
 
@@ -194,7 +194,7 @@ def test_a_rollout_or_a_larger_size_after_a_move_halts_nothing():
     after = {"claims": (running(NEW),), "nodes": (node(NEW, taints=()),)}
     for seconds in (30, 400):
         stored = stored_by(world(successor, replicas=1, seconds=seconds, configmap=stored, **after))
-    assert "uid-web-abc" in stored.stored.moved
+    assert "uid-web-abc" in stored.stored.recent_moves
     rollout = workloads(1)
     rollout["next"] = replace(rollout["uid-web-abc"], meta=meta("web-def", namespace="default", created_at=at(1200)))
     for sets in (rollout, workloads(2)):  # a ReplicaSet is seen a moment before its pod
@@ -243,7 +243,7 @@ def test_a_saving_does_not_evict_a_pod_that_has_become_the_only_one_during_its_d
 
 def held_in_saving(*pods, **fields):
     cluster = ClusterState.of(world(*pods, replicas=len(pods), **({"services": (SERVICE,)} | fields)))
-    return [one.meta.name for one in pods if cause_to_stay(cluster, one, pool())]
+    return [one.meta.name for one in pods if why_not_consolidated(cluster, one, pool())]
 
 
 @pytest.mark.parametrize(("unready_for", "held"), [(10, ["a"]), (3599, ["a"]), (3600, [])])
@@ -290,7 +290,9 @@ def test_a_node_leaves_its_load_balancers_before_the_only_pod_that_answers_there
 
 def test_a_fixed_nodes_last_local_pod_stays_until_a_person_has_taken_the_node_out_of_its_target_group():
     fixed = annotated(excluded(OLD), **{names.CORDONED_AT: NOW.isoformat()})
-    fixed = replace(fixed, unschedulable=True, meta=replace(fixed.meta, labels=fixed.meta.labels | {names.REPLACE: ""}))
+    fixed = replace(
+        fixed, unschedulable=True, meta=replace(fixed.meta, labels=fixed.meta.labels | {names.REPLACE_LABEL: ""})
+    )
 
     def state(*targets):
         groups = {ARN: TargetGroup(targets, healthy=targets, ports=(30080,))}
@@ -313,7 +315,7 @@ def test_a_node_stays_if_its_local_pod_could_move_where_its_load_balancer_sends_
         unused = node(OTHER, taints=taints, meta=meta(OTHER.id, labels=labels))
         about = {"nodes": (node(OLD, taints=()), unused), "services": (service,), "target_groups": groups}
         cluster = ClusterState.of(world(web("a"), replicas=1, old=running(OLD), **about))
-        return first_hold(cluster, as_candidate(cluster, running(OLD), about["nodes"][0], pool()), "Drifted")
+        return find_first_blocker(cluster, as_candidate(cluster, running(OLD), about["nodes"][0], pool()), "Drifted")
 
     assert f"can run on node {OTHER.id}, where they get no requests" in hold().message
     assert hold(Taint("dedicated", "NoSchedule")) is None
@@ -377,7 +379,7 @@ def test_a_pod_that_may_not_be_evicted_does_not_hold_the_turn():
 )
 def test_a_single_replica_that_may_only_be_starting_stays_until_it_has_a_place(fields, replicas, waits):
     starting = web("a", ready=None, **fields)
-    alone = world(starting, replicas=replicas, claims=(going(OLD),), nodes=(excluded(OLD),), machines=(OLD,))
+    alone = world(starting, replicas=replicas, claims=(going(OLD),), nodes=(excluded(OLD),), instances=(OLD,))
 
     assert evicted(alone) == ([] if waits else ["a"])
     assert evicted(world(starting, replicas=replicas)) == ["a"]
@@ -595,7 +597,7 @@ def single(*pods, **fields):
 
 def test_a_single_replica_is_released_only_with_the_setting():
     [action] = done(single(web("a")))
-    assert (type(action), action.deployment) == (a.HandOverPod, a.Target("web", "uid-web"))
+    assert (type(action), action.deployment) == (a.HandOverPod, a.ObjectRef("web", "uid-web"))
     assert evicted(single(web("a"), settings=DecisionSettings())) == ["a"]
 
 
@@ -642,7 +644,7 @@ def test_explain_names_the_setting_only_where_it_is_missing():
 )
 def test_status_names_a_released_pod_once(fields, said):
     waiting = single(released(), web("b", NEW, ready=None, created=0), seconds=100, **fields)
-    fleet = summary(waiting, decide(waiting), price_table("ap-northeast-2"))
+    fleet = summary(waiting, decide(waiting), bundled_price_table("ap-northeast-2"))
     assert [row.name for row in fleet.nodes if said in row.reason] == [OLD.id]
     assert not [trouble for trouble in fleet.trouble if "default/a" in trouble.message]
 
@@ -702,7 +704,7 @@ def test_a_released_pod_outlives_its_replica_set_until_another_release_serves(fi
 
 
 def test_a_store_is_handed_over_only_once_its_data_is_given_up():
-    store = web("a", created=0, sign_of_store="port 6379")
+    store = web("a", created=0, data_store_evidence="port 6379")
     frugal = annotated(pool(consolidate_after_seconds=None), **{names.ALLOW_DOWNTIME: "true"})
     saving = {"old": going(OLD, "Underutilized"), "pools": (frugal,)}
     assert kinds_of(single(web("a"), **saving)) == [a.HandOverPod]
@@ -718,7 +720,7 @@ def test_a_saving_hands_over_an_old_pod_that_it_moves_anyway():
 
 
 def test_a_halted_hand_over_says_how_to_stop_the_old_pod_because_deleting_its_node_does_not():
-    stored = replace(moved().stored, served={"uid-web-abc": Served(1, OLD.id)})
+    stored = replace(moved().stored, replicas_before_drain={"uid-web-abc": ReplicasBeforeDrain(1, OLD.id)})
     successor = web("b", NEW, ready=None, created=0)
     [said] = warnings(single(released(), successor, seconds=600, configmap=StateConfigMap(stored=stored)))
     assert "stop the old one: `kubectl delete pod -n default a`" in said
@@ -756,7 +758,7 @@ def test_a_node_keeps_its_traffic_while_its_replacement_boots_only_where_there_a
     expired = replace(running(OLD), expire_after_seconds=1)
     found = world(web("a"), replicas=1, seconds=2, claims=(expired,), nodes=(node(OLD, taints=()),), services=services)
     [action] = done(found, a.DisruptNode)
-    assert (bool(action.waits_for), action.keeps_traffic) == (True, keeps)
+    assert (bool(action.waits_for), action.stays_in_load_balancers) == (True, keeps)
 
 
 def test_a_cancelled_disruption_takes_either_taint_back():
@@ -905,7 +907,7 @@ def test_after_a_notice_a_node_leaves_each_group_as_soon_as_that_has_another_hea
         assert changes(state(seconds=seconds, second=(OLD.id,))) == [((), (ARN,))]
         assert done(state(seconds=seconds, second=(OLD.id,))) == []
     assert kinds_of(state(seconds=30, second=(OLD.id, NEW.id))) == [a.CordonNode]
-    ended = replace(state(seconds=121, second=(OLD.id,)), machines=(replace(OLD, state="shutting-down"), NEW))
+    ended = replace(state(seconds=121, second=(OLD.id,)), instances=(replace(OLD, state="shutting-down"), NEW))
     assert changes(ended) == [((), (ARN, SECOND))]
 
 

@@ -10,7 +10,7 @@ from agent.core.consolidation.validation import extract_consolidation
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.scheduling_constraints import Requirement
-from agent.model.volumes import Volume, VolumeClaim
+from agent.model.volumes import PersistentVolume, PersistentVolumeClaim
 from agent.snapshot.services_and_controllers import selection_reader
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import ANY, going, kept, own, running, small, world
@@ -176,8 +176,8 @@ def test_no_server_is_moved_to_a_node_that_only_a_job_keeps_large():
 def beside_a_volume(*database, kind="t3.medium", **fields):
     home = own(2, *database)
     terms = ((Requirement(names.HOSTNAME, "In", (home.node.name,)),),)
-    volumes = (Volume(meta("disk"), terms=terms, host_folder="/data"),)
-    claims = (VolumeClaim(meta("data-db-0", namespace="default"), "disk"),)
+    volumes = (PersistentVolume(meta("disk"), terms=terms, host_folder="/data"),)
+    claims = (PersistentVolumeClaim(meta("data-db-0", namespace="default"), "disk"),)
     return decide(world(own(1, small("a"), kind=kind), home, volumes=volumes, volume_claims=claims, **fields))
 
 

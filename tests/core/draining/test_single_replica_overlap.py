@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.disruption_blockers.blocking_rules import lasting_hold
-from agent.core.scheduling.volume_limits import EBS
+from agent.core.disruption_blockers.blocking_rules import find_data_blocker
+from agent.core.scheduling.volume_limits import EBS_DRIVER
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import VolumeAttachment, Workload
-from agent.model.volumes import Traits, Volume, VolumeClaim
+from agent.model.volumes import PersistentVolume, PersistentVolumeClaim, VolumeProperties
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import going, own, small, world
 
@@ -21,22 +21,22 @@ EFS, LONGHORN = "efs.csi.aws.com", "driver.longhorn.io"
 
 def wiki(mode=MANY, volume=None, deployment=None, pod=None, node=None, **fields):
     """Return a cluster whose expired node has a Deployment's only pod, with a volume."""
-    traits = Traits(access_modes=(mode,))
+    traits = VolumeProperties(access_modes=(mode,))
     owner = Workload(meta("wiki", namespace="default", uid="wiki"), "Deployment", recreates=True, may_surge=False)
     replica_set = Workload(meta("wiki-1", namespace="default", uid="wiki-1"), "ReplicaSet", owner_uid="wiki")
-    claim = VolumeClaim(meta("files", namespace="default"), "files", traits=traits, phase="Bound")
+    claim = PersistentVolumeClaim(meta("files", namespace="default"), "files", traits=traits, phase="Bound")
     running = small("wiki", owner_uid="wiki-1", **({"claims": ("files",)} | (pod or {})))
     return world(
         own(1, running, **({"expire_after_seconds": 60} | (node or {}))),
         workloads={"wiki": replace(owner, **(deployment or {})), "wiki-1": replica_set},
-        volumes=(Volume(meta("files"), claim="default/files", traits=traits, **(volume or {})),),
+        volumes=(PersistentVolume(meta("files"), claim="default/files", traits=traits, **(volume or {})),),
         volume_claims=(replace(claim, single_pod=mode == "ReadWriteOncePod"),),
         **fields,
     )
 
 
 def hold(snapshot):
-    return lasting_hold(ClusterState.of(snapshot), snapshot.nodes[0])
+    return find_data_blocker(ClusterState.of(snapshot), snapshot.nodes[0])
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ EVICTABLE = meta("wiki", namespace="default", annotations={names.SAFE_TO_EVICT: 
 @pytest.mark.parametrize(
     "snapshot",
     [
-        pytest.param(wiki(ONCE, {"driver": EBS}), id="EBS"),
+        pytest.param(wiki(ONCE, {"driver": EBS_DRIVER}), id="EBS"),
         pytest.param(wiki(ONCE, {"driver": LONGHORN}, attachments=ATTACHED), id="another attached volume"),
         pytest.param(wiki("ReadWriteOncePod", {"driver": EFS}), id="ReadWriteOncePod"),
         pytest.param(wiki("ReadOnlyMany", {"driver": EFS}), id="ReadOnlyMany"),

@@ -7,7 +7,7 @@ from agent.model import names
 from agent.model.actions import EvictPod
 from agent.model.kubernetes import DISRUPTED, Workload
 from agent.model.scheduling_constraints import Requirement
-from agent.model.volumes import Volume, VolumeClaim
+from agent.model.volumes import PersistentVolume, PersistentVolumeClaim
 from tests.build import NOW, meta
 from tests.core.disruption.operators_helpers import after_move, instance
 from tests.core.disruption.rules_disruption_helpers import OLD, guard, own, small, world
@@ -33,8 +33,10 @@ def evicted(draining, moved=()):
         old,
         own(2, *moved),
         workloads={DATABASE.meta.uid: DATABASE},
-        volumes=tuple(Volume(meta(name), claim=f"default/{name}") for name in NAMES),
-        volume_claims=tuple(VolumeClaim(meta(name, namespace="default"), name, phase="Bound") for name in NAMES),
+        volumes=tuple(PersistentVolume(meta(name), claim=f"default/{name}") for name in NAMES),
+        volume_claims=tuple(
+            PersistentVolumeClaim(meta(name, namespace="default"), name, phase="Bound") for name in NAMES
+        ),
     )
     return [action.pod.name for action in decide(snapshot).actions if isinstance(action, EvictPod)]
 

@@ -20,9 +20,9 @@ from agent.model.kubernetes import (
     VolumeAttachment,
 )
 from agent.model.names import NodeName
-from agent.model.plan import InProcessState, LastAnswer, Snapshot
+from agent.model.plan import InProcessState, LastLaunchError, Snapshot
 from agent.model.scheduling_constraints import PodCount
-from agent.model.volumes import Volume
+from agent.model.volumes import PersistentVolume
 from tests.build import NOW, TYPES, amounts, claim, conditions, machine, meta, node, pod, snapshot
 from tests.core.draining.termination_helpers import ID, after, leaving, marked, steps, world
 
@@ -225,19 +225,19 @@ def test_volumes_are_detached_before_the_instance_goes() -> None:
 )
 def test_volumes_of_pods_that_stay_are_not_waited_for(staying: dict[str, Any]) -> None:
     stays = pod("stays", node=ID, claims=("data",), **staying)
-    bound = Volume(meta("pv-1"), claim="default/data")
+    bound = PersistentVolume(meta("pv-1"), claim="default/data")
     (found,) = steps(world(stays, attachments=(attachment("pv-1"),), volumes=(bound,)))
     assert isinstance(found, a.TerminateMachine)
     assert steps(world(stays, attachments=(attachment("pv-1"), attachment("pv-2")), volumes=(bound,))) == []
 
 
 def test_the_node_lives_as_long_as_the_instance() -> None:
-    assert steps(world(machines=(machine(state="shutting-down"),))) == []
+    assert steps(world(instances=(machine(state="shutting-down"),))) == []
 
 
 def lost(*pods: Pod, state: str = "terminated", **fields: Any) -> Snapshot:
     """Instance gone, Node still there."""
-    return world(*pods, machines=(machine(state=state),), **fields)
+    return world(*pods, instances=(machine(state=state),), **fields)
 
 
 def test_pods_and_volumes_of_an_instance_that_is_gone_are_cleared_by_the_out_of_service_taint() -> None:
@@ -253,7 +253,7 @@ def test_pods_and_volumes_of_an_instance_that_is_gone_are_cleared_by_the_out_of_
 
 def test_volumes_of_pods_that_tolerate_the_taint_do_not_keep_the_node_of_an_instance_that_is_gone() -> None:
     stays = pod("stays", node=ID, claims=("data",), tolerations=(Toleration(operator="Exists"),))
-    bound = Volume(meta("pv-1"), claim="default/data")
+    bound = PersistentVolume(meta("pv-1"), claim="default/data")
     assert [type(x) for x in steps(lost(stays, attachments=(attachment("pv-1"),), volumes=(bound,)))] == [a.DeleteNode]
 
 
@@ -332,14 +332,14 @@ def test_people_are_told_of_volumes_that_nobody_detaches() -> None:
     assert told(world(**about)) == ""
     assert decide(world(**about)).next_at == NOW + timedelta(minutes=1)
     assert told(after(60, **about)).startswith(f"2 volumes are still attached to node {ID}, such as pv-1")
-    gone = after(60, machines=(machine(state="terminated"),), nodes=(marked(taints=(OUT_OF_SERVICE,)),), **about)
+    gone = after(60, instances=(machine(state="terminated"),), nodes=(marked(taints=(OUT_OF_SERVICE,)),), **about)
     assert told(gone).startswith(f"its instance is gone, but 2 volumes are still attached to node {ID}, such as pv-1")
 
 
 def test_then_the_node_and_at_last_the_claim_are_forgotten() -> None:
     gone = machine(state="terminated")
-    assert [type(x) for x in steps(world(machines=(gone,)))] == [a.DeleteNode]
-    assert [type(x) for x in steps(world(machines=(gone,), nodes=()))] == [a.RemoveFinalizer]
+    assert [type(x) for x in steps(world(instances=(gone,)))] == [a.DeleteNode]
+    assert [type(x) for x in steps(world(instances=(gone,), nodes=()))] == [a.RemoveFinalizer]
 
 
 def test_a_claim_that_was_never_bought_for_is_simply_forgotten() -> None:
@@ -357,9 +357,9 @@ def test_a_claim_whose_launch_was_never_answered_waits_until_ec2_shows_none_twic
     while not steps(found):
         looks += 1
         assert looks < 5
-        memory = decide(found).memory
-        at = found.machines_at + timedelta(seconds=5) if found.machines_at else NOW
-        found = msgspec.structs.replace(found, memory=memory, machines_at=at)
+        memory = decide(found).in_process_state
+        at = found.instances_listed_at + timedelta(seconds=5) if found.instances_listed_at else NOW
+        found = msgspec.structs.replace(found, in_process_state=memory, instances_listed_at=at)
     assert looks == 2
     (last,) = steps(found)
     assert isinstance(last, a.RemoveFinalizer)
@@ -369,8 +369,8 @@ def test_a_claim_whose_launch_ec2_refused_is_forgotten_at_once() -> None:
     about = msgspec.structs.replace(claim().meta, deleted_at=NOW)
     intent = '{"attempt":1,"template_id":"lt","template_version":"1","capacity_type":"on-demand","overrides":[]}'
     sent = claim(meta=msgspec.structs.replace(about, annotations={names.LAUNCH_INTENT: intent}))
-    answer = LastAnswer(1, "InsufficientInstanceCapacity", "none", True, NOW)
-    (found,) = steps(snapshot(claims=(sent,), memory=InProcessState(answers={sent.uid: answer})))
+    answer = LastLaunchError(1, "InsufficientInstanceCapacity", "none", True, NOW)
+    (found,) = steps(snapshot(claims=(sent,), in_process_state=InProcessState(answers={sent.uid: answer})))
     assert isinstance(found, a.RemoveFinalizer)
 
 
@@ -382,5 +382,5 @@ def test_a_control_plane_node_is_never_drained_whatever_it_says_of_itself() -> N
 
 def test_an_instance_without_our_tags_is_never_terminated() -> None:
     foreign = machine(tags={names.TAG_CLUSTER: "team", names.TAG_ROLE: "base"})
-    found = steps(world(machines=(foreign,)))
+    found = steps(world(instances=(foreign,)))
     assert not any(isinstance(x, a.TerminateMachine) for x in found)

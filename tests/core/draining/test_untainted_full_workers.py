@@ -22,7 +22,7 @@ def one_full(**fields):
 
 @pytest.mark.parametrize("is_full", [False, True])
 def test_one_of_two_workers_gets_no_taint_and_loses_it(is_full):
-    assert one_full(is_full=is_full).tainted() == set()
+    assert one_full(has_memory_full_taint=is_full).tainted() == set()
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -49,7 +49,7 @@ def test_as_many_full_workers_are_tainted_as_leave_no_single_one(seed):
         ({"taints": DEDICATED}, False),
         ({"taints": (Taint("team", "NoExecute"),)}, False),
         ({"taints": (Taint("old", "PreferNoSchedule"),)}, False),
-        ({"labels": {names.REPLACE: ""}}, False),
+        ({"labels": {names.REPLACE_LABEL: ""}}, False),
     ],
 )
 def test_a_third_node_counts_only_if_it_takes_pods(third, counts):
@@ -82,7 +82,9 @@ def test_beside_a_bought_node_the_taint_stays_unless_that_node_is_for_other_pods
 
 @pytest.mark.parametrize(("attic_mib", "tainted"), [(FULL + 300, "cellar"), (FULL + 1200, "attic")])
 def test_full_workers_swap_the_taint_only_for_a_clear_difference(attic_mib, tainted):
-    workers = Workers().fixed("attic", mib=attic_mib).fixed("barn").fixed("cellar", mib=FULL, is_full=True)
+    workers = (
+        Workers().fixed("attic", mib=attic_mib).fixed("barn").fixed("cellar", mib=FULL, has_memory_full_taint=True)
+    )
     assert workers.tainted() == {tainted}
 
 
@@ -90,7 +92,7 @@ def test_full_workers_swap_the_taint_only_for_a_clear_difference(attic_mib, tain
     ("memory", "mib", "tainted"), [("200Mi", 0, set()), ("3Gi", 0, {"attic"}), ("0", 2500, {"attic"})]
 )
 def test_a_drain_keeps_the_taint_only_if_its_pods_could_overfill_the_worker(memory, mib, tainted):
-    workers = one_full().fixed("cellar", web(0, memory), labels={names.REPLACE: ""})
+    workers = one_full().fixed("cellar", web(0, memory), labels={names.REPLACE_LABEL: ""})
     workers.used["default/web-v1-0"] = mib * MIB
     assert workers.tainted() == tainted
 

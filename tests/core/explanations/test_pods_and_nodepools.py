@@ -4,9 +4,9 @@ import msgspec
 
 from agent.core.decide import decide
 from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED
-from agent.core.explanations.pods_and_nodepools import PodExplained, PoolExplained, explain_pod, explain_pool
+from agent.core.explanations.pods_and_nodepools import NodePoolExplanation, PodExplanation, explain_pod, explain_pool
 from agent.model import names
-from agent.model.kubernetes import Budget, Node, Pod, Taint
+from agent.model.kubernetes import DisruptionBudget, Node, Pod, Taint
 from agent.model.names import PodKey
 from agent.model.plan import Snapshot
 from tests.build import GIB, ZONE_A, claim, conditions, machine, meta, node, pod, pool, snapshot
@@ -24,13 +24,13 @@ def fixed(**fields: object) -> Node:
     return node(machine(900), **(about | fields))
 
 
-def of_pod(world: Snapshot, name: str = "web") -> PodExplained:
+def of_pod(world: Snapshot, name: str = "web") -> PodExplanation:
     found = explain_pod(world, decide(world), PodKey(f"default/{name}"))
     assert found is not None
     return found
 
 
-def of_pool(world: Snapshot, name: str = "workers") -> PoolExplained:
+def of_pool(world: Snapshot, name: str = "workers") -> NodePoolExplanation:
     found = explain_pool(world, decide(world), name)
     assert found is not None
     return found
@@ -40,14 +40,14 @@ def test_a_pod_that_is_refused_has_the_reasons_of_the_plan() -> None:
     world = snapshot(pods=(pod(memory="500Gi"),))
     found = of_pod(world)
     assert found.state == "Refused"
-    assert found.refusal == decide(world).refusals[0]
-    assert [a.reason for a in found.pools] == [reason for _, reason in decide(world).refusals[0].reasons]
+    assert found.failure == decide(world).scheduling_failures[0]
+    assert [a.reason for a in found.pools] == [reason for _, reason in decide(world).scheduling_failures[0].reasons]
     assert "3 types → 0 with memory ≥ 500Gi" in str(found.pools[0].reason)
 
 
 def test_a_pod_that_a_node_is_bought_for_has_its_launch() -> None:
     found = of_pod(snapshot(pods=(pod(),)))
-    assert (found.state, found.refusal) == ("Placed", None)
+    assert (found.state, found.failure) == ("Placed", None)
     assert found.launch is not None
     assert found.launch.pods == ("default/web",)
 
@@ -76,7 +76,7 @@ def test_each_pool_is_asked_alone_in_the_order_of_weight() -> None:
 
 def states(*pods: Pod) -> list[tuple[str, str]]:
     world = snapshot(pods=pods, nodes=(fixed(),))
-    return [(found.state, found.sentence) for found in (of_pod(world, p.meta.name) for p in pods)]
+    return [(found.state, found.message) for found in (of_pod(world, p.meta.name) for p in pods)]
 
 
 def test_pods_that_need_no_node_say_why() -> None:
@@ -108,29 +108,29 @@ def test_who_is_not_there_is_not_explained() -> None:
 def test_a_pool_says_what_it_would_buy_and_what_its_limits_hold() -> None:
     limited = pool(limits={"cpu": 4000, "nodes": 3, "memory": 64 * GIB})
     found = of_pool(
-        snapshot(pools=(limited,), claims=(READY,), machines=(INSTANCE,), nodes=(node(INSTANCE, taints=()),))
+        snapshot(pools=(limited,), claims=(READY,), instances=(INSTANCE,), nodes=(node(INSTANCE, taints=()),))
     )
-    assert found.answer.launch is not None
+    assert found.launch_option.launch is not None
     assert found.limits == (("cpu", 2000, 4000), ("memory", 8 * GIB, 64 * GIB), ("nodes", 1, 3))
-    assert found.nodes == 1
+    assert found.node_count == 1
 
 
 def test_a_pool_that_is_at_its_limit_says_which() -> None:
     full = pool(limits={"nodes": 1})
-    found = of_pool(snapshot(pools=(full,), claims=(READY,), machines=(INSTANCE,), nodes=(node(INSTANCE, taints=()),)))
-    assert found.answer.launch is None
-    assert "nodes" in str(found.answer.reason)
+    found = of_pool(snapshot(pools=(full,), claims=(READY,), instances=(INSTANCE,), nodes=(node(INSTANCE, taints=()),)))
+    assert found.launch_option.launch is None
+    assert "nodes" in str(found.launch_option.reason)
 
 
 def test_the_budgets_of_a_pool_are_told_with_their_windows_and_what_they_allow() -> None:
-    budgets = (Budget("100%"), Budget("0", "0 9-17 * * mon-fri", 8 * 3600, ("Empty",)))
+    budgets = (DisruptionBudget("100%"), DisruptionBudget("0", "0 9-17 * * mon-fri", 8 * 3600, ("Empty",)))
     seoul = meta("workers", annotations={names.TIME_ZONE: "Asia/Seoul"})
-    world = snapshot(pools=(pool(meta=seoul, budgets=budgets),), claims=(READY,), machines=(INSTANCE,))
+    world = snapshot(pools=(pool(meta=seoul, budgets=budgets),), claims=(READY,), instances=(INSTANCE,))
     found = of_pool(msgspec.structs.replace(world, nodes=(node(INSTANCE, taints=()),)))
     assert found.time_zone == "Asia/Seoul"
     assert [b.is_open for b in found.budgets] == [True, True]
     assert [b.overlaps for b in found.budgets] == [False, True]
-    assert [(reason, count) for reason, count, _ in found.allowed] == [
+    assert [(reason, count) for reason, count, _ in found.allowed_disruptions] == [
         ("Empty", 0),
         ("Drifted", 1),
         ("Underutilized", 1),

@@ -2,7 +2,7 @@ import msgspec
 
 from agent.core.decide import decide
 from agent.core.forecast.cluster_after_plan import simulate_plan
-from agent.core.forecast.future_cycles import CYCLE, forecast
+from agent.core.forecast.future_cycles import CYCLE_DURATION, run_forecast
 from agent.model import names
 from agent.model.kubernetes import Condition, Pod, Taint
 from agent.model.names import NodeName
@@ -17,12 +17,12 @@ def starting(*pods: Pod) -> Snapshot:
     claim, node, machine = joined(1, conditions=done)
     taint = Taint("node.kubernetes.io/not-ready", "NoSchedule")
     node = msgspec.structs.replace(node, ready="False", taints=(taint,))
-    return snapshot(claims=(claim,), nodes=(node,), machines=(machine,), pods=pods)
+    return snapshot(claims=(claim,), nodes=(node,), instances=(machine,), pods=pods)
 
 
 def test_a_node_that_has_registered_gets_through_its_start() -> None:
     there = starting(pod("web"))
-    after = simulate_plan(there, decide(there), NOW + CYCLE)
+    after = simulate_plan(there, decide(there), NOW + CYCLE_DURATION)
     [claim], [node] = after.claims, after.nodes
     assert claim.is_true("Initialized")
     assert (node.ready, node.taints, node.meta.labels[names.INITIALIZED]) == ("True", (), "true")
@@ -34,5 +34,5 @@ def test_pods_of_a_node_that_was_deleted_wait_although_they_were_once_nominated_
     [claim] = there.claims
     gone = msgspec.structs.replace(claim, meta=msgspec.structs.replace(claim.meta, deleted_at=NOW))
     web = pod("web", node=there.nodes[0].name, nominated_node=NodeName(there.nodes[0].name))
-    found = forecast(msgspec.structs.replace(there, claims=(gone,), pods=(web,), pools=()))
-    assert [refusal.pod for refusal in found.refusals] == ["default/web"]
+    found = run_forecast(msgspec.structs.replace(there, claims=(gone,), pods=(web,), pools=()))
+    assert [refusal.pod for refusal in found.scheduling_failures] == ["default/web"]

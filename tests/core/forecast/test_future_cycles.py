@@ -10,8 +10,8 @@ import pytest
 
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import items
-from agent.kube.list_objects import live_documents
+from agent.kube.installation.object_kinds import list_items
+from agent.kube.list_objects import read_cluster_documents
 from agent.model import names
 from agent.sim.example_manifests import example
 from agent.sim.sandbox import Sandbox
@@ -106,13 +106,13 @@ class Cluster:
     def claims(self) -> dict[str, tuple[str, str]]:
         """Pool and type of each."""
         found = {}
-        for claim in items(self.api, api_paths.node_claims()):
+        for claim in list_items(self.api, api_paths.node_claims()):
             labels = claim["metadata"]["labels"]
             found[claim["metadata"]["name"]] = (labels[names.NODEPOOL], labels.get(names.INSTANCE_TYPE, ""))
         return found
 
     def waiting(self) -> frozenset[str]:
-        pods = items(self.api, api_paths.pods("default"))
+        pods = list_items(self.api, api_paths.pods("default"))
         return frozenset(p["metadata"]["labels"]["app"] for p in pods if p["status"].get("phase") != "Running")
 
     def fleet(self, before: Iterable[str]) -> Fleet:
@@ -133,7 +133,7 @@ class Cluster:
 
     def is_calm(self) -> bool:
         """Whether every node has joined, and none is going but that of the removed pool, which waits for ever."""
-        claims = items(self.api, api_paths.node_claims())
+        claims = list_items(self.api, api_paths.node_claims())
         done = ({c["type"] for c in x.get("status", {}).get("conditions", ()) if c["status"] == "True"} for x in claims)
         return all("Initialized" in conditions for conditions in done) and not any(
             "deletionTimestamp" in claim["metadata"] and claim["metadata"]["labels"][names.NODEPOOL] != "removed"
@@ -147,7 +147,7 @@ class Cluster:
 
     def saved(self, folder: Path, name: str) -> str:
         """As ``kubectl get -o json`` prints it."""
-        found = [{"apiVersion": d.api_version, "kind": d.kind} | d.obj for d in live_documents(self.api)]
+        found = [{"apiVersion": d.api_version, "kind": d.kind} | d.obj for d in read_cluster_documents(self.api)]
         return written(folder, name, {"apiVersion": "v1", "kind": "List", "items": found})
 
 
@@ -166,7 +166,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         # One node is empty now, and of another less is used than was paid for.
         for name in ("budget", "large"):
             sandbox.api.delete(f"{DEPLOYMENTS}/{name}")
-        wait_until("their end", lambda: len(items(sandbox.api, api_paths.pods("default"))) == len(BEFORE) - 1)
+        wait_until("their end", lambda: len(list_items(sandbox.api, api_paths.pods("default"))) == len(BEFORE) - 1)
         yield found
 
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from agent.core.forecast.jobs_without_requests import unsized_jobs
-from agent.core.forecast.low_memory_requests import low_requests
+from agent.core.forecast.jobs_without_requests import find_unsized_jobs
+from agent.core.forecast.low_memory_requests import find_low_requests
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
 from agent.core.state.cluster import ClusterState
-from agent.model.plan import Peak, StateConfigMap
+from agent.model.plan import MemoryPeak, StateConfigMap
 from tests.build import NOW, pod, snapshot
 from tests.core.forecast.fixed_workers.removable_workers_helpers import fixed
 
@@ -14,18 +14,18 @@ RUNNER = "EphemeralRunner default/ci-x7k2p-runner"
 
 
 def world(*keys, pods=()):
-    peaks = StateConfigMap(peak_memory=dict.fromkeys(keys, (Peak(NOW.date(), 1500, 1888),)))
+    peaks = StateConfigMap(peak_memory=dict.fromkeys(keys, (MemoryPeak(NOW.date(), 1500, 1888),)))
     return snapshot(nodes=(fixed("a"), fixed("b", "gpu")), pods=tuple(pods), configmap=peaks)
 
 
 def advice(*arguments):
-    return [(str(one.workload), one.is_request_known, one.advised_mib) for one in low_requests(*arguments)]
+    return [(str(one.workload), one.is_request_known, one.advised_mib) for one in find_low_requests(*arguments)]
 
 
 def test_a_runner_is_listed_between_runs_and_what_was_deleted_is_not():
     known = world(RUNNER, "Deployment default/deleted", "CronJob default/deleted", "Job default/once")
     assert advice(known, []) == [(RUNNER, False, 1888)]
-    assert unsized_jobs(ClusterState.of(known), [], {"a"}) == [RUNNER]
+    assert find_unsized_jobs(ClusterState.of(known), [], {"a"}) == [RUNNER]
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_a_runner_is_listed_between_runs_and_what_was_deleted_is_not():
 def test_the_template_tells_whether_the_advice_has_been_followed(key, kind):
     def seen(memory):
         idle = [IdleWorkload(kind, pod("ci", memory=memory))]
-        return advice(world(key), idle), unsized_jobs(ClusterState.of(world(key)), idle, {"a"})
+        return advice(world(key), idle), find_unsized_jobs(ClusterState.of(world(key)), idle, {"a"})
 
     assert seen("0") == ([(key, True, 1888)], [f"{kind} default/ci"])
     assert seen("64Mi") == ([(key, True, 1888)], [key])
@@ -47,19 +47,19 @@ def test_without_a_template_the_last_pod_tells_it():
         return pod("build-1", memory=memory, node="a", **fields)
 
     assert advice(world("Task default/build", pods=[last("2Gi")])) == []
-    assert unsized_jobs(ClusterState.of(world(pods=[last("0")])), [], {"a"}) == ["Task default/build"]
+    assert find_unsized_jobs(ClusterState.of(world(pods=[last("0")])), [], {"a"}) == ["Task default/build"]
 
 
 def test_a_job_that_was_never_measured_is_named_only_for_workers_that_could_run_it():
     idle = [IdleWorkload(kind, pod("report", memory="0")) for kind in ("CronJob", "Deployment")]
     cluster = ClusterState.of(world())
-    assert unsized_jobs(cluster, idle, {"a"}) == ["CronJob default/report"]
-    assert unsized_jobs(cluster, idle, {"b"}) == []
+    assert find_unsized_jobs(cluster, idle, {"a"}) == ["CronJob default/report"]
+    assert find_unsized_jobs(cluster, idle, {"b"}) == []
 
 
 @pytest.mark.parametrize("kind", ["ReplicaSet", "Cluster"])
 def test_a_server_that_uses_more_than_it_requests_is_no_job(kind):
     server = pod("db-1", memory="0", node="a", owner_kind=kind, owner_uid="db")
     known = snapshot(nodes=(fixed("a"),), pods=(server,), used_memory={server.key: 1 << 30})
-    assert low_requests(known, [])
-    assert unsized_jobs(ClusterState.of(known), [], {"a"}) == []
+    assert find_low_requests(known, [])
+    assert find_unsized_jobs(ClusterState.of(known), [], {"a"}) == []

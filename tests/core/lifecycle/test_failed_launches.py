@@ -28,12 +28,12 @@ def lessons(cause, *, is_rebuilt=False, marks=(), has_node=False, is_reclaimed=F
         created_at=NOW - timedelta(minutes=1),
         deleted_at=NOW,
         labels=place | {names.CAPACITY_TYPE: "spot" if is_reclaimed else "on-demand"},
-        annotations={names.ADOPT: ended.id} if is_rebuilt else {names.PODS: f'["{pod().key}"]'},
+        annotations={names.ADOPTED_INSTANCE: ended.id} if is_rebuilt else {names.LAUNCHED_FOR_PODS: f'["{pod().key}"]'},
     )
     nodes = (node(ended, meta=meta(ended.id, labels={names.INITIALIZED: "true"})),) if has_node else ()
     pods = (pod(node=ended.id if has_node else ""),)
-    plan = decide(snapshot(claims=(replace(young, meta=about),), machines=(ended,), nodes=nodes, pods=pods))
-    return {kind_of(*entry) for entry in plan.stored.backoffs.items()}, plan.memory.join_failures
+    plan = decide(snapshot(claims=(replace(young, meta=about),), instances=(ended,), nodes=nodes, pods=pods))
+    return {kind_of(*entry) for entry in plan.stored.backoffs.items()}, plan.in_process_state.join_failures
 
 
 @pytest.mark.parametrize("cause", CAUSES)

@@ -22,7 +22,7 @@ def failing_pools(plan):
 
 def plan_after_failure(*other_claims, state_reason="Client.InstanceInitiatedShutdown", **meta_fields):
     instance = failed_instance(state_reason=state_reason)
-    return decide(snapshot(claims=(failed_claim(instance, **meta_fields), *other_claims), machines=(instance,)))
+    return decide(snapshot(claims=(failed_claim(instance, **meta_fields), *other_claims), instances=(instance,)))
 
 
 def plan_of_new_process(**fields):
@@ -61,7 +61,7 @@ def test_the_failure_of_a_launch_from_before_the_last_edit_is_no_problem():
 
 @pytest.mark.parametrize(("tested_image", "is_problem"), [("ami-1", True), ("ami-baked", False), ("", False)])
 def test_of_all_test_nodes_only_one_from_the_base_image_makes_its_pool_a_problem(tested_image, is_problem):
-    annotations = {names.TRIAL: "2126-01-01T00:00:00Z", names.TESTED_IMAGE: tested_image}
+    annotations = {names.TEST_NODE: "2126-01-01T00:00:00Z", names.TESTED_IMAGE: tested_image}
     assert bool(failing_pools(plan_after_failure(annotations=annotations))) == is_problem
 
 
@@ -71,7 +71,7 @@ def test_of_all_test_nodes_only_one_from_the_base_image_makes_its_pool_a_problem
         {},
         {"pools": (pool(meta=meta("workers", generation=2)),)},
         {"classes": (node_class(resolving=True, images=()),)},
-        {"claims": (joined_claim(NOW + MINUTE, **{names.ADOPT: "i-1"}),)},
+        {"claims": (joined_claim(NOW + MINUTE, **{names.ADOPTED_INSTANCE: "i-1"}),)},
         {"claims": (joined_claim(NOW + MINUTE, **{names.NODEPOOL_HASH: "older"}),)},
     ],
     ids=["nothing", "edited limits", "unresolved class", "adopted node", "node from before the edit"],
@@ -84,7 +84,7 @@ def test_the_problem_outlasts_a_restart_and_changes_that_prove_nothing(fields):
     "fields",
     [
         {"claims": (joined_claim(NOW + MINUTE),)},
-        {"claims": (joined_claim(NOW + MINUTE, **{names.TRIAL: "2126-01-01T00:00:00Z"}),)},
+        {"claims": (joined_claim(NOW + MINUTE, **{names.TEST_NODE: "2126-01-01T00:00:00Z"}),)},
         {"classes": (node_class(meta=meta("default", generation=2)),)},
         {"classes": (node_class(images=(Image("ami-2"),)),)},
         {"pools": (pool(requirements=(Requirement(names.ARCH, "In", ("amd64",)),)),)},
@@ -95,4 +95,4 @@ def test_the_problem_outlasts_a_restart_and_changes_that_prove_nothing(fields):
 def test_a_join_or_an_edit_ends_the_problem_and_the_end_is_stored(fields):
     plan = plan_of_new_process(**fields)
     assert not failing_pools(plan)
-    assert plan.memory.unwritten is not None
+    assert plan.in_process_state.unwritten is not None

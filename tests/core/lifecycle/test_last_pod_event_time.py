@@ -21,7 +21,7 @@ def world(*pods: Pod, memory: InProcessState | None = None, **fields: Any) -> Sn
     about: dict[str, Any] = {"conditions": conditions("Launched", "Registered", "Initialized", at=LONG_AGO)}
     own = claim(instance=machine(), **(about | fields))
     there = node(machine(), taints=())
-    return snapshot(claims=(own,), machines=(machine(),), nodes=(there,), pods=pods, memory=memory or InProcessState())
+    return snapshot(claims=(own,), instances=(machine(),), nodes=(there,), pods=pods, memory=memory or InProcessState())
 
 
 def events(plan: Plan) -> list[a.RecordPodEvent]:
@@ -30,7 +30,7 @@ def events(plan: Plan) -> list[a.RecordPodEvent]:
 
 def after(before: Snapshot, *pods: Pod, **fields: Any) -> list[a.RecordPodEvent]:
     """The events of a look at other pods, when another look came before."""
-    return events(decide(world(*pods, memory=decide(before).memory, **fields)))
+    return events(decide(world(*pods, memory=decide(before).in_process_state, **fields)))
 
 
 def running(name: str, **fields: Any) -> Pod:
@@ -73,9 +73,9 @@ def test_within_ten_seconds_of_an_event_there_is_no_other_unless_the_node_is_emp
 
 def test_an_event_that_another_step_of_its_claim_keeps_from_being_written_comes_again() -> None:
     registered = conditions("Launched", "Registered", at=LONG_AGO)
-    initialised = decide(world(running("web"), memory=decide(world()).memory, conditions=registered))
+    initialised = decide(world(running("web"), memory=decide(world()).in_process_state, conditions=registered))
     assert [x for x in initialised.actions if isinstance(x, a.InitializeNode)]
-    assert len(events(decide(world(running("web"), memory=initialised.memory)))) == 1
+    assert len(events(decide(world(running("web"), memory=initialised.in_process_state)))) == 1
 
 
 def test_unlike_karpenter_the_first_look_of_a_new_process_is_no_event() -> None:
@@ -87,7 +87,7 @@ def test_an_empty_node_goes_so_long_after_its_last_event() -> None:
         plan = decide(msgspec.structs.replace(world(memory=memory), claims=(own,)))
         return [x.claim.name for x in plan.actions if isinstance(x, a.DisruptNode)]
 
-    known = decide(world()).memory
+    known = decide(world()).in_process_state
     used = world(last_pod_event_at=NOW - timedelta(seconds=29)).claims[0]
     assert gone(used, known) == []
     assert gone(msgspec.structs.replace(used, last_pod_event_at=NOW - timedelta(seconds=30)), known) == ["workers-1"]
@@ -95,23 +95,23 @@ def test_an_empty_node_goes_so_long_after_its_last_event() -> None:
 
 def test_an_event_is_told_until_the_claim_shows_it_and_counts_from_then() -> None:
     """The write may have failed, or another step of the claim came first."""
-    lost = decide(world(memory=decide(world(running("web"))).memory))
+    lost = decide(world(memory=decide(world(running("web"))).in_process_state))
     (told,) = events(lost)
-    later = msgspec.structs.replace(world(memory=lost.memory), now=NOW + timedelta(seconds=40))
+    later = msgspec.structs.replace(world(memory=lost.in_process_state), now=NOW + timedelta(seconds=40))
     (again,) = events(decide(later))
     assert again.at == told.at == NOW
-    shown = world(memory=lost.memory, last_pod_event_at=NOW)
+    shown = world(memory=lost.in_process_state, last_pod_event_at=NOW)
     assert events(decide(shown)) == []
 
 
 def test_consolidate_after_runs_in_full_from_the_moment_when_the_last_pod_was_gone() -> None:
     moment = NOW + timedelta(milliseconds=700)
-    plan = decide(msgspec.structs.replace(world(memory=decide(world(running("web"))).memory), now=moment))
+    plan = decide(msgspec.structs.replace(world(memory=decide(world(running("web"))).in_process_state), now=moment))
     (event,) = events(plan)
     assert event.at >= moment
     for seconds in range(1, 40):
         now = moment + timedelta(seconds=seconds)
-        seen = world(memory=plan.memory, last_pod_event_at=event.at.replace(microsecond=0))
+        seen = world(memory=plan.in_process_state, last_pod_event_at=event.at.replace(microsecond=0))
         plan = decide(msgspec.structs.replace(seen, now=now))
         gone = [x for x in plan.actions if isinstance(x, a.DisruptNode)]
         assert bool(gone) is (now - moment >= timedelta(seconds=31))

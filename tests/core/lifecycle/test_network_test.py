@@ -23,7 +23,7 @@ def starting(number=2, *pods, minutes=0, annotations=None, labels=None, **fields
     registered = conditions("Launched", "Registered", at=NOW - minutes * MINUTE)
     marks = {names.NODECLASS_HASH: "edited"} if annotations is None else annotations
     new = own(number, *pods, labels=labels, conditions=registered, annotations=marks, unschedulable=True, **fields)
-    return new._replace(node=replace(new.node, meta=replace(new.node.meta, annotations={names.STARTING: "true"})))
+    return new._replace(node=replace(new.node, meta=replace(new.node.meta, annotations={names.STARTUP_CORDON: "true"})))
 
 
 def labelled(one, since=f"{NOW - 3 * MINUTE:%Y%m%dT%H%M%SZ}"):
@@ -59,7 +59,7 @@ def passed(one):
 
 def bought_for(*pods):
     """Return a starting node like those of ``own``, whose claim is a minute old."""
-    new = starting(annotations={names.PODS: json.dumps([one.key for one in pods])})
+    new = starting(annotations={names.LAUNCHED_FOR_PODS: json.dumps([one.key for one in pods])})
     return new._replace(claim=replace(new.claim, meta=replace(new.claim.meta, created_at=NOW - MINUTE)))
 
 
@@ -114,13 +114,13 @@ def test_a_failure_is_noted_only_once_a_dead_model_would_have_been_noticed(secon
 
 def test_the_model_is_the_node_that_it_replaces_rather_than_one_of_its_pool():
     old = own(3, small("web"))
-    new = starting(annotations={names.NODECLASS_HASH: "edited", names.PODS: f'["{old.pods[0].key}"]'})
+    new = starting(annotations={names.NODECLASS_HASH: "edited", names.LAUNCHED_FOR_PODS: f'["{old.pods[0].key}"]'})
     assert begun(state(own(1), old, new)) == {old.node.name, new.node.name}
 
 
 @pytest.mark.parametrize(
     "old",
-    [own(1, ready="Unknown"), starting(1), own(1, annotations={names.TRIAL: "x"})],
+    [own(1, ready="Unknown"), starting(1), own(1, annotations={names.TEST_NODE: "x"})],
     ids=["down", "starting", "trial"],
 )
 def test_without_a_model_nothing_waits(old):
@@ -143,11 +143,13 @@ def test_the_replacement_of_the_only_worker_is_uncordoned_after_a_spot_notice_al
 def test_after_a_spot_notice_the_replacement_is_still_compared_with_another_worker():
     old = interrupted(own(1, small("web")))
     other = labelled(own(3))
-    new = labelled(starting(annotations={names.NODECLASS_HASH: "edited", names.PODS: f'["{old.pods[0].key}"]'}))
+    new = labelled(
+        starting(annotations={names.NODECLASS_HASH: "edited", names.LAUNCHED_FOR_PODS: f'["{old.pods[0].key}"]'})
+    )
     assert not is_opened(state(old, other, new, tests=[probe_on(other, ready=True), probe_on(new)]), new)
 
 
-@pytest.mark.parametrize("mark", [names.ADOPT, names.BOOKED_FOR, names.TRIAL])
+@pytest.mark.parametrize("mark", [names.ADOPTED_INSTANCE, names.BOOKED_FOR, names.TEST_NODE])
 def test_an_adopted_a_booked_and_a_trial_node_are_not_tested(mark):
     assert not begun(state(own(1), starting(annotations={names.NODECLASS_HASH: "edited", mark: "x"})))
 

@@ -7,17 +7,17 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.lifecycle.nodeclaim_ready_condition import with_ready
+from agent.core.lifecycle.nodeclaim_ready_condition import with_ready_condition
 from agent.core.lifecycle.nodepool_status import recent_joins, status_writes
-from agent.core.nodeclaim_finalizers_and_conditions import MOST_WRITES, claim_writes
+from agent.core.nodeclaim_finalizers_and_conditions import MAX_WRITES_PER_CYCLE, plan_nodeclaim_updates
 from agent.core.state.cluster import ClusterState
 from agent.model import actions as a
 from agent.model.kubernetes import Condition, NodeClaim, NodePool, Taint
-from agent.model.plan import InProcessState, LastAnswer, Snapshot
+from agent.model.plan import InProcessState, LastLaunchError, Snapshot
 from tests.build import NOW, claim, conditions, machine, meta, node, node_class, pool, snapshot
 
 STEPS = conditions("Launched", "Registered", "Initialized")
-READY = with_ready(STEPS, 0, NOW)
+READY = with_ready_condition(STEPS, 0, NOW)
 OLD_IMAGE = Condition("Drifted", "True", "AMIDrift", "image ami-0 is no longer selected by EC2NodeClass default")
 
 
@@ -29,12 +29,15 @@ def world(*, own: dict[str, Any], count: int = 1, **fields: Any) -> Snapshot:
 
 
 def written(found: Snapshot) -> dict[str, Condition]:
-    return {c.type: c for x in claim_writes(found) if isinstance(x, a.WriteClaimStatus) for c in x.conditions}
+    return {c.type: c for x in plan_nodeclaim_updates(found) if isinstance(x, a.WriteClaimStatus) for c in x.conditions}
 
 
 def test_a_thousand_nodes_at_rest_cost_no_write_and_their_drift_a_few_at_a_time() -> None:
-    assert claim_writes(world(own={"conditions": READY}, count=1000)) == ()
-    assert len(claim_writes(world(own={"conditions": READY, "image_id": "ami-0"}, count=1000))) == MOST_WRITES
+    assert plan_nodeclaim_updates(world(own={"conditions": READY}, count=1000)) == ()
+    assert (
+        len(plan_nodeclaim_updates(world(own={"conditions": READY, "image_id": "ami-0"}, count=1000)))
+        == MAX_WRITES_PER_CYCLE
+    )
 
 
 def test_drifted_says_what_differs_and_is_written_once() -> None:
@@ -78,7 +81,7 @@ def test_consolidatable_just_after_a_pod_event(own: NodePool, holds: bool) -> No
 
 def test_ready_names_what_a_node_lacks_once_that_has_lasted_a_minute() -> None:
     taint = Taint("example.com/warming", "NoSchedule")
-    own = {"conditions": with_ready(STEPS[:2], 0, NOW), "startup_taints": (taint,)}
+    own = {"conditions": with_ready_condition(STEPS[:2], 0, NOW), "startup_taints": (taint,)}
     nodes = (node(machine(0), taints=(taint,)),)
     assert written(world(own=own, nodes=nodes)) == {}
     ready = written(world(own=own, nodes=nodes, now=NOW + timedelta(minutes=1)))["Ready"]
@@ -88,9 +91,9 @@ def test_ready_names_what_a_node_lacks_once_that_has_lasted_a_minute() -> None:
 
 def test_ready_says_why_ec2_has_refused_a_launch() -> None:
     own: NodeClaim = claim()
-    answer = LastAnswer(1, "UnauthorizedOperation", "not allowed", False, NOW, NOW + timedelta(minutes=2))
+    answer = LastLaunchError(1, "UnauthorizedOperation", "not allowed", False, NOW, NOW + timedelta(minutes=2))
     assert written(snapshot(claims=(own,))) == {}
-    ready = written(snapshot(claims=(own,), memory=InProcessState(answers={own.uid: answer})))["Ready"]
+    ready = written(snapshot(claims=(own,), in_process_state=InProcessState(answers={own.uid: answer})))["Ready"]
     assert ready == Condition("Ready", "Unknown", "LaunchFailed", "not allowed")
 
 
@@ -121,8 +124,8 @@ def test_a_decision_counts_each_launch_that_joins_or_fails_once() -> None:
     late = {"conditions": conditions("Launched", at=NOW - timedelta(hours=1))}
     found = world(own=late, count=3, nodes=(node(machine(1)),))
     plan = decide(found)
-    assert [*plan.memory.recent_joins.values()] == [(False, True, False)]
+    assert [*plan.in_process_state.recent_joins.values()] == [(False, True, False)]
     [write] = (x for x in plan.actions if isinstance(x, a.WritePoolStatus))
     assert write.conditions[0].reason == "RegistrationFailed"
-    again = msgspec.structs.replace(found, memory=plan.memory, busy=("workers-1",))
-    assert decide(again).memory.recent_joins == plan.memory.recent_joins
+    again = msgspec.structs.replace(found, in_process_state=plan.in_process_state, busy=("workers-1",))
+    assert decide(again).in_process_state.recent_joins == plan.in_process_state.recent_joins

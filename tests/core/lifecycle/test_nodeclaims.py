@@ -7,14 +7,14 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.scheduling.pod_classification import pending
+from agent.core.scheduling.pod_classification import find_pending_pods
 from agent.core.state.backoffs import BackoffKind, of_kind
 from agent.model import actions as a
 from agent.model import names
-from agent.model.ec2 import LaunchRequest, Machine, Override
+from agent.model.ec2 import FleetOverride, Instance, LaunchRequest
 from agent.model.kubernetes import NodeClaim, PodDisruptionBudget, Taint
 from agent.model.names import ClaimUid, InstanceTypeName, NodeName
-from agent.model.plan import InProcessState, LastAnswer, Plan, Snapshot, StateConfigMap
+from agent.model.plan import InProcessState, LastLaunchError, Plan, Snapshot, StateConfigMap
 from tests.build import (
     NOW,
     TYPES,
@@ -32,7 +32,7 @@ from tests.build import (
 )
 
 REQUEST = LaunchRequest(
-    1, "lt-1", "1", "on-demand", (Override(InstanceTypeName("t3.large"), ZONE_A, "subnet-a", "ami-1"),)
+    1, "lt-1", "1", "on-demand", (FleetOverride(InstanceTypeName("t3.large"), ZONE_A, "subnet-a", "ami-1"),)
 )
 
 
@@ -64,9 +64,9 @@ def test_each_step_of_a_claim_follows_the_one_before() -> None:
     done = conditions("Launched", "Registered", "Initialized")
     order = (
         snapshot(claims=(claim(),)),
-        snapshot(claims=(written(),), machines=(own,)),
-        snapshot(claims=(claim(instance=own),), machines=(own,), nodes=(there,)),
-        snapshot(claims=(registered(),), machines=(own,), nodes=(at_work,)),
+        snapshot(claims=(written(),), instances=(own,)),
+        snapshot(claims=(claim(instance=own),), instances=(own,), nodes=(there,)),
+        snapshot(claims=(registered(),), instances=(own,), nodes=(at_work,)),
     )
     assert [type(step(world)) for world in order] == [
         a.ContinueLaunch,
@@ -75,7 +75,7 @@ def test_each_step_of_a_claim_follows_the_one_before() -> None:
         a.InitializeNode,
     ]
     never = (pool(consolidate_after_seconds=None),)
-    last = snapshot(claims=(registered(conditions=done),), machines=(own,), nodes=(at_work,), pools=never)
+    last = snapshot(claims=(registered(conditions=done),), instances=(own,), nodes=(at_work,), pools=never)
     assert steps(decide(last)) == []
 
 
@@ -93,7 +93,7 @@ def test_an_intent_without_an_answer_is_sent_again_word_for_word() -> None:
 
 
 def test_an_instance_that_carries_the_claims_uid_is_recorded_and_nothing_is_bought() -> None:
-    found = step(snapshot(claims=(written(),), machines=(machine(),)))
+    found = step(snapshot(claims=(written(),), instances=(machine(),)))
     assert isinstance(found, a.RecordLaunch)
     assert found.instance == machine().id
     assert found.labels[names.INSTANCE_TYPE] == "t3.large"
@@ -101,7 +101,7 @@ def test_an_instance_that_carries_the_claims_uid_is_recorded_and_nothing_is_boug
 
 def test_what_was_launched_stands_on_the_claim_and_is_its_room() -> None:
     other = machine(instance_type=TYPES[2].name, zone=ZONE_C, capacity_type="spot", image_id="ami-7")
-    found = step(snapshot(claims=(written(),), machines=(other,)))
+    found = step(snapshot(claims=(written(),), instances=(other,)))
     assert isinstance(found, a.RecordLaunch)
     assert (found.instance, found.zone, found.image_id) == (other.id, ZONE_C, "ami-7")
     assert (found.capacity, found.allocatable) == (TYPES[2].capacity, TYPES[2].allocatable)
@@ -115,12 +115,12 @@ def test_what_was_launched_stands_on_the_claim_and_is_its_room() -> None:
     }
     # It was asked for one pod, and holds two.
     launched = claim(instance=machine())
-    plan = decide(snapshot(pods=(pod("one"), pod("two", cpu="900m")), claims=(launched,), machines=(machine(),)))
+    plan = decide(snapshot(pods=(pod("one"), pod("two", cpu="900m")), claims=(launched,), instances=(machine(),)))
     assert [p.claim for p in plan.placements] == [launched.name] * 2
 
 
 def test_nothing_is_bought_while_ec2_cannot_be_read() -> None:
-    assert steps(decide(snapshot(claims=(claim(), written()), machines=None))) == []
+    assert steps(decide(snapshot(claims=(claim(), written()), instances=None))) == []
 
 
 def test_nothing_is_done_for_a_claim_whose_effect_is_under_way() -> None:
@@ -128,7 +128,7 @@ def test_nothing_is_done_for_a_claim_whose_effect_is_under_way() -> None:
 
 
 def answer(attempt: int = 1, *, capacity: bool = True, **fields: Any) -> InProcessState:
-    found = LastAnswer(attempt, "InsufficientInstanceCapacity", "no capacity", capacity, NOW, **fields)
+    found = LastLaunchError(attempt, "InsufficientInstanceCapacity", "no capacity", capacity, NOW, **fields)
     return InProcessState(answers={ClaimUid("uid-workers-1"): found})
 
 
@@ -147,7 +147,7 @@ def test_an_answer_to_an_earlier_attempt_settles_nothing() -> None:
 
 def test_a_refusal_that_offerings_cannot_mend_rests_first() -> None:
     memory = answer(capacity=False, retry_at=NOW + timedelta(minutes=2))
-    plan = decide(snapshot(claims=(written(),), memory=memory))
+    plan = decide(snapshot(claims=(written(),), in_process_state=memory))
     assert steps(plan) == []
     assert plan.next_at == NOW + timedelta(minutes=2)
 
@@ -174,18 +174,18 @@ def test_the_node_of_the_instance_is_registered_with_the_pools_taints_and_withou
     noted = {names.LAUNCH_INTENT: msgspec.json.encode(REQUEST).decode()}
     about = meta("workers-1", labels={names.NODEPOOL: "workers", "team": "blue"}, annotations=noted | marked)
     launched = claim(instance=machine(), taints=(taint,), meta=about)
-    found = step(snapshot(claims=(launched,), machines=(machine(),), nodes=(node(machine()),)))
+    found = step(snapshot(claims=(launched,), instances=(machine(),), nodes=(node(machine()),)))
     assert isinstance(found, a.RegisterNode)
     assert found.taints == (taint,)
     assert found.labels == launched.meta.labels | {names.REGISTERED: "true"}
     assert found.annotations == marked
-    assert not found.synced
+    assert not found.is_already_synced
 
 
 def test_a_node_gets_the_old_labels_by_which_pods_may_have_chosen_it() -> None:
     placed = {names.INSTANCE_TYPE: "t3.medium", names.ZONE: "us-east-1a", names.REGION: "us-east-1"}
     launched = claim(instance=machine(), meta=meta("workers-1", labels={names.NODEPOOL: "workers"} | placed))
-    found = step(snapshot(claims=(launched,), machines=(machine(),), nodes=(node(machine()),)))
+    found = step(snapshot(claims=(launched,), instances=(machine(),), nodes=(node(machine()),)))
     assert isinstance(found, a.RegisterNode)
     assert found.labels["beta.kubernetes.io/instance-type"] == "t3.medium"
     assert found.labels["failure-domain.beta.kubernetes.io/zone"] == "us-east-1a"
@@ -193,7 +193,9 @@ def test_a_node_gets_the_old_labels_by_which_pods_may_have_chosen_it() -> None:
 
 
 def test_the_pods_that_a_node_was_bought_for_are_nominated_to_it_and_wait_until_they_run_there() -> None:
-    about = meta("workers-1", labels={names.NODEPOOL: "workers"}, annotations={names.PODS: '["default/web"]'})
+    about = meta(
+        "workers-1", labels={names.NODEPOOL: "workers"}, annotations={names.LAUNCHED_FOR_PODS: '["default/web"]'}
+    )
     launched = claim(instance=machine(), meta=about)
     world: dict[str, Any] = {"machines": (machine(),), "nodes": (node(machine(), taints=()),)}
     found = step(snapshot(claims=(launched,), pods=(pod(), pod("other", cpu="100m")), **world))
@@ -203,45 +205,45 @@ def test_the_pods_that_a_node_was_bought_for_are_nominated_to_it_and_wait_until_
         launched, node_name=machine().id, conditions=conditions("Launched", "Registered", "Initialized")
     )
     ours = pod(nominated_node=NodeName(machine().id))
-    assert pending(snapshot(claims=(there,), pods=(ours,), **world)) == (ours,)
+    assert find_pending_pods(snapshot(claims=(there,), pods=(ours,), **world)) == (ours,)
     preempting = pod("other", nominated_node=NodeName(machine().id))
-    assert pending(snapshot(claims=(there,), pods=(preempting,), **world)) == ()
+    assert find_pending_pods(snapshot(claims=(there,), pods=(preempting,), **world)) == ()
 
 
 def test_a_node_that_sets_its_taints_itself_is_given_none() -> None:
     taints = (Taint("workload", "NoSchedule", "ai"), Taint("cilium", "NoSchedule"))
     launched = claim(instance=machine(), taints=taints[:1], startup_taints=taints[1:])
     own = node(machine(), meta=meta(machine().id, labels={names.DO_NOT_SYNC_TAINTS: "true"}))
-    found = step(snapshot(claims=(launched,), machines=(machine(),), nodes=(own,)))
+    found = step(snapshot(claims=(launched,), instances=(machine(),), nodes=(own,)))
     assert isinstance(found, a.RegisterNode)
     assert found.taints == ()
 
 
 def test_a_node_that_states_the_provider_id_under_another_name_is_never_registered() -> None:
     liar = node(machine(), meta=meta("somebody"))
-    plan = decide(snapshot(claims=(claim(instance=machine()),), machines=(machine(),), nodes=(liar,)))
+    plan = decide(snapshot(claims=(claim(instance=machine()),), instances=(machine(),), nodes=(liar,)))
     assert steps(plan) == []
     assert [n.reason.code for n in plan.notices] == ["NodeImpersonation"]
 
 
 def test_a_control_plane_node_is_never_taken_for_ours() -> None:
     stolen = node(machine(), meta=meta(machine().id, labels={names.CONTROL_PLANE: ""}))
-    plan = decide(snapshot(claims=(claim(instance=machine()),), machines=(machine(),), nodes=(stolen,)))
+    plan = decide(snapshot(claims=(claim(instance=machine()),), instances=(machine(),), nodes=(stolen,)))
     assert steps(plan) == []
 
 
 def test_a_node_without_the_unregistered_taint_is_registered_and_reported() -> None:
     bare = node(machine(), taints=())
-    plan = decide(snapshot(claims=(claim(instance=machine()),), machines=(machine(),), nodes=(bare,)))
+    plan = decide(snapshot(claims=(claim(instance=machine()),), instances=(machine(),), nodes=(bare,)))
     assert [type(x) for x in steps(plan)] == [a.RegisterNode]
     assert [n.reason.code for n in plan.notices] == ["UnregisteredTaintMissing"]
 
 
 def test_an_instance_whose_node_does_not_come_is_given_up_and_counts_as_a_failed_join() -> None:
-    late = snapshot(claims=(claim(instance=machine()),), machines=(machine(),), now=NOW + timedelta(seconds=900))
+    late = snapshot(claims=(claim(instance=machine()),), instances=(machine(),), now=NOW + timedelta(seconds=900))
     plan = decide(late)
     assert [(type(x), x.reason.code) for x in steps(plan)] == [(a.DeleteClaim, "RegistrationTimeout")]
-    assert plan.memory.join_failures == {"workers": 1}
+    assert plan.in_process_state.join_failures == {"workers": 1}
 
 
 def registered(**fields: Any) -> NodeClaim:
@@ -249,7 +251,7 @@ def registered(**fields: Any) -> NodeClaim:
 
 
 def test_a_ready_node_without_startup_taints_is_initialised() -> None:
-    found = step(snapshot(claims=(registered(),), machines=(machine(),), nodes=(node(machine(), taints=()),)))
+    found = step(snapshot(claims=(registered(),), instances=(machine(),), nodes=(node(machine(), taints=()),)))
     assert isinstance(found, a.InitializeNode)
 
 
@@ -257,7 +259,7 @@ def test_a_node_that_joined_and_is_not_ready_for_half_an_hour_is_given_up() -> N
     for minutes, given_up in ((29, False), (30, True)):
         since = NOW - timedelta(minutes=minutes)
         ill = node(machine(), taints=(), ready="False", ready_since=since)
-        plan = decide(snapshot(claims=(registered(),), machines=(machine(),), nodes=(ill,)))
+        plan = decide(snapshot(claims=(registered(),), instances=(machine(),), nodes=(ill,)))
         assert bool(steps(plan)) == given_up
 
 
@@ -284,7 +286,7 @@ def test_startup_taints_are_given_with_the_registration_and_never_again() -> Non
 )
 def test_initialisation_waits_for(waiting: dict[str, Any]) -> None:
     started = registered(startup_taints=(Taint("cilium", "NoSchedule"),))
-    world = snapshot(claims=(started,), machines=(machine(),), nodes=(node(machine(), **({"taints": ()} | waiting)),))
+    world = snapshot(claims=(started,), instances=(machine(),), nodes=(node(machine(), **({"taints": ()} | waiting)),))
     assert steps(decide(world)) == []
 
 
@@ -302,14 +304,14 @@ def test_a_node_that_never_takes_pods_is_given_up_after_half_an_hour_unless_some
 
 
 def test_a_node_that_was_deleted_by_hand_takes_its_claim_along() -> None:
-    found = step(snapshot(claims=(registered(),), machines=(machine(),)))
+    found = step(snapshot(claims=(registered(),), instances=(machine(),)))
     assert isinstance(found, a.DeleteClaim)
     assert found.reason.code == "NodeDeleted"
 
 
 def test_a_terminated_instance_takes_its_claim_along() -> None:
     gone = machine(state="terminated", state_reason="Server.SpotInstanceTermination")
-    found = step(snapshot(claims=(registered(),), machines=(gone,), nodes=(node(machine()),)))
+    found = step(snapshot(claims=(registered(),), instances=(gone,), nodes=(node(machine()),)))
     assert isinstance(found, a.DeleteClaim)
     assert "Server.SpotInstanceTermination" in found.reason.message
 
@@ -317,39 +319,39 @@ def test_a_terminated_instance_takes_its_claim_along() -> None:
 def test_an_instance_missing_from_one_answer_is_not_judged_dead() -> None:
     old = registered(conditions=conditions("Launched", "Registered", "Initialized", at=NOW - timedelta(hours=1)))
     never = (pool(consolidate_after_seconds=None),)
-    world = snapshot(claims=(old,), machines=(), nodes=(node(machine(), taints=()),), pools=never)
+    world = snapshot(claims=(old,), instances=(), nodes=(node(machine(), taints=()),), pools=never)
     assert steps(decide(world)) == []
     seen_often = InProcessState(empty_lookups={ClaimUid("uid-workers-1"): 3})
-    found = step(msgspec.structs.replace(world, memory=seen_often))
+    found = step(msgspec.structs.replace(world, in_process_state=seen_often))
     assert isinstance(found, a.DeleteClaim)
 
 
 def test_ten_failed_joins_put_a_pool_into_protected_mode_and_a_join_ends_it() -> None:
     late = snapshot(
         claims=(claim(instance=machine()),),
-        machines=(machine(),),
+        instances=(machine(),),
         now=NOW + timedelta(seconds=900),
-        memory=InProcessState(join_failures={pool().name: 9}),
+        in_process_state=InProcessState(join_failures={pool().name: 9}),
     )
     held = mode(late)
     assert held.until == late.now + timedelta(minutes=10)
-    protected = pool(meta=meta("workers", generation=1, annotations={names.PROTECTED: held.annotation}))
+    protected = pool(meta=meta("workers", generation=1, annotations={names.PROTECTED_MODE: held.annotation}))
     joins = snapshot(
-        pools=(protected,), claims=(claim(instance=machine()),), machines=(machine(),), nodes=(node(machine()),)
+        pools=(protected,), claims=(claim(instance=machine()),), instances=(machine(),), nodes=(node(machine()),)
     )
     assert mode(joins).until is None
 
 
 def test_an_edited_pool_leaves_protected_mode() -> None:
     text = '{"until":"2026-11-25T13:00:00Z","trial":1,"pool_generation":1,"class_generation":1}'
-    edited = pool(meta=meta("workers", generation=2, annotations={names.PROTECTED: text}))
+    edited = pool(meta=meta("workers", generation=2, annotations={names.PROTECTED_MODE: text}))
     assert mode(snapshot(pools=(edited,))).until is None
 
 
-def going(of: Machine, *, after: int) -> NodeClaim:
+def going(of: Instance, *, after: int) -> NodeClaim:
     """A claim for the pod ``web`` that goes so many seconds after NOW, five after it was made."""
     ends = NOW + timedelta(seconds=after)
-    pods = {names.PODS: '["default/web"]'}
+    pods = {names.LAUNCHED_FOR_PODS: '["default/web"]'}
     name = f"workers-{after}"
     about = meta(name, annotations=pods, created_at=ends - timedelta(seconds=5), deleted_at=ends)
     return claim(name, instance=of, meta=about)
@@ -376,10 +378,10 @@ def test_however_a_machine_ends_the_next_for_its_pods_waits_longer_each_time(end
         if end == "it was lost at once":
             at = ended - timedelta(seconds=1)
             gone = msgspec.structs.replace(gone, conditions=conditions("Launched", "Registered", "Initialized", at=at))
-        world = snapshot(now=ended, claims=(gone,), machines=(last,), pods=(web,), configmap=configmap)
+        world = snapshot(now=ended, claims=(gone,), instances=(last,), pods=(web,), configmap=configmap)
         plan = decide(world)
         assert plan.launches == ()
-        assert {r.code for refusal in plan.refusals for _, r in refusal.reasons} == {"BackOff"}
+        assert {r.code for refusal in plan.scheduling_failures for _, r in refusal.reasons} == {"BackOff"}
         (held,) = of_kind(plan.stored.backoffs, BackoffKind.LAUNCH).values()
         pauses.append((held.until - ended).total_seconds())
         configmap = StateConfigMap(stored=plan.stored)
@@ -398,7 +400,7 @@ def test_a_budget_that_holds_up_a_node_which_ec2_takes_back_is_told_at_once() ->
     )
     leaving = node(own, meta=meta(own.id, labels={names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}))
     leaving = msgspec.structs.replace(leaving, taints=(Taint(names.DISRUPTED_TAINT, "NoSchedule"),))
-    world = snapshot(claims=(taken,), machines=(own,), nodes=(leaving,), pods=(web,), pdbs=(budget,))
+    world = snapshot(claims=(taken,), instances=(own,), nodes=(leaving,), pods=(web,), pdbs=(budget,))
     assert any("PodDisruptionBudget default/web" in n.reason.message for n in decide(world).notices)
 
 
@@ -411,5 +413,5 @@ def test_a_stored_request_is_sent_again_only_for_the_claim_that_it_was_made_for(
 def test_an_instance_that_ec2_reports_as_ending_is_not_said_to_have_got_a_notice() -> None:
     instance = machine()
     ending = claim(instance=instance, conditions=conditions("Launched"), interruption=NOW)
-    action = step(snapshot(claims=(ending,), machines=(instance,)))
+    action = step(snapshot(claims=(ending,), instances=(instance,)))
     assert action.reason.message == f"EC2 reported at 12:00:00 UTC that instance {instance.id} cannot keep running"

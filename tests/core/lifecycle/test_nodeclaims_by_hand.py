@@ -72,7 +72,7 @@ def test_a_claim_without_requests_gets_no_type_that_is_smaller_than_its_reserve(
 
 def test_a_node_that_is_deleted_before_it_is_registered_takes_its_claim_along() -> None:
     deleted = node(machine(), meta=meta(machine().id, deleted_at=NOW, finalizers=("foregroundDeletion",)))
-    assert given_up(claim(instance=machine()), machines=(machine(),), nodes=(deleted,)) == "NodeDeleted"
+    assert given_up(claim(instance=machine()), instances=(machine(),), nodes=(deleted,)) == "NodeDeleted"
 
 
 def test_a_resource_that_a_dra_driver_serves_is_there_once_a_pod_that_asks_for_it_is_bound() -> None:

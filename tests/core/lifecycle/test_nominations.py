@@ -26,7 +26,7 @@ def test_a_pod_for_which_the_scheduler_makes_room_gets_no_node() -> None:
     assert plan.launches == ()
     explained = explain_pod(asked, plan, PodKey("default/web"))
     assert explained is not None
-    assert "by preemption" in explained.sentence
+    assert "by preemption" in explained.message
 
 
 @pytest.mark.parametrize(

@@ -43,48 +43,52 @@ def test_a_type_that_was_seen_to_give_less_is_not_bought_for_what_it_cannot_take
 
 
 def test_what_was_seen_is_remembered_when_the_node_is_gone() -> None:
-    memory = decide(joined(SMALL)).memory
+    memory = decide(joined(SMALL)).in_process_state
 
-    assert bought(joined(SMALL, machines=(), nodes=(), claims=(), memory=memory)) == bought(joined(SMALL))
+    assert bought(joined(SMALL, instances=(), nodes=(), claims=(), in_process_state=memory)) == bought(joined(SMALL))
 
 
 def test_a_changed_class_begins_anew() -> None:
     """It may reserve less now; what is left of its old nodes does not say so."""
-    memory = decide(joined(SMALL)).memory
+    memory = decide(joined(SMALL)).in_process_state
     changed = (node_class(hash="2"),)
 
-    assert KIND.name in bought(joined(SMALL, machines=(), nodes=(), claims=(), memory=memory, classes=changed))
+    assert KIND.name in bought(
+        joined(SMALL, instances=(), nodes=(), claims=(), in_process_state=memory, classes=changed)
+    )
 
 
 def test_a_disk_that_is_not_reported_yet_says_nothing() -> None:
     early = less(KIND.allocatable, ephemeral_storage_bytes=0)
 
-    assert decide(joined(early)).memory.seen_allocatable == {}
+    assert decide(joined(early)).in_process_state.seen_allocatable == {}
 
 
 def test_what_no_node_has_reported_for_a_day_is_forgotten() -> None:
-    memory = decide(joined(SMALL)).memory
-    gone = joined(SMALL, machines=(), nodes=(), claims=(), memory=memory)
-    renewed = decide(joined(SMALL, memory=memory, now=NOW + timedelta(hours=20))).memory
+    memory = decide(joined(SMALL)).in_process_state
+    gone = joined(SMALL, instances=(), nodes=(), claims=(), in_process_state=memory)
+    renewed = decide(joined(SMALL, in_process_state=memory, now=NOW + timedelta(hours=20))).in_process_state
 
     def remembered(world: Snapshot, hours: int) -> bool:
-        return bool(decide(msgspec.structs.replace(world, now=NOW + timedelta(hours=hours))).memory.seen_allocatable)
+        return bool(
+            decide(msgspec.structs.replace(world, now=NOW + timedelta(hours=hours))).in_process_state.seen_allocatable
+        )
 
     assert remembered(gone, 23)
     assert not remembered(gone, 25)
-    assert remembered(msgspec.structs.replace(gone, memory=renewed), 25)
+    assert remembered(msgspec.structs.replace(gone, in_process_state=renewed), 25)
 
 
 def test_a_node_that_shrinks_says_nothing_about_its_type() -> None:
-    memory = decide(joined(KIND.allocatable)).memory
+    memory = decide(joined(KIND.allocatable)).in_process_state
 
-    assert decide(joined(SMALL, memory=memory)).memory.seen_allocatable == {}
+    assert decide(joined(SMALL, in_process_state=memory)).in_process_state.seen_allocatable == {}
 
 
 def test_a_node_that_recovers_corrects_what_it_has_reported() -> None:
-    memory = decide(joined(SMALL)).memory
+    memory = decide(joined(SMALL)).in_process_state
 
-    assert decide(joined(KIND.allocatable, memory=memory)).memory.seen_allocatable == {}
+    assert decide(joined(KIND.allocatable, in_process_state=memory)).in_process_state.seen_allocatable == {}
 
 
 def test_two_nodes_that_agree_are_believed_against_a_third_and_one_is_not() -> None:
@@ -92,7 +96,7 @@ def test_two_nodes_that_agree_are_believed_against_a_third_and_one_is_not() -> N
         instances = [machine(number) for number in range(1, len(amounts) + 1)]
         nodes = tuple(node(one, allocatable=amount) for one, amount in zip(instances, amounts, strict=True))
         claims = tuple(claim(f"claim-{one.id}", instance=one) for one in instances)
-        memory = decide(snapshot(machines=tuple(instances), nodes=nodes, claims=claims)).memory
+        memory = decide(snapshot(instances=tuple(instances), nodes=nodes, claims=claims)).in_process_state
         return [one.memory_bytes for one in memory.seen_allocatable.values()]
 
     assert seen(SMALL, SMALL, KIND.allocatable) == [SMALL.memory_bytes]
@@ -107,7 +111,9 @@ def test_nodes_that_were_bought_in_vain_confirm_each_other_although_they_never_m
         nodes = tuple(node(one, allocatable=amount) for one, amount in sizes)
         claims = tuple(claim(f"claim-{one.id}", instance=one) for one, _ in sizes)
         machines = tuple(one for one, _ in sizes)
-        return decide(snapshot(machines=machines, nodes=nodes, claims=claims, memory=memory)).memory
+        return decide(
+            snapshot(instances=machines, nodes=nodes, claims=claims, in_process_state=memory)
+        ).in_process_state
 
     memory, believed = InProcessState(), []
     for numbers in ([2], [], [3], [], []):
@@ -118,9 +124,11 @@ def test_nodes_that_were_bought_in_vain_confirm_each_other_although_they_never_m
 
 
 def test_a_small_disk_that_is_reported_late_is_believed() -> None:
-    memory = decide(joined(less(KIND.allocatable, ephemeral_storage_bytes=0))).memory
+    memory = decide(joined(less(KIND.allocatable, ephemeral_storage_bytes=0))).in_process_state
     disk = KIND.allocatable.ephemeral_storage_bytes * 2 // 3
 
-    seen = decide(joined(less(KIND.allocatable, ephemeral_storage_bytes=disk), memory=memory)).memory.seen_allocatable
+    seen = decide(
+        joined(less(KIND.allocatable, ephemeral_storage_bytes=disk), in_process_state=memory)
+    ).in_process_state.seen_allocatable
 
     assert [one.ephemeral_storage_bytes for one in seen.values()] == [disk]

@@ -9,7 +9,7 @@ import pytest
 from agent.core.decide import decide
 from agent.model import actions as a
 from agent.model import names
-from agent.model.ec2 import Machine
+from agent.model.ec2 import Instance
 from agent.model.plan import DecisionSettings, InProcessState, Plan, Snapshot, StateConfigMap
 from tests.build import NOW, claim, machine, meta, node, pod, pool, snapshot
 
@@ -17,7 +17,7 @@ LIVING = claim("workers-9", instance=machine(9, claim="workers-9"))
 """Some claim, so that the claim list is not empty."""
 
 
-def world(*homeless: Machine, **fields: Any) -> Snapshot:
+def world(*homeless: Instance, **fields: Any) -> Snapshot:
     about: dict[str, Any] = {"claims": (LIVING,), "machines": (machine(9, claim="workers-9"), *homeless)}
     return snapshot(**(about | fields))
 
@@ -25,7 +25,9 @@ def world(*homeless: Machine, **fields: Any) -> Snapshot:
 def after(found: Snapshot, seconds: int) -> Snapshot:
     """The same world later, with what was remembered, and a fresh look at EC2."""
     now = NOW + timedelta(seconds=seconds)
-    return msgspec.structs.replace(found, now=now, machines_at=now, memory=decide(found).memory)
+    return msgspec.structs.replace(
+        found, now=now, instances_listed_at=now, in_process_state=decide(found).in_process_state
+    )
 
 
 def terminated(plan: Plan) -> list[str]:
@@ -36,7 +38,7 @@ def test_an_instance_with_a_node_is_adopted() -> None:
     lost = machine(1)
     plan = decide(world(lost, nodes=(node(lost),)))
     adopted = [x.draft for x in plan.actions if isinstance(x, a.AdoptMachine)]
-    assert [draft.annotations[names.ADOPT] for draft in adopted] == [lost.id]
+    assert [draft.annotations[names.ADOPTED_INSTANCE] for draft in adopted] == [lost.id]
     assert adopted[0].labels[names.NODEPOOL] == "workers"
     assert terminated(plan) == []
 
@@ -51,7 +53,9 @@ def test_a_rebuilt_claim_has_the_hash_of_its_node_or_else_of_its_pool_so_that_it
 
 def test_an_adopted_claim_records_its_instance_and_buys_none() -> None:
     lost = machine(1)
-    adopted = claim("adopted", meta=msgspec.structs.replace(claim("adopted").meta, annotations={names.ADOPT: lost.id}))
+    adopted = claim(
+        "adopted", meta=msgspec.structs.replace(claim("adopted").meta, annotations={names.ADOPTED_INSTANCE: lost.id})
+    )
     plan = decide(world(lost, claims=(LIVING, adopted)))
     assert [x.instance for x in plan.actions if isinstance(x, a.RecordLaunch)] == [lost.id]
     assert not any(isinstance(x, a.ContinueLaunch | a.AdoptMachine) for x in plan.actions)
@@ -75,7 +79,7 @@ def test_one_that_may_have_been_a_node_is_asked_about() -> None:
 
 def test_one_look_is_never_enough() -> None:
     first = world(machine(1))
-    later = msgspec.structs.replace(after(first, 3600), machines_at=NOW)
+    later = msgspec.structs.replace(after(first, 3600), instances_listed_at=NOW)
     assert terminated(decide(later)) == []
 
 
@@ -91,7 +95,7 @@ def test_a_sweep_of_many_stops_and_asks_until_it_is_approved() -> None:
 
 def test_instances_but_no_claims_at_all_is_asked_about_never_acted_on() -> None:
     lost = machine(1)
-    empty = world(lost, claims=(), machines=(lost,), nodes=(node(lost),))
+    empty = world(lost, claims=(), instances=(lost,), nodes=(node(lost),))
     plan = decide(after(empty, 3600))
     assert terminated(plan) == []
     assert not any(isinstance(x, a.AdoptMachine) for x in plan.actions)
@@ -110,7 +114,7 @@ def test_base_machines_and_those_of_another_cluster_of_this_name_are_never_touch
 def test_a_second_instance_of_one_claim_is_an_orphan() -> None:
     first, second = machine(1), machine(2)
     launched = claim(instance=first)
-    found = world(first, second, claims=(launched,), machines=(first, second))
+    found = world(first, second, claims=(launched,), instances=(first, second))
     assert terminated(decide(after(found, 601))) == [second.id]
 
 
@@ -123,7 +127,7 @@ def test_an_instance_without_a_claim_counts_against_the_limits_of_its_pool() -> 
     }
     full = decide(world(lost, nodes=(node(lost),), **about))
     assert not full.launches
-    assert {reason.code for r in full.refusals for _, reason in r.reasons} == {"LimitExceeded"}
+    assert {reason.code for r in full.scheduling_failures for _, reason in r.reasons} == {"LimitExceeded"}
     assert decide(world(**about)).launches
 
 
@@ -134,14 +138,16 @@ def held(found: Snapshot, **fields: Any) -> Snapshot:
     changed: dict[str, Any] = {"now": now, "machines_at": now, "configmap": configmap, "memory": InProcessState()}
     first = msgspec.structs.replace(found, **(changed | fields))
     much_later = now + timedelta(hours=1)
-    return msgspec.structs.replace(first, now=much_later, machines_at=much_later, memory=decide(first).memory)
+    return msgspec.structs.replace(
+        first, now=much_later, instances_listed_at=much_later, in_process_state=decide(first).in_process_state
+    )
 
 
 @pytest.mark.parametrize("lost", [1, 3])
 def test_what_was_asked_about_stays_until_somebody_decides_whatever_is_bought_meanwhile(lost: int) -> None:
     machines = tuple(machine(n, claim=f"lost-{n}") for n in range(1, lost + 1))
-    asked = world(*machines, claims=(), machines=machines)
-    bought = held(asked, claims=(LIVING,), machines=(machine(9, claim="workers-9"), *machines))
+    asked = world(*machines, claims=(), instances=machines)
+    bought = held(asked, claims=(LIVING,), instances=(machine(9, claim="workers-9"), *machines))
     plan = decide(bought)
     assert terminated(plan) == []
     assert not any(isinstance(x, a.AdoptMachine) for x in plan.actions)
@@ -157,17 +163,17 @@ def test_what_was_asked_about_stays_until_somebody_decides_whatever_is_bought_me
 
 def test_while_a_brake_holds_no_other_instance_goes_either() -> None:
     first, second = machine(1, claim="a"), machine(2, claim="b")
-    asked = world(first, claims=(), machines=(first,))
-    later = held(asked, claims=(LIVING,), machines=(machine(9, claim="workers-9"), first, second))
+    asked = world(first, claims=(), instances=(first,))
+    later = held(asked, claims=(LIVING,), instances=(machine(9, claim="workers-9"), first, second))
     assert terminated(decide(later)) == []
     assert decide(later).stored.instances == (first.id, second.id)
 
 
 def test_nothing_is_bought_before_a_brake_is_written_down() -> None:
-    asked = world(machine(1), claims=(), machines=(machine(1),), pods=(pod("web"),))
+    asked = world(machine(1), claims=(), instances=(machine(1),), pods=(pod("web"),))
     plan = decide(asked)
     assert plan.launches == ()
-    again = msgspec.structs.replace(asked, memory=plan.memory)
+    again = msgspec.structs.replace(asked, in_process_state=plan.in_process_state)
     assert len(decide(again).launches) == 1
     writing = msgspec.structs.replace(again, busy=("holds",))
     assert decide(writing).launches == ()
@@ -187,8 +193,8 @@ def test_a_node_that_has_lost_its_claim_and_its_instances_tags_is_told_of(ready)
     instance = machine(1)
     own = meta(instance.id, labels={names.NODEPOOL: "workers"}, finalizers=(names.TERMINATION_FINALIZER,))
 
-    def warnings(*machines: Machine) -> list[str]:
-        plan = decide(snapshot(nodes=(node(instance, meta=own, taints=(), ready=ready),), machines=machines))
+    def warnings(*machines: Instance) -> list[str]:
+        plan = decide(snapshot(nodes=(node(instance, meta=own, taints=(), ready=ready),), instances=machines))
         return [notice.reason.code for notice in plan.notices if notice.kind == "Node"]
 
     assert (warnings(), warnings(instance)) == (["TagsLost"], [])
@@ -200,6 +206,6 @@ def test_a_deleted_claim_whose_provider_id_was_overwritten_takes_its_instance_al
     deleted = msgspec.structs.replace(held.meta, deleted_at=NOW, finalizers=(names.TERMINATION_FINALIZER,))
     held = msgspec.structs.replace(held, meta=deleted, provider_id="aws:///zone/i-0123456789abcdef0")
 
-    plan = decide(snapshot(claims=(held,), machines=(instance,)))
+    plan = decide(snapshot(claims=(held,), instances=(instance,)))
 
     assert [one.instance for one in plan.actions if isinstance(one, a.TerminateMachine)] == [instance.id]

@@ -41,7 +41,7 @@ def joined(*pods, minutes=0, **fields):
 
 
 def cordoned(new):
-    about = replace(new.node.meta, annotations={names.STARTING: "true"})
+    about = replace(new.node.meta, annotations={names.STARTUP_CORDON: "true"})
     return new._replace(node=replace(new.node, meta=about, unschedulable=True))
 
 
@@ -189,10 +189,10 @@ def test_a_drain_waits_for_the_routes_of_a_new_fixed_node(ready_for):
     old = peer(
         old,
         {names.CORDONED_AT: ago(20).isoformat()},
-        labels={names.REPLACE: "", names.EXCLUDE_FROM_LOAD_BALANCERS: "true"},
+        labels={names.REPLACE_LABEL: "", names.EXCLUDE_FROM_LOAD_BALANCERS: "true"},
     )
     new = peer(own(2, agent(2, ready=True, ready_since=ago(ready_for))), created_at=ago(300))
-    plan = decide(world(old, new, silent(600), daemonsets=network(), claims=(), machines=()))
+    plan = decide(world(old, new, silent(600), daemonsets=network(), claims=(), instances=()))
     assert any(isinstance(action, EvictPod) for action in plan.actions) == (ready_for == 240)
     assert not plan.launches
 
@@ -201,7 +201,7 @@ def test_a_drain_waits_for_the_routes_of_a_new_fixed_node(ready_for):
 def test_a_drain_waits_for_a_node_that_is_ready_before_its_claim_names_it(steps):
     """An image that brings its own CNI configuration makes a node ready within its first second."""
     web = small("web", owner_uid="web", meta=meta("web", namespace="default", created_at=ago(3600)))
-    labels = {names.REPLACE: "", names.EXCLUDE_FROM_LOAD_BALANCERS: "true"}
+    labels = {names.REPLACE_LABEL: "", names.EXCLUDE_FROM_LOAD_BALANCERS: "true"}
     old = peer(own(1, web, unschedulable=True), {names.CORDONED_AT: ago(20).isoformat()}, labels=labels)
     new = own(2, conditions=conditions(*steps))
     claim = replace(new.claim, node_name=new.node.name if "Registered" in steps else None)

@@ -25,7 +25,7 @@ def decided(asked: Snapshot, *seconds: int) -> Plan:
     """Return the last of the plans made at these times, each with the memory of the one before."""
     plan = decide(asked)
     for second in seconds:
-        plan = decide(replace(asked, now=NOW + timedelta(seconds=second), memory=plan.memory))
+        plan = decide(replace(asked, now=NOW + timedelta(seconds=second), in_process_state=plan.in_process_state))
     return plan
 
 
@@ -33,7 +33,7 @@ def test_explain_quotes_the_scheduler_for_a_pod_that_fits_and_is_not_bound() -> 
     asked = snapshot(pods=(refused("cache-0"),), nodes=(ROOMY,))
     explained = explain_pod(asked, decide(asked), PodKey("default/cache-0"))
     assert explained is not None
-    assert "did not have enough free storage" in explained.sentence
+    assert "did not have enough free storage" in explained.message
 
 
 def test_after_a_minute_one_pod_of_each_owner_is_tried_on_a_new_node() -> None:
@@ -42,7 +42,7 @@ def test_after_a_minute_one_pod_of_each_owner_is_tried_on_a_new_node() -> None:
     assert decided(asked, 59).launches == ()
     plan = decided(asked, 61, 62)
     assert sorted(key for launch in plan.launches for key in launch.pods) == ["default/cache-0", "default/other-0"]
-    [refusal] = plan.refusals
+    [refusal] = plan.scheduling_failures
     assert refusal.pod == "default/cache-1"
     assert "did not have enough free storage" in refusal.reasons[0][1].message
 

@@ -9,15 +9,15 @@ import pytest
 
 from agent import wire
 from agent.core.explanations.nodes import explain_node
-from agent.core.lifecycle.startup_durations import POD_STARTED, Startup, startup
-from agent.core.nodeclaim_finalizers_and_conditions import claim_writes
+from agent.core.lifecycle.startup_durations import POD_STARTED, StartupDuration, measure_startup
+from agent.core.nodeclaim_finalizers_and_conditions import plan_nodeclaim_updates
 from agent.model import names
 from agent.model.actions import WriteClaimStatus
-from agent.model.ec2 import Machine
+from agent.model.ec2 import Instance
 from agent.model.kubernetes import Condition, Node, NodeClaim, Pod
 from agent.model.plan import Snapshot
 from agent.report.plans.explain import node_json, node_text
-from agent.report.records.log_and_events import Journal
+from agent.report.records.log_and_events import CycleLogger
 from agent.report.status.status_text import Screen, nodes, pools, status
 from tests.build import NOW, meta, pod, snapshot
 from tests.report.fleets import drawn, joined
@@ -29,7 +29,7 @@ BEGIN = NOW - timedelta(minutes=10)
 ENDS = {"Launched": 3, "Registered": 29, "Initialized": 35, POD_STARTED: 42}
 STEPS = {"request": 2, "boot": 15, "userData": 8, "join": 3, "ready": 7, "firstPod": 7}
 JOINED = {"request": 2, "boot+userData+join": 26, "ready": 7, "firstPod": 7}
-Started = tuple[NodeClaim, Node, Machine]
+Started = tuple[NodeClaim, Node, Instance]
 
 
 def at(seconds: float) -> datetime:
@@ -54,10 +54,10 @@ def started(number: int = 1, labels: dict[str, str] = REPORTED, ends: dict[str, 
 
 def cluster(*all_started: Started, **fields: Any) -> Snapshot:
     claims, their_nodes, machines = zip(*all_started, strict=True)
-    return snapshot(claims=claims, nodes=their_nodes, machines=machines, **fields)
+    return snapshot(claims=claims, nodes=their_nodes, instances=machines, **fields)
 
 
-def steps(found: Startup | None) -> dict[str, int]:
+def steps(found: StartupDuration | None) -> dict[str, int]:
     assert found is not None
     return found.steps
 
@@ -67,21 +67,21 @@ def first(count: int) -> dict[str, int]:
 
 
 def test_the_steps_add_up_to_the_time_until_ready() -> None:
-    assert startup(*started()) == Startup(STEPS, ready_seconds=35, baked=True)
+    assert measure_startup(*started()) == StartupDuration(STEPS, ready_seconds=35, baked=True)
 
 
 def test_a_node_that_is_starting_has_only_its_finished_steps() -> None:
-    assert startup(started(ends={})[0], None, None) is None
+    assert measure_startup(started(ends={})[0], None, None) is None
     claim, _, machine = started(ends=first(1))
-    assert startup(claim, None, machine) == Startup({"request": 2})
+    assert measure_startup(claim, None, machine) == StartupDuration({"request": 2})
 
 
 def test_steps_of_a_machine_that_reports_nothing_are_joined_and_its_image_is_unknown() -> None:
-    assert startup(*started(labels={})) == Startup(JOINED, ready_seconds=35, baked=None)
+    assert measure_startup(*started(labels={})) == StartupDuration(JOINED, ready_seconds=35, baked=None)
 
 
 def test_the_join_is_part_of_user_data_that_joins_by_itself() -> None:
-    found = steps(startup(*started(labels={names.USER_DATA_STARTED: unix(17)})))
+    found = steps(measure_startup(*started(labels={names.USER_DATA_STARTED: unix(17)})))
     assert found == {"request": 2, "boot": 15, "userData+join": 11, "ready": 7, "firstPod": 7}
 
 
@@ -90,27 +90,29 @@ def test_the_join_is_part_of_user_data_that_joins_by_itself() -> None:
     [(unix(-60), unix(-52)), (unix(77), unix(85)), (unix(25), unix(17)), ("soon", "9" * 40), ("", "1e3")],
 )
 def test_times_of_a_wrong_clock_and_other_text_are_not_used(began: str, joining: str) -> None:
-    assert steps(startup(*started(labels={names.USER_DATA_STARTED: began, names.JOIN_STARTED: joining}))) == JOINED
+    assert (
+        steps(measure_startup(*started(labels={names.USER_DATA_STARTED: began, names.JOIN_STARTED: joining}))) == JOINED
+    )
 
 
 def test_a_clock_that_is_a_second_ahead_does_not_lengthen_the_whole() -> None:
-    found = startup(*started(labels=REPORTED | {names.JOIN_STARTED: unix(29)}))
-    assert found == Startup(STEPS | {"userData": 11, "join": 0}, ready_seconds=35, baked=True)
+    found = measure_startup(*started(labels=REPORTED | {names.JOIN_STARTED: unix(29)}))
+    assert found == StartupDuration(STEPS | {"userData": 11, "join": 0}, ready_seconds=35, baked=True)
 
 
 def test_a_launch_that_a_restarted_daemon_recorded_late_counts_from_when_ec2_made_it() -> None:
-    assert steps(startup(*started(ends=ENDS | {"Launched": 27}))) == STEPS
+    assert steps(measure_startup(*started(ends=ENDS | {"Launched": 27}))) == STEPS
 
 
 def test_an_instance_that_was_stopped_and_started_again_keeps_its_first_start() -> None:
     claim, node, machine = started()
-    assert steps(startup(claim, node, replace(machine, launched_at=NOW))) == STEPS | {"request": 3, "boot": 14}
+    assert steps(measure_startup(claim, node, replace(machine, launched_at=NOW))) == STEPS | {"request": 3, "boot": 14}
 
 
 def test_a_claim_that_was_rebuilt_for_an_old_instance_has_no_start() -> None:
     claim, node, machine = started()
-    adopted = replace(claim, meta=replace(claim.meta, annotations={names.ADOPT: machine.id}))
-    assert startup(adopted, node, machine) is None
+    adopted = replace(claim, meta=replace(claim.meta, annotations={names.ADOPTED_INSTANCE: machine.id}))
+    assert measure_startup(adopted, node, machine) is None
 
 
 def running(name: str, since: float | None, *, created: float = -5, **fields: Any) -> Pod:
@@ -119,7 +121,7 @@ def running(name: str, since: float | None, *, created: float = -5, **fields: An
 
 
 def recorded(*pods: Pod, ends: dict[str, int] | None = None, now: datetime = NOW) -> list[tuple[Any, str]]:
-    writes = claim_writes(cluster(started(ends=ends or first(3)), pods=pods, now=now))
+    writes = plan_nodeclaim_updates(cluster(started(ends=ends or first(3)), pods=pods, now=now))
     written = (c for write in writes if isinstance(write, WriteClaimStatus) for c in write.conditions)
     return [(c.last_transition, c.message) for c in written if c.type == POD_STARTED]
 
@@ -227,7 +229,7 @@ def observed(*looks: Snapshot) -> dict[str, tuple[float, float]]:
     """Return the count and the sum of each step after a new daemon has seen these snapshots."""
     metrics, name = of(snapshot()), "joinery_nodes_startup_step_duration_seconds"
     for seen in looks:
-        metrics.update(seen, Journal(None), leads=True)
+        metrics.update(seen, CycleLogger(None), leads=True)
     found = samples(metrics)
     counts = {key: n for (kind, key), n in found.items() if kind == f"{name}_count" and n}
     return {key[1]: (n, found[f"{name}_sum", key]) for key, n in counts.items()}

@@ -7,8 +7,8 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.lifecycle.nodepool_status import JOIN_FAILURES, Protection
-from agent.core.provisioning.nodeclaims import as_trial
+from agent.core.lifecycle.nodepool_status import JOIN_FAILURES_UNTIL_PROTECTED, ProtectedMode
+from agent.core.provisioning.nodeclaims import as_test_node
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, RegisterNode, SetProtectedMode
 from agent.model.ec2 import CapacityError
@@ -16,7 +16,7 @@ from agent.model.kubernetes import NodeClaim, NodePool
 from agent.model.names import PoolName
 from agent.model.plan import DecisionSettings, InProcessState, Snapshot, StateConfigMap
 from agent.model.times import rfc3339
-from agent.try_node.instance_choice import TrialError, cheapest_launch
+from agent.try_node.instance_choice import TrialSetupError, cheapest_launch
 from tests import build
 from tests.build import NOW
 
@@ -26,13 +26,13 @@ MACHINE = build.machine()
 
 def trial(deadline: str = rfc3339(LATER), **changes: Any) -> NodeClaim:
     claim = build.claim(instance=MACHINE)
-    meta = msgspec.structs.replace(claim.meta, annotations={names.TRIAL: deadline}, **changes)
+    meta = msgspec.structs.replace(claim.meta, annotations={names.TEST_NODE: deadline}, **changes)
     return msgspec.structs.replace(claim, meta=meta)
 
 
 def protected() -> NodePool:
-    held = msgspec.json.encode(Protection(LATER, 1, 1, 1)).decode()
-    return build.pool(meta=build.meta("workers", generation=1, annotations={names.PROTECTED: held}))
+    held = msgspec.json.encode(ProtectedMode(LATER, 1, 1, 1)).decode()
+    return build.pool(meta=build.meta("workers", generation=1, annotations={names.PROTECTED_MODE: held}))
 
 
 def kinds(snapshot: Snapshot) -> set[type]:
@@ -42,15 +42,15 @@ def kinds(snapshot: Snapshot) -> set[type]:
 @pytest.mark.parametrize("pool", [build.pool(), build.pool(replicas=0), protected()], ids=["plain", "static", "held"])
 def test_it_is_one_offering_the_cheapest_and_closed_to_other_pods(pool: NodePool) -> None:
     launch = cheapest_launch(build.snapshot(pools=(pool,)), pool)
-    draft = as_trial(launch.draft, LATER)
+    draft = as_test_node(launch.draft, LATER)
     asked = {entry.key: entry.values for entry in draft.requirements}
     assert (asked[names.INSTANCE_TYPE], asked[names.ZONE]) == (("t3.medium",), (launch.zone,))
-    assert [(taint.key, taint.effect) for taint in draft.taints] == [(names.TRIAL, "NoSchedule")]
+    assert [(taint.key, taint.effect) for taint in draft.taints] == [(names.TEST_NODE, "NoSchedule")]
 
 
 def test_what_ec2_has_just_refused_is_passed_over() -> None:
     memory = InProcessState(capacity_errors=(CapacityError("on-demand", LATER, "t3.medium"),))
-    assert cheapest_launch(build.snapshot(memory=memory), build.pool()).instance_type == "t3.large"
+    assert cheapest_launch(build.snapshot(in_process_state=memory), build.pool()).instance_type == "t3.large"
 
 
 @pytest.mark.parametrize(
@@ -74,27 +74,27 @@ def test_what_ec2_has_just_refused_is_passed_over() -> None:
 )
 def test_limits_and_brakes_hold(world: dict[str, Any], sentence: str) -> None:
     snapshot = build.snapshot(**world)
-    with pytest.raises(TrialError, match=sentence):
+    with pytest.raises(TrialSetupError, match=sentence):
         cheapest_launch(snapshot, snapshot.pools[0])
 
 
 @pytest.mark.parametrize("deadline", [rfc3339(NOW), "soon"])
 def test_the_daemon_deletes_it_at_its_deadline_and_wakes_up_for_that(deadline: str) -> None:
-    waiting = decide(build.snapshot(claims=(trial(),), machines=(MACHINE,)))
+    waiting = decide(build.snapshot(claims=(trial(),), instances=(MACHINE,)))
     assert (waiting.next_at, [a for a in waiting.actions if isinstance(a, DeleteClaim)]) == (LATER, [])
-    assert DeleteClaim in kinds(build.snapshot(claims=(trial(deadline),), machines=(MACHINE,)))
+    assert DeleteClaim in kinds(build.snapshot(claims=(trial(deadline),), instances=(MACHINE,)))
 
 
 def test_its_join_does_not_end_protected_mode() -> None:
-    world = build.snapshot(pools=(protected(),), claims=(trial(),), machines=(MACHINE,), nodes=(build.node(MACHINE),))
+    world = build.snapshot(pools=(protected(),), claims=(trial(),), instances=(MACHINE,), nodes=(build.node(MACHINE),))
     assert kinds(world) & {RegisterNode, SetProtectedMode} == {RegisterNode}
 
 
 def test_its_failure_neither_begins_protected_mode_nor_holds_a_static_pool_back() -> None:
-    memory = InProcessState(join_failures={PoolName("workers"): JOIN_FAILURES - 1})
+    memory = InProcessState(join_failures={PoolName("workers"): JOIN_FAILURES_UNTIL_PROTECTED - 1})
     pools, claims = (build.pool(replicas=0),), (trial(deleted_at=NOW),)
-    plan = decide(build.snapshot(pools=pools, claims=claims, machines=(MACHINE,), memory=memory))
-    assert (plan.memory.join_failures, plan.stored.backoffs) == (memory.join_failures, {})
+    plan = decide(build.snapshot(pools=pools, claims=claims, instances=(MACHINE,), in_process_state=memory))
+    assert (plan.in_process_state.join_failures, plan.stored.backoffs) == (memory.join_failures, {})
 
 
 def test_it_is_no_replica_of_a_static_pool() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from agent.core.decide import decide
-from agent.core.lifecycle.uncordoning import LONGEST
+from agent.core.lifecycle.uncordoning import MAX_STARTUP_CORDON
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.model import names
 from agent.model.actions import InitializeNode, OpenNode, RegisterNode
@@ -19,16 +19,19 @@ from tests.build import NOW, claim, conditions, machine, meta, node, pod, snapsh
 AGENT = Taint("example.com/booting", "NoSchedule")
 OWN = Taint("example.com/own", "NoSchedule")
 WEB = (pod("web", cpu="500m"),)
-CORDONED: dict[str, Any] = {"meta": meta(machine().id, annotations={names.STARTING: "true"}), "unschedulable": True}
+CORDONED: dict[str, Any] = {
+    "meta": meta(machine().id, annotations={names.STARTUP_CORDON: "true"}),
+    "unschedulable": True,
+}
 
 
 def plan_for(pods: tuple[Pod, ...], *, since: timedelta | None = None, **fields: Any) -> Plan:
     """Decide for a node that was bought for the pod `web`, and is registered ``since`` so long, if at all."""
-    about = meta("workers-1", labels=claim().meta.labels, annotations={names.PODS: '["default/web"]'})
+    about = meta("workers-1", labels=claim().meta.labels, annotations={names.LAUNCHED_FOR_PODS: '["default/web"]'})
     reached = conditions("Launched") if since is None else conditions("Launched", "Registered", at=NOW - since)
     startup = (AGENT,) if fields.pop("startup", False) else ()
     bought = claim(instance=machine(), meta=about, conditions=reached, startup_taints=startup)
-    return decide(snapshot(pods=pods, claims=(bought,), machines=(machine(),), nodes=(node(machine(), **fields),)))
+    return decide(snapshot(pods=pods, claims=(bought,), instances=(machine(),), nodes=(node(machine(), **fields),)))
 
 
 def steps(plan: Plan) -> list[Any]:
@@ -38,7 +41,7 @@ def steps(plan: Plan) -> list[Any]:
 @pytest.mark.parametrize("fields", [{"ready": "False"}, {"startup": True}])
 def test_a_node_that_cannot_take_its_pods_yet_registers_cordoned(fields: dict[str, Any]) -> None:
     (step,) = steps(plan_for(WEB, **fields))
-    assert (step.cordon, step.pods, step.annotations) == (True, (), {names.STARTING: "true"})
+    assert (step.cordon, step.pods, step.annotations) == (True, (), {names.STARTUP_CORDON: "true"})
 
 
 @pytest.mark.parametrize(
@@ -73,16 +76,16 @@ def waves(*loads: tuple[Pod, ...], tainted: int | None = None) -> list[int]:
     claims, nodes, machines = [], [], []
     for number, pods in enumerate(loads):
         instance = machine(number + 1, claim=f"workers-{number}")
-        about = meta(f"workers-{number}", annotations={names.PODS: json.dumps([one.key for one in pods])})
+        about = meta(f"workers-{number}", annotations={names.LAUNCHED_FOR_PODS: json.dumps([one.key for one in pods])})
         reached = conditions("Launched", "Registered")
         claims.append(claim(instance=instance, meta=about, conditions=reached, node_name=instance.id))
-        starting = meta(instance.id, annotations={names.STARTING: "true"})
+        starting = meta(instance.id, annotations={names.STARTUP_CORDON: "true"})
         taints = (UNSCHEDULABLE, OWN) if number == tainted else (UNSCHEDULABLE,)
         room = Resources(cpu_milli=2000, memory_bytes=1 << 40, pods=len(pods))
         nodes.append(node(instance, meta=starting, unschedulable=True, taints=taints, allocatable=room))
         machines.append(instance)
     every = tuple(one for pods in loads for one in pods)
-    plan = decide(snapshot(pods=every, claims=tuple(claims), nodes=tuple(nodes), machines=tuple(machines)))
+    plan = decide(snapshot(pods=every, claims=tuple(claims), nodes=tuple(nodes), instances=tuple(machines)))
     return [step.wave for step in steps(plan)]
 
 
@@ -106,7 +109,7 @@ def test_a_node_that_somebody_has_uncordoned_loses_its_annotation_so_that_their_
 
 
 def test_a_node_that_does_not_get_ready_is_opened_in_the_end() -> None:
-    (step,) = steps(plan_for(WEB, since=LONGEST, ready="False", taints=(UNSCHEDULABLE,), **CORDONED))
+    (step,) = steps(plan_for(WEB, since=MAX_STARTUP_CORDON, ready="False", taints=(UNSCHEDULABLE,), **CORDONED))
     assert isinstance(step, OpenNode)
 
 
@@ -117,11 +120,11 @@ def test_no_node_is_bought_while_the_scheduler_has_yet_to_bind_the_nominated_pod
     for number, cpus in sizes.items():
         instance = machine(number, claim=f"workers-{number}")
         own = [pod(f"p{number}-{n}", cpu=cpu, memory="1Gi", nominated_node=instance.id) for n, cpu in enumerate(cpus)]
-        about = meta(f"workers-{number}", annotations={names.PODS: json.dumps([one.key for one in own])})
+        about = meta(f"workers-{number}", annotations={names.LAUNCHED_FOR_PODS: json.dumps([one.key for one in own])})
         ready = conditions("Launched", "Registered", "Initialized")
         claims.append(claim(instance=instance, meta=about, conditions=ready, node_name=instance.id))
         nodes.append(node(instance, taints=()))
         pods += own
     machines = tuple(machine(number, claim=f"workers-{number}") for number in sizes)
-    plan = decide(snapshot(pods=tuple(pods), claims=tuple(claims), nodes=tuple(nodes), machines=machines))
+    plan = decide(snapshot(pods=tuple(pods), claims=tuple(claims), nodes=tuple(nodes), instances=machines))
     assert (plan.launches, len(plan.placements)) == ((), 6)

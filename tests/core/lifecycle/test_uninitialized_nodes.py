@@ -66,6 +66,6 @@ def test_a_disposable_volume_does_not_keep_it():
 def test_a_rebuilt_claim_of_a_node_that_once_ran_is_initialized_and_so_left_to_repair(
     is_rebuilt, was_initialized, step
 ):
-    annotations = {names.ADOPT: own(1).machine.id} if is_rebuilt else {}
+    annotations = {names.ADOPTED_INSTANCE: own(1).machine.id} if is_rebuilt else {}
     labels = {names.INITIALIZED: "true"} if was_initialized else {}
     assert steps(decide(world(own(1, labels=labels, annotations=annotations, **SILENT)))) == [step]

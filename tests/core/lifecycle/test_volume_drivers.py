@@ -9,7 +9,7 @@ from agent.core.explanations.nodes import explain_node
 from agent.model import names
 from agent.model.actions import DeletePod, EvictPod, OpenNode, RegisterNode
 from agent.model.kubernetes import DISRUPTED, Condition, Taint, Toleration, VolumeAttachment, Workload
-from agent.model.volumes import StorageClass, VolumeClaim
+from agent.model.volumes import PersistentVolumeClaim, StorageClass
 from tests.build import conditions, meta, pod
 from tests.core.disruption.methods.repair_helpers import reporting
 from tests.core.disruption.rules_disruption_helpers import READY, going, kept, own, small
@@ -134,12 +134,12 @@ def test_the_controller_leaves_before_the_pods_that_need_it():
 def test_that_order_also_holds_between_nodes():
     other = own(3, controller(), unschedulable=True)
     marks = {
-        "labels": {names.REPLACE: "", names.EXCLUDE_FROM_LOAD_BALANCERS: "true"},
+        "labels": {names.REPLACE_LABEL: "", names.EXCLUDE_FROM_LOAD_BALANCERS: "true"},
         "annotations": {names.CORDONED_AT: ago(20).isoformat()},
     }
     other = other._replace(node=replace(other.node, meta=replace(other.node.meta, **marks)))
     snapshot = cluster(draining(DB), own(2), other)
-    assert evicted(replace(snapshot, claims=snapshot.claims[:2], machines=snapshot.machines[:2])) == ["controller"]
+    assert evicted(replace(snapshot, claims=snapshot.claims[:2], instances=snapshot.instances[:2])) == ["controller"]
 
 
 def test_no_pod_waits_for_a_controller_that_stays():
@@ -180,7 +180,7 @@ def starting(*pending, seconds=30, has_driver=False, steps=("Launched", "Registe
     """Return the actions for a new node that is ready, beside a full one that has the driver."""
     new = own(2, conditions=conditions(*steps, at=ago(seconds)))
     if "Registered" in steps:
-        about = replace(new.node.meta, annotations={names.STARTING: "true"})
+        about = replace(new.node.meta, annotations={names.STARTUP_CORDON: "true"})
         new = new._replace(node=replace(new.node, meta=about, unschedulable=True))
     full = own(1, pod("large", cpu="1800m"))
     return decide(
@@ -190,7 +190,7 @@ def starting(*pending, seconds=30, has_driver=False, steps=("Launched", "Registe
 
 def unprovisioned(provisioner, *, late=True):
     return {
-        "volume_claims": (VolumeClaim(meta("data", namespace="default"), storage_class="new"),),
+        "volume_claims": (PersistentVolumeClaim(meta("data", namespace="default"), storage_class="new"),),
         "storage_classes": (StorageClass(meta("new"), provisioner, late=late),),
         "volumes": (),
     }

@@ -4,7 +4,7 @@ import json
 from datetime import timedelta
 
 from agent import wire
-from agent.model.volumes import Volume, VolumeClaim
+from agent.model.volumes import PersistentVolume, PersistentVolumeClaim
 from tests.build import NOW, meta, pod
 from tests.core.disruption.rules_disruption_helpers import small, world
 
@@ -34,8 +34,8 @@ def controller(name="controller", **fields):
 def cluster(*nodes, driver=EBS, lacking=(), **fields):
     """Return a cluster in which all nodes but the ``lacking`` ones have the driver of the claim ``data``."""
     storage = {
-        "volumes": (Volume(meta("pv"), driver, "vol-1", claim="default/data"),),
-        "volume_claims": (VolumeClaim(meta("data", namespace="default"), "pv", phase="Bound"),),
+        "volumes": (PersistentVolume(meta("pv"), driver, "vol-1", claim="default/data"),),
+        "volume_claims": (PersistentVolumeClaim(meta("data", namespace="default"), "pv", phase="Bound"),),
         "attach_limits": tuple(csi_node(one) if one in lacking else csi_node(one, driver) for one in nodes),
     }
     return world(*nodes, **(storage | fields))

@@ -54,6 +54,6 @@ class Workers:
         """Return the nodes that have the taint after one decision."""
         snapshot = self.snapshot()
         plan = decide(snapshot)
-        assert not plan.bugs
+        assert not plan.internal_errors
         changes = {one.node.name: one.is_full for one in plan.actions if isinstance(one, SetMemoryFull)}
-        return {node.name for node in snapshot.nodes if changes.get(node.name, node.is_full)}
+        return {node.name for node in snapshot.nodes if changes.get(node.name, node.has_memory_full_taint)}

@@ -9,14 +9,14 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.core.explanations.pods_and_nodepools import explain_pod
 from agent.core.memory_usage.effective_requests import with_used_memory
-from agent.core.memory_usage.workload_peaks import MIB, MOST_STORED
+from agent.core.memory_usage.workload_peaks import MAX_STORED_WORKLOADS, MIB
 from agent.core.state.cluster import ClusterState
-from agent.core.state_in_configmap import write
-from agent.kube.state_configmap import PEAK_MEMORY, decode_state_configmap
+from agent.core.state_in_configmap import plan_state_write
+from agent.kube.state_configmap import PEAK_MEMORY_KEY, decode_state_configmap
 from agent.model import names
 from agent.model.actions import RelabelNode
 from agent.model.kubernetes import DaemonSet, Service, Taint
-from agent.model.plan import DecisionSettings, InProcessState, Peak, StateConfigMap
+from agent.model.plan import DecisionSettings, InProcessState, MemoryPeak, StateConfigMap
 from agent.model.scheduling_constraints import Requirement
 from agent.report.plans import snapshot_file
 from agent.report.problems.out_of_memory import out_of_memory
@@ -56,13 +56,13 @@ def test_honest_requests_change_no_plan_and_write_nothing():
     cluster = world(own(1, replica("web-v1-0", "1900Mi"), replica("web-v1-1", "1900Mi"), kind="t3.xlarge"))
     measured = decide(replace(cluster, used_memory=using(web_v1_0=1900, web_v1_1=1899)))
     assert measured == decide(cluster)
-    assert not write(measured)
+    assert not plan_state_write(measured)
 
 
 def test_the_peak_outlasts_a_deploy_and_a_change_of_leader():
     plan = decide(world(own(1, replica("web-v1-0")), used_memory=using(web_v1_0=4000)))
-    (action,) = write(plan)
-    config_map = msgspec.json.encode({"metadata": {"name": "x"}, "data": {PEAK_MEMORY: action.peak_memory}})
+    (action,) = plan_state_write(plan)
+    config_map = msgspec.json.encode({"metadata": {"name": "x"}, "data": {PEAK_MEMORY_KEY: action.peak_memory}})
     assert bought(decide(world(pods=[waiting("web-v2-0")], configmap=decode_state_configmap(config_map)))) == [
         "t3.large"
     ]
@@ -109,8 +109,8 @@ def test_when_the_highest_peak_expires_the_next_highest_counts():
     memory, seen = InProcessState(), []
     for day, used in enumerate([2048, 512, 1024, *8 * [128]]):
         cluster = world(own(1, replica("web-v1-0")), used_memory=using(web_v1_0=used), now=NOW + day * DAY)
-        after = with_used_memory(replace(cluster, memory=memory))
-        memory = after.memory
+        after = with_used_memory(replace(cluster, in_process_state=memory))
+        memory = after.in_process_state
         seen.append(after.pods[0].requests.memory_bytes // MIB)
     assert seen == [*8 * [2560], 1280, 1280, 160]
 
@@ -118,7 +118,7 @@ def test_when_the_highest_peak_expires_the_next_highest_counts():
 def test_peaks_stay_while_the_metrics_api_fails():
     cluster = world(own(1, replica("web-v1-0")), configmap=stored(2560, day=TODAY - 30 * DAY))
     assert counted(cluster) == {"web-v1-0": 2560}
-    assert not write(decide(cluster))
+    assert not plan_state_write(decide(cluster))
 
 
 @pytest.mark.parametrize(
@@ -127,16 +127,18 @@ def test_peaks_stay_while_the_metrics_api_fails():
 )
 def test_peaks_are_written_when_they_rise_by_a_tenth_and_else_once_a_day(used, day, is_written):
     cluster = world(own(1, replica("web-v1-0")), used_memory=using(web_v1_0=used), configmap=stored(1280, day=day))
-    assert bool(write(decide(cluster))) == is_written
+    assert bool(plan_state_write(decide(cluster))) == is_written
 
 
 def test_the_stored_peaks_of_many_workloads_fit_in_half_a_config_map():
-    week = tuple(Peak(TODAY - days * DAY, 10_000 + days, 20_000 + days) for days in range(7, -1, -1))
-    peaks = {f"StatefulSet monitoring/prometheus-{number}": week for number in range(2 * MOST_STORED)}
-    (action,) = write(decide(world(memory=InProcessState(peak_memory=peaks))))
+    week = tuple(MemoryPeak(TODAY - days * DAY, 10_000 + days, 20_000 + days) for days in range(7, -1, -1))
+    peaks = {f"StatefulSet monitoring/prometheus-{number}": week for number in range(2 * MAX_STORED_WORKLOADS)}
+    (action,) = plan_state_write(decide(world(in_process_state=InProcessState(peak_memory=peaks))))
     assert len(action.peak_memory) < 1 << 19
-    written = StateConfigMap(peak_memory=msgspec.json.decode(action.peak_memory, type=dict[str, tuple[Peak, ...]]))
-    assert not write(decide(world(memory=InProcessState(peak_memory=peaks), configmap=written)))
+    written = StateConfigMap(
+        peak_memory=msgspec.json.decode(action.peak_memory, type=dict[str, tuple[MemoryPeak, ...]])
+    )
+    assert not plan_state_write(decide(world(in_process_state=InProcessState(peak_memory=peaks), configmap=written)))
 
 
 @pytest.mark.parametrize("used", [2900, 3400, 3900])
@@ -158,8 +160,8 @@ def test_a_neighbour_that_requests_too_much_does_not_make_a_pod_look_small():
 
 def test_a_spike_of_one_replica_still_counts_after_it_has_passed():
     cluster = world(own(1, replica("web-v1-0", "256Mi"), replica("web-v1-1", "256Mi")))
-    memory = decide(replace(cluster, used_memory=using(web_v1_0=4096, web_v1_1=200))).memory
-    calm = replace(cluster, used_memory=using(web_v1_0=200, web_v1_1=200), memory=memory)
+    memory = decide(replace(cluster, used_memory=using(web_v1_0=4096, web_v1_1=200))).in_process_state
+    calm = replace(cluster, used_memory=using(web_v1_0=200, web_v1_1=200), in_process_state=memory)
     assert counted(calm) == {"web-v1-0": 4096, "web-v1-1": 256}
     assert counted(replace(calm, now=NOW + 8 * DAY)) == {"web-v1-0": 256, "web-v1-1": 256}
 
@@ -187,7 +189,7 @@ def test_a_pending_pod_that_no_type_holds_gets_the_largest():
 def test_a_limit_that_allows_the_requests_leaves_no_pod_pending():
     pods = [waiting(f"web-v1-{number}") for number in range(8)]
     plan = decide(world(pods=pods, configmap=stored(3000), pools=(replace(ANY, limits={"cpu": 2000}),)))
-    assert (bought(plan), plan.refusals) == (["t3.large"], ())
+    assert (bought(plan), plan.scheduling_failures) == (["t3.large"], ())
 
 
 def test_the_use_of_daemon_sets_leaves_no_honest_pod_pending():
@@ -209,11 +211,13 @@ def test_the_use_of_a_neighbour_holds_up_no_upgrade_of_a_static_pool():
 
 
 def test_a_fixed_worker_keeps_a_pod_that_no_new_node_could_hold_and_the_refusal_tells_use_from_request():
-    worker = own(1, replica("web-v1-0", "512Mi"), labels={names.REPLACE: ""})
-    cluster = world(worker, configmap=stored(5120), pools=(ONLY_MEDIUM,), claims=(), machines=())
+    worker = own(1, replica("web-v1-0", "512Mi"), labels={names.REPLACE_LABEL: ""})
+    cluster = world(worker, configmap=stored(5120), pools=(ONLY_MEDIUM,), claims=(), instances=())
     plan = decide(cluster)
     assert not plan.launches
-    assert "it counts for 5Gi of memory by its measured use, and requests 512Mi" in str(plan.refusals[0].reasons[0][1])
+    assert "it counts for 5Gi of memory by its measured use, and requests 512Mi" in str(
+        plan.scheduling_failures[0].reasons[0][1]
+    )
 
 
 def test_use_is_not_taken_to_keep_kube_scheduler_from_gathering_replicas():
@@ -230,13 +234,15 @@ def test_use_is_not_taken_to_keep_kube_scheduler_from_gathering_replicas():
 
 
 def test_use_keeps_no_fixed_worker_closed_to_a_pending_pod_without_another_place():
-    worker = own(1, replica("db-v1-0", "512Mi"), labels={names.REPLACE: ""}, unschedulable=True)
+    worker = own(1, replica("db-v1-0", "512Mi"), labels={names.REPLACE_LABEL: ""}, unschedulable=True)
     about = replace(worker.node.meta, annotations={names.CORDONED_AT: OLD.isoformat()})
     worker = worker._replace(node=replace(worker.node, meta=about))
     pending = pod(memory="1Gi", meta=meta("web", namespace="default", created_at=OLD))
-    cluster = world(worker, pods=[pending], pools=(replace(ANY, limits={"cpu": 0}),), claims=(), machines=())
+    cluster = world(worker, pods=[pending], pools=(replace(ANY, limits={"cpu": 0}),), claims=(), instances=())
     plan = decide(replace(cluster, used_memory=using(db_v1_0=6000)))
-    assert {names.REPLACE: names.WAITING} in [one.labels for one in plan.actions if isinstance(one, RelabelNode)]
+    assert {names.REPLACE_LABEL: names.REPLACE_WAITING} in [
+        one.labels for one in plan.actions if isinstance(one, RelabelNode)
+    ]
 
 
 def test_a_saved_snapshot_repeats_the_decision_and_its_explanation():

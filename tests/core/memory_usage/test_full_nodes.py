@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.forecast.low_memory_requests import low_requests
+from agent.core.forecast.low_memory_requests import find_low_requests
 from agent.core.memory_usage.workload_peaks import MIB
 from agent.core.state.cluster import ClusterState
 from agent.core.state.kubelet_evictions import recent_evictions
@@ -37,7 +37,7 @@ def filled(memory="0", mib=6000, **fields):
 def test_a_node_whose_requests_hide_that_it_is_full_gets_the_taint():
     cluster, name = filled()
     assert taints(cluster) == {name: True}
-    assert taints(replace(cluster, claims=(), machines=())) == {name: True}
+    assert taints(replace(cluster, claims=(), instances=())) == {name: True}
 
 
 @pytest.mark.parametrize(("memory", "mib"), [("6000Mi", 6000), ("5500Mi", 6000), ("0", 2500)])
@@ -47,13 +47,13 @@ def test_a_node_that_hides_little_or_has_room_gets_no_taint(memory, mib):
 
 @pytest.mark.parametrize("change", [{"pools": ()}, {"settings": DecisionSettings(count_used_memory=False)}])
 def test_without_a_pool_or_the_setting_no_taint_is_set_and_none_stays(change):
-    assert taints(replace(filled()[0], claims=(), machines=(), **change)) == {}
-    cluster, name = filled(is_full=True)
-    assert taints(replace(cluster, claims=(), machines=(), **change)) == {name: False}
+    assert taints(replace(filled()[0], claims=(), instances=(), **change)) == {}
+    cluster, name = filled(has_memory_full_taint=True)
+    assert taints(replace(cluster, claims=(), instances=(), **change)) == {name: False}
 
 
 def test_a_node_near_the_threshold_keeps_its_state():
-    assert taints(filled(mib=3800)[0]) == taints(filled(mib=3800, is_full=True)[0]) == {}
+    assert taints(filled(mib=3800)[0]) == taints(filled(mib=3800, has_memory_full_taint=True)[0]) == {}
 
 
 @pytest.mark.parametrize(("neighbour_mib", "is_full"), [(3400, True), (500, False)])
@@ -74,11 +74,11 @@ def test_a_short_job_changes_no_taint(minutes, is_full):
 
 def test_the_control_plane_gets_no_taint():
     cluster, _ = filled(labels={names.CONTROL_PLANE: ""})
-    assert taints(replace(cluster, claims=(), machines=())) == {}
+    assert taints(replace(cluster, claims=(), instances=())) == {}
 
 
 def test_plans_use_the_room_of_a_tainted_node():
-    cluster, name = filled(mib=4000, is_full=True)
+    cluster, name = filled(mib=4000, has_memory_full_taint=True)
     plan = decide(replace(cluster, pods=(*cluster.pods, pod("small", cpu="100m", memory="500Mi"))))
     assert [placement.node for placement in plan.placements] == [name]
 
@@ -87,8 +87,8 @@ def through(*snapshots):
     """Return the last snapshot with the memory that the decisions on the earlier ones have left."""
     memory = InProcessState()
     for snapshot in snapshots[:-1]:
-        memory = decide(replace(snapshot, memory=memory)).memory
-    return replace(snapshots[-1], memory=memory)
+        memory = decide(replace(snapshot, in_process_state=memory)).in_process_state
+    return replace(snapshots[-1], in_process_state=memory)
 
 
 def killed_twice(*others, seconds=120, used=None, **fields):
@@ -116,7 +116,7 @@ def test_a_container_that_is_killed_again_has_used_what_its_neighbours_leave_and
     plan = decide(cluster)
     assert (bought(plan), evicted(plan)) == (["t3.medium"], [])
     assert plan.launches[0].reason.message == "room for pod default/db-v1-0, which has run out of memory again"
-    (listed, _) = low_requests(replace(cluster, memory=plan.memory))
+    (listed, _) = find_low_requests(replace(cluster, in_process_state=plan.in_process_state))
     assert listed.used_mib > 2700
     assert f"default/db used {listed.used_mib}Mi and requests none, so set its memory request to " in message(cluster)
     assert f"request to {listed.advised_mib}Mi; Joinery keeps room for pod default/db-v1-0" in message(cluster)
@@ -192,7 +192,7 @@ def test_it_is_evicted_only_once_its_old_node_is_tainted():
     cluster = killed_twice(own(2))
     old, new = cluster.nodes
     assert (taints(cluster), evicted(decide(cluster))) == ({old.name: True}, [])
-    cluster = replace(cluster, nodes=(replace(old, is_full=True), new))
+    cluster = replace(cluster, nodes=(replace(old, has_memory_full_taint=True), new))
     assert (bought(decide(cluster)), evicted(decide(cluster))) == ([], ["db-v1-0"])
     assert not evicted(decide(replace(cluster, configmap=StateConfigMap(paused=True))))
 
@@ -213,8 +213,8 @@ def test_a_pod_that_a_move_would_harm_stays_and_gets_no_node(fields, why):
 
 def test_the_room_stays_between_the_pod_and_its_successor_but_not_for_ever():
     before = killed_twice(own(2))
-    memory = decide(before).memory
-    between = replace(before, pods=before.pods[1:], memory=memory)
+    memory = decide(before).in_process_state
+    between = replace(before, pods=before.pods[1:], in_process_state=memory)
     assert [one.node for one in decide(between).placements] == [before.nodes[1].name]
     assert not decide(replace(between, now=NOW + 8 * MINUTE)).placements
 
@@ -235,7 +235,7 @@ def test_no_saving_moves_the_successor_before_it_is_measured_even_after_a_restar
 
 def test_room_that_is_kept_stays_trouble_and_ends_after_a_day():
     before = killed_twice(own(2))
-    later = replace(before, memory=decide(before).memory, now=NOW + timedelta(hours=5))
+    later = replace(before, in_process_state=decide(before).in_process_state, now=NOW + timedelta(hours=5))
     assert f"Joinery keeps room for pod default/db-v1-0 on node {before.nodes[1].name}" in message(later)
     assert not decide(replace(later, now=NOW + timedelta(hours=26))).placements
 

@@ -5,13 +5,13 @@ from datetime import timedelta
 import pytest
 
 from agent.core.memory_usage.nodes_without_metrics import (
+    describe_missing_metrics,
+    explain_missing_metrics,
     has_just_become_ready,
-    likely_cause,
-    no_figures_for,
     unmeasured_nodes,
 )
 from agent.model.kubernetes import CertificateRequest, Node
-from agent.model.user_messages import Message
+from agent.model.user_messages import UserMessage
 from tests.build import NOW, meta, pod
 
 ID = "worker-1"
@@ -30,7 +30,7 @@ def unmeasured(*pods, measured=MEASURED, ready="True"):
 
 
 def commands(nodes, *requests):
-    return [step.command for step in Message.of(likely_cause(nodes, requests)).steps]
+    return [step.command for step in UserMessage.of(explain_missing_metrics(nodes, requests)).steps]
 
 
 def test_a_ready_node_is_unmeasured_if_none_of_its_running_pods_has_figures():
@@ -72,17 +72,17 @@ def test_the_newest_pending_request_is_the_one_to_check_and_approve():
     ],
 )
 def test_without_a_pending_request_of_its_own_the_port_and_a_self_signed_certificate_are_named(requests):
-    cause = likely_cause([ID], requests)
+    cause = explain_missing_metrics([ID], requests)
     assert "port 10250" in cause
     assert "self-signed" in cause
     assert "approve" not in cause
 
 
 def test_each_node_is_named_with_its_own_cause():
-    cause = likely_cause(["closed", ID], [serving()])
+    cause = explain_missing_metrics(["closed", ID], [serving()])
     assert f"serving certificate of node {ID};" in cause
     assert "on node closed, port 10250" in cause
 
 
 def test_many_nodes_are_counted():
-    assert no_figures_for(list("abcde")) == "metrics-server has no figures for nodes a, b, c and 2 more"
+    assert describe_missing_metrics(list("abcde")) == "metrics-server has no figures for nodes a, b, c and 2 more"

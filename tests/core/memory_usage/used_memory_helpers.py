@@ -4,7 +4,7 @@ from datetime import timedelta
 
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.memory_usage.workload_peaks import MIB
-from agent.model.plan import Peak, StateConfigMap
+from agent.model.plan import MemoryPeak, StateConfigMap
 from tests.build import NOW
 from tests.core.disruption.rules_disruption_helpers import running
 
@@ -22,7 +22,7 @@ def using(**mib):
 
 
 def stored(mib, name="web", day=TODAY):
-    return StateConfigMap(peak_memory={f"Deployment default/{name}": (Peak(day, mib * 4 // 5, mib),)})
+    return StateConfigMap(peak_memory={f"Deployment default/{name}": (MemoryPeak(day, mib * 4 // 5, mib),)})
 
 
 def counted(snapshot):
@@ -30,5 +30,5 @@ def counted(snapshot):
 
 
 def bought(plan):
-    assert not plan.bugs
+    assert not plan.internal_errors
     return sorted(launch.instance_type for launch in plan.launches)

@@ -25,6 +25,6 @@ def placed(plan: Plan) -> dict[str, int]:
 
 
 def carried_out(asked: Snapshot, plan: Plan, launches: int | None = None, seconds: int = 61) -> Snapshot:
-    claims = (*asked.claims, *(launch.draft.claim(asked.now) for launch in plan.launches[:launches]))
+    claims = (*asked.claims, *(launch.draft.to_nodeclaim(asked.now) for launch in plan.launches[:launches]))
     later, configmap = asked.now + timedelta(seconds=seconds), StateConfigMap(stored=plan.stored)
     return replace(asked, now=later, claims=claims, seed=str(later), configmap=configmap)

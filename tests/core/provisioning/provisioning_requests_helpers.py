@@ -5,7 +5,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.forecast.cluster_after_plan import expected_node
+from agent.core.forecast.cluster_after_plan import predict_launched_node
 from agent.core.provisioning.provisioning_requests import booked_for
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.core.state.cluster import ClusterState
@@ -27,8 +27,8 @@ def request(name: str = "train", count: int = 4, cpu: str = "3", **fields: Any) 
 def with_nodes(asked: Snapshot, ready: int | None = None) -> Snapshot:
     """Return the snapshot after its launches: the first ``ready`` have a node, the others only a claim."""
     launches = decide(asked).launches
-    pairs = [expected_node(ClusterState.of(asked), launch, NOW) for launch in launches[:ready]]
-    claims = (*(claim for claim, _ in pairs), *(launch.draft.claim(NOW) for launch in launches[len(pairs) :]))
+    pairs = [predict_launched_node(ClusterState.of(asked), launch, NOW) for launch in launches[:ready]]
+    claims = (*(claim for claim, _ in pairs), *(launch.draft.to_nodeclaim(NOW) for launch in launches[len(pairs) :]))
     cordon: dict[str, Any] = {"unschedulable": True, "taints": (UNSCHEDULABLE,)}
     nodes = (replace(node, **cordon) if booked_for(claim) else node for claim, node in pairs)
     return replace(asked, claims=claims, nodes=(*asked.nodes, *nodes), seed="later")

@@ -53,8 +53,8 @@ def test_nothing_is_bought_for_a_gang_that_a_limit_cuts_short() -> None:
     assert placed(decide(limited(8, *gang("a", 8)))) == {"a": 8}
     plan = decide(limited(5, *gang("a", 8)))
     assert plan.launches == ()
-    assert len(plan.refusals) == 8
-    [(_, reason)] = plan.refusals[0].reasons
+    assert len(plan.scheduling_failures) == 8
+    [(_, reason)] = plan.scheduling_failures[0].reasons
     assert reason.code == "LimitExceeded"
     assert reason.message == (
         "waits with 7 others: room for 5 of 8, then NodePool workers is at its limit (nodes: 5); "
@@ -118,12 +118,15 @@ def test_a_gang_that_got_half_of_its_nodes_keeps_none_and_is_tried_again_later_e
         assert len(plan.launches) == 4
         asked = carried_out(asked, plan, launches=2)
         sold_out = InProcessState(capacity_errors=(CapacityError("", asked.now + timedelta(seconds=30)),))
-        plan = decide(replace(asked, memory=sold_out))
+        plan = decide(replace(asked, in_process_state=sold_out))
         assert plan.placements == ()
         asked = replace(carried_out(asked, plan, seconds=minutes * 60 - 1), claims=())
         plan = decide(asked)
         assert plan.launches == ()
-        assert "could not start on the nodes that it got (room for 2 of 4" in plan.refusals[0].reasons[0][1].message
+        assert (
+            "could not start on the nodes that it got (room for 2 of 4"
+            in plan.scheduling_failures[0].reasons[0][1].message
+        )
         asked = carried_out(asked, plan, seconds=1)
 
 
@@ -136,5 +139,5 @@ def test_every_gang_is_whole_or_absent_and_every_pod_has_one_answer(seed: int) -
         pods += gang(name, size, draw.choice(("500m", "1500m", "3")), priority=draw.choice((0, 0, 5)))
     plan = decide(snapshot(pods=tuple(pods), pools=(pool(limits={"cpu": draw.randint(2, 40) * 1000}),)))
     assert all(placed(plan)[name] in {0, size} for name, size in sizes.items())
-    assert sorted(one.pod for one in (*plan.placements, *plan.refusals)) == sorted(one.key for one in pods)
+    assert sorted(one.pod for one in (*plan.placements, *plan.scheduling_failures)) == sorted(one.key for one in pods)
     assert all(launch.pods for launch in plan.launches)

@@ -6,21 +6,21 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.aws.bundled_instance_types import shipped_catalog
+from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.core.decide import decide
-from agent.core.provisioning.instance_types import Market, instance_types
-from agent.core.provisioning.provisioner import scheduling_input
+from agent.core.provisioning.instance_types import MarketData, build_instance_types
+from agent.core.provisioning.provisioner import build_scheduling_input
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
 from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid, verify
 from agent.model import names
 from agent.model.actions import Launch
-from agent.model.ec2 import CapacityError, CapacityReservation, InstanceType, Machine, Subnet
+from agent.model.ec2 import CapacityError, CapacityReservation, Instance, InstanceType, Subnet
 from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.names import ClassName, InstanceTypeName
 from agent.model.plan import DecisionSettings, Plan, Snapshot
-from agent.model.scheduling_constraints import PreferredTerm, Requirement, named_value
+from agent.model.scheduling_constraints import PreferredTerm, Requirement, single_required_value
 from tests.build import NOW, ZONE_A, ZONE_C, claim, conditions, machine, meta, node_class, pod, pool, snapshot
 from tests.core.provisioning.capacity_reservations_helpers import DEFAULT, LARGE, MEDIUM, XLARGE, reserved
 
@@ -44,7 +44,7 @@ def taken(plan: Plan) -> list[str]:
     return sorted(name for x in plan.launches for name in requirement(x, names.RESERVATION) or ())
 
 
-def in_flight(name: str = "cr-1", instance: Machine | None = None, *true: str) -> NodeClaim:
+def in_flight(name: str = "cr-1", instance: Instance | None = None, *true: str) -> NodeClaim:
     wanted = (Requirement(names.CAPACITY_TYPE, "In", ("reserved",)), Requirement(names.RESERVATION, "In", (name,)))
     labels = {
         names.NODEPOOL: "workers",
@@ -86,9 +86,9 @@ def test_a_claim_counts_until_its_node_is_registered() -> None:
     assert taken(decide(waiting)) == ["cr-1"]
     own = machine(1, claim="workers-0", capacity_type="reserved")
     launched = in_flight("cr-1", own, "Launched")
-    assert taken(decide(asked(*types, claims=(launched,), machines=(own,)))) == ["cr-1"]
+    assert taken(decide(asked(*types, claims=(launched,), instances=(own,)))) == ["cr-1"]
     joined = in_flight("cr-1", own, "Launched", "Registered", "Initialized")
-    assert taken(decide(asked(*types, claims=(joined,), machines=(own,)))) == ["cr-1", "cr-1"]
+    assert taken(decide(asked(*types, claims=(joined,), instances=(own,)))) == ["cr-1", "cr-1"]
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_where_it_is_known_when_ec2_counted_a_claim_counts_until_that_is_after_i
     own = machine(1, claim="workers-0", capacity_type="reserved")
     held = in_flight("cr-1", own if kinds else None, *kinds)
     at = NOW + timedelta(seconds=counted_after)
-    found = asked(reserved(MEDIUM, 2), claims=(held,), machines=(own,) if kinds else (), reservations_at=at)
+    found = asked(reserved(MEDIUM, 2), claims=(held,), instances=(own,) if kinds else (), reservations_at=at)
     assert len(taken(decide(found))) == places
 
 
@@ -119,9 +119,9 @@ def test_offerings_are_made_of_the_reservations_that_a_class_found() -> None:
         CapacityReservation("cr-3", InstanceTypeName("m5.xlarge"), ZONE_A, 1),
     )
     subnets = (Subnet("subnet-a", ZONE_A),)
-    market = Market(zones={kind: (ZONE_A, ZONE_C)}, on_demand={kind: 118_000_000})
-    facts = [f for f in shipped_catalog().types if f.name == kind]
-    [made] = instance_types(facts, market, node_class(subnets=subnets, reservations=(own, *others)))
+    market = MarketData(zones={kind: (ZONE_A, ZONE_C)}, on_demand={kind: 118_000_000})
+    facts = [f for f in load_bundled_catalog().types if f.name == kind]
+    [made] = build_instance_types(facts, market, node_class(subnets=subnets, reservations=(own, *others)))
     found = [o for o in made.offerings if o.capacity_type == "reserved"]
     assert [(o.reservation, o.zone, o.price_nano_usd, o.reservation_capacity) for o in found] == [
         ("cr-1", ZONE_A, 12, 3)
@@ -139,11 +139,13 @@ def test_of_equal_offerings_those_come_first_that_ec2_takes_back_last_and_none_o
 
     def offered(minutes: int) -> list[tuple[str | None, str | None]]:
         now = NOW + timedelta(minutes=minutes)
-        own = node_class(subnets=(Subnet("subnet-a", ZONE_A),), reservations=tuple(r.at(now) for r in found))
-        facts = [f for f in shipped_catalog().types if f.name == kind]
-        [made] = instance_types(facts, Market(zones={kind: (ZONE_A,)}, on_demand={}), own)
+        own = node_class(subnets=(Subnet("subnet-a", ZONE_A),), reservations=tuple(r.with_state_at(now) for r in found))
+        facts = [f for f in load_bundled_catalog().types if f.name == kind]
+        [made] = build_instance_types(facts, MarketData(zones={kind: (ZONE_A,)}, on_demand={}), own)
         return [
-            (o.reservation, named_value(o.requirements, names.RESERVATION_TYPE)) for o in made.offerings if o.available
+            (o.reservation, single_required_value(o.requirements, names.RESERVATION_TYPE))
+            for o in made.offerings
+            if o.available
         ]
 
     assert offered(49) == [("cr-2", "default"), ("cr-1", "capacity-block"), ("cr-0", "default")]
@@ -158,7 +160,7 @@ def test_of_equal_offerings_those_come_first_that_ec2_takes_back_last_and_none_o
 def test_pods_for_which_a_reservation_has_yet_to_begin_are_told_so(asks: str, key: str, value: str) -> None:
     required = (Requirement(key, "In", (value,)),) if asks == "the pool" else ()
     waiting = pod(node_selector={key: value} if asks == "the pod" else {})
-    [refusal] = decide(asked(MEDIUM, pods=(waiting,), pools=(pool(requirements=required),))).refusals
+    [refusal] = decide(asked(MEDIUM, pods=(waiting,), pools=(pool(requirements=required),))).scheduling_failures
     assert "if one has yet to begin, pods wait for it" in refusal.reasons[0][1].message
 
 
@@ -195,7 +197,7 @@ def test_limits_hold_for_launches_into_reservations_too() -> None:
     limited = pool(limits={"nodes": 2})
     plan = decide(asked(reserved(MEDIUM, 5), pools=(limited,)))
     assert taken(plan) == ["cr-1", "cr-1"]
-    assert {reason.code for r in plan.refusals for _, reason in r.reasons} == {"LimitExceeded"}
+    assert {reason.code for r in plan.scheduling_failures for _, reason in r.reasons} == {"LimitExceeded"}
 
 
 def test_unlike_karpenter_what_does_not_fit_is_bought_otherwise_in_the_same_decision() -> None:
@@ -217,8 +219,8 @@ def test_pods_that_only_a_reservation_serves_are_refused_once_it_is_full() -> No
     wanting = tuple(pod(f"web-{n}", cpu="1200m", node_selector=selector) for n in range(3))
     for left, served in ((1, 1), (0, 0)):
         plan = decide(snapshot(pods=wanting, instance_types={DEFAULT: (reserved(MEDIUM, left),)}))
-        assert (len(plan.placements), len(plan.refusals)) == (served, 3 - served)
-        reasons = [reason for r in plan.refusals for _, reason in r.reasons]
+        assert (len(plan.placements), len(plan.scheduling_failures)) == (served, 3 - served)
+        reasons = [reason for r in plan.scheduling_failures for _, reason in r.reasons]
         assert {reason.code for reason in reasons} == {"ReservationsFull"}
         assert "cr-1" in reasons[0].message
 
@@ -228,13 +230,13 @@ def test_pods_that_only_a_reservation_serves_are_refused_once_it_is_full() -> No
 )
 def test_a_brake_does_not_hide_a_full_reservation(settings: DecisionSettings) -> None:
     wanting = (pod(node_selector={names.CAPACITY_TYPE: "reserved"}),)
-    [refusal] = decide(asked(reserved(MEDIUM, 0), pods=wanting, settings=settings)).refusals
+    [refusal] = decide(asked(reserved(MEDIUM, 0), pods=wanting, settings=settings)).scheduling_failures
     assert refusal.reasons[0][1].code == "ReservationsFull"
 
 
 def test_a_full_reservation_does_not_hide_that_the_fallback_is_too_dear() -> None:
     limits = DecisionSettings(max_price_nano_usd=1_000_000)
-    [refusal] = decide(asked(reserved(MEDIUM, 0), pods=1, settings=limits)).refusals
+    [refusal] = decide(asked(reserved(MEDIUM, 0), pods=1, settings=limits)).scheduling_failures
     assert refusal.reasons[0][1].code == "MaxPricePerHour"
 
 
@@ -242,7 +244,7 @@ def test_unlike_karpenter_pods_without_an_alternative_have_the_reservation_befor
     only = pod("zz-only", cpu="1200m", node_selector={names.RESERVATION: "cr-1"})
     others = tuple(pod(f"web-{n}", cpu="1200m", memory="2Gi") for n in range(3))
     plan = decide(snapshot(pods=(*others, only), instance_types={DEFAULT: (reserved(MEDIUM, 1),)}))
-    assert plan.refusals == ()
+    assert plan.scheduling_failures == ()
     assert next(x for x in plan.launches if only.key in x.pods).capacity_type == "reserved"
 
 
@@ -259,8 +261,8 @@ def test_a_reservation_that_ec2_refused_is_left_alone_and_others_are_not() -> No
     full = CapacityError("reserved", NOW.replace(year=2027), "t3.medium", ZONE_A, "cr-1", "ReservationCapacityExceeded")
     types = (reserved(reserved(MEDIUM, 2), 2, "cr-2"),)
     found = asked(*types)
-    memory = msgspec.structs.replace(found.memory, capacity_errors=(full,))
-    assert taken(decide(msgspec.structs.replace(found, memory=memory))) == ["cr-2", "cr-2"]
+    memory = msgspec.structs.replace(found.in_process_state, capacity_errors=(full,))
+    assert taken(decide(msgspec.structs.replace(found, in_process_state=memory))) == ["cr-2", "cr-2"]
 
 
 @pytest.mark.parametrize(("policy", "count"), [("Strict", 0), ("BestEffort", 2)])
@@ -270,7 +272,7 @@ def test_min_values_keep_a_pool_off_a_reservation_unless_they_may_be_lowered(pol
         reserved(MEDIUM, 2), LARGE, XLARGE, pools=(wide,), settings=DecisionSettings(min_values_policy=policy)
     )
     plan = decide(found)
-    assert (len(taken(plan)), plan.refusals) == (count, ())
+    assert (len(taken(plan)), plan.scheduling_failures) == (count, ())
 
 
 def test_no_label_of_a_pool_makes_a_node_of_a_reservation() -> None:
@@ -282,7 +284,7 @@ def test_no_label_of_a_pool_makes_a_node_of_a_reservation() -> None:
 
 def question(left: int) -> tuple[SchedulingInput, SchedulingResult]:
     found = asked(reserved(MEDIUM, left), pods=2)
-    given = scheduling_input(ClusterState.of(found), found.pods)
+    given = build_scheduling_input(ClusterState.of(found), found.pods)
     return given, schedule(given)
 
 

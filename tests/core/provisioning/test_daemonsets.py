@@ -9,7 +9,7 @@ import pytest
 
 from agent.core.decide import decide
 from agent.core.provisioning.scheduler import schedule
-from agent.core.scheduling.daemonsets import daemon_pods
+from agent.core.scheduling.daemonsets import build_daemonset_pods
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.state.cluster import StateNode
 from agent.core.verification import PlanInvalid, verify
@@ -126,15 +126,15 @@ def test_min_values_that_no_launch_keeps_are_the_reason_that_is_told() -> None:
     diverse = pool(requirements=(Requirement(names.ZONE, "Exists", min_values=2),))
     plan = decide(snapshot(pods=(pod(cpu="3500m"),), pools=(diverse,), daemonsets=(log(zone=ZONE_A),)))
     assert plan.launches == ()
-    assert "requires 2 values of topology.kubernetes.io/zone" in plan.refusals[0].reasons[0][1].message
+    assert "requires 2 values of topology.kubernetes.io/zone" in plan.scheduling_failures[0].reasons[0][1].message
 
 
 def test_an_offering_that_ec2_refused_lately_is_no_fallback_where_its_type_would_not_hold_the_pods() -> None:
     """The refusal is forgotten before the claim is; then it would be asked for."""
     refused = CapacityError("on-demand", NOW + timedelta(minutes=3), TYPES[0].name, ZONE_A)
     base = snapshot(pods=(asking(),), daemonsets=(log(zone=ZONE_A),))
-    memory = msgspec.structs.replace(base.memory, capacity_errors=(refused,))
-    assert bought(decide(msgspec.structs.replace(base, memory=memory))) == [("t3.medium", (ZONE_C,))]
+    memory = msgspec.structs.replace(base.in_process_state, capacity_errors=(refused,))
+    assert bought(decide(msgspec.structs.replace(base, in_process_state=memory))) == [("t3.medium", (ZONE_C,))]
 
 
 def test_on_a_claim_whose_zone_is_open_it_keeps_its_room_and_on_one_of_another_zone_it_needs_none() -> None:
@@ -220,4 +220,4 @@ def test_the_newest_pod_speaks_for_its_daemonset_unless_it_was_resized(
     pods = [pod(f"log-{n}", cpu=cpu, **about) for n, cpu in enumerate(oldest_first)]
     pods = [msgspec.structs.replace(one, meta=Meta(one.meta.name, generation=generation)) for one in pods]
 
-    assert daemon_pods([of({}, template)], pods)[0].requests.cpu_milli == counted
+    assert build_daemonset_pods([of({}, template)], pods)[0].requests.cpu_milli == counted

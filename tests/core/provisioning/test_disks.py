@@ -5,16 +5,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.aws.bundled_instance_types import shipped_catalog
+from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.core.decide import decide
-from agent.core.provisioning.instance_types import Market, instance_types
+from agent.core.provisioning.instance_types import MarketData, build_instance_types
 from agent.model import names
 from agent.model.ec2 import InstanceType, NetworkInterface
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import ClassName, InstanceTypeName
 from agent.model.plan import Plan, Snapshot
 from agent.model.resources import Resources
-from agent.model.volumes import StorageClass, Traits, VolumeClaim
+from agent.model.volumes import PersistentVolumeClaim, StorageClass, VolumeProperties
 from tests.build import GIB, NOW, ZONE_A, amounts, meta, node_class, pod, snapshot
 
 LOCAL = StorageClass(meta("local"), "lis.csi.aws.com", late=True)
@@ -23,14 +23,16 @@ LOCAL = StorageClass(meta("local"), "lis.csi.aws.com", late=True)
 def offered(*kinds: str, **of_class: Any) -> tuple[InstanceType, ...]:
     """Return the types, each dearer than the one before."""
     prices = {InstanceTypeName(name): (number + 1) * 10**8 for number, name in enumerate(kinds)}
-    return instance_types(
-        shipped_catalog().types, Market(dict.fromkeys(prices, (ZONE_A,)), prices), node_class(**of_class)
+    return build_instance_types(
+        load_bundled_catalog().types, MarketData(dict.fromkeys(prices, (ZONE_A,)), prices), node_class(**of_class)
     )
 
 
 def world(kinds: tuple[str, ...], *pods: Pod, **of_class: Any) -> Snapshot:
     claims = (
-        VolumeClaim(meta(name, namespace="default"), storage_class="local", traits=Traits(300 * GIB))
+        PersistentVolumeClaim(
+            meta(name, namespace="default"), storage_class="local", traits=VolumeProperties(300 * GIB)
+        )
         for one in pods
         for name in one.claims
     )
@@ -48,7 +50,7 @@ def cache(number: int, node: str = "") -> Pod:
 
 
 def why(plan: Plan) -> str:
-    [refusal] = plan.refusals
+    [refusal] = plan.scheduling_failures
     return refusal.reasons[0][1].message
 
 
@@ -58,7 +60,7 @@ def test_volumes_on_local_disks_get_types_whose_disks_hold_them() -> None:
     plan = decide(asked)
     assert [launch.instance_types for launch in plan.launches] == [("m6id.2xlarge",)] * 2
     assert all(launch.draft.requests.extended == () for launch in plan.launches), "no node reports them"
-    claims = tuple(launch.draft.claim(NOW) for launch in plan.launches)
+    claims = tuple(launch.draft.to_nodeclaim(NOW) for launch in plan.launches)
     assert decide(msgspec.structs.replace(asked, claims=claims)).launches == ()
 
 

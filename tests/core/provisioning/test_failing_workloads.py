@@ -18,7 +18,7 @@ WORKLOADS = {
 
 
 def node_with(number, one, bought_for="web-new-gone"):
-    return own(number, one, annotations={names.PODS: json.dumps([f"default/{bought_for}"])})
+    return own(number, one, annotations={names.LAUNCHED_FOR_PODS: json.dumps([f"default/{bought_for}"])})
 
 
 def failing(number, **fields):
@@ -28,7 +28,7 @@ def failing(number, **fields):
 
 def gets_a_node(owner, *nodes):
     plan = decide(world(*nodes, pods=(pod("next", cpu="2", owner_uid=owner),), workloads=WORKLOADS, disrupt=False))
-    assert len(plan.launches) + len(plan.refusals) == 1
+    assert len(plan.launches) + len(plan.scheduling_failures) == 1
     return bool(plan.launches)
 
 

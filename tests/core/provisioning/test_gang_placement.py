@@ -17,7 +17,7 @@ from agent.model.reasons import Reason
 from agent.model.resources import Resources
 from tests.build import NOW, TYPES, ZONE_A, ZONE_C, amounts, meta, pod, snapshot
 
-ADAPTER = Resources.of({names.EFA: 1})
+ADAPTER = Resources.of({names.EFA_RESOURCE: 1})
 FABRIC = replace(TYPES[2], capacity=TYPES[2].capacity + ADAPTER)
 FREE = Node(meta("free", labels={names.ZONE: ZONE_C}), allocatable=FABRIC.allocatable, ready="True")
 
@@ -44,7 +44,7 @@ def test_another_gang_may_get_any_zone() -> None:
 
 def test_a_free_node_does_not_tie_the_gang_to_a_zone_without_capacity() -> None:
     short = InProcessState(capacity_errors=(CapacityError("", NOW + timedelta(minutes=3), zone=ZONE_C),))
-    assert zones(planned(nodes=(FREE,), memory=short)) == [{ZONE_A}] * 3
+    assert zones(planned(nodes=(FREE,), in_process_state=short)) == [{ZONE_A}] * 3
 
 
 @pytest.mark.parametrize(("tries", "zone"), [(1, ZONE_C), (2, ZONE_A)])

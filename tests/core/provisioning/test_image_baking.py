@@ -7,11 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.lifecycle.image_bakes import recipes
+from agent.core.lifecycle.image_bakes import build_recipes
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import ContinueLaunch, WriteBakedCondition, WriteBakeRecords
-from agent.model.baking import PLAIN, BakedImage, BakeRecord, Baking, ClassBaking, Start
+from agent.model.baking import BASE_IMAGE, BakedImage, BakeRecord, BakingState, NodeClassBakingState, NodeStartTime
 from agent.model.ec2 import Image, InstanceType
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import Requirement
@@ -30,7 +30,7 @@ def asked(*kinds: InstanceType, is_wanted: bool = False, **fields):
     return snapshot(
         classes=(node_class(meta=meta("default", generation=1, annotations={names.BAKE_NOW: "now"})),),
         instance_types={"default": kinds},
-        baking=Baking(classes={"default": ClassBaking("script", is_wanted=is_wanted)}),
+        baking=BakingState(classes={"default": NodeClassBakingState("script", is_wanted=is_wanted)}),
         network_tests=(),
         **fields,
     )
@@ -60,9 +60,12 @@ def test_each_architecture_has_its_own_test_node_and_its_own_image_in_use() -> N
     arm = replace(arm, requirements=(Requirement(names.ARCH, "In", ("arm64",)), *arm.requirements[1:]))
     plain = node_class(images=(Image("ami-1"), Image("ami-2", architecture="arm64")))
     world = replace(asked(small("t3.small", "nitro", 0.02), arm), classes=(plain,))
-    bakes = {name: f"{recipe.id}-1" for name, recipe in recipes(ClusterState.of(world), plain, "script").items()}
-    records = {name: BakeRecord(bake, NOW, image=name, starts=(Start(PLAIN, NOW, 60),)) for name, bake in bakes.items()}
-    records["amd64"] = replace(records["amd64"], proven="amd64")
+    bakes = {name: f"{recipe.id}-1" for name, recipe in build_recipes(ClusterState.of(world), plain, "script").items()}
+    records = {
+        name: BakeRecord(bake, NOW, image=name, starts=(NodeStartTime(BASE_IMAGE, NOW, 60),))
+        for name, bake in bakes.items()
+    }
+    records["amd64"] = replace(records["amd64"], proven_image="amd64")
     stored = replace(plain, meta=replace(plain.meta, annotations={names.BAKES: msgspec.json.encode(records).decode()}))
     images = tuple(BakedImage(name, bake, "default", "available", NOW) for name, bake in bakes.items())
     world = replace(world, classes=(stored,), baking=replace(world.baking, images=images))
@@ -77,9 +80,11 @@ def test_each_architecture_has_its_own_test_node_and_its_own_image_in_use() -> N
 def with_proven_image(age: timedelta, **fields):
     """Return a snapshot in which the class's baked image has this age, and has passed its test."""
     world = replace(asked(small("t3.small", "nitro", 0.02), **fields), classes=(node_class(),))
-    [recipe] = recipes(ClusterState.of(world), node_class(), "script").values()
+    [recipe] = build_recipes(ClusterState.of(world), node_class(), "script").values()
     image = BakedImage("ami-baked", f"{recipe.id}-1", "default", "available", NOW - age)
-    record = BakeRecord(image.bake, NOW - age, image=image.id, proven=image.id, starts=(Start(PLAIN, NOW - age, 60),))
+    record = BakeRecord(
+        image.bake, NOW - age, image=image.id, proven_image=image.id, starts=(NodeStartTime(BASE_IMAGE, NOW - age, 60),)
+    )
     annotations = {names.BAKES: msgspec.json.encode({"amd64": record}).decode()}
     baked_class = node_class(meta=meta("default", annotations=annotations))
     return replace(world, classes=(baked_class,), baking=replace(world.baking, images=(image,)))
@@ -107,7 +112,7 @@ def test_no_launch_names_a_baked_image_that_is_ten_days_old(age, image_id, fault
 
     [retried] = (action for action in plan.actions if isinstance(action, ContinueLaunch))
     [condition] = (action.condition for action in plan.actions if isinstance(action, WriteBakedCondition))
-    proven = [action.records["amd64"].proven for action in plan.actions if isinstance(action, WriteBakeRecords)]
+    proven = [action.records["amd64"].proven_image for action in plan.actions if isinstance(action, WriteBakeRecords)]
     for launch in (for_pod, retried):
         assert {candidate.image_id for candidate in launch.candidates} == {image_id}
     assert (condition.status, proven) == (("True", []) if image_id == "ami-baked" else ("False", [""]))
@@ -142,7 +147,7 @@ def test_builders_leave_sixteen_vcpus_of_the_quota_to_pods(quota, other_builder,
         tags = machine().tags | {names.TAG_BAKE: "a-b-1", names.TAG_CLASS: "other"}
         tags.pop(names.TAG_CLAIM_UID, None)
         builders = (replace(machine(), **{"instance_type": "t3.small", "tags": tags} | other_builder),)
-    world = with_proven_image(timedelta(days=8), machines=builders)
+    world = with_proven_image(timedelta(days=8), instances=builders)
 
     plan = decide(replace(world, baking=replace(world.baking, quotas={"Standard/on-demand": quota})))
 

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from agent.aws.bundled_instance_types import shipped_catalog
+from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.core.decide import decide
-from agent.core.provisioning.instance_types import Market, instance_types
+from agent.core.provisioning.instance_types import MarketData, build_instance_types
 from agent.model.ec2 import Image, InstanceType, KubeletSettings
 from agent.model.names import ClassName, InstanceTypeName
 from agent.model.plan import Plan
@@ -22,8 +22,8 @@ def offered(
     name: InstanceTypeName = NAME,
     **fields: Any,
 ) -> tuple[InstanceType, ...]:
-    market = Market(zones={name: (ZONE_A,)}, on_demand={name: 100_000_000})
-    return instance_types(shipped_catalog().types, market, node_class(kubelet=kubelet, **fields))
+    market = MarketData(zones={name: (ZONE_A,)}, on_demand={name: 100_000_000})
+    return build_instance_types(load_bundled_catalog().types, market, node_class(kubelet=kubelet, **fields))
 
 
 def planned(kubelet: KubeletSettings, count: int, cpu: str = "10m", memory: str = "1Mi") -> Plan:
@@ -112,9 +112,9 @@ def test_a_launch_names_an_image_only_with_the_instance_types_that_it_allows(
     images: list[Image], launched: dict[str, str]
 ) -> None:
     prices = {NAME: 100_000_000, InstanceTypeName("m5.xlarge"): 110_000_000}
-    market = Market(zones=dict.fromkeys(prices, (ZONE_A,)), on_demand=prices)
+    market = MarketData(zones=dict.fromkeys(prices, (ZONE_A,)), on_demand=prices)
     with_images = node_class(images=tuple(images))
-    types = instance_types(shipped_catalog().types, market, with_images)
+    types = build_instance_types(load_bundled_catalog().types, market, with_images)
 
     plan = decide(snapshot(pods=(pod(),), classes=(with_images,), instance_types={ClassName("default"): types}))
 

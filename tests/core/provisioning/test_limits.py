@@ -39,7 +39,7 @@ def served(plan: Plan) -> Counter[str]:
 
 
 def figures(plan: Plan) -> list[float]:
-    (message,) = {why.message for refusal in plan.refusals for _, why in refusal.reasons}
+    (message,) = {why.message for refusal in plan.scheduling_failures for _, why in refusal.reasons}
     return [float(amount) for amount in re.findall(r"\$([0-9.]+)", message)]
 
 
@@ -49,14 +49,14 @@ def test_a_running_node_counts_under_the_cap_whatever_its_class_now_allows(lost:
     labels |= {"zone": {names.ZONE: "ap-northeast-2b"}, "type": {names.INSTANCE_TYPE: "old.8"}, "class": {}}[lost]
     running = replace(claim(), meta=meta("old", labels=labels), provider_id=machine().provider_id, requirements=())
     running = replace(running, node_class=ClassName("deleted" if lost == "class" else "default"))
-    there = world(workload("burst", 8, "1500m"), cap=0.4, claims=(running,), machines=(machine(claim="old"),))
+    there = world(workload("burst", 8, "1500m"), cap=0.4, claims=(running,), instances=(machine(claim="old"),))
 
     plan = decide(replace(there, running_prices={offering_key(labels): 320_000_000}))
     assert (plan.price.before, plan.price.after) == (320_000_000, 400_000_000)
 
     blind = decide(there)
     assert sum(launch.price_nano_usd for launch in blind.launches) == (0 if lost == "type" else 80_000_000)
-    assert ("the price of NodeClaim old (old.8) is not known" in str(blind.refusals)) == (lost == "type")
+    assert ("the price of NodeClaim old (old.8) is not known" in str(blind.scheduling_failures)) == (lost == "type")
 
 
 def test_the_cap_buys_the_nodes_that_hold_most_pods() -> None:
@@ -157,7 +157,7 @@ def test_no_pod_is_refused_while_a_node_for_it_fits_under_the_cap_and_the_limits
     bought = [(str(launch.draft.pool), str(launch.instance_type)) for launch in plan.launches]
     assert is_allowed(bought)
     assert is_allowed([(launch.draft.pool, launch.instance_types[-1]) for launch in plan.launches])
-    refused = {refusal.pod for refusal in plan.refusals}
+    refused = {refusal.pod for refusal in plan.scheduling_failures}
     assert len(refused) + len(plan.placements) == len(pods)
     for waiting in {one.owner_uid: one for one in pods if one.key in refused}.values():
         for one in (one for one in pools if waiting.node_selector.get(names.NODEPOOL, one.name) == one.name):

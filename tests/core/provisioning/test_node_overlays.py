@@ -178,7 +178,7 @@ def test_what_a_node_costs_is_what_its_pool_pays(of: str, price: int) -> None:
     labelled = msgspec.structs.replace(
         own, meta=msgspec.structs.replace(own.meta, labels=own.meta.labels | {names.NODEPOOL: of})
     )
-    plan = planned(only, pools=(pool("dear"), pool("listed")), pods=(), claims=(labelled,), machines=(instance,))
+    plan = planned(only, pools=(pool("dear"), pool("listed")), pods=(), claims=(labelled,), instances=(instance,))
     assert plan.price.before == price
 
 

@@ -6,15 +6,15 @@ from typing import Any
 
 import msgspec
 
-from agent.aws.bundled_instance_types import shipped_catalog
+from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.core.decide import decide
-from agent.core.provisioning.instance_types import Market, instance_types
+from agent.core.provisioning.instance_types import MarketData, build_instance_types
 from agent.model import names
 from agent.model.ec2 import CapacityError, InstanceType, PlacementGroup
 from agent.model.kubernetes import Pod
 from agent.model.names import ClassName, InstanceTypeName
 from agent.model.plan import Plan, Snapshot
-from agent.model.scheduling_constraints import Requirement, named_value
+from agent.model.scheduling_constraints import Requirement, single_required_value
 from tests.build import NOW, ZONE_A, ZONE_C, claim, machine, meta, node_class, pod, pool, snapshot
 
 DEFAULT = ClassName("default")
@@ -23,13 +23,17 @@ LISTED = ("c5n.large", "m5.large", "m7i-flex.large", "t3.large")
 
 def offered(group: PlacementGroup | None) -> tuple[InstanceType, ...]:
     known = [InstanceTypeName(name) for name in LISTED]
-    market = Market(zones=dict.fromkeys(known, (ZONE_A,)), on_demand=dict.fromkeys(known, 100_000_000))
-    return instance_types(shipped_catalog().types, market, node_class(placement_group=group))
+    market = MarketData(zones=dict.fromkeys(known, (ZONE_A,)), on_demand=dict.fromkeys(known, 100_000_000))
+    return build_instance_types(load_bundled_catalog().types, market, node_class(placement_group=group))
 
 
 def planned(group: PlacementGroup | None, *errors: CapacityError, **fields: object) -> Plan:
     asked = snapshot(pods=(pod("web"),), instance_types={DEFAULT: offered(group)}, **fields)
-    return decide(msgspec.structs.replace(asked, memory=msgspec.structs.replace(asked.memory, capacity_errors=errors)))
+    return decide(
+        msgspec.structs.replace(
+            asked, in_process_state=msgspec.structs.replace(asked.in_process_state, capacity_errors=errors)
+        )
+    )
 
 
 def test_only_groups_of_the_strategy_cluster_are_closed_to_burstable_and_flex_types() -> None:
@@ -63,10 +67,13 @@ def large(count: int, **fields: Any) -> list[Pod]:
 def test_a_spread_group_gets_seven_nodes_in_each_zone_and_no_more_in_the_next_decision() -> None:
     asked = in_group("spread", *large(18))
     plan = decide(asked)
-    assert Counter(named_value(one.draft.requirements, names.ZONE) for one in plan.launches) == {ZONE_A: 7, ZONE_C: 7}
-    assert len(plan.refusals) == 4
-    assert "holds 7 instances in each zone" in plan.refusals[0].reasons[0][1].message
-    claims = tuple(launch.draft.claim(NOW) for launch in plan.launches)
+    assert Counter(single_required_value(one.draft.requirements, names.ZONE) for one in plan.launches) == {
+        ZONE_A: 7,
+        ZONE_C: 7,
+    }
+    assert len(plan.scheduling_failures) == 4
+    assert "holds 7 instances in each zone" in plan.scheduling_failures[0].reasons[0][1].message
+    claims = tuple(launch.draft.to_nodeclaim(NOW) for launch in plan.launches)
     assert decide(msgspec.structs.replace(asked, claims=claims)).launches == ()
 
 
@@ -90,6 +97,9 @@ def test_a_cluster_group_stays_in_the_zone_of_its_first_instance() -> None:
     labels = {names.PLACEMENT_GROUP: "pg-1", names.ZONE: ZONE_C, names.INSTANCE_TYPE: "t3.large"}
     first = claim(instance=there, meta=meta("workers-1", labels=labels))
     elsewhere = pod("elsewhere", cpu="3", node_selector={names.ZONE: ZONE_A})
-    plan = decide(in_group("cluster", *large(2), elsewhere, claims=(first,), machines=(there,)))
-    assert [named_value(launch.draft.requirements, names.ZONE) for launch in plan.launches] == [ZONE_C, ZONE_C]
-    assert f"in one zone, {ZONE_C}" in plan.refusals[0].reasons[0][1].message
+    plan = decide(in_group("cluster", *large(2), elsewhere, claims=(first,), instances=(there,)))
+    assert [single_required_value(launch.draft.requirements, names.ZONE) for launch in plan.launches] == [
+        ZONE_C,
+        ZONE_C,
+    ]
+    assert f"in one zone, {ZONE_C}" in plan.scheduling_failures[0].reasons[0][1].message

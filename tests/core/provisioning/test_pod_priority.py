@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.core.decide import decide
-from agent.core.provisioning.pod_priority import SCARCE, TIERS, schedule_by_priority
-from agent.core.provisioning.provisioner import scheduling_input
+from agent.core.provisioning.pod_priority import LIMIT_REASON_CODES, MAX_PRIORITY_TIERS, schedule_by_priority
+from agent.core.provisioning.provisioner import build_scheduling_input
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.state.cluster import ClusterState
@@ -63,7 +63,7 @@ def test_a_node_bought_for_the_first_takes_the_next_as_far_as_it_has_room() -> N
     (launch,) = plan.launches
     assert launch.pods == ("default/first", "default/second")
     assert launch.draft.requests.cpu_milli == 1500
-    assert launch.draft.annotations[names.PODS] == '["default/first","default/second"]'
+    assert launch.draft.annotations[names.LAUNCHED_FOR_PODS] == '["default/first","default/second"]'
     assert {p.launch for p in plan.placements} == {0}
 
 
@@ -85,14 +85,14 @@ def test_launches_of_all_tiers_are_numbered_and_named_apart() -> None:
 
 
 def test_more_priorities_than_are_told_apart_still_serve_the_highest_first() -> None:
-    pods = tuple(rank(f"w{n:02}", n) for n in range(TIERS + 4))
+    pods = tuple(rank(f"w{n:02}", n) for n in range(MAX_PRIORITY_TIERS + 4))
     plan = limited(*pods, cpu=6000)
-    assert served(plan) == [f"w{n:02}" for n in range(TIERS + 1, TIERS + 4)]
+    assert served(plan) == [f"w{n:02}" for n in range(MAX_PRIORITY_TIERS + 1, MAX_PRIORITY_TIERS + 4)]
 
 
 def question(pods: Iterable[Pod], **fields: Any) -> SchedulingInput:
     asked = snapshot(pods=tuple(pods), **fields)
-    return scheduling_input(ClusterState.of(asked), asked.pods)
+    return build_scheduling_input(ClusterState.of(asked), asked.pods)
 
 
 def test_where_there_is_enough_for_all_priority_changes_nothing() -> None:
@@ -110,9 +110,9 @@ def test_no_pod_waits_for_want_of_capacity_while_an_equal_one_of_less_priority_h
 ) -> None:
     pods = {f"default/w{n}": rank(f"w{n}", priority, cpu) for n, (priority, cpu) in enumerate(asked)}
     plan = limited(*pods.values(), cpu=limit)
-    for refusal in plan.refusals:
+    for refusal in plan.scheduling_failures:
         waiting = pods[refusal.pod]
-        assert {reason.code for _, reason in refusal.reasons} <= SCARCE
+        assert {reason.code for _, reason in refusal.reasons} <= LIMIT_REASON_CODES
         for placement in plan.placements:
             other = pods[placement.pod]
             assert other.priority >= waiting.priority or other.requests.cpu_milli < waiting.requests.cpu_milli
@@ -133,7 +133,7 @@ def test_no_node_is_bought_for_pods_of_a_priority_below_the_cutoff(priority: int
     asked = snapshot(pods=(pod(priority=priority),), settings=DecisionSettings(expendable_pods_priority_cutoff=cutoff))
     plan = decide(asked)
     assert len(plan.launches) == bought
-    assert [refusal.reasons[0][1].message.partition(",")[0] for refusal in plan.refusals] == (
+    assert [refusal.reasons[0][1].message.partition(",")[0] for refusal in plan.scheduling_failures] == (
         [] if bought else [f"its priority is {priority}"]
     )
 

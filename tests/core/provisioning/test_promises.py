@@ -34,7 +34,7 @@ def coming(name: str, zone: str, pod: Pod) -> StateNode:
     """A claim in a zone that was bought for a pod, and holds little more."""
     labels = {names.NODEPOOL: "workers", names.ZONE: zone}
     claim = NodeClaim(
-        meta(name, labels=labels, annotations={names.PODS: msgspec.json.encode((pod.key,)).decode()}),
+        meta(name, labels=labels, annotations={names.LAUNCHED_FOR_PODS: msgspec.json.encode((pod.key,)).decode()}),
         ClassName("default"),
         requirements=(Requirement(names.INSTANCE_TYPE, "In", ("t3.medium",)),),
         requests=TYPES[0].allocatable,

@@ -9,14 +9,21 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.provisioning.provisioning_request_status import GATHERING, RETRYING
+from agent.core.provisioning.provisioning_request_status import REMAINING_PODS_TIMEOUT, SCHEDULER_RETRY_TIMEOUT
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.model import names
 from agent.model.actions import DisruptNode, OpenNodes, WriteRequestStatus
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Condition, DaemonSet, Node, Pod, Taint, Toleration
 from agent.model.plan import DecisionSettings, InProcessState, Plan, StateConfigMap
-from agent.model.provisioning_requests import ACCEPTED, BOOKING, CHECK_CAPACITY, PodSet, ProvisioningRequest, request_of
+from agent.model.provisioning_requests import (
+    ACCEPTED,
+    BOOKING_DURATION,
+    CHECK_CAPACITY,
+    PodSet,
+    ProvisioningRequest,
+    request_key_of_placeholder,
+)
 from agent.model.reasons import Reason
 from tests.build import NOW, amounts, conditions, meta, pod, pool, snapshot
 from tests.core.provisioning.provisioning_requests_helpers import AT_ONCE, PROVISIONED, provisioned, request, with_nodes
@@ -105,7 +112,7 @@ def test_at_a_limit_nothing_is_bought_and_the_request_does_not_fail() -> None:
 def test_half_a_set_is_given_back_whatever_consolidate_after_says() -> None:
     half = with_nodes(snapshot(requests=(request(),), pools=(pool(consolidate_after_seconds=None),)), ready=2)
     none_left = CapacityError("on-demand", NOW + timedelta(minutes=3))
-    half = replace(half, claims=half.claims[:2], memory=InProcessState(capacity_errors=(none_left,)))
+    half = replace(half, claims=half.claims[:2], in_process_state=InProcessState(capacity_errors=(none_left,)))
     paused = decide(replace(half, configmap=StateConfigMap(stored=decide(half).stored)))
     assert (paused.launches, disrupted(paused)) == ((), ["GangIncomplete"] * 2)
     assert written(paused) == {"train": ("Provisioned", "False", "CapacityIsNotFound")}
@@ -127,7 +134,7 @@ def test_other_pods_share_neither_a_launch_nor_a_booked_node() -> None:
 
 def test_daemonsets_are_counted_on_a_booked_node() -> None:
     agent = DaemonSet(meta("agent", namespace="default"), pod(cpu="1500m", memory="1Mi"))
-    assert len(decide(provisioned(count=1, daemonsets=(agent,))).refusals) == 1
+    assert len(decide(provisioned(count=1, daemonsets=(agent,))).scheduling_failures) == 1
 
 
 def test_room_that_is_booked_on_a_shared_node_is_not_promised_again() -> None:
@@ -161,8 +168,8 @@ def test_beside_other_pending_pods_a_node_is_opened_after_the_retries_that_the_l
 
     rival = pod("rival", cpu="3")
     early = provisioned(count=1, pods=(tried(2), rival))
-    assert (opened(decide(early)), decide(early).next_at) == ([], NOW + RETRYING)
-    assert opened(decide(replace(early, now=NOW + RETRYING))) == [["a"]]
+    assert (opened(decide(early)), decide(early).next_at) == ([], NOW + SCHEDULER_RETRY_TIMEOUT)
+    assert opened(decide(replace(early, now=NOW + SCHEDULER_RETRY_TIMEOUT))) == [["a"]]
     assert opened(decide(provisioned(count=1, pods=(tried(1), rival)))) == [["a"]]
     assert opened(decide(provisioned(count=1, pods=(tried(2),)))) == [["a"]]
 
@@ -173,7 +180,7 @@ def test_a_pod_that_is_not_bound_yet_keeps_the_node_that_was_opened_for_it(numbe
     [opening] = (action for action in decide(asked).actions if isinstance(action, OpenNodes))
     first = opening.nodes[number]
     name = first.pods[0].name
-    promise = {names.PODS: f'["default/{name}"]'}
+    promise = {names.LAUNCHED_FOR_PODS: f'["default/{name}"]'}
     asked = replace(
         asked,
         claims=tuple(
@@ -202,8 +209,8 @@ def test_an_opening_that_was_cut_short_is_finished() -> None:
 def test_a_node_waits_a_moment_for_the_rest_of_its_pods() -> None:
     first = provisioned(2, "500m", its_pods(1, "500m"))
     assert len(first.claims) == 1
-    assert (opened(decide(first)), decide(first).next_at) == ([], NOW + GATHERING)
-    assert opened(decide(replace(first, now=NOW + GATHERING))) == [["train-0"]]
+    assert (opened(decide(first)), decide(first).next_at) == ([], NOW + REMAINING_PODS_TIMEOUT)
+    assert opened(decide(replace(first, now=NOW + REMAINING_PODS_TIMEOUT))) == [["train-0"]]
 
 
 def test_each_pod_is_nominated_to_the_node_that_was_bought_for_its_kind() -> None:
@@ -223,8 +230,8 @@ def test_the_booking_ends_when_all_pods_have_a_node() -> None:
 
 
 def test_if_the_pods_never_come_the_nodes_are_opened_after_ten_minutes() -> None:
-    assert decide(provisioned()).next_at == NOW + BOOKING
-    plan = decide(provisioned(now=NOW + BOOKING))
+    assert decide(provisioned()).next_at == NOW + BOOKING_DURATION
+    plan = decide(provisioned(now=NOW + BOOKING_DURATION))
     assert written(plan) == {"train": ("BookingExpired", "True", "CapacityReservationTimeExpired")}
     assert (opened(plan), disrupted(plan)[:1]) == ([[]] * 4, ["Empty"])
 
@@ -298,11 +305,11 @@ def test_every_request_is_whole_or_absent_and_each_launch_serves_one(seed: int) 
     limited = pool(limits={"nodes": rng.randint(1, 12)})
     asked = snapshot(requests=requests, pods=others, pools=(limited,), nodes=(fixed(cpu=rng.choice("124")),))
     plan = decide(asked)
-    placed = Counter(request_of(placement.pod) for placement in plan.placements)
+    placed = Counter(request_key_of_placeholder(placement.pod) for placement in plan.placements)
     assert all(placed[one.key] in {0, one.count} for one in requests)
     for launch in plan.launches:
         if booked := launch.draft.annotations.get(names.BOOKED_FOR):
-            assert {request_of(key) for key in launch.pods} == {booked}
+            assert {request_key_of_placeholder(key) for key in launch.pods} == {booked}
     at_once = {name for name, condition in written(plan).items() if condition[1] == "True"}
     updated = tuple(replace(one, conditions=PROVISIONED) if one.meta.name in at_once else one for one in requests)
     later = written(decide(replace(with_nodes(asked), requests=updated)))

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.lifecycle.nodepool_status import JOIN_FAILURES
+from agent.core.lifecycle.nodepool_status import JOIN_FAILURES_UNTIL_PROTECTED
 from agent.model import names
 from agent.model.actions import SetProtectedMode
 from agent.model.plan import InProcessState, StateConfigMap
@@ -29,7 +29,7 @@ def member(number, revision="1", **fields):
 def plan_beside(failing, pending, **fields):
     """Decide for a pending pod, while two of its workload fail on the nodes that were bought for them."""
     nodes = [
-        own(number, replace(one, started_at=OLD), annotations={names.PODS: json.dumps([one.key])})
+        own(number, replace(one, started_at=OLD), annotations={names.LAUNCHED_FOR_PODS: json.dumps([one.key])})
         for number, one in enumerate(failing, 1)
     ]
     return decide(world(*nodes, pods=(pending,), disrupt=False, **fields))
@@ -59,7 +59,7 @@ def test_crashing_jobs_get_nodes_again_once_their_template_is_edited(owner, imag
 
 def test_resume_forgives_earlier_failures_of_pods_and_lifts_no_limit():
     pods = [member(1, **NO_IMAGE), member(2, **NO_IMAGE)], member(3)
-    assert "joinery resume" in str(plan_beside(*pods).refusals)
+    assert "joinery resume" in str(plan_beside(*pods).scheduling_failures)
     assert plan_beside(*pods, configmap=RESUMED).launches
     assert not plan_beside(*pods, configmap=StateConfigMap(resumed_at=OLD - timedelta(hours=1))).launches
     assert not plan_beside(*pods, configmap=RESUMED, pools=(pool(limits={"nodes": 2}),)).launches
@@ -67,18 +67,18 @@ def test_resume_forgives_earlier_failures_of_pods_and_lifts_no_limit():
 
 def test_resume_forgives_nodes_whose_taint_kept_their_pod_off():
     tainted = runaway_launches_helpers.world(2)
-    assert "joinery resume" in str(decide(tainted).refusals)
+    assert "joinery resume" in str(decide(tainted).scheduling_failures)
     assert decide(replace(tainted, configmap=RESUMED)).launches
 
 
 def test_protected_mode_does_not_come_back_without_a_new_failure():
-    plan = decide(snapshot(memory=InProcessState(join_failures={"workers": JOIN_FAILURES})))
+    plan = decide(snapshot(in_process_state=InProcessState(join_failures={"workers": JOIN_FAILURES_UNTIL_PROTECTED})))
     assert not any(isinstance(action, SetProtectedMode) for action in plan.actions)
 
 
 def test_the_back_off_of_a_statefulset_does_not_delay_its_next_revision():
-    about = replace(claim().meta, deleted_at=NOW, annotations={names.PODS: '["default/api-0"]'})
-    failed = snapshot(pods=(member(0),), claims=(claim(instance=machine(), meta=about),), machines=(machine(),))
+    about = replace(claim().meta, deleted_at=NOW, annotations={names.LAUNCHED_FOR_PODS: '["default/api-0"]'})
+    failed = snapshot(pods=(member(0),), claims=(claim(instance=machine(), meta=about),), instances=(machine(),))
     stored = StateConfigMap(stored=decide(failed).stored)
 
     assert not decide(snapshot(pods=(member(0),), configmap=stored)).launches

@@ -35,7 +35,7 @@ def test_a_pool_whose_class_offers_no_type_is_passed_over_for_the_next() -> None
     plan = decide(snapshot(pods=(pod(),), pools=(empty, pool()), classes=classes, instance_types=types))
     assert [x.draft.pool for x in plan.launches] == ["workers"]
     alone = decide(snapshot(pods=(pod(),), pools=(empty,), classes=classes, instance_types=types))
-    assert [[name for name, _ in r.reasons] for r in alone.refusals] == [["empty"]]
+    assert [[name for name, _ in r.reasons] for r in alone.scheduling_failures] == [["empty"]]
 
 
 def test_a_launch_stays_open_to_every_type_and_zone_that_its_pods_can_use() -> None:

@@ -11,7 +11,7 @@ from agent.model import names
 from agent.model.actions import DisruptNode, Launch, UndisruptNode
 from agent.model.ec2 import InstanceType, Offering
 from agent.model.kubernetes import (
-    RESOURCE_CLAIMS,
+    RESOURCE_CLAIMS_FIELD,
     Condition,
     DaemonSet,
     Meta,
@@ -58,7 +58,7 @@ def placed(plan: Plan) -> dict[str, str | None]:
 
 
 def why(plan: Plan) -> str:
-    return "; ".join(reason.message for r in plan.refusals for _, reason in r.reasons)
+    return "; ".join(reason.message for r in plan.scheduling_failures for _, reason in r.reasons)
 
 
 def base(name: str = "base", **fields: Any) -> Node:
@@ -103,7 +103,7 @@ def going(*pods: Pod, **fields: Any) -> Plan:
     marked = (*conditions(*READY), Condition("DisruptionReason", "True", "Drifted"))
     leaving = claim(instance=instance, conditions=marked, meta=meta("workers-1", deleted_at=NOW))
     return decide(
-        snapshot(pods=pods, claims=(leaving,), machines=(instance,), nodes=(node(instance, taints=()),), **fields)
+        snapshot(pods=pods, claims=(leaving,), instances=(instance,), nodes=(node(instance, taints=()),), **fields)
     )
 
 
@@ -214,7 +214,7 @@ def test_labels_of_the_template_are_labels_of_the_nodes() -> None:
 def test_a_pool_whose_requirements_leave_no_type_serves_nobody_and_says_so() -> None:
     plan = decide(snapshot(pods=(pod(),), pools=(pool(requirements=(among(names.ARCH, "arm64"),)),)))
     assert plan.launches == ()
-    assert plan.refusals[0].reasons[0][1].code == "NoCompatibleInstanceTypes"
+    assert plan.scheduling_failures[0].reasons[0][1].code == "NoCompatibleInstanceTypes"
 
 
 def test_what_the_agent_will_label_itself_may_be_asked_for() -> None:
@@ -464,7 +464,7 @@ def test_a_daemonset_asks_what_its_newest_pod_asks() -> None:
 
 def test_a_daemonset_with_resource_claims_takes_no_room() -> None:
     asked = (pod(cpu="1500m"),)
-    claiming = daemon("600m", unsupported=(RESOURCE_CLAIMS,))
+    claiming = daemon("600m", unsupported=(RESOURCE_CLAIMS_FIELD,))
     assert bought(decide(snapshot(pods=asked, daemonsets=(claiming,)))) == ["t3.medium"]
     assert placed(decide(snapshot(pods=asked, nodes=(base(),), daemonsets=(claiming,)))) == {"web": "base"}
     other = daemon("600m", unsupported=("spec.topologySpreadConstraints[].labelSelector",))
@@ -609,7 +609,7 @@ def test_any_resource_may_be_limited(limit: int, served: int) -> None:
     limited = pool(limits={"nvidia.com/gpu": limit})
     plan = decide(snapshot(pods=asked, pools=(limited,), instance_types={DEFAULT: (gpu,)}))
     assert len(plan.launches) == served
-    assert {reason.code for r in plan.refusals for _, reason in r.reasons} <= {"LimitExceeded"}
+    assert {reason.code for r in plan.scheduling_failures for _, reason in r.reasons} <= {"LimitExceeded"}
 
 
 # 20. Disruption.

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.provisioning.provisioner import scheduling_input
+from agent.core.provisioning.provisioner import build_scheduling_input
 from agent.core.provisioning.scheduler import schedule
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import InitializeNode
@@ -47,7 +47,7 @@ def test_pods_wait_for_a_new_node_with_a_well_known_startup_taint(taint: Taint, 
 
 
 def test_running_pods_are_not_moved_to_a_node_that_still_has_such_a_taint() -> None:
-    inputs = scheduling_input(ClusterState.of(world(1, CILIUM)), [pod("moving", node="other")], launch=False)
+    inputs = build_scheduling_input(ClusterState.of(world(1, CILIUM)), [pod("moving", node="other")], launch=False)
     assert schedule(inputs).placements == ()
 
 
@@ -56,7 +56,7 @@ def test_a_well_known_taint_that_stays_costs_one_more_node_and_no_third() -> Non
     assert len(decide(replace(world(1, CILIUM), now=late)).launches) == 1
     plan = decide(replace(world(2, CILIUM), now=late))
     assert plan.launches == ()
-    assert CILIUM.key in str(plan.refusals)
+    assert CILIUM.key in str(plan.scheduling_failures)
 
 
 def test_an_unknown_taint_is_named_with_startup_taints() -> None:

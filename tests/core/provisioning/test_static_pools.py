@@ -9,8 +9,8 @@ import pytest
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
-from agent.model.ec2 import Machine
-from agent.model.kubernetes import Budget, Condition, DaemonSet, Meta, Node, NodeClaim, NodePool, Pod, Taint
+from agent.model.ec2 import Instance
+from agent.model.kubernetes import Condition, DaemonSet, DisruptionBudget, Meta, Node, NodeClaim, NodePool, Pod, Taint
 from agent.model.names import PoolName
 from agent.model.plan import Backoff, DecisionSettings, Plan, Snapshot, StateConfigMap, StoredState
 from agent.model.reasons import Reason
@@ -18,7 +18,7 @@ from agent.model.resources import ZERO, Resources
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, ZONE_C, claim, conditions, machine, meta, node, pod, pool, snapshot
 
-FREE = (Budget("100%"),)
+FREE = (DisruptionBudget("100%"),)
 READY = ("Launched", "Registered", "Initialized")
 
 
@@ -26,7 +26,7 @@ def static(replicas: int, **fields: Any) -> NodePool:
     return pool("fixed", replicas=replicas, **({"budgets": FREE} | fields))
 
 
-def owned(number: int, *, true: tuple[str, ...] = READY, **fields: Any) -> tuple[Machine, NodeClaim, Node]:
+def owned(number: int, *, true: tuple[str, ...] = READY, **fields: Any) -> tuple[Instance, NodeClaim, Node]:
     """One node of the static pool: its instance, claim and node."""
     name = f"fixed-{number}"
     instance = machine(number, claim=name)
@@ -40,14 +40,14 @@ def owned(number: int, *, true: tuple[str, ...] = READY, **fields: Any) -> tuple
     return instance, claim(name, instance=instance, **(about | fields)), node(instance, taints=())
 
 
-def ending(number: int) -> tuple[Machine, NodeClaim, Node]:
+def ending(number: int) -> tuple[Instance, NodeClaim, Node]:
     """One whose ``expireAfter`` is nearly over."""
     instance, old, there = owned(number, expire_after_seconds=100)
     about = msgspec.structs.replace(old.meta, created_at=NOW - timedelta(seconds=90))
     return instance, msgspec.structs.replace(old, meta=about), there
 
 
-def world(pools: NodePool, *owned_nodes: tuple[Machine, NodeClaim, Node], **fields: Any) -> Snapshot:
+def world(pools: NodePool, *owned_nodes: tuple[Instance, NodeClaim, Node], **fields: Any) -> Snapshot:
     machines, claims, nodes = zip(*owned_nodes, strict=True) if owned_nodes else ((), (), ())
     about: dict[str, Any] = {"pools": (pools,), "machines": machines, "claims": claims, "nodes": nodes}
     return snapshot(**(about | fields))
@@ -124,8 +124,8 @@ def test_a_static_pool_buys_no_node_for_pending_pods_beyond_its_replicas() -> No
     pods = tuple(pod(f"w{n}", cpu="1500m") for n in range(3))
     plan = decide(world(static(1), pods=pods))
     assert [x.draft.pool for x in plan.launches] == ["fixed"]
-    assert len(plan.refusals) == 2
-    assert "is static (spec.replicas)" in plan.refusals[0].reasons[0][1].message
+    assert len(plan.scheduling_failures) == 2
+    assert "is static (spec.replicas)" in plan.scheduling_failures[0].reasons[0][1].message
 
 
 def test_pending_pods_use_the_nodes_that_a_static_pool_lacks_before_others_are_bought() -> None:
@@ -196,14 +196,14 @@ def test_of_nodes_with_pods_those_that_cost_least_to_move_go_first() -> None:
 
 
 def test_unlike_karpenter_scaling_down_keeps_within_budgets_and_says_what_holds_it() -> None:
-    plan = decide(world(static(0, budgets=(Budget("1"),)), owned(1), owned(2)))
+    plan = decide(world(static(0, budgets=(DisruptionBudget("1"),)), owned(1), owned(2)))
     assert gone(plan) == ["fixed-1"]
     assert [(b.node, b.reason, b.blocker) for b in plan.blocked] == [(machine(2).id, "Static", "NodePool fixed")]
 
 
 def test_claims_whose_nodes_never_came_go_whatever_budgets_say() -> None:
     flying = claim("fixed-9", pool=PoolName("fixed"))
-    assert gone(decide(world(static(0, budgets=(Budget("0"),)), claims=(flying,)))) == ["fixed-9"]
+    assert gone(decide(world(static(0, budgets=(DisruptionBudget("0"),)), claims=(flying,)))) == ["fixed-9"]
 
 
 def test_nothing_goes_while_something_of_the_pool_is_under_way() -> None:
@@ -225,14 +225,14 @@ def test_static_scaling_goes_before_emptiness_and_one_of_them_acts_in_a_plan() -
     machine_9 = machine(9)
     other = claim(instance=machine_9, conditions=conditions(*READY, at=NOW - timedelta(hours=1)))
     alone = snapshot(
-        pools=(static(0), pool()), claims=(other,), machines=(machine_9,), nodes=(node(machine_9, taints=()),)
+        pools=(static(0), pool()), claims=(other,), instances=(machine_9,), nodes=(node(machine_9, taints=()),)
     )
     assert gone(decide(alone)) == ["workers-1"]
     first = owned(1)
     both = msgspec.structs.replace(
         alone,
         claims=(*alone.claims, first[1]),
-        machines=(machine_9, first[0]),
+        instances=(machine_9, first[0]),
         nodes=(*alone.nodes, first[2]),
     )
     assert gone(decide(both)) == ["fixed-1"]

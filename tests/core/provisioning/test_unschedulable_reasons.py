@@ -49,7 +49,7 @@ def why(wanted: Pod, workers: NodePool | None = None, *, types: tuple[InstanceTy
         instance_types={ClassName("default"): types},
         **more,
     )
-    [(name, reason)] = schedule(asked).refusals[0].reasons
+    [(name, reason)] = schedule(asked).failures[0].reasons
     assert name == "workers"
     return reason.message.removeprefix("NodePool workers: ")
 
@@ -128,7 +128,7 @@ def test_what_only_a_volume_demands_is_not_to_be_removed_from_the_pod() -> None:
     )
     kept = {"volume_terms": ((Requirement(names.HOSTNAME, "In", ("i-1",)),),), "claims": ("data",)}
     asked = SchedulingInput(now=NOW, pods=(pod(**kept),), pools=(pool(),), classes=(node_class(),), instance_types={})
-    [(_, reason)] = schedule(asked).refusals[0].reasons
+    [(_, reason)] = schedule(asked).failures[0].reasons
     assert reason.message.startswith(f"{data} was on node i-1, which is gone; to give its data up for a new volume")
 
 
@@ -236,7 +236,7 @@ def test_a_limit_is_told_with_the_smallest_type_that_would_serve_this_pod_and_wh
         instance_types={ClassName("default"): TYPES},
     )
     packed = schedule(asked)
-    told = {refusal.pod: refusal.reasons[0][1].message for refusal in packed.refusals}
+    told = {refusal.pod: refusal.reasons[0][1].message for refusal in packed.failures}
     refused = "NodePool workers uses cpu 2 of its limit 9, and the rest is not even enough for gpu"
     assert told == {
         "default/big-1": f"{refused}; raise spec.limits or remove nodes",

@@ -45,7 +45,7 @@ def test_a_further_replica_gets_no_node_and_its_reason_names_the_directory():
     gpu_pool = pool("gpu", taints=(Taint("gpu", "NoSchedule"),))
     plan = decide(site(pods=[replica("pending")], pools=(gpu_pool, ANY)))
     assert not plan.launches
-    [refusal] = plan.refusals
+    [refusal] = plan.scheduling_failures
     [(closest_pool, reason), (_, other_reason)] = refusal.reasons
     assert closest_pool == "workers"
     assert "reads /srv/www on fixed worker worker-1, and the userData of EC2NodeClass default" in reason.message
@@ -72,7 +72,7 @@ MARKED = meta("www", namespace="default", uid="www", annotations={names.DISPOSAB
     "snapshot",
     [
         site(pods=[replica("pending", owner_uid="another-workload")]),
-        site(pods=[replica("pending", read_folder="")]),
+        site(pods=[replica("pending", read_only_host_path="")]),
         site(pods=[replica("pending")], workloads=WORKLOADS | {"www": Workload(MARKED, "Deployment")}),
         site(own(1, replica("running")), pods=[replica("pending")], workers=()),
     ],

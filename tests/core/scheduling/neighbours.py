@@ -122,9 +122,9 @@ def hosts(plan: SchedulingResult) -> list[list[str]]:
 
 def refused(plan: SchedulingResult) -> list[str]:
     """The names of refused pods."""
-    return sorted(r.pod.partition("/")[2] for r in plan.refusals)
+    return sorted(r.pod.partition("/")[2] for r in plan.failures)
 
 
 def why(plan: SchedulingResult) -> str:
     """The first reason of the first refusal."""
-    return plan.refusals[0].reasons[0][1].message
+    return plan.failures[0].reasons[0][1].message

@@ -8,13 +8,13 @@ import pytest
 from agent.core.decide import decide
 from agent.core.scheduling.default_spread import with_default_spread
 from agent.model import names
-from agent.model.kubernetes import LabelSelection, Pod
+from agent.model.kubernetes import ControllerSelector, Pod
 from agent.model.scheduling_constraints import Requirement, TopologySpread
 from tests.build import ZONE_A, ZONE_C, meta, pod, snapshot
 
 BY_ZONE = {"": [TopologySpread(names.ZONE, 1)]}
 APP, TIER, HASH = (Requirement(key, "In", ("web",)) for key in ("app", "tier", "hash"))
-REPLICA_SET = LabelSelection(meta("web", namespace="default"), "ReplicaSet", (APP, HASH))
+REPLICA_SET = ControllerSelector(meta("web", namespace="default"), "ReplicaSet", (APP, HASH))
 
 
 def web(name: str = "web", **fields: Any) -> Pod:
@@ -22,8 +22,8 @@ def web(name: str = "web", **fields: Any) -> Pod:
     return pod(name, **({"meta": about, "owner_uid": "uid-web"} | fields))
 
 
-def service(*selector: Requirement, namespace: str = "default") -> LabelSelection:
-    return LabelSelection(meta("service", namespace=namespace), "Service", selector)
+def service(*selector: Requirement, namespace: str = "default") -> ControllerSelector:
+    return ControllerSelector(meta("service", namespace=namespace), "Service", selector)
 
 
 def test_the_selectors_of_all_services_of_a_pod_and_of_its_owner_hold_together() -> None:

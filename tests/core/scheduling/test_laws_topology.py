@@ -18,10 +18,10 @@ from tests.core.scheduling.neighbours import app
 @given(worlds())
 def test_every_pod_is_answered_and_the_verifier_finds_nothing(asked: SchedulingInput) -> None:
     plan = schedule(asked)
-    assert Counter([p.pod for p in plan.placements] + [r.pod for r in plan.refusals]) == Counter(
+    assert Counter([p.pod for p in plan.placements] + [r.pod for r in plan.failures]) == Counter(
         p.key for p in asked.pods
     )
-    assert all(reason.message for refusal in plan.refusals for _, reason in refusal.reasons)
+    assert all(reason.message for refusal in plan.failures for _, reason in refusal.reasons)
 
 
 @LAWS

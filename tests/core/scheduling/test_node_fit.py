@@ -2,13 +2,13 @@
 
 import pytest
 
-from agent.core.draining.pod_destinations import Places
-from agent.core.scheduling.node_fit import fits, suits
+from agent.core.draining.pod_destinations import PodPlacements
+from agent.core.scheduling.node_fit import node_allows_pod, pod_fits_node
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Meta, Taint
 from agent.model.scheduling_constraints import Requirement
-from agent.model.volumes import Volume, VolumeClaim
+from agent.model.volumes import PersistentVolume, PersistentVolumeClaim
 from tests.build import machine, meta, node, pod, snapshot
 
 IN_A = ((Requirement(names.ZONE, "In", ("a",)),),)
@@ -19,23 +19,30 @@ NEEDS_OF_ZONE_A = [{"node_selector": {names.ZONE: "a"}}, {"affinity_terms": IN_A
 
 
 def cluster(*pods):
-    volume = Volume(Meta("disk"), terms=IN_A, driver="ebs.csi.aws.com")
-    claim = VolumeClaim(Meta("data", pod().meta.namespace), volume="disk", phase="Bound")
+    volume = PersistentVolume(Meta("disk"), terms=IN_A, driver="ebs.csi.aws.com")
+    claim = PersistentVolumeClaim(Meta("data", pod().meta.namespace), volume="disk", phase="Bound")
     return ClusterState.of(snapshot(nodes=(A, B), pods=pods, volumes=(volume,), volume_claims=(claim,)))
 
 
 @pytest.mark.parametrize("need", NEEDS_OF_ZONE_A)
 def test_a_drain_first_evicts_the_pod_that_only_one_node_suits(need):
     choosy, easy = pod("choosy", **need), pod("easy")
-    places = Places(ready={choosy.key: A, easy.key: B})
-    assert places.with_fewest_places(cluster(), [easy, choosy]) == [choosy]
+    places = PodPlacements(ready_targets={choosy.key: A, easy.key: B})
+    assert places.most_constrained_pods(cluster(), [easy, choosy]) == [choosy]
 
 
 def test_a_full_node_suits_a_pod_that_does_not_fit():
     full = cluster(pod("large", cpu=f"{A.allocatable.cpu_milli}m", node=A.name))
-    assert (suits(full, pod(), A), fits(full, pod(), A), fits(full, pod(), B)) == (True, False, True)
+    assert (node_allows_pod(full, pod(), A), pod_fits_node(full, pod(), A), pod_fits_node(full, pod(), B)) == (
+        True,
+        False,
+        True,
+    )
 
 
 def test_given_taints_replace_those_of_the_node():
     tainted = node(machine(), taints=(Taint("leaving", "NoSchedule"),))
-    assert (fits(cluster(), pod(), tainted), fits(cluster(), pod(), tainted, taints=())) == (False, True)
+    assert (pod_fits_node(cluster(), pod(), tainted), pod_fits_node(cluster(), pod(), tainted, taints=())) == (
+        False,
+        True,
+    )

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.core.scheduling.pod_classification import budgets_refusing_eviction, can_spare, overspent_budget
+from agent.core.scheduling.pod_classification import find_violated_pdb, pdb_allows_evicting, pdbs_blocking_eviction
 from agent.core.state.cluster import ClusterState
 from tests.build import pod, snapshot
 from tests.core.disruption.rules_disruption_helpers import guard
@@ -24,7 +24,7 @@ READY, UNREADY = pod("ready", node="a", ready=True), pod("unready", node="a", re
 )
 def test_all_rules_give_one_answer(budget, pods, is_spared):
     cluster = ClusterState.of(snapshot(pods=tuple(pods), pdbs=(budget,)))
-    assert can_spare(budget, pods) is is_spared
-    assert (overspent_budget(cluster, pods) is None) is is_spared
+    assert pdb_allows_evicting(budget, pods) is is_spared
+    assert (find_violated_pdb(cluster, pods) is None) is is_spared
     if len(pods) == 1:
-        assert (not budgets_refusing_eviction(cluster, pods[0])) is is_spared
+        assert (not pdbs_blocking_eviction(cluster, pods[0])) is is_spared

@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import example, given
 
-from agent.core.scheduling.node_affinity import alternatives, widest
+from agent.core.scheduling.node_affinity import required_node_alternatives, without_redundant_alternatives
 from agent.core.scheduling.requirements import (
     ABSENT,
     ANYTHING,
@@ -13,7 +13,7 @@ from agent.core.scheduling.requirements import (
     value_set,
 )
 from agent.model import names
-from agent.model.labels import DECIDED
+from agent.model.labels import LABELS_SET_AT_LAUNCH
 from agent.model.scheduling_constraints import Operator, Requirement
 from tests.build import pod
 from tests.strategies import WORDS, requirements, value_sets
@@ -70,7 +70,7 @@ def test_an_intersection_is_a_subset_of_both(a: ValueSet, b: ValueSet) -> None:
 
 @given(value_sets())
 def test_what_is_written_reads_back_as_the_same_set(a: ValueSet) -> None:
-    assert Requirements.of(a.requirements("k")) == Requirements({"k": a})
+    assert Requirements.of(a.to_entries("k")) == Requirements({"k": a})
 
 
 @given(value_sets())
@@ -115,12 +115,12 @@ def test_operators_mean_what_kubernetes_says(
 
 
 def test_bounds_that_cross_leave_nothing() -> None:
-    assert (of("Gt", "5") & of("Lt", "5")).conflict == "k"
-    assert (of("Gt", "5") & of("Lt", "7")).conflict is None
+    assert (of("Gt", "5") & of("Lt", "5")).conflicting_key == "k"
+    assert (of("Gt", "5") & of("Lt", "7")).conflicting_key is None
 
 
 def test_not_in_keeps_its_exclusions_beside_bounds_when_written() -> None:
-    written = (of("Gte", "2") & of("NotIn", "3")).written()
+    written = (of("Gte", "2") & of("NotIn", "3")).to_entries()
     assert [(r.operator, r.values) for r in written] == [("Gte", ("2",)), ("NotIn", ("3",))]
 
 
@@ -139,25 +139,25 @@ def test_beta_names_and_the_volume_drivers_zone_mean_the_stable_labels() -> None
 
 def test_a_key_that_a_node_does_not_define_is_missing_there_unless_the_instance_decides_it() -> None:
     node = of("In", "a", key="team")
-    assert node.incompatible(of("In", "a", key="team")) is None
-    assert node.incompatible(of("In", "b", key="team")) == "team"
-    assert node.incompatible(of("Exists", key="other")) == "other"
-    assert node.incompatible(of("NotIn", "x", key="other")) is None
-    assert node.incompatible(of("DoesNotExist", key="other")) is None
-    assert node.incompatible(of("In", "z", key=names.ZONE)) == names.ZONE
-    assert node.incompatible(of("In", "z", key=names.ZONE), DECIDED) is None
-    assert of("NotIn", "a").incompatible(of("DoesNotExist")) is None
+    assert node.incompatible_key(of("In", "a", key="team")) is None
+    assert node.incompatible_key(of("In", "b", key="team")) == "team"
+    assert node.incompatible_key(of("Exists", key="other")) == "other"
+    assert node.incompatible_key(of("NotIn", "x", key="other")) is None
+    assert node.incompatible_key(of("DoesNotExist", key="other")) is None
+    assert node.incompatible_key(of("In", "z", key=names.ZONE)) == names.ZONE
+    assert node.incompatible_key(of("In", "z", key=names.ZONE), LABELS_SET_AT_LAUNCH) is None
+    assert of("NotIn", "a").incompatible_key(of("DoesNotExist")) is None
 
 
 def test_a_selector_holds_with_every_term_and_terms_are_alternatives() -> None:
     terms = ((Requirement("k", "In", ("a",)),), (Requirement("k", "In", ("b",)),), ())
-    found = alternatives(pod(node_selector={"s": "1"}, affinity_terms=terms))
-    assert [a.written() for a in found] == [
+    found = required_node_alternatives(pod(node_selector={"s": "1"}, affinity_terms=terms))
+    assert [a.to_entries() for a in found] == [
         (Requirement("k", "In", ("a",)), Requirement("s", "In", ("1",))),
         (Requirement("k", "In", ("b",)), Requirement("s", "In", ("1",))),
     ]
-    assert alternatives(pod(node_selector={"k": "c"}, affinity_terms=terms)) == ()
-    assert alternatives(pod()) == (Requirements(),)
+    assert required_node_alternatives(pod(node_selector={"k": "c"}, affinity_terms=terms)) == ()
+    assert required_node_alternatives(pod()) == (Requirements(),)
 
 
 def test_an_alternative_that_another_one_covers_says_nothing() -> None:
@@ -169,8 +169,12 @@ def test_an_alternative_that_another_one_covers_says_nothing() -> None:
             (Requirement("zone", "In", ("c",)), Requirement("size", "Lt", ("6",))),
         )
     )
-    assert widest((narrow, wide, other)) == widest((wide, narrow, other)) == (wide, other)
-    assert widest((narrow, narrow)) == (narrow,)
+    assert (
+        without_redundant_alternatives((narrow, wide, other))
+        == without_redundant_alternatives((wide, narrow, other))
+        == (wide, other)
+    )
+    assert without_redundant_alternatives((narrow, narrow)) == (narrow,)
 
 
 def test_labels_admit_or_not() -> None:

@@ -2,8 +2,8 @@
 
 import random
 
-from agent.core.scheduling.pod_classification import selects
-from agent.core.scheduling.selector_index import index_of
+from agent.core.scheduling.pod_classification import pdb_selects
+from agent.core.scheduling.selector_index import build_selector_index
 from agent.model.kubernetes import Meta, Pod, PodDisruptionBudget
 from agent.model.scheduling_constraints import Requirement
 
@@ -22,9 +22,9 @@ def test_the_index_agrees_with_trying_every_selector_in_order():
     for number in range(200):
         selector = tuple(random_requirement(chance) for _ in range(chance.randint(0, 3)))
         budgets.append(PodDisruptionBudget(Meta(f"budget-{number}", chance.choice(NAMESPACES)), selector))
-    index = index_of(budgets)
+    index = build_selector_index(budgets)
     for _ in range(300):
         labels = {key: chance.choice(VALUES) for key in chance.sample(KEYS, chance.randint(0, 3))}
         pod = Pod(Meta("pod", chance.choice(NAMESPACES), labels=labels))
         near = [budget for budget in budgets if budget.meta.namespace == pod.meta.namespace]
-        assert list(index.selecting(pod)) == [budget for budget in near if selects(budget, pod)]
+        assert list(index.selecting(pod)) == [budget for budget in near if pdb_selects(budget, pod)]

@@ -12,7 +12,7 @@ from agent.model.names import ClassName, NodeName
 from agent.model.plan import Plan, Snapshot
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement, TopologySpread
-from agent.model.volumes import AttachLimits, StorageClass, Traits, Volume, VolumeClaim
+from agent.model.volumes import AttachLimits, PersistentVolume, PersistentVolumeClaim, StorageClass, VolumeProperties
 from tests.build import NOW, TYPES, ZONE_A, ZONE_C, claim, conditions, machine, meta, node, pod, snapshot
 
 EBS = "ebs.csi.aws.com"
@@ -23,16 +23,16 @@ def inside(*zones: str, key: str = names.ZONE) -> tuple[Requirement, ...]:
     return (Requirement(key, "In", zones),)
 
 
-def volume(name: str, *terms: tuple[Requirement, ...], driver: str = EBS, **about: Any) -> Volume:
-    return Volume(meta(name, **about), driver, f"vol-{name}", terms)
+def volume(name: str, *terms: tuple[Requirement, ...], driver: str = EBS, **about: Any) -> PersistentVolume:
+    return PersistentVolume(meta(name, **about), driver, f"vol-{name}", terms)
 
 
-def bound(name: str, to: str, **fields: Any) -> VolumeClaim:
-    return VolumeClaim(meta(name, namespace="default"), to, "gp3", **fields)
+def bound(name: str, to: str, **fields: Any) -> PersistentVolumeClaim:
+    return PersistentVolumeClaim(meta(name, namespace="default"), to, "gp3", **fields)
 
 
-def unbound(name: str, storage_class: str | None = "gp3", **about: Any) -> VolumeClaim:
-    return VolumeClaim(meta(name, namespace="default", **about), "", storage_class)
+def unbound(name: str, storage_class: str | None = "gp3", **about: Any) -> PersistentVolumeClaim:
+    return PersistentVolumeClaim(meta(name, namespace="default", **about), "", storage_class)
 
 
 def late(name: str = "gp3", *topologies: tuple[Requirement, ...], **fields: Any) -> StorageClass:
@@ -53,7 +53,7 @@ def zones(plan: Plan) -> list[str]:
 
 
 def why(plan: Plan) -> str:
-    (refusal,) = plan.refusals
+    (refusal,) = plan.scheduling_failures
     ((of, reason),) = refusal.reasons
     assert of == ""  # no pool is to blame
     return reason.message
@@ -173,14 +173,14 @@ def test_volumes_of_one_pod_hold_together() -> None:
     assert zones(plan) == [ZONE_C]
 
 
-def static(name: str, zone: str, **fields: Any) -> Volume:
-    about: dict[str, Any] = {"storage_class": "static", "traits": Traits(100, ("ReadWriteOnce",))} | fields
+def static(name: str, zone: str, **fields: Any) -> PersistentVolume:
+    about: dict[str, Any] = {"storage_class": "static", "traits": VolumeProperties(100, ("ReadWriteOnce",))} | fields
     return msgspec.structs.replace(volume(name, inside(zone)), **about)
 
 
-def asking(name: str = "data", **fields: Any) -> VolumeClaim:
-    about: dict[str, Any] = {"traits": Traits(100, ("ReadWriteOnce",))} | fields
-    return VolumeClaim(meta(name, namespace="default"), "", "static", **about)
+def asking(name: str = "data", **fields: Any) -> PersistentVolumeClaim:
+    about: dict[str, Any] = {"traits": VolumeProperties(100, ("ReadWriteOnce",))} | fields
+    return PersistentVolumeClaim(meta(name, namespace="default"), "", "static", **about)
 
 
 STATIC = {"storage_classes": (late("static", provisioner="kubernetes.io/no-provisioner"),)}
@@ -192,9 +192,9 @@ def test_unlike_karpenter_a_claim_that_nothing_makes_a_volume_for_goes_where_a_f
     there = static("pv", ZONE_C)
     assert zones(decide(world(volumes=(there,), **about))) == [ZONE_C]
     others: tuple[dict[str, Any], ...] = (
-        {"traits": Traits(99, ("ReadWriteOnce",))},
-        {"traits": Traits(100, ("ReadOnlyMany",))},
-        {"traits": Traits(100, ("ReadWriteOnce",), is_block=True)},
+        {"traits": VolumeProperties(99, ("ReadWriteOnce",))},
+        {"traits": VolumeProperties(100, ("ReadOnlyMany",))},
+        {"traits": VolumeProperties(100, ("ReadWriteOnce",), is_block=True)},
         {"storage_class": "other"},
         {"claim": "default/other"},
         {"meta": meta("pv", deleted_at=NOW)},
@@ -208,10 +208,10 @@ def test_unlike_karpenter_a_claim_that_nothing_makes_a_volume_for_goes_where_a_f
 def test_unlike_karpenter_free_volumes_are_for_one_claim_each_and_for_those_that_select_them() -> None:
     pods = tuple(mounting(f"data-{n}", name=f"web-{n}") for n in range(3))
     claims = tuple(asking(f"data-{n}") for n in range(3))
-    volumes = (static("large", ZONE_A, traits=Traits(200, ("ReadWriteOnce",))), static("small", ZONE_C))
+    volumes = (static("large", ZONE_A, traits=VolumeProperties(200, ("ReadWriteOnce",))), static("small", ZONE_C))
     plan = decide(world(pods=pods, volume_claims=claims, volumes=volumes, **STATIC))
     assert sorted(zones(plan)) == [ZONE_A, ZONE_C]
-    assert [r.pod for r in plan.refusals] == ["default/web-2"]
+    assert [r.pod for r in plan.scheduling_failures] == ["default/web-2"]
     only = asking("data-0", selector=(Requirement("tier", "In", ("fast",)),))
     labelled = static("fast", ZONE_A, meta=meta("fast", labels={"tier": "fast"}), traits=volumes[0].traits)
     plan = decide(world(pods=pods[:1], volume_claims=(only,), volumes=(*volumes, labelled), **STATIC))
@@ -221,10 +221,10 @@ def test_unlike_karpenter_free_volumes_are_for_one_claim_each_and_for_those_that
 def test_unlike_karpenter_a_claim_that_waits_for_its_first_pod_goes_where_the_volume_is_that_is_kept_for_it() -> None:
     kept = static("pv", ZONE_C, claim="default/data", claim_uid="mine")
     about: dict[str, Any] = {"pods": (mounting("data"),), "volumes": (kept,)}
-    first = VolumeClaim(meta("data", namespace="default", uid="mine"), "", "gp3")
+    first = PersistentVolumeClaim(meta("data", namespace="default", uid="mine"), "", "gp3")
     topologies = (late("gp3", inside(ZONE_A), inside(ZONE_C)),)
     assert zones(decide(world(volume_claims=(first,), storage_classes=topologies, **about))) == [ZONE_C]
-    later = VolumeClaim(meta("data", namespace="default", uid="another"), "", "gp3")
+    later = PersistentVolumeClaim(meta("data", namespace="default", uid="another"), "", "gp3")
     assert zones(decide(world(volume_claims=(later,), storage_classes=topologies, **about))) == [ZONE_A]
 
 
@@ -271,7 +271,7 @@ def test_unlike_karpenter_a_local_volume_keeps_its_pod_on_its_host() -> None:
     full = fixed("base", allocatable=Resources(cpu_milli=100, pods=1))
     plan = decide(world(pods=(mounting("data"),), nodes=(full,), **about))
     assert plan.launches == ()
-    assert [r.pod for r in plan.refusals] == ["default/web"]
+    assert [r.pod for r in plan.scheduling_failures] == ["default/web"]
 
 
 # 11.6, 11.7: how many.
@@ -330,7 +330,7 @@ def test_a_pod_with_more_volumes_than_any_type_attaches_is_told_so() -> None:
         )
     )
     assert plan.launches == ()
-    assert f"0 with {DIMENSION} ≥ 3" in plan.refusals[0].reasons[0][1].message
+    assert f"0 with {DIMENSION} ≥ 3" in plan.scheduling_failures[0].reasons[0][1].message
 
 
 def test_what_nodes_of_a_type_state_stands_over_the_estimate() -> None:
@@ -370,7 +370,7 @@ def test_a_node_of_ours_that_is_starting_has_its_types_limit_until_its_driver_sp
         world(
             instance_types=types,
             claims=(starting,),
-            machines=(instance,),
+            instances=(instance,),
             nodes=(node(instance, taints=()),),
             **spread_over(2),
         )
@@ -393,6 +393,6 @@ def test_the_zone_of_a_volume_is_no_affinity_of_the_pod() -> None:
     there = volume("pv", inside(ZONE_A))
     plan = decide(world(pods=pods, volume_claims=(bound("data", "pv"),), volumes=(there,)))
     assert [x.zone for x in plan.launches] == [ZONE_A]
-    assert (len(plan.placements), len(plan.refusals)) == (1, 1)
+    assert (len(plan.placements), len(plan.scheduling_failures)) == (1, 1)
     selecting = tuple(msgspec.structs.replace(p, claims=(), node_selector={names.ZONE: str(ZONE_A)}) for p in pods)
     assert len(decide(world(pods=selecting)).placements) == 2

@@ -8,14 +8,14 @@ import pytest
 
 from agent import wire
 from agent.core.decide import decide
-from agent.core.scheduling.well_known_pods import with_known_pods
+from agent.core.scheduling.well_known_pods import with_well_known_pods_corrected
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import CordonNode, DisruptNode
-from agent.model.kubernetes import Node, Pod, PodMatch, Toleration, Workload
+from agent.model.kubernetes import Node, Pod, PodMatcher, Toleration, Workload
 from agent.model.plan import DecisionSettings, Plan
 from agent.model.scheduling_constraints import Requirement
-from agent.model.volumes import Volume, VolumeClaim
+from agent.model.volumes import PersistentVolume, PersistentVolumeClaim
 from tests.build import NOW, ZONE_A, conditions, machine, meta
 from tests.core.disruption.rules_disruption_helpers import ANY, READY, guard, own, small, world
 
@@ -50,14 +50,14 @@ def recent(owner: str, **fields: Any) -> Pod:
 def volume(key: str, value: str = NODE, driver: str = "", **of_claim: Any) -> dict[str, Any]:
     terms = ((Requirement(key, "In", (value,)),),)
     return {
-        "volumes": (Volume(meta("disk"), driver, terms=terms, claim="default/data"),),
-        "volume_claims": (VolumeClaim(meta("data", namespace="default"), "disk", phase="Bound", **of_claim),),
+        "volumes": (PersistentVolume(meta("disk"), driver, terms=terms, claim="default/data"),),
+        "volume_claims": (PersistentVolumeClaim(meta("data", namespace="default"), "disk", phase="Bound", **of_claim),),
     }
 
 
 def unplaced(driver: str = "", folder: str = "", **of_claim: Any) -> dict[str, Any]:
     """A bound volume that names no node."""
-    return volume("", **of_claim) | {"volumes": (Volume(meta("disk"), driver, host_folder=folder),)}
+    return volume("", **of_claim) | {"volumes": (PersistentVolume(meta("disk"), driver, host_folder=folder),)}
 
 
 LINSTOR, MAYASTOR = unplaced("linstor.csi.linbit.com"), unplaced("io.openebs.csi-mayastor")
@@ -144,7 +144,7 @@ def planned(pods: list[Pod], situation: str, **more: Any) -> Plan:
     running = (replace(pod, phase="Running") if pod.phase == "Pending" and _has_started(pod) else pod for pod in pods)
     bound = tuple(replace(pod, node_name=NODE, unschedulable=False) for pod in running)
     pool = ANY if situation == "saving" else replace(ANY, consolidate_after_seconds=None)
-    return decide(with_known_pods(world(there, pods=bound, pools=(pool,), **more)))
+    return decide(with_well_known_pods_corrected(world(there, pods=bound, pools=(pool,), **more)))
 
 
 def _has_started(pod: Pod) -> bool:
@@ -168,8 +168,8 @@ def test_a_saving_drift_and_expiry_treat_the_program_as_it_needs(name):
 
 def test_settings_name_more_node_pods_and_servers():
     pods = [once("Agent")]
-    named = (DecisionSettings(), DecisionSettings(node_pods=(PodMatch("Agent"),)))
-    named += (DecisionSettings(server_pods=(PodMatch("Agent"),)),)
+    named = (DecisionSettings(), DecisionSettings(node_pods=(PodMatcher("Agent"),)))
+    named += (DecisionSettings(server_pods=(PodMatcher("Agent"),)),)
     assert [outcome(planned(pods, "drift", settings=limits)) for limits in named] == ["stays", "goes", "moves"]
 
 

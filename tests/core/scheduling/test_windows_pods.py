@@ -18,7 +18,7 @@ def test_a_windows_pod_gets_no_linux_node() -> None:
     assert len(decide(snapshot(pods=(needing("linux"),))).launches) == 1
     plan = decide(snapshot(pods=(needing("windows"),)))
     assert plan.launches == ()
-    assert "launches only Linux nodes" in plan.refusals[0].reasons[0][1].message
+    assert "launches only Linux nodes" in plan.scheduling_failures[0].reasons[0][1].message
 
 
 def test_a_windows_pod_fits_on_a_windows_node_that_is_there() -> None:

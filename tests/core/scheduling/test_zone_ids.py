@@ -6,9 +6,9 @@ from typing import Any
 import msgspec
 from hypothesis import given
 
-from agent.aws.bundled_instance_types import shipped_catalog
+from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.core.decide import decide
-from agent.core.provisioning.instance_types import Market, instance_types
+from agent.core.provisioning.instance_types import MarketData, build_instance_types
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
 from agent.core.state.cluster import StateNode
@@ -54,7 +54,7 @@ def labelled(pair: StateNode) -> StateNode:
 
 def outcome(plan: SchedulingResult) -> object:
     bought = [(x.instance_type, x.zone, x.capacity_type, x.price_nano_usd, x.pods) for x in plan.launches]
-    return bought, plan.placements, [refusal.pod for refusal in plan.refusals]
+    return bought, plan.placements, [refusal.pod for refusal in plan.failures]
 
 
 @LAWS
@@ -87,7 +87,7 @@ def test_a_pool_that_names_an_id_buys_in_that_zone_alone() -> None:
 
 def test_an_id_that_no_subnet_has_is_refused_by_name() -> None:
     plan = schedule(question(pod(node_selector={names.ZONE_ID: "use1-az1"})))
-    [refusal] = plan.refusals
+    [refusal] = plan.failures
     assert "topology.k8s.aws/zone-id=use1-az1" in str(refusal.reasons)
 
 
@@ -99,11 +99,11 @@ def test_pods_are_spread_over_ids() -> None:
 
 def test_subnets_say_which_id_a_zone_has_and_nodes_are_labelled_with_it() -> None:
     known = node_class(subnets=(Subnet("subnet-a", ZONE_A, IDS[ZONE_A]),))
-    facts = [fact for fact in shipped_catalog().types if fact.name == "t3.large"]
-    market = Market({fact.name: (ZONE_A,) for fact in facts}, {fact.name: 10**8 for fact in facts})
-    types = instance_types(facts, market, known)
+    facts = [fact for fact in load_bundled_catalog().types if fact.name == "t3.large"]
+    market = MarketData({fact.name: (ZONE_A,) for fact in facts}, {fact.name: 10**8 for fact in facts})
+    types = build_instance_types(facts, market, known)
     plan = decide(
-        snapshot(claims=(claim(),), machines=(machine(),), classes=(known,), instance_types={known.name: types})
+        snapshot(claims=(claim(),), instances=(machine(),), classes=(known,), instance_types={known.name: types})
     )
     [record] = [action for action in plan.actions if isinstance(action, RecordLaunch)]
     assert record.labels[names.ZONE_ID] == IDS[ZONE_A]

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.state.backoffs import BackoffKind, doubled
+from agent.core.state.backoffs import BackoffKind, exponential_delay
 from agent.model import names
 from agent.model.plan import Backoff, StateConfigMap, StoredState
 from agent.model.reasons import Reason
@@ -16,18 +16,18 @@ from tests.core.disruption.rules_disruption_helpers import READY, own, small, wo
 
 @pytest.mark.parametrize("kind", BackoffKind)
 def test_a_delay_doubles_up_to_its_longest_however_often_it_has_failed(kind):
-    delays = [doubled(kind.first, kind.longest, failures) for failures in (1, 2, 48, 10**9)]
-    assert delays == [kind.first, min(2 * kind.first, kind.longest), kind.longest, kind.longest]
+    delays = [exponential_delay(kind.first_delay, kind.max_delay, failures) for failures in (1, 2, 48, 10**9)]
+    assert delays == [kind.first_delay, min(2 * kind.first_delay, kind.max_delay), kind.max_delay, kind.max_delay]
 
 
 def test_no_failure_counts_as_the_first():
-    assert doubled(timedelta(seconds=1), timedelta(minutes=1), 0) == timedelta(seconds=1)
+    assert exponential_delay(timedelta(seconds=1), timedelta(minutes=1), 0) == timedelta(seconds=1)
 
 
 @pytest.mark.parametrize("is_rebuilt", [False, True])
 def test_a_new_node_ends_a_back_off_and_a_rebuilt_claim_does_not(is_rebuilt):
     failed = Backoff(5, NOW - timedelta(minutes=1), NOW + timedelta(minutes=1), Reason("InstanceGone", "it ended"))
-    annotations = {names.ADOPT: own(1).machine.id} if is_rebuilt else {}
+    annotations = {names.ADOPTED_INSTANCE: own(1).machine.id} if is_rebuilt else {}
     one = own(1, small("web", owner_uid="web"), conditions=conditions(*READY, at=NOW), annotations=annotations)
     plan = decide(world(one, configmap=StateConfigMap(stored=StoredState(backoffs={"web": failed}))))
     assert ("web" in plan.stored.backoffs) == is_rebuilt
@@ -41,7 +41,7 @@ def test_notices_that_are_older_than_their_rebuilt_claims_are_counted_in_one_cyc
         claims.append(replace(one, meta=replace(one.meta, created_at=NOW, labels=labels)))
     nodes = tuple(node(instance) for instance in machines)
     pods = tuple(pod(f"web-{instance.id}", node=instance.id, owner_uid="web") for instance in machines)
-    asked = snapshot(claims=tuple(claims), machines=machines, nodes=nodes, pods=pods)
+    asked = snapshot(claims=tuple(claims), instances=machines, nodes=nodes, pods=pods)
     first = decide(asked).stored
     assert first.backoffs.keys() == {"web", "early/workers/spot//"}
     assert decide(replace(asked, configmap=StateConfigMap(stored=first))).stored == first

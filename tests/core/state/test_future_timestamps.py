@@ -7,7 +7,7 @@ import pytest
 
 from agent import wire
 from agent.core.state.future_timestamps import without_future_times
-from agent.core.state.node_health import due_problems
+from agent.core.state.node_health import conditions_due_for_repair
 from agent.model import names
 from agent.model.times import rfc3339
 from tests.build import NOW, snapshot
@@ -50,4 +50,4 @@ def test_a_failure_without_a_time_becomes_due_for_repair(status: str) -> None:
 
     seen = snapshot(nodes=(wire.node(raw),))
 
-    assert due_problems(seen.nodes[0], seen.settings, NOW)
+    assert conditions_due_for_repair(seen.nodes[0], seen.settings, NOW)

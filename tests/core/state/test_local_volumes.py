@@ -2,11 +2,11 @@
 
 import pytest
 
-from agent.core.state.disposable_marks import DisposableMarks
-from agent.core.state.local_volumes import local_volumes
+from agent.core.state.disposable_annotations import DisposableAnnotations
+from agent.core.state.local_volumes import find_local_data
 from agent.model import names
 from agent.model.scheduling_constraints import Requirement
-from agent.model.volumes import Volume, VolumeClaim
+from agent.model.volumes import PersistentVolume, PersistentVolumeClaim
 from tests.build import machine, meta, node, snapshot
 
 
@@ -15,7 +15,9 @@ from tests.build import machine, meta, node, snapshot
 )
 def test_a_zone_is_no_disk_of_the_only_node_in_it(label, is_local):
     alone = node(machine(1), meta=meta("worker", labels={label: "somewhere"}))
-    volume = Volume(meta("disk"), terms=((Requirement(label, "In", ("somewhere",)),),), driver="csi.example.com")
-    claim = VolumeClaim(meta("data", namespace="default"), "disk", "fast", phase="Bound")
+    volume = PersistentVolume(
+        meta("disk"), terms=((Requirement(label, "In", ("somewhere",)),),), driver="csi.example.com"
+    )
+    claim = PersistentVolumeClaim(meta("data", namespace="default"), "disk", "fast", phase="Bound")
 
-    assert bool(local_volumes([alone], [volume], [claim], [], marks=DisposableMarks(snapshot()))) == is_local
+    assert bool(find_local_data([alone], [volume], [claim], [], marks=DisposableAnnotations(snapshot()))) == is_local

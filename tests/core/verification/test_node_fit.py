@@ -12,9 +12,11 @@ from tests.core.disruption.rules_disruption_helpers import own, world
 @pytest.mark.parametrize("new_name", ["adopted", "workers-2"], ids=["sorted first", "sorted last"])
 def test_a_node_that_returns_to_its_pool_gets_pods_while_it_has_both_claims(new_name):
     there = own(1)
-    old = replace(there.claim, meta=replace(there.claim.meta, deleted_at=NOW, annotations={names.UNDO: "true"}))
-    new = replace(there.claim.meta, name=new_name, uid="new", annotations={names.ADOPT: there.machine.id})
+    old = replace(
+        there.claim, meta=replace(there.claim.meta, deleted_at=NOW, annotations={names.UNDO_DELETION: "true"})
+    )
+    new = replace(there.claim.meta, name=new_name, uid="new", annotations={names.ADOPTED_INSTANCE: there.machine.id})
     claims = sorted((old, replace(there.claim, meta=new)), key=lambda claim: claim.name)
     plan = decide(world(there, claims=tuple(claims), pods=(pod("web"),)))
-    assert plan.bugs == ()
+    assert plan.internal_errors == ()
     assert [placement.node for placement in plan.placements] == [there.node.name]

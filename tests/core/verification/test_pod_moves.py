@@ -7,7 +7,7 @@ from agent.core.decide import decide
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid
-from agent.core.verification.pod_moves import check_moves, check_saving
+from agent.core.verification.pod_moves import check_pods_rescheduled, check_replacements_cheaper
 from agent.model import names
 from agent.model.plan import Placement
 from tests.core.consolidation.fit_on_existing_nodes_helpers import database, dear, disks, spot
@@ -22,28 +22,28 @@ def sent(*places: Placement) -> SchedulingResult:
 
 def test_every_pod_of_a_node_that_goes_needs_a_place_on_one_that_stays() -> None:
     cluster, going = ClusterState.of(world(KEPT, GONE)), {GONE.node.name}
-    check_moves(cluster, going, sent(Placement(GONE.pods[0].key, node=KEPT.node.name)))
+    check_pods_rescheduled(cluster, going, sent(Placement(GONE.pods[0].key, node=KEPT.node.name)))
     for wrong in ((), (Placement(GONE.pods[0].key, node=GONE.node.name),)):
         with pytest.raises(PlanInvalid, match=r"pod default/b has no place once node \S+ has gone") as found:
-            check_moves(cluster, going, sent(*wrong))
+            check_pods_rescheduled(cluster, going, sent(*wrong))
         assert found.value.pods == (GONE.pods[0].key,)
 
 
 def test_a_node_is_sent_no_more_volumes_than_it_attaches() -> None:
     there, gone = own(1, database("a"), database("b")), own(2, database("c"))
     moved = sent(Placement(gone.pods[0].key, node=there.node.name))
-    check_moves(ClusterState.of(disks(there, gone, limit=3, attached=True)), {gone.node.name}, moved)
+    check_pods_rescheduled(ClusterState.of(disks(there, gone, limit=3, attached=True)), {gone.node.name}, moved)
     with pytest.raises(PlanInvalid, match="would have 3 volumes and attaches 2"):
-        check_moves(ClusterState.of(disks(there, gone, limit=2, attached=True)), {gone.node.name}, moved)
+        check_pods_rescheduled(ClusterState.of(disks(there, gone, limit=2, attached=True)), {gone.node.name}, moved)
 
 
 def test_what_is_bought_instead_costs_less_whatever_ec2_returns() -> None:
     there = dear(spot("b.xlarge", a=0.15, c=0.9))
     cluster, (launch,) = ClusterState.of(there), decide(there).launches
-    check_saving(cluster, 450_000_000, [launch])
+    check_replacements_cheaper(cluster, 450_000_000, [launch])
     anywhere = tuple(r for r in launch.draft.requirements if r.key != names.ZONE)
     draft = msgspec.structs.replace(launch.draft, requirements=anywhere)
     with pytest.raises(PlanInvalid, match=r"for \$0.4500/h could cost \$0.9000/h"):
-        check_saving(cluster, 450_000_000, [msgspec.structs.replace(launch, draft=draft)])
+        check_replacements_cheaper(cluster, 450_000_000, [msgspec.structs.replace(launch, draft=draft)])
     with pytest.raises(PlanInvalid, match="launch 0 has no instance type left"):
-        check_saving(cluster, 450_000_000, [msgspec.structs.replace(launch, instance_types=())])
+        check_replacements_cheaper(cluster, 450_000_000, [msgspec.structs.replace(launch, instance_types=())])

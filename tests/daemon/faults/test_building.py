@@ -40,9 +40,11 @@ def test_plain_pods_get_their_nodes_and_the_fault_is_named(monkeypatch, function
         world.run(240)
         _, plan = world.processes[-1].journal.last()
         assert [name.partition("-")[0] for name in world.pending()] == ["gpu"]
-        assert [(fault.part, fault.message) for fault in plan.bugs] == [(part, "RuntimeError: planted")]
+        assert [(fault.part, fault.message) for fault in plan.internal_errors] == [(part, "RuntimeError: planted")]
         assert any(notice.reason.code == "PlanFault" for notice in plan.notices)
-        assert [why.code == "PlanFault" for r in plan.refusals for _, why in r.reasons] == [part == "devices"]
+        assert [why.code == "PlanFault" for r in plan.scheduling_failures for _, why in r.reasons] == [
+            part == "devices"
+        ]
 
 
 def test_a_class_whose_instance_types_cannot_be_computed_stops_no_other():
@@ -51,7 +53,7 @@ def test_a_class_whose_instance_types_cannot_be_computed_stops_no_other():
 
     objects = {CLASSES: (node_class("odd"), node_class()), POOLS: (pool(),), PODS: (pod(),)}
     plan = decide(builder.build_snapshot(snapshot(), objects.get, types_of, {}), tolerant=True)
-    assert (len(plan.launches), [fault.part for fault in plan.bugs]) == (
+    assert (len(plan.launches), [fault.part for fault in plan.internal_errors]) == (
         1,
         ["the instance types of EC2NodeClass odd"],
     )

@@ -4,7 +4,7 @@ import pytest
 
 from agent.daemon.startup_and_shutdown import Daemon
 from agent.kube import api_paths
-from agent.kube.state_configmap import allow
+from agent.kube.state_configmap import update_state_configmap
 from agent.model import names
 from tests.daemon.interruptions.conftest import Site
 from tests.daemon.interruptions.fleet import Member
@@ -33,7 +33,7 @@ def test_an_instance_of_ours_that_has_failed_a_check_for_two_minutes_gets_no_tim
     ask(site, site.leader(interruptionQueue=None), *dead.values(), rebooting, well, fixed)
     for check, member in dead.items():
         written = site.fleet.claim(member)["metadata"]["annotations"]
-        assert written[names.FAILED_CHECK] == check
+        assert written[names.FAILED_STATUS_CHECK] == check
         assert written[names.TERMINATION_TIMESTAMP] == written[names.INTERRUPTION]
         assert site.fleet.taints(member) == [f"{names.DISRUPTED_TAINT}:NoSchedule"]
     assert [site.fleet.taints(member) for member in (rebooting, well, fixed)] == [[], [], []]
@@ -48,12 +48,12 @@ def test_a_dead_instance_stays_for_whoever_wants_to_look_at_it(site: Site, kept_
     if kept_by == "volume":
         here = {"matchExpressions": [{"key": names.HOSTNAME, "operator": "In", "values": [member.instance]}]}
         disk = {"local": {"path": "/mnt"}, "nodeAffinity": {"required": {"nodeSelectorTerms": [here]}}}
-        site.fleet.api.create(api_paths.volumes(), {"metadata": {"name": "disk"}, "spec": disk})
+        site.fleet.api.create(api_paths.persistent_volumes(), {"metadata": {"name": "disk"}, "spec": disk})
         claim = {"metadata": {"name": "data"}, "spec": {"volumeName": "disk"}}
         site.fleet.api.create("/api/v1/namespaces/default/persistentvolumeclaims", claim)
-    allow(site.fleet.api, {"paused": "true" if kept_by == "pause" else None})
+    update_state_configmap(site.fleet.api, {"paused": "true" if kept_by == "pause" else None})
     try:
         ask(site, site.leader(interruptionQueue=None, repair=kept_by != "setting"), member)
     finally:
-        allow(site.fleet.api, {"paused": None})
+        update_state_configmap(site.fleet.api, {"paused": None})
     assert (site.fleet.notice(member), site.fleet.taints(member)) == ("", [])

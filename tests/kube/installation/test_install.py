@@ -9,7 +9,7 @@ import pytest
 from agent.kube.api import KubeApi
 from agent.kube.errors import Denied, KubeError
 from agent.kube.installation import rbac
-from agent.kube.installation.install import InstallError, install, karpenter_running
+from agent.kube.installation.install import InstallError, describe_running_karpenter, install
 from agent.kube.installation.object_kinds import MANAGED_BY, kind_of, path_of
 from agent.kube.installation.uninstall import uninstall
 from agent.model import names
@@ -240,20 +240,20 @@ def test_a_user_without_rights_learns_why(server: InstallServer, tmp_path: Path)
 
 
 def test_karpenter_runs_as_long_as_it_renews_its_lease(server: InstallServer, api: KubeApi) -> None:
-    assert karpenter_running(api, NOW) is None
+    assert describe_running_karpenter(api, NOW) is None
 
     lease(server, "kube-system/karpenter-leader-election", "karpenter-7f", NOW - timedelta(seconds=14))
 
     said = "Karpenter is running: karpenter-7f renews the Lease kube-system/karpenter-leader-election"
-    assert karpenter_running(api, NOW) == said
-    assert karpenter_running(api, NOW + timedelta(seconds=2)) is None
+    assert describe_running_karpenter(api, NOW) == said
+    assert describe_running_karpenter(api, NOW + timedelta(seconds=2)) is None
 
 
 def test_a_lease_that_was_released_or_is_another_programs_is_no_karpenter(server: InstallServer, api: KubeApi) -> None:
     lease(server, "kube-system/karpenter-leader-election", "", NOW)
     lease(server, "kube-system/kube-scheduler", "cp0", NOW)
 
-    assert karpenter_running(api, NOW) is None
+    assert describe_running_karpenter(api, NOW) is None
 
 
 def test_uninstall_removes_what_install_made_and_keeps_the_crds(server: InstallServer, api: KubeApi) -> None:
@@ -327,7 +327,9 @@ def test_uninstall_refuses_while_instances_stand_and_says_what_to_do_first(serve
 def test_uninstall_says_how_to_use_an_emptied_node_again(server: InstallServer, api: KubeApi) -> None:
     install(api, all_objects())
     path = claim(server)
-    server.store("/api/v1/nodes/old", {"metadata": {"name": "old", "labels": {names.REPLACE: names.DRAINED}}})
+    server.store(
+        "/api/v1/nodes/old", {"metadata": {"name": "old", "labels": {names.REPLACE_LABEL: names.REPLACE_DRAINED}}}
+    )
     server.store("/api/v1/nodes/other", {"metadata": {"name": "other"}})
 
     with pytest.raises(InstallError, match=r"have room .*`joinery replace --undo old`\. .*`kubectl delete nodepools"):

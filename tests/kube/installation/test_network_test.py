@@ -4,7 +4,7 @@ import pytest
 
 from agent.kube.api import KubeApi
 from agent.kube.installation import rbac
-from agent.kube.installation.install import UNTESTED, install
+from agent.kube.installation.install import WITHOUT_NETWORK_TEST, install
 from agent.kube.installation.object_kinds import path_of
 from agent.kube.installation.uninstall import uninstall
 from agent.model import names
@@ -25,7 +25,7 @@ def test_a_refusal_is_told_and_stops_no_installation(status: int, server: Instal
 
     assert all(line.endswith(" created") for line in others)
     assert last.startswith(f"daemonset.apps/{names.NETWORK_TEST} was not applied: ")
-    assert UNTESTED in last
+    assert WITHOUT_NETWORK_TEST in last
     assert install(api, [DAEMON_SET]) == [f"daemonset.apps/{names.NETWORK_TEST} created"]
 
 

@@ -11,7 +11,7 @@ from agent.cli import daemon_settings, root
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.installation import rbac
-from agent.kube.installation.recorded_settings import LOCAL, digest, read_settings
+from agent.kube.installation.recorded_settings import HOST_LOCAL_SETTINGS, digest, read_settings
 from agent.kube.state_configmap import read_state_configmap
 from agent.model import names
 from agent.settings import Settings, SettingsError, load, parse
@@ -126,4 +126,8 @@ def test_the_daemon_cannot_write_the_copy():
 def test_settings_that_look_like_addresses_or_paths_stay_local():
     every = {field.alias or name for name, field in Settings.model_fields.items()}
 
-    assert {name for name in every if name.endswith(("Url", "Proxy", "Mirror", "Mirrors", "Address"))} <= LOCAL <= every
+    assert (
+        {name for name in every if name.endswith(("Url", "Proxy", "Mirror", "Mirrors", "Address"))}
+        <= HOST_LOCAL_SETTINGS
+        <= every
+    )

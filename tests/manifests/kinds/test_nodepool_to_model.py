@@ -8,7 +8,7 @@ from agent.manifests.kinds.ec2nodeclass_disks import root_volume_bytes, volumes
 from agent.manifests.kinds.ec2nodeclass_hardware import one_to
 from agent.model.durations import DurationError, parse_duration, parse_duration_or_never
 from agent.model.ec2 import KubeletSettings
-from agent.model.kubernetes import Budget, Condition, Taint
+from agent.model.kubernetes import Condition, DisruptionBudget, Taint
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
 from tests.manifests.cases import CLASS, POOL, changed
@@ -23,7 +23,7 @@ def test_a_minimal_pool_has_karpenters_defaults() -> None:
     assert pool.expire_after_seconds == 720 * 3600
     assert pool.termination_grace_seconds is None
     assert (pool.consolidation_policy, pool.consolidate_after_seconds) == ("WhenEmptyOrUnderutilized", 0)
-    assert pool.budgets == (Budget(nodes="10%"),)
+    assert pool.budgets == (DisruptionBudget(nodes="10%"),)
     assert pool.replicas is None
     assert pool.limits == {}
 
@@ -55,7 +55,7 @@ def test_every_field_of_a_pool_arrives_in_the_engines_units() -> None:
     assert pool.startup_taints == (Taint("cni", "NoExecute"),)
     assert (pool.labels, pool.annotations) == ({"role": "worker"}, {"a": "b"})
     assert (pool.consolidation_policy, pool.consolidate_after_seconds) == ("WhenEmpty", None)
-    assert pool.budgets == (Budget("1", "0 9 * * mon-fri", 8 * 3600, ("Empty",)),)
+    assert pool.budgets == (DisruptionBudget("1", "0 9 * * mon-fri", 8 * 3600, ("Empty",)),)
 
 
 def test_an_empty_list_of_budgets_is_no_limit_and_not_the_default() -> None:

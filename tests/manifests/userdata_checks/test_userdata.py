@@ -7,7 +7,7 @@ import pytest
 
 from agent.manifests import EC2NodeClassSpec, is_surely_valid_class, planned_kubelet
 from agent.manifests.userdata_checks.bottlerocket import kubelet_fields
-from agent.manifests.userdata_checks.cloud_init import CLOUD_CONFIG, SCRIPT, Part, UserDataFault, archive
+from agent.manifests.userdata_checks.cloud_init import CLOUD_CONFIG, SCRIPT, InvalidUserData, MimePart, archive
 from agent.manifests.userdata_checks.userdata import read_user_data, user_data_notes
 from tests.manifests.cases import CLASS, changed
 from tests.manifests.validation.faults_helpers import lines
@@ -40,7 +40,7 @@ def settings(text: str) -> dict[str, object]:
     ],
 )
 def test_settings_that_bottlerocket_would_not_take_are_told(text: str, sentence: str) -> None:
-    with pytest.raises(UserDataFault) as error:
+    with pytest.raises(InvalidUserData) as error:
         settings(text)
     assert sentence in str(error.value)
 
@@ -139,7 +139,7 @@ def test_interpreters_of_the_image_are_let_pass(first: str) -> None:
     ],
 )
 def test_a_here_document_without_an_end_is_told_with_its_line(script: str, number: int) -> None:
-    with pytest.raises(UserDataFault, match=rf"of line {number} has no end"):
+    with pytest.raises(InvalidUserData, match=rf"of line {number} has no end"):
         read_user_data("Ubuntu", "#!/bin/bash\n" + script)
 
 
@@ -187,7 +187,7 @@ def test_a_script_that_joins_under_another_name_is_told(script: str) -> None:
 
 def test_what_joins_in_an_archive_is_read_however_it_is_wrapped() -> None:
     script = f"#!/bin/bash\nkubeadm join x --token {TOKEN}\n"
-    parts = [Part(CLOUD_CONFIG, "#cloud-config\nhostname: worker-1\n"), Part(SCRIPT, script)]
+    parts = [MimePart(CLOUD_CONFIG, "#cloud-config\nhostname: worker-1\n"), MimePart(SCRIPT, script)]
     packed = base64.b64encode(gzip.compress(archive(parts).encode())).decode()
     token, name = user_data_notes("Ubuntu", packed)
     assert "$BOOTSTRAP_TOKEN" in token

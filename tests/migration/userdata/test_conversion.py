@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.manifests.userdata_checks import cloud_init
-from agent.manifests.userdata_checks.cloud_init import UserDataFault
+from agent.manifests.userdata_checks.cloud_init import InvalidUserData
 from agent.manifests.userdata_checks.userdata import read_user_data, user_data_notes
 from agent.migration.userdata.conversion import ImportedUserData, import_user_data
 from tests.migration.groups import of, template
@@ -258,7 +258,7 @@ def test_other_secrets_are_not_printed_and_no_node_gets_the_word_in_their_place(
     imported = import_user_data(user_data)
     assert SECRET not in imported.text + str(imported.notes)
     assert said(imported, "contained secrets")
-    with pytest.raises(UserDataFault, match="REMOVED_SECRET"):
+    with pytest.raises(InvalidUserData, match="REMOVED_SECRET"):
         read_user_data("Ubuntu", imported.text)
 
 
@@ -289,7 +289,7 @@ def test_user_data_is_read_as_aws_keeps_it() -> None:
         for data in (text.encode(), gzip.compress(text.encode())):
             assert import_user_data(base64.b64encode(data).decode()).text == text
     for data in (gzip.compress(bytes(2_000_000)), gzip.compress(b"x" * 99)[:-20] + b"x" * 9, b"\xff\xfe\x00"):
-        with pytest.raises(UserDataFault):
+        with pytest.raises(InvalidUserData):
             import_user_data(base64.b64encode(data).decode())
 
 

@@ -10,7 +10,7 @@ from urllib.parse import quote
 import pytest
 
 from agent.migration.userdata.conversion import import_user_data
-from agent.migration.userdata.secret_redaction import Redaction
+from agent.migration.userdata.secret_redaction import SecretRedactor
 
 WEAK = "madeup"
 RANDOM = "Mad3UpK9xQ2vB7nT4zR8wLp5"
@@ -23,7 +23,7 @@ CERTIFICATE = f"-----BEGIN CERTIFICATE-----\n{BINARY[:64]}\n{BINARY[64:]}\n-----
 
 
 def redacted(text):
-    return Redaction(text, is_foreign=False).text(text)
+    return SecretRedactor(text, is_foreign=False).text(text)
 
 
 def encoded(text):

@@ -48,12 +48,12 @@ def test_missing_rights_are_warned_of_until_the_policy_is_applied_again(cluster,
     assert levels() == [["warn", "warn"], ["warn", "warn"]]
     grant(cluster, tmp_path)
     assert levels() == [["ok"], ["ok"]]
-    assert world.ec2.machine(machine.id).ending_volumes == machine.ending_volumes
+    assert world.ec2.machine(machine.id).delete_on_termination_volumes == machine.delete_on_termination_volumes
 
 
 def test_a_disk_that_is_left_is_named_and_can_be_read_and_deleted_as_advised(cluster, world, tmp_path):
     machine, ec2 = launch(cluster), world.session.client("ec2")
-    [volume] = machine.ending_volumes
+    [volume] = machine.delete_on_termination_volumes
     world.ec2.set_delete_on_termination(machine.id, [volume], is_deleted=False)
     assert list(check_left_disks(cluster.site())) == []
     ec2.terminate_instances(InstanceIds=[machine.id])

@@ -9,17 +9,17 @@ from urllib.parse import parse_qs
 import pytest
 import urllib3
 
-from agent.aws.errors import Denied, NoCredentials, from_code
+from agent.aws.errors import Denied, NoCredentials, error_from_code
 from agent.aws.nodeclass_resolution import ResolvedClass
 from agent.aws.session import AwsSession
 from agent.kube.api import KubeApi
-from agent.kube.kubeconfigs.connection import Access, Identity
+from agent.kube.kubeconfigs.connection import ApiConnection, ClientCredentials
 from agent.manifests import parse_node_class
 from agent.preflight.account import iam_simulation
 from agent.preflight.account.suggested_iam_statements import QUOTA, SIMULATE, fix_for, statements_for
-from agent.preflight.check_context import Site
+from agent.preflight.check_context import CheckContext
 from agent.settings import Settings
-from agent.sim.aws.iam_policy_evaluation import Request, allows, several
+from agent.sim.aws.iam_policy_evaluation import PermissionCheck, allows, several
 from tests.aws.iam.policies_helpers import ACCOUNT, AGENT, FORBIDDEN, NODE, NODE_ROLE, VALUES
 from tests.aws.iam.policy import MODULES, ROOT, rendered
 from tests.loopback import Loopback
@@ -73,7 +73,7 @@ class Iam:
     def _simulated(self, form: dict[str, str]) -> str:
         role = form["PolicySourceArn"].rpartition("/")[2].removeprefix("joinery-")
         action, resource = form["ActionNames.member.1"], form["ResourceArns.member.1"]
-        decision = "allowed" if allows(self.documents[role], Request(action, resource)) else "implicitDeny"
+        decision = "allowed" if allows(self.documents[role], PermissionCheck(action, resource)) else "implicitDeny"
         one = f"<EvalActionName>{action}</EvalActionName><EvalDecision>{decision}</EvalDecision>"
         return f"<EvaluationResults><member>{one}</member></EvaluationResults>"
 
@@ -89,13 +89,15 @@ def iam(monkeypatch: pytest.MonkeyPatch) -> Iterator[Iam]:
 
 
 @pytest.fixture
-def site(iam: Iam) -> Iterator[Site]:
+def site(iam: Iam) -> Iterator[CheckContext]:
     """A cluster of one class, whose machines have the role of the policy."""
     session = AwsSession(REGION)
     settings = Settings.model_validate({"clusterName": CLUSTER, "region": REGION})
-    access = Access(iam.loopback.url, lambda _: urllib3.PoolManager(), None, Identity(lambda: "Bearer agent"))
+    access = ApiConnection(
+        iam.loopback.url, lambda _: urllib3.PoolManager(), None, ClientCredentials(lambda: "Bearer agent")
+    )
     with KubeApi(access) as api:
-        made = Site(settings, api, "", session, lambda: datetime(2026, 3, 2, tzinfo=UTC))
+        made = CheckContext(settings, api, "", session, lambda: datetime(2026, 3, 2, tzinfo=UTC))
         manifest = parse_node_class({**NODE_CLASS, "spec": class_spec().model_dump(by_alias=True)})
         vars(made).update(
             classes=(manifest,), resolved=((manifest, ResolvedClass()),), node_roles={"default": NODE_ROLE}
@@ -109,45 +111,47 @@ def test_the_policy_that_is_shipped_is_the_module_s() -> None:
     assert shipped == (MODULES / "iam/policies/agent.json.tftpl").read_bytes()
 
 
-def test_for_every_action_of_the_policy_its_own_statements_are_printed_and_allow_nothing_else(site: Site) -> None:
+def test_for_every_action_of_the_policy_its_own_statements_are_printed_and_allow_nothing_else(
+    site: CheckContext,
+) -> None:
     whole = rendered("iam/policies/agent.json.tftpl", VALUES | {"discovery": "DISCOVERY-TAG"})["Statement"]
     for action in {a for s in whole for a in several(s["Action"])}:
         printed = json.loads(statements_for(action, site))
         assert printed == [{**s, "Action": action} for s in whole if action in several(s["Action"])]
 
 
-def test_whoever_adds_all_that_is_ever_printed_still_must_not_do_what_is_forbidden(site: Site) -> None:
+def test_whoever_adds_all_that_is_ever_printed_still_must_not_do_what_is_forbidden(site: CheckContext) -> None:
     actions = {a for s in AGENT[0]["Statement"] for a in several(s["Action"])} | {QUOTA, SIMULATE}
     printed = [{"Statement": json.loads(statements_for(action, site))} for action in actions]
     assert [what for what, request in FORBIDDEN.items() if allows(printed, request)] == []
 
 
 def denied(message: str, operation: str = "ec2:RunInstances") -> Denied:
-    error = from_code("UnauthorizedOperation", message, operation, 403)
+    error = error_from_code("UnauthorizedOperation", message, operation, 403)
     assert isinstance(error, Denied)
     return error
 
 
-def test_a_denial_that_names_a_resource_gets_the_statement_for_it_alone(site: Site) -> None:
+def test_a_denial_that_names_a_resource_gets_the_statement_for_it_alone(site: CheckContext) -> None:
     where = f"arn:aws:ec2:{REGION}:{ACCOUNT}:subnet/subnet-1"
     message = f"User: x is not authorized to perform: ec2:RunInstances on resource: {where} because no policy allows it"
     [statement] = json.loads(fix_for(denied(message), site).split("`")[1])
     assert (statement["Sid"], statement["Action"]) == ("LaunchInto", "ec2:RunInstances")
 
 
-def test_a_denial_of_another_action_gets_that_one_s_statement(site: Site) -> None:
+def test_a_denial_of_another_action_gets_that_one_s_statement(site: CheckContext) -> None:
     message = f"You are not authorized to perform: iam:PassRole on resource: {NODE_ROLE}"
     [statement] = json.loads(fix_for(denied(message), site).split("`")[1])
     assert (statement["Action"], statement["Resource"]) == ("iam:PassRole", NODE_ROLE)
 
 
-def test_an_explicit_deny_and_missing_credentials_are_not_mended_by_a_statement(site: Site) -> None:
+def test_an_explicit_deny_and_missing_credentials_are_not_mended_by_a_statement(site: CheckContext) -> None:
     message = "User: x is not authorized to perform: ec2:RunInstances with an explicit deny in a service control policy"
     assert "ask who manages your AWS organization" in fix_for(denied(message), site)
     assert fix_for(NoCredentials("none", operation="ec2:RunInstances"), site) == ""
 
 
-def test_roles_that_have_the_modules_policies_may_read_and_write_what_they_must(site: Site, iam: Iam) -> None:
+def test_roles_that_have_the_modules_policies_may_read_and_write_what_they_must(site: CheckContext, iam: Iam) -> None:
     found = [*iam_simulation.check_token_rights(site), *iam_simulation.check_node_roles(site)]
     assert [(f.check, f.level) for f in found] == [("token-rights", "ok"), ("node-role", "ok")]
     asked = {(f["PolicySourceArn"], f["ActionNames.member.1"]) for f in iam.asked if "PolicySourceArn" in f}
@@ -158,7 +162,7 @@ def test_roles_that_have_the_modules_policies_may_read_and_write_what_they_must(
 
 
 def test_a_node_role_that_may_read_only_the_token_is_told_with_the_statement_that_it_lacks(
-    site: Site, iam: Iam
+    site: CheckContext, iam: Iam
 ) -> None:
     [statement] = NODE[0]["Statement"]
     iam.documents["node"] = [{"Statement": [{**statement, "Resource": statement["Resource"][0]}]}]
@@ -169,7 +173,7 @@ def test_a_node_role_that_may_read_only_the_token_is_told_with_the_statement_tha
     assert missing["Resource"] == [f"arn:aws:ssm:{REGION}:{ACCOUNT}:parameter{FACTS}"]
 
 
-def test_whoever_may_not_ask_iam_is_told_that_nobody_looked(site: Site, iam: Iam) -> None:
+def test_whoever_may_not_ask_iam_is_told_that_nobody_looked(site: CheckContext, iam: Iam) -> None:
     iam.denies = True
     for found in (*iam_simulation.check_token_rights(site), *iam_simulation.check_node_roles(site)):
         assert found.level == "unknown"
@@ -177,7 +181,7 @@ def test_whoever_may_not_ask_iam_is_told_that_nobody_looked(site: Site, iam: Iam
         assert SIMULATE in found.fix
 
 
-def test_a_class_whose_role_is_not_known_is_told(site: Site) -> None:
+def test_a_class_whose_role_is_not_known_is_told(site: CheckContext) -> None:
     vars(site)["node_roles"] = {}
     [found] = iam_simulation.check_node_roles(site)
     assert (found.level, found.check) == ("unknown", "node-role")

@@ -8,7 +8,7 @@ import pytest
 
 from agent.aws.errors import Denied
 from agent.aws.session import AwsSession
-from agent.aws.vcpu_quotas import STANDARD, vcpus
+from agent.aws.vcpu_quotas import STANDARD_QUOTA_CODES, read_vcpu_quota
 from agent.model import names
 from agent.model.kubernetes import Meta, NodePool
 from agent.model.names import ClassName
@@ -26,7 +26,7 @@ class _ServiceQuotas(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        known = asked == {"ServiceCode": "ec2", "QuotaCode": STANDARD["on-demand"]}
+        known = asked == {"ServiceCode": "ec2", "QuotaCode": STANDARD_QUOTA_CODES["on-demand"]}
         answer = {"Quota": {"Value": 32.0}} if known else {"__type": "AccessDeniedException", "message": "no"}
         self.send_response(200 if known else 400)
         self.send_header("Content-Type", "application/x-amz-json-1.1")
@@ -92,9 +92,9 @@ def test_the_quota_is_read_from_the_account(monkeypatch: pytest.MonkeyPatch) -> 
         monkeypatch.setenv(name, value)
     session = AwsSession("eu-west-1")
     try:
-        assert vcpus(session, STANDARD["on-demand"]) == 32
+        assert read_vcpu_quota(session, STANDARD_QUOTA_CODES["on-demand"]) == 32
         with pytest.raises(Denied, match="servicequotas:GetServiceQuota"):
-            vcpus(session, STANDARD["spot"])
+            read_vcpu_quota(session, STANDARD_QUOTA_CODES["spot"])
     finally:
         session.close()
         service.close()

@@ -11,7 +11,7 @@ import yaml
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
-from agent.preflight import Site
+from agent.preflight import CheckContext
 from agent.preflight.new_nodes import node_admission, node_security
 from agent.settings import Settings
 from tests.kube.apiserver import ApiServer
@@ -33,10 +33,10 @@ def cluster() -> Iterator[ApiServer]:
 
 
 @pytest.fixture
-def site(world: World, cluster: ApiServer, tmp_path: Path) -> Iterator[Site]:
+def site(world: World, cluster: ApiServer, tmp_path: Path) -> Iterator[CheckContext]:
     settings = Settings.model_validate({"clusterName": CLUSTER, "region": REGION, "admission": "attested"})
     with KubeApi.from_kubeconfig(cluster.kubeconfig(tmp_path, {"token": "ours"})) as api:
-        made = Site(settings, api, "", world.session, utc_now)
+        made = CheckContext(settings, api, "", world.session, utc_now)
         vars(made).update(facts=FACTS)
         yield made
 
@@ -46,7 +46,7 @@ def api_server(cluster: ApiServer, name: str, flags: list[str]) -> None:
     cluster.put(api_paths.pods("kube-system", name), pod | {"metadata": {"labels": {"component": "kube-apiserver"}}})
 
 
-def test_every_api_server_is_judged_by_its_own_flags(site: Site, cluster: ApiServer) -> None:
+def test_every_api_server_is_judged_by_its_own_flags(site: CheckContext, cluster: ApiServer) -> None:
     servers = {
         "a": (KUBEADM, "ok"),
         "b": (["--authorization-mode", "Node,RBAC", KUBEADM[1], "--enable-admission-plugins=AlwaysPullImages"], "ok"),
@@ -72,7 +72,7 @@ def test_every_api_server_is_judged_by_its_own_flags(site: Site, cluster: ApiSer
     ],
 )
 def test_without_pods_of_api_servers_kubeadms_configuration_counts(
-    extra: object, level: str, site: Site, cluster: ApiServer
+    extra: object, level: str, site: CheckContext, cluster: ApiServer
 ) -> None:
     text = yaml.safe_dump({"apiServer": {"extraArgs": extra}})
     cluster.put(api_paths.config_maps("kube-system", "kubeadm-config"), {"data": {"ClusterConfiguration": text}})
@@ -96,7 +96,7 @@ def test_whoever_else_may_assume_a_role_is_found(statement: dict[str, Any], othe
 
 
 @pytest.mark.parametrize(("more", "level"), [([], "ok"), ([EC2 | {"Principal": {"AWS": ACCOUNT}}], "warn")])
-def test_the_trust_policy_of_a_classs_role_is_read_from_iam(more: list[object], level: str, site: Site) -> None:
+def test_the_trust_policy_of_a_classs_role_is_read_from_iam(more: list[object], level: str, site: CheckContext) -> None:
     policy = json.dumps({"Version": "2012-10-17", "Statement": [EC2, *more]})
     site.session.client("iam").update_assume_role_policy(RoleName="joinery-node", PolicyDocument=policy)
 
@@ -106,7 +106,7 @@ def test_the_trust_policy_of_a_classs_role_is_read_from_iam(more: list[object], 
 
 
 def test_without_iam_the_trust_policy_is_unknown_and_the_way_to_admit_machines_is_told(
-    site: Site, world: World
+    site: CheckContext, world: World
 ) -> None:
     with_class(site)
     world.server.fault("GetInstanceProfile", code="Unavailable", status=400, times=-1)
@@ -118,13 +118,15 @@ def test_without_iam_the_trust_policy_is_unknown_and_the_way_to_admit_machines_i
 @pytest.mark.parametrize(
     ("options", "level"), [({}, "ok"), ({"httpPutResponseHopLimit": 2}, "warn"), ({"httpTokens": "optional"}, "warn")]
 )
-def test_a_class_whose_pods_reach_the_node_role_is_named(options: dict[str, object], level: str, site: Site) -> None:
+def test_a_class_whose_pods_reach_the_node_role_is_named(
+    options: dict[str, object], level: str, site: CheckContext
+) -> None:
     assert [f.level for f in node_security.check_hop_limits(with_class(site, metadataOptions=options))] == [level]
 
 
 @pytest.mark.parametrize("by_terraform", [True, False])
 def test_a_control_plane_whose_pods_have_the_daemons_rights_is_named(
-    by_terraform: bool, site: Site, world: World
+    by_terraform: bool, site: CheckContext, world: World
 ) -> None:
     tags = {"joinery.sh/cluster": CLUSTER, "joinery.sh/role": "control-plane"} if by_terraform else {"Name": "cp"}
     ec2: Any = site.session.client("ec2")

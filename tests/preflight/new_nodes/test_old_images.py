@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 
-from agent.aws.nodeclass_resolution import Resolver
+from agent.aws.nodeclass_resolution import NodeClassResolver
 from agent.model.ec2 import Image
 from agent.preflight.new_nodes.old_images import check_image_ages
 from tests.preflight.nodepool_readiness_helpers import site, with_class
@@ -19,7 +19,7 @@ def found(site, days):
 
 def test_a_pinned_image_is_named_with_the_command_once_it_is_three_months_old(site):
     [(manifest, _)] = with_class(site).resolved
-    vars(site)["resolved"] = ((manifest, Resolver(site.session).resolve(manifest.spec, (OLDER,), ())),)
+    vars(site)["resolved"] = ((manifest, NodeClassResolver(site.session).resolve(manifest.spec, (OLDER,), ())),)
 
     assert not found(site, 0)
     [finding] = found(site, 60)

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from agent.cli import root
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from tests.migration.fixed_helpers import grant, import_node, manifests
 from tests.preflight.node_prerequisites.making import TWELVE, Described, made
 from tests.sim.aws.server import World
@@ -43,7 +43,7 @@ def words(text: str) -> str:
 def test_the_result_passes_check_or_names_what_is_left(described: Described, world: World, tmp_path: Path) -> None:
     with made(described, world, tmp_path) as cluster:
         for path in (api_paths.node_pools(), api_paths.node_classes()):
-            cluster.api.delete(f"{path}/{items(cluster.api, path)[0]['metadata']['name']}")
+            cluster.api.delete(f"{path}/{list_items(cluster.api, path)[0]['metadata']['name']}")
         grant(cluster, tmp_path)
 
         done = import_node(tmp_path)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.aws.nodeclass_resolution import Resolver
+from agent.aws.nodeclass_resolution import NodeClassResolver
 from agent.preflight import CHECKS
 from tests.preflight.node_prerequisites.making import made
 from tests.sim.aws.server import ZONE_A, class_spec
@@ -33,14 +33,14 @@ def test_a_class_is_not_ready_while_its_key_pair_is_missing(world, tmp_path):
 
 def test_a_daemon_that_may_not_list_key_pairs_raises_no_alarm_and_does_not_keep_asking(world):
     world.server.fault("DescribeKeyPairs", code="UnauthorizedOperation", status=403, times=-1)
-    resolver = Resolver(world.session)
+    resolver = NodeClassResolver(world.session)
 
     assert [resolver.resolve(class_spec(keyName="team"), (), ()).ready for _ in range(2)] == [True, True]
     assert len(world.server.calls("DescribeKeyPairs")) == 1
 
 
 def test_throttling_changes_nothing_of_what_was_known_of_a_key_pair(world):
-    resolver, spec = Resolver(world.session), class_spec(keyName="team")
+    resolver, spec = NodeClassResolver(world.session), class_spec(keyName="team")
     missing = resolver.resolve(spec, (), ())
     world.server.fault("DescribeKeyPairs", code="RequestLimitExceeded", status=503, times=-1)
 

@@ -13,11 +13,11 @@ from agent.aws.session import AwsSession
 from agent.cli.preflight_output import show_findings
 from agent.join.cluster_info import address_in_hosts_file
 from agent.kube import api_paths
-from agent.kube.state_configmap import BACKOFFS, allow
+from agent.kube.state_configmap import BACKOFFS_KEY, update_state_configmap
 from agent.model import names
 from agent.preflight import Finding, run_checks
 from agent.preflight.account.iam_simulation import check_node_roles, check_token_rights
-from agent.preflight.check_context import Site
+from agent.preflight.check_context import CheckContext
 from agent.preflight.memory_limits import check_memory_limits
 from agent.preflight.new_nodes.joining import _hosts_file_findings, check_endpoint
 from agent.preflight.scheduling_pitfalls import check_daemonset_tolerations, check_requests
@@ -114,7 +114,7 @@ def test_a_pod_with_a_folder_is_named_with_its_selector_until_it_has_one(cluster
     [finding] = found(cluster, "node-data")
     assert finding.fix.endswith("the nodeSelector for kube-system/wiki is kubernetes.io/hostname=worker-2")
     cluster.api.create("/api/v1/namespaces", {"metadata": {"name": names.NAMESPACE}})
-    allow(cluster.api, {BACKOFFS: json.dumps(left_folder("worker-1", "kube-system/wiki"))})
+    update_state_configmap(cluster.api, {BACKOFFS_KEY: json.dumps(left_folder("worker-1", "kube-system/wiki"))})
     [finding] = found(cluster, "node-data")
     assert finding.fix.endswith("kubernetes.io/hostname=worker-1"), "there are its files"
 
@@ -172,7 +172,7 @@ def test_with_other_credentials_it_judges_the_daemons_rights_or_says_unknown(clu
     iam = cluster.world.session.client("iam")
     little = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "ec2:Describe*", "Resource": "*"}]}
     iam.put_role_policy(RoleName="control", PolicyName="own", PolicyDocument=json.dumps(little))
-    site = Site(cluster.settings, cluster.api, "", cluster.world.session, cluster.site().clock)
+    site = CheckContext(cluster.settings, cluster.api, "", cluster.world.session, cluster.site().clock)
     wanted = {"daemon-rights", "token-rights", "launch", "prices"}
 
     findings = [one for one in run_checks(site) if one.check in wanted]

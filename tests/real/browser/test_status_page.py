@@ -10,12 +10,21 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from agent.report.records.cost_history import DAY, Entry
 from agent.report.records.daily_costs import with_cost_added
-from agent.report.serving.status_client import Unanswered, ask
+from agent.report.records.history_record import DAY, HistoryLine
+from agent.report.serving.status_client import DaemonUnreachable, ask
 from agent.report.serving.status_page import SCRIPT, page, waiting_page
-from agent.report.serving.status_server import HTML, Answer, Server
-from agent.report.status_document import Change, Fleet, NodeStartup, Request, Running, Share, Trouble, verdict
+from agent.report.serving.status_server import HTML, HttpResponse, StatusServer
+from agent.report.status_document import (
+    DaemonStatus,
+    NodeChange,
+    NodeStartup,
+    OpenProvisioningRequest,
+    PoolCost,
+    Problem,
+    StatusDocument,
+    status_and_headline,
+)
 from agent.sim.sandbox import Sandbox, apply
 from tests.build import NOW
 from tests.real.browser.chromium import Browser, chromium, eventually
@@ -43,18 +52,20 @@ class Site:
     """The daemon's server with a page that the test chooses."""
 
     def __init__(self) -> None:
-        self.answer = Answer(waiting_page("team", "it is starting"), HTML, HTTPStatus.SERVICE_UNAVAILABLE, SCRIPT)
-        self.server = Server("127.0.0.1:0", {"/": lambda: self.answer})
+        self.answer = HttpResponse(waiting_page("team", "it is starting"), HTML, HTTPStatus.SERVICE_UNAVAILABLE, SCRIPT)
+        self.server = StatusServer("127.0.0.1:0", {"/": lambda: self.answer})
 
     @property
     def url(self) -> str:
         return f"http://{self.server.address}/"
 
-    def show(self, fleet: Fleet) -> None:
-        shares = (Share("workers", "spot", 4, 1, 0),)
+    def show(self, fleet: StatusDocument) -> None:
+        shares = (PoolCost("workers", "spot", 4, 1, 0),)
         hours = with_cost_added({}, NOW - 9 * DAY, NOW, shares)
-        self.answer = Answer(
-            page(fleet, verdict(fleet), [Entry(NOW - DAY / 2, shares)], hours, None), HTML, script=SCRIPT
+        self.answer = HttpResponse(
+            page(fleet, status_and_headline(fleet), [HistoryLine(NOW - DAY / 2, shares)], hours, None),
+            HTML,
+            script=SCRIPT,
         )
 
 
@@ -66,8 +77,8 @@ def site() -> Iterator[Site]:
     found.server.stop()
 
 
-def calm(**fields) -> Fleet:
-    return replace(drawn()[2], **({"pending_pods": (), "trouble": (), "daemon": Running("1")} | fields))
+def calm(**fields) -> StatusDocument:
+    return replace(drawn()[2], **({"pending_pods": (), "trouble": (), "daemon": DaemonStatus("1")} | fields))
 
 
 def test_all_is_well_ends_within_a_minute_of_the_daemon_and_comes_back(browser: Browser, tmp_path: Path) -> None:
@@ -78,7 +89,7 @@ def test_all_is_well_ends_within_a_minute_of_the_daemon_and_comes_back(browser: 
         def answers() -> bool:
             try:
                 return bool(ask(sandbox.status_address, "/healthz"))
-            except Unanswered:
+            except DaemonUnreachable:
                 return False
 
         def headlines() -> set[str]:
@@ -116,7 +127,7 @@ def test_a_page_that_was_opened_during_the_start_becomes_the_status_page(browser
 
 
 def test_an_all_clear_ends_if_the_server_answers_but_the_cycles_have_stopped(browser: Browser, site: Site) -> None:
-    site.show(calm(daemon=Running("1", cycle_age_seconds=50)))
+    site.show(calm(daemon=DaemonStatus("1", cycle_age_seconds=50)))
     browser.open(site.url)
     browser.run("scrollTo(0, 10000)")
     eventually("the page is old", lambda: OLD in browser.text("#headline"))
@@ -146,7 +157,7 @@ def test_a_refresh_keeps_place_focus_selection_and_the_open_table(browser: Brows
 
     # A section appears above the reader, the selected row changes its place, and the text beside the selection changes.
     after = replace(draining, reason="for 19s; see: `joinery explain node/x`", phase="Ready", name=draining.name)
-    trouble = Trouble("Node", "other-0", "NodeNotReady", "node other-0 is not ready", "node other-0 is not ready")
+    trouble = Problem("Node", "other-0", "NodeNotReady", "node other-0 is not ready", "node other-0 is not ready")
     site.show(replace(fleet, at=NOW + timedelta(seconds=10), nodes=(after, *others), trouble=(trouble,)))
     eventually("the refresh", lambda: "other-0 is not ready" in browser.text("#needs"))
 
@@ -180,7 +191,7 @@ def test_many_refreshes_move_neither_the_readers_row_nor_the_selection(browser: 
         assert (turn, browser.run(state)) == (turn, [0, ["node-22", "node-23", "node-24"]])
 
 
-def with_long_names() -> Fleet:
+def with_long_names() -> StatusDocument:
     fleet, label = drawn()[2], "x" * 63
     name, startup = f"{label}.{label}.internal", NodeStartup({"request": 2, "boot": 30}, 32)
     odd = {"name": name, "node_pool": label, "instance_type": "m7i-flex.12xlarge", "phase": "Terminating"}
@@ -193,8 +204,8 @@ def with_long_names() -> Fleet:
             *fleet.pending_pods,
             replace(fleet.pending_pods[0], name=name, state="Placed", code="", message=name),
         ),
-        provisioning_requests=(Request(name, "Refused", 1, name),),
-        changes=(Change(NOW, "removed", label, label, "m7i-flex.12xlarge", "spot", 1, name),),
+        provisioning_requests=(OpenProvisioningRequest(name, "Refused", 1, name),),
+        changes=(NodeChange(NOW, "removed", label, label, "m7i-flex.12xlarge", "spot", 1, name),),
     )
 
 

@@ -10,7 +10,7 @@ import re
 import pytest
 
 from agent.join.terraform_userdata import control_plane
-from agent.join.userdata import MACHINE, render
+from agent.join.userdata import TERRAFORM_PLACEHOLDER, render_user_data
 from tests.join.classes import FACTS, node_class
 from tests.real.clean_roots.node_helpers import RUNNING
 from tests.real.clean_roots.trees import SUITES, clean_root
@@ -106,7 +106,7 @@ def test_apt_patches_openssl_and_libc_takes_no_route_and_asks_only_a_fixed_machi
     (tree.folder / "usr/lib/systemd/system/kubelet.service").write_text(OWN_UNIT)
 
     with Machine(tmp_path / "node", tmp_path, tree.folder, is_isolated=True) as machine:
-        updated, has_restarted_networkd = update(machine, render(node_class(), FACTS))
+        updated, has_restarted_networkd = update(machine, render_user_data(node_class(), FACTS))
 
         assert {"openssl", "libssl3t64", "libc6"} <= updated
         assert not {name for name in updated if "dbus" in name or name.startswith("linux-")}
@@ -126,7 +126,7 @@ def test_apt_patches_openssl_and_libc_takes_no_route_and_asks_only_a_fixed_machi
 
     with Machine(tmp_path / "fixed", tmp_path, tree.folder, is_isolated=True) as machine:
         known = json.dumps({"region": FACTS.region, "prefix": "/joinery/demo", "release": FACTS.release})
-        updated, _ = update(machine, control_plane().replace(MACHINE, known))
+        updated, _ = update(machine, control_plane().replace(TERRAFORM_PLACEHOLDER, known))
 
         assert {"openssl", "libc6", "dbus", kernel} <= updated
         assert shell(machine, f"ls {SENTINEL}") == f"{SENTINEL}\n"
@@ -182,7 +182,7 @@ def test_dnf_patches_openssl_and_leaves_out_what_makes_kured_reboot(tmp_path):
         tree.stand_in(name)
     stand_in_for_kubernetes(tree)
     (tree.folder / "etc/kubernetes").mkdir()
-    script = render(node_class(amiFamily="RHEL", userData=INSTALLS_AUTOMATIC), FACTS)
+    script = render_user_data(node_class(amiFamily="RHEL", userData=INSTALLS_AUTOMATIC), FACTS)
     (tree.folder / "root/script").write_text(with_fixed_answers(script))
     booted = tree.run("env", NO_METADATA, "bash", "/root/script")
     assert booted.stdout.endswith("phase=joined\n"), booted.stdout

@@ -11,7 +11,7 @@ import urllib.request
 import pytest
 
 from agent.join.cluster_info import read_facts
-from agent.join.userdata import render
+from agent.join.userdata import render_user_data
 from agent.kube.api import KubeApi
 from agent.manifests import ParsedNodeClass
 from agent.manifests import node_class as class_model
@@ -60,7 +60,7 @@ def join(control_plane, make_instance):
 
     def joined(name, files, **spec):
         image = Image(preinstalled=("containerd", "kubelet", "kubeadm"), files=tuple(files.items()), reserves=False)
-        script = render(node_class(kubelet={"maxPods": 37}, **spec), facts)
+        script = render_user_data(node_class(kubelet={"maxPods": 37}, **spec), facts)
         instance = make_instance(InstanceFacts(name), script, image=image, ssm_endpoint=store.url)
         assert instance.wait_exit() == 0, instance.console + instance.log("kubelet")[-3000:]
         names.append(name)

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from agent.cli.pools_file import with_changes
+from agent.cli.pools_file import plan_file_edits
 from agent.kube.api import KubeApi
 from agent.report.costs import step_script
 from agent.report.costs.pool_changes import pool_changes
@@ -30,7 +30,7 @@ def cluster(control_plane):
 
 def write_script(cluster, path, report, step):
     with KubeApi.from_kubeconfig(str(cluster.kubeconfig)) as api:
-        file = with_changes(path, pool_changes(report, step), api)
+        file = plan_file_edits(path, pool_changes(report, step), api)
     return "\n".join([ONLY_POOLS, *step_script.script(report, step, file)])
 
 

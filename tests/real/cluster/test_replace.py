@@ -14,7 +14,7 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.model import names
 from agent.sim.controllers.input_and_output import is_true
-from agent.sim.sandbox import FIXED_TOKEN, IMAGE, ZONES, FixedMachine, user_data
+from agent.sim.sandbox import FIXED_TOKEN, IMAGE, ZONES, FixedInstanceSpec, user_data
 from tests.real.cluster.slow_watch import SlowWatch
 from tests.real.karpenter.cluster import cluster
 from tests.real.nodes.manifests import container, node_class, node_pool, service, workload
@@ -36,14 +36,14 @@ class SlowWrites(SlowWatch):
         self.writes += 1
         time.sleep(0.5)
         workers = [node for node in self.stack.listed("nodes") if node["metadata"]["name"] in WORKERS]
-        labelled = {node["metadata"]["name"] for node in workers if names.REPLACE in node["metadata"]["labels"]}
+        labelled = {node["metadata"]["name"] for node in workers if names.REPLACE_LABEL in node["metadata"]["labels"]}
         if labelled and not all(node["spec"].get("unschedulable") for node in workers):
             # After ten seconds, the command would give up on the write.
             with suppress(AssertionError):
                 self.stack.wait("the daemon's first move", lambda: set(WORKERS) - places(self.stack), 8.0)
 
 
-class Worker(FixedMachine):
+class Worker(FixedInstanceSpec):
     taint = ""
 
 

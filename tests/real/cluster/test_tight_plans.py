@@ -20,7 +20,7 @@ def test_eighteen_pods_that_fill_six_nodes_are_bound_as_planned(tmp_path: Path) 
         def are_open() -> bool:
             nodes = stack.our_nodes()
             return not any(
-                node["spec"].get("taints") or names.STARTING in node["metadata"]["annotations"] for node in nodes
+                node["spec"].get("taints") or names.STARTUP_CORDON in node["metadata"]["annotations"] for node in nodes
             )
 
         def open_nodes_without_scheduler() -> None:

@@ -16,7 +16,7 @@ from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from agent.sim.aws.iam_policy_evaluation import Request, allows
+from agent.sim.aws.iam_policy_evaluation import PermissionCheck, allows
 from agent.sim.aws.sts import instance_keys
 from agent.sim.aws.subprocess_client import REGION
 from tests.real.cluster.processes import wait_until
@@ -49,7 +49,9 @@ def read_as_instance(path: str, headers: Message) -> bytes | None:
     """Return an object if an instance has signed the request and its role may read it, and otherwise None."""
     bucket = headers["Host"].removesuffix(f".{DOMAIN}")
     signer = next((one.id for one in aws.EC2.listed() if _has_signed(one.id, path, headers)), None)
-    if signer is None or not allows(_policies_of(signer), Request("s3:GetObject", f"arn:aws:s3:::{bucket}{path}")):
+    if signer is None or not allows(
+        _policies_of(signer), PermissionCheck("s3:GetObject", f"arn:aws:s3:::{bucket}{path}")
+    ):
         return None
     with closing(client()) as s3:
         return s3.get_object(Bucket=bucket, Key=path[1:])["Body"].read()

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import cache, wraps
 from pathlib import Path
 
-from agent.try_node.probe_pods import IMAGE as BUSYBOX
+from agent.try_node.probe_pods import PROBE_IMAGE as BUSYBOX
 from tests.real.machine import packages
 
 KUBERNETES, OLDER_KUBERNETES = "1.34.3", "1.33.4"

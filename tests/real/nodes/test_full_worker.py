@@ -34,7 +34,7 @@ def test_a_deploy_beside_a_full_worker_keeps_the_replicas_apart():
 
 def tainted(cluster: Cluster) -> set[str]:
     taints = {name: node["spec"].get("taints", ()) for name, node in cluster.get("nodes").items()}
-    return {name for name in taints if any(taint["key"] == names.MEMORY_TAINT for taint in taints[name])}
+    return {name for name in taints if any(taint["key"] == names.MEMORY_FULL_TAINT for taint in taints[name])}
 
 
 def places(cluster: Cluster) -> list[set[str]]:
@@ -81,7 +81,7 @@ def deploy_beside_bought_node(cluster: Cluster):
 def follow_note(cluster: Cluster):
     cluster.wait("the notes", lambda: len(notes(cluster)) >= len(SITES), seconds=420)
     said = cluster.show("joinery status || true")
-    assert re.search(rf"^{FULL_WORKER} .*tainted {names.MEMORY_TAINT}", said, re.MULTILINE)
+    assert re.search(rf"^{FULL_WORKER} .*tainted {names.MEMORY_FULL_TAINT}", said, re.MULTILINE)
     assert "note: all " in said
     noted = notes(cluster)
     assert len(noted) == len(SITES), noted

@@ -125,7 +125,7 @@ def refuse_blind_move(cluster: Cluster):
 
     cluster.wait("the kubelets' figures", are_all_measured, seconds=120, pause=5)
     assert "by its measured use, and requests none" in " ".join(cluster.show(f"! {command} 2>&1").split())
-    assert not cluster.get(f"nodes -l {names.REPLACE}")
+    assert not cluster.get(f"nodes -l {names.REPLACE_LABEL}")
 
 
 def follow_cost(cluster: Cluster):
@@ -188,7 +188,7 @@ def follow_cost_beside_full_worker(cluster: Cluster):
     said = cluster.show("sh /run/first.sh 2>&1")
     assert f"node {ROOMY_WORKER} is empty" in said
     [taint] = cluster.get("nodes")[FULL_WORKER]["spec"]["taints"]
-    assert (taint["key"], taint["effect"]) == (names.MEMORY_TAINT, "PreferNoSchedule")
+    assert (taint["key"], taint["effect"]) == (names.MEMORY_FULL_TAINT, "PreferNoSchedule")
 
 
 def outgrow(cluster: Cluster):

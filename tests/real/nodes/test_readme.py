@@ -167,7 +167,7 @@ def undo_a_hand_over(cluster: Cluster):
     assert list(cluster.get("pods -l 'app=shop,!pod-template-hash'")) == [old]
 
     [claim] = (name for name, one in cluster.get("nodeclaims").items() if one["status"].get("nodeName") == node)
-    cluster.show(f"kubectl annotate nodeclaim {claim} {names.UNDO}=true")
+    cluster.show(f"kubectl annotate nodeclaim {claim} {names.UNDO_DELETION}=true")
     cluster.wait("the pod's return", lambda: list(cluster.get("pods -l app=shop,pod-template-hash")) == [old])
     cluster.run(f"{queue_client(cluster)} del closed")
 

@@ -63,13 +63,13 @@ def test_a_full_worker_keeps_its_taint_and_its_pods_through_an_upgrade_and_back(
         cluster.apply(node_class(), node_pool())
         wait_for_peaks(cluster, ["prometheus"])
         pods = cluster.get("pods").keys()
-        assert cluster.wait("the taint", taints, seconds=120) == [names.MEMORY_TAINT]
+        assert cluster.wait("the taint", taints, seconds=120) == [names.MEMORY_FULL_TAINT]
 
         for change_release in (cluster.install, lambda: go_back(cluster, previous)):
             change_release()
             cluster.wait_until_all_is_well()
             time.sleep(OBSERVED_SECONDS)
-            assert taints() == [names.MEMORY_TAINT]
+            assert taints() == [names.MEMORY_FULL_TAINT]
         wait_for_peaks(cluster, ["prometheus"])
         assert cluster.get("pods").keys() == pods
         assert not cluster.bought()

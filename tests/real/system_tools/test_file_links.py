@@ -9,7 +9,7 @@ import pytest
 
 from agent.kube.errors import KubeError
 from agent.kube.kubeconfigs.connection import TokenFile
-from agent.report.records.jsonl_file import Record, read_lines
+from agent.report.records.jsonl_file import JsonlFile, read_lines
 from agent.report.serving.webhook import Webhook
 from tests.chat import Chat
 
@@ -33,7 +33,7 @@ def link(state: Path, tmp_path: Path) -> Path:
 
 
 def test_nothing_is_written_through_a_link(link: Path) -> None:
-    assert not Record(link, "lines", 1000).append(Line("new"))
+    assert not JsonlFile(link, "lines", 1000).append(Line("new"))
     with Chat() as chat:
         Webhook(chat.url, link).update("team", [], datetime.now(UTC))
 
@@ -51,7 +51,7 @@ def test_nothing_is_read_through_a_link_or_from_a_pipe(link: Path, state: Path) 
 
 
 def test_a_regular_file_is_written_and_read(state: Path) -> None:
-    assert Record(state / "record", "lines", 1000).append(Line("new"))
+    assert JsonlFile(state / "record", "lines", 1000).append(Line("new"))
 
     assert read_lines(state / "record", Line) == ([Line("new")], 0)
 

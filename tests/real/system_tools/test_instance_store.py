@@ -2,7 +2,7 @@
 
 import subprocess
 
-from agent.join.userdata import render
+from agent.join.userdata import render_user_data
 from tests.join.classes import FACTS, node_class
 from tests.join.script_helpers import QUICK, make, metadata, store
 
@@ -15,7 +15,7 @@ def test_the_kubelet_requires_the_instance_store_and_the_boot_does_not(make, tmp
         machine.stand_in(machine.bin / name)
     machine.behave("lsblk", "echo /dev/nvme1n1 Amazon EC2 NVMe Instance Storage")
     machine.behave("findmnt", "echo ext4")
-    assert machine.boot(render(node_class(instanceStorePolicy="RAID0"), FACTS, options=QUICK)).status == 0
+    assert machine.boot(render_user_data(node_class(instanceStorePolicy="RAID0"), FACTS, options=QUICK)).status == 0
     fstab, units = tmp_path / "fstab", tmp_path / "units"
     fstab.write_text(machine.text("etc/fstab").replace(str(machine.root), ""))
     units.mkdir()

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from agent.report.serving.status_server import Answer, Server
+from agent.report.serving.status_server import HttpResponse, StatusServer
 
 OWN, OTHER = "192.0.2.1", "192.0.2.2"
 PUBLIC = ("/metrics", "/healthz", "/readyz")
@@ -50,5 +50,5 @@ def _ask(client: str, server: str, host: str, path: str) -> tuple[int, str]:
 
 
 if __name__ == "__main__":
-    assert Server(sys.argv[1], dict.fromkeys((*PUBLIC, *PRIVATE), lambda: Answer(b"content"))).start()
+    assert StatusServer(sys.argv[1], dict.fromkeys((*PUBLIC, *PRIVATE), lambda: HttpResponse(b"content"))).start()
     print(json.dumps([_ask(*request) for request in json.loads(sys.argv[2])]))

@@ -11,7 +11,7 @@ import yaml
 
 from agent import __version__
 from agent.model import names
-from agent.model.user_messages import PROGRAM
+from agent.model.user_messages import COMMAND_START_PATTERN
 from agent.sim.daemon_process import JOINERY
 from agent.sim.sandbox import Sandbox, apply, fixed_machines
 from tests.docs.pages import ROOT, Page
@@ -26,7 +26,7 @@ SCREENS = (
     *("replace --dry-run worker-ai", "replace --dry-run worker-storage", "pause"),
 )
 STORES = {"wiki": "/var/lib/wiki", "cache": "/data"}
-COMMAND = re.compile(rf" +((?:{PROFILE} )?(?:{PROGRAM}).*)")
+COMMAND = re.compile(rf" +((?:{PROFILE} )?(?:{COMMAND_START_PATTERN}).*)")
 
 
 def store(name: str, path: str) -> dict[str, object]:

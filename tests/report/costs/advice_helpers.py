@@ -5,18 +5,18 @@ from datetime import timedelta
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from agent.aws.bundled_instance_types import price_table
+from agent.aws.bundled_instance_types import bundled_price_table
 from agent.core.decide import decide
 from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.forecast.fixed_workers.cost_reduction_steps import FirstContainer
-from agent.core.forecast.fixed_workers.removable_workers import Facts
+from agent.core.forecast.fixed_workers.removable_workers import FixedWorkerFacts
 from agent.model import names
 from agent.model.ec2 import Offering
 from agent.model.kubernetes import Node, Taint, Toleration, Workload
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
 from agent.report.costs import advice_text
-from agent.report.costs.advice import Advice
+from agent.report.costs.advice import CostAdvice
 from agent.report.status.document_builder import summary
 from tests.build import ZONE_A, ZONE_C, amounts, instance_type, meta, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import ANY, own, running, world
@@ -86,13 +86,13 @@ class Team:
             if owner := topmost_owner(one, self.workloads):
                 tolerations[owner.meta.uid] = to_builtins(one.tolerations)
         facts = {"tolerations": tolerations} | facts
-        advised = Advice(seen, Facts({node.name: price for node in self.nodes}, **facts), containers)
-        fleet = summary(seen, decide(seen), price_table("ap-northeast-2"))
-        return advice_text.Report(seen, fleet, advised, None, time_zone="Asia/Seoul")
+        advised = CostAdvice(seen, FixedWorkerFacts({node.name: price for node in self.nodes}, **facts), containers)
+        fleet = summary(seen, decide(seen), bundled_price_table("ap-northeast-2"))
+        return advice_text.CostReport(seen, fleet, advised, None, time_zone="Asia/Seoul")
 
 
 def screen_of(report, **options):
-    return [*advice_text.bill(report), *advice_text.after_bill(report, **options)]
+    return [*advice_text.format_bill(report), *advice_text.format_advice(report, **options)]
 
 
 def steps(report):
@@ -114,8 +114,10 @@ def own_report(*pods, fixed=None, **fields):
     launched_at = seen.now - timedelta(days=2)
     claims = tuple(replace(claim, meta=replace(claim.meta, created_at=launched_at)) for claim in seen.claims)
     seen = replace(seen, instance_types={"default": types}, claims=claims, **every)
-    fleet = summary(seen, decide(seen), price_table("ap-northeast-2"))
-    return advice_text.Report(seen, fleet, Advice(seen, Facts({node.name: MEDIUM for node in fixed.nodes}), {}), None)
+    fleet = summary(seen, decide(seen), bundled_price_table("ap-northeast-2"))
+    return advice_text.CostReport(
+        seen, fleet, CostAdvice(seen, FixedWorkerFacts({node.name: MEDIUM for node in fixed.nodes}), {}), None
+    )
 
 
 def replica(name, **fields):

@@ -2,9 +2,9 @@
 
 from msgspec.structs import replace
 
-from agent.core.forecast.fixed_workers.cost_reduction_steps import Edit, with_declared_needs
-from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
-from agent.core.forecast.fixed_workers.removable_workers import Facts
+from agent.core.forecast.fixed_workers.cost_reduction_steps import EditedCluster, with_declared_needs
+from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage
+from agent.core.forecast.fixed_workers.removable_workers import FixedWorkerFacts
 from tests.report.costs.advice_helpers import Team, steps
 
 POOL = """\
@@ -54,6 +54,6 @@ def step_that_changes_pools(name):
     report = team.report()
     if name != "declare":
         return report, steps(report)[name]
-    used = Measured.of({pod.key: 1 << 20 for pod in team.pods}, {"a": 2000 << 20})
-    edit = with_declared_needs(Edit(report.snapshot, Facts({}, measured=used)), {"a"}, {})
+    used = MeasuredUsage.of({pod.key: 1 << 20 for pod in team.pods}, {"a": 2000 << 20})
+    edit = with_declared_needs(EditedCluster(report.snapshot, FixedWorkerFacts({}, measured=used)), {"a"}, {})
     return report, replace(steps(report)["families"], name=name, edit=edit)

@@ -7,17 +7,17 @@ import shlex
 import pytest
 from msgspec.structs import replace
 
-from agent.aws.ebs_and_ipv4_prices import extras
-from agent.core.forecast.effects_on_workloads import answers
-from agent.core.forecast.fixed_workers.cost_reduction_steps import Edit, FirstContainer, with_declared_needs
-from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
+from agent.aws.ebs_and_ipv4_prices import estimate_ebs_and_ipv4_cost
+from agent.core.forecast.effects_on_workloads import assess_workloads
+from agent.core.forecast.fixed_workers.cost_reduction_steps import EditedCluster, FirstContainer, with_declared_needs
+from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.provisioning.nodepool_fit import may_run_in
-from agent.core.scheduling.node_fit import fits
+from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.state.cluster import ClusterState
 from agent.manifests import parse_node_pool
 from agent.model import names
-from agent.model.kubernetes import Budget, Closed, Service, Taint
+from agent.model.kubernetes import ClosedWindow, DisruptionBudget, Service, Taint
 from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import Requirement
 from agent.report.costs import advice_json, advice_text, step_script
@@ -56,9 +56,9 @@ def test_the_bill_waits_for_no_step_and_the_first_saving_for_no_further_one():
     report = team.report()
     report = replace(report, advice=replace(report.advice, on_progress=begun.append))
 
-    assert "2 workers" in next(advice_text.bill(report))
+    assert "2 workers" in next(advice_text.format_bill(report))
     assert not begun
-    lines = advice_text.after_bill(report)
+    lines = advice_text.format_advice(report)
     assert any(line.startswith("Save ") for line in lines)
     assert set(begun) == {"first"}
     assert list(lines)
@@ -80,11 +80,11 @@ def test_a_move_into_a_pool_that_closes_is_named():
     team = Team()
     team.worker("a")
     team.run("web", "a")
-    assert team.report(price=4 * MEDIUM).advice.first.found.afterwards == ()
+    assert team.report(price=4 * MEDIUM).advice.first.found.drawbacks == ()
 
-    team.pools["workers"] = replace(team.pools["workers"], closed=(Closed("0 0 29 2 *", 3600),))
+    team.pools["workers"] = replace(team.pools["workers"], closed=(ClosedWindow("0 0 29 2 *", 3600),))
 
-    [clause] = team.report(price=4 * MEDIUM).advice.first.found.afterwards
+    [clause] = team.report(price=4 * MEDIUM).advice.first.found.drawbacks
     assert clause.startswith("pods run in NodePool workers, and may be down at its closing time")
 
 
@@ -99,7 +99,7 @@ def test_a_node_that_is_being_terminated_is_not_among_the_workers_that_remain():
     ending = replace(ending, meta=replace(ending.meta, deleted_at=report.snapshot.now))
     report = replace(report, snapshot=replace(report.snapshot, claims=(ending, staying)))
 
-    assert advice_text.what_remains(report, report.advice.first) == "You would then have 1 worker."
+    assert advice_text.describe_remaining_workers(report, report.advice.first) == "You would then have 1 worker."
 
 
 def test_no_saving_is_promised_for_the_nodes_that_joinery_would_keep():
@@ -115,7 +115,7 @@ def test_no_saving_is_promised_for_the_nodes_that_joinery_would_keep():
     assert "for 2 nodes that Joinery may not replace" in "\n".join(screen_of(held))
     for never in ({"consolidation_policy": "WhenEmpty"}, {"consolidate_after_seconds": None}):
         assert steps(own_report(*pods, of_pool=never)).keys() == {"first", "close"}
-    assert steps(own_report(*pods, of_pool={"budgets": (Budget(nodes="0"),)})).keys() == {"first"}
+    assert steps(own_report(*pods, of_pool={"budgets": (DisruptionBudget(nodes="0"),)})).keys() == {"first"}
 
 
 def test_sharing_opens_tainted_workers_to_each_others_workloads_but_not_one_with_data():
@@ -153,7 +153,7 @@ def test_sharing_opens_no_t_instance_to_a_workload_that_had_none():
     def places(name):
         [pod] = (one for one in shared.snapshot.pods if one.meta.name == f"{name}-0")
         pools = [one.name for one in shared.snapshot.pools if may_run_in(pod, one)]
-        return pools, [node.name for node in shared.snapshot.nodes if fits(cluster, pod, node)]
+        return pools, [node.name for node in shared.snapshot.nodes if pod_fits_node(cluster, pod, node)]
 
     assert places("shop") == (["workers"], ["large"])
     assert places("auth") == (["auth", "chat", "workers", "shared"], ["auth", "chat", "large"])
@@ -170,29 +170,37 @@ def test_a_single_replica_with_data_in_an_empty_dir_is_neither_moved_nor_restart
     team.run("api", "c")
     report = team.report(price=4 * MEDIUM)
 
-    assert report.advice.first.found.kept["a"][1].startswith("pod shop/db-0 seems to keep data in the emptyDir data;")
+    assert report.advice.first.found.keep_reasons["a"][1].startswith(
+        "pod shop/db-0 seems to keep data in the emptyDir data;"
+    )
     assert report.advice.first.found.nodes == ("b", "c")
-    assert [one.workload.key for one in answers(report.snapshot) if one.data.may_be_lost] == ["shop/db"]
+    assert [one.workload.key for one in assess_workloads(report.snapshot) if one.data.is_lost_on_eviction] == [
+        "shop/db"
+    ]
     containers = dict.fromkeys(team.workloads, FirstContainer("main"))
-    assert not with_declared_needs(report.advice.first.edit, ["a"], containers).workloads
+    assert not with_declared_needs(report.advice.first.edit, ["a"], containers).changed_workload_uids
 
 
 def test_a_single_store_without_a_volume_is_neither_moved_nor_restarted():
     team = Team()
     team.worker("a")
     team.worker("b")
-    team.run("queue", "a", memory="0", kind="StatefulSet", sign_of_store="port 6379")
+    team.run("queue", "a", memory="0", kind="StatefulSet", data_store_evidence="port 6379")
     team.run("api", "b")
     first = team.report(price=4 * MEDIUM).advice.first
 
     assert first.found.nodes == ("b",)
-    assert "(it has port 6379); if that is only a cache: `kubectl annotate statefulset" in first.found.kept["a"][1]
-    assert not with_declared_needs(first.edit, ["a"], dict.fromkeys(team.workloads, FirstContainer("main"))).workloads
+    assert (
+        "(it has port 6379); if that is only a cache: `kubectl annotate statefulset" in first.found.keep_reasons["a"][1]
+    )
+    assert not with_declared_needs(
+        first.edit, ["a"], dict.fromkeys(team.workloads, FirstContainer("main"))
+    ).changed_workload_uids
 
 
 def test_no_pool_closes_or_buys_spot_for_a_single_store_without_a_volume():
     service = Service(meta("queue", namespace="default"), "Service", (Requirement("app", "In", ("queue",)),))
-    report = own_report(replica("web"), replica("queue", sign_of_store="port 6379"), services=(service,))
+    report = own_report(replica("web"), replica("queue", data_store_evidence="port 6379"), services=(service,))
     assert steps(report).keys() == {"first"}
 
 
@@ -299,7 +307,7 @@ def test_a_guess_is_called_an_estimate_and_never_written_as_a_request():
 
 def test_use_that_the_daemon_cannot_see_is_written_down_one_workload_after_the_other():
     team, used = charts("abc")
-    report = team.report(measured=Measured.of(used, {}), lacks_metrics_api=True)
+    report = team.report(measured=MeasuredUsage.of(used, {}), lacks_metrics_api=True)
 
     assert len(report.advice.first.found.nodes) == 1
     assert requests(report) == {f"app-{number}": "896Mi" for number in range(6)}
@@ -313,20 +321,22 @@ def test_use_that_the_daemon_cannot_see_is_written_down_one_workload_after_the_o
 def test_use_that_the_daemon_sees_needs_no_edit_and_its_peak_counts():
     team, used = charts("abc")
     team.seen = {"used_memory": used}
-    report = team.report(measured=Measured.of(used, {}))
+    report = team.report(measured=MeasuredUsage.of(used, {}))
     assert (len(report.advice.first.found.nodes), requests(report)) == (1, {})
 
-    peaks = with_used_memory(replace(report.snapshot, used_memory=dict.fromkeys(used, 1100 << 20))).memory.peak_memory
+    peaks = with_used_memory(
+        replace(report.snapshot, used_memory=dict.fromkeys(used, 1100 << 20))
+    ).in_process_state.peak_memory
     team.seen |= {"configmap": StateConfigMap(peak_memory=peaks)}
-    assert team.report(measured=Measured.of(used, {})).advice.first.found.nodes == ()
+    assert team.report(measured=MeasuredUsage.of(used, {})).advice.first.found.nodes == ()
 
 
 def test_a_leaking_replica_does_not_set_the_request_of_the_others():
     team, used = charts("abc", apps=3)
     team.run("web", "a", "a", "a", memory="0")
     used |= {"shop/web-0": 100 << 20, "shop/web-1": 100 << 20, "shop/web-2": 1500 << 20}
-    edit = team.report(measured=Measured.of(used, {})).advice.first.edit
-    plain = Edit(replace(edit.snapshot, pods=tuple(team.pods)), edit.facts)
+    edit = team.report(measured=MeasuredUsage.of(used, {})).advice.first.edit
+    plain = EditedCluster(replace(edit.snapshot, pods=tuple(team.pods)), edit.facts)
 
     commands = with_declared_needs(plain, "a", dict.fromkeys(team.workloads, FirstContainer("main"))).commands
 
@@ -337,7 +347,7 @@ def test_it_says_what_metrics_server_would_save_by_a_lower_floor():
     team, used = charts(apps=2)
     floor = Requirement(names.INSTANCE_MEMORY, "Gt", ("8191",))
     team.pools["workers"] = replace(team.pools["workers"], requirements=(*LIKE_WORKERS, floor))
-    facts = {"measured": Measured.of(used, {}), "lacks_metrics_api": True, "measured_floors": {"workers": 4096}}
+    facts = {"measured": MeasuredUsage.of(used, {}), "lacks_metrics_api": True, "measured_floors": {"workers": 4096}}
 
     lines = screen_of(team.report(price=2 * MEDIUM, **facts))
 
@@ -348,7 +358,7 @@ def test_it_says_what_metrics_server_would_save_by_a_lower_floor():
 
 def test_disks_are_priced_by_type_size_speed_and_region():
     def monthly(region, **volume):
-        return round(extras(region, [volume], 0).disks * 730 / 1e9, 2)
+        return round(estimate_ebs_and_ipv4_cost(region, [volume], 0).disks * 730 / 1e9, 2)
 
     assert monthly("ap-northeast-2", VolumeType="gp3", Size=100, Iops=3000, Throughput=125) == 9.12
     assert monthly("us-east-1", VolumeType="gp3", Size=100, Iops=4000, Throughput=225) == 8 + 5 + 4
@@ -361,7 +371,7 @@ def test_an_emptied_machine_is_told_of_and_is_part_of_no_new_saving():
         team.worker(name)
     team.run("web", "a")
     old = team.nodes.pop()
-    about = replace(old.meta, labels=old.meta.labels | {names.REPLACE: names.DRAINED})
+    about = replace(old.meta, labels=old.meta.labels | {names.REPLACE_LABEL: names.REPLACE_DRAINED})
     team.nodes.append(replace(old, meta=about, unschedulable=True))
     report = team.report()
 

@@ -10,9 +10,9 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from agent.core.state.cron_windows import window_open
+from agent.core.state.cron_windows import is_window_open
 from agent.model import names
-from agent.model.kubernetes import Budget, Closed, Headroom
+from agent.model.kubernetes import ClosedWindow, DisruptionBudget, Headroom
 from agent.report.costs import advice_json, step_script
 from agent.report.costs.closing_hours import closing_annotations
 from tests.build import NOW, amounts, meta, pool
@@ -26,13 +26,13 @@ ZONES = ["Asia/Seoul", "America/Los_Angeles", "Asia/Kolkata", "Pacific/Kiritimat
 def open_hours(annotations, zone):
     """Return the weekdays and hours at which a pool with these annotations is open, on a clock in this zone."""
     windows = []
-    for window in yaml.safe_load(annotations[names.CLOSED]):
-        windows.append(Closed(window["schedule"], int(window["duration"].removesuffix("h")) * 3600))
+    for window in yaml.safe_load(annotations[names.CLOSED_WINDOWS]):
+        windows.append(ClosedWindow(window["schedule"], int(window["duration"].removesuffix("h")) * 3600))
     monday = datetime(NOW.year, NOW.month, NOW.day, tzinfo=ZoneInfo(zone)) - timedelta(days=NOW.weekday())
     hours = []
     for number in range(7 * 24):
         time = monday + timedelta(hours=number)
-        if not any(window_open(window, time, annotations.get(names.TIME_ZONE, "")) for window in windows):
+        if not any(is_window_open(window, time, annotations.get(names.TIME_ZONE, "")) for window in windows):
             hours.append((time.weekday(), time.hour))
     return hours
 
@@ -49,7 +49,7 @@ def test_a_pool_gets_the_users_time_zone_and_is_open_during_the_working_day(zone
 @pytest.mark.parametrize(
     "fields",
     [
-        {"budgets": (Budget("0", "0 9 * * *", 3600),)},
+        {"budgets": (DisruptionBudget("0", "0 9 * * *", 3600),)},
         {"headroom": (Headroom(1, amounts("1", "1Gi"), "0 9 * * *", 3600),)},
     ],
 )

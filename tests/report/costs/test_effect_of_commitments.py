@@ -7,13 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from agent.aws.commitments import ReservedInstances, RunningInstance, SavingsPlan
-from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
+from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage
 from agent.model import names
 from agent.model.resources import Resources
 from agent.report.costs import effect_of_commitments_text, step_script
 from agent.report.costs.commitment_usage import apply_commitments
-from agent.report.costs.effect_of_commitments import Account, effect_of
-from agent.report.plans.cpu_credits import Basis, Change, Credits
+from agent.report.costs.effect_of_commitments import AccountCommitments, effect_of_change
+from agent.report.plans.cpu_credits import CpuCreditCost, CpuUsageBasis, FleetChange
 from tests.build import ZONE_A
 from tests.report.costs.advice_helpers import MEDIUM, Team, own_report, replica, screen_of, steps
 
@@ -38,7 +38,7 @@ def test_a_step_that_removes_no_fixed_worker_names_the_commitment_of_joinerys_ow
     report = own_report(replica("web"))
     [node], step = report.fleet.nodes, steps(report)["spot"]
     instance = RunningInstance(node.instance_type, ZONE_A, price_nano_usd=round(node.price_per_hour * 1e9))
-    account = Account([ReservedInstances("ri", node.instance_type, 1, END)], nodes={node.name: instance})
+    account = AccountCommitments([ReservedInstances("ri", node.instance_type, 1, END)], nodes={node.name: instance})
 
     paid = replace(report, account=account)
 
@@ -68,11 +68,11 @@ def test_a_queued_renewal_counts_however_late_it_starts_and_hides_no_months_befo
     workers = dict.fromkeys("ab", RunningInstance("t3.medium", ZONE_A, price_nano_usd=MEDIUM))
     starts = END + timedelta(days=gap_days)
     renewal = ReservedInstances("next", "t3.medium", 2, starts + timedelta(days=365), starts_at=starts)
-    account = Account([ReservedInstances("old", "t3.medium", 2, END)], nodes=workers, queued=[renewal])
+    account = AccountCommitments([ReservedInstances("old", "t3.medium", 2, END)], nodes=workers, queued=[renewal])
 
-    effect = effect_of(account, Change(workers, ()), 2 * MEDIUM)
+    effect = effect_of_change(account, FleetChange(workers, ()), 2 * MEDIUM)
 
-    assert effect_of_commitments_text.course(effect) == course
+    assert effect_of_commitments_text.describe_saving_over_time(effect) == course
     assert effect_of_commitments_text.headline_end(effect) == headline
 
 
@@ -90,10 +90,10 @@ def two_workers(cpu=100):
 def test_pods_that_gather_on_a_t_worker_add_only_the_credits_that_they_did_not_cost_before(used, vcpus):
     team = two_workers()
 
-    report = team.report(measured=Measured(cpu={pod.key: used for pod in team.pods}))
+    report = team.report(measured=MeasuredUsage(cpu={pod.key: used for pod in team.pods}))
 
     assert not report.advice.first.found.launches
-    assert report.effect(report.advice.first).credits == Credits(round(vcpus * VCPU_HOUR), Basis.MEASURED)
+    assert report.effect(report.advice.first).credits == CpuCreditCost(round(vcpus * VCPU_HOUR), CpuUsageBasis.MEASURED)
     assert ("CPU credits" in said(screen_of(report))) == bool(vcpus)
 
 
@@ -109,7 +109,7 @@ def test_credits_stand_beside_the_further_steps_that_bring_them():
         team.worker(name, is_tainted=True)
         team.run(f"app-{name}", name)
 
-    report = team.report(measured=Measured(cpu={pod.key: 400 for pod in team.pods}))
+    report = team.report(measured=MeasuredUsage(cpu={pod.key: 400 for pod in team.pods}))
 
     assert "CPU credits of T instances cost $15 more in step share, at the pods'" in said(screen_of(report))
 
@@ -131,7 +131,7 @@ def test_without_prices_nothing_is_concluded_although_a_worker_stays_for_its_dat
 def paid_for(team, *commitments, **facts):
     """Return the report for a team of t3.medium workers with these commitments."""
     instances = {node.name: RunningInstance("t3.medium", ZONE_A, price_nano_usd=MEDIUM) for node in team.nodes}
-    account = Account(commitments, nodes=instances)
+    account = AccountCommitments(commitments, nodes=instances)
     return replace(team.report(lost_cover=account.lost_cover, **facts), account=account)
 
 

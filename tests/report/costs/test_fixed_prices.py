@@ -2,12 +2,12 @@
 
 import msgspec
 
-from agent.aws.bundled_instance_types import price_table
+from agent.aws.bundled_instance_types import bundled_price_table
 from agent.core.decide import decide
 from agent.model.kubernetes import Node
 from agent.model.names import InstanceId
 from agent.model.plan import FixedInstance, Snapshot
-from agent.report.records.dry_run_totals import Fixed, record_line
+from agent.report.records.dry_run_totals import FixedNodeCount, line_for_plan
 from agent.report.status.document_builder import summary
 from tests.build import meta, snapshot
 
@@ -23,17 +23,17 @@ def plain(**instances: FixedInstance) -> Snapshot:
 def test_the_regions_price_counts_before_there_is_any_pool_and_spot_counts_as_spot() -> None:
     spot = FixedInstance(InstanceId("i-2"), "t3.medium", ZONE, "spot", 16_000_000)
     seen = plain(a=MEDIUM, b=spot)
-    money = summary(seen, decide(seen), price_table("ap-northeast-2")).money
+    money = summary(seen, decide(seen), bundled_price_table("ap-northeast-2")).money
     assert (money.per_hour, money.spot_saves_per_hour) == (0.068, 0.036)
     assert (money.unpriced_nodes, money.estimated_nodes) == (0, 0)
 
 
 def test_without_the_regions_prices_the_shipped_ones_count_and_are_called_an_estimate() -> None:
     seen = plain(a=msgspec.structs.replace(MEDIUM, price_nano_usd=0))
-    money = summary(seen, decide(seen), price_table("ap-northeast-2")).money
+    money = summary(seen, decide(seen), bundled_price_table("ap-northeast-2")).money
     assert (money.per_hour, money.estimated_nodes) == (0.0416, 1)
 
 
 def test_the_record_of_a_dry_run_has_the_price() -> None:
     seen = plain(a=MEDIUM, b=MEDIUM)
-    assert record_line(seen, decide(seen), None).fixed == (Fixed("t3.medium", 2, 52_000_000),)
+    assert line_for_plan(seen, decide(seen), None).fixed == (FixedNodeCount("t3.medium", 2, 52_000_000),)

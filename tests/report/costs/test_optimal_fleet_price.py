@@ -4,8 +4,8 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.report.costs import cost_text
-from agent.report.costs.optimal_fleet_price import Packing, fresh_packing, without_launched_nodes
-from agent.report.status_document import Share
+from agent.report.costs.optimal_fleet_price import PackingComparison, fresh_packing, without_launched_nodes
+from agent.report.status_document import PoolCost
 from tests.build import pod, snapshot
 from tests.report.fleets import drawn, joined
 
@@ -16,7 +16,7 @@ def wasteful():
     return snapshot(
         claims=tuple(c for c, _, _ in found),
         nodes=tuple(n for _, n, _ in found),
-        machines=tuple(m for _, _, m in found),
+        instances=tuple(m for _, _, m in found),
         # Kubernetes leaves the nomination on a pod that runs.
         pods=tuple(
             pod(f"p{n}", cpu="500m", memory="1Gi", node=node.name, nominated_node=node.name)
@@ -30,7 +30,7 @@ def test_a_fresh_packing_says_what_could_be_saved_and_what_cannot_be_beaten() ->
     packing = fresh_packing(seen, decide(seen))
     assert (packing.nodes, packing.now, packing.fresh) == (1, 208_000_000, 52_000_000)
     assert 0 < packing.lower_bound <= packing.fresh
-    text = cost_text.now(drawn(seen)[2], packing)
+    text = cost_text.format_current_cost(drawn(seen)[2], packing)
     assert "No nodes could do it for less than $0.052/h (proven)." in text
     assert "On 1 new node, the same pods would cost $0.052/h, which is $0.156/h or $113.88/month less (75%)." in text
 
@@ -51,10 +51,13 @@ def test_brakes_of_the_daemon_do_not_hold_where_nothing_is_bought() -> None:
 def test_a_brief_report_adds_up_the_cheaper_pools_and_leaves_out_the_namespaces() -> None:
     fleet = drawn(snapshot())[2]
     shares = tuple(
-        Share(node_pool=f"p{n}", capacity_type="spot", nodes=2, price_per_hour=1, idle_per_hour=0) for n in range(6)
+        PoolCost(node_pool=f"p{n}", capacity_type="spot", nodes=2, price_per_hour=1, idle_per_hour=0) for n in range(6)
     )
     fleet = replace(fleet, money=replace(fleet.money, shares=shares))
-    brief, whole = (cost_text.now(fleet, Packing(0, 0, 0, 0, 0), is_brief=is_brief) for is_brief in (True, False))
+    brief, whole = (
+        cost_text.format_current_cost(fleet, PackingComparison(0, 0, 0, 0, 0), is_brief=is_brief)
+        for is_brief in (True, False)
+    )
     assert ["3", "others", "6", "$3.00/h", "$2,190/month"] in [line.split() for line in brief.splitlines()]
     assert [word in brief for word in ("p3", "NAMESPACE")] == [False, False]
     assert [word in whole for word in ("p3", "NAMESPACE")] == [True, True]

@@ -7,12 +7,17 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.draining.workloads.suggested_edits import Edit
-from agent.core.forecast.effects_on_workloads import answers
+from agent.core.draining.workloads.suggested_edits import SuggestedEdit
+from agent.core.forecast.effects_on_workloads import assess_workloads
 from agent.model import names
 from agent.model.kubernetes import Service
 from agent.model.scheduling_constraints import Requirement
-from agent.report.costs.single_replica_cost import MOST_NODES, Kept, kept_by_only_replicas, lines
+from agent.report.costs.single_replica_cost import (
+    MAX_NODES_FOR_FORECAST,
+    SingleReplicaCost,
+    find_single_replica_cost,
+    format_paragraph,
+)
 from agent.report.plans import snapshot_file
 from tests.build import NOW, meta
 from tests.core.disruption.one_workload import STORE, oversized, together
@@ -34,7 +39,7 @@ def cluster(*pods_by_node, **fields):
 
 
 def test_the_cost_is_what_a_smaller_node_would_save_and_the_remedies_follow() -> None:
-    assert lines(kept_by_only_replicas(cluster([single()]))) == [
+    assert format_paragraph(find_single_replica_cost(cluster([single()]))) == [
         "Pods that consolidation may not move keep 1 node for $152 a month; about $114 is wasted on average.",
         (
             "  default/db (single): it has one replica, and only a Deployment can start its new pod first, "
@@ -49,30 +54,36 @@ def test_the_cost_is_what_a_smaller_node_would_save_and_the_remedies_follow() ->
 
 
 def test_nothing_is_said_of_a_full_node_or_of_one_that_goes_anyway() -> None:
-    assert kept_by_only_replicas(cluster([single(memory="14Gi")])) == Kept()
-    assert kept_by_only_replicas(cluster([single()], services=())) == Kept()
+    assert find_single_replica_cost(cluster([single(memory="14Gi")])) == SingleReplicaCost()
+    assert find_single_replica_cost(cluster([single()], services=())) == SingleReplicaCost()
 
 
 def test_a_store_is_priced_too_and_is_told_that_it_needs_two_edits() -> None:
-    kept = kept_by_only_replicas(cluster([single(sign_of_store="port 6379")]))
-    heading, store, marking, command = lines(kept)
-    assert names.DISPOSABLE in marking or names.DISPOSABLE_WORKLOAD in marking
+    kept = find_single_replica_cost(cluster([single(data_store_evidence="port 6379")]))
+    heading, store, marking, command = format_paragraph(kept)
+    assert names.DISPOSABLE in marking or names.DISPOSABLE_WORKLOAD_PREFIX in marking
     assert heading.endswith("; about $114 is wasted on average.")
     assert store.startswith("  default/db (store): only together with the last resort below, copy its data")
     assert "allow-downtime" in command
 
 
 def test_at_the_peak_the_warning_and_cost_still_name_all_that_was_kept_at_night() -> None:
-    first, second = [single("db", "1Gi"), single("cache", "1Gi", sign_of_store="port 6379")], [single("queue")]
+    first, second = [single("db", "1Gi"), single("cache", "1Gi", data_store_evidence="port 6379")], [single("queue")]
     web = [running(f"web-{number}", cpu="3") for number in range(2)]
     plan = decide(cluster(first, second))
     for hours, load in ((1, []), (2, web[1:])):
-        seen = cluster([*first, web[0]], second + load, memory=plan.memory, now=NOW + timedelta(hours=hours))
+        seen = cluster(
+            [*first, web[0]], second + load, in_process_state=plan.in_process_state, now=NOW + timedelta(hours=hours)
+        )
         plan = decide(seen)
 
     [warning] = (notice.reason.message for notice in plan.notices if notice.kind == "NodePool")
     said = " ".join(
-        lines(kept_by_only_replicas(snapshot_file.decode(snapshot_file.encode(replace(seen, memory=plan.memory)))))
+        format_paragraph(
+            find_single_replica_cost(
+                snapshot_file.decode(snapshot_file.encode(replace(seen, in_process_state=plan.in_process_state)))
+            )
+        )
     )
     for text in (warning, said):
         parts = ("2 nodes", "$304 a month", "default/cache (store)", "default/db, default/queue", "allow-downtime")
@@ -81,10 +92,10 @@ def test_at_the_peak_the_warning_and_cost_still_name_all_that_was_kept_at_night(
 
 
 def test_a_large_cluster_gets_the_estimate() -> None:
-    kept = kept_by_only_replicas(cluster(*([single(f"db{number}")] for number in range(MOST_NODES + 1))))
+    kept = find_single_replica_cost(cluster(*([single(f"db{number}")] for number in range(MAX_NODES_FOR_FORECAST + 1))))
     assert kept.is_estimate
     assert kept.price >= kept.saving > kept.price / 2
-    assert " more (single)" in lines(kept)[1]
+    assert " more (single)" in format_paragraph(kept)[1]
 
 
 def test_nodes_over_half_full_are_waste_if_their_pods_fit_on_the_others() -> None:
@@ -96,7 +107,7 @@ def test_nodes_over_half_full_are_waste_if_their_pods_fit_on_the_others() -> Non
 
     seen = half_full()
     fresh = replace(seen, pods=tuple(replace(pod, started_at=NOW) for pod in seen.pods))
-    forecast, warned = kept_by_only_replicas(fresh), kept_by_only_replicas(seen)
+    forecast, warned = find_single_replica_cost(fresh), find_single_replica_cost(seen)
     assert (forecast.is_estimate, warned.is_estimate) == (False, True)
     assert told(seen) == [warned.saving]
     assert forecast.saving * 0.75 <= warned.saving <= forecast.saving
@@ -107,17 +118,21 @@ def test_nodes_over_half_full_are_waste_if_their_pods_fit_on_the_others() -> Non
 @pytest.mark.parametrize(
     ("neighbour", "advice", "is_editable"),
     [
-        ({"lacks_probe": True}, Edit.GIVE_UP, True),
-        ({"kind": "StatefulSet"}, f"only together with the last resort below, {Edit.KEEP_OR_GIVE_UP}", False),
+        ({"lacks_probe": True}, SuggestedEdit.MARK_DISPOSABLE, True),
+        (
+            {"kind": "StatefulSet"},
+            f"only together with the last resort below, {SuggestedEdit.COPY_OR_MARK_DISPOSABLE}",
+            False,
+        ),
         ({"annotations": {names.DO_NOT_DISRUPT: "true"}}, "no edit of its own frees its node", False),
     ],
 )
 def test_a_store_is_advised_to_give_its_data_up_only_if_its_node_can_then_go(neighbour, advice, is_editable) -> None:
     seen = together(oversized("redis", **STORE), oversized("other", **neighbour))
     seen = replace(seen, pods=tuple(replace(pod, started_at=NOW - timedelta(days=3)) for pod in seen.pods))
-    kept = kept_by_only_replicas(seen)
-    assert any(line.startswith(f"  default/redis (store): {advice}") for line in lines(kept))
-    assert bool(kept.staying.editable) == is_editable
+    kept = find_single_replica_cost(seen)
+    assert any(line.startswith(f"  default/redis (store): {advice}") for line in format_paragraph(kept))
+    assert bool(kept.staying.editable_nodes) == is_editable
 
 
 def test_the_hold_for_a_folder_says_that_its_loss_alone_would_free_no_node() -> None:
@@ -131,7 +146,7 @@ def test_of_two_nodes_that_could_go_the_warning_names_the_one_that_an_edit_frees
     large = ([replace(one.pods[0], started_at=NOW - timedelta(days=3))] for one in (database, server))
     nodes = [own(number, *pods, kind="t3.xlarge") for number, pods in enumerate(large, 1)]
     seen = world(*nodes, own(3, running("full", cpu="3500m")), services=seen.services, workloads=seen.workloads)
-    waste = decide(replace(seen, settings=server.settings)).memory.waste["workers"]
+    waste = decide(replace(seen, settings=server.settings)).in_process_state.blocked_savings["workers"]
     assert waste.nodes[0] == nodes[1].node.name
 
 
@@ -149,35 +164,44 @@ def test_room_on_other_nodes_is_waste_only_if_they_suit_the_pods(selection, is_w
     for n in range(1, 6):
         pods = (single(f"db{n}x{k}", **selection(n)) for k in range(4))
         nodes.append(own(n, *pods, kind="t3.xlarge", labels={"team": f"t{n}", names.HOSTNAME: f"host{n}"}))
-    assert decide(world(*nodes, services=(SERVICE,))).memory.waste["workers"].is_told == is_waste
+    assert (
+        decide(world(*nodes, services=(SERVICE,))).in_process_state.blocked_savings["workers"].is_reported == is_waste
+    )
 
 
 @pytest.mark.parametrize(
     ("selector", "is_waste"), [({names.OS: "linux"}, True), ({names.INSTANCE_TYPE: "t3.xlarge"}, False)]
 )
 def test_a_large_node_is_waste_only_if_a_smaller_type_suits_its_pods(selector, is_waste) -> None:
-    assert decide(cluster([single(node_selector=selector)])).memory.waste["workers"].is_told == is_waste
+    assert (
+        decide(cluster([single(node_selector=selector)])).in_process_state.blocked_savings["workers"].is_reported
+        == is_waste
+    )
 
 
 def test_a_worker_is_told_to_raise_its_grace_period_only_if_that_is_too_short() -> None:
-    [worker] = answers(replace(oversized(termination_grace_seconds=3600), services=()))
-    assert worker.saving.remedy.startswith("if a task can outlast its terminationGracePeriodSeconds")
+    [worker] = assess_workloads(replace(oversized(termination_grace_seconds=3600), services=()))
+    assert worker.on_consolidation.advice.startswith("if a task can outlast its terminationGracePeriodSeconds")
 
 
 @pytest.mark.parametrize("kind", ["StatefulSet", "ReplicaSet"])
 def test_a_pod_with_a_folder_is_always_told_how_to_keep_its_data(kind) -> None:
     seen = oversized(kind=kind, host_folder="/srv/db", started_at=NOW - timedelta(days=3), **STORE)
-    [answer] = answers(seen)
-    for text in (answer.upgrade.remedy, answer.saving.remedy, " ".join(lines(kept_by_only_replicas(seen)))):
-        assert Edit.KEEP_OR_GIVE_FOLDER_UP in text
+    [answer] = assess_workloads(seen)
+    for text in (
+        answer.on_drift.advice,
+        answer.on_consolidation.advice,
+        " ".join(format_paragraph(find_single_replica_cost(seen))),
+    ):
+        assert SuggestedEdit.COPY_DIRECTORY_OR_MARK_DISPOSABLE in text
 
 
 def test_the_pods_of_a_closed_budget_are_not_walked_again_for_each_of_them() -> None:
     def calls(replicas: int) -> int:
         seen = replace(oversized(replicas=replicas), pdbs=(guard(blocks=True),))
         with cProfile.Profile() as profile:
-            [answer] = answers(seen)
-        assert answer.saving.remedy == Edit.OPEN_BUDGET
+            [answer] = assess_workloads(seen)
+        assert answer.on_consolidation.advice == SuggestedEdit.RELAX_PDB
         return sum(entry.callcount for entry in profile.getstats())
 
     assert calls(400) < 4.2 * calls(100)

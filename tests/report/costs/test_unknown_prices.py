@@ -6,15 +6,21 @@ import pytest
 from msgspec.structs import replace
 
 from agent.cli.commands.history import history_table
-from agent.core.forecast.history_replay.replay import Replay
+from agent.core.forecast.history_replay.replay import ReplayResult
 from agent.report.costs import cost_text
 from agent.report.problems.detection import token_not_renewed
-from agent.report.records.cost_history import Entry
-from agent.report.records.period_costs import spent
+from agent.report.records.history_record import HistoryLine
+from agent.report.records.period_costs import sum_period_costs
 from agent.report.records.replay_comparison import comparison_table
 from agent.report.serving.status_page import curve
 from agent.report.status import status_text
-from agent.report.status_document import Change, Running, Share, needs_attention, verdict
+from agent.report.status_document import (
+    DaemonStatus,
+    NodeChange,
+    PoolCost,
+    problems_needing_attention,
+    status_and_headline,
+)
 from tests.build import NOW, snapshot
 from tests.report.fleets import drawn, world
 from tests.report.serving.metrics_helpers import of, samples
@@ -26,13 +32,13 @@ DENIED = ("EC2 cannot be read: not allowed; allow it", "the catalogue cannot be 
 
 
 def entry(minutes_ago, dollars, unpriced=0, **fields):
-    return Entry(
-        NOW - minutes_ago * MINUTE, (Share("", "on-demand", 18, dollars, 0),), unpriced_nodes=unpriced, **fields
+    return HistoryLine(
+        NOW - minutes_ago * MINUTE, (PoolCost("", "on-demand", 18, dollars, 0),), unpriced_nodes=unpriced, **fields
     )
 
 
 def test_status_pools_and_the_page_show_no_amount():
-    bought = Change(NOW, "bought", "workers-1", "workers", "t3.large", "spot", 0, "for a pod")
+    bought = NodeChange(NOW, "bought", "workers-1", "workers", "t3.large", "spot", 0, "for a pod")
     fleet, screen = replace(drawn(UNPRICED)[2], changes=(bought,)), status_text.Screen()
     assert "The cost is not known" in status_text.status(fleet, screen)
     for text in (status_text.status(fleet, screen), status_text.pools(fleet, screen), draw(fleet).words):
@@ -51,14 +57,16 @@ def test_the_last_day_does_not_rise_from_the_time_without_prices():
 
 
 def test_a_past_period_says_for_how_long_it_lacks_prices():
-    assert "For 10m of this time, nodes whose price" in cost_text.past(
-        spent([entry(20, 0, 18), entry(10, 6)], None, NOW)
+    assert "For 10m of this time, nodes whose price" in cost_text.format_past_cost(
+        sum_period_costs([entry(20, 0, 18), entry(10, 6)], None, NOW)
     )
-    assert "$" not in cost_text.past(spent([entry(10, 0, 18)], None, NOW))
+    assert "$" not in cost_text.format_past_cost(sum_period_costs([entry(10, 0, 18)], None, NOW))
 
 
 def test_the_history_shows_no_amount():
-    gone = Change(NOW, "removed", "workers-1", "workers", "t3.large", "spot", 0, "empty", bought_at=NOW - 9 * MINUTE)
+    gone = NodeChange(
+        NOW, "removed", "workers-1", "workers", "t3.large", "spot", 0, "empty", bought_at=NOW - 9 * MINUTE
+    )
     text = history_table([entry(0, 0, 18, changes=(gone,))], NOW - MINUTE)
     assert "it ran for 9m" in text
     assert "$" not in text
@@ -66,22 +74,25 @@ def test_the_history_shows_no_amount():
 
 def test_replacing_fixed_nodes_without_a_price_is_not_called_dearer():
     about = {"bought": 0, "moved": 0, "arrivals": (), "unserved": 0, "prices": ()}
-    before = Replay(began=NOW - timedelta(days=1), ended=NOW, days=(), **about)
-    after = Replay(began=before.began, ended=NOW, days=((NOW, 10**9),), **about)
+    before = ReplayResult(began=NOW - timedelta(days=1), ended=NOW, daily_costs=(), **about)
+    after = ReplayResult(began=before.began, ended=NOW, daily_costs=((NOW, 10**9),), **about)
     text = comparison_table(before, after, (0, 0), (18, 1))
     assert "$1.00+?" in text
     assert text.endswith("The difference in cost is not known, since no price was found for 17 fixed nodes.\n")
 
 
 def without_rights(seen, faults=DENIED, *, is_denied=True):
-    fleet = drawn(replace(seen, machines=None, machines_at=NOW))[2]
-    daemon = Running("1", faults=faults, is_denied=is_denied)
+    fleet = drawn(replace(seen, instances=None, instances_listed_at=NOW))[2]
+    daemon = DaemonStatus("1", faults=faults, is_denied=is_denied)
     return replace(fleet, daemon=daemon, trouble=(*fleet.trouble, token_not_renewed("not allowed")))
 
 
 def test_the_rights_are_one_next_step_of_a_new_installation_and_no_alarm():
     fleet = without_rights(snapshot(pools=(), classes=(), instance_types={}))
-    assert (needs_attention(fleet), verdict(fleet)) == ((), (True, "The daemon has no rights in AWS yet"))
+    assert (problems_needing_attention(fleet), status_and_headline(fleet)) == (
+        (),
+        (True, "The daemon has no rights in AWS yet"),
+    )
     for text in (status_text.status(fleet, status_text.Screen()), draw(fleet).words):
         assert text.count("not allowed") == 1
         assert text.index("not allowed") < text.index("there is no NodePool")
@@ -96,9 +107,9 @@ def test_the_rights_are_one_next_step_of_a_new_installation_and_no_alarm():
     ],
 )
 def test_any_other_daemon_that_cannot_read_ec2_alarms(fleet):
-    assert verdict(fleet)[1].startswith("EC2 cannot be read")
+    assert status_and_headline(fleet)[1].startswith("EC2 cannot be read")
 
 
 def test_the_api_server_alarms_also_before_the_rights_come():
     fleet = without_rights(snapshot(pools=()), (*DENIED, "the API server cannot be read: timeout"))
-    assert verdict(fleet) == (False, "The API server cannot be read")
+    assert status_and_headline(fleet) == (False, "The API server cannot be read")

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.model import names
-from agent.report.costs.workload_edits import Needs, needs_of, script
+from agent.report.costs.workload_edits import NeededEdits, find_needed_edits, script
 from tests.virtual.ordinary.edits import apply_printed_edits, printed_script, without_probe
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, site
 
@@ -30,7 +30,9 @@ def snapshot():
 def printed(snapshot, ports, containers=CONTAINERS, *, metadata=None, needs=None, **spec):
     named = {"metadata": {"namespace": "default", "name": "web"} | (metadata or {})}
     deployment = named | {"spec": {"template": {"spec": {"containers": containers}}} | spec}
-    return script(snapshot, needs or needs_of(snapshot, ()), [deployment], [named | {"spec": {"ports": ports}}])
+    return script(
+        snapshot, needs or find_needed_edits(snapshot, ()), [deployment], [named | {"spec": {"ports": ports}}]
+    )
 
 
 def comments(lines):
@@ -85,8 +87,8 @@ def test_neither_an_operators_deployment_nor_a_new_probe_is_edited(snapshot):
     ],
 )
 def test_what_a_tool_deploys_is_not_patched_and_gets_the_lines_for_its_source(snapshot, tool, metadata):
-    [web] = needs_of(snapshot, ()).probe
-    lines = printed(snapshot, [{"port": 3000}], metadata=metadata, needs=Needs([web], [web]))
+    [web] = find_needed_edits(snapshot, ()).probe
+    lines = printed(snapshot, [{"port": 3000}], metadata=metadata, needs=NeededEdits([web], [web]))
     assert all(line.startswith("#") for line in lines if line)
     said, lead = comments(lines), f"default/web belongs to {tool}. In its source, add to"
     assert f"{lead} its container app: readinessProbe: {{tcpSocket: {{port: 3000}}}}" in said
@@ -95,16 +97,16 @@ def test_what_a_tool_deploys_is_not_patched_and_gets_the_lines_for_its_source(sn
 
 @pytest.mark.parametrize(("allowed", "is_safe"), [(0, True), ("25%", True), ("99%", True), (1, False), ("100%", False)])
 def test_no_rollout_is_started_that_stops_the_only_pod_first(snapshot, allowed, is_safe):
-    [web] = needs_of(snapshot, ()).probe
-    for needs in (Needs([web], []), Needs([], [web])):
+    [web] = find_needed_edits(snapshot, ()).probe
+    for needs in (NeededEdits([web], []), NeededEdits([], [web])):
         lines = printed(snapshot, [{"port": 80}], needs=needs, strategy={"rollingUpdate": {"maxUnavailable": allowed}})
         assert (bool(patches(lines)), "set maxUnavailable to 0" not in comments(lines)) == (is_safe, is_safe)
 
 
 def test_a_server_behind_an_injected_proxy_gets_no_tcp_probe(snapshot):
-    [web] = needs_of(snapshot, ()).probe
+    [web] = find_needed_edits(snapshot, ()).probe
     meshed = replace(web, pods=(replace(web.pods[0], lacks_probe=False),))
-    assert "needs an HTTP probe" in printed(snapshot, [{"port": 80}], needs=Needs([meshed], []))[-1]
+    assert "needs an HTTP probe" in printed(snapshot, [{"port": 80}], needs=NeededEdits([meshed], []))[-1]
 
 
 def test_it_says_that_hand_overs_are_off(snapshot):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.model.reasons import duration
+from agent.model.reasons import format_duration
 
 
 @pytest.mark.parametrize(
@@ -19,4 +19,4 @@ from agent.model.reasons import duration
     ],
 )
 def test_a_duration_has_its_two_largest_units(seconds: float, text: str) -> None:
-    assert duration(seconds) == text
+    assert format_duration(seconds) == text

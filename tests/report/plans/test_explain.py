@@ -3,7 +3,7 @@
 from agent.core.decide import decide
 from agent.core.explanations.pods_and_nodepools import explain_pool
 from agent.model import names
-from agent.model.kubernetes import Budget, NodePool
+from agent.model.kubernetes import DisruptionBudget, NodePool
 from agent.report.plans.explain import pool_json, pool_text
 from tests.build import meta, pool, snapshot
 from tests.report.fleets import joined
@@ -11,7 +11,7 @@ from tests.report.fleets import joined
 
 def told(own: NodePool) -> str:
     wanted, node, instance = joined(1)
-    world = snapshot(pools=(own,), claims=(wanted,), nodes=(node,), machines=(instance,))
+    world = snapshot(pools=(own,), claims=(wanted,), nodes=(node,), instances=(instance,))
     found = explain_pool(world, decide(world), own.name)
     assert found is not None
     assert pool_json(found)
@@ -20,13 +20,13 @@ def told(own: NodePool) -> str:
 
 def test_a_time_zone_that_is_none_closes_the_pool_and_is_told() -> None:
     lost = meta("workers", annotations={names.TIME_ZONE: "Nowhere/City"})
-    said = told(pool(meta=lost, budgets=(Budget("0", "0 9 * * *", 3600),)))
+    said = told(pool(meta=lost, budgets=(DisruptionBudget("0", "0 9 * * *", 3600),)))
     assert "  0: nodes: 0: the schedule 0 9 * * * or the time zone Nowhere/City is not valid, so it allows none" in said
     assert "Empty, Drifted, Underutilized: 0 (budget 0 of NodePool workers has an invalid schedule" in said
 
 
 def test_a_budget_that_never_closes_is_told_so() -> None:
-    said = told(pool(budgets=(Budget("0", "*/5 * * * *", 3600 + 1800, ("Empty", "Drifted")),)))
+    said = told(pool(budgets=(DisruptionBudget("0", "*/5 * * * *", 3600 + 1800, ("Empty", "Drifted")),)))
     assert "  0: nodes: 0 for Empty, Drifted, */5 * * * * for 1h30m: open now" in said
     assert "     long ago to no end" in said
     assert "warning: the schedule starts again before the 1h30m have passed, so this budget never closes" in said

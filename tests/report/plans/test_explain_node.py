@@ -8,16 +8,16 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.explanations.nodes import NodeExplained, explain_node
+from agent.core.explanations.nodes import NodeExplanation, explain_node
 from agent.model import names
-from agent.model.kubernetes import Budget, Condition
+from agent.model.kubernetes import Condition, DisruptionBudget
 from agent.model.plan import Snapshot, StateConfigMap
 from agent.report.plans.explain import node_json, node_text
 from tests.build import NOW, conditions, machine, meta, node, pod, pool
 from tests.core.disruption.rules_disruption_helpers import ANY, OPEN, going, guard, own, running, small, world
 
 
-def explained(seen: Snapshot, name: str = "workers-1") -> NodeExplained:
+def explained(seen: Snapshot, name: str = "workers-1") -> NodeExplanation:
     """The answer, which never says of a node that it goes unless the plan lets it go."""
     plan = decide(seen)
     found = explain_node(seen, plan, name)
@@ -29,7 +29,7 @@ def explained(seen: Snapshot, name: str = "workers-1") -> NodeExplained:
     return found
 
 
-def causes(found: NodeExplained) -> dict[str, tuple[bool, str]]:
+def causes(found: NodeExplanation) -> dict[str, tuple[bool, str]]:
     return {cause.reason: (cause.applies, cause.message) for cause in found.causes}
 
 
@@ -42,7 +42,7 @@ def test_a_budget_for_pods_is_named_with_the_pod_that_it_keeps() -> None:
 
 
 def test_a_closed_window_is_named_with_its_numbers() -> None:
-    closed = msgspec.structs.replace(ANY, budgets=(Budget("0", "0 9 * * *", 8 * 3600),))
+    closed = msgspec.structs.replace(ANY, budgets=(DisruptionBudget("0", "0 9 * * *", 8 * 3600),))
     found = explained(world(own(1), pools=(closed,)))
     assert "nodes: 0" in causes(found)["Empty"][1]
 

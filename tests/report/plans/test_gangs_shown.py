@@ -31,5 +31,5 @@ def test_a_half_set_is_shown_for_as_long_as_its_gang_waits_for_the_next_attempt(
         "capacity for any suitable type (no capacity)). They are given back, and it is tried again at 12:03 UTC"
     )
     assert all(sentence in text for text in shown(paused))
-    later = replace(paused, now=paused.now + timedelta(minutes=3), claims=(), nodes=(), machines=())
+    later = replace(paused, now=paused.now + timedelta(minutes=3), claims=(), nodes=(), instances=())
     assert not any("given back" in text for asked in (later, replace(paused, pods=())) for text in shown(asked))

@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 
 from agent.core.decide import decide
-from agent.report.plans.plan_text import NAMED, money, render
+from agent.report.plans.plan_text import MAX_UNCONSOLIDATABLE_ROWS, format_hourly_price, render
 from tests.core.disruption.rules_disruption_helpers import own, running
 from tests.core.disruption.rules_disruption_helpers import world as fleet
 from tests.report.example_plans import claim, node, pod, pool, run, world
@@ -53,7 +53,9 @@ def test_a_node_of_a_static_pool_that_no_pod_waits_for_says_why_it_is_bought(tmp
     )
 
 
-@pytest.mark.parametrize(("count", "lines"), [(NAMED, NAMED), (NAMED + 1, 1)])
+@pytest.mark.parametrize(
+    ("count", "lines"), [(MAX_UNCONSOLIDATABLE_ROWS, MAX_UNCONSOLIDATABLE_ROWS), (MAX_UNCONSOLIDATABLE_ROWS + 1, 1)]
+)
 def test_many_nodes_that_are_well_packed_share_a_line(count: int, lines: int) -> None:
     full = (own(n, running(f"a{n}", cpu="1900m", memory="3Gi"), kind="t3.medium") for n in range(count))
     there = fleet(*full)
@@ -89,7 +91,7 @@ def test_a_static_pool_that_gets_fewer_nodes_than_it_keeps_is_told_of(tmp_path: 
     ],
 )
 def test_money_has_three_decimals_or_as_many_as_a_small_amount_needs(nano: int, text: str) -> None:
-    assert money(nano) == text
+    assert format_hourly_price(nano) == text
 
 
 def _shy(name: str) -> dict[str, Any]:

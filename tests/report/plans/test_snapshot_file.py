@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from agent.cli import root
 from agent.core.decide import decide
 from agent.model.plan import Snapshot
-from agent.report.plans.snapshot_file import Unreadable, decode, encode
+from agent.report.plans.snapshot_file import UnreadableSnapshot, decode, encode
 from tests.build import claim, conditions, machine, meta, node, pod, pool, snapshot
 from tests.report.example_plans import T0, examples, planned
 
@@ -20,7 +20,7 @@ INSTANCE = machine(1)
 def rich() -> Snapshot:
     ours = claim(instance=INSTANCE, conditions=conditions("Launched", "Registered", "Initialized"))
     return snapshot(
-        pods=(pod(), pod("there", node=INSTANCE.id)), claims=(ours,), machines=(INSTANCE,), nodes=(node(INSTANCE),)
+        pods=(pod(), pod("there", node=INSTANCE.id)), claims=(ours,), instances=(INSTANCE,), nodes=(node(INSTANCE),)
     )
 
 
@@ -53,7 +53,7 @@ def test_requests_and_ids_of_tokens_are_left_out() -> None:
     ],
 )
 def test_another_file_is_told_apart(raw: bytes, words: str) -> None:
-    with pytest.raises(Unreadable, match=words):
+    with pytest.raises(UnreadableSnapshot, match=words):
         decode(raw)
 
 

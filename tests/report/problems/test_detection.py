@@ -5,12 +5,21 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from agent.aws.bundled_instance_types import PriceTable, price_table
+from agent.aws.bundled_instance_types import PriceTable, bundled_price_table
 from agent.kube.running_controllers import LeaseSpec
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Condition
 from agent.model.names import ClaimUid, PodKey, PoolName
-from agent.model.plan import Backoff, DecisionSettings, InProcessState, LastAnswer, Notice, Plan, Snapshot, StoredState
+from agent.model.plan import (
+    Backoff,
+    DecisionSettings,
+    InProcessState,
+    LastLaunchError,
+    Notice,
+    Plan,
+    Snapshot,
+    StoredState,
+)
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import PodCount
 from agent.report.problems.detection import no_leader, token_expires, worst_first
@@ -19,7 +28,7 @@ from agent.report.serving.status_page import page
 from agent.report.status import status_text
 from agent.report.status.document_builder import summary
 from agent.report.status.status_text import Screen
-from agent.report.status_document import Fleet, Running, needs_attention, verdict
+from agent.report.status_document import DaemonStatus, StatusDocument, problems_needing_attention, status_and_headline
 from tests.build import NOW, claim, conditions, failed_claim, failed_instance, machine, meta, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import guard
 from tests.core.draining.termination_helpers import after, marked
@@ -29,14 +38,14 @@ MINUTE = timedelta(minutes=1)
 
 
 def headline(seen: Snapshot) -> str:
-    fleet = msgspec.structs.replace(drawn(seen)[2], daemon=Running("1"))
-    return verdict(fleet)[1]
+    fleet = msgspec.structs.replace(drawn(seen)[2], daemon=DaemonStatus("1"))
+    return status_and_headline(fleet)[1]
 
 
 def test_spot_that_is_short_while_on_demand_runs_the_pods_is_no_trouble_and_stands_below() -> None:
     short = CapacityError("spot", NOW + 3 * MINUTE, "t3.large", "a")
     other = msgspec.structs.replace(short, zone="c")
-    seen = snapshot(pods=(pod(),), memory=InProcessState(capacity_errors=(short, other)))
+    seen = snapshot(pods=(pod(),), in_process_state=InProcessState(capacity_errors=(short, other)))
     assert headline(seen) == "All is well"
     lines = status_text.status(drawn(seen)[2], Screen()).splitlines()
     assert lines[-2].endswith("(and 1 more like it)")
@@ -50,7 +59,7 @@ def test_spot_that_is_short_while_on_demand_runs_the_pods_is_no_trouble_and_stan
 def test_a_node_that_has_been_joining_for_longer_than_nodes_take_is_named(minutes: float, said: str) -> None:
     instance = machine(3, claim="workers-3")
     coming = claim("workers-3", instance=instance, conditions=conditions("Launched", at=NOW - minutes * MINUTE))
-    seen = snapshot(claims=(coming,), machines=(instance,))
+    seen = snapshot(claims=(coming,), instances=(instance,))
     assert headline(seen) == said
     if minutes > 5:
         assert (
@@ -60,8 +69,8 @@ def test_a_node_that_has_been_joining_for_longer_than_nodes_take_is_named(minute
 
 def test_a_launch_that_ec2_refuses_is_told_with_its_own_words() -> None:
     wanted = claim("workers-4", meta=meta("workers-4", labels=LABELS, created_at=NOW - 2 * MINUTE))
-    answer = LastAnswer(1, "UnauthorizedOperation", "not allowed: ec2:RunInstances", False, NOW, NOW + MINUTE)
-    seen = snapshot(claims=(wanted,), memory=InProcessState(answers={ClaimUid(wanted.uid): answer}))
+    answer = LastLaunchError(1, "UnauthorizedOperation", "not allowed: ec2:RunInstances", False, NOW, NOW + MINUTE)
+    seen = snapshot(claims=(wanted,), in_process_state=InProcessState(answers={ClaimUid(wanted.uid): answer}))
     assert headline(seen) == "EC2 refuses to launch nodes"
     assert "refused to launch workers-4 for 2m: not allowed: ec2:RunInstances" in drawn(seen)[2].trouble[0].message
 
@@ -78,7 +87,7 @@ def test_several_things_are_named_worst_first_and_those_of_a_kind_once() -> None
     slow = claim("workers-3", instance=instance, conditions=conditions("Launched", at=NOW - 6 * MINUTE))
     seen = snapshot(
         claims=(slow, failed_claim(failed)),
-        machines=(instance, failed),
+        instances=(instance, failed),
         pods=(pod("a", cpu="4"), pod("b", cpu="4")),
         settings=DecisionSettings(max_price_nano_usd=1),
     )
@@ -87,7 +96,7 @@ def test_several_things_are_named_worst_first_and_those_of_a_kind_once() -> None
     )
     fleet = drawn(seen)[2]
     late = worst_first((*fleet.trouble, no_leader("no daemon has led since 11:57 UTC")))
-    assert verdict(Fleet(NOW, trouble=late))[1] == (
+    assert status_and_headline(StatusDocument(NOW, trouble=late))[1] == (
         "No daemon has led since 11:57 UTC; nodes of NodePool workers do not join; 2 more things need attention"
     )
 
@@ -98,21 +107,21 @@ def test_nodes_that_were_bought_in_vain_are_told_from_the_second_on() -> None:
     for tries, said in ((1, "All is well"), (2, "New nodes for pod default/web do not serve it")):
         plan = Plan(NOW, stored=StoredState(backoffs={"default/web": msgspec.structs.replace(once, tries=tries)}))
         fleet = summary(snapshot(pods=(pod("web"),)), plan, PriceTable("", "", "", exact=True))
-        assert verdict(msgspec.structs.replace(fleet, daemon=Running("1")))[1] == said
+        assert status_and_headline(msgspec.structs.replace(fleet, daemon=DaemonStatus("1")))[1] == said
     assert "the last because instance i-1 was terminated (Client.InternalError)" in fleet.trouble[0].message
     assert not summary(snapshot(), plan, PriceTable("", "", "", exact=True)).trouble, "no pod waits any more"
 
 
 def test_a_failed_join_is_in_the_headline_also_when_no_pod_is_pending() -> None:
     failed = failed_instance()
-    seen = snapshot(claims=(failed_claim(failed),), machines=(failed,))
+    seen = snapshot(claims=(failed_claim(failed),), instances=(failed,))
     assert headline(seen) == "Nodes of NodePool workers do not join"
 
 
 def test_a_node_that_never_became_ready_is_in_the_headline_also_when_no_pod_is_pending() -> None:
     failed = failed_instance()
     joined = msgspec.structs.replace(failed_claim(failed), conditions=conditions("Launched", "Registered"))
-    seen = snapshot(claims=(joined,), machines=(failed,))
+    seen = snapshot(claims=(joined,), instances=(failed,))
     assert headline(seen) == "New nodes of NodePool workers do not become ready"
 
 
@@ -120,7 +129,7 @@ def test_a_warning_of_the_plan_needs_attention_whatever_its_code_and_other_notic
     new = Notice("Node", "i-1", Reason("NeverSeenBefore", "put the tag back"))
     for notice, expected in ((new, ["put the tag back"]), (msgspec.structs.replace(new, warning=False), [])):
         fleet = summary(snapshot(), Plan(NOW, notices=(notice,)), PriceTable("", "", "", exact=True))
-        assert [trouble.message for trouble in needs_attention(fleet)] == expected
+        assert [trouble.message for trouble in problems_needing_attention(fleet)] == expected
 
 
 def test_a_limit_is_spelt_as_in_the_settings_and_says_how_to_raise_it() -> None:
@@ -132,12 +141,12 @@ def test_a_limit_is_spelt_as_in_the_settings_and_says_how_to_raise_it() -> None:
 def test_pods_with_one_reason_are_one_row_and_one_trouble() -> None:
     pods = (*(pod(f"big-{n}", cpu="64") for n in range(60)), pod("odd-1", node_selector={"disk": "ssd"}))
     fleet = drawn(snapshot(pods=pods, settings=DecisionSettings(max_price_nano_usd=5 * 10**9)))[2]
-    assert [trouble.name for trouble in needs_attention(fleet)] == ["default/big", "default/odd"]
-    assert verdict(fleet)[1] == "61 pods cannot get a node"
+    assert [trouble.name for trouble in problems_needing_attention(fleet)] == ["default/big", "default/odd"]
+    assert status_and_headline(fleet)[1] == "61 pods cannot get a node"
     rows = status_text.pending(fleet, Screen()).splitlines()[1:]
     assert [row.split("  ")[0] for row in rows] == ["default/big-0 (+59)", "default/odd-1"]
     assert len(status_text.pending(fleet, Screen(), wide=True).splitlines()) == 62
-    html = page(fleet, verdict(fleet), (), {}, None).decode()
+    html = page(fleet, status_and_headline(fleet), (), {}, None).decode()
     assert html.count("default/big-0 (+59)") == 2, "under Needs attention, and among the pending pods"
     assert "default/big-1" not in html
     assert "of at most $5.00" in html
@@ -145,14 +154,14 @@ def test_pods_with_one_reason_are_one_row_and_one_trouble() -> None:
 
 def test_a_quota_is_not_called_want_of_capacity() -> None:
     full = CapacityError("spot", NOW + 3 * MINUTE, "t3.large", "a", code="VcpuLimitExceeded")
-    [trouble] = drawn(snapshot(memory=InProcessState(capacity_errors=(full,))))[2].trouble
+    [trouble] = drawn(snapshot(in_process_state=InProcessState(capacity_errors=(full,))))[2].trouble
     assert trouble.message.startswith("the account's quota has no room for spot t3.large a")
 
 
 def test_advice_is_no_trouble() -> None:
     advice = Notice("Node", "i-1", Reason("MarkIgnored", "its annotation keeps nothing"))
     fleet = summary(snapshot(), Plan(NOW, notices=(advice,)), PriceTable("", "", "", exact=True))
-    assert verdict(msgspec.structs.replace(fleet, daemon=Running("1"))) == (True, "All is well")
+    assert status_and_headline(msgspec.structs.replace(fleet, daemon=DaemonStatus("1"))) == (True, "All is well")
     assert "its annotation keeps nothing" in status_text.status(fleet, Screen()).splitlines()[-1]
 
 
@@ -174,7 +183,7 @@ def test_what_blocks_a_drain_is_told_once() -> None:
     seen = after(600, pod("web", node=marked().name), pdbs=(guard(max_unavailable=PodCount(0)),))
     fleet = drawn(seen)[2]
     [blocked] = fleet.trouble
-    assert verdict(fleet)[1] == f"Node {blocked.name} cannot be drained"
+    assert status_and_headline(fleet)[1] == f"Node {blocked.name} cannot be drained"
     text = status_text.status(fleet, Screen())
     assert text.count("PodDisruptionBudget default/web") == 1
     assert "PodDisruptionBudget default/web" in status_text.nodes(fleet, Screen())
@@ -183,21 +192,21 @@ def test_what_blocks_a_drain_is_told_once() -> None:
 def test_a_full_quota_is_called_a_quota_with_where_to_raise_it() -> None:
     full = CapacityError("on-demand", NOW + 3 * MINUTE, code="VcpuLimitExceeded")
 
-    [waiting] = drawn(snapshot(pods=(pod(),), memory=InProcessState(capacity_errors=(full,))))[2].pending_pods
+    [waiting] = drawn(snapshot(pods=(pod(),), in_process_state=InProcessState(capacity_errors=(full,))))[2].pending_pods
 
     assert "no capacity" not in waiting.message
     assert 'quota is full (VcpuLimitExceeded); raise "Running On-Demand Standard instances"' in waiting.message
 
 
 def test_what_has_not_been_read_yet_is_not_unreadable() -> None:
-    assert headline(snapshot(machines=None, machines_at=None)) == "All is well"
-    assert headline(snapshot(machines=None, machines_at=NOW)) == "EC2 cannot be read"
+    assert headline(snapshot(instances=None, instances_listed_at=None)) == "All is well"
+    assert headline(snapshot(instances=None, instances_listed_at=NOW)) == "EC2 cannot be read"
 
 
 def test_without_a_pool_the_status_gives_the_next_step_and_alarms_nobody() -> None:
     fleet = drawn(snapshot(pools=()))[2]
 
-    assert verdict(fleet) == (True, "There is no NodePool, so nothing is bought")
+    assert status_and_headline(fleet) == (True, "There is no NodePool, so nothing is bought")
     assert "      joinery import node" in status_text.status(fleet, Screen(80)).splitlines()
 
 
@@ -212,7 +221,10 @@ def test_all_is_not_well_between_a_node_that_never_became_ready_and_the_next() -
     def told(backoffs: dict[str, Backoff]) -> list[str]:
         plan = Plan(NOW, stored=StoredState(backoffs=backoffs))
         return [
-            one.message for one in needs_attention(summary(snapshot(pods=(pod(),)), plan, price_table("us-east-1")))
+            one.message
+            for one in problems_needing_attention(
+                summary(snapshot(pods=(pod(),)), plan, bundled_price_table("us-east-1"))
+            )
         ]
 
     assert told(launch) == []

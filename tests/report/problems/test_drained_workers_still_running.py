@@ -11,7 +11,7 @@ from agent.model.plan import FixedInstance, Plan
 from agent.report.serving.status_page import page
 from agent.report.status import status_text
 from agent.report.status.document_builder import summary
-from agent.report.status_document import EMPTIED, needs_attention, verdict
+from agent.report.status_document import DRAINED_WORKER_CODES, problems_needing_attention, status_and_headline
 from tests.build import NOW, ZONE_A, meta, snapshot
 
 KEPT = {names.DO_NOT_DISRUPT: "true"}
@@ -23,7 +23,7 @@ def ago(days):
 
 def emptied(name="old", days=3, kind="t3.medium", ready="True", marks=None):
     """Return a node as version 0.8 leaves it: only its cordon has a time."""
-    labels = {names.REPLACE: names.DRAINED, names.INSTANCE_TYPE: kind}
+    labels = {names.REPLACE_LABEL: names.REPLACE_DRAINED, names.INSTANCE_TYPE: kind}
     about = meta(name, labels=labels, annotations={names.CORDONED_AT: ago(days)} | (marks or {}))
     return Node(about, unschedulable=True, ready=ready)
 
@@ -35,14 +35,19 @@ def fleet_of(*nodes, **fields):
 
 def told(fleet):
     """Return each title, and whether it is a warning."""
-    return {one.title: one in needs_attention(fleet) for one in fleet.trouble if one.code in EMPTIED}
+    return {
+        one.title: one in problems_needing_attention(fleet) for one in fleet.trouble if one.code in DRAINED_WORKER_CODES
+    }
 
 
 def test_the_status_and_the_page_say_at_once_what_they_cost_and_how_to_give_them_back():
     fleet = fleet_of(emptied("a", days=0), emptied("b", days=1.9))
     assert told(fleet) == {"2 emptied machines still run, for $76 a month": False}
     assert (fleet.money.emptied_nodes, fleet.money.emptied_per_hour) == (2, 0.104)
-    for text in (status_text.status(fleet, status_text.Screen(80)), page(fleet, verdict(fleet), (), {}, None)):
+    for text in (
+        status_text.status(fleet, status_text.Screen(80)),
+        page(fleet, status_and_headline(fleet), (), {}, None),
+    ):
         assert [str(text).count(words) for words in ("for $76 a month", "joinery replace a b")] == [1, 1]
 
 
@@ -94,22 +99,22 @@ def test_a_machine_that_runs_without_its_kubelet_is_still_paid_for():
 
 
 def test_a_node_that_is_still_being_drained_is_not_to_be_given_back():
-    about = meta("old", labels={names.REPLACE: ""}, annotations={names.CORDONED_AT: ago(3)})
+    about = meta("old", labels={names.REPLACE_LABEL: ""}, annotations={names.CORDONED_AT: ago(3)})
     assert told(fleet_of(Node(about, unschedulable=True, ready="True"))) == {}
 
 
 @pytest.mark.parametrize(
     ("label", "annotations", "is_warning"),
     [
-        pytest.param(names.DRAINED, {}, True, id="before the daemon has removed the label"),
+        pytest.param(names.REPLACE_DRAINED, {}, True, id="before the daemon has removed the label"),
         pytest.param(None, {names.DRAINED_AT: ago(1)}, True, id="afterwards"),
         pytest.param("", {names.DRAINED_AT: ago(1)}, False, id="at the start of a new drain"),
         pytest.param(None, {}, False, id="after replace --undo"),
     ],
 )
 def test_the_status_says_that_an_uncordoned_worker_is_no_longer_safe_to_terminate(label, annotations, is_warning):
-    labels = {} if label is None else {names.REPLACE: label}
+    labels = {} if label is None else {names.REPLACE_LABEL: label}
     fleet = fleet_of(Node(meta("old", labels=labels, annotations=annotations), ready="True"))
     screen = str(status_text.status(fleet, status_text.Screen(120)))
-    assert ("WorkerUncordoned" in {trouble.code for trouble in needs_attention(fleet)}) == is_warning
+    assert ("WorkerUncordoned" in {trouble.code for trouble in problems_needing_attention(fleet)}) == is_warning
     assert ("joinery replace --undo old" in screen) == is_warning

@@ -25,7 +25,7 @@ def test_only_a_pod_that_has_its_image_is_told_to_compare_sysctls(waiting, advic
     fixed, new = own(1, small("web-1", owner_uid="web")), own(2, small("web-2", owner_uid="web"))
     about = {"phase": "Pending", "ready": False, "waiting": waiting, "started_at": NOW - timedelta(minutes=5)}
     new = new._replace(pods=(replace(new.pods[0], **about),))
-    snapshot = world(fixed, new, claims=(new.claim,), machines=(new.machine,))
+    snapshot = world(fixed, new, claims=(new.claim,), instances=(new.machine,))
 
     [trouble] = unstarted_troubles(ClusterState.of(snapshot), decide(snapshot))
 

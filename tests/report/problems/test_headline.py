@@ -11,7 +11,13 @@ from agent.model.kubernetes import Node
 from agent.model.plan import DecisionSettings, InProcessState, Snapshot, StateConfigMap
 from agent.report.serving.webhook import Webhook
 from agent.report.status import status_text
-from agent.report.status_document import Fleet, PendingPod, Running, needs_attention, verdict
+from agent.report.status_document import (
+    DaemonStatus,
+    PendingPod,
+    StatusDocument,
+    problems_needing_attention,
+    status_and_headline,
+)
 from tests.build import NOW, conditions, meta, pod, snapshot
 from tests.chat import Chat
 from tests.core.disruption.rules_disruption_helpers import own, running, world
@@ -21,21 +27,21 @@ SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)
 DOWN = {"ready": "Unknown", "ready_since": NOW - SECOND}
 
 
-def status(seen: Snapshot) -> Fleet:
-    return replace(drawn(seen)[2], daemon=Running("1"))
+def status(seen: Snapshot) -> StatusDocument:
+    return replace(drawn(seen)[2], daemon=DaemonStatus("1"))
 
 
-def posted_after(fleet: Fleet, minutes: float) -> list[str]:
+def posted_after(fleet: StatusDocument, minutes: float) -> list[str]:
     with Chat() as chat:
         webhook = Webhook(chat.url)
         for now in (NOW, NOW + minutes * MINUTE):
-            webhook.update("team", needs_attention(fleet), now)
+            webhook.update("team", problems_needing_attention(fleet), now)
         return chat.lines
 
 
 def test_fixed_nodes_that_are_not_ready_are_in_the_headline_at_once_and_in_the_chat_after_three_minutes() -> None:
     fleet = status(replace(world(), nodes=(Node(meta("a"), **DOWN), Node(meta("b"), **DOWN))))
-    assert verdict(fleet) == (False, "Node a is not ready (+1)")
+    assert status_and_headline(fleet) == (False, "Node a is not ready (+1)")
     assert [len(posted_after(fleet, minutes)) for minutes in (2.9, 3)] == [0, 1]
 
 
@@ -43,7 +49,7 @@ def test_fixed_nodes_that_are_not_ready_are_in_the_headline_at_once_and_in_the_c
 def test_a_pools_node_is_in_the_headline_at_once_and_in_the_chat_only_if_nothing_repairs_it(repair: bool) -> None:
     one = own(1, running("web"), **DOWN)
     fleet = status(world(one, settings=DecisionSettings(repair=repair)))
-    assert verdict(fleet) == (False, f"Node {one.node.name} is not ready")
+    assert status_and_headline(fleet) == (False, f"Node {one.node.name} is not ready")
     assert "1 (1 NotReady)" in status_text.pools(fleet, status_text.Screen())
     assert bool(posted_after(fleet, 4)) != repair
 
@@ -55,12 +61,15 @@ def test_an_interrupted_node_is_in_the_headline_only_while_its_pods_have_no_plac
     if is_draining:
         one = one._replace(claim=replace(one.claim, meta=replace(one.claim.meta, deleted_at=NOW - SECOND)))
     errors = () if has_capacity else (CapacityError("", NOW + MINUTE, code="InsufficientInstanceCapacity"),)
-    fleet = status(world(one, memory=InProcessState(capacity_errors=errors)))
+    fleet = status(world(one, in_process_state=InProcessState(capacity_errors=errors)))
     if has_capacity:
-        assert verdict(fleet) == (True, "All is well")
+        assert status_and_headline(fleet) == (True, "All is well")
     else:
-        assert verdict(fleet) == (False, f"EC2 interrupts node {one.node.name}, and pod default/web has no other place")
-        assert "EC2 has no capacity" in needs_attention(fleet)[0].message
+        assert status_and_headline(fleet) == (
+            False,
+            f"EC2 interrupts node {one.node.name}, and pod default/web has no other place",
+        )
+        assert "EC2 has no capacity" in problems_needing_attention(fleet)[0].message
 
 
 REFUSED = CapacityError("", NOW + MINUTE, code="UnauthorizedOperation", pool="workers", message="not allowed")
@@ -68,8 +77,10 @@ REFUSED = CapacityError("", NOW + MINUTE, code="UnauthorizedOperation", pool="wo
 
 def test_a_refusal_of_ec2_is_a_trouble_while_a_pod_waits_and_no_longer() -> None:
     memory = InProcessState(capacity_errors=(REFUSED,))
-    assert verdict(status(world(memory=memory, pods=(pod(),))))[1].startswith("EC2 refuses to launch nodes")
-    assert verdict(status(world(memory=memory))) == (True, "All is well")
+    assert status_and_headline(status(world(in_process_state=memory, pods=(pod(),))))[1].startswith(
+        "EC2 refuses to launch nodes"
+    )
+    assert status_and_headline(status(world(in_process_state=memory))) == (True, "All is well")
 
 
 def test_a_refusal_of_spot_stays_a_trouble_while_on_demand_is_bought_instead() -> None:
@@ -77,7 +88,10 @@ def test_a_refusal_of_spot_stays_a_trouble_while_on_demand_is_bought_instead() -
     new = one._replace(claim=replace(one.claim, meta=replace(one.claim.meta, created_at=NOW - MINUTE)))
     assert new.claim.meta.labels[names.CAPACITY_TYPE] == "on-demand"
     memory = InProcessState(capacity_errors=(replace(REFUSED, capacity_type="spot"),))
-    assert [verdict(status(world(node, memory=memory)))[0] for node in (new, one)] == [False, True]
+    assert [status_and_headline(status(world(node, in_process_state=memory)))[0] for node in (new, one)] == [
+        False,
+        True,
+    ]
 
 
 def test_pods_with_one_prefix_and_different_reasons_get_a_message_each() -> None:
@@ -85,7 +99,10 @@ def test_pods_with_one_prefix_and_different_reasons_get_a_message_each() -> None
         PendingPod(f"default/test-{name}", "Refused", why, code="NoMatch", workload="default/test")
         for name, why in (("a", "too large"), ("b", "no such label"), ("c", "too large"))
     )
-    assert [trouble.message.partition("; ")[0] for trouble in needs_attention(Fleet(NOW, pending_pods=pods))] == [
+    assert [
+        trouble.message.partition("; ")[0]
+        for trouble in problems_needing_attention(StatusDocument(NOW, pending_pods=pods))
+    ] == [
         "pod default/test-a (+1) cannot get a node: too large",
         "pod default/test-b cannot get a node: no such label",
     ]
@@ -94,7 +111,7 @@ def test_pods_with_one_prefix_and_different_reasons_get_a_message_each() -> None
 def test_a_spot_interruption_is_no_reason_why_an_on_demand_pool_gets_no_node() -> None:
     shortage = CapacityError("on-demand", NOW + MINUTE, code="InsufficientInstanceCapacity")
     interruption = CapacityError("spot", NOW + 3 * MINUTE, "t3.large", code="Interrupted")
-    cluster = snapshot(pods=(pod(),), memory=InProcessState(capacity_errors=(shortage, interruption)))
+    cluster = snapshot(pods=(pod(),), in_process_state=InProcessState(capacity_errors=(shortage, interruption)))
     [pending] = status(cluster).pending_pods
     assert pending.message.endswith("(InsufficientInstanceCapacity); they are tried again after 12:01:00 UTC")
 
@@ -108,8 +125,8 @@ def test_the_short_wait_for_the_replacement_of_a_young_spot_node_is_not_in_the_h
         young = replace(spot.claim, conditions=conditions("Launched", "Registered", "Initialized", at=now - 9 * SECOND))
         young = replace(young, meta=replace(young.meta, created_at=now - 40 * SECOND))
         _, plan, fleet = drawn(world(spot._replace(claim=young), now=now, configmap=configmap))
-        assert [refusal.reasons[0][1].code for refusal in plan.refusals] == ["BackOff"]
-        headlines.append(verdict(fleet)[1])
+        assert [refusal.reasons[0][1].code for refusal in plan.scheduling_failures] == ["BackOff"]
+        headlines.append(status_and_headline(fleet)[1])
         configmap = StateConfigMap(stored=plan.stored)
     assert headlines[0] == "All is well"
     assert "pod default/web has no other place" in headlines[1]

@@ -5,10 +5,10 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.model.actions import DisruptNode, Target
-from agent.model.plan import Bug, Notice, Placement, Plan
-from agent.model.reasons import Blocked, Reason, Refusal
-from agent.report.problems.lasting_troubles import LastingTroubles
+from agent.model.actions import DisruptNode, ObjectRef
+from agent.model.plan import InternalError, Notice, Placement, Plan
+from agent.model.reasons import BlockedNode, Reason, SchedulingFailure
+from agent.report.problems.lasting_troubles import OngoingProblems
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import own, small, world
 
@@ -18,26 +18,26 @@ NODE, POD, WHY = ONE.node.name, ONE.pods[0], Reason("NodeKept", "it is so")
 SILENT = Plan(NOW)
 TROUBLED = Plan(
     NOW,
-    refusals=(Refusal(POD.key, (("workers", WHY),)),),
+    scheduling_failures=(SchedulingFailure(POD.key, (("workers", WHY),)),),
     notices=(Notice("Node", NODE, WHY),),
-    blocked=(Blocked(NODE, "Drifted", "Pod web", "it is so"),),
+    blocked=(BlockedNode(NODE, "Drifted", "Pod web", "it is so"),),
 )
 PAUSED = replace(SEEN, configmap=replace(SEEN.configmap, paused=True))
 PARTIAL = {
     "a batch window": (replace(SEEN, provision=False), SILENT),
     "a pause": (PAUSED, SILENT),
-    "EC2 is down": (replace(SEEN, machines=None), SILENT),
-    "a part fails": (SEEN, replace(SILENT, bugs=(Bug("disruption", "KeyError"),))),
+    "EC2 is down": (replace(SEEN, instances=None), SILENT),
+    "a part fails": (SEEN, replace(SILENT, internal_errors=(InternalError("disruption", "KeyError"),))),
     "an action is under way": (replace(SEEN, busy=(ONE.claim.name,)), SILENT),
-    "another node is disrupted": (SEEN, replace(SILENT, actions=(DisruptNode(WHY, Target("b"), None, "workers"),))),
+    "another node is disrupted": (SEEN, replace(SILENT, actions=(DisruptNode(WHY, ObjectRef("b"), None, "workers"),))),
 }
 
 
 def told(*cycles):
     """Return the refusals, notices and holds that are reported after the last of the cycles."""
-    lasting = LastingTroubles()
+    lasting = OngoingProblems()
     *_, plan = (lasting.completed(*cycle) for cycle in cycles)
-    return plan.refusals, plan.notices, plan.blocked
+    return plan.scheduling_failures, plan.notices, plan.blocked
 
 
 ALL, NONE = told((SEEN, TROUBLED)), ((), (), ())
@@ -53,7 +53,7 @@ def test_troubles_outlast_partial_cycles_and_end_with_a_whole_one(partial):
 @EVERY_GAP
 def test_a_lasting_gap_keeps_no_trouble_that_is_decided_in_spite_of_it(partial):
     seen, plan = partial
-    stated = replace(TROUBLED, bugs=plan.bugs, actions=plan.actions)
+    stated = replace(TROUBLED, internal_errors=plan.internal_errors, actions=plan.actions)
     assert told((SEEN, TROUBLED), (seen, stated)) == ALL
     assert told((SEEN, TROUBLED), (seen, stated), partial) == NONE
 

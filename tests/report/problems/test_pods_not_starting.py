@@ -9,7 +9,7 @@ import pytest
 from agent import wire
 from agent.core.state.failing_pods import is_crash_looping
 from agent.model.kubernetes import Pod
-from agent.report.status_document import Trouble
+from agent.report.status_document import Problem
 from tests.build import NOW, claim, conditions, machine, node, pod, snapshot
 from tests.report.fleets import drawn
 
@@ -23,13 +23,13 @@ def waiting(why: str = REFUSED, minutes: int = 3, on: str = FIRST, **fields: Any
     return pod(f"orders-{on}", node=on, phase="Pending", waiting=why, started_at=since, owner_uid="orders", **fields)
 
 
-def troubles(*pods: Pod) -> list[Trouble]:
+def troubles(*pods: Pod) -> list[Problem]:
     done = conditions("Launched", "Registered", "Initialized")
     claims = tuple(
         claim(f"workers-{n + 1}", instance=m, conditions=done, node_name=m.id) for n, m in enumerate(MACHINES)
     )
     nodes = tuple(node(one, taints=()) for one in MACHINES)
-    seen = snapshot(pods=pods, nodes=nodes, claims=claims, machines=tuple(MACHINES))
+    seen = snapshot(pods=pods, nodes=nodes, claims=claims, instances=tuple(MACHINES))
     return [trouble for trouble in drawn(seen)[2].trouble if trouble.code == "PodsCannotStart"]
 
 

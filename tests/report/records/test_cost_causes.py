@@ -12,10 +12,10 @@ from agent.model.kubernetes import Headroom, Workload
 from agent.model.reasons import Reason
 from agent.report.costs import cost_text
 from agent.report.plans import plan_text
-from agent.report.records.cost_history import Entry, History
-from agent.report.records.log_and_events import Journal
-from agent.report.records.period_costs import spent
-from agent.report.status_document import Share, pod_groups
+from agent.report.records.history_record import HistoryLine, HistoryRecorder
+from agent.report.records.log_and_events import CycleLogger
+from agent.report.records.period_costs import sum_period_costs
+from agent.report.status_document import PoolCost, group_pending_pods
 from tests.build import NOW, amounts, meta, pod, pool, snapshot
 from tests.report.fleets import drawn, joined
 
@@ -29,25 +29,25 @@ def recorded(folder, *, pods=(), **fields):
     """Return ten minutes of one node, for which the last cycle was waiting for more pods."""
     claim, node, machine = joined(1)
     pods = tuple(replace(one, node_name=node.name) for one in pods)
-    seen = snapshot(claims=(claim,), nodes=(node,), machines=(machine,), pods=pods, **fields)
-    journal, history = Journal(None), History(folder / "h")
+    seen = snapshot(claims=(claim,), nodes=(node,), instances=(machine,), pods=pods, **fields)
+    journal, history = CycleLogger(None), HistoryRecorder(folder / "h")
     for cycle in (seen, replace(seen, provision=False)):
         journal.publish(*drawn(cycle)[:2], ())
     history.update(seen, drawn(seen)[2], journal)
-    return spent(history.entries, None, NOW + TEN_MINUTES)
+    return sum_period_costs(history.entries, None, NOW + TEN_MINUTES)
 
 
 def test_a_node_that_only_headroom_keeps_counts_for_whoever_asked_for_it(tmp_path):
     period = recorded(tmp_path, buffers=(SALE,))
     assert (period.namespaces, period.idle) == (pytest.approx({"shop": PRICE / 6}), pytest.approx(0))
-    assert "shop       100%   $0.017  with $0.017 for headroom\n" in cost_text.past(period)
+    assert "shop       100%   $0.017  with $0.017 for headroom\n" in cost_text.format_past_cost(period)
 
 
 def test_beside_pods_headroom_pays_for_what_it_requests_and_the_sum_is_the_total(tmp_path):
     period = recorded(tmp_path, pools=(ROOMY,), pods=[pod(cpu="500m", node="n")])
     assert period.headroom == pytest.approx({"NodePool workers": period.namespaces["default"]}, abs=1e-5)
     assert period.namespaces["default"] + period.headroom["NodePool workers"] + period.idle == pytest.approx(PRICE / 6)
-    assert "\nthe headroom of NodePool workers  " in cost_text.past(period)
+    assert "\nthe headroom of NodePool workers  " in cost_text.format_past_cost(period)
 
 
 def test_headroom_is_called_no_pending_pod():
@@ -64,18 +64,18 @@ def test_headroom_is_called_no_pending_pod():
 def test_workloads_whose_pods_are_named_alike_are_told_apart(owners):
     workloads = {one: Workload(meta(one.split()[1], namespace="default"), one.split()[0]) for one in owners}
     pods = tuple(pod(f"giant-{n}", cpu="64", owner_uid=one) for n, one in enumerate(owners))
-    groups = pod_groups(drawn(snapshot(pods=pods, workloads=workloads))[2].pending_pods)
+    groups = group_pending_pods(drawn(snapshot(pods=pods, workloads=workloads))[2].pending_pods)
     assert [f"{one.workload_kind} {one.workload.removeprefix('default/')}" for [one] in groups] == list(owners)
 
 
 def hours(first, last, fixed=1, **causes):
-    shares = (Share("", "on-demand", 1, fixed, 0), Share("workers", "on-demand", 1, sum(causes.values()), 0))
+    shares = (PoolCost("", "on-demand", 1, fixed, 0), PoolCost("workers", "on-demand", 1, sum(causes.values()), 0))
     named = {f"Job ml/{name}": price for name, price in causes.items()}
-    return [Entry(NOW + n * TEN_MINUTES, shares, causes=named) for n in range(6 * first, 6 * last)]
+    return [HistoryLine(NOW + n * TEN_MINUTES, shares, causes=named) for n in range(6 * first, 6 * last)]
 
 
 def day(entries):
-    return cost_text.past(spent(entries, NOW, NOW + timedelta(days=1)))
+    return cost_text.format_past_cost(sum_period_costs(entries, NOW, NOW + timedelta(days=1)))
 
 
 def test_a_period_names_what_has_changed_most_and_not_what_costs_most():
@@ -107,21 +107,21 @@ def test_causes_that_do_not_fit_in_a_line_count_for_their_namespace(tmp_path):
     period = recorded(tmp_path, pods=bare_pods("ci", 40))
     assert sum(period.causes.values()) == pytest.approx(period.total, rel=1e-3)
     assert (len(period.causes), next(iter(period.causes))) == (21, "Others ci/*")
-    assert "ran mostly for:\n  various workloads in namespace ci  $0.017\n\n" in cost_text.past(period)
+    assert "ran mostly for:\n  various workloads in namespace ci  $0.017\n\n" in cost_text.format_past_cost(period)
 
 
 def test_a_node_that_was_launched_without_pods_has_a_cause(tmp_path):
-    assert "  empty nodes of NodePool workers  $0.017\n" in cost_text.past(recorded(tmp_path))
+    assert "  empty nodes of NodePool workers  $0.017\n" in cost_text.format_past_cost(recorded(tmp_path))
 
 
 def test_what_an_earlier_release_left_out_of_a_line_is_counted_as_unrecorded():
     entries = [replace(entry, causes={"Job ml/usual": 4}) for entry in hours(0, 24, usual=9)]
-    period = spent(entries, NOW, NOW + timedelta(days=1))
+    period = sum_period_costs(entries, NOW, NOW + timedelta(days=1))
     assert period.causes == pytest.approx({"Unrecorded": 5 * 24, "Job ml/usual": 4 * 24})
 
 
 def with_causes(entry, causes):
-    own_nodes = Share("workers", "on-demand", 1, sum(causes.values()), 0)
+    own_nodes = PoolCost("workers", "on-demand", 1, sum(causes.values()), 0)
     return replace(entry, shares=(entry.shares[0], own_nodes), causes=causes)
 
 
@@ -142,7 +142,7 @@ def test_a_service_that_a_new_one_has_pushed_out_of_the_lines_has_not_become_che
     earlier = named | {"Deployment shop/smallest": 0.9, "Others shop/*": 5}
     later = named | {"Deployment shop/new": 3, "Others shop/*": 5.9}
     entries = [with_causes(entry, earlier if entry.at < NOW else later) for entry in hours(-24, 24)]
-    changed = spent(entries, NOW, NOW + timedelta(days=1)).changed
+    changed = sum_period_costs(entries, NOW, NOW + timedelta(days=1)).changed
     assert [(change.cause, round(change.cost - change.before)) for change in changed] == [("Deployment shop/new", 72)]
 
 
@@ -152,14 +152,14 @@ def record_launch_after_its_pods_are_gone(folder, *, is_own_launch, reason=None)
     train = pod(meta=meta("train-1", namespace="ml"), owner_uid="uid-train")
     at_launch, plan, _ = drawn(snapshot(pods=(train,), workloads=workloads))
     [launch] = plan.launches
-    journal = Journal(None)
+    journal = CycleLogger(None)
     if is_own_launch:
         journal.publish(at_launch, replace(plan, actions=(replace(launch, reason=reason or launch.reason),)), ())
     claim, node, machine = joined(1)
-    annotations = {names.PODS: msgspec.json.encode(launch.pods).decode()}
+    annotations = {names.LAUNCHED_FOR_PODS: msgspec.json.encode(launch.pods).decode()}
     claim = replace(claim, meta=replace(claim.meta, name=launch.draft.name, annotations=annotations))
-    later = snapshot(claims=(claim,), nodes=(node,), machines=(machine,))
-    [change] = History(folder / "h").update(later, drawn(later)[2], journal)
+    later = snapshot(claims=(claim,), nodes=(node,), instances=(machine,))
+    [change] = HistoryRecorder(folder / "h").update(later, drawn(later)[2], journal)
     return change
 
 

@@ -9,13 +9,13 @@ import pytest
 from structlog.testing import capture_logs
 
 from agent.core.decide import decide
-from agent.core.disruption_blockers.blocking_rules import HoldKind
+from agent.core.disruption_blockers.blocking_rules import BlockerKind
 from agent.model import names
-from agent.model.actions import Target, UndisruptNode
+from agent.model.actions import ObjectRef, UndisruptNode
 from agent.model.names import ClaimName, PodKey
-from agent.model.plan import Cluster, InProcessState, Notice, Placement, Plan, Snapshot, StateConfigMap
-from agent.model.reasons import Blocked, Reason, Refusal
-from agent.report.records.log_and_events import Journal
+from agent.model.plan import ClusterIdentity, InProcessState, Notice, Placement, Plan, Snapshot, StateConfigMap
+from agent.model.reasons import BlockedNode, Reason, SchedulingFailure
+from agent.report.records.log_and_events import CycleLogger
 from agent.report.status.pending_pods import refused_because
 from tests.build import meta, pod, pool, snapshot
 from tests.core.disruption import replica_separation_helpers as separation
@@ -38,7 +38,7 @@ class Events:
         return True
 
 
-def publish(journal: Journal, seen: Snapshot, plan: Plan | None = None) -> list[dict[str, Any]]:
+def publish(journal: CycleLogger, seen: Snapshot, plan: Plan | None = None) -> list[dict[str, Any]]:
     """The Events of one cycle."""
     assert isinstance(journal.events, Events)
     before = len(journal.events.told)
@@ -47,15 +47,15 @@ def publish(journal: Journal, seen: Snapshot, plan: Plan | None = None) -> list[
     return journal.events.told[before:]
 
 
-def _cycle(journal: Journal, *, paused: bool) -> list[str]:
-    seen = Snapshot(NOW, Cluster("team", "uid"), configmap=StateConfigMap(paused=paused))
+def _cycle(journal: CycleLogger, *, paused: bool) -> list[str]:
+    seen = Snapshot(NOW, ClusterIdentity("team", "uid"), configmap=StateConfigMap(paused=paused))
     with capture_logs() as said:
         journal.publish(seen, decide(seen), ())
     return [entry["why"] for entry in said if entry["event"] == "notice"]
 
 
 def test_a_pause_is_told_once_and_again_after_it_was_ended() -> None:
-    journal = Journal(None)
+    journal = CycleLogger(None)
     assert "joinery resume" in _cycle(journal, paused=True)[0]
     assert _cycle(journal, paused=True) == []
     assert _cycle(journal, paused=False) == []
@@ -64,7 +64,7 @@ def test_a_pause_is_told_once_and_again_after_it_was_ended() -> None:
 
 def test_a_notice_is_not_told_again_after_a_cycle_in_which_its_claim_was_busy() -> None:
     claim, node, _ = joined(1)
-    journal, seen = Journal(None), snapshot(claims=(msgspec.structs.replace(claim, node_name=node.name),))
+    journal, seen = CycleLogger(None), snapshot(claims=(msgspec.structs.replace(claim, node_name=node.name),))
     silent, waiting = Plan(now=NOW), Plan(now=NOW, notices=(Notice("Node", node.name, Reason("Draining", "waits")),))
 
     def told(plan: Plan, *busy: str) -> int:
@@ -77,7 +77,7 @@ def test_a_notice_is_not_told_again_after_a_cycle_in_which_its_claim_was_busy() 
 
 
 def test_a_running_pod_is_told_why_a_node_is_launched_for_it() -> None:
-    journal = Journal(Events())  # type: ignore[arg-type]
+    journal = CycleLogger(Events())  # type: ignore[arg-type]
     seen = separation.cluster(separation.home(), separation.full_other())
     [event] = (event for event in publish(journal, seen) if event["code"] == "Nominated")
     assert (event["on"], event["uid"]) == ("Pod/web-1", seen.pods[1].meta.uid)
@@ -85,7 +85,7 @@ def test_a_running_pod_is_told_why_a_node_is_launched_for_it() -> None:
 
 
 def test_a_pod_is_nominated_once_on_its_own_uid_as_karpenter_says_it() -> None:
-    journal = Journal(Events())  # type: ignore[arg-type]
+    journal = CycleLogger(Events())  # type: ignore[arg-type]
     [event] = publish(journal, snapshot(pods=(pod(),)))
     assert (event["on"], event["code"], event["uid"], event["warning"]) == ("Pod/web", "Nominated", "uid-web", False)
     assert "on-demand t3.medium ap-northeast-2a of NodePool workers" in event["message"]
@@ -94,21 +94,21 @@ def test_a_pod_is_nominated_once_on_its_own_uid_as_karpenter_says_it() -> None:
 
 
 def test_a_pod_that_runs_and_will_have_no_place_is_refused_once() -> None:
-    journal, seen = Journal(Events()), snapshot(pods=(pod(node="i-2"),))  # type: ignore[arg-type]
-    refusal = Refusal(PodKey("default/web"), (("", Reason("FailedScheduling", "its node goes")),))
-    plan = Plan(now=NOW, refusals=(refusal,))
+    journal, seen = CycleLogger(Events()), snapshot(pods=(pod(node="i-2"),))  # type: ignore[arg-type]
+    refusal = SchedulingFailure(PodKey("default/web"), (("", Reason("FailedScheduling", "its node goes")),))
+    plan = Plan(now=NOW, scheduling_failures=(refusal,))
     assert [len(publish(journal, seen, plan)) for _ in range(3)] == [1, 0, 0]
 
 
 def test_a_pod_that_fits_on_a_node_is_told_which_and_one_that_runs_elsewhere_is_not() -> None:
     placements = (Placement(PodKey("default/web"), node="i-1"), Placement(PodKey("default/moves"), node="i-1"))
     seen = snapshot(pods=(pod(), pod("moves", node="i-2")))
-    [event] = publish(Journal(Events()), seen, Plan(now=NOW, placements=placements))  # type: ignore[arg-type]
+    [event] = publish(CycleLogger(Events()), seen, Plan(now=NOW, placements=placements))  # type: ignore[arg-type]
     assert (event["on"], event["message"]) == ("Pod/web", "node i-1 has room for it")
 
 
 def test_a_refused_pod_has_its_uid_and_each_reason_once_for_all_pools_that_give_it() -> None:
-    journal = Journal(Events())  # type: ignore[arg-type]
+    journal = CycleLogger(Events())  # type: ignore[arg-type]
     [event] = publish(journal, snapshot(pods=(pod(cpu="64"),), pools=(pool("a"), pool("b"))))
     assert (event["code"], event["uid"]) == ("FailedScheduling", "uid-web")
     assert event["message"].startswith("NodePool a and b: ")
@@ -117,7 +117,10 @@ def test_a_refused_pod_has_its_uid_and_each_reason_once_for_all_pools_that_give_
 
 def test_reasons_that_differ_from_the_first_are_only_counted() -> None:
     reasons = (("a", Reason("MaxNodes", "x")), ("b", Reason("MaxNodes", "y")), ("c", Reason("MaxNodes", "z")))
-    assert refused_because(Refusal(PodKey("n/p"), reasons)) == "a: x; 2 other pools cannot launch a node for it now"
+    assert (
+        refused_because(SchedulingFailure(PodKey("n/p"), reasons))
+        == "a: x; 2 other pools cannot launch a node for it now"
+    )
 
 
 @pytest.mark.parametrize(
@@ -133,17 +136,17 @@ def test_a_node_that_something_holds_is_told_of_now_and_then_not_each_cycle(
 ) -> None:
     claim, node, machine = joined(1)
     claim = msgspec.structs.replace(claim, node_name=node.name)
-    journal = Journal(Events())  # type: ignore[arg-type]
-    seen = snapshot(claims=(claim,), nodes=(node,), machines=(machine,), pods=())
+    journal = CycleLogger(Events())  # type: ignore[arg-type]
+    seen = snapshot(claims=(claim,), nodes=(node,), instances=(machine,), pods=())
     told: list[dict[str, Any]] = []
     with capture_logs() as said:
         for minutes in (0, 1, 14, 15, 44, 45, 46):
             now = NOW + timedelta(minutes=minutes)
-            kind = HoldKind.POOL_BUDGET if blocker.startswith("NodePool") else ""
-            held = Blocked(node.name, "Empty", blocker, f"it is held until {now:%H:%M:%S}", kind=kind)
+            kind = BlockerKind.POOL_BUDGET if blocker.startswith("NodePool") else ""
+            held = BlockedNode(node.name, "Empty", blocker, f"it is held until {now:%H:%M:%S}", kind=kind)
             memory = InProcessState(unconsolidatable=(held,) if poor else ())
             # It is not so in each cycle; another reason acted in between.
-            plan = Plan(now=now, blocked=(held,) if minutes != 14 else (), memory=memory)
+            plan = Plan(now=now, blocked=(held,) if minutes != 14 else (), in_process_state=memory)
             told += publish(journal, msgspec.structs.replace(seen, now=now), plan)
     assert [(e["on"], e["message"][-8:]) for e in told] == [
         (on, at) for at in ("12:00:00", "12:45:00") for on in (f"Node/{node.name}", "NodeClaim/workers-1")
@@ -153,9 +156,9 @@ def test_a_node_that_something_holds_is_told_of_now_and_then_not_each_cycle(
 
 
 def test_what_time_ends_soon_is_not_told() -> None:
-    journal = Journal(Events())  # type: ignore[arg-type]
+    journal = CycleLogger(Events())  # type: ignore[arg-type]
     soon, later = (
-        Blocked("i-1", "Empty", "NodePool a", "it waits", NOW + timedelta(minutes=minutes)) for minutes in (1, 60)
+        BlockedNode("i-1", "Empty", "NodePool a", "it waits", NOW + timedelta(minutes=minutes)) for minutes in (1, 60)
     )
     assert publish(journal, snapshot(now=NOW), Plan(now=NOW, blocked=(soon,))) == []
     assert len(publish(journal, snapshot(now=NOW), Plan(now=NOW, blocked=(later,)))) == 1
@@ -163,8 +166,8 @@ def test_what_time_ends_soon_is_not_told() -> None:
 
 def test_events_about_held_nodes_that_find_no_room_are_written_later_and_logged_once() -> None:
     events = Events(room=3)
-    journal = Journal(events)  # type: ignore[arg-type]
-    held = tuple(Blocked(f"i-{n}", "Empty", "Pod default/web", "it is held") for n in range(5))
+    journal = CycleLogger(events)  # type: ignore[arg-type]
+    held = tuple(BlockedNode(f"i-{n}", "Empty", "Pod default/web", "it is held") for n in range(5))
     with capture_logs() as said:
         for _ in range(2):
             publish(journal, snapshot(), Plan(now=NOW, blocked=held))
@@ -174,22 +177,22 @@ def test_events_about_held_nodes_that_find_no_room_are_written_later_and_logged_
 
 
 def test_a_notice_about_a_namespace_finds_its_uid() -> None:
-    journal = Journal(Events(), namespace_uid={names.NAMESPACE: "n-1"}.__getitem__)  # type: ignore[arg-type]
+    journal = CycleLogger(Events(), namespace_uid={names.NAMESPACE: "n-1"}.__getitem__)  # type: ignore[arg-type]
     [event] = publish(journal, snapshot(configmap=StateConfigMap(paused=True)))
     assert (event["code"], event["uid"]) == ("Paused", "n-1")
 
 
 def test_why_a_claim_ended_is_remembered_for_who_asks_later() -> None:
     claim, node, machine = joined(1)
-    journal = Journal(Events())  # type: ignore[arg-type]
-    publish(journal, snapshot(claims=(claim,), nodes=(node,), machines=(machine,)))
+    journal = CycleLogger(Events())  # type: ignore[arg-type]
+    publish(journal, snapshot(claims=(claim,), nodes=(node,), instances=(machine,)))
     assert journal.why_ended(claim.name) is not None
     assert journal.why_ended(ClaimName("other")) is None
 
 
 def test_a_pod_may_be_called_like_anything() -> None:
     """Keys of what was said are made of names."""
-    journal = Journal(Events())  # type: ignore[arg-type]
+    journal = CycleLogger(Events())  # type: ignore[arg-type]
     strange = pod(meta=meta("nominated", namespace="blocked"))
     assert len(publish(journal, snapshot(pods=(strange,)))) == 1
     assert publish(journal, snapshot(pods=(strange,))) == []
@@ -197,16 +200,16 @@ def test_a_pod_may_be_called_like_anything() -> None:
 
 def test_the_log_says_why_a_disruption_is_called_off() -> None:
     seen = snapshot()
-    undone = UndisruptNode(Reason("Cancelled", "its replacement is gone"), Target("i-1", "uid"), None)
+    undone = UndisruptNode(Reason("Cancelled", "its replacement is gone"), ObjectRef("i-1", "uid"), None)
     with capture_logs() as said:
-        Journal(Events()).publish(seen, decide(seen), (undone,))
+        CycleLogger(Events()).publish(seen, decide(seen), (undone,))
     assert [(one["log_level"], one["why"]) for one in said if one["event"] == "action"] == [
         ("info", "its replacement is gone")
     ]
 
 
 def test_a_dry_run_logs_a_launch_once_and_forgets_it_when_it_is_no_longer_planned() -> None:
-    journal, waiting = Journal(None), snapshot(pods=(pod(),))
+    journal, waiting = CycleLogger(None), snapshot(pods=(pod(),))
 
     def logged(seen: Snapshot, **changes: Any) -> int:
         seen = msgspec.structs.replace(seen, **changes)

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from agent.core.state.cluster import target
+from agent.core.state.cluster import object_ref
 from agent.kube import events
 from agent.model import names
 from agent.model.actions import DeletePod, EvictPod, ReturnPod
@@ -15,10 +15,10 @@ from agent.model.kubernetes import Condition, Workload
 from agent.model.plan import Plan
 from agent.model.pod_changes import ChangedPod
 from agent.model.reasons import Reason
-from agent.report.records.cost_history import Entry, History
+from agent.report.records.history_record import HistoryLine, HistoryRecorder
 from agent.report.records.jsonl_file import read_lines
-from agent.report.records.log_and_events import Journal
-from agent.report.status_document import Fleet
+from agent.report.records.log_and_events import CycleLogger
+from agent.report.status_document import StatusDocument
 from tests.build import NOW, conditions, meta, pod, snapshot
 from tests.report.fleets import LABELS, joined
 
@@ -40,7 +40,7 @@ def draining(*pods, nodes=1, replicas=2):
     nodes = tuple(replace(node, unschedulable=True) for node in nodes)
     nodes += (replace(joined(999)[1], meta=meta("fixed"), provider_id=None),)
     owner = Workload(meta("web", namespace="default"), "StatefulSet", replicas=replicas)
-    return snapshot(claims=claims, nodes=nodes, machines=machines, pods=pods, workloads={"uid-web": owner})
+    return snapshot(claims=claims, nodes=nodes, instances=machines, pods=pods, workloads={"uid-web": owner})
 
 
 def web(name, node=NODE, **fields):
@@ -57,11 +57,11 @@ def cycle(journal, seen, seconds=0, started=(), completed=()):
 
 
 def evict(one, reason=DRAINED):
-    return EvictPod(reason, target(one.meta), one.node_name, "workers-1")
+    return EvictPod(reason, object_ref(one.meta), one.node_name, "workers-1")
 
 
 def test_an_eviction_is_told_once_it_has_succeeded_and_with_the_reason_of_its_node():
-    journal, one = Journal(None), web("web-0")
+    journal, one = CycleLogger(None), web("web-0")
     assert cycle(journal, draining(one), 0, [evict(one)]) == []
     assert cycle(journal, draining(one), 5, [evict(one)]) == [], "a budget has refused it"
     assert cycle(journal, replace(draining(), busy=(one.meta.uid,)), 6) == [], "its answer is still to come"
@@ -72,10 +72,10 @@ def test_an_eviction_is_told_once_it_has_succeeded_and_with_the_reason_of_its_no
 
 
 def test_a_deletion_and_a_return_add_their_own_reason():
-    journal, one = Journal(None), web("web-0")
+    journal, one = CycleLogger(None), web("web-0")
     actions = [
-        ReturnPod(Reason("HandOver", "the quota is full"), target(one.meta), NODE, "5d8f7c"),
-        DeletePod(Reason("ClaimDeleted", "the deadline is near"), target(one.meta), NODE, "workers-1"),
+        ReturnPod(Reason("HandOver", "the quota is full"), object_ref(one.meta), NODE, "5d8f7c"),
+        DeletePod(Reason("ClaimDeleted", "the deadline is near"), object_ref(one.meta), NODE, "workers-1"),
     ]
     cycle(journal, draining(one), 0, actions)
     assert [told[1:] for told in cycle(journal, draining(), 1, completed=actions)] == [
@@ -85,7 +85,7 @@ def test_a_deletion_and_a_return_add_their_own_reason():
 
 
 def test_a_move_for_memory_from_a_node_that_stays_has_its_own_reason():
-    journal, one = Journal(None), web("web-0", "fixed")
+    journal, one = CycleLogger(None), web("web-0", "fixed")
     move = evict(one, Reason("OutOfMemory", "the kernel keeps killing it"))
     cycle(journal, snapshot(pods=(one,)), 0, [move])
     assert cycle(journal, snapshot(), 1, completed=[move]) == [
@@ -94,7 +94,7 @@ def test_a_move_for_memory_from_a_node_that_stays_has_its_own_reason():
 
 
 def test_a_daemon_on_standby_sees_pods_end_but_claims_no_eviction_and_skips_finished_work():
-    journal, job = Journal(None), pod("job", node=NODE)
+    journal, job = CycleLogger(None), pod("job", node=NODE)
     cycle(journal, draining(web("web-0"), job))
     assert cycle(journal, draining(replace(job, phase="Succeeded")), 1) == [
         ("default/web-0", "ended", "Drifted", "NodePool workers has changed")
@@ -104,26 +104,26 @@ def test_a_daemon_on_standby_sees_pods_end_but_claims_no_eviction_and_skips_fini
 
 @pytest.mark.parametrize(("replicas", "expected"), [(2, [(700, True), (900, False)]), (1, [(0, False)])])
 def test_a_workload_is_short_until_its_pods_are_ready_again_unless_it_wants_fewer(replicas, expected):
-    journal, one, other = Journal(None), web("web-0"), web("web-1", "fixed")
+    journal, one, other = CycleLogger(None), web("web-0"), web("web-1", "fixed")
     cycle(journal, draining(one, other), 0, [evict(one)])
     cycle(journal, draining(other, replicas=replicas), 1, completed=[evict(one)])
     cycle(journal, draining(other, replicas=replicas), 701)
     for seconds in (901, 920):
         cycle(journal, draining(other, web("web-2", "fixed")), seconds)
-    assert [(one.seconds, one.lasts) for one in journal.pods.take()[1]] == expected
+    assert [(one.seconds, one.is_ongoing) for one in journal.pods.take()[1]] == expected
 
 
 def test_5000_evictions_get_their_events_at_the_usual_rate_and_take_little_room(tmp_path):
     now = [NOW]
     recorder = events.EventRecorder(None, lambda: now[0])
-    journal, history = Journal(recorder), History(tmp_path / "h")
+    journal, history = CycleLogger(recorder), HistoryRecorder(tmp_path / "h")
     on = [joined(1 + n)[1].name for n in range(100)]
     pods = [web(f"web-{n}", on[n % 100]) for n in range(5000)]
     actions, emptied = [evict(one) for one in pods], draining(nodes=100)
     cycle(journal, draining(*pods, nodes=100), 0, actions)
     assert len(cycle(journal, emptied, 0, completed=actions)) == 5000
     assert recorder.publish("Node", NODE, Reason("Unhealthy", "news")), "other Events keep their room"
-    history.update(emptied, Fleet(NOW), journal)
+    history.update(emptied, StatusDocument(NOW), journal)
     assert (tmp_path / "h").stat().st_size < 400_000
 
     written = []
@@ -131,20 +131,20 @@ def test_5000_evictions_get_their_events_at_the_usual_rate_and_take_little_room(
         now[0] = NOW + timedelta(seconds=seconds)
         cycle(journal, snapshot(), seconds)
         written += [recorder._queue.get() for _ in range(recorder._queue.qsize())]
-        assert len(written) <= events.BURST + events.PER_SECOND * seconds
+        assert len(written) <= events.BURST + events.TOKENS_PER_SECOND * seconds
     assert sorted(one.uid for one in written if one.reason.code == "Evicted") == sorted(one.meta.uid for one in pods)
     assert written[-1].reason.message.startswith("at 12:00:00 UTC, evicted from node i-")
 
 
 def test_endless_evictions_write_about_a_line_a_minute(tmp_path):
-    journal, history, empty = Journal(None), History(tmp_path / "h"), draining()
+    journal, history, empty = CycleLogger(None), HistoryRecorder(tmp_path / "h"), draining()
     for seconds in range(0, 3600, 5):
         one, seen = web(f"web-{seconds}"), replace(empty, now=NOW + timedelta(seconds=seconds))
         cycle(journal, replace(empty, pods=(one,)), seconds, [evict(one)])
         journal.completed([evict(one)])
         if history.wants(seen, has_pod_news=journal.pods.has_news()):
-            history.update(seen, Fleet(seen.now), journal)
-    lines, _ = read_lines(tmp_path / "h", Entry)
+            history.update(seen, StatusDocument(seen.now), journal)
+    lines, _ = read_lines(tmp_path / "h", HistoryLine)
     assert len(lines) <= 120
     assert sum(len(change.pods) for line in lines for change in line.pods) >= 720 - 12
 
@@ -155,9 +155,9 @@ def test_what_replace_has_noted_on_a_node_is_recorded_once_and_nonsense_never(tm
     annotations = {names.EVICTED_PODS: noted or msgspec.json.encode([evicted]).decode()}
     node = replace(joined(1)[1], meta=meta("worker-1", annotations=annotations))
     for minutes in (0, 20):
-        history = History(tmp_path / "h")
+        history = HistoryRecorder(tmp_path / "h")
         for later in (0, 11):
             seen = snapshot(nodes=(node,), now=NOW + timedelta(minutes=minutes + later))
-            history.update(seen, Fleet(seen.now), Journal(None))
-    found = [(one.code, one.pods) for line in read_lines(tmp_path / "h", Entry)[0] for one in line.pods]
+            history.update(seen, StatusDocument(seen.now), CycleLogger(None))
+    found = [(one.code, one.pods) for line in read_lines(tmp_path / "h", HistoryLine)[0] for one in line.pods]
     assert found == ([] if noted else [("Replaced", (evicted,))])

@@ -5,7 +5,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from agent.model.plan import Plan, Snapshot
 from agent.report.serving.metrics import Metrics
-from agent.report.status_document import Fleet, Running
+from agent.report.status_document import DaemonStatus, StatusDocument
 from tests.report.fleets import drawn
 
 
@@ -23,5 +23,7 @@ def of(seen: Snapshot, *, prefix: str = "joinery", leading: bool = True) -> Metr
     return Metrics(prefix, lambda: published(seen, plan, fleet, leading=leading))
 
 
-def published(seen: Snapshot, plan: Plan, fleet: Fleet, *, leading: bool) -> tuple[Snapshot, Plan, Fleet]:
-    return seen, plan, msgspec.structs.replace(fleet, daemon=Running("1", leading=leading))
+def published(
+    seen: Snapshot, plan: Plan, fleet: StatusDocument, *, leading: bool
+) -> tuple[Snapshot, Plan, StatusDocument]:
+    return seen, plan, msgspec.structs.replace(fleet, daemon=DaemonStatus("1", leading=leading))

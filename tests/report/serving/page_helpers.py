@@ -2,10 +2,10 @@
 
 from html.parser import HTMLParser
 
-from agent.report.records.daily_costs import Hours
-from agent.report.records.replay_comparison import Replayed
+from agent.report.records.daily_costs import TotalsByHour
+from agent.report.records.replay_comparison import ReplaySummary
 from agent.report.serving.status_page import page
-from agent.report.status_document import Fleet, verdict
+from agent.report.status_document import StatusDocument, status_and_headline
 
 VOID = {"meta", "br", "link", "img", "polyline", "polygon", "rect", "path"}
 
@@ -39,7 +39,7 @@ class Document(HTMLParser):
             self.words += f"{data} "
 
 
-def draw(fleet: Fleet, hours: Hours | None = None, replay: Replayed | None = None) -> Document:
-    found = Document(page(fleet, verdict(fleet), (), hours or {}, replay))
+def draw(fleet: StatusDocument, hours: TotalsByHour | None = None, replay: ReplaySummary | None = None) -> Document:
+    found = Document(page(fleet, status_and_headline(fleet), (), hours or {}, replay))
     found.words = " ".join(found.words.split())
     return found

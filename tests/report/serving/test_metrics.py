@@ -8,7 +8,7 @@ import msgspec
 from agent.model import names
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
-from agent.report.records.log_and_events import Journal
+from agent.report.records.log_and_events import CycleLogger
 from agent.report.serving.metrics import LATEST, Metrics
 from tests.build import NOW, conditions, meta, pod, snapshot
 from tests.report.fleets import LABELS, drawn, joined
@@ -28,7 +28,7 @@ def raised(metrics: Metrics) -> list[str]:
 def test_all_that_the_first_node_of_a_pool_counts_is_there_at_zero_before_it_comes() -> None:
     """Prometheus' rate() needs two samples, so the dashboard would miss a series that begins at one."""
     claim, node, machine = joined(1)
-    seen, journal = snapshot(claims=(claim,), nodes=(node,), machines=(machine,)), Journal(None)
+    seen, journal = snapshot(claims=(claim,), nodes=(node,), instances=(machine,)), CycleLogger(None)
     metrics = Metrics("joinery", lambda: None)
     metrics.update(snapshot(), journal, leads=True)
     before = samples(metrics)
@@ -43,16 +43,16 @@ def test_all_that_the_first_node_of_a_pool_counts_is_there_at_zero_before_it_com
 
 def test_each_step_from_pending_to_bound_is_timed_once_by_what_kubernetes_wrote() -> None:
     waiting = pod(meta=meta("web", namespace="default", created_at=NOW))
-    promise = {names.PODS: msgspec.json.encode([PodKey("default/web")]).decode()}
+    promise = {names.LAUNCHED_FOR_PODS: msgspec.json.encode([PodKey("default/web")]).decode()}
     made = NOW + timedelta(seconds=3)
     about = meta("workers-1", labels=LABELS, annotations=promise, created_at=made)
     times = [made + timedelta(seconds=s) for s in (2, 40, 52)]
     steps = [conditions(kind, at=at) for kind, at in zip(("Launched", "Registered", "Initialized"), times, strict=True)]
-    metrics, journal = of(snapshot()), Journal(None)
+    metrics, journal = of(snapshot()), CycleLogger(None)
     metrics.update(snapshot(pods=(waiting,)), journal, leads=True)
     for reached in range(4):
         claim, node, machine = joined(1, meta=about, conditions=tuple(c for s in steps[:reached] for c in s))
-        seen = snapshot(claims=(claim,), nodes=(node,), machines=(machine,), pods=(waiting,))
+        seen = snapshot(claims=(claim,), nodes=(node,), instances=(machine,), pods=(waiting,))
         for _ in range(2):
             metrics.update(seen, journal, leads=True)
     bound = pod(node=node.name, meta=waiting.meta, started_at=times[2] + timedelta(seconds=1))
@@ -69,15 +69,15 @@ def test_each_step_from_pending_to_bound_is_timed_once_by_what_kubernetes_wrote(
 
 
 def test_each_pod_that_got_a_new_node_is_timed_once_it_has_started_whatever_the_others_do() -> None:
-    promise = {names.PODS: '["default/first", "default/stuck"]'}
+    promise = {names.LAUNCHED_FOR_PODS: '["default/first", "default/stuck"]'}
     ready = conditions("Launched", "Registered", "Initialized", at=NOW + timedelta(seconds=50))
     claim, node, machine = joined(1, meta=meta("workers-1", labels=LABELS, annotations=promise), conditions=ready)
-    metrics, journal, started = of(snapshot()), Journal(None), NOW + timedelta(seconds=60)
+    metrics, journal, started = of(snapshot()), CycleLogger(None), NOW + timedelta(seconds=60)
     later = meta("later", namespace="default", created_at=started)
     for at in (None, None, started, started):
         pods = [pod(name, node=node.name, started_at=at) for name in ("first", "unpromised")]
         pods += [pod("stuck"), pod(meta=later, node=node.name, started_at=at)]
-        seen = snapshot(claims=(claim,), nodes=(node,), machines=(machine,), pods=tuple(pods))
+        seen = snapshot(claims=(claim,), nodes=(node,), instances=(machine,), pods=tuple(pods))
         metrics.update(seen, journal, leads=True)
     found = samples(metrics)
     assert found["joinery_pods_provisioning_bound_duration_seconds_count", ("workers",)] == 2
@@ -86,7 +86,7 @@ def test_each_pod_that_got_a_new_node_is_timed_once_it_has_started_whatever_the_
 
 def test_what_another_process_has_done_is_not_counted_again() -> None:
     claim, node, machine = joined(1)
-    seen, journal = snapshot(claims=(claim,), nodes=(node,), machines=(machine,)), Journal(None)
+    seen, journal = snapshot(claims=(claim,), nodes=(node,), instances=(machine,)), CycleLogger(None)
     metrics = of(seen)
     for leads in (True, True, False, False, True):
         metrics.update(seen, journal, leads=leads)
@@ -96,7 +96,7 @@ def test_what_another_process_has_done_is_not_counted_again() -> None:
 
 def test_a_node_that_went_is_counted_with_the_reason_and_the_time_it_took() -> None:
     claim, node, machine = joined(1)
-    seen, journal = snapshot(claims=(claim,), nodes=(node,), machines=(machine,)), Journal(None)
+    seen, journal = snapshot(claims=(claim,), nodes=(node,), instances=(machine,)), CycleLogger(None)
     metrics = of(seen)
     metrics.update(seen, journal, leads=True)
     journal.publish(*drawn(seen)[:2], ())
@@ -112,7 +112,7 @@ def test_a_node_that_went_is_counted_with_the_reason_and_the_time_it_took() -> N
 
 def test_a_node_that_was_deleted_and_gone_between_two_looks_is_counted_too() -> None:
     claim, node, machine = joined(1)
-    seen, journal = snapshot(claims=(claim,), nodes=(node,), machines=(machine,)), Journal(None)
+    seen, journal = snapshot(claims=(claim,), nodes=(node,), instances=(machine,)), CycleLogger(None)
     metrics = of(seen)
     metrics.update(seen, journal, leads=True)
     journal.publish(*drawn(seen)[:2], ())
@@ -139,7 +139,7 @@ def test_karpenters_dashboard_finds_pods_by_node_and_counts_no_claim_as_a_node()
 
 def test_a_node_that_waited_for_a_new_one_counts_as_replaced() -> None:
     claim, node, machine = joined(1)
-    seen, journal = snapshot(claims=(claim,), nodes=(node,), machines=(machine,)), Journal(None)
+    seen, journal = snapshot(claims=(claim,), nodes=(node,), instances=(machine,)), CycleLogger(None)
     metrics = of(seen)
     metrics.update(seen, journal, leads=True)
     journal.publish(*drawn(seen)[:2], ())
@@ -149,7 +149,7 @@ def test_a_node_that_waited_for_a_new_one_counts_as_replaced() -> None:
 
 
 def test_a_claim_that_never_got_a_node_is_a_terminated_claim_but_no_terminated_node() -> None:
-    metrics, journal = of(snapshot()), Journal(None)
+    metrics, journal = of(snapshot()), CycleLogger(None)
     metrics.update(snapshot(claims=(joined(1, conditions=())[0],)), journal, leads=True)
     metrics.update(snapshot(), journal, leads=True)
     assert [name for name in raised(metrics) if "terminated" in name] == ["joinery_nodeclaims_terminated_total"]
@@ -159,7 +159,7 @@ def test_each_start_of_a_pod_is_counted_once_and_the_count_of_a_summary_never_st
     def started(name: str) -> Pod:
         return pod(meta=meta(name, uid=name, created_at=NOW - timedelta(seconds=40)), running_since=NOW)
 
-    metrics, journal = of(snapshot()), Journal(None)
+    metrics, journal = of(snapshot()), CycleLogger(None)
     before, new = started("before-the-daemon"), [started(f"web-{n}") for n in range(LATEST + 1)]
     for pods in ((before,), (before, *new), (before, *new)):
         metrics.update(snapshot(pods=pods), journal, leads=True)

@@ -5,11 +5,20 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from agent.report.records.cost_history import DAY, Entry
 from agent.report.records.daily_costs import with_cost_added
-from agent.report.records.replay_comparison import Day, Replayed
+from agent.report.records.history_record import DAY, HistoryLine
+from agent.report.records.replay_comparison import DailyCost, ReplaySummary
 from agent.report.serving.status_page import curve, page
-from agent.report.status_document import Change, FleetPool, PendingPod, Running, Share, Step, Trouble, verdict
+from agent.report.status_document import (
+    DaemonStatus,
+    FleetPool,
+    NodeChange,
+    PendingPod,
+    PlanItem,
+    PoolCost,
+    Problem,
+    status_and_headline,
+)
 from tests.build import NOW, pod, snapshot
 from tests.report.fleets import drawn, world
 from tests.report.serving.page_helpers import draw
@@ -47,19 +56,19 @@ def test_text_of_the_cluster_stays_text() -> None:
         cluster=evil,
         nodes=(node,),
         pending_pods=(pod,),
-        trouble=(Trouble(evil, evil, evil, evil),),
-        changes=(Change(NOW, "bought", evil, evil, evil, evil, 1, evil),),
-        daemon=Running(evil, evil, leader=evil, leading=False, faults=(evil,)),
+        trouble=(Problem(evil, evil, evil, evil),),
+        changes=(NodeChange(NOW, "bought", evil, evil, evil, evil, 1, evil),),
+        daemon=DaemonStatus(evil, evil, leader=evil, leading=False, faults=(evil,)),
     )
-    hours = with_cost_added({}, NOW - 2 * DAY, NOW, (Share(evil, evil, 1, 1, 0),))
-    shown = draw(fleet, hours, Replayed(evil, NOW - DAY, NOW, (Day(NOW - DAY, 1, 1),)))
+    hours = with_cost_added({}, NOW - 2 * DAY, NOW, (PoolCost(evil, evil, 1, 1, 0),))
+    shown = draw(fleet, hours, ReplaySummary(evil, NOW - DAY, NOW, (DailyCost(NOW - DAY, 1, 1),)))
     assert shown.scripts == 1
     assert shown.words.count("alert(1)") > 10
 
 
 @pytest.mark.parametrize("seen", [snapshot(), snapshot(pools=(), classes=(), instance_types={})])
 def test_an_empty_cluster_has_a_page_too(seen) -> None:
-    shown = draw(msgspec.structs.replace(drawn(seen)[2], daemon=Running("1")))
+    shown = draw(msgspec.structs.replace(drawn(seen)[2], daemon=DaemonStatus("1")))
     assert shown.open == []
     assert ("All is well" in shown.words, "joinery import node" in shown.words) == (bool(seen.pools), not seen.pools)
 
@@ -75,8 +84,8 @@ def test_a_refusal_is_shown_once_and_empty_pools_share_a_line() -> None:
 
 
 def test_the_last_day_is_a_line_of_steps() -> None:
-    def entry(hours: float, price: float) -> Entry:
-        return Entry(NOW - timedelta(hours=hours), (Share("workers", "spot", 1, price, 0),))
+    def entry(hours: float, price: float) -> HistoryLine:
+        return HistoryLine(NOW - timedelta(hours=hours), (PoolCost("workers", "spot", 1, price, 0),))
 
     found = curve([entry(30, 9), entry(12, 2), entry(6, 4)], NOW)
     assert found is not None
@@ -96,8 +105,8 @@ def test_long_lists_end_with_how_many_more_there_are() -> None:
 
 def test_the_last_weeks_are_a_picture_with_a_table_behind_it() -> None:
     day = NOW.replace(hour=0) - DAY
-    hours = with_cost_added({}, day - DAY, NOW, (Share("workers", "spot", 4, 1, 0),))
-    shown = draw(drawn()[2], hours, Replayed("with spot.yaml", day, day + DAY, (Day(day, 24, 9),), 38, 2))
+    hours = with_cost_added({}, day - DAY, NOW, (PoolCost("workers", "spot", 4, 1, 0),))
+    shown = draw(drawn()[2], hours, ReplaySummary("with spot.yaml", day, day + DAY, (DailyCost(day, 24, 9),), 38, 2))
     assert "$60.00 for all nodes in 2 days, at list price" in shown.words
     assert "$9.00 instead of $24.00: 24 hours played again with spot.yaml; pods wait 38 s longer" in shown.words
     assert "but 2 pods would have got no node" in shown.words
@@ -110,7 +119,7 @@ def test_small_requests_are_exact_commands_are_code_and_a_change_names_its_node(
     pods = tuple(
         PendingPod(f"default/p{cpu}", "Waiting", "see `joinery plan`, not ` this", cpu=cpu) for cpu in (0.01, 0.25)
     )
-    change = Change(NOW, "bought", "workers-7", "workers", "t3.large", "spot", 1, "", instance="i-0777")
+    change = NodeChange(NOW, "bought", "workers-7", "workers", "t3.large", "spot", 1, "", instance="i-0777")
     shown = draw(msgspec.structs.replace(fleet, pending_pods=pods, changes=(change,)))
     for words in ("0.01 CPU", "0.25 CPU", "see joinery plan , not ` this", "bought i-0777 t3.large spot"):
         assert words in shown.words
@@ -139,8 +148,8 @@ def test_a_group_of_refused_pods_is_named_by_the_same_pod_above_and_below() -> N
 
 
 def test_a_refresh_can_tell_the_rows_of_the_plan_and_of_the_types_and_no_id_in_a_command_wraps() -> None:
-    fleet = msgspec.structs.replace(drawn()[2], plan=(Step("keep", "a", "", 0, "see `joinery logs i-0123`"),))
-    html = page(fleet, verdict(fleet), (), {}, None).decode()
+    fleet = msgspec.structs.replace(drawn()[2], plan=(PlanItem("keep", "a", "", 0, "see `joinery logs i-0123`"),))
+    html = page(fleet, status_and_headline(fleet), (), {}, None).decode()
     pair = html.partition('class="pair"')[2].partition("</div>")[0]
     assert pair.count("<tr") == pair.count("<tr data-key=") > 1
     assert "<code>joinery logs <span>i-0123</span></code>" in pair
@@ -163,4 +172,4 @@ def test_the_rate_of_a_month_follows_the_cost_that_it_is_made_from() -> None:
 def test_only_commands_are_set_as_code_and_other_backticks_stay() -> None:
     message = "no node has the label team=a`b`c; see: `joinery pending`"
     fleet = msgspec.structs.replace(drawn()[2], pending_pods=(PendingPod("shop/web", "Waiting", message),))
-    assert b"team=a`b`c; see: <code>joinery pending</code>" in page(fleet, verdict(fleet), (), {}, None)
+    assert b"team=a`b`c; see: <code>joinery pending</code>" in page(fleet, status_and_headline(fleet), (), {}, None)

@@ -11,22 +11,22 @@ from http import HTTPStatus
 import pytest
 from structlog.testing import capture_logs
 
-from agent.report.serving.status_server import MOST_CONNECTIONS, Answer, Server
+from agent.report.serving.status_server import MOST_CONNECTIONS, HttpResponse, StatusServer
 
 
-def _broken() -> Answer:
+def _broken() -> HttpResponse:
     raise RuntimeError("this page is broken")
 
 
 @pytest.fixture
-def server() -> Iterator[Server]:
-    found = Server("127.0.0.1:0", {"/": lambda: Answer(b"hello\n"), "/broken": _broken})
+def server() -> Iterator[StatusServer]:
+    found = StatusServer("127.0.0.1:0", {"/": lambda: HttpResponse(b"hello\n"), "/broken": _broken})
     assert found.start()
     yield found
     found.stop()
 
 
-def ask(server: Server, method: str, path: str, **headers: str) -> tuple[http.client.HTTPResponse, bytes]:
+def ask(server: StatusServer, method: str, path: str, **headers: str) -> tuple[http.client.HTTPResponse, bytes]:
     connection = http.client.HTTPConnection(server.address, timeout=10)
     try:
         connection.request(method, path, headers=headers)
@@ -36,43 +36,43 @@ def ask(server: Server, method: str, path: str, **headers: str) -> tuple[http.cl
         connection.close()
 
 
-def test_a_page_is_served_with_its_length_and_nothing_may_be_run_in_it(server: Server) -> None:
+def test_a_page_is_served_with_its_length_and_nothing_may_be_run_in_it(server: StatusServer) -> None:
     answer, body = ask(server, "GET", "/?from=somewhere")
     assert (answer.status, body, answer.headers["Content-Length"]) == (HTTPStatus.OK, b"hello\n", "6")
     assert "default-src 'none'" in answer.headers["Content-Security-Policy"]
     assert answer.headers["Server"] == "joinery"
 
 
-def test_head_has_the_headers_alone(server: Server) -> None:
+def test_head_has_the_headers_alone(server: StatusServer) -> None:
     answer, body = ask(server, "HEAD", "/")
     assert (answer.status, body, answer.headers["Content-Length"]) == (HTTPStatus.OK, b"", "6")
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS", "TRACE", "BREW"])
-def test_every_other_method_is_refused(server: Server, method: str) -> None:
+def test_every_other_method_is_refused(server: StatusServer, method: str) -> None:
     answer, _ = ask(server, method, "/")
     assert (answer.status, answer.headers["Allow"]) == (HTTPStatus.METHOD_NOT_ALLOWED, "GET, HEAD")
 
 
-def test_an_unknown_path_says_which_there_are(server: Server) -> None:
+def test_an_unknown_path_says_which_there_are(server: StatusServer) -> None:
     answer, body = ask(server, "GET", "/nothing")
     assert answer.status == HTTPStatus.NOT_FOUND
     assert b"\n/broken\n" in body
 
 
 @pytest.mark.parametrize("host", ["localhost", "LOCALHOST:9845", "127.0.0.1:80", "127.9.9.9", "[::1]:9845"])
-def test_on_loopback_it_answers_to_the_names_of_loopback(server: Server, host: str) -> None:
+def test_on_loopback_it_answers_to_the_names_of_loopback(server: StatusServer, host: str) -> None:
     assert ask(server, "GET", "/", Host=host)[0].status == HTTPStatus.OK
 
 
 @pytest.mark.parametrize("host", ["evil.example", "localhost.evil.example", "10.0.0.1", "", "[", "127.0.0.1.nip.io"])
-def test_a_page_of_another_name_that_leads_here_reads_nothing(server: Server, host: str) -> None:
+def test_a_page_of_another_name_that_leads_here_reads_nothing(server: StatusServer, host: str) -> None:
     answer, body = ask(server, "GET", "/", Host=host)
     assert answer.status == HTTPStatus.MISDIRECTED_REQUEST
     assert b"hello" not in body
 
 
-def test_two_host_headers_or_none_are_refused(server: Server) -> None:
+def test_two_host_headers_or_none_are_refused(server: StatusServer) -> None:
     host, port = server.address.split(":")
     for headers in (b"Host: localhost\r\nHost: localhost\r\n", b""):
         with socket.create_connection((host, int(port)), timeout=10) as raw:
@@ -80,14 +80,14 @@ def test_two_host_headers_or_none_are_refused(server: Server) -> None:
             assert raw.makefile("rb").readline().startswith(b"HTTP/1.1 421 ")
 
 
-def test_a_request_without_a_version_is_refused_for_its_missing_host(server: Server) -> None:
+def test_a_request_without_a_version_is_refused_for_its_missing_host(server: StatusServer) -> None:
     host, port = server.address.split(":")
     with socket.create_connection((host, int(port)), timeout=10) as raw:
         raw.sendall(b"GET /\r\n\r\n")
         assert raw.makefile("rb").read().endswith(b"use localhost\n")
 
 
-def test_rubbish_is_answered_and_ends_nothing(server: Server) -> None:
+def test_rubbish_is_answered_and_ends_nothing(server: StatusServer) -> None:
     host, port = server.address.split(":")
     with socket.create_connection((host, int(port)), timeout=10) as raw:
         raw.sendall(b"\x16\x03\x01 what\r\n\r\n")
@@ -95,7 +95,7 @@ def test_rubbish_is_answered_and_ends_nothing(server: Server) -> None:
     assert ask(server, "GET", "/")[0].status == HTTPStatus.OK
 
 
-def test_a_page_that_fails_is_logged_and_the_next_is_served(server: Server) -> None:
+def test_a_page_that_fails_is_logged_and_the_next_is_served(server: StatusServer) -> None:
     with capture_logs() as said:
         assert ask(server, "GET", "/broken")[0].status == HTTPStatus.INTERNAL_SERVER_ERROR
         assert ask(server, "GET", "/")[0].status == HTTPStatus.OK
@@ -105,7 +105,7 @@ def test_a_page_that_fails_is_logged_and_the_next_is_served(server: Server) -> N
 
 
 @pytest.mark.parametrize("sent", [b"", b"GET /", b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"])
-def test_quiet_connections_get_few_threads_and_lock_nobody_out(server: Server, sent: bytes) -> None:
+def test_quiet_connections_get_few_threads_and_lock_nobody_out(server: StatusServer, sent: bytes) -> None:
     host, port = server.address.split(":")
     before = threading.active_count()
     with ExitStack() as stack:
@@ -118,8 +118,8 @@ def test_quiet_connections_get_few_threads_and_lock_nobody_out(server: Server, s
 
 def test_quiet_connections_do_not_displace_one_whose_page_is_being_made() -> None:
     begun, done = threading.Event(), threading.Event()
-    pages = {"/": lambda: Answer(b""), "/slow": lambda: Answer(b"%r" % (begun.set() or done.wait(60)))}
-    server = Server("127.0.0.1:0", pages)
+    pages = {"/": lambda: HttpResponse(b""), "/slow": lambda: HttpResponse(b"%r" % (begun.set() or done.wait(60)))}
+    server = StatusServer("127.0.0.1:0", pages)
     assert server.start()
     host, port = server.address.split(":")
     with ExitStack() as stack:
@@ -135,12 +135,14 @@ def test_quiet_connections_do_not_displace_one_whose_page_is_being_made() -> Non
         assert stack.enter_context(slow.makefile("rb")).read().endswith(b"True")
 
 
-def test_an_address_that_is_taken_is_a_sentence_in_the_log(server: Server, capsys: pytest.CaptureFixture[str]) -> None:
-    assert not Server(server.address, {}).start()
+def test_an_address_that_is_taken_is_a_sentence_in_the_log(
+    server: StatusServer, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert not StatusServer(server.address, {}).start()
     assert "set another listenAddress" in capsys.readouterr().out
 
 
 def test_a_page_may_run_only_the_script_that_its_answer_names() -> None:
-    policy = Answer(b"", script="alert('Hello, world.');").policy
+    policy = HttpResponse(b"", script="alert('Hello, world.');").policy
     assert "script-src 'sha256-qznLcsROx4GACP2dm0UCKCzCG+HiZ1guq6ZZDob/Tng='; connect-src 'self'" in policy
-    assert "script-src" not in Answer(b"").policy
+    assert "script-src" not in HttpResponse(b"").policy

@@ -12,17 +12,17 @@ from agent.model.kubernetes import Condition
 from agent.model.names import InstanceTypeName
 from agent.model.plan import DecisionSettings, InProcessState, StateConfigMap
 from agent.report.costs import cost_text
-from agent.report.costs.optimal_fleet_price import Packing
+from agent.report.costs.optimal_fleet_price import PackingComparison
 from agent.report.status import status_text
 from agent.report.status.document_builder import summary
 from agent.report.status.status_text import Screen
-from agent.report.status_document import Fleet, FleetNode, verdict
+from agent.report.status_document import FleetNode, StatusDocument, status_and_headline
 from tests.build import NOW, claim, failed_claim, failed_instance, machine, meta, node, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import guard, own, running, small, world
 from tests.report.fleets import drawn, joined
 
 
-def by_name(fleet: Fleet) -> dict[str, FleetNode]:
+def by_name(fleet: StatusDocument) -> dict[str, FleetNode]:
     return {node.node_claim or node.name: node for node in fleet.nodes}
 
 
@@ -47,7 +47,9 @@ def test_a_node_that_waits_for_its_replacement_is_not_draining() -> None:
     marked = msgspec.structs.replace(old.claim, meta=about, conditions=(*old.claim.conditions, why))
     new = claim("workers-7", instance=machine(7, claim="workers-7"))
     seen = world(old)
-    seen = msgspec.structs.replace(seen, claims=(marked, new), machines=(*seen.machines, machine(7, claim="workers-7")))
+    seen = msgspec.structs.replace(
+        seen, claims=(marked, new), instances=(*seen.instances, machine(7, claim="workers-7"))
+    )
     node = by_name(drawn(seen)[2])[old.claim.name]
     assert node.phase == "Replacing"
     assert node.reason.startswith("goes once workers-7 can take its pods: its NodePool has changed")
@@ -85,7 +87,7 @@ def test_money_is_that_of_all_nodes_with_what_spot_saves_and_what_is_idle() -> N
 def test_a_type_that_no_class_offers_has_its_price_from_the_list_or_counts_as_unpriced() -> None:
     fixed = machine(8, tags={names.TAG_CLUSTER: "team", names.TAG_ROLE: "base"})
     nodes = (node(fixed, taints=()), node(machine(9), meta=meta("strange"), provider_id=None, taints=()))
-    seen, plan, without = drawn(snapshot(nodes=nodes, machines=(fixed,), instance_types={}))
+    seen, plan, without = drawn(snapshot(nodes=nodes, instances=(fixed,), instance_types={}))
     assert (without.money.per_hour, without.money.unpriced_nodes) == (0, 2)
     said = status_text.status(without, Screen())
     assert "not known, since no price was found for 2 nodes" in said
@@ -103,7 +105,7 @@ def test_a_pool_without_any_known_price_is_not_shown_as_free() -> None:
     strange = node(machine(9), meta=meta("strange"), provider_id=None, taints=())
     seen = world(own(1))
     _, _, fleet = drawn(msgspec.structs.replace(seen, nodes=(*seen.nodes, strange)))
-    _, priced, unpriced, *_ = cost_text.now(fleet, Packing(0, 0, 0, 0, 0)).splitlines()
+    _, priced, unpriced, *_ = cost_text.format_current_cost(fleet, PackingComparison(0, 0, 0, 0, 0)).splitlines()
     assert priced.endswith("/month")
     assert unpriced.endswith("not known")
 
@@ -118,7 +120,7 @@ def test_a_pending_pod_has_the_sentence_that_says_what_becomes_of_it() -> None:
     state, sentence = told["default/huge"]
     assert state == "Refused"
     assert "NodePool workers" in sentence
-    assert verdict(fleet) == (False, "Pod default/huge cannot get a node")
+    assert status_and_headline(fleet) == (False, "Pod default/huge cannot get a node")
 
 
 def test_a_paused_pool_says_why_it_launches_nothing_although_it_is_ready() -> None:
@@ -134,8 +136,8 @@ def test_pods_that_wait_for_others_for_a_resume_or_for_ec2_say_so() -> None:
     paused = drawn(snapshot(pods=(pod(),), configmap=StateConfigMap(paused=True)))[2]
     assert paused.paused
     assert "joinery resume" in paused.pending_pods[0].message
-    assert "Paused" in verdict(paused)[1]
-    blind = drawn(snapshot(pods=(pod(),), machines=None))[2]
+    assert "Paused" in status_and_headline(paused)[1]
+    blind = drawn(snapshot(pods=(pod(),), instances=None))[2]
     assert "EC2 cannot be queried" in blind.pending_pods[0].message
     assert [t.code for t in blind.trouble] == ["Unreadable"]
 
@@ -156,12 +158,16 @@ def test_trouble_is_what_a_person_can_end_and_is_told_with_the_next_command() ->
         capacity_errors=(CapacityError("spot", NOW + timedelta(minutes=3), "t3.large", "a"),),
     )
     failed = failed_instance()
-    _, _, fleet = drawn(snapshot(pods=(pod(),), claims=(failed_claim(failed),), machines=(failed,), memory=memory))
+    _, _, fleet = drawn(
+        snapshot(pods=(pod(),), claims=(failed_claim(failed),), instances=(failed,), in_process_state=memory)
+    )
     told = {t.code: t.message for t in fleet.trouble}
     assert told["JoinFailed"].startswith(f"the last join of NodePool workers failed: instance {failed.id} did not join")
     assert f"to see why: `joinery logs {failed.id}`" in told["JoinFailed"]
     assert told["InsufficientCapacity"].startswith("EC2 has no capacity for spot t3.large a")
-    assert verdict(fleet) == (False, "Nodes of NodePool workers do not join"), "of capacity the daemon sees to itself"
+    assert status_and_headline(fleet) == (False, "Nodes of NodePool workers do not join"), (
+        "of capacity the daemon sees to itself"
+    )
     assert {t.code for t in fleet.trouble if not t.handled} == {"JoinFailed"}
 
 
@@ -174,7 +180,7 @@ def test_a_limit_that_is_reached_is_one_trouble_for_all_pods_that_wait_for_it() 
 
 
 def test_an_instance_without_a_claim_is_a_row_because_it_costs_money() -> None:
-    _, _, fleet = drawn(snapshot(machines=(machine(5),)))
+    _, _, fleet = drawn(snapshot(instances=(machine(5),)))
     [orphan] = fleet.nodes
     assert (orphan.phase, orphan.price_per_hour) == ("Orphaned", 0.104)
     assert "to keep it: `joinery adopt`" in orphan.reason
@@ -184,7 +190,7 @@ def test_an_instance_without_a_claim_is_a_row_because_it_costs_money() -> None:
 def test_the_picture_is_its_json_and_comes_back_whole() -> None:
     _, _, fleet = drawn()
     text = msgspec.json.encode(fleet)
-    assert msgspec.json.decode(text, type=Fleet) == fleet
+    assert msgspec.json.decode(text, type=StatusDocument) == fleet
     body = msgspec.json.decode(text)
     assert (body["apiVersion"], body["kind"]) == ("joinery.sh/v1alpha1", "Status")
     assert body["money"]["perHour"] == fleet.money.per_hour
@@ -196,7 +202,7 @@ def test_a_cordoned_node_and_one_that_is_not_ready_are_told_apart() -> None:
         msgspec.structs.replace(first[1], unschedulable=True),
         msgspec.structs.replace(second[1], ready="Unknown"),
     )
-    _, _, fleet = drawn(snapshot(claims=(first[0], second[0]), nodes=nodes, machines=(first[2], second[2])))
+    _, _, fleet = drawn(snapshot(claims=(first[0], second[0]), nodes=nodes, instances=(first[2], second[2])))
     assert [n.phase for n in fleet.nodes] == ["Cordoned", "NotReady"]
 
 
@@ -206,7 +212,7 @@ def test_protected_mode_is_told_with_the_time_of_the_next_trial() -> None:
     )
     stuck = pool()
     stuck = msgspec.structs.replace(
-        stuck, meta=msgspec.structs.replace(stuck.meta, annotations={names.PROTECTED: held})
+        stuck, meta=msgspec.structs.replace(stuck.meta, annotations={names.PROTECTED_MODE: held})
     )
     _, _, fleet = drawn(snapshot(pools=(stuck,)))
     assert fleet.trouble[0].code == "ProtectedMode"

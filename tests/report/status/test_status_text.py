@@ -6,7 +6,7 @@ import msgspec
 
 from agent.report.status import status_text
 from agent.report.status.status_text import Screen
-from agent.report.status_document import Running, Trouble
+from agent.report.status_document import DaemonStatus, Problem
 from tests.report.fleets import drawn
 
 TERMINAL = Screen(80, 24)
@@ -47,7 +47,7 @@ def test_several_pending_pods_are_counted() -> None:
 def test_a_terminal_of_eighty_columns_is_never_wrapped_by_itself() -> None:
     _, _, fleet = drawn()
     long = "a sentence of many words " * 12
-    fleet = msgspec.structs.replace(fleet, trouble=(Trouble("NodePool", "workers", "x", long),))
+    fleet = msgspec.structs.replace(fleet, trouble=(Problem("NodePool", "workers", "x", long),))
     for draw in (status_text.status, status_text.nodes, status_text.pools, status_text.pending):
         for wide in (False, True):
             assert max(map(len, draw(fleet, TERMINAL, wide=wide).splitlines())) <= 80 + 45 * wide
@@ -84,9 +84,9 @@ def test_text_of_the_cluster_cannot_steer_the_terminal() -> None:
 
 def test_who_stands_by_or_only_observes_says_so() -> None:
     _, _, fleet = drawn()
-    standby = msgspec.structs.replace(fleet, daemon=Running("1", leading=False, leader="cp-2_17"))
+    standby = msgspec.structs.replace(fleet, daemon=DaemonStatus("1", leading=False, leader="cp-2_17"))
     assert "; this daemon is on standby, cp-2_17 is leading." in status_text.status(standby, Screen())
-    observer = msgspec.structs.replace(fleet, daemon=Running("1", dry_run=True))
+    observer = msgspec.structs.replace(fleet, daemon=DaemonStatus("1", dry_run=True))
     assert "only observing (--dry-run)" in status_text.status(observer, Screen())
-    stuck = msgspec.structs.replace(fleet, daemon=Running("1", cycle_age_seconds=90))
+    stuck = msgspec.structs.replace(fleet, daemon=DaemonStatus("1", cycle_age_seconds=90))
     assert "The daemon has not finished a cycle for 90 s" in status_text.status(stuck, Screen())

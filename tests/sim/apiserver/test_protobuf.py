@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.sim.apiserver import ADMIN, Api, Request
+from agent.sim.apiserver import ADMIN, ApiRequest, ApiRouter
 from agent.sim.apiserver.protobuf import MEDIA, decoded
 
 NAMESPACE = bytes.fromhex(
@@ -19,9 +19,9 @@ DEPLOYMENT = bytes.fromhex(
 
 
 def test_kubectl_creates_a_namespace_and_a_deployment() -> None:
-    api = Api()
+    api = ApiRouter()
     for path, body in (("/api/v1/namespaces", NAMESPACE), ("/apis/apps/v1/namespaces/shop/deployments", DEPLOYMENT)):
-        answer = api.handle(Request("POST", path, body=body, content_type=MEDIA, user=ADMIN))
+        answer = api.handle(ApiRequest("POST", path, body=body, content_type=MEDIA, user=ADMIN))
         assert answer.code == 201, answer.body
 
 
@@ -36,5 +36,5 @@ def test_what_is_set_is_there_and_what_is_not_is_not() -> None:
 
 @pytest.mark.parametrize("body", [b"", b"{}", NAMESPACE[:-20], NAMESPACE.replace(b"Namespace", b"Nonespace")])
 def test_what_is_no_object_is_refused(body: bytes) -> None:
-    request = Request("POST", "/api/v1/namespaces", body=body or b"k8s\0", content_type=MEDIA, user=ADMIN)
-    assert Api().handle(request).code == 400
+    request = ApiRequest("POST", "/api/v1/namespaces", body=body or b"k8s\0", content_type=MEDIA, user=ADMIN)
+    assert ApiRouter().handle(request).code == 400

@@ -7,21 +7,21 @@ import pytest
 
 from agent.model.times import rfc3339
 from agent.sim.controllers import garbage_collection
-from agent.sim.controllers.input_and_output import Write
+from agent.sim.controllers.input_and_output import ApiWrite
 from agent.sim.controllers.pdb_status import budgets
 from agent.sim.controllers.workloads import daemon_sets, deployments, replica_sets, stateful_sets
 from tests.sim.manifests import NOW, Manifest, metadata, node, owned_by, pod, view, workload
 
 
-def statuses(writes: list[Write]) -> list[Manifest]:
+def statuses(writes: list[ApiWrite]) -> list[Manifest]:
     return [w.body["status"] for w in writes if w.path.endswith("/status")]
 
 
-def made(writes: list[Write]) -> list[Manifest]:
+def made(writes: list[ApiWrite]) -> list[Manifest]:
     return [w.body for w in writes if w.verb == "create"]
 
 
-def removed(writes: list[Write]) -> list[str]:
+def removed(writes: list[ApiWrite]) -> list[str]:
     return [w.path.rpartition("/")[2] for w in writes if w.verb == "delete"]
 
 
@@ -116,7 +116,7 @@ def test_a_stateful_set_makes_its_pods_in_order_and_removes_the_last_first() -> 
     database = workload("db", 2)
     owner = owned_by(database, "StatefulSet")
 
-    def steps(*pods: Manifest) -> list[Write]:
+    def steps(*pods: Manifest) -> list[ApiWrite]:
         return list(stateful_sets(view(statefulsets=[database], pods=list(pods))))
 
     [first] = made(steps())

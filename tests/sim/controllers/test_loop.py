@@ -10,10 +10,10 @@ import pytest
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import AlreadyExists
-from agent.kube.installation.object_kinds import items
-from agent.sim.apiserver import ApiServer, User
+from agent.kube.installation.object_kinds import list_items
+from agent.sim.apiserver import ApiServer, AuthenticatedUser
 from agent.sim.controllers.input_and_output import DEPLOYMENTS, REPLICA_SETS, collection
-from agent.sim.controllers.loop import Controllers
+from agent.sim.controllers.loop import ControllerLoop
 from tests.real.cluster.processes import wait_until
 from tests.sim.manifests import Manifest, workload
 
@@ -48,17 +48,17 @@ def add_node(api: KubeApi, name: str, cpu: str) -> None:
 
 
 def bound(api: KubeApi) -> list[str]:
-    return sorted(p["spec"].get("nodeName", "") for p in items(api, api_paths.pods("default")))
+    return sorted(p["spec"].get("nodeName", "") for p in list_items(api, api_paths.pods("default")))
 
 
 def status(api: KubeApi) -> dict[str, Any]:
-    [found] = items(api, DEPLOYED)
+    [found] = list_items(api, DEPLOYED)
     return found.get("status") or {}
 
 
 def run_all(api: KubeApi) -> None:
     """Say of every bound pod that it runs, as its kubelet would."""
-    for pod in items(api, api_paths.pods("default")):
+    for pod in list_items(api, api_paths.pods("default")):
         conditions = [{"type": "Ready", "status": "True"}]
         path = api_paths.status(api_paths.pods("default", pod["metadata"]["name"]))
         api.merge_patch(path, {"status": {"phase": "Running", "conditions": conditions}})
@@ -66,7 +66,7 @@ def run_all(api: KubeApi) -> None:
 
 def test_a_deployment_becomes_pods_on_nodes_and_goes_without_a_trace(api: KubeApi) -> None:
     add_node(api, "a", "2")
-    with Controllers(api) as controllers:
+    with ControllerLoop(api) as controllers:
         api.create(DEPLOYED, deployment(3))
         wait_until("two bound pods and one that waits", lambda: bound(api) == ["", "a", "a"])
         add_node(api, "b", "1")
@@ -83,18 +83,18 @@ def test_a_deployment_becomes_pods_on_nodes_and_goes_without_a_trace(api: KubeAp
 
 
 def test_a_deleted_deployment_takes_its_pods_along_and_can_be_made_again(api: KubeApi) -> None:
-    with Controllers(api) as controllers:
+    with ControllerLoop(api) as controllers:
         api.create(DEPLOYED, deployment(3))
         wait_until("its pods", lambda: len(pods(api)) == 3)
-        [owned] = items(api, SETS)
+        [owned] = list_items(api, SETS)
         late = [as_made(owned), as_made(pods(api)[0])]
         api.delete(f"{DEPLOYED}/web")
         # A controller that has not yet seen the deletion makes both anew, for an owner that is no more.
-        wait_until("an empty namespace", lambda: not (pods(api) or items(api, SETS)))
+        wait_until("an empty namespace", lambda: not (pods(api) or list_items(api, SETS)))
         for collected, found in zip((SETS, api_paths.pods("default")), late, strict=True):
             with suppress(AlreadyExists):  # The running controller was that late itself.
                 api.create(collected, found)
-        wait_until("an empty namespace again", lambda: not (pods(api) or items(api, SETS)))
+        wait_until("an empty namespace again", lambda: not (pods(api) or list_items(api, SETS)))
         api.create(DEPLOYED, deployment(2))
         wait_until("the pods of the new one", lambda: len(pods(api)) == 2)
     assert controllers.failed is None
@@ -107,20 +107,20 @@ def as_made(found: Manifest) -> Manifest:
 
 
 def pods(api: KubeApi) -> list[Manifest]:
-    return items(api, api_paths.pods("default"))
+    return list_items(api, api_paths.pods("default"))
 
 
 def test_a_budget_stands_in_the_way_of_an_eviction_as_soon_as_it_is_counted(api: KubeApi) -> None:
     add_node(api, "a", "2")
-    with Controllers(api):
+    with ControllerLoop(api):
         api.create(DEPLOYED, deployment(1))
         spec = {"minAvailable": 1, "selector": {"matchLabels": {"app": "web"}}}
         meta = {"name": "web", "namespace": "default"}
         api.create(BUDGETS, {"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": meta, "spec": spec})
         wait_until("a bound pod", lambda: bound(api) == ["a"])
         run_all(api)
-        wait_until("a count", lambda: items(api, BUDGETS)[0].get("status", {}).get("currentHealthy") == 1)
-        [budget] = items(api, BUDGETS)
+        wait_until("a count", lambda: list_items(api, BUDGETS)[0].get("status", {}).get("currentHealthy") == 1)
+        [budget] = list_items(api, BUDGETS)
         assert (budget["status"]["disruptionsAllowed"], budget["status"]["observedGeneration"]) == (0, 1)
 
 
@@ -134,8 +134,8 @@ def test_a_refused_write_ends_no_thread_and_is_done_once_it_is_allowed(
         role = {"apiVersion": f"{rbac}/v1", "kind": "ClusterRole", "metadata": {"name": name}, "rules": [rule]}
         api.create(f"/apis/{rbac}/v1/clusterroles", role)
     bind(api, "reader")
-    kubeconfig = server.write_kubeconfig(tmp_path / "reader.conf", user=User("controllers"))
-    with KubeApi.from_kubeconfig(str(kubeconfig)) as reader, Controllers(reader) as controllers:
+    kubeconfig = server.write_kubeconfig(tmp_path / "reader.conf", user=AuthenticatedUser("controllers"))
+    with KubeApi.from_kubeconfig(str(kubeconfig)) as reader, ControllerLoop(reader) as controllers:
         api.create(DEPLOYED, deployment(1))
         wait_until("a view", controllers.cache.synced)
         wait_until("the Deployment is seen", lambda: bool(controllers.cache.items(DEPLOYMENTS)))

@@ -3,21 +3,21 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.sim.controllers.input_and_output import View
+from agent.sim.controllers.input_and_output import ClusterView
 from agent.sim.controllers.scheduler import schedule
 from tests.sim.manifests import node, pod, view
 
 AI = {"key": "workload", "value": "ai", "effect": "NoSchedule"}
 
 
-def bound(world: View) -> dict[str, str]:
+def bound(world: ClusterView) -> dict[str, str]:
     """Pods to nodes."""
     return {
         w.body["metadata"]["name"]: w.body["target"]["name"] for w in schedule(world) if w.path.endswith("/binding")
     }
 
 
-def said(world: View) -> str:
+def said(world: ClusterView) -> str:
     """The message of the only pod that is not bound."""
     [write] = list(schedule(world))
     [condition] = write.body["status"]["conditions"]

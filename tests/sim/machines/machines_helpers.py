@@ -8,7 +8,7 @@ import pytest
 from agent.kube.api import KubeApi
 from agent.kube.installation.rbac import bootstrap_objects
 from agent.sim.apiserver import ApiServer
-from agent.sim.machines.environment import Pace
+from agent.sim.machines.environment import MachineTimings
 from tests.real.cluster.processes import wait_until
 from tests.sim.aws.server import World
 from tests.sim.rig import QUICK, Rig
@@ -35,7 +35,7 @@ def rig(world: World, api: KubeApi, tmp_path: Path) -> Iterator[Rig]:
     yield from rigged(world, api, tmp_path, QUICK)
 
 
-def rigged(world: World, api: KubeApi, folder: Path, pace: Pace) -> Iterator[Rig]:
+def rigged(world: World, api: KubeApi, folder: Path, pace: MachineTimings) -> Iterator[Rig]:
     made = Rig(world, api, folder / "machines", pace)
     made.cache.start()
     wait_until("a view", made.cache.synced)

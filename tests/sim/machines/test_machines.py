@@ -7,12 +7,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from agent.join.image_builder_script import render_builder
+from agent.join.image_builder_script import render_builder_user_data
 from agent.join.sts_caller_identity import read_signature
-from agent.join.userdata import RenderOptions, render
+from agent.join.userdata import RenderOptions, render_user_data
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import list_items
 from agent.model.names import BAKED, CALLER_IDENTITY, JOIN_STARTED, USER_DATA_STARTED
 from tests.join.classes import PROVING, USER_SCRIPT, node_class
 from tests.real.cluster.processes import wait_until
@@ -56,7 +56,7 @@ def test_a_machine_joins_as_its_script_would_have_it(rig: Rig) -> None:
 
 def test_a_machine_that_proves_itself_asks_for_its_certificate_before_it_joins(rig: Rig) -> None:
     rig.token()
-    name = rig.launch(render(node_class(), rig.facts(), options=PROVING))
+    name = rig.launch(render_user_data(node_class(), rig.facts(), options=PROVING))
     rig.until("a request", rig.requests)
     [request] = rig.requests()
     assert read_signature(request["metadata"]["annotations"][CALLER_IDENTITY]) is not None
@@ -72,7 +72,10 @@ def test_a_machine_that_proves_itself_asks_for_its_certificate_before_it_joins(r
 
 
 def test_a_builder_stops_from_inside_and_a_node_from_its_image_says_that_it_is_baked(rig: Rig) -> None:
-    builder, ec2 = rig.launch(render_builder("Ubuntu", rig.facts(), RenderOptions())), rig.aws.session.client("ec2")
+    builder, ec2 = (
+        rig.launch(render_builder_user_data("Ubuntu", rig.facts(), RenderOptions())),
+        rig.aws.session.client("ec2"),
+    )
     rig.until("it has stopped", lambda: rig.listed().state == "stopped")
     [stopped] = ec2.describe_instances(InstanceIds=[builder])["Reservations"][0]["Instances"]
     assert stopped["StateReason"]["Code"] == "Client.InstanceInitiatedShutdown"
@@ -90,7 +93,7 @@ def test_a_builder_stops_from_inside_and_a_node_from_its_image_says_that_it_is_b
 
 def test_a_builder_that_fails_stays_up_and_says_why(rig: Rig) -> None:
     rig.surroundings.builder_failure = "packages cannot be installed"
-    rig.launch(render_builder("Ubuntu", rig.facts(), RenderOptions()))
+    rig.launch(render_builder_user_data("Ubuntu", rig.facts(), RenderOptions()))
     rig.until("it has given up", lambda: rig.machine().failure)
     assert rig.console().endswith("phase=failed at=packages status=1 reason=packages cannot be installed\n")
     assert rig.listed().state == "running"
@@ -154,7 +157,7 @@ def test_a_machine_whose_time_is_over_powers_itself_off(hasty: Rig) -> None:
 
 def test_a_ca_that_is_not_pinned_keeps_it_out_before_the_token_is_shown(rig: Rig) -> None:
     rig.token()
-    rig.launch(render(node_class(), rig.facts(ca_cert_hashes=("sha256:" + "0" * 64,))))
+    rig.launch(render_user_data(node_class(), rig.facts(ca_cert_hashes=("sha256:" + "0" * 64,))))
     rig.until("a try and another", lambda: rig.console().count("phase=join") > 1)
     assert "matches none of the pinned public keys" in rig.console()
     assert (rig.nodes(), rig.requests()) == ([], [])
@@ -170,7 +173,7 @@ def test_a_machine_that_is_denied_stays_out(rig: Rig) -> None:
 
 def test_a_script_of_a_users_own_is_not_tried_twice(rig: Rig) -> None:
     rig.token(known=False)
-    rig.launch(render(node_class(userData=USER_SCRIPT), rig.facts()))
+    rig.launch(render_user_data(node_class(userData=USER_SCRIPT), rig.facts()))
     rig.until("its end", lambda: rig.listed().state == "stopped")
     assert (rig.nodes(), rig.requests()) == ([], [])
 
@@ -186,7 +189,7 @@ def test_user_data_without_join_facts_makes_no_node(rig: Rig) -> None:
 
 def test_an_api_server_that_does_not_answer_is_tried_again(rig: Rig) -> None:
     rig.token()
-    rig.launch(render(node_class(), rig.facts(endpoint="127.0.0.1:1")))
+    rig.launch(render_user_data(node_class(), rig.facts(endpoint="127.0.0.1:1")))
     rig.until("a try and another", lambda: rig.console().count("does not answer") > 1)
 
 
@@ -210,7 +213,7 @@ def test_pods_that_are_bound_to_it_run_and_end_when_they_are_deleted(rig: Rig) -
     rig.api.create(api_paths.pods("default"), bound_pod("others", "elsewhere"))
     pods = {"mine": "Running", "others": "Pending"}
     rig.until("a running pod", lambda: phases(rig) == pods)
-    [status] = [p["status"] for p in items(rig.api, api_paths.pods()) if p["metadata"]["name"] == "mine"]
+    [status] = [p["status"] for p in list_items(rig.api, api_paths.pods()) if p["metadata"]["name"] == "mine"]
     assert {c["type"]: c["status"] for c in status["conditions"]}["Ready"] == "True"
     assert status["containerStatuses"][0]["state"]["running"]["startedAt"]
     rig.api.delete(api_paths.pods("default", "mine"))
@@ -218,13 +221,13 @@ def test_pods_that_are_bound_to_it_run_and_end_when_they_are_deleted(rig: Rig) -
 
 
 def phases(rig: Rig) -> dict[str, str]:
-    return {p["metadata"]["name"]: p["status"]["phase"] for p in items(rig.api, api_paths.pods())}
+    return {p["metadata"]["name"]: p["status"]["phase"] for p in list_items(rig.api, api_paths.pods())}
 
 
 def test_it_renews_its_lease_and_takes_back_that_it_is_silent(rig: Rig) -> None:
     name = rig.join()
-    rig.until("a lease", lambda: items(rig.api, api_paths.leases("kube-node-lease")))
-    [lease] = items(rig.api, api_paths.leases("kube-node-lease"))
+    rig.until("a lease", lambda: list_items(rig.api, api_paths.leases("kube-node-lease")))
+    [lease] = list_items(rig.api, api_paths.leases("kube-node-lease"))
     assert lease["spec"]["holderIdentity"] == name
     unknown = {"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}}
     rig.api.merge_patch(api_paths.status(api_paths.nodes(name)), unknown)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from agent.daemon.task_scheduler import FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS
+from agent.daemon.task_scheduler import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS
 from tests.virtual.models.virtual_time import Fiber
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class VirtualJobs:
             has_failed = not is_needless and job() is False
             if has_failed:
                 pause_seconds = min(retry_seconds, interval_seconds)
-                retry_seconds = min(2 * retry_seconds, LONGEST_RETRY_SECONDS)
+                retry_seconds = min(2 * retry_seconds, MAX_RETRY_SECONDS)
             else:
                 pause_seconds = self._pause_after_success(name, interval_seconds)
                 retry_seconds = FIRST_RETRY_SECONDS

@@ -93,12 +93,12 @@ class Charts:
 
     def _replace_workers(self) -> None:
         for worker in self.workers():
-            self.cluster.cluster.change(f"/{NODES}/{worker}", {"metadata": {"labels": {names.REPLACE: ""}}})
+            self.cluster.cluster.change(f"/{NODES}/{worker}", {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
         self._terminate_drained_workers()
 
     def _terminate_drained_workers(self) -> None:
         for worker in self.workers():
-            if label(self.cluster.cluster.get(f"/{NODES}/{worker}"), names.REPLACE) == names.DRAINED:
+            if label(self.cluster.cluster.get(f"/{NODES}/{worker}"), names.REPLACE_LABEL) == names.REPLACE_DRAINED:
                 self.cluster.cluster.remove(f"/{NODES}/{worker}")
                 self._ends[worker] = self.cluster.now
         if self.workers():

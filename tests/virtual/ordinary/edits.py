@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from agent.report.costs import workload_edits
-from agent.report.costs.single_replica_cost import kept_by_only_replicas
-from agent.report.status_document import needs_attention
+from agent.report.costs.single_replica_cost import find_single_replica_cost
+from agent.report.status_document import problems_needing_attention
 from tests.virtual.models import kubectl
 from tests.virtual.models.api_server import Json
 from tests.virtual.models.controllers import IN_DEFAULT
@@ -47,14 +47,14 @@ def without_probe(app: App) -> EditedApp:
 
 def give_up_as_told(cluster: Site) -> None:
     """Run the commands by which the warnings of `joinery status` give data up."""
-    troubles = needs_attention(cluster.world.processes[-1].status())
+    troubles = problems_needing_attention(cluster.world.processes[-1].status())
     for command in dict.fromkeys(kubectl.commands_in(" ".join(one.message for one in troubles))):
         kubectl.run(cluster.cluster, command)
 
 
 def printed_script(cluster: Site) -> list[str]:
     snapshot, _ = cluster.world.processes[-1].journal.last()
-    needs = workload_edits.needs_of(snapshot, kept_by_only_replicas(snapshot).staying.editable)
+    needs = workload_edits.find_needed_edits(snapshot, find_single_replica_cost(snapshot).staying.editable_nodes)
     deployments = [
         {"metadata": {"namespace": "default", "name": name}, "spec": {"template": app.template().pod()}}
         for name, app in cluster.apps.items()

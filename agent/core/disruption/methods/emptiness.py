@@ -5,22 +5,22 @@ empty node is not removed if it was launched for pods that have yet to arrive, i
 that the user has asked for), if its NodePool is static (has ``spec.replicas``), or if it is a load balancer's last
 target.
 
-Unlike the default in ``Method``, this needs no simulation, because no pod has to move.
+Unlike the default in ``DisruptionMethod``, this needs no simulation, because no pod has to move.
 """
 
 from collections.abc import Collection, Sequence
 from datetime import timedelta
 from typing import Final
 
-from agent.core.disruption.methods.method import Method
-from agent.core.disruption.plan_builder import Planning
+from agent.core.disruption.methods.method import DisruptionMethod
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import last_target_blocker
-from agent.core.disruption_blockers.blocking_rules import Hold, HoldKind, holds
+from agent.core.disruption_blockers.blocking_rules import BlockerKind, DisruptionBlocker, find_blockers
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.draining.pod_destinations import CAPS
+from agent.core.draining.pod_destinations import CAP_CODES
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
-from agent.model.reasons import duration
+from agent.model.reasons import format_duration
 
 _POLICIES_THAT_REMOVE_EMPTY_NODES: Final = frozenset({"WhenEmpty", "WhenEmptyOrUnderutilized", "Balanced"})
 _MAX_WAIT_AT_LIMIT: Final = timedelta(minutes=10)
@@ -32,12 +32,12 @@ _FIRST_SCHEDULING_ATTEMPT_WITHIN: Final = timedelta(seconds=10)
 """How long kube-scheduler may take before it first tries to place a new pod."""
 
 
-class Empty(Method):
+class EmptinessMethod(DisruptionMethod):
     """Disrupts empty nodes, as many in one plan as the disruption budgets allow."""
 
     reason = "Empty"
 
-    def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+    def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return a message about how long the node has been empty.
 
         Returns None if the node has pods or provides headroom, or if its pool does not remove empty nodes.
@@ -48,10 +48,10 @@ class Empty(Method):
             return None
         since = candidate.idle_since
         idle_seconds = (cluster.snapshot.now - since).total_seconds() if since is not None else 0
-        state = f"has been empty for {duration(idle_seconds)}" if idle_seconds >= 1 else "is empty"
+        state = f"has been empty for {format_duration(idle_seconds)}" if idle_seconds >= 1 else "is empty"
         return f"node {candidate.node.name} {state}"
 
-    def why_not(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+    def why_not_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return why the node is not removed as empty (its pods, a static pool or headroom), or "" if none applies."""
         del cluster
         if not candidate.pods:
@@ -60,7 +60,7 @@ class Empty(Method):
         more = f" and {len(other_pods)} more" if other_pods else ""
         return f"{first_pod}{more} would need another node"
 
-    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+    def disrupt(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
         """Disrupt the empty nodes that nothing blocks, and record what blocks the others."""
         cluster = plan.cluster
         messages = self._messages_by_claim(cluster, candidates)
@@ -77,41 +77,43 @@ class Empty(Method):
             blocker = (
                 self._own_blocker(plan, candidate, limited_pools)
                 or last_target_blocker(cluster, candidate, removed_names)
-                or plan.budgets.hold(candidate.pool, self.reason, is_ready=candidate.node.ready == "True")
+                or plan.budgets.find_blocker(candidate.pool, self.reason, is_ready=candidate.node.ready == "True")
             )
             if blocker is not None:
                 plan.record_blocker(candidate.node.name, blocker, self.reason)
                 continue
-            plan.budgets.take(candidate.pool)
+            plan.budgets.count_disruption(candidate.pool)
             chosen.append(candidate)
             removed_names.add(candidate.node.name)
         if chosen:
             plan.disrupt(chosen, self.reason, messages)
 
-    def _own_blocker(self, plan: Planning, candidate: Candidate, limited_pools: Collection[str]) -> Hold | None:
+    def _own_blocker(
+        self, plan: DisruptionPlanBuilder, candidate: Candidate, limited_pools: Collection[str]
+    ) -> DisruptionBlocker | None:
         """Return the first blocker that does not depend on the other nodes that are removed, or None."""
         is_wait_cut_short = _should_cut_wait_short(plan, candidate, limited_pools)
         if gang_blocker := plan.gang_blockers.get(candidate.claim.name):
             return gang_blocker
-        for blocker in holds(plan.cluster, candidate, self.reason):
+        for blocker in find_blockers(plan.cluster, candidate, self.reason):
             # `consolidateAfter: Never` has no end time, and is never cut short.
-            is_finite_wait = blocker.kind is HoldKind.CONSOLIDATE_AFTER and blocker.until is not None
+            is_finite_wait = blocker.kind is BlockerKind.CONSOLIDATE_AFTER and blocker.until is not None
             if not (is_finite_wait and is_wait_cut_short):
                 return blocker
         return None
 
 
-def empty_nodes_to_be_removed(plan: Planning) -> list[Candidate]:
+def empty_nodes_to_be_removed(plan: DisruptionPlanBuilder) -> list[Candidate]:
     """Return the empty nodes that only wait for their turn in the budget, or for a blocker with a known end."""
     cluster = plan.cluster
-    method = Empty()
+    method = EmptinessMethod()
     skipped_names = plan.disrupted | plan.claims_awaiting_pods() | plan.gang_blockers.keys()
     nodes: list[Candidate] = []
     for candidate in plan.candidates:
-        if not method.why(cluster, candidate) or candidate.claim.name in skipped_names:
+        if not method.why_disrupt(cluster, candidate) or candidate.claim.name in skipped_names:
             continue
-        blocker = last_target_blocker(cluster, candidate, plan.disrupted) or method.hold(cluster, candidate)
-        is_unblocked_soon = blocker is None or blocker.passes
+        blocker = last_target_blocker(cluster, candidate, plan.disrupted) or method.find_blocker(cluster, candidate)
+        is_unblocked_soon = blocker is None or blocker.is_temporary
         if is_unblocked_soon and plan.budgets.size(candidate.pool, method.reason) > 0:
             nodes.append(candidate)
     return nodes
@@ -129,25 +131,25 @@ def why_never_consolidated(candidate: Candidate) -> str:
     return f"it keeps room for {min(headroom_pods)}{more}"
 
 
-def _should_cut_wait_short(plan: Planning, candidate: Candidate, limited_pools: Collection[str]) -> bool:
+def _should_cut_wait_short(plan: DisruptionPlanBuilder, candidate: Candidate, limited_pools: Collection[str]) -> bool:
     """Return whether the node is in one of the ``limited_pools`` and has been empty for ``_MAX_WAIT_AT_LIMIT``.
 
     While any pod is unschedulable, also requests a cycle for the end of that time.
     """
-    if candidate.idle_since is None or not plan.result.refusals:
+    if candidate.idle_since is None or not plan.result.failures:
         return False
     wait_ends_at = candidate.idle_since + _MAX_WAIT_AT_LIMIT
     plan.recheck_times.append(wait_ends_at)
     return wait_ends_at <= plan.cluster.snapshot.now and candidate.pool.name in limited_pools
 
 
-def _pools_at_limit(plan: Planning) -> set[str]:
+def _pools_at_limit(plan: DisruptionPlanBuilder) -> set[str]:
     """Return the names of the pools whose nodes count against a limit that leaves a pod unschedulable."""
     pool_names: set[str] = set()
-    for failure in plan.result.refusals:
+    for failure in plan.result.failures:
         for pool_name, reason in failure.reasons:
-            if reason.code in CAPS:
-                return set(plan.cluster.pool)  # maxNodes and maxPricePerHour count the nodes of all pools
+            if reason.code in CAP_CODES:
+                return set(plan.cluster.pools_by_name)  # maxNodes and maxPricePerHour count the nodes of all pools
             if reason.code == "LimitExceeded":
                 pool_names.add(pool_name)
     return pool_names
@@ -156,5 +158,5 @@ def _pools_at_limit(plan: Planning) -> set[str]:
 def _has_pod_awaiting_scheduler(cluster: ClusterState) -> bool:
     """Return whether a new pod still waits for kube-scheduler's first attempt, and so may land on any empty node."""
     cutoff = cluster.snapshot.now - _FIRST_SCHEDULING_ATTEMPT_WITHIN
-    untried_pods = (pod for pod in cluster.unbound if not pod.unschedulable and is_active(pod))
+    untried_pods = (pod for pod in cluster.unbound_pods if not pod.unschedulable and is_active(pod))
     return any(pod.meta.created_at is not None and pod.meta.created_at > cutoff for pod in untried_pods)

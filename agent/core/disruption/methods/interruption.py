@@ -2,28 +2,28 @@
 
 There are three methods, by how much time the notice leaves:
 
-* ``Maintenance``: EC2 has scheduled maintenance. The node is replaced like a drifted one, within the budgets.
-* ``Rebalance``: a spot interruption has become more likely. The replacement comes first, but budgets do not apply.
-* ``Interrupted``: EC2 is reclaiming the instance, the instance is dead, or its maintenance is about to begin. The drain
+* ``MaintenanceMethod``: EC2 has scheduled maintenance. The node is replaced like a drifted one, within the budgets.
+* ``RebalanceMethod``: a spot interruption has become more likely. The replacement comes first, but budgets do not apply.
+* ``InterruptionMethod``: EC2 is reclaiming the instance, the instance is dead, or its maintenance is about to begin. The drain
   starts at once, while the replacement boots.
 """
 
 from datetime import datetime
 
-from agent.core.disruption.methods.method import Forced, Method
-from agent.core.disruption_blockers.blocking_rules import TIMING, holds, time_to_drain
+from agent.core.disruption.methods.method import DisruptionMethod, ForcefulMethod
+from agent.core.disruption_blockers.blocking_rules import START_DELAYING_KINDS, find_blockers, time_to_drain
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.state.cluster import ClusterState
-from agent.core.state.leaving_nodes import INTERRUPTED, maintenance_at
+from agent.core.state.node_disruptions import INTERRUPTED, maintenance_at
 from agent.model import names
 
 
-class Maintenance(Method):
+class MaintenanceMethod(DisruptionMethod):
     """Replaces nodes before their scheduled maintenance begins."""
 
     reason = "Maintenance"
 
-    def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+    def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return a message with the start of the node's maintenance, or None if none lies ahead."""
         starts_at = maintenance_at(candidate.claim)
         if starts_at is None or starts_at <= cluster.snapshot.now:
@@ -31,12 +31,12 @@ class Maintenance(Method):
         return f"EC2 has scheduled maintenance of node {candidate.node.name}, from {starts_at:%Y-%m-%d %H:%M} UTC on"
 
 
-class Rebalance(Forced):
+class RebalanceMethod(ForcefulMethod):
     """Replaces spot nodes for which EC2 has sent a rebalance recommendation."""
 
     reason = "Rebalance"
 
-    def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+    def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return a message about EC2's recommendation, or None if it has made none."""
         del cluster
         if names.REBALANCE not in candidate.claim.meta.annotations:
@@ -44,12 +44,12 @@ class Rebalance(Forced):
         return f"EC2 recommends replacing node {candidate.node.name}, which it may soon take back"
 
 
-class Interrupted(Forced):
+class InterruptionMethod(ForcefulMethod):
     """Drains nodes while their replacements boot. This acts even while Joinery is paused, because EC2 does not wait."""
 
     reason = INTERRUPTED
 
-    def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+    def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return a message about EC2's notice or failed status check, or None if the node is not interrupted."""
         claim = candidate.claim
         notified_at = claim.interruption
@@ -58,9 +58,9 @@ class Interrupted(Forced):
 
         # `claim.interruption` is only a time, so the kind of interruption has to be inferred.
         subject = f"the instance of node {candidate.node.name}"
-        if failed_check := claim.meta.annotations.get(names.FAILED_CHECK):
+        if failed_check := claim.meta.annotations.get(names.FAILED_STATUS_CHECK):
             return f"{subject} has failed EC2's {failed_check} status check for two minutes"
-        instance = cluster.machine_of(claim)
+        instance = cluster.instance_of_claim(claim)
         if instance is not None and instance.state not in {"pending", "running"}:
             cause = f" ({instance.state_reason})" if instance.state_reason else ""
             return f"{subject} is {instance.state}{cause}"
@@ -80,7 +80,7 @@ class Interrupted(Forced):
             return None
         # This method ignores all blockers, but maintenance must not override those such as data on the node. Only
         # blockers that merely delay a disruption (`TIMING`) give way.
-        blockers = holds(cluster, candidate, Maintenance.reason)
-        if any(blocker.kind not in TIMING for blocker in blockers):
+        blockers = find_blockers(cluster, candidate, MaintenanceMethod.reason)
+        if any(blocker.kind not in START_DELAYING_KINDS for blocker in blockers):
             return None
-        return Maintenance().why(cluster, candidate)
+        return MaintenanceMethod().why_disrupt(cluster, candidate)

@@ -14,24 +14,24 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from agent.core.disruption.plan_builder import Planning
-from agent.core.disruption.simulation import Simulation, Stuck
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder
+from agent.core.disruption.simulation import NoPlacement, RemovalSimulation
 from agent.core.disruption_blockers.blocking_rules import (
-    Hold,
-    HoldKind,
-    first_hold,
+    BlockerKind,
+    DisruptionBlocker,
+    find_first_blocker,
 )
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.running_gangs import (
-    as_group,
-    held_by_budgets,
-    held_by_other_node,
-    held_by_pause,
-    sharing_gangs,
-    with_gangs,
+    as_group_blocker,
+    blocked_by_gang_backoff,
+    blocked_by_other_gang_node,
+    blocked_by_pool_budgets,
+    extend_blockers_to_gangs,
+    group_by_shared_gangs,
 )
 from agent.core.state.cluster import ClusterState
-from agent.core.state.leaving_nodes import Urgency, policy_of
+from agent.core.state.node_disruptions import Urgency, policy_of
 from agent.model.names import ClaimName
 from agent.model.reasons import ReasonCode
 
@@ -45,13 +45,13 @@ class _Selection(NamedTuple):
     """The nodes that can be replaced now, and why the others cannot."""
 
     chosen: list[Candidate]
-    simulation: Simulation
+    simulation: RemovalSimulation
     """The simulated removal of the chosen nodes."""
-    stuck: dict[ClaimName, Stuck]
+    stuck: dict[ClaimName, NoPlacement]
     """Why nodes could not be replaced in other simulations. This may include a node that was chosen in the end."""
 
 
-class Method(ABC):
+class DisruptionMethod(ABC):
     """A reason for disrupting nodes, such as drift.
 
     By default the reason is voluntary: budgets, pods and annotations can block it, and a node is drained only when its
@@ -59,12 +59,12 @@ class Method(ABC):
     """
 
     reason: ReasonCode
-    """The key of the method's row in ``leaving_nodes.REASONS``, which sets its urgency and its budget."""
+    """The key of the method's row in ``node_disruptions.POLICIES_BY_REASON``, which sets its urgency and its budget."""
 
     @property
     def is_voluntary(self) -> bool:
         """Whether it uses the pool's disruption budgets. At most one voluntary method acts in a plan."""
-        return bool(policy_of(self.reason).budget)
+        return bool(policy_of(self.reason).budget_reason)
 
     @property
     def heeds_pause(self) -> bool:
@@ -72,38 +72,38 @@ class Method(ABC):
         return policy_of(self.reason).urgency is not Urgency.FORCED
 
     @abstractmethod
-    def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+    def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return why the node should be disrupted, or None if this reason does not apply to it."""
 
-    def why_not(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+    def why_not_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return why this reason does not apply to the node, for `joinery explain`.
 
         Returns "" if the reason does apply, and None if it does not and there is nothing worth reporting.
         """
-        return None if self.why(cluster, candidate) is None else ""
+        return None if self.why_disrupt(cluster, candidate) is None else ""
 
     def due_at(self, candidate: Candidate) -> datetime | None:
         """Return when this reason will start to apply just because time has passed, or None if it has no such time."""
         del candidate
         return None
 
-    def hold(self, cluster: ClusterState, candidate: Candidate) -> Hold | None:
+    def find_blocker(self, cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
         """Return what blocks the node's disruption for this reason, or None.
 
         Does not check the pool's disruption budgets, nor whether the pods fit elsewhere.
         """
-        return first_hold(cluster, candidate, self.reason)
+        return find_first_blocker(cluster, candidate, self.reason)
 
     def excluded_targets(self, cluster: ClusterState, affected: Sequence[Candidate]) -> set[str]:
         """Return the names of the ``affected`` nodes that must get no pods from the others, even as a last resort."""
         del cluster, affected
         return set()
 
-    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+    def disrupt(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
         """Add to the plan each node that can be disrupted now for this reason, and record what blocks the others."""
         messages = self._messages_by_claim(plan.cluster, candidates)
         affected = sorted((c for c in candidates if c.claim.name in messages), key=_disruption_order)
-        blockers = {c.claim.name: self.hold(plan.cluster, c) for c in affected}
+        blockers = {c.claim.name: self.find_blocker(plan.cluster, c) for c in affected}
         blockers |= self._disrupt_gangs(plan, affected, messages, blockers)
         for candidate in affected:
             blocker = blockers[candidate.claim.name]
@@ -114,7 +114,7 @@ class Method(ABC):
         excluded = self.excluded_targets(plan.cluster, affected)
         # If the budgets make some nodes wait, pods should not move to those: they would soon have to move again.
         next_in_line: set[str] = set()
-        if len(plan.budgets.within(unblocked, self.reason)) < len(unblocked):
+        if len(plan.budgets.select_within_budgets(unblocked, self.reason)) < len(unblocked):
             next_in_line = {c.node.name for c in unblocked}
         chosen, simulation, stuck = self._select_replaceable(plan, unblocked, avoid=next_in_line | excluded)
         if next_in_line and stuck and not chosen:
@@ -123,17 +123,17 @@ class Method(ABC):
 
         plan.disrupt(chosen, self.reason, messages, simulation)
         for candidate in chosen:
-            plan.budgets.take(candidate.pool)
+            plan.budgets.count_disruption(candidate.pool)
 
         for candidate in unblocked:
             if candidate.claim.name in stuck:
                 blocker = stuck[candidate.claim.name].blocker
             else:
-                blocker = plan.budgets.hold(candidate.pool, self.reason)
+                blocker = plan.budgets.find_blocker(candidate.pool, self.reason)
             if blocker is not None and candidate.claim.name not in plan.disrupted:
                 plan.record_blocker(candidate.node.name, blocker, self.reason)
 
-    def fall_back(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+    def fall_back(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
         """Handle an exception in ``disrupt``. By default nothing is done, and the next cycle tries again."""
         del plan, candidates
 
@@ -141,17 +141,17 @@ class Method(ABC):
         """Return the result of ``why`` for each node that this reason applies to, by NodeClaim name."""
         messages: dict[ClaimName, str] = {}
         for candidate in candidates:
-            if message := self.why(cluster, candidate):
+            if message := self.why_disrupt(cluster, candidate):
                 messages[candidate.claim.name] = message
         return messages
 
     def _disrupt_gangs(
         self,
-        plan: Planning,
+        plan: DisruptionPlanBuilder,
         affected: Sequence[Candidate],
         messages: Mapping[ClaimName, str],
-        node_blockers: Mapping[ClaimName, Hold | None],
-    ) -> dict[ClaimName, Hold]:
+        node_blockers: Mapping[ClaimName, DisruptionBlocker | None],
+    ) -> dict[ClaimName, DisruptionBlocker]:
         """Disrupt all ``affected`` nodes of each gang at once, or none of them.
 
         Returns a blocker, by NodeClaim name, for each node of a gang that cannot be disrupted. If a gang has just one
@@ -160,20 +160,22 @@ class Method(ABC):
         cluster = plan.cluster
         candidate_names = {c.node.name for c in plan.candidates}
         failed_simulations = 0
-        blockers: dict[ClaimName, Hold] = {}
-        for group in sharing_gangs(affected):
+        blockers: dict[ClaimName, DisruptionBlocker] = {}
+        for group in group_by_shared_gangs(affected):
             blocker = (
                 _first_member_blocker(group, node_blockers)
-                or held_by_pause(cluster, group)
-                or held_by_other_node(cluster, group, candidate_names)
+                or blocked_by_gang_backoff(cluster, group)
+                or blocked_by_other_gang_node(cluster, group, candidate_names)
             )
             if blocker is None and len(group) == 1:
                 continue
             if blocker is None:
-                blocker = held_by_budgets(cluster, plan.budgets, group, self.reason)
+                blocker = blocked_by_pool_budgets(cluster, plan.budgets, group, self.reason)
             if blocker is None and failed_simulations >= _MAX_FAILED_GANG_SIMULATIONS:
-                not_tried = Hold(f"Node {group[0].node.name}", "other gangs were checked first", kind=HoldKind.GANG)
-                blocker = as_group(group, not_tried)
+                not_tried = DisruptionBlocker(
+                    f"Node {group[0].node.name}", "other gangs were checked first", kind=BlockerKind.GANG
+                )
+                blocker = as_group_blocker(group, not_tried)
             if blocker is None:
                 blocker = self._disrupt_together(plan, group, messages, avoid={c.node.name for c in affected})
                 if blocker is None:
@@ -184,29 +186,33 @@ class Method(ABC):
         return blockers
 
     def _disrupt_together(
-        self, plan: Planning, group: Sequence[Candidate], messages: Mapping[ClaimName, str], avoid: Collection[str]
-    ) -> Hold | None:
+        self,
+        plan: DisruptionPlanBuilder,
+        group: Sequence[Candidate],
+        messages: Mapping[ClaimName, str],
+        avoid: Collection[str],
+    ) -> DisruptionBlocker | None:
         """Disrupt all nodes of the group if all their pods fit elsewhere, other than on the nodes named in ``avoid``.
 
         Returns None on success, and otherwise the blocker.
         """
         simulation = plan.simulate(group, self.reason, avoid=avoid)
         if simulation.stuck:
-            return as_group(group, simulation.first_blocker())
+            return as_group_blocker(group, simulation.first_blocker())
         plan.disrupt(group, self.reason, messages, simulation)
         for candidate in group:
-            plan.budgets.take(candidate.pool)
+            plan.budgets.count_disruption(candidate.pool)
         return None
 
     def _select_replaceable(
-        self, plan: Planning, unblocked: Sequence[Candidate], avoid: Collection[str] = ()
+        self, plan: DisruptionPlanBuilder, unblocked: Sequence[Candidate], avoid: Collection[str] = ()
     ) -> _Selection:
         """Choose as many of the ``unblocked`` nodes as the budgets allow and as can be replaced, earlier ones first.
 
         One irreplaceable node does not block the others. If a launch limit is in the way, fewer nodes are chosen. No
         pods are moved to the nodes named in ``avoid``.
         """
-        chosen = plan.budgets.within(unblocked, self.reason)
+        chosen = plan.budgets.select_within_budgets(unblocked, self.reason)
         simulation = plan.simulate(chosen, self.reason, avoid=avoid)
         if not simulation.stuck:
             return _Selection(chosen, simulation, {})
@@ -215,9 +221,11 @@ class Method(ABC):
         # that is only temporarily stuck is still tried, but last: perhaps only all nodes together need too much.
         stuck = plan.simulate(unblocked, self.reason, apply_limits=False).stuck
         viable = [c for c in unblocked if c.claim.name not in stuck or stuck[c.claim.name].may_be_temporary]
-        chosen = plan.budgets.within(sorted(viable, key=lambda c: c.claim.name in stuck), self.reason)
+        chosen = plan.budgets.select_within_budgets(sorted(viable, key=lambda c: c.claim.name in stuck), self.reason)
         # The first chosen node is left out, because the halving below ends with it.
-        alternatives = [c for c in viable if c not in chosen[:1] and plan.budgets.hold(c.pool, self.reason) is None]
+        alternatives = [
+            c for c in viable if c not in chosen[:1] and plan.budgets.find_blocker(c.pool, self.reason) is None
+        ]
         single_tries = sorted(alternatives, key=lambda c: c.disturbance)[:_MAX_SINGLE_NODE_TRIES]
 
         # Drop the stuck nodes. If all are stuck, try half as many, and finally a few others one by one. The loop ends
@@ -234,12 +242,12 @@ class Method(ABC):
         if not chosen:
             for candidate in alternatives:
                 message = "other nodes were checked first, and none of them can be replaced"
-                blocker = Hold(f"NodePool {candidate.pool.name}", message, kind=HoldKind.NO_REPLACEMENT)
-                stuck.setdefault(candidate.claim.name, Stuck(blocker, may_be_temporary=True))
+                blocker = DisruptionBlocker(f"NodePool {candidate.pool.name}", message, kind=BlockerKind.NO_REPLACEMENT)
+                stuck.setdefault(candidate.claim.name, NoPlacement(blocker, may_be_temporary=True))
         return _Selection(chosen, simulation, stuck)
 
 
-class Forced(Method):
+class ForcefulMethod(DisruptionMethod):
     """A reason that disrupts nodes regardless of the pool's disruption budgets."""
 
     @property
@@ -247,7 +255,7 @@ class Forced(Method):
         """Whether the drain begins before the replacement is ready. A reason that no pause stops is that urgent."""
         return not self.heeds_pause
 
-    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+    def disrupt(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
         """Disrupt every node that this reason applies to, and schedule its pods elsewhere.
 
         Unless ``drains_immediately`` is set, a node waits while it is blocked, or while its pods need a replacement
@@ -266,7 +274,7 @@ class Forced(Method):
                 messages[name] = f"{messages[name]}; {stuck.blocker.message}"
         plan.disrupt(chosen, self.reason, messages, simulation, immediately=self.drains_immediately)
 
-    def fall_back(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+    def fall_back(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
         """Handle an exception in ``disrupt``: drain the nodes without replacements, so that their pods become pending.
 
         Does nothing unless ``drains_immediately`` is set.
@@ -276,26 +284,26 @@ class Forced(Method):
             plan.disrupt(affected, self.reason, messages, immediately=True)
 
     def _affected_nodes(
-        self, plan: Planning, candidates: Sequence[Candidate]
+        self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]
     ) -> tuple[list[Candidate], dict[ClaimName, str]]:
         """Return the nodes that this reason applies to, and the message for each by NodeClaim name."""
         messages = self._messages_by_claim(plan.cluster, candidates)
         return [c for c in candidates if c.claim.name in messages], messages
 
-    def _simulate(self, plan: Planning, nodes: Sequence[Candidate]) -> Simulation:
+    def _simulate(self, plan: DisruptionPlanBuilder, nodes: Sequence[Candidate]) -> RemovalSimulation:
         """Simulate the removal of the nodes. Their pods may use nodes that were launched for other pods."""
         return plan.simulate(nodes, self.reason, use_reserved=True)
 
     def _select_or_record_blockers(
-        self, plan: Planning, affected: Sequence[Candidate]
-    ) -> tuple[list[Candidate], Simulation]:
+        self, plan: DisruptionPlanBuilder, affected: Sequence[Candidate]
+    ) -> tuple[list[Candidate], RemovalSimulation]:
         """Return the nodes that can be disrupted now, with the simulation of their removal.
 
         Records in the plan what blocks the others.
         """
-        own_blockers: dict[ClaimName, Hold] = {}
+        own_blockers: dict[ClaimName, DisruptionBlocker] = {}
         for candidate in affected:
-            if (blocker := self.hold(plan.cluster, candidate)) is not None:
+            if (blocker := self.find_blocker(plan.cluster, candidate)) is not None:
                 own_blockers[candidate.claim.name] = blocker
         chosen, simulation, all_blockers = self._drop_blocked_and_stuck(plan, affected, own_blockers)
 
@@ -315,15 +323,18 @@ class Forced(Method):
         return chosen, simulation
 
     def _drop_blocked_and_stuck(
-        self, plan: Planning, nodes: Sequence[Candidate], new_blockers: Mapping[ClaimName, Hold]
-    ) -> tuple[list[Candidate], Simulation, dict[ClaimName, Hold]]:
+        self,
+        plan: DisruptionPlanBuilder,
+        nodes: Sequence[Candidate],
+        new_blockers: Mapping[ClaimName, DisruptionBlocker],
+    ) -> tuple[list[Candidate], RemovalSimulation, dict[ClaimName, DisruptionBlocker]]:
         """Drop the nodes in ``new_blockers``, then those that cannot be replaced, each with the rest of its gang.
 
         Returns (remaining nodes, simulation of their removal, blockers of the dropped nodes by NodeClaim name).
         """
-        all_blockers: dict[ClaimName, Hold] = {}
+        all_blockers: dict[ClaimName, DisruptionBlocker] = {}
         while True:
-            all_blockers |= with_gangs(plan.cluster, nodes, new_blockers)
+            all_blockers |= extend_blockers_to_gangs(plan.cluster, nodes, new_blockers)
             nodes = [c for c in nodes if c.claim.name not in all_blockers]
             simulation = self._simulate(plan, nodes)
             # If no new node would ever help, waiting is pointless, so the node is disrupted anyway.
@@ -332,11 +343,13 @@ class Forced(Method):
                 return nodes, simulation, all_blockers
 
 
-def _first_member_blocker(group: Sequence[Candidate], node_blockers: Mapping[ClaimName, Hold | None]) -> Hold | None:
+def _first_member_blocker(
+    group: Sequence[Candidate], node_blockers: Mapping[ClaimName, DisruptionBlocker | None]
+) -> DisruptionBlocker | None:
     """Return the blocker of the group's first blocked node, reworded for the whole group. None if none is blocked."""
     for candidate in group:
         if blocker := node_blockers[candidate.claim.name]:
-            return as_group(group, blocker)
+            return as_group_blocker(group, blocker)
     return None
 
 

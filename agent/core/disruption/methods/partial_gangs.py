@@ -9,42 +9,42 @@ nodes of gangs in back-off. The nodes have never run a pod, so disruption budget
 from collections.abc import Sequence
 
 from agent.core import state_in_configmap
-from agent.core.disruption.methods.method import Method
-from agent.core.disruption.plan_builder import Planning, pods_needing_no_node, pods_yet_to_move
+from agent.core.disruption.methods.method import DisruptionMethod
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder, pods_needing_no_node, pods_yet_to_move
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.scheduling.gangs import (
-    INCOMPLETE,
+    GANG_INCOMPLETE,
     gang_name,
     unused_claims,
 )
 from agent.core.scheduling.offerings import price_of
-from agent.core.scheduling.pod_classification import promised_pods
+from agent.core.scheduling.pod_classification import pods_launched_for
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind
-from agent.core.state.cluster import ClusterState, target
+from agent.core.state.cluster import ClusterState, object_ref
 from agent.model.actions import DisruptNode
 from agent.model.kubernetes import NodeClaim
 from agent.model.names import PodKey, PoolName
 from agent.model.reasons import Reason
 
 
-class GangIncomplete(Method):
+class IncompleteGangMethod(DisruptionMethod):
     """Removes the unused nodes of gangs in back-off, including nodes that are still starting."""
 
-    reason = INCOMPLETE
+    reason = GANG_INCOMPLETE
 
-    def why(self, cluster: ClusterState, candidate: Candidate) -> None:
+    def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> None:
         """Return None: such a node is removed at once, so there is never a blocker to explain."""
         del cluster, candidate
 
-    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+    def disrupt(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
         """Disrupt each unused node that was launched for a gang in back-off, unless the plan has other pods for it."""
         del candidates  # they lack the nodes that are still starting
         cluster = plan.cluster
         gang_by_pod = _pods_of_gangs_in_backoff(plan)
         if not gang_by_pod:
             return
-        if state_in_configmap.OBJECT in cluster.snapshot.busy:
+        if state_in_configmap.STORED_STATE_BUSY_NAME in cluster.snapshot.busy:
             # The back-off is still being saved. If a crash lost it, the next process would launch the same nodes again.
             return
 
@@ -52,7 +52,7 @@ class GangIncomplete(Method):
         needed_names = {placement.node or placement.claim for placement in plan.result.placements}
         needed_names.update(cluster.snapshot.busy)  # these have an action in progress
         for claim in unused_claims(cluster):
-            intended_pods = promised_pods(claim)
+            intended_pods = pods_launched_for(claim)
             gang = next((gang_by_pod[key] for key in intended_pods if key in gang_by_pod), None)
             if gang is None:
                 continue
@@ -63,17 +63,17 @@ class GangIncomplete(Method):
                 plan.disrupted |= own_names
 
 
-def _pods_of_gangs_in_backoff(plan: Planning) -> dict[PodKey, str]:
+def _pods_of_gangs_in_backoff(plan: DisruptionPlanBuilder) -> dict[PodKey, str]:
     """Return the name of the gang for each pod whose gang has an active back-off."""
     snapshot = plan.cluster.snapshot
-    if not backoffs.stored(snapshot):
+    if not backoffs.stored_in(snapshot):
         return {}
     gang_by_pod: dict[PodKey, str] = {}
-    for pod in (*plan.pods, *plan.cluster.bound):
+    for pod in (*plan.pods, *plan.cluster.bound_pods):
         if not pod.gang:
             continue
         kind = BackoffKind.GANG if pod.node_name is None else BackoffKind.GANG_REPLACEMENT
-        if backoffs.active(snapshot, kind, gang_name(pod)):
+        if backoffs.find_active(snapshot, kind, gang_name(pod)):
             gang_by_pod[pod.key] = gang_name(pod)
     return gang_by_pod
 
@@ -83,9 +83,11 @@ def _removal(cluster: ClusterState, claim: NodeClaim, gang: str) -> DisruptNode:
     node = cluster.node_of(claim)
     subject = f"node {node.name}" if node is not None else f"NodeClaim {claim.name}"
     return DisruptNode(
-        reason=Reason(INCOMPLETE, f"{subject} was bought for gang {gang}, which cannot start on the nodes that it got"),
-        claim=target(claim.meta),
-        node=target(node.meta) if node is not None else None,
+        reason=Reason(
+            GANG_INCOMPLETE, f"{subject} was bought for gang {gang}, which cannot start on the nodes that it got"
+        ),
+        claim=object_ref(claim.meta),
+        node=object_ref(node.meta) if node is not None else None,
         pool=claim.pool or PoolName(""),
         savings_nano_usd=price_of(cluster, claim),
         expendable=pods_needing_no_node(cluster, node.name) if node is not None else (),

@@ -15,18 +15,23 @@ from typing import Final
 
 import msgspec
 
-from agent.core.disruption.methods.method import Method
-from agent.core.disruption.plan_builder import Planning
-from agent.core.disruption_blockers.blocking_rules import Hold, HoldKind, held_by_failed_replacement, lasting_hold
+from agent.core.disruption.methods.method import DisruptionMethod
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder
+from agent.core.disruption_blockers.blocking_rules import (
+    BlockerKind,
+    DisruptionBlocker,
+    blocked_by_failed_replacement,
+    find_data_blocker,
+)
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.commands import delete_machine
+from agent.model.commands import delete_node_command
 from agent.model.kubernetes import Node
 from agent.model.names import PoolName
 from agent.model.plan import Notice
-from agent.model.reasons import Blocked, Reason
+from agent.model.reasons import BlockedNode, Reason
 
 _MAX_UNHEALTHY_PERCENT: Final = 20
 """The circuit breaker trips if more than this percentage of a pool's nodes (rounded up) is unhealthy."""
@@ -34,7 +39,7 @@ _WARN_AFTER: Final = timedelta(minutes=5)
 """A repair that has been blocked for this long is reported."""
 
 
-class Unhealthy(Method):
+class RepairMethod(DisruptionMethod):
     """Replaces unhealthy nodes.
 
     do-not-disrupt and PodDisruptionBudgets do not block a repair. They only delay the drain, for a limited time.
@@ -42,17 +47,17 @@ class Unhealthy(Method):
 
     reason = node_health.UNHEALTHY
 
-    def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+    def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return a message about the node's longest-overdue problem, or None if no problem is due for repair."""
         problems = _due_problems(cluster, candidate.node)
         return f"node {candidate.node.name} {problems[0]}" if problems else None
 
-    def why_not(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+    def why_not_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return a message about how long the node's problem is still tolerated.
 
         Returns "" if the node is due for repair, and None if it is healthy.
         """
-        problems = node_health.problems(candidate.node, cluster.snapshot.settings)
+        problems = node_health.unhealthy_conditions(candidate.node, cluster.snapshot.settings)
         if not problems:
             return None
         problem = problems[0]
@@ -60,29 +65,29 @@ class Unhealthy(Method):
             return ""
         return f"it {problem}, which is tolerated until {problem.due_at:%H:%M:%S} UTC"
 
-    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+    def disrupt(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
         """Replace as many unhealthy nodes as the budgets allow, longest overdue first. Record what blocks the rest."""
         cluster = plan.cluster
         nodes_with_problems: set[str] = set()
         for node in cluster.snapshot.nodes:
-            for problem in node_health.problems(node, cluster.snapshot.settings):
+            for problem in node_health.unhealthy_conditions(node, cluster.snapshot.settings):
                 nodes_with_problems.add(node.name)
                 plan.recheck_times.append(problem.due_at)
 
         due = due_for_repair(cluster, candidates)
         pool_blockers = pools_too_unhealthy(cluster)
-        blockers = {c.claim.name: self.hold(cluster, c) or pool_blockers.get(c.pool.name) for c in due}
+        blockers = {c.claim.name: self.find_blocker(cluster, c) or pool_blockers.get(c.pool.name) for c in due}
         unblocked = [c for c in due if blockers[c.claim.name] is None]
         # Pods avoid every node with a problem, even one that is not due yet: they would have to move again.
         chosen, simulation, stuck = self._select_replaceable(plan, unblocked, avoid=nodes_with_problems)
-        messages = {c.claim.name: self.why(cluster, c) or "" for c in chosen}
+        messages = {c.claim.name: self.why_disrupt(cluster, c) or "" for c in chosen}
         plan.disrupt(chosen, self.reason, messages, simulation)
         for candidate in chosen:
-            plan.budgets.take(candidate.pool)
+            plan.budgets.count_disruption(candidate.pool)
 
         blockers |= {name: obstacle.blocker for name, obstacle in stuck.items()}
         for candidate in due:
-            blocker = blockers[candidate.claim.name] or plan.budgets.hold(candidate.pool, self.reason)
+            blocker = blockers[candidate.claim.name] or plan.budgets.find_blocker(candidate.pool, self.reason)
             if blocker is not None and candidate.claim.name not in plan.disrupted:
                 plan.record_blocker(candidate.node.name, blocker, self.reason)
 
@@ -93,8 +98,8 @@ def due_for_repair(cluster: ClusterState, candidates: Iterable[Candidate]) -> li
     The returned candidates omit pods without a controller. Nothing would recreate such a pod, so it needs no new node,
     and it must not block a repair.
     """
-    due = [c for c in candidates if c.node.name in cluster.unhealthy]
-    due.sort(key=lambda c: (_due_problems(cluster, c.node)[0].due_at, c.cost, c.claim.name))
+    due = [c for c in candidates if c.node.name in cluster.nodes_due_for_repair]
+    due.sort(key=lambda c: (_due_problems(cluster, c.node)[0].due_at, c.disruption_cost, c.claim.name))
     return [_without_bare_pods(candidate) for candidate in due]
 
 
@@ -102,17 +107,17 @@ def _without_bare_pods(candidate: Candidate) -> Candidate:
     return msgspec.structs.replace(candidate, pods=tuple(pod for pod in candidate.pods if pod.owner_kind))
 
 
-def _due_problems(cluster: ClusterState, node: Node) -> list[node_health.Problem]:
+def _due_problems(cluster: ClusterState, node: Node) -> list[node_health.UnhealthyCondition]:
     """Return the node's problems that are no longer tolerated, the longest overdue first."""
-    return node_health.due_problems(node, cluster.snapshot.settings, cluster.snapshot.now)
+    return node_health.conditions_due_for_repair(node, cluster.snapshot.settings, cluster.snapshot.now)
 
 
-def pools_too_unhealthy(cluster: ClusterState) -> dict[PoolName, Hold]:
-    """Return the cached result of ``repair_brakes``, or nothing while no node is due for repair."""
-    return cluster.once(repair_brakes) if cluster.unhealthy else {}
+def pools_too_unhealthy(cluster: ClusterState) -> dict[PoolName, DisruptionBlocker]:
+    """Return the cached result of ``tripped_circuit_breakers``, or nothing while no node is due for repair."""
+    return cluster.once(tripped_circuit_breakers) if cluster.nodes_due_for_repair else {}
 
 
-def repair_brakes(cluster: ClusterState) -> dict[PoolName, Hold]:
+def tripped_circuit_breakers(cluster: ClusterState) -> dict[PoolName, DisruptionBlocker]:
     """Return a blocker for each pool whose circuit breaker has tripped, because too many of its nodes are unhealthy.
 
     A node with a problem counts as unhealthy even before it is due for repair, unless its data blocks its removal.
@@ -125,14 +130,17 @@ def repair_brakes(cluster: ClusterState) -> dict[PoolName, Hold]:
             continue
         # It is normal for a node not to be ready while it starts, or while it is removed for another reason.
         is_running = claim.is_true("Initialized") and not claim.is_true("InstanceTerminating")
-        is_otherwise_disrupted = claim.is_leaving and not node_health.is_under_repair(claim)
+        is_otherwise_disrupted = claim.is_being_removed and not node_health.is_under_repair(claim)
         if not is_running or is_otherwise_disrupted:
             continue
         node_counts[claim.pool] += 1
-        if node_health.problems(node, cluster.snapshot.settings) and lasting_hold(cluster, node) is None:
+        if (
+            node_health.unhealthy_conditions(node, cluster.snapshot.settings)
+            and find_data_blocker(cluster, node) is None
+        ):
             unhealthy_counts[claim.pool] += 1
 
-    blockers: dict[PoolName, Hold] = {}
+    blockers: dict[PoolName, DisruptionBlocker] = {}
     for pool_name, unhealthy in unhealthy_counts.items():
         total = node_counts[pool_name]
         if unhealthy > ceil(total * _MAX_UNHEALTHY_PERCENT / 100):
@@ -141,24 +149,26 @@ def repair_brakes(cluster: ClusterState) -> dict[PoolName, Hold]:
                 f"more than {_MAX_UNHEALTHY_PERCENT} %; none is "
                 "replaced, because new nodes would probably share the cause, such as the image or the network"
             )
-            blockers[pool_name] = Hold(f"NodePool {pool_name}", message, kind=HoldKind.TOO_MANY_UNHEALTHY)
+            blockers[pool_name] = DisruptionBlocker(
+                f"NodePool {pool_name}", message, kind=BlockerKind.TOO_MANY_UNHEALTHY
+            )
     return blockers
 
 
-def repair_warnings(plan: Planning) -> Iterator[Notice]:
+def repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
     """Yield the warnings about unhealthy nodes that this plan does not replace."""
     yield from _blocked_repair_warnings(plan)
     yield from _disabled_repair_warnings(plan)
     yield from _hidden_problem_warnings(plan)
 
 
-def _blocked_repair_warnings(plan: Planning) -> Iterator[Notice]:
+def _blocked_repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
     """Yield one warning for each pool in which a repair is overdue, or whose circuit breaker has tripped."""
     cluster = plan.cluster
-    blocked_by_node = {entry.node: entry for entry in plan.blocked if entry.reason == Unhealthy.reason}
+    blocked_by_node = {entry.node: entry for entry in plan.blocked if entry.reason == RepairMethod.reason}
     tripped_pools = pools_too_unhealthy(cluster)
     repairing_pools = {claim.pool for claim in cluster.snapshot.claims if node_health.is_under_repair(claim)}
-    repairing_pools |= {action.pool for action in plan.actions if action.reason.code == Unhealthy.reason}
+    repairing_pools |= {action.pool for action in plan.actions if action.reason.code == RepairMethod.reason}
 
     warned_pools: set[PoolName] = set()
     for candidate in due_for_repair(cluster, plan.candidates):
@@ -166,7 +176,7 @@ def _blocked_repair_warnings(plan: Planning) -> Iterator[Notice]:
         blocked = blocked_by_node.get(candidate.node.name)
         if blocked is None or pool.name in warned_pools:
             continue
-        if node_health.is_exempt(candidate.claim, candidate.node) or _has_own_warning(plan, candidate, blocked):
+        if node_health.has_do_not_repair(candidate.claim, candidate.node) or _has_own_warning(plan, candidate, blocked):
             continue
         problem = _due_problems(cluster, candidate.node)[0]
         is_overdue = pool.name not in repairing_pools and cluster.snapshot.now - problem.due_at >= _WARN_AFTER
@@ -175,33 +185,33 @@ def _blocked_repair_warnings(plan: Planning) -> Iterator[Notice]:
 
         warned_pools.add(pool.name)
         message = f"node {candidate.node.name} {problem}, but {blocked.message}"
-        if blocked.kind in {HoldKind.TOO_MANY_UNHEALTHY, HoldKind.POOL_BUDGET}:
-            message += f"; to replace it anyway: {delete_machine('nodeclaim', candidate.claim.name)}"
+        if blocked.kind in {BlockerKind.TOO_MANY_UNHEALTHY, BlockerKind.POOL_BUDGET}:
+            message += f"; to replace it anyway: {delete_node_command('nodeclaim', candidate.claim.name)}"
         yield Notice("NodePool", pool.name, Reason("NodeRepairBlocked", message), uid=pool.meta.uid)
 
 
-def _has_own_warning(plan: Planning, candidate: Candidate, blocked: Blocked) -> bool:
+def _has_own_warning(plan: DisruptionPlanBuilder, candidate: Candidate, blocked: BlockedNode) -> bool:
     """Return whether another module already warns about what blocks the repair.
 
     That is so for another node's long drain, a lost instance tag, data on the node, and unschedulable pods.
     """
     waits_for_other_drain = (
-        blocked.kind == HoldKind.POOL_BUDGET and plan.budgets.size(candidate.pool, Unhealthy.reason) > 0
+        blocked.kind == BlockerKind.POOL_BUDGET and plan.budgets.size(candidate.pool, RepairMethod.reason) > 0
     )
-    if waits_for_other_drain or blocked.kind == HoldKind.LOST_TAG:
+    if waits_for_other_drain or blocked.kind == BlockerKind.LOST_TAG:
         return True
     if candidate.node.ready == "True":
         return False
 
     cluster = plan.cluster
-    unschedulable_pods = {failure.pod for failure in plan.result.refusals}
-    has_failed_replacement = held_by_failed_replacement(cluster, candidate) is not None
-    if has_failed_replacement and any(pod.key in unschedulable_pods for pod in cluster.unbound):
+    unschedulable_pods = {failure.pod for failure in plan.result.failures}
+    has_failed_replacement = blocked_by_failed_replacement(cluster, candidate) is not None
+    if has_failed_replacement and any(pod.key in unschedulable_pods for pod in cluster.unbound_pods):
         return True
-    return lasting_hold(cluster, candidate.node) is not None
+    return find_data_blocker(cluster, candidate.node) is not None
 
 
-def _disabled_repair_warnings(plan: Planning) -> Iterator[Notice]:
+def _disabled_repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
     """Yield a warning for each pool with nodes that have long been not ready, while the settings turn repair off.
 
     These nodes cost money, and their StatefulSet pods cannot start anywhere else.
@@ -213,26 +223,28 @@ def _disabled_repair_warnings(plan: Planning) -> Iterator[Notice]:
         if not node_health.is_long_unready(node, cluster.snapshot.now):
             continue
         # `problems` leaves out the conditions for which the settings turn repair off.
-        is_repair_enabled = bool(node_health.problems(node, cluster.snapshot.settings))
-        if is_repair_enabled or node.name in plan.disrupted or node_health.is_exempt(candidate.claim, node):
+        is_repair_enabled = bool(node_health.unhealthy_conditions(node, cluster.snapshot.settings))
+        if is_repair_enabled or node.name in plan.disrupted or node_health.has_do_not_repair(candidate.claim, node):
             continue
-        if lasting_hold(cluster, node) is None:  # a dead node with data has its own warning
+        if find_data_blocker(cluster, node) is None:  # a dead node with data has its own warning
             dead_nodes_by_pool.setdefault(candidate.pool.name, []).append(node.name)
 
     for pool_name, node_names in dead_nodes_by_pool.items():
         subject = f"node {node_names[0]} is" if len(node_names) == 1 else f"nodes {', '.join(node_names)} are"
         message = f"{subject} not ready, and the settings turn repair off; to replace a node, delete its NodeClaim"
-        yield Notice("NodePool", pool_name, Reason("NodeRepairBlocked", message), uid=cluster.pool[pool_name].meta.uid)
+        yield Notice(
+            "NodePool", pool_name, Reason("NodeRepairBlocked", message), uid=cluster.pools_by_name[pool_name].meta.uid
+        )
 
 
-def _hidden_problem_warnings(plan: Planning) -> Iterator[Notice]:
+def _hidden_problem_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
     """Yield a warning for each node that has a problem although it is Ready. Only its conditions show that."""
     for candidate in plan.candidates:
         node = candidate.node
-        problems = node_health.problems(node, plan.cluster.snapshot.settings)
+        problems = node_health.unhealthy_conditions(node, plan.cluster.snapshot.settings)
         if not problems or node.ready != "True" or node.name in plan.disrupted:
             continue
         message = f"node {node.name} {problems[0]}"
-        if node_health.is_exempt(candidate.claim, node):
+        if node_health.has_do_not_repair(candidate.claim, node):
             message += f"; {names.DO_NOT_REPAIR} keeps it"
         yield Notice("Node", node.name, Reason("NodeUnhealthy", message), uid=node.meta.uid)

@@ -9,19 +9,19 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from enum import IntEnum, auto
 
-from agent.core.disruption.methods.method import Method
-from agent.core.disruption.plan_builder import Planning
+from agent.core.disruption.methods.method import DisruptionMethod
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption_blockers.blocking_rules import (
-    HoldKind,
-    first_hold,
-    held_by_annotation,
-    held_by_bare_pod,
-    held_by_other_pods,
+    BlockerKind,
+    blocked_by_annotation,
+    blocked_by_bare_pod,
+    blocked_by_protected_pod_or_pdb,
+    find_first_blocker,
 )
 from agent.core.disruption_blockers.candidates import Candidate, as_candidate
 from agent.core.scheduling.offerings import price_of
 from agent.core.state import backoffs
-from agent.core.state.cluster import ClusterState, target
+from agent.core.state.cluster import ClusterState, object_ref
 from agent.model.actions import DisruptNode
 from agent.model.kubernetes import NodeClaim, NodePool
 from agent.model.reasons import Reason
@@ -42,12 +42,12 @@ class _Rank(IntEnum):
     """It has data, or a database operator did not move its pods when the node was cordoned for that."""
 
 
-class Static(Method):
+class StaticScaleDownMethod(DisruptionMethod):
     """Shrinks a static pool to its number of replicas."""
 
     reason = "Static"
 
-    def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+    def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return a message with the pool's number of replicas if this node is surplus, else None."""
         if candidate.pool.replicas is None:
             return None
@@ -56,7 +56,7 @@ class Static(Method):
                 return reason.message
         return None
 
-    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+    def disrupt(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
         """Disrupt the surplus NodeClaims as far as the budgets allow, and record what blocks the others."""
         del candidates  # they lack the NodeClaims that have no initialized node
         cluster = plan.cluster
@@ -64,18 +64,20 @@ class Static(Method):
             node = cluster.node_of(claim)
             # Nodes that are starting or not ready do not use the disruption budget.
             uses_budget = claim.is_true("Initialized") and (node is None or node.ready == "True")
-            blocker = self.hold(cluster, as_candidate(cluster, claim, node, pool)) if node is not None else None
+            blocker = self.find_blocker(cluster, as_candidate(cluster, claim, node, pool)) if node is not None else None
             if blocker is None and uses_budget:
-                blocker = plan.budgets.hold(pool, self.reason)
+                blocker = plan.budgets.find_blocker(pool, self.reason)
             if blocker is not None:
                 plan.record_blocker(node.name if node is not None else claim.name, blocker, self.reason)
                 continue
 
             if uses_budget:
-                plan.budgets.take(pool)
-            node_ref = target(node.meta) if node is not None else None
+                plan.budgets.count_disruption(pool)
+            node_ref = object_ref(node.meta) if node is not None else None
             price = price_of(cluster, claim)
-            plan.actions.append(DisruptNode(reason, target(claim.meta), node_ref, pool.name, savings_nano_usd=price))
+            plan.actions.append(
+                DisruptNode(reason, object_ref(claim.meta), node_ref, pool.name, savings_nano_usd=price)
+            )
 
 
 def _surplus_claims(cluster: ClusterState) -> Iterator[tuple[NodePool, NodeClaim, Reason]]:
@@ -85,10 +87,10 @@ def _surplus_claims(cluster: ClusterState) -> Iterator[tuple[NodePool, NodeClaim
         if pool.replicas is None or is_invalid_or_deleted:
             continue
         # A test node, such as that of `joinery try`, is not one of the replicas.
-        claims = [claim for claim in cluster.snapshot.claims if claim.pool == pool.name and not claim.is_trial]
+        claims = [claim for claim in cluster.snapshot.claims if claim.pool == pool.name and not claim.is_test_node]
         if any(claim.name in cluster.snapshot.busy for claim in claims):
             continue  # the action in progress may be the removal that brings the number down
-        active_claims = [claim for claim in claims if not claim.is_leaving]
+        active_claims = [claim for claim in claims if not claim.is_being_removed]
         surplus_count = len(active_claims) - pool.replicas
         if surplus_count <= 0:
             continue
@@ -109,21 +111,25 @@ def _removal_order(cluster: ClusterState, pool: NodePool, claim: NodeClaim) -> t
         rank = _Rank.NOT_LAUNCHED if claim.provider_id is None else _Rank.EMPTY
         return rank, 0.0, claim.name
     candidate = as_candidate(cluster, claim, node, pool)
-    return _rank(cluster, candidate), candidate.cost * _lifetime_left(claim, cluster.snapshot.now), claim.name
+    return (
+        _rank(cluster, candidate),
+        candidate.disruption_cost * _lifetime_left(claim, cluster.snapshot.now),
+        claim.name,
+    )
 
 
 def _rank(cluster: ClusterState, candidate: Candidate) -> _Rank:
-    blocker = first_hold(cluster, candidate, Static.reason)
+    blocker = find_first_blocker(cluster, candidate, StaticScaleDownMethod.reason)
     if blocker is None:
-        protection_checks = (held_by_annotation, held_by_bare_pod, held_by_other_pods)
-        if candidate.work or any(check(cluster, candidate) for check in protection_checks):
+        protection_checks = (blocked_by_annotation, blocked_by_bare_pod, blocked_by_protected_pod_or_pdb)
+        if candidate.must_finish_pods or any(check(cluster, candidate) for check in protection_checks):
             return _Rank.PROTECTED
         return _Rank.MOVABLE_PODS if candidate.pods else _Rank.EMPTY
 
-    if blocker.kind is HoldKind.WORK:
+    if blocker.kind is BlockerKind.WORK:
         return _Rank.BLOCKED_BY_WORK
-    failed_switchover = backoffs.active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name)
-    if blocker.kind is HoldKind.DATA or failed_switchover is not None:
+    failed_switchover = backoffs.find_active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name)
+    if blocker.kind is BlockerKind.DATA or failed_switchover is not None:
         return _Rank.BLOCKED_INDEFINITELY
     return _Rank.BLOCKED
 

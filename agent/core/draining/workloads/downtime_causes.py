@@ -11,46 +11,50 @@ the old pod. The end of the module finds the causes that come from PodDisruption
 from enum import Enum
 from typing import Final
 
-from agent.core.draining.workloads.suggested_edits import Edit, Remedy
+from agent.core.draining.workloads.suggested_edits import SuggestedEdit, SuggestedFix
 from agent.core.draining.workloads.workload_replicas import replicas_of
-from agent.core.scheduling.pod_classification import budgets_refusing_eviction, pods_of_budget
+from agent.core.scheduling.pod_classification import pdbs_blocking_eviction, pods_selected_by_pdb
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Pod, PodDisruptionBudget
 
-WINDOW: Final = "choose the time of its restart with a maintenance window"
+MAINTENANCE_WINDOW_ADVICE: Final = "choose the time of its restart with a maintenance window"
 """The advice for a workload whose downtime cannot be avoided."""
 
 
-class Cause(Enum):
+class DowntimeCause(Enum):
     """What decides how a pod is affected by the removal of its node.
 
     Each value has three parts, which become these attributes:
 
     * ``word``: a short code for tables and JSON. Users' programs read it, so do not change it.
     * ``why``: the explanation, in which "it" is the workload.
-    * ``remedy``: advice against this cause alone, or "" if there is none. If it is an ``Edit``, it is also in ``edit``.
+    * ``remedy``: advice against this cause alone, or "" if there is none. If it is an ``SuggestedEdit``, it is also in ``edit``.
 
-    A pod may have several causes. So users are shown ``MoveEffect.remedy``, which covers them all.
+    A pod may have several causes. So users are shown ``MoveEffect.advice``, which covers them all.
     """
 
     # A single replica that is not handed over
     NO_PROBE = (
         "no-probe",
         "it has no readiness probe, so its successor would get requests before it listens",
-        Edit.PROBE,
+        SuggestedEdit.ADD_PROBE,
     )
-    OLD = "old-pod", "it is more than a day old, and may have state in its memory", Edit.OPT_IN
-    NO_HAND_OVER = "no-hand-over", "it has one replica, and the setting handOver is off", Edit.TURN_ON
-    OPTED_IN = "opted-in", "its annotation allows a hand-over, but the setting handOver is off", Edit.TURN_ON
-    NO_RIGHT = "no-right", "the daemon may not patch pods, which handOver needs", Edit.GRANT
+    OLD_POD = "old-pod", "it is more than a day old, and may have state in its memory", SuggestedEdit.ALLOW_HAND_OVER
+    NO_HAND_OVER = "no-hand-over", "it has one replica, and the setting handOver is off", SuggestedEdit.ENABLE_HAND_OVER
+    OPTED_IN = (
+        "opted-in",
+        "its annotation allows a hand-over, but the setting handOver is off",
+        SuggestedEdit.ENABLE_HAND_OVER,
+    )
+    NO_PERMISSION = "no-right", "the daemon may not patch pods, which handOver needs", SuggestedEdit.GRANT_POD_PATCH
 
     # Data that would be lost with the pod
-    EMPTY_DIR = "emptyDir", "it has an emptyDir that looks like data", Edit.GIVE_UP
-    STORE = (
+    EMPTY_DIR = "emptyDir", "it has an emptyDir that looks like data", SuggestedEdit.MARK_DISPOSABLE
+    DATA_STORE = (
         "store",
         "its image or port is that of a database, a cache or a broker, and it has no volume",
-        Edit.GIVE_UP,
+        SuggestedEdit.MARK_DISPOSABLE,
     )
 
     # A single replica for which a hand-over is not needed, not possible or not allowed
@@ -59,35 +63,51 @@ class Cause(Enum):
         "it has one replica and no Service with users, so it is simply evicted",
         "if a task can outlast its terminationGracePeriodSeconds, raise that",
     )
-    RECREATE = "recreate", "it has one replica, and its strategy allows no second pod", WINDOW
-    VOLUME = "volume", "it has one replica, which claims a volume or a device, or writes to a network volume", WINDOW
-    STATEFUL = "single", "it has one replica, and only a Deployment can start its new pod first", WINDOW
-    OPTED_OUT = "opted-out", f'it has one replica, which is annotated {names.HAND_OVER}: "false"', WINDOW
-    AFFINITY = "affinity", "it has one replica, whose place depends on other pods", Edit.PREFER
-    HASH = (
+    RECREATE = "recreate", "it has one replica, and its strategy allows no second pod", MAINTENANCE_WINDOW_ADVICE
+    VOLUME = (
+        "volume",
+        "it has one replica, which claims a volume or a device, or writes to a network volume",
+        MAINTENANCE_WINDOW_ADVICE,
+    )
+    STATEFUL = (
+        "single",
+        "it has one replica, and only a Deployment can start its new pod first",
+        MAINTENANCE_WINDOW_ADVICE,
+    )
+    OPTED_OUT = (
+        "opted-out",
+        f'it has one replica, which is annotated {names.HAND_OVER}: "false"',
+        MAINTENANCE_WINDOW_ADVICE,
+    )
+    AFFINITY = "affinity", "it has one replica, whose place depends on other pods", SuggestedEdit.RELAX_AFFINITY
+    HASH_SELECTOR = (
         "selector",
         f"a Service or a PodDisruptionBudget selects its only pod by {names.POD_TEMPLATE_HASH}",
-        Edit.SELECT,
+        SuggestedEdit.CHANGE_SELECTOR,
     )
     UNREADY = "unready", "its only pod is not ready, or a hand-over of it has failed", ""
-    PRIMARY = "primary", "a Service has only one of its pods, and is down while that moves", WINDOW
+    PRIMARY = "primary", "a Service has only one of its pods, and is down while that moves", MAINTENANCE_WINDOW_ADVICE
 
     # PodDisruptionBudgets
-    BUDGET = "budget", "its PodDisruptionBudget allows no eviction", Edit.OPEN_BUDGET
-    OPERATOR_BUDGET = "operator", "its operator's PodDisruptionBudget allows no eviction", Edit.INSTANCE
+    PDB = "budget", "its PodDisruptionBudget allows no eviction", SuggestedEdit.RELAX_PDB
+    OPERATOR_PDB = (
+        "operator",
+        "its operator's PodDisruptionBudget allows no eviction",
+        SuggestedEdit.ADD_DATABASE_INSTANCE,
+    )
     SWITCHOVER = "switchover", "its operator is asked for a switchover, and the node stays if none comes", ""
-    BUDGETS = "two-budgets", "it has several PodDisruptionBudgets", Edit.ONE_BUDGET
+    SEVERAL_PDBS = "two-budgets", "it has several PodDisruptionBudgets", SuggestedEdit.USE_ONE_PDB
 
     # A pod that is bound to its node, or cannot be evicted safely by itself
-    NODE_DISK = "node-disk", "its data is on its node's disk", Edit.NETWORK_VOLUME
+    NODE_DISK = "node-disk", "its data is on its node's disk", SuggestedEdit.NETWORK_VOLUME
     LOCAL_VOLUME = "local-volume", "its disposable volume ends with its node, and its claim must then be deleted", ""
-    PINNED = "pinned", "it may run only on one node", Edit.UNPIN
+    PINNED = "pinned", "it may run only on one node", SuggestedEdit.UNPIN
     OVERLAP = (
         "overlap",
         "its strategy is Recreate, but an eviction would run it twice on a shared volume",
-        Edit.MAY_OVERLAP,
+        SuggestedEdit.MAY_OVERLAP,
     )
-    NO_CONTROLLER = "bare-pod", "no controller would create it again", Edit.CONTROLLER
+    NO_CONTROLLER = "bare-pod", "no controller would create it again", SuggestedEdit.ADD_CONTROLLER
     ANNOTATED = "annotation", "an annotation such as do-not-disrupt protects it", ""
     TIED = "tied", "a shared volume, an affinity or their tolerations let its pods leave a node only together", ""
     GANG = "gang", "its pods are a gang, which restarts as a whole", ""
@@ -95,11 +115,11 @@ class Cause(Enum):
     # Settings of the NodePool or the daemon
     DEADLINE = "deadline", "its pool's terminationGracePeriod ends its protection", ""
     EXPENDABLE = "expendable", "no node is bought or kept for it, and it may not run again", ""
-    AT_ONCE = "all-at-once", "the setting handOverSeconds is 0, so its pods are evicted without a wait", ""
+    ALL_AT_ONCE = "all-at-once", "the setting handOverSeconds is 0, so its pods are evicted without a wait", ""
     POOL = "pool", "its NodePool does not remove nodes in use for this reason", ""
 
     # Pods that run to completion
-    WORK = "runs-once", "nothing would run it again, so its node waits for it", ""
+    RUNS_ONCE = "runs-once", "nothing would run it again, so its node waits for it", ""
     RETRIED = (
         "retries",
         "its Job runs it again; consolidation waits for it after ten minutes, unless the Job ignores evictions",
@@ -107,55 +127,55 @@ class Cause(Enum):
     )
 
     # Workloads that have no downtime at present
-    YOUNG = (
+    YOUNG_POD = (
         "new-pod",
         "after a day it keeps its node, since it may have state in its memory",
-        f'{Edit.OPT_IN}; if it does, "false" stops consolidation from moving it',
+        f'{SuggestedEdit.ALLOW_HAND_OVER}; if it does, "false" stops consolidation from moving it',
     )
     SURGE = "", "its new pod is ready before the old one stops", ""
     REPLICAS = "", "its other replicas serve meanwhile", ""
 
     def __init__(self, code: str, explanation: str, advice: str) -> None:
-        self.word = code
-        self.why = explanation
-        self.remedy = str(advice)
-        self.edit = advice if isinstance(advice, Edit) else None
+        self.code = code
+        self.explanation = explanation
+        self.advice = str(advice)
+        self.edit = advice if isinstance(advice, SuggestedEdit) else None
 
 
-BY_BUDGETS: Final = frozenset({Cause.BUDGET, Cause.OPERATOR_BUDGET, Cause.BUDGETS})
-"""The causes that ``budget_cause`` returns."""
+PDB_CAUSES: Final = frozenset({DowntimeCause.PDB, DowntimeCause.OPERATOR_PDB, DowntimeCause.SEVERAL_PDBS})
+"""The causes that ``find_pdb_cause`` returns."""
 
 _BUILT_IN_OWNER_KINDS: Final = frozenset({"", "ReplicaSet", "ReplicationController", "Job", "DaemonSet"})
 """A pod with any other owner kind, except StatefulSet, is taken to be an operator's. "" is a pod without an owner."""
 
 
-def budget_cause(cluster: ClusterState, pod: Pod) -> Cause | None:
+def find_pdb_cause(cluster: ClusterState, pod: Pod) -> DowntimeCause | None:
     """Return in which way PDBs block the pod's eviction now, or None if they do not."""
-    pdbs = budgets_refusing_eviction(cluster, pod)
+    pdbs = pdbs_blocking_eviction(cluster, pod)
     if not pdbs:
         return None
     if len(pdbs) > 1:
-        return Cause.BUDGETS  # the Eviction API rejects any pod that has several
-    return Cause.OPERATOR_BUDGET if belongs_to_operator(cluster, pdbs[0]) else Cause.BUDGET
+        return DowntimeCause.SEVERAL_PDBS  # the Eviction API rejects any pod that has several
+    return DowntimeCause.OPERATOR_PDB if belongs_to_operator(cluster, pdbs[0]) else DowntimeCause.PDB
 
 
-def edits_to_open(cluster: ClusterState, pdb: PodDisruptionBudget) -> Remedy:
+def edits_to_unblock_pdb(cluster: ClusterState, pdb: PodDisruptionBudget) -> SuggestedFix:
     """Return the edits after which a PDB that blocks evictions allows one."""
     # A maxUnavailable above zero blocks only because pods are unavailable, so the PDB itself needs no change.
     if pdb.max_unavailable is not None and not pdb.blocks:
-        return (Edit.READY,)
+        return (SuggestedEdit.MAKE_PODS_READY,)
     if cluster.once(_has_unready_pod, pdb.key):
-        return (Edit.READY, Edit.OPEN_BUDGET)
-    return (Edit.OPEN_BUDGET,)
+        return (SuggestedEdit.MAKE_PODS_READY, SuggestedEdit.RELAX_PDB)
+    return (SuggestedEdit.RELAX_PDB,)
 
 
 def _has_unready_pod(cluster: ClusterState, pdb_key: str) -> bool:
-    return any(not pod.ready and not pod.is_finished for pod in pods_of_budget(cluster, pdb_key))
+    return any(not pod.ready and not pod.is_finished for pod in pods_selected_by_pdb(cluster, pdb_key))
 
 
 def belongs_to_operator(cluster: ClusterState, pdb: PodDisruptionBudget) -> bool:
     """Return whether an operator maintains the PDB, so that the user should not be advised to edit it."""
-    pods = pods_of_budget(cluster, pdb.key)
+    pods = pods_selected_by_pdb(cluster, pdb.key)
     if pdb.is_owned:
         return True
     # Not every operator sets an owner reference. Such a PDB is recognized by selecting just one pod, the primary.

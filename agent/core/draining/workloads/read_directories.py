@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
-from agent.core.state.disposable_marks import DataOwner
-from agent.core.state.local_volumes import mark_of_read_directory, needs_directory_of
+from agent.core.state.disposable_annotations import DataOwner
+from agent.core.state.local_volumes import needs_directory_of, read_directory_opt_out_command
 from agent.core.state.pod_owners import top_owner
 from agent.model import names
 from agent.model.kubernetes import Node, NodePool, Pod
@@ -27,7 +27,7 @@ _RECORD_KIND: Final = BackoffKind.MISSING_DIRECTORY
 """Records are stored as back-offs, which survive a restart of the daemon. Their subject is ``WORKER/READER``."""
 
 
-class Reader(NamedTuple):
+class DirectoryReader(NamedTuple):
     """A workload, and the hostPath directory that its pods only read."""
 
     owner: DataOwner
@@ -60,9 +60,9 @@ def with_missing_directories(cluster: ClusterState, current: Backoffs) -> Backof
     return updated
 
 
-def notices(cluster: ClusterState) -> Iterator[Notice]:
+def missing_directory_warnings(cluster: ClusterState) -> Iterator[Notice]:
     """Yield a warning for each workload that has a pod on a node without its directory."""
-    records = backoffs.of_kind(backoffs.stored(cluster.snapshot), _RECORD_KIND)
+    records = backoffs.of_kind(backoffs.stored_in(cluster.snapshot), _RECORD_KIND)
     if not records:
         return
     for reader, pod in cluster.once(_misplaced_pods).items():
@@ -71,7 +71,7 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
             yield _missing_directory_warning(cluster, reader, pod, workers)
 
 
-def _missing_directory_warning(cluster: ClusterState, reader: Reader, pod: Pod, workers: list[Node]) -> Notice:
+def _missing_directory_warning(cluster: ClusterState, reader: DirectoryReader, pod: Pod, workers: list[Node]) -> Notice:
     hostnames = sorted(node.meta.labels.get(names.HOSTNAME, node.name) for node in workers)
     if len(hostnames) == 1:
         constraint = f"the nodeSelector {names.HOSTNAME}={hostnames[0]}"
@@ -89,43 +89,43 @@ def _missing_directory_warning(cluster: ClusterState, reader: Reader, pod: Pod, 
 
 def other_source_advice(cluster: ClusterState, pod: Pod) -> str:
     """Return advice on how to tell Joinery that the pod can run on new nodes after all."""
-    return f"if new nodes get the files in another way, or need none: {mark_of_read_directory(pod, cluster.marks)}"
+    return f"if new nodes get the files in another way, or need none: {read_directory_opt_out_command(pod, cluster.disposable)}"
 
 
-def reader_of(cluster: ClusterState, pod: Pod) -> Reader | None:
+def reader_of(cluster: ClusterState, pod: Pod) -> DirectoryReader | None:
     """Return the pod's workload and the directory that it reads, or None if no such directory matters.
 
     It does not matter for a pod that only serves its node, such as a DaemonSet's, or if the user has annotated the
     workload as disposable, which here means that it does not need the files.
     """
-    if not pod.read_folder or pod.goes_with_node or cluster.marks.names_pod(pod):
+    if not pod.read_only_host_path or pod.is_tied_to_node or cluster.disposable.marks_pod_or_workload(pod):
         return None
-    return Reader(cluster.marks.owner_of(pod), pod.read_folder)
+    return DirectoryReader(cluster.disposable.owner_of(pod), pod.read_only_host_path)
 
 
-def workers_of_readers(cluster: ClusterState) -> dict[Reader, list[Node]]:
+def workers_of_readers(cluster: ClusterState) -> dict[DirectoryReader, list[Node]]:
     """Return, for each reader, the fixed workers on which its pods read the directory. A worker may be listed twice."""
-    workers_by_reader: dict[Reader, list[Node]] = {}
+    workers_by_reader: dict[DirectoryReader, list[Node]] = {}
     for pod, node, reader in cluster.once(_reading_pods):
-        if needs_directory_of(pod, node, cluster.marks):
+        if needs_directory_of(pod, node, cluster.disposable):
             workers_by_reader.setdefault(reader, []).append(node)
     return workers_by_reader
 
 
-def pools_without(cluster: ClusterState, directory: str) -> dict[str, NodePool]:
+def pools_without_directory(cluster: ClusterState, directory: str) -> dict[str, NodePool]:
     """Return, by name, the NodePools whose EC2NodeClass's userData does not mention the directory."""
     digest = digest_of_path(directory)  # a snapshot has only digests of the paths in userData
     pools: dict[str, NodePool] = {}
     for pool in cluster.snapshot.pools:
-        node_class = cluster.node_class.get(pool.node_class)
+        node_class = cluster.node_classes_by_name.get(pool.node_class)
         if node_class is not None and digest not in node_class.user_data_paths:
             pools[pool.name] = pool
     return pools
 
 
-def _reading_pods(cluster: ClusterState) -> list[tuple[Pod, Node, Reader]]:
+def _reading_pods(cluster: ClusterState) -> list[tuple[Pod, Node, DirectoryReader]]:
     """Return each bound pod that only reads a hostPath directory, with its node and reader, sorted by pod."""
-    pods = [pod for pod in cluster.bound if pod.read_folder]
+    pods = [pod for pod in cluster.bound_pods if pod.read_only_host_path]
     if not pods:
         return []
     nodes_by_name = {node.name: node for node in cluster.snapshot.nodes}
@@ -137,12 +137,12 @@ def _reading_pods(cluster: ClusterState) -> list[tuple[Pod, Node, Reader]]:
     return reading_pods
 
 
-def _misplaced_pods(cluster: ClusterState) -> dict[Reader, Pod]:
+def _misplaced_pods(cluster: ClusterState) -> dict[DirectoryReader, Pod]:
     """Return, for each reader, one pod that runs on a node whose EC2NodeClass does not create the directory."""
-    misplaced_pods: dict[Reader, Pod] = {}
+    misplaced_pods: dict[DirectoryReader, Pod] = {}
     for pod, node, reader in cluster.once(_reading_pods):
         pool_name = node.meta.labels.get(names.NODEPOOL)
-        lacks_directory = pool_name in cluster.once(pools_without, reader.directory)
+        lacks_directory = pool_name in cluster.once(pools_without_directory, reader.directory)
         if lacks_directory and not pod.is_finished:
             misplaced_pods.setdefault(reader, pod)
     return misplaced_pods

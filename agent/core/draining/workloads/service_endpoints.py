@@ -13,13 +13,13 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from agent.core.scheduling.pod_classification import is_active
-from agent.core.scheduling.selector_index import SelectorIndex, index_of
+from agent.core.scheduling.selector_index import SelectorIndex, build_selector_index
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, Pod, Service
 from agent.model.target_groups import TargetGroup, group_name
 
-ENDPOINTS_SPREAD_SECONDS: Final = 15
+ENDPOINT_PROPAGATION_SECONDS: Final = 15
 """How long kube-proxy and ingress controllers are given to learn of a new endpoint."""
 
 
@@ -30,7 +30,7 @@ def services_of(cluster: ClusterState, pod: Pod) -> tuple[Service, ...]:
 
 def _service_index(cluster: ClusterState) -> SelectorIndex[Service]:
     # Unlike a PodDisruptionBudget, a Service with an empty selector selects no pod.
-    return index_of(service for service in cluster.snapshot.services if service.selector)
+    return build_selector_index(service for service in cluster.snapshot.services if service.selector)
 
 
 def has_node_ports(cluster: ClusterState) -> bool:
@@ -38,7 +38,7 @@ def has_node_ports(cluster: ClusterState) -> bool:
     return any(service.has_node_port for service in cluster.snapshot.services)
 
 
-def is_served_by_node(cluster: ClusterState, pod: Pod) -> bool:
+def is_reached_via_own_node(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether load balancers reach the pod only through its own node: by a host port or a ``Local`` Service."""
     if pod.host_ports:
         # A host port counts only if the cluster shows some sign of a load balancer.
@@ -48,14 +48,14 @@ def is_served_by_node(cluster: ClusterState, pod: Pod) -> bool:
     return any(service.is_local for service in services_of(cluster, pod))
 
 
-def is_cut_off(cluster: ClusterState, pod: Pod) -> bool:
+def is_cut_off_from_load_balancers(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether load balancers reach the pod only through its node, which Joinery has taken out of them."""
-    return pod.node_name in cluster.once(_nodes_excluded_by_joinery) and is_served_by_node(cluster, pod)
+    return pod.node_name in cluster.once(_nodes_excluded_by_joinery) and is_reached_via_own_node(cluster, pod)
 
 
 def target_groups_of(cluster: ClusterState, pod: Pod) -> dict[str, TargetGroup]:
     """Return, by ARN, the target groups that may send requests to the pod through its own node."""
-    if not is_served_by_node(cluster, pod):
+    if not is_reached_via_own_node(cluster, pod):
         return {}
     pod_ports = {host_port.port for host_port in pod.host_ports}
     for service in services_of(cluster, pod):
@@ -73,7 +73,7 @@ def target_groups_of(cluster: ClusterState, pod: Pod) -> dict[str, TargetGroup]:
 # When a new pod receives requests
 
 
-def available_at(cluster: ClusterState, pod: Pod, old_node: Node) -> datetime | None:
+def takes_requests_at(cluster: ClusterState, pod: Pod, old_node: Node) -> datetime | None:
     """Return from when on the pod can take the requests of a replica on ``old_node``. That may be in the future.
 
     Returns None if the pod is not Ready, is terminating, or is not reached by the old node's load balancers.
@@ -81,7 +81,7 @@ def available_at(cluster: ClusterState, pod: Pod, old_node: Node) -> datetime | 
     snapshot = cluster.snapshot
     if not (pod.ready and is_active(pod)):
         return None
-    depends_on_node = bool(snapshot.settings.load_balancer_seconds) and is_served_by_node(cluster, pod)
+    depends_on_node = bool(snapshot.settings.load_balancer_seconds) and is_reached_via_own_node(cluster, pod)
     if depends_on_node and not _is_reached_like_old_node(cluster, pod, old_node):
         return None
     if pod.ready_since is None:
@@ -90,7 +90,7 @@ def available_at(cluster: ClusterState, pod: Pod, old_node: Node) -> datetime | 
     controller = snapshot.workloads.get(pod.owner_uid)
     delay_seconds = controller.min_ready_seconds if controller is not None else 0
     if services_of(cluster, pod):
-        delay_seconds = max(delay_seconds, ENDPOINTS_SPREAD_SECONDS)
+        delay_seconds = max(delay_seconds, ENDPOINT_PROPAGATION_SECONDS)
     if depends_on_node:
         delay_seconds = max(delay_seconds, snapshot.settings.load_balancer_seconds)
     return pod.ready_since + timedelta(seconds=delay_seconds)
@@ -98,17 +98,17 @@ def available_at(cluster: ClusterState, pod: Pod, old_node: Node) -> datetime | 
 
 def _is_reached_like_old_node(cluster: ClusterState, pod: Pod, old_node: Node) -> bool:
     """Return whether the pod's node is in every load balancer that reaches the pod's replicas on ``old_node``."""
-    if pod.node_name != old_node.name and is_cut_off(cluster, pod):
+    if pod.node_name != old_node.name and is_cut_off_from_load_balancers(cluster, pod):
         return False
     has_exclusion_label = pod.node_name in cluster.once(_nodes_excluded_by_others)
     if has_exclusion_label and _is_reached_by_service_load_balancer(cluster, pod, old_node):
         return False
 
-    instance_id = cluster.instance_of(pod.node_name)
+    instance_id = cluster.instance_id_of_node(pod.node_name)
     if not instance_id:
         return True  # its health in target groups cannot be looked up, so only loadBalancerSeconds applies
     for group in target_groups_of(cluster, pod).values():
-        if cluster.instance_of(old_node.name) in group.healthy and instance_id not in group.healthy:
+        if cluster.instance_id_of_node(old_node.name) in group.healthy and instance_id not in group.healthy:
             return False
     return True
 
@@ -123,7 +123,7 @@ def nodes_out_of_reach(cluster: ClusterState, pod: Pod, old_node: Node) -> list[
     """
     if not cluster.snapshot.settings.load_balancer_seconds:
         return []
-    old_instance_id = cluster.instance_of(old_node.name)
+    old_instance_id = cluster.instance_id_of_node(old_node.name)
     required_arns = tuple(
         arn for arn, group in target_groups_of(cluster, pod).items() if old_instance_id in group.healthy
     )
@@ -144,7 +144,7 @@ def _nodes_outside_load_balancers(
         claim = cluster.claim_of(node.name)
         arns_of_class = cluster.target_groups_of(claim) if claim is not None else ()
         for arn in required_arns:
-            if arn not in arns_of_class and cluster.instance_of(node.name) not in groups[arn].registered:
+            if arn not in arns_of_class and cluster.instance_id_of_node(node.name) not in groups[arn].registered:
                 nodes_outside.append((node, f"is not in target group {group_name(arn)}"))
                 break
     return nodes_outside

@@ -1,7 +1,7 @@
 """The changes that Joinery suggests to the user when a pod blocks the removal of its node, or has downtime in it.
 
-An ``Edit`` is one change, and its value is the advice as it is printed. Advice that could lose data or cause downtime
-begins with the condition under which it is safe. A pod often has several obstacles, so a ``Remedy`` lists the edits
+An ``SuggestedEdit`` is one change, and its value is the advice as it is printed. Advice that could lose data or cause downtime
+begins with the condition under which it is safe. A pod often has several obstacles, so a ``SuggestedFix`` lists the edits
 that are needed together.
 
 Two terms occur in the advice. In a *hand-over*, Joinery starts the replacement of a single replica before it evicts the
@@ -17,27 +17,27 @@ from agent.model import names
 _ALLOW_HAND_OVER_ADVICE: Final = f'annotate its pod template {names.HAND_OVER}: "true"'
 
 
-class Edit(StrEnum):
+class SuggestedEdit(StrEnum):
     """One change to a workload, its NodePool or the daemon. In the text, "it" is the workload."""
 
     # To move a single replica without downtime
-    PROBE = "give it a readiness probe"
-    OPT_IN = f"if it keeps no data, {_ALLOW_HAND_OVER_ADVICE}"
+    ADD_PROBE = "give it a readiness probe"
+    ALLOW_HAND_OVER = f"if it keeps no data, {_ALLOW_HAND_OVER_ADVICE}"
     SECOND_REPLICA = "if it keeps no state, run two replicas"
-    TURN_ON = "set handOver: true (from Kubernetes 1.30 on), run joinery install and restart the daemon"
-    GRANT = "let the daemon patch pods (from Kubernetes 1.30 on) by running joinery install"
-    PREFER = "make its pod affinity and its rules about zones preferences, if it can do without them"
-    SELECT = f"select it by other labels than {names.POD_TEMPLATE_HASH}"
+    ENABLE_HAND_OVER = "set handOver: true (from Kubernetes 1.30 on), run joinery install and restart the daemon"
+    GRANT_POD_PATCH = "let the daemon patch pods (from Kubernetes 1.30 on) by running joinery install"
+    RELAX_AFFINITY = "make its pod affinity and its rules about zones preferences, if it can do without them"
+    CHANGE_SELECTOR = f"select it by other labels than {names.POD_TEMPLATE_HASH}"
 
     # To save its data, or to accept a loss of data or downtime
-    GIVE_UP = "if its data may be lost, mark it as disposable"
-    KEEP_OR_GIVE_UP = f"copy its data to a network volume or, {GIVE_UP}"
+    MARK_DISPOSABLE = "if its data may be lost, mark it as disposable"
+    COPY_OR_MARK_DISPOSABLE = f"copy its data to a network volume or, {GIVE_UP}"
     ALLOW_DOWNTIME = (
         "if consolidation may interrupt all single replicas of its NodePool and erase what these keep outside a "
         f'persistent volume, annotate the pool {names.ALLOW_DOWNTIME}: "true"'
     )
     NETWORK_VOLUME = "copy its data to a network volume, and delete the local claim and its PersistentVolume"
-    KEEP_OR_GIVE_FOLDER_UP = (
+    COPY_DIRECTORY_OR_MARK_DISPOSABLE = (
         "copy its data to a network volume (the old folder then keeps the node until you give it up, as joinery "
         f"explain node shows) or, {GIVE_UP}"
     )
@@ -47,26 +47,28 @@ class Edit(StrEnum):
     MAY_OVERLAP = (
         f'if it may run twice and be down for a while, annotate its pod template {names.SAFE_TO_EVICT}: "true"'
     )
-    EVICTABLE = f'if it may be lost, annotate it {names.SAFE_TO_EVICT}: "true"'
-    CONTROLLER = f"let a Deployment create it or, {EVICTABLE}"
+    MARK_SAFE_TO_EVICT = f'if it may be lost, annotate it {names.SAFE_TO_EVICT}: "true"'
+    ADD_CONTROLLER = f"let a Deployment create it or, {EVICTABLE}"
 
     # To make a PodDisruptionBudget allow an eviction
-    READY = "see that all pods of its PodDisruptionBudget exist and are ready"
-    OPEN_BUDGET = "if it can spare a pod for a while, give its PodDisruptionBudget maxUnavailable: 1 instead"
-    ONE_BUDGET = "let only one budget select each pod, and let that allow an eviction"
-    NO_BUDGET = "if it may be down for a while, turn its budget off in the operator's own resource"
-    INSTANCE = f"add an instance or, {NO_BUDGET}"
+    MAKE_PODS_READY = "see that all pods of its PodDisruptionBudget exist and are ready"
+    RELAX_PDB = "if it can spare a pod for a while, give its PodDisruptionBudget maxUnavailable: 1 instead"
+    USE_ONE_PDB = "let only one budget select each pod, and let that allow an eviction"
+    DISABLE_OPERATOR_PDB = "if it may be down for a while, turn its budget off in the operator's own resource"
+    ADD_DATABASE_INSTANCE = f"add an instance or, {NO_BUDGET}"
 
 
-Remedy = tuple[Edit, ...]
+SuggestedFix = tuple[SuggestedEdit, ...]
 """A complete fix: edits that help only if all of them are made."""
 
-_EDITS_THAT_CAN_SAVE_DATA: Final = frozenset({Edit.KEEP_OR_GIVE_UP, Edit.KEEP_OR_GIVE_FOLDER_UP})
-GIVING_UP: Final = _EDITS_THAT_CAN_SAVE_DATA | {Edit.GIVE_UP}
+_EDITS_THAT_CAN_SAVE_DATA: Final = frozenset(
+    {SuggestedEdit.COPY_OR_MARK_DISPOSABLE, SuggestedEdit.COPY_DIRECTORY_OR_MARK_DISPOSABLE}
+)
+DISPOSABLE_EDITS: Final = _EDITS_THAT_CAN_SAVE_DATA | {SuggestedEdit.MARK_DISPOSABLE}
 """The edits that are printed together with the command that marks the workload as disposable."""
 
 
-def offered(fixes: list[Remedy]) -> list[Remedy]:
+def select_fixes(fixes: list[SuggestedFix]) -> list[SuggestedFix]:
     """Return the fixes that are worth suggesting.
 
     ``Edit.ALLOW_DOWNTIME`` affects a whole NodePool. So a fix that needs it is suggested only if that fix can save the
@@ -75,17 +77,17 @@ def offered(fixes: list[Remedy]) -> list[Remedy]:
     preferred_fixes = []
     for fix in fixes:
         can_save_data = not _EDITS_THAT_CAN_SAVE_DATA.isdisjoint(fix)
-        if Edit.ALLOW_DOWNTIME not in fix or can_save_data:
+        if SuggestedEdit.ALLOW_DOWNTIME not in fix or can_save_data:
             preferred_fixes.append(fix)
     return preferred_fixes or fixes
 
 
-def worded(fixes: Iterable[Remedy]) -> str:
+def format_fixes(fixes: Iterable[SuggestedFix]) -> str:
     """Return advice that offers the fixes as alternatives, or "" if there are none."""
     return "; or ".join(_format_fix(fix) for fix in fixes)
 
 
-def _format_fix(edits: Remedy) -> str:
+def _format_fix(edits: SuggestedFix) -> str:
     if len(edits) == 1:
         return edits[0].value
     quantifier = "both" if len(edits) == 2 else "all these"  # noqa: PLR2004

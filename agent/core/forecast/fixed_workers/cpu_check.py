@@ -13,14 +13,14 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured, launched_node
-from agent.core.forecast.fixed_workers.pod_destinations import Outlook
+from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage, node_for_launch
+from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast
 from agent.core.forecast.fixed_workers.spot_and_burstable_warnings import instance_type_of
-from agent.core.scheduling.node_fit import suits
+from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import Launch
-from agent.model.burstable import t2_baseline
+from agent.model.burstable import t2_baseline_percent
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import NodeName
 
@@ -28,9 +28,11 @@ _MAX_UTILIZATION: Final = 0.7
 """The share of the unrequested CPUs that pods may use now. A single measurement is rarely from the busiest hour."""
 
 
-def too_few_cpus(cluster: ClusterState, removed_nodes: Collection[str], forecast: Outlook, measured: Measured) -> str:
+def describe_cpu_shortage(
+    cluster: ClusterState, removed_nodes: Collection[str], forecast: ReplacementForecast, measured: MeasuredUsage
+) -> str:
     """Return a message if the pods of the removed nodes would lack CPUs on their new nodes, else ""."""
-    moving_pods = [pod for pod in cluster.bound if pod.node_name in removed_nodes and is_reschedulable(pod)]
+    moving_pods = [pod for pod in cluster.bound_pods if pod.node_name in removed_nodes and is_reschedulable(pod)]
     if not moving_pods:
         return ""
     check = _CpuCheck(cluster, removed_nodes, forecast, measured)
@@ -52,16 +54,20 @@ class _CpuCheck:
     """
 
     def __init__(
-        self, cluster: ClusterState, removed_nodes: Collection[str], forecast: Outlook, measured: Measured
+        self,
+        cluster: ClusterState,
+        removed_nodes: Collection[str],
+        forecast: ReplacementForecast,
+        measured: MeasuredUsage,
     ) -> None:
         snapshot = cluster.snapshot
         self._cluster = cluster
         self._measured = measured
-        self._launch_by_node = {launched_node(launch).name: launch for launch in forecast.launches}
+        self._launch_by_node = {node_for_launch(launch).name: launch for launch in forecast.launches}
         self._type_by_node = {node.name: instance_type_of(snapshot, node) for node in snapshot.nodes}
         self._type_by_node |= {name: launch.instance_type for name, launch in self._launch_by_node.items()}
 
-        self.targets = {node.name: node for node in map(launched_node, forecast.launches)}
+        self.targets = {node.name: node for node in map(node_for_launch, forecast.launches)}
         for node in snapshot.nodes:
             if node.name not in removed_nodes and not node.unschedulable and node.ready == "True":
                 self.targets[node.name] = node
@@ -69,7 +75,7 @@ class _CpuCheck:
         self.t2_workers = {
             name
             for name, node in self.targets.items()
-            if t2_baseline(self._type_by_node[name]) and not cluster.is_control_plane(node)
+            if t2_baseline_percent(self._type_by_node[name]) and not cluster.is_control_plane(node)
         }
 
     def describe_shortage(self, pods: list[Pod], target_names: frozenset[NodeName]) -> str:
@@ -83,9 +89,9 @@ class _CpuCheck:
 
         resident_pods: dict[NodeName, list[Pod]] = {}
         for name in target_names:
-            resident_pods[name] = [pod for pod in self._cluster.pods_on.get(name, ()) if not pod.is_finished]
+            resident_pods[name] = [pod for pod in self._cluster.pods_by_node.get(name, ()) if not pod.is_finished]
         # A new node's DaemonSets are assumed to use what they use on an old one.
-        daemon_pods = [pod for pod in self._cluster.pods_on.get(old_nodes[0].name, ()) if pod.goes_with_node]
+        daemon_pods = [pod for pod in self._cluster.pods_by_node.get(old_nodes[0].name, ()) if pod.is_tied_to_node]
         resident_pods |= dict.fromkeys(new_node_names, daemon_pods)
 
         idle_milli = sum(self._idle_milli(self.targets[name], resident_pods[name]) for name in target_names)
@@ -106,7 +112,7 @@ class _CpuCheck:
 
     def _sustained_milli(self, node: Node) -> float:
         """Return the millicores that the node delivers without CPU credits."""
-        baseline_percent = t2_baseline(self._type_by_node[node.name]) or 100
+        baseline_percent = t2_baseline_percent(self._type_by_node[node.name]) or 100
         return _peak_milli(node) * baseline_percent / 100
 
     def _idle_milli(self, node: Node, pods: list[Pod]) -> float:
@@ -149,7 +155,7 @@ def _pods_by_targets(
 
     pods_by_exact_targets: dict[frozenset[NodeName], list[Pod]] = defaultdict(list)
     for replicas in replicas_by_owner.values():
-        target_names = frozenset(node.name for node in nodes if suits(cluster, replicas[0], node))
+        target_names = frozenset(node.name for node in nodes if node_allows_pod(cluster, replicas[0], node))
         if target_names:  # the forecast itself reports pods that can run nowhere
             pods_by_exact_targets[target_names] += replicas
 
@@ -162,7 +168,7 @@ def _pods_by_targets(
     return pods_by_targets
 
 
-def _needed_milli(pods: Iterable[Pod], measured: Measured) -> float:
+def _needed_milli(pods: Iterable[Pod], measured: MeasuredUsage) -> float:
     """Return the millicores that these pods use, with a safety margin on what exceeds their requests.
 
     A pod that is not measured is assumed to use its request.

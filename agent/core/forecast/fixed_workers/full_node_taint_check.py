@@ -4,51 +4,51 @@ A worker is full if its pods use much more memory than they request, and little 
 requests, so it would put evicted pods there. The daemon prevents that with a PreferNoSchedule taint, the memory taint.
 But the daemon may not be running, or may lack metrics, and then draining other workers is not safe.
 
-Two things are easy to misread here. ``Node.is_full`` means that the node has the taint, not that it needs it. And a
-"counted" snapshot is one in which the pods' requests have been raised to their usage, as by ``counting_use``.
+Two things are easy to misread here. ``Node.has_memory_full_taint`` means that the node has the taint, not that it needs it. And a
+"counted" snapshot is one in which the pods' requests have been raised to their usage, as by ``with_usage_as_requests``.
 """
 
 from collections.abc import Collection
 
-from agent.core.draining.untainted_full_workers import spared_workers
-from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured, counting_use
+from agent.core.draining.untainted_full_workers import workers_exempt_from_taint
+from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage, with_usage_as_requests
 from agent.core.memory_usage.effective_requests import with_used_memory
-from agent.core.memory_usage.full_nodes import full_nodes
-from agent.core.memory_usage.nodes_without_metrics import listed_nodes
+from agent.core.memory_usage.full_nodes import find_full_nodes
+from agent.core.memory_usage.nodes_without_metrics import format_node_names
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node
 from agent.model.plan import Snapshot
 
 
-def full_workers(counted_snapshot: Snapshot) -> list[Node]:
+def find_full_workers(counted_snapshot: Snapshot) -> list[Node]:
     """Return the full workers that accept pods and are not being replaced, sorted by name."""
-    full_names = full_nodes(ClusterState.of(counted_snapshot))
+    full_names = find_full_nodes(ClusterState.of(counted_snapshot))
     workers: list[Node] = []
     for node in counted_snapshot.nodes:
         is_schedulable = node.ready == "True" and not node.unschedulable
-        if node.name in full_names and is_schedulable and names.REPLACE not in node.meta.labels:
+        if node.name in full_names and is_schedulable and names.REPLACE_LABEL not in node.meta.labels:
             workers.append(node)
     return sorted(workers, key=lambda node: node.name)
 
 
-def awaiting_taint(counted_snapshot: Snapshot, removed_nodes: Collection[str] = ()) -> list[Node]:
+def workers_awaiting_taint(counted_snapshot: Snapshot, removed_nodes: Collection[str] = ()) -> list[Node]:
     """Return the remaining full workers that lack the memory taint, although a daemon would set it now."""
     # An exempt worker is not waited for. It gets the taint before any pods move that could overfill it.
     exempt_names = _exempt_workers(counted_snapshot)
-    untainted = [node for node in full_workers(counted_snapshot) if not node.is_full]
+    untainted = [node for node in find_full_workers(counted_snapshot) if not node.has_memory_full_taint]
     return [node for node in untainted if node.name not in exempt_names and node.name not in removed_nodes]
 
 
 def _exempt_workers(counted_snapshot: Snapshot, removed_nodes: Collection[str] = ()) -> set[names.NodeName]:
     """Return the full workers that the daemon leaves untainted, because all replicas would land on one other node."""
     cluster = ClusterState.of(counted_snapshot)
-    return spared_workers(cluster, full_nodes(cluster), removed_nodes)
+    return workers_exempt_from_taint(cluster, find_full_nodes(cluster), removed_nodes)
 
 
 def why_untainted(
     snapshot: Snapshot,
-    measured: Measured,
+    measured: MeasuredUsage,
     no_leader_message: str = "",
     removed_nodes: Collection[str] = (),
     *,
@@ -71,37 +71,41 @@ def why_untainted(
         if not snapshot.pools:
             return "there is no NodePool"
 
-    known_to_daemon = {node.name for node in full_workers(with_used_memory(snapshot))}
-    counted_snapshot = counting_use(snapshot, measured)
-    untainted = [node for node in full_workers(counted_snapshot) if not node.is_full and node.name not in removed_nodes]
+    known_to_daemon = {node.name for node in find_full_workers(with_used_memory(snapshot))}
+    counted_snapshot = with_usage_as_requests(snapshot, measured)
+    untainted = [
+        node
+        for node in find_full_workers(counted_snapshot)
+        if not node.has_memory_full_taint and node.name not in removed_nodes
+    ]
     if unmeasured := [node.name for node in untainted if node.name not in known_to_daemon]:
-        return f"the daemon cannot measure {listed_nodes(unmeasured)}"
+        return f"the daemon cannot measure {format_node_names(unmeasured)}"
     if is_preview:
         return ""
 
     # The nodes must show the taint, because a running daemon may be too old to set it, or lack a permission.
-    overdue = [node.name for node in awaiting_taint(counted_snapshot, removed_nodes)]
-    return f"the daemon has not tainted {listed_nodes(overdue)}" if overdue else ""
+    overdue = [node.name for node in workers_awaiting_taint(counted_snapshot, removed_nodes)]
+    return f"the daemon has not tainted {format_node_names(overdue)}" if overdue else ""
 
 
-def staying_full(snapshot: Snapshot, measured: Measured, removed_nodes: Collection[str]) -> str:
+def describe_full_workers(snapshot: Snapshot, measured: MeasuredUsage, removed_nodes: Collection[str]) -> str:
     """Return a message that names the remaining full workers and says whether they are tainted, or else ""."""
-    counted_snapshot = counting_use(snapshot, measured)
-    workers = [node for node in full_workers(counted_snapshot) if node.name not in removed_nodes]
+    counted_snapshot = with_usage_as_requests(snapshot, measured)
+    workers = [node for node in find_full_workers(counted_snapshot) if node.name not in removed_nodes]
     if not workers:
         return ""
-    worker_names = listed_nodes([node.name for node in workers])
+    worker_names = format_node_names([node.name for node in workers])
     verb = "is" if len(workers) == 1 else "are"
     opening = f"{worker_names} {verb} full by the memory that pods use"
 
-    are_all_tainted = all(node.is_full for node in workers)
+    are_all_tainted = all(node.has_memory_full_taint for node in workers)
     if measured.why_untainted and not are_all_tainted:
         return f"{opening}, and no taint keeps further pods away: {measured.why_untainted}"
     tense = "" if are_all_tainted else "will be "
-    message = f"{opening}, and {tense}tainted {names.MEMORY_TAINT} to keep further pods away"
+    message = f"{opening}, and {tense}tainted {names.MEMORY_FULL_TAINT} to keep further pods away"
     if exempt := sorted(_exempt_workers(counted_snapshot, removed_nodes)):
         message += (
-            f"; unless Joinery has a node beside it, {listed_nodes(exempt)} then goes without the taint, which would "
+            f"; unless Joinery has a node beside it, {format_node_names(exempt)} then goes without the taint, which would "
             "gather all replicas on the only other worker"
         )
     return message

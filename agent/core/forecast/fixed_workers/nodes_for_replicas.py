@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from agent.core.disruption import second_nodes
 from agent.core.disruption_blockers import colocated_replicas as colocation
 from agent.core.disruption_blockers.colocated_replicas import ColocatedReplicas
-from agent.core.forecast.cluster_after_plan import expected_node
-from agent.core.forecast.fixed_workers.pod_destinations import Outlook
-from agent.core.scheduling.node_fit import room_of, suits
+from agent.core.forecast.cluster_after_plan import predict_launched_node
+from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast
+from agent.core.scheduling.node_fit import free_capacity_of, node_allows_pod
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import Launch
 from agent.model.kubernetes import Node, Pod
@@ -26,7 +26,7 @@ from agent.model.resources import Resources
 
 
 def launches_for_replicas(
-    cluster: ClusterState, removed_nodes: Collection[str], forecast: Outlook
+    cluster: ClusterState, removed_nodes: Collection[str], forecast: ReplacementForecast
 ) -> tuple[Launch, ...]:
     """Return the launches that separate replicas after the pods of the removed workers have been rescheduled.
 
@@ -40,7 +40,7 @@ def launches_for_replicas(
     if not colocation.has_two_serving_workers(future):
         return ()
 
-    free_capacity: dict[str, Resources] = {node.name: room_of(future, node) for node in future.snapshot.nodes}
+    free_capacity: dict[str, Resources] = {node.name: free_capacity_of(future, node) for node in future.snapshot.nodes}
     new_nodes: list[Node] = []
     launches: list[Launch] = []
     first_unused_id = 1 + max((launch.id for launch in forecast.launches), default=-1)
@@ -54,7 +54,7 @@ def launches_for_replicas(
 
         for planned_launch in second_nodes.schedule_on_new_node(future, pod).launches:
             launch = _with_id(planned_launch, first_unused_id + len(launches))
-            _, new_node = expected_node(future, launch, future.snapshot.now)
+            _, new_node = predict_launched_node(future, launch, future.snapshot.now)
             free_capacity[new_node.name] = launch.allocatable - launch.draft.requests
             new_nodes.append(new_node)
             launches.append(launch)
@@ -83,17 +83,19 @@ def _separable_replicas(cluster: ClusterState, owner_uids: list[str]) -> Iterato
 def _candidate_nodes(cluster: ClusterState, replicas: ColocatedReplicas, new_nodes: list[Node]) -> Iterator[Node]:
     """Yield the nodes that suit one of the replicas: the cluster's first, then those added for other replicas."""
     yield from second_nodes.possible_second_nodes(cluster, replicas)
-    yield from (node for node in new_nodes if suits(cluster, replicas.youngest, node))
+    yield from (node for node in new_nodes if node_allows_pod(cluster, replicas.youngest, node))
 
 
-def _cluster_after_removal(cluster: ClusterState, removed_nodes: Collection[str], forecast: Outlook) -> ClusterState:
+def _cluster_after_removal(
+    cluster: ClusterState, removed_nodes: Collection[str], forecast: ReplacementForecast
+) -> ClusterState:
     """Return the cluster without the removed workers, with the new nodes, and with the pods where they are planned."""
     snapshot = cluster.snapshot
     claims = list(snapshot.claims)
     nodes = [node for node in snapshot.nodes if node.name not in removed_nodes]
     node_by_launch: dict[int | None, NodeName] = {}
     for launch in forecast.launches:
-        claim, node = expected_node(cluster, launch, snapshot.now)
+        claim, node = predict_launched_node(cluster, launch, snapshot.now)
         claims.append(claim)
         nodes.append(node)
         node_by_launch[launch.id] = node.name

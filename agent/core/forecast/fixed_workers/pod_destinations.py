@@ -16,33 +16,33 @@ from typing import Final
 
 import msgspec
 
-from agent.core.decide import decide, prepared
-from agent.core.disruption_blockers.blocking_rules import held_by_place_out_of_reach, lasting_hold
+from agent.core.decide import decide, prepare_cluster
+from agent.core.disruption_blockers.blocking_rules import blocked_by_load_balancer_reach, find_data_blocker
 from agent.core.disruption_blockers.candidates import as_candidate
-from agent.core.draining.eviction_order import is_waited_for
-from agent.core.draining.full_node_taints import tainted_during
+from agent.core.draining.eviction_order import must_stop_before_termination
+from agent.core.draining.full_node_taints import nodes_tainted_during_moves
 from agent.core.draining.untainted_full_workers import prefers_untainted
-from agent.core.draining.workloads.lost_data import why_left_files_keep
-from agent.core.draining.workloads.service_endpoints import is_served_by_node
+from agent.core.draining.workloads.lost_data import describe_data_left_behind
+from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node
 from agent.core.forecast.fixed_workers.spot_and_burstable_warnings import instance_warnings
-from agent.core.forecast.limits_above_node_memory import limit_above_machine, machine_memory
+from agent.core.forecast.limits_above_node_memory import describe_limit_above_node_memory, node_memory_by_pod
 from agent.core.memory_usage.effective_requests import with_used_memory
-from agent.core.scheduling.do_not_disrupt import KEEPS_POD, kept_by, may_be_lost
+from agent.core.scheduling.do_not_disrupt import POD_PROTECTIONS, find_protecting_annotation, is_annotated_safe_to_evict
 from agent.core.scheduling.pod_classification import (
-    budgets_of,
+    find_pdbs_of,
     is_active,
     is_reschedulable,
     may_be_evicted,
-    needs_place,
+    needs_replacement_capacity,
 )
 from agent.core.state.cluster import ClusterState, nodes_by_name
-from agent.core.state.local_volumes import why_data_keeps
+from agent.core.state.local_volumes import describe_blocking_data
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.kubernetes import Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.names import ClassName
 from agent.model.plan import Placement, Snapshot
-from agent.model.reasons import Reason, Refusal
+from agent.model.reasons import Reason, SchedulingFailure
 
 _EC2_UNREADABLE: Final = "EC2 cannot be read, so it is not known what Joinery could buy; to see why: `joinery check`"
 _TYPES_UNKNOWN: Final = "the instance types of EC2NodeClass {} are not known yet; to see why: `joinery check`"
@@ -53,41 +53,41 @@ class UnmovablePod(msgspec.Struct, frozen=True):
     """A pod that blocks its node's replacement. It can never be evicted, or would not run again afterwards."""
 
     pod: Pod
-    why: str
+    message: str
     """A message that continues after the pod's name, such as "has several PodDisruptionBudgets"."""
 
 
-class Outlook(msgspec.Struct, frozen=True):
+class ReplacementForecast(msgspec.Struct, frozen=True):
     """The forecast for the pods of the nodes that are to be replaced.
 
-    The fields ``kept``, ``data``, ``gathered``, ``above_machine``, ``closing`` and ``machines`` are filled in by
+    The fields ``kept``, ``data``, ``gathered``, ``memory_limit_warning``, ``closing`` and ``machines`` are filled in by
     ``with_drawbacks``. An empty message means that there is nothing to report.
     """
 
-    places: dict[str, str]
+    ready_targets: dict[str, str]
     """The name of the target node for each pod that fits on a Ready node, by the pod's key."""
-    coming: dict[str, str]
+    awaited_targets: dict[str, str]
     """For each pod that must wait for a node: the NodeClaim's or node's name, or a text such as "a new m5.large"."""
-    refused: tuple[Refusal, ...]
+    unschedulable: tuple[SchedulingFailure, ...]
     """The pods that need a node and would get none, or for which that is not known."""
-    kept: tuple[UnmovablePod, ...]
+    unmovable: tuple[UnmovablePod, ...]
     launches: tuple[Launch, ...]
     """The nodes that still have to be launched for these pods."""
-    unknown: str = ""
+    missing_information: str = ""
     """A message that says which missing information may be why pods are unschedulable."""
-    data: dict[str, str] = {}
+    data_blockers: dict[str, str] = {}
     """For each node whose data blocks its removal, a message that names the data and says what the user can do."""
-    gathered: tuple[str, ...] = ()
+    pods_losing_spread: tuple[str, ...] = ()
     """The key of one pod of each workload whose replicas are on several nodes now, and would all be on one."""
-    unreached: dict[str, str] = {}
+    load_balancer_blockers: dict[str, str] = {}
     """A message for each node whose pods might be rescheduled to where their load balancer does not reach them."""
-    above_machine: str = ""
+    memory_limit_warning: str = ""
     """A message that names a container whose memory limit would exceed its new node's memory."""
     placements: tuple[Placement, ...] = ()
     """The plan's placement for each pod that moves."""
-    closing: str = ""
+    closing_time_warning: str = ""
     """A message that names the pools that would get pods, but are scheduled to have no nodes at certain hours."""
-    machines: tuple[str, ...] = ()
+    instance_warnings: tuple[str, ...] = ()
     """Warnings about pods that may land on a spot instance, or on a burstable one with a drawback."""
     replica_launches: tuple[Launch, ...] = ()
     """The nodes that Joinery would launch afterwards to separate replicas. Only `joinery cost` computes them."""
@@ -97,39 +97,41 @@ class Outlook(msgspec.Struct, frozen=True):
         return (*self.launches, *self.replica_launches)
 
     @property
-    def afterwards(self) -> tuple[str, ...]:
+    def drawbacks(self) -> tuple[str, ...]:
         """A message for each drawback of the pods' new nodes."""
-        messages = (*self.machines, self.closing, self.above_machine)
+        messages = (*self.instance_warnings, self.closing_time_warning, self.memory_limit_warning)
         return tuple(message for message in messages if message)
 
 
-def outlook(snapshot: Snapshot, node_names: Collection[str]) -> Outlook:
+def forecast_replacement(snapshot: Snapshot, node_names: Collection[str]) -> ReplacementForecast:
     """Return the whole forecast for replacing these nodes. Raises ``PlanInvalid`` as ``decide`` does."""
     forecast = predict_placements(ClusterState.of(snapshot), node_names)
     return with_drawbacks(snapshot, node_names, forecast)
 
 
-def marked(snapshot: Snapshot, node_names: Collection[str]) -> Snapshot:
+def with_replace_labels(snapshot: Snapshot, node_names: Collection[str]) -> Snapshot:
     """Return the snapshot with these nodes labeled for replacement, with provisioning on and disruption off."""
     nodes = tuple(_with_replace_label(node) if node.name in node_names else node for node in snapshot.nodes)
     return msgspec.structs.replace(snapshot, nodes=nodes, provision=True, disrupt=False)
 
 
 def _with_replace_label(node: Node) -> Node:
-    meta = msgspec.structs.replace(node.meta, labels=node.meta.labels | {names.REPLACE: ""})
+    meta = msgspec.structs.replace(node.meta, labels=node.meta.labels | {names.REPLACE_LABEL: ""})
     return msgspec.structs.replace(node, meta=meta)
 
 
 def _moving_pods(cluster: ClusterState, node_names: Collection[str]) -> list[Pod]:
-    return [pod for pod in cluster.bound if pod.node_name in node_names and is_reschedulable(pod)]
+    return [pod for pod in cluster.bound_pods if pod.node_name in node_names and is_reschedulable(pod)]
 
 
-def predict_placements(cluster: ClusterState, node_names: Collection[str]) -> Outlook:
+def predict_placements(cluster: ClusterState, node_names: Collection[str]) -> ReplacementForecast:
     """Return the part of the forecast that says where the pods of these nodes would run, and which would not."""
     snapshot = cluster.snapshot
     # The decision plans no drain steps for a busy node, and none are needed here.
-    hypothetical = msgspec.structs.replace(marked(snapshot, node_names), busy=(*snapshot.busy, *node_names))
-    plan = decide(hypothetical, like=cluster.once(_shared_decision_state))
+    hypothetical = msgspec.structs.replace(
+        with_replace_labels(snapshot, node_names), busy=(*snapshot.busy, *node_names)
+    )
+    plan = decide(hypothetical, prepared_cluster=cluster.once(_shared_decision_state))
     moving_pods = {pod.key: pod for pod in _moving_pods(cluster, node_names)}
     placements = tuple(placement for placement in plan.placements if placement.pod in moving_pods)
 
@@ -145,42 +147,42 @@ def predict_placements(cluster: ClusterState, node_names: Collection[str]) -> Ou
         else:
             awaited_targets[placement.pod] = placement.claim or placement.node or ""
 
-    failures = {failure.pod: failure for failure in plan.refusals if failure.pod in moving_pods}
+    failures = {failure.pod: failure for failure in plan.scheduling_failures if failure.pod in moving_pods}
     missing_information = _missing_information(cluster)
     for key, pod in moving_pods.items():
-        if key in ready_targets or key in awaited_targets or not needs_place(cluster, pod):
+        if key in ready_targets or key in awaited_targets or not needs_replacement_capacity(cluster, pod):
             continue
         # A pod for which the plan says nothing counts as unschedulable too.
         if missing_information or key not in failures:
             reason = Reason("FailedScheduling", missing_information or _UNDECIDED)
-            failures[key] = Refusal(key, (("", reason),))  # "": the reason concerns no particular NodePool
+            failures[key] = SchedulingFailure(key, (("", reason),))  # "": the reason concerns no particular NodePool
 
     # The plan may also launch nodes for pods that are Pending anyway.
     needed_launch_ids = {placement.launch for placement in placements}
-    return Outlook(
-        places=ready_targets,
-        coming=awaited_targets,
-        refused=tuple(failures.values()),
-        kept=(),
+    return ReplacementForecast(
+        ready_targets=ready_targets,
+        awaited_targets=awaited_targets,
+        unschedulable=tuple(failures.values()),
+        unmovable=(),
         launches=tuple(launch for launch in plan.launches if launch.id in needed_launch_ids),
-        unknown=missing_information if failures else "",
+        missing_information=missing_information if failures else "",
         placements=placements,
-        unreached=_load_balancer_blockers(cluster, node_names),
+        load_balancer_blockers=_load_balancer_blockers(cluster, node_names),
     )
 
 
 def _shared_decision_state(cluster: ClusterState) -> ClusterState:
     """Return the part of a decision that is the same whichever nodes are replaced, so that it is computed only once."""
-    return prepared(marked(cluster.snapshot, ()))
+    return prepare_cluster(with_replace_labels(cluster.snapshot, ()))
 
 
 def _missing_information(cluster: ClusterState) -> str:
     """Return a message that says why it is not known which nodes could be launched, or "" if that is known."""
     snapshot = cluster.snapshot
-    if snapshot.machines is None:
+    if snapshot.instances is None:
         return _EC2_UNREADABLE
     for pool in snapshot.pools:
-        node_class = cluster.node_class.get(pool.node_class)
+        node_class = cluster.node_classes_by_name.get(pool.node_class)
         if node_class is not None and (node_class.resolving or node_class.name not in snapshot.instance_types):
             return _TYPES_UNKNOWN.format(node_class.name)
     return ""
@@ -192,7 +194,7 @@ def _load_balancer_blockers(cluster: ClusterState, node_names: Collection[str]) 
     Nodes that are already labeled for replacement are not checked.
     """
     snapshot = cluster.snapshot
-    if not any(is_served_by_node(cluster, pod) for pod in cluster.bound if pod.node_name in node_names):
+    if not any(is_reached_via_own_node(cluster, pod) for pod in cluster.bound_pods if pod.node_name in node_names):
         return {}
     # Cordon all of these nodes, so that none counts as a target for the pods of another.
     nodes = tuple(
@@ -206,17 +208,19 @@ def _load_balancer_blockers(cluster: ClusterState, node_names: Collection[str]) 
 
     messages: dict[str, str] = {}
     for node in nodes:
-        if node.name in node_names and names.REPLACE not in node.meta.labels:
+        if node.name in node_names and names.REPLACE_LABEL not in node.meta.labels:
             candidate = as_candidate(cordoned_cluster, empty_claim, node, empty_pool)
-            blocker = held_by_place_out_of_reach(cordoned_cluster, candidate)
+            blocker = blocked_by_load_balancer_reach(cordoned_cluster, candidate)
             if blocker is not None:
                 messages[node.name] = blocker.message
     return messages
 
 
-def with_drawbacks(snapshot: Snapshot, node_names: Collection[str], forecast: Outlook) -> Outlook:
+def with_drawbacks(
+    snapshot: Snapshot, node_names: Collection[str], forecast: ReplacementForecast
+) -> ReplacementForecast:
     """Complete the result of ``predict_placements`` with what blocks the removal, and what the pods would lose."""
-    snapshot = marked(snapshot, node_names)
+    snapshot = with_replace_labels(snapshot, node_names)
     cluster = ClusterState.of(snapshot)
     pods = _moving_pods(cluster, node_names)
     placements = forecast.placements
@@ -224,21 +228,21 @@ def with_drawbacks(snapshot: Snapshot, node_names: Collection[str], forecast: Ou
     data_messages = {str(node.name): _data_blocker(cluster, node) for node in snapshot.nodes if node.name in node_names}
     return msgspec.structs.replace(
         forecast,
-        kept=unmovable_pods(cluster, pods),
-        data={name: message for name, message in sorted(data_messages.items()) if message},
-        gathered=_workloads_losing_spread(cluster, placements),
-        above_machine=limit_above_machine(pods, machine_memory(snapshot, placements, launches)),
-        closing=_closing_time_warning(snapshot, placements, launches),
-        machines=tuple(instance_warnings(cluster, node_names, pods, launches)),
+        unmovable=unmovable_pods(cluster, pods),
+        data_blockers={name: message for name, message in sorted(data_messages.items()) if message},
+        pods_losing_spread=_workloads_losing_spread(cluster, placements),
+        memory_limit_warning=describe_limit_above_node_memory(pods, node_memory_by_pod(snapshot, placements, launches)),
+        closing_time_warning=_closing_time_warning(snapshot, placements, launches),
+        instance_warnings=tuple(instance_warnings(cluster, node_names, pods, launches)),
     )
 
 
 def _data_blocker(cluster: ClusterState, node: Node) -> str:
     """Return a message about the data that blocks a removal which the user has asked for, or "" if there is none."""
-    blocker = lasting_hold(cluster, node)
+    blocker = find_data_blocker(cluster, node)
     if blocker is None:
-        return why_left_files_keep(cluster, node)
-    volume_message = why_data_keeps(cluster.local_volumes.get(node.name, ()), is_asked=True)
+        return describe_data_left_behind(cluster, node)
+    volume_message = describe_blocking_data(cluster.local_volumes.get(node.name, ()), removal_requested=True)
     return volume_message or blocker.message
 
 
@@ -254,13 +258,13 @@ def _closing_time_warning(snapshot: Snapshot, placements: Sequence[Placement], l
     closing_pools = ", ".join(sorted(pool.name for pool in snapshot.pools if pool.closed and pool.name in target_pools))
     if not closing_pools:
         return ""
-    return f"pods run in NodePool {closing_pools}, and may be down at its closing time ({names.CLOSED})"
+    return f"pods run in NodePool {closing_pools}, and may be down at its closing time ({names.CLOSED_WINDOWS})"
 
 
 def _workloads_losing_spread(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[str, ...]:
     """Return the key of one pod of each workload whose replicas could move from several nodes onto a single one."""
     # The daemon gives nodes whose memory is full a PreferNoSchedule taint.
-    tainted_nodes = tainted_during(ClusterState.of(with_used_memory(cluster.snapshot)), placements)
+    tainted_nodes = nodes_tainted_during_moves(ClusterState.of(with_used_memory(cluster.snapshot)), placements)
     nodes = cluster.once(nodes_by_name)
     target_by_pod = {
         placement.pod: placement.node or placement.claim or f"launch {placement.launch}" for placement in placements
@@ -277,7 +281,7 @@ def _workloads_losing_spread(cluster: ClusterState, placements: Sequence[Placeme
         return any(prefers_untainted(pod, tainted_node, node) for node in untainted_nodes)
 
     replicas_by_owner: dict[str, list[Pod]] = defaultdict(list)
-    for pod in cluster.bound:
+    for pod in cluster.bound_pods:
         if pod.owner_uid and pod.owner_kind in {"ReplicaSet", "StatefulSet"} and is_active(pod):
             replicas_by_owner[pod.owner_uid].append(pod)
 
@@ -303,7 +307,7 @@ def unmovable_pods(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[Unmovabl
 
 def _why_unmovable(cluster: ClusterState, pod: Pod) -> str:
     """Return why the pod can never be evicted or would not run again afterwards, or "" if it can move."""
-    if not is_active(pod) or not is_waited_for(pod, cluster.snapshot.now):
+    if not is_active(pod) or not must_stop_before_termination(pod, cluster.snapshot.now):
         return ""
     if pod.never_pulled_image and pod.owner_kind:
         return (
@@ -313,7 +317,7 @@ def _why_unmovable(cluster: ClusterState, pod: Pod) -> str:
     if not may_be_evicted(cluster, pod):
         return _why_not_evictable(cluster, pod)
     # The drain waits for a pod that runs to completion, so only a long-running one would be lost.
-    would_be_lost = not pod.owner_kind and not may_be_lost(pod.meta) and pod.restart_policy == "Always"
+    would_be_lost = not pod.owner_kind and not is_annotated_safe_to_evict(pod.meta) and pod.restart_policy == "Always"
     if would_be_lost:
         return f'has no controller that would create it anew; to lose it, annotate it {names.SAFE_TO_EVICT}: "true"'
     return ""
@@ -321,9 +325,9 @@ def _why_unmovable(cluster: ClusterState, pod: Pod) -> str:
 
 def _why_not_evictable(cluster: ClusterState, pod: Pod) -> str:
     """Return a message that names the annotation or the PodDisruptionBudgets that forbid the pod's eviction."""
-    if (annotation := kept_by(pod.meta, KEEPS_POD)) is not None:
+    if (annotation := find_protecting_annotation(pod.meta, POD_PROTECTIONS)) is not None:
         return f"is annotated {annotation}"
-    pdb_names = sorted(pdb.meta.name for pdb in budgets_of(cluster, pod))
+    pdb_names = sorted(pdb.meta.name for pdb in find_pdbs_of(cluster, pod))
     if pdb_names:
         # The Eviction API rejects a pod that several PDBs select, whatever they allow.
         pdbs = (

@@ -8,14 +8,14 @@ do not block the replacement.
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
-from agent.core.scheduling.node_fit import fits
+from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import Launch
-from agent.model.burstable import has_unknown_credits, t2_baseline
+from agent.model.burstable import has_unknown_credits, t2_baseline_percent
 from agent.model.kubernetes import Node, Pod
 from agent.model.plan import Snapshot
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 
 _SPOT_DESCRIPTION: Final = "a spot instance, which EC2 can take back at any time"
 _T2_DESCRIPTION: Final = "a T2 instance, which EC2 slows down once its CPU credits are spent"
@@ -52,8 +52,8 @@ def instance_warnings(
         _T2_DESCRIPTION,
         cluster,
         pods=pods,
-        launches=[launch for launch in launches if t2_baseline(launch.instance_type)],
-        nodes=[node for node in remaining_workers if t2_baseline(instance_type_of(snapshot, node))],
+        launches=[launch for launch in launches if t2_baseline_percent(launch.instance_type)],
+        nodes=[node for node in remaining_workers if t2_baseline_percent(instance_type_of(snapshot, node))],
     )
     unpriced_types = sorted({launch.instance_type for launch in launches if has_unknown_credits(launch.instance_type)})
     if unpriced_types:
@@ -79,17 +79,17 @@ def _warnings_for(
     fitting_pods = [pod for pod in pods if _fits_on_any(cluster, pod, nodes)]
     if fitting_pods:
         nodes_to_cordon = [node.name for node in nodes if _can_take_any(cluster, node, fitting_pods)]
-        cordon = f"first run: `kubectl cordon {shell(*nodes_to_cordon)}`"
+        cordon = f"first run: `kubectl cordon {shell_quote(*nodes_to_cordon)}`"
         pod_names = _name_pods(fitting_pods)
         yield f"{pod_names} may run on {description}; to prevent that, which may lower the saving, {cordon}"
 
 
 def _fits_on_any(cluster: ClusterState, pod: Pod, nodes: Sequence[Node]) -> bool:
-    return any(fits(cluster, pod, node) for node in nodes)
+    return any(pod_fits_node(cluster, pod, node) for node in nodes)
 
 
 def _can_take_any(cluster: ClusterState, node: Node, pods: Sequence[Pod]) -> bool:
-    return any(fits(cluster, pod, node) for pod in pods)
+    return any(pod_fits_node(cluster, pod, node) for pod in pods)
 
 
 def _name_pods(pods: Sequence[Pod]) -> str:

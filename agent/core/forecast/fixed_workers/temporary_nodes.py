@@ -17,9 +17,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.disruption_blockers.blocking_rules import lasting_hold
+from agent.core.disruption_blockers.blocking_rules import find_data_blocker
 from agent.core.draining.workloads.workload_replicas import topmost_owner
-from agent.core.scheduling.pod_classification import is_reschedulable, name_stem, promised_pods
+from agent.core.scheduling.pod_classification import is_reschedulable, name_stem, pods_launched_for
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim, Pod
@@ -74,10 +74,10 @@ def _is_permanent(cluster: ClusterState, claim: NodeClaim, node: Node, steady_po
     """Return whether one of Joinery's nodes would keep running without any pod from a fixed node."""
     pool = cluster.pool_of(claim)
     is_never_consolidated = pool is not None and (pool.replicas is not None or pool.consolidate_after_seconds is None)
-    if is_never_consolidated or lasting_hold(cluster, node) is not None:
+    if is_never_consolidated or find_data_blocker(cluster, node) is not None:
         return True
 
-    pods = [pod for pod in cluster.pods_on.get(node.name, ()) if is_reschedulable(pod)]
+    pods = [pod for pod in cluster.pods_by_node.get(node.name, ()) if is_reschedulable(pod)]
     now = cluster.snapshot.now
     age = now - (claim.meta.created_at or now)
     if age >= _MAX_BURST_DURATION:
@@ -103,7 +103,7 @@ def _steady_pod_keys(cluster: ClusterState, autoscaled: AutoscaledWorkloads) -> 
         return set()  # any workload may be autoscaled
     evicted_stems = _name_stems_of_evicted_pods(cluster.snapshot)
     keys: set[str] = set()
-    for pod in cluster.bound:
+    for pod in cluster.bound_pods:
         if pod.restart_policy != "Always" or name_stem(pod.key) not in evicted_stems:
             continue
         workload = topmost_owner(pod, cluster.snapshot.workloads)
@@ -122,7 +122,7 @@ def _name_stems_of_evicted_pods(snapshot: Snapshot) -> set[str]:
     stems: set[str] = set()
     for claim in snapshot.claims:
         launched_at = claim.meta.created_at or snapshot.now
-        keys = promised_pods(claim)
+        keys = pods_launched_for(claim)
         # A StatefulSet's replacement pod has the old name, so only its age tells it from the evicted pod.
         has_original_pod = any(key in created_at and created_at[key] <= launched_at for key in keys)
         if not has_original_pod:

@@ -13,11 +13,11 @@ from itertools import groupby
 from math import sqrt
 from typing import Final, NamedTuple
 
-from agent.core.forecast.history_replay.replay import BATCH, Stay
+from agent.core.forecast.history_replay.replay import EVENT_BATCH_WINDOW, PodLifetime
 
-MOST_PODS: Final = 400
+DEFAULT_WORK_BUDGET: Final = 400
 """The default budget, in units of work."""
-DOUBLING_PODS: Final = 200
+PODS_AT_HALF_SPEED: Final = 200
 """With this many pods in the cluster, a decision takes twice as long as in an empty one."""
 _DAY: Final = timedelta(days=1)
 
@@ -30,19 +30,21 @@ class _Change(NamedTuple):
     """How the number of pods changes when walking back past this time: -1 for a creation, and 1 for a deletion."""
 
 
-def quick_start(lifetimes: Collection[Stay], began: datetime, ended: datetime, budget: int = MOST_PODS) -> datetime:
+def choose_quick_period_start(
+    lifetimes: Collection[PodLifetime], began: datetime, ended: datetime, budget: int = DEFAULT_WORK_BUDGET
+) -> datetime:
     """Return the earliest time, not before ``began``, from which a replay until ``ended`` is within the budget."""
-    changes = [_Change(lifetime.came, -1) for lifetime in lifetimes if lifetime.came > began]
+    changes = [_Change(lifetime.created_at, -1) for lifetime in lifetimes if lifetime.created_at > began]
     for lifetime in lifetimes:
-        if lifetime.went is not None and lifetime.went > began:
-            changes.append(_Change(lifetime.went, 1))
+        if lifetime.ended_at is not None and lifetime.ended_at > began:
+            changes.append(_Change(lifetime.ended_at, 1))
     newest_first = sorted(changes, reverse=True)
 
-    pod_count = sum(lifetime.went is None for lifetime in lifetimes)
+    pod_count = sum(lifetime.ended_at is None for lifetime in lifetimes)
     work = 0.0
-    for _, group in groupby(newest_first, key=lambda change: (ended - change.time) // BATCH):
+    for _, group in groupby(newest_first, key=lambda change: (ended - change.time) // EVENT_BATCH_WINDOW):
         batch = list(group)
-        slowdown = 1 + pod_count / DOUBLING_PODS
+        slowdown = 1 + pod_count / PODS_AT_HALF_SPEED
         # The changes in one batch share their decisions, so they count as the square root of their number.
         # A unit of work is two changes.
         work += sqrt(len(batch)) * slowdown / 2

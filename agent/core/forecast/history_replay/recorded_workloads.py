@@ -59,5 +59,5 @@ def with_recorded_workloads(snapshot: Snapshot, began: datetime, backoffs: Backo
     # The bare suffix is the owner of the moved pods that have no digest.
     moved_owner_uids = [uid for uid in (MOVED_SUFFIX, *workloads) if uid.endswith(MOVED_SUFFIX)]
     move_periods = dict.fromkeys(moved_owner_uids, (began, ONGOING))
-    configmap = StateConfigMap(stored=StoredState(moved=move_periods, backoffs=backoffs))
+    configmap = StateConfigMap(stored=StoredState(recent_moves=move_periods, backoffs=backoffs))
     return replace(snapshot, services=tuple(services), workloads=workloads, configmap=configmap)

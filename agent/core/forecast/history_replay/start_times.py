@@ -12,13 +12,13 @@ from typing import Final
 
 import msgspec
 
-from agent.model.pod_wait_times import ESTIMATED_SECONDS
+from agent.model.pod_wait_times import ESTIMATED_WAIT_SECONDS
 
-LATEST: Final = 9
+RECENT_START_COUNT: Final = 9
 """How many of the most recent starts count. They are few, so that a faster image soon shows in the median."""
 
 
-class Start(msgspec.Struct, frozen=True, order=True, array_like=True):
+class RecordedStart(msgspec.Struct, frozen=True, order=True, array_like=True):
     """One node's start. It is stored as a JSON array and sorted by its fields, so their order must not change."""
 
     ready_at: datetime
@@ -31,16 +31,16 @@ class StartTimes(msgspec.Struct, frozen=True):
     """The medians of the most recent starts, in seconds."""
 
     by_pool: dict[str, int] = {}
-    seconds: int = ESTIMATED_SECONDS
+    default_seconds: int = ESTIMATED_WAIT_SECONDS
     """For pools that have launched no node: the median over all pools, or an estimate if there is no start at all."""
 
     @classmethod
-    def of(cls, starts: Iterable[Start]) -> StartTimes:
+    def of(cls, starts: Iterable[RecordedStart]) -> StartTimes:
         """Compute the medians. A start that was recorded twice counts once."""
         oldest_first = sorted(set(starts))
         if not oldest_first:
             return cls()
-        starts_by_pool: dict[str, list[Start]] = defaultdict(list)
+        starts_by_pool: dict[str, list[RecordedStart]] = defaultdict(list)
         for start in oldest_first:
             starts_by_pool[start.pool].append(start)
         median_by_pool = {pool: _recent_median(pool_starts) for pool, pool_starts in starts_by_pool.items()}
@@ -53,11 +53,11 @@ class StartTimes(msgspec.Struct, frozen=True):
 
     def for_pool(self, pool: str) -> timedelta:
         """Return the time from the decision to launch a node of this pool until pods are bound to it."""
-        return timedelta(seconds=self.by_pool.get(pool, self.seconds))
+        return timedelta(seconds=self.by_pool.get(pool, self.default_seconds))
 
 
 NOT_MEASURED: Final = StartTimes()
 
 
-def _recent_median(oldest_first: Sequence[Start]) -> int:
-    return median_high(start.seconds for start in oldest_first[-LATEST:])
+def _recent_median(oldest_first: Sequence[RecordedStart]) -> int:
+    return median_high(start.seconds for start in oldest_first[-RECENT_START_COUNT:])

@@ -15,10 +15,10 @@ from operator import add, le, sub
 from typing import Final, NamedTuple
 
 from agent.core.provisioning.bin_packing.greedy_heuristic import pack_greedily
-from agent.core.provisioning.bin_packing.linear_programme import solve_lp, value_of
+from agent.core.provisioning.bin_packing.linear_program import solve_lp, value_of
 from agent.core.provisioning.bin_packing.offering_index import ALL_OFFERINGS, union
-from agent.core.provisioning.bin_packing.problem import NewNode, OpenNode, Packing, filled_with
-from agent.core.scheduling.hostname_constraints import FREE
+from agent.core.provisioning.bin_packing.problem import NewNode, NodeBeingFilled, PackingProblem, pack_on_one_node
+from agent.core.scheduling.hostname_constraints import NO_HOST_RULE
 
 _SMALL_PROBLEM_UNITS: Final = 100
 """Up to this many units, all heuristics are tried: one wrong choice can easily be a fifth of the price."""
@@ -42,7 +42,7 @@ _Subset = tuple[int, ...]
 """Some of the pods, as the number of units of each demand."""
 
 
-def solve_heuristically(problem: Packing) -> list[NewNode]:
+def solve_heuristically(problem: PackingProblem) -> list[NewNode]:
     """Pack the pods with several heuristics, and return the nodes of the best result.
 
     The result may leave pods out, and may have more nodes than ``problem.max_nodes``.
@@ -70,7 +70,7 @@ def solve_heuristically(problem: Packing) -> list[NewNode]:
     return _merge_pairs(problem, best) if len(best) <= _MAX_NODES_TO_MERGE else best
 
 
-def _run_heuristics(problem: Packing) -> list[list[NewNode]]:
+def _run_heuristics(problem: PackingProblem) -> list[list[NewNode]]:
     """Return the result of each heuristic that is worth its time for a problem of this size."""
     units = sum(demand.count for demand in problem.demands)
     is_small = units <= _SMALL_PROBLEM_UNITS
@@ -89,21 +89,21 @@ def _run_heuristics(problem: Packing) -> list[list[NewNode]]:
     return results
 
 
-def _single_unit_prices(problem: Packing) -> list[int]:
+def _single_unit_prices(problem: PackingProblem) -> list[int]:
     """Return the distinct prices of the cheapest node for one unit of each demand, in ascending order."""
-    masks = [problem.with_room_for(demand) for demand in problem.demands]
-    return sorted({problem.offerings.price(mask) for mask in masks if mask})
+    masks = [problem.mask_fitting(demand) for demand in problem.demands]
+    return sorted({problem.offerings.lowest_price(mask) for mask in masks if mask})
 
 
-def _first_fit(problem: Packing, price_ceiling: int | None = None) -> list[NewNode]:
+def _first_fit(problem: PackingProblem, price_ceiling: int | None = None) -> list[NewNode]:
     """Put each pod on the first node that can take it, or else on a new one, and return the nodes.
 
     Demands are taken in their given order, in which the scheduler has put the largest first. A node can take a pod if
     some instance type is large enough for all its pods. With a ``price_ceiling``, no node costs more than that, unless
     its first pod needs a more expensive type.
     """
-    nodes: list[OpenNode] = []
-    below_ceiling = ALL_OFFERINGS if price_ceiling is None else problem.offerings.up_to(price_ceiling)
+    nodes: list[NodeBeingFilled] = []
+    below_ceiling = ALL_OFFERINGS if price_ceiling is None else problem.offerings.mask_up_to_price(price_ceiling)
     for demand_index in _dependents_last(problem, range(len(problem.demands))):
         demand = problem.demands[demand_index]
         remaining = demand.count
@@ -113,8 +113,8 @@ def _first_fit(problem: Packing, price_ceiling: int | None = None) -> list[NewNo
             remaining -= node.add(demand_index, remaining)
 
         while remaining:
-            fits_below_ceiling = below_ceiling & problem.with_room_for(demand)
-            node = OpenNode.of_any_type(problem, below_ceiling if fits_below_ceiling else ALL_OFFERINGS)
+            fits_below_ceiling = below_ceiling & problem.mask_fitting(demand)
+            node = NodeBeingFilled.of_any_type(problem, below_ceiling if fits_below_ceiling else ALL_OFFERINGS)
             added = node.add(demand_index, remaining)
             if not added:
                 break  # not even an empty node can take these pods
@@ -123,26 +123,26 @@ def _first_fit(problem: Packing, price_ceiling: int | None = None) -> list[NewNo
     return [node.finish() for node in nodes]
 
 
-def _quick_lower_bound(problem: Packing) -> float:
+def _quick_lower_bound(problem: PackingProblem) -> float:
     """Return a lower bound on the price of nodes for all pods, based on their total requests alone.
 
     Returns infinity if some pod restricts the other pods on its node, as with anti-affinity or host ports. Requests say
     too little about the price then, so the caller accepts the result that it has.
     """
-    demands = [demand for demand in problem.demands if problem.with_room_for(demand)]
-    if any(demand.host is not FREE for demand in demands):
+    demands = [demand for demand in problem.demands if problem.mask_fitting(demand)]
+    if any(demand.host_rule is not NO_HOST_RULE for demand in demands):
         return inf
 
     offerings = problem.offerings
     total_requests = []
     for dimension in range(len(offerings.resources)):
-        total_requests.append(sum(demand.amounts[dimension] * demand.count for demand in demands))
-    bits = offerings.non_dominated(union(demand.offerings for demand in demands), total_requests)
-    offers = [(offerings.listed[bit].price, problem.usable_capacity(bit)) for bit in bits]
+        total_requests.append(sum(demand.requests[dimension] * demand.count for demand in demands))
+    bits = offerings.non_dominated(union(demand.mask for demand in demands), total_requests)
+    offers = [(offerings.by_price[bit].price, problem.usable_capacity(bit)) for bit in bits]
     return value_of(total_requests, solve_lp(total_requests, offers).unit_prices)
 
 
-def _merge_pairs(problem: Packing, nodes: Iterable[NewNode]) -> list[NewNode]:
+def _merge_pairs(problem: PackingProblem, nodes: Iterable[NewNode]) -> list[NewNode]:
     """Return the nodes after merging pairs of them into one node, wherever that does not raise the price."""
     result: list[NewNode] = []
     most_expensive_first = sorted(nodes, key=lambda node: (-problem.total_price([node]), node.contents))
@@ -157,18 +157,18 @@ def _merge_pairs(problem: Packing, nodes: Iterable[NewNode]) -> list[NewNode]:
     return result
 
 
-def _merge(problem: Packing, first: NewNode, second: NewNode) -> NewNode | None:
+def _merge(problem: PackingProblem, first: NewNode, second: NewNode) -> NewNode | None:
     """Return one node with the pods of both, or None if there is none or it would cost more than the two."""
     offerings = problem.offerings
     separate_price = problem.total_price([first, second])
 
     # A quick test by masks alone, before the pods are added one demand at a time.
     requests = tuple(map(add, first.used, second.used))
-    mask = first.offerings & second.offerings & offerings.with_room_for(requests)
-    if not mask or offerings.price(mask) > separate_price:
+    mask = first.mask & second.mask & offerings.mask_fitting(requests)
+    if not mask or offerings.lowest_price(mask) > separate_price:
         return None
 
-    node = OpenNode.of_any_type(problem)
+    node = NodeBeingFilled.of_any_type(problem)
     units_by_demand = Counter(dict(first.contents)) + Counter(dict(second.contents))
     for demand_index in _dependents_last(problem, units_by_demand):
         units = units_by_demand[demand_index]
@@ -178,9 +178,9 @@ def _merge(problem: Packing, first: NewNode, second: NewNode) -> NewNode | None:
     return merged if problem.total_price([merged]) <= separate_price else None
 
 
-def _dependents_last(problem: Packing, demand_indexes: Iterable[int]) -> list[int]:
+def _dependents_last(problem: PackingProblem, demand_indexes: Iterable[int]) -> list[int]:
     """Sort the demands so that pods whose affinity requires other pods on their node come after all others."""
-    return sorted(demand_indexes, key=lambda index: (bool(problem.demands[index].host.needs), index))
+    return sorted(demand_indexes, key=lambda index: (bool(problem.demands[index].host_rule.affinity_selectors), index))
 
 
 class _Solution(NamedTuple):
@@ -190,7 +190,7 @@ class _Solution(NamedTuple):
     nodes: list[NewNode]
 
 
-def solve_exactly(problem: Packing) -> list[NewNode] | None:
+def solve_exactly(problem: PackingProblem) -> list[NewNode] | None:
     """Return the cheapest possible nodes for the pods, most expensive first. At equal price, fewer nodes win.
 
     Pods that fit no offering are ignored, and so is ``problem.max_nodes``. Returns None if the method does not apply:
@@ -202,8 +202,8 @@ def solve_exactly(problem: Packing) -> list[NewNode] | None:
 
         best(AAB) = min(node(A) + best(AB), node(AA) + best(B), node(AB) + best(A), node(AAB))
     """
-    all_pods = tuple(demand.count if problem.with_room_for(demand) else 0 for demand in problem.demands)
-    has_dependent_pods = any(demand.host.needs for demand in problem.demands)
+    all_pods = tuple(demand.count if problem.mask_fitting(demand) else 0 for demand in problem.demands)
+    has_dependent_pods = any(demand.host_rule.affinity_selectors for demand in problem.demands)
     if problem.min_values or has_dependent_pods:
         return None
     subset_count = prod(units + 1 for units in all_pods)  # including the empty subset
@@ -216,7 +216,7 @@ def solve_exactly(problem: Packing) -> list[NewNode] | None:
 
     single_nodes: list[tuple[_Subset, NewNode, int]] = []
     for subset in subsets:
-        node = filled_with(problem, subset)
+        node = pack_on_one_node(problem, subset)
         if node is not None:
             single_nodes.append((subset, node, problem.total_price([node])))
 

@@ -31,9 +31,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.linear_programme import solve_lp, value_of
+from agent.core.provisioning.bin_packing.linear_program import solve_lp, value_of
 from agent.core.provisioning.bin_packing.offering_index import OfferingMask, ResourceVector, sum_vectors
-from agent.core.provisioning.bin_packing.problem import NewNode, OpenNode, Packing
+from agent.core.provisioning.bin_packing.problem import NewNode, NodeBeingFilled, PackingProblem
 from agent.core.scheduling.hostname_constraints import HostRule
 
 # These constants trade the price of the result against speed. No value makes a result invalid.
@@ -54,14 +54,14 @@ _MAX_LEAD: Final = 0.1
 
 
 def pack_greedily(
-    problem: Packing, *, thorough: bool = False, min_node_price: int = 0, first_pod_choices: int = 1
+    problem: PackingProblem, *, thorough: bool = False, min_node_price: int = 0, first_pod_choices: int = 1
 ) -> list[NewNode]:
     """Pack the pods onto new nodes, and return the nodes. Pods that fit no offering are left out.
 
     Args:
         problem: The pods and the offerings.
         thorough: Whether to try all instance types after each sort, and not only those that the LP favors. A pod's
-            value is then its share of its own cheapest node (``Packing.cost``). This is slower.
+            value is then its share of its own cheapest node (``PackingProblem.unit_cost``). This is slower.
         min_node_price: Cheaper types are avoided, unless all suitable types are cheaper. This leads to fewer nodes.
         first_pod_choices: How many different demands to try as the first pod of each node.
     """
@@ -75,8 +75,8 @@ def pack_greedily(
         for index, units in reserved.items():
             remaining_units[index] -= units
 
-        mask = demands[batch[0]].offerings
-        eligible = [index for index, demand in enumerate(demands) if demand.offerings & mask and remaining_units[index]]
+        mask = demands[batch[0]].mask
+        eligible = [index for index, demand in enumerate(demands) if demand.mask & mask and remaining_units[index]]
         packer = _BatchPacker(problem, remaining_units, eligible, frozenset(batch), thorough, first_pod_choices)
         nodes += packer.pack(mask, min_node_price)
 
@@ -85,24 +85,24 @@ def pack_greedily(
     return nodes
 
 
-def _form_batches(problem: Packing) -> list[list[int]]:
+def _form_batches(problem: PackingProblem) -> list[list[int]]:
     """Return the batches in the order in which they are packed, each as a list of demand indexes."""
     demands_by_mask: defaultdict[OfferingMask, list[int]] = defaultdict(list)
     for index, demand in enumerate(problem.demands):
-        if problem.with_room_for(demand):
-            demands_by_mask[demand.offerings].append(index)
+        if problem.mask_fitting(demand):
+            demands_by_mask[demand.mask].append(index)
 
     # A demand whose affinity requires other pods on its node first gets a batch of its own, while those are unplaced.
     batches = []
     for indexes in demands_by_mask.values():
-        batches += [[index] for index in indexes if problem.demands[index].host.needs]
+        batches += [[index] for index in indexes if problem.demands[index].host_rule.affinity_selectors]
     for mask in sorted(demands_by_mask, key=lambda mask: (mask.bit_count(), mask)):
         batches.append(demands_by_mask[mask])
     return batches
 
 
 def _reserved_for_later_batches(
-    problem: Packing, remaining_units: Sequence[int], batches: Sequence[list[int]]
+    problem: PackingProblem, remaining_units: Sequence[int], batches: Sequence[list[int]]
 ) -> dict[int, int]:
     """Return how many units of each demand the first of the batches must leave for the later ones.
 
@@ -112,10 +112,10 @@ def _reserved_for_later_batches(
     """
     demands = problem.demands
     # A pod that needs other pods on its node must be able to get any of them.
-    if any(remaining_units[index] and demands[index].host.needs for index in batches[0]):
+    if any(remaining_units[index] and demands[index].host_rule.affinity_selectors for index in batches[0]):
         return {}
 
-    masks = [demands[batch[0]].offerings for batch in batches]
+    masks = [demands[batch[0]].mask for batch in batches]
     sizes = []
     for batch in batches:
         sizes.append(sum(remaining_units[index] for index in batch))
@@ -124,7 +124,9 @@ def _reserved_for_later_batches(
     for later in range(1, len(batches)):
         if not sizes[0] or not masks[0] & masks[later]:
             continue
-        capped = [index for index in batches[later] if remaining_units[index] and _caps_own_pods(demands[index].host)]
+        capped = [
+            index for index in batches[later] if remaining_units[index] and _caps_own_pods(demands[index].host_rule)
+        ]
         if not capped:
             continue
         competing_units = sum(sizes[earlier] for earlier in range(later) if masks[earlier] & masks[later])
@@ -140,7 +142,7 @@ def _reserved_for_later_batches(
 
 def _caps_own_pods(rule: HostRule) -> bool:
     """Return whether the rule limits how many of its own pods share a node, as anti-affinity among replicas does."""
-    return any(selector in rule.matches for selector, _ in (*rule.caps, *rule.wishes))
+    return any(selector in rule.matching_selectors for selector, _ in (*rule.caps, *rule.preferred_caps))
 
 
 class _NodeType(NamedTuple):
@@ -165,10 +167,10 @@ class _DemandQueue(msgspec.Struct):
     """For each block of demands, the smallest request in each dimension. If that does not fit, none of them does."""
 
     @classmethod
-    def build(cls, problem: Packing, demand_indexes: Iterable[int], dimension: int) -> _DemandQueue:
+    def build(cls, problem: PackingProblem, demand_indexes: Iterable[int], dimension: int) -> _DemandQueue:
         demands = problem.demands
-        largest_first = sorted(demand_indexes, key=lambda index: -demands[index].amounts[dimension])
-        requests = [demands[index].amounts for index in largest_first]
+        largest_first = sorted(demand_indexes, key=lambda index: -demands[index].requests[dimension])
+        requests = [demands[index].requests for index in largest_first]
         block_minimums = []
         for start in range(0, len(requests), _BLOCK_SIZE):
             requests_by_dimension = zip(*requests[start : start + _BLOCK_SIZE], strict=True)
@@ -183,7 +185,7 @@ class _BatchPacker(msgspec.Struct):
     ``all_types`` are the types that the batch may use, cheapest first.
     """
 
-    problem: Packing
+    problem: PackingProblem
     remaining_units: list[int]
     """For each demand, the units that have no node yet. The list is shared with the caller, and updated in place."""
     eligible_demands: list[int]
@@ -242,13 +244,13 @@ class _BatchPacker(msgspec.Struct):
 
     def _remaining_requests(self, demand_index: int) -> list[int]:
         units = self.remaining_units[demand_index]
-        return [amount * units for amount in self.problem.demands[demand_index].amounts]
+        return [amount * units for amount in self.problem.demands[demand_index].requests]
 
     def _node_types(self, mask: OfferingMask, total_requests: ResourceVector, min_price: int) -> list[_NodeType]:
         """Return the offerings in ``mask`` that no cheaper one dominates, and that cost ``min_price`` if any does."""
         offerings = self.problem.offerings
         node_types = [
-            _NodeType(bit, offerings.listed[bit].price, self.problem.usable_capacity(bit))
+            _NodeType(bit, offerings.by_price[bit].price, self.problem.usable_capacity(bit))
             for bit in offerings.non_dominated(mask, total_requests)
         ]
         expensive_enough = [node_type for node_type in node_types if node_type.price >= min_price]
@@ -316,7 +318,7 @@ class _BatchPacker(msgspec.Struct):
         """Put each demand in the queue of the resource of which it takes the largest share."""
         demands_by_dimension: list[list[int]] = [[] for _ in range(dimension_count)]
         for index in self.eligible_demands:
-            shares = list(map(mul, self.problem.demands[index].amounts, self.scale))
+            shares = list(map(mul, self.problem.demands[index].requests, self.scale))
             dominant_dimension = shares.index(max(shares))
             demands_by_dimension[dominant_dimension].append(index)
         return [
@@ -326,8 +328,8 @@ class _BatchPacker(msgspec.Struct):
 
     def _unit_value(self, demand_index: int) -> float:
         if self.thorough:
-            return self.problem.cost(demand_index)
-        return value_of(self.problem.demands[demand_index].amounts, self.unit_prices)
+            return self.problem.unit_cost(demand_index)
+        return value_of(self.problem.demands[demand_index].requests, self.unit_prices)
 
     def _tightest_cap(self) -> tuple[set[int], float]:
         """Find the cap on the pods per node that forces the most nodes. Return its demands, and that number of nodes.
@@ -339,8 +341,8 @@ class _BatchPacker(msgspec.Struct):
         pods_by_cap: defaultdict[tuple[int, int], dict[int, int]] = defaultdict(dict)
         for index in self.eligible_demands:
             demand = self.problem.demands[index]
-            for selector, max_pods in (*demand.host.caps, *demand.host.wishes):
-                if selector in demand.host.matches and max_pods:
+            for selector, max_pods in (*demand.host_rule.caps, *demand.host_rule.preferred_caps):
+                if selector in demand.host_rule.matching_selectors and max_pods:
                     pods_by_cap[selector, max_pods][index] = self.remaining_units[index] * demand.pods_per_unit
         if not pods_by_cap:
             return set(), 0.0
@@ -354,7 +356,7 @@ class _BatchPacker(msgspec.Struct):
 
     def _best_node(
         self, total_requests: ResourceVector, all_types: Sequence[_NodeType], first_demands: Sequence[int]
-    ) -> OpenNode | None:
+    ) -> NodeBeingFilled | None:
         """Fill a trial node for each of a few types and each first demand, and return the best value for money.
 
         Returns None if no trial node took a pod.
@@ -387,25 +389,27 @@ class _BatchPacker(msgspec.Struct):
             # One node for all remaining pods may be best, even if the LP does not favor its type.
             candidates += _cheapest_holding(total_requests, all_types)
 
-        first_requests = self.problem.demands[first_demand].amounts
+        first_requests = self.problem.demands[first_demand].requests
         large_enough = [node_type for node_type in candidates if node_type.can_hold(first_requests)]
         if large_enough:
             return large_enough
         return _cheapest_holding(first_requests, all_types)
 
-    def _price_per_value(self, node: OpenNode) -> float:
+    def _price_per_value(self, node: NodeBeingFilled) -> float:
         """Return the price of the cheapest offering for the node's pods, divided by their value. Lower is better."""
         offerings = self.problem.offerings
-        price = offerings.price(node.allowed_mask & offerings.with_room_for(node.used))
+        price = offerings.lowest_price(node.allowed_mask & offerings.mask_fitting(node.used))
         if self.thorough:
-            value = sum(self.problem.cost(index) * units for index, units in node.units_by_demand.items())
+            value = sum(self.problem.unit_cost(index) * units for index, units in node.units_by_demand.items())
         else:
             value = value_of(node.used, self.unit_prices)
         return price / (value or 1.0)
 
-    def _fill_node(self, node_type: _NodeType, first_demand: int, total_requests: ResourceVector) -> OpenNode | None:
+    def _fill_node(
+        self, node_type: _NodeType, first_demand: int, total_requests: ResourceVector
+    ) -> NodeBeingFilled | None:
         """Return a trial node whose resources are used evenly, or None if it cannot take a unit of ``first_demand``."""
-        node = OpenNode(self.problem, node_type.offering_bit, node_type.capacity)
+        node = NodeBeingFilled(self.problem, node_type.offering_bit, node_type.capacity)
         if not self._add_first_unit(node, first_demand, frozenset()):
             return None
         self._add_capped_gap_filler(node)
@@ -434,7 +438,7 @@ class _BatchPacker(msgspec.Struct):
             progress = node.used[lagging] * weights[lagging]
             other_progress = [node.used[other] * weights[other] for other in open_dimensions if other != lagging]
             gap = min(other_progress, default=1.0) - progress + _MAX_LEAD * max(0.0, 1.0 - progress)
-            progress_per_unit = demands[index].amounts[lagging] * weights[lagging]
+            progress_per_unit = demands[index].requests[lagging] * weights[lagging]
             wanted_units = 1 + max(0, int(gap / (progress_per_unit or 1.0)))
             available_units = self.remaining_units[index] - node.units_by_demand.get(index, 0)
             added_units = node.add(index, min(wanted_units, available_units))
@@ -443,40 +447,40 @@ class _BatchPacker(msgspec.Struct):
             queue_positions[lagging] = position if added_units else position + 1
         return node
 
-    def _add_capped_gap_filler(self, node: OpenNode) -> None:
+    def _add_capped_gap_filler(self, node: NodeBeingFilled) -> None:
         """Add one unit of ``capped_gap_fillers`` to the node before other pods fill it, if one fits.
 
         Each such unit that this batch leaves behind needs a further node later.
         """
         for index in self.capped_gap_fillers:
             is_available = self.remaining_units[index] > node.units_by_demand.get(index, 0)
-            if is_available and all(map(le, self.problem.demands[index].amounts, node.free)):
+            if is_available and all(map(le, self.problem.demands[index].requests, node.free)):
                 node.add(index, 1)
                 return
 
-    def _add_first_unit(self, node: OpenNode, demand_index: int, in_progress: frozenset[int]) -> bool:
+    def _add_first_unit(self, node: NodeBeingFilled, demand_index: int, in_progress: frozenset[int]) -> bool:
         """Add one unit of the demand, after the pods that its affinity requires. Return whether that succeeded.
 
         ``in_progress`` holds the demands that outer calls are adding. It prevents endless recursion on mutual affinity.
         """
-        for selector in self.problem.demands[demand_index].host.needs:
+        for selector in self.problem.demands[demand_index].host_rule.affinity_selectors:
             if node.host_state.counts.get(selector):
                 continue
             if not self._add_unit_matching(node, selector, in_progress | {demand_index}):
                 return False
         return node.add(demand_index, 1) > 0
 
-    def _add_unit_matching(self, node: OpenNode, selector: int, in_progress: frozenset[int]) -> bool:
+    def _add_unit_matching(self, node: NodeBeingFilled, selector: int, in_progress: frozenset[int]) -> bool:
         """Add one unit of any demand that matches the selector. Return whether that succeeded."""
         for index, demand in enumerate(self.problem.demands):
-            if selector not in demand.host.matches or index in in_progress:
+            if selector not in demand.host_rule.matching_selectors or index in in_progress:
                 continue
             is_available = self.remaining_units[index] > node.units_by_demand.get(index, 0)
             if is_available and self._add_first_unit(node, index, in_progress):
                 return True
         return False
 
-    def _next_fitting_position(self, node: OpenNode, dimension: int, start: int) -> int | None:
+    def _next_fitting_position(self, node: NodeBeingFilled, dimension: int, start: int) -> int | None:
         """Return the first position from ``start`` in the dimension's queue whose demand may fit the node, or None."""
         queue = self.queues[dimension]
         demands = self.problem.demands
@@ -491,9 +495,9 @@ class _BatchPacker(msgspec.Struct):
                 for position, index in enumerate(queue.demand_indexes[start:block_end], start):
                     demand = demands[index]
                     is_available = self.remaining_units[index] > node.units_by_demand.get(index, 0)
-                    if not is_available or id(demand.host) in node.rejected_rule_ids:
+                    if not is_available or id(demand.host_rule) in node.rejected_rule_ids:
                         continue
-                    if all(map(le, demand.amounts, free)):
+                    if all(map(le, demand.requests, free)):
                         return position
             start = block_end
         return None

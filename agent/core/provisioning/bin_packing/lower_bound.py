@@ -19,7 +19,7 @@ from operator import add
 from typing import Final
 
 from agent.core.provisioning.bin_packing.cheapest_nodes import solve_exactly
-from agent.core.provisioning.bin_packing.linear_programme import solve_lp, value_of
+from agent.core.provisioning.bin_packing.linear_program import solve_lp, value_of
 from agent.core.provisioning.bin_packing.offering_index import (
     OfferingIndex,
     OfferingMask,
@@ -27,30 +27,30 @@ from agent.core.provisioning.bin_packing.offering_index import (
     sum_vectors,
     union,
 )
-from agent.core.provisioning.bin_packing.problem import Demand, Packing
+from agent.core.provisioning.bin_packing.problem import PackingProblem, PodDemand
 
 _MAX_SPLITTING_MASKS: Final = 12
 """At most this many masks are used to partition the offerings. Each can double the number of linear programs."""
 _ROUNDING_MARGIN: Final = 1e-9
 """The bound is lowered by this fraction, so that floating-point errors cannot lift it above the optimum."""
 
-_DemandsWithMasks = Sequence[tuple[Demand, OfferingMask]]
+_DemandsWithMasks = Sequence[tuple[PodDemand, OfferingMask]]
 """Each demand with the offerings that it may use and that are large enough for it."""
 
 
-def price_lower_bound(offerings: OfferingIndex, demands: Sequence[Demand]) -> int:
+def price_lower_bound(offerings: OfferingIndex, demands: Sequence[PodDemand]) -> int:
     """Return a lower bound on the price of nodes for these pods, in nano-dollars per hour.
 
     Pods that fit no offering are ignored.
     """
-    problem = Packing(offerings, demands)
+    problem = PackingProblem(offerings, demands)
     optimal_nodes = solve_exactly(problem)
     if optimal_nodes is not None:
         return problem.total_price(optimal_nodes)
 
     demands_with_masks = []
     for demand in demands:
-        if mask := problem.with_room_for(demand):
+        if mask := problem.mask_fitting(demand):
             demands_with_masks.append((demand, mask))
     if not demands_with_masks:
         return 0
@@ -63,7 +63,7 @@ def price_lower_bound(offerings: OfferingIndex, demands: Sequence[Demand]) -> in
     charge = max(charge_with_shared_prices, charge_with_separate_prices)
 
     # A pod needs a whole node, however little of it the pod is charged for.
-    single_node_bound = max(offerings.price(mask) for mask in masks)
+    single_node_bound = max(offerings.lowest_price(mask) for mask in masks)
     return max(int(charge * (1 - _ROUNDING_MARGIN)), single_node_bound)
 
 
@@ -82,7 +82,9 @@ def _partition_offerings(masks: Sequence[OfferingMask]) -> list[OfferingMask]:
     return parts
 
 
-def _total_charge(problem: Packing, demands_with_masks: _DemandsWithMasks, parts: Iterable[OfferingMask]) -> float:
+def _total_charge(
+    problem: PackingProblem, demands_with_masks: _DemandsWithMasks, parts: Iterable[OfferingMask]
+) -> float:
     """Return the sum of the pods' charges, with separate unit prices for each part of the offerings.
 
     A pod may end up in any part that it can use, so it is charged at the prices of the part that is cheapest for it.
@@ -96,32 +98,32 @@ def _total_charge(problem: Packing, demands_with_masks: _DemandsWithMasks, parts
         masks = [mask for mask in requests_by_mask if mask & part]
         requests = sum_vectors(requests_by_mask[mask] for mask in masks)
         bits = offerings.non_dominated(part, requests)
-        offers = [(offerings.listed[bit].price, problem.usable_capacity(bit)) for bit in bits]
+        offers = [(offerings.by_price[bit].price, problem.usable_capacity(bit)) for bit in bits]
         unit_prices = solve_lp(requests, offers).unit_prices
 
         for mask in masks:
             # These pods may be excluded from the part's best offerings. So their prices are scaled until the best
             # offering that they can use is worth exactly what it costs.
             factor = min(
-                offerings.listed[bit].price / (value_of(problem.usable_capacity(bit), unit_prices) or 1.0)
+                offerings.by_price[bit].price / (value_of(problem.usable_capacity(bit), unit_prices) or 1.0)
                 for bit in offerings.non_dominated(mask & part, requests)
             )
             price_lists_by_mask[mask].append([unit_price * factor for unit_price in unit_prices])
 
     charges = []
     for demand, mask in demands_with_masks:
-        charge_per_pod = min(value_of(demand.amounts, price_list) for price_list in price_lists_by_mask[mask])
+        charge_per_pod = min(value_of(demand.requests, price_list) for price_list in price_lists_by_mask[mask])
         charges.append(charge_per_pod * demand.count)
     return sum(charges)
 
 
 def _total_requests_by_mask(
-    problem: Packing, demands_with_masks: _DemandsWithMasks
+    problem: PackingProblem, demands_with_masks: _DemandsWithMasks
 ) -> dict[OfferingMask, ResourceVector]:
     """Return the summed requests of the pods that have the same mask."""
     zeros = (0,) * len(problem.offerings.resources)
     totals: dict[OfferingMask, ResourceVector] = {}
     for demand, mask in demands_with_masks:
-        requests = [amount * demand.count for amount in demand.amounts]
+        requests = [amount * demand.count for amount in demand.requests]
         totals[mask] = tuple(map(add, totals.get(mask, zeros), requests))
     return totals

@@ -18,7 +18,7 @@ PODS = tuple(replace(one, meta=replace(one.meta, created_at=OLD), owner_uid="job
 
 def bought(number: int, *pods: Any, minutes_ago: int = 1, **fields: Any) -> Own:
     """Return a node that was bought for one pod of the gang, and became ready so many minutes ago."""
-    promised = {names.PODS: f'["default/a-{number:02}"]'} | fields.pop("annotations", {})
+    promised = {names.LAUNCHED_FOR_PODS: f'["default/a-{number:02}"]'} | fields.pop("annotations", {})
     ready = {"conditions": conditions(*READY, at=NOW - timedelta(minutes=minutes_ago))}
     made = own(number, *pods, kind="t3.xlarge", annotations=promised, **(ready | fields))
     return made._replace(claim=replace(made.claim, node_name=made.node.name))

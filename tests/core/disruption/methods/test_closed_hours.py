@@ -9,26 +9,26 @@ import pytest
 from agent.core.decide import decide
 from agent.manifests.kinds.closed_hours_annotation import parse_closed
 from agent.model import names
-from agent.model.kubernetes import Budget, Closed, NodePool
+from agent.model.kubernetes import ClosedWindow, DisruptionBudget, NodePool
 from tests.build import NOW, meta, pod
 from tests.core.disruption.methods.repair_helpers import sick
 from tests.core.disruption.rules_disruption_helpers import ANY, OPEN, going, guard, kept, own, running, small, world
 
-NIGHT = Closed("0 12 * * *", 8 * 3600)
+NIGHT = ClosedWindow("0 12 * * *", 8 * 3600)
 """From now on."""
 
 
-def closed(*windows: Closed, **fields: Any) -> tuple[NodePool, ...]:
+def closed(*windows: ClosedWindow, **fields: Any) -> tuple[NodePool, ...]:
     return (msgspec.structs.replace(ANY, closed=windows or (NIGHT,), budgets=OPEN, **fields),)
 
 
 def test_a_closed_pool_lets_all_nodes_go_and_pods_are_told_until_when_they_wait() -> None:
     fleet = [own(n, running(f"p{n}", cpu="1900m")) for n in range(1, 5)]
-    assert "Closed" not in going(decide(world(*fleet, pools=closed(Closed("1 12 * * *", 60))))).values()
+    assert "Closed" not in going(decide(world(*fleet, pools=closed(ClosedWindow("1 12 * * *", 60))))).values()
     plan = decide(world(*fleet, pods=(pod("new"),), pools=closed()))
     assert set(going(plan).values()) == {"Closed"}
     assert (len(going(plan)), plan.launches) == (4, ())
-    told = {refusal.pod: refusal.reasons[0][1].message for refusal in plan.refusals}
+    told = {refusal.pod: refusal.reasons[0][1].message for refusal in plan.scheduling_failures}
     assert told.keys() == {"default/new", *(f"default/p{n}" for n in range(1, 5))}
     assert "NodePool workers is closed until 2026-11-25 19:55 UTC (joinery.sh/closed)" in told["default/new"]
 
@@ -43,8 +43,8 @@ def test_it_buys_again_five_minutes_before_the_window_ends() -> None:
 
 def test_windows_that_follow_each_other_are_one_in_the_pools_time_zone() -> None:
     zone = meta("workers", annotations={names.TIME_ZONE: "Asia/Seoul"})
-    pools = closed(Closed("0 20 * * *", 3600 * 4), Closed("0 0 * * *", 3600 * 6), meta=zone)
-    (refusal,) = decide(world(pods=(pod("new"),), pools=pools)).refusals
+    pools = closed(ClosedWindow("0 20 * * *", 3600 * 4), ClosedWindow("0 0 * * *", 3600 * 6), meta=zone)
+    (refusal,) = decide(world(pods=(pod("new"),), pools=pools)).scheduling_failures
     assert "closed until 2026-11-25 20:55 UTC" in refusal.reasons[0][1].message
 
 
@@ -69,7 +69,7 @@ def test_an_unhealthy_node_goes_at_closing_time_unless_it_must_not_be_disrupted(
 @pytest.mark.parametrize(
     ("text", "windows", "fault"),
     [
-        ('- {schedule: "0 20 * * mon-fri", duration: 11h}', (Closed("0 20 * * mon-fri", 39_600),), ""),
+        ('- {schedule: "0 20 * * mon-fri", duration: 11h}', (ClosedWindow("0 20 * * mon-fri", 39_600),), ""),
         ("", (), ""),
         ('- {schedule: "at night", duration: 11h}', (), "schedule"),
         ('- {schedule: "0 20 * * *"}', (), "duration"),
@@ -77,7 +77,9 @@ def test_an_unhealthy_node_goes_at_closing_time_unless_it_must_not_be_disrupted(
         ("20:00", (), "the pool stays open"),
     ],
 )
-def test_the_annotation_is_read_as_that_of_headroom_is(text: str, windows: tuple[Closed, ...], fault: str) -> None:
+def test_the_annotation_is_read_as_that_of_headroom_is(
+    text: str, windows: tuple[ClosedWindow, ...], fault: str
+) -> None:
     found, faults = parse_closed(text)
     assert found == windows
     assert bool(faults) is bool(fault)
@@ -105,10 +107,10 @@ def test_a_node_stays_if_a_budget_cannot_spare_its_replicas_until_the_morning() 
     ("window", "is_told"),
     [
         (NIGHT, False),
-        (Closed("0 12 * * wed", 84 * 3600), False),
-        (Closed("0 12 25 11 *", 14 * 86400), True),
-        (Closed("0 0 * * *", 86400), True),
-        (Closed("* * * * *", 3600), True),
+        (ClosedWindow("0 12 * * wed", 84 * 3600), False),
+        (ClosedWindow("0 12 25 11 *", 14 * 86400), True),
+        (ClosedWindow("0 0 * * *", 86400), True),
+        (ClosedWindow("* * * * *", 3600), True),
     ],
     ids=["a night", "a long weekend", "holidays", "every day", "every minute"],
 )
@@ -126,7 +128,7 @@ def test_a_budget_that_a_starting_replica_will_open_is_no_warning() -> None:
         "b", cpu="300m", memory="300Mi", owner_uid="web", meta=meta("b", namespace="default", created_at=NOW)
     )
     both = own(1, small("a", owner_uid="web"), starting)
-    plan = decide(world(both, pdbs=(guard(),), pools=closed(Closed("0 0 * * *", 86400))))
+    plan = decide(world(both, pdbs=(guard(),), pools=closed(ClosedWindow("0 0 * * *", 86400))))
     assert (going(plan), [one for one in plan.notices if one.reason.code == "NodeKept"]) == ({}, [])
 
 
@@ -149,7 +151,7 @@ def test_a_node_whose_replicas_need_room_elsewhere_goes_first_and_alone() -> Non
 def test_a_fixed_worker_that_waits_for_the_morning_keeps_no_node_of_a_closed_pool() -> None:
     other = own(1, running("other", cpu="1900m", meta=meta("other", namespace="other")))
     worker = own(2, *(small(name, owner_uid="web") for name in "ab"))
-    labels = {names.HOSTNAME: worker.node.name, names.REPLACE: names.WAITING}
+    labels = {names.HOSTNAME: worker.node.name, names.REPLACE_LABEL: names.REPLACE_WAITING}
     waiting = msgspec.structs.replace(worker.node, meta=meta(worker.node.name, labels=labels))
     about = {"claims": (other.claim,), "machines": (other.machine,), "pdbs": (guard(1),), "pools": closed()}
     assert going(decide(world(other, worker._replace(node=waiting), **about))) == {"workers-1": "Closed"}
@@ -166,7 +168,7 @@ def begun(node):
 
 @pytest.mark.parametrize("at_once", ["1", "100%"])
 def test_nodes_without_a_database_close_first_and_those_with_nothing_else_last(at_once) -> None:
-    pools = (msgspec.structs.replace(closed()[0], budgets=(Budget(nodes=at_once),)),)
+    pools = (msgspec.structs.replace(closed()[0], budgets=(DisruptionBudget(nodes=at_once),)),)
     nodes = [own(1, database("db")), own(2, database("queue"), small("a")), own(3, small("b"), small("c"), small("d"))]
     for left in (3, 2, 1):
         assert going(decide(world(*nodes[:left], pools=pools))) == {f"workers-{left}": "Closed"}
@@ -201,7 +203,7 @@ def test_the_node_that_needs_room_gets_the_pools_budget_before_one_with_a_deadli
     other = running("other", cpu="1900m", meta=meta("other", namespace="other"))
     nodes = own(1, other, termination_grace_seconds=600), own(2, database("db"), small("web", owner_uid="web"))
     pools = (
-        msgspec.structs.replace(closed()[0], budgets=(Budget(nodes="1"),)),
+        msgspec.structs.replace(closed()[0], budgets=(DisruptionBudget(nodes="1"),)),
         msgspec.structs.replace(ANY, meta=meta("open")),
     )
     assert going(decide(world(*nodes, pdbs=(guard(1),), pools=pools))) == {"workers-2": "Closed"}
@@ -221,7 +223,9 @@ DATABASES = {
     "a StatefulSet": [database("db")],
     "an operator's single instance": [operated("pg-1")],
     "an operator's two instances": [operated("pg-1"), operated("pg-2")],
-    "a store's Deployment with a volume": [small("db", owner_uid="db", claims=("db",), sign_of_store="port 3306")],
+    "a store's Deployment with a volume": [
+        small("db", owner_uid="db", claims=("db",), data_store_evidence="port 3306")
+    ],
 }
 
 

@@ -8,20 +8,22 @@ from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import EvictPod, TerminateMachine
 from agent.model.scheduling_constraints import Requirement
-from agent.model.volumes import Volume, VolumeClaim
+from agent.model.volumes import PersistentVolume, PersistentVolumeClaim
 from tests.build import NOW, machine, meta
 from tests.core.disruption.rules_disruption_helpers import small, world
 from tests.core.disruption.waiting_for_jobs_helpers import draining
 
 RESERVED = {names.CAPACITY_TYPE: "reserved", names.RESERVATION: "cr-1"}
-DISK = Volume(meta("disk"), claim="default/rows", terms=((Requirement(names.HOSTNAME, "In", (machine(1).id,)),),))
+DISK = PersistentVolume(
+    meta("disk"), claim="default/rows", terms=((Requirement(names.HOSTNAME, "In", (machine(1).id,)),),)
+)
 DATABASE = small("db", claims=("rows",), owner_kind="StatefulSet", owner_uid="db")
 
 
 def plan_for(pods, *, minutes_left=10, reason="Interrupted", is_disposable=False):
     ends = {names.TERMINATION_TIMESTAMP: (NOW + timedelta(minutes=minutes_left)).isoformat()}
     node = draining(reason, *pods, labels=RESERVED, interruption=NOW, annotations=ends)
-    rows = VolumeClaim(meta("rows", namespace="default"), "disk", is_disposable=is_disposable)
+    rows = PersistentVolumeClaim(meta("rows", namespace="default"), "disk", is_disposable=is_disposable)
     return decide(world(node, volumes=(DISK,), volume_claims=(rows,)))
 
 

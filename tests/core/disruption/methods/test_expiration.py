@@ -6,18 +6,20 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.disruption.methods.expiration import Expired
-from agent.core.disruption_blockers.candidates import candidates
+from agent.core.disruption.methods.expiration import ExpirationMethod
+from agent.core.disruption_blockers.candidates import find_candidates
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import CordonNode, SetFinishing
-from agent.model.kubernetes import Budget
+from agent.model.kubernetes import DisruptionBudget
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import ANY, going, guard, own, running, small, world
 
 HOUR = 3600
-OFFICE_HOURS = Budget(nodes="0", reasons=("Underutilized", "Drifted"), schedule="0 8 * * *", duration_seconds=10 * HOUR)
-SUNDAYS = Budget(nodes="0", reasons=("Drifted",), schedule="0 6 * * sun", duration_seconds=164 * HOUR)
+OFFICE_HOURS = DisruptionBudget(
+    nodes="0", reasons=("Underutilized", "Drifted"), schedule="0 8 * * *", duration_seconds=10 * HOUR
+)
+SUNDAYS = DisruptionBudget(nodes="0", reasons=("Drifted",), schedule="0 6 * * sun", duration_seconds=164 * HOUR)
 WEB = running("web", cpu="1500m", memory="5Gi")
 
 
@@ -32,7 +34,7 @@ def expired(*budgets, pods=(WEB,), zone="UTC", **fields):
         pytest.param([OFFICE_HOURS], "UTC", 6, id="office hours"),
         pytest.param([OFFICE_HOURS], "Europe/Berlin", 5, id="in the pool's time zone"),
         pytest.param([replace(OFFICE_HOURS, nodes="0%", reasons=None)], "UTC", 6, id="for all reasons"),
-        pytest.param([OFFICE_HOURS, Budget(nodes="0")], "UTC", 6, id="beside a permanent budget"),
+        pytest.param([OFFICE_HOURS, DisruptionBudget(nodes="0")], "UTC", 6, id="beside a permanent budget"),
         pytest.param([OFFICE_HOURS, replace(OFFICE_HOURS, schedule="0 18 * * *")], "UTC", 16, id="one after another"),
         pytest.param([replace(OFFICE_HOURS, schedule="* 8-17 * * *", duration_seconds=60)], "UTC", 6, id="by minutes"),
         pytest.param([SUNDAYS], "UTC", 86, id="Sunday night"),
@@ -49,7 +51,7 @@ def test_an_expired_node_waits_for_the_maintenance_window(budgets, zone, hours):
 @pytest.mark.parametrize(
     "budgets",
     [
-        pytest.param([Budget(nodes="0")], id="a permanent zero"),
+        pytest.param([DisruptionBudget(nodes="0")], id="a permanent zero"),
         pytest.param([replace(OFFICE_HOURS, duration_seconds=24 * HOUR)], id="a schedule without a gap"),
         pytest.param([replace(OFFICE_HOURS, reasons=("Underutilized",))], id="a window for savings"),
         pytest.param([replace(OFFICE_HOURS, nodes="1")], id="a budget above zero"),
@@ -61,7 +63,7 @@ def test_other_budgets_do_not_hold_expiry(budgets):
 
 @pytest.mark.parametrize(("pods", "reason"), [((), "Empty"), ((small("web"),), "Underutilized")])
 def test_a_node_that_waits_for_the_window_is_still_consolidated(pods, reason):
-    assert going(decide(expired(Budget(nodes="1"), SUNDAYS, pods=pods))) == {"workers-1": reason}
+    assert going(decide(expired(DisruptionBudget(nodes="1"), SUNDAYS, pods=pods))) == {"workers-1": reason}
 
 
 def test_a_node_that_waits_for_the_window_is_neither_cordoned_for_a_switchover_nor_closed_to_new_pods():
@@ -71,13 +73,13 @@ def test_a_node_that_waits_for_the_window_is_neither_cordoned_for_a_switchover_n
         ]
 
     for fields in ({"pdbs": (guard(0),)}, {"pods": (WEB, small("build", owner_kind="", restart_policy="Never"))}):
-        assert marks(Budget(nodes="0"), **fields)
+        assert marks(DisruptionBudget(nodes="0"), **fields)
         assert not marks(OFFICE_HOURS, **fields)
 
 
 def test_explain_names_the_window():
     cluster = ClusterState.of(expired(OFFICE_HOURS))
-    [candidate] = candidates(cluster, (), {})
-    assert Expired().why_not(cluster, candidate) == (
+    [candidate] = find_candidates(cluster, (), {})
+    assert ExpirationMethod().why_not_disrupt(cluster, candidate) == (
         "not before 2026-11-25 18:00 UTC, in the first maintenance window after its expiry at 2026-11-25 04:00 UTC"
     )

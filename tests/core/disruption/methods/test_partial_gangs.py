@@ -9,14 +9,14 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.core.explanations.nodes import explain_node
-from agent.core.provisioning.provisioner import scheduling_input
+from agent.core.provisioning.provisioner import build_scheduling_input
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.gangs import pending_gangs
 from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid
-from agent.core.verification.gangs import check_whole_gangs
+from agent.core.verification.gangs import check_gangs_can_start
 from agent.model import names
-from agent.model.kubernetes import DISRUPTED, Budget
+from agent.model.kubernetes import DISRUPTED, DisruptionBudget
 from agent.model.plan import Backoff, DecisionSettings, InProcessState, Plan, Snapshot, StateConfigMap, StoredState
 from agent.model.reasons import Reason
 from agent.wire.pod_groups import gang_spec
@@ -34,10 +34,10 @@ def second_plan(asked: Snapshot, **fields: Any) -> Plan:
 
 
 def test_half_of_the_nodes_go_at_once_whatever_the_pool_says_about_empty_nodes() -> None:
-    keeping = pool(consolidate_after_seconds=None, budgets=(Budget(nodes="0"),))
+    keeping = pool(consolidate_after_seconds=None, budgets=(DisruptionBudget(nodes="0"),))
     nominated = tuple(replace(one, nominated_node=bought(0).node.name) for one in PODS[:1]) + PODS[1:]
     asked = half(pools=(keeping,), pods=nominated)
-    plan = second_plan(asked, memory=InProcessState())
+    plan = second_plan(asked, in_process_state=InProcessState())
     assert (going(plan), plan.launches) == (GIVEN_BACK, ())
     assert plan.next_at is not None
     assert plan.next_at <= NOW + timedelta(minutes=3)
@@ -84,7 +84,11 @@ def test_of_two_half_gangs_one_gets_the_nodes_of_both() -> None:
 def after_a_failed_join(minutes_ago: int) -> Snapshot:
     failed = Backoff(1, NOW, NOW + timedelta(seconds=5), Reason("RegistrationTimeout", "instance i-1 did not join"))
     nodes = bought(0, minutes_ago=minutes_ago + 5), bought(1, minutes_ago=minutes_ago)
-    return half(*nodes, memory=InProcessState(), configmap=StateConfigMap(stored=StoredState(backoffs={"job": failed})))
+    return half(
+        *nodes,
+        in_process_state=InProcessState(),
+        configmap=StateConfigMap(stored=StoredState(backoffs={"job": failed})),
+    )
 
 
 def test_a_gang_keeps_its_nodes_while_one_that_failed_to_join_is_bought_again() -> None:
@@ -121,7 +125,9 @@ def test_a_large_gang_of_high_priority_is_not_overtaken_while_the_launch_rate_de
 def test_a_gang_that_needs_no_new_node_does_not_wait_for_one_that_the_launch_rate_delays() -> None:
     free = own(9, labels={"for": "b"})
     pods = (*PODS, *gang("b", 2, cpu="300m", node_selector={"for": "b"}))
-    asked = half(bought(0), free, pods=pods, memory=InProcessState(), settings=DecisionSettings(launches_per_minute=1))
+    asked = half(
+        bought(0), free, pods=pods, in_process_state=InProcessState(), settings=DecisionSettings(launches_per_minute=1)
+    )
     assert placed(decide(asked)) == {"a": 2, "b": 2}
 
 
@@ -160,7 +166,7 @@ def test_an_elastic_gang_gets_what_there_is_if_that_is_enough_to_start(minimum: 
 def test_nothing_is_bought_before_enough_pods_of_a_gang_exist(asked: Snapshot) -> None:
     plan = decide(asked)
     assert plan.launches == ()
-    assert "only 3 of the 8 pods that must start together exist" in plan.refusals[0].reasons[0][1].message
+    assert "only 3 of the 8 pods that must start together exist" in plan.scheduling_failures[0].reasons[0][1].message
 
 
 def test_the_last_pod_of_a_gang_whose_other_pods_have_succeeded_gets_a_node() -> None:
@@ -177,7 +183,7 @@ def test_a_pod_for_which_the_scheduler_makes_room_by_preemption_counts_towards_t
 def test_the_check_refuses_nodes_for_half_of_a_gang() -> None:
     cluster = ClusterState.of(limited(2, *PODS))
     with pytest.raises(PlanInvalid, match="nodes are bought for gang default/a, but only for 2 of 4"):
-        check_whole_gangs(pending_gangs(cluster, PODS), schedule(scheduling_input(cluster, PODS)))
+        check_gangs_can_start(pending_gangs(cluster, PODS), schedule(build_scheduling_input(cluster, PODS)))
 
 
 def test_a_node_whose_disruption_may_still_be_cancelled_counts_against_the_limit() -> None:

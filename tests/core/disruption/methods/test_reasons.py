@@ -6,9 +6,9 @@ import pytest
 from agent.core.consolidation.savings import Replacement
 from agent.core.decide import decide
 from agent.core.disruption.disrupt import METHODS
-from agent.core.disruption.plan_builder import Planning
-from agent.core.disruption.simulation import Simulation
-from agent.core.disruption_blockers.candidates import candidates
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder
+from agent.core.disruption.simulation import RemovalSimulation
+from agent.core.disruption_blockers.candidates import find_candidates
 from agent.core.explanations.nodes import explain_node
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.cluster import ClusterState
@@ -35,20 +35,22 @@ def test_a_reason_that_contradicts_itself_holds_up_no_other() -> None:
     plan = decide(there, tolerant=True)
     assert going(plan) == {"workers-2": "Interrupted"}
     # Not even its own replacement could be decided on, but EC2 does not wait for that.
-    assert [fault.part for fault in plan.bugs] == ["nodes that are Interrupted", "nodes that are Drifted"]
+    assert [fault.part for fault in plan.internal_errors] == ["nodes that are Interrupted", "nodes that are Drifted"]
 
 
 @pytest.mark.parametrize("reason", ["Drifted", "Expired"])
 def test_no_node_goes_whose_pods_were_told_of_no_place(reason: str) -> None:
     cluster = ClusterState.of(world(own(1, FULL)))
-    found = candidates(cluster, (), {})
-    planning = Planning(cluster, found, (), SchedulingResult(), {})
-    nowhere = Simulation(Replacement(SchedulingResult(), ()))
+    found = find_candidates(cluster, (), {})
+    planning = DisruptionPlanBuilder(cluster, found, (), SchedulingResult(), {})
+    nowhere = RemovalSimulation(Replacement(SchedulingResult(), ()))
     with pytest.raises(PlanInvalid, match="pod default/a has no place"):
         planning.disrupt(found, reason, {"workers-1": "why"}, nowhere)
     assert planning.actions == []
     # Of one that has none, people are told.
-    planning.disrupt(found, reason, {"workers-1": "why"}, msgspec.structs.replace(nowhere, homeless={"default/a"}))
+    planning.disrupt(
+        found, reason, {"workers-1": "why"}, msgspec.structs.replace(nowhere, unschedulable_pods={"default/a"})
+    )
     assert len(planning.actions) == 1
 
 

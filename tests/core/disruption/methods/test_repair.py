@@ -11,7 +11,7 @@ from agent.core.explanations.nodes import explain_node
 from agent.model import names
 from agent.model.actions import BeginTermination, DisruptNode, TerminateMachine, UndisruptNode
 from agent.model.ec2 import CapacityError
-from agent.model.kubernetes import DISRUPTED, Budget, Condition
+from agent.model.kubernetes import DISRUPTED, Condition, DisruptionBudget
 from agent.model.plan import DecisionSettings, InProcessState, Plan
 from tests.build import NOW, after_failed_replacement, meta, pool
 from tests.core.disruption.methods.repair_helpers import full, marked, reporting, sick, unready
@@ -114,7 +114,7 @@ def test_a_node_whose_pods_have_no_other_place_stays_and_people_are_told() -> No
     sold_out = InProcessState(
         capacity_errors=(CapacityError(capacity_type="on-demand", until=NOW + timedelta(minutes=3)),)
     )
-    plan = decide(world(sick(), pools=POOLS, memory=sold_out))
+    plan = decide(world(sick(), pools=POOLS, in_process_state=sold_out))
     assert going(plan) == {}
     (warning,) = warned(plan)
     assert "StorageReady=False since 2026-11-25 11:00:00 UTC, but its pod default/p1 has no place" in warning
@@ -123,15 +123,17 @@ def test_a_node_whose_pods_have_no_other_place_stays_and_people_are_told() -> No
 @pytest.mark.parametrize(
     ("budget", "repairs"),
     [
-        (Budget(), 3),
-        (Budget(nodes="0"), 3),
-        (Budget(reasons=("Unhealthy",)), 2),
-        (Budget(nodes="0", reasons=("Drifted", "Unhealthy")), 0),
-        (Budget(nodes="1", reasons=("Unhealthy",)), 1),
-        (Budget(nodes="0", reasons=("Empty", "Drifted", "Underutilized")), 3),
+        (DisruptionBudget(), 3),
+        (DisruptionBudget(nodes="0"), 3),
+        (DisruptionBudget(reasons=("Unhealthy",)), 2),
+        (DisruptionBudget(nodes="0", reasons=("Drifted", "Unhealthy")), 0),
+        (DisruptionBudget(nodes="1", reasons=("Unhealthy",)), 1),
+        (DisruptionBudget(nodes="0", reasons=("Empty", "Drifted", "Underutilized")), 3),
     ],
 )
-def test_budgets_limit_repairs_and_nodes_that_are_not_ready_do_not_use_them_up(budget: Budget, repairs: int) -> None:
+def test_budgets_limit_repairs_and_nodes_that_are_not_ready_do_not_use_them_up(
+    budget: DisruptionBudget, repairs: int
+) -> None:
     nodes = (unready(1, 40), unready(2, 90), unready(3, 60), *healthy(12))
     longest_due_first = ["workers-2", "workers-3", "workers-1"]
     assert gone(*nodes, pools=(pool(budgets=(budget,)),)) == dict.fromkeys(longest_due_first[:repairs], "Unhealthy")
@@ -139,11 +141,11 @@ def test_budgets_limit_repairs_and_nodes_that_are_not_ready_do_not_use_them_up(b
 
 def test_without_a_budget_for_repairs_an_outage_of_many_nodes_still_replaces_none() -> None:
     nodes = (*(unready(number, 40) for number in range(1, 5)), *healthy(8))
-    assert gone(*nodes, pools=(pool(budgets=(Budget(),)),)) == {}
+    assert gone(*nodes, pools=(pool(budgets=(DisruptionBudget(),)),)) == {}
 
 
 def test_a_node_that_is_being_replaced_uses_the_budget_up() -> None:
-    pools = (pool(budgets=(Budget(reasons=("Unhealthy",)),)),)
+    pools = (pool(budgets=(DisruptionBudget(reasons=("Unhealthy",)),)),)
     plan = decide(world(marked(sick(1), deleted_at=NOW), sick(2), *healthy(8), pools=pools))
     assert (going(plan), warned(plan)) == ({}, [])
     assert kept(plan).endswith("lets 1 node go at a time, and 1 is already going")
@@ -217,7 +219,7 @@ def test_a_problem_of_a_node_that_looks_ready_is_told_before_it_is_due() -> None
 
 
 def test_the_instance_of_a_dead_machine_is_terminated_without_waiting_for_its_pods_to_end() -> None:
-    dated = {names.FAILED_CHECK: "instance", names.TERMINATION_TIMESTAMP: NOW.isoformat()}
+    dated = {names.FAILED_STATUS_CHECK: "instance", names.TERMINATION_TIMESTAMP: NOW.isoformat()}
     dead = full(1, taints=(DISRUPTED,), pod={"meta": meta("p1", namespace="default", deleted_at=NOW)})
     dead = with_node_meta(dead, labels=dead.node.meta.labels | {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"})
     plan = decide(world(marked(dead, deleted_at=NOW, annotations=dated)))
@@ -232,8 +234,10 @@ def test_explain_says_until_when_a_problem_is_tolerated() -> None:
 
 
 def test_a_dead_machine_goes_without_waiting_whatever_budgets_and_the_brake_say() -> None:
-    dead = sick(1, interruption=NOW, annotations={names.FAILED_CHECK: "system"})
-    plan = decide(world(dead, sick(2), sick(3), pools=(pool(budgets=(Budget(nodes="0", reasons=("Unhealthy",)),)),)))
+    dead = sick(1, interruption=NOW, annotations={names.FAILED_STATUS_CHECK: "system"})
+    plan = decide(
+        world(dead, sick(2), sick(3), pools=(pool(budgets=(DisruptionBudget(nodes="0", reasons=("Unhealthy",)),)),))
+    )
     (action,) = (a for a in plan.actions if isinstance(a, DisruptNode))
     assert (action.claim.name, action.waits_for, len(plan.launches)) == ("workers-1", (), 1)
     assert "has failed EC2's system status check" in action.reason.message

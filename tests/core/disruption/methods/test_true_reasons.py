@@ -8,7 +8,7 @@ import pytest
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.ec2 import Offering
-from agent.model.kubernetes import Budget
+from agent.model.kubernetes import DisruptionBudget
 from agent.model.names import ClassName
 from agent.model.plan import DecisionSettings, Snapshot
 from agent.model.scheduling_constraints import Requirement
@@ -57,7 +57,7 @@ def test_a_node_that_cannot_be_replaced_holds_up_no_other() -> None:
     first = first._replace(node=replace(first.node, unschedulable=True))
     types = spot_market(8, 40).instance_types
     types = {name: (*kinds, TYPES[0]) for name, kinds in types.items()}
-    asked = world(first, second, instance_types=types, pools=(replace(ANY, budgets=(Budget(nodes="1"),)),))
+    asked = world(first, second, instance_types=types, pools=(replace(ANY, budgets=(DisruptionBudget(nodes="1"),)),))
     assert going(decide(asked)) == {"workers-2": "Underutilized"}
 
 
@@ -83,12 +83,15 @@ def test_no_cheaper_node_is_said_where_there_is_none() -> None:
     [
         (spot_market(20, 0), "Consolidation saves $0.080/h with its next step."),
         (spot_market(8, 40), "only 8 cheaper instance types would do"),
-        (replace(spot_market(20, 0), pools=(replace(SPOT, budgets=(Budget(nodes="0"),)),)), "lets no node go"),
+        (
+            replace(spot_market(20, 0), pools=(replace(SPOT, budgets=(DisruptionBudget(nodes="0"),)),)),
+            "lets no node go",
+        ),
         (replace(spot_market(20, 0), pools=(replace(SPOT, consolidation_policy="WhenEmpty"),)), "is WhenEmpty"),
     ],
 )
 def test_cost_says_whether_consolidation_will_make_the_saving(asked: Snapshot, said: str) -> None:
     seen = replace(asked, consolidate=False, now=NOW + timedelta(seconds=1))
-    text = cost_text.now(drawn(seen)[2], fresh_packing(seen, decide(seen)))
+    text = cost_text.format_current_cost(drawn(seen)[2], fresh_packing(seen, decide(seen)))
     assert said in text
     assert ("saves none of this at present" in text) is not said.startswith("Consolidation")

@@ -7,20 +7,20 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.draining.workloads.local_data_tracking import record_update
+from agent.core.draining.workloads.local_data_tracking import update_data_records
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import Requirement
-from agent.model.user_messages import Message
-from agent.model.volumes import StorageClass, Volume, VolumeClaim
+from agent.model.user_messages import UserMessage
+from agent.model.volumes import PersistentVolume, PersistentVolumeClaim, StorageClass
 from tests.build import NOW, machine, meta, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import OLD, going, own, running, small, spotty, world
 
 HOME = machine(1).id
-FOLDER = Volume(meta("disk"), claim="default/rows", host_folder="/srv/rows", is_retained=True)
+FOLDER = PersistentVolume(meta("disk"), claim="default/rows", host_folder="/srv/rows", is_retained=True)
 LOCAL = replace(FOLDER, terms=((Requirement(names.HOSTNAME, "In", (HOME,)),),))
-ROWS = VolumeClaim(meta("rows", namespace="default"), "disk")
+ROWS = PersistentVolumeClaim(meta("rows", namespace="default"), "disk")
 WRITES = {"host_folder": "/srv/rows"}
 
 
@@ -29,7 +29,9 @@ def told(plan, code):
 
 
 def recorded(*records):
-    return own(1, node_name=HOME, annotations={names.SEEN_DATA: json.dumps(dict.fromkeys(records, OLD.isoformat()))})
+    return own(
+        1, node_name=HOME, annotations={names.OBSERVED_DATA: json.dumps(dict.fromkeys(records, OLD.isoformat()))}
+    )
 
 
 @pytest.mark.parametrize(
@@ -42,7 +44,7 @@ def recorded(*records):
         pytest.param(replace(LOCAL, storage_class="scratch"), [], False, id="disposable"),
         pytest.param(FOLDER, ["claim:default/rows"], True, id="a folder"),
         pytest.param(FOLDER, [], False, id="a folder elsewhere"),
-        pytest.param(Volume(meta("other")), ["volume:disk"], False, id="deleted"),
+        pytest.param(PersistentVolume(meta("other")), ["volume:disk"], False, id="deleted"),
     ],
 )
 def test_a_retained_volume_keeps_its_node_without_a_claim(volume, records, stays):
@@ -52,8 +54,8 @@ def test_a_retained_volume_keeps_its_node_without_a_claim(volume, records, stays
 
 def test_the_record_of_a_retained_folder_follows_it_to_its_next_claim():
     def next_records(node, **fields):
-        update = record_update(ClusterState.of(world(node, volumes=(FOLDER,), **fields)), node.claim)
-        return list(json.loads(update.annotations[names.SEEN_DATA]))
+        update = update_data_records(ClusterState.of(world(node, volumes=(FOLDER,), **fields)), node.claim)
+        return list(json.loads(update.annotations[names.OBSERVED_DATA]))
 
     assert next_records(recorded("claim:default/rows")) == ["volume:disk"]
     assert next_records(recorded("volume:disk"), volume_claims=(ROWS,)) == ["claim:default/rows"]
@@ -90,7 +92,9 @@ def test_new_local_data_gets_on_demand_where_that_is_allowed(provisioner, fields
 
 
 def test_that_preference_is_not_blamed_for_a_refusal():
-    local, other = (plan_for_volume(name, ("spot",), cpu="99").refusals for name in ("topolvm.io", "ebs.csi.aws.com"))
+    local, other = (
+        plan_for_volume(name, ("spot",), cpu="99").scheduling_failures for name in ("topolvm.io", "ebs.csi.aws.com")
+    )
     assert local == other != ()
 
 
@@ -104,12 +108,14 @@ def test_that_preference_is_not_blamed_for_a_refusal():
 )
 def test_a_pod_without_room_on_its_only_node_is_told_the_remedy(fields, words):
     full = own(1, running("neighbour", cpu="1500m"))
-    assert words in str(decide(world(full, pods=(pod(**fields),), volumes=(LOCAL,), volume_claims=(ROWS,))).refusals)
+    assert words in str(
+        decide(world(full, pods=(pod(**fields),), volumes=(LOCAL,), volume_claims=(ROWS,))).scheduling_failures
+    )
 
 
 def test_the_command_that_gives_a_folder_up_can_be_pasted():
     on_spot = own(1, small("wiki", **WRITES), node_name=HOME, labels={names.CAPACITY_TYPE: "spot"})
-    [step] = Message.of(told(decide(world(on_spot)), "DataOnSpot")).steps
+    [step] = UserMessage.of(told(decide(world(on_spot)), "DataOnSpot")).steps
     assert step.command == "kubectl annotate pod -n default wiki joinery.sh/disposable=true --field-manager=joinery"
 
 
@@ -129,12 +135,14 @@ def test_a_pod_that_starts_away_from_its_folder_is_told_until_it_is_back(data):
     def then(before, node, **fields):
         pods = (small(f"wiki-{node}", node=machine(node).id, owner_uid="wiki", **data, **fields),) if node else ()
         fixed = snapshot(nodes=(own(1).node, own(2).node), pods=pods, volumes=(FOLDER,), volume_claims=(ROWS,))
-        return decide(replace(fixed, memory=before.memory, configmap=StateConfigMap(stored=before.stored)))
+        return decide(
+            replace(fixed, in_process_state=before.in_process_state, configmap=StateConfigMap(stored=before.stored))
+        )
 
     new = decide(snapshot())
     between_pods = then(then(new, 1), None)
     away = then(between_pods, 2)
-    after_restart = then(replace(away, memory=new.memory), 2)
+    after_restart = then(replace(away, in_process_state=new.in_process_state), 2)
     cache = then(away, 2, meta=meta("wiki-2", namespace="default", annotations={names.DISPOSABLE: "true"}))
     on_purpose = then(between_pods, 2, node_selector={names.HOSTNAME: machine(2).id})
 
@@ -155,11 +163,11 @@ def test_safe_to_evict_gives_up_the_folder_of_any_pod_but_a_statefulsets():
 
 def test_the_records_of_one_off_jobs_stay_few_and_still_keep_their_node():
     node = recorded(*(f"folder:default/Job/dump-{number}:/srv/rows" for number in range(50)))
-    written = record_update(ClusterState.of(world(node)), node.claim).annotations
-    assert list(json.loads(written[names.SEEN_DATA]))[10:] == ["folder:default/Job/:/srv/rows"]
+    written = update_data_records(ClusterState.of(world(node)), node.claim).annotations
+    assert list(json.loads(written[names.OBSERVED_DATA]))[10:] == ["folder:default/Job/:/srv/rows"]
 
     node = own(1, node_name=HOME, annotations=written)
-    assert record_update(ClusterState.of(world(node)), node.claim) is None
+    assert update_data_records(ClusterState.of(world(node)), node.claim) is None
     assert not going(decide(world(recorded("folder:default/Job/:/srv/rows"))))
 
 
@@ -172,5 +180,5 @@ def test_the_way_to_give_up_an_old_folder_spares_the_data_that_its_workload_has_
     node = recorded("folder:default/Rollout/shop:/data/logs")
     server = running("shop-1", node_name=HOME, owner_kind="Rollout", owner_uid="shop", **fields)
     message = told(decide(world(node, pods=(server,))), "NodeKept")
-    assert f"{names.SEEN_DATA}-" in message
-    assert (names.DISPOSABLE_WORKLOAD in message) == is_offered
+    assert f"{names.OBSERVED_DATA}-" in message
+    assert (names.DISPOSABLE_WORKLOAD_PREFIX in message) == is_offered

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from agent.core.forecast.fixed_workers.removable_workers import Facts, replaceable
+from agent.core.forecast.fixed_workers.removable_workers import FixedWorkerFacts, find_removable_workers
 from agent.model import names
 from agent.model.plan import DecisionSettings
 from tests.core.disruption.replica_separation_helpers import POOL, replica, with_deployments
@@ -21,7 +21,7 @@ def saving(spare_price, *, api_cpu="1500m", shop_replicas=0, hand_over=True):
     snapshot = world(pods=tuple(pods), pools=(POOL,), settings=DecisionSettings(hand_over=hand_over))
     nodes = tuple(fixed(name, **{names.HOSTNAME: name}) for name in ("first", "second", "spare"))
     snapshot = with_deployments(replace(snapshot, nodes=nodes), web=2, api=1, shop=shop_replicas)
-    return replaceable(snapshot, Facts({"first": 0, "second": 0, "spare": spare_price}))
+    return find_removable_workers(snapshot, FixedWorkerFacts({"first": 0, "second": 0, "spare": spare_price}))
 
 
 def test_the_saving_is_lower_by_the_node_that_a_replica_needs_once_the_spare_worker_is_gone():

@@ -3,14 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from agent.core.forecast.fixed_workers.pod_destinations import outlook
+from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
 from agent.core.state.cluster import ClusterState
 from agent.migration.worker_removal_warnings import cautions
 from agent.model import names
 from agent.model.kubernetes import Node, PodDisruptionBudget, Service
 from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import Requirement
-from agent.model.volumes import Volume, VolumeClaim
+from agent.model.volumes import PersistentVolume, PersistentVolumeClaim
 from tests.build import amounts, meta, pod, snapshot
 
 pytestmark = pytest.mark.slow
@@ -23,12 +23,14 @@ def old(name: str, cpu: str = "4", **fields: object) -> Node:
 
 def test_pods_take_the_room_that_is_there_before_any_is_bought():
     pods = (pod("web", node="old-1"), pod("big", cpu="3", memory="4Gi", node="old-1"))
-    found = outlook(snapshot(nodes=(old("old-1"), old("old-2", "2")), pods=pods), {"old-1"})
-    assert found.places == {"default/web": "old-2"}
-    assert found.coming == {"default/big": "a new t3.xlarge"}
+    found = forecast_replacement(snapshot(nodes=(old("old-1"), old("old-2", "2")), pods=pods), {"old-1"})
+    assert found.ready_targets == {"default/web": "old-2"}
+    assert found.awaited_targets == {"default/big": "a new t3.xlarge"}
     assert len(found.launches) == 1
-    unready = outlook(snapshot(nodes=(old("old-1"), old("old-2", "2", ready="False")), pods=pods[:1]), {"old-1"})
-    assert not unready.places
+    unready = forecast_replacement(
+        snapshot(nodes=(old("old-1"), old("old-2", "2", ready="False")), pods=pods[:1]), {"old-1"}
+    )
+    assert not unready.ready_targets
 
 
 def test_pods_that_would_not_come_back_or_may_not_go_are_named():
@@ -44,32 +46,36 @@ def test_pods_that_would_not_come_back_or_may_not_go_are_named():
         ),
         pod("daemon", node="old-1", owner_kind="DaemonSet"),
     )
-    found = outlook(snapshot(nodes=(old("old-1"),), pods=pods), {"old-1"})
-    assert {kept.pod.meta.name: kept.why.partition(";")[0] for kept in found.kept} == {
+    found = forecast_replacement(snapshot(nodes=(old("old-1"),), pods=pods), {"old-1"})
+    assert {kept.pod.meta.name: kept.message.partition(";")[0] for kept in found.unmovable} == {
         "bare": "has no controller that would create it anew",
         "kept": f"is annotated {names.SAFE_TO_EVICT}",
     }
-    bound = outlook(snapshot(nodes=(old("old-1"),), pods=(pod("web", node="old-1"),), pdbs=(never,)), {"old-1"})
-    assert [kept.why for kept in bound.kept] == ["has a PodDisruptionBudget that never lets a pod go (never)"]
+    bound = forecast_replacement(
+        snapshot(nodes=(old("old-1"),), pods=(pod("web", node="old-1"),), pdbs=(never,)), {"old-1"}
+    )
+    assert [kept.message for kept in bound.unmovable] == ["has a PodDisruptionBudget that never lets a pod go (never)"]
 
 
 def test_nothing_is_marked_in_the_cluster_that_was_asked_about():
     world = snapshot(nodes=(old("old-1"),), pods=(pod("web", node="old-1"),))
-    outlook(world, {"old-1"})
-    assert not ClusterState.of(world).replaced()
+    forecast_replacement(world, {"old-1"})
+    assert not ClusterState.of(world).workers_being_replaced()
 
 
 def test_while_ec2_cannot_be_read_a_pod_that_needs_a_new_node_has_no_place():
     pods = (pod("web", node="old-1"), pod("big", cpu="3", memory="4Gi", node="old-1"))
-    found = outlook(snapshot(nodes=(old("old-1"), old("old-2", "2")), pods=pods, machines=None), {"old-1"})
-    assert (found.places, found.coming) == ({"default/web": "old-2"}, {})
-    assert [refusal.pod for refusal in found.refused] == ["default/big"]
-    assert found.unknown.startswith("EC2 cannot be read")
+    found = forecast_replacement(
+        snapshot(nodes=(old("old-1"), old("old-2", "2")), pods=pods, instances=None), {"old-1"}
+    )
+    assert (found.ready_targets, found.awaited_targets) == ({"default/web": "old-2"}, {})
+    assert [refusal.pod for refusal in found.unschedulable] == ["default/big"]
+    assert found.missing_information.startswith("EC2 cannot be read")
 
 
 def test_a_pod_for_which_nothing_is_decided_has_no_place():
     world = snapshot(nodes=(old("old-1"),), pods=(pod("web", node="old-1"),), configmap=StateConfigMap(paused=True))
-    assert [refusal.pod for refusal in outlook(world, {"old-1"}).refused] == ["default/web"]
+    assert [refusal.pod for refusal in forecast_replacement(world, {"old-1"}).unschedulable] == ["default/web"]
 
 
 def test_data_that_may_be_on_a_node_is_a_caution():
@@ -78,8 +84,8 @@ def test_data_that_may_be_on_a_node_is_a_caution():
         nodes=(old("old-1"),),
         pods=(manager,),
         pdbs=(PodDisruptionBudget(meta("manager", namespace="default"), selector=(), disruptions_allowed=0),),
-        volumes=(Volume(meta("disk"), host_folder="/mnt/data"),),
-        volume_claims=(VolumeClaim(meta("data", namespace="default"), "disk", phase="Bound"),),
+        volumes=(PersistentVolume(meta("disk"), host_folder="/mnt/data"),),
+        volume_claims=(PersistentVolumeClaim(meta("data", namespace="default"), "disk", phase="Bound"),),
     )
     guarded, unused, _ = cautions(world, {"old-1"}, (), None)
     assert guarded.startswith("old-1: PodDisruptionBudget default/manager may guard the only copy of a volume")
@@ -88,7 +94,7 @@ def test_data_that_may_be_on_a_node_is_a_caution():
 
 def test_data_on_a_nodes_disk_is_named_with_the_way_out():
     world = snapshot(nodes=(old("old-1"),), pods=(pod("db", node="old-1", host_folder="/srv/db"),))
-    [why] = outlook(world, {"old-1"}).data.values()
+    [why] = forecast_replacement(world, {"old-1"}).data_blockers.values()
     assert why.startswith("pod default/db writes to /srv/db on its disk; to give that up: ")
     assert (
         ": `kubectl annotate pod -n default db joinery.sh/disposable=true --field-manager=joinery` (this destroys "
@@ -98,7 +104,7 @@ def test_data_on_a_nodes_disk_is_named_with_the_way_out():
 
 def test_the_folder_of_a_finished_backup_keeps_a_fixed_node():
     backup = pod("backup", node="old-1", owner_kind="Job", phase="Succeeded", host_folder="/mnt/backups")
-    [why] = outlook(snapshot(nodes=(old("old-1"),), pods=(backup,)), {"old-1"}).data.values()
+    [why] = forecast_replacement(snapshot(nodes=(old("old-1"),), pods=(backup,)), {"old-1"}).data_blockers.values()
     assert why.startswith("pod default/backup wrote to /mnt/backups on its disk")
     assert "kubectl annotate pod -n default backup" in why
 
@@ -116,5 +122,10 @@ def test_a_node_stays_if_its_pod_could_move_out_of_its_load_balancers_reach():
     web = pod("web", node="old-1", ready=True, meta=meta("web", namespace="default", labels={"app": "web"}))
     unused = replace(old("old-2"), meta=meta("old-2", labels={names.EXCLUDE_FROM_LOAD_BALANCERS: ""}))
     world = snapshot(nodes=(old("old-1"), unused), pods=(web,), services=(service,))
-    assert "can run on node old-2, where they get no requests" in outlook(world, {"old-1"}).unreached["old-1"]
-    assert not outlook(world, {"old-1", "old-2"}).unreached, "the other node takes no pods then"
+    assert (
+        "can run on node old-2, where they get no requests"
+        in forecast_replacement(world, {"old-1"}).load_balancer_blockers["old-1"]
+    )
+    assert not forecast_replacement(world, {"old-1", "old-2"}).load_balancer_blockers, (
+        "the other node takes no pods then"
+    )

@@ -5,11 +5,21 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured, crowded_pods, launched_node
-from agent.core.forecast.fixed_workers.pod_destinations import outlook
-from agent.core.forecast.fixed_workers.removable_workers import MOST_NODES, Cause, Facts, Replaceable, replaceable
+from agent.core.forecast.fixed_workers.memory_and_spread_check import (
+    MeasuredUsage,
+    find_pods_that_could_overfill,
+    node_for_launch,
+)
+from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
+from agent.core.forecast.fixed_workers.removable_workers import (
+    MAX_CANDIDATES,
+    FixedWorkerFacts,
+    KeepCause,
+    RemovableWorkers,
+    find_removable_workers,
+)
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
-from agent.core.scheduling.node_fit import suits
+from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, Pod, Toleration
@@ -25,8 +35,8 @@ def in_domain(name: str, domain: str, **fields: Any) -> Pod:
     return pod(name, node=name, node_selector={"domain": domain}, tolerations=tolerations, **fields)
 
 
-def found(prices: dict[str, int], nodes: list[Node], pods: list[Pod], **more: Any) -> Replaceable:
-    return replaceable(snapshot(nodes=tuple(nodes), pods=tuple(pods), **more), Facts(prices))
+def found(prices: dict[str, int], nodes: list[Node], pods: list[Pod], **more: Any) -> RemovableWorkers:
+    return find_removable_workers(snapshot(nodes=tuple(nodes), pods=tuple(pods), **more), FixedWorkerFacts(prices))
 
 
 def test_a_dear_node_goes_and_one_that_is_worth_its_price_stays() -> None:
@@ -34,7 +44,7 @@ def test_a_dear_node_goes_and_one_that_is_worth_its_price_stays() -> None:
     result = found({"dear": LARGE, "fair": MEDIUM}, [fixed("dear"), fixed("fair")], pods)
     assert (result.nodes, result.saving) == (("dear",), LARGE - MEDIUM)
     assert [launch.instance_type for launch in result.launches] == ["t3.medium"]
-    assert result.kept == {"fair": (Cause.NO_SAVING, "its pods would cost no less on Joinery's nodes")}
+    assert result.keep_reasons == {"fair": (KeepCause.NO_SAVING, "its pods would cost no less on Joinery's nodes")}
 
 
 def test_nodes_that_save_only_together_go_together() -> None:
@@ -47,7 +57,9 @@ def test_without_a_pool_only_a_node_goes_whose_pods_fit_on_the_others() -> None:
     pods = [pod(name, cpu="500m", memory="1Gi", node=name) for name in "ab"]
     result = found({"a": MEDIUM, "b": LARGE}, [fixed("a"), fixed("b")], pods, pools=())
     assert (result.nodes, result.saving, result.launches) == (("b",), LARGE, ())
-    assert result.kept == {"a": (Cause.PODS, "pods would fit on no node that stays, and there is no NodePool")}
+    assert result.keep_reasons == {
+        "a": (KeepCause.PODS, "pods would fit on no node that stays, and there is no NodePool")
+    }
 
 
 def test_each_node_that_stays_has_its_reason() -> None:
@@ -55,7 +67,7 @@ def test_each_node_that_stays_has_its_reason() -> None:
     pods = [pod("bare", node="bare", owner_kind=""), in_domain("db", "db")]
     result = found({"control": LARGE, "unknown": 0, "bare": LARGE, "db": LARGE}, nodes, pods)
     assert (result.nodes, result.saving) == ((), 0)
-    assert {name: why.partition(";")[0] for name, (_, why) in result.kept.items()} == {
+    assert {name: why.partition(";")[0] for name, (_, why) in result.keep_reasons.items()} == {
         "control": "it is a control-plane node",
         "unknown": "its price is not known",
         "bare": "pod default/bare has no controller that would create it anew",
@@ -66,7 +78,7 @@ def test_each_node_that_stays_has_its_reason() -> None:
 def test_a_node_stays_for_an_image_that_may_not_be_pulled() -> None:
     result = found({"dear": LARGE}, [fixed("dear")], [pod("shop", node="dear", never_pulled_image="shop:local")])
     assert result.nodes == ()
-    assert "has imagePullPolicy: Never, so another node may lack its image shop:local" in result.kept["dear"][1]
+    assert "has imagePullPolicy: Never, so another node may lack its image shop:local" in result.keep_reasons["dear"][1]
 
 
 @pytest.mark.parametrize(
@@ -81,34 +93,36 @@ def test_a_node_stays_for_an_image_that_may_not_be_pulled() -> None:
 )
 def test_the_last_place_of_a_workload_without_pods_stays(template: dict[str, Any], staying: int) -> None:
     nodes = (fixed("a", disk="ssd"), fixed("b", disk="ssd"), fixed("c", **{names.HOSTNAME: "c"}))
-    facts = Facts(dict.fromkeys("abc", MEDIUM), idle=[IdleWorkload("Deployment", pod("worker", **template))])
+    facts = FixedWorkerFacts(dict.fromkeys("abc", MEDIUM), idle=[IdleWorkload("Deployment", pod("worker", **template))])
 
-    result = replaceable(snapshot(nodes=nodes), facts)
+    result = find_removable_workers(snapshot(nodes=nodes), facts)
 
-    assert len(result.kept) == len(result.kept_for(Cause.LAST_PLACE)) == staying
-    assert all(why.startswith("Deployment default/worker could run its next pod") for _, why in result.kept.values())
+    assert len(result.keep_reasons) == len(result.kept_for(KeepCause.LAST_PLACE)) == staying
+    assert all(
+        why.startswith("Deployment default/worker could run its next pod") for _, why in result.keep_reasons.values()
+    )
 
 
 def test_of_very_many_nodes_the_dearest_are_looked_at() -> None:
-    prices = {f"node-{number}": MEDIUM + number for number in range(MOST_NODES + 1)}
+    prices = {f"node-{number}": MEDIUM + number for number in range(MAX_CANDIDATES + 1)}
     result = found(prices, [fixed(name) for name in prices], [])
-    assert (len(result.nodes), list(result.kept)) == (MOST_NODES, ["node-0"])
+    assert (len(result.nodes), list(result.keep_reasons)) == (MAX_CANDIDATES, ["node-0"])
 
 
 def test_while_ec2_cannot_be_read_it_cannot_tell() -> None:
-    result = found({"dear": LARGE}, [fixed("dear")], [pod("web", node="dear")], machines=None)
-    assert (result.nodes, result.saving, result.kept_for(Cause.UNKNOWN)) == ((), 0, ["dear"])
-    assert result.kept["dear"][1].startswith("EC2 cannot be read")
+    result = found({"dear": LARGE}, [fixed("dear")], [pod("web", node="dear")], instances=None)
+    assert (result.nodes, result.saving, result.kept_for(KeepCause.UNKNOWN)) == ((), 0, ["dear"])
+    assert result.keep_reasons["dear"][1].startswith("EC2 cannot be read")
 
 
 def test_a_machine_with_data_stays_and_only_a_guess_names_a_way_to_give_it_up() -> None:
     pods = (pod("queue-0", node="queue", owner_kind="StatefulSet", empty_dir="data"), pod("db", node="db"))
-    facts = Facts({"queue": LARGE, "db": LARGE}, data={"db": "its disk /dev/sdf outlives the instance"})
-    result = replaceable(snapshot(nodes=(fixed("queue"), fixed("db")), pods=pods), facts)
-    assert result.kept == {
-        "db": (Cause.DATA, "its disk /dev/sdf outlives the instance"),
+    facts = FixedWorkerFacts({"queue": LARGE, "db": LARGE}, data={"db": "its disk /dev/sdf outlives the instance"})
+    result = find_removable_workers(snapshot(nodes=(fixed("queue"), fixed("db")), pods=pods), facts)
+    assert result.keep_reasons == {
+        "db": (KeepCause.DATA, "its disk /dev/sdf outlives the instance"),
         "queue": (
-            Cause.DATA,
+            KeepCause.DATA,
             (
                 "pod default/queue-0 seems to keep data in the emptyDir data; if that is only a cache: "
                 "`kubectl annotate pod -n default queue-0 joinery.sh/disposable=true --field-manager=joinery` "
@@ -122,12 +136,12 @@ def test_a_node_stays_if_what_the_daemon_would_buy_has_less_memory_than_it_uses(
     app = pod("app", memory="1Gi", node="big")
     world = snapshot(nodes=(fixed("big"),), pods=(app,))
 
-    def goes(measured: Measured) -> bool:
-        return bool(replaceable(world, Facts({"big": LARGE}, measured=measured)).nodes)
+    def goes(measured: MeasuredUsage) -> bool:
+        return bool(find_removable_workers(world, FixedWorkerFacts({"big": LARGE}, measured=measured)).nodes)
 
-    assert goes(Measured({app.key: Resources(10, GIB)}, {"big": 3 * GIB}))
-    assert not goes(Measured({app.key: Resources(10, GIB)}, {"big": 4 * GIB})), "its system uses that"
-    assert not goes(Measured({app.key: Resources(10, 4 * GIB)})), "its pod does"
+    assert goes(MeasuredUsage({app.key: Resources(10, GIB)}, {"big": 3 * GIB}))
+    assert not goes(MeasuredUsage({app.key: Resources(10, GIB)}, {"big": 4 * GIB})), "its system uses that"
+    assert not goes(MeasuredUsage({app.key: Resources(10, 4 * GIB)})), "its pod does"
 
 
 def test_pods_that_request_nothing_count_as_200_mib_and_the_system_keeps_its_room() -> None:
@@ -144,7 +158,12 @@ def test_pods_whose_use_nothing_declares_must_fit_wherever_they_may_land() -> No
         pods = tuple(pod(name, cpu="0", memory="0", node=name.partition("-")[0], owner_uid=name) for name in used_mib)
         used = {one.key: used_mib[one.meta.name] << 20 for one in pods}
         world = snapshot(nodes=nodes, pods=pods, used_memory=used if is_seen else {})
-        return [one.meta.name for one in crowded_pods(world, ["old"], outlook(world, ["old"]), Measured.of(used, {}))]
+        return [
+            one.meta.name
+            for one in find_pods_that_could_overfill(
+                world, ["old"], forecast_replacement(world, ["old"]), MeasuredUsage.of(used, {})
+            )
+        ]
 
     tight = {"old-x": 900, "old-y": 800, "b-x": 1500, "c-x": 1500}
     assert crowded(tight | {"b-x": 500, "c-x": 500}) == []
@@ -157,7 +176,7 @@ def test_replicas_stay_on_two_nodes_and_in_two_zones_if_they_were() -> None:
         nodes = [fixed(f"{zone}{number}", **{names.ZONE: zone}) for number, zone in enumerate(zones)]
         pods = [pod(f"web-{one.name}", cpu="100m", memory="128Mi", node=one.name, owner_uid="web") for one in nodes]
         result = found({one.name: MEDIUM for one in nodes}, nodes, pods)
-        return [name[0] for name in result.kept_for(Cause.RISK)]
+        return [name[0] for name in result.kept_for(KeepCause.RISK)]
 
     assert staying("aaaa") == ["a", "a"]
     assert staying("accc") == ["a", "c"]
@@ -165,14 +184,16 @@ def test_replicas_stay_on_two_nodes_and_in_two_zones_if_they_were() -> None:
 
 def test_disks_and_addresses_count_in_the_saving_and_can_undo_it() -> None:
     world = snapshot(nodes=(fixed("dear"),), pods=(pod("web", node="dear"),))
-    result = replaceable(world, Facts({"dear": LARGE}, node_extras={"dear": 5}, class_extras={"default": 2}))
-    assert (result.saving, result.whole_saving) == (LARGE - MEDIUM, LARGE - MEDIUM + 3)
-    assert not replaceable(world, Facts({"dear": LARGE}, class_extras={"default": MEDIUM})).nodes
+    result = find_removable_workers(
+        world, FixedWorkerFacts({"dear": LARGE}, node_extras={"dear": 5}, class_extras={"default": 2})
+    )
+    assert (result.saving, result.total_saving) == (LARGE - MEDIUM, LARGE - MEDIUM + 3)
+    assert not find_removable_workers(world, FixedWorkerFacts({"dear": LARGE}, class_extras={"default": MEDIUM})).nodes
 
 
 def test_a_pod_that_selects_linux_may_move_to_a_new_node() -> None:
     on_linux = pod("dns", cpu="1", node="old", node_selector={names.OS: "linux"})
     world = snapshot(nodes=(fixed("old", **{names.OS: "linux"}),), pods=(on_linux,))
-    [launch] = outlook(world, ["old"]).launches
+    [launch] = forecast_replacement(world, ["old"]).launches
     imported = replace(launch, draft=replace(launch.draft, requirements=()))
-    assert suits(ClusterState.of(world), on_linux, launched_node(imported))
+    assert node_allows_pod(ClusterState.of(world), on_linux, node_for_launch(imported))

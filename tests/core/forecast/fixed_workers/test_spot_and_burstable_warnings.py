@@ -4,9 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.forecast.fixed_workers.cost_reduction_steps import with_shared_nodes
-from agent.core.forecast.fixed_workers.cpu_check import too_few_cpus
-from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
-from agent.core.forecast.fixed_workers.pod_destinations import outlook
+from agent.core.forecast.fixed_workers.cpu_check import describe_cpu_shortage
+from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage
+from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.ec2 import Offering
@@ -41,8 +41,8 @@ def cluster(workers, sold="t3.large", cpu="200m", *, spot=(), sells_spot=False):
 
 
 def lack(seen, going, milli=None):
-    measured = Measured(cpu={one.key: milli for one in seen.pods} if milli else {})
-    return too_few_cpus(ClusterState.of(seen), going, outlook(seen, going), measured)
+    measured = MeasuredUsage(cpu={one.key: milli for one in seen.pods} if milli else {})
+    return describe_cpu_shortage(ClusterState.of(seen), going, forecast_replacement(seen, going), measured)
 
 
 def with_node(seen, name, **fields):
@@ -79,7 +79,7 @@ def test_pods_that_burst_on_t2_get_no_fewer_cpus_than_they_use():
 
 def test_a_spot_worker_that_may_get_pods_is_named_with_the_pod_that_has_most_to_lose():
     seen = cluster({"base": "m5.large", "extra": "m5.large"}, spot=["extra"])
-    [clause] = outlook(seen, ["base"]).afterwards
+    [clause] = forecast_replacement(seen, ["base"]).drawbacks
     assert clause.startswith("pod default/base-db and 1 more may run on a spot instance")
     assert clause.endswith("`kubectl cordon extra`")
 
@@ -87,14 +87,14 @@ def test_a_spot_worker_that_may_get_pods_is_named_with_the_pod_that_has_most_to_
 @pytest.mark.parametrize("closed", [{"unschedulable": True}, {"taints": (Taint("spot", "NoSchedule"),)}])
 def test_a_cordon_or_a_taint_keeps_pods_off_a_spot_worker(closed):
     seen = cluster({"base": "m5.large", "extra": "m5.large"}, spot=["extra"])
-    ahead = outlook(with_node(seen, "extra", **closed), ["base"])
-    assert (ahead.afterwards, ahead.places, len(ahead.coming)) == ((), {}, 2)
+    ahead = forecast_replacement(with_node(seen, "extra", **closed), ["base"])
+    assert (ahead.drawbacks, ahead.ready_targets, len(ahead.awaited_targets)) == ((), {}, 2)
 
 
 def test_a_new_spot_node_is_announced_only_for_pods_that_are_not_on_spot_now():
-    [clause] = outlook(cluster({"a": "m5.large"}, sells_spot=True), ["a"]).afterwards
+    [clause] = forecast_replacement(cluster({"a": "m5.large"}, sells_spot=True), ["a"]).drawbacks
     assert clause.endswith("a spot instance, which EC2 can take back at any time, bought by NodePool workers")
-    assert not outlook(cluster({"a": "m5.large"}, spot=["a"], sells_spot=True), ["a"]).afterwards
+    assert not forecast_replacement(cluster({"a": "m5.large"}, spot=["a"], sells_spot=True), ["a"]).drawbacks
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_a_new_spot_node_is_announced_only_for_pods_that_are_not_on_spot_now():
     [("t2.large", ["slows down"]), ("t8i.large", ["unknown cost"]), ("t3.large", []), ("trn1.2xlarge", [])],
 )
 def test_a_new_burstable_node_is_announced_unless_its_credits_are_in_the_price(sold, said):
-    clauses = outlook(cluster({"a": "m5.large"}, sold), ["a"]).afterwards
+    clauses = forecast_replacement(cluster({"a": "m5.large"}, sold), ["a"]).drawbacks
     assert all(words in clause for words, clause in zip(said, clauses, strict=True))
 
 
@@ -123,5 +123,5 @@ def test_a_t2_control_plane_that_only_coredns_tolerates_is_not_blamed():
     seen = with_node(seen, "control", meta=about, taints=(Taint(names.CONTROL_PLANE, "NoSchedule"),))
     dns = pod("a-dns", node="b", owner_kind="ReplicaSet", tolerations=(Toleration(names.CONTROL_PLANE, "Exists"),))
     seen = replace(seen, pods=(dns, *seen.pods))
-    assert not outlook(seen, ["b"]).afterwards
+    assert not forecast_replacement(seen, ["b"]).drawbacks
     assert lack(seen, "b", 600).endswith("give them CPU requests, so that Joinery buys enough")

@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.core.forecast.fixed_workers.removable_workers import Cause, Facts, replaceable
+from agent.core.forecast.fixed_workers.removable_workers import FixedWorkerFacts, KeepCause, find_removable_workers
 from agent.model import names
 from agent.model.kubernetes import Toleration, Workload
 from tests.build import NOW, meta, pod
@@ -27,7 +27,7 @@ def scan_pod(name="scan-1", cpu="1", created_at=NOW - timedelta(hours=2), **fiel
 
 def cluster(*pods, age=timedelta(hours=1), launched_for="scan-1", tolerations=(), **pool_fields):
     """Return a fixed worker with one small pod, which fits beside these pods on a node of Joinery's."""
-    node = own(1, *pods, annotations={names.PODS: json.dumps([f"default/{launched_for}"])})
+    node = own(1, *pods, annotations={names.LAUNCHED_FOR_PODS: json.dumps([f"default/{launched_for}"])})
     claim = replace(node.claim, meta=replace(node.claim.meta, created_at=NOW - age))
     snapshot = world(
         node._replace(claim=claim),
@@ -39,7 +39,7 @@ def cluster(*pods, age=timedelta(hours=1), launched_for="scan-1", tolerations=()
 
 
 def advice(snapshot, **facts):
-    return replaceable(snapshot, Facts({"worker": LARGE_PRICE}, **facts))
+    return find_removable_workers(snapshot, FixedWorkerFacts({"worker": LARGE_PRICE}, **facts))
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_a_node_that_is_still_launching_has_no_free_capacity():
 
 
 def test_if_a_burst_has_used_up_the_limit_the_advice_does_not_say_that_the_pods_fit_nowhere():
-    cause, message = advice(cluster(scan_pod(), limits={"nodes": 1})).kept["worker"]
+    cause, message = advice(cluster(scan_pod(), limits={"nodes": 1})).keep_reasons["worker"]
 
-    assert cause is Cause.UNKNOWN
+    assert cause is KeepCause.UNKNOWN
     assert message.startswith("pods fit only on nodes that Joinery may have launched for a burst")

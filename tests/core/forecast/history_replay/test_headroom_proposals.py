@@ -5,12 +5,12 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.core.forecast.history_replay.headroom_proposals import propose_headroom, warm_replay
-from agent.core.forecast.history_replay.replay import Stay
+from agent.core.forecast.history_replay.headroom_proposals import propose_headroom, replay_with_warm_up
+from agent.core.forecast.history_replay.replay import PodLifetime
 from agent.core.forecast.history_replay.start_times import StartTimes
 from agent.manifests.kinds.headroom_annotation import parse_headroom
 from agent.model import names
-from agent.model.kubernetes import Budget, Closed, Headroom
+from agent.model.kubernetes import ClosedWindow, DisruptionBudget, Headroom
 from agent.report.records import headroom_text
 from tests.build import NOW, meta, pod, pool, snapshot
 
@@ -21,12 +21,16 @@ RUNNER = replace(SERVER, owner_kind="Job", restart_policy="Never")
 
 
 def world(**fields):
-    usual = {"consolidation_policy": "WhenEmpty", "consolidate_after_seconds": 600, "budgets": (Budget("100%"),)}
+    usual = {
+        "consolidation_policy": "WhenEmpty",
+        "consolidate_after_seconds": 600,
+        "budgets": (DisruptionBudget("100%"),),
+    }
     return snapshot(pools=(pool(**usual | fields),))
 
 
 def stay(first_hour, last_hour, shape=SERVER):
-    return Stay(shape, *(MIDNIGHT + hour * HOUR for hour in (first_hour, first_hour, last_hour)))
+    return PodLifetime(shape, *(MIDNIGHT + hour * HOUR for hour in (first_hour, first_hour, last_hour)))
 
 
 def mornings(days=2, hour=8):
@@ -36,7 +40,7 @@ def mornings(days=2, hour=8):
 
 
 def played(cluster, stays):
-    return warm_replay(cluster, stays, MIDNIGHT, MIDNIGHT + 60 * HOUR)
+    return replay_with_warm_up(cluster, stays, MIDNIGHT, MIDNIGHT + 60 * HOUR)
 
 
 def proposals(cluster, stays, **options):
@@ -44,13 +48,13 @@ def proposals(cluster, stays, **options):
 
 
 @pytest.mark.parametrize(
-    "fields", [{}, {"consolidation_policy": "WhenEmptyOrUnderutilized"}, {"closed": (Closed("0 0 1 7 *", 60),)}]
+    "fields", [{}, {"consolidation_policy": "WhenEmptyOrUnderutilized"}, {"closed": (ClosedWindow("0 0 1 7 *", 60),)}]
 )
 def test_headroom_that_a_pod_has_taken_is_bought_again(fields):
     without = played(world(**fields), mornings(days=1))
     with_room = played(world(headroom=(Headroom(1, SERVER.requests),), **fields), mornings(days=1))
-    assert without.waiting.waited >= 4
-    assert with_room.waiting.waited == 0
+    assert without.wait_stats.waited >= 4
+    assert with_room.wait_stats.waited == 0
     assert with_room.nano_usd > without.nano_usd
 
 
@@ -66,35 +70,35 @@ def test_a_daily_ramp_gets_room_during_its_hours_in_the_time_zone_of_the_pool(ho
     shown = []
     cluster = world(meta=meta("workers", annotations={names.TIME_ZONE: zone}))
     [proposal] = proposals(cluster, mornings(hour=hour), show=shown.append)
-    assert proposal.best.room == Headroom(1, SERVER.requests, schedule, 7500)
-    assert proposal.best.played.waiting.waited == 0
+    assert proposal.best.headroom == Headroom(1, SERVER.requests, schedule, 7500)
+    assert proposal.best.result.wait_stats.waited == 0
     assert shown == ["trying headroom in NodePool workers: size 1 of 1"]
 
 
 def test_one_morning_makes_no_schedule():
     [proposal] = proposals(world(), mornings(days=1))
-    assert proposal.trials[0].room.schedule is None
+    assert proposal.trials[0].headroom.schedule is None
 
 
 def test_the_annotation_keeps_the_headroom_that_the_pool_has():
     sale = Headroom(40, SERVER.requests, "0 8 1 7 *", 36000)
     [proposal] = proposals(world(headroom=(sale,)), mornings())
-    room = proposal.best.room
-    assert parse_headroom(headroom_text.annotation(proposal.pool, room)) == ((sale, room), ())
+    room = proposal.best.headroom
+    assert parse_headroom(headroom_text.format_headroom_annotation(proposal.pool, room)) == ((sale, room), ())
 
 
 def test_room_for_bursts_of_short_jobs_is_called_expensive():
     stays = [stay(hour, hour + 0.2, RUNNER) for hour in range(1, 48, 7) for _ in range(8)]
-    said = "\n".join(headroom_text.lines(played(world(), stays), proposals(world(), stays)))
+    said = "\n".join(headroom_text.format_headroom_lines(played(world(), stays), proposals(world(), stays)))
     assert "Headroom is expensive for these pods, so none is proposed." in said
     assert names.HEADROOM not in said
 
 
 def test_headroom_is_proposed_for_nodes_that_take_far_longer_than_the_estimate():
-    before = warm_replay(world(), mornings(), MIDNIGHT, MIDNIGHT + 60 * HOUR, StartTimes({"workers": 400}, 400))
+    before = replay_with_warm_up(world(), mornings(), MIDNIGHT, MIDNIGHT + 60 * HOUR, StartTimes({"workers": 400}, 400))
     [proposal] = propose_headroom(world(), mornings(), before)
-    assert before.waiting.longest_seconds == 400
-    assert proposal.best.played.start_times == before.start_times
+    assert before.wait_stats.longest_seconds == 400
+    assert proposal.best.result.start_times == before.start_times
 
 
 def test_a_few_waits_get_no_proposal():
@@ -104,10 +108,10 @@ def test_a_few_waits_get_no_proposal():
 def test_the_runs_of_a_frequent_job_do_not_hide_that_servers_wait():
     job = pod("", cpu="50m", memory="64Mi", owner_kind="Job", restart_policy="Never")
     [proposal] = proposals(world(), [*mornings(), *(stay(n / 12, n / 12 + 0.01, job) for n in range(720))])
-    assert proposal.best.room == Headroom(1, SERVER.requests, "55 7 * * *", 7500)
+    assert proposal.best.headroom == Headroom(1, SERVER.requests, "55 7 * * *", 7500)
 
 
 def test_pods_that_a_limit_holds_back_count_as_waiting_but_get_no_proposal():
     cluster = world(limits={"cpu": 0})
-    assert played(cluster, mornings()).waiting.waited == 12
+    assert played(cluster, mornings()).wait_stats.waited == 12
     assert proposals(cluster, mornings()) == []

@@ -6,11 +6,11 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from agent.core.forecast.history_replay.replay import Replay, Stay, replay
+from agent.core.forecast.history_replay.replay import PodLifetime, ReplayResult, replay
 from agent.model import names
-from agent.model.kubernetes import Budget, Closed, Meta, Pod
+from agent.model.kubernetes import ClosedWindow, DisruptionBudget, Meta, Pod
 from agent.model.plan import DecisionSettings, Snapshot, StateConfigMap
-from agent.model.pod_wait_times import ESTIMATED_SECONDS
+from agent.model.pod_wait_times import ESTIMATED_WAIT_SECONDS
 from agent.model.scheduling_constraints import HostPort, PreferredTerm, Requirement
 from tests.build import NOW, amounts, pod, pool, snapshot
 from tests.core.forecast.fixed_workers.removable_workers_helpers import fixed
@@ -21,46 +21,50 @@ ANYWHERE = (PreferredTerm(1, (Requirement(names.ARCH, "In", ("amd64",)),)),)
 
 
 def world(**fields: object) -> Snapshot:
-    about = {"consolidation_policy": "WhenEmpty", "consolidate_after_seconds": 30, "budgets": (Budget("100%"),)}
+    about = {
+        "consolidation_policy": "WhenEmpty",
+        "consolidate_after_seconds": 30,
+        "budgets": (DisruptionBudget("100%"),),
+    }
     return snapshot(pools=(pool(**about | fields),))
 
 
-def day(seed: int, pods: int, hours: float = 24, shapes: Sequence[Pod] = (SHAPE,)) -> list[Stay]:
+def day(seed: int, pods: int, hours: float = 24, shapes: Sequence[Pod] = (SHAPE,)) -> list[PodLifetime]:
     """Pods that come at any time and run for some minutes."""
     chance = random.Random(seed)
     stays = []
     for _ in range(pods):
         came = NOW + timedelta(seconds=chance.random() * hours * 3600)
         ran = came + timedelta(seconds=120)
-        stays.append(Stay(chance.choice(shapes), came, ran, ran + timedelta(minutes=chance.randint(5, 60))))
+        stays.append(PodLifetime(chance.choice(shapes), came, ran, ran + timedelta(minutes=chance.randint(5, 60))))
     return stays
 
 
-def dollars(found: Replay) -> float:
+def dollars(found: ReplayResult) -> float:
     return found.nano_usd / 1e9
 
 
 def test_a_pod_pays_for_its_node_from_the_purchase_until_consolidate_after_has_passed() -> None:
-    stay = Stay(SHAPE, NOW + HOUR, NOW + HOUR + timedelta(minutes=2), NOW + 3 * HOUR)
+    stay = PodLifetime(SHAPE, NOW + HOUR, NOW + HOUR + timedelta(minutes=2), NOW + 3 * HOUR)
     found = replay(world(), [stay], NOW, NOW + 24 * HOUR)
-    assert (found.bought, found.unserved) == (1, 0)
-    price = max(price for _, price in found.prices) / 1e9
+    assert (found.launch_count, found.pending_count) == (1, 0)
+    price = max(price for _, price in found.price_changes) / 1e9
     assert dollars(found) == pytest.approx(2 * price, rel=0.02)
-    assert found.prices[-1][1] == 0
+    assert found.price_changes[-1][1] == 0
 
 
 def test_pods_go_to_nodes_that_have_room_and_wait_only_for_new_ones() -> None:
-    first = Stay(msgspec.structs.replace(SHAPE, requests=amounts("500m", "1Gi")), NOW, NOW, NOW + 3 * HOUR)
-    second = Stay(first.pod, NOW + HOUR, NOW + HOUR, NOW + 2 * HOUR)
+    first = PodLifetime(msgspec.structs.replace(SHAPE, requests=amounts("500m", "1Gi")), NOW, NOW, NOW + 3 * HOUR)
+    second = PodLifetime(first.pod, NOW + HOUR, NOW + HOUR, NOW + 2 * HOUR)
     found = replay(world(), [first, second], NOW, NOW + 4 * HOUR)
-    assert found.bought == 1
-    assert sorted(found.waits) == [0, ESTIMATED_SECONDS]
+    assert found.launch_count == 1
+    assert sorted(found.waits) == [0, ESTIMATED_WAIT_SECONDS]
 
 
 def test_a_pool_that_may_buy_nothing_leaves_its_pods_without_a_node() -> None:
     found = replay(world(limits={"cpu": 0}), day(1, 20), NOW, NOW + 24 * HOUR)
-    assert (found.nano_usd, found.bought) == (0, 0)
-    assert found.unserved == 20
+    assert (found.nano_usd, found.launch_count) == (0, 0)
+    assert found.pending_count == 20
 
 
 def test_cheaper_types_make_the_same_day_cheaper() -> None:
@@ -84,7 +88,7 @@ def test_pods_that_share_fewer_nodes_after_others_have_gone_cost_less() -> None:
         replay(world(consolidation_policy=policy), stays, NOW, NOW + 8 * HOUR)
         for policy in ("WhenEmptyOrUnderutilized", "WhenEmpty")
     )
-    assert moving.moved > 0
+    assert moving.eviction_count > 0
     assert dollars(moving) < 0.9 * dollars(staying)
 
 
@@ -96,15 +100,15 @@ def test_an_edit_that_cannot_matter_changes_nothing() -> None:
             NOW,
             NOW + 4 * HOUR,
         )
-        for closed in ((), (Closed("0 0 1 7 *", 3600),))
+        for closed in ((), (ClosedWindow("0 0 1 7 *", 3600),))
     )
-    assert plain.moved > 0
+    assert plain.eviction_count > 0
     assert closing == plain
 
 
 def test_a_replay_says_how_far_it_is() -> None:
     shown = list[int]()
-    replay(world(), [Stay(SHAPE, NOW + HOUR, NOW + HOUR, NOW + 3 * HOUR)], NOW, NOW + 4 * HOUR, shown.append)
+    replay(world(), [PodLifetime(SHAPE, NOW + HOUR, NOW + HOUR, NOW + 3 * HOUR)], NOW, NOW + 4 * HOUR, shown.append)
     assert shown == sorted(set(shown))
     assert {0, 25} < set(shown) < set(range(100))
 
@@ -124,30 +128,37 @@ def test_a_pod_that_has_moved_stays_for_move_again_after_seconds(seconds: int) -
     """Two neighbours leave, 20 minutes apart. Each time, a smaller node would do."""
     shape = pod("", cpu="500m", memory="2Gi")
     large = msgspec.structs.replace(shape, requests=amounts("500m", "7Gi"))
-    stays = [Stay(shape, NOW, NOW), Stay(shape, NOW, NOW, NOW + HOUR / 2), Stay(large, NOW, NOW, NOW + HOUR / 6)]
+    stays = [
+        PodLifetime(shape, NOW, NOW),
+        PodLifetime(shape, NOW, NOW, NOW + HOUR / 2),
+        PodLifetime(large, NOW, NOW, NOW + HOUR / 6),
+    ]
     limits = DecisionSettings(move_again_after_seconds=seconds)
     resting = msgspec.structs.replace(world(consolidation_policy="WhenEmptyOrUnderutilized"), settings=limits)
     found = replay(resting, stays, NOW, NOW + 4 * HOUR)
-    first, second = (at for (_, before), (at, price) in pairwise(found.prices) if price < before)
+    first, second = (at for (_, before), (at, price) in pairwise(found.price_changes) if price < before)
     assert seconds < (second - first).total_seconds() < seconds + 300
 
 
 def test_a_pause_of_today_does_not_apply_to_the_past() -> None:
     keeping = world(expire_after_seconds=3600)
-    paused, stays = msgspec.structs.replace(keeping, configmap=StateConfigMap(paused=True)), [Stay(SHAPE, NOW, NOW)]
+    paused, stays = (
+        msgspec.structs.replace(keeping, configmap=StateConfigMap(paused=True)),
+        [PodLifetime(SHAPE, NOW, NOW)],
+    )
     assert replay(paused, stays, NOW, NOW + 3 * HOUR) == replay(keeping, stays, NOW, NOW + 3 * HOUR)
 
 
 def test_a_node_that_has_reached_expire_after_is_replaced() -> None:
-    found = replay(world(expire_after_seconds=3600), [Stay(SHAPE, NOW, NOW, None)], NOW, NOW + 3 * HOUR)
-    assert (found.bought, found.moved, found.unserved) == (3, 2, 0)
+    found = replay(world(expire_after_seconds=3600), [PodLifetime(SHAPE, NOW, NOW, None)], NOW, NOW + 3 * HOUR)
+    assert (found.launch_count, found.eviction_count, found.pending_count) == (3, 2, 0)
 
 
 def test_a_budget_that_is_closed_keeps_nodes_that_are_hardly_used() -> None:
-    budgets = (Budget("0", reasons=("Underutilized",)), Budget("100%"))
+    budgets = (DisruptionBudget("0", reasons=("Underutilized",)), DisruptionBudget("100%"))
     stays = day(4, 100, 8, MIXED)
     found = replay(world(consolidation_policy="WhenEmptyOrUnderutilized", budgets=budgets), stays, NOW, NOW + 8 * HOUR)
-    assert found.moved == 0
+    assert found.eviction_count == 0
 
 
 def test_a_cap_that_is_never_reached_changes_no_bill() -> None:
@@ -163,25 +174,25 @@ def test_a_cap_that_is_never_reached_changes_no_bill() -> None:
 def test_a_single_replica_moves_only_where_the_daemon_would_hand_it_over(hand_over, annotation, peak_hours, moved):
     about = Meta("", "default", labels={names.RECORDED_WORKLOAD: "0a"}, annotations={names.HAND_OVER: annotation})
     single, peak = pod("", cpu="200m", memory="1Gi", meta=about), pod("", cpu="3", memory="1Gi")
-    stays = [Stay(single, NOW, NOW), Stay(peak, NOW, NOW, NOW + peak_hours * HOUR)]
+    stays = [PodLifetime(single, NOW, NOW), PodLifetime(peak, NOW, NOW, NOW + peak_hours * HOUR)]
     cluster = world(consolidation_policy="WhenEmptyOrUnderutilized")
     cluster = msgspec.structs.replace(cluster, settings=DecisionSettings(hand_over=hand_over))
-    assert replay(cluster, stays, NOW, NOW + 30 * HOUR).moved == moved
+    assert replay(cluster, stays, NOW, NOW + 30 * HOUR).eviction_count == moved
 
 
 def test_no_pause_between_searches_delays_what_the_launch_rate_or_a_budget_holds_back() -> None:
     """A server keeps a node that is searched in vain. Then five Jobs come that need a node each."""
     job = msgspec.structs.replace(pod("", cpu="1500m"), host_ports=(HostPort(80),))
     soon = NOW + HOUR / 4
-    stays = [Stay(job, NOW, NOW), *5 * [Stay(job, soon, soon, soon + HOUR / 3)]]
-    cluster = world(consolidation_policy="WhenEmptyOrUnderutilized", budgets=(Budget("1"),))
+    stays = [PodLifetime(job, NOW, NOW), *5 * [PodLifetime(job, soon, soon, soon + HOUR / 3)]]
+    cluster = world(consolidation_policy="WhenEmptyOrUnderutilized", budgets=(DisruptionBudget("1"),))
     cluster = msgspec.structs.replace(cluster, settings=DecisionSettings(launches_per_minute=1))
 
-    played = replay(cluster, stays, NOW, NOW + 3 * HOUR, rest=2 * HOUR)
+    played = replay(cluster, stays, NOW, NOW + 3 * HOUR, search_pause=2 * HOUR)
 
-    assert played.unserved == 0
-    assert sorted(played.waits) == [ESTIMATED_SECONDS + later for later in (0, 0, 60, 120, 180, 240)]
-    (_, first_price), (last_change, last_price) = played.prices[1], played.prices[-1]
+    assert played.pending_count == 0
+    assert sorted(played.waits) == [ESTIMATED_WAIT_SECONDS + later for later in (0, 0, 60, 120, 180, 240)]
+    (_, first_price), (last_change, last_price) = played.price_changes[1], played.price_changes[-1]
     assert last_price == first_price
     assert last_change < NOW + HOUR
 
@@ -190,23 +201,23 @@ def test_a_single_replica_that_comes_during_a_job_does_not_keep_its_large_node()
     job = pod("", cpu="3", owner_kind="Job", restart_policy="Never")
     database = pod("", cpu="200m", owner_kind="StatefulSet")
     database = msgspec.structs.replace(database, meta=Meta("", "default", labels={names.RECORDED_WORKLOAD: "db"}))
-    stays = [Stay(job, NOW, NOW, NOW + HOUR), Stay(database, NOW + HOUR / 2, NOW + HOUR / 2)]
+    stays = [PodLifetime(job, NOW, NOW, NOW + HOUR), PodLifetime(database, NOW + HOUR / 2, NOW + HOUR / 2)]
 
     played = replay(world(), stays, NOW, NOW + 3 * HOUR)
 
-    assert played.bought == 2
-    assert played.prices[-1][1] < played.prices[1][1]
+    assert played.launch_count == 2
+    assert played.price_changes[-1][1] < played.price_changes[1][1]
 
 
 def test_a_frequent_job_beside_a_server_does_not_restart_consolidate_after() -> None:
     cluster = world(consolidation_policy="WhenEmptyOrUnderutilized", consolidate_after_seconds=600)
-    servers = [Stay(pod("", cpu="3", memory="8Gi"), NOW, NOW, NOW + HOUR), Stay(MIXED[0], NOW, NOW)]
+    servers = [PodLifetime(pod("", cpu="3", memory="8Gi"), NOW, NOW, NOW + HOUR), PodLifetime(MIXED[0], NOW, NOW)]
     job = pod("", cpu="50m", memory="64Mi", owner_kind="Job", restart_policy="OnFailure")
     starts = [NOW + timedelta(minutes=minute) for minute in range(5, 6 * 60, 5)]
-    jobs = [Stay(job, start, start, start + timedelta(seconds=30)) for start in starts]
+    jobs = [PodLifetime(job, start, start, start + timedelta(seconds=30)) for start in starts]
 
     alone, with_jobs = (replay(cluster, stays, NOW, NOW + 6 * HOUR) for stays in (servers, servers + jobs))
-    assert alone.moved == 1
+    assert alone.eviction_count == 1
     assert dollars(with_jobs) == pytest.approx(dollars(alone), rel=0.05)
 
 
@@ -219,21 +230,21 @@ def replay_two_replicas_on_a_worker(other_stay, *, hand_over=True):
     worker = fixed("worker", **{names.HOSTNAME: "worker"})
     cluster = world(consolidation_policy="WhenEmptyOrUnderutilized")
     cluster = msgspec.structs.replace(cluster, nodes=(worker,), settings=DecisionSettings(hand_over=hand_over))
-    stays = [Stay(server("web", "700m"), NOW, NOW), Stay(server("web", "700m"), NOW, NOW), other_stay]
+    stays = [PodLifetime(server("web", "700m"), NOW, NOW), PodLifetime(server("web", "700m"), NOW, NOW), other_stay]
     return replay(cluster, stays, NOW, NOW + 6 * HOUR)
 
 
 def test_a_replay_pays_once_for_the_node_that_separates_replicas():
-    api = Stay(server("api", "1500m"), NOW + HOUR, NOW + HOUR)
+    api = PodLifetime(server("api", "1500m"), NOW + HOUR, NOW + HOUR)
     together = replay_two_replicas_on_a_worker(api, hand_over=False)
     separated = replay_two_replicas_on_a_worker(api)
-    assert (together.bought, together.moved) == (1, 0)
-    assert (separated.bought, separated.moved) == (2, 1)
-    assert separated.prices[-1][1] > together.prices[-1][1]
+    assert (together.launch_count, together.eviction_count) == (1, 0)
+    assert (separated.launch_count, separated.eviction_count) == (2, 1)
+    assert separated.price_changes[-1][1] > together.price_changes[-1][1]
 
 
 def test_a_replay_returns_a_separated_replica_to_the_only_worker_after_a_burst():
-    burst = Stay(server("api", "1500m"), NOW + HOUR, NOW + HOUR, NOW + 3 * HOUR)
+    burst = PodLifetime(server("api", "1500m"), NOW + HOUR, NOW + HOUR, NOW + 3 * HOUR)
     played = replay_two_replicas_on_a_worker(burst)
-    assert played.moved == 2
-    assert played.prices[-1][1] == 0
+    assert played.eviction_count == 2
+    assert played.price_changes[-1][1] == 0

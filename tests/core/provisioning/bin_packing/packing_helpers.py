@@ -24,4 +24,6 @@ def as_claim(launch: Launch, **fields: object) -> StateNode:
 
 
 def with_claims(asked: SchedulingInput, result: SchedulingResult) -> SchedulingInput:
-    return msgspec.structs.replace(asked, nodes=(*asked.nodes, *(as_claim(x) for x in result.launches)), launches=())
+    return msgspec.structs.replace(
+        asked, nodes=(*asked.nodes, *(as_claim(x) for x in result.launches)), launch_times=()
+    )

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput
-from agent.core.scheduling.node_affinity import alternatives
-from agent.core.scheduling.taints import untolerated
+from agent.core.scheduling.node_affinity import required_node_alternatives
+from agent.core.scheduling.taints import first_untolerated_taint
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.ec2 import InstanceType
@@ -41,7 +41,7 @@ def question(*pods: Pod, **fields: object) -> SchedulingInput:
 @given(packing_inputs())
 def test_every_answer_passes_the_verifier_and_answers_each_pod_once(asked: SchedulingInput) -> None:
     result = schedule(asked)
-    answered = Counter([p.pod for p in result.placements] + [r.pod for r in result.refusals])
+    answered = Counter([p.pod for p in result.placements] + [r.pod for r in result.failures])
     assert answered == Counter(p.key for p in asked.pods)
 
 
@@ -84,8 +84,10 @@ def test_a_launch_may_be_any_of_its_types_and_holds_its_pods_on_each(asked: Sche
         for name in launch.instance_types:
             assert needed.fits_in(kinds[name].allocatable)
         for key in launch.pods:
-            assert untolerated(pods[key].tolerations, launch.draft.taints) is None
-            assert any(a.admits(labels) for a in alternatives(pods[key]) for labels in _nodes(launch, kinds))
+            assert first_untolerated_taint(pods[key].tolerations, launch.draft.taints) is None
+            assert any(
+                a.admits(labels) for a in required_node_alternatives(pods[key]) for labels in _nodes(launch, kinds)
+            )
         written = {r.key: r.values for r in launch.draft.requirements if r.operator == "In"}
         assert written[names.INSTANCE_TYPE] == launch.instance_types
         assert launch.instance_type == launch.instance_types[0]
@@ -164,7 +166,7 @@ def test_a_plan_is_never_dearer_than_first_fit_decreasing(sizes: list[tuple[int,
     pods = [(c, m << 20) for c, m, count in sizes for _ in range(count)]
     named = tuple(pod(f"p{n}", requests=Resources(cpu, memory, 1)) for n, (cpu, memory) in enumerate(pods))
     result = schedule(question(*named, instance_types={ClassName("default"): SHELF}))
-    assert not result.refusals
+    assert not result.failures
     assert result.price_nano_usd <= _first_fit(pods)
 
 
@@ -221,7 +223,7 @@ def test_where_few_nodes_may_be_bought_they_are_large_rather_than_pods_without_a
     bound = schedule(
         question(*pods, instance_types=types, settings=DecisionSettings(launches_per_minute=1000, max_nodes=4))
     )
-    assert not bound.refusals
+    assert not bound.failures
     assert len(bound.launches) <= 4
 
 

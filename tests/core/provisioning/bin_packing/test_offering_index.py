@@ -32,7 +32,7 @@ def question(*pods: Pod, memory_gib: int) -> SchedulingInput:
 def test_a_type_without_a_required_label_is_not_bought_because_limits_leave_no_other() -> None:
     result = schedule(question(pod("one"), memory_gib=7))
     assert result.launches == ()
-    assert "limit" in result.refusals[0].reasons[0][1].message
+    assert "limit" in result.failures[0].reasons[0][1].message
 
 
 def test_a_type_with_the_label_is_bought_while_limits_allow_it() -> None:

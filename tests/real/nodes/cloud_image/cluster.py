@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from agent.model.baking import BAKED
+from agent.model.baking import BAKED_CONDITION
 from tests.real.nodes import cluster as clusters
 from tests.real.nodes.cloud_image import content, downloads
 from tests.real.nodes.cloud_image.machine import CloudMachine
@@ -52,7 +52,5 @@ def add_settings(cluster: Cluster, **settings: str) -> None:
 
 def wait_for_baked_image(cluster: Cluster, node_class: str = "workers") -> None:
     """Wait until new nodes of the class start from a baked image, and its builder and test node are gone."""
-    reason = (
-        f"""kubectl get ec2nodeclass {node_class} -o jsonpath='{{.status.conditions[?(@.type=="{BAKED}")].reason}}'"""
-    )
+    reason = f"""kubectl get ec2nodeclass {node_class} -o jsonpath='{{.status.conditions[?(@.type=="{BAKED_CONDITION}")].reason}}'"""
     cluster.wait("a baked image", lambda: cluster.run(reason) == "Baked" and not cluster.baking())

@@ -4,28 +4,28 @@ A drain can be stuck for days, as when its NodePool was deleted and its pods hav
 cordoned would keep new pods Pending for nothing. The NodeClaim's condition Drained=False records the suspension.
 """
 
-from agent.core.lifecycle.nodeclaims import Step
-from agent.core.lifecycle.openness import open_because
-from agent.core.state.cluster import target
+from agent.core.lifecycle.cordons import request_uncordon
+from agent.core.lifecycle.nodeclaims import ReconcileResult
+from agent.core.state.cluster import object_ref
 from agent.model.actions import SetCondition
 from agent.model.kubernetes import Condition, NodeClaim
 from agent.model.reasons import Reason
 
 
-def is_resting(claim: NodeClaim) -> bool:
+def is_drain_suspended(claim: NodeClaim) -> bool:
     """Return whether the NodeClaim's drain is suspended."""
     drained = claim.condition("Drained")
     return drained is not None and drained.status == "False"
 
 
-def resting_step(claim: NodeClaim, reason: Reason, code: str) -> Step:
+def suspend_drain_step(claim: NodeClaim, reason: Reason, code: str) -> ReconcileResult:
     """Return the next step of suspending the drain: first set the condition, and in a later cycle uncordon the node.
 
     ``code`` becomes the condition's reason.
     """
-    if is_resting(claim):
-        return Step(wish=open_because(reason))
+    if is_drain_suspended(claim):
+        return ReconcileResult(cordon_request=request_uncordon(reason))
     # The condition must come first. Without it, the node still counts as cordoned, and pods that arrive would be
-    # mistaken for pods whose template names the node (``eviction_order.is_pinned``).
+    # mistaken for pods whose template names the node (``eviction_order.is_pinned_to_node``).
     condition = Condition("Drained", "False", code, code)
-    return Step(actions=(SetCondition(reason, target(claim.meta), condition),))
+    return ReconcileResult(actions=(SetCondition(reason, object_ref(claim.meta), condition),))

@@ -26,11 +26,16 @@ import msgspec
 
 from agent.core.draining import single_replica_hand_over
 from agent.core.draining.single_replica_blockers import services_with_users
-from agent.core.draining.workloads.pod_storage import has_lasting_claim, is_disposable, is_opted_in, sign_of_data
+from agent.core.draining.workloads.pod_storage import (
+    always_allows_hand_over,
+    has_persistent_pvc,
+    is_disposable,
+    sign_of_data,
+)
 from agent.core.draining.workloads.workload_replicas import workload_of
-from agent.core.forecast.history_replay.replay import Stay
-from agent.core.forecast.history_replay.start_times import Start, StartTimes
-from agent.core.lifecycle.startup_durations import startup
+from agent.core.forecast.history_replay.replay import PodLifetime
+from agent.core.forecast.history_replay.start_times import RecordedStart, StartTimes
+from agent.core.lifecycle.startup_durations import measure_startup
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import DaemonSet, Meta, Node, NodeClaim, Pod
@@ -38,12 +43,12 @@ from agent.model.plan import Snapshot
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import PodAffinityTerm, Requirement, Selector, TopologySpread
 from agent.report.records.dry_run_totals import fixed_nodes, instance_type_of
-from agent.report.records.jsonl_file import Record, read_lines
+from agent.report.records.jsonl_file import JsonlFile, read_lines
 from agent.settings import Settings
 
-NAME: Final = "demand.jsonl"
+DEMAND_FILE_NAME: Final = "demand.jsonl"
 """The file's name. It is in the same directory as the record of `joinery run --dry-run`."""
-MOST_BYTES: Final = 8 << 20
+MAX_FILE_BYTES: Final = 8 << 20
 """The size at which the file is rotated: 8 MiB."""
 _FULL_STATE_INTERVAL: Final = timedelta(days=1)
 _HASH_LENGTH: Final = 8
@@ -52,10 +57,10 @@ _HASH_LENGTH: Final = 8
 
 def demand_path(settings: Settings) -> Path:
     """Return the path of the demand record."""
-    return Path(settings.observe_record).with_name(NAME)
+    return Path(settings.observe_record).with_name(DEMAND_FILE_NAME)
 
 
-class Entry(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
+class DemandLine(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """One line of the demand record. The field names are the file's JSON keys."""
 
     at: datetime
@@ -73,7 +78,7 @@ class Entry(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """All fixed nodes; None if they have not changed."""
     daemonsets: tuple[DaemonSet, ...] | None = None
     """All DaemonSets; None if they have not changed."""
-    starts: tuple[Start, ...] = ()
+    starts: tuple[RecordedStart, ...] = ()
     """The startup times of Joinery's nodes that have become ready. A ``whole`` line has those of all current nodes."""
 
 
@@ -81,11 +86,11 @@ type _PodStates = dict[str, tuple[int, bool]]
 """By UID: the pod's number, and whether it has a node."""
 
 
-class Demand:
+class DemandRecorder:
     """Writes the demand record. Used by one thread."""
 
-    def __init__(self, path: Path, most_bytes: int = MOST_BYTES) -> None:
-        self._file = Record[Entry](path, "what pods ask for", most_bytes)
+    def __init__(self, path: Path, most_bytes: int = MAX_FILE_BYTES) -> None:
+        self._file = JsonlFile[DemandLine](path, "what pods ask for", most_bytes)
         self._full_state_at: datetime | None = None
         """When the full state was last written. None if the next line must have it."""
         self._next_pod_number = 0
@@ -133,7 +138,7 @@ class Demand:
             daemonsets=daemonsets if is_full_state or daemonsets != self._daemonsets else None,
             starts=tuple(_startup_times(newly_ready_claims)),
         )
-        has_no_changes = entry == Entry(at=snapshot.now)
+        has_no_changes = entry == DemandLine(at=snapshot.now)
         if has_no_changes:
             return
 
@@ -155,7 +160,7 @@ class Demand:
         self._ready_claim_uids = set()
         self._selected_keys = _selected_label_keys(snapshot.pods)
 
-    def _diff_pods(self, snapshot: Snapshot) -> tuple[Entry, _PodStates]:
+    def _diff_pods(self, snapshot: Snapshot) -> tuple[DemandLine, _PodStates]:
         """Return an entry with only the changes of pods, and the pods' new states. New pods and shapes get numbers."""
         # Shapes need only the cluster's Services and workloads, so its pods need not be indexed.
         cluster = ClusterState.of(msgspec.structs.replace(snapshot, pods=()))
@@ -164,7 +169,7 @@ class Demand:
         started = []
         pod_states: _PodStates = {}
         for pod in snapshot.pods:
-            if pod.goes_with_node or pod.is_finished:
+            if pod.is_tied_to_node or pod.is_finished:
                 continue
             previous_state = self._pod_states.get(pod.meta.uid)
             if previous_state is not None:
@@ -182,7 +187,9 @@ class Demand:
             pod_states[pod.meta.uid] = (number, has_node)
 
         ended = tuple(number for uid, (number, _) in self._pod_states.items() if uid not in pod_states)
-        entry = Entry(at=snapshot.now, shapes=tuple(new_shapes), came=tuple(created), ran=tuple(started), went=ended)
+        entry = DemandLine(
+            at=snapshot.now, shapes=tuple(new_shapes), came=tuple(created), ran=tuple(started), went=ended
+        )
         return entry, pod_states
 
     def _shape_number(self, cluster: ClusterState, pod: Pod, new_shapes: list[Pod]) -> int:
@@ -195,16 +202,16 @@ class Demand:
         return self._shape_numbers[shape_hash]
 
 
-def _startup_times(ready_claims: Iterable[NodeClaim]) -> Iterator[Start]:
+def _startup_times(ready_claims: Iterable[NodeClaim]) -> Iterator[RecordedStart]:
     """Yield how long each NodeClaim took to become ready, if that is known."""
     for claim in ready_claims:
         # Test nodes are left out, because their image may never be used for pods.
-        if not claim.pool or claim.is_trial:
+        if not claim.pool or claim.is_test_node:
             continue
-        durations = startup(claim, None, None)
+        durations = measure_startup(claim, None, None)
         ready_at = claim.changed_at("Initialized")
         if durations and durations.ready_seconds and ready_at:
-            yield Start(ready_at, claim.pool, durations.ready_seconds)
+            yield RecordedStart(ready_at, claim.pool, durations.ready_seconds)
 
 
 def _selected_label_keys(pods: Iterable[Pod]) -> frozenset[str]:
@@ -255,8 +262,8 @@ def _with_workload_facts(cluster: ClusterState, pod: Pod, shape: Pod) -> Pod:
         return shape
 
     # In a hand-over, a replacement pod starts before the old one stops. A disposable pod's local data may be lost.
-    annotations = {names.HAND_OVER: "true"} if is_opted_in(pod) else {}
-    if is_opted_in(pod) or is_disposable(cluster, pod):
+    annotations = {names.HAND_OVER: "true"} if always_allows_hand_over(pod) else {}
+    if always_allows_hand_over(pod) or is_disposable(cluster, pod):
         annotations[names.DISPOSABLE] = "true"
     if not single_replica_hand_over.can_run_twice(cluster, pod):
         annotations[names.HAND_OVER] = "false"  # whatever rules out a second pod is recorded as an opt-out
@@ -268,8 +275,8 @@ def _with_workload_facts(cluster: ClusterState, pod: Pod, shape: Pod) -> Pod:
         lacks_probe=single_replica_hand_over.lacks_probe(cluster, pod),
         # Fixed words replace the real values, which could reveal names.
         empty_dir="data" if pod.empty_dir else "",
-        sign_of_store="a store" if sign_of_data(cluster, pod) else "",
-        writes_to_network_volume=pod.writes_to_network_volume or has_lasting_claim(pod),
+        data_store_evidence="a store" if sign_of_data(cluster, pod) else "",
+        writes_to_network_volume=pod.writes_to_network_volume or has_persistent_pvc(pod),
     )
 
 
@@ -332,12 +339,12 @@ def _reduced_node(snapshot: Snapshot, node: Node) -> Node:
     )
 
 
-class Recorded(msgspec.Struct, frozen=True):
+class RecordedDemand(msgspec.Struct, frozen=True):
     """The pods, fixed nodes and DaemonSets that the demand record has for one period."""
 
     began: datetime
     ended: datetime
-    stays: tuple[Stay, ...]
+    stays: tuple[PodLifetime, ...]
     """The lifetime of each pod that existed during the period."""
     fixed: tuple[Node, ...]
     """The fixed nodes at the end of the period."""
@@ -348,12 +355,12 @@ class Recorded(msgspec.Struct, frozen=True):
     """The startup times of the latest nodes in the whole record, whatever the period."""
 
 
-def read_demand(path: Path, since: datetime | None = None) -> Recorded | None:
+def read_demand(path: Path, since: datetime | None = None) -> RecordedDemand | None:
     """Read the demand record from ``since`` to its end. Returns None if it has no data for that period.
 
     Pods that ended before ``since`` are left out. Raises ``OSError`` if the file cannot be read.
     """
-    all_entries, unreadable_count = read_lines(path, Entry)
+    all_entries, unreadable_count = read_lines(path, DemandLine)
     # Lines before the first full state refer to pods and shapes that rotation has dropped.
     entries = list(dropwhile(lambda entry: not entry.whole, all_entries))
     if not entries or (since is not None and entries[-1].at <= since):
@@ -369,8 +376,8 @@ def read_demand(path: Path, since: datetime | None = None) -> Recorded | None:
             last_daemonsets = entry.daemonsets
 
     began = entries[0].at if since is None else max(entries[0].at, since)
-    lifetimes = tuple(life for life in _pod_lifetimes(entries) if life.went is None or life.went > began)
-    return Recorded(
+    lifetimes = tuple(life for life in _pod_lifetimes(entries) if life.ended_at is None or life.ended_at > began)
+    return RecordedDemand(
         began=began,
         ended=entries[-1].at,
         stays=lifetimes,
@@ -381,7 +388,7 @@ def read_demand(path: Path, since: datetime | None = None) -> Recorded | None:
     )
 
 
-def _with_future_times_corrected(entries: list[Entry]) -> list[Entry]:
+def _with_future_times_corrected(entries: list[DemandLine]) -> list[DemandLine]:
     """Return the entries, where each that is dated after the last one gets the time of the entry that follows it.
 
     Such a line comes from a clock that was ahead. It cannot be dropped or moved, because later lines build on it.
@@ -393,13 +400,13 @@ def _with_future_times_corrected(entries: list[Entry]) -> list[Entry]:
     return corrected
 
 
-def _pod_lifetimes(entries: Iterable[Entry]) -> Iterator[Stay]:
-    """Yield one ``Stay`` per recorded pod, with the times when the pod was created, got a node and ended."""
+def _pod_lifetimes(entries: Iterable[DemandLine]) -> Iterator[PodLifetime]:
+    """Yield one ``PodLifetime`` per recorded pod, with the times when the pod was created, got a node and ended."""
     shapes_by_json: dict[bytes, Pod] = {}
     shapes: list[Pod] = []
-    live_pods: dict[int, Stay] = {}
+    live_pods: dict[int, PodLifetime] = {}
     for entry in entries:
-        pods_before_renumbering: dict[int, Stay] = {}
+        pods_before_renumbering: dict[int, PodLifetime] = {}
         if entry.whole:
             pods_before_renumbering = live_pods
             shapes = []
@@ -409,20 +416,20 @@ def _pod_lifetimes(entries: Iterable[Entry]) -> Iterator[Stay]:
         for shape in entry.shapes:
             shapes.append(shapes_by_json.setdefault(msgspec.json.encode(shape), shape))
         for number, shape_number, created_at in entry.came:
-            live_pods[number] = Stay(shapes[shape_number], created_at)
+            live_pods[number] = PodLifetime(shapes[shape_number], created_at)
         for number, started_at in entry.ran:
-            live_pods[number] = msgspec.structs.replace(live_pods[number], ran=started_at)
+            live_pods[number] = msgspec.structs.replace(live_pods[number], scheduled_at=started_at)
 
         if pods_before_renumbering:
             for lifetime in _missing_pods(pods_before_renumbering.values(), live_pods.values()):
-                yield msgspec.structs.replace(lifetime, went=entry.at)
+                yield msgspec.structs.replace(lifetime, ended_at=entry.at)
         for number in entry.went:
             if number in live_pods:
-                yield msgspec.structs.replace(live_pods.pop(number), went=entry.at)
+                yield msgspec.structs.replace(live_pods.pop(number), ended_at=entry.at)
     yield from live_pods.values()
 
 
-def _missing_pods(before: Iterable[Stay], after: Iterable[Stay]) -> Iterator[Stay]:
+def _missing_pods(before: Iterable[PodLifetime], after: Iterable[PodLifetime]) -> Iterator[PodLifetime]:
     """Yield the pods from before a full-state line that this line does not list again, and that have thus ended."""
     unmatched_counts = Counter(_identity(lifetime) for lifetime in after)
     for lifetime in before:
@@ -433,6 +440,6 @@ def _missing_pods(before: Iterable[Stay], after: Iterable[Stay]) -> Iterator[Sta
             yield lifetime
 
 
-def _identity(lifetime: Stay) -> tuple[datetime, str, Resources]:
+def _identity(lifetime: PodLifetime) -> tuple[datetime, str, Resources]:
     """Return what identifies a pod after renumbering. The rest of its shape can change, as when it gets a Service."""
-    return lifetime.came, lifetime.pod.meta.namespace, lifetime.pod.requests
+    return lifetime.created_at, lifetime.pod.meta.namespace, lifetime.pod.requests

@@ -6,22 +6,22 @@ Together, the deletion and the annotation override every protection of the node'
 """
 
 from agent.core.state.cluster import ClusterState
-from agent.core.state.disposable_marks import is_marked
-from agent.core.state.leaving_nodes import DELETED
+from agent.core.state.disposable_annotations import is_annotated_disposable
+from agent.core.state.node_disruptions import DELETED
 from agent.model.kubernetes import Node, NodeClaim
 
 
-def is_deleted_by_person(cluster: ClusterState, claim: NodeClaim, node: Node) -> bool:
+def is_deleted_by_user(cluster: ClusterState, claim: NodeClaim, node: Node) -> bool:
     """Return whether a user has deleted this Node or its NodeClaim.
 
     It does not count if Joinery deleted the NodeClaim, or if the garbage collector did so along with its NodePool.
     """
-    disruption = cluster.departure(claim)
+    disruption = cluster.disruption_of(claim)
     is_claim_deleted_by_user = disruption is not None and disruption.reason.code == DELETED
     return node.meta.deleted_at is not None or is_claim_deleted_by_user
 
 
-def is_given_up(cluster: ClusterState, claim: NodeClaim, node: Node) -> bool:
+def is_data_loss_accepted(cluster: ClusterState, claim: NodeClaim, node: Node) -> bool:
     """Return whether a user has both deleted the Node or its NodeClaim, and annotated one of them as disposable."""
-    is_disposable = is_marked(node.meta) or is_marked(claim.meta)
-    return is_disposable and is_deleted_by_person(cluster, claim, node)
+    is_disposable = is_annotated_disposable(node.meta) or is_annotated_disposable(claim.meta)
+    return is_disposable and is_deleted_by_user(cluster, claim, node)

@@ -4,26 +4,26 @@ import pytest
 from msgspec.structs import replace
 
 from agent.model.plan import DecisionSettings
-from agent.model.pod_wait_times import ESTIMATED_SECONDS, Waits
-from agent.report.costs.waits_for_machines import baking_proposal, price_in_time
-from agent.report.status_document import Fleet, FleetNode, NodeStartup, Saved
+from agent.model.pod_wait_times import ESTIMATED_WAIT_SECONDS, PodWaitStats
+from agent.report.costs.node_wait_advice import baking_proposal, describe_node_wait
+from agent.report.status_document import FleetNode, NodeStartup, SavingsSinceBaseline, StatusDocument
 from tests.build import NOW, node_class, snapshot
 
-WAITED = Fleet(NOW, waits=Waits.of([0, 70, 80]))
+WAITED = StatusDocument(NOW, waits=PodWaitStats.of([0, 70, 80]))
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/about/limits.md", "docs/nodes/waits.md", "benchmarks/README.md"])
 def test_before_the_first_node_cost_and_the_manual_give_the_same_estimate(page):
-    estimate = f"an estimated {ESTIMATED_SECONDS} seconds"
-    assert estimate in price_in_time(Fleet(NOW))
+    estimate = f"an estimated {ESTIMATED_WAIT_SECONDS} seconds"
+    assert estimate in describe_node_wait(StatusDocument(NOW))
     assert estimate in (Path(__file__).parents[3] / page).read_text()
 
 
 def test_afterwards_cost_gives_the_clusters_own_seconds_or_none():
     nodes = tuple(FleetNode("a", "Ready", startup=NodeStartup(ready_seconds=took)) for took in (41, 43, 600, None))
-    assert price_in_time(replace(WAITED, nodes=nodes)).endswith("have taken 43s.")
-    assert price_in_time(WAITED).endswith("has taken 1m15s.")
-    assert not price_in_time(Fleet(NOW, saved=Saved(1, 3600, NOW, 2, 0)))
+    assert describe_node_wait(replace(WAITED, nodes=nodes)).endswith("have taken 43s.")
+    assert describe_node_wait(WAITED).endswith("has taken 1m15s.")
+    assert not describe_node_wait(StatusDocument(NOW, saved=SavingsSinceBaseline(1, 3600, NOW, 2, 0)))
 
 
 def test_baking_is_proposed_where_pods_have_waited():
@@ -37,8 +37,8 @@ def test_baking_is_proposed_where_pods_have_waited():
     [
         (snapshot(settings=DecisionSettings(bake_images=True)), WAITED),
         (snapshot(classes=(node_class(ami_family="Bottlerocket"),)), WAITED),
-        (snapshot(), Fleet(NOW, waits=Waits.of([0, 1]))),
-        (snapshot(), Fleet(NOW)),
+        (snapshot(), StatusDocument(NOW, waits=PodWaitStats.of([0, 1]))),
+        (snapshot(), StatusDocument(NOW)),
     ],
 )
 def test_baking_is_not_proposed_if_it_is_on_or_would_not_help(cluster, fleet):

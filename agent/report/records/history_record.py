@@ -4,7 +4,7 @@ Kubernetes forgets deleted nodes and pods, but users ask about them later, with 
 `joinery explain`. So the daemon appends a line whenever something changes, and also at regular intervals. A long gap
 between two lines therefore means that this host's daemon was down or could not write.
 
-``History`` also keeps in memory what the status page shows: the last day's lines, and hourly totals of the last weeks.
+``HistoryRecorder`` also keeps in memory what the status page shows: the last day's lines, and hourly totals of the last weeks.
 After a restart, it rebuilds these from the file.
 
 Terms:
@@ -26,31 +26,40 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from agent.core.explanations.instances_without_pods import describe_test_node
-from agent.core.scheduling.pod_classification import promised_pods
-from agent.core.state.cluster import ClusterState, waits_for
-from agent.core.state.leaving_nodes import Departure
+from agent.core.scheduling.pod_classification import pods_launched_for
+from agent.core.state.cluster import ClusterState, replacement_names_of
+from agent.core.state.node_disruptions import NodeDisruption
 from agent.model import names
 from agent.model.kubernetes import NodeClaim, Placeholder
 from agent.model.names import ClaimName, PodKey
 from agent.model.plan import Snapshot
-from agent.model.pod_changes import EVICTED, PodChange, Shortage, WorkloadWait, evicted_by_command
-from agent.model.pod_wait_times import Waits
+from agent.model.pod_changes import EVICTED, PodChange, ReplicaShortage, WorkloadWait, pods_evicted_by_cli
+from agent.model.pod_wait_times import PodWaitStats
 from agent.model.reasons import Reason
-from agent.report.plans.plan_text import purpose
-from agent.report.records.cost_before_joinery import Baseline, baseline_of
-from agent.report.records.cost_causes import Causes
-from agent.report.records.daily_costs import Hour, Hours, with_cost_added
-from agent.report.records.jsonl_file import LONGEST_GAP, REPEAT_AFTER, Record, each_line
+from agent.report.plans.plan_text import describe_pods
+from agent.report.records.cost_baseline import CostBaseline, choose_baseline
+from agent.report.records.cost_causes import CostCauses
+from agent.report.records.daily_costs import HourlyTotals, TotalsByHour, with_cost_added
+from agent.report.records.jsonl_file import MAX_LINE_GAP, REPEAT_LINE_AFTER, JsonlFile, iter_decoded_lines
 from agent.report.records.pod_wait_times import WaitCounter
-from agent.report.status_document import BUILDERS, TEST_NODES, Change, Fleet, FleetNode, Saved, Share, needs_attention
+from agent.report.status_document import (
+    BUILDERS,
+    TEST_NODES,
+    FleetNode,
+    NodeChange,
+    PoolCost,
+    SavingsSinceBaseline,
+    StatusDocument,
+    problems_needing_attention,
+)
 from agent.settings import Settings
 
 if TYPE_CHECKING:  # reading the record must not import the Kubernetes client
-    from agent.report.records.log_and_events import Journal
+    from agent.report.records.log_and_events import CycleLogger
 
-NAME: Final = "history.jsonl"
+HISTORY_FILE_NAME: Final = "history.jsonl"
 """The file's name. It is in the same directory as the record of `joinery run --dry-run`."""
-MOST_BYTES: Final = 16 << 20
+MAX_FILE_BYTES: Final = 16 << 20
 """The size at which the file is rotated: 16 MiB."""
 DAY: Final = timedelta(days=1)
 
@@ -68,10 +77,10 @@ _BURST_LINES: Final = 30
 
 def history_path(settings: Settings) -> Path:
     """Return the path of the history file."""
-    return Path(settings.observe_record).with_name(NAME)
+    return Path(settings.observe_record).with_name(HISTORY_FILE_NAME)
 
 
-class Entry(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
+class HistoryLine(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """One line of the history. Old files must stay readable, so new fields need a default.
 
     It has the hourly costs that apply from the time ``at``. It also lists the nodes that were launched or removed since
@@ -79,12 +88,12 @@ class Entry(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """
 
     at: datetime
-    shares: tuple[Share, ...] = ()
+    shares: tuple[PoolCost, ...] = ()
     """The node count and hourly cost of each pool and capacity type. Fixed nodes have an empty pool name."""
     namespaces: dict[str, float] = {}
     """The hourly cost of each namespace's pods."""
     spot_saves_per_hour: float = 0
-    changes: tuple[Change, ...] = ()
+    changes: tuple[NodeChange, ...] = ()
     """The nodes that were launched or removed since the previous line."""
     troubles: tuple[str, ...] = ()
     """The titles of the most important problems that need the user's attention."""
@@ -92,9 +101,9 @@ class Entry(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """The number of nodes that the costs leave out, because their price is not known."""
     down_since: datetime | None = None
     """When the previous process wrote its last line. None except in the first line after a restart."""
-    waits: Waits | None = None
+    waits: PodWaitStats | None = None
     """The pods' waits for a node that have ended since the previous line. None in lines of 0.6.0 and earlier."""
-    baseline: Baseline | None = None
+    baseline: CostBaseline | None = None
     """Every line repeats the baseline, so that it outlasts the rotation of the file."""
     causes: dict[str, float] | None = None
     """The hourly price of Joinery's nodes, by cause. Small causes are grouped by namespace. None up to 0.12.0."""
@@ -102,7 +111,7 @@ class Entry(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """The part of the hourly idle cost that is headroom, by the NodePool or CapacityBuffer that requested it."""
     pods: tuple[PodChange, ...] = ()
     """The evictions and other actions on pods since the previous line."""
-    shortages: tuple[Shortage, ...] = ()
+    shortages: tuple[ReplicaShortage, ...] = ()
     """For how long workloads lacked ready pods because of such actions."""
     waited: tuple[WorkloadWait, ...] = ()
     """The longest of ``waits``, by workload."""
@@ -127,20 +136,20 @@ class Entry(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
         return bool(self.per_hour) or not any(share.nodes for share in self.shares)
 
 
-class History:
+class HistoryRecorder:
     """Records the cluster's costs, its launched and removed nodes, and the actions on its pods.
 
     One thread updates it while others read it, without a lock. So ``_entries`` and ``hours`` are always replaced, and
     never changed in place.
     """
 
-    def __init__(self, path: Path, most_bytes: int = MOST_BYTES, *, now: datetime | None = None) -> None:
+    def __init__(self, path: Path, most_bytes: int = MAX_FILE_BYTES, *, now: datetime | None = None) -> None:
         """Load the last day's entries, the hourly totals and the running nodes from the file, if it is readable.
 
         The costs of lines that are dated well after ``now`` are skipped.
         """
-        self._file = Record[Entry](path, "what the fleet has cost", most_bytes)
-        self._unwritten: deque[Entry] = deque(maxlen=_MAX_UNWRITTEN_ENTRIES)
+        self._file = JsonlFile[HistoryLine](path, "what the fleet has cost", most_bytes)
+        self._unwritten: deque[HistoryLine] = deque(maxlen=_MAX_UNWRITTEN_ENTRIES)
         self.counter = WaitCounter()
         """The pods' waits for a node that are not in any entry yet."""
         self._fingerprint: frozenset[object] = frozenset()
@@ -150,11 +159,11 @@ class History:
         """The message of each NodeClaim's DisruptionReason condition. Another daemon may have set it."""
         self._node_names: dict[str, str] = {}
         """The names of the running nodes, by NodeClaim."""
-        self._running_nodes: dict[str, Change] = {}
+        self._running_nodes: dict[str, NodeChange] = {}
         """The launch records of nodes that have not been removed, by NodeClaim, and of builders by instance ID."""
-        self.hours: Hours = {}
+        self.hours: TotalsByHour = {}
         """Hourly cost totals of the last weeks, up to the last entry."""
-        self.baseline: Baseline | None = None
+        self.baseline: CostBaseline | None = None
         """None until Joinery's first launch, or if the cluster had no fixed nodes."""
 
         last_day = self._load(path, now)
@@ -164,16 +173,16 @@ class History:
         self._command_evictions_until = self._down_since or datetime.min.replace(tzinfo=UTC)
         """The evictions by `joinery replace` up to this time are already recorded."""
 
-    def _load(self, path: Path, now: datetime | None) -> deque[Entry]:
+    def _load(self, path: Path, now: datetime | None) -> deque[HistoryLine]:
         """Restore the running nodes, hourly totals and baseline, and return the last day's entries in file order."""
-        last_day: deque[Entry] = deque()
+        last_day: deque[HistoryLine] = deque()
         with suppress(OSError):
             # Read line by line: the whole file would take many times the memory of what is kept.
-            for entry in each_line(path, Entry):
+            for entry in iter_decoded_lines(path, HistoryLine):
                 if entry is None:
                     continue
                 self._track_running_nodes(entry.changes)
-                is_in_future = now is not None and entry.at > now + LONGEST_GAP
+                is_in_future = now is not None and entry.at > now + MAX_LINE_GAP
                 if last_day and not is_in_future:
                     self._add_to_hours(last_day[-1], until=entry.at)
                 self._update_baseline(entry, last_day)
@@ -185,11 +194,11 @@ class History:
         return last_day
 
     @property
-    def entries(self) -> tuple[Entry, ...]:
+    def entries(self) -> tuple[HistoryLine, ...]:
         """The entries of the last day, oldest first."""
         return tuple(self._entries)
 
-    def changes(self) -> tuple[Change, ...]:
+    def changes(self) -> tuple[NodeChange, ...]:
         """Return the launches and removals of the last day, newest first."""
         entries = self._entries
         if not entries:
@@ -205,18 +214,18 @@ class History:
         running_nodes = self._running_nodes.copy()  # another thread may be changing it
         return {name: launch.bought_for for name, launch in running_nodes.items()}
 
-    def waits(self) -> Waits:
+    def waits(self) -> PodWaitStats:
         """Return the pods' waits for a node during the last day, including those that have not ended."""
         unrecorded = self.counter.ended + self.counter.ongoing
         return sum((entry.waits for entry in self._entries if entry.waits), start=unrecorded)
 
-    def saved(self) -> Saved | None:
+    def saved(self) -> SavingsSinceBaseline | None:
         """Return the average saving of the recorded weeks, up to the last entry; None until there is a baseline."""
-        totals = sum(self.hours.values(), start=Hour())
+        totals = sum(self.hours.values(), start=HourlyTotals())
         baseline = self.baseline
         if baseline is None or not totals.compared_seconds:
             return None
-        return Saved(
+        return SavingsSinceBaseline(
             per_hour=round(totals.saved * 3600 / totals.compared_seconds, 9),
             seconds=round(totals.compared_seconds),
             fixed_at=baseline.at,
@@ -251,7 +260,7 @@ class History:
         recent = self._entries[-_BURST_LINES:]
         return len(recent) == _BURST_LINES and now - recent[0].at < _BURST_LINES * _CHECK_INTERVAL
 
-    def update(self, snapshot: Snapshot, fleet: Fleet, journal: Journal) -> tuple[Change, ...]:
+    def update(self, snapshot: Snapshot, fleet: StatusDocument, journal: CycleLogger) -> tuple[NodeChange, ...]:
         """Write an entry if one is due, and return the nodes that were launched or removed since the last call.
 
         ``fleet`` is the status document for the snapshot. ``journal`` knows the reasons for this process's actions.
@@ -260,7 +269,7 @@ class History:
         self._updated_at = snapshot.now
         self._discard_future_entries(snapshot.now)
 
-        causes = Causes(snapshot, journal.headroom)
+        causes = CostCauses(snapshot, journal.headroom)
         node_changes = (
             *self._record_launches(snapshot, fleet, journal, causes),
             *self._record_removals(snapshot, journal),
@@ -268,7 +277,7 @@ class History:
         )
         pod_changes, shortages = journal.pods.take()
         costs = fleet.money
-        entry = Entry(
+        entry = HistoryLine(
             at=snapshot.now,
             shares=costs.shares,
             namespaces=costs.namespaces,
@@ -290,12 +299,12 @@ class History:
             self._append(entry)
         return node_changes
 
-    def _should_write(self, entry: Entry) -> bool:
+    def _should_write(self, entry: HistoryLine) -> bool:
         is_first_of_process = not self._entries or entry.down_since is not None
         if is_first_of_process:
             return True
         previous = self._entries[-1]
-        if entry.at - previous.at >= REPEAT_AFTER:
+        if entry.at - previous.at >= REPEAT_LINE_AFTER:
             return True
         # A saving is an average between two entries, so the entry with a new baseline is followed by another at once.
         if self._is_comparable(entry) and self.saved() is None:
@@ -304,7 +313,7 @@ class History:
             return True
         return _significant_state(entry) != _significant_state(previous)
 
-    def _append(self, entry: Entry) -> None:
+    def _append(self, entry: HistoryLine) -> None:
         """Complete the entry with the waits and the baseline, write it, and add it to what is kept in memory."""
         if self._entries:
             self._add_to_hours(self._entries[-1], until=entry.at)
@@ -328,9 +337,9 @@ class History:
         for node in snapshot.nodes:
             if names.EVICTED_PODS not in node.meta.annotations:
                 continue
-            pods = tuple(pod for pod in evicted_by_command(node) if recorded_until < pod.at <= snapshot.now)
+            pods = tuple(pod for pod in pods_evicted_by_cli(node) if recorded_until < pod.at <= snapshot.now)
             if pods:
-                reason = Departure.of_fixed_node(node).reason
+                reason = NodeDisruption.of_fixed_worker(node).reason
                 evictions.append(PodChange(EVICTED, node.name, reason.code, reason.message, pods=pods))
 
         eviction_times = []
@@ -339,7 +348,9 @@ class History:
         self._command_evictions_until = max(eviction_times, default=recorded_until)
         return evictions
 
-    def _record_launches(self, snapshot: Snapshot, fleet: Fleet, journal: Journal, causes: Causes) -> Iterable[Change]:
+    def _record_launches(
+        self, snapshot: Snapshot, fleet: StatusDocument, journal: CycleLogger, causes: CostCauses
+    ) -> Iterable[NodeChange]:
         """Yield a "bought" change for each NodeClaim that has an instance and is not recorded yet.
 
         Also adds each of these NodeClaims to the running nodes.
@@ -356,7 +367,7 @@ class History:
                 self._running_nodes[claim.name] = launch
                 yield launch
 
-    def _record_removals(self, snapshot: Snapshot, journal: Journal) -> Iterable[Change]:
+    def _record_removals(self, snapshot: Snapshot, journal: CycleLogger) -> Iterable[NodeChange]:
         """Yield a "removed" change for each recorded NodeClaim that no longer exists, and stop tracking it."""
         # A removal is noticed only once the NodeClaim is gone, so save now what its record will need.
         for claim in snapshot.claims:
@@ -392,15 +403,15 @@ class History:
                 node_name=self._node_names.pop(claim_name, ""),
             )
 
-    def _record_builders(self, snapshot: Snapshot, fleet: Fleet) -> Iterable[Change]:
+    def _record_builders(self, snapshot: Snapshot, fleet: StatusDocument) -> Iterable[NodeChange]:
         """Yield a change for each builder that has appeared or disappeared, and update the running nodes."""
-        if snapshot.machines is None:
+        if snapshot.instances is None:
             return  # EC2 cannot be read, so a missing builder may still be running
         builders = {node.name: node for node in fleet.nodes if node.node_pool == BUILDERS}
 
         for instance_id, builder in builders.items():
             if instance_id not in self._running_nodes:
-                self._running_nodes[instance_id] = Change(
+                self._running_nodes[instance_id] = NodeChange(
                     at=builder.created_at or snapshot.now,
                     action="bought",
                     node=instance_id,
@@ -410,7 +421,7 @@ class History:
                     price_per_hour=builder.price_per_hour or 0,
                     reason=builder.reason,
                     instance=instance_id,
-                    is_estimate=bool(snapshot.prices_of),
+                    is_estimate=bool(snapshot.fallback_price_region),
                 )
                 yield self._running_nodes[instance_id]
 
@@ -421,7 +432,7 @@ class History:
                     launch, at=snapshot.now, action="removed", reason="its bake has ended", bought_at=launch.at
                 )
 
-    def _track_running_nodes(self, changes: Iterable[Change]) -> None:
+    def _track_running_nodes(self, changes: Iterable[NodeChange]) -> None:
         """Update the set of running nodes with launches and removals read from the file."""
         for change in changes:
             if change.action == "bought":
@@ -429,7 +440,7 @@ class History:
             else:
                 self._running_nodes.pop(change.node, None)
 
-    def _update_baseline(self, entry: Entry, last_day: Iterable[Entry]) -> None:
+    def _update_baseline(self, entry: HistoryLine, last_day: Iterable[HistoryLine]) -> None:
         """Adopt the entry's baseline, or compute one at the first entry that has a node launched by Joinery.
 
         If the history begins after the first launch, the baseline has only the fixed nodes that are left.
@@ -438,22 +449,22 @@ class History:
         if self.baseline is None:
             if any(share.node_pool for share in entry.shares):
                 # The entry itself is a candidate too, because it may be the first with this region's own prices.
-                self.baseline = baseline_of([*last_day, entry])
+                self.baseline = choose_baseline([*last_day, entry])
             return
         has_exact_prices = entry.is_known and not entry.is_estimate
         if self.baseline.is_estimate and has_exact_prices:
-            self.baseline = baseline_of([entry])
+            self.baseline = choose_baseline([entry])
 
-    def _is_comparable(self, entry: Entry) -> bool:
+    def _is_comparable(self, entry: HistoryLine) -> bool:
         """Return whether there is a baseline at the prices of the same region as the entry."""
         return self.baseline is not None and self.baseline.is_estimate == entry.is_estimate
 
-    def _add_to_hours(self, entry: Entry, until: datetime) -> None:
+    def _add_to_hours(self, entry: HistoryLine, until: datetime) -> None:
         """Add the entry's cost to the hourly totals, for the time between ``entry.at`` and ``until``.
 
-        At most ``LONGEST_GAP`` is counted. Time without any price is left out.
+        At most ``MAX_LINE_GAP`` is counted. Time without any price is left out.
         """
-        end = min(until, entry.at + LONGEST_GAP)
+        end = min(until, entry.at + MAX_LINE_GAP)
         if end <= entry.at or not entry.is_known:
             return
         saving = None
@@ -465,14 +476,14 @@ class History:
 
     def _discard_future_entries(self, now: datetime) -> None:
         """Forget what was recorded while the clock was far ahead. Otherwise no line would be due until that time."""
-        latest_plausible = now + LONGEST_GAP
+        latest_plausible = now + MAX_LINE_GAP
         if self._entries and self._entries[-1].at > latest_plausible:
             self._entries = [entry for entry in self._entries if entry.at <= latest_plausible]
             self.hours = {hour: totals for hour, totals in self.hours.items() if hour <= now}
         self._command_evictions_until = min(self._command_evictions_until, now)
 
 
-def _without_pods(entry: Entry) -> Entry:
+def _without_pods(entry: HistoryLine) -> HistoryLine:
     """Return the entry without its data on pods, which would fill the daemon's memory. Only the file needs it."""
     return msgspec.structs.replace(entry, pods=(), shortages=(), waited=())
 
@@ -483,25 +494,27 @@ def _fingerprint(snapshot: Snapshot) -> frozenset[object]:
     It changes when a node, a NodeClaim or a builder appears or disappears. It also changes when a NodeClaim gets its
     instance, or its removal begins.
     """
-    claims = [(claim.name, claim.provider_id, claim.is_leaving) for claim in snapshot.claims]
-    builder_ids = [instance.id for instance in snapshot.machines or () if instance.bake and instance.alive]
+    claims = [(claim.name, claim.provider_id, claim.is_being_removed) for claim in snapshot.claims]
+    builder_ids = [instance.id for instance in snapshot.instances or () if instance.bake and instance.alive]
     node_names = [node.name for node in snapshot.nodes]
     return frozenset([*claims, *builder_ids, *node_names])
 
 
-def _problem_titles(fleet: Fleet) -> tuple[str, ...]:
+def _problem_titles(fleet: StatusDocument) -> tuple[str, ...]:
     """Return the distinct titles of the most important problems, in alphabetical order."""
-    titles = list(dict.fromkeys(problem.title or problem.code for problem in needs_attention(fleet)))
+    titles = list(dict.fromkeys(problem.title or problem.code for problem in problems_needing_attention(fleet)))
     return tuple(sorted(titles[:_MAX_PROBLEM_TITLES]))
 
 
-def _significant_state(entry: Entry) -> tuple[object, ...]:
+def _significant_state(entry: HistoryLine) -> tuple[object, ...]:
     """Return the part of an entry whose change is worth a new line. Idle costs are not: they change with every pod."""
     prices = {(share.node_pool, share.capacity_type): (share.nodes, share.price_per_hour) for share in entry.shares}
     return prices, entry.unpriced_nodes, entry.estimated_nodes, entry.troubles, entry.headroom.keys()
 
 
-def _launch_change(snapshot: Snapshot, node: FleetNode, claim: NodeClaim, journal: Journal, causes: Causes) -> Change:
+def _launch_change(
+    snapshot: Snapshot, node: FleetNode, claim: NodeClaim, journal: CycleLogger, causes: CostCauses
+) -> NodeChange:
     """Return the record of a NodeClaim's launch."""
     launch_cause = journal.why_launched(claim.name)
     if launch_cause is not None:
@@ -514,8 +527,8 @@ def _launch_change(snapshot: Snapshot, node: FleetNode, claim: NodeClaim, journa
         placeholders = causes.askers
         price_shares = causes.bought_for(claim)
 
-    real_pods = [key for key in promised_pods(claim) if key not in placeholders]
-    return Change(
+    real_pods = [key for key in pods_launched_for(claim) if key not in placeholders]
+    return NodeChange(
         at=claim.changed_at("Launched") or claim.meta.created_at or snapshot.now,
         action="bought",
         node=claim.name,
@@ -527,7 +540,7 @@ def _launch_change(snapshot: Snapshot, node: FleetNode, claim: NodeClaim, journa
         pods=tuple(real_pods[:_MAX_PODS_PER_LAUNCH]),
         bought_for=price_shares,
         instance=(claim.provider_id or "").rpartition("/")[2],
-        is_estimate=bool(snapshot.prices_of),
+        is_estimate=bool(snapshot.fallback_price_region),
     )
 
 
@@ -539,16 +552,18 @@ def _launch_reason(
     If ``planned_reason`` is None, as after a restart, or is only the generic "Provisioned", the phrase is inferred
     from the snapshot.
     """
-    if names.ADOPT in claim.meta.annotations:
+    if names.ADOPTED_INSTANCE in claim.meta.annotations:
         return "adopted"
-    if claim.is_trial:
+    if claim.is_test_node:
         return describe_test_node(ClusterState.of(snapshot), claim)
     if planned_reason is not None and planned_reason.code != "Provisioned":
         return planned_reason.message
 
-    replaced_nodes = [other.node_name or other.name for other in snapshot.claims if claim.name in waits_for(other)]
+    replaced_nodes = [
+        other.node_name or other.name for other in snapshot.claims if claim.name in replacement_names_of(other)
+    ]
     if replaced_nodes:
         return f"replaces {', '.join(replaced_nodes)}"
-    if pods := promised_pods(claim):
-        return f"for {purpose(pods, placeholders, 'pod')}"
+    if pods := pods_launched_for(claim):
+        return f"for {describe_pods(pods, placeholders, 'pod')}"
     return "its NodePool always keeps this many nodes"

@@ -10,18 +10,18 @@ from typing import Final
 
 from agent.model import names
 from agent.model.commands import aws
-from agent.model.ec2 import LeftDisk
+from agent.model.ec2 import RetainedVolume
 from agent.model.plan import Notice, Snapshot
-from agent.model.reasons import Reason, count
+from agent.model.reasons import Reason, pluralize
 from agent.model.times import HOURS_PER_MONTH
-from agent.model.user_messages import shell
+from agent.model.user_messages import shell_quote
 
-MOST_NOTICES: Final = 10
+MAX_VOLUME_NOTICES: Final = 10
 """How many volumes get a warning of their own. With ``deleteOnTermination: false``, every node leaves one behind."""
 _NANO_USD_PER_USD: Final = 1e9
 
 
-def own(disks: Iterable[LeftDisk], other_clusters: Sequence[str]) -> list[LeftDisk]:
+def exclude_other_clusters(disks: Iterable[RetainedVolume], other_clusters: Sequence[str]) -> list[RetainedVolume]:
     """Return the volumes of this cluster and of earlier clusters with its name.
 
     ``other_clusters`` is the setting otherClusters: the UIDs of live clusters with the same name, which are left out.
@@ -29,7 +29,7 @@ def own(disks: Iterable[LeftDisk], other_clusters: Sequence[str]) -> list[LeftDi
     return [disk for disk in disks if disk.cluster_uid not in other_clusters]
 
 
-def describe(disk: LeftDisk, region: str) -> tuple[str, str]:
+def describe(disk: RetainedVolume, region: str) -> tuple[str, str]:
     """Return two messages: one that names the volume and its price, and one on how to read or delete it."""
     origin = f" of NodeClaim {disk.claim}" if disk.claim else ""
     problem = (
@@ -39,7 +39,7 @@ def describe(disk: LeftDisk, region: str) -> tuple[str, str]:
     delete_command = aws("ec2", "delete-volume", region, "--volume-id", disk.id, destroys="its data")
     advice = (
         f"to read it, attach it to an instance in {disk.zone} (docs/operate/disks.md): "
-        f"`aws ec2 attach-volume --region {shell(region)} --volume-id {shell(disk.id)} "
+        f"`aws ec2 attach-volume --region {shell_quote(region)} --volume-id {shell_quote(disk.id)} "
         "--device /dev/sdf --instance-id INSTANCE`; "
         f"to delete it: {delete_command}"
     )
@@ -47,17 +47,17 @@ def describe(disk: LeftDisk, region: str) -> tuple[str, str]:
 
 
 def notices(snapshot: Snapshot) -> list[Notice]:
-    """Return a warning for each of the first ``MOST_NOTICES`` volumes, and one summary of all the others."""
-    disks = own(snapshot.left_disks, snapshot.settings.other_clusters)
+    """Return a warning for each of the first ``MAX_VOLUME_NOTICES`` volumes, and one summary of all the others."""
+    disks = exclude_other_clusters(snapshot.retained_volumes, snapshot.settings.other_clusters)
     warnings = []
-    for disk in disks[:MOST_NOTICES]:
+    for disk in disks[:MAX_VOLUME_NOTICES]:
         problem, advice = describe(disk, snapshot.cluster.region)
         warnings.append(Notice("Volume", disk.id, Reason("DiskLeft", f"{problem}; {advice}")))
 
-    other_disks = disks[MOST_NOTICES:]
+    other_disks = disks[MAX_VOLUME_NOTICES:]
     if other_disks:
         message = (
-            f"EC2 has {count(len(other_disks), 'more disk')} like these, "
+            f"EC2 has {pluralize(len(other_disks), 'more disk')} like these, "
             f"for {_describe_monthly_price(other_disks)}; to list all: `joinery check`"
         )
         reason = Reason("MoreDisksLeft", message)
@@ -65,6 +65,6 @@ def notices(snapshot: Snapshot) -> list[Notice]:
     return warnings
 
 
-def _describe_monthly_price(disks: Iterable[LeftDisk]) -> str:
+def _describe_monthly_price(disks: Iterable[RetainedVolume]) -> str:
     hourly_nano_usd = sum(disk.price_nano_usd for disk in disks)
     return f"about ${hourly_nano_usd * HOURS_PER_MONTH / _NANO_USD_PER_USD:,.2f} a month"

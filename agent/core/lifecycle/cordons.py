@@ -1,9 +1,9 @@
 """Decides whether each node is cordoned, and builds the one write that makes it so.
 
-Several rules cordon nodes: a drain, a database switchover, `joinery replace` and others (see ``Purpose``). If each one
+Several rules cordon nodes: a drain, a database switchover, `joinery replace` and others (see ``CordonReason``). If each one
 wrote to the Node itself, it could lift another rule's cordon, or forget to lift its own. So in each cycle, a rule only
-makes a *request* (a ``Wish``) for the nodes that it cares about. This module picks the request that wins, and writes
-the difference. The *cordon annotation* (``names.CLOSED_FOR``) records for which purpose the node is cordoned, and
+makes a *request* (a ``CordonRequest``) for the nodes that it cares about. This module picks the request that wins, and writes
+the difference. The *cordon annotation* (``names.CORDON_REASON``) records for which purpose the node is cordoned, and
 whether the cordon is Joinery's. It follows that:
 
 * No rule needs code to undo its cordon: a node that no rule wants cordoned is uncordoned.
@@ -16,66 +16,66 @@ from datetime import datetime
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from agent.core.state.closed_nodes import (
-    Mark,
-    Purpose,
-    closed_at,
-    closed_for,
+from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cordon_annotations import (
+    CordonAnnotation,
+    CordonReason,
+    cordon_reason_of,
+    cordon_time_for,
     is_cordoned_by_other,
     is_excluded_by_drain,
-    mark_of,
+    read_cordon_annotation,
 )
-from agent.core.state.cluster import ClusterState, target
 from agent.model import names
-from agent.model.actions import CordonNode, Target
+from agent.model.actions import CordonNode, ObjectRef
 from agent.model.kubernetes import DISRUPTED, DISRUPTING, Node, NodeClaim, Taint
 from agent.model.reasons import Reason
 
 
-class Openness(IntEnum):
+class CordonState(IntEnum):
     """The state that a rule can request for a node. If one rule makes several requests, the highest value wins."""
 
-    OPEN = 0
+    UNCORDONED = 0
     """The rule does not need the node cordoned."""
     UNCHANGED = 1
     """The rule cannot tell in this cycle, so nothing is written."""
-    CLOSED = 2
+    CORDONED = 2
     """Closed to new pods, by a cordon, a taint or both."""
     EXCLUDED = 3
     """Closed to new pods, and also excluded from load balancers."""
 
 
-class Wish(NamedTuple):
+class CordonRequest(NamedTuple):
     """One rule's request for one node."""
 
-    openness: Openness
+    state: CordonState
     reason: Reason = Reason("Opened", "")
     """Reported with the write."""
     by_cordon: bool = True
     """Whether a closed node gets ``spec.unschedulable``."""
     by_taint: bool = False
     """Whether a closed node gets the disruption taint. This has an effect only once its NodeClaim is being deleted."""
-    evictions: tuple[Target, ...] = ()
+    evictions: tuple[ObjectRef, ...] = ()
     """Pods whose eviction is requested once after the write. Their PodDisruptionBudgets are expected to reject it."""
 
 
-UNCHANGED: Final = Wish(Openness.UNCHANGED)
-_PURPOSES_WITH_TIMESTAMP: Final = frozenset({Purpose.DRAIN, Purpose.SWITCHOVER, Purpose.RETURN})
+UNCHANGED: Final = CordonRequest(CordonState.UNCHANGED)
+_PURPOSES_WITH_TIMESTAMP: Final = frozenset({CordonReason.DRAIN, CordonReason.SWITCHOVER, CordonReason.ROLLBACK})
 """The purposes for which the time of the cordon is stored in the annotation ``names.CORDONED_AT``."""
 
-type Wishes = Mapping[Purpose, Mapping[str, Wish]]
+type CordonRequests = Mapping[CordonReason, Mapping[str, CordonRequest]]
 """The requests of each rule, by node name. A rule that did not run in this cycle has no entry at all."""
 
 type _Patch = dict[str, str | None]
 """Changes to labels or annotations. A value of None removes the key."""
 
 
-def open_because(reason: Reason) -> Wish:
+def request_uncordon(reason: Reason) -> CordonRequest:
     """Return the request of a rule that no longer needs the node cordoned."""
-    return Wish(Openness.OPEN, reason)
+    return CordonRequest(CordonState.UNCORDONED, reason)
 
 
-def changes(cluster: ClusterState, requests: Wishes) -> Iterator[CordonNode]:
+def plan_cordon_writes(cluster: ClusterState, requests: CordonRequests) -> Iterator[CordonNode]:
     """Yield an action for each node that is not in the state that the rules request."""
     requested_nodes: set[str] = set()
     for requests_by_node in requests.values():
@@ -84,49 +84,53 @@ def changes(cluster: ClusterState, requests: Wishes) -> Iterator[CordonNode]:
 
     for node in cluster.snapshot.nodes:
         claim = cluster.claim_of(node.name)
-        if node.name not in requested_nodes and mark_of(node, claim) is None:
+        if node.name not in requested_nodes and read_cordon_annotation(node, claim) is None:
             continue  # no rule wants it cordoned, and Joinery has not cordoned it
         if (claim or node).meta.name in busy_names:
             continue  # another action on it is still in progress
         purpose, request = _winning_request(node, claim, requests)
-        action = difference(node, claim, purpose, request, cluster.snapshot.now)
+        action = build_cordon_write(node, claim, purpose, request, cluster.snapshot.now)
         if action is not None:
             yield action
 
 
-def _winning_request(node: Node, claim: NodeClaim | None, requests: Wishes) -> tuple[Purpose, Wish]:
+def _winning_request(
+    node: Node, claim: NodeClaim | None, requests: CordonRequests
+) -> tuple[CordonReason, CordonRequest]:
     """Return the first request for the node that does not uncordon it, with its purpose; or else one that does."""
-    current_purpose = closed_for(node, claim)
-    uncordon_request = open_because(Reason("Opened", f"nothing keeps node {node.name} closed any longer"))
-    for purpose in Purpose:  # in order of precedence
+    current_purpose = cordon_reason_of(node, claim)
+    uncordon_request = request_uncordon(Reason("Opened", f"nothing keeps node {node.name} closed any longer"))
+    for purpose in CordonReason:  # in order of precedence
         if purpose is current_purpose and purpose not in requests and not _has_ended(node, claim, purpose):
             return purpose, UNCHANGED  # the rule that cordoned the node did not run
         request = requests.get(purpose, {}).get(node.name)
         if request is None:
             continue
-        if request.openness is not Openness.OPEN:
+        if request.state is not CordonState.UNCORDONED:
             return purpose, request
         uncordon_request = request  # its reason is more specific
 
     # The purpose of a request that closes nothing is never written, so any will do.
-    purpose = current_purpose or Purpose.DRAIN
+    purpose = current_purpose or CordonReason.DRAIN
     if _is_too_early_to_uncordon(node, claim):
         return purpose, UNCHANGED
     return purpose, uncordon_request
 
 
-def _has_ended(node: Node, claim: NodeClaim | None, purpose: Purpose) -> bool:
+def _has_ended(node: Node, claim: NodeClaim | None, purpose: CordonReason) -> bool:
     """Return whether the Node or its NodeClaim shows that the cordon's purpose is over.
 
     This is for the purposes that are ended by an action and not by a request. For the others it is always False.
     """
     match purpose:
-        case Purpose.START:
-            return names.STARTING not in node.meta.annotations
-        case Purpose.BOOKING:
+        case CordonReason.START:
+            return names.STARTUP_CORDON not in node.meta.annotations
+        case CordonReason.BOOKING:
             return claim is None or names.BOOKED_FOR not in claim.meta.annotations
-        case Purpose.REPLACE:
-            return names.REPLACE in node.meta.labels or not node.unschedulable or is_cordoned_by_other(node, claim)
+        case CordonReason.REPLACE:
+            return (
+                names.REPLACE_LABEL in node.meta.labels or not node.unschedulable or is_cordoned_by_other(node, claim)
+            )
         case _:
             return False
 
@@ -136,43 +140,45 @@ def _is_too_early_to_uncordon(node: Node, claim: NodeClaim | None) -> bool:
     if claim is None:
         # The finalizer shows that it should have one. A lost NodeClaim is rebuilt, and the watch may just be late.
         return names.TERMINATION_FINALIZER in node.meta.finalizers
-    is_awaiting_drain = claim.is_leaving and claim.meta.deleted_at is None
-    return names.STARTING in node.meta.annotations or is_awaiting_drain
+    is_awaiting_drain = claim.is_being_removed and claim.meta.deleted_at is None
+    return names.STARTUP_CORDON in node.meta.annotations or is_awaiting_drain
 
 
-def is_met(cluster: ClusterState, node: Node, request: Wish) -> bool:
+def is_in_requested_state(cluster: ClusterState, node: Node, request: CordonRequest) -> bool:
     """Return whether the node is already in the state that its drain requests."""
-    return difference(node, cluster.claim_of(node.name), Purpose.DRAIN, request, cluster.snapshot.now) is None
+    return (
+        build_cordon_write(node, cluster.claim_of(node.name), CordonReason.DRAIN, request, cluster.snapshot.now) is None
+    )
 
 
-def difference(
-    node: Node, claim: NodeClaim | None, purpose: Purpose, request: Wish, now: datetime
+def build_cordon_write(
+    node: Node, claim: NodeClaim | None, purpose: CordonReason, request: CordonRequest, now: datetime
 ) -> CordonNode | None:
     """Return the one write that puts the node into the requested state, or None if nothing has to change."""
-    if request.openness is Openness.UNCHANGED:
+    if request.state is CordonState.UNCHANGED:
         return None
-    should_close = request.openness is not Openness.OPEN
+    should_close = request.state is not CordonState.UNCORDONED
     has_foreign_cordon = is_cordoned_by_other(node, claim)
     should_own_cordon = should_close and request.by_cordon and not has_foreign_cordon
     should_be_cordoned = should_own_cordon or has_foreign_cordon
 
     if should_close:
-        cordon_annotation: Mark | None = Mark(purpose, should_own_cordon)
-    elif names.REPLACE in node.meta.labels:
+        cordon_annotation: CordonAnnotation | None = CordonAnnotation(purpose, should_own_cordon)
+    elif names.REPLACE_LABEL in node.meta.labels:
         # Without an annotation, a user's later cordon on a node with this label would count as that of
         # `joinery replace`, and would be lifted.
-        cordon_annotation = Mark(Purpose.REPLACE, has_cordon=False)
+        cordon_annotation = CordonAnnotation(CordonReason.REPLACE, has_cordon=False)
     else:
         cordon_annotation = None
     if cordon_annotation is None:
-        is_annotation_current = names.CLOSED_FOR not in node.meta.annotations
+        is_annotation_current = names.CORDON_REASON not in node.meta.annotations
     else:
-        is_annotation_current = mark_of(node, claim) == cordon_annotation
+        is_annotation_current = read_cordon_annotation(node, claim) == cordon_annotation
 
     timestamp = now.isoformat(timespec="seconds")
     labels, exclusion_annotations = _load_balancer_patches(node, request, timestamp)
     desired_annotations = {
-        names.CLOSED_FOR_RETURN: None,  # only release 0.12 wrote it
+        names.LEGACY_CORDONED_FOR_RETURN: None,  # only release 0.12 wrote it
         **_cordon_time_patch(node, claim, purpose, request, timestamp),
         **exclusion_annotations,
     }
@@ -182,11 +188,11 @@ def difference(
     has_other_changes = bool(annotations or labels) or taints is not None
     if is_annotation_current and should_be_cordoned == node.unschedulable and not has_other_changes:
         return None
-    annotations[names.CLOSED_FOR] = cordon_annotation.text if cordon_annotation is not None else None
+    annotations[names.CORDON_REASON] = cordon_annotation.text if cordon_annotation is not None else None
     return CordonNode(
         reason=request.reason,
-        claim=target(claim.meta) if claim is not None else None,
-        node=target(node.meta),
+        claim=object_ref(claim.meta) if claim is not None else None,
+        node=object_ref(node.meta),
         is_cordoned=should_be_cordoned,
         labels=labels,
         annotations=annotations,
@@ -195,22 +201,24 @@ def difference(
     )
 
 
-def _cordon_time_patch(node: Node, claim: NodeClaim | None, purpose: Purpose, request: Wish, timestamp: str) -> _Patch:
+def _cordon_time_patch(
+    node: Node, claim: NodeClaim | None, purpose: CordonReason, request: CordonRequest, timestamp: str
+) -> _Patch:
     """Return the change to the annotation that says since when the node has been cordoned."""
     # A drain that uses the taint needs none, because the NodeClaim's conditions say when it began.
     needs_timestamp = (
-        request.openness is not Openness.OPEN and purpose in _PURPOSES_WITH_TIMESTAMP and not request.by_taint
+        request.state is not CordonState.UNCORDONED and purpose in _PURPOSES_WITH_TIMESTAMP and not request.by_taint
     )
     if not needs_timestamp:
         return {names.CORDONED_AT: None}
-    if closed_at(node, claim, purpose) is None or not node.unschedulable:
+    if cordon_time_for(node, claim, purpose) is None or not node.unschedulable:
         return {names.CORDONED_AT: timestamp}
     return {}
 
 
-def _load_balancer_patches(node: Node, request: Wish, timestamp: str) -> tuple[_Patch, _Patch]:
+def _load_balancer_patches(node: Node, request: CordonRequest, timestamp: str) -> tuple[_Patch, _Patch]:
     """Return the changes to labels and annotations that exclude the node from load balancers, or include it again."""
-    if request.openness is not Openness.EXCLUDED:
+    if request.state is not CordonState.EXCLUDED:
         if is_excluded_by_drain(node):
             return {names.EXCLUDE_FROM_LOAD_BALANCERS: None}, {names.EXCLUDED_AT: None}
         return {}, {}
@@ -218,13 +226,13 @@ def _load_balancer_patches(node: Node, request: Wish, timestamp: str) -> tuple[_
     label_value = node.meta.labels.get(names.EXCLUDE_FROM_LOAD_BALANCERS)
     if label_value is None:
         return {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}, {names.EXCLUDED_AT: timestamp}
-    if label_value == names.IDLE:
+    if label_value == names.EXCLUDED_AS_IDLE:
         # Joinery has already excluded the node for being idle, so the time of the exclusion does not change.
         return {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}, {}
     return {}, {}
 
 
-def _new_taints(node: Node, claim: NodeClaim | None, request: Wish) -> tuple[Taint, ...] | None:
+def _new_taints(node: Node, claim: NodeClaim | None, request: CordonRequest) -> tuple[Taint, ...] | None:
     """Return the node's complete new list of taints, or None if its taints do not change.
 
     There are two disruption taints. Karpenter's, ``DISRUPTED``, makes load balancer controllers drop the node. So a
@@ -232,8 +240,8 @@ def _new_taints(node: Node, claim: NodeClaim | None, request: Wish) -> tuple[Tai
     """
     if claim is None or claim.meta.deleted_at is None:
         return None  # until the NodeClaim is deleted, the taint belongs to a disruption that may still be canceled
-    if request.openness is Openness.OPEN or not request.by_taint:
+    if request.state is CordonState.UNCORDONED or not request.by_taint:
         return node.undisrupted_taints if node.is_disrupted else None
-    if request.openness is Openness.EXCLUDED:
+    if request.state is CordonState.EXCLUDED:
         return None if node.has_taint(DISRUPTED.key) else (*node.undisrupted_taints, DISRUPTED)
     return None if node.is_disrupted else (*node.taints, DISRUPTING)

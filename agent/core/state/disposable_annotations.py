@@ -39,17 +39,17 @@ class DataOwner(NamedTuple):
         return self.name[:_MAX_ANNOTATION_NAME_LENGTH].rstrip("-.")
 
 
-def is_marked(meta: Meta) -> bool:
+def is_annotated_disposable(meta: Meta) -> bool:
     """Return whether the object itself is annotated as disposable."""
     return meta.annotations.get(names.DISPOSABLE) == "true"
 
 
-def has_marked_pool(claim: NodeClaim) -> bool:
+def was_pool_disposable(claim: NodeClaim) -> bool:
     """Return whether the NodeClaim records that its NodePool was annotated as disposable when last seen."""
     return claim.meta.annotations.get(names.DISPOSABLE_POOL) == "true"
 
 
-class DisposableMarks:
+class DisposableAnnotations:
     """Looks up the disposable annotations of one snapshot (the state of the cluster at one instant)."""
 
     def __init__(self, snapshot: Snapshot) -> None:
@@ -81,12 +81,12 @@ class DisposableMarks:
 
     def covers(self, pod: Pod) -> bool:
         """Return whether the pod, its workload, its Namespace, its Node or that node's NodePool is marked."""
-        return self.names_pod(pod) or self._is_namespace_or_node_marked(pod.meta.namespace, pod.node_name)
+        return self.marks_pod_or_workload(pod) or self._is_namespace_or_node_marked(pod.meta.namespace, pod.node_name)
 
-    def names_pod(self, pod: Pod) -> bool:
+    def marks_pod_or_workload(self, pod: Pod) -> bool:
         """Return whether the pod, its Job or its workload is marked. Unlike ``covers``, this ignores broader marks."""
         job = self._snapshot.jobs.get(pod.owner_uid)
-        if is_marked(pod.meta) or (job is not None and is_marked(job.meta)):
+        if is_annotated_disposable(pod.meta) or (job is not None and is_annotated_disposable(job.meta)):
             return True
         if not (self._marked_workloads or self._marked_by_namespaces):
             return False  # saves looking up the owner
@@ -96,7 +96,7 @@ class DisposableMarks:
         """Return whether the files that a workload has left on the node are disposable. It need not have a pod."""
         return self._is_workload_marked(owner) or self._is_namespace_or_node_marked(owner.namespace, node_name)
 
-    def is_orphan(self, pod: Pod) -> bool:
+    def is_controller_deleted(self, pod: Pod) -> bool:
         """Return whether the pod's controller has been deleted, so that nobody can tell whether it was marked."""
         if pod.owner_kind == "Job":
             return pod.owner_uid not in self._snapshot.jobs
@@ -111,7 +111,7 @@ class DisposableMarks:
             return False
         return owner.kind not in _WATCHED_KINDS or owner in self._is_editable_by_workload
 
-    def command(self, owner: DataOwner, data_location: str) -> Command:
+    def marking_command(self, owner: DataOwner, data_location: str) -> Command:
         """Return the kubectl command that marks this workload, and no other, as disposable.
 
         ``data_location``, such as a path, is used in the warning about what the command allows to be lost.
@@ -120,7 +120,7 @@ class DisposableMarks:
         if owner.kind == "Pod" or self._is_editable_by_workload.get(owner, False):
             return mark_disposable(owner.kind.lower(), "-n", owner.namespace, owner.name, destroys=loss)
         # Joinery does not watch this kind, or an operator might undo an edit. So mark it from its Namespace.
-        annotation = f"{names.DISPOSABLE_WORKLOAD}{owner.short_name}=true"
+        annotation = f"{names.DISPOSABLE_WORKLOAD_PREFIX}{owner.short_name}=true"
         return annotate("namespace", owner.namespace, annotation, destroys=loss)
 
     def _is_workload_marked(self, owner: DataOwner) -> bool:
@@ -147,22 +147,28 @@ class DisposableMarks:
         """The workloads and Jobs that have the annotation themselves."""
         snapshot = self._snapshot
         workloads = (*snapshot.workloads.values(), *snapshot.stopped_workloads)
-        marked = {_as_owner(workload.kind, workload.meta) for workload in workloads if is_marked(workload.meta)}
-        marked_jobs = {_as_owner("Job", job.meta) for job in snapshot.jobs.values() if is_marked(job.meta)}
+        marked = {
+            _as_owner(workload.kind, workload.meta) for workload in workloads if is_annotated_disposable(workload.meta)
+        }
+        marked_jobs = {
+            _as_owner("Job", job.meta) for job in snapshot.jobs.values() if is_annotated_disposable(job.meta)
+        }
         return marked | marked_jobs
 
     @cached_property
     def _marked_nodes(self) -> set[str]:
         """The names of the nodes that are marked themselves or by their NodePool."""
         snapshot = self._snapshot
-        is_marked_by_pool: dict[str | None, bool] = {pool.name: is_marked(pool.meta) for pool in snapshot.pools}
+        is_marked_by_pool: dict[str | None, bool] = {
+            pool.name: is_annotated_disposable(pool.meta) for pool in snapshot.pools
+        }
         node_names: set[str] = set()
         for node in snapshot.nodes:
-            if is_marked(node.meta) or is_marked_by_pool.get(node.meta.labels.get(names.NODEPOOL)):
+            if is_annotated_disposable(node.meta) or is_marked_by_pool.get(node.meta.labels.get(names.NODEPOOL)):
                 node_names.add(node.name)
         # Once a NodePool is deleted, the copy of its annotation on its NodeClaims counts instead.
         for claim in snapshot.claims:
-            if has_marked_pool(claim) and claim.pool not in is_marked_by_pool and claim.node_name:
+            if was_pool_disposable(claim) and claim.pool not in is_marked_by_pool and claim.node_name:
                 node_names.add(claim.node_name)
         return node_names
 

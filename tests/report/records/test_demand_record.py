@@ -7,7 +7,7 @@ from agent.model import names
 from agent.model.kubernetes import Pod, Service
 from agent.model.plan import Snapshot
 from agent.model.scheduling_constraints import PodAffinityTerm, Requirement
-from agent.report.records.pod_history import Demand, read_demand
+from agent.report.records.demand_record import DemandRecorder, read_demand
 from tests.build import NOW, meta, pod, snapshot
 
 MINUTE = timedelta(minutes=1)
@@ -25,16 +25,16 @@ def own(name: str, node: str = "", **fields: object) -> Pod:
 
 def test_pods_are_kept_with_when_they_came_ran_and_went_but_without_their_names(tmp_path: Path) -> None:
     path = tmp_path / "demand.jsonl"
-    demand = Demand(path)
+    demand = DemandRecorder(path)
     apart = (PodAffinityTerm("kubernetes.io/hostname", (Requirement("app", "In", ("secret-project",)),)),)
     demand.update(seen(0, own("web-0", anti_affinity=apart)))
     demand.update(seen(1, own("web-0", "i-1", anti_affinity=apart), own("web-1", "i-2", anti_affinity=apart)))
     demand.update(seen(5, own("web-1", "i-2", anti_affinity=apart)))
     found = read_demand(path)
     assert found is not None
-    gone, there = sorted(found.stays, key=lambda stay: stay.went is None)
-    assert (gone.came, gone.ran, gone.went) == (NOW, NOW + MINUTE, NOW + 5 * MINUTE)
-    assert there.went is None
+    gone, there = sorted(found.stays, key=lambda stay: stay.ended_at is None)
+    assert (gone.created_at, gone.scheduled_at, gone.ended_at) == (NOW, NOW + MINUTE, NOW + 5 * MINUTE)
+    assert there.ended_at is None
     assert gone.pod is there.pod
     # The rule between them still holds: what is selected, and what selects it, have the same digests.
     (rule,) = gone.pod.anti_affinity
@@ -46,7 +46,7 @@ def test_pods_are_kept_with_when_they_came_ran_and_went_but_without_their_names(
 
 def test_pods_that_differ_in_labels_that_nothing_selects_have_one_shape(tmp_path: Path) -> None:
     path = tmp_path / "demand.jsonl"
-    demand = Demand(path)
+    demand = DemandRecorder(path)
     for minute in range(50):
         name = f"job-{minute}"
         about = meta(name, namespace="shop", labels={"app": "jobs", "batch.kubernetes.io/controller-uid": name})
@@ -61,7 +61,7 @@ def test_pods_that_differ_in_labels_that_nothing_selects_have_one_shape(tmp_path
 
 def test_nothing_is_written_while_nothing_changes(tmp_path: Path) -> None:
     path = tmp_path / "demand.jsonl"
-    demand = Demand(path)
+    demand = DemandRecorder(path)
     for minute in range(5):
         demand.update(seen(minute, own("web-0", "i-1")))
     assert len(path.read_text().splitlines()) == 1
@@ -69,18 +69,18 @@ def test_nothing_is_written_while_nothing_changes(tmp_path: Path) -> None:
 
 def test_a_pod_that_is_told_again_after_a_day_or_a_restart_counts_once(tmp_path: Path) -> None:
     path = tmp_path / "demand.jsonl"
-    first = Demand(path)
+    first = DemandRecorder(path)
     first.update(seen(0, own("web-0", "i-1"), own("web-1", "i-1")))
     first.update(seen(25 * 60, own("web-0", "i-1"), own("web-1", "i-1")))
-    Demand(path).update(seen(26 * 60, own("web-0", "i-1")))
+    DemandRecorder(path).update(seen(26 * 60, own("web-0", "i-1")))
     found = read_demand(path)
     assert found is not None
-    assert sorted(stay.went is None for stay in found.stays) == [False, True]
+    assert sorted(stay.ended_at is None for stay in found.stays) == [False, True]
 
 
 def test_a_record_whose_beginning_was_dropped_is_read_from_the_next_whole_line(tmp_path: Path) -> None:
     path = tmp_path / "demand.jsonl"
-    demand = Demand(path)
+    demand = DemandRecorder(path)
     demand.update(seen(0, own("web-0", "i-1")))
     demand.update(seen(25 * 60, own("web-0", "i-1")))
     lines = path.read_bytes().splitlines(keepends=True)
@@ -96,19 +96,19 @@ def test_a_pod_that_gets_a_service_is_still_one_pod(tmp_path: Path) -> None:
     """The same happens to every server at the first line after an upgrade from 0.5.0."""
     path, server = tmp_path / "demand.jsonl", own("web-0", "i-1", owner_uid="web")
     service = Service(meta("web", namespace="shop"), "Service", (Requirement("app", "Exists"),))
-    Demand(path).update(seen(0, server))
-    Demand(path).update(msgspec.structs.replace(seen(5, server), services=(service,)))
+    DemandRecorder(path).update(seen(0, server))
+    DemandRecorder(path).update(msgspec.structs.replace(seen(5, server), services=(service,)))
     [stay] = read_demand(path).stays
-    assert (stay.went, list(stay.pod.meta.labels)) == (None, [names.RECORDED_WORKLOAD])
+    assert (stay.ended_at, list(stay.pod.meta.labels)) == (None, [names.RECORDED_WORKLOAD])
     assert "web" not in path.read_text()
 
 
 def test_lines_from_a_clock_that_was_ahead_hide_no_later_pod(tmp_path: Path) -> None:
-    demand = Demand(tmp_path / "demand.jsonl")
+    demand = DemandRecorder(tmp_path / "demand.jsonl")
     demand.update(seen(3 * 24 * 60, own("web-0")))
     demand.update(seen(1, own("web-0"), own("web-1")))
     demand.update(seen(5, own("web-1")))
     record = read_demand(tmp_path / "demand.jsonl")
     assert record is not None
     assert (record.began, record.ended) == (NOW + MINUTE, NOW + 5 * MINUTE)
-    assert {stay.went for stay in record.stays} == {None, NOW + 5 * MINUTE}
+    assert {stay.ended_at for stay in record.stays} == {None, NOW + 5 * MINUTE}

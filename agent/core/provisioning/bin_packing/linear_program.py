@@ -34,7 +34,7 @@ Offers = Sequence[tuple[int, Sequence[int]]]
 """A (price, capacity) pair for each instance type. A capacity has one amount for each resource, or *dimension*."""
 
 
-class Worth(msgspec.Struct, frozen=True, gc=False):
+class LpSolution(msgspec.Struct, frozen=True, gc=False):
     """The optimum of the linear program."""
 
     unit_prices: tuple[float, ...]
@@ -43,7 +43,7 @@ class Worth(msgspec.Struct, frozen=True, gc=False):
     """The primal solution: the fractional number of instances, by offer index. Unused offers are left out."""
 
 
-def solve_lp(requests: Sequence[int], offers: Offers, initial_offers: Iterable[int] = ()) -> Worth:
+def solve_lp(requests: Sequence[int], offers: Offers, initial_offers: Iterable[int] = ()) -> LpSolution:
     """Return the cheapest fractional mix of offers that covers the requests, and the unit price of each resource.
 
     Resources that are not requested, or that no offer has, get the price 0.
@@ -82,7 +82,7 @@ def solve_lp(requests: Sequence[int], offers: Offers, initial_offers: Iterable[i
         included.append(worst_offer)
 
     instances_by_offer = {included[position]: count for position, count in instances.items()}
-    return Worth(tuple(unit_prices), instances_by_offer)
+    return LpSolution(tuple(unit_prices), instances_by_offer)
 
 
 def value_of(amounts: Sequence[float], unit_prices: Sequence[float]) -> float:

@@ -8,12 +8,12 @@ from statistics import median_high
 
 from agent.manifests.userdata_checks.ami_families import AMI_FAMILIES
 from agent.model.plan import Snapshot
-from agent.model.pod_wait_times import ESTIMATED_SECONDS
-from agent.model.reasons import count, duration
-from agent.report.status_document import Fleet
+from agent.model.pod_wait_times import ESTIMATED_WAIT_SECONDS
+from agent.model.reasons import format_duration, pluralize
+from agent.report.status_document import StatusDocument
 
 
-def price_in_time(fleet: Fleet) -> str:
+def describe_node_wait(fleet: StatusDocument) -> str:
     """Return a sentence that says how long a pod waits for a new node.
 
     Returns "" if Joinery has launched nodes before, but their startup times are no longer known.
@@ -21,15 +21,19 @@ def price_in_time(fleet: Fleet) -> str:
     startups = [node.startup for node in fleet.nodes if node.startup is not None]
     seconds = [startup.ready_seconds for startup in startups if startup.ready_seconds is not None]
     if seconds:
-        return f"A pod without room waits for a machine. Here, those have taken {duration(median_high(seconds))}."
+        return (
+            f"A pod without room waits for a machine. Here, those have taken {format_duration(median_high(seconds))}."
+        )
     if fleet.waits is not None and fleet.waits.waited:
-        return f"A pod without room waits for a machine. Here, that has taken {duration(fleet.waits.mean_seconds)}."
+        return (
+            f"A pod without room waits for a machine. Here, that has taken {format_duration(fleet.waits.mean_seconds)}."
+        )
     if fleet.saved is not None:
         return ""
-    return f"With Joinery, a pod without room waits an estimated {ESTIMATED_SECONDS} seconds for a machine."
+    return f"With Joinery, a pod without room waits an estimated {ESTIMATED_WAIT_SECONDS} seconds for a machine."
 
 
-def baking_proposal(snapshot: Snapshot, fleet: Fleet) -> list[str]:
+def baking_proposal(snapshot: Snapshot, fleet: StatusDocument) -> list[str]:
     """Return a line that recommends baked images, or no line if they are in use or would not help.
 
     A baked image is an AMI that Joinery builds with the packages already installed, so that nodes start sooner.
@@ -41,6 +45,6 @@ def baking_proposal(snapshot: Snapshot, fleet: Fleet) -> list[str]:
     if not any(node_class.ami_family in bakeable_families for node_class in snapshot.classes):
         return []
 
-    waited = f"{count(fleet.waits.waited, 'pod')} waited {duration(fleet.waits.total_seconds)}"
+    waited = f"{pluralize(fleet.waits.waited, 'pod')} waited {format_duration(fleet.waits.total_seconds)}"
     how = "set bakeImages: true, as docs/nodes/images.md describes"
     return [f"In the last day, {waited} for nodes. Baked images shorten such waits, for some cents a month: {how}."]

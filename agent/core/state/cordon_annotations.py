@@ -6,7 +6,7 @@ kured. So whenever Joinery wants a node cordoned, it writes the reason to the an
     drain                   Joinery cordoned the node to drain it.
     drain,without-cordon    Joinery is draining the node, but any cordon on it is somebody else's.
 
-This module only reads the annotation. ``core/lifecycle/openness.py`` writes it.
+This module only reads the annotation. ``core/lifecycle/cordons.py`` writes it.
 """
 
 from datetime import datetime
@@ -20,13 +20,13 @@ from agent.model.times import parse_time
 _WITHOUT_CORDON_SUFFIX: Final = ",without-cordon"
 
 
-class Purpose(StrEnum):
+class CordonReason(StrEnum):
     """Why Joinery wants a node cordoned. If several reasons apply, the one that is listed first is recorded."""
 
     DRAIN = "drain"
     SWITCHOVER = "switchover"
     """The cordon asks an operator, such as CloudNativePG, to move its pods off the node."""
-    RETURN = "return"
+    ROLLBACK = "return"
     """A rescheduled pod cannot start on this node, and is being rolled back to its old one."""
     REPLACE = "replace"
     """`joinery replace` has chosen the node, and its drain has not begun or is paused."""
@@ -36,10 +36,10 @@ class Purpose(StrEnum):
     """The node is new, and is reserved until the pods that it was launched for can be bound to it."""
 
 
-class Mark(NamedTuple):
+class CordonAnnotation(NamedTuple):
     """The parsed value of the annotation joinery.sh/closed-for."""
 
-    purpose: Purpose
+    reason: CordonReason
     has_cordon: bool = True
     """Whether Joinery has set the cordon. If not, any cordon on the node is somebody else's."""
 
@@ -47,15 +47,15 @@ class Mark(NamedTuple):
     def text(self) -> str:
         """The value as it is stored in the annotation."""
         suffix = "" if self.has_cordon else _WITHOUT_CORDON_SUFFIX
-        return self.purpose + suffix
+        return self.reason + suffix
 
 
-def _valid_annotations() -> dict[str, Mark]:
+def _valid_annotations() -> dict[str, CordonAnnotation]:
     """Return every valid value of the annotation, by its stored text."""
     annotations = {}
-    for reason in Purpose:
+    for reason in CordonReason:
         for has_cordon in (True, False):
-            annotation = Mark(reason, has_cordon)
+            annotation = CordonAnnotation(reason, has_cordon)
             annotations[annotation.text] = annotation
     return annotations
 
@@ -63,22 +63,22 @@ def _valid_annotations() -> dict[str, Mark]:
 _ANNOTATIONS_BY_TEXT: Final = _valid_annotations()
 
 
-def mark_of(node: Node, claim: NodeClaim | None) -> Mark | None:
+def read_cordon_annotation(node: Node, claim: NodeClaim | None) -> CordonAnnotation | None:
     """Return the node's cordon annotation, or None if it has none or its value is unknown.
 
     ``claim`` is the node's NodeClaim, or None if Joinery did not launch the node.
     """
     annotations = node.meta.annotations
-    if names.CLOSED_FOR not in annotations:
+    if names.CORDON_REASON not in annotations:
         return _infer_from_old_release(node, claim)
-    annotation = _ANNOTATIONS_BY_TEXT.get(annotations[names.CLOSED_FOR])
+    annotation = _ANNOTATIONS_BY_TEXT.get(annotations[names.CORDON_REASON])
     # A user can take over the cordon of a new node by removing the annotation joinery.sh/starting.
-    if annotation == Mark(Purpose.START) and names.STARTING not in annotations:
-        return Mark(Purpose.START, has_cordon=False)
+    if annotation == CordonAnnotation(CordonReason.START) and names.STARTUP_CORDON not in annotations:
+        return CordonAnnotation(CordonReason.START, has_cordon=False)
     return annotation
 
 
-def _infer_from_old_release(node: Node, claim: NodeClaim | None) -> Mark | None:
+def _infer_from_old_release(node: Node, claim: NodeClaim | None) -> CordonAnnotation | None:
     """Return the equivalent annotation for a node that Joinery 0.12 or older cordoned, or None for any other node.
 
     Those releases wrote a different label or annotation for each reason.
@@ -86,31 +86,31 @@ def _infer_from_old_release(node: Node, claim: NodeClaim | None) -> Mark | None:
     annotations = node.meta.annotations
     is_draining = claim is not None and claim.condition("Drained") is not None and node.is_disrupted
     if is_draining or is_excluded_by_drain(node):
-        return Mark(Purpose.DRAIN, has_cordon=node.unschedulable)
-    if names.CLOSED_FOR_RETURN in annotations:
-        return Mark(Purpose.RETURN)
+        return CordonAnnotation(CordonReason.DRAIN, has_cordon=node.unschedulable)
+    if names.LEGACY_CORDONED_FOR_RETURN in annotations:
+        return CordonAnnotation(CordonReason.ROLLBACK)
     if names.CORDONED_AT in annotations:
         is_being_removed = claim is None or claim.meta.deleted_at is not None
-        return Mark(Purpose.DRAIN if is_being_removed else Purpose.SWITCHOVER)
+        return CordonAnnotation(CordonReason.DRAIN if is_being_removed else CordonReason.SWITCHOVER)
     # An old `joinery replace` on a user's laptop can still write this after the daemon was upgraded.
-    if node.meta.labels.get(names.REPLACE) == "":
-        return Mark(Purpose.REPLACE)
-    if names.STARTING in annotations:
-        return Mark(Purpose.START)
+    if node.meta.labels.get(names.REPLACE_LABEL) == "":
+        return CordonAnnotation(CordonReason.REPLACE)
+    if names.STARTUP_CORDON in annotations:
+        return CordonAnnotation(CordonReason.START)
     if claim is not None and names.BOOKED_FOR in claim.meta.annotations:
-        return Mark(Purpose.BOOKING)
+        return CordonAnnotation(CordonReason.BOOKING)
     return None
 
 
-def closed_for(node: Node, claim: NodeClaim | None) -> Purpose | None:
+def cordon_reason_of(node: Node, claim: NodeClaim | None) -> CordonReason | None:
     """Return why Joinery cordoned the node, or None if it did not. A user may have uncordoned the node since."""
-    annotation = mark_of(node, claim)
-    return annotation.purpose if annotation is not None else None
+    annotation = read_cordon_annotation(node, claim)
+    return annotation.reason if annotation is not None else None
 
 
-def closed_at(node: Node, claim: NodeClaim | None, reason: Purpose) -> datetime | None:
+def cordon_time_for(node: Node, claim: NodeClaim | None, reason: CordonReason) -> datetime | None:
     """Return when Joinery cordoned the node for this reason, or None if it did not or recorded no valid time."""
-    if closed_for(node, claim) is not reason:
+    if cordon_reason_of(node, claim) is not reason:
         return None
     return parse_time(node.meta.annotations.get(names.CORDONED_AT, ""))
 
@@ -119,7 +119,7 @@ def is_cordoned_by_other(node: Node, claim: NodeClaim | None) -> bool:
     """Return whether the node has a cordon that Joinery did not set, and therefore never lifts."""
     if not node.unschedulable:
         return False
-    annotation = mark_of(node, claim)
+    annotation = read_cordon_annotation(node, claim)
     return annotation is None or not annotation.has_cordon
 
 
@@ -129,4 +129,4 @@ def is_excluded_by_drain(node: Node) -> bool:
     Joinery also excludes idle nodes, but gives their exclusion label the value "idle".
     """
     label_value = node.meta.labels.get(names.EXCLUDE_FROM_LOAD_BALANCERS)
-    return names.EXCLUDED_AT in node.meta.annotations and label_value != names.IDLE
+    return names.EXCLUDED_AT in node.meta.annotations and label_value != names.EXCLUDED_AS_IDLE

@@ -3,7 +3,7 @@
 That happens, for example, when the image is cached on the old node but is no longer in its registry. The old instance
 still runs, because ``failing_replacement_pods`` delays its termination. A rollback takes several cycles:
 
-1. The old node's drain is canceled, so that it is uncordoned. ``MARKS`` record the rollback's cause and start.
+1. The old node's drain is canceled, so that it is uncordoned. ``ROLLBACK_ANNOTATIONS`` record the rollback's cause and start.
 2. The node on which the pod has failed is cordoned (``wishes``).
 3. The pod is evicted. If kube-scheduler then tries a third node, steps 2 and 3 repeat there.
 4. The old node stays protected, with a warning, until the user tries again or the node is empty.
@@ -18,15 +18,15 @@ from typing import Final, NamedTuple
 
 from agent.core.draining.single_replica_hand_over import released_predecessor
 from agent.core.draining.workloads.workload_replicas import replicas_of, single_replicas_by_old_node
-from agent.core.lifecycle.openness import UNCHANGED, Openness, Wish
-from agent.core.scheduling.node_fit import fits
+from agent.core.lifecycle.cordons import UNCHANGED, CordonRequest, CordonState
+from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.core.state import node_health
-from agent.core.state.closed_nodes import Purpose, closed_for, is_cordoned_by_other
-from agent.core.state.cluster import ClusterState, nodes_by_name, target
-from agent.core.state.failing_pods import AFTER_AN_ERROR, has_start_error
-from agent.core.state.leaving_nodes import annotated_time
+from agent.core.state.cluster import ClusterState, nodes_by_name, object_ref
+from agent.core.state.cordon_annotations import CordonReason, cordon_reason_of, is_cordoned_by_other
+from agent.core.state.failing_pods import START_ERROR_TIMEOUT, has_start_error
+from agent.core.state.node_disruptions import parse_time_annotation
 from agent.model import names
 from agent.model.actions import Action, EvictPod, RelabelNode, StampClaim
 from agent.model.commands import annotate
@@ -35,18 +35,18 @@ from agent.model.names import ClaimName
 from agent.model.plan import Notice
 from agent.model.reasons import Reason
 from agent.model.times import rfc3339
-from agent.model.user_messages import quoted, shell
+from agent.model.user_messages import quote_output, shell_quote
 
 MOVE_UNDONE: Final = "MoveUndone"
 ROLLBACK_TIMEOUT: Final = timedelta(minutes=15)
 """How long a rollback is tried. kube-scheduler may avoid the old node for a reason that Joinery does not see."""
 MIN_EMPTY_TIME: Final = timedelta(minutes=15)
 """How long the old node must be empty before it loses its protection. Its pod may only be restarting."""
-MARKS: Final = (names.RETURNED, names.RETURNED_AT)
+ROLLBACK_ANNOTATIONS: Final = (names.REPLICA_RETURN_REASON, names.REPLICA_RETURNED_AT)
 """The annotations that record why and when a rollback to a node began."""
 
 
-class Return(NamedTuple):
+class ReplicaRollback(NamedTuple):
     """A single replica that is being rolled back."""
 
     pod: Pod
@@ -54,21 +54,21 @@ class Return(NamedTuple):
     old_node: Node
 
 
-def can_undo(cluster: ClusterState, claim: NodeClaim) -> bool:
+def can_undo_deletion(cluster: ClusterState, claim: NodeClaim) -> bool:
     """Return whether a deleted NodeClaim's node can be kept after all.
 
     Its instance must be running without an interruption notice, and neither its Node nor its NodePool be deleted.
     """
     pool = cluster.pool_of(claim)
     node = cluster.node_of(claim)
-    instance = cluster.machine_of(claim)
+    instance = cluster.instance_of_claim(claim)
     if pool is None or node is None or instance is None or claim.meta.deleted_at is None:
         return False
-    is_running = instance.id in cluster.machine and instance.state == "running"
+    is_running = instance.id in cluster.instances_by_id and instance.state == "running"
     return is_running and claim.interruption is None and not (pool.meta.deleted_at or node.meta.deleted_at)
 
 
-def current_rollbacks(cluster: ClusterState) -> list[Return]:
+def current_rollbacks(cluster: ClusterState) -> list[ReplicaRollback]:
     """Return the rollbacks that are in progress, or else those to begin now. For ``ClusterState.once``.
 
     Only one old node at a time takes pods back. If two were uncordoned, each might get the other's pod.
@@ -81,17 +81,17 @@ def current_rollbacks(cluster: ClusterState) -> list[Return]:
     return [rollback for rollback in rollbacks if rollback.old_node.name == first_node_name]
 
 
-def _needed_rollbacks(cluster: ClusterState) -> list[Return]:
+def _needed_rollbacks(cluster: ClusterState) -> list[ReplicaRollback]:
     """Return all single replicas that should go back to their old nodes."""
-    rollbacks: list[Return] = []
+    rollbacks: list[ReplicaRollback] = []
     for node_name, owner_uids in cluster.once(single_replicas_by_old_node).items():
         old_node = cluster.once(nodes_by_name).get(node_name)
         if old_node is None or old_node.ready != "True" or cluster.snapshot.configmap.paused:
             continue
         for owner_uid in owner_uids:
-            pod = replicas_of(cluster, owner_uid).unready_successor
+            pod = replicas_of(cluster, owner_uid).unready_replacement
             if pod is not None and pod.node_name != node_name and _should_roll_back(cluster, pod, old_node):
-                rollbacks.append(Return(pod, old_node))
+                rollbacks.append(ReplicaRollback(pod, old_node))
     return rollbacks
 
 
@@ -104,19 +104,19 @@ def _should_roll_back(cluster: ClusterState, pod: Pod, old_node: Node) -> bool:
     # The old node loses Joinery's own taints and the cordon when its drain is canceled.
     temporary_taint_keys = {UNSCHEDULABLE.key, names.FINISHING_TAINT}
     lasting_taints = [taint for taint in old_node.undisrupted_taints if taint.key not in temporary_taint_keys]
-    if not fits(cluster, pod, old_node, lasting_taints):
+    if not pod_fits_node(cluster, pod, old_node, lasting_taints):
         return False
 
-    if _annotated_meta(cluster, old_node).annotations.get(names.RETURNED_AT):
+    if _annotated_meta(cluster, old_node).annotations.get(names.REPLICA_RETURNED_AT):
         return _is_rolling_back_to(cluster, old_node)  # a rollback that has timed out does not begin again
     if not has_start_error(pod) or pod.started_at is None:
         return False
-    return cluster.snapshot.now - pod.started_at >= AFTER_AN_ERROR and _may_keep(cluster, old_node)
+    return cluster.snapshot.now - pod.started_at >= START_ERROR_TIMEOUT and _may_keep(cluster, old_node)
 
 
 def _is_rolling_back_to(cluster: ClusterState, old_node: Node) -> bool:
     """Return whether a rollback to the node began less than ``ROLLBACK_TIMEOUT`` ago."""
-    began_at = annotated_time(_annotated_meta(cluster, old_node), names.RETURNED_AT)
+    began_at = parse_time_annotation(_annotated_meta(cluster, old_node), names.REPLICA_RETURNED_AT)
     # With ``abs``, a time far in the future does not count as a rollback either.
     return began_at is not None and abs(cluster.snapshot.now - began_at) < ROLLBACK_TIMEOUT
 
@@ -125,7 +125,7 @@ def _awaits_recreated_pod(cluster: ClusterState) -> bool:
     """Return whether a rollback has evicted a pod, and its controller has not created the next one yet."""
     for node_name, owner_uids in cluster.once(single_replicas_by_old_node).items():
         old_node = cluster.once(nodes_by_name).get(node_name)
-        is_pod_missing = any(replicas_of(cluster, owner_uid).uncreated_successors for owner_uid in owner_uids)
+        is_pod_missing = any(replicas_of(cluster, owner_uid).uncreated_replacements for owner_uid in owner_uids)
         if old_node is not None and is_pod_missing and _is_rolling_back_to(cluster, old_node):
             return True
     return False
@@ -137,20 +137,20 @@ def _may_keep(cluster: ClusterState, node: Node) -> bool:
     if is_cordoned_by_other(node, claim):
         return False
     if claim is None:
-        replace_state = node.meta.labels.get(names.REPLACE)
+        replace_state = node.meta.labels.get(names.REPLACE_LABEL)
         if replace_state is None:
             return not node.unschedulable
-        return replace_state != names.DRAINED  # that label tells the user that the instance may be terminated
+        return replace_state != names.REPLACE_DRAINED  # that label tells the user that the instance may be terminated
 
-    disruption = cluster.departure(claim)
+    disruption = cluster.disruption_of(claim)
     if disruption is None:
         return not node.unschedulable
-    is_faulty = disruption.is_hurried or node_health.is_under_repair(claim)
-    return can_undo(cluster, claim) and not (disruption.is_ordered or is_faulty)
+    is_faulty = disruption.skips_graceful_drain or node_health.is_under_repair(claim)
+    return can_undo_deletion(cluster, claim) and not (disruption.may_leave_pods_pending or is_faulty)
 
 
 def _annotated_meta(cluster: ClusterState, node: Node) -> Meta:
-    """Return the metadata that gets the ``MARKS``: the NodeClaim's, or the Node's for a fixed worker.
+    """Return the metadata that gets the ``ROLLBACK_ANNOTATIONS``: the NodeClaim's, or the Node's for a fixed worker.
 
     A write to the same object cancels the drain, so one write does both.
     """
@@ -169,11 +169,11 @@ def actions(cluster: ClusterState, changed_claims: Collection[str]) -> Iterator[
     for rollback in rollbacks:
         yield from _evict_from_failed_node(cluster, rollback)
     for node in cluster.snapshot.nodes:
-        if _annotated_meta(cluster, node).annotations.get(names.RETURNED_AT):
+        if _annotated_meta(cluster, node).annotations.get(names.REPLICA_RETURNED_AT):
             yield from _clean_up(cluster, node, changed_claims)
 
 
-def wishes(cluster: ClusterState) -> dict[str, Wish]:
+def rollback_cordons(cluster: ClusterState) -> dict[str, CordonRequest]:
     """Return the cordons that keep a pod off the nodes where it has failed, by node name.
 
     A node that is not in the result is uncordoned. So the cordons are listed until no rollback is in progress.
@@ -185,14 +185,14 @@ def wishes(cluster: ClusterState) -> dict[str, Wish]:
     if not _has_rollback_begun(cluster, old_nodes):
         return {}
 
-    cordon_requests: dict[str, Wish] = {}
+    cordon_requests: dict[str, CordonRequest] = {}
     for node in cluster.snapshot.nodes:
-        if node.unschedulable and closed_for(node, cluster.claim_of(node.name)) is Purpose.RETURN:
+        if node.unschedulable and cordon_reason_of(node, cluster.claim_of(node.name)) is CordonReason.ROLLBACK:
             cordon_requests[node.name] = UNCHANGED
     for rollback in rollbacks:
         failed_node = _failed_node(cluster, rollback)
         if failed_node is not None and not failed_node.unschedulable:
-            cordon_requests[failed_node.name] = Wish(Openness.CLOSED, _rollback_reason(rollback))
+            cordon_requests[failed_node.name] = CordonRequest(CordonState.CORDONED, _rollback_reason(rollback))
     return cordon_requests
 
 
@@ -201,41 +201,43 @@ def _has_rollback_begun(cluster: ClusterState, old_nodes: Iterable[Node]) -> boo
     return any(_is_rolling_back_to(cluster, node) for node in old_nodes) or cluster.once(_awaits_recreated_pod)
 
 
-def _cancel_drain(cluster: ClusterState, rollback: Return) -> Action:
+def _cancel_drain(cluster: ClusterState, rollback: ReplicaRollback) -> Action:
     """Return the action that ends the old node's drain, and records why and when."""
     pod, old_node = rollback
-    cause = f"pod {pod.key} could not start on node {pod.node_name}; the kubelet said {quoted(pod.waiting)}"
+    cause = f"pod {pod.key} could not start on node {pod.node_name}; the kubelet said {quote_output(pod.waiting)}"
     reason = Reason(MOVE_UNDONE, f"node {old_node.name} stays, because {cause}")
-    annotations = {names.RETURNED: cause, names.RETURNED_AT: rfc3339(cluster.snapshot.now)}
+    annotations = {names.REPLICA_RETURN_REASON: cause, names.REPLICA_RETURNED_AT: rfc3339(cluster.snapshot.now)}
     claim = cluster.claim_of(old_node.name)
     if claim is None:
-        return RelabelNode(reason, None, target(old_node.meta), {names.REPLACE: None}, added_annotations=annotations)
+        return RelabelNode(
+            reason, None, object_ref(old_node.meta), {names.REPLACE_LABEL: None}, added_annotations=annotations
+        )
     annotations[_protecting_annotation(claim)] = "true"
-    return StampClaim(reason, target(claim.meta), annotations)
+    return StampClaim(reason, object_ref(claim.meta), annotations)
 
 
 def _protecting_annotation(claim: NodeClaim) -> str:
     """Return the annotation that keeps the node: do-not-disrupt, or one that undoes the NodeClaim's deletion."""
-    return names.DO_NOT_DISRUPT if claim.meta.deleted_at is None else names.UNDO
+    return names.DO_NOT_DISRUPT if claim.meta.deleted_at is None else names.UNDO_DELETION
 
 
-def _failed_node(cluster: ClusterState, rollback: Return) -> Node | None:
+def _failed_node(cluster: ClusterState, rollback: ReplicaRollback) -> Node | None:
     """Return the node on which the pod has failed, but None until the old node is ready to take the pod back."""
     pod, old_node = rollback
     old_meta = _annotated_meta(cluster, old_node)
-    is_drain_canceled = bool(old_meta.annotations.get(names.RETURNED_AT)) and old_meta.deleted_at is None
+    is_drain_canceled = bool(old_meta.annotations.get(names.REPLICA_RETURNED_AT)) and old_meta.deleted_at is None
     if not has_start_error(pod) or not is_drain_canceled or old_node.unschedulable or old_node.is_disrupted:
         return None
     return cluster.once(nodes_by_name).get(pod.node_name)
 
 
-def _rollback_reason(rollback: Return) -> Reason:
+def _rollback_reason(rollback: ReplicaRollback) -> Reason:
     pod, old_node = rollback
     message = f"pod {pod.key} cannot start on node {pod.node_name}, and goes back to node {old_node.name}"
     return Reason(MOVE_UNDONE, message)
 
 
-def _evict_from_failed_node(cluster: ClusterState, rollback: Return) -> Iterator[Action]:
+def _evict_from_failed_node(cluster: ClusterState, rollback: ReplicaRollback) -> Iterator[Action]:
     """Yield the pod's eviction, once the node on which it has failed is cordoned."""
     failed_node = _failed_node(cluster, rollback)
     if failed_node is None or not failed_node.unschedulable:
@@ -243,7 +245,7 @@ def _evict_from_failed_node(cluster: ClusterState, rollback: Return) -> Iterator
     claim = cluster.claim_of(failed_node.name)
     claim_name = claim.name if claim is not None else ClaimName("")
     # No PodDisruptionBudget is checked, because none guards a pod in the phase Pending.
-    yield EvictPod(_rollback_reason(rollback), target(rollback.pod.meta), failed_node.name, claim_name)
+    yield EvictPod(_rollback_reason(rollback), object_ref(rollback.pod.meta), failed_node.name, claim_name)
 
 
 def _clean_up(cluster: ClusterState, node: Node, changed_claims: Collection[str]) -> Iterator[Action]:
@@ -251,16 +253,18 @@ def _clean_up(cluster: ClusterState, node: Node, changed_claims: Collection[str]
     claim = cluster.claim_of(node.name)
     reason = Reason(MOVE_UNDONE, f"the pods of node {node.name} may be moved again")
     if claim is None:
-        if names.REPLACE in node.meta.labels:  # the user has run `joinery replace` again
-            yield RelabelNode(reason, None, target(node.meta), removed_annotations=MARKS)
+        if names.REPLACE_LABEL in node.meta.labels:  # the user has run `joinery replace` again
+            yield RelabelNode(reason, None, object_ref(node.meta), removed_annotations=ROLLBACK_ANNOTATIONS)
         return
 
     # An empty value clears an annotation.
     has_user_removed_protection = claim.meta.annotations.get(_protecting_annotation(claim)) != "true"
     if has_user_removed_protection:
-        yield StampClaim(reason, target(claim.meta), dict.fromkeys(MARKS, ""))
+        yield StampClaim(reason, object_ref(claim.meta), dict.fromkeys(ROLLBACK_ANNOTATIONS, ""))
     elif claim.name not in changed_claims and _is_long_empty(cluster, claim, node):
-        yield StampClaim(reason, target(claim.meta), dict.fromkeys((*MARKS, names.DO_NOT_DISRUPT), ""))
+        yield StampClaim(
+            reason, object_ref(claim.meta), dict.fromkeys((*ROLLBACK_ANNOTATIONS, names.DO_NOT_DISRUPT), "")
+        )
 
 
 def _is_long_empty(cluster: ClusterState, claim: NodeClaim, node: Node) -> bool:
@@ -270,24 +274,24 @@ def _is_long_empty(cluster: ClusterState, claim: NodeClaim, node: Node) -> bool:
     last_pod_event_at = claim.last_pod_event_at
     if last_pod_event_at is not None and cluster.snapshot.now - last_pod_event_at < MIN_EMPTY_TIME:
         return False
-    return not any(is_reschedulable(pod) for pod in cluster.pods_on.get(node.name, ()))
+    return not any(is_reschedulable(pod) for pod in cluster.pods_by_node.get(node.name, ()))
 
 
-def why_kept(cluster: ClusterState, node: Node) -> str:
+def describe_rollback(cluster: ClusterState, node: Node) -> str:
     """Return a message if the node is not removed because a pod was rolled back to it, else ""."""
-    cause = _annotated_meta(cluster, node).annotations.get(names.RETURNED)
+    cause = _annotated_meta(cluster, node).annotations.get(names.REPLICA_RETURN_REASON)
     return f"node {node.name} stays and takes its pod back, because {cause}" if cause else ""
 
 
 def notices(cluster: ClusterState) -> Iterator[Notice]:
     """Yield a warning, with the command to try again, for each node to which a pod was rolled back."""
     for node in cluster.snapshot.nodes:
-        message = why_kept(cluster, node)
+        message = describe_rollback(cluster, node)
         if not message:
             continue
         claim = cluster.claim_of(node.name)
         if claim is None:
-            name = shell(node.name)
+            name = shell_quote(node.name)
             retry = f"`joinery replace {name}`; or keep the node for good: `joinery replace --undo {name}`"
         elif claim.meta.deleted_at is None:
             retry = str(annotate("nodeclaim", claim.name, f"{names.DO_NOT_DISRUPT}-"))

@@ -1,11 +1,11 @@
 """The instance types of one EC2NodeClass, with caches for what decisions compute from them.
 
 A region has hundreds of instance types, which rarely change, and indexing them again in every decision would be slow.
-So snapshots share one ``Catalogue`` until a price or the EC2NodeClass changes. Results are cached on that object, so
+So snapshots share one ``InstanceTypeCatalog`` until a price or the EC2NodeClass changes. Results are cached on that object, so
 they outlive a decision, and are freed together with the types that they were computed from.
 
-A cached result must not refer to its ``Catalogue``, because only a full garbage collection would free such a cycle. It
-can refer to ``Catalogue.listed`` instead.
+A cached result must not refer to its ``InstanceTypeCatalog``, because only a full garbage collection would free such a cycle. It
+can refer to ``InstanceTypeCatalog.as_tuple`` instead.
 """
 
 from collections.abc import Callable, Hashable, Iterable
@@ -18,13 +18,13 @@ from agent.model.ec2 import InstanceType
 _MAX_CACHED_RESULTS: Final = 512
 """``Catalogue.once`` empties its cache when it has more entries than this."""
 _MAX_RECENT_ENTRIES: Final = 3
-"""The size of a ``Recent`` cache.
+"""The size of a ``RecentResultsCache`` cache.
 
 One decision needs up to two sets of indexes, because consolidation assumes other requests for DaemonSets.
 """
 
 
-class Recent[Key, T]:
+class RecentResultsCache[Key, T]:
     """A least-recently-used cache for a few large results, whose keys are quicker to compare than to hash."""
 
     def __init__(self) -> None:
@@ -43,20 +43,20 @@ class Recent[Key, T]:
         return result
 
 
-class Catalogue(tuple[InstanceType, ...]):  # noqa: SLOT001 - cached_property needs a __dict__
+class InstanceTypeCatalog(tuple[InstanceType, ...]):  # noqa: SLOT001 - cached_property needs a __dict__
     """The instance types of one EC2NodeClass. It compares equal to a plain tuple of them, and is encoded as one."""
 
     @staticmethod
-    def of(types: Iterable[InstanceType]) -> Catalogue:
-        """Return ``types`` itself if it is a ``Catalogue``, which preserves its caches, or else a new one."""
-        return types if isinstance(types, Catalogue) else Catalogue(types)
+    def of(types: Iterable[InstanceType]) -> InstanceTypeCatalog:
+        """Return ``types`` itself if it is a ``InstanceTypeCatalog``, which preserves its caches, or else a new one."""
+        return types if isinstance(types, InstanceTypeCatalog) else InstanceTypeCatalog(types)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Leave the caches out when the object is pickled or copied."""
-        return Catalogue, (self.listed,)
+        return InstanceTypeCatalog, (self.as_tuple,)
 
     @cached_property
-    def listed(self) -> tuple[InstanceType, ...]:
+    def as_tuple(self) -> tuple[InstanceType, ...]:
         """The types as a plain tuple, which a cached result can refer to without creating a reference cycle."""
         return tuple(self)
 
@@ -65,7 +65,7 @@ class Catalogue(tuple[InstanceType, ...]):  # noqa: SLOT001 - cached_property ne
         return {instance_type.name: instance_type for instance_type in self}
 
     @cached_property
-    def places(self) -> dict[str, set[str]]:
+    def offered_label_values(self) -> dict[str, set[str]]:
         """The zones, zone IDs and capacity types of the available offerings, by the key of their node label."""
         offerings = []
         for instance_type in self:
@@ -77,21 +77,21 @@ class Catalogue(tuple[InstanceType, ...]):  # noqa: SLOT001 - cached_property ne
         }
 
     @cached_property
-    def indexes(self) -> Recent[Any, Any]:
+    def indexes(self) -> RecentResultsCache[Any, Any]:
         """The cache for the indexes of offerings that recent decisions have built."""
-        return Recent()
+        return RecentResultsCache()
 
     @cached_property
-    def _edited_catalogs(self) -> Recent[tuple[InstanceType, ...], Catalogue]:
+    def _edited_catalogs(self) -> RecentResultsCache[tuple[InstanceType, ...], InstanceTypeCatalog]:
         """The cache of ``edited``."""
-        return Recent()
+        return RecentResultsCache()
 
     @cached_property
     def _results(self) -> dict[Hashable, Any]:
         """The cache of ``once``."""
         return {}
 
-    def named(self, type_names: Iterable[str]) -> list[InstanceType]:
+    def types_named(self, type_names: Iterable[str]) -> list[InstanceType]:
         """Return the instance types with these names, in the given order. Unknown names are skipped."""
         return [self.by_name[name] for name in type_names if name in self.by_name]
 
@@ -107,14 +107,14 @@ class Catalogue(tuple[InstanceType, ...]):  # noqa: SLOT001 - cached_property ne
             results[key] = compute()
         return cast("T", results[key])
 
-    def edited(self, types: Iterable[InstanceType]) -> Catalogue:
-        """Return the ``Catalogue`` for a modified copy of these types, such as one with NodeOverlays applied.
+    def with_edited_types(self, types: Iterable[InstanceType]) -> InstanceTypeCatalog:
+        """Return the ``InstanceTypeCatalog`` for a modified copy of these types, such as one with NodeOverlays applied.
 
         Every decision repeats such a modification. If the outcome is equal to a recent one, the same object is
         returned, so that its cached results are reused.
         """
         edited_types = tuple(types)
-        catalog = self if edited_types == self else self._edited_catalogs.get(edited_types, Catalogue)
+        catalog = self if edited_types == self else self._edited_catalogs.get(edited_types, InstanceTypeCatalog)
         # Share one cache of indexes, so that edited catalogs do not multiply the memory that indexes take.
         catalog.indexes = self.indexes
         return catalog

@@ -7,19 +7,21 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, Sources
-from agent.model.catalogue import Catalogue
+from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, OfferingIndexInput
+from agent.model.catalog import InstanceTypeCatalog
 from agent.model.plan import Snapshot
 from tests.build import TYPES, instance_type, pod, pool, snapshot
 
 
 def indexed(types, weights, daemons=()):
-    by_weight = [Sources((pool(f"p{n}", weight=n),), (types,), BASE_RESOURCES, daemons) for n in range(weights)]
-    return [index.listed for index in OfferingIndex.of(*by_weight)]
+    by_weight = [
+        OfferingIndexInput((pool(f"p{n}", weight=n),), (types,), BASE_RESOURCES, daemons) for n in range(weights)
+    ]
+    return [index.by_price for index in OfferingIndex.of(*by_weight)]
 
 
 def test_the_indexes_of_many_weights_displace_neither_each_other_nor_those_of_consolidation():
-    types, counted = Catalogue(TYPES), (pod("proxy", owner_kind="DaemonSet"),)
+    types, counted = InstanceTypeCatalog(TYPES), (pod("proxy", owner_kind="DaemonSet"),)
     first, again = ([*indexed(types, 5), *indexed(types, 5, counted)] for _ in range(2))
 
     assert len(set(map(id, first))) == 10
@@ -27,12 +29,14 @@ def test_the_indexes_of_many_weights_displace_neither_each_other_nor_those_of_co
 
 
 def test_an_edit_that_each_decision_repeats_keeps_its_results():
-    types = Catalogue(TYPES)
-    first, again = (types.edited(replace(kind, offerings=kind.offerings[:1]) for kind in types) for _ in range(2))
+    types = InstanceTypeCatalog(TYPES)
+    first, again = (
+        types.with_edited_types(replace(kind, offerings=kind.offerings[:1]) for kind in types) for _ in range(2)
+    )
 
     assert first is again
-    assert types.edited(iter(TYPES)) is types
-    assert types.edited(TYPES[:1]) == TYPES[:1]
+    assert types.with_edited_types(iter(TYPES)) is types
+    assert types.with_edited_types(TYPES[:1]) == TYPES[:1]
 
 
 def test_a_new_price_counts_in_the_next_decision():
@@ -52,7 +56,7 @@ def test_a_snapshot_is_stored_without_the_results_and_keeps_them_again_once_it_i
     read = msgspec.json.decode(before, type=Snapshot)
 
     assert (msgspec.json.encode(seen), read) == (before, seen)
-    assert isinstance(read.instance_types["default"], Catalogue)
+    assert isinstance(read.instance_types["default"], InstanceTypeCatalog)
 
 
 def test_the_results_end_with_their_snapshot_without_waiting_for_a_garbage_collection():

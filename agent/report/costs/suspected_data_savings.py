@@ -5,9 +5,9 @@ without a volume. That is only a guess: it may be a cache. The user can annotate
 allows the loss of its data, but should be asked to decide only if that saves money.
 
 So ``advice`` searches a second time for removable *fixed workers* (nodes that Joinery did not launch), in a copy of the
-cluster from ``without_guesses``. Then ``guesses_against`` finds the workloads that the better result depends on.
+cluster from ``with_suspected_data_disposable``. Then ``find_blocking_data`` finds the workloads that the better result depends on.
 
-An ``Edit`` is a snapshot of the cluster, with facts about its fixed nodes. ``facts.prices`` has a key for each of them.
+An ``EditedCluster`` is a snapshot of the cluster, with facts about its fixed nodes. ``facts.prices`` has a key for each of them.
 """
 
 from collections import defaultdict
@@ -18,20 +18,20 @@ from msgspec.structs import replace
 
 from agent.core.draining.workloads.pod_storage import (
     as_disposable,
-    give_up_command,
     has_guessed_data,
-    served_claim,
+    mark_disposable_command,
+    pvc_served_by,
     sign_of_data,
 )
 from agent.core.draining.workloads.workload_replicas import topmost_owner
-from agent.core.forecast.fixed_workers.cost_reduction_steps import Edit
-from agent.core.forecast.fixed_workers.removable_workers import why_no_candidate
+from agent.core.forecast.fixed_workers.cost_reduction_steps import EditedCluster
+from agent.core.forecast.fixed_workers.removable_workers import why_never_removable
 from agent.core.state.cluster import ClusterState
 from agent.model.commands import Command
 from agent.model.kubernetes import Pod
 
 
-class Marks(msgspec.Struct, frozen=True):
+class DisposableCommands(msgspec.Struct, frozen=True):
     """The commands that mark the data of some workloads as disposable. These workloads all run on the same nodes."""
 
     nodes: tuple[str, ...]
@@ -44,18 +44,18 @@ class Marks(msgspec.Struct, frozen=True):
     """
 
 
-class Guesses(msgspec.Struct, frozen=True):
+class SuspectedData(msgspec.Struct, frozen=True):
     """The workloads that block a saving, because they seem to have data that an eviction would erase."""
 
     signs: Mapping[str, str]
     """For each workload, what suggests that it has data, such as "the emptyDir data"."""
     commands: Sequence[Command]
     """The command that marks each workload as disposable, in the same order."""
-    by_node: Sequence[Marks]
+    by_node: Sequence[DisposableCommands]
     """The same commands, grouped by node. Those for other fixed workers that only suspected data blocks follow."""
 
 
-def without_guesses(edit: Edit) -> Edit | None:
+def with_suspected_data_disposable(edit: EditedCluster) -> EditedCluster | None:
     """Return the cluster with all suspected data marked as disposable, or None if that unblocks no fixed worker."""
     snapshot = edit.snapshot
     suspected_pods = {pod.key: pod for pod in _pods_with_suspected_data(ClusterState.of(snapshot))}
@@ -66,18 +66,18 @@ def without_guesses(edit: Edit) -> Edit | None:
     pods = tuple(as_disposable(pod) if pod.key in suspected_pods else pod for pod in snapshot.pods)
     unblocked_cluster = ClusterState.of(replace(snapshot, pods=pods))
     affected_workers = (node for node in snapshot.nodes if node.name in affected_names)
-    are_all_still_blocked = all(why_no_candidate(unblocked_cluster, node, edit.facts) for node in affected_workers)
+    are_all_still_blocked = all(why_never_removable(unblocked_cluster, node, edit.facts) for node in affected_workers)
     if are_all_still_blocked:
         return None
     return replace(edit, snapshot=unblocked_cluster.snapshot)
 
 
-def guesses_against(edit: Edit, unblocked: Edit, nodes: Collection[str]) -> Guesses:
+def find_blocking_data(edit: EditedCluster, unblocked: EditedCluster, nodes: Collection[str]) -> SuspectedData:
     """Return the workloads whose suspected data prevents the removal of these nodes.
 
     Args:
         edit: The cluster as it is.
-        unblocked: The result of ``without_guesses``, plus any edits to workloads that the removal needs.
+        unblocked: The result of ``with_suspected_data_disposable``, plus any edits to workloads that the removal needs.
         nodes: The fixed workers that can be removed from ``unblocked``.
     """
     cluster = ClusterState.of(edit.snapshot)
@@ -90,14 +90,14 @@ def guesses_against(edit: Edit, unblocked: Edit, nodes: Collection[str]) -> Gues
     command_by_owner = {}
     nodes_by_owner: dict[object, set[str]] = defaultdict(set)
     for pod in suspected_pods:
-        owner = cluster.marks.owner_of(pod)
+        owner = cluster.disposable.owner_of(pod)
         workload = topmost_owner(pod, edit.snapshot.workloads)
-        is_restarted_by_edit = workload is not None and workload.meta.uid in unblocked.workloads
+        is_restarted_by_edit = workload is not None and workload.meta.uid in unblocked.changed_workload_uids
         if pod.node_name in nodes or is_restarted_by_edit:
             sign_by_owner[owner] = f"the folder {pod.host_folder}" if pod.host_folder else sign_of_data(cluster, pod)
         elif pod.node_name not in blocked_only_by_data:
             continue
-        command_by_owner[owner] = give_up_command(cluster, pod)
+        command_by_owner[owner] = mark_disposable_command(cluster, pod)
         nodes_by_owner[owner].add(str(pod.node_name))
 
     # The key is (is optional, node names), so that sorting puts the needed commands first.
@@ -107,21 +107,21 @@ def guesses_against(edit: Edit, unblocked: Edit, nodes: Collection[str]) -> Gues
         node_names = tuple(sorted(nodes_by_owner[owner]))
         commands_by_group[is_optional, node_names].append(command_by_owner[owner])
 
-    return Guesses(
+    return SuspectedData(
         signs={str(owner): sign for owner, sign in sorted(sign_by_owner.items())},
         commands=[command_by_owner[owner] for owner in sorted(sign_by_owner)],
         by_node=[
-            Marks(node_names, commands, is_needed=not is_optional)
+            DisposableCommands(node_names, commands, is_needed=not is_optional)
             for (is_optional, node_names), commands in sorted(commands_by_group.items())
         ],
     )
 
 
-def _removal_candidates(edit: Edit, node_names: Collection[str | None]) -> set[str]:
+def _removal_candidates(edit: EditedCluster, node_names: Collection[str | None]) -> set[str]:
     """Return those of the fixed workers whose removal nothing rules out in this cluster."""
     cluster = ClusterState.of(edit.snapshot)
     nodes = (node for node in edit.snapshot.nodes if node.name in node_names)
-    return {node.name for node in nodes if why_no_candidate(cluster, node, edit.facts) is None}
+    return {node.name for node in nodes if why_never_removable(cluster, node, edit.facts) is None}
 
 
 def _pods_with_suspected_data(cluster: ClusterState) -> list[Pod]:
@@ -129,10 +129,10 @@ def _pods_with_suspected_data(cluster: ClusterState) -> list[Pod]:
     pods = []
     for pod in cluster.snapshot.pods:
         # On a fixed worker, the hostPath directory of any pod blocks the removal, which ``has_guessed_data`` omits.
-        has_host_directory = bool(pod.host_folder) and not pod.goes_with_node and not cluster.marks.covers(pod)
+        has_host_directory = bool(pod.host_folder) and not pod.is_tied_to_node and not cluster.disposable.covers(pod)
         if not has_host_directory and not has_guessed_data(cluster, pod):
             continue
         # A pod that serves a PVC by NFS from its own files has data for certain.
-        if pod.node_name is not None and not served_claim(cluster, pod):
+        if pod.node_name is not None and not pvc_served_by(cluster, pod):
             pods.append(pod)
     return pods

@@ -13,10 +13,10 @@ from typing import Protocol
 
 import msgspec
 
-from agent.report.status_document import Share
+from agent.report.status_document import PoolCost
 
 
-class Baseline(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
+class CostBaseline(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """The fixed nodes at one moment. Unless it is an estimate it is final, so no later mistake can inflate a saving."""
 
     at: datetime
@@ -37,7 +37,7 @@ class Baseline(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
         return saving
 
 
-class Costs(Protocol):
+class ClusterCosts(Protocol):
     """What a cluster's nodes cost at one moment."""
 
     @property
@@ -45,7 +45,7 @@ class Costs(Protocol):
         """When the costs applied."""
 
     @property
-    def shares(self) -> tuple[Share, ...]:
+    def shares(self) -> tuple[PoolCost, ...]:
         """The cost by pool and capacity type."""
 
     @property
@@ -57,22 +57,22 @@ class Costs(Protocol):
         """Whether some of the prices are those of another region."""
 
 
-def baseline_of(samples: Iterable[Costs]) -> Baseline | None:
+def choose_baseline(samples: Iterable[ClusterCosts]) -> CostBaseline | None:
     """Choose the baseline from samples of the cluster's costs, oldest first. None if no fixed node had a price."""
     # Of the samples with the same node counts, only the latest is a candidate, because early prices may be estimates.
-    candidates: dict[tuple[int, int], Baseline] = {}
+    candidates: dict[tuple[int, int], CostBaseline] = {}
     for sample in samples:
         fixed_costs = [share for share in sample.shares if not share.node_pool]
         per_hour = sum(share.price_per_hour for share in fixed_costs)
         if not per_hour:
             continue
         node_count = sum(share.nodes for share in fixed_costs)
-        baseline = Baseline(sample.at, node_count, per_hour, sample.unpriced_nodes, sample.is_estimate)
+        baseline = CostBaseline(sample.at, node_count, per_hour, sample.unpriced_nodes, sample.is_estimate)
         candidates[node_count, sample.unpriced_nodes] = baseline
     return min(candidates.values(), key=_preference, default=None)
 
 
-def _preference(baseline: Baseline) -> tuple[bool, int, float]:
+def _preference(baseline: CostBaseline) -> tuple[bool, int, float]:
     """Return a sort key that puts the best known prices first, and then the lowest cost.
 
     The cheapest sample wins because a node that was there only for a while is not part of the permanent fleet.

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent import wire
-from agent.core.draining.workloads.local_data_tracking import record_update
+from agent.core.draining.workloads.local_data_tracking import update_data_records
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Job, Workload
@@ -28,7 +28,7 @@ def cluster_of(kind, *owners, name="web-5d8f-x", uid="", record="", disposable=(
     uid = uid or (owners[0].meta.uid if owners else "unknown")
     pods = [small(name, owner_kind=kind, owner_uid=uid, host_folder="/srv", **ends)] if kind else []
     one = own(1, *pods)
-    notes = {names.SEEN_DATA: json.dumps({record: None})} if record else {}
+    notes = {names.OBSERVED_DATA: json.dumps({record: None})} if record else {}
     one = one._replace(
         claim=replace(one.claim, node_name=one.node.name, meta=replace(one.claim.meta, annotations=notes))
     )
@@ -60,7 +60,7 @@ def after(command):
 def test_a_workload_that_cannot_carry_a_mark_is_named_on_its_namespace(kind, owners, name):
     cluster = cluster_of(kind, *owners, name=name)
     [[data]] = cluster.local_volumes.values()
-    assert f"`{ON_NAMESPACE}`" in data.way_out
+    assert f"`{ON_NAMESPACE}`" in data.advice
     assert not cluster_of(kind, *owners, name=name, disposable=after(ON_NAMESPACE)).local_volumes
     assert cluster_of(kind, *owners, name=name, disposable=after(ON_NAMESPACE.replace("web", "other"))).local_volumes
 
@@ -68,7 +68,7 @@ def test_a_workload_that_cannot_carry_a_mark_is_named_on_its_namespace(kind, own
 def test_the_same_command_gives_up_the_folders_that_earlier_runs_have_left():
     record = "folder:default/CronJob/web:/srv"
     [[data]] = cluster_of("", record=record).local_volumes.values()
-    assert f"`{ON_NAMESPACE}`" in data.way_out
+    assert f"`{ON_NAMESPACE}`" in data.advice
     assert not cluster_of("", record=record, disposable=after(ON_NAMESPACE)).local_volumes
 
 
@@ -95,4 +95,4 @@ def test_the_job_of_a_scaler_is_a_runner():
 def test_a_pod_that_outlasts_its_workload_neither_adds_a_record_nor_ends_one(kind):
     for record in ("", f"folder:default/{kind}/web:/srv"):
         cluster = cluster_of(kind, record=record)
-        assert record_update(cluster, cluster.snapshot.claims[0]) is None
+        assert update_data_records(cluster, cluster.snapshot.claims[0]) is None

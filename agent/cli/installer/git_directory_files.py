@@ -14,23 +14,23 @@ from typing import Final
 import click
 
 # The files in the Git directory.
-SETTINGS: Final = "agent.yaml"
+SETTINGS_FILE: Final = "agent.yaml"
 """Joinery's settings, without secrets."""
-HOSTS: Final = "hosts"
+HOSTS_FILE: Final = "hosts"
 """The SSH destinations of the control-plane nodes, separated by whitespace. # starts a comment."""
-POOLS: Final = "pools.yaml"
+POOLS_FILE: Final = "pools.yaml"
 """The NodePools and EC2NodeClasses."""
-SCRIPT: Final = "iam.sh"
+IAM_SCRIPT_FILE: Final = "iam.sh"
 """A script that creates the IAM policies."""
-TERRAFORM: Final = "iam.tf"
+IAM_TERRAFORM_FILE: Final = "iam.tf"
 """The same policies, for Terraform."""
 
 _DEFAULT_DIRECTORY: Final = Path("joinery")
 
 
-def default_folder() -> Path:
+def default_git_directory() -> Path:
     """Return joinery/, or the current directory if that looks like a Git directory and has no joinery/ in it."""
-    is_inside = Path(SETTINGS).is_file() and (Path(HOSTS).is_file() or Path(SCRIPT).is_file())
+    is_inside = Path(SETTINGS_FILE).is_file() and (Path(HOSTS_FILE).is_file() or Path(IAM_SCRIPT_FILE).is_file())
     if is_inside and not _DEFAULT_DIRECTORY.is_dir():
         return Path()
     return _DEFAULT_DIRECTORY
@@ -38,30 +38,30 @@ def default_folder() -> Path:
 
 folder_option = click.option(
     "--folder",
-    default=default_folder,
+    default=default_git_directory,
     type=click.Path(file_okay=False, path_type=Path),
     help=f"The folder for Git, which names the hosts.  [default: {_DEFAULT_DIRECTORY}]",
 )
 
 
-def hosts_in(directory: Path) -> list[str]:
+def read_hosts(directory: Path) -> list[str]:
     """Return the SSH destinations in the hosts file, or [] if there is no such file. Raises ``ClickException``."""
-    without_comments = re.sub(r"#.*", "", _read_if_exists(directory / HOSTS))
+    without_comments = re.sub(r"#.*", "", _read_if_exists(directory / HOSTS_FILE))
     return without_comments.split()
 
 
-def refuse_other_cluster(directory: Path, cluster_uid: str) -> None:
+def check_same_cluster(directory: Path, cluster_uid: str) -> None:
     """Raise ``ClickException`` if the directory's settings were written for another cluster."""
     if _is_for_other_cluster(directory, cluster_uid):
         raise click.ClickException(
-            f"{directory / SETTINGS} is of another cluster than your kubeconfig. Choose another context, or use "
+            f"{directory / SETTINGS_FILE} is of another cluster than your kubeconfig. Choose another context, or use "
             "--folder; or, if you have rebuilt that cluster, delete the file's line with cluster-uid"
         )
 
 
-def pools_file(directory: Path, cluster_uid: str) -> Path | None:
+def find_pools_file(directory: Path, cluster_uid: str) -> Path | None:
     """Return the path of pools.yaml, or None if it does not exist or the directory is for another cluster."""
-    path = directory / POOLS
+    path = directory / POOLS_FILE
     if path.is_file() and not _is_for_other_cluster(directory, cluster_uid):
         return path
     return None
@@ -69,7 +69,7 @@ def pools_file(directory: Path, cluster_uid: str) -> Path | None:
 
 def _is_for_other_cluster(directory: Path, cluster_uid: str) -> bool:
     """Return whether the settings file records a different UID. False if it records none, or ``cluster_uid`` is ""."""
-    match = re.search(r"^# cluster-uid: (\S+)", _read_if_exists(directory / SETTINGS), re.MULTILINE)
+    match = re.search(r"^# cluster-uid: (\S+)", _read_if_exists(directory / SETTINGS_FILE), re.MULTILINE)
     if match is None or cluster_uid == "":
         return False
     return match[1] != cluster_uid

@@ -5,13 +5,13 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from agent.report.records.cost_history import History
-from agent.report.records.log_and_events import Journal
+from agent.report.records.history_record import HistoryRecorder
+from agent.report.records.log_and_events import CycleLogger
 from agent.report.serving.cost_chart import picture
 from agent.report.serving.status_page import page
 from agent.report.status.saved_so_far import saved_so_far
 from agent.report.status.status_text import Screen, status
-from agent.report.status_document import Fleet, Money, Saved, Share, verdict
+from agent.report.status_document import FleetCost, PoolCost, SavingsSinceBaseline, StatusDocument, status_and_headline
 from tests.build import NOW, snapshot
 from tests.report.serving.page_helpers import Document
 
@@ -20,8 +20,11 @@ EMPTY = snapshot()
 
 
 def costs(machines, fixed, launched=0.0, unpriced=0):
-    shares = [Share("", "on-demand", machines, fixed, 0), *[Share("workers", "spot", 2, launched, 0)] * bool(launched)]
-    return Money(per_hour=fixed + launched, shares=tuple(shares), unpriced_nodes=unpriced)
+    shares = [
+        PoolCost("", "on-demand", machines, fixed, 0),
+        *[PoolCost("workers", "spot", 2, launched, 0)] * bool(launched),
+    ]
+    return FleetCost(per_hour=fixed + launched, shares=tuple(shares), unpriced_nodes=unpriced)
 
 
 BEFORE, FIRST_NODE, AFTER = costs(18, 1), costs(18, 1, 0.2), costs(5, 0.3, 0.2)
@@ -38,9 +41,9 @@ def moments(story):
 
 
 def recorded(path, story, most_bytes=1 << 30):
-    history = History(path, most_bytes)
+    history = HistoryRecorder(path, most_bytes)
     for at, money in moments(story):
-        history.update(msgspec.structs.replace(EMPTY, now=at), Fleet(at, money=money), Journal(None))
+        history.update(msgspec.structs.replace(EMPTY, now=at), StatusDocument(at, money=money), CycleLogger(None))
     return history
 
 
@@ -49,13 +52,13 @@ def saved(history):
 
 
 def words(history):
-    fleet = Fleet(NOW)
-    html = page(fleet, verdict(fleet), history.entries, history.hours, None, history.baseline)
+    fleet = StatusDocument(NOW)
+    html = page(fleet, status_and_headline(fleet), history.entries, history.hours, None, history.baseline)
     return " ".join(Document(html).words.split())
 
 
 def test_the_page_names_the_saving_and_the_machines_before_and_after_a_restart(tmp_path):
-    for history in (recorded(tmp_path / "h", MOVED), History(tmp_path / "h")):
+    for history in (recorded(tmp_path / "h", MOVED), HistoryRecorder(tmp_path / "h")):
         assert "$23.80 saved in that time, against keeping the 18 fixed machines of 2026-11-23 at $1.00" in words(
             history
         )
@@ -98,7 +101,7 @@ def test_a_machine_that_never_has_a_price_hides_no_saving(tmp_path):
 
 def test_the_baseline_outlasts_the_lines_that_had_those_machines(tmp_path):
     recorded(tmp_path / "h", [*MOVED, (48, AFTER)], most_bytes=20_000)
-    history = History(tmp_path / "h")
+    history = HistoryRecorder(tmp_path / "h")
     assert {entry.per_hour for entry in history.entries} == {0.5}
     assert min(history.hours) > history.baseline.at + timedelta(days=1)
     assert (history.baseline.nodes, history.baseline.per_hour) == (18, 1)
@@ -109,24 +112,24 @@ def test_a_record_of_0_7_0_gives_its_baseline(tmp_path):
     story = [(30, costs(18, 0, unpriced=18)), *MOVED]
     lines = ({"at": at, "shares": money.shares, "unpricedNodes": money.unpriced_nodes} for at, money in moments(story))
     (tmp_path / "h").write_bytes(msgspec.json.Encoder().encode_lines(lines))
-    assert saved(History(tmp_path / "h")) == pytest.approx(SAVED)
+    assert saved(HistoryRecorder(tmp_path / "h")) == pytest.approx(SAVED)
 
 
 AVERAGE = "Saved so far: $355 a month on machines, on average over 2d, against the fixed ones of 2026-11-23."
 
 
 def test_the_average_is_there_a_minute_after_the_first_node_although_nothing_changes(tmp_path):
-    history = History(tmp_path / "h")
+    history = HistoryRecorder(tmp_path / "h")
     for minute, money in enumerate((BEFORE, FIRST_NODE, FIRST_NODE, FIRST_NODE)):
         at = NOW + timedelta(minutes=minute)
-        history.update(msgspec.structs.replace(EMPTY, now=at), Fleet(at, money=money), Journal(None))
+        history.update(msgspec.structs.replace(EMPTY, now=at), StatusDocument(at, money=money), CycleLogger(None))
     assert (history.saved().per_hour, history.saved().seconds) == (pytest.approx(-0.2), 60)
     assert len(history.entries) == 3
 
 
 def test_the_average_begins_with_the_first_node_and_outlasts_a_restart(tmp_path):
     assert recorded(tmp_path / "before", [(2, BEFORE)]).saved() is None
-    for history in (recorded(tmp_path / "h", MOVED), History(tmp_path / "h")):
+    for history in (recorded(tmp_path / "h", MOVED), HistoryRecorder(tmp_path / "h")):
         assert (history.saved().per_hour, history.saved().seconds) == (pytest.approx(SAVED / 49), 49 * 3600)
 
 
@@ -139,7 +142,7 @@ def test_the_average_begins_with_the_first_node_and_outlasts_a_restart(tmp_path)
     ],
 )
 def test_a_peak_leaves_the_average_as_it_is(tmp_path, now, moment):
-    fleet = Fleet(NOW, money=now, saved=recorded(tmp_path / "h", MOVED).saved())
+    fleet = StatusDocument(NOW, money=now, saved=recorded(tmp_path / "h", MOVED).saved())
 
     assert list(saved_so_far(fleet)) == [AVERAGE + moment]
     assert AVERAGE in status(fleet, Screen())
@@ -147,7 +150,7 @@ def test_a_peak_leaves_the_average_as_it_is(tmp_path, now, moment):
 
 @pytest.mark.parametrize(("per_hour", "words"), [(0, "as much as"), (-0.01, "$7 a month more than")])
 def test_a_higher_cost_is_no_saving(per_hour, words):
-    fleet = Fleet(NOW, money=costs(2, 1 - per_hour), saved=Saved(per_hour, 7200, NOW, 1))
+    fleet = StatusDocument(NOW, money=costs(2, 1 - per_hour), saved=SavingsSinceBaseline(per_hour, 7200, NOW, 1))
 
     [said] = saved_so_far(fleet)
 

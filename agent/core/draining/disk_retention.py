@@ -9,29 +9,29 @@ shows that they hold no data. A volume that EC2 would have kept anyway, such as 
 """
 
 from agent.core.draining.workloads.local_data_tracking import has_data_on_disks
-from agent.core.state.cluster import ClusterState, target
+from agent.core.state.cluster import ClusterState, object_ref
 from agent.model import names
 from agent.model.actions import KeepDisks, ReleaseDisks
 from agent.model.kubernetes import NodeClaim
 from agent.model.reasons import Reason
 
 
-def disk_update(cluster: ClusterState, claim: NodeClaim) -> KeepDisks | ReleaseDisks | None:
+def disk_retention_action(cluster: ClusterState, claim: NodeClaim) -> KeepDisks | ReleaseDisks | None:
     """Return the action that updates DeleteOnTermination for the NodeClaim's instance, or None if nothing changes."""
     node = cluster.node_of(claim)
-    instance = cluster.machine_of(claim)
+    instance = cluster.instance_of_claim(claim)
     if node is None or instance is None or not instance.alive:
         return None
-    retained_volume_ids = tuple(claim.meta.annotations.get(names.KEPT_DISKS, "").split())
+    retained_volume_ids = tuple(claim.meta.annotations.get(names.RETAINED_VOLUMES, "").split())
 
     if not has_data_on_disks(cluster, claim, node):
         if not retained_volume_ids:
             return None
         reason = Reason("DisksReleased", f"the disks of node {node.name} hold no data any more")
-        return ReleaseDisks(reason, target(claim.meta), instance.id, retained_volume_ids)
+        return ReleaseDisks(reason, object_ref(claim.meta), instance.id, retained_volume_ids)
 
-    if not instance.ending_volumes:
+    if not instance.delete_on_termination_volumes:
         return None  # no volume has DeleteOnTermination any more
     reason = Reason("DisksKept", f"the disks of node {node.name} hold data")
-    volume_ids = sorted({*retained_volume_ids, *instance.ending_volumes})
-    return KeepDisks(reason, target(claim.meta), instance.id, tuple(volume_ids))
+    volume_ids = sorted({*retained_volume_ids, *instance.delete_on_termination_volumes})
+    return KeepDisks(reason, object_ref(claim.meta), instance.id, tuple(volume_ids))

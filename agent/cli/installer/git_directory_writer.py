@@ -11,20 +11,26 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from agent.cli.fixed_workers.import_manifests import WorkerImport, ending_with
-from agent.cli.installer.folder_hosts import HOSTS, POOLS, SCRIPT, TERRAFORM, hosts_in
-from agent.cli.pools_file import documents_in
+from agent.cli.fixed_workers.import_manifests import WorkerImport, iam_script_footer
+from agent.cli.installer.git_directory_files import (
+    HOSTS_FILE,
+    IAM_SCRIPT_FILE,
+    IAM_TERRAFORM_FILE,
+    POOLS_FILE,
+    read_hosts,
+)
+from agent.cli.pools_file import read_pools_file
 from agent.kube.installation.install import InstallError
 from agent.kube.installation.object_kinds import Manifest
 from agent.manifests.yaml_writer import dumped
 from agent.migration.iam_scripts import as_shell, as_terraform
 from agent.model import names
-from agent.model.reasons import count
-from agent.model.user_messages import shell
+from agent.model.reasons import pluralize
+from agent.model.user_messages import shell_quote
 
 _CHECKSUM_PREFIX: Final = "# `joinery install` updates this file, unless it was edited: "
 _GENERATED_ANNOTATIONS: Final = (
-    *names.HASHES,
+    *names.HASH_ANNOTATIONS,
     names.BAKED,
     names.BAKES,
     names.BAKE_NOW,
@@ -34,7 +40,7 @@ _GENERATED_ANNOTATIONS: Final = (
 
 
 @dataclass
-class GitFolder:
+class GitDirectory:
     """The directory, and what this run has written to it. Its methods raise ``OSError`` or ``InstallError``."""
 
     path: Path
@@ -62,14 +68,14 @@ class GitFolder:
         is lost by that. Appends to ``notes`` if the user has edited the file.
         """
         # Compare without user names, so that a colleague with another login does not change the file.
-        old_hosts = _without_user_names(hosts_in(self.path))
+        old_hosts = _without_user_names(read_hosts(self.path))
         new_hosts = _without_user_names(destinations)
         only_adds_hosts = old_hosts < new_hosts
         if old_hosts != new_hosts and (covers_all_nodes or only_adds_hosts):
             text = "".join(f"{destination}\n" for destination in destinations)
             text += "# These are the control-plane nodes, as for ssh.\n"
             description = "the control-plane nodes, so that nobody has to name them again"
-            self._write_unless_edited(HOSTS, text, description, notes)
+            self._write_unless_edited(HOSTS_FILE, text, description, notes)
 
     def write_pools(self, importer: WorkerImport) -> None:
         """Write pools.yaml, unless it exists.
@@ -77,45 +83,49 @@ class GitFolder:
         It gets the cluster's NodePools and EC2NodeClasses. If the cluster has no NodePool yet, it gets new ones, which
         launch nodes like the existing workers.
         """
-        if (self.path / POOLS).exists():
+        if (self.path / POOLS_FILE).exists():
             return
         if importer.has_stored_pools:
             self._write_stored_pools(importer.stored, importer.notes)
             return
         if not importer.pools:
             importer.note_workers()
-            raise InstallError(f"no worker gives a NodePool; write {self.path / POOLS} after examples/general.yaml")
+            raise InstallError(
+                f"no worker gives a NodePool; write {self.path / POOLS_FILE} after examples/general.yaml"
+            )
         text = importer.manifests()
-        self.write(POOLS, text, f"{count(len(importer.pools), 'NodePool')} for more nodes like your workers")
+        self.write(POOLS_FILE, text, f"{pluralize(len(importer.pools), 'NodePool')} for more nodes like your workers")
 
     def _write_stored_pools(self, manifests: Sequence[Manifest], notes: list[str]) -> None:
         """Copy the cluster's NodePools and EC2NodeClasses into pools.yaml, or append to ``notes`` why not."""
         if any(_is_managed_by_flux(manifest) for manifest in manifests):
-            notes.append(f"{POOLS} is not written, because Flux applies your pools from another file")
+            notes.append(f"{POOLS_FILE} is not written, because Flux applies your pools from another file")
         elif any(manifest.get("spec", {}).get("userData") for manifest in manifests):
-            notes.append(f"{POOLS} is not written, because the userData of your classes may hold secrets")
+            notes.append(f"{POOLS_FILE} is not written, because the userData of your classes may hold secrets")
         else:
             text = "---\n".join(dumped(_without_generated_fields(manifest)) for manifest in manifests)
-            self.write(POOLS, text, "the NodePools and classes that the cluster has")
+            self.write(POOLS_FILE, text, "the NodePools and classes that the cluster has")
 
     def write_policies(self, importer: WorkerImport) -> None:
         """Write iam.sh and iam.tf, with the policies that the EC2NodeClasses in pools.yaml and in the cluster need."""
-        manifests = [document.obj for document in documents_in(self.path / POOLS)]
+        manifests = [document.obj for document in read_pools_file(self.path / POOLS_FILE)]
         roles = importer.roles(manifests)
 
         pool_names = [manifest["metadata"]["name"] for manifest in manifests if manifest["kind"] == "NodePool"]
         next_command = "joinery check"
         if pool_names and not importer.has_stored_pools:
-            next_command = f"kubectl apply -f {shell(str(self.path / POOLS))} && joinery try {shell(pool_names[0])}"
+            next_command = f"kubectl apply -f {shell_quote(str(self.path / POOLS_FILE))} && joinery try {shell_quote(pool_names[0])}"
 
-        script_existed = (self.path / SCRIPT).exists()
+        script_existed = (self.path / IAM_SCRIPT_FILE).exists()
         description = f"IAM policies for {' and '.join(role.name for role in roles)}"
         script = as_shell(roles, importer.settings.region)
-        self._write_unless_edited(SCRIPT, script, description, importer.notes, footer=ending_with(next_command))
         self._write_unless_edited(
-            TERRAFORM, as_terraform(roles), "the same, if Terraform manages those roles", importer.notes
+            IAM_SCRIPT_FILE, script, description, importer.notes, footer=iam_script_footer(next_command)
         )
-        self.has_new_rights = script_existed and SCRIPT in self.written
+        self._write_unless_edited(
+            IAM_TERRAFORM_FILE, as_terraform(roles), "the same, if Terraform manages those roles", importer.notes
+        )
+        self.has_new_rights = script_existed and IAM_SCRIPT_FILE in self.written
 
     def _write_unless_edited(
         self, name: str, content: str, description: str, notes: list[str], *, footer: str = ""

@@ -2,9 +2,9 @@
 
 A removal can begin in many ways: Joinery disrupts the node, EC2 interrupts it, or somebody deletes its NodeClaim, its
 Node or its NodePool. Each leaves different conditions and annotations. This module turns them into one value, a
-``Departure``. Drains, budgets and reports read that value, and never the conditions and annotations themselves.
+``NodeDisruption``. Drains, budgets and reports read that value, and never the conditions and annotations themselves.
 
-Everything that depends on the reason is in one table, ``REASONS``.
+Everything that depends on the reason is in one table, ``POLICIES_BY_REASON``.
 
 A removal has two phases. First the NodeClaim has the condition DisruptionReason, and waits for its replacements. Then
 it is deleted, and the node is drained. A fixed worker, which is a node that Joinery did not launch, has no NodeClaim;
@@ -19,17 +19,17 @@ from typing import Final, NamedTuple
 import msgspec
 
 from agent.core.state import node_health
-from agent.core.state.closed_nodes import Purpose, closed_at
-from agent.core.state.cron_windows import next_buying_time
+from agent.core.state.cordon_annotations import CordonReason, cordon_time_for
+from agent.core.state.cron_windows import launches_resume_at
 from agent.model import names
-from agent.model.ec2 import Machine
+from agent.model.ec2 import Instance
 from agent.model.kubernetes import Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.plan import Snapshot
 from agent.model.reasons import Reason, ReasonCode
 
-LONGEST_WAIT: Final = timedelta(hours=1)
+DEFAULT_REPLACEMENT_TIMEOUT: Final = timedelta(hours=1)
 """How long a disrupted node waits for its replacement to be initialized, by default."""
-DRIFT_WAIT: Final = timedelta(minutes=10)
+DRIFT_REPLACEMENT_TIMEOUT: Final = timedelta(minutes=10)
 """How long a drifted node waits for its replacement, as in Karpenter."""
 SPOT_NOTICE: Final = timedelta(seconds=150)
 """The length of a spot interruption notice: EC2's two minutes, plus a margin for clock skew."""
@@ -38,7 +38,7 @@ SPOT_NOTICE: Final = timedelta(seconds=150)
 class Urgency(IntEnum):
     """How much a reason for removal overrides. Each rule in ``blocking_rules`` blocks only up to some urgency."""
 
-    SAVING = 0
+    CONSOLIDATION = 0
     """Consolidation, which only saves money. Nearly every rule blocks it."""
     CHANGE = 1
     """The node should be replaced or removed, as for drift. Rules that only restrain consolidation do not apply."""
@@ -65,37 +65,37 @@ def _drifted_at(claim: NodeClaim) -> datetime | None:
 
 def maintenance_at(claim: NodeClaim) -> datetime | None:
     """Return the start of the maintenance that EC2 last announced for the instance, or None. It may be in the past."""
-    return annotated_time(claim.meta, names.MAINTENANCE)
+    return parse_time_annotation(claim.meta, names.MAINTENANCE)
 
 
-class Policy(NamedTuple):
+class DisruptionPolicy(NamedTuple):
     """How Joinery treats a node that is removed for a certain reason."""
 
     urgency: Urgency
-    budget: str = ""
+    budget_reason: str = ""
     """The reason to look up in the NodePool's disruption budgets. Empty if budgets do not apply."""
-    is_ordered: bool = False
+    may_leave_pods_pending: bool = False
     """Whether the user has demanded the removal, so that pods are evicted even if no other node can take them."""
-    due_at: Callable[[NodeClaim], datetime | None] | None = None
+    grace_period_start: Callable[[NodeClaim], datetime | None] | None = None
     """Returns the time from which terminationGracePeriod counts. If None, it counts from the start of the drain."""
-    ends_at: Callable[[NodeClaim], datetime | None] | None = None
+    ec2_deadline: Callable[[NodeClaim], datetime | None] | None = None
     """Returns the deadline that EC2 has set. None for reasons without one."""
-    replacement_wait: timedelta = LONGEST_WAIT
+    replacement_timeout: timedelta = DEFAULT_REPLACEMENT_TIMEOUT
     """After this long, a replacement that is not ready counts as failed."""
-    passes_hanging: bool = False
+    ignores_stuck_drains: bool = False
     """Whether nodes whose drain is stuck are ignored when the budget for this reason is checked."""
-    is_told_at_once: bool = False
+    warns_immediately: bool = False
     """Whether a blocker that only the user can remove is reported immediately, instead of after days."""
 
     @property
-    def is_saving(self) -> bool:
+    def is_consolidation(self) -> bool:
         """Whether the reason is consolidation, to which terminationGracePeriod never applies."""
-        return self.urgency is Urgency.SAVING
+        return self.urgency is Urgency.CONSOLIDATION
 
     @property
     def deadline_name(self) -> str:
         """What messages call the deadline after which the node's pods no longer block its removal."""
-        return "terminationGracePeriod" if self.ends_at is None else "EC2's deadline"
+        return "terminationGracePeriod" if self.ec2_deadline is None else "EC2's deadline"
 
 
 CLOSED: Final = "Closed"
@@ -111,78 +111,91 @@ INTERRUPTED: Final = "Interrupted"
 STOPPED: Final = "Stopped"
 """The instance is stopped, or fails EC2's status checks."""
 
-REASONS: Final[dict[ReasonCode, Policy]] = {
-    "Empty": Policy(Urgency.SAVING, budget="Empty", passes_hanging=True),
-    "Underutilized": Policy(Urgency.SAVING, budget="Underutilized"),
-    "Drifted": Policy(Urgency.CHANGE, budget="Drifted", due_at=_drifted_at, replacement_wait=DRIFT_WAIT),
-    "Maintenance": Policy(Urgency.CHANGE, budget="Drifted", ends_at=maintenance_at, is_told_at_once=True),
+POLICIES_BY_REASON: Final[dict[ReasonCode, DisruptionPolicy]] = {
+    "Empty": DisruptionPolicy(Urgency.CONSOLIDATION, budget_reason="Empty", ignores_stuck_drains=True),
+    "Underutilized": DisruptionPolicy(Urgency.CONSOLIDATION, budget_reason="Underutilized"),
+    "Drifted": DisruptionPolicy(
+        Urgency.CHANGE,
+        budget_reason="Drifted",
+        grace_period_start=_drifted_at,
+        replacement_timeout=DRIFT_REPLACEMENT_TIMEOUT,
+    ),
+    "Maintenance": DisruptionPolicy(
+        Urgency.CHANGE, budget_reason="Drifted", ec2_deadline=maintenance_at, warns_immediately=True
+    ),
     # EC2 has sent a rebalance recommendation for a spot instance.
-    "Rebalance": Policy(Urgency.CHANGE),
-    CLOSED: Policy(Urgency.CHANGE, budget=CLOSED, is_ordered=True, passes_hanging=True),
-    "Expired": Policy(Urgency.DUE, due_at=expires_at),
+    "Rebalance": DisruptionPolicy(Urgency.CHANGE),
+    CLOSED: DisruptionPolicy(
+        Urgency.CHANGE, budget_reason=CLOSED, may_leave_pods_pending=True, ignores_stuck_drains=True
+    ),
+    "Expired": DisruptionPolicy(Urgency.DUE, grace_period_start=expires_at),
     # A static NodePool has more nodes than its replicas.
-    "Static": Policy(Urgency.DUE, budget="Static", is_ordered=True, is_told_at_once=True),
+    "Static": DisruptionPolicy(
+        Urgency.DUE, budget_reason="Static", may_leave_pods_pending=True, warns_immediately=True
+    ),
     # The node was launched for pods that must start together, and their other nodes could not be launched.
-    "GangIncomplete": Policy(Urgency.DUE, is_ordered=True),
-    node_health.UNHEALTHY: Policy(Urgency.REPAIR, budget=node_health.UNHEALTHY, passes_hanging=True),
-    STOPPED: Policy(Urgency.DATA_ONLY),
-    REPLACED: Policy(Urgency.DATA_ONLY),
-    POOL_DELETED: Policy(Urgency.DATA_ONLY),
-    INTERRUPTED: Policy(Urgency.FORCED),
-    DELETED: Policy(Urgency.DATA_ONLY, is_ordered=True),
+    "GangIncomplete": DisruptionPolicy(Urgency.DUE, may_leave_pods_pending=True),
+    node_health.UNHEALTHY: DisruptionPolicy(
+        Urgency.REPAIR, budget_reason=node_health.UNHEALTHY, ignores_stuck_drains=True
+    ),
+    STOPPED: DisruptionPolicy(Urgency.DATA_ONLY),
+    REPLACED: DisruptionPolicy(Urgency.DATA_ONLY),
+    POOL_DELETED: DisruptionPolicy(Urgency.DATA_ONLY),
+    INTERRUPTED: DisruptionPolicy(Urgency.FORCED),
+    DELETED: DisruptionPolicy(Urgency.DATA_ONLY, may_leave_pods_pending=True),
 }
 """The policy for each reason code. The codes are stored in NodeClaims' conditions, so do not rename them."""
 
 
-def policy_of(reason: ReasonCode) -> Policy:
+def policy_of(reason: ReasonCode) -> DisruptionPolicy:
     """Return the policy for a reason. An unknown one, which another release may have stored, counts as a deletion."""
-    return REASONS.get(reason, REASONS[DELETED])
+    return POLICIES_BY_REASON.get(reason, POLICIES_BY_REASON[DELETED])
 
 
-class Departure(msgspec.Struct, frozen=True):
+class NodeDisruption(msgspec.Struct, frozen=True):
     """The state of a node's removal."""
 
     claim: NodeClaim | None
     """None for a fixed worker."""
     reason: Reason
-    since: datetime | None
+    drain_started_at: datetime | None
     """When the drain began. None while the node still waits for its replacements."""
     deadline: datetime | None = None
     """When the drain ends even if pods remain. None if it may take any time."""
-    is_hurried: bool = False
+    skips_graceful_drain: bool = False
     """Whether to skip the graceful drain, because the node is dead or is a test node without users' pods."""
     is_reclaimed: bool = False
     """Whether EC2 takes the instance away within ``SPOT_NOTICE``."""
-    is_ordered: bool = False
+    may_leave_pods_pending: bool = False
     """Whether pods are evicted even if no other node can take them."""
     cordoned_at: datetime | None = None
     """Since when kube-scheduler certainly binds no more pods to the node. None if it still may."""
-    has_lost_pool: bool = False
+    is_pool_deleted: bool = False
     """Whether its NodePool was deleted, and nothing else demands the removal of this node. See ``deleted_pools``."""
 
     @property
-    def policy(self) -> Policy:
+    def policy(self) -> DisruptionPolicy:
         return policy_of(self.reason.code)
 
     @property
-    def is_saving(self) -> bool:
+    def is_consolidation(self) -> bool:
         """Whether the node is removed only for consolidation, and nothing has given it a deadline since."""
-        return self.policy.is_saving and self.deadline is None
+        return self.policy.is_consolidation and self.deadline is None
 
-    def without_end(self, node: Node) -> Departure:
+    def for_retained_node(self, node: Node) -> NodeDisruption:
         """Return a copy for a deleted Node whose instance keeps running because it has data.
 
         Its other pods are still evicted, but only as they find capacity elsewhere, and without a deadline.
         """
-        since = self.since
+        since = self.drain_started_at
         if since is not None and node.meta.deleted_at is not None:
             since = max(since, node.meta.deleted_at)
         return msgspec.structs.replace(
             self,
-            since=since,
+            drain_started_at=since,
             deadline=None,
-            is_ordered=False,
-            cordoned_at=annotated_time(node.meta, names.CORDONED_AT),
+            may_leave_pods_pending=False,
+            cordoned_at=parse_time_annotation(node.meta, names.CORDONED_AT),
         )
 
     @classmethod
@@ -191,10 +204,10 @@ class Departure(msgspec.Struct, frozen=True):
         snapshot: Snapshot,
         claim: NodeClaim,
         node: Node | None,
-        instance: Machine | None,
+        instance: Instance | None,
         pool: NodePool | None,
         pods: Iterable[Pod],
-    ) -> Departure:
+    ) -> NodeDisruption:
         """Return the state of a NodeClaim that is being disrupted or is deleted. ``pods`` are those on its node."""
         reason = _removal_reason(claim, pool)
         is_ordered = _is_removal_demanded(snapshot, claim, node, pool, policy_of(reason.code))
@@ -205,36 +218,36 @@ class Departure(msgspec.Struct, frozen=True):
         elif reason.code == POOL_DELETED:
             grace_deadline = _deadline_after_pool_deletion(claim, node)
         else:
-            grace_deadline = deadline_of(claim)
+            grace_deadline = termination_deadline_of(claim)
         ec2_deadline = _ec2_deadline(claim, snapshot.now)
         repair_deadline = _repair_deadline(snapshot, claim, node)
 
         # A test node's taint does not keep off a pod that tolerates every taint, so its pods have to be checked.
-        is_unused_test_node = claim.is_trial and not _runs_user_pod(claim, pods)
+        is_unused_test_node = claim.is_test_node and not _runs_user_pod(claim, pods)
         return cls(
             claim,
             reason,
-            since=drain_began_at(claim),
+            drain_started_at=drain_began_at(claim),
             deadline=_earliest(ec2_deadline, repair_deadline, grace_deadline),
-            is_hurried=_is_dead(claim, node, instance) or is_unused_test_node,
+            skips_graceful_drain=_is_dead(claim, node, instance) or is_unused_test_node,
             is_reclaimed=ec2_deadline is not None and ec2_deadline - snapshot.now <= SPOT_NOTICE,
-            is_ordered=is_ordered,
+            may_leave_pods_pending=is_ordered,
             cordoned_at=_cordoned_at(claim),
-            has_lost_pool=has_lost_pool,
+            is_pool_deleted=has_lost_pool,
         )
 
     @classmethod
-    def of_fixed_node(cls, node: Node) -> Departure:
+    def of_fixed_worker(cls, node: Node) -> NodeDisruption:
         """Return the state of a fixed worker that `joinery replace` has labeled. Its drain begins with the cordon."""
-        since = closed_at(node, None, Purpose.DRAIN) if node.unschedulable else None
+        since = cordon_time_for(node, None, CordonReason.DRAIN) if node.unschedulable else None
         reason = Reason(REPLACED, f"joinery replace empties node {node.name}")
-        return cls(None, reason, since, is_hurried=node.ready != "True", cordoned_at=since)
+        return cls(None, reason, since, skips_graceful_drain=node.ready != "True", cordoned_at=since)
 
 
 # Why and how the node is removed
 
 
-def marked_reason(claim: NodeClaim) -> Reason | None:
+def read_disruption_reason(claim: NodeClaim) -> Reason | None:
     """Return the reason in the NodeClaim's DisruptionReason condition, or None if Joinery is not disrupting it."""
     condition = claim.condition("DisruptionReason")
     if condition is None or condition.status != "True":
@@ -243,7 +256,7 @@ def marked_reason(claim: NodeClaim) -> Reason | None:
 
 
 def _removal_reason(claim: NodeClaim, pool: NodePool | None) -> Reason:
-    disruption_reason = marked_reason(claim)
+    disruption_reason = read_disruption_reason(claim)
     if disruption_reason is not None:
         return disruption_reason
     # Kubernetes' garbage collector has deleted such a NodeClaim. Taking that for a user's decision to remove this node
@@ -265,21 +278,21 @@ def _is_pool_deleted(claim: NodeClaim, pool: NodePool | None) -> bool:
 
 
 def _is_removal_demanded(
-    snapshot: Snapshot, claim: NodeClaim, node: Node | None, pool: NodePool | None, policy: Policy
+    snapshot: Snapshot, claim: NodeClaim, node: Node | None, pool: NodePool | None, policy: DisruptionPolicy
 ) -> bool:
     """Return whether the user has demanded the node's removal, even if its pods then stay Pending."""
     is_node_deleted = node is not None and node.meta.deleted_at is not None
-    if policy.is_ordered or is_node_deleted:
+    if policy.may_leave_pods_pending or is_node_deleted:
         return True
     # With the setting terminateFirst, a node is removed before its replacement if that needs the node's own slot.
-    may_terminate_first = snapshot.settings.terminate_first and not policy.is_saving
-    if may_terminate_first and not _is_pool_deleted(claim, pool) and scarce_slot(claim, pool):
+    may_terminate_first = snapshot.settings.terminate_first and not policy.is_consolidation
+    if may_terminate_first and not _is_pool_deleted(claim, pool) and why_replacement_needs_slot(claim, pool):
         return True
     # The pool may have been scaled to zero, or entered its closed hours, after the drain began for another reason.
-    return pool is not None and (pool.replicas == 0 or next_buying_time(pool, snapshot.now) is not None)
+    return pool is not None and (pool.replicas == 0 or launches_resume_at(pool, snapshot.now) is not None)
 
 
-def scarce_slot(claim: NodeClaim, pool: NodePool | None) -> str:
+def why_replacement_needs_slot(claim: NodeClaim, pool: NodePool | None) -> str:
     """Return why a replacement may be able to launch only after this node is gone, or "" if nothing suggests that."""
     if pool is not None and pool.replicas is not None:
         node_limit = pool.limits.get("nodes")
@@ -291,9 +304,9 @@ def scarce_slot(claim: NodeClaim, pool: NodePool | None) -> str:
     return ""
 
 
-def _is_dead(claim: NodeClaim, node: Node | None, instance: Machine | None) -> bool:
+def _is_dead(claim: NodeClaim, node: Node | None, instance: Instance | None) -> bool:
     """Return whether the node serves nobody: it fails a status check, is not Ready, or is stopped or terminated."""
-    if names.FAILED_CHECK in claim.meta.annotations:
+    if names.FAILED_STATUS_CHECK in claim.meta.annotations:
         return True
     if node is not None and node.ready != "True":
         return True
@@ -304,7 +317,7 @@ def _runs_user_pod(claim: NodeClaim, pods: Iterable[Pod]) -> bool:
     """Return whether a test node runs a pod other than the test's own and those that every node has."""
     for pod in pods:
         is_test_pod = pod.meta.name.startswith(claim.name)  # `joinery try` names its pods after the NodeClaim
-        if not (is_test_pod or pod.goes_with_node or pod.is_finished):
+        if not (is_test_pod or pod.is_tied_to_node or pod.is_finished):
             return True
     return False
 
@@ -319,7 +332,7 @@ def drain_began_at(claim: NodeClaim) -> datetime | None:
     """
     if claim.meta.deleted_at is None:
         return None
-    return annotated_time(claim.meta, names.KEPT_UNTIL) or claim.meta.deleted_at
+    return parse_time_annotation(claim.meta, names.BLOCKED_BY_DATA_UNTIL) or claim.meta.deleted_at
 
 
 def _cordoned_at(claim: NodeClaim) -> datetime | None:
@@ -330,22 +343,22 @@ def _cordoned_at(claim: NodeClaim) -> datetime | None:
     return drained.last_transition
 
 
-def deadline_of(claim: NodeClaim) -> datetime | None:
+def termination_deadline_of(claim: NodeClaim) -> datetime | None:
     """Return the NodeClaim's own deadline for its drain, or None if it has none.
 
     That is the time in its termination-timestamp annotation, or else the end of its terminationGracePeriod.
     """
-    reason = marked_reason(claim)
-    is_consolidation = reason is not None and policy_of(reason.code).is_saving
+    reason = read_disruption_reason(claim)
+    is_consolidation = reason is not None and policy_of(reason.code).is_consolidation
     if is_consolidation and claim.interruption is None:
         return None  # saving money never justifies forcing pods off a node
-    annotated_deadline = annotated_time(claim.meta, names.TERMINATION_TIMESTAMP)
+    annotated_deadline = parse_time_annotation(claim.meta, names.TERMINATION_TIMESTAMP)
     if annotated_deadline is not None:
         return annotated_deadline
 
     grace_seconds = claim.termination_grace_seconds
     if node_health.is_under_repair(claim):
-        limit_seconds = node_health.USUAL.drain_limit.seconds
+        limit_seconds = node_health.DEFAULT_REPAIR_POLICY.drain_timeout.seconds
         grace_seconds = limit_seconds if grace_seconds is None else min(grace_seconds, limit_seconds)
     began_at = drain_began_at(claim)
     if began_at is None or grace_seconds is None:
@@ -354,16 +367,16 @@ def deadline_of(claim: NodeClaim) -> datetime | None:
 
 
 def _deadline_after_pool_deletion(claim: NodeClaim, node: Node | None) -> datetime | None:
-    """Return ``deadline_of``, but with terminationGracePeriod counted from the deletion of the Node.
+    """Return ``termination_deadline_of``, but with terminationGracePeriod counted from the deletion of the Node.
 
     The NodeClaim was deleted together with its NodePool, and the user may delete the Node only days later.
     """
-    deadline = deadline_of(claim)
+    deadline = termination_deadline_of(claim)
     grace_seconds = claim.termination_grace_seconds
     node_deleted_at = node.meta.deleted_at if node is not None else None
     if deadline is None or grace_seconds is None or node_deleted_at is None:
         return deadline
-    if annotated_time(claim.meta, names.TERMINATION_TIMESTAMP) is not None:
+    if parse_time_annotation(claim.meta, names.TERMINATION_TIMESTAMP) is not None:
         return deadline  # an explicit deadline is never extended
     return max(deadline, node_deleted_at + timedelta(seconds=grace_seconds))
 
@@ -373,17 +386,19 @@ def _ec2_deadline(claim: NodeClaim, now: datetime) -> datetime | None:
     maintenance = maintenance_at(claim)
     if maintenance is not None and maintenance < (claim.meta.deleted_at or now):
         maintenance = None  # it began before the drain did, so it is over
-    interruption = annotated_time(claim.meta, names.TERMINATION_TIMESTAMP) if claim.interruption is not None else None
+    interruption = (
+        parse_time_annotation(claim.meta, names.TERMINATION_TIMESTAMP) if claim.interruption is not None else None
+    )
     return _earliest(maintenance, interruption)
 
 
 def _repair_deadline(snapshot: Snapshot, claim: NodeClaim, node: Node | None) -> datetime | None:
     """Return the deadline for the drain of a node that is due for repair, whatever the drain's reason, else None."""
     began_at = drain_began_at(claim)
-    if node is None or began_at is None or node_health.is_exempt(claim, node):
+    if node is None or began_at is None or node_health.has_do_not_repair(claim, node):
         return None
-    problems = node_health.due_problems(node, snapshot.settings, snapshot.now)
-    deadlines = [max(problem.due_at, began_at) + problem.policy.drain_limit for problem in problems]
+    problems = node_health.conditions_due_for_repair(node, snapshot.settings, snapshot.now)
+    deadlines = [max(problem.due_at, began_at) + problem.policy.drain_timeout for problem in problems]
     return min(deadlines, default=None)
 
 
@@ -391,7 +406,7 @@ def _earliest(*times: datetime | None) -> datetime | None:
     return min((time for time in times if time is not None), default=None)
 
 
-def annotated_time(meta: Meta, annotation: str) -> datetime | None:
+def parse_time_annotation(meta: Meta, annotation: str) -> datetime | None:
     """Return the time in an annotation, or None if that is missing or invalid. A time without a zone is in UTC."""
     try:
         time = datetime.fromisoformat(meta.annotations.get(annotation, ""))

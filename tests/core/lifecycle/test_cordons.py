@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 import agent
 from agent.core.decide import decide
-from agent.core.lifecycle.openness import UNCHANGED, Openness, Wish, changes
-from agent.core.state.closed_nodes import Purpose, closed_for
+from agent.core.lifecycle.cordons import UNCHANGED, CordonRequest, CordonState, plan_cordon_writes
 from agent.core.state.cluster import ClusterState
+from agent.core.state.cordon_annotations import CordonReason, cordon_reason_of
 from agent.model import names
 from agent.model.actions import CordonNode
 from agent.model.kubernetes import DISRUPTING, Condition
@@ -21,7 +21,7 @@ RUNNING = claim(instance=machine(), conditions=conditions("Launched", "Registere
 DELETED = replace(RUNNING, meta=replace(RUNNING.meta, deleted_at=NOW))
 DRAINING = replace(DELETED, conditions=(*DELETED.conditions, Condition("Drained", "Unknown", "Draining", "", NOW)))
 BOOKED = replace(RUNNING, meta=replace(RUNNING.meta, annotations={names.BOOKED_FOR: "default/train"}))
-NOBODY = {Purpose.DRAIN: {}, Purpose.SWITCHOVER: {}, Purpose.RETURN: {}}
+NOBODY = {CordonReason.DRAIN: {}, CordonReason.SWITCHOVER: {}, CordonReason.ROLLBACK: {}}
 """Every rule has run, and none wants anything."""
 
 
@@ -31,11 +31,11 @@ def cordoned(notes, labels=None, *, taints=(), finalizers=(), unschedulable=True
 
 
 def world(one, owner=RUNNING, **fields):
-    return snapshot(nodes=(one,), claims=(owner,) if owner else (), machines=(machine(),), **fields)
+    return snapshot(nodes=(one,), claims=(owner,) if owner else (), instances=(machine(),), **fields)
 
 
 def written(one, wishes, owner=RUNNING, **fields):
-    return list(changes(ClusterState.of(world(one, owner, **fields)), wishes))
+    return list(plan_cordon_writes(ClusterState.of(world(one, owner, **fields)), wishes))
 
 
 def applied(one, action):
@@ -63,7 +63,12 @@ def test_the_action_is_built_in_one_place():
 @pytest.mark.parametrize("owner", [None, RUNNING, DELETED], ids=["fixed", "running", "deleted"])
 @pytest.mark.parametrize("purpose", NOBODY)
 @pytest.mark.parametrize(
-    "wish", [Wish(Openness.CLOSED), Wish(Openness.EXCLUDED, by_taint=True), Wish(Openness.EXCLUDED, by_cordon=False)]
+    "wish",
+    [
+        CordonRequest(CordonState.CORDONED),
+        CordonRequest(CordonState.EXCLUDED, by_taint=True),
+        CordonRequest(CordonState.EXCLUDED, by_cordon=False),
+    ],
 )
 def test_one_write_meets_a_wish_and_one_leaves_the_node_as_it_was(wish, purpose, owner, is_foreign):
     before, wishes = cordoned({}, unschedulable=is_foreign), NOBODY | {purpose: {ID: wish}}
@@ -77,18 +82,20 @@ def test_one_write_meets_a_wish_and_one_leaves_the_node_as_it_was(wish, purpose,
 
 @pytest.mark.parametrize("purpose", NOBODY)
 def test_a_rule_that_has_not_run_or_cannot_tell_opens_nothing(purpose):
-    closed = cordoned({names.CLOSED_FOR: purpose})
+    closed = cordoned({names.CORDON_REASON: purpose})
     assert written(closed, {other: {} for other in NOBODY if other is not purpose}) == []
     assert written(closed, NOBODY | {purpose: {ID: UNCHANGED}}) == []
     assert written(closed, NOBODY, busy=(RUNNING.name,)) == []
 
 
 def test_a_node_whose_claim_is_not_seen_stays_closed():
-    assert written(cordoned({names.CLOSED_FOR: "drain"}, finalizers=(names.TERMINATION_FINALIZER,)), NOBODY, None) == []
+    assert (
+        written(cordoned({names.CORDON_REASON: "drain"}, finalizers=(names.TERMINATION_FINALIZER,)), NOBODY, None) == []
+    )
 
 
 def test_a_switchover_stays_while_disruption_is_not_decided():
-    overdue = cordoned({names.CLOSED_FOR: "switchover", names.CORDONED_AT: "2000-01-01T00:00:00Z"})
+    overdue = cordoned({names.CORDON_REASON: "switchover", names.CORDONED_AT: "2000-01-01T00:00:00Z"})
     for may_disrupt in (False, True):
         actions = decide(world(overdue, disrupt=may_disrupt)).actions
         assert [one.is_cordoned for one in actions if isinstance(one, CordonNode)] == [False] * may_disrupt
@@ -96,13 +103,13 @@ def test_a_switchover_stays_while_disruption_is_not_decided():
 
 def test_a_drain_that_fails_leaves_its_node_closed():
     broken = replace(DRAINING, meta=replace(DRAINING.meta, finalizers=None))
-    plan = decide(world(cordoned({names.CLOSED_FOR: "drain"}, taints=(DISRUPTING,)), broken), tolerant=True)
-    assert f"the next step of NodeClaim {broken.name}" in [bug.part for bug in plan.bugs]
+    plan = decide(world(cordoned({names.CORDON_REASON: "drain"}, taints=(DISRUPTING,)), broken), tolerant=True)
+    assert f"the next step of NodeClaim {broken.name}" in [bug.part for bug in plan.internal_errors]
     assert not any(isinstance(action, CordonNode) for action in plan.actions)
 
 
 def test_a_cordon_on_a_fixed_worker_that_joinery_has_opened_is_a_persons_although_it_has_the_label():
-    closed = cordoned({names.CLOSED_FOR: "drain"}, {names.REPLACE: ""})
+    closed = cordoned({names.CORDON_REASON: "drain"}, {names.REPLACE_LABEL: ""})
     [opening] = written(closed, NOBODY, None)
     assert written(replace(applied(closed, opening), unschedulable=True), NOBODY, None) == []
 
@@ -112,22 +119,30 @@ def test_a_cordon_on_a_fixed_worker_that_joinery_has_opened_is_a_persons_althoug
     [
         (cordoned({}), RUNNING, None),
         (cordoned({}, taints=(DISRUPTING,)), DELETED, None),
-        (cordoned({names.EXCLUDED_AT: TIME}, {names.EXCLUDE_FROM_LOAD_BALANCERS: names.IDLE}), RUNNING, None),
-        (cordoned({}, taints=(DISRUPTING,)), DRAINING, Purpose.DRAIN),
-        (cordoned({names.EXCLUDED_AT: TIME}, {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}), DELETED, Purpose.DRAIN),
-        (cordoned({names.CORDONED_AT: TIME}), DELETED, Purpose.DRAIN),
-        (cordoned({names.CORDONED_AT: TIME}, {names.REPLACE: names.DRAINED}), None, Purpose.DRAIN),
-        (cordoned({}, {names.REPLACE: ""}), None, Purpose.REPLACE),
-        (cordoned({names.CORDONED_AT: TIME}), RUNNING, Purpose.SWITCHOVER),
-        (cordoned({names.CLOSED_FOR_RETURN: TIME}), None, Purpose.RETURN),
-        (cordoned({names.STARTING: "true"}), RUNNING, Purpose.START),
-        (cordoned({}), BOOKED, Purpose.BOOKING),
+        (
+            cordoned({names.EXCLUDED_AT: TIME}, {names.EXCLUDE_FROM_LOAD_BALANCERS: names.EXCLUDED_AS_IDLE}),
+            RUNNING,
+            None,
+        ),
+        (cordoned({}, taints=(DISRUPTING,)), DRAINING, CordonReason.DRAIN),
+        (
+            cordoned({names.EXCLUDED_AT: TIME}, {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}),
+            DELETED,
+            CordonReason.DRAIN,
+        ),
+        (cordoned({names.CORDONED_AT: TIME}), DELETED, CordonReason.DRAIN),
+        (cordoned({names.CORDONED_AT: TIME}, {names.REPLACE_LABEL: names.REPLACE_DRAINED}), None, CordonReason.DRAIN),
+        (cordoned({}, {names.REPLACE_LABEL: ""}), None, CordonReason.REPLACE),
+        (cordoned({names.CORDONED_AT: TIME}), RUNNING, CordonReason.SWITCHOVER),
+        (cordoned({names.LEGACY_CORDONED_FOR_RETURN: TIME}), None, CordonReason.ROLLBACK),
+        (cordoned({names.STARTUP_CORDON: "true"}), RUNNING, CordonReason.START),
+        (cordoned({}), BOOKED, CordonReason.BOOKING),
     ],
 )
 def test_the_cordons_of_release_0_12_are_told_from_those_of_people(one, owner, purpose):
-    assert closed_for(one, owner) is purpose
+    assert cordon_reason_of(one, owner) is purpose
 
 
-@pytest.mark.parametrize(("notes", "owner"), [({names.STARTING: "true"}, RUNNING), ({}, BOOKED)])
+@pytest.mark.parametrize(("notes", "owner"), [({names.STARTUP_CORDON: "true"}, RUNNING), ({}, BOOKED)])
 def test_a_node_that_starts_or_is_booked_during_an_upgrade_stays_closed(notes, owner):
     assert written(cordoned(notes), NOBODY, owner) == []

@@ -20,21 +20,21 @@ from agent.core.lifecycle.unexpected_daemonsets import expected_daemonsets
 from agent.core.provisioning.bin_packing.offering_index import (
     BASE_RESOURCES,
     OfferingIndex,
+    OfferingIndexInput,
     PoolOffering,
-    Sources,
-    lowest,
+    lowest_bit,
 )
-from agent.core.provisioning.limits import Usage
-from agent.core.provisioning.node_templates import LEAST_MEMORY_MIB, why_unready
-from agent.core.provisioning.nodeclaims import ClaimWriter, as_trial
-from agent.core.provisioning.provisioner import with_overrides
-from agent.core.scheduling.daemonsets import daemon_pods
-from agent.core.scheduling.offerings import best_subnets, can_boot_image, is_allowed, is_exhausted
+from agent.core.provisioning.limits import LimitTracker
+from agent.core.provisioning.node_templates import MIN_NODE_MEMORY_MIB, why_unready
+from agent.core.provisioning.nodeclaims import LaunchFactory, as_test_node
+from agent.core.provisioning.provisioner import with_fleet_overrides
+from agent.core.scheduling.daemonsets import build_daemonset_pods
+from agent.core.scheduling.offerings import best_subnets, can_boot_image, is_exhausted, is_offering_allowed
 from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import Launch
-from agent.model.ec2 import Image, NodeClass, Offering, Override
+from agent.model.ec2 import FleetOverride, Image, NodeClass, Offering
 from agent.model.kubernetes import Node, NodeClaim, NodePool, Pod
 from agent.model.names import ClassName, InstanceTypeName
 from agent.model.reasons import Reason
@@ -42,9 +42,9 @@ from agent.model.vcpu_quotas import quota_group, quota_name
 
 _MAX_BUILDER_TYPES: Final = 5
 """How many instance types EC2 may choose from for a builder."""
-BUILDER_PRICE: Final = 500_000_000
+MAX_BUILDER_PRICE: Final = 500_000_000
 """The most that a builder may cost: $0.50 per hour."""
-TEST_PRICE: Final = 1_000_000_000
+MAX_TEST_NODE_PRICE: Final = 1_000_000_000
 """The most that a test node may cost unless its class has ``bake: true``: $1 per hour, or five cents per test."""
 _MAX_PRICE_FACTOR: Final = 2
 """The fallback offerings of a builder or test node cost at most this many times as much as the cheapest one."""
@@ -59,7 +59,7 @@ class PricedOverride(NamedTuple):
     """One offering for a CreateFleet request, with its price."""
 
     price: int
-    override: Override
+    override: FleetOverride
 
 
 def builder_offerings(cluster: ClusterState, node_class: NodeClass, base_image: Image) -> list[PricedOverride]:
@@ -72,7 +72,7 @@ def builder_offerings(cluster: ClusterState, node_class: NodeClass, base_image: 
 
     types_by_price = list(dict.fromkeys(offering.override.instance_type for offering in offerings))
     cheapest_types = types_by_price[:_MAX_BUILDER_TYPES]
-    max_price = min(_MAX_PRICE_FACTOR * offerings[0].price, BUILDER_PRICE)
+    max_price = min(_MAX_PRICE_FACTOR * offerings[0].price, MAX_BUILDER_PRICE)
     return [
         offering
         for offering in offerings
@@ -80,28 +80,32 @@ def builder_offerings(cluster: ClusterState, node_class: NodeClass, base_image: 
     ]
 
 
-def _builder_prices(cluster: ClusterState, node_class: NodeClass, base_image: Image) -> dict[Override, int]:
+def _builder_prices(cluster: ClusterState, node_class: NodeClass, base_image: Image) -> dict[FleetOverride, int]:
     """Return the price of every on-demand offering that could be a builder now."""
     snapshot = cluster.snapshot
-    capacity_errors = [error for error in snapshot.memory.capacity_errors if error.until > snapshot.now]
+    capacity_errors = [error for error in snapshot.in_process_state.capacity_errors if error.until > snapshot.now]
     subnet_by_zone = best_subnets(node_class.subnets, capacity_errors)
     pool_requirements = [Requirements.of(pool.requirements) for pool in image_bakes.pools_of(cluster, node_class)]
 
-    prices: dict[Override, int] = {}
+    prices: dict[FleetOverride, int] = {}
     for instance_type in snapshot.instance_types[node_class.name]:
         labels = type_labels(instance_type.requirements)
         if not _can_be_builder(labels, base_image):
             continue
         # A builder need not be of a type that the pools allow, so even a GPU image is baked on a small instance.
         # The exception is an image from AWS Marketplace.
-        if base_image.is_product and not any(labels.overlaps(requirements) for requirements in pool_requirements):
+        if base_image.is_from_marketplace and not any(
+            labels.overlaps(requirements) for requirements in pool_requirements
+        ):
             continue
         for offering in instance_type.offerings:
             is_shared_on_demand = offering.capacity_type == "on-demand" and offering.tenancy == "default"
             if not (offering.available and is_shared_on_demand and offering.zone in subnet_by_zone):
                 continue
             if not is_exhausted(instance_type, offering, capacity_errors):
-                override = Override(instance_type.name, offering.zone, subnet_by_zone[offering.zone].id, base_image.id)
+                override = FleetOverride(
+                    instance_type.name, offering.zone, subnet_by_zone[offering.zone].id, base_image.id
+                )
                 prices[override] = offering.list_price_nano_usd or offering.price_nano_usd
     return prices
 
@@ -113,8 +117,8 @@ def _can_be_builder(labels: Requirements, base_image: Image) -> bool:
     """
     return (
         can_boot_image(base_image, labels)
-        and int(labels.get(names.INSTANCE_MEMORY).single or 0) >= LEAST_MEMORY_MIB
-        and labels.get("karpenter.k8s.aws/instance-hypervisor").single != "xen"
+        and int(labels.get(names.INSTANCE_MEMORY).only_value or 0) >= MIN_NODE_MEMORY_MIB
+        and labels.get("karpenter.k8s.aws/instance-hypervisor").only_value != "xen"
     )
 
 
@@ -123,7 +127,7 @@ def cheapest_test_node(
 ) -> tuple[InstanceTypeName, Offering] | None:
     """Return the cheapest type and offering for a test node, or None if the pools allow only reserved capacity.
 
-    Unlike ``launch_of_test_node``, this ignores limits and EC2's capacity errors.
+    Unlike ``plan_test_node_launch``, this ignores limits and EC2's capacity errors.
     """
     pool_requirements = [image_bakes.requirements_of(pool) for pool in image_bakes.pools_of(cluster, node_class)]
     cheapest: tuple[InstanceTypeName, Offering] | None = None
@@ -138,16 +142,16 @@ def cheapest_test_node(
             continue
         for requirements in filter(labels.overlaps, pool_requirements):
             for offering in cheaper_offerings:
-                is_usable = is_allowed(requirements, offering) and not offering.reservation
+                is_usable = is_offering_allowed(requirements, offering) and not offering.reservation
                 if is_usable and offering.price_nano_usd < lowest_price:
                     cheapest = (instance_type.name, offering)
                     lowest_price = offering.price_nano_usd
     return cheapest
 
 
-def launch_of_test_node(
+def plan_test_node_launch(
     cluster: ClusterState,
-    usage: Usage,
+    usage: LimitTracker,
     pools: list[NodePool],
     base_image: Image,
     tested_image_id: str,
@@ -165,9 +169,9 @@ def launch_of_test_node(
         return outcomes[0]
     cheapest = min(launches, key=lambda launch: (launch.price_nano_usd, launch.draft.pool))
 
-    draft = as_trial(cheapest.draft, expires_at)
+    draft = as_test_node(cheapest.draft, expires_at)
     # Without the annotation that lists its pods, a NodeClaim does not count for launchesPerMinute.
-    annotations = {key: value for key, value in draft.annotations.items() if key != names.PODS}
+    annotations = {key: value for key, value in draft.annotations.items() if key != names.LAUNCHED_FOR_PODS}
     annotations[names.TESTED_IMAGE] = tested_image_id
     return replace(
         cheapest,
@@ -184,13 +188,14 @@ def _test_claim_name(name: str) -> names.ClaimName:
 
 
 def _test_launch_per_pool(
-    cluster: ClusterState, usage: Usage, pools: list[NodePool], base_image: Image, max_price: int | None
+    cluster: ClusterState, usage: LimitTracker, pools: list[NodePool], base_image: Image, max_price: int | None
 ) -> Iterator[Launch | Reason]:
     """Yield for each pool the launch of a cheap node within all limits, or the reason why there is none."""
     inputs = usage.inputs
     daemons = cluster.once(_daemon_pods)
     index_inputs = (
-        Sources((pool,), (inputs.instance_types[pool.node_class],), BASE_RESOURCES, daemons) for pool in pools
+        OfferingIndexInput((pool,), (inputs.instance_types[pool.node_class],), BASE_RESOURCES, daemons)
+        for pool in pools
     )
     # ``OfferingIndex.of`` caches the indexes between cycles. That matters, as a pool may be at its limit for weeks.
     for pool, offerings in zip(pools, OfferingIndex.of(*index_inputs), strict=True):
@@ -202,7 +207,7 @@ def _test_launch_per_pool(
 
 def _test_launch_in_pool(
     cluster: ClusterState,
-    usage: Usage,
+    usage: LimitTracker,
     pool: NodePool,
     offerings: OfferingIndex,
     base_image: Image,
@@ -212,22 +217,26 @@ def _test_launch_in_pool(
         return not entry.offering.reservation and can_boot_image(base_image, type_labels(entry.type.requirements))
 
     # ``suitable`` and ``allowed`` are bit masks over ``offerings``, whose lowest bit is the cheapest offering.
-    suitable = offerings.mask(can_be_test_node) & offerings.every & ~offerings.exhausted(usage.inputs.refusals)
+    suitable = (
+        offerings.mask_where(can_be_test_node)
+        & offerings.usable_mask
+        & ~offerings.mask_of_capacity_errors(usage.inputs.current_capacity_errors)
+    )
     if max_price is not None:
-        suitable &= offerings.up_to(max_price)
+        suitable &= offerings.mask_up_to_price(max_price)
 
     # ``why_forbidden`` finds this too, but walks through all nodes for the details of its message.
     if suitable and usage.is_pool_full(offerings, pool.name, suitable):
         return Reason("LimitExceeded", f"NodePool {pool.name} is at its limit")
-    allowed = suitable & usage.within(offerings)
+    allowed = suitable & usage.mask_within_limits(offerings)
     if suitable and (forbidden := usage.why_forbidden(offerings, pool.name, allowed or suitable)):
         return Reason(forbidden.code, f"a limit of NodePool {pool.name} or of the settings leaves no room")
 
     if allowed:
         # Allow fallbacks, because EC2 may lack the cheapest offering for days, as is common for spot.
-        lowest_price = offerings.listed[lowest(allowed)].price
-        allowed = offerings.launchable(allowed & offerings.up_to(_MAX_PRICE_FACTOR * lowest_price))
-        [launch] = with_overrides(cluster, [ClaimWriter(usage.inputs).launch(offerings, allowed, 0)])
+        lowest_price = offerings.by_price[lowest_bit(allowed)].price
+        allowed = offerings.narrow_to_one_launch(allowed & offerings.mask_up_to_price(_MAX_PRICE_FACTOR * lowest_price))
+        [launch] = with_fleet_overrides(cluster, [LaunchFactory(usage.inputs).build_launch(offerings, allowed, 0)])
         candidates = tuple(override for override in launch.candidates if override.image_id == base_image.id)
         if candidates:
             return replace(launch, candidates=candidates)
@@ -235,7 +244,7 @@ def _test_launch_in_pool(
 
 
 def _daemon_pods(cluster: ClusterState) -> tuple[Pod, ...]:
-    return daemon_pods(expected_daemonsets(cluster), cluster.bound)
+    return build_daemonset_pods(expected_daemonsets(cluster), cluster.bound_pods)
 
 
 def why_quota_is_tight(cluster: ClusterState, node_class: ClassName, instance_type: str, capacity_type: str) -> str:
@@ -272,7 +281,7 @@ def _used_vcpus(cluster: ClusterState, group: str, capacity_type: str) -> int:
         labels = node.meta.labels
         if counts_in_quota(labels.get(names.INSTANCE_TYPE, ""), is_spot=labels.get(names.CAPACITY_TYPE) == "spot"):
             used += node.capacity.cpu_milli // 1000
-    for builder in image_bakes.builders(cluster):
+    for builder in image_bakes.list_builders(cluster):
         # EC2 does not count a stopped instance.
         if builder.state != "stopped" and counts_in_quota(builder.instance_type, is_spot=False):
             node_class = ClassName(builder.tags.get(names.TAG_CLASS, ""))
@@ -281,5 +290,5 @@ def _used_vcpus(cluster: ClusterState, group: str, capacity_type: str) -> int:
 
 
 def _vcpus_of_type(cluster: ClusterState, node_class: ClassName, type_name: str) -> int:
-    instance_type = cluster.kind(node_class, type_name)
+    instance_type = cluster.find_instance_type(node_class, type_name)
     return instance_type.capacity.cpu_milli // 1000 if instance_type is not None else _DEFAULT_BUILDER_VCPUS

@@ -1,0 +1,23 @@
+"""How many disks are named."""
+
+from datetime import UTC, datetime
+
+from agent.core.lifecycle.retained_volumes import MAX_VOLUME_NOTICES, notices
+from agent.model.ec2 import RetainedVolume
+from agent.model.plan import ClusterIdentity, DecisionSettings, Snapshot
+
+
+def told(disks, **settings):
+    now, cluster = datetime(2027, 1, 1, tzinfo=UTC), ClusterIdentity("team", "ours", "us-east-1")
+    return notices(Snapshot(now, cluster, DecisionSettings(**settings), retained_volumes=tuple(disks)))
+
+
+def test_many_disks_end_in_one_notice_with_the_price_of_the_others():
+    *named, others = told(RetainedVolume(f"vol-{n}", "a", 20, 10_000_000) for n in range(MAX_VOLUME_NOTICES + 100))
+    assert len(named) == MAX_VOLUME_NOTICES
+    assert "100 more disks like these, for about $730.00 a month" in others.reason.message
+
+
+def test_the_disks_of_an_earlier_cluster_are_named_and_those_of_a_living_namesake_are_not():
+    disks = [RetainedVolume(f"vol-{uid}", "a", 20, 1, cluster_uid=uid) for uid in ("ours", "earlier", "living")]
+    assert [notice.name for notice in told(disks, other_clusters=("living",))] == ["vol-ours", "vol-earlier"]
