@@ -7,7 +7,7 @@ import msgspec
 from agent.sim.apiserver.resources import Resource
 
 
-class StatusError(Exception):  # noqa: N818 - a regular response, not an error in the server
+class StatusError(Exception):
     """An error response. ``details`` and ``retry_after_seconds`` go into ``Status.details``."""
 
     def __init__(

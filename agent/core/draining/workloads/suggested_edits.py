@@ -31,7 +31,7 @@ class SuggestedEdit(StrEnum):
 
     # To save its data, or to accept a loss of data or downtime
     MARK_DISPOSABLE = "if its data may be lost, mark it as disposable"
-    COPY_OR_MARK_DISPOSABLE = f"copy its data to a network volume or, {GIVE_UP}"
+    COPY_OR_MARK_DISPOSABLE = f"copy its data to a network volume or, {MARK_DISPOSABLE}"
     ALLOW_DOWNTIME = (
         "if consolidation may interrupt all single replicas of its NodePool and erase what these keep outside a "
         f'persistent volume, annotate the pool {names.ALLOW_DOWNTIME}: "true"'
@@ -39,7 +39,7 @@ class SuggestedEdit(StrEnum):
     NETWORK_VOLUME = "copy its data to a network volume, and delete the local claim and its PersistentVolume"
     COPY_DIRECTORY_OR_MARK_DISPOSABLE = (
         "copy its data to a network volume (the old folder then keeps the node until you give it up, as joinery "
-        f"explain node shows) or, {GIVE_UP}"
+        f"explain node shows) or, {MARK_DISPOSABLE}"
     )
 
     # To make a pod evictable at all
@@ -48,14 +48,14 @@ class SuggestedEdit(StrEnum):
         f'if it may run twice and be down for a while, annotate its pod template {names.SAFE_TO_EVICT}: "true"'
     )
     MARK_SAFE_TO_EVICT = f'if it may be lost, annotate it {names.SAFE_TO_EVICT}: "true"'
-    ADD_CONTROLLER = f"let a Deployment create it or, {EVICTABLE}"
+    ADD_CONTROLLER = f"let a Deployment create it or, {MARK_SAFE_TO_EVICT}"
 
     # To make a PodDisruptionBudget allow an eviction
     MAKE_PODS_READY = "see that all pods of its PodDisruptionBudget exist and are ready"
     RELAX_PDB = "if it can spare a pod for a while, give its PodDisruptionBudget maxUnavailable: 1 instead"
     USE_ONE_PDB = "let only one budget select each pod, and let that allow an eviction"
     DISABLE_OPERATOR_PDB = "if it may be down for a while, turn its budget off in the operator's own resource"
-    ADD_DATABASE_INSTANCE = f"add an instance or, {NO_BUDGET}"
+    ADD_DATABASE_INSTANCE = f"add an instance or, {DISABLE_OPERATOR_PDB}"
 
 
 SuggestedFix = tuple[SuggestedEdit, ...]
