@@ -166,8 +166,8 @@ def snapshot(**fields: Any) -> Snapshot:
         "pools": (pool(),),
         "classes": (node_class(),),
         "instance_types": {ClassName("default"): TYPES},
-        "machines": (),
-        "machines_at": NOW,
+        "instances": (),
+        "instances_listed_at": NOW,
     }
     built = Snapshot(**(about | fields))
     # The daemon drops the other annotations when it reads an object, so a rule that needs one would never apply.

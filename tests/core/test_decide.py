@@ -219,7 +219,7 @@ def world(*pairs: tuple[NodeClaim, Node], **fields: Any) -> Snapshot:
     about: dict[str, Any] = {
         "claims": tuple(c for c, _ in pairs),
         "nodes": tuple(n for _, n in pairs),
-        "machines": machines,
+        "instances": machines,
         "pools": (pool(budgets=()),),
     }
     return snapshot(**(about | fields))

@@ -16,7 +16,7 @@ from tests.core.exception_barrier_helpers import contradictory
 
 def test_only_the_launches_concerned_are_left_out_and_the_fault_is_named() -> None:
     own = machine()
-    joining = {"claims": (claim(instance=own),), "machines": (own,), "nodes": (node(own),)}
+    joining = {"claims": (claim(instance=own),), "instances": (own,), "nodes": (node(own),)}
     world = contradictory(**joining)
     plan = decide(world, tolerant=True)
     assert any(isinstance(x, a.RegisterNode) for x in plan.actions)
@@ -49,7 +49,7 @@ def test_while_nothing_can_be_decided_for_pods_no_node_looks_empty() -> None:
         Condition(k, "True", k, "", NOW - timedelta(hours=1)) for k in ("Launched", "Registered", "Initialized")
     )
     idle = msgspec.structs.replace(idle, conditions=done)
-    about: dict[str, Any] = {"claims": (idle,), "machines": (own,), "nodes": (node(own, taints=()),)}
+    about: dict[str, Any] = {"claims": (idle,), "instances": (own,), "nodes": (node(own, taints=()),)}
     assert any(isinstance(x, a.DisruptNode) for x in decide(snapshot(**about)).actions)
     broken = pod("odd", meta=meta("odd", namespace="default", created_at=NOW.replace(tzinfo=None)))
     world = snapshot(**about, pods=(broken,), daemonsets=(None,))

@@ -151,6 +151,6 @@ def test_the_daemon_and_the_live_reader_have_the_same_objects_and_reasons(server
     for field in (*FIELDS, "jobs", "longhorn_replicas", "min_counts", "namespaces", "configmap"):
         assert getattr(daemon, field), field
         assert getattr(live, field) == getattr(daemon, field), field
-    assert (live.internal_errors, daemon.bugs) == ((), ())
+    assert (live.internal_errors, daemon.internal_errors) == ((), ())
     refused = {refusal.pod: refusal.reasons[0][1].code for refusal in decide(live).scheduling_failures}
     assert refused["default/web"] == "BackOff"

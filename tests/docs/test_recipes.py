@@ -19,8 +19,8 @@ KEEP = (
         """
 def held_by_pin(cluster, candidate):
     if names.PINNED in candidate.node.meta.annotations:
-        return Hold(f"Node {candidate.node.name}", "it is pinned", kind=HoldKind.ANNOTATION)
-RULES = (Rule(held_by_pin, Urgency.SAVING),
+        return DisruptionBlocker(f"Node {candidate.node.name}", "it is pinned", kind=BlockerKind.ANNOTATION)
+RULES = (BlockingRule(held_by_pin, Urgency.CONSOLIDATION),
 """,
     ),
 )
@@ -30,7 +30,7 @@ from datetime import timedelta
 from msgspec.structs import replace
 from agent import wire
 from agent.core.decide import decide
-from agent.core.forecast.history_replay.replay import Stay, replay
+from agent.core.forecast.history_replay.replay import PodLifetime, replay
 from tests.build import NOW, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import going, own, small, world
 
@@ -39,9 +39,9 @@ for annotations in ({}, {"example.com/pinned": ""}):
     for one in (own(1), own(1, small("web"), kind="t3.xlarge")):
         marked = one._replace(node=replace(one.node, meta=replace(one.node.meta, annotations=decoded)))
         print(*going(decide(world(marked))).values() or ["stays"])
-    stay = Stay(pod(), NOW, NOW, NOW + timedelta(hours=1))
+    stay = PodLifetime(pod(), NOW, NOW, NOW + timedelta(hours=1))
     played = replay(snapshot(pools=(pool(annotations=annotations),)), [stay], NOW, NOW + timedelta(hours=5))
-    print("stays" if played.prices[-1][1] else "Empty")
+    print("stays" if played.price_changes[-1][1] else "Empty")
 """
 
 WATCH = (
@@ -53,23 +53,23 @@ WATCH = (
     (
         "snapshot/watched_kinds.py",
         "\nKINDS: Final = (\n",
-        '\nKINDS = (Kind("Widget", "example.com/v1", "widgets", wire.namespace, "widgets"),\n',
+        '\nKINDS = (WatchedKind("Widget", "example.com/v1", "widgets", wire.namespace, "widgets"),\n',
     ),
 )
 WATCHED = """
 import tempfile
 from pathlib import Path
-from agent.cli.planning.input_and_result import Question
+from agent.cli.planning.input_and_result import PlanInput
 from agent.cli.planning.snapshot_input import plan_sources
-from agent.daemon.watches import kinds
+from agent.daemon.watches import daemon_watches
 from tests.kube.apiserver import ApiServer
 
-print(*(kind.path for kind in kinds("joinery-system") if kind.name == "widgets"))
+print(*(kind.path for kind in daemon_watches("joinery-system") if kind.name == "widgets"))
 server, folder = ApiServer(), Path(tempfile.mkdtemp(dir="."))
 server.put("/apis/example.com/v1/widgets/live", {"metadata": {"name": "live"}})
 (folder / "w.yaml").write_text("{apiVersion: example.com/v1, kind: Widget, metadata: {name: file}}")
 for files, kubeconfig in (((), str(server.kubeconfig(folder))), ((str(folder / "w.yaml"),), None)):
-    answer = plan_sources(Question(files, None, None, (), kubeconfig, None), disrupt=True)
+    answer = plan_sources(PlanInput(files, None, None, (), kubeconfig, None), disrupt=True)
     print(*(widget.meta.name for widget in answer.snapshot.widgets))
 server.close()
 """

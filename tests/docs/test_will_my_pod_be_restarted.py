@@ -28,7 +28,7 @@ CASES: dict[str, list[dict[str, Any]]] = {
     '`api` annotated `joinery.sh/hand-over: "true"`': [{"age": DAY, "annotation": names.HAND_OVER}],
     "`api` without the probe": [{"lacks_probe": True}],
     "`api` with data in an `emptyDir`": [{"empty_dir": "data"}],
-    "`api` as a cache without a volume, such as Redis": [{"sign_of_store": "port 6379"}],
+    "`api` as a cache without a volume, such as Redis": [{"data_store_evidence": "port 6379"}],
     "`api` with an EBS volume": [{"claims": ("data",)}],
     "`api` with the strategy `Recreate`": [{"may_surge": False}],
     "`api` with `Recreate` and a volume that two nodes can mount": [

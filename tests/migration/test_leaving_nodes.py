@@ -40,7 +40,7 @@ def test_a_new_node_stays_while_the_pods_it_was_bought_for_are_on_their_way() ->
     own = node(machine(), taints=(), meta=meta(machine().id, labels=there.meta.labels))
     world: dict[str, Any] = {
         "claims": (there,),
-        "machines": (machine(),),
+        "instances": (machine(),),
         "pools": (pool(consolidate_after_seconds=0),),
     }
     running = (pod("web", node="old-1"),)

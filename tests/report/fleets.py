@@ -64,7 +64,7 @@ def world(**fields: Any) -> Snapshot:
         "pools": (pool(limits={"cpu": 20_000}),),
         "claims": (spot, going, coming),
         "nodes": (spot_node, going_node, fixed),
-        "machines": (spot_machine, going_machine, coming_machine, fixed_machine),
+        "instances": (spot_machine, going_machine, coming_machine, fixed_machine),
         "instance_types": {ClassName("default"): (TYPES[0], LARGE, TYPES[2])},
         "pods": (
             pod("web", cpu="1", memory="4Gi", node=spot_node.name),

@@ -34,8 +34,8 @@ def text_of(part):
     if isinstance(part, ast.Constant):
         return part.value
     if isinstance(part.value, ast.Attribute) and ast.unparse(part.value.value) == "names":
-        return getattr(names, part.value.attr) if part.value.attr in {"DISPOSABLE", "SEEN_DATA"} else QUOTED
-    return QUOTED if ast.unparse(part.value).startswith("shell(") else UNQUOTED
+        return getattr(names, part.value.attr) if part.value.attr in {"DISPOSABLE", "OBSERVED_DATA"} else QUOTED
+    return QUOTED if ast.unparse(part.value).startswith("shell_quote(") else UNQUOTED
 
 
 def strings_in(node):

@@ -24,7 +24,7 @@ from tests.virtual.models.websites import HASH
 from tests.virtual.ordinary.site import MINUTE, App, Site
 from tests.virtual.workloads_helpers import DISPOSABLE, OPTED_IN, Chart, make_old, oversized
 
-SAVING, UPGRADE = "saving", "upgrade"
+SAVING, UPGRADE = "on_consolidation", "on_drift"
 STRICT = {"minAvailable": 1}
 BY_ZONE = {"maxSkew": 1, "topologyKey": names.ZONE, "labelSelector": {"matchLabels": {"app": "app"}}}
 

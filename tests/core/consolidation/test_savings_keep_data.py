@@ -16,7 +16,7 @@ from tests.core.disruption.rules_disruption_helpers import ANY, going, kept, own
 SAVED = {"workers-1": "Underutilized"}
 STAGING = replace(ANY, meta=replace(ANY.meta, annotations={names.ALLOW_DOWNTIME: "true"}))
 SERVICE = Service(meta("db", namespace="default"), "Service", (Requirement("app", "In", ("db",)),))
-FILES, STORE = {"empty_dir": "files"}, {"sign_of_store": "an image of redis"}
+FILES, STORE = {"empty_dir": "files"}, {"data_store_evidence": "an image of redis"}
 BROKEN = {"ready": False, "ready_since": NOW - timedelta(days=2), "is_crashing": True}
 WITH_DATA = {
     "a StatefulSet's only pod": FILES | {"kind": "StatefulSet", "services": ()},
@@ -25,9 +25,9 @@ WITH_DATA = {
     "a Service's only pod": FILES,
     "a Service's long-unready pod": FILES | BROKEN,
     "a store without a volume": STORE,
-    "a store whose exporter crashes": STORE | BROKEN | {"crashes_in_part": True},
+    "a store whose exporter crashes": STORE | BROKEN | {"has_running_container_while_crashing": True},
     "a Deployment's only pod without a Service": FILES | {"services": ()},
-    "a store without a Service": STORE | {"has_store_image": True, "services": ()},
+    "a store without a Service": STORE | {"has_data_store_image": True, "services": ()},
     "a StatefulSet's store without a volume": STORE | {"kind": "StatefulSet", "services": ()},
 }
 each_with_data = pytest.mark.parametrize("workload", WITH_DATA.values(), ids=WITH_DATA)

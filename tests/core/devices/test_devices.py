@@ -393,7 +393,7 @@ def test_the_newest_class_serves_an_extended_resource(tmp_path: Path, newer: str
 
 
 def test_the_daemon_loads_what_cel_needs_only_with_cel() -> None:
-    run = "import sys; from agent.cli import Commands; Commands().get_command(None, 'run')"
+    run = "import sys; from agent.cli import LazyCommandGroup; LazyCommandGroup().get_command(None, 'run')"
     code = f"{run}; print('rich' in sys.modules); import cel; print('rich' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["False", "True"]

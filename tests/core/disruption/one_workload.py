@@ -13,7 +13,7 @@ from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import ANY, own, small, world
 
 STAGING = replace(ANY, meta=replace(ANY.meta, annotations={names.ALLOW_DOWNTIME: "true"}))
-FILES, STORE = {"empty_dir": "data"}, {"sign_of_store": "an image of redis"}
+FILES, STORE = {"empty_dir": "data"}, {"data_store_evidence": "an image of redis"}
 
 
 def oversized(

@@ -75,7 +75,7 @@ def small(name: str, **fields: Any) -> Pod:
 
 def world(*nodes: Own, **fields: Any) -> Snapshot:
     about: dict[str, Any] = {
-        "machines": tuple(n.machine for n in nodes),
+        "instances": tuple(n.machine for n in nodes),
         "claims": tuple(n.claim for n in nodes),
         "nodes": tuple(n.node for n in nodes),
         "pods": (*(p for n in nodes for p in n.pods), *fields.pop("pods", ())),

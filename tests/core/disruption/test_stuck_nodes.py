@@ -99,7 +99,7 @@ UNREADY = (node_class(conditions=(Condition("Ready", "False", "NoImages", "no im
     ("trouble", "why"),
     [
         ({"classes": UNREADY}, "is not ready: no image"),
-        ({"memory": (CapacityError("", NOW + timedelta(minutes=3)),)}, "EC2 has no capacity"),
+        ({"in_process_state": (CapacityError("", NOW + timedelta(minutes=3)),)}, "EC2 has no capacity"),
         ({"provision": False}, "needs a new node first"),
     ],
 )
@@ -107,8 +107,12 @@ def test_expiry_waits_while_nothing_can_be_bought(trouble: dict[str, Any], why: 
     there = own(1, full("a"), expire_after_seconds=HOUR)
     assert going(decide(world(there))) == {"workers-1": "Expired"}
     asked = world(there)
-    if "memory" in trouble:
-        trouble = {"memory": msgspec.structs.replace(asked.in_process_state, capacity_errors=trouble["memory"])}
+    if "in_process_state" in trouble:
+        trouble = {
+            "in_process_state": msgspec.structs.replace(
+                asked.in_process_state, capacity_errors=trouble["in_process_state"]
+            )
+        }
     plan = decide(msgspec.structs.replace(asked, **trouble))
     assert going(plan) == {}
     assert why in kept(plan)

@@ -23,7 +23,7 @@ def is_halted(now, *, pool=CLOSING, pending=(DATABASE,), started=(), moved_at=NO
     stored = StoredState(
         recent_moves={"web": (moved_at, moved_at + 6 * MINUTE)}, replicas_before_drain={"web": ReplicasBeforeDrain(1)}
     )
-    fixed = {"claims": (), "machines": (), "configmap": StateConfigMap(stored=stored)}
+    fixed = {"claims": (), "instances": (), "configmap": StateConfigMap(stored=stored)}
     plan = decide(world(own(1, web, *started), pods=pending, pools=(pool,), now=now, **fixed))
     assert not plan.internal_errors
     return any(notice.reason.code == "MoveHalted" for notice in plan.notices)

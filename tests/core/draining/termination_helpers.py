@@ -37,7 +37,7 @@ def marked(**fields: Any) -> Node:
 
 
 def world(*pods: Pod, **fields: Any) -> Snapshot:
-    about: dict[str, Any] = {"claims": (leaving(),), "machines": (machine(),), "nodes": (marked(),), "pods": pods}
+    about: dict[str, Any] = {"claims": (leaving(),), "instances": (machine(),), "nodes": (marked(),), "pods": pods}
     return snapshot(**(about | fields))
 
 

@@ -45,7 +45,7 @@ def plan_of(reason, old_pods, new_pods=(), *, minutes=2, served=None, annotation
         )
     about = {
         "claims": (claim,),
-        "machines": (old.machine,),
+        "instances": (old.machine,),
         "pools": (CLOSING,),
         "configmap": StateConfigMap(stored=stored),
     }

@@ -97,7 +97,7 @@ def test_a_deploy_that_follows_the_advice_ends_the_leak_for_good(successor, used
     before = decide(leaking())
     known = {
         "configmap": StateConfigMap(stored=before.stored),
-        "memory": replace(before.in_process_state, unwritten=None, out_of_memory_pods={}),
+        "in_process_state": replace(before.in_process_state, unwritten=None, out_of_memory_pods={}),
     }
     mended = leaking(name="web-v2-0", successor=successor, used_memory=using(web_v2_0=used_mib), **known)
     assert not told(mended)

@@ -95,7 +95,7 @@ def world(*pods, replicas=3, seconds=0, old=None, **fields):
         "now": at(seconds),
         "claims": (old or going(OLD), running(NEW)),
         "nodes": (excluded(OLD), node(NEW, taints=())),
-        "machines": (OLD, OTHER, NEW),
+        "instances": (OLD, OTHER, NEW),
         "pods": pods,
         "workloads": workloads(replicas),
         "pools": (pool(consolidate_after_seconds=None),),
@@ -296,7 +296,7 @@ def test_a_fixed_nodes_last_local_pod_stays_until_a_person_has_taken_the_node_ou
 
     def state(*targets):
         groups = {ARN: TargetGroup(targets, healthy=targets, ports=(30080,))}
-        about = {"claims": (running(NEW),), "machines": (NEW,), "nodes": (fixed, node(NEW, taints=()))}
+        about = {"claims": (running(NEW),), "instances": (NEW,), "nodes": (fixed, node(NEW, taints=()))}
         return world(web("a"), web("b", NEW), replicas=2, seconds=200, services=(LOCAL,), target_groups=groups, **about)
 
     [told] = [notice for notice in decide(state(OLD.id, NEW.id)).notices if notice.name == OLD.id]
@@ -452,7 +452,7 @@ def test_a_pod_waits_for_a_limit_only_if_a_claim_of_that_pool_is_about_to_free_i
     launched = conditions("Launched", at=at(LONG_AGO))
     never_joined = claim("workers-2", pool=of_pool, instance=OTHER, conditions=launched)
     pools = (pool(limits={"nodes": int(of_pool == "workers")}), pool("other", taints=(Taint("other", "NoSchedule"),)))
-    about = {"claims": (going(OLD, ""), never_joined), "nodes": (excluded(OLD),), "machines": (OLD, OTHER)}
+    about = {"claims": (going(OLD, ""), never_joined), "nodes": (excluded(OLD),), "instances": (OLD, OTHER)}
     found = world(web("a"), replicas=1, pools=pools, **about)
     assert (len(done(found, a.DeleteClaim)), evicted(found)) == (1, leaving)
 
@@ -462,7 +462,7 @@ def test_a_claim_counts_against_the_limit_until_its_deletion_is_stored_also_whil
     refused = pod("refused")
     backoff = Backoff(1, NOW, at(3600), Reason("SchedulerRefuses", "no node suits it"), refused.key)
     stored = StateConfigMap(stored=StoredState(backoffs={refused.meta.uid: backoff}))
-    about = {"claims": (never_joined,), "machines": (OTHER,), "configmap": stored}
+    about = {"claims": (never_joined,), "instances": (OTHER,), "configmap": stored}
     found = snapshot(pods=(refused, pod("other", owner_uid="other")), pools=(pool(limits={"nodes": 1}),), **about)
     assert (len(done(found, a.DeleteClaim)), decide(found).launches) == (1, ())
 
@@ -639,7 +639,10 @@ def test_explain_names_the_setting_only_where_it_is_missing():
 
 @pytest.mark.parametrize(
     ("fields", "said"),
-    [({}, "pod default/a serves until its successor does"), ({"machines": None}, "pod default/a has been handed over")],
+    [
+        ({}, "pod default/a serves until its successor does"),
+        ({"instances": None}, "pod default/a has been handed over"),
+    ],
     ids=["daemon", "no daemon"],
 )
 def test_status_names_a_released_pod_once(fields, said):

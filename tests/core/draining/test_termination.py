@@ -271,7 +271,7 @@ def test_on_a_stopped_instance_there_is_nothing_to_drain() -> None:
 
 def test_the_claim_says_how_far_it_is_and_says_it_once() -> None:
     volume = attachment("pv-1")
-    ending = {"machines": (machine(state="shutting-down"),)}
+    ending = {"instances": (machine(state="shutting-down"),)}
     draining, waiting = {"Drained": ("Unknown", "Draining")}, ("Unknown", "AwaitingVolumeDetachment")
     ended = {"Drained": ("True", "Drained"), "InstanceTerminating": ("True", "InstanceTerminating")}
     assert said(world(pod("x", node=ID))) == draining

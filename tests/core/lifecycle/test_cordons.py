@@ -56,7 +56,7 @@ def test_the_action_is_built_in_one_place():
         for call in ast.walk(ast.parse(text))
         if isinstance(call, ast.Call) and getattr(call.func, "id", getattr(call.func, "attr", "")) == "CordonNode"
     ]
-    assert building == ["openness.py"]
+    assert building == ["cordons.py"]
 
 
 @pytest.mark.parametrize("is_foreign", [False, True])

@@ -21,7 +21,9 @@ def world(*pods: Pod, memory: InProcessState | None = None, **fields: Any) -> Sn
     about: dict[str, Any] = {"conditions": conditions("Launched", "Registered", "Initialized", at=LONG_AGO)}
     own = claim(instance=machine(), **(about | fields))
     there = node(machine(), taints=())
-    return snapshot(claims=(own,), instances=(machine(),), nodes=(there,), pods=pods, memory=memory or InProcessState())
+    return snapshot(
+        claims=(own,), instances=(machine(),), nodes=(there,), pods=pods, in_process_state=memory or InProcessState()
+    )
 
 
 def events(plan: Plan) -> list[a.RecordPodEvent]:

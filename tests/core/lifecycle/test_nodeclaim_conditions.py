@@ -24,7 +24,7 @@ OLD_IMAGE = Condition("Drifted", "True", "AMIDrift", "image ami-0 is no longer s
 def world(*, own: dict[str, Any], count: int = 1, **fields: Any) -> Snapshot:
     machines = tuple(machine(n, claim=f"workers-{n}") for n in range(count))
     claims = tuple(claim(f"workers-{n}", instance=machines[n], **own) for n in range(count))
-    about = {"machines": machines, "claims": claims, "nodes": tuple(node(m, taints=()) for m in machines)}
+    about = {"instances": machines, "claims": claims, "nodes": tuple(node(m, taints=()) for m in machines)}
     return snapshot(**(about | fields))
 
 
@@ -52,7 +52,7 @@ def test_drifted_is_removed_when_its_cause_is_gone_and_replaces_no_node_meanwhil
 
 
 @pytest.mark.parametrize(
-    "unknown", [{"classes": (node_class(conditions=()),)}, {"instance_types": {}}, {"machines": None}, {"pools": ()}]
+    "unknown", [{"classes": (node_class(conditions=()),)}, {"instance_types": {}}, {"instances": None}, {"pools": ()}]
 )
 def test_drifted_stays_while_its_cause_cannot_be_looked_at(unknown: dict[str, Any]) -> None:
     assert written(world(own={"conditions": (*READY, OLD_IMAGE), "image_id": "ami-1"}, **unknown)) == {}

@@ -133,14 +133,14 @@ def answer(attempt: int = 1, *, capacity: bool = True, **fields: Any) -> InProce
 
 
 def test_after_a_definite_answer_the_next_attempt_is_composed_anew() -> None:
-    found = step(snapshot(claims=(written(),), memory=answer()))
+    found = step(snapshot(claims=(written(),), in_process_state=answer()))
     assert isinstance(found, a.ContinueLaunch)
     assert (found.attempt, found.request) == (2, None)
 
 
 def test_an_answer_to_an_earlier_attempt_settles_nothing() -> None:
     second = msgspec.structs.replace(REQUEST, attempt=2)
-    found = step(snapshot(claims=(written(second),), memory=answer(1)))
+    found = step(snapshot(claims=(written(second),), in_process_state=answer(1)))
     assert isinstance(found, a.ContinueLaunch)
     assert found.request == second
 
@@ -197,7 +197,7 @@ def test_the_pods_that_a_node_was_bought_for_are_nominated_to_it_and_wait_until_
         "workers-1", labels={names.NODEPOOL: "workers"}, annotations={names.LAUNCHED_FOR_PODS: '["default/web"]'}
     )
     launched = claim(instance=machine(), meta=about)
-    world: dict[str, Any] = {"machines": (machine(),), "nodes": (node(machine(), taints=()),)}
+    world: dict[str, Any] = {"instances": (machine(),), "nodes": (node(machine(), taints=()),)}
     found = step(snapshot(claims=(launched,), pods=(pod(), pod("other", cpu="100m")), **world))
     assert isinstance(found, a.RegisterNode)
     assert [one.name for one in found.pods] == ["web"]
@@ -265,7 +265,7 @@ def test_a_node_that_joined_and_is_not_ready_for_half_an_hour_is_given_up() -> N
 
 def test_startup_taints_are_given_with_the_registration_and_never_again() -> None:
     startup = (Taint("cilium", "NoSchedule"),)
-    about: dict[str, Any] = {"machines": (machine(),)}
+    about: dict[str, Any] = {"instances": (machine(),)}
     coming = claim(instance=machine(), startup_taints=startup)
     found = step(snapshot(claims=(coming,), nodes=(node(machine()),), **about))
     assert isinstance(found, a.RegisterNode)
@@ -293,7 +293,7 @@ def test_initialisation_waits_for(waiting: dict[str, Any]) -> None:
 def test_a_node_that_never_takes_pods_is_given_up_after_half_an_hour_unless_some_run_there() -> None:
     tainted = node(machine(), taints=(Taint("cilium", "NoSchedule"),))
     started = registered(startup_taints=(Taint("cilium", "NoSchedule"),))
-    about: dict[str, Any] = {"claims": (started,), "machines": (machine(),), "nodes": (tainted,)}
+    about: dict[str, Any] = {"claims": (started,), "instances": (machine(),), "nodes": (tainted,)}
     assert decide(snapshot(**about)).next_at == NOW + timedelta(minutes=30)
     late = snapshot(**about, now=NOW + timedelta(minutes=30))
     found = step(late)

@@ -77,7 +77,7 @@ def test_a_node_that_is_deleted_before_it_is_registered_takes_its_claim_along() 
 
 def test_a_resource_that_a_dra_driver_serves_is_there_once_a_pod_that_asks_for_it_is_bound() -> None:
     own = claim(instance=machine(), conditions=conditions("Launched", "Registered"), requests=amounts(**GPU))
-    joined = {"machines": (machine(),), "nodes": (node(machine(), taints=()),)}
+    joined = {"instances": (machine(),), "nodes": (node(machine(), taints=()),)}
     assert steps(own, pods=(pod(node=machine().id), pod("waits", requests=amounts(**GPU))), **joined) == ()
     [step] = steps(own, pods=(pod(node=machine().id, requests=amounts(**GPU)),), **joined)
     assert isinstance(step, a.InitializeNode)

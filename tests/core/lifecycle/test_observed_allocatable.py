@@ -20,7 +20,7 @@ def joined(allocatable: Resources, **fields: Any) -> Snapshot:
     instance = machine()
     there: Node = node(instance, allocatable=allocatable, taints=())
     wanted = pod("w", cpu="10m", memory=str(KIND.allocatable.memory_bytes - GIB // 4))
-    about = {"machines": (instance,), "nodes": (there,), "claims": (claim(instance=instance),), "pods": (wanted,)}
+    about = {"instances": (instance,), "nodes": (there,), "claims": (claim(instance=instance),), "pods": (wanted,)}
     return snapshot(**(about | fields))
 
 

@@ -18,7 +18,7 @@ LIVING = claim("workers-9", instance=machine(9, claim="workers-9"))
 
 
 def world(*homeless: Instance, **fields: Any) -> Snapshot:
-    about: dict[str, Any] = {"claims": (LIVING,), "machines": (machine(9, claim="workers-9"), *homeless)}
+    about: dict[str, Any] = {"claims": (LIVING,), "instances": (machine(9, claim="workers-9"), *homeless)}
     return snapshot(**(about | fields))
 
 
@@ -135,7 +135,12 @@ def held(found: Snapshot, **fields: Any) -> Snapshot:
     """What another process sees later, which remembers nothing: only what was written down is left."""
     now = found.now + timedelta(hours=1)
     configmap = StateConfigMap(stored=decide(found).stored)
-    changed: dict[str, Any] = {"now": now, "machines_at": now, "configmap": configmap, "memory": InProcessState()}
+    changed: dict[str, Any] = {
+        "now": now,
+        "instances_listed_at": now,
+        "configmap": configmap,
+        "in_process_state": InProcessState(),
+    }
     first = msgspec.structs.replace(found, **(changed | fields))
     much_later = now + timedelta(hours=1)
     return msgspec.structs.replace(

@@ -59,15 +59,15 @@ def test_what_ec2_has_just_refused_is_passed_over() -> None:
         ({"settings": DecisionSettings(max_nodes=0)}, "maxNodes"),
         ({"settings": DecisionSettings(max_price_nano_usd=50_000_000)}, "maxPricePerHour"),
         (
-            {"settings": DecisionSettings(launches_per_minute=1), "memory": InProcessState(launches=(NOW,))},
+            {"settings": DecisionSettings(launches_per_minute=1), "in_process_state": InProcessState(launches=(NOW,))},
             "launchesPerMinute",
         ),
         ({"pools": (build.pool(limits={"cpu": 1000}),)}, "raise spec.limits"),
         ({"configmap": StateConfigMap(paused=True)}, "joinery resume"),
         ({"classes": (build.node_class(conditions=()),)}, "is not ready"),
-        ({"machines": None}, "cannot read the instances"),
+        ({"instances": None}, "cannot read the instances"),
         (
-            {"memory": InProcessState(capacity_errors=(CapacityError("", LATER, code="Blocked"),))},
+            {"in_process_state": InProcessState(capacity_errors=(CapacityError("", LATER, code="Blocked"),))},
             "Blocked.*after 12:10",
         ),
     ],
@@ -98,6 +98,6 @@ def test_its_failure_neither_begins_protected_mode_nor_holds_a_static_pool_back(
 
 
 def test_it_is_no_replica_of_a_static_pool() -> None:
-    world: dict[str, Any] = {"claims": (trial(),), "machines": (MACHINE,)}
+    world: dict[str, Any] = {"claims": (trial(),), "instances": (MACHINE,)}
     assert DisruptNode not in kinds(build.snapshot(pools=(build.pool(replicas=0),), **world))
     assert len(decide(build.snapshot(pools=(build.pool(replicas=1),), **world)).launches) == 1

@@ -36,7 +36,7 @@ def test_nodes_are_bought_for_the_pods_of_a_buffer_and_kept_although_they_are_em
     ]
     there = claim(instance=machine(), conditions=conditions("Launched", "Registered", "Initialized"))
     own = node(machine(), taints=(), meta=meta(machine().id, labels=there.meta.labels))
-    world: dict[str, Any] = {"claims": (there,), "machines": (machine(),), "nodes": (own,)}
+    world: dict[str, Any] = {"claims": (there,), "instances": (machine(),), "nodes": (own,)}
     world["pools"] = (pool(consolidate_after_seconds=0),)
     kept = decide(snapshot(buffers=(SPARE,), **world))
     assert not kept.launches

@@ -20,7 +20,7 @@ def test_room_is_bought_for_pods_that_are_not_there_and_stays_empty() -> None:
     assert len(launch.pods) == 3
     there = claim(instance=machine(), conditions=conditions("Launched", "Registered", "Initialized"))
     own = node(machine(), taints=(), meta=meta(machine().id, labels=there.meta.labels))
-    world: dict[str, Any] = {"claims": (there,), "machines": (machine(),), "nodes": (own,)}
+    world: dict[str, Any] = {"claims": (there,), "instances": (machine(),), "nodes": (own,)}
     kept = decide(snapshot(pools=(pool(headroom=(SMALL,), consolidate_after_seconds=0),), **world))
     assert not kept.launches
     assert not [a for a in kept.actions if isinstance(a, DisruptNode)]

@@ -245,7 +245,7 @@ def world(*pairs: tuple[NodeClaim, Node], **fields: Any) -> Plan:
     about = {
         "claims": tuple(c for c, _ in pairs),
         "nodes": (*(n for _, n in pairs), *fields.pop("nodes", ())),
-        "machines": tuple(machine(int(c.name.rpartition("-")[2]), claim=c.name) for c, _ in pairs),
+        "instances": tuple(machine(int(c.name.rpartition("-")[2]), claim=c.name) for c, _ in pairs),
     }
     return decide(snapshot(**(about | fields)))
 

@@ -49,7 +49,7 @@ def ending(number: int) -> tuple[Instance, NodeClaim, Node]:
 
 def world(pools: NodePool, *owned_nodes: tuple[Instance, NodeClaim, Node], **fields: Any) -> Snapshot:
     machines, claims, nodes = zip(*owned_nodes, strict=True) if owned_nodes else ((), (), ())
-    about: dict[str, Any] = {"pools": (pools,), "machines": machines, "claims": claims, "nodes": nodes}
+    about: dict[str, Any] = {"pools": (pools,), "instances": machines, "claims": claims, "nodes": nodes}
     return snapshot(**(about | fields))
 
 
@@ -106,7 +106,7 @@ def test_a_static_pool_without_a_type_says_so() -> None:
     assert (plan.launches, [n.reason.code for n in plan.notices]) == ((), ["NoCompatibleInstanceTypes"])
 
 
-@pytest.mark.parametrize("fields", [{"provision": False}, {"machines": None}])
+@pytest.mark.parametrize("fields", [{"provision": False}, {"instances": None}])
 def test_nothing_static_is_bought_while_nothing_may_be_bought(fields: dict[str, Any]) -> None:
     assert decide(world(static(2), **fields)).launches == ()
 

@@ -21,7 +21,7 @@ CREATES_DIRECTORY = digests_of_paths_in("#!/bin/bash\naws s3 sync s3://site /srv
 
 
 def replica(name, **fields):
-    return pod(name, **({"cpu": "1500m", "owner_uid": "new", "read_folder": "/srv/www"} | fields))
+    return pod(name, **({"cpu": "1500m", "owner_uid": "new", "read_only_host_path": "/srv/www"} | fields))
 
 
 def site(*own_nodes, pods=(), workers=("worker-1",), has_sibling=True, **fields):

@@ -24,7 +24,7 @@ def broken(*_):
     ("function", "part"),
     [
         ("apply_overlays", "NodeOverlays"),
-        ("with_known_pods", "pods of known programs"),
+        ("with_well_known_pods_corrected", "pods of known programs"),
         ("with_spread", "default spread constraints"),
         ("with_gang_sizes", "the sizes of gangs"),
         ("with_devices", "devices"),

@@ -13,9 +13,9 @@ echo -n old > "$1/token"
 head -c 20k /dev/zero > "$1/filler" 2>/dev/null || true
 %s
 "$2" -c 'import sys; from pathlib import Path
-from agent.kube.credential_files import FileError, Owner, write_private
+from agent.kube.credential_files import FileError, FileOwner, write_private
 try:
-    write_private(Path(sys.argv[1]) / "token", "new" * 5000, Owner(0, 0))
+    write_private(Path(sys.argv[1]) / "token", "new" * 5000, FileOwner(0, 0))
 except FileError as error:
     print(error)' "$1"
 cat "$1/token"; ls -A "$1"

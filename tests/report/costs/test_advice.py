@@ -389,7 +389,7 @@ def two_caches(**second):
     for name in ("a", "b", "c"):
         team.worker(name)
     team.run("cart", "a", empty_dir="data")
-    team.run("sessions", "b", **second or {"sign_of_store": "port 6379", "has_store_port": True})
+    team.run("sessions", "b", **second or {"data_store_evidence": "port 6379", "has_data_store_port": True})
     team.run("db", "c", empty_dir="data")
     return team
 

@@ -73,7 +73,7 @@ def test_the_history_shows_no_amount():
 
 
 def test_replacing_fixed_nodes_without_a_price_is_not_called_dearer():
-    about = {"bought": 0, "moved": 0, "arrivals": (), "unserved": 0, "prices": ()}
+    about = {"launch_count": 0, "eviction_count": 0, "arrivals": (), "pending_count": 0, "price_changes": ()}
     before = ReplayResult(began=NOW - timedelta(days=1), ended=NOW, daily_costs=(), **about)
     after = ReplayResult(began=before.began, ended=NOW, daily_costs=((NOW, 10**9),), **about)
     text = comparison_table(before, after, (0, 0), (18, 1))

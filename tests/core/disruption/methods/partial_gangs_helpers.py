@@ -25,5 +25,5 @@ def bought(number: int, *pods: Any, minutes_ago: int = 1, **fields: Any) -> Own:
 
 
 def half(*nodes: Own, **fields: Any) -> Snapshot:
-    about: dict[str, Any] = {"pods": PODS, "memory": SOLD_OUT} | fields
+    about: dict[str, Any] = {"pods": PODS, "in_process_state": SOLD_OUT} | fields
     return world(*(nodes or (bought(0), bought(1))), **about)

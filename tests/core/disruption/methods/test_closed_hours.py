@@ -153,7 +153,7 @@ def test_a_fixed_worker_that_waits_for_the_morning_keeps_no_node_of_a_closed_poo
     worker = own(2, *(small(name, owner_uid="web") for name in "ab"))
     labels = {names.HOSTNAME: worker.node.name, names.REPLACE_LABEL: names.REPLACE_WAITING}
     waiting = msgspec.structs.replace(worker.node, meta=meta(worker.node.name, labels=labels))
-    about = {"claims": (other.claim,), "machines": (other.machine,), "pdbs": (guard(1),), "pools": closed()}
+    about = {"claims": (other.claim,), "instances": (other.machine,), "pdbs": (guard(1),), "pools": closed()}
     assert going(decide(world(other, worker._replace(node=waiting), **about))) == {"workers-1": "Closed"}
 
 

@@ -60,7 +60,7 @@ def test_headroom_that_a_pod_has_taken_is_bought_again(fields):
 
 def test_scheduled_headroom_is_paid_for_only_during_its_window():
     found = played(world(headroom=(Headroom(1, SERVER.requests, "0 8 * * *", 7200),)), [])
-    assert [(at - MIDNIGHT) / HOUR for at, _ in found.prices[1:]] == [8, 10, 32, 34, 56, 58]
+    assert [(at - MIDNIGHT) / HOUR for at, _ in found.price_changes[1:]] == [8, 10, 32, 34, 56, 58]
 
 
 @pytest.mark.parametrize(

@@ -52,5 +52,6 @@ def add_settings(cluster: Cluster, **settings: str) -> None:
 
 def wait_for_baked_image(cluster: Cluster, node_class: str = "workers") -> None:
     """Wait until new nodes of the class start from a baked image, and its builder and test node are gone."""
-    reason = f"""kubectl get ec2nodeclass {node_class} -o jsonpath='{{.status.conditions[?(@.type=="{BAKED_CONDITION}")].reason}}'"""
+    path = f'{{.status.conditions[?(@.type=="{BAKED_CONDITION}")].reason}}'
+    reason = f"kubectl get ec2nodeclass {node_class} -o jsonpath='{path}'"
     cluster.wait("a baked image", lambda: cluster.run(reason) == "Baked" and not cluster.baking())
