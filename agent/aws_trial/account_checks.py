@@ -100,7 +100,8 @@ def _check_quota(session: AwsSession) -> str:
         raise TrialError(
             f"the account's quota is {description}. Ask for more in the Service Quotas console, or run: "
             f"`aws service-quotas request-service-quota-increase --region {shell_quote(session.region)} "
-            f"--service-code ec2 --quota-code {shell_quote(code)} --desired-value {shell_quote(str(max(32, used + VCPUS)))}`"
+            f"--service-code ec2 --quota-code {shell_quote(code)} --desired-value "
+            f"{shell_quote(str(max(32, used + VCPUS)))}`"
         )
     return description
 

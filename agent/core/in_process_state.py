@@ -1,8 +1,9 @@
-"""Updates what the daemon remembers from one cycle to the next (``snapshot.memory``).
+"""Updates what the daemon remembers from one cycle to the next (``snapshot.in_process_state``).
 
 A decision is a pure function of one snapshot, but some rules need history: a rate limit, the number of failed joins in
 a row, or how often EC2 has not listed an instance. So each plan carries an ``InProcessState``, which the daemon puts
-into the next snapshot. ``next_in_process_state`` updates it during a decision, and ``absorb`` after an action has run.
+into the next snapshot. ``next_in_process_state`` updates it during a decision, and ``with_action_result`` after an
+action has run.
 
 This state is lost when the daemon restarts. What has to survive a restart is in ``state_in_configmap``.
 """

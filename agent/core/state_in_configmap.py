@@ -5,7 +5,8 @@ user's decision. (An orphan is an instance that Joinery launched, but that has n
 
 A write takes time and can fail, so a change passes through three steps:
 
-1. A decision computes the next state. If that differs enough (see ``unwritten``), it is kept in ``memory.unwritten``.
+1. A decision computes the next state. If that differs enough (see ``state_to_write``), it is kept in
+   ``InProcessState.unwritten``.
 2. The daemon calls ``write``, and carries out the action that it returns.
 3. Until the ConfigMap shows the change, ``with_unwritten_state`` lets later decisions see it anyway.
 """

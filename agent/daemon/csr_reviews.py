@@ -204,7 +204,8 @@ class CsrReviewer:
 def _is_listing_conclusive(request: CertificateRequest, listing: InstanceListing) -> bool:
     """Return whether the instance list is recent enough that it must include the sender of the CSR.
 
-    EC2 shows new instances late, so the list must have been read over ``EC2_VISIBILITY_SECONDS`` after the CSR was created.
+    EC2 shows new instances late, so the list must have been read over ``EC2_VISIBILITY_SECONDS`` after the CSR was
+    created.
     """
     created_at = request.meta.created_at
     if listing.machines is None or listing.at is None or created_at is None:

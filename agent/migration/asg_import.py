@@ -126,7 +126,8 @@ def import_group(
     if untagged := sorted(name for name in ids if name and not name.startswith("<")):
         notes.append(
             "Joinery's IAM policy wants a tag on what it launches into: "
-            f"`aws ec2 create-tags --resources {shell_quote(*untagged)} --tags Key=karpenter.sh/discovery,Value=CLUSTER`"
+            f"`aws ec2 create-tags --resources {shell_quote(*untagged)} --tags "
+            "Key=karpenter.sh/discovery,Value=CLUSTER`"
         )
     notes += behaviour_notes(group, descriptions)
     return ImportedGroup(tuple(manifests), tuple(dict.fromkeys(notes)))

@@ -32,7 +32,10 @@ def confirmed_instance(instance: str, node: Node, nodes: Iterable[Node], session
 
 
 def _describe(instance: str, session: AwsSession | None) -> dict[str, Any]:
-    """Return the description of an instance that runs or is stopped. Raises ``UnconfirmedInstance`` if there is none."""
+    """Return the description of an instance that runs or is stopped.
+
+    Raises ``UnconfirmedInstance`` if there is none.
+    """
     if session is None:
         raise UnconfirmedInstance(f"the region of instance {instance} is not known")
     try:

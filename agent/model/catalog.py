@@ -1,11 +1,11 @@
 """The instance types of one EC2NodeClass, with caches for what decisions compute from them.
 
 A region has hundreds of instance types, which rarely change, and indexing them again in every decision would be slow.
-So snapshots share one ``InstanceTypeCatalog`` until a price or the EC2NodeClass changes. Results are cached on that object, so
-they outlive a decision, and are freed together with the types that they were computed from.
+So snapshots share one ``InstanceTypeCatalog`` until a price or the EC2NodeClass changes. Results are cached on that
+object, so they outlive a decision, and are freed together with the types that they were computed from.
 
-A cached result must not refer to its ``InstanceTypeCatalog``, because only a full garbage collection would free such a cycle. It
-can refer to ``InstanceTypeCatalog.as_tuple`` instead.
+A cached result must not refer to its ``InstanceTypeCatalog``, because only a full garbage collection would free such a
+cycle. It can refer to ``InstanceTypeCatalog.as_tuple`` instead.
 """
 
 from collections.abc import Callable, Hashable, Iterable
@@ -16,7 +16,7 @@ from agent.model import names
 from agent.model.ec2 import InstanceType
 
 _MAX_CACHED_RESULTS: Final = 512
-"""``Catalogue.once`` empties its cache when it has more entries than this."""
+"""``InstanceTypeCatalog.once`` empties its cache when it has more entries than this."""
 _MAX_RECENT_ENTRIES: Final = 3
 """The size of a ``RecentResultsCache`` cache.
 
@@ -48,7 +48,7 @@ class InstanceTypeCatalog(tuple[InstanceType, ...]):  # noqa: SLOT001 - cached_p
 
     @staticmethod
     def of(types: Iterable[InstanceType]) -> InstanceTypeCatalog:
-        """Return ``types`` itself if it is a ``InstanceTypeCatalog``, which preserves its caches, or else a new one."""
+        """Return ``types`` itself if it is an ``InstanceTypeCatalog``, which keeps its caches, or else a new one."""
         return types if isinstance(types, InstanceTypeCatalog) else InstanceTypeCatalog(types)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -83,7 +83,7 @@ class InstanceTypeCatalog(tuple[InstanceType, ...]):  # noqa: SLOT001 - cached_p
 
     @cached_property
     def _edited_catalogs(self) -> RecentResultsCache[tuple[InstanceType, ...], InstanceTypeCatalog]:
-        """The cache of ``edited``."""
+        """The cache of ``with_edited_types``."""
         return RecentResultsCache()
 
     @cached_property

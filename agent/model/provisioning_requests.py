@@ -98,7 +98,10 @@ class ProvisioningRequest(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
         return condition is not None and condition.status == "True"
 
     def placeholder_name(self, number: int) -> str:
-        """Return the name of the placeholder for the request's pod with this number. ``request_key_of_placeholder`` is the inverse."""
+        """Return the name of the placeholder for the request's pod with this number.
+
+        ``request_key_of_placeholder`` is the inverse.
+        """
         return f"{_PLACEHOLDER_PREFIX}{self.meta.name}:{number}"
 
 

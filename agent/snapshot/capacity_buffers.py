@@ -140,7 +140,10 @@ def _resolve_buffer(buffer: CapacityBuffer, spec: CapacityBufferSpec, find: Find
 
 
 def _reference(spec: CapacityBufferSpec, namespace: str) -> BufferReference:
-    """Return the PodTemplate or workload that the spec refers to. Raises ``UnresolvedBuffer`` for an invalid API group."""
+    """Return the PodTemplate or workload that the spec refers to.
+
+    Raises ``UnresolvedBuffer`` for an invalid API group.
+    """
     if spec.pod_template_ref is not None:
         return BufferReference("", "PodTemplate", namespace, spec.pod_template_ref.name)
     assert spec.scalable_ref is not None, "a rule of the model"

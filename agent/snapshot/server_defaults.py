@@ -58,7 +58,10 @@ _scheduling_decoder: Final = msgspec.json.Decoder(_SchedulingState)
 
 
 def as_pod(raw: bytes | msgspec.Raw) -> Pod:
-    """Decode a pod, marking it unschedulable if it has no node and no scheduler has seen it. Raises ``WireDecodeError``."""
+    """Decode a pod, marking it unschedulable if it has no node and no scheduler has seen it.
+
+    Raises ``WireDecodeError``.
+    """
     pod = wire.pod(raw)
     if pod.node_name is not None or pod.unschedulable or not _is_unseen_by_scheduler(raw):
         return pod

@@ -307,7 +307,8 @@ def _why_not_newly_booted(request: CertificateRequest, instance: Instance, evide
     if evidence.attested or uptime <= timedelta(seconds=_JOIN_WINDOW_SECONDS):
         return ""
     return (
-        f"instance {instance.id} was started more than {format_duration(_JOIN_WINDOW_SECONDS)} before it, and the token alone "
+        f"instance {instance.id} was started more than {format_duration(_JOIN_WINDOW_SECONDS)} before it, "
+        "and the token alone "
         "admits only instances that are booting; replace the instance, or use: `joinery join`"
     )
 

@@ -66,7 +66,8 @@ class ReplacementFinder(Protocol):
 class ConsolidationSearch(ConsolidationStrategy):
     """One search for nodes to consolidate. It changes its own simulation as it runs, so it cannot be repeated.
 
-    Call either ``step``, followed by ``explain_unconsolidated`` if that found nothing, or ``unwanted``.
+    Call either ``find_command``, followed by ``explain_unconsolidated`` if that found nothing, or
+    ``nodes_to_phase_out``.
     """
 
     def __init__(
@@ -370,7 +371,10 @@ class ConsolidationSearch(ConsolidationStrategy):
     # Explaining why nodes are not consolidated
 
     def explain_unconsolidated(self) -> Iterator[tuple[Candidate, DisruptionBlocker]]:
-        """Yield each candidate with the reason why it is not consolidated. Call this after ``step`` returned None."""
+        """Yield each candidate with the reason why it is not consolidated.
+
+        Call this after ``find_command`` returned None.
+        """
         forgone_command = self._command_without_restrictions()
         forgone_nodes = forgone_command[0] if forgone_command is not None else ()
         forgone_names = {candidate.claim.name for candidate in forgone_nodes}

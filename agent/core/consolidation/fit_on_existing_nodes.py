@@ -4,7 +4,7 @@ A full scheduling run for each node would be too slow. So one simulation is kept
 drained in it one after the other. Each successful drain uses up capacity that later drains cannot have. A drain in
 which some pod does not fit is rolled back.
 
-Pods are handled in *groups* of identical pods. ``number`` is a group's index in ``PodPlacement.groups``.
+Pods are handled in *groups* of identical pods. ``number`` is a group's index in ``PodPlacer.groups``.
 """
 
 from collections import defaultdict

@@ -11,7 +11,8 @@ the search aims at the final state before it takes the first step. It has three 
 Each strategy is tried only if the earlier ones find nothing that saves enough. Nodes with Job pods, which would have to
 start again, are tried only if no other node can be removed.
 
-Prices are in nano-dollars per hour. ``Candidate.disruption_cost`` is not money, but measures how disruptive a node's drain is.
+Prices are in nano-dollars per hour. ``Candidate.disruption_cost`` is not money, but measures how disruptive a node's
+drain is.
 """
 
 from abc import ABC, abstractmethod

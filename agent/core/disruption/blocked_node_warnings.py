@@ -343,7 +343,7 @@ def _describe_with_fix(cluster: ClusterState, candidate: Candidate, cause: Block
     """Return the cause's message with a fix. Nobody has asked to remove the node, so no command destroys its data."""
     sentences = [cause.message]
     if cause.kind == BlockerKind.DATA:
-        # `first_hold` also names any further blocker, so that the user does not give up data in vain.
+        # `find_first_blocker` also names any further blocker, so that the user does not give up data in vain.
         detailed = find_first_blocker(cluster, candidate, cause.reason)
         if detailed is not None and detailed.kind is BlockerKind.DATA:
             sentences = [detailed.message]

@@ -4,8 +4,8 @@ A single pod, such as a database without a second replica, can keep a large, nea
 consolidation search skips blocked nodes, so this module makes its own rough estimate from the pods' requests: what
 would be saved by removing those nodes, or by giving them a cheaper instance type? ``blocked_node_warnings`` reports it.
 
-Each pool has a ``BlockedSavings`` record in the process's state, with two averages. The one over several days decides whether
-to warn, because a daily peak may use the nodes well for some hours, and must neither hide the waste nor end its
+Each pool has a ``BlockedSavings`` record in the process's state, with two averages. The one over several days decides
+whether to warn, because a daily peak may use the nodes well for some hours, and must neither hide the waste nor end its
 warning. That average lags, so the figure that users see is the average of the last day.
 
 All amounts are in nano-dollars per hour.
@@ -59,7 +59,7 @@ _BATCH_SIZE: Final = 25
 
 
 def waste_by_pool(cluster: ClusterState) -> dict[PoolName, BlockedSavings]:
-    """Return each pool's record for ``InProcessState.blocked_savings``, measured again if it is ``_MEASURE_EVERY`` old."""
+    """Return ``InProcessState.blocked_savings``, with each record measured again if it is ``_MEASURE_EVERY`` old."""
     records: dict[PoolName, BlockedSavings] = {}
     for pool in cluster.snapshot.pools:
         if not _allows_consolidation(pool):

@@ -1,8 +1,8 @@
 """Collects the disruptions of one cycle, so that each method decides as if the earlier decisions were carried out.
 
 Without that, two methods could count on the same free capacity, or one could move pods to a node that another removes.
-So all methods share one ``DisruptionPlanBuilder`` object. A method calls ``simulate`` to see where the pods of some nodes would run,
-then ``disrupt`` to commit to that result, or ``record_blocker`` to report why a node has to wait.
+So all methods share one ``DisruptionPlanBuilder`` object. A method calls ``simulate`` to see where the pods of some
+nodes would run, then ``disrupt`` to commit to that result, or ``record_blocker`` to report why a node has to wait.
 
 Sets of names here mix Node names and NodeClaim names, because a NodeClaim has no Node until its instance has joined.
 """
@@ -390,8 +390,8 @@ def pods_needing_no_node(cluster: ClusterState, node_name: NodeName) -> tuple[Po
 def pods_yet_to_move(cluster: ClusterState) -> frozenset[PodKey]:
     """Return the pods that still have to move off nodes whose disruption began in an earlier cycle.
 
-    A pod that has been terminating for ``STUCK_NODE_TIMEOUT`` is stuck and no longer counts, unless its controller creates the
-    replacement pod only once it is gone.
+    A pod that has been terminating for ``STUCK_NODE_TIMEOUT`` is stuck and no longer counts, unless its controller
+    creates the replacement pod only once it is gone.
     """
     now = cluster.snapshot.now
     keys: set[PodKey] = set()

@@ -2,8 +2,9 @@
 
 Such a recommendation says that an interruption has become more likely, so a new node of the same offering would share
 the risk. It is therefore treated like an insufficient-capacity error, which launches already avoid. Those errors live
-only in the process (``snapshot.memory``). The risk lasts longer than most processes, so recommendations are also saved
-in Joinery's ConfigMap: ``recommendations_to_save`` says what to save, and ``with_saved_recommendations`` loads it again.
+only in the process (``snapshot.in_process_state``). The risk lasts longer than most processes, so recommendations are
+also saved in Joinery's ConfigMap: ``recommendations_to_save`` says what to save, and ``with_saved_recommendations``
+loads it again.
 """
 
 from typing import Final

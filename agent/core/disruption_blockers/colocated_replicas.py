@@ -58,7 +58,10 @@ _MESSAGE_BY_CAUSE: Final = {
     DowntimeCause.NODE_DISK: "their data is on the node's disk",
     DowntimeCause.PINNED: "they may run only on that node",
 } | dict.fromkeys(PDB_CAUSES, "a PodDisruptionBudget allows no disruption")
-"""Messages that are worded for several replicas. Other causes fall back on ``DowntimeCause.explanation``, which speaks of one."""
+"""Messages that are worded for several replicas.
+
+Other causes fall back on ``DowntimeCause.explanation``, which speaks of one.
+"""
 
 
 class ColocatedReplicas(msgspec.Struct, frozen=True):

@@ -5,7 +5,8 @@ restrains that in two ways:
 
 * A replacement pod is not moved again for the setting moveAgainAfterSeconds. Kubernetes does not say which pods are
   replacements. So Joinery records, for each controller, the period in which it evicted pods, and takes all pods created
-  in that period for replacements. The periods are stored in a ConfigMap (``StoredState.recent_moves``) to survive restarts.
+  in that period for replacements. The periods are stored in a ConfigMap (``StoredState.recent_moves``) to survive
+  restarts.
 * If a move did not go as planned, the next one would fail in the same way. So the controller gets a back-off, during
   which consolidation does not move its pods.
 """
@@ -38,8 +39,8 @@ _MAX_STORED_CONTROLLERS: Final = 2000
 def recent_moves(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
     """Return the start and end of each controller's recent period of evictions, by controller UID.
 
-    This is the next value of ``StoredState.recent_moves``. A period is kept for moveAgainAfterSeconds after its end, and for
-    as long as a replacement pod is missing or not Ready.
+    This is the next value of ``StoredState.recent_moves``. A period is kept for moveAgainAfterSeconds after its end,
+    and for as long as a replacement pod is missing or not Ready.
     """
     now = cluster.snapshot.now
     retention = timedelta(seconds=cluster.snapshot.settings.move_again_after_seconds)
@@ -90,7 +91,8 @@ def _will_be_recreated(pod: Pod) -> bool:
 def evicted_requests(cluster: ClusterState) -> dict[str, tuple[datetime, Resources]]:
     """Return, by controller UID, when its pods were last seen on a draining node, and their largest requests.
 
-    This is the next value of ``InProcessState.evicted_requests``. ``backoffs_for_failed_moves`` compares the replacement pods with it.
+    This is the next value of ``InProcessState.evicted_requests``. ``backoffs_for_failed_moves`` compares the
+    replacement pods with it.
     """
     now = cluster.snapshot.now
     evicted = {

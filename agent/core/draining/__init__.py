@@ -1,7 +1,7 @@
 """Drains the nodes that are being removed, without taking down a Service or losing data.
 
 Each cycle decides a drain's next step anew from the snapshot. A rule that wants a pod or a node to wait returns a
-``Wait``, which says what for.
+``DrainBlocker``, which says what for.
 
 Start with ``termination``, which takes a deleted NodeClaim from the taint to the instance's termination.
 ``fixed_workers`` does the same for a node that Joinery did not launch. Both call ``drain_steps``, which combines:
@@ -10,7 +10,7 @@ Start with ``termination``, which takes a deleted NodeClaim from the taint to th
 * ``pod_destinations``, ``pods_without_destination``, ``deleted_pools``: whether another node can take a pod.
 * ``replica_turns``, ``memory_aware_pacing``, ``pdbs_of_dying_pods``: how many pods may be evicted at once.
 * ``single_replica_*``, ``failing_replacement_pods``: workloads with one pod, and replacement pods that do not start.
-* ``database_standbys``, ``databases_at_closing``, ``longhorn_turns``, ``kept_disks``: data.
+* ``database_standbys``, ``databases_at_closing``, ``longhorn_turns``, ``disk_retention``: data.
 * ``load_balancer_draining``, ``target_group_membership``: traffic.
 * ``deadlines``: when waiting must end. ``delay_warnings``: what the user is told meanwhile.
 

@@ -22,7 +22,7 @@ def databases_at_risk(cluster: ClusterState) -> set[str]:
     owner_uids: set[str] = set()
     for disruption, node in cluster.disruptions():
         is_before_deadline = disruption.deadline is not None and cluster.snapshot.now < disruption.deadline
-        # A primary on a dead node (``is_hurried``) acknowledges no more writes.
+        # A primary on a dead node (``skips_graceful_drain``) acknowledges no more writes.
         if not disruption.is_reclaimed or disruption.skips_graceful_drain or not is_before_deadline:
             continue
         for pod in cluster.pods_by_node.get(node.name, ()):

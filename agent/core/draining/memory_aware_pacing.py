@@ -33,7 +33,8 @@ SCHEDULED_WITHIN: Final = timedelta(seconds=5)
 class MemoryPacer:
     """Limits the memory in transit, over all drains of one cycle.
 
-    Here a pod's ``requests`` include its ``excess_bytes``, which is the memory that it uses without requesting it.
+    Here a pod's ``requests`` include its ``unrequested_memory_bytes``, which is the memory that it uses without
+    requesting it.
     """
 
     def __init__(self, cluster: ClusterState, planned: tuple[Placement, ...], placements: PodPlacements) -> None:

@@ -3,8 +3,9 @@
 That happens, for example, when the image is cached on the old node but is no longer in its registry. The old instance
 still runs, because ``failing_replacement_pods`` delays its termination. A rollback takes several cycles:
 
-1. The old node's drain is canceled, so that it is uncordoned. ``ROLLBACK_ANNOTATIONS`` record the rollback's cause and start.
-2. The node on which the pod has failed is cordoned (``wishes``).
+1. The old node's drain is canceled, so that it is uncordoned. ``ROLLBACK_ANNOTATIONS`` record the rollback's cause and
+   start.
+2. The node on which the pod has failed is cordoned (``rollback_cordons``).
 3. The pod is evicted. If kube-scheduler then tries a third node, steps 2 and 3 repeat there.
 4. The old node stays protected, with a warning, until the user tries again or the node is empty.
 

@@ -19,7 +19,7 @@ def describe_builder_instance(builder: Instance) -> str:
 
 
 def describe_test_node(cluster: ClusterState, claim: NodeClaim) -> str:
-    """Return a phrase that says what a test node is for. ``claim.is_trial`` must be true."""
+    """Return a phrase that says what a test node is for. ``claim.is_test_node`` must be true."""
     if not claim.tested_image:
         return f"a test node of NodePool {claim.pool}, for `joinery try`"
     return f"a test node of EC2NodeClass {claim.node_class}, which {_describe_image_test(cluster, claim)}"

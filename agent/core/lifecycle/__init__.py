@@ -7,12 +7,13 @@ notices (messages for the user), and ``daemon/act`` carries the actions out. Cho
 Start reading at ``nodeclaims``, which is the state machine: launch, register, uncordon, initialize, or delete.
 
 * When a new node may take pods: ``uncordoning``, ``pod_network_readiness``, ``network_test`` and ``volume_drivers``.
-* Who cordons a node: ``openness`` combines the requests of all rules into one write.
+* Who cordons a node: ``cordons`` combines the requests of all rules into one write.
 * What a failed launch changes: ``failed_launches`` detects it. ``launch_backoff`` delays the next launch,
   ``failed_joins`` and ``short_lived_capacity`` steer it to other capacity, and ``failing_pools`` reports the problem.
 * Where real nodes differ from the plan: ``observed_allocatable``, ``unexpected_daemonsets``,
   ``scheduler_disagreements`` and ``kubelet_upgrades``.
-* What exists in EC2 without a NodeClaim: ``orphaned_instances``, ``instances_of_deleted_clusters`` and ``left_disks``.
+* What exists in EC2 without a NodeClaim: ``orphaned_instances``, ``instances_of_deleted_clusters`` and
+  ``retained_volumes``.
 * Baked images, which are AMIs that Joinery builds so that nodes start faster: ``image_bakes`` and ``image_tests``.
 * Status fields: ``nodeclaim_ready_condition``, ``nodepool_status``, ``last_pod_event_time`` and ``startup_durations``.
 """

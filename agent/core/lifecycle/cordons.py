@@ -1,10 +1,10 @@
 """Decides whether each node is cordoned, and builds the one write that makes it so.
 
-Several rules cordon nodes: a drain, a database switchover, `joinery replace` and others (see ``CordonReason``). If each one
-wrote to the Node itself, it could lift another rule's cordon, or forget to lift its own. So in each cycle, a rule only
-makes a *request* (a ``CordonRequest``) for the nodes that it cares about. This module picks the request that wins, and writes
-the difference. The *cordon annotation* (``names.CORDON_REASON``) records for which purpose the node is cordoned, and
-whether the cordon is Joinery's. It follows that:
+Several rules cordon nodes: a drain, a database switchover, `joinery replace` and others (see ``CordonReason``). If each
+one wrote to the Node itself, it could lift another rule's cordon, or forget to lift its own. So in each cycle, a rule
+only makes a *request* (a ``CordonRequest``) for the nodes that it cares about. This module picks the request that wins,
+and writes the difference. The *cordon annotation* (``names.CORDON_REASON``) records for which purpose the node is
+cordoned, and whether the cordon is Joinery's. It follows that:
 
 * No rule needs code to undo its cordon: a node that no rule wants cordoned is uncordoned.
 * If a rule did not run in this cycle, the nodes that it has cordoned are left as they are.

@@ -1,8 +1,8 @@
 """Decides whether a NodeClaim's launch has failed, and how.
 
 Several rules react to failed launches, and they must agree on what a failure is. A launch has failed if it produced an
-instance, and that instance ended before its node had been ready for ``MIN_SUCCESSFUL_UPTIME``. A request that EC2 rejected is not a
-failed launch in this sense: it is remembered as a capacity error instead.
+instance, and that instance ended before its node had been ready for ``MIN_SUCCESSFUL_UPTIME``. A request that EC2
+rejected is not a failed launch in this sense: it is remembered as a capacity error instead.
 
 The rules differ only in which failures they count:
 
@@ -62,7 +62,7 @@ def detect_failed_launch(
 ) -> FailedLaunch | None:
     """Return how the NodeClaim's launch has failed, or None if it has not.
 
-    Pass ``is_given_up=True`` if the current plan deletes the NodeClaim. It then counts as having ended now.
+    Pass ``is_deleted_by_plan=True`` if the current plan deletes the NodeClaim. It then counts as having ended now.
     """
     planned_deletion_at = cluster.snapshot.now if is_deleted_by_plan else None
     ended_at = min(filter(None, (claim.interruption, claim.meta.deleted_at, planned_deletion_at)), default=None)

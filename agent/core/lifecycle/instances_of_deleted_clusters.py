@@ -56,7 +56,7 @@ def describe_leftover_instances(snapshot: Snapshot) -> list[LeftoverInstances]:
 
 
 def notices(snapshot: Snapshot) -> tuple[Notice, ...]:
-    """Return the messages of ``leftovers`` as warnings on Joinery's namespace, since the instances have no object."""
+    """Return ``describe_leftover_instances`` as warnings on Joinery's namespace, as instances have no object."""
     warnings = []
     for problem, advice in describe_leftover_instances(snapshot):
         reason = Reason("EarlierCluster", f"{problem}; {advice}")

@@ -47,7 +47,7 @@ _NOT_SERVED: Final = "NotServed"
 """The reason code for a new node that cannot run the pod that it was launched for."""
 
 _BackoffId = tuple[BackoffKind, str]
-"""The kind and the subject of a back-off: ``(LAUNCH, need_of(pod))`` or ``(STATIC_POOL, pool name)``."""
+"""The kind and the subject of a back-off: ``(LAUNCH, workload_id_of(pod))`` or ``(STATIC_POOL, pool name)``."""
 
 
 def updated_backoffs(cluster: ClusterState) -> Backoffs:

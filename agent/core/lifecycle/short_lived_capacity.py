@@ -80,7 +80,10 @@ def capacity_to_avoid(cluster: ClusterState) -> Iterator[tuple[CapacityError, Re
 
 
 def _has_survived(cluster: ClusterState, claim: NodeClaim, backoff: Backoff) -> bool:
-    """Return whether the node became ready around the back-off's last failure or later, and has run for ``MIN_SUCCESSFUL_UPTIME``."""
+    """Return whether the node has run for ``MIN_SUCCESSFUL_UPTIME``.
+
+    It must have become ready around the back-off's last failure or later.
+    """
     initialized_at = initialized_since(claim)
     if initialized_at is None or claim.interruption is not None or claim.meta.deleted_at is not None:
         return False

@@ -3,8 +3,8 @@
 kube-scheduler goes by requests, so it keeps adding pods to such a node until the kubelet evicts some. Joinery gives the
 nodes that are found here the taint ``joinery.sh/memory-full:PreferNoSchedule``.
 
-A pod's *excess* (``Pod.unrequested_memory_bytes``) is the memory that it is expected to use beyond its request. The snapshot must
-have passed through ``with_used_memory``, which computes the excess and adds it to ``Pod.requests``.
+A pod's *excess* (``Pod.unrequested_memory_bytes``) is the memory that it is expected to use beyond its request. The
+snapshot must have passed through ``with_used_memory``, which computes the excess and adds it to ``Pod.requests``.
 
 A node that is filled by accurate requests does not count as full. Avoiding those nodes too would gather a Service's
 replicas on the remaining ones, and would cost money.

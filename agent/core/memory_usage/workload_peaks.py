@@ -3,15 +3,16 @@
 Present usage is a poor basis for sizing nodes: it drops at night, and after every deploy. So Joinery remembers each
 workload's peak, and stores it in a ConfigMap so that it survives a restart. Start with ``updated_peaks``.
 
-A ``MemoryPeak`` has two figures. ``used_mib`` is what the workload's median pod used. ``counted_mib`` is what Joinery plans
-for each pod: that usage plus a margin, but no more than the cap from ``compute_caps_mib``.
+A ``MemoryPeak`` has two figures. ``used_mib`` is what the workload's median pod used. ``counted_mib`` is what Joinery
+plans for each pod: that usage plus a margin, but no more than the cap from ``compute_caps_mib``.
 
 A workload keeps each day's peak until a later day reaches it. For example, after 900 MiB on Monday, 500 on Tuesday and
 700 on Wednesday, it has the peaks 900 and 700, the highest first. When Monday's peak expires, 700 takes its place,
 rather than whatever is measured at that moment.
 
 Terms: a *victim* is a pod that was evicted or OOM-killed because its node ran out of memory. A *run* is a pod that runs
-to completion, such as a CI build. ``snapshot.memory`` is the daemon's state from earlier cycles, and is not about RAM.
+to completion, such as a CI build. ``snapshot.in_process_state`` is the daemon's state from earlier cycles, and is not
+about RAM.
 """
 
 import math
@@ -286,7 +287,7 @@ def outgrows_nodes(victims: Sequence[KubeletEviction]) -> bool:
 
 
 def find_fixed_leaks(snapshot: Snapshot, workloads: Mapping[str, list[Pod]]) -> dict[str, range]:
-    """Return the workloads whose memory leak a deploy has fixed, each with the range of ``Peak.used_mib`` to forget.
+    """Return each workload whose memory leak a deploy has fixed, with the range of ``MemoryPeak.used_mib`` to forget.
 
     A bad deploy reaches the largest allowed node within minutes, and its peak would then size every replica for a week.
     """

@@ -14,5 +14,5 @@ Start with ``provisioner``, which collects those pods and builds the scheduler's
 * The results: ``nodeclaims`` drafts the NodeClaims. ``unschedulable_reasons``, ``instance_type_mismatches`` and
   ``topology_unschedulable_reasons`` explain why a pod gets no node.
 
-``image_baking`` and ``baking_machines`` run after scheduling. They prepare AMIs from which nodes start faster.
+``image_baking`` and ``baking_instances`` run after scheduling. They prepare AMIs from which nodes start faster.
 """

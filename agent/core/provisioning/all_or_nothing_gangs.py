@@ -57,7 +57,10 @@ _TEMPORARY_CODES: Final = frozenset({"BackOff", "LaunchRate", "ProtectedMode", _
 """Reason codes that usually end soon, so that a gang keeps the nodes that it has."""
 
 _Reasons = tuple[tuple[str, Reason], ...]
-"""Pairs of NodePool name and reason, as in a ``SchedulingFailure``. The name is "" if the reason is not about a pool."""
+"""Pairs of NodePool name and reason, as in a ``SchedulingFailure``.
+
+The name is "" if the reason is not about a pool.
+"""
 
 
 def schedule_gangs(cluster: ClusterState, inputs: SchedulingInput) -> tuple[SchedulingResult, Backoffs]:
@@ -337,7 +340,10 @@ def _with_fitting_count(reason: Reason, fitting_count: int, gang: Gang) -> Reaso
 
 
 def _with_gang_failures(result: SchedulingResult, incomplete: Mapping[Gang, _Reasons]) -> SchedulingResult:
-    """Return the result with a ``SchedulingFailure`` for each unplaced pod of these gangs, whose reasons name the gang."""
+    """Return the result with a ``SchedulingFailure`` for each unplaced pod of these gangs.
+
+    Its reasons name the gang.
+    """
     if not incomplete:
         return result
     placed_keys = {placement.pod for placement in result.placements}

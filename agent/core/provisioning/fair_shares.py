@@ -69,7 +69,7 @@ def order_pods_fairly(pods_and_costs: Sequence[tuple[Pod, float]]) -> list[PodKe
 
 
 def with_launch_order(launches: Sequence[Launch], pods: Iterable[Pod]) -> tuple[Launch, ...]:
-    """Return the launches with ``turn`` set to (tier, position), the order in which they are sent to EC2.
+    """Return the launches with ``launch_order`` set to (tier, position), the order in which they are sent to EC2.
 
     A tier waits for EC2's responses to the earlier ones, so the early tiers get what is left of a quota. Higher
     priorities come first, then the workloads that need fewer nodes. Workloads that need about equally many share a

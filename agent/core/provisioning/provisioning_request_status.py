@@ -156,7 +156,10 @@ def _inactive_progress(request: ProvisioningRequest, now: datetime) -> RequestPr
 def _expired_progress(request: ProvisioningRequest) -> RequestProgress:
     """Return the progress of a request whose deadline has just passed."""
     if request.is_true("Provisioned"):
-        message = f"not all of its pods came within {format_duration(BOOKING_DURATION.total_seconds())}, so the room is no longer kept"
+        message = (
+            f"not all of its pods came within {format_duration(BOOKING_DURATION.total_seconds())}, "
+            "so the room is no longer kept"
+        )
         return RequestProgress(request, "BookingExpired", Reason("CapacityReservationTimeExpired", message))
 
     message = f"it was not provisioned within {format_duration(request.valid_seconds or 0)} (ValidUntilSeconds)"

@@ -307,7 +307,7 @@ def place_on_ready_nodes(
     Provisioned requests come first, so that their capacity is not promised twice. Then each waiting request of the
     class check-capacity gets capacity for all of its pods, or for none.
 
-    The result has no launches. Its ``waiting`` and ``refusals`` list the placeholders for which no node may be
+    The result has no launches. Its ``waiting`` and ``failures`` list the placeholders for which no node may be
     launched. The caller schedules all other pods that got no placement here like any pending pod.
     """
     provisioned = [active for active in requests if active.request.is_true("Provisioned")]

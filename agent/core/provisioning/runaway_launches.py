@@ -4,7 +4,8 @@ Suppose that an agent taints every new node, and the NodePool does not declare t
 another node is launched for it in each cycle. Karpenter calls this a runaway scale-up. Here, at most two nodes are
 launched for such a pod, and the NodePool gets a warning that names the *undeclared taint*.
 
-``find_blocked_pods`` combines this rule with two similar ones, from ``lifecycle.launch_backoff`` and ``failing_workloads``.
+``find_blocked_pods`` combines this rule with two similar ones, from ``lifecycle.launch_backoff`` and
+``failing_workloads``.
 """
 
 from collections import defaultdict

@@ -91,7 +91,10 @@ def _describe_blocking_rules(
             continue
         if empty_domains := _describe_domains_without_pods(affinity.key_index, affinity.domains, locations):
             selector_text = selectors.describe(affinity.selector)
-            yield f"its affinity by {rules.keys[affinity.key_index]} to pods with {selector_text}: none is {empty_domains}"
+            yield (
+                f"its affinity by {rules.keys[affinity.key_index]} to pods with {selector_text}: "
+                f"none is {empty_domains}"
+            )
 
     # ``rules.anti_affinity`` begins with the pod's own terms, in order. The terms of other pods against it follow.
     own_terms = [term for term in group.required_level.anti_affinity if term.key != names.HOSTNAME]

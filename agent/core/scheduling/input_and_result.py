@@ -143,7 +143,7 @@ class SchedulingInput(msgspec.Struct, frozen=True):
     def known_failure_reason(self, pod: Pod) -> Reason | None:
         """Return why the pod is known to be unschedulable before the run starts, or None if it may be scheduled.
 
-        That is so if it uses a feature that Joinery does not support, or if it is listed in ``obstacles``.
+        That is so if it uses a feature that Joinery does not support, or if it is listed in ``known_unschedulable``.
         """
         if not pod.unsupported:
             return self.known_unschedulable.get(pod.key)
@@ -159,7 +159,8 @@ class SchedulingInput(msgspec.Struct, frozen=True):
 def _is_being_removed(state_node: StateNode) -> bool:
     """Return whether the node is deleted, interrupted, or has a NodeClaim that is marked for disruption.
 
-    Unlike in ``StateNode.is_being_removed``, the disruption taint alone does not count, because it may be removed again.
+    Unlike in ``StateNode.is_being_removed``, the disruption taint alone does not count, because it may be removed
+    again.
     """
     claim = state_node.claim
     if claim is not None and (claim.is_being_removed or claim.interruption is not None):

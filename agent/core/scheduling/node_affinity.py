@@ -16,8 +16,8 @@ from agent.model.kubernetes import Pod
 def required_node_alternatives(pod: Pod) -> tuple[Requirements, ...]:
     """Return the pod's alternative node requirements, including those of its volumes.
 
-    Volumes count only after ``Storage.with_volume_needs`` has filled in ``pod.volume_terms``. The result is ordered by
-    node affinity term first, and by volume term second.
+    Volumes count only after ``StorageIndex.with_volume_needs`` has filled in ``pod.volume_terms``. The result is
+    ordered by node affinity term first, and by volume term second.
     """
     pod_alternatives = node_affinity(pod)
     if not pod.volume_terms:

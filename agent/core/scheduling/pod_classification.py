@@ -135,7 +135,7 @@ def _taints_of_schedulable_nodes(snapshot: Snapshot) -> dict[str | None, tuple[T
 
 
 def _is_slow_to_terminate(pod: Pod, now: datetime) -> bool:
-    """Return whether the pod's deletion was requested at least ``PREEMPTION_TIMEOUT`` ago, and it still uses resources."""
+    """Return whether the pod's deletion was requested at least ``PREEMPTION_TIMEOUT`` ago and it uses resources."""
     if pod.meta.deleted_at is None or pod.is_finished:
         return False
     # deletionTimestamp is the end of the grace period, not the time of the request.
@@ -387,7 +387,8 @@ def find_violated_pdb(
 ) -> tuple[PodDisruptionBudget, list[Pod]] | None:
     """Return a PDB that evicting all these pods at once would violate, with the pods that it would lose, or None.
 
-    ``also_evicted`` are other pods that are evicted at the same time, in the form that ``pods_counted_by_pdbs`` returns.
+    ``also_evicted`` are other pods that are evicted at the same time, in the form that ``pods_counted_by_pdbs``
+    returns.
     """
     also_evicted = also_evicted or {}
     for pdb_key, counted_pods in pods_counted_by_pdbs(cluster, pods).items():

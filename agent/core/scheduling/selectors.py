@@ -34,7 +34,7 @@ class PodSelector(msgspec.Struct, frozen=True):
 class SelectorRegistry(msgspec.Struct):
     """Numbers the pod selectors of one scheduling run, and matches pods against them.
 
-    Register all selectors with ``number`` before the first call of ``matched``. That call builds an index, which is
+    Register all selectors with ``number`` before the first call of ``matching``. That call builds an index, which is
     never updated.
     """
 
@@ -85,7 +85,7 @@ class SelectorRegistry(msgspec.Struct):
     def matching(self, pod: Pod) -> tuple[int, ...]:
         """Return the numbers of the selectors that match the pod, in ascending order.
 
-        The numbers of host ports are not included: ``ports`` returns those.
+        The numbers of host ports are not included: ``register_host_ports`` returns those.
         """
         if not self._selectors_by_number:
             return ()

@@ -3,9 +3,9 @@
 A snapshot is the state of the cluster and of EC2 at one instant, mostly as flat lists. Start with ``cluster``, whose
 ``ClusterState`` links the snapshot's NodeClaims, Nodes, instances and pods. Nearly every function in ``core`` takes it.
 
-* Nodes: ``leaving_nodes`` says why and by when a node is removed, ``closed_nodes`` who cordoned it, and
+* Nodes: ``node_disruptions`` says why and by when a node is removed, ``cordon_annotations`` who cordoned it, and
   ``node_health`` whether it needs repair.
-* Data: ``local_volumes`` finds the data on nodes' disks, and ``disposable_marks`` the data that may be lost.
+* Data: ``local_volumes`` finds the data on nodes' disks, and ``disposable_annotations`` the data that may be lost.
 * Pods: ``pod_owners`` finds a pod's workload, ``failing_pods`` the pods that cannot start, and ``kubelet_evictions``
   those that were stopped because their node ran out of memory or another resource.
 * Time: ``backoffs`` delays retries, ``cron_windows`` evaluates schedules, and ``future_timestamps`` corrects

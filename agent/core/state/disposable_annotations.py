@@ -106,7 +106,10 @@ class DisposableAnnotations:
         return pod.owner_kind in {"ReplicaSet", "StatefulSet"} and pod.owner_uid not in workloads
 
     def can_mark(self, owner: DataOwner) -> bool:
-        """Return whether ``command`` is of use for this workload. It is not if the workload is unnamed or deleted."""
+        """Return whether ``marking_command`` is of use for this workload.
+
+        It is not if the workload is unnamed or deleted.
+        """
         if not owner.name:
             return False
         return owner.kind not in _WATCHED_KINDS or owner in self._is_editable_by_workload

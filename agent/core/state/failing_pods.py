@@ -40,8 +40,8 @@ def is_crash_looping(pod: Pod, now: datetime) -> bool:
 def describe_pod_failure(pod: Pod, now: datetime, slow_start_timeout: timedelta) -> str:
     """Return the kubelet's message on why the pod is failing, or "" if it is fine or may only be slow.
 
-    A pod with an error counts as failing ``START_ERROR_TIMEOUT`` after its start. One that waits without an error counts as
-    failing after ``slow_start_timeout``.
+    A pod with an error counts as failing ``START_ERROR_TIMEOUT`` after its start. One that waits without an error
+    counts as failing after ``slow_start_timeout``.
     """
     if not (pod.waiting or pod.crash):
         return ""

@@ -3,7 +3,7 @@
 There are two ways in which that happens: the kubelet evicts the pod, or the kernel's OOM killer kills one of its
 containers. This module calls both evictions. Joinery uses them to warn the user, and to plan more memory for the
 workload. The pods disappear with their node, so the records are kept in the daemon's in-process state
-(``snapshot.memory``), and ``recent_evictions`` updates them in each cycle.
+(``snapshot.in_process_state``), and ``recent_evictions`` updates them in each cycle.
 
 The hard part is how much memory the pod used. A *reading* is a pod's usage from the metrics API
 (``snapshot.used_memory``), and it misses a fast rise. So for a workload that runs out of memory repeatedly, the usage

@@ -34,7 +34,8 @@ def class_notes(spec: EC2NodeClassSpec, annotations: Mapping[str, str] | None = 
         "disabled",
     } and not GPU_SHARING_MODES.fullmatch(mode):
         notes.append(
-            f"metadata.annotations: {GPU_SHARING_ANNOTATION} must be disabled, memory, unlimited or a number; no GPU is shared"
+            f"metadata.annotations: {GPU_SHARING_ANNOTATION} must be disabled, memory, unlimited or a number; "
+            "no GPU is shared"
         )
     return tuple(notes)
 

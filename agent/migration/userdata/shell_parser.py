@@ -124,7 +124,10 @@ class ParsedScript:
                 yield from self._find_steps(child, end if child == node.named_children[-1] else None)
 
     def _parse_command(self, node: Node) -> SimpleCommand | None:
-        """Convert a syntax node into a ``SimpleCommand``, without wrappers such as sudo. Returns None if no word is left."""
+        """Convert a syntax node into a ``SimpleCommand``, without wrappers such as sudo.
+
+        Returns None if no word is left.
+        """
         parts = [p for p in node.named_children if not p.type.endswith(("assignment", "comment", "redirect"))]
         words = [_unquoted(self._text(part)) for part in parts]
         while words and words[0] in _WRAPPERS:

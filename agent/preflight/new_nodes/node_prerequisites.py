@@ -74,7 +74,10 @@ def check_workers(site: CheckContext) -> Iterator[Finding]:
     """Report how many of the cluster's own nodes the classes are compared with, and which SSH key only they have."""
     own = len(site.listed(api_paths.nodes(), f"!{names.NODEPOOL}"))
     if own and not site.workers:
-        message = f"EC2 shows no instance for the cluster's {pluralize(own, 'node')}, so the classes are not compared with them"
+        message = (
+            f"EC2 shows no instance for the cluster's {pluralize(own, 'node')}, "
+            "so the classes are not compared with them"
+        )
         yield Finding("workers", "unknown", message, "see that the setting region is theirs")
     else:
         yield Finding(

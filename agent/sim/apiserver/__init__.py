@@ -11,10 +11,10 @@ It is as strict as the real one wherever the agent could notice a difference.
 ``Response``, or for ``watch=true`` a ``WatchStream`` that is read with ``poll()``. Pass a clock and a seed to make runs
 repeatable.
 
-The immediate work of kube-controller-manager is done here too (``object_writes.ControllerManagerEffects``): collecting garbage,
-emptying deleted namespaces, creating the default ServiceAccount, signing cluster-info, approving certificate requests
-from kubeadm's own group, and signing approved requests. Deployments, DaemonSets, scheduling, the status of budgets and
-node health are left to ``agent.sim.controllers``.
+The immediate work of kube-controller-manager is done here too (``object_writes.ControllerManagerEffects``): collecting
+garbage, emptying deleted namespaces, creating the default ServiceAccount, signing cluster-info, approving certificate
+requests from kubeadm's own group, and signing approved requests. Deployments, DaemonSets, scheduling, the status of
+budgets and node health are left to ``agent.sim.controllers``.
 
 Not implemented: server-side apply and managedFields; responses in protobuf; CBOR; aggregated discovery (kubectl
 falls back); schemas in OpenAPI v2, and of built-in kinds (their unknown fields are kept); CEL rules, both in CRDs

@@ -1,4 +1,4 @@
-"""Creates, updates and deletes objects of any kind (``ObjectWriter``), and reacts to these writes (``ControllerManagerEffects``).
+"""Writes and deletes objects of any kind (``ObjectWriter``), and reacts to that (``ControllerManagerEffects``).
 
 The two classes call each other: a write causes reactions, and most reactions are writes themselves.
 

@@ -3,9 +3,10 @@
 There are three methods, by how much time the notice leaves:
 
 * ``MaintenanceMethod``: EC2 has scheduled maintenance. The node is replaced like a drifted one, within the budgets.
-* ``RebalanceMethod``: a spot interruption has become more likely. The replacement comes first, but budgets do not apply.
-* ``InterruptionMethod``: EC2 is reclaiming the instance, the instance is dead, or its maintenance is about to begin. The drain
-  starts at once, while the replacement boots.
+* ``RebalanceMethod``: a spot interruption has become more likely. The replacement comes first, but budgets do not
+  apply.
+* ``InterruptionMethod``: EC2 is reclaiming the instance, the instance is dead, or its maintenance is about to begin.
+  The drain starts at once, while the replacement boots.
 """
 
 from datetime import datetime

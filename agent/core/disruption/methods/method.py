@@ -1,9 +1,9 @@
 """The base classes of the disruption methods, and the algorithm that most of them share.
 
-A method is one reason to disrupt nodes, such as drift. Most subclasses only implement ``why``, which says whether the
-reason applies to a node. The inherited ``disrupt`` then skips the nodes that are blocked, simulates the removal of the
-others, and adds those that can be replaced to the plan. `joinery explain` asks the same objects, so it agrees with the
-plan. ``disrupt.METHODS`` lists the methods in the order they run.
+A method is one reason to disrupt nodes, such as drift. Most subclasses only implement ``why_disrupt``, which says
+whether the reason applies to a node. The inherited ``disrupt`` then skips the nodes that are blocked, simulates the
+removal of the others, and adds those that can be replaced to the plan. `joinery explain` asks the same objects, so it
+agrees with the plan. ``disrupt.METHODS`` lists the methods in the order they run.
 
 A gang is a group of pods that can only start together (a PodGroup). Its nodes are disrupted together or not at all, so
 that it restarts only once.
@@ -138,7 +138,7 @@ class DisruptionMethod(ABC):
         del plan, candidates
 
     def _messages_by_claim(self, cluster: ClusterState, candidates: Sequence[Candidate]) -> dict[ClaimName, str]:
-        """Return the result of ``why`` for each node that this reason applies to, by NodeClaim name."""
+        """Return the result of ``why_disrupt`` for each node that this reason applies to, by NodeClaim name."""
         messages: dict[ClaimName, str] = {}
         for candidate in candidates:
             if message := self.why_disrupt(cluster, candidate):

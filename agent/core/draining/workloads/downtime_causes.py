@@ -27,9 +27,10 @@ class DowntimeCause(Enum):
 
     Each value has three parts, which become these attributes:
 
-    * ``word``: a short code for tables and JSON. Users' programs read it, so do not change it.
-    * ``why``: the explanation, in which "it" is the workload.
-    * ``remedy``: advice against this cause alone, or "" if there is none. If it is an ``SuggestedEdit``, it is also in ``edit``.
+    * ``code``: a short code for tables and JSON. Users' programs read it, so do not change it.
+    * ``explanation``: the explanation, in which "it" is the workload.
+    * ``advice``: advice against this cause alone, or "" if there is none. If it is a ``SuggestedEdit``, it is also in
+      ``edit``.
 
     A pod may have several causes. So users are shown ``MoveEffect.advice``, which covers them all.
     """

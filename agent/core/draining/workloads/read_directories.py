@@ -89,7 +89,10 @@ def _missing_directory_warning(cluster: ClusterState, reader: DirectoryReader, p
 
 def other_source_advice(cluster: ClusterState, pod: Pod) -> str:
     """Return advice on how to tell Joinery that the pod can run on new nodes after all."""
-    return f"if new nodes get the files in another way, or need none: {read_directory_opt_out_command(pod, cluster.disposable)}"
+    return (
+        "if new nodes get the files in another way, or need none: "
+        f"{read_directory_opt_out_command(pod, cluster.disposable)}"
+    )
 
 
 def reader_of(cluster: ClusterState, pod: Pod) -> DirectoryReader | None:

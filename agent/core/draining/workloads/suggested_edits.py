@@ -1,8 +1,8 @@
 """The changes that Joinery suggests to the user when a pod blocks the removal of its node, or has downtime in it.
 
-An ``SuggestedEdit`` is one change, and its value is the advice as it is printed. Advice that could lose data or cause downtime
-begins with the condition under which it is safe. A pod often has several obstacles, so a ``SuggestedFix`` lists the edits
-that are needed together.
+A ``SuggestedEdit`` is one change, and its value is the advice as it is printed. Advice that could lose data or cause
+downtime begins with the condition under which it is safe. A pod often has several obstacles, so a ``SuggestedFix``
+lists the edits that are needed together.
 
 Two terms occur in the advice. In a *hand-over*, Joinery starts the replacement of a single replica before it evicts the
 old pod. *Disposable* data is data that the user has allowed Joinery to lose, with the annotation joinery.sh/disposable.
@@ -71,8 +71,8 @@ DISPOSABLE_EDITS: Final = _EDITS_THAT_CAN_SAVE_DATA | {SuggestedEdit.MARK_DISPOS
 def select_fixes(fixes: list[SuggestedFix]) -> list[SuggestedFix]:
     """Return the fixes that are worth suggesting.
 
-    ``Edit.ALLOW_DOWNTIME`` affects a whole NodePool. So a fix that needs it is suggested only if that fix can save the
-    workload's data, or if there is no other.
+    ``SuggestedEdit.ALLOW_DOWNTIME`` affects a whole NodePool. So a fix that needs it is suggested only if that fix can
+    save the workload's data, or if there is no other.
     """
     preferred_fixes = []
     for fix in fixes:

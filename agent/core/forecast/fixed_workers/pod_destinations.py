@@ -60,8 +60,8 @@ class UnmovablePod(msgspec.Struct, frozen=True):
 class ReplacementForecast(msgspec.Struct, frozen=True):
     """The forecast for the pods of the nodes that are to be replaced.
 
-    The fields ``kept``, ``data``, ``gathered``, ``memory_limit_warning``, ``closing`` and ``machines`` are filled in by
-    ``with_drawbacks``. An empty message means that there is nothing to report.
+    The fields ``unmovable``, ``data_blockers``, ``pods_losing_spread``, ``memory_limit_warning``, ``closing`` and
+    ``instance_warnings`` are filled in by ``with_drawbacks``. An empty message means that there is nothing to report.
     """
 
     ready_targets: dict[str, str]

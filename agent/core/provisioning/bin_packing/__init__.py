@@ -9,6 +9,6 @@ Read the modules in this order:
 * ``problem`` defines the input and the output, and how pods are added to one node.
 * ``cheapest_nodes`` is the entry point. It solves small problems exactly, and compares heuristics for large ones.
 * ``greedy_heuristic`` is the main heuristic.
-* ``linear_programme`` computes a price for each resource, which guides that heuristic.
+* ``linear_program`` computes a price for each resource, which guides that heuristic.
 * ``lower_bound`` uses such prices to prove how far a result can be from the optimum.
 """

@@ -5,7 +5,7 @@ as follows instead:
 
 1. Pods that may use the same offerings form a *batch*. The batch with the fewest offerings is packed first, and the
    pods of later batches fill the gaps on its nodes.
-2. A linear program (LP) gives each resource a unit price, for the pods that remain; see ``linear_programme``. The
+2. A linear program (LP) gives each resource a unit price, for the pods that remain; see ``linear_program``. The
    *value* of a pod or an instance type is its resources at those prices.
 3. A trial node is filled for each of the few instance types with the lowest price per value. Filling repeatedly finds
    the node's least used resource, and adds the largest pod that mainly needs that resource. For example, a node whose
@@ -15,10 +15,11 @@ as follows instead:
 
 Anti-affinity may force more nodes than the resources would. Then each node is sized for an equal share of the pods.
 
-A *demand* is a set of identical pods, referred to by its index in ``Packing.demands``. A *unit* is one of its pods, or
-several that must share a node. A *mask* is a set of offerings, as the bits of an int. A *dimension* is the index of a
-resource. A *host rule* restricts the pods that share a node: its ``caps`` and ``wishes`` are required and preferred
-limits on the number of pods that match a selector, and its ``needs`` are selectors that some pod there must match.
+A *demand* is a set of identical pods, referred to by its index in ``PackingProblem.demands``. A *unit* is one of its
+pods, or several that must share a node. A *mask* is a set of offerings, as the bits of an int. A *dimension* is the
+index of a resource. A *host rule* restricts the pods that share a node: its ``caps`` and ``preferred_caps`` are
+required and preferred limits on the number of pods that match a selector, and its ``needs`` are selectors that some pod
+there must match.
 """
 
 from bisect import bisect_left

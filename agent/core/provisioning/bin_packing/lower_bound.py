@@ -7,7 +7,7 @@ is worth more than the node costs. Each pod is then *charged* for its requests. 
 more than its price, so the sum of all charges is a lower bound. For example, if no instance type sells a CPU for less
 than $0.04 an hour, then pods that request 100 CPUs cannot cost less than $4 an hour.
 
-Any such unit prices give a valid bound. Those from ``linear_programme`` make it tight.
+Any such unit prices give a valid bound. Those from ``linear_program`` make it tight.
 
 A *demand* is a set of identical pods, and a *mask* is a set of offerings, as the bits of an int.
 """
