@@ -15,12 +15,13 @@ A gang is *contested* if it is incomplete only because capacity is scarce, so th
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Final
 
 import msgspec
 
 from agent.core.draining.drain_steps import waits_only_for_work
+from agent.core.provisioning.limits import LAUNCH_RATE_WINDOW
 from agent.core.provisioning.pod_priority import LIMIT_REASON_CODES, schedule_by_priority
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.gangs import (
@@ -200,7 +201,7 @@ def _estimate_fitting_gangs(incomplete: Mapping[Gang, _Reasons], result: Schedul
     total_capacity = Resources.total(placed_requests)
 
     contested_gangs = _contested_gangs_by_rank(incomplete)
-    is_rate_limited = result.next_at is not None
+    is_rate_limited = result.next_at is not None  # the scheduler sets it only if launchesPerMinute blocked a launch
     # Gangs that are too large for the limits would use up all retries, in every decision, and starve smaller ones.
     skip_oversized = len(contested_gangs) > _MAX_RETRIES and not is_rate_limited
 
@@ -235,7 +236,7 @@ def _retry_one_by_one(
     failures_by_shape: dict[object, _Reasons] = {}
     retries_left = _retry_budget(inputs, result)
     unlimited_settings = msgspec.structs.replace(inputs.settings, launches_per_minute=_UNLIMITED_LAUNCH_RATE)
-    recent_launch_count = sum(inputs.now - launched_at < timedelta(minutes=1) for launched_at in inputs.launch_times)
+    recent_launch_count = sum(inputs.now - launched_at < LAUNCH_RATE_WINDOW for launched_at in inputs.launch_times)
     allowed_launch_count = inputs.settings.launches_per_minute - recent_launch_count
 
     for gang in _contested_gangs_by_rank(left_out):
@@ -321,6 +322,7 @@ def _find_incomplete_gangs(gangs: Iterable[Gang], result: SchedulingResult) -> d
         unschedulable_keys = [key for key in gang.pods if key in reasons_by_pod]
         fitting_count = len(gang.pods) - len(unschedulable_keys)
         if fitting_count < gang.needed:
+            # There is such a pod, because ``_why_blocked`` has taken out the gangs with fewer pods than they need.
             reasons = reasons_by_pod[unschedulable_keys[0]]
             incomplete[gang] = tuple(
                 (pool, _with_fitting_count(reason, fitting_count, gang)) for pool, reason in reasons

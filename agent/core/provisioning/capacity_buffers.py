@@ -73,6 +73,7 @@ def _buffer_status(buffer: CapacityBuffer, provisioning: Condition) -> BufferSta
         ready = Condition("ReadyForProvisioning", "False", error.code, error.message)
         provisioning = Condition("Provisioning", "False", "NotReadyForProvisioning", error.message)
 
+    # ``_comparable_status`` must list the same conditions in the same order, or the status is written in every cycle.
     conditions = tuple(
         msgspec.structs.replace(condition, observed_generation=buffer.meta.generation)
         for condition in (ready, provisioning)

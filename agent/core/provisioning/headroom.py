@@ -94,7 +94,7 @@ def place_on_preemptible_capacity(inputs: SchedulingInput) -> dict[Placement, Re
         if placement.pod in preemptors and placement.node in preemptible_by_node:
             requests = preemptors[placement.pod].requests
             preemptible = preemptible_by_node[placement.node]
-            # ``largest(ZERO)`` raises negative amounts to zero.
+            # ``max_with(ZERO)`` raises negative amounts to zero.
             uncovered_requests[placement] = (requests - preemptible).max_with(ZERO)
             preemptible_by_node[placement.node] = (preemptible - requests).max_with(ZERO)
     return uncovered_requests

@@ -19,7 +19,13 @@ from typing import Final, NamedTuple
 import msgspec
 
 from agent.core.memory_usage.effective_requests import describe_effective_request
-from agent.core.provisioning.bin_packing.offering_index import OFFERING_LABELS, OfferingIndex, lowest_bit, union
+from agent.core.provisioning.bin_packing.offering_index import (
+    ALL_OFFERINGS,
+    OFFERING_LABELS,
+    OfferingIndex,
+    lowest_bit,
+    union,
+)
 from agent.core.provisioning.node_templates import NodeTemplate, build_node_template
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.node_affinity import node_affinity, without_redundant_alternatives
@@ -56,8 +62,6 @@ _USABLE_BYTES_PER_GB: Final = 10**9 * (100 - FILE_SYSTEM_PERCENT) // 100 * 9 // 
 """The bytes per GB of local disk left for pods, after the file system and kubelet's 10% eviction threshold."""
 _MAX_LISTED_VALUES: Final = 6
 """A label's values are listed in a message only if there are at most this many."""
-_ALL_OFFERINGS: Final = -1
-"""The mask in which every bit is set."""
 _MIB: Final = 1 << 20
 _GIB: Final = 1 << 30
 
@@ -281,7 +285,7 @@ def _advice_for_pool(
     ):
         return advice
     if not constraint.mask:
-        known_values = _list_if_few(class_offerings.label_values(_ALL_OFFERINGS, constraint.key))
+        known_values = _list_if_few(class_offerings.label_values(ALL_OFFERINGS, constraint.key))
         hint = f"; there are {known_values}" if known_values is not None else ""
         return f"no type has that{hint}; change the NodePool's requirement"
     conflict = _find_conflict(constraint, applied)
@@ -334,12 +338,12 @@ def _advice_for_request(
     large_enough = _with_free_amount(class_offerings, resource_index, amount)
     pool_requirement = _excluding_pool_requirement(class_offerings, pool, large_enough)
 
-    maximum = _describe_max_free(offerings, remaining, resource_index, group)
+    maximum = _describe_max_free(offerings, remaining, resource_index, group)  # a text, such as "96" or "7.5Gi"
     if maximum == "0" and (advice := _advice_for_missing_device(resource, pool_requirement)):
         return advice
     if resource == MEMORY:
         maximum += _reserved_memory_note(offerings, remaining, resource_index, amount)
-    has_none = maximum == "0"
+    has_none = maximum == "0"  # False if a note on reserved memory was added
 
     if pool_requirement is not None:
         amount_text = "none" if has_none else f"at most {maximum}"
@@ -425,7 +429,7 @@ def _advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: _Con
         return f"no type has both that and the NodePool's {excluding}; remove it from the pod, or relax the NodePool"
 
     pool_values = offerings.label_values(offerings.mask_of_pool(pool.name), key)
-    is_custom_label = not pool_values and not class_offerings.label_values(_ALL_OFFERINGS, key)
+    is_custom_label = not pool_values and not class_offerings.label_values(ALL_OFFERINGS, key)
     if is_custom_label:
         return f"remove it from the pod, or set {key} in the NodePool's spec.template.metadata.labels"
     known_values = _list_if_few(pool_values)
@@ -460,8 +464,8 @@ def _lacks_zone_ids(class_offerings: OfferingIndex, key: str, pool_requirements:
     needs_zone_ids = key == names.ZONE_ID or (key == names.ZONE and names.ZONE_ID in pool_requirements.by_key)
     if not needs_zone_ids:
         return False
-    zone_ids = class_offerings.label_values(_ALL_OFFERINGS, names.ZONE_ID)
-    zone_names = class_offerings.label_values(_ALL_OFFERINGS, names.ZONE)
+    zone_ids = class_offerings.label_values(ALL_OFFERINGS, names.ZONE_ID)
+    zone_names = class_offerings.label_values(ALL_OFFERINGS, names.ZONE)
     return zone_ids <= zone_names
 
 

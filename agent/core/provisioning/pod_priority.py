@@ -62,11 +62,11 @@ def _schedule_in_tiers(inputs: SchedulingInput, priorities: set[int]) -> Schedul
     result = inputs.decided
     for min_priority in [*higher_priorities[: MAX_PRIORITY_TIERS - 1], lowest_priority]:
         pods = tuple(pod for pod in inputs.pods if pod.priority >= min_priority)
-        # `narrow` keeps a launch's fallback types from using up the limits that later tiers need.
+        # A launch's fallback types must not use up the limits that later tiers need.
         is_last_tier = min_priority == lowest_priority
-        narrow = inputs.restricts_fallbacks or not is_last_tier
+        restricts_fallbacks = inputs.restricts_fallbacks or not is_last_tier
         result = _schedule_until_stable(
-            msgspec.structs.replace(inputs, pods=pods, decided=result, restricts_fallbacks=narrow)
+            msgspec.structs.replace(inputs, pods=pods, decided=result, restricts_fallbacks=restricts_fallbacks)
         )
     return result
 

@@ -42,6 +42,8 @@ SCHEDULER_RETRY_TIMEOUT: Final = timedelta(seconds=30)
 _CORDONED_COUNT_PATTERN: Final = re.compile(r"\b([0-9]{1,9}) node\(s\) were unschedulable")
 """Matches the number of cordoned nodes in kube-scheduler's message about a pod."""
 _NODES_STARTING: Final = "NodesStarting"
+_NOT_ACCEPTED: Final = "NotAccepted"
+"""The reason of a new request. ``_status_write`` accepts such a request, although its progress is not decided."""
 
 State = Literal["Waiting", "Refused", "Provisioning", "Provisioned", "BookingExpired", "Failed", "Ignored"]
 """The state of a request. Provisioned, BookingExpired and Failed are also the types of its conditions.
@@ -141,7 +143,7 @@ def _inactive_progress(request: ProvisioningRequest, now: datetime) -> RequestPr
         return RequestProgress(request, "Ignored", Reason("OtherAutoscaler", message), is_decided=False)
     if not request.is_accepted:
         return RequestProgress(
-            request, "Waiting", Reason("NotAccepted", "Joinery has not accepted it yet"), is_decided=False
+            request, "Waiting", Reason(_NOT_ACCEPTED, "Joinery has not accepted it yet"), is_decided=False
         )
 
     is_before_deadline = request.deadline is None or now < request.deadline
@@ -259,7 +261,7 @@ def _status_write(progress: RequestProgress) -> WriteRequestStatus | None:
     """Return the write that brings the request's conditions up to date, or None if they are."""
     request = progress.request
     reason = progress.reason
-    if reason.code == "NotAccepted":
+    if reason.code == _NOT_ACCEPTED:
         desired = ACCEPTED
     elif not progress.is_decided:
         return None

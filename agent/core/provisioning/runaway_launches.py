@@ -35,6 +35,9 @@ from agent.model.reasons import Reason
 
 _MAX_TAINTED_NODES: Final = 2
 """Launches for a pod stop when taints keep it off this many of its new nodes. One such node may be an accident."""
+_MIN_NODES_OF_RECURRING_TAINT: Final = 2
+"""Once this many new nodes have had a taint, the pool's warning lasts even after the taint is gone."""
+_MAX_LISTED_NODES: Final = 2
 _NODE_STATE_TAINT_PREFIXES: Final = (
     "node.kubernetes.io/",
     "node.cloudprovider.kubernetes.io/",
@@ -99,6 +102,7 @@ def find_undeclared_taints(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[
         key = f"{pool.name}/{repelled.taint.key}"
         record = changed_records.get(key) or stored_records.get(key)
         # A record names the last node that it has counted, so that each node counts once however often it is seen.
+        # ``_count_tainted_node`` stores that node's join time as ``ended_at``.
         if record is None or join_order(repelled) > (record.ended_at, record.claim):
             record = _count_tainted_node(cluster, pool, repelled, record)
             changed_records[key] = record
@@ -115,7 +119,7 @@ def recurring_taints(stored: Mapping[str, Backoff]) -> dict[str, Backoff]:
 
 
 def _only_recurring(records: Mapping[str, Backoff]) -> dict[str, Backoff]:
-    return {key: record for key, record in records.items() if record.tries >= _MAX_TAINTED_NODES}
+    return {key: record for key, record in records.items() if record.tries >= _MIN_NODES_OF_RECURRING_TAINT}
 
 
 def _pool_warnings(cluster: ClusterState, records: Mapping[str, Backoff]) -> list[Notice]:
@@ -203,7 +207,7 @@ def _count_tainted_node(
 def _runaway_reason(attempts: list[_RepelledPod]) -> Reason:
     """Return why a pod gets no more nodes. ``attempts`` has one entry for each node that a taint keeps it off."""
     descriptions = sorted(f"{attempt.node.name} has {format_taint(attempt.taint)}" for attempt in attempts)
-    examples = ", ".join(descriptions[:_MAX_TAINTED_NODES])
+    examples = ", ".join(descriptions[:_MAX_LISTED_NODES])
     message = (
         f"{len(attempts)} nodes were bought for it, but taints keep it off them ({examples}), so no more are bought. "
         "Find out what sets the taint. If it goes away by itself, add it to the NodePool's startupTaints; otherwise "

@@ -8,6 +8,8 @@ An *offering* is an instance type in one zone with one capacity type. A set of o
 ``OfferingIndex``, so ``a & ~b`` means the offerings of ``a`` that are not in ``b``.
 """
 
+from typing import Final
+
 import msgspec
 
 from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, union
@@ -29,6 +31,9 @@ from agent.model.kubernetes import NodePool
 from agent.model.plan import Notice
 from agent.model.reasons import Reason, pluralize
 from agent.model.resources import ZERO
+
+_REPLICA_REASON_CODE: Final = "Static"
+"""The reason of a replica's launch, by which ``with_final_nodeclaim`` recognizes it."""
 
 
 def plan_missing_replicas(inputs: SchedulingInput) -> tuple[list[Launch], list[Notice]]:
@@ -112,7 +117,7 @@ def _launch_replicas(
 
     allowed_launches = _choose_offerings(inputs, pool, usage, offerings, available, desired_count)
     factory = LaunchFactory(inputs)
-    reason = Reason("Static", f"{replicas_text} and needs {desired_count} more")
+    reason = Reason(_REPLICA_REASON_CODE, f"{replicas_text} and needs {desired_count} more")
     launches = []
     for launch_id, allowed_launch in enumerate(allowed_launches, first_launch_id):
         launch = factory.build_launch(offerings, allowed_launch.mask, launch_id)
@@ -186,7 +191,7 @@ def with_final_nodeclaim(launch: Launch, pool: NodePool) -> Launch:
     Most launches are returned unchanged. The exception is an empty replica of a static pool. Its NodeClaim gets no
     resource requests, and only the pool's own requirements and its capacity reservation.
     """
-    is_empty_replica = not launch.pods and launch.reason.code == "Static"
+    is_empty_replica = not launch.pods and launch.reason.code == _REPLICA_REASON_CODE
     if not is_empty_replica:
         return launch
 

@@ -56,7 +56,7 @@ class _DomainPart(NamedTuple):
     """``values`` expressed as requirements."""
     mask: OfferingMask
     price: float
-    """The price of the reference pod here."""
+    """The price of the reference pod here. ``_split_by_domain`` returns it divided by that in the cheapest domain."""
 
 
 _OfferingsByDomain = dict[NodeDomains, DomainOfferings]
@@ -70,7 +70,7 @@ class DomainFinder(msgspec.Struct):
     launchable_masks: list[OfferingMask]
     """For each weight rank, the offerings that may be launched now."""
     daemon_rules: Sequence[HostRule] = ()
-    """For each DaemonSet, its pods' host ports and anti-affinity."""
+    """For each DaemonSet, its pods' host ports and anti-affinity, in the order of each index's ``daemon_masks``."""
     best_effort: bool = False
     """Whether the minValues policy is BestEffort."""
 

@@ -5,9 +5,11 @@ domains that the pod could reach if there were no limits. If the rules forbid al
 
     its anti-affinity by topology.kubernetes.io/zone to pods with app=db: there is one in us-east-1a, us-east-1b
 
-``TopologyRules.keys`` lists the topology keys that matter for the pod, and a rule's ``at`` is an index into it.
+``TopologyRules.keys`` lists the topology keys that matter for the pod, and a ``key_index`` is an index into it.
 A *location* (``NodeDomains``) is a tuple with a node's value for each of those keys, or None where it lacks the label.
 Rules about the hostname are not among the keys; they are in ``PodGroup.host_rules``.
+
+``TopologyRules.allows`` decides, and this module only describes. If you add a kind of rule there, describe it here too.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,12 +19,13 @@ from agent.core.provisioning.node_or_zone_choice import PodPlacer
 from agent.core.provisioning.topology_domains import DomainFinder
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.selectors import SelectorRegistry
-from agent.core.scheduling.topology import DomainCounts as PodCounts
-from agent.core.scheduling.topology import NodeDomains, TopologyRules
+from agent.core.scheduling.topology import DomainCounts, NodeDomains, Topology, TopologyRules
 from agent.model import names
 
-_MAX_LISTED: Final = 3
-"""A message lists at most this many domains, and this many rules."""
+_MAX_LISTED_RULES: Final = 3
+_MAX_LISTED_DOMAINS: Final = 3
+_NO_DOMAIN: Final = ""
+"""Stands for the nodes that lack the topology key's label."""
 
 
 def explain_topology_failure(
@@ -35,13 +38,13 @@ def explain_topology_failure(
     """
     group = placer.groups[group_index]
     # At the last level, all preferences are dropped and only the required rules are left.
-    required_level = len(group.levels) - 1
-    rules = placer.topology_rules(group_index, required_level)
+    last_level = len(group.levels) - 1
+    rules = placer.topology_rules(group_index, last_level)
     # The first pod of a workload with an affinity to itself need not meet that affinity.
     waived_selectors = rules.waived_selectors()
 
     host_affinities = [
-        selector for selector in group.host_rules[required_level].affinity_selectors if selector not in waived_selectors
+        selector for selector in group.host_rules[last_level].affinity_selectors if selector not in waived_selectors
     ]
     if host_affinities:
         selector_text = selectors.describe(host_affinities[0])
@@ -49,7 +52,7 @@ def explain_topology_failure(
 
     if not rules.keys:
         return None
-    locations = placer.reachable_domains(group_index, required_level, all_domains)
+    locations = placer.reachable_domains(group_index, last_level, all_domains)
     if not locations:
         return None
     if (key := _missing_topology_key(group, rules, locations)) is not None:
@@ -58,9 +61,14 @@ def explain_topology_failure(
     min_pod_counts = rules.global_minimums()
     if any(rules.allows(location, min_pod_counts, waived_selectors) for location in locations):
         return None
-    messages = _describe_blocking_rules(group, rules, selectors, locations, waived_selectors)
+
+    messages: list[str] = []
+    for location in locations:
+        messages += _describe_exceeded_spreads(rules, location)
+    messages += _describe_unmet_affinities(group, placer.topology, rules, selectors, locations)
+    messages += _describe_violated_anti_affinities(group, placer.topology, rules, selectors, locations)
     unique_messages = list(dict.fromkeys(messages))
-    return "; ".join(unique_messages[:_MAX_LISTED]) or None
+    return "; ".join(unique_messages[:_MAX_LISTED_RULES]) or None
 
 
 def _missing_topology_key(group: PodGroup, rules: TopologyRules, locations: Sequence[NodeDomains]) -> str | None:
@@ -74,51 +82,66 @@ def _missing_topology_key(group: PodGroup, rules: TopologyRules, locations: Sequ
     return None
 
 
-def _describe_blocking_rules(
+def _describe_unmet_affinities(
     group: PodGroup,
+    topology: Topology,
     rules: TopologyRules,
     selectors: SelectorRegistry,
     locations: Sequence[NodeDomains],
-    waived_selectors: frozenset[int],
 ) -> Iterator[str]:
-    """Yield a message for each spread, affinity or anti-affinity rule that forbids one of the locations."""
-    for location in locations:
-        yield from _describe_exceeded_spreads(rules, location)
-
-    for affinity in rules.affinity:
-        is_by_hostname = affinity.key_index < 0
-        if is_by_hostname or affinity.selector in waived_selectors:
+    """Yield a message for each required affinity that has no matching pod in one of the locations."""
+    waived_selectors = rules.waived_selectors()
+    for term in group.required_level.affinity:
+        if term.selector in waived_selectors:
             continue
-        if empty_domains := _describe_domains_without_pods(affinity.key_index, affinity.domains, locations):
-            selector_text = selectors.describe(affinity.selector)
-            yield (
-                f"its affinity by {rules.keys[affinity.key_index]} to pods with {selector_text}: "
-                f"none is {empty_domains}"
-            )
+        for key in term.keys:
+            if key == names.HOSTNAME:
+                continue  # ``explain_topology_failure`` has checked it
+            pod_counts = topology.pod_counts[key, term.selector]
+            if where := _describe_domains_without_pods(rules.keys.index(key), pod_counts, locations):
+                yield f"its affinity by {key} to pods with {selectors.describe(term.selector)}: none is {where}"
 
-    # ``rules.anti_affinity`` begins with the pod's own terms, in order. The terms of other pods against it follow.
-    own_terms = [term for term in group.required_level.anti_affinity if term.key != names.HOSTNAME]
-    for term, (key_index, pod_counts) in zip(own_terms, rules.anti_affinity, strict=False):
-        if occupied_domains := _describe_domains_with_pods(key_index, pod_counts, locations):
+
+def _describe_violated_anti_affinities(
+    group: PodGroup,
+    topology: Topology,
+    rules: TopologyRules,
+    selectors: SelectorRegistry,
+    locations: Sequence[NodeDomains],
+) -> Iterator[str]:
+    """Yield a message for each anti-affinity that forbids a location: first the pod's own, then those of other pods."""
+    own_tables = []
+    for term in group.required_level.anti_affinity:
+        if term.key == names.HOSTNAME:
+            continue
+        pod_counts = topology.pod_counts[term.key, term.selector]
+        own_tables.append(pod_counts)
+        if occupied_domains := _describe_domains_with_pods(rules.keys.index(term.key), pod_counts, locations):
             selector_text = selectors.describe(term.selector)
             yield f"its anti-affinity by {term.key} to pods with {selector_text}: there is one in {occupied_domains}"
-    for key_index, pod_counts in rules.anti_affinity[len(own_terms) :]:
+
+    # ``rules`` shares its tables with ``topology``. They are compared by identity, because two may have equal counts.
+    for key_index, pod_counts in rules.anti_affinity:
+        if any(pod_counts is table for table in own_tables):
+            continue
         if occupied_domains := _describe_domains_with_pods(key_index, pod_counts, locations):
             yield f"anti-affinity of other pods by {rules.keys[key_index]} keeps it out of {occupied_domains}"
 
 
-def _describe_domains_without_pods(key_index: int, pod_counts: PodCounts, locations: Sequence[NodeDomains]) -> str:
-    """Return a phrase such as "in us-east-1a" for the locations' domains without a matching pod, or "" if none."""
-    domains = {location[key_index] or "" for location in locations}
+def _describe_domains_without_pods(key_index: int, pod_counts: DomainCounts, locations: Sequence[NodeDomains]) -> str:
+    """Return the end of the message "none is ...", or "" if no domain that has a name lacks a matching pod.
+
+    It is "where it could go" if all of the locations lack one, and otherwise a phrase such as "in us-east-1a".
+    """
+    domains = {location[key_index] or _NO_DOMAIN for location in locations}
     empty_domains = {domain for domain in domains if not pod_counts.get(domain)}
     if empty_domains == domains:
         return "where it could go"
-    # "" stands for nodes without the label, which have no domain to name.
-    named_domains = empty_domains - {""}
+    named_domains = empty_domains - {_NO_DOMAIN}
     return f"in {_join_domains(named_domains)}" if named_domains else ""
 
 
-def _describe_domains_with_pods(key_index: int, pod_counts: PodCounts, locations: Sequence[NodeDomains]) -> str:
+def _describe_domains_with_pods(key_index: int, pod_counts: DomainCounts, locations: Sequence[NodeDomains]) -> str:
     """Return the names of the locations' domains that have a matching pod, or "" if there are none."""
     domains = {location[key_index] for location in locations}
     return _join_domains(domain for domain in domains if domain is not None and pod_counts.get(domain))
@@ -127,16 +150,17 @@ def _describe_domains_with_pods(key_index: int, pod_counts: PodCounts, locations
 def _join_domains(domains: Iterable[str]) -> str:
     """Return a sorted list for a message, such as "a, b, c and 2 more"."""
     sorted_domains = sorted(domain for domain in domains if domain)
-    text = ", ".join(sorted_domains[:_MAX_LISTED])
-    omitted_count = len(sorted_domains) - _MAX_LISTED
+    text = ", ".join(sorted_domains[:_MAX_LISTED_DOMAINS])
+    omitted_count = len(sorted_domains) - _MAX_LISTED_DOMAINS
     return f"{text} and {omitted_count} more" if omitted_count > 0 else text
 
 
 def _describe_exceeded_spreads(rules: TopologyRules, location: NodeDomains) -> Iterator[str]:
     """Yield a message for each topology spread whose maxSkew one more pod in this location would exceed."""
     for rule, min_pod_count in zip(rules.spread, rules.global_minimums(), strict=True):
-        domain = location[rule.key_index] or ""
+        domain = location[rule.key_index] or _NO_DOMAIN
         pod_counts = rule.counts.domains
+        # The same skew as in ``TopologyRules.allows``. ``self_match`` is 1 if the constraint selects the pod itself.
         new_count = pod_counts.get(domain, 0) + rule.self_match
         if new_count - min_pod_count <= rule.max_skew:
             continue
@@ -149,5 +173,5 @@ def _describe_exceeded_spreads(rules: TopologyRules, location: NodeDomains) -> I
             )
         else:
             emptiest_domains = sorted(name for name, pod_count in pod_counts.items() if pod_count == min_pod_count)
-            listed = ", ".join(emptiest_domains[:_MAX_LISTED])
+            listed = ", ".join(emptiest_domains[:_MAX_LISTED_DOMAINS])
             yield f"{prefix} and {listed} has {min_pod_count}, where no node has room for it and none can be bought"
