@@ -4,7 +4,7 @@ Most blockers end by themselves, so a warning for each would be noise. A node ge
 
 1. *Dead:* it is not ready, and its data prevents its replacement. Reported after ``_DEAD_AFTER``.
 2. *Urgent:* for example, EC2's maintenance is coming, and only the user can unblock the node. Reported at once.
-3. *Long blocked:* it has been due for removal, or has run the same Job, for ``BLOCKED_TOO_LONG`` (two days).
+3. *Long blocked:* it has been due for removal for ``BLOCKED_TOO_LONG`` (two days), or its Job ``may_never_finish``.
 4. *Stalled:* it has drifted or expired, and only the user can unblock it. Reported after ``_STALLED_AFTER``.
 
 Each NodePool also gets one warning if blocked consolidation wastes much money (``blocked_savings``). A *closed* pool is

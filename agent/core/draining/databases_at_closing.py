@@ -101,6 +101,7 @@ def _work_by_namespace(cluster: ClusterState, pool_name: PoolName) -> dict[str |
         if namespace in work_by_namespace:
             continue
         # Two times lie in the same closed period if the pool's next opening is the same for both.
+        # So this is true if the pool had been closed for LATE_WORK_WITHIN when the pod was created.
         created_at = pod.meta.created_at or now
         was_created_too_late = launches_resume_at(pool, created_at - LATE_WORK_WITHIN) == opens_at
         if not was_created_too_late:

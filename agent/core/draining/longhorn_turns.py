@@ -22,7 +22,10 @@ FIRST_TURN: Final = timedelta(minutes=2)
 
 
 def has_turn(cluster: ClusterState, drains: DrainPlanner, drain: Drain) -> bool:
-    """Return whether this draining node is the one to be uncordoned for now."""
+    """Return whether this draining node is the one to be uncordoned for now.
+
+    ``drain`` must be the very object from ``drains.by_node``, because it is compared by identity.
+    """
     return _waits_only_for_longhorn(cluster, drain) and _drain_to_uncordon(cluster, drains) is drain
 
 
@@ -50,4 +53,5 @@ def _waits_only_for_longhorn(cluster: ClusterState, drain: Drain) -> bool:
         return False
     if drain.node.name in cluster.partly_retained_nodes or not may_have_last_replica(cluster, drain.node.name):
         return False
+    # A node that stays in its load balancers still waits for more than Longhorn.
     return load_balancer_draining.exclusion_blocker(cluster, drain) is None

@@ -139,7 +139,7 @@ def _active_records(snapshot: Snapshot) -> dict[str, Backoff]:
 
 def _has_filled_node(snapshot: Snapshot, victim: KubeletEviction) -> bool:
     """Return whether the victim used most of its node's memory. If the node's size is not known, any usage counts."""
-    if victim.node_mib.isdecimal():
+    if victim.node_mib.isdecimal():  # it is the value of a node label, and "" without that label
         return victim.used_bytes >= MIN_SHARE_OF_NODE * int(victim.node_mib) * MIB
     node_bytes = next((node.capacity.memory_bytes for node in snapshot.nodes if node.name == victim.node), 0)
     return victim.used_bytes >= MIN_SHARE_OF_NODE * node_bytes
@@ -148,4 +148,5 @@ def _has_filled_node(snapshot: Snapshot, victim: KubeletEviction) -> bool:
 def _declares_its_memory(pods: Collection[Pod], victims: Sequence[KubeletEviction]) -> bool:
     """Return whether the workload has pods, and each has a memory limit or requests as much as any victim used."""
     peak_bytes = max((victim.used_bytes for victim in victims), default=0)
+    # A peak of 0 means that no victim is remembered. No request counts as sufficient then.
     return bool(pods) and all(pod.limit_bytes or 0 < peak_bytes <= pod.requested_bytes for pod in pods)

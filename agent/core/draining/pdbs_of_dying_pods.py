@@ -69,13 +69,14 @@ class DyingPods:
         for pdb_key, pods in self._serving_pods_by_pdb(drain.node.name).items():
             if pdb_key in self._dying_pods_by_pdb:
                 affected_pods += pods
-        overspent = find_violated_pdb(self._cluster, affected_pods, self._dying_pods_by_pdb)
-        if overspent is None:
+        violation = find_violated_pdb(self._cluster, affected_pods, self._dying_pods_by_pdb)
+        if violation is None:
             return None
-        pdb = overspent[0]
+        pdb, _ = violation
         return pdb if pdb.key in self._dying_pods_by_pdb else None
 
     def _blocker(self, pdb: PodDisruptionBudget) -> DrainBlocker:
+        """Return the blocker for a PDB. It must have a dying pod."""
         # It never becomes overdue. If it lasts long, the drain of the dying pod's own node says why.
         node_name = self._dying_pods_by_pdb[pdb.key][0].node_name
         return DrainBlocker(f"PodDisruptionBudget {pdb.key} still counts a pod that ends with node {node_name}")

@@ -166,9 +166,8 @@ def _launched_nodes_for(cluster: ClusterState, sample_index: int, limit: int) ->
 
 def is_candidate_node(cluster: ClusterState, pod: Pod, node: Node) -> bool:
     """Return whether the node suits the pod, and no PreferNoSchedule taint other than Joinery's steers the pod away."""
-    return first_untolerated_taint(pod.tolerations, node.taints, soft=True) is None and node_allows_pod(
-        cluster, pod, node
-    )
+    is_steered_away = first_untolerated_taint(pod.tolerations, node.taints, soft=True) is not None
+    return not is_steered_away and node_allows_pod(cluster, pod, node)
 
 
 def prefers_untainted(pod: Pod, tainted: Node, untainted: Node) -> bool:

@@ -119,7 +119,8 @@ def _is_reached_like_old_node(cluster: ClusterState, pod: Pod, old_node: Node) -
 def nodes_out_of_reach(cluster: ClusterState, pod: Pod, old_node: Node) -> list[tuple[Node, str]]:
     """Return the nodes that are missing from a load balancer which reaches the pod on ``old_node``.
 
-    Each comes with the part of a message that says why, such as "is not in target group web".
+    Each comes with the part of a message that says why, such as "is not in target group web". The list is cached, so
+    do not modify it.
     """
     if not cluster.snapshot.settings.load_balancer_seconds:
         return []
