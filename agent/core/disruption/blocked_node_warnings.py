@@ -281,9 +281,10 @@ def _is_caused_by_closed_hours(cluster: ClusterState, candidate: Candidate, caus
     due = _due_by_drift_or_expiry(cluster, candidate)
     if due is not None:
         stalled_at = _stalled_at(candidate, due)
-        stalled_while_open = not launches_resume_at(pool, stalled_at)
-        if now - stalled_at > timedelta(days=1) and stalled_while_open:
-            return False  # otherwise the node's warning would end each night, and be sent again each morning
+        is_stalled_for_a_day = now - stalled_at > timedelta(days=1)
+        if is_stalled_for_a_day and not launches_resume_at(pool, stalled_at):
+            # It stalled while the pool was open. Its warning must not end each night, and be sent again each morning.
+            return False
 
     if cause.kind == BlockerKind.PDB:
         return has_pdb_with_unready_pods(cluster, candidate)
