@@ -44,7 +44,7 @@ def next_in_process_state(
         pod_digests: A digest of the pods on each NodeClaim's node, by which the next cycle detects changes.
     """
     snapshot = cluster.snapshot
-    state = with_seen_allocatable(cluster)
+    state = with_seen_allocatable(cluster)  # the snapshot's state; fields that are not replaced below carry over
     claim_uids = {claim.uid for claim in snapshot.claims}
 
     # Many cycles see the same list of EC2 instances, which must be counted only once.

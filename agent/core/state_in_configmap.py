@@ -7,7 +7,7 @@ A write takes time and can fail, so a change passes through three steps:
 
 1. A decision computes the next state. If that differs enough (see ``state_to_write``), it is kept in
    ``InProcessState.unwritten``.
-2. The daemon calls ``write``, and carries out the action that it returns.
+2. The daemon calls ``plan_state_write``, and carries out the action that it returns.
 3. Until the ConfigMap shows the change, ``with_unwritten_state`` lets later decisions see it anyway.
 """
 
@@ -112,6 +112,7 @@ def state_to_write(stored: StoredState, desired: StoredState) -> StoredState | N
     """Return ``desired`` if it has changes that must be written to the ConfigMap, else None.
 
     The mere removal of an expired entry is not worth a write, so for most fields a subset counts as unchanged.
+    If you add a field to ``StoredState``, compare it here and write it in ``plan_state_write``.
     """
     # A failing pool's record never expires, so its removal must be written too. Otherwise the record would apply again
     # once the node that proved the pool healthy is gone.

@@ -76,7 +76,10 @@ _DEAD_AFTER: Final = timedelta(minutes=3)
 _STALLED_AFTER: Final = timedelta(minutes=45)
 """The manual promises a warning within the hour."""
 _POD_STARTUP_TIME: Final = timedelta(minutes=30)
-"""An unready pod that is younger than this may still become ready, and so end a blocker."""
+"""An unready pod that is younger than this may still become ready, and so end a blocker.
+
+It is also how long a pool counts as just opened.
+"""
 _MAX_NODES_IN_COMMAND: Final = 5
 _MAX_NODES_ANALYZED: Final = 100
 """The waste warning is rebuilt in every cycle, so it analyzes the workloads of only this many nodes."""
@@ -299,6 +302,7 @@ def _needs_user_action(cluster: ClusterState, candidate: Candidate, blocker: Dis
     if blocker.kind in _PDB_KINDS:
         return not cluster.once(_pdb_has_unsettled_pod, _key_of(blocker.source))
     if blocker.kind is BlockerKind.REPLICAS:
+        # This relies on the blocker having its source written as "Pod namespace/name".
         blocking_pods = (pod for pod in candidate.pods if f"Pod {pod.key}" == blocker.source)
         return any(_lacks_replicas_indefinitely(cluster, pod) for pod in blocking_pods)
     return blocker.kind in _KINDS_NEEDING_USER or blocker.kind is BlockerKind.PROTECTED_POD

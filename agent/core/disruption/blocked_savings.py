@@ -126,6 +126,7 @@ def _updated_record(cluster: ClusterState, pool: NodePool, previous: BlockedSavi
         since = _oldest_pod_start(waste_by_node, now)
         record = BlockedSavings(now, since, per_hour=current, large_at=now, last_day=((since, current),))
     elif _is_over(cluster, previous) and not (previous.is_reported and current >= _WARNING_THRESHOLD):
+        # Start anew, unless a reported waste is still large: its warning then continues with the present nodes.
         record = BlockedSavings(now, since=now, per_hour=current, large_at=now)
     else:
         record = _with_updated_averages(previous, current, now)

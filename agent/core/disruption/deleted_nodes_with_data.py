@@ -74,7 +74,7 @@ def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, nod
 
     drain = drains.by_node.get(node.name)
     reason = Reason(_REASON_CODE, f"node {node.name} is deleted, and keeps only its pods with data")
-    # CLOSED is a cordon. EXCLUDED also takes the node out of its load balancers.
+    # EXCLUDED is a cordon that also takes the node out of its load balancers.
     cordon = CordonRequest(
         CordonState.EXCLUDED if _may_leave_load_balancers(cluster, node, drain) else CordonState.CORDONED, reason
     )
@@ -126,6 +126,6 @@ def _has_data_unknown_to_scheduler(cluster: ClusterState, node: Node, pod: Pod) 
     """Return whether the pod has data on the node's disks that does not bind its replacement to this node."""
     if has_host_path_data(pod, cluster.disposable):
         return True
-    # A volume has a `claim_key` only if its users can run nowhere else.
+    # A volume has a `pvc_key` only if its users can run nowhere else.
     volumes = cluster.local_volumes.get(node.name, ())
     return any(volume.is_claimed_by(pod) and not volume.pvc_key for volume in volumes)

@@ -107,7 +107,7 @@ def _outdated_nodes(plan: DisruptionPlanBuilder) -> set[str]:
             reason = DriftMethod.reason
         else:
             continue
-        # `TIMING` blockers only delay a disruption. With any other, the node stays, and may as well be used.
+        # With a blocker that does more than delay the disruption, the node stays, and may as well be used.
         if all(blocker.kind in START_DELAYING_KINDS for blocker in find_blockers(cluster, candidate, reason)):
             node_names.add(node.name)
     return node_names

@@ -24,9 +24,12 @@ from agent.model.names import INSTANCE_TYPE, ZONE, ClaimName
 
 
 def nodes_to_reserve_for_jobs(plan: DisruptionPlanBuilder) -> set[ClaimName]:
-    """Return the NodeClaims that should have the taint: they run only Jobs, and a single replica could land there."""
+    """Return the NodeClaims that should have the taint: they run only Jobs, and a single replica could land there.
+
+    Call this after all disruption methods have run, because it reads ``plan.result`` and ``plan.blocked``.
+    """
     cluster = plan.cluster
-    receiving_pods = {placement.node for placement in plan.result.placements}
+    nodes_receiving_pods = {placement.node for placement in plan.result.placements}
     unschedulable_pods = _unschedulable_pods(plan)
     # Nodes of the same pool, zone and instance type suit the same pods, so one check serves for all of them.
     attracts_single_replica: dict[tuple[str | None, ...], bool] = {}
@@ -34,7 +37,7 @@ def nodes_to_reserve_for_jobs(plan: DisruptionPlanBuilder) -> set[ClaimName]:
     claim_names: set[ClaimName] = set()
     for candidate in plan.candidates:
         node = candidate.node
-        if node.name in receiving_pods or not _is_removed_after_its_jobs(cluster, candidate):
+        if node.name in nodes_receiving_pods or not _is_removed_after_its_jobs(cluster, candidate):
             continue
         if _only_prepares_volumes(candidate):
             continue

@@ -67,7 +67,7 @@ class DisruptionPlanBuilder:
         self.budgets = BudgetTracker(cluster)
         self.actions: list[DisruptNode] = []
         self.disrupted: set[str] = set()
-        """The names of the nodes and NodeClaims that this plan disrupts."""
+        """The names of the nodes and NodeClaims that this plan disrupts, except those of a static scale-down."""
         self.blocked: list[BlockedNode] = []
         """The nodes that a method would disrupt, each with what prevents it."""
         self.unschedulable_pods: set[PodKey] = set()
@@ -165,6 +165,7 @@ class DisruptionPlanBuilder:
             reason: Why they are disrupted.
             messages: The explanation for each node, by NodeClaim name.
             simulation: The result of ``simulate`` for these nodes. None if nothing is scheduled or launched for them.
+                It replaces ``result``, so no other ``disrupt`` may have come between it and this call.
             immediately: Drain the nodes now, and do not verify the new placements. Otherwise a node is drained only
                 when its replacements are ready.
 
@@ -220,6 +221,7 @@ class DisruptionPlanBuilder:
         planned_node = self._reliable_placements(moving)
         awaiting: set[ClaimName] = set()
         for claim in self.cluster.snapshot.claims:
+            # A pod without a reliable placement (None) may still land on this node.
             if any(
                 key in moving and planned_node.get(key) in {None, claim.node_name} for key in pods_launched_for(claim)
             ):

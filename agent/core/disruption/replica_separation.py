@@ -56,17 +56,32 @@ SEPARATION_REASON: Final = BackoffKind.SEPARATION.code
 _MAX_WORKLOADS_PER_CYCLE: Final = 25
 """How many workloads one cycle examines. If there are more, they take turns."""
 _MAX_SEARCHES_PER_CYCLE: Final = 3
-"""For how many workloads one cycle searches all nodes for free capacity."""
+"""For how many workloads one cycle searches all nodes for free capacity. The queue rotates by as many at a time."""
 _ROTATION_INTERVAL: Final = timedelta(seconds=30)
 """How often other workloads move to the front of the queue."""
 MAX_DELAYED_LAUNCHES: Final = 30
 """No launch is tried while this many are backing off. Their records would crowd out other back-offs."""
 _RELEASE_RETRY_PERIOD: Final = timedelta(seconds=30)
-"""How long a release is retried if the pod's update fails."""
+"""How long a release is retried if the pod's update fails.
+
+It counts from ``ended_at`` of the ``SEPARATION`` back-off, which is the time at which the release was planned.
+"""
 
 
 class Separation(msgspec.Struct, frozen=True):
-    """This cycle's step towards separating the replicas of one Deployment. By default, there is nothing to do."""
+    """This cycle's step towards separating the replicas of one Deployment.
+
+    No step is stored: each cycle derives it anew from the cluster. The steps, in order, with the fields that each sets:
+
+    * Nothing to do, or backing off: at most ``backoffs`` and ``next_at``.
+    * Launch a second node: ``placement`` and ``launch``.
+    * Wait until the second node is ready and has no idle taint: ``placement``.
+    * Taint the shared node: ``placement`` and ``tainted_node``.
+    * Release the pod: ``placement``, ``tainted_node`` and ``release``.
+    * Wait for the replacement pod: ``is_under_way``, and ``tainted_node`` for as long as the taint is needed.
+
+    ``with_separation`` applies the placement and the launch, and ``separation_actions`` the taint and the release.
+    """
 
     placement: Placement | None = None
     """Where the replica is expected to go."""
@@ -81,7 +96,12 @@ class Separation(msgspec.Struct, frozen=True):
     next_at: datetime | None = None
     """When the daemon should decide again, even if nothing changes in the cluster."""
     is_under_way: bool = False
-    """Whether a pod has been released, so that the move is finished whatever else happens."""
+    """Whether an earlier cycle has released the pod. ``plan_disruption`` drops any other step if it disrupts a node."""
+
+    @property
+    def has_second_node(self) -> bool:
+        """Whether this step has found a node for the replica, which may still have to be launched."""
+        return self.placement is not None
 
 
 def plan_separation(cluster: ClusterState, scheduled: SchedulingResult) -> Separation:
@@ -118,7 +138,7 @@ def _first_possible_step(cluster: ClusterState, scheduled: SchedulingResult) -> 
         new_backoffs |= step.backoffs
         searches += 1
         # An impossible launch starts a back-off. Stop then too, because a second try would double the cycle's work.
-        if step.placement is not None or step.backoffs or searches == _MAX_SEARCHES_PER_CYCLE:
+        if step.has_second_node or step.backoffs or searches == _MAX_SEARCHES_PER_CYCLE:
             break
     next_at = earliest_after(snapshot.now, step.next_at, *wake_up_times)
     return replace(step, backoffs=new_backoffs, next_at=next_at)
@@ -176,7 +196,7 @@ def _is_being_released(cluster: ClusterState, replicas: ColocatedReplicas) -> bo
 
 def _next_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: SchedulingResult) -> Separation:
     """Return the next step for replicas that may be separated now. It has no placement if they get no second node."""
-    pod = replicas.youngest
+    pod = replicas.youngest  # ``separated_pods`` and ``second_nodes`` rely on this choice of the pod to move
     second_node = second_nodes.existing_second_node(cluster, replicas, scheduled)
     if second_node is None:
         return _launch_step(cluster, replicas, scheduled)
@@ -293,7 +313,9 @@ def separated_pods(cluster: ClusterState, placements: Iterable[Placement]) -> li
 def with_separation(scheduled: SchedulingResult, separation: Separation) -> SchedulingResult:
     """Return the scheduling result with the replica's placement and launch added.
 
-    The launch replaces the result's own launches. That is safe, because a second node is launched only if it has none.
+    If ``separation`` has a launch, ``scheduled`` must have none, because its launches and prices are overwritten. Two
+    checks ensure that: ``second_nodes.may_launch_second_node`` for the launches of pending pods, and
+    ``disrupt.plan_disruption`` for replacement nodes.
     """
     if separation.placement is None:
         return scheduled

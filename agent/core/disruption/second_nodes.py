@@ -70,7 +70,7 @@ def _schedulable_nodes(cluster: ClusterState) -> list[Node]:
     unusable_names = cluster.once(find_full_nodes) | cluster.once(nodes_with_broken_network)
     targets: list[Node] = []
     for node in cluster.snapshot.nodes:
-        # ``is_full`` means that the node has the daemon's memory taint now; ``find_full_nodes`` are those that need it.
+        # A node may still have the memory taint although ``find_full_nodes`` no longer lists it.
         if not node.unschedulable and not node.has_memory_full_taint and node.name not in unusable_names:
             targets.append(node)
     return sorted(targets, key=lambda node: (node.is_idle, node.name))
@@ -89,7 +89,7 @@ def _is_lasting_target(cluster: ClusterState, pod: Pod, node: Node) -> bool:
     pool = cluster.pool_of(claim)
     if pool is None or pool.allows_downtime:
         return False
-    # A trial node only tests an image or a configuration, and serves no pods.
+    # A test node only tests an image or a configuration, and serves no pods.
     if claim.is_test_node or not claim.is_true("Initialized"):
         return False
     # A node that runs only Jobs is removed when they end, and a replica would prevent that.
@@ -128,6 +128,7 @@ def recent_claims_by_pod(cluster: ClusterState) -> dict[str, list[NodeClaim]]:
 
 def may_launch_second_node(cluster: ClusterState, scheduled: SchedulingResult) -> bool:
     """Return whether launches are allowed now, and no other node is starting that may have capacity for the replica."""
+    # ``replica_separation.with_separation`` overwrites the plan's launches, so it relies on there being none.
     if not may_launch(cluster.snapshot) or scheduled.launches:
         return False
     for claim in cluster.snapshot.claims:

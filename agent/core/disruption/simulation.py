@@ -162,7 +162,8 @@ def _simulate(
         for candidate, blocker in _endless_drains(cluster, nodes, before, replacement.launches):
             stuck.setdefault(candidate.claim.name, NoPlacement(blocker, may_be_temporary=True))
 
-    uses_whole_launch_rate = 0 < len(replacement.launches) == inputs.settings.launches_per_minute
+    launch_count = len(replacement.launches)
+    uses_whole_launch_rate = launch_count > 0 and launch_count == inputs.settings.launches_per_minute
     if stuck and uses_whole_launch_rate and _may_be_replaced_in_steps(nodes, reason):
         # Waiting would not help, because no later minute allows more launches. So the rate does not count as an
         # obstacle: provisioning launches the remaining nodes, and the drain evicts each pod once it has a node.
@@ -212,6 +213,7 @@ def _extract_replacement(
     cluster: ClusterState, before: SchedulingResult, after: SchedulingResult, launch_reason: Reason
 ) -> Replacement:
     """Return the launches that ``after`` adds to ``before``, and the plan's scheduling result with them."""
+    # The scheduler returns the launches that were already decided first, in their order.
     earlier_launches = after.launches[: len(before.launches)]
     new_launches: list[Launch] = []
     for launch in after.launches[len(earlier_launches) :]:

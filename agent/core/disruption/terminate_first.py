@@ -89,7 +89,7 @@ class TerminateFirst(DisruptionMethod):
                     _reword_blocker(plan, candidate, method, f"{limit}, and it cannot go first: {drain_obstacle}")
                     continue
 
-                tries_left[pool_name] = 0
+                tries_left[pool_name] = 0  # only one node of a pool at a time
                 cause = method.why_disrupt(cluster, candidate)
                 message = f"{cause}; it goes before its replacement is launched, because {limit}"
                 _terminate(plan, candidate, Reason(method.reason, message))
@@ -243,9 +243,8 @@ def _why_drain_would_hang(plan: DisruptionPlanBuilder, candidate: Candidate, met
     cluster = plan.cluster
     if isinstance(method, RepairMethod):
         return ""  # pods and PodDisruptionBudgets cannot stop a repair's drain
-    if blocker := blocked_by_protected_pod_or_pdb(cluster, candidate) or blocked_by_unrepeatable_work(
-        cluster, candidate
-    ):
+    blocker = blocked_by_protected_pod_or_pdb(cluster, candidate) or blocked_by_unrepeatable_work(cluster, candidate)
+    if blocker is not None:
         return blocker.message
 
     # Pods without another node cannot become ready before this one is gone. So each PodDisruptionBudget must allow

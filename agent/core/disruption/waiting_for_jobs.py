@@ -52,7 +52,10 @@ _WAITING_METHODS: Final[tuple[DisruptionMethod, ...]] = (
     EmptinessMethod(),
     UnderutilizationMethod(),
 )
-"""The methods for which a node gets or keeps the taint. The first that applies supplies the taint's value."""
+"""The methods for which a node gets or keeps the taint. The first that applies supplies the taint's value.
+
+They are in the order of ``disrupt.METHODS``.
+"""
 _REMOVE_TAINT: Final = ""
 """The value of a ``SetFinishing`` action that removes the taint."""
 
@@ -175,9 +178,8 @@ def _nodes_to_consider(plan: DisruptionPlanBuilder) -> Iterator[Candidate]:
         if not has_work_or_taint or candidate.claim.name in plan.disrupted:
             continue
         # A node whose Job has run for days may never be removed. It is paid for anyway, so it should take new pods.
-        if may_never_finish(candidate.pods_to_wait_for, plan.cluster.snapshot.now) and not _has_deadline(
-            plan, candidate
-        ):
+        has_endless_job = may_never_finish(candidate.pods_to_wait_for, plan.cluster.snapshot.now)
+        if has_endless_job and not _has_deadline(plan, candidate):
             continue
         yield candidate
 
@@ -185,9 +187,8 @@ def _nodes_to_consider(plan: DisruptionPlanBuilder) -> Iterator[Candidate]:
 def _has_deadline(plan: DisruptionPlanBuilder, candidate: Candidate) -> bool:
     """Return whether terminationGracePeriod or EC2's maintenance will end the wait for the node's pods."""
     for method in _WAITING_METHODS:
-        if blocker_override_deadline(plan.cluster, candidate, method.reason) and method.why_disrupt(
-            plan.cluster, candidate
-        ):
+        deadline = blocker_override_deadline(plan.cluster, candidate, method.reason)
+        if deadline and method.why_disrupt(plan.cluster, candidate):
             return True
     return False
 
@@ -223,7 +224,7 @@ def _is_disrupted_later(
 
 def _report_awaited_pods(plan: DisruptionPlanBuilder, finishing: Iterable[_FinishingNode]) -> None:
     """Replace the plan's entries about each tainted node by a single one, which names the pods that it waits for."""
-    # `plan.blocked` is sorted so that the earliest deadline comes first.
+    # `disrupt._soonest_first` has sorted `plan.blocked`, so that a blocker's earliest deadline comes first.
     deadline_entries: dict[str, BlockedNode] = {}
     for entry in plan.blocked:
         if entry.kind == BlockerKind.WORK and entry.until is not None:

@@ -80,7 +80,7 @@ class InterruptionMethod(ForcefulMethod):
         if drain_from is None or cluster.snapshot.now < drain_from:
             return None
         # This method ignores all blockers, but maintenance must not override those such as data on the node. Only
-        # blockers that merely delay a disruption (`TIMING`) give way.
+        # blockers that merely delay a disruption give way.
         blockers = find_blockers(cluster, candidate, MaintenanceMethod.reason)
         if any(blocker.kind not in START_DELAYING_KINDS for blocker in blockers):
             return None

@@ -125,6 +125,7 @@ class DisruptionMethod(ABC):
         for candidate in chosen:
             plan.budgets.count_disruption(candidate.pool)
 
+        # This must come after the counting above, so that the other nodes see the budgets used up.
         for candidate in unblocked:
             if candidate.claim.name in stuck:
                 blocker = stuck[candidate.claim.name].blocker

@@ -222,7 +222,7 @@ def _disabled_repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
         node = candidate.node
         if not node_health.is_long_unready(node, cluster.snapshot.now):
             continue
-        # `problems` leaves out the conditions for which the settings turn repair off.
+        # `unhealthy_conditions` leaves out the conditions for which the settings turn repair off.
         is_repair_enabled = bool(node_health.unhealthy_conditions(node, cluster.snapshot.settings))
         if is_repair_enabled or node.name in plan.disrupted or node_health.has_do_not_repair(candidate.claim, node):
             continue
