@@ -17,7 +17,8 @@ The virtual resources are:
   did not get the expected devices. Every inventory provides it; only that NodePool lists it as missing.
 * An extended resource that a DeviceClass serves, such as ``nvidia.com/gpu``, counts the devices of that class.
 
-In this module, "claim" always means ResourceClaim.
+A *shared* device serves several claims at once, each with one *share* of it. ``allocation`` defines capacities,
+counters and variants. In this module, "claim" always means ResourceClaim.
 """
 
 import hashlib
@@ -62,6 +63,10 @@ from agent.model.resources import (
 
 _MORE_THAN_MAX_PODS: Final = 1 << 10
 """A node with this amount of a resource never runs out if each pod requests 1. A pod that requests it all is alone."""
+_UNKNOWN_DRIVER: Final = ""
+"""Stands for the driver of a DeviceClass that selects no known device, or devices of several drivers."""
+
+# These extend `ALLOCATION_RESOURCE_PREFIX`, by which `without_internal_resources` keeps them out of NodeClaims.
 _CAPACITY_PREFIX: Final = f"{ALLOCATION_RESOURCE_PREFIX}capacity-"
 _COUNTER_PREFIX: Final = f"{ALLOCATION_RESOURCE_PREFIX}counter-"
 _PAUSED_PREFIX: Final = f"{ALLOCATION_RESOURCE_PREFIX}paused-"
@@ -85,8 +90,11 @@ def unsatisfiable_demand(reason: str) -> DeviceDemand:
 class DeviceResourceConverter:
     """Converts claims into resource requests (``demand``), and a node's devices into capacity (``supply``).
 
-    Call ``demand`` for all pods, and set ``paused_resources``, before the first call of ``supply``. Both can define
-    new resources, and ``supply`` caches its results.
+    ``supply`` reports only the resources that ``demand`` and ``paused_resources`` have defined so far. So
+    ``with_devices`` converts all pods before any node: a node that was converted earlier would lack their resources.
+
+    The two sides must match. For each resource that ``_resource_requests`` or ``_compute_demand`` requests,
+    ``_compute_supply`` must report an amount, or the pod fits on no node.
     """
 
     def __init__(
@@ -113,7 +121,8 @@ class DeviceResourceConverter:
         self._matches = matches
 
         self._demand_cache: dict[tuple[ResourceClaimSpec, ...], DeviceDemand] = {}
-        self._supply_cache: dict[DeviceInventory, dict[str, int]] = {}
+        self._supply_cache: dict[tuple[DeviceInventory, frozenset[str]], dict[str, int]] = {}
+        """Keyed by inventory and ``paused_resources``. ``demand`` clears it whenever it may have defined a resource."""
         self._nodes_cache: dict[tuple[DeviceRequest, ...], tuple[NodeName, ...]] = {}
         self._driver_cache: dict[str, str] = {}
 
@@ -150,7 +159,8 @@ class DeviceResourceConverter:
         self._toleration_sets = {request.tolerations for request in requests}
         self._defaulted_capacities = self._capacities_omitted_by(requests)
         """The capacities of shared devices for which some request names no amount, and so consumes the default."""
-        self._drivers_claimed_whole = {self._driver_of(r.device_class) for r in requests if r.count is None} - {""}
+        requests_for_all = filter(_wants_all_devices, requests)
+        self._drivers_claimed_whole = {self._driver_of(r.device_class) for r in requests_for_all} - {_UNKNOWN_DRIVER}
         """The drivers whose devices some request takes with ``allocationMode: All``."""
 
     def _distinct_requests(self, specs: Iterable[ResourceClaimSpec]) -> set[DeviceRequest]:
@@ -180,6 +190,7 @@ class DeviceResourceConverter:
         """Return the resource requests that stand for these claims together. The result is cached."""
         if specs not in self._demand_cache:
             self._demand_cache[specs] = self._compute_demand(specs)
+            self._supply_cache.clear()
         return self._demand_cache[specs]
 
     def _compute_demand(self, specs: Sequence[ResourceClaimSpec]) -> DeviceDemand:
@@ -188,7 +199,8 @@ class DeviceResourceConverter:
             if reason := self._why_unsupported(spec):
                 return unsatisfiable_demand(reason)
         all_variants = tuple(claim_variants(specs, self._classes))
-        if not all_variants[0].requests:
+        takes_no_devices = not all_variants[0].requests  # as with claims that only have adminAccess
+        if takes_no_devices:
             return DeviceDemand()
 
         # A pod has only one set of resource requests. So plan for one variant, and for those with equal requests.
@@ -201,6 +213,7 @@ class DeviceResourceConverter:
         if not self._fits_any(variants, self._inventories.by_instance_type.values()):
             reason = explain_no_instance_type(preferred, self._classes, self._inventories, self._matches)
 
+        # Add a DIGEST resource if no instance type suits the claims, or if device counts alone would misjudge a node.
         needs_own_resource = bool(reason) or not all(
             self._is_device_count_exact(variants, requests, inventory) for inventory in self._all_inventories
         )
@@ -219,7 +232,7 @@ class DeviceResourceConverter:
         """Return why Joinery cannot launch a node for the claim, whatever the instance type, or "" if it may."""
         fewest_devices = 0
         for alternatives in spec.requests:
-            fewest_devices += min(request.count or 1 for request in alternatives)
+            fewest_devices += min(_min_device_count(request) for request in alternatives)
         if fewest_devices > MAX_DEVICES_PER_CLAIM:
             return f"it claims more than {MAX_DEVICES_PER_CLAIM} devices in one claim, which Kubernetes never allocates"
         if spec.has_derived_attributes:
@@ -251,8 +264,7 @@ class DeviceResourceConverter:
         """Return the resource requests for one allocation of the variant, except for its ``DIGEST`` resource."""
         amounts: Counter[str] = Counter()
         for request in variant.requests:
-            wants_all = not request.count
-            device_count = request.count or 1
+            device_count = _min_device_count(request)
 
             # The claim competes with pods that request the same devices as an extended resource.
             for resource, device_class in self.class_by_extended_resource.items():
@@ -264,12 +276,12 @@ class DeviceResourceConverter:
                 amounts[_COUNTER_PREFIX + name] += amount * device_count
 
             driver = self._driver_of(request.device_class)
-            if driver:
+            if driver != _UNKNOWN_DRIVER:
                 amounts[DEVICE_RESOURCE_PREFIX + driver] += device_count
             if driver in self._drivers_claimed_whole:
                 # This works like a read-write lock: ordinary claims take 1, and a claim for all devices takes it all.
                 lock = _all_devices_resource(driver)
-                amounts[lock] = max(amounts[lock], _MORE_THAN_MAX_PODS if wants_all else 1)
+                amounts[lock] = max(amounts[lock], _MORE_THAN_MAX_PODS if _wants_all_devices(request) else 1)
         return Resources.of(amounts)
 
     def _min_capacity_consumption(self, request: DeviceRequest) -> dict[str, int]:
@@ -316,7 +328,7 @@ class DeviceResourceConverter:
             if resource.startswith(DEVICE_RESOURCE_PREFIX)
         ]
         if not fits_per_driver:
-            return False
+            return False  # no request has a known driver, so there is no device count to go by
         return min(fits_per_driver) == count_allocations(variants, inventory, self._matches)
 
     def _exceeds_device_limit_somewhere(self, variant: ClaimVariant) -> bool:
@@ -333,15 +345,17 @@ class DeviceResourceConverter:
 
     def supply(self, inventory: DeviceInventory) -> Mapping[str, int]:
         """Return the resource amounts that a node's free devices provide. Resources with amount 0 are left out."""
-        if inventory not in self._supply_cache:
-            self._supply_cache[inventory] = self._compute_supply(inventory)
-        return self._supply_cache[inventory]
+        cache_key = (inventory, self.paused_resources)
+        if cache_key not in self._supply_cache:
+            self._supply_cache[cache_key] = self._compute_supply(inventory)
+        return self._supply_cache[cache_key]
 
     def _compute_supply(self, inventory: DeviceInventory) -> dict[str, int]:
         amounts = self._device_counts(inventory)
         for name in self._request_sizes_by_capacity:
             amounts[_CAPACITY_PREFIX + name] += self._guaranteed_capacity(inventory, name)
         amounts.update(self._remaining_counters(inventory))
+        # A pause must not keep pods off existing nodes or other NodePools, so every inventory provides its resource.
         for resource in self.paused_resources:
             if resource.startswith(_PAUSED_PREFIX):
                 amounts[resource] += _MORE_THAN_MAX_PODS
@@ -377,7 +391,7 @@ class DeviceResourceConverter:
         This can be less than the free total, because one request cannot be split across devices.
         """
         request_sizes = self._request_sizes_by_capacity[name]
-        unit = math.gcd(*request_sizes)  # any mix of requests consumes a multiple of this
+        unit = math.gcd(*request_sizes)  # any mix of requests consumes a multiple of this; sizes are never 0
         largest_request = max(request_sizes)
         consumed = dict(inventory.consumed)
 
@@ -409,7 +423,8 @@ class DeviceResourceConverter:
                 totals[use.counter_set, use.name] = use.total
 
         remaining: Counter[str] = Counter()
-        if inventory.free and not totals:
+        has_only_whole_devices = inventory.free and not totals
+        if has_only_whole_devices:
             # Counters must not limit a node without partitions: a claim for a whole GPU may still use it.
             for resource, largest_request in self._largest_counter_requests.items():
                 remaining[resource] = _MORE_THAN_MAX_PODS * largest_request
@@ -437,7 +452,7 @@ class DeviceResourceConverter:
             for resource, _ in demand.requests.extended:
                 if resource.startswith(DEVICE_RESOURCE_PREFIX):
                     drivers[resource] = resource.removeprefix(DEVICE_RESOURCE_PREFIX)
-        return {resource: driver for resource, driver in sorted(drivers.items()) if driver}
+        return {resource: driver for resource, driver in sorted(drivers.items()) if driver != _UNKNOWN_DRIVER}
 
     def register_pause_resource(self, specs: tuple[ResourceClaimSpec, ...]) -> str:
         """Return the ``paused-DIGEST`` resource of exactly these claims, and make it known to ``is_offered``."""
@@ -448,7 +463,8 @@ class DeviceResourceConverter:
     def is_offered(self, resource: str, devices: Sequence[Device]) -> bool:
         """Return whether a node with these devices, all of them free, has any of the resource.
 
-        For a ``paused-DIGEST`` resource, return whether the devices satisfy the claims that it stands for.
+        For a ``paused-DIGEST`` resource, return whether the devices satisfy the claims that it stands for. That calls
+        ``demand``. A ``DIGEST`` that this converter has not defined or registered is never offered.
         """
         if resource.startswith(DEVICE_RESOURCE_PREFIX):
             return any(
@@ -484,7 +500,7 @@ class DeviceResourceConverter:
         return any(count_allocations(variants, inventory, self._matches) for inventory in inventories)
 
     def _driver_of(self, class_name: str) -> str:
-        """Return the name of the driver whose devices the DeviceClass selects, or "" unless there is exactly one."""
+        """Return the name of the only driver whose devices the DeviceClass selects, or ``_UNKNOWN_DRIVER``."""
         if class_name not in self._driver_cache:
             selectors = self._classes[class_name].selectors
             drivers: set[str] = set()
@@ -492,8 +508,18 @@ class DeviceResourceConverter:
                 for device in (*inventory.free, *inventory.taken):
                     if device.driver not in drivers and is_selected(selectors, device, self._matches):
                         drivers.add(device.driver)
-            self._driver_cache[class_name] = drivers.pop() if len(drivers) == 1 else ""
+            self._driver_cache[class_name] = drivers.pop() if len(drivers) == 1 else _UNKNOWN_DRIVER
         return self._driver_cache[class_name]
+
+
+def _wants_all_devices(request: DeviceRequest) -> bool:
+    """Return whether the request has ``allocationMode: All``."""
+    return request.count is None
+
+
+def _min_device_count(request: DeviceRequest) -> int:
+    """Return how many devices the request needs at least. ``allocationMode: All`` needs one."""
+    return request.count or 1
 
 
 def _classes_serving(extended_resources: Collection[str], classes: Sequence[DeviceClass]) -> dict[str, DeviceClass]:
@@ -532,6 +558,7 @@ def _digest_resource(content: object, prefix: str = ALLOCATION_RESOURCE_PREFIX) 
 
 @lru_cache(maxsize=1024)
 def _pause_resource_name(specs: tuple[ResourceClaimSpec, ...]) -> str:
+    """Return the ``paused-DIGEST`` name. Pauses are stored under it, so they stop applying if the digest changes."""
     return _digest_resource(specs, _PAUSED_PREFIX)
 
 

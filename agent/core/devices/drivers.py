@@ -87,7 +87,7 @@ class _Gpu(NamedTuple):
 
 
 _ALL_GPUS: Final = 8
-"""The number of GPUs of the largest listed instance types. As ``gpus_per_root``, it puts them all under one root."""
+"""As ``gpus_per_root``, this puts all GPUs under one root, because no listed instance type has more."""
 _L4: Final = _Gpu("NVIDIA L4", "Ada Lovelace", "8.9.0", "23034Mi")
 _GPUS: Final = {
     "g4dn": _Gpu("Tesla T4", "Turing", "7.5.0", "15Gi", gpus_per_root=_ALL_GPUS),
@@ -111,7 +111,10 @@ _GPUS: Final = {
 }
 """Keyed by instance type or by family. An entry for the instance type takes precedence."""
 _EFA_ADAPTERS_PER_GPU: Final = {"p5.48xlarge": 4, "p5e.48xlarge": 4}
-"""The instance types whose adapters are known to share PCIe roots with their eight GPUs."""
+"""The instance types whose adapters are known to share PCIe roots with their GPUs."""
+
+_GPUS_OF_EFA_TYPES: Final = 8
+"""The number of GPUs of every instance type in ``_EFA_ADAPTERS_PER_GPU``."""
 _NEURON_GROUP_SIZES: Final = (1, 4, 8, 16)
 """The sizes of the groups of connected devices on a full-size Trainium instance."""
 _FULL_NEURON_COUNT: Final = 16
@@ -127,7 +130,7 @@ def expected_devices(
 
     Args:
         instance_type: The instance type, with NodeOverlays already applied to its capacity.
-        overlays: The NodeOverlays that describe a device, highest weight first.
+        overlays: The NodeOverlays to apply, highest weight first. Each must have at least one entry in ``devices``.
         sharing_mode: The value of the EC2NodeClass's annotation ``GPU_SHARING_ANNOTATION``, or "".
     """
     capacity = instance_type.capacity
@@ -275,7 +278,7 @@ def _efa_adapters(type_name: str, count: int) -> Iterator[Device]:
     )
     # The topology can be predicted only for a known layout, and only if all adapters are attached.
     adapters_per_gpu = _EFA_ADAPTERS_PER_GPU.get(type_name, 0)
-    has_known_roots = count == adapters_per_gpu * _ALL_GPUS
+    has_known_roots = count == adapters_per_gpu * _GPUS_OF_EFA_TYPES
     has_neuron_groups = type_name == "trn2.48xlarge" and count == _FULL_NEURON_COUNT
 
     for index in range(count):

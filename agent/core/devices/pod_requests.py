@@ -102,7 +102,7 @@ class ResourceClaimTranslator:
         held_by_node: dict[NodeName, Resources] = defaultdict(Resources)
         for group in self._group_by_shared_claims(self._claims_by_pod.values()):
             demand = self._demand_of(group)
-            leader = group[0].pod
+            leader = group[0].pod  # `_colocate` takes the first pod as the leader too
             for pod in _colocate([_with_node_terms(claims.pod, claims.node_terms) for claims in group]):
                 requests = pod.requests + demand.requests if pod.key == leader.key else pod.requests
                 pods[pod.key] = replace(pod, requests=requests, device_failure=demand.unschedulable_reason)
@@ -229,14 +229,13 @@ class ResourceClaimTranslator:
         for own_id, claims in enumerate(all_claims):
             groups[own_id] = [claims]
             pod = claims.pod
-            is_schedulable = is_pending(pod) or (
-                pod.node_name is not None and is_active(pod) and not pod.is_daemonset_pod
-            )
-            if not is_schedulable:
-                continue
+            may_be_rescheduled = pod.node_name is not None and is_active(pod) and not pod.is_daemonset_pod
+            if not is_pending(pod) and not may_be_rescheduled:
+                continue  # it remains a group of its own
 
             # Pods that stay are grouped node by node. Pending pods and pods on disrupted nodes all go under None.
             node_name = pod.node_name if pod.node_name in self._remaining_nodes else None
+            # Merge the pod's group and all groups that use one of its claims into the oldest of them.
             linked_ids = {group_id_by_claim.get((key, node_name), own_id) for key in claims.to_allocate}
             target_id, *merged_ids = sorted(linked_ids | {own_id})
             merged_members = []

@@ -37,7 +37,8 @@ def with_default_spread(
     def with_defaults(pod: Pod) -> Pod:
         if pod.spread or pod.is_daemonset_pod or pod.is_mirror or pod.scheduler_name not in defaults:
             return pod
-        # The replicas of a workload have the same key, so their constraints are built only once.
+        # The replicas of a workload have the same key, so their constraints are built only once. The key must
+        # cover every field of the pod that `_default_selector` and the index read.
         cache_key = (pod.scheduler_name, pod.meta.namespace, pod.owner_kind, pod.owner_uid, *pod.meta.labels.items())
         constraints = cache.get(cache_key)
         if constraints is None:

@@ -125,7 +125,7 @@ class SchedulingInput(msgspec.Struct, frozen=True):
                 continue
             # A node stops counting once its removal is stored in the API server. Otherwise a full pool could never
             # replace a node, and a blocked drain would keep pods waiting. The cluster-wide limits still cover its cost.
-            if _is_being_removed(state_node) and self.pending_deletions.isdisjoint(state_node.names):
+            if _is_removal_decided(state_node) and self.pending_deletions.isdisjoint(state_node.names):
                 continue
             claims.append(claim)
         return (*claims, *self.planned_claims, *self.strays)
@@ -156,7 +156,7 @@ class SchedulingInput(msgspec.Struct, frozen=True):
         return Reason("UnsupportedConstraint", message)
 
 
-def _is_being_removed(state_node: StateNode) -> bool:
+def _is_removal_decided(state_node: StateNode) -> bool:
     """Return whether the node is deleted, interrupted, or has a NodeClaim that is marked for disruption.
 
     Unlike in ``StateNode.is_being_removed``, the disruption taint alone does not count, because it may be removed

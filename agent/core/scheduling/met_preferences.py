@@ -89,7 +89,7 @@ class _PreferenceChecker(msgspec.Struct):
                 met_affinity.append(_as_required(term))
         met_anti_affinity = []
         for term in pod.preferred_anti_affinity:
-            if self._count_neighbors(pod, term, node_labels) == 0:
+            if self._count_neighbors(pod, term, node_labels) == 0:  # None does not count as met
                 met_anti_affinity.append(_as_required(term))
         spreads = [spread for spread in pod.spread if spread.hard]
         for spread in _soft_spreads(pod):
@@ -149,7 +149,10 @@ class _PreferenceChecker(msgspec.Struct):
         return self._domains_cache[key]
 
     def _selector_number(self, pod: Pod, term: _Term) -> int:
-        """Return the number for the pods that the term selects, and register it if it is new."""
+        """Return the number for the pods that the term selects, and register it if it is new.
+
+        Pods are counted only for the terms that ``_register_selectors`` lists, so add any new kind of term there.
+        """
         namespace = pod.meta.namespace
         if isinstance(term, TopologySpread):
             pod_selector = PodSelector(term.selector, frozenset({namespace}))

@@ -1,11 +1,11 @@
 """Answers the questions about a pod that provisioning, disruption and draining must all answer in the same way.
 
-* Does it need a node now? See ``pending``.
+* Does it need a node now? See ``find_pending_pods``.
 * Will it need another node when its own is removed? See ``is_reschedulable`` and ``needs_replacement_capacity``.
 * May it be evicted? See ``may_be_evicted``, and the functions about PodDisruptionBudgets (PDBs).
 * How disruptive is its eviction? See ``eviction_cost``.
 
-A *gang* is a group of pods that their scheduler starts all together or not at all. A pod *goes with its node* if it
+A *gang* is a group of pods that their scheduler starts all together or not at all. A pod is *tied to its node* if it
 serves only that node, as DaemonSet pods and static pods do.
 """
 

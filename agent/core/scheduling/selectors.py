@@ -22,6 +22,10 @@ _NAMESPACE_NAME_LABEL: Final = "kubernetes.io/metadata.name"
 """Kubernetes sets this label on every namespace, with the namespace's name as its value."""
 _WILDCARD_ADDRESSES: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - compared with, not bound to
 
+# Besides a single IP address, a host port is counted in these two scopes. Neither value is a valid address.
+_ANY_ADDRESS_SCOPE: Final = "taken"
+_WILDCARD_SCOPE: Final = "every"
+
 
 class PodSelector(msgspec.Struct, frozen=True):
     """Selects the pods that have certain labels and are in one of certain namespaces."""
@@ -34,8 +38,8 @@ class PodSelector(msgspec.Struct, frozen=True):
 class SelectorRegistry(msgspec.Struct):
     """Numbers the pod selectors of one scheduling run, and matches pods against them.
 
-    Register all selectors with ``number`` before the first call of ``matching``. That call builds an index, which is
-    never updated.
+    ``register`` all selectors before the first call of ``matching``. That call builds an index, which is never
+    updated, so a selector that is new after it matches no pod. Host ports may be registered at any time.
     """
 
     namespaces: Mapping[str, Mapping[str, str]]
@@ -125,8 +129,8 @@ class SelectorRegistry(msgspec.Struct):
         own_numbers: set[int] = set()
         conflicting_numbers: set[int] = set()
         for port in host_ports:
-            on_any_address = self._port_number(port, "taken")
-            on_wildcard = self._port_number(port, "every")
+            on_any_address = self._port_number(port, _ANY_ADDRESS_SCOPE)
+            on_wildcard = self._port_number(port, _WILDCARD_SCOPE)
             if port.address in _WILDCARD_ADDRESSES:
                 own_numbers |= {on_any_address, on_wildcard}
                 conflicting_numbers |= {on_any_address}
