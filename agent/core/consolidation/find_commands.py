@@ -86,7 +86,7 @@ class ConsolidationSearch(ConsolidationStrategy):
         Args:
             cluster: The current state.
             inputs: The scheduler's input, which must have all pods of the candidates.
-            candidates: The nodes whose disruption nothing blocks.
+            candidates: The nodes whose disruption nothing blocks. Each must have a pod to reschedule.
             budgets: The NodePools' disruption budgets.
             find_replacement: Runs the scheduler.
             why_refused: Returns the objection that validation would have to a command, or "". Such a command is not
@@ -127,7 +127,7 @@ class ConsolidationSearch(ConsolidationStrategy):
         self.rejected_claims: set[ClaimName] = set()
         """The nodes whose removal was rejected by validation or because of CPU credits."""
         self._drainable: set[ClaimName] = set()
-        """The nodes whose pods ``simulate_drains`` could fit on other nodes."""
+        """The nodes whose pods ``simulate_drains`` could fit on other nodes. Empty until that has run."""
         self._objections: dict[ClaimName, str] = {}
         """The objections to the nodes that were tried alone."""
 
@@ -151,6 +151,8 @@ class ConsolidationSearch(ConsolidationStrategy):
         Raises:
             PlanInvalid: The final check found that the replacement is not cheaper, which is a bug.
         """
+        # The order matters. If the base class finds nothing, it has run ``simulate_drains``, which fills ``_drainable``
+        # for the single-node tries and for ``explain_unconsolidated``.
         command = super().find_command() or self._try_single_nodes()
         if command is not None:
             to_remove, replacement = command
@@ -238,7 +240,7 @@ class ConsolidationSearch(ConsolidationStrategy):
 
         The requests of the other pods, such as DaemonSet pods, are subtracted from the node's size first.
         """
-        all_pods = self._cluster.pods_by_node[candidate.node.name]
+        all_pods = self._cluster.pods_by_node[candidate.node.name]  # an empty node is never a candidate here
         reschedulable = {pod.key for pod in candidate.pods}
         overhead = Resources.total(
             pod.requests for pod in all_pods if pod.key not in reschedulable and not pod.is_finished
@@ -253,7 +255,8 @@ class ConsolidationSearch(ConsolidationStrategy):
     def simulate_drains(self, ordered: Sequence[Candidate]) -> list[Candidate]:
         """Drain the nodes in the simulation, in this order. Return those whose pods all fit on the remaining nodes.
 
-        Each successful drain uses up capacity. Affinities and topology spread constraints are respected.
+        Each successful drain uses up capacity. Affinities and topology spread constraints are respected. The drains
+        are not undone, so call this only once per search.
         """
         simulator = self._scheduling.placer
         assert isinstance(simulator, PodMoveSimulator)
@@ -363,7 +366,8 @@ class ConsolidationSearch(ConsolidationStrategy):
                 return None
             narrowed_launches += narrowed
 
-        # The replacement's launches are the last ones in the result of the whole plan.
+        # The replacement's launches are the last ones in the result of the whole plan (see ``Replacement.launches``).
+        # There is at least one, because the replacement has a price.
         other_launches = replacement.result.launches[: -len(narrowed_launches)]
         result = replace(replacement.result, launches=(*other_launches, *narrowed_launches))
         return Replacement(result, tuple(narrowed_launches))

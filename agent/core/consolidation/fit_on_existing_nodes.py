@@ -72,6 +72,7 @@ class PodMoveSimulator(PodPlacer):
         if all(self._move_group(number, keys) for number, keys in pods_by_group.items()):
             return True
 
+        # Roll back. Whatever ``_put_on_node`` or the lines above change has to be restored here.
         self._undo_placements()
         for entries, keys in removed:
             add_to_counts(entries, len(keys))

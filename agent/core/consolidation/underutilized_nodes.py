@@ -37,7 +37,10 @@ from agent.model.names import PoolName
 from agent.model.resources import Resources
 
 UNDERUTILIZATION_POLICIES: Final = frozenset({"WhenEmptyOrUnderutilized", "Balanced"})
-"""The values of consolidationPolicy that allow removing nodes that are not empty."""
+"""The values of consolidationPolicy that allow removing nodes that are not empty.
+
+If you add one, also add it to ``savings._MIN_GAIN_BY_POLICY``.
+"""
 _OVERPRICED_MARGIN: Final = 0.1
 """A node is overpriced if its used part costs more than its pods would cost elsewhere, by more than this fraction."""
 _MAX_NODES_PER_MERGE: Final = 4
@@ -87,7 +90,8 @@ class ConsolidationStrategy(ABC):
 
     def find_command(self) -> ConsolidationCommand | None:
         """Return the first set of nodes whose removal saves enough, with its replacement, or None."""
-        # Each strategy, with whether it may launch nodes. It runs when first needed, and is cached for round two.
+        # Each strategy, with whether it may launch nodes. It runs when first needed, and is cached for round two. The
+        # cache is not only for speed: ``_drainable_nodes`` changes the simulation, and so must not run twice.
         strategies = (
             (cache(self._overpriced_nodes), True),
             (cache(self._drainable_nodes), False),
@@ -214,7 +218,7 @@ class ConsolidationStrategy(ABC):
 
 
 def has_job_pods(candidate: Candidate) -> bool:
-    return candidate.job_rank > -inf
+    return candidate.job_rank > -inf  # see ``Candidate.job_rank``
 
 
 def has_few_long_running_pods(candidate: Candidate) -> bool:
@@ -229,6 +233,7 @@ def _without_identical_replacements(to_remove: Sequence[Candidate], replacement:
 
     Returns an empty list if there are no such nodes, to tell the caller that there is nothing else to try.
     """
+    # A match requires ``Launch.pods`` to be sorted, like ``pod_keys`` below.
     launched = {(*launch.pods, str(launch.instance_type), str(launch.capacity_type)) for launch in replacement.launches}
 
     def is_launched_again(candidate: Candidate) -> bool:

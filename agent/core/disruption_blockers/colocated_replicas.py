@@ -235,6 +235,7 @@ def _node_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
 def _budget_blocker(cluster: ClusterState, pool: NodePool, node: Node) -> str:
     """Return a message if a disruption budget of the pool forbids a move off this node now, else ""."""
     if cluster.claim_of(node.name) is not None:
+        # This shared tracker does not count the disruptions that the current plan adds.
         allowed_count, message = cluster.once(BudgetTracker).allowed(pool, _DISRUPTION_REASON)
     else:
         # A fixed worker is not one of the pool's nodes, so only a budget of zero stops its pods from moving.

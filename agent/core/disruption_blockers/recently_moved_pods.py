@@ -28,7 +28,10 @@ from agent.model.reasons import Reason
 from agent.model.resources import ZERO, Resources
 
 ONGOING: Final = datetime(MAXYEAR - 1, 1, 1, tzinfo=UTC)
-"""Stands for the end of a period while the controller still has pods on a node that is being drained."""
+"""Stands for the end of a period while the controller still has pods on a node that is being drained.
+
+It is stored in the ConfigMap and recognized by equality, so do not change its value.
+"""
 _MAX_STORED_CONTROLLERS: Final = 2000
 """A ConfigMap holds only 1 MiB, so the oldest periods beyond this number are dropped."""
 

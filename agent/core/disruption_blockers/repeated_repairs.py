@@ -31,7 +31,8 @@ _MAX_CLOCK_SKEW: Final = timedelta(minutes=1)
 def repair_subject(cluster: ClusterState, candidate: Candidate) -> str:
     """Return the key under which the node's repair is counted, such as "default/Ready".
 
-    It consists of the NodePool's name and the type of the unhealthy condition that is due first.
+    It consists of the NodePool's name and the type of the unhealthy condition that is due first. The key is
+    stored, so a change of its format resets all counts.
     """
     problems = node_health.unhealthy_conditions(candidate.node, cluster.snapshot.settings)
     condition_type = problems[0].condition.type if problems else ""
@@ -42,12 +43,17 @@ def replaces_repaired_node(claim: NodeClaim, repair: Backoff) -> bool:
     """Return whether the NodeClaim seems to have been launched to replace the node of the recorded repair."""
     if claim.meta.created_at is None or claim.name == repair.claim:
         return False
-    time_since_repair = claim.meta.created_at - repair.ended_at
-    return -_MAX_CLOCK_SKEW <= time_since_repair <= _REPLACEMENT_WINDOW
+    repair_began_at = repair.ended_at  # ``record_repairs`` writes the back-off at the start of the repair
+    launch_delay = claim.meta.created_at - repair_began_at
+    return -_MAX_CLOCK_SKEW <= launch_delay <= _REPLACEMENT_WINDOW
 
 
 def record_repairs(cluster: ClusterState, repaired: Iterable[Candidate]) -> Backoffs:
-    """Return the back-offs to store for the repairs of these nodes, which are about to begin."""
+    """Return the back-offs to store for the repairs of these nodes, which are about to begin.
+
+    Call it in the cycle that starts the repairs. It sets ``Backoff.ended_at`` to now, and ``replaces_repaired_node``
+    takes that for their start.
+    """
     records = {}
     for candidate in repaired:
         subject = repair_subject(cluster, candidate)

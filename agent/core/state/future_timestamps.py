@@ -21,6 +21,7 @@ from agent.model.times import parse_time, rfc3339
 _MAX_CLOCK_SKEW: Final = timedelta(days=1)
 """How far ahead a time may be and still count as plausible. A clock in the wrong time zone stays within this."""
 _POD_TIME_FIELDS: Final = ("ready_since", "started_at", "running_since", "crashed_at")
+"""The fields of ``Pod`` to correct. They are read by name, so no type check notices if one is renamed."""
 _TIME_ANNOTATIONS: Final = (
     names.CORDONED_AT,
     names.DRAINED_AT,

@@ -264,7 +264,9 @@ def _inferred_usage(
     Returns 0 if a larger pod was evicted in the same incident, or if another pod's usage is unknown.
     """
     usage_by_pod = {}
-    for other in all_evictions:  # they include ``eviction`` itself
+    # This finds at least ``eviction`` itself, because the caller has checked that it ran out of memory. The incident's
+    # other evictions may be earlier or later.
+    for other in all_evictions:
         is_same_incident = other.node == eviction.node and abs(other.at - eviction.at) < METRICS_DELAY
         if is_same_incident and ran_out_of_memory(other):
             usage_by_pod[other.pod] = other.used_bytes
@@ -277,7 +279,7 @@ def _inferred_usage(
             continue
         used_bytes = _reading_or_peak(snapshot, pod) or pod.requested_bytes
         if not used_bytes and not pod.is_tied_to_node:
-            return 0
+            return 0  # unknown usage; only a DaemonSet's pod or the like may count as zero
         usage_by_pod[pod.key] = used_bytes
 
     used_by_others = sum(amount for pod_key, amount in usage_by_pod.items() if pod_key != eviction.pod)

@@ -9,6 +9,13 @@ Everything that depends on the reason is in one table, ``POLICIES_BY_REASON``.
 A removal has two phases. First the NodeClaim has the condition DisruptionReason, and waits for its replacements. Then
 it is deleted, and the node is drained. A fixed worker, which is a node that Joinery did not launch, has no NodeClaim;
 `joinery replace` labels it instead.
+
+A deleted NodePool shows in three ways, which need not agree:
+
+* ``_is_owner_pool_gone`` is the plain fact.
+* The reason ``POOL_DELETED`` means that the pool is gone, and that Joinery was not already disrupting the node.
+* ``NodeDisruption.is_pool_deleted`` means that the pool is gone, and that the drain waits for capacity elsewhere,
+  whatever its reason. It becomes False once the user deletes the Node, while the reason stays the same.
 """
 
 from collections.abc import Callable, Iterable
@@ -148,12 +155,23 @@ POLICIES_BY_REASON: Final[dict[ReasonCode, DisruptionPolicy]] = {
 
 
 def policy_of(reason: ReasonCode) -> DisruptionPolicy:
-    """Return the policy for a reason. An unknown one, which another release may have stored, counts as a deletion."""
+    """Return the policy for a reason. An unknown one, which another release may have stored, counts as a deletion.
+
+    That is not harmless: only data blocks a deletion, no budget limits it, and its pods may stay Pending. So add every
+    new reason to ``POLICIES_BY_REASON``. ``candidates.as_candidate`` relies on "" not counting as consolidation.
+    """
     return POLICIES_BY_REASON.get(reason, POLICIES_BY_REASON[DELETED])
 
 
 class NodeDisruption(msgspec.Struct, frozen=True):
-    """The state of a node's removal."""
+    """The state of a node's removal.
+
+    It is in one of three phases:
+
+    * Waiting: ``drain_started_at`` is None. The replacements are not ready, or the fixed worker is not cordoned.
+    * Drain begun: ``drain_started_at`` is set, but ``cordoned_at`` is None, so pods may still arrive.
+    * Cordoned: both are set.
+    """
 
     claim: NodeClaim | None
     """None for a fixed worker."""
@@ -171,7 +189,10 @@ class NodeDisruption(msgspec.Struct, frozen=True):
     cordoned_at: datetime | None = None
     """Since when kube-scheduler certainly binds no more pods to the node. None if it still may."""
     is_pool_deleted: bool = False
-    """Whether its NodePool was deleted, and nothing else demands the removal of this node. See ``deleted_pools``."""
+    """Whether the drain waits for capacity elsewhere, because the NodePool was deleted. See ``deleted_pools``.
+
+    False despite a deleted pool if the user has demanded this node's removal, or if the node is being repaired.
+    """
 
     @property
     def policy(self) -> DisruptionPolicy:
@@ -210,12 +231,15 @@ class NodeDisruption(msgspec.Struct, frozen=True):
     ) -> NodeDisruption:
         """Return the state of a NodeClaim that is being disrupted or is deleted. ``pods`` are those on its node."""
         reason = _removal_reason(claim, pool)
-        is_ordered = _is_removal_demanded(snapshot, claim, node, pool, policy_of(reason.code))
-        has_lost_pool = _is_pool_deleted(claim, pool) and not is_ordered and not node_health.is_under_repair(claim)
+        is_demanded = _is_removal_demanded(snapshot, claim, node, pool, policy_of(reason.code))
+        waits_for_capacity = (
+            _is_owner_pool_gone(claim, pool) and not is_demanded and not node_health.is_under_repair(claim)
+        )
 
-        if has_lost_pool:
+        if waits_for_capacity:
             grace_deadline = None  # ``deleted_pools`` applies the period later, once all pods can be rescheduled
         elif reason.code == POOL_DELETED:
+            # The user has ended that wait, usually by deleting the Node.
             grace_deadline = _deadline_after_pool_deletion(claim, node)
         else:
             grace_deadline = termination_deadline_of(claim)
@@ -231,9 +255,9 @@ class NodeDisruption(msgspec.Struct, frozen=True):
             deadline=_earliest(ec2_deadline, repair_deadline, grace_deadline),
             skips_graceful_drain=_is_dead(claim, node, instance) or is_unused_test_node,
             is_reclaimed=ec2_deadline is not None and ec2_deadline - snapshot.now <= SPOT_NOTICE,
-            may_leave_pods_pending=is_ordered,
+            may_leave_pods_pending=is_demanded,
             cordoned_at=_cordoned_at(claim),
-            is_pool_deleted=has_lost_pool,
+            is_pool_deleted=waits_for_capacity,
         )
 
     @classmethod
@@ -261,12 +285,12 @@ def _removal_reason(claim: NodeClaim, pool: NodePool | None) -> Reason:
         return disruption_reason
     # Kubernetes' garbage collector has deleted such a NodeClaim. Taking that for a user's decision to remove this node
     # could lose the node's data.
-    if _is_pool_deleted(claim, pool):
+    if _is_owner_pool_gone(claim, pool):
         return Reason(POOL_DELETED, f"NodePool {claim.pool} was deleted")
     return Reason(DELETED, f"NodeClaim {claim.name} was deleted")
 
 
-def _is_pool_deleted(claim: NodeClaim, pool: NodePool | None) -> bool:
+def _is_owner_pool_gone(claim: NodeClaim, pool: NodePool | None) -> bool:
     """Return whether the NodePool that owned the NodeClaim is deleted. ``pool`` is the current one of that name."""
     if pool is None:
         return claim.pool is not None
@@ -286,7 +310,7 @@ def _is_removal_demanded(
         return True
     # With the setting terminateFirst, a node is removed before its replacement if that needs the node's own slot.
     may_terminate_first = snapshot.settings.terminate_first and not policy.is_consolidation
-    if may_terminate_first and not _is_pool_deleted(claim, pool) and why_replacement_needs_slot(claim, pool):
+    if may_terminate_first and not _is_owner_pool_gone(claim, pool) and why_replacement_needs_slot(claim, pool):
         return True
     # The pool may have been scaled to zero, or entered its closed hours, after the drain began for another reason.
     return pool is not None and (pool.replicas == 0 or launches_resume_at(pool, snapshot.now) is not None)
@@ -305,7 +329,10 @@ def why_replacement_needs_slot(claim: NodeClaim, pool: NodePool | None) -> str:
 
 
 def _is_dead(claim: NodeClaim, node: Node | None, instance: Instance | None) -> bool:
-    """Return whether the node serves nobody: it fails a status check, is not Ready, or is stopped or terminated."""
+    """Return whether the node serves nobody: it fails a status check, is not Ready, or is stopped or terminated.
+
+    This skips the graceful drain. ``blocking_rules._is_dead`` decides whether data is lost, and so is stricter.
+    """
     if names.FAILED_STATUS_CHECK in claim.meta.annotations:
         return True
     if node is not None and node.ready != "True":
@@ -386,6 +413,7 @@ def _ec2_deadline(claim: NodeClaim, now: datetime) -> datetime | None:
     maintenance = maintenance_at(claim)
     if maintenance is not None and maintenance < (claim.meta.deleted_at or now):
         maintenance = None  # it began before the drain did, so it is over
+    # Only on an interrupted NodeClaim is this annotation EC2's deadline. Otherwise see ``termination_deadline_of``.
     interruption = (
         parse_time_annotation(claim.meta, names.TERMINATION_TIMESTAMP) if claim.interruption is not None else None
     )
