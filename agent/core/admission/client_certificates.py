@@ -53,7 +53,7 @@ _ALLOWED_USAGES: Final = (
     ("client auth", "digital signature"),
     ("client auth", "digital signature", "key encipherment"),  # RSA keys
 )
-"""Each entry is sorted."""
+"""Each entry must be sorted, because it is compared with the CSR's sorted usages."""
 _ROLE_TAG_BASE: Final = "base"
 _ROLE_TAG_CONTROL_PLANE: Final = "control-plane"
 
@@ -308,8 +308,7 @@ def _why_not_newly_booted(request: CertificateRequest, instance: Instance, evide
         return ""
     return (
         f"instance {instance.id} was started more than {format_duration(_JOIN_WINDOW_SECONDS)} before it, "
-        "and the token alone "
-        "admits only instances that are booting; replace the instance, or use: `joinery join`"
+        "and the token alone admits only instances that are booting; replace the instance, or use: `joinery join`"
     )
 
 

@@ -34,7 +34,7 @@ _ALLOWED_USAGES: Final = (
     ("digital signature", "server auth"),
     ("digital signature", "key encipherment", "server auth"),  # RSA keys
 )
-"""Each entry is sorted."""
+"""Each entry must be sorted, because it is compared with the CSR's sorted usages."""
 _WARN_AFTER: Final = timedelta(minutes=1)
 """How long another approver gets before Joinery warns about a CSR that it does not approve."""
 _ABANDONED_AFTER: Final = timedelta(minutes=20)

@@ -40,9 +40,9 @@ class CordonState(IntEnum):
     UNCHANGED = 1
     """The rule cannot tell in this cycle, so nothing is written."""
     CORDONED = 2
-    """Closed to new pods, by a cordon, a taint or both."""
+    """The node takes no new pods, because of ``spec.unschedulable``, a taint or both."""
     EXCLUDED = 3
-    """Closed to new pods, and also excluded from load balancers."""
+    """As CORDONED, and the node is also excluded from load balancers."""
 
 
 class CordonRequest(NamedTuple):
@@ -52,9 +52,9 @@ class CordonRequest(NamedTuple):
     reason: Reason = Reason("Opened", "")
     """Reported with the write."""
     by_cordon: bool = True
-    """Whether a closed node gets ``spec.unschedulable``."""
+    """Whether CORDONED and EXCLUDED set ``spec.unschedulable``."""
     by_taint: bool = False
-    """Whether a closed node gets the disruption taint. This has an effect only once its NodeClaim is being deleted."""
+    """Whether they set the disruption taint. This has an effect only once the NodeClaim is being deleted."""
     evictions: tuple[ObjectRef, ...] = ()
     """Pods whose eviction is requested once after the write. Their PodDisruptionBudgets are expected to reject it."""
 
@@ -64,7 +64,10 @@ _PURPOSES_WITH_TIMESTAMP: Final = frozenset({CordonReason.DRAIN, CordonReason.SW
 """The purposes for which the time of the cordon is stored in the annotation ``names.CORDONED_AT``."""
 
 type CordonRequests = Mapping[CordonReason, Mapping[str, CordonRequest]]
-"""The requests of each rule, by node name. A rule that did not run in this cycle has no entry at all."""
+"""The requests of each rule, by node name. A rule that did not run in this cycle has no entry at all.
+
+That differs from an empty entry, which uncordons all nodes that the rule has cordoned.
+"""
 
 type _Patch = dict[str, str | None]
 """Changes to labels or annotations. A value of None removes the key."""
@@ -100,7 +103,7 @@ def _winning_request(
     """Return the first request for the node that does not uncordon it, with its purpose; or else one that does."""
     current_purpose = cordon_reason_of(node, claim)
     uncordon_request = request_uncordon(Reason("Opened", f"nothing keeps node {node.name} closed any longer"))
-    for purpose in CordonReason:  # in order of precedence
+    for purpose in CordonReason:  # the order of the enum's members is their precedence
         if purpose is current_purpose and purpose not in requests and not _has_ended(node, claim, purpose):
             return purpose, UNCHANGED  # the rule that cordoned the node did not run
         request = requests.get(purpose, {}).get(node.name)
@@ -110,7 +113,7 @@ def _winning_request(
             return purpose, request
         uncordon_request = request  # its reason is more specific
 
-    # The purpose of a request that closes nothing is never written, so any will do.
+    # The purpose of a request to uncordon is never written, so any will do.
     purpose = current_purpose or CordonReason.DRAIN
     if _is_too_early_to_uncordon(node, claim):
         return purpose, UNCHANGED
@@ -157,12 +160,12 @@ def build_cordon_write(
     """Return the one write that puts the node into the requested state, or None if nothing has to change."""
     if request.state is CordonState.UNCHANGED:
         return None
-    should_close = request.state is not CordonState.UNCORDONED
+    should_block_pods = request.state is not CordonState.UNCORDONED
     has_foreign_cordon = is_cordoned_by_other(node, claim)
-    should_own_cordon = should_close and request.by_cordon and not has_foreign_cordon
+    should_own_cordon = should_block_pods and request.by_cordon and not has_foreign_cordon
     should_be_cordoned = should_own_cordon or has_foreign_cordon
 
-    if should_close:
+    if should_block_pods:
         cordon_annotation: CordonAnnotation | None = CordonAnnotation(purpose, should_own_cordon)
     elif names.REPLACE_LABEL in node.meta.labels:
         # Without an annotation, a user's later cordon on a node with this label would count as that of

@@ -8,8 +8,8 @@ not show which of the two is at fault, so:
 * The instance type is avoided if the zone works, or once the type has failed in two zones or three times in one. It is
   not avoided if another node of that type has become ready meanwhile.
 
-This is only a preference: pods that can run nowhere else still get the avoided capacity. ``avoided`` and ``notices``
-also cover the capacity that EC2 keeps reclaiming early, which ``short_lived_capacity`` tracks.
+This is only a preference: pods that can run nowhere else still get the avoided capacity. ``list_avoided_capacity``
+and ``notices`` also cover the capacity that EC2 keeps reclaiming early, which ``short_lived_capacity`` tracks.
 """
 
 from collections import defaultdict
@@ -40,8 +40,12 @@ class _LaunchTarget(NamedTuple):
     instance_type: str
 
     @property
+    def is_fully_known(self) -> bool:
+        return "" not in self
+
+    @property
     def subject(self) -> str:
-        """The name under which the back-off is stored: ``pool/zone/type``."""
+        """The name under which the back-off is stored: ``pool/zone/type``. So do not reorder the fields."""
         return "/".join(self)
 
 
@@ -59,7 +63,7 @@ def with_failed_joins(cluster: ClusterState, current: Backoffs) -> Backoffs:
         if not failure.failed_to_start and not network_failure:
             continue
         launch_target = _launch_target(claim)
-        if "" in launch_target:
+        if not launch_target.is_fully_known:
             continue
         key = kind.key(launch_target.subject)
         previous = updated.get(key)
@@ -69,7 +73,7 @@ def with_failed_joins(cluster: ClusterState, current: Backoffs) -> Backoffs:
         instance_id = (claim.provider_id or "").rpartition("/")[2]
         outcome = "joined, but did not become ready" if claim.is_true("Registered") else "did not join"
         reason = Reason(kind.code, f"instance {instance_id} {outcome}", quoted=network_failure)
-        pool = cluster.pools_by_name[claim.pool or names.PoolName("")]
+        pool = cluster.pools_by_name[claim.pool or names.PoolName("")]  # failed_launches() checked that it exists
         updated[key] = backoffs.after_failure(cluster, kind, previous, reason, pool=pool, failed_at=failure.ended_at)
 
     for subject, backoff in backoffs.of_kind(updated, kind).items():

@@ -46,6 +46,7 @@ def failed_launches(cluster: ClusterState) -> list[FailedLaunch]:
     """Return the failed launches of all existing NodePools.
 
     Test nodes, such as those of `joinery try`, are left out: they must not delay or steer real launches.
+    Callers rely on each NodeClaim's pool being in ``cluster.pools_by_name``.
     """
     failures = []
     for claim in cluster.snapshot.claims:

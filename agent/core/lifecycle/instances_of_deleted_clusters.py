@@ -74,6 +74,6 @@ def _describe_cost(snapshot: Snapshot, instances: list[Instance]) -> str:
     prices_nano_usd = [snapshot.running_prices.get(offering, 0) for offering in offerings]
     if not all(prices_nano_usd):
         return "at a price that is not known"
-    # `prices_of` names another region if this region's prices are not known.
+    # `fallback_price_region` names another region if this region's prices are not known.
     caveat = f" by the prices of {snapshot.fallback_price_region}" if snapshot.fallback_price_region else ""
     return f"for ${sum(prices_nano_usd) / _NANO_USD_PER_USD:.4f}/h{caveat}"

@@ -75,8 +75,8 @@ def updated_backoffs(cluster: ClusterState) -> Backoffs:
         # not bring back the back-off that was removed above.
         launch_backoffs = _without_recovered(cluster, launch_backoffs, pods_by_key)
 
-    by_stored_key = {kind.key(subject): backoff for (kind, subject), backoff in launch_backoffs.items()}
-    return trim_to_limit(other_backoffs | by_stored_key)
+    launch_backoffs_by_key = {kind.key(subject): backoff for (kind, subject), backoff in launch_backoffs.items()}
+    return trim_to_limit(other_backoffs | launch_backoffs_by_key)
 
 
 def _count_failure(
@@ -126,7 +126,7 @@ def backoffs_for_useless_nodes(cluster: ClusterState, pods: Iterable[Pod], place
 
     backoff_by_workload: dict[str, Backoff] = {}
     for claim in cluster.snapshot.claims:
-        for pod_key in pods_launched_for(claim):  # the pods that the NodeClaim was launched for
+        for pod_key in pods_launched_for(claim):
             if pod_key not in pods_without_node:
                 continue
             pod = pods_without_node[pod_key]
@@ -220,7 +220,7 @@ def pods_in_backoff(
 
         if scheduler_backoff is not None and pod.key not in retried:
             reasons[pod.key] = scheduler_backoff.reason
-        elif backoff is not None and backoff.revision in {"", _revision(pod)}:
+        elif backoff is not None and backoff.revision in {"", _revision(pod)}:  # "": it applies to every revision
             reasons[pod.key] = _reason_for_delayed_pod(backoff)
     return reasons
 
@@ -324,7 +324,7 @@ def _affected_backoffs(
         subject = workload_id_of(pod) if pod is not None else str(pod_key)
         example_pods.setdefault((BackoffKind.LAUNCH, subject), pod_key)
     if claim.pool is not None and cluster.pools_by_name[claim.pool].replicas is not None:
-        example_pods[BackoffKind.STATIC_POOL, claim.pool] = PodKey("")
+        example_pods[BackoffKind.STATIC_POOL, claim.pool] = PodKey("")  # a static pool has no pod to name
     return example_pods
 
 
@@ -338,7 +338,7 @@ def _next_backoff(
 ) -> Backoff:
     """Return the back-off that follows ``previous`` (None for a first failure) now that this NodeClaim has failed."""
     reason = _early_end_reason(cluster, claim)
-    pool = cluster.pools_by_name[claim.pool or PoolName("")]
+    pool = cluster.pools_by_name[claim.pool or PoolName("")]  # failed_launches() checked that it exists
     backoff = after_failure(
         cluster, kind, previous, reason, pool=pool, pod=pod_key, claim=claim.name, failed_at=_end_time(claim)
     )

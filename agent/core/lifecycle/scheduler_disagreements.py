@@ -90,7 +90,7 @@ def track_unbound_pods(cluster: ClusterState, placements: Iterable[Placement]) -
         if node_name is None or not pod.unschedulable_message or not is_pending(pod):
             continue
         schedulable_since = schedulable_since_by_node.get(node_name)
-        # `since` is when the pod's wait began, and `said` is kube-scheduler's message from before that.
+        # Its `since` is when the pod's wait began (None: not yet), and its `scheduler_message` is from before that.
         previous = cluster.snapshot.in_process_state.unbound_placements.get(pod.key)
 
         if schedulable_since is None or (pod.meta.namespace, pod.gang) in incomplete_gangs:
@@ -104,10 +104,7 @@ def track_unbound_pods(cluster: ClusterState, placements: Iterable[Placement]) -
         elif now - previous.since < _BIND_TIMEOUT:
             waiting[pod.key] = previous
             check_times.append(previous.since + _BIND_TIMEOUT)
-        elif pod.unschedulable_message == previous.scheduler_message and not _must_have_retried(
-            pod, now - previous.since
-        ):
-            # There is no sign that kube-scheduler has tried again.
+        elif not _has_scheduler_retried(pod, previous.scheduler_message, waited=now - previous.since):
             waiting[pod.key] = previous
         elif _has_starting_daemonsets(cluster, node_name):
             waiting[pod.key] = previous
@@ -141,8 +138,10 @@ def _outdated_message(
     return "" if has_had_time_to_retry and counts_all_nodes else pod.unschedulable_message
 
 
-def _must_have_retried(pod: Pod, waited: timedelta) -> bool:
-    """Return whether kube-scheduler must have tried the pod again, although its message has not changed."""
+def _has_scheduler_retried(pod: Pod, outdated_message: str, waited: timedelta) -> bool:
+    """Return whether kube-scheduler has tried the pod again: its message has changed, or a retry is overdue."""
+    if pod.unschedulable_message != outdated_message:
+        return True
     # A new node would have changed a message that counts nodes ("0/3 nodes ..."), so kube-scheduler is probably down.
     return waited >= _SCHEDULER_RETRY_INTERVAL and not _MESSAGE_WITH_NODE_COUNT.match(pod.unschedulable_message)
 
@@ -203,7 +202,7 @@ def _shortened_message(pod: Pod) -> str:
 
 
 def _backoff_subject(pod: Pod) -> str:
-    """Return the name under which the pod's back-off is stored."""
+    """Return the name under which the pod's back-off is stored. ``launch_backoff`` builds the same name."""
     return pod.meta.uid or pod.key
 
 

@@ -25,7 +25,10 @@ from agent.model.reasons import Reason
 _EARLY_ENDS_TO_AVOID: Final = 2
 """After this many early ends in a row, the capacity is avoided. Nodes that were launched together count once."""
 _SUBJECT_LABELS: Final = (names.NODEPOOL, names.CAPACITY_TYPE, names.INSTANCE_TYPE, names.ZONE)
-"""The labels whose values, joined by slashes, form the subject (the name) of a back-off."""
+"""The labels whose values, joined by slashes, form the subject (the name) of a back-off.
+
+Subjects are stored in the cluster, and ``_backoff_subject`` and ``capacity_to_avoid`` unpack them in this order.
+"""
 
 
 def with_early_ends(cluster: ClusterState, current: Backoffs) -> Backoffs:
@@ -47,7 +50,7 @@ def with_early_ends(cluster: ClusterState, current: Backoffs) -> Backoffs:
 
         instance_id = (claim.provider_id or "").rpartition("/")[2]
         reason = Reason(kind.code, f"EC2 keeps ending new instances, last {instance_id}")
-        pool = cluster.pools_by_name[claim.pool or names.PoolName("")]
+        pool = cluster.pools_by_name[claim.pool or names.PoolName("")]  # failed_launches() checked that it exists
         updated[key] = backoffs.after_failure(cluster, kind, previous, reason, pool=pool, failed_at=failure.ended_at)
     # A failed NodeClaim that still exists may just have brought back a back-off that was removed above.
     return _without_recovered_capacity(cluster, updated)

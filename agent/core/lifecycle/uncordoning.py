@@ -30,7 +30,7 @@ from agent.model.plan import Placement
 MAX_STARTUP_CORDON: Final = timedelta(minutes=5)
 """How long a node stays cordoned while it is not ready or lacks a CSI driver.
 
-There is a limit because the node may need a pod that the cordon keeps away.
+There is a limit because the node may need a pod that the cordon keeps away. ``network_test`` uses it too.
 """
 _PODS_PER_WAVE: Final = 250
 """A wave takes no further node once it has this many pods, because all its nodes wait for all its nominations."""
@@ -53,7 +53,7 @@ def awaited_pods(cluster: ClusterState, claim: NodeClaim) -> list[Pod]:
 
 
 def _pending_pod_indexes(cluster: ClusterState) -> dict[str, int]:
-    """Return the index of each pending pod in ``cluster.unbound``, by the pod's key."""
+    """Return the index of each pending pod in ``cluster.unbound_pods``, by the pod's key."""
     return {pod.key: index for index, pod in enumerate(cluster.unbound_pods) if is_pending(pod)}
 
 
