@@ -114,7 +114,7 @@ def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplanation |
 def _explain_managed_node(cluster: ClusterState, plan: Plan, claim: NodeClaim, node: Node | None) -> NodeExplanation:
     """Return the explanation for a node that Joinery launched. ``node`` is None if it has not joined."""
     candidate = _find_candidate(cluster, plan, claim)
-    # The first of these that is not None decides. Without a message, the disruption reasons explain the node.
+    # The first of these that is not None decides. An empty message makes the disruption reasons explain the node.
     state, message = (
         _removal_state(plan, claim, is_paused=is_joinery_paused(cluster.snapshot))
         or _test_node_state(cluster, claim)

@@ -71,7 +71,7 @@ class PodExplanation(msgspec.Struct, frozen=True):
     pod: PodKey
     state: State
     message: str
-    """A phrase about the pod, such as "is on node a". Empty if ``placement`` or ``refusal`` says everything."""
+    """A phrase about the pod, such as "is on node a". Empty if ``placement`` or ``failure`` says everything."""
     placement: Placement | None = None
     launch: Launch | None = None
     """The launch of the pod's new node, if this plan has one."""

@@ -41,6 +41,7 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
     launched = {launch.id: predict_launched_node(cluster, launch, now) for launch in plan.launches}
 
     # A deleted NodeClaim remains if its pool was deleted and some pod has nowhere to go, or if its node has data.
+    # If you change these exceptions, also change ``future_cycles._blocked_deletions``.
     removed_claims = {action.claim.name for action in plan.actions if isinstance(action, DisruptNode | DeleteClaim)}
     removed_claims |= {claim.name for claim in snapshot.claims if claim.meta.deleted_at is not None}
     stuck_in_deleted_pools = nodes_that_cannot_drain(cluster, plan.scheduling_failures)
@@ -57,8 +58,10 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
         claims.append(_with_pod_event(updated_claim, pod_event_times))
         if node is not None:
             started_nodes.append(node)
+    # Only real instances remain. No EC2 instance is made up for the NodeClaims that are launched in the simulation.
     instances = _instances_of(snapshot, claims)
 
+    # A node that was still starting is replaced by its ready copy.
     outdated_nodes = removed_nodes | {node.name for node in started_nodes}
     nodes = [node for node in snapshot.nodes if node.name not in outdated_nodes]
     nodes += started_nodes
@@ -110,6 +113,7 @@ def _target_nodes(
 ) -> dict[PodKey, NodeName]:
     """Return the name of the node on which each pod that the plan places will run."""
     target_nodes: dict[PodKey, NodeName] = {}
+    # A placement's target is a launch of this plan, a NodeClaim that is still starting, or else an existing node.
     for placement in plan.placements:
         if placement.launch is not None:
             _, node = launched[placement.launch]
@@ -125,12 +129,18 @@ def _target_nodes(
 
 
 def predict_launched_node(cluster: ClusterState, launch: Launch, now: datetime) -> tuple[NodeClaim, Node]:
-    """Return the NodeClaim and the ready node that a launch will become, with its expected instance type."""
+    """Return the NodeClaim and the ready node that a launch will become, with its expected instance type.
+
+    Use the result only in a simulated snapshot, whose plan is never carried out: the NodeClaim looks like a real one.
+    Its UID and the node's name come from the draft's name, so that must differ between the launches of a simulation.
+    """
     draft = launch.draft
     instance_type = cluster.find_instance_type(draft.node_class, launch.instance_type)
     claim = draft.to_nodeclaim(now)
+    # Decisions take a NodeClaim without a UID as not created yet, and plan no actions for it (see ``to_nodeclaim``).
+    # The made-up UID lifts that guard on purpose, so that later simulated cycles treat it like any other NodeClaim.
     claim = replace(claim, meta=replace(claim.meta, uid=draft.name))
-    assert instance_type is not None, launch.instance_type
+    assert instance_type is not None, launch.instance_type  # ``cluster`` must have the types that the plan chose from
     offering = Offering(launch.zone, launch.capacity_type, launch.price_nano_usd)
     return _simulate_launch(claim, instance_type, offering, now)
 
@@ -192,6 +202,7 @@ def _simulate_initialization(claim: NodeClaim, node: Node, now: datetime) -> _Cl
 
 def _simulate_launch(claim: NodeClaim, instance_type: InstanceType, offering: Offering, now: datetime) -> _ClaimAndNode:
     """Return the NodeClaim as launched with this instance type and offering, and the ready node that it becomes."""
+    # The last part of a provider ID is the instance ID. The NodeClaim's name stands in for one that does not exist.
     provider_id = claim.provider_id or ProviderId(f"aws:///{offering.zone}/{claim.name}")
     node_name = NodeName(claim.node_name or provider_id.rpartition("/")[2])
 

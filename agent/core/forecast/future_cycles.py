@@ -1,8 +1,8 @@
 """Predicts everything that follows from a cluster's state, or from an edit to its manifests.
 
 One plan shows only the first step: with a budget of one node, an edit that makes ten nodes drift disrupts just one. So
-``forecast`` makes a decision, simulates its outcome, and decides again, until nothing more happens. ``difference``
-compares the forecasts with and without an edit, to leave out what would have happened anyway.
+``run_forecast`` makes a decision, simulates its outcome, and decides again, until nothing more happens.
+``compare_forecasts`` compares the forecasts with and without an edit, to leave out what would have happened anyway.
 """
 
 from collections import Counter
@@ -162,7 +162,11 @@ def _deleted_claim_disruptions(cluster: ClusterState, plan: Plan) -> Iterator[Di
 
 
 def _blocked_deletions(cluster: ClusterState, plan: Plan) -> dict[str, BlockedNode]:
-    """Return the nodes that remain although their NodeClaim is deleted, by NodeClaim name."""
+    """Return the nodes that remain although their NodeClaim is deleted, by NodeClaim name.
+
+    These must be the NodeClaims that ``simulate_plan`` keeps. Any other one that it kept would be listed as removed
+    again in every cycle.
+    """
     return nodes_that_cannot_drain(cluster, plan.scheduling_failures) | find_blocked_deletions(cluster)
 
 

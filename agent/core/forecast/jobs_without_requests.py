@@ -89,7 +89,7 @@ def _unsized_by_pods(
 
 def _unsized_by_usage(snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload]) -> set[str]:
     """Return the recurring workloads whose runs have used more memory than they request."""
-    running_pods = pods_by_workload(snapshot)
+    running_pods = pods_by_workload(snapshot)  # keyed by "Kind namespace/name", which is ``str(owner)``
     workloads = set()
     for low_request in find_low_requests(snapshot, idle_workloads):
         owner = low_request.workload

@@ -26,7 +26,7 @@ NON_RECURRING_KINDS: Final = frozenset({"pod", "Job", "ReplicaSet", "Deployment"
 _ALWAYS_IDLE_KINDS: Final = frozenset({"CronJob", "ScaledJob"})
 """The recurring kinds that are listed among the idle workloads for as long as they exist."""
 _WORKLOAD_KEY: Final = re.compile(r"(\S+) ([^\s/]+)/(\S+)")
-"""Matches "Kind namespace/name"."""
+"""Matches "Kind namespace/name". It must parse what ``workload_key`` returns; other keys are silently skipped."""
 
 
 class LowRequest(NamedTuple):
@@ -118,7 +118,10 @@ def _last_finished_pods(snapshot: Snapshot) -> dict[str, Pod]:
 
 
 def may_run_again(owner: TopOwner, idle_workloads: Sequence[IdleWorkload] | None) -> bool:
-    """Return whether an owner that is not among the idle workloads may create pods again. None: they are not known."""
+    """Return whether an owner that is not among the idle workloads may create pods again.
+
+    Callers must check ``find_template`` too. ``idle_workloads`` is None if they are not known.
+    """
     if owner.kind in NON_RECURRING_KINDS:
         return False
     is_deleted = idle_workloads is not None and owner.kind in _ALWAYS_IDLE_KINDS

@@ -52,7 +52,7 @@ def _is_full(cluster: ClusterState, node: Node, largest_excess_bytes: int) -> bo
     node_bytes = usable_memory_bytes(node)
     if node_bytes <= 0:
         return False
-    hysteresis = _HYSTERESIS if node.has_memory_full_taint else 1  # `is_full` says whether it has the taint at present
+    hysteresis = _HYSTERESIS if node.has_memory_full_taint else 1
     pods = [pod for pod in _live_pods(cluster, node) if not _is_young_job_pod(pod, cluster.snapshot.now)]
 
     excess_bytes = sum(pod.unrequested_memory_bytes for pod in pods)

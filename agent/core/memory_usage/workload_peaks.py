@@ -11,8 +11,7 @@ A workload keeps each day's peak until a later day reaches it. For example, afte
 rather than whatever is measured at that moment.
 
 Terms: a *victim* is a pod that was evicted or OOM-killed because its node ran out of memory. A *run* is a pod that runs
-to completion, such as a CI build. ``snapshot.in_process_state`` is the daemon's state from earlier cycles, and is not
-about RAM.
+to completion, such as a CI build.
 """
 
 import math
@@ -144,7 +143,8 @@ def updated_peaks(
 ) -> MemoryPeaksByWorkload:
     """Return each workload's peaks: those in this process, those in the ConfigMap, and those that the snapshot shows.
 
-    ``workloads`` is the result of ``pods_by_workload``, and ``cap_mib_by_pod`` that of ``compute_caps_mib``.
+    ``workloads`` is the result of ``pods_by_workload``, and ``cap_mib_by_pod`` that of ``compute_caps_mib``. Every
+    workload in the result has at least one peak, so callers may read ``[0]``.
     """
     peaks = dict(snapshot.in_process_state.peak_memory)
     for key, stored_peaks in snapshot.configmap.peak_memory.items():
@@ -188,7 +188,10 @@ def _is_unmeasured(snapshot: Snapshot, pods: Iterable[Pod]) -> bool:
 
 
 def _without_superseded(peaks: Iterable[MemoryPeak]) -> tuple[MemoryPeak, ...]:
-    """Return the peaks that no other of the same or a later day reaches. The oldest, and so the highest, is first."""
+    """Return the peaks that no other of the same or a later day reaches. The oldest, and so the highest, is first.
+
+    All users of a workload's peaks rely on that order: ``[0]`` is the highest and oldest, and ``[-1]`` the newest.
+    """
     newest_first = sorted(peaks, key=lambda peak: (peak.day, peak.counted_mib, peak.used_mib), reverse=True)
     kept: list[MemoryPeak] = []
     for peak in newest_first:
@@ -238,7 +241,7 @@ def _median_reading(
         running = [pod for pod in running if pod.key in snapshot.used_memory or not is_stably_ready(pod, snapshot.now)]
 
     # A DaemonSet's successive pods on one node are one replica, although each has a new name.
-    is_daemonset = key.startswith("DaemonSet ")
+    is_daemonset = key.startswith("DaemonSet ")  # ``workload_key`` begins with the kind
     readings: dict[str | None, _Reading] = {}
     for pod in running:
         replica = pod.node_name if is_daemonset else pod.key

@@ -4,9 +4,8 @@ A worker is full if its pods use much more memory than they request, and little 
 requests, so it would put evicted pods there. The daemon prevents that with a PreferNoSchedule taint, the memory taint.
 But the daemon may not be running, or may lack metrics, and then draining other workers is not safe.
 
-Two things are easy to misread here. ``Node.has_memory_full_taint`` means that the node has the taint, not that it needs
-it. And a "counted" snapshot is one in which the pods' requests have been raised to their usage, as by
-``with_usage_as_requests``.
+A "counted" snapshot is one in which the pods' requests have been raised to their usage, as by
+``with_usage_as_requests``. In any other snapshot, no worker looks full.
 """
 
 from collections.abc import Collection
@@ -107,7 +106,6 @@ def describe_full_workers(snapshot: Snapshot, measured: MeasuredUsage, removed_n
     if exempt := sorted(_exempt_workers(counted_snapshot, removed_nodes)):
         message += (
             f"; unless Joinery has a node beside it, {format_node_names(exempt)} then goes without the taint, "
-            "which would "
-            "gather all replicas on the only other worker"
+            "which would gather all replicas on the only other worker"
         )
     return message

@@ -4,8 +4,8 @@
 agree with what the daemon will really do, this module labels the workers for replacement in a copy of the snapshot, and
 runs the daemon's own decision on that.
 
-``outlook`` returns the whole forecast. It has two halves, which a search over many sets of workers calls separately:
-``predict_placements`` finds a node for each pod, and ``with_drawbacks`` adds the blockers and warnings.
+``forecast_replacement`` returns the whole forecast. It has two halves, which a search over many sets of workers calls
+separately: ``predict_placements`` finds a node for each pod, and ``with_drawbacks`` adds the blockers and warnings.
 
 Messages have no capital letter or period, because reports embed them in sentences.
 """
@@ -60,8 +60,9 @@ class UnmovablePod(msgspec.Struct, frozen=True):
 class ReplacementForecast(msgspec.Struct, frozen=True):
     """The forecast for the pods of the nodes that are to be replaced.
 
-    The fields ``unmovable``, ``data_blockers``, ``pods_losing_spread``, ``memory_limit_warning``, ``closing`` and
-    ``instance_warnings`` are filled in by ``with_drawbacks``. An empty message means that there is nothing to report.
+    The fields ``unmovable``, ``data_blockers``, ``pods_losing_spread``, ``memory_limit_warning``,
+    ``closing_time_warning`` and ``instance_warnings`` are filled in by ``with_drawbacks``. Before that they are empty,
+    which does not mean that the removal is safe. Afterwards, an empty message means that there is nothing to report.
     """
 
     ready_targets: dict[str, str]
@@ -248,10 +249,10 @@ def _data_blocker(cluster: ClusterState, node: Node) -> str:
 
 def _closing_time_warning(snapshot: Snapshot, placements: Sequence[Placement], launches: Iterable[Launch]) -> str:
     """Return a message if these placements lead into pools that have no nodes at certain hours, else ""."""
-    node_names = {placement.node for placement in placements}
+    target_node_names = {placement.node for placement in placements}
     claim_names = {placement.claim for placement in placements}
     launch_ids = {placement.launch for placement in placements}
-    target_pools = {node.meta.labels.get(names.NODEPOOL) for node in snapshot.nodes if node.name in node_names}
+    target_pools = {node.meta.labels.get(names.NODEPOOL) for node in snapshot.nodes if node.name in target_node_names}
     target_pools |= {claim.pool for claim in snapshot.claims if claim.name in claim_names}
     target_pools |= {launch.draft.pool for launch in launches if launch.id in launch_ids}
 

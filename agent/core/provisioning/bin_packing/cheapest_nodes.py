@@ -230,6 +230,7 @@ def solve_exactly(problem: PackingProblem) -> list[NewNode] | None:
             if holds_first_pod and all(map(le, contents, subset)):
                 others = best[tuple(map(sub, subset, contents))]
                 candidates.append((others.price + node_price, [*others.nodes, node]))
+        # There is always a candidate, because ``all_pods`` leaves out the pods that fit no node by themselves.
         best[subset] = _Solution(*min(candidates, key=_price_and_node_count))
     return sorted(best[all_pods].nodes, key=lambda node: -problem.total_price([node]))
 

@@ -18,8 +18,8 @@ Anti-affinity may force more nodes than the resources would. Then each node is s
 A *demand* is a set of identical pods, referred to by its index in ``PackingProblem.demands``. A *unit* is one of its
 pods, or several that must share a node. A *mask* is a set of offerings, as the bits of an int. A *dimension* is the
 index of a resource. A *host rule* restricts the pods that share a node: its ``caps`` and ``preferred_caps`` are
-required and preferred limits on the number of pods that match a selector, and its ``needs`` are selectors that some pod
-there must match.
+required and preferred limits on the number of pods that match a selector, and its ``affinity_selectors`` are
+selectors that some pod there must match.
 """
 
 from bisect import bisect_left
@@ -201,7 +201,10 @@ class _BatchPacker(msgspec.Struct):
     scale: tuple[float, ...] = ()
     """For each resource, 1 divided by the total capacity in the LP's solution. It makes CPUs and bytes comparable."""
     lp_type_indexes: tuple[int, ...] = ()
-    """The types in the LP's last solution, from which the next LP starts."""
+    """The types in the LP's last solution, from which the next LP starts.
+
+    They are positions in ``all_types``, so that list must not change during ``pack``.
+    """
     trial_types: list[_NodeType] = []
     """The types worth trying, best first."""
 
@@ -220,7 +223,7 @@ class _BatchPacker(msgspec.Struct):
 
         # Progress is measured at the scale of the last sort, because `self.scale` shrinks with the remaining pods.
         scale_at_sort = self.scale
-        size_at_sort = inf
+        size_at_sort = inf  # forces a sort in the first round, which sets the prices and the queues
         while first_demands := self._first_pod_candidates():
             size = sum(map(mul, total_requests, scale_at_sort))
             if size <= size_at_sort * _RESORT_FRACTION:
@@ -294,7 +297,7 @@ class _BatchPacker(msgspec.Struct):
 
     def _sort_demands(self, total_requests: ResourceVector, all_types: list[_NodeType]) -> None:
         """Update the prices, choose the trial types anew, sort the remaining demands and rebuild the queues."""
-        self.trial_types = []
+        self.trial_types = []  # makes ``_update_prices`` choose them anew, even in thorough mode
         self.eligible_demands = [index for index in self.eligible_demands if self.remaining_units[index]]
         nodes_for_resources = self._update_prices(total_requests, all_types)
 
