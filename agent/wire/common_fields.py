@@ -18,7 +18,7 @@ from agent.model.scheduling_constraints import Operator, Requirement
 from agent.model.times import rfc3339
 
 
-class WireDecodeError(ValueError):  # noqa: N818 - it is the object that is invalid
+class WireDecodeError(ValueError):
     """Raised if an object cannot be decoded. The message names the field and the reason."""
 
 
