@@ -42,7 +42,7 @@ def uses_settings_file(path: str) -> bool:
 
 
 def load_settings(path: str, kubeconfig: str | None) -> Settings:
-    """Return the daemon's settings, from the file if ``uses_settings_file`` is true, and otherwise from the cluster's copy.
+    """Return the daemon's settings: from the file if ``uses_settings_file`` is true, else from the cluster's copy.
 
     Raises ``NoSettings`` if there are none, another ``SettingsError`` if they are invalid, or ``KubeError``.
     """

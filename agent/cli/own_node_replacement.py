@@ -78,7 +78,10 @@ def _rejection_reason(cluster: ClusterState, claim: NodeClaim | None, node: Node
     pool = cluster.pool_of(claim) if claim is not None else None
     if claim is None or pool is None:
         missing_kind = "NodeClaim" if claim is None else "NodePool"
-        return f"it has no {missing_kind}, so nothing could replace it; see: `joinery explain node/{shell_quote(node.name)}`"
+        return (
+            f"it has no {missing_kind}, so nothing could replace it; "
+            f"see: `joinery explain node/{shell_quote(node.name)}`"
+        )
 
     candidate = as_candidate(cluster, claim, node, pool)
     for blocker in find_blockers(cluster, candidate, DriftMethod.reason):

@@ -138,8 +138,8 @@ def _as_messages(findings: Iterable[preflight.Finding], *, verbose: bool = True)
         messages_by_check.setdefault(finding.check, []).append(_as_message(finding, verbose=verbose))
 
     for check, messages in messages_by_check.items():
-        # ``sort_and_merge_messages`` merges messages that differ only in their objects. The heading has those objects' names, so they
-        # move into the title, and the check becomes the subject.
+        # ``sort_and_merge_messages`` merges messages that differ only in their objects. The heading has those objects'
+        # names, so they move into the title, and the check becomes the subject.
         for message in sort_and_merge_messages(messages):
             yield msgspec.structs.replace(message, title=message.heading, subjects=(check,))
 

@@ -281,7 +281,8 @@ def _forecast_caveats(snapshot: Snapshot, forecasts: Sequence[WorkloadAssessment
                 workload_count += 1
         if workload_count:
             yield (
-                f"Joinery never drains a fixed node by itself, so the answer for {pluralize(workload_count, 'workload')} "
+                "Joinery never drains a fixed node by itself, "
+                f"so the answer for {pluralize(workload_count, 'workload')} "
                 "holds only after a move to its own nodes"
             )
 

@@ -126,7 +126,7 @@ def _default_settings(facts: JoinFacts) -> dict[str, Any]:
 
 
 def _kubelet_settings(configuration: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert KubeletConfiguration fields to Bottlerocket settings. Raises ``UserDataRenderError`` for unsupported ones."""
+    """Convert KubeletConfiguration fields to Bottlerocket settings. Raises ``UserDataRenderError`` if unsupported."""
     for name in configuration:
         if name not in KUBELET_SETTINGS:
             raise UserDataRenderError(f"spec.kubelet.{name}: Bottlerocket has no setting for it")

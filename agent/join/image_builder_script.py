@@ -1,9 +1,9 @@
 """Renders the script that prepares a *baked image*: an AMI on which Kubernetes is already installed.
 
 A node that boots from a base image, such as stock Ubuntu, must first install packages and pull container images. This
-script does that work once, on an instance from which an AMI is then created. ``render_builder_user_data`` is for the daemon,
-which launches such an instance, the *builder*, by itself. ``render_manual_bake_script`` is for `joinery ami bake`, which prints the
-script for a user to run.
+script does that work once, on an instance from which an AMI is then created. ``render_builder_user_data`` is for the
+daemon, which launches such an instance, the *builder*, by itself. ``render_manual_bake_script`` is for
+`joinery ami bake`, which prints the script for a user to run.
 
 The script contains no secrets, and nothing that says where the cluster is.
 """

@@ -23,7 +23,10 @@ _FIRST_STEP: Final = "`joinery cost --step first >first.sh`"
 
 
 def suggest_next_command(snapshot: Snapshot, pool: NodePool, *, checks_passed: bool) -> str:
-    """Return the line to print after testing ``pool``. ``checks_passed`` means that no check of the installation failed."""
+    """Return the line to print after testing ``pool``.
+
+    ``checks_passed`` means that no check of the installation failed.
+    """
     # Protected mode restricts a pool's launches after its nodes have failed to join.
     if protected_mode_of(ClusterState.of(snapshot), pool) is not None:
         return f"It is still in protected mode. Next, to end that: `joinery resume {shell_quote(pool.name)}`"

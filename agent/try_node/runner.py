@@ -1,8 +1,8 @@
 """Runs one test launch of `joinery try`, called a trial, from creating the NodeClaim to terminating the instance.
 
 The trial should exercise the same path as a real launch. So this module only creates a NodeClaim, and leaves the launch
-to the daemon. It polls the cluster and EC2 into a ``ObservedState``, from which ``step_verdicts`` tells which of the ``STEPS``
-are done. Once the node is initialized, it creates the test pods.
+to the daemon. It polls the cluster and EC2 into an ``ObservedState``, from which ``step_verdicts`` tells which of the
+``STEPS`` are done. Once the node is initialized, it creates the test pods.
 
 The instance costs money, so it must not be left running, whatever has failed. The cleanup deletes the NodeClaim and
 waits for the daemon to terminate the instance. If no daemon does, it terminates the instance itself, or tells the user

@@ -1,7 +1,8 @@
 """Decides how far a test launch of `joinery try` has come, and explains why a step has failed.
 
 "The node did not join" would not help the user. So the launch is divided into ``STEPS``, and each failure gets a
-specific cause and advice. The evidence is in a ``ObservedState``, which the runner fills by polling; this module does no I/O.
+specific cause and advice. The evidence is in an ``ObservedState``, which the runner fills by polling; this module does
+no I/O.
 
 Until the node has registered, the main evidence is the instance's console output, where Joinery's boot script reports
 each phase that it enters. After that, it is the status of the node and of three pods: the test pod on the new node, a
@@ -319,7 +320,10 @@ def _explain_not_joined(state: ObservedState) -> StepFailure:
         )
     if console_may_lag:
         shown = f"its console only up to phase {progress.phase}" if progress.phase else "no output of its script yet"
-        advice = f"wait a few minutes for EC2 to post the console, then read it: `joinery logs {shell_quote(state.instance)}`"
+        advice = (
+            "wait a few minutes for EC2 to post the console, then read it: "
+            f"`joinery logs {shell_quote(state.instance)}`"
+        )
         return StepFailure(f"{subject} has not joined; EC2 shows {shown}", advice)
     # The console has output, but none from the boot script.
     return StepFailure(cause_from_console, f"{_AMI_ADVICE}, and that the image runs userData")
@@ -488,7 +492,7 @@ def _kubelet_explanation(pod: Manifest) -> str:
 
 
 def _filtered_message(reason: str, message: str) -> str:
-    """Return a waiting container's message, or its reason with what remains if ``safe_waiting_message`` removes part of it."""
+    """Return a waiting container's message, or its reason with what remains if ``safe_waiting_message`` cuts it."""
     filtered = safe_waiting_message(reason, message)
     is_unchanged = filtered == f"{reason}: {message}"
     return message if is_unchanged else filtered

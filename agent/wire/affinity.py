@@ -256,7 +256,8 @@ def _pod_selector(
 ) -> Selector | None:
     """Convert a label selector to its model, and require the pod's own values for ``match_label_keys``.
 
-    Returns None if ``wire`` is None; a missing selector selects no pods. Raises ``WireDecodeError`` for an unknown operator.
+    Returns None if ``wire`` is None; a missing selector selects no pods. Raises ``WireDecodeError`` for an unknown
+    operator.
     """
     if wire is None:
         return None

@@ -5,7 +5,8 @@ The command has three modes:
 * By default it runs the preflight checks against the cluster and AWS; see ``agent.cli.preflight_output``.
 * With --send-test it only tests the webhook and the heartbeat URL.
 * With -f it validates manifests and the daemon's settings file, with neither a cluster nor AWS. That mode is
-  implemented here. It reports errors (``ManifestError``), which make the command fail, and notes (``ManifestNote``), which do not.
+  implemented here. It reports errors (``ManifestError``), which make the command fail, and notes (``ManifestNote``),
+  which do not.
 """
 
 from contextlib import suppress

@@ -1,9 +1,9 @@
 """`joinery history`: lists which nodes were launched and removed, when, why, for which pods and at what price.
 
-The daemon appends to a history file of JSON lines, "the record". Each line (``HistoryLine``) has the cluster's hourly cost
-from then on, the launches and removals (``NodeChange``) since the previous line, and the titles of the current problems.
-This module turns the lines of a period into two tables, or into JSON: one of the changes, and one of the *incidents*,
-which are the periods with a problem or without a record.
+The daemon appends to a history file of JSON lines, "the record". Each line (``HistoryLine``) has the cluster's hourly
+cost from then on, the launches and removals (``NodeChange``) since the previous line, and the titles of the current
+problems. This module turns the lines of a period into two tables, or into JSON: one of the changes, and one of the
+*incidents*, which are the periods with a problem or without a record.
 """
 
 from collections import defaultdict

@@ -131,7 +131,8 @@ def _join_host(
         run_join_script(connection, script, token, _print_progress)
     if not wait_for_node_ready(api, target.name):
         raise JoinError(
-            f"node {target.name} has joined but is not Ready yet; see: `kubectl describe node {shell_quote(target.name)}`"
+            f"node {target.name} has joined but is not Ready yet; "
+            f"see: `kubectl describe node {shell_quote(target.name)}`"
         )
     click.echo(f"{connection.address} has joined as node {target.name}, which is Ready")
 

@@ -311,7 +311,8 @@ def _write_bug_report(report: bytes, file_name: str) -> str:
 def _print_cost(launch: Launch, cleanup: CleanupResult) -> None:
     if seconds := cleanup.billed_seconds:
         _print_wrapped(
-            f"It cost about {_format_cost(launch, seconds)}: {format_duration(seconds)} of {_describe_offering(launch)}."
+            f"It cost about {_format_cost(launch, seconds)}: "
+            f"{format_duration(seconds)} of {_describe_offering(launch)}."
         )
 
 

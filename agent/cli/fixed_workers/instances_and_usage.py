@@ -125,7 +125,10 @@ def measure_pod_usage(
         note = f"{reason}, and a kubelet does not answer, so some use is not known; to see why: `joinery check`"
     elif missing := [node.name for node in unmeasured if _should_have_metrics(node, snapshot.now)]:
         # This command has the numbers now, but the daemon uses only the metrics API.
-        note = f"{describe_missing_metrics(missing)}, so the daemon does not know the use there; to see why: `joinery check`"
+        note = (
+            f"{describe_missing_metrics(missing)}, so the daemon does not know the use there; "
+            "to see why: `joinery check`"
+        )
     return PodUsageReading(
         from_kubelets.pods | usage.pods, has_metrics_api=True, note=note, cpu=from_kubelets.cpu | usage.cpu
     )

@@ -175,7 +175,8 @@ def invoice_warnings(
         effect = replace(effect, saving=0)  # with a price missing, the saving is not known, and is not mentioned
     elif warnings:
         warnings.append(
-            f"giving the machines back {effect_of_commitments_text.describe_saving_over_time(effect)}; that leaves out their disks"
+            f"giving the machines back {effect_of_commitments_text.describe_saving_over_time(effect)}; "
+            "that leaves out their disks"
         )
     if effect_of_commitments_text.has_notable_credits(effect):
         warnings.append(effect_of_commitments_text.describe_credits(effect))

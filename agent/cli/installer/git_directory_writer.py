@@ -114,7 +114,10 @@ class GitDirectory:
         pool_names = [manifest["metadata"]["name"] for manifest in manifests if manifest["kind"] == "NodePool"]
         next_command = "joinery check"
         if pool_names and not importer.has_stored_pools:
-            next_command = f"kubectl apply -f {shell_quote(str(self.path / POOLS_FILE))} && joinery try {shell_quote(pool_names[0])}"
+            next_command = (
+                f"kubectl apply -f {shell_quote(str(self.path / POOLS_FILE))} "
+                f"&& joinery try {shell_quote(pool_names[0])}"
+            )
 
         script_existed = (self.path / IAM_SCRIPT_FILE).exists()
         description = f"IAM policies for {' and '.join(role.name for role in roles)}"

@@ -44,7 +44,10 @@ class RecordedSettings(NamedTuple):
 
     settings: Settings
     withheld: frozenset[str]
-    """The names of the ``HOST_LOCAL_SETTINGS`` settings that are set on the daemon's host. ``settings`` has their defaults."""
+    """The names of the ``HOST_LOCAL_SETTINGS`` settings that are set on the daemon's host.
+
+    ``settings`` has their defaults.
+    """
     digest: str
     """The ``digest`` of the settings that were recorded."""
 
@@ -92,7 +95,10 @@ def _hash_text(text: str) -> str:
 
 
 def _encode(settings: Settings) -> str:
-    """Return the explicitly set settings as JSON. The ``HOST_LOCAL_SETTINGS`` ones are listed, but with null as their value."""
+    """Return the explicitly set settings as JSON.
+
+    The ``HOST_LOCAL_SETTINGS`` ones are listed, but with null as their value.
+    """
     values = settings.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
     # At its first start, the service adds kube-scheduler's default spread constraints to the settings. In most clusters
     # that is an empty list, which must not make the copy outdated.

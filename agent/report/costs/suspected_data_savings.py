@@ -5,9 +5,11 @@ without a volume. That is only a guess: it may be a cache. The user can annotate
 allows the loss of its data, but should be asked to decide only if that saves money.
 
 So ``advice`` searches a second time for removable *fixed workers* (nodes that Joinery did not launch), in a copy of the
-cluster from ``with_suspected_data_disposable``. Then ``find_blocking_data`` finds the workloads that the better result depends on.
+cluster from ``with_suspected_data_disposable``. Then ``find_blocking_data`` finds the workloads that the better result
+depends on.
 
-An ``EditedCluster`` is a snapshot of the cluster, with facts about its fixed nodes. ``facts.prices`` has a key for each of them.
+An ``EditedCluster`` is a snapshot of the cluster, with facts about its fixed nodes. ``facts.prices`` has a key for each
+of them.
 """
 
 from collections import defaultdict

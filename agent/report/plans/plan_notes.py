@@ -160,7 +160,8 @@ def burstable_notes(snapshot: Snapshot, launches: Iterable[Launch]) -> Iterator[
             full_load_price = launch.price_nano_usd + round(vcpus_above_baseline * SURPLUS_NANO_USD[family])
             yield (
                 f"{launch.capacity_type} {name} is burstable: {format_hourly_price(launch.price_nano_usd)} holds up to "
-                f"{baseline_percent:g}% average use of its CPUs; at full load it costs {format_hourly_price(full_load_price)}"
+                f"{baseline_percent:g}% average use of its CPUs; "
+                f"at full load it costs {format_hourly_price(full_load_price)}"
             )
 
 

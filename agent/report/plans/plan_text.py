@@ -118,7 +118,10 @@ def describe_launch(launch: Launch) -> str:
     """Describe a launch in one phrase: its offering, pool and price, and the number of fallback types."""
     fallbacks = _fallback_types_text(launch)
     or_fallbacks = f", or {fallbacks}" if fallbacks else ""
-    return f"{_offering_text(launch)} of NodePool {launch.draft.pool} ({format_hourly_price(launch.price_nano_usd)}){or_fallbacks}"
+    return (
+        f"{_offering_text(launch)} of NodePool {launch.draft.pool} "
+        f"({format_hourly_price(launch.price_nano_usd)}){or_fallbacks}"
+    )
 
 
 def _offering_text(launch: Launch) -> str:
@@ -246,7 +249,8 @@ def _request_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
 def _blocked_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
     """Return a row for each node whose disruption is blocked.
 
-    Nodes that simply cannot be consolidated any cheaper share one row if there are more than ``MAX_UNCONSOLIDATABLE_ROWS`` of them.
+    Nodes that simply cannot be consolidated any cheaper share one row if there are more than
+    ``MAX_UNCONSOLIDATABLE_ROWS`` of them.
     """
     unconsolidatable = {blocked.node for blocked in plan.in_process_state.unconsolidatable}
     summarized_nodes = unconsolidatable if len(unconsolidatable) > MAX_UNCONSOLIDATABLE_ROWS else set()
@@ -335,7 +339,10 @@ def _summary(plan: Plan) -> str:
     before = plan.price.before
     after = plan.price.after
     change = format_hourly_price(after - before, sign=True)
-    cost = f"Joinery's nodes cost {format_hourly_price(before)} now, {format_hourly_price(after)} afterwards ({change}){_lower_bound_text(plan)}"
+    cost = (
+        f"Joinery's nodes cost {format_hourly_price(before)} now, "
+        f"{format_hourly_price(after)} afterwards ({change}){_lower_bound_text(plan)}"
+    )
     return f"Plan: {', '.join(counts)}. {cost}."
 
 

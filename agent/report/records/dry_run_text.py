@@ -78,7 +78,8 @@ def _launch_lines(periods: tuple[DryRunPeriod, ...]) -> list[str]:
         ongoing_count = sum(1 for period in group if period.lasts)
         ongoing_note = f"; {ongoing_count} still wanted" if ongoing_count else ""
         lines.append(
-            f"  {len(group)} x {instance_type} {capacity_type} of pool {pool} at ${nano_usd_to_dollars(price_nano_usd):.4f}/h: "
+            f"  {len(group)} x {instance_type} {capacity_type} of pool {pool} "
+            f"at ${nano_usd_to_dollars(price_nano_usd):.4f}/h: "
             f"{_total_time(group)}, {_total_cost(group)}{ongoing_note}"
         )
 

@@ -58,11 +58,16 @@ def format_headroom_lines(baseline: ReplayResult, proposals: Sequence[HeadroomPr
     """Yield the text of the report: the baseline's waits, and for each pool a table of its trials and the advice."""
     yield format_replay_heading(baseline)
     if not baseline.arrivals:
-        yield f"  No new pod came after the first {format_duration(WARM_UP.total_seconds())}, so no headroom is proposed."
+        yield (
+            f"  No new pod came after the first {format_duration(WARM_UP.total_seconds())}, so no headroom is proposed."
+        )
         return
 
     source = "the measured" if baseline.start_times.is_measured else "an estimated"
-    yield f"  With {source} {format_duration(baseline.start_times.default_seconds)} for a new node, {baseline.wait_stats}."
+    yield (
+        f"  With {source} {format_duration(baseline.start_times.default_seconds)} for a new node, "
+        f"{baseline.wait_stats}."
+    )
     never_scheduled = sum(1 for arrival in baseline.arrivals if arrival.pool is None)
     if never_scheduled:
         pods = pluralize(never_scheduled, "pod")

@@ -4,8 +4,8 @@ Kubernetes forgets deleted nodes and pods, but users ask about them later, with 
 `joinery explain`. So the daemon appends a line whenever something changes, and also at regular intervals. A long gap
 between two lines therefore means that this host's daemon was down or could not write.
 
-``HistoryRecorder`` also keeps in memory what the status page shows: the last day's lines, and hourly totals of the last weeks.
-After a restart, it rebuilds these from the file.
+``HistoryRecorder`` also keeps in memory what the status page shows: the last day's lines, and hourly totals of the last
+weeks. After a restart, it rebuilds these from the file.
 
 Terms:
 

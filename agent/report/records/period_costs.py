@@ -261,7 +261,8 @@ def _total_hours(period: Iterable[Span]) -> float:
 def _max_hidden_cost(period: Iterable[Span]) -> float:
     """Return the most dollars that any one cause can have cost while it was too small for the lines to name it.
 
-    A line names only the ``MAX_CAUSES_PER_LINE`` largest causes, so any other costs at most as much as the last of those.
+    A line names only the ``MAX_CAUSES_PER_LINE`` largest causes, so any other costs at most as much as the last of
+    those.
     """
     cost = 0.0
     for begin, end, entry in period:

@@ -103,7 +103,8 @@ class WaitCounter:
         opens_at: dict[str, datetime] = {}
         for uid, pod in pending.items():
             if pod.key in closed:
-                # A pool resumes launching ``LAUNCH_LEAD_TIME`` before it opens, so the opening is at least that far away.
+                # A pool resumes launching ``LAUNCH_LEAD_TIME`` before it opens, so the opening is at least that far
+                # away.
                 waiting_since[uid] = now + LAUNCH_LEAD_TIME
                 opens_at[pod.key] = now + LAUNCH_LEAD_TIME
                 continue
