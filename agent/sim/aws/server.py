@@ -24,8 +24,9 @@ from typing import Any
 
 import msgspec
 
-from agent.sim.aws import moto_backends, prices, request_validation
+from agent.sim.aws import moto_backends, prices, public_images, request_validation
 from agent.sim.aws.account import SimulatedAccount
+from agent.sim.aws.client_tokens import ClientTokenCache
 from agent.sim.aws.control_api import AdminApi
 from agent.sim.aws.create_fleet import SimulatedFleets
 from agent.sim.aws.fault_injection import FaultInjector, FaultRule, refusal
@@ -51,7 +52,7 @@ from agent.sim.aws.query_protocol import (
     read_call,
     texts,
 )
-from agent.sim.aws.run_instances import ClientTokenCache, InstanceLauncher, too_large
+from agent.sim.aws.run_instances import InstanceLauncher, too_large
 from agent.sim.aws.sts import SimulatedSts
 
 Handler = Callable[[AwsCall], AwsResponse]
@@ -122,7 +123,9 @@ class SimulatedAws:
             ("savingsplans", "DescribeSavingsPlanRates"): self._describe_commitments,
             ("servicequotas", "GetServiceQuota"): lambda c: self._account.described_quota(c),  # noqa: PLW0108 - as above
             ("sts", "GetCallerIdentity"): lambda c: self._sts.caller(c) or self._iam.caller(c) or self._forward(c),
-            ("ssm", "GetParameter"): lambda c: prices.public_parameter(c.json.get("Name", "")) or self._forward(c),
+            ("ssm", "GetParameter"): lambda c: (
+                public_images.public_parameter(c.json.get("Name", "")) or self._forward(c)
+            ),
         }
 
     def __call__(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
@@ -314,7 +317,7 @@ def application(region: str) -> SimulatedAws:
     Sets the environment variables that moto reads on import.
     """
     with tempfile.NamedTemporaryFile("wb", suffix=".json", delete=False) as amis:
-        amis.write(prices.ami_file())
+        amis.write(public_images.ami_file())
     os.environ |= {"MOTO_AMIS_PATH": amis.name, "AWS_DEFAULT_REGION": region}
     try:
         from moto.ec2.models import amis as moto_amis  # noqa: PLC0415 - read while the file is there
