@@ -1,1 +1,14 @@
-"""Finds what needs a person, for `joinery status`, the status page, the webhook and the alerts."""
+"""Finds the problems that `joinery status`, the status page, the webhook and the alerts report.
+
+A ``Problem`` (see ``agent.report.status_document``) has a stable code, a short title, and a message that says
+what to do. A problem that is ``handled`` is shown, but needs no action and raises no alert.
+
+Start with ``detection``, which collects all problems of a snapshot and its plan. It uses:
+
+* ``failing_nodes``, and through it ``unready_nodes`` and ``out_of_memory``, for nodes that fail as a whole;
+* ``pods_not_starting``, for nodes that look healthy but on which pods fail;
+* ``drained_workers_still_running``, for what `joinery replace` leaves behind.
+
+``expiring_dependencies``, ``missing_leader`` and ``missing_metrics`` describe what the daemon's background jobs find.
+``lasting_troubles`` keeps a problem reported during the cycles that do not check it.
+"""

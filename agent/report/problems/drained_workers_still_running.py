@@ -1,6 +1,12 @@
-"""Tells of the fixed machines that `joinery replace` has emptied. Only giving them back lowers the bill."""
+"""Reports fixed workers that `joinery replace` has drained, but that are still part of the cluster.
 
-from collections.abc import Iterable, Iterator, Sequence
+A fixed worker is a node that Joinery did not launch. `joinery replace` moves its pods to Joinery's nodes, but leaves
+its instance running so that the user can roll back. The bill only falls once the user terminates that instance. So a
+drained ("emptied") worker is first mentioned with its cost, and after two days it becomes a warning, unless the user
+has annotated it with do-not-disrupt.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Final
 
@@ -13,66 +19,97 @@ from agent.model.reasons import pluralize
 from agent.model.user_messages import shell_quote
 from agent.report.status_document import HOURS_PER_MONTH, FleetNode, Problem
 
-WAY_BACK_FOR: Final = timedelta(days=2)
-"""How long an emptied machine counts as the way back. After that, it seems forgotten."""
+ROLLBACK_PERIOD: Final = timedelta(days=2)
+"""How long a drained worker is assumed to be kept for a rollback. After that, it is reported as forgotten."""
 MOST_NAMES: Final = 12
-"""The most nodes in one command, so that it fits into a chat's message."""
+"""The maximum number of node names in one command, so that the command fits into a chat message."""
+
+type _HourlyPrices = Mapping[str, float | None]
+"""Dollars per hour by node name. None means that the price is not known."""
 
 
 def running_emptied_nodes(snapshot: Snapshot) -> list[Node]:
-    """Return the emptied nodes whose machines are known to run: EC2 says so, or else their kubelets report.
+    """Return the drained fixed workers whose instances are known to be running."""
+    return [node for node in snapshot.nodes if is_drained_fixed_worker(node) and _is_running(snapshot, node)]
 
-    A Node stays ready for most of a minute after its machine's end. So readiness does not count for one whose instance
-    EC2 listed when it was emptied, and now leaves out of the cluster's running machines.
-    """
-    running = snapshot.fixed_instances
 
-    def has_ended(node: Node) -> bool:
-        return bool(running) and names.DRAINED_INSTANCE in node.meta.annotations
-
-    emptied = filter(is_drained_fixed_worker, snapshot.nodes)
-    return [node for node in emptied if node.name in running or (node.ready == "True" and not has_ended(node))]
+def _is_running(snapshot: Snapshot, node: Node) -> bool:
+    """Return whether EC2 lists the drained node's instance as running or, failing that, its kubelet is Ready."""
+    running_instances = snapshot.fixed_instances
+    if node.name in running_instances:
+        return True
+    # A Node stays Ready for most of a minute after its instance has stopped. So readiness is ignored if EC2 listed the
+    # instance at the time of the drain (which the annotation records), and now lists only other instances.
+    has_stopped = bool(running_instances) and names.DRAINED_INSTANCE in node.meta.annotations
+    return node.ready == "True" and not has_stopped
 
 
 def emptied_troubles(snapshot: Snapshot, fleet_nodes: Iterable[FleetNode]) -> Iterator[Problem]:
-    """Yield at most one trouble each for the emptied machines that run, that are kept on purpose, and that are off.
+    """Yield up to three problems: for the drained workers that still run, that are kept on purpose, and that are off.
 
-    Only the first kind ever needs somebody. All of them are then named, so that a team gets one warning.
+    Each covers all workers of its group, so that a team gets one warning. Only the first can need action.
     """
-    emptied = sorted(filter(is_drained_fixed_worker, snapshot.nodes), key=lambda node: node.name)
-    if not emptied:
+    drained_nodes = sorted(filter(is_drained_fixed_worker, snapshot.nodes), key=lambda node: node.name)
+    if not drained_nodes:
         return
     prices = {node.name: node.price_per_hour for node in fleet_nodes}
-    running = {node.name for node in running_emptied_nodes(snapshot)}
-    kept = {node.name for node in emptied if node.meta.annotations.get(names.DO_NOT_DISRUPT) == "true"}
-    cluster = snapshot.cluster.name
+    running_names = {node.name for node in running_emptied_nodes(snapshot)}
 
-    if nodes := [node for node in emptied if node.name in running and node.name not in kept]:
-        is_recent = all(snapshot.now - (drain_completion_time(node) or snapshot.now) < WAY_BACK_FOR for node in nodes)
-        state = (
-            _agreeing(nodes, "still runs", "still run")
-            if is_recent
-            else _agreeing(nodes, "seems", "seem") + " forgotten"
-        )
-        title = f"{pluralize(len(nodes), 'emptied machine')} {state}, {_cost(nodes, prices)}"
-        them = _agreeing(nodes, "it", "them")
-        message = (
-            f"{title}; the bill falls only when you terminate {them}; {_give_back(nodes)}; "
-            f"to keep {them} as your way back, without a warning: "
-            f"{protect_nodes(*_names(nodes))}"
-        )
-        yield Problem("Cluster", cluster, "MachinesEmptied", message, title, handled=is_recent)
-    if nodes := [node for node in emptied if node.name in running and node.name in kept]:
-        title = f"you keep {pluralize(len(nodes), 'emptied machine')} as your way back, {_cost(nodes, prices)}"
-        yield Problem("Cluster", cluster, "MachinesKept", f"{title}; {_give_back(nodes)}", title, handled=True)
-    if nodes := [node for node in emptied if node.name not in running]:
-        title = f"{pluralize(len(nodes), 'emptied machine')} {_agreeing(nodes, 'seems', 'seem')} to be stopped or terminated"
-        counted = "; the cluster's cost counts a machine until its Node is deleted"
-        message = (
-            f"{title}; a stopped machine still costs its disks{counted * any(prices[node.name] for node in nodes)}; "
-            f"once {_agreeing(nodes, 'it is', 'they are')} terminated: `kubectl delete node {shell_quote(*_names(nodes))}`"
-        )
-        yield Problem("Cluster", cluster, "MachinesOff", message, title, handled=True)
+    running_nodes: list[Node] = []
+    retained_nodes: list[Node] = []
+    stopped_nodes: list[Node] = []
+    for node in drained_nodes:
+        if node.name not in running_names:
+            stopped_nodes.append(node)
+        elif node.meta.annotations.get(names.DO_NOT_DISRUPT) == "true":
+            retained_nodes.append(node)
+        else:
+            running_nodes.append(node)
+
+    if running_nodes:
+        yield _running_workers_problem(snapshot, running_nodes, prices)
+    if retained_nodes:
+        yield _retained_workers_problem(snapshot, retained_nodes, prices)
+    if stopped_nodes:
+        yield _stopped_workers_problem(snapshot, stopped_nodes, prices)
+
+
+def _running_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: _HourlyPrices) -> Problem:
+    """Return a reminder to terminate the workers. It needs action once any of them is past ``ROLLBACK_PERIOD``."""
+    now = snapshot.now
+    are_all_recent = all(now - (drain_completion_time(node) or now) < ROLLBACK_PERIOD for node in nodes)
+    if are_all_recent:
+        state = _singular_or_plural(nodes, "still runs", "still run")
+    else:
+        state = _singular_or_plural(nodes, "seems", "seem") + " forgotten"
+    title = f"{pluralize(len(nodes), 'emptied machine')} {state}, {_describe_monthly_cost(nodes, prices)}"
+    pronoun = _singular_or_plural(nodes, "it", "them")
+    message = (
+        f"{title}; the bill falls only when you terminate {pronoun}; {_termination_advice(nodes)}; "
+        f"to keep {pronoun} as your way back, without a warning: "
+        f"{protect_nodes(*_names_for_command(nodes))}"
+    )
+    return Problem("Cluster", snapshot.cluster.name, "MachinesEmptied", message, title, handled=are_all_recent)
+
+
+def _retained_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: _HourlyPrices) -> Problem:
+    cost = _describe_monthly_cost(nodes, prices)
+    title = f"you keep {pluralize(len(nodes), 'emptied machine')} as your way back, {cost}"
+    message = f"{title}; {_termination_advice(nodes)}"
+    return Problem("Cluster", snapshot.cluster.name, "MachinesKept", message, title, handled=True)
+
+
+def _stopped_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: _HourlyPrices) -> Problem:
+    verb = _singular_or_plural(nodes, "seems", "seem")
+    title = f"{pluralize(len(nodes), 'emptied machine')} {verb} to be stopped or terminated"
+    has_price = any(prices[node.name] for node in nodes)
+    cost_caveat = "; the cluster's cost counts a machine until its Node is deleted" if has_price else ""
+    they_are = _singular_or_plural(nodes, "it is", "they are")
+    message = (
+        f"{title}; a stopped machine still costs its disks{cost_caveat}; "
+        f"once {they_are} terminated: `kubectl delete node {shell_quote(*_names_for_command(nodes))}`"
+    )
+    return Problem("Cluster", snapshot.cluster.name, "MachinesOff", message, title, handled=True)
 
 
 def uncordoned_worker_troubles(snapshot: Snapshot) -> Iterator[Problem]:
@@ -88,22 +125,25 @@ def uncordoned_worker_troubles(snapshot: Snapshot) -> Iterator[Problem]:
             yield Problem("Node", node.name, "WorkerUncordoned", message, title)
 
 
-def _cost(nodes: Sequence[Node], prices: dict[str, float | None]) -> str:
-    """Return a phrase for what these machines cost a month, without their disks."""
-    known = [price for node in nodes if (price := prices[node.name])]
-    if not known:
+def _describe_monthly_cost(nodes: Sequence[Node], prices: _HourlyPrices) -> str:
+    """Return a phrase such as "for $140 a month". The cost covers the instances, but not their disks."""
+    known_prices = [price for node in nodes if (price := prices[node.name])]
+    if not known_prices:
         return "at a price that is not known"
-    return f"for {'more than ' * (len(known) < len(nodes))}${sum(known) * HOURS_PER_MONTH:,.0f} a month"
+    more_than = "more than " if len(known_prices) < len(nodes) else ""
+    return f"for {more_than}${sum(known_prices) * HOURS_PER_MONTH:,.0f} a month"
 
 
-def _give_back(nodes: Sequence[Node]) -> str:
-    which = _agreeing(nodes, "it", "them") if len(nodes) <= MOST_NAMES else f"the first {MOST_NAMES}"
-    return f"to print the commands that give {which} back: `joinery replace {shell_quote(*_names(nodes))}`"
+def _termination_advice(nodes: Sequence[Node]) -> str:
+    covered = _singular_or_plural(nodes, "it", "them") if len(nodes) <= MOST_NAMES else f"the first {MOST_NAMES}"
+    return (
+        f"to print the commands that give {covered} back: `joinery replace {shell_quote(*_names_for_command(nodes))}`"
+    )
 
 
-def _names(nodes: Sequence[Node]) -> list[str]:
+def _names_for_command(nodes: Sequence[Node]) -> list[str]:
     return [node.name for node in nodes[:MOST_NAMES]]
 
 
-def _agreeing(nodes: Sequence[Node], singular: str, plural: str) -> str:
+def _singular_or_plural(nodes: Sequence[Node], singular: str, plural: str) -> str:
     return singular if len(nodes) == 1 else plural

@@ -1,4 +1,8 @@
-"""Words the troubles with things that the cluster depends on, and that can vanish or expire unnoticed."""
+"""Describes problems with things that the cluster depends on, and that can expire or be deleted unnoticed.
+
+These are the API server's certificate, and the subnets and security groups that an EC2NodeClass selects by ID. The
+daemon's background jobs do the checks. This module builds the ``Problem`` that `joinery status` and the alerts show.
+"""
 
 from collections.abc import Sequence
 from datetime import datetime, timedelta
@@ -8,21 +12,23 @@ from agent.kube.errors import RENEW_CERTIFICATES_ADVICE
 from agent.model.commands import advise_editing_manifest
 from agent.report.status_document import Problem
 
-WARNED_BEFORE: Final = timedelta(days=30)
+CERTIFICATE_WARNING_PERIOD: Final = timedelta(days=30)
+"""How long before the API server's certificate expires the warning begins."""
 
 
-def certificate_ends(at: datetime, now: datetime) -> Problem | None:
-    """Return the trouble that the API server's certificate ends at this time, or None if that is still far off."""
-    if at - now > WARNED_BEFORE:
+def certificate_ends(expires_at: datetime, now: datetime) -> Problem | None:
+    """Return the problem that the API server's certificate expires soon or has expired, or None if it is not due."""
+    if expires_at - now > CERTIFICATE_WARNING_PERIOD:
         return None
-    title = f"the API server's certificate {'ends' if at > now else 'ended'} on {at:%Y-%m-%d}"
+    verb = "ends" if expires_at > now else "ended"
+    title = f"the API server's certificate {verb} on {expires_at:%Y-%m-%d}"
     message = f"{title}; without it, no node or program can reach the cluster; {RENEW_CERTIFICATES_ADVICE}"
     return Problem("Cluster", "kube-apiserver", "CertificateExpiring", message, title)
 
 
-def not_found(node_class: str, ids: Sequence[str]) -> Problem:
-    """Return the trouble that a class names subnets or security groups by IDs that EC2 does not find."""
-    title = f"EC2NodeClass {node_class} names {', '.join(ids)}, which EC2 does not find"
+def not_found(node_class: str, missing_ids: Sequence[str]) -> Problem:
+    """Return the problem that an EC2NodeClass selects subnets or security groups by IDs that EC2 does not find."""
+    title = f"EC2NodeClass {node_class} names {', '.join(missing_ids)}, which EC2 does not find"
     message = (
         f"{title}; its nodes are launched with its other subnets and security groups; to correct its selector terms, "
         f"{advise_editing_manifest('EC2NodeClass', node_class)}"

@@ -1,4 +1,9 @@
-"""Finds nodes that fail as a whole: they hang, evict pods, or have no room for a DaemonSet."""
+"""Reports nodes that fail as a whole: they are not Ready, evict pods, or have no free capacity for a DaemonSet.
+
+``node_troubles`` is the entry point. Unready nodes and memory shortages have modules of their own. This module adds
+evictions for disk space or process IDs, and DaemonSet pods that stay Pending. Problems of one kind are merged, so that
+ten nodes with a full disk cause one message.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -11,7 +16,7 @@ from agent.core.state.cluster import ClusterState
 from agent.core.state.kubelet_evictions import EVICTION_SERIES_WINDOW, is_for_memory
 from agent.model import names
 from agent.model.kubernetes import Node, Pod
-from agent.model.plan import Plan
+from agent.model.plan import KubeletEviction, Plan
 from agent.model.reasons import pluralize
 from agent.model.scheduling_constraints import single_required_value
 from agent.model.user_messages import quote_output, shell_quote
@@ -21,90 +26,109 @@ from agent.report.problems.pods_not_starting import and_others, daemonset_name, 
 from agent.report.problems.unready_nodes import unready_nodes
 from agent.report.status_document import Problem
 
-ONE_SHORTAGE: Final = timedelta(minutes=5)
-"""Evictions that are less than this apart count as one: a kubelet evicts pod after pod until it has enough room."""
-ROOM_WITHIN: Final = timedelta(minutes=5)
-"""How long the pod of a DaemonSet may wait for room on its node."""
+EVICTION_BURST: Final = timedelta(minutes=5)
+"""Evictions within this time count as one incident, because a kubelet evicts pod after pod until the pressure ends."""
+DAEMONSET_PENDING_TIMEOUT: Final = timedelta(minutes=5)
+"""How long a DaemonSet's pod may wait for free capacity on its node before that is reported."""
 
 
 def node_troubles(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
-    """Yield the troubles of nodes that are not ready, of full ones and of DaemonSets without room."""
+    """Yield the problems of failing nodes, and a notice for each Service whose replicas share one node."""
     yield from unready_nodes(cluster, plan)
     yield from out_of_memory(cluster, plan)
     for note in plan.colocation_notes:
         yield Problem("Service", note.service, "ReplicasGathered", note.message, note.title, handled=True)
-    yield from _disk_evictions(cluster, plan)
-    yield from _daemonsets_without_room(cluster)
+    yield from _disk_or_pid_eviction_problems(cluster, plan)
+    yield from _unschedulable_daemonset_problems(cluster)
 
 
-def _disk_evictions(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
-    """Yield one trouble if a kubelet has lately evicted a pod for lack of disk space, or of process IDs.
+def _disk_or_pid_eviction_problems(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
+    """Yield one problem if any kubelet has recently evicted a pod for lack of disk space or process IDs.
 
-    A disk that was full once stays nearly full. Evictions for memory have a trouble of their own.
+    A single eviction is enough, because a disk that was full once stays nearly full.
     """
     now = cluster.snapshot.now
-    evictions = [one for one in plan.in_process_state.kubelet_evictions.values() if not is_for_memory(one)]
-    last = max(evictions, key=lambda eviction: (eviction.at, eviction.pod), default=None)
-    if last is None or now - last.at >= EVICTION_SERIES_WINDOW:
+    # Evictions for memory are reported by ``out_of_memory``.
+    evictions = [
+        eviction for eviction in plan.in_process_state.kubelet_evictions.values() if not is_for_memory(eviction)
+    ]
+    latest = max(evictions, key=lambda eviction: (eviction.at, eviction.pod), default=None)
+    if latest is None or now - latest.at >= EVICTION_SERIES_WINDOW:
         return
 
-    nodes = {eviction.node for eviction in evictions}
-    is_repeated = last.at - min(eviction.at for eviction in evictions) >= ONE_SHORTAGE
-    title = f"pods {'are evicted again and again' if is_repeated else 'were evicted'} on "
-    title += and_others(last.node, len(nodes) - 1)
-    is_fixed = any(node.name == last.node and node.is_fixed for node in cluster.snapshot.nodes)
-    disk = (
-        "its machine a larger disk" if is_fixed else "the nodes a larger disk (blockDeviceMappings of the EC2NodeClass)"
-    )
-    cure = f"give {disk}, or limit what the pods write"
-    if "resource: pids" in last.message or "PIDPressure" in last.message:
-        cure = "limit the processes of each pod (podPidsLimit of the kubelet)"
-    since = format_clock_time(min(eviction.at for eviction in evictions), now)
-    rest = (
-        f"kubelets have evicted {pluralize(len(evictions), 'pod')} since {since} UTC, last {last.pod} with "
-        f"{quote_output(last.message)}; {cure}; to see them: "
+    first_at = min(eviction.at for eviction in evictions)
+    is_repeated = latest.at - first_at >= EVICTION_BURST
+    verb = "are evicted again and again" if is_repeated else "were evicted"
+    node_names = {eviction.node for eviction in evictions}
+    title = f"pods {verb} on {and_others(latest.node, len(node_names) - 1)}"
+    details = (
+        f"kubelets have evicted {pluralize(len(evictions), 'pod')} since {format_clock_time(first_at, now)} UTC, "
+        f"last {latest.pod} with {quote_output(latest.message)}; {_eviction_advice(cluster, latest)}; to see them: "
         "`kubectl get events -A --field-selector reason=Evicted,source=kubelet`"
     )
-    yield node_trouble(cluster, last.node, title, rest, "evictions")
+    yield node_trouble(cluster, latest.node, title, details, topic="evictions")
 
 
-def _daemonsets_without_room(cluster: ClusterState) -> Iterator[Problem]:
-    """Yield a trouble for each DaemonSet whose pods find no room on Joinery's nodes, as when it is newer than they."""
-    snapshot = cluster.snapshot
-    waiting = [
-        pod for pod in cluster.unbound_pods if pod.is_daemonset_pod and pod.unschedulable and _has_waited(cluster, pod)
+def _eviction_advice(cluster: ClusterState, eviction: KubeletEviction) -> str:
+    if "resource: pids" in eviction.message or "PIDPressure" in eviction.message:
+        return "limit the processes of each pod (podPidsLimit of the kubelet)"
+    # A fixed worker is a node that Joinery did not launch, so it has no EC2NodeClass.
+    is_fixed_worker = any(node.name == eviction.node and node.is_fixed for node in cluster.snapshot.nodes)
+    if is_fixed_worker:
+        return "give its machine a larger disk, or limit what the pods write"
+    return "give the nodes a larger disk (blockDeviceMappings of the EC2NodeClass), or limit what the pods write"
+
+
+def _unschedulable_daemonset_problems(cluster: ClusterState) -> Iterator[Problem]:
+    """Yield a problem for each DaemonSet whose pods do not fit on nodes that Joinery launched.
+
+    This happens when a DaemonSet is created after those nodes were filled.
+    """
+    pending_pods = [
+        pod for pod in cluster.unbound_pods if pod.is_daemonset_pod and pod.unschedulable and _is_overdue(cluster, pod)
     ]
-    if not waiting:
+    if not pending_pods:
         return
-    nodes: dict[str, Node] = {node.name: node for node in snapshot.nodes}
-    by_daemonset = defaultdict[str, list[tuple[str, Pod]]](list)
-    for pod in waiting:
-        # A DaemonSet ties each pod to its node by a node affinity.
-        first_term = next(iter(pod.affinity_terms), ())
-        node = nodes.get(single_required_value(first_term, names.HOSTNAME) or "")
+
+    nodes_by_name: dict[str, Node] = {node.name: node for node in cluster.snapshot.nodes}
+    nodes_and_pods_by_daemonset: dict[str, list[tuple[str, Pod]]] = defaultdict(list)
+    for pod in pending_pods:
+        node = nodes_by_name.get(_target_node_name(pod))
         if node is None or node.ready != "True":
             continue
         claim = cluster.claim_of(node.name)
-        if (
-            claim is not None
-            and not claim.is_being_removed
-            and not pod.requests.fits_in(free_capacity_of(cluster, node))
-        ):
-            by_daemonset[pod.owner_uid].append((node.name, pod))
-    for _, full_nodes in sorted(by_daemonset.items()):
-        name, pod = min(full_nodes, key=lambda entry: entry[0])
-        daemonset, namespace = daemonset_name(cluster, pod), pod.meta.namespace
-        title = f"DaemonSet {namespace}/{daemonset} has no room on {and_others(name, len(full_nodes) - 1)}"
-        rest = (
-            f"the scheduler says of {pod.key}: {quote_output(pod.unschedulable_message)}; new nodes get room for it, but "
-            "full ones are not replaced for it; give it a priorityClassName above that of other pods, which then make "
-            f"room and get a new node: `kubectl edit daemonset -n {shell_quote(namespace)} {shell_quote(daemonset)}`"
-        )
-        yield node_trouble(cluster, name, title, rest, f"no room/{namespace}/{daemonset}")
+        if claim is None or claim.is_being_removed:
+            continue
+        if not pod.requests.fits_in(free_capacity_of(cluster, node)):
+            nodes_and_pods_by_daemonset[pod.owner_uid].append((node.name, pod))
+
+    for _, nodes_and_pods in sorted(nodes_and_pods_by_daemonset.items()):
+        node_name, pod = min(nodes_and_pods, key=lambda node_and_pod: node_and_pod[0])
+        yield _daemonset_problem(cluster, pod, node_name, other_node_count=len(nodes_and_pods) - 1)
 
 
-def _has_waited(cluster: ClusterState, pod: Pod) -> bool:
-    """Return whether a pod that is neither deleted nor expendable has been pending for ``ROOM_WITHIN``."""
-    created, now = pod.meta.created_at, cluster.snapshot.now
-    is_wanted = pod.meta.deleted_at is None and not is_expendable(cluster.snapshot, pod)
-    return is_wanted and created is not None and now - created >= ROOM_WITHIN
+def _target_node_name(pod: Pod) -> str:
+    """Return the node to which the DaemonSet controller has tied the pod by a node affinity, or "" if there is none."""
+    first_term = next(iter(pod.affinity_terms), ())
+    return single_required_value(first_term, names.HOSTNAME) or ""
+
+
+def _daemonset_problem(cluster: ClusterState, pod: Pod, node_name: str, other_node_count: int) -> Problem:
+    daemonset = daemonset_name(cluster, pod)
+    namespace = pod.meta.namespace
+    title = f"DaemonSet {namespace}/{daemonset} has no room on {and_others(node_name, other_node_count)}"
+    details = (
+        f"the scheduler says of {pod.key}: {quote_output(pod.unschedulable_message)}; new nodes get room for it, but "
+        "full ones are not replaced for it; give it a priorityClassName above that of other pods, which then make "
+        f"room and get a new node: `kubectl edit daemonset -n {shell_quote(namespace)} {shell_quote(daemonset)}`"
+    )
+    return node_trouble(cluster, node_name, title, details, topic=f"no room/{namespace}/{daemonset}")
+
+
+def _is_overdue(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether a pending pod that is supposed to run has waited for ``DAEMONSET_PENDING_TIMEOUT``."""
+    # An expendable pod has such a low priority that it is meant to wait for spare capacity.
+    if pod.meta.deleted_at is not None or is_expendable(cluster.snapshot, pod):
+        return False
+    created_at = pod.meta.created_at
+    return created_at is not None and cluster.snapshot.now - created_at >= DAEMONSET_PENDING_TIMEOUT

@@ -1,9 +1,16 @@
-"""Lets a trouble last until a decision has ended it.
+"""Keeps a problem reported during the cycles that do not check it, so that alerts do not flap.
 
-Many cycles decide only a part: no node is planned while pods are being batched, none is disrupted during a pause, and
-a part that fails says nothing. So each refusal, warning and hold is remembered with the gaps of the last cycle that
-stated it. A cycle that leaves it out ends it only if it has no other gaps, and so has run the part that stated it.
-Whatever is still decided during a long pause therefore ends as promptly as ever.
+Many cycles of the control loop decide only a part: no node is planned while pods are being batched, none is disrupted
+during a pause, and a part that raises an exception reports nothing. Such a plan omits problems that still exist.
+
+So each *finding* of a plan (an unschedulable pod, a warning or a blocked disruption) is remembered with that cycle's
+*gaps*, which are the reasons why the cycle was incomplete. When a later plan omits the finding:
+
+* If that cycle has no new gap, it has run the part that produced the finding. The problem is over.
+* If it has a new gap, the finding is carried over into the plan that is reported.
+
+For example, a pod is unschedulable in a cycle without gaps, and then Joinery is paused. The pod stays reported. But a
+warning that is raised during the pause ends as soon as another cycle of the same pause omits it.
 """
 
 from collections.abc import Iterable, Iterator
@@ -19,136 +26,172 @@ from agent.model.kubernetes import Meta, Pod
 from agent.model.plan import Notice, Plan, Snapshot
 from agent.model.reasons import BlockedNode, SchedulingFailure
 
-type _Item = SchedulingFailure | Notice | BlockedNode
-type _Key = tuple[str, ...]
+type _Finding = SchedulingFailure | Notice | BlockedNode
+type _FindingKey = tuple[str, ...]
 
 
-class _Stated(NamedTuple):
-    """A refusal, a warning or a hold, and how things stood in the last cycle that stated it."""
+class _Sighting(NamedTuple):
+    """A finding, with the circumstances of the last cycle that produced it."""
 
-    item: _Item
-    subject: object
-    """What tells its object from a later one of the same name; None if the cycle had no such object."""
+    finding: _Finding
+    object_identity: object
+    """See ``_Cycle.object_identity``."""
     gaps: frozenset[str]
 
 
 class OngoingProblems:
-    """Completes each plan for the reports. What it adds is never acted on."""
+    """Adds the unresolved findings of earlier plans to each plan. The result is only reported, never acted on."""
 
     def __init__(self) -> None:
-        self._stated: dict[_Key, _Stated] = {}
+        self._sightings: dict[_FindingKey, _Sighting] = {}
         self.has_decided = False
-        """Whether this process has had a cycle that lacked nothing which is read at the start."""
+        """Whether this process has had a cycle in which it knew EC2's instances and could plan launches."""
 
     def completed(self, snapshot: Snapshot, plan: Plan) -> Plan:
-        """Return the plan with what earlier plans have stated, and this one has not decided."""
-        self.has_decided |= snapshot.provision and snapshot.instances is not None
+        """Remember the plan's findings, and return the plan with the earlier ones that it has not resolved."""
+        if snapshot.provision and snapshot.instances is not None:
+            self.has_decided = True
+
         cycle = _Cycle(snapshot, plan)
-        stated = {_key(item): _Stated(item, cycle.subject(item), cycle.gaps_for(item)) for item in cycle.items()}
-        kept = {key: one for key, one in self._stated.items() if key not in stated and not cycle.ends(one)}
-        self._stated = stated | kept
-        if not kept:
+        current = {
+            _key(finding): _Sighting(finding, cycle.object_identity(finding), cycle.gaps_for(finding))
+            for finding in cycle.findings()
+        }
+        carried_over = {
+            key: sighting
+            for key, sighting in self._sightings.items()
+            if key not in current and not cycle.resolves(sighting)
+        }
+        self._sightings = current | carried_over
+        if not carried_over:
             return plan
-        items = [one.item for one in kept.values()]
+
+        findings = [sighting.finding for sighting in carried_over.values()]
+        scheduling_failures = [finding for finding in findings if isinstance(finding, SchedulingFailure)]
+        notices = [finding for finding in findings if isinstance(finding, Notice)]
+        blocked_nodes = [finding for finding in findings if isinstance(finding, BlockedNode)]
         return replace(
             plan,
-            scheduling_failures=(
-                *plan.scheduling_failures,
-                *(item for item in items if isinstance(item, SchedulingFailure)),
-            ),
-            notices=(*plan.notices, *(item for item in items if isinstance(item, Notice))),
-            blocked=(*plan.blocked, *(item for item in items if isinstance(item, BlockedNode))),
+            scheduling_failures=(*plan.scheduling_failures, *scheduling_failures),
+            notices=(*plan.notices, *notices),
+            blocked=(*plan.blocked, *blocked_nodes),
         )
 
 
-def _key(item: _Item) -> _Key:
-    match item:
+def _key(finding: _Finding) -> _FindingKey:
+    """Return what identifies the finding from one cycle to the next, even if its message changes."""
+    match finding:
         case SchedulingFailure():
-            return (item.pod,)
+            return (finding.pod,)
         case Notice():
-            return item.kind, item.namespace, item.name, item.reason.code
+            return finding.kind, finding.namespace, finding.name, finding.reason.code
         case BlockedNode():
-            return item.node, item.reason, item.kind
+            return finding.node, finding.reason, finding.kind
 
 
 class _Cycle:
-    """One snapshot and its plan. Nothing is indexed while there is no trouble."""
+    """One snapshot and its plan. The indexes are lazy, so a cycle without findings builds none."""
 
     def __init__(self, snapshot: Snapshot, plan: Plan) -> None:
-        self._snapshot, self._plan = snapshot, plan
+        self._snapshot = snapshot
+        self._plan = plan
 
-    def items(self) -> Iterator[_Item]:
-        """Yield what the plan states that may be a trouble. The memory already keeps what a search has found."""
+    def findings(self) -> Iterator[_Finding]:
         yield from self._plan.scheduling_failures
         yield from (notice for notice in self._plan.notices if notice.warning)
-        searched = set(self._plan.in_process_state.unconsolidatable)
-        yield from (hold for hold in self._plan.blocked if hold not in searched)
+        # The results of the last consolidation search already last across cycles, in the daemon's in-process state.
+        search_results = set(self._plan.in_process_state.unconsolidatable)
+        yield from (blocked for blocked in self._plan.blocked if blocked not in search_results)
 
-    def ends(self, earlier: _Stated) -> bool:
-        """Return whether something that this plan does not state is over: decided, out of time, or without object."""
-        item = earlier.item
-        if isinstance(item, SchedulingFailure) and item.pod in self._placed:
+    def resolves(self, earlier: _Sighting) -> bool:
+        """Return whether an earlier finding, which this plan omits, is really over."""
+        finding = earlier.finding
+        if isinstance(finding, SchedulingFailure) and finding.pod in self._placed_pods:
             return True
-        if isinstance(item, BlockedNode) and item.until is not None and item.until <= self._plan.now:
+        if isinstance(finding, BlockedNode) and finding.until is not None and finding.until <= self._plan.now:
             return True
-        return self.gaps_for(item) <= earlier.gaps or self.subject(item) != earlier.subject
+        has_no_new_gap = self.gaps_for(finding) <= earlier.gaps
+        return has_no_new_gap or self.object_identity(finding) != earlier.object_identity
 
-    def subject(self, item: _Item) -> object:
-        """Return the identity of the item's object, or None. A pod that has got a node is no longer the same."""
-        match item:
+    def object_identity(self, finding: _Finding) -> object:
+        """Return a value that changes when the finding's object is deleted, or recreated under the same name.
+
+        It is only compared for equality. For an unschedulable pod, it also changes when the pod is bound.
+        """
+        match finding:
             case SchedulingFailure():
-                pod = self._pods.get(item.pod)
-                return (pod.meta.uid, pod.node_name) if pod is not None else item.pod in self._plan.placeholders
+                pod = self._active_pods.get(finding.pod)
+                if pod is None:
+                    # A placeholder only reserves spare capacity. It is no real pod, and so has no UID.
+                    return finding.pod in self._plan.placeholders
+                return pod.meta.uid, pod.node_name
             case Notice(kind="Pod"):
-                pod = self._pods.get(f"{item.namespace}/{item.name}")
-                return pod and pod.meta.uid
+                pod = self._active_pods.get(f"{finding.namespace}/{finding.name}")
+                return pod.meta.uid if pod is not None else None
             case Notice():
-                return self._uids.get((item.kind, item.name))
+                return self._uid_by_kind_and_name.get((finding.kind, finding.name))
             case BlockedNode():
-                return self._uids.get(("Node", item.node))
+                return self._uid_by_kind_and_name.get(("Node", finding.node))
 
-    def gaps_for(self, item: _Item) -> frozenset[str]:
-        """Return why this cycle may not have decided the item."""
-        name: str | None
-        if isinstance(item, SchedulingFailure):
-            name = pod.node_name if (pod := self._pods.get(item.pod)) is not None else None
+    def gaps_for(self, finding: _Finding) -> frozenset[str]:
+        """Return the reasons why this cycle may have skipped the check that produces the finding."""
+        object_name: str | None
+        if isinstance(finding, SchedulingFailure):
+            pod = self._active_pods.get(finding.pod)
+            object_name = pod.node_name if pod is not None else None
+        elif isinstance(finding, Notice):
+            object_name = finding.name
         else:
-            name = item.name if isinstance(item, Notice) else item.node
-        return self._gaps | {"an action is under way"} if name in self._busy else self._gaps
+            object_name = finding.node
+
+        if object_name in self._busy_names:
+            return self._general_gaps | {"an action is under way"}
+        return self._general_gaps
 
     @cached_property
-    def _gaps(self) -> frozenset[str]:
-        snapshot, plan = self._snapshot, self._plan
-        applies = {
-            "no node is planned yet": not snapshot.provision or must_store_orphans_first(snapshot, plan.stored),
-            "paused": snapshot.configmap.paused,
-            "EC2's instances are not known": snapshot.instances is None,
-            "later reasons wait for a disruption": any(isinstance(action, DisruptNode) for action in plan.actions),
-        }
-        return frozenset((*(gap for gap in applies if applies[gap]), *(bug.part for bug in plan.internal_errors)))
+    def _general_gaps(self) -> frozenset[str]:
+        """The gaps that apply to every finding. Their texts are only compared, never shown."""
+        snapshot = self._snapshot
+        plan = self._plan
+        gaps = {error.part for error in plan.internal_errors}
+        if not snapshot.provision or must_store_orphans_first(snapshot, plan.stored):
+            gaps.add("no node is planned yet")
+        if snapshot.configmap.paused:
+            gaps.add("paused")
+        if snapshot.instances is None:
+            gaps.add("EC2's instances are not known")
+        if any(isinstance(action, DisruptNode) for action in plan.actions):
+            gaps.add("later reasons wait for a disruption")
+        return frozenset(gaps)
 
     @cached_property
-    def _busy(self) -> set[str]:
-        """The objects that a decision skips while an action is under way, with the nodes and pools of such claims."""
-        busy = set(self._snapshot.busy)
-        claims = [claim for claim in self._snapshot.claims if claim.name in busy]
-        return busy | {name for claim in claims for name in (claim.node_name, claim.pool) if name}
+    def _busy_names(self) -> set[str]:
+        """The objects that are skipped while an action on them runs, plus the nodes and pools of such NodeClaims."""
+        busy_names = set(self._snapshot.busy)
+        busy_claims = [claim for claim in self._snapshot.claims if claim.name in busy_names]
+        busy_names.update(claim.node_name for claim in busy_claims if claim.node_name)
+        busy_names.update(claim.pool for claim in busy_claims if claim.pool)
+        return busy_names
 
     @cached_property
-    def _placed(self) -> set[str]:
+    def _placed_pods(self) -> set[str]:
         return {placement.pod for placement in self._plan.placements}
 
     @cached_property
-    def _pods(self) -> dict[str, Pod]:
+    def _active_pods(self) -> dict[str, Pod]:
         return {pod.key: pod for pod in self._snapshot.pods if is_active(pod)}
 
     @cached_property
-    def _uids(self) -> dict[tuple[str, str], str]:
+    def _uid_by_kind_and_name(self) -> dict[tuple[str, str], str]:
         snapshot = self._snapshot
-        kinds: dict[str, Iterable[Meta]] = {
-            "Node": (one.meta for one in snapshot.nodes),
-            "NodeClaim": (one.meta for one in snapshot.claims),
-            "NodePool": (one.meta for one in snapshot.pools),
-            "EC2NodeClass": (one.meta for one in snapshot.classes),
+        metas_by_kind: dict[str, Iterable[Meta]] = {
+            "Node": (node.meta for node in snapshot.nodes),
+            "NodeClaim": (claim.meta for claim in snapshot.claims),
+            "NodePool": (pool.meta for pool in snapshot.pools),
+            "EC2NodeClass": (node_class.meta for node_class in snapshot.classes),
         }
-        return {(kind, meta.name): meta.uid for kind, metas in kinds.items() for meta in metas}
+        uids = {}
+        for kind, metas in metas_by_kind.items():
+            for meta in metas:
+                uids[kind, meta.name] = meta.uid
+        return uids

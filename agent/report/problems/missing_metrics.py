@@ -1,4 +1,8 @@
-"""The troubles of a cluster that has metrics-server, but whose daemon does not learn what all pods use."""
+"""Describes the problems of a cluster that has metrics-server, but whose pod metrics the daemon cannot fully read.
+
+Joinery plans with the memory that a pod uses if that is more than it requests. Without metrics, it may therefore
+launch nodes that are too small. Each function returns a ``Problem``, which `joinery status` and the alerts show.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -8,15 +12,19 @@ from agent.model.user_messages import quote_output
 from agent.report.status_document import Problem
 
 
-def nodes_not_measured(nodes: Sequence[str], requests: Iterable[CertificateRequest]) -> Problem:
-    """Return the one trouble for all nodes that metrics-server leaves out."""
-    title = describe_missing_metrics(nodes)
-    message = f"{title}; the pods there may use more memory than Joinery plans for them; {explain_missing_metrics(nodes, requests)}"
+def nodes_not_measured(node_names: Sequence[str], csrs: Iterable[CertificateRequest]) -> Problem:
+    """Return one problem for all nodes that metrics-server has no metrics for.
+
+    ``csrs`` are the cluster's CertificateSigningRequests, which help to find the likely cause.
+    """
+    title = describe_missing_metrics(node_names)
+    cause = explain_missing_metrics(node_names, csrs)
+    message = f"{title}; the pods there may use more memory than Joinery plans for them; {cause}"
     return Problem("Cluster", "metrics", "NodesNotMeasured", message, title)
 
 
 def metrics_denied() -> Problem:
-    """Return the trouble that the daemon lacks the right to read the metrics API."""
+    """Return the problem that the daemon lacks the RBAC permission to read the metrics API."""
     title = "the daemon may not read what pods use"
     message = (
         f"{title}; the API server denies it the metrics API, so pods may use more memory than Joinery plans for them; "
@@ -26,10 +34,11 @@ def metrics_denied() -> Problem:
 
 
 def metrics_unreadable(error: str) -> Problem:
-    """Return the note that the metrics API fails. It alarms nobody, since a closed pool stops metrics-server too."""
+    """Return the problem that requests to the metrics API fail."""
     title = "metrics-server does not answer"
     message = (
         f"{title}: {quote_output(error)}; pods count for their requests and their known peaks meanwhile; to see why: "
         "`kubectl describe apiservice v1beta1.metrics.k8s.io`"
     )
+    # `handled` raises no alert. A NodePool that has no nodes outside its opening hours stops metrics-server too.
     return Problem("Cluster", "metrics", "MetricsUnreadable", message, title, handled=True)

@@ -1,4 +1,14 @@
-"""Tells of nodes that have run out of memory, with the workloads that caused it and the requests or limits to set."""
+"""Reports nodes that have run out of memory, with the workloads to blame and the requests or limits to set.
+
+When a node runs out of memory, the kubelet evicts a pod or the kernel OOM-kills one. This *victim* is not always the
+pod that has grown, and Kubernetes does not say what to change. So this module builds one message for the cluster:
+
+1. what happened last, and on which node;
+2. for the workloads that exceed their requests most: the request to set or, for a memory leak, what the leak costs;
+3. what Joinery does about it.
+
+Workloads are identified by their ``workload_key``, which begins with their kind.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -13,6 +23,7 @@ from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
 from agent.core.state.kubelet_evictions import EVICTION_SERIES_WINDOW, OOM_KILLED, is_for_memory
 from agent.core.state.pod_owners import workload_key
+from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName, NodeName
 from agent.model.plan import KubeletEviction, Plan, Snapshot
 from agent.model.reasons import pluralize
@@ -20,170 +31,233 @@ from agent.report.formatting.money_and_units import format_clock_time, usd
 from agent.report.problems.pods_not_starting import and_others, node_trouble
 from agent.report.status_document import HOURS_PER_MONTH, Problem
 
-MOST_NAMED: Final = 3
+MAX_WORKLOADS_IN_MESSAGE: Final = 3
 
 
-class _Use(NamedTuple):
-    """The bytes of memory that a pod of a workload used, requests and is limited to."""
+class _PodMemory(NamedTuple):
+    """The memory use, request and limit of one pod of a workload. A request or limit of 0 means that it has none."""
 
     workload: str
-    used: int
-    requested: int
-    limit: int
+    used_bytes: int
+    requested_bytes: int
+    limit_bytes: int
     is_exact: bool = True
-    """False if ``used`` is only the last reading before a kill."""
+    """False if ``used_bytes`` is only the last reading before an OOM kill, so that the pod may have used more."""
+
+    @property
+    def excess_bytes(self) -> int:
+        return self.used_bytes - self.requested_bytes
 
 
 def out_of_memory(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
-    """Yield one trouble from the first eviction or kill for a node's memory, until an hour has passed without one.
-
-    It also lasts while Joinery keeps room for the victim, since that costs money which a request would save.
-    """
+    """Yield one problem if a node has run out of memory within the last hour (``EVICTION_SERIES_WINDOW``)."""
     snapshot = cluster.snapshot
-    now, victims = snapshot.now, _victims(snapshot, plan)
-    if victims and now - victims[-1].at >= EVICTION_SERIES_WINDOW:
-        victims = [one for one in victims if one.workload_key in plan.in_process_state.out_of_memory_pods]
+    victims = _unresolved_victims(snapshot, plan)
+    if victims and snapshot.now - victims[-1].at >= EVICTION_SERIES_WINDOW:
+        # The problem lasts beyond the hour while Joinery reserves capacity for a victim, because
+        # that costs money which a correct request would save.
+        victims = [victim for victim in victims if victim.workload_key in plan.in_process_state.out_of_memory_pods]
     if not victims:
         return
-    last = victims[-1]
-    title = f"memory ran out on {and_others(last.node, len({one.node for one in victims}) - 1)}"
-    how = "the kernel killed a container of" if last.message == OOM_KILLED else "the kubelet evicted"
-    clauses = [f"at {format_clock_time(last.at, now)} UTC, {how} pod {last.pod}"]
-    if len(victims) > 1:
-        clauses[0] += (
-            f", after {pluralize(len(victims) - 1, 'other pod')} since {format_clock_time(victims[0].at, now)}"
-        )
-    remembering = replace(snapshot, in_process_state=plan.in_process_state)
-    causes, leaking = _above_request(cluster, victims), find_leaks(remembering)
-    listed = {str(one.workload): one for one in find_low_requests(remembering)} if causes else {}
-    named = causes[:MOST_NAMED]
-    prices = {use.workload: _prices(cluster, plan, use.workload) for use in named if use.workload in leaking}
-    for use in named:
-        is_leak = use.workload in prices
-        clauses.append(_leak_advice(use, prices[use.workload]) if is_leak else _advice(use, listed.get(use.workload)))
-    clauses += _what_joinery_does(snapshot, plan, last)
-    if causes or snapshot.used_memory:
-        clauses.append("to see all workloads that use more than they request: `joinery workloads`")
+    latest = victims[-1]
+
+    updated_snapshot = replace(snapshot, in_process_state=plan.in_process_state)
+    culprits = _workloads_above_request(cluster, victims)
+    leaking_workloads = find_leaks(updated_snapshot)
+    recommendations = {str(low.workload): low for low in find_low_requests(updated_snapshot)} if culprits else {}
+
+    parts = [_describe_victims(snapshot, victims)]
+    prices_by_leak: dict[str, dict[ClaimName, float]] = {}
+    for culprit in culprits[:MAX_WORKLOADS_IN_MESSAGE]:
+        if culprit.workload in leaking_workloads:
+            prices = _prices_of_nodes_for_leak(cluster, plan, culprit.workload)
+            prices_by_leak[culprit.workload] = prices
+            parts.append(_leak_advice(culprit, prices))
+        else:
+            parts.append(_request_advice(culprit, recommendations.get(culprit.workload)))
+    parts += _describe_response(snapshot, plan, latest)
+    if culprits or snapshot.used_memory:
+        parts.append("to see all workloads that use more than they request: `joinery workloads`")
     else:
-        clauses.append(
-            f"nothing has measured what {last.workload_key or last.pod} used, so give it a memory request that "
+        parts.append(
+            f"nothing has measured what {latest.workload_key or latest.pod} used, so give it a memory request that "
             "covers its use; to see what pods use now: `joinery workloads`"
         )
-    if prices:
-        title += f", probably from a leak in {next(iter(prices))}"
-    by_claim = {claim: price for of_leak in prices.values() for claim, price in of_leak.items()}
-    trouble = node_trouble(cluster, last.node, title, "; ".join(clauses), "memory")
-    yield replace(trouble, wasted_per_hour=sum(by_claim.values()))
+
+    node_names = {victim.node for victim in victims}
+    title = f"memory ran out on {and_others(latest.node, len(node_names) - 1)}"
+    if prices_by_leak:
+        worst_leak = next(iter(prices_by_leak))
+        title += f", probably from a leak in {worst_leak}"
+
+    # Merged by NodeClaim, so that a node with two leaks counts once.
+    price_by_claim: dict[ClaimName, float] = {}
+    for prices in prices_by_leak.values():
+        price_by_claim |= prices
+    problem = node_trouble(cluster, latest.node, title, "; ".join(parts), topic="memory")
+    yield replace(problem, wasted_per_hour=sum(price_by_claim.values()))
 
 
-def _victims(snapshot: Snapshot, plan: Plan) -> list[KubeletEviction]:
-    """Return the last hours' evictions and kills for memory, the oldest first, unless a deploy has fixed the cause."""
-    since, crowded = snapshot.now - 2 * EVICTION_SERIES_WINDOW, plan.in_process_state.out_of_memory_pods
-    victims = [one for one in _for_memory(plan) if one.at > since or one.workload_key in crowded]
-    workloads = pods_by_workload(snapshot) if victims else {}
-    fixed = find_fixed_leaks(replace(snapshot, in_process_state=plan.in_process_state), workloads)
-    keys = {one.workload_key for one in victims} - fixed.keys()
-    requests = {key: max((pod.requested_bytes for pod in workloads.get(key, ())), default=0) for key in keys}
-    limited = {key for key in keys & workloads.keys() if all(pod.limit_bytes for pod in workloads[key])}
-
-    def is_fixed(one: KubeletEviction) -> bool:
-        key = one.workload_key
-        if key in fixed or requests[key] >= max(one.used_bytes, one.requested_bytes + 1):
-            return True
-        return key in limited and not one.limit_bytes and workloads[key][0].limit_bytes < one.used_bytes
-
-    return [one for one in victims if not is_fixed(one)]
-
-
-def _for_memory(plan: Plan) -> list[KubeletEviction]:
-    return sorted(
-        filter(is_for_memory, plan.in_process_state.kubelet_evictions.values()), key=lambda one: (one.at, one.pod)
-    )
-
-
-def _above_request(cluster: ClusterState, victims: Sequence[KubeletEviction]) -> list[_Use]:
-    """Return one use for each workload to blame, the worst first.
-
-    These are the victims above their request. The kernel prefers pods without a request, whichever has grown, so
-    the last victim's neighbours count too if they exceed theirs by more.
-    """
-    snapshot, uses = cluster.snapshot, list[_Use]()
-    for one in victims:
-        is_exact = one.message != OOM_KILLED or one.is_repeated
-        uses.append(_Use(one.workload_key, one.used_bytes, one.requested_bytes, one.limit_bytes, is_exact))
-    excess = uses[-1].used - uses[-1].requested
-    for pod in cluster.pods_by_node.get(NodeName(victims[-1].node), ()):
-        used = snapshot.used_memory.get(pod.key, 0)
-        if used - pod.requested_bytes > excess:
-            uses.append(_Use(workload_key(snapshot, pod), used, pod.requested_bytes, pod.limit_bytes))
-    worst = dict[str, _Use]()
-    for use in sorted(uses, key=lambda use: (use.requested - use.used, use.workload)):
-        if use.used > use.requested:
-            worst.setdefault(use.workload, use)
-    return list(worst.values())
-
-
-def _advice(use: _Use, listed: LowRequest | None) -> str:
-    """Return the clause with the request to set. That is the one of `joinery workloads`, unless the pod used more."""
-    used_mib, advised_mib = use.used // MIB, recommend_request_mib(use.used, use.limit)
-    request = f"{use.requested // MIB}Mi" if use.requested else "none"
-    if listed is not None and listed.advised_mib >= used_mib:
-        used_mib, advised_mib = max(used_mib, listed.used_mib), listed.advised_mib
-    elif use.workload.startswith("DaemonSet ") and not use.limit:
-        return (
-            f"a pod of {use.workload} used {used_mib}Mi and requests {request}; set a memory limit, because a request "
-            "of that size would take the room on every node"
+def _describe_victims(snapshot: Snapshot, victims: Sequence[KubeletEviction]) -> str:
+    latest = victims[-1]
+    event = "the kernel killed a container of" if latest.message == OOM_KILLED else "the kubelet evicted"
+    text = f"at {format_clock_time(latest.at, snapshot.now)} UTC, {event} pod {latest.pod}"
+    if len(victims) > 1:
+        text += (
+            f", after {pluralize(len(victims) - 1, 'other pod')} since {format_clock_time(victims[0].at, snapshot.now)}"
         )
-    or_more = "" if use.is_exact else " or more, since that was only the last reading before the kill"
+    return text
+
+
+def _unresolved_victims(snapshot: Snapshot, plan: Plan) -> list[KubeletEviction]:
+    """Return the recent victims, oldest first, without those whose cause a deploy has fixed."""
+    cutoff = snapshot.now - 2 * EVICTION_SERIES_WINDOW
+    victims = [
+        victim
+        for victim in _all_victims(plan)
+        if victim.at > cutoff or victim.workload_key in plan.in_process_state.out_of_memory_pods
+    ]
+    workloads = pods_by_workload(snapshot) if victims else {}
+    resolved_leaks = find_fixed_leaks(replace(snapshot, in_process_state=plan.in_process_state), workloads)
+    return [
+        victim
+        for victim in victims
+        if victim.workload_key not in resolved_leaks
+        and not _has_corrected_resources(victim, workloads.get(victim.workload_key, ()))
+    ]
+
+
+def _has_corrected_resources(victim: KubeletEviction, current_pods: Sequence[Pod]) -> bool:
+    """Return whether the pods that the victim's workload has now got a request or limit that prevents a repeat."""
+    if not current_pods:
+        return False
+    request_bytes = max(pod.requested_bytes for pod in current_pods)
+    if request_bytes > victim.requested_bytes and request_bytes >= victim.used_bytes:
+        return True
+    has_new_limit = not victim.limit_bytes and all(pod.limit_bytes for pod in current_pods)
+    return has_new_limit and current_pods[0].limit_bytes < victim.used_bytes
+
+
+def _all_victims(plan: Plan) -> list[KubeletEviction]:
+    """Return all recorded evictions and OOM kills that were due to a node's memory, oldest first."""
+    victims = filter(is_for_memory, plan.in_process_state.kubelet_evictions.values())
+    return sorted(victims, key=lambda victim: (victim.at, victim.pod))
+
+
+def _workloads_above_request(cluster: ClusterState, victims: Sequence[KubeletEviction]) -> list[_PodMemory]:
+    """Return the worst pod of each workload to blame, beginning with the one that exceeds its request most."""
+    snapshot = cluster.snapshot
+    suspects: list[_PodMemory] = []
+    for victim in victims:
+        is_exact = victim.message != OOM_KILLED or victim.is_repeated
+        suspects.append(
+            _PodMemory(victim.workload_key, victim.used_bytes, victim.requested_bytes, victim.limit_bytes, is_exact)
+        )
+
+    # The kernel prefers to kill pods without a request, whichever pod has grown. So the other pods on the latest
+    # victim's node are suspects too, if they exceed their requests by more than that victim did.
+    latest_excess_bytes = suspects[-1].excess_bytes
+    for pod in cluster.pods_by_node.get(NodeName(victims[-1].node), ()):
+        used_bytes = snapshot.used_memory.get(pod.key, 0)
+        if used_bytes - pod.requested_bytes > latest_excess_bytes:
+            suspects.append(_PodMemory(workload_key(snapshot, pod), used_bytes, pod.requested_bytes, pod.limit_bytes))
+
+    worst_by_workload: dict[str, _PodMemory] = {}
+    for suspect in sorted(suspects, key=lambda suspect: (-suspect.excess_bytes, suspect.workload)):
+        if suspect.excess_bytes > 0:
+            worst_by_workload.setdefault(suspect.workload, suspect)
+    return list(worst_by_workload.values())
+
+
+def _request_advice(culprit: _PodMemory, recommendation: LowRequest | None) -> str:
+    """Return advice on the memory request, or for a DaemonSet the limit, that the workload should get.
+
+    ``recommendation`` is what `joinery workloads` advises for the workload, if anything. The message gives the same
+    request, unless the pod has used more than that.
+    """
+    used_mib = culprit.used_bytes // MIB
+    advised_mib = recommend_request_mib(culprit.used_bytes, culprit.limit_bytes)
+    request = f"{culprit.requested_bytes // MIB}Mi" if culprit.requested_bytes else "none"
+    if recommendation is not None and recommendation.advised_mib >= used_mib:
+        used_mib = max(used_mib, recommendation.used_mib)
+        advised_mib = recommendation.advised_mib
+    elif culprit.workload.startswith("DaemonSet ") and not culprit.limit_bytes:
+        return (
+            f"a pod of {culprit.workload} used {used_mib}Mi and requests {request}; set a memory limit, because a "
+            "request of that size would take the room on every node"
+        )
+    or_more = "" if culprit.is_exact else " or more, since that was only the last reading before the kill"
     return (
-        f"a pod of {use.workload} used {used_mib}Mi and requests {request}, so set its memory request to "
+        f"a pod of {culprit.workload} used {used_mib}Mi and requests {request}, so set its memory request to "
         f"{advised_mib}Mi{or_more}"
     )
 
 
-def _leak_advice(use: _Use, prices: Mapping[ClaimName, float]) -> str:
-    """Return the clauses on a leak, its cost and its remedy. They advise no request, since none would be enough."""
-    hourly, nodes = sum(prices.values()), pluralize(len(prices), "bought node")
+def _leak_advice(culprit: _PodMemory, prices: Mapping[ClaimName, float]) -> str:
+    """Return a description of a memory leak, its cost and its fix. No request is advised, as none would be enough."""
+    per_hour = sum(prices.values())
+    nodes = pluralize(len(prices), "bought node")
     if not prices:
         cost = "no node is bought for it now"
-    elif not hourly:
+    elif not per_hour:
         cost = f"by now it has {nodes}, at a price that is not known"
     else:
-        more = "" if all(prices.values()) else "more than "
-        cost = f"by now it costs {more}{usd(hourly)} an hour, or ${hourly * HOURS_PER_MONTH:,.0f} a month, for {nodes}"
-    return f"{describe_leak(use.workload)}; one of its pods used {use.used // MIB}Mi; {cost}; {LEAK_FIX}"
+        more_than = "" if all(prices.values()) else "more than "
+        per_month = per_hour * HOURS_PER_MONTH
+        cost = f"by now it costs {more_than}{usd(per_hour)} an hour, or ${per_month:,.0f} a month, for {nodes}"
+    return f"{describe_leak(culprit.workload)}; one of its pods used {culprit.used_bytes // MIB}Mi; {cost}; {LEAK_FIX}"
 
 
-def _prices(cluster: ClusterState, plan: Plan, workload: str) -> dict[ClaimName, float]:
-    """Return the dollars an hour of each bought node that the leak has moved to or will move to; 0 if not known.
+def _prices_of_nodes_for_leak(cluster: ClusterState, plan: Plan, workload: str) -> dict[ClaimName, float]:
+    """Return the dollars per hour of each launched node that a leaking workload has outgrown, is on, or will move to.
 
-    The node on which it began counts only while it is there, because the cluster had that node anyway.
+    A price that is not known is 0.
     """
-    victims = [one for one in _for_memory(plan) if one.workload_key == workload]
+    victims = [victim for victim in _all_victims(plan) if victim.workload_key == workload]
     pods = pods_by_workload(cluster.snapshot).get(workload, ())
-    growing = [pod for pod in pods if not victims or is_replacement_of_victim(pod, victims[-1])]
-    keys = {pod.key for pod in growing}
-    places = [one for one in plan.placements if one.pod in keys]
-    outgrown = (one.node for one in victims if one.node_joined_at and one.node_joined_at > victims[0].at)
-    nodes = {*outgrown, *(pod.node_name for pod in growing), *(one.node for one in places)}
-    bought = {claim.name for node in nodes if node and (claim := cluster.claim_of(node))} | {x.claim for x in places}
-    claims = (claim for claim in cluster.snapshot.claims if claim.name in bought)
-    return {claim.name: price_of(cluster, claim) / 1e9 for claim in claims if claim.provider_id is not None}
+    leaking_pods = [pod for pod in pods if not victims or is_replacement_of_victim(pod, victims[-1])]
+    leaking_keys = {pod.key for pod in leaking_pods}
+    placements = [placement for placement in plan.placements if placement.pod in leaking_keys]
+
+    # An outgrown node counts only if it joined after the first victim. The cluster had older nodes anyway.
+    node_names: set[str | None] = {
+        victim.node for victim in victims if victim.node_joined_at and victim.node_joined_at > victims[0].at
+    }
+    node_names.update(pod.node_name for pod in leaking_pods)
+    node_names.update(placement.node for placement in placements)
+
+    claim_names = {placement.claim for placement in placements}
+    for node_name in node_names:
+        if node_name and (claim := cluster.claim_of(node_name)):
+            claim_names.add(claim.name)
+    return {
+        claim.name: price_of(cluster, claim) / 1e9  # from nano-dollars
+        for claim in cluster.snapshot.claims
+        if claim.name in claim_names and claim.provider_id is not None
+    }
 
 
-def _what_joinery_does(snapshot: Snapshot, plan: Plan, last: KubeletEviction) -> Iterator[str]:
-    """Yield a clause on the room for the last victim, if it has run out of memory before."""
-    if last.workload_key in plan.in_process_state.out_of_memory_pods:
-        key = plan.in_process_state.out_of_memory_pods[last.workload_key][1].key
-        refusal = next((one for one in plan.scheduling_failures if one.pod == key and one.reasons), None)
-        if refusal is not None:
-            _, why = refusal.reasons[0]
-            yield f"no node can be bought for pod {key}: {why.brief or why.message}"
-        elif place := next((one for one in plan.placements if one.pod == key), None):
-            yield f"Joinery keeps room for pod {key} on {f'node {place.node}' if place.node else 'a new node'}"
-    elif last.is_repeated:
+def _describe_response(snapshot: Snapshot, plan: Plan, victim: KubeletEviction) -> Iterator[str]:
+    """Yield what Joinery does for a victim that has run out of memory before, or why it can do nothing."""
+    if victim.workload_key in plan.in_process_state.out_of_memory_pods:
+        _, pod = plan.in_process_state.out_of_memory_pods[victim.workload_key]
+        if reservation := _describe_reservation(plan, pod):
+            yield reservation
+    elif victim.is_repeated:
         cluster = ClusterState.of(replace(snapshot, in_process_state=plan.in_process_state))
-        killed = (pod for pod in cluster.pods_by_node.get(NodeName(last.node), ()) if pod.key == last.pod)
-        yield from (
-            f"pod {last.pod} is not moved: {cause}" for pod in killed if (cause := why_not_movable(cluster, pod))
-        )
+        for pod in cluster.pods_by_node.get(NodeName(victim.node), ()):
+            if pod.key == victim.pod and (cause := why_not_movable(cluster, pod)):
+                yield f"pod {victim.pod} is not moved: {cause}"
+
+
+def _describe_reservation(plan: Plan, pod: Pod) -> str:
+    """Return where the plan reserves capacity for the pod, or why it cannot. Returns "" if it has not decided that."""
+    for failure in plan.scheduling_failures:
+        if failure.pod == pod.key and failure.reasons:
+            _, reason = failure.reasons[0]  # that of the NodePool which comes closest
+            return f"no node can be bought for pod {pod.key}: {reason.brief or reason.message}"
+    for placement in plan.placements:
+        if placement.pod == pod.key:
+            target = f"node {placement.node}" if placement.node else "a new node"
+            return f"Joinery keeps room for pod {pod.key} on {target}"
+    return ""

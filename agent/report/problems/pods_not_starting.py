@@ -1,4 +1,14 @@
-"""Finds nodes that look healthy, but on which pods do not start, or crash although they run elsewhere."""
+"""Reports nodes that are Ready, but on which pods do not start, or crash although they run elsewhere.
+
+A new node may lack something that older ones have, such as a cached image, a sysctl or a security group. Kubernetes
+then shows only failing pods. But most failing pods are not their node's fault, so a node is blamed only if:
+
+* a pod fails on it, while pods of the same template work on other nodes and not on this one; or
+* Joinery launched it, and nothing but DaemonSet pods has started on it.
+
+The nodes of one NodePool share one problem, which quotes the kubelet's error. The module also has the helpers with
+which other modules describe a problem of a node.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -17,189 +27,245 @@ from agent.model.user_messages import quote_output, shell_quote
 from agent.report.status_document import Problem
 
 CODE: Final = "PodsCannotStart"
-"""The code of all troubles that judge a node by its pods."""
-WITHOUT_AN_ERROR: Final = timedelta(minutes=10)
+"""The code of every problem that ``node_trouble`` builds."""
+SLOW_START_TIMEOUT: Final = timedelta(minutes=10)
 """How long a pod may wait on its node without an error from the kubelet. A large image takes minutes."""
-SETTLED_AFTER: Final = timedelta(minutes=3)
-"""How long after a node has become ready its pods may still fail, as they do after a reboot until the network is up."""
-_OF_THE_POD: Final = ("CreateContainerConfigError", "InvalidImageName", "OOMKilled")
-"""Failures that another node would not change."""
-_NEVER_PULLED: Final = "ErrImageNeverPull"
-_OF_THE_IMAGE: Final = ("ErrImagePull", "ImagePullBackOff", "RegistryUnavailable", _NEVER_PULLED)
+READY_GRACE_PERIOD: Final = timedelta(minutes=3)
+"""How long after a node has become Ready its pods may still fail, as they do after a reboot until the network is up."""
+_POD_SPEC_ERRORS: Final = ("CreateContainerConfigError", "InvalidImageName", "OOMKilled")
+"""Errors that the pod would have on any node."""
+_IMAGE_NEVER_PULLED: Final = "ErrImageNeverPull"
+_IMAGE_ERRORS: Final = ("ErrImagePull", "ImagePullBackOff", "RegistryUnavailable", _IMAGE_NEVER_PULLED)
 
 
-class _Failing(NamedTuple):
-    """A pod that fails on its node."""
+class _FailingPod(NamedTuple):
+    """A pod whose failure may be caused by its node."""
 
-    node: str
+    node_name: str
     pod: Pod
-    elsewhere: str
-    """A node on which a pod of the same template works; empty if there is none."""
+    working_node: str
+    """A node on which a pod of the same template works, or "" if there is none."""
+
+
+class _WorkingPods(NamedTuple):
+    """An index of the pods that work, to compare failing ones with."""
+
+    nodes_by_revision: dict[tuple[str, str], dict[str, None]]
+    """The nodes on which each pod template (see ``revision_of``) works. The inner dict is an ordered set."""
+    owner_uids: set[str]
+    """The UIDs of the topmost owners, such as Deployments, that have a working pod."""
 
 
 def unstarted_troubles(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
-    """Yield one trouble for each NodePool with Ready nodes on which pods fail, in the kubelet's words.
+    """Yield one problem for each NodePool with Ready nodes on which pods fail.
 
-    Also yields one for each workload that gets no more nodes because its pods fail on them.
+    Also yields one for each workload for which Joinery launches no more nodes, because its pods fail on them.
     """
-    topics = dict[TopOwner, str]()
-    by_topic = defaultdict[str, list[_Failing]](list)
-    halted = {notice.uid for notice in plan.notices if notice.reason.code == "MoveHalted"}
-    told = {pod.owner_uid for pod in cluster.bound_pods if pod.meta.uid in halted} if halted else set()
-    for one in _failing_on_ready_nodes(cluster):
-        if one.pod.owner_uid in told:
-            continue  # the warning about its move has the same error, and the way back
-        owner = top_owner(cluster.snapshot, one.pod)
-        # An error of a pod that works nowhere may lie in its workload, which then gets no second message.
-        is_of_workload = has_start_error(one.pod) and not one.elsewhere
-        topics[owner] = f"pods fail/{owner if is_of_workload else pool_of(cluster, one.node)}"
-        by_topic[topics[owner]].append(one)
-    refused = _refused_workloads(cluster, plan)
-    for owner, message in refused.items():
-        title, topic = f"{owner} gets no more nodes", topics.get(owner, f"pods fail/{owner}")
-        yield Problem(
-            "Workload",
-            f"{owner.namespace}/{owner.name}",
-            failing_workloads.WORKLOAD_FAILS_CODE,
-            message,
-            title,
-            topic=topic,
-        )
-    for topic, (first, *others) in sorted(by_topic.items()):
-        if first.elsewhere or top_owner(cluster.snapshot, first.pod) not in refused:
-            title = f"pods {'crash' if first.pod.crash else 'cannot start'} on {and_others(first.node, len(others))}"
-            yield node_trouble(cluster, first.node, title, _cause_and_advice(cluster, first), topic)
+    # Problems with the same topic are posted to the webhook only once.
+    topic_by_owner: dict[TopOwner, str] = {}
+    failures_by_topic: dict[str, list[_FailingPod]] = defaultdict(list)
+    halted_owner_uids = _owners_with_halted_move(cluster, plan)
+    for failing in _failing_pods_on_ready_nodes(cluster):
+        if failing.pod.owner_uid in halted_owner_uids:
+            continue  # the warning MoveHalted already gives the same error, and how to roll back
+        owner = top_owner(cluster.snapshot, failing.pod)
+        # If the pod works nowhere, the cause may lie in its workload. That topic spares the workload a second message.
+        may_be_workload_error = has_start_error(failing.pod) and not failing.working_node
+        subject = owner if may_be_workload_error else pool_of(cluster, failing.node_name)
+        topic = f"pods fail/{subject}"
+        topic_by_owner[owner] = topic
+        failures_by_topic[topic].append(failing)
+
+    rejected_workloads = _workloads_denied_new_nodes(cluster, plan)
+    for owner, message in rejected_workloads.items():
+        name = f"{owner.namespace}/{owner.name}"
+        title = f"{owner} gets no more nodes"
+        topic = topic_by_owner.get(owner, f"pods fail/{owner}")
+        yield Problem("Workload", name, failing_workloads.WORKLOAD_FAILS_CODE, message, title, topic=topic)
+
+    for topic, (first, *others) in sorted(failures_by_topic.items()):
+        if not first.working_node and top_owner(cluster.snapshot, first.pod) in rejected_workloads:
+            continue  # reported above, as a problem of the workload
+        verb = "crash" if first.pod.crash else "cannot start"
+        title = f"pods {verb} on {and_others(first.node_name, len(others))}"
+        yield node_trouble(cluster, first.node_name, title, _cause_and_advice(cluster, first), topic)
 
 
-def node_trouble(cluster: ClusterState, node: str, title: str, rest: str, topic: str) -> Problem:
-    """Return a trouble about a node. Its object is the node's pool, if it has one."""
-    pool = pool_of(cluster, node)
-    kind, name = ("NodePool", pool) if pool else ("Node", node)
-    return Problem(kind, name, CODE, f"{title}; {rest}", title, topic=topic)
+def node_trouble(cluster: ClusterState, node_name: str, title: str, details: str, topic: str) -> Problem:
+    """Return a problem of a node. It is attributed to the node's NodePool, if the node has one."""
+    message = f"{title}; {details}"
+    if pool_name := pool_of(cluster, node_name):
+        return Problem("NodePool", pool_name, CODE, message, title, topic=topic)
+    return Problem("Node", node_name, CODE, message, title, topic=topic)
 
 
-def pool_of(cluster: ClusterState, node: str) -> str:
-    """Return the name of the node's NodePool; empty for a fixed node, or one that is gone."""
-    claim = cluster.claim_of(node)
-    return claim.pool or "" if claim is not None else ""
+def pool_of(cluster: ClusterState, node_name: str) -> str:
+    """Return the name of the node's NodePool, or "" if Joinery did not launch the node or it no longer exists."""
+    claim = cluster.claim_of(node_name)
+    if claim is None:
+        return ""
+    return claim.pool or ""
 
 
-def and_others(node: str, others: int) -> str:
-    """Return a node's name, and how many other nodes are meant too."""
-    return f"{node} and {pluralize(others, 'other node')}" if others else node
+def and_others(node_name: str, other_count: int) -> str:
+    """Return a phrase such as "node-a and 2 other nodes", or only the name if there are no others."""
+    return f"{node_name} and {pluralize(other_count, 'other node')}" if other_count else node_name
 
 
 def failing_daemon_clause(cluster: ClusterState, node: Node) -> str:
-    """Return "; " and a clause about a DaemonSet whose pod fails on the node, or "". Other pods may depend on it."""
-    daemons = (pod for pod in cluster.pods_by_node.get(node.name, ()) if pod.is_daemonset_pod)
-    for pod in sorted(daemons, key=lambda pod: (not (pod.crash or has_start_error(pod)), pod.key)):
-        if words := describe_pod_failure(pod, cluster.snapshot.now, timedelta.max):
+    """Return a suffix for a message, beginning with "; ", that names a DaemonSet whose pod fails on the node, or "".
+
+    Other pods may depend on that DaemonSet, so it can be why they do not start.
+    """
+    daemon_pods = (pod for pod in cluster.pods_by_node.get(node.name, ()) if pod.is_daemonset_pod)
+    for pod in sorted(daemon_pods, key=lambda pod: (not _has_error(pod), pod.key)):
+        # With this timeout, a pod that is only slow to start never counts as failing.
+        if error := describe_pod_failure(pod, cluster.snapshot.now, timedelta.max):
             daemonset = f"{pod.meta.namespace}/{daemonset_name(cluster, pod)}"
-            return f"; the pod of DaemonSet {daemonset} fails there with {quote_output(words)}"
+            return f"; the pod of DaemonSet {daemonset} fails there with {quote_output(error)}"
     return ""
 
 
 def daemonset_name(cluster: ClusterState, pod: Pod) -> str:
     """Return the name of the DaemonSet that owns the pod."""
-    known = (one.meta.name for one in cluster.snapshot.daemonsets if one.meta.uid == pod.owner_uid)
-    return next(known, top_owner(cluster.snapshot, pod).name)
+    for daemonset in cluster.snapshot.daemonsets:
+        if daemonset.meta.uid == pod.owner_uid:
+            return daemonset.meta.name
+    return top_owner(cluster.snapshot, pod).name
 
 
-def _refused_workloads(cluster: ClusterState, plan: Plan) -> dict[TopOwner, str]:
-    """Return the message for each workload that is refused because its pods fail."""
-    refused = {
-        r.pod: why.message
-        for r in plan.scheduling_failures
-        for _, why in r.reasons
-        if why.code == failing_workloads.WORKLOAD_FAILS_CODE
+def _has_error(pod: Pod) -> bool:
+    """Return whether the kubelet reports a crash or a start error, as opposed to a pod that only waits."""
+    return bool(pod.crash) or has_start_error(pod)
+
+
+def _owners_with_halted_move(cluster: ClusterState, plan: Plan) -> set[str]:
+    """Return the UIDs of the controllers of the pods for which the plan has the warning MoveHalted."""
+    pod_uids = {notice.uid for notice in plan.notices if notice.reason.code == "MoveHalted"}
+    if not pod_uids:
+        return set()
+    return {pod.owner_uid for pod in cluster.bound_pods if pod.meta.uid in pod_uids}
+
+
+def _workloads_denied_new_nodes(cluster: ClusterState, plan: Plan) -> dict[TopOwner, str]:
+    """Return the plan's message for each workload that gets no new nodes because its pods keep failing."""
+    message_by_pod = {}
+    for scheduling_failure in plan.scheduling_failures:
+        for _, reason in scheduling_failure.reasons:
+            if reason.code == failing_workloads.WORKLOAD_FAILS_CODE:
+                message_by_pod[scheduling_failure.pod] = reason.message
+    return {
+        top_owner(cluster.snapshot, pod): message_by_pod[pod.key]
+        for pod in cluster.unbound_pods
+        if pod.key in message_by_pod
     }
-    return {top_owner(cluster.snapshot, pod): refused[pod.key] for pod in cluster.unbound_pods if pod.key in refused}
 
 
-def _failing_on_ready_nodes(cluster: ClusterState) -> Iterator[_Failing]:
-    """Yield the most telling pod of each Ready node that may be the cause of its pods' failure."""
-    snapshot, now = cluster.snapshot, cluster.snapshot.now
-    failing = defaultdict[str | None, list[Pod]](list)
+def _failing_pods_on_ready_nodes(cluster: ClusterState) -> Iterator[_FailingPod]:
+    """Yield, for each Ready node that may be making its pods fail, the pod that is the best evidence."""
+    snapshot = cluster.snapshot
+    now = snapshot.now
+    failing_pods_by_node: dict[str | None, list[Pod]] = defaultdict(list)
     for pod in cluster.bound_pods:
-        words = describe_pod_failure(pod, now, WITHOUT_AN_ERROR)
-        if words and not words.startswith(_OF_THE_POD) and not is_expendable(snapshot, pod):
-            failing[pod.node_name].append(pod)
-    for node in sorted((node for node in snapshot.nodes if node.name in failing), key=lambda node: node.name):
-        claim = cluster.claim_of(node.name)
-        if node.ready != "True" or (node.ready_since is not None and now - node.ready_since < SETTLED_AFTER):
+        error = describe_pod_failure(pod, now, SLOW_START_TIMEOUT)
+        if error and not error.startswith(_POD_SPEC_ERRORS) and not is_expendable(snapshot, pod):
+            failing_pods_by_node[pod.node_name].append(pod)
+
+    affected_nodes = (node for node in snapshot.nodes if node.name in failing_pods_by_node)
+    for node in sorted(affected_nodes, key=lambda node: node.name):
+        has_just_become_ready = node.ready_since is not None and now - node.ready_since < READY_GRACE_PERIOD
+        if node.ready != "True" or has_just_become_ready:
             continue
-        if claim is None or not (claim.is_test_node or claim.meta.deleted_at is not None):
-            suspects = filter(None, (_suspect(cluster, node, pod) for pod in failing[node.name]))
-            if found := max(suspects, key=_how_telling, default=None):
-                yield found
+        claim = cluster.claim_of(node.name)
+        if claim is not None and (claim.is_test_node or claim.meta.deleted_at is not None):
+            continue  # a test node, or one that is being removed
+
+        verdicts = (_blame_on_node(cluster, node, pod) for pod in failing_pods_by_node[node.name])
+        evidence = [failing for failing in verdicts if failing is not None]
+        if evidence:
+            yield max(evidence, key=_strength_of_evidence)
 
 
-def _how_telling(one: _Failing) -> tuple[bool, bool, str]:
-    return bool(one.pod.crash) or has_start_error(one.pod), bool(one.elsewhere), one.pod.key
+def _strength_of_evidence(failing: _FailingPod) -> tuple[bool, bool, str]:
+    return _has_error(failing.pod), bool(failing.working_node), failing.pod.key
 
 
-def _suspect(cluster: ClusterState, node: Node, pod: Pod) -> _Failing | None:
-    """Return the failing pod if its node may be the cause, else None.
-
-    That is so if its template works on another node and not on this one. It is also so if nothing but DaemonSets has
-    started on a node that Joinery bought, unless the pod belongs to a rollout whose new image cannot be pulled.
-    """
-    is_bought = cluster.claim_of(node.name) is not None
-    if pod.is_mirror or (pod.is_daemonset_pod and not is_bought) or (pod.crash and pod.restart_policy != "Always"):
-        return None  # fixed nodes differ from each other, and so do the tasks of a Job
-    working_on, working_owners = cluster.once(_working_pods)
-    if nodes := working_on.get(revision_of(pod)):
-        return None if node.name in nodes else _Failing(node.name, pod, next(iter(nodes)))
-    if not is_bought or pod.is_daemonset_pod or is_crash_looping(pod, cluster.snapshot.now):
+def _blame_on_node(cluster: ClusterState, node: Node, pod: Pod) -> _FailingPod | None:
+    """Return the failing pod as evidence against its node, or None if the node is probably not the cause."""
+    is_launched_by_joinery = cluster.claim_of(node.name) is not None
+    # Comparing these pods proves nothing: nodes that Joinery did not launch differ, and so do the tasks of a Job.
+    is_daemon_on_fixed_worker = pod.is_daemonset_pod and not is_launched_by_joinery
+    is_crashed_task = bool(pod.crash) and pod.restart_policy != "Always"
+    if pod.is_mirror or is_daemon_on_fixed_worker or is_crashed_task:
         return None
-    if pod.waiting.startswith(_OF_THE_IMAGE) and top_owner(cluster.snapshot, pod).uid in working_owners:
+
+    working = cluster.once(_index_working_pods)
+    if working_nodes := working.nodes_by_revision.get(revision_of(pod)):
+        if node.name in working_nodes:
+            return None
+        return _FailingPod(node.name, pod, working_node=next(iter(working_nodes)))
+
+    # The pod's template works nowhere. That points to the node only if no ordinary pod has started there.
+    if not is_launched_by_joinery or pod.is_daemonset_pod or is_crash_looping(pod, cluster.snapshot.now):
         return None
-    has_started = any(one.phase != "Pending" and not one.is_tied_to_node for one in cluster.pods_by_node[node.name])
-    return None if has_started else _Failing(node.name, pod, "")
+    if pod.waiting.startswith(_IMAGE_ERRORS) and top_owner(cluster.snapshot, pod).uid in working.owner_uids:
+        return None  # an older revision works, so this is a rollout to an image that cannot be pulled
+    has_started_a_pod = any(
+        other.phase != "Pending" and not other.is_tied_to_node for other in cluster.pods_by_node[node.name]
+    )
+    return None if has_started_a_pod else _FailingPod(node.name, pod, working_node="")
 
 
-def _working_pods(cluster: ClusterState) -> tuple[dict[tuple[str, str], dict[str, None]], set[str]]:
-    """Return the nodes on which each template works, and the UIDs of the topmost owners of those templates."""
-    nodes, owners = defaultdict[tuple[str, str], dict[str, None]](dict), set[str]()
+def _index_working_pods(cluster: ClusterState) -> _WorkingPods:
+    nodes_by_revision: dict[tuple[str, str], dict[str, None]] = defaultdict(dict)
+    owner_uids: set[str] = set()
     for pod in cluster.bound_pods:
         if is_stably_ready(pod, cluster.snapshot.now):
-            nodes[revision_of(pod)][pod.node_name or ""] = None
-            owners.add(top_owner(cluster.snapshot, pod).uid)
-    return dict(nodes), owners
+            nodes_by_revision[revision_of(pod)][pod.node_name or ""] = None
+            owner_uids.add(top_owner(cluster.snapshot, pod).uid)
+    return _WorkingPods(dict(nodes_by_revision), owner_uids)
 
 
-def _cause_and_advice(cluster: ClusterState, one: _Failing) -> str:
-    pod, pool = one.pod, pool_of(cluster, one.node)
-    named = ("-n", pod.meta.namespace, pod.meta.name)
-    cause = f"the kubelet says of {pod.key}: {quote_output(describe_pod_failure(pod, cluster.snapshot.now, WITHOUT_AN_ERROR))}"
-    if not (pod.crash or has_start_error(pod)):
-        cause += failing_daemon_clause(cluster, next(n for n in cluster.snapshot.nodes if n.name == one.node))
-    look = (
-        f"to see more: `kubectl logs --previous {shell_quote(*named)}`"
-        if pod.crash
-        else f"see: `kubectl describe pod {shell_quote(*named)}`"
-    )
-    if pod.waiting.startswith(_OF_THE_IMAGE) and not pod.crash:
-        return f"{cause}; {look}; {_pull_advice(one)}"
-    if not one.elsewhere:
-        return f"{cause}; {look}; to test what new nodes need: `joinery check`"
-    cause += f"; the same pod works on node {one.elsewhere}; {look}"
-    if pool and pool != pool_of(cluster, one.elsewhere):
+def _cause_and_advice(cluster: ClusterState, failing: _FailingPod) -> str:
+    """Return the kubelet's error, the command that shows more, and the likely fix."""
+    pod = failing.pod
+    error = describe_pod_failure(pod, cluster.snapshot.now, SLOW_START_TIMEOUT)
+    cause = f"the kubelet says of {pod.key}: {quote_output(error)}"
+    if not _has_error(pod):
+        node = next(node for node in cluster.snapshot.nodes if node.name == failing.node_name)
+        cause += failing_daemon_clause(cluster, node)
+
+    pod_arguments = ("-n", pod.meta.namespace, pod.meta.name)
+    if pod.crash:
+        how_to_inspect = f"to see more: `kubectl logs --previous {shell_quote(*pod_arguments)}`"
+    else:
+        how_to_inspect = f"see: `kubectl describe pod {shell_quote(*pod_arguments)}`"
+
+    if pod.waiting.startswith(_IMAGE_ERRORS) and not pod.crash:
+        return f"{cause}; {how_to_inspect}; {_image_pull_advice(failing)}"
+    if not failing.working_node:
+        return f"{cause}; {how_to_inspect}; to test what new nodes need: `joinery check`"
+
+    cause += f"; the same pod works on node {failing.working_node}; {how_to_inspect}"
+    pool_name = pool_of(cluster, failing.node_name)
+    if pool_name and pool_name != pool_of(cluster, failing.working_node):
         return (
-            f"{cause}; give the nodes of NodePool {pool} what that node has (architecture, sysctls, rights, security "
-            "groups), or keep the pod off them with a nodeSelector"
+            f"{cause}; give the nodes of NodePool {pool_name} what that node has (architecture, sysctls, rights, "
+            "security groups), or keep the pod off them with a nodeSelector"
         )
-    return f"{cause}; fix the node, or move its pods to others: `kubectl drain --ignore-daemonsets {shell_quote(one.node)}`"
-
-
-def _pull_advice(one: _Failing) -> str:
-    """Return what helps a pod whose image its node cannot get. A node on which it works may have pulled it long ago."""
-    cached = (
-        f"the same pod works on node {one.elsewhere}, which may only have kept the image; " if one.elsewhere else ""
-    )
-    if one.pod.waiting.startswith(_NEVER_PULLED):
-        return f"{cached}put the image in a registry, and remove imagePullPolicy: Never"
     return (
-        f"{cached}check that the image still exists for this node's architecture, that the pull secret has not "
+        f"{cause}; fix the node, or move its pods to others: "
+        f"`kubectl drain --ignore-daemonsets {shell_quote(failing.node_name)}`"
+    )
+
+
+def _image_pull_advice(failing: _FailingPod) -> str:
+    cache_caveat = ""
+    if failing.working_node:
+        cache_caveat = f"the same pod works on node {failing.working_node}, which may only have kept the image; "
+    if failing.pod.waiting.startswith(_IMAGE_NEVER_PULLED):
+        return f"{cache_caveat}put the image in a registry, and remove imagePullPolicy: Never"
+    return (
+        f"{cache_caveat}check that the image still exists for this node's architecture, that the pull secret has not "
         "expired, and that the node can reach the registry; to test what new nodes need: `joinery check`"
     )
