@@ -1,4 +1,7 @@
-"""Filters and sorts nodes, like kubectl's ``-l`` and ``--sort-by``."""
+"""Filters and sorts the nodes of the status document, like kubectl's ``-l`` and ``--sort-by``.
+
+The nodes come from the daemon and not from the API server, so label selectors have to be evaluated here.
+"""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -6,54 +9,77 @@ from typing import Final
 
 from agent.report.status_document import FleetNode, ResourceUsage
 
-_TERM: Final = re.compile(
-    r"\s*(?:(?P<no>!)\s*(?P<absent>[\w./-]+)"
-    r"|(?P<key>[\w./-]+)(?:\s*(?P<sign>==|=|!=)\s*(?P<value>[\w.-]*)|\s+(?P<word>in|notin)\s*\((?P<values>[^)]*)\))?)\s*"
+_SELECTOR_TERM: Final = re.compile(
+    r"""
+    \s*
+    (?:
+        !\s*(?P<absent_key>[\w./-]+)                                # !pool
+      | (?P<key>[\w./-]+)                                           # pool
+        (?:
+            \s*(?P<operator>==|=|!=)\s*(?P<value>[\w.-]*)           # pool=a
+          | \s+(?P<set_operator>in|notin)\s*\((?P<values>[^)]*)\)   # pool in (a, b)
+        )?
+    )
+    \s*
+    """,
+    re.VERBOSE,
 )
-Matches = Callable[[Mapping[str, str]], bool]
+
+LabelMatcher = Callable[[Mapping[str, str]], bool]
+
 SORTS: Final[dict[str, Callable[[FleetNode], object]]] = {
-    "name": lambda n: n.name,
-    "pool": lambda n: (not n.node_pool, n.node_pool, n.name),
-    "type": lambda n: (n.instance_type, n.name),
-    "capacity": lambda n: (n.capacity_type, n.name),
-    "zone": lambda n: (n.zone, n.name),
-    "phase": lambda n: (n.phase == "Ready", n.phase, not n.node_pool, n.node_pool, n.name),
-    "price": lambda n: -(n.price_per_hour or 0),
-    "idle": lambda n: -n.idle_per_hour,
-    "pods": lambda n: -n.resources.get("pods", ResourceUsage()).requested,
-    "cpu": lambda n: -n.resources.get("cpu", ResourceUsage()).share,
-    "memory": lambda n: -n.resources.get("memory", ResourceUsage()).share,
-    "age": lambda n: -n.created_at.timestamp() if n.created_at is not None else 0.0,
+    "name": lambda node: node.name,
+    "pool": lambda node: (not node.node_pool, node.node_pool, node.name),
+    "type": lambda node: (node.instance_type, node.name),
+    "capacity": lambda node: (node.capacity_type, node.name),
+    "zone": lambda node: (node.zone, node.name),
+    "phase": lambda node: (node.phase == "Ready", node.phase, not node.node_pool, node.node_pool, node.name),
+    "price": lambda node: -(node.price_per_hour or 0),
+    "idle": lambda node: -node.idle_per_hour,
+    "pods": lambda node: -node.resources.get("pods", ResourceUsage()).requested,
+    "cpu": lambda node: -node.resources.get("cpu", ResourceUsage()).share,
+    "memory": lambda node: -node.resources.get("memory", ResourceUsage()).share,
+    "age": lambda node: -node.created_at.timestamp() if node.created_at is not None else 0.0,
 }
-"""Sort keys by column. Text sorts from a to z, amounts largest first, age youngest first, and the phase Ready last."""
+"""The sort key for each column.
+
+Text sorts from a to z, amounts largest first, and age youngest first. Ready nodes and nodes without a pool come last.
+"""
 
 
-def selector(text: str) -> Matches:
+def selector(text: str) -> LabelMatcher:
     """Parse a label selector into a function that tests a set of labels. Raises ``ValueError`` if it is invalid."""
-    terms: list[Matches] = []
-    at = 0
-    while at <= len(text):
-        match = _TERM.match(text, at)
-        if match is None or (match.end() < len(text) and text[match.end()] != ","):
+    matchers: list[LabelMatcher] = []
+    # The text cannot be split at its commas, because "in (a, b)" contains some.
+    position = 0
+    while position <= len(text):  # <=, so that an empty text or a trailing comma is an error
+        term = _SELECTOR_TERM.match(text, position)
+        if term is None or (term.end() < len(text) and text[term.end()] != ","):
             raise ValueError(f'"{text}" is not a label selector such as pool=a,zone!=b or "pool in (a, b)"')
-        terms.append(_term_matcher(match))
-        at = match.end() + 1
-    return lambda labels: all(term(labels) for term in terms)
+        matchers.append(_term_matcher(term))
+        position = term.end() + 1
+    return lambda labels: all(matches(labels) for matches in matchers)
 
 
-def _term_matcher(match: re.Match[str]) -> Matches:
+def _term_matcher(term: re.Match[str]) -> LabelMatcher:
     """Return a function that tests labels against one parsed selector term, such as ``a=b`` or ``!a``."""
-    key, absent = match["key"], match["absent"]
-    if absent is not None:
-        return lambda labels: absent not in labels
-    if match["sign"] is None and match["word"] is None:
+    absent_key = term["absent_key"]
+    if absent_key is not None:
+        return lambda labels: absent_key not in labels
+
+    key = term["key"]
+    if term["set_operator"] is not None:
+        values = {value.strip() for value in term["values"].split(",")}
+    elif term["operator"] is not None:
+        values = {term["value"]}
+    else:
         return lambda labels: key in labels
-    values = {v.strip() for v in match["values"].split(",")} if match["word"] else {match["value"]}
-    if match["sign"] == "!=" or match["word"] == "notin":
+
+    if term["operator"] == "!=" or term["set_operator"] == "notin":
         return lambda labels: labels.get(key) not in values
     return lambda labels: labels.get(key) in values
 
 
-def ordered(nodes: Sequence[FleetNode], by: str) -> tuple[FleetNode, ...]:
-    """Return the nodes sorted by the column ``by``, a key of ``SORTS``."""
-    return tuple(sorted(nodes, key=SORTS[by]))  # type: ignore[arg-type]  # each key is comparable with its like
+def ordered(nodes: Sequence[FleetNode], column: str) -> tuple[FleetNode, ...]:
+    """Return the nodes sorted by a column, which is a key of ``SORTS``."""
+    return tuple(sorted(nodes, key=SORTS[column]))  # type: ignore[arg-type]  # the keys of one column are comparable

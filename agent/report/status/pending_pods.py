@@ -1,9 +1,17 @@
-"""Gives each pod without a node a state and an explanation, for the page, the JSON and `joinery pending`."""
+"""Explains each pod that has no node, for the status page, the status JSON and `joinery pending`.
+
+Kubernetes only says that such a pod is Pending. The plan knows more, so the pod gets a message and a state:
+
+* Launching: the plan launches a new node for it.
+* Placed: it fits on a node that exists or is on its way.
+* Refused: no NodePool can launch a node for it.
+* Waiting: nothing is decided yet, or the obstacle is temporary.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -16,203 +24,259 @@ from agent.model.kubernetes import Pod
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Placement, Plan
 from agent.model.reasons import SchedulingFailure, pluralize
-from agent.report import status_document as f
+from agent.report import status_document as doc
 from agent.report.plans.plan_text import describe_launch
 from agent.report.problems.detection import BRAKES
 
-CHANGEABLE: Final = BRAKES | {"LaunchRate", "ProtectedMode", "NodePoolNotReady", "NodeClassNotReady"}
-"""Refusal codes meaning that a pool has a suitable node for the pod, but cannot launch it now."""
-PASSING: Final = frozenset({"LaunchRate", "BackOff"})
-"""Codes of refusals that end by themselves, at a time given in their message."""
-_POOL: Final = "\0"
-"""A placeholder for the pool's name, used to compare the messages of several pools."""
-_MISMATCH_CLAUSES: Final = {
+POOL_UNAVAILABLE_CODES: Final = BRAKES | {"LaunchRate", "ProtectedMode", "NodePoolNotReady", "NodeClassNotReady"}
+"""The codes which mean that a NodePool has a suitable node for the pod, but cannot launch it now."""
+TEMPORARY_CODES: Final = frozenset({"LaunchRate", "BackOff"})
+"""The codes of scheduling failures that end by themselves, at a time given in their message."""
+_POOL_PLACEHOLDER: Final = "\0"
+"""Replaces "NodePool <name>" in a message, so that the messages of several pools can be compared."""
+_MISMATCH_PHRASES: Final = {
     "": ("cannot launch a node for it now", "cannot launch a node for it now"),
     "types": ("has no type that suits it", "have no type that suits it"),
     "static": ("is static", "are static"),
     "taints": ("has a taint that it does not tolerate", "have taints that it does not tolerate"),
     "labels": ("lacks the labels that it selects", "lack the labels that it selects"),
 }
-"""What is said of one other pool, and of several, by ``Reason.mismatch``."""
-State = tuple[str, str]
-"""A pod's state in one word, and a sentence that explains it."""
+"""The singular and plural of what is said about the other pools, by ``Reason.mismatch``."""
 
 
-class _Decided(msgspec.Struct, frozen=True):
+class _PodState(NamedTuple):
+    name: str
+    """Launching, Placed, Refused or Waiting."""
+    message: str
+
+
+class _Decisions(msgspec.Struct, frozen=True):
     """The plan's decisions indexed by pod, and whether a daemon carries them out."""
 
     cluster: ClusterState
-    placed: Mapping[PodKey, Placement]
-    refused: Mapping[PodKey, SchedulingFailure]
-    launches: Mapping[int, str]
-    phases: Mapping[str, str]
-    """The phase of each node in lower case, by NodeClaim."""
-    unled: str
-    objections: Mapping[PodKey, str]
-    """The scheduler's last message for each pod that fits on a node but is not bound."""
-    preempting: frozenset[PodKey]
+    placements: Mapping[PodKey, Placement]
+    failures: Mapping[PodKey, SchedulingFailure]
+    launch_descriptions: Mapping[int, str]
+    """By the ID of the planned launch."""
+    phase_by_claim: Mapping[str, str]
+    """The phase of each NodeClaim's node, in lower case."""
+    no_leader_message: str
+    """Empty if a daemon is the leader."""
+    scheduler_objections: Mapping[PodKey, str]
+    """kube-scheduler's last message for each pod that fits on a node but is not bound."""
+    preempting_pods: frozenset[PodKey]
+
+
+class _DrainBeforeLaunch(NamedTuple):
+    """The drain of a node whose replacement can only be launched afterward, as in a full capacity reservation."""
+
+    pool_name: str
+    started_at: datetime
+    message: str
 
 
 def pending_pods(
-    cluster: ClusterState, plan: Plan, nodes: Iterable[f.FleetNode], unled: str = ""
-) -> Iterator[f.PendingPod]:
-    """Yield each pod that waits for a node, with its state and an explanation.
+    cluster: ClusterState, plan: Plan, nodes: Iterable[doc.FleetNode], no_leader_message: str = ""
+) -> Iterator[doc.PendingPod]:
+    """Yield each pod that waits for a node, with its state and an explanation. Leaves out DaemonSet and mirror pods.
 
-    DaemonSet pods and mirror pods are left out. ``unled`` is a warning that no daemon is the leader, or "" if one is.
-    Without a leader, pods that need a new node get the state Waiting.
+    ``no_leader_message`` says that no daemon is the leader, or is "" if one is. Without a leader nobody carries out the
+    plan, so pods that need a new node get the state Waiting.
     """
-    decided = _Decided(
+    decisions = _Decisions(
         cluster=cluster,
-        placed={p.pod: p for p in plan.placements},
-        refused={r.pod: r for r in plan.scheduling_failures},
-        launches={launch.id: describe_launch(launch) for launch in plan.launches},
-        phases={n.node_claim: n.phase.lower() for n in nodes if n.node_claim},
-        unled=unled,
-        objections=scheduler_objections(cluster, plan.placements),
-        preempting=find_preemptors(cluster.snapshot, cluster.unbound_pods),
+        placements={placement.pod: placement for placement in plan.placements},
+        failures={failure.pod: failure for failure in plan.scheduling_failures},
+        launch_descriptions={launch.id: describe_launch(launch) for launch in plan.launches},
+        phase_by_claim={node.node_claim: node.phase.lower() for node in nodes if node.node_claim},
+        no_leader_message=no_leader_message,
+        scheduler_objections=scheduler_objections(cluster, plan.placements),
+        preempting_pods=find_preemptors(cluster.snapshot, cluster.unbound_pods),
     )
-    urgent = (notice for notice in plan.notices if notice.reason.quoted is None)
-    kept = (NodeName(notice.name) for notice in urgent if notice.reason.code == "NodeKept")
-    stranded = {pod.owner_uid for node in kept for pod in cluster.pods_by_node.get(node, ()) if not pod.ready} - {""}
+    stranded_owner_uids = _owners_stranded_on_blocked_nodes(cluster, plan)
+
     for pod in cluster.unbound_pods:
         if pod.is_finished or pod.is_tied_to_node or pod.meta.deleted_at is not None:
             continue
-        (state, sentence), refusal = _state(decided, pod), decided.refused.get(pod.key)
-        code = _main_code(refusal) if refusal is not None else ""
-        reasons = refusal.reasons if refusal is not None else ()
+        state = _pod_state(decisions, pod)
+        failure = decisions.failures.get(pod.key)
+        reasons = failure.reasons if failure is not None else ()
+        code = _main_code(failure) if failure is not None else ""
+        if code and pod.owner_uid in stranded_owner_uids:
+            # A pod that has the code of a reported problem counts as its symptom, and is not reported again.
+            code = "NodeKept"
         workload = workload_name(cluster, pod)
-        yield f.PendingPod(
+        yield doc.PendingPod(
             name=pod.key,
-            state=state,
-            message=sentence,
+            state=state.name,
+            message=state.message,
             created_at=pod.meta.created_at,
             cpu=pod.requests.cpu_milli / 1000,
             memory=pod.requests.memory_bytes,
-            code="NodeKept" if code and pod.owner_uid in stranded else code,
+            code=code,
             workload=workload.key,
             workload_kind=workload.kind,
-            reasons=tuple(f.PoolReason(pool, why.code, why.message) for pool, why in reasons),
+            reasons=tuple(doc.PoolReason(pool_name, reason.code, reason.message) for pool_name, reason in reasons),
             expendable=is_expendable(cluster.snapshot, pod),
         )
 
 
 def pods_of_closed_pools(plan: Plan) -> set[PodKey]:
-    """Return the pods that get no node only because their pool is closed."""
-    return {refusal.pod for refusal in plan.scheduling_failures if _main_code(refusal) == f.CLOSED}
+    """Return the pods that get no node only because their NodePool is closed, that is, outside its opening hours."""
+    return {failure.pod for failure in plan.scheduling_failures if _main_code(failure) == doc.CLOSED}
 
 
-def _state(decided: _Decided, pod: Pod) -> State:
-    """Return a pending pod's state (Launching, Placed, Refused or Waiting) and a sentence that explains it."""
-    placement, refusal = decided.placed.get(pod.key), decided.refused.get(pod.key)
-    if placement is not None and placement.node is not None:
-        if words := decided.objections.get(pod.key):
-            return "Placed", f'fits on node {placement.node}, but is not bound yet; the scheduler last said "{words}"'
-        return "Placed", f"fits on node {placement.node}; the scheduler will put it there"
+def _owners_stranded_on_blocked_nodes(cluster: ClusterState, plan: Plan) -> set[str]:
+    """Return the UIDs of the controllers that have an unready pod on a node which cannot be removed."""
+    owner_uids = set()
+    for notice in plan.notices:
+        # With a quoted reason, the notice is only about a blocked consolidation or drift, which is not urgent.
+        if notice.reason.code != "NodeKept" or notice.reason.quoted is not None:
+            continue
+        for pod in cluster.pods_by_node.get(NodeName(notice.name), ()):
+            if pod.owner_uid and not pod.ready:
+                owner_uids.add(pod.owner_uid)
+    return owner_uids
+
+
+def _pod_state(decisions: _Decisions, pod: Pod) -> _PodState:
+    placement = decisions.placements.get(pod.key)
     if placement is not None:
-        return _state_without_leader(decided, placement) if decided.unled else _state_with_leader(decided, placement)
-    if refusal is not None and (sentence := _awaited_end(decided.cluster, pod, refusal)):
-        return "Waiting", sentence
-    if refusal is not None:
-        return "Waiting" if _main_code(refusal) in PASSING else "Refused", refused_because(refusal)
-    if is_pending(pod) and pod.key in decided.preempting:
-        return "Placed", f"the scheduler is making room for it on node {pod.nominated_node} by preemption"
+        if placement.node is not None:
+            return _state_on_existing_node(decisions, pod, placement.node)
+        if decisions.no_leader_message:
+            return _state_without_leader(decisions, placement)
+        return _state_on_new_node(decisions, placement)
+
+    failure = decisions.failures.get(pod.key)
+    if failure is not None:
+        if message := _awaited_drain_message(decisions.cluster, pod, failure):
+            return _PodState("Waiting", message)
+        is_temporary = _main_code(failure) in TEMPORARY_CODES
+        return _PodState("Waiting" if is_temporary else "Refused", refused_because(failure))
+
     if not is_pending(pod):
-        return "Waiting", "it is being scheduled, or has a scheduling gate"
-    return "Waiting", _why_undecided(decided)
+        return _PodState("Waiting", "it is being scheduled, or has a scheduling gate")
+    if pod.key in decisions.preempting_pods:
+        return _PodState("Placed", f"the scheduler is making room for it on node {pod.nominated_node} by preemption")
+    return _PodState("Waiting", _why_undecided(decisions))
 
 
-def _awaited_end(cluster: ClusterState, pod: Pod, refusal: SchedulingFailure) -> str:
-    """Return a sentence if the pod came during the drain of a node that must end before it is replaced, else ""."""
-    for pool, since, sentence in cluster.once(_drains_that_go_first):
-        if pod.meta.created_at is not None and pod.meta.created_at >= since and pool in dict(refusal.reasons):
-            return sentence
+def _state_on_existing_node(decisions: _Decisions, pod: Pod, node_name: str) -> _PodState:
+    if objection := decisions.scheduler_objections.get(pod.key):
+        message = f'fits on node {node_name}, but is not bound yet; the scheduler last said "{objection}"'
+    else:
+        message = f"fits on node {node_name}; the scheduler will put it there"
+    return _PodState("Placed", message)
+
+
+def _state_on_new_node(decisions: _Decisions, placement: Placement) -> _PodState:
+    """Return the state of a pod whose node is only planned, or is a NodeClaim that takes no pods yet."""
+    if placement.launch is not None:
+        return _PodState("Launching", f"gets a new node: {decisions.launch_descriptions[placement.launch]}")
+    if error := decisions.cluster.launch_error(placement.claim):
+        return _PodState("Waiting", f"fits on {placement.claim}, which EC2 has refused to launch: {error}")
+    phase = decisions.phase_by_claim.get(placement.claim or "", "launching")
+    return _PodState("Placed", f"fits on {placement.claim}, which is {phase}")
+
+
+def _state_without_leader(decisions: _Decisions, placement: Placement) -> _PodState:
+    """Return the state of a pod that would get a new node if a daemon were carrying out the plan."""
+    if placement.launch is not None:
+        outlook = f"one would launch a node for it: {decisions.launch_descriptions[placement.launch]}"
+    else:
+        outlook = f"one would let {placement.claim} join, on which it fits"
+    return _PodState("Waiting", f"{decisions.no_leader_message}; {outlook}")
+
+
+def _awaited_drain_message(cluster: ClusterState, pod: Pod, failure: SchedulingFailure) -> str:
+    """Return a message if the pod was created during a drain that has to finish before its pool can launch, or ""."""
+    created_at = pod.meta.created_at
+    for drain in cluster.once(_drains_before_launch):
+        is_created_during_drain = created_at is not None and created_at >= drain.started_at
+        if is_created_during_drain and drain.pool_name in dict(failure.reasons):
+            return drain.message
     return ""
 
 
-def _drains_that_go_first(cluster: ClusterState) -> list[tuple[str, datetime, str]]:
-    """Return pool, beginning and a sentence for each drain whose node must end before it is replaced."""
-    found = list[tuple[str, datetime, str]]()
-    for departure, node in cluster.disruptions():
-        claim = departure.claim
-        if claim is None or claim.pool is None or departure.drain_started_at is None:
+def _drains_before_launch(cluster: ClusterState) -> list[_DrainBeforeLaunch]:
+    drains = []
+    for disruption, node in cluster.disruptions():
+        claim = disruption.claim
+        if claim is None or claim.pool is None or disruption.drain_started_at is None:
             continue
         if limit := why_replacement_needs_slot(claim, cluster.pool_of(claim)):
-            sentence = f"{limit}, so node {node.name} has to end before its replacement is launched"
-            found.append((claim.pool, departure.drain_started_at, sentence))
-    return found
+            message = f"{limit}, so node {node.name} has to end before its replacement is launched"
+            drains.append(_DrainBeforeLaunch(claim.pool, disruption.drain_started_at, message))
+    return drains
 
 
-def _main_code(refusal: SchedulingFailure) -> str:
-    """Return the code that best explains why a pod is refused, or an empty string if the refusal has no reasons.
-
-    Prefers a code in ``CHANGEABLE``, which means that a pool has a suitable node but cannot launch it now. Otherwise
-    returns Closed if such a pool is closed, or else the first code.
-    """
-    suitable = [reason.code for _, reason in refusal.reasons if not reason.mismatch]
-    first = f.CLOSED if f.CLOSED in suitable else next((reason.code for _, reason in refusal.reasons), "")
-    return next((code for code in suitable if code in CHANGEABLE), first)
-
-
-def _state_with_leader(decided: _Decided, placement: Placement) -> State:
-    """Return the state and explanation for a pod whose node is planned or still launching.
-
-    Assumes that a daemon is leading, and so will carry out the plan.
-    """
-    if placement.launch is not None:
-        return "Launching", f"gets a new node: {decided.launches[placement.launch]}"
-    if refusal := decided.cluster.launch_error(placement.claim):
-        return "Waiting", f"fits on {placement.claim}, which EC2 has refused to launch: {refusal}"
-    return "Placed", f"fits on {placement.claim}, which is {decided.phases.get(placement.claim or '', 'launching')}"
+def _main_code(failure: SchedulingFailure) -> str:
+    """Return the code that best explains why a pod is unschedulable, or "" if the failure has no reasons."""
+    # A mismatch means that the pool is not meant for this pod, so the reasons of the other pools say more.
+    codes_of_suitable_pools = [reason.code for _, reason in failure.reasons if not reason.mismatch]
+    for code in codes_of_suitable_pools:
+        if code in POOL_UNAVAILABLE_CODES:
+            return code
+    if doc.CLOSED in codes_of_suitable_pools:
+        return doc.CLOSED
+    if not failure.reasons:
+        return ""
+    _, closest_reason = failure.reasons[0]
+    return closest_reason.code
 
 
-def _state_without_leader(decided: _Decided, placement: Placement) -> State:
-    if placement.launch is not None:
-        return "Waiting", f"{decided.unled}; one would launch a node for it: {decided.launches[placement.launch]}"
-    return "Waiting", f"{decided.unled}; one would let {placement.claim} join, on which it fits"
-
-
-def _why_undecided(decided: _Decided) -> str:
-    """Return a sentence on why the plan has no decision for a pending pod.
-
-    Either no daemon leads, Joinery is paused, EC2 cannot be queried, or the daemon is waiting for more pending pods.
-    """
-    if decided.unled:
-        return f"{decided.unled}, so nothing is bought for it"
-    if decided.cluster.snapshot.configmap.paused:
+def _why_undecided(decisions: _Decisions) -> str:
+    """Return a message on why the plan has no decision for a pending pod."""
+    snapshot = decisions.cluster.snapshot
+    if decisions.no_leader_message:
+        return f"{decisions.no_leader_message}, so nothing is bought for it"
+    if snapshot.configmap.paused:
         return "Joinery is paused; to continue: `joinery resume`"
-    if decided.cluster.snapshot.instances is None:
-        is_asked = decided.cluster.snapshot.instances_listed_at is not None
-        return "nothing is bought while EC2 cannot be queried" if is_asked else "it waits for EC2's first answer"
+    if snapshot.instances is None:
+        has_queried_ec2 = snapshot.instances_listed_at is not None
+        if has_queried_ec2:
+            return "nothing is bought while EC2 cannot be queried"
+        return "it waits for EC2's first answer"
     return "it is waiting a few seconds for other pods, so that nodes are bought for all of them together"
 
 
-def refused_because(refusal: SchedulingFailure) -> str:
-    """Return one sentence on why no pool can launch a node for the pod: the closest pool's reason, then the others.
+def refused_because(failure: SchedulingFailure) -> str:
+    """Return one message on why no NodePool can launch a node for the pod, or "" if the failure has no reasons.
 
-    Pools with the same reason as the closest one are named with it.
+    The message begins with the reason of the pool that comes closest, and names all pools that share this reason. The
+    other pools are only counted, as in "2 other pools lack the labels that it selects".
     """
-    if not refusal.reasons:
+    if not failure.reasons:
         return ""
-    sentences = [
-        why.message.replace(f"NodePool {pool}", _POOL) if pool else why.message for pool, why in refusal.reasons
-    ]
-    closest = []
-    others = Counter[str]()
-    for (pool, reason), sentence in zip(refusal.reasons, sentences, strict=True):
-        if sentence == sentences[0]:
-            closest.append(pool)
+    messages = [_without_pool_name(reason.message, pool_name) for pool_name, reason in failure.reasons]
+    closest_message = messages[0]
+
+    closest_pools = []
+    pool_count_by_mismatch: Counter[str] = Counter()
+    for (pool_name, reason), message in zip(failure.reasons, messages, strict=True):
+        if message == closest_message:
+            closest_pools.append(pool_name)
         else:
-            others[reason.mismatch if reason.mismatch in _MISMATCH_CLAUSES else ""] += 1
-    clauses = [f"{pluralize(n, 'other pool')} {_MISMATCH_CLAUSES[kind][n > 1]}" for kind, n in others.items()]
-    return "; ".join(filter(None, (_with_pool_names(sentences[0], closest), ", ".join(clauses))))
+            mismatch = reason.mismatch if reason.mismatch in _MISMATCH_PHRASES else ""
+            pool_count_by_mismatch[mismatch] += 1
+
+    other_pools = []
+    for mismatch, pool_count in pool_count_by_mismatch.items():
+        singular, plural = _MISMATCH_PHRASES[mismatch]
+        other_pools.append(f"{pluralize(pool_count, 'other pool')} {plural if pool_count > 1 else singular}")
+    parts = (_with_pool_names(closest_message, closest_pools), ", ".join(other_pools))
+    return "; ".join(part for part in parts if part)
 
 
-def _with_pool_names(sentence: str, pools: list[str]) -> str:
-    """Return the sentence with the pools' names inserted.
+def _without_pool_name(message: str, pool_name: str) -> str:
+    return message.replace(f"NodePool {pool_name}", _POOL_PLACEHOLDER) if pool_name else message
 
-    The names replace the placeholder ``_POOL``. If the sentence has no placeholder, they go in front.
-    """
-    listed = " and ".join(part for part in (", ".join(pools[:-1]), pools[-1]) if part)
-    if _POOL in sentence:
-        return sentence.replace(_POOL, f"NodePool {listed}")
-    return f"{listed}: {sentence}" if listed else sentence
+
+def _with_pool_names(message: str, pool_names: list[str]) -> str:
+    """Return the message with the pools' names in place of ``_POOL_PLACEHOLDER``, or in front if it has none."""
+    parts = (", ".join(pool_names[:-1]), pool_names[-1])
+    name_list = " and ".join(part for part in parts if part)  # "a, b and c"
+    if _POOL_PLACEHOLDER in message:
+        return message.replace(_POOL_PLACEHOLDER, f"NodePool {name_list}")
+    return f"{name_list}: {message}" if name_list else message

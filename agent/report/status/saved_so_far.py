@@ -1,4 +1,8 @@
-"""The sentences on what Joinery has saved, which `joinery cost`, `joinery status` and the page share."""
+"""Describes how much Joinery has saved, in the same words for `joinery cost`, `joinery status` and the status page.
+
+The saving is measured against the fixed workers (nodes that Joinery did not launch) that the cluster had before Joinery
+launched its first node.
+"""
 
 from collections.abc import Iterator
 
@@ -7,27 +11,34 @@ from agent.report.status_document import HOURS_PER_MONTH, StatusDocument
 
 
 def saved_so_far(fleet: StatusDocument) -> Iterator[str]:
-    """Yield the average saving over the daemon's record, if that is known.
-
-    The present rate follows if it differs, because the average takes weeks to show that a machine has gone.
-    """
-    if (saved := fleet.saved) is None:
+    """Yield one paragraph on the average saving over the daemon's cost history, or nothing if that is not known."""
+    saved = fleet.saved
+    if saved is None:
         return
-    average, fixed = _a_month(saved.per_hour), f"the fixed ones of {saved.fixed_at:%Y-%m-%d}"
-    over = f"on average over {format_short_duration(saved.seconds)}"
-    if average > 0:
-        text = f"Saved so far: ${average:,} a month on machines, {over}, against {fixed}."
+
+    average_saving = _dollars_per_month(saved.per_hour)
+    baseline = f"the fixed ones of {saved.fixed_at:%Y-%m-%d}"
+    period = f"on average over {format_short_duration(saved.seconds)}"
+    if average_saving > 0:
+        text = f"Saved so far: ${average_saving:,} a month on machines, {period}, against {baseline}."
     else:
-        text = f"Saved so far: nothing. The machines have cost {_compared(average)} {fixed}, {over}."
-    now = _a_month(saved.fixed_per_hour - fleet.money.per_hour)
-    if now != average and saved.fixed_unpriced_nodes == fleet.money.unpriced_nodes and not fleet.money.estimated_nodes:
-        text += f" At this moment they cost {_compared(now)} those."
+        text = f"Saved so far: nothing. The machines have cost {_comparison(average_saving)} {baseline}, {period}."
+
+    # The current saving is added because the average takes weeks to show that an instance has been terminated.
+    current_saving = _dollars_per_month(saved.fixed_per_hour - fleet.money.per_hour)
+    are_costs_comparable = saved.fixed_unpriced_nodes == fleet.money.unpriced_nodes and not fleet.money.estimated_nodes
+    if current_saving != average_saving and are_costs_comparable:
+        text += f" At this moment they cost {_comparison(current_saving)} those."
     yield text
 
 
-def _a_month(per_hour: float) -> int:
+def _dollars_per_month(per_hour: float) -> int:
     return round(per_hour * HOURS_PER_MONTH)
 
 
-def _compared(less: int) -> str:
-    return f"${abs(less):,} a month {'less' if less > 0 else 'more'} than" if less else "as much as"
+def _comparison(monthly_saving: int) -> str:
+    """Return a phrase such as "$120 a month less than". A negative saving gives "more than"."""
+    if not monthly_saving:
+        return "as much as"
+    direction = "less" if monthly_saving > 0 else "more"
+    return f"${abs(monthly_saving):,} a month {direction} than"
