@@ -1,9 +1,17 @@
-"""Detects a sudden rise in what the cluster costs, and names the workload behind it."""
+"""Detects a sudden rise in what the cluster costs, and names the workload behind it.
+
+An autoscaler launches whatever a mistaken deploy asks for. So the current hourly cost is compared with the cost an hour
+ago and with the most expensive hour of the last eight days. For example, a cluster that usually costs $3/h is reported
+once it costs more than $6/h.
+
+A *cause* is what a node was launched for: a workload such as "Deployment shop/web", or spare capacity. The message
+names a cause, or else a namespace, only if its new nodes explain most of the rise. All costs are in dollars per hour.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 from agent.model.plan import Snapshot
 from agent.model.reasons import pluralize
@@ -15,17 +23,27 @@ from agent.report.records.history_record import HistoryLine
 from agent.report.records.jsonl_file import MAX_LINE_GAP, compute_line_spans
 from agent.report.status_document import FleetNode, Problem, StatusDocument
 
-FACTOR: Final = 2
-LEAST_RISE: Final = 2.0
-"""A jump is more than ``FACTOR`` times the usual cost, and at least this many dollars per hour above it."""
-USUAL_WITHIN: Final = timedelta(days=8)
+# A jump is more than this factor times the usual cost, and at least this many dollars per hour above it.
+JUMP_FACTOR: Final = 2
+MIN_RISE_PER_HOUR: Final = 2.0
+USUAL_COST_PERIOD: Final = timedelta(days=8)
 """What the cluster has cost in this period counts as usual, so that office hours and batches are reported only once."""
-SETTLING: Final = timedelta(minutes=1)
-"""A new record is compared with its state after this time, because its first entries may lack nodes or prices."""
-FIRST_LINE_WITHIN: Final = timedelta(minutes=2)
-"""A new daemon may buy nodes for this long before it writes its first entry."""
+SETTLING_TIME: Final = timedelta(minutes=1)
+"""A new cost history is compared with its state after this time, as its first entries may lack nodes or prices."""
+FIRST_ENTRY_DELAY: Final = timedelta(minutes=2)
+"""A new daemon may launch nodes for this long before it writes the first entry of the cost history."""
 
-type BoughtFor = Mapping[str, Mapping[str, float]]
+type _CausesByClaim = Mapping[str, Mapping[str, float]]
+"""By NodeClaim name, the share of the node's price (from 0 to 1) that each cause is responsible for."""
+
+
+class _EarlierCost(NamedTuple):
+    """The cost from which the rise is measured."""
+
+    per_hour: float
+    at: datetime
+    launches_since: datetime
+    """Nodes that were created from this time on are part of the rise."""
 
 
 def cost_jump(
@@ -33,82 +51,140 @@ def cost_jump(
     fleet: StatusDocument,
     entries: Sequence[HistoryLine],
     hours: TotalsByHour,
-    bought_for: Callable[[], BoughtFor],
+    read_causes: Callable[[], _CausesByClaim],
 ) -> Iterator[Problem]:
-    """Yield one ``Problem`` if the cluster's hourly cost has jumped far above its usual cost.
+    """Yield one problem if the cluster's hourly cost has jumped far above its usual cost.
 
-    The usual cost is the higher of two figures: the cost an hour ago, and the dearest hour of the last eight days. A
-    peak like an earlier, shorter one counts only once it has made the whole last hour that dear. The message names a
-    workload, or else a namespace, only if the nodes that were launched for it explain most of the rise.
+    Args:
+        snapshot: The state of the cluster.
+        fleet: The status document, which has the current cost.
+        entries: The cost history of the last day, oldest first.
+        hours: The totals of each hour of the last weeks.
+        read_causes: Returns the recorded causes of the launched nodes. It is called only if there is a jump.
     """
-    # A node that gets its price, as all do when the daemon gets its rights, has not become dearer.
-    entries = [entry for entry in entries if entry.is_known and entry.unpriced_nodes <= fleet.money.unpriced_nodes]
-    if not fleet.money.estimated_nodes:
-        entries = [entry for entry in entries if not entry.is_estimate]
+    entries = _comparable_entries(entries, fleet)
     if not entries:
         return
-    since = fleet.at - HOUR
-    settled = max(since, entries[0].at + SETTLING)
-    earlier = next(entry for entry in reversed(entries) if entry.at <= settled)
-    at_first = _bought_at_first(entries, earlier.at) if settled > since else 0
-    before, then = max(0.0, earlier.per_hour - at_first), entries[0].at if at_first else earlier.at
-    past = [hour for begin, hour in hours.items() if fleet.at - USUAL_WITHIN <= begin <= since - HOUR]
-    usual = max((before, *(hour.cost * 3600 / hour.seconds for hour in past)))
-    now, peak = fleet.money.per_hour, max((hour.peak_per_hour for hour in past), default=0)
-    last_hour = sum(
-        entry.per_hour * ((end - begin) / HOUR) for begin, end, entry in compute_line_spans(entries, since, fleet.at)
-    )
-    if not (_is_far_above(now, usual) and (_is_far_above(now, peak) or _is_far_above(last_hour, usual))):
+    hour_ago = fleet.at - HOUR
+    earlier = _earlier_cost(entries, hour_ago)
+    if not _has_jumped(fleet, earlier, entries, hours):
         return
-    when = "an hour ago" if since - MAX_LINE_GAP <= then <= since else f"at {format_clock_time(then, fleet.at)} UTC"
-    first = then - FIRST_LINE_WITHIN if at_first else then
-    bought = [n for n in fleet.nodes if n.node_claim and n.phase != "Launching" and (n.created_at or first) >= first]
-    new_nodes = _prices_by_cause(bought, snapshot, bought_for())
-    cause = _main_cause(_rise_by_cause(new_nodes, entries, first), now - before)
-    blame = f": {_describe_nodes_of(cause, new_nodes)}" if cause else ""
-    title = f"the cluster costs {usd(now)}/h, up from {usd(before)}/h {when}{blame}"
+
+    current_cost = fleet.money.per_hour
+    new_nodes = [node for node in fleet.nodes if _is_launched_since(node, earlier.launches_since)]
+    new_node_prices = _prices_by_cause(new_nodes, snapshot, read_causes())
+    rises = _rise_by_cause(new_node_prices, entries, earlier.launches_since)
+    cause = _main_cause(rises, total_rise=current_cost - earlier.per_hour)
+
+    is_about_an_hour_ago = hour_ago - MAX_LINE_GAP <= earlier.at <= hour_ago
+    when = "an hour ago" if is_about_an_hour_ago else f"at {format_clock_time(earlier.at, fleet.at)} UTC"
+    title = f"the cluster costs {usd(current_cost)}/h, up from {usd(earlier.per_hour)}/h {when}"
+    if cause:
+        title += f": {_describe_nodes_of(cause, new_node_prices)}"
     message = f"{title}; to see what was bought: `joinery history`; to stop buying: `joinery pause`"
-    yield Problem("Workload", cause.partition(" ")[2], "CostJump", message, title=title, topic="cost")
+    _, _, name_without_kind = cause.partition(" ")
+    yield Problem("Workload", name_without_kind, "CostJump", message, title=title, topic="cost")
 
 
-def _is_far_above(per_hour: float, usual: float) -> bool:
-    return per_hour > FACTOR * usual and per_hour - usual >= LEAST_RISE
+def _comparable_entries(entries: Sequence[HistoryLine], fleet: StatusDocument) -> list[HistoryLine]:
+    """Return the entries whose prices are at least as complete and exact as the current ones."""
+    # A node whose price becomes known, as all do when the daemon gets its AWS permissions, costs no more than before.
+    comparable = [entry for entry in entries if entry.is_known and entry.unpriced_nodes <= fleet.money.unpriced_nodes]
+    if fleet.money.estimated_nodes:
+        return comparable
+    return [entry for entry in comparable if not entry.is_estimate]
 
 
-def _bought_at_first(entries: Sequence[HistoryLine], until: datetime) -> float:
-    """Return the hourly price of the nodes that the record's first daemon had bought at ``until``, and still had."""
-    changes = (change for entry in entries if entry.at <= until for change in entry.changes)
-    began = entries[0].at - FIRST_LINE_WITHIN
-    return sum(
-        change.price_per_hour if change.action == "bought" else -change.price_per_hour
-        for change in changes
-        if (change.bought_at or change.at) >= began
+def _earlier_cost(entries: Sequence[HistoryLine], hour_ago: datetime) -> _EarlierCost:
+    """Return the cost an hour ago or, if the history is younger than that, at its beginning."""
+    first_at = entries[0].at
+    reference_time = max(hour_ago, first_at + SETTLING_TIME)
+    entry = next(entry for entry in reversed(entries) if entry.at <= reference_time)
+
+    # What a new daemon launches at once is part of the rise, although its first entries already include it.
+    is_young_history = reference_time > hour_ago
+    initial_launches = _cost_of_initial_launches(entries, until=entry.at) if is_young_history else 0
+    per_hour = max(0.0, entry.per_hour - initial_launches)
+    if initial_launches:
+        return _EarlierCost(per_hour, at=first_at, launches_since=first_at - FIRST_ENTRY_DELAY)
+    return _EarlierCost(per_hour, at=entry.at, launches_since=entry.at)
+
+
+def _cost_of_initial_launches(entries: Sequence[HistoryLine], until: datetime) -> float:
+    """Return the cost of the nodes that were launched between the history's beginning and ``until``, and still ran."""
+    daemon_started_at = entries[0].at - FIRST_ENTRY_DELAY
+    cost_changes = []
+    for entry in entries:
+        if entry.at > until:
+            continue
+        for change in entry.changes:
+            launched_at = change.bought_at or change.at  # only a removal has `bought_at`
+            if launched_at >= daemon_started_at:
+                cost_changes.append(change.price_per_hour if change.action == "bought" else -change.price_per_hour)
+    return sum(cost_changes)
+
+
+def _has_jumped(
+    fleet: StatusDocument, earlier: _EarlierCost, entries: Sequence[HistoryLine], hours: TotalsByHour
+) -> bool:
+    hour_ago = fleet.at - HOUR
+    past_hours = [hour for start, hour in hours.items() if fleet.at - USUAL_COST_PERIOD <= start <= hour_ago - HOUR]
+    # An hour that was recorded only in part counts at its rate.
+    past_rates = [hour.cost * 3600 / hour.seconds for hour in past_hours]
+    usual_cost = max([earlier.per_hour, *past_rates])
+    current_cost = fleet.money.per_hour
+    if not _is_far_above(current_cost, usual_cost):
+        return False
+
+    past_peak = max((hour.peak_per_hour for hour in past_hours), default=0)
+    if _is_far_above(current_cost, past_peak):
+        return True
+
+    # Other days had short bursts like this one. It counts only once it has made the whole last hour that expensive.
+    last_hour_cost = sum(
+        entry.per_hour * ((end - start) / HOUR) for start, end, entry in compute_line_spans(entries, hour_ago, fleet.at)
     )
+    return _is_far_above(last_hour_cost, usual_cost)
 
 
-def _prices_by_cause(nodes: Iterable[FleetNode], snapshot: Snapshot, recorded: BoughtFor) -> list[dict[str, float]]:
+def _is_far_above(cost: float, usual_cost: float) -> bool:
+    return cost > JUMP_FACTOR * usual_cost and cost - usual_cost >= MIN_RISE_PER_HOUR
+
+
+def _is_launched_since(node: FleetNode, since: datetime) -> bool:
+    if not node.node_claim or node.phase == "Launching":
+        return False
+    return node.created_at is None or node.created_at >= since
+
+
+def _prices_by_cause(
+    nodes: Iterable[FleetNode], snapshot: Snapshot, recorded_causes: _CausesByClaim
+) -> list[dict[str, float]]:
     """Return each node's hourly price, split among the causes that it was launched for."""
-    causes = CostCauses(snapshot)
+    current_causes = CostCauses(snapshot)
     claims = {str(claim.name): claim for claim in snapshot.claims}
     prices: list[dict[str, float]] = []
     for node in nodes:
-        shares = recorded.get(node.node_claim) or causes.bought_for(claims[node.node_claim])
+        # The record still knows a workload that has ended since the launch.
+        shares = recorded_causes.get(node.node_claim) or current_causes.bought_for(claims[node.node_claim])
         prices.append({cause: share * (node.price_per_hour or 0) for cause, share in shares.items()})
     return prices
 
 
 def _rise_by_cause(
-    new_nodes: Iterable[Mapping[str, float]], entries: Iterable[HistoryLine], since: datetime
+    new_node_prices: Iterable[Mapping[str, float]], entries: Iterable[HistoryLine], since: datetime
 ) -> dict[str, float]:
     """Return how many dollars per hour each cause has added since a time."""
     rises: defaultdict[str, float] = defaultdict(float)
-    for prices in new_nodes:
+    for prices in new_node_prices:
         for cause, price in prices.items():
             rises[cause] += price
-    # A node that only replaces an older one adds nothing.
+
+    # Subtract the older nodes that were removed meanwhile, so that a mere replacement adds nothing.
     for entry in entries:
         for change in entry.changes:
-            if change.bought_at is not None and change.bought_at < since <= change.at:
+            removes_older_node = change.bought_at is not None and change.bought_at < since <= change.at
+            if removes_older_node:
                 for cause, share in change.bought_for.items():
                     rises[cause] -= share * change.price_per_hour
     return rises
@@ -123,10 +199,10 @@ def _main_cause(rises: Mapping[str, float], total_rise: float) -> str:
     return ""
 
 
-def _describe_nodes_of(cause: str, new_nodes: Iterable[Mapping[str, float]]) -> str:
+def _describe_nodes_of(cause: str, new_node_prices: Iterable[Mapping[str, float]]) -> str:
     """Return a phrase with the hourly price and the number of the new nodes of a cause or a namespace."""
     prices: list[float] = []
-    for prices_of_node in new_nodes:
+    for prices_of_node in new_node_prices:
         if price := grouped_by_namespace(prices_of_node, named={cause}).get(cause):
             prices.append(price)
     return f"{usd(sum(prices))}/h on {pluralize(len(prices), 'node')} bought for {cause_name(cause)}"

@@ -1,7 +1,11 @@
-"""Runs the daemon's reporting: status page, JSON, metrics, probes, the records of costs and of pods, and the webhook.
+"""Runs the daemon's reporting: status page, JSON, metrics, probes, cost and pod history, webhook and heartbeat.
 
-The daemon only publishes each cycle to its journal and does not know this module. The last cycle is summarized on
-demand, and the summary is reused until the next cycle.
+Reporting must not slow down or break the control loop. So the loop only leaves each cycle's snapshot and plan in the
+``CycleLogger``, and does not know this module. ``Reporter`` reads them from there, on the threads of the HTTP server
+and of its periodic jobs. ``Reporter.published`` turns them into the status document from which all output is made.
+
+Each control-plane node may run a daemon. One is the leader, and the others are on standby. All serve a status, but only
+the leader posts the cluster's problems and sends the heartbeat.
 """
 
 import socket
@@ -11,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
 from http import HTTPStatus
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -59,24 +63,37 @@ from agent.report.status_document import (
 )
 from agent.settings import Settings
 
+# How often each periodic job runs.
 METRICS_SECONDS: Final = 5.0
 HISTORY_SECONDS: Final = 5.0
 DEMAND_SECONDS: Final = 10.0
 WEBHOOK_SECONDS: Final = 30.0
 HEARTBEAT_SECONDS: Final = 60.0
-HANDED_OVER_AFTER: Final = timedelta(minutes=5)
-"""After this long on standby, a daemon leaves what it has posted to the leader. A restart takes less."""
 TOKEN_SECONDS: Final = 60.0
 LEASE_SECONDS: Final = 5.0
-PRICES_SECONDS: Final = 120.0
-"""How long after the start the cost record waits for prices. Without them, the recorded costs would be too low."""
-REGION_PRICES_WITHIN: Final = timedelta(minutes=1)
-"""How long after the start the cost record waits for this region's prices. Then it records estimates, as such."""
-FIRST_PRICES_SECONDS: Final = 15.0
-"""How long after the start the page waits for prices, instead of showing "All is well" beside a part of the cost."""
-SETTLED_SECONDS: Final = 180.0
-"""How long after the start an expiring token is not reported, to give the daemon time to replace it."""
-NOWHERE: Final = "none"
+
+# What waits after the daemon's start.
+HISTORY_PRICE_WAIT_SECONDS: Final = 120.0
+"""How long the cost history waits for prices. Without them, the recorded costs would be too low."""
+HISTORY_REGIONAL_PRICE_WAIT: Final = timedelta(minutes=1)
+"""How long the cost history waits for this region's prices. Then it records estimates, and labels them as such."""
+PAGE_PRICE_WAIT_SECONDS: Final = 15.0
+"""How long the status page waits for prices, instead of showing "All is well" beside an incomplete cost."""
+TOKEN_GRACE_SECONDS: Final = 180.0
+"""How long an expiring bootstrap token is not reported, to give the daemon time to replace it."""
+
+FORGET_POSTED_AFTER: Final = timedelta(minutes=5)
+"""After this long on standby, a daemon leaves the problems that it has posted to the leader. A restart takes less."""
+SERVER_DISABLED: Final = "none"
+"""The value of listenAddress that turns the HTTP server off."""
+
+
+class _CachedDocument(NamedTuple):
+    """A status document, with the inputs from which it was built."""
+
+    snapshot: Snapshot
+    no_leader_message: str
+    fleet: StatusDocument
 
 
 class Reporter:
@@ -93,45 +110,56 @@ class Reporter:
         *,
         clock: Callable[[], datetime] = utc_now,
     ) -> None:
-        """Load the records from disk and create the metrics. Nothing runs until ``start`` is called.
+        """Load the history from disk and create the metrics. Nothing runs until ``start`` is called.
 
-        The webhook and the HTTP server are created only if the settings enable them.
+        Args:
+            settings: Among other things, these say whether there is a webhook and an HTTP server.
+            journal: Has the control loop's last snapshot and plan.
+            api: The client for the API server.
+            running: Returns the daemon's current state, such as whether it is the leader.
+            job_troubles: Returns the problems that the daemon's other background jobs have found.
+            catalogue: Returns the instance types that the daemon has read from AWS, or None until it has.
+            clock: Returns the current time.
         """
-        self._settings, self._clock = settings, clock
-        self._catalogue = catalogue
-        self._job_troubles = job_troubles
+        self._settings = settings
         self._journal = journal
-        self._began = time.monotonic()
+        self._api = api
+        self._namespace = settings.namespace
+        self._get_daemon_status = running
+        self._get_job_problems = job_troubles
+        self._get_catalog = catalogue
+        self._clock = clock
+        self._started_at_monotonic = time.monotonic()
         self._started_at = clock()
-        self._running = running
-        self._api, self._namespace = api, settings.namespace
+
+        # The results of the periodic jobs.
         self._lease: LeaseSpec | None = None
-        """The leader Lease, read only while this daemon is on standby or in a dry run. None until then."""
+        """The leader Lease. It is read only while this daemon is on standby or in a dry run, and is None otherwise."""
         self._lease_error = ""
         self._leaders_fleet: StatusDocument | None = None
-        """What the leader has published, while this daemon is on standby."""
+        """The status that the leader has published, while this daemon is on standby."""
         self._earlier_fleet: StatusDocument | None = None
-        """What was published last before this daemon started."""
+        """The status that was published last before this daemon started."""
         self._heartbeat_error = ""
-        self._led_at = clock()
-        """When this daemon was last seen to lead, or else when it started."""
-        self._tokens = TokenApi(api)
+        self._last_led_at = clock()
+        """When this daemon was last seen to be the leader, or else when it started."""
         self._token_expires_at: datetime | None = None
-        self._listed = bundled_price_table(settings.region)
+
+        self._tokens = TokenApi(api)
+        self._fallback_prices = bundled_price_table(settings.region)
         self._history = HistoryRecorder(history_path(settings), now=self._started_at)
         self._demand = DemandRecorder(demand_path(settings))
-        self._replayed = ReplaySummaryReader(demand_path(settings))
+        self._replay_reader = ReplaySummaryReader(demand_path(settings))
         self._metrics = Metrics(settings.metrics_prefix, self.published)
-        self._webhook = (
-            Webhook(settings.webhook_url, history_path(settings).with_name(STATE_FILE))
-            if settings.webhook_url is not None
-            else None
-        )
-        self._cached_summary: tuple[Snapshot, str, StatusDocument] | None = None
-        self._lock = threading.Lock()
-        self._server = (
-            StatusServer(settings.listen_address, self.pages()) if settings.listen_address != NOWHERE else None
-        )
+        self._cached_document: _CachedDocument | None = None
+        self._cache_lock = threading.Lock()
+
+        self._webhook: Webhook | None = None
+        if settings.webhook_url is not None:
+            self._webhook = Webhook(settings.webhook_url, history_path(settings).with_name(STATE_FILE))
+        self._server: StatusServer | None = None
+        if settings.listen_address != SERVER_DISABLED:
+            self._server = StatusServer(settings.listen_address, self.pages())
 
     def start(self, every: Callable[[float, str, Callable[[], object]], None]) -> None:
         """Start the HTTP server, and schedule the periodic jobs by calling ``every(seconds, name, job)``."""
@@ -148,39 +176,28 @@ class Reporter:
             every(HEARTBEAT_SECONDS, "heartbeat", self.send_heartbeat)
 
     def recall_status(self) -> None:
-        """Read the status that was published last. Its troubles stand until this daemon has decided about them."""
+        """Read the status that was published last. Its problems are reported until this daemon's first full cycle."""
         with suppress(KubeError):
             status = decode(read_status(self._api, self._namespace))
             self._earlier_fleet = status.fleet if status is not None else None
 
+    # The status document
+
     def published(self) -> tuple[Snapshot, Plan, StatusDocument] | None:
         """Return the last cycle's snapshot, plan and status document, or None before the first cycle.
 
-        The status document is first completed with the daemon's current state and troubles, and with the last day's
-        node changes and waits.
+        The document includes what only a daemon knows: its own state and problems, and the last day's history.
         """
-        last = self._journal.last()
-        if last is None:
+        last_cycle = self._journal.last()
+        if last_cycle is None:
             return None
-        snapshot, plan = last
-        unled = self.unled()
-        with self._lock:
-            if (
-                self._cached_summary is None
-                or self._cached_summary[0] is not snapshot
-                or self._cached_summary[1] != unled
-            ):
-                self._cached_summary = snapshot, unled, summary(snapshot, plan, self._listed, unled)
-            fleet = self._cached_summary[2]
-        troubles = [no_leader(unled)] if unled else []
-        troubles += self._job_troubles()
-        troubles += self._own_troubles()
-        troubles += cost_jump(snapshot, fleet, self._history.entries, self._history.hours, self._history.bought_for)
-        if fault := self._history.fault():
-            troubles.append(disk_unwritable(fault))
-        if time.monotonic() - self._began > SETTLED_SECONDS:
-            troubles += token_expires(self._token_expires_at, fleet.at)
-        opens_at = self._history.counter.opens_at
+        snapshot, plan = last_cycle
+        no_leader_message = self.unled()
+        fleet = self._base_document(snapshot, plan, no_leader_message)
+        daemon_problems = self._daemon_problems(snapshot, fleet, no_leader_message)
+
+        # The time during which a pod's NodePool was outside its opening hours does not count as waiting.
+        pool_opened_at = self._history.counter.opens_at
         fleet = msgspec.structs.replace(
             fleet,
             daemon=self._daemon_state(),
@@ -188,30 +205,43 @@ class Reporter:
             waits=self._history.waits(),
             saved=self._history.saved(),
             pending_pods=tuple(
-                msgspec.structs.replace(pod, waits_from=opens_at.get(pod.name)) for pod in fleet.pending_pods
+                msgspec.structs.replace(pod, waits_from=pool_opened_at.get(pod.name)) for pod in fleet.pending_pods
             ),
-            trouble=worst_first((*troubles, *fleet.trouble)) if troubles else fleet.trouble,
+            trouble=worst_first((*daemon_problems, *fleet.trouble)) if daemon_problems else fleet.trouble,
         )
-        if (of_leader := self._leaders_fleet) is not None and not self._running().leading:
-            fleet = with_troubles_of(of_leader, fleet)
+
+        leaders_fleet = self._leaders_fleet  # read once, because another thread sets it
+        if leaders_fleet is not None and not self._get_daemon_status().leading:
+            fleet = with_troubles_of(leaders_fleet, fleet)
         elif self._earlier_fleet is not None and not self._journal.lasting.has_decided:
             fleet = with_troubles_before_start(self._earlier_fleet, fleet)
         return snapshot, plan, fleet
 
-    def _daemon_state(self) -> DaemonStatus:
-        """Return the daemon's own state, completed with its last cycle and the token's expiry."""
-        beat, running = self._journal.beat, self._running()
-        return msgspec.structs.replace(
-            running,
-            # An expired Lease still names the last leader.
-            leader="" if self.unled() else running.leader,
-            cycle_age_seconds=round(time.monotonic() - beat.at, 1),
-            waiting=beat.waiting,
-            token_expires_at=self._token_expires_at,
-        )
+    def _base_document(self, snapshot: Snapshot, plan: Plan, no_leader_message: str) -> StatusDocument:
+        """Return the status document of a cycle. It is built on first use, and reused until the next cycle."""
+        with self._cache_lock:
+            cached = self._cached_document
+            if cached is not None and cached.snapshot is snapshot and cached.no_leader_message == no_leader_message:
+                return cached.fleet
+            fleet = summary(snapshot, plan, self._fallback_prices, no_leader_message)
+            self._cached_document = _CachedDocument(snapshot, no_leader_message, fleet)
+            return fleet
 
-    def _own_troubles(self) -> Iterator[Problem]:
-        """Yield a trouble for each job of this class that fails: reading the Lease, posting and the heartbeat."""
+    def _daemon_problems(self, snapshot: Snapshot, fleet: StatusDocument, no_leader_message: str) -> list[Problem]:
+        """Return the problems that cannot be seen in a snapshot and its plan."""
+        history = self._history
+        problems = [no_leader(no_leader_message)] if no_leader_message else []
+        problems += self._get_job_problems()
+        problems += self._reporting_problems()
+        problems += cost_jump(snapshot, fleet, history.entries, history.hours, history.bought_for)
+        if write_error := history.fault():
+            problems.append(disk_unwritable(write_error))
+        if self._uptime_seconds() > TOKEN_GRACE_SECONDS:
+            problems += token_expires(self._token_expires_at, fleet.at)
+        return problems
+
+    def _reporting_problems(self) -> Iterator[Problem]:
+        """Yield a problem for each job of this class that fails: reading the Lease, posting and the heartbeat."""
         if self._lease_error:
             yield lease_unreadable(socket.gethostname(), self._lease_error)
         if self._webhook is not None and self._webhook.failure:
@@ -219,176 +249,238 @@ class Reporter:
         if self._heartbeat_error:
             yield not_delivered("heartbeatUrl", self._heartbeat_error)
 
-    def unled(self) -> str:
-        """Return a clause such as "no daemon has led since 12:00 UTC" if the cluster has no leader.
+    def _daemon_state(self) -> DaemonStatus:
+        """Return the daemon's own state, completed with its last cycle and the bootstrap token's expiry."""
+        last_beat = self._journal.beat
+        daemon = self._get_daemon_status()
+        return msgspec.structs.replace(
+            daemon,
+            # An expired Lease still names the last leader.
+            leader="" if self.unled() else daemon.leader,
+            cycle_age_seconds=round(time.monotonic() - last_beat.at, 1),
+            waiting=last_beat.waiting,
+            token_expires_at=self._token_expires_at,
+        )
 
-        Returns an empty string if some daemon is leading, or if the Lease has not been read yet.
+    def unled(self) -> str:
+        """Return a message such as "no daemon has led since 12:00 UTC" if the cluster has no leader.
+
+        Returns "" if some daemon is the leader, or if the Lease has not been read yet.
         """
-        running, lease = self._running(), self._lease
-        if lease is None or (running.leading and not running.dry_run):
+        daemon = self._get_daemon_status()
+        lease = self._lease
+        is_acting_leader = daemon.leading and not daemon.dry_run
+        if lease is None or is_acting_leader:
             return ""
         return missing_leader.no_leader_clause(lease, self._clock())
 
+    def _uptime_seconds(self) -> float:
+        return time.monotonic() - self._started_at_monotonic
+
+    # The periodic jobs
+
     def count(self) -> None:
-        """Update the metrics' counters and histograms from the last snapshot. A periodic job."""
-        if (last := self._journal.last()) is not None:
-            self._metrics.update(last[0], self._journal, leads=self._running().leading)
+        """Update the metrics' counters and histograms from the last snapshot."""
+        if (last_cycle := self._journal.last()) is not None:
+            snapshot, _ = last_cycle
+            self._metrics.update(snapshot, self._journal, leads=self._get_daemon_status().leading)
 
     def record_costs(self) -> None:
-        """Add an entry for the last cycle to the cost record, if one is due. This runs as a periodic job.
-
-        It also retries entries that could not be written. After a start, it waits up to ``PRICES_SECONDS`` for prices
-        to be read.
-        """
+        """Add an entry for the last cycle to the cost history if one is due, and retry failed writes."""
         self._history.flush()
-        last = self._journal.last()
-        if last is None:
+        last_cycle = self._journal.last()
+        if last_cycle is None:
             return
-        self._history.counter.update(last[0], pods_of_closed_pools(last[1]))
-        if not self._history.wants(last[0], has_pod_news=self._journal.pods.has_news()):
-            return
-        unpriced = any(not last[0].instance_types.get(claim.node_class) for claim in last[0].claims)
-        if unpriced and time.monotonic() - self._began < PRICES_SECONDS:
-            return
-        if last[0].fallback_price_region and abs(self._clock() - self._started_at) < REGION_PRICES_WITHIN:
+        snapshot, plan = last_cycle
+        self._history.counter.update(snapshot, pods_of_closed_pools(plan))
+
+        is_due = self._history.wants(snapshot, has_pod_news=self._journal.pods.has_news())
+        if not is_due or self._is_waiting_for_prices(snapshot):
             return
         if (published := self.published()) is not None:
-            snapshot, _, fleet = published
+            snapshot, _, fleet = published  # this may be of a newer cycle
             self._history.update(snapshot, fleet, self._journal)
 
+    def _is_waiting_for_prices(self, snapshot: Snapshot) -> bool:
+        """Return whether the daemon has just started, and its prices are still missing or only estimates."""
+        lacks_prices = any(not snapshot.instance_types.get(claim.node_class) for claim in snapshot.claims)
+        if lacks_prices and self._uptime_seconds() < HISTORY_PRICE_WAIT_SECONDS:
+            return True
+        has_other_regions_prices = bool(snapshot.fallback_price_region)
+        return has_other_regions_prices and abs(self._clock() - self._started_at) < HISTORY_REGIONAL_PRICE_WAIT
+
     def keep_demand(self) -> None:
-        """Update the record of the cluster's pods, which can later be replayed with other NodePools. A periodic job."""
-        if (last := self._journal.last()) is not None:
-            self._demand.update(last[0])
+        """Update the history of the cluster's pods, which can later be replayed with other NodePools."""
+        if (last_cycle := self._journal.last()) is not None:
+            snapshot, _ = last_cycle
+            self._demand.update(snapshot)
 
     def tell(self) -> None:
-        """Post to the webhook what needs attention and what is over. A periodic job.
+        """Post to the webhook the problems that need action, and those that are over.
 
-        Only the leader speaks for the cluster. Any other daemon speaks for itself, and says that none leads.
+        Only the leader reports the cluster's problems. Any other daemon reports its own, and that there is no leader.
         """
         if self._webhook is None:
             return
-        now, published, lease = self._clock(), self.published(), self._lease
-        fleet = published[2] if published is not None else StatusDocument(now, daemon=self._daemon_state())
-        daemon = fleet.daemon or self._daemon_state()
-        troubles = [t for t in problems_needing_attention(fleet) if t.name != "webhookUrl"]
-        if daemon.dry_run and (lease is None or lease.renew_time is None):
-            troubles = [t for t in troubles if t.code != "NoLeader"]  # observing comes before any daemon leads
-        if daemon.leading:
-            self._led_at = now
+        now = self._clock()
+        published = self.published()
+        lease = self._lease
+        if published is not None:
+            snapshot, _, fleet = published
+            knows_instances = snapshot.instances is not None
         else:
-            # All daemons find the same sources unreadable.
-            troubles = [t for t in troubles if t.kind in DAEMON_PROBLEM_KINDS and t.code != "Unreadable"]
-            if lease is not None and lease.is_renewed(now) and now - self._led_at >= HANDED_OVER_AFTER:
-                self._webhook.forget_cluster()
-        decides = find_stalled_daemon_problem(daemon) is None
-        if not decides:  # the others may have ended, so they become neither due nor over
-            troubles = [t for t in troubles if t.topic == DAEMON_DOWN]
-        sees_all = decides and daemon.leading and published is not None and published[0].instances is not None
-        self._webhook.update(
-            self._settings.cluster_name,
-            troubles,
-            now,
-            is_looked_for=lambda t: sees_all or t.topic == DAEMON_DOWN or (decides and t.kind in DAEMON_PROBLEM_KINDS),
-        )
+            fleet = StatusDocument(now, daemon=self._daemon_state())
+            knows_instances = False
+        daemon = fleet.daemon or self._daemon_state()
+
+        if daemon.leading:
+            self._last_led_at = now
+        elif lease is not None and lease.is_renewed(now) and now - self._last_led_at >= FORGET_POSTED_AFTER:
+            self._webhook.forget_cluster()
+
+        is_deciding = find_stalled_daemon_problem(daemon) is None
+        checks_everything = is_deciding and daemon.leading and knows_instances
+
+        def is_checked(problem: Problem) -> bool:
+            """Return whether this daemon would have found the problem, so that its absence means that it is over."""
+            if checks_everything or problem.topic == DAEMON_DOWN:
+                return True
+            return is_deciding and problem.kind in DAEMON_PROBLEM_KINDS
+
+        problems = _problems_to_post(fleet, daemon, lease, is_deciding=is_deciding)
+        self._webhook.update(self._settings.cluster_name, problems, now, is_looked_for=is_checked)
 
     def send_heartbeat(self) -> bool:
-        """Request the heartbeat URL if this daemon leads, does its work and can post its troubles. A periodic job.
+        """Request the heartbeat URL if this daemon is the leader, does its work and can post its problems.
 
         Returns whether a heartbeat was delivered. If not, as just after a start, the job is repeated sooner.
         """
-        daemon, url = self._daemon_state(), self._settings.heartbeat_url
-        is_mute = self._webhook is not None and bool(self._webhook.failure)
-        is_working = (
-            daemon.leading and not daemon.dry_run and find_stalled_daemon_problem(daemon) is None and not is_mute
-        )
-        is_working = is_working and not any(trouble.code == JOB_FAILING for trouble in self._job_troubles())
-        self._heartbeat_error = ping(url) if url is not None and is_working else ""
-        return is_working and not self._heartbeat_error
+        url = self._settings.heartbeat_url
+        is_healthy = self._is_healthy_leader()
+        self._heartbeat_error = ping(url) if url is not None and is_healthy else ""
+        return is_healthy and not self._heartbeat_error
+
+    def _is_healthy_leader(self) -> bool:
+        daemon = self._daemon_state()
+        if not daemon.leading or daemon.dry_run or find_stalled_daemon_problem(daemon) is not None:
+            return False
+        if self._webhook is not None and self._webhook.failure:
+            return False
+        return not any(problem.code == JOB_FAILING for problem in self._get_job_problems())
 
     def look_at_token(self) -> None:
-        """Read and store the expiry time of the newest bootstrap token. A periodic job.
-
-        API errors are ignored here, because they are reported elsewhere.
-        """
-        with suppress(KubeError):
-            ends = [t.expires_at for t in self._tokens.ours() if t.expires_at is not None and not t.faults]
-            self._token_expires_at = max(ends, default=None)
+        """Read and store the expiry time of the newest valid bootstrap token."""
+        with suppress(KubeError):  # errors of the API server are reported elsewhere
+            expiry_times = [
+                token.expires_at for token in self._tokens.ours() if token.expires_at is not None and not token.faults
+            ]
+            self._token_expires_at = max(expiry_times, default=None)
 
     def look_at_lease(self) -> None:
-        """Read the leader's Lease and status if this daemon is on standby or in a dry run. A periodic job."""
-        running, lease, status, failure = self._running(), None, None, ""
-        if running.dry_run or not running.leading:
+        """Read the leader's Lease and published status, if this daemon is on standby or in a dry run."""
+        daemon = self._get_daemon_status()
+        lease = None
+        status = None
+        lease_error = ""
+        if daemon.dry_run or not daemon.leading:
             try:
-                lease, vouches = read_lease_and_status_freshness(self._api, self._namespace, missing_leader.LEASE)
-                if vouches and lease.is_renewed(self._clock()) and not running.dry_run:
+                lease, is_status_current = read_lease_and_status_freshness(
+                    self._api, self._namespace, missing_leader.LEASE
+                )
+                if is_status_current and lease.is_renewed(self._clock()) and not daemon.dry_run:
                     status = decode(read_status(self._api, self._namespace))
             except KubeError as error:
-                failure = str(error)
-        self._lease, self._lease_error = lease, failure
+                lease_error = str(error)
+        self._lease = lease
+        self._lease_error = lease_error
         self._leaders_fleet = status.fleet if status is not None else None
+
+    # The HTTP endpoints
 
     def pages(self) -> Pages:
         """Return the handler for each URL path of the status server."""
         return {
-            "/": self._page,
-            "/api/v1/status": lambda: self._answer_from_last_cycle(
-                lambda _, fleet: HttpResponse(msgspec.json.encode(fleet), JSON)
+            "/": self._status_page,
+            "/api/v1/status": self._last_cycle_handler(lambda _, fleet: HttpResponse(msgspec.json.encode(fleet), JSON)),
+            "/api/v1/snapshot": self._last_cycle_handler(
+                lambda snapshot, _: HttpResponse(snapshot_file.encode(snapshot), JSON)
             ),
-            "/api/v1/snapshot": lambda: self._answer_from_last_cycle(
-                lambda seen, _: HttpResponse(snapshot_file.encode(seen), JSON)
-            ),
-            "/api/v1/cluster": lambda: self._answer_from_last_cycle(
-                lambda seen, _: HttpResponse(seen.cluster.uid.encode())
+            "/api/v1/cluster": self._last_cycle_handler(
+                lambda snapshot, _: HttpResponse(snapshot.cluster.uid.encode())
             ),
             "/api/v1/baseline": lambda: HttpResponse(msgspec.json.encode(self._history.baseline), JSON),
             "/api/v1/leader": lambda: HttpResponse(self.unled().encode()),
-            "/catalogue": lambda: HttpResponse(msgspec.msgpack.encode(self._catalogue()), "application/vnd.msgpack"),
+            "/catalogue": lambda: HttpResponse(msgspec.msgpack.encode(self._get_catalog()), "application/vnd.msgpack"),
             "/metrics": lambda: HttpResponse(self._metrics.text(), "text/plain; version=0.0.4; charset=utf-8"),
             "/healthz": self._healthz,
             "/readyz": self._readyz,
         }
 
-    def _page(self) -> HttpResponse:
-        """Answer with the status page, or with a page that waits for the first decision and the first prices."""
-        published = self.published()
-        is_starting = time.monotonic() - self._began < FIRST_PRICES_SECONDS
-        if published is None or (
-            is_starting and published[2].money.unpriced_nodes and status_and_headline(published[2])[0]
-        ):
-            why = self._journal.beat.waiting if published is None else "it is reading the prices of the nodes"
-            waiting = waiting_page(self._settings.cluster_name, why)
-            return HttpResponse(waiting, HTML, HTTPStatus.SERVICE_UNAVAILABLE, SCRIPT)
-        past = self._history.entries, self._history.hours, self._replayed.last(), self._history.baseline
-        return HttpResponse(page(published[2], status_and_headline(published[2]), *past), HTML, script=SCRIPT)
-
-    def _answer_from_last_cycle(self, draw: Callable[[Snapshot, StatusDocument], HttpResponse]) -> HttpResponse:
-        """Call ``draw`` with the last snapshot and status document, and return its response.
-
-        Before the daemon's first decision, returns a 503 instead.
-        """
+    def _status_page(self) -> HttpResponse:
+        """Respond with the status page, or with a page that waits for the first decision and the first prices."""
         published = self.published()
         if published is None:
-            return HttpResponse(
-                f"no decision yet: {self._journal.beat.waiting}\n".encode(), TEXT, HTTPStatus.SERVICE_UNAVAILABLE
-            )
-        snapshot, _, fleet = published
-        return draw(snapshot, fleet)
+            return self._waiting_page(self._journal.beat.waiting)
+
+        _, _, fleet = published
+        is_well, headline = status_and_headline(fleet)
+        if is_well and fleet.money.unpriced_nodes and self._uptime_seconds() < PAGE_PRICE_WAIT_SECONDS:
+            return self._waiting_page("it is reading the prices of the nodes")
+        history = self._history
+        html = page(
+            fleet, (is_well, headline), history.entries, history.hours, self._replay_reader.last(), history.baseline
+        )
+        return HttpResponse(html, HTML, script=SCRIPT)
+
+    def _waiting_page(self, reason: str) -> HttpResponse:
+        html = waiting_page(self._settings.cluster_name, reason)
+        return HttpResponse(html, HTML, HTTPStatus.SERVICE_UNAVAILABLE, SCRIPT)
+
+    def _last_cycle_handler(
+        self, respond: Callable[[Snapshot, StatusDocument], HttpResponse]
+    ) -> Callable[[], HttpResponse]:
+        """Return a handler that calls ``respond`` with the last snapshot and status, or gives 503 before that."""
+
+        def handle() -> HttpResponse:
+            published = self.published()
+            if published is None:
+                return _unavailable(f"no decision yet: {self._journal.beat.waiting}")
+            snapshot, _, fleet = published
+            return respond(snapshot, fleet)
+
+        return handle
 
     def _healthz(self) -> HttpResponse:
-        """Answer /healthz: 503 with the reason while the daemon needs a restart, else 200."""
-        stuck = self._running().stuck
-        return (
-            HttpResponse(f"{stuck}\n".encode(), TEXT, HTTPStatus.SERVICE_UNAVAILABLE)
-            if stuck
-            else HttpResponse(b"ok\n")
-        )
+        """Respond with 503 and the reason while the daemon needs a restart, or else with 200."""
+        reason = self._get_daemon_status().stuck
+        return _unavailable(reason) if reason else HttpResponse(b"ok\n")
 
     def _readyz(self) -> HttpResponse:
-        """Answer /readyz: 503 with the reason while the daemon cannot make decisions, else 200."""
-        waiting = self._journal.beat.waiting
-        return (
-            HttpResponse(f"{waiting}\n".encode(), TEXT, HTTPStatus.SERVICE_UNAVAILABLE)
-            if waiting
-            else HttpResponse(b"ok\n")
-        )
+        """Respond with 503 and the reason while the daemon cannot make decisions, or else with 200."""
+        reason = self._journal.beat.waiting
+        return _unavailable(reason) if reason else HttpResponse(b"ok\n")
+
+
+def _unavailable(reason: str) -> HttpResponse:
+    return HttpResponse(f"{reason}\n".encode(), TEXT, HTTPStatus.SERVICE_UNAVAILABLE)
+
+
+def _problems_to_post(
+    fleet: StatusDocument, daemon: DaemonStatus, lease: LeaseSpec | None, *, is_deciding: bool
+) -> list[Problem]:
+    """Return those problems in the status that this daemon is responsible for posting."""
+    problems = [problem for problem in problems_needing_attention(fleet) if problem.name != "webhookUrl"]
+
+    has_ever_had_leader = lease is not None and lease.renew_time is not None
+    if daemon.dry_run and not has_ever_had_leader:
+        # A dry run usually comes before the installation, so the lack of a leader is expected.
+        problems = [problem for problem in problems if problem.code != "NoLeader"]
+    if not daemon.leading:
+        # All daemons find the same sources unreadable, so that is left to the leader too.
+        problems = [
+            problem for problem in problems if problem.kind in DAEMON_PROBLEM_KINDS and problem.code != "Unreadable"
+        ]
+    if not is_deciding:
+        # The other problems date from the last decision and may have ended, so they become neither due nor over.
+        problems = [problem for problem in problems if problem.topic == DAEMON_DOWN]
+    return problems
