@@ -14,6 +14,7 @@ from agent.sim.aws.subprocess_client import REGION, ListedInstance
 from agent.sim.controllers.input_and_output import Manifest, is_true
 from agent.sim.demo.bill import HOURS_PER_MONTH, Bill, dollars
 from agent.sim.demo.checks import DemoObservations, checks, fixed_nodes
+from agent.sim.demo.daemon_log import DaemonLogFollower
 from agent.sim.demo.terminal import Terminal
 from agent.sim.machines.environment import NODES, PODS
 from agent.sim.machines.hardware import vcpus_and_memory
@@ -34,9 +35,6 @@ _JOIN_STEPS: Final = {
     "joined": "it became a node of the cluster",
 }
 """The demo's words for the main phases of a machine's script, in their order."""
-
-Event = dict[str, Any]
-_LAST: Final = 3
 
 
 class DemoScript(msgspec.Struct, frozen=True):
@@ -324,63 +322,3 @@ def read(api: KubeApi, path: str) -> dict[str, Any]:
     """Read one Kubernetes object and return its decoded JSON."""
     found: dict[str, Any] = msgspec.json.decode(api.get(path))
     return found
-
-
-class DaemonLogFollower:
-    """Follows the daemon's log and prints its important events to the demo's terminal."""
-
-    def __init__(self, sandbox: Sandbox, terminal: Terminal) -> None:
-        self._sandbox = sandbox
-        self._terminal = terminal
-        self._events_read = 0
-        self._reasons: dict[str, str] = {}
-        """The reason for each launch, by NodeClaim name."""
-        self._printed_actions: set[str] = set()
-        self._blocked: dict[str, str] = {}
-
-    def events(self, name: str = "") -> list[Event]:
-        """Return the daemon's log events with this name, or all of them if no name is given."""
-        return self._sandbox.daemon.events(name) if self._sandbox.daemon is not None else []
-
-    def tell(self) -> None:
-        """Print the important events that were logged since the last call."""
-        events = self.events()
-        for event in events[self._events_read :]:
-            self._handle_event(event)
-        self._events_read = len(events)
-
-    def kept(self) -> str:
-        """Return the daemon's reason for keeping the node that was blocked last, or an empty string."""
-        return next(reversed(self._blocked.values()), "")
-
-    def last_words(self) -> str:
-        """Return the last log events as a suffix for an error message, or an empty string if there are none."""
-        said = [f"{e.get('event')} {e.get('why') or e.get('error') or ''}".strip() for e in self.events()[-_LAST:]]
-        return "; joinery said last: " + " | ".join(said) if said else ""
-
-    def _handle_event(self, event: Event) -> None:
-        """Print a log event if the viewer should see it, and remember why nodes cannot be disrupted."""
-        match event.get("event"):
-            case "action":
-                self._handle_action(event)
-            case "launch":
-                reason = self._reasons.get(str(event["claim"]), "")
-                self._terminal.say(f"joinery buys {event['offering']}: {reason}", "money")
-            case "disruption.blocked":
-                self._blocked[str(event["node"])] = str(event["why"])
-            case "notice" if event["level"] == "info":
-                pass  # such as a drain that waits some seconds for a replica
-            case "refused" | "notice":
-                self._terminal.say(f"joinery: {event['why']}", "bad")
-
-    def _handle_action(self, event: Event) -> None:
-        """Remember the reason for a launch, or print a node's initialization or disruption, once for each node."""
-        about, why = str(event["object"]), str(event["why"])
-        match event["action"]:
-            case "Launch":
-                self._reasons[about] = why
-            case "InitializeNode" | "DisruptNode" as action if f"{action} {about}" not in self._printed_actions:
-                self._printed_actions.add(f"{action} {about}")
-                self._blocked.pop(about, None)
-                drains = "joinery drains" if about in why else f"joinery drains node {about}"
-                self._terminal.say(f"{drains}: {why}" if action == "DisruptNode" else f"joinery: {why}")
