@@ -1,12 +1,19 @@
-"""The sandbox's controllers and scheduler: as much of kube-controller-manager and kube-scheduler as a demo needs.
+"""The parts of kube-controller-manager and kube-scheduler that the sandbox needs.
 
-Each controller is a pure function from a view of the cluster to a series of writes; ``loop`` keeps the view up to date
-and sends the writes.
+The sandbox is the simulated cluster on which the demo and the tests run. Its API server only stores objects, so these
+controllers turn workloads into pods and bind the pods to nodes.
 
-Implemented: Deployments, ReplicaSets, StatefulSets and DaemonSets; the scheduler's filters for resources, nodeSelector,
-required node affinity and taints; PodDisruptionBudgets; nodes whose machine is gone; dependents of deleted owners.
+Each controller is a pure function from a ``ClusterView`` to a series of ``ApiWrite`` values. Start reading with
+``input_and_output``, which defines both. ``loop`` lists the controllers, keeps the view up to date and sends the
+writes. The controllers are in these modules:
+
+* ``workloads``: Deployments, ReplicaSets, StatefulSets and DaemonSets.
+* ``scheduler``: the filters for resources, nodeSelector, required node affinity, taints and topology spread.
+* ``pdb_status``: the status of PodDisruptionBudgets.
+* ``garbage_collection``: pods of deleted nodes, dependents of deleted owners, and nodes that stop sending heartbeats.
+
 Certificates are signed by the API server itself (``agent.sim.apiserver``).
 
-Not implemented: Jobs, volumes, preemption, eviction by taint, and the spreading of pods. A pod that needs a missing
-scheduler filter stays pending, and its PodScheduled condition gives the reason.
+Not implemented: Jobs, volumes, pod affinity, host ports, preemption and eviction by taint. A pod that needs a missing
+scheduler filter stays Pending, and its PodScheduled condition gives the reason.
 """

@@ -1,12 +1,17 @@
-"""The scheduler: binds each pending pod to the best node that passes the filters, or reports why none does.
+"""A small kube-scheduler for the sandbox, Joinery's simulated cluster.
 
-Rules: kubernetes.io/docs/concepts/scheduling-eviction. Filters run in kube-scheduler's order, and the first one that
-rejects a node gives the reason for that node. The scores are LeastAllocated and, above it, the taint of idle nodes.
+Joinery launches nodes for the pods that the scheduler has marked as unschedulable, and relies on it to bind them. So
+``schedule`` binds each pending pod to the best node that passes the filters, or reports why none does, in
+kube-scheduler's words: "0/3 nodes are available: 1 Insufficient cpu, 2 node(s) had untolerated taint(s)."
+
+Filters run in kube-scheduler's order, and the first one that rejects a node gives the reason for that node. A pod that
+needs a filter which is not implemented here stays Pending. The rules are at
+kubernetes.io/docs/concepts/scheduling-eviction.
 """
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -19,165 +24,222 @@ from agent.model.kubernetes import Node, Pod, Taint
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import TopologySpread
 from agent.model.times import rfc3339
-from agent.sim.controllers.input_and_output import ApiWrite, ClusterView, Manifest
+from agent.sim.controllers.input_and_output import POD_BINDING, ApiWrite, ClusterView, Manifest, find_condition
 from agent.sim.machines.environment import NODES, PODS
 
 DEFAULT_SCHEDULER: Final = "default-scheduler"
-NOT_READY: Final = Taint("node.kubernetes.io/not-ready", "NoSchedule")
+_NOT_READY_TAINT: Final = Taint("node.kubernetes.io/not-ready", "NoSchedule")
 
 
-class NodeWithFreeResources(msgspec.Struct):
-    """A node and its free resources."""
+class _NodeInfo(msgspec.Struct):
+    """A node with its pods and free resources. ``schedule`` updates both as it binds pods."""
 
     node: Node
     free: Resources
     pods: list[Pod] = []
 
 
+class _DecodedPod(NamedTuple):
+    """A pod in both forms, because the scheduler also reads fields that Joinery's ``Pod`` does not keep as they are."""
+
+    manifest: Manifest
+    pod: Pod
+
+
 def schedule(view: ClusterView) -> Iterator[ApiWrite]:
-    """Yield a binding for each pending pod that fits on a node, and a PodScheduled=False patch for the others.
+    """Yield a binding for each pending pod that fits on a node, and a PodScheduled=False patch for the others."""
+    all_pods = [_DecodedPod(manifest, wire.pod(msgspec.json.encode(manifest))) for manifest in view.items(PODS)]
+    node_infos = _build_node_infos(view, [decoded.pod for decoded in all_pods])
+    pending_pods = [decoded for decoded in all_pods if _needs_scheduling(decoded)]
 
-    Pods are handled by priority, then oldest first.
-    """
-    pods = [(p, wire.pod(msgspec.json.encode(p))) for p in view.items(PODS)]
-    seats = _nodes_with_free_resources(view, [model for _, model in pods])
-    waiting = [(raw, model) for raw, model in pods if _needs_scheduling(raw, model)]
-    for raw, pod in sorted(waiting, key=lambda p: (-p[1].priority, str(p[1].meta.created_at), p[1].key)):
-        if raw["spec"].get("schedulingGates"):
-            yield from _mark_unschedulable(
-                view, raw, "Scheduling is blocked due to non-empty scheduling gates", "SchedulingGated"
-            )
+    for manifest, pod in sorted(pending_pods, key=_queue_position):
+        if manifest["spec"].get("schedulingGates"):
+            message = "Scheduling is blocked due to non-empty scheduling gates"
+            yield from _mark_unschedulable(view, manifest, message, reason="SchedulingGated")
             continue
-        seat, message = _choose_node(pod, seats)
-        if seat is None:
-            yield from _mark_unschedulable(view, raw, message)
+        target, message = _choose_node(pod, node_infos)
+        if target is None:
+            yield from _mark_unschedulable(view, manifest, message)
             continue
-        seat.free -= pod.requests
-        seat.pods.append(pod)
-        yield _binding(pod, seat.node)
+        # The view does not change during this call, so record the pod here for the pods that follow.
+        target.free -= pod.requests
+        target.pods.append(pod)
+        yield _binding(pod, target.node)
 
 
-def _nodes_with_free_resources(view: ClusterView, pods: list[Pod]) -> list[NodeWithFreeResources]:
-    """Return each node with its free resources, sorted by name. Like kube-scheduler, this ignores its deletion."""
-    nodes = [wire.node(msgspec.json.encode(n)) for n in view.items(NODES)]
-    bound = defaultdict[str, list[Pod]](list)
+def _build_node_infos(view: ClusterView, pods: list[Pod]) -> list[_NodeInfo]:
+    """Return all nodes, sorted by name. Like kube-scheduler, this includes nodes that are being deleted."""
+    nodes = [wire.node(msgspec.json.encode(manifest)) for manifest in view.items(NODES)]
+    pods_by_node: dict[str, list[Pod]] = defaultdict(list)
     for pod in pods:
         if pod.node_name is not None and not pod.is_finished:
-            bound[pod.node_name].append(pod)
-    return [
-        NodeWithFreeResources(n, n.allocatable - Resources.total(pod.requests for pod in bound[n.name]), bound[n.name])
-        for n in sorted(nodes, key=lambda n: n.name)
-    ]
+            pods_by_node[pod.node_name].append(pod)
+
+    node_infos = []
+    for node in sorted(nodes, key=lambda node: node.name):
+        bound_pods = pods_by_node[node.name]
+        requested = Resources.total(pod.requests for pod in bound_pods)
+        node_infos.append(_NodeInfo(node, free=node.allocatable - requested, pods=bound_pods))
+    return node_infos
 
 
-def _needs_scheduling(raw: Manifest, pod: Pod) -> bool:
-    mine = raw["spec"].get("schedulerName", DEFAULT_SCHEDULER) == DEFAULT_SCHEDULER
-    return mine and pod.node_name is None and pod.meta.deleted_at is None and not pod.is_finished
+def _needs_scheduling(decoded: _DecodedPod) -> bool:
+    manifest, pod = decoded
+    if manifest["spec"].get("schedulerName", DEFAULT_SCHEDULER) != DEFAULT_SCHEDULER:
+        return False
+    return pod.node_name is None and pod.meta.deleted_at is None and not pod.is_finished
 
 
-def _choose_node(pod: Pod, seats: list[NodeWithFreeResources]) -> tuple[NodeWithFreeResources | None, str]:
-    """Return the fitting node with the largest share of free resources and "", or None and the reason why none fits."""
-    if unknown := _unsupported_constraints(pod):
-        return None, f"the sandbox's scheduler does not support {unknown}, so this pod is not scheduled."
-    refusals: Counter[str] = Counter()
-    fitting = []
-    allowed = {spread.topology_key: _domains_within_skew(pod, spread, seats) for spread in pod.spread if spread.hard}
-    for seat in seats:
-        reasons = _rejection_reasons(pod, seat)
-        if not reasons and any(seat.node.meta.labels.get(key) not in domains for key, domains in allowed.items()):
-            reasons = ["node(s) didn't match pod topology spread constraints"]
-        refusals.update(reasons)
+def _queue_position(decoded: _DecodedPod) -> tuple[int, str, str]:
+    """Return a sort key that puts the highest priority first, and then the oldest pod."""
+    pod = decoded.pod
+    return -pod.priority, str(pod.meta.created_at), pod.key  # ``str``, because the time may be None
+
+
+def _choose_node(pod: Pod, node_infos: list[_NodeInfo]) -> tuple[_NodeInfo | None, str]:
+    """Return the best node for the pod and "", or None and the message that says why no node fits."""
+    if unsupported := _unsupported_constraints(pod):
+        return None, f"the sandbox's scheduler does not support {unsupported}, so this pod is not scheduled."
+
+    hard_spreads = (spread for spread in pod.spread if spread.hard)
+    domains_by_key = {spread.topology_key: _domains_within_skew(pod, spread, node_infos) for spread in hard_spreads}
+    node_counts_by_reason: Counter[str] = Counter()
+    feasible = []
+    for info in node_infos:
+        reasons = _rejection_reasons(pod, info, domains_by_key)
+        node_counts_by_reason.update(reasons)
         if not reasons:
-            fitting.append(seat)
-    if not fitting:
-        summary = ", ".join(f"{count} {reason}" for reason, count in sorted(refusals.items()))
-        tail = f": {summary}." if summary else "."
-        return None, f"0/{len(seats)} nodes are available{tail}"
-    return max(fitting, key=lambda s: (not _is_avoided(s.node), _free_share(pod, s), s.node.name)), ""
+            feasible.append(info)
+    if feasible:
+        return max(feasible, key=lambda info: _score(pod, info)), ""
 
-
-def _is_avoided(node: Node) -> bool:
-    return node.is_idle or node.has_move_taint
-
-
-def _domains_within_skew(pod: Pod, spread: TopologySpread, seats: list[NodeWithFreeResources]) -> set[str]:
-    """Return the topology domains in which the pod would keep this constraint."""
-    selector = Requirements.of(spread.selector or ())
-
-    def counts(other: Pod) -> bool:
-        is_beside = other.meta.namespace == pod.meta.namespace and other.meta.deleted_at is None
-        return spread.selector is not None and is_beside and selector.admits(other.meta.labels)
-
-    found = Counter[str]()
-    for seat in seats:
-        labels = seat.node.meta.labels
-        taints = (*seat.node.taints, *[UNSCHEDULABLE] * seat.node.unschedulable)
-        is_selected = not spread.honor_affinity or any(one.admits(labels) for one in required_node_alternatives(pod))
-        is_tolerated = not spread.honor_taints or tolerates(pod.tolerations, taints)
-        if spread.topology_key in labels and is_selected and is_tolerated:
-            found[labels[spread.topology_key]] += sum(map(counts, seat.pods))
-    fewest = min(found.values()) if len(found) >= (spread.min_domains or 1) else 0
-    return {domain for domain, pods in found.items() if pods + counts(pod) - fewest <= spread.max_skew}
+    summary = ", ".join(f"{count} {reason}" for reason, count in sorted(node_counts_by_reason.items()))
+    ending = f": {summary}." if summary else "."
+    return None, f"0/{len(node_infos)} nodes are available{ending}"
 
 
 def _unsupported_constraints(pod: Pod) -> str:
-    """Return the pod's hard constraints that this scheduler cannot check, comma-separated; empty if there are none."""
-    fields = {
+    """Return the pod's hard constraints that this scheduler cannot check, comma-separated, or "" if there are none."""
+    constraints_by_name = {
         "required pod affinity": pod.affinity,
         "required pod anti-affinity": pod.anti_affinity,
         "host ports": pod.host_ports,
-        "volumes": pod.claims,
+        "volumes": pod.claims,  # PersistentVolumeClaims
     }
-    return ", ".join([*pod.unsupported, *(name for name, found in fields.items() if found)])
+    used_names = [name for name, constraints in constraints_by_name.items() if constraints]
+    return ", ".join([*pod.unsupported, *used_names])
 
 
-def _rejection_reasons(pod: Pod, seat: NodeWithFreeResources) -> list[str]:
-    """Return the reasons of the first filter that rejects the node for this pod; empty if the pod fits."""
-    node = seat.node
+def _domains_within_skew(pod: Pod, spread: TopologySpread, node_infos: list[_NodeInfo]) -> set[str]:
+    """Return the topology domains, such as zones, in which adding the pod would not exceed the constraint's maxSkew."""
+    selector = Requirements.of(spread.selector or ())
+
+    def is_counted(other: Pod) -> bool:
+        if spread.selector is None:
+            return False  # a missing selector selects no pod, whereas an empty one selects all
+        if other.meta.namespace != pod.meta.namespace or other.meta.deleted_at is not None:
+            return False
+        return selector.admits(other.meta.labels)
+
+    # An eligible domain without matching pods gets an entry of 0, so that it counts toward the minimum.
+    pod_counts_by_domain: Counter[str] = Counter()
+    for info in node_infos:
+        if _is_eligible_for_spread(pod, spread, info.node):
+            domain = info.node.meta.labels[spread.topology_key]
+            pod_counts_by_domain[domain] += sum(map(is_counted, info.pods))
+
+    # With fewer domains than minDomains, Kubernetes treats the missing ones as empty.
+    has_enough_domains = len(pod_counts_by_domain) >= (spread.min_domains or 1)
+    global_minimum = min(pod_counts_by_domain.values()) if has_enough_domains else 0
+    added_pods = 1 if is_counted(pod) else 0
+    max_count = global_minimum + spread.max_skew
+    return {domain for domain, count in pod_counts_by_domain.items() if count + added_pods <= max_count}
+
+
+def _is_eligible_for_spread(pod: Pod, spread: TopologySpread, node: Node) -> bool:
+    """Return whether the node is eligible by the constraint's topologyKey, nodeAffinityPolicy and nodeTaintsPolicy."""
+    if spread.topology_key not in node.meta.labels:
+        return False
+    if spread.honor_affinity and not _matches_node_affinity(pod, node):
+        return False
+    taints = (*node.taints, UNSCHEDULABLE) if node.unschedulable else node.taints
+    return not spread.honor_taints or tolerates(pod.tolerations, taints)
+
+
+def _matches_node_affinity(pod: Pod, node: Node) -> bool:
+    """Return whether the node satisfies the pod's nodeSelector and required node affinity."""
+    return any(alternative.admits(node.meta.labels) for alternative in required_node_alternatives(pod))
+
+
+def _rejection_reasons(pod: Pod, info: _NodeInfo, domains_by_key: dict[str, set[str]]) -> list[str]:
+    """Return the reasons of the first filter that rejects the node for this pod. The list is empty if the pod fits.
+
+    ``domains_by_key`` has the domains that the pod's hard topology spread constraints allow, by topologyKey.
+    """
+    node = info.node
     if node.unschedulable and not tolerates(pod.tolerations, (UNSCHEDULABLE,)):
         return ["node(s) were unschedulable"]
-    # kube-controller-manager taints a node that is not ready.
-    unready = (NOT_READY,) if node.ready != "True" else ()
-    if not tolerates(pod.tolerations, (*node.taints, *unready)):
+
+    # kube-controller-manager would add this taint. No controller of the sandbox does, so it is assumed here.
+    taints = node.taints if node.ready == "True" else (*node.taints, _NOT_READY_TAINT)
+    if not tolerates(pod.tolerations, taints):
         return ["node(s) had untolerated taint(s)"]
-    if not any(a.admits(node.meta.labels) for a in required_node_alternatives(pod)):
+
+    if not _matches_node_affinity(pod, node):
         return ["node(s) didn't match Pod's node affinity/selector"]
-    return [
-        "Too many pods" if name == "pods" else f"Insufficient {name}"
-        for name, amount in pod.requests.items()
-        if amount > seat.free.amount(name)
-    ]
+
+    lacking_resources = [name for name, amount in pod.requests.items() if amount > info.free.amount(name)]
+    if lacking_resources:
+        return ["Too many pods" if name == "pods" else f"Insufficient {name}" for name in lacking_resources]
+
+    if any(node.meta.labels.get(key) not in domains for key, domains in domains_by_key.items()):
+        return ["node(s) didn't match pod topology spread constraints"]
+    return []
 
 
-def _free_share(pod: Pod, seat: NodeWithFreeResources) -> float:
-    """Return the fraction of the node that would be free with the pod on it, averaged over CPU and memory."""
-    left, whole = seat.free - pod.requests, seat.node.allocatable
-    shares = (left.cpu_milli / max(1, whole.cpu_milli), left.memory_bytes / max(1, whole.memory_bytes))
-    return sum(shares) / len(shares)
+def _score(pod: Pod, info: _NodeInfo) -> tuple[bool, float, str]:
+    """Return a key by which the best node is the largest. The node's name only breaks ties."""
+    node = info.node
+    # Joinery steers pods away from a node with these two PreferNoSchedule taints, which outweigh free resources.
+    is_avoided = node.is_idle or node.has_move_taint
+    return not is_avoided, _free_fraction(pod, info), node.name
+
+
+def _free_fraction(pod: Pod, info: _NodeInfo) -> float:
+    """Return the LeastAllocated score: the node's free fraction with the pod on it, averaged over CPU and memory."""
+    remaining = info.free - pod.requests
+    allocatable = info.node.allocatable
+    cpu_fraction = remaining.cpu_milli / max(1, allocatable.cpu_milli)
+    memory_fraction = remaining.memory_bytes / max(1, allocatable.memory_bytes)
+    return (cpu_fraction + memory_fraction) / 2
 
 
 def _binding(pod: Pod, node: Node) -> ApiWrite:
-    """Return the write that binds the pod to the node."""
     target = {"apiVersion": "v1", "kind": "Node", "name": node.name}
     metadata = {"name": pod.meta.name, "namespace": pod.meta.namespace, "uid": pod.meta.uid}
     body = {"apiVersion": "v1", "kind": "Binding", "metadata": metadata, "target": target}
-    return ApiWrite("create", "", api_paths.pods(pod.meta.namespace, pod.meta.name) + "/binding", body)
+    return ApiWrite("create", POD_BINDING, api_paths.pods(pod.meta.namespace, pod.meta.name) + "/binding", body)
 
 
 def _mark_unschedulable(
-    view: ClusterView, raw: Manifest, message: str, reason: str = "Unschedulable"
+    view: ClusterView, manifest: Manifest, message: str, reason: str = "Unschedulable"
 ) -> Iterator[ApiWrite]:
-    """Yield a patch that sets the pod's PodScheduled condition to False, unless it already has this message."""
-    current = next((c for c in raw.get("status", {}).get("conditions") or () if c["type"] == "PodScheduled"), None)
-    if current is not None and current.get("message") == message and current["status"] == "False":
+    """Yield a patch that sets the pod's PodScheduled condition to False, unless it already is, with this message."""
+    current = find_condition(manifest, "PodScheduled")
+    if current is None or current["status"] != "False":
+        transition_time = rfc3339(view.now)
+    elif current.get("message") != message:
+        transition_time = current["lastTransitionTime"]  # a new message is not a transition
+    else:
         return
-    since = current["lastTransitionTime"] if current is not None and current["status"] == "False" else rfc3339(view.now)
+
     condition = {
         "type": "PodScheduled",
         "status": "False",
         "reason": reason,
         "message": message,
-        "lastTransitionTime": since,
+        "lastTransitionTime": transition_time,
     }
-    path = api_paths.status(api_paths.pods(raw["metadata"]["namespace"], raw["metadata"]["name"]))
+    metadata = manifest["metadata"]
+    path = api_paths.status(api_paths.pods(metadata["namespace"], metadata["name"]))
     yield ApiWrite("patch", PODS, path, {"status": {"phase": "Pending", "conditions": [condition]}})

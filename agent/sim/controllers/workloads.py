@@ -1,6 +1,13 @@
-"""The controllers for Deployments, ReplicaSets, DaemonSets and StatefulSets.
+"""The controllers for Deployments, ReplicaSets, DaemonSets and StatefulSets in the sandbox.
 
-Rules: kubernetes.io/docs/concepts/workloads/controllers/statefulset. Volumes are not implemented.
+The sandbox, Joinery's simulated cluster, has no kube-controller-manager. But an evicted pod must be recreated there as
+in a real cluster, so this module has simplified versions of these four controllers.
+
+Each is a pure function from a view of the cluster to the API writes that come next. ``loop`` sends the writes, and runs
+all controllers again in the next *round*, so a rollout takes several rounds.
+
+Not implemented: volumes, maxSurge and maxUnavailable, minReadySeconds, and the rollout of a changed DaemonSet. The real
+rules are at kubernetes.io/docs/concepts/workloads/controllers.
 """
 
 import hashlib
@@ -24,158 +31,143 @@ from agent.sim.controllers.input_and_output import (
     ApiWrite,
     ClusterView,
     Manifest,
-    changed,
     collection,
-    controller_of,
+    controller_uid,
+    find_condition,
     is_active,
-    is_deleted,
+    is_status_outdated,
+    is_terminating,
     is_true,
+    object_path,
     owner_reference,
-    path_of,
 )
 from agent.sim.machines.environment import NODES, PODS
 
-HASH: Final = "pod-template-hash"
-BURST: Final = 500
+_TEMPLATE_HASH_LABEL: Final = "pod-template-hash"
+"""Tells apart the ReplicaSets of one Deployment, and their pods."""
+_REVISION_LABEL: Final = "controller-revision-hash"
+"""Names the template from which a StatefulSet's pod was created."""
+_MAX_PODS_PER_ROUND: Final = 500
 """The most pods that one ReplicaSet creates in one round."""
 
-REVISION: Final = "controller-revision-hash"
+
+# Deployments
 
 
 def deployments(view: ClusterView) -> Iterator[ApiWrite]:
-    """Yield the writes that create and scale each Deployment's ReplicaSets and update its status.
+    """Yield the writes that create and scale each Deployment's ReplicaSets, and update its status.
 
-    There is one ReplicaSet for each template that the Deployment has had. The current one gets all replicas, and the
-    older ones are scaled down as its pods become ready.
+    There is one ReplicaSet for each template that the Deployment has had. The current one gets all replicas at once,
+    and the older ones are scaled down as its pods become ready.
     """
     for deployment in view.items(DEPLOYMENTS):
-        if is_deleted(deployment):
+        if is_terminating(deployment):
             continue
-        sets = list(view.owned(REPLICA_SETS, deployment))
-        wanted, name = replicas(deployment), _replica_set_name(deployment)
-        newest = next((s for s in sets if s["metadata"]["name"] == name), None)
-        if newest is None:
-            yield _new_replica_set(deployment, name)
-            continue
-        left = max(0, wanted - int(newest.get("status", {}).get("readyReplicas") or 0))
-        for found in sets:
-            target = wanted if found is newest else min(left, replicas(found))
-            if replicas(found) != target:
-                yield ApiWrite("patch", REPLICA_SETS, path_of(REPLICA_SETS, found), {"spec": {"replicas": target}})
-        status = _deployment_status(view, deployment, sets, newest)
-        if changed(deployment, status):
-            yield put_status(DEPLOYMENTS, deployment, status)
+        owned_sets = list(view.owned_by(REPLICA_SETS, deployment))
+        current_name = _revision_name(deployment)
+        current_set = next((owned for owned in owned_sets if owned["metadata"]["name"] == current_name), None)
+        if current_set is None:
+            yield _create_replica_set(deployment, current_name)
+            continue  # the older ReplicaSets and the status follow in the next round
+
+        yield from _scale_replica_sets(deployment, owned_sets, current_set)
+        status = _deployment_status(view, deployment, owned_sets, current_set)
+        if is_status_outdated(deployment, status):
+            yield _patch_status(DEPLOYMENTS, deployment, status)
 
 
-def replica_sets(view: ClusterView) -> Iterator[ApiWrite]:
-    """Yield the writes that create or delete pods until each ReplicaSet has its replicas, and update its status."""
-    for found in view.items(REPLICA_SETS):
-        if is_deleted(found):
-            continue
-        pods = [p for p in view.owned(PODS, found) if is_active(p)]
-        missing = replicas(found) - len(pods)
-        for _ in range(min(missing, BURST)):
-            yield new_pod(found, "ReplicaSet", {})
-        for pod in _in_deletion_order(pods)[: max(0, -missing)]:
-            yield remove_pod(pod)
-        status = counts(found, pods)
-        if changed(found, status):
-            yield put_status(REPLICA_SETS, found, status)
+def _create_replica_set(deployment: Manifest, name: str) -> ApiWrite:
+    """Return the write that creates the ReplicaSet for the current template. ``name`` is from ``_revision_name``."""
+    namespace = deployment["metadata"]["namespace"]
+    _, _, template_hash = name.rpartition("-")
+    hash_label = {_TEMPLATE_HASH_LABEL: template_hash}
 
-
-def daemon_sets(view: ClusterView) -> Iterator[ApiWrite]:
-    """Yield the writes that keep one pod of each DaemonSet on every suitable node and no other, and update its status.
-
-    The pods are created with their node already set, so they bypass the scheduler.
-    """
-    nodes = [wire.node(msgspec.json.encode(n)) for n in view.items(NODES) if not is_deleted(n)]
-    for found in view.items(DAEMON_SETS):
-        if is_deleted(found):
-            continue
-        template = wire.daemonset(msgspec.json.encode(found)).template
-        tolerations = (*template.tolerations, *DAEMONSET_TOLERATIONS)
-        labels = required_node_alternatives(template)
-
-        def suits(node: Node, tolerations: tuple = tolerations, labels: tuple = labels) -> bool:  # type: ignore[type-arg]
-            return tolerates(tolerations, node.taints) and any(a.admits(node.meta.labels) for a in labels)
-
-        pods = [p for p in view.owned(PODS, found) if is_active(p)]
-        there, wanted = {p["spec"].get("nodeName") for p in pods}, {n.meta.name for n in nodes if suits(n)}
-        for node in sorted(wanted - there):
-            yield new_pod(found, "DaemonSet", {"nodeName": node})
-        for pod in pods:
-            if pod["spec"].get("nodeName") not in wanted:
-                yield remove_pod(pod)
-        status = _daemon_set_status(found, pods, len(wanted))
-        if changed(found, status):
-            yield put_status(DAEMON_SETS, found, status)
-
-
-def remove_pod(pod: Manifest) -> ApiWrite:
-    """Return the write that deletes a pod, without a grace period if it has no node."""
-    metadata = pod["metadata"]
-    path = api_paths.pods(metadata["namespace"], metadata["name"])
-    return ApiWrite("delete", PODS, path, uid=metadata["uid"], grace_seconds=None if pod["spec"].get("nodeName") else 0)
-
-
-def replicas(found: Manifest) -> int:
-    """Return the workload's desired number of pods, 1 by default."""
-    wanted = found["spec"].get("replicas")
-    return 1 if wanted is None else int(wanted)
-
-
-def _replica_set_name(deployment: Manifest) -> str:
-    text = msgspec.json.encode(deployment["spec"]["template"], order="sorted")
-    return f"{deployment['metadata']['name']}-{hashlib.sha256(text).hexdigest()[:10]}"
-
-
-def _new_replica_set(deployment: Manifest, name: str) -> ApiWrite:
-    """Return the write that creates the ReplicaSet for a Deployment's current template."""
-    spec, metadata = deployment["spec"], deployment["metadata"]
-    label = {HASH: name.rpartition("-")[2]}
-    selector = dict(spec["selector"])
-    selector["matchLabels"] = (selector.get("matchLabels") or {}) | label
-    template = dict(spec["template"])
-    labels = (template.get("metadata", {}).get("labels") or {}) | label
+    # These are copies, because the Deployment belongs to the watch cache.
+    selector = dict(deployment["spec"]["selector"])
+    selector["matchLabels"] = (selector.get("matchLabels") or {}) | hash_label
+    template = dict(deployment["spec"]["template"])
+    labels = (template.get("metadata", {}).get("labels") or {}) | hash_label
     template["metadata"] = (template.get("metadata") or {}) | {"labels": labels}
+
     body = {
         "apiVersion": "apps/v1",
         "kind": "ReplicaSet",
         "metadata": {
             "name": name,
-            "namespace": metadata["namespace"],
+            "namespace": namespace,
             "labels": labels,
             "ownerReferences": [owner_reference(deployment, "apps/v1", "Deployment")],
         },
-        "spec": {"replicas": replicas(deployment), "selector": selector, "template": template},
+        "spec": {"replicas": _desired_replicas(deployment), "selector": selector, "template": template},
     }
-    return ApiWrite("create", REPLICA_SETS, collection(REPLICA_SETS, metadata["namespace"]), body)
+    return ApiWrite("create", REPLICA_SETS, collection(REPLICA_SETS, namespace), body)
 
 
-def new_pod(owner: Manifest, kind: str, spec: Manifest, named: Manifest | None = None) -> ApiWrite:
-    """Return the write that creates a pod from the template of ``owner``, a workload of this ``kind``.
+def _scale_replica_sets(deployment: Manifest, owned_sets: list[Manifest], current_set: Manifest) -> Iterator[ApiWrite]:
+    """Yield patches that give the current ReplicaSet all replicas, and each older one at most the unready ones."""
+    desired = _desired_replicas(deployment)
+    ready = int(current_set.get("status", {}).get("readyReplicas") or 0)
+    not_yet_ready = max(0, desired - ready)
+    for replica_set in owned_sets:
+        replicas = _desired_replicas(replica_set)
+        target = desired if replica_set is current_set else min(not_yet_ready, replicas)
+        if replicas != target:
+            patch = {"spec": {"replicas": target}}
+            yield ApiWrite("patch", REPLICA_SETS, object_path(REPLICA_SETS, replica_set), patch)
 
-    ``spec`` overrides fields of the template's spec. ``named`` holds the pod's name and extra labels; without it, the
-    name is generated from the owner's.
-    """
-    template, metadata = owner["spec"]["template"], owner["metadata"]
-    given = template.get("metadata") or {}
-    tolerations = list(template["spec"].get("tolerations") or ())
-    if kind == "DaemonSet":
-        tolerations += [{"key": t.key, "operator": t.operator, "effect": t.effect} for t in DAEMONSET_TOLERATIONS]
-    body = {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {
-            "namespace": metadata["namespace"],
-            "annotations": given.get("annotations") or {},
-            "ownerReferences": [owner_reference(owner, "apps/v1", kind)],
-            **(named or {"generateName": f"{metadata['name']}-"}),
-            "labels": (given.get("labels") or {}) | (named or {}).get("labels", {}),
-        },
-        "spec": template["spec"] | {"tolerations": tolerations} | spec,
+
+def _deployment_status(
+    view: ClusterView, deployment: Manifest, owned_sets: list[Manifest], current_set: Manifest
+) -> Manifest:
+    set_uids = {replica_set["metadata"]["uid"] for replica_set in owned_sets}
+    pods = [pod for pod in view.items(PODS) if is_active(pod) and controller_uid(pod) in set_uids]
+    desired = _desired_replicas(deployment)
+
+    status = _replica_counts(deployment, pods)
+    del status["fullyLabeledReplicas"]  # only a ReplicaSet has this field
+    available = status["availableReplicas"]
+    status["updatedReplicas"] = sum(is_active(pod) for pod in view.owned_by(PODS, current_set))
+    status["unavailableReplicas"] = max(0, desired - available)
+    status["conditions"] = [_available_condition(view, deployment, is_available=available >= desired)]
+    return status
+
+
+def _available_condition(view: ClusterView, deployment: Manifest, *, is_available: bool) -> Manifest:
+    status = "True" if is_available else "False"
+    current = find_condition(deployment, "Available")
+    if current is not None and current["status"] == status:
+        return dict(current)  # new timestamps would make the status look outdated in every round
+    timestamp = rfc3339(view.now)
+    return {
+        "type": "Available",
+        "status": status,
+        "reason": "MinimumReplicasAvailable" if is_available else "MinimumReplicasUnavailable",
+        "lastTransitionTime": timestamp,
+        "lastUpdateTime": timestamp,
     }
-    return ApiWrite("create", PODS, api_paths.pods(metadata["namespace"]), body)
+
+
+# ReplicaSets
+
+
+def replica_sets(view: ClusterView) -> Iterator[ApiWrite]:
+    """Yield the writes that create or delete pods until each ReplicaSet has its replicas, and update its status."""
+    for replica_set in view.items(REPLICA_SETS):
+        if is_terminating(replica_set):
+            continue
+        pods = [pod for pod in view.owned_by(PODS, replica_set) if is_active(pod)]
+        desired = _desired_replicas(replica_set)
+
+        missing_count = max(0, desired - len(pods))
+        for _ in range(min(missing_count, _MAX_PODS_PER_ROUND)):
+            yield _create_pod(replica_set, "ReplicaSet")
+        surplus_count = max(0, len(pods) - desired)
+        for pod in _in_deletion_order(pods)[:surplus_count]:
+            yield delete_pod(pod)
+
+        status = _replica_counts(replica_set, pods)
+        if is_status_outdated(replica_set, status):
+            yield _patch_status(REPLICA_SETS, replica_set, status)
 
 
 def _in_deletion_order(pods: list[Manifest]) -> list[Manifest]:
@@ -183,119 +175,210 @@ def _in_deletion_order(pods: list[Manifest]) -> list[Manifest]:
 
     Unbound pods come first, then unready ones, then those on nodes with more of these pods, then the youngest.
     """
-    there = Counter(pod["spec"].get("nodeName") for pod in pods)
+    pod_counts_by_node = Counter(pod["spec"].get("nodeName") for pod in pods)
 
-    def rank(pod: Manifest) -> tuple[bool, bool, int, str, str]:
-        node, metadata = pod["spec"].get("nodeName"), pod["metadata"]
-        return not node, not is_true(pod, "Ready"), there[node], metadata.get("creationTimestamp", ""), metadata["name"]
+    def deletion_priority(pod: Manifest) -> tuple[bool, bool, int, str, str]:
+        node_name = pod["spec"].get("nodeName")
+        is_unbound = not node_name
+        is_unready = not is_true(pod, "Ready")
+        created_at = pod["metadata"].get("creationTimestamp", "")
+        return is_unbound, is_unready, pod_counts_by_node[node_name], created_at, pod["metadata"]["name"]
 
-    return sorted(pods, key=rank, reverse=True)
-
-
-def put_status(name: str, found: Manifest, status: Manifest) -> ApiWrite:
-    """Return the write that patches a workload's status. ``name`` is its kind, such as ``deployments``."""
-    return ApiWrite("patch", name, api_paths.status(path_of(name, found)), {"status": status})
+    return sorted(pods, key=deletion_priority, reverse=True)
 
 
-def counts(found: Manifest, pods: list[Manifest]) -> Manifest:
-    """Return the status fields that workloads share: the replica counts of ``pods`` and the observed generation."""
-    ready = sum(is_true(p, "Ready") for p in pods)
+# DaemonSets
+
+
+def daemon_sets(view: ClusterView) -> Iterator[ApiWrite]:
+    """Yield the writes that keep one pod of each DaemonSet on every eligible node and no other, and update its status.
+
+    The pods are created with their node already set, so they bypass the scheduler.
+    """
+    nodes = [wire.node(msgspec.json.encode(node)) for node in view.items(NODES) if not is_terminating(node)]
+    for daemon_set in view.items(DAEMON_SETS):
+        if is_terminating(daemon_set):
+            continue
+        eligible_nodes = _eligible_node_names(daemon_set, nodes)
+        pods = [pod for pod in view.owned_by(PODS, daemon_set) if is_active(pod)]
+        nodes_with_pod = {pod["spec"].get("nodeName") for pod in pods}
+
+        for node_name in sorted(eligible_nodes - nodes_with_pod):
+            yield _create_pod(daemon_set, "DaemonSet", spec_overrides={"nodeName": node_name})
+        for pod in pods:
+            if pod["spec"].get("nodeName") not in eligible_nodes:
+                yield delete_pod(pod)
+
+        status = _daemon_set_status(daemon_set, pods, len(eligible_nodes))
+        if is_status_outdated(daemon_set, status):
+            yield _patch_status(DAEMON_SETS, daemon_set, status)
+
+
+def _eligible_node_names(daemon_set: Manifest, nodes: list[Node]) -> set[str]:
+    """Return the names of the nodes whose taints and labels allow the DaemonSet's pods."""
+    template = wire.daemonset(msgspec.json.encode(daemon_set)).template
+    tolerations = (*template.tolerations, *DAEMONSET_TOLERATIONS)  # ``_create_pod`` adds the same ones
+    alternatives = required_node_alternatives(template)
+
+    def is_eligible(node: Node) -> bool:
+        if not tolerates(tolerations, node.taints):
+            return False
+        return any(alternative.admits(node.meta.labels) for alternative in alternatives)
+
+    return {node.meta.name for node in nodes if is_eligible(node)}
+
+
+def _daemon_set_status(daemon_set: Manifest, active_pods: list[Manifest], eligible_node_count: int) -> Manifest:
+    ready_count = sum(is_true(pod, "Ready") for pod in active_pods)
     return {
-        "replicas": len(pods),
-        "fullyLabeledReplicas": len(pods),
-        "readyReplicas": ready,
-        "availableReplicas": ready,
-        "observedGeneration": found["metadata"].get("generation", 1),
-    }
-
-
-def _deployment_status(view: ClusterView, deployment: Manifest, sets: list[Manifest], newest: Manifest) -> Manifest:
-    """Compute a Deployment's status from the active pods of its ReplicaSets."""
-    uids = {s["metadata"]["uid"] for s in sets}
-    pods = [p for p in view.items(PODS) if is_active(p) and (c := controller_of(p)) is not None and c["uid"] in uids]
-    status = counts(deployment, pods)
-    del status["fullyLabeledReplicas"]
-    wanted = replicas(deployment)
-    status["updatedReplicas"] = sum(is_active(p) for p in view.owned(PODS, newest))
-    status["unavailableReplicas"] = max(0, wanted - int(status["availableReplicas"]))
-    enough = "True" if status["availableReplicas"] >= wanted else "False"
-    status["conditions"] = [_availability_condition(view, deployment, "Available", enough)]
-    return status
-
-
-def _availability_condition(view: ClusterView, found: Manifest, kind: str, status: str) -> Manifest:
-    """Return a Deployment's availability condition, reusing the existing one if its status is unchanged."""
-    current = next((c for c in found.get("status", {}).get("conditions") or () if c["type"] == kind), None)
-    if current is not None and current["status"] == status:
-        return dict(current)
-    reason = "MinimumReplicasAvailable" if status == "True" else "MinimumReplicasUnavailable"
-    stamp = rfc3339(view.now)
-    return {"type": kind, "status": status, "reason": reason, "lastTransitionTime": stamp, "lastUpdateTime": stamp}
-
-
-def _daemon_set_status(found: Manifest, pods: list[Manifest], wanted: int) -> Manifest:
-    """Compute a DaemonSet's status from its active pods and the number of nodes that should run one."""
-    ready = sum(is_true(p, "Ready") for p in pods)
-    return {
-        "currentNumberScheduled": len(pods),
-        "desiredNumberScheduled": wanted,
-        "numberAvailable": ready,
+        "currentNumberScheduled": len(active_pods),
+        "desiredNumberScheduled": eligible_node_count,
+        "numberAvailable": ready_count,
         "numberMisscheduled": 0,
-        "numberReady": ready,
-        "updatedNumberScheduled": len(pods),
-        "observedGeneration": found["metadata"].get("generation", 1),
+        "numberReady": ready_count,
+        "updatedNumberScheduled": len(active_pods),
+        "observedGeneration": daemon_set["metadata"].get("generation", 1),
     }
+
+
+# StatefulSets
 
 
 def stateful_sets(view: ClusterView) -> Iterator[ApiWrite]:
-    """Yield the next pod creations and deletions of each StatefulSet, and a patch if its status has changed.
-
-    A pod that has ended is recreated under the same name. By default each pod waits until the previous one is ready.
-    """
+    """Yield the next pod creations and deletions of each StatefulSet, and a patch if its status has changed."""
     for stateful_set in view.items(STATEFUL_SETS):
-        if is_deleted(stateful_set):
+        if is_terminating(stateful_set):
             continue
-        pods = {p["metadata"]["name"]: p for p in view.owned(PODS, stateful_set)}
-        yield from _next_pod_writes(stateful_set, pods)
-        active = [p for p in pods.values() if is_active(p)]
-        status = counts(stateful_set, active)
-        del status["fullyLabeledReplicas"]
-        revision = _revision(stateful_set)
-        status["updateRevision"] = revision
-        status["updatedReplicas"] = sum(p["metadata"].get("labels", {}).get(REVISION) == revision for p in active)
-        if changed(stateful_set, status):
-            yield put_status(STATEFUL_SETS, stateful_set, status)
+        # Terminating and finished pods are included, because their names are not free yet.
+        pods_by_name = {pod["metadata"]["name"]: pod for pod in view.owned_by(PODS, stateful_set)}
+        yield from _next_pod_writes(stateful_set, pods_by_name)
+
+        active_pods = [pod for pod in pods_by_name.values() if is_active(pod)]
+        status = _stateful_set_status(stateful_set, active_pods)
+        if is_status_outdated(stateful_set, status):
+            yield _patch_status(STATEFUL_SETS, stateful_set, status)
 
 
-def _next_pod_writes(stateful_set: Manifest, pods: dict[str, Manifest]) -> Iterator[ApiWrite]:
-    """Yield the writes that bring a StatefulSet's pods, given by name, one step closer to its spec.
+def _next_pod_writes(stateful_set: Manifest, pods_by_name: dict[str, Manifest]) -> Iterator[ApiWrite]:
+    """Yield the writes that bring a StatefulSet's pods one step closer to its spec.
 
-    Creates missing pods and deletes ended ones, stopping at the first unready pod unless the policy is Parallel. Then
-    deletes the highest-numbered pod that is surplus or has an outdated template.
+    This creates missing pods and deletes finished ones, stopping at the first unready pod unless the policy is
+    Parallel. Then it deletes the pod with the highest ordinal that is surplus or has an outdated template. A later
+    round recreates a deleted pod under the same name, unless it was surplus.
     """
-    name, revision, wanted = stateful_set["metadata"]["name"], _revision(stateful_set), replicas(stateful_set)
-    in_order = stateful_set["spec"].get("podManagementPolicy") != "Parallel"
-    for number in range(wanted):
-        pod = pods.get(f"{name}-{number}")
+    revision = _revision_name(stateful_set)
+    desired = _desired_replicas(stateful_set)
+    is_ordered = stateful_set["spec"].get("podManagementPolicy") != "Parallel"
+    for ordinal in range(desired):
+        pod_name = f"{stateful_set['metadata']['name']}-{ordinal}"
+        pod = pods_by_name.get(pod_name)
         if pod is None:
-            labels = {"statefulset.kubernetes.io/pod-name": f"{name}-{number}", REVISION: revision}
-            labels["apps.kubernetes.io/pod-index"] = str(number)
-            yield new_pod(stateful_set, "StatefulSet", {}, {"name": f"{name}-{number}", "labels": labels})
-        elif not is_active(pod) and not is_deleted(pod):
-            yield remove_pod(pod)
-        if in_order and (pod is None or not is_active(pod) or not is_true(pod, "Ready")):
+            labels = {
+                "statefulset.kubernetes.io/pod-name": pod_name,
+                _REVISION_LABEL: revision,
+                "apps.kubernetes.io/pod-index": str(ordinal),
+            }
+            yield _create_pod(stateful_set, "StatefulSet", identity={"name": pod_name, "labels": labels})
+        elif not is_active(pod) and not is_terminating(pod):  # it has finished
+            yield delete_pod(pod)
+
+        is_ready = pod is not None and is_active(pod) and is_true(pod, "Ready")
+        if is_ordered and not is_ready:
             return
-    numbered = sorted(((int(other.rpartition("-")[2]), pod) for other, pod in pods.items()), key=lambda one: -one[0])
-    old = (
-        pod
-        for number, pod in numbered
-        if number >= wanted or pod["metadata"].get("labels", {}).get(REVISION) != revision
-    )
-    last = next(old, None)
-    if last is not None and not is_deleted(last):
-        yield remove_pod(last)
+
+    for pod in sorted(pods_by_name.values(), key=_ordinal_of, reverse=True):
+        if _ordinal_of(pod) >= desired or _revision_of(pod) != revision:
+            if not is_terminating(pod):
+                yield delete_pod(pod)
+            return  # only one pod is deleted at a time
 
 
-def _revision(stateful_set: Manifest) -> str:
-    text = msgspec.json.encode(stateful_set["spec"]["template"], order="sorted")
-    return f"{stateful_set['metadata']['name']}-{hashlib.sha256(text).hexdigest()[:10]}"
+def _ordinal_of(pod: Manifest) -> int:
+    """Return the number at the end of the name of a StatefulSet's pod."""
+    _, _, ordinal = pod["metadata"]["name"].rpartition("-")
+    return int(ordinal)
+
+
+def _revision_of(pod: Manifest) -> str | None:
+    labels: dict[str, str] = pod["metadata"].get("labels", {})
+    return labels.get(_REVISION_LABEL)
+
+
+def _stateful_set_status(stateful_set: Manifest, active_pods: list[Manifest]) -> Manifest:
+    revision = _revision_name(stateful_set)
+    status = _replica_counts(stateful_set, active_pods)
+    del status["fullyLabeledReplicas"]  # only a ReplicaSet has this field
+    status["updateRevision"] = revision
+    status["updatedReplicas"] = sum(_revision_of(pod) == revision for pod in active_pods)
+    return status
+
+
+# Helpers for all kinds of workload
+
+
+def _desired_replicas(workload: Manifest) -> int:
+    replicas = workload["spec"].get("replicas")
+    return 1 if replicas is None else int(replicas)
+
+
+def _revision_name(workload: Manifest) -> str:
+    """Return the workload's name with a hash of its pod template, such as ``web-3f2a9c01de``."""
+    template_json = msgspec.json.encode(workload["spec"]["template"], order="sorted")
+    return f"{workload['metadata']['name']}-{hashlib.sha256(template_json).hexdigest()[:10]}"
+
+
+def _create_pod(
+    owner: Manifest, owner_kind: str, *, spec_overrides: Manifest | None = None, identity: Manifest | None = None
+) -> ApiWrite:
+    """Return the write that creates a pod from the template of the workload ``owner``.
+
+    ``identity`` has the pod's ``name`` and extra ``labels``. Without it, the name is generated from the owner's.
+    """
+    namespace = owner["metadata"]["namespace"]
+    template = owner["spec"]["template"]
+    template_metadata = template.get("metadata") or {}
+    if identity is None:
+        identity = {"generateName": f"{owner['metadata']['name']}-"}
+
+    tolerations = list(template["spec"].get("tolerations") or ())
+    if owner_kind == "DaemonSet":
+        for toleration in DAEMONSET_TOLERATIONS:
+            tolerations.append({"key": toleration.key, "operator": toleration.operator, "effect": toleration.effect})
+
+    body = {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {
+            "namespace": namespace,
+            "annotations": template_metadata.get("annotations") or {},
+            "ownerReferences": [owner_reference(owner, "apps/v1", owner_kind)],
+            **identity,
+            "labels": (template_metadata.get("labels") or {}) | identity.get("labels", {}),
+        },
+        "spec": template["spec"] | {"tolerations": tolerations} | (spec_overrides or {}),
+    }
+    return ApiWrite("create", PODS, api_paths.pods(namespace), body)
+
+
+def delete_pod(pod: Manifest) -> ApiWrite:
+    """Return the write that deletes a pod. An unbound pod gets no grace period, as it has no containers to stop."""
+    metadata = pod["metadata"]
+    path = api_paths.pods(metadata["namespace"], metadata["name"])
+    grace_seconds = None if pod["spec"].get("nodeName") else 0
+    return ApiWrite("delete", PODS, path, uid=metadata["uid"], grace_seconds=grace_seconds)
+
+
+def _replica_counts(workload: Manifest, active_pods: list[Manifest]) -> Manifest:
+    """Return a ReplicaSet's status. Deployments and StatefulSets build theirs from it."""
+    ready_count = sum(is_true(pod, "Ready") for pod in active_pods)
+    return {
+        "replicas": len(active_pods),
+        "fullyLabeledReplicas": len(active_pods),
+        "readyReplicas": ready_count,
+        "availableReplicas": ready_count,
+        "observedGeneration": workload["metadata"].get("generation", 1),
+    }
+
+
+def _patch_status(resource: str, workload: Manifest, status: Manifest) -> ApiWrite:
+    return ApiWrite("patch", resource, api_paths.status(object_path(resource, workload)), {"status": status})

@@ -1,4 +1,10 @@
-"""The cost of the instances that the demo launches, billed per second at the list price, for at least a minute."""
+"""Adds up what the instances that the demo launches would have cost on EC2.
+
+The demo's EC2 is simulated and sends no bill, so the demo polls it and times each instance itself. Instances are billed
+by the second at their list price, for at least a minute. Disks and CPU credits are not included.
+
+Amounts are integers in nano-dollars (10^-9 USD), and times are seconds of ``time.monotonic``.
+"""
 
 from collections.abc import Container
 from typing import Final
@@ -8,22 +14,31 @@ import msgspec
 from agent.sim.aws.prices import price
 from agent.sim.aws.subprocess_client import REGION, ListedInstance
 
-NANO: Final = 10**9
-LEAST_SECONDS: Final = 60
-"""EC2 bills Linux instances by the second, with this minimum."""
 HOURS_PER_MONTH: Final = 730
+_NANO_USD_PER_DOLLAR: Final = 10**9
+_SECONDS_PER_HOUR: Final = 3600
+_MIN_BILLED_SECONDS: Final = 60
+"""EC2 bills Linux instances by the second, with this minimum."""
 
 
 class BilledInstance(msgspec.Struct):
-    """One instance on the bill, with the monotonic times at which it was first seen alive and seen ended."""
+    """One instance on the bill."""
 
     instance: ListedInstance
-    began: float
-    ended: float | None = None
+    """The instance as it was first seen. Its ``state`` is not updated."""
+    started_at: float
+    """When it was first seen alive."""
+    ended_at: float | None = None
+    """When it was first seen no longer alive, or None until then."""
 
-    def seconds(self, now: float) -> float:
-        """Return how many seconds the instance ran, or has run until ``now``."""
-        return (now if self.ended is None else self.ended) - self.began
+    @property
+    def has_ended(self) -> bool:
+        return self.ended_at is not None
+
+    def runtime_seconds(self, now: float) -> float:
+        """Return how long the instance ran, or has run until ``now``. This may be less than the billed minimum."""
+        until = now if self.ended_at is None else self.ended_at
+        return until - self.started_at
 
     @property
     def hourly_nano(self) -> int:
@@ -32,39 +47,42 @@ class BilledInstance(msgspec.Struct):
 
     def nano(self, now: float) -> int:
         """Return the instance's cost so far, in nano-dollars."""
-        return round(self.hourly_nano * max(LEAST_SECONDS, self.seconds(now)) / 3600)
+        billed_seconds = max(_MIN_BILLED_SECONDS, self.runtime_seconds(now))
+        return round(self.hourly_nano * billed_seconds / _SECONDS_PER_HOUR)
 
 
 class Bill:
-    """The running cost of the launched instances, updated by polling EC2."""
+    """The running cost of the launched instances. Call ``update`` after every poll of EC2."""
 
     def __init__(self) -> None:
         self.entries: dict[str, BilledInstance] = {}
+        """Every instance that was ever seen alive, by ID, in the order of first sight."""
 
-    def update(self, bought: list[ListedInstance], now: float) -> list[BilledInstance]:
-        """Update the bill from a list of instances, and return the entries that have ended since the last call.
+    def update(self, instances: list[ListedInstance], now: float) -> list[BilledInstance]:
+        """Record new and ended instances, and return the entries that have ended since the last call.
 
-        ``now`` is a monotonic time in seconds.
+        ``instances`` must include the terminated ones, because an instance that is merely missing is still billed.
         """
-        ended = []
-        for instance in bought:
-            if instance.alive and instance.id not in self.entries:
-                self.entries[instance.id] = BilledInstance(instance, now)
+        newly_ended = []
+        for instance in instances:
             entry = self.entries.get(instance.id)
-            if entry is not None and not instance.alive and entry.ended is None:
-                entry.ended = now
-                ended.append(entry)
-        return ended
+            if entry is None:
+                if instance.alive:
+                    self.entries[instance.id] = BilledInstance(instance, started_at=now)
+            elif not instance.alive and not entry.has_ended:
+                entry.ended_at = now
+                newly_ended.append(entry)
+        return newly_ended
 
     def nano(self, now: float) -> int:
         """Return the total cost so far, in nano-dollars."""
-        return sum(e.nano(now) for e in self.entries.values())
+        return sum(entry.nano(now) for entry in self.entries.values())
 
-    def hourly_nano(self, instances: Container[str]) -> int:
-        """Return the combined price of the instances with these IDs, ended or not, in nano-dollars per hour."""
-        return sum(entry.hourly_nano for instance, entry in self.entries.items() if instance in instances)
+    def hourly_nano(self, instance_ids: Container[str]) -> int:
+        """Return the combined price of these instances, ended or not, in nano-dollars per hour. Each counts once."""
+        return sum(entry.hourly_nano for instance_id, entry in self.entries.items() if instance_id in instance_ids)
 
 
-def dollars(nano: int, digits: int = 4) -> str:
+def dollars(nano_usd: int, digits: int = 4) -> str:
     """Format nano-dollars as dollars, such as ``$0.0520``."""
-    return f"${nano / NANO:,.{digits}f}"
+    return f"${nano_usd / _NANO_USD_PER_DOLLAR:,.{digits}f}"

@@ -1,4 +1,11 @@
-"""The checks at the end of the demo. If any of them does not hold, the demo fails."""
+"""Verifies the outcome of `joinery demo`, which fails if any of these checks does.
+
+The demo scales a Deployment of "scan workers" up and back to zero, in a simulated cluster. Afterwards, the pods must
+have run on nodes that Joinery launched, nothing of those nodes may remain, and the *fixed* nodes and instances, which
+Joinery did not launch, must be unchanged.
+
+A check also fails if it had nothing to examine. Otherwise a demo that launched no instance would pass most of them.
+"""
 
 import re
 from typing import Any, Final
@@ -10,89 +17,144 @@ from agent.model import names
 from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.sandbox import is_ours
 
-TOKEN: Final = re.compile(r"\b[a-z0-9]{6}\.[a-z0-9]{16}\b")
-"""Matches a bootstrap token."""
+_BOOTSTRAP_TOKEN: Final = re.compile(r"\b[a-z0-9]{6}\.[a-z0-9]{16}\b")
+
+NodeFingerprint = tuple[str, tuple[str, ...]]
+"""What must not change on a fixed node: its UID, and a sorted list of its taints, Karpenter labels and cordon."""
 
 
 class DemoObservations(msgspec.Struct, frozen=True):
-    """The observations from before, during and after the story that the checks need."""
+    """What the demo has observed. Unless a field says otherwise, this is the state at its end."""
 
     workers: int
-    """How many scan workers were requested."""
+    """How many scan worker pods were requested."""
     ran: frozenset[str]
-    """The names of the nodes that scan workers ran on."""
+    """The names of the nodes that those pods ran on after the scale-up."""
     ran_count: int
-    """How many scan workers ran at the same time."""
-    fixed_before: dict[str, tuple[str, tuple[str, ...]]]
-    """The UID and taints of each fixed node, by name."""
-    fixed_after: dict[str, tuple[str, tuple[str, ...]]]
+    """How many of those pods ran at the same time."""
+    fixed_before: dict[str, NodeFingerprint]
+    """The fixed nodes before the daemon started, by name."""
+    fixed_after: dict[str, NodeFingerprint]
     instances: tuple[ListedInstance, ...]
-    """Every instance that EC2 knows, the terminated ones included."""
+    """Every instance that EC2 knows, including the terminated ones."""
     fixed_instances: frozenset[str]
+    """The IDs of the fixed nodes' instances."""
     claims: tuple[str, ...]
+    """The names of all NodeClaims."""
     nodes: frozenset[str]
+    """The names of all Nodes."""
     pending: tuple[str, ...]
+    """The names of the pods that have no node."""
 
 
 class Check(msgspec.Struct, frozen=True):
-    """A statement, whether it holds, and the details to show if it does not."""
+    """The result of one check."""
 
     sentence: str
+    """The statement that should be true, as the demo prints it."""
     holds: bool
+    """Whether the check passed."""
     found: str = ""
+    """What was observed instead. It is only meaningful, and only printed, if the check failed."""
 
 
-def checks(seen: DemoObservations) -> tuple[Check, ...]:
-    """Evaluate the demo's final checks: the workers ran, nothing of Joinery's is left, no fixed node changed."""
-    ours = [i for i in seen.instances if is_ours(i.tags)]
-    alive = [i.id for i in ours if i.alive]
-    bought = {i.id for i in ours}
-    strangers = [i.id for i in seen.instances if i.id not in seen.fixed_instances and i.id not in bought]
-    touched = sorted(n for n, was in seen.fixed_before.items() if seen.fixed_after.get(n) != was)
-    stopped = [i.id for i in seen.instances if i.id in seen.fixed_instances and i.state != "running"]
-    leaked = [i.id for i in ours if TOKEN.search(i.user_data) or TOKEN.search(extract_boot_script(i.user_data))]
+def checks(observed: DemoObservations) -> tuple[Check, ...]:
+    """Return the result of every check, in the order in which they are printed."""
+    launched = [instance for instance in observed.instances if is_ours(instance.tags)]
+    # Joinery names a node after its instance ID, so these are also the names of the launched nodes.
+    launched_ids = {instance.id for instance in launched}
     return (
-        Check(
-            f"{seen.workers} of {seen.workers} scan workers ran, on nodes that Joinery bought",
-            seen.ran_count == seen.workers and bool(seen.ran) and seen.ran <= bought,
-            f"{seen.ran_count} ran, on {', '.join(sorted(seen.ran)) or 'no node'}",
-        ),
-        Check("no user data held a bootstrap token", bool(ours) and not leaked, ", ".join(leaked) or "no instance"),
-        Check("0 instances of Joinery's are left", bool(ours) and not alive, ", ".join(alive) or "none was bought"),
-        Check(
-            "0 NodeClaims and none of their nodes are left",
-            not _leftovers(seen, bought),
-            ", ".join(_leftovers(seen, bought)),
-        ),
-        Check("0 pods are pending", not seen.pending, ", ".join(seen.pending)),
-        Check(
-            f"{len(seen.fixed_before)} fixed nodes are the same, with the same taints",
-            bool(seen.fixed_before) and not touched,
-            ", ".join(touched) or "there were none",
-        ),
-        Check(
-            f"{len(seen.fixed_instances)} fixed instances run, and EC2 has no other",
-            bool(seen.fixed_instances) and not stopped and not strangers,
-            ", ".join([*stopped, *strangers]) or "there were none",
-        ),
+        _check_workers_ran(observed, launched_ids),
+        _check_no_token_leaked(launched),
+        _check_instances_terminated(launched),
+        _check_objects_deleted(observed, launched_ids),
+        Check("0 pods are pending", holds=not observed.pending, found=", ".join(observed.pending)),
+        _check_fixed_nodes_unchanged(observed),
+        _check_only_fixed_instances_remain(observed, launched_ids),
     )
 
 
-def _leftovers(seen: DemoObservations, bought: set[str]) -> list[str]:
-    return [*seen.claims, *sorted(seen.nodes & bought)]
+def _check_workers_ran(observed: DemoObservations, launched_ids: set[str]) -> Check:
+    ran_on_launched_nodes = bool(observed.ran) and observed.ran <= launched_ids
+    return Check(
+        f"{observed.workers} of {observed.workers} scan workers ran, on nodes that Joinery bought",
+        holds=observed.ran_count == observed.workers and ran_on_launched_nodes,
+        found=f"{observed.ran_count} ran, on {', '.join(sorted(observed.ran)) or 'no node'}",
+    )
 
 
-def fixed_nodes(nodes: tuple[dict[str, Any], ...], fixed: frozenset[str]) -> dict[str, tuple[str, tuple[str, ...]]]:
-    """Return the UID and taints of each existing fixed node, by name.
+def _check_no_token_leaked(launched: list[ListedInstance]) -> Check:
+    leaking_ids = [instance.id for instance in launched if _contains_token(instance.user_data)]
+    return Check(
+        "no user data held a bootstrap token",
+        holds=bool(launched) and not leaking_ids,
+        found=", ".join(leaking_ids) or "no instance",
+    )
 
-    Karpenter labels and a cordon are listed with the taints, so that they count as a change too.
-    """
-    found = {}
-    for node in nodes:
-        metadata, spec = node["metadata"], node.get("spec") or {}
-        if metadata["name"] in fixed:
-            marks = [t["key"] + t.get("value", "") + t["effect"] for t in spec.get("taints") or ()]
-            marks += [label for label in metadata.get("labels") or {} if label.startswith(names.KARPENTER_GROUP)]
-            marks += ["unschedulable"] if spec.get("unschedulable") else []
-            found[metadata["name"]] = (str(metadata["uid"]), tuple(sorted(marks)))
-    return found
+
+def _contains_token(user_data: str) -> bool:
+    if _BOOTSTRAP_TOKEN.search(user_data):
+        return True
+    # The script may be encoded inside the userData, where the first search cannot see it.
+    return _BOOTSTRAP_TOKEN.search(extract_boot_script(user_data)) is not None
+
+
+def _check_instances_terminated(launched: list[ListedInstance]) -> Check:
+    alive_ids = [instance.id for instance in launched if instance.alive]
+    return Check(
+        "0 instances of Joinery's are left",
+        holds=bool(launched) and not alive_ids,
+        found=", ".join(alive_ids) or "none was bought",
+    )
+
+
+def _check_objects_deleted(observed: DemoObservations, launched_ids: set[str]) -> Check:
+    leftover_names = [*observed.claims, *sorted(observed.nodes & launched_ids)]
+    return Check(
+        "0 NodeClaims and none of their nodes are left",
+        holds=not leftover_names,
+        found=", ".join(leftover_names),
+    )
+
+
+def _check_fixed_nodes_unchanged(observed: DemoObservations) -> Check:
+    before = observed.fixed_before
+    changed_names = sorted(name for name in before if observed.fixed_after.get(name) != before[name])
+    return Check(
+        f"{len(before)} fixed nodes are the same, with the same taints",
+        holds=bool(before) and not changed_names,
+        found=", ".join(changed_names) or "there were none",
+    )
+
+
+def _check_only_fixed_instances_remain(observed: DemoObservations, launched_ids: set[str]) -> Check:
+    """Check that every fixed instance runs, and that each other instance was launched by Joinery."""
+    fixed_ids = observed.fixed_instances
+    stopped_ids = []
+    unknown_ids = []
+    for instance in observed.instances:
+        if instance.id in fixed_ids:
+            if instance.state != "running":
+                stopped_ids.append(instance.id)
+        elif instance.id not in launched_ids:
+            unknown_ids.append(instance.id)
+    return Check(
+        f"{len(fixed_ids)} fixed instances run, and EC2 has no other",
+        holds=bool(fixed_ids) and not stopped_ids and not unknown_ids,
+        found=", ".join([*stopped_ids, *unknown_ids]) or "there were none",
+    )
+
+
+def fixed_nodes(nodes: tuple[dict[str, Any], ...], fixed_names: frozenset[str]) -> dict[str, NodeFingerprint]:
+    """Return the fingerprint of each of the nodes whose name is in ``fixed_names``, by name."""
+    return {node["metadata"]["name"]: _fingerprint(node) for node in nodes if node["metadata"]["name"] in fixed_names}
+
+
+def _fingerprint(node: dict[str, Any]) -> NodeFingerprint:
+    metadata = node["metadata"]
+    spec = node.get("spec") or {}
+    traits = [taint["key"] + taint.get("value", "") + taint["effect"] for taint in spec.get("taints") or ()]
+    traits += [label for label in metadata.get("labels") or {} if label.startswith(names.KARPENTER_GROUP)]
+    if spec.get("unschedulable"):
+        traits.append("unschedulable")
+    return str(metadata["uid"]), tuple(sorted(traits))

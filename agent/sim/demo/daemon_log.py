@@ -1,12 +1,18 @@
-"""Follows the daemon's log for the demo."""
+"""Shows the viewer of `joinery demo` what the Joinery daemon is doing, and why.
+
+The daemon runs as a process of its own, and logs far more than a viewer can follow. So the demo polls that log, and
+prints only launches, initialized nodes, drains and problems. Each log event is a JSON object. Its ``event`` field names
+its type, and its ``why`` field, if any, has the daemon's reason.
+"""
 
 from typing import Any, Final
 
 from agent.sim.demo.terminal import Terminal
 from agent.sim.sandbox import Sandbox
 
-Event = dict[str, Any]
-_LAST: Final = 3
+LogEvent = dict[str, Any]
+
+_EVENTS_IN_ERROR_MESSAGE: Final = 3
 
 
 class DaemonLogFollower:
@@ -15,55 +21,76 @@ class DaemonLogFollower:
     def __init__(self, sandbox: Sandbox, terminal: Terminal) -> None:
         self._sandbox = sandbox
         self._terminal = terminal
-        self._events_read = 0
-        self._reasons: dict[str, str] = {}
-        """The reason for each launch, by NodeClaim name."""
-        self._printed_actions: set[str] = set()
-        self._blocked: dict[str, str] = {}
+        self._handled_event_count = 0
+        self._launch_reasons_by_nodeclaim: dict[str, str] = {}
+        self._printed_actions: set[tuple[str, str]] = set()
+        """The pairs of an action and its node that have been printed."""
+        self._blockers_by_node: dict[str, str] = {}
+        """Why each node cannot be disrupted, in the order in which the nodes were first blocked."""
 
-    def events(self, name: str = "") -> list[Event]:
-        """Return the daemon's log events with this name, or all of them if no name is given."""
-        return self._sandbox.daemon.events(name) if self._sandbox.daemon is not None else []
+    def events(self, event_type: str = "") -> list[LogEvent]:
+        """Return the log's events of this type, or all of them by default. There are none before the daemon starts."""
+        if self._sandbox.daemon is None:
+            return []
+        return self._sandbox.daemon.events(event_type)
 
-    def tell(self) -> None:
+    def print_new_events(self) -> None:
         """Print the important events that were logged since the last call."""
         events = self.events()
-        for event in events[self._events_read :]:
+        for event in events[self._handled_event_count :]:
             self._handle_event(event)
-        self._events_read = len(events)
+        self._handled_event_count = len(events)
 
-    def kept(self) -> str:
-        """Return the daemon's reason for keeping the node that was blocked last, or an empty string."""
-        return next(reversed(self._blocked.values()), "")
+    def latest_blocker(self) -> str:
+        """Return why the node that was blocked last cannot be disrupted, or "" if no node is blocked.
 
-    def last_words(self) -> str:
-        """Return the last log events as a suffix for an error message, or an empty string if there are none."""
-        said = [f"{e.get('event')} {e.get('why') or e.get('error') or ''}".strip() for e in self.events()[-_LAST:]]
-        return "; joinery said last: " + " | ".join(said) if said else ""
+        This is as of the last call of ``print_new_events``.
+        """
+        return next(reversed(self._blockers_by_node.values()), "")
 
-    def _handle_event(self, event: Event) -> None:
-        """Print a log event if the viewer should see it, and remember why nodes cannot be disrupted."""
+    def describe_last_events(self) -> str:
+        """Return the last log events as a suffix for an error message, or "" if there are none."""
+        summaries = []
+        for event in self.events()[-_EVENTS_IN_ERROR_MESSAGE:]:
+            detail = event.get("why") or event.get("error") or ""
+            summaries.append(f"{event.get('event')} {detail}".strip())
+        if not summaries:
+            return ""
+        return "; joinery said last: " + " | ".join(summaries)
+
+    def _handle_event(self, event: LogEvent) -> None:
         match event.get("event"):
             case "action":
                 self._handle_action(event)
             case "launch":
-                reason = self._reasons.get(str(event["claim"]), "")
+                reason = self._launch_reasons_by_nodeclaim.get(str(event["claim"]), "")
                 self._terminal.say(f"joinery buys {event['offering']}: {reason}", "money")
             case "disruption.blocked":
-                self._blocked[str(event["node"])] = str(event["why"])
+                self._blockers_by_node[str(event["node"])] = str(event["why"])
             case "notice" if event["level"] == "info":
-                pass  # such as a drain that waits some seconds for a replica
+                pass  # not a problem, such as a drain that waits some seconds for a replica
             case "refused" | "notice":
                 self._terminal.say(f"joinery: {event['why']}", "bad")
 
-    def _handle_action(self, event: Event) -> None:
-        """Remember the reason for a launch, or print a node's initialization or disruption, once for each node."""
-        about, why = str(event["object"]), str(event["why"])
-        match event["action"]:
-            case "Launch":
-                self._reasons[about] = why
-            case "InitializeNode" | "DisruptNode" as action if f"{action} {about}" not in self._printed_actions:
-                self._printed_actions.add(f"{action} {about}")
-                self._blocked.pop(about, None)
-                drains = "joinery drains" if about in why else f"joinery drains node {about}"
-                self._terminal.say(f"{drains}: {why}" if action == "DisruptNode" else f"joinery: {why}")
+    def _handle_action(self, event: LogEvent) -> None:
+        """Remember the reason for a launch, or print a node's initialization or disruption."""
+        object_name = str(event["object"])
+        reason = str(event["why"])
+        action = event["action"]
+        if action == "Launch":
+            # The later "launch" event names the offering, and is printed together with this reason.
+            self._launch_reasons_by_nodeclaim[object_name] = reason
+        elif action in {"InitializeNode", "DisruptNode"}:
+            self._print_node_action_once(action, object_name, reason)
+
+    def _print_node_action_once(self, action: str, node_name: str, reason: str) -> None:
+        if (action, node_name) in self._printed_actions:
+            return
+        self._printed_actions.add((action, node_name))
+        self._blockers_by_node.pop(node_name, None)
+
+        if action == "DisruptNode":
+            subject = "joinery drains" if node_name in reason else f"joinery drains node {node_name}"
+            self._terminal.say(f"{subject}: {reason}")
+        else:
+            self._terminal.say(f"joinery: {reason}")

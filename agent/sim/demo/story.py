@@ -1,75 +1,101 @@
-"""The demo's story: the steps that it takes, what it waits for, and what it prints, the daemon's log included."""
+"""The steps of `joinery demo`, which shows Joinery at work without an AWS account.
 
+The real daemon runs against the sandbox, a simulated AWS and cluster. The cluster begins with *fixed* nodes, which
+Joinery did not launch. The demo then acts as a user whose "scan worker" pods process a queue:
+
+1. It starts the daemon, and applies a NodePool.
+2. It creates the scan workers, for which Joinery launches nodes.
+3. It scales them to half, and Joinery consolidates the nodes.
+4. It scales them to zero, and Joinery removes the nodes.
+5. It prints the bill, and checks the outcome.
+
+Each step prints the command that a user would type, does the same itself, and waits for the result.
+Prices are integers in nano-dollars (10^-9 USD).
+"""
+
+import math
 import textwrap
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
-from agent.kube.api import KubeApi
 from agent.model import names
 from agent.sim.aws.prices import price
 from agent.sim.aws.subprocess_client import REGION, ListedInstance
-from agent.sim.controllers.input_and_output import Manifest, is_true
+from agent.sim.controllers.input_and_output import Manifest, is_terminating, is_true
 from agent.sim.demo.bill import HOURS_PER_MONTH, Bill, dollars
-from agent.sim.demo.checks import DemoObservations, checks, fixed_nodes
+from agent.sim.demo.checks import DemoObservations, NodeFingerprint, checks, fixed_nodes
 from agent.sim.demo.daemon_log import DaemonLogFollower
 from agent.sim.demo.terminal import Terminal
 from agent.sim.machines.environment import NODES, PODS
 from agent.sim.machines.hardware import vcpus_and_memory
 from agent.sim.sandbox import Sandbox, SandboxFailed, apply, claims, is_ours
 
-POOLS: Final = "/apis/karpenter.sh/v1/nodepools"
-DEPLOYMENT: Final = "/apis/apps/v1/namespaces/default/deployments/scan-worker"
-LOOK_SECONDS: Final = 0.2
-_GIB: Final = 1024
-_WIDTH: Final = 100
-_NAMED: Final = 5
-"""How many nodes of each instance type are listed by name; the rest are only counted."""
-_JOIN_STEPS: Final = {
+_NODE_POOLS_PATH: Final = "/apis/karpenter.sh/v1/nodepools"
+_DEPLOYMENT_PATH: Final = "/apis/apps/v1/namespaces/default/deployments/scan-worker"
+"""The Deployment of examples/scan-workers.yaml. The printed commands and messages assume that file, too."""
+_POLL_SECONDS: Final = 0.2
+_MIB_PER_GIB: Final = 1024
+_WRAP_COLUMNS: Final = 100
+_MAX_NAMES_PER_TYPE: Final = 5
+"""How many fixed nodes of each instance type are listed by name. The others are only counted."""
+_DESCRIPTION_BY_BOOT_PHASE: Final = {
     "begin": "it started from user data that holds no secret",
     "system": "it prepared its system for Kubernetes",
     "certificate": "it read the token from SSM and asked for a certificate, which joinery approved",
     "user-script": "it ran the script of its EC2NodeClass",
     "joined": "it became a node of the cluster",
 }
-"""The demo's words for the main phases of a machine's script, in their order."""
+"""The main phases of an instance's boot script, in their order."""
 
 
 class DemoScript(msgspec.Struct, frozen=True):
-    """The manifests that the demo applies, and the seconds that it waits for each step (``patience``)."""
+    """The manifests that the demo applies, and its timeout."""
 
-    pool: list[Manifest]
-    work: list[Manifest]
+    pool_manifests: list[Manifest]
+    """The NodePool and its EC2NodeClass."""
+    workload_manifests: list[Manifest]
+    """The first must be the scan workers' Deployment, and its pods must have its name as their ``app`` label."""
     patience: float = 120.0
+    """The timeout of each wait, in seconds."""
 
     @property
-    def workers(self) -> int:
-        """The number of replicas of the scan worker Deployment."""
-        return int(self.work[0]["spec"]["replicas"])
+    def deployment(self) -> Manifest:
+        return self.workload_manifests[0]
+
+    @property
+    def worker_count(self) -> int:
+        """The number of scan worker pods after the scale-up."""
+        return int(self.deployment["spec"]["replicas"])
 
     @property
     def node_pool(self) -> Manifest:
-        """The NodePool's manifest."""
-        return next(m for m in self.pool if m["kind"] == "NodePool")
+        return next(manifest for manifest in self.pool_manifests if manifest["kind"] == "NodePool")
+
+    @property
+    def node_pool_name(self) -> str:
+        return str(self.node_pool["metadata"]["name"])
 
 
 class DemoRunner:
-    """Plays the demo on a running sandbox. Call ``tell`` to run all of it."""
+    """Plays the demo on a running sandbox. Call ``tell`` once to run all of it."""
 
     def __init__(self, sandbox: Sandbox, script: DemoScript, terminal: Terminal) -> None:
         self._sandbox = sandbox
         self._script = script
         self._terminal = terminal
-        self._journal = DaemonLogFollower(sandbox, terminal)
+        self._daemon_log = DaemonLogFollower(sandbox, terminal)
         self._bill = Bill()
-        self._fixed: frozenset[str] = frozenset(m.name for m in sandbox.fixed)
-        self._fixed_before: dict[str, tuple[str, tuple[str, ...]]] = {}
-        self._worker_nodes: list[str] = []
+        """The launched instances. Only ``_wait`` updates it."""
+        self._fixed_names = frozenset(spec.name for spec in sandbox.fixed)
+        self._fixed_nodes_before: dict[str, NodeFingerprint] = {}
+        self._peak_worker_nodes: list[str] = []
+        """The node of each scan worker after the scale-up, so names repeat. A node's name is its instance ID."""
 
     def tell(self) -> bool:
-        """Play the whole story, print the bill and the final checks, and return whether all checks passed."""
+        """Play all steps, print the bill and the final checks, and return whether all checks passed."""
         try:
             self._show_fixed_nodes()
             self._start_daemon_and_pool()
@@ -77,248 +103,335 @@ class DemoRunner:
             self._scale_to_half()
             self._scale_to_zero()
         except SandboxFailed as error:
+            # The bill and the checks still follow, and show how far the demo got.
             self._terminal.say(str(error), "bad")
         self._show_bill()
         return self._run_checks()
 
+    # The steps
+
     def _show_fixed_nodes(self) -> None:
         """Wait for the fixed nodes to join, record their state, and print a table of them with their prices."""
-        count = len(self._fixed)
-        self._wait(f"{count} fixed machines join", lambda: self._sandbox.fixed_ready() == count)
+        count = len(self._fixed_names)
+        self._wait(f"{count} fixed machines join", until=lambda: self._sandbox.fixed_ready() == count)
         self._sandbox.start_services()
-        self._wait("the team's services start", self._sandbox.services_ready)
-        self._fixed_before = self._fixed_nodes()
+        self._wait("the team's services start", until=self._sandbox.services_ready)
+        self._fixed_nodes_before = self._fixed_node_fingerprints()
+
         self._terminal.say(f"a small team's cluster: {count} fixed nodes, tainted domain=<name> but for two workers")
-        by_type: dict[str, list[str]] = {}
-        for machine in self._sandbox.fixed:
-            by_type.setdefault(machine.instance_type, []).append(machine.name)
-        rows: list[tuple[str, ...]] = [("TYPE", "VCPU", "GIB", "EACH", "NODES")]
-        total = 0
-        for kind, listed in sorted(by_type.items(), key=lambda k: -price(REGION, k[0], "", "on-demand")):
-            vcpus, memory = vcpus_and_memory(kind)
-            each = price(REGION, kind, "", "on-demand")
-            total += each * len(listed)
-            more = len(listed) - _NAMED
-            shown = ", ".join(listed[:_NAMED]) + (f" and {more} more" if more > 0 else "")
-            rows.append((kind, str(vcpus), str(memory // _GIB), f"{dollars(each)}/h", shown))
-        self._terminal.table(rows)
-        self._terminal.note(f"together {dollars(total)} an hour, queue or no queue")
+        self._terminal.table(self._fixed_node_rows())
+        hourly_price = sum(_on_demand_price(spec.instance_type) for spec in self._sandbox.fixed)
+        self._terminal.note(f"together {dollars(hourly_price)} an hour, queue or no queue")
 
     def _start_daemon_and_pool(self) -> None:
         """Start the daemon, apply the NodePool, and wait until the pool is ready and a bootstrap token is published."""
         self._terminal.command("joinery run", "the real daemon: its own process, its own rights, AWS and API over HTTP")
         self._sandbox.start_daemon()
+
         self._terminal.command("kubectl apply -f examples/worker-scalable.yaml", "what it may buy")
-        apply(self._sandbox.api, self._script.pool)
-        name = self._script.node_pool["metadata"]["name"]
-        self._wait(f"NodePool {name} gets ready", lambda: is_true(self._pool_object(name), "Ready"))
+        apply(self._sandbox.api, self._script.pool_manifests)
+        pool_name = self._script.node_pool_name
+        self._wait(f"NodePool {pool_name} gets ready", until=self._is_pool_ready)
         limits = self._script.node_pool["spec"].get("limits") or {}
-        said = " and ".join(f"{amount} {what}" for what, amount in sorted(limits.items()))
-        self._terminal.say(f"NodePool {name} is ready; it may grow to {said or 'any size'}")
-        self._wait("a bootstrap token is published", lambda: bool(self._journal.events("token.rotated")))
+        limits_text = " and ".join(f"{amount} {resource}" for resource, amount in sorted(limits.items()))
+        self._terminal.say(f"NodePool {pool_name} is ready; it may grow to {limits_text or 'any size'}")
+
+        self._wait("a bootstrap token is published", until=lambda: bool(self._daemon_log.events("token.rotated")))
         self._terminal.say("a bootstrap token for new machines is in SSM Parameter Store")
 
     def _scale_up(self) -> None:
         """Create the scan workers, wait until they run on new nodes, and print those nodes and their prices."""
-        workers = self._script.workers
+        worker_count = self._script.worker_count
         self._terminal.command("kubectl apply -f examples/scan-workers.yaml", "the queue fills")
-        apply(self._sandbox.api, self._script.work)
-        self._wait("the scheduler looks for nodes", lambda: len(self._pending_workers()) == workers)
-        self._terminal.say(f"{workers} scan workers of 1 CPU and 2 GiB find no node")
-        message = self._pending_workers()[0]["status"]["conditions"][-1]["message"]
-        for line in textwrap.wrap(f"scheduler: {message}", _WIDTH):
-            self._terminal.note(line)
-        self._wait("joinery collects pending pods for a second, then buys", self._all_launched)
-        self._wait("machines boot and join: ", lambda: len(self._running_workers()) == workers, self._boot_progress)
-        self._worker_nodes = [str(p["spec"]["nodeName"]) for p in self._running_workers()]
-        nodes = len(set(self._worker_nodes))
-        self._terminal.say(f"{workers} of {workers} scan workers run, on {nodes} new nodes", "good")
-        self._terminal.table(self._launched_rows())
-        hourly = self._bill.hourly_nano(self._worker_nodes)
-        self._terminal.note(f"together {dollars(hourly)} an hour, {dollars(hourly // workers)} for each pod")
-        self._show_console()
+        apply(self._sandbox.api, self._script.workload_manifests)
+        self._wait("the scheduler looks for nodes", until=lambda: len(self._unschedulable_workers()) == worker_count)
+        self._terminal.say(f"{worker_count} scan workers of 1 CPU and 2 GiB find no node")
+        self._show_scheduler_message()
+
+        self._wait("joinery collects pending pods for a second, then buys", until=self._are_all_nodeclaims_launched)
+        self._wait(
+            "machines boot and join: ",
+            until=lambda: len(self._ready_workers()) == worker_count,
+            progress=self._describe_boot_progress,
+        )
+        self._peak_worker_nodes = [str(pod["spec"]["nodeName"]) for pod in self._ready_workers()]
+
+        node_count = len(set(self._peak_worker_nodes))
+        self._terminal.say(f"{worker_count} of {worker_count} scan workers run, on {node_count} new nodes", "good")
+        self._terminal.table(self._launched_node_rows())
+        hourly_price = self._bill.hourly_nano(self._peak_worker_nodes)
+        price_per_pod = hourly_price // worker_count
+        self._terminal.note(f"together {dollars(hourly_price)} an hour, {dollars(price_per_pod)} for each pod")
+        self._show_boot_phases()
 
     def _scale_to_half(self) -> None:
-        """Scale the scan workers to half, end the wait of consolidation, and wait until they run on cheaper nodes."""
-        left = -(-self._script.workers // 2)
-        self._terminal.command(f"kubectl scale deployment scan-worker --replicas={left}", "half of the queue is done")
-        self._sandbox.api.merge_patch(DEPLOYMENT, {"spec": {"replicas": left}})
-        self._wait("pods end", lambda: len(self._workers()) == left)
-        name, before = self._script.node_pool["metadata"]["name"], self._live_hourly_nano()
-        self._terminal.say(f"{left} pods are left, scattered over nodes for {dollars(before)} an hour")
-        wanted = {"spec": {"disruption": {"consolidateAfter": "0s"}}}
-        text = msgspec.json.encode(wanted).decode()
-        self._terminal.command(f"kubectl patch nodepool {name} --type merge -p '{text}'", "move pods without a wait")
-        self._sandbox.api.merge_patch(f"{POOLS}/{name}", wanted)
-        self._wait("pods move to cheaper nodes", lambda: self._is_consolidated(left, before))
-        after = self._live_hourly_nano()
-        nodes = len({str(p["spec"]["nodeName"]) for p in self._running_workers()})
-        where = "one node" if nodes == 1 else f"{nodes} nodes"
-        self._terminal.say(f"they run on {where} for {dollars(after)} an hour instead of {dollars(before)}", "good")
+        """Scale the scan workers to half, allow consolidation at once, and wait until they run on cheaper nodes."""
+        replicas = math.ceil(self._script.worker_count / 2)
+        self._terminal.command(
+            f"kubectl scale deployment scan-worker --replicas={replicas}", "half of the queue is done"
+        )
+        self._sandbox.api.merge_patch(_DEPLOYMENT_PATH, {"spec": {"replicas": replicas}})
+        self._wait("pods end", until=lambda: len(self._workers()) == replicas)
+        price_before = self._current_hourly_price()
+        self._terminal.say(f"{replicas} pods are left, scattered over nodes for {dollars(price_before)} an hour")
 
-    def _is_consolidated(self, left: int, before: int) -> bool:
-        """Return whether consolidation is done: ``left`` pods run, each at the price that it had in the full queue.
+        self._allow_immediate_consolidation()
+        self._wait("pods move to cheaper nodes", until=lambda: self._is_consolidated(replicas, price_before))
+        price_after = self._current_hourly_price()
+        node_count = len({str(pod["spec"]["nodeName"]) for pod in self._ready_workers()})
+        nodes_text = "one node" if node_count == 1 else f"{node_count} nodes"
+        message = f"they run on {nodes_text} for {dollars(price_after)} an hour instead of {dollars(price_before)}"
+        self._terminal.say(message, "good")
 
-        ``before`` is the full queue's price in nano-dollars per hour. The number of nodes does not matter, because one
-        large node costs as much as several small ones. No NodeClaim may still be starting or terminating.
-        """
-        held = claims(self._sandbox.api)
-        moving = [c for c in held if c["metadata"].get("deletionTimestamp") or not is_true(c, "Initialized")]
-        is_cheap = self._live_hourly_nano() * self._script.workers <= before * left
-        return len(self._running_workers()) == left and not moving and is_cheap
-
-    def _live_hourly_nano(self) -> int:
-        """Return the combined price of the launched instances that are still alive, in nano-dollars per hour."""
-        return sum(entry.hourly_nano for entry in self._bill.entries.values() if entry.ended is None)
+    def _allow_immediate_consolidation(self) -> None:
+        pool_name = self._script.node_pool_name
+        patch = {"spec": {"disruption": {"consolidateAfter": "0s"}}}
+        patch_json = msgspec.json.encode(patch).decode()
+        self._terminal.command(
+            f"kubectl patch nodepool {pool_name} --type merge -p '{patch_json}'", "move pods without a wait"
+        )
+        self._sandbox.api.merge_patch(f"{_NODE_POOLS_PATH}/{pool_name}", patch)
 
     def _scale_to_zero(self) -> None:
         """Scale the scan workers to zero, and wait until all of Joinery's instances and NodeClaims are gone."""
         self._terminal.command("kubectl scale deployment scan-worker --replicas=0", "the queue is empty")
-        self._sandbox.api.merge_patch(DEPLOYMENT, {"spec": {"replicas": 0}})
-        self._wait("pods end", lambda: not self._workers())
+        self._sandbox.api.merge_patch(_DEPLOYMENT_PATH, {"spec": {"replicas": 0}})
+        self._wait("pods end", until=lambda: not self._workers())
         self._terminal.say("no pod is left")
-        self._wait("", self._all_gone, self._scale_down_progress)
+        self._wait("", until=self._are_all_nodes_removed, progress=self._describe_scale_down_progress)
         self._terminal.say("drained, terminated, forgotten: the cluster is as it was", "good")
 
-    def _show_console(self) -> None:
-        """Tell how the first launched instance joined, from the phases on its console."""
-        instance = next(iter(self._bill.entries.values())).instance.id
-        console = self._sandbox.console(instance).split()
-        steps = (words for phase, words in _JOIN_STEPS.items() if f"phase={phase}" in console)
-        self._terminal.line()
-        self._terminal.note(f"How {instance} joined, according to its console:")
-        for number, words in enumerate(steps, 1):
-            self._terminal.note(f"  {number}. {words}")
-        self._terminal.line()
-
     def _show_bill(self) -> None:
-        """Print each launched instance's cost, the total, and what the nodes of the full queue cost in a month."""
+        """Print each launched instance's cost, the total, and what the nodes of the peak would cost in a month."""
         now = time.monotonic()
         if not self._bill.entries:
             return
         self._terminal.heading("The bill")
-        rows: list[tuple[str, ...]] = [("TYPE", "INSTANCE", "PAID FOR", "PRICE", "COST")]
-        for entry in self._bill.entries.values():
-            paid = f"{entry.seconds(now):.0f} s"
-            each = f"{dollars(entry.hourly_nano)}/h"
-            rows.append((entry.instance.type, entry.instance.id, paid, each, dollars(entry.nano(now), 5)))
-        self._terminal.table(rows)
-        spent, hourly = self._bill.nano(now), self._bill.hourly_nano(self._worker_nodes)
-        self._terminal.note(f"this queue: {dollars(spent)} (EC2 bills by the second, a minute at least)", "money")
-        if not hourly:
-            return
-        month = dollars(hourly * HOURS_PER_MONTH, 2)
-        kept = f"the same nodes kept: {dollars(hourly)} an hour, {month} a month, without disks and CPU credits"
-        self._terminal.note(kept, "money")
+        self._terminal.table(self._bill_rows(now))
+        total_cost = self._bill.nano(now)
+        self._terminal.note(f"this queue: {dollars(total_cost)} (EC2 bills by the second, a minute at least)", "money")
 
-    def _run_checks(self) -> bool:
-        """Print the final checks and return whether all of them hold."""
-        self._terminal.heading("Is all as it should be?")
-        found = checks(self._observations())
-        for check in found:
-            mark = self._terminal.paint("ok", "good") if check.holds else self._terminal.paint("NOT SO", "bad")
-            self._terminal.line(f"  {mark}  {check.sentence}" + ("" if check.holds else f": {check.found}"))
-        return all(check.holds for check in found)
-
-    def _observations(self) -> DemoObservations:
-        """Collect the observations for the final checks from EC2 and the cluster."""
-        instances = tuple(self._sandbox.ec2.listed())
-        cache = self._sandbox.controllers.cache
-        tags = {m.name for m in self._sandbox.fixed}
-        fixed = [i.id for i in instances if i.tags.get(names.TAG_NAME) in tags and not is_ours(i.tags)]
-        return DemoObservations(
-            workers=self._script.workers,
-            ran=frozenset(self._worker_nodes),
-            ran_count=len(self._worker_nodes),
-            fixed_before=self._fixed_before,
-            fixed_after=self._fixed_nodes(),
-            instances=instances,
-            fixed_instances=frozenset(fixed),
-            claims=tuple(str(c["metadata"]["name"]) for c in claims(self._sandbox.api)),
-            nodes=frozenset(str(n["metadata"]["name"]) for n in cache.items(NODES)),
-            pending=tuple(str(p["metadata"]["name"]) for p in cache.items(PODS) if not p["spec"].get("nodeName")),
+        peak_price = self._bill.hourly_nano(self._peak_worker_nodes)
+        if not peak_price:
+            return  # the demo failed before the scan workers ran
+        per_hour = dollars(peak_price)
+        per_month = dollars(peak_price * HOURS_PER_MONTH, digits=2)
+        self._terminal.note(
+            f"the same nodes kept: {per_hour} an hour, {per_month} a month, without disks and CPU credits", "money"
         )
 
-    def _wait(self, what: str, until: Callable[[], bool], progress: Callable[[], str] = lambda: "") -> None:
-        """Poll until ``until`` returns true, meanwhile printing progress and the daemon's events and updating the bill.
+    def _run_checks(self) -> bool:
+        """Print the final checks, and return whether all of them passed."""
+        self._terminal.heading("Is all as it should be?")
+        results = checks(self._collect_observations())
+        for check in results:
+            verdict = self._terminal.paint("ok", "good") if check.holds else self._terminal.paint("NOT SO", "bad")
+            details = "" if check.holds else f": {check.found}"
+            self._terminal.line(f"  {verdict}  {check.sentence}{details}")
+        return all(check.holds for check in results)
 
-        Raises ``SandboxFailed`` if that takes too long, or if the daemon or a part of the sandbox has stopped.
+    # Waiting
+
+    def _wait(self, description: str, until: Callable[[], bool], progress: Callable[[], str] = lambda: "") -> None:
+        """Poll until ``until`` returns true. Meanwhile, print the daemon's events and update the bill.
+
+        The progress line shows ``description``, followed by the result of ``progress``. Only the last wait, for the
+        removal of the nodes, has an empty description.
+
+        Raises ``SandboxFailed`` on timeout, or if the daemon or a part of the sandbox has stopped.
         """
-        end = time.monotonic() + self._script.patience
+        timeout_seconds = self._script.patience
+        deadline = time.monotonic() + timeout_seconds
         while True:
             self._sandbox.check()
-            if ended := self._sandbox.daemon_ended():
-                raise SandboxFailed(ended)
-            self._journal.tell()
-            for entry in self._bill.update(self._launched_instances(), time.monotonic()):
-                self._terminal.say(f"{entry.instance.id} ({entry.instance.type}) shuts down; EC2 bills it no more")
-            if until():
-                self._journal.tell()
-                return
-            if time.monotonic() >= end:
-                why = self._journal.last_words() + self._controller_fault()
-                raise SandboxFailed(f"after {self._script.patience:.0f} s still waiting: {what or 'nodes to go'}{why}")
-            self._terminal.progress(what + progress())
-            time.sleep(LOOK_SECONDS)
+            if exit_message := self._sandbox.daemon_ended():
+                raise SandboxFailed(exit_message)
+            self._daemon_log.print_new_events()
+            self._update_bill()
 
-    def _controller_fault(self) -> str:
-        fault = self._sandbox.controllers.fault
-        return f"; the sandbox could not read {fault}" if fault else ""
+            if until():
+                # The event that ended the wait may have been logged just now. Print it before the caller's message.
+                self._daemon_log.print_new_events()
+                return
+            if time.monotonic() >= deadline:
+                awaited = description or "nodes to go"
+                hints = self._daemon_log.describe_last_events() + self._describe_read_error()
+                raise SandboxFailed(f"after {timeout_seconds:.0f} s still waiting: {awaited}{hints}")
+            self._terminal.progress(description + progress())
+            time.sleep(_POLL_SECONDS)
+
+    def _update_bill(self) -> None:
+        newly_ended = self._bill.update(self._launched_instances(), time.monotonic())
+        for entry in newly_ended:
+            self._terminal.say(f"{entry.instance.id} ({entry.instance.type}) shuts down; EC2 bills it no more")
+
+    def _describe_read_error(self) -> str:
+        """Return the last read error of the sandbox's controllers as a suffix for a message, or "" if there is none."""
+        error = self._sandbox.controllers.last_read_error
+        return f"; the sandbox could not read {error}" if error else ""
+
+    def _is_pool_ready(self) -> bool:
+        pool = msgspec.json.decode(self._sandbox.api.get(f"{_NODE_POOLS_PATH}/{self._script.node_pool_name}"))
+        return is_true(pool, "Ready")
+
+    def _are_all_nodeclaims_launched(self) -> bool:
+        """Return whether there are NodeClaims, and each has an instance."""
+        nodeclaims = claims(self._sandbox.api)
+        return bool(nodeclaims) and all((nodeclaim.get("status") or {}).get("providerID") for nodeclaim in nodeclaims)
+
+    def _is_consolidated(self, replicas: int, price_before: int) -> bool:
+        """Return whether all ``replicas`` run on settled nodes, at no higher a price per pod than at the peak.
+
+        ``price_before`` is the hourly price of the peak's nodes. The number of nodes does not matter, because one large
+        node costs as much as several small ones.
+        """
+        nodeclaims = claims(self._sandbox.api)
+        are_nodes_settled = all(is_true(claim, "Initialized") and not is_terminating(claim) for claim in nodeclaims)
+        # This compares the prices per pod without a division.
+        is_cheap_enough = self._current_hourly_price() * self._script.worker_count <= price_before * replicas
+        return len(self._ready_workers()) == replicas and are_nodes_settled and is_cheap_enough
+
+    def _are_all_nodes_removed(self) -> bool:
+        if any(instance.alive for instance in self._launched_instances()):
+            return False
+        return not claims(self._sandbox.api)
+
+    def _describe_boot_progress(self) -> str:
+        """Return a progress line with each launched instance's boot phase or EC2 state, and the count of ready pods."""
+        booting = []
+        not_booting = []
+        for instance in sorted(self._launched_instances(), key=lambda instance: instance.id):
+            machine = self._sandbox.room.machines.get(instance.id)  # only a running instance has a simulated machine
+            if machine is None:
+                not_booting.append(f"{instance.type} {instance.state}")
+            else:
+                booting.append(f"{instance.type} {machine.boot.phase}")
+        return ", ".join([*booting, *not_booting]) + f"; {len(self._ready_workers())} pods run"
+
+    def _describe_scale_down_progress(self) -> str:
+        """Return a progress line with the number of empty nodes, the cost so far, and what blocks their removal."""
+        node_count = sum(instance.alive for instance in self._launched_instances())
+        blocker = self._daemon_log.latest_blocker()
+        cost = dollars(self._bill.nano(time.monotonic()))
+        return f"{node_count} empty nodes, {cost} so far; {blocker or 'waiting for joinery'}"
+
+    # Reading the sandbox
 
     def _launched_instances(self) -> list[ListedInstance]:
-        return [i for i in self._sandbox.ec2.listed() if is_ours(i.tags)]
+        """Return the instances that Joinery launched, including the terminated ones."""
+        return [instance for instance in self._sandbox.ec2.listed() if is_ours(instance.tags)]
+
+    def _current_hourly_price(self) -> int:
+        """Return the combined price of the launched instances that are still alive."""
+        return sum(entry.hourly_nano for entry in self._bill.entries.values() if not entry.has_ended)
 
     def _workers(self) -> list[Manifest]:
-        app = self._script.work[0]["metadata"]["name"]
+        """Return the scan worker pods, including the terminating ones."""
+        app = self._script.deployment["metadata"]["name"]
+        pods = self._sandbox.controllers.cache.items(PODS)
+        return [pod for pod in pods if (pod["metadata"].get("labels") or {}).get("app") == app]
+
+    def _unschedulable_workers(self) -> list[Manifest]:
+        # An unbound pod has no conditions until the scheduler has rejected it.
+        unbound_pods = (pod for pod in self._workers() if not pod["spec"].get("nodeName"))
+        return [pod for pod in unbound_pods if pod.get("status", {}).get("conditions")]
+
+    def _ready_workers(self) -> list[Manifest]:
+        return [pod for pod in self._workers() if is_true(pod, "Ready")]
+
+    def _fixed_node_fingerprints(self) -> dict[str, NodeFingerprint]:
+        return fixed_nodes(self._sandbox.controllers.cache.items(NODES), self._fixed_names)
+
+    def _collect_observations(self) -> DemoObservations:
+        instances = tuple(self._sandbox.ec2.listed())
         cache = self._sandbox.controllers.cache
-        return [p for p in cache.items(PODS) if (p["metadata"].get("labels") or {}).get("app") == app]
+        fixed_instance_ids = frozenset(
+            instance.id
+            for instance in instances
+            if instance.tags.get(names.TAG_NAME) in self._fixed_names and not is_ours(instance.tags)
+        )
+        return DemoObservations(
+            workers=self._script.worker_count,
+            ran=frozenset(self._peak_worker_nodes),
+            ran_count=len(self._peak_worker_nodes),
+            fixed_before=self._fixed_nodes_before,
+            fixed_after=self._fixed_node_fingerprints(),
+            instances=instances,
+            fixed_instances=fixed_instance_ids,
+            claims=tuple(_name_of(nodeclaim) for nodeclaim in claims(self._sandbox.api)),
+            nodes=frozenset(_name_of(node) for node in cache.items(NODES)),
+            pending=tuple(_name_of(pod) for pod in cache.items(PODS) if not pod["spec"].get("nodeName")),
+        )
 
-    def _pending_workers(self) -> list[Manifest]:
-        return [p for p in self._workers() if p.get("status", {}).get("conditions") and not p["spec"].get("nodeName")]
+    # Details and tables
 
-    def _running_workers(self) -> list[Manifest]:
-        return [p for p in self._workers() if is_true(p, "Ready")]
+    def _show_scheduler_message(self) -> None:
+        """Print why the scan workers are unschedulable. At least one of them must be."""
+        pod = self._unschedulable_workers()[0]
+        scheduled_condition = pod["status"]["conditions"][-1]
+        for line in textwrap.wrap(f"scheduler: {scheduled_condition['message']}", _WRAP_COLUMNS):
+            self._terminal.note(line)
 
-    def _all_launched(self) -> bool:
-        held = claims(self._sandbox.api)
-        return bool(held) and all((c.get("status") or {}).get("providerID") for c in held)
+    def _show_boot_phases(self) -> None:
+        """Print how the first launched instance joined, from the phases on its console."""
+        first_entry = next(iter(self._bill.entries.values()))
+        instance_id = first_entry.instance.id
+        console_words = self._sandbox.console(instance_id).split()
+        descriptions = (text for phase, text in _DESCRIPTION_BY_BOOT_PHASE.items() if f"phase={phase}" in console_words)
+        self._terminal.line()
+        self._terminal.note(f"How {instance_id} joined, according to its console:")
+        for number, description in enumerate(descriptions, start=1):
+            self._terminal.note(f"  {number}. {description}")
+        self._terminal.line()
 
-    def _all_gone(self) -> bool:
-        return not any(i.alive for i in self._launched_instances()) and not claims(self._sandbox.api)
+    def _fixed_node_rows(self) -> list[tuple[str, ...]]:
+        """Return a header, and a row for each instance type of the fixed nodes, with the most expensive first."""
+        names_by_type: dict[str, list[str]] = {}
+        for spec in self._sandbox.fixed:
+            names_by_type.setdefault(spec.instance_type, []).append(spec.name)
 
-    def _boot_progress(self) -> str:
-        """Return a progress line with each launched instance's boot phase and the number of running pods."""
-        bought = {i.id: i for i in self._launched_instances()}
-        machines = {k: m for k, m in self._sandbox.room.machines.items() if k in bought}
-        said = [f"{bought[k].type} {m.boot.phase}" for k, m in sorted(machines.items())]
-        said += [f"{i.type} {i.state}" for k, i in sorted(bought.items()) if k not in machines]
-        return ", ".join(said) + f"; {len(self._running_workers())} pods run"
+        rows: list[tuple[str, ...]] = [("TYPE", "VCPU", "GIB", "EACH", "NODES")]
+        for instance_type in sorted(names_by_type, key=_on_demand_price, reverse=True):
+            vcpus, memory_mib = vcpus_and_memory(instance_type)
+            price_text = f"{dollars(_on_demand_price(instance_type))}/h"
+            names_text = _abbreviate_names(names_by_type[instance_type])
+            rows.append((instance_type, str(vcpus), str(memory_mib // _MIB_PER_GIB), price_text, names_text))
+        return rows
 
-    def _scale_down_progress(self) -> str:
-        """Return a progress line with the number of empty nodes, their cost so far, and why the daemon keeps them."""
-        alive = sum(i.alive for i in self._launched_instances())
-        kept = self._journal.kept()
-        paid = dollars(self._bill.nano(time.monotonic()))
-        return f"{alive} empty nodes, {paid} so far; {kept or 'waiting for joinery'}"
-
-    def _pool_object(self, name: str) -> dict[str, Any]:
-        return read(self._sandbox.api, f"{POOLS}/{name}")
-
-    def _fixed_nodes(self) -> dict[str, tuple[str, tuple[str, ...]]]:
-        return fixed_nodes(self._sandbox.controllers.cache.items(NODES), self._fixed)
-
-    def _launched_rows(self) -> list[tuple[str, ...]]:
-        """Return a table of the launched instances with their size, price and number of pods, header row first."""
+    def _launched_node_rows(self) -> list[tuple[str, ...]]:
+        """Return a header, and a row for each launched instance with its size, price and number of scan workers."""
         rows: list[tuple[str, ...]] = [("TYPE", "VCPU", "GIB", "PRICE", "PODS", "NODE")]
         for entry in self._bill.entries.values():
-            vcpus, memory = vcpus_and_memory(entry.instance.type)
-            pods = self._worker_nodes.count(entry.instance.id)
-            each = f"{dollars(entry.hourly_nano)}/h"
-            rows.append((entry.instance.type, str(vcpus), str(memory // _GIB), each, str(pods), entry.instance.id))
+            instance = entry.instance
+            vcpus, memory_mib = vcpus_and_memory(instance.type)
+            memory_gib = memory_mib // _MIB_PER_GIB
+            price_text = f"{dollars(entry.hourly_nano)}/h"
+            pod_count = self._peak_worker_nodes.count(instance.id)
+            rows.append((instance.type, str(vcpus), str(memory_gib), price_text, str(pod_count), instance.id))
+        return rows
+
+    def _bill_rows(self, now: float) -> list[tuple[str, ...]]:
+        """Return a header, and a row for each launched instance with its cost until ``now``, a monotonic time."""
+        rows: list[tuple[str, ...]] = [("TYPE", "INSTANCE", "PAID FOR", "PRICE", "COST")]
+        for entry in self._bill.entries.values():
+            runtime_text = f"{entry.runtime_seconds(now):.0f} s"
+            price_text = f"{dollars(entry.hourly_nano)}/h"
+            cost_text = dollars(entry.nano(now), digits=5)
+            rows.append((entry.instance.type, entry.instance.id, runtime_text, price_text, cost_text))
         return rows
 
 
-def read(api: KubeApi, path: str) -> dict[str, Any]:
-    """Read one Kubernetes object and return its decoded JSON."""
-    found: dict[str, Any] = msgspec.json.decode(api.get(path))
-    return found
+def _on_demand_price(instance_type: str) -> int:
+    """Return the price per hour. It is the same in every zone."""
+    return price(REGION, instance_type, "", "on-demand")
+
+
+def _abbreviate_names(node_names: list[str]) -> str:
+    """Return a text such as "a, b, c, d, e and 2 more"."""
+    listed = ", ".join(node_names[:_MAX_NAMES_PER_TYPE])
+    omitted_count = len(node_names) - _MAX_NAMES_PER_TYPE
+    return f"{listed} and {omitted_count} more" if omitted_count > 0 else listed
+
+
+def _name_of(manifest: Manifest) -> str:
+    return str(manifest["metadata"]["name"])

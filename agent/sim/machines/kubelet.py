@@ -1,8 +1,15 @@
-"""The kubelet of a machine that has joined: sends heartbeats, starts and stops pods, and reports their status."""
+"""The simulated kubelet of a node in the sandbox, Joinery's simulated AWS and cluster.
+
+Joinery waits for nodes to become Ready, and for pods to start and to terminate. So this kubelet writes what a real one
+would: the Node's status, its Lease, and the status of its pods. But it runs no containers. A pod becomes ready after a
+short delay, unless ``pod_failures`` says that it would fail, and a deleted pod is removed after another delay.
+
+It takes over once ``boot`` has registered the Node.
+"""
 
 import time
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
@@ -14,25 +21,31 @@ from agent.sim.machines.environment import NODES, PODS, MachineEnvironment
 from agent.sim.machines.hardware import node_status
 from agent.sim.machines.pod_failures import is_probe_dropped, unpullable_image
 
-NAMESPACE: Final = "kube-node-lease"
-LEASE_SECONDS: Final = 40
+_LEASE_NAMESPACE: Final = "kube-node-lease"
+_LEASE_DURATION_SECONDS: Final = 40
+"""The real kubelet's default."""
 
 Manifest = dict[str, Any]
+_PodAction = Literal["start", "stop"]
 
 
 class Kubelet:
-    """The simulated kubelet of one node. It makes every API call with the node's own certificate."""
+    """The kubelet of one node. It reads from the shared cache, and writes with the node's own certificate."""
 
-    def __init__(self, machine: ListedInstance, joined: JoinedNode, world: MachineEnvironment) -> None:
-        self._machine = machine
+    # tests/real/karpenter/machines.py subclasses this, and overrides several of the private methods.
+
+    def __init__(self, instance: ListedInstance, joined: JoinedNode, environment: MachineEnvironment) -> None:
+        self._instance = instance
         self._script = joined.script
         self._api: KubeApi = joined.api
-        self._world = world
+        self._environment = environment
+        self._pod_ip_counter = 1
+
+        # These are times of ``time.monotonic``.
         self._next_heartbeat_at = 0.0
-        self._network_at = time.monotonic() + world.pace.network
-        self._since: dict[str, float] = {}
-        """When each pod was first seen waiting to start or stop, as monotonic time. Keys: "UID start", "UID stop"."""
-        self._addresses = 1
+        self._network_ready_at = time.monotonic() + environment.pace.network
+        self._waiting_since: dict[tuple[str, _PodAction], float] = {}
+        """When each pod was first seen waiting to start or to stop, by its UID and that action."""
 
     @property
     def name(self) -> str:
@@ -40,140 +53,151 @@ class Kubelet:
         return self._script.node_name
 
     def run(self) -> Pauses:
-        """Send heartbeats and start and stop pods, for as long as the caller resumes this generator."""
+        """Run for as long as the caller resumes this generator. It yields the seconds to wait, instead of sleeping."""
         while True:
             try:
-                self._beat()
+                self._sync_node()
                 self._sync_pods()
             except KubeError:
-                # Like kubelet, retry the failed step in the next iteration.
-                yield self._world.pace.retry
-            yield self._world.pace.tick
+                # Like the real kubelet, retry the failed step in the next iteration.
+                yield self._environment.pace.retry
+            yield self._environment.pace.tick
 
-    def _beat(self) -> None:
+    def _sync_node(self) -> None:
         """Report the node ready once its pod network has started, and renew its Lease if a heartbeat is due."""
-        node, now = self._world.seen.get(NODES, self.name), time.monotonic()
-        if node is not None and not _is_ready(node) and now >= self._network_at:
-            self._api.merge_patch(api_paths.status(api_paths.nodes(self.name)), self._status())
-        if now < self._next_heartbeat_at:
-            return
-        self._renew_lease()
-        self._next_heartbeat_at = now + self._world.pace.heartbeat
+        node = self._environment.seen.get(NODES, self.name)
+        now = time.monotonic()
+        # This also restores a node that was marked Unknown because it missed its heartbeats.
+        if node is not None and not _is_ready(node) and now >= self._network_ready_at:
+            self._api.merge_patch(api_paths.status(api_paths.nodes(self.name)), self._ready_status_patch())
 
-    def _status(self) -> dict[str, object]:
-        return {"status": node_status(self._machine, self._script, self._world.clock())}
+        if now >= self._next_heartbeat_at:
+            self._renew_lease()
+            self._next_heartbeat_at = now + self._environment.pace.heartbeat
+
+    def _ready_status_patch(self) -> dict[str, object]:
+        return {"status": node_status(self._instance, self._script, self._environment.clock())}
 
     def _renew_lease(self) -> None:
         """Renew the node's Lease, creating it if it does not exist."""
         spec = {
             "holderIdentity": self.name,
-            "leaseDurationSeconds": LEASE_SECONDS,
-            "renewTime": format_micro_time(self._world.clock()),
+            "leaseDurationSeconds": _LEASE_DURATION_SECONDS,
+            "renewTime": format_micro_time(self._environment.clock()),
         }
         try:
-            self._api.merge_patch(api_paths.leases(NAMESPACE, self.name), {"spec": spec})
+            self._api.merge_patch(api_paths.leases(_LEASE_NAMESPACE, self.name), {"spec": spec})
         except NotFound:
-            body = {
+            lease = {
                 "apiVersion": "coordination.k8s.io/v1",
                 "kind": "Lease",
-                "metadata": {"name": self.name, "namespace": NAMESPACE},
+                "metadata": {"name": self.name, "namespace": _LEASE_NAMESPACE},
                 "spec": spec,
             }
-            self._api.create(api_paths.leases(NAMESPACE), body)
+            self._api.create(api_paths.leases(_LEASE_NAMESPACE), lease)
 
     def _sync_pods(self) -> None:
-        """Start the node's new pods and remove those that are being deleted, each after its simulated delay."""
-        mine = [p for p in self._world.seen.items(PODS) if p["spec"].get("nodeName") == self.name]
-        for pod in mine:
+        """Start the node's new pods and remove its terminating ones, each after its simulated delay."""
+        timings = self._environment.pace
+        pods = [pod for pod in self._environment.seen.items(PODS) if pod["spec"].get("nodeName") == self.name]
+        for pod in pods:
             if pod["metadata"].get("deletionTimestamp"):
-                if self._waited(pod, "stop", self._world.pace.pod_stop):
+                if self._has_waited(pod, "stop", timings.pod_stop):
                     self._remove_pod(pod)
-            elif not is_started(pod) and self._waited(pod, "start", self._world.pace.pod_start):
-                self._started(pod)
-        uids = {str(p["metadata"]["uid"]) for p in mine}
-        self._since = {key: at for key, at in self._since.items() if key.partition(" ")[0] in uids}
+            elif not _has_started(pod) and self._has_waited(pod, "start", timings.pod_start):
+                self._start_pod(pod)
 
-    def _waited(self, pod: Manifest, what: str, seconds: float) -> bool:
-        """Return whether ``seconds`` have passed since the first call for this pod and ``what`` (start or stop)."""
+        # Forget the pods that no longer exist.
+        uids = {pod["metadata"]["uid"] for pod in pods}
+        self._waiting_since = {(uid, action): at for (uid, action), at in self._waiting_since.items() if uid in uids}
+
+    def _has_waited(self, pod: Manifest, action: _PodAction, seconds: float) -> bool:
+        """Return whether ``seconds`` have passed since the first call for this pod and action."""
         now = time.monotonic()
-        return now - self._since.setdefault(f"{pod['metadata']['uid']} {what}", now) >= seconds
+        waiting_since = self._waiting_since.setdefault((pod["metadata"]["uid"], action), now)
+        return now - waiting_since >= seconds
 
-    def _started(self, pod: Manifest) -> None:
-        """Give the pod an IP address and report it as running and ready, unless an obstacle keeps it from that."""
-        image = unpullable_image(pod, self._machine, self._script)
-        if image and pod.get("status", {}).get("containerStatuses"):
-            return  # reported already
-        self._addresses += 1
-        octets = self._machine.private_ip.split(".")
-        pod_ip = f"10.244.{octets[-1]}.{self._addresses % 250 + 2}"
-        status = running_status(pod, self._machine.private_ip, pod_ip, self._world.clock())
-        if image:
-            status = _without_image(status, image)
-        elif is_probe_dropped(pod, self._machine, self._world):
-            status = _unready(status)
+    def _start_pod(self, pod: Manifest) -> None:
+        """Give the pod an IP address, and report it as running and ready, or else report its simulated failure."""
+        failed_image = unpullable_image(pod, self._instance, self._script)
+        # A pod without its image stays Pending, so it comes here at every tick. Report the failure only once.
+        if failed_image and pod.get("status", {}).get("containerStatuses"):
+            return
+
+        status = running_status(pod, self._instance.private_ip, self._allocate_pod_ip(), self._environment.clock())
+        if failed_image:
+            status = _with_image_pull_error(status, failed_image)
+        elif is_probe_dropped(pod, self._instance, self._environment):
+            status = _with_unready_containers(status)  # for good, because a Running pod is not checked again
+
         path = api_paths.status(api_paths.pods(pod["metadata"]["namespace"], pod["metadata"]["name"]))
         try:
-            self._world.seen.wrote(PODS, self._api.merge_patch(path, {"status": status}))
+            # Update the cache at once, so that the next tick does not start the pod again.
+            self._environment.seen.wrote(PODS, self._api.merge_patch(path, {"status": status}))
         except NotFound:
-            return  # deleted meanwhile
+            return  # the pod was deleted meanwhile
+
+    def _allocate_pod_ip(self) -> str:
+        """Return the next address in 10.244.N.0/24, where N is the last octet of the instance's address.
+
+        Addresses repeat after 250 pods. ``pod_failures`` recognizes them by the prefix 10.244.
+        """
+        self._pod_ip_counter += 1
+        node_octet = self._instance.private_ip.split(".")[-1]
+        return f"10.244.{node_octet}.{self._pod_ip_counter % 250 + 2}"
 
     def _remove_pod(self, pod: Manifest) -> None:
-        """Delete the pod without a grace period, as kubelet does once its containers have stopped."""
-        namespace, name, uid = (str(pod["metadata"][k]) for k in ("namespace", "name", "uid"))
+        """Delete the pod without a grace period, as the real kubelet does once its containers have stopped."""
+        namespace = pod["metadata"]["namespace"]
+        name = pod["metadata"]["name"]
+        uid = pod["metadata"]["uid"]
         try:
             self._api.delete(api_paths.pods(namespace, name), uid=uid, grace_seconds=0)
         except NotFound:
             return
-        self._world.seen.deleted(PODS, f"{namespace}/{name}", uid)
+        self._environment.seen.deleted(PODS, f"{namespace}/{name}", uid)
 
 
-def _is_ready(node: dict[str, Any]) -> bool:
+def _is_ready(node: Manifest) -> bool:
     conditions = node.get("status", {}).get("conditions") or ()
-    return any(c["type"] == "Ready" and c["status"] == "True" for c in conditions)
+    return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
 
 
-def is_started(pod: Manifest) -> bool:
-    """Return whether the pod is running or has finished."""
+def _has_started(pod: Manifest) -> bool:
     return pod.get("status", {}).get("phase") in {"Running", "Succeeded", "Failed"}
 
 
 def running_status(pod: Manifest, host_ip: str, pod_ip: str, now: datetime) -> Manifest:
     """Return the pod's status with all its containers started and ready."""
-    stamp = rfc3339(now)
-    scheduled = next((c for c in pod.get("status", {}).get("conditions", ()) if c["type"] == "PodScheduled"), None)
-    scheduled_condition = scheduled or {"type": "PodScheduled", "status": "True", "lastTransitionTime": stamp}
-    ready = [
-        {"type": kind, "status": "True", "lastTransitionTime": stamp}
-        for kind in ("PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady")
+    timestamp = rfc3339(now)
+    ready_conditions = [
+        {"type": condition_type, "status": "True", "lastTransitionTime": timestamp}
+        for condition_type in ("PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady")
     ]
+    containers = pod["spec"]["containers"]
     return {
         "phase": "Running",
-        "conditions": [scheduled_condition, *ready],
+        # A merge patch replaces the whole list, so it has to repeat the PodScheduled condition.
+        "conditions": [_scheduled_condition(pod, timestamp), *ready_conditions],
         "hostIP": host_ip,
         "hostIPs": [{"ip": host_ip}],
         "podIP": pod_ip,
         "podIPs": [{"ip": pod_ip}],
-        "startTime": stamp,
-        "containerStatuses": [_running_container_status(c, stamp) for c in pod["spec"]["containers"]],
+        "startTime": timestamp,
+        "containerStatuses": [_running_container_status(container, timestamp) for container in containers],
     }
 
 
-def _unready(status: Manifest) -> Manifest:
-    """Return a running pod's status with no container ready."""
-    conditions = [c | {"status": "False"} if c["type"].endswith("Ready") else c for c in status["conditions"]]
-    containers = [one | {"ready": False, "started": False} for one in status["containerStatuses"]]
-    return status | {"conditions": conditions, "containerStatuses": containers}
+def _scheduled_condition(pod: Manifest, timestamp: str) -> Manifest:
+    """Return the pod's PodScheduled condition, or a new one if the pod bypassed the scheduler."""
+    conditions: list[Manifest] = pod.get("status", {}).get("conditions", [])
+    for condition in conditions:
+        if condition["type"] == "PodScheduled":
+            return condition
+    return {"type": "PodScheduled", "status": "True", "lastTransitionTime": timestamp}
 
 
-def _without_image(status: Manifest, image: str) -> Manifest:
-    """Return a running pod's status changed to that of a pod whose image a registry refuses."""
-    message = f'failed to pull image "{image}": authorization failed: no basic auth credentials'
-    waiting = {"imageID": "", "containerID": "", "state": {"waiting": {"reason": "ErrImagePull", "message": message}}}
-    status = _unready(status)
-    return status | {"phase": "Pending", "containerStatuses": [one | waiting for one in status["containerStatuses"]]}
-
-
-def _running_container_status(container: Manifest, stamp: str) -> Manifest:
+def _running_container_status(container: Manifest, timestamp: str) -> Manifest:
     return {
         "name": container["name"],
         "image": container.get("image", ""),
@@ -182,5 +206,24 @@ def _running_container_status(container: Manifest, stamp: str) -> Manifest:
         "ready": True,
         "started": True,
         "restartCount": 0,
-        "state": {"running": {"startedAt": stamp}},
+        "state": {"running": {"startedAt": timestamp}},
     }
+
+
+def _with_unready_containers(status: Manifest) -> Manifest:
+    """Return a copy of a ``running_status`` in which no container is ready."""
+    conditions = []
+    for condition in status["conditions"]:
+        is_readiness = condition["type"].endswith("Ready")  # Ready and ContainersReady
+        conditions.append(condition | {"status": "False"} if is_readiness else condition)
+    containers = [container | {"ready": False, "started": False} for container in status["containerStatuses"]]
+    return status | {"conditions": conditions, "containerStatuses": containers}
+
+
+def _with_image_pull_error(status: Manifest, image: str) -> Manifest:
+    """Return a copy of a ``running_status`` in which the pod is Pending, because the registry denies it the image."""
+    message = f'failed to pull image "{image}": authorization failed: no basic auth credentials'
+    waiting = {"imageID": "", "containerID": "", "state": {"waiting": {"reason": "ErrImagePull", "message": message}}}
+    unready_status = _with_unready_containers(status)
+    containers = [container | waiting for container in unready_status["containerStatuses"]]
+    return unready_status | {"phase": "Pending", "containerStatuses": containers}

@@ -1,4 +1,11 @@
-"""Reads a machine's user data, without running it, to learn how the machine joins and which node it becomes."""
+"""Reads an instance's userData, without running it, to learn how the instance joins and which Node it becomes.
+
+The sandbox, Joinery's simulated AWS and cluster, cannot run the boot script, which installs packages and starts a
+kubelet. So this module finds the few lines that affect the cluster with regular expressions. These must be kept in step
+with the script's templates in ``userdata_templates/``.
+
+A *phase* is a named step of the script, which begins with a line such as ``phase packages``.
+"""
 
 import re
 from collections.abc import Mapping
@@ -14,94 +21,121 @@ from agent.model.quantity import parse_resources
 from agent.model.resources import ZERO, Resources
 from agent.sim.aws.subprocess_client import ListedInstance
 
-_PHASE: Final = re.compile(r"^\s*phase ([a-z-]+)$", re.MULTILINE)
-_TAINTS: Final = re.compile(r"--register-with-taints=([^\s\"']+)")
-_LABELS: Final = re.compile(r"--node-labels=([^\s\"']+)")
-_KUBELET_FIELDS: Final = re.compile(r"<<'JOINERY_KUBELET'\n(.*?)\nJOINERY_KUBELET\n", re.DOTALL)
-_PROVIDER_ID: Final = re.compile(r"--provider-id=aws:///")
-_HOST_NAME: Final = re.compile(r"^\s*hostnamectl set-hostname ([a-z0-9.-]+)$", re.MULTILINE)
-_PRIVATE_DNS: Final = re.compile(r"^\s*node_name=\$\{private_dns", re.MULTILINE)
+_PHASE_LINE: Final = re.compile(r"^\s*phase ([a-z-]+)$", re.MULTILINE)
+_TAINTS_FLAG: Final = re.compile(r"--register-with-taints=([^\s\"']+)")
+_LABELS_FLAG: Final = re.compile(r"--node-labels=([^\s\"']+)")
+_PROVIDER_ID_FLAG: Final = re.compile(r"--provider-id=aws:///")
+_KUBELET_CONFIG_HEREDOC: Final = re.compile(r"<<'JOINERY_KUBELET'\n(.*?)\nJOINERY_KUBELET\n", re.DOTALL)
+_SET_HOSTNAME_LINE: Final = re.compile(r"^\s*hostnamectl set-hostname ([a-z0-9.-]+)$", re.MULTILINE)
+_PRIVATE_DNS_NAME_LINE: Final = re.compile(r"^\s*node_name=\$\{private_dns", re.MULTILINE)
 
 
 class BootScript(msgspec.Struct, frozen=True):
     """The parts of a boot script that affect the cluster."""
 
     facts: JoinFacts
+    """Where and how to join, such as the API server's endpoint and the SSM parameter with the bootstrap token."""
     node_name: str
     before_token: tuple[str, ...]
-    """The phases before the first one that reads the token."""
+    """The phases before the first one that reads the bootstrap token. They prepare the instance."""
     patient: bool
-    """Whether a failed join is retried. False for a user's own script, which runs once."""
-    proves: bool = False
-    """Whether the machine proves its instance identity, and requests its certificate before it joins."""
+    """Whether a failed join is retried. Joinery's script does that, but a user's own script runs only once."""
+    proves_identity: bool = False
+    """Whether the script requests its certificate before the join, with a proof (``admission: attested``)."""
     taints: tuple[Taint, ...] = ()
     labels: dict[str, str] = {}
-    reported: frozenset[str] = frozenset()
-    """The keys of further labels, whose values the script works out while it runs."""
+    """The node labels whose values are written in the script."""
+    runtime_label_keys: frozenset[str] = frozenset()
+    """The keys of the other node labels, whose values come from the shell, such as ``$zone``."""
     provider_id: str = ""
+    """The Node's ``spec.providerID``, or "" if the script sets none."""
     reserved: Resources = ZERO
-    """The CPU and memory that the script tells the kubelet to keep from pods."""
+    """The CPU and memory of kubeReserved and systemReserved together."""
+
+    @property
+    def runs_user_script(self) -> bool:
+        """Whether the join is left to a user's own script."""
+        return not self.patient
 
 
-def builder_phases(machine: ListedInstance) -> list[str]:
-    """Return the phases of a script that bakes an image; empty if the machine has another script."""
-    phases: list[str] = _PHASE.findall(extract_boot_script(machine.user_data))
-    return phases if phases[-1:] == ["baked"] else []
+def builder_phases(instance: ListedInstance) -> list[str]:
+    """Return the phases of the instance's script if that builds an AMI, and otherwise an empty list."""
+    phases: list[str] = _PHASE_LINE.findall(extract_boot_script(instance.user_data))
+    builds_image = bool(phases) and phases[-1] == "baked"
+    return phases if builds_image else []
 
 
-def read_script(machine: ListedInstance) -> BootScript:
-    """Parse a machine's user data into a BootScript.
+def read_script(instance: ListedInstance) -> BootScript:
+    """Parse the instance's userData.
 
     Raises:
-        FactsUnavailable: The user data has no join facts, so the sandbox cannot interpret it.
+        FactsUnavailable: The userData does not say where to join, so the sandbox cannot interpret it.
     """
-    text = extract_boot_script(machine.user_data)
-    phases = _PHASE.findall(text)
-    asks = next((p for p in phases if p in {"certificate", "token"}), "")
-    before = phases[: phases.index(asks)] if asks else phases
-    labels = dict(label.partition("=")[::2] for flag in _LABELS.findall(text) for label in flag.split(",") if label)
+    text = extract_boot_script(instance.user_data)
+    phases = _PHASE_LINE.findall(text)
+    # Both of these phases read the token. A script that proves its identity has "certificate" before "token".
+    first_join_step = next((phase for phase in phases if phase in {"certificate", "token"}), None)
+    preparation_phases = phases if first_join_step is None else phases[: phases.index(first_join_step)]
+    labels = _parse_labels(text)
     return BootScript(
         facts=extract_join_facts(text),
-        node_name=_node_name(text, machine),
-        before_token=tuple(before),
+        node_name=_node_name(text, instance),
+        before_token=tuple(preparation_phases),
         patient="user-script" not in phases,
-        proves=asks == "certificate",
-        taints=tuple(_parse_taint(t) for t in _last_flag_value(_TAINTS, text).split(",") if t),
+        proves_identity=first_join_step == "certificate",
+        taints=_parse_taints(text),
         labels={key: value for key, value in labels.items() if not value.startswith("$")},
-        reported=frozenset(key for key, value in labels.items() if value.startswith("$")),
-        provider_id=f"aws:///{machine.zone}/{machine.id}" if _PROVIDER_ID.search(text) else "",
-        reserved=_reserved(kubelet_fields(text)),
+        runtime_label_keys=frozenset(key for key, value in labels.items() if value.startswith("$")),
+        provider_id=f"aws:///{instance.zone}/{instance.id}" if _PROVIDER_ID_FLAG.search(text) else "",
+        reserved=_reserved_resources(kubelet_fields(text)),
     )
 
 
 def kubelet_fields(script: str) -> dict[str, Any]:
-    """Return the fields that a script gives a kubelet which has no configuration of its own."""
-    found = _KUBELET_FIELDS.search(script)
-    return {} if found is None else yaml.safe_load(found[1])
+    """Return the KubeletConfiguration fields that the script gives a kubelet without a configuration of its own."""
+    match = _KUBELET_CONFIG_HEREDOC.search(script)
+    return {} if match is None else yaml.safe_load(match.group(1))
 
 
-def _reserved(fields: Mapping[str, Any]) -> Resources:
-    reserves = (fields.get(name) or {} for name in ("kubeReserved", "systemReserved"))
-    return Resources.total(
-        parse_resources({k: v for k, v in one.items() if k in {"cpu", "memory"}}) for one in reserves
-    )
+def _reserved_resources(kubelet_config: Mapping[str, Any]) -> Resources:
+    reservations = []
+    for field in ("kubeReserved", "systemReserved"):
+        quantities = kubelet_config.get(field) or {}
+        cpu_and_memory = {name: quantity for name, quantity in quantities.items() if name in {"cpu", "memory"}}
+        reservations.append(parse_resources(cpu_and_memory))
+    return Resources.total(reservations)
 
 
-def _node_name(text: str, machine: ListedInstance) -> str:
+def _node_name(text: str, instance: ListedInstance) -> str:
     """Return the node name that the script chooses: a fixed host name, the private DNS name or the instance ID."""
-    written = _HOST_NAME.search(text)
-    if written is not None:
-        return written[1]
-    return machine.private_dns if _PRIVATE_DNS.search(text) else machine.id
+    if match := _SET_HOSTNAME_LINE.search(text):
+        return match.group(1)
+    if _PRIVATE_DNS_NAME_LINE.search(text):
+        return instance.private_dns
+    return instance.id
 
 
-def _last_flag_value(flag: re.Pattern[str], text: str) -> str:
-    """Return the value of the flag's last occurrence in the text, or an empty string if there is none."""
-    found: list[str] = flag.findall(text)
-    return found[-1] if found else ""
+def _parse_labels(text: str) -> dict[str, str]:
+    """Return the labels of all --node-labels flags in the script. For a repeated key, the last value wins."""
+    labels = {}
+    for flag_value in _LABELS_FLAG.findall(text):
+        for label in flag_value.split(","):
+            if label:
+                key, _, value = label.partition("=")
+                labels[key] = value
+    return labels
 
 
-def _parse_taint(written: str) -> Taint:
-    key, _, effect = written.rpartition(":")
-    name, _, value = key.partition("=")
-    return Taint(name, effect, value)
+def _parse_taints(text: str) -> tuple[Taint, ...]:
+    """Return the taints of the script's last --register-with-taints flag. Unlike labels, these flags do not add up."""
+    flag_values: list[str] = _TAINTS_FLAG.findall(text)
+    if not flag_values:
+        return ()
+    return tuple(_parse_taint(taint) for taint in flag_values[-1].split(",") if taint)
+
+
+def _parse_taint(text: str) -> Taint:
+    """Parse ``key=value:Effect`` or ``key:Effect``."""
+    key_and_value, _, effect = text.rpartition(":")
+    key, _, value = key_and_value.partition("=")
+    return Taint(key, effect, value)
