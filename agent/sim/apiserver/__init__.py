@@ -1,20 +1,31 @@
-"""The sandbox's Kubernetes API server: in memory, served over HTTPS on loopback.
+"""An in-memory Kubernetes API server for the sandbox, the simulated cluster in which the demo and the tests run.
 
-It is as strict as the real one wherever the agent could notice a difference.
+Joinery's daemon and kubectl talk to it over HTTPS on loopback. It is as strict as kube-apiserver wherever Joinery could
+notice a difference.
 
-    with ApiServer(folder) as server:
-        server.write_kubeconfig(folder / "admin.conf")                            # an administrator
-        server.write_kubeconfig(folder / "node.conf", user=User("system:node:i-1", ("system:nodes",)))
-        server.url, server.ca_pem, server.api
+    with ApiServer(directory) as server:
+        server.write_kubeconfig(directory / "admin.conf")
+        kubelet = AuthenticatedUser("system:node:i-1", ("system:nodes",))
+        server.write_kubeconfig(directory / "node.conf", user=kubelet)
 
-``Api(clock=…)`` is the same API without sockets: ``handle(Request("GET", "/api/v1/nodes", user=ADMIN))`` returns a
-``Response``, or for ``watch=true`` a ``WatchStream`` that is read with ``poll()``. Pass a clock and a seed to make runs
-repeatable.
+``ApiRouter`` is the same API without sockets. Its ``handle(ApiRequest("GET", "/api/v1/nodes", user=ADMIN))`` returns an
+``ApiResponse``, or for ``watch=true`` a ``WatchStream`` that is read with ``poll()``. Pass it a clock and a seed to
+make runs repeatable.
+
+Start reading at ``request_routing``. A request passes through these modules:
+
+1. ``https_server`` turns it into an ``ApiRequest`` (``http_messages``, ``protobuf``).
+2. ``authentication`` and ``certificates`` identify the user, and ``authorization`` checks the user's permissions.
+3. A read goes to ``get_and_list`` (with ``selectors``, ``tables`` and ``watches``) or to ``discovery``. A write goes to
+   ``object_writes`` (with ``patching``, ``defaults_and_validation`` and ``schemas``), ``pods`` or ``subresources``.
+4. ``store`` takes the place of etcd. A step that rejects the request raises an error from ``status_errors``.
+
+``resources`` lists the kinds that are served, and ``initial_objects`` the objects with which a new cluster starts.
 
 The immediate work of kube-controller-manager is done here too (``object_writes.ControllerManagerEffects``): collecting
 garbage, emptying deleted namespaces, creating the default ServiceAccount, signing cluster-info, approving certificate
 requests from kubeadm's own group, and signing approved requests. Deployments, DaemonSets, scheduling, the status of
-budgets and node health are left to ``agent.sim.controllers``.
+PodDisruptionBudgets and node health are left to ``agent.sim.controllers``.
 
 Not implemented: server-side apply and managedFields; responses in protobuf; CBOR; aggregated discovery (kubectl
 falls back); schemas in OpenAPI v2, and of built-in kinds (their unknown fields are kept); CEL rules, both in CRDs
@@ -22,7 +33,7 @@ falls back); schemas in OpenAPI v2, and of built-in kinds (their unknown fields 
 versions of a CRD; RBAC aggregation and escalation prevention; the graph of the node authorizer; logs, exec and
 port-forward; quotas and limit ranges.
 
-tests/sim/conformance compares this server with the real one for the calls that the agent makes.
+tests/sim/conformance compares this server with the real one for the calls that Joinery makes.
 """
 
 from agent.sim.apiserver.http_messages import ADMIN, ApiRequest, ApiResponse, AuthenticatedUser

@@ -1,4 +1,9 @@
-"""The cluster's certificate authority, which issues certificates for the server, for clients and for kubelets."""
+"""The certificate authority of the simulated cluster.
+
+Clients reach the simulated API server over real TLS, so the cluster needs real certificates: one for the server, one
+for each user with a kubeconfig, and one for each kubelet whose CertificateSigningRequest has been approved. As in
+Kubernetes, a client certificate's common name (CN) is the user's name, and each organization (O) is one of the groups.
+"""
 
 import base64
 import binascii
@@ -18,7 +23,8 @@ LIFETIME: Final = timedelta(days=365)
 _BACKDATED: Final = timedelta(minutes=5)
 """Certificates are valid from this long ago, to allow for slow clocks. The real controller does the same."""
 
-_USAGES: Final = {"client auth": ExtendedKeyUsageOID.CLIENT_AUTH, "server auth": ExtendedKeyUsageOID.SERVER_AUTH}
+_OID_BY_USAGE: Final = {"client auth": ExtendedKeyUsageOID.CLIENT_AUTH, "server auth": ExtendedKeyUsageOID.SERVER_AUTH}
+"""The extended key usages, by their names in a CertificateSigningRequest's ``spec.usages``."""
 
 
 def _key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
@@ -26,7 +32,7 @@ def _key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 class CertificateAndKey:
-    """A certificate and its key as PEM."""
+    """A certificate and its private key, both as PEM."""
 
     def __init__(self, certificate: bytes, key: bytes) -> None:
         self.certificate = certificate
@@ -34,30 +40,31 @@ class CertificateAndKey:
 
 
 class CertificateAuthority:
-    """A certificate authority with a newly generated key, which never leaves the process."""
+    """A self-signed certificate authority with a newly generated key, which never leaves the process.
+
+    The validity of every certificate counts from ``now``, by default the time at which the authority is created.
+    """
 
     def __init__(self, now: datetime | None = None) -> None:
         # TLS checks validity against the wall clock, so the API's own clock is not used here.
         self._now = now or datetime.now(UTC)
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "kubernetes")])
-        builder = self._builder(self._name, self._key.public_key(), LIFETIME * 10).add_extension(
-            x509.BasicConstraints(ca=True, path_length=None), critical=True
+
+        key_usage = x509.KeyUsage(
+            digital_signature=True,
+            key_encipherment=True,
+            key_cert_sign=True,
+            content_commitment=False,
+            data_encipherment=False,
+            key_agreement=False,
+            crl_sign=False,
+            encipher_only=False,
+            decipher_only=False,
         )
-        usage = dict.fromkeys(
-            (
-                "content_commitment",
-                "data_encipherment",
-                "key_agreement",
-                "crl_sign",
-                "encipher_only",
-                "decipher_only",
-            ),
-            False,
-        )
-        builder = builder.add_extension(
-            x509.KeyUsage(digital_signature=True, key_encipherment=True, key_cert_sign=True, **usage), critical=True
-        )
+        builder = self._builder(self._name, self._key.public_key(), LIFETIME * 10)
+        builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        builder = builder.add_extension(key_usage, critical=True)
         self._certificate = builder.sign(self._key, hashes.SHA256())
 
     @property
@@ -67,34 +74,40 @@ class CertificateAuthority:
 
     def server(self) -> CertificateAndKey:
         """Issue a certificate and key for the API server on loopback."""
-        names = [
+        alternative_names = [
             x509.IPAddress(ipaddress.ip_address("127.0.0.1")),
             x509.DNSName("localhost"),
             x509.DNSName("kubernetes.default.svc"),
         ]
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "kube-apiserver")])
-        builder = self._builder(subject, key.public_key(), LIFETIME).add_extension(
-            x509.SubjectAlternativeName(names), critical=False
-        )
+        builder = self._builder(subject, key.public_key(), LIFETIME)
+        builder = builder.add_extension(x509.SubjectAlternativeName(alternative_names), critical=False)
         return CertificateAndKey(self._sign_to_pem(builder, ["server auth"]), _key_pem(key))
 
     def client(self, user: AuthenticatedUser) -> CertificateAndKey:
         """Issue a client certificate and key for the user, with the user's name and groups as its subject."""
-        attributes = [x509.NameAttribute(NameOID.ORGANIZATION_NAME, g) for g in user.groups if g != AUTHENTICATED]
-        subject = x509.Name([*attributes, x509.NameAttribute(NameOID.COMMON_NAME, user.name)])
+        # ``user_of_certificate`` adds system:authenticated back.
+        groups = [group for group in user.groups if group != AUTHENTICATED]
+        organizations = [x509.NameAttribute(NameOID.ORGANIZATION_NAME, group) for group in groups]
+        subject = x509.Name([*organizations, x509.NameAttribute(NameOID.COMMON_NAME, user.name)])
         key = ec.generate_private_key(ec.SECP256R1())
         builder = self._builder(subject, key.public_key(), LIFETIME)
         return CertificateAndKey(self._sign_to_pem(builder, ["client auth"]), _key_pem(key))
 
     def sign(self, request: str, usages: list[str], lifetime_seconds: int | None) -> str:
-        """Issue the certificate for a CertificateSigningRequest's ``spec.request``, and return it as base64 of PEM."""
-        parsed = parse_request(request)
+        """Issue the certificate for a CertificateSigningRequest, and return it as base64 of PEM.
+
+        The arguments are the spec's ``request``, ``usages`` and ``expirationSeconds``, which defaults to ``LIFETIME``.
+        Only the subject and the public key are taken from the request, and none of its extensions.
+        """
+        csr = parse_request(request)
         lifetime = timedelta(seconds=lifetime_seconds) if lifetime_seconds else LIFETIME
-        key = parsed.public_key()
+        key = csr.public_key()
+        # ``_builder`` is typed for elliptic-curve keys, but works as well for an RSA key, which has a ``key_size``.
         assert isinstance(key, ec.EllipticCurvePublicKey) or hasattr(key, "key_size")
-        certificate = self._sign_to_pem(self._builder(parsed.subject, key, lifetime), usages)  # type: ignore[arg-type]
-        return base64.b64encode(certificate).decode()
+        builder = self._builder(csr.subject, key, lifetime)  # type: ignore[arg-type]
+        return base64.b64encode(self._sign_to_pem(builder, usages)).decode()
 
     def _builder(
         self, subject: x509.Name, key: ec.EllipticCurvePublicKey, lifetime: timedelta
@@ -113,7 +126,8 @@ class CertificateAuthority:
         )
 
     def _sign_to_pem(self, builder: x509.CertificateBuilder, usages: list[str]) -> bytes:
-        oids = [_USAGES[u] for u in usages if u in _USAGES]
+        """Return the signed certificate as PEM. Usages other than client and server authentication are ignored."""
+        oids = [_OID_BY_USAGE[usage] for usage in usages if usage in _OID_BY_USAGE]
         builder = builder.add_extension(x509.ExtendedKeyUsage(oids), critical=False)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
@@ -127,8 +141,13 @@ def parse_request(request: str) -> x509.CertificateSigningRequest:
 
 
 def user_of_certificate(der: bytes) -> AuthenticatedUser:
-    """Return the user of a client certificate that TLS has verified: CN is the name, and each O is a group."""
+    """Return the user that a DER-encoded client certificate names. TLS must already have verified the certificate."""
     subject = x509.load_der_x509_certificate(der).subject
-    names = [str(a.value) for a in subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
-    groups = [str(a.value) for a in subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)]
-    return AuthenticatedUser(names[0] if names else "", (*groups, AUTHENTICATED))
+    common_names = _attribute_values(subject, NameOID.COMMON_NAME)
+    groups = _attribute_values(subject, NameOID.ORGANIZATION_NAME)
+    user_name = common_names[0] if common_names else ""
+    return AuthenticatedUser(user_name, (*groups, AUTHENTICATED))
+
+
+def _attribute_values(subject: x509.Name, oid: x509.ObjectIdentifier) -> list[str]:
+    return [str(attribute.value) for attribute in subject.get_attributes_for_oid(oid)]

@@ -1,31 +1,60 @@
-"""The documents in which the server describes itself: groups, resources, version and OpenAPI.
+"""The documents in which the simulated API server describes itself: groups, resources, version and OpenAPI.
 
-kubectl uses the discovery documents to map names to paths, and learns from OpenAPI that the server validates fields.
+kubectl does not work without them. It uses the discovery documents to map a name such as ``po`` to a path, and learns
+from OpenAPI that the server validates fields. The documents are built for each request from the resources that are
+served at that moment, so they include those of new CRDs.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from agent.sim.apiserver.resources import Object, Resource, singular
 
-VERBS: Final = ("create", "delete", "deletecollection", "get", "list", "patch", "update", "watch")
+_RESOURCE_VERBS: Final = ("create", "delete", "deletecollection", "get", "list", "patch", "update", "watch")
+_READ_AND_UPDATE_VERBS: Final = ("get", "patch", "update")
 EMPTY_OPENAPI_V2: Final = b"\x0a\x032.0"
 """A protobuf document with only ``swagger: "2.0"``. kubectl applies no ``kind: List`` unless it can download this."""
-_SUBRESOURCES: Final = {
-    "Pod": (("eviction", "policy", "v1", "Eviction"), ("binding", "", "v1", "Binding")),
-    "ServiceAccount": (("token", "authentication.k8s.io", "v1", "TokenRequest"),),
-    "CertificateSigningRequest": (("approval", "", "", "CertificateSigningRequest"),),
+
+
+class _Subresource(NamedTuple):
+    name: str
+    kind: str
+    """The kind of the object that a client sends to the subresource."""
+    verbs: tuple[str, ...]
+    group: str = ""
+    version: str = ""
+    """If it is empty, discovery names neither group nor version, which means those of the parent resource."""
+
+
+_SCALE: Final = _Subresource("scale", "Scale", _READ_AND_UPDATE_VERBS, "autoscaling", "v1")
+_SUBRESOURCES_BY_KIND: Final[Mapping[str, tuple[_Subresource, ...]]] = {
+    "Pod": (
+        _Subresource("eviction", "Eviction", ("create",), "policy", "v1"),
+        _Subresource("binding", "Binding", ("create",), "", "v1"),
+    ),
+    "ServiceAccount": (_Subresource("token", "TokenRequest", ("create",), "authentication.k8s.io", "v1"),),
+    "CertificateSigningRequest": (_Subresource("approval", "CertificateSigningRequest", _READ_AND_UPDATE_VERBS),),
 }
+"""The subresources of built-in kinds, besides status and scale. Keep it in step with ``request_routing``'s table."""
+
+
+class ReviewResource(NamedTuple):
+    """A resource in version v1 whose objects are never stored. A client creates one only to read the response."""
+
+    group: str
+    plural: str
+    kind: str
+
+
 REVIEWS: Final = (
-    ("authentication.k8s.io", "selfsubjectreviews", "SelfSubjectReview"),
-    ("authorization.k8s.io", "selfsubjectaccessreviews", "SelfSubjectAccessReview"),
-    ("authorization.k8s.io", "subjectaccessreviews", "SubjectAccessReview"),
+    ReviewResource("authentication.k8s.io", "selfsubjectreviews", "SelfSubjectReview"),
+    ReviewResource("authorization.k8s.io", "selfsubjectaccessreviews", "SelfSubjectAccessReview"),
+    ReviewResource("authorization.k8s.io", "subjectaccessreviews", "SubjectAccessReview"),
 )
-"""Group, plural and kind of the reviews: resources that are answered when created, and never stored."""
 
 
-def versions(address: str) -> Object:
-    """Return the document for /api."""
+def api_versions(address: str) -> Object:
+    """Return the document for /api. ``address`` is the server's ``host:port``."""
     return {
         "kind": "APIVersions",
         "versions": ["v1"],
@@ -33,41 +62,106 @@ def versions(address: str) -> Object:
     }
 
 
-def groups(resources: Iterable[Resource]) -> Object:
+def api_group_list(resources: Iterable[Resource]) -> Object:
     """Return the document for /apis, which lists every API group with its versions."""
-    found: dict[str, list[str]] = {}
-    for group, version in [*((r.group, r.version) for r in resources), *((g, "v1") for g, _, _ in REVIEWS)]:
-        if group and version not in found.setdefault(group, []):
-            found[group].append(version)
-    return {"kind": "APIGroupList", "apiVersion": "v1", "groups": [_group_entry(n, v) for n, v in found.items()]}
+    group_versions = [(resource.group, resource.version) for resource in resources]
+    group_versions += [(review.group, "v1") for review in REVIEWS]
+
+    versions_by_group: dict[str, list[str]] = {}
+    for group, version in group_versions:
+        if not group:
+            continue  # the core group is described under /api
+        versions = versions_by_group.setdefault(group, [])
+        if version not in versions:
+            versions.append(version)
+
+    entries = [_group_entry(group, versions) for group, versions in versions_by_group.items()]
+    return {"kind": "APIGroupList", "apiVersion": "v1", "groups": entries}
 
 
-def group(resources: Iterable[Resource], name: str) -> Object | None:
+def _group_entry(group: str, versions: list[str]) -> Object:
+    version_entries = [{"groupVersion": f"{group}/{version}", "version": version} for version in versions]
+    return {"name": group, "versions": version_entries, "preferredVersion": version_entries[0]}
+
+
+def api_group(resources: Iterable[Resource], group: str) -> Object | None:
     """Return the document for /apis/GROUP, or None if there is no such group."""
-    listed: list[Object] = groups(resources)["groups"]
-    found = next((g for g in listed if g["name"] == name), None)
-    return {"kind": "APIGroup", "apiVersion": "v1"} | found if found else None
+    entries: list[Object] = api_group_list(resources)["groups"]
+    for entry in entries:
+        if entry["name"] == group:
+            return {"kind": "APIGroup", "apiVersion": "v1"} | entry
+    return None
 
 
-def resource_list(resources: Iterable[Resource], group_name: str, version: str) -> Object | None:
+def api_resource_list(resources: Iterable[Resource], group: str, version: str) -> Object | None:
     """Return the document for /api/v1 or /apis/GROUP/VERSION, or None if no resource is served there."""
-    listed: list[Object] = []
+    entries: list[Object] = []
     for resource in resources:
-        if (resource.group, resource.version) == (group_name, version):
-            listed += _resource_entries(resource)
-    listed += [
-        {"name": plural, "singularName": kind.lower(), "namespaced": False, "kind": kind, "verbs": ["create"]}
-        for of, plural, kind in REVIEWS
-        if of == group_name and version == "v1"
-    ]
-    if not listed:
+        if resource.group == group and resource.version == version:
+            entries.append(_resource_entry(resource))
+            entries += [_subresource_entry(resource, subresource) for subresource in _subresources_of(resource)]
+    for review in REVIEWS:
+        if review.group == group and version == "v1":
+            entries.append(_review_entry(review))
+    if not entries:
         return None
-    name = f"{group_name}/{version}" if group_name else version
-    return {"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": name, "resources": listed}
+    group_version = f"{group}/{version}" if group else version
+    return {"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": group_version, "resources": entries}
 
 
-def version(git_version: str) -> Object:
-    """Return the document for /version."""
+def _resource_entry(resource: Resource) -> Object:
+    entry: Object = {
+        "name": resource.plural,
+        "singularName": singular(resource),
+        "namespaced": resource.namespaced,
+        "kind": resource.kind,
+        "verbs": list(_RESOURCE_VERBS),
+    }
+    if resource.short_names:
+        entry["shortNames"] = list(resource.short_names)
+    if resource.categories:
+        entry["categories"] = list(resource.categories)
+    return entry
+
+
+def _subresources_of(resource: Resource) -> list[_Subresource]:
+    subresources = []
+    if resource.has_status:
+        subresources.append(_Subresource("status", resource.kind, _READ_AND_UPDATE_VERBS))
+    if resource.scale is not None:
+        subresources.append(_SCALE)
+    # A CRD may reuse the name of a built-in kind.
+    if not resource.is_custom:
+        subresources += _SUBRESOURCES_BY_KIND.get(resource.kind, ())
+    return subresources
+
+
+def _subresource_entry(resource: Resource, subresource: _Subresource) -> Object:
+    entry: Object = {
+        "name": f"{resource.plural}/{subresource.name}",
+        "singularName": "",
+        "namespaced": resource.namespaced,
+        "kind": subresource.kind,
+        "verbs": list(subresource.verbs),
+    }
+    if subresource.version:
+        entry["group"] = subresource.group
+        entry["version"] = subresource.version
+    return entry
+
+
+def _review_entry(review: ReviewResource) -> Object:
+    return {
+        "name": review.plural,
+        "singularName": review.kind.lower(),
+        "namespaced": False,
+        "kind": review.kind,
+        "verbs": ["create"],
+    }
+
+
+def version_info(git_version: str) -> Object:
+    """Return the document for /version. ``git_version`` is a Kubernetes version such as ``v1.36.3``."""
     major, minor, _ = git_version.removeprefix("v").split(".", 2)
     return {
         "major": major,
@@ -84,79 +178,52 @@ def version(git_version: str) -> Object:
 
 def openapi_index(resources: Iterable[Resource]) -> Object:
     """Return the document for /openapi/v3, which links to the document of each group and version."""
-    prefixes = dict.fromkeys(r.prefix for r in resources)
-    return {"paths": {p.lstrip("/"): {"serverRelativeURL": f"/openapi/v3{p}?hash=0"} for p in prefixes}}
+    links = {}
+    for resource in resources:
+        prefix = resource.path_prefix
+        links[prefix.lstrip("/")] = {"serverRelativeURL": f"/openapi/v3{prefix}?hash=0"}
+    return {"paths": links}
 
 
-def openapi(resources: Iterable[Resource], prefix: str) -> Object | None:
-    """Return the OpenAPI document of the group and version at ``prefix``, or None if no resource is served there.
+def openapi_document(resources: Iterable[Resource], prefix: str) -> Object | None:
+    """Return the OpenAPI document for a prefix such as ``/apis/apps/v1``, or None if no resource is served there.
 
-    It declares that each resource's PATCH accepts ``fieldValidation``, and holds the schemas of custom resources for
+    It declares that each resource's PATCH accepts ``fieldValidation``, and has the schemas of custom resources for
     `kubectl explain`. Built-in kinds have no schema here; kubectl knows their merge keys itself.
     """
     paths: dict[str, Any] = {}
     schemas: dict[str, Any] = {}
     for resource in resources:
-        if resource.prefix != prefix:
+        if resource.path_prefix != prefix:
             continue
         scope = "/namespaces/{namespace}" if resource.namespaced else ""
-        paths[f"{prefix}{scope}/{resource.plural}/{{name}}"] = _operations(resource)
-        kind = _gvk(resource)
+        paths[f"{prefix}{scope}/{resource.plural}/{{name}}"] = _openapi_operations(resource)
         schema: Mapping[str, Any] = resource.schema or {"type": "object"}
-        schemas[f"{resource.group or 'core'}.{resource.version}.{resource.kind}"] = {
-            **schema,
-            "x-kubernetes-group-version-kind": [kind],
-        }
+        schemas[_schema_name(resource)] = {**schema, "x-kubernetes-group-version-kind": [_group_version_kind(resource)]}
     if not paths:
         return None
     info = {"title": "Kubernetes", "version": "sandbox"}
     return {"openapi": "3.0.0", "info": info, "paths": paths, "components": {"schemas": schemas}}
 
 
-def _gvk(resource: Resource) -> dict[str, str]:
+def _schema_name(resource: Resource) -> str:
+    return f"{resource.group or 'core'}.{resource.version}.{resource.kind}"
+
+
+def _group_version_kind(resource: Resource) -> dict[str, str]:
     return {"group": resource.group, "version": resource.version, "kind": resource.kind}
 
 
-def _operations(resource: Resource) -> Object:
+def _openapi_operations(resource: Resource) -> Object:
     """Return the OpenAPI description of GET and PATCH on one object of the resource."""
-    names = ("fieldManager", "fieldValidation", "dryRun")
-    parameters = [{"name": n, "in": "query", "schema": {"type": "string"}} for n in names]
-    media = {f"application/{kind}-patch+json": {"schema": {"type": "object"}} for kind in ("json", "merge")}
-    ref = {"$ref": f"#/components/schemas/{resource.group or 'core'}.{resource.version}.{resource.kind}"}
-    answers = {"200": {"description": "OK", "content": {"application/json": {"schema": ref}}}}
-    common = {"x-kubernetes-group-version-kind": _gvk(resource), "responses": answers}
-    patch = {"x-kubernetes-action": "patch", "parameters": parameters, "requestBody": {"content": media}}
-    return {"get": common | {"x-kubernetes-action": "get"}, "patch": common | patch}
+    schema_reference = {"$ref": f"#/components/schemas/{_schema_name(resource)}"}
+    responses = {"200": {"description": "OK", "content": {"application/json": {"schema": schema_reference}}}}
+    shared_fields = {"x-kubernetes-group-version-kind": _group_version_kind(resource), "responses": responses}
 
-
-def _group_entry(name: str, listed: list[str]) -> Object:
-    found = [{"groupVersion": f"{name}/{v}", "version": v} for v in listed]
-    return {"name": name, "versions": found, "preferredVersion": found[0]}
-
-
-def _resource_entries(resource: Resource) -> list[Object]:
-    """Return the discovery entries of a resource and its subresources."""
-    base: Object = {"name": resource.plural, "singularName": singular(resource), "namespaced": resource.namespaced}
-    base |= {"kind": resource.kind, "verbs": list(VERBS)}
-    if resource.short:
-        base["shortNames"] = list(resource.short)
-    if resource.categories:
-        base["categories"] = list(resource.categories)
-    listed = [base]
-    if resource.status:
-        listed.append(_subresource_entry(resource, "status", resource.kind, ["get", "patch", "update"]))
-    if resource.scale is not None:
-        scale = {"group": "autoscaling", "version": "v1"}
-        listed.append(_subresource_entry(resource, "scale", "Scale", ["get", "patch", "update"]) | scale)
-    for name, group_name, of_version, kind in () if resource.custom else _SUBRESOURCES.get(resource.kind, ()):
-        verbs = ["get", "patch", "update"] if name == "approval" else ["create"]
-        listed.append(
-            _subresource_entry(resource, name, kind, verbs)
-            | ({"group": group_name, "version": of_version} if of_version else {})
-        )
-    return listed
-
-
-def _subresource_entry(resource: Resource, name: str, kind: str, verbs: list[str]) -> Object:
-    full = f"{resource.plural}/{name}"
-    return {"name": full, "singularName": "", "namespaced": resource.namespaced, "kind": kind, "verbs": verbs}
+    parameter_names = ("fieldManager", "fieldValidation", "dryRun")
+    parameters = [{"name": name, "in": "query", "schema": {"type": "string"}} for name in parameter_names]
+    patch_bodies = {
+        f"application/{patch_type}-patch+json": {"schema": {"type": "object"}} for patch_type in ("json", "merge")
+    }
+    patch_fields = {"x-kubernetes-action": "patch", "parameters": parameters, "requestBody": {"content": patch_bodies}}
+    return {"get": shared_fields | {"x-kubernetes-action": "get"}, "patch": shared_fields | patch_fields}

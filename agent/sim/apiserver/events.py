@@ -1,10 +1,14 @@
-"""Converts Events between their two API versions: ``v1``, in which they are stored, and ``events.k8s.io/v1``."""
+"""Converts Events between their two API versions, which have different names for some fields.
+
+Kubernetes serves the same Events under ``v1`` and under ``events.k8s.io/v1``. The simulated API server stores them all
+in the ``v1`` form, and converts them when a client reads or writes the other version.
+"""
 
 from typing import Final
 
 from agent.sim.apiserver.resources import Object, Resource
 
-_NAMES: Final = {
+_EVENTS_API_FIELD_NAMES: Final = {
     "involvedObject": "regarding",
     "message": "note",
     "source": "deprecatedSource",
@@ -14,23 +18,23 @@ _NAMES: Final = {
     "reportingComponent": "reportingController",
 }
 """Maps a field's name in ``v1`` to its name in ``events.k8s.io/v1``."""
-_CORE: Final = {new: old for old, new in _NAMES.items()}
+_CORE_FIELD_NAMES: Final = {events_name: core_name for core_name, events_name in _EVENTS_API_FIELD_NAMES.items()}
 
 
 def is_alternate_version(resource: Resource) -> bool:
-    """Return whether the resource is a second view of objects stored under another one, as events.k8s.io is."""
+    """Return whether the resource is ``events.k8s.io/v1``, the only one whose objects are stored under another."""
     return bool(resource.stored_as)
 
 
-def shown(resource: Resource, obj: Object) -> Object:
-    """Convert a stored ``v1`` Event to its form in events.k8s.io."""
-    return _renamed(obj, _NAMES) | {"apiVersion": resource.api_version}
+def from_stored_form(resource: Resource, event: Object) -> Object:
+    """Return a stored ``v1`` Event in the form of ``resource``, the alternate version. The copy is shallow."""
+    return _rename_fields(event, _EVENTS_API_FIELD_NAMES) | {"apiVersion": resource.api_version}
 
 
-def stored(obj: Object) -> Object:
-    """Convert an Event from events.k8s.io to the ``v1`` form in which it is stored."""
-    return _renamed(obj, _CORE) | {"apiVersion": "v1"}
+def to_stored_form(event: Object) -> Object:
+    """Return an Event from ``events.k8s.io/v1`` in the ``v1`` form. The copy is shallow."""
+    return _rename_fields(event, _CORE_FIELD_NAMES) | {"apiVersion": "v1"}
 
 
-def _renamed(obj: Object, names: dict[str, str]) -> Object:
-    return {names.get(key, key): value for key, value in obj.items()}
+def _rename_fields(event: Object, new_names: dict[str, str]) -> Object:
+    return {new_names.get(field, field): value for field, value in event.items()}

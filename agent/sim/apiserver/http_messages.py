@@ -1,4 +1,8 @@
-"""Requests and responses as plain values, and the parsing of request paths."""
+"""The requests and responses of the simulated API server, and the parsing of request paths.
+
+They are plain values without a socket, so that tests can call the API within their own process. ``https_server``
+converts between them and HTTP.
+"""
 
 from collections.abc import Callable, Mapping
 from datetime import datetime
@@ -13,13 +17,19 @@ from agent.sim.apiserver.status_errors import bad_request, no_such_path
 
 JSON: Final = "application/json"
 MASTERS: Final = "system:masters"
+"""The group whose members may do everything, regardless of RBAC."""
 AUTHENTICATED: Final = "system:authenticated"
+"""The group of every user who is not anonymous."""
+
+_NAMESPACE_SUBRESOURCES: Final = frozenset({"status", "finalize"})
+_MAX_TARGET_SEGMENTS: Final = 3
+"""After the API version and the namespace, a path has at most ``PLURAL/NAME/SUBRESOURCE``."""
 
 Clock = Callable[[], datetime]
 
 
 class AuthenticatedUser(msgspec.Struct, frozen=True):
-    """The user who makes a request."""
+    """The user who makes a request, as in Kubernetes' UserInfo."""
 
     name: str
     groups: tuple[str, ...] = ()
@@ -32,7 +42,7 @@ ADMIN: Final = AuthenticatedUser("kubernetes-admin", (MASTERS, AUTHENTICATED))
 
 
 class ApiRequest(msgspec.Struct, frozen=True):
-    """One request. ``user`` comes from the client certificate; if it is None, the Authorization header decides."""
+    """An HTTP request to the API."""
 
     method: str
     path: str
@@ -41,34 +51,34 @@ class ApiRequest(msgspec.Struct, frozen=True):
     content_type: str = JSON
     accept: str = JSON
     authorization: str = ""
+    """The Authorization header. It is only used if ``user`` is None."""
     user: AuthenticatedUser | None = None
+    """The user in the verified client certificate, or the one that a caller within the process acts as."""
 
     @property
-    def dry(self) -> bool:
-        """Whether this is a dry run, which stores nothing."""
+    def is_dry_run(self) -> bool:
         return self.query.get("dryRun") == "All"
 
     @property
-    def watch(self) -> bool:
-        """Whether this is a watch request."""
+    def is_watch(self) -> bool:
         return self.query.get("watch") in {"true", "1"}
 
     @property
-    def media(self) -> str:
-        """The content type without its parameters."""
+    def media_type(self) -> str:
+        """The content type without parameters such as ``charset``."""
         return self.content_type.partition(";")[0].strip()
 
     def json(self) -> Any:  # noqa: ANN401 - any JSON value
-        """Return the decoded body. Raises a refusal (400) if it is neither JSON nor an object in protobuf."""
+        """Return the body as decoded JSON, even if it was sent as protobuf. Raises StatusError (400) if malformed."""
         try:
-            if self.media == protobuf.MEDIA:
+            if self.media_type == protobuf.MEDIA:
                 return protobuf.decoded(self.body)
             return msgspec.json.decode(self.body)
         except (msgspec.DecodeError, RecursionError, ValueError) as error:
             raise bad_request(f"the object provided is unrecognized: {error}") from error
 
     def object(self) -> Object:
-        """Return the body as an object, empty if there is no body. Raises a refusal (400) if it is not an object."""
+        """Return the body as an object, empty if there is no body. Raises StatusError (400) if it is not an object."""
         decoded = self.json() if self.body.strip() else {}
         if not isinstance(decoded, dict):
             raise bad_request("the object provided is unrecognized (must be of type Object)")
@@ -76,50 +86,74 @@ class ApiRequest(msgspec.Struct, frozen=True):
 
 
 class ApiResponse(msgspec.Struct, frozen=True):
-    """The response to a request."""
+    """The response to any request other than a watch."""
 
     code: int
     body: bytes
     content_type: str = JSON
     retry_after_seconds: int | None = None
+    """The value of the Retry-After header, or None to send no such header."""
 
 
-def answer(value: Any, code: int = 200) -> ApiResponse:  # noqa: ANN401 - any JSON value
-    """Return a response with the value as its JSON body."""
+def json_response(value: Any, code: int = 200) -> ApiResponse:  # noqa: ANN401 - any JSON value
     return ApiResponse(code, msgspec.json.encode(value))
 
 
 class RequestTarget(msgspec.Struct, frozen=True):
-    """The target of a request: a collection, one object (if ``name`` is set), or a subresource of an object."""
+    """What a request's path addresses: a collection, an object, or a subresource of an object."""
 
     resource: Resource
     namespace: str = ""
+    """Empty for a cluster-scoped resource, and for a collection across all namespaces."""
     name: str = ""
+    """Empty for a collection."""
     subresource: str = ""
 
 
-Served = Mapping[tuple[str, str, str], Resource]
+ServedResources = Mapping[tuple[str, str, str], Resource]
 """Resources by group, version and plural."""
 
 
-def locate(path: str, served: Served) -> RequestTarget:
-    """Parse a path below /api or /apis into its target.
+def parse_resource_path(path: str, served: ServedResources) -> RequestTarget:
+    """Return the target of a path such as ``/apis/apps/v1/namespaces/shop/deployments/web/scale``.
 
-    Raises:
-        Refusal: 404, if no served resource has such a path.
+    The path must begin with ``/api/VERSION`` or ``/apis/GROUP/VERSION``. Raises StatusError (404) if no served resource
+    has such a path. Whether the subresource exists is not checked.
     """
-    parts = [unquote(part) for part in path.strip("/").split("/")]
-    group = "" if parts[0] == "api" else parts[1]
-    rest = parts[2:] if parts[0] == "api" else parts[3:]
-    version = parts[1] if parts[0] == "api" else parts[2]
+    all_segments = [unquote(segment) for segment in path.strip("/").split("/")]
+    if all_segments[0] == "api":
+        group = ""
+        _, version, *segments = all_segments
+    else:
+        _, group, version, *segments = all_segments
+
     namespace = ""
-    # /namespaces/x and its subresources address the Namespace itself; other longer paths address objects in it.
-    if len(rest) > 2 and rest[0] == "namespaces" and rest[2] not in {"status", "finalize"}:  # noqa: PLR2004
-        namespace, rest = rest[1], rest[2:]
-    resource = served.get((group, version, rest[0] if rest else ""))
-    if resource is None or len(rest) > 3 or (namespace and not resource.namespaced):  # noqa: PLR2004
+    if _is_within_namespace(segments):
+        _, namespace, *segments = segments
+
+    if len(segments) > _MAX_TARGET_SEGMENTS:
         raise no_such_path()
-    name, subresource = [*rest[1:], "", ""][:2]
+    missing_segments = [""] * (_MAX_TARGET_SEGMENTS - len(segments))
+    plural, name, subresource = segments + missing_segments
+
+    resource = served.get((group, version, plural))
+    if resource is None:
+        raise no_such_path()
+    if namespace and not resource.namespaced:
+        raise no_such_path()
+    # A collection can be addressed across all namespaces, but a single object cannot.
     if name and resource.namespaced and not namespace:
         raise no_such_path()
     return RequestTarget(resource, namespace, name, subresource)
+
+
+def _is_within_namespace(segments: list[str]) -> bool:
+    """Return whether the segments after the API version address objects in a namespace, as ``namespaces/x/pods`` does.
+
+    ``namespaces/x`` and ``namespaces/x/status`` address the Namespace object itself.
+    """
+    match segments:
+        case ["namespaces", _, next_segment, *_]:
+            return next_segment not in _NAMESPACE_SUBRESOURCES
+        case _:
+            return False

@@ -1,21 +1,26 @@
-"""Applies patches: JSON merge patch (RFC 7386), JSON patch (RFC 6902) and strategic merge patch.
+"""Applies the three kinds of patch that the simulated API server accepts.
 
-Strategic merge patch is Kubernetes' own. It merges lists of objects by a key that depends on the field
-(kubernetes.io/docs/tasks/manage-kubernetes-objects/update-api-object-kubectl-patch). The real API server takes the keys
-from its Go types; here they are in a table.
+* A JSON merge patch (RFC 7386) is a partial object. It replaces lists as a whole, and null deletes a field.
+* A strategic merge patch is Kubernetes' extension of that. It merges some lists item by item, for example containers by
+  their name, and has directives whose keys begin with ``$``. kube-apiserver takes the lists' merge keys from its Go
+  types; here they are in ``_MERGE_KEY_BY_FIELD``.
+* A JSON patch (RFC 6902) is a list of operations, each with a path.
+
+Source: kubernetes.io/docs/tasks/manage-kubernetes-objects/update-api-object-kubectl-patch.
 """
 
 import copy
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from agent.sim.apiserver.status_errors import bad_request, unprocessable
+from agent.sim.apiserver.status_errors import bad_request, patch_failed
 
+# The content types of the three kinds of patch.
 MERGE: Final = "application/merge-patch+json"
 JSON_PATCH: Final = "application/json-patch+json"
 STRATEGIC: Final = "application/strategic-merge-patch+json"
 
-_MERGE_KEYS: Final[Mapping[str, str]] = {
+_MERGE_KEY_BY_FIELD: Final[Mapping[str, str]] = {
     "containers": "name",
     "initContainers": "name",
     "ephemeralContainers": "name",
@@ -33,13 +38,15 @@ _MERGE_KEYS: Final[Mapping[str, str]] = {
     "addresses": "type",
     "podIPs": "ip",
 }
-_PRIMITIVE: Final = frozenset({"finalizers"})
+"""For each list of objects that is merged, the field that identifies an item. It applies in every kind."""
+_MERGED_PRIMITIVE_LISTS: Final = frozenset({"finalizers"})
 """Lists of plain values that are merged rather than replaced."""
-_DIRECTIVE: Final = "$patch"
+_PATCH_DIRECTIVE: Final = "$patch"
+"""Its value ``replace`` replaces the enclosing object or list, and ``delete`` deletes the enclosing list item."""
 
 
 def merge(target: Any, patch: Any) -> Any:  # noqa: ANN401 - any JSON value
-    """Return the target with a JSON merge patch (RFC 7386) applied. The target itself is not changed."""
+    """Return the target with a JSON merge patch applied. The result shares its unchanged parts with the target."""
     if not isinstance(patch, dict):
         return patch
     merged = dict(target) if isinstance(target, dict) else {}
@@ -52,71 +59,79 @@ def merge(target: Any, patch: Any) -> Any:  # noqa: ANN401 - any JSON value
 
 
 def strategic(target: Any, patch: Any) -> Any:  # noqa: ANN401 - any JSON value
-    """Return the target with a strategic merge patch applied. The target itself is not changed."""
+    """Return the target with a strategic merge patch applied. The result shares its unchanged parts with the target."""
     if not isinstance(patch, dict):
         return patch
-    if patch.get(_DIRECTIVE) == "replace":
-        return {k: v for k, v in patch.items() if k != _DIRECTIVE}
+    if patch.get(_PATCH_DIRECTIVE) == "replace":
+        return {key: value for key, value in patch.items() if key != _PATCH_DIRECTIVE}
+
     merged = dict(target) if isinstance(target, dict) else {}
     if "$retainKeys" in patch:
-        merged = {k: v for k, v in merged.items() if k in patch["$retainKeys"]}
+        merged = {key: value for key, value in merged.items() if key in patch["$retainKeys"]}
     for key, value in patch.items():
         if key.startswith("$deleteFromPrimitiveList/"):
-            field = key.partition("/")[2]
-            merged[field] = [v for v in merged.get(field) or () if v not in value]
+            _, _, field = key.partition("/")
+            merged[field] = [item for item in merged.get(field) or () if item not in value]
         elif key.startswith("$"):
-            continue
+            continue  # the other directives are handled above, or in ``_merge_list``
         elif value is None:
             merged.pop(key, None)
         elif isinstance(value, list):
-            merged[key] = _merge_list(key, merged.get(key), value, patch)
+            merged[key] = _merge_list(key, merged.get(key) or (), value, parent_patch=patch)
         else:
             merged[key] = strategic(merged.get(key), value)
     return merged
 
 
-def _merge_list(field: str, target: Any, patch: list[Any], around: Mapping[str, Any]) -> list[Any]:  # noqa: ANN401
+def _merge_list(
+    field: str, target_items: Sequence[Any], patch_items: list[Any], parent_patch: Mapping[str, Any]
+) -> list[Any]:
     """Return a list field with a strategic merge patch applied; a list that cannot be merged is replaced.
 
-    ``around`` is the patch of the enclosing object, whose ``$setElementOrder`` may order the result.
+    ``parent_patch`` is the patch of the enclosing object, whose ``$setElementOrder`` may order the result.
     """
-    if field in _PRIMITIVE:
-        existing = list(target or ())
-        return existing + [v for v in patch if v not in existing]
-    key = _merge_key(field, patch, target or ())
-    if not key:
-        return patch
-    if any(isinstance(v, dict) and v.get(_DIRECTIVE) == "replace" for v in patch):
-        return [v for v in patch if _DIRECTIVE not in v]
-    merged: dict[Any, Any] = {v.get(key): v for v in target or ()}
-    for value in patch:
-        name = value.get(key)
-        if value.get(_DIRECTIVE) == "delete":
-            merged.pop(name, None)
+    if field in _MERGED_PRIMITIVE_LISTS:
+        existing_items = list(target_items)
+        return existing_items + [item for item in patch_items if item not in existing_items]
+    merge_key = _merge_key(field, [*patch_items, *target_items])
+    if merge_key is None:
+        return patch_items
+
+    # There is a merge key only if all items are objects.
+    if any(item.get(_PATCH_DIRECTIVE) == "replace" for item in patch_items):
+        return [item for item in patch_items if _PATCH_DIRECTIVE not in item]
+    items_by_key: dict[Any, Any] = {item.get(merge_key): item for item in target_items}
+    for item in patch_items:
+        key = item.get(merge_key)
+        if item.get(_PATCH_DIRECTIVE) == "delete":
+            items_by_key.pop(key, None)
         else:
-            merged[name] = strategic(merged.get(name), value)
-    order = [o.get(key) for o in around.get(f"$setElementOrder/{field}") or ()]
-    places = {name: place for place, name in enumerate(order)}
-    return sorted(merged.values(), key=lambda v: places.get(v.get(key), len(places))) if order else [*merged.values()]
+            items_by_key[key] = strategic(items_by_key.get(key), item)
+
+    merged_items = list(items_by_key.values())
+    element_order = parent_patch.get(f"$setElementOrder/{field}")
+    if element_order:
+        positions = {item.get(merge_key): position for position, item in enumerate(element_order)}
+        # Items that the directive does not list go to the end.
+        merged_items.sort(key=lambda item: positions.get(item.get(merge_key), len(positions)))
+    return merged_items
 
 
-def _merge_key(field: str, patch: Sequence[Any], target: Sequence[Any]) -> str:
-    """Return the merge key of a list field, or an empty string if it has none.
-
-    The key of ``ports`` depends on whether they are a container's or a Service's.
-    """
-    elements = [*patch, *target]
-    if not all(isinstance(v, dict) for v in elements):
-        return ""
+def _merge_key(field: str, items: Sequence[Any]) -> str | None:
+    """Return the field that identifies the items of a list, or None if the list is not merged item by item."""
+    if not all(isinstance(item, dict) for item in items):
+        return None
     if field == "ports":
-        return "containerPort" if any("containerPort" in v for v in elements) else "port"
-    return _MERGE_KEYS.get(field, "")
+        # Both containers and Services have ports, with different keys.
+        is_container = any("containerPort" in item for item in items)
+        return "containerPort" if is_container else "port"
+    return _MERGE_KEY_BY_FIELD.get(field)
 
 
 def json_patch(target: Any, operations: Any) -> Any:  # noqa: ANN401 - any JSON value
-    """Return a copy of the target with a JSON patch (RFC 6902) applied.
+    """Return a copy of the target with a JSON patch applied.
 
-    Raises a refusal (422) if an operation cannot be applied or a ``test`` fails.
+    Raises StatusError (422) if an operation cannot be applied or a ``test`` fails.
     """
     if not isinstance(operations, list):
         raise bad_request("a JSON patch is a list of operations")
@@ -125,55 +140,72 @@ def json_patch(target: Any, operations: Any) -> Any:  # noqa: ANN401 - any JSON 
         try:
             document = _apply_operation(document, operation)
         except (KeyError, IndexError, ValueError, TypeError) as error:
-            raise unprocessable(f"the JSON patch operation {operation} cannot be carried out: {error}") from error
+            raise patch_failed(f"the JSON patch operation {operation} cannot be carried out: {error}") from error
     return document
 
 
 def _apply_operation(document: Any, operation: dict[str, Any]) -> Any:  # noqa: ANN401 - any JSON value
-    """Apply one JSON patch operation, in place where possible, and return the resulting document."""
-    kind, path = operation["op"], _parse_pointer(operation["path"])
-    if kind == "test":
+    """Apply one JSON patch operation, in place where possible, and return the resulting document.
+
+    A missing field or a path that leads nowhere raises one of the built-in errors that ``json_patch`` catches.
+    """
+    name = operation["op"]
+    path = _parse_pointer(operation["path"])
+    if name == "test":
         if _value_at(document, path) != operation.get("value"):
             raise ValueError("the test failed")
         return document
-    if kind == "remove":
+    if name == "remove":
         _pop_at(document, path)
         return document
-    if kind in {"move", "copy"}:
+    if name in {"move", "copy"}:
         source = _parse_pointer(operation["from"])
-        value = _pop_at(document, source) if kind == "move" else copy.deepcopy(_value_at(document, source))
+        if name == "move":
+            value = _pop_at(document, source)
+        else:
+            value = copy.deepcopy(_value_at(document, source))
         return _insert_at(document, path, value)
-    if kind == "replace":
-        if not path:
-            return operation["value"]
-        # Unlike RFC 6902, Kubernetes allows replacing a member that does not exist.
-        parent = _value_at(document, path[:-1])
-        parent[_index(parent, path[-1])] = operation["value"]
-        return document
-    if kind == "add":
+    if name == "replace":
+        return _replace_at(document, path, operation)
+    if name == "add":
         return _insert_at(document, path, operation["value"])
-    raise ValueError(f"{kind!r} is no operation")
+    raise ValueError(f"{name!r} is no operation")
 
 
-def _parse_pointer(text: str) -> list[str]:
-    if text and not text.startswith("/"):
-        raise ValueError(f"{text!r} does not begin with a slash")
-    return [part.replace("~1", "/").replace("~0", "~") for part in text.split("/")[1:]]
+def _parse_pointer(pointer: str) -> list[str]:
+    """Return the unescaped steps of a JSON pointer (RFC 6901). No steps means the whole document."""
+    if pointer and not pointer.startswith("/"):
+        raise ValueError(f"{pointer!r} does not begin with a slash")
+    steps = pointer.split("/")[1:]
+    # The RFC requires this order, so that ``~01`` becomes ``~1`` and not ``/``.
+    return [step.replace("~1", "/").replace("~0", "~") for step in steps]
 
 
-def _index(parent: Any, step: str) -> str | int:  # noqa: ANN401 - any JSON value
+def _key_or_index(parent: object, step: str) -> str | int:
     return int(step) if isinstance(parent, list) else step
 
 
 def _value_at(document: Any, path: list[str]) -> Any:  # noqa: ANN401 - any JSON value
+    value = document
     for step in path:
-        document = document[_index(document, step)]
-    return document
+        value = value[_key_or_index(value, step)]
+    return value
 
 
 def _pop_at(document: Any, path: list[str]) -> Any:  # noqa: ANN401 - any JSON value
+    """Remove the value at the path from the document, and return that value."""
     parent = _value_at(document, path[:-1])
-    return parent.pop(_index(parent, path[-1]))
+    return parent.pop(_key_or_index(parent, path[-1]))
+
+
+def _replace_at(document: Any, path: list[str], operation: dict[str, Any]) -> Any:  # noqa: ANN401 - any JSON value
+    """Put the operation's value at the path and return the document. With an empty path it replaces the document."""
+    if not path:
+        return operation["value"]
+    # Unlike RFC 6902, Kubernetes allows replacing a member that does not exist.
+    parent = _value_at(document, path[:-1])
+    parent[_key_or_index(parent, path[-1])] = operation["value"]
+    return document
 
 
 def _insert_at(document: Any, path: list[str], value: Any) -> Any:  # noqa: ANN401 - any JSON value
@@ -181,8 +213,11 @@ def _insert_at(document: Any, path: list[str], value: Any) -> Any:  # noqa: ANN4
     if not path:
         return value
     parent = _value_at(document, path[:-1])
-    if isinstance(parent, list):
-        parent.insert(len(parent) if path[-1] == "-" else int(path[-1]), value)
+    last_step = path[-1]
+    if not isinstance(parent, list):
+        parent[last_step] = value
+    elif last_step == "-":  # JSON pointer's name for the end of a list
+        parent.append(value)
     else:
-        parent[path[-1]] = value
+        parent.insert(int(last_step), value)
     return document

@@ -1,7 +1,18 @@
-"""Decodes objects that kubectl sends as protobuf, as `kubectl create deployment` does, into their JSON form.
+"""Decodes request bodies in protobuf into the JSON form that the rest of the simulated API server uses.
 
-Format: kubernetes.io/docs/reference/using-api/api-concepts/#protobuf-encoding. `protobuf.json` lists the fields and is
-written by tests/sim/apiserver/protobuf_fields.py. Responses are always JSON, which every client accepts.
+Some kubectl commands, such as `kubectl create deployment`, send built-in kinds as protobuf. Responses are always JSON,
+which every client accepts, so there is no encoder.
+
+Protobuf identifies a field only by its number. `protobuf.json`, which tests/sim/apiserver/protobuf_fields.py generates
+from Kubernetes' Go sources, has the JSON name and the type for each number:
+
+    "apps.DaemonSetSpec": {"1": "selector *meta.LabelSelector", "4": "minReadySeconds int", ...}
+
+A type is the name of another message, or one of the cases in ``_decode_value``. It can have a prefix: ``*`` for a Go
+pointer, ``[]`` for a list, or ``map`` and a space for a map with string keys.
+
+Format: kubernetes.io/docs/reference/using-api/api-concepts/#protobuf-encoding and
+protobuf.dev/programming-guides/encoding.
 """
 
 import base64
@@ -16,8 +27,8 @@ from agent.model.times import rfc3339
 from agent.sim.apiserver.resources import Object
 
 MEDIA: Final = "application/vnd.kubernetes.protobuf"
-_MAGIC: Final = b"k8s\x00"
-_PACKAGES: Final = {
+_MAGIC_PREFIX: Final = b"k8s\x00"
+_PACKAGE_BY_API_VERSION: Final = {
     "v1": "core",
     "apps/v1": "apps",
     "batch/v1": "batch",
@@ -26,107 +37,158 @@ _PACKAGES: Final = {
     "scheduling.k8s.io/v1": "scheduling",
     "authentication.k8s.io/v1": "authentication",
 }
-_VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
-_SIGN: Final = 1 << 63
+"""The first part of a message's name in `protobuf.json`. Keep it in step with ``PACKAGES`` in the generator."""
+
+# The field numbers of the messages that are not in `protobuf.json`. The envelope is Go's ``runtime.Unknown``.
+_ENVELOPE_TYPE_META: Final = 1
+_ENVELOPE_OBJECT: Final = 2
+_TYPE_META_API_VERSION: Final = 1
+_TYPE_META_KIND: Final = 2
+_MAP_ENTRY_KEY: Final = 1
+_MAP_ENTRY_VALUE: Final = 2
+_QUANTITY_TEXT: Final = 1
+_RAW_JSON: Final = 1
+_TIME_SECONDS: Final = 1
+_INT_OR_STRING_IS_STRING: Final = 1
+_INT_OR_STRING_INT: Final = 2
+_INT_OR_STRING_STRING: Final = 3
+
+# The wire types, which say how long a field's value is.
+_VARINT: Final = 0
+_FIXED64: Final = 1
+_LENGTH_PREFIXED: Final = 2
+_FIXED32: Final = 5
+_LENGTH_BY_WIRE_TYPE: Final = {_FIXED64: 8, _FIXED32: 4}
+
+_INT64_SIGN_BIT: Final = 1 << 63
+_MAX_VARINT_BYTES: Final = 10
 
 
 def decoded(body: bytes) -> Object:
     """Decode a Kubernetes object from protobuf. Raises ``ValueError`` if it is malformed or of an unknown kind."""
-    if not body.startswith(_MAGIC):
+    if not body.startswith(_MAGIC_PREFIX):
         raise ValueError("it does not begin as an object does")
-    envelope = dict(_fields(body[len(_MAGIC) :]))
-    about = dict(_fields(envelope.get(1, b"")))
-    version, kind = (about.get(number, b"").decode() for number in (1, 2))
-    name = f"{_PACKAGES.get(version, '')}.{kind}"
-    message = "meta.DeleteOptions" if kind == "DeleteOptions" else name
-    if message not in _messages():
-        raise ValueError(f"{version} {kind} is not known here as protobuf")
-    return {"apiVersion": version, "kind": kind} | _decode_message(message, envelope.get(2, b""))
+    envelope = dict(_read_fields(body.removeprefix(_MAGIC_PREFIX)))
+    type_meta = dict(_read_fields(envelope.get(_ENVELOPE_TYPE_META, b"")))
+    api_version = type_meta.get(_TYPE_META_API_VERSION, b"").decode()
+    kind = type_meta.get(_TYPE_META_KIND, b"").decode()
+
+    if kind == "DeleteOptions":
+        message_name = "meta.DeleteOptions"  # the same message in every API group
+    else:
+        message_name = f"{_PACKAGE_BY_API_VERSION.get(api_version, '')}.{kind}"
+    if message_name not in _field_table():
+        raise ValueError(f"{api_version} {kind} is not known here as protobuf")
+    fields = _decode_message(message_name, envelope.get(_ENVELOPE_OBJECT, b""))
+    return {"apiVersion": api_version, "kind": kind} | fields
 
 
 @cache
-def _messages() -> dict[str, dict[str, str]]:
+def _field_table() -> dict[str, dict[str, str]]:
     """Return the table in `protobuf.json`: for each message, the name and type of each field, by field number."""
-    found: dict[str, dict[str, str]] = json.loads(
-        resources.files("agent.sim.apiserver").joinpath("protobuf.json").read_bytes()
-    )
-    return found
+    table_file = resources.files("agent.sim.apiserver").joinpath("protobuf.json")
+    table: dict[str, dict[str, str]] = json.loads(table_file.read_bytes())
+    return table
 
 
-def _fields(data: bytes) -> Iterator[tuple[int, Any]]:
+def _read_fields(data: bytes) -> Iterator[tuple[int, Any]]:
     """Yield the number and raw value (an int or bytes) of each field of a protobuf message."""
-    at = 0
-    while at < len(data):
-        tag, at = _read_varint(data, at)
-        kind = tag & 7
-        if kind == _VARINT:
-            value, at = _read_varint(data, at)
-            yield tag >> 3, value - 2 * _SIGN if value >= _SIGN else value
+    offset = 0
+    while offset < len(data):
+        tag, offset = _read_varint(data, offset)
+        field_number = tag >> 3
+        wire_type = tag & 0b111
+
+        if wire_type == _VARINT:
+            value, offset = _read_varint(data, offset)
+            if value >= _INT64_SIGN_BIT:
+                value -= 2 * _INT64_SIGN_BIT  # a negative number, in two's complement
+            yield field_number, value
             continue
-        length = {_FIXED64: 8, _FIXED32: 4}.get(kind, 0)
-        if kind == _BYTES:
-            length, at = _read_varint(data, at)
-        elif not length:
-            raise ValueError(f"there is no wire type {kind}")
-        if at + length > len(data):
+
+        if wire_type == _LENGTH_PREFIXED:
+            length, offset = _read_varint(data, offset)
+        elif wire_type in _LENGTH_BY_WIRE_TYPE:
+            length = _LENGTH_BY_WIRE_TYPE[wire_type]
+        else:
+            raise ValueError(f"there is no wire type {wire_type}")
+        if offset + length > len(data):
             raise ValueError("it ends too early")
-        yield tag >> 3, data[at : at + length]
-        at += length
+        yield field_number, data[offset : offset + length]
+        offset += length
 
 
-def _read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """Read the varint at offset ``at``, and return its value and the offset after it."""
-    value = shift = 0
-    while at < len(data) and shift < 70:  # noqa: PLR2004 - a varint has at most ten bytes of seven bits
-        value |= (data[at] & 0x7F) << shift
-        at, shift = at + 1, shift + 7
-        if data[at - 1] < 0x80:  # noqa: PLR2004 - the high bit is clear in the last byte
-            return value, at
+def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Read the varint at the offset, and return its value and the offset after it.
+
+    Each byte has seven bits of the value, the lowest bits first. Its high bit is set if another byte follows.
+    """
+    value = 0
+    for index, byte in enumerate(data[offset : offset + _MAX_VARINT_BYTES]):
+        value |= (byte & 0x7F) << (7 * index)
+        is_last_byte = not byte & 0x80
+        if is_last_byte:
+            return value, offset + index + 1
     raise ValueError("it ends too early")
 
 
-def _decode_message(message: str, data: bytes) -> Object:
-    """Decode a protobuf message of the named type into its JSON form, skipping unknown fields."""
-    found: Object = {}
-    for number, value in _fields(data):
-        written = _messages()[message].get(str(number))
-        if written is None:
+def _decode_message(message_name: str, data: bytes) -> Object:
+    """Decode a protobuf message into its JSON form, skipping unknown fields."""
+    obj: Object = {}
+    for field_number, raw_value in _read_fields(data):
+        declaration = _field_table()[message_name].get(str(field_number))
+        if declaration is None:
             continue
-        name, _, kind = written.partition(" ")
-        if kind.startswith("map "):
-            entry = dict(_fields(value))
-            found.setdefault(name, {})[entry.get(1, b"").decode()] = _decode_value(kind[4:], entry.get(2, b""))
-        elif kind.startswith("[]"):
-            found.setdefault(name, []).append(_decode_value(kind[2:], value))
-        elif not name:
+        name, _, field_type = declaration.partition(" ")
+
+        # A map or a list is sent as the same field again and again, once for each entry.
+        if field_type.startswith("map "):
+            entry = dict(_read_fields(raw_value))
+            value = _decode_value(field_type.removeprefix("map "), entry.get(_MAP_ENTRY_VALUE, b""))
+            key = entry.get(_MAP_ENTRY_KEY, b"").decode()
+            obj.setdefault(name, {})[key] = value
+            continue
+        if field_type.startswith("[]"):
+            item = _decode_value(field_type.removeprefix("[]"), raw_value)
+            obj.setdefault(name, []).append(item)
+            continue
+
+        value = _decode_value(field_type.removeprefix("*"), raw_value)
+        is_pointer = field_type.startswith("*")
+        if not name:
             # An embedded Go struct has no name in JSON; its fields are inlined.
-            found |= _decode_value(kind.removeprefix("*"), value)
-        elif (item := _decode_value(kind.removeprefix("*"), value)) or kind.startswith("*") or isinstance(item, dict):
+            obj |= value
+        elif value or is_pointer or isinstance(value, dict):
             # Go encodes non-pointer fields even when they are unset, so their zero values are left out here.
-            found[name] = item
-    return found
+            obj[name] = value
+    return obj
 
 
-def _decode_value(kind: str, value: Any) -> Any:  # noqa: ANN401 - any JSON value
-    """Convert the raw value of a field of type ``kind`` into its JSON form."""
-    match kind:
+def _decode_value(value_type: str, raw_value: Any) -> Any:  # noqa: ANN401 - any JSON value
+    """Convert a field's raw value into its JSON form. ``value_type`` is a type in `protobuf.json`, without prefix."""
+    match value_type:
         case "int":
-            return value
+            return raw_value
         case "bool":
-            return bool(value)
+            return bool(raw_value)
         case "string":
-            return value.decode()
+            return raw_value.decode()
         case "bytes":
-            return base64.b64encode(value).decode()
+            return base64.b64encode(raw_value).decode()
         case "Quantity":
-            return dict(_fields(value)).get(1, b"").decode()
+            fields = dict(_read_fields(raw_value))
+            return fields.get(_QUANTITY_TEXT, b"").decode()
         case "Raw":
-            return json.loads(dict(_fields(value)).get(1) or b"null")
+            fields = dict(_read_fields(raw_value))
+            return json.loads(fields.get(_RAW_JSON) or b"null")
         case "Time":
-            seconds = dict(_fields(value)).get(1)
+            fields = dict(_read_fields(raw_value))
+            seconds = fields.get(_TIME_SECONDS)
             return rfc3339(datetime.fromtimestamp(seconds, UTC)) if seconds is not None else None
         case "IntOrString":
-            either = dict(_fields(value))
-            return either.get(3, b"").decode() if either.get(1) else either.get(2, 0)
+            fields = dict(_read_fields(raw_value))
+            if fields.get(_INT_OR_STRING_IS_STRING):
+                return fields.get(_INT_OR_STRING_STRING, b"").decode()
+            return fields.get(_INT_OR_STRING_INT, 0)
         case _:
-            return _decode_message(kind, value)
+            return _decode_message(value_type, raw_value)

@@ -1,4 +1,12 @@
-"""Handles API requests without sockets: authenticates, authorizes and routes each one."""
+"""The entry point of the simulated API server: authenticates, authorizes and routes each request.
+
+``ApiRouter`` uses no sockets, so tests can call it directly; ``https_server`` puts it behind HTTPS. It handles one
+request at a time, under the store's lock, so every request is atomic. Any step can reject a request by raising
+StatusError, which becomes the response.
+
+There are three kinds of path: resources (``/api/v1/pods``), reviews (``.../selfsubjectreviews``, which store nothing),
+and the server's description of itself (health, version, discovery and OpenAPI).
+"""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -26,24 +34,39 @@ from agent.sim.apiserver.http_messages import (
     AuthenticatedUser,
     Clock,
     RequestTarget,
-    answer,
-    locate,
+    json_response,
+    parse_resource_path,
 )
 from agent.sim.apiserver.object_writes import ObjectWriter
-from agent.sim.apiserver.pods import PodSubresources, success
+from agent.sim.apiserver.pods import PodSubresources, success_status
 from agent.sim.apiserver.resources import BY_KIND, Object
-from agent.sim.apiserver.selectors import exact_name, matcher
-from agent.sim.apiserver.status_errors import StatusError, bad_request, no_such_path, not_allowed, unsupported
+from agent.sim.apiserver.selectors import parse_selectors, required_name
+from agent.sim.apiserver.status_errors import (
+    StatusError,
+    bad_request,
+    method_not_allowed,
+    no_such_path,
+    unsupported_media_type,
+)
 from agent.sim.apiserver.store import RevisionStore, StoredObject, key_of
 from agent.sim.apiserver.watches import WatchStream
 
-_VERBS: Final = {"POST": "create", "PUT": "update", "PATCH": "patch"}
-_PATCHES: Final[dict[str, Callable[[Any, Any], Any]]] = {
+_VERB_BY_WRITE_METHOD: Final = {"POST": "create", "PUT": "update", "PATCH": "patch"}
+_PATCH_FUNCTION_BY_MEDIA_TYPE: Final[dict[str, Callable[[Any, Any], Any]]] = {
     patching.MERGE: patching.merge,
     patching.JSON_PATCH: patching.json_patch,
     patching.STRATEGIC: patching.strategic,
 }
-_HEALTH: Final = frozenset({"/healthz", "/livez", "/readyz"})
+_HEALTH_PATHS: Final = frozenset({"/healthz", "/livez", "/readyz"})
+_REVIEW_RESOURCES: Final = frozenset((review.group, review.plural) for review in discovery.REVIEWS)
+_SUBRESOURCES_BY_KIND: Final = {
+    "Pod": {"eviction", "binding"},
+    "ServiceAccount": {"token"},
+    "CertificateSigningRequest": {"approval"},
+}
+"""The subresources of built-in kinds, besides status and scale. Keep it in step with the table in ``discovery``."""
+_KINDS_RETURNED_ON_DELETE: Final = frozenset({"Pod", "Namespace", "ServiceAccount", "PersistentVolume"})
+"""For these kinds, kube-apiserver responds to a deletion with the object instead of a Status."""
 
 
 class ApiRouter:
@@ -70,242 +93,282 @@ class ApiRouter:
         self.clock = clock
         self._authenticator = Authenticator(self.store, clock)
         self._authorizer = Authorizer(self.store)
-        self._objects = ObjectWriter(self.store, clock, self.authority, seed)
-        self._pods = PodSubresources(self.store, clock, self._objects)
+        self._writer = ObjectWriter(self.store, clock, self.authority, seed)
+        self._pods = PodSubresources(self.store, clock, self._writer)
         self._reader = GetHandler(self.store, clock)
-        for obj in initial_objects.objects(server, self.authority.pem, cluster):
-            resource = BY_KIND[obj["kind"]]
-            target = RequestTarget(resource, obj["metadata"].get("namespace", ""))
-            self._objects.create(target, obj, ADMIN, ApiRequest("POST", ""))
+
+        for obj in initial_objects.new_cluster_objects(server, self.authority.pem, cluster):
+            target = RequestTarget(BY_KIND[obj["kind"]], obj["metadata"].get("namespace", ""))
+            self._writer.create(target, obj, ADMIN, ApiRequest("POST", ""))
 
     def handle(self, request: ApiRequest) -> ApiResponse | WatchStream:
         """Return the response to a request, or the event stream if it is a watch.
 
-        A refusal is returned as an error response, not raised.
+        A rejected request gets an error response; StatusError is not raised.
         """
         try:
             with self.store.changed:
-                return self._route(request, self._authenticator.user(request))
-        except StatusError as refusal:
-            return ApiResponse(refusal.code, refusal.body, retry_after_seconds=refusal.retry_after_seconds)
+                user = self._authenticator.authenticate(request)
+                return self._route(request, user)
+        except StatusError as error:
+            return ApiResponse(error.code, error.body, retry_after_seconds=error.retry_after_seconds)
 
     def _route(self, request: ApiRequest, user: AuthenticatedUser) -> ApiResponse | WatchStream:
         """Authorize a request and route it by path: to a review, to a resource, or to discovery and health."""
-        parts = request.path.strip("/").split("/")
-        review = parts[-1] if (parts[1:2], parts[3:]) in _REVIEW_PATHS and request.method == "POST" else ""
-        if review:
-            _check_body_type(request)
-            self._authorizer.check(user, AccessRequest("create", parts[1], review))
-            return subresources.review(self._authorizer, user, review, request)
-        if (parts[0] == "api" and len(parts) > 2) or (parts[0] == "apis" and len(parts) > 3):  # noqa: PLR2004
-            return self._route_resource(request, user, locate(request.path, self._objects.reactions.served))
-        self._authorizer.check(user, AccessRequest("get", path="/" + "/".join(parts)))
-        if request.method != "GET":
-            raise not_allowed()
-        return self._describe_server(parts)
+        segments = request.path.strip("/").split("/")
+        match segments:
+            case [_, group, _version, plural] if (group, plural) in _REVIEW_RESOURCES and request.method == "POST":
+                _check_body_type(request)
+                self._authorizer.check(user, AccessRequest("create", group, plural))
+                return subresources.handle_review(self._authorizer, user, plural, request)
+            case ["api", _version, _plural, *_] | ["apis", _, _version, _plural, *_]:
+                target = parse_resource_path(request.path, self._writer.effects.served)
+                return self._route_resource(request, user, target)
+            case _:
+                path = "/" + "/".join(segments)
+                self._authorizer.check(user, AccessRequest("get", path=path))
+                if request.method != "GET":
+                    raise method_not_allowed()
+                return self._describe_server(path)
 
-    def _describe_server(self, parts: list[str]) -> ApiResponse:
-        """Answer a GET for health, version, discovery or OpenAPI. Raises a refusal (404) for any other path."""
-        path = "/" + "/".join(parts)
-        if path in _HEALTH:
+    def _describe_server(self, path: str) -> ApiResponse:
+        """Respond to a GET for health, version, discovery or OpenAPI. Raises StatusError (404) for any other path."""
+        if path in _HEALTH_PATHS:
             return ApiResponse(200, b"ok", "text/plain; charset=utf-8")
         if path == "/openapi/v2":
             return ApiResponse(200, discovery.EMPTY_OPENAPI_V2, "application/octet-stream")
-        resources = list(self._objects.reactions.served.values())
-        found: Object | None = None
-        if path == "/version":
-            found = discovery.version(initial_objects.VERSION)
-        elif path == "/api":
-            found = discovery.versions(self.server.partition("://")[2])
-        elif path == "/apis":
-            found = discovery.groups(resources)
-        elif path == "/api/v1":
-            found = discovery.resource_list(resources, "", "v1")
-        elif path == "/openapi/v3":
-            found = discovery.openapi_index(resources)
-        elif path.startswith("/openapi/v3/"):
-            found = discovery.openapi(resources, path.removeprefix("/openapi/v3"))
-        elif parts[0] == "apis":
-            found = discovery.group(resources, parts[1]) if len(parts) == 2 else None  # noqa: PLR2004
-            found = found or (discovery.resource_list(resources, *parts[1:]) if len(parts) > 2 else None)  # noqa: PLR2004
-        if found is None:
+        document = self._discovery_document(path)
+        if document is None:
             raise no_such_path()
-        return answer(found)
+        return json_response(document)
+
+    def _discovery_document(self, path: str) -> Object | None:
+        """Return the JSON document about the server that is at this path, or None if there is none."""
+        resources = list(self._writer.effects.served.values())
+        match path.removeprefix("/").split("/"):
+            case ["version"]:
+                return discovery.version_info(initial_objects.KUBERNETES_VERSION)
+            case ["api"]:
+                _, _, address = self.server.partition("://")
+                return discovery.api_versions(address)
+            case ["api", "v1"]:
+                return discovery.api_resource_list(resources, "", "v1")
+            case ["apis"]:
+                return discovery.api_group_list(resources)
+            case ["apis", group]:
+                return discovery.api_group(resources, group)
+            case ["apis", group, version]:
+                return discovery.api_resource_list(resources, group, version)
+            case ["openapi", "v3"]:
+                return discovery.openapi_index(resources)
+            case ["openapi", "v3", *_]:
+                return discovery.openapi_document(resources, path.removeprefix("/openapi/v3"))
+            case _:
+                return None
 
     def _route_resource(
         self, request: ApiRequest, user: AuthenticatedUser, target: RequestTarget
     ) -> ApiResponse | WatchStream:
         """Authorize a request for a resource and pass it to the handler of its HTTP method."""
-        resource, sub = target.resource, target.subresource
-        if sub and not _has_subresource(target):
+        if target.subresource and not _has_subresource(target):
             raise no_such_path()
-        verb = _verb(request, target)
-        name = target.name or exact_name(request.query.get("fieldSelector", ""))
-        label = f"{resource.plural}/{sub}" if sub else resource.plural
-        self._authorizer.check(user, AccessRequest(verb, resource.group, label, target.namespace, name))
+        self._authorizer.check(user, _access_request(request, target))
+
         if request.method == "GET":
             return self._get(request, target)
         if request.method == "POST":
             return self._post(request, user, target)
         if request.method in {"PUT", "PATCH"} and target.name:
             return self._update(request, user, target)
-        if request.method == "DELETE" and not sub:
-            return (
-                self._delete(request, user, target) if target.name else self._delete_collection(request, user, target)
-            )
-        raise not_allowed()
+        if request.method == "DELETE" and not target.subresource:
+            if target.name:
+                return self._delete(request, user, target)
+            return self._delete_collection(request, user, target)
+        raise method_not_allowed()
 
     def _get(self, request: ApiRequest, target: RequestTarget) -> ApiResponse | WatchStream:
-        """Answer a GET with a watch, a list, an object's Scale or the object itself."""
-        if request.watch:
-            return self._reader.watch(target, request)
+        """Respond to a GET with a watch, a list, an object's Scale or the object itself."""
+        if request.is_watch:
+            return self._reader.start_watch(target, request)
         if not target.name:
-            return self._reader.list(target, request)
-        stored = self._objects.stored(target)
+            return self._reader.list_response(target, request)
+        stored = self._writer.get_existing(target)
         if target.subresource == "scale":
-            return answer(subresources.scale_of(target.resource, stored.object))
-        return self._reader.one(target.resource, stored, request)
+            return json_response(subresources.scale_of(target.resource, stored.object))
+        return self._reader.object_response(target.resource, stored, request)
 
     def _post(self, request: ApiRequest, user: AuthenticatedUser, target: RequestTarget) -> ApiResponse:
-        """Answer a POST: create an object, evict or bind a pod, or issue a ServiceAccount token."""
+        """Handle a POST: evict or bind a pod, issue a ServiceAccount token, or create an object."""
         _check_body_type(request)
         if target.subresource == "eviction":
-            return answer(self._pods.evict(target, request, user), 201)
+            return json_response(self._pods.evict(target, request, user), 201)
         if target.subresource == "binding":
-            return answer(self._pods.bind(target, request), 201)
+            return json_response(self._pods.bind(target, request), 201)
         if target.subresource == "token":
-            return subresources.token(self._authenticator, self._objects.stored(target).object, request)
-        if target.name or (target.resource.namespaced and not target.namespace):
-            raise not_allowed()
-        obj = request.object()
-        home = target
-        if events.is_alternate_version(target.resource):
-            obj, home = events.stored(obj), RequestTarget(BY_KIND["Event"], target.namespace)
-        defaults_and_validation.check_shape(home.resource, obj)
-        check_node_restriction(user, home.resource.store, obj | {"metadata": obj.get("metadata") or {}})
-        stored = self._objects.create(home, obj, user, request)
-        return self._reader.one(target.resource, stored, request, 201)
+            account = self._writer.get_existing(target).object
+            return subresources.handle_token_request(self._authenticator, account, request)
+
+        # An object is created in a collection, which must belong to one namespace if the resource is namespaced.
+        lacks_namespace = target.resource.namespaced and not target.namespace
+        if target.name or lacks_namespace:
+            raise method_not_allowed()
+        storage_target, obj = _to_storage_version(target, request.object())
+        defaults_and_validation.check_shape(storage_target.resource, obj)
+        with_metadata = obj | {"metadata": obj.get("metadata") or {}}
+        check_node_restriction(user, storage_target.resource.store, with_metadata)
+        stored = self._writer.create(storage_target, obj, user, request)
+        return self._reader.object_response(target.resource, stored, request, 201)
 
     def _update(self, request: ApiRequest, user: AuthenticatedUser, target: RequestTarget) -> ApiResponse:
-        """Answer a PUT or PATCH of an object or of its status, scale or approval."""
+        """Handle a PUT or PATCH of an object or of its status, scale or approval."""
+        resource = target.resource
         _check_update_type(request, target)
-        before = self._objects.stored(target)
-        check_node_restriction(user, target.resource.store, before.object)
+        before = self._writer.get_existing(target)
+        check_node_restriction(user, resource.store, before.object)
         if target.subresource == "scale":
-            scale = self._updated_object(request, subresources.scale_of(target.resource, before.object))
-            obj = subresources.scaled(target.resource, before, scale)
-            main = RequestTarget(target.resource, target.namespace, target.name)
-            stored = self._objects.update(main, obj, user, request)
-            return answer(subresources.scale_of(target.resource, stored.object))
-        shown = (
-            events.shown(target.resource, before.object)
-            if events.is_alternate_version(target.resource)
-            else before.copy()
-        )
-        obj = self._updated_object(request, shown)
-        defaults_and_validation.check_shape(target.resource, obj)
-        home = target
-        if events.is_alternate_version(target.resource):
-            obj, home = events.stored(obj), RequestTarget(BY_KIND["Event"], target.namespace, target.name)
+            return self._update_scale(request, user, target, before)
+
+        # A patch refers to the fields of the API version that the client uses.
+        if events.is_alternate_version(resource):
+            current = events.from_stored_form(resource, before.object)
+        else:
+            current = before.copy()
+        obj = _updated_object(request, current)
+        defaults_and_validation.check_shape(resource, obj)
+
+        storage_target, obj = _to_storage_version(target, obj)
         if target.subresource == "approval":
             subresources.prepare_approval(self._authorizer, user, before.object, obj, self.clock)
-        return self._reader.one(target.resource, self._objects.update(home, obj, user, request), request)
+        stored = self._writer.update(storage_target, obj, user, request)
+        return self._reader.object_response(resource, stored, request)
 
-    def _updated_object(self, request: ApiRequest, present: Object) -> Object:
-        """Return the object to store: the body of a PUT, or ``present`` with the request's patch applied."""
-        if request.method == "PUT":
-            return request.object()
-        apply = _PATCHES[request.media]
-        patched = apply(present, request.json())
-        if not isinstance(patched, dict) or not isinstance(patched.get("metadata"), dict):
-            raise bad_request("the patched document is no object")
-        return patched
+    def _update_scale(
+        self, request: ApiRequest, user: AuthenticatedUser, target: RequestTarget, before: StoredObject
+    ) -> ApiResponse:
+        """Apply a PUT or PATCH of a Scale to the workload itself, and respond with its new Scale."""
+        resource = target.resource
+        scale = _updated_object(request, subresources.scale_of(resource, before.object))
+        workload = subresources.with_scale(resource, before, scale)
+        workload_target = RequestTarget(resource, target.namespace, target.name)
+        stored = self._writer.update(workload_target, workload, user, request)
+        return json_response(subresources.scale_of(resource, stored.object))
 
     def _delete(self, request: ApiRequest, user: AuthenticatedUser, target: RequestTarget) -> ApiResponse:
-        """Delete one object and answer with a success Status.
-
-        Answers with the object instead if it is not gone yet, or if the real server does so for its kind.
-        """
+        """Delete one object. Respond with a success Status, or with the object if it is not removed yet."""
         resource = target.resource
-        check_node_restriction(user, resource.store, self._objects.stored(target).object)
-        last, gone = self._objects.delete(target, _delete_options(request), user, request)
-        if gone and resource.kind not in {"Pod", "Namespace", "ServiceAccount", "PersistentVolume"}:
-            return answer(success(target, last.object["metadata"]["uid"]))
-        return self._reader.one(resource, last, request)
+        check_node_restriction(user, resource.store, self._writer.get_existing(target).object)
+        result = self._writer.delete(target, _delete_options(request), user, request)
+        if result.is_removed and resource.kind not in _KINDS_RETURNED_ON_DELETE:
+            return json_response(success_status(target, result.latest.object["metadata"]["uid"]))
+        return self._reader.object_response(resource, result.latest, request)
 
     def _delete_collection(self, request: ApiRequest, user: AuthenticatedUser, target: RequestTarget) -> ApiResponse:
-        """Delete the objects of a collection that match the request's selectors, and answer with their list."""
-        query, resource = request.query, target.resource
-        matches = matcher(resource, query.get("labelSelector", ""), query.get("fieldSelector", ""))
-        found: list[StoredObject] = [s for s in self.store.all(resource.store, target.namespace) if matches(s.object)]
-        for stored in found:
-            if self.store.get(resource.store, key_of(stored.object)) is not None:
-                self._objects.delete(
-                    RequestTarget(resource, *key_of(stored.object)), _delete_options(request), user, request
-                )
-        meta = {"resourceVersion": str(self.store.revision)}
-        items = [msgspec.Raw(s.json) for s in found]
-        identity = {"kind": f"{resource.kind}List", "apiVersion": resource.api_version}
-        return answer(identity | {"metadata": meta, "items": items})
+        """Delete the objects that match the request's selectors, and respond with them as they were before."""
+        resource = target.resource
+        query = request.query
+        matches = parse_selectors(resource, query.get("labelSelector", ""), query.get("fieldSelector", ""))
+        selected = [stored for stored in self.store.all(resource.store, target.namespace) if matches(stored.object)]
+        for stored in selected:
+            key = key_of(stored.object)
+            if self.store.get(resource.store, key) is None:
+                continue  # it was removed as a dependent of an earlier object
+            self._writer.delete(RequestTarget(resource, *key), _delete_options(request), user, request)
 
-
-_REVIEW_PATHS: Final = [([group], [plural]) for group, plural, _ in discovery.REVIEWS]
-_SUBRESOURCES: Final = {
-    "Pod": {"eviction", "binding"},
-    "ServiceAccount": {"token"},
-    "CertificateSigningRequest": {"approval"},
-}
+        deleted_list = {
+            "kind": f"{resource.kind}List",
+            "apiVersion": resource.api_version,
+            "metadata": {"resourceVersion": str(self.store.revision)},
+            "items": [msgspec.Raw(stored.json) for stored in selected],
+        }
+        return json_response(deleted_list)
 
 
 def _has_subresource(target: RequestTarget) -> bool:
     """Return whether the target's resource has the subresource that the target names."""
-    resource, sub = target.resource, target.subresource
-    if sub == "status":
-        return resource.status
-    if sub == "scale":
+    resource = target.resource
+    if target.subresource == "status":
+        return resource.has_status
+    if target.subresource == "scale":
         return resource.scale is not None
-    return not resource.custom and sub in _SUBRESOURCES.get(resource.kind, ())
+    return not resource.is_custom and target.subresource in _SUBRESOURCES_BY_KIND.get(resource.kind, ())
 
 
-def _verb(request: ApiRequest, target: RequestTarget) -> str:
-    """Return the request's RBAC verb, such as ``list``. Raises a refusal (405) for an unsupported HTTP method."""
+def _access_request(request: ApiRequest, target: RequestTarget) -> AccessRequest:
+    """Return the access that the request needs. Raises StatusError (405) for an unsupported HTTP method."""
+    resource = target.resource
+    return AccessRequest(
+        verb=_rbac_verb(request, target),
+        group=resource.group,
+        resource=f"{resource.plural}/{target.subresource}" if target.subresource else resource.plural,
+        namespace=target.namespace,
+        # As in Kubernetes, a rule with ``resourceNames`` covers a list or watch that selects one of those names.
+        name=target.name or required_name(request.query.get("fieldSelector", "")),
+    )
+
+
+def _rbac_verb(request: ApiRequest, target: RequestTarget) -> str:
     if request.method == "GET":
-        return "watch" if request.watch else "get" if target.name else "list"
+        if request.is_watch:
+            return "watch"
+        return "get" if target.name else "list"
     if request.method == "DELETE":
         return "delete" if target.name else "deletecollection"
-    if request.method not in _VERBS:
-        raise not_allowed()
-    return _VERBS[request.method]
+    if request.method not in _VERB_BY_WRITE_METHOD:
+        raise method_not_allowed()
+    return _VERB_BY_WRITE_METHOD[request.method]
+
+
+def _to_storage_version(target: RequestTarget, obj: Object) -> tuple[RequestTarget, Object]:
+    """Return the target and the object as they are stored. Only Events in events.k8s.io need converting."""
+    if not events.is_alternate_version(target.resource):
+        return target, obj
+    return RequestTarget(BY_KIND["Event"], target.namespace, target.name), events.to_stored_form(obj)
+
+
+def _updated_object(request: ApiRequest, current: Object) -> Object:
+    """Return the object to store: the body of a PUT, or ``current`` with the request's patch applied."""
+    if request.method == "PUT":
+        return request.object()
+    # ``_check_update_type`` has rejected all other media types.
+    apply_patch = _PATCH_FUNCTION_BY_MEDIA_TYPE[request.media_type]
+    patched = apply_patch(current, request.json())
+    if not isinstance(patched, dict) or not isinstance(patched.get("metadata"), dict):
+        raise bad_request("the patched document is no object")
+    return patched
 
 
 def _check_body_type(request: ApiRequest) -> None:
-    """Raise a refusal (415) if the request has a content type other than JSON or protobuf."""
+    """Raise StatusError (415) if the request has a content type other than JSON or protobuf."""
     accepted = ("application/json", protobuf.MEDIA)
-    if request.media and request.media not in accepted:
-        message = f"the body of the request was in an unknown format ({request.media})"
-        raise unsupported(f"{message}; accepted: {', '.join(accepted)}")
+    if request.media_type and request.media_type not in accepted:
+        message = f"the body of the request was in an unknown format ({request.media_type})"
+        raise unsupported_media_type(f"{message}; accepted: {', '.join(accepted)}")
 
 
 def _check_update_type(request: ApiRequest, target: RequestTarget) -> None:
-    """Raise a refusal (415) if the content type of a PUT or PATCH is not supported for this resource."""
-    kind = request.media
+    """Raise StatusError (415) if the content type of a PUT or PATCH is not supported for this resource."""
     if request.method == "PUT":
         _check_body_type(request)
-    elif "apply-patch" in kind:
-        raise unsupported("the sandbox does not support server-side apply; leave out --server-side")
-    elif kind not in _PATCHES:
-        raise unsupported(f"the body of the request was in an unknown format ({kind}); accepted: {', '.join(_PATCHES)}")
-    elif kind == patching.STRATEGIC and target.resource.custom:
+        return
+    media_type = request.media_type
+    if "apply-patch" in media_type:
+        raise unsupported_media_type("the sandbox does not support server-side apply; leave out --server-side")
+    if media_type not in _PATCH_FUNCTION_BY_MEDIA_TYPE:
+        accepted = ", ".join(_PATCH_FUNCTION_BY_MEDIA_TYPE)
+        raise unsupported_media_type(
+            f"the body of the request was in an unknown format ({media_type}); accepted: {accepted}"
+        )
+    if media_type == patching.STRATEGIC and target.resource.is_custom:
         message = "the body of the request was in an unknown format: custom resources take no strategic merge patch"
-        raise unsupported(f"{message}; accepted: {patching.JSON_PATCH}, {patching.MERGE}")
+        raise unsupported_media_type(f"{message}; accepted: {patching.JSON_PATCH}, {patching.MERGE}")
 
 
 def _delete_options(request: ApiRequest) -> Object:
     """Return the DeleteOptions from the body, completed from the query string, where older clients send them."""
     options = request.object()
-    grace = request.query.get("gracePeriodSeconds")
-    if grace is not None and grace.lstrip("-").isdigit():
-        options.setdefault("gracePeriodSeconds", int(grace))
+    grace_period = request.query.get("gracePeriodSeconds")
+    if grace_period is not None and grace_period.lstrip("-").isdigit():
+        options.setdefault("gracePeriodSeconds", int(grace_period))
     if policy := request.query.get("propagationPolicy"):
         options.setdefault("propagationPolicy", policy)
     return options

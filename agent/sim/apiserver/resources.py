@@ -1,7 +1,10 @@
-"""Which resources there are: the built-in ones as data, and those that CustomResourceDefinitions add.
+"""Describes the resources that the simulated API server serves: the built-in ones, and those that CRDs add.
 
-Sources: the API reference (kubernetes.io/docs/reference/kubernetes-api) for names, scopes and subresources; the
-strategies of kube-apiserver's registry for what an update without a resourceVersion may do.
+Routing, discovery, validation and storage are the same code for every kind, and are driven by these descriptions. To
+serve another built-in kind, add it to ``BUILT_IN``; any other kind gets a 404.
+
+Sources: the API reference (kubernetes.io/docs/reference/kubernetes-api) for names, scopes and subresources, and the
+strategies in kube-apiserver's registry for which kinds may be updated without a resourceVersion.
 """
 
 from typing import Any, Final
@@ -9,48 +12,54 @@ from typing import Any, Final
 import msgspec
 
 Object = dict[str, Any]
-"""One object of the API as JSON has it. What the store hands out is never changed, only copied."""
+"""A Kubernetes object as decoded JSON. Objects from the store are shared, so copy one before you change it."""
 
 
 class Column(msgspec.Struct, frozen=True):
-    """A column of ``kubectl get``: ``path`` is a JSONPath without braces; priority 1 shows with -o wide."""
+    """A column of ``kubectl get``, as in a CRD's ``additionalPrinterColumns``."""
 
     name: str
     path: str
+    """The JSONPath of the value, without braces, such as ``.metadata.name``."""
     type: str = "string"
     priority: int = 0
+    """kubectl always shows a column with priority 0, and the others only with ``-o wide``."""
 
 
-class Scale(msgspec.Struct, frozen=True):
-    """The field paths of the replica counts that a scale subresource shows."""
+class ScalePaths(msgspec.Struct, frozen=True):
+    """Where an object has the replica counts that its scale subresource shows."""
 
-    spec: tuple[str, ...] = ("spec", "replicas")
-    status: tuple[str, ...] = ("status", "replicas")
+    spec_replicas: tuple[str, ...] = ("spec", "replicas")
+    status_replicas: tuple[str, ...] = ("status", "replicas")
 
 
 class Resource(msgspec.Struct, frozen=True, kw_only=True):
-    """One resource in one version."""
+    """One version of an API resource, such as ``deployments`` in ``apps/v1``."""
 
     group: str = ""
+    """Empty for the core group."""
     version: str = "v1"
     kind: str
     plural: str
     namespaced: bool = True
-    short: tuple[str, ...] = ()
+    short_names: tuple[str, ...] = ()
     categories: tuple[str, ...] = ()
-    status: bool = False
-    """Whether /status is written apart from the rest."""
-    scale: Scale | None = None
-    generation: bool = False
-    """Whether the server counts changes of the spec."""
-    unconditional: bool = True
-    """Whether an update may come without a resourceVersion."""
-    fields: tuple[str, ...] = ()
-    """Field selectors beside metadata.name and metadata.namespace."""
+    has_status: bool = False
+    """Whether there is a status subresource. If so, a write to the object itself cannot change the status."""
+    scale: ScalePaths | None = None
+    """None if there is no scale subresource."""
+    has_generation: bool = False
+    """Whether the server counts changes of the spec in ``metadata.generation``."""
+    requires_resource_version: bool = False
+    """Whether a PUT without a resourceVersion is rejected."""
+    selectable_fields: tuple[str, ...] = ()
+    """The fields that a field selector may use, besides ``metadata.name`` and ``metadata.namespace``."""
     columns: tuple[Column, ...] = ()
+    """The printer columns of a custom resource. Those of built-in kinds are in ``tables``."""
     schema: Object | None = None
-    """The structural schema of a custom resource."""
+    """The structural schema of a custom resource, which may be empty. None means that the resource is built in."""
     stored_as: str = ""
+    """Another resource's collection, if this resource is only a second view of its objects (see ``events``)."""
 
     @property
     def api_version(self) -> str:
@@ -58,22 +67,22 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.group}/{self.version}" if self.group else self.version
 
     @property
-    def label(self) -> str:
-        """As error texts name it: ``pods`` or ``nodepools.karpenter.sh``."""
+    def qualified_name(self) -> str:
+        """The name in error messages, such as ``pods`` or ``nodepools.karpenter.sh``."""
         return f"{self.plural}.{self.group}" if self.group else self.plural
 
     @property
     def store(self) -> str:
-        """The key of its collection in the store."""
-        return self.stored_as or self.label
+        """The name of the collection in ``RevisionStore`` that holds the objects. All versions share it."""
+        return self.stored_as or self.qualified_name
 
     @property
-    def custom(self) -> bool:
-        """Whether a CustomResourceDefinition made it."""
+    def is_custom(self) -> bool:
+        """Whether a CustomResourceDefinition defines the resource."""
         return self.schema is not None
 
     @property
-    def prefix(self) -> str:
+    def path_prefix(self) -> str:
         """``/api/v1`` or ``/apis/group/version``."""
         return f"/apis/{self.api_version}" if self.group else f"/api/{self.version}"
 
@@ -89,20 +98,21 @@ _POD_FIELDS: Final = (
 )
 _EVENT_FIELDS: Final = (
     *(
-        f"involvedObject.{f}"
-        for f in ("kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath")
+        f"involvedObject.{field}"
+        for field in ("kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath")
     ),
     "reason",
     "reportingComponent",
     "source",
     "type",
 )
-_APPS: Final[dict[str, Any]] = {
+_APPS_ARGUMENTS: Final[dict[str, Any]] = {
     "group": "apps",
-    "status": True,
-    "generation": True,
+    "has_status": True,
+    "has_generation": True,
     "categories": ("all",),
 }
+"""The arguments that all resources of the group ``apps`` share."""
 _RBAC: Final = "rbac.authorization.k8s.io"
 _ADMISSION: Final = "admissionregistration.k8s.io"
 _STORAGE: Final = "storage.k8s.io"
@@ -112,79 +122,98 @@ BUILT_IN: Final = (
     Resource(
         kind="Pod",
         plural="pods",
-        short=("po",),
+        short_names=("po",),
         categories=("all",),
-        status=True,
-        generation=True,
-        fields=_POD_FIELDS,
+        has_status=True,
+        has_generation=True,
+        selectable_fields=_POD_FIELDS,
     ),
-    Resource(kind="Node", plural="nodes", namespaced=False, short=("no",), status=True, fields=("spec.unschedulable",)),
     Resource(
-        kind="Namespace", plural="namespaces", namespaced=False, short=("ns",), status=True, fields=("status.phase",)
+        kind="Node",
+        plural="nodes",
+        namespaced=False,
+        short_names=("no",),
+        has_status=True,
+        selectable_fields=("spec.unschedulable",),
     ),
-    Resource(kind="Secret", plural="secrets", fields=("type",)),
-    Resource(kind="ConfigMap", plural="configmaps", short=("cm",)),
-    Resource(kind="ServiceAccount", plural="serviceaccounts", short=("sa",), unconditional=False),
-    Resource(kind="Service", plural="services", short=("svc",), categories=("all",), status=True),
-    Resource(kind="Endpoints", plural="endpoints", short=("ep",)),
-    Resource(group="discovery.k8s.io", kind="EndpointSlice", plural="endpointslices", generation=True),
-    Resource(kind="Event", plural="events", short=("ev",), fields=_EVENT_FIELDS),
+    Resource(
+        kind="Namespace",
+        plural="namespaces",
+        namespaced=False,
+        short_names=("ns",),
+        has_status=True,
+        selectable_fields=("status.phase",),
+    ),
+    Resource(kind="Secret", plural="secrets", selectable_fields=("type",)),
+    Resource(kind="ConfigMap", plural="configmaps", short_names=("cm",)),
+    Resource(kind="ServiceAccount", plural="serviceaccounts", short_names=("sa",), requires_resource_version=True),
+    Resource(kind="Service", plural="services", short_names=("svc",), categories=("all",), has_status=True),
+    Resource(kind="Endpoints", plural="endpoints", short_names=("ep",)),
+    Resource(group="discovery.k8s.io", kind="EndpointSlice", plural="endpointslices", has_generation=True),
+    Resource(kind="Event", plural="events", short_names=("ev",), selectable_fields=_EVENT_FIELDS),
     Resource(
         group="events.k8s.io",
         kind="Event",
         plural="events",
-        short=("ev",),
-        fields=("reason", "type"),
+        short_names=("ev",),
+        selectable_fields=("reason", "type"),
         stored_as="events",
     ),
-    Resource(kind="ReplicationController", plural="replicationcontrollers", short=("rc",), status=True),
-    Resource(kind="PodTemplate", plural="podtemplates", generation=True),
-    Resource(kind="LimitRange", plural="limitranges", short=("limits",)),
+    Resource(kind="ReplicationController", plural="replicationcontrollers", short_names=("rc",), has_status=True),
+    Resource(kind="PodTemplate", plural="podtemplates", has_generation=True),
+    Resource(kind="LimitRange", plural="limitranges", short_names=("limits",)),
     Resource(group="node.k8s.io", kind="RuntimeClass", plural="runtimeclasses", namespaced=False),
-    Resource(kind="PersistentVolume", plural="persistentvolumes", namespaced=False, short=("pv",), status=True),
-    Resource(kind="PersistentVolumeClaim", plural="persistentvolumeclaims", short=("pvc",), status=True),
-    Resource(kind="Deployment", plural="deployments", short=("deploy",), scale=Scale(), **_APPS),
     Resource(
-        kind="ReplicaSet", plural="replicasets", short=("rs",), scale=Scale(), fields=("status.replicas",), **_APPS
+        kind="PersistentVolume", plural="persistentvolumes", namespaced=False, short_names=("pv",), has_status=True
     ),
-    Resource(kind="StatefulSet", plural="statefulsets", short=("sts",), scale=Scale(), **_APPS),
-    Resource(kind="DaemonSet", plural="daemonsets", short=("ds",), **_APPS),
-    Resource(group="batch", kind="Job", plural="jobs", categories=("all",), status=True, generation=True),
+    Resource(kind="PersistentVolumeClaim", plural="persistentvolumeclaims", short_names=("pvc",), has_status=True),
+    Resource(kind="Deployment", plural="deployments", short_names=("deploy",), scale=ScalePaths(), **_APPS_ARGUMENTS),
+    Resource(
+        kind="ReplicaSet",
+        plural="replicasets",
+        short_names=("rs",),
+        scale=ScalePaths(),
+        selectable_fields=("status.replicas",),
+        **_APPS_ARGUMENTS,
+    ),
+    Resource(kind="StatefulSet", plural="statefulsets", short_names=("sts",), scale=ScalePaths(), **_APPS_ARGUMENTS),
+    Resource(kind="DaemonSet", plural="daemonsets", short_names=("ds",), **_APPS_ARGUMENTS),
+    Resource(group="batch", kind="Job", plural="jobs", categories=("all",), has_status=True, has_generation=True),
     Resource(
         group="policy",
         kind="PodDisruptionBudget",
         plural="poddisruptionbudgets",
-        short=("pdb",),
-        status=True,
-        generation=True,
-        unconditional=False,
+        short_names=("pdb",),
+        has_status=True,
+        has_generation=True,
+        requires_resource_version=True,
     ),
-    Resource(group="coordination.k8s.io", kind="Lease", plural="leases", unconditional=False),
+    Resource(group="coordination.k8s.io", kind="Lease", plural="leases", requires_resource_version=True),
     Resource(
         group="certificates.k8s.io",
         kind="CertificateSigningRequest",
         plural="certificatesigningrequests",
         namespaced=False,
-        short=("csr",),
-        status=True,
-        fields=("spec.signerName",),
+        short_names=("csr",),
+        has_status=True,
+        selectable_fields=("spec.signerName",),
     ),
-    Resource(group=_STORAGE, kind="StorageClass", plural="storageclasses", namespaced=False, short=("sc",)),
+    Resource(group=_STORAGE, kind="StorageClass", plural="storageclasses", namespaced=False, short_names=("sc",)),
     Resource(group=_STORAGE, kind="CSINode", plural="csinodes", namespaced=False),
     Resource(
         group=_STORAGE,
         kind="VolumeAttachment",
         plural="volumeattachments",
         namespaced=False,
-        status=True,
-        unconditional=False,
+        has_status=True,
+        requires_resource_version=True,
     ),
     Resource(
-        group="scheduling.k8s.io", kind="PriorityClass", plural="priorityclasses", namespaced=False, short=("pc",)
+        group="scheduling.k8s.io", kind="PriorityClass", plural="priorityclasses", namespaced=False, short_names=("pc",)
     ),
-    Resource(group=_DEVICES, kind="DeviceClass", plural="deviceclasses", namespaced=False, generation=True),
-    Resource(group=_DEVICES, kind="ResourceSlice", plural="resourceslices", namespaced=False, generation=True),
-    Resource(group=_DEVICES, kind="ResourceClaim", plural="resourceclaims", status=True),
+    Resource(group=_DEVICES, kind="DeviceClass", plural="deviceclasses", namespaced=False, has_generation=True),
+    Resource(group=_DEVICES, kind="ResourceSlice", plural="resourceslices", namespaced=False, has_generation=True),
+    Resource(group=_DEVICES, kind="ResourceClaim", plural="resourceclaims", has_status=True),
     Resource(group=_DEVICES, kind="ResourceClaimTemplate", plural="resourceclaimtemplates"),
     Resource(group=_RBAC, kind="Role", plural="roles"),
     Resource(group=_RBAC, kind="RoleBinding", plural="rolebindings"),
@@ -204,15 +233,15 @@ BUILT_IN: Final = (
         kind="CustomResourceDefinition",
         plural="customresourcedefinitions",
         namespaced=False,
-        short=("crd", "crds"),
-        status=True,
-        generation=True,
-        unconditional=False,
+        short_names=("crd", "crds"),
+        has_status=True,
+        has_generation=True,
+        requires_resource_version=True,
     ),
 )
 
-BY_KIND: Final = {r.kind: r for r in reversed(BUILT_IN)}
-"""The first of each kind: ``Event`` is the core one."""
+BY_KIND: Final = {resource.kind: resource for resource in reversed(BUILT_IN)}
+"""The built-in resources by kind. Reversed so that the first in ``BUILT_IN`` wins: ``Event`` is the core one."""
 CRD: Final = BY_KIND["CustomResourceDefinition"]
 POD: Final = BY_KIND["Pod"]
 NAMESPACE: Final = BY_KIND["Namespace"]
@@ -222,37 +251,49 @@ SERVICE_ACCOUNT: Final = BY_KIND["ServiceAccount"]
 
 def resources_of_crd(crd: Object) -> list[Resource]:
     """Return the resources that a CustomResourceDefinition adds, one for each served version."""
-    spec, names = crd["spec"], crd["spec"]["names"]
-    return [
-        Resource(
-            group=spec["group"],
-            version=version["name"],
-            kind=names["kind"],
-            plural=names["plural"],
-            namespaced=spec.get("scope") == "Namespaced",
-            short=tuple(names.get("shortNames") or ()),
-            categories=tuple(names.get("categories") or ()),
-            status="status" in (version.get("subresources") or {}),
-            scale=_scale((version.get("subresources") or {}).get("scale")),
-            generation=True,
-            unconditional=False,
-            columns=tuple(_column(c) for c in version.get("additionalPrinterColumns") or ()),
-            schema=(version.get("schema") or {}).get("openAPIV3Schema") or {},
-        )
-        for version in spec["versions"]
-        if version.get("served")
-    ]
+    spec = crd["spec"]
+    names = spec["names"]
+    return [_custom_resource(spec, names, version) for version in spec["versions"] if version.get("served")]
 
 
-def _column(given: Object) -> Column:
-    return Column(given["name"], given["jsonPath"], given["type"], given.get("priority", 0))
+def _custom_resource(spec: Object, names: Object, version: Object) -> Resource:
+    """Return the resource for a CRD's ``spec``, its ``spec.names`` and one entry of its ``spec.versions``."""
+    subresources = version.get("subresources") or {}
+    printer_columns = version.get("additionalPrinterColumns") or ()
+    return Resource(
+        group=spec["group"],
+        version=version["name"],
+        kind=names["kind"],
+        plural=names["plural"],
+        namespaced=spec.get("scope") == "Namespaced",
+        short_names=tuple(names.get("shortNames") or ()),
+        categories=tuple(names.get("categories") or ()),
+        has_status="status" in subresources,
+        scale=_parse_scale(subresources.get("scale")),
+        has_generation=True,
+        requires_resource_version=True,
+        columns=tuple(_parse_column(column) for column in printer_columns),
+        # Never None, which would make the resource count as built in.
+        schema=(version.get("schema") or {}).get("openAPIV3Schema") or {},
+    )
 
 
-def _scale(given: Object | None) -> Scale | None:
-    if given is None:
+def _parse_column(column: Object) -> Column:
+    return Column(column["name"], column["jsonPath"], column["type"], column.get("priority", 0))
+
+
+def _parse_scale(scale: Object | None) -> ScalePaths | None:
+    """Return the paths in a CRD's ``subresources.scale``, or None if the CRD has no such field."""
+    if scale is None:
         return None
-    spec, status = given["specReplicasPath"], given["statusReplicasPath"]
-    return Scale(tuple(spec.strip(".").split(".")), tuple(status.strip(".").split(".")))
+    spec_path = scale["specReplicasPath"]
+    status_path = scale["statusReplicasPath"]
+    return ScalePaths(_split_path(spec_path), _split_path(status_path))
+
+
+def _split_path(path: str) -> tuple[str, ...]:
+    """Return ``("spec", "replicas")`` for ``.spec.replicas``."""
+    return tuple(path.strip(".").split("."))
 
 
 def singular(resource: Resource) -> str:

@@ -1,4 +1,11 @@
-"""Parses and evaluates label and field selectors (kubernetes.io/docs/concepts/overview/working-with-objects)."""
+"""Label and field selectors for the simulated API server.
+
+Selectors come in two forms. A request has them as text in its query, such as ``labelSelector=app=web,tier in (a,b)`` or
+``fieldSelector=spec.nodeName=n1`` (``parse_selectors``). An object such as a PodDisruptionBudget has a structured
+``metav1.LabelSelector`` (``label_selector_matches``).
+
+Source: kubernetes.io/docs/concepts/overview/working-with-objects.
+"""
 
 import re
 from collections.abc import Callable, Mapping
@@ -8,101 +15,114 @@ from agent.sim.apiserver.resources import Object, Resource
 from agent.sim.apiserver.status_errors import bad_request
 
 Matcher = Callable[[Object], bool]
+"""Returns whether an object is selected."""
 
-_SET: Final = re.compile(r"([^\s!=,()]+)\s+(in|notin)\s*\(([^)]*)\)")
-_EQUAL: Final = re.compile(r"([^\s!=,()]+)\s*(==|!=|=)\s*([^\s!=,()]*)")
-_EXISTS: Final = re.compile(r"(!?)\s*([^\s!=,()]+)")
-_PARTS: Final = re.compile(r",(?![^(]*\))")
-
-
-def matcher(resource: Resource, labels: str, fields: str) -> Matcher:
-    """Return a function that tests an object against a label and a field selector. Empty ones match everything."""
-    terms = [*_label_terms(labels), *_field_terms(resource, fields)]
-    return lambda obj: all(term(obj) for term in terms)
+_SET_TERM: Final = re.compile(r"([^\s!=,()]+)\s+(in|notin)\s*\(([^)]*)\)")
+"""Key, operator and values of a term such as ``tier in (a,b)``."""
+_EQUALITY_TERM: Final = re.compile(r"([^\s!=,()]+)\s*(==|!=|=)\s*([^\s!=,()]*)")
+"""Key, operator and value of a term such as ``app!=web``."""
+_EXISTENCE_TERM: Final = re.compile(r"(!?)\s*([^\s!=,()]+)")
+"""Negation and key of a term such as ``app`` or ``!app``."""
+_COMMA_OUTSIDE_PARENTHESES: Final = re.compile(r",(?![^(]*\))")
 
 
-def selects(selector: Mapping[str, Any] | None, labels: Mapping[str, str]) -> bool:
+def parse_selectors(resource: Resource, label_selector: str, field_selector: str) -> Matcher:
+    """Return a function that tests an object against both selectors. An empty selector matches everything.
+
+    Raises StatusError (400) if a selector is malformed, or uses a field by which the resource cannot be selected.
+    """
+    label_terms = _COMMA_OUTSIDE_PARENTHESES.split(label_selector)
+    field_terms = field_selector.split(",")
+    matchers = [_parse_label_term(term.strip()) for term in label_terms if term.strip()]
+    matchers += [_parse_field_term(resource, term.strip()) for term in field_terms if term.strip()]
+    return lambda obj: all(matches(obj) for matches in matchers)
+
+
+def label_selector_matches(selector: Mapping[str, Any] | None, labels: Mapping[str, str]) -> bool:
     """Return whether a ``metav1.LabelSelector`` matches the labels. None matches nothing, an empty one everything."""
     if selector is None:
         return False
-    wanted = selector.get("matchLabels") or {}
-    if any(labels.get(key) != value for key, value in wanted.items()):
+    required_labels = selector.get("matchLabels") or {}
+    if any(labels.get(key) != value for key, value in required_labels.items()):
         return False
-    return all(_meets_expression(term, labels) for term in selector.get("matchExpressions") or ())
+    return all(_meets_expression(expression, labels) for expression in selector.get("matchExpressions") or ())
 
 
-def _meets_expression(term: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
-    """Return whether the labels meet one entry of ``matchExpressions``."""
-    value, values = labels.get(term["key"]), term.get("values") or ()
-    answers = {
-        "In": value in values,
-        "NotIn": value not in values,
-        "Exists": value is not None,
-        "DoesNotExist": value is None,
+def _meets_expression(expression: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
+    """Return whether the labels meet one entry of ``matchExpressions``. An unknown operator matches nothing."""
+    label_value = labels.get(expression["key"])
+    listed_values = expression.get("values") or ()
+    result_by_operator = {
+        "In": label_value in listed_values,
+        "NotIn": label_value not in listed_values,
+        "Exists": label_value is not None,
+        "DoesNotExist": label_value is None,
     }
-    return answers.get(term["operator"], False)
+    return result_by_operator.get(expression["operator"], False)
 
 
-def exact_name(fields: str) -> str:
+def required_name(field_selector: str) -> str:
     """Return the ``metadata.name`` that a field selector requires, or an empty string if it requires none."""
-    found = re.search(r"(?:^|,)metadata\.name==?([^,=!]+)", fields)
-    return found[1] if found else ""
+    match = re.search(r"(?:^|,)metadata\.name==?([^,=!]+)", field_selector)
+    return match[1] if match else ""
 
 
-def _label_terms(text: str) -> list[Matcher]:
-    return [_label_term(part.strip()) for part in _PARTS.split(text) if part.strip()]
+def _parse_label_term(term: str) -> Matcher:
+    """Parse one term of a label selector. As in Kubernetes, ``notin`` and ``!=`` match objects without the label."""
+    if match := _SET_TERM.fullmatch(term):
+        key, operator, value_list = match.groups()
+        values = {value.strip() for value in value_list.split(",")}
+        if operator == "in":
+            return lambda obj: _labels(obj).get(key) in values
+        return lambda obj: _labels(obj).get(key) not in values
 
+    if match := _EQUALITY_TERM.fullmatch(term):
+        key, operator, value = match.groups()
+        if operator == "!=":
+            return lambda obj: _labels(obj).get(key) != value
+        return lambda obj: _labels(obj).get(key) == value
 
-def _label_term(text: str) -> Matcher:
-    """Parse one term of a label selector into a test for objects. Raises a refusal (400) if it is malformed."""
-    if found := _SET.fullmatch(text):
-        key, values = found[1], {v.strip() for v in found[3].split(",")}
-        wanted = found[2] == "in"
-        return lambda obj: (_labels(obj).get(key) in values) is wanted
-    if found := _EQUAL.fullmatch(text):
-        key, value = found[1], found[3]
-        equal = found[2] != "!="
-        return lambda obj: (_labels(obj).get(key) == value) is equal
-    if found := _EXISTS.fullmatch(text):
-        key, there = found[2], not found[1]
-        return lambda obj: (key in _labels(obj)) is there
-    raise bad_request(f"unable to parse requirement: {text!r} is no label selector")
+    if match := _EXISTENCE_TERM.fullmatch(term):
+        negation, key = match.groups()
+        if negation:
+            return lambda obj: key not in _labels(obj)
+        return lambda obj: key in _labels(obj)
+
+    raise bad_request(f"unable to parse requirement: {term!r} is no label selector")
 
 
 def _labels(obj: Object) -> dict[str, str]:
     return obj["metadata"].get("labels") or {}
 
 
-def _field_terms(resource: Resource, text: str) -> list[Matcher]:
-    return [_field_term(resource, part.strip()) for part in text.split(",") if part.strip()]
-
-
-def _field_term(resource: Resource, text: str) -> Matcher:
-    """Parse one term of a field selector into a test for objects.
-
-    Raises a refusal (400) if it is malformed or the resource cannot be selected by that field.
-    """
-    found = _EQUAL.fullmatch(text)
-    if found is None:
-        raise bad_request(f"invalid selector: {text!r}; can't understand it")
-    key, value, equal = found[1], found[3], found[2] != "!="
-    if key not in {"metadata.name", "metadata.namespace", *resource.fields}:
+def _parse_field_term(resource: Resource, term: str) -> Matcher:
+    match = _EQUALITY_TERM.fullmatch(term)
+    if match is None:
+        raise bad_request(f"invalid selector: {term!r}; can't understand it")
+    field, operator, value = match.groups()
+    if field not in {"metadata.name", "metadata.namespace", *resource.selectable_fields}:
         raise bad_request(
             f'Unable to find "{resource.api_version}, Resource={resource.plural}" that match label selector "", '
-            f'field selector "{text}": field label not supported: {key}'
+            f'field selector "{term}": field label not supported: {field}'
         )
-    path = tuple(key.split("."))
-    if key == "source":
+
+    path = tuple(field.split("."))
+    if field == "source":
+        # An Event's ``source`` is an object, of which Kubernetes compares only the component.
         path = ("source", "component")
-    return lambda obj: (_field_text(obj, path) == value) is equal
+    if operator == "!=":
+        return lambda obj: _field_text(obj, path) != value
+    return lambda obj: _field_text(obj, path) == value
 
 
 def _field_text(obj: Object, path: tuple[str, ...]) -> str:
     """Return the field at the path as the text that a field selector compares; a missing field is empty."""
     value: Any = obj
-    for step in path:
-        value = value.get(step) if isinstance(value, dict) else None
+    for field in path:
+        value = value.get(field) if isinstance(value, dict) else None
+    if value is None:
+        # spec.unschedulable is the only boolean that selectors support, and it is false when unset.
+        return "false" if path[-1] == "unschedulable" else ""
     if isinstance(value, bool):
         return "true" if value else "false"
-    # spec.unschedulable is the only boolean that selectors support, and it is false when unset.
-    return "false" if value is None and path[-1] == "unschedulable" else str(value if value is not None else "")
+    return str(value)

@@ -1,7 +1,11 @@
-"""Stores the current version of every object, and the history of changes that watches read.
+"""The simulated API server's replacement for etcd: the current objects, and the history of their changes.
 
-A single revision counts all changes, as in etcd. The history has a limited length: a watch or list at a revision that
-has been dropped or compacted away is answered with Expired.
+Watches and paged lists need to know what has changed since a resourceVersion. As in etcd, a single revision number
+counts the changes of all objects, and an object's resourceVersion is the revision of its last change. The history has
+a limited length. A client that asks for an older revision gets a 410 (Expired), and has to list again.
+
+Objects are grouped into collections, one for each resource, with names such as ``pods`` or
+``leases.coordination.k8s.io`` (``Resource.store``).
 """
 
 import threading
@@ -17,14 +21,16 @@ HISTORY_LENGTH: Final = 20_000
 """How many changes are kept: a few minutes' worth in a busy small cluster."""
 
 Key = tuple[str, str]
-"""Namespace (empty for an object without one) and name."""
+"""An object's namespace (empty if it is cluster-scoped) and name."""
 
 
 class StoredObject(msgspec.Struct, frozen=True):
-    """One version of an object, with its JSON encoded once for all readers."""
+    """One version of an object."""
 
     object: Object
+    """Shared by all readers and by the history, so it must not be changed. Use ``copy``."""
     json: bytes
+    """The same object, encoded once for all readers. It is empty in the result of a dry run, which is never stored."""
 
     def copy(self) -> Object:
         """Return a deep copy of the object, which the caller may change."""
@@ -33,137 +39,153 @@ class StoredObject(msgspec.Struct, frozen=True):
 
 
 class ObjectChange(msgspec.Struct, frozen=True):
-    """One change of an object. For a deletion, ``after`` is its last state with the deletion's revision."""
+    """One entry in the history."""
 
     revision: int
     type: Literal["ADDED", "MODIFIED", "DELETED"]
-    kind: str
+    collection: str
     key: Key
     before: StoredObject | None
+    """None if the object was added."""
     after: StoredObject
+    """For a deletion, the object's last state, with the deletion's revision as its resourceVersion."""
 
 
 class HistoryGone(Exception):  # noqa: N818 - named after what happened
-    """The revision asked for is older than the history."""
+    """The requested revision is older than the history."""
 
 
 def key_of(obj: Object) -> Key:
-    """Return the object's key within its collection: its namespace and name."""
     meta = obj["metadata"]
     return meta.get("namespace", ""), meta["name"]
 
 
 class RevisionStore:
-    """All objects, by collection (``kind``) and key.
+    """All objects, by collection and key.
 
-    ``changed`` is the store's lock: hold it to make several calls atomic. Every change notifies it.
+    The methods that write take the lock ``changed`` themselves, but those that read do not. Hold it to read while other
+    threads may write, or to make several calls atomic.
     """
 
     def __init__(self, history_length: int = HISTORY_LENGTH) -> None:
         self.changed = threading.Condition(threading.RLock())
+        """The store's reentrant lock. Every change notifies it, which wakes the watches."""
         self.revision = 1
-        self.compacted = 1
-        """The oldest revision from which a watch can start; the changes up to it are forgotten."""
-        self._length = history_length
-        self._objects: dict[str, dict[Key, StoredObject]] = {}
+        """The revision of the latest change."""
+        self._compacted_revision = 1
+        """The oldest revision from which a watch can start. The changes up to and including it are forgotten."""
+        self._history_length = history_length
+        self._collections: dict[str, dict[Key, StoredObject]] = {}
         self._history: list[ObjectChange] = []
-        self._owned: dict[str, set[tuple[str, Key]]] = {}
+        """The changes of all collections, sorted by revision."""
+        self._dependents_by_owner_uid: dict[str, set[tuple[str, Key]]] = {}
 
-    def get(self, kind: str, key: Key) -> StoredObject | None:
+    def get(self, collection: str, key: Key) -> StoredObject | None:
         """Return the current version of an object, or None if it does not exist."""
-        return self._objects.get(kind, {}).get(key)
+        return self._collections.get(collection, {}).get(key)
 
-    def all(self, kind: str, namespace: str = "") -> list[StoredObject]:
-        """Return a collection's objects in one namespace, or in all if none is given, sorted by key."""
-        held = self._objects.get(kind, {})
-        return [held[key] for key in sorted(held) if not namespace or key[0] == namespace]
+    def all(self, collection: str, namespace: str = "") -> list[StoredObject]:
+        """Return a new list of a collection's objects, sorted by key. An empty ``namespace`` means all namespaces."""
+        objects = self._collections.get(collection, {})
+        return [
+            objects[object_namespace, name]
+            for object_namespace, name in sorted(objects)
+            if not namespace or object_namespace == namespace
+        ]
 
-    def kinds(self) -> Iterable[str]:
+    def collections(self) -> Iterable[str]:
         """Return the names of the collections that are not empty."""
-        return [kind for kind, held in self._objects.items() if held]
+        return [collection for collection, objects in self._collections.items() if objects]
 
-    def at(self, kind: str, revision: int) -> dict[Key, StoredObject]:
+    def at(self, collection: str, revision: int) -> dict[Key, StoredObject]:
         """Return a collection's objects as they were at a revision, by undoing the later changes.
 
         Raises:
             HistoryGone: The history does not go back that far.
         """
-        then = dict(self._objects.get(kind, {}))
-        for change in reversed(self.since(kind, revision)):
+        objects = dict(self._collections.get(collection, {}))
+        for change in reversed(self.since(collection, revision)):
             if change.before is None:
-                then.pop(change.key, None)
+                objects.pop(change.key, None)
             else:
-                then[change.key] = change.before
-        return then
+                objects[change.key] = change.before
+        return objects
 
-    def since(self, kind: str, revision: int) -> list[ObjectChange]:
+    def since(self, collection: str, revision: int) -> list[ObjectChange]:
         """Return a collection's changes after a revision, oldest first.
 
         Raises:
             HistoryGone: The history does not go back that far.
         """
-        if revision < self.compacted and revision < self.revision:
+        if revision < self._compacted_revision and revision < self.revision:
             raise HistoryGone
-        start = bisect_right(self._history, revision, key=lambda c: c.revision)
-        return [change for change in self._history[start:] if change.kind == kind]
+        start = bisect_right(self._history, revision, key=lambda change: change.revision)
+        return [change for change in self._history[start:] if change.collection == collection]
 
-    def owned_by(self, uid: str) -> list[tuple[str, Key]]:
+    def dependents_of(self, owner_uid: str) -> list[tuple[str, Key]]:
         """Return the collection and key of each object that has an owner reference to this UID."""
-        return sorted(self._owned.get(uid, ()))
+        return sorted(self._dependents_by_owner_uid.get(owner_uid, ()))
 
-    def put(self, kind: str, obj: Object) -> StoredObject:
+    def put(self, collection: str, obj: Object) -> StoredObject:
         """Store an object under a new revision, which becomes its resourceVersion, and return the stored version.
 
-        The caller must not change the object afterwards.
+        The object is not copied, so the caller must not change it afterwards.
         """
         with self.changed:
             self.revision += 1
             obj["metadata"]["resourceVersion"] = str(self.revision)
             stored = StoredObject(obj, msgspec.json.encode(obj))
+
             key = key_of(obj)
-            held = self._objects.setdefault(kind, {})
-            before = held.get(key)
-            held[key] = stored
+            objects = self._collections.setdefault(collection, {})
+            before = objects.get(key)
+            objects[key] = stored
+
             if before is not None:
-                self._index_owners(kind, key, before, present=False)
-            self._index_owners(kind, key, stored, present=True)
-            self._record(ObjectChange(self.revision, "MODIFIED" if before else "ADDED", kind, key, before, stored))
+                self._remove_from_owner_index(collection, key, before)
+            self._add_to_owner_index(collection, key, stored)
+            self._record(
+                ObjectChange(self.revision, "MODIFIED" if before else "ADDED", collection, key, before, stored)
+            )
             return stored
 
-    def remove(self, kind: str, key: Key) -> StoredObject:
-        """Remove an object and return its last state, with the removal's revision as its resourceVersion."""
+    def remove(self, collection: str, key: Key) -> StoredObject:
+        """Remove an existing object and return its last state, with the removal's revision as its resourceVersion."""
         with self.changed:
             self.revision += 1
-            before = self._objects[kind].pop(key)
-            self._index_owners(kind, key, before, present=False)
-            last = before.copy()
-            last["metadata"]["resourceVersion"] = str(self.revision)
-            stored = StoredObject(last, msgspec.json.encode(last))
-            self._record(ObjectChange(self.revision, "DELETED", kind, key, before, stored))
+            before = self._collections[collection].pop(key)
+            self._remove_from_owner_index(collection, key, before)
+
+            last_state = before.copy()
+            last_state["metadata"]["resourceVersion"] = str(self.revision)
+            stored = StoredObject(last_state, msgspec.json.encode(last_state))
+            self._record(ObjectChange(self.revision, "DELETED", collection, key, before, stored))
             return stored
 
     def compact(self) -> None:
-        """Forget all history: watches and continue tokens from before now are answered with 410."""
+        """Forget all history, so that watches and continue tokens with an older revision get a 410."""
         with self.changed:
-            self.compacted = self.revision
+            self._compacted_revision = self.revision
             self._history.clear()
             self.changed.notify_all()
 
-    def _index_owners(self, kind: str, key: Key, stored: StoredObject, *, present: bool) -> None:
-        """Add the object to the index of each of its owners' dependents, or remove it if ``present`` is False."""
+    def _add_to_owner_index(self, collection: str, key: Key, stored: StoredObject) -> None:
         for owner in stored.object["metadata"].get("ownerReferences") or ():
-            held = self._owned.setdefault(owner.get("uid", ""), set())
-            if present:
-                held.add((kind, key))
-            else:
-                held.discard((kind, key))
+            dependents = self._dependents_by_owner_uid.setdefault(owner.get("uid", ""), set())
+            dependents.add((collection, key))
+
+    def _remove_from_owner_index(self, collection: str, key: Key, stored: StoredObject) -> None:
+        for owner in stored.object["metadata"].get("ownerReferences") or ():
+            dependents = self._dependents_by_owner_uid.setdefault(owner.get("uid", ""), set())
+            dependents.discard((collection, key))
 
     def _record(self, change: ObjectChange) -> None:
         """Append a change to the history, drop the oldest changes if it is too long, and wake the watches."""
         self._history.append(change)
-        if len(self._history) > self._length + self._length // 10:
-            # Trim in batches: removing one item from the front of a list costs as much as removing a thousand.
-            cut = len(self._history) - self._length
-            self.compacted = self._history[cut - 1].revision
-            del self._history[:cut]
+        # Trim in batches: removing one item from the front of a list costs as much as removing a thousand.
+        batch_size = self._history_length // 10
+        excess = len(self._history) - self._history_length
+        if excess > batch_size:
+            self._compacted_revision = self._history[excess - 1].revision
+            del self._history[:excess]
         self.changed.notify_all()

@@ -1,194 +1,286 @@
-"""Renders objects as the tables that ``kubectl get`` prints (meta.k8s.io/v1 Table)."""
+"""Renders objects as the tables that ``kubectl get`` prints (meta.k8s.io/v1 Table).
+
+kubectl does not choose the columns itself: it asks the API server for a table. A custom resource's columns come from
+its CRD's ``additionalPrinterColumns``, and those of the common built-in kinds from ``_BUILT_IN_LAYOUTS``. Any other
+kind shows only its name and age.
+"""
 
 import re
 from collections.abc import Callable, Sequence
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from agent.model.times import parse_time
 from agent.sim.apiserver.resources import Column, Object, Resource
 
-Cells = Callable[[Object, datetime], list[Any]]
-
-_STEP: Final = re.compile(r'\.((?:[^.\[\\]|\\.)+)|\[\?\(@\.(\w+)\s*==\s*["\']([^"\']*)["\']\)\]|\[(\d+|\*)\]')
+_PATH_STEP: Final = re.compile(
+    r"\.((?:[^.\[\\]|\\.)+)"  # .field, in which a backslash escapes the next character
+    r'|\[\?\(@\.(\w+)\s*==\s*["\']([^"\']*)["\']\)\]'  # [?(@.field=="value")]
+    r"|\[(\d+|\*)\]"  # [0] or [*]
+)
+"""One step of a JSONPath. Its groups are the field, the filter's field and value, and the index."""
 _NONE: Final = "<none>"
+_UNKNOWN_AGE: Final = "<unknown>"
+_ROLE_LABEL_PREFIX: Final = "node-role.kubernetes.io/"
+_NAME_COLUMN: Final = Column("Name", ".metadata.name")
+_AGE_COLUMN: Final = Column("Age", ".metadata.creationTimestamp", "date")
 
 
-def wanted(accept: str) -> bool:
+class _Layout(NamedTuple):
+    columns: tuple[Column, ...]
+    cells: Callable[[Object, datetime], list[Any]]
+    """Given an object and the current time, returns one value for each of ``columns``, in the same order."""
+
+
+def is_requested(accept: str) -> bool:
     """Return whether an Accept header asks for a table."""
     return "as=Table" in accept
 
 
-def metadata_alone(obj: Object) -> Object:
+def partial_object_metadata(obj: Object) -> Object:
     """Return only the object's metadata, which is all that kubectl needs for the columns it adds itself."""
     return {"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": obj["metadata"]}
 
 
-def table(
+def render_table(
     resource: Resource,
     objects: Sequence[Object],
-    version: str,
+    resource_version: str,
     now: datetime,
-    beside: Callable[[Object], Object] = metadata_alone,
+    row_object: Callable[[Object], Object] = partial_object_metadata,
 ) -> Object:
-    """Return a Table with one row for each object. ``beside`` gives the form of the object attached to its row."""
-    columns, cells = _layout(resource)
-    rows = [{"cells": cells(obj, now), "object": beside(obj)} for obj in objects]
+    """Return a Table with one row for each object. ``row_object`` gives the form in which a row includes its object."""
+    layout = _layout_of(resource)
+    rows = [{"cells": layout.cells(obj, now), "object": row_object(obj)} for obj in objects]
     return {
         "kind": "Table",
         "apiVersion": "meta.k8s.io/v1",
-        "metadata": {"resourceVersion": version},
-        "columnDefinitions": [
-            {"name": c.name, "type": c.type, "format": "name" if c.name == "Name" else "", "priority": c.priority}
-            | {"description": ""}
-            for c in columns
-        ],
+        "metadata": {"resourceVersion": resource_version},
+        "columnDefinitions": [_column_definition(column) for column in layout.columns],
         "rows": rows,
     }
 
 
-def find(obj: Any, path: str) -> Any:  # noqa: ANN401 - any JSON value
-    """Return the value at a JSONPath of the kind that printer columns use, or None if there is none."""
-    value = obj
-    for step in _STEP.finditer(path):
-        name, key, text, index = step.groups()
-        if name is not None:
-            value = value.get(name.replace("\\", "")) if isinstance(value, dict) else None
-        elif key is not None:
-            items = value if isinstance(value, list) else []
-            value = next((i for i in items if isinstance(i, dict) and i.get(key) == text), None)
-        elif isinstance(value, list):
-            value = value[int(index)] if index != "*" and int(index) < len(value) else None
-    return value
+def _column_definition(column: Column) -> Object:
+    return {
+        "name": column.name,
+        "type": column.type,
+        "format": "name" if column.name == "Name" else "",
+        "priority": column.priority,
+        "description": "",
+    }
 
 
-def age(text: str | None, now: datetime) -> str:
-    """Format the time since a timestamp as kubectl does: ``45s``, ``3m20s``, ``2d``, or ``<unknown>``."""
-    moment = parse_time(text or "")
-    if moment is None:
-        return "<unknown>"
-    seconds = max(0, int((now - moment).total_seconds()))
-    minutes, hours = seconds // 60, seconds // 3600
-    if seconds < 2 * 60:
-        return f"{seconds}s"
-    if minutes < 10:  # noqa: PLR2004 - kubectl's own steps
-        return f"{minutes}m{seconds % 60}s" if seconds % 60 else f"{minutes}m"
-    if hours < 3:  # noqa: PLR2004
-        return f"{minutes}m"
-    return f"{hours}h" if hours < 48 else f"{hours // 24}d"  # noqa: PLR2004
-
-
-def _layout(resource: Resource) -> tuple[tuple[Column, ...], Cells]:
-    """Return the columns of the resource's table, and a function that computes an object's cells."""
-    name, born = Column("Name", ".metadata.name"), Column("Age", ".metadata.creationTimestamp", "date")
+def _layout_of(resource: Resource) -> _Layout:
+    """Return the layout of the resource's whole table, including the name and the age."""
     if resource.columns:
-        columns = (name, *resource.columns)
-    elif not resource.custom and resource.kind in _BUILT_IN:
-        columns, cells = _BUILT_IN[resource.kind]
-        return (name, *columns, born), lambda o, now: [o["metadata"]["name"], *cells(o, now), _cell(o, born, now)]
-    else:
-        columns = (name, born)
-    return columns, lambda o, now: [_cell(o, column, now) for column in columns]
+        # As in Kubernetes, a CRD that has printer columns has to list the age itself.
+        return _json_path_layout((_NAME_COLUMN, *resource.columns))
+    if resource.is_custom or resource.kind not in _BUILT_IN_LAYOUTS:
+        return _json_path_layout((_NAME_COLUMN, _AGE_COLUMN))
+
+    kind_layout = _BUILT_IN_LAYOUTS[resource.kind]
+
+    def cells(obj: Object, now: datetime) -> list[Any]:
+        return [obj["metadata"]["name"], *kind_layout.cells(obj, now), _cell(obj, _AGE_COLUMN, now)]
+
+    return _Layout((_NAME_COLUMN, *kind_layout.columns, _AGE_COLUMN), cells)
+
+
+def _json_path_layout(columns: tuple[Column, ...]) -> _Layout:
+    """Return a layout that reads each cell from its column's ``path``."""
+    return _Layout(columns, lambda obj, now: [_cell(obj, column, now) for column in columns])
 
 
 def _cell(obj: Object, column: Column, now: datetime) -> Any:  # noqa: ANN401 - any JSON value
     """Return the object's value for a column; a date is shown as an age."""
-    value = find(obj, column.path)
+    value = _value_at(obj, column.path)
     if column.type == "date":
-        return age(value, now) if value else "<unknown>"
+        return _format_age(value, now) if value else _UNKNOWN_AGE
     return value
 
 
-def _pod_cells(obj: Object, _: datetime) -> list[Any]:
+def _value_at(obj: Any, json_path: str) -> Any:  # noqa: ANN401 - any JSON value
+    """Return the value at a JSONPath of the kind that printer columns use, or None if there is none.
+
+    A filter gives the first item that matches. The index ``*`` is not supported, and gives None.
+    """
+    value = obj
+    for step in _PATH_STEP.finditer(json_path):
+        field, filter_field, filter_value, index = step.groups()
+        if field is not None:
+            value = value.get(field.replace("\\", "")) if isinstance(value, dict) else None
+        elif filter_field is not None:
+            value = _first_item_with(value, filter_field, filter_value)
+        elif isinstance(value, list):
+            has_item = index != "*" and int(index) < len(value)
+            value = value[int(index)] if has_item else None
+    return value
+
+
+def _first_item_with(items: object, field: str, value: str) -> Object | None:
+    """Return the first item whose field has this value, or None if there is none or ``items`` is not a list."""
+    if not isinstance(items, list):
+        return None
+    for item in items:
+        if isinstance(item, dict) and item.get(field) == value:
+            return item
+    return None
+
+
+def _format_age(timestamp: str | None, now: datetime) -> str:
+    """Format the time since a timestamp as kubectl does: ``45s``, ``3m20s``, ``2d``, or ``<unknown>``."""
+    moment = parse_time(timestamp or "")
+    if moment is None:
+        return _UNKNOWN_AGE
+    seconds = max(0, int((now - moment).total_seconds()))
+    minutes = seconds // 60
+    hours = seconds // 3600
+    if seconds < 2 * 60:
+        return f"{seconds}s"
+    if minutes < 10:  # noqa: PLR2004 - kubectl's own thresholds
+        return f"{minutes}m{seconds % 60}s" if seconds % 60 else f"{minutes}m"
+    if hours < 3:  # noqa: PLR2004
+        return f"{minutes}m"
+    if hours < 48:  # noqa: PLR2004
+        return f"{hours}h"
+    return f"{hours // 24}d"
+
+
+# Each of the following functions returns its cells in the order of the kind's columns in ``_BUILT_IN_LAYOUTS``.
+
+
+def _pod_cells(pod: Object, _: datetime) -> list[Any]:
     """Return a pod's cells: ready containers, status, restarts, IP and node."""
-    spec, status = obj["spec"], obj.get("status") or {}
-    states = status.get("containerStatuses") or ()
-    ready = sum(1 for c in states if c.get("ready"))
-    text = "Terminating" if "deletionTimestamp" in obj["metadata"] else status.get("reason") or status.get("phase", "")
-    restarts = sum(c.get("restartCount", 0) for c in states)
-    total = len(spec.get("containers") or ())
+    spec = pod["spec"]
+    status = pod.get("status") or {}
+    container_statuses = status.get("containerStatuses") or ()
+    ready_count = sum(1 for container in container_statuses if container.get("ready"))
+    restart_count = sum(container.get("restartCount", 0) for container in container_statuses)
+    container_count = len(spec.get("containers") or ())
+    if "deletionTimestamp" in pod["metadata"]:
+        status_text = "Terminating"
+    else:
+        status_text = status.get("reason") or status.get("phase", "")
     return [
-        f"{ready}/{total}",
-        text,
-        str(restarts),
+        f"{ready_count}/{container_count}",
+        status_text,
+        str(restart_count),
         status.get("podIP") or _NONE,
         spec.get("nodeName") or _NONE,
     ]
 
 
-def _node_cells(obj: Object, _: datetime) -> list[Any]:
+def _node_cells(node: Object, _: datetime) -> list[Any]:
     """Return a node's cells: status, roles, kubelet version and internal IP."""
-    status, prefix = obj.get("status") or {}, "node-role.kubernetes.io/"
-    ready = find(status, '.conditions[?(@.type=="Ready")].status')
-    text = {"True": "Ready", "False": "NotReady"}.get(ready or "", "Unknown" if ready else "NotReady")
-    if obj["spec"].get("unschedulable"):
-        text += ",SchedulingDisabled"
-    labels = obj["metadata"].get("labels") or {}
-    roles = ",".join(sorted(k.removeprefix(prefix) for k in labels if k.startswith(prefix))) or _NONE
-    internal = find(status, '.addresses[?(@.type=="InternalIP")].address') or _NONE
-    return [text, roles, find(status, ".nodeInfo.kubeletVersion") or "", internal]
+    status = node.get("status") or {}
+    ready_status = _value_at(status, '.conditions[?(@.type=="Ready")].status')
+    if ready_status:
+        status_text = {"True": "Ready", "False": "NotReady"}.get(ready_status, "Unknown")
+    else:
+        status_text = "NotReady"
+    if node["spec"].get("unschedulable"):
+        status_text += ",SchedulingDisabled"
+
+    labels = node["metadata"].get("labels") or {}
+    roles = sorted(key.removeprefix(_ROLE_LABEL_PREFIX) for key in labels if key.startswith(_ROLE_LABEL_PREFIX))
+    return [
+        status_text,
+        ",".join(roles) or _NONE,
+        _value_at(status, ".nodeInfo.kubeletVersion") or "",
+        _value_at(status, '.addresses[?(@.type=="InternalIP")].address') or _NONE,
+    ]
 
 
-def _replica_cells(obj: Object, _: datetime) -> list[Any]:
-    status = obj.get("status") or {}
-    return [obj["spec"].get("replicas", 0), status.get("replicas", 0), status.get("readyReplicas", 0)]
+def _namespace_cells(namespace: Object, _: datetime) -> list[Any]:
+    return [namespace["status"]["phase"]]
 
 
-def _deployment_cells(obj: Object, _: datetime) -> list[Any]:
-    status = obj.get("status") or {}
-    ready = f"{status.get('readyReplicas', 0)}/{obj['spec'].get('replicas', 0)}"
+def _secret_cells(secret: Object, _: datetime) -> list[Any]:
+    return [secret.get("type"), len(secret.get("data") or ())]
+
+
+def _config_map_cells(config_map: Object, _: datetime) -> list[Any]:
+    return [len(config_map.get("data") or ())]
+
+
+def _replica_cells(workload: Object, _: datetime) -> list[Any]:
+    status = workload.get("status") or {}
+    return [workload["spec"].get("replicas", 0), status.get("replicas", 0), status.get("readyReplicas", 0)]
+
+
+def _deployment_cells(deployment: Object, _: datetime) -> list[Any]:
+    status = deployment.get("status") or {}
+    ready = f"{status.get('readyReplicas', 0)}/{deployment['spec'].get('replicas', 0)}"
     return [ready, status.get("updatedReplicas", 0), status.get("availableReplicas", 0)]
 
 
-def _daemon_set_cells(obj: Object, _: datetime) -> list[Any]:
-    status = obj.get("status") or {}
-    return [status.get(f, 0) for f in ("desiredNumberScheduled", "currentNumberScheduled", "numberReady")]
+def _daemon_set_cells(daemon_set: Object, _: datetime) -> list[Any]:
+    status = daemon_set.get("status") or {}
+    return [status.get(field, 0) for field in ("desiredNumberScheduled", "currentNumberScheduled", "numberReady")]
 
 
-def _budget_cells(obj: Object, _: datetime) -> list[Any]:
-    spec, status = obj["spec"], obj.get("status") or {}
+def _job_cells(job: Object, _: datetime) -> list[Any]:
+    status = job.get("status") or {}
+    return [f"{status.get('succeeded', 0)}/{job['spec'].get('completions', 1)}"]
+
+
+def _pdb_cells(pdb: Object, _: datetime) -> list[Any]:
+    spec = pdb["spec"]
+    status = pdb.get("status") or {}
     return [spec.get("minAvailable", "N/A"), spec.get("maxUnavailable", "N/A"), status.get("disruptionsAllowed", 0)]
 
 
-def _csr_cells(obj: Object, _: datetime) -> list[Any]:
+def _lease_cells(lease: Object, _: datetime) -> list[Any]:
+    return [(lease.get("spec") or {}).get("holderIdentity", "")]
+
+
+def _csr_cells(csr: Object, _: datetime) -> list[Any]:
     """Return a certificate request's cells: signer, requester and conditions."""
-    spec, status = obj["spec"], obj.get("status") or {}
-    kinds = [c["type"] for c in status.get("conditions") or ()] or ["Pending"]
-    condition = ",".join([*kinds, *(["Issued"] if status.get("certificate") else [])])
-    return [spec["signerName"], spec.get("username", ""), condition]
+    spec = csr["spec"]
+    status = csr.get("status") or {}
+    states = [condition["type"] for condition in status.get("conditions") or ()]
+    if not states:
+        states.append("Pending")
+    if status.get("certificate"):
+        states.append("Issued")
+    return [spec["signerName"], spec.get("username", ""), ",".join(states)]
 
 
-def _event_cells(obj: Object, now: datetime) -> list[Any]:
+def _event_cells(event: Object, now: datetime) -> list[Any]:
     """Return an Event's cells: last seen, type, reason, object and message."""
-    about = obj.get("involvedObject") or {}
-    last = obj.get("lastTimestamp") or obj.get("eventTime") or obj["metadata"]["creationTimestamp"]
-    shown = f"{about.get('kind', '').lower()}/{about.get('name', '')}"
-    return [age(last, now), obj.get("type", ""), obj.get("reason", ""), shown, obj.get("message", "")]
+    involved = event.get("involvedObject") or {}
+    last_seen = event.get("lastTimestamp") or event.get("eventTime") or event["metadata"]["creationTimestamp"]
+    return [
+        _format_age(last_seen, now),
+        event.get("type", ""),
+        event.get("reason", ""),
+        f"{involved.get('kind', '').lower()}/{involved.get('name', '')}",
+        event.get("message", ""),
+    ]
 
 
-def _job_cells(obj: Object, _: datetime) -> list[Any]:
-    status = obj.get("status") or {}
-    return [f"{status.get('succeeded', 0)}/{obj['spec'].get('completions', 1)}"]
+def _columns(*names: str, wide: tuple[str, ...] = ()) -> tuple[Column, ...]:
+    """Return text columns with these names, followed by the ``wide`` ones, which only ``-o wide`` shows."""
+    default_columns = [Column(name, path="") for name in names]
+    wide_columns = [Column(name, path="", priority=1) for name in wide]
+    return (*default_columns, *wide_columns)
 
 
-def _columns(*names: str) -> tuple[Column, ...]:
-    """Return text columns with these names. A name in lower case marks a column that only ``-o wide`` shows."""
-    return tuple(Column(n.title() if n.islower() else n, "", "string", 1 if n.islower() else 0) for n in names)
-
-
-_BUILT_IN: Final[dict[str, tuple[tuple[Column, ...], Cells]]] = {
-    "Pod": (_columns("Ready", "Status", "Restarts", "ip", "node"), _pod_cells),
-    "Node": (_columns("Status", "Roles", "Version", "internal-ip"), _node_cells),
-    "Namespace": (_columns("Status"), lambda o, _: [o["status"]["phase"]]),
-    "Secret": (_columns("Type", "Data"), lambda o, _: [o.get("type"), len(o.get("data") or ())]),
-    "ConfigMap": (_columns("Data"), lambda o, _: [len(o.get("data") or ())]),
-    "Deployment": (_columns("Ready", "Up-to-date", "Available"), _deployment_cells),
-    "ReplicaSet": (_columns("Desired", "Current", "Ready"), _replica_cells),
-    "StatefulSet": (_columns("Desired", "Current", "Ready"), _replica_cells),
-    "DaemonSet": (_columns("Desired", "Current", "Ready"), _daemon_set_cells),
-    "Job": (_columns("Completions"), _job_cells),
-    "PodDisruptionBudget": (_columns("Min Available", "Max Unavailable", "Allowed Disruptions"), _budget_cells),
-    "Lease": (_columns("Holder"), lambda o, _: [(o.get("spec") or {}).get("holderIdentity", "")]),
-    "CertificateSigningRequest": (_columns("SignerName", "Requestor", "Condition"), _csr_cells),
-    "Event": (_columns("Last Seen", "Type", "Reason", "Object", "Message"), _event_cells),
+_BUILT_IN_LAYOUTS: Final[dict[str, _Layout]] = {
+    "Pod": _Layout(_columns("Ready", "Status", "Restarts", wide=("Ip", "Node")), _pod_cells),
+    "Node": _Layout(_columns("Status", "Roles", "Version", wide=("Internal-Ip",)), _node_cells),
+    "Namespace": _Layout(_columns("Status"), _namespace_cells),
+    "Secret": _Layout(_columns("Type", "Data"), _secret_cells),
+    "ConfigMap": _Layout(_columns("Data"), _config_map_cells),
+    "Deployment": _Layout(_columns("Ready", "Up-to-date", "Available"), _deployment_cells),
+    "ReplicaSet": _Layout(_columns("Desired", "Current", "Ready"), _replica_cells),
+    "StatefulSet": _Layout(_columns("Desired", "Current", "Ready"), _replica_cells),
+    "DaemonSet": _Layout(_columns("Desired", "Current", "Ready"), _daemon_set_cells),
+    "Job": _Layout(_columns("Completions"), _job_cells),
+    "PodDisruptionBudget": _Layout(_columns("Min Available", "Max Unavailable", "Allowed Disruptions"), _pdb_cells),
+    "Lease": _Layout(_columns("Holder"), _lease_cells),
+    "CertificateSigningRequest": _Layout(_columns("SignerName", "Requestor", "Condition"), _csr_cells),
+    "Event": _Layout(_columns("Last Seen", "Type", "Reason", "Object", "Message"), _event_cells),
 }
+"""For each built-in kind, the columns between the name and the age."""
