@@ -1,6 +1,6 @@
 """Converts the API server's JSON to the frozen values of ``agent.model``, and a few of those values back to JSON.
 
-Most callers need only the functions here: ``wire.pod(raw)`` returns a ``Pod``, or raises ``WireFault``.
+Most callers need only the functions here: ``wire.pod(raw)`` returns a ``Pod``, or raises ``WireDecodeError``.
 
 Decoding has two steps, which ``decoder_factory`` combines. First msgspec decodes the JSON into *wire structs*, which
 mirror Kubernetes' schema but declare only the fields that Joinery uses. Their field names are Kubernetes' JSON keys,
@@ -60,7 +60,7 @@ __all__ = [
     "with_condition",
 ]
 
-# Each of these functions decodes one object's JSON, and raises ``WireFault`` if it is invalid.
+# Each of these functions decodes one object's JSON, and raises ``WireDecodeError`` if it is invalid.
 pod: Callable[[bytes | msgspec.Raw], Pod] = make_decoder(WirePod, pod_model)
 node: Callable[[bytes | msgspec.Raw], Node] = make_decoder(
     nodes_and_other_kinds.WireNode, nodes_and_other_kinds.node_model
@@ -115,12 +115,12 @@ _LIST_DECODER = msgspec.json.Decoder(_ListResponse)
 
 
 def pods(page: bytes) -> tuple[Pod, ...]:
-    """Decode the pods of a list response. Raises ``WireFault`` if one of them is invalid."""
+    """Decode the pods of a list response. Raises ``WireDecodeError`` if one of them is invalid."""
     return tuple(pod(raw) for raw in _LIST_DECODER.decode(page).items or ())
 
 
 def node_claims(page: bytes) -> tuple[NodeClaim, ...]:
-    """Decode the NodeClaims of a list response. Raises ``WireFault`` if one of them is invalid."""
+    """Decode the NodeClaims of a list response. Raises ``WireDecodeError`` if one of them is invalid."""
     return tuple(node_claim(raw) for raw in _LIST_DECODER.decode(page).items or ())
 
 

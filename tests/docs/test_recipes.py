@@ -60,7 +60,7 @@ WATCHED = """
 import tempfile
 from pathlib import Path
 from agent.cli.planning.input_and_result import PlanInput
-from agent.cli.planning.snapshot_input import plan_sources
+from agent.cli.planning.snapshot_input import plan_from_files_or_cluster
 from agent.daemon.watches import daemon_watches
 from tests.kube.apiserver import ApiServer
 
@@ -69,7 +69,7 @@ server, folder = ApiServer(), Path(tempfile.mkdtemp(dir="."))
 server.put("/apis/example.com/v1/widgets/live", {"metadata": {"name": "live"}})
 (folder / "w.yaml").write_text("{apiVersion: example.com/v1, kind: Widget, metadata: {name: file}}")
 for files, kubeconfig in (((), str(server.kubeconfig(folder))), ((str(folder / "w.yaml"),), None)):
-    answer = plan_sources(PlanInput(files, None, None, (), kubeconfig, None), disrupt=True)
+    answer = plan_from_files_or_cluster(PlanInput(files, None, None, (), kubeconfig, None), disrupt=True)
     print(*(widget.meta.name for widget in answer.snapshot.widgets))
 server.close()
 """

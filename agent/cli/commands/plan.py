@@ -137,10 +137,8 @@ def _print_effect_of_edits(question: PlanInput, edits: plan_options.ProposedEdit
     # Fixed nodes are those that Joinery did not launch.
     removed_fixed_nodes = [node.name for node in fixed_nodes(snapshots.before) if ("node", node.name) in edits.removed]
     if removed_fixed_nodes:
-        node_names = shell_quote(*removed_fixed_nodes)
-        plan_options.show_notes(
-            [f"fixed nodes are not in these prices; for theirs: `joinery replace --dry-run {node_names}`"]
-        )
+        command = f"`joinery replace --dry-run {shell_quote(*removed_fixed_nodes)}`"
+        plan_options.show_notes([f"fixed nodes are not in these prices; for theirs: {command}"])
 
     changes = compare_forecasts(before, after)
     if output == "json":

@@ -292,8 +292,10 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
             continue
         claim = cluster.claim_of(node.name)
         if claim is None:
-            name = shell_quote(node.name)
-            retry = f"`joinery replace {name}`; or keep the node for good: `joinery replace --undo {name}`"
+            retry = (
+                f"`joinery replace {shell_quote(node.name)}`; "
+                f"or keep the node for good: `joinery replace --undo {shell_quote(node.name)}`"
+            )
         elif claim.meta.deleted_at is None:
             retry = str(annotate("nodeclaim", claim.name, f"{names.DO_NOT_DISRUPT}-"))
         else:

@@ -63,11 +63,11 @@ def explain_missing_metrics(node_names: Sequence[str], requests: Iterable[Certif
     causes = []
     if nodes_with_csr:
         csr_names = [csr_by_node[name] for name in nodes_with_csr[:_MAX_NODES_IN_MESSAGE]]
-        arguments = shell_quote(*csr_names)
         causes.append(
             f"nobody has approved the request for a serving certificate of {format_node_names(nodes_with_csr)}; "
-            f"check that it has only its machine's names and addresses: `kubectl describe csr {arguments}`; "
-            f"then approve it: `kubectl certificate approve {arguments}`"
+            f"check that it has only its machine's names and addresses: "
+            f"`kubectl describe csr {shell_quote(*csr_names)}`; "
+            f"then approve it: `kubectl certificate approve {shell_quote(*csr_names)}`"
         )
     if other_nodes:
         causes.append(

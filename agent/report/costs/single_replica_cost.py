@@ -180,8 +180,7 @@ def format_paragraph(kept: SingleReplicaCost, *, is_verbose: bool = False) -> li
 def _node_line(blocked: SingleReplicaNode) -> str:
     details = ", ".join(blocked.pods)
     if not details:
-        argument = shell_quote(f"node/{blocked.node}")
-        details = f"to see why: `joinery explain {argument}`"
+        details = f"to see why: `joinery explain {shell_quote(f'node/{blocked.node}')}`"
     return f"  {blocked.node} ({format_monthly(nano_usd_to_dollars(blocked.price_nano_usd))} a month): {details}"
 
 
