@@ -323,8 +323,9 @@ def _affected_backoffs(
         pod = pods_by_key.get(pod_key) or cluster.once(_unbound_pods_by_name_stem).get(name_stem(pod_key))
         subject = workload_id_of(pod) if pod is not None else str(pod_key)
         example_pods.setdefault((BackoffKind.LAUNCH, subject), pod_key)
-    if claim.pool is not None and cluster.pools_by_name[claim.pool].replicas is not None:
-        example_pods[BackoffKind.STATIC_POOL, claim.pool] = PodKey("")  # a static pool has no pod to name
+    pool = cluster.pool_of(claim)  # None if the NodePool has been deleted
+    if pool is not None and pool.replicas is not None:
+        example_pods[BackoffKind.STATIC_POOL, pool.name] = PodKey("")  # a static pool has no pod to name
     return example_pods
 
 

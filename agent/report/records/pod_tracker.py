@@ -82,11 +82,11 @@ class _OpenShortage:
 
     def to_record(self, workload: WorkloadName, *, is_over: bool) -> ReplicaShortage:
         # A shortage of under a second must not be rounded to 0, which would mean that no pod was ever missing.
-        has_lacked_pods = self.min_ready < self.ready_before
+        min_seconds = 1 if self.min_ready < self.ready_before else 0
         return ReplicaShortage(
             at=self.began_at,
             workload=str(workload),
-            seconds=max(round(self.seconds), has_lacked_pods),
+            seconds=max(round(self.seconds), min_seconds),
             least_ready=self.min_ready,
             ready_before=self.ready_before,
             until=self.last_affected_at.replace(microsecond=0),

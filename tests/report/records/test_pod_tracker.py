@@ -113,6 +113,16 @@ def test_a_workload_is_short_until_its_pods_are_ready_again_unless_it_wants_fewe
     assert [(one.seconds, one.is_ongoing) for one in journal.pods.take()[1]] == expected
 
 
+def test_shortage_of_under_a_second_is_recorded_as_one_second_and_can_be_read_again():
+    journal, evicted, other = CycleLogger(None), web("web-0"), web("web-1", "fixed")
+    cycle(journal, draining(evicted, other), 0, [evict(evicted)])
+    cycle(journal, draining(other), 1, completed=[evict(evicted)])
+    for seconds in (1.2, 920):
+        cycle(journal, draining(other, web("web-2", "fixed")), seconds)
+    [shortage] = journal.pods.take()[1]
+    assert msgspec.json.decode(msgspec.json.encode(shortage), type=type(shortage)).seconds == 1
+
+
 def test_5000_evictions_get_their_events_at_the_usual_rate_and_take_little_room(tmp_path):
     now = [NOW]
     recorder = events.EventRecorder(None, lambda: now[0])
