@@ -237,11 +237,11 @@ PROTECTED = Workload(annotations={names.DO_NOT_DISRUPT: "true"})
 CASES = {
     "old server": Case(DowntimeCause.OLD_POD, SERVER),
     "server without a probe": Case(DowntimeCause.NO_PROBE, BLIND),
-    "hand-overs off": Case(DowntimeCause.NO_HAND_OVER, SERVER, hand_over=False),
-    "hand-overs off, in an upgrade": Case(DowntimeCause.NO_HAND_OVER, SERVER, UPGRADE, hand_over=False),
+    "hand-overs off": Case(DowntimeCause.HAND_OVER_OFF, SERVER, hand_over=False),
+    "hand-overs off, in an upgrade": Case(DowntimeCause.HAND_OVER_OFF, SERVER, UPGRADE, hand_over=False),
     "hand-overs off for a store": Case(DowntimeCause.DATA_STORE, REDIS, hand_over=False),
     "hand-overs off for a store that opted in": Case(
-        DowntimeCause.OPTED_IN, replace(REDIS, annotations=OPTED_IN), hand_over=False
+        DowntimeCause.HAND_OVER_OFF_WITH_DATA, replace(REDIS, annotations=OPTED_IN), hand_over=False
     ),
     "no right": Case(DowntimeCause.NO_PERMISSION, SERVER, may_patch_pods=False),
     "Redis": Case(DowntimeCause.DATA_STORE, REDIS),
@@ -256,8 +256,8 @@ CASES = {
     "recreated server": Case(DowntimeCause.RECREATE, Workload(strategy="Recreate")),
     "recreated server on NFS": Case(DowntimeCause.OVERLAP, Workload(strategy="Recreate", spec=ON_NFS), UPGRADE),
     "server on a volume": Case(DowntimeCause.VOLUME, Workload(storage="ebs")),
-    "database": Case(DowntimeCause.STATEFUL, DATABASE),
-    "database, in an upgrade": Case(DowntimeCause.STATEFUL, DATABASE, UPGRADE),
+    "database": Case(DowntimeCause.NOT_A_DEPLOYMENT, DATABASE),
+    "database, in an upgrade": Case(DowntimeCause.NOT_A_DEPLOYMENT, DATABASE, UPGRADE),
     "server that opted out": Case(DowntimeCause.OPTED_OUT, Workload(annotations={names.HAND_OVER: "false"})),
     "server with a rule about zones": Case(DowntimeCause.AFFINITY, SPREAD),
     "the same in an upgrade, with hand-overs off": Case(DowntimeCause.AFFINITY, SPREAD, UPGRADE, hand_over=False),
@@ -275,7 +275,7 @@ CASES = {
     "the same with a disposable claim": Case(
         DowntimeCause.LOCAL_VOLUME, replace(DATABASE, storage="local-path", has_disposable_claim=True)
     ),
-    "primary and standby": Case(DowntimeCause.PRIMARY, Workload("Cluster", 2, serves_from_primary=True)),
+    "primary and standby": Case(DowntimeCause.ONLY_SERVING_REPLICA, Workload("Cluster", 2, serves_from_primary=True)),
     "server with a folder": Case(DowntimeCause.NODE_DISK, Workload(folder="/srv/files")),
     "database with a folder": Case(DowntimeCause.NODE_DISK, Workload("StatefulSet", folder="/srv/files")),
     "pinned server without a probe": Case(DowntimeCause.PINNED, replace(BLIND, is_pinned=True)),
@@ -287,7 +287,7 @@ CASES = {
     "Redis beside a database": Case(DowntimeCause.DATA_STORE, REDIS, neighbour=replace(DATABASE, name="other")),
     "operator's pair": Case(DowntimeCause.SWITCHOVER, Workload("Cluster", 2), has_remedy=False),
     "servers that would come back": Case(DowntimeCause.TIED, Workload(replicas=2, spec=TOLERANT), has_remedy=False),
-    "protected server": Case(DowntimeCause.ANNOTATED, PROTECTED, has_remedy=False),
+    "protected server": Case(DowntimeCause.DO_NOT_DISRUPT, PROTECTED, has_remedy=False),
     "Redis beside a protected server": Case(
         DowntimeCause.DATA_STORE, REDIS, neighbour=replace(PROTECTED, name="other"), has_remedy=False
     ),
@@ -300,9 +300,14 @@ WITHOUT_REMEDY = {
         DowntimeCause.GANG,
         DowntimeCause.DEADLINE,
         DowntimeCause.EXPENDABLE,
-        DowntimeCause.ALL_AT_ONCE,
+        DowntimeCause.HAND_OVER_SECONDS_ZERO,
     ),
-    *(DowntimeCause.POOL, DowntimeCause.RUNS_ONCE, DowntimeCause.SURGE, DowntimeCause.REPLICAS),
+    *(
+        DowntimeCause.FORBIDDEN_BY_POOL,
+        DowntimeCause.RUNS_ONCE,
+        DowntimeCause.REPLACEMENT_STARTS_FIRST,
+        DowntimeCause.OTHER_REPLICAS_SERVE,
+    ),
 }
 
 

@@ -31,8 +31,8 @@ from agent.core.disruption_blockers.candidates import Candidate, as_candidate
 from agent.core.disruption_blockers.nodepool_budgets import is_always_forbidden
 from agent.core.disruption_blockers.unmovable_pods import pinned_host
 from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG, may_never_finish
+from agent.core.draining.hand_over_obstacles import can_run_twice
 from agent.core.draining.single_replica_blockers import is_only_replica
-from agent.core.draining.single_replica_hand_over import can_run_twice
 from agent.core.scheduling.node_affinity import node_affinity
 from agent.core.scheduling.node_fit import free_capacity_of, labels_as_requirements
 from agent.core.state.cluster import ClusterState

@@ -92,7 +92,7 @@ def _may_leave_load_balancers(cluster: ClusterState, node: Node, drain: Drain | 
     if drain is None:
         return False
     for pod in cluster.pods_by_node[node.name]:
-        remains = is_active(pod) and pod not in drain.remaining_pods
+        remains = is_active(pod) and pod not in drain.pods_to_wait_for
         if remains and not pod.is_tied_to_node and is_reached_via_own_node(cluster, pod):
             return False
     return load_balancer_draining.should_be_excluded(cluster, drain)

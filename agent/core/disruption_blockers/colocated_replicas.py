@@ -24,7 +24,7 @@ from agent.core.disruption_blockers.blocking_rules import (
 )
 from agent.core.disruption_blockers.candidates import as_candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker, allowed_disruptions
-from agent.core.draining import single_replica_hand_over
+from agent.core.draining import hand_over_obstacles
 from agent.core.draining.single_replica_blockers import is_serving
 from agent.core.draining.workloads.downtime_causes import PDB_CAUSES, DowntimeCause
 from agent.core.draining.workloads.workload_replicas import replicas_of, workload_of
@@ -43,17 +43,17 @@ ONE_WORKER: Final = "no second worker runs pods behind Services"
 """The blocker if ``has_two_serving_workers`` is false."""
 
 _MESSAGE_BY_CAUSE: Final = {
-    DowntimeCause.STATEFUL: "only a Deployment can start a new pod before an old one stops",
-    DowntimeCause.NO_HAND_OVER: "the setting handOver is off",
-    DowntimeCause.OPTED_IN: "the setting handOver is off",
-    DowntimeCause.ALL_AT_ONCE: "the setting handOverSeconds is 0",
+    DowntimeCause.NOT_A_DEPLOYMENT: "only a Deployment can start a new pod before an old one stops",
+    DowntimeCause.HAND_OVER_OFF: "the setting handOver is off",
+    DowntimeCause.HAND_OVER_OFF_WITH_DATA: "the setting handOver is off",
+    DowntimeCause.HAND_OVER_SECONDS_ZERO: "the setting handOverSeconds is 0",
     DowntimeCause.OPTED_OUT: f'they are annotated {names.HAND_OVER}: "false"',
     DowntimeCause.VOLUME: "they use a volume or a device",
     DowntimeCause.RECREATE: "their Deployment's strategy allows no extra pod",
     DowntimeCause.AFFINITY: "their placement depends on other pods",
     DowntimeCause.HASH_SELECTOR: f"a Service or a PodDisruptionBudget selects them by {names.POD_TEMPLATE_HASH}",
     DowntimeCause.UNREADY: "an earlier hand-over of one of them has failed",
-    DowntimeCause.ANNOTATED: "an annotation such as do-not-disrupt protects one of them",
+    DowntimeCause.DO_NOT_DISRUPT: "an annotation such as do-not-disrupt protects one of them",
     DowntimeCause.EMPTY_DIR: "they have an emptyDir that looks like data",
     DowntimeCause.NODE_DISK: "their data is on the node's disk",
     DowntimeCause.PINNED: "they may run only on that node",
@@ -195,9 +195,9 @@ def is_downtime_allowed(cluster: ClusterState, replicas: ColocatedReplicas) -> b
 
 def workload_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     """Return why the pods or the settings rule out a hand-over on any node, or "" if they do not."""
-    for cause in single_replica_hand_over.obstacles(cluster, replicas.youngest):
-        # Here, PRIMARY only means that the pod is not a single replica. That matters to a drain, but not to this move.
-        if cause is not DowntimeCause.PRIMARY:
+    for cause in hand_over_obstacles.obstacles(cluster, replicas.youngest):
+        # Here, this cause only means that the pod is not a single replica. That matters only to a drain.
+        if cause is not DowntimeCause.ONLY_SERVING_REPLICA:
             return _MESSAGE_BY_CAUSE.get(cause, cause.explanation)
     if replicas.youngest.preferred_affinity:
         return _MESSAGE_BY_CAUSE[DowntimeCause.AFFINITY]

@@ -9,7 +9,8 @@ Start with ``termination``, which takes a deleted NodeClaim from the taint to th
 * ``eviction_order``: the basic types, which pods must be evicted, and in which order.
 * ``pod_destinations``, ``pods_without_destination``, ``deleted_pools``: whether another node can take a pod.
 * ``replica_turns``, ``memory_aware_pacing``, ``pdbs_of_dying_pods``: how many pods may be evicted at once.
-* ``single_replica_*``, ``failing_replacement_pods``: workloads with one pod, and replacement pods that do not start.
+* ``single_replica_*``, ``hand_over_obstacles``: workloads with one pod.
+* ``failing_replacement_pods``: replacement pods that do not start.
 * ``database_standbys``, ``databases_at_closing``, ``longhorn_turns``, ``disk_retention``: data.
 * ``load_balancer_draining``, ``target_group_membership``: traffic.
 * ``deadlines``: when waiting must end. ``delay_warnings``: what the user is told meanwhile.

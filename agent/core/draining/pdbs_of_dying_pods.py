@@ -105,7 +105,7 @@ def _is_terminated(cluster: ClusterState, drain: Drain) -> bool:
 def _is_about_to_be_terminated(cluster: ClusterState, drain: Drain) -> bool:
     """Return whether the node's drain is complete, and Joinery terminates its instance next."""
     claim = drain.disruption.claim
-    if drain.remaining_pods or claim is None or cluster.instance_of_claim(claim) is None:
+    if drain.pods_to_wait_for or claim is None or cluster.instance_of_claim(claim) is None:
         return False
     if cluster.untagged_instance_of(claim):
         return False  # Joinery never terminates an instance that has lost its tags

@@ -6,8 +6,8 @@ Normally a pod is evicted only when its target node is ready. There are two exce
 * A cluster-wide cap (maxNodes or maxPricePerHour) prevents the node's replacement until the node itself is terminated.
   Waiting would be a deadlock, so its pods are evicted if their workloads keep serving from other nodes.
 
-The user's order is ``drain.disruption.may_leave_pods_pending``. This module's result becomes the drain's own field
-``may_leave_pods_pending``, so do not read that field here.
+The user's order is ``drain.disruption.may_leave_pods_pending``. This module's result becomes the field
+``Drain.evicts_stranded_pods``, so do not read that field here.
 
 Below, a pod is "stranded" if the plan has no node for it, and waiting will not bring one.
 """

@@ -63,7 +63,7 @@ def pods_left_to_ec2(cluster: ClusterState, drain: Drain) -> list[Pod]:
         return []
     if disruption.deadline is None or cluster.snapshot.now >= disruption.deadline + TERMINATED_WITHIN:
         return []
-    return [pod for pod in drain.remaining_pods if why_eviction_is_unsafe(cluster, pod)]
+    return [pod for pod in drain.pods_to_wait_for if why_eviction_is_unsafe(cluster, pod)]
 
 
 def _allows_two_writers(cluster: ClusterState, pvc_key: str) -> bool:

@@ -24,7 +24,7 @@ from typing import Final
 
 import msgspec
 
-from agent.core.draining import single_replica_hand_over
+from agent.core.draining import hand_over_obstacles
 from agent.core.draining.single_replica_blockers import services_with_users
 from agent.core.draining.workloads.pod_storage import (
     always_allows_hand_over,
@@ -265,14 +265,14 @@ def _with_workload_facts(cluster: ClusterState, pod: Pod, shape: Pod) -> Pod:
     annotations = {names.HAND_OVER: "true"} if always_allows_hand_over(pod) else {}
     if always_allows_hand_over(pod) or is_disposable(cluster, pod):
         annotations[names.DISPOSABLE] = "true"
-    if not single_replica_hand_over.can_run_twice(cluster, pod):
+    if not hand_over_obstacles.can_run_twice(cluster, pod):
         annotations[names.HAND_OVER] = "false"  # whatever rules out a second pod is recorded as an opt-out
 
     labels = shape.meta.labels | {names.RECORDED_WORKLOAD: _digest(workload_of(cluster, pod.owner_uid))}
     return msgspec.structs.replace(
         shape,
         meta=msgspec.structs.replace(shape.meta, labels=labels, annotations=annotations),
-        lacks_probe=single_replica_hand_over.lacks_probe(cluster, pod),
+        lacks_probe=hand_over_obstacles.lacks_probe(cluster, pod),
         # Fixed words replace the real values, which could reveal names.
         empty_dir="data" if pod.empty_dir else "",
         data_store_evidence="a store" if sign_of_data(cluster, pod) else "",

@@ -42,8 +42,12 @@ class DowntimeCause(Enum):
         SuggestedEdit.ADD_PROBE,
     )
     OLD_POD = "old-pod", "it is more than a day old, and may have state in its memory", SuggestedEdit.ALLOW_HAND_OVER
-    NO_HAND_OVER = "no-hand-over", "it has one replica, and the setting handOver is off", SuggestedEdit.ENABLE_HAND_OVER
-    OPTED_IN = (
+    HAND_OVER_OFF = (
+        "no-hand-over",
+        "it has one replica, and the setting handOver is off",
+        SuggestedEdit.ENABLE_HAND_OVER,
+    )
+    HAND_OVER_OFF_WITH_DATA = (
         "opted-in",
         "its annotation allows a hand-over, but the setting handOver is off",
         SuggestedEdit.ENABLE_HAND_OVER,
@@ -70,7 +74,7 @@ class DowntimeCause(Enum):
         "it has one replica, which claims a volume or a device, or writes to a network volume",
         MAINTENANCE_WINDOW_ADVICE,
     )
-    STATEFUL = (
+    NOT_A_DEPLOYMENT = (
         "single",
         "it has one replica, and only a Deployment can start its new pod first",
         MAINTENANCE_WINDOW_ADVICE,
@@ -87,7 +91,11 @@ class DowntimeCause(Enum):
         SuggestedEdit.CHANGE_SELECTOR,
     )
     UNREADY = "unready", "its only pod is not ready, or a hand-over of it has failed", ""
-    PRIMARY = "primary", "a Service has only one of its pods, and is down while that moves", MAINTENANCE_WINDOW_ADVICE
+    ONLY_SERVING_REPLICA = (
+        "primary",
+        "a Service has only one of its pods, and is down while that moves",
+        MAINTENANCE_WINDOW_ADVICE,
+    )
 
     # PodDisruptionBudgets
     PDB = "budget", "its PodDisruptionBudget allows no eviction", SuggestedEdit.RELAX_PDB
@@ -109,15 +117,19 @@ class DowntimeCause(Enum):
         SuggestedEdit.MAY_OVERLAP,
     )
     NO_CONTROLLER = "bare-pod", "no controller would create it again", SuggestedEdit.ADD_CONTROLLER
-    ANNOTATED = "annotation", "an annotation such as do-not-disrupt protects it", ""
+    DO_NOT_DISRUPT = "annotation", "an annotation such as do-not-disrupt protects it", ""
     TIED = "tied", "a shared volume, an affinity or their tolerations let its pods leave a node only together", ""
     GANG = "gang", "its pods are a gang, which restarts as a whole", ""
 
     # Settings of the NodePool or the daemon
     DEADLINE = "deadline", "its pool's terminationGracePeriod ends its protection", ""
     EXPENDABLE = "expendable", "no node is bought or kept for it, and it may not run again", ""
-    ALL_AT_ONCE = "all-at-once", "the setting handOverSeconds is 0, so its pods are evicted without a wait", ""
-    POOL = "pool", "its NodePool does not remove nodes in use for this reason", ""
+    HAND_OVER_SECONDS_ZERO = (
+        "all-at-once",
+        "the setting handOverSeconds is 0, so its pods are evicted without a wait",
+        "",
+    )
+    FORBIDDEN_BY_POOL = "pool", "its NodePool does not remove nodes in use for this reason", ""
 
     # Pods that run to completion
     RUNS_ONCE = "runs-once", "nothing would run it again, so its node waits for it", ""
@@ -133,8 +145,8 @@ class DowntimeCause(Enum):
         "after a day it keeps its node, since it may have state in its memory",
         f'{SuggestedEdit.ALLOW_HAND_OVER}; if it does, "false" stops consolidation from moving it',
     )
-    SURGE = "", "its new pod is ready before the old one stops", ""
-    REPLICAS = "", "its other replicas serve meanwhile", ""
+    REPLACEMENT_STARTS_FIRST = "", "its new pod is ready before the old one stops", ""
+    OTHER_REPLICAS_SERVE = "", "its other replicas serve meanwhile", ""
 
     def __init__(self, code: str, explanation: str, advice: str) -> None:
         self.code = code

@@ -1,0 +1,153 @@
+"""Finds what prevents a pod's hand-over, and the edits that would allow it.
+
+In a hand-over (``single_replica_hand_over``), a Deployment's only pod serves until its replacement is ready, so the two
+run side by side for a moment. Not every workload allows that. An "obstacle" is a reason why the pod is evicted instead.
+Consolidation is optional, so it has more obstacles than other drains.
+"""
+
+from collections.abc import Iterable, Iterator
+from datetime import timedelta
+from typing import Final
+
+from agent.core.draining.workloads.downtime_causes import PDB_CAUSES, DowntimeCause, find_pdb_cause
+from agent.core.draining.workloads.pod_storage import always_allows_hand_over, is_disposable, sign_of_data
+from agent.core.draining.workloads.service_endpoints import services_of
+from agent.core.draining.workloads.suggested_edits import SuggestedEdit, SuggestedFix
+from agent.core.draining.workloads.workload_replicas import is_only_replica_wanted
+from agent.core.scheduling.pod_classification import find_pdbs_of, is_expendable
+from agent.core.state.cluster import ClusterState
+from agent.model import names
+from agent.model.kubernetes import Pod, Workload
+
+MAX_AGE_FOR_CONSOLIDATION: Final = timedelta(days=1)
+"""Consolidation hands over only a younger pod. It was restarted lately anyway, so it has little state in memory."""
+
+
+def first_obstacle(cluster: ClusterState, pod: Pod) -> DowntimeCause | None:
+    """Return the first of the pod's ``obstacles``, or None if a drain that has time would hand it over."""
+    return next(obstacles(cluster, pod), None)
+
+
+def obstacles(cluster: ClusterState, pod: Pod) -> Iterator[DowntimeCause]:
+    """Yield every reason why a drain would evict the pod instead of handing it over.
+
+    The order matters: messages name the first, and ``fixes_for_obstacles`` advises a second replica if that is
+    ``HAND_OVER_OFF``. So every reason why the pod cannot run twice must come before that one.
+    """
+    settings = cluster.snapshot.settings
+    deployment = deployment_of(cluster, pod)
+    if not is_only_replica_wanted(cluster, pod):
+        # One of several replicas is a Service's only pod only if it is something like a primary.
+        yield DowntimeCause.ONLY_SERVING_REPLICA
+    if deployment is None or not deployment.replicas:
+        yield DowntimeCause.NOT_A_DEPLOYMENT
+        return
+    if not services_of(cluster, pod):
+        yield DowntimeCause.NO_SERVICE
+    yield from _obstacles_to_second_pod(cluster, pod, deployment)
+    if not settings.hand_over_seconds:
+        yield DowntimeCause.HAND_OVER_SECONDS_ZERO
+    if not settings.hand_over:
+        # A data store gets a cause of its own, so that no message advises a second replica for it.
+        yield DowntimeCause.HAND_OVER_OFF_WITH_DATA if sign_of_data(cluster, pod) else DowntimeCause.HAND_OVER_OFF
+    if not pod.ready or names.HANDED_OVER in pod.meta.annotations:
+        yield DowntimeCause.UNREADY  # with the annotation, it is being handed over, or that has failed once
+    if (pdb_obstacle := find_pdb_cause(cluster, pod)) is not None:
+        yield pdb_obstacle
+
+
+def _obstacles_to_second_pod(cluster: ClusterState, pod: Pod, deployment: Workload) -> Iterator[DowntimeCause]:
+    """Yield every reason why a second pod of the Deployment cannot serve beside this one."""
+    if pod.meta.annotations.get(names.HAND_OVER) == "false":
+        yield DowntimeCause.OPTED_OUT
+    if pod.claims or pod.device_claims or pod.writes_to_network_volume:
+        yield DowntimeCause.VOLUME
+    if not deployment.may_surge:
+        yield DowntimeCause.RECREATE
+
+    topology_keys = {term.topology_key for term in pod.anti_affinity}
+    topology_keys |= {constraint.topology_key for constraint in pod.spread if constraint.hard}
+    # A rule about single nodes does no harm, since the replacement goes to another node anyway.
+    if pod.gang or pod.affinity or topology_keys - {names.HOSTNAME}:
+        yield DowntimeCause.AFFINITY
+    if is_expendable(cluster.snapshot, pod):
+        yield DowntimeCause.EXPENDABLE  # its priority is so low that no node is launched for its replacement
+
+    # The release removes this label, so a Service or a PodDisruptionBudget that selects by it would lose the pod.
+    selectors = [service.selector for service in services_of(cluster, pod)]
+    selectors += [pdb.selector or () for pdb in find_pdbs_of(cluster, pod)]
+    for selector in selectors:
+        if any(requirement.key == names.POD_TEMPLATE_HASH for requirement in selector):
+            yield DowntimeCause.HASH_SELECTOR
+    if not cluster.snapshot.may_patch_pods:
+        yield DowntimeCause.NO_PERMISSION
+
+
+def can_run_twice(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether the pod belongs to a Deployment, of any size, that allows a replacement to run beside it."""
+    deployment = deployment_of(cluster, pod)
+    return deployment is not None and not any(_obstacles_to_second_pod(cluster, pod, deployment))
+
+
+def first_consolidation_obstacle(cluster: ClusterState, pod: Pod) -> DowntimeCause | None:
+    """Return the first of the pod's ``consolidation_obstacles``, or None if consolidation may hand it over."""
+    return next(consolidation_obstacles(cluster, pod), None)
+
+
+def consolidation_obstacles(cluster: ClusterState, pod: Pod) -> Iterator[DowntimeCause]:
+    """Yield every reason why consolidation does not hand the pod over.
+
+    Consolidation is optional, so it is stricter than other drains. Even a hand-over has risks: the replacement starts
+    with empty memory and empty directories, and for a moment both pods answer requests.
+    """
+    yield from obstacles(cluster, pod)
+    if always_allows_hand_over(pod):
+        return  # the user has accepted these risks with an annotation
+    if lacks_probe(cluster, pod):
+        yield DowntimeCause.NO_PROBE
+
+    claim = cluster.claim_of(pod.node_name or "")
+    age_taken_at = cluster.snapshot.now
+    if claim is not None and claim.is_being_removed:
+        # A consolidation that has begun is not canceled because a pod passes the age limit while its new node boots.
+        age_taken_at = claim.changed_at("DisruptionReason") or age_taken_at
+    is_old = pod.meta.created_at is None or age_taken_at - pod.meta.created_at >= MAX_AGE_FOR_CONSOLIDATION
+    if is_old and not is_disposable(cluster, pod):  # disposable: the user has allowed the loss of its data
+        yield DowntimeCause.OLD_POD
+
+
+def lacks_probe(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether the pod has no readiness probe of its own."""
+    # Check its template too, because the probe of an injected proxy says nothing about the server.
+    owner = cluster.snapshot.workloads.get(pod.owner_uid)
+    return pod.lacks_probe or (owner is not None and owner.lacks_probe)
+
+
+def fixes_for_obstacles(causes: Iterable[DowntimeCause]) -> list[SuggestedFix]:
+    """Return the alternative fixes that let a pod with these obstacles move without an outage.
+
+    Each fix is a tuple of edits that are needed together. The list is empty if no edit removes one of the obstacles.
+    PodDisruptionBudgets are ignored, because they get their own advice. So a fix may have no edits.
+    """
+    own_causes = [cause for cause in causes if cause not in PDB_CAUSES]
+    if not all(cause.edit for cause in own_causes):
+        return []
+    edits = dict.fromkeys(cause.edit for cause in own_causes if cause.edit)  # without duplicates, in order
+    if SuggestedEdit.ADD_PROBE in edits or SuggestedEdit.RELAX_AFFINITY in edits:
+        edits.pop(SuggestedEdit.ALLOW_HAND_OVER, None)  # editing the template creates a new pod, which is young enough
+    if SuggestedEdit.ENABLE_HAND_OVER in edits:
+        edits.pop(SuggestedEdit.GRANT_POD_PATCH, None)  # both run `joinery install`
+
+    fix = tuple(edits)
+    if own_causes and own_causes[0] is DowntimeCause.HAND_OVER_OFF:
+        # This is the first obstacle only if the pod can run twice, so a second replica would work too.
+        return [(SuggestedEdit.SECOND_REPLICA,), fix]
+    return [fix]
+
+
+def deployment_of(cluster: ClusterState, pod: Pod) -> Workload | None:
+    """Return the Deployment of a pod that has not been released, or None if it has another kind of owner."""
+    workloads = cluster.snapshot.workloads
+    replica_set = workloads.get(pod.owner_uid)
+    owner = workloads.get(replica_set.owner_uid) if replica_set is not None else None
+    return owner if owner is not None and owner.kind == "Deployment" else None
