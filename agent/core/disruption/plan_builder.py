@@ -98,7 +98,7 @@ class DisruptionPlanBuilder:
         reason: ReasonCode,
         *,
         launch: bool = True,
-        avoid: Collection[str] = (),
+        excluded_targets: Collection[str] = (),
         apply_limits: bool = True,
         use_reserved: bool = False,
     ) -> RemovalSimulation:
@@ -110,7 +110,7 @@ class DisruptionPlanBuilder:
             candidates: The nodes to remove.
             reason: Why they are removed.
             launch: Whether new nodes may be launched.
-            avoid: The names of nodes that must not receive pods.
+            excluded_targets: The names of nodes that must not receive pods.
             apply_limits: Whether the settings maxNodes, maxPricePerHour and launchesPerMinute apply.
             use_reserved: Whether the pods may move to nodes that are reserved for other pods.
         """
@@ -123,7 +123,7 @@ class DisruptionPlanBuilder:
             self.cluster,
             self.with_pods_of(candidates),
             without=removed,
-            closed=set(avoid) if use_reserved else {*avoid, *self._reserved},
+            closed=set(excluded_targets) if use_reserved else {*excluded_targets, *self._reserved},
             launch=launch and may_launch(self.cluster.snapshot),
         )
         simulation = simulate(self.cluster, inputs, self.result, candidates, reason, apply_limits=apply_limits)
@@ -208,7 +208,7 @@ class DisruptionPlanBuilder:
 
         self.actions += actions.values()
         self.pods = self.with_pods_of(candidates)
-        self.result = msgspec.structs.replace(result, failures=(*result.failures, *simulation.refusals))
+        self.result = msgspec.structs.replace(result, failures=(*result.failures, *simulation.failures))
 
     def claims_awaiting_pods(self) -> set[ClaimName]:
         """Return the NodeClaims that were launched for a pod which has yet to move, and may still move there.

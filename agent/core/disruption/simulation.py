@@ -57,7 +57,7 @@ class NoPlacement(msgspec.Struct, frozen=True):
     blocker: DisruptionBlocker
     may_be_temporary: bool
     """Whether this may end once more nodes can be launched."""
-    is_final: bool = False
+    is_permanent: bool = False
     """Whether no new node would ever help: a pod can run only on this node, or nothing would recreate it."""
 
 
@@ -68,7 +68,7 @@ class RemovalSimulation(msgspec.Struct, frozen=True):
     """The new launches, and the plan's scheduling result with the moved pods."""
     stuck: dict[ClaimName, NoPlacement] = {}
     """The nodes that cannot be removed, by NodeClaim name."""
-    refusals: tuple[SchedulingFailure, ...] = ()
+    failures: tuple[SchedulingFailure, ...] = ()
     """Why pods would be unschedulable: those of the removed nodes, and other pods that they would displace."""
     unschedulable_pods: frozenset[PodKey] = frozenset()
     """All pods of the removed nodes that get no node, including those that wait because launches are suspended."""
@@ -116,7 +116,7 @@ def simulate(
             replace(inputs, pods=with_replicas_kept_apart(cluster, nodes, inputs.pods))
         )
         simulation = _simulate(cluster, cautious_inputs, nodes, reason)
-        if not simulation.refusals and not simulation.unschedulable_pods:
+        if not simulation.failures and not simulation.unschedulable_pods:
             return simulation
     return _simulate(cluster, inputs, nodes, reason)
 
@@ -155,7 +155,7 @@ def _simulate(
         if key in old_node.headroom and _can_restore_headroom_later(cluster, failures[key], reason):
             continue
         obstacle = _stuck_by_pod(old_node, key, failures[key])
-        stuck.setdefault(old_node.claim.name, replace(obstacle, is_final=key in pinned_pods))
+        stuck.setdefault(old_node.claim.name, replace(obstacle, is_permanent=key in pinned_pods))
     for candidate, obstacle in _stuck_by_displaced_or_bare_pods(nodes, displaced):
         stuck.setdefault(candidate.claim.name, obstacle)
     if _can_be_postponed(reason):
@@ -287,7 +287,7 @@ def _stuck_by_displaced_or_bare_pods(
         elif pod := first_bare_pod(candidate.pods):
             message = f"its pod {pod.key} is lost: it has no controller that would create it anew"
             blocker = DisruptionBlocker(f"Pod {pod.key}", message, kind=BlockerKind.NO_CONTROLLER)
-            yield candidate, NoPlacement(blocker, may_be_temporary=False, is_final=True)
+            yield candidate, NoPlacement(blocker, may_be_temporary=False, is_permanent=True)
 
 
 def _endless_drains(

@@ -13,7 +13,7 @@ from typing import Final, Literal
 import msgspec
 
 from agent.core.disruption.disrupt import METHODS
-from agent.core.disruption.effects_on_pods import UPGRADE, WorkloadName, predict_move_effect, workload_name
+from agent.core.disruption.effects_on_pods import DRIFT, WorkloadName, predict_move_effect, workload_name
 from agent.core.disruption.replica_separation import separated_pods
 from agent.core.disruption_blockers.candidates import Candidate, find_candidates
 from agent.core.disruption_blockers.unmovable_pods import find_stranded_pod
@@ -187,7 +187,7 @@ def _workloads_with_downtime(
     pool = cluster.pool_of(claim) or NodePool(Meta(""), claim.node_class)
     by_workload: dict[WorkloadName, WorkloadImpact] = {}
     for pod in pods:
-        effect = predict_move_effect(cluster, pod, pool, UPGRADE)
+        effect = predict_move_effect(cluster, pod, pool, DRIFT)
         if effect.causes_downtime:
             workload = workload_name(cluster, pod)
             by_workload[workload] = WorkloadImpact(workload, effect.cause.explanation)

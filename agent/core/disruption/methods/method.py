@@ -116,10 +116,10 @@ class DisruptionMethod(ABC):
         next_in_line: set[str] = set()
         if len(plan.budgets.select_within_budgets(unblocked, self.reason)) < len(unblocked):
             next_in_line = {c.node.name for c in unblocked}
-        chosen, simulation, stuck = self._select_replaceable(plan, unblocked, avoid=next_in_line | excluded)
+        chosen, simulation, stuck = self._select_replaceable(plan, unblocked, excluded_targets=next_in_line | excluded)
         if next_in_line and stuck and not chosen:
             # No node can be launched for the pods, so they have to use those nodes after all.
-            chosen, simulation, stuck = self._select_replaceable(plan, unblocked, avoid=excluded)
+            chosen, simulation, stuck = self._select_replaceable(plan, unblocked, excluded_targets=excluded)
 
         plan.disrupt(chosen, self.reason, messages, simulation)
         for candidate in chosen:
@@ -178,7 +178,9 @@ class DisruptionMethod(ABC):
                 )
                 blocker = as_group_blocker(group, not_tried)
             if blocker is None:
-                blocker = self._disrupt_together(plan, group, messages, avoid={c.node.name for c in affected})
+                blocker = self._disrupt_together(
+                    plan, group, messages, excluded_targets={c.node.name for c in affected}
+                )
                 if blocker is None:
                     continue
                 failed_simulations += 1
@@ -191,13 +193,13 @@ class DisruptionMethod(ABC):
         plan: DisruptionPlanBuilder,
         group: Sequence[Candidate],
         messages: Mapping[ClaimName, str],
-        avoid: Collection[str],
+        excluded_targets: Collection[str],
     ) -> DisruptionBlocker | None:
-        """Disrupt all nodes of the group if all their pods fit elsewhere, other than on the nodes named in ``avoid``.
+        """Disrupt all nodes of the group if all their pods fit on nodes other than the ``excluded_targets``.
 
         Returns None on success, and otherwise the blocker.
         """
-        simulation = plan.simulate(group, self.reason, avoid=avoid)
+        simulation = plan.simulate(group, self.reason, excluded_targets=excluded_targets)
         if simulation.stuck:
             return as_group_blocker(group, simulation.first_blocker())
         plan.disrupt(group, self.reason, messages, simulation)
@@ -206,15 +208,15 @@ class DisruptionMethod(ABC):
         return None
 
     def _select_replaceable(
-        self, plan: DisruptionPlanBuilder, unblocked: Sequence[Candidate], avoid: Collection[str] = ()
+        self, plan: DisruptionPlanBuilder, unblocked: Sequence[Candidate], excluded_targets: Collection[str] = ()
     ) -> _Selection:
         """Choose as many of the ``unblocked`` nodes as the budgets allow and as can be replaced, earlier ones first.
 
         One irreplaceable node does not block the others. If a launch limit is in the way, fewer nodes are chosen. No
-        pods are moved to the nodes named in ``avoid``.
+        pods are moved to the nodes named in ``excluded_targets``.
         """
         chosen = plan.budgets.select_within_budgets(unblocked, self.reason)
-        simulation = plan.simulate(chosen, self.reason, avoid=avoid)
+        simulation = plan.simulate(chosen, self.reason, excluded_targets=excluded_targets)
         if not simulation.stuck:
             return _Selection(chosen, simulation, {})
 
@@ -231,14 +233,14 @@ class DisruptionMethod(ABC):
 
         # Drop the stuck nodes. If all are stuck, try half as many, and finally a few others one by one. The loop ends
         # at the latest when no node is left, because nothing is stuck in an empty simulation.
-        simulation = plan.simulate(chosen, self.reason, avoid=avoid)
+        simulation = plan.simulate(chosen, self.reason, excluded_targets=excluded_targets)
         while simulation.stuck:
             not_stuck = [c for c in chosen if c.claim.name not in simulation.stuck]
             chosen = not_stuck or chosen[: len(chosen) // 2]
             if not chosen:
                 stuck |= simulation.stuck
                 chosen = [single_tries.pop(0)] if single_tries else []
-            simulation = plan.simulate(chosen, self.reason, avoid=avoid)
+            simulation = plan.simulate(chosen, self.reason, excluded_targets=excluded_targets)
 
         if not chosen:
             for candidate in alternatives:
@@ -271,7 +273,7 @@ class ForcefulMethod(DisruptionMethod):
 
         # The message is stored, so it gets only what stays true. The drain reports pods that are unschedulable for now.
         for name, stuck in simulation.stuck.items():
-            if stuck.is_final:
+            if stuck.is_permanent:
                 messages[name] = f"{messages[name]}; {stuck.blocker.message}"
         plan.disrupt(chosen, self.reason, messages, simulation, immediately=self.drains_immediately)
 
@@ -339,7 +341,7 @@ class ForcefulMethod(DisruptionMethod):
             nodes = [c for c in nodes if c.claim.name not in all_blockers]
             simulation = self._simulate(plan, nodes)
             # If no new node would ever help, waiting is pointless, so the node is disrupted anyway.
-            new_blockers = {name: stuck.blocker for name, stuck in simulation.stuck.items() if not stuck.is_final}
+            new_blockers = {name: stuck.blocker for name, stuck in simulation.stuck.items() if not stuck.is_permanent}
             if not new_blockers:
                 return nodes, simulation, all_blockers
 

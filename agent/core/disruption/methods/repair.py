@@ -79,7 +79,7 @@ class RepairMethod(DisruptionMethod):
         blockers = {c.claim.name: self.find_blocker(cluster, c) or pool_blockers.get(c.pool.name) for c in due}
         unblocked = [c for c in due if blockers[c.claim.name] is None]
         # Pods avoid every node with a problem, even one that is not due yet: they would have to move again.
-        chosen, simulation, stuck = self._select_replaceable(plan, unblocked, avoid=nodes_with_problems)
+        chosen, simulation, stuck = self._select_replaceable(plan, unblocked, excluded_targets=nodes_with_problems)
         messages = {c.claim.name: self.why_disrupt(cluster, c) or "" for c in chosen}
         plan.disrupt(chosen, self.reason, messages, simulation)
         for candidate in chosen:
