@@ -1,4 +1,5 @@
-# A cluster to try: one control-plane machine, one fixed worker, and whatever Joinery adds. A VPC of its own.
+# A small cluster for trying Joinery, in a new VPC: one control-plane instance and one fixed worker (a permanent node).
+# Joinery launches more nodes when pods need them.
 #
 #   terraform init
 #   terraform apply -var local_wheel=../../../dist/joinery_agent-0.13.0-py3-none-any.whl
@@ -73,7 +74,7 @@ module "cluster" {
     local_wheel = var.local_wheel
     wheel       = var.wheel
     settings    = { maxNodes = 5 }
-    # An empty wheel makes a cluster without Joinery.
+    # With wheel = "", Joinery is not installed, so there are no CRDs for the NodePool.
     apply_pool = var.apply_pool && var.wheel != ""
   }
 

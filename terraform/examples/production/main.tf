@@ -1,4 +1,5 @@
-# The team's cluster: see terraform.tfvars. Fixed machines stay with Terraform; Joinery adds worker-scalable beside them.
+# A team's production cluster; terraform.tfvars has its values. Terraform manages the control plane and the fixed
+# workers (permanent nodes). Joinery launches additional nodes from the NodePool worker-scalable.
 
 module "cluster" {
   source = "../../modules/cluster"
@@ -22,7 +23,7 @@ module "cluster" {
   joinery = {
     wheel  = var.wheel
     sha256 = var.wheel_sha256
-    # Read at the first boot only. docs/start/terraform.md says how to change them later.
+    # These are read only at the first boot. docs/start/terraform.md says how to change them later.
     settings = {
       maxNodes        = 20
       maxPricePerHour = 5

@@ -13,7 +13,7 @@ provider "aws" {
   region = var.region
 }
 
-# The state holds no token. Keep it where several people can use it, for instance:
+# The state contains no bootstrap token. Store it where your whole team can use it, for example:
 #
 #   terraform {
 #     backend "s3" {

@@ -1,8 +1,13 @@
-# Fixed workers. They join by themselves with the token that Joinery publishes, and are admitted for their tags
-# joinery.sh/cluster and joinery.sh/role=base. The tag joinery.sh/attested says that they prove which instance they are,
-# so that the token alone admits nobody in their name. Joinery never terminates them, and drains them only on request.
+# Fixed workers: permanent nodes that belong to no NodePool. Joinery never terminates them, and drains them only on
+# request.
+#
+# They are created together with the control plane, so Terraform has no bootstrap token to give them. Each one waits at
+# boot until Joinery publishes a token in Parameter Store, and then joins by itself.
+#
+# userdata.sh is generated from userdata_templates/base-worker.sh.j2 by `make generate`. Do not edit it.
 
-# The region is taken from its endpoint: version 5 of the provider lacks `region`, and version 6 warns of `name`.
+# The region's name is parsed from `endpoint` (ec2.REGION.amazonaws.com), which works with both provider versions:
+# version 5 lacks the attribute `region`, and version 6 deprecates `name`.
 data "aws_region" "current" {}
 
 data "aws_ssm_parameter" "image" {
@@ -12,10 +17,14 @@ data "aws_ssm_parameter" "image" {
 }
 
 locals {
+  # Joinery admits these instances because of the first two tags. The third says that they prove their EC2 identity, so
+  # that nobody can join in their name with only the token.
   tags = merge(var.tags, { "joinery.sh/cluster" = var.cluster, "joinery.sh/role" = "base", "joinery.sh/attested" = "true" })
 
-  # A new machine's subnet follows from its name, whatever other groups there are.
-  machines = merge([for name, group in var.groups : { for index in range(group.machines) : "${name}-${index}" => {
+  # One entry for each instance, with a key such as "web-0". `subnet` is an index into the subnets, which element()
+  # wraps around. Unless the group names a subnet, it starts at one chosen by the hash of its name, and continues
+  # round-robin. So adding or removing a group does not affect the others.
+  instances = merge([for name, group in var.groups : { for index in range(group.machines) : "${name}-${index}" => {
     group  = group
     subnet = group.subnet == null ? parseint(substr(md5(name), 0, 6), 16) + index : group.subnet
   } }]...)
@@ -23,7 +32,7 @@ locals {
 
 resource "aws_instance" "this" {
   # checkov:skip=CKV_AWS_126: detailed monitoring costs extra and nothing here reads it
-  for_each = local.machines
+  for_each = local.instances
 
   ami                     = var.image_id == null ? nonsensitive(data.aws_ssm_parameter.image[0].value) : var.image_id
   instance_type           = each.value.group.instance_type
@@ -35,6 +44,7 @@ resource "aws_instance" "this" {
   disable_api_termination = var.termination_protection
   ebs_optimized           = true
 
+  # The script reads this JSON document from /etc/joinery/machine.json.
   user_data_base64 = base64gzip(replace(file("${path.module}/userdata.sh"), "@JOINERY_MACHINE@", jsonencode({
     region         = split(".", data.aws_region.current.endpoint)[1]
     factsParameter = var.facts_parameter
@@ -43,6 +53,7 @@ resource "aws_instance" "this" {
     beforeSetup    = var.before_setup
   })))
 
+  # Pods are one network hop further away, so with a hop limit of 1 they cannot use this instance's IAM role.
   metadata_options {
     http_endpoint               = "enabled"
     http_tokens                 = "required"
@@ -50,7 +61,7 @@ resource "aws_instance" "this" {
     instance_metadata_tags      = "disabled"
   }
 
-  # Tags of its own: volume_tags would take those away that the EBS driver gives the volumes of pods.
+  # The tags are set here, because volume_tags would also remove the tags that the EBS CSI driver puts on pods' volumes.
   root_block_device {
     volume_size = each.value.group.volume_gib
     volume_type = "gp3"
@@ -61,10 +72,11 @@ resource "aws_instance" "this" {
   tags = merge(local.tags, { Name = "${var.cluster}-${each.key}" })
 
   lifecycle {
-    # Image and userData count at the first boot only. Labels and taints of a node that has joined are changed with kubectl.
-    # A machine also stays where it is when a zone is added.
+    # The AMI and userData matter only at the first boot; use kubectl to change the labels and taints of an existing
+    # node. Adding a zone must not move an instance either.
     ignore_changes = [ami, user_data_base64, availability_zone, subnet_id]
 
+    # ignore_changes would otherwise hide that the instance's zone or subnet was removed from the list.
     postcondition {
       condition     = length(var.zones) == 0 ? contains(var.subnet_ids, self.subnet_id) : contains(var.zones, self.availability_zone)
       error_message = "The zone or subnet of ${each.key} is no longer listed. List it again, or give up the machine and its disk with -replace."

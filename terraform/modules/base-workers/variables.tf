@@ -108,7 +108,8 @@ variable "groups" {
     error_message = "labels must be keys and values as Kubernetes takes them."
   }
 
-  # Kubelet's own rule: of Kubernetes' labels a node may set only those below node.kubernetes.io and kubelet.kubernetes.io.
+  # The kubelet's own rule: in Kubernetes' label domains, a node may set only node.kubernetes.io and
+  # kubelet.kubernetes.io.
   validation {
     condition = alltrue(flatten([for group in values(var.groups) : [
       for key in keys(group.labels) : !can(regex("(^|\\.)(kubernetes|k8s)\\.io/", key)) || can(regex("(^|\\.)(node|kubelet)\\.kubernetes\\.io/", key))

@@ -1,13 +1,17 @@
-# The whole: network, parameters, rights, control plane, fixed workers. Joinery adds its own machines beside them; nothing
-# here changes those.
+# A complete kubeadm cluster with Joinery. This module only connects the others: the network, the parameters for
+# joining, IAM roles, the control plane and the fixed workers (permanent nodes that belong to no NodePool).
+#
+# The instances that Joinery launches later are not in Terraform's state, and nothing here changes them.
 
-# The region is taken from its endpoint: version 5 of the provider lacks `region`, and version 6 warns of `name`.
+# The region's name is parsed from `endpoint` (ec2.REGION.amazonaws.com), which works with both provider versions:
+# version 5 lacks the attribute `region`, and version 6 deprecates `name`.
 data "aws_region" "current" {}
 
 locals {
-  own_address   = var.control_plane.private_ip != null ? var.control_plane.private_ip : module.network.first_address
-  private_ip    = var.control_plane.machines == 1 ? local.own_address : null
-  uploads_wheel = var.joinery.local_wheel != ""
+  # A single control-plane instance is the API endpoint, so it needs a fixed address. Three get a load balancer instead.
+  control_plane_address = var.control_plane.private_ip != null ? var.control_plane.private_ip : module.network.first_address
+  private_ip            = var.control_plane.machines == 1 ? local.control_plane_address : null
+  uploads_wheel         = var.joinery.local_wheel != ""
 }
 
 module "network" {
@@ -65,6 +69,7 @@ module "iam" {
   tags                   = var.tags
 }
 
+# Uploads a local build of Joinery (a Python wheel) to S3, from where the control plane installs it.
 module "wheel" {
   source = "../wheel"
   count  = local.uploads_wheel ? 1 : 0
@@ -75,6 +80,7 @@ module "wheel" {
   tags    = var.tags
 }
 
+# Joinery's settings, and the first NodePool and EC2NodeClass, as text for the control plane's userData.
 module "manifests" {
   source = "../manifests"
 
@@ -143,8 +149,8 @@ module "base_workers" {
   tags               = var.tags
 }
 
-# Joinery lets a disk with data outlive its instance. Terraform does not own such a disk, so it only warns.
-# It runs checks at a plan and an apply, and not at a destroy.
+# Joinery keeps an EBS volume with data after its instance is terminated. Terraform does not own such a volume, so it
+# only warns about the cost. Checks run during plan and apply, but not during destroy.
 data "aws_ebs_volumes" "left" {
   tags = { "joinery.sh/cluster" = var.cluster, "joinery.sh/managed" = "true" }
 

@@ -1,9 +1,12 @@
-# The control plane: one machine with a fixed address, or three behind a network load balancer.
+# The control plane: one instance with a fixed address, or three behind a network load balancer.
 #
-# userdata.sh is rendered from userdata_templates/ by `make generate`. What differs between machines is one JSON document
-# in it. Nothing in it is secret.
+# Terraform only launches the instances. Their userData creates the cluster on the first one, and joins the others. They
+# exchange secrets through Parameter Store, so none is in the userData or in Terraform's state.
+#
+# userdata.sh is generated from userdata_templates/control-plane.sh.j2 by `make generate`. Do not edit it.
 
-# The region is taken from its endpoint: version 5 of the provider lacks `region`, and version 6 warns of `name`.
+# The region's name is parsed from `endpoint` (ec2.REGION.amazonaws.com), which works with both provider versions:
+# version 5 lacks the attribute `region`, and version 6 deprecates `name`.
 data "aws_region" "current" {}
 
 data "aws_ssm_parameter" "image" {
@@ -13,14 +16,16 @@ data "aws_ssm_parameter" "image" {
 }
 
 locals {
-  tags     = merge(var.tags, { "joinery.sh/cluster" = var.cluster, "joinery.sh/role" = "control-plane" })
-  balanced = var.machines > 1
-  address  = local.balanced ? null : var.private_ip
-  # At most 32 letters, digits and hyphens; no hyphen at either end, and AWS keeps internal- for itself.
-  balancer = trim(substr(replace(replace("${var.cluster}-api", "/[^A-Za-z0-9-]/", "-"), "/^internal-/", ""), 0, 32), "-")
-  host     = local.balanced ? aws_lb.api[0].dns_name : local.address
+  tags              = merge(var.tags, { "joinery.sh/cluster" = var.cluster, "joinery.sh/role" = "control-plane" })
+  has_load_balancer = var.machines > 1
+  fixed_private_ip  = local.has_load_balancer ? null : var.private_ip
+  # AWS allows at most 32 letters, digits and hyphens, with no hyphen at either end, and reserves the prefix
+  # "internal-".
+  load_balancer_name = trim(substr(replace(replace("${var.cluster}-api", "/[^A-Za-z0-9-]/", "-"), "/^internal-/", ""), 0, 32), "-")
+  api_host           = local.has_load_balancer ? aws_lb.api[0].dns_name : local.fixed_private_ip
 
-  networks = {
+  # The default version and download URL of each CNI plugin. %s stands for the version.
+  pod_networks = {
     flannel = {
       version = "0.27.4"
       source  = "https://github.com/flannel-io/flannel/releases/download/v%s/kube-flannel.yml"
@@ -29,24 +34,26 @@ locals {
       version = "3.30.3"
       source  = "https://raw.githubusercontent.com/projectcalico/calico/v%s/manifests/calico.yaml"
     }
-    # Cilium publishes no manifest; its program makes one. This is the program's source, the version is Cilium's.
-    # 1.19 is tested with Kubernetes 1.32 to 1.35: https://docs.cilium.io/en/v1.19/network/kubernetes/compatibility/
+    # Cilium publishes no manifest, and is installed by its CLI. `source` is the CLI's URL, but `version` is Cilium's
+    # own. 1.19 is tested with Kubernetes 1.32 to 1.35:
+    # https://docs.cilium.io/en/v1.19/network/kubernetes/compatibility/
     cilium = {
       version = "1.19.5"
       source  = "https://github.com/cilium/cilium-cli/releases/download/v0.19.5/cilium-linux-${var.architecture}.tar.gz"
     }
   }
-  network         = local.networks[var.pod_network.name]
-  network_version = coalesce(var.pod_network.version, local.network.version)
-  network_source  = replace(local.network.source, "%s", local.network_version)
+  pod_network     = local.pod_networks[var.pod_network.name]
+  network_version = coalesce(var.pod_network.version, local.pod_network.version)
+  network_source  = replace(local.pod_network.source, "%s", local.network_version)
 
-  machine = {
+  # This replaces the placeholder in userdata.sh, as JSON. The templates in userdata_templates/ read it by these keys.
+  boot_settings = {
     cluster          = var.cluster
     region           = split(".", data.aws_region.current.endpoint)[1]
     prefix           = var.prefix
     kmsKey           = var.kms_key_arn == null ? "" : var.kms_key_arn
     release          = var.kubernetes_version
-    endpoint         = "${local.host}:6443"
+    endpoint         = "${local.api_host}:6443"
     certificateNames = var.certificate_names
     podCidr          = var.pod_cidr
     serviceCidr      = var.service_cidr
@@ -62,8 +69,9 @@ locals {
     beforeSetup      = var.scripts.before_setup
     afterInit        = var.scripts.after_init
   }
+  # Only the instance with `first` may create the cluster.
   userdata = [for index in range(var.machines) : base64gzip(replace(
-    file("${path.module}/userdata.sh"), "@JOINERY_MACHINE@", jsonencode(merge(local.machine, { first = index == 0 })),
+    file("${path.module}/userdata.sh"), "@JOINERY_MACHINE@", jsonencode(merge(local.boot_settings, { first = index == 0 })),
   ))]
 }
 
@@ -75,7 +83,7 @@ resource "aws_instance" "this" {
   instance_type           = var.instance_type
   availability_zone       = length(var.zones) == 0 ? null : element(var.zones, count.index)
   subnet_id               = element(var.subnet_ids, count.index)
-  private_ip              = local.address
+  private_ip              = local.fixed_private_ip
   vpc_security_group_ids  = var.security_group_ids
   iam_instance_profile    = var.instance_profile
   key_name                = var.key_name
@@ -83,7 +91,7 @@ resource "aws_instance" "this" {
   disable_api_termination = var.termination_protection
   ebs_optimized           = true
 
-  # Pods are one hop further away, so with a limit of one they cannot use this machine's role.
+  # Pods are one network hop further away, so with a hop limit of 1 they cannot use this instance's IAM role.
   metadata_options {
     http_endpoint               = "enabled"
     http_tokens                 = "required"
@@ -91,7 +99,7 @@ resource "aws_instance" "this" {
     instance_metadata_tags      = "disabled"
   }
 
-  # Tags of its own: volume_tags would take those away that the EBS driver gives the volumes of pods.
+  # The tags are set here, because volume_tags would also remove the tags that the EBS CSI driver puts on pods' volumes.
   root_block_device {
     volume_size = var.volume_gib
     volume_type = "gp3"
@@ -102,15 +110,17 @@ resource "aws_instance" "this" {
   tags = merge(local.tags, { Name = "${var.cluster}-control-plane-${count.index}" })
 
   lifecycle {
-    # Image and userData count at the first boot only. A newer image or module must not replace or stop a control plane.
-    # A machine also stays where it is when a zone is added.
+    # The AMI and userData matter only at the first boot, so a newer image or module must not replace or stop the
+    # control plane. Adding a zone must not move an instance either.
     ignore_changes = [ami, user_data_base64, availability_zone, subnet_id]
 
+    # ignore_changes would otherwise hide that the instance's zone or subnet was removed from the list.
     postcondition {
       condition     = length(var.zones) == 0 ? contains(var.subnet_ids, self.subnet_id) : contains(var.zones, self.availability_zone)
       error_message = "The zone or subnet of control-plane machine ${count.index} is no longer listed. List it again, or give up the machine and its disk with -replace."
     }
 
+    # 21848 is the length of 16384 bytes in base64.
     precondition {
       condition     = length(local.userdata[count.index]) <= 21848
       error_message = "The userData of the control plane is longer than the 16384 bytes that EC2 takes; shorten scripts, joinery.settings, the first pool or certificate_names."
@@ -118,7 +128,8 @@ resource "aws_instance" "this" {
   }
 }
 
-# The machines ignore new userData. This resource has no effect, but it makes a plan with other settings say so.
+# The instances ignore changes to their userData, so a change of the settings would not appear in a plan. This resource
+# has no effect, except that the plan then shows this warning.
 resource "terraform_data" "settings_of_future_machines" {
   input = <<-EOT
     # A CHANGE OF THESE SETTINGS DOES NOT REACH A RUNNING DAEMON, not even a lower maxPricePerHour.
@@ -128,7 +139,8 @@ resource "terraform_data" "settings_of_future_machines" {
   EOT
 }
 
-# Only a warning: such a cluster still survives the loss of a machine, and some regions have two zones.
+# This is only a warning, because such a cluster still survives the loss of one instance, and some regions have only two
+# zones.
 check "etcd_survives_a_zone" {
   assert {
     condition     = length(distinct(aws_instance.this[*].availability_zone)) == var.machines
@@ -139,9 +151,9 @@ check "etcd_survives_a_zone" {
 resource "aws_lb" "api" {
   # checkov:skip=CKV_AWS_91: a network load balancer logs TLS listeners only, and this one passes TCP on
   # checkov:skip=CKV_AWS_150: termination_protection decides; the example to try has it off
-  count = local.balanced ? 1 : 0
+  count = local.has_load_balancer ? 1 : 0
 
-  name               = local.balancer
+  name               = local.load_balancer_name
   internal           = true
   load_balancer_type = "network"
   subnets            = var.subnet_ids
@@ -153,12 +165,12 @@ resource "aws_lb" "api" {
   tags = local.tags
 }
 
-# By address and without the clients' addresses: a machine that reaches itself through the load balancer would otherwise
-# get no answer.
+# Targets are IP addresses, and client IPs are not preserved. Otherwise an instance would get no response when the load
+# balancer routes its request back to itself.
 resource "aws_lb_target_group" "api" {
-  count = local.balanced ? 1 : 0
+  count = local.has_load_balancer ? 1 : 0
 
-  name               = local.balancer
+  name               = local.load_balancer_name
   vpc_id             = var.vpc_id
   port               = 6443
   protocol           = "TCP"
@@ -176,7 +188,7 @@ resource "aws_lb_target_group" "api" {
 }
 
 resource "aws_lb_listener" "api" {
-  count = local.balanced ? 1 : 0
+  count = local.has_load_balancer ? 1 : 0
 
   load_balancer_arn = aws_lb.api[0].arn
   port              = 6443
@@ -191,7 +203,7 @@ resource "aws_lb_listener" "api" {
 }
 
 resource "aws_lb_target_group_attachment" "api" {
-  count = local.balanced ? var.machines : 0
+  count = local.has_load_balancer ? var.machines : 0
 
   target_group_arn = aws_lb_target_group.api[0].arn
   target_id        = aws_instance.this[count.index].private_ip

@@ -1,6 +1,6 @@
 output "endpoint" {
   description = "host:port of the API server."
-  value       = "${local.host}:6443"
+  value       = "${local.api_host}:6443"
 }
 
 output "instance_ids" {

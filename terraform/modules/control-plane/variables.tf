@@ -154,9 +154,10 @@ variable "certificate_names" {
   default     = []
 }
 
-# All three encapsulate by default (VXLAN, IP-in-IP, VXLAN), so EC2's source/destination check stays on. Modes that route
-# pods' addresses directly (Flannel's host-gw, Calico's CrossSubnet, Cilium's native routing) need it off on every node.
-# A launch template has no such field, so Joinery's nodes would drop that traffic: do not use those modes.
+# All three CNI plugins encapsulate by default (VXLAN, IP-in-IP, VXLAN), so EC2's source/destination check stays on. Do
+# not use modes that route pod addresses directly: Flannel's host-gw, Calico's CrossSubnet or Cilium's native routing.
+# They need the check off on every node, but a launch template has no such field, so Joinery's nodes would drop that
+# traffic.
 variable "pod_network" {
   description = "name: flannel, calico or cilium. version, source (URL or path on the machine) and sha256 of what is installed, where the defaults do not fit."
   type = object({

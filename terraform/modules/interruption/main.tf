@@ -1,11 +1,12 @@
-# What EC2 says of machines before they go, in a queue.
+# An SQS queue for EC2's interruption notices. EC2 announces Spot interruptions and scheduled maintenance through
+# EventBridge. The rules here forward those events to the queue, so that Joinery can drain a node before it is lost.
 
 locals {
   tags = merge(var.tags, { "joinery.sh/cluster" = var.cluster })
-  events = {
+  event_patterns = {
     spot-interruption = { source = ["aws.ec2"], detail-type = ["EC2 Spot Instance Interruption Warning"] }
     rebalance         = { source = ["aws.ec2"], detail-type = ["EC2 Instance Rebalance Recommendation"] }
-    # AWS's guides have both names.
+    # AWS's documentation uses both names for this event.
     reservation = {
       source = ["aws.ec2"]
       detail-type = [
@@ -29,7 +30,7 @@ locals {
 resource "aws_sqs_queue" "this" {
   name = "${replace(var.cluster, ".", "-")}-interruptions"
 
-  # A notice that is five minutes old is of no use, and nothing piles up when nobody reads.
+  # A notice is useless after five minutes. This also keeps messages from piling up while nobody reads the queue.
   message_retention_seconds = 300
   sqs_managed_sse_enabled   = true
 
@@ -45,7 +46,7 @@ resource "aws_sqs_queue_policy" "this" {
 }
 
 resource "aws_cloudwatch_event_rule" "this" {
-  for_each = local.events
+  for_each = local.event_patterns
 
   name          = "${replace(var.cluster, ".", "-")}-${each.key}"
   description   = "For ${var.cluster}: ${each.value.detail-type[0]}"

@@ -1,8 +1,12 @@
-# What Joinery is told: its settings, and a class and a pool to begin with. Pure text; no provider is needed.
+# Generates Joinery's settings (agent.yaml), and a first EC2NodeClass and NodePool. The outputs are only text, so this
+# module needs no provider.
+#
+# A new default could replace the nodes of an existing cluster. So each applies only from a certain defaults_version on,
+# which is fixed when a cluster is created (see the module ssm).
 
 locals {
   settings = merge(
-    # The cap is the smallest that install.sh writes: a new cluster costs cents.
+    # The price cap, in USD per hour, is the lowest that install.sh writes, because a new cluster costs only cents.
     { clusterName = var.cluster, region = var.region, admission = "attested", maxPricePerHour = 5 },
     var.prefix == "/joinery/${var.cluster}" ? {} : { ssmPrefix = var.prefix },
     var.kms_key_arn == null ? {} : { kmsKeyId = var.kms_key_arn },
@@ -11,19 +15,19 @@ locals {
     var.defaults_version >= 6 ? { bakeImages = true } : {},
     var.settings,
   )
-  discovery = [{ tags = { "karpenter.sh/discovery" = var.discovery_tag } }]
+  selector_terms = [{ tags = { "karpenter.sh/discovery" = var.discovery_tag } }]
 
-  reserve   = var.pool.system_memory == "" ? {} : { kubelet = { systemReserved = { memory = var.pool.system_memory } } }
-  user_data = var.pool.user_data == "" ? {} : { userData = var.pool.user_data }
+  system_reserved = var.pool.system_memory == "" ? {} : { kubelet = { systemReserved = { memory = var.pool.system_memory } } }
+  user_data       = var.pool.user_data == "" ? {} : { userData = var.pool.user_data }
   node_class = {
     apiVersion = "karpenter.k8s.aws/v1"
     kind       = "EC2NodeClass"
     metadata   = { name = "default" }
-    spec = merge(local.reserve, local.user_data, {
+    spec = merge(local.system_reserved, local.user_data, {
       amiFamily                  = "Ubuntu"
       instanceProfile            = var.instance_profile
-      subnetSelectorTerms        = local.discovery
-      securityGroupSelectorTerms = local.discovery
+      subnetSelectorTerms        = local.selector_terms
+      securityGroupSelectorTerms = local.selector_terms
       blockDeviceMappings = [{
         deviceName = "/dev/sda1"
         ebs        = { volumeSize = "${var.volume_gib}Gi", volumeType = "gp3", encrypted = true }
@@ -31,8 +35,8 @@ locals {
     })
   }
 
-  # T instances look cheapest, but cost up to three times their price when they are busy. Leaving them out of an existing
-  # pool would replace its nodes, so only new clusters get this default.
+  # null selects instance types by category, which excludes T instances. Those look cheapest, but cost up to three times
+  # their price under load. Excluding them from an existing NodePool would replace its nodes.
   default_types  = var.defaults_version >= 5 ? null : ["t3.medium", "t3.large", "m7i-flex.large", "t3.xlarge"]
   instance_types = var.pool.instance_types == null ? local.default_types : var.pool.instance_types
   requirements = concat(
@@ -46,11 +50,12 @@ locals {
     ],
     length(var.pool.zones) == 0 ? [] : [{ key = "topology.kubernetes.io/zone", operator = "In", values = var.pool.zones }],
   )
+  # Converts "key=value:effect" or "key:effect" to a taint object.
   taints = [for taint in var.pool.taints : merge(
     { key = split("=", split(":", taint)[0])[0], effect = split(":", taint)[1] },
     length(split("=", taint)) == 1 ? {} : { value = split("=", split(":", taint)[0])[1] },
   )]
-  # Another expireAfter would replace all nodes of an existing pool, so only new clusters get this default.
+  # null omits the field. Changing expireAfter would replace all nodes of an existing NodePool.
   default_expire_after = var.defaults_version >= 2 ? "Never" : null
   expire_after         = var.pool.expire_after == null ? local.default_expire_after : var.pool.expire_after
   pool_spec = merge(
@@ -61,7 +66,7 @@ locals {
     length(local.taints) == 0 ? {} : { taints = local.taints },
     local.expire_after == null ? {} : { expireAfter = local.expire_after },
   )
-  # With 30 seconds, a CronJob can buy a node for each of its runs.
+  # With only 30 seconds, a CronJob can cause a new node to be launched for each of its runs.
   empty_after = coalesce(var.pool.empty_after, var.defaults_version >= 3 ? "10m" : "30s")
   node_pool = {
     apiVersion = "karpenter.sh/v1"

@@ -1,21 +1,27 @@
-# One place for all machines: private subnets, and two security groups that let nodes and control plane talk.
+# The cluster's network: a VPC with private subnets and NAT, unless var.vpc_id names an existing one, and a security
+# group each for the workers and the control plane.
 #
-# Nothing here looks at instances, so nothing here can touch one that Joinery launched.
+# Joinery finds the subnets and the workers' group by the tag karpenter.sh/discovery. Nothing here refers to instances,
+# so nothing here can change one that Joinery has launched.
 
 locals {
-  made       = var.vpc_id == null
-  discovery  = { "karpenter.sh/discovery" = coalesce(var.discovery_tag, var.cluster) }
-  tags       = merge(var.tags, { "joinery.sh/cluster" = var.cluster })
-  vpc_id     = local.made ? aws_vpc.this[0].id : var.vpc_id
-  zones      = local.made ? var.zones : []
-  subnet_ids = local.made ? [for zone in var.zones : aws_subnet.private[zone].id] : var.subnet_ids
-  # Eighths of the VPC for machines; the first eighth is cut up for the public subnets.
+  creates_vpc    = var.vpc_id == null
+  discovery_tags = { "karpenter.sh/discovery" = coalesce(var.discovery_tag, var.cluster) }
+  tags           = merge(var.tags, { "joinery.sh/cluster" = var.cluster })
+  vpc_id         = local.creates_vpc ? aws_vpc.this[0].id : var.vpc_id
+  zones          = local.creates_vpc ? var.zones : []
+  subnet_ids     = local.creates_vpc ? [for zone in var.zones : aws_subnet.private[zone].id] : var.subnet_ids
+  # Each private subnet is an eighth of the VPC. The first eighth is divided among the public subnets.
   private_cidrs = { for index, zone in local.zones : zone => cidrsubnet(var.cidr, 3, index + 1) }
   nat_zones     = var.nat_per_zone ? local.zones : slice(local.zones, 0, min(1, length(local.zones)))
-  s3_endpoint   = local.made && (var.s3_endpoint != null ? var.s3_endpoint : var.defaults_version >= 4)
+  # Unless the user chooses, only a cluster that was created with version 4 of the defaults or later gets the endpoint.
+  creates_s3_endpoint = local.creates_vpc && (var.s3_endpoint != null ? var.s3_endpoint : var.defaults_version >= 4)
 
-  # What crosses between the two groups beside the API. All three networks encapsulate by default, so pods need no
-  # ports of their own, and the source/destination check of EC2 may stay on.
+  # The ports that each CNI plugin needs from the workers to the control plane. All three encapsulate by default, so
+  # pods need no ports of their own, and EC2's source/destination check can stay on.
+  #
+  # `why` is the rule's description and also its for_each key, so changing it replaces the rule. Protocol 4 is IP-in-IP.
+  # For ICMP, `from` and `to` are the type and code.
   pod_network_ports = {
     flannel = [{ protocol = "udp", from = 8472, to = 8472, why = "VXLAN of Flannel" }]
     calico = [
@@ -29,7 +35,7 @@ locals {
       { protocol = "icmp", from = 8, to = 0, why = "pings of Cilium" },
     ]
   }
-  to_control_plane = concat(
+  node_to_control_plane_ports = concat(
     [
       { protocol = "tcp", from = 6443, to = 6443, why = "API server" },
       { protocol = "tcp", from = 10250, to = 10250, why = "kubelet, for metrics" },
@@ -40,7 +46,7 @@ locals {
 
 resource "aws_vpc" "this" {
   # checkov:skip=CKV2_AWS_11: flow logs cost by the gigabyte; whoever wants them adds them to the output vpc_id
-  count = local.made ? 1 : 0
+  count = local.creates_vpc ? 1 : 0
 
   cidr_block           = var.cidr
   enable_dns_support   = true
@@ -49,9 +55,9 @@ resource "aws_vpc" "this" {
   tags = merge(local.tags, { Name = var.cluster })
 }
 
-# What is not opened below is closed: nothing may use the VPC's default group by accident.
+# Removes all rules from the VPC's default security group, so that nothing gets access through it by accident.
 resource "aws_default_security_group" "closed" {
-  count = local.made ? 1 : 0
+  count = local.creates_vpc ? 1 : 0
 
   vpc_id = aws_vpc.this[0].id
 
@@ -59,7 +65,7 @@ resource "aws_default_security_group" "closed" {
 }
 
 resource "aws_internet_gateway" "this" {
-  count = local.made ? 1 : 0
+  count = local.creates_vpc ? 1 : 0
 
   vpc_id = aws_vpc.this[0].id
 
@@ -83,9 +89,10 @@ resource "aws_subnet" "private" {
   availability_zone = each.key
   cidr_block        = local.private_cidrs[each.key]
 
-  tags = merge(local.tags, local.discovery, { Name = "${var.cluster}-private-${each.key}" })
+  tags = merge(local.tags, local.discovery_tags, { Name = "${var.cluster}-private-${each.key}" })
 
-  # A zone's addresses follow from its position. Refuse a new position instead of replacing a subnet that is in use.
+  # A subnet's CIDR follows from its zone's position in var.zones. If that changes, fail instead of replacing a subnet
+  # that is in use.
   lifecycle {
     ignore_changes = [cidr_block]
 
@@ -96,16 +103,17 @@ resource "aws_subnet" "private" {
   }
 }
 
+# Tags the user's existing subnets, so that Joinery finds them.
 resource "aws_ec2_tag" "discovery" {
   for_each = var.tag_subnets ? toset(var.subnet_ids) : toset([])
 
   resource_id = each.value
-  key         = keys(local.discovery)[0]
-  value       = values(local.discovery)[0]
+  key         = keys(local.discovery_tags)[0]
+  value       = values(local.discovery_tags)[0]
 }
 
 resource "aws_route_table" "public" {
-  count = local.made ? 1 : 0
+  count = local.creates_vpc ? 1 : 0
 
   vpc_id = aws_vpc.this[0].id
 
@@ -163,14 +171,15 @@ resource "aws_route_table_association" "private" {
   route_table_id = aws_route_table.private[each.key].id
 }
 
-# The region is taken from its endpoint: version 5 of the provider lacks `region`, and version 6 warns of `name`.
+# The region's name is parsed from `endpoint` (ec2.REGION.amazonaws.com), which works with both provider versions:
+# version 5 lacks the attribute `region`, and version 6 deprecates `name`.
 data "aws_region" "current" {}
 
-# ECR keeps the layers of images in S3. This free route takes them off the NAT gateway, which charges for each gigabyte.
-# Adding it cuts open connections to S3 and changes their source address, so an existing cluster gets it only on request:
+# ECR stores image layers in S3. This free endpoint keeps them off the NAT gateway, which charges per gigabyte. Adding
+# it breaks open connections to S3 and changes their source address, so an existing cluster gets it only on request:
 # https://docs.aws.amazon.com/vpc/latest/privatelink/vpc-endpoints-s3.html
 resource "aws_vpc_endpoint" "s3" {
-  count = local.s3_endpoint ? 1 : 0
+  count = local.creates_s3_endpoint ? 1 : 0
 
   vpc_id            = aws_vpc.this[0].id
   vpc_endpoint_type = "Gateway"
@@ -186,7 +195,7 @@ resource "aws_security_group" "nodes" {
   description = "Workers of the cluster, those of Joinery included"
   vpc_id      = local.vpc_id
 
-  tags = merge(local.tags, local.discovery, { Name = "${var.cluster}-nodes" })
+  tags = merge(local.tags, local.discovery_tags, { Name = "${var.cluster}-nodes" })
 
   lifecycle {
     create_before_destroy = true
@@ -215,7 +224,7 @@ resource "aws_vpc_security_group_egress_rule" "out" {
   cidr_ipv4         = "0.0.0.0/0"
 }
 
-# EFA asks for a rule that names the group; one for all addresses does not let its traffic out.
+# EFA needs an egress rule that names the group itself. The rule for all addresses does not allow its traffic.
 resource "aws_vpc_security_group_egress_rule" "within" {
   security_group_id            = aws_security_group.nodes.id
   description                  = "Each other, with EFA"
@@ -223,8 +232,8 @@ resource "aws_vpc_security_group_egress_rule" "within" {
   referenced_security_group_id = aws_security_group.nodes.id
 }
 
-# Within each group everything is open: kubelets, pods and whatever the pod network needs; etcd between the control
-# plane's machines. Workers do not reach etcd.
+# All traffic is allowed within each group: for kubelets, pods and the CNI plugin, and for etcd in the control plane.
+# Workers are in the other group, so they cannot reach etcd.
 resource "aws_vpc_security_group_ingress_rule" "within" {
   for_each = { nodes = aws_security_group.nodes.id, control_plane = aws_security_group.control_plane.id }
 
@@ -242,7 +251,7 @@ resource "aws_vpc_security_group_ingress_rule" "control_plane_to_nodes" {
 }
 
 resource "aws_vpc_security_group_ingress_rule" "nodes_to_control_plane" {
-  for_each = { for rule in local.to_control_plane : rule.why => rule }
+  for_each = { for rule in local.node_to_control_plane_ports : rule.why => rule }
 
   security_group_id            = aws_security_group.control_plane.id
   description                  = each.value.why

@@ -7,7 +7,7 @@ output "subnet_ids" {
   description = "Subnets of the machines, in the order of the zones."
   value       = local.subnet_ids
 
-  # Machines refer to this output, and need their way out and their rules from the first moment.
+  # Instances refer to this output, so they wait for the routes and security group rules that they need at boot.
   depends_on = [
     aws_route_table_association.private,
     aws_route_table_association.public,
@@ -27,7 +27,7 @@ output "zones" {
 
 output "first_address" {
   description = "An address that a single control-plane machine may have; null in an existing network."
-  value       = local.made ? cidrhost(local.private_cidrs[var.zones[0]], 10) : null
+  value       = local.creates_vpc ? cidrhost(local.private_cidrs[var.zones[0]], 10) : null
 }
 
 output "nodes_security_group_id" {
@@ -42,5 +42,5 @@ output "control_plane_security_group_id" {
 
 output "discovery_tag" {
   description = "Value of karpenter.sh/discovery on subnets and the workers' security group."
-  value       = values(local.discovery)[0]
+  value       = values(local.discovery_tags)[0]
 }

@@ -1,18 +1,23 @@
-# Where the cluster tells machines how to join.
+# The parameters in Parameter Store from which new instances learn how to join the cluster.
 #
-# The bootstrap token and the ticket of further control-plane machines are no resources: Terraform would keep them in its
-# state. The agent and the control plane write those. What is made here is public, and made so that `terraform destroy`
-# removes it: facts that a former cluster of this name left behind would send new machines to it.
+# Terraform creates only the public ones, with placeholder values that Joinery and the control plane overwrite. It owns
+# them so that `terraform destroy` deletes them. Otherwise a new cluster with the same name would find the old one's
+# endpoint.
+#
+# The bootstrap token and the ticket (the secrets for joining the control plane) are not resources, because Terraform
+# would store their values in its state.
 
 locals {
   prefix = coalesce(var.prefix, "/joinery/${var.cluster}")
   tags   = merge(var.tags, { "joinery.sh/cluster" = var.cluster })
 
-  # The version of the defaults that a new cluster gets.
+  # The version of the defaults that a new cluster gets. Raise it to introduce a default that existing clusters must not
+  # get; the modules manifests and network compare it. The description must contain it: see the output defaults_version.
   newest_defaults   = 6
   state_description = "Whether the cluster was made, with version ${local.newest_defaults} of the defaults; written by its first control-plane machine"
 }
 
+# The cluster's endpoint, CA and version. Fixed workers wait until the value is a JSON object.
 resource "aws_ssm_parameter" "join_facts" {
   # checkov:skip=CKV2_AWS_34: what it holds is public
   name        = "${local.prefix}/join-facts"
@@ -26,8 +31,8 @@ resource "aws_ssm_parameter" "join_facts" {
   }
 }
 
-# "new" until the first control-plane machine has made the cluster: what replaces that machine later joins, and never
-# makes a second cluster.
+# The value is "new" until the first control-plane instance has created the cluster. A replacement of that instance then
+# joins the cluster, instead of creating a second one.
 resource "aws_ssm_parameter" "control_plane_state" {
   # checkov:skip=CKV2_AWS_34: what it holds is public
   name        = "${local.prefix}/control-plane/state"
@@ -35,8 +40,8 @@ resource "aws_ssm_parameter" "control_plane_state" {
   type        = "String"
   value       = "new"
 
-  # The tags are written only at the creation, so a cluster keeps its defaults when the modules are upgraded.
-  # Ignoring only this one is not enough: a single computed tag makes all of them unknown to a plan.
+  # The tags are written only at creation, so a cluster keeps its version of the defaults when the modules are upgraded.
+  # All tags must be ignored, not only this one, because a single computed tag makes all of them unknown during a plan.
   tags = merge(local.tags, { "joinery.sh/defaults" = tostring(local.newest_defaults) })
 
   lifecycle {

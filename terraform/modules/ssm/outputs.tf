@@ -2,7 +2,7 @@ output "prefix" {
   description = "Path of the parameters."
   value       = local.prefix
 
-  # Machines refer to this output, and look for the parameters at their first boot.
+  # Instances refer to this output, so they wait for the parameters that they read at their first boot.
   depends_on = [aws_ssm_parameter.control_plane_state, aws_ssm_parameter.join_facts]
 }
 
@@ -19,7 +19,9 @@ output "kms_key_arn" {
 output "defaults_version" {
   description = "Version of the defaults with which the cluster was created, for the modules manifests and network."
 
-  # A count depends on this, so every plan must know it. The tags of a new cluster may be unknown, but its description is not.
+  # A `count` depends on this, so it must be known during every plan. A new cluster's tags may be unknown, but its
+  # description is known, and names the newest version. An older cluster has its version in the tag, or else has version
+  # 1.
   value = (
     aws_ssm_parameter.control_plane_state.description == local.state_description
     ? local.newest_defaults

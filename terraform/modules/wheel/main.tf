@@ -1,13 +1,15 @@
-# Uploads a local wheel of Joinery to a private bucket. The control plane reads it with its role, so no URL can expire.
+# Makes a local build of Joinery (a Python wheel) available to the control plane, in a private S3 bucket. The control
+# plane reads it with its IAM role, so there is no presigned URL that could expire.
 
 locals {
   tags   = merge(var.tags, { "joinery.sh/cluster" = var.cluster })
   sha256 = filesha256(var.file)
 }
 
-# A new bucket is encrypted, and blocks public access.
+# New buckets are encrypted and block public access by default.
 resource "aws_s3_bucket" "this" {
-  # A prefix has at most 37 characters. With a dot, the name would not match S3's certificate.
+  # The prefix may have at most 37 characters. Dots are replaced, because such a name would not match S3's TLS
+  # certificate.
   bucket_prefix = "joinery-${substr(replace(lower(var.cluster), "/[^a-z0-9]/", "-"), 0, 28)}-"
   force_destroy = true
 
