@@ -391,13 +391,16 @@ def test_however_a_machine_ends_the_next_for_its_pods_waits_longer_each_time(end
 
 
 def test_backoff_is_kept_if_a_node_of_a_deleted_nodepool_was_initialized_after_the_failure() -> None:
-    web, failed = pod("web"), machine(state="terminated")
+    web, failed = pod("web"), machine()
     failed_at = NOW + timedelta(seconds=10)
     plan = decide(snapshot(now=failed_at, claims=(going(failed, after=10),), instances=(failed,), pods=(web,)))
     later = failed_at + timedelta(seconds=1)
-    survivor = registered(conditions=conditions("Launched", "Registered", "Initialized", at=later))
+    survivor = registered(
+        meta=meta("old-1", labels={names.NODEPOOL: "deleted"}),
+        conditions=conditions("Launched", "Registered", "Initialized", at=later),
+    )
     configmap = StateConfigMap(stored=plan.stored)
-    world = snapshot(now=later, pools=(), claims=(survivor,), instances=(machine(),), pods=(web,), configmap=configmap)
+    world = snapshot(now=later, claims=(survivor,), instances=(machine(),), pods=(web,), configmap=configmap)
     assert of_kind(decide(world).stored.backoffs, BackoffKind.LAUNCH)
 
 
