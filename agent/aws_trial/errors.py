@@ -1,4 +1,4 @@
-"""The error that ends a trial or one of its steps, and the wording of errors on the user's machine."""
+"""The error that ends a trial or one of its steps, and the wording of errors for the user who runs the trial."""
 
 from agent.aws.errors import AwsError, NoCredentials
 
@@ -8,15 +8,20 @@ class TrialError(Exception):
 
 
 def describe(error: Exception) -> str:
-    """Return an error's message. Errors of AWS are worded anew, because their own advice is about the daemon."""
+    """Return a message for the user. An ``AwsError`` is reworded, because its own advice is meant for the daemon."""
     if isinstance(error, NoCredentials):
-        why = " ".join(str(error.__cause__).split()) if error.code == "CredentialRetrievalError" else error.code
+        cause = error.code
+        if error.code == "CredentialRetrievalError":
+            # A credential process has failed. Its own output says why, and may have several lines.
+            cause = " ".join(str(error.__cause__).split())
         return (
-            f"there are no valid AWS credentials ({why}); log in, or set AWS_PROFILE. "
+            f"there are no valid AWS credentials ({cause}); log in, or set AWS_PROFILE. "
             "An exported AWS_ACCESS_KEY_ID overrides both, so renew or unset it"
         )
     if isinstance(error, AwsError) and error.denial is not None:
         return f"your credentials may not call {error.denial.action}"
     if isinstance(error, AwsError) and error.__cause__ is not None:
-        return str(error.__cause__)
-    return str(error) if isinstance(error, TrialError | AwsError | OSError) else repr(error)
+        return str(error.__cause__)  # botocore's original message
+    if isinstance(error, TrialError | AwsError | OSError):
+        return str(error)
+    return repr(error)  # an unexpected error, whose message may be meaningless without its type

@@ -1,23 +1,29 @@
-"""Removes all that a trial has created, and then asks AWS what is left."""
+"""Removes everything that a trial (a test cluster in the user's account) has created, and verifies that it is gone.
+
+Anything that is left costs the user money, and any single call may fail. So each attempt terminates the instances,
+runs `terraform destroy`, deletes whatever AWS still lists for the cluster, and continues past errors. The removal
+succeeds only if AWS then lists nothing. Otherwise it is attempted again.
+"""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
 from agent.aws.errors import AwsError, Gone, NoCredentials
 from agent.aws.session import AwsSession
-from agent.aws_trial.account_checks import identify
+from agent.aws_trial.account_checks import get_caller_identity
 from agent.aws_trial.errors import TrialError, describe
-from agent.aws_trial.instances import list_instances, terminate_all
+from agent.aws_trial.instances import TrialInstance, list_instances, terminate_all
 from agent.aws_trial.leftover_resources import KINDS, ResourceKind, delete_resource, list_resources
 from agent.aws_trial.progress_report import TrialReport
 from agent.aws_trial.state_file import TrialState
 from agent.aws_trial.terraform import Terraform
 from agent.model import names
 
-PAUSES_SECONDS: Final = (5, 30, 90)
-"""The waits between attempts. AWS lists a deleted resource for a while, and a NAT gateway takes a minute to go."""
+_RETRY_PAUSES_SECONDS: Final = (5, 30, 90)
+"""The waits between attempts. AWS lists a deleted resource for a while, and deleting a NAT gateway takes a minute."""
 
 
 class TrialTeardown:
@@ -29,67 +35,81 @@ class TrialTeardown:
         self._terraform = terraform
         self._report = report
 
-    def run(self, pauses_seconds: tuple[int, ...] = PAUSES_SECONDS) -> str:
-        """Remove everything, and return the result. Raises ``TrialError`` unless AWS confirms that nothing is left."""
+    def run(self, pauses_seconds: tuple[int, ...] = _RETRY_PAUSES_SECONDS) -> str:
+        """Remove everything, and return a message. Raises ``TrialError`` unless AWS confirms that nothing is left."""
         try:
-            left = self._remove_once()
+            leftovers = self._remove_once()
             for seconds in pauses_seconds:
-                if not left:
+                if not leftovers:
                     break
-                self._report.progress(f"trying again in {seconds} s; left: {', '.join(left)}")
+                self._report.progress(f"trying again in {seconds} s; left: {', '.join(leftovers)}")
                 time.sleep(seconds)
-                left = self._remove_once()
+                leftovers = self._remove_once()
         except NoCredentials as error:
             raise TrialError(f"what is left is not known, because {describe(error)}") from error
-        if left:
-            raise TrialError(f"left: {', '.join(left)}")
+        if leftovers:
+            raise TrialError(f"left: {', '.join(leftovers)}")
+
+        # Only now, because another attempt would need Terraform's state.
         self._terraform.delete_files()
         return "AWS lists nothing of this trial any more"
 
     def _remove_once(self) -> list[str]:
-        """Try each part of the removal, and return a description of each thing that is left or not known."""
+        """Try each part of the removal, and return a description of each thing that is, or may be, left."""
         try:
-            account, _ = identify(self._session)
+            account, _ = get_caller_identity(self._session)
         except NoCredentials:
-            raise
+            raise  # retrying cannot help
         except AwsError as error:
             return [f"possibly everything ({describe(error)})"]
         if account != self._trial.account:
             # Another account has nothing of the trial, which would look like success.
             raise TrialError("these credentials belong to another account than the trial; nothing was removed")
-        # Instances go first: they cost most, and Terraform cannot delete a subnet that Joinery's nodes use.
-        self._report.progress("terminating the trial's instances")
-        find = partial(list_instances, self._session, {names.TAG_CLUSTER: self._trial.name})
-        self._attempt(partial(terminate_all, self._session, find, self._report.waiting_for))
-        self._attempt(partial(self._terraform.destroy, self._session))
-        for kind in KINDS:
-            self._attempt(partial(self._delete_all, kind))
-        self._report.progress("asking AWS what is left")
-        left = _describe_left("instance", lambda: [one.id for one in find()])
-        for kind in KINDS:
-            left += _describe_left(kind.name, partial(list_resources, self._session, kind, self._trial.name))
-        return left
 
-    def _attempt(self, action: Callable[[], None]) -> None:
-        """Run a part of the removal. A failure is reported, and stops the other parts only if the login has expired."""
+        # Instances come first: they cost most, and Terraform cannot delete a subnet that Joinery's nodes use.
+        self._report.progress("terminating the trial's instances")
+        with self._continuing_after_errors():
+            terminate_all(self._session, self._list_instances, self._report.waiting_for)
+        with self._continuing_after_errors():
+            self._terraform.destroy(self._session)
+        for kind in KINDS:
+            with self._continuing_after_errors():
+                self._delete_all(kind)
+        return self._find_leftovers()
+
+    def _list_instances(self) -> list[TrialInstance]:
+        return list_instances(self._session, {names.TAG_CLUSTER: self._trial.name})
+
+    def _delete_all(self, kind: ResourceKind) -> None:
+        for resource_id in list_resources(self._session, kind, self._trial.name):
+            self._report.progress(f"deleting {kind.name} {resource_id}")
+            with self._continuing_after_errors():
+                delete_resource(self._session, kind, resource_id)
+
+    def _find_leftovers(self) -> list[str]:
+        self._report.progress("asking AWS what is left")
+        leftovers = _describe_leftovers("instance", lambda: [instance.id for instance in self._list_instances()])
+        for kind in KINDS:
+            list_ids = partial(list_resources, self._session, kind, self._trial.name)
+            leftovers += _describe_leftovers(kind.name, list_ids)
+        return leftovers
+
+    @contextmanager
+    def _continuing_after_errors(self) -> Iterator[None]:
+        """Report an error in the block, and continue after it. ``_find_leftovers`` later shows whether it mattered."""
         try:
-            action()
+            yield
         except NoCredentials:
-            raise
+            raise  # every further call would fail too
         except Gone:
-            return
+            pass  # the resource is already deleted
         except (AwsError, TrialError, OSError) as error:
             self._report.progress(describe(error))
 
-    def _delete_all(self, kind: ResourceKind) -> None:
-        for resource in list_resources(self._session, kind, self._trial.name):
-            self._report.progress(f"deleting {kind.name} {resource}")
-            self._attempt(partial(delete_resource, self._session, kind, resource))
 
-
-def _describe_left(kind: str, list_ids: Callable[[], list[str]]) -> list[str]:
-    """Describe each resource of a list. A list that cannot be read counts as one that has something."""
+def _describe_leftovers(kind_name: str, list_ids: Callable[[], list[str]]) -> list[str]:
+    """Describe each listed resource. A failed listing counts as a leftover, because it proves nothing."""
     try:
-        return [f"{kind} {resource}" for resource in list_ids()]
+        return [f"{kind_name} {resource_id}" for resource_id in list_ids()]
     except AwsError as error:
-        return [f"any {kind}, which could not be listed ({error.code})"]
+        return [f"any {kind_name}, which could not be listed ({error.code})"]

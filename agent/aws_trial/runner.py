@@ -1,4 +1,11 @@
-"""Runs a trial from the creation of its cluster to the removal, and sums it up."""
+"""Runs a trial: creates a test cluster in the user's AWS account, follows its tests, removes it, and prints a summary.
+
+The steps "create", "boot" and "remove" are run from here, on the user's computer. Between "boot" and "remove", the
+control plane runs the tests in ``STEPS`` by itself, and this module only reads their results from the EC2 console.
+
+The cluster costs money, so the removal must run whatever happens before it, including a bug or Ctrl-C. If the removal
+fails too, the last thing that the user sees is the command that repeats it.
+"""
 
 import time
 from collections.abc import Callable
@@ -18,23 +25,28 @@ from agent.aws_trial.step_results import STEPS, StepResult
 from agent.aws_trial.stop_signals import StopSignalHandler
 from agent.aws_trial.terraform import Terraform
 
-PASSED, FAILED, NOT_REMOVED = 0, 1, 3
-"""Exit statuses. 2 is that of a wrong command line."""
-BOOT_MINUTES: Final = 25
-STEPS_MINUTES: Final = 75
+# Exit statuses. click uses 2 for a wrong command line.
+_EXIT_PASSED: Final = 0
+_EXIT_FAILED: Final = 1
+_EXIT_NOT_REMOVED: Final = 3
+
+_BOOT_TIMEOUT_MINUTES: Final = 25
+_STEPS_TIMEOUT_MINUTES: Final = 75
+"""For all of the control plane's steps together."""
 _POLL_SECONDS: Final = 5
 
 
 class TrialRun:
-    """One run of a trial, or of its removal alone. From its creation on, signals no longer end the process."""
+    """One run of a trial, or of its removal alone. Once it is constructed, signals no longer end the process."""
 
-    def __init__(self, folder: Path, trial: TrialState) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, trial: TrialState) -> None:
+        self._directory = directory
         self._trial = trial
-        self._report = TrialReport(folder)
-        self._terraform = Terraform(folder, self._report)
-        self._interruption = StopSignalHandler()
-        self._results: dict[str, StepResult] = {}
+        self._report = TrialReport(directory)
+        self._terraform = Terraform(directory, self._report)
+        self._stop_signals = StopSignalHandler()
+        self._local_results: dict[str, StepResult] = {}
+        """The results that were determined here. ``ConsoleReader.results`` has those from the control plane."""
 
     def run(self, session: AwsSession, wheel: Path) -> int:
         """Create, test and remove the cluster, and return the exit status."""
@@ -44,8 +56,11 @@ class TrialRun:
             f"cluster {trial.name}, {datetime.now(UTC):%Y-%m-%d}"
         )
         consoles = ConsoleReader(session, trial.name, self._report)
-        has_passed = is_removed = False
+
+        has_passed = False
+        is_removed = False
         try:
+            # Each part runs only if the previous one has passed.
             has_passed = (
                 self._run_step("create", lambda: self._create(session, wheel))
                 and self._run_step("boot", lambda: self._wait_for_boot(consoles))
@@ -56,68 +71,80 @@ class TrialRun:
         finally:
             try:
                 is_removed = self._run_step("remove", self._remove)
-                self._sum_up(consoles)
+                self._print_summary(consoles)
             finally:
                 if not is_removed:
-                    self._warn_of_bill()
+                    self._warn_about_costs()
+
         if not is_removed:
-            return NOT_REMOVED
-        return PASSED if has_passed else FAILED
+            return _EXIT_NOT_REMOVED
+        return _EXIT_PASSED if has_passed else _EXIT_FAILED
 
     def remove(self) -> int:
         """Only remove the trial, and return the exit status."""
         if self._run_step("remove", self._remove):
-            return PASSED
-        self._warn_of_bill()
-        return NOT_REMOVED
+            return _EXIT_PASSED
+        self._warn_about_costs()
+        return _EXIT_NOT_REMOVED
 
     def _run_step(self, step: str, action: Callable[[], str]) -> bool:
-        """Run a step, note its result, and return whether it has passed."""
-        began = time.monotonic()
+        """Run a step, record its result, and return whether it has passed."""
+        started_at = time.monotonic()
         try:
             message = action()
-            result = StepResult(step, "ok", round(time.monotonic() - began), message)
+            result = StepResult(step, "ok", round(time.monotonic() - started_at), message)
         except Exception as error:  # noqa: BLE001 - whatever has failed, the summary must follow
-            result = StepResult(step, "fail", round(time.monotonic() - began), describe(error))
-        self._note(result)
+            result = StepResult(step, "fail", round(time.monotonic() - started_at), describe(error))
+        self._record_result(result)
         return result.outcome == "ok"
 
-    def _note(self, result: StepResult) -> None:
-        self._results[result.step] = result
+    def _record_result(self, result: StepResult) -> None:
+        self._local_results[result.step] = result
         self._report.progress(str(result))
 
     def _create(self, session: AwsSession, wheel: Path) -> str:
-        self._terraform.create(session, wheel, self._interruption)
+        self._terraform.create(session, wheel, self._stop_signals)
         return "Terraform has created the network, the roles and two machines"
 
     def _wait_for_boot(self, consoles: ConsoleReader) -> str:
         def has_booted() -> bool:
+            # The line may have been lost from the console, but any result of a step proves the same.
             return consoles.has_shown("control plane", "phase=after-init") or bool(consoles.results)
 
-        self._watch(consoles, "the control plane's setup", BOOT_MINUTES, has_booted)
+        self._poll_consoles(consoles, "the control plane's setup", _BOOT_TIMEOUT_MINUTES, has_booted)
         return "the control plane has installed Kubernetes, Flannel, Joinery and a NodePool"
 
     def _follow_steps(self, consoles: ConsoleReader) -> bool:
         """Wait for the results of the control plane's steps, and return whether all have passed."""
 
-        def open_steps() -> list[str]:
+        def unfinished_steps() -> list[str]:
             return [step for step in STEPS if step not in consoles.results]
 
         try:
-            self._watch(consoles, "the control plane's steps", STEPS_MINUTES, lambda: not open_steps())
-        except Exception as error:  # noqa: BLE001 - as in _run_step
-            self._note(StepResult(next(iter(open_steps()), STEPS[-1]), "fail", None, describe(error)))
+            self._poll_consoles(
+                consoles, "the control plane's steps", _STEPS_TIMEOUT_MINUTES, lambda: not unfinished_steps()
+            )
+        except Exception as error:  # noqa: BLE001 - whatever has failed, the summary must follow
+            # The error is attributed to the step that was running, or to the last one if all have finished.
+            unfinished = unfinished_steps()
+            failed_step = unfinished[0] if unfinished else STEPS[-1]
+            self._record_result(StepResult(failed_step, "fail", None, describe(error)))
             return False
         return all(result.outcome == "ok" for result in consoles.results.values())
 
-    def _watch(self, consoles: ConsoleReader, what: str, minutes: int, is_done: Callable[[], bool]) -> None:
-        """Read the consoles until ``is_done``. Raises ``TrialError`` after so many minutes, or when interrupted."""
-        end = time.monotonic() + 60 * minutes
+    def _poll_consoles(
+        self, consoles: ConsoleReader, awaited: str, timeout_minutes: int, is_done: Callable[[], bool]
+    ) -> None:
+        """Read the consoles until ``is_done``. Raises ``TrialError`` on a timeout, a stop signal or a failed instance.
+
+        ``awaited`` describes the wait in messages.
+        """
+        deadline = time.monotonic() + 60 * timeout_minutes
         while not is_done():
-            if time.monotonic() > end:
-                raise TrialError(f"waited {minutes} minutes for {what}")
-            self._report.waiting_for(what)
-            self._interruption.sleep(_POLL_SECONDS)
+            if time.monotonic() > deadline:
+                raise TrialError(f"waited {timeout_minutes} minutes for {awaited}")
+            self._report.waiting_for(awaited)
+            self._stop_signals.sleep(_POLL_SECONDS)
             consoles.read()
 
     def _remove(self) -> str:
@@ -125,12 +152,12 @@ class TrialRun:
         with closing(AwsSession(self._trial.region)) as session:
             return TrialTeardown(session, self._trial, self._terraform, self._report).run()
 
-    def _sum_up(self, consoles: ConsoleReader) -> None:
-        results = consoles.results | self._results
+    def _print_summary(self, consoles: ConsoleReader) -> None:
+        results = consoles.results | self._local_results
         self._report.say("")
         for step in ("create", "boot", *STEPS, "remove"):
             self._report.say(str(results.get(step, StepResult(step, "not run"))))
         show(f"\nPlease read the report and send it to Joinery's maintainers, whatever it says: {self._report.path}")
 
-    def _warn_of_bill(self) -> None:
-        show(f"\nTHE TRIAL MAY STILL COST MONEY. Fix the cause above, and run:\n\n  {removal_command(self._folder)}")
+    def _warn_about_costs(self) -> None:
+        show(f"\nTHE TRIAL MAY STILL COST MONEY. Fix the cause above, and run:\n\n  {removal_command(self._directory)}")

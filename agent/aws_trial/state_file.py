@@ -1,4 +1,8 @@
-"""The record of a trial, which is saved before anything is created. Terraform and a later removal read it."""
+"""Saves and loads the state of a trial, which is a test cluster in the user's AWS account.
+
+The state is written before anything is created, so that a trial that was killed can still be removed later. The same
+file is Terraform's variable file, so the fields must match the variable ``trial`` in terraform/trial/main.tf.
+"""
 
 import os
 import shlex
@@ -11,11 +15,12 @@ import msgspec
 from agent.aws_trial.errors import TrialError
 
 CLONE: Final = Path(__file__).resolve().parents[2]
-RECORD_FILE: Final = "trial.tfvars.json"
+"""The root of the repository. A trial runs from a clone, because it needs the Terraform modules and the Makefile."""
+STATE_FILE: Final = "trial.tfvars.json"
 
 
 class TrialState(msgspec.Struct, frozen=True):
-    """One trial: the variable ``trial`` of terraform/trial."""
+    """What identifies one trial, and how its cluster is configured."""
 
     name: Annotated[str, msgspec.Meta(pattern=r"^trial-[0-9a-f]{12}$")]
     """The cluster's name. The removal deletes whatever is tagged with it, so it must never name another cluster."""
@@ -23,34 +28,34 @@ class TrialState(msgspec.Struct, frozen=True):
     region: str
     zone: str
     instance_type: str
-    """The type of the control plane and of Joinery's nodes."""
+    """The instance type of the control plane and of the nodes that Joinery launches."""
     kubernetes_version: str
     wheel: str
-    """The wheel's file name."""
+    """The file name of the Python wheel from which the cluster installs Joinery."""
     deadline: datetime
-    """When the machines shut down by themselves."""
+    """When the instances shut themselves down, in case the trial is never removed."""
 
 
-class _Variables(msgspec.Struct):
+class _TerraformVariables(msgspec.Struct):
     trial: TrialState
 
 
-def save_trial(folder: Path, trial: TrialState) -> None:
-    """Write the record into the trial's folder."""
-    (folder / RECORD_FILE).write_bytes(msgspec.json.encode(_Variables(trial)))
+def save_trial(directory: Path, trial: TrialState) -> None:
+    (directory / STATE_FILE).write_bytes(msgspec.json.encode(_TerraformVariables(trial)))
 
 
-def load_trial(folder: Path) -> TrialState:
-    """Read the record from the trial's folder. Raises ``TrialError`` if there is no valid one."""
+def load_trial(directory: Path) -> TrialState:
+    """Read the state from the trial's directory. Raises ``TrialError`` if it is missing or invalid."""
     try:
-        return msgspec.json.decode((folder / RECORD_FILE).read_bytes(), type=_Variables).trial
+        content = (directory / STATE_FILE).read_bytes()
+        return msgspec.json.decode(content, type=_TerraformVariables).trial
     except (OSError, msgspec.DecodeError) as error:
-        raise TrialError(f"{folder} is not the folder of a trial: {error}") from error
+        raise TrialError(f"{directory} is not the folder of a trial: {error}") from error
 
 
-def removal_command(folder: Path) -> str:
+def removal_command(directory: Path) -> str:
     """Return the command that removes a trial. It names the clone and the profile, so it works in a new terminal."""
-    words = ["make", "-C", str(CLONE), "aws-trial-remove", f"TRIAL={folder}"]
+    arguments = ["make", "-C", str(CLONE), "aws-trial-remove", f"TRIAL={directory}"]
     if profile := os.environ.get("AWS_PROFILE"):
-        words.append(f"AWS_PROFILE={profile}")
-    return shlex.join(words)
+        arguments.append(f"AWS_PROFILE={profile}")
+    return shlex.join(arguments)

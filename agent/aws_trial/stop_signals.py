@@ -1,4 +1,8 @@
-"""Turns Ctrl-C, SIGTERM and a closed terminal into a request to stop, so that none of them cuts the removal short."""
+"""Turns Ctrl-C, SIGTERM and a closed terminal into a request to stop a trial.
+
+A trial has a test cluster in the user's AWS account. If a signal ended the process, that cluster would remain and cost
+money. So a signal only sets a flag. Creating and testing the cluster check the flag; the removal never does.
+"""
 
 import os
 import signal
@@ -10,16 +14,16 @@ from agent.aws_trial.errors import TrialError
 
 
 class StopSignalHandler:
-    """Catches those signals from its creation on."""
+    """Catches SIGINT, SIGTERM and SIGHUP from its construction until the process ends."""
 
     def __init__(self) -> None:
-        self.is_requested = False
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            signal.signal(number, self._note_signal)
+        self._is_stop_requested = False
+        for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            signal.signal(signal_number, self._handle_signal)
 
     def raise_if_requested(self) -> None:
-        """Raise ``TrialError`` if a signal has come."""
-        if self.is_requested:
+        """Raise ``TrialError`` if a signal has arrived."""
+        if self._is_stop_requested:
             raise TrialError("interrupted")
 
     def sleep(self, seconds: int) -> None:
@@ -28,8 +32,8 @@ class StopSignalHandler:
             time.sleep(1)
             self.raise_if_requested()
 
-    def _note_signal(self, *_: object) -> None:
-        self.is_requested = True
+    def _handle_signal(self, *_: object) -> None:
+        self._is_stop_requested = True
         # Unbuffered, because the signal may have come in the middle of a buffered write.
         with suppress(OSError):
             os.write(sys.stderr.fileno(), b"\nThe trial ends when it has removed what it created. Please wait.\n")

@@ -1,4 +1,14 @@
-"""Reads ProvisioningRequests, and the PodTemplates that describe their pods."""
+"""Reads ProvisioningRequests, with which a queue such as Kueue asks for capacity before it creates the pods.
+
+A request lists pod sets, and each names a PodTemplate and a count. To plan for pods that do not exist yet, Joinery
+gives each set a *sample pod*, which stands for all its pods. That takes three steps, in this order:
+
+1. ``provisioning_request`` parses the request, and ``pod_template`` parses each PodTemplate.
+2. ``with_pods`` copies the templates' sample pods into the request.
+3. ``with_admitted_pods`` adds what LimitRanges and RuntimeClasses will add to the real pods.
+
+A request that cannot be used raises no exception. It has the reason in its field ``fault``.
+"""
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -16,24 +26,29 @@ from agent.model.kubernetes import Pod
 from agent.model.names import BUFFERS_GROUP
 from agent.model.provisioning_requests import ACCEPTED, ATOMIC, CHECK_CAPACITY, PodSet, ProvisioningRequest
 from agent.model.reasons import Reason
-from agent.snapshot.capacity_buffers import MOST_PODS
+from agent.snapshot.capacity_buffers import MAX_PODS
 from agent.snapshot.limit_ranges_and_runtime_classes import LimitRange, RuntimeClass, admitted
-from agent.snapshot.pod_templates import mapping
-from agent.snapshot.server_defaults import encoded, inside_namespace
+from agent.snapshot.pod_templates import mapping_field
+from agent.snapshot.server_defaults import encode_json, with_default_namespace
 from agent.wire import WireDecodeError
 
 PROVISIONING_REQUEST: Final = (BUFFERS_GROUP, "ProvisioningRequest")
-UNKNOWN_PODS: Final = "FailedToCreatePods"
+"""The API group and kind. CapacityBuffers are in the same group."""
+_FAILED_TO_CREATE_PODS: Final = "FailedToCreatePods"
 """Cluster Autoscaler's reason for a request whose pods cannot be determined."""
-_SAMPLE: Final = "provisioning-request:sample"
-_SECONDS: Final = re.compile(r"[0-9]{1,9}")
+_OTHER_AUTOSCALERS_CLASS: Final = ""
+"""The ``provisioning_class`` of a request that Joinery leaves to another autoscaler."""
+_SAMPLE_POD_NAME: Final = "provisioning-request:sample"
+_SECONDS_PATTERN: Final = re.compile(r"[0-9]{1,9}")
 
 
 class PodTemplate(msgspec.Struct, frozen=True):
-    """A PodTemplate: a sample of its pods, or why there is none."""
+    """A parsed PodTemplate."""
 
     pod: Pod | None = None
+    """A sample of its pods, or None if the template is invalid."""
     fault: str = ""
+    """Why the template is invalid; "" if it is valid."""
     key: str = ""
     """``namespace/name``."""
     spec: Mapping[str, Any] = {}
@@ -41,65 +56,62 @@ class PodTemplate(msgspec.Struct, frozen=True):
 
 
 def pod_template(obj: Mapping[str, Any]) -> PodTemplate:
-    """Parse a PodTemplate. The sample lacks the claims of ephemeral volumes, which exist only for real pods."""
-    template, meta = mapping(obj, "template"), meta_of(obj)
+    """Parse a PodTemplate. An invalid pod spec is reported in the result's ``fault``."""
+    template = mapping_field(obj, "template")
+    meta = meta_of(obj)
     key = f"{meta.namespace}/{meta.name}"
+    labels = mapping_field(template, "metadata").get("labels")
     try:
-        pod = _sample(meta.namespace, mapping(template, "metadata").get("labels"), template.get("spec"))
+        pod = _sample_pod(meta.namespace, labels, template.get("spec"))
     except WireDecodeError as error:
         return PodTemplate(fault=str(error), key=key)
-    return PodTemplate(pod, key=key, spec=mapping(template, "spec"))
+    return PodTemplate(pod, key=key, spec=mapping_field(template, "spec"))
 
 
-def _sample(namespace: str, labels: object, spec: object) -> Pod:
-    pod = wire.pod(encoded({"metadata": {"name": _SAMPLE, "namespace": namespace, "labels": labels}, "spec": spec}))
-    return replace(pod, claims=tuple(c for c in pod.claims if not c.startswith(_SAMPLE)), node_name=None)
-
-
-def with_admitted_pods(
-    request: ProvisioningRequest,
-    templates: Mapping[str, PodTemplate],
-    ranges: Sequence[LimitRange],
-    classes: Sequence[RuntimeClass],
-) -> ProvisioningRequest:
-    """Return the request with its sample pods as they will be after admission. ``templates`` is by key."""
-    namespace, pod_sets = request.meta.namespace, []
-    for pod_set in request.pod_sets:
-        template, pod = templates.get(f"{namespace}/{pod_set.template}"), pod_set.pod
-        if template is not None and pod is not None:
-            pod = _sample(namespace, pod.meta.labels, admitted(template.spec, namespace, ranges, classes))
-        pod_sets.append(replace(pod_set, pod=pod))
-    return replace(request, pod_sets=tuple(pod_sets))
+def _sample_pod(namespace: str, labels: object, spec: object) -> Pod:
+    """Return an unscheduled pod with these labels and this spec. Raises ``WireDecodeError``."""
+    metadata = {"name": _SAMPLE_POD_NAME, "namespace": namespace, "labels": labels}
+    pod = wire.pod(encode_json({"metadata": metadata, "spec": spec}))
+    # The PVCs of ephemeral volumes are named after their pod, and exist only for real pods.
+    shared_claims = tuple(claim for claim in pod.claims if not claim.startswith(_SAMPLE_POD_NAME))
+    return replace(pod, claims=shared_claims, node_name=None)
 
 
 def provisioning_request(obj: Mapping[str, Any]) -> ProvisioningRequest:
     """Parse a ProvisioningRequest, without looking up its templates. An invalid one has its ``fault`` set."""
-    status = examine(ProvisioningRequestStatus, mapping(obj, "status")).value
+    status = examine(ProvisioningRequestStatus, mapping_field(obj, "status")).value
     request = ProvisioningRequest(meta_of(obj), conditions=conditions_of(status.conditions) if status else ())
-    named = mapping(obj, "spec").get("provisioningClassName")
-    if named not in (ATOMIC, CHECK_CAPACITY) or mapping(mapping(obj, "spec"), "parameters").get("processorInstance"):
-        return replace(request, provisioning_class="")
-    examined = read(ProvisioningRequestManifest, obj)
-    if examined.value is None or examined.faults:
-        return _with_fault(request, "; ".join(fault_lines(examined.faults)) or "it cannot be read")
-    spec = examined.value.spec
+
+    # This comes before validation, so that another autoscaler's request is never reported as invalid.
+    raw_spec = mapping_field(obj, "spec")
+    class_name = raw_spec.get("provisioningClassName")
+    names_other_processor = mapping_field(raw_spec, "parameters").get("processorInstance")
+    if class_name not in (ATOMIC, CHECK_CAPACITY) or names_other_processor:
+        return replace(request, provisioning_class=_OTHER_AUTOSCALERS_CLASS)
+
+    validated = read(ProvisioningRequestManifest, obj)
+    if validated.value is None or validated.faults:
+        return _with_error(request, "; ".join(fault_lines(validated.faults)) or "it cannot be read")
+    spec = validated.value.spec
     request = replace(
         request,
         provisioning_class=spec.provisioning_class_name,
         pod_sets=tuple(PodSet(pod_set.pod_template_ref.name, pod_set.count) for pod_set in spec.pod_sets),
-        no_retry=named == CHECK_CAPACITY and spec.parameters.get("noRetry") == "true",
+        no_retry=class_name == CHECK_CAPACITY and spec.parameters.get("noRetry") == "true",
     )
-    if (seconds := spec.parameters.get("ValidUntilSeconds")) is not None:
-        if not _SECONDS.fullmatch(seconds):
-            return _with_fault(request, f'the parameter ValidUntilSeconds must be a number of seconds, not "{seconds}"')
+
+    seconds = spec.parameters.get("ValidUntilSeconds")
+    if seconds is not None:
+        if not _SECONDS_PATTERN.fullmatch(seconds):
+            return _with_error(request, f'the parameter ValidUntilSeconds must be a number of seconds, not "{seconds}"')
         request = replace(request, valid_seconds=int(seconds))
-    if request.count > MOST_PODS:
-        return _with_fault(request, f"it asks for {request.count:,} pods, and at most {MOST_PODS:,} are possible")
+    if request.count > MAX_PODS:
+        return _with_error(request, f"it asks for {request.count:,} pods, and at most {MAX_PODS:,} are possible")
     return request
 
 
 def with_pods(request: ProvisioningRequest, find: Callable[[str], PodTemplate | None]) -> ProvisioningRequest:
-    """Return the request with a sample pod in each pod set, or with the fault that prevents it.
+    """Return the request with a sample pod in each pod set, or with ``fault`` set if a template is missing or invalid.
 
     ``find`` returns the PodTemplate with the given ``namespace/name``, or None if there is none.
     """
@@ -108,35 +120,60 @@ def with_pods(request: ProvisioningRequest, find: Callable[[str], PodTemplate | 
     pod_sets = []
     for pod_set in request.pod_sets:
         key = f"{request.meta.namespace}/{pod_set.template}"
-        if (found := find(key)) is None:
-            return _with_fault(request, f"there is no PodTemplate {key}")
-        if found.pod is None:
-            return _with_fault(request, f"PodTemplate {key} cannot be read: {found.fault}")
-        pod_sets.append(replace(pod_set, pod=found.pod))
+        template = find(key)
+        if template is None:
+            return _with_error(request, f"there is no PodTemplate {key}")
+        if template.pod is None:
+            return _with_error(request, f"PodTemplate {key} cannot be read: {template.fault}")
+        pod_sets.append(replace(pod_set, pod=template.pod))
+    return replace(request, pod_sets=tuple(pod_sets))
+
+
+def with_admitted_pods(
+    request: ProvisioningRequest,
+    templates_by_key: Mapping[str, PodTemplate],
+    limit_ranges: Sequence[LimitRange],
+    runtime_classes: Sequence[RuntimeClass],
+) -> ProvisioningRequest:
+    """Return the request with its sample pods as they will be after admission. Call ``with_pods`` first."""
+    namespace = request.meta.namespace
+    pod_sets = []
+    for pod_set in request.pod_sets:
+        template = templates_by_key.get(f"{namespace}/{pod_set.template}")
+        pod = pod_set.pod
+        if template is not None and pod is not None:
+            admitted_spec = admitted(template.spec, namespace, limit_ranges, runtime_classes)
+            pod = _sample_pod(namespace, pod.meta.labels, admitted_spec)
+        pod_sets.append(replace(pod_set, pod=pod))
     return replace(request, pod_sets=tuple(pod_sets))
 
 
 def as_accepted(request: ProvisioningRequest) -> ProvisioningRequest:
-    """Return a new request as it is once the daemon has accepted it. This is for plans that nobody carries out."""
-    return (
-        replace(request, conditions=(ACCEPTED,)) if request.provisioning_class and not request.conditions else request
-    )
+    """Return a new request with the condition Accepted, which the daemon would give it. Others are unchanged.
+
+    This is for plans that are only shown and not carried out, in which nothing would ever set the condition.
+    """
+    if request.provisioning_class == _OTHER_AUTOSCALERS_CLASS or request.conditions:
+        return request
+    return replace(request, conditions=(ACCEPTED,))
 
 
 def provisioning_requests(documents: Iterable[YamlDocument]) -> Iterator[ProvisioningRequest]:
-    """Yield the requests among the documents, with their pods from the PodTemplates in the same documents."""
-    listed = tuple(documents)
-    templates = {template.key: template for template in pod_templates(listed)}
-    written = (document for document in listed if (document.group, document.kind) == PROVISIONING_REQUEST)
-    for request in (provisioning_request(inside_namespace(document.obj)) for document in written):
-        yield as_accepted(with_pods(request, templates.get))
+    """Yield the requests among the documents, with sample pods from the PodTemplates in the same documents."""
+    all_documents = tuple(documents)
+    templates_by_key = {template.key: template for template in pod_templates(all_documents)}
+    for document in all_documents:
+        if (document.group, document.kind) == PROVISIONING_REQUEST:
+            request = provisioning_request(with_default_namespace(document.obj))
+            yield as_accepted(with_pods(request, templates_by_key.get))
 
 
 def pod_templates(documents: Iterable[YamlDocument]) -> Iterator[PodTemplate]:
     """Yield the PodTemplates among the documents."""
-    written = (document for document in documents if (document.group, document.kind) == ("", "PodTemplate"))
-    return (pod_template(inside_namespace(document.obj)) for document in written)
+    for document in documents:
+        if (document.group, document.kind) == ("", "PodTemplate"):
+            yield pod_template(with_default_namespace(document.obj))
 
 
-def _with_fault(request: ProvisioningRequest, sentence: str) -> ProvisioningRequest:
-    return replace(request, fault=Reason(UNKNOWN_PODS, sentence))
+def _with_error(request: ProvisioningRequest, message: str) -> ProvisioningRequest:
+    return replace(request, fault=Reason(_FAILED_TO_CREATE_PODS, message))

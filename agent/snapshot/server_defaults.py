@@ -1,16 +1,18 @@
-"""Fills in what a cluster would add to hand-written objects: namespaces, storage, priorities, status, node names.
+"""Fills in what a cluster would add to objects that are read from a user's files.
 
-A Node and a NodeClaim from files are matched by provider ID, or else by name. Such a match does not prove a machine's
-identity, so the daemon never uses it.
+Joinery's decision expects objects as the API server, the scheduler and the controllers leave them. A hand-written pod,
+for example, has no namespace, no priority, and no condition which says that it is unschedulable. Each function here
+imitates one such step of Kubernetes. ``from_files.conversion`` combines them.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from agent import wire
-from agent.core.disruption_blockers.pdb_status import with_pdb_status as count
+from agent.core.disruption_blockers.pdb_status import with_pdb_status
 from agent.core.scheduling.pod_classification import group_pods_by_pdb
 from agent.core.scheduling.requirements import normalized_labels
 from agent.model import names
@@ -18,17 +20,16 @@ from agent.model.kubernetes import Node, NodeClaim, Pod, PodDisruptionBudget, Pr
 from agent.model.names import NodeName, ProviderId
 from agent.model.resources import ZERO
 from agent.model.volumes import PersistentVolume, PersistentVolumeClaim
-from agent.snapshot.pod_templates import DEFAULT_NAMESPACE
+from agent.snapshot.pod_templates import DEFAULT_NAMESPACE, mapping_field
 from agent.wire import WireDecodeError
 
-_UNSET: Final = (None, "")
-_NOT_READY: Final[dict[str, str]] = {
+_TAINT_BY_READY_STATUS: Final[dict[str, str]] = {
     "False": "node.kubernetes.io/not-ready",
     "Unknown": "node.kubernetes.io/unreachable",
 }
-"""The taint's key, by the status of the condition Ready."""
-
-_PRICE_LABELS = (names.INSTANCE_TYPE, names.ZONE, names.CAPACITY_TYPE)
+"""The key of the taint that Kubernetes gives a node, by the status of its condition Ready."""
+_PRICE_LABELS: Final = (names.INSTANCE_TYPE, names.ZONE, names.CAPACITY_TYPE)
+"""The labels that determine a node's price."""
 
 
 class _Condition(msgspec.Struct, gc=False):
@@ -53,15 +54,15 @@ class _SchedulingState(msgspec.Struct, gc=False):
 _scheduling_decoder: Final = msgspec.json.Decoder(_SchedulingState)
 
 
-def as_pod(raw: bytes | msgspec.Raw) -> Pod:
-    """Decode a pod, marking it unschedulable if it has no node and no scheduler has seen it.
+def decode_pod(raw: bytes | msgspec.Raw) -> Pod:
+    """Decode a pod, and mark it as unschedulable if it has no node and no scheduler has seen it.
 
-    Raises ``WireDecodeError``.
+    Without that, a plan would wait for kube-scheduler to try the pod first. Raises ``WireDecodeError``.
     """
     pod = wire.pod(raw)
-    if pod.node_name is not None or pod.unschedulable or not _is_unseen_by_scheduler(raw):
-        return pod
-    return msgspec.structs.replace(pod, unschedulable=True)
+    if pod.node_name is None and not pod.unschedulable and _is_unseen_by_scheduler(raw):
+        return replace(pod, unschedulable=True)
+    return pod
 
 
 def _is_unseen_by_scheduler(raw: bytes | msgspec.Raw) -> bool:
@@ -69,86 +70,99 @@ def _is_unseen_by_scheduler(raw: bytes | msgspec.Raw) -> bool:
     state = _scheduling_decoder.decode(raw)
     if state.spec is not None and state.spec.scheduling_gates:
         return False
-    conditions = (state.status.conditions if state.status is not None else None) or ()
-    return all(c.type != "PodScheduled" for c in conditions)
+    if state.status is None:
+        return True
+    return all(condition.type != "PodScheduled" for condition in state.status.conditions or ())
 
 
 def as_node(raw: bytes | msgspec.Raw) -> Node:
     """Decode a node, adding the not-ready or unreachable taint that a cluster would add. Raises ``WireDecodeError``."""
     node = wire.node(raw)
-    # A node without conditions is hand-written, and gets no taint.
-    if node.ready == "True" or node.ready_since is None or any(node.has_taint(key) for key in _NOT_READY.values()):
+    is_hand_written = node.ready_since is None  # it has no conditions
+    if node.ready == "True" or is_hand_written:
         return node
-    taint = Taint(_NOT_READY[node.ready], "NoSchedule")
-    return msgspec.structs.replace(node, taints=(*node.taints, taint))
+    if any(node.has_taint(key) for key in _TAINT_BY_READY_STATUS.values()):
+        return node
+    taint = Taint(_TAINT_BY_READY_STATUS[node.ready], "NoSchedule")
+    return replace(node, taints=(*node.taints, taint))
 
 
-def as_volume_claim(raw: bytes | msgspec.Raw) -> PersistentVolumeClaim:
+def decode_volume_claim(raw: bytes | msgspec.Raw) -> PersistentVolumeClaim:
     """Decode a PersistentVolumeClaim. Raises ``WireDecodeError``.
 
-    A claim that names its volume counts as bound to it, unless its phase is Pending.
+    A PVC that names its volume counts as bound to it, unless a cluster has set its phase to Pending.
     """
     claim = wire.volume_claim(raw)
-    return claim if claim.phase == "Pending" else msgspec.structs.replace(claim, is_binding=False)
+    if claim.phase == "Pending":
+        return claim
+    return replace(claim, is_binding=False)
 
 
-def bound(
+def bind_volume_claims(
     claims: Iterable[PersistentVolumeClaim], volumes: Iterable[PersistentVolume]
 ) -> Iterator[PersistentVolumeClaim]:
-    """Yield all volume claims, with hand-written ones bound as a cluster would bind them.
-
-    A claim without a phase or volume is bound to the volume whose ``claimRef`` names it, if there is one.
-    """
-    kept = {v.claim: v.meta.name for v in volumes if v.claim and not v.claim_uid}
+    """Yield all PVCs. One without a phase or a volume is bound to the volume whose ``claimRef`` names it, if any."""
+    # A claimRef with a UID belongs to one particular PVC of a cluster, and not to a new one of the same name.
+    reserved_volumes = {volume.claim: volume.meta.name for volume in volumes if volume.claim and not volume.claim_uid}
     for claim in claims:
-        name = "" if claim.phase or claim.volume else kept.get(f"{claim.meta.namespace}/{claim.meta.name}", "")
-        yield msgspec.structs.replace(claim, volume=name) if name else claim
+        if claim.phase or claim.volume:
+            yield claim
+        elif volume_name := reserved_volumes.get(f"{claim.meta.namespace}/{claim.meta.name}"):
+            yield replace(claim, volume=volume_name)
+        else:
+            yield claim
 
 
-def with_priorities(pods: Iterable[Pod], classes: Iterable[PriorityClass]) -> Iterator[Pod]:
+def with_priorities(pods: Iterable[Pod], priority_classes: Iterable[PriorityClass]) -> Iterator[Pod]:
     """Yield all pods, with missing priorities filled in.
 
     A pod gets the value of its PriorityClass, or of the default class if it names none. In a cluster, admission does
     this (kubernetes.io, Pod Priority).
     """
-    listed = tuple(classes)
-    by_name = {c.meta.name: c.value for c in listed}
-    default = max((c.value for c in listed if c.is_default), default=0)
+    classes = tuple(priority_classes)
+    priority_by_class = {priority_class.meta.name: priority_class.value for priority_class in classes}
+    default_priority = max((priority_class.value for priority_class in classes if priority_class.is_default), default=0)
     for pod in pods:
-        value = by_name.get(pod.priority_class, 0) if pod.priority_class else default
-        yield msgspec.structs.replace(pod, priority=value) if value and not pod.priority else pod
+        priority = priority_by_class.get(pod.priority_class, 0) if pod.priority_class else default_priority
+        if priority and not pod.priority:
+            yield replace(pod, priority=priority)
+        else:
+            yield pod
 
 
-def counted(budgets: Iterable[PodDisruptionBudget], pods: Iterable[Pod]) -> Iterator[PodDisruptionBudget]:
+def with_pdb_statuses(pdbs: Iterable[PodDisruptionBudget], pods: Iterable[Pod]) -> Iterator[PodDisruptionBudget]:
     """Yield all PodDisruptionBudgets. A missing status is computed from the pods, as Kubernetes would compute it."""
-    listed = tuple(budgets)
-    selected = group_pods_by_pdb((budget for budget in listed if not budget.is_counted), pods)
-    return (budget if budget.is_counted else count(budget, selected.get(budget.key, ())) for budget in listed)
+    all_pdbs = tuple(pdbs)
+    pdbs_without_status = (pdb for pdb in all_pdbs if not pdb.is_counted)
+    pods_by_pdb = group_pods_by_pdb(pdbs_without_status, pods)
+    return (pdb if pdb.is_counted else with_pdb_status(pdb, pods_by_pdb.get(pdb.key, ())) for pdb in all_pdbs)
 
 
-def inside_namespace(obj: Mapping[str, Any]) -> Mapping[str, Any]:
+def with_default_namespace(obj: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the object, with the default namespace filled in if it names none."""
     metadata = obj.get("metadata")
-    if not isinstance(metadata, Mapping) or metadata.get("namespace") not in _UNSET:
-        return obj
-    return {**obj, "metadata": {**metadata, "namespace": DEFAULT_NAMESPACE}}
+    if isinstance(metadata, Mapping) and metadata.get("namespace") in (None, ""):
+        return {**obj, "metadata": {**metadata, "namespace": DEFAULT_NAMESPACE}}
+    return obj
 
 
-def ephemeral_volume_claims(obj: Mapping[str, Any]) -> Iterator[PersistentVolumeClaim]:
-    """Yield the claims that a cluster would create for a pod's ephemeral volumes. Raises ``WireDecodeError``."""
-    metadata, spec = obj.get("metadata"), obj.get("spec")
-    volumes = spec.get("volumes") if isinstance(spec, Mapping) else None
-    for volume in volumes or ():
+def ephemeral_volume_claims(pod: Mapping[str, Any]) -> Iterator[PersistentVolumeClaim]:
+    """Yield the PVCs that a cluster would create for a pod's ephemeral volumes. Raises ``WireDecodeError``."""
+    metadata = pod.get("metadata")
+    spec = pod.get("spec")
+    if not isinstance(metadata, Mapping) or not isinstance(spec, Mapping):
+        return
+    for volume in spec.get("volumes") or ():
         ephemeral = volume.get("ephemeral") if isinstance(volume, Mapping) else None
-        if not isinstance(ephemeral, Mapping) or not isinstance(metadata, Mapping):
+        if not isinstance(ephemeral, Mapping):
             continue
-        where = {"name": f"{metadata.get('name')}-{volume.get('name')}", "namespace": metadata.get("namespace")}
-        template = ephemeral.get("volumeClaimTemplate")
-        of = template.get("spec") if isinstance(template, Mapping) else None
-        yield wire.volume_claim(encoded({"metadata": where, "spec": of}))
+        claim_name = f"{metadata.get('name')}-{volume.get('name')}"
+        claim_metadata = {"name": claim_name, "namespace": metadata.get("namespace")}
+        claim_spec = mapping_field(ephemeral, "volumeClaimTemplate").get("spec")
+        yield wire.volume_claim(encode_json({"metadata": claim_metadata, "spec": claim_spec}))
 
 
-def encoded(obj: Mapping[str, Any]) -> bytes:
+def encode_json(obj: Mapping[str, Any]) -> bytes:
     """Encode the object as JSON, as an API server would send it. Raises ``WireDecodeError`` if that is impossible."""
     try:
         return msgspec.json.encode(obj)
@@ -156,46 +170,58 @@ def encoded(obj: Mapping[str, Any]) -> bytes:
         raise WireDecodeError(f"cannot be said in JSON: {error}") from error
 
 
-def link_claims(nodes: Iterable[Node], claims: Iterable[NodeClaim]) -> tuple[tuple[Node, ...], tuple[NodeClaim, ...]]:
-    """Return all nodes and NodeClaims, with each claim linked to its node where one matches.
+def link_node_claims(
+    nodes: Iterable[Node], claims: Iterable[NodeClaim]
+) -> tuple[tuple[Node, ...], tuple[NodeClaim, ...]]:
+    """Return all nodes and NodeClaims, with each NodeClaim linked to its node where one matches.
 
-    A linked pair shares a provider ID, and the claim has the node's name. The claim also takes missing values from the
-    node: capacity, allocatable, and the labels that determine the price.
+    They are matched by provider ID, or else by name. A name does not prove which instance a node is, so this is only
+    for files, and the daemon must never use it.
+
+    A linked pair shares a provider ID, and the NodeClaim has the node's name.
     """
-    by_name = {node.name: node for node in nodes}
-    by_provider: dict[ProviderId, NodeName] = {}
-    for node in by_name.values():
+    nodes_by_name = {node.name: node for node in nodes}
+    name_by_provider_id: dict[ProviderId, NodeName] = {}
+    for node in nodes_by_name.values():
         if node.provider_id is not None:
-            by_provider.setdefault(node.provider_id, node.name)
-    known = []
+            name_by_provider_id.setdefault(node.provider_id, node.name)
+
+    all_claims = []
     for claim in claims:
-        found = by_provider.get(claim.provider_id) if claim.provider_id is not None else None
-        if found is None:
-            found = next((NodeName(n) for n in (claim.node_name, claim.name) if n and _is_pool_node(by_name, n)), None)
-        if found is None:
-            known.append(claim)
+        node_name = _find_node_name(claim, nodes_by_name, name_by_provider_id)
+        if node_name is None:
+            all_claims.append(claim)
             continue
-        node = by_name[found]
-        provider = claim.provider_id or node.provider_id or ProviderId(f"file:///{node.name}")
-        by_name[found] = msgspec.structs.replace(node, provider_id=provider)
-        known.append(_link_claim(claim, node, provider))
-    return tuple(by_name.values()), tuple(known)
+        node = nodes_by_name[node_name]
+        # Hand-written objects may have no provider ID at all, so one is made up for them.
+        provider_id = claim.provider_id or node.provider_id or ProviderId(f"file:///{node.name}")
+        nodes_by_name[node_name] = replace(node, provider_id=provider_id)
+        all_claims.append(_linked_to_node(claim, node, provider_id))
+    return tuple(nodes_by_name.values()), tuple(all_claims)
 
 
-def _is_pool_node(by_name: dict[NodeName, Node], name: str) -> bool:
-    """Return whether a node of this name exists, and is not fixed."""
-    node = by_name.get(NodeName(name))
-    return node is not None and not node.is_fixed
+def _find_node_name(
+    claim: NodeClaim, nodes_by_name: Mapping[NodeName, Node], name_by_provider_id: Mapping[ProviderId, NodeName]
+) -> NodeName | None:
+    """Return the name of the NodeClaim's node, or None if no node matches."""
+    if claim.provider_id is not None and claim.provider_id in name_by_provider_id:
+        return name_by_provider_id[claim.provider_id]
+    for name in (claim.node_name, claim.name):
+        node = nodes_by_name.get(NodeName(name)) if name else None
+        # A fixed node is one that no NodePool launched, so it cannot have a NodeClaim.
+        if node is not None and not node.is_fixed:
+            return node.name
+    return None
 
 
-def _link_claim(claim: NodeClaim, node: Node, provider: ProviderId) -> NodeClaim:
-    """Return the claim linked to the node, with missing resources and price labels taken from the node."""
-    of_node = normalized_labels(node.meta.labels)
-    labels = {k: of_node[k] for k in _PRICE_LABELS if k in of_node} | claim.meta.labels
-    return msgspec.structs.replace(
+def _linked_to_node(claim: NodeClaim, node: Node, provider_id: ProviderId) -> NodeClaim:
+    """Return the NodeClaim linked to the node, with missing resources and price labels taken from the node."""
+    node_labels = normalized_labels(node.meta.labels)
+    price_labels = {key: node_labels[key] for key in _PRICE_LABELS if key in node_labels}
+    return replace(
         claim,
-        meta=msgspec.structs.replace(claim.meta, labels=labels),
-        provider_id=provider,
+        meta=replace(claim.meta, labels=price_labels | claim.meta.labels),
+        provider_id=provider_id,
         node_name=node.name,
         capacity=node.capacity if claim.capacity == ZERO else claim.capacity,
         allocatable=node.allocatable if claim.allocatable == ZERO else claim.allocatable,

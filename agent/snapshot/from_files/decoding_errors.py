@@ -1,6 +1,13 @@
-"""Lists all faults of a Kubernetes object that cannot be decoded, each with its path and a readable message.
+"""Lists all errors of a Kubernetes object that cannot be decoded, each with its path and a readable message.
 
-The decoders themselves stop at the first fault and word it technically, which keeps valid objects fast to read.
+To be fast for valid objects, a decoder stops at the first error, and words it technically::
+
+    Expected `int | null`, got `str` - at `$.spec.replicas`
+
+This module parses such a message, and rewords it: ``must be an integer (write 3, without quotes)``. It then replaces
+the invalid value and decodes the object again, to find the next error. It depends on the exact wording of msgspec.
+
+A ``Place`` is a path as a tuple of field names and list indexes, such as ``("spec", "containers", 0)``.
 """
 
 import re
@@ -15,13 +22,19 @@ from agent.model.quantity import QuantityError
 from agent.wire import WireDecodeError
 from agent.wire.common_fields import parse_resource_list
 
-_AMOUNTS: Final = frozenset({"requests", "limits", "overhead", "capacity", "allocatable", "allocatedResources"})
+_RESOURCE_LIST_FIELDS: Final = frozenset(
+    {"requests", "limits", "overhead", "capacity", "allocatable", "allocatedResources"}
+)
 """Fields that hold resource lists, in every kind that a plan reads."""
-_PLACED: Final = re.compile(r"(?P<what>.*?)(?: - at `\$(?P<place>[^`]*)`)?", re.DOTALL)
-_STEP: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
-_TYPES: Final = re.compile(r"Expected `([^`]*)`, got `([^`]*)`")
-_MISSING: Final = re.compile(r"Object missing required field `([^`]*)`")
-_TIME: Final = "Invalid RFC3339 encoded datetime"
+
+# The parts of msgspec's error messages.
+_PROBLEM_AND_PATH: Final = re.compile(r"(?P<problem>.*?)(?: - at `\$(?P<path>[^`]*)`)?", re.DOTALL)
+_PATH_STEP: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
+"""Matches ``.field``, a list index such as ``[0]``, or ``[...]`` for an entry of a map."""
+_WRONG_TYPE: Final = re.compile(r"Expected `(?P<expected>[^`]*)`, got `(?P<actual>[^`]*)`")
+_MISSING_FIELD: Final = re.compile(r"Object missing required field `(?P<field>[^`]*)`")
+_INVALID_TIME: Final = "Invalid RFC3339 encoded datetime"
+
 _TYPE_DESCRIPTIONS: Final = {
     "str": "a string",
     "int": "an integer",
@@ -31,124 +44,163 @@ _TYPE_DESCRIPTIONS: Final = {
     "object": "a mapping of fields",
 }
 _STAND_INS: Final[dict[str, object]] = {"str": "", "int": 0, "float": 0, "bool": False, "array": [], "object": {}}
-"""A valid stand-in of each type, for faulty values that cannot be left out, such as list items."""
+"""A valid stand-in of each type, for invalid values that cannot be left out, such as list items."""
 
 
-def decoding_faults(encoded: bytes, read: Callable[[bytes], object]) -> tuple[tuple[str, str], ...]:
-    """Return the path and message of every fault in a JSON object. The result is empty if the object is valid.
+def list_decoding_errors(raw: bytes, decode: Callable[[bytes], object]) -> tuple[tuple[str, str], ...]:
+    """Return the path and message of every error in a JSON object. The result is empty if the object is valid.
 
-    ``read`` is the decoder that judges the object. It must raise ``WireDecodeError`` for a fault.
+    ``decode`` is the decoder for the object's kind. It must raise ``WireDecodeError`` for an invalid object.
     """
-    obj = msgspec.json.decode(encoded)
-    _, wrong = read_despite_faults(
-        obj, lambda whole: read(msgspec.json.encode(whole)), WireDecodeError, lambda e, _: _faults_from_error(obj, e)
-    )
-    # A fault without a place may have been caused by the stand-in for another fault.
-    placed = [fault for fault in wrong if fault.at] or wrong[:1]
-    return tuple((path_text(fault.at), fault.sentence) for fault in sorted(placed, key=lambda fault: order(fault.at)))
+    obj = msgspec.json.decode(raw)
+
+    def decode_again(patched_obj: object) -> object:
+        return decode(msgspec.json.encode(patched_obj))
+
+    def translate(error: WireDecodeError, _is_first_attempt: bool) -> list[RecoverableError]:
+        return _translate_error(obj, error)
+
+    # This writes the stand-ins into ``obj`` itself, so ``translate`` always sees what was decoded last.
+    _, all_errors = read_despite_faults(obj, decode_again, WireDecodeError, translate)
+
+    # An error without a place may have been caused by the stand-in for another error.
+    errors = [error for error in all_errors if error.at]
+    if not errors:
+        errors = all_errors[:1]
+    errors.sort(key=lambda error: order(error.at))
+    return tuple((path_text(error.at), error.sentence) for error in errors)
 
 
-def _faults_from_error(obj: object, error: WireDecodeError) -> list[RecoverableError]:
-    """Translate a decoder's error into faults.
+def _translate_error(obj: object, error: WireDecodeError) -> list[RecoverableError]:
+    """Return a decoder's error with its place in ``obj``, a readable message, and a stand-in for the invalid value.
 
-    Each fault has its place in ``obj``, a readable message, and a substitute value with which decoding can go on.
+    For an invalid quantity, returns one error for every invalid quantity in the object.
     """
     if isinstance(error.__cause__, QuantityError):
-        return list(_quantity_faults(obj, ()))
-    match = _PLACED.fullmatch(str(error))
-    what, path = (match["what"], match["place"] or "") if match is not None else (str(error), "")
-    missing, types = _MISSING.fullmatch(what), _TYPES.fullmatch(what)
-    got = types[2] if types is not None else ""
-    place = _place_from_path(obj, path, got)
-    if missing is not None:
-        return [_wrong((*place, missing[1]), "is required", {})]
+        return list(_quantity_errors(obj, ()))
+
+    problem, path = _split_message(str(error))
+    wrong_type = _WRONG_TYPE.fullmatch(problem)
+    actual_type = wrong_type["actual"] if wrong_type is not None else ""
+    place = _place_from_path(obj, path, actual_type)
+
+    if missing := _MISSING_FIELD.fullmatch(problem):
+        return [_error_at((*place, missing["field"]), "is required", stand_in={})]
     value = _value_at(obj, place)
-    if types is not None:
-        kinds = [kind for kind in types[1].split(" | ") if kind != "null"]
-        return [
-            _wrong(
-                place, _wrong_type_message(kinds, value), _STAND_INS.get(kinds[0]) if "null" not in types[1] else None
-            )
-        ]
-    if what == _TIME:
-        return [_wrong(place, f'"{value}" is not a time such as 2026-11-20T12:00:00Z')]
-    return [_wrong(place, what[:1].lower() + what[1:])]
+    if wrong_type is not None:
+        return [_wrong_type_error(place, value, wrong_type["expected"])]
+    if problem == _INVALID_TIME:
+        return [_error_at(place, f'"{value}" is not a time such as 2026-11-20T12:00:00Z')]
+    return [_error_at(place, problem[:1].lower() + problem[1:])]
 
 
-def _wrong(place: Place, sentence: str, instead: object = None) -> RecoverableError:
-    return RecoverableError(place, sentence, place, instead)
+def _split_message(message: str) -> tuple[str, str]:
+    """Return the problem and the path in a decoder's error message. The path is "" if the message has none."""
+    match = _PROBLEM_AND_PATH.fullmatch(message)
+    if match is None:
+        return message, ""
+    return match["problem"], match["path"] or ""
 
 
-def _wrong_type_message(kinds: list[str], value: object) -> str:
-    """Return the message for a value that has none of the types in ``kinds``, with a hint if quoting is the cause."""
-    if {"int", "str"} <= set(kinds):
+def _error_at(place: Place, message: str, stand_in: object = None) -> RecoverableError:
+    """Return an error whose value is replaced with ``stand_in``, by default null, for the next attempt."""
+    return RecoverableError(at=place, sentence=message, replaced=place, instead=stand_in)
+
+
+def _wrong_type_error(place: Place, value: object, expected: str) -> RecoverableError:
+    """Return the error for a value of the wrong type. ``expected`` is as msgspec writes it, such as ``int | null``."""
+    expected_types = [type_name for type_name in expected.split(" | ") if type_name != "null"]
+    stand_in = None if "null" in expected else _STAND_INS.get(expected_types[0])
+    return _error_at(place, _wrong_type_message(expected_types, value), stand_in)
+
+
+def _wrong_type_message(expected_types: list[str], value: object) -> str:
+    """Return the message for a value that has none of the expected types, with a hint if quoting is the cause."""
+    is_quantity_field = "int" in expected_types and "str" in expected_types
+    if is_quantity_field:
         return "must be a quantity such as 500m or 4Gi"
-    wanted = " or ".join(_TYPE_DESCRIPTIONS.get(kind, kind) for kind in kinds)
+    description = " or ".join(_TYPE_DESCRIPTIONS.get(type_name, type_name) for type_name in expected_types)
     if value is None:
-        return f"must be {wanted}, not null"
+        return f"must be {description}, not null"
+
     hint = ""
-    if isinstance(value, bool | int | float) and "str" in kinds:
+    if isinstance(value, bool | int | float) and "str" in expected_types:
         hint = f' (write "{str(value).lower()}")'
-    elif isinstance(value, str) and "int" in kinds and value.lstrip("-").isdigit():
+    elif isinstance(value, str) and "int" in expected_types and value.lstrip("-").isdigit():
         hint = f" (write {value}, without quotes)"
-    elif isinstance(value, str) and "bool" in kinds and value.lower() in {"true", "false"}:
+    elif isinstance(value, str) and "bool" in expected_types and value.lower() in {"true", "false"}:
         hint = f" (write {value.lower()}, without quotes)"
-    return f"must be {wanted}{hint}"
+    return f"must be {description}{hint}"
 
 
-def _quantity_faults(value: object, place: Place) -> Iterator[RecoverableError]:
-    """Yield a fault for each invalid quantity in the resource lists anywhere inside ``value``."""
+def _quantity_errors(value: object, place: Place) -> Iterator[RecoverableError]:
+    """Yield an error for each invalid quantity in any resource list inside ``value``, which is at ``place``."""
     if isinstance(value, list):
-        for number, item in enumerate(value):
-            yield from _quantity_faults(item, (*place, number))
+        for index, item in enumerate(value):
+            yield from _quantity_errors(item, (*place, index))
     elif isinstance(value, Mapping):
-        for key, inner in value.items():
-            if key in _AMOUNTS and isinstance(inner, Mapping):
-                yield from _resource_list_faults(inner, (*place, key))
-            yield from _quantity_faults(inner, (*place, key))
+        for field, child in value.items():
+            if field in _RESOURCE_LIST_FIELDS and isinstance(child, Mapping):
+                yield from _resource_list_errors(child, (*place, field))
+            yield from _quantity_errors(child, (*place, field))
 
 
-def _resource_list_faults(listed: Mapping[str, Any], place: Place) -> Iterator[RecoverableError]:
-    """Yield a fault for each invalid quantity in one resource list."""
-    for name, amount in listed.items():
-        if not isinstance(amount, str | int | float):
-            continue
+def _resource_list_errors(resource_list: Mapping[str, Any], place: Place) -> Iterator[RecoverableError]:
+    """Yield an error for each invalid quantity in one resource list."""
+    for resource, quantity in resource_list.items():
+        if not isinstance(quantity, str | int | float):
+            continue  # a wrong type gets an error of its own from the decoder
         try:
-            parse_resource_list({name: amount})
+            parse_resource_list({resource: quantity})
         except WireDecodeError as error:
-            yield _wrong((*place, name), str(error).removeprefix(f"{name}: "))
+            yield _error_at((*place, resource), str(error).removeprefix(f"{resource}: "))
 
 
-def _place_from_path(obj: object, path: str, got: str) -> Place:
+def _place_from_path(obj: object, path: str, actual_type: str) -> Place:
     """Convert the path in a decoder's error message to a place in ``obj``.
 
-    Such a path omits the keys of maps. For each map, this picks the first entry whose value has the type ``got``.
+    Such a path omits the keys of maps, as in ``.metadata.labels[...]``. For each map, this picks the first entry whose
+    value has ``actual_type``, the type that the decoder has rejected.
     """
     place: Place = ()
-    for field, item in _STEP.findall(path):
+    for field, subscript in _PATH_STEP.findall(path):
         if field:
             place = (*place, field)
-        elif item.isdigit():
-            place = (*place, int(item))
-        else:
-            entries = _value_at(obj, place)
-            listed = entries.items() if isinstance(entries, Mapping) else ()
-            place = (*place, *[key for key, value in listed if _type_name(value) == got][:1])
+        elif subscript.isdigit():
+            place = (*place, int(subscript))
+        elif (key := _first_key_of_type(_value_at(obj, place), actual_type)) is not None:
+            place = (*place, key)
     return place
 
 
+def _first_key_of_type(entries: object, type_name: str) -> str | None:
+    """Return the first key of a map whose value has this type, or None if there is none."""
+    if isinstance(entries, Mapping):
+        for key, value in entries.items():
+            if _type_name(value) == type_name:
+                return str(key)
+    return None
+
+
 def _type_name(value: object) -> str:
-    """Return the decoder's name for the type of a value."""
+    """Return msgspec's name for the type of a value."""
     if value is None:
         return "null"
-    return "object" if isinstance(value, dict) else "array" if isinstance(value, list) else type(value).__name__
+    if isinstance(value, dict):
+        return "object"
+    if isinstance(value, list):
+        return "array"
+    return type(value).__name__
 
 
 def _value_at(obj: object, place: Place) -> object:
     """Return the value at ``place`` in ``obj``, or None if there is none."""
-    for part in place:
-        if isinstance(obj, list) and isinstance(part, int) and part < len(obj):
-            obj = obj[part]
+    value = obj
+    for step in place:
+        if isinstance(value, list) and isinstance(step, int) and step < len(value):
+            value = value[step]
+        elif isinstance(value, dict):
+            value = value.get(str(step))
         else:
-            obj = obj.get(str(part)) if isinstance(obj, dict) else None
-    return obj
+            return None
+    return value

@@ -1,4 +1,14 @@
-"""Fills in the DRA objects that a cluster or a driver would add to those in files, and converts an older API."""
+"""Completes the objects of Dynamic Resource Allocation (DRA) that are read from a user's files.
+
+In a cluster, drivers and controllers create some of the objects that a pod needs to get a device such as a GPU. Files
+lack those, so this module adds them:
+
+* the DeviceClasses that well-known drivers install,
+* the ResourceClaims that kube-controller-manager creates for PodGroups,
+* the ResourceClaimTemplates that NVIDIA's driver creates for ComputeDomains.
+
+It also converts objects of the API version v1beta1 to v1, which is the only form that the decoders understand.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
@@ -17,54 +27,77 @@ from agent.model.devices import (
     ResourceClaimTemplate,
 )
 from agent.model.kubernetes import GangSpec, Meta, Pod, PodResourceClaim
-from agent.snapshot.pod_templates import mapping
+from agent.snapshot.pod_templates import mapping_field
 from agent.wire.common_fields import WireMeta
 from agent.wire.decoder_factory import make_decoder
 
-OLD_API: Final = "resource.k8s.io/v1beta1"
-"""The last API version whose claims and slices differ from those of v1."""
+DRA_V1BETA1: Final = "resource.k8s.io/v1beta1"
+"""The last API version whose ResourceClaims and ResourceSlices differ from those of v1."""
 
 
-def with_usual_classes(objects: DeviceObjects, pods: Iterable[Pod]) -> tuple[DeviceObjects, tuple[ManifestNote, ...]]:
+def with_default_device_classes(
+    objects: DeviceObjects, pods: Iterable[Pod]
+) -> tuple[DeviceObjects, tuple[ManifestNote, ...]]:
     """Return the device objects with missing DeviceClasses added, and a note for each added class.
 
-    A class is added if a claim, template or pod uses it and it belongs to a well-known driver.
+    A class is added if a ResourceClaim, template or pod uses it, and it belongs to a well-known driver.
     """
-    specs = (*(claim.spec for claim in objects.claims), *(template.spec for template in objects.templates))
-    used = {one.device_class for spec in specs for request in (*spec.requests, spec.admin_requests) for one in request}
-    resources = {
-        name for pod in pods for name, _ in pod.requests.extended if name.startswith(DEVICE_CLASS_RESOURCE_PREFIX)
-    }
-    used |= {name.removeprefix(DEVICE_CLASS_RESOURCE_PREFIX) for name in resources}
-    missing = used - {one.meta.name for one in objects.classes}
-    added = tuple(one for one in DEFAULT_DEVICE_CLASSES if one.meta.name in missing)
-    sentence = "not in the files; assumed to be as its driver installs it"
-    notes = tuple(ManifestNote("", "DeviceClass", one.meta.name, "", sentence) for one in added)
+    defined_names = {device_class.meta.name for device_class in objects.classes}
+    missing_names = _used_class_names(objects, pods) - defined_names
+    added = tuple(device_class for device_class in DEFAULT_DEVICE_CLASSES if device_class.meta.name in missing_names)
+
+    message = "not in the files; assumed to be as its driver installs it"
+    notes = tuple(ManifestNote("", "DeviceClass", device_class.meta.name, "", message) for device_class in added)
     return replace(objects, classes=(*objects.classes, *added)), notes
 
 
+def _used_class_names(objects: DeviceObjects, pods: Iterable[Pod]) -> set[str]:
+    class_names: set[str] = set()
+    specs = [claim.spec for claim in objects.claims] + [template.spec for template in objects.templates]
+    for spec in specs:
+        for alternatives in spec.requests:
+            class_names.update(request.device_class for request in alternatives)
+        class_names.update(request.device_class for request in spec.admin_requests)
+
+    # A pod can also ask for a device without a ResourceClaim, as an extended resource that is named after the class.
+    for pod in pods:
+        for resource, _ in pod.requests.extended:
+            if resource.startswith(DEVICE_CLASS_RESOURCE_PREFIX):
+                class_names.add(resource.removeprefix(DEVICE_CLASS_RESOURCE_PREFIX))
+    return class_names
+
+
 def with_group_claims(
-    objects: DeviceObjects, pods: Iterable[Pod], groups: Iterable[GangSpec]
+    objects: DeviceObjects, pods: Iterable[Pod], pod_groups: Iterable[GangSpec]
 ) -> tuple[DeviceObjects, tuple[Pod, ...]]:
     """Create the ResourceClaims of PodGroups from their templates, as kube-controller-manager would.
 
-    Returns the device objects with those claims, and all pods. A pod now names each claim that its group has too.
+    Returns the device objects with those ResourceClaims, and all pods. If a pod has the same entry in
+    ``spec.resourceClaims`` as its group, that entry now names the group's ResourceClaim, which all its pods share.
     """
-    templates = {(one.meta.namespace, one.meta.name): one.spec for one in objects.templates}
-    claims = {(one.meta.namespace, one.meta.name): one for one in objects.claims}
-    shared = dict[tuple[str, str, PodResourceClaim], PodResourceClaim]()
-    for group, entry in ((one.meta, entry) for one in groups for entry in one.device_claims):
-        name, spec = entry.claim or f"{group.name}/{entry.name}", templates.get((group.namespace, entry.template))
-        if spec is not None:
-            claims.setdefault((group.namespace, name), ResourceClaim(Meta(name, group.namespace), spec))
-        if entry.template and (group.namespace, name) in claims:
-            shared[group.namespace, group.name, replace(entry, claim="")] = replace(entry, claim=name)
+    template_specs = {(template.meta.namespace, template.meta.name): template.spec for template in objects.templates}
+    claims = {(claim.meta.namespace, claim.meta.name): claim for claim in objects.claims}
+    # Maps (namespace, group name, an entry as a pod has it) to that entry with the ResourceClaim's name filled in.
+    resolved_entries: dict[tuple[str, str, PodResourceClaim], PodResourceClaim] = {}
 
-    def sharing(pod: Pod) -> Pod:
-        entries = (shared.get((pod.meta.namespace, pod.gang, entry), entry) for entry in pod.device_claims)
-        return replace(pod, device_claims=tuple(entries)) if pod.gang and pod.device_claims else pod
+    for group in pod_groups:
+        namespace = group.meta.namespace
+        for entry in group.device_claims:
+            claim_name = entry.claim or f"{group.meta.name}/{entry.name}"
+            spec = template_specs.get((namespace, entry.template))
+            if spec is not None:
+                claims.setdefault((namespace, claim_name), ResourceClaim(Meta(claim_name, namespace), spec))
+            if entry.template and (namespace, claim_name) in claims:
+                unresolved_entry = replace(entry, claim="")
+                resolved_entries[namespace, group.meta.name, unresolved_entry] = replace(entry, claim=claim_name)
 
-    return replace(objects, claims=tuple(claims.values())), tuple(map(sharing, pods))
+    def with_shared_claims(pod: Pod) -> Pod:
+        if not pod.gang or not pod.device_claims:  # ``gang`` is the name of its PodGroup
+            return pod
+        entries = (resolved_entries.get((pod.meta.namespace, pod.gang, entry), entry) for entry in pod.device_claims)
+        return replace(pod, device_claims=tuple(entries))
+
+    return replace(objects, claims=tuple(claims.values())), tuple(map(with_shared_claims, pods))
 
 
 class ComputeDomain(msgspec.Struct, frozen=True):
@@ -86,36 +119,51 @@ class _DomainSpec(msgspec.Struct):
     channel: _Channel
 
 
-class _Domain(msgspec.Struct):
+class _WireComputeDomain(msgspec.Struct):
     metadata: WireMeta
     spec: _DomainSpec
 
     def model(self) -> ComputeDomain:
-        return ComputeDomain(self.metadata.model(frozenset()), self.spec.channel.resource_claim_template.name)
+        meta = self.metadata.model(keep=frozenset())  # without annotations
+        return ComputeDomain(meta, self.spec.channel.resource_claim_template.name)
 
 
-compute_domain: Final = make_decoder(_Domain, _Domain.model)
+decode_compute_domain: Final = make_decoder(_WireComputeDomain, _WireComputeDomain.model)
 
 
 def channel_templates(domains: Iterable[ComputeDomain]) -> Sequence[ResourceClaimTemplate]:
     """Return the ResourceClaimTemplates that NVIDIA's driver would create for the ComputeDomains."""
-    spec = ResourceClaimSpec(((DeviceRequest("channel", COMPUTE_DOMAIN_CLASS),),))
+    alternatives = (DeviceRequest("channel", COMPUTE_DOMAIN_CLASS),)
+    spec = ResourceClaimSpec(requests=(alternatives,))
     return [ResourceClaimTemplate(Meta(domain.template, domain.meta.namespace), spec) for domain in domains]
 
 
-def as_v1(obj: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Convert an object of ``OLD_API``: requests gain the field ``exactly``, and devices lose ``basic``."""
-    spec = mapping(obj, "spec")
-    if "spec" in spec:  # a template
-        return {**obj, "spec": as_v1(spec)}
-    if isinstance(devices := spec.get("devices"), list):  # a slice
-        devices = [{**one, **mapping(one, "basic")} if isinstance(one, Mapping) else one for one in devices]
-    elif isinstance(requests := mapping(spec, "devices").get("requests"), list):
-        devices = {**spec["devices"], "requests": [_with_exactly(request) for request in requests]}
-    return {**obj, "spec": {**spec, "devices": devices}} if devices else obj
+def convert_to_v1(obj: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Convert a v1beta1 object to the form of v1. Malformed parts are left for the decoder to report."""
+    spec = mapping_field(obj, "spec")
+    if "spec" in spec:  # a ResourceClaimTemplate, whose spec has the form of a ResourceClaim
+        return {**obj, "spec": convert_to_v1(spec)}
+
+    devices = spec.get("devices")
+    requests = mapping_field(spec, "devices").get("requests")
+    if isinstance(devices, list):  # a ResourceSlice
+        devices = [_convert_device(device) for device in devices]
+    elif isinstance(requests, list):  # a ResourceClaim
+        devices = {**spec["devices"], "requests": [_convert_request(request) for request in requests]}
+    if not devices:
+        return obj
+    return {**obj, "spec": {**spec, "devices": devices}}
 
 
-def _with_exactly(request: object) -> object:
+def _convert_device(device: object) -> object:
+    """Copy the fields that v1beta1 has under ``basic`` into the device itself."""
+    if not isinstance(device, Mapping):
+        return device
+    return {**device, **mapping_field(device, "basic")}
+
+
+def _convert_request(request: object) -> object:
+    """Copy the fields of a request for one DeviceClass to ``exactly``, where v1 has them."""
     if not isinstance(request, Mapping) or not request.get("deviceClassName"):
         return request
     return {**request, "exactly": {field: value for field, value in request.items() if field != "name"}}

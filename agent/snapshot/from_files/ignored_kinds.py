@@ -1,4 +1,10 @@
-"""Sums up the objects that a plan does not read in a few notes, which tell apart those whose pods it then lacks."""
+"""Tells the user, in a few notes, which objects in the files a plan does not read.
+
+Most such objects, like ConfigMaps, do not matter. But some make the plan too small, and get a note of their own:
+
+* a custom resource from which an operator would create pods,
+* an object that only points at other manifests, such as a HelmRelease.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
@@ -9,59 +15,84 @@ from agent.manifests.validation.error_messages import ManifestNote
 from agent.model.reasons import pluralize
 
 FOREIGN: Final = "a plan does not read this kind"
-_MAKES_PODS: Final = "the plan lacks the pods that {} to make; add them as Deployments or StatefulSets"
-UNRENDERED: Final = {
+"""The reason for ignoring an object that is simply of another kind. Callers compare reasons with this constant."""
+_CREATES_PODS: Final = "the plan lacks the pods that {} to make; add them as Deployments or StatefulSets"
+"""The reason for an object that seems to create pods. ``_describe_reason`` fills in the subject."""
+RENDER_COMMANDS: Final = {
     ("argoproj.io", "Application"): "argocd app manifests NAME",
     ("argoproj.io", "ApplicationSet"): "argocd app manifests NAME",
     ("helm.toolkit.fluxcd.io", "HelmRelease"): "helm template",
     ("kustomize.config.k8s.io", "Kustomization"): "kubectl kustomize FOLDER",
     ("kustomize.toolkit.fluxcd.io", "Kustomization"): "flux build kustomization NAME",
 }
-"""Kinds that only point at manifests, each with a command that prints those."""
-_POD_COUNTS: Final = ("replicas", "instances", "count", "size")
+"""The API group and kind of objects that only point at manifests, each with a command that prints those manifests."""
+_POD_COUNT_FIELDS: Final = ("replicas", "instances", "count", "size")
+"""Names that custom resources commonly use for a number of pods."""
 
 
 def ignored_notes(ignored: Iterable[tuple[YamlDocument, str]]) -> Iterator[ManifestNote]:
     """Yield one note for each reason why objects were ignored. ``ignored`` has each object with its reason.
 
-    ``FOREIGN`` is split into objects that seem to make pods, objects that point at manifests, and all others. A note
-    names its file and its kind if there is only one.
+    The reason ``FOREIGN`` is replaced with a more specific one where possible.
     """
-    by_reason = defaultdict[str, list[YamlDocument]](list)
-    for document, why in ignored:
-        by_reason[_consequence(document) if why == FOREIGN else why].append(document)
-    for why, documents in by_reason.items():
-        kinds, sources = Counter(one.kind for one in documents), {one.source for one in documents}
-        listed = ", ".join(f"{kind} ({number})" if len(kinds) > 1 else kind for kind, number in sorted(kinds.items()))
-        if why == _MAKES_PODS:
-            sentence = why.format("they seem" if len(documents) > 1 else "it seems")
-        else:
-            sentence = "a plan does not read these kinds" if why == FOREIGN and len(kinds) > 1 else why
-        source = sources.pop() if len(sources) == 1 else ""
-        yield ManifestNote(source, listed, "", "", f"{pluralize(len(documents), 'object')} ignored: {sentence}")
+    documents_by_reason: defaultdict[str, list[YamlDocument]] = defaultdict(list)
+    for document, given_reason in ignored:
+        reason = _specific_reason(document) if given_reason == FOREIGN else given_reason
+        documents_by_reason[reason].append(document)
+    for reason, documents in documents_by_reason.items():
+        yield _note_for(reason, documents)
+
+
+def _note_for(reason: str, documents: list[YamlDocument]) -> ManifestNote:
+    """Return the note on objects that share a reason. It names their file only if they are all in the same one."""
+    count_by_kind = Counter(document.kind for document in documents)
+    if len(count_by_kind) == 1:
+        kinds = documents[0].kind
+    else:
+        kinds = ", ".join(f"{kind} ({count})" for kind, count in sorted(count_by_kind.items()))
+
+    sources = {document.source for document in documents}
+    source = sources.pop() if len(sources) == 1 else ""
+
+    explanation = _describe_reason(reason, object_count=len(documents), kind_count=len(count_by_kind))
+    return ManifestNote(source, kinds, "", "", f"{pluralize(len(documents), 'object')} ignored: {explanation}")
+
+
+def _describe_reason(reason: str, *, object_count: int, kind_count: int) -> str:
+    """Return the reason in the singular or the plural."""
+    if reason == _CREATES_PODS:
+        return reason.format("they seem" if object_count > 1 else "it seems")
+    if reason == FOREIGN and kind_count > 1:
+        return "a plan does not read these kinds"
+    return reason
 
 
 def may_make_pods(document: YamlDocument) -> bool:
     """Return whether an ignored object seems to describe pods, or points at manifests that may."""
-    return _consequence(document) != FOREIGN
+    return _specific_reason(document) != FOREIGN
 
 
-def _consequence(document: YamlDocument) -> str:
-    """Return what it means for a plan that this object of a foreign kind is ignored."""
-    if command := UNRENDERED.get((document.group, document.kind)):
+def _specific_reason(document: YamlDocument) -> str:
+    """Return what a plan misses by ignoring this object, or ``FOREIGN`` if it seems to miss nothing."""
+    if command := RENDER_COMMANDS.get((document.group, document.kind)):
         return f"the workloads are in other manifests; render those first, as in: `{command} | joinery plan -f -`"
-    return _MAKES_PODS if _describes_pods(document.obj.get("spec")) else FOREIGN
+    if _describes_pods(document.obj.get("spec")):
+        return _CREATES_PODS
+    return FOREIGN
 
 
 def _describes_pods(spec: object) -> bool:
     """Return whether a spec has containers or a number of replicas, at any depth."""
-    waiting = [spec]
-    while waiting:
-        value = waiting.pop()
+    stack = [spec]
+    while stack:
+        value = stack.pop()
         if isinstance(value, dict):
-            if isinstance(value.get("containers"), list) or any(type(value.get(key)) is int for key in _POD_COUNTS):
+            if isinstance(value.get("containers"), list):
                 return True
-            waiting.extend(value.values())
+            # isinstance would accept a bool too.
+            if any(type(value.get(field)) is int for field in _POD_COUNT_FIELDS):
+                return True
+            stack.extend(value.values())
         elif isinstance(value, list):
-            waiting.extend(value)
+            stack.extend(value)
     return False

@@ -1,4 +1,8 @@
-"""The reader for each kind of object that a plan uses."""
+"""Decodes a document from a user's files into its model object, with the right reader for its kind.
+
+Most kinds use the same decoder as objects from a cluster (``watched_kinds``). Some need their own, because files lack
+what a cluster or AWS would supply. ``READERS`` is the resulting table, and ``decode_document`` applies it.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
@@ -19,8 +23,8 @@ from agent.model.kubernetes import (
     Meta,
 )
 from agent.model.names import Zone
-from agent.snapshot.from_files.dra_objects import OLD_API, as_v1, compute_domain
-from agent.snapshot.server_defaults import as_node, as_pod, as_volume_claim, encoded, inside_namespace
+from agent.snapshot.from_files.dra_objects import DRA_V1BETA1, convert_to_v1, decode_compute_domain
+from agent.snapshot.server_defaults import as_node, decode_pod, decode_volume_claim, encode_json, with_default_namespace
 from agent.snapshot.watched_kinds import JOBS, KINDS, POD_TEMPLATES, REQUESTS, SELECTING_KINDS, WatchedKind
 
 
@@ -30,10 +34,13 @@ def assumed_class(obj: Mapping[str, Any]) -> NodeClass:
     A class that has no conditions is assumed to be ready.
     """
     manifest = parse_node_class(obj, given_hash=True)
-    found = node_class(manifest, KubeletSettings())
-    conditions = found.conditions or (Condition("Ready", "True", "Assumed"),)
-    resolved = {"subnets": _subnets(manifest), "placement_group": _placement_group(manifest)}
-    return msgspec.structs.replace(found, conditions=conditions, **resolved)
+    unresolved = node_class(manifest, KubeletSettings())
+    return msgspec.structs.replace(
+        unresolved,
+        conditions=unresolved.conditions or (Condition("Ready", "True", "Assumed"),),
+        subnets=_subnets(manifest),
+        placement_group=_placement_group(manifest),
+    )
 
 
 class _WireSubnet(msgspec.Struct):
@@ -43,12 +50,12 @@ class _WireSubnet(msgspec.Struct):
 
 
 def _subnets(manifest: ParsedNodeClass) -> tuple[Subnet, ...]:
-    """Return the subnets in the class's status. Unreadable ones give an empty result, not a fault for the user."""
+    """Return the subnets in the class's status. If any is malformed, the result is empty, and no error is reported."""
     try:
-        written = msgspec.convert(manifest.status.get("subnets") or (), tuple[_WireSubnet, ...])
+        subnets = msgspec.convert(manifest.status.get("subnets") or (), tuple[_WireSubnet, ...])
     except msgspec.ValidationError:
         return ()
-    return tuple(Subnet(s.id, Zone(s.zone), s.zone_id or "") for s in written if s.zone)
+    return tuple(Subnet(subnet.id, Zone(subnet.zone), subnet.zone_id or "") for subnet in subnets if subnet.zone)
 
 
 class _WirePlacementGroup(msgspec.Struct, rename="camel"):
@@ -61,55 +68,68 @@ class _WirePlacementGroup(msgspec.Struct, rename="camel"):
 def _placement_group(manifest: ParsedNodeClass) -> PlacementGroup | None:
     """Return the placement group in the class's status; None if it is missing or unreadable."""
     try:
-        written = msgspec.convert(manifest.status.get("placementGroup"), _WirePlacementGroup | None)
+        group = msgspec.convert(manifest.status.get("placementGroup"), _WirePlacementGroup | None)
     except msgspec.ValidationError:
         return None
-    return PlacementGroup(*msgspec.structs.astuple(written)) if written is not None else None
+    if group is None:
+        return None
+    return PlacementGroup(group.id, group.name, group.strategy, group.partition_count)
 
 
 class DecodedObject(Protocol):
-    """A decoded object."""
+    """Any model object, such as a ``Pod`` or a ``NodePool``."""
 
     @property
-    def meta(self) -> Meta:
-        """Its metadata."""
+    def meta(self) -> Meta: ...
 
 
 _Reader = Callable[[YamlDocument, bytes | msgspec.Raw], DecodedObject]
+"""Takes a document and the same object as JSON, and uses whichever it needs. May raise ``WireDecodeError``."""
 _COMPUTE_DOMAIN: Final = ("resource.nvidia.com", "ComputeDomain")
+_KINDS_WITHOUT_READER: Final = frozenset({JOBS, REQUESTS, POD_TEMPLATES, *SELECTING_KINDS})
+"""The watched kinds that ``conversion`` handles separately, because they create pods or refer to other objects."""
 
-_READ_APART: Final = frozenset({JOBS, REQUESTS, POD_TEMPLATES, *SELECTING_KINDS})
-"""The kinds that ``conversion`` reads together with the objects that they belong to."""
 
-
-def _as_it_is(kind: WatchedKind) -> _Reader:
+def _standard_reader(kind: WatchedKind) -> _Reader:
+    """Return a reader that decodes the kind in the same way as an object from a cluster."""
     return lambda _, raw: kind.decode(raw)
 
 
 READERS: Final[Mapping[tuple[str, str], _Reader]] = {
-    **{(kind.group, kind.name): _as_it_is(kind) for kind in KINDS if kind not in _READ_APART},
-    # Written by hand, these lack what a cluster would add.
-    ("", "Pod"): lambda _, raw: as_pod(raw),
+    **{(kind.group, kind.name): _standard_reader(kind) for kind in KINDS if kind not in _KINDS_WITHOUT_READER},
+    # These override standard readers, because hand-written objects lack what a cluster would add.
+    ("", "Pod"): lambda _, raw: decode_pod(raw),
     ("", "Node"): lambda _, raw: as_node(raw),
-    ("", "PersistentVolumeClaim"): lambda _, raw: as_volume_claim(raw),
+    ("", "PersistentVolumeClaim"): lambda _, raw: decode_volume_claim(raw),
+    # With given_hash, drift is judged by the hash in the object's annotations, if it has one.
     ("karpenter.sh", "NodePool"): lambda document, _: parse_node_pool(document.obj, given_hash=True),
     ("karpenter.k8s.aws", "EC2NodeClass"): lambda document, _: assumed_class(document.obj),
-    # A cluster turns these into something else.
+    # These are not watched, because a cluster turns them into a pod's priority and into a ResourceClaimTemplate.
     ("scheduling.k8s.io", "PriorityClass"): lambda _, raw: wire.priority_class(raw),
-    _COMPUTE_DOMAIN: lambda _, raw: compute_domain(raw),
+    _COMPUTE_DOMAIN: lambda _, raw: decode_compute_domain(raw),
 }
-"""The reader function for each API group and kind. Each may raise ``WireFault``."""
-_NAMESPACED: Final = frozenset({_COMPUTE_DOMAIN, *((kind.group, kind.name) for kind in KINDS if kind.is_namespaced)})
+"""The reader for each API group and kind."""
+_NAMESPACED_KINDS: Final = frozenset(
+    {_COMPUTE_DOMAIN, *((kind.group, kind.name) for kind in KINDS if kind.is_namespaced)}
+)
 
 
-def value_of(document: YamlDocument) -> DecodedObject:
-    """Return a document's model object, with a missing namespace filled in. Raises ``WireFault`` or ``TextError``."""
+def decode_document(document: YamlDocument) -> DecodedObject:
+    """Return a document's model object, with a missing namespace filled in. Its kind must be in ``READERS``.
+
+    Raises ``WireDecodeError`` or ``YamlSyntaxError``.
+    """
     kind = (document.group, document.kind)
-    if document.api_version == OLD_API:
-        document = msgspec.structs.replace(document, content=dict(as_v1(document.obj)))
-    read, content = READERS[kind], document.content
-    if isinstance(content, msgspec.Raw):
-        value = read(document, content)
-        if value.meta.namespace or kind not in _NAMESPACED:
-            return value
-    return read(document, encoded(inside_namespace(document.obj) if kind in _NAMESPACED else document.obj))
+    read = READERS[kind]
+    is_namespaced = kind in _NAMESPACED_KINDS
+    if document.api_version == DRA_V1BETA1:
+        document = msgspec.structs.replace(document, content=dict(convert_to_v1(document.obj)))
+
+    # The fast path: an item of a JSON List is JSON already, and usually names its namespace.
+    if isinstance(document.content, msgspec.Raw):
+        decoded = read(document, document.content)
+        if decoded.meta.namespace or not is_namespaced:
+            return decoded
+
+    obj = with_default_namespace(document.obj) if is_namespaced else document.obj
+    return read(document, encode_json(obj))

@@ -1,4 +1,10 @@
-"""Finds the latest timestamp in a set of objects."""
+"""Finds the latest timestamp in a set of objects, as an estimate of when they were exported from their cluster.
+
+A plan from files needs a current time, for example to tell how old a node is, and the files may be days old.
+
+An object is either a dict or, as an item of a large JSON List, still undecoded. The latter is searched without decoding
+all of it, for speed. Both ways must find the same timestamps.
+"""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -10,8 +16,6 @@ import msgspec
 from agent.model import names
 from agent.model.times import parse_time
 
-_KEYS: Final = ("creationTimestamp", "deletionTimestamp", "annotations")
-
 
 class _Metadata(msgspec.Struct, rename="camel"):
     creation_timestamp: Any = None
@@ -19,15 +23,15 @@ class _Metadata(msgspec.Struct, rename="camel"):
     annotations: Any = None
 
 
-class _Dated(msgspec.Struct):
+class _TimestampedObject(msgspec.Struct):
     """The parts of an object that contain timestamps."""
 
     metadata: _Metadata | None = None
     status: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
 
 
-_decoder: Final = msgspec.json.Decoder(_Dated)
-_IN_JSON: Final = re.compile(rb'"([0-9]{4}-[0-9]{2}-[0-9]{2}[Tt][^"]*)"(?!\s*:)')
+_decoder: Final = msgspec.json.Decoder(_TimestampedObject)
+_POSSIBLE_TIMESTAMP: Final = re.compile(rb'"([0-9]{4}-[0-9]{2}-[0-9]{2}[Tt][^"]*)"(?!\s*:)')
 """Matches a string value (not a key) that may be a timestamp, in JSON without escapes."""
 
 
@@ -37,47 +41,59 @@ def latest_timestamp(objects: Iterable[Mapping[str, Any] | msgspec.Raw]) -> date
     Considers creation times, deletion times, interruption notices and all times in a status. Specs and other
     annotations are ignored: their dates, such as a certificate's expiry, do not show the current time.
     """
-    texts: set[str] = set()
+    candidates: set[str] = set()  # strings that may be timestamps
     for obj in objects:
         if isinstance(obj, msgspec.Raw):
-            _collect_raw(obj, texts)
+            _collect_from_json(obj, candidates)
         else:
-            metadata = obj.get("metadata")
-            stamps = (metadata.get(key) for key in _KEYS) if isinstance(metadata, Mapping) else ()
-            _collect_metadata(_Metadata(*stamps), texts)
-            _collect_strings(obj.get("status"), texts)
-    return max((found for text in texts if (found := parse_time(text)) is not None), default=None)
+            _collect_from_mapping(obj, candidates)
+    times = (parse_time(text) for text in candidates)
+    return max((time for time in times if time is not None), default=None)
 
 
-def _collect_raw(raw: msgspec.Raw, texts: set[str]) -> None:
-    """Add the possible timestamps in an undecoded object's metadata and status to ``texts``."""
+def _collect_from_mapping(obj: Mapping[str, Any], candidates: set[str]) -> None:
+    """Add the possible timestamps in a decoded object's metadata and status to ``candidates``."""
+    fields = obj.get("metadata")
+    if isinstance(fields, Mapping):
+        metadata = _Metadata(
+            creation_timestamp=fields.get("creationTimestamp"),
+            deletion_timestamp=fields.get("deletionTimestamp"),
+            annotations=fields.get("annotations"),
+        )
+        _collect_from_metadata(metadata, candidates)
+    _collect_all_strings(obj.get("status"), candidates)
+
+
+def _collect_from_json(raw: msgspec.Raw, candidates: set[str]) -> None:
+    """Add the possible timestamps in an undecoded object's metadata and status to ``candidates``."""
     try:
-        dated = _decoder.decode(raw)
-        status = bytes(dated.status)
-        if b"\\" in status:
-            _collect_strings(msgspec.json.decode(status), texts)
+        obj = _decoder.decode(raw)
+        status_json = bytes(obj.status)
+        if b"\\" in status_json:  # the pattern cannot handle escapes
+            _collect_all_strings(msgspec.json.decode(status_json), candidates)
         else:
-            texts.update(map(bytes.decode, _IN_JSON.findall(status)))
-    except msgspec.MsgspecError:  # the object's reader reports this fault
+            candidates.update(map(bytes.decode, _POSSIBLE_TIMESTAMP.findall(status_json)))
+    except msgspec.MsgspecError:  # the object's own decoder reports this error
         return
-    if dated.metadata is not None:
-        _collect_metadata(dated.metadata, texts)
+    if obj.metadata is not None:
+        _collect_from_metadata(obj.metadata, candidates)
 
 
-def _collect_metadata(metadata: _Metadata, texts: set[str]) -> None:
-    noticed = metadata.annotations.get(names.INTERRUPTION) if isinstance(metadata.annotations, dict) else None
-    stamps = (metadata.creation_timestamp, metadata.deletion_timestamp, noticed)
-    texts.update(text for text in stamps if isinstance(text, str))
+def _collect_from_metadata(metadata: _Metadata, candidates: set[str]) -> None:
+    annotations = metadata.annotations
+    interruption_time = annotations.get(names.INTERRUPTION) if isinstance(annotations, dict) else None
+    values = (metadata.creation_timestamp, metadata.deletion_timestamp, interruption_time)
+    candidates.update(value for value in values if isinstance(value, str))
 
 
-def _collect_strings(status: object, texts: set[str]) -> None:
-    """Add every string in a status, at any depth, to ``texts``."""
-    waiting = [status]
-    while waiting:
-        value = waiting.pop()
+def _collect_all_strings(status: object, candidates: set[str]) -> None:
+    """Add every string value in a status, at any depth, to ``candidates``."""
+    stack = [status]
+    while stack:
+        value = stack.pop()
         if isinstance(value, str):
-            texts.add(value)
+            candidates.add(value)
         elif isinstance(value, dict):
-            waiting.extend(value.values())
+            stack.extend(value.values())
         elif isinstance(value, list):
-            waiting.extend(value)
+            stack.extend(value)

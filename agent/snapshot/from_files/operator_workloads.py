@@ -1,4 +1,11 @@
-"""Splits the workloads of operators, such as MPIJob and LeaderWorkerSet, into sets of equal pods."""
+"""Splits the workloads of operators into parts that look like built-in workloads, so that their pods can be planned.
+
+Kubeflow's MPIJob and PyTorchJob, and LeaderWorkerSet, create pods from several templates. ``split_workload`` returns a
+StatefulSet-like document for each set of identical pods, with the labels that the operator would give them. For
+example, the MPIJob ``train`` becomes ``train-launcher`` and ``train-worker``.
+
+To support another kind, add its decoder to ``OPERATOR_DECODERS``, and make ``pod_templates.with_replicas`` scale it.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
@@ -6,24 +13,27 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from agent.manifests import YamlDocument
-from agent.snapshot.pod_templates import MAX_REPLICAS, mapping
-from agent.snapshot.server_defaults import encoded
+from agent.snapshot.pod_templates import MAX_REPLICAS, mapping_field
+from agent.snapshot.server_defaults import encode_json
 from agent.wire.common_fields import StringMap, WireDecodeError, without_nulls
 from agent.wire.decoder_factory import make_decoder
 
-_KUBEFLOW: Final = "training.kubeflow.org"
-_LWS: Final = "leaderworkerset.sigs.k8s.io"
+# The prefixes of the operators' labels and annotations.
+_KUBEFLOW_PREFIX: Final = "training.kubeflow.org"
+_LWS_PREFIX: Final = "leaderworkerset.sigs.k8s.io"
+
 _Template = dict[str, Any]
+"""A pod template, as it was written."""
 
 
 class ReplicaGroup(NamedTuple):
-    """Equal pods of a workload, such as its workers."""
+    """A set of identical pods of a workload, such as its workers."""
 
     name: str
     spec: dict[str, Any]
     """As in a StatefulSet. Its selector has the labels that the operator gives these pods."""
     path: str
-    """Where the workload has their pod template."""
+    """The path of their pod template in the workload, for error messages."""
 
 
 class _Meta(msgspec.Struct):
@@ -46,7 +56,7 @@ class _RunPolicy(msgspec.Struct):
     suspend: bool | None = None
 
 
-class _JobSpec(msgspec.Struct, rename="camel"):
+class _KubeflowJobSpec(msgspec.Struct, rename="camel"):
     mpi_replica_specs: _Roles | None = None
     pytorch_replica_specs: _Roles | None = None
     run_policy: _RunPolicy | None = None
@@ -54,107 +64,146 @@ class _JobSpec(msgspec.Struct, rename="camel"):
 
 class _KubeflowJob(msgspec.Struct):
     metadata: _Meta
-    spec: _JobSpec
+    spec: _KubeflowJobSpec
 
-    def roles(self) -> Iterator[ReplicaGroup]:
-        """Yield the pods of each role. Without ``replicas`` a role has one pod, except for an MPIJob's workers."""
-        spec, name = self.spec, self.metadata.name
-        is_mpi, is_suspended = spec.mpi_replica_specs is not None, (spec.run_policy or _RunPolicy()).suspend
-        field, label = ("mpiReplicaSpecs", "job-role") if is_mpi else ("pytorchReplicaSpecs", "replica-type")
-        roles = spec.mpi_replica_specs or spec.pytorch_replica_specs or _Roles()
-        for role, one in (("Launcher", roles.launcher), ("Master", roles.master), ("Worker", roles.worker)):
-            if one is None:
+    def replica_groups(self) -> list[ReplicaGroup]:
+        """Return the pods of each role. Raises ``WireDecodeError`` for an invalid number of replicas."""
+        job_name = self.metadata.name
+        is_suspended = (self.spec.run_policy or _RunPolicy()).suspend
+        is_mpi = self.spec.mpi_replica_specs is not None
+        roles_field = "mpiReplicaSpecs" if is_mpi else "pytorchReplicaSpecs"
+        role_label = "job-role" if is_mpi else "replica-type"
+        roles = self.spec.mpi_replica_specs or self.spec.pytorch_replica_specs or _Roles()
+
+        groups = []
+        for role, role_spec in (("Launcher", roles.launcher), ("Master", roles.master), ("Worker", roles.worker)):
+            if role_spec is None:
                 continue
-            count = int(not is_mpi or role != "Worker") if one.replicas is None else one.replicas
-            _require_plannable(count, f"spec.{field}.{role}.replicas")
-            labels = {f"{_KUBEFLOW}/job-name": name, f"{_KUBEFLOW}/{label}": role.lower()}
-            pods = _spec(one.template, labels, 0 if is_suspended else count)
-            yield ReplicaGroup(f"{name}-{role.lower()}", pods, f"spec.{field}.{role}.template")
+            default_replicas = 0 if is_mpi and role == "Worker" else 1
+            replicas = default_replicas if role_spec.replicas is None else role_spec.replicas
+            _check_pod_count(replicas, f"spec.{roles_field}.{role}.replicas")
+
+            labels = {f"{_KUBEFLOW_PREFIX}/job-name": job_name, f"{_KUBEFLOW_PREFIX}/{role_label}": role.lower()}
+            spec = _workload_spec(role_spec.template, labels, 0 if is_suspended else replicas)
+            groups.append(ReplicaGroup(f"{job_name}-{role.lower()}", spec, f"spec.{roles_field}.{role}.template"))
+        return groups
 
 
-class _Group(msgspec.Struct, rename="camel"):
+class _GroupTemplate(msgspec.Struct, rename="camel"):
     worker_template: _Template
     leader_template: _Template | None = None
     size: int | None = None
+    """The number of pods in each group, including its leader."""
     volume_claim_templates: list[Any] | None = None
 
 
-class _SetSpec(msgspec.Struct, rename="camel"):
-    leader_worker_template: _Group
+class _LeaderWorkerSetSpec(msgspec.Struct, rename="camel"):
+    leader_worker_template: _GroupTemplate
     replicas: int | None = None
+    """The number of groups."""
 
 
 class _LeaderWorkerSet(msgspec.Struct):
     metadata: _Meta
-    spec: _SetSpec
+    spec: _LeaderWorkerSetSpec
 
-    def groups(self) -> Iterator[ReplicaGroup]:
-        """Yield the leader and the workers of each group."""
-        name, group = self.metadata.name, self.spec.leader_worker_template
-        replicas, size = (1 if number is None else number for number in (self.spec.replicas, group.size))
-        _require_plannable(replicas, "spec.replicas")
-        _require_plannable(max(1, replicas) * size, "spec.leaderWorkerTemplate.size")
-        topology = without_nulls(self.metadata.annotations).get(f"{_LWS}/exclusive-topology")
-        worker = (group.worker_template, "spec.leaderWorkerTemplate.workerTemplate")
-        leader = (
-            (group.leader_template, "spec.leaderWorkerTemplate.leaderTemplate") if group.leader_template else worker
-        )
-        for number in range(replicas if size else 0):
-            # The leader is pod NAME-GROUP, and its workers are NAME-GROUP-1 and so on.
-            for (template, path), prefix, count, start in (
-                (leader, name, 1, number),
-                (worker, f"{name}-{number}", size - 1, 1),
-            ):
-                placed = _exclusive(template, topology, f"{name}-{number}") if topology else template
-                placed = _labelled(placed, {f"{_LWS}/group-index": str(number)})
-                more = {"ordinals": {"start": start}, "volumeClaimTemplates": group.volume_claim_templates}
-                yield ReplicaGroup(prefix, _spec(placed, {f"{_LWS}/name": name}, count) | more, path)
+    def replica_groups(self) -> list[ReplicaGroup]:
+        """Return the leader and the workers of each group. Raises ``WireDecodeError`` for an invalid number of pods."""
+        name = self.metadata.name
+        templates = self.spec.leader_worker_template
+        group_count = 1 if self.spec.replicas is None else self.spec.replicas
+        group_size = 1 if templates.size is None else templates.size
+        _check_pod_count(group_count, "spec.replicas")
+        _check_pod_count(max(1, group_count) * group_size, "spec.leaderWorkerTemplate.size")
+        if group_size == 0:
+            return []
+
+        worker_template = templates.worker_template
+        worker_path = "spec.leaderWorkerTemplate.workerTemplate"
+        if templates.leader_template:
+            leader_template = templates.leader_template
+            leader_path = "spec.leaderWorkerTemplate.leaderTemplate"
+        else:
+            leader_template = worker_template
+            leader_path = worker_path
+
+        groups = []
+        for index in range(group_count):
+            # The leader is the pod NAME-INDEX, and its workers are NAME-INDEX-1, NAME-INDEX-2 and so on.
+            leader = self._spec_in_group(index, leader_template, replicas=1, first_ordinal=index)
+            workers = self._spec_in_group(index, worker_template, replicas=group_size - 1, first_ordinal=1)
+            groups.append(ReplicaGroup(name, leader, leader_path))
+            groups.append(ReplicaGroup(f"{name}-{index}", workers, worker_path))
+        return groups
+
+    def _spec_in_group(self, index: int, template: _Template, *, replicas: int, first_ordinal: int) -> dict[str, Any]:
+        """Return a StatefulSet's spec for the leader or the workers of the group with this index."""
+        name = self.metadata.name
+        topology_key = without_nulls(self.metadata.annotations).get(f"{_LWS_PREFIX}/exclusive-topology")
+        if topology_key:
+            template = _with_exclusive_topology(template, topology_key, f"{name}-{index}")
+        template = _with_labels(template, {f"{_LWS_PREFIX}/group-index": str(index)})
+        return {
+            **_workload_spec(template, {f"{_LWS_PREFIX}/name": name}, replicas),
+            "ordinals": {"start": first_ordinal},
+            "volumeClaimTemplates": self.spec.leader_worker_template.volume_claim_templates,
+        }
 
 
-def _require_plannable(count: int, path: str) -> None:
+def _check_pod_count(count: int, path: str) -> None:
+    """Raise ``WireDecodeError`` if the count is out of range. ``decoding_errors`` parses the path from the message."""
     if not 0 <= count <= MAX_REPLICAS:
         raise WireDecodeError(f"must make 0..{MAX_REPLICAS} pods for a plan - at `$.{path}`")
 
 
-def _spec(template: _Template, labels: Mapping[str, str], count: int) -> dict[str, Any]:
-    return {"replicas": count, "selector": {"matchLabels": labels}, "template": _labelled(template, labels)}
+def _workload_spec(template: _Template, labels: Mapping[str, str], replicas: int) -> dict[str, Any]:
+    """Return the spec of a built-in workload that gives its pods these labels, and selects them by the same."""
+    return {"replicas": replicas, "selector": {"matchLabels": labels}, "template": _with_labels(template, labels)}
 
 
-def _labelled(template: _Template, labels: Mapping[str, str]) -> _Template:
-    metadata = mapping(template, "metadata")
-    return {**template, "metadata": {**metadata, "labels": {**mapping(metadata, "labels"), **labels}}}
+def _with_labels(template: _Template, labels: Mapping[str, str]) -> _Template:
+    metadata = mapping_field(template, "metadata")
+    all_labels = {**mapping_field(metadata, "labels"), **labels}
+    return {**template, "metadata": {**metadata, "labels": all_labels}}
 
 
-def _exclusive(template: _Template, topology: str, group: str) -> _Template:
-    """Return the pod template with affinities that give its group one topology domain to itself."""
-    key, required = f"{_LWS}/group-key", "requiredDuringSchedulingIgnoredDuringExecution"
-    own = [{"key": key, "operator": "In", "values": [group]}]
-    others = [{"key": key, "operator": "Exists"}, {"key": key, "operator": "NotIn", "values": [group]}]
-    spec = mapping(template, "spec")
-    affinity = dict(mapping(spec, "affinity"))
-    for field, expressions in (("podAffinity", own), ("podAntiAffinity", others)):
-        given = mapping(affinity, field)
-        if isinstance(terms := given.get(required) or [], list):
-            term = {"topologyKey": topology, "labelSelector": {"matchExpressions": expressions}}
-            affinity[field] = {**given, required: [*terms, term]}
-    return _labelled({**template, "spec": {**spec, "affinity": affinity}}, {key: group})
+def _with_exclusive_topology(template: _Template, topology_key: str, group: str) -> _Template:
+    """Return the pod template with affinities that give its group one topology domain, such as a zone, to itself."""
+    group_label = f"{_LWS_PREFIX}/group-key"
+    same_group = [{"key": group_label, "operator": "In", "values": [group]}]
+    other_groups = [
+        {"key": group_label, "operator": "Exists"},
+        {"key": group_label, "operator": "NotIn", "values": [group]},
+    ]
+
+    spec = mapping_field(template, "spec")
+    affinity = dict(mapping_field(spec, "affinity"))
+    required_field = "requiredDuringSchedulingIgnoredDuringExecution"
+    for field, expressions in (("podAffinity", same_group), ("podAntiAffinity", other_groups)):
+        rules = mapping_field(affinity, field)
+        terms = rules.get(required_field) or []
+        if isinstance(terms, list):  # otherwise the pod's decoder reports the error
+            new_term = {"topologyKey": topology_key, "labelSelector": {"matchExpressions": expressions}}
+            affinity[field] = {**rules, required_field: [*terms, new_term]}
+    return _with_labels({**template, "spec": {**spec, "affinity": affinity}}, {group_label: group})
 
 
-_roles: Final = make_decoder(_KubeflowJob, lambda job: list(job.roles()))
-OPERATED: Final[Mapping[tuple[str, str], Callable[[bytes | msgspec.Raw], list[ReplicaGroup]]]] = {
-    ("kubeflow.org", "MPIJob"): _roles,
-    ("kubeflow.org", "PyTorchJob"): _roles,
-    ("leaderworkerset.x-k8s.io", "LeaderWorkerSet"): make_decoder(_LeaderWorkerSet, lambda wire: list(wire.groups())),
+_decode_kubeflow_job: Final = make_decoder(_KubeflowJob, _KubeflowJob.replica_groups)
+OPERATOR_DECODERS: Final[Mapping[tuple[str, str], Callable[[bytes | msgspec.Raw], list[ReplicaGroup]]]] = {
+    ("kubeflow.org", "MPIJob"): _decode_kubeflow_job,
+    ("kubeflow.org", "PyTorchJob"): _decode_kubeflow_job,
+    ("leaderworkerset.x-k8s.io", "LeaderWorkerSet"): make_decoder(_LeaderWorkerSet, _LeaderWorkerSet.replica_groups),
 }
-"""The reader for each API group and kind. Each may raise ``WireDecodeError``."""
+"""The decoder for each supported API group and kind. Each may raise ``WireDecodeError``."""
 
 
 def split_workload(document: YamlDocument) -> Iterator[tuple[YamlDocument, str]]:
-    """Yield each set of equal pods of an operator's workload as a plain workload, with the path of its pod template.
+    """Yield a document for each set of identical pods of an operator's workload, with the path of its pod template.
 
-    Raises ``WireDecodeError`` or ``TextError``.
+    The kind must be in ``OPERATOR_DECODERS``. Raises ``WireDecodeError`` or ``YamlSyntaxError``.
     """
     obj = document.obj
-    for name, spec, path in OPERATED[document.group, document.kind](encoded(obj)):
-        content = {**obj, "metadata": {**obj["metadata"], "name": name}, "spec": spec}
-        yield msgspec.structs.replace(document, name=name, content=content), path
+    decode = OPERATOR_DECODERS[document.group, document.kind]
+    for group in decode(encode_json(obj)):
+        content = {**obj, "metadata": {**obj["metadata"], "name": group.name}, "spec": group.spec}
+        yield msgspec.structs.replace(document, name=group.name, content=content), group.path

@@ -1,4 +1,9 @@
-"""Finds what `joinery workloads` cannot read in manifests, where leaving it out would change an answer."""
+"""Finds the objects in a user's files that `joinery workloads` cannot read, where that would falsify its report.
+
+The command reports how evictions affect each workload. If a Service with a typo were dropped silently, its pods would
+seem to serve no traffic. So an invalid Service is an error here, although `joinery plan` just skips it. Ignored objects
+that may hide workloads get a hint.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -10,66 +15,83 @@ from agent.manifests.validation.error_messages import ManifestError
 from agent.manifests.validation.yaml_parser import YamlSyntaxError
 from agent.snapshot import watched_kinds
 from agent.snapshot.from_files.conversion import why_unread
-from agent.snapshot.from_files.decoding_errors import decoding_faults
-from agent.snapshot.from_files.ignored_kinds import FOREIGN, UNRENDERED, may_make_pods
-from agent.snapshot.pod_templates import mapping
-from agent.snapshot.server_defaults import encoded, inside_namespace
+from agent.snapshot.from_files.decoding_errors import list_decoding_errors
+from agent.snapshot.from_files.ignored_kinds import FOREIGN, RENDER_COMMANDS, may_make_pods
+from agent.snapshot.pod_templates import mapping_field
+from agent.snapshot.server_defaults import encode_json, with_default_namespace
 from agent.wire import WireDecodeError
 
-_SERVICE: Final = ("v1", "Service")
 _TYPO_SIMILARITY: Final = 0.8
+"""The minimum similarity, from 0 to 1, of a word and its misspelling."""
 
 
 def service_faults(documents: Iterable[YamlDocument]) -> Iterator[ManifestError]:
-    """Yield the faults of the Services. A server whose Service was dropped would seem to have no users."""
+    """Yield the errors of the Services, and of objects that were meant to be Services."""
     for document in documents:
-        if (document.api_version, document.kind) == _SERVICE:
+        if (document.api_version, document.kind) == ("v1", "Service"):
             try:
-                yield from (document.fault(*fault) for fault in _faults_of_service(document))
+                for path, message in _errors_of_service(document):
+                    yield document.fault(path, message)
             except (WireDecodeError, YamlSyntaxError) as error:
                 yield document.fault("", str(error))
-        elif document.api_version and "." not in document.group and document.kind.lower() == "service":
+        elif document.api_version and not _is_custom_resource(document) and document.kind.lower() == "service":
             yield document.fault("", "a Service has apiVersion: v1 and kind: Service")
 
 
-def _faults_of_service(document: YamlDocument) -> Sequence[tuple[str, str]]:
-    """Return the path and the message of each fault, including a selector that is misspelt."""
-    if faults := decoding_faults(encoded(inside_namespace(document.obj)), watched_kinds.SERVICES.decode):
-        return faults
-    spec = mapping(document.obj, "spec")
-    meant = None if "selector" in spec else alike("selector", map(str, spec), _TYPO_SIMILARITY)
-    return [(f"spec.{meant}", "unknown field (did you mean selector?)")] if meant else []
+def _is_custom_resource(document: YamlDocument) -> bool:
+    """Return whether the API group is a domain name. Such a group may have its own kind Service, as Knative does."""
+    return "." in document.group
+
+
+def _errors_of_service(document: YamlDocument) -> Sequence[tuple[str, str]]:
+    """Return the path and the message of each error, including a misspelled ``selector``."""
+    raw = encode_json(with_default_namespace(document.obj))
+    if errors := list_decoding_errors(raw, watched_kinds.SERVICES.decode):
+        return errors
+
+    spec = mapping_field(document.obj, "spec")
+    if "selector" in spec:
+        return []
+    misspelled_field = alike("selector", map(str, spec), _TYPO_SIMILARITY)
+    if not misspelled_field:
+        return []  # a Service without a selector is valid
+    return [(f"spec.{misspelled_field}", "unknown field (did you mean selector?)")]
 
 
 def ignored_hints(ignored: Iterable[YamlDocument]) -> Iterator[str]:
-    """Yield notes that count, by kind, the ignored objects that are misspelt, unrendered or may make pods."""
-    by_reason: defaultdict[str, list[YamlDocument]] = defaultdict(list)
-    pod_makers: list[YamlDocument] = []
+    """Yield messages on the ignored objects that are misspelled, only point at other manifests, or may create pods."""
+    documents_by_reason: defaultdict[str, list[YamlDocument]] = defaultdict(list)
+    pod_creators: list[YamlDocument] = []
     for document in ignored:
-        if why := _why_ignored(document):
-            by_reason[why].append(document)
+        reason = _fixable_reason(document)
+        if reason is not None:
+            documents_by_reason[reason].append(document)
         elif may_make_pods(document):
-            pod_makers.append(document)
-    for why, documents in by_reason.items():
-        yield f"{_describe(documents)} {'are' if len(documents) > 1 else 'is'} ignored: {why}"
-    if pod_makers:
-        yield f"the pods of {_describe(pod_makers)} are not known; once they run, use this command without -f"
+            pod_creators.append(document)
+
+    for reason, documents in documents_by_reason.items():
+        verb = "are" if len(documents) > 1 else "is"
+        yield f"{_describe(documents)} {verb} ignored: {reason}"
+    if pod_creators:
+        yield f"the pods of {_describe(pod_creators)} are not known; once they run, use this command without -f"
 
 
 def _describe(documents: Sequence[YamlDocument]) -> str:
     """Return the kind and name of a single object, or the number of each kind: ``Cluster (81), Rollout (22)``."""
     if len(documents) == 1:
         return f"{documents[0].kind} {documents[0].name}".strip()
-    kinds = Counter(document.kind for document in documents)
-    return ", ".join(f"{kind} ({number})" for kind, number in sorted(kinds.items()))
+    count_by_kind = Counter(document.kind for document in documents)
+    return ", ".join(f"{kind} ({count})" for kind, count in sorted(count_by_kind.items()))
 
 
-def _why_ignored(document: YamlDocument) -> str:
-    """Return what to change so that the object is read, or "" if it is simply of another kind."""
-    if command := UNRENDERED.get((document.group, document.kind)):
+def _fixable_reason(document: YamlDocument) -> str | None:
+    """Return what the user has to change so that the object is read, or None if it is simply of another kind."""
+    if command := RENDER_COMMANDS.get((document.group, document.kind)):
         return f"the workloads are in other manifests; render those first, as in: `{command} | joinery workloads -f -`"
-    if (why := why_unread(document.kind, document.api_version)) != FOREIGN:
-        return why
-    if "." not in document.group and alike(document.kind, ["Service"], _TYPO_SIMILARITY):
+    reason = why_unread(document.kind, document.api_version)
+    if reason != FOREIGN:
+        return reason
+    # Service is not among the kinds that ``why_unread`` suggests.
+    if not _is_custom_resource(document) and alike(document.kind, ["Service"], _TYPO_SIMILARITY):
         return "there is no such kind (did you mean Service?)"
-    return ""
+    return None
