@@ -122,8 +122,8 @@ class DisruptionPlanBuilder:
         inputs = build_scheduling_input(
             self.cluster,
             self.with_pods_of(candidates),
-            without=removed,
-            closed=set(excluded_targets) if use_reserved else {*excluded_targets, *self._reserved},
+            removed_nodes=removed,
+            excluded_nodes=set(excluded_targets) if use_reserved else {*excluded_targets, *self._reserved},
             launch=launch and may_launch(self.cluster.snapshot),
         )
         simulation = simulate(self.cluster, inputs, self.result, candidates, reason, apply_limits=apply_limits)

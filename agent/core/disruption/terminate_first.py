@@ -207,7 +207,9 @@ def _needs_own_slot(plan: DisruptionPlanBuilder, candidate: Candidate, method: D
         return False
 
     own_names = {candidate.claim.name, candidate.node.name}
-    inputs = build_scheduling_input(plan.cluster, plan.with_pods_of([candidate]), without={*plan.disrupted, *own_names})
+    inputs = build_scheduling_input(
+        plan.cluster, plan.with_pods_of([candidate]), removed_nodes={*plan.disrupted, *own_names}
+    )
     # In these inputs, the node still counts against its limits and its reservation.
     inputs_after_termination = msgspec.structs.replace(
         inputs,
