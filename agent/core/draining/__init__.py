@@ -6,14 +6,14 @@ Each cycle decides a drain's next step anew from the snapshot. A rule that wants
 Start with ``termination``, which takes a deleted NodeClaim from the taint to the instance's termination.
 ``fixed_workers`` does the same for a node that Joinery did not launch. Both call ``drain_steps``, which combines:
 
-* ``eviction_order``: the basic types, which pods must be evicted, and in which order.
+* ``eviction_order``, ``next_evictions``: the basic types, which pods must be evicted, and in which order.
 * ``pod_destinations``, ``pods_without_destination``, ``deleted_pools``: whether another node can take a pod.
 * ``replica_turns``, ``memory_aware_pacing``, ``pdbs_of_dying_pods``: how many pods may be evicted at once.
 * ``single_replica_*``, ``hand_over_obstacles``: workloads with one pod.
 * ``failing_replacement_pods``: replacement pods that do not start.
 * ``database_standbys``, ``databases_at_closing``, ``longhorn_turns``, ``disk_retention``: data.
 * ``load_balancer_draining``, ``target_group_membership``: traffic.
-* ``deadlines``: when waiting must end. ``delay_warnings``: what the user is told meanwhile.
+* ``deadlines``: when waiting must end. ``delay_warnings``, ``pod_delays``: what the user is told meanwhile.
 
 Pods are also evicted from nodes that are not being removed: see ``dead_nodes``, and for nodes that run out of memory
 ``out_of_memory_pods``, ``full_node_taints``, ``untainted_full_workers`` and ``memory_leaks``.

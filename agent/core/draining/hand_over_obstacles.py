@@ -21,6 +21,10 @@ from agent.model.kubernetes import Pod, Workload
 
 MAX_AGE_FOR_CONSOLIDATION: Final = timedelta(days=1)
 """Consolidation hands over only a younger pod. It was restarted lately anyway, so it has little state in memory."""
+_AVOIDED_BY_SECOND_REPLICA: Final = frozenset(
+    {DowntimeCause.HAND_OVER_OFF, DowntimeCause.NO_PROBE, DowntimeCause.OLD_POD}
+)
+"""A second replica is advised only for a pod that has no other obstacles. With any other, it may be unsafe."""
 
 
 def first_obstacle(cluster: ClusterState, pod: Pod) -> DowntimeCause | None:
@@ -29,15 +33,11 @@ def first_obstacle(cluster: ClusterState, pod: Pod) -> DowntimeCause | None:
 
 
 def obstacles(cluster: ClusterState, pod: Pod) -> Iterator[DowntimeCause]:
-    """Yield every reason why a drain would evict the pod instead of handing it over.
-
-    The order matters: messages name the first, and ``fixes_for_obstacles`` advises a second replica if that is
-    ``HAND_OVER_OFF``. So every reason why the pod cannot run twice must come before that one.
-    """
+    """Yield every reason why a drain would evict the pod instead of handing it over. Messages name the first."""
     settings = cluster.snapshot.settings
     deployment = deployment_of(cluster, pod)
     if not is_only_replica_wanted(cluster, pod):
-        # One of several replicas is a Service's only pod only if it is something like a primary.
+        # A drain hands over only single replicas, even if a Service selects just one of several, such as a primary.
         yield DowntimeCause.ONLY_SERVING_REPLICA
     if deployment is None or not deployment.replicas:
         yield DowntimeCause.NOT_A_DEPLOYMENT
@@ -50,8 +50,9 @@ def obstacles(cluster: ClusterState, pod: Pod) -> Iterator[DowntimeCause]:
     if not settings.hand_over:
         # A data store gets a cause of its own, so that no message advises a second replica for it.
         yield DowntimeCause.HAND_OVER_OFF_WITH_DATA if sign_of_data(cluster, pod) else DowntimeCause.HAND_OVER_OFF
-    if not pod.ready or names.HANDED_OVER in pod.meta.annotations:
-        yield DowntimeCause.UNREADY  # with the annotation, it is being handed over, or that has failed once
+    was_released_before = names.HANDED_OVER in pod.meta.annotations  # that hand-over is in progress, or has failed
+    if not pod.ready or was_released_before:
+        yield DowntimeCause.UNREADY
     if (pdb_obstacle := find_pdb_cause(cluster, pod)) is not None:
         yield pdb_obstacle
 
@@ -105,15 +106,18 @@ def consolidation_obstacles(cluster: ClusterState, pod: Pod) -> Iterator[Downtim
         return  # the user has accepted these risks with an annotation
     if lacks_probe(cluster, pod):
         yield DowntimeCause.NO_PROBE
+    if _is_old(cluster, pod) and not is_disposable(cluster, pod):  # disposable: the user allows the loss of its data
+        yield DowntimeCause.OLD_POD
 
+
+def _is_old(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether the pod has reached ``MAX_AGE_FOR_CONSOLIDATION``, or its age is unknown."""
     claim = cluster.claim_of(pod.node_name or "")
     age_taken_at = cluster.snapshot.now
     if claim is not None and claim.is_being_removed:
         # A consolidation that has begun is not canceled because a pod passes the age limit while its new node boots.
         age_taken_at = claim.changed_at("DisruptionReason") or age_taken_at
-    is_old = pod.meta.created_at is None or age_taken_at - pod.meta.created_at >= MAX_AGE_FOR_CONSOLIDATION
-    if is_old and not is_disposable(cluster, pod):  # disposable: the user has allowed the loss of its data
-        yield DowntimeCause.OLD_POD
+    return pod.meta.created_at is None or age_taken_at - pod.meta.created_at >= MAX_AGE_FOR_CONSOLIDATION
 
 
 def lacks_probe(cluster: ClusterState, pod: Pod) -> bool:
@@ -139,8 +143,7 @@ def fixes_for_obstacles(causes: Iterable[DowntimeCause]) -> list[SuggestedFix]:
         edits.pop(SuggestedEdit.GRANT_POD_PATCH, None)  # both run `joinery install`
 
     fix = tuple(edits)
-    if own_causes and own_causes[0] is DowntimeCause.HAND_OVER_OFF:
-        # This is the first obstacle only if the pod can run twice, so a second replica would work too.
+    if DowntimeCause.HAND_OVER_OFF in own_causes and _AVOIDED_BY_SECOND_REPLICA.issuperset(own_causes):
         return [(SuggestedEdit.SECOND_REPLICA,), fix]
     return [fix]
 

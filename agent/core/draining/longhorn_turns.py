@@ -16,21 +16,19 @@ from agent.core.draining.drain_steps import DrainPlanner
 from agent.core.draining.eviction_order import Drain
 from agent.core.draining.workloads.longhorn_replicas import may_have_last_replica
 from agent.core.state.cluster import ClusterState
+from agent.model.names import NodeName
 
 FIRST_TURN: Final = timedelta(minutes=2)
 """How long Longhorn gets without help, and the length of the first turn. Each further turn is twice as long."""
 
 
 def has_turn(cluster: ClusterState, drains: DrainPlanner, drain: Drain) -> bool:
-    """Return whether this draining node is the one to be uncordoned for now.
-
-    ``drain`` must be the very object from ``drains.by_node``, because it is compared by identity.
-    """
-    return _waits_only_for_longhorn(cluster, drain) and _drain_to_uncordon(cluster, drains) is drain
+    """Return whether this draining node is the one to be uncordoned for now."""
+    return _waits_only_for_longhorn(cluster, drain) and _node_to_uncordon(cluster, drains) == drain.node.name
 
 
-def _drain_to_uncordon(cluster: ClusterState, drains: DrainPlanner) -> Drain | None:
-    """Return the drain whose turn it is, or None if no node needs to be uncordoned."""
+def _node_to_uncordon(cluster: ClusterState, drains: DrainPlanner) -> NodeName | None:
+    """Return the node whose turn it is, or None if no node needs to be uncordoned."""
     stuck_drains = [drain for _, drain in sorted(drains.by_node.items()) if _waits_only_for_longhorn(cluster, drain)]
     if len(stuck_drains) <= 1:
         return None
@@ -40,7 +38,7 @@ def _drain_to_uncordon(cluster: ClusterState, drains: DrainPlanner) -> Drain | N
     turn = (elapsed // FIRST_TURN).bit_length()
     if turn == 0:
         return None
-    return stuck_drains[turn % len(stuck_drains)]
+    return stuck_drains[turn % len(stuck_drains)].node.name
 
 
 def _waits_only_for_longhorn(cluster: ClusterState, drain: Drain) -> bool:

@@ -9,7 +9,8 @@ termination of another node that would exceed the PDB.
 """
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 from agent.core.draining import load_balancer_draining
 from agent.core.draining.eviction_order import Drain, DrainBlocker
@@ -19,72 +20,86 @@ from agent.model.kubernetes import Pod, PodDisruptionBudget
 from agent.model.names import NodeName
 
 
-class DyingPods:
+class DyingPods(NamedTuple):
     """The ready pods on instances that are terminated, or will be in this cycle, and what has to wait for them."""
 
-    def __init__(self, cluster: ClusterState, drains: Collection[Drain]) -> None:
-        self._cluster = cluster
-        self._dying_pods_by_pdb: dict[str, list[Pod]] = defaultdict(list)
-        self.node_blockers: dict[NodeName, DrainBlocker] = {}
-        """The blocker of each drained node whose termination would exceed a PDB."""
+    by_pdb: Mapping[str, list[Pod]]
+    """The dying pods, by the key of each PDB that counts them."""
+    node_blockers: Mapping[NodeName, DrainBlocker]
+    """The blocker of each drained node whose termination would exceed a PDB."""
 
-        terminated_nodes = {drain.node.name for drain in drains if _is_terminated(cluster, drain)}
-        deleted_nodes = cluster.pods_by_node.keys() - {node.name for node in cluster.snapshot.nodes}
-        for node_name in sorted(terminated_nodes | deleted_nodes):
-            self._count_as_dying(node_name)
-
-        # Nodes that cannot wait are counted first (False sorts before True), so that the others wait for them.
-        for drain in sorted(drains, key=lambda drain: (_may_wait(cluster, drain), drain.node.name)):
-            if drain.node.name in terminated_nodes or not _is_about_to_be_terminated(cluster, drain):
-                continue
-            exceeded_pdb = self._exceeded_pdb(drain)
-            if exceeded_pdb is not None:
-                self.node_blockers[drain.node.name] = self._blocker(exceeded_pdb)
-            else:
-                self._count_as_dying(drain.node.name)
-
-    def eviction_blocker(self, drain: Drain, pod: Pod) -> DrainBlocker | None:
+    def eviction_blocker(self, cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:
         """Return a blocker if one of the pod's PDBs has a dying pod, else None."""
-        if not self._dying_pods_by_pdb or not _is_serving(pod) or drain.disruption.skips_graceful_drain:
+        if not self.by_pdb or not _is_serving(pod) or drain.disruption.skips_graceful_drain:
             return None
-        for pdb in find_pdbs_of(self._cluster, pod):
-            if pdb.key in self._dying_pods_by_pdb:
-                return self._blocker(pdb)
+        for pdb in find_pdbs_of(cluster, pod):
+            if dying_pods := self.by_pdb.get(pdb.key):
+                return _blocker(pdb, dying_pods[0])
         return None
 
-    def _serving_pods_by_pdb(self, node_name: NodeName) -> dict[str, list[Pod]]:
-        serving_pods = filter(_is_serving, self._cluster.pods_by_node.get(node_name, ()))
-        return pods_counted_by_pdbs(self._cluster, serving_pods)
 
-    def _count_as_dying(self, node_name: NodeName) -> None:
-        for pdb_key, pods in self._serving_pods_by_pdb(node_name).items():
-            self._dying_pods_by_pdb[pdb_key] += pods
+def find_dying_pods(cluster: ClusterState, drains: Iterable[Drain]) -> DyingPods:
+    """Return the dying pods, and decide which of the drained nodes must wait before they are terminated."""
+    gone_nodes = cluster.pods_by_node.keys() - {node.name for node in cluster.snapshot.nodes}
+    urgent_nodes: list[NodeName] = []
+    deferrable_nodes: list[NodeName] = []
+    for drain in drains:
+        if _is_terminated(cluster, drain):
+            gone_nodes.add(drain.node.name)
+        elif _is_about_to_be_terminated(cluster, drain):
+            nodes = deferrable_nodes if _may_wait(cluster, drain) else urgent_nodes
+            nodes.append(drain.node.name)
 
-    def _exceeded_pdb(self, drain: Drain) -> PodDisruptionBudget | None:
-        """Return a PDB that cannot spare the node's pods in addition to its dying ones, or None."""
-        if not _may_wait(self._cluster, drain):
-            return None
-        # PDBs without dying pods are left to ``eviction_order``, because their status is accurate.
-        affected_pods = []
-        for pdb_key, pods in self._serving_pods_by_pdb(drain.node.name).items():
-            if pdb_key in self._dying_pods_by_pdb:
-                affected_pods += pods
-        violation = find_violated_pdb(self._cluster, affected_pods, self._dying_pods_by_pdb)
-        if violation is None:
-            return None
-        pdb, _ = violation
-        return pdb if pdb.key in self._dying_pods_by_pdb else None
+    # The pods of these nodes die whatever their PDBs say.
+    dying_by_pdb: dict[str, list[Pod]] = defaultdict(list)
+    for node_name in (*sorted(gone_nodes), *sorted(urgent_nodes)):
+        for pdb_key, pods in _serving_pods_by_pdb(cluster, node_name).items():
+            dying_by_pdb[pdb_key] += pods
 
-    def _blocker(self, pdb: PodDisruptionBudget) -> DrainBlocker:
-        """Return the blocker for a PDB. It must have a dying pod."""
-        # It never becomes overdue. If it lasts long, the drain of the dying pod's own node says why.
-        node_name = self._dying_pods_by_pdb[pdb.key][0].node_name
-        return DrainBlocker(f"PodDisruptionBudget {pdb.key} still counts a pod that ends with node {node_name}")
+    # Each of the other nodes is terminated only if its PDBs can spare its pods too.
+    node_blockers: dict[NodeName, DrainBlocker] = {}
+    for node_name in sorted(deferrable_nodes):
+        serving_by_pdb = _serving_pods_by_pdb(cluster, node_name)
+        if (pdb := _exceeded_pdb(cluster, serving_by_pdb, dying_by_pdb)) is not None:
+            node_blockers[node_name] = _blocker(pdb, dying_by_pdb[pdb.key][0])
+        else:
+            for pdb_key, pods in serving_by_pdb.items():
+                dying_by_pdb[pdb_key] += pods
+    return DyingPods(dying_by_pdb, node_blockers)
+
+
+def _serving_pods_by_pdb(cluster: ClusterState, node_name: NodeName) -> dict[str, list[Pod]]:
+    return pods_counted_by_pdbs(cluster, filter(_is_serving, cluster.pods_by_node.get(node_name, ())))
+
+
+def _exceeded_pdb(
+    cluster: ClusterState, serving_by_pdb: Mapping[str, list[Pod]], dying_by_pdb: Mapping[str, list[Pod]]
+) -> PodDisruptionBudget | None:
+    """Return a PDB that has dying pods, and cannot spare one node's serving pods in addition; or None.
+
+    PDBs without dying pods are left to ``eviction_order``, because their status is accurate.
+    """
+    affected_pods: list[Pod] = []
+    for pdb_key, pods in serving_by_pdb.items():
+        if pdb_key in dying_by_pdb:
+            affected_pods += pods
+    violation = find_violated_pdb(cluster, affected_pods, dying_by_pdb)
+    if violation is None:
+        return None
+    pdb, _ = violation
+    return pdb if pdb.key in dying_by_pdb else None  # an affected pod may have a second PDB
+
+
+def _blocker(pdb: PodDisruptionBudget, dying_pod: Pod) -> DrainBlocker:
+    # It never becomes overdue. If it lasts long, the drain of the dying pod's own node says why.
+    node_name = dying_pod.node_name
+    return DrainBlocker(f"PodDisruptionBudget {pdb.key} still counts a pod that ends with node {node_name}")
 
 
 def _is_serving(pod: Pod) -> bool:
-    """Return whether the pod is ready. DaemonSet pods and mirror pods serve only their node, and do not count."""
-    return pod.ready and is_active(pod) and not (pod.is_daemonset_pod or pod.is_mirror)
+    """Return whether the pod is ready and not terminating. DaemonSet pods and mirror pods do not count."""
+    serves_only_its_node = pod.is_daemonset_pod or pod.is_mirror
+    return pod.ready and is_active(pod) and not serves_only_its_node
 
 
 def _may_wait(cluster: ClusterState, drain: Drain) -> bool:
