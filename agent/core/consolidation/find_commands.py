@@ -36,7 +36,7 @@ from agent.core.disruption_blockers.blocking_rules import BlockerKind, Disruptio
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
 from agent.core.provisioning.nodeclaims import with_cheaper_fallbacks
-from agent.core.provisioning.scheduler import start_scheduling
+from agent.core.provisioning.scheduling_run import start_scheduling
 from agent.core.scheduling.existing_nodes import ExistingNode
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.met_preferences import require_met_preferences

@@ -8,7 +8,7 @@ Each requested pod is a *placeholder*, which exists only in the plan, until a re
 form a *gang* with the request's name, so they get all of their nodes or none (``all_or_nothing_gangs``).
 
 A node that is launched for them is *booked*: it stays cordoned until the real pods come
-(``provisioning_request_status``). A cordon is used because every DaemonSet tolerates it. With a taint, a node might
+(``booked_nodes``). A cordon is used because every DaemonSet tolerates it. With a taint, a node might
 lack its device plugin, and never be ready.
 """
 

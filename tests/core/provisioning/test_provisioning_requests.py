@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.provisioning.provisioning_request_status import REMAINING_PODS_TIMEOUT, SCHEDULER_RETRY_TIMEOUT
+from agent.core.provisioning.booked_nodes import REMAINING_PODS_TIMEOUT, SCHEDULER_RETRY_TIMEOUT
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.model import names
 from agent.model.actions import DisruptNode, OpenNodes, WriteRequestStatus
