@@ -1,32 +1,36 @@
-"""Keeps the sandbox and the tests away from the user's own AWS account and cluster."""
+"""Keeps the sandbox and the tests away from the user's real AWS account and cluster.
+
+They launch and terminate instances, and boto3 and kubectl find the user's credentials by themselves. So this module
+removes the user's variables from the environment, and points every default configuration file at /dev/null.
+"""
 
 import os
 from collections.abc import Mapping
 from typing import Final
 
-_USERS_VARIABLES: Final = ("AWS_", "JOINERY_SETTINGS")
-_NO_CONFIGURATION: Final = {
+_REMOVED_VARIABLE_PREFIXES: Final = ("AWS_", "JOINERY_SETTINGS")
+_EMPTY_CONFIGURATION: Final = {
     "AWS_CONFIG_FILE": os.devnull,
     "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
     "AWS_EC2_METADATA_DISABLED": "true",
     "BOTO_CONFIG": os.devnull,
     "KUBECONFIG": os.devnull,
 }
-"""Without these variables, programs would look in the home folder, in /etc and in the instance's metadata."""
+"""Without these variables, programs would look in the home directory, in /etc and in the instance metadata."""
 
 UNSET_AWS_VARIABLES: Final = r"unset AWS_PROFILE $(env | sed -n 's/^\(AWS_[A-Za-z0-9_]*\)=.*/\1/p')"
-"""A line for the user's shell. It names one variable, because zsh refuses an ``unset`` without any."""
+"""A shell command that unsets all AWS_ variables. It names AWS_PROFILE, because zsh rejects an empty ``unset``."""
 
 
 def isolated(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment with no way to the user's credentials, kubeconfig or settings."""
-    return {
-        name: value for name, value in environment.items() if not name.startswith(_USERS_VARIABLES)
-    } | _NO_CONFIGURATION
+    """Return a copy of the environment that does not lead to the user's credentials, kubeconfig or settings."""
+    harmless = {name: value for name, value in environment.items() if not name.startswith(_REMOVED_VARIABLE_PREFIXES)}
+    return harmless | _EMPTY_CONFIGURATION
 
 
 def isolate_this_process() -> None:
-    """Make the environment of this process, and so of those that it starts, an isolated one."""
-    for name in os.environ.keys() - isolated(os.environ).keys():
+    """Isolate ``os.environ`` in place. Child processes inherit that."""
+    removed_names = os.environ.keys() - isolated(os.environ).keys()
+    for name in removed_names:
         del os.environ[name]
-    os.environ.update(_NO_CONFIGURATION)
+    os.environ.update(_EMPTY_CONFIGURATION)

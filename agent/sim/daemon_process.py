@@ -1,4 +1,8 @@
-"""Runs `joinery run` as a separate process, as systemd would. It reaches the sandbox over HTTP."""
+"""Runs `joinery run` as a separate process, as systemd would.
+
+That way the sandbox and the tests exercise the real daemon, which reaches the simulation only over HTTP. They can also
+kill it at any moment, and read its log to see what it did.
+"""
 
 import json
 import signal
@@ -11,40 +15,44 @@ from typing import Any, Final
 
 JOINERY: Final = (sys.executable, "-P", "-m", "agent")
 """The command that runs this installation. -P ignores the working directory, which may hold another ``agent``."""
-STOP_SECONDS: Final = 15.0
+_STOP_TIMEOUT_SECONDS: Final = 15.0
 
 
 class DaemonProcess:
-    """A running ``joinery run``. It writes its log to a file, one JSON object per line."""
+    """A daemon, which is started on construction. Call ``stop`` to end it.
+
+    ``environment`` is its whole environment; nothing is inherited. Its output is appended to the file ``log``, so the
+    lines of an earlier daemon with the same file are still there.
+    """
 
     def __init__(
         self, arguments: list[str], environment: Mapping[str, str], log: Path, command: tuple[str, ...] = JOINERY
     ) -> None:
         self.log_path = log
-        with log.open("ab") as out:
-            self.process = subprocess.Popen(  # noqa: S603 - ourselves
+        with log.open("ab") as log_file:
+            self.process = subprocess.Popen(  # noqa: S603 - Joinery itself
                 [*command, *arguments],
                 stdin=subprocess.DEVNULL,
-                stdout=out,
+                stdout=log_file,
                 stderr=subprocess.STDOUT,
                 env=dict(environment),
-                start_new_session=True,
+                start_new_session=True,  # so that Ctrl-C reaches only the parent, which then stops it
             )
 
-    def stop(self, number: int = signal.SIGTERM, seconds: float = STOP_SECONDS) -> float:
-        """Send the signal ``number``, wait for the process to exit, and return how many seconds that took.
+    def stop(self, signal_number: int = signal.SIGTERM, seconds: float = _STOP_TIMEOUT_SECONDS) -> float:
+        """Send the signal, wait for the process to exit, and return how many seconds that took.
 
-        The process is killed if it is still running after ``seconds``.
+        The process is killed if it is still running after ``seconds``. If it has already exited, nothing happens.
         """
-        began = time.monotonic()
+        started_at = time.monotonic()
         if self.process.poll() is None:
-            self.process.send_signal(number)
+            self.process.send_signal(signal_number)
             try:
                 self.process.wait(seconds)
             except subprocess.TimeoutExpired:
                 self.process.kill()
                 self.process.wait()
-        return time.monotonic() - began
+        return time.monotonic() - started_at
 
     @property
     def log(self) -> str:
@@ -52,6 +60,8 @@ class DaemonProcess:
         return self.log_path.read_text(errors="replace")
 
     def events(self, name: str = "") -> list[dict[str, Any]]:
-        """Return the parsed log events with this name, or all of them if no name is given."""
-        found = [json.loads(line) for line in self.log.splitlines() if line.startswith("{") and line.endswith("}")]
-        return [event for event in found if not name or event.get("event") == name]
+        """Return the parsed log entries whose ``event`` is ``name``, or all of them if no name is given."""
+        # The daemon logs one JSON object per line. This skips other output, and a last line that is still incomplete.
+        json_lines = [line for line in self.log.splitlines() if line.startswith("{") and line.endswith("}")]
+        events = [json.loads(line) for line in json_lines]
+        return [event for event in events if not name or event.get("event") == name]

@@ -1,4 +1,11 @@
-"""The services that the team of the story runs on its eighteen fixed nodes."""
+"""The workloads that already run in the sandbox's cluster before Joinery launches anything.
+
+The sandbox imitates a team that runs each of its services on a fixed worker: an instance that was set up by hand, and
+that Joinery does not manage. These workloads give commands such as `joinery cost` something realistic to look at.
+
+Most workloads have a node to themselves. It has the workload's name, and the label and taint ``domain=<name>``. So the
+names here must match those in ``sandbox._FIXED_NAMES_BY_TYPE``.
+"""
 
 from collections.abc import Iterator
 from typing import Final
@@ -9,71 +16,101 @@ from agent.model import names
 from agent.sim.controllers.input_and_output import Manifest
 
 NAMESPACE: Final = "team"
-_APPS: Final = f"/apis/apps/v1/namespaces/{NAMESPACE}"
-_PORT: Final = 8080
-_ON_OWN_NODE: Final = {
+_DEPLOYMENTS_PATH: Final = f"/apis/apps/v1/namespaces/{NAMESPACE}/deployments"
+_STATEFULSETS_PATH: Final = f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets"
+_SERVICES_PATH: Final = f"/api/v1/namespaces/{NAMESPACE}/services"
+_CONTAINER_PORT: Final = 8080
+_VOLUME_SIZE: Final = "10Gi"
+
+_MEMORY_BY_DEDICATED_DEPLOYMENT: Final = {
     **dict.fromkeys(("auth", "my", "scan", "character", "location"), "1Gi"),
     **dict.fromkeys(("image", "chat", "ingress"), "2560Mi"),
 }
-"""The memory of each Deployment that has the node of its name to itself."""
-_ON_ANY_WORKER: Final = {"ai-worker": 2, "storage-worker": 2}
-"""The replicas of each Deployment that selects no node. They work off queues, and so have no Service."""
-_WITH_DATA: Final = ("postgresql", "redis-1", "redis-2", "redis-3", "rabbitmq", "monitoring", "logging")
-"""StatefulSets with a volume on the disk of the node of their name."""
-PODS: Final = len(_ON_OWN_NODE) + sum(_ON_ANY_WORKER.values()) + len(_WITH_DATA)
+"""The Deployments that have one replica on a node of their own, with their memory requests."""
+_REPLICAS_BY_QUEUE_WORKER: Final = {"ai-worker": 2, "storage-worker": 2}
+"""The Deployments that run on any untainted node. They consume queues, and so have no Service."""
+_STATEFULSETS: Final = ("postgresql", "redis-1", "redis-2", "redis-3", "rabbitmq", "monitoring", "logging")
+"""Each has one replica on a node of its own, with a local volume there."""
+POD_COUNT: Final = len(_MEMORY_BY_DEDICATED_DEPLOYMENT) + sum(_REPLICAS_BY_QUEUE_WORKER.values()) + len(_STATEFULSETS)
 
 
-def create_services(api: KubeApi) -> None:
-    """Create the namespace with all its workloads, Services and volumes. The nodes must be there already."""
+def create_workloads(api: KubeApi) -> None:
+    """Create the namespace with all its workloads, Services and volumes. The nodes must have joined already."""
     api.create(api_paths.namespaces(), {"metadata": {"name": NAMESPACE}})
-    for path, manifest in _objects():
+    for path, manifest in _manifests():
         api.create(path, manifest)
-    for name in _WITH_DATA:
+    # The sandbox has no controller that would bind the volumes.
+    for name in _STATEFULSETS:
         for path in (api_paths.persistent_volumes(name), api_paths.persistent_volume_claims(NAMESPACE, name)):
             api.merge_patch(api_paths.status(path), {"status": {"phase": "Bound"}})
 
 
-def _objects() -> Iterator[tuple[str, Manifest]]:
-    """Yield each object with the path of its collection."""
-    for name, memory in _ON_OWN_NODE.items():
-        yield f"{_APPS}/deployments", _workload(name, 1, memory, _in_domain(name))
-        yield _service(name)
-    for name, replicas in _ON_ANY_WORKER.items():
-        yield f"{_APPS}/deployments", _workload(name, replicas, "300Mi", {})
-    for name in _WITH_DATA:
-        about, size = {"metadata": {"name": name}}, {"storage": "10Gi"}
-        common = {"accessModes": ["ReadWriteOnce"], "storageClassName": "local"}
-        term = {"matchExpressions": [{"key": names.HOSTNAME, "operator": "In", "values": [name]}]}
-        volume = {
-            "capacity": size,
-            "local": {"path": f"/data/{name}"},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
-            "claimRef": {"namespace": NAMESPACE, "name": name},
+def _manifests() -> Iterator[tuple[str, Manifest]]:
+    """Yield the API path to post each object to, and the object."""
+    for name, memory in _MEMORY_BY_DEDICATED_DEPLOYMENT.items():
+        yield _DEPLOYMENTS_PATH, _workload(name, replicas=1, memory=memory, pod_spec=_on_dedicated_node(name))
+        yield _SERVICES_PATH, _service(name)
+
+    for name, replicas in _REPLICAS_BY_QUEUE_WORKER.items():
+        yield _DEPLOYMENTS_PATH, _workload(name, replicas=replicas, memory="300Mi", pod_spec={})
+
+    for name in _STATEFULSETS:
+        yield api_paths.persistent_volumes(), _local_volume(name)
+        yield api_paths.persistent_volume_claims(NAMESPACE), _bound_volume_claim(name)
+        pod_spec = _on_dedicated_node(name) | {
+            "nodeName": name,  # the sandbox's scheduler knows nothing of volumes
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}],
         }
-        yield api_paths.persistent_volumes(), about | {"spec": common | volume}
-        claim = {"resources": {"requests": size}, "volumeName": name}
-        bound = {"name": name, "annotations": {"pv.kubernetes.io/bind-completed": "yes"}}
-        yield api_paths.persistent_volume_claims(NAMESPACE), {"metadata": bound, "spec": common | claim}
-        # The sandbox's scheduler knows nothing of volumes, so these pods name their node.
-        pod = {"nodeName": name, "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]}
-        yield f"{_APPS}/statefulsets", _workload(name, 1, "2560Mi", _in_domain(name) | pod)
-        yield _service(name)
+        yield _STATEFULSETS_PATH, _workload(name, replicas=1, memory="2560Mi", pod_spec=pod_spec)
+        yield _SERVICES_PATH, _service(name)
 
 
-def _service(name: str) -> tuple[str, Manifest]:
-    spec = {"selector": {"app": name}, "ports": [{"port": 80, "targetPort": _PORT}]}
-    return f"/api/v1/namespaces/{NAMESPACE}/services", {"metadata": {"name": name}, "spec": spec}
+def _local_volume(name: str) -> Manifest:
+    """Return a PersistentVolume on the disk of the node ``name``, reserved for the PVC of the same name."""
+    node_term = {"matchExpressions": [{"key": names.HOSTNAME, "operator": "In", "values": [name]}]}
+    spec = {
+        "accessModes": ["ReadWriteOnce"],
+        "storageClassName": "local",
+        "capacity": {"storage": _VOLUME_SIZE},
+        "local": {"path": f"/data/{name}"},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [node_term]}},
+        "claimRef": {"namespace": NAMESPACE, "name": name},
+    }
+    return {"metadata": {"name": name}, "spec": spec}
 
 
-def _in_domain(name: str) -> Manifest:
-    """Return the fields of a pod's spec that put it on the nodes that are labelled and tainted for it."""
-    return {"nodeSelector": {"domain": name}, "tolerations": [{"key": "domain", "value": name, "effect": "NoSchedule"}]}
+def _bound_volume_claim(name: str) -> Manifest:
+    metadata = {"name": name, "annotations": {"pv.kubernetes.io/bind-completed": "yes"}}
+    spec = {
+        "accessModes": ["ReadWriteOnce"],
+        "storageClassName": "local",
+        "resources": {"requests": {"storage": _VOLUME_SIZE}},
+        "volumeName": name,
+    }
+    return {"metadata": metadata, "spec": spec}
 
 
-def _workload(name: str, replicas: int, memory: str, pod: Manifest) -> Manifest:
-    requests = {"cpu": "250m", "memory": memory}
-    container = {"name": name, "image": f"registry.example/{name}", "resources": {"requests": requests}}
-    container["readinessProbe"] = {"tcpSocket": {"port": _PORT}}
-    template = {"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]} | pod}
+def _service(name: str) -> Manifest:
+    spec = {"selector": {"app": name}, "ports": [{"port": 80, "targetPort": _CONTAINER_PORT}]}
+    return {"metadata": {"name": name}, "spec": spec}
+
+
+def _on_dedicated_node(name: str) -> Manifest:
+    """Return the fields of a pod's spec that put it on the node that is labeled and tainted for it."""
+    return {
+        "nodeSelector": {"domain": name},
+        "tolerations": [{"key": "domain", "value": name, "effect": "NoSchedule"}],
+    }
+
+
+def _workload(name: str, *, replicas: int, memory: str, pod_spec: Manifest) -> Manifest:
+    """Return a manifest that serves as a Deployment or a StatefulSet. ``pod_spec`` has further fields of its pods."""
+    container = {
+        "name": name,
+        "image": f"registry.example/{name}",
+        "resources": {"requests": {"cpu": "250m", "memory": memory}},
+        "readinessProbe": {"tcpSocket": {"port": _CONTAINER_PORT}},
+    }
+    template = {"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]} | pod_spec}
     spec = {"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": template}
     return {"metadata": {"name": name}, "spec": spec}

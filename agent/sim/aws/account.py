@@ -1,6 +1,16 @@
-"""The simulated account: its plan, vCPU quotas, spot role, Reserved Instances and Savings Plans."""
+"""Simulates the limits and discounts of an AWS account, which moto does not have.
 
-from collections.abc import Sequence
+A real launch can fail because of the account: it is on the Free plan, lacks the service-linked role for spot, or has
+used up a vCPU quota. And its Reserved Instances and Savings Plans change what an instance costs. Tests set all this by
+posting a ``SimulatedAccount`` to the admin path ``/_account``, so the field names below are JSON keys::
+
+    {"plan": "FREE", "quotas": {"Standard/spot": 4}}
+
+A *quota group* is a set of instance families with a capacity type, such as ``Standard/spot``. EC2 limits the vCPUs that
+run in each group.
+"""
+
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal
 
 import msgspec
@@ -8,115 +18,127 @@ import msgspec
 from agent.model.vcpu_quotas import quota_group
 from agent.sim.aws import moto_backends
 from agent.sim.aws.prices import on_demand
-from agent.sim.aws.query_protocol import AwsCall, AwsResponse, document, element, json_answer, json_error, numbered
+from agent.sim.aws.query_protocol import (
+    AwsCall,
+    AwsResponse,
+    Rejection,
+    element,
+    json_error,
+    json_response,
+    list_items,
+    text_elements,
+    xml_response,
+)
 
 SPOT_ROLE: Final = "AWSServiceRoleForEC2Spot"
-QUOTAS: Final = {"L-1216C47A": "Standard/on-demand", "L-34B43A08": "Standard/spot"}
-"""Maps each Service Quotas code to the quota group that it limits."""
-ALIVE: Final = {"pending", "running"}
-Refused = tuple[str, str]
+"""The service-linked role without which EC2 launches no spot instance."""
+_GROUP_BY_QUOTA_CODE: Final = {"L-1216C47A": "Standard/on-demand", "L-34B43A08": "Standard/spot"}
+"""The quotas that GetServiceQuota knows here."""
+_STATES_THAT_USE_QUOTA: Final = {"pending", "running"}
 
-PLAN_SHARE: Final = 0.5
+_SAVINGS_PLAN_PRICE_FRACTION: Final = 0.5
 """A Savings Plan's rate, as a fraction of the on-demand price."""
-_PAGE: Final = 200
-"""Items per page. AWS, too, may return fewer items than were requested."""
+_PAGE_SIZE: Final = 200
+"""It applies whatever the caller requests. AWS, too, may return fewer items than were requested."""
 _PRODUCTS: Final = (("Linux/UNIX", "shared", 1), ("Windows", "shared", 2), ("Linux/UNIX", "dedicated", 3))
-"""Product, tenancy and a multiple of the rate. The rates differ so that a caller's missing filter is noticed."""
+"""Platform, tenancy and a multiplier of the rate. The rates differ so that tests notice a caller's missing filter."""
 
 
 class SimulatedCommitments(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
-    """The account's Reserved Instances and Savings Plans, set through ``/_account`` with AWS's own field names."""
+    """The account's Reserved Instances and Savings Plans. Each has the field names of AWS's own response."""
 
     reserved_instances: list[dict[str, str]] = []
     savings_plans: list[dict[str, str]] = []
     rates_in_capitals: bool = False
-    """Whether rates spell platform and tenancy in capitals. AWS does not document their spelling."""
+    """Whether rates spell platform and tenancy in upper case. AWS does not document their spelling."""
 
-    def answer(self, call: AwsCall, region: str) -> AwsResponse:
-        """Answer DescribeReservedInstances, DescribeSavingsPlans or DescribeSavingsPlanRates."""
+    def describe(self, call: AwsCall, region: str) -> AwsResponse:
+        """Handle DescribeReservedInstances, DescribeSavingsPlans or DescribeSavingsPlanRates."""
         if call.action == "DescribeReservedInstances":
             return self._describe_reserved_instances(call)
-        return (
-            self._describe_plans(call) if call.action == "DescribeSavingsPlans" else self._describe_rates(call, region)
-        )
+        if call.action == "DescribeSavingsPlans":
+            return self._describe_savings_plans(call)
+        return self._describe_rates(call, region)
 
     def _describe_reserved_instances(self, call: AwsCall) -> AwsResponse:
-        """Answer DescribeReservedInstances, applying its state filter."""
-        states = [f["Value.1"] for f in numbered(call.form, "Filter") if f["Name"] == "state"]
+        # Only the filter on state is supported, and only its first value.
+        filters = list_items(call.form, "Filter")
+        states = [ec2_filter["Value.1"] for ec2_filter in filters if ec2_filter["Name"] == "state"]
         items = [
-            element("item", *(element(name, text=value) for name, value in item.items()))
-            for item in self.reserved_instances
-            if not states or item["state"] in states
+            element("item", *text_elements(reservation))
+            for reservation in self.reserved_instances
+            if not states or reservation["state"] in states
         ]
-        return document(call.action, element("reservedInstancesSet", *items))
+        return xml_response(call.action, element("reservedInstancesSet", *items))
 
-    def _describe_plans(self, call: AwsCall) -> AwsResponse:
+    def _describe_savings_plans(self, call: AwsCall) -> AwsResponse:
         states = call.json.get("states")
-        return _page(call, "savingsPlans", [p for p in self.savings_plans if not states or p["state"] in states])
+        plans = [plan for plan in self.savings_plans if not states or plan["state"] in states]
+        return _page_of(call, "savingsPlans", plans)
 
     def _describe_rates(self, call: AwsCall, region: str) -> AwsResponse:
-        """Answer DescribeSavingsPlanRates with one page of rates. A Compute plan lists only those of ``region``."""
-        plan = next((p for p in self.savings_plans if p["savingsPlanId"] == call.json["savingsPlanId"]), None)
+        """Return one page of a plan's rates: one rate for each instance type that it covers and each product."""
+        plan = next((plan for plan in self.savings_plans if plan["savingsPlanId"] == call.json["savingsPlanId"]), None)
         if plan is None:
             return json_error("ResourceNotFoundException", "The Savings Plan was not found", 404)
-        filters = {f["name"]: f["values"] for f in call.json.get("filters", ())}
+        filters = {rate_filter["name"]: rate_filter["values"] for rate_filter in call.json.get("filters", ())}
+
+        # A Compute plan has neither a family nor a region. It covers all families, and is listed for ``region`` only.
+        plan_region = plan.get("region", region)
         rates = []
-        for name, price in on_demand(region).items():
-            for product, tenancy, multiple in _PRODUCTS:
-                about = {"region": plan.get("region", region), "productDescription": product, "tenancy": tenancy}
-                if self.rates_in_capitals:
-                    about |= {"productDescription": product.upper(), "tenancy": tenancy.upper()}
-                about["instanceType"] = name
-                family = name.partition(".")[0]
-                if plan.get("ec2InstanceFamily", family) == family and all(
-                    value in filters.get(key, [value]) for key, value in about.items()
-                ):
-                    properties = [{"name": key, "value": value} for key, value in about.items()]
-                    rates.append({"rate": f"{multiple * PLAN_SHARE * price / 1e9:.6f}", "properties": properties})
-        return _page(call, "searchResults", rates)
+        for instance_type, price_nano_usd in on_demand(region).items():
+            family = instance_type.partition(".")[0]
+            if plan.get("ec2InstanceFamily", family) != family:
+                continue
+            for platform, tenancy, multiplier in _PRODUCTS:
+                properties = {
+                    "region": plan_region,
+                    "productDescription": platform.upper() if self.rates_in_capitals else platform,
+                    "tenancy": tenancy.upper() if self.rates_in_capitals else tenancy,
+                    "instanceType": instance_type,
+                }
+                if _passes_filters(properties, filters):
+                    hourly_usd = multiplier * _SAVINGS_PLAN_PRICE_FRACTION * price_nano_usd / 1e9
+                    rates.append(_rate_json(hourly_usd, properties))
+        return _page_of(call, "searchResults", rates)
 
 
 class SimulatedAccount(msgspec.Struct, forbid_unknown_fields=True):
-    """The plan, quotas and commitments of the simulated account, set through ``/_account``.
-
-    A new account on AWS has 5 vCPUs for the Standard families, and none for some others.
-    """
+    """The settings of the account. The defaults restrict almost nothing."""
 
     plan: Literal["FREE", "PAID"] = "PAID"
     vcpus: int = 1024
-    """The default vCPU quota of each group of families, separately for on-demand and spot."""
+    """The quota of each group that is not in ``quotas``. A new real account has 5 for Standard, and 0 for some."""
     quotas: dict[str, int] = {}
-    """Quotas that differ from the default, by group, such as ``Standard/spot``."""
+    """The vCPU quotas that differ from ``vcpus``, by quota group."""
     ebs_key: str = ""
-    """The ID of its default KMS key for EBS. Empty: the key that AWS manages, which everybody may use."""
+    """The ID of the default KMS key for EBS. Empty means the key that AWS manages, which everybody may use."""
     commitments: SimulatedCommitments = msgspec.field(default_factory=SimulatedCommitments)
     service_control_policies: list[dict[str, Any]] = []
-    """The policies of its organization, which hold for all roles that have policies. Empty: it is in none."""
+    """The policies of the account's organization, if it is in one. They bind only roles that have policies."""
 
-    def quota(self, group: str) -> int:
-        """Return how many vCPUs may run in a quota group."""
+    def vcpu_quota(self, group: str) -> int:
         return self.quotas.get(group, self.vcpus)
 
-    def refusal(self, region: str, name: str, kind: str, count: int) -> Refused | None:
-        """Return EC2's error code and message if the account may not launch these instances, else None.
-
-        ``name`` is their instance type and ``kind`` their capacity type.
-        """
-        if self.plan == "FREE" and not moto_backends.free_tier(name):
+    def check_launch(self, region: str, instance_type: str, capacity_type: str, count: int) -> Rejection | None:
+        """Return EC2's error if the account may not launch ``count`` more such instances, else None."""
+        if self.plan == "FREE" and not moto_backends.is_free_tier_eligible(instance_type):
             message = (
                 "The specified instance type is not eligible for Free Tier. For a list of Free Tier instance types, "
                 "run 'describe-instance-types' with the filter 'free-tier-eligible=true'."
             )
             return "InvalidParameterCombination", message
-        if kind == "spot" and SPOT_ROLE not in {role.name for role in moto_backends.iam().get_roles()}:
+
+        is_spot = capacity_type == "spot"
+        if is_spot and SPOT_ROLE not in moto_backends.role_names():
             message = "The provided credentials may not create the service-linked role for EC2 Spot Instances."
             return "AuthFailure.ServiceLinkedRoleCreationNotPermitted", message
-        bought = "spot" if kind == "spot" else "on-demand"
-        group = f"{quota_group(name, bought)}/{bought}"
-        limit = self.quota(group)
-        if _vcpus_in_use(region, group) + count * moto_backends.vcpus(name) <= limit:
+
+        group = _quota_group_of(instance_type, is_spot=is_spot)
+        limit = self.vcpu_quota(group)
+        if _vcpus_in_use(region, group) + count * moto_backends.vcpu_count(instance_type) <= limit:
             return None
-        if bought == "spot":
+        if is_spot:
             return "MaxSpotInstanceCountExceeded", "Max spot instance count exceeded"
         message = (
             f"You have requested more vCPU capacity than your current vCPU limit of {limit} allows for the instance "
@@ -124,30 +146,49 @@ class SimulatedAccount(msgspec.Struct, forbid_unknown_fields=True):
         )
         return "VcpuLimitExceeded", message
 
-    def described_plan(self, _: AwsCall) -> AwsResponse:
-        """Answer GetAccountPlanState."""
-        return json_answer({"accountId": "123456789012", "accountPlanType": self.plan, "accountPlanStatus": "ACTIVE"})
+    def get_account_plan_state(self) -> AwsResponse:
+        return json_response({"accountId": "123456789012", "accountPlanType": self.plan, "accountPlanStatus": "ACTIVE"})
 
-    def described_quota(self, call: AwsCall) -> AwsResponse:
-        """Answer GetServiceQuota."""
-        group = QUOTAS.get(call.json.get("QuotaCode", ""))
+    def get_service_quota(self, call: AwsCall) -> AwsResponse:
+        group = _GROUP_BY_QUOTA_CODE.get(call.json.get("QuotaCode", ""))
         if group is None:
             return json_error("NoSuchResourceException", "The request failed because the quota does not exist")
-        quota: dict[str, Any] = {"ServiceCode": "ec2", "QuotaCode": call.json["QuotaCode"], "Value": self.quota(group)}
-        return json_answer({"Quota": quota})
+        quota = {"ServiceCode": "ec2", "QuotaCode": call.json["QuotaCode"], "Value": self.vcpu_quota(group)}
+        return json_response({"Quota": quota})
+
+
+def _quota_group_of(instance_type: str, *, is_spot: bool) -> str:
+    """Return a name such as ``Standard/spot``. Instances in capacity reservations count as on-demand."""
+    capacity_type = "spot" if is_spot else "on-demand"
+    return f"{quota_group(instance_type, capacity_type)}/{capacity_type}"
 
 
 def _vcpus_in_use(region: str, group: str) -> int:
-    """Return how many vCPUs of a quota group are in use."""
-    found = ((i.instance_type, "spot" if i.lifecycle == "spot" else "on-demand") for i in _live_instances(region))
-    return sum(moto_backends.vcpus(name) for name, kind in found if f"{quota_group(name, kind)}/{kind}" == group)
+    vcpus = 0
+    for instance in moto_backends.all_instances(region):
+        if instance.state not in _STATES_THAT_USE_QUOTA:
+            continue
+        if _quota_group_of(instance.instance_type, is_spot=instance.lifecycle == "spot") == group:
+            vcpus += moto_backends.vcpu_count(instance.instance_type)
+    return vcpus
 
 
-def _live_instances(region: str) -> list[Any]:
-    return [i for i in moto_backends.instances_of(region) if i.state in ALIVE]
+def _passes_filters(properties: Mapping[str, str], filters: Mapping[str, Sequence[str]]) -> bool:
+    return all(name not in filters or value in filters[name] for name, value in properties.items())
 
 
-def _page(call: AwsCall, key: str, items: Sequence[dict[str, Any]]) -> AwsResponse:
+def _rate_json(hourly_usd: float, properties: Mapping[str, str]) -> dict[str, Any]:
+    return {
+        "rate": f"{hourly_usd:.6f}",
+        "properties": [{"name": name, "value": value} for name, value in properties.items()],
+    }
+
+
+def _page_of(call: AwsCall, list_key: str, items: Sequence[dict[str, Any]]) -> AwsResponse:
+    """Return the requested page of ``items``, under ``list_key``. A page token is the index of its first item."""
     start = int(call.json.get("nextToken") or 0)
-    more = {"nextToken": str(start + _PAGE)} if start + _PAGE < len(items) else {}
-    return json_answer({key: items[start : start + _PAGE]} | more)
+    end = start + _PAGE_SIZE
+    body: dict[str, object] = {list_key: items[start:end]}
+    if end < len(items):
+        body["nextToken"] = str(end)
+    return json_response(body)

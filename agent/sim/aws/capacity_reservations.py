@@ -1,7 +1,11 @@
-"""Simulates capacity reservations, which moto lacks: how many instances they hold, and which run in them.
+"""Simulates EC2 capacity reservations, which moto lacks.
 
-As in EC2, an instance that targets a reservation runs there or not at all. One without a preference takes a place in
-an open reservation of its type and zone, if there is one. One with the preference ``none`` never does.
+Tests create reservations through the admin path ``/_reservations``. This module rejects the launches that a reservation
+cannot take, tracks which instance runs in which reservation, and adds that to EC2's responses. The rules are EC2's:
+
+* An instance that targets a reservation runs in it, or is not launched.
+* An on-demand instance without a target runs in an ``open`` reservation of its type and zone, if one has capacity.
+* An instance with the preference ``none`` never runs in a reservation.
 """
 
 from collections.abc import Iterable, Iterator
@@ -11,16 +15,35 @@ from xml.etree import ElementTree as ET
 import msgspec
 
 from agent.sim.aws import moto_backends
-from agent.sim.aws.query_protocol import AwsResponse, Form, document, element, local_name, numbered, query_error
+from agent.sim.aws.query_protocol import (
+    OK,
+    AwsResponse,
+    Form,
+    Rejection,
+    child_text,
+    descendants,
+    element,
+    filter_values,
+    list_items,
+    local_name,
+    parse_xml,
+    query_error,
+    text_elements,
+    with_xml_body,
+    xml_response,
+)
 
-OK = 200
-_SPECIFICATION: Final = "CapacityReservationSpecification."
-PREFERENCE: Final = f"{_SPECIFICATION}CapacityReservationPreference"
-TARGET: Final = f"{_SPECIFICATION}CapacityReservationTarget.CapacityReservationId"
-MARKET: Final = "InstanceMarketOptions.MarketType"
-BLOCK: Final = "capacity-block"
-INTERRUPTIBLE: Final = "interruptible-capacity-reservation"
-_FIELDS: Final = {
+# Parameters of RunInstances
+_SPECIFICATION_PREFIX: Final = "CapacityReservationSpecification."
+_PREFERENCE_PARAMETER: Final = f"{_SPECIFICATION_PREFIX}CapacityReservationPreference"
+TARGET_RESERVATION_PARAMETER: Final = f"{_SPECIFICATION_PREFIX}CapacityReservationTarget.CapacityReservationId"
+MARKET_TYPE_PARAMETER: Final = "InstanceMarketOptions.MarketType"
+
+# Values of the market type
+CAPACITY_BLOCK: Final = "capacity-block"
+INTERRUPTIBLE_RESERVATION: Final = "interruptible-capacity-reservation"
+
+_FIELD_BY_FILTER: Final = {
     "owner-id": "owner",
     "state": "state",
     "instance-match-criteria": "criteria",
@@ -31,19 +54,24 @@ _FIELDS: Final = {
 
 
 class Reservation(msgspec.Struct, rename="camel"):
-    """A capacity reservation, as tests define it."""
+    """A capacity reservation, as tests post it. The field names are JSON keys."""
 
     id: str
     type: str
+    """The instance type."""
     zone: str
     count: int
+    """The total number of instances that it can hold."""
     tags: dict[str, str] = {}
     owner: str = "123456789012"
     criteria: str = "targeted"
+    """EC2's InstanceMatchCriteria: ``targeted`` or ``open``."""
     state: str = "active"
     kind: str = "default"
+    """EC2's ReservationType: ``default`` or ``capacity-block``."""
     platform: str = "Linux/UNIX"
     end_date: str = ""
+    """Empty if it never ends. The date is only reported; the reservation does not expire by itself."""
     interruptible: bool = False
     launch_status: str = ""
     """Only reservations of UltraServers have a launch status."""
@@ -51,143 +79,175 @@ class Reservation(msgspec.Struct, rename="camel"):
     """The available count to report instead of the true one, because EC2's count can be slightly out of date."""
 
     @property
-    def market(self) -> str:
+    def market_type(self) -> str:
         """The market type that a launch into this reservation must specify; empty for an ordinary one."""
-        return BLOCK if self.kind == BLOCK else INTERRUPTIBLE if self.interruptible else ""
+        if self.kind == CAPACITY_BLOCK:
+            return CAPACITY_BLOCK
+        return INTERRUPTIBLE_RESERVATION if self.interruptible else ""
 
 
 class SimulatedReservations:
-    """The capacity reservations of a region. Every method is called with the layer's lock held."""
+    """The capacity reservations of a region. Not thread-safe: callers hold the lock of ``SimulatedAws``."""
 
     def __init__(self, region: str) -> None:
         self._region = region
-        self._reservations: dict[str, Reservation] = {}
-        self._reservation_of: dict[str, str] = {}
-        """The ID of the reservation that each instance runs in, by instance ID."""
-        self._specifications: dict[str, Form] = {}
-        """The CapacityReservationSpecification parameters that each instance was launched with, by instance ID."""
+        self._reservations_by_id: dict[str, Reservation] = {}
+        self._reservation_id_by_instance: dict[str, str] = {}
+        """Terminated instances stay in here; ``_available_count`` skips them."""
+        self._specification_by_instance: dict[str, Form] = {}
+        """The CapacityReservationSpecification parameters of every launched instance, even if it had none."""
 
-    def make(self, wanted: dict[str, Any]) -> None:
-        """Add a reservation, or replace the one with the same ID."""
-        made = msgspec.convert(wanted, Reservation)
-        self._reservations[made.id] = made
+    def put(self, request: dict[str, Any]) -> None:
+        """Add the ``Reservation`` in an admin request, or replace the one with the same ID."""
+        reservation = msgspec.convert(request, Reservation)
+        self._reservations_by_id[reservation.id] = reservation
 
     def clear(self) -> None:
-        """Forget all reservations and their instances."""
-        self._reservations.clear()
-        self._reservation_of.clear()
-        self._specifications.clear()
+        self._reservations_by_id.clear()
+        self._reservation_id_by_instance.clear()
+        self._specification_by_instance.clear()
 
-    def refusal(self, form: Form) -> tuple[str, str] | None:
-        """Return EC2's error code and message if the launch's target reservation cannot take it, else None."""
-        name = form.get(TARGET, "")
-        if not name:
+    def check_launch(self, form: Form) -> Rejection | None:
+        """Return EC2's error if a RunInstances request targets a reservation that cannot take it, else None."""
+        reservation_id = form.get(TARGET_RESERVATION_PARAMETER, "")
+        if not reservation_id:
             return None
-        made = self._reservations.get(name)
-        if made is None:
-            return "InvalidCapacityReservationId.NotFound", f"The capacity reservation '{name}' does not exist"
-        if (form.get("InstanceType"), form.get("Placement.AvailabilityZone", made.zone)) != (made.type, made.zone):
+        reservation = self._reservations_by_id.get(reservation_id)
+        if reservation is None:
+            return _not_found(reservation_id)
+
+        zone = form.get("Placement.AvailabilityZone", reservation.zone)
+        if form.get("InstanceType") != reservation.type or zone != reservation.zone:
             message = "The specified capacity reservation does not match the instance type and Availability Zone."
             return "InvalidParameterCombination", message
-        if form.get(MARKET, "") != made.market:
+        if form.get(MARKET_TYPE_PARAMETER, "") != reservation.market_type:
             message = "The market type (purchasing) option is not valid. Choose a different market type and try again."
             return "InvalidParameterValue", message
-        if made.state != "active" or self._available_count(made) < int(form.get("MaxCount", "1")):
-            code = "InsufficientInstanceCapacity" if made.kind == BLOCK else "ReservationCapacityExceeded"
-            return code, f"The capacity reservation '{name}' has no capacity left."
+        if reservation.state != "active" or self._available_count(reservation) < int(form.get("MaxCount", "1")):
+            is_block = reservation.kind == CAPACITY_BLOCK
+            code = "InsufficientInstanceCapacity" if is_block else "ReservationCapacityExceeded"
+            return code, f"The capacity reservation '{reservation_id}' has no capacity left."
         return None
 
-    def launched(self, instances: Iterable[str], form: Form) -> None:
-        """Record new instances in the reservation that their launch targets, or else in a matching open one, if any."""
-        for instance in instances:
-            self._specifications[instance] = {k: v for k, v in form.items() if k.startswith(_SPECIFICATION)}
-            name = form.get(TARGET) or self._matching_open_reservation(instance, form.get(PREFERENCE, "open"))
-            if name:
-                self._reservation_of[instance] = name
+    def record_launch(self, instance_ids: Iterable[str], form: Form) -> None:
+        """Put new instances into the reservation that their launch targets, or else into a matching open one.
 
-    def described(self, form: Form) -> AwsResponse:
-        """Answer DescribeCapacityReservations with all reservations that match its IDs and filters, unpaged."""
-        wanted = [v for k, v in sorted(form.items()) if k.startswith("CapacityReservationId.")]
-        if unknown := [name for name in wanted if name not in self._reservations]:
-            message = f"The capacity reservation '{unknown[0]}' does not exist"
-            return query_error("InvalidCapacityReservationId.NotFound", message)
-        filters = {f.get("Name", ""): _filter_values(f) for f in numbered(form, "Filter")}
-        found = (
-            made
-            for name, made in sorted(self._reservations.items())
-            if (not wanted or name in wanted) and all(_passes_filter(made, *one) for one in filters.items())
-        )
-        items = (self._reservation_item(made) for made in found)
-        return document("DescribeCapacityReservations", element("capacityReservationSet", *items))
+        The instances must exist in moto, and the request must have passed ``check_launch``.
+        """
+        specification = {key: value for key, value in form.items() if key.startswith(_SPECIFICATION_PREFIX)}
+        target_id = form.get(TARGET_RESERVATION_PARAMETER)
+        preference = form.get(_PREFERENCE_PARAMETER, "open")
+        for instance_id in instance_ids:
+            self._specification_by_instance[instance_id] = specification
+            reservation_id = target_id or self._find_open_reservation(instance_id, preference)
+            if reservation_id:
+                self._reservation_id_by_instance[instance_id] = reservation_id
 
-    def shown(self, answer: AwsResponse) -> AwsResponse:
-        """Return a DescribeInstances answer with each instance's requested and actual reservation added."""
-        if answer.status != OK or not self._specifications:
-            return answer
-        root = ET.fromstring(answer.body)  # noqa: S314 - moto's own XML
-        for item in (e for e in root.iter() if local_name(e) == "item"):
-            instance = next((c.text or "" for c in item if local_name(c) == "instanceId"), "")
-            if instance in self._specifications and any(local_name(c) == "imageId" for c in item):
-                item.extend(self._instance_elements(instance))
-        return AwsResponse(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
+    def describe(self, form: Form) -> AwsResponse:
+        """Handle DescribeCapacityReservations. The response has all matches, and the server cuts it into pages."""
+        requested_ids = [value for key, value in sorted(form.items()) if key.startswith("CapacityReservationId.")]
+        for reservation_id in requested_ids:
+            if reservation_id not in self._reservations_by_id:
+                return query_error(*_not_found(reservation_id))
 
-    def _instance_elements(self, instance: str) -> Iterator[ET.Element]:
-        """Yield the XML elements for an instance's reservation specification, and for its active reservation if any."""
-        asked = self._specifications[instance]
-        target = [element("capacityReservationId", text=asked[TARGET])] if TARGET in asked else []
-        yield element(
-            "capacityReservationSpecification",
-            element("capacityReservationPreference", text=asked.get(PREFERENCE, "open")),
-            *([element("capacityReservationTarget", *target)] if target else []),
-        )
-        if (name := self._reservation_of.get(instance)) and self._reservations[name].state == "active":
-            yield element("capacityReservationId", text=name)
+        filters = {ec2_filter.get("Name", ""): filter_values(ec2_filter) for ec2_filter in list_items(form, "Filter")}
+        items = []
+        for reservation_id, reservation in sorted(self._reservations_by_id.items()):
+            if requested_ids and reservation_id not in requested_ids:
+                continue
+            if all(_passes_filter(reservation, name, values) for name, values in filters.items()):
+                items.append(self._reservation_item(reservation))
+        return xml_response("DescribeCapacityReservations", element("capacityReservationSet", *items))
 
-    def _matching_open_reservation(self, instance: str, preference: str) -> str:
-        """Return the ID of an open reservation that an instance without a target falls into, or an empty string."""
-        found = next(i for i in moto_backends.instances_of(self._region) if i.id == instance)
-        if preference != "open" or found.lifecycle == "spot":
+    def with_reservations(self, response: AwsResponse) -> AwsResponse:
+        """Return a DescribeInstances response with each instance's requested and actual reservation added."""
+        if response.status != OK or not self._specification_by_instance:
+            return response
+        root = parse_xml(response)
+        for item in descendants(root, "item"):
+            instance_id = child_text(item, "instanceId")
+            # Every list in the response consists of <item> elements. Only those of instances have an imageId.
+            if instance_id in self._specification_by_instance and any(local_name(child) == "imageId" for child in item):
+                item.extend(self._instance_elements(instance_id))
+        return with_xml_body(response, root)
+
+    def _instance_elements(self, instance_id: str) -> Iterator[ET.Element]:
+        """Yield the XML for what the instance's launch requested, and for the active reservation that it runs in."""
+        specification = self._specification_by_instance[instance_id]
+        fields = [element("capacityReservationPreference", text=specification.get(_PREFERENCE_PARAMETER, "open"))]
+        if TARGET_RESERVATION_PARAMETER in specification:
+            target_id = element("capacityReservationId", text=specification[TARGET_RESERVATION_PARAMETER])
+            fields.append(element("capacityReservationTarget", target_id))
+        yield element("capacityReservationSpecification", *fields)
+
+        reservation_id = self._reservation_id_by_instance.get(instance_id)
+        if reservation_id and self._reservations_by_id[reservation_id].state == "active":
+            yield element("capacityReservationId", text=reservation_id)
+
+    def _find_open_reservation(self, instance_id: str, preference: str) -> str:
+        """Return the ID of the open reservation that takes an instance without a target, or "" if none does."""
+        instance = moto_backends.find_instance(self._region, instance_id)
+        assert instance is not None
+        if preference != "open" or instance.lifecycle == "spot":
             return ""
-        place = (found.instance_type, found.placement.zone)
-        fitting = (m for m in self._reservations.values() if m.criteria == "open" and (m.type, m.zone) == place)
-        return next((m.id for m in fitting if m.state == "active" and self._available_count(m) > 0), "")
+        for reservation in self._reservations_by_id.values():
+            is_open = reservation.criteria == "open" and reservation.state == "active"
+            matches = reservation.type == instance.instance_type and reservation.zone == instance.placement.zone
+            if is_open and matches and self._available_count(reservation) > 0:
+                return reservation.id
+        return ""
 
-    def _available_count(self, made: Reservation) -> int:
-        states = {i.id: i.state for i in moto_backends.instances_of(self._region)}
-        live = {i for i, state in states.items() if state not in {"shutting-down", "terminated"}}
-        return made.count - sum(name == made.id and i in live for i, name in self._reservation_of.items())
-
-    def _reservation_item(self, made: Reservation) -> ET.Element:
-        """Return a reservation as an XML item of DescribeCapacityReservations."""
-        fields = {
-            "capacityReservationId": made.id,
-            "ownerId": made.owner,
-            "instanceType": made.type,
-            "instancePlatform": made.platform,
-            "availabilityZone": made.zone,
-            "tenancy": "default",
-            "totalInstanceCount": str(made.count),
-            "availableInstanceCount": str(max(self._available_count(made), 0) if made.shown is None else made.shown),
-            "state": made.state,
-            "instanceMatchCriteria": made.criteria,
-            "endDateType": "limited" if made.end_date else "unlimited",
-            "endDate": made.end_date,
-            "reservationType": made.kind,
-            "interruptible": "true" if made.interruptible else "false",
-            "launchStatus": made.launch_status,
+    def _available_count(self, reservation: Reservation) -> int:
+        """Return how many more instances fit. It is negative if a test has shrunk the reservation below its use."""
+        live_ids = {
+            instance.id
+            for instance in moto_backends.all_instances(self._region)
+            if instance.state not in {"shutting-down", "terminated"}
         }
-        tags = (element("item", element("key", text=k), element("value", text=v)) for k, v in made.tags.items())
-        return element("item", *(element(k, text=v) for k, v in fields.items() if v), element("tagSet", *tags))
+        used_count = sum(
+            reservation_id == reservation.id and instance_id in live_ids
+            for instance_id, reservation_id in self._reservation_id_by_instance.items()
+        )
+        return reservation.count - used_count
+
+    def _reservation_item(self, reservation: Reservation) -> ET.Element:
+        """Return a reservation as an XML item of DescribeCapacityReservations. Empty fields are left out."""
+        available_count = reservation.shown
+        if available_count is None:
+            available_count = max(self._available_count(reservation), 0)
+        fields = {
+            "capacityReservationId": reservation.id,
+            "ownerId": reservation.owner,
+            "instanceType": reservation.type,
+            "instancePlatform": reservation.platform,
+            "availabilityZone": reservation.zone,
+            "tenancy": "default",
+            "totalInstanceCount": str(reservation.count),
+            "availableInstanceCount": str(available_count),
+            "state": reservation.state,
+            "instanceMatchCriteria": reservation.criteria,
+            "endDateType": "limited" if reservation.end_date else "unlimited",
+            "endDate": reservation.end_date,
+            "reservationType": reservation.kind,
+            "interruptible": "true" if reservation.interruptible else "false",
+            "launchStatus": reservation.launch_status,
+        }
+        set_fields = {name: value for name, value in fields.items() if value}
+        tags = [
+            element("item", element("key", text=key), element("value", text=value))
+            for key, value in reservation.tags.items()
+        ]
+        return element("item", *text_elements(set_fields), element("tagSet", *tags))
 
 
-def _filter_values(form: Form) -> set[str]:
-    return {v for k, v in form.items() if k.startswith("Value.")}
+def _not_found(reservation_id: str) -> Rejection:
+    return "InvalidCapacityReservationId.NotFound", f"The capacity reservation '{reservation_id}' does not exist"
 
 
-def _passes_filter(made: Reservation, name: str, values: set[str]) -> bool:
-    """Return whether a reservation passes the filter with this name and these values."""
+def _passes_filter(reservation: Reservation, name: str, values: set[str]) -> bool:
+    """Return whether the reservation passes one filter. Raises ``KeyError`` for a filter that is not simulated."""
     if name == "tag-key":
-        return bool(values & made.tags.keys())
+        return bool(values & reservation.tags.keys())
     if name.startswith("tag:"):
-        return made.tags.get(name.removeprefix("tag:")) in values
-    return getattr(made, _FIELDS[name]) in values
+        return reservation.tags.get(name.removeprefix("tag:")) in values
+    return getattr(reservation, _FIELD_BY_FILTER[name]) in values

@@ -1,35 +1,40 @@
-"""Simulates CreateFleet of type instant by means of RunInstances.
+"""Simulates CreateFleet of type ``instant``, with which Joinery launches every node.
 
-Moto's own CreateFleet drops security groups, profile, metadata options, disks and the client token, always takes the
-first override and never lacks capacity. Here the launch template's data and each override become a RunInstances
-request. They are tried in the order of the allocation strategy, and those that fail are listed among the errors.
+Moto's own CreateFleet drops the security groups, instance profile, metadata options, volumes and client token. It
+always takes the first override, and never lacks capacity. So this module replaces it.
+
+Each override (an instance type in a subnet) is merged with the launch template's data into a RunInstances request. The
+requests are tried in the order of the allocation strategy until one succeeds. As in EC2, the overrides that failed are
+listed in a successful response. A fleet launches at most one instance here, whatever its target capacity.
 """
 
 import time
 import uuid
 from collections.abc import Callable
+from typing import Final
 from xml.etree import ElementTree as ET
 
 from agent.sim.aws import moto_backends
-from agent.sim.aws.capacity_reservations import BLOCK, INTERRUPTIBLE, MARKET
+from agent.sim.aws.capacity_reservations import CAPACITY_BLOCK, INTERRUPTIBLE_RESERVATION, MARKET_TYPE_PARAMETER
+from agent.sim.aws.client_tokens import CallResult
 from agent.sim.aws.instance_states import Delays
 from agent.sim.aws.prices import price
 from agent.sim.aws.query_protocol import (
+    OK,
     AwsCall,
     AwsResponse,
     Form,
-    document,
     element,
     first_text,
-    numbered,
+    list_items,
     query_error,
+    xml_response,
 )
 from agent.sim.aws.run_instances import InstanceLauncher
 
-OK = 200
-_CODES = {"Unsupported": "InvalidFleetConfiguration"}
-"""Maps an error code of RunInstances to the one that CreateFleet uses instead."""
-_NAMED_ONCE = {
+_FLEET_CODE_BY_RUN_INSTANCES_CODE: Final = {"Unsupported": "InvalidFleetConfiguration"}
+"""The errors for which CreateFleet has a different code than RunInstances."""
+_CODES_REPORTED_ONCE: Final = {
     "AuthFailure.ServiceLinkedRoleCreationNotPermitted",
     "Blocked",
     "InternalError",
@@ -39,12 +44,18 @@ _NAMED_ONCE = {
     "UnauthorizedOperation",
     "VcpuLimitExceeded",
 }
-"""Causes that do not lie in one offering. EC2 is known to name throttling only once; for the others it is assumed."""
-_SEE_OTHER_ERROR = ("UnfulfillableCapacity", "Not launched; review errors of the other overrides.")
-_DATA = "LaunchTemplateData."
-_MARKETS = {BLOCK: BLOCK, "reserved-capacity": INTERRUPTIBLE}
-"""The market type that the launch template must have, by the fleet's capacity type."""
-_STRATEGIES = {
+"""Errors that are not specific to one override. Only the first override gets the code, the rest ``_SEE_OTHER_ERROR``.
+
+EC2 is known to do this for throttling. For the others it is assumed.
+"""
+_SEE_OTHER_ERROR: Final = ("UnfulfillableCapacity", "Not launched; review errors of the other overrides.")
+
+_TEMPLATE_DATA_PREFIX: Final = "LaunchTemplateData."
+_SUPPORTED_TEMPLATE_VERSIONS: Final = {"1", "$Latest", "$Default"}
+"""Only a template's first version is recorded."""
+_REQUIRED_MARKET_TYPE: Final = {CAPACITY_BLOCK: CAPACITY_BLOCK, "reserved-capacity": INTERRUPTIBLE_RESERVATION}
+"""The market type that the launch template must have, by the fleet's capacity type. For the others it has none."""
+_ALLOCATION_STRATEGIES: Final = {
     "OnDemandOptions": {"lowest-price", "prioritized"},
     "SpotOptions": {
         "lowest-price",
@@ -54,138 +65,7 @@ _STRATEGIES = {
         "price-capacity-optimized",
     },
 }
-
-
-class SimulatedFleets:
-    """Simulates CreateFleet, and keeps the data of the launch templates that it needs."""
-
-    def __init__(self, launches: InstanceLauncher, region: str, delays: Callable[[], Delays]) -> None:
-        self._launches = launches
-        self._region = region
-        self._delays = delays
-        self._templates: dict[str, Form] = {}
-        """The data of each launch template as RunInstances parameters, by template ID."""
-        self._created_at: dict[str, float] = {}
-
-    def created_template(self, call: AwsCall, answer: AwsResponse) -> None:
-        """Record a launch template's data and creation time, if moto created it successfully."""
-        if answer.status == OK:
-            data = {k.removeprefix(_DATA): v for k, v in call.form.items() if k.startswith(_DATA)}
-            template_id = first_text(answer, "launchTemplateId")
-            self._templates[template_id], self._created_at[template_id] = data, time.monotonic()
-
-    def data(self, template_id: str) -> Form:
-        """Return a launch template's data as RunInstances parameters; empty for an unknown template."""
-        return self._templates.get(template_id, {})
-
-    def clear(self) -> None:
-        """Forget all launch templates."""
-        self._templates.clear()
-
-    def create(self, call: AwsCall) -> tuple[AwsResponse, tuple[str, ...]]:
-        """Answer CreateFleet by launching one instance of the first available offering, in the strategy's order.
-
-        Returns the answer and the IDs of the launched instances.
-        """
-        config = next(numbered(call.form, "LaunchTemplateConfigs"), {})
-        template_id = self._template_id(config)
-        data = self._templates.get(template_id)
-        known = template_id in moto_backends.ec2_of(self._region).launch_templates
-        if data is None or not known or time.monotonic() - self._created_at[template_id] < self._delays().template:
-            message = f"The specified launch template, with template ID {template_id}, does not exist."
-            return query_error("InvalidLaunchTemplateId.NotFound", message), ()
-        if config.get("LaunchTemplateSpecification.Version") not in {"1", "$Latest", "$Default"}:
-            return query_error("InvalidLaunchTemplateId.VersionNotFound", "No such version of the template"), ()
-        kind = call.form.get("TargetCapacitySpecification.DefaultTargetCapacityType", "on-demand")
-        if refused := _market_error(call.form, data, kind):
-            return query_error("InvalidFleetConfiguration", refused), ()
-        options = "SpotOptions" if kind == "spot" else "OnDemandOptions"
-        strategy = call.form.get(f"{options}.AllocationStrategy", "lowest-price")
-        if strategy not in _STRATEGIES[options]:
-            return query_error("InvalidParameterValue", f"Invalid value '{strategy}' for AllocationStrategy."), ()
-        overrides = list(numbered(config, "Overrides")) or [{}]
-        return self._launch_first(call, self._ranked_overrides(overrides, kind, strategy), data, kind)
-
-    def _template_id(self, config: Form) -> str:
-        name = config.get("LaunchTemplateSpecification.LaunchTemplateName", "")
-        by_name = moto_backends.ec2_of(self._region).launch_template_name_to_ids.get(name, "")
-        return config.get("LaunchTemplateSpecification.LaunchTemplateId") or str(by_name)
-
-    def _ranked_overrides(self, overrides: list[Form], kind: str, strategy: str) -> list[Form]:
-        """Return the overrides in the order in which EC2 would try them: by priority if it counts, then by price.
-
-        Capacity-optimized strategies without priorities start with the second cheapest, as if it had the most capacity.
-        """
-        ranked = sorted(overrides, key=lambda o: self._price_order(o, kind))
-        if strategy.endswith("prioritized"):
-            ranked.sort(key=lambda o: float(o.get("Priority", "inf")))
-        elif strategy.endswith("capacity-optimized"):
-            ranked[:2] = ranked[1::-1]
-        return ranked
-
-    def _launch_first(
-        self, call: AwsCall, ranked: list[Form], data: Form, kind: str
-    ) -> tuple[AwsResponse, tuple[str, ...]]:
-        """Try the overrides in order until one launches. Returns the CreateFleet answer and the launched IDs.
-
-        The answer lists an error for each override that failed, but a cause in ``_NAMED_ONCE`` only for the first.
-        """
-        fleet_id = f"fleet-{uuid.uuid4()}"
-        errors: list[ET.Element] = []
-        named = set[str]()
-        for override in ranked:
-            form = _run_instances_form(call, data, override, kind)
-            answer, launched = self._launches.run(call, form)
-            if answer.status == OK and launched:
-                tags = {"aws:ec2:fleet-id": fleet_id, "aws:ec2launchtemplate:version": "1"}
-                moto_backends.ec2_of(self._region).create_tags(list(launched), tags)
-                return _fleet_answer(fleet_id, errors, _instance_item(override, kind, form, launched)), launched
-            code = first_text(answer, "Code") or "InternalError"
-            code = _CODES.get(code, code)
-            error = _SEE_OTHER_ERROR if code in named else (code, first_text(answer, "Message"))
-            errors.append(_error_item(override, kind, *error))
-            if code in _NAMED_ONCE:
-                named.add(code)
-        return _fleet_answer(fleet_id, errors), ()
-
-    def _price_order(self, override: Form, kind: str) -> tuple[int, str, str]:
-        zone, name = override.get("AvailabilityZone", ""), override.get("InstanceType", "")
-        return (price(self._region, name, zone, kind), name, zone)
-
-
-def _market_error(form: Form, data: Form, kind: str) -> str:
-    """Return an error message if the fleet's capacity type conflicts with its template or options, else "".
-
-    The rules are from the User Guide's tutorials for capacity blocks and interruptible reservations.
-    """
-    if data.get(MARKET, "") != _MARKETS.get(kind, ""):
-        return f"The launch template does not have the market type of the target capacity type {kind}"
-    if kind == BLOCK and any(key.startswith("OnDemandOptions.CapacityReservationOptions") for key in form):
-        return "CapacityReservationOptions cannot be used with capacity blocks"
-    if kind == "reserved-capacity" and not any(key.startswith("ReservedCapacityOptions.") for key in form):
-        return "ReservedCapacityOptions must be specified"
-    return ""
-
-
-def _run_instances_form(call: AwsCall, data: Form, override: Form, kind: str) -> Form:
-    """Build the RunInstances parameters for one override, from the launch template's data and the fleet's tags."""
-    form = {"Action": "RunInstances", "Version": "2016-11-15", "MinCount": "1", "MaxCount": "1"}
-    form |= {k: v for k, v in data.items() if not k.startswith("TagSpecification")}
-    form |= {k: override[k] for k in ("InstanceType", "SubnetId", "ImageId") if override.get(k)}
-    if zone := override.get("AvailabilityZone"):
-        form["Placement.AvailabilityZone"] = zone
-    if "NetworkInterface.1.DeviceIndex" in form:
-        subnet = form.pop("SubnetId", "")
-        form |= {k.replace("DeviceIndex", "SubnetId"): subnet for k in form if k.endswith(".DeviceIndex")}
-    if kind == "spot":
-        form[MARKET] = "spot"
-    asked = [s for s in numbered(call.form, "TagSpecification") if s.get("ResourceType") in {"instance", "volume"}]
-    for number, spec in enumerate(asked, 1):
-        form |= {f"TagSpecification.{number}.{k}": v for k, v in spec.items()}
-    return form
-
-
-_FIELDS = {
+_XML_TAG_BY_OVERRIDE_PARAMETER: Final = {
     "InstanceType": "instanceType",
     "SubnetId": "subnetId",
     "AvailabilityZone": "availabilityZone",
@@ -193,37 +73,196 @@ _FIELDS = {
 }
 
 
+class SimulatedFleets:
+    """Handles CreateFleet, and keeps the data of the launch templates that fleets refer to."""
+
+    def __init__(self, launcher: InstanceLauncher, region: str, get_delays: Callable[[], Delays]) -> None:
+        self._launcher = launcher
+        self._region = region
+        self._get_delays = get_delays
+        self._template_data: dict[str, Form] = {}
+        """By template ID. The keys of the data are those of RunInstances. Deleted templates stay in here."""
+        self._template_created_at: dict[str, float] = {}
+
+    def record_template(self, call: AwsCall, response: AwsResponse) -> None:
+        """Remember the template of a CreateLaunchTemplate call, if moto's ``response`` says that it was created."""
+        if response.status != OK:
+            return
+        template_id = first_text(response, "launchTemplateId")
+        self._template_data[template_id] = {
+            key.removeprefix(_TEMPLATE_DATA_PREFIX): value
+            for key, value in call.form.items()
+            if key.startswith(_TEMPLATE_DATA_PREFIX)
+        }
+        self._template_created_at[template_id] = time.monotonic()
+
+    def template_data(self, template_id: str) -> Form:
+        """Return a launch template's data as RunInstances parameters; empty for an unknown template."""
+        return self._template_data.get(template_id, {})
+
+    def clear(self) -> None:
+        self._template_data.clear()
+
+    def create_fleet(self, call: AwsCall) -> CallResult:
+        """Launch one instance from the first override that works. Only the first LaunchTemplateConfig is used."""
+        config = next(list_items(call.form, "LaunchTemplateConfigs"), {})
+        template_id = self._template_id(config)
+        if not self._is_template_visible(template_id):
+            message = f"The specified launch template, with template ID {template_id}, does not exist."
+            return _rejected("InvalidLaunchTemplateId.NotFound", message)
+        if config.get("LaunchTemplateSpecification.Version") not in _SUPPORTED_TEMPLATE_VERSIONS:
+            return _rejected("InvalidLaunchTemplateId.VersionNotFound", "No such version of the template")
+        template = self._template_data[template_id]
+
+        capacity_type = call.form.get("TargetCapacitySpecification.DefaultTargetCapacityType", "on-demand")
+        if message := _market_type_error(call.form, template, capacity_type):
+            return _rejected("InvalidFleetConfiguration", message)
+        options = "SpotOptions" if capacity_type == "spot" else "OnDemandOptions"
+        strategy = call.form.get(f"{options}.AllocationStrategy", "lowest-price")
+        if strategy not in _ALLOCATION_STRATEGIES[options]:
+            return _rejected("InvalidParameterValue", f"Invalid value '{strategy}' for AllocationStrategy.")
+
+        overrides = list(list_items(config, "Overrides")) or [{}]  # without any, the template is launched as it is
+        ranked_overrides = self._rank_overrides(overrides, capacity_type, strategy)
+        return self._launch_first_available(call, ranked_overrides, template, capacity_type)
+
+    def _template_id(self, config: Form) -> str:
+        """Return the ID of the template that the fleet gives by ID or by name; "" for an unknown name."""
+        name = config.get("LaunchTemplateSpecification.LaunchTemplateName", "")
+        id_by_name = moto_backends.ec2_backend(self._region).launch_template_name_to_ids.get(name, "")
+        return config.get("LaunchTemplateSpecification.LaunchTemplateId") or str(id_by_name)
+
+    def _is_template_visible(self, template_id: str) -> bool:
+        """Return whether the template exists and is old enough to be found. EC2 is only eventually consistent."""
+        exists_in_moto = template_id in moto_backends.ec2_backend(self._region).launch_templates
+        if template_id not in self._template_data or not exists_in_moto:
+            return False
+        age_seconds = time.monotonic() - self._template_created_at[template_id]
+        return age_seconds >= self._get_delays().template
+
+    def _rank_overrides(self, overrides: list[Form], capacity_type: str, strategy: str) -> list[Form]:
+        """Return the overrides in the order to try them: by priority if the strategy uses it, then by price."""
+
+        def by_price(override: Form) -> tuple[int, str, str]:
+            instance_type = override.get("InstanceType", "")
+            zone = override.get("AvailabilityZone", "")
+            return price(self._region, instance_type, zone, capacity_type), instance_type, zone
+
+        ranked = sorted(overrides, key=by_price)
+        if strategy.endswith("prioritized"):
+            # The sort is stable, so price still decides among equal priorities.
+            ranked.sort(key=lambda override: float(override.get("Priority", "inf")))
+        elif strategy.endswith("capacity-optimized"):
+            # EC2 does not always choose the cheapest here. Pretend that the second cheapest has the most capacity.
+            ranked[:2] = reversed(ranked[:2])
+        return ranked
+
+    def _launch_first_available(
+        self, call: AwsCall, overrides: list[Form], template: Form, capacity_type: str
+    ) -> CallResult:
+        """Try the overrides in order until one launches. The response has the status OK even if none does."""
+        fleet_id = f"fleet-{uuid.uuid4()}"
+        error_items: list[ET.Element] = []
+        already_reported: set[str] = set()
+        for override in overrides:
+            form = _run_instances_form(call, template, override, capacity_type)
+            response, instance_ids = self._launcher.run_instances(call, form)
+            if response.status == OK and instance_ids:
+                tags = {"aws:ec2:fleet-id": fleet_id, "aws:ec2launchtemplate:version": "1"}
+                moto_backends.ec2_backend(self._region).create_tags(list(instance_ids), tags)
+                instance_item = _instance_item(override, capacity_type, form, instance_ids)
+                return CallResult(_fleet_response(fleet_id, error_items, [instance_item]), instance_ids)
+
+            code = first_text(response, "Code") or "InternalError"
+            code = _FLEET_CODE_BY_RUN_INSTANCES_CODE.get(code, code)
+            error = _SEE_OTHER_ERROR if code in already_reported else (code, first_text(response, "Message"))
+            error_items.append(_error_item(override, capacity_type, *error))
+            if code in _CODES_REPORTED_ONCE:
+                already_reported.add(code)
+        return CallResult(_fleet_response(fleet_id, error_items, []))
+
+
+def _rejected(code: str, message: str) -> CallResult:
+    return CallResult(query_error(code, message))
+
+
+def _market_type_error(form: Form, template: Form, capacity_type: str) -> str:
+    """Return an error message if the fleet's capacity type conflicts with its template or options, else "".
+
+    The rules are from the EC2 User Guide's tutorials for capacity blocks and interruptible reservations.
+    """
+    if template.get(MARKET_TYPE_PARAMETER, "") != _REQUIRED_MARKET_TYPE.get(capacity_type, ""):
+        return f"The launch template does not have the market type of the target capacity type {capacity_type}"
+    if capacity_type == CAPACITY_BLOCK and _has_parameter(form, "OnDemandOptions.CapacityReservationOptions"):
+        return "CapacityReservationOptions cannot be used with capacity blocks"
+    if capacity_type == "reserved-capacity" and not _has_parameter(form, "ReservedCapacityOptions."):
+        return "ReservedCapacityOptions must be specified"
+    return ""
+
+
+def _has_parameter(form: Form, prefix: str) -> bool:
+    return any(key.startswith(prefix) for key in form)
+
+
+def _run_instances_form(call: AwsCall, template: Form, override: Form, capacity_type: str) -> Form:
+    """Build the RunInstances request for one override. Its tags are the fleet's; those of the template are ignored."""
+    form = {"Action": "RunInstances", "Version": "2016-11-15", "MinCount": "1", "MaxCount": "1"}
+    form |= {key: value for key, value in template.items() if not key.startswith("TagSpecification")}
+    form |= {key: override[key] for key in ("InstanceType", "SubnetId", "ImageId") if override.get(key)}
+    if zone := override.get("AvailabilityZone"):
+        form["Placement.AvailabilityZone"] = zone
+    if "NetworkInterface.1.DeviceIndex" in form:
+        # With explicit network interfaces, RunInstances takes the subnet on each of them instead of at the top level.
+        subnet_id = form.pop("SubnetId", "")
+        form |= {key.replace("DeviceIndex", "SubnetId"): subnet_id for key in form if key.endswith(".DeviceIndex")}
+    if capacity_type == "spot":
+        form[MARKET_TYPE_PARAMETER] = "spot"
+
+    tag_specifications = [
+        specification
+        for specification in list_items(call.form, "TagSpecification")
+        if specification.get("ResourceType") in {"instance", "volume"}
+    ]
+    for number, specification in enumerate(tag_specifications, 1):
+        form |= {f"TagSpecification.{number}.{key}": value for key, value in specification.items()}
+    return form
+
+
 def _override_element(override: Form) -> ET.Element:
-    fields = (element(n, text=override[k]) for k, n in _FIELDS.items() if override.get(k))
+    fields = [
+        element(tag, text=override[parameter])
+        for parameter, tag in _XML_TAG_BY_OVERRIDE_PARAMETER.items()
+        if override.get(parameter)
+    ]
     return element("launchTemplateAndOverrides", element("overrides", *fields))
 
 
-def _error_item(override: Form, kind: str, code: str, message: str) -> ET.Element:
+def _error_item(override: Form, capacity_type: str, code: str, message: str) -> ET.Element:
     """Return the item of a fleet's ``errorSet`` for an override that failed."""
     return element(
         "item",
         _override_element(override),
-        element("lifecycle", text=kind),
+        element("lifecycle", text=capacity_type),
         element("errorCode", text=code),
         element("errorMessage", text=message),
     )
 
 
-def _instance_item(override: Form, kind: str, form: Form, launched: tuple[str, ...]) -> ET.Element:
+def _instance_item(override: Form, capacity_type: str, form: Form, instance_ids: tuple[str, ...]) -> ET.Element:
     """Return the item of a fleet's ``fleetInstanceSet`` for the override that was launched."""
     return element(
         "item",
         _override_element(override),
-        element("lifecycle", text=kind),
-        element("instanceIds", *(element("item", text=i) for i in launched)),
+        element("lifecycle", text=capacity_type),
+        element("instanceIds", *(element("item", text=instance_id) for instance_id in instance_ids)),
         element("instanceType", text=form.get("InstanceType", "")),
     )
 
 
-def _fleet_answer(fleet_id: str, errors: list[ET.Element], *instances: ET.Element) -> AwsResponse:
-    return document(
+def _fleet_response(fleet_id: str, error_items: list[ET.Element], instance_items: list[ET.Element]) -> AwsResponse:
+    return xml_response(
         "CreateFleet",
         element("fleetId", text=fleet_id),
-        element("errorSet", *errors),
-        element("fleetInstanceSet", *instances),
+        element("errorSet", *error_items),
+        element("fleetInstanceSet", *instance_items),
     )

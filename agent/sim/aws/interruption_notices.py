@@ -1,7 +1,11 @@
-"""Simulates the notices of EC2 and AWS Health about instances, both as queue messages and in Describe answers.
+"""Simulates the notices with which EC2 and AWS Health announce that an instance is about to be lost.
 
-The events have the format in which EventBridge delivers them. Every queue gets every event, just as Terraform's rules
-forward the events of all instances in the account.
+Joinery learns of spot interruptions, rebalance recommendations, scheduled maintenance and state changes in two ways:
+from EventBridge events in an SQS queue, and by polling EC2's Describe calls. Moto produces neither. A test triggers a
+notice with ``POST /_instances/<id>/<notice>``, and this module makes it visible to both.
+
+Every queue gets every event, just as the rules of Joinery's Terraform module forward the events of all instances in
+the account.
 """
 
 import time
@@ -15,161 +19,190 @@ from xml.etree import ElementTree as ET
 import msgspec
 
 from agent.sim.aws import moto_backends
-from agent.sim.aws.instance_states import CHECK_FILTERS, spot_request_of
-from agent.sim.aws.query_protocol import AwsResponse, Form, document, element, local_name, numbered, query_error
+from agent.sim.aws.instance_states import STATUS_CHECK_BY_FILTER, spot_request_id_of
+from agent.sim.aws.query_protocol import (
+    OK,
+    AwsResponse,
+    Form,
+    child_text,
+    descendants,
+    element,
+    filter_values,
+    list_items,
+    parse_xml,
+    query_error,
+    text_elements,
+    with_xml_body,
+    xml_response,
+)
 
-OK: Final = 200
 ACCOUNT: Final = "123456789012"
-TWO_MINUTES: Final = 120.0
-EVENTS: Final = "event.code"
+"""The ID of the simulated account, which is moto's default."""
+_SPOT_WARNING_SECONDS: Final = 120.0
+_MAINTENANCE_DURATION: Final = timedelta(hours=2)
+_EVENT_CODE_FILTER: Final = "event.code"
 """A filter of DescribeInstanceStatus that moto does not support."""
 
 
 class NoticeOptions(msgspec.Struct, forbid_unknown_fields=True):
-    """The options of a notice."""
+    """The JSON body of a request for a notice."""
 
-    seconds: float = TWO_MINUTES
-    """The time until an interrupted or reclaimed instance is terminated."""
+    seconds: float = _SPOT_WARNING_SECONDS
+    """For ``interrupt`` and ``reclaim``: the time until the instance is terminated."""
     code: str = "instance-retirement"
-    """The code of a scheduled event."""
+    """For ``schedule``: the code of the event."""
     days: float = 14.0
-    """The time until a scheduled event starts."""
+    """For ``schedule``: the time until the event starts. It is only announced; nothing happens at that time."""
 
 
 class ScheduledEvent(msgspec.Struct, frozen=True):
-    """A scheduled event, as DescribeInstanceStatus reports it."""
+    """Scheduled maintenance of an instance, as DescribeInstanceStatus reports it."""
 
     code: str
-    starts: datetime
+    starts_at: datetime
 
 
 class NoticeSender:
-    """Sends notices about instances to the SQS queues, and terminates interrupted instances when their time is up.
+    """Sends notices to the SQS queues, and terminates interrupted instances when their time is up.
 
-    Every method is called with the layer's lock held.
+    Not thread-safe: callers hold the lock of ``SimulatedAws``.
     """
 
-    def __init__(self, region: str, take_back: Callable[[str], None], late: Callable[[], float]) -> None:
+    def __init__(
+        self, region: str, terminate: Callable[[str], None], get_message_delay_seconds: Callable[[], float]
+    ) -> None:
         self._region = region
-        self._terminate = take_back
-        self._message_delay = late
-        self._sent = 0
-        self._states: dict[str, str] = {}
-        self._termination_times: dict[str, float] = {}
-        self._scheduled: dict[str, ScheduledEvent] = {}
-        self._senders: dict[str, Callable[[str, NoticeOptions], None]] = {
-            "interrupt": self._interrupt,
-            "rebalance": lambda i, _: self._send_ec2_event("EC2 Instance Rebalance Recommendation", i),
-            "reclaim": self._reclaim,
-            "schedule": self._schedule,
+        self._terminate = terminate
+        self._get_message_delay_seconds = get_message_delay_seconds
+        self._event_count = 0
+        # These three are keyed by instance ID.
+        self._announced_states: dict[str, str] = {}
+        self._terminate_at: dict[str, float] = {}  # in seconds of time.monotonic
+        self._scheduled_events: dict[str, ScheduledEvent] = {}
+        self._senders_by_notice: dict[str, Callable[[str, NoticeOptions], None]] = {
+            "interrupt": self._send_spot_interruption,
+            "rebalance": self._send_rebalance_recommendation,
+            "reclaim": self._send_reservation_interruption,
+            "schedule": self._send_scheduled_event,
         }
 
-    def tick(self) -> None:
-        """Terminate the instances whose notice period has ended, and send an event for every change of state."""
-        for instance_id in [i for i, at in self._termination_times.items() if at <= time.monotonic()]:
-            del self._termination_times[instance_id]
-            if self._states.get(instance_id) == "running":
-                self._terminate(instance_id)
-        for instance in moto_backends.instances_of(self._region):
-            if self._states.get(instance.id) != instance.state:
-                self._states[instance.id] = instance.state
-                self._send_ec2_event("EC2 Instance State-change Notification", instance.id, state=instance.state)
-
-    def give(self, instance_id: str, what: str, wanted: dict[str, Any]) -> None:
-        """Send a notice about an instance. ``what`` is ``interrupt``, ``rebalance``, ``reclaim`` or ``schedule``.
-
-        Raises ``LookupError`` for an unknown instance or kind of notice.
-        """
-        if instance_id not in {i.id for i in moto_backends.instances_of(self._region)}:
-            raise LookupError(f"there is no instance {instance_id!r}")
-        if what not in self._senders:
-            raise LookupError(f"there is no notice {what!r}; there are {', '.join(self._senders)}")
-        self._senders[what](instance_id, msgspec.convert(wanted, NoticeOptions))
-
     def clear(self) -> None:
-        """Forget all known states, pending terminations and scheduled events."""
-        for held in (self._states, self._termination_times, self._scheduled):
-            held.clear()
+        self._announced_states.clear()
+        self._terminate_at.clear()
+        self._scheduled_events.clear()
 
-    def status(self, form: Form, ask: Callable[[Form], AwsResponse]) -> AwsResponse:
-        """Answer DescribeInstanceStatus through ``ask``, then add the scheduled events and apply their filter."""
-        codes = {v for f in numbered(form, "Filter") if f.get("Name") == EVENTS for v in _filter_values(f)}
-        answer = ask(_without_filters(form, {EVENTS, *CHECK_FILTERS}))
-        if answer.status != OK or not (codes or self._scheduled):
-            return answer
-        root = ET.fromstring(answer.body)  # noqa: S314 - moto's own XML
-        for listed in [e for e in root.iter() if local_name(e) == "instanceStatusSet"]:
-            for item in list(listed):
-                found = self._scheduled.get(next((c.text or "" for c in item if local_name(c) == "instanceId"), ""))
-                if codes and (found is None or found.code not in codes):
-                    listed.remove(item)
-                elif found is not None:
-                    item.append(element("eventsSet", _event_item(found)))
-        return AwsResponse(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
+    def tick(self) -> None:
+        """Terminate the instances whose warning period has ended, and send an event for every change of state.
 
-    def spot_requests(self, form: Form) -> AwsResponse:
-        """Answer DescribeSpotInstanceRequests with one request for each live spot instance; moto creates none."""
-        wanted = {v for f in numbered(form, "Filter") if f.get("Name") == "status-code" for v in _filter_values(f)}
-        items = (
-            element(
-                "item",
-                element("spotInstanceRequestId", text=spot_request_of(instance_id)),
-                element("instanceId", text=instance_id),
-                element("state", text="active"),
-                element(
-                    "status", element("code", text=code), element("updateTime", text=_timestamp(datetime.now(UTC)))
-                ),
-            )
-            for instance_id, code in self._spot_codes()
-            if not wanted or code in wanted
-        )
-        return document("DescribeSpotInstanceRequests", element("spotInstanceRequestSet", *items))
+        There is no timer: the server calls this after each call, and repeatedly while a ReceiveMessage call waits.
+        """
+        due_ids = [instance_id for instance_id, due_at in self._terminate_at.items() if due_at <= time.monotonic()]
+        for instance_id in due_ids:
+            del self._terminate_at[instance_id]
+            if self._announced_states.get(instance_id) == "running":
+                self._terminate(instance_id)
+
+        for instance in moto_backends.all_instances(self._region):
+            if self._announced_states.get(instance.id) != instance.state:
+                self._announced_states[instance.id] = instance.state
+                self._send_ec2_event("EC2 Instance State-change Notification", instance.id, {"state": instance.state})
+
+    def send(self, instance_id: str, notice: str, options: dict[str, Any]) -> None:
+        """Send the notice ``interrupt``, ``rebalance``, ``reclaim`` or ``schedule``, with ``NoticeOptions`` as JSON.
+
+        Raises ``LookupError`` for an unknown instance or notice.
+        """
+        if moto_backends.find_instance(self._region, instance_id) is None:
+            raise LookupError(f"there is no instance {instance_id!r}")
+        if notice not in self._senders_by_notice:
+            raise LookupError(f"there is no notice {notice!r}; there are {', '.join(self._senders_by_notice)}")
+        self._senders_by_notice[notice](instance_id, msgspec.convert(options, NoticeOptions))
+
+    def describe_instance_status(self, form: Form, call_moto: Callable[[Form], AwsResponse]) -> AwsResponse:
+        """Return moto's DescribeInstanceStatus response with the scheduled events added, and their filter applied.
+
+        The filters on status checks are not applied. That is left to ``InstanceStateMachine.with_status_checks``.
+        """
+        accepted_codes = _values_of_filter(form, _EVENT_CODE_FILTER)
+        response = call_moto(_without_filters(form, {_EVENT_CODE_FILTER, *STATUS_CHECK_BY_FILTER}))
+        if response.status != OK or not (accepted_codes or self._scheduled_events):
+            return response
+
+        root = parse_xml(response)
+        for status_set in list(descendants(root, "instanceStatusSet")):
+            for item in list(status_set):
+                event = self._scheduled_events.get(child_text(item, "instanceId"))
+                has_accepted_event = event is not None and event.code in accepted_codes
+                if accepted_codes and not has_accepted_event:
+                    status_set.remove(item)
+                elif event is not None:
+                    item.append(element("eventsSet", _event_item(event)))
+        return with_xml_body(response, root)
+
+    def describe_spot_requests(self, form: Form) -> AwsResponse:
+        """List one request for each live spot instance; moto creates none. Only ``status-code`` is filtered on."""
+        accepted_codes = _values_of_filter(form, "status-code")
+        items = [
+            _spot_request_item(instance_id, status_code)
+            for instance_id, status_code in self._spot_statuses()
+            if not accepted_codes or status_code in accepted_codes
+        ]
+        return xml_response("DescribeSpotInstanceRequests", element("spotInstanceRequestSet", *items))
 
     def cancel_spot_requests(self, form: Form) -> AwsResponse:
-        """Answer CancelSpotInstanceRequests. As in EC2, the instances keep running."""
-        asked = [value for key, value in form.items() if key.startswith("SpotInstanceRequestId.")]
-        if unknown := set(asked) - {spot_request_of(instance_id) for instance_id, _ in self._spot_codes()}:
-            return query_error("InvalidSpotInstanceRequestID.NotFound", f"The request '{min(unknown)}' does not exist")
-        items = (
-            element("item", element("spotInstanceRequestId", text=one), element("state", text="cancelled"))
-            for one in asked
-        )
-        return document("CancelSpotInstanceRequests", element("spotInstanceRequestSet", *items))
+        """Report the requests as canceled, but change nothing. In EC2, too, the instances keep running."""
+        request_ids = [value for key, value in form.items() if key.startswith("SpotInstanceRequestId.")]
+        known_ids = {spot_request_id_of(instance_id) for instance_id, _ in self._spot_statuses()}
+        if unknown_ids := set(request_ids) - known_ids:
+            message = f"The request '{min(unknown_ids)}' does not exist"
+            return query_error("InvalidSpotInstanceRequestID.NotFound", message)
+        items = [
+            element("item", element("spotInstanceRequestId", text=request_id), element("state", text="cancelled"))
+            for request_id in request_ids
+        ]
+        return xml_response("CancelSpotInstanceRequests", element("spotInstanceRequestSet", *items))
 
-    def _spot_codes(self) -> Iterator[tuple[str, str]]:
-        for instance in moto_backends.instances_of(self._region):
+    def _spot_statuses(self) -> Iterator[tuple[str, str]]:
+        """Yield the ID of each pending or running spot instance, with the status code of its request."""
+        for instance in moto_backends.all_instances(self._region):
             if instance.lifecycle == "spot" and instance.state in {"pending", "running"}:
-                yield instance.id, "marked-for-termination" if instance.id in self._termination_times else "fulfilled"
+                status_code = "marked-for-termination" if instance.id in self._terminate_at else "fulfilled"
+                yield instance.id, status_code
 
-    def _interrupt(self, instance_id: str, wanted: NoticeOptions) -> None:
+    def _send_spot_interruption(self, instance_id: str, options: NoticeOptions) -> None:
         """Send a spot interruption warning, and schedule the instance's termination."""
-        self._termination_times[instance_id] = time.monotonic() + wanted.seconds
-        self._send_ec2_event("EC2 Spot Instance Interruption Warning", instance_id, **{"instance-action": "terminate"})
+        self._terminate_at[instance_id] = time.monotonic() + options.seconds
+        self._send_ec2_event("EC2 Spot Instance Interruption Warning", instance_id, {"instance-action": "terminate"})
 
-    def _reclaim(self, instance_id: str, wanted: NoticeOptions) -> None:
-        """Send the warning that an interruptible reservation is reclaimed, and schedule the instance's termination."""
-        self._termination_times[instance_id] = time.monotonic() + wanted.seconds
-        ends = _timestamp(datetime.now(UTC) + timedelta(seconds=wanted.seconds))
-        more = {"instance-action": "terminate", "instance-termination-time": ends, "azId": "apne2-az1"}
-        self._send_ec2_event(
-            "EC2 Interruptible Capacity Reservation Instance Interruption Warning", instance_id, **more
-        )
+    def _send_rebalance_recommendation(self, instance_id: str, _options: NoticeOptions) -> None:
+        self._send_ec2_event("EC2 Instance Rebalance Recommendation", instance_id, {})
 
-    def _schedule(self, instance_id: str, wanted: NoticeOptions) -> None:
+    def _send_reservation_interruption(self, instance_id: str, options: NoticeOptions) -> None:
+        """Warn that an interruptible capacity reservation is reclaimed, and schedule the instance's termination."""
+        self._terminate_at[instance_id] = time.monotonic() + options.seconds
+        detail = {
+            "instance-action": "terminate",
+            "instance-termination-time": _timestamp(datetime.now(UTC) + timedelta(seconds=options.seconds)),
+            "azId": "apne2-az1",
+        }
+        detail_type = "EC2 Interruptible Capacity Reservation Instance Interruption Warning"
+        self._send_ec2_event(detail_type, instance_id, detail)
+
+    def _send_scheduled_event(self, instance_id: str, options: NoticeOptions) -> None:
         """Record a scheduled event for an instance, such as its retirement, and send the AWS Health event for it."""
         now = datetime.now(UTC)
-        starts = now + timedelta(days=wanted.days)
-        self._scheduled[instance_id] = ScheduledEvent(wanted.code, starts)
-        kind = f"AWS_EC2_{wanted.code.replace('-', '_').upper()}_SCHEDULED"
+        starts_at = now + timedelta(days=options.days)
+        self._scheduled_events[instance_id] = ScheduledEvent(options.code, starts_at)
+        event_type = f"AWS_EC2_{options.code.replace('-', '_').upper()}_SCHEDULED"
         detail = {
-            "eventArn": f"arn:aws:health:{self._region}::event/EC2/{kind}/{kind}_{uuid4().hex[:12]}",
+            "eventArn": f"arn:aws:health:{self._region}::event/EC2/{event_type}/{event_type}_{uuid4().hex[:12]}",
             "service": "EC2",
-            "eventTypeCode": kind,
+            "eventTypeCode": event_type,
             "eventTypeCategory": "scheduledChange",
             "eventScopeCode": "ACCOUNT_SPECIFIC",
             "communicationId": uuid4().hex,
-            "startTime": format_datetime(starts, usegmt=True),
-            "endTime": format_datetime(starts + timedelta(hours=2), usegmt=True),
+            "startTime": format_datetime(starts_at, usegmt=True),
+            "endTime": format_datetime(starts_at + _MAINTENANCE_DURATION, usegmt=True),
             "lastUpdatedTime": format_datetime(now, usegmt=True),
             "statusCode": "upcoming",
             "eventRegion": self._region,
@@ -181,11 +214,11 @@ class NoticeSender:
         }
         self._send_event("aws.health", "AWS Health Event", instance_id, detail)
 
-    def _send_ec2_event(self, detail_type: str, instance_id: str, **detail: str) -> None:
+    def _send_ec2_event(self, detail_type: str, instance_id: str, detail: dict[str, str]) -> None:
         self._send_event("aws.ec2", detail_type, instance_id, {"instance-id": instance_id, **detail})
 
     def _send_event(self, source: str, detail_type: str, instance_id: str, detail: dict[str, Any]) -> None:
-        """Send an EventBridge event to every queue. With a message delay, every second event comes late and twice."""
+        """Send an event to every queue, in the format in which EventBridge delivers it."""
         event = {
             "version": "0",
             "id": str(uuid4()),
@@ -197,37 +230,63 @@ class NoticeSender:
             "resources": [f"arn:aws:ec2:{self._region}:{ACCOUNT}:instance/{instance_id}"],
             "detail": detail,
         }
-        backend, late = moto_backends.sqs_of(self._region), self._message_delay()
-        self._sent += 1
-        times = [late, late] if late and self._sent % 2 == 0 else [0.0]
-        for name in backend.queues:
-            for seconds in times:
-                message = backend.send_message(name, msgspec.json.encode(event).decode())
-                message.delayed_until += seconds * 1000
+        backend = moto_backends.sqs_backend(self._region)
+        delay_seconds = self._get_message_delay_seconds()
+        self._event_count += 1
+        # SQS may deliver a message more than once and out of order. If a delay is set, every second event does both.
+        is_late_and_duplicated = delay_seconds != 0 and self._event_count % 2 == 0
+        delivery_delays = [delay_seconds, delay_seconds] if is_late_and_duplicated else [0.0]
+        for queue_name in backend.queues:
+            for seconds in delivery_delays:
+                message = backend.send_message(queue_name, msgspec.json.encode(event).decode())
+                message.delayed_until += seconds * 1000  # moto counts in milliseconds
 
 
-def _event_item(found: ScheduledEvent) -> ET.Element:
+def _spot_request_item(instance_id: str, status_code: str) -> ET.Element:
+    status = {"code": status_code, "updateTime": _timestamp(datetime.now(UTC))}
+    return element(
+        "item",
+        element("spotInstanceRequestId", text=spot_request_id_of(instance_id)),
+        element("instanceId", text=instance_id),
+        element("state", text="active"),
+        element("status", *text_elements(status)),
+    )
+
+
+def _event_item(event: ScheduledEvent) -> ET.Element:
     """Return a scheduled event as an XML item of DescribeInstanceStatus."""
     fields = {
-        "instanceEventId": f"instance-event-{found.code}",
-        "code": found.code,
+        "instanceEventId": f"instance-event-{event.code}",
+        "code": event.code,
         "description": "The instance is running on degraded hardware",
-        "notBefore": _timestamp(found.starts),
-        "notAfter": _timestamp(found.starts + timedelta(hours=2)),
+        "notBefore": _timestamp(event.starts_at),
+        "notAfter": _timestamp(event.starts_at + _MAINTENANCE_DURATION),
     }
-    return element("item", *(element(k, text=v) for k, v in fields.items()))
+    return element("item", *text_elements(fields))
 
 
 def _timestamp(moment: datetime) -> str:
     return f"{moment:%Y-%m-%dT%H:%M:%SZ}"
 
 
-def _filter_values(filtered: Form) -> set[str]:
-    return {v for k, v in filtered.items() if k.startswith("Value.")}
+def _values_of_filter(form: Form, name: str) -> set[str]:
+    """Return the values that the request's filter of this name accepts; empty if it has no such filter."""
+    values: set[str] = set()
+    for ec2_filter in list_items(form, "Filter"):
+        if ec2_filter.get("Name") == name:
+            values |= filter_values(ec2_filter)
+    return values
 
 
 def _without_filters(form: Form, names: set[str]) -> Form:
-    """Return the form without the filters of these names."""
-    filters = [k.split(".") for k, v in form.items() if k.startswith("Filter.") and v in names]
-    numbers = {parts[1] for parts in filters if parts[2:] == ["Name"]}
-    return {k: v for k, v in form.items() if not (k.startswith("Filter.") and k.split(".")[1] in numbers)}
+    """Return the form without the filters of these names. The other filters keep their numbers."""
+    removed_numbers = set()
+    for key, value in form.items():
+        match key.split("."):
+            case ["Filter", number, "Name"] if value in names:
+                removed_numbers.add(number)
+
+    def is_removed(key: str) -> bool:
+        return key.startswith("Filter.") and key.split(".")[1] in removed_numbers
+
+    return {key: value for key, value in form.items() if not is_removed(key)}

@@ -1,82 +1,107 @@
-"""Simulates the states of targets in Elastic Load Balancing over time.
+"""Simulates the states of a load balancer's targets over time.
 
-Moto shows a target as healthy at once and forgets it at once. Here it is ``initial`` first, and ``draining`` for the
-group's deregistration delay. Moto still keeps the groups, and which instances are registered in them.
+Moto shows a registered target as healthy at once, and forgets a deregistered one at once. That would hide whether
+Joinery waits for connections to drain before it terminates a node. Here a target goes through the states of AWS::
+
+    RegisterTargets -> initial -> healthy -> DeregisterTargets -> draining -> (no longer listed)
+
+Moto still stores the target groups and their registered targets. This module only adds the two deadlines.
 """
 
 import time
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Final
+from xml.etree import ElementTree as ET
 
 from agent.sim.aws import moto_backends
 from agent.sim.aws.instance_states import Delays
-from agent.sim.aws.query_protocol import AwsCall, AwsResponse, document, element, numbered, query_error
+from agent.sim.aws.moto_backends import MotoObject
+from agent.sim.aws.query_protocol import AwsCall, AwsResponse, element, list_items, query_error, xml_response
 
-_DELAY = "deregistration_delay.timeout_seconds"
+_DEREGISTRATION_DELAY_ATTRIBUTE: Final = "deregistration_delay.timeout_seconds"
 
 
 class SimulatedLoadBalancing:
-    """Answers the calls about targets. Every method is called with the layer's lock held."""
+    """Handles the calls about targets. Not thread-safe: callers hold the lock of ``SimulatedAws``."""
 
-    def __init__(self, region: str, delays: Callable[[], Delays]) -> None:
+    def __init__(self, region: str, get_delays: Callable[[], Delays]) -> None:
         self._region = region
-        self._delays = delays
+        self._get_delays = get_delays
+        # Both are keyed by target group ARN and target ID, and are in seconds of ``time.monotonic``.
         self._healthy_at: dict[tuple[str, str], float] = {}
-        self._gone_at: dict[tuple[str, str], float] = {}
+        self._drained_at: dict[tuple[str, str], float] = {}
 
     def clear(self) -> None:
-        """Forget all targets."""
         self._healthy_at.clear()
-        self._gone_at.clear()
+        self._drained_at.clear()
 
-    def answer(self, call: AwsCall) -> AwsResponse:
-        """Answer RegisterTargets, DeregisterTargets or DescribeTargetHealth."""
-        group = moto_backends.elb_of(self._region).target_groups.get(call.form.get("TargetGroupArn", ""))
+    def handle(self, call: AwsCall) -> AwsResponse:
+        """Handle RegisterTargets, DeregisterTargets or DescribeTargetHealth."""
+        group = moto_backends.elb_backend(self._region).target_groups.get(call.form.get("TargetGroupArn", ""))
         if group is None:
             return query_error("TargetGroupNotFound", "One or more target groups not found")
-        ports = {one["Id"]: one.get("Port") for one in numbered(call.form, "Targets.member")}
-        names = list(ports)
-        if call.action == "DescribeTargetHealth":
-            return self._health(call, group)
-        if call.action == "DeregisterTargets":
-            for name in filter(lambda name: group.targets.pop(name, None), names):
-                self._gone_at[group.arn, name] = time.monotonic() + float(group.attributes[_DELAY])
-        elif refusal := next(filter(None, (self._refusal(group, name) for name in names)), None):
-            return refusal
-        else:
-            for name in set(names) - group.targets.keys():
-                group.register([{"Id": name, "Port": ports[name] or group.port}])
-                self._gone_at.pop((group.arn, name), None)
-                self._healthy_at[group.arn, name] = time.monotonic() + self._delays().target
-        return document(call.action, element(f"{call.action}Result"))
+        ports_by_target = {target["Id"]: target.get("Port") for target in list_items(call.form, "Targets.member")}
 
-    def _refusal(self, group: Any, name: str) -> AwsResponse | None:  # noqa: ANN401 - an object of moto
+        if call.action == "DescribeTargetHealth":
+            return self._describe_health(call, group)
+        if call.action == "DeregisterTargets":
+            self._deregister(group, ports_by_target)
+        else:
+            # Check all targets first, so that one invalid target registers none.
+            for target_id in ports_by_target:
+                if error := self._check_target(group, target_id):
+                    return error
+            self._register(group, ports_by_target)
+        return xml_response(call.action, element(f"{call.action}Result"))
+
+    def _check_target(self, group: MotoObject, target_id: str) -> AwsResponse | None:
         """Return the error for a target that cannot be registered in the group, else None."""
-        instance = next((one for one in moto_backends.instances_of(self._region) if one.id == name), None)
         if group.target_type != "instance":
-            sentence = f"The IP address '{name}' is not a valid IPv4 address"
-            return query_error("ValidationError", sentence) if name.startswith("i-") else None
+            if target_id.startswith("i-"):
+                return query_error("ValidationError", f"The IP address '{target_id}' is not a valid IPv4 address")
+            return None
+        instance = moto_backends.find_instance(self._region, target_id)
         if instance is None or instance.state != "running":
-            return query_error("InvalidTarget", f"The following targets are not in a running state: '{name}'")
+            return query_error("InvalidTarget", f"The following targets are not in a running state: '{target_id}'")
         if instance.vpc_id != group.vpc_id:
-            return query_error("InvalidTarget", f"The following targets are not in the target group VPC: '{name}'")
+            return query_error("InvalidTarget", f"The following targets are not in the target group VPC: '{target_id}'")
         return None
 
-    def _health(self, call: AwsCall, group: Any) -> AwsResponse:  # noqa: ANN401 - as above
+    def _register(self, group: MotoObject, ports_by_target: dict[str, str | None]) -> None:
+        """Register the targets that are not registered yet. A port of None means the group's own port."""
+        for target_id in set(ports_by_target) - group.targets.keys():
+            group.register([{"Id": target_id, "Port": ports_by_target[target_id] or group.port}])
+            self._drained_at.pop((group.arn, target_id), None)
+            self._healthy_at[group.arn, target_id] = time.monotonic() + self._get_delays().target
+
+    def _deregister(self, group: MotoObject, target_ids: Iterable[str]) -> None:
+        for target_id in target_ids:
+            # Only a registered target starts to drain, so a repeated call does not extend the delay.
+            if group.targets.pop(target_id, None):
+                delay_seconds = float(group.attributes[_DEREGISTRATION_DELAY_ATTRIBUTE])
+                self._drained_at[group.arn, target_id] = time.monotonic() + delay_seconds
+
+    def _describe_health(self, call: AwsCall, group: MotoObject) -> AwsResponse:
+        """List all draining and registered targets of the group, even if the call names particular ones."""
         now = time.monotonic()
-        states = {name: "draining" for (arn, name), at in self._gone_at.items() if arn == group.arn and now < at}
-        for name in group.targets:
-            states[name] = "initial" if now < self._healthy_at.get((group.arn, name), now) else "healthy"
-        members = (
-            element(
-                "member",
-                element(
-                    "Target",
-                    element("Id", text=name),
-                    element("Port", text=str(group.targets.get(name, {}).get("Port", group.port))),
-                ),
-                element("TargetHealth", element("State", text=state)),
-            )
-            for name, state in states.items()
-        )
-        return document(call.action, element(f"{call.action}Result", element("TargetHealthDescriptions", *members)))
+        states_by_target = {}
+        for (group_arn, target_id), drained_at in self._drained_at.items():
+            if group_arn == group.arn and now < drained_at:
+                states_by_target[target_id] = "draining"
+        for target_id in group.targets:
+            healthy_at = self._healthy_at.get((group.arn, target_id), now)
+            states_by_target[target_id] = "initial" if now < healthy_at else "healthy"
+
+        members = [_health_member(group, target_id, state) for target_id, state in states_by_target.items()]
+        result = element(f"{call.action}Result", element("TargetHealthDescriptions", *members))
+        return xml_response(call.action, result)
+
+
+def _health_member(group: MotoObject, target_id: str, state: str) -> ET.Element:
+    # Moto has already forgotten a draining target, so that is shown with the group's port.
+    port = group.targets.get(target_id, {}).get("Port", group.port)
+    return element(
+        "member",
+        element("Target", element("Id", text=target_id), element("Port", text=str(port))),
+        element("TargetHealth", element("State", text=state)),
+    )

@@ -1,100 +1,119 @@
-"""Direct access to moto's objects, for use inside the process that serves them."""
+"""Gives the simulated AWS direct access to the state of moto, the library that it is built on.
+
+The rules that this package adds need to read and change things that no AWS call exposes. Moto keeps its state in
+global *backend* objects, one for each service and region. So these functions work only inside the server's process, and
+only with the lock of ``server.SimulatedAws`` held, because the backends are not thread-safe.
+
+Moto is imported inside the functions. It reads its environment variables on import, and ``server.application`` has to
+set them first.
+"""
+
+# ruff: noqa: PLC0415 - see above
 
 from typing import Any
 
+type MotoObject = Any
+"""A backend of moto, or one of its resources, such as an instance. They have no usable types."""
 
-def ec2_of(region: str) -> Any:  # noqa: ANN401 - moto's objects have no usable types
-    """Return moto's EC2 backend for a region."""
-    from moto.core.models import DEFAULT_ACCOUNT_ID  # noqa: PLC0415 - moto is imported after its environment is set
-    from moto.ec2.models import ec2_backends  # noqa: PLC0415 - likewise
+
+def ec2_backend(region: str) -> MotoObject:
+    from moto.core.models import DEFAULT_ACCOUNT_ID
+    from moto.ec2.models import ec2_backends
 
     return ec2_backends[DEFAULT_ACCOUNT_ID][region]
 
 
-def sqs_of(region: str) -> Any:  # noqa: ANN401 - as above
-    """Return moto's SQS backend for a region."""
-    from moto.core.models import DEFAULT_ACCOUNT_ID  # noqa: PLC0415 - as above
-    from moto.sqs.models import sqs_backends  # noqa: PLC0415 - as above
+def sqs_backend(region: str) -> MotoObject:
+    from moto.core.models import DEFAULT_ACCOUNT_ID
+    from moto.sqs.models import sqs_backends
 
     return sqs_backends[DEFAULT_ACCOUNT_ID][region]
 
 
-def elb_of(region: str) -> Any:  # noqa: ANN401 - as above
-    """Return moto's backend of Elastic Load Balancing for a region."""
-    from moto.core.models import DEFAULT_ACCOUNT_ID  # noqa: PLC0415 - as above
-    from moto.elbv2.models import elbv2_backends  # noqa: PLC0415 - as above
+def elb_backend(region: str) -> MotoObject:
+    from moto.core.models import DEFAULT_ACCOUNT_ID
+    from moto.elbv2.models import elbv2_backends
 
     return elbv2_backends[DEFAULT_ACCOUNT_ID][region]
 
 
-def iam() -> Any:  # noqa: ANN401 - as above
-    """Return moto's IAM backend."""
-    from moto.core.models import DEFAULT_ACCOUNT_ID  # noqa: PLC0415 - as above
-    from moto.iam.models import iam_backends  # noqa: PLC0415 - as above
+def iam_backend() -> MotoObject:
+    from moto.core.models import DEFAULT_ACCOUNT_ID
+    from moto.iam.models import iam_backends
 
-    return iam_backends[DEFAULT_ACCOUNT_ID]["aws"]
+    return iam_backends[DEFAULT_ACCOUNT_ID]["aws"]  # a global service has one backend per partition
 
 
 def is_assumed_role(access_key: str) -> bool:
-    """Return whether moto's STS has issued this key for a role."""
-    from moto.core.models import DEFAULT_ACCOUNT_ID  # noqa: PLC0415 - as above
-    from moto.sts.models import sts_backends  # noqa: PLC0415 - as above
+    """Return whether moto's STS has issued this key in response to AssumeRole."""
+    from moto.core.models import DEFAULT_ACCOUNT_ID
+    from moto.sts.models import sts_backends
 
     return sts_backends[DEFAULT_ACCOUNT_ID]["aws"].get_assumed_role_from_access_key(access_key) is not None
 
 
-def instances_of(region: str) -> list[Any]:
-    """Return all of moto's instances in a region, terminated ones included."""
-    return [i for r in ec2_of(region).reservations.values() for i in r.instances]
+def role_names() -> set[str]:
+    return {role.name for role in iam_backend().get_roles()}
 
 
-def zones_of_types(region: str) -> dict[str, set[str]]:
+def all_instances(region: str) -> list[MotoObject]:
+    """Return all instances of a region, including terminated ones."""
+    instances = []
+    for reservation in ec2_backend(region).reservations.values():
+        instances.extend(reservation.instances)
+    return instances
+
+
+def find_instance(region: str, instance_id: str | None) -> MotoObject | None:
+    """Return the instance with this ID, in whatever state, or None if there is none."""
+    return next((instance for instance in all_instances(region) if instance.id == instance_id), None)
+
+
+def zones_by_instance_type(region: str) -> dict[str, set[str]]:
     """Return the zones that offer each instance type, according to moto's copy of EC2's offerings."""
-    from moto.ec2.models.instance_types import INSTANCE_TYPE_OFFERINGS  # noqa: PLC0415 - as above
+    from moto.ec2.models.instance_types import INSTANCE_TYPE_OFFERINGS
 
-    found: dict[str, set[str]] = {}
+    zones: dict[str, set[str]] = {}
     for offering in INSTANCE_TYPE_OFFERINGS["availability-zone"].get(region, ()):
-        found.setdefault(offering["InstanceType"], set()).add(offering["Location"])
-    return found
+        zones.setdefault(offering["InstanceType"], set()).add(offering["Location"])
+    return zones
 
 
-def architectures_of_types() -> dict[str, set[str]]:
-    """Return the architectures that each instance type supports, by EC2's names for them."""
-    from moto.ec2.models.instance_types import INSTANCE_TYPES  # noqa: PLC0415 - as above
+def _instance_types() -> dict[str, Any]:
+    """Return moto's copy of what DescribeInstanceTypes says about each type, by name."""
+    from moto.ec2.models.instance_types import INSTANCE_TYPES
 
-    return {name: set(t["ProcessorInfo"]["SupportedArchitectures"]) for name, t in INSTANCE_TYPES.items()}
-
-
-def placement_strategies(name: str) -> set[str]:
-    """Return the placement group strategies that an instance type supports."""
-    from moto.ec2.models.instance_types import INSTANCE_TYPES  # noqa: PLC0415 - as above
-
-    return set(INSTANCE_TYPES[name]["PlacementGroupInfo"]["SupportedStrategies"])
+    return INSTANCE_TYPES
 
 
-def network_cards(name: str) -> list[dict[str, Any]]:
-    """Return EC2's descriptions of an instance type's network cards."""
-    from moto.ec2.models.instance_types import INSTANCE_TYPES  # noqa: PLC0415 - as above
-
-    return list(INSTANCE_TYPES[name]["NetworkInfo"]["NetworkCards"])
-
-
-def has_enclaves(name: str) -> bool:
-    """Return whether an instance type supports Nitro Enclaves."""
-    from moto.ec2.models.instance_types import INSTANCE_TYPES  # noqa: PLC0415 - as above
-
-    return bool(INSTANCE_TYPES[name].get("NitroEnclavesSupport") == "supported")
+def architectures_by_instance_type() -> dict[str, set[str]]:
+    """Return the architectures that each instance type supports, by EC2's names, such as ``x86_64``."""
+    return {
+        name: set(description["ProcessorInfo"]["SupportedArchitectures"])
+        for name, description in _instance_types().items()
+    }
 
 
-def vcpus(name: str) -> int:
-    """Return the number of vCPUs of an instance type."""
-    from moto.ec2.models.instance_types import INSTANCE_TYPES  # noqa: PLC0415 - as above
-
-    return int(INSTANCE_TYPES[name]["VCpuInfo"]["DefaultVCpus"])
+# The functions below raise KeyError for an unknown instance type.
 
 
-def free_tier(name: str) -> bool:
-    """Return whether AWS's Free plan includes an instance type."""
-    from moto.ec2.models.instance_types import INSTANCE_TYPES  # noqa: PLC0415 - as above
+def placement_strategies(instance_type: str) -> set[str]:
+    """Return the placement group strategies that the type supports."""
+    return set(_instance_types()[instance_type]["PlacementGroupInfo"]["SupportedStrategies"])
 
-    return bool(INSTANCE_TYPES[name].get("FreeTierEligible"))
+
+def network_cards(instance_type: str) -> list[dict[str, Any]]:
+    """Return the type's network cards, as DescribeInstanceTypes describes them."""
+    return list(_instance_types()[instance_type]["NetworkInfo"]["NetworkCards"])
+
+
+def supports_enclaves(instance_type: str) -> bool:
+    return bool(_instance_types()[instance_type].get("NitroEnclavesSupport") == "supported")
+
+
+def vcpu_count(instance_type: str) -> int:
+    return int(_instance_types()[instance_type]["VCpuInfo"]["DefaultVCpus"])
+
+
+def is_free_tier_eligible(instance_type: str) -> bool:
+    return bool(_instance_types()[instance_type].get("FreeTierEligible"))

@@ -1,8 +1,10 @@
-"""Supplies what moto lacks: on-demand prices and spot prices.
+"""Simulates on-demand and spot prices. Joinery chooses instances by price, and moto has no usable ones.
 
-Prices come from the product's shipped table (us-east-1, on-demand Linux). For ap-northeast-2 they are multiplied by
-1.25, as t3's real prices are; all other regions use them unchanged. Spot costs 35 % of on-demand, with small
-differences between zones.
+On-demand prices come from the table that is bundled with Joinery (us-east-1, Linux). For the sandbox's region they are
+scaled up; all other regions use them unchanged. Spot costs a fixed fraction of on-demand, with small differences
+between zones. Tests can override single prices through the admin path ``/_prices``.
+
+Prices are integers in nano-dollars per hour, until they are formatted as dollars for a response.
 """
 
 from datetime import UTC, datetime
@@ -12,119 +14,147 @@ from typing import Any, Final
 import msgspec
 
 from agent.aws.bundled_instance_types import load_bundled_catalog
-from agent.sim.aws.query_protocol import AwsCall, AwsResponse, document, element, json_answer
+from agent.sim.aws.query_protocol import AwsCall, AwsResponse, element, json_response, text_elements, xml_response
 
-REGION_FACTORS: Final = {"ap-northeast-2": 1.25}
-SPOT_SHARE: Final = 0.35
-DEDICATED_FACTOR: Final = 1.06
-
-NO_SPOT: Final = frozenset({("r7g", "c"), ("t3a", "a"), ("g5", "c")})
+_PRICE_FACTOR_BY_REGION: Final = {"ap-northeast-2": 1.25}
+"""Relative to us-east-1. The factor is that of t3's real prices."""
+_DEDICATED_TENANCY_FACTOR: Final = 1.06
+_SPOT_FRACTION: Final = 0.35
+"""The spot price in zone ``a``, as a fraction of the on-demand price."""
+_SPOT_FRACTION_STEP: Final = 0.01
+"""Added for each further letter of the alphabet, so that zones differ in price."""
+_UNKNOWN_TYPE_PRICE: Final = 10**15
+"""So high that an unknown type sorts after all others."""
+_WITHOUT_SPOT: Final = frozenset({("r7g", "c"), ("t3a", "a"), ("g5", "c")})
 """Pairs of a family and a zone's last letter for which there are no spot instances. AWS has such gaps too."""
 
-COMMON_FAMILIES: Final = ("t3", "t3a", "t4g", "m5", "m6i", "m7g", "c5", "c6i", "c7g", "r5", "r6i", "r7g", "g4dn", "g5")
-COMMON_SIZES: Final = ("nano", "micro", "small", "medium", "large", "xlarge", "2xlarge", "4xlarge", "8xlarge")
-
-
-@lru_cache(maxsize=8)
-def on_demand(region: str) -> dict[str, int]:
-    """Return a region's on-demand prices in nano-dollars per hour, by instance type."""
-    factor = REGION_FACTORS.get(region, 1.0)
-    return {str(k): round(v * factor) for k, v in load_bundled_catalog().prices_nano_usd.items()}
-
-
-def price(region: str, instance_type: str, zone: str, capacity_type: str) -> int:
-    """Return an offering's price in nano-dollars per hour. An unknown type gets a prohibitively high price."""
-    listed = on_demand(region).get(instance_type, 10**15)
-    if capacity_type != "spot":
-        return listed
-    return round(listed * (SPOT_SHARE + 0.01 * (ord(zone[-1:] or "a") - ord("a"))))
-
-
-def sells_spot(instance_type: str, zone: str) -> bool:
-    """Return whether a zone sells an instance type as spot, provided that it offers the type at all."""
-    return (instance_type.partition(".")[0], zone[-1:]) not in NO_SPOT
-
-
-def sells_dedicated(instance_type: str) -> bool:
-    """Return whether a type can have dedicated tenancy. Of the burstable families only t3 can."""
-    return not instance_type.startswith(("t2.", "t3a.", "t4g."))
-
-
-class PriceOverrides(msgspec.Struct):
-    """Price overrides, by instance type or ``*``. They are dollars as text, so that tests can set invalid values."""
-
-    on_demand: dict[str, str] = {}
-    spot: dict[str, str] = {}
-
-
-_TERMS: Final = {
+_REQUIRED_FILTERS: Final = {
     "operatingSystem": "Linux",
     "preInstalledSw": "NA",
     "capacitystatus": "Used",
     "marketoption": "OnDemand",
 }
-_PAGE: Final = 100
+"""Without these filters, AWS's GetProducts also lists the prices of Windows, licenses and reserved capacity."""
+_DECOY_PRICE: Final = "0.0000000001"
+_PAGE_SIZE: Final = 100
+
+
+@lru_cache(maxsize=8)
+def on_demand(region: str) -> dict[str, int]:
+    """Return a region's on-demand prices in nano-dollars per hour, by instance type. Do not modify the result."""
+    factor = _PRICE_FACTOR_BY_REGION.get(region, 1.0)
+    bundled_prices = load_bundled_catalog().prices_nano_usd
+    return {str(instance_type): round(nano_usd * factor) for instance_type, nano_usd in bundled_prices.items()}
+
+
+def price(region: str, instance_type: str, zone: str, capacity_type: str) -> int:
+    """Return an offering's price in nano-dollars per hour, without any ``PriceOverrides``."""
+    on_demand_price = on_demand(region).get(instance_type, _UNKNOWN_TYPE_PRICE)
+    if capacity_type != "spot":
+        return on_demand_price
+    zone_letter = zone[-1] if zone else "a"
+    zone_index = ord(zone_letter) - ord("a")
+    return round(on_demand_price * (_SPOT_FRACTION + _SPOT_FRACTION_STEP * zone_index))
+
+
+def is_sold_as_spot(instance_type: str, zone: str) -> bool:
+    """Return whether a zone sells an instance type as spot, provided that it offers the type at all."""
+    family = instance_type.partition(".")[0]
+    return (family, zone[-1:]) not in _WITHOUT_SPOT
+
+
+def supports_dedicated_tenancy(instance_type: str) -> bool:
+    # Of the burstable families, only t3 does.
+    return not instance_type.startswith(("t2.", "t3a.", "t4g."))
+
+
+class PriceOverrides(msgspec.Struct):
+    """The body of ``POST /_prices``: dollars per hour, by instance type or ``*`` for all.
+
+    The prices are text, so that tests can set invalid ones. They change what is reported, not what a fleet chooses.
+    """
+
+    on_demand: dict[str, str] = {}
+    spot: dict[str, str] = {}
 
 
 class SimulatedPrices:
-    """Answers the calls for on-demand and spot prices."""
+    """Handles the calls for on-demand and spot prices."""
 
     def __init__(self, region: str) -> None:
         self._region = region
-        self.written = PriceOverrides()
+        self.overrides = PriceOverrides()
 
-    def products(self, call: AwsCall) -> AwsResponse:
-        """Answer the Pricing API's GetProducts with one page of up to 100 on-demand prices."""
-        filters = {f["Field"]: f["Value"] for f in call.json.get("Filters", [])}
-        region = filters.get("regionCode", "us-east-1")
-        metal = "bare metal" in filters.get("productFamily", "")
-        prices = on_demand(region)
-        if filters.get("tenancy") == "Dedicated" and not metal:
-            prices = {t: round(p * DEDICATED_FACTOR) for t, p in prices.items() if sells_dedicated(t)}
-        listed = [(t, self._price_text(self.written.on_demand, t, prices[t])) for t in sorted(prices)]
-        listed = [(t, p) for t, p in listed if (".metal" in t) == metal]
-        if any(filters.get(k) != v for k, v in _TERMS.items()):
-            # Without these filters AWS also lists Windows, licences and reserved capacity. Put a wrong price first.
-            listed = [x for t, p in listed for x in ((t, "0.0000000001"), (t, p))]
+    def get_products(self, call: AwsCall) -> AwsResponse:
+        """Handle the Pricing API's GetProducts, for the region in its filters. A page token is an index."""
+        filters = {term["Field"]: term["Value"] for term in call.json.get("Filters", [])}
+        entries = self._price_list(filters)
+
         start = int(call.json.get("NextToken") or 0)
-        page = [_product_json(t, p) for t, p in listed[start : start + _PAGE]]
-        answer: dict[str, Any] = {"FormatVersion": "aws_v1", "PriceList": page}
-        if start + _PAGE < len(listed):
-            answer["NextToken"] = str(start + _PAGE)
-        return json_answer(answer)
+        end = start + _PAGE_SIZE
+        page = [_product_json(instance_type, dollars) for instance_type, dollars in entries[start:end]]
+        body: dict[str, Any] = {"FormatVersion": "aws_v1", "PriceList": page}
+        if end < len(entries):
+            body["NextToken"] = str(end)
+        return json_response(body)
 
-    def spot_history(self, offered: dict[str, set[str]], types: list[str]) -> AwsResponse:
-        """Answer DescribeSpotPriceHistory with the current price of each type in each zone that sells it as spot.
+    def _price_list(self, filters: dict[str, str]) -> list[tuple[str, str]]:
+        """Return the instance types that match the filters of GetProducts, each with its price in dollars."""
+        # AWS lists bare metal as a product family of its own.
+        wants_metal = "bare metal" in filters.get("productFamily", "")
+        prices = on_demand(filters.get("regionCode", "us-east-1"))
+        if filters.get("tenancy") == "Dedicated" and not wants_metal:
+            prices = {
+                instance_type: round(nano_usd * _DEDICATED_TENANCY_FACTOR)
+                for instance_type, nano_usd in prices.items()
+                if supports_dedicated_tenancy(instance_type)
+            }
 
-        ``offered`` maps each instance type to its zones.
-        """
+        lacks_required_filter = any(filters.get(field) != value for field, value in _REQUIRED_FILTERS.items())
+        entries = []
+        for instance_type in sorted(prices):
+            is_metal = ".metal" in instance_type
+            if is_metal != wants_metal:
+                continue
+            if lacks_required_filter:
+                # List a wrong price first, so that tests notice the missing filter.
+                entries.append((instance_type, _DECOY_PRICE))
+            dollars = _format_price(self.overrides.on_demand, instance_type, prices[instance_type])
+            entries.append((instance_type, dollars))
+        return entries
+
+    def describe_spot_price_history(self, zones_by_type: dict[str, set[str]], instance_types: list[str]) -> AwsResponse:
+        """Return the current price of each of ``instance_types``, in each zone that offers it as spot."""
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.000Z")
-        rows = [
-            element(
-                "item",
-                element("instanceType", text=t),
-                element("productDescription", text="Linux/UNIX"),
-                element("spotPrice", text=self._price_text(self.written.spot, t, price(self._region, t, z, "spot"))),
-                element("timestamp", text=now),
-                element("availabilityZone", text=z),
-            )
-            for t in types
-            for z in sorted(offered.get(t, ()))
-            if sells_spot(t, z)
-        ]
-        history = element("spotPriceHistorySet", *rows)
-        return document("DescribeSpotPriceHistory", history, element("nextToken", text=""))
+        items = []
+        for instance_type in instance_types:
+            for zone in sorted(zones_by_type.get(instance_type, ())):
+                if not is_sold_as_spot(instance_type, zone):
+                    continue
+                nano_usd = price(self._region, instance_type, zone, "spot")
+                fields = {
+                    "instanceType": instance_type,
+                    "productDescription": "Linux/UNIX",
+                    "spotPrice": _format_price(self.overrides.spot, instance_type, nano_usd),
+                    "timestamp": now,
+                    "availabilityZone": zone,
+                }
+                items.append(element("item", *text_elements(fields)))
+        history = element("spotPriceHistorySet", *items)
+        return xml_response("DescribeSpotPriceHistory", history, element("nextToken", text=""))
 
-    def _price_text(self, written: dict[str, str], instance_type: str, nano: int) -> str:
-        return written.get(instance_type) or written.get("*") or f"{nano / 1e9:.10f}"
+
+def _format_price(overrides: dict[str, str], instance_type: str, nano_usd: int) -> str:
+    """Return the price to report, in dollars: the type's override if it has one, else ``nano_usd``."""
+    return overrides.get(instance_type) or overrides.get("*") or f"{nano_usd / 1e9:.10f}"
 
 
 def _product_json(instance_type: str, dollars: str) -> str:
-    """Return one entry of GetProducts' price list, as JSON text."""
+    """Return one entry of GetProducts' price list. As in AWS, each entry is a string that contains JSON."""
     dimension = {"unit": "Hrs", "pricePerUnit": {"USD": dollars}}
-    return msgspec.json.encode(
-        {
-            "product": {"attributes": {"instanceType": instance_type}},
-            "terms": {"OnDemand": {"a": {"priceDimensions": {"b": dimension}}}},
-        }
-    ).decode()
+    product = {
+        "product": {"attributes": {"instanceType": instance_type}},
+        # "a" and "b" stand for the codes that AWS generates for an offer and its rate.
+        "terms": {"OnDemand": {"a": {"priceDimensions": {"b": dimension}}}},
+    }
+    return msgspec.json.encode(product).decode()

@@ -7,6 +7,8 @@ listens on loopback only. Beside AWS's own protocols it answers ``/_seed``, ``/_
 ``/_instances``, ``/_images`` and ``/_reset``, by which tests and the sandbox steer it.
 """
 
+# The docstring above is also the --help text. ``SimulatedAws`` describes the design.
+
 import argparse
 import contextlib
 import os
@@ -18,277 +20,352 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from functools import cache
+from itertools import product
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
-from agent.sim.aws import moto_backends, prices, public_images, request_validation
+from agent.sim.aws import moto_backends, public_images, request_validation
 from agent.sim.aws.account import SimulatedAccount
-from agent.sim.aws.client_tokens import ClientTokenCache
-from agent.sim.aws.control_api import AdminApi
+from agent.sim.aws.admin_api import AdminApi
+from agent.sim.aws.client_tokens import CallResult, ClientTokenCache
 from agent.sim.aws.create_fleet import SimulatedFleets
-from agent.sim.aws.fault_injection import FaultInjector, FaultRule, refusal
-from agent.sim.aws.iam import SimulatedIam
+from agent.sim.aws.fault_injection import FaultInjector, error_response
+from agent.sim.aws.iam import SimulatedIam, check_policy_size
 from agent.sim.aws.images import SimulatedImages
 from agent.sim.aws.instance_states import (
+    Delays,
     InstanceStateMachine,
     with_address_owners,
     with_spot_requests,
-    without_released_networks,
+    without_released_resources,
 )
 from agent.sim.aws.interruption_notices import ACCOUNT, NoticeSender
 from agent.sim.aws.load_balancing import SimulatedLoadBalancing
+from agent.sim.aws.moto_backends import MotoObject
+from agent.sim.aws.prices import PriceOverrides, SimulatedPrices
 from agent.sim.aws.query_protocol import (
-    SETS,
+    OK,
+    PAGED_ACTIONS,
     AwsCall,
     AwsResponse,
     Form,
-    Wsgi,
-    forward,
-    paged,
+    WsgiApp,
+    all_texts,
+    forward_to_moto,
+    paged_response,
     query_error,
     read_call,
-    texts,
 )
-from agent.sim.aws.run_instances import InstanceLauncher, too_large
+from agent.sim.aws.run_instances import InstanceLauncher, is_user_data_too_large
 from agent.sim.aws.sts import SimulatedSts
 
-Handler = Callable[[AwsCall], AwsResponse]
-OK = 200
-RECEIVE_SECONDS = 0.2
+_Handler = Callable[[AwsCall], AwsResponse | None]
+"""Returns the response to a call, or None to leave the call to moto."""
+
+_QUEUE_POLL_SECONDS: Final = 0.2
 """How often the queue is checked while a ReceiveMessage call waits."""
+
+# The simulated EC2 has only the instance types that combine one of these families with one of these sizes.
+_FAMILIES: Final = ("t3", "t3a", "t4g", "m5", "m6i", "m7g", "c5", "c6i", "c7g", "r5", "r6i", "r7g", "g4dn", "g5")
+_SIZES: Final = ("nano", "micro", "small", "medium", "large", "xlarge", "2xlarge", "4xlarge", "8xlarge")
 
 
 class SimulatedAws:
-    """A WSGI application in front of moto that adds faults and the AWS rules that moto lacks.
+    """A WSGI application that wraps moto, and adds the errors, delays and permissions that moto lacks.
 
-    A lock lets only one call at a time use moto's objects, which are not thread-safe.
+    A path that begins with ``/_`` goes to the admin API. Any other request is an AWS call, and takes these steps:
+
+    1. It is logged, and may be throttled or hit by a fault that a test has injected.
+    2. Its parameters are validated, and the caller's IAM policies are checked.
+    3. It goes to its handler in ``_build_handlers``, or else to moto.
+
+    Each request has its own thread. Moto and the simulation's parts are not thread-safe, so ``_lock`` guards them all.
+    Nothing runs in the background: time-based changes are caught up on (``tick``) whenever a request arrives.
     """
 
-    def __init__(self, app: Wsgi, region: str) -> None:
-        self._app = app
+    def __init__(self, moto: WsgiApp, region: str) -> None:
+        self._moto = moto
         self._region = region
         self._lock = threading.RLock()
+
+        # A new part that has state must also be added to ``_reset``.
         self._faults = FaultInjector()
         self._instances = InstanceStateMachine(region)
-        self._launches = InstanceLauncher(app, region)
-        self._fleets = SimulatedFleets(self._launches, region, lambda: self._instances.delays)
-        self._images = SimulatedImages(region, lambda: self._instances.delays)
-        self._load_balancing = SimulatedLoadBalancing(region, lambda: self._instances.delays)
-        self._tokens = ClientTokenCache(self._instances.ended)
-        self._market = prices.SimulatedPrices(region)
+        self._launcher = InstanceLauncher(moto, region)
+        self._fleets = SimulatedFleets(self._launcher, region, self._get_delays)
+        self._images = SimulatedImages(region, self._get_delays)
+        self._load_balancing = SimulatedLoadBalancing(region, self._get_delays)
+        self._client_tokens = ClientTokenCache(self._instances.is_terminated)
+        self._prices = SimulatedPrices(region)
         self._notices = NoticeSender(
             region,
-            lambda i: self._instances.by_hand({"id": i, "do": "interrupt"}),
-            lambda: self._instances.delays.message,
+            terminate=lambda instance_id: self._instances.apply_action({"id": instance_id, "do": "interrupt"}),
+            get_message_delay_seconds=lambda: self._get_delays().message,
         )
-        self._admin = AdminApi(region, self._faults, self._launches, self._instances)
-        self._admin.notices = self._notices
-        self._admin.images = self._images
-        self._admin.reset = self._reset
-        self._admin.write_prices = self._write_prices
-        self._iam = SimulatedIam(region, ACCOUNT, self._fleets.data)
         self._sts = SimulatedSts(region, ACCOUNT)
-        self._admin.attach_policies = self._iam.attach
-        self._iam.organization = lambda: self._account.service_control_policies
-        self._launches.may_encrypt = self._iam.may_encrypt
-        self._handlers: dict[tuple[str, str], Handler] = {
-            ("ec2", "CreateFleet"): lambda c: self._tokens.once(c, lambda: self._fleets.create(c)),
-            ("ec2", "RunInstances"): lambda c: self._tokens.once(c, lambda: self._launches.run(c, c.form)),
-            ("ec2", "CreateLaunchTemplate"): lambda c: self._tokens.once(c, lambda: self._create_template(c)),
-            ("ec2", "TerminateInstances"): self._terminate,
-            ("ec2", "CreateImage"): self._images.create,
+        self._iam = SimulatedIam(
+            region,
+            ACCOUNT,
+            get_template_data=self._fleets.template_data,
+            get_service_control_policies=lambda: self._account.service_control_policies,
+        )
+        # This cannot be a constructor argument: IAM needs the fleets, which need the launcher.
+        self._launcher.may_use_kms_key = self._iam.may_use_kms_key
+
+        self._admin = AdminApi(
+            region,
+            faults=self._faults,
+            launcher=self._launcher,
+            instances=self._instances,
+            notices=self._notices,
+            images=self._images,
+            prices=self._prices,
+            iam=self._iam,
+            reset_simulation=self._reset,
+        )
+        self._handlers = self._build_handlers()
+
+    def _build_handlers(self) -> dict[tuple[str, str], _Handler]:
+        """Return the handlers by service and action. ReceiveMessage and the ``PAGED_ACTIONS`` never reach them."""
+        placement_groups = self._launcher.placement_groups
+        return {
+            ("ec2", "CreateFleet"): self._idempotent(self._fleets.create_fleet),
+            ("ec2", "RunInstances"): self._idempotent(lambda call: self._launcher.run_instances(call, call.form)),
+            ("ec2", "CreateLaunchTemplate"): self._idempotent(self._create_launch_template),
+            ("ec2", "TerminateInstances"): self._terminate_instances,
+            ("ec2", "CreateImage"): self._images.create_image,
             ("ec2", "DeleteSnapshot"): self._images.delete_snapshot,
             ("ec2", "DescribeInstanceStatus"): self._describe_instance_status,
-            ("ec2", "CreatePlacementGroup"): lambda c: self._launches.placement_groups.create(c.form),
-            ("ec2", "DescribePlacementGroups"): lambda c: self._launches.placement_groups.described(c.form),
-            ("ec2", "DescribeSpotInstanceRequests"): lambda c: self._notices.spot_requests(c.form),
-            ("ec2", "CancelSpotInstanceRequests"): lambda c: self._notices.cancel_spot_requests(c.form),
-            ("ec2", "ModifyInstanceAttribute"): lambda c: self._instances.disk_refusal(c.form) or self._forward(c),
-            ("ec2", "GetConsoleOutput"): lambda c: self._instances.console(c) or self._forward(c),
-            ("elasticloadbalancing", "RegisterTargets"): self._load_balancing.answer,
-            ("elasticloadbalancing", "DeregisterTargets"): self._load_balancing.answer,
-            ("elasticloadbalancing", "DescribeTargetHealth"): self._load_balancing.answer,
-            ("freetier", "GetAccountPlanState"): lambda c: self._account.described_plan(c),  # noqa: PLW0108 - it may be replaced
-            **dict.fromkeys(
-                (("iam", "CreatePolicy"), ("iam", "CreatePolicyVersion"), ("iam", "PutRolePolicy")),
-                lambda c: self._iam.too_large(c) or self._forward(c),
-            ),
-            ("iam", "SimulatePrincipalPolicy"): self._iam.simulated,
-            ("pricing", "GetProducts"): self._market.products,
+            ("ec2", "CreatePlacementGroup"): lambda call: placement_groups.create(call.form),
+            ("ec2", "DescribePlacementGroups"): lambda call: placement_groups.describe(call.form),
+            ("ec2", "DescribeSpotInstanceRequests"): lambda call: self._notices.describe_spot_requests(call.form),
+            ("ec2", "CancelSpotInstanceRequests"): lambda call: self._notices.cancel_spot_requests(call.form),
+            ("ec2", "ModifyInstanceAttribute"): lambda call: self._instances.check_device_names(call.form),
+            ("ec2", "GetConsoleOutput"): self._instances.get_console_output,
             ("ec2", "DescribeReservedInstances"): self._describe_commitments,
+            ("elasticloadbalancing", "RegisterTargets"): self._load_balancing.handle,
+            ("elasticloadbalancing", "DeregisterTargets"): self._load_balancing.handle,
+            ("elasticloadbalancing", "DescribeTargetHealth"): self._load_balancing.handle,
+            ("freetier", "GetAccountPlanState"): lambda _: self._account.get_account_plan_state(),
+            ("iam", "CreatePolicy"): check_policy_size,
+            ("iam", "CreatePolicyVersion"): check_policy_size,
+            ("iam", "PutRolePolicy"): check_policy_size,
+            ("iam", "SimulatePrincipalPolicy"): self._iam.simulate_principal_policy,
+            ("pricing", "GetProducts"): self._prices.get_products,
             ("savingsplans", "DescribeSavingsPlans"): self._describe_commitments,
             ("savingsplans", "DescribeSavingsPlanRates"): self._describe_commitments,
-            ("servicequotas", "GetServiceQuota"): lambda c: self._account.described_quota(c),  # noqa: PLW0108 - as above
-            ("sts", "GetCallerIdentity"): lambda c: self._sts.caller(c) or self._iam.caller(c) or self._forward(c),
-            ("ssm", "GetParameter"): lambda c: (
-                public_images.public_parameter(c.json.get("Name", "")) or self._forward(c)
-            ),
+            ("servicequotas", "GetServiceQuota"): self._get_service_quota,
+            ("sts", "GetCallerIdentity"): self._get_caller_identity,
+            ("ssm", "GetParameter"): lambda call: public_images.get_public_parameter(call.json.get("Name", "")),
         }
-
-    def __call__(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
-        """Serve one request to AWS or to an admin path, dropping the connection if a fault rule requires it."""
-        path = environ.get("PATH_INFO", "/")
-        if path.startswith("/_"):
-            with self._lock:
-                answer: AwsResponse | None = self._admin.answer(path, environ)
-                self._notices.tick()
-        else:
-            answer = self._answer_aws_call(read_call(environ))
-        if answer is None:
-            _drop_connection(environ)
-            answer = AwsResponse(502, b"")
-        start(f"{answer.status} X", [("Content-Type", answer.content_type), ("Content-Length", str(len(answer.body)))])
-        return [answer.body]
-
-    def _answer_aws_call(self, call: AwsCall) -> AwsResponse | None:
-        """Log an AWS call, apply throttling and fault rules, and answer it. Returns None to drop the connection."""
-        self._faults.log(call)
-        throttled = self._faults.throttled(call)
-        if throttled is not None:
-            return throttled
-        rule = self._faults.take(call)
-        if rule is not None and rule.delay_seconds:
-            self._admin.pause(rule.delay_seconds)
-        if rule is not None and rule.moment == "before":
-            return refusal(call, rule.code, rule.message, rule.status)
-        return self._execute(call, rule)
-
-    def _execute(self, call: AwsCall, rule: FaultRule | None) -> AwsResponse | None:
-        """Validate, authorize and execute a call, and return its answer.
-
-        Returns None if the connection is to be dropped, which the fault rule may require before or after the execution.
-        """
-        if rule is not None and rule.moment == "cut":
-            return None
-        refused = request_validation.refusal(call) or self._iam_refusal(call)
-        if refused is not None:
-            return refused
-        if call.action == "ReceiveMessage":
-            answer: AwsResponse | None = self._receive_messages(call)
-        else:
-            with self._lock:
-                self._instances.tick()
-                self._images.tick()
-                answer = self._handler(call)(call)
-                self._tick()
-        return None if rule is not None and rule.moment == "after" else answer
 
     @property
     def _account(self) -> SimulatedAccount:
-        """The current account. Do not keep it: every change replaces the object."""
-        return self._launches.account
+        """The current account. Do not keep it or its bound methods: every change replaces the object."""
+        return self._launcher.account
 
-    def _describe_commitments(self, call: AwsCall) -> AwsResponse:
-        return self._account.commitments.answer(call, self._region)
+    def _get_delays(self) -> Delays:
+        """Return the current delays. The parts get this function, because a reset replaces the object."""
+        return self._instances.delays
 
-    def _iam_refusal(self, call: AwsCall) -> AwsResponse | None:
+    # The steps of a request
+
+    def __call__(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+        path = environ.get("PATH_INFO", "/")
+        response: AwsResponse | None
+        if path.startswith("/_"):
+            with self._lock:
+                response = self._admin.handle(path, environ)
+                self._notices.tick()
+        else:
+            response = self._serve_aws_call(read_call(environ))
+
+        if response is None:
+            _drop_connection(environ)
+            response = AwsResponse(502, b"")  # WSGI requires a response, even if nobody can receive it
+        headers = [("Content-Type", response.content_type), ("Content-Length", str(len(response.body)))]
+        start_response(f"{response.status} X", headers)  # WSGI requires a reason phrase, which clients ignore
+        return [response.body]
+
+    def _serve_aws_call(self, call: AwsCall) -> AwsResponse | None:
+        """Return the response to a call, with any injected fault applied, or None to drop the connection."""
+        self._faults.log_call(call)
+        if throttling_error := self._faults.throttled(call):
+            return throttling_error
+
+        rule = self._faults.take_rule(call)
+        if rule is not None:
+            if rule.delay_seconds:
+                _pause(rule.delay_seconds)
+            if rule.moment == "before":
+                return error_response(call, rule.code, rule.message, rule.status)
+            if rule.moment == "cut":
+                return None
+
+        if rejection := request_validation.validate_call(call) or self._authorize(call):
+            return rejection
+        response = self._execute(call)
+        is_response_lost = rule is not None and rule.moment == "after"
+        return None if is_response_lost else response
+
+    def _authorize(self, call: AwsCall) -> AwsResponse | None:
         with self._lock:
-            return self._iam.refusal(call)
+            return self._iam.authorize(call)
 
-    def _tick(self) -> None:
+    def _execute(self, call: AwsCall) -> AwsResponse | None:
+        """Carry out a valid and authorized call. Return None if the client has disconnected while it waited."""
+        if call.action == "ReceiveMessage":
+            return self._receive_messages(call)
+        with self._lock:
+            self._instances.tick()
+            self._images.tick()
+            response = self._dispatch(call)
+            self._tick_instances_and_notices()
+        return response
+
+    def _tick_instances_and_notices(self) -> None:
+        # In this order, so that the notices announce the intermediate states and not moto's final ones.
         self._instances.tick()
         self._notices.tick()
 
+    def _dispatch(self, call: AwsCall) -> AwsResponse:
+        if call.form.get("DryRun") == "true" and call.action == "CreateFleet":
+            return query_error("DryRunOperation", "Request would have succeeded, but DryRun flag is set.", 412)
+        if call.service == "ec2" and call.action in PAGED_ACTIONS:
+            return self._describe_one_page(call)
+        handler = self._handlers.get((call.service, call.action))
+        response = handler(call) if handler is not None else None
+        return response or forward_to_moto(self._moto, call)
+
+    # Handlers
+
+    def _idempotent(self, execute: Callable[[AwsCall], CallResult]) -> _Handler:
+        """Return a handler that runs ``execute`` only once for each client token."""
+        return lambda call: self._client_tokens.execute_once(call, lambda: execute(call))
+
     def _receive_messages(self, call: AwsCall) -> AwsResponse | None:
-        """Answer ReceiveMessage once a message arrives or the wait time ends. Returns None if the client hangs up.
+        """Handle SQS's ReceiveMessage once a message arrives or the wait ends. Return None if the client hangs up.
 
         This polls, because moto would wait with the lock held and so block every sender.
         """
-        ends = time.monotonic() + float(call.json.get("WaitTimeSeconds") or 0)
-        at_once = msgspec.structs.replace(call, body=msgspec.json.encode(call.json | {"WaitTimeSeconds": 0}))
+        deadline = time.monotonic() + float(call.json.get("WaitTimeSeconds") or 0)
+        call_without_wait = msgspec.structs.replace(call, body=msgspec.json.encode(call.json | {"WaitTimeSeconds": 0}))
+        # A message that is received for a client that has left would stay invisible in the queue for a while.
         while not _has_disconnected(call.environ):
             with self._lock:
-                self._tick()
-                answer = self._forward(at_once)
-            if b'"Body"' in answer.body or answer.status != OK or time.monotonic() >= ends:
-                return answer
-            self._admin.pause(RECEIVE_SECONDS)
+                self._tick_instances_and_notices()
+                response = forward_to_moto(self._moto, call_without_wait)
+            has_messages = b'"Body"' in response.body
+            if has_messages or response.status != OK or time.monotonic() >= deadline:
+                return response
+            _pause(_QUEUE_POLL_SECONDS)
         return None
 
-    def _handler(self, call: AwsCall) -> Handler:
-        """Return the function that answers a call: one of this layer's, or else one that forwards it to moto."""
-        if call.form.get("DryRun") == "true" and call.action == "CreateFleet":
-            return lambda _: query_error(
-                "DryRunOperation", "Request would have succeeded, but DryRun flag is set.", 412
-            )
-        if call.service == "ec2" and call.action in SETS:
-            return self._paged
-        return self._handlers.get((call.service, call.action), self._forward)
-
-    def _paged(self, call: AwsCall) -> AwsResponse:
-        """Answer one of EC2's Describe calls with a single page of its list."""
+    def _describe_one_page(self, call: AwsCall) -> AwsResponse:
+        page_limit = self._admin.page_limit
         if call.action == "DescribeSpotPriceHistory":
-            return paged(call, self._admin.page_limit, self._describe_spot_prices)
+            return paged_response(call, page_limit, self._describe_spot_prices)
         if call.action == "DescribeCapacityReservations":
-            return paged(call, self._admin.page_limit, self._launches.reservations.described)
-        return paged(call, self._admin.page_limit, lambda form: self._forward_visible(call, form))
+            return paged_response(call, page_limit, self._launcher.reservations.describe)
+        return paged_response(call, page_limit, lambda form: self._forward_for_listed_instances(call, form))
 
-    def _forward_visible(self, call: AwsCall, form: Form | None) -> AwsResponse:
-        """Forward a call to moto while the instances that are too new or long terminated are hidden.
+    def _forward_for_listed_instances(self, call: AwsCall, form: Form | None = None) -> AwsResponse:
+        """Forward a call to moto, which meanwhile does not see the instances that are too new or long terminated.
 
-        Adds the reservations, placement groups, spot requests and profiles that moto omits from DescribeInstances,
-        takes the network from terminated instances, and corrects the owners of public addresses.
+        If ``form`` is given, it replaces the call's parameters.
         """
-        with self._instances.visible():
-            answer = forward(self._app, call, form)
-        if call.action != "DescribeInstances" or answer.status != OK:
-            return answer
-        answer = with_address_owners(with_spot_requests(without_released_networks(answer)), self._region)
-        return self._sts.shown(self._launches.placement_groups.shown(self._launches.reservations.shown(answer)))
+        with self._instances.hiding_unlisted_instances():
+            response = forward_to_moto(self._moto, call, form)
+        if call.action == "DescribeInstances" and response.status == OK:
+            return self._with_corrected_instances(response)
+        return response
 
-    def _forward(self, call: AwsCall) -> AwsResponse:
-        return forward(self._app, call)
+    def _with_corrected_instances(self, response: AwsResponse) -> AwsResponse:
+        """Return a successful DescribeInstances response with what moto omits or gets wrong corrected."""
+        response = without_released_resources(response)
+        response = with_spot_requests(response)
+        response = with_address_owners(response, self._region)
+        response = self._launcher.reservations.with_reservations(response)
+        response = self._launcher.placement_groups.with_placement_groups(response)
+        return self._sts.with_instance_profiles(response)
 
-    def _create_template(self, call: AwsCall) -> tuple[AwsResponse, tuple[str, ...]]:
-        """Create a launch template in moto and record its data for fleets. Rejects oversized userData.
+    def _create_launch_template(self, call: AwsCall) -> CallResult:
+        if is_user_data_too_large(call.form.get("LaunchTemplateData.UserData", "")):
+            return CallResult(query_error("InvalidUserData.Malformed", "User data is limited to 16384 bytes"))
+        response = forward_to_moto(self._moto, call)
+        self._fleets.record_template(call, response)
+        return CallResult(response)
 
-        Returns the answer and an empty tuple of launched instances, as ``Tokens.once`` expects.
-        """
-        if too_large(call.form.get("LaunchTemplateData.UserData", "")):
-            return query_error("InvalidUserData.Malformed", "User data is limited to 16384 bytes"), ()
-        answer = forward(self._app, call)
-        self._fleets.created_template(call, answer)
-        return answer, ()
+    def _terminate_instances(self, call: AwsCall) -> AwsResponse:
+        response = self._forward_for_listed_instances(call)
+        assert all(self._instances.is_terminated(instance_id) for instance_id in all_texts(response, "instanceId"))
+        return response
 
     def _describe_instance_status(self, call: AwsCall) -> AwsResponse:
-        return self._instances.status(
-            self._notices.status(call.form, lambda form: self._forward_visible(call, form)), call.form
+        response = self._notices.describe_instance_status(
+            call.form, call_moto=lambda form: self._forward_for_listed_instances(call, form)
         )
-
-    def _terminate(self, call: AwsCall) -> AwsResponse:
-        answer = self._forward_visible(call, None)
-        assert all(self._instances.ended(i) for i in texts(answer, "instanceId"))
-        return answer
+        return self._instances.with_status_checks(response, call.form)
 
     def _describe_spot_prices(self, form: Form) -> AwsResponse:
-        offered = moto_backends.zones_of_types(self._region)
-        types = [v for k, v in sorted(form.items()) if k.startswith("InstanceType.")]
-        return self._market.spot_history(offered, types or sorted(moto_backends.architectures_of_types()))
+        zones_by_type = moto_backends.zones_by_instance_type(self._region)
+        instance_types = [value for key, value in sorted(form.items()) if key.startswith("InstanceType.")]
+        if not instance_types:
+            instance_types = sorted(moto_backends.architectures_by_instance_type())  # all types
+        return self._prices.describe_spot_price_history(zones_by_type, instance_types)
 
-    def _write_prices(self, wanted: dict[str, Any]) -> None:
-        self._market.written = msgspec.convert(wanted, prices.PriceOverrides)
+    def _describe_commitments(self, call: AwsCall) -> AwsResponse:
+        return self._account.commitments.describe(call, self._region)
+
+    def _get_service_quota(self, call: AwsCall) -> AwsResponse:
+        return self._account.get_service_quota(call)
+
+    def _get_caller_identity(self, call: AwsCall) -> AwsResponse | None:
+        """Identify an instance, or a role whose name is used as the access key. Leave other callers to moto."""
+        return self._sts.get_caller_identity(call) or self._iam.get_caller_identity(call)
 
     def _reset(self) -> None:
-        """Reset moto and every part of this layer to the initial state."""
-        environ = {"PATH_INFO": "/moto-api/reset", "REQUEST_METHOD": "POST", "HTTP_HOST": "localhost"}
-        environ |= {"SERVER_NAME": "localhost", "SERVER_PORT": "80", "wsgi.url_scheme": "http"}
-        forward(self._app, AwsCall("", "", {}, {}, environ, b""))
-        self._faults.clear()
-        self._faults.calls.clear()
-        parts = (self._instances, self._fleets, self._tokens, self._launches.capacity, self._launches.reservations)
-        more = (self._launches.placement_groups, self._launches.adapters, self._notices, self._iam, self._images)
-        for part in (*parts, *more, self._load_balancing):
+        """Reset moto and every part of the simulation, so that tests can share one server."""
+        environ = {
+            "PATH_INFO": "/moto-api/reset",
+            "REQUEST_METHOD": "POST",
+            "HTTP_HOST": "localhost",
+            "SERVER_NAME": "localhost",
+            "SERVER_PORT": "80",
+            "wsgi.url_scheme": "http",
+        }
+        forward_to_moto(self._moto, AwsCall(service="", action="", form={}, json={}, environ=environ, body=b""))
+        for part in (
+            self._faults,
+            self._faults.calls,
+            self._instances,
+            self._fleets,
+            self._client_tokens,
+            self._launcher.capacity,
+            self._launcher.reservations,
+            self._launcher.placement_groups,
+            self._launcher.efa_interface_counts,
+            self._notices,
+            self._iam,
+            self._images,
+            self._load_balancing,
+        ):
             part.clear()
-        self._launches.account = SimulatedAccount()
+        self._launcher.account = SimulatedAccount()
         self._admin.page_limit = 0
-        self._market.written = prices.PriceOverrides()
+        self._prices.overrides = PriceOverrides()
+
+
+def _pause(seconds: float) -> None:
+    """Block this request's thread. Do not call it with the lock held, or all other requests wait too."""
+    threading.Event().wait(seconds)
 
 
 def _drop_connection(environ: dict[str, Any]) -> None:
-    """Close the connection without an answer, as a broken network would."""
+    """Close the connection without a response, as a broken network would."""
     connection = environ.get("werkzeug.socket")
     if connection is not None:
         with contextlib.suppress(OSError):
@@ -296,14 +373,11 @@ def _drop_connection(environ: dict[str, Any]) -> None:
 
 
 def _has_disconnected(environ: dict[str, Any]) -> bool:
-    """Return whether the client has closed its connection.
-
-    A message received for such a client would stay invisible in the queue for a while.
-    """
     connection = environ.get("werkzeug.socket")
     if connection is None:
         return False
     try:
+        # A closed connection reads as empty. An open one without data raises BlockingIOError.
         return not connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except BlockingIOError:
         return False
@@ -312,53 +386,50 @@ def _has_disconnected(environ: dict[str, Any]) -> bool:
 
 
 def application(region: str) -> SimulatedAws:
-    """Create the WSGI application: moto, with a trimmed catalogue of instance types, behind a ``SimulatedAws``.
-
-    Sets the environment variables that moto reads on import.
-    """
-    with tempfile.NamedTemporaryFile("wb", suffix=".json", delete=False) as amis:
-        amis.write(public_images.ami_file())
-    os.environ |= {"MOTO_AMIS_PATH": amis.name, "AWS_DEFAULT_REGION": region}
+    """Create the WSGI application. Moto must not have been imported yet, because it loads its images on import."""
+    with tempfile.NamedTemporaryFile("wb", suffix=".json", delete=False) as ami_file:
+        ami_file.write(public_images.moto_ami_file())
+    os.environ |= {"MOTO_AMIS_PATH": ami_file.name, "AWS_DEFAULT_REGION": region}
     try:
-        from moto.ec2.models import amis as moto_amis  # noqa: PLC0415 - read while the file is there
+        from moto.ec2.models import amis as moto_amis  # noqa: PLC0415 - reads the file, so it must still exist
         from moto.ec2.models import instance_types  # noqa: PLC0415 - reads the environment set above
         from moto.server import DomainDispatcherApplication, create_backend_app  # noqa: PLC0415 - likewise
 
-        assert moto_amis is not None
-        _trim_catalogue(instance_types)
+        assert moto_amis is not None  # it is imported only for its side effect
+        _remove_uncommon_instance_types(instance_types)
         moto: Any = DomainDispatcherApplication(create_backend_app)
-        # Uncached, moto lists its own folder on every request, which takes longer than most answers.
+        # Without the cache, moto lists its own directory on every request, which takes longer than most calls.
         moto.get_backend_for_host = cache(moto.get_backend_for_host)
         return SimulatedAws(moto, region)
     finally:
-        Path(amis.name).unlink(missing_ok=True)
+        Path(ami_file.name).unlink(missing_ok=True)
 
 
-def _trim_catalogue(catalogue: Any) -> None:  # noqa: ANN401 - a module of moto
-    """Remove all but the common instance types from moto's catalogue, because listing all of them takes seconds."""
-    common = {f"{f}.{s}" for f in prices.COMMON_FAMILIES for s in prices.COMMON_SIZES}
-    for name in [n for n in catalogue.INSTANCE_TYPES if n not in common]:
-        del catalogue.INSTANCE_TYPES[name]
-    listed = catalogue.InstanceTypeBackend.instance_types
-    listed[:] = [t for t in listed if t.get("InstanceType") in common]
-    for by_region in catalogue.INSTANCE_TYPE_OFFERINGS.values():
-        for offerings in by_region.values():
-            offerings[:] = [o for o in offerings if o["InstanceType"] in common]
+def _remove_uncommon_instance_types(catalog: MotoObject) -> None:
+    """Shrink the tables in moto's module ``instance_types`` in place, because listing all types takes seconds."""
+    common_types = {f"{family}.{size}" for family, size in product(_FAMILIES, _SIZES)}
+    for name in catalog.INSTANCE_TYPES.keys() - common_types:
+        del catalog.INSTANCE_TYPES[name]
+    descriptions = catalog.InstanceTypeBackend.instance_types
+    descriptions[:] = [description for description in descriptions if description.get("InstanceType") in common_types]
+    for offerings_by_region in catalog.INSTANCE_TYPE_OFFERINGS.values():
+        for offerings in offerings_by_region.values():
+            offerings[:] = [offering for offering in offerings if offering["InstanceType"] in common_types]
 
 
-def _write_state_file(path: str, value: dict[str, object]) -> None:
+def _write_state_file(path: str, state: dict[str, object]) -> None:
     """Write the server's state file atomically, so that a reader never sees a partial one."""
-    whole = Path(f"{path}.new")
-    whole.write_bytes(msgspec.json.encode(value))
-    whole.replace(path)
+    temporary = Path(f"{path}.new")
+    temporary.write_bytes(msgspec.json.encode(state))
+    temporary.replace(path)
 
 
 def main(arguments: list[str]) -> int:
-    """Serve the simulated AWS until SIGTERM, and return the exit status. Prints the endpoint once it listens."""
+    """Serve the simulated AWS until SIGTERM, and return the exit status."""
     from werkzeug.serving import WSGIRequestHandler, make_server  # noqa: PLC0415 - comes with moto
 
-    class Quiet(WSGIRequestHandler):
-        """A request handler that logs nothing; ``/_calls`` lists the calls instead."""
+    class BufferedRequestHandler(WSGIRequestHandler):
+        """Sends each response in one piece, and logs nothing."""
 
         disable_nagle_algorithm = True
         # Send headers and body together. Between two writes, Terraform's SDK may close the connection and repeat a call
@@ -366,19 +437,19 @@ def main(arguments: list[str]) -> int:
         wbufsize = -1
 
         def handle_expect_100(self) -> bool:
-            """Ask for the request's body at once, although writes are buffered."""
-            goes_on = super().handle_expect_100()
+            """Send "100 Continue" at once, although writes are buffered. The client waits for it to send its body."""
+            should_continue = super().handle_expect_100()
             self.wfile.flush()
-            return goes_on
+            return should_continue
 
         def finish(self) -> None:
-            """Close the connection without a traceback if it was dropped with the answer still in the buffer."""
+            """Close the connection without a traceback if it was dropped with the response still in the buffer."""
             with contextlib.suppress(ConnectionError):
                 self.wfile.close()
             super().finish()
 
         def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
-            """Do nothing."""
+            """Log nothing; ``/_calls`` lists the calls instead."""
 
     parser = argparse.ArgumentParser(prog="python -m agent.sim.aws.server", description=__doc__)
     parser.add_argument("--port", type=int, default=0, help="0: a free one")
@@ -386,17 +457,21 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--region", default="ap-northeast-2")
     parser.add_argument("--state", default="", help="file to write endpoint, pid and region to, once it serves")
     options = parser.parse_args(arguments)
-    layer = application(options.region)
-    server = make_server(options.host, options.port, layer, threaded=True, request_handler=Quiet)
+    app = application(options.region)
+    server = make_server(options.host, options.port, app, threaded=True, request_handler=BufferedRequestHandler)
 
-    def stop(_signal: int, _frame: FrameType | None) -> None:
-        # Not SystemExit: a finalizer that the signal interrupts would swallow it, and freeing moto takes seconds.
+    def remove_state_file() -> None:
         if options.state:
             Path(options.state).unlink(missing_ok=True)
+
+    def exit_at_once(_signal: int, _frame: FrameType | None) -> None:
+        remove_state_file()
+        # Not SystemExit: a finalizer that the signal interrupts would swallow it, and freeing moto takes seconds.
         os._exit(0)
 
-    signal.signal(signal.SIGTERM, stop)
+    signal.signal(signal.SIGTERM, exit_at_once)
     endpoint = f"http://{options.host}:{server.server_port}"
+    # ``EmbeddedEc2.ready`` waits for this line, which must be the first on stdout.
     sys.stdout.write(f"{endpoint}\n")
     sys.stdout.flush()
     if options.state:
@@ -404,8 +479,7 @@ def main(arguments: list[str]) -> int:
     try:
         server.serve_forever()
     finally:
-        if options.state:
-            Path(options.state).unlink(missing_ok=True)
+        remove_state_file()
     return 0
 
 

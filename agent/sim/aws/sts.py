@@ -1,14 +1,18 @@
-"""Simulates STS: identifies the instance that signed a GetCallerIdentity request, and rejects bad ones as AWS does.
+"""Simulates STS's GetCallerIdentity for instances, including the verification of the request's signature.
 
-An instance's keys are derived from its ID, so that the simulated metadata service can compute them too. Other callers
-are left to moto.
+With ``admission: attested``, an instance proves its identity to Joinery with a signed GetCallerIdentity request, which
+Joinery passes on to STS. Moto verifies no signatures and knows no instance credentials, so it would accept a forged
+proof. This module rejects a bad request with AWS's own errors.
+
+An instance's credentials are derived from its ID, so nothing has to be stored, and the simulated metadata service can
+compute them too. For example, ``i-0abc`` has the access key ``ASIA0ABC``.
 """
 
 import hashlib
 import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from xml.etree import ElementTree as ET
 
 import msgspec
@@ -17,17 +21,42 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from agent.sim.aws import moto_backends
-from agent.sim.aws.query_protocol import AwsCall, AwsResponse, document, element, local_name
+from agent.sim.aws.moto_backends import MotoObject
+from agent.sim.aws.query_protocol import (
+    AwsCall,
+    AwsResponse,
+    descendants,
+    element,
+    local_name,
+    parse_xml,
+    text_elements,
+    with_xml_body,
+    xml_response,
+)
 
-NAMESPACE: Final = "https://sts.amazonaws.com/doc/2011-06-15/"
-VALID: Final = timedelta(minutes=15)
-_AUTHORIZATION: Final = re.compile(
+_STS_XML_NAMESPACE: Final = "https://sts.amazonaws.com/doc/2011-06-15/"
+_MAX_CLOCK_SKEW: Final = timedelta(minutes=15)
+"""How far a signature's time may be from STS's own, in either direction."""
+_AUTHORIZATION_PATTERN: Final = re.compile(
     r"AWS4-HMAC-SHA256 Credential=(\w+)/(\d{8})/([a-z0-9-]+)/sts/aws4_request, *SignedHeaders=([a-z0-9;-]+), *"
     r"Signature=([0-9a-f]{64})"
 )
-_PREFIX: Final = "ASIA"
-_STAMP: Final = "%Y%m%dT%H%M%SZ"
-FORBIDDEN: Final = 403
+"""Its groups are the fields of ``_Authorization``, in the same order."""
+_TEMPORARY_KEY_PREFIX: Final = "ASIA"
+_TIMESTAMP_FORMAT: Final = "%Y%m%dT%H%M%SZ"
+"""The format of X-Amz-Date. Such timestamps can be compared as strings."""
+_FORBIDDEN: Final = 403
+
+
+class _Authorization(NamedTuple):
+    """The parts of a Signature Version 4 Authorization header."""
+
+    access_key: str
+    date: str
+    region: str
+    signed_headers: str
+    """Their names, separated by semicolons."""
+    signature: str
 
 
 class RoleCredentials(msgspec.Struct, frozen=True):
@@ -39,117 +68,163 @@ class RoleCredentials(msgspec.Struct, frozen=True):
 
 
 def instance_keys(instance_id: str) -> RoleCredentials:
-    """Derive an instance's credentials from its ID."""
-    secret = hashlib.sha256(instance_id.encode()).hexdigest()[:40]
-    return RoleCredentials(_PREFIX + instance_id.removeprefix("i-").upper(), secret, f"session//of+{instance_id}==")
+    """Derive an instance's credentials from its ID. ``instance_id_of_key`` reverses this."""
+    return RoleCredentials(
+        access_key=_TEMPORARY_KEY_PREFIX + instance_id.removeprefix("i-").upper(),
+        secret=hashlib.sha256(instance_id.encode()).hexdigest()[:40],
+        token=f"session//of+{instance_id}==",
+    )
+
+
+def instance_id_of_key(access_key: str) -> str:
+    """Return the instance ID that a temporary access key encodes, or "" for any other key. It may not exist."""
+    if not access_key.startswith(_TEMPORARY_KEY_PREFIX):
+        return ""
+    return f"i-{access_key.removeprefix(_TEMPORARY_KEY_PREFIX).lower()}"
+
+
+def instance_role_of_key(region: str, access_key: str) -> str:
+    """Return the name of the role of the instance that an access key belongs to, or "" if there is none."""
+    if not access_key.startswith(_TEMPORARY_KEY_PREFIX):
+        return ""
+    instance = _find_instance_of_key(region, access_key)
+    return _role_name(instance) if instance is not None else ""
 
 
 class SimulatedSts:
-    """The simulated STS of one region."""
+    """The STS endpoint of one region."""
 
     def __init__(self, region: str, account: str, clock: Callable[[], datetime] = lambda: datetime.now(UTC)) -> None:
         self._region = region
         self._account = account
         self._clock = clock
 
-    def caller(self, call: AwsCall) -> AwsResponse | None:
-        """Answer a GetCallerIdentity signed with an instance's keys, after verifying the signature.
-
-        Returns None if the caller is not an instance.
-        """
-        found = _AUTHORIZATION.fullmatch(call.environ.get("HTTP_AUTHORIZATION", ""))
-        if found is None or not found[1].startswith(_PREFIX) or moto_backends.is_assumed_role(found[1]):
+    def get_caller_identity(self, call: AwsCall) -> AwsResponse | None:
+        """Verify and handle a GetCallerIdentity that is signed with an instance's key; for other keys return None."""
+        match = _AUTHORIZATION_PATTERN.fullmatch(call.environ.get("HTTP_AUTHORIZATION", ""))
+        if match is None:
             return None
-        instance = _instance_of_key(self._region, found[1])
+        authorization = _Authorization(*match.groups())
+        access_key = authorization.access_key
+        # The keys that moto issues for AssumeRole have the same prefix as those of instances.
+        if not access_key.startswith(_TEMPORARY_KEY_PREFIX) or moto_backends.is_assumed_role(access_key):
+            return None
+
+        instance = _find_instance_of_key(self._region, access_key)
+        if instance is None:
+            return _invalid_token_error()
         role = _role_name(instance)
-        headers = _headers(call.environ)
-        keys = instance_keys(instance.id) if instance is not None else None
-        if keys is None or not role or headers.get("x-amz-security-token") != keys.token:
-            return _error_answer("InvalidClientTokenId", "The security token included in the request is invalid.")
-        refusal = self._signature_scope_error(found, headers)
-        if refusal:
-            return _error_answer("SignatureDoesNotMatch", refusal)
-        if _expected_signature(call, headers, found, keys) != found[5]:
-            return _error_answer(
+        headers = _request_headers(call.environ)
+        credentials = instance_keys(instance.id)
+        if not role or headers.get("x-amz-security-token") != credentials.token:
+            return _invalid_token_error()
+
+        if message := self._signature_scope_error(authorization, headers):
+            return _sts_error("SignatureDoesNotMatch", message)
+        if _expected_signature(call, headers, authorization, credentials) != authorization.signature:
+            return _sts_error(
                 "SignatureDoesNotMatch",
                 "The request signature we calculated does not match the signature you provided. Check your AWS Secret "
                 "Access Key and signing method. Consult the service documentation for details.",
             )
-        arn = f"arn:aws:sts::{self._account}:assumed-role/{role}/{instance.id}"
-        fields = {"Arn": arn, "UserId": f"AROA{role.upper()}:{instance.id}", "Account": self._account}
-        return document(call.action, element(f"{call.action}Result", *(element(k, text=v) for k, v in fields.items())))
 
-    def shown(self, answer: AwsResponse) -> AwsResponse:
-        """Return a DescribeInstances answer with the instance profiles added, which moto leaves out."""
-        root = ET.fromstring(answer.body)  # noqa: S314 - moto's own XML
-        profiles = {i.id: _instance_profile(i) for i in moto_backends.instances_of(self._region)}
-        for item in (e for e in root.iter() if local_name(e) == "item"):
-            fields = {local_name(c): c.text or "" for c in item}
-            profile = profiles.get(fields.get("instanceId", "")) if "imageId" in fields else None
-            if profile is not None and "iamInstanceProfile" not in fields:
+        identity = {
+            "Arn": f"arn:aws:sts::{self._account}:assumed-role/{role}/{instance.id}",
+            "UserId": f"AROA{role.upper()}:{instance.id}",
+            "Account": self._account,
+        }
+        return xml_response(call.action, element(f"{call.action}Result", *text_elements(identity)))
+
+    def with_instance_profiles(self, response: AwsResponse) -> AwsResponse:
+        """Return a DescribeInstances response with the instance profiles added, which moto leaves out."""
+        root = parse_xml(response)
+        profiles = {instance.id: _instance_profile(instance) for instance in moto_backends.all_instances(self._region)}
+        for item in descendants(root, "item"):
+            fields = {local_name(child): child.text or "" for child in item}
+            # Every list in the response consists of <item> elements. Only those of instances have an imageId.
+            if "imageId" not in fields or "iamInstanceProfile" in fields:
+                continue
+            profile = profiles.get(fields.get("instanceId", ""))
+            if profile is not None:
                 item.append(element("iamInstanceProfile", element("arn", text=profile.arn)))
-        return AwsResponse(answer.status, ET.tostring(root, encoding="utf-8"), answer.content_type)
+        return with_xml_body(response, root)
 
-    def _signature_scope_error(self, found: re.Match[str], headers: Mapping[str, str]) -> str:
-        """Return AWS's error message if the signature's headers, region or time are invalid, else an empty string."""
-        _, day, region, names, _ = found.groups()
-        signed = names.split(";")
-        if "host" not in signed:
+    def _signature_scope_error(self, authorization: _Authorization, headers: Mapping[str, str]) -> str:
+        """Return AWS's error message if the signature's headers, region or time are invalid, else ""."""
+        if "host" not in authorization.signed_headers.split(";"):
             return "'Host' must be a 'SignedHeader' in the AWS Authorization."
-        if region != self._region:
-            return f"Credential should be scoped to a valid region, not '{region}'. "
-        stamp, now = headers.get("x-amz-date", ""), self._clock()
-        if not stamp.startswith(day):
-            return f"Date in Credential scope does not match YYYYMMDD from ISO-8601 version of date from HTTP: '{day}'"
-        limits = f"{now - VALID:{_STAMP}}", f"{now + VALID:{_STAMP}}"
-        if stamp < limits[0]:
-            return f"Signature expired: {stamp} is now earlier than {limits[0]} ({now:{_STAMP}} - 15 min.)"
-        if stamp > limits[1]:
-            return f"Signature not yet current: {stamp} is still later than {limits[1]} ({now:{_STAMP}} + 15 min.)"
+        if authorization.region != self._region:
+            return f"Credential should be scoped to a valid region, not '{authorization.region}'. "
+
+        signed_at = headers.get("x-amz-date", "")
+        now = self._clock()
+        if not signed_at.startswith(authorization.date):
+            return (
+                "Date in Credential scope does not match YYYYMMDD from ISO-8601 version of date from HTTP: "
+                f"'{authorization.date}'"
+            )
+        current = now.strftime(_TIMESTAMP_FORMAT)
+        earliest = (now - _MAX_CLOCK_SKEW).strftime(_TIMESTAMP_FORMAT)
+        latest = (now + _MAX_CLOCK_SKEW).strftime(_TIMESTAMP_FORMAT)
+        if signed_at < earliest:
+            return f"Signature expired: {signed_at} is now earlier than {earliest} ({current} - 15 min.)"
+        if signed_at > latest:
+            return f"Signature not yet current: {signed_at} is still later than {latest} ({current} + 15 min.)"
         return ""
 
 
-def role_behind(region: str, access_key: str) -> str:
-    """Return the name of the role that an instance's access key belongs to; empty for any other key."""
-    return _role_name(_instance_of_key(region, access_key)) if access_key.startswith(_PREFIX) else ""
+def _find_instance_of_key(region: str, access_key: str) -> MotoObject | None:
+    """Return the instance that an access key belongs to, or None if it is unknown or terminated."""
+    instance = moto_backends.find_instance(region, instance_id_of_key(access_key))
+    if instance is None or instance.state == "terminated":
+        return None
+    return instance
 
 
-def instance_behind(access_key: str) -> str:
-    """Return the ID of the instance that an access key belongs to; empty for any other key."""
-    return f"i-{access_key.removeprefix(_PREFIX).lower()}" if access_key.startswith(_PREFIX) else ""
-
-
-def _instance_of_key(region: str, access_key: str) -> Any:  # noqa: ANN401 - moto's own
-    name = instance_behind(access_key)
-    return next((i for i in moto_backends.instances_of(region) if i.id == name and i.state != "terminated"), None)
-
-
-def _expected_signature(call: AwsCall, headers: Mapping[str, str], found: re.Match[str], keys: RoleCredentials) -> str:
-    """Compute the SigV4 signature that the request should have, over the headers that it declares as signed."""
-    own = {name: headers.get(name, "") for name in found[4].split(";")}
-    request = AWSRequest("POST", f"https://{headers.get('host', '')}/", headers=own, data=call.body)
+def _expected_signature(
+    call: AwsCall, headers: Mapping[str, str], authorization: _Authorization, credentials: RoleCredentials
+) -> str:
+    """Compute the signature that the request should have, over the headers that it declares as signed."""
+    signed_headers = {name: headers.get(name, "") for name in authorization.signed_headers.split(";")}
+    request = AWSRequest("POST", f"https://{headers.get('host', '')}/", headers=signed_headers, data=call.body)
     request.context["timestamp"] = headers.get("x-amz-date", "")
-    signer = SigV4Auth(Credentials(keys.access_key, keys.secret, keys.token), "sts", found[3])
-    return str(signer.signature(signer.string_to_sign(request, signer.canonical_request(request)), request))
+    signing_credentials = Credentials(credentials.access_key, credentials.secret, credentials.token)
+    signer = SigV4Auth(signing_credentials, "sts", authorization.region)
+    string_to_sign = signer.string_to_sign(request, signer.canonical_request(request))
+    return str(signer.signature(string_to_sign, request))
 
 
-def _headers(environ: Mapping[str, Any]) -> dict[str, str]:
-    found = {k[5:].replace("_", "-").lower(): str(v) for k, v in environ.items() if k.startswith("HTTP_")}
-    return found | {"content-type": str(environ.get("CONTENT_TYPE", ""))}
+def _request_headers(environ: Mapping[str, Any]) -> dict[str, str]:
+    """Return the headers by lower-case name. WSGI stores X-Amz-Date as HTTP_X_AMZ_DATE, and Content-Type apart."""
+    headers = {
+        key.removeprefix("HTTP_").replace("_", "-").lower(): str(value)
+        for key, value in environ.items()
+        if key.startswith("HTTP_")
+    }
+    headers["content-type"] = str(environ.get("CONTENT_TYPE", ""))
+    return headers
 
 
-def _instance_profile(instance: Any) -> Any:  # noqa: ANN401 - moto's own
-    held = instance.ec2_backend.iam_instance_profile_associations.get(instance.id)
-    return held.iam_instance_profile if held is not None else None
+def _instance_profile(instance: MotoObject) -> MotoObject | None:
+    association = instance.ec2_backend.iam_instance_profile_associations.get(instance.id)
+    return association.iam_instance_profile if association is not None else None
 
 
-def _role_name(instance: Any) -> str:  # noqa: ANN401 - moto's own
-    profile = _instance_profile(instance) if instance is not None else None
-    return str(profile.roles[0].name) if profile is not None and profile.roles else ""
+def _role_name(instance: MotoObject) -> str:
+    """Return the name of the instance's role, or "" if it has no instance profile or that has no role."""
+    profile = _instance_profile(instance)
+    if profile is None or not profile.roles:
+        return ""
+    return str(profile.roles[0].name)
 
 
-def _error_answer(code: str, message: str) -> AwsResponse:
-    fields = (element("Type", text="Sender"), element("Code", text=code), element("Message", text=message))
-    root = element("ErrorResponse", element("Error", *fields), element("RequestId", text="0"))
-    root.set("xmlns", NAMESPACE)
-    return AwsResponse(FORBIDDEN, ET.tostring(root, encoding="utf-8"))
+def _invalid_token_error() -> AwsResponse:
+    return _sts_error("InvalidClientTokenId", "The security token included in the request is invalid.")
+
+
+def _sts_error(code: str, message: str) -> AwsResponse:
+    """Build an error response in STS's format, which differs from EC2's."""
+    error = element("Error", *text_elements({"Type": "Sender", "Code": code, "Message": message}))
+    root = element("ErrorResponse", error, element("RequestId", text="0"))
+    root.set("xmlns", _STS_XML_NAMESPACE)
+    return AwsResponse(_FORBIDDEN, ET.tostring(root, encoding="utf-8"))
