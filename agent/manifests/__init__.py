@@ -1,4 +1,19 @@
-"""Models of the manifests that users write: the single source for validation, the CRDs and the reference pages."""
+"""Parses and validates the manifests that users write, such as NodePools and EC2NodeClasses.
+
+Each kind is described once, by pydantic models. Joinery's own validation, the CRDs and the manual's reference pages all
+come from those models, so they cannot disagree. Invalid input does not raise: the problems are returned as data, either
+as *faults* (validation errors) or as *notes* (warnings about something that is accepted).
+
+Start with ``yaml_documents``, which splits a file into objects and validates them. The layers, from top to bottom:
+
+* ``generators`` writes the CRDs and reference pages, for `make generate`.
+* ``kinds`` has the models of each kind, and converts them to the values of ``agent.model``.
+* ``userdata_checks`` describes the AMI families and checks ``spec.userData``.
+* ``validation`` has the YAML parser, the validator and its error messages.
+
+The other modules stand alone. ``yaml_writer`` and ``yaml_editor`` write manifests, and ``device_selectors`` evaluates
+the CEL selectors of DRA. ``instance_type_catalog``, ``scheduler_config`` and ``ssh_join_options`` validate other input.
+"""
 
 from agent.manifests.kinds.drift_hashes import HASH_VERSION
 from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec

@@ -1,4 +1,17 @@
-"""InstanceTypeCatalog: instance types and prices from a file, which ``joinery plan --catalog`` uses instead of AWS."""
+"""Reads instance types and prices from a file, so that ``joinery plan --catalog`` can plan without AWS.
+
+The file has one object of the kind InstanceTypeCatalog:
+
+    apiVersion: joinery.sh/v1alpha1
+    kind: InstanceTypeCatalog
+    instanceTypes:
+    - name: m7i.large
+      capacity: {cpu: 2, memory: 8Gi, pods: 110}
+      offerings:
+      - {zone: us-east-1a, capacityType: on-demand, price: 0.1008}
+
+``parse_catalog`` validates it against the models below, and converts it to ``InstanceType`` values.
+"""
 
 from typing import Annotated, Any, Final, Literal
 
@@ -6,7 +19,7 @@ import msgspec
 from pydantic import AllowInfNan, Field, Strict
 
 from agent.core.scheduling.requirements import normalize_label_key
-from agent.manifests.kinds.requirements_and_taints import Requirement as WrittenRequirement
+from agent.manifests.kinds.requirements_and_taints import Requirement as ManifestRequirement
 from agent.manifests.validation.base_models import CrossFieldRule, SpecModel
 from agent.manifests.validation.error_messages import ManifestError, path_text
 from agent.manifests.validation.string_formats import Between, Flag, NonEmpty, Quantity, Whole
@@ -20,25 +33,35 @@ from agent.model.resources import ZERO, Resources
 from agent.model.scheduling_constraints import Requirement
 
 KIND: Final = "InstanceTypeCatalog"
-_NANO: Final = 1_000_000_000
-_MAX_PRICE: Final = 1_000_000
-_MAX_PLACES: Final = 1_000_000
-Dollars = Annotated[float, Strict(), AllowInfNan(False), Between(0, _MAX_PRICE)]
+_NANO_USD_PER_USD: Final = 1_000_000_000
+_MAX_USD_PER_HOUR: Final = 1_000_000
+_MAX_RESERVATION_CAPACITY: Final = 1_000_000
+Dollars = Annotated[float, Strict(), AllowInfNan(False), Between(0, _MAX_USD_PER_HOUR)]
 
 
-def _names_one_reservation(offering: Any) -> bool:  # noqa: ANN401  a WrittenOffering, defined below
-    """Return whether the offering's capacity reservation is valid, or absent.
+def _reservation_requirements(offering: CatalogOffering) -> list[ManifestRequirement]:
+    """Return the offering's requirements on the label that has the ID of a capacity reservation."""
+    return [requirement for requirement in offering.requirements if requirement.key == names.RESERVATION]
 
-    An offering with a reservation must name exactly one ID and have the capacity type ``reserved``.
-    """
-    named = [r for r in offering.requirements if r.key == names.RESERVATION]
-    if not named:
+
+def _is_reservation_valid(offering: CatalogOffering) -> bool:
+    """Return whether the offering names no capacity reservation, or else exactly one and is ``reserved``."""
+    requirements = _reservation_requirements(offering)
+    if not requirements:
         return True
-    one = len(named) == 1 and named[0].operator == "In" and len(named[0].values) == 1
-    return one and offering.capacity_type == "reserved"
+    if len(requirements) > 1:
+        return False
+    requirement = requirements[0]
+    names_one_id = requirement.operator == "In" and len(requirement.values) == 1
+    return names_one_id and offering.capacity_type == "reserved"
 
 
-class WrittenOffering(SpecModel):
+def _has_unique_names(catalog: CatalogManifest) -> bool:
+    distinct_names = {instance_type.name for instance_type in catalog.instance_types}
+    return len(distinct_names) == len(catalog.instance_types)
+
+
+class CatalogOffering(SpecModel):
     """One way to buy a type."""
 
     zone: NonEmpty
@@ -49,29 +72,29 @@ class WrittenOffering(SpecModel):
     """US dollars per hour."""
     available: Flag = True
     """Whether it can be bought now."""
-    requirements: tuple[WrittenRequirement, ...] = ()
+    requirements: tuple[ManifestRequirement, ...] = ()
     """Labels that only this offering has; of a reserved one karpenter.k8s.aws/capacity-reservation-id."""
-    reservation_capacity: Annotated[Whole, Between(0, _MAX_PLACES)] | None = None
+    reservation_capacity: Annotated[Whole, Between(0, _MAX_RESERVATION_CAPACITY)] | None = None
     """Instances that the capacity reservation still has room for; as many as are asked for when it is not given."""
 
     RULES = (
         CrossFieldRule(
             "an offering in a capacity reservation must have the capacity type reserved and one reservation ID "
             f"({names.RESERVATION})",
-            holds=_names_one_reservation,
+            holds=_is_reservation_valid,
             reads=("capacityType", "requirements"),
             at="requirements",
         ),
         CrossFieldRule(
             f"reservationCapacity needs a requirement that names the reservation ({names.RESERVATION})",
-            holds=lambda o: o.reservation_capacity is None or any(r.key == names.RESERVATION for r in o.requirements),
+            holds=lambda offering: offering.reservation_capacity is None or bool(_reservation_requirements(offering)),
             reads=("requirements", "reservationCapacity"),
             at="reservationCapacity",
         ),
     )
 
 
-class WrittenType(SpecModel):
+class CatalogInstanceType(SpecModel):
     """One instance type."""
 
     name: NonEmpty
@@ -80,9 +103,9 @@ class WrittenType(SpecModel):
     """What a node of it has, by resource."""
     overhead: dict[str, Quantity] = Field(default_factory=dict)
     """What of it pods cannot have."""
-    requirements: tuple[WrittenRequirement, ...] = ()
+    requirements: tuple[ManifestRequirement, ...] = ()
     """The labels that its nodes can have."""
-    offerings: tuple[WrittenOffering, ...] = ()
+    offerings: tuple[CatalogOffering, ...] = ()
     """Zones, capacity types and prices."""
 
 
@@ -95,13 +118,13 @@ class CatalogManifest(SpecModel):
     """InstanceTypeCatalog."""
     metadata: dict[str, Any] = Field(default_factory=dict)
     """Ignored."""
-    instance_types: tuple[WrittenType, ...]
+    instance_types: tuple[CatalogInstanceType, ...]
     """The types; no name twice."""
 
     RULES = (
         CrossFieldRule(
             "names must be unique",
-            holds=lambda c: len({t.name for t in c.instance_types}) == len(c.instance_types),
+            holds=_has_unique_names,
             reads=("instanceTypes",),
             at="instanceTypes",
         ),
@@ -109,55 +132,68 @@ class CatalogManifest(SpecModel):
 
 
 class ParsedCatalog(msgspec.Struct, frozen=True):
-    """A parsed catalogue: its instance types, sorted by name, and its faults."""
+    """The result of reading a catalog file."""
 
     types: tuple[InstanceType, ...] = ()
+    """Sorted by name. If there are ``faults``, this has only what could still be read."""
     faults: tuple[ManifestError, ...] = ()
+    """The validation errors."""
 
 
 def parse_catalog(file: ParsedFile, source: str) -> ParsedCatalog:
-    """Return the instance types in a catalogue file, together with all its faults."""
+    """Return the instance types in a catalog file, with all validation errors. ``source`` names the file in those."""
     if file.faults:
         return ParsedCatalog(faults=file.faults)
     if len(file.documents) != 1:
-        text = f"must contain exactly one {KIND}, not {len(file.documents)} objects"
-        return ParsedCatalog(faults=(ManifestError(source, KIND, "", "", text),))
-    examined = examine(CatalogManifest, file.documents[0].obj)
-    faults = [ManifestError(source, KIND, "", path_text(place), text) for place, text in examined.faults]
-    types = []
-    for number, kind in enumerate(examined.value.instance_types if examined.value is not None else ()):
+        message = f"must contain exactly one {KIND}, not {len(file.documents)} objects"
+        return ParsedCatalog(faults=(_catalog_error(source, "", message),))
+
+    result = examine(CatalogManifest, file.documents[0].obj)
+    errors = [_catalog_error(source, path_text(path), message) for path, message in result.faults]
+    entries = result.value.instance_types if result.value is not None else ()
+
+    instance_types = []
+    for index, entry in enumerate(entries):
         try:
-            types.append(_instance_type(kind))
+            instance_types.append(_to_instance_type(entry))
         except QuantityError as error:
-            faults.append(ManifestError(source, KIND, "", f"instanceTypes[{number}]", str(error)))
-    return ParsedCatalog(tuple(sorted(types, key=lambda t: t.name)), tuple(faults))
+            errors.append(_catalog_error(source, f"instanceTypes[{index}]", str(error)))
+    instance_types.sort(key=lambda instance_type: instance_type.name)
+    return ParsedCatalog(tuple(instance_types), tuple(errors))
 
 
-def _instance_type(kind: WrittenType) -> InstanceType:
-    """Convert a catalogue entry to the model's type. Raises ``QuantityError`` if an amount is too large."""
+def _catalog_error(source: str, path: str, message: str) -> ManifestError:
+    return ManifestError(source=source, kind=KIND, name="", path=path, message=message)
+
+
+def _to_instance_type(entry: CatalogInstanceType) -> InstanceType:
+    """Convert an entry of the catalog. Raises ``QuantityError`` if an amount is too large."""
     return InstanceType(
-        name=InstanceTypeName(kind.name),
-        capacity=_resources(kind.capacity),
-        overhead=_resources(kind.overhead),
-        requirements=_requirements(kind.requirements),
-        offerings=tuple(map(_offering, kind.offerings)),
+        name=InstanceTypeName(entry.name),
+        capacity=_to_resources(entry.capacity),
+        overhead=_to_resources(entry.overhead),
+        requirements=_to_requirements(entry.requirements),
+        offerings=tuple(map(_to_offering, entry.offerings)),
     )
 
 
-def _offering(written: WrittenOffering) -> Offering:
+def _to_offering(offering: CatalogOffering) -> Offering:
     return Offering(
-        zone=Zone(written.zone),
-        capacity_type=written.capacity_type,
-        price_nano_usd=round(written.price * _NANO),
-        available=written.available,
-        requirements=_requirements(written.requirements),
-        reservation_capacity=written.reservation_capacity,
+        zone=Zone(offering.zone),
+        capacity_type=offering.capacity_type,
+        price_nano_usd=round(offering.price * _NANO_USD_PER_USD),
+        available=offering.available,
+        requirements=_to_requirements(offering.requirements),
+        reservation_capacity=offering.reservation_capacity,
     )
 
 
-def _resources(amounts: dict[str, str]) -> Resources:
+def _to_resources(amounts: dict[str, str]) -> Resources:
     return parse_resources(amounts) if amounts else ZERO
 
 
-def _requirements(written: tuple[WrittenRequirement, ...]) -> tuple[Requirement, ...]:
-    return tuple(Requirement(normalize_label_key(r.key), r.operator, r.values) for r in written)
+def _to_requirements(requirements: tuple[ManifestRequirement, ...]) -> tuple[Requirement, ...]:
+    return tuple(
+        Requirement(normalize_label_key(requirement.key), requirement.operator, requirement.values)
+        for requirement in requirements
+    )

@@ -1,4 +1,11 @@
-"""Reads kube-scheduler's default spread constraints, from Joinery's settings or from kube-scheduler's configuration.
+"""Reads kube-scheduler's cluster-level default topology spread constraints.
+
+kube-scheduler can apply spread constraints to pods that have none of their own. They are in its configuration file and
+not in the API, but Joinery must know them, or it would launch nodes that kube-scheduler does not use.
+
+They come from Joinery's settings, or `joinery scheduler-config` copies them from kube-scheduler. For the copy,
+``config_path`` finds the configuration file from kube-scheduler's static pod, and ``required_constraints`` reads it.
+Either way, ``default_spread`` converts them for planning.
 
 Source: kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints, "Cluster-level default
 constraints".
@@ -18,6 +25,7 @@ from agent.manifests.validation.validator import examine
 from agent.model.scheduling_constraints import TopologySpread
 
 SETTING: Final = "defaultSpreadConstraints"
+"""The name of Joinery's setting that lists the constraints."""
 COPY: Final = "scheduler.yaml"
 """Name of the file beside the settings into which `joinery scheduler-config` copies the constraints."""
 _DEFAULT_SCHEDULER: Final = "default-scheduler"
@@ -47,39 +55,42 @@ def default_spread(constraints: Iterable[DefaultSpreadConstraint] | None) -> dic
     The default scheduler has the key "", as in ``Pod.scheduler_name``.
     """
     by_scheduler: dict[str, list[TopologySpread]] = {}
-    for one in constraints or ():
+    for constraint in constraints or ():
         spread = TopologySpread(
-            one.topology_key,
-            one.max_skew,
-            hard=one.when_unsatisfiable == "DoNotSchedule",
-            min_domains=one.min_domains,
-            honor_affinity=one.node_affinity_policy == "Honor",
-            honor_taints=one.node_taints_policy == "Honor",
+            constraint.topology_key,
+            constraint.max_skew,
+            hard=constraint.when_unsatisfiable == "DoNotSchedule",
+            min_domains=constraint.min_domains,
+            honor_affinity=constraint.node_affinity_policy == "Honor",
+            honor_taints=constraint.node_taints_policy == "Honor",
         )
-        name = "" if one.scheduler_name == _DEFAULT_SCHEDULER else one.scheduler_name
-        by_scheduler.setdefault(name, []).append(spread)
+        scheduler_name = "" if constraint.scheduler_name == _DEFAULT_SCHEDULER else constraint.scheduler_name
+        by_scheduler.setdefault(scheduler_name, []).append(spread)
     return by_scheduler
 
 
-class _Named(msgspec.Struct, rename="camel"):
-    """A plugin, a volume or a volume mount."""
+# The parts of a Pod and of a KubeSchedulerConfiguration that are read here. Other fields are ignored.
+
+
+class _NamedItem(msgspec.Struct, rename="camel"):
+    """A plugin, a plugin's configuration, a volume or a volume mount. Each uses only some of the fields."""
 
     name: str = ""
-    args: dict[str, Any] | None = None
-    mount_path: str = ""
-    sub_path: str = ""
-    host_path: dict[str, Any] | None = None
+    args: dict[str, Any] | None = None  # of a plugin's configuration
+    mount_path: str = ""  # of a volume mount
+    sub_path: str = ""  # of a volume mount
+    host_path: dict[str, Any] | None = None  # of a volume
 
 
 class _Container(msgspec.Struct, rename="camel"):
     command: list[str] | None = None
     args: list[str] | None = None
-    volume_mounts: list[_Named] | None = None
+    volume_mounts: list[_NamedItem] | None = None
 
 
 class _PodSpec(msgspec.Struct):
     containers: Annotated[list[_Container], msgspec.Meta(min_length=1)]
-    volumes: list[_Named] | None = None
+    volumes: list[_NamedItem] | None = None
 
 
 class _Pod(msgspec.Struct):
@@ -89,17 +100,15 @@ class _Pod(msgspec.Struct):
 class _PluginSet(msgspec.Struct):
     """The plugins that a scheduler profile enables and disables at one extension point."""
 
-    enabled: list[_Named] | None = None
-    disabled: list[_Named] | None = None
+    enabled: list[_NamedItem] | None = None
+    disabled: list[_NamedItem] | None = None
 
-    def runs(self, *, otherwise: bool) -> bool:
-        """Return whether PodTopologySpread runs at this extension point.
-
-        Returns ``otherwise`` if the plugin is neither enabled nor disabled here.
-        """
+    def runs_topology_spread(self, *, default: bool) -> bool:
+        """Return whether PodTopologySpread runs here, or ``default`` if it is neither enabled nor disabled."""
         if any(plugin.name == _PLUGIN for plugin in self.enabled or ()):
             return True
-        return otherwise and not any(plugin.name in {_PLUGIN, "*"} for plugin in self.disabled or ())
+        is_disabled = any(plugin.name in {_PLUGIN, "*"} for plugin in self.disabled or ())
+        return default and not is_disabled
 
 
 class _Plugins(msgspec.Struct, rename="camel"):
@@ -110,7 +119,7 @@ class _Plugins(msgspec.Struct, rename="camel"):
 class _Profile(msgspec.Struct, rename="camel"):
     scheduler_name: str | None = None
     plugins: _Plugins | None = None
-    plugin_config: list[_Named] | None = None
+    plugin_config: list[_NamedItem] | None = None
 
 
 class _Configuration(msgspec.Struct):
@@ -131,15 +140,21 @@ def config_path(pod: Mapping[str, Any]) -> str | None:
     except msgspec.ValidationError as error:
         raise SchedulerConfigError(f"not a pod: {error}") from error
     container = spec.containers[0]
-    inside = _config_flag([*(container.command or ()), *(container.args or ())])
-    if not inside:
+    command_line = [*(container.command or ()), *(container.args or ())]
+    flag_value = _last_config_flag(command_line)
+    if not flag_value:
         return None
-    on_host = {volume.name: volume.host_path.get("path") for volume in spec.volumes or () if volume.host_path}
-    for mount in sorted(container.volume_mounts or (), key=lambda mount: -len(mount.mount_path)):
-        if PurePosixPath(inside).is_relative_to(mount.mount_path) and on_host.get(mount.name):
-            rest = PurePosixPath(inside).relative_to(mount.mount_path)
-            return str(PurePosixPath(str(on_host[mount.name]), mount.sub_path, rest))
-    raise SchedulerConfigError(f"--config={inside} is not on a hostPath volume")
+
+    container_path = PurePosixPath(flag_value)
+    host_paths = {volume.name: volume.host_path.get("path") for volume in spec.volumes or () if volume.host_path}
+    # Try the longest mount path first, because a nested mount hides the one around it.
+    mounts = sorted(container.volume_mounts or (), key=lambda mount: -len(mount.mount_path))
+    for mount in mounts:
+        host_path = host_paths.get(mount.name)
+        if container_path.is_relative_to(mount.mount_path) and host_path:
+            relative_path = container_path.relative_to(mount.mount_path)
+            return str(PurePosixPath(str(host_path), mount.sub_path, relative_path))
+    raise SchedulerConfigError(f"--config={flag_value} is not on a hostPath volume")
 
 
 def required_constraints(configuration: Mapping[str, Any]) -> list[DefaultSpreadConstraint]:
@@ -150,39 +165,52 @@ def required_constraints(configuration: Mapping[str, Any]) -> list[DefaultSpread
     Raises:
         SchedulerConfigError: the configuration is invalid, so kube-scheduler would reject it too.
     """
+    constraints: list[DefaultSpreadConstraint] = []
     try:
-        profiles = msgspec.convert(configuration, _Configuration).profiles or ()
-        constraints = [one for profile in profiles for one in _profile_constraints(profile)]
+        for profile in msgspec.convert(configuration, _Configuration).profiles or ():
+            constraints.extend(_profile_constraints(profile))
     except msgspec.ValidationError as error:
         raise SchedulerConfigError(f"not a KubeSchedulerConfiguration: {error}") from error
-    return [one for one in constraints if one.when_unsatisfiable == "DoNotSchedule"]
+    return [constraint for constraint in constraints if constraint.when_unsatisfiable == "DoNotSchedule"]
 
 
-def _config_flag(words: Sequence[str]) -> str:
-    """Return the value of the last --config flag in a command line, or "" if there is none."""
-    values = (
-        following if word == "--config" else word.removeprefix("--config=")
-        for word, following in pairwise([*words, ""])
-        if word.partition("=")[0] == "--config"
-    )
-    return ["", *values][-1]
+def _last_config_flag(command_line: Sequence[str]) -> str:
+    """Return the value of the last ``--config FILE`` or ``--config=FILE``, or "" if there is none."""
+    value = ""
+    for word, next_word in pairwise([*command_line, ""]):
+        if word == "--config":
+            value = next_word
+        elif word.startswith("--config="):
+            value = word.removeprefix("--config=")
+    return value
 
 
 def _profile_constraints(profile: _Profile) -> Iterator[DefaultSpreadConstraint]:
-    """Yield the default spread constraints of a scheduler profile.
-
-    Yields nothing if the profile disables the PodTopologySpread filter. Raises ``SchedulerConfigError`` if a
-    constraint is invalid.
-    """
-    plugins, everything = profile.plugins or _Plugins(), _PluginSet()
-    if not (plugins.filter or everything).runs(otherwise=(plugins.multi_point or everything).runs(otherwise=True)):
+    """Yield the default spread constraints that a profile enforces. Raises ``SchedulerConfigError`` if invalid."""
+    if not _runs_spread_filter(profile):
         return
-    args = next((plugin.args or {} for plugin in profile.plugin_config or () if plugin.name == _PLUGIN), {})
-    for written in msgspec.convert(args.get("defaultConstraints") or [], list[dict[str, Any]]):
+    raw_constraints = _spread_plugin_args(profile).get("defaultConstraints") or []
+    for raw_constraint in msgspec.convert(raw_constraints, list[dict[str, Any]]):
         # kube-scheduler accepts matchLabelKeys here, but replaces the selector that they go into.
-        fields = {key: value for key, value in written.items() if key != "matchLabelKeys"}
-        examined = examine(DefaultSpreadConstraint, fields | {"schedulerName": profile.scheduler_name})
-        if examined.faults or examined.value is None:
-            faults = "; ".join(f"{path_text(path)}: {text}" for path, text in examined.faults)
-            raise SchedulerConfigError(f"defaultConstraints: {faults}")
-        yield examined.value
+        fields = {key: value for key, value in raw_constraint.items() if key != "matchLabelKeys"}
+        result = examine(DefaultSpreadConstraint, fields | {"schedulerName": profile.scheduler_name})
+        if result.faults or result.value is None:
+            errors = "; ".join(f"{path_text(path)}: {message}" for path, message in result.faults)
+            raise SchedulerConfigError(f"defaultConstraints: {errors}")
+        yield result.value
+
+
+def _runs_spread_filter(profile: _Profile) -> bool:
+    """Return whether PodTopologySpread filters nodes. It does by default, and ``filter`` overrides ``multiPoint``."""
+    plugins = profile.plugins or _Plugins()
+    multi_point_plugins = plugins.multi_point or _PluginSet()
+    filter_plugins = plugins.filter or _PluginSet()
+    runs_by_multi_point = multi_point_plugins.runs_topology_spread(default=True)
+    return filter_plugins.runs_topology_spread(default=runs_by_multi_point)
+
+
+def _spread_plugin_args(profile: _Profile) -> dict[str, Any]:
+    for plugin in profile.plugin_config or ():
+        if plugin.name == _PLUGIN:
+            return plugin.args or {}
+    return {}

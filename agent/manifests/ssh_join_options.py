@@ -1,4 +1,8 @@
-"""The name, labels and taints that a user gives to an existing machine when it joins as a fixed node."""
+"""Validates the name, labels and taints that a user gives to an existing host that joins as a fixed worker.
+
+A fixed worker is a node that Joinery did not launch. Its kubelet registers with these options, and exits at once if
+``--node-labels`` has a label that it may not set. So the labels are checked here, before the host is touched.
+"""
 
 from typing import Annotated, Final
 
@@ -6,35 +10,35 @@ from pydantic import AfterValidator
 
 from agent.manifests.kinds.requirements_and_taints import Taint, restriction
 from agent.manifests.validation.base_models import SpecModel
-from agent.manifests.validation.string_formats import LabelKey, LabelValue, ObjectName, fault
+from agent.manifests.validation.string_formats import LabelKey, LabelValue, ObjectName, validation_error
 from agent.model import names
 
-_KUBERNETES: Final = ("kubernetes.io", "k8s.io")
+_KUBERNETES_DOMAINS: Final = ("kubernetes.io", "k8s.io")
+"""The kubelet may not set labels in these domains, except for ``_KUBELET_DOMAINS`` and ``_KUBELET_LABELS``."""
 _KUBELET_DOMAINS: Final = ("kubelet.kubernetes.io", "node.kubernetes.io")
-_ALLOWED_LABELS: Final = frozenset({names.ZONE, names.REGION, names.ARCH, names.OS})
-_JOINERY: Final = "joinery.sh"
+_KUBELET_LABELS: Final = frozenset({names.ZONE, names.REGION, names.ARCH, names.OS})
+_JOINERY_DOMAINS: Final = ("joinery.sh",)
 
 
 def _is_in_domains(domain: str, parents: tuple[str, ...]) -> bool:
+    """Return whether the domain is one of ``parents``, or a subdomain of one."""
     return any(domain == parent or domain.endswith(f".{parent}") for parent in parents)
 
 
 def _check_label_key(key: str) -> str:
-    """Return the label key unchanged. Raises a validation error if it is restricted or the kubelet may not set it.
+    """Return the label key unchanged. Raises a validation error if it is restricted or the kubelet may not set it."""
+    problem = restriction(key)  # what a NodePool may not use is forbidden here too
+    if problem is not None:
+        raise validation_error(problem)
 
-    The kubelet may set only a few of Kubernetes' own labels. It exits at once if ``--node-labels`` has any other.
-    """
     domain = key.partition("/")[0] if "/" in key else ""
-    if (why := restriction(key)) is not None:
-        raise fault(why)
-    if _is_in_domains(domain, (_JOINERY,)):
-        raise fault(f"{key} is restricted, because only nodes that Joinery launches have its labels")
-    if (
-        _is_in_domains(domain, _KUBERNETES)
-        and not _is_in_domains(domain, _KUBELET_DOMAINS)
-        and key not in _ALLOWED_LABELS
-    ):
-        raise fault(f"{key} cannot be set by the kubelet; set it once the node has joined: kubectl label node")
+    if _is_in_domains(domain, _JOINERY_DOMAINS):
+        raise validation_error(f"{key} is restricted, because only nodes that Joinery launches have its labels")
+    is_exempt = _is_in_domains(domain, _KUBELET_DOMAINS) or key in _KUBELET_LABELS
+    if _is_in_domains(domain, _KUBERNETES_DOMAINS) and not is_exempt:
+        raise validation_error(
+            f"{key} cannot be set by the kubelet; set it once the node has joined: kubectl label node"
+        )
     return key
 
 

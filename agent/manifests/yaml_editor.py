@@ -1,6 +1,11 @@
-"""Edits the objects in a YAML text in place, so that its comments, quotes, indentation and line ends all stay.
+"""Edits the objects in a user's YAML file without touching its comments, quotes, indentation and line endings.
 
-A library that loads and dumps the text would keep the comments, but also lay out the lines that did not change.
+A library that loads and dumps the text could keep the comments, but would also reformat lines that did not change. So
+this module compares the old values with the desired ones, and changes only the characters of those that differ. It
+takes their positions from PyYAML's node tree, in which a mapping's ``value`` is a list of (key node, value node) pairs,
+a sequence's is a list of nodes, and *flow style* means ``{a: 1}`` or ``[1, 2]`` as opposed to indented *block style*.
+
+Not all YAML can be edited like that. So the edited text is parsed again, and rejected unless it has the desired values.
 """
 
 import json
@@ -14,10 +19,10 @@ from agent.manifests.validation.yaml_parser import parse_documents
 from agent.manifests.yaml_writer import dumped, inline
 
 _BOM: Final = "\ufeff"
-_LINE_END: Final = re.compile(r"(?<=\n)")
+_AFTER_NEWLINE: Final = re.compile(r"(?<=\n)")
 
 
-class NotEditable(ValueError):  # noqa: N818 - a state, not a fault
+class NotEditable(ValueError):  # noqa: N818 - the text is valid, so this is not an error in it
     """The text is written in a way that cannot be edited in place. The message says why."""
 
 
@@ -32,33 +37,45 @@ class TextEdit(NamedTuple):
 def find_edits(
     original: str, patches: Mapping[tuple[str, str], Mapping[str, Any]], added: Sequence[object] = ()
 ) -> list[TextEdit]:
-    """Return the edits that apply merge patches to objects, by kind and name, and append the ``added`` documents.
+    """Return the edits that patch objects in the text ``original``, sorted by position.
 
-    They are sorted by position. No patch may remove a field. Raises ``NotEditable``.
+    Args:
+        original: The text of the file.
+        patches: A merge patch for each (kind, name) to change. No patch may remove a field.
+        added: Documents to append to the file.
+
+    Raises:
+        NotEditable: the text is JSON, or the edits would not give exactly the desired values.
     """
     text = original.removeprefix(_BOM)
     if text.lstrip().startswith("{"):
         raise NotEditable("it is JSON, not YAML")
+    text = _with_final_newline(text)
+
     try:
-        text = _with_final_newline(text)
-        before = list(parse_documents(text))
-        wanted = [_patched(document, patches) for document in before]
+        old_documents = list(parse_documents(text))
+        new_documents = [_apply_patches(document, patches) for document in old_documents]
+        root_nodes = yaml.compose_all(text, yaml.CSafeLoader)
+
         edits: list[TextEdit] = []
-        for node, old, new in zip(yaml.compose_all(text, yaml.CSafeLoader), before, wanted, strict=True):
-            edits += _splices(text, node, old, new)
+        for node, old, new in zip(root_nodes, old_documents, new_documents, strict=True):
+            edits += _edit_node(text, node, old, new)
         edits += [TextEdit(len(text), len(text), f"---\n{dumped(document)}") for document in added]
-        edits = _fitted_to(original, sorted(edits, key=lambda edit: edit.start))
-        is_right = list(parse_documents(_with_final_newline(apply_edits(original, edits)))) == [*wanted, *added]
+        edits.sort(key=lambda edit: edit.start)
+        edits = _adapt_to_original(original, edits)
+
+        edited_text = _with_final_newline(apply_edits(original, edits))
+        has_desired_values = list(parse_documents(edited_text)) == [*new_documents, *added]
     except ValueError, yaml.YAMLError:
-        is_right = False
-    if not is_right:
+        has_desired_values = False
+    if not has_desired_values:
         raise NotEditable("the fields to change are not written plainly, for example with anchors or aliases")
     return edits
 
 
 def apply_edits(text: str, edits: Sequence[TextEdit]) -> str:
-    """Return the text with the edits of ``find_edits``."""
-    # From the end, so that the positions hold. At the same position, the earlier edit ends up first.
+    """Return the text with the edits applied. They must be sorted by position, as ``find_edits`` returns them."""
+    # Work from the end, so that the remaining positions stay valid. At one position, the earlier edit ends up first.
     for edit in reversed(edits):
         text = text[: edit.start] + edit.text + text[edit.end :]
     return text
@@ -69,77 +86,112 @@ def _with_final_newline(text: str) -> str:
     return text if text.endswith("\n") else text + "\n"
 
 
-def _fitted_to(original: str, edits: Sequence[TextEdit]) -> list[TextEdit]:
-    """Return the edits for the text as it was saved, which may have a byte-order mark, CRLF or no final newline."""
+def _adapt_to_original(original: str, edits: Sequence[TextEdit]) -> list[TextEdit]:
+    """Adapt the edits to the file as it was saved, which may have a byte-order mark, CRLF or no final newline."""
     offset = len(_BOM) if original.startswith(_BOM) else 0
     newline = "\r\n" if "\r\n" in original else "\n"
     needs_final_newline = not original.endswith("\n")
-    fitted: list[TextEdit] = []
+
+    adapted_edits: list[TextEdit] = []
     for edit in edits:
         text = edit.text
+        # An edit past the end relies on the newline that ``_with_final_newline`` added, so the first one supplies it.
         if needs_final_newline and edit.start + offset > len(original):
             text = "\n" + text
             needs_final_newline = False
         start = min(edit.start + offset, len(original))
         end = min(edit.end + offset, len(original))
-        fitted.append(TextEdit(start, end, text.replace("\n", newline)))
-    return fitted
+        adapted_edits.append(TextEdit(start, end, text.replace("\n", newline)))
+    return adapted_edits
 
 
-def _patched(document: Any, patches: Mapping[tuple[str, str], Mapping[str, Any]]) -> Any:  # noqa: ANN401 - any YAML value
-    """Return a document with the patch for it, or a List with those for its items."""
+def _apply_patches(document: Any, patches: Mapping[tuple[str, str], Mapping[str, Any]]) -> Any:  # noqa: ANN401 - any YAML value
+    """Return a copy of the document with its patch applied. In a List, each item gets its own patch."""
     match document:
         case {"items": list(items)}:
-            return document | {"items": [_patched(item, patches) for item in items]}
+            return document | {"items": [_apply_patches(item, patches) for item in items]}
         case {"kind": str(kind), "metadata": {"name": str(name)}}:
-            return _merged(document, patches.get((kind, name), {}))
+            return _merge(document, patches.get((kind, name), {}))
     return document
 
 
-def _merged(value: object, patch: object) -> object:
+def _merge(value: object, patch: object) -> object:
+    """Return the patched value. Maps are merged key by key, and anything else is replaced."""
     if not (isinstance(value, dict) and isinstance(patch, Mapping)):
         return patch
-    return value | {key: _merged(value.get(key), part) for key, part in patch.items()}
+    return value | {key: _merge(value.get(key), child_patch) for key, child_patch in patch.items()}
 
 
-def _splices(text: str, node: yaml.Node, old: object, new: object) -> Iterator[TextEdit]:
-    """Yield the changes of the text that give a node the new value. Collections grow at their ends."""
+def _edit_node(text: str, node: yaml.Node, old: object, new: object) -> Iterator[TextEdit]:
+    """Yield the edits that change a node's value from ``old`` to ``new``.
+
+    A non-empty map or list that loses no entries is edited entry by entry. Anything else is replaced as a whole.
+    """
     if old == new:
         return
     if isinstance(old, dict) and isinstance(new, dict) and old and old.keys() <= new.keys():
-        written = {key.value: value for key, value in node.value}
-        for key in (key for key in written if key in old):
-            yield from _splices(text, written[key], old[key], new[key])
-        # A key that is only merged in with << is written too, which overrides it.
-        if more := {key: value for key, value in new.items() if key not in written and old.get(key) != value}:
-            yield _appended(text, node, more)
+        yield from _edit_mapping(text, node, old, new)
     elif isinstance(old, list) and isinstance(new, list) and 0 < len(old) <= len(new):
-        for each in zip(node.value, old, new, strict=False):
-            yield from _splices(text, *each)
+        for item_node, old_item, new_item in zip(node.value, old, new, strict=False):
+            yield from _edit_node(text, item_node, old_item, new_item)
         if len(new) > len(old):
-            yield _appended(text, node, new[len(old) :])
+            yield _append_entries(text, node, new[len(old) :])
     else:
-        start, end = node.start_mark.index, _end(node)
-        yield TextEdit(start, end, " " * (start == end) + inline(new))
+        start = node.start_mark.index
+        end = _end_position(node)
+        separator = " " if start == end else ""  # "key:" has no value yet, and so no space after its colon
+        yield TextEdit(start, end, separator + inline(new))
 
 
-def _appended(text: str, node: yaml.Node, more: dict[str, Any] | list[Any]) -> TextEdit:
-    """Return the change that adds entries to a collection that has some, in its style."""
+def _edit_mapping(text: str, node: yaml.Node, old: dict[str, Any], new: dict[str, Any]) -> Iterator[TextEdit]:
+    """Yield the edits for a non-empty mapping. ``new`` must have all the keys of ``old``."""
+    value_nodes = {key_node.value: value_node for key_node, value_node in node.value}
+    for key, value_node in value_nodes.items():
+        if key in old:  # this skips the merge key, <<
+            yield from _edit_node(text, value_node, old[key], new[key])
+
+    # This includes changed keys that are only merged in with <<. Writing such a key overrides the merged value.
+    new_entries = {key: value for key, value in new.items() if key not in value_nodes and old.get(key) != value}
+    if new_entries:
+        yield _append_entries(text, node, new_entries)
+
+
+def _append_entries(text: str, node: yaml.Node, entries: dict[str, Any] | list[Any]) -> TextEdit:
+    """Return the edit that appends entries to a non-empty map or list, in that collection's style."""
     assert isinstance(node, yaml.CollectionNode)
-    last = node.value[-1]
-    end = max(map(_end, last)) if isinstance(last, tuple) else _end(last)
+    last_entry = node.value[-1]
+    end = _entry_end_position(last_entry)
     if node.flow_style:
-        is_quoted = isinstance(last, yaml.ScalarNode) and last.style == '"'
-        return TextEdit(end, end, f", {(json.dumps(more) if is_quoted else inline(more))[1:-1]}")
-    begin = last[0].start_mark.index if isinstance(last, tuple) else text.rfind("-", 0, last.start_mark.index)
-    indent = " " * (begin - text.rfind("\n", 0, begin) - 1)
-    next_line = text.index("\n", end - 1) + 1
-    return TextEdit(next_line, next_line, "".join(indent + line for line in _LINE_END.split(dumped(more)) if line))
+        uses_double_quotes = isinstance(last_entry, yaml.ScalarNode) and last_entry.style == '"'
+        collection = json.dumps(entries) if uses_double_quotes else inline(entries)
+        without_brackets = collection[1:-1]
+        return TextEdit(end, end, f", {without_brackets}")
+
+    # Align the new lines with the last entry's key, or in a list with its dash.
+    if isinstance(last_entry, tuple):
+        key_node, _ = last_entry
+        entry_start = key_node.start_mark.index
+    else:
+        entry_start = text.rfind("-", 0, last_entry.start_mark.index)
+    line_start = text.rfind("\n", 0, entry_start) + 1
+    indent = " " * (entry_start - line_start)
+
+    # Search from end - 1, because a block of text (|) already ends with its newline.
+    next_line_start = text.index("\n", end - 1) + 1
+    new_lines = [indent + line for line in _AFTER_NEWLINE.split(dumped(entries)) if line]
+    return TextEdit(next_line_start, next_line_start, "".join(new_lines))
 
 
-def _end(node: yaml.Node) -> int:
-    """Return the position after a node's last value. A block's own mark lies behind the comments that follow it."""
+def _end_position(node: yaml.Node) -> int:
+    """Return the position after a node's last value."""
     if isinstance(node, yaml.CollectionNode) and not node.flow_style:
-        last = node.value[-1]
-        return max(map(_end, last)) if isinstance(last, tuple) else _end(last)
+        # The end mark of a block would include the comments that follow it.
+        return _entry_end_position(node.value[-1])
     return int(node.end_mark.index)
+
+
+def _entry_end_position(entry: yaml.Node | tuple[yaml.Node, yaml.Node]) -> int:
+    """Return the position after a list's item, or after a mapping's (key, value) pair."""
+    if isinstance(entry, tuple):
+        return max(map(_end_position, entry))
+    return _end_position(entry)

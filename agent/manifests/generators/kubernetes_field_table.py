@@ -1,6 +1,11 @@
-"""Generates a table of the fields of Kubernetes' own objects, so that a plan need not import the Kubernetes client.
+"""Generates a table of the fields of Kubernetes' own kinds, with which `joinery plan` finds misspelled fields in files.
 
-``make generate`` builds it from the models of the package ``kubernetes``, which follow the API's own description.
+The table is built from the models of the package ``kubernetes``, which follow the API's own description. It is stored
+as JSON, because that package is too slow to import for a plan. Each type maps its fields to their types:
+
+    "V1PodSpec": {"affinity": "V1Affinity", "containers": "V1Container[]", "nodeName": null, ...}
+
+``[]`` marks a list, and null a field whose content is not checked.
 """
 
 import re
@@ -24,36 +29,44 @@ KINDS: Final = (
     "Namespace",
 )
 """The kinds that a plan reads and that users write by hand."""
-_LISTED: Final = re.compile(r"[Ll]ist\[(\w+)\]")
-_AMOUNTS: Final = "ResourceList"
+_LIST_TYPE: Final = re.compile(r"[Ll]ist\[(\w+)\]")
+_UNCHECKED_ATTRIBUTES: Final = frozenset({"status", "managed_fields"})
+"""Users do not write these."""
+_RESOURCE_LIST: Final = "ResourceList"
+"""A type that is added here for requests and limits. To the client, those are plain maps without known keys."""
 
 
 def api_fields() -> str:
-    """Return the table as JSON, with one line for each type.
+    """Return the table as JSON, with one line for each type that can be reached from ``KINDS``."""
+    from kubernetes.client import models  # noqa: PLC0415 - takes a second, and only `make generate` needs it
 
-    Each field maps to the type of the object in it (``[]`` marks a list), or to null if its content is not checked.
-    """
-    from kubernetes.client import models  # noqa: PLC0415 - takes a second, and only `make generate` wants it
-
-    types: dict[str, dict[str, str | None]] = {_AMOUNTS: dict.fromkeys(("cpu", "ephemeral-storage", "memory"))}
-    waiting = [f"V1{kind}" for kind in KINDS]
-    while waiting:
-        name = waiting.pop()
-        if name in types:
+    table: dict[str, dict[str, str | None]] = {_RESOURCE_LIST: dict.fromkeys(("cpu", "ephemeral-storage", "memory"))}
+    unvisited_types = [f"V1{kind}" for kind in KINDS]
+    while unvisited_types:
+        type_name = unvisited_types.pop()
+        if type_name in table:
             continue
-        model: Any = getattr(models, name)
-        types[name] = {}
-        for attribute, kind in model.openapi_types.items():
-            listed = _LISTED.fullmatch(kind)
-            inner = listed[1] if listed is not None else kind
-            known = hasattr(models, inner) and attribute not in {"status", "managed_fields"}
-            types[name][model.attribute_map[attribute]] = inner + "[]" * (listed is not None) if known else None
-            if known:
-                waiting.append(inner)
-        if name.endswith("ResourceRequirements"):
-            amounts: dict[str, str | None] = dict.fromkeys(("requests", "limits"), _AMOUNTS)
-            types[name] = amounts | types[name] | amounts  # first, so that a misplaced cpu suggests requests
-    lines = (f" {_json(name)}: {_json(types[name])}" for name in sorted(types))
+        model: Any = getattr(models, type_name)
+        fields: dict[str, str | None] = {}
+        for attribute, attribute_type in model.openapi_types.items():
+            field_name = model.attribute_map[attribute]
+            list_match = _LIST_TYPE.fullmatch(attribute_type)
+            item_type = list_match[1] if list_match else attribute_type
+            is_object = hasattr(models, item_type)
+            if is_object and attribute not in _UNCHECKED_ATTRIBUTES:
+                fields[field_name] = f"{item_type}[]" if list_match else item_type
+                unvisited_types.append(item_type)
+            else:
+                fields[field_name] = None
+
+        if type_name.endswith("ResourceRequirements"):
+            resource_lists: dict[str, str | None] = dict.fromkeys(("requests", "limits"), _RESOURCE_LIST)
+            # The left operand puts "requests" first, so that it is the suggestion for a misplaced cpu. The right one
+            # sets the types.
+            fields = resource_lists | fields | resource_lists
+        table[type_name] = fields
+
+    lines = (f" {_json(type_name)}: {_json(table[type_name])}" for type_name in sorted(table))
     return "{\n" + ",\n".join(lines) + "\n}\n"
 
 

@@ -1,6 +1,6 @@
 """Generates the manifests that give kube-prometheus-stack Joinery's scrape, alerting rules and dashboard.
 
-They are objects and not Helm values, because Helm replaces the lists that a user's own values have. The labels are
+They are objects and not Helm values, because Helm would replace the lists in a user's own values. The labels are
 those that the chart selects by default:
 https://github.com/prometheus-community/helm-charts/blob/main/charts/kube-prometheus-stack/templates/prometheus/prometheus.yaml
 https://github.com/prometheus-community/helm-charts/blob/main/charts/kube-prometheus-stack/values.yaml
@@ -57,9 +57,11 @@ data:
 """
 
 
-def kube_prometheus_stack(folder: Path) -> str:
-    """Return the manifests, with the rules and the dashboard of the files in ``folder``."""
-    alerts = (folder / "alerts.yaml").read_text("utf-8")
-    dashboard = json.loads((folder / "dashboard.json").read_text("utf-8"))
-    rules = indent(alerts[alerts.index("groups:") :].rstrip(), "  ")
+def kube_prometheus_stack(directory: Path) -> str:
+    """Return the manifests, with the rules and the dashboard of the files in ``directory``."""
+    alerts = (directory / "alerts.yaml").read_text("utf-8")
+    dashboard = json.loads((directory / "dashboard.json").read_text("utf-8"))
+    rule_groups = alerts[alerts.index("groups:") :].rstrip()  # without the comments at the top of the file
+    rules = indent(rule_groups, "  ")
+    # The dashboard must be on one line, because the template indents only its first.
     return _MANIFESTS.format(rules=rules, dashboard=json.dumps(dashboard, separators=(",", ":")))

@@ -1,4 +1,11 @@
-"""CapacityBuffer, autoscaling.x-k8s.io/v1beta1: the API of SIG Autoscaling for room ahead of need."""
+"""The model of CapacityBuffer (autoscaling.x-k8s.io), SIG Autoscaling's API for spare capacity.
+
+A buffer describes pods that do not exist yet. Joinery keeps enough free capacity for them, so that real pods need not
+wait for a node to launch.
+
+The docstrings of the models and their fields are published in the CRD and the manual. After a change, run
+`make generate`. ``RULES`` are checks across several fields, in Python for Joinery and in CEL for the API server.
+"""
 
 from typing import Annotated, Final, Literal
 
@@ -9,10 +16,14 @@ from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, St
 from agent.manifests.validation.string_formats import Between, NonEmpty, Quantity, Whole
 
 ACTIVE: Final = "buffer.x-k8s.io/active-capacity"
-"""The strategy that keeps room on running nodes. Other strategies belong to other autoscalers."""
+"""The only provisioning strategy that Joinery implements: free capacity on running nodes."""
 VERSIONS: Final = ("v1beta1", "v1alpha1")
 """API versions, newest first. Both have the same fields; Cluster Autoscaler 1.34 knows only the older."""
-Count = Annotated[Whole, Between(0, 2**31 - 1)]
+Count = Annotated[Whole, Between(0, 2**31 - 1)]  # an int32, as in the upstream API
+
+
+def _default_if_empty(strategy: str) -> str:
+    return strategy or ACTIVE
 
 
 class LocalObjectRef(SpecModel):
@@ -38,7 +49,7 @@ class ScalableRef(SpecModel):
 class CapacityBufferSpec(SpecModel):
     """For which pods room is kept, and for how many."""
 
-    provisioning_strategy: Annotated[str, AfterValidator(lambda strategy: strategy or ACTIVE)] = ACTIVE
+    provisioning_strategy: Annotated[str, AfterValidator(_default_if_empty)] = ACTIVE
     """How room is kept; empty means the default. Joinery ignores buffers with any other strategy."""
     pod_template_ref: LocalObjectRef | None = None
     """PodTemplate that says what the pods are like. Exactly one of this and scalableRef must be set."""

@@ -1,4 +1,11 @@
-"""The NodePool annotation joinery.sh/closed: times at which the pool buys nothing and gives up its nodes."""
+"""Parses the NodePool annotation joinery.sh/closed, which lists times at which the pool should cost nothing.
+
+While a pool is *closed*, it launches no nodes and its existing ones are removed. For example, on weekends:
+
+    joinery.sh/closed: '[{schedule: "0 0 * * 6", duration: 48h}]'
+
+The API server does not validate annotations, so errors are found only here.
+"""
 
 from typing import Annotated
 
@@ -25,23 +32,28 @@ class _Window(SpecModel):
 
 
 class _Annotation(SpecModel):
+    # The annotation is a bare list, but the validator needs a model. Messages leave this field's name out.
     windows: Annotated[tuple[_Window, ...], Field(max_length=20)]
 
 
 def parse_closed(text: str) -> tuple[tuple[ClosedWindow, ...], tuple[str, ...]]:
-    """Parse the annotation ``joinery.sh/closed``, and return its time windows and its error messages.
+    """Parse the annotation's text, which is "" if it is absent. Return its time windows and its error messages.
 
     If there is any error, no windows are returned, so the pool stays open.
     """
     if not text:
         return (), ()
-    at = f"metadata.annotations[{names.CLOSED_WINDOWS}]"
+    annotation_path = f"metadata.annotations[{names.CLOSED_WINDOWS}]"
     try:
-        examined = examine(_Annotation, {"windows": next(iter(parse_documents(text)), None)})
+        first_document = next(parse_documents(text), None)
     except YamlSyntaxError as error:
-        return (), (f"{at}: {error}; the pool stays open",)
-    if examined.value is None or examined.faults:
-        return (), tuple(f"{at}{path_text(place[1:])}: {what}; the pool stays open" for place, what in examined.faults)
-    return tuple(
-        ClosedWindow(window.schedule, parse_duration(window.duration)) for window in examined.value.windows
-    ), ()
+        return (), (f"{annotation_path}: {error}; the pool stays open",)
+
+    result = examine(_Annotation, {"windows": first_document})
+    if result.value is None or result.faults:
+        errors = tuple(
+            f"{annotation_path}{path_text(path[1:])}: {message}; the pool stays open" for path, message in result.faults
+        )
+        return (), errors
+    windows = tuple(ClosedWindow(window.schedule, parse_duration(window.duration)) for window in result.value.windows)
+    return windows, ()

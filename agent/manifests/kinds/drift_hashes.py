@@ -1,7 +1,11 @@
-"""Hashes of a pool's template and of a class, used to detect drift.
+"""Hashes a NodePool's template and an EC2NodeClass's spec, to detect drift.
 
-Lists count as sets and defaults as absent, so that reordering or writing out a default does not make nodes drift.
-``HASH_VERSION`` names the algorithm: hashes of different versions cannot be compared.
+A NodeClaim records both hashes at its launch. If one differs later, the node has drifted and is replaced. So an edit
+that means nothing must not change a hash: lists count as sets, and a default that is written out counts as absent.
+
+For the same reason, a change to this module that alters a hash would replace users' nodes after an upgrade.
+``HASH_VERSION`` names the algorithm, and hashes of different versions cannot be compared. With ``former=True``, the
+functions compute the previous version (``names.FORMER_HASH_VERSION``), which older nodes still carry.
 """
 
 import hashlib
@@ -14,11 +18,16 @@ from agent.manifests.kinds.nodepool import NodePoolManifest
 from agent.model.durations import parse_duration_or_never
 
 HASH_VERSION: Final = "joinery-v2"
-_DEFAULTS: Final = {"deleteOnTermination": True, "detailedMonitoring": False, "enabled": False, "rootVolume": False}
-"""The fields in which this value does the same as none. In all others, false and 0 mean something."""
-_OWN_KEYS: Final = frozenset({"annotations", "labels", "tags"})
-"""The maps in which an empty value counts."""
-_CLASS_EXCLUDED: Final = frozenset(
+_BOOLEAN_DEFAULTS: Final = {
+    "deleteOnTermination": True,
+    "detailedMonitoring": False,
+    "enabled": False,
+    "rootVolume": False,
+}
+"""Fields, at any depth, in which this value means the same as leaving them unset. Elsewhere, false and 0 are hashed."""
+_FREE_FORM_MAPS: Final = frozenset({"annotations", "labels", "tags"})
+"""Maps whose keys the user chooses. They are hashed as they are, because a label with an empty value is not absent."""
+_UNHASHED_CLASS_FIELDS: Final = frozenset(
     {
         "amiDriftAction",
         "amiFamily",
@@ -35,54 +44,61 @@ _CLASS_EXCLUDED: Final = frozenset(
 
 
 def pool_hash(pool: NodePoolManifest, *, former: bool = False) -> str:
-    """Return the hash of a pool's ``spec.template``, which is used to detect drift.
-
-    The requirements are not hashed: they are compared with each node's labels instead. With ``former``, it is the
-    hash of ``names.FORMER_HASH_VERSION``.
-    """
+    """Return the hash of a NodePool's ``spec.template``."""
     # Dump from the whole manifest: pydantic would have to build another serializer to dump the template alone.
     template = pool.model_dump(mode="json", by_alias=True, include={"spec": {"template"}})["spec"]["template"]
-    inner = template["spec"]
-    inner.pop("requirements", None)
+    template_spec = template["spec"]
+    template_spec.pop("requirements", None)  # they are compared with each node's labels instead
     for field in ("expireAfter", "terminationGracePeriod"):
-        inner[field] = parse_duration_or_never(inner[field])
+        template_spec[field] = parse_duration_or_never(template_spec[field])  # so that 60m equals 1h
     return _hash(template, former=former)
 
 
 def class_hash(node_class: EC2NodeClassManifest, userdata_mode: str = "", *, former: bool = False) -> str:
-    """Return the hash of a node class's spec and image family, which is used to detect drift.
-
-    Selector terms and the other fields in ``_CLASS_EXCLUDED`` are not hashed. ``userdata_mode``, the value of the
-    annotation joinery.sh/userdata, is hashed. With ``former``, it is the hash of ``names.FORMER_HASH_VERSION``.
-    """
+    """Return the hash of an EC2NodeClass's spec and ``userdata_mode``, which is its annotation joinery.sh/userdata."""
     spec = node_class.spec
-    fields = node_class.model_dump(mode="json", by_alias=True, include={"spec"})["spec"]
-    kept: dict[str, object] = {k: v for k, v in fields.items() if k not in _CLASS_EXCLUDED}
-    kept["sourceDestCheck"] = "off" if spec.source_dest_check is False else ""  # true is the default
+    all_fields = node_class.model_dump(mode="json", by_alias=True, include={"spec"})["spec"]
+    fields = {name: value for name, value in all_fields.items() if name not in _UNHASHED_CLASS_FIELDS}
+
+    fields["sourceDestCheck"] = "off" if spec.source_dest_check is False else ""  # true is the default
+    # The effective family, so that it does not matter whether amiFamily or an alias names it.
+    fields["family"] = spec.family
     # As text, because in the kubelet's configuration false, 0 and the order of a list mean something.
-    kubelet = msgspec.json.encode(spec.kubelet, order="deterministic").decode() if spec.kubelet else ""
-    return _hash(kept | {"family": spec.family, "kubelet": kubelet, "userDataMode": userdata_mode}, former=former)
+    fields["kubelet"] = _to_json(spec.kubelet).decode() if spec.kubelet else ""
+    fields["userDataMode"] = userdata_mode
+    return _hash(fields, former=former)
 
 
 def _hash(value: object, *, former: bool) -> str:
-    text = msgspec.json.encode(_canonical(value, former=former), order="deterministic")
-    return str(int.from_bytes(hashlib.sha256(text).digest()[:8], "big"))
+    """Return a 64-bit hash of the value's canonical form, as a decimal number."""
+    digest = hashlib.sha256(_to_json(_canonical(value, former=former))).digest()
+    return str(int.from_bytes(digest[:8], "big"))
+
+
+def _to_json(value: object) -> bytes:
+    return msgspec.json.encode(value, order="deterministic")
 
 
 def _canonical(value: object, *, former: bool) -> object:
     """Return the value in the form that is hashed.
 
-    Maps lose what is unset, and with ``former`` every zero value. Lists are sorted and lose their duplicates.
+    Lists are sorted and lose their duplicates. Maps lose the fields that are unset, empty or at their default.
     """
     if isinstance(value, list | tuple):
-        encoded = (msgspec.json.encode(_canonical(item, former=former), order="deterministic") for item in value)
-        return sorted({item.decode() for item in encoded})
+        distinct_items = {_to_json(_canonical(item, former=former)).decode() for item in value}
+        return sorted(distinct_items)
     if not isinstance(value, dict):
         return value
-    kept = dict[str, object]()
-    for key, inner in value.items():
-        canonical = inner if key in _OWN_KEYS and not former else _canonical(inner, former=former)
-        is_default = canonical == 0 if former else canonical is _DEFAULTS.get(key)
-        if canonical not in (None, "", [], {}) and not is_default:
-            kept[key] = canonical
-    return kept
+
+    fields: dict[str, object] = {}
+    for key, child in value.items():
+        if former:
+            canonical = _canonical(child, former=True)
+            is_default = canonical == 0  # also true of False
+        else:
+            canonical = child if key in _FREE_FORM_MAPS else _canonical(child, former=False)
+            is_default = canonical is _BOOLEAN_DEFAULTS.get(key)
+        is_empty = canonical in (None, "", [], {})
+        if not is_empty and not is_default:
+            fields[key] = canonical
+    return fields

@@ -1,4 +1,12 @@
-"""EC2NodeClass, karpenter.k8s.aws/v1: how the machines are made."""
+"""The model of EC2NodeClass (karpenter.k8s.aws/v1), which says how instances are launched.
+
+It has Karpenter's fields and a few extensions, such as ``bake`` (launch from a *baked image*: an AMI on which Joinery
+has installed the node's software in advance). The models of nested fields are in ``ec2nodeclass_selectors``,
+``ec2nodeclass_hardware`` and ``kubelet_config``. ``ec2nodeclass_to_model`` converts a parsed manifest for planning.
+
+The docstrings of the models and their fields are published in the CRD and the manual. After a change, run
+`make generate`. Editing a field of the spec makes nodes drift, unless ``drift_hashes`` excludes that field.
+"""
 
 from typing import Annotated, Final, Literal
 
@@ -20,12 +28,12 @@ from agent.manifests.kinds.ec2nodeclass_selectors import (
     PlacementGroupSelector,
     SecurityGroupSelectorTerm,
     SubnetSelectorTerm,
+    check_instance_tag_value,
     instance_tag,
-    instance_tag_value,
 )
 from agent.manifests.kinds.kubelet_config import Kubelet
-from agent.manifests.kinds.metadata import CONDITION_LIST, OBSERVED_GENERATION, SHORT_NAME, Conditions, ObjectMeta
-from agent.manifests.userdata_checks.ami_families import BY_ALIAS, FamilyName
+from agent.manifests.kinds.metadata import CONDITION_LIST, OBSERVED_GENERATION, SHORT_NAME_RULE, Conditions, ObjectMeta
+from agent.manifests.userdata_checks.ami_families import FamilyName, family_of_alias
 from agent.manifests.validation.aws_names import InstanceProfileName, RoleName
 from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
 from agent.manifests.validation.cron_schedules import Schedule
@@ -33,9 +41,10 @@ from agent.manifests.validation.string_formats import Between, Flag, NonEmpty, W
 from agent.model import names
 from agent.model.target_groups import TARGET_GROUP_ARN, split_arns
 
-InstanceTag = Annotated[str, AfterValidator(instance_tag)]
-InstanceTagValue = Annotated[str, AfterValidator(instance_tag_value)]
+InstanceTagKey = Annotated[str, AfterValidator(instance_tag)]
+InstanceTagValue = Annotated[str, AfterValidator(check_instance_tag_value)]
 MAX_TERMS: Final = 30
+"""The most selector terms in one list."""
 
 
 class EC2NodeClassSpec(SpecModel):
@@ -76,7 +85,7 @@ class EC2NodeClassSpec(SpecModel):
     joins, with CLUSTER_ENDPOINT, BOOTSTRAP_TOKEN and CA_CERT_HASH in its environment. If it calls kubeadm join, Joinery
     leaves out its own join. With apt or dnf, your script must then install containerd, the kubelet and kubeadm, unless
     the image has them. With Custom, Joinery adds neither its script nor these variables. EC2 allows 16 KiB in total."""
-    tags: dict[InstanceTag, InstanceTagValue] = Field(
+    tags: dict[InstanceTagKey, InstanceTagValue] = Field(
         default_factory=dict, max_length=40, json_schema_extra={"x-kubernetes-validations": [INSTANCE_TAGS_RULE]}
     )
     """Additional tags for instances, volumes and launch templates."""
@@ -108,6 +117,7 @@ class EC2NodeClassSpec(SpecModel):
     interface with both an IPv6 address and IPv6 prefixes, and the AWS VPC CNI asks for its prefix itself."""
     metadata_options: MetadataOptions = Field(
         default=MetadataOptions.model_construct(),
+        # The CRD's default. It must repeat the defaults of the fields of MetadataOptions.
         json_schema_extra={
             "default": {
                 "httpEndpoint": "enabled",
@@ -142,8 +152,10 @@ class EC2NodeClassSpec(SpecModel):
         """The family in effect: amiFamily, else that of the alias, else Custom."""
         if self.ami_family is not None:
             return self.ami_family
-        alias = next((term.alias for term in self.ami_selector_terms if term.alias), "")
-        return BY_ALIAS[alias.partition("@")[0]].name if alias else "Custom"
+        for term in self.ami_selector_terms:
+            if term.alias:
+                return family_of_alias(term.alias).name
+        return "Custom"
 
 
 class SubnetStatus(StatusModel):
@@ -248,6 +260,15 @@ class EC2NodeClassStatus(StatusModel):
     PlacementGroupReady, ValidationSucceeded, Baked, ClusterUsesECR."""
 
 
+def _has_valid_userdata_mode(manifest: EC2NodeClassManifest) -> bool:
+    return manifest.metadata.annotations.get(names.USERDATA_MODE, "") in {"", "jinja"}
+
+
+def _has_valid_target_groups(manifest: EC2NodeClassManifest) -> bool:
+    arns = split_arns(manifest.metadata.annotations.get(names.TARGET_GROUPS, ""))
+    return all(TARGET_GROUP_ARN.fullmatch(arn) for arn in arns)
+
+
 class EC2NodeClassManifest(SpecModel):
     """An EC2NodeClass says how machines are made: image, network, disks, role, and how they join."""
 
@@ -263,18 +284,16 @@ class EC2NodeClassManifest(SpecModel):
     """What its terms were resolved to."""
 
     RULES = (
-        SHORT_NAME,
+        SHORT_NAME_RULE,
         CrossFieldRule(
             f"{names.USERDATA_MODE} must be jinja or left out",
-            holds=lambda manifest: manifest.metadata.annotations.get(names.USERDATA_MODE, "") in {"", "jinja"},
+            holds=_has_valid_userdata_mode,
             reads=("metadata",),
             at="metadata.annotations",
         ),
         CrossFieldRule(
             f"{names.TARGET_GROUPS} must be ARNs of target groups, separated by commas",
-            holds=lambda m: all(
-                map(TARGET_GROUP_ARN.fullmatch, split_arns(m.metadata.annotations.get(names.TARGET_GROUPS, "")))
-            ),
+            holds=_has_valid_target_groups,
             reads=("metadata",),
             at="metadata.annotations",
         ),

@@ -1,13 +1,20 @@
-"""Rules across the fields of an EC2NodeClass."""
+"""The validation rules that span several fields of an EC2NodeClass's spec.
+
+Each rule's ``holds`` gets an ``EC2NodeClassSpec`` and returns whether it is valid. ``reads`` must list every field that
+it uses, because the rule is skipped if one of those is invalid, and ``at`` is where the error is reported.
+
+``cel`` is the same check for the API server, so change both together and run `make generate`. A rule without ``cel`` is
+checked only by Joinery.
+"""
 
 from collections.abc import Sequence
 from typing import Final
 
 from agent.manifests.kinds.ec2nodeclass_hardware import NetworkInterface
 from agent.manifests.kinds.ec2nodeclass_selectors import AmiSelectorTerm
-from agent.manifests.kinds.kubelet_config import HIGH_THRESHOLD, LOW_THRESHOLD
-from agent.manifests.userdata_checks.ami_families import BY_ALIAS
-from agent.manifests.userdata_checks.shell_scripts import missing_interpreter
+from agent.manifests.kinds.kubelet_config import DEFAULT_IMAGE_GC_HIGH_PERCENT, DEFAULT_IMAGE_GC_LOW_PERCENT
+from agent.manifests.userdata_checks.ami_families import BY_ALIAS, family_of_alias
+from agent.manifests.userdata_checks.shell_scripts import find_interpreter_problem
 from agent.manifests.validation.base_models import CrossFieldRule
 
 
@@ -16,37 +23,43 @@ def _aliases(terms: Sequence[AmiSelectorTerm]) -> list[str]:
 
 
 def _family_matches_alias(family: str | None, terms: Sequence[AmiSelectorTerm]) -> bool:
-    families = {BY_ALIAS[alias.partition("@")[0]].name for alias in _aliases(terms)}
-    return not families or family in {None, "Custom", *families}
+    alias_families = {family_of_alias(alias).name for alias in _aliases(terms)}
+    if not alias_families or family in {None, "Custom"}:
+        return True
+    return family in alias_families
 
 
 def _interfaces_are_distinct(interfaces: Sequence[NetworkInterface]) -> bool:
-    places = [(nic.network_card_index, nic.device_index) for nic in interfaces]
-    return len(places) == len(set(places))
+    slots = [(nic.network_card_index, nic.device_index) for nic in interfaces]
+    return len(slots) == len(set(slots))
 
 
-def _one_efa_per_card(interfaces: Sequence[NetworkInterface]) -> bool:
+def _has_at_most_one_efa_per_card(interfaces: Sequence[NetworkInterface]) -> bool:
     cards = [nic.network_card_index for nic in interfaces if nic.interface_type == "efa-only"]
     return len(cards) == len(set(cards))
 
 
 def _has_primary_interface(interfaces: Sequence[NetworkInterface]) -> bool:
-    return not interfaces or any(
-        (nic.network_card_index, nic.device_index, nic.interface_type) == (0, 0, "interface") for nic in interfaces
+    if not interfaces:
+        return True  # the instance gets the default one
+    return any(
+        nic.network_card_index == 0 and nic.device_index == 0 and nic.interface_type == "interface"
+        for nic in interfaces
     )
 
 
-def _interpreter_fault(family: str, terms: Sequence[AmiSelectorTerm], user_data: str | None) -> str:
-    """Return why the #! line of the userData script would fail, or "" if no problem is found.
+def _interpreter_problem(family: str, terms: Sequence[AmiSelectorTerm], user_data: str | None) -> str:
+    """Return why the #! line of the userData script would fail, or "" if no problem is found."""
+    if user_data is None or not user_data.startswith("#!"):
+        return ""
+    # Only a family's standard images are checked, because the contents of the user's own images are unknown.
+    selects_own_image = any(not term.alias for term in terms)
+    if selects_own_image:
+        return ""
+    return find_interpreter_problem(family, user_data)
 
-    Only a family's standard images are checked, because the contents of the user's own images are unknown.
-    """
-    own_image = any(not term.alias for term in terms)
-    text = user_data or ""
-    return missing_interpreter(family, text) if text.startswith("#!") and not own_image else ""
 
-
-_CEL_ALIAS_FAMILIES: Final = " && ".join(
+_CEL_FAMILY_MATCHES_ALIAS: Final = " && ".join(
     f"(term.alias.startsWith('{alias}@') ? self.amiFamily == '{family.name}' : true)"
     for alias, family in BY_ALIAS.items()
 )
@@ -72,7 +85,7 @@ CLASS_RULES: Final = (
         reads=("amiFamily", "amiSelectorTerms"),
         at="amiFamily",
         cel="!has(self.amiFamily) || self.amiFamily == 'Custom' || !has(self.amiSelectorTerms) || "
-        f"self.amiSelectorTerms.all(term, !has(term.alias) || ({_CEL_ALIAS_FAMILIES}))",
+        f"self.amiSelectorTerms.all(term, !has(term.alias) || ({_CEL_FAMILY_MATCHES_ALIAS}))",
     ),
     CrossFieldRule(
         "a term with an alias must be the only term",
@@ -114,7 +127,7 @@ CLASS_RULES: Final = (
     ),
     CrossFieldRule(
         "a network card can have one efa-only interface",
-        holds=lambda spec: _one_efa_per_card(spec.network_interfaces),
+        holds=lambda spec: _has_at_most_one_efa_per_card(spec.network_interfaces),
         reads=("networkInterfaces",),
         at="networkInterfaces",
     ),
@@ -126,10 +139,10 @@ CLASS_RULES: Final = (
     ),
     CrossFieldRule(
         "the script needs an interpreter that the image has",
-        holds=lambda spec: not _interpreter_fault(spec.family, spec.ami_selector_terms, spec.user_data),
+        holds=lambda spec: not _interpreter_problem(spec.family, spec.ami_selector_terms, spec.user_data),
         reads=("amiFamily", "amiSelectorTerms", "userData"),
         at="userData",
-        exactly=lambda spec: _interpreter_fault(spec.family, spec.ami_selector_terms, spec.user_data),
+        exactly=lambda spec: _interpreter_problem(spec.family, spec.ami_selector_terms, spec.user_data),
     ),
     CrossFieldRule(
         "evictionSoft and evictionSoftGracePeriod must name the same signals",
@@ -142,8 +155,8 @@ CLASS_RULES: Final = (
     CrossFieldRule(
         "imageGCHighThresholdPercent must be greater than imageGCLowThresholdPercent",
         holds=lambda spec: (
-            spec.kubelet.get("imageGCHighThresholdPercent", HIGH_THRESHOLD)
-            > spec.kubelet.get("imageGCLowThresholdPercent", LOW_THRESHOLD)
+            spec.kubelet.get("imageGCHighThresholdPercent", DEFAULT_IMAGE_GC_HIGH_PERCENT)
+            > spec.kubelet.get("imageGCLowThresholdPercent", DEFAULT_IMAGE_GC_LOW_PERCENT)
         ),
         reads=("kubelet",),
         at="kubelet.imageGCHighThresholdPercent",

@@ -1,4 +1,12 @@
-"""A class's disks: how many there are, which one holds the kubelet's directory, and how large that one is."""
+"""Predicts the disks of an EC2NodeClass's instances, before any is launched.
+
+Planning needs two numbers. The size of the *kubelet's disk*, which has the kubelet's directory, determines a node's
+ephemeral-storage. The number of EBS volumes counts against the instance's limit of attachments.
+
+The kubelet's disk is usually the root disk, but Bottlerocket has a separate data disk. Its size comes from the class's
+``blockDeviceMappings``, or else from the defaults of the AMI family. A mapping adds a disk, unless the image has one
+with the same device name, which it then overrides.
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -15,29 +23,35 @@ DEFAULT_DISK_GIB: Final = 20
 
 
 def least_root_gib(spec: EC2NodeClassSpec) -> int:
-    """Return the size to which a smaller root disk of the class's images is enlarged, or 0 if it stays as it is.
-
-    It stays if the class maps disks, or if the kubelet's directory is on another disk.
-    """
-    return 0 if spec.block_device_mappings or BY_NAME[spec.family].data_device else DEFAULT_DISK_GIB
+    """Return the size to which a smaller root disk of the class's images is enlarged, or 0 if it is not enlarged."""
+    has_separate_kubelet_disk = bool(BY_NAME[spec.family].data_device)
+    if spec.block_device_mappings or has_separate_kubelet_disk:
+        return 0
+    return DEFAULT_DISK_GIB
 
 
 def volumes(spec: EC2NodeClassSpec) -> int:
     """Return the number of EBS volumes that an instance starts with: the image's own and those that the class adds."""
-    mapped = {m.device_name for m in spec.block_device_mappings if m.ebs is not None}
+    mapped_devices = {mapping.device_name for mapping in spec.block_device_mappings if mapping.ebs is not None}
     devices = kubelet_devices(spec)
-    if len(devices) > 1:  # an unknown image has one of the usual devices
-        return len(mapped) + mapped.isdisjoint(devices)
-    return len(mapped | {*devices, BY_NAME[spec.family].root_device})
+    is_root_device_unknown = len(devices) > 1
+    if is_root_device_unknown:
+        # The image has one root disk, under one of the usual names. A mapping with such a name is taken to be that one.
+        unmapped_root_disks = 1 if mapped_devices.isdisjoint(devices) else 0
+        return len(mapped_devices) + unmapped_root_disks
+    image_devices = {*devices, BY_NAME[spec.family].root_device}
+    return len(mapped_devices | image_devices)
 
 
 def kubelet_devices(spec: EC2NodeClassSpec) -> tuple[str, ...]:
-    """Return the possible device names of the disk that holds the kubelet's directory.
+    """Return the possible device names of the kubelet's disk.
 
-    That is one name if the AMI family determines it. Otherwise it is the usual names of a root disk.
+    That is one name if the AMI family determines it. Otherwise, as for Custom, it is the usual names of a root disk.
     """
     family = BY_NAME[spec.family]
-    return (family.data_device or family.root_device,) if family.root_device else USUAL_ROOT_DEVICES
+    if not family.root_device:
+        return USUAL_ROOT_DEVICES
+    return (family.data_device or family.root_device,)
 
 
 def snapshot_gib(image: Image, device: str) -> int:
@@ -49,26 +63,42 @@ def snapshot_gib(image: Image, device: str) -> int:
 
 
 def root_volume_bytes(spec: EC2NodeClassSpec, images: Sequence[Image] = ()) -> int:
-    """Return the size of the file system that holds the kubelet's directory, or 0 if it depends on the image.
+    """Return the size of the file system on the kubelet's disk, or 0 if it is unknown.
 
-    That file system is on the disk marked ``rootVolume``, else on the AMI family's default disk. Other disks do not
-    count, because pods do not write to them. As in the launch template, the disk is at least as large as the snapshots
-    of the class's ``images``.
+    Other disks do not count, because pods do not write to them. ``images`` are the class's AMIs, if they are known.
     """
-    mapped = [m for m in spec.block_device_mappings if m.ebs is not None and m.ebs.volume_size]
-    devices = kubelet_devices(spec)
-    marked = next((m for m in mapped if m.root_volume), None)
-    chosen = marked or next((m for m in mapped if m.device_name in devices), None)
     family = BY_NAME[spec.family]
-    size = _volume_bytes(chosen) or max(family.disk_gib, least_root_gib(spec)) * _GIB
-    if chosen is not None:
-        devices = (chosen.device_name or "",)
+    mapping = _kubelet_disk_mapping(spec)
+    disk_bytes = _volume_bytes(mapping)
+    if not disk_bytes:
+        disk_bytes = max(family.disk_gib, least_root_gib(spec)) * _GIB
+
+    # As in the launch template, the disk is at least as large as the images' snapshots.
+    devices = kubelet_devices(spec) if mapping is None else (mapping.device_name or "",)
     for device in devices:
         snapshot_sizes = [snapshot_gib(image, device) for image in images]
         # Planning has one size for the whole class, so it relies only on a snapshot that every image has.
         if snapshot_sizes and all(snapshot_sizes) and not _has_own_snapshot(spec, device):
-            size = max(size, max(snapshot_sizes) * _GIB)
-    return max(0, size - family.system_gib * _GIB) * (100 - FILE_SYSTEM_PERCENT) // 100
+            disk_bytes = max(disk_bytes, max(snapshot_sizes) * _GIB)
+
+    # Other partitions take some of the disk, and the file system's metadata takes a share of the rest.
+    partition_bytes = max(0, disk_bytes - family.system_gib * _GIB)
+    return partition_bytes * (100 - FILE_SYSTEM_PERCENT) // 100
+
+
+def _kubelet_disk_mapping(spec: EC2NodeClassSpec) -> BlockDeviceMapping | None:
+    """Return the mapping that sets the size of the kubelet's disk, or None. ``rootVolume`` wins over a device name."""
+    sized_mappings = [
+        mapping for mapping in spec.block_device_mappings if mapping.ebs is not None and mapping.ebs.volume_size
+    ]
+    for mapping in sized_mappings:
+        if mapping.root_volume:
+            return mapping
+    devices = kubelet_devices(spec)
+    for mapping in sized_mappings:
+        if mapping.device_name in devices:
+            return mapping
+    return None
 
 
 def _has_own_snapshot(spec: EC2NodeClassSpec, device: str) -> bool:

@@ -1,4 +1,9 @@
-"""Disks, network cards, metadata service and processor options of a class's instances."""
+"""The models of an EC2NodeClass's disks, network interfaces, metadata service and processor options.
+
+The docstrings of the models and their fields are published in the CRD and the manual. After a change, run
+`make generate`. ``RULES`` are checks across several fields: ``holds`` in Python for Joinery, and ``cel``, where there
+is one, for the API server.
+"""
 
 from typing import Annotated, Final, Literal, get_args
 
@@ -11,26 +16,41 @@ from agent.manifests.validation.string_formats import Between, Flag, Matching, N
 
 VOLUME_LIMITS: Final = {"Gi": 65536, "G": 70368, "Ti": 64, "T": 70}
 """The largest volume that EC2 has, 64 TiB, in each unit that Karpenter's schema allows."""
-NEED_IOPS: Final = tuple(kind for kind in get_args(VolumeType) if kind.startswith("io"))
-TAKE_THROUGHPUT: Final = tuple(kind for kind in get_args(VolumeType) if kind.startswith("gp") and kind != "gp2")
+
+# EC2's service model says only in prose which volume types take which field. A test compares it with these lists.
+NEED_IOPS: Final = tuple(name for name in get_args(VolumeType) if name.startswith("io"))
+"""The volume types that require ``iops``."""
+TAKE_THROUGHPUT: Final = tuple(name for name in get_args(VolumeType) if name.startswith("gp") and name != "gp2")
+"""The volume types that accept ``throughput``."""
 TAKE_IOPS: Final = (*TAKE_THROUGHPUT, *NEED_IOPS)
-"""EC2's model names the volume types for these fields only in prose, which a test compares with these lists."""
+"""The volume types that accept ``iops``."""
 
 
 def one_to(limit: int) -> str:
-    """Return a regular expression that matches the integers from 1 to ``limit``, without leading zeroes."""
+    """Return a regular expression that matches the integers from 1 to ``limit``, without leading zeroes.
+
+    For 64, that is ``([1-9][0-9]{0,0}|[1-5][0-9]{1}|6[0-3]|64)``. A CRD can bound a string such as 40Gi this way.
+    """
     digits = str(limit)
-    parts = [f"[1-9][0-9]{{0,{len(digits) - 2}}}"] if len(digits) > 1 else []
-    for i, digit in enumerate(digits):
-        low = 1 if i == 0 else 0
-        if int(digit) > low:
-            rest = len(digits) - i - 1
-            parts.append(f"{digits[:i]}[{low}-{int(digit) - 1}]" + (f"[0-9]{{{rest}}}" if rest else ""))
-    return f"({'|'.join([*parts, digits])})"
+    alternatives = []
+    if len(digits) > 1:
+        alternatives.append(f"[1-9][0-9]{{0,{len(digits) - 2}}}")  # numbers with fewer digits
+
+    # Numbers of the same length: they begin like the limit, have a smaller digit at one position, and then any digits.
+    for position, digit in enumerate(digits):
+        lowest_digit = 1 if position == 0 else 0
+        if int(digit) > lowest_digit:
+            remaining_length = len(digits) - position - 1
+            any_digits = f"[0-9]{{{remaining_length}}}" if remaining_length else ""
+            alternatives.append(f"{digits[:position]}[{lowest_digit}-{int(digit) - 1}]{any_digits}")
+
+    alternatives.append(digits)
+    return f"({'|'.join(alternatives)})"
 
 
-VOLUME_SIZE: Final = "|".join(f"{one_to(limit)}{unit}" for unit, limit in VOLUME_LIMITS.items())
-_SIZE_NOUN: Final = f"a volume size such as 40Gi ({', '.join(f'1..{n}{u}' for u, n in VOLUME_LIMITS.items())})"
+_VOLUME_SIZE_PATTERN: Final = "|".join(f"{one_to(limit)}{unit}" for unit, limit in VOLUME_LIMITS.items())
+_VOLUME_SIZE_RANGES: Final = ", ".join(f"1..{limit}{unit}" for unit, limit in VOLUME_LIMITS.items())
+_VOLUME_SIZE_NOUN: Final = f"a volume size such as 40Gi ({_VOLUME_SIZE_RANGES})"
 USUAL_ROOT_DEVICES: Final = ("/dev/sda1", "/dev/xvda")
 """The usual device names of an image's first disk."""
 
@@ -54,7 +74,7 @@ class Ebs(SpecModel):
         None, json_schema_extra={"format": "int32"}
     )
     """MiB per second at which EBS fetches the volume's snapshot, for a fee. For the root disk, that is the image."""
-    volume_size: Annotated[str, Matching(VOLUME_SIZE, _SIZE_NOUN, unit="Gi")] | None = None
+    volume_size: Annotated[str, Matching(_VOLUME_SIZE_PATTERN, _VOLUME_SIZE_NOUN, unit="Gi")] | None = None
     """Size with its unit: Gi, G, Ti or T. It is rounded up to GiB."""
     volume_type: VolumeType | None = None
     """EBS volume type. Unset: the account's default."""
@@ -75,6 +95,14 @@ class Ebs(SpecModel):
     )
 
 
+def _has_snapshot_to_initialize(disk: BlockDeviceMapping) -> bool:
+    """Return False if the disk sets volumeInitializationRate, but is not created from a snapshot."""
+    if disk.ebs is None or disk.ebs.volume_initialization_rate is None:
+        return True
+    is_root_disk = disk.root_volume or disk.device_name in USUAL_ROOT_DEVICES  # its snapshot is the image's
+    return is_root_disk or disk.ebs.snapshot_id is not None
+
+
 class BlockDeviceMapping(SpecModel):
     """A disk of the instance."""
 
@@ -88,13 +116,7 @@ class BlockDeviceMapping(SpecModel):
     RULES = (
         CrossFieldRule(
             "volumeInitializationRate needs snapshotID, except on the root disk",
-            holds=lambda disk: (
-                disk.ebs is None
-                or disk.ebs.volume_initialization_rate is None
-                or disk.ebs.snapshot_id is not None
-                or disk.root_volume
-                or disk.device_name in USUAL_ROOT_DEVICES
-            ),
+            holds=_has_snapshot_to_initialize,
             reads=("deviceName", "ebs", "rootVolume"),
             at="ebs",
             cel="!has(self.ebs) || !has(self.ebs.volumeInitializationRate) || has(self.ebs.snapshotID) || "
@@ -145,7 +167,9 @@ class ConnectionTracking(SpecModel):
     RULES = (
         CrossFieldRule(
             "needs at least one timeout",
-            holds=lambda t: any((t.tcp_established_timeout, t.udp_stream_timeout, t.udp_timeout)),
+            holds=lambda tracking: any(
+                (tracking.tcp_established_timeout, tracking.udp_stream_timeout, tracking.udp_timeout)
+            ),
             reads=("tcpEstablishedTimeout", "udpStreamTimeout", "udpTimeout"),
             cel="has(self.tcpEstablishedTimeout) || has(self.udpStreamTimeout) || has(self.udpTimeout)",
         ),

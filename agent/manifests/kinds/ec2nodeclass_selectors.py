@@ -1,9 +1,12 @@
-"""Selector terms by which a class finds its images, subnets, security groups and reservations.
+"""The selector terms by which an EC2NodeClass finds its AWS resources, and the checks of its instance tags.
 
 A resource is selected if it matches any term of the list. To match a term, it must match every field of that term.
+
+The docstrings of the models and their fields are published in the CRD and the manual. After a change, run
+`make generate`. ``RULES`` are checks across several fields, in Python for Joinery and in CEL for the API server.
 """
 
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Final, Literal
 
 from pydantic import Field, JsonValue
 
@@ -16,9 +19,9 @@ from agent.manifests.validation.aws_names import (
     resource_id,
 )
 from agent.manifests.validation.base_models import CrossFieldRule, SpecModel
-from agent.manifests.validation.string_formats import Matching, NonEmpty, fault, reject_placeholder
+from agent.manifests.validation.string_formats import Matching, NonEmpty, reject_placeholder, validation_error
 
-ALIAS: Final = f"({'|'.join(BY_ALIAS)})@[A-Za-z0-9._-]+"
+_AMI_ALIAS_PATTERN: Final = f"({'|'.join(BY_ALIAS)})@[A-Za-z0-9._-]+"
 
 Tags = Annotated[
     dict[NonEmpty, NonEmpty],
@@ -40,31 +43,35 @@ def _cel_has_any(*fields: str) -> str:
     return " || ".join(f"has(self.{field})" for field in fields)
 
 
-def _is_set(term: Any, field: str) -> bool:  # noqa: ANN401  any kind of term
-    attribute = next(name for name, info in type(term).model_fields.items() if info.alias == field)
+def _is_set(term: SpecModel, yaml_name: str) -> bool:
+    """Return whether the term has a non-empty value in this field."""
+    attribute = next(name for name, field in type(term).model_fields.items() if field.alias == yaml_name)
     return bool(getattr(term, attribute))
 
 
-def _requires_any(*fields: str) -> CrossFieldRule:
-    """Return the rule that a term must set at least one of these fields."""
+def _join_with_or(fields: tuple[str, ...]) -> str:
+    """Return "a", "a or b", "a, b or c" and so on."""
+    *leading, last = fields
+    return f"{', '.join(leading)} or {last}" if leading else last
 
-    def holds(term: Any) -> bool:  # noqa: ANN401  any kind of term
+
+def _requires_any(*fields: str) -> CrossFieldRule:
+    """Return the rule that a term must set at least one of these fields, which are given by their YAML names."""
+
+    def holds(term: SpecModel) -> bool:
         return any(_is_set(term, field) for field in fields)
 
-    *first, last = fields
-    return CrossFieldRule(f"needs {', '.join(first)} or {last}", holds=holds, reads=fields, cel=_cel_has_any(*fields))
+    return CrossFieldRule(f"needs {_join_with_or(fields)}", holds=holds, reads=fields, cel=_cel_has_any(*fields))
 
 
 def _excludes(field: str, *others: str) -> CrossFieldRule:
-    """Return a validation rule that forbids setting ``field`` together with any of ``others``."""
+    """Return the rule that a term which sets ``field`` must set none of ``others``."""
 
-    def holds(term: Any) -> bool:  # noqa: ANN401  any kind of term
+    def holds(term: SpecModel) -> bool:
         return not (_is_set(term, field) and any(_is_set(term, other) for other in others))
 
-    *first, last = others
-    names = f"{', '.join(first)} or {last}" if first else last
     return CrossFieldRule(
-        f"{field} cannot stand together with {names}",
+        f"{field} cannot stand together with {_join_with_or(others)}",
         holds=holds,
         reads=(field, *others),
         cel=f"!has(self.{field}) || !({_cel_has_any(*others)})",
@@ -74,12 +81,14 @@ def _excludes(field: str, *others: str) -> CrossFieldRule:
 class AmiSelectorTerm(SpecModel):
     """One way to find images."""
 
-    alias: Annotated[str, Matching(ALIAS, 'an image alias such as "ubuntu@latest"', 30)] | None = None
+    alias: (
+        Annotated[str, Matching(_AMI_ALIAS_PATTERN, 'an image alias such as "ubuntu@latest"', max_length=30)] | None
+    ) = None
     """family@version, with the family in lower case. "latest" is looked up once and pinned in the status. This is the
     distribution's own image, not one optimized for EKS."""
     tags: Tags = Field(default_factory=dict)
     """Tags that the image has; the value * means that the key exists."""
-    id: Annotated[str, Matching("ami-[0-9a-z]+", "an image id (ami-…)", 30)] | None = None
+    id: Annotated[str, Matching("ami-[0-9a-z]+", "an image id (ami-…)", max_length=30)] | None = None
     """Image id."""
     name: NonEmpty | None = None
     """Image name; * and ? are EC2's wildcards."""
@@ -175,36 +184,38 @@ RESERVED_TAGS: Final = (
     "karpenter.sh/nodeclaim",
     "karpenter.k8s.aws/ec2nodeclass",
 )
+"""Tags that record who owns an instance. Users may not set them in ``spec.tags``."""
 
 
 def instance_tag(key: str) -> str:
-    """Return the tag key unchanged. Raises a validation error if the key is invalid or reserved.
+    """Return a key of ``spec.tags`` unchanged. Raises a validation error if it is invalid or reserved.
 
-    Reserved keys are AWS's own (``aws:``) and those that record who owns an instance.
+    ``INSTANCE_TAGS_RULE`` repeats these checks for the API server. Keep the two in step.
     """
     if not key:
-        raise fault("a tag's key must not be empty")
+        raise validation_error("a tag's key must not be empty")
     if key in RESERVED_TAGS or key.startswith(("kubernetes.io/cluster", "joinery.sh/")):
-        raise fault(f'"{key}" is restricted: it marks who owns a machine')
+        raise validation_error(f'"{key}" is restricted: it marks who owns a machine')
     if key.lower().startswith("aws:"):
-        raise fault(f'"{key}" is restricted: EC2 keeps tags that begin with aws: for itself')
+        raise validation_error(f'"{key}" is restricted: EC2 keeps tags that begin with aws: for itself')
     if len(key) > TAG_KEY_LENGTH:
-        raise fault(f"a tag's key may have {TAG_KEY_LENGTH} characters, not {len(key)}")
+        raise validation_error(f"a tag's key may have {TAG_KEY_LENGTH} characters, not {len(key)}")
     return reject_placeholder(key)
 
 
-def instance_tag_value(value: str) -> str:
+def check_instance_tag_value(value: str) -> str:
     """Return the tag value; raise a validation error if it is too long for EC2 or contains a placeholder."""
     if len(value) > TAG_VALUE_LENGTH:
-        raise fault(f"a tag's value may have {TAG_VALUE_LENGTH} characters, not {len(value)}")
+        raise validation_error(f"a tag's value may have {TAG_VALUE_LENGTH} characters, not {len(value)}")
     return reject_placeholder(value)
 
 
+_CEL_RESERVED_TAGS: Final = ", ".join(f"'{tag}'" for tag in RESERVED_TAGS)
 INSTANCE_TAGS_RULE: Final[dict[str, JsonValue]] = {
-    "rule": "self.all(key, key != '' && !(key in ["
-    + ", ".join(f"'{tag}'" for tag in RESERVED_TAGS)
-    + "]) && !key.startsWith('kubernetes.io/cluster') && !key.startsWith('joinery.sh/') && "
+    "rule": f"self.all(key, key != '' && !(key in [{_CEL_RESERVED_TAGS}]) && "
+    "!key.startsWith('kubernetes.io/cluster') && !key.startsWith('joinery.sh/') && "
     f"!key.startsWith('aws:') && key.size() <= {TAG_KEY_LENGTH} && self[key].size() <= {TAG_VALUE_LENGTH})",
     "message": "tags must have keys of 1 to 127 and values of up to 256 characters; those that identify a machine's "
     "owner, and EC2's own (aws:), are reserved",
 }
+"""The CRD's validation of ``spec.tags``."""

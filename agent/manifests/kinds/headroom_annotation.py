@@ -1,4 +1,11 @@
-"""The NodePool annotation joinery.sh/headroom: room that the pool keeps for pods that do not exist yet."""
+"""Parses the NodePool annotation joinery.sh/headroom.
+
+*Headroom* is free capacity that a pool keeps for pods that do not exist yet, so that they need not wait for a launch:
+
+    joinery.sh/headroom: '[{replicas: 2, requests: {cpu: 1, memory: 2Gi}}]'
+
+The API server does not validate annotations, so errors are found only here.
+"""
 
 from typing import Annotated
 
@@ -16,7 +23,7 @@ from agent.model.kubernetes import Headroom
 from agent.model.quantity import parse_resources
 
 
-class Room(SpecModel):
+class HeadroomEntry(SpecModel):
     """Room for pods of one size, always or within a window."""
 
     replicas: Annotated[Whole, Between(0, 1000)]
@@ -31,37 +38,43 @@ class Room(SpecModel):
     RULES = (
         CrossFieldRule(
             "schedule and duration must be set together",
-            holds=lambda room: (room.schedule is None) == (room.duration is None),
+            holds=lambda entry: (entry.schedule is None) == (entry.duration is None),
             reads=("schedule", "duration"),
         ),
     )
 
 
 class _Annotation(SpecModel):
-    rooms: Annotated[tuple[Room, ...], Field(max_length=20)]
+    # The annotation is a bare list, but the validator needs a model. Messages leave this field's name out.
+    rooms: Annotated[tuple[HeadroomEntry, ...], Field(max_length=20)]
 
 
 def parse_headroom(text: str) -> tuple[tuple[Headroom, ...], tuple[str, ...]]:
-    """Parse the text of the headroom annotation. Returns its entries and the error messages.
+    """Parse the annotation's text, which is "" if it is absent. Return its entries and its error messages.
 
     If there is any error, no entries are returned, so the pool keeps no headroom.
     """
     if not text:
         return (), ()
-    at = f"metadata.annotations[{names.HEADROOM}]"
+    annotation_path = f"metadata.annotations[{names.HEADROOM}]"
     try:
-        examined = examine(_Annotation, {"rooms": next(iter(parse_documents(text)), None)})
+        first_document = next(parse_documents(text), None)
     except YamlSyntaxError as error:
-        return (), (f"{at}: {error}; no room is kept",)
-    if examined.value is None or examined.faults:
-        return (), tuple(f"{at}{path_text(place[1:])}: {what}; no room is kept" for place, what in examined.faults)
-    return tuple(map(_headroom, examined.value.rooms)), ()
+        return (), (f"{annotation_path}: {error}; no room is kept",)
+
+    result = examine(_Annotation, {"rooms": first_document})
+    if result.value is None or result.faults:
+        errors = tuple(
+            f"{annotation_path}{path_text(path[1:])}: {message}; no room is kept" for path, message in result.faults
+        )
+        return (), errors
+    return tuple(map(_to_headroom, result.value.rooms)), ()
 
 
-def _headroom(room: Room) -> Headroom:
+def _to_headroom(entry: HeadroomEntry) -> Headroom:
     return Headroom(
-        replicas=room.replicas,
-        requests=parse_resources({**room.requests, "pods": "1"}),
-        schedule=room.schedule,
-        duration_seconds=parse_duration(room.duration) if room.duration is not None else None,
+        replicas=entry.replicas,
+        requests=parse_resources({**entry.requests, "pods": "1"}),  # each replica also counts against maxPods
+        schedule=entry.schedule,
+        duration_seconds=parse_duration(entry.duration) if entry.duration is not None else None,
     )

@@ -1,4 +1,12 @@
-"""Validates ``spec.kubelet``, an open map of KubeletConfiguration fields, against the types that the kubelet expects.
+"""Validates an EC2NodeClass's ``spec.kubelet``, which may have any field of KubeletConfiguration.
+
+A value of the wrong type would show only after the launch, when the kubelet fails to start. But the fields depend on
+the kubelet's version, so the CRD accepts any map. Joinery checks the fields that it knows, and passes the others on.
+
+* ``KubeletFields`` has the fields that planning reads or that have special rules.
+* ``_FIELDS_BY_TYPE`` has the other known fields, of which only the type is checked.
+* ``Kubelet``, the type of ``spec.kubelet``, validates against both, but keeps the map as the user wrote it.
+* ``kubelet_configuration`` converts that map for the kubelet's configuration file.
 
 Field names and meanings: kubernetes.io/docs/reference/config-api/kubelet-config.v1beta1.
 """
@@ -24,13 +32,22 @@ from pydantic_core import CoreSchema, core_schema
 
 from agent.manifests.kinds import kubelet_expressions
 from agent.manifests.validation.base_models import SpecModel
-from agent.manifests.validation.string_formats import Between, Flag, Quantity, Whole, amount_text, duration_text, fault
+from agent.manifests.validation.string_formats import (
+    Between,
+    Flag,
+    Quantity,
+    Whole,
+    check_duration,
+    number_to_string,
+    validation_error,
+)
+from agent.model.ec2 import KubeletValues
 from agent.model.quantity import QuantityError, parse_amount
 
-HIGH_THRESHOLD: Final = 85
-LOW_THRESHOLD: Final = 80
+DEFAULT_IMAGE_GC_HIGH_PERCENT: Final = 85
+DEFAULT_IMAGE_GC_LOW_PERCENT: Final = 80
 """The kubelet's own defaults of the two image garbage collection thresholds, in percent."""
-SIGNALS: Final = (
+_EVICTION_SIGNALS: Final = (
     "memory.available",
     "nodefs.available",
     "nodefs.inodesFree",
@@ -38,84 +55,84 @@ SIGNALS: Final = (
     "imagefs.inodesFree",
     "pid.available",
 )
-RESERVABLE: Final = ("cpu", "memory", "ephemeral-storage", "pid")
+_RESERVABLE_RESOURCES: Final = ("cpu", "memory", "ephemeral-storage", "pid")
 _PERCENTAGE: Final = re.compile(r"([0-9]{1,2}(\.[0-9]+)?|100(\.0+)?)%")
 
 
 def _check_signal(key: str) -> str:
-    if key not in SIGNALS:
-        raise fault(f'unknown eviction signal "{key}"')
+    if key not in _EVICTION_SIGNALS:
+        raise validation_error(f'unknown eviction signal "{key}"')
     return key
 
 
 def _check_reservable(key: str) -> str:
-    if key not in RESERVABLE:
-        raise fault(f'"{key}" cannot be reserved (only {", ".join(RESERVABLE)})')
+    if key not in _RESERVABLE_RESOURCES:
+        raise validation_error(f'"{key}" cannot be reserved (only {", ".join(_RESERVABLE_RESOURCES)})')
     return key
 
 
 def _check_threshold(value: str) -> str:
-    """Return the eviction threshold unchanged if it is a percentage or a non-negative quantity.
-
-    Raises a validation error otherwise.
-    """
+    """Return the eviction threshold. Raises a validation error unless it is a percentage or a quantity of 0 or more."""
     if _PERCENTAGE.fullmatch(value):
         return value
     try:
         amount = parse_amount(value)
     except QuantityError as error:
-        raise fault(f'"{value}" is neither a quantity nor a percentage of 0%..100%') from error
+        raise validation_error(f'"{value}" is neither a quantity nor a percentage of 0%..100%') from error
     if amount < 0:
-        raise fault(f'"{value}" is negative')
+        raise validation_error(f'"{value}" is negative')
     return value
 
 
 def _scalar_as_string(value: Any) -> Any:  # noqa: ANN401  any YAML value
     """Convert a number or boolean to a string, for fields that users write unquoted: ``reservedSystemCPUs: 0``."""
-    return str(value).lower() if isinstance(value, bool) else amount_text(value)
+    return str(value).lower() if isinstance(value, bool) else number_to_string(value)
 
 
 def _reject_bare_number(value: Any) -> Any:  # noqa: ANN401  any YAML value
     if isinstance(value, int | float) and not isinstance(value, bool):
-        raise fault(f'must be a duration with its unit (write "{value}s" for seconds)')
+        raise validation_error(f'must be a duration with its unit (write "{value}s" for seconds)')
     return value
 
 
 def _check_expression(expression: str) -> int:
     """Raise a validation error if the CEL expression is invalid; otherwise return 0.
 
-    The 0 stands in for the expression while the field's type is validated.
+    The 0 stands in for the expression while the field's type is validated. It is never used as a value, because
+    ``OpenMap`` discards the validated copy and ``kubelet_configuration`` evaluates expressions first.
     """
     try:
-        kubelet_expressions.check(expression)
+        kubelet_expressions.check_expression(expression)
     except kubelet_expressions.ExpressionError as error:
-        raise fault(str(error)) from error
+        raise validation_error(str(error)) from error
     return 0
 
 
-def _count_or_expression(value: object) -> object:
+def _check_if_max_pods_expression(value: object) -> object:
     return _check_expression(value) if isinstance(value, str) else value
 
 
-def _quantity_or_expression(value: object) -> object:
+def _check_if_reserve_expression(value: object) -> object:
     return _check_expression(str(value)) if kubelet_expressions.is_reserve_expression(value) else value
 
 
 def _reject_taints(_value: object) -> None:
-    raise fault("must not be set: a node registers with the unregistered taint, and gets the pool's taints later")
+    raise validation_error(
+        "must not be set: a node registers with the unregistered taint, and gets the pool's taints later"
+    )
 
 
 def _reject_provider_id(_value: object) -> None:
-    raise fault("must not be set: the instance provides it")
+    raise validation_error("must not be set: the instance provides it")
 
 
-Signal = Annotated[str, AfterValidator(_check_signal)]
-Reservable = Annotated[str, AfterValidator(_check_reservable)]
-Threshold = Annotated[str, BeforeValidator(amount_text), AfterValidator(_check_threshold)]
+EvictionSignal = Annotated[str, AfterValidator(_check_signal)]
+ReservableResource = Annotated[str, AfterValidator(_check_reservable)]
+EvictionThreshold = Annotated[str, BeforeValidator(number_to_string), AfterValidator(_check_threshold)]
 Text = Annotated[str, BeforeValidator(_scalar_as_string)]
-Grace = Annotated[str, BeforeValidator(_reject_bare_number), AfterValidator(duration_text)]
+KubeletDuration = Annotated[str, BeforeValidator(_reject_bare_number), AfterValidator(check_duration)]
 Count = Annotated[Whole, Between(0, 2**31 - 1)]
-Reserve = Annotated[Quantity, BeforeValidator(_quantity_or_expression)]
+ReservedAmount = Annotated[Quantity, BeforeValidator(_check_if_reserve_expression)]
 Percent = Annotated[Whole, Between(0, 100)]
 
 
@@ -124,21 +141,21 @@ class KubeletFields(SpecModel):
 
     model_config = ConfigDict(extra="allow")
 
-    max_pods: Annotated[Count, BeforeValidator(_count_or_expression)] | None = None
+    max_pods: Annotated[Count, BeforeValidator(_check_if_max_pods_expression)] | None = None
     """Pods that the node accepts. Unset: the kubelet's 110."""
     pods_per_core: Count | None = None
     """Pods per core, never more than maxPods in all; 0: no such limit."""
-    kube_reserved: dict[Reservable, Reserve] = Field(default_factory=dict)
+    kube_reserved: dict[ReservableResource, ReservedAmount] = Field(default_factory=dict)
     """Kept for Kubernetes' own daemons."""
-    system_reserved: dict[Reservable, Reserve] = Field(default_factory=dict)
+    system_reserved: dict[ReservableResource, ReservedAmount] = Field(default_factory=dict)
     """Kept for the operating system."""
-    eviction_hard: dict[Signal, Threshold] = Field(default_factory=dict)
+    eviction_hard: dict[EvictionSignal, EvictionThreshold] = Field(default_factory=dict)
     """Below this pods are evicted at once."""
-    eviction_soft: dict[Signal, Threshold] = Field(default_factory=dict)
+    eviction_soft: dict[EvictionSignal, EvictionThreshold] = Field(default_factory=dict)
     """Below this pods are evicted after the grace period."""
-    eviction_soft_grace_period: dict[Signal, Grace] = Field(default_factory=dict)
+    eviction_soft_grace_period: dict[EvictionSignal, KubeletDuration] = Field(default_factory=dict)
     """How long evictionSoft must hold."""
-    eviction_minimum_reclaim: dict[Signal, Threshold] = Field(default_factory=dict)
+    eviction_minimum_reclaim: dict[EvictionSignal, EvictionThreshold] = Field(default_factory=dict)
     """How much an eviction frees at least."""
     eviction_max_pod_grace_period: Count | None = None
     """Seconds that an evicted pod gets at most."""
@@ -156,7 +173,7 @@ class KubeletFields(SpecModel):
     """May not be set."""
 
 
-_TYPES: Final[tuple[tuple[Any, str], ...]] = (
+_FIELDS_BY_TYPE: Final[tuple[tuple[Any, str], ...]] = (
     (
         Text,
         (
@@ -188,7 +205,7 @@ _TYPES: Final[tuple[tuple[Any, str], ...]] = (
         ),
     ),
     (
-        Grace,
+        KubeletDuration,
         (
             "containerLogMonitorInterval cpuCFSQuotaPeriod cpuManagerReconcilePeriod "
             "evictionPressureTransitionPeriod fileCheckFrequency httpCheckFrequency imageMaximumGCAge "
@@ -205,8 +222,8 @@ _TYPES: Final[tuple[tuple[Any, str], ...]] = (
         "allowedUnsafeSysctls enforceNodeAllocatable preloadedImagesVerificationAllowlist tlsCipherSuites",
     ),
 )
-"""Types of the KubeletConfiguration fields of Kubernetes 1.36, except large structures. Unknown fields are accepted."""
-_SINCE_MINOR: Final = {
+"""Pairs of a type and the names of its fields, separated by spaces. As of Kubernetes 1.36, without large structures."""
+_FIELDS_ADDED_IN_MINOR: Final = {
     29: "imageMaximumGCAge",
     30: "containerLogMaxWorkers containerLogMonitorInterval podLogsDir",
     31: "failCgroupV1",
@@ -220,8 +237,11 @@ _SINCE_MINOR: Final = {
 
 def fields_too_new(settings: Mapping[str, Any], minor: int) -> dict[str, int]:
     """Return the fields that the kubelet of Kubernetes 1.``minor`` ignores, each with the minor that added it."""
-    added = {name: since for since, listed in _SINCE_MINOR.items() if since > minor for name in listed.split()}
-    return {name: added[name] for name in settings if name in added}
+    version_by_field: dict[str, int] = {}
+    for added_in, field_names in _FIELDS_ADDED_IN_MINOR.items():
+        if added_in > minor:
+            version_by_field |= dict.fromkeys(field_names.split(), added_in)
+    return {name: version_by_field[name] for name in settings if name in version_by_field}
 
 
 @functools.cache
@@ -230,9 +250,10 @@ def _configuration_model() -> type[BaseModel]:
 
     The model is built on first use, because building it is slow and few node classes need it.
     """
-    fields: dict[str, Any] = {
-        name: (kind | None, Field(None, alias=name)) for kind, listed in _TYPES for name in listed.split()
-    }
+    fields: dict[str, Any] = {}
+    for field_type, field_names in _FIELDS_BY_TYPE:
+        for name in field_names.split():
+            fields[name] = (field_type | None, Field(None, alias=name))
     return create_model("Configuration", __base__=KubeletFields, **fields)
 
 
@@ -242,25 +263,33 @@ def kubelet_configuration(settings: Mapping[str, Any]) -> dict[str, Any]:
     For example, the 1 in ``kubeReserved: {cpu: 1}`` becomes a string. Any CEL expression that is still in the settings
     is evaluated for an example instance type. For a real launch, the caller has evaluated them already.
     """
-    plain, left = kubelet_expressions.split(settings)
+    settings = kubelet_expressions.with_values(settings, _example_values(settings))
+    validated = _configuration_model().model_validate(settings)
+    converted = validated.model_dump(mode="json", by_alias=True, exclude_unset=True)
+    return {name: converted[name] for name in settings}  # in the user's order
+
+
+def _example_values(settings: Mapping[str, Any]) -> KubeletValues:
+    """Return the results of the settings' CEL expressions for the example instance type."""
+    example_type = kubelet_expressions.EXAMPLE_TYPE
+    plain_settings, expressions = kubelet_expressions.split_expressions(settings)
     try:
-        values = kubelet_expressions.compute(
-            left, kubelet_expressions.EXAMPLE, plain.get("maxPods"), plain.get("podsPerCore")
+        return kubelet_expressions.evaluate_expressions(
+            expressions, example_type, plain_settings.get("maxPods"), plain_settings.get("podsPerCore")
         )
-    except kubelet_expressions.ExpressionError:  # they work one by one, but not with this maxPods
-        values = tuple(
-            value for one in left for value in kubelet_expressions.compute([one], kubelet_expressions.EXAMPLE)
-        )
-    settings = kubelet_expressions.with_values(settings, values)
-    typed = _configuration_model().model_validate(settings).model_dump(mode="json", by_alias=True, exclude_unset=True)
-    return {name: typed[name] for name in settings}
+    except kubelet_expressions.ExpressionError:
+        # An expression fails with this maxPods. Validation has shown that each works on its own, with the default one.
+        values: KubeletValues = ()
+        for expression in expressions:
+            values += kubelet_expressions.evaluate_expressions([expression], example_type)
+        return values
 
 
 class OpenMap:
     """A pydantic annotation that validates the known kubelet fields and keeps the map as it was written."""
 
     def check(self, value: dict[str, Any]) -> dict[str, Any]:
-        """Validate the map and return it unchanged. Faults are reported with their paths below ``spec.kubelet``."""
+        """Validate the map and return it unchanged. Errors are reported with their paths below ``spec.kubelet``."""
         if value:
             _configuration_model().model_validate(value)
         return value

@@ -1,22 +1,29 @@
-"""Models that the kinds share: metadata, status conditions, and the reference to a class."""
+"""The models that several kinds share: metadata, status conditions, and the reference to an EC2NodeClass.
 
-from typing import Any, Literal
+The docstrings of the models and their fields are published in the CRDs and the manual. After a change, run
+`make generate`.
+"""
+
+from typing import Any, Final, Literal
 
 from pydantic import Field
 
 from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
 from agent.manifests.validation.string_formats import NonEmpty, ObjectName, Whole
 
-SHORT_NAME = CrossFieldRule(
+_MAX_LABEL_VALUE_LENGTH: Final = 63
+
+SHORT_NAME_RULE = CrossFieldRule(
     "must have at most 63 characters, because it becomes a label value",
-    holds=lambda manifest: len(manifest.metadata.name) <= 63,  # noqa: PLR2004  the length of a label value
+    holds=lambda manifest: len(manifest.metadata.name) <= _MAX_LABEL_VALUE_LENGTH,
     reads=("metadata",),
     at="metadata.name",
     cel="self.metadata.name.size() <= 63",
 )
-"""Names of pools and classes become label values of nodes, which Kubernetes limits to 63 characters."""
+"""The rule for the names of NodePools and EC2NodeClasses, which become the values of labels on their nodes."""
 
 
+# This lists all of Kubernetes' metadata, although Joinery reads little of it, because unknown fields are errors.
 class ObjectMeta(SpecModel):
     """Name, labels and annotations; the rest is the API server's."""
 
@@ -73,6 +80,7 @@ Conditions = tuple[Condition, ...]
 CONDITION_LIST = Field(
     default=(), json_schema_extra={"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["type"]}
 )
+"""The field definition for ``status.conditions``. It tells the API server that there is one condition for each type."""
 # Flux skips its comparison of the generations if this field is absent, so its default is one that never matches.
 OBSERVED_GENERATION = Field(default=None, json_schema_extra={"format": "int64", "default": -1})
 
@@ -95,6 +103,7 @@ class NodeClassRef(SpecModel):
             at="group",
             cel="!self.group.contains('/')",
         ),
+        # This rule needs the previous version of the object, so only the API server checks it.
         CrossFieldRule(
             "group and kind cannot be changed", cel="self.group == oldSelf.group && self.kind == oldSelf.kind"
         ),

@@ -1,11 +1,18 @@
-"""NodeClaim, karpenter.sh/v1: the intent to have one node. Written by the daemon, seldom by hand."""
+"""The model of NodeClaim (karpenter.sh/v1), which records the intent to have one node.
+
+The daemon creates NodeClaims, and users seldom write one. So this model mainly generates the CRD and the reference
+page, and validates files. The NodeClaims in a cluster are decoded by ``agent.wire`` instead.
+
+The docstrings of the models and their fields are published in the CRD and the manual. After a change, run
+`make generate`. In ``RULES``, a rule that has only ``cel`` is checked only by the API server.
+"""
 
 from typing import Literal
 
 from pydantic import Field
 
 from agent.manifests.kinds.metadata import CONDITION_LIST, Conditions, NodeClassRef, ObjectMeta
-from agent.manifests.kinds.requirements_and_taints import DISTINCT_TAINTS, ClaimRequirement, Taint
+from agent.manifests.kinds.requirements_and_taints import DISTINCT_TAINTS_RULE, ClaimRequirement, Taint
 from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
 from agent.manifests.validation.string_formats import Duration, DurationOrNever, Quantity
 
@@ -36,7 +43,7 @@ class NodeClaimSpec(SpecModel):
     """How long pods may keep the node once it has to go, as in its NodePool. After that, the remaining pods are
     deleted, regardless of PodDisruptionBudgets."""
 
-    RULES = (DISTINCT_TAINTS, CrossFieldRule("a NodeClaim's spec cannot be changed", cel="self == oldSelf"))
+    RULES = (DISTINCT_TAINTS_RULE, CrossFieldRule("a NodeClaim's spec cannot be changed", cel="self == oldSelf"))
 
 
 class NodeClaimStatus(StatusModel):

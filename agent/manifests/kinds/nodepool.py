@@ -1,4 +1,14 @@
-"""NodePool, karpenter.sh/v1: what may be bought, and when it may go."""
+"""The model of NodePool (karpenter.sh/v1), which says which nodes may be launched and when they may be disrupted.
+
+The fields and defaults are Karpenter's. Joinery's extensions are annotations, of which two are checked at the end of
+this module. ``nodepool_to_model`` converts a parsed manifest for planning.
+
+The docstrings of the models and their fields are published in the CRD and the manual. After a change, run
+`make generate`. ``json_schema_extra`` affects only the CRD, so a default in it must agree with the Python one.
+
+``RULES`` are checks across several fields: ``holds`` in Python for Joinery, and ``cel`` for the API server. A rule may
+have only one of the two.
+"""
 
 from typing import Annotated, Literal
 
@@ -7,19 +17,19 @@ from pydantic import AfterValidator, Field
 from agent.manifests.kinds.metadata import (
     CONDITION_LIST,
     OBSERVED_GENERATION,
-    SHORT_NAME,
+    SHORT_NAME_RULE,
     Conditions,
     NodeClassRef,
     ObjectMeta,
 )
 from agent.manifests.kinds.requirements_and_taints import (
-    DISTINCT_TAINTS,
-    RESTRICTED,
+    DISTINCT_TAINTS_RULE,
+    RESTRICTED_KEY_MESSAGE,
     PoolLabel,
     PoolRequirement,
     Taint,
     allowed_key_cel,
-    possible_labels,
+    check_node_labels,
 )
 from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
 from agent.manifests.validation.cron_schedules import Schedule, is_time_zone
@@ -35,14 +45,14 @@ from agent.manifests.validation.string_formats import (
 )
 from agent.model import names
 
-BUDGET_NODES = "((100|[0-9]{1,2})%|[0-9]+)"
+_BUDGET_NODES_PATTERN = "((100|[0-9]{1,2})%|[0-9]+)"
 BudgetReason = Literal["Underutilized", "Empty", "Drifted", "Unhealthy"]
 
 
 class Budget(SpecModel):
     """How many nodes may be in disruption at once, always or within a window."""
 
-    nodes: Annotated[str, Matching(BUDGET_NODES, "a number of nodes or a percentage of 0%..100%")] = "10%"
+    nodes: Annotated[str, Matching(_BUDGET_NODES_PATTERN, "a number of nodes or a percentage of 0%..100%")] = "10%"
     """A count such as "5", or a percentage such as "10%", which rounds up. "0" forbids disruption."""
     schedule: Schedule | None = None
     """When the window opens: five cron fields or a macro such as @daily, in UTC unless the pool's annotation
@@ -80,10 +90,12 @@ class Disruption(SpecModel):
 class TemplateMetadata(SpecModel):
     """Labels and annotations that every node of the pool gets."""
 
-    labels: Annotated[dict[PoolLabel, LabelValue], Field(max_length=100), AfterValidator(possible_labels)] = Field(
+    labels: Annotated[dict[PoolLabel, LabelValue], Field(max_length=100), AfterValidator(check_node_labels)] = Field(
         default_factory=dict,
         json_schema_extra={
-            "x-kubernetes-validations": [{"rule": f"self.all(key, {allowed_key_cel('key')})", "message": RESTRICTED}]
+            "x-kubernetes-validations": [
+                {"rule": f"self.all(key, {allowed_key_cel('key')})", "message": RESTRICTED_KEY_MESSAGE}
+            ]
         },
     )
     """Labels of the nodes. Pods may select them. A change makes the nodes drift."""
@@ -111,7 +123,7 @@ class TemplateSpec(SpecModel):
     drain. After that, the remaining pods are deleted, regardless of PodDisruptionBudgets. Data still keeps the node.
     Unset: no limit. An edit makes the existing nodes drift, and they keep the old value."""
 
-    RULES = (DISTINCT_TAINTS,)
+    RULES = (DISTINCT_TAINTS_RULE,)
 
 
 class Template(SpecModel):
@@ -177,6 +189,11 @@ class NodePoolStatus(StatusModel):
     """Ready, ValidationSucceeded, NodeClassReady, NodeRegistrationHealthy."""
 
 
+def _has_valid_time_zone(pool: NodePoolManifest) -> bool:
+    time_zone = pool.metadata.annotations.get(names.TIME_ZONE)
+    return time_zone is None or is_time_zone(time_zone)
+
+
 class NodePoolManifest(SpecModel):
     """A NodePool says which nodes may be bought for pods, within which limits, and when they may be disrupted."""
 
@@ -192,10 +209,10 @@ class NodePoolManifest(SpecModel):
     """What is known of it."""
 
     RULES = (
-        SHORT_NAME,
+        SHORT_NAME_RULE,
         CrossFieldRule(
             f"{names.TIME_ZONE} is not a time zone that this system knows (one is Asia/Seoul)",
-            holds=lambda pool: (zone := pool.metadata.annotations.get(names.TIME_ZONE)) is None or is_time_zone(zone),
+            holds=_has_valid_time_zone,
             reads=("metadata",),
             at="metadata.annotations",
         ),

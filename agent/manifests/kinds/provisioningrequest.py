@@ -1,4 +1,11 @@
-"""ProvisioningRequest, autoscaling.x-k8s.io/v1: the API of SIG Autoscaling for room for all pods of a job."""
+"""The model of ProvisioningRequest (autoscaling.x-k8s.io/v1), SIG Autoscaling's API for all-or-nothing capacity.
+
+A job queue such as Kueue creates a request before it starts a job, so that the job starts only once all its pods fit.
+``agent.core.provisioning`` decides the response, which the daemon writes into the request's conditions.
+
+The docstrings of the models and their fields are published in the CRD and the manual. After a change, run
+`make generate`. In ``RULES``, a rule that has only ``cel`` is checked only by the API server.
+"""
 
 from typing import Annotated, Literal
 

@@ -1,7 +1,11 @@
-"""The operating systems that nodes can run, with one ``AmiFamily`` record for each.
+"""The operating systems that nodes can run, with one ``AmiFamily`` record for each value of ``spec.amiFamily``.
 
-To add one, add a record here. If it installs packages differently from the others, the userData templates need a
-section for it too.
+Joinery launches the distributions' own images and not those for EKS. So it must know where each is published, which
+format of userData it reads, and how its disks are laid out. An *alias* such as ``ubuntu@24.04`` or ``ubuntu@latest``
+selects a family's official image.
+
+To add a family, add a record here and run `make generate`, which updates the CRD and the manual. If it installs
+packages differently from the others, the userData templates need a section for it too.
 """
 
 from collections.abc import Iterable, Mapping
@@ -10,9 +14,11 @@ from typing import TYPE_CHECKING, Final, Literal
 import msgspec
 
 LATEST: Final = "latest"
-_SDA1, _XVDA, _XVDB = "/dev/sda1", "/dev/xvda", "/dev/xvdb"
-_CGROUP_V2_ONLY: Final = 35
-"""The first minor version of Kubernetes whose kubelet refuses cgroup v1, unless failCgroupV1 is false."""
+_SDA1: Final = "/dev/sda1"
+_XVDA: Final = "/dev/xvda"
+_XVDB: Final = "/dev/xvdb"
+_FIRST_MINOR_WITHOUT_CGROUP_V1: Final = 35
+"""The first minor version of Kubernetes whose kubelet does not start on cgroup v1, unless failCgroupV1 is false."""
 
 
 class AmiSource(msgspec.Struct, frozen=True):
@@ -36,21 +42,28 @@ class AmiSource(msgspec.Struct, frozen=True):
     owner: str = ""
     """The publisher's AWS account, for distributions that have no SSM parameters."""
     kept: str = ""
-    """Name pattern of pinned images that still count as ``latest``. If empty, only the versions in ``latest`` count."""
+    """Name pattern of the images that still count as ``latest`` once they are pinned in an EC2NodeClass's status.
+
+    If it is empty, only the images of the versions in ``latest`` count.
+    """
     cgroup_v2_from: int = 0
-    """The first major version that boots with cgroup v2."""
+    """The first major version that boots with cgroup v2, or 0 if versions are not checked for that."""
 
     def versions(self, version: str) -> tuple[str, ...]:
         """Return the versions that an alias's version stands for; empty if the version is not supported."""
         if version == LATEST:
             return self.latest
-        return (version,) if self.any_version or version in self.latest else ()
+        is_supported = self.any_version or version in self.latest
+        return (version,) if is_supported else ()
 
     def names_of(self, version: str) -> tuple[str, ...]:
         """Return the patterns of image names for an alias's version."""
         if version == LATEST and self.kept:
             return (self.kept,)
-        return tuple(name.format(version=one) for one in self.versions(version) for name in self.names)
+        patterns = []
+        for release in self.versions(version):
+            patterns += [name.format(version=release) for name in self.names]
+        return tuple(patterns)
 
     def parameters_of(self, version: str, kubernetes: str) -> tuple[tuple[str, str], ...]:
         """Return the names of the SSM parameters that hold this version's AMI IDs, as (amd64, arm64) pairs.
@@ -58,15 +71,14 @@ class AmiSource(msgspec.Struct, frozen=True):
         The preferred pair comes first. If ``kubernetes`` is empty, names that contain a Kubernetes version are left
         out.
         """
-        return tuple(
-            (
-                name.format(version=one, kubernetes=kubernetes, amd64="amd64", x86_64="x86_64"),
-                name.format(version=one, kubernetes=kubernetes, amd64="arm64", x86_64="arm64"),
-            )
-            for one in self.versions(version)
-            for name in self.parameters
-            if kubernetes or "{kubernetes}" not in name
-        )
+        templates = [name for name in self.parameters if kubernetes or "{kubernetes}" not in name]
+        pairs = []
+        for release in self.versions(version):
+            for template in templates:
+                amd64_name = template.format(version=release, kubernetes=kubernetes, amd64="amd64", x86_64="x86_64")
+                arm64_name = template.format(version=release, kubernetes=kubernetes, amd64="arm64", x86_64="arm64")
+                pairs.append((amd64_name, arm64_name))
+        return tuple(pairs)
 
 
 class AmiFamily(msgspec.Struct, frozen=True):
@@ -81,7 +93,7 @@ class AmiFamily(msgspec.Struct, frozen=True):
     published: AmiSource | None = None
     """Where its images are found; None if it has no image of its own that can join."""
     user_data: Literal["cloud-init", "Ignition", "TOML", "any", ""] = ""
-    """The format of its userData; empty if machines of this family cannot join."""
+    """The format of its userData. "any" means that the user decides it, and "" that its instances cannot join."""
     package_manager: Literal["apt", "dnf", "none"] = "none"
     """The tool that installs containerd and the kubelet; "none" if they are downloaded or are in the image."""
     lacks: tuple[str, ...] = ()
@@ -91,13 +103,13 @@ class AmiFamily(msgspec.Struct, frozen=True):
     data_device: str = ""
     """Name of the disk that has the kubelet's directory, if that is not the first one."""
     disk_gib: int = 0
-    """Size of the disk that has the kubelet's directory, unless a class maps it."""
+    """Size of the disk that has the kubelet's directory, unless an EC2NodeClass overrides it; 0 if it is unknown."""
     system_gib: int = 1
     """The space that other partitions take on that disk."""
     image_names: str = ""
-    """Pattern that identifies this system in an image's name, or in the name of the image's SSM parameter."""
+    """Regular expression that recognizes this system in the name of an image or its SSM parameter, for an import."""
     only_here: str = ""
-    """Pattern that matches only userData written for this system."""
+    """Regular expression that matches only userData written for this system, also for an import."""
 
 
 AMI_FAMILIES: Final = (
@@ -136,8 +148,8 @@ AMI_FAMILIES: Final = (
         image_names="flatcar|coreos",
         only_here=r"(?s)^\s*\{.*\"ignition\"",
     ),
-    # A subscription for Red Hat's own images is charged by the hour beside the instance, which no price list of ours
-    # knows. So the alias means Rocky Linux; theirs are found by owner and name.
+    # Red Hat's own images have an hourly subscription fee, which Joinery's prices do not include. So the alias means
+    # Rocky Linux, and users select Red Hat's images by owner and name.
     AmiFamily(
         "RHEL",
         alias="rhel",
@@ -213,6 +225,7 @@ AMI_FAMILIES: Final = (
         only_here=r"amazon-linux|\bal2023\b|\bec2-user\b",
     ),
     AmiFamily("Custom", user_data="any"),
+    # These exist only for EKS. They are listed so that a manifest from Karpenter gets a clear message.
     AmiFamily("AL2", alias="al2", root_device=_XVDA, disk_gib=8),
     AmiFamily("Windows2019", alias="windows2019"),
     AmiFamily("Windows2022", alias="windows2022"),
@@ -222,22 +235,34 @@ AMI_FAMILIES: Final = (
 
 BY_NAME: Final[Mapping[str, AmiFamily]] = {family.name: family for family in AMI_FAMILIES}
 BY_ALIAS: Final[Mapping[str, AmiFamily]] = {family.alias: family for family in AMI_FAMILIES if family.alias}
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # type checkers cannot evaluate a computed Literal
     FamilyName = str
 else:
     FamilyName = Literal[tuple(BY_NAME)]
 """The values of ``spec.amiFamily``, which the CRD lists."""
 SUPPORTED: Final = tuple(sorted(family.name for family in AMI_FAMILIES if family.user_data))
-"""Values of ``spec.amiFamily`` whose machines can join."""
-KNOWN_ALIASES: Final = tuple(
-    sorted(
-        f"{family.alias}@{version}"
-        for family in AMI_FAMILIES
-        if family.published is not None
-        for version in (LATEST, *(() if family.published.any_version else family.published.latest))
-    )
-)
-"""Aliases that can stand for an image; most families have further versions."""
+"""Values of ``spec.amiFamily`` whose instances can join."""
+
+
+def _known_aliases() -> tuple[str, ...]:
+    aliases = []
+    for family in AMI_FAMILIES:
+        source = family.published
+        if source is None:
+            continue
+        aliases.append(f"{family.alias}@{LATEST}")
+        if not source.any_version:
+            aliases += [f"{family.alias}@{version}" for version in source.latest]
+    return tuple(sorted(aliases))
+
+
+KNOWN_ALIASES: Final = _known_aliases()
+"""Aliases that are known to select an image. Most families accept further versions."""
+
+
+def family_of_alias(alias: str) -> AmiFamily:
+    """Return the family of a validated alias such as ``ubuntu@24.04``. Raises ``KeyError`` for an unknown family."""
+    return BY_ALIAS[alias.partition("@")[0]]
 
 
 def published(alias: str) -> tuple[AmiSource, str] | None:
@@ -251,27 +276,33 @@ def published(alias: str) -> tuple[AmiSource, str] | None:
 
 
 def cgroup_v1_fault(aliases: Iterable[str | None], kubernetes_minor: str) -> str:
-    """Return an error message if one of the image aliases uses cgroup v1 and the kubelet refuses that; else "".
+    """Return an error message if an alias selects images with cgroup v1, which this kubelet rejects; otherwise "".
 
     ``kubernetes_minor`` is the kubelet's version, such as ``1.36``.
     """
-    if int(kubernetes_minor.partition(".")[2]) < _CGROUP_V2_ONLY:
+    minor = int(kubernetes_minor.partition(".")[2])
+    if minor < _FIRST_MINOR_WITHOUT_CGROUP_V1:
         return ""
-    for alias in filter(None, aliases):
-        source, version = published(alias) or (None, "")
+    for alias in aliases:
+        if not alias:
+            continue
+        source_and_version = published(alias)
+        if source_and_version is None:
+            continue
+        source, version = source_and_version
         major = version.partition(".")[0]
-        if source is not None and major.isdecimal() and int(major) < source.cgroup_v2_from:
+        if major.isdecimal() and int(major) < source.cgroup_v2_from:
             return (
                 f"the images of {alias} have cgroup v1, on which the kubelet does not start from Kubernetes "
-                f"1.{_CGROUP_V2_ONLY} on; use {alias.partition('@')[0]}@{source.latest[0]}"
+                f"1.{_FIRST_MINOR_WITHOUT_CGROUP_V1} on; use {alias.partition('@')[0]}@{source.latest[0]}"
             )
     return ""
 
 
 def default_alias(family: str) -> str:
-    """Return the image alias for a class that names no image, or "" if the family has no default image."""
-    known = BY_NAME[family]
-    return f"{known.alias}@{LATEST}" if known.published is not None else ""
+    """Return the alias for an EC2NodeClass that names no image, or "" if the family has no default image."""
+    record = BY_NAME[family]
+    return f"{record.alias}@{LATEST}" if record.published is not None else ""
 
 
 def unsupported(family: str) -> str:

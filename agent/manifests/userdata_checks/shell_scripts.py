@@ -1,4 +1,8 @@
-"""Inspects shell scripts in userData: whether they can start, and whether they join the cluster themselves."""
+"""Inspects the shell scripts in userData for mistakes that would otherwise show only as a node that never joins.
+
+It finds a #! line that cannot work, a here-document without an end, and a script that joins the cluster itself, renames
+the host or contains a bootstrap token. These are heuristics based on regular expressions, not a shell parser.
+"""
 
 import re
 from collections.abc import Iterator
@@ -10,9 +14,11 @@ _MISSING_INTERPRETERS: Final = frozenset(
     {"python", "python2", "zsh", "fish", "ksh", "csh", "tcsh", "node", "ruby", "php", "pwsh"}
 )
 """Interpreters that the distributions' own images do not have."""
-_FOLDERS: Final = frozenset({"/bin", "/usr/bin", "/sbin", "/usr/sbin"})
-_HERE: Final = re.compile(
-    r"(?:^|[\s\w)\"'])<<(?P<tabs>-?)\s*(?:(?P<quote>['\"])(?P<quoted>.+?)(?P=quote)|\\?(?P<word>[A-Za-z_]\w*))"
+_SYSTEM_BIN_DIRECTORIES: Final = frozenset({"/bin", "/usr/bin", "/sbin", "/usr/sbin"})
+_HERE_DOCUMENT_START: Final = re.compile(
+    r"(?:^|[\s\w)\"'])<<"  # but not <<<, which is a here-string
+    r"(?P<tabs>-?)\s*"  # with <<-, lines may be indented by tabs
+    r"(?:(?P<quote>['\"])(?P<quoted>.+?)(?P=quote)|\\?(?P<word>[A-Za-z_]\w*))"  # the delimiter: 'EOF', \EOF or EOF
 )
 _IN_COMMAND_STRING: Final = re.compile(r"""\s-c\s+("(?!\$\()[^"]*|'[^']*)$""")
 """The open quote of ``bash -c "cat <<EOF``: such a here-document ends with the string at the latest."""
@@ -21,29 +27,41 @@ TOKEN: Final = re.compile(r"(?<![\w.-])(?=[a-z.]*[0-9])[a-z0-9]{6}\.[a-z0-9]{16}
 """A bootstrap token (kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens), but not part of a host name."""
 REMOVED_SECRET: Final = "REMOVED_SECRET"  # noqa: S105 - a placeholder, not a secret
 """What `joinery import` prints in place of a secret."""
-_HOST_NAME: Final = re.compile(
-    r"\bhostnamectl\b[^\n;|&]*\b(set-)?hostname\s+\S|(^|[;&|]\s*|\s)hostname\s+(?!-)[^\s;|&)]+|>\s*/etc/hostname\b"
-    r"|--node-name\b|\bhostname-override *=|nodeRegistration:\s+name:",
+_SETS_HOST_NAME: Final = re.compile(
+    r"\bhostnamectl\b[^\n;|&]*\b(set-)?hostname\s+\S"  # hostnamectl set-hostname NAME
+    r"|(^|[;&|]\s*|\s)hostname\s+(?!-)[^\s;|&)]+"  # hostname NAME, but not hostname -f
+    r"|>\s*/etc/hostname\b"
+    r"|--node-name\b"  # kubeadm's flag
+    r"|\bhostname-override *="  # the kubelet's flag, or Bottlerocket's setting
+    r"|nodeRegistration:\s+name:",  # kubeadm's JoinConfiguration
     re.MULTILINE,
 )
 
 
-def missing_interpreter(family: str, script: str) -> str:
+def find_interpreter_problem(family: str, script: str) -> str:
     """Return why the script's #! line would fail on the family's standard image, or "" if it would work."""
-    line = script.partition("\n")[0].removeprefix("#!").split()
-    if not line:
+    words = script.partition("\n")[0].removeprefix("#!").split()
+    if not words:
         return "the first line #! names no interpreter; write #!/bin/bash"
-    folder, slash, name = line[0].rpartition("/")
-    if not slash or not folder.startswith("/"):
-        return f"the interpreter {line[0]} needs its whole path, such as #!/bin/bash"
-    if name == "env":
-        name = next((word for word in line[1:] if not word.startswith("-") and "=" not in word), "")
-    elif folder not in _FOLDERS:
-        return f"images of {family} have no interpreter {line[0]}; write #!/bin/bash"
-    lacks = BY_NAME[family].lacks
-    if name in _MISSING_INTERPRETERS or name.startswith(lacks):
-        instead = "python3" if name == "python" and name not in lacks else "bash"
-        return f"images of {family} have no {name}; write #!/usr/bin/env {instead}, or install it into an image"
+    program, *arguments = words
+    directory, slash, interpreter = program.rpartition("/")
+    if not slash or not directory.startswith("/"):
+        return f"the interpreter {program} needs its whole path, such as #!/bin/bash"
+
+    if interpreter == "env":
+        # env runs its first argument that is neither an option nor the assignment of a variable.
+        commands = [word for word in arguments if not word.startswith("-") and "=" not in word]
+        interpreter = commands[0] if commands else ""
+    elif directory not in _SYSTEM_BIN_DIRECTORIES:
+        return f"images of {family} have no interpreter {program}; write #!/bin/bash"
+
+    missing_in_family = BY_NAME[family].lacks  # prefixes, so that "python" covers python3
+    if interpreter in _MISSING_INTERPRETERS or interpreter.startswith(missing_in_family):
+        can_use_python3 = interpreter == "python" and interpreter not in missing_in_family
+        substitute = "python3" if can_use_python3 else "bash"
+        return (
+            f"images of {family} have no {interpreter}; write #!/usr/bin/env {substitute}, or install it into an image"
+        )
     return ""
 
 
@@ -60,20 +78,22 @@ class HereDocument(NamedTuple):
 
 def here_documents(script: str) -> Iterator[HereDocument]:
     """Yield the here-documents of a script, in order."""
+    # Both loops consume this one iterator, so the content of a here-document is not searched for further ones.
     lines = enumerate(script.splitlines(), 1)
-    for number, line in lines:
-        for word, tabs in _delimiters(line):
-            found = list[str]()
-            for _, text in lines:
-                if (text.lstrip("\t") if tabs else text) == word:
-                    yield HereDocument(number, word, "\n".join(found))
+    for line_number, line in lines:
+        for delimiter, allows_tabs in _delimiters(line):
+            content: list[str] = []
+            for _, content_line in lines:
+                candidate = content_line.lstrip("\t") if allows_tabs else content_line
+                if candidate == delimiter:
+                    yield HereDocument(line_number, delimiter, "\n".join(content))
                     break
-                found.append(text)
-            else:
-                yield HereDocument(number, word, None)
+                content.append(content_line)
+            else:  # the script has ended
+                yield HereDocument(line_number, delimiter, None)
 
 
-def unfinished_document(script: str) -> str:
+def find_unfinished_here_document(script: str) -> str:
     """Return an error message for the first here-document that never ends, or "" if all do."""
     for number, word, text in here_documents(script):
         if text is None:
@@ -86,13 +106,17 @@ def _delimiters(line: str) -> Iterator[tuple[str, bool]]:
     code = _COMMENT.sub("", line)
     if "((" in code:  # a shift in arithmetic looks the same
         return
-    for found in _HERE.finditer(code):
-        if not _IN_COMMAND_STRING.search(code[: found.start() + 1]):
-            yield found["quoted"] or found["word"], bool(found["tabs"])
+    for match in _HERE_DOCUMENT_START.finditer(code):
+        code_before = code[: match.start() + 1]  # the match begins one character before <<
+        if not _IN_COMMAND_STRING.search(code_before):
+            yield match["quoted"] or match["word"], bool(match["tabs"])
 
 
 def calls_kubeadm_join(text: str) -> bool:
-    """Return whether the text calls ``kubeadm join``. Installing kubeadm, or a mention in a comment, does not count."""
+    """Return whether the text seems to call ``kubeadm join``, outside comment lines.
+
+    It is enough that the word "join" follows "kubeadm" on one line, which may be continued by backslashes.
+    """
     return re.search(r"\bkubeadm\b([^\n]|\\\n)*\bjoin\b", _without_comment_lines(text), re.IGNORECASE) is not None
 
 
@@ -111,8 +135,8 @@ def has_token(script: str) -> bool:
 
 
 def script_sets_host_name(script: str) -> bool:
-    """Return whether the script sets the machine's host name or the node's name."""
-    return _HOST_NAME.search(_without_comment_lines(script)) is not None
+    """Return whether the script sets the instance's host name or the node's name."""
+    return _SETS_HOST_NAME.search(_without_comment_lines(script)) is not None
 
 
 def _without_comment_lines(script: str) -> str:

@@ -1,4 +1,12 @@
-"""Reads and checks ``spec.userData``. Harmless flaws are corrected; others raise an error that explains the fix."""
+"""Reads and checks an EC2NodeClass's ``spec.userData``.
+
+Joinery combines the user's userData with its own, which joins the node to the cluster. For that, ``read_user_data``
+splits it into scripts, other cloud-init parts and settings, according to the format of the AMI family: cloud-init, TOML
+for Bottlerocket, or Ignition for Flatcar.
+
+Harmless flaws, such as Windows line endings, are corrected. Anything that would not work raises ``InvalidUserData``
+with the fix. ``user_data_notes`` warns about what works at first but is likely to cause problems.
+"""
 
 import json
 import re
@@ -25,10 +33,10 @@ from agent.manifests.userdata_checks.cloud_init import (
 from agent.manifests.userdata_checks.shell_scripts import (
     REMOVED_SECRET,
     calls_kubeadm_join,
+    find_unfinished_here_document,
     has_join_command,
     has_token,
     script_sets_host_name,
-    unfinished_document,
 )
 
 EKS_ONLY: Final = ("/etc/eks/bootstrap.sh", "nodeadm")
@@ -42,6 +50,7 @@ class UserData(msgspec.Struct, frozen=True):
 
     scripts: tuple[str, ...] = ()
     parts: tuple[MimePart, ...] = ()
+    """The cloud-init parts that are not scripts, such as a cloud-config."""
     settings: dict[str, Any] = {}
     """An Ignition configuration, or Bottlerocket's settings."""
 
@@ -57,7 +66,7 @@ def read_user_data(family: str, text: str) -> UserData:
     The family must be one for which Joinery generates userData.
 
     Raises:
-        UserDataFault: the text is not in the family's format, or would not work as intended.
+        InvalidUserData: the text is not in the family's format, or would not work as intended.
     """
     text = unpacked(text)
     if "\0" in text:
@@ -66,17 +75,22 @@ def read_user_data(family: str, text: str) -> UserData:
         return UserData()
     if REMOVED_SECRET in whole_text(text):
         raise InvalidUserData(f"userData contains {REMOVED_SECRET}, where the import left out a secret; replace it")
-    kind = BY_NAME[family].user_data
-    if kind == "TOML":
+
+    family_format = BY_NAME[family].user_data
+    if family_format == "TOML":
         return UserData(settings=read_settings(text))
-    if kind == "Ignition" and not text.startswith("#!"):
-        return UserData(settings=read_ignition(text))
-    found = [MimePart(SCRIPT, text)] if kind == "Ignition" else parts(text)
-    for part in found:
+    if family_format == "Ignition":
+        if not text.startswith("#!"):
+            return UserData(settings=read_ignition(text))
+        mime_parts = [MimePart(SCRIPT, text)]  # Joinery also accepts a single script for Flatcar
+    else:
+        mime_parts = parts(text)
+
+    for part in mime_parts:
         _check_part(part)
     return UserData(
-        scripts=tuple(part.text for part in found if part.content_type == SCRIPT),
-        parts=tuple(part for part in found if part.content_type != SCRIPT),
+        scripts=tuple(part.text for part in mime_parts if part.content_type == SCRIPT),
+        parts=tuple(part for part in mime_parts if part.content_type != SCRIPT),
     )
 
 
@@ -90,21 +104,22 @@ def _check_part(part: MimePart) -> None:
             "userData contains a NodeConfig, which only EKS reads; move its kubelet settings to spec.kubelet"
         )
     if part.content_type == SCRIPT:
-        if why := unfinished_document(part.text):
-            raise InvalidUserData(f"userData: {why}")
+        problem = find_unfinished_here_document(part.text)
+        if problem:
+            raise InvalidUserData(f"userData: {problem}")
     elif has_join_command(part.text):
         raise InvalidUserData(
             "userData calls kubeadm join outside a script, where there is no token; move it into a script, "
             "which starts with #!"
         )
     elif part.content_type == CLOUD_CONFIG:
-        cloud_config(part.text)
+        cloud_config(part.text)  # raises if it is invalid
 
 
 def is_surely_valid(family: str, text: str) -> bool:
     """Return whether this userData is certain to be valid and small enough, without rendering it.
 
-    Always False for families that use neither cloud-init nor Ignition.
+    False means invalid or unknown. It is always unknown for families that use neither cloud-init nor Ignition.
     """
     if BY_NAME[family].user_data not in {"cloud-init", "Ignition"}:
         return False
@@ -119,27 +134,38 @@ def user_data_notes(family: str, text: str) -> Iterator[str]:
     """Yield warnings about the userData.
 
     It warns about calls to programs that only EKS images have. If the userData joins the cluster itself, or is for
-    Bottlerocket, it also warns about a hard-coded join token and about renaming the machine.
+    Bottlerocket, it also warns about a hard-coded join token and about renaming the host.
     """
-    found = whole_text(text)
-    program = next((name for name in EKS_ONLY if re.search(rf"(?<![\w-]){re.escape(name)}\b", found)), None)
-    if program is not None and BY_NAME[family].user_data == "cloud-init":
-        yield f"{program} exists only on EKS's images; remove it, since nodes join without it"
-    is_settings = BY_NAME[family].user_data == "TOML"
-    if not (is_settings or calls_kubeadm_join(found) or "JoinConfiguration" in found):
+    content = whole_text(text)
+    family_format = BY_NAME[family].user_data
+    eks_program = _find_eks_program(content)
+    if eks_program is not None and family_format == "cloud-init":
+        yield f"{eks_program} exists only on EKS's images; remove it, since nodes join without it"
+
+    is_bottlerocket = family_format == "TOML"
+    may_control_join = is_bottlerocket or calls_kubeadm_join(content) or "JoinConfiguration" in content
+    if not may_control_join:
         return
-    if has_token(found):
-        cure = "remove it" if is_settings else "write $BOOTSTRAP_TOKEN, which each machine gets anew"
-        yield f"it contains a join token, which expires after 24 hours unless it was made to stay; {cure}"
-    if script_sets_host_name(found) or config_sets_host_name(text):
+    if has_token(content):
+        fix = "remove it" if is_bottlerocket else "write $BOOTSTRAP_TOKEN, which each machine gets anew"
+        yield f"it contains a join token, which expires after 24 hours unless it was made to stay; {fix}"
+    if script_sets_host_name(content) or config_sets_host_name(text):
         yield "it renames the machine, but nodes are known by their instance ID (setting nodeName); leave out the name"
+
+
+def _find_eks_program(text: str) -> str | None:
+    """Return the first of ``EKS_ONLY`` that the text mentions as a whole word, or None."""
+    for program in EKS_ONLY:
+        if re.search(rf"(?<![\w-]){re.escape(program)}\b", text):
+            return program
+    return None
 
 
 def read_ignition(text: str) -> dict[str, Any]:
     """Parse Flatcar's Ignition configuration. Raises ``InvalidUserData`` unless it is JSON and of version 3."""
     try:
-        read = json.loads(text)
-        version = str(read["ignition"]["version"])
+        config = json.loads(text)
+        version = str(config["ignition"]["version"])
     except (ValueError, LookupError, TypeError) as error:
         raise InvalidUserData(
             "userData for Flatcar must be a script, which starts with #!, or an Ignition configuration in JSON; to "
@@ -147,4 +173,4 @@ def read_ignition(text: str) -> dict[str, Any]:
         ) from error
     if not version.startswith("3."):
         raise InvalidUserData(f"userData is an Ignition configuration of version {version}; write it for version 3")
-    return dict(read)
+    return dict(config)

@@ -1,8 +1,19 @@
-"""The base classes of all manifest models, and rules that span several fields.
+"""The base classes of all manifest models, and validation rules that span several fields.
 
-Each rule is defined once, beside its fields. ``agent.manifests.validation.validator`` checks files with its Python
-function, ``agent.manifests.generators.crds`` puts its CEL expression into the CRD, and the reference page prints its
-message.
+Joinery, the API server and the manual must agree on what is valid. So each rule is defined once, in the ``RULES`` of
+the model that has its fields:
+
+    CrossFieldRule(
+        "weight is not allowed with replicas",
+        holds=lambda spec: spec.replicas is None or spec.weight is None,
+        reads=("replicas", "weight"),
+        at="weight",
+        cel="!has(self.replicas) || !has(self.weight)",
+    )
+
+``agent.manifests.validation.validator`` calls its Python function; pydantic's own validation does not.
+``agent.manifests.generators.crds`` puts its CEL expression into the CRD, and the reference page prints its message.
+The docstrings of models and their fields are published in the same two places.
 """
 
 from collections.abc import Callable
@@ -23,13 +34,16 @@ class CrossFieldRule(msgspec.Struct, frozen=True):
     message: str
     """The error message, used both by Joinery and by the API server."""
     holds: Callable[[Any], bool] | None = None
-    """Checks the parsed object. None if only the API server checks the rule, as when it needs the previous version."""
+    """Returns whether a parsed object is valid. None if only the API server checks, as for a rule on ``oldSelf``."""
     reads: tuple[str, ...] = ()
-    """The YAML names of the fields that the rule reads. The rule is skipped if one of them is already faulty."""
+    """The YAML names of all fields that ``holds`` reads. The rule is skipped if one of them is invalid.
+
+    The validator removes invalid fields, so a rule would otherwise report that such a field is missing.
+    """
     at: str = ""
-    """The field at which the fault is reported; empty for the object itself."""
+    """The field at which the error is reported, or a dotted path to it; empty for the object itself."""
     exactly: Callable[[Any], str] | None = None
-    """Returns a more specific message for a given object, to be used instead of ``message``."""
+    """Returns a more specific message for an object that violates the rule, to be used instead of ``message``."""
     cel: str = ""
     """The same rule in CEL, for the API server; empty if it cannot be expressed within CEL's cost limit."""
 
@@ -47,20 +61,22 @@ class SpecModel(BaseModel):
         alias_generator=to_camel,
         validate_by_name=False,
         validate_by_alias=True,
-        defer_build=True,
+        defer_build=True,  # build a model's validator on first use, so that importing all models stays fast
     )
     RULES: ClassVar[tuple[CrossFieldRule, ...]] = ()
 
     @classmethod
     def __get_pydantic_json_schema__(cls, schema: CoreSchema, handler: GetJsonSchemaHandler) -> JsonSchemaValue:
         """Return pydantic's schema of the model, with the fields' descriptions and the CEL rules added."""
-        json = handler.resolve_ref_schema(handler(schema))
-        for name, text in meanings(cls).items():
-            json["properties"][cls.model_fields[name].alias or name]["description"] = text
+        json_schema = handler.resolve_ref_schema(handler(schema))
+        for name, description in meanings(cls).items():
+            yaml_name = cls.model_fields[name].alias or name
+            json_schema["properties"][yaml_name]["description"] = description
+
         validations = [rule.validation() for rule in cls.RULES if rule.cel]
         if validations:
-            json["x-kubernetes-validations"] = validations
-        return json
+            json_schema["x-kubernetes-validations"] = validations
+        return json_schema
 
 
 class StatusModel(SpecModel):

@@ -14,23 +14,25 @@ from pydantic import BaseModel
 
 def meanings(model: type[BaseModel]) -> dict[str, str]:
     """Return the docstrings of a model's fields, inherited ones included, by the field's Python name."""
-    found: dict[str, str] = {}
-    for base in reversed(model.__mro__):
+    docstrings: dict[str, str] = {}
+    for base in reversed(model.__mro__):  # base classes first, so that a subclass overrides them
         if issubclass(base, BaseModel) and base is not BaseModel:
-            found |= _own_field_docstrings(base)
-    return found
+            docstrings |= _own_field_docstrings(base)
+    return docstrings
 
 
 def _own_field_docstrings(model: type[BaseModel]) -> dict[str, str]:
-    """Return the docstrings of the fields that this class itself declares, read from its source code."""
-    (tree,) = ast.parse(textwrap.dedent(inspect.getsource(model))).body
-    assert isinstance(tree, ast.ClassDef)
-    return {
-        field.target.id: inspect.cleandoc(text.value.value)
-        for field, text in pairwise(tree.body)
-        if isinstance(field, ast.AnnAssign)
-        and isinstance(field.target, ast.Name)
-        and isinstance(text, ast.Expr)
-        and isinstance(text.value, ast.Constant)
-        and isinstance(text.value.value, str)
-    }
+    """Return the docstrings of the fields that this class itself declares.
+
+    A field's docstring is the string literal right after it. Python discards those, so the source code is parsed.
+    """
+    source = textwrap.dedent(inspect.getsource(model))
+    (class_definition,) = ast.parse(source).body
+    assert isinstance(class_definition, ast.ClassDef)
+
+    docstrings = {}
+    for statement, next_statement in pairwise(class_definition.body):
+        match statement, next_statement:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(docstring))):
+                docstrings[name] = inspect.cleandoc(docstring)
+    return docstrings
