@@ -397,6 +397,7 @@ def test_backoff_is_kept_if_a_node_of_a_deleted_nodepool_was_initialized_after_t
     later = failed_at + timedelta(seconds=1)
     survivor = registered(
         meta=meta("old-1", labels={names.NODEPOOL: "deleted"}),
+        pool="deleted",
         conditions=conditions("Launched", "Registered", "Initialized", at=later),
     )
     configmap = StateConfigMap(stored=plan.stored)
