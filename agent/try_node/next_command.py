@@ -8,7 +8,7 @@ suggestion depends on whether there are such workers, and on how long the daemon
 from datetime import timedelta
 from typing import Final
 
-from agent.core.lifecycle.nodepool_status import protected_mode_of
+from agent.core.lifecycle.protected_mode import protected_mode_of
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import NodePool

@@ -10,6 +10,7 @@ Start reading at ``nodeclaims``, which is the state machine: launch, register, u
 * Who cordons a node: ``cordons`` combines the requests of all rules into one write.
 * What a failed launch changes: ``failed_launches`` detects it. ``launch_backoff`` delays the next launch,
   ``failed_joins`` and ``short_lived_capacity`` steer it to other capacity, and ``failing_pools`` reports the problem.
+  ``protected_mode`` restricts a NodePool's launches after many failures.
 * Where real nodes differ from the plan: ``observed_allocatable``, ``unexpected_daemonsets``,
   ``scheduler_disagreements`` and ``kubelet_upgrades``.
 * What exists in EC2 without a NodeClaim: ``orphaned_instances``, ``instances_of_deleted_clusters`` and

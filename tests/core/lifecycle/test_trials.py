@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.lifecycle.nodepool_status import JOIN_FAILURES_UNTIL_PROTECTED, ProtectedMode
+from agent.core.lifecycle.protected_mode import JOIN_FAILURES_UNTIL_PROTECTED, ProtectedMode
 from agent.core.provisioning.nodeclaims import as_test_node
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, RegisterNode, SetProtectedMode

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.lifecycle.nodepool_status import JOIN_FAILURES_UNTIL_PROTECTED
+from agent.core.lifecycle.protected_mode import JOIN_FAILURES_UNTIL_PROTECTED
 from agent.model import names
 from agent.model.actions import SetProtectedMode
 from agent.model.plan import InProcessState, StateConfigMap
