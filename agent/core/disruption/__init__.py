@@ -7,6 +7,7 @@ itself is in ``core.draining``, and the rules that protect a node are in ``core.
 
 The other modules, by topic:
 
+* Nodes that take no pods from consolidation: ``consolidation_targets``.
 * Too little capacity for a replacement: ``terminate_first``, ``memory_usage_fallback``.
 * Taints and cordons that prepare a disruption: ``empty_node_taints``, ``waiting_for_jobs``, ``job_node_taints``,
   ``cordon_for_database_operators``.

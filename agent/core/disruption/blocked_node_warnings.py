@@ -92,14 +92,27 @@ class _Due(NamedTuple):
     since: datetime
 
 
+class _DeadNode(NamedTuple):
+    """A node that has stopped working, and whose data prevents its replacement."""
+
+    data_blocker: DisruptionBlocker
+    warn_at: datetime
+
+
 def blocked_node_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
-    """Yield the warnings about blocked nodes, about data in closed pools, and about each pool's waste."""
+    """Yield the warnings about blocked nodes, about data in closed pools, and about each pool's waste.
+
+    Also requests a cycle for when the warning about a dead node is due.
+    """
     cluster = plan.cluster
     blocked_by_node: dict[str, list[BlockedNode]] = {}
     for entry in plan.blocked:
         blocked_by_node.setdefault(entry.node, []).append(entry)
     for candidate in plan.candidates:
-        if warning := _node_warning(plan, candidate, blocked_by_node.get(candidate.node.name, [])):
+        dead_node = _dead_node(cluster, candidate)
+        if dead_node is not None:
+            plan.recheck_times.append(dead_node.warn_at)
+        if warning := _node_warning(plan, candidate, dead_node, blocked_by_node.get(candidate.node.name, [])):
             yield warning
 
     yield from data_at_closing.data_warnings(cluster)
@@ -108,11 +121,17 @@ def blocked_node_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
             yield _waste_warning(cluster, waste, blocked_nodes)
 
 
-def _node_warning(plan: DisruptionPlanBuilder, candidate: Candidate, blocked: Sequence[BlockedNode]) -> Notice | None:
+def _node_warning(
+    plan: DisruptionPlanBuilder, candidate: Candidate, dead_node: _DeadNode | None, blocked: Sequence[BlockedNode]
+) -> Notice | None:
     """Return the node's most serious warning, or None. ``blocked`` are the plan's entries for this node."""
     cluster = plan.cluster
     node = candidate.node
-    message = _dead_node_message(plan, candidate) or _urgent_message(cluster, candidate, blocked)
+    if dead_node is not None and dead_node.warn_at <= cluster.snapshot.now:
+        cause = dead_node.data_blocker.message
+        message = f"node {node.name} is not ready. Fix its machine: it is not replaced, because {cause}"
+    else:
+        message = _urgent_message(cluster, candidate, blocked)
     if message:
         return Notice("Node", node.name, Reason("NodeKept", message), uid=node.meta.uid)
 
@@ -125,23 +144,16 @@ def _node_warning(plan: DisruptionPlanBuilder, candidate: Candidate, blocked: Se
     return _long_blocked_warning(cluster, candidate, blocked) or _stalled_warning(cluster, candidate, blocked)
 
 
-def _dead_node_message(plan: DisruptionPlanBuilder, candidate: Candidate) -> str:
-    """Return a message if the node has stopped working and its data prevents its replacement, else ""."""
-    cluster = plan.cluster
+def _dead_node(cluster: ClusterState, candidate: Candidate) -> _DeadNode | None:
     node = candidate.node
     if node.ready == "True" or node.ready_since is None:
-        return ""
+        return None
     blocker = find_data_blocker(cluster, node, is_dead=True)
     instance = cluster.instance_of_claim(candidate.claim)
     is_stopped = instance is not None and instance.state == "stopped"
     if blocker is None or is_stopped:  # a stopped instance has its own warning
-        return ""
-
-    warn_at = node.ready_since + _DEAD_AFTER
-    plan.recheck_times.append(warn_at)
-    if cluster.snapshot.now < warn_at:
-        return ""
-    return f"node {node.name} is not ready. Fix its machine: it is not replaced, because {blocker.message}"
+        return None
+    return _DeadNode(blocker, warn_at=node.ready_since + _DEAD_AFTER)
 
 
 def _urgent_message(cluster: ClusterState, candidate: Candidate, blocked: Sequence[BlockedNode]) -> str:

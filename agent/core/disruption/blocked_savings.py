@@ -134,16 +134,25 @@ def _updated_record(cluster: ClusterState, pool: NodePool, previous: BlockedSavi
     # A warning outlasts a somewhat smaller waste, so that it does not flap at the threshold.
     threshold = _WARNING_THRESHOLD // 2 if record.is_reported else _WARNING_THRESHOLD
     if current >= threshold:
-        worst_first: list[str] = [c.node.name for c in sorted(waste_by_node, key=lambda c: -waste_by_node[c])]
-        if current < record.per_hour:
-            # The morning's load fills the nodes one by one. They stay listed, because they will be idle again at night.
-            worst_first += [name for name in record.nodes if cluster.claim_of(name)]
-        record = replace(record, large_at=now, nodes=tuple(dict.fromkeys(worst_first)))
-        if record.per_hour >= _WARNING_THRESHOLD and now - record.since >= BLOCKED_TOO_LONG:
-            record = replace(record, is_reported=True)
+        record = _with_large_waste(cluster, record, waste_by_node, current)
     if any(_is_filled_by_jobs(candidate) for candidate in nodes if candidate.node.name in record.nodes):
         record = replace(record, is_from_jobs=True)
     return record
+
+
+def _with_large_waste(
+    cluster: ClusterState, record: BlockedSavings, waste_by_node: Mapping[Candidate, int], current: int
+) -> BlockedSavings:
+    """Return the record with the wasteful nodes listed. It is reported once its average has long been large too."""
+    now = cluster.snapshot.now
+    worst_first: list[str] = [c.node.name for c in sorted(waste_by_node, key=lambda c: -waste_by_node[c])]
+    if current < record.per_hour:
+        # The morning's load fills the nodes one by one. They stay listed, because they will be idle again at night.
+        worst_first += [name for name in record.nodes if cluster.claim_of(name)]
+    is_due = record.per_hour >= _WARNING_THRESHOLD and now - record.since >= BLOCKED_TOO_LONG
+    return replace(
+        record, large_at=now, nodes=tuple(dict.fromkeys(worst_first)), is_reported=record.is_reported or is_due
+    )
 
 
 def _with_updated_averages(previous: BlockedSavings, current: int, now: datetime) -> BlockedSavings:

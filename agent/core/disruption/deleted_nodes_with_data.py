@@ -5,11 +5,11 @@ cannot: kube-scheduler ignores a Node's deletionTimestamp, but cloud controllers
 such a node out of load balancers (https://github.com/kubernetes/enhancements/issues/3836). So its pods would lose
 their traffic, and new pods would bring data that is destroyed when the deletion completes.
 
-Such a node is therefore cordoned and partly drained: only the pods with data remain. It is uncordoned briefly when one
+Such a node is therefore cordoned and partly drained: the pods with data are *exempt*. It is uncordoned briefly when one
 of those restarts and needs its disks. Any other pod that arrives meanwhile is evicted afterwards.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from agent.core.disruption_blockers.unmovable_pods import pinned_host
 from agent.core.draining import load_balancer_draining
@@ -35,15 +35,22 @@ from agent.model.reasons import Reason
 _REASON_CODE: Final = "NodeKept"
 
 
-def pods_exempt_from_drain(cluster: ClusterState, claim: NodeClaim, node: Node) -> frozenset[PodKey] | None:
-    """Return the pods that remain on a node with data while the others are evicted. None if no pod is evicted."""
+class PartialDrain(NamedTuple):
+    """The drain of a deleted Node that evicts at least one pod."""
+
+    exempt_pods: frozenset[PodKey]
+    """The pods that are not evicted."""
+
+
+def find_partial_drain(cluster: ClusterState, claim: NodeClaim, node: Node) -> PartialDrain | None:
+    """Return the partial drain of a node with data, or None if none of its pods is evicted."""
     instance = cluster.instance_of_claim(claim)
     is_working = node.ready == "True" and instance is not None and instance.state == "running"
     if node.meta.deleted_at is None or not is_working:
         return None
     pods = cluster.pods_by_node.get(node.name, ())
-    exempt = frozenset(pod.key for pod in pods if _is_exempt(cluster, node, pod))
-    return exempt if len(exempt) < len(pods) else None
+    exempt_pods = frozenset(pod.key for pod in pods if _is_exempt(cluster, node, pod))
+    return PartialDrain(exempt_pods) if len(exempt_pods) < len(pods) else None
 
 
 def _is_exempt(cluster: ClusterState, node: Node, pod: Pod) -> bool:
@@ -59,25 +66,27 @@ def _is_exempt(cluster: ClusterState, node: Node, pod: Pod) -> bool:
 
 def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, node: Node) -> ReconcileResult:
     """Return this cycle's actions and cordon request for a node with data whose NodeClaim is deleted."""
-    reason = Reason(_REASON_CODE, f"node {node.name} is not drained, because data keeps it")
-    drain_has_begun = claim.condition("Drained") is not None
-    if drain_has_begun and not is_drain_suspended(claim):
-        return suspend_drain_step(claim, reason, _REASON_CODE)  # pause the ordinary drain first
-    if node.meta.deleted_at is None:
-        return ReconcileResult(cordon_request=request_uncordon(reason))
+    not_drained = Reason(_REASON_CODE, f"node {node.name} is not drained, because data keeps it")
+    is_ordinary_drain_running = claim.condition("Drained") is not None and not is_drain_suspended(claim)
+    if is_ordinary_drain_running:
+        return suspend_drain_step(claim, not_drained, _REASON_CODE)
+    is_only_claim_deleted = node.meta.deleted_at is None
+    if is_only_claim_deleted:
+        return ReconcileResult(cordon_request=request_uncordon(not_drained))
 
-    restarting_pod = _pod_needing_node(cluster, node)
+    restarting_pod = _terminating_pod_with_data(cluster, node) or _pending_pod_with_data(cluster, node)
     # Joinery never lifts somebody else's cordon.
     if restarting_pod is not None and not is_cordoned_by_other(node, claim):
         reason = Reason(_REASON_CODE, f"node {node.name} is deleted, but pod {restarting_pod.key} needs its data")
         return ReconcileResult(cordon_request=request_uncordon(reason))
+    return _partial_drain_step(cluster, drains, node)
 
+
+def _partial_drain_step(cluster: ClusterState, drains: DrainPlanner, node: Node) -> ReconcileResult:
+    """Return the request to cordon the node or, once it is cordoned, the evictions of the pods that are not exempt."""
     drain = drains.by_node.get(node.name)
     reason = Reason(_REASON_CODE, f"node {node.name} is deleted, and keeps only its pods with data")
-    # EXCLUDED is a cordon that also takes the node out of its load balancers.
-    cordon = CordonRequest(
-        CordonState.EXCLUDED if _may_leave_load_balancers(cluster, node, drain) else CordonState.CORDONED, reason
-    )
+    cordon = CordonRequest(_cordon_state(cluster, node, drain), reason)
     if drain is None or not is_in_requested_state(cluster, node, cordon):
         return ReconcileResult(cordon_request=cordon)
     step = drains.step(drain) or ReconcileResult()
@@ -85,31 +94,37 @@ def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, nod
     return ReconcileResult(step.actions, next_at=step.next_at)
 
 
-def _may_leave_load_balancers(cluster: ClusterState, node: Node, drain: Drain | None) -> bool:
-    """Return whether the node is already out of its load balancers, or no remaining pod needs their traffic."""
+def _cordon_state(cluster: ClusterState, node: Node, drain: Drain | None) -> CordonState:
+    """Return ``EXCLUDED`` to also take the node out of its load balancers, or ``CORDONED`` to leave it in them."""
     if load_balancer_draining.is_excluded(node):
-        return True
-    if drain is None:
-        return False
+        return CordonState.EXCLUDED
+    if drain is None or _has_exempt_pod_needing_load_balancer(cluster, node, drain):
+        return CordonState.CORDONED
+    return CordonState.EXCLUDED if load_balancer_draining.should_be_excluded(cluster, drain) else CordonState.CORDONED
+
+
+def _has_exempt_pod_needing_load_balancer(cluster: ClusterState, node: Node, drain: Drain) -> bool:
+    """Return whether a pod that outlasts the drain gets its traffic only while its own node is a target."""
     for pod in cluster.pods_by_node[node.name]:
-        remains = is_active(pod) and pod not in drain.pods_to_wait_for
-        if remains and not pod.is_tied_to_node and is_reached_via_own_node(cluster, pod):
-            return False
-    return load_balancer_draining.should_be_excluded(cluster, drain)
+        outlasts_drain = is_active(pod) and pod not in drain.pods_to_wait_for
+        if outlasts_drain and not pod.is_tied_to_node and is_reached_via_own_node(cluster, pod):
+            return True
+    return False
 
 
-def _pod_needing_node(cluster: ClusterState, node: Node) -> Pod | None:
-    """Return a restarting pod that needs the data on the node's disks, so that the node must be uncordoned; or None."""
-    pods_on_node = cluster.pods_by_node.get(node.name, ())
-    # Nothing makes a replacement pod wait for a hostPath: it would start elsewhere. So the node is uncordoned as soon
-    # as the old pod is terminating.
-    for pod in pods_on_node:
+def _terminating_pod_with_data(cluster: ClusterState, node: Node) -> Pod | None:
+    """Return a terminating pod whose replacement would start elsewhere, without its data, if the node were cordoned."""
+    for pod in cluster.pods_by_node.get(node.name, ()):
         is_terminating = pod.meta.deleted_at is not None and must_stop_before_termination(pod, cluster.snapshot.now)
         if is_terminating and pod.restart_policy == "Always" and _has_data_unknown_to_scheduler(cluster, node, pod):
             return pod
+    return None
 
+
+def _pending_pod_with_data(cluster: ClusterState, node: Node) -> Pod | None:
+    """Return a pending pod that has data on the node's disks, and would fit there without the cordon."""
     volumes = cluster.local_volumes.get(node.name, ())
-    running_owners = {pod.owner_uid for pod in pods_on_node if is_active(pod)}
+    running_owners = {pod.owner_uid for pod in cluster.pods_by_node.get(node.name, ()) if is_active(pod)}
     taints_if_uncordoned = [taint for taint in node.undisrupted_taints if taint.key != UNSCHEDULABLE.key]
     for pod in cluster.unbound_pods:
         if not is_active(pod) or pod.is_tied_to_node:

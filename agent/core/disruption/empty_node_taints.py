@@ -11,7 +11,7 @@ The taint is soft, so such a node still takes a pod that fits nowhere else. An e
 balancers shortly before its consolidateAfter ends, so that its removal need not wait for them.
 """
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 from agent.core.disruption.methods.drift import DriftMethod
 from agent.core.disruption.methods.emptiness import EmptinessMethod, empty_nodes_to_be_removed
@@ -30,22 +30,17 @@ from agent.model.reasons import Reason
 
 
 def idle_taint_actions(plan: DisruptionPlanBuilder) -> tuple[SetIdle, ...]:
-    """Return an action for each node whose idle taint or exclusion from load balancers has to change."""
-    cluster = plan.cluster
+    """Return an action for each node whose idle taint or exclusion from load balancers has to change.
+
+    Also requests a cycle for each later exclusion.
+    """
     empty_nodes = _empty_nodes(plan)
     idle_nodes = empty_nodes | _headroom_nodes(plan) | _outdated_nodes(plan)
-    excluded_nodes = _nodes_to_exclude_from_load_balancers(plan, empty_nodes)
+    excluded_nodes, exclusion_times = _nodes_to_exclude_from_load_balancers(plan, empty_nodes)
+    plan.recheck_times += exclusion_times
 
     actions: list[SetIdle] = []
-    for claim in cluster.snapshot.claims:
-        node = cluster.node_of(claim)
-        if (
-            node is None
-            or claim.is_being_removed
-            or claim.name in plan.disrupted
-            or claim.name in cluster.snapshot.busy
-        ):
-            continue
+    for claim, node in plan.taintable_nodes():
         should_be_idle = node.name in idle_nodes
         should_be_excluded = node.name in excluded_nodes
         # The label's value shows that this module has set it, and not a user or a drain.
@@ -113,12 +108,18 @@ def _outdated_nodes(plan: DisruptionPlanBuilder) -> set[str]:
     return node_names
 
 
-def _nodes_to_exclude_from_load_balancers(plan: DisruptionPlanBuilder, empty_nodes: set[str]) -> set[str]:
-    """Return those ``empty_nodes`` that may be removed within loadBalancerSeconds, but never the last target."""
+def _nodes_to_exclude_from_load_balancers(
+    plan: DisruptionPlanBuilder, empty_nodes: set[str]
+) -> tuple[set[str], list[datetime]]:
+    """Return those ``empty_nodes`` that may be removed within loadBalancerSeconds, but never the last target.
+
+    Also returns the times at which the exclusions begin, including those that lie ahead.
+    """
     cluster = plan.cluster
     now = cluster.snapshot.now
     lead_time = timedelta(seconds=cluster.snapshot.settings.load_balancer_seconds)
     departing_targets = set(plan.disrupted)
+    exclusion_times: list[datetime] = []
     for candidate in plan.candidates:
         if candidate.node.name not in empty_nodes or not is_load_balancer_target(
             cluster, candidate.claim, candidate.node
@@ -130,7 +131,7 @@ def _nodes_to_exclude_from_load_balancers(plan: DisruptionPlanBuilder, empty_nod
             continue
         removable_at = max((end for end in blocker_ends if end is not None), default=now)
         exclude_at = removable_at - lead_time
-        plan.recheck_times.append(exclude_at)
+        exclusion_times.append(exclude_at)
         if exclude_at <= now:
             departing_targets.add(candidate.node.name)
-    return departing_targets & empty_nodes
+    return departing_targets & empty_nodes, exclusion_times

@@ -8,15 +8,15 @@ Sets of names here mix Node names and NodeClaim names, because a NodeClaim has n
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from datetime import datetime, timedelta
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
 
 import msgspec
 
 from agent.core.consolidation.savings import Replacement
 from agent.core.disruption.simulation import RemovalSimulation, simulate
 from agent.core.disruption_blockers.blocking_rules import DisruptionBlocker, drain_deadline
-from agent.core.disruption_blockers.candidates import STUCK_NODE_TIMEOUT, Candidate, idle_since
+from agent.core.disruption_blockers.candidates import STUCK_NODE_TIMEOUT, Candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
 from agent.core.disruption_blockers.running_gangs import blockers_for_pending_gangs, group_by_shared_gangs
 from agent.core.draining.eviction_order import deletion_requested_at
@@ -33,7 +33,7 @@ from agent.core.state.cluster import ClusterState, StateNode, object_ref
 from agent.core.state.node_disruptions import NodeDisruption, Urgency, policy_of
 from agent.core.verification.pod_moves import check_pods_rescheduled
 from agent.model.actions import DisruptNode, Launch
-from agent.model.kubernetes import Pod
+from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.names import ClaimName, NodeName, PodKey
 from agent.model.reasons import BlockedNode, Reason, ReasonCode, format_duration
 
@@ -89,8 +89,9 @@ class DisruptionPlanBuilder:
 
         self.gang_blockers = blockers_for_pending_gangs(cluster, self.pods)
         """A blocker, by NodeClaim name, for each unused node whose gang (PodGroup) still waits for its other nodes."""
-        self._reserved = _reserved_replacements(cluster, result) | _nominated_nodes(cluster)
-        self._pod_event_times = pod_event_times
+        self.reserved_nodes = _reserved_replacements(cluster, result) | _nominated_nodes(cluster)
+        """The names of the nodes and NodeClaims whose free capacity is meant for evicted or preempting pods."""
+        self.pod_event_times = pod_event_times
 
     def simulate(
         self,
@@ -123,7 +124,7 @@ class DisruptionPlanBuilder:
             self.cluster,
             self.with_pods_of(candidates),
             removed_nodes=removed,
-            excluded_nodes=set(excluded_targets) if use_reserved else {*excluded_targets, *self._reserved},
+            excluded_nodes=set(excluded_targets) if use_reserved else {*excluded_targets, *self.reserved_nodes},
             launch=launch and may_launch(self.cluster.snapshot),
         )
         simulation = simulate(self.cluster, inputs, self.result, candidates, reason, apply_limits=apply_limits)
@@ -255,33 +256,16 @@ class DisruptionPlanBuilder:
         for claim in self.cluster.snapshot.claims:
             if not claim.is_true("Initialized"):
                 expecting.update((claim.name, claim.node_name))
-        return self._reserved.union(name for name in expecting if name)
+        return self.reserved_nodes.union(name for name in expecting if name)
 
-    def find_unavailable_targets(self) -> frozenset[str]:
-        """Return the names of the nodes and NodeClaims that cannot take pods from consolidation at the moment.
-
-        These are not ready yet, are reserved for other pods, or are still within their consolidateAfter. A cycle is
-        requested for the end of each consolidateAfter.
-        """
-        unavailable = set(self._reserved)
-        for claim in self.cluster.snapshot.claims:
+    def taintable_nodes(self) -> Iterator[tuple[NodeClaim, Node]]:
+        """Yield the nodes that are not being removed, and whose NodeClaim has no action in progress."""
+        snapshot = self.cluster.snapshot
+        for claim in snapshot.claims:
             node = self.cluster.node_of(claim)
-            pool = self.cluster.pool_of(claim)
-            if node is None:
-                unavailable.add(claim.name)
-            elif not claim.is_true("Initialized") or node.ready != "True":
-                unavailable |= {claim.name, node.name}
-            elif claim.name in self.gang_blockers:
-                unavailable.add(node.name)
-            elif pool is not None and pool.consolidate_after_seconds:
-                last_pod_event = idle_since(claim, self._pod_event_times)
-                if last_pod_event is None:
-                    continue
-                available_at = last_pod_event + timedelta(seconds=pool.consolidate_after_seconds)
-                if available_at > self.cluster.snapshot.now:
-                    unavailable.add(node.name)
-                    self.recheck_times.append(available_at)
-        return frozenset(unavailable)
+            is_disrupted = claim.is_being_removed or claim.name in self.disrupted
+            if node is not None and not is_disrupted and claim.name not in snapshot.busy:
+                yield claim, node
 
 
 class _ReplacementMatcher:
@@ -376,10 +360,9 @@ def _describe_work(cluster: ClusterState, candidate: Candidate, reason: ReasonCo
     )
     if cannot_wait:
         return f"; this cannot wait for work that cannot be repeated, such as pod {first_pod}"
-    grace_seconds = candidate.claim.termination_grace_seconds
-    limit = (
-        f", for at most {format_duration(grace_seconds)} (terminationGracePeriod)" if grace_seconds is not None else ""
-    )
+    limit = ""
+    if (grace_seconds := candidate.claim.termination_grace_seconds) is not None:
+        limit = f", for at most {format_duration(grace_seconds)} (terminationGracePeriod)"
     return f"; work that cannot be repeated, such as pod {first_pod}, may finish first{limit}"
 
 

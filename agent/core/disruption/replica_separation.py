@@ -68,40 +68,61 @@ It counts from ``ended_at`` of the ``SEPARATION`` back-off, which is the time at
 """
 
 
+class _LaunchSecondNode(msgspec.Struct, frozen=True):
+    """No existing node can take the replica, so one is launched."""
+
+    placement: Placement
+    launch: Launch
+
+
+class _AwaitSecondNode(msgspec.Struct, frozen=True):
+    """The second node is not ready yet, or still has the idle taint."""
+
+    placement: Placement
+
+
+class _TaintSharedNode(msgspec.Struct, frozen=True):
+    """The second node is ready. The taint must be in place a cycle before the replacement pod is created."""
+
+    placement: Placement
+    tainted_node: Node
+
+
+class _ReleasePod(msgspec.Struct, frozen=True):
+    """The shared node has the taint, so the pod is released from its ReplicaSet."""
+
+    placement: Placement
+    tainted_node: Node
+    release: HandOverPod
+
+
+class _AwaitReplacementPod(msgspec.Struct, frozen=True):
+    """An earlier cycle has released the pod."""
+
+    tainted_node: Node | None
+    """None once the taint is no longer needed."""
+
+
+type _Step = _LaunchSecondNode | _AwaitSecondNode | _TaintSharedNode | _ReleasePod | _AwaitReplacementPod
+
+
 class Separation(msgspec.Struct, frozen=True):
-    """This cycle's step towards separating the replicas of one Deployment.
+    """This cycle's progress in separating the replicas of one Deployment. It is never stored.
 
-    No step is stored: each cycle derives it anew from the cluster. The steps, in order, with the fields that each sets:
-
-    * Nothing to do, or backing off: at most ``backoffs`` and ``next_at``.
-    * Launch a second node: ``placement`` and ``launch``.
-    * Wait until the second node is ready and has no idle taint: ``placement``.
-    * Taint the shared node: ``placement`` and ``tainted_node``.
-    * Release the pod: ``placement``, ``tainted_node`` and ``release``.
-    * Wait for the replacement pod: ``is_under_way``, and ``tainted_node`` for as long as the taint is needed.
-
-    ``with_separation`` applies the placement and the launch, and ``separation_actions`` the taint and the release.
+    ``with_separation`` applies the step's placement and launch, and ``separation_actions`` its taint and release.
     """
 
-    placement: Placement | None = None
-    """Where the replica is expected to go."""
-    launch: Launch | None = None
-    """The node to launch for the replica, if no existing one can take it."""
-    tainted_node: Node | None = None
-    """The node that should have the move taint. It is removed from all others."""
-    release: HandOverPod | None = None
-    """The action that releases the pod from its ReplicaSet."""
+    step: _Step | None = None
+    """None if there is nothing to do, or nothing can be done now."""
     backoffs: Backoffs = {}
     """The back-offs that start in this cycle."""
     next_at: datetime | None = None
     """When the daemon should decide again, even if nothing changes in the cluster."""
-    is_under_way: bool = False
-    """Whether an earlier cycle has released the pod. ``plan_disruption`` drops any other step if it disrupts a node."""
 
     @property
-    def has_second_node(self) -> bool:
-        """Whether this step has found a node for the replica, which may still have to be launched."""
-        return self.placement is not None
+    def is_under_way(self) -> bool:
+        """Whether an earlier cycle has released the pod, so that the separation has to be finished."""
+        return isinstance(self.step, _AwaitReplacementPod)
 
 
 def plan_separation(cluster: ClusterState, scheduled: SchedulingResult) -> Separation:
@@ -111,7 +132,7 @@ def plan_separation(cluster: ClusterState, scheduled: SchedulingResult) -> Separ
     for pod in cluster.once(hand_over.released_pods):
         wait = hand_over.separation_wait(cluster, pod)
         if wait is not None:
-            return Separation(tainted_node=wait.tainted_node, next_at=wait.until, is_under_way=True)
+            return Separation(_AwaitReplacementPod(wait.tainted_node), next_at=wait.until)
 
     is_ec2_readable = snapshot.instances is not None
     is_enabled = snapshot.disrupt and snapshot.settings.hand_over and is_ec2_readable
@@ -124,8 +145,7 @@ def _first_possible_step(cluster: ClusterState, scheduled: SchedulingResult) -> 
     """Examine workloads in turn until one can make progress, and return its step."""
     snapshot = cluster.snapshot
     wake_up_times: list[datetime] = []
-    new_backoffs: Backoffs = {}
-    step = Separation()
+    separation = Separation()
     searches = 0
     for replicas in _replicas_to_examine(cluster):
         earliest_time = _earliest_separation_time(cluster, replicas)
@@ -134,14 +154,12 @@ def _first_possible_step(cluster: ClusterState, scheduled: SchedulingResult) -> 
             continue
         if separation_blocker(cluster, replicas):
             continue
-        step = _next_step(cluster, replicas, scheduled)
-        new_backoffs |= step.backoffs
+        separation = _next_step(cluster, replicas, scheduled)
         searches += 1
         # An impossible launch starts a back-off. Stop then too, because a second try would double the cycle's work.
-        if step.has_second_node or step.backoffs or searches == _MAX_SEARCHES_PER_CYCLE:
+        if separation.step is not None or separation.backoffs or searches == _MAX_SEARCHES_PER_CYCLE:
             break
-    next_at = earliest_after(snapshot.now, step.next_at, *wake_up_times)
-    return replace(step, backoffs=new_backoffs, next_at=next_at)
+    return replace(separation, next_at=earliest_after(snapshot.now, separation.next_at, *wake_up_times))
 
 
 def _replicas_to_examine(cluster: ClusterState) -> Iterator[ColocatedReplicas]:
@@ -195,7 +213,7 @@ def _is_being_released(cluster: ClusterState, replicas: ColocatedReplicas) -> bo
 
 
 def _next_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: SchedulingResult) -> Separation:
-    """Return the next step for replicas that may be separated now. It has no placement if they get no second node."""
+    """Return the next step for replicas that may be separated now."""
     pod = replicas.youngest  # ``separated_pods`` and ``second_nodes`` rely on this choice of the pod to move
     second_node = second_nodes.existing_second_node(cluster, replicas, scheduled)
     if second_node is None:
@@ -205,18 +223,15 @@ def _next_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: Sc
     # An empty node has the idle taint, so kube-scheduler would like it no better than the tainted shared node. The
     # placement makes the daemon remove that taint, so wait until it is gone.
     if second_node.is_idle or not is_ready:
-        return Separation(placement)
-    # The taint must be in place before the replacement pod is created, so the release waits for a later cycle.
+        return Separation(_AwaitSecondNode(placement))
     if not replicas.node.has_move_taint:
-        return Separation(placement, tainted_node=replicas.node)
+        return Separation(_TaintSharedNode(placement, replicas.node))
 
     reason = Reason(SEPARATION_REASON, f"{describe_colocation(cluster, replicas)}, so one moves to another node")
-    release = hand_over.release(cluster, pod, reason)
-    retry_until = cluster.snapshot.now + _RELEASE_RETRY_PERIOD
-    step = Separation(placement, tainted_node=replicas.node, release=release, next_at=retry_until)
-    if _is_being_released(cluster, replicas):
-        return step  # a retry; the back-offs have started already
-    return replace(step, backoffs=backoffs_after_release(cluster, replicas, reason))
+    step = _ReleasePod(placement, replicas.node, hand_over.release(cluster, pod, reason))
+    is_retry = _is_being_released(cluster, replicas)
+    new_backoffs = {} if is_retry else backoffs_after_release(cluster, replicas, reason)
+    return Separation(step, new_backoffs, next_at=cluster.snapshot.now + _RELEASE_RETRY_PERIOD)
 
 
 def backoffs_after_release(cluster: ClusterState, replicas: ColocatedReplicas, reason: Reason) -> Backoffs:
@@ -248,7 +263,7 @@ def _launch_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: 
     for claim in second_nodes.claims_launched_for(cluster, replicas):
         is_starting = not claim.is_true("Initialized") and not claim.is_being_removed
         if is_starting:
-            return Separation(Placement(pod.key, claim=claim.name))
+            return Separation(_AwaitSecondNode(Placement(pod.key, claim=claim.name)))
         # The launch is over, and there is still no second node. Do not launch another at once.
         if backoffs.is_new_failure(last_failure, claim, None):
             return back_off(f"NodeClaim {claim.name} was launched for one of them, and could not take it")
@@ -265,7 +280,7 @@ def _launch_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: 
     reason = Reason(
         SEPARATION_REASON, f"{describe_colocation(cluster, replicas)}, and no other node has free capacity for one"
     )
-    return Separation(result.placements[0], launch=replace(result.launches[0], reason=reason))
+    return Separation(_LaunchSecondNode(result.placements[0], replace(result.launches[0], reason=reason)))
 
 
 def _describe_impossible_launch(result: SchedulingResult) -> str:
@@ -304,32 +319,45 @@ def separated_pods(cluster: ClusterState, placements: Iterable[Placement]) -> li
         replicas = colocated_replicas(cluster, owner_uid)
         if replicas is None or replicas.youngest.key not in placed_keys:
             continue
-        # A placement does not carry its reason. If separation is blocked, the pod moves for another, such as a drain.
+        # A placement does not say why the pod moves. If separation is blocked, the cause is a drain or the like.
         if not separation_blocker(cluster, replicas):
             separated.append(replicas.youngest)
     return separated
 
 
 def with_separation(scheduled: SchedulingResult, separation: Separation) -> SchedulingResult:
-    """Return the scheduling result with the replica's placement and launch added.
-
-    If ``separation`` has a launch, ``scheduled`` must have none, because its launches and prices are overwritten. Two
-    checks ensure that: ``second_nodes.may_launch_second_node`` for the launches of pending pods, and
-    ``disrupt.plan_disruption`` for replacement nodes.
-    """
-    if separation.placement is None:
-        return scheduled
-    scheduled = replace(scheduled, placements=(*scheduled.placements, separation.placement))
-    if separation.launch is None:
-        return scheduled
-    price = separation.launch.price_nano_usd
-    return replace(scheduled, launches=(separation.launch,), price_nano_usd=price, lower_bound_nano_usd=price)
+    """Return the scheduling result with the replica's placement and launch added."""
+    match separation.step:
+        case None | _AwaitReplacementPod():
+            return scheduled
+        case _AwaitSecondNode(placement) | _TaintSharedNode(placement) | _ReleasePod(placement):
+            return replace(scheduled, placements=(*scheduled.placements, placement))
+        case _LaunchSecondNode(placement, launch):
+            # `second_nodes.may_launch_second_node` rules out launches for pending pods, and `disrupt.plan_disruption`
+            # those of replacement nodes.
+            assert not scheduled.launches
+            return replace(
+                scheduled,
+                placements=(*scheduled.placements, placement),
+                launches=(launch,),
+                price_nano_usd=launch.price_nano_usd,
+                lower_bound_nano_usd=launch.price_nano_usd,
+            )
 
 
 def separation_actions(cluster: ClusterState, separation: Separation) -> list[SetMoveTaint | HandOverPod]:
     """Return the actions that release the step's pod, and that leave the move taint on only its ``tainted_node``."""
-    tainted_node = separation.tainted_node
-    changes: list[SetMoveTaint | HandOverPod] = [separation.release] if separation.release is not None else []
+    match separation.step:
+        case None | _LaunchSecondNode() | _AwaitSecondNode():
+            return [*_move_taint_changes(cluster, tainted_node=None)]
+        case _TaintSharedNode() | _AwaitReplacementPod() as step:
+            return [*_move_taint_changes(cluster, step.tainted_node)]
+        case _ReleasePod() as step:
+            return [step.release, *_move_taint_changes(cluster, step.tainted_node)]
+
+
+def _move_taint_changes(cluster: ClusterState, tainted_node: Node | None) -> Iterator[SetMoveTaint]:
+    """Yield the actions that give this node the move taint, and remove it from all others."""
     for node in cluster.snapshot.nodes:
         needs_taint = tainted_node is not None and node.name == tainted_node.name
         if needs_taint == node.has_move_taint:
@@ -338,5 +366,4 @@ def separation_actions(cluster: ClusterState, separation: Separation) -> list[Se
             message = f"node {node.name} runs all replicas of a Service, and is tainted {names.MOVE_TAINT} to move one"
         else:
             message = f"node {node.name} no longer needs the taint {names.MOVE_TAINT}"
-        changes.append(SetMoveTaint(Reason(SEPARATION_REASON, message), object_ref(node.meta), needs_taint))
-    return changes
+        yield SetMoveTaint(Reason(SEPARATION_REASON, message), object_ref(node.meta), needs_taint)

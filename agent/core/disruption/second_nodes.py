@@ -128,7 +128,7 @@ def recent_claims_by_pod(cluster: ClusterState) -> dict[str, list[NodeClaim]]:
 
 def may_launch_second_node(cluster: ClusterState, scheduled: SchedulingResult) -> bool:
     """Return whether launches are allowed now, and no other node is starting that may have capacity for the replica."""
-    # ``replica_separation.with_separation`` overwrites the plan's launches, so it relies on there being none.
+    # ``replica_separation.with_separation`` requires that the plan has no other launch.
     if not may_launch(cluster.snapshot) or scheduled.launches:
         return False
     for claim in cluster.snapshot.claims:

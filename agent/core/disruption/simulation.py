@@ -146,8 +146,8 @@ def _simulate(
     failures, pinned_pods = _failures_of_moved_pods(pods, old_node_of, after)
     displaced = [failure for failure in after.failures if failure.pod not in old_node_of]
 
-    # Each node reports only its first obstacle. A forceful disruption overrides the final ones, such as a pinned pod,
-    # so these come after the obstacles that it has to wait for.
+    # Each node reports only its first obstacle. A forceful disruption overrides the permanent ones, such as a pinned
+    # pod, so these come after the obstacles that it has to wait for.
     static_errors = {notice.name: notice.reason.message for notice in static_notices}
     stuck = _stuck_static_nodes(nodes, static_launches, static_errors)
     for key in sorted(failures, key=lambda key: key in pinned_pods):

@@ -53,6 +53,7 @@ class TerminateFirst(DisruptionMethod):
     """
 
     reason = "TerminateFirst"
+    waits_for_jobs = False
     # The base class derives these two from the table of reasons, in which this method has no row.
     is_voluntary = True
     heeds_pause = True
@@ -210,7 +211,7 @@ def _needs_own_slot(plan: DisruptionPlanBuilder, candidate: Candidate, method: D
     inputs = build_scheduling_input(
         plan.cluster, plan.with_pods_of([candidate]), removed_nodes={*plan.disrupted, *own_names}
     )
-    # In these inputs, the node still counts against its limits and its reservation.
+    # In `inputs`, the node takes no pods, but still counts against its limits and its reservation.
     inputs_after_termination = msgspec.structs.replace(
         inputs,
         nodes=tuple(node for node in inputs.nodes if own_names.isdisjoint(node.names)),

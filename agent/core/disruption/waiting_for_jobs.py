@@ -9,18 +9,12 @@ chooses those nodes, and this module writes both kinds.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from agent.core.disruption.job_node_taints import nodes_to_reserve_for_jobs
-from agent.core.disruption.methods.closed_hours import ClosedHoursMethod
 from agent.core.disruption.methods.drift import DriftMethod
-from agent.core.disruption.methods.emptiness import EmptinessMethod
-from agent.core.disruption.methods.expiration import ExpirationMethod
-from agent.core.disruption.methods.interruption import MaintenanceMethod, RebalanceMethod
 from agent.core.disruption.methods.method import DisruptionMethod
-from agent.core.disruption.methods.static_scale_down import StaticScaleDownMethod
-from agent.core.disruption.methods.underutilization import UnderutilizationMethod
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import CAPACITY_SHORTAGE_CODES
 from agent.core.disruption_blockers.blocking_rules import (
@@ -42,20 +36,6 @@ from agent.model.kubernetes import Node, Pod
 from agent.model.names import ClaimName, PoolName
 from agent.model.reasons import BlockedNode, Reason, ReasonCode
 
-_WAITING_METHODS: Final[tuple[DisruptionMethod, ...]] = (
-    RebalanceMethod(),
-    ExpirationMethod(),
-    ClosedHoursMethod(),
-    StaticScaleDownMethod(),
-    MaintenanceMethod(),
-    DriftMethod(),
-    EmptinessMethod(),
-    UnderutilizationMethod(),
-)
-"""The methods for which a node gets or keeps the taint. The first that applies supplies the taint's value.
-
-They are in the order of ``disrupt.METHODS``.
-"""
 _REMOVE_TAINT: Final = ""
 """The value of a ``SetFinishing`` action that removes the taint."""
 
@@ -67,49 +47,61 @@ class _FinishingNode(NamedTuple):
     reason: ReasonCode
 
 
-def finishing_taint_actions(plan: DisruptionPlanBuilder) -> tuple[SetFinishing, ...]:
-    """Return the actions that set or remove the taint. While Joinery is paused, all such taints are removed.
+class _TaintChange(NamedTuple):
+    value: str
+    reason: Reason
 
-    Also rewrites ``plan.blocked`` to say which pods each tainted node waits for.
+
+def taint_and_report_finishing_nodes(
+    plan: DisruptionPlanBuilder, methods: Sequence[DisruptionMethod]
+) -> tuple[SetFinishing, ...]:
+    """Return the actions that set or remove the taint, and rewrite ``plan.blocked`` to name the awaited pods.
+
+    Of the ``methods`` that wait for Jobs, the first that applies to a node supplies the taint's value. While Joinery is
+    paused, all such taints are removed.
     """
-    cluster = plan.cluster
-    is_paused = cluster.snapshot.configmap.paused
-    finishing = {} if is_paused else _nodes_to_taint(plan)
-    _report_awaited_pods(plan, finishing.values())
+    is_paused = plan.cluster.snapshot.configmap.paused
+    waiting_methods = [method for method in methods if method.waits_for_jobs]
+    finishing = {} if is_paused else _nodes_to_taint(plan, waiting_methods)
+    _report_awaited_pods(plan, finishing.values(), {method.reason for method in waiting_methods})
     reserved_for_jobs = set() if is_paused else nodes_to_reserve_for_jobs(plan)
 
     actions = []
-    for claim in cluster.snapshot.claims:
-        node = cluster.node_of(claim)
-        if (
-            node is None
-            or claim.is_being_removed
-            or claim.name in plan.disrupted
-            or claim.name in cluster.snapshot.busy
-        ):
-            continue
+    for claim, node in plan.taintable_nodes():
         if claim.name in finishing:
-            candidate, value = finishing[claim.name]
-            if not candidate.pods_to_wait_for or _is_tainted_for(node, value):
-                continue
-            reason = Reason(
-                value, f"node {node.name} takes no new pods, and {describe_unfinished_work(candidate.pods_to_wait_for)}"
-            )
+            change = _taint_for_disruption(node, finishing[claim.name])
         elif claim.name in reserved_for_jobs:
-            if has_job_node_taint(node):
-                continue
-            value = names.FINISHING_JOBS_ONLY
-            reason = Reason("StatusChanged", f"node {node.name} runs only Jobs, so servers are kept off it")
-        elif has_job_node_taint(node):
-            value = _REMOVE_TAINT
-            reason = Reason("StatusChanged", f"node {node.name} takes new pods again")
-        elif finishing_reason(node):
-            value = _REMOVE_TAINT
-            reason = Reason("DisruptionBlocked", f"node {node.name} stays for now, and takes new pods again")
+            change = _taint_for_jobs_only(node)
         else:
-            continue
-        actions.append(SetFinishing(reason, object_ref(claim.meta), object_ref(node.meta), value))
+            change = _remove_taint(node)
+        if change is not None:
+            actions.append(SetFinishing(change.reason, object_ref(claim.meta), object_ref(node.meta), change.value))
     return tuple(actions)
+
+
+def _taint_for_disruption(node: Node, finishing: _FinishingNode) -> _TaintChange | None:
+    """Return the change that taints the node, or None if it is tainted already or has no pod to wait for."""
+    awaited_pods = finishing.candidate.pods_to_wait_for
+    if not awaited_pods or _is_tainted_for(node, finishing.reason):
+        return None
+    message = f"node {node.name} takes no new pods, and {describe_unfinished_work(awaited_pods)}"
+    return _TaintChange(finishing.reason, Reason(finishing.reason, message))
+
+
+def _taint_for_jobs_only(node: Node) -> _TaintChange | None:
+    if has_job_node_taint(node):
+        return None
+    reason = Reason("StatusChanged", f"node {node.name} runs only Jobs, so servers are kept off it")
+    return _TaintChange(names.FINISHING_JOBS_ONLY, reason)
+
+
+def _remove_taint(node: Node) -> _TaintChange | None:
+    if has_job_node_taint(node):
+        return _TaintChange(_REMOVE_TAINT, Reason("StatusChanged", f"node {node.name} takes new pods again"))
+    if finishing_reason(node):
+        reason = Reason("DisruptionBlocked", f"node {node.name} stays for now, and takes new pods again")
+        return _TaintChange(_REMOVE_TAINT, reason)
+    return None
 
 
 def _is_tainted_for(node: Node, reason: ReasonCode) -> bool:
@@ -119,22 +111,19 @@ def _is_tainted_for(node: Node, reason: ReasonCode) -> bool:
     return finishing_reason(node) == reason and not lacks_time
 
 
-def _nodes_to_taint(plan: DisruptionPlanBuilder) -> dict[ClaimName, _FinishingNode]:
+def _nodes_to_taint(
+    plan: DisruptionPlanBuilder, methods: Sequence[DisruptionMethod]
+) -> dict[ClaimName, _FinishingNode]:
     """Return the nodes that will be disrupted once their pods finish, by NodeClaim name."""
     pending_by_pool = _pods_pending_for_capacity(plan)
-    ruled_out: set[tuple[str, ReasonCode]] = set()
-    for entry in (*plan.blocked, *plan.unconsolidatable):
-        # The blocker has no end time, and concerns the node itself rather than its turn in the pool.
-        if entry.until is None and entry.kind not in POOL_LEVEL_KINDS:
-            ruled_out.add((entry.node, entry.reason))
-
+    blocked_indefinitely = _blocked_indefinitely(plan)
     finishing: dict[ClaimName, _FinishingNode] = {}
     tainted_counts: Counter[tuple[PoolName, ReasonCode]] = Counter()
     # Nodes that already have the taint come first, so that it does not wander from node to node.
-    for candidate in sorted(_nodes_to_consider(plan), key=lambda c: not c.is_finishing):
+    for candidate in sorted(_nodes_to_consider(plan, methods), key=lambda c: not c.is_finishing):
         pool = candidate.pool
         pending_pods = pending_by_pool.get(pool.name, ())
-        for method in _WAITING_METHODS:
+        for method in methods:
             # All nodes of a pool drift at once, so only as many are tainted for that as may be disrupted at a time.
             budget_used = tainted_counts[pool.name, method.reason] if method.reason == DriftMethod.reason else 0
             if method.is_voluntary and plan.budgets.size(pool, method.reason) <= budget_used:
@@ -144,11 +133,17 @@ def _nodes_to_taint(plan: DisruptionPlanBuilder) -> dict[ClaimName, _FinishingNo
                 policy_of(method.reason).is_consolidation or _could_take_any(plan, candidate, pending_pods)
             ):
                 continue
-            if _is_disrupted_later(plan, method, candidate, ruled_out):
+            if _is_disrupted_later(plan, method, candidate, blocked_indefinitely):
                 finishing[candidate.claim.name] = _FinishingNode(candidate, method.reason)
                 tainted_counts[pool.name, method.reason] += 1
                 break
     return finishing
+
+
+def _blocked_indefinitely(plan: DisruptionPlanBuilder) -> set[tuple[str, ReasonCode]]:
+    """Return (node name, reason) for each blocker that has no end time, and is not just the node's turn in its pool."""
+    entries = (*plan.blocked, *plan.unconsolidatable)
+    return {(e.node, e.reason) for e in entries if e.until is None and e.kind not in POOL_LEVEL_KINDS}
 
 
 def _pods_pending_for_capacity(plan: DisruptionPlanBuilder) -> dict[str, list[Pod]]:
@@ -171,7 +166,7 @@ def _could_take_any(plan: DisruptionPlanBuilder, candidate: Candidate, pods: Ite
     return any(pod_fits_node(plan.cluster, pod, candidate.node, candidate.claim.taints) for pod in pods)
 
 
-def _nodes_to_consider(plan: DisruptionPlanBuilder) -> Iterator[Candidate]:
+def _nodes_to_consider(plan: DisruptionPlanBuilder, methods: Sequence[DisruptionMethod]) -> Iterator[Candidate]:
     """Yield the nodes that have pods which must finish or already have the taint, unless this plan disrupts them."""
     for candidate in plan.candidates:
         has_work_or_taint = bool(candidate.pods_to_wait_for) or candidate.is_finishing
@@ -179,14 +174,14 @@ def _nodes_to_consider(plan: DisruptionPlanBuilder) -> Iterator[Candidate]:
             continue
         # A node whose Job has run for days may never be removed. It is paid for anyway, so it should take new pods.
         has_endless_job = may_never_finish(candidate.pods_to_wait_for, plan.cluster.snapshot.now)
-        if has_endless_job and not _has_deadline(plan, candidate):
+        if has_endless_job and not _has_deadline(plan, candidate, methods):
             continue
         yield candidate
 
 
-def _has_deadline(plan: DisruptionPlanBuilder, candidate: Candidate) -> bool:
+def _has_deadline(plan: DisruptionPlanBuilder, candidate: Candidate, methods: Sequence[DisruptionMethod]) -> bool:
     """Return whether terminationGracePeriod or EC2's maintenance will end the wait for the node's pods."""
-    for method in _WAITING_METHODS:
+    for method in methods:
         deadline = blocker_override_deadline(plan.cluster, candidate, method.reason)
         if deadline and method.why_disrupt(plan.cluster, candidate):
             return True
@@ -197,16 +192,13 @@ def _is_disrupted_later(
     plan: DisruptionPlanBuilder,
     method: DisruptionMethod,
     candidate: Candidate,
-    ruled_out: Collection[tuple[str, ReasonCode]],
+    blocked_indefinitely: Collection[tuple[str, ReasonCode]],
 ) -> bool:
-    """Return whether the method is going to disrupt this node once its pods have finished or a budget allows it.
-
-    ``ruled_out`` has the (node name, reason) pairs that this plan has found blocked with no end in sight.
-    """
+    """Return whether the method is going to disrupt this node once its pods have finished or a budget allows it."""
     cluster = plan.cluster
     if not method.why_disrupt(cluster, candidate):
         return False
-    may_keep_taint = candidate.is_finishing and (candidate.node.name, method.reason) not in ruled_out
+    may_keep_taint = candidate.is_finishing and (candidate.node.name, method.reason) not in blocked_indefinitely
 
     # A PodDisruptionBudget that an operator lifts after a cordon does not count as a blocker here.
     all_blockers = find_blockers(cluster, candidate, method.reason)
@@ -222,7 +214,9 @@ def _is_disrupted_later(
     return may_keep_taint and only_waits
 
 
-def _report_awaited_pods(plan: DisruptionPlanBuilder, finishing: Iterable[_FinishingNode]) -> None:
+def _report_awaited_pods(
+    plan: DisruptionPlanBuilder, finishing: Iterable[_FinishingNode], waiting_reasons: Collection[ReasonCode]
+) -> None:
     """Replace the plan's entries about each tainted node by a single one, which names the pods that it waits for."""
     # `disrupt._soonest_first` has sorted `plan.blocked`, so that a blocker's earliest deadline comes first.
     deadline_entries: dict[str, BlockedNode] = {}
@@ -236,7 +230,6 @@ def _report_awaited_pods(plan: DisruptionPlanBuilder, finishing: Iterable[_Finis
             name = candidate.node.name
             new_entries[name] = _waiting_entry(candidate, reason, deadline_entries.get(name))
 
-    waiting_reasons = {method.reason for method in _WAITING_METHODS}
     unchanged = [e for e in plan.blocked if e.node not in new_entries or e.reason not in waiting_reasons]
     plan.blocked = [*new_entries.values(), *unchanged]
     plan.unconsolidatable = tuple(entry for entry in plan.unconsolidatable if entry.node not in new_entries)

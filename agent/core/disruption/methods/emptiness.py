@@ -8,8 +8,8 @@ target.
 Unlike the default in ``DisruptionMethod``, this needs no simulation, because no pod has to move.
 """
 
-from collections.abc import Collection, Sequence
-from datetime import timedelta
+from collections.abc import Sequence
+from datetime import datetime, timedelta
 from typing import Final
 
 from agent.core.disruption.methods.method import DisruptionMethod
@@ -51,8 +51,8 @@ class EmptinessMethod(DisruptionMethod):
         state = f"has been empty for {format_duration(idle_seconds)}" if idle_seconds >= 1 else "is empty"
         return f"node {candidate.node.name} {state}"
 
-    def why_not_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return why the node is not removed as empty (its pods, a static pool or headroom), or "" if none applies."""
+    def _why_inapplicable(self, cluster: ClusterState, candidate: Candidate) -> str:
+        """Return why the node is not removed as empty: its pods, a static pool or headroom."""
         del cluster
         if not candidate.pods:
             return why_never_consolidated(candidate)
@@ -74,8 +74,13 @@ class EmptinessMethod(DisruptionMethod):
         for candidate in candidates:
             if candidate.claim.name not in messages or candidate.claim.name in awaiting_pods:
                 continue
+            wait_ends_at = _end_of_wait_at_limit(plan, candidate)
+            is_wait_cut_short = False
+            if wait_ends_at is not None:
+                plan.recheck_times.append(wait_ends_at)
+                is_wait_cut_short = wait_ends_at <= cluster.snapshot.now and candidate.pool.name in limited_pools
             blocker = (
-                self._own_blocker(plan, candidate, limited_pools)
+                self._own_blocker(plan, candidate, is_wait_cut_short=is_wait_cut_short)
                 or last_target_blocker(cluster, candidate, removed_names)
                 or plan.budgets.find_blocker(candidate.pool, self.reason, is_ready=candidate.node.ready == "True")
             )
@@ -89,10 +94,9 @@ class EmptinessMethod(DisruptionMethod):
             plan.disrupt(chosen, self.reason, messages)
 
     def _own_blocker(
-        self, plan: DisruptionPlanBuilder, candidate: Candidate, limited_pools: Collection[str]
+        self, plan: DisruptionPlanBuilder, candidate: Candidate, *, is_wait_cut_short: bool
     ) -> DisruptionBlocker | None:
         """Return the first blocker that does not depend on the other nodes that are removed, or None."""
-        is_wait_cut_short = _should_cut_wait_short(plan, candidate, limited_pools)
         if gang_blocker := plan.gang_blockers.get(candidate.claim.name):
             return gang_blocker
         for blocker in find_blockers(plan.cluster, candidate, self.reason):
@@ -131,16 +135,11 @@ def why_never_consolidated(candidate: Candidate) -> str:
     return f"it keeps room for {min(headroom_pods)}{more}"
 
 
-def _should_cut_wait_short(plan: DisruptionPlanBuilder, candidate: Candidate, limited_pools: Collection[str]) -> bool:
-    """Return whether the node is in one of the ``limited_pools`` and has been empty for ``_MAX_WAIT_AT_LIMIT``.
-
-    While any pod is unschedulable, also requests a cycle for the end of that time.
-    """
+def _end_of_wait_at_limit(plan: DisruptionPlanBuilder, candidate: Candidate) -> datetime | None:
+    """Return when the node will have been empty for ``_MAX_WAIT_AT_LIMIT``. None while no pod is unschedulable."""
     if candidate.idle_since is None or not plan.result.failures:
-        return False
-    wait_ends_at = candidate.idle_since + _MAX_WAIT_AT_LIMIT
-    plan.recheck_times.append(wait_ends_at)
-    return wait_ends_at <= plan.cluster.snapshot.now and candidate.pool.name in limited_pools
+        return None
+    return candidate.idle_since + _MAX_WAIT_AT_LIMIT
 
 
 def _pools_at_limit(plan: DisruptionPlanBuilder) -> set[str]:

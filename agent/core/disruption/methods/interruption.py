@@ -49,6 +49,7 @@ class InterruptionMethod(ForcefulMethod):
     """Drains nodes while their replacements boot. This acts even while Joinery is paused, because EC2 does not wait."""
 
     reason = INTERRUPTED
+    waits_for_jobs = False
 
     def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return a message about EC2's notice or failed status check, or None if the node is not interrupted."""

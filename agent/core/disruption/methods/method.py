@@ -12,7 +12,7 @@ that it restarts only once.
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, final
 
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import NoPlacement, RemovalSimulation
@@ -60,6 +60,8 @@ class DisruptionMethod(ABC):
 
     reason: ReasonCode
     """The key of the method's row in ``node_disruptions.POLICIES_BY_REASON``, which sets its urgency and its budget."""
+    waits_for_jobs = True
+    """Whether ``waiting_for_jobs`` taints a node for this reason while the node's run-once pods finish."""
 
     @property
     def is_voluntary(self) -> bool:
@@ -75,12 +77,17 @@ class DisruptionMethod(ABC):
     def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return why the node should be disrupted, or None if this reason does not apply to it."""
 
+    @final
     def why_not_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return why this reason does not apply to the node, for `joinery explain`.
+        """Return "" if this reason applies to the node, and otherwise ``_why_inapplicable``. For `joinery explain`."""
+        if self.why_disrupt(cluster, candidate) is not None:
+            return ""
+        return self._why_inapplicable(cluster, candidate)
 
-        Returns "" if the reason does apply, and None if it does not and there is nothing worth reporting.
-        """
-        return None if self.why_disrupt(cluster, candidate) is None else ""
+    def _why_inapplicable(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+        """Return why ``why_disrupt`` has returned None for the node, or None if that is not worth reporting."""
+        del cluster, candidate
+        return None
 
     def due_at(self, candidate: Candidate) -> datetime | None:
         """Return when this reason will start to apply just because time has passed, or None if it has no such time."""
@@ -112,20 +119,10 @@ class DisruptionMethod(ABC):
 
         unblocked = [c for c in affected if blockers[c.claim.name] is None and c.claim.name not in plan.disrupted]
         excluded = self.excluded_targets(plan.cluster, affected)
-        # If the budgets make some nodes wait, pods should not move to those: they would soon have to move again.
-        next_in_line: set[str] = set()
-        if len(plan.budgets.select_within_budgets(unblocked, self.reason)) < len(unblocked):
-            next_in_line = {c.node.name for c in unblocked}
-        chosen, simulation, stuck = self._select_replaceable(plan, unblocked, excluded_targets=next_in_line | excluded)
-        if next_in_line and stuck and not chosen:
-            # No node can be launched for the pods, so they have to use those nodes after all.
-            chosen, simulation, stuck = self._select_replaceable(plan, unblocked, excluded_targets=excluded)
+        chosen, simulation, stuck = self._select_avoiding_next_in_line(plan, unblocked, excluded)
+        self._disrupt_and_count(plan, chosen, messages, simulation)
 
-        plan.disrupt(chosen, self.reason, messages, simulation)
-        for candidate in chosen:
-            plan.budgets.count_disruption(candidate.pool)
-
-        # This must come after the counting above, so that the other nodes see the budgets used up.
+        # The chosen nodes may have used up the budgets, which now block the others.
         for candidate in unblocked:
             if candidate.claim.name in stuck:
                 blocker = stuck[candidate.claim.name].blocker
@@ -145,6 +142,18 @@ class DisruptionMethod(ABC):
             if message := self.why_disrupt(cluster, candidate):
                 messages[candidate.claim.name] = message
         return messages
+
+    def _disrupt_and_count(
+        self,
+        plan: DisruptionPlanBuilder,
+        nodes: Sequence[Candidate],
+        messages: Mapping[ClaimName, str],
+        simulation: RemovalSimulation,
+    ) -> None:
+        """Add the nodes' disruption to the plan, and count it against their pools' budgets."""
+        plan.disrupt(nodes, self.reason, messages, simulation)
+        for candidate in nodes:
+            plan.budgets.count_disruption(candidate.pool)
 
     def _disrupt_gangs(
         self,
@@ -169,43 +178,34 @@ class DisruptionMethod(ABC):
                 or blocked_by_other_gang_node(cluster, group, candidate_names)
             )
             if blocker is None and len(group) == 1:
-                continue
+                continue  # disrupted like a node without a gang
             if blocker is None:
                 blocker = blocked_by_pool_budgets(cluster, plan.budgets, group, self.reason)
             if blocker is None and failed_simulations >= _MAX_FAILED_GANG_SIMULATIONS:
-                not_tried = DisruptionBlocker(
-                    f"Node {group[0].node.name}", "other gangs were checked first", kind=BlockerKind.GANG
-                )
-                blocker = as_group_blocker(group, not_tried)
+                blocker = _not_simulated_blocker(group)
             if blocker is None:
-                blocker = self._disrupt_together(
-                    plan, group, messages, excluded_targets={c.node.name for c in affected}
-                )
-                if blocker is None:
+                simulation = plan.simulate(group, self.reason, excluded_targets={c.node.name for c in affected})
+                if not simulation.stuck:
+                    self._disrupt_and_count(plan, group, messages, simulation)
                     continue
                 failed_simulations += 1
+                blocker = as_group_blocker(group, simulation.first_blocker())
             for candidate in group:
                 blockers[candidate.claim.name] = node_blockers[candidate.claim.name] or blocker
         return blockers
 
-    def _disrupt_together(
-        self,
-        plan: DisruptionPlanBuilder,
-        group: Sequence[Candidate],
-        messages: Mapping[ClaimName, str],
-        excluded_targets: Collection[str],
-    ) -> DisruptionBlocker | None:
-        """Disrupt all nodes of the group if all their pods fit on nodes other than the ``excluded_targets``.
-
-        Returns None on success, and otherwise the blocker.
-        """
-        simulation = plan.simulate(group, self.reason, excluded_targets=excluded_targets)
-        if simulation.stuck:
-            return as_group_blocker(group, simulation.first_blocker())
-        plan.disrupt(group, self.reason, messages, simulation)
-        for candidate in group:
-            plan.budgets.count_disruption(candidate.pool)
-        return None
+    def _select_avoiding_next_in_line(
+        self, plan: DisruptionPlanBuilder, unblocked: Sequence[Candidate], excluded_targets: set[str]
+    ) -> _Selection:
+        """Call ``_select_replaceable``. If possible, pods avoid the nodes that only wait for their pool's budget."""
+        next_in_line: set[str] = set()
+        if len(plan.budgets.select_within_budgets(unblocked, self.reason)) < len(unblocked):
+            next_in_line = {c.node.name for c in unblocked}
+        selection = self._select_replaceable(plan, unblocked, next_in_line | excluded_targets)
+        if next_in_line and selection.stuck and not selection.chosen:
+            # No node can be launched for the pods, so they have to use those nodes, and move again later.
+            return self._select_replaceable(plan, unblocked, excluded_targets)
+        return selection
 
     def _select_replaceable(
         self, plan: DisruptionPlanBuilder, unblocked: Sequence[Candidate], excluded_targets: Collection[str] = ()
@@ -219,7 +219,12 @@ class DisruptionMethod(ABC):
         simulation = plan.simulate(chosen, self.reason, excluded_targets=excluded_targets)
         if not simulation.stuck:
             return _Selection(chosen, simulation, {})
+        return self._select_around_stuck_nodes(plan, unblocked, excluded_targets)
 
+    def _select_around_stuck_nodes(
+        self, plan: DisruptionPlanBuilder, unblocked: Sequence[Candidate], excluded_targets: Collection[str]
+    ) -> _Selection:
+        """Choose other or fewer of the ``unblocked`` nodes, because the preferred ones cannot all be replaced."""
         # One simulation of all nodes without the launch limits shows which of them cannot be replaced at all. A node
         # that is only temporarily stuck is still tried, but last: perhaps only all nodes together need too much.
         stuck = plan.simulate(unblocked, self.reason, apply_limits=False).stuck
@@ -354,6 +359,11 @@ def _first_member_blocker(
         if blocker := node_blockers[candidate.claim.name]:
             return as_group_blocker(group, blocker)
     return None
+
+
+def _not_simulated_blocker(group: Sequence[Candidate]) -> DisruptionBlocker:
+    blocker = DisruptionBlocker(f"Node {group[0].node.name}", "other gangs were checked first", kind=BlockerKind.GANG)
+    return as_group_blocker(group, blocker)
 
 
 def _disruption_order(candidate: Candidate) -> tuple[bool, float, float, ClaimName]:

@@ -32,6 +32,7 @@ class IncompleteGangMethod(DisruptionMethod):
     """Removes the unused nodes of gangs in back-off, including nodes that are still starting."""
 
     reason = GANG_INCOMPLETE
+    waits_for_jobs = False
 
     def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> None:
         """Return None: such a node is removed at once, so there is never a blocker to explain."""

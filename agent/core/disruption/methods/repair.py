@@ -46,23 +46,19 @@ class RepairMethod(DisruptionMethod):
     """
 
     reason = node_health.UNHEALTHY
+    waits_for_jobs = False
 
     def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return a message about the node's longest-overdue problem, or None if no problem is due for repair."""
         problems = _due_problems(cluster, candidate.node)
         return f"node {candidate.node.name} {problems[0]}" if problems else None
 
-    def why_not_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return a message about how long the node's problem is still tolerated.
-
-        Returns "" if the node is due for repair, and None if it is healthy.
-        """
+    def _why_inapplicable(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+        """Return a message about how long the node's problem is still tolerated, or None if it is healthy."""
         problems = node_health.unhealthy_conditions(candidate.node, cluster.snapshot.settings)
         if not problems:
             return None
         problem = problems[0]
-        if problem.due_at <= cluster.snapshot.now:
-            return ""
         return f"it {problem}, which is tolerated until {problem.due_at:%H:%M:%S} UTC"
 
     def disrupt(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
@@ -80,10 +76,7 @@ class RepairMethod(DisruptionMethod):
         unblocked = [c for c in due if blockers[c.claim.name] is None]
         # Pods avoid every node with a problem, even one that is not due yet: they would have to move again.
         chosen, simulation, stuck = self._select_replaceable(plan, unblocked, excluded_targets=nodes_with_problems)
-        messages = {c.claim.name: self.why_disrupt(cluster, c) or "" for c in chosen}
-        plan.disrupt(chosen, self.reason, messages, simulation)
-        for candidate in chosen:
-            plan.budgets.count_disruption(candidate.pool)
+        self._disrupt_and_count(plan, chosen, self._messages_by_claim(cluster, chosen), simulation)
 
         blockers |= {name: obstacle.blocker for name, obstacle in stuck.items()}
         for candidate in due:
