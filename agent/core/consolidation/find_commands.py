@@ -32,7 +32,7 @@ from agent.core.consolidation.savings import (
     total_price,
 )
 from agent.core.consolidation.underutilized_nodes import ConsolidationStrategy, has_job_pods
-from agent.core.disruption_blockers.blocking_rules import BlockerKind, DisruptionBlocker
+from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
 from agent.core.provisioning.nodeclaims import with_cheaper_fallbacks

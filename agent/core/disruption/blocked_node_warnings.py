@@ -29,16 +29,11 @@ from agent.core.disruption.methods.closed_hours import LONG_WEEKEND, ClosedHours
 from agent.core.disruption.methods.emptiness import EmptinessMethod
 from agent.core.disruption.methods.underutilization import UnderutilizationMethod
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
-from agent.core.disruption_blockers.blocking_rules import (
-    BlockerKind,
-    DisruptionBlocker,
-    blocked_by_annotation,
-    find_blockers,
-    find_data_blocker,
-    find_first_blocker,
-    has_pdb_with_unready_pods,
-)
+from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
+from agent.core.disruption_blockers.blocking_rules import find_blockers, find_data_blocker, find_first_blocker
 from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.node_rules import blocked_by_annotation
+from agent.core.disruption_blockers.switchovers import has_pdb_with_unready_pods
 from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG, blocked_node_warning, may_never_finish
 from agent.core.draining.failing_replacement_pods import stalled_move_warnings
 from agent.core.draining.workloads.downtime_causes import belongs_to_operator, edits_to_unblock_pdb

@@ -22,7 +22,7 @@ from agent.core.draining.workloads.workload_replicas import topmost_owner, why_t
 from agent.core.scheduling.pod_classification import local_volumes_of
 from agent.core.scheduling.taints import tolerates
 from agent.core.state.cluster import ClusterState
-from agent.core.state.local_volumes import has_host_path_data
+from agent.core.state.host_path_directories import has_host_path_data
 from agent.model import names
 from agent.model.kubernetes import Pod, Service, Workload
 from agent.model.plan import ColocationNote

@@ -14,7 +14,7 @@ from agent.core.consolidation.underutilized_nodes import has_few_long_running_po
 from agent.core.disruption.methods.expiration import ExpirationMethod, expires_soon
 from agent.core.disruption.methods.method import DisruptionMethod
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
-from agent.core.disruption_blockers.blocking_rules import POOL_LEVEL_KINDS, BlockerKind
+from agent.core.disruption_blockers.blocker import POOL_LEVEL_KINDS, BlockerKind
 from agent.core.disruption_blockers.candidates import Candidate, idle_since
 from agent.core.disruption_blockers.unused_local_volumes import find_unused_pvcs
 from agent.core.draining.delay_warnings import may_never_finish

@@ -27,7 +27,7 @@ from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import is_cordoned_by_other
-from agent.core.state.local_volumes import has_host_path_data
+from agent.core.state.host_path_directories import has_host_path_data
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.names import PodKey
 from agent.model.reasons import Reason

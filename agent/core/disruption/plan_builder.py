@@ -15,16 +15,17 @@ import msgspec
 
 from agent.core.consolidation.savings import Replacement
 from agent.core.disruption.simulation import RemovalSimulation, simulate
-from agent.core.disruption_blockers.blocking_rules import DisruptionBlocker, drain_deadline
+from agent.core.disruption_blockers.blocker import DisruptionBlocker
+from agent.core.disruption_blockers.blocking_rules import drain_deadline
 from agent.core.disruption_blockers.candidates import STUCK_NODE_TIMEOUT, Candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
 from agent.core.disruption_blockers.running_gangs import blockers_for_pending_gangs, group_by_shared_gangs
 from agent.core.draining.eviction_order import deletion_requested_at
-from agent.core.draining.workloads.workload_replicas import (
+from agent.core.draining.workloads.awaited_replacements import (
     consolidation_paused_until,
-    replicas_of,
     terminating_without_replacement,
 )
+from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.provisioning.provisioner import build_scheduling_input, may_launch
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.pod_classification import find_preemptors, is_expendable, is_reschedulable, pods_launched_for

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from agent.core.consolidation.pods_without_requests import with_assumed_memory
 from agent.core.consolidation.replica_spread import with_replicas_kept_apart
 from agent.core.consolidation.savings import Replacement
-from agent.core.disruption_blockers.blocking_rules import BlockerKind, DisruptionBlocker
+from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.unmovable_pods import first_bare_pod, why_tied_to_node
 from agent.core.draining.load_balancer_draining import why_last_target

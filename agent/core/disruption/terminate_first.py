@@ -19,12 +19,12 @@ from agent.core.disruption.methods.method import DisruptionMethod
 from agent.core.disruption.methods.repair import RepairMethod, due_for_repair, pools_too_unhealthy
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import simulate
-from agent.core.disruption_blockers.blocking_rules import (
+from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.pod_rules import (
     blocked_by_gang,
     blocked_by_protected_pod_or_pdb,
     blocked_by_unrepeatable_work,
 )
-from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.unmovable_pods import find_stranded_pod
 from agent.core.draining.drain_steps import is_exempt_from_budgets
 from agent.core.provisioning.provisioner import build_scheduling_input, may_launch

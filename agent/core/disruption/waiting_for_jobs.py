@@ -17,14 +17,11 @@ from agent.core.disruption.methods.drift import DriftMethod
 from agent.core.disruption.methods.method import DisruptionMethod
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import CAPACITY_SHORTAGE_CODES
-from agent.core.disruption_blockers.blocking_rules import (
-    POOL_LEVEL_KINDS,
-    BlockerKind,
-    blocker_override_deadline,
-    find_blockers,
-    should_try_switchover,
-)
+from agent.core.disruption_blockers.blocker import POOL_LEVEL_KINDS, BlockerKind
+from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import Candidate, finishing_reason
+from agent.core.disruption_blockers.override_deadlines import blocker_override_deadline
+from agent.core.disruption_blockers.switchovers import should_try_switchover
 from agent.core.draining.delay_warnings import describe_unfinished_work, may_never_finish
 from agent.core.provisioning.dedicated_job_nodes import has_job_node_taint
 from agent.core.scheduling.node_fit import pod_fits_node

@@ -17,7 +17,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.draining.workloads.workload_replicas import MAX_JOB_BACKOFF, pods_being_moved, replicas_of
+from agent.core.draining.workloads.move_records import pods_being_moved
+from agent.core.draining.workloads.workload_replicas import MAX_JOB_BACKOFF, replicas_of
 from agent.core.scheduling.pod_classification import is_pending, is_reschedulable, name_stem, pods_launched_for
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs

@@ -71,7 +71,7 @@ def _node_to_free_cap_first(
         drain.node.name for drain in drains if drain.disruption.skips_graceful_drain or drain.disruption.deadline
     }
     for drain in candidates:
-        is_unwanted = drain.disruption.may_leave_pods_pending or drain.disruption.is_pool_deleted
+        is_unwanted = drain.disruption.may_leave_pods_pending or drain.disruption.waits_after_pool_deletion
         must_proceed = is_unwanted and _frees_cap(cluster, drain, nodes_that_cannot_wait)
         if must_proceed and not find_violated_pdb(cluster, stranded_pods(drain)):
             return drain.node.name

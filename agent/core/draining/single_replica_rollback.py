@@ -18,7 +18,8 @@ from datetime import timedelta
 from typing import Final, NamedTuple
 
 from agent.core.draining.single_replica_hand_over import released_predecessor
-from agent.core.draining.workloads.workload_replicas import replicas_of, single_replicas_by_old_node
+from agent.core.draining.workloads.move_records import single_replicas_by_old_node
+from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.lifecycle.cordons import UNCHANGED, CordonRequest, CordonState
 from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.scheduling.pod_classification import is_reschedulable

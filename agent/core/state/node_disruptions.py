@@ -14,8 +14,8 @@ A deleted NodePool shows in three ways, which need not agree:
 
 * ``_is_owner_pool_gone`` is the plain fact.
 * The reason ``POOL_DELETED`` means that the pool is gone, and that Joinery was not already disrupting the node.
-* ``NodeDisruption.is_pool_deleted`` means that the pool is gone, and that the drain waits for capacity elsewhere,
-  whatever its reason. It becomes False once the user deletes the Node, while the reason stays the same.
+* ``NodeDisruption.waits_after_pool_deletion`` means that the pool is gone, and that the drain waits for capacity
+  elsewhere, whatever its reason. It becomes False once the user deletes the Node, while the reason stays the same.
 """
 
 from collections.abc import Callable, Iterable
@@ -47,9 +47,9 @@ class Urgency(IntEnum):
 
     CONSOLIDATION = 0
     """Consolidation, which only saves money. Nearly every rule blocks it."""
-    CHANGE = 1
+    DRIFT = 1
     """The node should be replaced or removed, as for drift. Rules that only restrain consolidation do not apply."""
-    DUE = 2
+    EXPIRATION = 2
     """The node's time is up, as for expiration. Its own do-not-disrupt annotation no longer protects it."""
     REPAIR = 3
     """The node is unhealthy. Its pods' do-not-disrupt annotations and ordinary PDBs no longer protect it."""
@@ -122,26 +122,26 @@ POLICIES_BY_REASON: Final[dict[ReasonCode, DisruptionPolicy]] = {
     "Empty": DisruptionPolicy(Urgency.CONSOLIDATION, budget_reason="Empty", ignores_stuck_drains=True),
     "Underutilized": DisruptionPolicy(Urgency.CONSOLIDATION, budget_reason="Underutilized"),
     "Drifted": DisruptionPolicy(
-        Urgency.CHANGE,
+        Urgency.DRIFT,
         budget_reason="Drifted",
         grace_period_start=_drifted_at,
         replacement_timeout=DRIFT_REPLACEMENT_TIMEOUT,
     ),
     "Maintenance": DisruptionPolicy(
-        Urgency.CHANGE, budget_reason="Drifted", ec2_deadline=maintenance_at, warns_immediately=True
+        Urgency.DRIFT, budget_reason="Drifted", ec2_deadline=maintenance_at, warns_immediately=True
     ),
     # EC2 has sent a rebalance recommendation for a spot instance.
-    "Rebalance": DisruptionPolicy(Urgency.CHANGE),
+    "Rebalance": DisruptionPolicy(Urgency.DRIFT),
     CLOSED: DisruptionPolicy(
-        Urgency.CHANGE, budget_reason=CLOSED, may_leave_pods_pending=True, ignores_stuck_drains=True
+        Urgency.DRIFT, budget_reason=CLOSED, may_leave_pods_pending=True, ignores_stuck_drains=True
     ),
-    "Expired": DisruptionPolicy(Urgency.DUE, grace_period_start=expires_at),
+    "Expired": DisruptionPolicy(Urgency.EXPIRATION, grace_period_start=expires_at),
     # A static NodePool has more nodes than its replicas.
     "Static": DisruptionPolicy(
-        Urgency.DUE, budget_reason="Static", may_leave_pods_pending=True, warns_immediately=True
+        Urgency.EXPIRATION, budget_reason="Static", may_leave_pods_pending=True, warns_immediately=True
     ),
     # The node was launched for pods that must start together, and their other nodes could not be launched.
-    "GangIncomplete": DisruptionPolicy(Urgency.DUE, may_leave_pods_pending=True),
+    "GangIncomplete": DisruptionPolicy(Urgency.EXPIRATION, may_leave_pods_pending=True),
     node_health.UNHEALTHY: DisruptionPolicy(
         Urgency.REPAIR, budget_reason=node_health.UNHEALTHY, ignores_stuck_drains=True
     ),
@@ -188,7 +188,7 @@ class NodeDisruption(msgspec.Struct, frozen=True):
     """Whether pods are evicted even if no other node can take them."""
     cordoned_at: datetime | None = None
     """Since when kube-scheduler certainly binds no more pods to the node. None if it still may."""
-    is_pool_deleted: bool = False
+    waits_after_pool_deletion: bool = False
     """Whether the drain waits for capacity elsewhere, because the NodePool was deleted. See ``deleted_pools``.
 
     False despite a deleted pool if the user has demanded this node's removal, or if the node is being repaired.
@@ -257,7 +257,7 @@ class NodeDisruption(msgspec.Struct, frozen=True):
             is_reclaimed=ec2_deadline is not None and ec2_deadline - snapshot.now <= SPOT_NOTICE,
             may_leave_pods_pending=is_demanded,
             cordoned_at=_cordoned_at(claim),
-            is_pool_deleted=waits_for_capacity,
+            waits_after_pool_deletion=waits_for_capacity,
         )
 
     @classmethod

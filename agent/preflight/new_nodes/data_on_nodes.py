@@ -8,7 +8,8 @@ import msgspec
 from agent import wire
 from agent.core.draining.workloads.lost_data import nodes_with_data_left_behind
 from agent.core.provisioning.nodepool_fit import may_run_in
-from agent.core.state.local_volumes import NODE_STORAGE, has_host_path_data
+from agent.core.state.host_path_directories import has_host_path_data
+from agent.core.state.local_volumes import NODE_STORAGE
 from agent.kube import api_paths
 from agent.kube.list_objects import read_disposable_marks
 from agent.kube.state_configmap import read_state_configmap

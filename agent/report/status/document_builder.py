@@ -21,7 +21,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.aws.bundled_instance_types import PriceTable, load_bundled_catalog
-from agent.core.disruption_blockers.blocking_rules import BlockerKind
+from agent.core.disruption_blockers.blocker import BlockerKind
 from agent.core.disruption_blockers.candidates import finishing_reason
 from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED, BudgetTracker, next_budget_change
 from agent.core.draining.single_replica_hand_over import is_released

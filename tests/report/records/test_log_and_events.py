@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from agent.core.decide import decide
-from agent.core.disruption_blockers.blocking_rules import BlockerKind
+from agent.core.disruption_blockers.blocker import BlockerKind
 from agent.model import names
 from agent.model.actions import ObjectRef, UndisruptNode
 from agent.model.names import ClaimName, PodKey

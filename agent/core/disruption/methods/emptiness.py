@@ -15,7 +15,8 @@ from typing import Final
 from agent.core.disruption.methods.method import DisruptionMethod
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import last_target_blocker
-from agent.core.disruption_blockers.blocking_rules import BlockerKind, DisruptionBlocker, find_blockers
+from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
+from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.pod_destinations import CAP_CODES
 from agent.core.scheduling.pod_classification import is_active

@@ -12,8 +12,10 @@ There are three methods, by how much time the notice leaves:
 from datetime import datetime
 
 from agent.core.disruption.methods.method import DisruptionMethod, ForcefulMethod
-from agent.core.disruption_blockers.blocking_rules import START_DELAYING_KINDS, find_blockers, time_to_drain
+from agent.core.disruption_blockers.blocker import START_DELAYING_KINDS
+from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.override_deadlines import time_to_drain
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import INTERRUPTED, maintenance_at
 from agent.model import names

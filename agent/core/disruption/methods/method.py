@@ -16,11 +16,8 @@ from typing import Final, NamedTuple, final
 
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import NoPlacement, RemovalSimulation
-from agent.core.disruption_blockers.blocking_rules import (
-    BlockerKind,
-    DisruptionBlocker,
-    find_first_blocker,
-)
+from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
+from agent.core.disruption_blockers.blocking_rules import find_first_blocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.running_gangs import (
     as_group_blocker,

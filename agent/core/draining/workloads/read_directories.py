@@ -15,7 +15,7 @@ from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disposable_annotations import DataOwner
-from agent.core.state.local_volumes import needs_directory_of, read_directory_opt_out_command
+from agent.core.state.host_path_directories import needs_directory_of, read_directory_opt_out_command
 from agent.core.state.pod_owners import top_owner
 from agent.model import names
 from agent.model.kubernetes import Node, NodePool, Pod

@@ -1,0 +1,197 @@
+"""The rules that block a node's disruption because a pod must not be evicted, as under a PodDisruptionBudget (PDB).
+
+Each ``blocked_by_…`` function returns a blocker, or None if it does not block the node. ``blocking_rules.RULES`` says
+to which reasons for disruption it applies.
+
+In a *hand-over*, Joinery starts a pod's replacement before it evicts the pod.
+"""
+
+from datetime import datetime, timedelta
+from typing import Final
+
+from msgspec.structs import replace
+
+from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker, format_time
+from agent.core.disruption_blockers.candidates import Candidate, all_pods_of
+from agent.core.disruption_blockers.recently_moved_pods import movable_again_at
+from agent.core.disruption_blockers.unmovable_pods import first_bare_pod
+from agent.core.draining import single_replica_hand_over
+from agent.core.draining.delay_warnings import describe_unfinished_work, endless_work_advice
+from agent.core.draining.eviction_order import STUCK_AFTER, must_stop_before_termination
+from agent.core.draining.workloads.downtime_causes import DowntimeCause, find_pdb_cause
+from agent.core.scheduling.do_not_disrupt import find_pod_protection
+from agent.core.scheduling.gangs import gang_name
+from agent.core.scheduling.pod_classification import (
+    is_active,
+    is_reschedulable,
+    pdbs_blocking_eviction,
+    protected_until,
+)
+from agent.core.state import backoffs
+from agent.core.state.cluster import ClusterState
+from agent.model import names
+from agent.model.kubernetes import Pod
+from agent.model.names import PodKey
+
+_PENDING_COUNTS_AS_RUNNING_FOR: Final = timedelta(minutes=10)
+"""A Pending pod younger than this will probably be running, and so be protected by its PDB, when the drain begins."""
+
+
+def blocked_by_bare_pod(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
+    """Block a node with a pod that no controller would create again."""
+    bare_pods = (pod for pod in candidate.pods if not pod.owner_kind)
+    # A pod that is being handed over to separate replicas has no controller either, but its replacement is on the way.
+    pod = first_bare_pod(pod for pod in bare_pods if single_replica_hand_over.separation_wait(cluster, pod) is None)
+    if pod is None:
+        return None
+    message = f"pod {pod.key} has no controller, so nothing would bring it back"
+    return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.NO_CONTROLLER, cause=DowntimeCause.NO_CONTROLLER)
+
+
+def blocked_by_protected_pod(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
+    """Block a node whose pod has do-not-disrupt or the like, unless ``blocked_by_unrepeatable_work`` reports it."""
+    now = cluster.snapshot.now
+    for pod in all_pods_of(cluster, candidate):
+        protection_end = protected_until(pod, now)
+        if protection_end is None or pod in candidate.must_finish_pods:
+            continue
+        annotation = find_pod_protection(pod) or names.DO_NOT_DISRUPT
+        message = f'pod {pod.key} is annotated {annotation}: "{pod.meta.annotations.get(annotation)}"'
+        is_permanent = protection_end == datetime.max.replace(tzinfo=now.tzinfo)
+        if is_permanent:
+            return DisruptionBlocker(
+                f"Pod {pod.key}", message, BlockerKind.PROTECTED_POD, cause=DowntimeCause.DO_NOT_DISRUPT
+            )
+        message += f", which protects it until {format_time(protection_end, now)}"
+        return DisruptionBlocker(
+            f"Pod {pod.key}", message, BlockerKind.PROTECTED_POD, protection_end, DowntimeCause.DO_NOT_DISRUPT
+        )
+    return None
+
+
+def blocked_by_pdb(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
+    """Block a node if a PDB would reject a pod's eviction, unless ``blocked_by_unrepeatable_work`` reports it."""
+    if not cluster.pdbs_by_namespace:
+        return None
+    for pod in all_pods_of(cluster, candidate):
+        blocker = pdb_blocker_of(cluster, candidate, pod)
+        if blocker is not None and is_reschedulable(pod) and pod not in candidate.must_finish_pods:
+            return replace(blocker, cause=find_pdb_cause(cluster, pod))
+    return None
+
+
+def pdb_blocker_of(cluster: ClusterState, candidate: Candidate, pod: Pod) -> DisruptionBlocker | None:
+    """Return a blocker if a PDB would reject this pod's eviction, else None."""
+    if not is_active(pod):
+        return None
+    created_at = pod.meta.created_at
+    is_pending = pod.phase == "Pending"
+    if is_pending and created_at is not None and cluster.snapshot.now - created_at < _PENDING_COUNTS_AS_RUNNING_FOR:
+        pod = replace(pod, phase="Running")
+    pdbs = pdbs_blocking_eviction(cluster, pod)
+    if not pdbs:
+        return None
+
+    pdb_name = f"PodDisruptionBudget {pdbs[0].key}"
+    if len(pdbs) > 1:
+        all_names = ", ".join(sorted(pdb.meta.name for pdb in pdbs))
+        message = f"pod {pod.key} has several PodDisruptionBudgets ({all_names}), so it cannot be evicted"
+    else:
+        message = f"{pdb_name} does not allow pod {pod.key} to be evicted"
+    failed_switchover = backoffs.find_active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name)
+    if failed_switchover is None:
+        return DisruptionBlocker(pdb_name, message, BlockerKind.PDB)
+    return DisruptionBlocker(
+        pdb_name, f"{message}; {failed_switchover.reason}", BlockerKind.PDB, failed_switchover.until
+    )
+
+
+def blocked_by_protected_pod_or_pdb(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
+    """Return a blocker if an annotation or a PDB protects a pod that would be evicted, else None."""
+    return blocked_by_protected_pod(cluster, candidate) or blocked_by_pdb(cluster, candidate)
+
+
+def blocked_by_unrepeatable_work(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
+    """Block a node with pods that have to finish, because nothing would run them again."""
+    if not candidate.must_finish_pods:
+        return None
+    advice = endless_work_advice(candidate.must_finish_pods, cluster.snapshot.now)
+    message = (
+        f"it {describe_unfinished_work(candidate.must_finish_pods)}: an eviction would end that work for good{advice}"
+    )
+    return DisruptionBlocker(
+        f"Pod {candidate.must_finish_pods[0].key}", message, BlockerKind.WORK, cause=DowntimeCause.RUNS_ONCE
+    )
+
+
+def blocked_by_long_job(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
+    """Block a node with a Job's pod that has run for long, and would have to start over."""
+    if not candidate.long_job_pods:
+        return None
+    advice = endless_work_advice(candidate.long_job_pods, cluster.snapshot.now)
+    message = f"it {describe_unfinished_work(candidate.long_job_pods)}: an eviction would throw its work away{advice}"
+    return DisruptionBlocker(
+        f"Pod {candidate.long_job_pods[0].key}", message, BlockerKind.WORK, cause=DowntimeCause.RETRIED
+    )
+
+
+def blocked_by_gang(_cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
+    """Block a node that runs part of a gang (pods that start together). An eviction would restart the whole gang."""
+    if not candidate.gangs:
+        return None
+    # Without a terminationGracePeriod, the drain waits for the pods that have to finish, and so restarts nothing.
+    never_evicted = candidate.must_finish_pods if candidate.claim.termination_grace_seconds is None else ()
+    for pod in candidate.pods:
+        gang = gang_name(pod)
+        gang_nodes = candidate.gangs.get(gang)
+        if gang_nodes and pod not in never_evicted:
+            message = (
+                f"pod {pod.key} belongs to gang {gang}, which runs on {len(gang_nodes)} nodes; "
+                "moving it would restart all of the gang"
+            )
+            return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.GANG, cause=DowntimeCause.GANG)
+    return None
+
+
+def blocked_by_terminating_pods(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
+    """Block a node with a pod that is still terminating.
+
+    The pod may be finishing its work, which a drain's deadline would cut short. Besides, its capacity is soon free.
+    """
+    for pod in cluster.pods_by_node.get(candidate.node.name, ()):
+        if (
+            pod.meta.deleted_at is not None
+            and not pod.is_tied_to_node
+            and must_stop_before_termination(pod, cluster.snapshot.now)
+        ):
+            until = pod.meta.deleted_at + STUCK_AFTER
+            return DisruptionBlocker(
+                f"Pod {pod.key}", f"pod {pod.key} is still ending", BlockerKind.TERMINATING_POD, until
+            )
+    return None
+
+
+def blocked_by_recent_move(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
+    """Block a node with a pod that has just been moved, or whose workload's last move did not go as planned."""
+    snapshot = cluster.snapshot
+    if not (backoffs.stored_in(snapshot) or snapshot.configmap.stored.recent_moves):
+        return None  # saves looking at each pod
+    recently_moved: list[tuple[datetime, PodKey]] = []
+    for pod in candidate.pods:
+        if backoff := backoffs.find_active(snapshot, backoffs.BackoffKind.MOVE, pod.owner_uid):
+            return DisruptionBlocker(f"Pod {pod.key}", backoff.reason.message, BlockerKind.BACKOFF, backoff.until)
+        if backoff := backoffs.find_active(snapshot, backoffs.BackoffKind.OUT_OF_MEMORY, pod.owner_uid):
+            message = f"{backoff.reason.message}, and rests until {format_time(backoff.until, snapshot.now)}"
+            return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.RECENT_MOVE, backoff.until)
+        if movable_at := movable_again_at(cluster, pod):
+            recently_moved.append((movable_at, pod.key))
+    if not recently_moved:
+        return None
+
+    until, pod_key = max(recently_moved)
+    # The message speaks of the workload, because the pod may also be a replica that was added during the move.
+    message = (
+        f"pod {pod_key} stays until {format_time(until, snapshot.now)} (moveAgainAfterSeconds), "
+        "because its workload has just moved"
+    )
+    return DisruptionBlocker(f"Pod {pod_key}", message, BlockerKind.RECENT_MOVE, until)

@@ -1,0 +1,57 @@
+"""Decides whether to try a *switchover*: cordoning a node so that an operator lifts its PodDisruptionBudget (PDB).
+
+A database operator then moves its primary away, and Longhorn its replicas.
+``disruption.cordon_for_database_operators`` requests the cordon.
+"""
+
+from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
+from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.draining.workloads import longhorn_replicas
+from agent.core.scheduling.pod_classification import (
+    pdbs_blocking_eviction,
+    pods_selected_by_pdb,
+)
+from agent.core.state import backoffs
+from agent.core.state.cluster import ClusterState
+from agent.core.state.node_disruptions import policy_of
+from agent.model.reasons import ReasonCode
+
+
+def should_try_switchover(
+    cluster: ClusterState, candidate: Candidate, blocker: DisruptionBlocker, reason: ReasonCode
+) -> bool:
+    """Return whether the blocker is a PDB for which a switchover should be tried now."""
+    if longhorn_replicas.has_unlocated_volume(cluster, candidate.node.name):
+        return False  # Joinery cannot read Longhorn's replicas, and no cordon changes that
+    is_node_pod_pdb = blocker.kind is BlockerKind.NODE_POD_PDB
+
+    failed_switchover = backoffs.find_active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name)
+    if failed_switchover is not None:
+        # Try again only if the node has drifted or expired since. A failed attempt for consolidation must not delay an
+        # update of the node.
+        get_due_time = policy_of(reason).grace_period_start
+        due_at = get_due_time(candidate.claim) if get_due_time is not None else None
+        has_become_due_since = due_at is not None and failed_switchover.ended_at < due_at <= cluster.snapshot.now
+        return is_node_pod_pdb and has_become_due_since
+
+    if is_node_pod_pdb:
+        return True
+    # Joinery does not make a database switch its primary merely to save money.
+    if blocker.kind is not BlockerKind.PDB or policy_of(reason).is_consolidation:
+        return False
+    return not has_pdb_with_unready_pods(cluster, candidate)
+
+
+def has_pdb_with_unready_pods(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether a PDB that blocks one of the node's pods has unready pods, and so may clear by itself."""
+    for pod in candidate.pods:
+        for pdb in pdbs_blocking_eviction(cluster, pod):
+            if cluster.once(_has_unready_pod, pdb.key):
+                return True
+    return False
+
+
+def _has_unready_pod(cluster: ClusterState, pdb_key: str) -> bool:
+    """Return whether the PDB selects a pod that is starting, terminating or failing."""
+    unfinished_pods = (pod for pod in pods_selected_by_pdb(cluster, pdb_key) if not pod.is_finished)
+    return any(not pod.ready or pod.meta.deleted_at is not None for pod in unfinished_pods)

@@ -1,0 +1,96 @@
+"""Records how many Ready pods each controller had before Joinery evicted some of them.
+
+Evicting a controller's pods is called a *move*. The move is complete once that many pods are Ready again. The records
+are stored in ``StoredState.replicas_before_drain``, and ``workload_replicas`` compares the current pods with them.
+"""
+
+from collections.abc import Iterator, Mapping
+from datetime import datetime
+
+from agent.core.draining.eviction_order import deletion_requested_at
+from agent.core.draining.workloads.workload_replicas import Period, is_move_complete, replicas_of
+from agent.core.scheduling.pod_classification import (
+    is_active,
+    needs_replacement_capacity,
+    standbys_beside_primary,
+)
+from agent.core.state.cluster import ClusterState
+from agent.core.state.node_disruptions import parse_time_annotation
+from agent.model import names
+from agent.model.kubernetes import Pod
+from agent.model.plan import ReplicasBeforeDrain
+
+
+def pods_being_moved(cluster: ClusterState) -> Iterator[tuple[Pod, datetime]]:
+    """Yield the pods that Joinery is moving off their nodes, each with the time at which that began."""
+    for disruption, node in cluster.disruptions():
+        if disruption.drain_started_at is not None:
+            for pod in cluster.pods_to_drain(node.name):
+                yield pod, disruption.drain_started_at
+
+    # Before a drain, Joinery may cordon a node so that a database operator moves its primary away. The standbys on that
+    # node are evicted for that.
+    now = cluster.snapshot.now
+    for node in cluster.snapshot.nodes:
+        for pod in standbys_beside_primary(cluster, node):
+            cordoned_at = parse_time_annotation(node.meta, names.CORDONED_AT) or now
+            yield pod, min(now, cordoned_at)
+
+
+def ready_counts_before_moves(cluster: ClusterState, moves: Mapping[str, Period]) -> dict[str, ReplicasBeforeDrain]:
+    """Return what each move has to restore, by controller UID: the next ``StoredState.replicas_before_drain``.
+
+    A record is reset only when enough pods are Ready again. So a workload whose replacement pods are never created,
+    because of a full quota or a dead operator, does not seem to have been scaled down.
+    """
+    previous_records = cluster.snapshot.configmap.stored.replicas_before_drain
+    leaving_by_owner = _leaving_ready_pods(cluster)
+    records: dict[str, ReplicasBeforeDrain] = {}
+    for owner_uid, (_start, end) in moves.items():
+        replicas = replicas_of(cluster, owner_uid)
+        previous = previous_records.get(owner_uid)
+        if leaving := leaving_by_owner.get(owner_uid):
+            records[owner_uid] = _record_during_drain(cluster, leaving, replicas.ready_by_owner[owner_uid], previous)
+        elif end <= cluster.snapshot.now and not replicas.lacks_replacement:
+            records[owner_uid] = ReplicasBeforeDrain()  # the move is complete
+        elif previous is not None:
+            records[owner_uid] = previous
+    return records
+
+
+def _record_during_drain(
+    cluster: ClusterState, leaving: list[Pod], ready_now: int, previous: ReplicasBeforeDrain | None
+) -> ReplicasBeforeDrain:
+    """Return the record for a controller that still has the Ready pods ``leaving`` on nodes that are being drained."""
+    if previous is not None and not is_move_complete(previous):
+        ready_count = max(ready_now, previous.replicas)  # it may have been scaled up during a long drain
+    else:
+        # The daemon may have crashed just after an eviction, before it stored the record.
+        already_evicted = sum(not is_active(pod) for pod in leaving)
+        ready_count = ready_now + already_evicted
+
+    # A single replica can be rolled back to its old node if its replacement fails. That does not apply to a pod for
+    # which Joinery provides no capacity, such as an expendable one, whose replacement may never run.
+    pod = leaving[0]
+    can_roll_back = ready_count == 1 and needs_replacement_capacity(cluster, pod) and not pod.gang
+    old_node = (pod.node_name or "") if can_roll_back else ""
+    return ReplicasBeforeDrain(ready_count, old_node, is_operator=pod.owner_kind not in {"ReplicaSet", "StatefulSet"})
+
+
+def _leaving_ready_pods(cluster: ClusterState) -> dict[str, list[Pod]]:
+    """Return the Ready, long-running ``pods_being_moved`` by controller UID, except those deleted before their move."""
+    pods_by_owner: dict[str, list[Pod]] = {}
+    for pod, move_start in pods_being_moved(cluster):
+        was_active_at_start = is_active(pod) or deletion_requested_at(pod, cluster.snapshot.now) >= move_start
+        if pod.ready and was_active_at_start and pod.restart_policy == "Always" and not pod.is_tied_to_node:
+            pods_by_owner.setdefault(pod.owner_uid, []).append(pod)
+    return pods_by_owner
+
+
+def single_replicas_by_old_node(cluster: ClusterState) -> dict[str, list[str]]:
+    """Map each drained node's name to the single replicas that have left it, as the UIDs of their controllers."""
+    owners_by_node: dict[str, list[str]] = {}
+    for owner_uid, record in cluster.snapshot.configmap.stored.replicas_before_drain.items():
+        if record.node:  # recorded only if the evicted pod was its controller's only Ready one
+            owners_by_node.setdefault(record.node, []).append(owner_uid)
+    return owners_by_node

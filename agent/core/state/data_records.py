@@ -1,0 +1,52 @@
+"""Defines the *records* in the NodeClaim annotation joinery.sh/data, which name the data on the node's disks.
+
+Some data shows only through the pod that uses it. Its record blocks the node's removal after that pod is gone.
+
+A record is one of these strings. They are stored, so do not change their format:
+
+    folder:NAMESPACE/KIND/NAME:PATH    a workload's hostPath directory; NAME, or KIND and NAME, may be missing
+    claim:NAMESPACE/NAME               the hostPath PersistentVolume of this PersistentVolumeClaim (PVC)
+    volume:NAME                        a retained PersistentVolume that has lost its PVC
+    copies:DRIVER                      replicas that this CSI driver may keep on the node
+    forgotten                          whatever is on an adopted instance
+"""
+
+from datetime import datetime
+from typing import Final
+
+import msgspec
+
+from agent.core.state.disposable_annotations import DataOwner
+from agent.model import names
+from agent.model.kubernetes import NodeClaim
+from agent.model.times import parse_time
+
+ADOPTED_INSTANCE_RECORD: Final = "forgotten"
+"""The record for an adopted instance. A cluster that was restored from a backup does not know its volumes."""
+
+
+def recorded_data(claim: NodeClaim) -> dict[str, datetime | None]:
+    """Return the NodeClaim's records, each with the time since which no pod uses the data, or None if one does."""
+    annotation = claim.meta.annotations.get(names.OBSERVED_DATA)
+    if not annotation:
+        return {}
+    try:
+        records = msgspec.json.decode(annotation, type=dict[str, str | None])
+    except msgspec.DecodeError:
+        # There was data, and nobody has said that it may be lost. ``_describe_record`` takes any unknown kind for data.
+        return {"unreadable": None}
+    return {record: parse_time(unused_since or "") for record, unused_since in records.items()}
+
+
+def directory_record(owner: DataOwner, directory: str) -> str:
+    return f"folder:{owner.namespace}/{owner.kind}/{owner.name}:{directory}"
+
+
+def parse_directory_record(record: str) -> tuple[DataOwner, str]:
+    """Return the workload and the path in a ``folder:`` record. For any other record, the path is empty."""
+    record_kind, _, subject = record.partition(":")
+    owner_text, _, path = subject.partition(":")
+    namespace, _, kind_and_name = owner_text.partition("/")
+    owner_kind, _, name_and_rest = kind_and_name.partition("/")
+    name = name_and_rest.partition("/")[0]
+    return DataOwner(namespace, owner_kind, name), path if record_kind == "folder" else ""
