@@ -8,40 +8,36 @@ have a placement. The scheduler knows nothing of gangs, so this module calls it 
 2. Otherwise gangs are left out until the remaining ones are complete.
 3. The gangs that were left out are retried one by one. If only the launch rate delays a gang, it gets its nodes over
    several cycles.
-4. A gang that has some nodes and cannot get the others backs off. ``disruption.methods.partial_gangs`` then removes
-   those nodes.
+4. A gang that has some nodes and cannot get the others backs off, and loses those nodes (``gang_backoffs``).
 
 A gang is *contested* if it is incomplete only because capacity is scarce, so that it might fit without other gangs.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime
 from typing import Final
 
 import msgspec
 
-from agent.core.draining.drain_steps import waits_only_for_work
+from agent.core.provisioning.gang_backoffs import (
+    PoolReasons,
+    must_release_nodes,
+    next_backoff,
+    next_decision_time,
+    why_blocked,
+)
 from agent.core.provisioning.limits import LAUNCH_RATE_WINDOW
 from agent.core.provisioning.pod_priority import LIMIT_REASON_CODES, schedule_by_priority
 from agent.core.provisioning.scheduler import schedule
-from agent.core.scheduling.gangs import (
-    GANG_INCOMPLETE,
-    Gang,
-    gang_deadline,
-    gang_timeout,
-    pending_gangs,
-)
+from agent.core.scheduling.gangs import GANG_INCOMPLETE, Gang, pending_gangs
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
-from agent.core.scheduling.pod_classification import PREEMPTION_TIMEOUT, is_expendable
 from agent.core.scheduling.preference_relaxation import node_constraints_key
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.verification.gangs import check_gangs_can_start
-from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
-from agent.model.plan import Backoff, Snapshot
-from agent.model.reasons import Reason, SchedulingFailure, format_duration, pluralize
+from agent.model.plan import Backoff
+from agent.model.reasons import Reason, SchedulingFailure, pluralize
 from agent.model.resources import Resources
 
 _MAX_ESTIMATES: Final = 2
@@ -51,17 +47,8 @@ _MAX_RETRIES: Final = 8
 _MANY_PLACEMENTS: Final = 1_000
 """With more placed pods than this, a retry is slow, so a decision makes at most one."""
 _UNLIMITED_LAUNCH_RATE: Final = 1 << 30
-_TOO_FEW_PODS: Final = "GangTooSmall"
 _CONTESTED_CODES: Final = LIMIT_REASON_CODES | {"InsufficientCapacity"}
 """Reason codes which mean that a gang might fit if other gangs did not take the capacity."""
-_TEMPORARY_CODES: Final = frozenset({"BackOff", "LaunchRate", "ProtectedMode", _TOO_FEW_PODS})
-"""Reason codes that usually end soon, so that a gang keeps the nodes that it has."""
-
-_Reasons = tuple[tuple[str, Reason], ...]
-"""Pairs of NodePool name and reason, as in a ``SchedulingFailure``.
-
-The name is "" if the reason is not about a pool.
-"""
 
 
 def schedule_gangs(cluster: ClusterState, inputs: SchedulingInput) -> tuple[SchedulingResult, Backoffs]:
@@ -76,9 +63,9 @@ def schedule_gangs(cluster: ClusterState, inputs: SchedulingInput) -> tuple[Sche
     if not gangs:
         return schedule_by_priority(inputs), {}
 
-    blocked: dict[Gang, _Reasons] = {}
+    blocked: dict[Gang, PoolReasons] = {}
     for gang in gangs:
-        if (reason := _why_blocked(cluster.snapshot, gang)) is not None:
+        if (reason := why_blocked(cluster.snapshot, gang)) is not None:
             blocked[gang] = (("", reason),)
     schedulable_gangs = [gang for gang in gangs if gang not in blocked]
     result, incomplete = _schedule_whole_gangs(_without_gangs(inputs, blocked), schedulable_gangs)
@@ -90,47 +77,16 @@ def schedule_gangs(cluster: ClusterState, inputs: SchedulingInput) -> tuple[Sche
     # While nothing may be launched, it is not known whether a gang could be completed.
     if inputs.may_launch:
         for gang, reasons in incomplete.items():
-            if _must_release_nodes(cluster, gang, reasons):
-                new_backoffs[gang.name] = _next_backoff(cluster, gang, reasons)
+            if must_release_nodes(cluster, gang, reasons):
+                new_backoffs[gang.name] = next_backoff(cluster, gang, reasons)
 
-    next_at = _next_decision_time(cluster, result, gangs, incomplete, new_backoffs)
+    next_at = next_decision_time(cluster, result, gangs, incomplete, new_backoffs)
     return msgspec.structs.replace(result, next_at=next_at), backoffs.by_stored_key(BackoffKind.GANG, new_backoffs)
-
-
-def _next_decision_time(
-    cluster: ClusterState,
-    result: SchedulingResult,
-    gangs: Iterable[Gang],
-    incomplete_gangs: Iterable[Gang],
-    new_backoffs: Mapping[str, Backoff],
-) -> datetime | None:
-    """Return the next time at which a back-off, a deadline or the launch rate changes the outcome, or None."""
-    snapshot = cluster.snapshot
-    times = [result.next_at]
-    for gang in gangs:
-        backoff = new_backoffs.get(gang.name) or backoffs.find_active(snapshot, BackoffKind.GANG, gang.name)
-        if backoff is not None:
-            times.append(backoff.until)
-        times.append(gang_deadline(snapshot, gang))
-    times += [_preemption_deadline(cluster, gang) for gang in incomplete_gangs]
-    return min((time for time in times if time is not None and time > snapshot.now), default=None)
-
-
-def _why_blocked(snapshot: Snapshot, gang: Gang) -> Reason | None:
-    """Return why the gang must not be scheduled in this cycle, or None if it may be."""
-    if (backoff := backoffs.find_active(snapshot, BackoffKind.GANG, gang.name)) is not None:
-        return backoff.reason
-    if len(gang.pods) < gang.needed:
-        return Reason(_TOO_FEW_PODS, f"only {len(gang.pods)} of the {gang.needed} pods that must start together exist")
-    if _is_overdue(snapshot, gang) and not all(claim.is_true("Initialized") for claim in gang.claims):
-        timeout = format_duration(gang_timeout(snapshot).total_seconds())
-        return Reason("RegistrationTimeout", f"no further node became ready in {timeout}")
-    return None
 
 
 def _schedule_whole_gangs(
     inputs: SchedulingInput, gangs: Sequence[Gang]
-) -> tuple[SchedulingResult, dict[Gang, _Reasons]]:
+) -> tuple[SchedulingResult, dict[Gang, PoolReasons]]:
     """Schedule the pods so that each gang gets nodes for all its pods or for none.
 
     The exception is a gang that launchesPerMinute spreads over several cycles. Returns the result, and the reasons
@@ -142,7 +98,7 @@ def _schedule_whole_gangs(
 
     result = first_result
     remaining_gangs = list(gangs)
-    left_out: dict[Gang, _Reasons] = {}
+    left_out: dict[Gang, PoolReasons] = {}
     estimates_left = _MAX_ESTIMATES
     # The loop ends because, once the estimates are used up, each round leaves out at least one more gang.
     while incomplete := _find_incomplete_gangs(remaining_gangs, result):
@@ -160,8 +116,8 @@ def _schedule_whole_gangs(
 
 
 def _find_overtaking_gangs(
-    gangs: Iterable[Gang], incomplete: Mapping[Gang, _Reasons], result: SchedulingResult
-) -> dict[Gang, _Reasons]:
+    gangs: Iterable[Gang], incomplete: Mapping[Gang, PoolReasons], result: SchedulingResult
+) -> dict[Gang, PoolReasons]:
     """Return the gangs without nodes that would take capacity from a contested gang that has some of its nodes.
 
     They must wait, and each is returned with the reason.
@@ -188,7 +144,7 @@ def _find_overtaking_gangs(
     return {gang: reasons for gang in gangs if not gang.claims and gang.count_placed(competing_pods) > 0}
 
 
-def _estimate_fitting_gangs(incomplete: Mapping[Gang, _Reasons], result: SchedulingResult) -> set[Gang]:
+def _estimate_fitting_gangs(incomplete: Mapping[Gang, PoolReasons], result: SchedulingResult) -> set[Gang]:
     """Estimate which incomplete gangs would fit if the other incomplete gangs were left out.
 
     The capacity that ``result`` gave to all incomplete gangs is handed out again, one whole gang at a time, in order
@@ -223,8 +179,8 @@ def _estimate_fitting_gangs(incomplete: Mapping[Gang, _Reasons], result: Schedul
 
 
 def _retry_one_by_one(
-    inputs: SchedulingInput, result: SchedulingResult, left_out: Mapping[Gang, _Reasons]
-) -> tuple[SchedulingResult, dict[Gang, _Reasons]]:
+    inputs: SchedulingInput, result: SchedulingResult, left_out: Mapping[Gang, PoolReasons]
+) -> tuple[SchedulingResult, dict[Gang, PoolReasons]]:
     """Try to add each contested gang in ``left_out`` to ``result``. Return the new result and the incomplete gangs.
 
     Two limits only delay launches: launchesPerMinute, and protected mode, in which a pool whose nodes have failed to
@@ -232,8 +188,8 @@ def _retry_one_by_one(
     allow now, and later gangs wait until it is complete.
     """
     left_out = dict(left_out)
-    delayed: dict[Gang, _Reasons] = {}  # added, but still incomplete because of those two limits
-    failures_by_shape: dict[object, _Reasons] = {}
+    delayed: dict[Gang, PoolReasons] = {}  # added, but still incomplete because of those two limits
+    failures_by_shape: dict[object, PoolReasons] = {}
     retries_left = _retry_budget(inputs, result)
     unlimited_settings = msgspec.structs.replace(inputs.settings, launches_per_minute=_UNLIMITED_LAUNCH_RATE)
     recent_launch_count = sum(inputs.now - launched_at < LAUNCH_RATE_WINDOW for launched_at in inputs.launch_times)
@@ -244,9 +200,8 @@ def _retry_one_by_one(
         if shape in failures_by_shape:
             left_out[gang] = failures_by_shape[shape]
             continue
-        if not retries_left:
-            break
-        if delayed and len(result.launches) >= allowed_launch_count:
+        must_wait_for_delayed_gang = bool(delayed) and len(result.launches) >= allowed_launch_count
+        if not retries_left or must_wait_for_delayed_gang:
             break
         retries_left -= 1
 
@@ -289,11 +244,11 @@ def _input_for_retry(inputs: SchedulingInput, left_out: Iterable[Gang]) -> Sched
     return msgspec.structs.replace(_without_gangs(inputs, left_out), restricts_fallbacks=True)
 
 
-def _is_contested(reasons: _Reasons) -> bool:
+def _is_contested(reasons: PoolReasons) -> bool:
     return any(reason.code in _CONTESTED_CODES for _, reason in reasons)
 
 
-def _contested_gangs_by_rank(incomplete: Mapping[Gang, _Reasons]) -> list[Gang]:
+def _contested_gangs_by_rank(incomplete: Mapping[Gang, PoolReasons]) -> list[Gang]:
     contested_gangs = (gang for gang, reasons in incomplete.items() if _is_contested(reasons))
     return sorted(contested_gangs, key=_gang_rank)
 
@@ -314,15 +269,15 @@ def _gang_shape(gang: Gang) -> object:
     return identity, gang.needed, pod_shapes
 
 
-def _find_incomplete_gangs(gangs: Iterable[Gang], result: SchedulingResult) -> dict[Gang, _Reasons]:
+def _find_incomplete_gangs(gangs: Iterable[Gang], result: SchedulingResult) -> dict[Gang, PoolReasons]:
     """Return the gangs that are incomplete in ``result``, each with the reasons of its first unschedulable pod."""
     reasons_by_pod = {failure.pod: failure.reasons for failure in result.failures}
-    incomplete: dict[Gang, _Reasons] = {}
+    incomplete: dict[Gang, PoolReasons] = {}
     for gang in gangs:
         unschedulable_keys = [key for key in gang.pods if key in reasons_by_pod]
         fitting_count = len(gang.pods) - len(unschedulable_keys)
         if fitting_count < gang.needed:
-            # There is such a pod, because ``_why_blocked`` has taken out the gangs with fewer pods than they need.
+            # There is such a pod, because ``why_blocked`` has taken out the gangs with fewer pods than they need.
             reasons = reasons_by_pod[unschedulable_keys[0]]
             incomplete[gang] = tuple(
                 (pool, _with_fitting_count(reason, fitting_count, gang)) for pool, reason in reasons
@@ -341,7 +296,7 @@ def _with_fitting_count(reason: Reason, fitting_count: int, gang: Gang) -> Reaso
     return Reason(reason.code, f"{prefix} {message}", brief=f"{prefix} {brief}", mismatch=reason.mismatch)
 
 
-def _with_gang_failures(result: SchedulingResult, incomplete: Mapping[Gang, _Reasons]) -> SchedulingResult:
+def _with_gang_failures(result: SchedulingResult, incomplete: Mapping[Gang, PoolReasons]) -> SchedulingResult:
     """Return the result with a ``SchedulingFailure`` for each unplaced pod of these gangs.
 
     Its reasons name the gang.
@@ -359,84 +314,7 @@ def _with_gang_failures(result: SchedulingResult, incomplete: Mapping[Gang, _Rea
 def _reason_for_whole_gang(reason: Reason, gang: Gang) -> Reason:
     """Reword the reason why one pod is unschedulable, so that it fits every pod of its gang."""
     if reason.code == GANG_INCOMPLETE:
-        return reason  # it comes from ``_next_backoff``, and names the gang already
+        return reason  # it comes from ``next_backoff``, and names the gang already
     prefix = f"waits with {pluralize(len(gang.pods) - 1, 'other')}" if len(gang.pods) > 1 else "waits"
     message = f"{prefix}: {reason}; gang {gang.name} starts as one"
     return Reason(reason.code, message, quoted=reason, mismatch=reason.mismatch)
-
-
-def _is_overdue(snapshot: Snapshot, gang: Gang) -> bool:
-    """Return whether the gang has nodes, and the deadline for its next node to become ready has passed."""
-    deadline = gang_deadline(snapshot, gang)
-    return deadline is not None and snapshot.now >= deadline
-
-
-def _must_release_nodes(cluster: ClusterState, gang: Gang, reasons: _Reasons) -> bool:
-    """Return whether an incomplete gang has nodes that it should not keep any longer. False if it backs off already."""
-    snapshot = cluster.snapshot
-    if not gang.claims or backoffs.find_active(snapshot, BackoffKind.GANG, gang.name) is not None:
-        return False
-
-    # A deleted NodeClaim counts against maxNodes and maxPricePerHour only until its instance has terminated.
-    will_free_capacity = any(
-        claim.meta.deleted_at is not None and not waits_only_for_work(cluster, claim) for claim in snapshot.claims
-    )
-    temporary_codes = _TEMPORARY_CODES
-    if will_free_capacity:
-        temporary_codes = _TEMPORARY_CODES | {"MaxNodes", "MaxPricePerHour"}
-
-    preemption_deadline = _preemption_deadline(cluster, gang)
-    may_still_preempt = preemption_deadline is not None and snapshot.now < preemption_deadline
-    may_complete_soon = may_still_preempt or any(reason.code in temporary_codes for _, reason in reasons)
-    return _is_overdue(snapshot, gang) or not may_complete_soon
-
-
-def _preemption_deadline(cluster: ClusterState, gang: Gang) -> datetime | None:
-    """Return until when the gang's scheduler may preempt the expendable pods on its nodes, or None if there are none.
-
-    The time counts from when all its nodes are ready, because a scheduler need not preempt for a gang that could not
-    start.
-    """
-    if _find_expendable_pod(cluster, gang) is None:
-        return None
-    ready_times = []
-    for claim in gang.claims:
-        ready_at = claim.changed_at("Initialized") if claim.is_true("Initialized") else None
-        ready_times.append(ready_at or cluster.snapshot.now)
-    return max(ready_times) + PREEMPTION_TIMEOUT
-
-
-def _find_expendable_pod(cluster: ClusterState, gang: Gang) -> Pod | None:
-    """Return a pod below expendablePodsPriorityCutoff that uses a node which was launched for the gang, or None."""
-    for claim in gang.claims:
-        node = cluster.node_of(claim)
-        if node is None:
-            continue
-        for pod in cluster.pods_by_node.get(node.name, ()):
-            if is_expendable(cluster.snapshot, pod) and not pod.is_tied_to_node and not pod.is_finished:
-                return pod
-    return None
-
-
-def _next_backoff(cluster: ClusterState, gang: Gang, reasons: _Reasons) -> Backoff:
-    """Return the next back-off for a gang that got only some of its nodes."""
-    previous = backoffs.find_last(cluster.snapshot, BackoffKind.GANG, gang.name)
-    retry_at = backoffs.end_after_failure(cluster.snapshot.now, BackoffKind.GANG, previous)
-
-    # Pools that the gang has no node from rarely explain anything.
-    own_pools = {claim.pool for claim in gang.claims}
-    relevant_reasons = [reason for pool, reason in reasons if pool in own_pools]
-    if not relevant_reasons:
-        relevant_reasons = [reason for _, reason in reasons]
-    causes = [reason.brief or reason.message for reason in relevant_reasons]
-    if (pod := _find_expendable_pod(cluster, gang)) is not None:
-        causes.append(f"expendable pod {pod.key} took room there, which the gang's scheduler has not freed")
-
-    message = (
-        f"gang {gang.name} could not start on the nodes that it got ({'; '.join(causes)}). They are given back, and it "
-        f"is tried again at {retry_at:%H:%M} UTC, or at once after `joinery resume`"
-    )
-    first_pod_key = next(iter(gang.pods))
-    return backoffs.after_failure(
-        cluster, BackoffKind.GANG, previous, Reason(GANG_INCOMPLETE, message), pod=first_pod_key
-    )

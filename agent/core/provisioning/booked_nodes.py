@@ -14,11 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
-from agent.core.provisioning.provisioning_requests import (
-    active_requests,
-    booked_for,
-    find_ready_node_names,
-)
+from agent.core.provisioning.provisioning_requests import active_requests, booked_for, find_ready_node_names
 from agent.core.scheduling.gangs import gang_name
 from agent.core.scheduling.pod_classification import find_pending_pods
 from agent.core.state.cluster import ClusterState, object_ref
@@ -51,7 +47,6 @@ def plan_uncordons(cluster: ClusterState, placements: Sequence[Placement]) -> tu
     fully_placed_requests = {
         key for key, active in active_by_key.items() if placed_keys.issuperset(active.unbound_keys)
     }
-    # A rival is a pending pod that does not belong to the request, and could take an uncordoned node.
     requests_with_rivals = {key for key in active_by_key if _has_rivals(key, pending_pods.values())}
 
     due_nodes_by_request: dict[str, list[BookedNode]] = defaultdict(list)
@@ -63,14 +58,14 @@ def plan_uncordons(cluster: ClusterState, placements: Sequence[Placement]) -> tu
 
         # A node is due at once if its request has ended, or if it is uncordoned but its NodeClaim is still booked.
         if request_key in active_by_key and node.unschedulable:
-            if not active_by_key[request_key].request.is_true("Provisioned") or node.name not in ready_names:
-                continue
+            is_ready_for_pods = active_by_key[request_key].request.is_true("Provisioned") and node.name in ready_names
             is_unneeded = not planned_keys and request_key in fully_placed_requests
-            if not arrived_pods and not is_unneeded:
+            awaits_first_pod = not arrived_pods and not is_unneeded
+            if not is_ready_for_pods or awaits_first_pod:
                 continue
-            due_at = _wait_for_remaining_pods(arrived_pods, len(planned_keys)) or now
+            due_at = _remaining_pods_deadline(arrived_pods, len(planned_keys)) or now
             if request_key in requests_with_rivals:
-                due_at = max(due_at, _wait_for_scheduler_retry(arrived_pods, cordoned_count) or now)
+                due_at = max(due_at, _scheduler_retry_deadline(arrived_pods, cordoned_count) or now)
             if due_at > now:
                 wake_times.append(due_at)
                 continue
@@ -109,7 +104,7 @@ def _booked_nodes(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Node]]:
             yield claim, node
 
 
-def _wait_for_remaining_pods(arrived_pods: Sequence[Pod], planned_count: int) -> datetime | None:
+def _remaining_pods_deadline(arrived_pods: Sequence[Pod], planned_count: int) -> datetime | None:
     """Return until when a node waits for the rest of its ``planned_count`` pods, or None if it need not wait.
 
     A pod that kube-scheduler has not tried yet counts as missing, because that try would remove its nomination.
@@ -121,7 +116,7 @@ def _wait_for_remaining_pods(arrived_pods: Sequence[Pod], planned_count: int) ->
     return min(creation_times) + REMAINING_PODS_TIMEOUT if creation_times else None
 
 
-def _wait_for_scheduler_retry(arrived_pods: Iterable[Pod], cordoned_count: int) -> datetime | None:
+def _scheduler_retry_deadline(arrived_pods: Iterable[Pod], cordoned_count: int) -> datetime | None:
     """Return until when a node waits for kube-scheduler to retry its pods, or None if no retry is due.
 
     Each uncordoned node causes a retry, which would remove a new nomination. That retry is still to come if the pod's

@@ -339,25 +339,25 @@ def _advice_for_request(
     pool_requirement = _excluding_pool_requirement(class_offerings, pool, large_enough)
 
     maximum = _describe_max_free(offerings, remaining, resource_index, group)  # a text, such as "96" or "7.5Gi"
-    if maximum == "0" and (advice := _advice_for_missing_device(resource, pool_requirement)):
+    is_maximum_zero = maximum == "0"
+    if is_maximum_zero and (advice := _advice_for_missing_device(resource, pool_requirement)):
         return advice
-    if resource == MEMORY:
-        maximum += _reserved_memory_note(offerings, remaining, resource_index, amount)
-    has_none = maximum == "0"  # False if a note on reserved memory was added
+    note = _reserved_memory_note(offerings, remaining, resource_index, amount) if resource == MEMORY else ""
+    lacks_resource = is_maximum_zero and not note  # with a note, the types have memory, but all of it is reserved
 
     if pool_requirement is not None:
-        amount_text = "none" if has_none else f"at most {maximum}"
+        amount_text = "none" if lacks_resource else f"at most {maximum}{note}"
         return f"those with the NodePool's {pool_requirement} have {amount_text}: ask for less, or relax the NodePool"
-    if has_none and not class_offerings.max_free_capacity(class_offerings.usable_mask, resource_index):
+    if lacks_resource and not class_offerings.max_free_capacity(class_offerings.usable_mask, resource_index):
         return f"no instance type is known to have {resource}; if some have it, say so in a NodeOverlay (spec.capacity)"
-    if has_none:
+    if lacks_resource:
         return "none of these have any: remove it from the pod, or allow types that have some"
 
     if resource == EPHEMERAL_STORAGE:
         alternative = _advice_for_storage(offerings, pool, remaining, amount)
     else:
         alternative = "allow larger types"
-    return f"the most that these have is {maximum}: ask for less, or {alternative}"
+    return f"the most that these have is {maximum}{note}: ask for less, or {alternative}"
 
 
 def _advice_for_missing_device(resource: str, pool_requirement: str | None) -> str:

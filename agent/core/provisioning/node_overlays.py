@@ -119,8 +119,12 @@ class _Targets(msgspec.Struct, frozen=True):
 
     prices: tuple[_PriceKey, ...]
     resources: tuple[_ResourceKey, ...]
-    error: str = ""
-    """Set if the overlay changes a capacity for only some of the pools of a class. The other fields are then empty."""
+
+
+class _PartialClassError(msgspec.Struct, frozen=True):
+    """An overlay changes a capacity for only some of the pools of a class."""
+
+    message: str
 
 
 class _OverlayResolver(msgspec.Struct):
@@ -140,8 +144,8 @@ class _OverlayResolver(msgspec.Struct):
         if overlay.faults:
             return overlay
         targets = self._find_targets(overlay)
-        if targets.error:
-            return msgspec.structs.replace(overlay, faults=(targets.error,))
+        if isinstance(targets, _PartialClassError):
+            return msgspec.structs.replace(overlay, faults=(targets.message,))
         if conflict := self._describe_conflict(overlay, targets):
             return msgspec.structs.replace(overlay, faults=(conflict,), conflicts=True)
 
@@ -218,7 +222,7 @@ class _OverlayResolver(msgspec.Struct):
                 return _conflict_message(other, resource, type_name)
         return ""
 
-    def _find_targets(self, overlay: NodeOverlay) -> _Targets:
+    def _find_targets(self, overlay: NodeOverlay) -> _Targets | _PartialClassError:
         selector = Requirements.of(overlay.requirements)
         resource_names = [name for name, _ in overlay.capacity.items()]
         prices: list[_PriceKey] = []
@@ -236,7 +240,7 @@ class _OverlayResolver(msgspec.Struct):
                     continue
 
                 if resource_names and len(pools) < len(labels_by_pool):
-                    return _Targets((), (), error=_partial_class_message(class_name, pools, labels_by_pool))
+                    return _PartialClassError(_partial_class_message(class_name, pools, labels_by_pool))
                 resources += [(class_name, instance_type.name, name) for name in resource_names]
                 if overlay.has_price:
                     for offering in offerings:

@@ -317,43 +317,57 @@ def place_on_ready_nodes(
     inputs = _restricted_to_ready_nodes(cluster, inputs)
     pod_by_key = {pod.key: pod for pod in inputs.pods}
 
-    def add_pods(previous: SchedulingResult, new_keys: Iterable[PodKey]) -> SchedulingResult:
-        """Schedule more pods, and keep the placements of ``previous``."""
-        keys = [placement.pod for placement in previous.placements]
-        keys += new_keys
-        pods = tuple(pod_by_key[key] for key in keys)
-        return schedule(replace(inputs, pods=pods, decided=SchedulingResult(placements=previous.placements)))
-
     provisioned_keys: list[PodKey] = []
     for active in provisioned:
         provisioned_keys += active.unbound_keys
-    result = add_pods(SchedulingResult(), provisioned_keys)
-
-    failures: list[SchedulingFailure] = []
-    reason_by_shape: dict[object, Reason] = {}  # a request that equals one which did not fit is not tried
-    checks_left = _MAX_CAPACITY_CHECKS
-    for active in capacity_checks:
-        if active.request.is_true("Provisioned"):
-            continue
-        shape = _request_shape(active)
-        if shape not in reason_by_shape:
-            if not checks_left:
-                continue
-            checks_left -= 1
-            attempt = add_pods(result, active.unbound_keys)
-            fitting_count = len(attempt.placements) - len(result.placements)
-            if fitting_count == len(active.unbound_keys):
-                result = attempt
-                continue
-            reason_by_shape[shape] = _no_capacity_reason(active, fitting_count, attempt.failures)
-        reasons = (("", reason_by_shape[shape]),)  # "" in place of a pool's name
-        failures += [SchedulingFailure(pod.key, reasons) for pod in active.placeholders]
+    result = _schedule_more(inputs, pod_by_key, SchedulingResult(), provisioned_keys)
+    unprovisioned_checks = [active for active in capacity_checks if not active.request.is_true("Provisioned")]
+    result, failures = _run_capacity_checks(inputs, pod_by_key, result, unprovisioned_checks)
 
     decided_keys = {placement.pod for placement in result.placements} | {failure.pod for failure in failures}
     waiting_keys = []
     for active in capacity_checks:
         waiting_keys += [pod.key for pod in active.placeholders if pod.key not in decided_keys]
     return SchedulingResult(placements=result.placements, failures=tuple(failures), waiting=tuple(waiting_keys))
+
+
+def _run_capacity_checks(
+    inputs: SchedulingInput,
+    pod_by_key: Mapping[PodKey, Pod],
+    result: SchedulingResult,
+    requests: Iterable[ActiveRequest],
+) -> tuple[SchedulingResult, list[SchedulingFailure]]:
+    """Return ``result`` with each request added whose pods all fit, and failures for the placeholders of the others.
+
+    A request that is not tried because of ``_MAX_CAPACITY_CHECKS`` gets neither placements nor failures.
+    """
+    failures: list[SchedulingFailure] = []
+    reason_by_shape: dict[object, Reason] = {}  # a request that equals one which did not fit is not tried
+    checks_left = _MAX_CAPACITY_CHECKS
+    for active in requests:
+        shape = _request_shape(active)
+        if shape not in reason_by_shape and checks_left:
+            checks_left -= 1
+            attempt = _schedule_more(inputs, pod_by_key, result, active.unbound_keys)
+            fitting_count = len(attempt.placements) - len(result.placements)
+            if fitting_count == len(active.unbound_keys):
+                result = attempt
+            else:
+                reason_by_shape[shape] = _no_capacity_reason(active, fitting_count, attempt.failures)
+        if shape in reason_by_shape:
+            reasons = (("", reason_by_shape[shape]),)  # "" in place of a pool's name
+            failures += [SchedulingFailure(pod.key, reasons) for pod in active.placeholders]
+    return result, failures
+
+
+def _schedule_more(
+    inputs: SchedulingInput, pod_by_key: Mapping[PodKey, Pod], previous: SchedulingResult, new_keys: Iterable[PodKey]
+) -> SchedulingResult:
+    """Schedule the pods with these keys, and keep the placements of ``previous``."""
+    keys = [placement.pod for placement in previous.placements]
+    keys += new_keys
+    pods = tuple(pod_by_key[key] for key in keys)
+    return schedule(replace(inputs, pods=pods, decided=SchedulingResult(placements=previous.placements)))
 
 
 def _restricted_to_ready_nodes(cluster: ClusterState, inputs: SchedulingInput) -> SchedulingInput:

@@ -11,10 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from agent.core.provisioning.bin_packing.lower_bound import price_lower_bound
-from agent.core.provisioning.bin_packing.offering_index import (
-    OfferingMask,
-    union,
-)
+from agent.core.provisioning.bin_packing.offering_index import OfferingMask, union
 from agent.core.provisioning.bin_packing.problem import PodDemand
 from agent.core.provisioning.nodeclaims import LaunchFactory, with_pods
 from agent.core.provisioning.scheduling_run import SchedulingRun

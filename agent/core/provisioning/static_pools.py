@@ -15,7 +15,8 @@ import msgspec
 from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, union
 from agent.core.provisioning.bin_packing.problem import NewNode
 from agent.core.provisioning.instance_type_mismatches import explain_no_types
-from agent.core.provisioning.limits import NODE_COUNT_LIMIT, AllowedLaunch, LimitTracker
+from agent.core.provisioning.limit_usage import NODE_COUNT_LIMIT
+from agent.core.provisioning.limits import AllowedLaunch, LimitTracker
 from agent.core.provisioning.node_templates import build_node_template, why_unready
 from agent.core.provisioning.nodeclaims import LaunchFactory, to_spec_requirements
 from agent.core.provisioning.nodepool_fit import may_run_in
@@ -124,15 +125,21 @@ def _launch_replicas(
         launches.append(msgspec.structs.replace(launch, reason=reason))
     if len(launches) == desired_count:
         return launches, None
+    return launches, _why_too_few(inputs, pool, usage, offerings, available)
 
+
+def _why_too_few(
+    inputs: SchedulingInput, pool: NodePool, usage: LimitTracker, offerings: OfferingIndex, available: int
+) -> Reason | None:
+    """Return why ``usage`` has admitted too few replicas from the ``available`` offerings, or None if it is unknown."""
+    limit_reason = usage.rejection_by_pool.get(pool.name)
+    if limit_reason is None:
+        return usage.reservations.why_blocked(pool.name, offerings, available)
     # A limit is not the real cause if it would allow one of the offerings for which EC2 has no capacity.
     exhausted = offerings.usable_mask & ~available
-    has_hit_limit = pool.name in usage.rejection_by_pool
-    if exhausted and has_hit_limit and usage.why_forbidden(offerings, pool.name, exhausted) is None:
-        return launches, explain_capacity_errors(inputs, offerings, pool.name, exhausted, " that the limits allow")
-    return launches, usage.rejection_by_pool.get(pool.name) or usage.reservations.why_blocked(
-        pool.name, offerings, available
-    )
+    if exhausted and usage.why_forbidden(offerings, pool.name, exhausted) is None:
+        return explain_capacity_errors(inputs, offerings, pool.name, exhausted, " that the limits allow")
+    return limit_reason
 
 
 def _choose_offerings(

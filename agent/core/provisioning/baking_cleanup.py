@@ -1,0 +1,108 @@
+"""Removes what baking has left behind: test nodes, builders, baked images and their EBS snapshots.
+
+All of these cost money. ``image_baking`` defines the terms, and says which test nodes and images are still needed.
+"""
+
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+from typing import Final
+
+from agent.core.lifecycle import image_bakes
+from agent.core.lifecycle.nodeclaims import stored_launch_request_of
+from agent.core.provisioning.baking_cycle import BakingCycle
+from agent.core.state.cluster import ClusterState, object_ref
+from agent.model import actions, names
+from agent.model.reasons import Reason
+
+_DEREGISTER_AFTER: Final = timedelta(hours=1)
+"""How long an image must have been unused before it is deregistered."""
+_MIN_EBS_SNAPSHOT_AGE: Final = timedelta(minutes=10)
+"""A younger EBS snapshot is never deleted, because EC2 may list it earlier than its image."""
+
+
+def plan_cleanup(cycle: BakingCycle, needed_test_claims: set[str], needed_bakes: set[str]) -> dict[str, datetime]:
+    """Plan the removal of all that is not needed. Return since when each baked image has been unused, by ID.
+
+    Args:
+        cycle: Gets the actions.
+        needed_test_claims: The names of the test nodes' NodeClaims to keep, for all classes.
+        needed_bakes: The IDs of the bakes whose images to keep, for all classes. Those of open bakes are always kept.
+    """
+    snapshot = cycle.cluster.snapshot
+    _delete_finished_test_nodes(cycle, needed_test_claims)
+    _terminate_finished_builders(cycle)
+    if not cycle.has_ec2_listings or snapshot.configmap.paused:
+        return snapshot.in_process_state.unused_images
+
+    unused_ids = _unused_image_ids(cycle, needed_bakes | cycle.open_bakes)
+    previously_unused = snapshot.in_process_state.unused_images
+    unused_since = {image_id: previously_unused.get(image_id, cycle.now) for image_id in unused_ids}
+    for image_id in unused_ids:
+        if not cycle.wait_until(unused_since[image_id] + _DEREGISTER_AFTER):
+            reason = Reason("Unused", f"no class and no node needs the baked image {image_id}")
+            cycle.actions.append(actions.DeregisterImage(reason, image_id))
+    _delete_orphaned_ebs_snapshots(cycle)
+    return unused_since
+
+
+def _delete_finished_test_nodes(cycle: BakingCycle, needed_test_claims: set[str]) -> None:
+    for claim in cycle.test_claims:
+        is_being_created = not claim.uid
+        if is_being_created or claim.meta.deleted_at is not None:
+            continue
+        if claim.name not in needed_test_claims or cycle.may_block_pods(claim):
+            reason = Reason("TestEnded", f"the test of image {claim.tested_image} has ended")
+            cycle.actions.append(actions.DeleteClaim(reason=reason, claim=object_ref(claim.meta)))
+
+
+def _terminate_finished_builders(cycle: BakingCycle) -> None:
+    for instance in cycle.cluster.instances_by_id.values():
+        # A node that EC2 rejected for a quota is retried soon if a builder or test node is freeing that quota.
+        if image_bakes.quota_errors_caused_by(cycle.cluster, instance):
+            cycle.wake_times.append(cycle.now + image_bakes.QUOTA_RETRY_DELAY)
+        if not instance.bake or not instance.alive:
+            continue
+        is_overdue = cycle.now - instance.launched_at >= image_bakes.bake_timeout(cycle.cluster)
+        is_launching = cycle.is_launching_builder(instance.tags.get(names.TAG_CLASS, ""))
+        is_needed = instance.bake in cycle.open_bakes or is_launching
+        if is_overdue or not is_needed:
+            reason = Reason("BakeEnded", f"the bake of builder {instance.id} has ended")
+            cycle.actions.append(actions.TerminateBuilder(reason, instance.id))
+
+
+def _unused_image_ids(cycle: BakingCycle, needed_bakes: set[str]) -> list[str]:
+    referenced_ids = set(_referenced_image_ids(cycle.cluster))
+    return [
+        image.id
+        for image in cycle.baking.images
+        if image.id and image.bake not in needed_bakes and image.id not in referenced_ids
+    ]
+
+
+def _delete_orphaned_ebs_snapshots(cycle: BakingCycle) -> None:
+    # Snapshots are matched by ID, not by bake. A bake has two if its image was deregistered while it was pending,
+    # and then made again.
+    used_ids: set[str] = set()
+    bakes_with_unknown_snapshots = set(cycle.open_bakes)
+    for image in cycle.baking.images:
+        used_ids.update(image.snapshot_ids)
+        if not image.snapshot_ids:
+            bakes_with_unknown_snapshots.add(image.bake)
+
+    for ebs_snapshot in cycle.baking.snapshots:
+        if ebs_snapshot.id in used_ids or ebs_snapshot.bake in bakes_with_unknown_snapshots:
+            continue
+        if not cycle.wait_until(ebs_snapshot.created_at + _MIN_EBS_SNAPSHOT_AGE):
+            reason = Reason("Unused", f"the baked image of snapshot {ebs_snapshot.id} is gone")
+            cycle.actions.append(actions.DeleteSnapshot(reason, ebs_snapshot.id))
+
+
+def _referenced_image_ids(cluster: ClusterState) -> Iterator[str]:
+    """Yield the IDs of the images that instances run, that classes select, or that NodeClaims are about to launch."""
+    snapshot = cluster.snapshot
+    yield from (instance.image_id for instance in snapshot.instances or () if instance.alive)
+    for node_class in snapshot.classes:
+        yield from (image.id for image in node_class.images)
+    for claim in snapshot.claims:
+        if claim.provider_id is None and (stored_request := stored_launch_request_of(claim)) is not None:
+            yield from (override.image_id for override in stored_request.overrides)

@@ -1,0 +1,101 @@
+"""Holds the facts and the planned actions that all baking decisions of one cycle share.
+
+``image_baking`` defines the terms. It passes one ``BakingCycle`` to ``baking_launches`` and ``baking_cleanup``.
+"""
+
+from collections.abc import Iterable
+from datetime import datetime
+from functools import cached_property
+from typing import Final
+
+from msgspec.structs import replace
+
+from agent.core.lifecycle import image_bakes
+from agent.core.provisioning.limits import LimitTracker
+from agent.core.provisioning.provisioner import build_scheduling_input
+from agent.core.scheduling.input_and_result import SchedulingResult
+from agent.core.state.cluster import ClusterState
+from agent.model.actions import Action
+from agent.model.baking import BakingState, read_bake_records
+from agent.model.ec2 import NodeClass
+from agent.model.kubernetes import NodeClaim, Pod
+
+_CLUSTER_LIMIT_CODES: Final = frozenset({"MaxNodes", "MaxPricePerHour"})
+
+
+class BakingCycle:
+    """The input of one cycle's baking decisions. They append their results to ``actions`` and ``wake_times``."""
+
+    def __init__(self, cluster: ClusterState, baking: BakingState, scheduled: SchedulingResult) -> None:
+        self.cluster: Final = cluster
+        self.baking: Final = baking
+        self.scheduled: Final = scheduled
+        """What this cycle has decided for pods."""
+        self.now: Final = cluster.snapshot.now
+        self.has_ec2_listings: Final = baking.fault is None and cluster.snapshot.instances is not None
+        """Whether EC2 has listed both images and instances. Only then is it known that a missing one is gone."""
+        self.pods_hit_cluster_limit: Final = _has_pod_blocked_by_cluster_limit(scheduled)
+        self.test_claims: Final = [claim for claim in cluster.snapshot.claims if claim.tested_image]
+        self.open_bakes: Final = _open_bake_ids(cluster.snapshot.classes)
+        """The bakes whose end is not stored yet. Their builders are kept, so that a failure's reason is not lost."""
+
+        self.actions: list[Action] = []
+        self.wake_times: list[datetime] = []
+        """The times at which the decisions would change even if nothing else happened."""
+
+    def wait_until(self, time: datetime) -> bool:
+        """If the time is in the future, ask for another decision then and return True. Otherwise return False."""
+        if time <= self.now:
+            return False
+        self.wake_times.append(time)
+        return True
+
+    def is_launching_builder(self, class_name: str) -> bool:
+        """Return whether the launch of a builder for the class is still being carried out."""
+        return image_bakes.BUILDER_BUSY_PREFIX + class_name in self.cluster.snapshot.busy
+
+    @cached_property
+    def _placed_pods(self) -> list[Pod]:
+        """The pending pods for which this cycle has found a node."""
+        placed_keys = {placement.pod for placement in self.scheduled.placements}
+        return [pod for pod in self.cluster.snapshot.pods if not pod.node_name and pod.key in placed_keys]
+
+    @cached_property
+    def usage(self) -> LimitTracker:
+        """What counts against the limits, including this cycle's launches for pods."""
+        return LimitTracker.of(replace(build_scheduling_input(self.cluster, ()), decided=self.scheduled))
+
+    def may_block_pods(self, test_claim: NodeClaim) -> bool:
+        """Return whether a pod may be waiting because of the test node."""
+        # For kube-scheduler's topology spread, a test node that has joined is an empty domain.
+        has_joined = self.cluster.node_of(test_claim) is not None
+        if has_joined and any(_spread_counts_tainted_nodes(pod) for pod in self._placed_pods):
+            return True
+        instance = self.cluster.instance_of_claim(test_claim)
+        uses_needed_quota = instance is not None and bool(image_bakes.quota_errors_caused_by(self.cluster, instance))
+        if self.pods_hit_cluster_limit or uses_needed_quota:
+            return True
+        # Pods are scheduled as if the test node used nothing of its pool's limits, so it gets only what they leave.
+        return not self.usage.fits_pool_limits(test_claim)
+
+
+def _has_pod_blocked_by_cluster_limit(scheduled: SchedulingResult) -> bool:
+    """Return whether maxNodes or maxPricePerHour keeps a pod from getting a node."""
+    for failure in scheduled.failures:
+        for _, reason in failure.reasons:
+            if reason.code in _CLUSTER_LIMIT_CODES:
+                return True
+    return False
+
+
+def _open_bake_ids(node_classes: Iterable[NodeClass]) -> set[str]:
+    bake_ids: set[str] = set()
+    for node_class in node_classes:
+        records = read_bake_records(node_class.meta.annotations).values()
+        bake_ids.update(record.bake for record in records if image_bakes.is_bake_running(record))
+    return bake_ids
+
+
+def _spread_counts_tainted_nodes(pod: Pod) -> bool:
+    """Return whether the pod has a required topology spread that also counts nodes which it does not tolerate."""
+    return any(spread.hard and not spread.honor_taints for spread in pod.spread)

@@ -1,0 +1,92 @@
+"""Explains why a NodePool's limits or maxPricePerHour reject a node. ``limits`` makes that decision.
+
+A *mask* is a set of offerings, as the bits of an int, in which lower bits are cheaper. Prices are in nano-dollars per
+hour.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, iter_bits, lowest_bit
+from agent.core.provisioning.limit_usage import amount_of_type, possible_prices
+from agent.core.scheduling.input_and_result import SchedulingInput
+from agent.model.ec2 import InstanceType
+from agent.model.kubernetes import NodePool
+from agent.model.quantity import format_amount, format_rounded
+from agent.model.reasons import Reason
+
+_NANO_USD_PER_USD: Final = 1e9
+
+
+def explain_price_cap(inputs: SchedulingInput, total_price: int, node_price: int, price_cap: int) -> Reason:
+    """Return the reason for rejecting a node of this price under maxPricePerHour, with figures that add up.
+
+    ``total_price`` is what counts against ``price_cap`` already. The price of every NodeClaim must be known.
+    """
+    set_aside = 0  # what launches count for beyond their cheapest offering
+    terminating_price = 0
+    for claim in inputs.claims_for_cluster_limits:
+        prices = possible_prices(claim, inputs)
+        set_aside += max(prices) - min(prices)
+        if claim.meta.deleted_at is not None:
+            terminating_price += min(prices)
+    current_price = total_price - set_aside
+
+    message = f"nodes cost ${_usd(current_price)}/h"
+    if terminating_price:
+        message += f" (${_usd(terminating_price)}/h of it for nodes that are being removed)"
+    # What is set aside is mentioned only if the node would fit without it.
+    if current_price + node_price <= price_cap:
+        message += f", ${_usd(set_aside)}/h is set aside until EC2 has chosen the types of new nodes"
+    message += f", and the cheapest suitable one costs ${_usd(node_price)}/h more"
+    return Reason("MaxPricePerHour", f"{message}, which exceeds maxPricePerHour ${_usd(price_cap)}")
+
+
+def explain_pool_limit(
+    inputs: SchedulingInput, pool: NodePool, used: Mapping[str, int], offerings: OfferingIndex, mask: OfferingMask
+) -> Reason:
+    """Return the reason for rejecting a node because no offering in ``mask`` fits within the pool's limits.
+
+    ``used`` is how much of each limit is used. The message names an exceeded limit, and the instance type that uses
+    least of it.
+    """
+    limits = pool.limits
+    cheapest_type = offerings.by_price[lowest_bit(mask)].type
+    limit_of_cheapest = _exceeded_limit(cheapest_type, limits, used) or next(iter(limits))
+    smallest_type = _smallest_type(offerings, mask, limit_of_cheapest)
+    name = _exceeded_limit(smallest_type, limits, used) or limit_of_cheapest
+
+    used_text = format_rounded(name, used[name])
+    limit = format_amount(name, limits[name])
+    has_planned_node = any(
+        claim.pool == pool.name and claim.provider_id is None for claim in inputs.claims_for_pool_limits
+    )
+    remark = " (a planned node counts as the largest type that it may become)" if has_planned_node else ""
+    message = (
+        f"NodePool {pool.name} uses {name} {used_text} of its limit {limit}{remark}, "
+        f"and the rest is not even enough for {smallest_type.name}; raise spec.limits or remove nodes"
+    )
+    all_limits = ", ".join(f"{key}: {format_amount(key, amount)}" for key, amount in sorted(limits.items()))
+    return Reason("LimitExceeded", message, brief=f"NodePool {pool.name} is at its limit ({all_limits})")
+
+
+def _exceeded_limit(instance_type: InstanceType, limits: Mapping[str, int], used: Mapping[str, int]) -> str | None:
+    """Return the name of a limit that one more node of this type would exceed, or None."""
+    for name, limit in sorted(limits.items()):
+        if used[name] + amount_of_type(instance_type, name) > limit:
+            return name
+    return None
+
+
+def _smallest_type(offerings: OfferingIndex, mask: OfferingMask, limit_name: str) -> InstanceType:
+    """Return the instance type in ``mask`` that counts least against the limit."""
+
+    def find_smallest() -> InstanceType:
+        instance_types = (offerings.by_price[bit].type for bit in iter_bits(mask))
+        return min(instance_types, key=lambda instance_type: amount_of_type(instance_type, limit_name))
+
+    return offerings.once((_smallest_type, mask, limit_name), find_smallest)
+
+
+def _usd(nano_usd: int) -> str:
+    return f"{nano_usd / _NANO_USD_PER_USD:.4f}"
