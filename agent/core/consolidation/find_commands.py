@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from agent.core.consolidation.cpu_credits import CpuCreditEstimator, bar_from_t_instances
 from agent.core.consolidation.fit_on_existing_nodes import PodMoveSimulator
 from agent.core.consolidation.price_on_new_nodes import NewNodePrices
-from agent.core.consolidation.replica_spread import bar_from_sibling_node, nodes_to_avoid
+from agent.core.consolidation.replica_spread import bar_from_sibling_node, find_sibling_nodes
 from agent.core.consolidation.savings import (
     MIN_SAVING_FRACTION,
     ConsolidationCommand,
@@ -58,9 +58,9 @@ class ReplacementFinder(Protocol):
     """A function that runs the scheduler to find a cheaper replacement for some nodes."""
 
     def __call__(
-        self, to_remove: Sequence[Candidate], /, *, launch: bool, closed: Collection[str] = ()
+        self, to_remove: Sequence[Candidate], /, *, launch: bool, excluded_targets: Collection[str] = ()
     ) -> Replacement | str:
-        """Return the replacement or an objection. ``launch`` allows new nodes; the ``closed`` nodes take no pods."""
+        """Return the replacement or an objection. ``launch`` allows new nodes. ``excluded_targets`` take no pods."""
 
 
 class ConsolidationSearch(ConsolidationStrategy):
@@ -78,7 +78,7 @@ class ConsolidationSearch(ConsolidationStrategy):
         budgets: BudgetTracker,
         find_replacement: ReplacementFinder,
         *,
-        why_refused: Callable[[Sequence[Candidate], Replacement], str] = lambda _to_remove, _replacement: "",
+        validation_objection: Callable[[Sequence[Candidate], Replacement], str] = lambda _to_remove, _replacement: "",
         ignore_preferences: bool = False,
     ) -> None:
         """Group the candidates' pods, and prepare the price estimates.
@@ -89,15 +89,15 @@ class ConsolidationSearch(ConsolidationStrategy):
             candidates: The nodes whose disruption nothing blocks. Each must have a pod to reschedule.
             budgets: The NodePools' disruption budgets.
             find_replacement: Runs the scheduler.
-            why_refused: Returns the objection that validation would have to a command, or "". Such a command is not
-                proposed.
+            validation_objection: Returns the objection that validation would have to a command, or "". Such a command
+                is not proposed.
             ignore_preferences: Lets pods lose their met preferences, and replicas share a node. This is only for
                 finding out what those two rules cost.
         """
         self._cluster = cluster
         self._budgets = budgets
         self._find_replacement = find_replacement
-        self._validation_objection = why_refused
+        self._validation_objection = validation_objection
         self._ignore_preferences = ignore_preferences
         self.savings = cluster.once(SavingsPolicy.of)
 
@@ -109,7 +109,7 @@ class ConsolidationSearch(ConsolidationStrategy):
         pods = chain.from_iterable(candidate.pods for candidate in candidates)
         self._met_preferences = {} if ignore_preferences else require_met_preferences(cluster, pods)
         """By pod: the fields that make its met preferences required."""
-        self._sibling_nodes = {} if ignore_preferences else nodes_to_avoid(cluster, candidates)
+        self._sibling_nodes = {} if ignore_preferences else find_sibling_nodes(cluster, candidates)
         """By pod: the node that has all the other replicas of its workload."""
         if self._met_preferences or self._sibling_nodes:
             inputs = replace(inputs, pods=self._restrict_pods(inputs.pods))
@@ -172,7 +172,9 @@ class ConsolidationSearch(ConsolidationStrategy):
         shrinkable.sort(key=lambda node: (self.utilization(node), node.disturbance))
 
         for candidate in (promising + shrinkable)[:_MAX_SINGLE_NODE_TRIES]:
-            outcome = self._validated_replacement((candidate,), launch=True, closed=self._inputs.excluded_nodes)
+            outcome = self._validated_replacement(
+                (candidate,), launch=True, excluded_targets=self._inputs.excluded_nodes
+            )
             if isinstance(outcome, str):
                 self._objections[candidate.claim.name] = outcome
             elif objection := self.savings.objection((candidate,), outcome):
@@ -284,17 +286,17 @@ class ConsolidationSearch(ConsolidationStrategy):
     def plan_replacement(
         self, to_remove: Sequence[Candidate], removed_later: Collection[str], *, launch: bool
     ) -> Replacement | None:
-        closed = self._inputs.excluded_nodes.union(removed_later)
-        outcome = self._validated_replacement(to_remove, launch=launch, closed=closed)
+        excluded_targets = self._inputs.excluded_nodes.union(removed_later)
+        outcome = self._validated_replacement(to_remove, launch=launch, excluded_targets=excluded_targets)
         return None if isinstance(outcome, str) else outcome
 
     # Planning a replacement
 
     def _validated_replacement(
-        self, to_remove: Sequence[Candidate], *, launch: bool, closed: Collection[str]
+        self, to_remove: Sequence[Candidate], *, launch: bool, excluded_targets: Collection[str]
     ) -> Replacement | str:
         """Return a cheaper replacement for the nodes, or an objection. The caller must check that it saves enough."""
-        outcome = self._replacement_after_credits(to_remove, launch=launch, closed=closed)
+        outcome = self._replacement_after_credits(to_remove, launch=launch, excluded_targets=excluded_targets)
         if isinstance(outcome, str):
             return outcome
         if self._ignore_preferences or not self.savings.accepts(to_remove, outcome):
@@ -309,8 +311,8 @@ class ConsolidationSearch(ConsolidationStrategy):
         if launch:
             # kube-scheduler may prefer the node of a pod's other replicas to a gap on a fairly full node, but not to a
             # new, empty node. So try again with new nodes only.
-            all_nodes = {str(node.name) for node in self._cluster.snapshot.nodes}.union(closed)
-            on_new_nodes = self._replacement_after_credits(to_remove, launch=True, closed=all_nodes)
+            all_nodes = {str(node.name) for node in self._cluster.snapshot.nodes}.union(excluded_targets)
+            on_new_nodes = self._replacement_after_credits(to_remove, launch=True, excluded_targets=all_nodes)
             if not isinstance(on_new_nodes, str) and not self._validation_objection(originals, on_new_nodes):
                 return on_new_nodes
         if len(to_remove) == 1:
@@ -318,10 +320,10 @@ class ConsolidationSearch(ConsolidationStrategy):
         return objection
 
     def _replacement_after_credits(
-        self, to_remove: Sequence[Candidate], *, launch: bool, closed: Collection[str]
+        self, to_remove: Sequence[Candidate], *, launch: bool, excluded_targets: Collection[str]
     ) -> Replacement | str:
         """Return a replacement that is still cheaper with the cost of CPU credits, or an objection."""
-        outcome = self._find_replacement(to_remove, launch=launch, closed=closed)
+        outcome = self._find_replacement(to_remove, launch=launch, excluded_targets=excluded_targets)
         if isinstance(outcome, str):
             return outcome
         objection = self.savings.credits_objection(to_remove, outcome)
@@ -333,7 +335,9 @@ class ConsolidationSearch(ConsolidationStrategy):
 
         # The scheduler goes by list prices, so T instances would hide every other saving. Try again without them.
         barred = [bar_from_t_instances(candidate) for candidate in to_remove]
-        second_try = self._find_replacement(barred, launch=launch, closed={*closed, *self.savings.t_instances})
+        second_try = self._find_replacement(
+            barred, launch=launch, excluded_targets={*excluded_targets, *self.savings.t_instances}
+        )
         if not isinstance(second_try, str) and self.savings.accepts(to_remove, second_try):
             return second_try
 

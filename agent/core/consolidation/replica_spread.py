@@ -2,7 +2,7 @@
 
 Joinery only evicts pods; kube-scheduler decides where their replacements run. So there are two safeguards:
 
-* While planning, ``nodes_to_avoid`` and ``bar_from_sibling_node`` keep a replica off its *sibling node*, which is the
+* While planning, ``find_sibling_nodes`` and ``bar_from_sibling_node`` keep a replica off its *sibling node*: the
   one node that runs all the other replicas of its workload.
 * Afterwards, ``colocation_risk`` predicts whether kube-scheduler would choose the sibling node despite the plan.
 
@@ -47,7 +47,7 @@ _SPREAD_SCORE_MARGIN: Final = 0.2
 """kube-scheduler's built-in spreading outweighs at least this difference between the free fractions of two nodes."""
 
 
-def nodes_to_avoid(cluster: ClusterState, candidates: Iterable[Candidate]) -> dict[PodKey, Node]:
+def find_sibling_nodes(cluster: ClusterState, candidates: Iterable[Candidate]) -> dict[PodKey, Node]:
     """Return the sibling node of each of the candidates' pods that must be kept off it.
 
     Only workloads on exactly two nodes count. Restricting one pod per workload and candidate is enough to keep the
@@ -90,7 +90,7 @@ def with_replicas_kept_apart(
     cluster: ClusterState, to_remove: Iterable[Candidate], pods: Iterable[Pod]
 ) -> tuple[Pod, ...]:
     """Return the ``pods``, with the replicas from the nodes to remove barred from their sibling nodes."""
-    sibling_nodes = nodes_to_avoid(cluster, to_remove)
+    sibling_nodes = find_sibling_nodes(cluster, to_remove)
     return tuple(
         bar_from_sibling_node(cluster, pod, sibling_nodes[pod.key]) if pod.key in sibling_nodes else pod for pod in pods
     )

@@ -21,9 +21,9 @@ from agent.core.provisioning.bin_packing.offering_index import (
     BASE_RESOURCES,
     OfferingIndex,
     OfferingIndexInput,
-    PoolOffering,
     lowest_bit,
 )
+from agent.core.provisioning.bin_packing.pool_offerings import PoolOffering
 from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.node_templates import MIN_NODE_MEMORY_MIB, why_unready
 from agent.core.provisioning.nodeclaims import LaunchFactory, as_test_node

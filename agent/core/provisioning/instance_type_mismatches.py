@@ -19,13 +19,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from agent.core.memory_usage.effective_requests import describe_effective_request
-from agent.core.provisioning.bin_packing.offering_index import (
-    ALL_OFFERINGS,
-    OFFERING_LABELS,
-    OfferingIndex,
-    lowest_bit,
-    union,
-)
+from agent.core.provisioning.bin_packing.offering_index import ALL_OFFERINGS, OfferingIndex, lowest_bit, union
+from agent.core.provisioning.bin_packing.pool_offerings import OFFERING_LABELS
 from agent.core.provisioning.node_templates import NodeTemplate, build_node_template
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.node_affinity import node_affinity, without_redundant_alternatives

@@ -229,7 +229,7 @@ class DomainFinder(msgspec.Struct):
         def tolerates(taints: tuple[Taint, ...]) -> bool:
             return rules.untolerated_taint(taints, soft=level.avoids_soft_taints) is None
 
-        key = (rank, rules.example.tolerations, level.avoids_soft_taints)
+        key = (rank, rules.tolerations, level.avoids_soft_taints)
         if key not in self._tolerated_cache:
             self._tolerated_cache[key] = _mask_of_tolerated_pools(self.offering_indexes[rank], tolerates)
         return self._tolerated_cache[key]

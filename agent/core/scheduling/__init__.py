@@ -11,7 +11,7 @@ node.
 * Rules between pods: ``selectors`` gives each pod selector a number. ``hostname_constraints`` counts the matching pods
   per node, and ``topology`` per zone or other domain. ``selector_index`` finds the selectors that match a pod.
 * A whole scheduling run: ``input_and_result`` defines its interface. ``preference_relaxation`` and ``equivalent_pods``
-  prepare the pods, ``existing_nodes`` the nodes, and ``offerings`` what EC2 can launch.
+  prepare the pods, ``existing_nodes`` and ``node_list`` the nodes, and ``offerings`` what EC2 can launch.
 * Changes to pods before a run, in memory only: ``default_spread``, ``daemonset_affinity``, ``met_preferences`` and
   ``well_known_pods``.
 * Which pods need a node, and which may be evicted: ``pod_classification``, ``do_not_disrupt``, ``unrepeatable_work``

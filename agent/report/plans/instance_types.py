@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import OFFERING_LABELS
+from agent.core.provisioning.bin_packing.pool_offerings import OFFERING_LABELS
 from agent.core.provisioning.node_templates import MIN_NODE_MEMORY_MIB, is_too_small
 from agent.core.scheduling.offerings import is_offering_allowed
 from agent.core.scheduling.requirements import Requirements, normalize_label_key, type_labels

@@ -5,7 +5,7 @@ pod's zone has been chosen before, and limits are checked afterwards; see ``prov
 
 Read the modules in this order:
 
-* ``offering_index`` lists what can be launched, and represents sets of offerings as bit masks.
+* ``pool_offerings`` lists what can be launched, and ``offering_index`` represents sets of that as bit masks.
 * ``problem`` defines the input and the output, and how pods are added to one node.
 * ``cheapest_nodes`` is the entry point. It solves small problems exactly, and compares heuristics for large ones.
 * ``greedy_heuristic`` is the main heuristic.
