@@ -1,4 +1,9 @@
-"""Checks that somebody would be told of trouble, and sends a test message on request."""
+"""Checks that somebody is notified when Joinery has a problem, and sends a test message on request.
+
+The daemon posts problems to the chat webhook in the setting ``webhookUrl``. It cannot report its own death, so it also
+pings ``heartbeatUrl``, where an external monitor notices if the pings stop. Both URLs are secrets, so findings show
+only their hosts.
+"""
 
 import socket
 from collections.abc import Iterator
@@ -11,52 +16,67 @@ from agent.report.status_document import Problem
 from agent.settings import Settings
 
 CHECK: Final = "messages"
-_IN_SECRETS: Final = "in a file outside Git; then: `joinery install USER@HOST --secrets FILE`"
+_WEBHOOK: Final = "webhookUrl"
+_HEARTBEAT: Final = "heartbeatUrl"
+_IN_SECRETS_FILE: Final = "in a file outside Git; then: `joinery install USER@HOST --secrets FILE`"
 
 
-def check_messages(site: CheckContext) -> Iterator[Finding]:
-    """Check that the settings name a webhook and a heartbeat URL. Nothing is sent."""
-    urls = _urls(site.settings)
-    named = {*urls, *({"webhookUrl", "heartbeatUrl"} & (site.withheld or set()))}
-    where = "in the settings" if site.withheld is None else _IN_SECRETS
-    for name, url in urls.items():
+def check_messages(context: CheckContext) -> Iterator[Finding]:
+    """Check that the settings have a webhook and a heartbeat URL. Nothing is sent."""
+    urls = _urls_by_setting(context.settings)
+    # On another computer than the daemon's host, only the names of these settings are known, and not their values.
+    is_on_daemon_host = context.withheld is None
+    withheld_settings = {_WEBHOOK, _HEARTBEAT} & (context.withheld or set())
+    configured_settings = {*urls, *withheld_settings}
+    where_to_set = "in the settings" if is_on_daemon_host else _IN_SECRETS_FILE
+
+    for setting, url in urls.items():
         if not webhook.host_of(url):
-            yield Finding(CHECK, "fail", f"{name} is not a URL that begins with https:// or http://")
-    if "webhookUrl" not in named:
-        who = "only a daemon that is down is noticed" if named else "nobody is notified when something fails"
-        message = f"{who}, unless Prometheus alerts on the daemon's metrics"
-        fix = f"set webhookUrl to a webhook of your chat, {where}"
-        yield Finding(CHECK, "warn", message, fix, FindingSummary(f"{who}; set webhookUrl"))
-    elif "heartbeatUrl" not in named:
+            yield Finding(CHECK, "fail", f"{setting} is not a URL that begins with https:// or http://")
+
+    if _WEBHOOK not in configured_settings:
+        if _HEARTBEAT in configured_settings:
+            consequence = "only a daemon that is down is noticed"
+        else:
+            consequence = "nobody is notified when something fails"
+        message = f"{consequence}, unless Prometheus alerts on the daemon's metrics"
+        fix = f"set webhookUrl to a webhook of your chat, {where_to_set}"
+        yield Finding(CHECK, "warn", message, fix, FindingSummary(f"{consequence}; set webhookUrl"))
+    elif _HEARTBEAT not in configured_settings:
         message = "problems are posted to webhookUrl, but nobody is notified if the machine dies or loses its network"
-        fix = f"set heartbeatUrl to a monitor that expects requests, {where}"
-        yield Finding(
-            CHECK, "warn", message, fix, FindingSummary("nobody is notified if the machine dies; set heartbeatUrl")
-        )
-    elif not urls:
+        fix = f"set heartbeatUrl to a monitor that expects requests, {where_to_set}"
+        summary = FindingSummary("nobody is notified if the machine dies; set heartbeatUrl")
+        yield Finding(CHECK, "warn", message, fix, summary)
+    elif not urls:  # both are withheld
         yield Finding(CHECK, "ok", "webhookUrl and heartbeatUrl are set on the daemon's machine")
-    elif all(map(webhook.host_of, urls.values())):
-        chat, monitor = map(webhook.host_of, urls.values())
-        yield Finding(CHECK, "ok", f"problems go to {chat} and a heartbeat to {monitor}; --send-test tries both")
+    elif all(webhook.host_of(url) for url in urls.values()):  # an invalid URL was reported above
+        chat_host, monitor_host = map(webhook.host_of, urls.values())
+        message = f"problems go to {chat_host} and a heartbeat to {monitor_host}; --send-test tries both"
+        yield Finding(CHECK, "ok", message)
 
 
 def send_test(settings: Settings) -> Iterator[Finding]:
-    """Post a test message and send one heartbeat, and yield what became of each. It is a failure if neither is set."""
-    urls = _urls(settings)
+    """Post a test message and send one heartbeat, and yield the result of each. It is a failure if neither is set."""
+    urls = _urls_by_setting(settings)
     if not urls:
         yield Finding(CHECK, "fail", "no test was sent: the settings have neither webhookUrl nor heartbeatUrl")
-    test = Problem("", "", "", f"this is a test from joinery check on {socket.gethostname()}; nothing needs to be done")
-    for name, url in urls.items():
-        is_chat = name == "webhookUrl"
-        why = webhook.post(url, webhook.message(settings.cluster_name, [test])) if is_chat else webhook.ping(url)
-        what = "the test message" if is_chat else "a heartbeat"
-        if why:
-            yield Finding(CHECK, "fail", f"{what} could not be sent to {name}: {why}")
+    text = f"this is a test from joinery check on {socket.gethostname()}; nothing needs to be done"
+    test_problem = Problem("", "", "", text)
+    for setting, url in urls.items():
+        if setting == _WEBHOOK:
+            payload_name = "the test message"
+            error_message = webhook.post(url, webhook.message(settings.cluster_name, [test_problem]))
         else:
-            yield Finding(CHECK, "ok", f"{webhook.host_of(url)} has accepted {what}")
+            payload_name = "a heartbeat"
+            error_message = webhook.ping(url)
+
+        if error_message:
+            yield Finding(CHECK, "fail", f"{payload_name} could not be sent to {setting}: {error_message}")
+        else:
+            yield Finding(CHECK, "ok", f"{webhook.host_of(url)} has accepted {payload_name}")
 
 
-def _urls(settings: Settings) -> dict[str, str]:
-    """Return the URLs that are set, by the name of their setting."""
-    both = {"webhookUrl": settings.webhook_url, "heartbeatUrl": settings.heartbeat_url}
-    return {name: url for name, url in both.items() if url is not None}
+def _urls_by_setting(settings: Settings) -> dict[str, str]:
+    """Return the URLs that are set. The webhook comes first, which ``check_messages`` relies on."""
+    urls = {_WEBHOOK: settings.webhook_url, _HEARTBEAT: settings.heartbeat_url}
+    return {setting: url for setting, url in urls.items() if url is not None}

@@ -1,8 +1,15 @@
-"""Checks the cluster: its API server, Joinery's CRDs, rights and credential, the pod network, and other autoscalers."""
+"""Checks that the cluster itself is ready for Joinery's daemon, which runs as a systemd service on the control plane.
 
-from collections.abc import Iterable, Iterator
+The checks are independent of each other, and cover three things:
+
+* the API server: its version and its certificate;
+* what `joinery install` sets up: CRDs, RBAC, admission policies, the daemon's token, and a running daemon;
+* other software in the cluster: the pod network, the AWS cloud controller manager, and other autoscalers.
+"""
+
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
+from typing import Final, NamedTuple
 
 from agent.core.lifecycle.pod_network_readiness import CNI_PLUGINS
 from agent.join.existing_workers import MAX_NODECLASS_TAGS, find_cluster_tag
@@ -20,200 +27,239 @@ from agent.kube.service_account_token import parse_token_claims, username, whoam
 from agent.model.reasons import describe_os_error
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary
-from agent.preflight.list_formatting import classes
+from agent.preflight.list_formatting import format_node_classes
 from agent.report.problems.expiring_dependencies import certificate_ends
 from agent.report.problems.missing_leader import START, no_leader_since
 
-_AUTOSCALER: Final = (
+_CLUSTER_AUTOSCALER_SELECTORS: Final = (
     "app=cluster-autoscaler",
     "k8s-app=cluster-autoscaler",
     "app.kubernetes.io/name=aws-cluster-autoscaler",
 )
+_TOKEN_WARNING_SECONDS = 3 * 3600
+"""A token with less time left than this is long overdue, because the daemon renews it after half a day."""
+_PARALLEL_ACCESS_REVIEWS: Final = 8
+_INSTALL_COMMAND: Final = "`joinery install`"
+_RENEWAL_ADVICE: Final = "to create a new one: `systemctl restart joinery`"
 
-_SOON_SECONDS = 3 * 3600
-_REVIEWS_AT_A_TIME: Final = 8
+
+class _Permission(NamedTuple):
+    """One verb on one resource, which is what a single access review can ask about."""
+
+    namespace: str
+    """Empty for the whole cluster."""
+    rule: RbacRule
+    resource: str
+    verb: str
+    object_name: str
+    """Empty for all objects."""
+
+    def describe(self) -> str:
+        scope = f" in {self.namespace}" if self.namespace else ""
+        return f"{self.verb} {self.resource}{scope} ({self.rule.reason})"
 
 
-def check_api_server(site: CheckContext) -> Iterator[Finding]:
-    """Check that the API server answers, and that no control-plane node runs a Kubernetes version that is too old."""
-    versions = control_plane_versions(site.api)
-    if parse_minor_version(versions[0]) < OLDEST_SUPPORTED_MINOR:
-        message = f"{site.api.server} is {', '.join(versions)}"
+def check_api_server(context: CheckContext) -> Iterator[Finding]:
+    """Check that the API server responds, and that no control-plane node runs a Kubernetes version that is too old."""
+    versions = control_plane_versions(context.api)
+    oldest_version = versions[0]
+    if parse_minor_version(oldest_version) < OLDEST_SUPPORTED_MINOR:
+        message = f"{context.api.server} is {', '.join(versions)}"
         yield Finding("api-server", "fail", message, f"upgrade to 1.{OLDEST_SUPPORTED_MINOR} or newer")
     else:
-        yield Finding("api-server", "ok", f"{site.api.server} answers, {', '.join(versions)}")
+        yield Finding("api-server", "ok", f"{context.api.server} answers, {', '.join(versions)}")
 
 
-def check_api_certificate(site: CheckContext) -> Iterator[Finding]:
-    """Warn if the API server's certificate ends soon. kubeadm renews it only in an upgrade."""
-    if (certificate := read_api_certificate(site.api)) is None:
+def check_api_certificate(context: CheckContext) -> Iterator[Finding]:
+    """Warn if the API server's certificate expires soon. kubeadm renews it automatically only in an upgrade."""
+    certificate = read_api_certificate(context.api)
+    if certificate is None:
         return
-    if trouble := certificate_ends(certificate.ends_at, site.clock()):
-        yield Finding.of("certificate", trouble)
+    if problem := certificate_ends(certificate.ends_at, context.clock()):
+        yield Finding.of("certificate", problem)
     else:
         yield Finding("certificate", "ok", f"the API server's certificate lasts until {certificate.ends_at:%Y-%m-%d}")
 
 
-def check_crds(site: CheckContext) -> Iterator[Finding]:
-    """Check that the CRDs of NodePool, NodeClaim, EC2NodeClass and ProvisioningRequest are installed."""
-    missing = []
-    for name, path in (
-        ("NodePool", api_paths.node_pools()),
-        ("NodeClaim", api_paths.node_claims()),
-        ("EC2NodeClass", api_paths.node_classes()),
-        ("ProvisioningRequest", api_paths.provisioning_requests()),
-    ):
+def check_crds(context: CheckContext) -> Iterator[Finding]:
+    """Check that Joinery's CRDs are installed. Only Kueue needs ProvisioningRequest, so its absence is a warning."""
+    path_by_kind = {
+        "NodePool": api_paths.node_pools(),
+        "NodeClaim": api_paths.node_claims(),
+        "EC2NodeClass": api_paths.node_classes(),
+        "ProvisioningRequest": api_paths.provisioning_requests(),
+    }
+    missing_kinds = []
+    for kind, path in path_by_kind.items():
         try:
-            site.api.get(path, {"limit": "1"})
+            context.api.get(path, {"limit": "1"})
         except NotFound:
-            missing.append(name)
+            missing_kinds.append(kind)
         except Denied:
-            continue  # The check of the rights reports it.
-    if missing == ["ProvisioningRequest"]:
-        sentence = "the cluster has no ProvisioningRequest of autoscaling.x-k8s.io/v1, so Kueue cannot ask for nodes"
-        yield Finding("crds", "warn", sentence, "`joinery install`")
-    elif missing:
-        yield Finding("crds", "fail", f"the cluster has no {', '.join(missing)}", "`joinery install`")
+            continue  # ``check_rbac`` reports it
+
+    if missing_kinds == ["ProvisioningRequest"]:
+        message = "the cluster has no ProvisioningRequest of autoscaling.x-k8s.io/v1, so Kueue cannot ask for nodes"
+        yield Finding("crds", "warn", message, _INSTALL_COMMAND)
+    elif missing_kinds:
+        yield Finding("crds", "fail", f"the cluster has no {', '.join(missing_kinds)}", _INSTALL_COMMAND)
     else:
         yield Finding("crds", "ok", "the CRDs are installed")
 
 
-def check_rbac(site: CheckContext) -> Iterator[Finding]:
-    """Check that the daemon's Kubernetes identity has every RBAC permission that `joinery install` grants.
+def check_rbac(context: CheckContext) -> Iterator[Finding]:
+    """Check with access reviews that the daemon has every RBAC permission that `joinery install` grants."""
+    namespace = context.settings.namespace
+    # A hand-over releases a pod from its ReplicaSet by changing its labels. The permission to patch pods is granted
+    # only where an admission policy can limit it.
+    hand_over = context.settings.hand_over and serves_admission_policies(context.api)
+    daemon_user = username(namespace)
+    is_logged_in_as_daemon = whoami(context.api).username == daemon_user
+    reviewed_user = "" if is_logged_in_as_daemon else daemon_user  # "" asks about the caller itself
 
-    Sends one access review for each permission, several at a time. Whoever is not the daemon asks about its account.
-    """
-    namespace, hand_over = site.settings.namespace, site.settings.hand_over and serves_admission_policies(site.api)
-    user = "" if whoami(site.api).username == username(namespace) else username(namespace)
+    def is_granted(permission: _Permission) -> bool:
+        return is_allowed(
+            context.api,
+            permission.verb,
+            permission.resource,
+            group=permission.rule.group,
+            namespace=permission.namespace,
+            name=permission.object_name,
+            user=reviewed_user,
+        )
 
-    def refusal(where: str, rule: RbacRule, resource: str, verb: str, name: str) -> str:
-        if is_allowed(site.api, verb, resource, group=rule.group, namespace=where, name=name, user=user):
-            return ""
-        return f"{verb} {resource}{f' in {where}' if where else ''} ({rule.reason})"
+    permissions: list[_Permission] = []
+    for grant in grants(namespace, hand_over=hand_over):
+        for rule in grant.rules:
+            permissions += _expand_rule(grant.namespace, rule)
+    with ThreadPoolExecutor(_PARALLEL_ACCESS_REVIEWS) as executor:
+        results = list(executor.map(is_granted, permissions))
 
-    rules = ((grant.namespace, rule) for grant in grants(namespace, hand_over=hand_over) for rule in grant.rules)
-    rights = [(where, rule, *one) for where, rule in rules for one in _expand_rule(rule)]
-    with ThreadPoolExecutor(_REVIEWS_AT_A_TIME) as pool:
-        asked, refused = len(rights), list(filter(None, pool.map(lambda right: refusal(*right), rights)))
-    if refused:
-        more = f" and {len(refused) - 1} more" if len(refused) > 1 else ""
-        yield Finding("rights", "fail", f"the daemon may not {refused[0]}{more}", "`joinery install`")
+    missing = [permission for permission, granted in zip(permissions, results, strict=True) if not granted]
+    if missing:
+        more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
+        yield Finding("rights", "fail", f"the daemon may not {missing[0].describe()}{more}", _INSTALL_COMMAND)
     else:
-        yield Finding("rights", "ok", f"the daemon has all {asked} rights that it needs in the cluster")
+        yield Finding("rights", "ok", f"the daemon has all {len(permissions)} rights that it needs in the cluster")
 
 
-def check_secrets_policy(site: CheckContext) -> Iterator[Finding]:
-    """Check that the admission policies are installed which limit what the daemon does to Secrets and pods."""
-    bindings = f"/apis/{POLICY_API}/validatingadmissionpolicybindings"
-    if not serves_admission_policies(site.api):
+def _expand_rule(namespace: str, rule: RbacRule) -> Iterator[_Permission]:
+    for resource in rule.resources:
+        for verb in rule.verbs:
+            for object_name in rule.names or ("",):
+                yield _Permission(namespace, rule, resource, verb, object_name)
+
+
+def check_secrets_policy(context: CheckContext) -> Iterator[Finding]:
+    """Check for the admission policies that limit the daemon's writes to Secrets and pods, which RBAC cannot do."""
+    bindings_path = f"/apis/{POLICY_API}/validatingadmissionpolicybindings"
+    if not serves_admission_policies(context.api):
         message = f"this cluster has no ValidatingAdmissionPolicy, so {WITHOUT_POLICY}"
         yield Finding("secrets", "warn", message, "upgrade Kubernetes to 1.30 or newer, then: `joinery install`")
-    elif read_object(site.api, f"{bindings}/{SECRETS_POLICY}") is None:
-        yield Finding(
-            "secrets", "warn", f"the policy {SECRETS_POLICY} is not installed, so {WITHOUT_POLICY}", "`joinery install`"
-        )
-    elif read_object(site.api, f"{bindings}/{POD_POLICY}") is None:
+    elif read_object(context.api, f"{bindings_path}/{SECRETS_POLICY}") is None:
+        message = f"the policy {SECRETS_POLICY} is not installed, so {WITHOUT_POLICY}"
+        yield Finding("secrets", "warn", message, _INSTALL_COMMAND)
+    elif read_object(context.api, f"{bindings_path}/{POD_POLICY}") is None:
         message = f"the policy {POD_POLICY} is not installed, so the daemon can change the labels of any pod"
-        yield Finding("secrets", "warn", message, "`joinery install`")
+        yield Finding("secrets", "warn", message, _INSTALL_COMMAND)
     else:
-        yield Finding(
-            "secrets", "ok", f"the policy {SECRETS_POLICY} lets the daemon write no Secrets but bootstrap tokens"
-        )
+        message = f"the policy {SECRETS_POLICY} lets the daemon write no Secrets but bootstrap tokens"
+        yield Finding("secrets", "ok", message)
 
 
-def _expand_rule(rule: RbacRule) -> Iterable[tuple[str, str, str]]:
-    """Return each (resource, verb, object name) that a rule allows. An empty name stands for all objects."""
-    return ((r, v, n) for r in rule.resources for v in rule.verbs for n in (rule.names or ("",)))
+def check_credential(context: CheckContext) -> Iterator[Finding]:
+    """Check that the daemon's ServiceAccount token is readable and not about to expire.
+
+    The result is "unknown" if the kubeconfig names no token file, because only a token's expiry can be read here.
+    """
+    path = token_file(context.kubeconfig)
+    if path is None:
+        message = f"{context.kubeconfig} names no token file, so it is not the daemon's own"
+        yield Finding("credential", "unknown", message)
+        return
+    try:
+        text = path.read_text()
+    except OSError as error:
+        yield Finding("credential", "fail", f"{path}: {describe_os_error(error)}", _RENEWAL_ADVICE)
+        return
+    token = parse_token_claims(text.strip())
+    if token is None:
+        yield Finding("credential", "fail", f"{path} does not contain a ServiceAccount token", _RENEWAL_ADVICE)
+        return
+
+    seconds_left = token.remaining_seconds(context.clock())
+    validity = f"{token.sub}: valid for another {seconds_left // 3600} h {seconds_left % 3600 // 60} min"
+    if seconds_left <= 0:
+        yield Finding("credential", "fail", f"{token.sub}: expired", _RENEWAL_ADVICE)
+    elif seconds_left < _TOKEN_WARNING_SECONDS:
+        message = f"{validity}; the daemon should have renewed it after half a day"
+        yield Finding("credential", "warn", message, "check its log")
+    else:
+        yield Finding("credential", "ok", validity)
 
 
-def check_daemon(site: CheckContext) -> Iterator[Finding]:
-    """Check that some Joinery daemon is the leader, on any control-plane node. Warns if none is."""
-    since = no_leader_since(site.api, site.settings.namespace, site.clock())
-    if since:
-        yield Finding("daemon", "warn", f"{since}, so no node is launched, joined or removed", START)
+def check_daemon(context: CheckContext) -> Iterator[Finding]:
+    """Warn unless a Joinery daemon, on any control-plane node, holds the leader Lease."""
+    problem = no_leader_since(context.api, context.settings.namespace, context.clock())  # "" if there is a leader
+    if problem:
+        yield Finding("daemon", "warn", f"{problem}, so no node is launched, joined or removed", START)
     else:
         yield Finding("daemon", "ok", "a daemon leads")
 
 
-def check_other_autoscalers(site: CheckContext) -> Iterator[Finding]:
+def check_other_autoscalers(context: CheckContext) -> Iterator[Finding]:
     """Check that no other autoscaler is running. Karpenter is a failure; Cluster Autoscaler is a warning.
 
     Karpenter is detected by its Lease, and Cluster Autoscaler by the labels of its pods.
     """
-    karpenter = describe_running_karpenter(site.api, site.clock())
+    karpenter = describe_running_karpenter(context.api, context.clock())
     if karpenter is not None:
         message = f"Karpenter is running ({karpenter}); the daemon does not start beside it"
         yield Finding("neighbours", "fail", message, "scale its Deployment to 0")
-    if any(site.listed(api_paths.pods(), selector) for selector in _AUTOSCALER):
+    if any(context.listed(api_paths.pods(), selector) for selector in _CLUSTER_AUTOSCALER_SELECTORS):
         message = "Cluster Autoscaler is running; it buys nodes for the same pods"
         yield Finding("neighbours", "warn", message, "separate its pods with taints, or scale it to 0")
     elif karpenter is None:
         yield Finding("neighbours", "ok", "neither Karpenter nor Cluster Autoscaler is running")
 
 
-def check_pod_network(site: CheckContext) -> Iterator[Finding]:
-    """Check that the DaemonSet of a known pod network exists. Without a pod network no node becomes Ready."""
-    found = sorted(CNI_PLUGINS[name] for name in site.daemonsets.keys() & CNI_PLUGINS.keys())
-    if found:
-        yield Finding("network", "ok", f"pods get addresses from {', '.join(found)}")
+def check_pod_network(context: CheckContext) -> Iterator[Finding]:
+    """Check that the DaemonSet of a known CNI plugin exists. Without a pod network, no node becomes Ready."""
+    plugins = sorted(CNI_PLUGINS[name] for name in context.daemonsets.keys() & CNI_PLUGINS.keys())
+    if plugins:
+        yield Finding("network", "ok", f"pods get addresses from {', '.join(plugins)}")
     else:
-        message = "no known pod network was found"
         fix = "without one, no new node becomes Ready; install Flannel, Calico or another"
-        yield Finding(
-            "network",
-            "warn",
-            message,
-            fix,
-            FindingSummary("no new node becomes Ready without a pod network, and none was found"),
+        summary = FindingSummary("no new node becomes Ready without a pod network, and none was found")
+        yield Finding("network", "warn", "no known pod network was found", fix, summary)
+
+
+def check_cloud_provider(context: CheckContext) -> Iterator[Finding]:
+    """Check that new instances get the tag by which the AWS cloud controller finds the targets of load balancers.
+
+    Joinery copies that tag, ``kubernetes.io/cluster/NAME``, from the cluster's existing instances.
+    """
+    check = "cloud-provider"
+    naming = f"nodes are named by their {context.settings.node_name}"
+    cluster_tags = find_cluster_tag(context.workers)  # has at most one entry
+    tag = "".join(f"{key}={value}" for key, value in cluster_tags.items())
+    controller_state = "the AWS cloud controller manager is running" if context.facts.cloud_provider else "none"
+
+    if tag:
+        # EC2 limits the number of tags on an instance.
+        full_classes = [name for name, spec in context.specs.items() if len(spec.tags) > MAX_NODECLASS_TAGS]
+        if full_classes:
+            classes = format_node_classes(full_classes)
+            message = f"your machines have the tag {tag}, for which the tags of {classes} leave no room"
+            yield Finding(check, "warn", message, f"keep at most {MAX_NODECLASS_TAGS} in spec.tags")
+        else:
+            message = f"{controller_state}; new nodes get the tag {tag}, as your machines have it; {naming}"
+            yield Finding(check, "ok", message)
+    elif context.facts.cloud_provider:
+        message = (
+            f"{controller_state}, but no machine of the cluster has its tag, "
+            "so new nodes are in none of its load balancers"
         )
-
-
-def check_cloud_provider(site: CheckContext) -> Iterator[Finding]:
-    """Check that new nodes get the tag by which the AWS cloud controller finds the targets of load balancers."""
-    check, named = "cloud-provider", f"nodes are named by their {site.settings.node_name}"
-    tag = "".join(f"{key}={value}" for key, value in find_cluster_tag(site.workers).items())
-    runs = "the AWS cloud controller manager is running" if site.facts.cloud_provider else "none"
-    if tag and (full := [name for name, spec in site.specs.items() if len(spec.tags) > MAX_NODECLASS_TAGS]):
-        message = f"your machines have the tag {tag}, for which the tags of {classes(full)} leave no room"
-        yield Finding(check, "warn", message, f"keep at most {MAX_NODECLASS_TAGS} in spec.tags")
-    elif tag:
-        yield Finding(check, "ok", f"{runs}; new nodes get the tag {tag}, as your machines have it; {named}")
-    elif site.facts.cloud_provider:
-        message = f"{runs}, but no machine of the cluster has its tag, so new nodes are in none of its load balancers"
         yield Finding(check, "warn", message, "tag the control plane's instances kubernetes.io/cluster/NAME=owned")
     else:
-        yield Finding(check, "ok", f"{runs}; {named}")
-
-
-def check_credential(site: CheckContext) -> Iterator[Finding]:
-    """Check that the daemon's ServiceAccount token is readable and not about to expire.
-
-    The result is "unknown" if the kubeconfig names no token file, because only a token's expiry can be read here.
-    """
-    path = token_file(site.kubeconfig)
-    if path is None:
-        yield Finding("credential", "unknown", f"{site.kubeconfig} names no token file, so it is not the daemon's own")
-        return
-    try:
-        text = path.read_text()
-    except OSError as error:
-        yield Finding("credential", "fail", f"{path}: {describe_os_error(error)}", _renewal_advice())
-        return
-    found = parse_token_claims(text.strip())
-    if found is None:
-        yield Finding("credential", "fail", f"{path} does not contain a ServiceAccount token", _renewal_advice())
-        return
-    left = found.remaining_seconds(site.clock())
-    sentence = f"{found.sub}: valid for another {left // 3600} h {left % 3600 // 60} min"
-    if left <= 0:
-        yield Finding("credential", "fail", f"{found.sub}: expired", _renewal_advice())
-    elif left < _SOON_SECONDS:
-        yield Finding(
-            "credential", "warn", f"{sentence}; the daemon should have renewed it after half a day", "check its log"
-        )
-    else:
-        yield Finding("credential", "ok", sentence)
-
-
-def _renewal_advice() -> str:
-    return "to create a new one: `systemctl restart joinery`"
+        yield Finding(check, "ok", f"{controller_state}; {naming}")

@@ -1,4 +1,9 @@
-"""Checks that no descheduler takes Services down beside Joinery, or undoes its packing."""
+"""Checks that no descheduler (kubernetes-sigs/descheduler) works against Joinery.
+
+With its Helm chart's default policy, a descheduler evicts pods from nodes that Joinery has cordoned, before their
+replacements are ready. It can also undo Joinery's bin packing, so that nodes are launched and removed again and again.
+``agent.migration.descheduler`` analyzes the policies and words the messages.
+"""
 
 from collections.abc import Iterator
 from typing import Final
@@ -10,7 +15,12 @@ from agent.preflight.finding import Finding
 CHECK: Final = "descheduler"
 
 
-def check_descheduler(site: CheckContext) -> Iterator[Finding]:
-    """Fail for a policy that harms moves or may not be read, and warn of one that wastes nodes or is not found."""
-    for conflict in (*conflicts(site.api, site.settings.namespace), *packing_conflicts(site.api)):
+def check_descheduler(context: CheckContext) -> Iterator[Finding]:
+    """Yield a finding for each conflict with a descheduler, and nothing if there is none.
+
+    It is a failure if the policy evicts pods too early, or if permission to read the policy is missing. It is a warning
+    if the policy only wastes nodes, or is not found.
+    """
+    eviction_conflicts = conflicts(context.api, context.settings.namespace)
+    for conflict in (*eviction_conflicts, *packing_conflicts(context.api)):
         yield Finding(CHECK, "fail" if conflict.needs_action else "warn", conflict.message, conflict.remedy)

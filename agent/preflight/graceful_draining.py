@@ -1,14 +1,22 @@
-"""Checks that requests are answered while a node goes: single replicas, and the target groups of the classes."""
+"""Checks that removing a node causes no failed requests and loses no data.
+
+Two things can go wrong, and each has a check:
+
+* A workload is down while its pod is rescheduled, typically because it has a single replica. A hand-over avoids that:
+  the pod is released from its ReplicaSet, and serves until its replacement is available.
+* A load balancer's target group is set up wrongly. An annotation on an EC2NodeClass names the groups in which the
+  daemon registers that class's instances, and from which it deregisters them before they are terminated.
+"""
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from agent.aws.errors import AwsError, Denied, Gone, NoCredentials, translate_errors
 from agent.aws.target_groups import READ_ACTIONS, WRITE_ACTIONS, TargetGroups
 from agent.core.draining.workloads.downtime_causes import DowntimeCause
-from agent.core.forecast.effects_on_workloads import assess_workloads
+from agent.core.forecast.effects_on_workloads import WorkloadAssessment, assess_workloads
 from agent.kube.installation.install import serves_admission_policies
 from agent.kube.list_objects import read_workload_snapshot
 from agent.model import names
@@ -16,148 +24,219 @@ from agent.model.ec2 import Subnet
 from agent.model.plan import ClusterIdentity, Snapshot
 from agent.model.target_groups import group_name, target_groups_in
 from agent.model.user_messages import shell_quote
-from agent.preflight.account.iam_simulation import is_allowed, own_role
-from agent.preflight.account.suggested_iam_statements import allowing
+from agent.preflight.account.iam_simulation import caller_role_arn, is_allowed
+from agent.preflight.account.suggested_iam_statements import format_allow_statement
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary, NoteFinding
 from agent.preflight.list_formatting import listing
 from agent.report.plans.workloads_table import group_downtime, join_workload_names
 
 REPLICAS: Final = "replicas"
+"""The name of ``check_single_replicas`` in the output."""
 GROUPS: Final = "target-groups"
-_ROUTINE: Final = {DowntimeCause.NO_SERVICE, DowntimeCause.EXPENDABLE}
-_CROSS_ZONE: Final = "load_balancing.cross_zone.enabled"
-_CONNECTION_TERMINATION: Final = "deregistration_delay.connection_termination.enabled"
-_NETWORK_PROTOCOLS: Final = {"TCP", "TLS", "UDP", "TCP_UDP", "QUIC", "TCP_QUIC"}
+"""The name of ``check_target_groups`` in the output."""
+_HARMLESS_CAUSES: Final = {DowntimeCause.NO_SERVICE, DowntimeCause.EXPENDABLE}
+"""These get no warning. Nearly every cluster has background workloads without a Service."""
+_CROSS_ZONE_ATTRIBUTE: Final = "load_balancing.cross_zone.enabled"
+_CONNECTION_TERMINATION_ATTRIBUTE: Final = "deregistration_delay.connection_termination.enabled"
+_NETWORK_LOAD_BALANCER_PROTOCOLS: Final = {"TCP", "TLS", "UDP", "TCP_UDP", "QUIC", "TCP_QUIC"}
 
 
-def check_single_replicas(site: CheckContext) -> Iterator[Finding]:
-    """Name the workloads that are down during a move, or keep nodes for data, as `joinery workloads` does."""
-    base = Snapshot(site.clock(), ClusterIdentity("", ""), site.settings.for_decisions)
-    if site.settings.hand_over and not serves_admission_policies(site.api):
+class _GroupProblem(NamedTuple):
+    """Why a class's nodes cannot serve in a target group."""
+
+    description: str
+    """Continues a sentence that begins with the group's name, such as "does not exist"."""
+    fix: str
+
+
+def check_single_replicas(context: CheckContext) -> Iterator[Finding]:
+    """Warn about the workloads that a drain would interrupt, or whose data blocks the removal of nodes.
+
+    This summarizes what `joinery workloads` reports in detail.
+    """
+    empty_snapshot = Snapshot(context.clock(), ClusterIdentity("", ""), context.settings.for_decisions)
+    if context.settings.hand_over and not serves_admission_policies(context.api):
         message = "handOver needs an admission policy, which came with Kubernetes 1.30, so no pod is handed over"
         yield Finding(REPLICAS, "warn", message, "upgrade Kubernetes, then: `joinery install`")
-        base = msgspec.structs.replace(base, may_patch_pods=False)
-    snapshot, _ = read_workload_snapshot(site.api, base)
-    movable = {pod.model.key for pod in site.pods if any(site.may_run_on(pod, name) for name in site.specs)}
-    found = assess_workloads(snapshot, lambda pod: pod.key in movable and pod.restart_policy == "Always")
-    # Nearly every cluster has workers without a Service, so they get no warning.
-    at_risk = [one for one in found if one.on_drift.cause not in _ROUTINE]
-    findings = [Finding(REPLICAS, "warn", *harm) for harm in group_downtime(at_risk)]
-    if guessed := [one for one in found if one.data.is_lost_on_eviction]:
-        message = f"{join_workload_names(guessed)} may hold data that a move would lose, which keeps nodes from updates and savings"
-        fix = "to see why, and how to give the data up: `joinery workloads`"
-        holders = ", ".join(sorted(one.workload.key for one in guessed))
-        brief = f"a move may lose data of {holders}, so their nodes are neither updated nor removed"
-        findings.append(Finding(REPLICAS, "warn", message, fix, FindingSummary(brief, "`joinery workloads`")))
-    yield from findings or [Finding(REPLICAS, "ok", "no move takes a Service down, or loses data that Joinery can see")]
+        empty_snapshot = msgspec.structs.replace(empty_snapshot, may_patch_pods=False)
+    snapshot, _ = read_workload_snapshot(context.api, empty_snapshot)
 
-    clauses = list[str]()
-    if unprobed := [one.workload.key for one in found if one.on_consolidation.cause is DowntimeCause.NO_PROBE]:
-        clauses.append(f"without a readiness probe, consolidation does not move {listing(unprobed)}")
-    if workers := [one.workload.key for one in found if one.on_consolidation.cause is DowntimeCause.NO_SERVICE]:
-        clauses.append(f"consolidation may restart {listing(workers)}")
-    if clauses:
-        message, command = "; ".join(clauses), "`joinery workloads -v`"
+    # Only long-running pods that may run on Joinery's nodes are of interest.
+    pod_keys = set()
+    for pod in context.pods:
+        if any(context.may_run_on(pod, class_name) for class_name in context.specs):
+            pod_keys.add(pod.model.key)
+    assessments = assess_workloads(snapshot, lambda pod: pod.key in pod_keys and pod.restart_policy == "Always")
+
+    warnings = [*_downtime_warnings(assessments), *_data_loss_warnings(assessments)]
+    yield from warnings
+    if not warnings:
+        yield Finding(REPLICAS, "ok", "no move takes a Service down, or loses data that Joinery can see")
+    yield from _consolidation_notes(assessments)
+
+
+def _downtime_warnings(assessments: list[WorkloadAssessment]) -> Iterator[Finding]:
+    """Yield one warning for each cause of downtime when a drifted node is replaced."""
+    at_risk = [assessment for assessment in assessments if assessment.on_drift.cause not in _HARMLESS_CAUSES]
+    for message, fix in group_downtime(at_risk):
+        yield Finding(REPLICAS, "warn", message, fix)
+
+
+def _data_loss_warnings(assessments: list[WorkloadAssessment]) -> Iterator[Finding]:
+    """Yield one warning for all the workloads that seem to have data which an eviction would lose, if there are any."""
+    with_data = [assessment for assessment in assessments if assessment.data.is_lost_on_eviction]
+    if not with_data:
+        return
+    message = (
+        f"{join_workload_names(with_data)} may hold data that a move would lose, "
+        "which keeps nodes from updates and savings"
+    )
+    fix = "to see why, and how to give the data up: `joinery workloads`"
+    workloads = ", ".join(sorted(assessment.workload.key for assessment in with_data))
+    summary = f"a move may lose data of {workloads}, so their nodes are neither updated nor removed"
+    yield Finding(REPLICAS, "warn", message, fix, FindingSummary(summary, "`joinery workloads`"))
+
+
+def _consolidation_notes(assessments: list[WorkloadAssessment]) -> Iterator[Finding]:
+    """Yield one note on the workloads that consolidation leaves alone or simply restarts, if there are any."""
+
+    def workloads_with(cause: DowntimeCause) -> list[str]:
+        return [assessment.workload.key for assessment in assessments if assessment.on_consolidation.cause is cause]
+
+    parts = []
+    if without_probe := workloads_with(DowntimeCause.NO_PROBE):
+        parts.append(f"without a readiness probe, consolidation does not move {listing(without_probe)}")
+    if without_service := workloads_with(DowntimeCause.NO_SERVICE):
+        parts.append(f"consolidation may restart {listing(without_service)}")
+    if parts:
+        message = "; ".join(parts)
+        command = "`joinery workloads -v`"
         yield NoteFinding(REPLICAS, "ok", message, f"to see what helps: {command}", FindingSummary(message, command))
 
 
-def check_target_groups(site: CheckContext) -> Iterator[Finding]:
-    """Check that the nodes of each class can join the target groups that it names, and would get requests there."""
-    for manifest, resolved in site.resolved if any(target_groups_in(one.meta) for one in site.classes) else ():
+def check_target_groups(context: CheckContext) -> Iterator[Finding]:
+    """Check that the nodes of each class can be registered in its target groups, and would get requests there."""
+    if not any(target_groups_in(manifest.meta) for manifest in context.classes):
+        return  # ``context.resolved`` would call AWS for nothing
+    for manifest, resolved in context.resolved:
         for arn in target_groups_in(manifest.meta):
-            about = f"target group {group_name(arn)} of EC2NodeClass {manifest.meta.name}"
-            try:
-                faults = list(_faults(site, arn, resolved.subnets))
-            except Gone:
-                faults = [("does not exist", f"correct the annotation {names.TARGET_GROUPS}")]
-            except NoCredentials:
-                raise
-            except Denied as error:
-                faults = [
-                    (f"cannot be read: {error}", f"add to this machine's role: `{allowing(READ_ACTIONS, ['*'])}`")
-                ]
-            yield from (Finding(GROUPS, "fail", f"{about} {fault}", fix) for fault, fix in faults)
-            if not faults:
-                yield _rights(site, arn, about)
-                yield from _check_attributes(site, arn, about)
+            subject = f"target group {group_name(arn)} of EC2NodeClass {manifest.meta.name}"
+            yield from _check_target_group(context, arn, subject, resolved.subnets)
 
 
-def _faults(site: CheckContext, arn: str, subnets: tuple[Subnet, ...]) -> Iterator[tuple[str, str]]:
-    """Yield what keeps nodes in these subnets from serving in the group, each with its fix. Raises ``AwsError``."""
-    api = TargetGroups(site.session)
-    group, _ = api.described(arn), api.targets(arn)
-    if group["TargetType"] != "instance":
-        yield f"takes targets of the type {group['TargetType']}", "name a group of the type instance"
+def _check_target_group(
+    context: CheckContext, arn: str, subject: str, subnets: tuple[Subnet, ...]
+) -> Iterator[Finding]:
+    """Yield the findings for one group of one class. ``subject`` names both in messages, here and below."""
+    try:
+        problem = _find_group_problem(context, arn, subnets)
+    except Gone:
+        problem = _GroupProblem("does not exist", f"correct the annotation {names.TARGET_GROUPS}")
+    except NoCredentials:
+        raise  # a subclass of ``Denied``, but no policy would fix it
+    except Denied as error:
+        fix = f"add to this machine's role: `{format_allow_statement(READ_ACTIONS, ['*'])}`"
+        problem = _GroupProblem(f"cannot be read: {error}", fix)
+
+    if problem is not None:
+        yield Finding(GROUPS, "fail", f"{subject} {problem.description}", problem.fix)
         return
+    yield _check_registration_permissions(context, arn, subject)
+    yield from _check_attributes(context, arn, subject)
+
+
+def _find_group_problem(context: CheckContext, arn: str, subnets: tuple[Subnet, ...]) -> _GroupProblem | None:
+    """Return the first reason why nodes in these subnets cannot serve in the group, or None. Raises ``AwsError``."""
+    target_groups = TargetGroups(context.session)
+    group = target_groups.described(arn)
+    target_groups.targets(arn)  # only tests the permission, which the daemon needs
+    if group["TargetType"] != "instance":
+        return _GroupProblem(f"takes targets of the type {group['TargetType']}", "name a group of the type instance")
+
     if subnets:
         with translate_errors("ec2:DescribeSubnets"):
-            listed = site.session.client("ec2").describe_subnets(SubnetIds=[subnet.id for subnet in subnets])
-        if others := {subnet["VpcId"] for subnet in listed["Subnets"]} - {group["VpcId"]}:
-            yield f"is in {group['VpcId']}, but its nodes are in {listing(others)}", "name a group of their VPC"
-            return
+            response = context.session.client("ec2").describe_subnets(SubnetIds=[subnet.id for subnet in subnets])
+        other_vpcs = {subnet["VpcId"] for subnet in response["Subnets"]} - {group["VpcId"]}
+        if other_vpcs:
+            description = f"is in {group['VpcId']}, but its nodes are in {listing(other_vpcs)}"
+            return _GroupProblem(description, "name a group of their VPC")
+
     if not group.get("LoadBalancerArns"):
-        yield "belongs to no load balancer, so its nodes get no requests", "add it to a listener"
-    elif unserved := {subnet.zone for subnet in subnets} - api.zones(group["LoadBalancerArns"]):
-        fault = f"gets no requests in {listing(unserved)}, where its load balancer has no subnet"
-        yield fault, "add that zone to the load balancer, or take it out of the class"
+        return _GroupProblem("belongs to no load balancer, so its nodes get no requests", "add it to a listener")
+    unserved_zones = {subnet.zone for subnet in subnets} - target_groups.zones(group["LoadBalancerArns"])
+    if unserved_zones:
+        description = f"gets no requests in {listing(unserved_zones)}, where its load balancer has no subnet"
+        return _GroupProblem(description, "add that zone to the load balancer, or take it out of the class")
+    return None
 
 
-def _check_attributes(site: CheckContext, arn: str, about: str) -> Iterator[Finding]:
-    """Warn of two defaults of network load balancers by which requests fail when a node goes."""
+def _check_registration_permissions(context: CheckContext, arn: str, subject: str) -> Finding:
+    """Return a finding on whether IAM's policy simulator lets the caller register and deregister targets."""
+    try:
+        denied = [action for action in WRITE_ACTIONS if not is_allowed(context, caller_role_arn(context), action, arn)]
+    except AwsError as error:
+        message = f"{subject} suits its nodes; the right to register them is not known: {error}"
+        return Finding(GROUPS, "unknown", message)
+    if denied:
+        statement = format_allow_statement(WRITE_ACTIONS, [arn])
+        fix = f"add it to target_group_arns in Terraform, or add to this machine's role: `{statement}`"
+        return Finding(GROUPS, "fail", f"{subject}: {denied[0]} is not allowed", fix)
+    return Finding(GROUPS, "ok", f"{subject} takes its nodes")
 
-    def turn_on(attribute: str) -> str:
+
+def _check_attributes(context: CheckContext, arn: str, subject: str) -> Iterator[Finding]:
+    """Warn about two defaults of Network Load Balancers that make requests fail when a node is removed."""
+
+    def command_to_enable(attribute: str) -> str:
         return (
-            f"`aws elbv2 modify-target-group-attributes --region {shell_quote(site.settings.region)} "
+            f"`aws elbv2 modify-target-group-attributes --region {shell_quote(context.settings.region)} "
             f"--target-group-arn {shell_quote(arn)} --attributes Key={shell_quote(attribute)},Value=true`"
         )
 
     try:
-        if _stays_in_zone(site, arn):
-            message = f"{about} has no cross-zone load balancing, so requests fail when a zone's last node goes"
-            yield Finding(GROUPS, "warn", message, turn_on(_CROSS_ZONE))
-        if _keeps_connections(site, arn):
-            message = f"{about} keeps a deregistered node's connections open, so they hang when its machine ends"
-            yield Finding(GROUPS, "warn", message, turn_on(_CONNECTION_TERMINATION))
+        if _lacks_cross_zone_balancing(context, arn):
+            message = f"{subject} has no cross-zone load balancing, so requests fail when a zone's last node goes"
+            yield Finding(GROUPS, "warn", message, command_to_enable(_CROSS_ZONE_ATTRIBUTE))
+        if _lacks_connection_termination(context, arn):
+            message = f"{subject} keeps a deregistered node's connections open, so they hang when its machine ends"
+            yield Finding(GROUPS, "warn", message, command_to_enable(_CONNECTION_TERMINATION_ATTRIBUTE))
     except AwsError as error:
-        message = f"whether {about} has cross-zone load balancing and connection termination is not known: {error}"
+        message = f"whether {subject} has cross-zone load balancing and connection termination is not known: {error}"
         yield Finding(GROUPS, "unknown", message)
 
 
-def _keeps_connections(site: CheckContext, arn: str) -> bool:
-    """Return whether a network load balancer goes on using connections to a drained target. Raises ``AwsError``."""
-    if TargetGroups(site.session).described(arn).get("Protocol") not in _NETWORK_PROTOCOLS:
-        return False  # an application load balancer sends each request to a registered target
+def _lacks_connection_termination(context: CheckContext, arn: str) -> bool:
+    """Return whether the load balancer goes on using its connections to a deregistered target. Raises ``AwsError``."""
+    protocol = TargetGroups(context.session).described(arn).get("Protocol")
+    if protocol not in _NETWORK_LOAD_BALANCER_PROTOCOLS:
+        return False  # an Application Load Balancer sends each request to a registered target
     with translate_errors("elasticloadbalancing:DescribeTargetGroupAttributes"):
-        attributes = site.session.client("elbv2").describe_target_group_attributes(TargetGroupArn=arn)
-    return _attribute(attributes, _CONNECTION_TERMINATION) != "true"
+        response = context.session.client("elbv2").describe_target_group_attributes(TargetGroupArn=arn)
+    return _attribute_value(response, _CONNECTION_TERMINATION_ATTRIBUTE) != "true"
 
 
-def _stays_in_zone(site: CheckContext, arn: str) -> bool:
-    """Return whether the group gets requests in several zones, each only for its own targets. Raises ``AwsError``."""
-    api = TargetGroups(site.session)
-    elbv2 = site.session.client("elbv2")
+def _lacks_cross_zone_balancing(context: CheckContext, arn: str) -> bool:
+    """Return whether a load balancer of the group spans zones without balancing across them. Raises ``AwsError``."""
+    target_groups = TargetGroups(context.session)
+    elbv2 = context.session.client("elbv2")
     with translate_errors("elasticloadbalancing:DescribeTargetGroupAttributes"):
-        own = _attribute(elbv2.describe_target_group_attributes(TargetGroupArn=arn), _CROSS_ZONE)
-    for balancer in api.described(arn)["LoadBalancerArns"] if own != "true" else ():
+        group_attributes = elbv2.describe_target_group_attributes(TargetGroupArn=arn)
+    # The group's "true" or "false" overrides its load balancers. With any other value, their settings apply.
+    group_setting = _attribute_value(group_attributes, _CROSS_ZONE_ATTRIBUTE)
+    if group_setting == "true":
+        return False
+
+    for balancer_arn in target_groups.described(arn)["LoadBalancerArns"]:
         with translate_errors("elasticloadbalancing:DescribeLoadBalancerAttributes"):
-            inherited = _attribute(elbv2.describe_load_balancer_attributes(LoadBalancerArn=balancer), _CROSS_ZONE)
-        if "false" in {own, inherited} and len(api.zones([balancer])) > 1:
+            balancer_attributes = elbv2.describe_load_balancer_attributes(LoadBalancerArn=balancer_arn)
+        balancer_setting = _attribute_value(balancer_attributes, _CROSS_ZONE_ATTRIBUTE)
+        is_off = "false" in {group_setting, balancer_setting}
+        if is_off and len(target_groups.zones([balancer_arn])) > 1:
             return True
     return False
 
 
-def _attribute(answer: Mapping[str, Any], key: str) -> str:
-    return next((one["Value"] for one in answer["Attributes"] if one["Key"] == key), "")
-
-
-def _rights(site: CheckContext, arn: str, about: str) -> Finding:
-    """Return whether IAM's simulator lets this machine change the group's targets."""
-    try:
-        refused = [action for action in WRITE_ACTIONS if not is_allowed(site, own_role(site), action, arn)]
-    except AwsError as error:
-        return Finding(GROUPS, "unknown", f"{about} suits its nodes; the right to register them is not known: {error}")
-    if refused:
-        fix = f"add it to target_group_arns in Terraform, or add to this machine's role: `{allowing(WRITE_ACTIONS, [arn])}`"
-        return Finding(GROUPS, "fail", f"{about}: {refused[0]} is not allowed", fix)
-    return Finding(GROUPS, "ok", f"{about} takes its nodes")
+def _attribute_value(response: Mapping[str, Any], key: str) -> str:
+    """Return the value of an attribute in a Describe*Attributes response, or "" if it is not there."""
+    return next((attribute["Value"] for attribute in response["Attributes"] if attribute["Key"] == key), "")

@@ -1,4 +1,8 @@
-"""Checks that no container may use more memory than its machine has."""
+"""Checks that no container's memory limit exceeds the memory of its node.
+
+Joinery sizes nodes by requests. So a container with a small request and a large limit can land on a node that runs out
+of memory before the container reaches its limit.
+"""
 
 from collections.abc import Iterator
 
@@ -9,14 +13,21 @@ from agent.kube.installation.object_kinds import list_raw_items
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 
+_UNKNOWN_MEMORY = 0
+"""``describe_limit_above_node_memory`` skips the pods whose node has this much memory."""
 
-def check_memory_limits(site: CheckContext) -> Iterator[Finding]:
-    """Name a container whose memory limit exceeds the machine that it runs on."""
-    nodes = map(wire.node, list_raw_items(site.api, api_paths.nodes()))
-    memory_by_node = {node.name: node.capacity.memory_bytes for node in nodes}
-    pods = [pod.model for pod in site.pods if not pod.model.is_tied_to_node]
-    memory_by_pod: dict[str, int] = {pod.key: memory_by_node.get(pod.node_name, 0) for pod in pods if pod.node_name}
-    problem = describe_limit_above_node_memory(pods, memory_by_pod)
-    if problem:
+
+def check_memory_limits(context: CheckContext) -> Iterator[Finding]:
+    """Warn about the container whose limit exceeds its node's memory most. Yields nothing if none does."""
+    nodes = map(wire.node, list_raw_items(context.api, api_paths.nodes()))
+    memory_bytes_by_node = {node.name: node.capacity.memory_bytes for node in nodes}
+    # No node is chosen for a pod that only serves its own node, such as a DaemonSet's.
+    pods = [pod.model for pod in context.pods if not pod.model.is_tied_to_node]
+    node_bytes_by_pod: dict[str, int] = {
+        pod.key: memory_bytes_by_node.get(pod.node_name, _UNKNOWN_MEMORY) for pod in pods if pod.node_name
+    }
+
+    message = describe_limit_above_node_memory(pods, node_bytes_by_pod)
+    if message:
         fix = "nodes are chosen by requests, so raise its request or lower its limit"
-        yield Finding("limits", "warn", problem, fix)
+        yield Finding("limits", "warn", message, fix)

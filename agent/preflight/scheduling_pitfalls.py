@@ -1,4 +1,11 @@
-"""Checks for scheduling surprises: undeclared taints, kube-scheduler's own configuration, and misplaced annotations."""
+"""Checks for mistakes in workloads and NodePools that Kubernetes accepts, but that make scheduling go wrong.
+
+* A taint that a NodePool does not declare keeps pods off the nodes that were launched for them.
+* A DaemonSet does not tolerate the taint of the nodes that Joinery dedicates to Jobs.
+* kube-scheduler has default topology spread constraints that Joinery does not know, and so cannot plan for.
+* Pods request no memory, so the nodes that are launched for them are too small.
+* An annotation such as do-not-disrupt is set as a label, where it has no effect.
+"""
 
 import re
 from collections.abc import Collection, Iterator
@@ -21,111 +28,130 @@ from agent.model.reasons import pluralize
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary, NoteFinding
 from agent.preflight.list_formatting import listing
+from agent.preflight.pod_inspection import RunningPod
 
-_NETWORK_POD: Final = re.compile(
+_CNI_POD_KEY: Final = re.compile(
     r"(calico-system|calico-apiserver|tigera-operator)/|kube-system/(calico|cilium|hubble)-"
 )
-"""Matches the keys of the small pods that Calico and Cilium install without requests. Users did not write those."""
+"""Matches ``namespace/name`` of the small pods that Calico and Cilium install without requests.
+
+Users did not write those, so they get no warning about them.
+"""
 
 
-def check_manifest_notes(site: CheckContext) -> Iterator[Finding]:
-    """Repeat the notes of `joinery check -f` on the cluster's pools and classes."""
-    for kind, objects in (("NodePool", site.pools), ("EC2NodeClass", site.classes)):
-        notes = ((one.meta.name, note) for one in objects for note in one.notes)
-        # The hop limit has a check of its own.
-        yield from (
-            NoteFinding("manifests", "ok", f"{kind} {name}: {note}") for name, note in notes if "HopLimit" not in note
-        )
+def check_manifest_notes(context: CheckContext) -> Iterator[Finding]:
+    """Yield the notes that `joinery check -f` would print for the cluster's NodePools and EC2NodeClasses."""
+    for kind, manifests in (("NodePool", context.pools), ("EC2NodeClass", context.classes)):
+        for manifest in manifests:
+            for note in manifest.notes:
+                if "HopLimit" not in note:  # ``node_security.check_hop_limits`` covers that
+                    yield NoteFinding("manifests", "ok", f"{kind} {manifest.meta.name}: {note}")
 
 
-def check_taints(site: CheckContext) -> Iterator[Finding]:
+def check_taints(context: CheckContext) -> Iterator[Finding]:
     """Warn about taints that the daemon has seen on several new nodes although their NodePool does not declare them."""
-    stored = read_state_configmap(site.api, site.settings.namespace).stored.backoffs
-    generations = {pool.name: pool.meta.generation for pool in site.pools}
-    records = [
-        record
-        for record in recurring_taints(stored).values()
-        if generations.get(record.pool) == record.pool_generation and record.until > site.clock()
-    ]
-    for record in records:
-        yield Finding(
-            "taints", "warn", f"{record.pool}: {record.reason}", advise_editing_manifest("NodePool", record.pool)
-        )
-    if not records:
+    backoffs = read_state_configmap(context.api, context.settings.namespace).stored.backoffs
+    generation_by_pool = {pool.name: pool.meta.generation for pool in context.pools}
+    current_records = []
+    for record in recurring_taints(backoffs).values():
+        # An edit of the pool may have declared the taint since.
+        is_pool_unchanged = generation_by_pool.get(record.pool) == record.pool_generation
+        if is_pool_unchanged and record.until > context.clock():
+            current_records.append(record)
+
+    for record in current_records:
+        fix = advise_editing_manifest("NodePool", record.pool)
+        yield Finding("taints", "warn", f"{record.pool}: {record.reason}", fix)
+    if not current_records:
         yield Finding("taints", "ok", "no undeclared taint has kept pods off new nodes repeatedly")
 
 
-def check_daemonset_tolerations(site: CheckContext) -> Iterator[Finding]:
-    """Name the DaemonSets whose pods run on a node of Jobs, and do not tolerate its taint."""
-    nodes = {
-        node.name for node in map(wire.node, list_raw_items(site.api, api_paths.nodes())) if has_job_node_taint(node)
-    }
-    daemons = (pod for pod in site.pods if pod.model.is_daemonset_pod and pod.model.node_name in nodes)
-    if lacking := sorted({pod.workload for pod in daemons if not tolerates(pod.model.tolerations, (JOB_NODE_TAINT,))}):
+def check_daemonset_tolerations(context: CheckContext) -> Iterator[Finding]:
+    """Warn about DaemonSets whose pods run on a node that is dedicated to Jobs, but do not tolerate its taint."""
+    nodes = map(wire.node, list_raw_items(context.api, api_paths.nodes()))
+    job_nodes = {node.name for node in nodes if has_job_node_taint(node)}
+    pods = (pod for pod in context.pods if pod.model.is_daemonset_pod and pod.model.node_name in job_nodes)
+    daemonsets = {pod.workload for pod in pods if not tolerates(pod.model.tolerations, (JOB_NODE_TAINT,))}
+    if daemonsets:
         message = (
-            f"the pods of DaemonSet {', '.join(lacking)} do not tolerate the taint of the nodes of Jobs; "
+            f"the pods of DaemonSet {', '.join(sorted(daemonsets))} do not tolerate the taint of the nodes of Jobs; "
             "they keep running, but can set off the alerts KubeDaemonSetMisScheduled and KubeDaemonSetRolloutStuck"
         )
         yield Finding("taints", "warn", message, f"add the toleration {{key: {JOB_NODE_TAINT.key}, operator: Exists}}")
 
 
-def check_default_spread(site: CheckContext) -> Iterator[Finding]:
+def check_default_spread(context: CheckContext) -> Iterator[Finding]:
     """Check that Joinery knows kube-scheduler's default topology spread constraints.
 
     Warns if kube-scheduler has a configuration file but the setting defaultSpreadConstraints is unset.
     """
-    known = site.settings.default_spread_constraints
-    if known is not None:
-        yield Finding("scheduler", "ok", f"Joinery counts {pluralize(len(known), 'default spread constraint')}")
-    elif any(map(_is_configured, site.listed(api_paths.pods("kube-system"), "component=kube-scheduler"))):
+    constraints = context.settings.default_spread_constraints
+    if constraints is not None:
+        yield Finding("scheduler", "ok", f"Joinery counts {pluralize(len(constraints), 'default spread constraint')}")
+        return
+
+    scheduler_pods = context.listed(api_paths.pods("kube-system"), "component=kube-scheduler")
+    if any(_may_have_config_file(pod) for pod in scheduler_pods):
         message = "kube-scheduler has a configuration file, and its default spread constraints are not known"
-        yield Finding(
-            "scheduler", "warn", message, f"set {SETTING}, or let the daemon read them: `systemctl restart joinery`"
-        )
+        fix = f"set {SETTING}, or let the daemon read them: `systemctl restart joinery`"
+        yield Finding("scheduler", "warn", message, fix)
     else:
         yield Finding("scheduler", "ok", "no pod of kube-scheduler names a configuration file")
 
 
-def _is_configured(pod: dict[str, object]) -> bool:
+def _may_have_config_file(scheduler_pod: dict[str, object]) -> bool:
     """Return whether a kube-scheduler pod names a configuration file; True if that cannot be determined."""
     try:
-        return config_path(pod) is not None
+        return config_path(scheduler_pod) is not None
     except SchedulerConfigError:
         return True
 
 
-def unsized_pods(site: CheckContext, classes: Collection[str]) -> list[PodKey]:
-    """Return the pods that request no memory and may run on the nodes of these classes."""
-    pods = (pod.model for pod in site.pods if any(site.may_run_on(pod, name) for name in classes))
-    return [pod.key for pod in pods_without_memory_request(pods) if not _NETWORK_POD.match(pod.key)]
+def find_pods_without_memory_request(context: CheckContext, class_names: Collection[str]) -> list[PodKey]:
+    """Return the keys of the pods that request no memory and may run on nodes of these EC2NodeClasses."""
+
+    def may_run_on_any_class(pod: RunningPod) -> bool:
+        return any(context.may_run_on(pod, name) for name in class_names)
+
+    pods = (pod.model for pod in context.pods if may_run_on_any_class(pod))
+    return [pod.key for pod in pods_without_memory_request(pods) if not _CNI_POD_KEY.match(pod.key)]
 
 
-def check_requests(site: CheckContext) -> Iterator[Finding]:
+def check_requests(context: CheckContext) -> Iterator[Finding]:
     """Warn about pods that request no memory and may run on Joinery's nodes, which are sized by requests."""
-    if unsized := unsized_pods(site, site.specs):
-        message = f"{describe_missing_requests(unsized)}, so their nodes may be far too small"
-        fix = "give them resources.requests.memory; to see how much: `kubectl top pods -A`"
-        keys = set(unsized)
-        workloads = listing(pod.workload for pod in site.pods if pod.model.key in keys)
-        brief = FindingSummary(f"without memory requests, {workloads} may get far too small nodes")
-        yield Finding("requests", "warn", message, fix, brief)
+    pod_keys = find_pods_without_memory_request(context, context.specs)
+    if not pod_keys:
+        return
+    message = f"{describe_missing_requests(pod_keys)}, so their nodes may be far too small"
+    fix = "give them resources.requests.memory; to see how much: `kubectl top pods -A`"
+    key_set = set(pod_keys)
+    workloads = listing(pod.workload for pod in context.pods if pod.model.key in key_set)
+    summary = FindingSummary(f"without memory requests, {workloads} may get far too small nodes")
+    yield Finding("requests", "warn", message, fix, summary)
 
 
-def check_marks(site: CheckContext) -> Iterator[Finding]:
+def check_marks(context: CheckContext) -> Iterator[Finding]:
     """Warn about pods and nodes on which an annotation such as do-not-disrupt was set as a label by mistake.
 
     Such a label does not protect against disruption.
     """
-    found = False
+    has_warned = False
     for kind, path in (("pod", api_paths.pods()), ("node", api_paths.nodes())):
         for key, value in sorted((POD_PROTECTIONS | NODE_PROTECTIONS).items()):
-            own = [obj["metadata"] for obj in site.listed(path, f"{key}={value}")]
-            own = [one for one in own if key not in (one.get("annotations") or {})]
-            if own:
-                found = True
-                first = "/".join(filter(None, (own[0].get("namespace"), own[0]["name"])))
-                more = f" and of {len(own) - 1} more" if len(own) > 1 else ""
-                message = f"the label {key} of {kind} {first}{more} does not keep it from being evicted or removed"
-                yield Finding("marks", "warn", message, f'use the annotation {names.DO_NOT_DISRUPT}: "true"')
-    if not found:
+            labeled = [manifest["metadata"] for manifest in context.listed(path, f"{key}={value}")]
+            unprotected = [metadata for metadata in labeled if key not in (metadata.get("annotations") or {})]
+            if not unprotected:
+                continue
+            has_warned = True
+            first_name = _qualified_name(unprotected[0])
+            more = f" and of {len(unprotected) - 1} more" if len(unprotected) > 1 else ""
+            message = f"the label {key} of {kind} {first_name}{more} does not keep it from being evicted or removed"
+            yield Finding("marks", "warn", message, f'use the annotation {names.DO_NOT_DISRUPT}: "true"')
+    if not has_warned:
         yield Finding("marks", "ok", "no pod or node has a label in place of an annotation that would keep it")
+
+
+def _qualified_name(metadata: dict[str, str]) -> str:
+    """Return ``namespace/name`` for a pod, and the bare name for a node."""
+    namespace = metadata.get("namespace")
+    return f"{namespace}/{metadata['name']}" if namespace else metadata["name"]

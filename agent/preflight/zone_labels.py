@@ -1,4 +1,9 @@
-"""Checks that fixed nodes have the labels by which pods spread over zones."""
+"""Checks that the fixed nodes, which Joinery did not launch, have the zone and region labels that pods spread by.
+
+kubeadm does not set these labels. kube-scheduler keeps a pod with a topology spread constraint off the nodes that lack
+its topology key, so Joinery may launch nodes while fixed ones are idle. The warning comes with the `kubectl label`
+commands that fix this.
+"""
 
 from collections.abc import Iterator
 from typing import Final
@@ -6,6 +11,7 @@ from typing import Final
 from agent.kube import api_paths
 from agent.model import names
 from agent.model.commands import add_labels
+from agent.model.kubernetes import Pod
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 from agent.preflight.list_formatting import listing
@@ -13,39 +19,45 @@ from agent.preflight.list_formatting import listing
 CHECK: Final = "zone-labels"
 
 
-def check_zone_labels(site: CheckContext) -> Iterator[Finding]:
-    """Warn about fixed nodes that lack a zone or region label by which a pod spreads.
-
-    kube-scheduler keeps such a pod off those nodes, so Joinery may buy nodes beside idle ones.
-    """
-    keys = {rule.topology_key for pod in site.pods for rule in pod.model.spread} & {names.ZONE, names.REGION}
-    if not keys:
+def check_zone_labels(context: CheckContext) -> Iterator[Finding]:
+    """Yield a finding for the zone label and one for the region label, but only if some pod spreads by that label."""
+    topology_keys: set[str] = set()
+    for pod in context.pods:
+        topology_keys.update(constraint.topology_key for constraint in pod.model.spread)
+    used_labels = topology_keys & {names.ZONE, names.REGION}
+    if not used_labels:
         return
-    fixed = [node["metadata"] for node in site.listed(api_paths.nodes(), f"!{names.NODEPOOL}")]
-    for key in sorted(keys):
-        lacking = sorted(node["name"] for node in fixed if key not in (node.get("labels") or {}))
-        if not lacking:
-            yield Finding(CHECK, "ok", f"every fixed node has the label {key}, by which pods spread")
+
+    fixed_nodes = [node["metadata"] for node in context.listed(api_paths.nodes(), f"!{names.NODEPOOL}")]
+    for label in sorted(used_labels):
+        unlabeled_nodes = sorted(node["name"] for node in fixed_nodes if label not in (node.get("labels") or {}))
+        if not unlabeled_nodes:
+            yield Finding(CHECK, "ok", f"every fixed node has the label {label}, by which pods spread")
             continue
-        pod = min(pod.model.key for pod in site.pods if any(rule.topology_key == key for rule in pod.model.spread))
+        example_pod = min(pod.model.key for pod in context.pods if _spreads_by(pod.model, label))
         message = (
-            f"pod {pod} spreads by the label {key}, which is missing on {listing(lacking)}; "
+            f"pod {example_pod} spreads by the label {label}, which is missing on {listing(unlabeled_nodes)}; "
             "such pods avoid those nodes, and Joinery may buy others beside them"
         )
-        yield Finding(CHECK, "warn", message, _advice(site, lacking))
+        yield Finding(CHECK, "warn", message, _labeling_advice(context, unlabeled_nodes))
 
 
-def _advice(site: CheckContext, nodes: list[str]) -> str:
-    """Return the commands that label the nodes, one for each zone. Nodes that EC2 does not know are only named."""
-    zones = {worker.node: worker.zone for worker in site.workers if worker.node in nodes and worker.zone}
-    clauses = []
-    if unknown := [node for node in nodes if node not in zones]:
-        clauses.append(f"label {listing(unknown)} by hand, because EC2 does not tell the zone")
+def _spreads_by(pod: Pod, label: str) -> bool:
+    return any(constraint.topology_key == label for constraint in pod.spread)
+
+
+def _labeling_advice(context: CheckContext, nodes: list[str]) -> str:
+    """Return advice with the commands that give these nodes both labels, one command for each zone."""
+    zone_by_node = {worker.node: worker.zone for worker in context.workers if worker.node in nodes and worker.zone}
+    steps = []
+    if nodes_without_zone := [node for node in nodes if node not in zone_by_node]:
+        steps.append(f"label {listing(nodes_without_zone)} by hand, because EC2 does not tell the zone")
+
     commands = []
-    for zone in sorted(set(zones.values())):
-        in_zone = (node for node in nodes if zones.get(node) == zone)
-        labels = f"{names.ZONE}={zone}", f"{names.REGION}={site.settings.region}"
-        commands.append(add_labels("node", *in_zone, *labels).line)
+    for zone in sorted(set(zone_by_node.values())):
+        nodes_in_zone = [node for node in nodes if zone_by_node.get(node) == zone]
+        labels = (f"{names.ZONE}={zone}", f"{names.REGION}={context.settings.region}")
+        commands.append(add_labels("node", *nodes_in_zone, *labels).line)
     if commands:
-        clauses.append(f"run: `{' && '.join(commands)}`")
-    return "; ".join(clauses)
+        steps.append(f"run: `{' && '.join(commands)}`")
+    return "; ".join(steps)

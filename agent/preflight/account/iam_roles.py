@@ -1,4 +1,12 @@
-"""Checks who can use the IAM roles of the cluster's machines, and that the pods which need one keep it."""
+"""Checks that pods which need their node's IAM role keep it, and that workers do not get the daemon's permissions.
+
+A pod gets its node's role from the instance metadata service (IMDS). An EC2NodeClass blocks that by default, with
+IMDSv2 and a hop limit of 1. So a pod that relies on the role of a fixed worker (a node that Joinery did not launch) can
+break when it moves to one of Joinery's nodes.
+
+The daemon's permissions are attached to the control plane's role. If workers have the same role, the daemon's policy
+must be limited to the control plane's instances.
+"""
 
 from collections.abc import Iterator
 from typing import Final
@@ -10,19 +18,22 @@ from agent.kube.errors import Denied
 from agent.kube.installation.object_kinds import read_object
 from agent.manifests import EC2NodeClassSpec
 from agent.manifests.userdata_checks.cloud_init import whole_text
-from agent.preflight.account.iam_simulation import ANY_INSTANCE, GRANT, may_write_token
-from agent.preflight.check_context import CheckContext
+from agent.preflight.account.iam_simulation import ANY_INSTANCE, PRINT_POLICY_ADVICE, may_write_token
+from agent.preflight.check_context import CheckContext, SharedRole
 from agent.preflight.finding import Finding
-from agent.preflight.list_formatting import classes, listing
+from agent.preflight.list_formatting import format_node_classes, listing
 from agent.preflight.pod_inspection import RunningPod
 
-_METADATA_SERVICE: Final = "169.254.169.254/latest/"
-_FROM_A_POD: Final = 2
-"""The hop limit with which a pod of most pod networks gets an answer."""
+_IMDS_URL: Final = "169.254.169.254/latest/"
+_HOP_LIMIT_FOR_PODS: Final = 2
+"""The hop limit with which IMDSv2 responses reach a pod, in most pod networks."""
 
 
-def exposure(endpoint: str | None, tokens: str | None, hop_limit: int) -> str:
-    """Return a phrase that names the metadata option by which all pods can use the instance's role, or "" if none."""
+def describe_imds_exposure(endpoint: str | None, tokens: str | None, hop_limit: int) -> str:
+    """Return a phrase for the metadata option that lets all pods use the instance's role, or "" if they cannot.
+
+    The arguments are EC2's HttpEndpoint, HttpTokens and HttpPutResponseHopLimit.
+    """
     if endpoint == "disabled":
         return ""
     if tokens == "optional":
@@ -30,92 +41,120 @@ def exposure(endpoint: str | None, tokens: str | None, hop_limit: int) -> str:
     return f"the hop limit {hop_limit}" if hop_limit > 1 else ""
 
 
-def class_exposure(spec: EC2NodeClassSpec) -> str:
-    """Return the ``exposure`` of a class's instances."""
+def describe_class_imds_exposure(spec: EC2NodeClassSpec) -> str:
+    """Return ``describe_imds_exposure`` for a class's instances: "" if pods cannot use their role."""
     options = spec.metadata_options
-    return exposure(options.http_endpoint, options.http_tokens, options.http_put_response_hop_limit)
+    return describe_imds_exposure(options.http_endpoint, options.http_tokens, options.http_put_response_hop_limit)
 
 
-def role_users(site: CheckContext) -> list[RunningPod]:
-    """Return the pods that seem to use their node's role. One on a worker that keeps pods from its role does not."""
-    closed = {worker.node for worker in site.workers if not _is_open(worker)}
-    users = (pod for pod in site.pods if pod.needs_node_role and pod.model.node_name not in closed)
-    return [pod for pod in users if not _has_key(site, pod)]
+def find_pods_using_node_role(context: CheckContext) -> list[RunningPod]:
+    """Return the pods that seem to call AWS with their node's role."""
+    # A pod that runs where it cannot get the role evidently does without.
+    nodes_without_access = {worker.node for worker in context.workers if not _lets_pods_use_role(worker)}
+    pods = (pod for pod in context.pods if pod.needs_node_role and pod.model.node_name not in nodes_without_access)
+    return [pod for pod in pods if not _has_credentials_in_secret(context, pod)]
 
 
-def _has_key(site: CheckContext, pod: RunningPod) -> bool:
-    """Return whether the pod's optional Secret with an access key exists; False if that may not be read."""
-    if pod.optional_key is None:
+def _lets_pods_use_role(worker: ExistingWorker) -> bool:
+    if not worker.instance_profile:
         return False
-    name, entry = pod.optional_key
+    return bool(describe_imds_exposure(worker.http_endpoint, worker.http_tokens, worker.hop_limit))
+
+
+def _has_credentials_in_secret(context: CheckContext, pod: RunningPod) -> bool:
+    """Return whether the optional Secret with the pod's AWS credentials exists. False if it may not be read."""
+    if pod.credentials_secret is None:
+        return False
+    secret_name, key = pod.credentials_secret
     try:
-        secret = read_object(site.api, api_paths.secrets(pod.model.meta.namespace, name))
+        secret = read_object(context.api, api_paths.secrets(pod.model.meta.namespace, secret_name))
     except Denied:
         return False
-    return secret is not None and entry in (secret.get("data") or {})
+    return secret is not None and key in (secret.get("data") or {})
 
 
-def check_pod_roles(site: CheckContext) -> Iterator[Finding]:
-    """Check that the pods which use their node's role would have one on each class's nodes where they may run."""
-    check, users = "pod-role", role_users(site)
-    homes = [worker for worker in site.workers if worker.node in {pod.model.node_name for pod in users}]
-    theirs = {worker.instance_profile for worker in homes}
-    cut_off: dict[str, list[str]] = {}
-    for manifest, resolved in site.resolved:
-        name, spec = manifest.meta.name, manifest.spec
-        if spec is None or not (coming := listing(pod.workload for pod in users if site.may_run_on(pod, name))):
+def check_pod_roles(context: CheckContext) -> Iterator[Finding]:
+    """Warn about pods and userData scripts that would not get what they need from IMDS on Joinery's nodes."""
+    yield from _check_pods_keep_role(context)
+
+    if class_names := [name for name, spec in context.specs.items() if _user_data_needs_imdsv1(spec)]:
+        classes = format_node_classes(class_names)
+        message = f"the userData of {classes} asks the metadata service without a token, which the class requires"
+        fix = "use IMDSv2 in the script, or set spec.metadataOptions.httpTokens: optional"
+        yield Finding("pod-role", "warn", message, fix)
+
+
+def _check_pods_keep_role(context: CheckContext) -> Iterator[Finding]:
+    """Yield a warning where pods would lose their node's role, and "unknown" where they would get a different one."""
+    pods = find_pods_using_node_role(context)
+    node_names = {pod.model.node_name for pod in pods}
+    current_workers = [worker for worker in context.workers if worker.node in node_names]
+    current_profiles = {worker.instance_profile for worker in current_workers}
+
+    # Classes that would cut off the same workloads share one warning.
+    blocking_classes_by_workloads: dict[str, list[str]] = {}
+    for manifest, resolved in context.resolved:
+        if manifest.spec is None:
             continue
-        if not class_exposure(spec):
-            cut_off.setdefault(coming, []).append(name)
-        elif theirs and resolved.instance_profile not in theirs:
+        name = manifest.meta.name
+        workloads = listing(pod.workload for pod in pods if context.may_run_on(pod, name))
+        if not workloads:
+            continue
+        if not describe_class_imds_exposure(manifest.spec):
+            blocking_classes_by_workloads.setdefault(workloads, []).append(name)
+        elif current_profiles and resolved.instance_profile not in current_profiles:
             message = (
-                f"{coming} can move from nodes with profile {listing(theirs)} to those of {classes([name])}, "
-                f"which have {resolved.instance_profile}"
+                f"{workloads} can move from nodes with profile {listing(current_profiles)} "
+                f"to those of {format_node_classes([name])}, which have {resolved.instance_profile}"
             )
-            yield Finding(check, "unknown", message, "see that its role has the rights that these pods use")
-    hops = max((_FROM_A_POD, *(worker.hop_limit for worker in homes)))
-    for coming, closed in cut_off.items():
-        where = ", which your workers give them" * bool(homes)
-        message = f"pods of {coming} seem to need their node's role{where}, and {classes(closed)} keeps pods from it"
+            yield Finding("pod-role", "unknown", message, "see that its role has the rights that these pods use")
+
+    # Some pod networks need more hops, so never advise fewer than the pods have now.
+    hop_limit = max([_HOP_LIMIT_FOR_PODS, *(worker.hop_limit for worker in current_workers)])
+    on_workers = ", which your workers give them" if current_workers else ""
+    for workloads, class_names in blocking_classes_by_workloads.items():
+        classes = format_node_classes(class_names)
+        message = f"pods of {workloads} seem to need their node's role{on_workers}, and {classes} keeps pods from it"
         fix = (
             "give them AWS credentials of their own; or keep them off these nodes with a nodeSelector; or set "
-            f"spec.metadataOptions.httpPutResponseHopLimit: {hops} and give the class's role their rights"
+            f"spec.metadataOptions.httpPutResponseHopLimit: {hop_limit} and give the class's role their rights"
         )
-        yield Finding(check, "warn", message, fix)
-    if failing := [name for name, spec in site.specs.items() if _asks_without_token(spec)]:
-        message = (
-            f"the userData of {classes(failing)} asks the metadata service without a token, which the class requires"
-        )
-        yield Finding(
-            check, "warn", message, "use IMDSv2 in the script, or set spec.metadataOptions.httpTokens: optional"
-        )
+        yield Finding("pod-role", "warn", message, fix)
 
 
-def _is_open(worker: ExistingWorker) -> bool:
-    """Return whether all pods on the worker can use its role."""
-    return bool(worker.instance_profile and exposure(worker.http_endpoint, worker.http_tokens, worker.hop_limit))
-
-
-def _asks_without_token(spec: EC2NodeClassSpec) -> bool:
+def _user_data_needs_imdsv1(spec: EC2NodeClassSpec) -> bool:
+    """Return whether the class's userData calls IMDS without a session token, although the class requires one."""
     script = whole_text(spec.user_data or "").lower()
-    is_required = spec.metadata_options.http_tokens == "required"
-    return is_required and _METADATA_SERVICE in script and "x-aws-ec2-metadata-token" not in script
+    requires_token = spec.metadata_options.http_tokens == "required"
+    return requires_token and _IMDS_URL in script and "x-aws-ec2-metadata-token" not in script
 
 
-def check_shared_role(site: CheckContext) -> Iterator[Finding]:
-    """Check that workers and classes which have the control plane's role do not get the daemon's rights with it."""
-    for shared in site.shared_roles:
-        workers = listing(worker.node for worker in shared.workers)
-        who = " and of ".join(filter(None, (workers, classes(shared.classes) if shared.classes else "")))
-        fact = f"the control plane's role {shared.role.rpartition('/')[2]} is also that of {who}"
-        danger = "whoever can use it there has the daemon's rights, to buy machines and to replace the token"
-        fix = f"let the daemon's policy name the control plane's instances; {GRANT}"
+def check_shared_role(context: CheckContext) -> Iterator[Finding]:
+    """Warn if workers or classes have the control plane's role, and get the daemon's permissions with it."""
+    for shared in context.shared_roles:
+        sharing = _describe_sharing(shared)
+        fix = f"let the daemon's policy name the control plane's instances; {PRINT_POLICY_ADVICE}"
         try:
-            if may_write_token(site, shared.role, ANY_INSTANCE):
-                yield Finding("shared-role", "warn", f"{fact}: {danger}", f"{fix}; no other policy may allow these")
+            applies_to_any_instance = may_write_token(context, shared.role, ANY_INSTANCE)
         except AwsError:
-            # The policy that names the instances lets them simulate.
-            here = f", and among them this one, {site.own_instance}" * bool(site.own_instance)
-            doubt = f"IAM does not confirm that the daemon's policy names only the control plane's instances{here}"
-            message = f"{fact}, and {doubt}"
-            yield Finding("shared-role", "warn", message, fix)
+            # A policy that names the instances also lets them run simulations. So this error is itself suspicious.
+            this_instance = f", and among them this one, {context.own_instance}" if context.own_instance else ""
+            doubt = (
+                f"IAM does not confirm that the daemon's policy names only the control plane's instances{this_instance}"
+            )
+            yield Finding("shared-role", "warn", f"{sharing}, and {doubt}", fix)
+            continue
+        if applies_to_any_instance:
+            danger = "whoever can use it there has the daemon's rights, to buy machines and to replace the token"
+            yield Finding("shared-role", "warn", f"{sharing}: {danger}", f"{fix}; no other policy may allow these")
+
+
+def _describe_sharing(shared: SharedRole) -> str:
+    """Return a text such as "the control plane's role k8s is also that of worker-1 and of EC2NodeClass default"."""
+    other_users = []
+    if workers := listing(worker.node for worker in shared.workers):
+        other_users.append(workers)
+    if shared.classes:
+        other_users.append(format_node_classes(shared.classes))
+    role_name = shared.role.rpartition("/")[2]
+    return f"the control plane's role {role_name} is also that of {' and of '.join(other_users)}"

@@ -1,7 +1,14 @@
-"""Checks IAM permissions that cannot be tried out, because another role holds them or using them changes something.
+"""Checks IAM permissions that cannot be tried out, because another role has them or using them changes something.
 
-Parameter Store has no dry run, so IAM simulates the calls (IAM API reference, SimulatePrincipalPolicy). If the caller
-may not run simulations, the result is "unknown", not a failure.
+Such calls are put to IAM's policy simulator (SimulatePrincipalPolicy). If the caller may not run simulations, the
+result is "unknown", not a failure. "The caller" is the AWS identity that runs `joinery check`: the daemon's role on a
+control-plane node (``context.is_daemon``), or else a user's own credentials.
+
+Most checks here concern the two join parameters in SSM Parameter Store, which has no dry run. The daemon writes them,
+and new instances read them. One has the bootstrap token, and the other the API endpoint, the CA hashes and so on.
+
+If workers share the control plane's role, the daemon's policy applies only to the instances that it names. So every
+simulation also says which instance makes the call.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,179 +17,190 @@ from typing import TYPE_CHECKING, Final
 
 from agent.aws.errors import AwsError, Denied, Invalid, translate_errors
 from agent.kube.errors import KubeError
-from agent.preflight.account.suggested_iam_statements import SIMULATE, allowing, statements_for
+from agent.preflight.account.suggested_iam_statements import SIMULATE, format_allow_statement, statements_for
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary, UntestedFinding
 
 if TYPE_CHECKING:
     from types_boto3_iam.type_defs import ContextEntryTypeDef
 
-_READ: Final = "ssm:GetParameter"
-_WRITE: Final = "ssm:PutParameter"
-_ALWAYS_NEEDED: Final = ("ec2:DescribeInstances", "ec2:DescribeInstanceTypes", "pricing:GetProducts")
-GRANT: Final = "to print its policy: `joinery import node --iam shell`"
+_READ_PARAMETER: Final = "ssm:GetParameter"
+_WRITE_PARAMETER: Final = "ssm:PutParameter"
+_BASIC_DAEMON_ACTIONS: Final = ("ec2:DescribeInstances", "ec2:DescribeInstanceTypes", "pricing:GetProducts")
+"""Actions that the daemon needs in every installation."""
+PRINT_POLICY_ADVICE: Final = "to print its policy: `joinery import node --iam shell`"
 ANY_INSTANCE: Final = "i-00000000000000000"
 """Stands for an instance that no policy names."""
-AS_DAEMON: Final = "run it on a control-plane node without AWS_PROFILE, AWS_ACCESS_KEY_ID and ~/.aws"
-_NOT_THE_DAEMONS: Final = FindingSummary("checked with your AWS credentials, not the daemon's")
+_RUN_AS_DAEMON_ADVICE: Final = "run it on a control-plane node without AWS_PROFILE, AWS_ACCESS_KEY_ID and ~/.aws"
+_OTHER_CREDENTIALS_SUMMARY: Final = FindingSummary("checked with your AWS credentials, not the daemon's")
 
 
-def with_other_credentials(check: str, answer: str) -> Finding:
-    """Return the finding for what AWS has answered to another caller, which says nothing of the daemon's rights."""
-    return Finding(check, "unknown", f"with your credentials, not the daemon's: {answer}", brief=_NOT_THE_DAEMONS)
+def downgrade_for_other_credentials(check: str, message: str) -> Finding:
+    """Return the "unknown" that replaces an "ok" if a permission was tested with a user's credentials."""
+    return Finding(
+        check, "unknown", f"with your credentials, not the daemon's: {message}", brief=_OTHER_CREDENTIALS_SUMMARY
+    )
 
 
-def check_node_roles(site: CheckContext) -> Iterator[Finding]:
-    """Check that each node class's IAM role may read the two SSM parameters that a machine needs to join.
-
-    They hold the bootstrap token and the join facts (API endpoint, CA hashes and so on). IAM only simulates the calls.
-    """
-    if site.classes and not site.node_roles:
+def check_node_roles(context: CheckContext) -> Iterator[Finding]:
+    """Check that the IAM role of each EC2NodeClass may read the join parameters."""
+    if context.classes and not context.node_roles:
         yield Finding("node-role", "unknown", "no EC2NodeClass has a role; see nodeclass")
-    for name, role in site.node_roles.items():
-        yield _check_parameter_access(site, "node-role", f"machines of {name} ({role})", (role, _READ))
-    if site.settings.kms_key_id and site.node_roles:
-        message = f"this cannot check whether they may decrypt with {site.settings.kms_key_id}"
-        yield Finding(
-            "node-role", "unknown", message, "compare its key policy with docs/operate/security.md: kms:Decrypt"
-        )
+    for class_name, role in context.node_roles.items():
+        yield _check_parameter_access(context, "node-role", f"machines of {class_name} ({role})", role, _READ_PARAMETER)
+    if context.settings.kms_key_id and context.node_roles:
+        message = f"this cannot check whether they may decrypt with {context.settings.kms_key_id}"
+        fix = "compare its key policy with docs/operate/security.md: kms:Decrypt"
+        yield Finding("node-role", "unknown", message, fix)
 
 
-def check_token_rights(site: CheckContext) -> Iterator[Finding]:
-    """Check that the daemon's IAM role may write the two SSM parameters that machines need to join.
-
-    IAM only simulates the calls, so nothing is written.
-    """
-    if site.is_daemon:
-        own = own_role(site)
-        yield _check_parameter_access(site, "token-rights", f"this machine ({own})", (own, _WRITE))
+def check_token_rights(context: CheckContext) -> Iterator[Finding]:
+    """Check that the daemon's IAM role may write the join parameters. Nothing is written."""
+    if context.is_daemon:
+        role = caller_role_arn(context)
+        yield _check_parameter_access(context, "token-rights", f"this machine ({role})", role, _WRITE_PARAMETER)
         return
-    for role in site.daemon_roles or ():
-        yield _check_parameter_access(site, "token-rights", f"the control plane ({role})", (role, _WRITE))
+    for role in context.daemon_roles or ():
+        yield _check_parameter_access(context, "token-rights", f"the control plane ({role})", role, _WRITE_PARAMETER)
 
 
-def check_caller(site: CheckContext) -> Iterator[Finding]:
-    """Warn if this command has other AWS credentials than the daemon, and simulate the daemon's most needed calls."""
+def check_caller(context: CheckContext) -> Iterator[Finding]:
+    """If the caller is not the daemon, say so, and simulate the daemon's basic calls. Otherwise yield nothing."""
+    if context.is_daemon:
+        return
     check = "daemon-rights"
-    if site.is_daemon:
-        return
-    message = f"AWS is asked as {site.caller['Arn']}, not with the control plane's role"
-    yield Finding(check, "unknown", message, AS_DAEMON, _NOT_THE_DAEMONS)
-    if not any(worker.instance_profile for worker in site.workers if worker.is_control_plane):
-        yield Finding(check, "warn", "the control plane has no instance profile, and so no rights of its own", GRANT)
-    for role in site.daemon_roles or ():
-        if refused := [action for action in _ALWAYS_NEEDED if not is_allowed(site, role, action, "*")]:
-            yield Finding(check, "fail", f"the control plane ({role}) may not call {', '.join(refused)}", GRANT)
+    message = f"AWS is asked as {context.caller['Arn']}, not with the control plane's role"
+    yield Finding(check, "unknown", message, _RUN_AS_DAEMON_ADVICE, _OTHER_CREDENTIALS_SUMMARY)
+
+    if not any(node.instance_profile for node in context.workers if node.is_control_plane):
+        message = "the control plane has no instance profile, and so no rights of its own"
+        yield Finding(check, "warn", message, PRINT_POLICY_ADVICE)
+    for role in context.daemon_roles or ():
+        denied_actions = [action for action in _BASIC_DAEMON_ACTIONS if not is_allowed(context, role, action, "*")]
+        if denied_actions:
+            message = f"the control plane ({role}) may not call {', '.join(denied_actions)}"
+            yield Finding(check, "fail", message, PRINT_POLICY_ADVICE)
 
 
-def check_control_plane_machines(site: CheckContext) -> Iterator[Finding]:
-    """Name the control-plane machines that the daemon's policy lacks. It names them if workers share their role."""
-    try:
-        shared_roles = site.shared_roles
-    except Denied as error:
-        if error.denial is None or error.denial.cure or not site.own_instance:
-            raise
-        message = f"the daemon's policy is missing, or does not name this machine, {site.own_instance}"
-        yield Finding("daemon-rights", "fail", message, f"{GRANT}, with your own credentials")
-        return
-    for shared in shared_roles:
-        with suppress(AwsError):  # the check shared-role reports that
-            for machine in shared.control_plane:
-                if not may_write_token(site, shared.role, machine.instance):
-                    message = f"the daemon's policy does not name {machine.node} ({machine.instance})"
-                    yield Finding("daemon-rights", "fail", f"{message}, so a daemon there can do nothing", GRANT)
+def check_control_plane_machines(context: CheckContext) -> Iterator[Finding]:
+    """If workers share the control plane's role, check that the daemon's policy names every control-plane instance.
 
-
-def may_write_token(site: CheckContext, role: str, instance: str) -> bool:
-    """Return whether an instance with this role has the daemon's right to write the token. Raises ``AwsError``."""
-    return is_allowed(site, role, _WRITE, _parameter_arn(site, site.settings.token_parameter), _as_instance(instance))
-
-
-def _as_instance(instance: str) -> dict[str, str]:
-    return {"aws:userid": f"AROA:{instance}"}
-
-
-def _daemon_instance(site: CheckContext) -> str:
-    """Return the instance whose calls are simulated by default: this one, or else one of the control plane."""
-    if site.is_daemon and site.own_instance:
-        return site.own_instance
-    with suppress(AwsError, KubeError):
-        return next((worker.instance for worker in site.workers if worker.is_control_plane), ANY_INSTANCE)
-    return ANY_INSTANCE
-
-
-def _check_parameter_access(site: CheckContext, check: str, who: str, asked: tuple[str, str]) -> Finding:
-    """Return a finding on whether a role may perform an action on the two SSM parameters that machines need to join.
-
-    IAM only simulates the calls.
-
-    Args:
-        site: The installation.
-        check: The name of the check, for the finding.
-        who: Describes the role in the finding's message.
-        asked: The role's ARN and the action.
+    An instance that was added or rebuilt is missing from the policy until that is applied again.
     """
-    role, action = asked
-    parameters = (site.settings.token_parameter, site.settings.facts_parameter)
     try:
-        refused = [p for p in parameters if not is_allowed(site, role, action, _parameter_arn(site, p))]
+        shared_roles = context.shared_roles
+    except Denied as error:
+        # If an instance's role lacks an Allow even for these reads, the daemon's policy does not apply to it.
+        # (``cure`` is set if something else blocks the call, such as an explicit Deny.)
+        lacks_allow = error.denial is not None and not error.denial.cure
+        if not lacks_allow or not context.own_instance:
+            raise
+        message = f"the daemon's policy is missing, or does not name this machine, {context.own_instance}"
+        yield Finding("daemon-rights", "fail", message, f"{PRINT_POLICY_ADVICE}, with your own credentials")
+        return
+
+    for shared in shared_roles:
+        with suppress(AwsError):  # ``iam_roles.check_shared_role`` reports a simulation that fails
+            for node in shared.control_plane:
+                if not may_write_token(context, shared.role, node.instance):
+                    problem = f"the daemon's policy does not name {node.node} ({node.instance})"
+                    message = f"{problem}, so a daemon there can do nothing"
+                    yield Finding("daemon-rights", "fail", message, PRINT_POLICY_ADVICE)
+
+
+def _check_parameter_access(context: CheckContext, check: str, subject: str, role: str, action: str) -> Finding:
+    """Return a finding on whether the role (an ARN) may perform the action on both join parameters.
+
+    ``check`` is the finding's name, and ``subject`` describes the role in its message.
+    """
+    parameters = (context.settings.token_parameter, context.settings.facts_parameter)
+    try:
+        denied = [name for name in parameters if not is_allowed(context, role, action, _parameter_arn(context, name))]
     except AwsError as error:
-        if isinstance(error, Denied) and error.denial is not None:
+        is_simulation_denied = isinstance(error, Denied) and error.denial is not None
+        if is_simulation_denied:
             fix = f"to check it, use credentials that may call {SIMULATE}; the daemon does not need that"
-            return UntestedFinding(check, "unknown", f"{who}: could not be checked", fix)
-        return Finding(check, "unknown", f"{who}: could not be checked: {error}")
-    if refused:
-        fix = f"add to {role}: `{_statements_to_add(site, action, refused)}`"
-        return Finding(check, "fail", f"{who}: {action} is not allowed on {' and '.join(refused)}", fix)
-    return Finding(check, "ok", f"{who}: {action} is allowed on {' and '.join(parameters)}")
+            return UntestedFinding(check, "unknown", f"{subject}: could not be checked", fix)
+        return Finding(check, "unknown", f"{subject}: could not be checked: {error}")
+    if denied:
+        fix = f"add to {role}: `{_statements_to_add(context, action, denied)}`"
+        return Finding(check, "fail", f"{subject}: {action} is not allowed on {' and '.join(denied)}", fix)
+    return Finding(check, "ok", f"{subject}: {action} is allowed on {' and '.join(parameters)}")
 
 
-def own_role(site: CheckContext) -> str:
-    """Return the ARN of this machine's role. Raises ``AwsError``."""
-    return _role_arn_of(site.caller["Arn"])
+def _statements_to_add(context: CheckContext, action: str, parameters: Sequence[str]) -> str:
+    """Return the IAM statements, as a JSON array, that would allow the action on the parameters."""
+    if action == _WRITE_PARAMETER:
+        return statements_for(action, context)  # taken from the daemon's policy, which is not for nodes
+    return format_allow_statement(action, [_parameter_arn(context, name) for name in parameters])
+
+
+def may_write_token(context: CheckContext, role: str, instance_id: str) -> bool:
+    """Return whether the instance may write the bootstrap token with this role. Raises ``AwsError``.
+
+    Only the daemon needs that permission, so it shows whether the daemon's policy applies to the instance.
+    """
+    token_arn = _parameter_arn(context, context.settings.token_parameter)
+    return is_allowed(context, role, _WRITE_PARAMETER, token_arn, _called_from(instance_id))
 
 
 def is_allowed(
-    site: CheckContext, role: str, action: str, resource: str, context: Mapping[str, str] | None = None
+    context: CheckContext, role: str, action: str, resource: str, condition_values: Mapping[str, str] | None = None
 ) -> bool:
     """Return whether IAM's policy simulator lets a role perform an action on a resource. Raises ``AwsError``.
 
-    ``context`` has the values of condition keys. Each call simulates one resource, so that the answer is unambiguous.
+    ``condition_values`` sets IAM condition keys. By default, the call comes from the daemon's instance and region.
+    Each call simulates only one resource, so that the result is unambiguous.
     """
-    usual = {"aws:RequestedRegion": site.settings.region, **_as_instance(_daemon_instance(site))}
+    defaults = {"aws:RequestedRegion": context.settings.region, **_called_from(_daemon_instance_id(context))}
     entries: list[ContextEntryTypeDef] = [
         {"ContextKeyName": key, "ContextKeyValues": [value], "ContextKeyType": "string"}
-        for key, value in {**usual, **(context or {})}.items()
+        for key, value in {**defaults, **(condition_values or {})}.items()
     ]
     with translate_errors(SIMULATE):
-        answer = site.session.client("iam").simulate_principal_policy(
+        response = context.session.client("iam").simulate_principal_policy(
             PolicySourceArn=role, ActionNames=[action], ResourceArns=[resource], ContextEntries=entries
         )
-    refused = [result for result in answer["EvaluationResults"] if result["EvalDecision"] != "allowed"]
-    # The simulator ignores the conditions of service control policies, and so denies calls that work.
-    if any(one.get("OrganizationsDecisionDetail", {}).get("AllowedByOrganizations") is False for one in refused):
-        message = f"IAM's simulator cannot tell whether your organization's policies allow {action}"
-        raise Invalid(message, code="OrganizationsDecision", operation=SIMULATE)
-    return not refused
+
+    denials = [result for result in response["EvaluationResults"] if result["EvalDecision"] != "allowed"]
+    for denial in denials:
+        # The simulator ignores the conditions of service control policies, and so denies calls that work.
+        if denial.get("OrganizationsDecisionDetail", {}).get("AllowedByOrganizations") is False:
+            message = f"IAM's simulator cannot tell whether your organization's policies allow {action}"
+            raise Invalid(message, code="OrganizationsDecision", operation=SIMULATE)
+    return not denials
 
 
-def _statements_to_add(site: CheckContext, action: str, parameters: Sequence[str]) -> str:
-    """Return the IAM statements, as a JSON array, that would allow the action on the parameters."""
-    if action == _WRITE:
-        return statements_for(action, site)
-    return allowing(action, [_parameter_arn(site, p) for p in parameters])
+def _called_from(instance_id: str) -> dict[str, str]:
+    """Return the condition key that makes a simulated call come from this instance."""
+    # The real value is ROLE-ID:INSTANCE-ID. The daemon's policy matches any role ID, so its usual prefix is enough.
+    return {"aws:userid": f"AROA:{instance_id}"}
 
 
-def _parameter_arn(site: CheckContext, parameter: str) -> str:
-    return f"arn:{site.partition}:ssm:{site.settings.region}:{site.account}:parameter{parameter}"
+def _daemon_instance_id(context: CheckContext) -> str:
+    """Return the caller's instance if it is the daemon's, else a control-plane instance, else ``ANY_INSTANCE``."""
+    if context.is_daemon and context.own_instance:
+        return context.own_instance
+    with suppress(AwsError, KubeError):
+        for node in context.workers:
+            if node.is_control_plane:
+                return node.instance
+    return ANY_INSTANCE
 
 
-def _role_arn_of(identity: str) -> str:
-    """Convert an STS assumed-role ARN to the ARN of its IAM role. Any other ARN is returned unchanged.
+def _parameter_arn(context: CheckContext, name: str) -> str:
+    """Return the ARN of an SSM parameter, whose name must begin with a slash."""
+    return f"arn:{context.partition}:ssm:{context.settings.region}:{context.account}:parameter{name}"
+
+
+def caller_role_arn(context: CheckContext) -> str:
+    """Return the ARN of the caller's IAM role, or the caller's own ARN if it has not assumed one. Raises ``AwsError``.
 
     The result lacks the role's path, which an assumed-role ARN does not contain.
     """
-    head, _, rest = identity.partition(":assumed-role/")
-    if not rest:
-        return identity
-    return f"{head.replace(':sts:', ':iam:')}:role/{rest.partition('/')[0]}"
+    caller_arn = context.caller["Arn"]  # arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION
+    prefix, _, role_and_session = caller_arn.partition(":assumed-role/")
+    if not role_and_session:
+        return caller_arn
+    role_name = role_and_session.partition("/")[0]
+    return f"{prefix.replace(':sts:', ':iam:')}:role/{role_name}"

@@ -1,4 +1,9 @@
-"""Checks that the daemon may keep the disks that hold data, and names those that have outlived their instances."""
+"""Checks that the daemon may retain EBS volumes with data, and reports those that have outlived their instances.
+
+Joinery does not remove a node that has data, but EC2 can still terminate the instance. So the daemon turns off
+DeleteOnTermination for such a node's volumes, and afterwards lists the volumes that remain, because they cost money.
+Each step needs one IAM permission. Everything else works without them, so a missing one is only a warning.
+"""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -10,81 +15,110 @@ from agent.aws.left_disks import list_retained_volumes
 from agent.core.lifecycle import retained_volumes
 from agent.kube.installation.object_kinds import uid_of_cluster
 from agent.model import names
-from agent.preflight.account.iam_simulation import ANY_INSTANCE, GRANT, is_allowed, own_role
+from agent.preflight.account.iam_simulation import ANY_INSTANCE, PRINT_POLICY_ADVICE, caller_role_arn, is_allowed
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary, UntestedFinding
 
 CHECK: Final = "disks"
-_KEEP: Final = "ec2:ModifyInstanceAttribute"
-_LIST: Final = "ec2:DescribeVolumes"
-_WITHOUT: Final = {
-    _KEEP: "a disk with data ends with its instance, as after a spot interruption",
-    _LIST: "nobody is told of a disk that is left and costs money",
+_RETAIN_ACTION: Final = "ec2:ModifyInstanceAttribute"
+_LIST_ACTION: Final = "ec2:DescribeVolumes"
+_CONSEQUENCE_IF_DENIED: Final = {
+    _RETAIN_ACTION: "a disk with data ends with its instance, as after a spot interruption",
+    _LIST_ACTION: "nobody is told of a disk that is left and costs money",
 }
 
+type _Permissions = dict[str, bool]
+"""Whether each IAM action is allowed. An action that could not be checked has no entry."""
 
-def check_disk_rights(site: CheckContext) -> Iterator[Finding]:
-    """Check the two rights. Everything else works without them."""
-    rights = _tried_rights(site) if site.is_daemon else _simulated_rights(site)
-    fix = f"apply today's Terraform modules, or apply the daemon's policy again; {GRANT}"
-    harms = ", and ".join(harm for action, harm in _WITHOUT.items() if rights.get(action) is False)
-    brief = FindingSummary(f"the daemon's policy lacks rights, so {harms}", "`joinery import node --iam shell`")
-    for action, consequence in _WITHOUT.items():
-        if action not in rights:
+
+def check_disk_rights(context: CheckContext) -> Iterator[Finding]:
+    """Yield a finding for each of the two permissions that is missing or unknown, or else a single "ok"."""
+    permissions = _try_permissions(context) if context.is_daemon else _simulate_permissions(context)
+    fix = f"apply today's Terraform modules, or apply the daemon's policy again; {PRINT_POLICY_ADVICE}"
+    # Both warnings get the same summary, so that only one line is printed without `-v`.
+    consequences = ", and ".join(
+        consequence for action, consequence in _CONSEQUENCE_IF_DENIED.items() if permissions.get(action) is False
+    )
+    summary = FindingSummary(
+        f"the daemon's policy lacks rights, so {consequences}", "`joinery import node --iam shell`"
+    )
+
+    for action, consequence in _CONSEQUENCE_IF_DENIED.items():
+        if action not in permissions:
             yield UntestedFinding(CHECK, "unknown", f"whether the daemon may call {action} could not be checked")
-        elif not rights[action]:
-            yield Finding(CHECK, "warn", f"the daemon may not call {action}, so {consequence}", fix, brief)
-    if all(map(rights.get, _WITHOUT)):
+        elif not permissions[action]:
+            yield Finding(CHECK, "warn", f"the daemon may not call {action}, so {consequence}", fix, summary)
+    if permissions.get(_RETAIN_ACTION) and permissions.get(_LIST_ACTION):
         yield Finding(CHECK, "ok", "the daemon may keep disks with data, and list those that are left")
 
 
-def check_left_disks(site: CheckContext) -> Iterator[Finding]:
-    """Warn of each disk that has outlived its instance."""
-    if site.is_daemon and not _may_list(site):
-        return  # the other check says so
-    for disk in retained_volumes.exclude_other_clusters(
-        list_retained_volumes(site.session, site.settings.cluster_name), site.settings.other_clusters
-    ):
-        yield Finding(CHECK, "warn", *retained_volumes.describe(disk, site.settings.region))
+def check_left_disks(context: CheckContext) -> Iterator[Finding]:
+    """Warn about each retained volume that has outlived its instance."""
+    if context.is_daemon and not _may_list_volumes(context):
+        return  # ``check_disk_rights`` reports that
+    settings = context.settings
+    volumes = list_retained_volumes(context.session, settings.cluster_name)
+    for volume in retained_volumes.exclude_other_clusters(volumes, settings.other_clusters):
+        message, fix = retained_volumes.describe(volume, settings.region)
+        yield Finding(CHECK, "warn", message, fix)
 
 
-def _tried_rights(site: CheckContext) -> dict[str, bool]:
-    """Return whether the caller has each right. A dry run needs one of Joinery's instances; else IAM simulates."""
-    cluster = site.settings.cluster_name, uid_of_cluster(site.api)
-    ec2 = Ec2(site.session, *cluster)
-    running = next((m for m in ec2.machines() if m.state == "running" and m.is_ours(*cluster)), None)
-    rights = {_LIST: _may_list(site)}
-    if running is None:
+def _try_permissions(context: CheckContext) -> _Permissions:
+    """Test the permissions with real calls and a dry run. This is for a caller with the daemon's own role."""
+    cluster_name = context.settings.cluster_name
+    cluster_uid = uid_of_cluster(context.api)
+    ec2 = Ec2(context.session, cluster_name, cluster_uid)
+    running_ids = [
+        instance.id
+        for instance in ec2.machines()
+        if instance.state == "running" and instance.is_ours(cluster_name, cluster_uid)
+    ]
+    permissions = {_LIST_ACTION: _may_list_volumes(context)}
+
+    if not running_ids:
+        # The dry run needs one of Joinery's instances, so simulate the call instead, if the caller may.
         with suppress(Denied):
-            rights[_KEEP] = _would_allow(site, own_role(site), _KEEP)
-        return rights
+            permissions[_RETAIN_ACTION] = _is_allowed_in_simulation(context, caller_role_arn(context), _RETAIN_ACTION)
+        return permissions
     try:
-        ec2.try_keeping_disks(running.id)
+        ec2.try_keeping_disks(running_ids[0])
     except Denied:
-        return rights | {_KEEP: False}
-    return rights | {_KEEP: True}
+        permissions[_RETAIN_ACTION] = False
+    else:
+        permissions[_RETAIN_ACTION] = True
+    return permissions
 
 
-def _may_list(site: CheckContext) -> bool:
+def _may_list_volumes(context: CheckContext) -> bool:
     try:
-        list_retained_volumes(site.session, site.settings.cluster_name)
+        list_retained_volumes(context.session, context.settings.cluster_name)
     except Denied as error:
         if error.denial is None:
-            raise
+            raise  # not caused by an IAM policy, but for example by missing credentials
         return False
     return True
 
 
-def _simulated_rights(site: CheckContext) -> dict[str, bool]:
-    """Return whether the control plane's roles have each right; empty if IAM does not tell."""
-    with suppress(Denied):
-        if roles := site.daemon_roles:
-            return {action: all(_would_allow(site, role, action) for role in roles) for action in _WITHOUT}
-    return {}
+def _simulate_permissions(context: CheckContext) -> _Permissions:
+    """Simulate the calls for the control plane's roles, all of which must be allowed. Empty if that is not possible."""
+    try:
+        roles = context.daemon_roles
+        if not roles:
+            return {}
+        permissions = {}
+        for action in _CONSEQUENCE_IF_DENIED:
+            permissions[action] = all(_is_allowed_in_simulation(context, role, action) for role in roles)
+    except Denied:
+        return {}
+    return permissions
 
 
-def _would_allow(site: CheckContext, role: str, action: str) -> bool:
-    tags = {names.TAG_CLUSTER: site.settings.cluster_name, names.TAG_MANAGED: "true"}
-    instance = f"arn:{site.partition}:ec2:{site.settings.region}:{site.account}:instance/{ANY_INSTANCE}"
-    context = {f"aws:ResourceTag/{key}": value for key, value in tags.items()}
-    return is_allowed(site, role, action, instance if action == _KEEP else "*", context)
+def _is_allowed_in_simulation(context: CheckContext, role: str, action: str) -> bool:
+    """Return whether IAM's policy simulator allows the action for an instance that has Joinery's tags."""
+    condition_values = {
+        f"aws:ResourceTag/{names.TAG_CLUSTER}": context.settings.cluster_name,
+        f"aws:ResourceTag/{names.TAG_MANAGED}": "true",
+    }
+    instance_arn = f"arn:{context.partition}:ec2:{context.settings.region}:{context.account}:instance/{ANY_INSTANCE}"
+    resource = instance_arn if action == _RETAIN_ACTION else "*"  # Describe actions take no resource
+    return is_allowed(context, role, action, resource, condition_values)

@@ -1,4 +1,9 @@
-"""Checks the bill: the cap, the prices by which it is kept, and instances that it does not count."""
+"""Checks what limits the EC2 bill.
+
+The settings ``maxNodes`` and ``maxPricePerHour`` cap all of Joinery's nodes together. The price cap is only as accurate
+as the prices that the daemon can read. And neither cap counts the instances that are left over from an earlier cluster
+of the same name.
+"""
 
 from collections.abc import Iterator
 
@@ -14,49 +19,52 @@ from agent.preflight.finding import Finding
 from agent.report.formatting.money_and_units import usd
 
 
-def check_cap(site: CheckContext) -> Iterator[Finding]:
-    """Report how much Joinery's nodes may cost."""
-    cap = site.settings.max_price_per_hour
-    nodes = site.settings.max_nodes
-    dollars = "at any price, since maxPricePerHour is unset"
-    if cap is not None:
-        dollars = f"for at most {usd(cap)}/h together, without disks, traffic and CPU credits"
-    yield Finding("cap", "ok", f"Joinery may have {nodes} nodes, {dollars}")
+def check_cap(context: CheckContext) -> Iterator[Finding]:
+    """Report how many nodes Joinery may have, and how much they may cost. The finding is always "ok"."""
+    max_price = context.settings.max_price_per_hour
+    if max_price is None:
+        price_limit = "at any price, since maxPricePerHour is unset"
+    else:
+        price_limit = f"for at most {usd(max_price)}/h together, without disks, traffic and CPU credits"
+    yield Finding("cap", "ok", f"Joinery may have {context.settings.max_nodes} nodes, {price_limit}")
 
 
-def check_prices(site: CheckContext) -> Iterator[Finding]:
-    """Check that the region's on-demand prices can be read."""
-    region = site.settings.region
+def check_prices(context: CheckContext) -> Iterator[Finding]:
+    """Check that the region's on-demand prices can be read from AWS's Price List API."""
+    region = context.settings.region
     try:
         with translate_errors("pricing:GetProducts"):
-            site.session.client("pricing").get_products(
+            context.session.client("pricing").get_products(
                 ServiceCode="AmazonEC2",
                 Filters=[{"Type": "TERM_MATCH", "Field": "regionCode", "Value": region}],
                 MaxResults=1,
             )
     except NoCredentials:
-        raise
+        raise  # this error is not about prices
     except AwsError as error:
-        table = bundled_price_table(region)
-        instead = table.date if table.exact else load_bundled_catalog().region
-        fix = fix_for(error, site) if isinstance(error, Denied) else "let the control plane reach the Price List API"
-        if site.is_daemon:
-            yield Finding("prices", "warn", f"costs and maxPricePerHour go by prices of {instead}: {error}", fix)
-        else:
-            yield Finding("prices", "unknown", f"with your credentials, not the daemon's: {error}")
+        yield _unreadable_prices_finding(context, error)
     else:
         yield Finding("prices", "ok", f"the prices of {region} can be read")
 
 
-def check_earlier_clusters(site: CheckContext) -> Iterator[Finding]:
-    """Warn of instances that Joinery launched for an earlier cluster of this name."""
-    settings = site.settings
-    cluster = ClusterIdentity(settings.cluster_name, uid_of_cluster(site.api), settings.region)
-    machines = Ec2(site.session, cluster.name, cluster.uid).machines()
-    found = price_instances_of_earlier_clusters(
-        site.session, Snapshot(site.clock(), cluster, settings.for_decisions, instances=machines)
-    )
-    for problem, remedy in found:
-        yield Finding("leftovers", "warn", problem, remedy)
-    if not found:
+def _unreadable_prices_finding(context: CheckContext, error: AwsError) -> Finding:
+    # The daemon falls back on the prices that ship with Joinery: older ones of this region, or those of another region.
+    table = bundled_price_table(context.settings.region)
+    date_or_region = table.date if table.exact else load_bundled_catalog().region
+    fix = fix_for(error, context) if isinstance(error, Denied) else "let the control plane reach the Price List API"
+    if not context.is_daemon:
+        return Finding("prices", "unknown", f"with your credentials, not the daemon's: {error}")
+    return Finding("prices", "warn", f"costs and maxPricePerHour go by prices of {date_or_region}: {error}", fix)
+
+
+def check_earlier_clusters(context: CheckContext) -> Iterator[Finding]:
+    """Warn about instances that Joinery launched for a cluster with the same name but another UID."""
+    settings = context.settings
+    cluster = ClusterIdentity(settings.cluster_name, uid_of_cluster(context.api), settings.region)
+    instances = Ec2(context.session, cluster.name, cluster.uid).machines()
+    snapshot = Snapshot(context.clock(), cluster, settings.for_decisions, instances=instances)
+    leftovers = price_instances_of_earlier_clusters(context.session, snapshot)
+    for message, fix in leftovers:
+        yield Finding("leftovers", "warn", message, fix)
+    if not leftovers:
         yield Finding("leftovers", "ok", "no instance is left of an earlier cluster of this name")

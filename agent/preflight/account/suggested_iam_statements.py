@@ -1,7 +1,11 @@
-"""Builds the IAM statements that a check suggests when the control-plane nodes' role lacks a permission.
+"""Builds the IAM statements that a check suggests when the daemon's role lacks a permission.
 
-The statements come from the policy that the Terraform module ``iam`` gives that role, so they never allow more than
-that policy. ``policy.json`` is the module's ``policies/agent.json.tftpl``; the manual explains each statement.
+A naive suggestion, such as the denied action on all resources, would give the daemon far too much. So the statements
+are taken from the standard policy, which the Terraform module ``iam`` gives the control plane's role, with all their
+conditions. They never allow more than that policy.
+
+``policy.json`` must stay a copy of the module's ``policies/agent.json.tftpl``, which a test verifies. The manual
+explains each statement.
 """
 
 import re
@@ -21,81 +25,105 @@ QUOTA: Final = "servicequotas:GetServiceQuota"
 SIMULATE: Final = "iam:SimulatePrincipalPolicy"
 _CHECK_ONLY_ACTIONS: Final = frozenset({SIMULATE})
 """Read-only actions that only `joinery check` uses, and that are therefore not in the policy."""
-_KIND: Final = re.compile(r"^arn:[^:]*:[^:]*:[^:]*:[^:]*:([a-z-]+)/")
+_ARN_RESOURCE_TYPE: Final = re.compile(r"^arn:[^:]*:[^:]*:[^:]*:[^:]*:([a-z-]+)/")
+"""Captures ``subnet`` in ``arn:aws:ec2:REGION:ACCOUNT:subnet/ID``."""
+
+type _Statement = dict[str, Any]
 
 
-def fix_for(error: Denied, site: CheckContext) -> str:
-    """Return advice on how to fix an AWS permission error.
-
-    The advice usually lists the IAM statements to add. After an explicit deny, it says to change the denying policy.
-    Returns "" if the error was not caused by an IAM policy.
-    """
-    if isinstance(error, NoCredentials | NotOurs) or (denial := error.denial) is None:
+def fix_for(error: Denied, context: CheckContext) -> str:
+    """Return advice on how to fix an AWS permission error, or "" if no IAM policy has caused it."""
+    if isinstance(error, NoCredentials | NotOurs) or error.denial is None:
         return ""
-    if denial.cure:
+    denial = error.denial
+    if denial.cure:  # advice for when no Allow would help, as with an explicit Deny or a permissions boundary
         return denial.cure
-    if not site.is_daemon:
+    if not context.is_daemon:
         return "your own credentials lack that, which says nothing of the daemon's"
-    return f"add to this machine's role: `{statements_for(denial.action, site, denial.resource)}`"
+    return f"add to this machine's role: `{statements_for(denial.action, context, denial.resource)}`"
 
 
-def statements_for(action: str, site: CheckContext, resource: str = "") -> str:
-    """Return the statements of Joinery's standard IAM policy that allow ``action``, as a JSON array.
+def statements_for(action: str, context: CheckContext, resource: str = "") -> str:
+    """Return the statements of the standard policy that allow ``action``, reduced to that action, as a JSON array.
 
-    ``resource`` is an optional ARN. If some of the statements name its resource type, only those are returned. An
-    action that only `joinery check` uses is not in the policy, so it gets a new statement for all resources.
+    ``resource`` is an optional ARN. If some of the statements name its resource type, only those are returned.
     """
     if action in _CHECK_ONLY_ACTIONS:
-        return allowing(action, ["*"])
-    every = [s for s in _policy_statements(site) if action in _as_list(s["Action"])]
-    kind = _KIND.match(resource)
-    named = [s for s in every if kind is not None and any(f":{kind[1]}/" in r for r in _as_list(s["Resource"]))]
-    return _to_json([{**s, "Action": action} for s in named or every])
+        return format_allow_statement(action, ["*"])
+    statements = [statement for statement in _policy_statements(context) if action in _as_list(statement["Action"])]
+    if match := _ARN_RESOURCE_TYPE.match(resource):
+        specific_statements = [statement for statement in statements if _names_resource_type(statement, match[1])]
+        if specific_statements:
+            statements = specific_statements
+    return _to_json([{**statement, "Action": action} for statement in statements])
 
 
-def baking_statements(site: CheckContext) -> str:
-    """Return the statements of Joinery's standard IAM policy that baking needs beyond launches, as a JSON array."""
-    statements = _policy_statements(site)
-    listing = [{**s, "Sid": "SeeBaked", "Action": "ec2:DescribeSnapshots"} for s in statements if s["Sid"] == "See"]
-    return _to_json([*listing, *(s for s in statements if "Bak" in s["Sid"])])
+def _names_resource_type(statement: _Statement, resource_type: str) -> bool:
+    return any(f":{resource_type}/" in arn for arn in _as_list(statement["Resource"]))
 
 
-def allowing(action: str | Sequence[str], resources: Sequence[str]) -> str:
-    """Return a JSON array with one statement that allows the action, or several, on the resources."""
-    return _to_json([{"Effect": "Allow", "Action": action, "Resource": resources}])
+def baking_statements(context: CheckContext) -> str:
+    """Return the statements that baking (building AMIs in advance) needs beyond those for launches, as a JSON array."""
+    statements = _policy_statements(context)
+    # This depends on the Sids in policy.json. "See" allows many reads, of which only one is for baking.
+    read_statements = [
+        {**statement, "Sid": "SeeBaked", "Action": "ec2:DescribeSnapshots"}
+        for statement in statements
+        if statement["Sid"] == "See"
+    ]
+    # "Bak" matches BakeFrom, BakeTagged, TagAtBaking and RemoveBaked.
+    write_statements = [statement for statement in statements if "Bak" in statement["Sid"]]
+    return _to_json([*read_statements, *write_statements])
 
 
-def _policy_statements(site: CheckContext) -> list[dict[str, Any]]:
+def format_allow_statement(actions: str | Sequence[str], resources: Sequence[str]) -> str:
+    """Return a JSON array with one new statement that allows the actions on the resources, without conditions."""
+    return _to_json([{"Effect": "Allow", "Action": actions, "Resource": resources}])
+
+
+def _policy_statements(context: CheckContext) -> list[_Statement]:
     """Return the policy's statements filled in for this cluster. Unknown values become placeholders in capitals."""
     values = {
-        "partition": site.partition,
-        "suffix": "amazonaws.com.cn" if site.partition == "aws-cn" else "amazonaws.com",
-        "account": site.account or "ACCOUNT",
-        "region": site.settings.region,
-        "prefix": site.settings.parameter_prefix,
-        "cluster": site.settings.cluster_name,
+        "partition": context.partition,
+        "suffix": "amazonaws.com.cn" if context.partition == "aws-cn" else "amazonaws.com",
+        "account": context.account or "ACCOUNT",
+        "region": context.settings.region,
+        "prefix": context.settings.parameter_prefix,
+        "cluster": context.settings.cluster_name,
         "discovery": "DISCOVERY-TAG",
-        "node_role": next(iter(sorted(site.node_roles.values())), "arn:aws:iam::ACCOUNT:role/NODE-ROLE"),
+        # The template takes only one node role.
+        "node_role": min(context.node_roles.values(), default="arn:aws:iam::ACCOUNT:role/NODE-ROLE"),
     }
-    text = resources.files("agent.preflight.account").joinpath("policy.json").read_text("utf-8")
-    statements: list[dict[str, Any]] = msgspec.json.decode(Template(text).substitute(values))["Statement"]
-    instances = _named_instances(site)
-    return [limit_to_instances(instances, statement) for statement in statements]
+    template = resources.files("agent.preflight.account").joinpath("policy.json").read_text("utf-8")
+    statements: list[_Statement] = msgspec.json.decode(Template(template).substitute(values))["Statement"]
+    instance_ids = _instances_to_limit_to(context)
+    return [limit_to_instances(instance_ids, statement) for statement in statements]
 
 
-def _named_instances(site: CheckContext) -> list[str]:
-    """Return the instances to which a statement must be limited, so that workers with the same role do not get it."""
+def _instances_to_limit_to(context: CheckContext) -> list[str]:
+    """Return the IDs of the control-plane instances that share their role with workers. Empty means no limit.
+
+    Statements are limited to these instances, because otherwise the workers would get the permissions too.
+    """
     try:
-        return [machine.instance for shared in site.shared_roles for machine in shared.control_plane]
-    except Denied as error:  # the role may be shared
-        return [site.own_instance] if error.denial is not None and site.own_instance else []
+        shared_roles = context.shared_roles
+    except Denied as error:
+        # The role may be shared, so to be safe, allow only the instance on which this command runs.
+        if error.denial is not None and context.own_instance:
+            return [context.own_instance]
+        return []
     except AwsError, KubeError:
         return []
 
+    instance_ids = []
+    for shared in shared_roles:
+        instance_ids += [node.instance for node in shared.control_plane]
+    return instance_ids
 
-def _as_list(value: Any) -> list[str]:  # noqa: ANN401 - a policy has one text or a list of them
+
+def _as_list(value: Any) -> list[str]:  # noqa: ANN401 - a policy's field is a string or a list of strings
     return [value] if isinstance(value, str) else value
 
 
-def _to_json(statements: Sequence[dict[str, Any]]) -> str:
+def _to_json(statements: Sequence[_Statement]) -> str:
     return msgspec.json.encode(statements).decode()

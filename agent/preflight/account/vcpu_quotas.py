@@ -1,4 +1,8 @@
-"""Compares the account's vCPU quotas with the limits of the NodePools."""
+"""Compares the account's vCPU quotas with the CPU limits of the NodePools.
+
+EC2 rejects launches beyond a quota, however high the pools' limits are. Only the on-demand and spot quotas of the
+"Standard" instance families are checked; GPU and other special families have quotas of their own.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -18,30 +22,28 @@ from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 
 if TYPE_CHECKING:
-    from types_boto3_ec2.type_defs import FilterTypeDef
+    from types_boto3_ec2.type_defs import FilterTypeDef, InstanceTypeDef
 
-SMALLEST: Final = 2
-"""vCPUs of the smallest instance of today's families."""
+_SMALLEST_INSTANCE_VCPUS: Final = 2
+"""The size of the smallest instance in current families."""
+_STANDARD_INSTANCE_TYPE: Final = "m5.large"
+"""Any type of the Standard families would do. It only serves to look up their quota's name."""
 
 
-def check_quotas(site: CheckContext) -> Iterator[Finding]:
-    """Check that the account's vCPU quotas are large enough. Yields one finding each for on-demand and spot.
-
-    Each quota is compared with the vCPUs in use and with the pools' CPU limits. A capacity type that no pool allows is
-    skipped.
-    """
-    used = in_use(site.session)
-    for capacity_type, code in STANDARD_QUOTA_CODES.items():
-        pools = [pool for pool in site.pools if _may_buy(pool, capacity_type)]
+def check_quotas(context: CheckContext) -> Iterator[Finding]:
+    """Yield one finding each for the on-demand and the spot quota, unless no pool allows that capacity type."""
+    used_vcpus = in_use(context.session)
+    for capacity_type, quota_code in STANDARD_QUOTA_CODES.items():
+        pools = [pool for pool in context.pools if _allows_capacity_type(pool, capacity_type)]
         if not pools:
             continue
         try:
-            quota = read_vcpu_quota(site.session, code)
+            quota = read_vcpu_quota(context.session, quota_code)
         except (Denied, Gone) as error:
-            fix = f"to check it, allow `{statements_for(QUOTA, site)}`"
+            fix = f"to check it, allow `{statements_for(QUOTA, context)}`"
             yield Finding("quota", "unknown", f"vCPUs of {capacity_type} instances: {error}", fix)
             continue
-        yield compare_quota(capacity_type, quota, pools, used[capacity_type])
+        yield compare_quota(capacity_type, quota, pools, used_vcpus[capacity_type])
 
 
 def compare_quota(capacity_type: str, quota: int, pools: Sequence[NodePool], used: int = 0) -> Finding:
@@ -49,39 +51,46 @@ def compare_quota(capacity_type: str, quota: int, pools: Sequence[NodePool], use
 
     The finding is "fail" if no further node fits in the quota, "warn" if the limits exceed it, and otherwise "ok".
     """
-    limits = [pool.limits[CPU] for pool in pools if CPU in pool.limits]
-    wanted = sum(limits) // 1000
-    taken = f", of which {used} are in use" if used else ""
-    sentence = f"{quota} vCPUs of {capacity_type} instances{taken}; pools are limited to {wanted}"
-    if len(limits) < len(pools):
-        sentence += ", and some have no limit"
-    fix = f'raise "{quota_name("m5.large", capacity_type)}" in the AWS console, under Service Quotas, Amazon EC2'
-    if quota - used < SMALLEST:
-        return Finding("quota", "fail", f"there is no room for another node; the quota is {sentence}", fix)
-    if wanted > quota:
-        return Finding("quota", "warn", sentence, f"{fix}, or lower the pools' limits")
-    return Finding("quota", "ok", sentence)
+    limits_millicores = [pool.limits[CPU] for pool in pools if CPU in pool.limits]
+    limit_vcpus = sum(limits_millicores) // 1000
+    usage = f", of which {used} are in use" if used else ""
+    message = f"{quota} vCPUs of {capacity_type} instances{usage}; pools are limited to {limit_vcpus}"
+    if len(limits_millicores) < len(pools):
+        message += ", and some have no limit"
+
+    name = quota_name(_STANDARD_INSTANCE_TYPE, capacity_type)
+    fix = f'raise "{name}" in the AWS console, under Service Quotas, Amazon EC2'
+    if quota - used < _SMALLEST_INSTANCE_VCPUS:
+        return Finding("quota", "fail", f"there is no room for another node; the quota is {message}", fix)
+    if limit_vcpus > quota:
+        return Finding("quota", "warn", message, f"{fix}, or lower the pools' limits")
+    return Finding("quota", "ok", message)
 
 
-def _may_buy(pool: NodePool, capacity_type: str) -> bool:
-    """Return whether the pool allows the capacity type. One that names none allows all, and prefers spot."""
-    allowed = Requirements.of(pool.requirements) & Requirements.from_labels(pool.labels)
-    return allowed.get(names.CAPACITY_TYPE).allows(capacity_type)
+def _allows_capacity_type(pool: NodePool, capacity_type: str) -> bool:
+    """Return whether the pool's requirements and labels allow the capacity type. A pool that names none allows all."""
+    requirements = Requirements.of(pool.requirements) & Requirements.from_labels(pool.labels)
+    return requirements.get(names.CAPACITY_TYPE).allows(capacity_type)
 
 
 def in_use(session: AwsSession) -> Counter[str]:
-    """Return the vCPUs of the account's running instances in the standard families, by capacity type.
+    """Return the vCPUs that count against the Standard quotas, by capacity type. Raises ``AwsError``.
 
-    Raises ``AwsError``.
+    This covers all instances in the region, not only Joinery's. A type that the bundled catalog lacks counts as 0.
     """
-    sizes = {str(facts.name): facts.vcpus for facts in load_bundled_catalog().types}
-    used: Counter[str] = Counter()
-    alive: FilterTypeDef = {"Name": "instance-state-name", "Values": ["pending", "running"]}
+    vcpus_by_type = {str(facts.name): facts.vcpus for facts in load_bundled_catalog().types}
+    used_vcpus: Counter[str] = Counter()
+    for instance in _list_running_instances(session):
+        instance_type = str(instance.get("InstanceType", ""))
+        capacity_type = "spot" if instance.get("InstanceLifecycle") == "spot" else "on-demand"
+        if quota_group(instance_type, capacity_type) == "Standard":
+            used_vcpus[capacity_type] += vcpus_by_type.get(instance_type, 0)
+    return used_vcpus
+
+
+def _list_running_instances(session: AwsSession) -> Iterator[InstanceTypeDef]:
+    state_filter: FilterTypeDef = {"Name": "instance-state-name", "Values": ["pending", "running"]}
     with translate_errors("ec2:DescribeInstances"):
-        for page in session.client("ec2").get_paginator("describe_instances").paginate(Filters=[alive]):
-            for instance in (i for r in page["Reservations"] for i in r.get("Instances", ())):
-                name = str(instance.get("InstanceType", ""))
-                bought = "spot" if instance.get("InstanceLifecycle") == "spot" else "on-demand"
-                if quota_group(name, bought) == "Standard":
-                    used[bought] += sizes.get(name, 0)
-    return used
+        for page in session.client("ec2").get_paginator("describe_instances").paginate(Filters=[state_filter]):
+            for reservation in page["Reservations"]:
+                yield from reservation.get("Instances", ())

@@ -1,12 +1,21 @@
-"""Tells where an imported pool no longer makes nodes like its workers, and which edit makes it follow them.
+"""Warns if the workers from which a NodePool was imported have changed since, so that its new nodes differ from them.
 
-A difference is told unless the pool's annotation shows that the workers were like that already. Then the pool was
-edited, or the user has accepted the difference. A pool of 0.12.0 has no annotation, so all of its differences are told.
-A trait counts as lost once none of the pool's workers has it.
+`joinery import node` copies the "traits" of fixed workers (nodes that Joinery did not launch) into a NodePool and its
+EC2NodeClass: security groups, instance profile, subnets, labels, taints and disks. If somebody later adds a security
+group to a worker, for example, new nodes lack it, and pods may break when they move there.
+
+The import also records the workers' traits in the pool's annotation ``names.WORKER_TRAITS``. Two kinds of differences
+are reported, with the edit that removes them:
+
+* A gained trait: some worker has it, new nodes lack it, and it is not in the annotation.
+* A lost trait: new nodes get it, none of the pool's workers has it, and it is in the annotation.
+
+Any other difference means that the user has edited the pool, or has accepted the difference by updating the annotation.
+A pool that Joinery 0.12.0 imported has no annotation, so all of its differences are reported.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from agent.aws.nodeclass_resolution import ResolvedClass
@@ -23,178 +32,272 @@ from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 
 CHECK: Final = "changed-workers"
-_PLACES: Final = {
-    "group": ("the security group", "spec.securityGroupSelectorTerms"),
-    "profile": ("the instance profile", "spec"),
-    "subnet": ("the subnet", "spec.subnetSelectorTerms"),
-    "label": ("the label", "spec.template.metadata.labels"),
-    "taint": ("the taint", "spec.template.spec.taints"),
-    "disk": ("the disk", "spec.blockDeviceMappings"),
+
+
+class _TraitWording(NamedTuple):
+    """How messages refer to a kind of trait."""
+
+    noun: str
+    manifest_path: str
+
+
+_WORDING_BY_KIND: Final = {
+    "group": _TraitWording("the security group", "spec.securityGroupSelectorTerms"),
+    "profile": _TraitWording("the instance profile", "spec"),
+    "subnet": _TraitWording("the subnet", "spec.subnetSelectorTerms"),
+    "label": _TraitWording("the label", "spec.template.metadata.labels"),
+    "taint": _TraitWording("the taint", "spec.template.spec.taints"),
+    "disk": _TraitWording("the disk", "spec.blockDeviceMappings"),
 }
-"""The name of each kind of trait, and its place in the manifest."""
-_IN_POLICIES: Final = frozenset({"group", "profile", "subnet"})
-_GP3: Final = (3000, 125)
-"""The IOPS and the throughput of a gp3 volume that names none."""
+_KINDS_IN_NODEPOOL: Final = frozenset({"label", "taint"})
+"""The other kinds are set in the EC2NodeClass."""
+_KINDS_IN_IAM_POLICY: Final = frozenset({"group", "profile", "subnet"})
+"""The daemon's IAM policy names these resources, so a new one has to be added there too."""
+_GP3_DEFAULT_IOPS: Final = 3000
+_GP3_DEFAULT_THROUGHPUT: Final = 125
+_GIB: Final = 1 << 30
 
 
 class _NewNodes(NamedTuple):
-    """What the nodes of a pool get."""
+    """A NodePool with its EC2NodeClass, which together determine the traits of new nodes."""
 
     pool: NodePool
     spec: EC2NodeClassSpec
     resolved: ResolvedClass
 
     def traits(self) -> Iterator[WorkerAttribute]:
-        """Yield the traits that a worker can lose. A disk is only its device."""
-        yield from (WorkerAttribute("group", group) for group in self.resolved.security_groups)
+        """Yield the traits that can count as lost, which excludes subnets and the profile.
+
+        A disk has only its device name here, and no value.
+        """
+        for group_id in self.resolved.security_groups:
+            yield WorkerAttribute("group", group_id)
         yield from label_traits(self.pool.labels)
-        yield from (WorkerAttribute("taint", f"{taint.key}:{taint.effect}", taint.value) for taint in self.pool.taints)
-        yield from (
-            WorkerAttribute("disk", one.device_name) for one in self.spec.block_device_mappings if one.device_name
-        )
+        for taint in self.pool.taints:
+            yield WorkerAttribute("taint", f"{taint.key}:{taint.effect}", taint.value)
+        for mapping in self.spec.block_device_mappings:
+            if mapping.device_name:
+                yield WorkerAttribute("disk", mapping.device_name)
 
     def lack(self, trait: WorkerAttribute) -> bool:
-        """Return whether they are known to lack a worker's trait. A larger or faster disk is as good."""
+        """Return whether new nodes lack a worker's trait. False if that is unknown because the class is unresolved."""
         match trait.kind:
             case "profile":
-                return (self.resolved.instance_profile or self.spec.instance_profile) not in {None, "", trait.key}
+                profile = self.resolved.instance_profile or self.spec.instance_profile
+                return bool(profile) and profile != trait.key
             case "subnet":
-                return bool(self.resolved.subnets) and all(one.id != trait.key for one in self.resolved.subnets)
+                subnet_ids = {subnet.id for subnet in self.resolved.subnets}
+                return bool(subnet_ids) and trait.key not in subnet_ids
             case "group" if not self.resolved.security_groups:
                 return False
-            case "label" if any(one.key == trait.key for one in self.pool.requirements):
-                return False  # pods choose its value
+            case "label" if any(requirement.key == trait.key for requirement in self.pool.requirements):
+                return False  # the pool leaves this label's value to the pods' selectors
             case "disk":
-                return bool(self.disk_edit(trait))
+                return bool(self.ebs_fields_to_set(trait))
         return trait not in self.traits()
 
-    def disk_edit(self, disk: WorkerAttribute) -> dict[str, object]:
-        """Return the fields of `ebs` that the class needs for a disk as good as a worker's."""
-        size, kind, iops, throughput = disk.value.split("/")
-        wanted = {
-            "volumeSize": f"{size}Gi",
-            "volumeType": kind,
-            "iops": int(iops or 0),
-            "throughput": int(throughput or 0),
+    def ebs_fields_to_set(self, disk: WorkerAttribute) -> dict[str, object]:
+        """Return the fields of ``ebs`` that the class needs to match a worker's disk; empty if it is good enough."""
+        size_gib, volume_type, iops_text, throughput_text = disk.value.split("/")  # the last two may be empty
+        iops = int(iops_text or 0)
+        throughput = int(throughput_text or 0)
+        worker_fields = {
+            "volumeSize": f"{size_gib}Gi",
+            "volumeType": volume_type,
+            "iops": iops,
+            "throughput": throughput,
         }
-        ebs = next((one.ebs for one in self.spec.block_device_mappings if one.device_name == disk.key), None)
+
+        mappings = self.spec.block_device_mappings
+        ebs = next((mapping.ebs for mapping in mappings if mapping.device_name == disk.key), None)
         if ebs is None:
-            return {field: value for field, value in wanted.items() if value} | {"encrypted": True}
-        is_lacking = {
-            "volumeSize": ebs.volume_size is not None and parse_amount(ebs.volume_size) < int(size) << 30,
-            "volumeType": ebs.volume_type not in {None, kind},
-            "iops": (ebs.iops or _GP3[0]) < int(iops or 0),
-            "throughput": (ebs.throughput or _GP3[1]) < int(throughput or 0),
+            return {field: value for field, value in worker_fields.items() if value} | {"encrypted": True}
+        needs_change = {
+            "volumeSize": ebs.volume_size is not None and parse_amount(ebs.volume_size) < int(size_gib) * _GIB,
+            "volumeType": ebs.volume_type not in {None, volume_type},
+            "iops": (ebs.iops or _GP3_DEFAULT_IOPS) < iops,
+            "throughput": (ebs.throughput or _GP3_DEFAULT_THROUGHPUT) < throughput,
         }
-        return {field: value for field, value in wanted.items() if is_lacking[field]}
+        return {field: value for field, value in worker_fields.items() if needs_change[field]}
 
 
-def check_changed_workers(site: CheckContext) -> Iterator[Finding]:
-    """Warn of each pool whose workers have changed since it was imported."""
-    yield from changes(site).values()
+def check_changed_workers(context: CheckContext) -> Iterator[Finding]:
+    """Warn about each pool whose workers have changed since it was imported."""
+    yield from changes(context).values()
 
 
-def changes(site: CheckContext, chosen: Collection[str] = ()) -> dict[str, Finding]:
-    """Return those warnings by pool, only for the pools of the ``chosen`` workers if any are named.
+def changes(context: CheckContext, worker_names: Collection[str] = ()) -> dict[str, Finding]:
+    """Return a warning for each pool whose workers have changed, by pool name. Raises ``KubeError`` or ``AwsError``.
 
-    Raises ``KubeError`` or ``AwsError``.
+    If ``worker_names`` is not empty, only the pools that were imported from one of those workers are checked.
     """
-    pools = [pool for pool in site.pools if workers_of(pool.meta.annotations) and not pool.faults]
-    pools = [pool for pool in pools if not chosen or workers_of(pool.meta.annotations).intersection(chosen)]
+    # ``workers_of`` returns the names of the workers from which a pool was imported.
+    pools = [pool for pool in context.pools if workers_of(pool.meta.annotations) and not pool.faults]
+    if worker_names:
+        pools = [pool for pool in pools if workers_of(pool.meta.annotations).intersection(worker_names)]
     if not pools:
         return {}
-    machines = workers_with_disks(site.api, site.session)
-    classes = {one.meta.name: (one.spec, resolved) for one, resolved in site.resolved if one.spec is not None}
-    found = dict[str, Finding]()
+
+    fixed_workers = workers_with_disks(context.api, context.session)
+    class_by_name = {
+        manifest.meta.name: (manifest.spec, resolved)
+        for manifest, resolved in context.resolved
+        if manifest.spec is not None
+    }
+    warning_by_pool: dict[str, Finding] = {}
     for pool in pools:
-        own = [one for one in machines if one.worker.node in workers_of(pool.meta.annotations)]
-        if own and pool.node_class in classes:
-            sharing = [other.name for other in site.pools if other.node_class == pool.node_class and other != pool]
-            if finding := _compared(_NewNodes(pool, *classes[pool.node_class]), own, sharing):
-                found[pool.name] = finding
-    return found
+        source_names = workers_of(pool.meta.annotations)
+        source_workers = [fixed for fixed in fixed_workers if fixed.worker.node in source_names]
+        if not source_workers or pool.node_class not in class_by_name:
+            continue  # there is nothing to compare
+        spec, resolved = class_by_name[pool.node_class]
+        sibling_pools = [other.name for other in context.pools if other.node_class == pool.node_class and other != pool]
+        warning = _compare_with_workers(_NewNodes(pool, spec, resolved), source_workers, sibling_pools)
+        if warning is not None:
+            warning_by_pool[pool.name] = warning
+    return warning_by_pool
 
 
-def _compared(new: _NewNodes, workers: Sequence[FixedWorker], sharing: Sequence[str]) -> Finding | None:
-    """Return the warning for one pool, or None. ``sharing`` has the other pools of its class."""
-    having = defaultdict[WorkerAttribute, list[str]](list)
-    for machine in workers:
-        for trait in traits_of(machine):
-            having[trait].append(machine.worker.node)
-    before = recorded(new.pool.meta.annotations)
-    gained = [trait for trait in sorted(having) if str(trait) not in (before or ()) and new.lack(trait)]
-    keys = {trait[:2] for trait in having}
-    lost = [trait for trait in new.traits() if trait[:2] not in keys and (before is None or _is_among(trait, before))]
-    if not (gained or lost):
+def _compare_with_workers(
+    new_nodes: _NewNodes, workers: Sequence[FixedWorker], sibling_pools: Sequence[str]
+) -> Finding | None:
+    """Return the warning for one pool, or None. ``sibling_pools`` are the other pools that use its class."""
+    nodes_by_trait: dict[WorkerAttribute, list[str]] = defaultdict(list)
+    for fixed in workers:
+        for trait in traits_of(fixed):
+            nodes_by_trait[trait].append(fixed.worker.node)
+    recorded_traits = recorded(new_nodes.pool.meta.annotations)  # None if the pool has no annotation
+
+    gained = []
+    for trait in sorted(nodes_by_trait):
+        is_recorded = recorded_traits is not None and str(trait) in recorded_traits
+        if not is_recorded and new_nodes.lack(trait):
+            gained.append(trait)
+
+    # A trait whose value has changed counts as gained, and not also as lost.
+    worker_keys = {_kind_and_key(trait) for trait in nodes_by_trait}
+    lost = []
+    for trait in new_nodes.traits():
+        if _kind_and_key(trait) in worker_keys:
+            continue
+        if recorded_traits is None or _workers_had(trait, recorded_traits):
+            lost.append(trait)
+
+    if not gained and not lost:
         return None
+    message = f"{new_nodes.pool.name}: {_describe_differences(gained, lost, nodes_by_trait)}"
+    return Finding(CHECK, "warn", message, _advice(new_nodes, gained, lost, nodes_by_trait, sibling_pools))
 
-    by_workers = defaultdict[str, list[str]](list)
+
+def _kind_and_key(trait: WorkerAttribute) -> tuple[str, str]:
+    """Return what identifies a trait regardless of its value."""
+    return trait.kind, trait.key
+
+
+def _workers_had(trait: WorkerAttribute, recorded_traits: Collection[str]) -> bool:
+    """Return whether the annotation has this trait of new nodes. For a disk, any with the same device name counts."""
+    if str(trait) in recorded_traits:
+        return True
+    return trait.kind == "disk" and any(entry.startswith(f"{trait}=") for entry in recorded_traits)
+
+
+def _describe_differences(
+    gained: Sequence[WorkerAttribute],
+    lost: Sequence[WorkerAttribute],
+    nodes_by_trait: Mapping[WorkerAttribute, list[str]],
+) -> str:
+    """Return a text such as "a, b have the label team=x, which new nodes lack", grouping traits by their workers."""
+    traits_by_subject: dict[str, list[str]] = defaultdict(list)
     for trait in gained:
-        nodes = having[trait]
-        by_workers[f"{', '.join(nodes)} {'has' if len(nodes) == 1 else 'have'}"].append(_named(trait))
-    clauses = [f"{who} {' and '.join(named)}, which new nodes lack" for who, named in by_workers.items()]
+        nodes = nodes_by_trait[trait]
+        verb = "has" if len(nodes) == 1 else "have"
+        traits_by_subject[f"{', '.join(nodes)} {verb}"].append(_describe_trait(trait))
+
+    parts = [f"{subject} {' and '.join(traits)}, which new nodes lack" for subject, traits in traits_by_subject.items()]
     if lost:
-        clauses.append(f"new nodes get {' and '.join(map(_named, lost))}, which none of the pool's workers has")
-    return Finding(CHECK, "warn", f"{new.pool.name}: {'; '.join(clauses)}", _advice(new, gained, lost, having, sharing))
-
-
-def _is_among(trait: WorkerAttribute, before: Collection[str]) -> bool:
-    """Return whether the workers had this trait. Any disk of the same device counts."""
-    return str(trait) in before or (trait.kind == "disk" and any(one.startswith(f"{trait}=") for one in before))
+        lost_traits = " and ".join(_describe_trait(trait) for trait in lost)
+        parts.append(f"new nodes get {lost_traits}, which none of the pool's workers has")
+    return "; ".join(parts)
 
 
 def _advice(
-    new: _NewNodes,
+    new_nodes: _NewNodes,
     gained: Sequence[WorkerAttribute],
     lost: Sequence[WorkerAttribute],
-    now: Collection[WorkerAttribute],
-    sharing: Sequence[str],
+    worker_traits: Collection[WorkerAttribute],
+    sibling_pools: Sequence[str],
 ) -> str:
-    """Return the edit that makes the pool follow its workers, and the one that accepts the difference."""
-    of_class = f"EC2NodeClass {new.pool.node_class}" + f" (also of {', '.join(sharing)})" * bool(sharing)
-
-    def place(trait: WorkerAttribute) -> str:
-        owner = f"NodePool {new.pool.name}" if trait.kind in {"label", "taint"} else of_class
-        return f"{_PLACES[trait.kind][1]} of {owner}"
-
-    keys = {trait[:2] for trait in new.traits()}
-    edits = list[str]()
+    """Return the user's two options: edit the manifests to match the workers, or accept the difference."""
+    pool = new_nodes.pool
+    existing_keys = {_kind_and_key(trait) for trait in new_nodes.traits()}
+    edits = []
     for trait in gained:
-        if trait.kind == "disk" and trait[:2] in keys:  # its other fields stay, such as its encryption
-            edits.append(f"set {inline(new.disk_edit(trait))[1:-1]} for {trait.key} in {place(trait)}")
+        location = _describe_location(trait, pool, sibling_pools)
+        has_other_value = _kind_and_key(trait) in existing_keys
+        if trait.kind == "disk" and has_other_value:
+            # Name only the fields that differ, so that the disk keeps the others, such as its encryption.
+            fields = _format_yaml_fields(new_nodes.ebs_fields_to_set(trait))
+            edits.append(f"set {fields} for {trait.key} in {location}")
         else:
-            instead = ", in place of the old one" * (trait.kind == "profile" or trait[:2] in keys)
-            edits.append(f"put {_written(trait, new)} into {place(trait)}{instead}")
-    edits += [f"take {_named(trait)} out of {place(trait)}" for trait in lost]
-    if any(trait.kind in _IN_POLICIES for trait in gained):
+            replaces_entry = trait.kind == "profile" or has_other_value  # a class has only one profile
+            suffix = ", in place of the old one" if replaces_entry else ""
+            edits.append(f"put {_format_as_yaml(trait, new_nodes)} into {location}{suffix}")
+    for trait in lost:
+        edits.append(f"take {_describe_trait(trait)} out of {_describe_location(trait, pool, sibling_pools)}")
+    if any(trait.kind in _KINDS_IN_IAM_POLICY for trait in gained):
         edits.append("then update the daemon's rights: `joinery install && sh joinery/iam.sh`")
-    replacing = ", which replaces its nodes" * (bool(lost) or any(trait.kind != "subnet" for trait in gained))
+
+    # Every edit makes the existing nodes drift, except adding a subnet.
+    causes_drift = bool(lost) or any(trait.kind != "subnet" for trait in gained)
+    drift_warning = ", which replaces its nodes" if causes_drift else ""
     return (
-        f"to follow in your pools.yaml, {'; '.join(edits)}; apply the file{replacing}: {APPLY_POOLS}; if the "
-        f"difference is meant, give NodePool {new.pool.name} this annotation instead, and no node is replaced: "
-        f"{names.WORKER_TRAITS}: '{annotation_of(now)}'"
+        f"to follow in your pools.yaml, {'; '.join(edits)}; apply the file{drift_warning}: {APPLY_POOLS}; if the "
+        f"difference is meant, give NodePool {pool.name} this annotation instead, and no node is replaced: "
+        f"{names.WORKER_TRAITS}: '{annotation_of(worker_traits)}'"
     )
 
 
-def _named(trait: WorkerAttribute) -> str:
-    """Return a trait for a sentence, with labels and taints as kubectl spells them."""
-    key, colon, effect = trait.key.partition(":") if trait.kind == "taint" else (trait.key, "", "")
-    value = f"={trait.value}" * bool(trait.value)
+def _describe_location(trait: WorkerAttribute, pool: NodePool, sibling_pools: Sequence[str]) -> str:
+    """Return where the trait is set, such as "spec.subnetSelectorTerms of EC2NodeClass default (also of batch)"."""
+    if trait.kind in _KINDS_IN_NODEPOOL:
+        owner = f"NodePool {pool.name}"
+    else:
+        owner = f"EC2NodeClass {pool.node_class}"
+        if sibling_pools:
+            owner += f" (also of {', '.join(sibling_pools)})"
+    return f"{_WORDING_BY_KIND[trait.kind].manifest_path} of {owner}"
+
+
+def _describe_trait(trait: WorkerAttribute) -> str:
+    """Return a text such as "the taint gpu=true:NoSchedule" or "the disk /dev/sdb of 100 GiB gp3"."""
+    noun = _WORDING_BY_KIND[trait.kind].noun
     if trait.kind == "disk" and trait.value:
-        value = " of {} GiB {}".format(*trait.value.split("/"))
-    return f"{_PLACES[trait.kind][0]} {key}{value}{colon}{effect}"
+        size_gib, volume_type, *_ = trait.value.split("/")
+        return f"{noun} {trait.key} of {size_gib} GiB {volume_type}"
+    value = f"={trait.value}" if trait.value else ""
+    if trait.kind == "taint":
+        key, colon, effect = trait.key.partition(":")
+        return f"{noun} {key}{value}{colon}{effect}"
+    return f"{noun} {trait.key}{value}"
 
 
-def _written(trait: WorkerAttribute, new: _NewNodes) -> str:
-    """Return a trait as a manifest has it."""
+def _format_as_yaml(trait: WorkerAttribute, new_nodes: _NewNodes) -> str:
+    """Return the one-line YAML to add to the manifest for this trait."""
     match trait.kind:
         case "profile":
-            return inline({"instanceProfile": trait.key})[1:-1]
+            return _format_yaml_fields({"instanceProfile": trait.key})
         case "label":
-            return inline({trait.key: trait.value})[1:-1]
+            return _format_yaml_fields({trait.key: trait.value})
         case "taint":
             key, _, effect = trait.key.partition(":")
-            return inline({"key": key} | ({"value": trait.value} if trait.value else {}) | {"effect": effect})
+            if trait.value:
+                return inline({"key": key, "value": trait.value, "effect": effect})
+            return inline({"key": key, "effect": effect})
         case "disk":
-            return inline({"deviceName": trait.key, "ebs": new.disk_edit(trait)})
-    return inline({"id": trait.key})
+            return inline({"deviceName": trait.key, "ebs": new_nodes.ebs_fields_to_set(trait)})
+    return inline({"id": trait.key})  # a selector term for a security group or a subnet
+
+
+def _format_yaml_fields(fields: dict[str, object]) -> str:
+    """Return a mapping as one line of YAML, without the surrounding braces."""
+    return inline(fields)[1:-1]

@@ -1,8 +1,11 @@
-"""Checks that security groups let the pod network's tunnel pass between a class's nodes and all others.
+"""Checks that security groups let the pod network's tunnel pass between an EC2NodeClass's nodes and all other nodes.
 
-Nothing else would show the fault before a drift has spread it, because readiness probes do not leave their node.
+If they block it, pods on different nodes cannot reach each other, but still look ready, because readiness probes do not
+leave their node. So nothing else would show the mistake before drift has replaced more and more nodes.
 
-Prefix lists and network ACLs are not read, nor the rules that BGP or a network without a tunnel needs.
+The tunnel's protocol and port are read from the configuration of Flannel, Canal, Cilium or Calico, and compared with
+the groups' IPv4 rules in both directions. Prefix lists and network ACLs are not read, nor the rules that BGP or a
+network without a tunnel needs.
 """
 
 import re
@@ -12,27 +15,35 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from agent.aws.errors import translate_errors
 from agent.join.existing_workers import read_unmanaged_nodes
+from agent.kube.installation.object_kinds import Manifest
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
-from agent.preflight.list_formatting import classes
-from agent.preflight.new_nodes.pod_network import calico_pools, config_map_of
-from agent.preflight.pod_inspection import setting
+from agent.preflight.list_formatting import format_node_classes
+from agent.preflight.new_nodes.pod_network import FLANNEL_CONFIG_MAPS, read_calico_modes, read_daemonset_config
+from agent.preflight.pod_inspection import find_env_or_flag
 
 if TYPE_CHECKING:
     from types_boto3_ec2.type_defs import IpPermissionOutputTypeDef, SecurityGroupTypeDef
 
 _CHECK: Final = "security-groups"
+# The default UDP ports, by Flannel's backend and by Cilium's tunnel protocol.
 _FLANNEL_PORTS: Final = {"vxlan": 8472, "udp": 8285, "wireguard": 51820}
 _CILIUM_PORTS: Final = {"vxlan": 8472, "geneve": 6081}
 _CALICO_VXLAN_PORT: Final = 4789
+_CALICO_TUNNEL_MODES: Final = frozenset({"Always", "CrossSubnet"})
+_ALL_PROTOCOLS: Final = "-1"
+"""The IpProtocol of a security group rule that allows all traffic."""
+_JSON_KEY_AND_VALUE: Final = r'"(\w+)"\s*:\s*"?([\w-]+)'
+"""Captures a key and its string or number, at any depth."""
 
 
 class _Tunnel(NamedTuple):
-    """The packets in which a pod network wraps those of its pods."""
+    """The kind of packets in which a pod network encapsulates the traffic between nodes."""
 
     protocol: str
-    """As EC2 writes it."""
+    """As in a security group rule: ``udp``, or a protocol number."""
     port: int | None = None
+    """None for a protocol without ports."""
 
     def __str__(self) -> str:
         return f"IP protocol {self.protocol}" if self.port is None else f"{self.protocol.upper()} port {self.port}"
@@ -41,119 +52,159 @@ class _Tunnel(NamedTuple):
 _IP_IN_IP: Final = _Tunnel("4")
 
 
-class _Nodes(NamedTuple):
-    """A fixed node, or the nodes of a class in one subnet."""
+class _Endpoint(NamedTuple):
+    """One end of the tunnel: a fixed node (one that Joinery did not launch), or a class's nodes in one subnet."""
 
-    name: str
-    groups: tuple[str, ...]
+    description: str
+    """For messages. It is the same for all subnets of a class."""
+    group_ids: tuple[str, ...]
+    """Its security groups. There is at least one."""
     addresses: IPv4Network
 
 
-def check_tunnel(site: CheckContext) -> Iterator[Finding]:
-    """Warn of each class whose nodes could not send or receive the tunnel's packets."""
-    tunnel = _tunnel_of(site)
-    if tunnel is None or not (new := _new_nodes(site)):
+def check_tunnel(context: CheckContext) -> Iterator[Finding]:
+    """Warn about each class whose nodes could not send or receive the tunnel's packets."""
+    tunnel = _detect_tunnel(context)
+    if tunnel is None:
         return
-    every = [*_fixed_nodes(site), *new]
-    with translate_errors("ec2:DescribeSecurityGroups"):
-        ids = sorted({group for nodes in every for group in nodes.groups})
-        described = site.session.client("ec2").describe_security_groups(GroupIds=ids)["SecurityGroups"]
-    groups = {group["GroupId"]: group for group in described}
-    first_of_class = dict[str, Finding]()
-    for own in new:
-        for other in every:
-            if finding := _blockage(groups, tunnel, other, own) or _blockage(groups, tunnel, own, other):
-                first_of_class.setdefault(own.name, finding)
-    yield from dict.fromkeys(first_of_class.values())
+    class_endpoints = _class_endpoints(context)
+    if not class_endpoints:
+        return
+    all_endpoints = [*_fixed_node_endpoints(context), *class_endpoints]
+    groups = _describe_security_groups(context, all_endpoints)
+
+    first_warning_by_class: dict[str, Finding] = {}
+    for endpoint in class_endpoints:
+        # The endpoint is also its own peer, because the nodes of a class must reach each other.
+        for peer in all_endpoints:
+            warning = _check_direction(groups, tunnel, sender=peer, receiver=endpoint)
+            if warning is None:
+                warning = _check_direction(groups, tunnel, sender=endpoint, receiver=peer)
+            if warning is not None:
+                first_warning_by_class.setdefault(endpoint.description, warning)
+    # Two classes that cannot reach each other may have the same warning, so duplicates are dropped.
+    yield from dict.fromkeys(first_warning_by_class.values())
 
 
-def _tunnel_of(site: CheckContext) -> _Tunnel | None:
+def _detect_tunnel(context: CheckContext) -> _Tunnel | None:
     """Return the pod network's tunnel, or None if it has none or that is not known."""
-    daemonsets = site.daemonsets
-    for name, config_map in (("kube-flannel-ds", "kube-flannel-cfg"), ("canal", "canal-config")):
+    daemonsets = context.daemonsets
+    for name, config_map in FLANNEL_CONFIG_MAPS.items():
         if name in daemonsets:
-            return _flannel_tunnel(config_map_of(site, daemonsets[name], config_map).get("net-conf.json", ""))
+            config = read_daemonset_config(context, daemonsets[name], config_map)
+            return _flannel_tunnel(config.get("net-conf.json", ""))
     if "aws-node" in daemonsets:
-        return None  # beside it, Calico and Cilium only enforce policies
+        return None  # the Amazon VPC CNI has no tunnel, and beside it, Calico and Cilium only enforce policies
     if "cilium" in daemonsets:
-        data = config_map_of(site, daemonsets["cilium"], "cilium-config")
-        protocol = data.get("tunnel") or data.get("tunnel-protocol") or "vxlan"
-        if data.get("routing-mode") == "native" or protocol not in _CILIUM_PORTS:
-            return None
-        return _udp(data.get("tunnel-port"), _CILIUM_PORTS[protocol])
+        return _cilium_tunnel(read_daemonset_config(context, daemonsets["cilium"], "cilium-config"))
     if "calico-node" in daemonsets:
-        spec = daemonsets["calico-node"]["spec"]["template"]["spec"]
-        for ipip, vxlan in calico_pools(site, daemonsets["calico-node"]):
-            if vxlan in {"Always", "CrossSubnet"}:
-                return _udp(setting(spec, "FELIX_VXLANPORT"), _CALICO_VXLAN_PORT)
-            if ipip in {"Always", "CrossSubnet"}:
-                return _IP_IN_IP
+        return _calico_tunnel(context, daemonsets["calico-node"])
     return None
 
 
-def _flannel_tunnel(configuration: str) -> _Tunnel | None:
-    """Return the tunnel of the backend in Flannel's net-conf.json, whose keys may be in any case."""
-    values = dict(re.findall(r'"(\w+)"\s*:\s*"?([\w-]+)', configuration.lower()))
+def _flannel_tunnel(net_conf: str) -> _Tunnel | None:
+    """Return the tunnel of the backend in Flannel's net-conf.json, whose keys may be in upper or lower case."""
+    values = dict(re.findall(_JSON_KEY_AND_VALUE, net_conf.lower()))
     backend = values.get("type", "vxlan")
     if backend in _FLANNEL_PORTS:
-        return _udp(values.get("port") or values.get("listenport"), _FLANNEL_PORTS[backend])
+        return _udp_tunnel(values.get("port") or values.get("listenport"), _FLANNEL_PORTS[backend])
     return _IP_IN_IP if backend == "ipip" else None
 
 
-def _udp(configured_port: str | None, default_port: int) -> _Tunnel:
+def _cilium_tunnel(config: Mapping[str, str]) -> _Tunnel | None:
+    # Older releases use the key "tunnel", which can also be "disabled".
+    protocol = config.get("tunnel") or config.get("tunnel-protocol") or "vxlan"
+    if config.get("routing-mode") == "native" or protocol not in _CILIUM_PORTS:
+        return None
+    return _udp_tunnel(config.get("tunnel-port"), _CILIUM_PORTS[protocol])
+
+
+def _calico_tunnel(context: CheckContext, daemonset: Manifest) -> _Tunnel | None:
+    """Return the tunnel of the first IPPool that has one."""
+    pod_spec = daemonset["spec"]["template"]["spec"]
+    for modes in read_calico_modes(context, daemonset):
+        if modes.vxlan in _CALICO_TUNNEL_MODES:
+            return _udp_tunnel(find_env_or_flag(pod_spec, "FELIX_VXLANPORT"), _CALICO_VXLAN_PORT)
+        if modes.ipip in _CALICO_TUNNEL_MODES:
+            return _IP_IN_IP
+    return None
+
+
+def _udp_tunnel(configured_port: str | None, default_port: int) -> _Tunnel:
+    """Return a UDP tunnel, on the default port if the configured one is missing, 0 or not a number."""
     port = int(configured_port) if configured_port and configured_port.isdecimal() else 0
     return _Tunnel("udp", port or default_port)
 
 
-def _new_nodes(site: CheckContext) -> list[_Nodes]:
-    found = list[_Nodes]()
-    for manifest, resolved in site.resolved:
+def _class_endpoints(context: CheckContext) -> list[_Endpoint]:
+    endpoints = []
+    for manifest, resolved in context.resolved:
         if not resolved.subnets or not resolved.security_groups:
-            continue  # the check of the class reports that
+            continue  # the check "nodeclass" reports that
+        subnet_ids = [subnet.id for subnet in resolved.subnets]
         with translate_errors("ec2:DescribeSubnets"):
-            answer = site.session.client("ec2").describe_subnets(SubnetIds=[subnet.id for subnet in resolved.subnets])
-        name = f"nodes of {classes([manifest.meta.name])}"
-        for subnet in answer["Subnets"]:
-            if "CidrBlock" in subnet:
-                found.append(_Nodes(name, tuple(resolved.security_groups), IPv4Network(subnet["CidrBlock"])))
-    return found
+            response = context.session.client("ec2").describe_subnets(SubnetIds=subnet_ids)
+        description = f"nodes of {format_node_classes([manifest.meta.name])}"
+        for subnet in response["Subnets"]:
+            if "CidrBlock" in subnet:  # an IPv6-only subnet has none
+                addresses = IPv4Network(subnet["CidrBlock"])
+                endpoints.append(_Endpoint(description, tuple(resolved.security_groups), addresses))
+    return endpoints
 
 
-def _fixed_nodes(site: CheckContext) -> Iterator[_Nodes]:
-    for node, instance in read_unmanaged_nodes(site.api, site.session):
-        groups = tuple(group["GroupId"] for group in instance.get("SecurityGroups", ()))
-        if groups and "PrivateIpAddress" in instance:
-            yield _Nodes(f"node {node['metadata']['name']}", groups, IPv4Network(instance["PrivateIpAddress"]))
+def _fixed_node_endpoints(context: CheckContext) -> Iterator[_Endpoint]:
+    for node, instance in read_unmanaged_nodes(context.api, context.session):
+        group_ids = tuple(group["GroupId"] for group in instance.get("SecurityGroups", ()))
+        if group_ids and "PrivateIpAddress" in instance:
+            yield _Endpoint(f"node {node['metadata']['name']}", group_ids, IPv4Network(instance["PrivateIpAddress"]))
 
 
-def _blockage(
-    groups: Mapping[str, SecurityGroupTypeDef], tunnel: _Tunnel, sender: _Nodes, receiver: _Nodes
+def _describe_security_groups(context: CheckContext, endpoints: Sequence[_Endpoint]) -> dict[str, SecurityGroupTypeDef]:
+    """Return the security groups of all these endpoints, by ID."""
+    group_ids: set[str] = set()
+    for endpoint in endpoints:
+        group_ids.update(endpoint.group_ids)
+    with translate_errors("ec2:DescribeSecurityGroups"):
+        response = context.session.client("ec2").describe_security_groups(GroupIds=sorted(group_ids))
+    return {group["GroupId"]: group for group in response["SecurityGroups"]}
+
+
+def _check_direction(
+    groups: Mapping[str, SecurityGroupTypeDef], tunnel: _Tunnel, sender: _Endpoint, receiver: _Endpoint
 ) -> Finding | None:
     """Return a warning if the tunnel's packets cannot get from the sender to the receiver, else None."""
-    inbound = [rule for group in receiver.groups for rule in groups[group].get("IpPermissions", ())]
-    outbound = [rule for group in sender.groups for rule in groups[group].get("IpPermissionsEgress", ())]
-    if not _allow(inbound, tunnel, sender):
-        fix = f"add an inbound rule to {receiver.groups[0]} for {tunnel} from {sender.groups[0]}"
-    elif not _allow(outbound, tunnel, receiver):
-        fix = f"add an outbound rule to {sender.groups[0]} for {tunnel} to {receiver.groups[0]}"
+    inbound_rules: list[IpPermissionOutputTypeDef] = []
+    for group_id in receiver.group_ids:
+        inbound_rules += groups[group_id].get("IpPermissions", ())
+    outbound_rules: list[IpPermissionOutputTypeDef] = []
+    for group_id in sender.group_ids:
+        outbound_rules += groups[group_id].get("IpPermissionsEgress", ())
+
+    # A rule in any one of an instance's groups is enough, so the advice names the first.
+    if not any(_rule_allows(rule, tunnel, sender) for rule in inbound_rules):
+        fix = f"add an inbound rule to {receiver.group_ids[0]} for {tunnel} from {sender.group_ids[0]}"
+    elif not any(_rule_allows(rule, tunnel, receiver) for rule in outbound_rules):
+        fix = f"add an outbound rule to {sender.group_ids[0]} for {tunnel} to {receiver.group_ids[0]}"
     else:
         return None
     message = (
-        f"security groups block the pod network's tunnel from {sender.name} to {receiver.name}, so their pods would "
-        "look ready without reaching each other"
+        f"security groups block the pod network's tunnel from {sender.description} to {receiver.description}, "
+        "so their pods would look ready without reaching each other"
     )
     return Finding(_CHECK, "warn", message, fix)
 
 
-def _allow(rules: Sequence[IpPermissionOutputTypeDef], tunnel: _Tunnel, peer: _Nodes) -> bool:
-    """Return whether one of the rules covers the tunnel's packets to or from all of the peer's addresses."""
-    for rule in rules:
-        has_port = tunnel.port is None or rule.get("FromPort", 0) <= tunnel.port <= rule.get("ToPort", 0)
-        if rule["IpProtocol"] != "-1" and not (rule["IpProtocol"] == tunnel.protocol and has_port):
-            continue
-        by_group = any(pair.get("GroupId") in peer.groups for pair in rule.get("UserIdGroupPairs", ()))
-        ranges = (IPv4Network(entry["CidrIp"], strict=False) for entry in rule.get("IpRanges", ()))
-        # The daemon's role may not read prefix lists, so they get the benefit of the doubt.
-        if by_group or any(map(peer.addresses.subnet_of, ranges)) or rule.get("PrefixListIds"):
-            return True
-    return False
+def _rule_allows(rule: IpPermissionOutputTypeDef, tunnel: _Tunnel, peer: _Endpoint) -> bool:
+    """Return whether the rule covers the tunnel's packets to or from all of the peer's addresses."""
+    covers_port = tunnel.port is None or rule.get("FromPort", 0) <= tunnel.port <= rule.get("ToPort", 0)
+    covers_tunnel = rule["IpProtocol"] == _ALL_PROTOCOLS or (rule["IpProtocol"] == tunnel.protocol and covers_port)
+    if not covers_tunnel:
+        return False
+
+    if any(pair.get("GroupId") in peer.group_ids for pair in rule.get("UserIdGroupPairs", ())):
+        return True
+    networks = (IPv4Network(ip_range["CidrIp"], strict=False) for ip_range in rule.get("IpRanges", ()))
+    if any(peer.addresses.subnet_of(network) for network in networks):
+        return True
+    # The daemon's role may not read prefix lists, so assume that one includes the peer.
+    return bool(rule.get("PrefixListIds"))

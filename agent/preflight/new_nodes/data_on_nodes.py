@@ -1,4 +1,11 @@
-"""Warns about data that would block the removal of Joinery's nodes."""
+"""Warns about data that may be written to the disks of Joinery's nodes.
+
+Joinery never removes a node that has data, unless the user has annotated that data as disposable (safe to lose). So a
+node that receives data by accident is never consolidated or updated again. This can happen in two ways:
+
+* A storage system such as LINSTOR runs on the node, and puts a volume there.
+* A pod that writes to a hostPath is scheduled there, because nothing ties it to the node that has its files.
+"""
 
 from collections.abc import Iterator
 from typing import Final
@@ -20,71 +27,105 @@ from agent.preflight.finding import Finding, FindingSummary
 from agent.preflight.list_formatting import listing
 from agent.preflight.pod_inspection import RunningPod
 
-_TIE_OR_GIVE_UP: Final = (
+_CHECK: Final = "node-data"
+_HOST_PATH_ADVICE: Final = (
     f"tie each to the node that has its data, by {names.HOSTNAME}; if a pod's own hostPath may be lost, annotate "
     f'its workload {names.DISPOSABLE}: "true"'
 )
 
 
-def check_data_on_nodes(site: CheckContext) -> Iterator[Finding]:
-    """Warn about data that may come onto Joinery's nodes, each of which it would keep for ever."""
-    check = "node-data"
-    pools = [pool for pool in site.pools if pool.annotations.get(names.DISPOSABLE) != "true"]
+def check_data_on_nodes(context: CheckContext) -> Iterator[Finding]:
+    """Yield a warning for each such storage system, and one for all pods with hostPath data."""
+    yield from _check_storage_systems(context)
+    yield from _check_host_paths(context)
+
+
+def _check_storage_systems(context: CheckContext) -> Iterator[Finding]:
+    # ``pool.annotations`` are those that the pool gives its nodes.
+    pools = [pool for pool in context.pools if pool.annotations.get(names.DISPOSABLE) != "true"]
     for storage in NODE_STORAGE.values():
-        selectors = [pod.model.node_selector for pod in site.pods if storage.runs_in(pod.model)]
-        if exposed := [pool.name for pool in pools if any(_may_select(selector, pool) for selector in selectors)]:
-            message = (
-                f"{storage.name} may put the only copy of a volume on a node of NodePool {listing(exposed)}, so none "
-                "of them is ever removed"
-            )
-            fix = (
-                f'{storage.keep_off_advice}; then add the annotation {names.DISPOSABLE}: "true" to the pools\' '
-                "spec.template.metadata"
-            )
-            yield Finding(check, "warn", message, fix)
-    host_paths = (wire.volume(msgspec.json.encode(one)) for one in site.listed(api_paths.persistent_volumes()))
-    claims = {volume.claim for volume in host_paths if volume.host_folder and not volume.terms}
-    marks = read_disposable_marks(site.api)
-    writing = list[RunningPod]()
-    for pod in site.all_pods:  # a Job that has finished stands for its CronJob
-        model = pod.model
-        has_folder = has_host_path_data(model, marks)
-        has_volume = any(f"{model.meta.namespace}/{claim}" in claims for claim in model.claims)
-        if (has_folder or has_volume) and not model.is_tied_to_node and any(may_run_in(model, p) for p in site.pools):
-            writing.append(pod)
-    if writing:
-        workloads = listing(pod.workload for pod in writing)
+        selectors = [pod.model.node_selector for pod in context.pods if storage.runs_in(pod.model)]
+        affected_pools = []
+        for pool in pools:
+            if any(_may_select_pool(selector, pool) for selector in selectors):
+                affected_pools.append(pool.name)
+        if not affected_pools:
+            continue
+
         message = (
-            f"pods of {workloads} keep data in a hostPath, and nothing ties them to its "
-            "node. On a node of Joinery's they would start without their files, and keep that node for ever"
+            f"{storage.name} may put the only copy of a volume on a node of NodePool {listing(affected_pools)}, "
+            "so none of them is ever removed"
         )
-        brief = (
-            f"pods of {workloads} would lack their hostPath files on a new node, which then stays for ever; "
-            "set a nodeSelector"
+        fix = (
+            f'{storage.keep_off_advice}; then add the annotation {names.DISPOSABLE}: "true" to the pools\' '
+            "spec.template.metadata"
         )
-        yield Finding(check, "warn", message, _selector_advice(site, writing), FindingSummary(brief))
+        yield Finding(_CHECK, "warn", message, fix)
 
 
-def _selector_advice(site: CheckContext, pods: list[RunningPod]) -> str:
-    """Return advice that names the nodeSelector for each workload whose files are all on one node."""
-    homes = nodes_with_data_left_behind(read_state_configmap(site.api, site.settings.namespace).stored)
-    nodes = (wire.node(msgspec.json.encode(node)) for node in site.listed(api_paths.nodes()))
-    host_names = {str(node.name): node.meta.labels.get(names.HOSTNAME, node.name) for node in nodes}
-    hosts = dict[str, set[str]]()
-    for pod in pods:
-        # A pod that has left its folder must not be tied to its new node.
-        node = homes.get(pod.model.key) or homes.get(pod.workload)
-        if node not in host_names:
-            node = pod.model.node_name
-        if node is not None:
-            hosts.setdefault(pod.workload, set()).add(host_names.get(node, node))
-    selectors = list[str]()
-    for workload, (host, *others) in sorted(hosts.items()):
-        if not others:
-            selectors.append(f"the nodeSelector for {workload} is {names.HOSTNAME}={host}")
-    return "; ".join((_TIE_OR_GIVE_UP, "first make sure that the files are on that node", *selectors))
-
-
-def _may_select(selector: dict[str, str], pool: NodePool) -> bool:
-    """Return whether a node selector may select nodes of the pool. Kubernetes' own labels count as there."""
+def _may_select_pool(selector: dict[str, str], pool: NodePool) -> bool:
+    """Return whether a nodeSelector may select the pool's nodes. Labels under kubernetes.io/ are assumed to match."""
     return all(pool.labels.get(key) == value or key.startswith("kubernetes.io/") for key, value in selector.items())
+
+
+def _check_host_paths(context: CheckContext) -> Iterator[Finding]:
+    pods = _find_movable_pods_with_host_data(context)
+    if not pods:
+        return
+    workloads = listing(pod.workload for pod in pods)
+    message = (
+        f"pods of {workloads} keep data in a hostPath, and nothing ties them to its "
+        "node. On a node of Joinery's they would start without their files, and keep that node for ever"
+    )
+    summary = (
+        f"pods of {workloads} would lack their hostPath files on a new node, which then stays for ever; "
+        "set a nodeSelector"
+    )
+    yield Finding(_CHECK, "warn", message, _node_selector_advice(context, pods), FindingSummary(summary))
+
+
+def _find_movable_pods_with_host_data(context: CheckContext) -> list[RunningPod]:
+    """Return the pods that may run in a NodePool and have data in a hostPath, directly or through a PVC."""
+    manifests = context.listed(api_paths.persistent_volumes())
+    volumes = (wire.volume(msgspec.json.encode(manifest)) for manifest in manifests)
+    # A volume with node affinity (``terms``) already ties its pod to the right node.
+    unpinned_pvcs = {volume.claim for volume in volumes if volume.host_folder and not volume.terms}
+    disposable_annotations = read_disposable_marks(context.api)
+
+    pods = []
+    for pod in context.all_pods:  # includes finished pods, because a Job's pod stands for its CronJob's next run
+        model = pod.model
+        has_host_path = has_host_path_data(model, disposable_annotations)
+        has_unpinned_pvc = any(f"{model.meta.namespace}/{pvc}" in unpinned_pvcs for pvc in model.claims)
+        if not has_host_path and not has_unpinned_pvc:
+            continue
+        if model.is_tied_to_node:
+            continue  # such a pod, like a DaemonSet's, only serves its own node
+        if any(may_run_in(model, pool) for pool in context.pools):
+            pods.append(pod)
+    return pods
+
+
+def _node_selector_advice(context: CheckContext, pods: list[RunningPod]) -> str:
+    """Return advice that includes the nodeSelector for each workload whose files are all on one node."""
+    stored_state = read_state_configmap(context.api, context.settings.namespace).stored
+    former_node_by_writer = nodes_with_data_left_behind(stored_state)  # a writer is a pod's key or a workload
+    nodes = (wire.node(msgspec.json.encode(node)) for node in context.listed(api_paths.nodes()))
+    hostname_by_node = {str(node.name): node.meta.labels.get(names.HOSTNAME, node.name) for node in nodes}
+
+    hostnames_by_workload: dict[str, set[str]] = {}
+    for pod in pods:
+        # If the daemon has seen the pod move away from its files, name the former node, as long as that still exists.
+        data_node = former_node_by_writer.get(pod.model.key) or former_node_by_writer.get(pod.workload)
+        if data_node not in hostname_by_node:
+            data_node = pod.model.node_name
+        if data_node is not None:
+            hostname = hostname_by_node.get(data_node, data_node)
+            hostnames_by_workload.setdefault(pod.workload, set()).add(hostname)
+
+    parts = [_HOST_PATH_ADVICE, "first make sure that the files are on that node"]
+    for workload, hostnames in sorted(hostnames_by_workload.items()):
+        if len(hostnames) == 1:
+            [hostname] = hostnames
+            parts.append(f"the nodeSelector for {workload} is {names.HOSTNAME}={hostname}")
+    return "; ".join(parts)

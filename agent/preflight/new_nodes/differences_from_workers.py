@@ -1,4 +1,11 @@
-"""Checks what workers have that their Nodes and pods give away: reserved resources, registries, tagged groups."""
+"""Looks for three settings that fixed workers (nodes that Joinery did not launch) often have, and EC2NodeClasses lack.
+
+Joinery cannot read the workers' files, so it infers each setting from what the APIs show:
+
+* reserved CPU and memory, from the difference between a Node's capacity and what is allocatable;
+* containerd's configuration for a private registry, from the images of pods;
+* the one security group that load balancer controllers edit, from the groups' tags.
+"""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -20,109 +27,169 @@ from agent.model.quantity import parse_amount
 from agent.model.resources import Resources
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary
-from agent.preflight.list_formatting import classes, listing
+from agent.preflight.list_formatting import format_node_classes, listing
 
 _MIB: Final = 1 << 20
-_SLACK_MIB: Final = 128
-"""Memory by which a worker may keep more without a word."""
-_EVICTION_MIB: Final = 100
-"""The kubelet's default threshold for evictions, which counts beside what is reserved."""
+_TOLERANCE_MIB: Final = 128
+"""Workers may reserve this much more memory than a class does without causing a warning."""
+_DEFAULT_EVICTION_MIB: Final = 100
+"""The kubelet's default hard eviction threshold. Like reserved memory, it is not allocatable."""
+_TYPICAL_NODE_MIB: Final = 8192
+"""The node size that is assumed for an eviction threshold in percent, since a class has no single size."""
 
 
-def check_reservations(site: CheckContext) -> Iterator[Finding]:
-    """Warn of the classes that reserve less than all workers do, or else no memory for their nodes' own system."""
-    of_cluster = kubelet_settings(KubeletSettings(), site.facts.kubelet)
-    kubelets = {one.meta.name: node_class(one, of_cluster).kubelet for one in site.classes if one.spec is not None}
-    if (finding := _less_than_workers(site, kubelets)) is not None:
-        yield finding
-    elif bare := [name for name, kubelet in kubelets.items() if kubelet.lacks_reserve]:
-        message = f"{classes(bare)} reserves no memory for the system, so a full node may hang"
-        if custom := [name for name in bare if site.specs[name].family == "Custom"]:
-            message += f". The userData of {', '.join(custom)} must also give the reserve to the kubelet"
-        fix = f'set spec.kubelet.systemReserved: {{"memory": "{SYSTEM_MEMORY_MIB}Mi"}}, which replaces its nodes'
-        yield Finding("reserved", "warn", message, fix)
+def check_reservations(context: CheckContext) -> Iterator[Finding]:
+    """Warn about classes that reserve less than every worker does, or else about those that reserve no memory."""
+    cluster_defaults = kubelet_settings(KubeletSettings(), context.facts.kubelet)
+    kubelet_by_class = {
+        manifest.meta.name: node_class(manifest, cluster_defaults).kubelet
+        for manifest in context.classes
+        if manifest.spec is not None
+    }
+    warning = _compare_reservations_with_workers(context, kubelet_by_class)
+    if warning is not None:
+        yield warning
+        return
+
+    class_names = [name for name, kubelet in kubelet_by_class.items() if kubelet.lacks_reserve]
+    if not class_names:
+        return
+    message = f"{format_node_classes(class_names)} reserves no memory for the system, so a full node may hang"
+    # With amiFamily Custom, the user's own script configures the kubelet.
+    if custom_classes := [name for name in class_names if context.specs[name].family == "Custom"]:
+        message += f". The userData of {', '.join(custom_classes)} must also give the reserve to the kubelet"
+    fix = f'set spec.kubelet.systemReserved: {{"memory": "{SYSTEM_MEMORY_MIB}Mi"}}, which replaces its nodes'
+    yield Finding("reserved", "warn", message, fix)
 
 
-def _less_than_workers(site: CheckContext, kubelets: Mapping[str, KubeletSettings]) -> Finding | None:
-    """Return a warning if all workers keep CPU or memory from pods that the kubelets of a class would hand out."""
-    listed = site.listed(api_paths.nodes(), f"!{names.NODEPOOL},!{names.CONTROL_PLANE}")
-    kept = [_kept_from_pods(wire.node(msgspec.json.encode(node))) for node in listed]
-    cpu_milli = min((one.cpu_milli for one in kept), default=0)
-    memory_mib = min((one.memory_bytes for one in kept), default=0) // _MIB
-    if cpu_milli <= 0 and memory_mib <= _EVICTION_MIB + _SLACK_MIB:
-        return None
-    without = list[str]()
-    for name, kubelet in kubelets.items():
+def _compare_reservations_with_workers(
+    context: CheckContext, kubelet_by_class: Mapping[str, KubeletSettings]
+) -> Finding | None:
+    """Return a warning if some class reserves less CPU or memory than every fixed worker does, else None."""
+    workers = context.listed(api_paths.nodes(), f"!{names.NODEPOOL},!{names.CONTROL_PLANE}")
+    reservations = [_unallocatable_resources(wire.node(msgspec.json.encode(node))) for node in workers]
+    worker_cpu_milli = min((reserved.cpu_milli for reserved in reservations), default=0)
+    worker_memory_mib = min((reserved.memory_bytes for reserved in reservations), default=0) // _MIB
+    if worker_cpu_milli <= 0 and worker_memory_mib <= _DEFAULT_EVICTION_MIB + _TOLERANCE_MIB:
+        return None  # the workers reserve hardly more than an unconfigured kubelet
+
+    class_names = []
+    for name, kubelet in kubelet_by_class.items():
         reserved = kubelet.kube_reserved + kubelet.system_reserved
-        is_less = (
-            reserved.cpu_milli < cpu_milli
-            or reserved.memory_bytes // _MIB + _eviction_mib(kubelet) + _SLACK_MIB < memory_mib
+        reserves_less = (
+            reserved.cpu_milli < worker_cpu_milli
+            or reserved.memory_bytes // _MIB + _eviction_threshold_mib(kubelet) + _TOLERANCE_MIB < worker_memory_mib
         )
-        if is_less and not kubelet.expressions:
-            without.append(name)
-    if not without:
+        # CEL expressions depend on the instance type, so what such a class reserves is not known here.
+        if reserves_less and not kubelet.expressions:
+            class_names.append(name)
+    if not class_names:
         return None
-    message = f"your workers keep {cpu_milli}m of CPU and {memory_mib}Mi from pods, and {classes(without)} does not"
-    amounts = {"cpu": f"{cpu_milli}m", "memory": f"{max(SYSTEM_MEMORY_MIB, memory_mib - _EVICTION_MIB)}Mi"}
+
+    message = (
+        f"your workers keep {worker_cpu_milli}m of CPU and {worker_memory_mib}Mi from pods, "
+        f"and {format_node_classes(class_names)} does not"
+    )
+    # The kubelet adds its eviction threshold to what is reserved.
+    advised_memory_mib = max(SYSTEM_MEMORY_MIB, worker_memory_mib - _DEFAULT_EVICTION_MIB)
+    amounts = {"cpu": f"{worker_cpu_milli}m", "memory": f"{advised_memory_mib}Mi"}
     return Finding("reserved", "warn", message, f"set spec.kubelet.systemReserved: {json.dumps(amounts)}")
 
 
-def _eviction_mib(kubelet: KubeletSettings) -> int:
-    """Return the threshold of free memory at which the kubelet evicts; for a percentage, that of a node of 8 GiB."""
+def _eviction_threshold_mib(kubelet: KubeletSettings) -> int:
+    """Return the amount of free memory below which the kubelet evicts pods."""
     threshold = kubelet.eviction_memory
-    return round(float(threshold[:-1]) * 8192 / 100) if threshold.endswith("%") else parse_amount(threshold) // _MIB
+    if threshold.endswith("%"):
+        percent = float(threshold.removesuffix("%"))
+        return round(percent * _TYPICAL_NODE_MIB / 100)
+    return parse_amount(threshold) // _MIB
 
 
-def _kept_from_pods(node: Node) -> Resources:
-    """Return a node's capacity minus what is allocatable, without its huge pages."""
-    kept = node.capacity - node.allocatable
-    huge_bytes = sum(amount for name, amount in node.capacity.items() if name.startswith("hugepages-"))
-    return Resources(kept.cpu_milli, kept.memory_bytes - huge_bytes)
+def _unallocatable_resources(node: Node) -> Resources:
+    """Return the CPU and memory that the node's kubelet reserves, including its eviction threshold."""
+    unallocatable = node.capacity - node.allocatable
+    # Huge pages reduce allocatable memory too, but are not reserved for the system.
+    huge_page_bytes = sum(amount for name, amount in node.capacity.items() if name.startswith("hugepages-"))
+    return Resources(unallocatable.cpu_milli, unallocatable.memory_bytes - huge_page_bytes)
 
 
-def check_registries(site: CheckContext) -> Iterator[Finding]:
-    """Name the registries that are not well known, for which workers often have a CA or plain HTTP in containerd."""
-    for name, spec in site.specs.items():
-        pods = (pod for pod in site.pods if site.may_run_on(pod, name))
-        used = {
-            names.private_registry_of(container.get("image", ""))
-            for pod in pods
-            for container in pod.spec["containers"]
-        }
-        script = whole_text(spec.user_data or "")
-        if unknown := [one for one in used - {"", *site.settings.registry_mirrors} if one not in script]:
-            message = f"pods pull from {listing(unknown)}, and {classes([name])} has no CA or plain HTTP for that"
-            fix = (
-                "if the workers' containerd has one, write /etc/containerd/certs.d/REGISTRY/hosts.toml in "
-                "spec.userData; to see whether it is needed: `joinery try NODEPOOL --pull IMAGE`"
-            )
-            brief = FindingSummary(
-                f"new nodes may be unable to pull from {listing(unknown)}", "`joinery try NODEPOOL --pull IMAGE`"
-            )
-            yield Finding("registry", "unknown", message, fix, brief)
+def check_registries(context: CheckContext) -> Iterator[Finding]:
+    """Report the private registries that pods use, and that neither the settings nor a class's userData mention.
 
-
-def check_security_groups(site: CheckContext) -> Iterator[Finding]:
-    """Check that of a class's several security groups exactly one has the cluster's tag.
-
-    Both controllers of load balancers open their ports in that one, and fail for all Services if it is not clear.
+    Workers often have a CA or plain HTTP configured for such a registry. Whether they do cannot be seen, so the finding
+    is "unknown".
     """
-    several = {one.meta.name: found.security_groups for one, found in site.resolved if len(found.security_groups) > 1}
-    if not several or not (
-        site.facts.cloud_provider or any(pod.runs("aws-load-balancer-controller") for pod in site.pods)
-    ):
+    for name, spec in context.specs.items():
+        registries = _private_registries(context, name) - set(context.settings.registry_mirrors)
+        script = whole_text(spec.user_data or "")
+        unconfigured = listing(registry for registry in registries if registry not in script)
+        if not unconfigured:
+            continue
+        message = f"pods pull from {unconfigured}, and {format_node_classes([name])} has no CA or plain HTTP for that"
+        fix = (
+            "if the workers' containerd has one, write /etc/containerd/certs.d/REGISTRY/hosts.toml in "
+            "spec.userData; to see whether it is needed: `joinery try NODEPOOL --pull IMAGE`"
+        )
+        summary = FindingSummary(
+            f"new nodes may be unable to pull from {unconfigured}", "`joinery try NODEPOOL --pull IMAGE`"
+        )
+        yield Finding("registry", "unknown", message, fix, summary)
+
+
+def _private_registries(context: CheckContext, class_name: str) -> set[str]:
+    """Return the registries of the pods that may run on the class's nodes, except ECR and well-known public ones."""
+    registries = set()
+    for pod in context.pods:
+        if not context.may_run_on(pod, class_name):
+            continue
+        for container in pod.spec["containers"]:
+            if registry := names.private_registry_of(container.get("image", "")):
+                registries.add(registry)
+    return registries
+
+
+def check_security_groups(context: CheckContext) -> Iterator[Finding]:
+    """Check that if a class has several security groups, exactly one of them has the cluster's tag.
+
+    The cloud controller manager and the AWS Load Balancer Controller open their ports in that group. If it is ambiguous
+    on any node, they fail for all Services.
+    """
+    groups_by_class = {
+        manifest.meta.name: resolved.security_groups
+        for manifest, resolved in context.resolved
+        if len(resolved.security_groups) > 1
+    }
+    if not groups_by_class or not _has_load_balancer_controller(context):
         return
-    with translate_errors("ec2:DescribeSecurityGroups"):
-        ids = sorted({group for groups in several.values() for group in groups})
-        described = site.session.client("ec2").describe_security_groups(GroupIds=ids)["SecurityGroups"]
-    tagged = set[str]()
-    for group in described:
-        if any(key.startswith((CLUSTER_TAG_PREFIX, LEGACY_CLUSTER_TAG)) for key in parse_tags(group.get("Tags", ()))):
-            tagged.add(group["GroupId"])
-    for name, groups in several.items():
-        if len(own := tagged.intersection(groups)) != 1:
+
+    all_group_ids: set[str] = set()
+    for group_ids in groups_by_class.values():
+        all_group_ids.update(group_ids)
+    tagged_ids = _find_groups_with_cluster_tag(context, sorted(all_group_ids))
+
+    for name, group_ids in groups_by_class.items():
+        tagged_count = len(tagged_ids.intersection(group_ids))
+        if tagged_count != 1:
             message = (
-                f"{len(own)} of the {len(groups)} security groups of {classes([name])} have the tag {CLUSTER_TAG_PREFIX}NAME, "
-                "so with such a node no Service gets a load balancer"
+                f"{tagged_count} of the {len(group_ids)} security groups of {format_node_classes([name])} "
+                f"have the tag {CLUSTER_TAG_PREFIX}NAME, so with such a node no Service gets a load balancer"
             )
             yield Finding("security-groups", "warn", message, "let exactly one of them have that tag")
+
+
+def _has_load_balancer_controller(context: CheckContext) -> bool:
+    if context.facts.cloud_provider:
+        return True
+    return any(pod.runs("aws-load-balancer-controller") for pod in context.pods)
+
+
+def _find_groups_with_cluster_tag(context: CheckContext, group_ids: list[str]) -> set[str]:
+    """Return the IDs of those security groups that have a Kubernetes cluster tag, whichever cluster it names."""
+    with translate_errors("ec2:DescribeSecurityGroups"):
+        response = context.session.client("ec2").describe_security_groups(GroupIds=group_ids)
+    tagged_ids = set()
+    for group in response["SecurityGroups"]:
+        tags = parse_tags(group.get("Tags", ()))
+        if any(key.startswith((CLUSTER_TAG_PREFIX, LEGACY_CLUSTER_TAG)) for key in tags):
+            tagged_ids.add(group["GroupId"])
+    return tagged_ids

@@ -1,7 +1,9 @@
-"""Checks that the EBS driver can tell which instance it runs on.
+"""Checks that the EBS CSI driver can find out which instance it runs on.
 
-It asks the metadata service, and where the hop limit prevents that, its Node. It exits if that lacks a provider ID or
-one of three labels (github.com/kubernetes-sigs/aws-ebs-csi-driver, docs/install.md). Joinery's own nodes have them.
+The driver asks the instance metadata service (IMDS). Where the hop limit prevents that, it reads its Node object, and
+exits if that lacks a provider ID or one of three labels (github.com/kubernetes-sigs/aws-ebs-csi-driver,
+docs/install.md). Joinery's own Nodes have all of them. Fixed nodes, which Joinery did not launch, may not, so the
+warning comes with the kubectl commands that add them.
 """
 
 from collections.abc import Iterator
@@ -15,52 +17,75 @@ from agent.kube.installation.object_kinds import Manifest
 from agent.model import names
 from agent.model.commands import add_labels
 from agent.model.user_messages import shell_quote
-from agent.preflight.account.iam_roles import exposure
+from agent.preflight.account.iam_roles import describe_imds_exposure
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 from agent.preflight.list_formatting import listing
 
 CHECK: Final = "ebs-driver"
-_LACKS: Final = "a provider ID or the labels of instance type, zone and region"
+_REQUIRED_ON_NODE: Final = "a provider ID or the labels of instance type, zone and region"
 
 
-def check_ebs_driver(site: CheckContext) -> Iterator[Finding]:
-    """Warn about fixed nodes on which the driver cannot start, with the commands that complete their Nodes."""
-    incomplete = incomplete_nodes(site)
-    if closed := [w for w in incomplete if not exposure(w.http_endpoint, w.http_tokens, w.hop_limit)]:
-        message = (
-            f"the EBS driver cannot start on {listing(worker.node for worker in closed)}, so pods with volumes hang "
-            f"there: it cannot reach the metadata service, and the Node lacks {_LACKS}"
-        )
-        yield Finding(CHECK, "warn", message, completing(site, closed))
+def check_ebs_driver(context: CheckContext) -> Iterator[Finding]:
+    """Warn about the fixed nodes on which the driver cannot start. Yields nothing if there are none."""
+    broken_workers = [worker for worker in find_workers_where_driver_needs_imds(context) if _blocks_imds(worker)]
+    if not broken_workers:
+        return
+    node_names = listing(worker.node for worker in broken_workers)
+    message = (
+        f"the EBS driver cannot start on {node_names}, so pods with volumes hang "
+        f"there: it cannot reach the metadata service, and the Node lacks {_REQUIRED_ON_NODE}"
+    )
+    yield Finding(CHECK, "warn", message, format_node_patch_command(context, broken_workers))
 
 
-def incomplete_nodes(site: CheckContext) -> list[ExistingWorker]:
-    """Return the fixed nodes with a pod of the driver that cannot start without the metadata service."""
-    hosts = {pod.model.node_name for pod in site.pods if pod.runs("aws-ebs-csi-driver") and not pod.has_host_network}
-    workers = [worker for worker in site.workers if worker.node in hosts] if hosts else []
-    commands = _commands(site, workers)
-    return [worker for worker in workers if commands[worker.node]]
+def _blocks_imds(worker: ExistingWorker) -> bool:
+    """Return whether pods without hostNetwork cannot reach IMDS on this worker."""
+    return not describe_imds_exposure(worker.http_endpoint, worker.http_tokens, worker.hop_limit)
 
 
-def completing(site: CheckContext, workers: list[ExistingWorker]) -> str:
-    """Return the one command line that gives the Nodes of these workers what the driver reads."""
-    return f"`{' && '.join(command for some in _commands(site, workers).values() for command in some)}`"
+def find_workers_where_driver_needs_imds(context: CheckContext) -> list[ExistingWorker]:
+    """Return the fixed nodes that run the driver without hostNetwork, and whose Node lacks something that it reads."""
+    driver_pods = (pod for pod in context.pods if pod.runs("aws-ebs-csi-driver") and not pod.has_host_network)
+    node_names = {pod.model.node_name for pod in driver_pods}
+    if not node_names:
+        return []  # ``context.workers`` would call EC2 for nothing
+    workers = [worker for worker in context.workers if worker.node in node_names]
+    commands_by_node = _patch_commands_by_node(context, workers)
+    return [worker for worker in workers if commands_by_node.get(worker.node)]
 
 
-def _commands(site: CheckContext, workers: list[ExistingWorker]) -> dict[str, list[str]]:
-    """Return the commands that add what each worker's Node lacks, by its name."""
-    fixed = site.listed(api_paths.nodes(), f"!{names.NODEPOOL}") if workers else []
-    nodes = {node["metadata"]["name"]: node for node in fixed}
-    return {w.node: list(_missing(nodes[w.node], w, site.settings.region)) if w.node in nodes else [] for w in workers}
+def format_node_patch_command(context: CheckContext, workers: list[ExistingWorker]) -> str:
+    """Return one command line, in backticks, that gives the Nodes of these workers what the driver reads."""
+    commands = []
+    for node_commands in _patch_commands_by_node(context, workers).values():
+        commands += node_commands
+    return f"`{' && '.join(commands)}`"
 
 
-def _missing(node: Manifest, worker: ExistingWorker, region: str) -> Iterator[str]:
-    """Yield a command for the labels that the Node lacks, and one for its provider ID."""
-    wanted = {names.INSTANCE_TYPE: worker.instance_type, names.ZONE: worker.zone, names.REGION: region}
-    present = node["metadata"].get("labels") or {}
-    if labels := [f"{key}={value}" for key, value in wanted.items() if key not in present]:
-        yield add_labels("node", worker.node, *labels).line
-    if not (node.get("spec") or {}).get("providerID"):
+def _patch_commands_by_node(context: CheckContext, workers: list[ExistingWorker]) -> dict[str, list[str]]:
+    """Return the commands that each worker's Node needs, if any. A Node that no longer exists is left out."""
+    if not workers:
+        return {}
+    fixed_nodes = context.listed(api_paths.nodes(), f"!{names.NODEPOOL}")
+    node_by_name = {node["metadata"]["name"]: node for node in fixed_nodes}
+    commands_by_node = {}
+    for worker in workers:
+        if worker.node in node_by_name:
+            node = node_by_name[worker.node]
+            commands_by_node[worker.node] = list(_patch_commands(node, worker, context.settings.region))
+    return commands_by_node
+
+
+def _patch_commands(node: Manifest, worker: ExistingWorker, region: str) -> Iterator[str]:
+    """Yield a command for the labels that the Node lacks, and one if it lacks its provider ID."""
+    required_labels = {names.INSTANCE_TYPE: worker.instance_type, names.ZONE: worker.zone, names.REGION: region}
+    present_labels = node["metadata"].get("labels") or {}
+    missing_labels = [f"{key}={value}" for key, value in required_labels.items() if key not in present_labels]
+    if missing_labels:
+        yield add_labels("node", worker.node, *missing_labels).line
+
+    spec = node.get("spec") or {}
+    if not spec.get("providerID"):
         patch = msgspec.json.encode({"spec": {"providerID": f"aws:///{worker.zone}/{worker.instance}"}}).decode()
         yield f"kubectl patch node {shell_quote(worker.node)} -p {shell_quote(patch)}"

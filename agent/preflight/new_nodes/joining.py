@@ -1,10 +1,15 @@
-"""Checks what a machine needs to join: the endpoint, the published token, and what `kubeadm join` reads."""
+"""Checks what a new instance needs in order to join the cluster.
+
+The instance reads a bootstrap token from SSM Parameter Store, where the daemon publishes it, and runs `kubeadm join`.
+That connects to the API server's endpoint, and reads ConfigMaps that `kubeadm init` has created. A second parameter has
+the "join facts": the endpoint, the CA hashes and so on. The fixed workers that Terraform launches ("base workers") read
+those from there.
+"""
 
 import ipaddress
 import socket
 import ssl
 from collections.abc import Iterator
-from datetime import datetime
 from email.utils import parsedate_to_datetime
 from typing import Final
 from urllib.parse import urlsplit
@@ -20,26 +25,26 @@ from agent.manifests.userdata_checks.shell_scripts import calls_kubeadm_join
 from agent.preflight.account.suggested_iam_statements import statements_for
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, UntestedFinding
-from agent.preflight.list_formatting import classes
+from agent.preflight.list_formatting import format_node_classes
 
-_CONFIGURATION: Final = ("kubeadm-config", "kubelet-config")
+_KUBEADM_CONFIG_MAPS: Final = ("kubeadm-config", "kubelet-config")
+_MAX_CLOCK_SKEW_SECONDS: Final = 30
+"""A larger clock error causes a warning.
 
-SKEW_SECONDS: Final = 30
-"""The clock error that causes a warning. AWS refuses signatures that are five minutes off, and certificates and tokens
-depend on the same clock.
+AWS rejects signatures that are five minutes off, and certificates and tokens depend on the same clock.
 """
-_TIMEOUT_SECONDS: Final = 5.0
+_CONNECT_TIMEOUT_SECONDS: Final = 5.0
 
 
-def check_kubeadm_config(site: CheckContext) -> Iterator[Finding]:
+def check_kubeadm_config(context: CheckContext) -> Iterator[Finding]:
     """Check that the ConfigMaps kubeadm-config and kubelet-config exist.
 
-    `kubeadm init` creates them, but some people delete them or build the cluster without kubeadm.
+    `kubeadm init` creates them, but some users delete them or build the cluster without kubeadm.
     """
     missing = []
-    for name in _CONFIGURATION:
+    for name in _KUBEADM_CONFIG_MAPS:
         try:
-            site.api.get(api_paths.config_maps("kube-system", name))
+            context.api.get(api_paths.config_maps("kube-system", name))
         except NotFound:
             missing.append(name)
     if missing:
@@ -47,100 +52,95 @@ def check_kubeadm_config(site: CheckContext) -> Iterator[Finding]:
         fix = "on a control-plane node: kubeadm init phase upload-config all, with kubeadm init's --config"
         yield Finding("kubeadm", "fail", message, fix)
     else:
-        yield Finding("kubeadm", "ok", f"{' and '.join(_CONFIGURATION)} exist")
+        yield Finding("kubeadm", "ok", f"{' and '.join(_KUBEADM_CONFIG_MAPS)} exist")
 
 
-def check_discovery(site: CheckContext) -> Iterator[Finding]:
+def check_discovery(context: CheckContext) -> Iterator[Finding]:
     """Check that joining nodes can discover the cluster through the ConfigMap kube-public/cluster-info.
 
-    The ConfigMap is requested anonymously. Joinery's own join script does not need anonymous access. So a refusal
-    counts as a failure only if some class's userData calls `kubeadm join` itself.
+    The ConfigMap is requested without credentials, as `kubeadm join` normally does.
     """
     try:
-        with site.api.anonymous() as nobody:
-            nobody.get(api_paths.config_maps("kube-public", "cluster-info"))
+        with context.api.anonymous() as anonymous_api:
+            anonymous_api.get(api_paths.config_maps("kube-public", "cluster-info"))
     except NotFound:
         message = "the ConfigMap kube-public/cluster-info is missing: no machine can join"
         yield Finding("discovery", "fail", message, "on a control-plane node: kubeadm init phase bootstrap-token")
     except Denied as error:
-        texts = {c.meta.name: whole_text(c.spec.user_data or "") for c in site.classes if c.spec is not None}
-        joining = [name for name, text in texts.items() if calls_kubeadm_join(text)]
-        if not joining:
-            yield Finding("discovery", "ok", "nodes can join although the API server refuses anonymous requests")
-            return
-        message = (
-            f"the userData of EC2NodeClass {', '.join(joining)} calls kubeadm join, which cannot read "
-            f"kube-public/cluster-info without credentials (HTTP {error.status})"
-        )
-        fix = (
-            "remove kubeadm join from userData, and Joinery joins the nodes without anonymous access; or allow "
-            "anonymous requests for that path in the API server's AuthenticationConfiguration"
-        )
-        yield Finding("discovery", "fail", message, fix)
+        yield _anonymous_access_denied_finding(context, error)
     else:
         yield Finding("discovery", "ok", "nodes can read kube-public/cluster-info")
 
 
-def check_endpoint(site: CheckContext) -> Iterator[Finding]:
-    """Check the API server endpoint at which nodes join, by opening a TLS connection from this machine.
+def _anonymous_access_denied_finding(context: CheckContext, error: Denied) -> Finding:
+    """Return a failure if some class's userData calls `kubeadm join` itself, and otherwise "ok".
+
+    Joinery's own join script does not need anonymous access.
+    """
+    class_names = [name for name, spec in context.specs.items() if calls_kubeadm_join(whole_text(spec.user_data or ""))]
+    if not class_names:
+        return Finding("discovery", "ok", "nodes can join although the API server refuses anonymous requests")
+    message = (
+        f"the userData of EC2NodeClass {', '.join(class_names)} calls kubeadm join, which cannot read "
+        f"kube-public/cluster-info without credentials (HTTP {error.status})"
+    )
+    fix = (
+        "remove kubeadm join from userData, and Joinery joins the nodes without anonymous access; or allow "
+        "anonymous requests for that path in the API server's AuthenticationConfiguration"
+    )
+    return Finding("discovery", "fail", message, fix)
+
+
+def check_endpoint(context: CheckContext) -> Iterator[Finding]:
+    """Check the API server endpoint at which nodes join, by opening a TLS connection from this host.
 
     The check fails if the address is a loopback address or unreachable, or if its certificate cannot be verified with
-    the cluster's CA. A loopback address is right only in the sandbox, whose machines all run on this one.
+    the cluster's CA.
     """
-    facts = site.facts
+    facts = context.facts
     host, _, port = facts.endpoint.rpartition(":")
-    host = host.strip("[]")
-    if _is_loopback(host) and not _has_local_ec2(site):
+    host = host.strip("[]")  # an IPv6 address is in brackets
+    if _is_loopback(host) and not _is_sandbox(context):
         fix = "set apiServerEndpoint, or kubeadm's controlPlaneEndpoint, to an address that nodes can reach"
         yield Finding("endpoint", "fail", f"nodes would join at {facts.endpoint}, which is their own address", fix)
         return
-    if facts.endpoint_address:
-        yield from _hosts_file_findings(site)
-    context = tls_context_trusting(read_cluster_ca_pem(site.api))
+    if facts.endpoint_address:  # set only if the endpoint's name is in this host's /etc/hosts
+        yield from _hosts_file_findings(context)
+
+    tls_context = tls_context_trusting(read_cluster_ca_pem(context.api))
     try:
-        with socket.create_connection((host, int(port)), _TIMEOUT_SECONDS) as raw:
-            context.wrap_socket(raw, server_hostname=host).close()
-    except ssl.SSLCertVerificationError as error:
+        with socket.create_connection((host, int(port)), _CONNECT_TIMEOUT_SECONDS) as connection:
+            tls_context.wrap_socket(connection, server_hostname=host).close()
+    except ssl.SSLCertVerificationError as error:  # a subclass of ``OSError``, so it must come first
         fix = "add the name to the API server's certificate (kubeadm: apiServer.certSANs), or set apiServerEndpoint"
         yield Finding("endpoint", "fail", f"{facts.endpoint}: {error.verify_message}", fix)
-        return
     except OSError as error:
         fix = "open the port from the nodes' security group, or set apiServerEndpoint"
         yield Finding("endpoint", "fail", f"{facts.endpoint} cannot be reached from this machine: {error}", fix)
-        return
-    yield Finding("endpoint", "ok", f"nodes join at {facts.endpoint}, whose certificate is signed by the pinned CA")
+    else:
+        yield Finding("endpoint", "ok", f"nodes join at {facts.endpoint}, whose certificate is signed by the pinned CA")
 
 
-def _hosts_file_findings(site: CheckContext) -> Iterator[Finding]:
-    """Warn about the nodes that get no line for an endpoint that this machine has in its hosts file."""
-    facts = site.facts
-    known = f"this machine has {facts.host} in /etc/hosts, as {facts.endpoint_address}"
-    without = [name for name, spec in site.specs.items() if spec.family in {"Bottlerocket", "Custom"}]
-    if not facts.hosts_line:
+def _hosts_file_findings(context: CheckContext) -> Iterator[Finding]:
+    """Warn if new nodes do not get the line in /etc/hosts by which this host resolves the endpoint.
+
+    Joinery's join script normally adds that line, but the families Bottlerocket and Custom do not get it.
+    """
+    facts = context.facts
+    local_entry = f"this machine has {facts.host} in /etc/hosts, as {facts.endpoint_address}"
+    class_names = [name for name, spec in context.specs.items() if spec.family in {"Bottlerocket", "Custom"}]
+    if not facts.hosts_line:  # the address is of no use elsewhere, such as a loopback address
         fix = "unless DNS knows the name, give it this machine's private address there"
-        yield Finding("endpoint", "warn", f"{known}, which is of no use to new nodes", fix)
-    elif without:
+        yield Finding("endpoint", "warn", f"{local_entry}, which is of no use to new nodes", fix)
+    elif class_names:
         fix = f"unless DNS knows the name, let its userData add: {facts.hosts_line}"
-        yield Finding("endpoint", "warn", f"{known}, and nodes of {classes(without)} do not", fix)
+        yield Finding("endpoint", "warn", f"{local_entry}, and nodes of {format_node_classes(class_names)} do not", fix)
 
 
-def check_aws_identity(site: CheckContext) -> Iterator[Finding]:
-    """Report this machine's AWS identity, and warn if its clock differs from AWS's."""
-    answer = site.caller
-    yield Finding("aws", "ok", f"{answer['Arn']} in {site.settings.region}")
-    said = answer["ResponseMetadata"]["HTTPHeaders"].get("date")
-    if said is None:
-        return
-    skew = abs((site.clock() - _parse_http_date(said)).total_seconds())
-    if skew > SKEW_SECONDS:
-        message = f"this machine's clock is {skew:.0f} s off AWS's"
-        yield Finding(
-            "aws", "warn", message, "synchronize it with 169.254.169.123 (Amazon Time Sync), for example with chrony"
-        )
-
-
-def _has_local_ec2(site: CheckContext) -> bool:
-    return _is_loopback(urlsplit(site.session.client("ec2").meta.endpoint_url).hostname or "")
+def _is_sandbox(context: CheckContext) -> bool:
+    """Return whether EC2 is simulated on this host. Its instances then run here too, and can use a loopback address."""
+    ec2_url = context.session.client("ec2").meta.endpoint_url
+    return _is_loopback(urlsplit(ec2_url).hostname or "")
 
 
 def _is_loopback(host: str) -> bool:
@@ -150,43 +150,59 @@ def _is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def _parse_http_date(text: str) -> datetime:
-    return parsedate_to_datetime(text)
+def check_aws_identity(context: CheckContext) -> Iterator[Finding]:
+    """Report this command's AWS identity, and warn if this host's clock differs from the Date header of STS."""
+    response = context.caller
+    yield Finding("aws", "ok", f"{response['Arn']} in {context.settings.region}")
+
+    date_header = response["ResponseMetadata"]["HTTPHeaders"].get("date")
+    if date_header is None:
+        return
+    skew_seconds = abs((context.clock() - parsedate_to_datetime(date_header)).total_seconds())
+    if skew_seconds > _MAX_CLOCK_SKEW_SECONDS:
+        message = f"this machine's clock is {skew_seconds:.0f} s off AWS's"
+        fix = "synchronize it with 169.254.169.123 (Amazon Time Sync), for example with chrony"
+        yield Finding("aws", "warn", message, fix)
 
 
-def check_published_token(site: CheckContext) -> Iterator[Finding]:
-    """Check the two parameters that Joinery publishes in SSM Parameter Store for joining machines.
+def check_published_token(context: CheckContext) -> Iterator[Finding]:
+    """Check the two parameters that Joinery publishes in SSM Parameter Store for joining instances.
 
-    The bootstrap token must be accepted by the API server, and should not be overdue for rotation. The join facts
-    (API endpoint, CA hashes and so on) must exist for the base workers, and should match the cluster.
+    The bootstrap token must be accepted by the API server, and should not be overdue for rotation. The join facts are
+    checked only if the token works.
     """
-    policy = TokenPolicy.of(site.settings)
-    ssm = Ssm(site.session)
-    reader = PublishedToken(site.api, ssm, policy, site.clock)
-    state = reader.verify()
+    policy = TokenPolicy.of(context.settings)
+    ssm = Ssm(context.session)
+    published_token = PublishedToken(context.api, ssm, policy, context.clock)
+    # ``state.published`` is the token in SSM, and ``state.current`` is the same token in the cluster.
+    state = published_token.verify()
     if state.faults or state.published is None or state.current is None or state.current.expires_at is None:
         yield Finding("token", "fail", "; ".join(state.faults) or "no token is published", "`joinery token rotate`")
         return
-    minutes = int((state.current.expires_at - site.clock()).total_seconds()) // 60
-    sentence = (
-        f"{state.published.id} in {policy.parameter}, accepted by the API server, valid for another {minutes} min"
+
+    minutes_left = int((state.current.expires_at - context.clock()).total_seconds()) // 60
+    message = (
+        f"{state.published.id} in {policy.parameter}, accepted by the API server, valid for another {minutes_left} min"
     )
-    if reader.due(state):
-        statements = statements_for("ssm:PutParameter", site)
+    if published_token.due(state):
+        statements = statements_for("ssm:PutParameter", context)
         fix = f"start the daemon, or run: `joinery token rotate`; if that is denied: `{statements}`"
-        yield Finding("token", "warn", f"{sentence}; it should have been replaced by now", fix)
+        yield Finding("token", "warn", f"{message}; it should have been replaced by now", fix)
     else:
-        yield Finding("token", "ok", sentence)
-    facts = ssm.get(policy.facts_parameter)
-    if facts is None:
-        message = f"{policy.facts_parameter} does not exist, so base workers cannot join"
-        yield Finding("token", "fail", message, "to write both: `joinery token rotate`")
-    elif "apiServerEndpoint" in (site.withheld or ()):
-        yield UntestedFinding(
-            "token", "unknown", f"only the daemon's machine knows the endpoint in {policy.facts_parameter}"
-        )
-    elif facts.value != site.facts.text():
-        message = f"{policy.facts_parameter} does not match the cluster"
-        yield Finding("token", "warn", message, "start the daemon, or run: `joinery token rotate`")
-    else:
-        yield Finding("token", "ok", f"{policy.facts_parameter} matches the cluster")
+        yield Finding("token", "ok", message)
+    yield _check_published_facts(context, ssm, policy.facts_parameter)
+
+
+def _check_published_facts(context: CheckContext, ssm: Ssm, parameter_name: str) -> Finding:
+    """Return a finding on whether the join facts are in SSM, and match the cluster."""
+    parameter = ssm.get(parameter_name)
+    if parameter is None:
+        message = f"{parameter_name} does not exist, so base workers cannot join"
+        return Finding("token", "fail", message, "to write both: `joinery token rotate`")
+    # The facts depend on this setting, whose value is not known on another computer than the daemon's host.
+    if "apiServerEndpoint" in (context.withheld or ()):
+        return UntestedFinding("token", "unknown", f"only the daemon's machine knows the endpoint in {parameter_name}")
+    if parameter.value != context.facts.text():
+        message = f"{parameter_name} does not match the cluster"
+        return Finding("token", "warn", message, "start the daemon, or run: `joinery token rotate`")
+    return Finding("token", "ok", f"{parameter_name} matches the cluster")

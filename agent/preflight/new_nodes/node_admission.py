@@ -1,6 +1,11 @@
-"""Checks how joining machines are identified.
+"""Checks how well the cluster is protected against somebody who joins with a stolen bootstrap token.
 
-With ``admission: attested``, a machine proves which instance it is by a signed request that AWS STS verifies.
+That depends on the setting ``admission``, which decides whose kubelet certificates are approved:
+
+* ``token``: those of anyone who has the token.
+* ``verified``: only those for a running instance of this cluster, and only once.
+* ``attested``: the instance must also prove its identity, with a signed request that AWS STS verifies. Instances
+  whose userData cannot do that are still admitted, unless the setting ``attestedOnly`` is on.
 """
 
 from collections.abc import Iterator
@@ -12,109 +17,116 @@ from agent.join.errors import UserDataRenderError
 from agent.join.sts_caller_identity import CallerVerifier
 from agent.join.userdata import includes_identity_proof, render_options, render_user_data
 from agent.kube import api_paths
-from agent.manifests import ParsedNodeClass
 from agent.model import names
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 
 CHECK: Final = "admission"
-_SHOWN: Final = 3
+_MAX_NAMES_SHOWN: Final = 3
 
 
-def check_admission(site: CheckContext) -> Iterator[Finding]:
-    """Report how well the ``admission`` setting protects against a stolen bootstrap token.
-
-    With ``attested``, machines must prove their identity through AWS STS. This then also checks that STS answers, and
-    lists the node classes and instances that cannot give that proof.
-    """
-    mode = site.settings.admission
+def check_admission(context: CheckContext) -> Iterator[Finding]:
+    """Report what the ``admission`` setting protects against. For ``attested``, also check that it works."""
+    mode = context.settings.admission
     if mode == "token":
         yield Finding(CHECK, "warn", "whoever has the token can join under any name", "set admission: attested")
-        return
-    if mode == "verified":
+    elif mode == "verified":
         message = "a stolen token can be used for instances that are just booting; admission: attested prevents that"
         yield Finding(CHECK, "ok", message)
-        return
-    callers = CallerVerifier(site.session, "")
+    else:
+        yield from _check_attestation(context)
+
+
+def _check_attestation(context: CheckContext) -> Iterator[Finding]:
+    """Check that STS is reachable, and report the EC2NodeClasses and instances that cannot prove their identity."""
+    verifier = CallerVerifier(context.session, "")
     try:
-        callers.probe()
+        verifier.probe()
     except NoCredentials:
-        raise
+        raise  # this error does not mean that STS is unreachable
     except AwsError as error:
         fix = (
-            f"create the VPC endpoint com.amazonaws.{site.settings.region}.sts, or set admission: verified until there "
-            "is a way to STS"
+            f"create the VPC endpoint com.amazonaws.{context.settings.region}.sts, "
+            "or set admission: verified until there is a way to STS"
         )
         yield Finding(CHECK, "fail", f"no machine can join, since STS does not answer: {error}", fix)
         return
-    yield from _attestation_warnings(site, callers)
-    without = [*_classes_without_proof(site), *_instances_without_proof(site)]
-    listed = ", ".join(without[:_SHOWN]) + (f" and {len(without) - _SHOWN} more" if len(without) > _SHOWN else "")
-    if site.settings.attested_only:
-        if without:
-            yield Finding(
-                CHECK, "fail", f"attestedOnly keeps out {listed}", "set attestedOnly: false while you need them"
-            )
-        else:
-            yield Finding(CHECK, "ok", "only machines that prove which instance they are can join")
-    elif without:
-        yield Finding(CHECK, "ok", f"machines prove which instance they are, except {listed}")
-    else:
+
+    yield from _check_sts_endpoint(context, verifier)
+    yield from _check_profile_roles(context, verifier)
+    without_proof = [*_classes_without_proof(context), *_instances_without_proof(context)]
+    yield _coverage_finding(without_proof, attested_only=context.settings.attested_only)
+
+
+def _coverage_finding(without_proof: list[str], *, attested_only: bool) -> Finding:
+    """Return the finding on who proves their identity. ``without_proof`` describes the exceptions."""
+    if not without_proof:
+        if attested_only:
+            return Finding(CHECK, "ok", "only machines that prove which instance they are can join")
         message = "all machines prove which instance they are; with attestedOnly: true no other can join"
-        yield Finding(CHECK, "ok", message)
+        return Finding(CHECK, "ok", message)
+
+    exceptions = ", ".join(without_proof[:_MAX_NAMES_SHOWN])
+    if len(without_proof) > _MAX_NAMES_SHOWN:
+        exceptions += f" and {len(without_proof) - _MAX_NAMES_SHOWN} more"
+    if attested_only:
+        fix = "set attestedOnly: false while you need them"
+        return Finding(CHECK, "fail", f"attestedOnly keeps out {exceptions}", fix)
+    return Finding(CHECK, "ok", f"machines prove which instance they are, except {exceptions}")
 
 
-def _attestation_warnings(site: CheckContext, callers: CallerVerifier) -> Iterator[Finding]:
-    """Yield warnings about the verification of machine identities through STS.
+def _check_sts_endpoint(context: CheckContext, verifier: CallerVerifier) -> Iterator[Finding]:
+    """Warn if the AWS client is configured for a special STS endpoint, which the verification cannot use."""
+    configured_url = context.session.client("sts").meta.endpoint_url.rstrip("/")
+    if configured_url not in {verifier.url.rstrip("/"), "https://sts.amazonaws.com"}:
+        message = f"proofs go to {verifier.host}, which machines sign, and not to {configured_url}"
+        fix = "if only FIPS or dual-stack endpoints may be used, set admission: verified"
+        yield Finding(CHECK, "warn", message, fix)
 
-    Warns if verification uses a different STS endpoint from the one configured for the AWS client. Also warns for
-    each instance profile whose role is known neither from IAM nor from the settings.
+
+def _check_profile_roles(context: CheckContext, verifier: CallerVerifier) -> Iterator[Finding]:
+    """Warn about each instance profile whose role is known neither from IAM nor from the setting ``profileRoles``.
+
+    STS reports an instance's role, but EC2 only its instance profile, so the daemon must know which belongs to which.
     """
-    configured = site.session.client("sts").meta.endpoint_url.rstrip("/")
-    if configured not in {callers.url.rstrip("/"), "https://sts.amazonaws.com"}:
-        message = f"proofs go to {callers.host}, which machines sign, and not to {configured}"
-        yield Finding(
-            CHECK, "warn", message, "if only FIPS or dual-stack endpoints may be used, set admission: verified"
-        )
-    for profile in sorted({resolved.instance_profile for _, resolved in site.resolved} - {""}):
-        role = callers.roles.of(profile)
-        if role.name is None and profile not in site.settings.profile_roles:
-            message = f"machines with instance profile {profile} are admitted only if their role has the same name"
+    profiles = {resolved.instance_profile for _, resolved in context.resolved} - {""}
+    for profile in sorted(profiles):
+        role = verifier.roles.of(profile)
+        if role.name is None and profile not in context.settings.profile_roles:
+            problem = f"machines with instance profile {profile} are admitted only if their role has the same name"
             fix = f"name the role in the settings: profileRoles: {{{profile}: ROLE}}"
-            yield Finding(CHECK, "warn", f"{message}, since IAM does not answer: {role.fault}", fix)
+            yield Finding(CHECK, "warn", f"{problem}, since IAM does not answer: {role.fault}", fix)
 
 
-def _classes_without_proof(site: CheckContext) -> Iterator[str]:
-    """Yield a description of each valid EC2NodeClass whose machines do not prove their identity."""
-    for manifest in site.classes:
-        if manifest.spec is not None and not manifest.faults and not _class_gives_proof(site, manifest):
-            yield f"EC2NodeClass {manifest.meta.name} (amiFamily {manifest.spec.family})"
+def _classes_without_proof(context: CheckContext) -> Iterator[str]:
+    """Yield a description of each valid EC2NodeClass whose instances do not prove their identity."""
+    for manifest in context.classes:
+        spec = manifest.spec
+        if spec is None or manifest.faults:
+            continue
+        try:
+            user_data = render_user_data(
+                spec, context.facts, manifest.meta.annotations, render_options(context.settings)
+            )
+        except UserDataRenderError:
+            continue  # such a class launches nothing, which the check "launch" reports
+        if not includes_identity_proof(user_data):
+            yield f"EC2NodeClass {manifest.meta.name} (amiFamily {spec.family})"
 
 
-def _class_gives_proof(site: CheckContext, manifest: ParsedNodeClass) -> bool:
-    """Return whether the class's machines prove their identity to AWS STS when they join.
+def _instances_without_proof(context: CheckContext) -> Iterator[str]:
+    """Yield "instance ID" for each worker that has not joined yet, and will not prove its identity when it does."""
+    joined_instance_ids = set()
+    for node in context.listed(api_paths.nodes()):
+        provider_id = (node.get("spec") or {}).get("providerID", "")  # aws:///ZONE/INSTANCE-ID
+        joined_instance_ids.add(provider_id.rpartition("/")[2])
 
-    Also returns True if the class's userData cannot be rendered, because such a class launches nothing.
-    """
-    assert manifest.spec is not None  # the caller has checked
-    try:
-        text = render_user_data(manifest.spec, site.facts, manifest.meta.annotations, render_options(site.settings))
-    except UserDataRenderError:
-        return True  # it launches nothing, which another check reports
-    return includes_identity_proof(text)
-
-
-def _instances_without_proof(site: CheckContext) -> Iterator[str]:
-    """Yield "instance ID" for each worker that has not joined yet and will not prove its identity when it does.
-
-    Such an instance is recognized by the absence of the tag joinery.sh/attested.
-    """
-    joined = {
-        (node.get("spec") or {}).get("providerID", "").rpartition("/")[2] for node in site.listed(api_paths.nodes())
-    }
-    for machine in Ec2(site.session, site.settings.cluster_name, "").machines():
-        tags = machine.tags
-        ours = tags.get(names.TAG_CLUSTER_UID) in {None, site.facts.cluster_uid}
-        joins = ours and machine.alive and tags.get(names.TAG_ROLE) != "control-plane" and machine.id not in joined
-        if joins and names.TAG_ATTESTED not in tags and not machine.bake:
-            yield f"instance {machine.id}"
+    for instance in Ec2(context.session, context.settings.cluster_name, "").machines():
+        tags = instance.tags
+        # Another UID means another cluster of the same name. Instances that Joinery did not launch may have none.
+        is_of_this_cluster = tags.get(names.TAG_CLUSTER_UID) in {None, context.facts.cluster_uid}
+        # ``bake`` is set on an instance that only builds an AMI, and never joins.
+        is_worker = tags.get(names.TAG_ROLE) != "control-plane" and not instance.bake
+        will_join = is_of_this_cluster and is_worker and instance.alive and instance.id not in joined_instance_ids
+        if will_join and names.TAG_ATTESTED not in tags:
+            yield f"instance {instance.id}"

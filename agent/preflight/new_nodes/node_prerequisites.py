@@ -1,4 +1,9 @@
-"""Checks the SSH key pair, kubelet fields and serving certificates of new nodes."""
+"""Checks three small things that would surprise the user on a new node, although it joins and becomes Ready.
+
+* It has no SSH key pair, unlike the fixed workers (the nodes that Joinery did not launch).
+* Its kubelet ignores a field of ``spec.kubelet``, because the field is newer than the cluster.
+* Its serving certificate is denied by another CSR approver, so that `kubectl logs` and `kubectl exec` fail.
+"""
 
 from collections.abc import Iterator
 
@@ -8,53 +13,67 @@ from agent.model import names
 from agent.model.reasons import pluralize
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
-from agent.preflight.list_formatting import classes, listing
-from agent.preflight.pod_inspection import setting
+from agent.preflight.list_formatting import format_node_classes, listing
+from agent.preflight.pod_inspection import RunningPod, find_env_or_flag
 
 
-def check_workers(site: CheckContext) -> Iterator[Finding]:
-    """Report how many of the cluster's own nodes the classes are compared with, and which SSH key only they have."""
-    own = len(site.listed(api_paths.nodes(), f"!{names.NODEPOOL}"))
-    if own and not site.workers:
+def check_workers(context: CheckContext) -> Iterator[Finding]:
+    """Report how many fixed nodes the other checks compare the classes with, and warn if only those have an SSH key."""
+    fixed_node_count = len(context.listed(api_paths.nodes(), f"!{names.NODEPOOL}"))
+    # ``context.workers`` has only those fixed nodes whose instance was found in EC2.
+    if fixed_node_count and not context.workers:
         message = (
-            f"EC2 shows no instance for the cluster's {pluralize(own, 'node')}, "
+            f"EC2 shows no instance for the cluster's {pluralize(fixed_node_count, 'node')}, "
             "so the classes are not compared with them"
         )
         yield Finding("workers", "unknown", message, "see that the setting region is theirs")
     else:
-        yield Finding(
-            "workers", "ok", f"the classes are compared with {pluralize(len(site.workers), 'node')} of your own"
-        )
-    keys = [worker.key_name for worker in site.workers if worker.key_name and not worker.is_control_plane]
-    if keys and (without := [name for name, spec in site.specs.items() if not spec.key_name]):
-        message = f"your workers have the SSH key pair {listing(keys)}, and {classes(without)} has none"
-        yield Finding(
-            "ssh-key", "warn", message, f"to log in to its nodes, set spec.keyName: {max(keys, key=keys.count)}"
-        )
+        message = f"the classes are compared with {pluralize(len(context.workers), 'node')} of your own"
+        yield Finding("workers", "ok", message)
+    yield from _check_ssh_keys(context)
 
 
-def check_kubelet_fields(site: CheckContext) -> Iterator[Finding]:
-    """Check that the cluster's kubelets know every field that a class sets."""
-    for name, spec in site.specs.items():
-        if ignored := fields_too_new(spec.kubelet, site.facts.minor_number):
-            fields = ", ".join(f"{field} (from 1.{since})" for field, since in ignored.items())
-            message = f"{classes([name])}: a kubelet of {site.facts.minor} ignores {fields}"
+def _check_ssh_keys(context: CheckContext) -> Iterator[Finding]:
+    key_names = [worker.key_name for worker in context.workers if worker.key_name and not worker.is_control_plane]
+    if not key_names:
+        return
+    classes_without_key = [name for name, spec in context.specs.items() if not spec.key_name]
+    if classes_without_key:
+        classes = format_node_classes(classes_without_key)
+        message = f"your workers have the SSH key pair {listing(key_names)}, and {classes} has none"
+        most_common_key = max(key_names, key=key_names.count)
+        yield Finding("ssh-key", "warn", message, f"to log in to its nodes, set spec.keyName: {most_common_key}")
+
+
+def check_kubelet_fields(context: CheckContext) -> Iterator[Finding]:
+    """Warn about each class that sets kubelet fields which the cluster's Kubernetes version does not have yet."""
+    for name, spec in context.specs.items():
+        first_minor_by_field = fields_too_new(spec.kubelet, context.facts.minor_number)
+        if first_minor_by_field:
+            fields = ", ".join(f"{field} (from 1.{minor})" for field, minor in first_minor_by_field.items())
+            message = f"{format_node_classes([name])}: a kubelet of {context.facts.minor} ignores {fields}"
             yield Finding("kubelet-fields", "warn", message, "take that out of spec.kubelet, or upgrade Kubernetes")
 
 
-def check_other_approver(site: CheckContext) -> Iterator[Finding]:
-    """Check that no other approver denies the serving certificates of new nodes, whose names it does not expect."""
-    default = site.facts.kubelet.get("serverTLSBootstrap")
-    asking = [name for name, spec in site.specs.items() if spec.kubelet.get("serverTLSBootstrap", default)]
-    denying = [
-        pod.workload
-        for pod in site.pods
-        if pod.runs("kubelet-csr-approver")
-        and "true" not in {setting(pod.spec, "SKIP_DENY_STEP"), setting(pod.spec, "skip-deny-step")}
+def check_other_approver(context: CheckContext) -> Iterator[Finding]:
+    """Warn if kubelet-csr-approver may deny the serving certificates of new nodes, whose names it does not expect."""
+    # Only a kubelet with serverTLSBootstrap requests a serving certificate.
+    cluster_default = context.facts.kubelet.get("serverTLSBootstrap")
+    class_names = [
+        name for name, spec in context.specs.items() if spec.kubelet.get("serverTLSBootstrap", cluster_default)
     ]
-    if asking and denying:
+    approvers = [pod.workload for pod in context.pods if _is_approver_that_denies(pod)]
+    if class_names and approvers:
         message = (
-            f"{listing(denying)} denies the serving certificate of a node whose name it does not expect or cannot "
-            f"resolve; kubectl logs and exec then fail on nodes of {classes(asking)}"
+            f"{listing(approvers)} denies the serving certificate of a node whose name it does not expect or cannot "
+            f"resolve; kubectl logs and exec then fail on nodes of {format_node_classes(class_names)}"
         )
         yield Finding("approver", "warn", message, "give it the variable SKIP_DENY_STEP=true, so that it only approves")
+
+
+def _is_approver_that_denies(pod: RunningPod) -> bool:
+    if not pod.runs("kubelet-csr-approver"):
+        return False
+    variable = find_env_or_flag(pod.spec, "SKIP_DENY_STEP")
+    flag = find_env_or_flag(pod.spec, "skip-deny-step")
+    return "true" not in {variable, flag}

@@ -1,4 +1,15 @@
-"""Checks what the security page relies on: NodeRestriction, node roles' trust policies, and the metadata hop limit."""
+"""Checks the three assumptions of Joinery's security model (docs/operate/security.md) that users configure.
+
+A node's IAM role may read the bootstrap token, so whoever gets that role can try to join the cluster. The control
+plane's role has the daemon's permissions, which include launching instances. Therefore:
+
+1. The API server must limit what a kubelet can read and change (``check_node_restriction``).
+2. Only EC2 may assume the nodes' roles (``check_trust_policies``).
+3. Ordinary pods must not get a role from the instance metadata service, IMDS (``check_hop_limits``).
+
+"Fixed" instances are those that Joinery did not launch. Joinery's Terraform modules give them the tag
+``names.TAG_ROLE``, with the value ``control-plane``, or ``base`` for a worker.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -14,25 +25,32 @@ from agent.kube import api_paths
 from agent.kube.api_server_versions import parse_minor_version
 from agent.model import names
 from agent.model.commands import aws
-from agent.preflight.account.iam_roles import class_exposure, exposure, role_users
+from agent.preflight.account.iam_roles import (
+    describe_class_imds_exposure,
+    describe_imds_exposure,
+    find_pods_using_node_role,
+)
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 from agent.preflight.list_formatting import listing
-from agent.preflight.new_nodes.ebs_driver import completing, incomplete_nodes
+from agent.preflight.new_nodes.ebs_driver import find_workers_where_driver_needs_imds, format_node_patch_command
 from agent.preflight.pod_inspection import RunningPod
 
 if TYPE_CHECKING:
     from types_boto3_ec2.type_defs import FilterTypeDef, InstanceTypeDef
 
-_KUBEADM_FLAGS: Final = {"enable-admission-plugins": "NodeRestriction", "authorization-mode": "Node,RBAC"}
+_KUBEADM_DEFAULT_FLAGS: Final = {"enable-admission-plugins": "NodeRestriction", "authorization-mode": "Node,RBAC"}
 """The flags that kubeadm gives the API server, unless ``apiServer.extraArgs`` overrides them."""
-_OWN_PODS_ONLY_FROM: Final = 32
-_WITHOUT_AWS: Final = ("coredns", "kube-controllers", "metrics-server")
-"""Images of pods that are on many machines and never call AWS."""
-_EC2: Final = frozenset({"ec2.amazonaws.com", "ec2.amazonaws.com.cn"})
-_ASSUMING: Final = ("sts:assumerole", "sts:assumerolewithsaml", "sts:assumerolewithwebidentity")
+_FIRST_MINOR_WITH_RESTRICTED_LISTS: Final = 32
+"""From Kubernetes 1.32 on, a kubelet may list only its own pods and Node."""
+_IMAGES_THAT_NEVER_CALL_AWS: Final = ("coredns", "kube-controllers", "metrics-server")
+"""These pods run on many nodes, and are no reason to leave IMDS open there."""
+_EC2_PRINCIPALS: Final = frozenset({"ec2.amazonaws.com", "ec2.amazonaws.com.cn"})
+_ASSUME_ROLE_ACTIONS: Final = ("sts:assumerole", "sts:assumerolewithsaml", "sts:assumerolewithwebidentity")
+"""In lower case, because IAM ignores the case of actions."""
 
 
+# The part of kubeadm's ClusterConfiguration that has the API server's flags.
 class _Argument(msgspec.Struct):
     name: str
     value: str = ""
@@ -47,94 +65,120 @@ class _ClusterConfiguration(msgspec.Struct, rename="camel"):
     api_server: _ApiServer = _ApiServer()
 
 
-def check_node_restriction(site: CheckContext) -> Iterator[Finding]:
-    """Check that the API server has NodeRestriction and the Node authorizer enabled.
+def check_node_restriction(context: CheckContext) -> Iterator[Finding]:
+    """Check that each API server has NodeRestriction and the Node authorizer enabled.
 
     They limit each kubelet to changing its own Node and reading the Secrets of its own pods. The flags are read from
     the API server's pods, or from kubeadm-config if there are no such pods.
     """
-    check = "kubelets"
-    pods = site.listed(api_paths.pods("kube-system"), "component=kube-apiserver")
-    servers = {f"pod {pod['metadata']['name']}": _pod_flags(pod) for pod in pods}
-    if not servers:
+    pods = context.listed(api_paths.pods("kube-system"), "component=kube-apiserver")
+    flags_by_source = {f"pod {pod['metadata']['name']}": _flags_of_pod(pod) for pod in pods}
+    if not flags_by_source:
         try:
-            servers = {"kubeadm-config": _configured_flags(site)}
+            flags_by_source = {"kubeadm-config": _flags_in_kubeadm_config(context)}
         except msgspec.MsgspecError as error:
-            yield Finding(check, "unknown", f"no API server runs as a pod, and kubeadm-config cannot be read: {error}")
+            message = f"no API server runs as a pod, and kubeadm-config cannot be read: {error}"
+            yield Finding("kubelets", "unknown", message)
             return
-    is_open = parse_minor_version(site.facts.kubernetes_version) < _OWN_PODS_ONLY_FROM
-    limits = f"; but below Kubernetes 1.{_OWN_PODS_ONLY_FROM}, any kubelet may list all pods and Nodes" * is_open
-    for source, flags in servers.items():
-        modes = flags.get("authorization-mode", "AlwaysAllow").split(",")
-        if "NodeRestriction" not in flags.get("enable-admission-plugins", "").split(","):
-            message = f"according to {source}, NodeRestriction is off: any kubelet can change every Node and pod"
-            yield Finding(check, "warn", message, "add NodeRestriction to the API server's --enable-admission-plugins")
-        elif "authorization-config" in flags:
-            message = f"according to {source}, NodeRestriction is on, and a file lists the authorizers"
-            yield Finding(check, "unknown", message, f"see that {flags['authorization-config']} has the type Node")
-        elif "Node" not in modes or "AlwaysAllow" in modes:
-            message = f"according to {source}, the Node authorizer does not limit what kubelets read"
-            yield Finding(check, "warn", message, "start the API server with --authorization-mode=Node,RBAC")
-        else:
-            yield Finding(check, "ok", f"according to {source}, NodeRestriction and the Node authorizer are on{limits}")
+
+    minor_version = parse_minor_version(context.facts.kubernetes_version)
+    for source, flags in flags_by_source.items():
+        yield _check_api_server_flags(source, flags, minor_version)
 
 
-def _pod_flags(pod: Mapping[str, Any]) -> dict[str, str]:
+def _check_api_server_flags(source: str, flags: Mapping[str, str], minor_version: int) -> Finding:
+    """Return the finding for one API server. ``source`` says where its flags were read."""
+    check = "kubelets"
+    if "NodeRestriction" not in flags.get("enable-admission-plugins", "").split(","):
+        message = f"according to {source}, NodeRestriction is off: any kubelet can change every Node and pod"
+        return Finding(check, "warn", message, "add NodeRestriction to the API server's --enable-admission-plugins")
+    if "authorization-config" in flags:
+        message = f"according to {source}, NodeRestriction is on, and a file lists the authorizers"
+        return Finding(check, "unknown", message, f"see that {flags['authorization-config']} has the type Node")
+    authorizers = flags.get("authorization-mode", "AlwaysAllow").split(",")  # the API server's own default
+    if "Node" not in authorizers or "AlwaysAllow" in authorizers:
+        message = f"according to {source}, the Node authorizer does not limit what kubelets read"
+        return Finding(check, "warn", message, "start the API server with --authorization-mode=Node,RBAC")
+
+    message = f"according to {source}, NodeRestriction and the Node authorizer are on"
+    if minor_version < _FIRST_MINOR_WITH_RESTRICTED_LISTS:
+        message += (
+            f"; but below Kubernetes 1.{_FIRST_MINOR_WITH_RESTRICTED_LISTS}, any kubelet may list all pods and Nodes"
+        )
+    return Finding(check, "ok", message)
+
+
+def _flags_of_pod(pod: Mapping[str, Any]) -> dict[str, str]:
     """Return the command-line flags of a pod's first container by name, without the leading dashes."""
     container = pod["spec"]["containers"][0]
     words: list[str] = [*container.get("command", ()), *container.get("args", ())]
-    pairs = []
-    for word, following in zip(words, [*words[1:], ""], strict=False):
-        name, equals, value = word.partition("=")
+    flags = []
+    # A flag is written either as ``--name=value`` or as ``--name value``.
+    for word, next_word in zip(words, [*words[1:], ""], strict=False):
+        name, equals_sign, value = word.partition("=")
         if name.startswith("--"):
-            pairs.append((name.removeprefix("--"), value if equals else following))
-    return _merge_flags(pairs)
+            flags.append((name.removeprefix("--"), value if equals_sign else next_word))
+    return _merge_repeated_flags(flags)
 
 
-def _configured_flags(site: CheckContext) -> dict[str, str]:
+def _flags_in_kubeadm_config(context: CheckContext) -> dict[str, str]:
     """Return the API server's flags according to the ConfigMap kubeadm-config, including kubeadm's defaults."""
-    data = wire.config_map_data(site.api.get(api_paths.config_maps("kube-system", "kubeadm-config")))
-    extra = msgspec.yaml.decode(data.get("ClusterConfiguration", ""), type=_ClusterConfiguration).api_server.extra_args
-    return _KUBEADM_FLAGS | (
-        extra if isinstance(extra, dict) else _merge_flags([(a.name, a.value) for a in extra or ()])
-    )
+    data = wire.config_map_data(context.api.get(api_paths.config_maps("kube-system", "kubeadm-config")))
+    configuration = msgspec.yaml.decode(data.get("ClusterConfiguration", ""), type=_ClusterConfiguration)
+    extra_args = configuration.api_server.extra_args
+    if not isinstance(extra_args, dict):
+        extra_args = _merge_repeated_flags([(argument.name, argument.value) for argument in extra_args or ()])
+    return _KUBEADM_DEFAULT_FLAGS | extra_args
 
 
-def _merge_flags(pairs: list[tuple[str, str]]) -> dict[str, str]:
+def _merge_repeated_flags(flags: list[tuple[str, str]]) -> dict[str, str]:
     """Return the flags by name. The values of a repeated flag are joined with commas, since they add up."""
-    return {name: ",".join(value for other, value in pairs if other == name) for name, _ in pairs}
+    values_by_name: dict[str, list[str]] = {}
+    for name, value in flags:
+        values_by_name.setdefault(name, []).append(value)
+    return {name: ",".join(values) for name, values in values_by_name.items()}
 
 
-def check_trust_policies(site: CheckContext) -> Iterator[Finding]:
+def check_trust_policies(context: CheckContext) -> Iterator[Finding]:
     """Check that only the EC2 service may assume the IAM roles of the worker nodes.
 
     Anyone else who can assume such a role could pose as any instance, by using its ID as the session name.
     """
     check = "node-trust"
-    base = (one for one in _fixed_instances(site) if parse_tags(one.get("Tags", ())).get(names.TAG_ROLE) == "base")
-    profiles = {instance.get("IamInstanceProfile", {}).get("Arn", "").rpartition("/")[2] for instance in base}
-    profiles = (profiles | {resolved.instance_profile for _, resolved in site.resolved}) - {""}
+    profiles = _worker_instance_profiles(context)
     if not profiles:
         yield Finding(check, "unknown", "no EC2NodeClass has an instance profile; see nodeclass")
     for profile in sorted(profiles):
         try:
             with translate_errors("iam:GetInstanceProfile"):
-                answer = site.session.client("iam").get_instance_profile(InstanceProfileName=profile)
+                response = context.session.client("iam").get_instance_profile(InstanceProfileName=profile)
         except AwsError as error:
             yield Finding(check, "unknown", f"the role of instance profile {profile} could not be checked: {error}")
             continue
-        for role in answer["InstanceProfile"]["Roles"]:
+
+        for role in response["InstanceProfile"]["Roles"]:
             policy = role.get("AssumeRolePolicyDocument")
             if not isinstance(policy, dict):
                 yield Finding(check, "unknown", f"IAM does not show the trust policy of role {role['RoleName']}")
-            elif others := other_principals(policy):
+            elif principals := other_principals(policy):
                 message = (
-                    f"role {role['RoleName']} can also be assumed by {', '.join(others)}, who can then read the token "
-                    "and join as any instance that has this role and no Node yet"
+                    f"role {role['RoleName']} can also be assumed by {', '.join(principals)}, "
+                    "who can then read the token and join as any instance that has this role and no Node yet"
                 )
                 yield Finding(check, "warn", message, "let its trust policy name only the service ec2.amazonaws.com")
             else:
                 yield Finding(check, "ok", f"only EC2 may assume role {role['RoleName']}")
+
+
+def _worker_instance_profiles(context: CheckContext) -> set[str]:
+    """Return the names of the instance profiles of Terraform's fixed workers and of the EC2NodeClasses."""
+    profiles = set()
+    for instance in _list_tagged_fixed_instances(context):
+        if _role_tag(instance) == "base":
+            profile_arn = instance.get("IamInstanceProfile", {}).get("Arn", "")
+            profiles.add(profile_arn.rpartition("/")[2])
+    profiles.update(resolved.instance_profile for _, resolved in context.resolved)
+    return profiles - {""}
 
 
 def other_principals(policy: Mapping[str, Any]) -> list[str]:
@@ -142,140 +186,202 @@ def other_principals(policy: Mapping[str, Any]) -> list[str]:
 
     Conditions and Deny statements are ignored.
     """
-    found: set[str] = set()
+    principals: set[str] = set()
     for statement in _as_list(policy.get("Statement", [])):
-        patterns = [action.lower() for action in _as_list(statement.get("Action", "*"))]
-        if statement.get("Effect") == "Allow" and any(fnmatchcase(a, p) for a in _ASSUMING for p in patterns):
-            principal = statement.get("Principal", "*")
-            for some in principal.values() if isinstance(principal, dict) else [principal]:
-                found.update(_as_list(some))
-    return sorted("everyone" if name == "*" else name for name in found - _EC2)
+        if not _allows_assuming_role(statement):
+            continue
+        principal = statement.get("Principal", "*")  # "*", or a mapping such as {"AWS": [...], "Service": "..."}
+        entries = principal.values() if isinstance(principal, dict) else [principal]
+        for entry in entries:
+            principals.update(_as_list(entry))
+    return sorted("everyone" if name == "*" else name for name in principals - _EC2_PRINCIPALS)
 
 
-def _as_list(value: Any) -> list[Any]:  # noqa: ANN401 - a policy has one value or a list of them
+def _allows_assuming_role(statement: Mapping[str, Any]) -> bool:
+    patterns = [action.lower() for action in _as_list(statement.get("Action", "*"))]  # these may have wildcards
+    if statement.get("Effect") != "Allow":
+        return False
+    for action in _ASSUME_ROLE_ACTIONS:
+        if any(fnmatchcase(action, pattern) for pattern in patterns):
+            return True
+    return False
+
+
+def _as_list(value: Any) -> list[Any]:  # noqa: ANN401 - a policy's field is one value or a list of them
     return value if isinstance(value, list) else [value]
 
 
-def check_hop_limits(site: CheckContext) -> Iterator[Finding]:
-    """Check that only pods with hostNetwork can get an instance's credentials from the metadata service.
+def check_hop_limits(context: CheckContext) -> Iterator[Finding]:
+    """Check that only pods with hostNetwork can get an instance's credentials from IMDS.
 
-    Covers the node classes and the cluster's other machines whose role has rights of Joinery's. Closing the service is
-    not advised while a pod may depend on it.
+    Covers the EC2NodeClasses, and the fixed instances whose role has any of Joinery's permissions. Blocking IMDS is not
+    advised while a pod may depend on it.
     """
-    check, warnings, users = "hop-limit", [], role_users(site)
-    for name, spec in site.specs.items():
-        if why := class_exposure(spec):
-            message = f"EC2NodeClass {name} has {why}: every pod can read the token and act as its node"
-            coming = [pod for pod in site.pods if site.may_run_on(pod, name)]
-            fix = "set spec.metadataOptions to httpTokens: required and httpPutResponseHopLimit: 1"
-            if unsure := _may_call_aws(coming):
-                fix = f"if no pod that may run there uses the role ({unsure}), {fix}"
-            fix = _first_give_credentials([pod for pod in users if site.may_run_on(pod, name)]) or fix
-            warnings.append(Finding(check, "warn", message, fix))
-    own = _own_instance_id(site)
-    instances = _fixed_instances(site, own)
-    if hidden := [one["InstanceId"] for one in instances if "MetadataOptions" not in one]:
-        warnings.append(Finding(check, "unknown", f"EC2 does not show the metadata options of {listing(hidden)}"))
-    causes = dict(_exposures(site, instances, own))
-    exposed: dict[str, list[str]] = {}
-    for name in filter(causes.get, sorted(causes)):
-        exposed.setdefault(causes[name], []).append(name)
-    for cause, ids in exposed.items():
-        who = f"instance {ids[0]} has" if len(ids) == 1 else f"instances {listing(ids)} have"
-        fix = _first_give_credentials(users) or _first_complete_nodes(site, ids) or _closing_advice(site, ids)
-        warnings.append(Finding(check, "warn", f"{who} {cause}", fix))
-    looked_at = len(site.specs) + len(causes)
-    message = f"only pods with hostNetwork can use an instance's role (classes and fixed machines checked: {looked_at})"
-    yield from warnings or [Finding(check, "ok", message if looked_at else "nothing to check yet")]
+    pods_using_role = find_pods_using_node_role(context)
+    problems = list(_class_exposure_warnings(context, pods_using_role))
+
+    own_instance_id = _own_instance_id(context)
+    instances = _list_tagged_fixed_instances(context, extra_instance_id=own_instance_id)
+    if unknown_ids := [instance["InstanceId"] for instance in instances if "MetadataOptions" not in instance]:
+        message = f"EC2 does not show the metadata options of {listing(unknown_ids)}"
+        problems.append(Finding("hop-limit", "unknown", message))
+    exposure_by_instance = _describe_instance_exposures(context, instances, own_instance_id)
+    problems += _instance_exposure_warnings(context, exposure_by_instance, pods_using_role)
+
+    checked_count = len(context.specs) + len(exposure_by_instance)
+    if problems:
+        yield from problems
+    elif checked_count:
+        message = (
+            "only pods with hostNetwork can use an instance's role "
+            f"(classes and fixed machines checked: {checked_count})"
+        )
+        yield Finding("hop-limit", "ok", message)
+    else:
+        yield Finding("hop-limit", "ok", "nothing to check yet")
 
 
-def _exposures(site: CheckContext, instances: Iterable[InstanceTypeDef], own: str) -> Iterator[tuple[str, str]]:
-    """Yield each instance's ID with what all of its pods gain from its role, and by which option; "" if nothing.
+def _class_exposure_warnings(context: CheckContext, pods_using_role: Sequence[RunningPod]) -> Iterator[Finding]:
+    """Yield a warning for each EC2NodeClass that lets all pods use its role."""
+    for name, spec in context.specs.items():
+        exposure = describe_class_imds_exposure(spec)
+        if not exposure:
+            continue
+        message = f"EC2NodeClass {name} has {exposure}: every pod can read the token and act as its node"
+        fix = "set spec.metadataOptions to httpTokens: required and httpPutResponseHopLimit: 1"
+        if dependent_pods := [pod for pod in pods_using_role if context.may_run_on(pod, name)]:
+            fix = _credentials_first_advice(dependent_pods)
+        elif workloads := _list_possible_aws_callers(pod for pod in context.pods if context.may_run_on(pod, name)):
+            fix = f"if no pod that may run there uses the role ({workloads}), {fix}"
+        yield Finding("hop-limit", "warn", message, fix)
 
-    Besides ``instances``, this covers the nodes that have the profile of the control plane or of a class.
+
+def _describe_instance_exposures(
+    context: CheckContext, tagged_instances: Iterable[InstanceTypeDef], own_instance_id: str
+) -> dict[str, str]:
+    """Return, by instance ID, which metadata option exposes the role to all pods and what they gain; "" if none does.
+
+    Besides ``tagged_instances``, this covers the fixed nodes that have the profile of the control plane or of a class.
     """
+    exposure_by_instance = {}
+    for instance in tagged_instances:
+        instance_id = instance["InstanceId"]
+        options = instance.get("MetadataOptions", {})
+        option = describe_imds_exposure(
+            options.get("HttpEndpoint"), options.get("HttpTokens"), options.get("HttpPutResponseHopLimit", 1)
+        )
+        has_daemon_role = instance_id == own_instance_id or _role_tag(instance) == "control-plane"
+        exposure_by_instance[instance_id] = _add_consequence(option, has_daemon_role=has_daemon_role)
 
-    def cause(why: str, *, is_daemons: bool) -> str:
-        gain = "has the daemon's AWS rights" if is_daemons else "can read the token"
-        return why and f"{why}: every pod there {gain}"
-
-    for instance in instances:
-        name, held = instance["InstanceId"], instance.get("MetadataOptions", {})
-        why = exposure(held.get("HttpEndpoint"), held.get("HttpTokens"), held.get("HttpPutResponseHopLimit", 1))
-        role = parse_tags(instance.get("Tags", ())).get(names.TAG_ROLE)
-        yield name, cause(why, is_daemons=name == own or role == "control-plane")
-    daemons = {worker.instance_profile for worker in site.workers if worker.is_control_plane}
-    profiles = (daemons | {resolved.instance_profile for _, resolved in site.resolved}) - {""}
-    for worker in site.workers:
-        if worker.instance_profile in profiles:
-            why = exposure(worker.http_endpoint, worker.http_tokens, worker.hop_limit)
-            yield worker.instance, cause(why, is_daemons=worker.instance_profile in daemons)
-
-
-def _first_give_credentials(users: Sequence[RunningPod]) -> str:
-    """Return the advice for a metadata service that these pods depend on, or "" if there are none."""
-    named = listing(pod.workload for pod in users)
-    return named and f"leave it until the pods of {named} have hostNetwork or AWS credentials of their own"
+    # For an instance that both loops cover, this second one decides.
+    daemon_profiles = {node.instance_profile for node in context.workers if node.is_control_plane}
+    class_profiles = {resolved.instance_profile for _, resolved in context.resolved}
+    profiles = (daemon_profiles | class_profiles) - {""}
+    for node in context.workers:
+        if node.instance_profile in profiles:
+            option = describe_imds_exposure(node.http_endpoint, node.http_tokens, node.hop_limit)
+            has_daemon_role = node.instance_profile in daemon_profiles
+            exposure_by_instance[node.instance] = _add_consequence(option, has_daemon_role=has_daemon_role)
+    return exposure_by_instance
 
 
-def _first_complete_nodes(site: CheckContext, instances: Sequence[str]) -> str:
-    """Return the advice for instances on which the EBS driver depends on the metadata service; "" if on none."""
-    if workers := [worker for worker in incomplete_nodes(site) if worker.instance in instances]:
-        return f"leave it until the EBS driver can do without the metadata service: {completing(site, workers)}"
-    return ""
+def _add_consequence(option: str, *, has_daemon_role: bool) -> str:
+    """Append what pods gain to a result of ``describe_imds_exposure``. An empty result stays empty."""
+    if not option:
+        return ""
+    gain = "has the daemon's AWS rights" if has_daemon_role else "can read the token"
+    return f"{option}: every pod there {gain}"
 
 
-def _may_call_aws(pods: Iterable[RunningPod]) -> str:
-    """Return the workloads of those pods that a closed metadata service might cut off from a role; "" if none."""
-    return listing(pod.workload for pod in pods if not pod.has_host_network and not pod.runs(*_WITHOUT_AWS))
+def _instance_exposure_warnings(
+    context: CheckContext, exposure_by_instance: Mapping[str, str], pods_using_role: Sequence[RunningPod]
+) -> Iterator[Finding]:
+    """Yield one warning for each group of instances that are exposed in the same way."""
+    ids_by_exposure: dict[str, list[str]] = {}
+    for instance_id, exposure in sorted(exposure_by_instance.items()):
+        if exposure:
+            ids_by_exposure.setdefault(exposure, []).append(instance_id)
+
+    for exposure, ids in ids_by_exposure.items():
+        subject = f"instance {ids[0]} has" if len(ids) == 1 else f"instances {listing(ids)} have"
+        yield Finding("hop-limit", "warn", f"{subject} {exposure}", _instance_advice(context, ids, pods_using_role))
 
 
-def _closing_advice(site: CheckContext, instances: Sequence[str]) -> str:
-    """Return the command that keeps pods from the role of these instances, but only if no pod there can be using it."""
-    node_of = {worker.instance: worker.node for worker in site.workers}
-    nodes = {node_of.get(instance) for instance in instances}
-    # An instance whose node is not known may be that of any pod.
-    there = (pod for pod in site.pods if nodes & {pod.model.node_name, None})
-    if unsure := _may_call_aws(there):
-        return f"if no pod there uses the role ({unsure}), require IMDSv2 with the hop limit 1"
+def _instance_advice(context: CheckContext, instance_ids: Sequence[str], pods_using_role: Sequence[RunningPod]) -> str:
+    """Return the command that blocks IMDS for pods on these instances, or what to do first if a pod may need it."""
+    if pods_using_role:
+        return _credentials_first_advice(pods_using_role)
+
+    ebs_workers = [node for node in find_workers_where_driver_needs_imds(context) if node.instance in instance_ids]
+    if ebs_workers:
+        patch_command = format_node_patch_command(context, ebs_workers)
+        return f"leave it until the EBS driver can do without the metadata service: {patch_command}"
+
+    node_by_instance = {node.instance: node.node for node in context.workers}
+    node_names = {node_by_instance.get(instance_id) for instance_id in instance_ids}
+    has_unknown_node = None in node_names  # then any pod may be running there
+    pods = (pod for pod in context.pods if has_unknown_node or pod.model.node_name in node_names)
+    if workloads := _list_possible_aws_callers(pods):
+        return f"if no pod there uses the role ({workloads}), require IMDSv2 with the hop limit 1"
+
     options = ("--http-tokens", "required", "--http-put-response-hop-limit", "1")
-    region = site.settings.region
-    commands = (
-        aws("ec2", "modify-instance-metadata-options", region, "--instance-id", one, *options) for one in instances
+    region = context.settings.region
+    commands = [
+        aws("ec2", "modify-instance-metadata-options", region, "--instance-id", instance_id, *options).line
+        for instance_id in instance_ids
+    ]
+    return f"`{' && '.join(commands)}`"
+
+
+def _credentials_first_advice(pods_using_role: Sequence[RunningPod]) -> str:
+    workloads = listing(pod.workload for pod in pods_using_role)
+    return f"leave it until the pods of {workloads} have hostNetwork or AWS credentials of their own"
+
+
+def _list_possible_aws_callers(pods: Iterable[RunningPod]) -> str:
+    """Return the names of the workloads that might notice if IMDS were blocked, for a message; "" if there are none."""
+    return listing(
+        pod.workload for pod in pods if not pod.has_host_network and not pod.runs(*_IMAGES_THAT_NEVER_CALL_AWS)
     )
-    return f"`{' && '.join(command.line for command in commands)}`"
 
 
-def _own_instance_id(site: CheckContext) -> str:
+def _own_instance_id(context: CheckContext) -> str:
     """Return the ID of the EC2 instance whose role supplies this command's AWS credentials.
 
-    Returns "" if the credentials are of another kind, or if AWS does not answer.
+    Returns "" if the credentials are of another kind, or if STS fails.
     """
     try:
-        session = site.caller["Arn"].rpartition("/")[2]
+        session_name = context.caller["Arn"].rpartition("/")[2]
     except AwsError:
         return ""
-    return session if INSTANCE_ID_PATTERN.fullmatch(session) else ""
+    return session_name if INSTANCE_ID_PATTERN.fullmatch(session_name) else ""
 
 
-def _fixed_instances(site: CheckContext, also: str = "") -> list[InstanceTypeDef]:
-    """Return the cluster's base workers and control-plane instances that are pending or running, sorted by ID.
+def _role_tag(instance: InstanceTypeDef) -> str | None:
+    return parse_tags(instance.get("Tags", ())).get(names.TAG_ROLE)
 
-    ``also`` is the ID of one more instance to include, whatever its tags.
+
+def _list_tagged_fixed_instances(context: CheckContext, extra_instance_id: str = "") -> list[InstanceTypeDef]:
+    """Return the cluster's pending or running instances that have Terraform's role tag, sorted by ID.
+
+    The instance with ``extra_instance_id`` is included whatever its tags.
     """
-    running: FilterTypeDef = {"Name": "instance-state-name", "Values": ["pending", "running"]}
-    fixed: list[FilterTypeDef] = [
-        {"Name": f"tag:{names.TAG_CLUSTER}", "Values": [site.settings.cluster_name]},
+    state_filter: FilterTypeDef = {"Name": "instance-state-name", "Values": ["pending", "running"]}
+    tag_filters: list[FilterTypeDef] = [
+        {"Name": f"tag:{names.TAG_CLUSTER}", "Values": [context.settings.cluster_name]},
         {"Name": f"tag:{names.TAG_ROLE}", "Values": ["base", "control-plane"]},
     ]
-    queries: list[list[FilterTypeDef]] = [fixed, [{"Name": "instance-id", "Values": [also]}]] if also else [fixed]
-    found: dict[str, InstanceTypeDef] = {}
+    queries = [tag_filters]
+    if extra_instance_id:
+        # EC2 combines filters with AND, so this needs a query of its own.
+        queries.append([{"Name": "instance-id", "Values": [extra_instance_id]}])
+
+    instance_by_id: dict[str, InstanceTypeDef] = {}
     with translate_errors("ec2:DescribeInstances"):
         for filters in queries:
-            for page in (
-                site.session.client("ec2").get_paginator("describe_instances").paginate(Filters=[running, *filters])
-            ):
-                found |= {
-                    one["InstanceId"]: one for group in page["Reservations"] for one in group.get("Instances", ())
-                }
-    return [found[name] for name in sorted(found)]
+            paginator = context.session.client("ec2").get_paginator("describe_instances")
+            for page in paginator.paginate(Filters=[state_filter, *filters]):
+                for reservation in page["Reservations"]:
+                    for instance in reservation.get("Instances", ()):
+                        instance_by_id[instance["InstanceId"]] = instance
+    return [instance_by_id[instance_id] for instance_id in sorted(instance_by_id)]

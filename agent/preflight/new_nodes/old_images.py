@@ -1,4 +1,8 @@
-"""Names the classes whose images are months old. Automatic updates leave the kernel, systemd and containerd to them."""
+"""Warns about EC2NodeClasses whose AMIs are months old.
+
+A node's automatic updates do not cover the kernel, systemd and containerd, so those are as old as its image. And a
+class stays pinned to the images in its status until `joinery ami bump` moves it to newer ones.
+"""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -8,42 +12,47 @@ from agent.aws.images import ImageFinder
 from agent.model.user_messages import shell_quote
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary
-from agent.preflight.list_formatting import classes
+from agent.preflight.list_formatting import format_node_classes
 
 CHECK: Final = "image-age"
-_OLD_MONTHS: Final = 3
+_WARNING_AGE_MONTHS: Final = 3
+_DAYS_PER_MONTH: Final = 30
 
 
-def check_image_ages(site: CheckContext, now: datetime | None = None) -> Iterator[Finding]:
-    """Warn once of the classes that `ami bump` would renew, and once of those whose own images need a successor.
+def check_image_ages(context: CheckContext, now: datetime | None = None) -> Iterator[Finding]:
+    """Yield up to two warnings: for the classes that `joinery ami bump` would update, and for those it would not.
 
-    A distribution's newest image is never named, because nothing can be done about its age.
+    A distribution's newest image gets no warning, because the user can do nothing about its age.
     """
     now = now or datetime.now(UTC)
-    pinned, own = dict[str, int](), dict[str, int]()
-    for manifest, resolved in site.resolved:
-        months = max(((now - one.created_at).days // 30 for one in resolved.images if one.created_at), default=0)
-        if manifest.spec is None or months < _OLD_MONTHS:
+    # Both map a class's name to the age of its oldest image, in months.
+    bumpable_classes: dict[str, int] = {}
+    custom_image_classes: dict[str, int] = {}
+    for manifest, resolved in context.resolved:
+        ages = ((now - image.created_at).days // _DAYS_PER_MONTH for image in resolved.images if image.created_at)
+        age_months = max(ages, default=0)
+        if manifest.spec is None or age_months < _WARNING_AGE_MONTHS:
             continue
-        newest = ImageFinder(site.session, site.facts.minor).resolve(manifest.spec, ())
-        if {one.id for one in newest} - {one.id for one in resolved.images}:
-            pinned[manifest.meta.name] = months
-        elif not all(term.alias for term in manifest.spec.ami_selector_terms):
-            own[manifest.meta.name] = months
-    if pinned:
-        command = f"`joinery ami bump {shell_quote(*pinned)}`"
-        yield Finding(
-            CHECK,
-            "warn",
-            _age_text(pinned),
-            f"replace its nodes: {command}",
-            FindingSummary(f"{_age_text(pinned)}; to replace its nodes", command),
-        )
-    if own:
-        yield Finding(
-            CHECK, "warn", _age_text(own), "select a newer image in spec.amiSelectorTerms, which replaces its nodes"
-        )
+
+        # Resolve the selector terms again, this time without any pinned images.
+        newest_images = ImageFinder(context.session, context.facts.minor).resolve(manifest.spec, ())
+        newer_image_ids = {image.id for image in newest_images} - {image.id for image in resolved.images}
+        if newer_image_ids:
+            bumpable_classes[manifest.meta.name] = age_months
+        elif not all(term.alias for term in manifest.spec.ami_selector_terms):  # an alias is a distribution's image
+            custom_image_classes[manifest.meta.name] = age_months
+
+    if bumpable_classes:
+        message = _describe_age(bumpable_classes)
+        command = f"`joinery ami bump {shell_quote(*bumpable_classes)}`"
+        summary = FindingSummary(f"{message}; to replace its nodes", command)
+        yield Finding(CHECK, "warn", message, f"replace its nodes: {command}", summary)
+    if custom_image_classes:
+        fix = "select a newer image in spec.amiSelectorTerms, which replaces its nodes"
+        yield Finding(CHECK, "warn", _describe_age(custom_image_classes), fix)
 
 
-def _age_text(months: dict[str, int]) -> str:
-    return f"the image of {classes(months)} is {min(months.values())} months old, and so is its kernel"
+def _describe_age(months_by_class: dict[str, int]) -> str:
+    """Return one message for all these classes, with the age that all of them have reached."""
+    classes = format_node_classes(months_by_class)
+    return f"the image of {classes} is {min(months_by_class.values())} months old, and so is its kernel"

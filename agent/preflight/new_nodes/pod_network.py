@@ -1,13 +1,24 @@
-"""Checks that classes give nodes what the pod network needs: packets that pass EC2, addresses, and the API server."""
+"""Checks that the EC2NodeClasses give nodes what the cluster's pod network needs.
+
+With each of these mistakes, a new node becomes Ready, but its pods have no working network:
+
+* The CNI plugin routes pods' packets without a tunnel, and EC2's source/destination check drops them.
+* Pods get their addresses from the VPC, and the AMI is not prepared for that, or the instance type has too few.
+* kube-proxy expects the API server at a loopback address, and nothing on the node listens there.
+
+The CNI plugin is recognized by the name of its DaemonSet; ``aws-node`` is the Amazon VPC CNI. In messages, "your
+workers" are the nodes that Joinery did not launch.
+"""
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from agent.aws.errors import AwsError
 from agent.join.userdata import mentions_local_api
 from agent.kube import api_paths
 from agent.kube.installation.object_kinds import Manifest, list_items, read_object
+from agent.manifests import EC2NodeClassSpec
 from agent.manifests.kinds.ec2nodeclass_to_model import planned_kubelet
 from agent.manifests.userdata_checks.ami_families import BY_NAME
 from agent.model import names
@@ -16,140 +27,205 @@ from agent.preflight.account import iam_simulation
 from agent.preflight.account.suggested_iam_statements import statements_for
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
-from agent.preflight.list_formatting import classes, listing
-from agent.preflight.pod_inspection import setting
+from agent.preflight.list_formatting import format_node_classes, listing
+from agent.preflight.pod_inspection import find_env_or_flag
 
-_MODIFY: Final = "ec2:ModifyInstanceAttribute"
-_IP_POOLS: Final = "/apis/crd.projectcalico.org/v1/ippools"
-_FLANNEL_ROUTES: Final = re.compile(r'"type"\s*:\s*"host-gw"|"directrouting"\s*:\s*true', re.IGNORECASE)
-_ADDRESSES_OF_TYPE: Final = "default_enis * (ips_per_eni - 1) + 2"
+FLANNEL_CONFIG_MAPS: Final = {"kube-flannel-ds": "kube-flannel-cfg", "canal": "canal-config"}
+"""The ConfigMap that has Flannel's net-conf.json, by the name of the DaemonSet. Canal includes Flannel."""
+_SOURCE_CHECK: Final = "source-check"
+_MODIFY_INSTANCE: Final = "ec2:ModifyInstanceAttribute"
+_CALICO_IP_POOLS_PATH: Final = "/apis/crd.projectcalico.org/v1/ippools"
+_FLANNEL_DIRECT_ROUTES: Final = re.compile(r'"type"\s*:\s*"host-gw"|"directrouting"\s*:\s*true', re.IGNORECASE)
+_MAX_PODS_EXPRESSION: Final = "default_enis * (ips_per_eni - 1) + 2"
+"""The Amazon VPC CNI's limit of pods for an instance type, as a CEL expression for ``spec.kubelet.maxPods``."""
+
+_NO_DIRECT_ROUTING: Final = ""
+"""The pod network works with the source/destination check on: it uses a tunnel, or addresses of the instance."""
+_UNKNOWN_ROUTING: Final = None
+"""The pod network, or its configuration, was not recognized."""
 
 
-def check_source_dest_check(site: CheckContext) -> Iterator[Finding]:
+class CalicoModes(NamedTuple):
+    """The encapsulation of one Calico IPPool. Each mode is "Always", "CrossSubnet", "Never", or None if unset."""
+
+    ipip: str | None
+    vxlan: str | None
+
+
+def check_source_dest_check(context: CheckContext) -> Iterator[Finding]:
     """Check that classes turn EC2's source/destination check off if pods' packets travel without a tunnel.
 
-    If the pod network is not known, it counts that the cluster's own workers have the check off.
+    For the classes that do turn it off, also check that the daemon has the permission to do so.
     """
-    check, routed = "source-check", _routing_without_tunnel(site)
-    keeping = [name for name, spec in site.specs.items() if spec.source_dest_check is not False]
-    without = [worker.node for worker in site.workers if not worker.source_dest_check]
-    fix = "set spec.sourceDestCheck: false"
-    if keeping and routed:
-        theirs = (
-            "which your workers have off" if without else "as it is on your workers" if site.workers else "its default"
-        )
+    direct_routing = _describe_direct_routing(context)
+    classes_with_check = [name for name, spec in context.specs.items() if spec.source_dest_check is not False]
+    workers_without_check = [worker.node for worker in context.workers if not worker.source_dest_check]
+
+    if classes_with_check and direct_routing:
+        yield _dropped_packets_warning(context, direct_routing, classes_with_check)
+    elif classes_with_check and workers_without_check:
         message = (
-            f"{routed} sends pods' packets without a tunnel, and EC2 drops them: the source/destination check is on "
-            f"for {classes(keeping)}, {theirs}"
+            f"the source/destination check is off on {listing(workers_without_check)}, "
+            f"and on for {format_node_classes(classes_with_check)}"
         )
-        also = listing(worker.node for worker in site.workers if worker.source_dest_check)
-        yield Finding(check, "warn", message, fix + f" and turn it off on {also} too" * bool(also))
-    elif keeping and without:
-        message = f"the source/destination check is off on {listing(without)}, and on for {classes(keeping)}"
-        if routed is None:
-            yield Finding(check, "warn", message, f"if the pod network has no tunnel, {fix}")
+        if direct_routing is _UNKNOWN_ROUTING:
+            # The workers' setting is the only hint that the pod network may need the check off.
+            fix = "if the pod network has no tunnel, set spec.sourceDestCheck: false"
+            yield Finding(_SOURCE_CHECK, "warn", message, fix)
         else:
-            yield Finding(check, "ok", f"{message}; the pod network works with it on")
-    if turning := [name for name in site.specs if name not in keeping]:
-        yield _right_to_turn_it_off(site, check, turning)
+            yield Finding(_SOURCE_CHECK, "ok", f"{message}; the pod network works with it on")
+
+    if classes_without_check := [name for name in context.specs if name not in classes_with_check]:
+        yield _check_permission_to_turn_off(context, classes_without_check)
 
 
-def _right_to_turn_it_off(site: CheckContext, check: str, turning: list[str]) -> Finding:
-    """Return a finding on whether this machine's role may turn the check off for Joinery's instances."""
-    context = {
-        f"aws:ResourceTag/{names.TAG_CLUSTER}": site.settings.cluster_name,
+def _dropped_packets_warning(context: CheckContext, direct_routing: str, class_names: list[str]) -> Finding:
+    """Return the warning for classes that leave the source/destination check on despite direct routing."""
+    if any(not worker.source_dest_check for worker in context.workers):
+        comparison = "which your workers have off"
+    elif context.workers:
+        comparison = "as it is on your workers"
+    else:
+        comparison = "its default"
+    message = (
+        f"{direct_routing} sends pods' packets without a tunnel, and EC2 drops them: "
+        f"the source/destination check is on for {format_node_classes(class_names)}, {comparison}"
+    )
+
+    fix = "set spec.sourceDestCheck: false"
+    if workers_with_check := listing(worker.node for worker in context.workers if worker.source_dest_check):
+        fix += f" and turn it off on {workers_with_check} too"
+    return Finding(_SOURCE_CHECK, "warn", message, fix)
+
+
+def _check_permission_to_turn_off(context: CheckContext, class_names: list[str]) -> Finding:
+    """Return a finding on whether the caller's role may turn the source/destination check off, by IAM simulation.
+
+    This must never return "warn": ``unapplied_manifests`` tells these findings from the others by their level.
+    """
+    condition_values = {
+        f"aws:ResourceTag/{names.TAG_CLUSTER}": context.settings.cluster_name,
         f"aws:ResourceTag/{names.TAG_MANAGED}": "true",
         "ec2:Attribute/SourceDestCheck": "false",
     }
-    instance = f"arn:{site.partition}:ec2:{site.settings.region}:{site.account}:instance/{iam_simulation.ANY_INSTANCE}"
-    needs = f"nodes of {classes(turning)} take no pods until the daemon has turned their source/destination check off"
+    instance_id = iam_simulation.ANY_INSTANCE
+    instance_arn = f"arn:{context.partition}:ec2:{context.settings.region}:{context.account}:instance/{instance_id}"
+    classes = format_node_classes(class_names)
+    consequence = f"nodes of {classes} take no pods until the daemon has turned their source/destination check off"
     try:
-        is_allowed = iam_simulation.is_allowed(site, iam_simulation.own_role(site), _MODIFY, instance, context)
+        role = iam_simulation.caller_role_arn(context)
+        is_allowed = iam_simulation.is_allowed(context, role, _MODIFY_INSTANCE, instance_arn, condition_values)
     except AwsError as error:
-        return Finding(
-            check, "unknown", f"{needs}; whether it may could not be checked: {error}", "`joinery try NODEPOOL`"
-        )
+        message = f"{consequence}; whether it may could not be checked: {error}"
+        return Finding(_SOURCE_CHECK, "unknown", message, "`joinery try NODEPOOL`")
     if is_allowed:
-        return Finding(check, "ok", f"the daemon may turn the source/destination check off for {classes(turning)}")
-    fix = f"add to this machine's role: `{statements_for(_MODIFY, site)}`"
-    return Finding(check, "fail", f"{needs}, and {_MODIFY} is not allowed", fix)
+        return Finding(_SOURCE_CHECK, "ok", f"the daemon may turn the source/destination check off for {classes}")
+    fix = f"add to this machine's role: `{statements_for(_MODIFY_INSTANCE, context)}`"
+    return Finding(_SOURCE_CHECK, "fail", f"{consequence}, and {_MODIFY_INSTANCE} is not allowed", fix)
 
 
-def _routing_without_tunnel(site: CheckContext) -> str | None:
-    """Return the pod network and its mode if pods' addresses appear in the VPC as those of no instance.
+def _describe_direct_routing(context: CheckContext) -> str | None:
+    """Return the CNI plugin and its mode if it sends packets with addresses that do not belong to the instance.
 
-    Returns "" if they do not, and None if the pod network is not known.
+    Otherwise return ``_NO_DIRECT_ROUTING`` or ``_UNKNOWN_ROUTING``, which are both falsy. So do the helpers below.
     """
-    daemonsets = site.daemonsets
-    for name, config_map in (("kube-flannel-ds", "kube-flannel-cfg"), ("canal", "canal-config")):
+    daemonsets = context.daemonsets
+    for name, config_map in FLANNEL_CONFIG_MAPS.items():
         if name in daemonsets:
-            text = config_map_of(site, daemonsets[name], config_map).get("net-conf.json")
-            return None if text is None else "Flannel with direct routes" * bool(_FLANNEL_ROUTES.search(text))
+            return _flannel_routing(read_daemonset_config(context, daemonsets[name], config_map))
     if "cilium" in daemonsets:
-        data = config_map_of(site, daemonsets["cilium"], "cilium-config")
-        is_native = data.get("routing-mode") == "native" or data.get("tunnel") == "disabled"
-        has_vpc_addresses = data.get("ipam") == "eni" or data.get("cni-chaining-mode") == "aws-cni"
-        return "Cilium with native routing" * (is_native and not has_vpc_addresses) if data else None
-    if "aws-node" in daemonsets:
-        return ""
+        return _cilium_routing(read_daemonset_config(context, daemonsets["cilium"], "cilium-config"))
+    if "aws-node" in daemonsets:  # this comes before Calico, which beside it only enforces policies
+        return _NO_DIRECT_ROUTING
     if "calico-node" in daemonsets:
-        return _calico_routing(site, daemonsets["calico-node"])
+        return _calico_routing(read_calico_modes(context, daemonsets["calico-node"]))
     if "kube-router" in daemonsets:
-        spec = daemonsets["kube-router"]["spec"]["template"]["spec"]
-        return "kube-router" * (setting(spec, "overlay-type") != "full" and setting(spec, "run-router") != "false")
-    return None
+        return _kube_router_routing(_pod_spec(daemonsets["kube-router"]))
+    return _UNKNOWN_ROUTING
 
 
-def calico_pools(site: CheckContext, daemonset: Manifest) -> list[tuple[str | None, str | None]]:
-    """Return ipipMode and vxlanMode of each of Calico's pools. The list is empty if they are not known.
-
-    Without IPPools, the variables count from which calico-node makes the first one.
-    """
-    if pools := [pool["spec"] for pool in list_items(site.api, _IP_POOLS) if not pool["spec"].get("disabled")]:
-        return [(pool.get("ipipMode"), pool.get("vxlanMode")) for pool in pools]
-    spec = daemonset["spec"]["template"]["spec"]
-    first = setting(spec, "CALICO_IPV4POOL_IPIP"), setting(spec, "CALICO_IPV4POOL_VXLAN")
-    return [] if first == (None, None) else [first]
+def _flannel_routing(config: Mapping[str, str]) -> str | None:
+    net_conf = config.get("net-conf.json")
+    if net_conf is None:
+        return _UNKNOWN_ROUTING
+    return "Flannel with direct routes" if _FLANNEL_DIRECT_ROUTES.search(net_conf) else _NO_DIRECT_ROUTING
 
 
-def _calico_routing(site: CheckContext, daemonset: Manifest) -> str | None:
-    """Return Calico's mode if it has a pool without a tunnel; "" if it has none, and None if that is not known."""
-    modes = calico_pools(site, daemonset)
-    for mode in modes:
-        if "Always" not in mode:
-            return "Calico with CrossSubnet" if "CrossSubnet" in mode else "Calico without encapsulation"
-    return "" if modes else None
+def _cilium_routing(config: Mapping[str, str]) -> str | None:
+    if not config:
+        return _UNKNOWN_ROUTING
+    is_native = config.get("routing-mode") == "native" or config.get("tunnel") == "disabled"
+    has_vpc_addresses = config.get("ipam") == "eni" or config.get("cni-chaining-mode") == "aws-cni"
+    return "Cilium with native routing" if is_native and not has_vpc_addresses else _NO_DIRECT_ROUTING
 
 
-def config_map_of(site: CheckContext, daemonset: Manifest, name: str) -> Mapping[str, str]:
-    """Return the data of a ConfigMap in the DaemonSet's namespace; empty if there is no such ConfigMap."""
-    return (read_object(site.api, api_paths.config_maps(daemonset["metadata"]["namespace"], name)) or {}).get(
-        "data"
-    ) or {}
+def _calico_routing(pool_modes: list[CalicoModes]) -> str | None:
+    if not pool_modes:
+        return _UNKNOWN_ROUTING
+    for modes in pool_modes:
+        if "Always" in (modes.ipip, modes.vxlan):
+            continue
+        # CrossSubnet uses no tunnel between nodes in the same subnet.
+        if "CrossSubnet" in (modes.ipip, modes.vxlan):
+            return "Calico with CrossSubnet"
+        return "Calico without encapsulation"
+    return _NO_DIRECT_ROUTING
 
 
-def check_vpc_addresses(site: CheckContext) -> Iterator[Finding]:
-    """Warn about classes with a distribution's plain image if pods get their addresses from the VPC.
+def _kube_router_routing(pod_spec: Manifest) -> str:
+    always_uses_tunnel = find_env_or_flag(pod_spec, "overlay-type") == "full"
+    if always_uses_tunnel or find_env_or_flag(pod_spec, "run-router") == "false":
+        return _NO_DIRECT_ROUTING
+    return "kube-router"
+
+
+def read_calico_modes(context: CheckContext, daemonset: Manifest) -> list[CalicoModes]:
+    """Return the encapsulation of each enabled IPPool. The list is empty if that is not known."""
+    pools = [pool["spec"] for pool in list_items(context.api, _CALICO_IP_POOLS_PATH)]
+    enabled_pools = [pool for pool in pools if not pool.get("disabled")]
+    if enabled_pools:
+        return [CalicoModes(pool.get("ipipMode"), pool.get("vxlanMode")) for pool in enabled_pools]
+
+    # Fall back on the environment variables from which calico-node creates the first pool.
+    pod_spec = _pod_spec(daemonset)
+    ipip = find_env_or_flag(pod_spec, "CALICO_IPV4POOL_IPIP")
+    vxlan = find_env_or_flag(pod_spec, "CALICO_IPV4POOL_VXLAN")
+    if ipip is None and vxlan is None:
+        return []
+    return [CalicoModes(ipip, vxlan)]
+
+
+def read_daemonset_config(context: CheckContext, daemonset: Manifest, name: str) -> Mapping[str, str]:
+    """Return the data of the named ConfigMap in the DaemonSet's namespace; empty if there is no such ConfigMap."""
+    path = api_paths.config_maps(daemonset["metadata"]["namespace"], name)
+    config_map = read_object(context.api, path) or {}
+    return config_map.get("data") or {}
+
+
+def _pod_spec(daemonset: Manifest) -> Manifest:
+    spec: Manifest = daemonset["spec"]["template"]["spec"]
+    return spec
+
+
+def check_vpc_addresses(context: CheckContext) -> Iterator[Finding]:
+    """Warn about classes with a distribution's unmodified AMI if pods get their addresses from the VPC.
 
     Such an image takes the addresses of further network interfaces for itself, or rewrites their routes
-    (github.com/kubernetes/kops, nodeup/pkg/model/networking/eni_networking.go). Bottlerocket is made for such networks.
+    (github.com/kubernetes/kops, nodeup/pkg/model/networking/eni_networking.go).
     """
-    cilium = site.daemonsets.get("cilium")
-    if "aws-node" in site.daemonsets:
+    cilium = context.daemonsets.get("cilium")
+    if "aws-node" in context.daemonsets:
         network = "the Amazon VPC CNI"
-    elif cilium is not None and config_map_of(site, cilium, "cilium-config").get("ipam") == "eni":
+    elif cilium is not None and read_daemonset_config(context, cilium, "cilium-config").get("ipam") == "eni":
         network = "Cilium's ENI mode"
     else:
         return
-    plain = [
-        name
-        for name, spec in site.specs.items()
-        if spec.family not in {"Bottlerocket", "Custom"} and all(term.alias for term in spec.ami_selector_terms)
-    ]
-    if plain:
+
+    class_names = [name for name, spec in context.specs.items() if _has_unprepared_image(spec)]
+    if class_names:
         message = (
-            f"the plain images of {classes(plain)} are not prepared for {network}: their pods can lose the network "
-            "on nodes that look ready"
+            f"the plain images of {format_node_classes(class_names)} are not prepared for {network}: "
+            "their pods can lose the network on nodes that look ready"
         )
         fix = (
             "select an image of your own that is prepared for it; "
@@ -158,38 +234,58 @@ def check_vpc_addresses(site: CheckContext) -> Iterator[Finding]:
         yield Finding("vpc-addresses", "warn", message, fix)
 
 
-def check_pod_addresses(site: CheckContext) -> Iterator[Finding]:
-    """Check that with the Amazon VPC CNI, no class lets a node take more pods than its type has addresses for."""
-    if (daemonset := site.daemonsets.get("aws-node")) is None:
+def _has_unprepared_image(spec: EC2NodeClassSpec) -> bool:
+    # Bottlerocket is made for such networks, and with Custom, the user sets up the node.
+    if spec.family in {"Bottlerocket", "Custom"}:
+        return False
+    return all(term.alias for term in spec.ami_selector_terms)  # an alias selects the distribution's own image
+
+
+def check_pod_addresses(context: CheckContext) -> Iterator[Finding]:
+    """With the Amazon VPC CNI, warn about classes without maxPods, whose nodes may get more pods than addresses."""
+    daemonset = context.daemonsets.get("aws-node")
+    if daemonset is None:
         return
-    if setting(daemonset["spec"]["template"]["spec"], "ENABLE_PREFIX_DELEGATION") == "true":
-        return
-    if unlimited := [name for name, spec in site.specs.items() if "maxPods" not in planned_kubelet(spec)]:
-        most = site.facts.kubelet.get("maxPods") or DEFAULT_MAX_PODS
+    if find_env_or_flag(_pod_spec(daemonset), "ENABLE_PREFIX_DELEGATION") == "true":
+        return  # an interface then gets whole prefixes instead of single addresses
+
+    class_names = [name for name, spec in context.specs.items() if "maxPods" not in planned_kubelet(spec)]
+    if class_names:
+        max_pods = context.facts.kubelet.get("maxPods") or DEFAULT_MAX_PODS
         message = (
-            f"nodes of {classes(unlimited)} take {most} pods, but the Amazon VPC CNI has addresses for fewer on small "
-            "instance types, such as 17 on a t3.medium"
+            f"nodes of {format_node_classes(class_names)} take {max_pods} pods, "
+            "but the Amazon VPC CNI has addresses for fewer on small instance types, such as 17 on a t3.medium"
         )
-        yield Finding("pod-addresses", "warn", message, f'set spec.kubelet.maxPods: "{_ADDRESSES_OF_TYPE}"')
+        yield Finding("pod-addresses", "warn", message, f'set spec.kubelet.maxPods: "{_MAX_PODS_EXPRESSION}"')
 
 
-def check_local_api_address(site: CheckContext) -> Iterator[Finding]:
-    """Check that nodes serve the loopback address at which kube-proxy looks for the API server, if it does."""
-    check, address = "kube-proxy", site.facts.local_api_address
-    if not address:
+def check_local_api_address(context: CheckContext) -> Iterator[Finding]:
+    """If kube-proxy expects the API server at a loopback address, as with kubespray, check that nodes forward it."""
+    check = "kube-proxy"
+    facts = context.facts
+    if not facts.local_api_address:
         return
-    looks = f"kube-proxy looks for the API server at {address}"
-    own = [name for name, spec in site.specs.items() if mentions_local_api(spec, site.facts)]
-    scripted = [
-        name for name, spec in site.specs.items() if BY_NAME[spec.family].user_data in {"cloud-init", "Ignition"}
-    ]
-    if own:
-        yield Finding(
-            check, "unknown", f"{looks}, which is left to the userData of {classes(own)}", "`joinery try NODEPOOL`"
-        )
-    if served := [name for name in scripted if name not in own]:
-        yield Finding(check, "ok", f"{looks}, which nodes of {classes(served)} forward to {site.facts.endpoint}")
-    if unserved := [name for name in site.specs if name not in {*own, *scripted}]:
-        message = f"{looks}, which nodes of {classes(unserved)} do not serve, so no Service works there"
-        fix = f"use an amiFamily such as Ubuntu, or write {site.facts.endpoint} into the ConfigMap kube-proxy"
+
+    forwarded_by_user = []
+    forwarded_by_joinery = []
+    not_forwarded = []
+    for name, spec in context.specs.items():
+        if mentions_local_api(spec, facts):
+            forwarded_by_user.append(name)
+        elif BY_NAME[spec.family].user_data in {"cloud-init", "Ignition"}:  # these run Joinery's join script
+            forwarded_by_joinery.append(name)
+        else:
+            not_forwarded.append(name)
+
+    expectation = f"kube-proxy looks for the API server at {facts.local_api_address}"
+    if forwarded_by_user:
+        message = f"{expectation}, which is left to the userData of {format_node_classes(forwarded_by_user)}"
+        yield Finding(check, "unknown", message, "`joinery try NODEPOOL`")
+    if forwarded_by_joinery:
+        classes = format_node_classes(forwarded_by_joinery)
+        yield Finding(check, "ok", f"{expectation}, which nodes of {classes} forward to {facts.endpoint}")
+    if not_forwarded:
+        classes = format_node_classes(not_forwarded)
+        message = f"{expectation}, which nodes of {classes} do not serve, so no Service works there"
+        fix = f"use an amiFamily such as Ubuntu, or write {facts.endpoint} into the ConfigMap kube-proxy"
         yield Finding(check, "warn", message, fix)
