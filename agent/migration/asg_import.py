@@ -1,10 +1,23 @@
-"""Converts an Auto Scaling group into NodePools and EC2NodeClasses, with notes on what cannot be carried over."""
+"""Converts an Auto Scaling group into NodePools and EC2NodeClasses, for `joinery import asg`.
+
+A user who comes from Cluster Autoscaler has described their nodes in a group, its launch templates and its tags. The
+new nodes should be like the old ones, so these become manifests:
+
+* Each combination of launch template and image becomes one EC2NodeClass (see ``nodeclass_import``) and one NodePool.
+* A group that mixes spot instances with an on-demand base capacity gets a second NodePool for that base.
+* Cluster Autoscaler's node-template tags become labels, taints, ``consolidateAfter`` and a NodeOverlay.
+
+Much of a group has no equivalent, such as a lifecycle hook. The user gets a *note* on each such setting: a message that
+says what is lost and what to do instead. Every function with a parameter ``notes`` appends to that list.
+
+``worker_import`` builds its manifests with the public helpers of this module.
+"""
 
 import hashlib
 import math
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -12,38 +25,45 @@ from agent.core.scheduling.taints import is_startup_taint
 from agent.manifests.kinds.requirements_and_taints import canonical_label_key, restriction
 from agent.manifests.yaml_writer import dumped
 from agent.migration.aws_response_models import AwsDescriptions, Description, distinct
-from agent.migration.instance_requirements import Requirement, architectures, by_attributes, require
-from agent.migration.load_balancers import unbound
+from agent.migration.instance_requirements import Requirement, architectures_of, require, requirements_from_attributes
+from agent.migration.load_balancers import unbound_target_groups
 from agent.migration.minimum_node_memory import MemoryFloor
 from agent.migration.nodeclass_import import (
     DEDICATED,
     ImportedNodeClass,
-    from_configuration,
-    from_template,
+    node_class_from_template,
     note_spot_price,
-    reservations,
+    reservation_selector_terms,
+    template_from_configuration,
 )
-from agent.migration.system_reserved import RESERVE, with_reserve
-from agent.migration.userdata.kubelet_options import is_label, taint
+from agent.migration.system_reserved import SYSTEM_RESERVED_MEMORY, with_system_reserved
+from agent.migration.userdata.kubelet_options import is_valid_label, parse_taint
 from agent.model import names
 from agent.model.reasons import pluralize
 from agent.model.user_messages import shell_quote
 
-_TEMPLATE: Final = "k8s.io/cluster-autoscaler/node-template/"
+_NODE_TEMPLATE_TAG_PREFIX: Final = "k8s.io/cluster-autoscaler/node-template/"
 """Prefix of the tags that describe an empty group's nodes to Cluster Autoscaler (see its README for AWS)."""
-_UNNEEDED: Final = "10m"
-"""Cluster Autoscaler's scale-down-unneeded-time."""
-_OWN_LABELS: Final = frozenset({names.ARCH, names.OS, names.HOSTNAME, names.ZONE, names.REGION, names.INSTANCE_TYPE})
-_NOT_OF_POOLS: Final = (
-    *("node.kubernetes.io/", "node.cloudprovider.kubernetes.io/", "karpenter.sh/"),
+_DEFAULT_UNNEEDED_TIME: Final = "10m"
+"""The default of Cluster Autoscaler's scale-down-unneeded-time."""
+_AUTOMATIC_LABELS: Final = frozenset(
+    {names.ARCH, names.OS, names.HOSTNAME, names.ZONE, names.REGION, names.INSTANCE_TYPE}
+)
+"""Every node gets these labels with values of its own, so a NodePool must not set them."""
+_FOREIGN_LABEL_PREFIXES: Final = ("karpenter.", "eks.amazonaws.com/", "alpha.eksctl.io/")
+_CONTROLLER_TAINT_PREFIXES: Final = (
+    "node.kubernetes.io/",
+    "node.cloudprovider.kubernetes.io/",
+    "karpenter.sh/",
     "status-taint.cluster-autoscaler.kubernetes.io/",
 )
 """Prefixes of taints that controllers add and remove as a node's state changes."""
 _KNOWN_RESOURCES: Final = re.compile(
     r"cpu|memory|pods|ephemeral-storage|(nvidia|amd)\.com/gpu|aws\.amazon\.com/neuron.*"
 )
+"""Matches the resources that Joinery knows without a NodeOverlay, such as ``cpu`` or ``nvidia.com/gpu``."""
 
-_HOOKS: Final = {
+_ADVICE_BY_HOOK_TRANSITION: Final = {
     "autoscaling:EC2_INSTANCE_LAUNCHING": (
         "does not run for new nodes. Do its work in userData, or in a DaemonSet that then removes a startup taint"
     ),
@@ -52,164 +72,238 @@ _HOOKS: Final = {
         "DaemonSet, or an EventBridge rule on the instance's state"
     ),
 }
-_HEALTH_CHECKS: Final = frozenset({"EC2", "EBS"})
-_WITHOUT_FIELD: Final = ("InstanceMaintenancePolicy", "AvailabilityZoneImpairmentPolicy", "Context")
+_SUPPORTED_HEALTH_CHECKS: Final = frozenset({"EC2", "EBS"})
+"""The group's health check types that need no note, because Joinery also replaces nodes that fail status checks."""
+_UNSUPPORTED_GROUP_FIELDS: Final = ("InstanceMaintenancePolicy", "AvailabilityZoneImpairmentPolicy", "Context")
+_ALL_ON_DEMAND_PERCENTAGE: Final = 100
+_SECONDS_PER_HOUR: Final = 3600
+_MAX_NAME_LENGTH: Final = 50
 
 
 class ImportedGroup(msgspec.Struct, frozen=True):
-    """The manifests for one group, and notes on what they lack and what should be checked."""
+    """The result of an import: manifests, and notes on what they lack and what the user should check.
+
+    Only an import of fixed workers (nodes that Joinery did not launch) fills ``with_data`` and ``floors``.
+    """
 
     manifests: tuple[dict[str, Any], ...]
     notes: tuple[str, ...]
     with_data: dict[str, str] = {}
-    """A clause for each worker that gets no NodePool because it holds data."""
+    """The workers that get no NodePool because they have data: a description of that data, by node name."""
     floors: dict[str, MemoryFloor] = {}
-    """By NodePool, for those that are made from workers."""
+    """The minimum memory of each NodePool's nodes, by NodePool name."""
 
 
-class _Share(msgspec.Struct, frozen=True):
+class _TemplateVariant(NamedTuple):
+    """One combination of launch template and image that a group uses. It becomes one EC2NodeClass."""
+
+    template: Description
+    """The LaunchTemplateData, with this variant's image."""
+    overrides: list[Description]
+    """The entries of the group's MixedInstancesPolicy that use this combination."""
+
+
+class _CapacityShare(msgspec.Struct, frozen=True):
     """A part of the group's capacity that becomes one NodePool, such as its on-demand base."""
 
-    suffix: str
-    capacity: tuple[str, ...]
-    nodes: int
+    name_suffix: str
+    capacity_types: tuple[str, ...]
+    size: int
+    """In the unit of the group's DesiredCapacityType: weighted instances, vCPUs or MiB."""
     weight: int = 0
+    """The NodePool's ``spec.weight``, which is left out if it is 0."""
 
 
 def import_group(
-    group: Description, descriptions: AwsDescriptions, bound: Collection[str] | None = None
+    group: Description, descriptions: AwsDescriptions, bound_target_groups: Collection[str] | None = None
 ) -> ImportedGroup:
     """Return the NodePools and EC2NodeClasses that replace a group, with notes on the differences.
 
-    ``bound`` are the cluster's ``bound_target_groups``, which are left to their controller; None if they are not known.
+    ``bound_target_groups`` are those that the cluster's TargetGroupBindings refer to, or None if that is not known.
+    Their controller registers new nodes, so Joinery does not.
 
-    Raises ``Missing`` if the group's launch template or launch configuration is not among the descriptions.
+    Raises ``MissingDescription`` if the group's launch template or launch configuration is not among the
+    descriptions, or if its operating system is not supported.
     """
     notes: list[str] = []
     name = _unique_name(str(group.get("AutoScalingGroupName")), descriptions)
     tags = {str(tag.get("Key")): tag for tag in group.get("Tags") or ()}
     instance_tags = {key: str(tag.get("Value") or "") for key, tag in tags.items() if tag.get("PropagateAtLaunch")}
-    subnets = [subnet for subnet in str(group.get("VPCZoneIdentifier") or "").split(",") if subnet]
-    if not subnets:
-        notes.append("the group names no subnets; replace <subnet> in subnetSelectorTerms")
+    subnets = _subnets(group, notes)
+    target_groups = _target_groups_to_join(group, bound_target_groups, notes)
+
     manifests: list[dict[str, Any]] = []
-    target_groups = unbound(_target_groups(group), bound or ())
-    if target_groups:
-        unknown = "; take out of the annotation those that a TargetGroupBinding fills" * (bound is None)
-        notes.append(
-            f"the class lets its nodes join the load balancer's target groups ({', '.join(target_groups)}), for which "
-            f"the daemon needs rights{unknown}; to print those once it is applied: `joinery import node --iam shell`"
-        )
     variants = _template_variants(group, descriptions)
-    for number, (template, overrides) in enumerate(variants):
-        variant_name = name if not number else f"{name}-{number + 1}"
-        image = descriptions.image(str(template.get("ImageId")))
-        node_class = from_template(template, subnets or ["<subnet>"], instance_tags, image, notes)
-        terms, only = reservations(group.get("CapacityReservationSpecification") or {}, notes)
-        if terms:
-            node_class.spec["capacityReservationSelectorTerms"] = terms
-            node_class = msgspec.structs.replace(
-                node_class, capacity=("reserved",) if only else ("reserved", "on-demand")
+    for number, variant in enumerate(variants, 1):
+        variant_name = name if number == 1 else f"{name}-{number}"
+        image = descriptions.image(str(variant.template.get("ImageId")))
+        node_class = node_class_from_template(variant.template, subnets, instance_tags, image, notes)
+        node_class = _apply_group_settings(node_class, group, notes)
+        manifests += _pool_manifests(variant_name, group, tags, variant, node_class, notes)
+
+        class_spec = with_system_reserved(node_class.spec)
+        manifests.append(class_manifest(variant_name, class_spec, target_groups))
+        if class_spec != node_class.spec:
+            notes.append(
+                f"new nodes reserve {SYSTEM_RESERVED_MEMORY} for their system; a pod that fills a node needs a larger "
+                "type"
             )
-        if placement := group.get("PlacementGroup"):
-            node_class.spec["placementGroupSelector"] = {"name": placement}
-        manifests += _pool_manifests(variant_name, group, tags, template, overrides, node_class, notes)
-        manifests.append(class_manifest(variant_name, spec := with_reserve(node_class.spec), target_groups))
-        if spec != node_class.spec:
-            notes.append(f"new nodes reserve {RESERVE} for their system; a pod that fills a node needs a larger type")
     if len(variants) > 1:
         notes.append(
             f"the group uses {len(variants)} launch templates or images, which became as many NodePools; each "
             "may grow to the size of the whole group"
         )
-    ids = {term.get("id", "") for one in manifests for term in _network_selector_terms(one)}
-    if untagged := sorted(name for name in ids if name and not name.startswith("<")):
+
+    if network_ids := _subnet_and_security_group_ids(manifests):
         notes.append(
             "Joinery's IAM policy wants a tag on what it launches into: "
-            f"`aws ec2 create-tags --resources {shell_quote(*untagged)} --tags "
+            f"`aws ec2 create-tags --resources {shell_quote(*network_ids)} --tags "
             "Key=karpenter.sh/discovery,Value=CLUSTER`"
         )
-    notes += behaviour_notes(group, descriptions)
-    return ImportedGroup(tuple(manifests), tuple(dict.fromkeys(notes)))
+    notes += _behavior_notes(group, descriptions)
+    unique_notes = tuple(dict.fromkeys(notes))  # several variants may cause the same note
+    return ImportedGroup(tuple(manifests), unique_notes)
 
 
 def to_yaml(name: str, imported: ImportedGroup) -> str:
     """Return the manifests as one YAML file, headed by a comment with the group's name."""
-    return f"# From the Auto Scaling group {' '.join(name.split())}\n" + "---\n".join(map(dumped, imported.manifests))
+    name_on_one_line = " ".join(name.split())
+    return f"# From the Auto Scaling group {name_on_one_line}\n" + "---\n".join(map(dumped, imported.manifests))
 
 
-def _network_selector_terms(manifest: Mapping[str, Any]) -> list[dict[str, str]]:
-    """Return a manifest's selector terms for subnets and security groups."""
-    spec = manifest["spec"]
-    return [*spec.get("subnetSelectorTerms", ()), *spec.get("securityGroupSelectorTerms", ())]
+def _subnets(group: Description, notes: list[str]) -> list[str]:
+    """Return the IDs of the group's subnets, or a placeholder for the user to replace if it has none."""
+    subnets = [subnet for subnet in str(group.get("VPCZoneIdentifier") or "").split(",") if subnet]
+    if not subnets:
+        notes.append("the group names no subnets; replace <subnet> in subnetSelectorTerms")
+        return ["<subnet>"]
+    return subnets
 
 
-def _template_variants(
-    group: Description, descriptions: AwsDescriptions
-) -> list[tuple[Description, list[Description]]]:
-    """Return a ``(template data, overrides)`` pair for each combination of launch template and image in the group.
+def _target_groups_to_join(
+    group: Description, bound_target_groups: Collection[str] | None, notes: list[str]
+) -> list[str]:
+    """Return the ARNs of the target groups in which Joinery has to register new nodes."""
+    target_groups = unbound_target_groups(_target_groups(group), bound_target_groups or ())
+    if target_groups:
+        caveat = ""
+        if bound_target_groups is None:
+            caveat = "; take out of the annotation those that a TargetGroupBinding fills"
+        notes.append(
+            f"the class lets its nodes join the load balancer's target groups ({', '.join(target_groups)}), for which "
+            f"the daemon needs rights{caveat}; to print those once it is applied: `joinery import node --iam shell`"
+        )
+    return target_groups
 
-    The overrides are the entries of the group's MixedInstancesPolicy that use this combination.
-    """
-    if configuration := group.get("LaunchConfigurationName"):
-        return [(from_configuration(descriptions.launch_configuration(str(configuration))), [])]
+
+def _target_groups(group: Description) -> list[str]:
+    """Return the ARNs of the Elastic Load Balancing target groups in which a group registers its instances."""
+    traffic_sources = group.get("TrafficSources") or ()
+    source_arns = (str(source.get("Identifier")) for source in traffic_sources if source.get("Type") == "elbv2")
+    return [*group.get("TargetGroupARNs", ()), *source_arns]
+
+
+def _subnet_and_security_group_ids(manifests: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return the subnets and security groups that the manifests select by ID, sorted and without placeholders."""
+    resource_ids: set[str] = set()
+    for manifest in manifests:
+        spec = manifest["spec"]
+        for term in (*spec.get("subnetSelectorTerms", ()), *spec.get("securityGroupSelectorTerms", ())):
+            resource_id = term.get("id", "")
+            if resource_id and not resource_id.startswith("<"):
+                resource_ids.add(resource_id)
+    return sorted(resource_ids)
+
+
+def _template_variants(group: Description, descriptions: AwsDescriptions) -> list[_TemplateVariant]:
+    """Return each combination of launch template and image that the group uses. There is at least one."""
+    if configuration_name := group.get("LaunchConfigurationName"):
+        configuration = descriptions.launch_configuration(str(configuration_name))
+        return [_TemplateVariant(template_from_configuration(configuration), [])]
+
     policy = (group.get("MixedInstancesPolicy") or {}).get("LaunchTemplate") or {}
-    first = group.get("LaunchTemplate") or policy.get("LaunchTemplateSpecification") or {}
+    default_reference = group.get("LaunchTemplate") or policy.get("LaunchTemplateSpecification") or {}
     overrides = list(policy.get("Overrides") or ())
     if not overrides:
-        return [(descriptions.template(first), [])]
-    launched = [
-        (override.get("LaunchTemplateSpecification") or first, override.get("ImageId")) for override in overrides
-    ]
-    variants = list[tuple[Description, list[Description]]]()
-    for specification, image in distinct(launched):
-        template = dict(descriptions.template(specification)) | ({"ImageId": image} if image else {})
-        using = [override for override, what in zip(overrides, launched, strict=True) if what == (specification, image)]
-        variants.append((template, using))
+        return [_TemplateVariant(descriptions.template_data(default_reference), [])]
+
+    def reference_and_image(override: Description) -> tuple[Description, str | None]:
+        return override.get("LaunchTemplateSpecification") or default_reference, override.get("ImageId")
+
+    variants = []
+    for reference, image_id in distinct(map(reference_and_image, overrides)):
+        template = dict(descriptions.template_data(reference))
+        if image_id:
+            template["ImageId"] = image_id
+        own_overrides = [override for override in overrides if reference_and_image(override) == (reference, image_id)]
+        variants.append(_TemplateVariant(template, own_overrides))
     return variants
+
+
+def _apply_group_settings(node_class: ImportedNodeClass, group: Description, notes: list[str]) -> ImportedNodeClass:
+    """Return the class with the group's capacity reservations and placement group, which override the template's.
+
+    This also changes ``node_class.spec`` in place.
+    """
+    terms, is_reserved_only = reservation_selector_terms(group.get("CapacityReservationSpecification") or {}, notes)
+    if terms:
+        node_class.spec["capacityReservationSelectorTerms"] = terms
+        capacity_types = ("reserved",) if is_reserved_only else ("reserved", "on-demand")
+        node_class = msgspec.structs.replace(node_class, capacity_types=capacity_types)
+    if placement_group := group.get("PlacementGroup"):
+        node_class.spec["placementGroupSelector"] = {"name": placement_group}
+    return node_class
 
 
 def _pool_manifests(
     name: str,
     group: Description,
     tags: Mapping[str, Description],
-    template: Description,
-    overrides: list[Description],
+    variant: _TemplateVariant,
     node_class: ImportedNodeClass,
     notes: list[str],
 ) -> Iterable[dict[str, Any]]:
-    """Yield the NodePool manifests for one launch template of the group, and append to ``notes``.
-
-    Usually there is one NodePool. A group with both spot instances and on-demand base capacity gets two. If the group's
-    tags declare extra resources, a NodeOverlay is yielded too.
-    """
+    """Yield a NodePool for each of the variant's ``_capacity_shares``, and then a NodeOverlay if one is needed."""
     labels = pool_labels(tags, node_class.kubelet.labels, notes)
     taints = pool_taints(tags, node_class.kubelet.taints, notes)
-    requirements = _instance_type_requirements(template, overrides, node_class, notes)
+    requirements = _instance_type_requirements(variant, node_class, notes)
     if zones := group.get("AvailabilityZones"):
         requirements.append(require(names.ZONE, "In", *zones))
     if node_class.is_dedicated:
         requirements.append(require(names.TENANCY, "In", DEDICATED))
-    disruption: dict[str, Any] = {"consolidationPolicy": "WhenEmptyOrUnderutilized"}
-    disruption["consolidateAfter"] = _consolidate_after(tags, notes)
-    if suspended(group) & {"ReplaceUnhealthy", "HealthCheck"}:
+    disruption = _disruption_settings(group, tags, notes)
+    shares = _capacity_shares(group, node_class, notes)
+    lifetime_seconds = group.get("MaxInstanceLifetime")
+    expire_after = f"{math.ceil(lifetime_seconds / _SECONDS_PER_HOUR)}h" if lifetime_seconds else "Never"
+
+    for share in shares:
+        share_requirements = [*requirements, require(names.CAPACITY_TYPE, "In", *share.capacity_types)]
+        spec: dict[str, Any] = {
+            "template": pool_template(name, share_requirements, labels, taints, expire_after),
+            "limits": _limits(group, variant.overrides, share, notes),
+            "disruption": disruption,
+        }
+        if share.weight:
+            spec["weight"] = share.weight
+        yield build_manifest("karpenter.sh/v1", "NodePool", name + share.name_suffix, spec)
+    yield from _resource_overlay(name, [name + share.name_suffix for share in shares], tags)
+
+
+def _disruption_settings(group: Description, tags: Mapping[str, Description], notes: list[str]) -> dict[str, Any]:
+    """Return ``spec.disruption`` for the group's NodePools."""
+    disruption: dict[str, Any] = {
+        "consolidationPolicy": "WhenEmptyOrUnderutilized",
+        "consolidateAfter": _consolidate_after(tags, notes),
+    }
+    if _suspended_processes(group) & {"ReplaceUnhealthy", "HealthCheck"}:
+        # A list of budgets replaces the default one, so that has to be repeated.
         disruption["budgets"] = [{"nodes": "10%"}, {"nodes": "0", "reasons": ["Unhealthy"]}]
         notes.append("the group does not replace unhealthy instances, so a budget of 0 keeps Joinery from doing it")
-    shares = _capacity_shares(group, node_class, notes)
-    for share in shares:
-        lifetime = group.get("MaxInstanceLifetime")
-        expire_after = f"{math.ceil(lifetime / 3600)}h" if lifetime else "Never"
-        required = [*requirements, require(names.CAPACITY_TYPE, "In", *share.capacity)]
-        pool: dict[str, Any] = {"template": pool_template(name, required, labels, taints, expire_after)}
-        pool |= {"limits": _limits(group, overrides, share, notes), "disruption": disruption}
-        if share.weight:
-            pool["weight"] = share.weight
-        yield manifest("karpenter.sh/v1", "NodePool", name + share.suffix, pool)
-    yield from _resource_overlay(name, [name + share.suffix for share in shares], tags)
+    return disruption
 
 
 def pool_template(
-    node_class: str,
+    class_name: str,
     requirements: list[Requirement],
     labels: Mapping[str, str],
     taints: Sequence[dict[str, str]],
@@ -217,144 +311,190 @@ def pool_template(
 ) -> dict[str, Any]:
     """Return ``spec.template`` of a NodePool. Well-known startup taints become ``startupTaints``."""
     spec: dict[str, Any] = {
-        "nodeClassRef": {"group": names.AWS_GROUP, "kind": "EC2NodeClass", "name": node_class},
+        "nodeClassRef": {"group": names.AWS_GROUP, "kind": "EC2NodeClass", "name": class_name},
         "requirements": requirements,
     }
-    for field, is_startup in (("startupTaints", True), ("taints", False)):
-        if listed := [one for one in taints if is_startup_taint(one["key"]) == is_startup]:
-            spec[field] = listed
+    if startup_taints := [taint for taint in taints if is_startup_taint(taint["key"])]:
+        spec["startupTaints"] = startup_taints
+    if permanent_taints := [taint for taint in taints if not is_startup_taint(taint["key"])]:
+        spec["taints"] = permanent_taints
     spec["expireAfter"] = expire_after
-    return ({"metadata": {"labels": labels}} if labels else {}) | {"spec": spec}
+    if labels:
+        return {"metadata": {"labels": labels}, "spec": spec}
+    return {"spec": spec}
 
 
 def _instance_type_requirements(
-    template: Description, overrides: list[Description], node_class: ImportedNodeClass, notes: list[str]
+    variant: _TemplateVariant, node_class: ImportedNodeClass, notes: list[str]
 ) -> list[Requirement]:
-    """Return the requirements that select the group's instance types, by attributes or else by name."""
+    """Return the requirements that select the variant's instance types, by attributes or else by name.
+
+    Overrides take precedence over the launch template.
+    """
+    template, overrides = variant
     instance_types = [str(override["InstanceType"]) for override in overrides if override.get("InstanceType")]
-    wanted = next((o["InstanceRequirements"] for o in overrides if o.get("InstanceRequirements")), None)
-    wanted = wanted or (None if instance_types else template.get("InstanceRequirements"))
-    if sum(bool(override.get("InstanceRequirements")) for override in overrides) > 1:
+    attribute_sets = [
+        override["InstanceRequirements"] for override in overrides if override.get("InstanceRequirements")
+    ]
+    if len(attribute_sets) > 1:
         notes.append("the group has several sets of attributes; the NodePool has the first, so make one for each other")
-    if wanted:
-        requirements, unknown = by_attributes(wanted)
-        if unknown:
-            notes.append(f"of the attributes of its instances, these have no label: {', '.join(unknown)}")
-        if node_class.architecture:
-            requirements.append(require(names.ARCH, "In", node_class.architecture))
-        return requirements
-    instance_types = instance_types or ([str(template["InstanceType"])] if template.get("InstanceType") else [])
+
+    attributes = None
+    if attribute_sets:
+        attributes = attribute_sets[0]
+    elif not instance_types:
+        attributes = template.get("InstanceRequirements")
+    if attributes:
+        requirements, unsupported_attributes = requirements_from_attributes(attributes)
+        if unsupported_attributes:
+            notes.append(
+                f"of the attributes of its instances, these have no label: {', '.join(unsupported_attributes)}"
+            )
+        return requirements + _architecture_requirements(node_class)
+
+    if not instance_types and template.get("InstanceType"):
+        instance_types = [str(template["InstanceType"])]
     if not instance_types:
         notes.append("the group names no instance type, so any may be bought")
-        return [require(names.ARCH, "In", node_class.architecture)] if node_class.architecture else []
-    requirements = [require(names.INSTANCE_TYPE, "In", *dict.fromkeys(instance_types))]
-    known = architectures(instance_types)
-    if node_class.architecture and known and node_class.architecture not in known:
+        return _architecture_requirements(node_class)
+
+    type_architectures = architectures_of(instance_types)
+    if node_class.architecture and type_architectures and node_class.architecture not in type_architectures:
         notes.append(
-            f"its instance types are {', '.join(sorted(known))}, but its image seems to be {node_class.architecture}"
+            f"its instance types are {', '.join(sorted(type_architectures))}, but its image seems to be "
+            f"{node_class.architecture}"
         )
-    return requirements
+    return [require(names.INSTANCE_TYPE, "In", *dict.fromkeys(instance_types))]
 
 
-def _capacity_shares(group: Description, node_class: ImportedNodeClass, notes: list[str]) -> list[_Share]:
-    """Split the group's maximum size into shares, one for each NodePool to create. Appends to ``notes``.
+def _architecture_requirements(node_class: ImportedNodeClass) -> list[Requirement]:
+    """Return the requirement for the architecture of the class's image, or none if that is not known."""
+    return [require(names.ARCH, "In", node_class.architecture)] if node_class.architecture else []
+
+
+def _capacity_shares(group: Description, node_class: ImportedNodeClass, notes: list[str]) -> list[_CapacityShare]:
+    """Split the group's maximum size into shares, one for each NodePool to create.
 
     Usually there is a single share. A group with both spot instances and on-demand base capacity gets two. The first is
-    the on-demand base, and the second is the rest.
+    the on-demand base, and the second is the remainder.
     """
     max_size = int(group.get("MaxSize") or 0)
-    policy = (group.get("MixedInstancesPolicy") or {}).get("InstancesDistribution")
-    if node_class.is_dedicated and (node_class.capacity == ("spot",) or policy):
+    distribution = (group.get("MixedInstancesPolicy") or {}).get("InstancesDistribution")
+    if node_class.is_dedicated and (node_class.capacity_types == ("spot",) or distribution):
         notes.append("Joinery buys Dedicated Instances only on demand, never as spot instances")
-        return [_Share("", ("on-demand",), max_size)]
-    if policy is None or node_class.capacity:
-        return [_Share("", node_class.capacity or ("on-demand",), max_size)]
-    if "prioritized" in f"{policy.get('OnDemandAllocationStrategy')} {policy.get('SpotAllocationStrategy')}":
+        return [_CapacityShare("", ("on-demand",), max_size)]
+    if distribution is None or node_class.capacity_types:
+        return [_CapacityShare("", node_class.capacity_types or ("on-demand",), max_size)]
+
+    strategies = f"{distribution.get('OnDemandAllocationStrategy')} {distribution.get('SpotAllocationStrategy')}"
+    if "prioritized" in strategies:  # also as part of capacity-optimized-prioritized
         notes.append("the group prefers its instance types in their order; Joinery buys the cheapest that fits")
-    base = int(policy.get("OnDemandBaseCapacity") or 0)
-    percentage = policy.get("OnDemandPercentageAboveBaseCapacity")
-    percentage = 100 if percentage is None else int(percentage)
-    note_spot_price(policy.get("SpotMaxPrice"), notes)
-    if percentage == 100 or base >= max_size:  # noqa: PLR2004 - all of it
-        return [_Share("", ("on-demand",), max_size)]
-    capacity = ("on-demand", "spot") if percentage else ("spot",)
-    if percentage:
+    base_size = int(distribution.get("OnDemandBaseCapacity") or 0)
+    stated_percentage = distribution.get("OnDemandPercentageAboveBaseCapacity")
+    on_demand_percentage = _ALL_ON_DEMAND_PERCENTAGE if stated_percentage is None else int(stated_percentage)
+    note_spot_price(distribution.get("SpotMaxPrice"), notes)
+    if on_demand_percentage == _ALL_ON_DEMAND_PERCENTAGE or base_size >= max_size:
+        return [_CapacityShare("", ("on-demand",), max_size)]
+
+    types_above_base = ("on-demand", "spot") if on_demand_percentage else ("spot",)
+    if on_demand_percentage:
         notes.append(
-            f"the share of on-demand instances ({percentage} %) has no field: Joinery buys what is "
+            f"the share of on-demand instances ({on_demand_percentage} %) has no field: Joinery buys what is "
             "cheaper, which is nearly always spot; for a fixed part, make a second NodePool with on-demand alone"
         )
-    if not base:
-        return [_Share("", capacity, max_size)]
-    notes.append(f"the base of {base} on-demand instances has a NodePool of its own, which is filled first")
-    return [_Share("-on-demand", ("on-demand",), base, weight=10), _Share("", capacity, max_size - base)]
+    if not base_size:
+        return [_CapacityShare("", types_above_base, max_size)]
+    notes.append(f"the base of {base_size} on-demand instances has a NodePool of its own, which is filled first")
+    return [
+        _CapacityShare("-on-demand", ("on-demand",), base_size, weight=10),
+        _CapacityShare("", types_above_base, max_size - base_size),
+    ]
 
 
-def _limits(group: Description, overrides: list[Description], share: _Share, notes: list[str]) -> dict[str, Any]:
+def _limits(
+    group: Description, overrides: list[Description], share: _CapacityShare, notes: list[str]
+) -> dict[str, Any]:
     """Return ``spec.limits`` for the NodePool of this share, in the group's own unit: vCPUs, memory or nodes."""
-    kind = group.get("DesiredCapacityType") or "units"
-    if kind == "vcpu":
-        return {"cpu": share.nodes}
-    if kind == "memory-mib":
-        return {"memory": f"{share.nodes}Mi"}
+    unit = group.get("DesiredCapacityType") or "units"
+    if unit == "vcpu":
+        return {"cpu": share.size}
+    if unit == "memory-mib":
+        return {"memory": f"{share.size}Mi"}
     weights = [float(override.get("WeightedCapacity") or 1) for override in overrides] or [1.0]
     if min(weights) == max(weights):
-        return {"nodes": int(share.nodes // weights[0])}
+        return {"nodes": int(share.size // weights[0])}
     notes.append(
         "instance types have weights, which a NodePool does not; its limit counts nodes of the greatest weight"
     )
-    return {"nodes": max(1, int(share.nodes // max(weights)))}
+    return {"nodes": max(1, int(share.size // max(weights)))}
 
 
-def pool_labels(tags: Mapping[str, Description], of_nodes: Mapping[str, str], notes: list[str]) -> dict[str, str]:
-    """Return the NodePool's labels, from those that the nodes have and a group's tags. If they disagree, nodes win.
+def pool_labels(tags: Mapping[str, Description], node_labels: Mapping[str, str], notes: list[str]) -> dict[str, str]:
+    """Return a NodePool's labels, from those that the nodes have and a group's tags. If they disagree, nodes win.
 
     Well-known, restricted and invalid labels are left out.
     """
-    labels = dict(of_nodes)
+    candidates = dict(node_labels)
     for key, tag in _node_template_tags(tags, "label/"):
-        value = str(tag.get("Value") or "")
-        if labels.setdefault(key, value) != value:
-            notes.append(f"the label {key} is {labels[key]} as in userData, not {value} as in the group's tag")
-    kept = {}
-    for key, value in labels.items():
-        if canonical_label_key(key) in _OWN_LABELS:
+        tag_value = str(tag.get("Value") or "")
+        if key not in candidates:
+            candidates[key] = tag_value
+        elif candidates[key] != tag_value:
+            notes.append(f"the label {key} is {candidates[key]} as in userData, not {tag_value} as in the group's tag")
+
+    labels = {}
+    for key, value in candidates.items():
+        if canonical_label_key(key) in _AUTOMATIC_LABELS:
             continue
-        if key.startswith(("karpenter.", "eks.amazonaws.com/", "alpha.eksctl.io/")) or restriction(key):
+        if key.startswith(_FOREIGN_LABEL_PREFIXES) or restriction(key):
             notes.append(f"the label {key}={value} belongs to another autoscaler or to EKS, and is not carried over")
-        elif not is_label(key, value):
+        elif not is_valid_label(key, value):
             notes.append(f"the label {key}={value} of the group's tags is not valid, and is not carried over")
         else:
-            kept[key] = value
-    return kept
+            labels[key] = value
+    return labels
 
 
 def pool_taints(
-    tags: Mapping[str, Description], of_nodes: Iterable[dict[str, str]], notes: list[str]
+    tags: Mapping[str, Description], node_taints: Iterable[dict[str, str]], notes: list[str]
 ) -> list[dict[str, str]]:
-    """Return the NodePool's taints, startup taints included, from those that the nodes have and a group's tags.
+    """Return a NodePool's taints, startup taints included, from those that the nodes have and a group's tags.
 
-    Taints that a controller manages are left out.
+    Taints that a controller manages are left out. Of two with the same key and effect, the first wins.
     """
-    taints = list(of_nodes)
+    candidates = [*node_taints, *_taints_from_tags(tags, notes)]
+    taints_by_key_and_effect: dict[tuple[str, str], dict[str, str]] = {}
+    for taint in candidates:
+        key = taint["key"]
+        if key.startswith(_CONTROLLER_TAINT_PREFIXES) and not is_startup_taint(key):
+            notes.append(f"the taint {key} is not carried over: a controller adds and removes it")
+            continue
+        first = taints_by_key_and_effect.setdefault((key, taint["effect"]), taint)
+        if first != taint:
+            notes.append(
+                f"the taint {key} has the value {first.get('value', '')!r}, not also {taint.get('value', '')!r}"
+            )
+
+    if startup_keys := [key for key, _ in taints_by_key_and_effect if is_startup_taint(key)]:
+        notes.append(
+            f"startupTaints has {', '.join(startup_keys)}. A node takes no pods until something removes them, so "
+            "delete those that nothing in your cluster does"
+        )
+    return list(taints_by_key_and_effect.values())
+
+
+def _taints_from_tags(tags: Mapping[str, Description], notes: list[str]) -> list[dict[str, str]]:
+    """Return the valid taints in Cluster Autoscaler's tags, whose values are ``value:Effect`` or only ``Effect``."""
+    taints = []
     for key, tag in _node_template_tags(tags, "taint/"):
         value = str(tag.get("Value") or "")
-        if (parsed := taint(f"{key}={value if ':' in value else ':' + value}")) is None:
+        value_and_effect = value if ":" in value else ":" + value
+        taint = parse_taint(f"{key}={value_and_effect}")
+        if taint is None:
             notes.append(f"the tag for taint {key} has the value {value!r}, which is not value:Effect; add the taint")
         else:
-            taints.append(parsed)
-    kept = dict[tuple[str, str], dict[str, str]]()
-    for one in taints:
-        key = one["key"]
-        if key.startswith(_NOT_OF_POOLS) and not is_startup_taint(key):
-            notes.append(f"the taint {key} is not carried over: a controller adds and removes it")
-        elif (first := kept.setdefault((key, one["effect"]), one)) != one:
-            notes.append(f"the taint {key} has the value {first.get('value', '')!r}, not also {one.get('value', '')!r}")
-    if startup := [key for key, _ in kept if is_startup_taint(key)]:
-        notes.append(
-            f"startupTaints has {', '.join(startup)}. A node takes no pods until something removes them, so delete "
-            "those that nothing in your cluster does"
-        )
-    return list(kept.values())
+            taints.append(taint)
+    return taints
 
 
 def _node_template_tags(tags: Mapping[str, Description], kind: str) -> Iterable[tuple[str, Description]]:
@@ -362,16 +502,17 @@ def _node_template_tags(tags: Mapping[str, Description], kind: str) -> Iterable[
 
     The prefix and the kind are removed from each key.
     """
-    prefix = _TEMPLATE + kind
+    prefix = _NODE_TEMPLATE_TAG_PREFIX + kind
     return ((key.removeprefix(prefix), tag) for key, tag in tags.items() if key.startswith(prefix))
 
 
-def _resource_overlay(name: str, pools: list[str], tags: Mapping[str, Description]) -> Iterable[dict[str, Any]]:
+def _resource_overlay(name: str, pool_names: list[str], tags: Mapping[str, Description]) -> Iterable[dict[str, Any]]:
     """Yield a NodeOverlay if the tags declare resources that EC2 does not report, such as those of device plugins."""
     resources = {key: str(tag.get("Value")) for key, tag in _node_template_tags(tags, "resources/")}
-    if devices := {key: value for key, value in resources.items() if not _KNOWN_RESOURCES.fullmatch(key)}:
-        spec = {"requirements": [require(names.NODEPOOL, "In", *pools)], "capacity": devices}
-        yield manifest("karpenter.sh/v1alpha1", "NodeOverlay", name, spec)
+    extra_resources = {key: amount for key, amount in resources.items() if not _KNOWN_RESOURCES.fullmatch(key)}
+    if extra_resources:
+        spec = {"requirements": [require(names.NODEPOOL, "In", *pool_names)], "capacity": extra_resources}
+        yield build_manifest("karpenter.sh/v1alpha1", "NodeOverlay", name, spec)
 
 
 def _consolidate_after(tags: Mapping[str, Description], notes: list[str]) -> str:
@@ -380,99 +521,105 @@ def _consolidate_after(tags: Mapping[str, Description], notes: list[str]) -> str
     Without a valid tag, it is Cluster Autoscaler's default of 10 minutes.
     """
     options = {key: str(tag.get("Value")) for key, tag in _node_template_tags(tags, "autoscaling-options/")}
-    if others := sorted(options.keys() - {"scaledownunneededtime"}):
-        notes.append(f"Cluster Autoscaler's options {', '.join(others)} have no counterpart")
-    text = options.get("scaledownunneededtime", _UNNEEDED)
-    kept = re.sub(r"(?<![0-9])0[hms]", "", text)
-    if re.fullmatch(r"([0-9]+[hms])+", kept):
-        return kept
-    notes.append(f"how long a node must be unneeded is {text!r}, which is no duration; {_UNNEEDED} is used")
-    return _UNNEEDED
+    if unsupported_options := sorted(options.keys() - {"scaledownunneededtime"}):
+        notes.append(f"Cluster Autoscaler's options {', '.join(unsupported_options)} have no counterpart")
+
+    unneeded_time = options.get("scaledownunneededtime", _DEFAULT_UNNEEDED_TIME)
+    duration = re.sub(r"(?<![0-9])0[hms]", "", unneeded_time)  # drops the parts that are zero: 10m0s becomes 10m
+    if re.fullmatch(r"([0-9]+[hms])+", duration):  # such as 1h30m
+        return duration
+    notes.append(
+        f"how long a node must be unneeded is {unneeded_time!r}, which is no duration; {_DEFAULT_UNNEEDED_TIME} is used"
+    )
+    return _DEFAULT_UNNEEDED_TIME
 
 
-def manifest(
-    version: str, kind: str, name: str, spec: dict[str, Any], annotations: Mapping[str, str] | None = None
+def build_manifest(
+    api_version: str, kind: str, name: str, spec: dict[str, Any], annotations: Mapping[str, str] | None = None
 ) -> dict[str, Any]:
-    """Return a manifest with these parts."""
-    metadata = {"name": name} | ({"annotations": annotations} if annotations else {})
-    return {"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec}
+    metadata: dict[str, Any] = {"name": name}
+    if annotations:
+        metadata["annotations"] = annotations
+    return {"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec}
 
 
 def class_manifest(name: str, spec: dict[str, Any], target_groups: Sequence[str]) -> dict[str, Any]:
     """Return an EC2NodeClass whose nodes join the target groups with these ARNs."""
     annotations = {names.TARGET_GROUPS: ",".join(target_groups)} if target_groups else None
-    return manifest("karpenter.k8s.aws/v1", "EC2NodeClass", name, spec, annotations)
+    return build_manifest("karpenter.k8s.aws/v1", "EC2NodeClass", name, spec, annotations)
 
 
-def _target_groups(group: Description) -> list[str]:
-    """Return the ARNs of the target groups of Elastic Load Balancing in which a group registers its instances."""
-    sources = (str(one.get("Identifier")) for one in group.get("TrafficSources") or () if one.get("Type") == "elbv2")
-    return [*group.get("TargetGroupARNs", ()), *sources]
-
-
-def _unique_name(group: str, descriptions: AwsDescriptions) -> str:
+def _unique_name(group_name: str, descriptions: AwsDescriptions) -> str:
     """Return the name for a group's manifests. A hash is appended if another group would get the same name."""
-    others = {str(other.get("AutoScalingGroupName")) for other in descriptions.groups} - {group}
-    name = kubernetes_name(group)
-    if name == group or name not in map(kubernetes_name, others):
+    other_group_names = {str(group.get("AutoScalingGroupName")) for group in descriptions.groups} - {group_name}
+    name = kubernetes_name(group_name)
+    if name == group_name or name not in map(kubernetes_name, other_group_names):
         return name
-    return f"{name[:43].rstrip('-.')}-{hashlib.sha256(group.encode()).hexdigest()[:6]}"
+    suffix = f"-{hashlib.sha256(group_name.encode()).hexdigest()[:6]}"
+    return name[: _MAX_NAME_LENGTH - len(suffix)].rstrip("-.") + suffix
 
 
 def kubernetes_name(text: str) -> str:
-    """Convert a text into a valid Kubernetes name of at most 50 characters."""
+    """Convert a text into a valid Kubernetes name of at most 50 characters: ``My_Group`` becomes ``my-group``."""
     name = re.sub(r"[^a-z0-9.-]+", "-", text.lower())
-    name = re.sub(r"(?<![a-z0-9])[.-]+|[.-]+(?![a-z0-9.-])", "", re.sub(r"[.-]*\.[.-]*", ".", name))
-    return name[:50].strip("-.") or "workers"
+    name = re.sub(r"[.-]*\.[.-]*", ".", name)  # a dot must stand between letters or digits: a-.b becomes a.b
+    name = re.sub(r"(?<![a-z0-9])[.-]+|[.-]+(?![a-z0-9.-])", "", name)  # -a- becomes a
+    return name[:_MAX_NAME_LENGTH].strip("-.") or "workers"
 
 
-def suspended(group: Description) -> set[str]:
-    """Return the names of the group's suspended processes."""
+def _suspended_processes(group: Description) -> set[str]:
     return {str(process.get("ProcessName")) for process in group.get("SuspendedProcesses") or ()}
 
 
-def behaviour_notes(group: Description, descriptions: AwsDescriptions) -> Iterator[str]:
-    """Yield a note for each behaviour of the Auto Scaling group that the generated manifests do not reproduce."""
+def _behavior_notes(group: Description, descriptions: AwsDescriptions) -> Iterator[str]:
+    """Yield a note for each behavior of the Auto Scaling group that the generated manifests do not reproduce."""
     yield from _size_notes(group)
-    sources = [str(source.get("Identifier")) for source in group.get("TrafficSources") or ()]
-    others = [name for name in (*group.get("LoadBalancerNames", ()), *sources) if name not in _target_groups(group)]
-    if others:
+
+    traffic_sources = [str(source.get("Identifier")) for source in group.get("TrafficSources") or ()]
+    balancers = (*group.get("LoadBalancerNames", ()), *traffic_sources)
+    if unsupported_balancers := [name for name in balancers if name not in _target_groups(group)]:
+        balancer_list = ", ".join(dict.fromkeys(unsupported_balancers))
         yield (
-            f"the group registers its instances with a load balancer ({', '.join(dict.fromkeys(others))}) that new "
+            f"the group registers its instances with a load balancer ({balancer_list}) that new "
             "nodes cannot join, so its traffic stops with the last old node. Before that, move to a target group"
         )
-    checks = [check.strip() for check in str(group.get("HealthCheckType") or "").split(",")]
-    if others := [check for check in checks if check and check not in _HEALTH_CHECKS]:
+
+    health_checks = [check.strip() for check in str(group.get("HealthCheckType") or "").split(",")]
+    if unsupported_checks := [check for check in health_checks if check and check not in _SUPPORTED_HEALTH_CHECKS]:
         yield (
-            f"the group also replaces instances by the health check {', '.join(others)}; Joinery replaces nodes that "
-            "stay NotReady or fail EC2's status checks"
+            f"the group also replaces instances by the health check {', '.join(unsupported_checks)}; Joinery replaces "
+            "nodes that stay NotReady or fail EC2's status checks"
         )
-    if group.get("NewInstancesProtectedFromScaleIn") or "Terminate" in suspended(group):
+
+    if group.get("NewInstancesProtectedFromScaleIn") or "Terminate" in _suspended_processes(group):
         yield (
             "the group does not terminate instances when it scales in; Joinery removes nodes that no pod needs. To "
             "keep them, set consolidateAfter: Never"
         )
-    if "Launch" in suspended(group):
+    if "Launch" in _suspended_processes(group):
         yield "the group's process Launch is suspended, but the NodePool launches nodes once it is applied"
-    yield from (
-        f"the group sets {name}, for which a NodePool has no field" for name in _WITHOUT_FIELD if group.get(name)
-    )
+    for field in _UNSUPPORTED_GROUP_FIELDS:
+        if group.get(field):
+            yield f"the group sets {field}, for which a NodePool has no field"
     yield from _attachment_notes(str(group["AutoScalingGroupName"]), descriptions)
 
 
 def _size_notes(group: Description) -> Iterator[str]:
-    """Yield notes on the group's minimum size, its warm pool, and a maximum size of 0."""
-    least, most = int(group.get("MinSize") or 0), int(group.get("MaxSize") or 0)
-    if not most:
+    """Yield notes on the group's minimum size, its warm pool, and a maximum size of 0.
+
+    They recommend *headroom*, which is free capacity that Joinery maintains on running nodes.
+    """
+    min_size = int(group.get("MinSize") or 0)
+    max_size = int(group.get("MaxSize") or 0)
+    if not max_size:
         yield "the group's maximum size is 0, so the NodePool buys nothing until you raise its limits"
-    elif least:
-        cure = (
-            f"For a fixed size, set spec.replicas: {least}"
-            if least == most
-            else f"To keep room, annotate the NodePool with {names.HEADROOM}"
-        )
-        kept = pluralize(least, "instance")
-        yield f"the group keeps at least {kept} (minSize); Joinery removes nodes that no pod needs. {cure}"
+    elif min_size:
+        if min_size == max_size:
+            advice = f"For a fixed size, set spec.replicas: {min_size}"
+        else:
+            advice = f"To keep room, annotate the NodePool with {names.HEADROOM}"
+        instances = pluralize(min_size, "instance")
+        yield f"the group keeps at least {instances} (minSize); Joinery removes nodes that no pod needs. {advice}"
     if group.get("WarmPoolConfiguration"):
         yield (
             f"the group has a warm pool; Joinery keeps no stopped instances. The annotation {names.HEADROOM} keeps "
@@ -480,17 +627,17 @@ def _size_notes(group: Description) -> Iterator[str]:
         )
 
 
-def _attachment_notes(name: str, descriptions: AwsDescriptions) -> Iterator[str]:
-    """Yield notes on the named group's lifecycle hooks, scheduled actions and scaling policies."""
-    for hook in descriptions.attached("LifecycleHooks", name):
-        does = _HOOKS.get(str(hook.get("LifecycleTransition")), "does not run for new nodes")
-        yield f"the lifecycle hook {hook.get('LifecycleHookName')} {does}"
-    for action in descriptions.attached("ScheduledUpdateGroupActions", name):
+def _attachment_notes(group_name: str, descriptions: AwsDescriptions) -> Iterator[str]:
+    """Yield notes on the group's lifecycle hooks, scheduled actions and scaling policies."""
+    for hook in descriptions.attachments_of("LifecycleHooks", group_name):
+        advice = _ADVICE_BY_HOOK_TRANSITION.get(str(hook.get("LifecycleTransition")), "does not run for new nodes")
+        yield f"the lifecycle hook {hook.get('LifecycleHookName')} {advice}"
+    for action in descriptions.attachments_of("ScheduledUpdateGroupActions", group_name):
         yield (
             f"the scheduled action {action.get('ScheduledActionName')} is not carried over; the annotations "
             f"{names.HEADROOM} and {names.CLOSED_WINDOWS} have schedules"
         )
-    for policy in descriptions.attached("ScalingPolicies", name):
+    for policy in descriptions.attachments_of("ScalingPolicies", group_name):
         yield f"the scaling policy {policy.get('PolicyName')} is not carried over; Joinery buys nodes for pending pods"
-    if unknown := descriptions.unasked():
-        yield f"what else is attached to the group is not known; see aws autoscaling {', '.join(unknown)}"
+    if subcommands := descriptions.missing_subcommands():
+        yield f"what else is attached to the group is not known; see aws autoscaling {', '.join(subcommands)}"

@@ -1,9 +1,13 @@
-"""Reads what today's pods do not show of their workloads: which of them may grow, and which have no pods for now."""
+"""Reads which workloads may soon have pods that do not exist now.
+
+A forecast that only looks at the current pods could advise removing a node that a workload needs later. So
+`joinery cost` and `joinery replace` also ask which workloads an autoscaler may scale up, and which ones are *idle*:
+scaled to zero, or running pods only now and then, like a CronJob.
+"""
 
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import reduce
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -16,48 +20,68 @@ from agent.kube.installation.object_kinds import list_items
 from agent.snapshot.limit_ranges_and_runtime_classes import LimitRange, admitted, limit_range
 from agent.wire.common_fields import WireDecodeError
 
-_SCALERS: Final = (path_of("autoscaling/v2", "horizontalpodautoscalers"), path_of("keda.sh/v1alpha1", "scaledobjects"))
-"""A paused ScaledObject has no HPA (github.com/kedacore/keda/discussions/6800), so both are read."""
-_SCALED: Final = ("Deployment", "StatefulSet")
-_TEMPLATES: Final = (
-    *(("apps/v1", kind, ("template",)) for kind in _SCALED),
-    ("batch/v1", "CronJob", ("jobTemplate", "spec", "template")),
-    ("keda.sh/v1alpha1", "ScaledJob", ("jobTargetRef", "template")),
-    ("actions.github.com/v1alpha1", "AutoscalingRunnerSet", ("template",)),
+
+class _WorkloadKind(NamedTuple):
+    api_version: str
+    name: str
+    template_path: tuple[str, ...]
+    """The fields that lead from the workload's ``spec`` to its pod template."""
+    has_replicas: bool = False
+    """If so, a workload of this kind is only idle at zero replicas. The other kinds always count as idle."""
+
+
+_IDLE_KINDS: Final = (
+    _WorkloadKind("apps/v1", "Deployment", ("template",), has_replicas=True),
+    _WorkloadKind("apps/v1", "StatefulSet", ("template",), has_replicas=True),
+    _WorkloadKind("batch/v1", "CronJob", ("jobTemplate", "spec", "template")),
+    _WorkloadKind("keda.sh/v1alpha1", "ScaledJob", ("jobTargetRef", "template")),
+    _WorkloadKind("actions.github.com/v1alpha1", "AutoscalingRunnerSet", ("template",)),
 )
-"""The API version and kind of each workload that may be without pods, and where its spec has the pod template."""
+_AUTOSCALER_PATHS: Final = (
+    path_of("autoscaling/v2", "horizontalpodautoscalers"),
+    path_of("keda.sh/v1alpha1", "scaledobjects"),
+)
+"""A paused ScaledObject has no HPA (github.com/kedacore/keda/discussions/6800), so both are read."""
 
 
 def read_autoscaled(api: KubeApi) -> frozenset[tuple[str, str, str]]:
     """Return the kind, namespace and name of each workload that an HPA or KEDA scales. Raises ``KubeError``."""
-    scaled = set[tuple[str, str, str]]()
-    for path in _SCALERS:
-        for scaler in list_items(api, path):
-            target = _field(scaler, "spec", "scaleTargetRef")
-            scaled.add((target.get("kind") or "Deployment", scaler["metadata"]["namespace"], target.get("name", "")))
-    return frozenset(scaled)
+    workloads: set[tuple[str, str, str]] = set()
+    for path in _AUTOSCALER_PATHS:
+        for autoscaler in list_items(api, path):
+            target = _nested_map(autoscaler, "spec", "scaleTargetRef")
+            kind = target.get("kind") or "Deployment"  # KEDA's default
+            workloads.add((kind, autoscaler["metadata"]["namespace"], target.get("name", "")))
+    return frozenset(workloads)
 
 
 def read_idle_workloads(api: KubeApi, namespace: str | None = None) -> Iterator[IdleWorkload]:
     """Yield the workloads at zero replicas, and then those that create Jobs or runners. Raises ``KubeError``.
 
-    Their templates have the requests that a LimitRange would add.
+    Each comes with the pod that it would create, including the requests that a LimitRange would add. With a
+    ``namespace`` of None, all namespaces are read.
     """
-    ranges = list[LimitRange]()
+    limit_ranges: list[LimitRange] = []
     with suppress(Denied, WireDecodeError):
-        ranges += map(limit_range, list_items(api, path_of("v1", "limitranges", namespace)))
-    for version, kind, path in _TEMPLATES:
-        for workload in list_items(api, path_of(version, f"{kind.lower()}s", namespace)):
-            if kind in _SCALED and _field(workload, "spec").get("replicas") != 0:
+        limit_ranges += map(limit_range, list_items(api, path_of("v1", "limitranges", namespace)))
+
+    for kind in _IDLE_KINDS:
+        plural = f"{kind.name.lower()}s"
+        for workload in list_items(api, path_of(kind.api_version, plural, namespace)):
+            if kind.has_replicas and _nested_map(workload, "spec").get("replicas") != 0:
                 continue
-            about = {key: workload["metadata"][key] for key in ("name", "namespace")}
-            spec = admitted(_field(workload, "spec", *path, "spec"), about["namespace"], ranges, ())
+            metadata = {key: workload["metadata"][key] for key in ("name", "namespace")}
+            template_spec = _nested_map(workload, "spec", *kind.template_path, "spec")
+            pod_spec = admitted(template_spec, metadata["namespace"], limit_ranges, ())
             try:
-                yield IdleWorkload(kind, wire.pod(msgspec.json.encode({"metadata": about, "spec": spec})))
+                yield IdleWorkload(kind.name, wire.pod(msgspec.json.encode({"metadata": metadata, "spec": pod_spec})))
             except WireDecodeError:
-                continue  # Kubernetes would refuse such a pod, so it has no place to lose
+                continue  # Kubernetes would reject such a pod, so it needs no node
 
 
-def _field(manifest: dict[str, Any], *path: str) -> dict[str, Any]:
-    """Return the map at this path, or an empty one."""
-    return reduce(lambda outer, key: outer.get(key) or {}, path, manifest)
+def _nested_map(manifest: dict[str, Any], *path: str) -> dict[str, Any]:
+    """Return the map at this path, or an empty one if any field on the way is missing."""
+    current = manifest
+    for key in path:
+        current = current.get(key) or {}
+    return current

@@ -1,8 +1,15 @@
-"""Reads the workloads that a script of `joinery cost` may edit, and the containers whose requests it may raise."""
+"""Reads the workloads that a script of `joinery cost` may edit, and the containers whose requests it may raise.
+
+If a workload's pods use more memory than they request, the script raises the request of their first container. It must
+start from the request that the pods really have. That can differ from the pod template, because a LimitRange or a
+webhook may have set it. So both the templates and the pods are read.
+
+Whatever cannot be read is left out, and no error is raised.
+"""
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.forecast.fixed_workers.cost_reduction_steps import FirstContainer
@@ -15,55 +22,83 @@ from agent.model.plan import Snapshot
 from agent.model.quantity import parse_amount
 
 
+class _Memory(NamedTuple):
+    """A memory request and limit. Each is 0 if it is not set."""
+
+    request_bytes: int
+    limit_bytes: int
+
+
 def read_workloads(api: KubeApi) -> dict[str, Manifest]:
     """Return the Deployments and StatefulSets that can be read, by UID."""
-    paths = (api_paths.path_of("apps/v1", plural) for plural in ("deployments", "statefulsets"))
-    return {workload["metadata"]["uid"]: workload for path in paths for workload in _listed(api, path)}
+    workloads_by_uid = {}
+    for plural in ("deployments", "statefulsets"):
+        for workload in _list_or_empty(api, api_paths.path_of("apps/v1", plural)):
+            workloads_by_uid[workload["metadata"]["uid"]] = workload
+    return workloads_by_uid
 
 
 def pod_spec_of(workload: Manifest) -> Mapping[str, Any]:
-    """Return the spec of a workload's pod template."""
-    return ((workload.get("spec") or {}).get("template") or {}).get("spec") or {}
+    """Return the spec of a workload's pod template; empty if it has none."""
+    template = (workload.get("spec") or {}).get("template") or {}
+    return template.get("spec") or {}
 
 
 def read_first_containers(
     api: KubeApi, snapshot: Snapshot, workloads: Mapping[str, Manifest]
 ) -> dict[str, FirstContainer]:
-    """Return the first container of each of these workloads that has pods, by the workload's UID.
+    """Return the first container of each of these workloads that has pods. Both mappings are by the workload's UID.
 
-    Its request and limit are those of the running pods too, which a LimitRange or a webhook may have set. A workload
-    whose pods request memory as a whole is left out, because its containers' requests do not count. So is one that
-    cannot be read.
+    The container's request is the largest among the template and the pods. Its limit is the template's, or else that
+    of the first pod that has one.
     """
-    templates = {uid: pod_spec_of(workload) for uid, workload in workloads.items()}
+    template_specs = {uid: pod_spec_of(workload) for uid, workload in workloads.items()}
     owners = {pod.key: topmost_owner(pod, snapshot.workloads) for pod in snapshot.pods if not pod.is_finished}
-    found = dict[str, FirstContainer]()
-    for pod in _listed(api, api_paths.pods()):
+    first_containers: dict[str, FirstContainer] = {}
+    # The pods are listed again, because this needs the resources of single containers.
+    for pod in _list_or_empty(api, api_paths.pods()):
         owner = owners.get(PodKey(f"{pod['metadata'].get('namespace')}/{pod['metadata']['name']}"))
-        template = templates.get(owner.meta.uid, {}) if owner is not None else {}
-        if owner is None or not template.get("containers") or any(_memory(template)):
+        if owner is None:
             continue
-        known = found.get(owner.meta.uid) or _parsed(template["containers"][0])
-        running = [_parsed(one) for one in pod["spec"].get("containers") or () if one["name"] == known.name]
-        request = max(one.request for one in (known, *running))
-        limit = known.limit or next((one.limit for one in running), 0)
-        found[owner.meta.uid] = FirstContainer(known.name, request, limit)
-    return found
+        uid = owner.meta.uid
+        template_spec = template_specs.get(uid, {})
+        if not template_spec.get("containers") or _has_pod_level_memory(template_spec):
+            continue
+        container = first_containers.get(uid) or _parse_container(template_spec["containers"][0])
+        first_containers[uid] = _merge_with_pod(container, pod)
+    return first_containers
 
 
-def _parsed(container: Mapping[str, Any]) -> FirstContainer:
-    request, limit = _memory(container)
-    return FirstContainer(container["name"], request or limit, limit)  # Kubernetes takes the limit for no request
+def _has_pod_level_memory(pod_spec: Mapping[str, Any]) -> bool:
+    """Return whether the pod requests or limits memory as a whole, so that its containers' requests do not count."""
+    memory = _memory_of(pod_spec)
+    return bool(memory.request_bytes or memory.limit_bytes)
 
 
-def _memory(holder: Mapping[str, Any]) -> tuple[int, int]:
-    """Return the bytes that a container or a whole pod requests, and those that it is limited to; 0 for none."""
-    resources = holder.get("resources") or {}
-    request, limit = ((resources.get(part) or {}).get("memory", 0) for part in ("requests", "limits"))
-    return parse_amount(str(request)), parse_amount(str(limit))
+def _merge_with_pod(container: FirstContainer, pod: Manifest) -> FirstContainer:
+    """Return the container, updated with the request and limit that it has in this pod."""
+    for pod_container in pod["spec"].get("containers") or ():
+        if pod_container["name"] == container.name:
+            actual = _parse_container(pod_container)
+            request = max(container.request, actual.request)
+            return FirstContainer(container.name, request, container.limit or actual.limit)
+    return container
 
 
-def _listed(api: KubeApi, path: str) -> list[Manifest]:
+def _parse_container(container: Mapping[str, Any]) -> FirstContainer:
+    memory = _memory_of(container)
+    request_bytes = memory.request_bytes or memory.limit_bytes  # in Kubernetes, the request defaults to the limit
+    return FirstContainer(container["name"], request_bytes, memory.limit_bytes)
+
+
+def _memory_of(container_or_pod_spec: Mapping[str, Any]) -> _Memory:
+    resources = container_or_pod_spec.get("resources") or {}
+    request = (resources.get("requests") or {}).get("memory", 0)
+    limit = (resources.get("limits") or {}).get("memory", 0)
+    return _Memory(parse_amount(str(request)), parse_amount(str(limit)))
+
+
+def _list_or_empty(api: KubeApi, path: str) -> list[Manifest]:
     with suppress(KubeError):
         return list_items(api, path)
     return []

@@ -1,105 +1,169 @@
-"""Fits imported pools and classes in beside those that the cluster has, so that applying them changes none."""
+"""Adapts imported NodePools and EC2NodeClasses to those that the cluster has, so that applying them changes none.
+
+A user may run `joinery import node` a second time, for example after adding a worker. By then they may have edited the
+first import's manifests, and overwriting those could make all their nodes drift. So the import leaves out what the
+cluster has already, and gives everything else a name that is still free.
+
+*Stored* manifests are those in the cluster. An imported NodePool names the workers that it was made from in its
+description annotation, as in ``like worker-1, worker-2``. That is how a later import recognizes it.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
+from typing import Final
 
 from agent.kube.installation.object_kinds import Manifest
 from agent.manifests import parse_node_class, parse_node_pool
-from agent.migration.root_volume_size import with_room_for_images
-from agent.migration.system_reserved import with_reserve
+from agent.migration.root_volume_size import with_min_image_disk
+from agent.migration.system_reserved import with_system_reserved
 from agent.model import names
 from agent.model.target_groups import target_groups_in
 
-_DESCRIPTION = "kubernetes.io/description"
-_SELECTORS = ("amiSelectorTerms", "securityGroupSelectorTerms")
+_DESCRIPTION_ANNOTATION: Final = "kubernetes.io/description"
+_WORKERS_PREFIX: Final = "like "
+"""Precedes the names of the workers in the description, which ``worker_import`` writes."""
+_SELECTOR_FIELDS: Final = ("amiSelectorTerms", "securityGroupSelectorTerms")
+"""The fields of an EC2NodeClass that must be equal, but are not part of its hash."""
 
 
-def beside_stored(
+def manifests_to_add(
     imported: Sequence[Manifest], stored: Sequence[Manifest], notes: list[str], changed_pools: Collection[str] = ()
 ) -> list[Manifest]:
-    """Return the imported manifests that the cluster lacks, under names that it does not use. Appends to ``notes``.
+    """Return the imported manifests that the cluster lacks, under names that it does not use.
 
-    A pool is left out if a stored one makes nodes like the same workers. A class is left out if no pool needs it, or
-    if a stored one launches the same; its pools then use that one. No note says that ``changed_pools`` are alike.
+    A pool is left out if stored pools already cover its workers. A class is left out if no pool needs it, or if a
+    stored one launches the same instances; its pools then use that one.
+
+    Args:
+        imported: The new pools and their classes. The pools that are returned are these same objects, renamed in place.
+        stored: The cluster's pools and classes.
+        notes: Receives a message for the user about each pool that is left out.
+        changed_pools: The stored pools whose workers have changed since their import. They get no such message,
+            because it would say that they are like their workers.
     """
-    pools = _by_name(stored, "NodePool")
-    classes = _by_name(stored, "EC2NodeClass")
-    new_classes = _by_name(imported, "EC2NodeClass")
-    class_names = dict[str, str]()
-    lacking = list[Manifest]()
+    stored_pools = _by_name(stored, "NodePool")
+    stored_classes = _by_name(stored, "EC2NodeClass")
+    imported_classes = _by_name(imported, "EC2NodeClass")
+    final_class_names: dict[str, str] = {}  # by imported name
+    to_add: list[Manifest] = []
     for pool in _by_name(imported, "NodePool").values():
-        reference = pool["spec"]["template"]["spec"]["nodeClassRef"]
-        wanted = new_classes[reference["name"]]
-        same_class = next((name for name, one in classes.items() if _launches_the_same(one, wanted)), "")
-        if there := next((name for name, one in pools.items() if _stands_for(one, pool, same_class)), ""):
-            if there not in changed_pools:
-                notes.append(f"NodePool {there} already makes nodes {_description(pool)}, and is left as it is")
+        class_reference = pool["spec"]["template"]["spec"]["nodeClassRef"]
+        class_name = class_reference["name"]
+        node_class = imported_classes[class_name]
+        equivalent_class = _find_equivalent_class(node_class, stored_classes)
+
+        if equivalent_pool := _find_equivalent_pool(pool, stored_pools, equivalent_class):
+            if equivalent_pool not in changed_pools:
+                notes.append(
+                    f"NodePool {equivalent_pool} already makes nodes {_description(pool)}, and is left as it is"
+                )
             continue
-        # Workers that are alike now may have got a pool each, as when only their small disks differed.
-        sharing = {name: _workers(one) for name, one in pools.items() if _workers(one) & _workers(pool)}
-        if _workers(pool) <= set[str]().union(*sharing.values()):
-            if sharing.keys().isdisjoint(changed_pools):
-                notes.append(f"NodePools {', '.join(sharing)} already make nodes {_description(pool)}, and are left so")
+        if covering_pools := _pools_that_cover_workers(pool, stored_pools):
+            if set(covering_pools).isdisjoint(changed_pools):
+                notes.append(
+                    f"NodePools {', '.join(covering_pools)} already make nodes {_description(pool)}, and are left so"
+                )
             continue
-        taken = [*pools, *_by_name(lacking, "NodePool")]
-        pool["metadata"]["name"] = unused_name(pool["metadata"]["name"], taken)
-        lacking.append(pool)
-        if reference["name"] not in class_names:
-            class_names[reference["name"]] = same_class or unused_name(
-                reference["name"], [*classes, *class_names.values()]
-            )
-            if not same_class:
-                lacking.append(wanted | {"metadata": wanted["metadata"] | {"name": class_names[reference["name"]]}})
-        reference["name"] = class_names[reference["name"]]
-    return lacking
+
+        taken_pool_names = [*stored_pools, *_by_name(to_add, "NodePool")]
+        pool["metadata"]["name"] = unused_name(pool["metadata"]["name"], taken_pool_names)
+        to_add.append(pool)
+
+        if class_name not in final_class_names:  # several pools may share a class
+            if equivalent_class:
+                final_class_names[class_name] = equivalent_class
+            else:
+                free_name = unused_name(class_name, [*stored_classes, *final_class_names.values()])
+                final_class_names[class_name] = free_name
+                to_add.append(node_class | {"metadata": node_class["metadata"] | {"name": free_name}})
+        class_reference["name"] = final_class_names[class_name]
+    return to_add
 
 
 def unused_name(name: str, taken: Collection[str]) -> str:
-    """Return the name, with a number if it is taken."""
-    numbered = (f"{name}-{number}" for number in range(2, len(taken) + 2))
-    return next(one for one in (name, *numbered) if one not in taken)
+    """Return the first of ``name``, ``name-2``, ``name-3`` and so on that is not taken."""
+    candidate = name
+    number = 1
+    while candidate in taken:
+        number += 1
+        candidate = f"{name}-{number}"
+    return candidate
 
 
 def workers_of(annotations: Mapping[str, str]) -> set[str]:
-    """Return the names of the workers from which the pool with these annotations was imported."""
-    description = str(annotations.get(_DESCRIPTION, ""))
-    return set(description.removeprefix("like ").split(", ")) if description.startswith("like ") else set()
+    """Return the names of the workers from which the pool with these annotations was imported; empty if it was not."""
+    description = str(annotations.get(_DESCRIPTION_ANNOTATION, ""))
+    if not description.startswith(_WORKERS_PREFIX):
+        return set()
+    return set(description.removeprefix(_WORKERS_PREFIX).split(", "))
 
 
 def _by_name(manifests: Sequence[Manifest], kind: str) -> dict[str, Manifest]:
-    return {one["metadata"]["name"]: one for one in manifests if one["kind"] == kind}
+    return {manifest["metadata"]["name"]: manifest for manifest in manifests if manifest["kind"] == kind}
 
 
 def _description(pool: Manifest) -> str:
-    return str((pool["metadata"].get("annotations") or {}).get(_DESCRIPTION, ""))
+    return str((pool["metadata"].get("annotations") or {}).get(_DESCRIPTION_ANNOTATION, ""))
 
 
 def _workers(pool: Manifest) -> set[str]:
     return workers_of(pool["metadata"].get("annotations") or {})
 
 
-def _stands_for(stored: Manifest, imported: Manifest, same_class: str) -> bool:
-    """Return whether a stored pool was imported from the same workers, or makes the same nodes of ``same_class``."""
-    old = parse_node_pool(stored)
-    new = parse_node_pool(imported)
-    # The imported pool has no floor of memory yet, and whichever the stored one has is its user's choice.
-    without_floor = tuple(one for one in old.requirements if one.key != names.INSTANCE_MEMORY)
-    is_equal = (old.labels, old.taints, without_floor) == (new.labels, new.taints, new.requirements)
-    return _workers(stored) >= _workers(imported) or (is_equal and old.node_class == same_class)
+def _pools_that_cover_workers(imported: Manifest, stored_pools: Mapping[str, Manifest]) -> list[str]:
+    """Return the names of the stored pools that together have all of this pool's workers; empty if some are missing.
 
-
-def _launches_the_same(stored: Manifest, imported: Manifest) -> bool:
-    """Return whether a stored class makes the same machines as an imported one, in at least its subnets.
-
-    A class that was imported before classes had a reserve, or room for images, counts as the same.
+    Workers that are alike now may have got a pool each in an earlier import, as when only their small disks differed.
     """
+    workers = _workers(imported)
+    pool_names = []
+    covered_workers: set[str] = set()
+    for name, stored in stored_pools.items():
+        if shared_workers := _workers(stored) & workers:
+            pool_names.append(name)
+            covered_workers |= shared_workers
+    return pool_names if covered_workers == workers else []
+
+
+def _find_equivalent_pool(imported: Manifest, stored_pools: Mapping[str, Manifest], equivalent_class: str) -> str:
+    """Return the name of a stored pool that was imported from the same workers or makes the same nodes, or else "".
+
+    ``equivalent_class`` is the result of ``_find_equivalent_class`` for the imported pool's class.
+    """
+    for name, stored in stored_pools.items():
+        old = parse_node_pool(stored)
+        new = parse_node_pool(imported)
+        # The imported pool has no minimum memory yet, and whichever the stored one has is its user's choice.
+        old_requirements = tuple(required for required in old.requirements if required.key != names.INSTANCE_MEMORY)
+        has_same_template = (old.labels, old.taints, old_requirements) == (new.labels, new.taints, new.requirements)
+        makes_same_nodes = has_same_template and old.node_class == equivalent_class
+        if _workers(stored) >= _workers(imported) or makes_same_nodes:
+            return name
+    return ""
+
+
+def _find_equivalent_class(imported: Manifest, stored_classes: Mapping[str, Manifest]) -> str:
+    """Return the name of a stored class that launches the same instances as an imported one, or else ""."""
+    for name, stored in stored_classes.items():
+        if _launches_same_instances(stored, imported):
+            return name
+    return ""
+
+
+def _launches_same_instances(stored: Manifest, imported: Manifest) -> bool:
+    """Return whether a stored class launches the same instances as an imported one, in at least its subnets."""
     old = parse_node_class(stored)
-    roomy = with_room_for_images(stored["spec"]) if old.spec is not None else stored["spec"]
-    hashes = {parse_node_class(stored | {"spec": spec}).hash for spec in (roomy, with_reserve(roomy))}
+    # Earlier releases imported classes without a minimum disk size and without reserved memory. Such a class still
+    # counts as the same, so it is compared as it would be imported today.
+    is_valid = old.spec is not None
+    enlarged_spec = with_min_image_disk(stored["spec"]) if is_valid else stored["spec"]
+    accepted_specs = (enlarged_spec, with_system_reserved(enlarged_spec))
+    accepted_hashes = {parse_node_class(stored | {"spec": spec}).hash for spec in accepted_specs}
+
     new = parse_node_class(imported)
-    subnets = stored["spec"].get("subnetSelectorTerms") or ()
+    stored_subnets = stored["spec"].get("subnetSelectorTerms") or ()
     return (
-        new.hash in hashes
+        new.hash in accepted_hashes
         and target_groups_in(old.meta) == target_groups_in(new.meta)
-        and all(stored["spec"].get(field) == imported["spec"].get(field) for field in _SELECTORS)
-        and all(term in subnets for term in imported["spec"]["subnetSelectorTerms"])
+        and all(stored["spec"].get(field) == imported["spec"].get(field) for field in _SELECTOR_FIELDS)
+        and all(term in stored_subnets for term in imported["spec"]["subnetSelectorTerms"])
     )

@@ -1,7 +1,11 @@
-"""Converts a group's choice of instance types into the requirements of a NodePool.
+"""Converts an Auto Scaling group's attribute-based choice of instance types into the requirements of a NodePool.
 
-Attributes (InstanceRequirements) are described at
-docs.aws.amazon.com/autoscaling/ec2/APIReference/API_InstanceRequirements.html.
+A group may describe its instance types by *attributes* (InstanceRequirements), while a NodePool selects them by label.
+Most attributes have a matching label. For example, ``VCpuCount: {Min: 4}`` becomes a requirement ``Gte 4`` on
+``karpenter.k8s.aws/instance-cpu``. Name patterns and the ratio of memory to vCPUs have none. They are evaluated against
+the catalog of instance types that ships with Joinery, and become lists of families or types.
+
+The attributes are described at docs.aws.amazon.com/autoscaling/ec2/APIReference/API_InstanceRequirements.html.
 """
 
 import fnmatch
@@ -11,11 +15,14 @@ from typing import Any, Final
 from agent.aws.bundled_instance_types import INSTANCE_LABEL_PREFIX, load_bundled_catalog
 from agent.model import names
 
-_PREVIOUS: Final = (
+Requirement = dict[str, Any]
+"""An entry of a NodePool's ``requirements``, as it appears in a manifest."""
+
+_PREVIOUS_GENERATION_FAMILIES: Final = (
     *("a1", "c1", "c3", "c4", "cc2", "cr1", "d2", "g2", "hs1", "i2", "m1", "m2", "m3", "m4", "r3", "r4", "t1"),
 )
 """Families that AWS calls previous generations. There is no label for that."""
-_RANGES: Final = {
+_RANGE_ATTRIBUTES: Final = {
     "VCpuCount": ("cpu", 1),
     "MemoryMiB": ("memory", 1),
     "TotalLocalStorageGB": ("local-nvme", 1),
@@ -24,125 +31,175 @@ _RANGES: Final = {
     "AcceleratorTotalMemoryMiB": ("gpu-memory", 1),
 }
 """Maps each attribute with a Min and Max to its label, and to the factor that converts it to the label's unit."""
-_LEAST_MIB: Final = 512
+_SMALLEST_TYPE_MEMORY_MIB: Final = 512
 """No type has less memory. A lower bound up to this excludes nothing, and would look like GiB to `joinery check`."""
-_PRESENCE: Final = {"included": None, "required": "Exists", "excluded": "DoesNotExist"}
-_MANUFACTURERS: Final = {"amazon-web-services": "aws"}
-_HANDLED: Final = frozenset(
+_LABEL_VALUE_BY_MANUFACTURER: Final = {"amazon-web-services": "aws"}
+"""The manufacturers that a label spells differently from an attribute."""
+_SUPPORTED_ATTRIBUTES: Final = frozenset(
     {
-        *_RANGES,
+        *_RANGE_ATTRIBUTES,
         *("CpuManufacturers", "ExcludedInstanceTypes", "AllowedInstanceTypes", "InstanceGenerations", "BareMetal"),
         *("BurstablePerformance", "LocalStorage", "AcceleratorCount", "AcceleratorManufacturers", "AcceleratorNames"),
         *("AcceleratorTypes", "MemoryGiBPerVCpu"),
     }
 )
-Requirement = dict[str, Any]
+"""Must list every attribute that this module reads. The user is told that any other one is not carried over."""
 
 
 def require(key: str, operator: str, *values: object) -> Requirement:
-    """Return a requirement in the form that a manifest uses."""
-    return {"key": key, "operator": operator} | ({"values": [str(value) for value in values]} if values else {})
+    """Return a requirement with these values as strings. Without values, as for ``Exists``, it has no such field."""
+    requirement: Requirement = {"key": key, "operator": operator}
+    if values:
+        requirement["values"] = [str(value) for value in values]
+    return requirement
 
 
-def by_attributes(wanted: Mapping[str, Any]) -> tuple[list[Requirement], list[str]]:
+def requirements_from_attributes(attributes: Mapping[str, Any]) -> tuple[list[Requirement], list[str]]:
     """Convert a group's InstanceRequirements into NodePool requirements.
 
-    Also returns the names of the attributes that could not be converted, because no label matches them.
+    Also returns the sorted names of the attributes that are set but could not be converted.
     """
-    requirements = list[Requirement]()
-    for name, (label, unit) in _RANGES.items():
-        requirements += _range_requirements(wanted.get(name), INSTANCE_LABEL_PREFIX + label, unit)
-    if makers := wanted.get("CpuManufacturers"):
-        requirements.append(
-            require(f"{INSTANCE_LABEL_PREFIX}cpu-manufacturer", "In", *(_MANUFACTURERS.get(m, m) for m in makers))
-        )
-    requirements += _hardware_requirements(wanted)
-    requirements += _accelerator_requirements(wanted)
-    excluded = set(wanted.get("ExcludedInstanceTypes") or ())
-    if wanted.get("InstanceGenerations") == ["current"]:
-        excluded |= {f"{family}.*" for family in _PREVIOUS}
-    if excluded:
-        requirements += _exclude_types(lambda name: any(fnmatch.fnmatchcase(name, pattern) for pattern in excluded))
-    allowed, ratio = wanted.get("AllowedInstanceTypes") or ["*"], wanted.get("MemoryGiBPerVCpu") or {}
-    if allowed != ["*"] or ratio:
-        least, most = float(ratio.get("Min") or 0), float(ratio.get("Max") or "inf")
-        sizes = {str(t.name): t.memory_mib / 1024 / t.vcpus for t in load_bundled_catalog().types}
-        requirements += _allow_only_types(
-            lambda n: least <= sizes[n] <= most and any(fnmatch.fnmatchcase(n, pattern) for pattern in allowed)
-        )
-    return requirements, sorted(
-        name for name, value in wanted.items() if name not in _HANDLED and value not in (None, [], {})
-    )
+    requirements: list[Requirement] = []
+    for name, (label, factor) in _RANGE_ATTRIBUTES.items():
+        requirements += _range_requirements(attributes.get(name), INSTANCE_LABEL_PREFIX + label, factor)
+    if manufacturers := attributes.get("CpuManufacturers"):
+        requirements.append(require(f"{INSTANCE_LABEL_PREFIX}cpu-manufacturer", "In", *_label_values(manufacturers)))
+    requirements += _hardware_requirements(attributes)
+    requirements += _accelerator_requirements(attributes)
+    requirements += _excluded_type_requirements(attributes)
+    requirements += _allowed_type_requirements(attributes)
+
+    set_attributes = [name for name, value in attributes.items() if value not in (None, [], {})]
+    return requirements, sorted(name for name in set_attributes if name not in _SUPPORTED_ATTRIBUTES)
 
 
-def _range_requirements(given: Mapping[str, Any] | None, label: str, unit: int) -> Iterable[Requirement]:
-    """Yield the Gte and Lte requirements for an attribute's Min and Max, multiplied by ``unit``."""
-    least, most = (given or {}).get("Min"), (given or {}).get("Max")
-    if least and not (label.endswith("memory") and least <= _LEAST_MIB):
-        yield require(label, "Gte", int(least * unit))
-    if most is not None:
-        yield require(label, "Lte", int(most * unit))
+def architectures_of(type_names: Iterable[str]) -> set[str]:
+    """Return the architectures of these instance types. Unknown types are ignored."""
+    unique_names = set(type_names)
+    architectures: set[str] = set()
+    for instance_type in load_bundled_catalog().types:
+        if instance_type.name in unique_names:
+            architectures.update(instance_type.architectures)
+    return architectures
 
 
-def _hardware_requirements(wanted: Mapping[str, Any]) -> Iterable[Requirement]:
+def _label_values(attribute_values: Iterable[str]) -> list[str]:
+    return [_LABEL_VALUE_BY_MANUFACTURER.get(value, value) for value in attribute_values]
+
+
+def _range_requirements(bounds: Mapping[str, Any] | None, label: str, factor: int) -> Iterable[Requirement]:
+    """Yield the Gte and Lte requirements for an attribute's Min and Max, multiplied by ``factor``."""
+    if not bounds:
+        return
+    if minimum := bounds.get("Min"):
+        excludes_nothing = label.endswith("memory") and minimum <= _SMALLEST_TYPE_MEMORY_MIB
+        if not excludes_nothing:
+            yield require(label, "Gte", int(minimum * factor))
+    maximum = bounds.get("Max")
+    if maximum is not None:
+        yield require(label, "Lte", int(maximum * factor))
+
+
+def _hardware_requirements(attributes: Mapping[str, Any]) -> Iterable[Requirement]:
     """Yield the requirements for bare metal, burstable types and local disks.
 
-    By default, bare metal and burstable types are excluded and local disks are allowed.
+    Each of these attributes is ``excluded``, ``required``, or ``included``, which needs no requirement. The defaults
+    here are those of AWS.
     """
-    if metal := {"excluded": "Exists", "required": "DoesNotExist"}.get(wanted.get("BareMetal") or "excluded"):
-        yield require(f"{INSTANCE_LABEL_PREFIX}hypervisor", metal)
-    if burst := {"excluded": "NotIn", "required": "In"}.get(wanted.get("BurstablePerformance") or "excluded"):
-        yield require(f"{INSTANCE_LABEL_PREFIX}category", burst, "t")
-    if disks := _PRESENCE.get(wanted.get("LocalStorage") or "included"):
-        yield require(f"{INSTANCE_LABEL_PREFIX}local-nvme", disks)
+    # A bare-metal type is one without a hypervisor.
+    bare_metal = attributes.get("BareMetal") or "excluded"
+    if operator := {"excluded": "Exists", "required": "DoesNotExist"}.get(bare_metal):
+        yield require(f"{INSTANCE_LABEL_PREFIX}hypervisor", operator)
+
+    burstable = attributes.get("BurstablePerformance") or "excluded"
+    if operator := {"excluded": "NotIn", "required": "In"}.get(burstable):
+        yield require(f"{INSTANCE_LABEL_PREFIX}category", operator, "t")
+
+    local_storage = attributes.get("LocalStorage") or "included"
+    if operator := {"excluded": "DoesNotExist", "required": "Exists"}.get(local_storage):
+        yield require(f"{INSTANCE_LABEL_PREFIX}local-nvme", operator)
 
 
-def _accelerator_requirements(wanted: Mapping[str, Any]) -> Iterable[Requirement]:
+def _accelerator_requirements(attributes: Mapping[str, Any]) -> Iterable[Requirement]:
     """Yield the requirements for the count, manufacturer and name of GPUs or other accelerators."""
-    count = wanted.get("AcceleratorCount") or {}
-    if count.get("Max") == 0:
-        yield from (require(f"{INSTANCE_LABEL_PREFIX}{kind}-count", "DoesNotExist") for kind in ("gpu", "accelerator"))
+    count_bounds = attributes.get("AcceleratorCount") or {}
+    if count_bounds.get("Max") == 0:
+        for kind in ("gpu", "accelerator"):
+            yield require(f"{INSTANCE_LABEL_PREFIX}{kind}-count", "DoesNotExist")
         return
-    kinds = wanted.get("AcceleratorTypes") or []
-    kind = "accelerator" if kinds and "gpu" not in kinds else "gpu"
-    about = {"manufacturer": wanted.get("AcceleratorManufacturers"), "name": wanted.get("AcceleratorNames")}
-    for label, values in about.items():
-        if values:
-            yield require(
-                f"{INSTANCE_LABEL_PREFIX}{kind}-{label}", "In", *(_MANUFACTURERS.get(value, value) for value in values)
-            )
-    if count:
-        yield from _range_requirements(count, f"{INSTANCE_LABEL_PREFIX}{kind}-count", 1)
-    elif kinds:
+
+    # GPUs and other accelerators have separate labels. All requirements must hold, so only one kind can be selected.
+    accelerator_types = attributes.get("AcceleratorTypes") or []
+    kind = "accelerator" if accelerator_types and "gpu" not in accelerator_types else "gpu"
+    for label, attribute in (("manufacturer", "AcceleratorManufacturers"), ("name", "AcceleratorNames")):
+        if values := attributes.get(attribute):
+            yield require(f"{INSTANCE_LABEL_PREFIX}{kind}-{label}", "In", *_label_values(values))
+    if count_bounds:
+        yield from _range_requirements(count_bounds, f"{INSTANCE_LABEL_PREFIX}{kind}-count", 1)
+    elif accelerator_types:
         yield require(f"{INSTANCE_LABEL_PREFIX}{kind}-count", "Exists")
 
 
-def _exclude_types(matches: Callable[[str], bool]) -> list[Requirement]:
-    """Return requirements that exclude the instance types whose names match.
+def _excluded_type_requirements(attributes: Mapping[str, Any]) -> list[Requirement]:
+    """Return the requirements for ExcludedInstanceTypes and InstanceGenerations."""
+    patterns = set(attributes.get("ExcludedInstanceTypes") or ())
+    if attributes.get("InstanceGenerations") == ["current"]:
+        patterns |= {f"{family}.*" for family in _PREVIOUS_GENERATION_FAMILIES}
+    if not patterns:
+        return []
+    return _exclude_types(lambda type_name: _matches_any(type_name, patterns))
+
+
+def _allowed_type_requirements(attributes: Mapping[str, Any]) -> list[Requirement]:
+    """Return the requirements for AllowedInstanceTypes and MemoryGiBPerVCpu."""
+    patterns = attributes.get("AllowedInstanceTypes") or ["*"]
+    ratio_bounds = attributes.get("MemoryGiBPerVCpu") or {}
+    if patterns == ["*"] and not ratio_bounds:
+        return []
+    min_ratio = float(ratio_bounds.get("Min") or 0)
+    max_ratio = float(ratio_bounds.get("Max") or "inf")
+    gib_per_vcpu = {str(facts.name): facts.memory_mib / 1024 / facts.vcpus for facts in load_bundled_catalog().types}
+
+    def is_allowed(type_name: str) -> bool:
+        return min_ratio <= gib_per_vcpu[type_name] <= max_ratio and _matches_any(type_name, patterns)
+
+    return _allow_only_types(is_allowed)
+
+
+def _matches_any(type_name: str, patterns: Iterable[str]) -> bool:
+    """Return whether an instance type's name matches one of these patterns, such as ``m5.*``."""
+    return any(fnmatch.fnmatchcase(type_name, pattern) for pattern in patterns)
+
+
+def _exclude_types(is_excluded: Callable[[str], bool]) -> list[Requirement]:
+    """Return requirements that exclude the instance types for whose names ``is_excluded`` is true.
 
     They name whole categories and families where possible, so that future types are excluded too.
     """
-    types = {str(facts.name): facts.labels for facts in load_bundled_catalog().types}
-    requirements, left = [], sorted(filter(matches, types))
+    labels_by_type = {str(facts.name): facts.labels for facts in load_bundled_catalog().types}
+    remaining_types = sorted(filter(is_excluded, labels_by_type))  # those that no requirement excludes yet
+    requirements = []
     for label in (f"{INSTANCE_LABEL_PREFIX}category", f"{INSTANCE_LABEL_PREFIX}family"):
-        kept = {types[name].get(label) for name in types if not matches(name)}
-        if whole := sorted({value for name in left if (value := types[name].get(label)) and value not in kept}):
-            requirements.append(require(label, "NotIn", *whole))
-            left = [name for name in left if types[name].get(label) not in whole]
-    return requirements + ([require(names.INSTANCE_TYPE, "NotIn", *left)] if left else [])
+        allowed_values = {labels.get(label) for name, labels in labels_by_type.items() if not is_excluded(name)}
+        remaining_values = {labels_by_type[name].get(label) for name in remaining_types}
+        fully_excluded = sorted(value for value in remaining_values - allowed_values if value)
+        if fully_excluded:
+            requirements.append(require(label, "NotIn", *fully_excluded))
+            remaining_types = [
+                name for name in remaining_types if labels_by_type[name].get(label) not in fully_excluded
+            ]
+    if remaining_types:
+        requirements.append(require(names.INSTANCE_TYPE, "NotIn", *remaining_types))
+    return requirements
 
 
-def _allow_only_types(matches: Callable[[str], bool]) -> list[Requirement]:
-    """Return requirements that allow only the instance types whose names match, as whole families if possible."""
-    types = {str(facts.name): facts.labels[f"{INSTANCE_LABEL_PREFIX}family"] for facts in load_bundled_catalog().types}
-    matching = sorted(filter(matches, types))
-    families = {types[name] for name in matching}
-    if all(matches(name) for name, family in types.items() if family in families):
-        return [require(f"{INSTANCE_LABEL_PREFIX}family", "In", *sorted(families))]
-    return [require(names.INSTANCE_TYPE, "In", *matching)]
-
-
-def architectures(types: Iterable[str]) -> set[str]:
-    """Return the architectures of these instance types. Unknown types are ignored."""
-    wanted = set(types)
-    return {a for facts in load_bundled_catalog().types if facts.name in wanted for a in facts.architectures}
+def _allow_only_types(is_allowed: Callable[[str], bool]) -> list[Requirement]:
+    """Return a requirement that allows only the types for whose names ``is_allowed`` is true, by family if possible."""
+    family_label = f"{INSTANCE_LABEL_PREFIX}family"
+    family_by_type = {str(facts.name): facts.labels[family_label] for facts in load_bundled_catalog().types}
+    allowed_types = sorted(filter(is_allowed, family_by_type))
+    families = {family_by_type[name] for name in allowed_types}
+    are_whole_families = all(is_allowed(name) for name, family in family_by_type.items() if family in families)
+    if are_whole_families:
+        return [require(family_label, "In", *sorted(families))]
+    return [require(names.INSTANCE_TYPE, "In", *allowed_types)]

@@ -1,6 +1,8 @@
-"""Chooses the least memory that the nodes of an imported pool may have.
+"""Chooses the *floor* of a NodePool that is imported from existing workers: the least memory that its nodes may have.
 
-kube-scheduler places pods by their requests, so a small node is the first that pods fill beyond its memory.
+Joinery launches the cheapest instance type that fits the pods' requests, and many pods request less memory than they
+use. A small node is the first to run out of memory that way. So an imported pool gets a requirement that rules out the
+smallest types.
 """
 
 from collections.abc import Iterable, Mapping
@@ -14,7 +16,7 @@ from agent.migration.instance_requirements import Requirement, require
 from agent.model import names
 from agent.model.kubernetes import Pod
 
-USUAL_MIB: Final = 4096
+DEFAULT_FLOOR_MIB: Final = 4096
 
 
 class MemoryFloor(msgspec.Struct, frozen=True):
@@ -22,19 +24,20 @@ class MemoryFloor(msgspec.Struct, frozen=True):
 
     mib: int
     measured_mib: int
-    """What it would be with metrics-server."""
+    """What the floor would be if metrics-server measured the pods. It is never more than ``mib``."""
     unmeasured: tuple[str, ...] = ()
-    """The pods that request no memory, if nothing measures them."""
+    """``namespace/name`` of the pods that request no memory. Empty if the cluster has metrics."""
 
     @property
     def requirement(self) -> Requirement:
-        """The requirement that says so in a NodePool."""
-        return require(names.INSTANCE_MEMORY, "Gt", self.mib - 1)
+        """The NodePool requirement that enforces this floor."""
+        return require(names.INSTANCE_MEMORY, "Gt", self.mib - 1)  # Gt excludes its own value
 
     @property
     def comment(self) -> str:
-        """Sentences that say why the pool has this floor, and how to lower it."""
-        if self.mib > self.measured_mib:
+        """A comment for the manifest, which says why the pool has this floor and how to lower it."""
+        is_raised_for_unmeasured_pods = self.mib > self.measured_mib
+        if is_raised_for_unmeasured_pods:
             return (
                 f"Nodes have at least {self.mib / 1024:g} GiB, like the workers, because "
                 f"{describe_missing_requests(self.unmeasured)} and Joinery cannot measure what is used. Once "
@@ -53,16 +56,19 @@ def memory_floor(workers_mib: Mapping[str, int], pods: Iterable[Pod], *, has_met
     """Return the floor of a pool: 4 GiB, or the size of its largest worker if that is less.
 
     Without a metrics API, a pod that requests no memory is only known to fit on its present worker. The floor is then
-    that worker's size. One reading of the kubelets would not help, because the daemon could not repeat it.
+    raised to that worker's size. One reading of the kubelets would not help, because the daemon could not repeat it.
 
     Args:
-        workers_mib: The memory of the instance type of each worker that the pool is made from, by node.
+        workers_mib: The memory of each worker that the pool is made from, by node name. It must not be empty.
         pods: The running pods that may move into the pool. One from elsewhere counts as on the largest worker.
-        has_metrics: Whether the daemon will know what pods use.
+        has_metrics: Whether the daemon will know how much memory pods use.
     """
-    largest = max(workers_mib.values())
+    largest_worker_mib = max(workers_mib.values())
     # A requirement on memory lifts the rule against types below kubeadm's minimum, so it must not be lower than that.
-    usual = max(MIN_NODE_MEMORY_MIB, min(USUAL_MIB, largest))
-    unmeasured = [] if has_metrics else pods_without_memory_request(pods)
-    needed = max((workers_mib.get(pod.node_name or "", largest) for pod in unmeasured), default=0)
-    return MemoryFloor(max(usual, needed), usual, tuple(pod.key for pod in unmeasured))
+    base_mib = max(MIN_NODE_MEMORY_MIB, min(DEFAULT_FLOOR_MIB, largest_worker_mib))
+
+    unmeasured_pods = [] if has_metrics else pods_without_memory_request(pods)
+    floor_mib = base_mib
+    for pod in unmeasured_pods:
+        floor_mib = max(floor_mib, workers_mib.get(pod.node_name or "", largest_worker_mib))
+    return MemoryFloor(mib=floor_mib, measured_mib=base_mib, unmeasured=tuple(pod.key for pod in unmeasured_pods))

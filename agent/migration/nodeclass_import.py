@@ -1,4 +1,13 @@
-"""Converts a launch template or configuration into an EC2NodeClass, and detects its image's operating system."""
+"""Converts a launch template into the spec of an EC2NodeClass that launches the same instances.
+
+Every import comes through here. A launch configuration, or the instance of an existing worker, is first rewritten as
+LaunchTemplateData. Most of its fields then map directly to fields of the class. Two things take more work: the
+userData, which ``userdata.conversion`` rewrites, and ``amiFamily``, which is detected from the image's name or guessed.
+
+A template can say more than a class can. The user gets a *note* on each setting that is lost: a message that says so,
+and what to do instead. Every function with a parameter ``notes`` appends to that list. The order of the calls decides
+the order of the notes, and of the fields in the printed manifest.
+"""
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -18,11 +27,18 @@ from agent.model import names
 from agent.model.ec2 import CAPACITY_BLOCK, INTERRUPTIBLE
 
 DEDICATED: Final = "dedicated"
-PROFILE: Final = "<instance-profile>"
-"""A placeholder that the user has to replace; `joinery check` rejects it."""
-_PARAMETER: Final = "resolve:ssm:"
+"""The tenancy of Dedicated Instances."""
+AMAZON_LINUX_2: Final = "Amazon Linux 2"
+"""The only unsupported system that can still be imported, because Amazon Linux 2023 can replace it."""
+
+_PROFILE_PLACEHOLDER: Final = "<instance-profile>"
+"""The user has to replace this; `joinery check` rejects it."""
+_SSM_IMAGE_PREFIX: Final = "resolve:ssm:"
 """Prefix of an SSM parameter's name or ARN, with an optional version or label. GetParameter accepts all these forms."""
-_HANDLED: Final = frozenset(
+_AWS_PUBLIC_PARAMETER: Final = re.compile(r"(arn:[^:]+:ssm:[^:]*::parameter)?/aws/service/")
+"""Matches the start of a parameter that AWS publishes, such as ``/aws/service/canonical/...``, by name or by ARN."""
+
+_HANDLED_TEMPLATE_FIELDS: Final = frozenset(
     {
         *("ImageId", "InstanceType", "InstanceRequirements", "IamInstanceProfile", "UserData", "BlockDeviceMappings"),
         *("NetworkInterfaces", "SecurityGroupIds", "SecurityGroups", "Monitoring", "MetadataOptions", "KeyName"),
@@ -31,13 +47,15 @@ _HANDLED: Final = frozenset(
         "EnclaveOptions",
     }
 )
-_INTERFACE: Final = frozenset(
+"""The fields that the import converts, has a specific note for, or ignores on purpose. Others get a general note."""
+_HANDLED_INTERFACE_FIELDS: Final = frozenset(
     {
         *("AssociatePublicIpAddress", "DeleteOnTermination", "Description", "DeviceIndex", "Groups", "SubnetId"),
         *("ConnectionTrackingSpecification", "InterfaceType", "Ipv4PrefixCount", "NetworkCardIndex"),
     }
 )
-_EBS: Final = {
+"""The same for the fields of the first network interface."""
+_EBS_FIELD_NAMES: Final = {
     "SnapshotId": "snapshotID",
     "VolumeType": "volumeType",
     "Iops": "iops",
@@ -46,23 +64,26 @@ _EBS: Final = {
     "KmsKeyId": "kmsKeyID",
     "VolumeInitializationRate": "volumeInitializationRate",
 }
-_METADATA: Final = {
+_METADATA_FIELD_NAMES: Final = {
     "HttpEndpoint": "httpEndpoint",
     "HttpProtocolIpv6": "httpProtocolIPv6",
     "HttpPutResponseHopLimit": "httpPutResponseHopLimit",
     "HttpTokens": "httpTokens",
 }
 _DROPPED_TAGS: Final = re.compile(r"aws:|k8s\.io/cluster-autoscaler/|kubernetes\.io/cluster|joinery\.sh/|Name$")
-"""Matches the tags that are not carried over: EC2's own, Cluster Autoscaler's, and those that Joinery sets."""
+"""Matches the tag keys that are dropped: EC2's own, Cluster Autoscaler's, and those that Joinery sets (``Name``)."""
 
-AMAZON_LINUX_2: Final = "Amazon Linux 2"
-_UNSUPPORTED: Final = re.compile(
+_UNSUPPORTED_SYSTEM: Final = re.compile(
     r"(\bamzn2-|\bamazon[ -]linux[ -]2\b)|\bfedora(?![ -]coreos)|\b(?:open)?suse\b|\bsles\b|\btalos\b|\bwindows"
     r"|\b(?:centos|rhel|red hat enterprise|rocky|almalinux)[ -](?:linux[ -])?(?:(?:server|stream|os)[ -])?[78]\b",
     re.IGNORECASE,
 )
-"""Matches the names and descriptions of images that no family can set up."""
-_ARM: Final = re.compile(r"\b(aarch64|arm64)\b")
+"""Finds a system that no ``amiFamily`` can set up, such as ``Windows`` or ``CentOS Stream 8``, in an image's text.
+
+Group 1 is set only for Amazon Linux 2, as in ``amzn2-ami-hvm``.
+"""
+_ARM_ARCHITECTURE: Final = re.compile(r"\b(aarch64|arm64)\b")
+"""Finds the architecture in a text such as ``al2023-ami-kernel-default-arm64``."""
 
 
 class ImportedNodeClass(msgspec.Struct, frozen=True):
@@ -70,38 +91,55 @@ class ImportedNodeClass(msgspec.Struct, frozen=True):
 
     spec: dict[str, Any]
     kubelet: KubeletOptions
+    """What the userData gave the kubelet, including the labels and taints."""
     architecture: str = ""
-    capacity: tuple[str, ...] = ()
-    """The capacity types that the launch template prescribes; empty if it leaves them open."""
+    """That of the image; "" if it is not known."""
+    capacity_types: tuple[str, ...] = ()
+    """Those that the launch template prescribes; empty if it leaves them to the group."""
     is_dedicated: bool = False
 
 
-def from_configuration(configuration: Description) -> Description:
+class ImagePlatform(msgspec.Struct, frozen=True):
+    """An image's operating system and architecture."""
+
+    family: str
+    """A value for ``amiFamily``."""
+    is_known: bool = True
+    """False if the family is only a guess."""
+    architecture: str = ""
+    """Empty if it is not known."""
+
+
+def template_from_configuration(configuration: Description) -> Description:
     """Convert a launch configuration into the equivalent LaunchTemplateData."""
-    profile = str(configuration.get("IamInstanceProfile") or "")
-    groups = configuration.get("SecurityGroups") or []
-    interface = {"AssociatePublicIpAddress": configuration.get("AssociatePublicIpAddress")}
+    profile = None
+    if name_or_arn := str(configuration.get("IamInstanceProfile") or ""):
+        profile = {"Arn" if name_or_arn.startswith("arn:") else "Name": name_or_arn}
+    security_groups = configuration.get("SecurityGroups") or []
+    has_public_ip = configuration.get("AssociatePublicIpAddress")
+    spot_price = configuration.get("SpotPrice")
+    tenancy = configuration.get("PlacementTenancy")
     return {
         "ImageId": configuration.get("ImageId"),
         "InstanceType": configuration.get("InstanceType"),
         "KeyName": configuration.get("KeyName"),
         "UserData": configuration.get("UserData"),
         "BlockDeviceMappings": configuration.get("BlockDeviceMappings"),
-        "IamInstanceProfile": {"Arn" if profile.startswith("arn:") else "Name": profile} if profile else None,
-        "SecurityGroupIds": [group for group in groups if group.startswith("sg-")],
-        "SecurityGroups": [group for group in groups if not group.startswith("sg-")],
+        "IamInstanceProfile": profile,
+        "SecurityGroupIds": [group for group in security_groups if group.startswith("sg-")],
+        "SecurityGroups": [group for group in security_groups if not group.startswith("sg-")],
         "Monitoring": configuration.get("InstanceMonitoring"),
         "MetadataOptions": configuration.get("MetadataOptions"),
-        "NetworkInterfaces": [interface] if interface["AssociatePublicIpAddress"] is not None else [],
-        "InstanceMarketOptions": {"MarketType": "spot", "SpotOptions": {"MaxPrice": configuration["SpotPrice"]}}
-        if configuration.get("SpotPrice")
+        "NetworkInterfaces": [] if has_public_ip is None else [{"AssociatePublicIpAddress": has_public_ip}],
+        "InstanceMarketOptions": {"MarketType": "spot", "SpotOptions": {"MaxPrice": spot_price}}
+        if spot_price
         else None,
-        "Placement": {"Tenancy": configuration["PlacementTenancy"]} if configuration.get("PlacementTenancy") else None,
+        "Placement": {"Tenancy": tenancy} if tenancy else None,
         "KernelId": configuration.get("KernelId"),
     }
 
 
-def from_template(
+def node_class_from_template(
     template: Description,
     subnets: Iterable[str],
     group_tags: Mapping[str, str],
@@ -113,21 +151,26 @@ def from_template(
 
     Args:
         template: The LaunchTemplateData.
-        subnets: The IDs of the group's subnets.
+        subnets: The IDs of the Auto Scaling group's subnets.
         group_tags: The tags that the group puts on its instances.
         image: EC2's description of the template's image, if available.
         notes: Receives a note for everything that cannot be carried over.
         profile: The name of an instance profile to use instead of the template's.
+
+    Raises:
+        MissingDescription: The image's operating system is not supported.
     """
-    user_data = _user_data(template, notes)
-    spec: dict[str, Any] = {}
+    user_data = _convert_user_data(template, notes)
     image_id = str(template.get("ImageId") or "")
     disks = _block_device_mappings(template, image, notes)
-    architecture = _set_image(spec, image_id, image, user_data, disks, notes)
+    root_device = str(disks[0]["deviceName"]) if disks else str((image or {}).get("RootDeviceName", ""))
+    platform = detect_system(image_id, image, user_data.old_text, root_device)
+
+    spec = _image_fields(image_id, image, platform, notes)
     spec["subnetSelectorTerms"] = [{"id": subnet} for subnet in subnets]
     spec["securityGroupSelectorTerms"] = _security_group_terms(template, notes)
     spec["instanceProfile"] = profile or _instance_profile(template, notes)
-    spec |= _instance_options(template, notes)
+    spec |= _instance_option_fields(template, notes)
     if disks:
         spec["blockDeviceMappings"] = disks
     if user_data.kubelet.settings:
@@ -136,28 +179,31 @@ def from_template(
         spec["tags"] = tags
     if user_data.text.strip():
         spec["userData"] = user_data.text
-    terms, capacity = _purchase_options(template, notes)
-    if terms:
-        spec["capacityReservationSelectorTerms"] = terms
-    for name, value in template.items():
-        if name not in _HANDLED and _is_set(value):
-            notes.append(f"the launch template sets {name}, for which an EC2NodeClass has no field")
+    reservation_terms, capacity_types = _purchase_options(template, notes)
+    if reservation_terms:
+        spec["capacityReservationSelectorTerms"] = reservation_terms
+
+    for field, value in template.items():
+        if field not in _HANDLED_TEMPLATE_FIELDS and _differs_from_default(value):
+            notes.append(f"the launch template sets {field}, for which an EC2NodeClass has no field")
     is_dedicated = (template.get("Placement") or {}).get("Tenancy") == DEDICATED
-    return ImportedNodeClass(spec, user_data.kubelet, architecture, capacity, is_dedicated)
+    return ImportedNodeClass(spec, user_data.kubelet, platform.architecture, capacity_types, is_dedicated)
 
 
-def _is_set(value: object) -> bool:
+def _differs_from_default(value: object) -> bool:
     """Return whether a value differs from EC2's default, which templates often spell out."""
     if isinstance(value, dict):
-        return any(map(_is_set, value.values()))
+        return any(map(_differs_from_default, value.values()))
     return value not in (None, "", False, [], "default")
 
 
-def _user_data(template: Description, notes: list[str]) -> ImportedUserData:
-    """Convert the template's userData, and append the conversion's notes to ``notes``.
+def _rename_fields(source: Description, field_names: Mapping[str, str]) -> dict[str, Any]:
+    """Return those of the listed fields that are set. ``field_names`` maps EC2's names to those of an EC2NodeClass."""
+    return {new_name: source[name] for name, new_name in field_names.items() if source.get(name) is not None}
 
-    If the userData cannot be read, adds a note about that and returns an empty result.
-    """
+
+def _convert_user_data(template: Description, notes: list[str]) -> ImportedUserData:
+    """Return the template's userData, converted for the class. The result is empty if the userData cannot be read."""
     try:
         imported = import_user_data(str(template.get("UserData") or ""))
     except InvalidUserData as error:
@@ -170,45 +216,42 @@ def _user_data(template: Description, notes: list[str]) -> ImportedUserData:
     return imported
 
 
-def _without_excerpts(fault: str) -> str:
-    """Return an error message without the excerpts that the YAML parser quotes, which may contain secrets."""
-    return re.sub(r'in "<unicode string>", (line \d+), column \d+: .*? \^', r"in \1", fault)
+def _without_excerpts(error_message: str) -> str:
+    """Return an error message without the excerpts that the YAML parser quotes, which may contain secrets.
+
+    For example, ``in "<unicode string>", line 3, column 1: password: x ^`` becomes ``in line 3``.
+    """
+    return re.sub(r'in "<unicode string>", (line \d+), column \d+: .*? \^', r"in \1", error_message)
 
 
-def _set_image(
-    spec: dict[str, Any],
-    image_id: str,
-    image: Description | None,
-    user_data: ImportedUserData,
-    disks: list[Any],
-    notes: list[str],
-) -> str:
-    """Set ``amiFamily`` and ``amiSelectorTerms`` in ``spec``. Returns the image's architecture, or "" if unknown."""
-    root = str(disks[0]["deviceName"]) if disks else str((image or {}).get("RootDeviceName", ""))
-    operating_system = detect_system(image_id, image, user_data.old_text, root)
-    if (other := unsupported_system(image_id, image)) == AMAZON_LINUX_2:
-        spec |= {"amiFamily": "AL2023", "amiSelectorTerms": [{"alias": f"al2023@{LATEST}"}]}
-        notes.append(f"{other} is not supported, so new nodes get a plain Amazon Linux 2023")
-        return operating_system.architecture
-    if other:
+def _image_fields(
+    image_id: str, image: Description | None, platform: ImagePlatform, notes: list[str]
+) -> dict[str, Any]:
+    """Return ``amiFamily`` and ``amiSelectorTerms``. Raises ``MissingDescription`` for an unsupported system."""
+    unsupported_name = unsupported_system(image_id, image)
+    if unsupported_name == AMAZON_LINUX_2:
+        notes.append(f"{unsupported_name} is not supported, so new nodes get a plain Amazon Linux 2023")
+        return {"amiFamily": "AL2023", "amiSelectorTerms": [{"alias": f"al2023@{LATEST}"}]}
+    if unsupported_name:
         raise MissingDescription(
-            f"image {image_id} is one of {other}, which is not supported; start from examples/general.yaml"
+            f"image {image_id} is one of {unsupported_name}, which is not supported; start from examples/general.yaml"
         )
-    spec["amiFamily"] = operating_system.family
-    if image_id.startswith(_PARAMETER):
-        parameter = image_id.removeprefix(_PARAMETER)
-        spec["amiSelectorTerms"] = [{"ssmParameter": parameter}]
-        if not re.match(r"(arn:[^:]+:ssm:[^:]*::parameter)?/aws/service/", parameter):
+
+    fields: dict[str, Any] = {"amiFamily": platform.family}
+    if image_id.startswith(_SSM_IMAGE_PREFIX):
+        parameter = image_id.removeprefix(_SSM_IMAGE_PREFIX)
+        fields["amiSelectorTerms"] = [{"ssmParameter": parameter}]
+        if not _AWS_PUBLIC_PARAMETER.match(parameter):
             notes.append(f"Joinery's IAM policy only reads AWS's own images; allow it ssm:GetParameter on {parameter}")
     elif image_id:
-        spec["amiSelectorTerms"] = [{"id": image_id}]
+        fields["amiSelectorTerms"] = [{"id": image_id}]
     else:
-        notes.append(f"the launch template names no image, so the newest one of {operating_system.family} is used")
-    if not operating_system.is_known:
+        notes.append(f"the launch template names no image, so the newest one of {platform.family} is used")
+    if not platform.is_known:
         notes.append(
-            f"the operating system of {image_id or 'the image'} is a guess: check amiFamily: {operating_system.family}"
+            f"the operating system of {image_id or 'the image'} is a guess: check amiFamily: {platform.family}"
         )
-    return operating_system.architecture
+    return fields
 
 
 def _block_device_mappings(template: Description, image: Description | None, notes: list[str]) -> list[dict[str, Any]]:
@@ -216,29 +259,30 @@ def _block_device_mappings(template: Description, image: Description | None, not
 
     A volume that has neither a known size nor a snapshot is left out, with a note.
     """
-    sizes = {
-        mapping.get("DeviceName"): mapping.get("Ebs") or {}
-        for mapping in (image or {}).get("BlockDeviceMappings") or ()
-    }
+    image_mappings = (image or {}).get("BlockDeviceMappings") or ()
+    image_ebs_by_device = {mapping.get("DeviceName"): mapping.get("Ebs") or {} for mapping in image_mappings}
     mappings = []
     for mapping in template.get("BlockDeviceMappings") or ():
-        device, ebs = mapping.get("DeviceName"), mapping.get("Ebs")
+        device = mapping.get("DeviceName")
+        ebs = mapping.get("Ebs")
         if not ebs:
-            if mapping.get("VirtualName") is None:
+            is_instance_store = mapping.get("VirtualName") is not None
+            if not is_instance_store:  # then it is a NoDevice entry
                 notes.append(f"the disk {device} of the image is switched off, which an EC2NodeClass cannot do")
             continue
-        disk = {field: ebs[name] for name, field in _EBS.items() if ebs.get(name) is not None}
-        size = ebs.get("VolumeSize") or (sizes.get(device) or {}).get("VolumeSize")
-        if size:
-            disk["volumeSize"] = f"{size}Gi"
-        if ebs.get("DeleteOnTermination") is False:
-            disk["deleteOnTermination"] = False
-        if not size and "snapshotID" not in disk:
+
+        disk = _rename_fields(ebs, _EBS_FIELD_NAMES)
+        size_gib = ebs.get("VolumeSize") or image_ebs_by_device.get(device, {}).get("VolumeSize")
+        if size_gib:
+            disk["volumeSize"] = f"{size_gib}Gi"
+        elif "snapshotID" not in disk:
             notes.append(
                 f"the size of disk {device} is the image's, which is not known here; add a "
                 "blockDeviceMapping with volumeSize, or the disk stays as the image has it"
             )
             continue
+        if ebs.get("DeleteOnTermination") is False:
+            disk["deleteOnTermination"] = False
         mappings.append({"deviceName": device, "ebs": disk})
     return mappings
 
@@ -246,62 +290,62 @@ def _block_device_mappings(template: Description, image: Description | None, not
 def _security_group_terms(template: Description, notes: list[str]) -> list[dict[str, str]]:
     """Return the selector terms for the template's security groups, or for the VPC's default group if it has none."""
     interfaces = template.get("NetworkInterfaces") or [{}]
-    ids = [*(template.get("SecurityGroupIds") or ()), *(interfaces[0].get("Groups") or ())]
-    terms = [{"id": group} for group in dict.fromkeys(ids)]
-    terms += [{"name": group} for group in template.get("SecurityGroups") or ()]
+    group_ids = [*(template.get("SecurityGroupIds") or ()), *(interfaces[0].get("Groups") or ())]
+    terms = [{"id": group_id} for group_id in dict.fromkeys(group_ids)]
+    terms += [{"name": group_name} for group_name in template.get("SecurityGroups") or ()]
     if not terms:
         notes.append("the launch template names no security group, which means the VPC's own: default")
-        terms = [{"name": "default"}]
+        return [{"name": "default"}]
     return terms
 
 
 def _instance_profile(template: Description, notes: list[str]) -> str:
-    """Return the name of the template's instance profile, or the placeholder ``PROFILE`` if it has none."""
+    """Return the name of the template's instance profile, or a placeholder if it has none."""
     profile = template.get("IamInstanceProfile") or {}
-    name = str(profile.get("Name") or str(profile.get("Arn") or "").rpartition("/")[2])
+    name_in_arn = str(profile.get("Arn") or "").rpartition("/")[2]
+    name = str(profile.get("Name") or name_in_arn)
     if not name:
         notes.append(
-            "the launch template has no instance profile; replace " + PROFILE + " by one that may read the "
+            f"the launch template has no instance profile; replace {_PROFILE_PLACEHOLDER} by one that may read the "
             "join token (docs/operate/security.md, The node)"
         )
-        return PROFILE
+        return _PROFILE_PLACEHOLDER
     notes.append(
         f"the role of instance profile {name} also has to read the join token (docs/operate/security.md, The node)"
     )
     return name
 
 
-def _instance_options(template: Description, notes: list[str]) -> dict[str, Any]:
-    """Return the spec fields for instance metadata, monitoring, enclaves, network, placement and CPU options.
+def _instance_option_fields(template: Description, notes: list[str]) -> dict[str, Any]:
+    """Return the spec fields for instance metadata, monitoring, enclaves, network, key pair, placement and CPU."""
+    fields = _metadata_fields(template.get("MetadataOptions") or {}, notes)
+    if (template.get("Monitoring") or {}).get("Enabled"):
+        fields["detailedMonitoring"] = True
+    if (template.get("EnclaveOptions") or {}).get("Enabled"):
+        fields["enclaveOptions"] = {"enabled": True}
+    fields |= _network_fields(template.get("NetworkInterfaces") or [], notes)
+    if key_name := template.get("KeyName"):
+        fields["keyName"] = key_name
+    fields |= _placement_fields(template.get("Placement") or {}, notes)
+    fields |= _cpu_fields(template, notes)
+    return fields
 
-    Adds a note for each setting that cannot be carried over.
-    """
-    spec: dict[str, Any] = {}
-    options = template.get("MetadataOptions") or {}
-    if metadata_options := {field: options[name] for name, field in _METADATA.items() if options.get(name) is not None}:
-        spec["metadataOptions"] = metadata_options
+
+def _metadata_fields(options: Description, notes: list[str]) -> dict[str, Any]:
+    metadata_options = _rename_fields(options, _METADATA_FIELD_NAMES)
     if options.get("InstanceMetadataTags") == "enabled":
         notes.append("tags are not in the instance metadata of new nodes; scripts that read them there must ask EC2")
-    if "httpTokens" not in metadata_options:
+    if "httpTokens" not in metadata_options:  # an EC2NodeClass then requires tokens
         notes.append(
             "nodes answer IMDSv2 only; if anything on them still uses IMDSv1, set metadataOptions.httpTokens: optional"
         )
-    if (template.get("Monitoring") or {}).get("Enabled"):
-        spec["detailedMonitoring"] = True
-    if (template.get("EnclaveOptions") or {}).get("Enabled"):
-        spec["enclaveOptions"] = {"enabled": True}
-    _set_network_fields(spec, template.get("NetworkInterfaces") or [], notes)
-    if key := template.get("KeyName"):
-        spec["keyName"] = key
-    placement = template.get("Placement") or {}
-    for name, field in (("GroupName", "name"), ("GroupId", "id")):
-        if placement.get(name):
-            spec["placementGroupSelector"] = {field: placement[name]}
-    notes += [
-        f"the placement {name} {placement[name]} is not carried over; Joinery does not use any"
-        for name in ("HostId", "HostResourceGroupArn")
-        if placement.get(name)
-    ]
+    return {"metadataOptions": metadata_options} if metadata_options else {}
+
+
+def _placement_fields(placement: Description, notes: list[str]) -> dict[str, Any]:
+    for field in ("HostId", "HostResourceGroupArn"):
+        if placement.get(field):
+            notes.append(f"the placement {field} {placement[field]} is not carried over; Joinery does not use any")
     if placement.get("Tenancy") == "host":
         notes.append(
             "instances run on Dedicated Hosts, which Joinery cannot use: new nodes share their hardware with other "
@@ -309,50 +353,68 @@ def _instance_options(template: Description, notes: list[str]) -> dict[str, Any]
         )
     if placement.get("PartitionNumber"):
         notes.append(f"the partition {placement['PartitionNumber']} of the placement group is not carried over")
+
+    if placement.get("GroupId"):
+        return {"placementGroupSelector": {"id": placement["GroupId"]}}
+    if placement.get("GroupName"):
+        return {"placementGroupSelector": {"name": placement["GroupName"]}}
+    return {}
+
+
+def _cpu_fields(template: Description, notes: list[str]) -> dict[str, Any]:
     if (template.get("CreditSpecification") or {}).get("CpuCredits") == "standard":
         notes.append("burstable instances get the account's default for CPU credits instead of standard")
-    processor = template.get("CpuOptions") or {}
-    if processor.get("NestedVirtualization") == "enabled":
-        spec["cpuOptions"] = {"nestedVirtualization": "enabled"}
-    if processor.get("AmdSevSnp") == "enabled":
+    cpu_options = template.get("CpuOptions") or {}
+    if cpu_options.get("AmdSevSnp") == "enabled":
         notes.append("AMD SEV-SNP is not carried over; the memory of new nodes is not encrypted with it")
-    if processor.get("CoreCount") or processor.get("ThreadsPerCore") == 1:
+    if cpu_options.get("CoreCount") or cpu_options.get("ThreadsPerCore") == 1:
         notes.append("the number of cores and threads is not carried over; instances have all of their type")
-    return spec
+
+    if cpu_options.get("NestedVirtualization") == "enabled":
+        return {"cpuOptions": {"nestedVirtualization": "enabled"}}
+    return {}
 
 
-def _set_network_fields(spec: dict[str, Any], interfaces: list[Description], notes: list[str]) -> None:
-    """Add the settings of the template's network interfaces to ``spec``, with notes on those that have no field."""
+def _network_fields(interfaces: list[Description], notes: list[str]) -> dict[str, Any]:
+    """Return the spec fields for the template's network interfaces. Most settings are taken from the first one."""
     if not interfaces:
-        return
-    first = interfaces[0]
+        return {}
+    first, *others = interfaces
+    fields: dict[str, Any] = {}
     if first.get("AssociatePublicIpAddress") is not None:
-        spec["associatePublicIPAddress"] = first["AssociatePublicIpAddress"]
+        fields["associatePublicIPAddress"] = first["AssociatePublicIpAddress"]
     if first.get("Ipv4PrefixCount"):
-        spec["ipPrefixCount"] = first["Ipv4PrefixCount"]
-    if tracking := first.get("ConnectionTrackingSpecification"):
-        spec["connectionTracking"] = {name[0].lower() + name[1:]: value for name, value in tracking.items() if value}
-    if len(interfaces) > 1 or first.get("InterfaceType") == "efa":
-        spec["networkInterfaces"] = list(_network_interfaces(interfaces))
-    if any(other.get("SubnetId") or other.get("Groups") not in (None, first.get("Groups")) for other in interfaces[1:]):
+        fields["ipPrefixCount"] = first["Ipv4PrefixCount"]
+    if timeouts := first.get("ConnectionTrackingSpecification"):
+        # The class has the same names in camelCase: TcpEstablishedTimeout becomes tcpEstablishedTimeout.
+        fields["connectionTracking"] = {name[0].lower() + name[1:]: value for name, value in timeouts.items() if value}
+    if others or first.get("InterfaceType") == "efa":
+        fields["networkInterfaces"] = list(_network_interfaces(interfaces))
+
+    has_own_subnet = any(other.get("SubnetId") for other in others)
+    has_own_groups = any(other.get("Groups") not in (None, first.get("Groups")) for other in others)
+    if has_own_subnet or has_own_groups:
         notes.append("further network interfaces get the subnet and security groups of the first, not their own")
     for name, value in first.items():
-        if name not in _INTERFACE and value not in (None, "", False, 0, [], {}):
+        if name not in _HANDLED_INTERFACE_FIELDS and value not in (None, "", False, 0, [], {}):
             notes.append(f"the network interface sets {name}, which is not carried over")
+    return fields
 
 
-def _network_interfaces(listed: list[Description]) -> Iterator[dict[str, Any]]:
+def _network_interfaces(interfaces: list[Description]) -> Iterator[dict[str, Any]]:
     """Yield the ``networkInterfaces`` entries for a template's network interfaces.
 
     If the primary interface is an EFA, it yields two entries: an ordinary interface and an EFA-only one. Any other EFA
     interface yields an EFA-only entry.
     """
-    for one in listed:
-        card, device = one.get("NetworkCardIndex") or 0, one.get("DeviceIndex") or 0
-        efa, first = one.get("InterfaceType") in {"efa", "efa-only"}, (card, device) == (0, 0)
-        kind = "efa-only" if efa and not first else "interface"
-        yield {"networkCardIndex": card, "deviceIndex": device, "interfaceType": kind}
-        if efa and first:
+    for interface in interfaces:
+        card_index = interface.get("NetworkCardIndex") or 0
+        device_index = interface.get("DeviceIndex") or 0
+        is_efa = interface.get("InterfaceType") in {"efa", "efa-only"}
+        is_primary = card_index == 0 and device_index == 0
+        interface_type = "efa-only" if is_efa and not is_primary else "interface"
+        yield {"networkCardIndex": card_index, "deviceIndex": device_index, "interfaceType": interface_type}
+        if is_efa and is_primary:
             yield {"networkCardIndex": 0, "deviceIndex": 1, "interfaceType": "efa-only"}
 
 
@@ -360,37 +422,38 @@ def _tags(template: Description, group_tags: Mapping[str, str], notes: list[str]
     """Return the node class's tags: the template's volume and instance tags, overridden by the group's tags.
 
     They are merged because a node class tags volumes and instances alike. Reserved tags are left out, and so are tags
-    that contain a join token. Appends to ``notes``.
+    that contain a join token.
     """
-    by_kind = {
-        specification.get("ResourceType"): specification.get("Tags") or ()
-        for specification in template.get("TagSpecifications") or ()
-    }
-    tags: dict[str, str] = {}
-    for kind in ("volume", "instance"):
-        tags |= {str(tag.get("Key")): str(tag.get("Value") or "") for tag in by_kind.get(kind, ())}
-    tags |= group_tags
-    of_instances = {str(tag.get("Key")) for tag in by_kind.get("instance", ())} | group_tags.keys()
-    kept = {}
-    for key, value in tags.items():
+    instance_tags = _template_tags(template, "instance") | dict(group_tags)
+    all_tags = _template_tags(template, "volume") | instance_tags
+    class_tags = {}
+    for key, value in all_tags.items():
         if _DROPPED_TAGS.match(key):
             continue
         if TOKEN.search(value):
             notes.append(f"the tag {key} holds a join token, and is left out")
             continue
         try:
-            kept[instance_tag(key)] = value
+            class_tags[instance_tag(key)] = value
         except ValueError:
             notes.append(f"the tag {key} is reserved for Joinery")
             continue
-        if key not in of_instances:
+        if key not in instance_tags:
             notes.append(f"the tag {key}, which only volumes had, is on instances too")
-    if clusters := sorted(key for key in tags if key.startswith("kubernetes.io/cluster")):
+
+    if cluster_tag_keys := sorted(key for key in all_tags if key.startswith("kubernetes.io/cluster")):
         notes.append(
-            f"the tag {clusters[0]} is not in the class; new nodes get it as long as the control plane or another "
-            "node that Joinery did not launch has it"
+            f"the tag {cluster_tag_keys[0]} is not in the class; new nodes get it as long as the control plane or "
+            "another node that Joinery did not launch has it"
         )
-    return kept
+    return class_tags
+
+
+def _template_tags(template: Description, resource_type: str) -> dict[str, str]:
+    """Return the tags that a template gives to resources of one type, such as ``volume``."""
+    specifications = template.get("TagSpecifications") or ()
+    tags_by_type = {entry.get("ResourceType"): entry.get("Tags") or () for entry in specifications}
+    return {str(tag.get("Key")): str(tag.get("Value") or "") for tag in tags_by_type.get(resource_type, ())}
 
 
 def _purchase_options(template: Description, notes: list[str]) -> tuple[list[dict[str, str]], tuple[str, ...]]:
@@ -398,14 +461,15 @@ def _purchase_options(template: Description, notes: list[str]) -> tuple[list[dic
 
     The capacity types are empty if the template does not prescribe any.
     """
-    market = template.get("InstanceMarketOptions") or {}
-    spot = market.get("MarketType") == "spot"
-    note_spot_price((market.get("SpotOptions") or {}).get("MaxPrice"), notes)
-    terms, only = reservations(template.get("CapacityReservationSpecification") or {}, notes)
+    market_options = template.get("InstanceMarketOptions") or {}
+    market_type = market_options.get("MarketType")
+    note_spot_price((market_options.get("SpotOptions") or {}).get("MaxPrice"), notes)
+    terms, is_reserved_only = reservation_selector_terms(template.get("CapacityReservationSpecification") or {}, notes)
     if not terms:
-        return [], ("spot",) if spot else ()
-    only = only or market.get("MarketType") in {CAPACITY_BLOCK, INTERRUPTIBLE}
-    return terms, ("reserved",) if only else ("reserved", "on-demand")
+        return [], (("spot",) if market_type == "spot" else ())
+    if is_reserved_only or market_type in {CAPACITY_BLOCK, INTERRUPTIBLE}:
+        return terms, ("reserved",)
+    return terms, ("reserved", "on-demand")
 
 
 def note_spot_price(price: object, notes: list[str]) -> None:
@@ -417,70 +481,75 @@ def note_spot_price(price: object, notes: list[str]) -> None:
         )
 
 
-def reservations(specification: Description, notes: list[str]) -> tuple[list[dict[str, str]], bool]:
-    """Convert a CapacityReservationSpecification into selector terms.
+def reservation_selector_terms(specification: Description, notes: list[str]) -> tuple[list[dict[str, str]], bool]:
+    """Convert the CapacityReservationSpecification of a template or a group into selector terms.
 
     Also returns whether only reserved capacity may be used.
     """
+    # A launch template has these fields in the singular, and an Auto Scaling group in the plural.
     target = specification.get("CapacityReservationTarget") or {}
-    ids = [target.get("CapacityReservationId"), *(target.get("CapacityReservationIds") or ())]
-    arns = target.get("CapacityReservationResourceGroupArn") or target.get("CapacityReservationResourceGroupArns")
-    if arns:
+    reservation_ids = [target.get("CapacityReservationId"), *(target.get("CapacityReservationIds") or ())]
+    has_resource_group = bool(
+        target.get("CapacityReservationResourceGroupArn") or target.get("CapacityReservationResourceGroupArns")
+    )
+    if has_resource_group:
         notes.append(
             "capacity reservations are chosen by a resource group; name them in "
             "capacityReservationSelectorTerms, by id or tags"
         )
+
+    terms = [{"id": reservation_id} for reservation_id in reservation_ids if reservation_id]
     preference = specification.get("CapacityReservationPreference")
-    terms = [{"id": reservation} for reservation in ids if reservation]
-    if not terms and not arns and preference in {"open", "capacity-reservations-first", "capacity-reservations-only"}:
+    prefers_reservations = preference in {"open", "capacity-reservations-first", "capacity-reservations-only"}
+    if prefers_reservations and not terms and not has_resource_group:
         terms = [{"instanceMatchCriteria": "open"}]
     return terms, preference == "capacity-reservations-only"
 
 
-class ImagePlatform(msgspec.Struct, frozen=True):
-    """An image's operating system family and architecture."""
-
-    family: str
-    is_known: bool = True
-    """False if the family is only a guess."""
-    architecture: str = ""
-
-
-def unsupported_system(image: str, described: Mapping[str, Any] | None) -> str:
-    """Return the name of the image's system if it is known and no family has it, else ""."""
-    found = _UNSUPPORTED.search(_description(image, described))
-    if found is None:
+def unsupported_system(image_id: str, image: Description | None) -> str:
+    """Return the name of the image's system if it is known to be unsupported, or else ""."""
+    match = _UNSUPPORTED_SYSTEM.search(_searchable_text(image_id, image))
+    if match is None:
         return ""
-    return AMAZON_LINUX_2 if found[1] else found[0]
+    return AMAZON_LINUX_2 if match[1] else match[0]
 
 
-def _description(image: str, described: Mapping[str, Any] | None) -> str:
-    return " ".join([image, *(str((described or {}).get(key, "")) for key in ("Name", "ImageLocation", "Description"))])
-
-
-def detect_system(image: str, described: Mapping[str, Any] | None, user_data: str, root_device: str) -> ImagePlatform:
-    """Return the operating system of a group's image.
+def detect_system(image_id: str, image: Description | None, user_data: str, root_device: str) -> ImagePlatform:
+    """Return the operating system of an image. If the image's name does not tell it, the result is a guess.
 
     Args:
-        image: The image as the launch template names it: an ID, or ``resolve:ssm:`` and a parameter.
-        described: EC2's description of the image, if available.
-        user_data: The full text of the group's userData.
+        image_id: The image as the launch template names it: an ID, or ``resolve:ssm:`` and a parameter.
+        image: EC2's description of the image, if available.
+        user_data: The full text of the userData.
         root_device: The device name of the first disk.
     """
-    description = _description(image, described)
-    architecture = ARCHITECTURES.get(str((described or {}).get("Architecture")), "")
-    if not architecture:
-        architecture = "arm64" if _ARM.search(f"{image} {user_data}") else ""
+    architecture = ARCHITECTURES.get(str((image or {}).get("Architecture")), "")
+    if not architecture and _ARM_ARCHITECTURE.search(f"{image_id} {user_data}"):
+        architecture = "arm64"
+
+    image_text = _searchable_text(image_id, image)
     for family in AMI_FAMILIES:
-        if family.image_names and re.search(family.image_names, description, re.IGNORECASE):
+        if family.image_names and re.search(family.image_names, image_text, re.IGNORECASE):
             return ImagePlatform(family.name, architecture=architecture)
+    return ImagePlatform(_guess_family(user_data, root_device), is_known=False, architecture=architecture)
+
+
+def _searchable_text(image_id: str, image: Description | None) -> str:
+    """Return all texts that may name an image's operating system, joined by spaces."""
+    texts = [str((image or {}).get(field, "")) for field in ("Name", "ImageLocation", "Description")]
+    return " ".join([image_id, *texts])
+
+
+def _guess_family(user_data: str, root_device: str) -> str:
+    """Return the likeliest ``amiFamily``, judging by the commands in the userData and the root device's name."""
     for family in AMI_FAMILIES:
+        # ``only_here`` is a pattern that matches only userData written for this family.
         if family.only_here and re.search(family.only_here, user_data):
-            return ImagePlatform(family.name, is_known=False, architecture=architecture)
-    manager, likeliest = ("dnf", "AL2023") if re.search(r"\b(dnf|yum)\b", user_data) else ("apt", "Ubuntu")
-    candidates = (
-        family.name
-        for family in AMI_FAMILIES
-        if family.package_manager == manager and family.root_device == root_device
-    )
-    return ImagePlatform(next(candidates, likeliest), is_known=False, architecture=architecture)
+            return family.name
+
+    uses_dnf = re.search(r"\b(dnf|yum)\b", user_data) is not None
+    package_manager = "dnf" if uses_dnf else "apt"
+    for family in AMI_FAMILIES:
+        if family.package_manager == package_manager and family.root_device == root_device:
+            return family.name
+    return "AL2023" if uses_dnf else "Ubuntu"

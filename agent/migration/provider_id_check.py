@@ -1,6 +1,7 @@
-"""Asks EC2 whether an instance is a Node's machine, before a command to terminate it is printed.
+"""Confirms with EC2 that an instance belongs to a Node, before a command to terminate the instance is printed.
 
-A kubelet reports its provider ID itself. One on a cloned disk may report that of another machine.
+A Node's provider ID is no proof, because the kubelet reports it itself. A kubelet on a cloned disk may report the ID of
+the original instance, and the user would then terminate the wrong one. So the addresses must match too.
 """
 
 from collections.abc import Iterable
@@ -11,50 +12,53 @@ from agent.aws.session import AwsSession
 from agent.model.kubernetes import Node
 
 
-class UnconfirmedInstance(Exception):  # noqa: N818 - a state, not a fault
-    """An instance is not known to be a node's machine; the text says why."""
+class UnconfirmedInstance(Exception):  # noqa: N818 - a state, not an error
+    """An instance is not known to belong to a node. The message says why."""
 
 
-def confirmed_instance(instance: str, node: Node, nodes: Iterable[Node], session: AwsSession | None) -> dict[str, Any]:
-    """Return EC2's description of the instance, if it has an address of ``node`` and no other of ``nodes`` claims it.
+def confirm_instance(
+    instance_id: str, node: Node, all_nodes: Iterable[Node], session: AwsSession | None
+) -> dict[str, Any]:
+    """Return EC2's description of the instance, if it has an address of ``node`` and no other Node seems to be on it.
 
-    Raises ``UnconfirmedInstance`` otherwise, and if EC2 cannot be asked.
+    Raises ``UnconfirmedInstance`` otherwise, and if EC2 cannot be asked. ``session`` is None if the region is unknown.
     """
-    described = _describe(instance, session)
-    addresses = _addresses(described)
-    for other in nodes:
-        is_named = (other.provider_id or "").rpartition("/")[2] == instance
-        if other.name != node.name and (is_named or addresses.intersection(other.addresses)):
-            raise UnconfirmedInstance(f"node {other.name} claims instance {instance} too")
+    instance = _describe_instance(instance_id, session)
+    addresses = _addresses_of(instance)
+    for other_node in all_nodes:
+        if other_node.name == node.name:
+            continue
+        has_same_id = (other_node.provider_id or "").rpartition("/")[2] == instance_id  # aws:///ZONE/INSTANCE_ID
+        if has_same_id or addresses.intersection(other_node.addresses):
+            raise UnconfirmedInstance(f"node {other_node.name} claims instance {instance_id} too")
     if not addresses.intersection(node.addresses):
-        raise UnconfirmedInstance(f"instance {instance} has none of this node's addresses")
-    return described
+        raise UnconfirmedInstance(f"instance {instance_id} has none of this node's addresses")
+    return instance
 
 
-def _describe(instance: str, session: AwsSession | None) -> dict[str, Any]:
-    """Return the description of an instance that runs or is stopped.
-
-    Raises ``UnconfirmedInstance`` if there is none.
-    """
+def _describe_instance(instance_id: str, session: AwsSession | None) -> dict[str, Any]:
+    """Return the description of an instance. Raises ``UnconfirmedInstance`` if it is terminated or cannot be found."""
     if session is None:
-        raise UnconfirmedInstance(f"the region of instance {instance} is not known")
+        raise UnconfirmedInstance(f"the region of instance {instance_id} is not known")
     try:
         with translate_errors("ec2:DescribeInstances"):
-            answer = session.client("ec2").describe_instances(Filters=[{"Name": "instance-id", "Values": [instance]}])
+            ec2 = session.client("ec2")
+            response = ec2.describe_instances(Filters=[{"Name": "instance-id", "Values": [instance_id]}])
     except AwsError as error:
-        raise UnconfirmedInstance(f"EC2 cannot be asked about instance {instance}: {error}") from error
-    for group in answer["Reservations"]:
-        for one in group.get("Instances", ()):
-            if one["State"]["Name"] in {"shutting-down", "terminated"}:
-                raise UnconfirmedInstance(f"instance {instance} is terminated already")
-            return cast(dict[str, Any], one)
-    raise UnconfirmedInstance(f"EC2 lists no instance {instance} in {session.region}")
+        raise UnconfirmedInstance(f"EC2 cannot be asked about instance {instance_id}: {error}") from error
+
+    for reservation in response["Reservations"]:
+        for instance in reservation.get("Instances", ()):  # the filter matches at most one
+            if instance["State"]["Name"] in {"shutting-down", "terminated"}:
+                raise UnconfirmedInstance(f"instance {instance_id} is terminated already")
+            return cast(dict[str, Any], instance)
+    raise UnconfirmedInstance(f"EC2 lists no instance {instance_id} in {session.region}")
 
 
-def _addresses(instance: dict[str, Any]) -> set[str]:
+def _addresses_of(instance: dict[str, Any]) -> set[str]:
     """Return the instance's IP addresses and its private DNS name, which a kubelet may report as its host name."""
-    found = {instance.get(key) for key in ("PrivateIpAddress", "PublicIpAddress", "PrivateDnsName")}
+    addresses = {instance.get(field) for field in ("PrivateIpAddress", "PublicIpAddress", "PrivateDnsName")}
     for interface in instance.get("NetworkInterfaces", ()):
-        found.update(one.get("PrivateIpAddress") for one in interface.get("PrivateIpAddresses", ()))
-        found.update(one.get("Ipv6Address") for one in interface.get("Ipv6Addresses", ()))
-    return set(filter(None, found))
+        addresses.update(entry.get("PrivateIpAddress") for entry in interface.get("PrivateIpAddresses", ()))
+        addresses.update(entry.get("Ipv6Address") for entry in interface.get("Ipv6Addresses", ()))
+    return {address for address in addresses if address}

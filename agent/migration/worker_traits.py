@@ -1,6 +1,12 @@
-"""What a pool copies from its workers and what can change on them later, as values that can be compared.
+"""Records what a NodePool was imported from, so that `joinery check` can tell when those workers change later.
 
-An imported pool records them in an annotation. That tells a later change of a worker from an edit of the pool.
+`joinery import node` copies the security groups, labels, disks and so on of existing workers into a pool. If the pool
+and its workers differ later, either a worker has changed, and new nodes lack that change, or the user has edited the
+pool on purpose. To tell these apart, the import stores the workers' *traits* in an annotation on the pool, such as:
+
+    disk:/dev/sda1=40/gp3/3000/125;group:sg-0abc;label:team=web;subnet:subnet-0abc;taint:gpu:NoSchedule
+
+This format is stored in users' clusters and in their Git repositories, so it must not change.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -10,61 +16,74 @@ from agent.core.scheduling.taints import is_startup_taint
 from agent.kube.installation.object_kinds import Manifest
 from agent.migration.asg_import import pool_labels
 from agent.migration.existing_nodepools import workers_of
-from agent.migration.worker_import import ebs_like, given_labels, given_taints, own_disks
+from agent.migration.worker_import import ebs_like, own_disks, user_labels, user_taints
 from agent.migration.worker_inventory import FixedWorker
 from agent.model import names
 
 type Kind = Literal["group", "profile", "subnet", "label", "taint", "disk"]
-DISK_FIELDS: Final = ("VolumeSize", "VolumeType", "Iops", "Throughput")
+_DISK_FIELDS: Final = ("VolumeSize", "VolumeType", "Iops", "Throughput")
 """The parts of a disk's value, with slashes between them. The last two may be empty."""
 
 
 class WorkerAttribute(NamedTuple):
-    """A security group, instance profile, subnet, label, taint or disk."""
+    """One trait of a worker: a security group, instance profile, subnet, label, taint or disk."""
 
     kind: Kind
     key: str
     """Its ID, name, key or device. That of a taint ends with a colon and the effect."""
     value: str = ""
+    """Only labels, taints and disks have one."""
 
     def __str__(self) -> str:
-        """Return it as the annotation has it."""
-        return f"{self.kind}:{self.key}" + f"={self.value}" * bool(self.value)
+        """Return the trait as it appears in the annotation."""
+        if self.value:
+            return f"{self.kind}:{self.key}={self.value}"
+        return f"{self.kind}:{self.key}"
 
 
-def traits_of(machine: FixedWorker) -> Iterator[WorkerAttribute]:
-    """Yield a worker's traits."""
-    yield from (WorkerAttribute("group", group["GroupId"]) for group in machine.instance.get("SecurityGroups", ()))
-    if machine.worker.instance_profile:
-        yield WorkerAttribute("profile", machine.worker.instance_profile)
-    yield WorkerAttribute("subnet", machine.worker.subnet)
-    yield from label_traits(pool_labels({}, given_labels(machine), []))
-    for taint in given_taints(machine):
-        if not is_startup_taint(taint["key"]):
+def traits_of(fixed: FixedWorker) -> Iterator[WorkerAttribute]:
+    """Yield what an import would copy from this worker today, as far as it can change on a running instance."""
+    for group in fixed.instance.get("SecurityGroups", ()):
+        yield WorkerAttribute("group", group["GroupId"])
+    if fixed.worker.instance_profile:
+        yield WorkerAttribute("profile", fixed.worker.instance_profile)
+    yield WorkerAttribute("subnet", fixed.worker.subnet)
+    yield from label_traits(pool_labels(tags={}, node_labels=user_labels(fixed), notes=[]))
+    for taint in user_taints(fixed):
+        if not is_startup_taint(taint["key"]):  # a node loses a startup taint in the normal course of things
             yield WorkerAttribute("taint", f"{taint['key']}:{taint['effect']}", taint.get("value", ""))
-    for device, disk in own_disks(machine).items():
-        yield WorkerAttribute("disk", device, "/".join(str(ebs_like(disk).get(field) or "") for field in DISK_FIELDS))
+    for device, disk in own_disks(fixed).items():
+        ebs = ebs_like(disk)
+        yield WorkerAttribute("disk", device, "/".join(str(ebs.get(field) or "") for field in _DISK_FIELDS))
 
 
 def label_traits(labels: Mapping[str, str]) -> Iterator[WorkerAttribute]:
-    """Yield a trait for each label."""
     return (WorkerAttribute("label", key, value) for key, value in labels.items())
 
 
 def annotation_of(traits: Iterable[WorkerAttribute]) -> str:
-    """Return the value of the annotation. It has no spaces, so that no message wraps it."""
-    return ";".join(sorted(set(map(str, traits))))
+    """Return the annotation's value for these traits. It has no spaces, so that no message wraps it."""
+    unique_traits = {str(trait) for trait in traits}
+    return ";".join(sorted(unique_traits))
 
 
 def recorded(annotations: Mapping[str, str]) -> set[str] | None:
-    """Return the traits in a pool's annotation, as text; None if it has no such annotation."""
-    text = annotations.get(names.WORKER_TRAITS)
-    return None if text is None else {part.strip() for part in text.split(";")}
+    """Return the traits in a pool's annotation, each as ``str(trait)``; None if it has no such annotation."""
+    annotation = annotations.get(names.WORKER_TRAITS)
+    if annotation is None:
+        return None
+    return {trait.strip() for trait in annotation.split(";")}
 
 
 def record_traits(manifests: Sequence[Manifest], workers: Sequence[FixedWorker]) -> None:
-    """Give each of the imported pools the annotation with its workers' traits. No node drifts for an annotation."""
-    for pool in (one for one in manifests if one["kind"] == "NodePool"):
-        annotations = pool["metadata"]["annotations"]
-        own = (machine for machine in workers if machine.worker.node in workers_of(annotations))
-        annotations[names.WORKER_TRAITS] = annotation_of(trait for machine in own for trait in traits_of(machine))
+    """Add the annotation to each NodePool that ``import_workers`` has made. An annotation causes no drift."""
+    for manifest in manifests:
+        if manifest["kind"] != "NodePool":
+            continue
+        annotations = manifest["metadata"]["annotations"]
+        worker_names = workers_of(annotations)
+        traits: list[WorkerAttribute] = []
+        for fixed in workers:
+            if fixed.worker.node in worker_names:
+                traits += traits_of(fixed)
+        annotations[names.WORKER_TRAITS] = annotation_of(traits)

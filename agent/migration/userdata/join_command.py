@@ -1,7 +1,17 @@
-"""Rewrites a group's old scripts, as little as possible, so that they join the nodes that Joinery launches.
+"""Rewrites the scripts in an imported userData, as little as possible, so that they join Joinery's new nodes.
 
-A script stays whole and runs its steps in the same order. Its ``kubeadm join`` gets a fresh token. The few steps that
-would keep a node from joining are replaced by ``true``, which never breaks the script around them.
+Old userData has a join token of its own, which expires. It may also do things that would keep a node from joining, such
+as changing the host name. But the order of its commands matters, so a script is not taken apart. Single statements are
+replaced where they stand:
+
+    hostnamectl set-hostname worker        ->  true
+    kubeadm join 10.0.0.1:6443 --token X   ->  kubeadm join "$JOINERY_ADDRESS" --token "$JOINERY_TOKEN" ...
+
+``true`` is used because, unlike a deleted line, it never breaks an ``if`` or an ``&&`` around it.
+
+Only a script that Joinery runs itself has the token in its environment (``UserDataSource.gets_token``). A join anywhere
+else, as in a systemd unit, is disabled, and the caller appends ``JoinRewriter.join_script`` instead. Whatever sets up
+another distribution, such as k3s, is removed. The user gets a *note*, a message with a line number, on each change.
 """
 
 import re
@@ -10,17 +20,20 @@ from typing import Final
 
 from agent.manifests.userdata_checks.shell_scripts import has_join_command
 from agent.migration.userdata.kubelet_options import KubeletOptions
-from agent.migration.userdata.scripts_and_files import UserDataSource, quoted
+from agent.migration.userdata.scripts_and_files import UserDataSource, quote_excerpt
 from agent.migration.userdata.shell_parser import (
     ParsedScript,
     SimpleCommand,
     Statement,
     TextEdit,
     apply_edits,
-    expanded,
+    expand_variables,
     known_variables,
     mask_substitutions,
 )
+
+NODE_NAME_REASON: Final = "Joinery names the nodes (setting nodeName)"
+"""Why userData must not set the host name."""
 
 _PREAMBLE: Final = """\
 # Joinery gives each new machine the address of the cluster and a fresh token.
@@ -28,10 +41,13 @@ JOINERY_ADDRESS=$CLUSTER_ENDPOINT:$CLUSTER_PORT
 JOINERY_TOKEN=$BOOTSTRAP_TOKEN
 JOINERY_HASH=sha256:$CA_CERT_HASH
 """
-"""Goes at the top of a script, because the script may overwrite the variables that it reads."""
-_JOIN: Final = 'join "$JOINERY_ADDRESS" --token "$JOINERY_TOKEN" --discovery-token-ca-cert-hash "$JOINERY_HASH"'
-_MOVED: Final = "# No longer used: its labels, taints and settings are in the NodePool and the EC2NodeClass.\n"
-_DISTRIBUTIONS: Final = {
+"""Copies Joinery's variables at the top of a script, because the old script may use the same names for its own."""
+_JOIN_ARGUMENTS: Final = (
+    'join "$JOINERY_ADDRESS" --token "$JOINERY_TOKEN" --discovery-token-ca-cert-hash "$JOINERY_HASH"'
+)
+_EMPTIED_FILE: Final = "# No longer used: its labels, taints and settings are in the NodePool and the EC2NodeClass.\n"
+"""The new content of a file that configured the old join."""
+_DISTRIBUTION_PATTERNS: Final = {
     "Rancher": re.compile(r"system-agent-install\.sh|rancher/rancher-agent|rancher-system-agent"),
     "k3s": re.compile(r"get\.k3s\.io|/rancher/k3s\b|(^|[\s/])k3s(-agent|-install)?(\.service|\.sh)?(\s|$)|\bK3S_URL="),
     "RKE2": re.compile(r"get\.rke2\.io|/rancher/rke2\b|(^|[\s/])rke2(-agent|-install)?(\.service|\.sh)?(\s|$)"),
@@ -40,297 +56,402 @@ _DISTRIBUTIONS: Final = {
     "kOps": re.compile(r"(^|[\s/])nodeup\s+-"),
     "EKS": re.compile(r"/etc/eks/bootstrap\.sh|\bnodeadm\b|node\.eks\.aws"),
 }
-NAMES_NODE: Final = "Joinery names the nodes (setting nodeName)"
-_UNWANTED_COMMANDS: Final = {
-    re.compile(r"hostnamectl .*\b(set-)?hostname \S|hostname (-[bF] )?[^-]"): NAMES_NODE,
+"""Each finds a distribution's installer, directory or command: ``get.k3s.io``, ``/etc/k0s``, ``microk8s join``."""
+_EKS_API_GROUP: Final = "node.eks.aws"
+"""Occurs in the ``apiVersion`` of EKS's NodeConfig."""
+_REASON_BY_FORBIDDEN_COMMAND: Final = {
+    # hostnamectl set-hostname NAME, or hostname NAME, but not hostname -f
+    re.compile(r"hostnamectl .*\b(set-)?hostname \S|hostname (-[bF] )?[^-]"): NODE_NAME_REASON,
     re.compile(r"kubeadm .*\breset\b"): "it would delete the certificate that the node may already have",
     re.compile(r"cfn-signal\b"): "new machines belong to no CloudFormation stack",
+    # aws autoscaling complete-lifecycle-action
     re.compile(
         r"aws .*\b(complete-lifecycle-action|record-lifecycle-action-heartbeat|set-instance-(health|protection))"
     ): ("new machines belong to no Auto Scaling group"),
 }
-"""Commands that must not run, and why."""
+"""Each pattern matches the start of a command that must not run."""
 _WRITES_HOST_NAME: Final = re.compile(r"(>|\btee( -a)?) *[\"']?/etc/hostname\b")
-_NAME_FLAG: Final = re.compile(r"""--hostname-override[= ](\\?"[^"\s]*"|'[^'\s]*'|[^\s"'\\]+)""")
-_UNIT_JOIN: Final = re.compile(r"(?m)^(\s*Exec\w+=).*\bkubeadm (?:.|\\\n)*(?<=\s)join\b(?:\\\n|.)*")
-_CONFIGURATION: Final = re.compile(r"""\bkind["']?: *["']?(Join|Kubelet)Configuration""")
-_KEPT_FLAGS: Final = ("cri-socket", "ignore-preflight-errors", "patches", "skip-phases")
+"""Finds ``> /etc/hostname`` and ``tee /etc/hostname``."""
+_WRITES_FILE: Final = re.compile(r"(?<!>)>(?!>? *(&|/dev/|/var/log/))")
+"""Finds a redirection such as ``> /etc/motd``, but not ``2>&1``, ``> /dev/null`` or ``>> /var/log/join.log``."""
+_HOSTNAME_OVERRIDE_FLAG: Final = re.compile(r"""--hostname-override[= ](\\?"[^"\s]*"|'[^'\s]*'|[^\s"'\\]+)""")
+"""Finds ``--hostname-override=NAME``, with or without quotes around the name."""
+_JOIN_IN_SYSTEMD_UNIT: Final = re.compile(r"(?m)^(\s*Exec\w+=).*\bkubeadm (?:.|\\\n)*(?<=\s)join\b(?:\\\n|.)*")
+"""Finds ``ExecStart=/usr/bin/kubeadm join ...`` with its continued lines. Group 1 is ``ExecStart=``."""
+_CONFIGURATION_KIND: Final = re.compile(r"""\bkind["']?: *["']?(Join|Kubelet)Configuration""")
+"""Finds ``kind: JoinConfiguration`` or ``kind: KubeletConfiguration``, in YAML or JSON."""
+_HERE_DOCUMENT_IN_STRING: Final = re.compile(r"(?s)^[^\n]*<<-? *\W?(\w+)[^\n]*\n(.*?)(\n\s*\1\s*)?$")
+"""Matches a text that begins with a line such as ``cat <<EOF >join.yaml``. Group 2 is the here-document's body."""
+_FLAG_AND_VALUE: Final = re.compile(r"--([a-z-]+)(?:[= ](?!-)(\S+))?")
+"""Finds ``--name=value``, ``--name value`` or only ``--name``."""
+
+_KEPT_JOIN_FLAGS: Final = ("cri-socket", "ignore-preflight-errors", "patches", "skip-phases")
+"""The flags of the old ``kubeadm join`` that the new one gets too."""
+_REPORTED_JOIN_FLAGS: Final = ("control-plane", "discovery-file")
+"""The flags that are only recorded, so that ``conversion`` can warn of them."""
+_MAX_WORDS_TO_SUBCOMMAND: Final = 3
+"""``join`` may be this far behind ``kubeadm``, which allows for a global flag as in ``kubeadm -v 5 join``."""
 _SHELLS: Final = frozenset({"sh", "bash", "dash", "source", ".", "eval", "su"})
-_FETCHERS: Final = frozenset({"aws", "curl", "wget", "scp", "echo", "printf"})
-_IDLE: Final = frozenset(
+"""The programs that run their argument, or their input, as a script."""
+_FILE_WRITERS: Final = frozenset({"aws", "curl", "wget", "scp", "echo", "printf"})
+"""The programs with which a script may download or write a join command."""
+_NO_OP_PROGRAMS: Final = frozenset(
     {"true", ":", "set", "echo", "printf", "sleep", "date", "test", "break", "continue", "return", "exit"}
 )
+"""Without a redirection, these leave nothing behind on the node."""
 
 
-def distribution(text: str) -> str:
-    """Return the name of the distribution, such as k3s or EKS, that the text sets up; empty for kubeadm or none."""
-    return next((name for name, sign in _DISTRIBUTIONS.items() if sign.search(text)), "")
+def detect_distribution(text: str) -> str:
+    """Return the name of the distribution, such as k3s or EKS, that the text sets up; "" for kubeadm or none."""
+    for name, pattern in _DISTRIBUTION_PATTERNS.items():
+        if pattern.search(text):
+            return name
+    return ""
 
 
 class JoinRewriter:
-    """Rewrites the scripts and files of an old userData so that the node joins with Joinery's token.
+    """Rewrites the scripts and files of one userData so that the node joins with Joinery's token.
 
-    It also collects the kubelet options that it finds in them.
+    Call ``rewrite`` once for each source. Only then are the public attributes and ``join_script`` complete.
     """
 
     def __init__(self, sources: Sequence[UserDataSource]) -> None:
-        """Analyse all scripts and files of the userData, in preparation for rewriting them.
-
-        Finds the shell variables, the commands and the calls of kubeadm. Kubelet settings from configuration files are
-        stored in ``self.kubelet``.
-        """
-        every = [inner for source in sources for inner in source.with_documents()]
-        scripts = [source.script for source in every if source.script is not None]
+        """Analyze all scripts and files together, because one may use the variables or files of another."""
+        all_sources: list[UserDataSource] = []
+        for source in sources:
+            all_sources += source.with_here_documents()
+        scripts = [source.script for source in all_sources if source.script is not None]
         self._variables = known_variables(scripts)
-        self._steps = [step for script in scripts for step in script.steps]
-        self._written_files = " ".join(source.head for source in every)
-        self._calls_kubeadm = any(
-            self._kubeadm_join_index(c) is not None for step in self._steps for c in step.commands
-        )
-        self._has_kubeadm = any("kubeadm" in line for source in every for _, line in source.own_lines())
+        self._statements: list[Statement] = []
+        for script in scripts:
+            self._statements += script.statements
+        self._file_origins = " ".join(source.origin for source in all_sources)
+        """Contains the path of every file that the userData writes itself."""
+        self._has_direct_join = any(self._is_direct_join(statement) for statement in self._statements)
+        self._mentions_kubeadm = any(_mentions_kubeadm(source) for source in all_sources)
+
         self.kubelet = KubeletOptions(self._variables)
+        """The labels, taints and kubelet settings that have been found."""
         self.notes: list[str] = []
-        self.joins = False
-        """Whether a step that joins the node has been found."""
-        self.joins_elsewhere = False
-        """Whether such a step is outside the scripts that Joinery runs, where it cannot get a token."""
+        self.has_found_join = False
+        """Whether anything that joins the node has been found, also for another distribution."""
+        self.needs_join_script = False
+        """Whether a join was disabled because it cannot get the token, so that ``join_script`` has to be added."""
+
+        # Configuration files are read first, because they may set flags for a ``kubeadm join`` in any script.
         self._has_join_configuration = False
-        self._configurations = {s: self._read_configuration(s) for s in every if s.script is None}
+        self._configuration_files: set[UserDataSource] = set()
+        for source in all_sources:
+            if source.script is None and self._read_configuration_file(source):
+                self._configuration_files.add(source)
 
-    def rewritten(self, source: UserDataSource) -> str:
-        """Return the text of a script or file, rewritten to join with Joinery's token.
-
-        Steps that must not run become ``true``. Adds to ``notes`` and to the settings in ``kubelet``.
-        """
+    def rewrite(self, source: UserDataSource) -> str:
+        """Return the new text of one of the sources that the constructor got, or of a here-document in it."""
         if source.script is None:
-            return self._without_hostname_override(source, self._rewritten_file(source))
-        edits = [TextEdit(at.start, at.end, self.rewritten(inner)) for at, inner in source.documents]
-        skipped, removed = list[int](), list[int]()
-        for step in source.script.steps:
-            lines = range(step.line, step.line + step.text.count("\n") + 1)
-            place = source.place(step.line)
-            if name := "" if step.is_assignment else distribution(step.text):
-                self._note_other_distribution(place, name)
-                edits.append(TextEdit(step.start, step.end, "true"))
-                removed += lines
-            elif edit := self._join_edit(source, step) or self._disabling_edit(step, place):
-                edits.append(edit)
-                skipped += lines
-            elif any(c.program == "kubeadm" for c in step.commands) or self._read_inline_configuration(step, place):
-                skipped += lines
-        self.kubelet.read_flags(source, skipped, removed)
-        if not source.script.is_readable:
-            self.notes.append(
-                f"{source.place()}: parts of this script are not understood; read all of it in the result"
-            )
-        text = self._without_hostname_override(source, apply_edits(source.text, edits))
-        if source.is_main and _JOIN in text and _PREAMBLE not in text:
-            first, _, rest = text.partition("\n")
-            return f"{first}\n{_PREAMBLE}{rest}"
+            return self._without_hostname_override(source, self._rewrite_file(source))
+
+        text = self._without_hostname_override(source, self._rewrite_script(source, source.script))
+        if source.gets_token and _JOIN_ARGUMENTS in text and _PREAMBLE not in text:
+            shebang, _, body = text.partition("\n")
+            return f"{shebang}\n{_PREAMBLE}{body}"
         return text
 
-    def last_script(self) -> str:
-        """Return a script that only runs ``kubeadm join``, to be added at the end of userData.
-
-        It is needed if the old join was in a file or systemd unit, which cannot get Joinery's token.
-        """
+    def join_script(self) -> str:
+        """Return a script that only runs ``kubeadm join``, to be added at the end of the userData."""
         return f"#!/bin/sh\n{_PREAMBLE}kubeadm {self._join_arguments()}\n"
 
     def only_joins(self, text: str) -> bool:
         """Return whether a rewritten script does nothing but join the node. Such a script can be dropped."""
         script = ParsedScript(text)
-        return script.is_readable and all(self._is_dispensable(script, step) for step in script.steps)
+        return script.is_readable and all(_is_dispensable(script, statement) for statement in script.statements)
 
-    def _is_dispensable(self, script: ParsedScript, step: Statement) -> bool:
-        """Return whether a step does nothing except log, set variables or run Joinery's own ``kubeadm join``."""
-        if step.is_assignment or _MOVED in script.text[step.start : step.end]:
-            return True
-        if re.search(r"(?<!>)>(?!>? *(&|/dev/|/var/log/))", step.text):
-            return False
-        return all(
-            command.program in _IDLE | script.functions or script.text[: command.end].endswith(f"kubeadm {_JOIN}")
-            for command in step.commands
-        )
+    def _rewrite_script(self, source: UserDataSource, script: ParsedScript) -> str:
+        """Return the script with its join replaced and its forbidden statements disabled. Collects kubelet flags."""
+        edits = [TextEdit(body.start, body.end, self.rewrite(inner)) for body, inner in source.here_documents]
+        handled_lines: list[int] = []  # these are not searched for kubelet flags
+        removed_lines: list[int] = []  # these are, although they will not be in the new script
+        for statement in script.statements:
+            lines = range(statement.line, statement.line + statement.text.count("\n") + 1)
+            location = source.location(statement.line)
+            distribution = "" if statement.is_assignment else detect_distribution(statement.text)
+            if distribution:
+                self._record_other_distribution(location, distribution)
+                edits.append(_replace_statement(statement, "true"))
+                removed_lines += lines
+            elif edit := self._join_edit(source, statement) or self._disabling_edit(statement, location):
+                edits.append(edit)
+                handled_lines += lines
+            elif _runs_kubeadm(statement) or self._read_inline_configuration(statement, location):
+                handled_lines += lines
+        self.kubelet.read_flags(source, handled_lines, removed_lines)
 
-    def _read_configuration(self, source: UserDataSource) -> bool:
+        if not script.is_readable:
+            self.notes.append(
+                f"{source.location()}: parts of this script are not understood; read all of it in the result"
+            )
+        return apply_edits(source.text, edits)
+
+    def _rewrite_file(self, source: UserDataSource) -> str:
+        """Return the rewritten text of a file or here-document that is not a shell script. Collects kubelet flags."""
+        is_configuration = source in self._configuration_files
+        if not is_configuration:
+            self.kubelet.read_flags(source)
+
+        distribution = detect_distribution(source.origin)
+        if not distribution and _EKS_API_GROUP in source.text:
+            distribution = "EKS"
+        if distribution:
+            self._record_other_distribution(source.location(), distribution)
+            return _EMPTIED_FILE
+        if is_configuration and "JoinConfiguration" in source.text:
+            self.notes.append(f"{source.location()}: the JoinConfiguration is emptied; the manifests take its place")
+            return _EMPTIED_FILE
+
+        if unit_join := _JOIN_IN_SYSTEMD_UNIT.search(source.text):
+            line_number = source.text.count("\n", 0, unit_join.end(1)) + 1
+            self._record_disabled_join(source.location(line_number))
+        elif source.gets_token and has_join_command(source.text):  # such as a Python script
+            self.has_found_join = True
+            self.notes.append(
+                f"{source.location()}: this is no shell script; make its kubeadm join use $BOOTSTRAP_TOKEN"
+            )
+        return _JOIN_IN_SYSTEMD_UNIT.sub(r"\1/bin/true", source.text)
+
+    def _read_configuration_file(self, source: UserDataSource) -> bool:
         """Collect the settings from a configuration file, and return whether the source is such a file.
 
         It may belong to kubeadm, the kubelet or another distribution such as k3s. Invalid YAML gives False.
         """
-        if not (_CONFIGURATION.search(source.text) or distribution(source.head) or "node.eks.aws" in source.text):
+        seems_to_be_configuration = (
+            _CONFIGURATION_KIND.search(source.text)
+            or detect_distribution(source.origin)
+            or _EKS_API_GROUP in source.text
+        )
+        if not seems_to_be_configuration:
             return False
-        self._has_join_configuration |= "JoinConfiguration" in source.text
-        return self.kubelet.read_configuration(source.text, source.place())
+        if "JoinConfiguration" in source.text:
+            self._has_join_configuration = True
+        return self.kubelet.read_configuration(source.text, source.location())
 
-    def _read_inline_configuration(self, step: Statement, place: str) -> bool:
+    def _read_inline_configuration(self, statement: Statement, location: str) -> bool:
         """Collect the settings from a kubeadm or kubelet configuration that is passed to a command such as ``echo``.
 
-        Returns whether the step has such a configuration and it could be read.
+        Returns whether the statement has such a configuration and it could be read.
         """
-        is_read = False
-        for text in (word for command in step.commands for word in command.words if _CONFIGURATION.search(word)):
-            body = re.sub(r"(?s)^[^\n]*<<-? *\W?(\w+)[^\n]*\n(.*?)(\n\s*\1\s*)?$", r"\2", text.replace("\\n", "\n"))
-            is_read |= self.kubelet.read_configuration(body, place)
-        self._has_join_configuration |= is_read
-        return is_read
+        has_configuration = False
+        for command in statement.commands:
+            for word in command.words:
+                if not _CONFIGURATION_KIND.search(word):
+                    continue
+                # The word may have escaped line breaks, as for printf, or be a whole command, as for sh -c.
+                body = _HERE_DOCUMENT_IN_STRING.sub(r"\2", word.replace("\\n", "\n"))
+                if self.kubelet.read_configuration(body, location):
+                    has_configuration = True
+                    self._has_join_configuration = True
+        return has_configuration
 
-    def _rewritten_file(self, source: UserDataSource) -> str:
-        """Return the rewritten text of a file or here-document that is not a shell script.
+    def _join_edit(self, source: UserDataSource, statement: Statement) -> TextEdit | None:
+        """Return the edit that replaces a statement's join command, or None if the statement does not join the node."""
+        for command in statement.commands:
+            kubeadm_index = self._kubeadm_join_index(command)
+            if kubeadm_index is not None:
+                return self._rewrite_kubeadm_join(source, statement, command, kubeadm_index)
+        if not statement.is_assignment and self._joins_indirectly(statement):
+            return self._rewrite_indirect_join(source, statement)
+        return None
 
-        Old join configuration, for kubeadm or for another distribution such as k3s, is replaced by a comment. In a
-        systemd unit, `kubeadm join` is replaced by ``/bin/true``. Also collects the kubelet's flags and adds notes.
-        """
-        is_read = self._configurations[source]
-        if not is_read:
-            self.kubelet.read_flags(source)
-        if name := distribution(source.head) or ("EKS" if "node.eks.aws" in source.text else ""):
-            self._note_other_distribution(source.place(), name)
-            return _MOVED
-        if is_read and "JoinConfiguration" in source.text:
-            self.notes.append(f"{source.place()}: the JoinConfiguration is emptied; the manifests take its place")
-            return _MOVED
-        if found := _UNIT_JOIN.search(source.text):
-            self._note_tokenless_join(source.place(source.text.count("\n", 0, found.end(1)) + 1))
-        elif source.is_main and has_join_command(source.text):
-            self.joins = True
-            self.notes.append(f"{source.place()}: this is no shell script; make its kubeadm join use $BOOTSTRAP_TOKEN")
-        return _UNIT_JOIN.sub(r"\1/bin/true", source.text)
+    def _rewrite_kubeadm_join(
+        self, source: UserDataSource, statement: Statement, command: SimpleCommand, kubeadm_index: int
+    ) -> TextEdit:
+        """Return the edit that gives a ``kubeadm join`` Joinery's token, or that disables it if it cannot get one."""
+        location = source.location(statement.line)
+        self._read_join_flags(command.words[kubeadm_index:], location)
+        if not source.gets_token:
+            self._record_disabled_join(location)
+            return _replace_statement(statement, "true")
 
-    def _join_edit(self, source: UserDataSource, step: Statement) -> TextEdit | None:
-        """Return the edit that replaces a step's join command, or None if the step does not join the node.
+        self.has_found_join = True
+        # ``conversion`` finds this note by its last four words.
+        self.notes.append(f"{location}: kubeadm join now gets address, node name and a fresh token from Joinery")
+        old_program = command.words[kubeadm_index]
+        program = old_program if old_program.endswith("kubeadm") else "kubeadm"  # keeps a path, but not a variable
+        return TextEdit(command.starts[kubeadm_index], command.end, f"{program} {self._join_arguments()}")
 
-        The replacement is ``kubeadm join`` with a fresh token, or ``true`` if the node has to join later.
-        """
-        place = source.place(step.line)
-        for command in step.commands:
-            if (at := self._kubeadm_join_index(command)) is not None:
-                self._read_join_flags(command.words[at:], place)
-                if not source.is_main:
-                    self._note_tokenless_join(place)
-                    return TextEdit(step.start, step.end, "true")
-                self.joins = True
-                self.notes.append(f"{place}: kubeadm join now gets address, node name and a fresh token from Joinery")
-                program = command.words[at] if command.words[at].endswith("kubeadm") else "kubeadm"
-                return TextEdit(command.starts[at], command.end, f"{program} {self._join_arguments()}")
-        if step.is_assignment or not self._joins_indirectly(step):
-            return None
-        self.joins = True
-        self.joins_elsewhere |= self._has_kubeadm and not source.is_main
-        in_place = self._has_kubeadm and source.is_main
+    def _rewrite_indirect_join(self, source: UserDataSource, statement: Statement) -> TextEdit:
+        """Return the edit that replaces a whole statement for which ``_joins_indirectly`` is true."""
+        self.has_found_join = True
+        # If the userData never mentions kubeadm, it may not be installed yet. Joinery then joins the node afterwards.
+        if self._mentions_kubeadm and source.gets_token:
+            replacement = f"kubeadm {self._join_arguments()}"
+            description = "kubeadm join with a fresh token"
+        else:
+            replacement = "true"
+            description = "true: the node joins when the scripts have ended"
+            if self._mentions_kubeadm:
+                self.needs_join_script = True
         self.notes.append(
-            f"{place}: {quoted(step.text)} seems to join the node, and is replaced by "
-            f"{'kubeadm join with a fresh token' if in_place else 'true: the node joins when the scripts have ended'}. "
-            "If it does more, such as setting labels or taints, add that"
+            f"{source.location(statement.line)}: {quote_excerpt(statement.text)} seems to join the node, and is "
+            f"replaced by {description}. If it does more, such as setting labels or taints, add that"
         )
-        return TextEdit(step.start, step.end, f"kubeadm {self._join_arguments()}" if in_place else "true")
+        return _replace_statement(statement, replacement)
+
+    def _is_direct_join(self, statement: Statement) -> bool:
+        return any(self._kubeadm_join_index(command) is not None for command in statement.commands)
 
     def _kubeadm_join_index(self, command: SimpleCommand) -> int | None:
         """Return the index of the word ``kubeadm`` if the command is a ``kubeadm join``, else None.
 
         The word may follow a wrapper such as ``retry``.
         """
-        words = [expanded(word, self._variables) for word in command.words]
         if command.program in {"echo", "printf", "logger"}:
             return None
-        found = (n for n, word in enumerate(words) if word.rpartition("/")[2] == "kubeadm")
-        return next((n for n in found if "join" in " ".join(words[n + 1 :]).split()[:3]), None)
+        words = [expand_variables(word, self._variables) for word in command.words]
+        for index, word in enumerate(words):
+            if word.rpartition("/")[2] == "kubeadm":
+                arguments = " ".join(words[index + 1 :]).split()  # a variable may have expanded to several words
+                if "join" in arguments[:_MAX_WORDS_TO_SUBCOMMAND]:
+                    return index
+        return None
 
-    def _joins_indirectly(self, step: Statement) -> bool:
-        """Return whether a step runs a join command that is in a string, in a variable or in a downloaded file."""
-        for command in step.commands:
+    def _joins_indirectly(self, statement: Statement) -> bool:
+        """Return whether a statement runs a join command that is in a string, in a variable or in a downloaded file."""
+        for command in statement.commands:
             is_shell = command.program in _SHELLS
-            if is_shell and has_join_command(expanded(step.text, self._variables)):
-                return True
-            targets = [word for word in command.words[int(is_shell) :] if not word.startswith("-")][:1]
-            if self._calls_kubeadm or not (is_shell or re.search(r"^\$|^`|/", command.words[0])):
-                continue
-            if any(map(self._holds_join, targets)) or (not targets and re.search("(?i)join", step.text)):
+            if is_shell and has_join_command(expand_variables(statement.text, self._variables)):
+                return True  # bash -c "kubeadm join ..."
+            # What follows is guesswork, which is not needed if the userData has a plain ``kubeadm join``.
+            if not self._has_direct_join and self._seems_to_run_join(statement, command, is_shell=is_shell):
                 return True
         return False
 
-    def _holds_join(self, target: str) -> bool:
-        """Guess whether a variable or file holds a join command.
-
-        It does if the word "join" is in its name, or in a command that assigns or downloads it. The result is always
-        False for files that the userData itself contains.
-        """
-        name = target.strip("${}") if re.fullmatch(r"\$\{?\w+\}?", target) else target.rpartition("/")[2]
-        if not name or name in self._written_files:
+    def _seems_to_run_join(self, statement: Statement, command: SimpleCommand, *, is_shell: bool) -> bool:
+        """Guess whether a command such as ``bash /tmp/join.sh`` or ``$JOIN_COMMAND`` joins the node."""
+        runs_variable_or_file = re.search(r"^\$|^`|/", command.words[0])  # $COMMAND, `command` or a path
+        if not is_shell and not runs_variable_or_file:
             return False
-        fillers = (s.text for s in self._steps if s.is_assignment or any(c.program in _FETCHERS for c in s.commands))
-        filled = re.compile(rf"\b{re.escape(name)}=|(>|-[oO]|s3://\S+) *\S*{re.escape(name)}\b")
-        texts = [target if "(" in target else name, *filter(filled.search, fillers)]
+        words = command.words[1:] if is_shell else command.words
+        target = next((word for word in words if not word.startswith("-")), None)
+        if target is None:  # the shell reads its input, as in: curl https://example.com/join | bash
+            return re.search("(?i)join", statement.text) is not None
+        return self._may_contain_join(target)
+
+    def _may_contain_join(self, target: str) -> bool:
+        """Guess whether a variable or file contains a join command.
+
+        It does if the word "join" is in its name, or in a command that assigns or downloads it.
+        """
+        is_variable = re.fullmatch(r"\$\{?\w+\}?", target)  # $NAME or ${NAME}
+        name = target.strip("${}") if is_variable else target.rpartition("/")[2]
+        if not name or name in self._file_origins:
+            return False  # a file that the userData contains is rewritten as a source of its own
+
+        is_command_substitution = "(" in target
+        texts = [target if is_command_substitution else name]
+        # Finds NAME=..., "> /tmp/NAME", "-o /tmp/NAME" and "s3://bucket/key /tmp/NAME".
+        fills_target = re.compile(rf"\b{re.escape(name)}=|(>|-[oO]|s3://\S+) *\S*{re.escape(name)}\b")
+        for statement in self._statements:
+            may_fill = statement.is_assignment or any(
+                command.program in _FILE_WRITERS for command in statement.commands
+            )
+            if may_fill and fills_target.search(statement.text):
+                texts.append(statement.text)
         return any("join" in text.lower() for text in texts)
 
-    def _read_join_flags(self, words: Sequence[str], place: str) -> None:
+    def _read_join_flags(self, words: Sequence[str], location: str) -> None:
         """Record the relevant flags of an old ``kubeadm join``.
 
         Adds a note if the command has ``--config`` but no JoinConfiguration was found.
         """
-        text, restore = mask_substitutions(expanded(" ".join(words), self._variables))
-        for name, value in re.findall(r"--([a-z-]+)(?:[= ](?!-)(\S+))?", text):
-            if name in {*_KEPT_FLAGS, "control-plane", "discovery-file"}:
+        text, restore = mask_substitutions(expand_variables(" ".join(words), self._variables))
+        for name, value in _FLAG_AND_VALUE.findall(text):
+            if name in _KEPT_JOIN_FLAGS or name in _REPORTED_JOIN_FLAGS:
                 self.kubelet.join_flags[name] = restore(value)
             elif name == "config" and not self._has_join_configuration:
                 self.notes.append(
-                    f"{place}: the configuration {quoted(restore(value))} could not be read and is no longer used; "
-                    "add its labels, taints and kubelet settings to the manifests"
+                    f"{location}: the configuration {quote_excerpt(restore(value))} could not be read and is no longer "
+                    "used; add its labels, taints and kubelet settings to the manifests"
                 )
 
     def _join_arguments(self) -> str:
-        """Return the arguments of the new ``kubeadm join``: address, token, CA hash and the old flags that are kept.
+        """Return the arguments of the new ``kubeadm join``: address, token, CA hash and the old flags that are kept."""
+        arguments = _JOIN_ARGUMENTS
+        for name, value in self.kubelet.join_flags.items():
+            if name in _KEPT_JOIN_FLAGS and not value.endswith("/containerd.sock"):  # kubeadm finds that socket itself
+                arguments += f' --{name}="{value}"'
+        return arguments
 
-        A flag that names containerd's socket is dropped, because kubeadm finds that socket itself.
-        """
-        flags = {name: value for name, value in self.kubelet.join_flags.items() if name in _KEPT_FLAGS}
-        kept = [f' --{name}="{value}"' for name, value in flags.items() if not value.endswith("/containerd.sock")]
-        return _JOIN + "".join(kept)
-
-    def _disabling_edit(self, step: Statement, place: str) -> TextEdit | None:
-        """Return an edit that replaces the step by ``true`` if it must not run on Joinery's nodes, else None."""
-        if step.is_assignment:
+    def _disabling_edit(self, statement: Statement, location: str) -> TextEdit | None:
+        """Return an edit that replaces the statement by ``true`` if it must not run on Joinery's nodes, else None."""
+        if statement.is_assignment:
             return None
-        reasons = list(self._reasons_to_disable(step, place))
-        if reasons:
-            self.notes.append(f"{place}: {quoted(step.text)} is replaced by true, because {reasons[0]}")
-        return TextEdit(step.start, step.end, "true") if reasons else None
+        # Only the first reason is printed, but the generator must run to its end, because it also collects labels.
+        reasons = list(self._reasons_to_disable(statement, location))
+        if not reasons:
+            return None
+        self.notes.append(f"{location}: {quote_excerpt(statement.text)} is replaced by true, because {reasons[0]}")
+        return _replace_statement(statement, "true")
 
-    def _reasons_to_disable(self, step: Statement, place: str) -> Iterator[str]:
-        """Yield the reasons why a step must not run. Collects the labels and taints that it sets with kubectl."""
-        if _WRITES_HOST_NAME.search(step.text):
-            yield NAMES_NODE
-        for command in step.commands:
-            line = " ".join((command.program, *command.words[1:]))
-            yield from (why for pattern, why in _UNWANTED_COMMANDS.items() if pattern.match(line))
-            if self.kubelet.read_kubectl(command, place):
+    def _reasons_to_disable(self, statement: Statement, location: str) -> Iterator[str]:
+        """Yield the reasons why a statement must not run. Collects the labels and taints that it sets with kubectl."""
+        if _WRITES_HOST_NAME.search(statement.text):
+            yield NODE_NAME_REASON
+        for command in statement.commands:
+            command_line = " ".join((command.program, *command.words[1:]))
+            for pattern, reason in _REASON_BY_FORBIDDEN_COMMAND.items():
+                if pattern.match(command_line):
+                    yield reason
+            if self.kubelet.read_kubectl(command, location):
                 yield "the NodePool does it"
 
     def _without_hostname_override(self, source: UserDataSource, text: str) -> str:
         """Return the text without the kubelet's --hostname-override, and add a note if it had one."""
-        if not _NAME_FLAG.search(text):
+        if not _HOSTNAME_OVERRIDE_FLAG.search(text):
             return text
-        lines = text.split("\n")
-        for number, line in enumerate(lines):
-            hidden, restore = mask_substitutions(line)
-            lines[number] = restore(_NAME_FLAG.sub("", hidden))
-        self.notes.append(f"{source.name}: the kubelet's --hostname-override is removed, because {NAMES_NODE}")
-        return "\n".join(lines)
+        new_lines = []
+        for line in text.split("\n"):
+            masked_line, restore = mask_substitutions(line)  # so that a value like $(hostname -f) is one word
+            new_lines.append(restore(_HOSTNAME_OVERRIDE_FLAG.sub("", masked_line)))
+        self.notes.append(f"{source.name}: the kubelet's --hostname-override is removed, because {NODE_NAME_REASON}")
+        return "\n".join(new_lines)
 
-    def _note_other_distribution(self, place: str, name: str) -> None:
-        """Add a note that the setup of another distribution was removed, and set ``joins``.
+    def _record_other_distribution(self, location: str, name: str) -> None:
+        """Record that another distribution's setup was removed. The note does not quote it, as it may have secrets."""
+        self.has_found_join = True
+        self.notes.append(f"{location}: taken out, because it sets up {name}")
 
-        The note does not quote the removed text, which may hold secrets.
-        """
-        self.joins = True
-        self.notes.append(f"{place}: taken out, because it sets up {name}")
-
-    def _note_tokenless_join(self, place: str) -> None:
-        """Record that a ``kubeadm join`` was disabled, and add a note.
-
-        This is for a join outside the scripts that Joinery runs. Only those scripts get a token.
-        """
-        self.joins = self.joins_elsewhere = True
+    def _record_disabled_join(self, location: str) -> None:
+        """Record that a ``kubeadm join`` was disabled, because it is outside the scripts that get the token."""
+        self.has_found_join = True
+        self.needs_join_script = True
         self.notes.append(
-            f"{place}: kubeadm join is replaced by true, because only scripts that Joinery runs get a token. The node "
-            "joins when these have ended, so move what must follow the join to the end of the last one"
+            f"{location}: kubeadm join is replaced by true, because only scripts that Joinery runs get a token. The "
+            "node joins when these have ended, so move what must follow the join to the end of the last one"
         )
+
+
+def _replace_statement(statement: Statement, text: str) -> TextEdit:
+    return TextEdit(statement.start, statement.end, text)
+
+
+def _mentions_kubeadm(source: UserDataSource) -> bool:
+    return any("kubeadm" in line for _, line in source.own_lines())
+
+
+def _runs_kubeadm(statement: Statement) -> bool:
+    return any(command.program == "kubeadm" for command in statement.commands)
+
+
+def _is_dispensable(script: ParsedScript, statement: Statement) -> bool:
+    """Return whether a statement does nothing except log, set variables or run Joinery's own ``kubeadm join``."""
+    writes_emptied_file = _EMPTIED_FILE in script.text[statement.start : statement.end]
+    if statement.is_assignment or writes_emptied_file:
+        return True
+    if _WRITES_FILE.search(statement.text):
+        return False
+    for command in statement.commands:
+        # A call of the script's own function is harmless, because the statements in its body are checked too.
+        is_no_op = command.program in _NO_OP_PROGRAMS or command.program in script.functions
+        # A join with further flags does not count, since those would be lost with the script.
+        if not is_no_op and not script.text[: command.end].endswith(f"kubeadm {_JOIN_ARGUMENTS}"):
+            return False
+    return True

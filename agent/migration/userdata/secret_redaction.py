@@ -1,167 +1,223 @@
-"""Removes secrets from old userData, because manifests end up in Git, in tickets and in the cluster.
+"""Removes secrets from imported userData, because manifests end up in Git, in tickets and in the cluster.
 
-A secret is recognized by its name, by its place in a URL or a command, or by its form. A join token is no longer needed
-and becomes ``REMOVED``. Any other secret becomes ``REMOVED_SECRET``. A node class that contains this placeholder is not
-used, so that a password never turns into a word that everybody knows.
+A secret is recognized in one of four ways, in this order:
 
-Each pattern starts only at the beginning of a word or looks a limited distance ahead, so the time stays linear.
+1. By its form, such as a private key or an AWS access key.
+2. By its name or by its position in a command or URL: ``DB_PASSWORD=x``, ``mysql -px``, ``https://user:x@host``.
+3. By decoding base64 and searching the result.
+4. By looking random (see ``random_literals``).
+
+There are two placeholders. A join token is no longer needed, and becomes ``REMOVED``. Any other secret becomes
+``REMOVED_SECRET``, which the user has to replace. Joinery launches no node from an EC2NodeClass that contains it, so
+that a password never turns into a word that everybody knows.
+
+Each pattern starts only at the beginning of a word or looks a limited distance ahead, so the time stays linear. A new
+pattern must do the same.
 """
 
 import base64
 import re
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from agent.manifests.userdata_checks import cloud_init
 from agent.manifests.userdata_checks.shell_scripts import REMOVED_SECRET, TOKEN
-from agent.migration.userdata.random_literals import CHECKS_OR_PINS, random_literals
+from agent.migration.userdata.random_literals import CHECKS_OR_PINS, find_random_literals
 from agent.migration.userdata.secret_names import is_secret_name
 
 REMOVED: Final = "REMOVED"
+
+# Where a secret may begin.
 
 _NAME: Final = r"(?P<name>[\w.-]++)"
 _BEFORE_NAMED_VALUE: Final = tuple(
     re.compile(pattern, re.IGNORECASE | re.MULTILINE)
     for pattern in (
-        # NAME=value, name: value, "name": "value" and 'name' => 'value', but not a label or a path such as a.io/name.
+        # NAME=value, name: value, "name": "value" and 'name' => 'value', but not a label or a path such as a.io/name
         rf"""(?<![\w./$-])(?<!\$\{{){_NAME}\\?["']?(?: ?=> ?| += +|=|: +|:(?=\\?["']))""",
         rf"\$\{{{_NAME}:?[-=]",  # ${NAME:-value}
         r"(?<![\w-])(?P<name>--?[a-z][\w-]++)(?:[ \t]|\\\n)++(?!-)",  # --name value
         rf"\bset +{_NAME} +",  # aws configure set name value
-        rf"""(?:-H|--header) +["']?{_NAME}:(?! )""",
-        rf"<{_NAME}>",  # XML
-        r"""\blogin +\S{1,100}\s+(?P<name>password) +""",  # .netrc
+        rf"""(?:-H|--header) +["']?{_NAME}:(?! )""",  # curl -H name:value
+        rf"<{_NAME}>",  # <name>value</name>
+        r"""\blogin +\S{1,100}\s+(?P<name>password) +""",  # login user password value, in .netrc
     )
 )
 """Each matches up to a value, which is a secret if the group ``name`` says so."""
 
-_ARGUMENTS: Final = r"(?:\\\n|[^\n|;&]){0,300}?"
+_OTHER_ARGUMENTS: Final = r"(?:\\\n|[^\n|;&]){0,300}?"
+"""Skips arguments within one command, also across continued lines."""
 _USER_AND_COLON: Final = r"""(?:["']?[^\s"':]{1,100}:)"""
-_READER_OF_STDIN: Final = r"(?:passwd\b|password-stdin|with-token)"
-_BEFORE_SECRET: Final = tuple(
+_STDIN_READER: Final = r"(?:passwd\b|password-stdin|with-token)"
+"""Matches the end of ``chpasswd``, ``docker login --password-stdin`` or ``gh auth login --with-token``."""
+_BEFORE_SECRET_ARGUMENT: Final = tuple(
     re.compile(pattern, re.MULTILINE)
     for pattern in (
-        rf"\b(?:mysql|mariadb)[\w-]{{0,10}}\b{_ARGUMENTS}\s-p(?=\S)",  # After a space, the next word is a database.
-        rf"\b(?:login|sshpass|mongo\w{{0,7}}|useradd|usermod)\b{_ARGUMENTS}\s-p *",
-        rf"\bredis-cli\b{_ARGUMENTS}\s-a *",
-        rf"\bldap[a-z]{{3,6}}\b{_ARGUMENTS}\s-w *",
-        rf"\b(?:curl|ctr|crictl)\b{_ARGUMENTS}\s(?:-[a-zA-Z]{{0,5}}u *|--(?:proxy-)?user[ =]){_USER_AND_COLON}",
+        # mysql -pSECRET. After a space, the next word is a database.
+        rf"\b(?:mysql|mariadb)[\w-]{{0,10}}\b{_OTHER_ARGUMENTS}\s-p(?=\S)",
+        # docker login -p SECRET
+        rf"\b(?:login|sshpass|mongo\w{{0,7}}|useradd|usermod)\b{_OTHER_ARGUMENTS}\s-p *",
+        # redis-cli -a SECRET
+        rf"\bredis-cli\b{_OTHER_ARGUMENTS}\s-a *",
+        # ldapsearch -w SECRET
+        rf"\bldap[a-z]{{3,6}}\b{_OTHER_ARGUMENTS}\s-w *",
+        # curl -u user:SECRET
+        rf"\b(?:curl|ctr|crictl)\b{_OTHER_ARGUMENTS}\s(?:-[a-zA-Z]{{0,5}}u *|--(?:proxy-)?user[ =]){_USER_AND_COLON}",
+        # pro attach SECRET, vault login SECRET, requirepass SECRET; but not vault login -method=aws
         r"\b(?:(?:pro|ua) +attach|vault +login|requirepass|masterauth) +(?![\w-]{1,20}=)",
+        # Authorization: Bearer SECRET
         r"(?i:\bAuthorization: *[a-z]{3,12}) +",
-        r"\s-pass(?:in|out)? +pass:",  # openssl
-        rf"\bsmbclient\b{_ARGUMENTS}\s-U *[^\s%]{{1,100}}%",
-        r"(?i:\b(?:IDENTIFIED BY|PASSWORD)) +(?=')",  # SQL
+        # openssl -passin pass:SECRET
+        r"\s-pass(?:in|out)? +pass:",
+        # smbclient -U user%SECRET
+        rf"\bsmbclient\b{_OTHER_ARGUMENTS}\s-U *[^\s%]{{1,100}}%",
+        # CREATE USER app IDENTIFIED BY 'SECRET'
+        r"(?i:\b(?:IDENTIFIED BY|PASSWORD)) +(?=')",
+        # echo user:SECRET | chpasswd
         (
             rf"""\b(?:echo|printf) +(?:-[ne] +|["']?%s(?:\\n)?["']? +)?{_USER_AND_COLON}?"""
-            rf"(?=[^\n|]{{1,300}}\|[^\n]{{0,300}}?{_READER_OF_STDIN})"
+            rf"(?=[^\n|]{{1,300}}\|[^\n]{{0,300}}?{_STDIN_READER})"
         ),
-        rf"{_READER_OF_STDIN}{_ARGUMENTS}<<(?:< *{_USER_AND_COLON}?|[^\n<]{{1,20}}\n{_USER_AND_COLON})",
+        # chpasswd <<< user:SECRET, or the same in the first line of a here-document
+        rf"{_STDIN_READER}{_OTHER_ARGUMENTS}<<(?:< *{_USER_AND_COLON}?|[^\n<]{{1,20}}\n{_USER_AND_COLON})",
     )
 )
-"""Each matches up to a value that is a secret because of its place in a command."""
+"""Each matches up to a value that is a secret because of its position in a command."""
 
 _URL_CREDENTIALS: Final = tuple(
     re.compile(pattern)
     for pattern in (
-        # [user]:password@host, also without a scheme. A port with a path, and an image's tag with a digest, are none.
+        # user:SECRET@host, also without a user or a scheme; but not host:8080/a@b or image:tag@sha256:...
         r"""(?<![^\s"'=/])[\w.%${}-]{0,100}:(?!//|\d+/)(?P<value>[^\s"',]{1,300})@(?!sha\d+:)(?=[\w$\[])""",
-        # A token in place of the user.
+        # https://SECRET@host, if the user is long or has other characters than a name; but not ssh://user@host
         r"""(?<!ssh)://(?P<value>(?=[a-z_-]{0,15}[^a-z_@-]|[^@]{16})[^\s"'/:@]{8,300}):?@""",
     )
 )
+"""In each, the group ``value`` is the secret."""
+
+# Where the value at such a position ends, and whether it is a secret at all.
 
 _QUOTE: Final = re.compile(r"""\\?["']""")
-_DEFAULT_OF_VARIABLE: Final = re.compile(r"\$\{\w+:?[-=]")
+_BEFORE_DEFAULT_VALUE: Final = re.compile(r"\$\{\w+:?[-=]")
+"""Matches ``${NAME:-`` or ``${NAME:=``."""
 _QUOTED_VALUE: Final = re.compile(r"""(?<=\\")[^"\n]+(?=\\")|(?<=")(?:\\.|[^"\\\n])+(?=")|(?<=')[^'\n]+(?=')""")
+"""Matches the text between escaped double quotes, double quotes or single quotes, without the quotes."""
 _BARE_VALUE: Final = re.compile(r"""(?:\\[^\s"'n]|[^\s"'\\;|&,)}<>`]|,(?![\w.-]{1,40}=|[\s"']|$))+""")
-"""A comma ends it only before the next option, as in ``password=a,vers=3``."""
-_REST_OF_SETTING: Final = re.compile(r"(?: +[^\s#;|&>\\'\"]++){1,20}$", re.MULTILINE)
+"""Matches one unquoted word. A comma within it ends it only before the next option, as in ``password=a,vers=3``."""
+_MORE_WORDS_TO_END_OF_LINE: Final = re.compile(r"(?: +[^\s#;|&>\\'\"]++){1,20}$", re.MULTILINE)
+"""Matches the words after the first in ``password: correct horse battery``."""
 _VARIABLE: Final = re.compile(r"\$\{?(\w+)")
+"""Matches ``$NAME`` or ``${NAME``."""
 _SWITCH: Final = r"true|false|yes|no|on|off|null|none|required|optional|enabled|disabled"
-_NO_SECRET: Final = re.compile(
+_HARMLESS_VALUE_START: Final = re.compile(
     rf"""["']?[$`]|\{{\{{|[~.]?/|%s|(?:{_SWITCH}|REMOVED\w*|\w{{1,63}}:(?:Prefer)?No(?:Schedule|Execute))(?![^\s"',;)}}\\])""",
     re.IGNORECASE,
 )
-"""Matches the start of values that are not secrets: those read at boot, paths, switches and taints."""
-_SYNTAX: Final = re.compile(r"[<{|>*\[(]|-[\s-]|[a-z_.]{1,60}[(\[]")
-"""Matches the start of a list, a block, another flag or a function call. In quotes, these may begin a secret."""
-_NO_SECRET_SETTING: Final = re.compile(rf"(?:{_SWITCH}|REMOVED\w*|/[\w./-]+|\{{\{{.*|)", re.IGNORECASE)
-"""The same for a whole value of YAML, JSON or TOML, in which a dollar sign means nothing."""
+"""Matches the start of values that are not secrets.
+
+These are values that are read at boot (``$TOKEN``, ``{{ token }}``, ``%s``), paths, switches such as ``true``,
+placeholders, and the rest of a taint (``gpu:NoSchedule``).
+"""
+_SYNTAX_START: Final = re.compile(r"[<{|>*\[(]|-[\s-]|[a-z_.]{1,60}[(\[]")
+"""Matches the start of a list, a block, a flag or a call like ``getenv(``. In quotes, these may begin a secret."""
+_HARMLESS_SETTING: Final = re.compile(rf"(?:{_SWITCH}|REMOVED\w*|/[\w./-]+|\{{\{{.*|)", re.IGNORECASE)
+"""Matches a whole value of YAML, JSON or TOML that is not a secret. There, a dollar sign means nothing."""
 _JOIN_TOOL: Final = re.compile(r"k3s|k0s|rke|rancher|cattle|join|bootstrap|kubeadm|discovery", re.IGNORECASE)
+"""Finds a word that shows that a token is for joining, as in ``K3S_TOKEN``."""
+
+# Secrets that are recognized by their form.
 
 _RANCHER_TOKEN: Final = re.compile(r"\bK10[0-9a-f]{16,}::[\w.:-]+")
+"""Matches a join token of k3s or RKE2: ``K10<hash>::server:<password>``."""
 _PEM_BODY: Final = r"(?:(?!-----).)*+"
 _SECRET_BY_FORM: Final = re.compile(
     rf"-----BEGIN [A-Z ]{{0,20}}PRIVATE KEY[A-Z ]{{0,10}}-----{_PEM_BODY}-----END [A-Z ]{{0,40}}-----"
-    r"|\b(?:A[KS]IA[A-Z0-9]{16}\b|gh[pos]_\w{30,}|glpat-[\w-]{20,}|xox[abp]-[\w-]{20,})"
-    r"|\\?\$(?:1|2[aby]|5|6|y|apr1)\\?\$[\w./$=\\]{20,}",  # A password's hash, as in /etc/shadow.
+    r"|\b(?:A[KS]IA[A-Z0-9]{16}\b|gh[pos]_\w{30,}|glpat-[\w-]{20,}|xox[abp]-[\w-]{20,})"  # AWS, GitHub, GitLab, Slack
+    r"|\\?\$(?:1|2[aby]|5|6|y|apr1)\\?\$[\w./$=\\]{20,}",  # a password's hash, as in /etc/shadow: $6$salt$hash
     re.DOTALL,
 )
 _PUBLIC_KEY: Final = (
     rf"-----BEGIN [A-Z ]{{0,20}}(?:CERTIFICATE|PUBLIC KEY)[A-Z ]{{0,10}}-----{_PEM_BODY}-----END"
-    r"|\b(?:ssh-(?:rsa|ed25519|dss)|nistp\d{3})(?:@openssh\.com)? +AAAA[\w+/]+"
+    r"|\b(?:ssh-(?:rsa|ed25519|dss)|nistp\d{3})(?:@openssh\.com)? +AAAA[\w+/]+"  # ssh-ed25519 AAAA...
 )
 _BASE64: Final = r"(?<![\w+/])[A-Za-z0-9+/]{24,}(?:\n[A-Za-z0-9+/]{24,})*(?:\n[A-Za-z0-9+/]+=+|=*)"
+"""Matches at least 24 characters of base64, which may be wrapped over several lines."""
 _PUBLIC_KEY_OR_BASE64: Final = re.compile(rf"(?P<public>{_PUBLIC_KEY})|{_BASE64}", re.DOTALL)
-_ASSIGNED_VARIABLE: Final = re.compile(r"""(\w+)=["']?\Z""")
-_LONGEST_NAME: Final = 100
+_ENDS_WITH_ASSIGNMENT: Final = re.compile(r"""(\w+)=["']?\Z""")
+"""Finds ``NAME=`` at the end of the text before a literal."""
+_MAX_NAME_LENGTH: Final = 100
 
-_Replacement = tuple[int, int, str]
-"""The start and end of a part of a text, and what takes its place."""
+
+class _Replacement(NamedTuple):
+    """A part of a text, by its offsets, and what replaces it."""
+
+    start: int
+    end: int
+    text: str
 
 
 class SecretRedactor:
-    """Removes the secrets of one userData."""
+    """Removes the secrets of one userData: ``text`` from its scripts and files, and ``values`` from its settings."""
 
-    def __init__(self, whole: str, *, is_foreign: bool) -> None:
-        """Find the shell variables that hold secrets or checksums because of how they are used.
+    def __init__(self, all_text: str, *, is_foreign: bool) -> None:
+        """Find the shell variables whose use shows that they contain a secret or a checksum.
+
+        For example, ``curl -u admin:$X`` makes the value in ``X=hunter2`` a secret, even if that is in another script.
 
         Args:
-            whole: All scripts and files of the userData, as one text.
-            is_foreign: Whether the userData joins another distribution, such as k3s. If so, any ``token`` is treated as
-                a secret.
+            all_text: All scripts and files of the userData, as one text.
+            is_foreign: Whether the userData joins another distribution, such as k3s. If so, a value that is just named
+                ``token`` is taken for the join token.
         """
         self._is_foreign = is_foreign
         self._placeholder_by_variable: dict[str, str] = {}
-        for position, placeholder in list(self._places_of_secrets(whole)):
-            variable = _VARIABLE.match(whole, _after_quote(whole, position))
+        # ``_secret_positions`` reads the mapping that this loop fills, so it has to finish first.
+        for position, placeholder in list(self._secret_positions(all_text)):
+            variable = _VARIABLE.match(all_text, _skip_quote(all_text, position))
             if variable is not None:
                 self._placeholder_by_variable[variable[1]] = placeholder
+
         self._checksum_variables: set[str] = set()
-        for line in whole.split("\n"):
+        for line in all_text.split("\n"):
             if CHECKS_OR_PINS.search(line):
                 self._checksum_variables.update(_VARIABLE.findall(line))
 
     def text(self, text: str) -> str:
         """Return the text with its secrets replaced by placeholders. Line numbers stay the same."""
-        text = _RANCHER_TOKEN.sub(REMOVED, TOKEN.sub(REMOVED, text))
-        text = _replaced(text, [(*secret.span(), REMOVED_SECRET) for secret in _SECRET_BY_FORM.finditer(text)])
-        text = _replaced(text, list(self._secret_values(text)))
-        return _replaced(text, list(self._encoded_and_random_secrets(text)))
+        # Join tokens come first. Otherwise the later steps would give them the placeholder that blocks launches.
+        text = TOKEN.sub(REMOVED, text)
+        text = _RANCHER_TOKEN.sub(REMOVED, text)
+        text = _apply(text, [_Replacement(*match.span(), REMOVED_SECRET) for match in _SECRET_BY_FORM.finditer(text)])
+        text = _apply(text, list(self._named_and_positional_secrets(text)))
+        return _apply(text, list(self._encoded_and_random_secrets(text)))
 
     def values(self, value: Any, key: str = "") -> Any:  # noqa: ANN401 - any value of YAML, JSON or TOML
-        """Return a YAML, JSON or TOML value with its secrets replaced by placeholders, at any depth."""
-        if key == "chpasswd":
+        """Return a copy of a YAML, JSON or TOML value with its secrets replaced by placeholders, at any depth.
+
+        ``key`` is the name under which the value stands.
+        """
+        if key == "chpasswd":  # this section of a cloud-config sets passwords
             return REMOVED_SECRET
         if isinstance(value, dict):
             return {name: self.values(inner, str(name)) for name, inner in value.items()}
         if isinstance(value, list):
             return [self.values(item, key) for item in value]
-        if isinstance(value, str | int) and is_secret_name(key) and not _NO_SECRET_SETTING.fullmatch(str(value)):
+        if isinstance(value, str | int) and is_secret_name(key) and not _HARMLESS_SETTING.fullmatch(str(value)):
             return REMOVED_SECRET
         if not isinstance(value, str):
             return value
-        if value.startswith("data:,"):  # An Ignition file, whose percent signs would hide its words.
+
+        if value.startswith("data:,"):  # an Ignition file, whose percent signs would hide its words
             content = unquote(value)
             redacted = self.text(content)
             return value if redacted == content else quote(redacted, safe=":,")
-        # The key may say that a random-looking value is a checksum.
-        is_unchanged = self.text(f"{key}: {value}") == f"{key}: {value}"
-        return value if is_unchanged else self.text(value)
+        # The value is first tested with its key, which may say that a random-looking value is a checksum.
+        with_key = f"{key}: {value}"
+        return value if self.text(with_key) == with_key else self.text(value)
 
-    def _places_of_secrets(self, text: str) -> Iterator[tuple[int, str]]:
-        """Yield each position at which a secret would begin if the value there is a literal, with its placeholder."""
+    def _secret_positions(self, text: str) -> Iterator[tuple[int, str]]:
+        """Yield each offset at which a secret is expected, with its placeholder. The value there may be a variable."""
         for pattern in _BEFORE_NAMED_VALUE:
             for match in pattern.finditer(text):
                 name = match["name"]
@@ -169,46 +225,54 @@ class SecretRedactor:
                     yield match.end(), self._placeholder_by_variable[name]
                 elif is_secret_name(name):
                     yield match.end(), self._placeholder_for(name)
-        for pattern in _BEFORE_SECRET:
+        for pattern in _BEFORE_SECRET_ARGUMENT:
             for match in pattern.finditer(text):
                 yield match.end(), REMOVED_SECRET
         for pattern in _URL_CREDENTIALS:
             for match in pattern.finditer(text):
-                if match["value"].startswith("$"):
+                if match["value"].startswith("$"):  # ``_named_and_positional_secrets`` handles the literals in URLs
                     yield match.start("value"), REMOVED_SECRET
 
-    def _secret_values(self, text: str) -> Iterator[_Replacement]:
-        """Yield the values that are secrets because of their name or their place."""
-        last_end = 0
-        for position, placeholder in sorted(self._places_of_secrets(text)):
-            span = _literal_at(text, position) if position >= last_end else None
+    def _named_and_positional_secrets(self, text: str) -> Iterator[_Replacement]:
+        """Yield the replacements for literals that are secrets because of their name or their position."""
+        previous_end = 0
+        for position, placeholder in sorted(self._secret_positions(text)):
+            if position < previous_end:
+                continue  # this is within the previous secret
+            span = _secret_literal_at(text, position)
             if span is not None:
-                last_end = span[1]
-                yield *span, placeholder
+                start, previous_end = span
+                yield _Replacement(start, previous_end, placeholder)
         for pattern in _URL_CREDENTIALS:
             for match in pattern.finditer(text):
                 if not match["value"].startswith(("$", "{{", REMOVED)):
-                    yield *match.span("value"), REMOVED_SECRET
+                    yield _Replacement(*match.span("value"), REMOVED_SECRET)
 
     def _encoded_and_random_secrets(self, text: str) -> Iterator[_Replacement]:
-        """Yield base64 text that has secrets in it, and the random-looking literals outside public keys."""
-        readable: list[_Replacement] = []
+        """Yield the replacements for base64 text that has secrets in it, and for random-looking literals."""
+        # Public keys and readable base64 look random too. So they are blanked out for the search below.
+        # The blanks are as long as the original, so that the offsets still apply to ``text``.
+        blanks: list[_Replacement] = []
         for match in _PUBLIC_KEY_OR_BASE64.finditer(text):
-            replacement = match[0] if match["public"] else self._redacted_base64(match[0])
-            if replacement is None:
+            new_text = match[0] if match["public"] else self._redact_base64(match[0])
+            if new_text is None:
                 continue
-            readable.append((*match.span(), re.sub(r"[^\n]", " ", match[0])))
-            if replacement != match[0]:
-                yield *match.span(), replacement
-        # Blanks keep the positions of everything else.
-        for literal in random_literals(_replaced(text, readable)):
-            variable = _ASSIGNED_VARIABLE.search(text[max(0, literal.start() - _LONGEST_NAME) : literal.start()])
-            is_checksum = variable is not None and variable[1] in self._checksum_variables and _is_hex(literal[0])
-            if not is_checksum:
-                yield *literal.span(), REMOVED_SECRET
+            blanks.append(_Replacement(*match.span(), re.sub(r"[^\n]", " ", match[0])))
+            if new_text != match[0]:
+                yield _Replacement(*match.span(), new_text)
 
-    def _redacted_base64(self, encoded: str) -> str | None:
-        """Return base64 text without the secrets in it, or None if it does not encode a readable text."""
+        for literal in find_random_literals(_apply(text, blanks)):
+            text_before = text[max(0, literal.start() - _MAX_NAME_LENGTH) : literal.start()]
+            assignment = _ENDS_WITH_ASSIGNMENT.search(text_before)
+            is_checksum = assignment is not None and assignment[1] in self._checksum_variables and _is_hex(literal[0])
+            if not is_checksum:
+                yield _Replacement(*literal.span(), REMOVED_SECRET)
+
+    def _redact_base64(self, encoded: str) -> str | None:
+        """Return what should replace some base64, which is itself if it is harmless.
+
+        Returns None if its content tells nothing. The caller then judges it like any other random-looking literal.
+        """
         try:
             text = cloud_init.decoded(encoded)
         except cloud_init.InvalidUserData:
@@ -216,51 +280,66 @@ class SecretRedactor:
         if text is None:
             return None
         redacted = self.text(text)
-        if redacted != text:
-            return REMOVED_SECRET if REMOVED_SECRET in redacted else base64.b64encode(redacted.encode()).decode()
-        # A single word, such as user:password, is encoded to hide it.
-        return encoded if len(text.split()) > 1 else None
+        if redacted == text:
+            # A single word, such as user:password, is encoded to hide it.
+            return encoded if len(text.split()) > 1 else None
+        if REMOVED_SECRET in redacted:
+            return REMOVED_SECRET  # encoded again, the placeholder would be hidden from the user
+        return base64.b64encode(redacted.encode()).decode()
 
     def _placeholder_for(self, name: str) -> str:
+        """Return ``REMOVED`` if a secret of this name is a join token, or else ``REMOVED_SECRET``."""
         is_join_token = _JOIN_TOOL.search(name) and re.search(r"token|secret", name, re.IGNORECASE)
+        # Matches token, --token or NODE_TOKEN.
         is_plain_token = re.fullmatch(r"(--)?((agent|node|cluster|server)[_-])?token", name, re.IGNORECASE)
         return REMOVED if is_join_token or (self._is_foreign and is_plain_token) else REMOVED_SECRET
 
 
-def _after_quote(text: str, position: int) -> int:
+def _skip_quote(text: str, position: int) -> int:
+    """Return the offset after the quotation mark at this position, or the position itself if there is none."""
     quote_mark = _QUOTE.match(text, position)
     return position if quote_mark is None else quote_mark.end()
 
 
-def _literal_at(text: str, position: int) -> tuple[int, int] | None:
-    """Return the start and end of the value at this position, or None if that value cannot be a secret."""
-    start = _after_quote(text, position)
-    default = _DEFAULT_OF_VARIABLE.match(text, start)
-    if default is not None:
-        start = _after_quote(text, default.end())
+def _secret_literal_at(text: str, position: int) -> tuple[int, int] | None:
+    """Return the start and end of the value at this position, without quotes, or None if it cannot be a secret."""
+    start = _skip_quote(text, position)
+    before_default = _BEFORE_DEFAULT_VALUE.match(text, start)
+    if before_default is not None:  # in "${PASSWORD:-hunter2}", the secret is the default
+        start = _skip_quote(text, before_default.end())
     is_quoted = text.endswith(("'", '"'), position, start)
-    if _NO_SECRET.match(text, start) or (not is_quoted and _SYNTAX.match(text, start)):
+    if _HARMLESS_VALUE_START.match(text, start):
         return None
-    value = (_QUOTED_VALUE.match(text, start) if is_quoted else None) or _BARE_VALUE.match(text, start)
+    if not is_quoted and _SYNTAX_START.match(text, start):
+        return None
+
+    value = _QUOTED_VALUE.match(text, start) if is_quoted else None
+    if value is None:  # also if the quote is not closed on this line
+        value = _BARE_VALUE.match(text, start)
     if value is None:
         return None
+
     # In YAML and INI files, a value without quotes may have several words.
-    is_setting = start == position and text.endswith((": ", "= "), 0, start)
-    more_words = _REST_OF_SETTING.match(text, value.end()) if is_setting else None
-    return start, (more_words or value).end()
+    is_unquoted_setting = start == position and text.endswith((": ", "= "), 0, start)
+    if is_unquoted_setting and (more_words := _MORE_WORDS_TO_END_OF_LINE.match(text, value.end())):
+        return start, more_words.end()
+    return start, value.end()
 
 
 def _is_hex(literal: str) -> bool:
     return re.fullmatch(r"[0-9a-fA-F]+", literal) is not None
 
 
-def _replaced(text: str, replacements: list[_Replacement]) -> str:
-    """Return the text with these replacements, and as many lines as before. Of overlapping ones, the first wins."""
-    parts: list[str] = []
-    copied = 0
-    for start, end, replacement in sorted(replacements):
-        if start >= copied:
-            lost_lines = text.count("\n", start, end) - replacement.count("\n")
-            parts += [text[copied:start], replacement, "\n" * lost_lines]
-        copied = max(copied, end)
-    return "".join(parts) + text[copied:]
+def _apply(text: str, replacements: list[_Replacement]) -> str:
+    """Return the text with these replacements, and as many lines as before.
+
+    If two overlap, the text of both is removed, and only the first one's new text is inserted.
+    """
+    pieces: list[str] = []
+    position = 0
+    for start, end, new_text in sorted(replacements):
+        if start >= position:
+            lost_line_count = text.count("\n", start, end) - new_text.count("\n")
+            pieces += [text[position:start], new_text, "\n" * lost_line_count]
+        position = max(position, end)
+    return "".join(pieces) + text[position:]

@@ -1,6 +1,11 @@
-"""Parses shell scripts into steps and here-documents with their positions, so that each can be replaced alone.
+"""Parses shell scripts into statements and here-documents with their positions, so that each can be replaced alone.
 
-Uses tree-sitter's Bash grammar, because the end of a command depends on quotes and continued lines.
+An import edits single commands in a user's script, and must leave everything else as it is. Searching by line is not
+enough for that, because the end of a command depends on quotes and continued lines. So this uses tree-sitter's Bash
+grammar. For example, ``if true; then sudo kubeadm join | tee log; fi`` has two statements: ``true``, and the pipeline,
+which has two simple commands.
+
+``start`` and ``end`` are offsets into the script's text, as for a slice. Line numbers count from 1.
 """
 
 import re
@@ -15,13 +20,24 @@ from tree_sitter import Language, Node, Parser
 from agent.manifests.userdata_checks.shell_scripts import here_documents
 
 _PARSER: Final = Parser(Language(tree_sitter_bash.language()))
-_STEPS: Final = frozenset(
+_STATEMENT_TYPES: Final = frozenset(
     {"command", "pipeline", "declaration_command", "variable_assignment", "test_command", "redirected_statement"}
 )
+"""The types of syntax nodes that become a ``Statement``. Other nodes, such as ``if``, only contain statements."""
+_AND_OR_LIST: Final = "list"
+"""The type of the syntax node for ``a && b`` or ``a || b``."""
 _WRAPPERS: Final = frozenset({"sudo", "env", "nohup", "time", "exec", "timeout", "nice", "stdbuf"})
+"""Programs that only run another command."""
+_WRAPPER_ARGUMENT: Final = re.compile(r"-|\w+=|[0-9]+[smh]?$")
+"""Matches a wrapper's own argument: ``-E`` of sudo, ``NAME=value`` of env, or ``30s`` of timeout."""
+_STARTS_WITH_TEST: Final = re.compile(r"\[|test\b|grep\b")
+"""Matches a list that is a condition, such as ``[ -f x ] && run``, and not just a sequence of commands."""
 _VARIABLE: Final = re.compile(r"\$(?:\{(\w+)\}|(\w+))")
+"""Finds ``${NAME}``, with the name in group 1, or ``$NAME``, with the name in group 2."""
 _SUBSTITUTION: Final = re.compile(r"\$\([^()]*(?:\([^()]*\)[^()]*)*\)|`[^`]*`|\{\{.*?\}\}")
+"""Finds ``$(command)`` with at most one more level of parentheses, a command in backticks, or ``{{ template }}``."""
 _MASK: Final = re.compile(r"\$__(\d+)__")
+"""Finds a placeholder of ``mask_substitutions``, such as ``$__0__``."""
 
 
 class TextEdit(NamedTuple):
@@ -36,169 +52,229 @@ class SimpleCommand(NamedTuple):
     """A simple command, without its redirections."""
 
     words: tuple[str, ...]
-    """The program and its arguments, unquoted, and without wrappers such as sudo."""
+    """The program and its arguments, unquoted, and without wrappers such as sudo. It is never empty."""
     starts: tuple[int, ...]
-    """The position of each word."""
+    """The offset of each of the ``words``."""
     end: int
 
     @property
     def program(self) -> str:
-        """The name of the program, without its folder."""
+        """The name of the program, without its directory."""
         return self.words[0].rpartition("/")[2]
 
 
 class Statement(NamedTuple):
-    """A command, a pipeline or an assignment, with its redirections."""
+    """A command, a pipeline or an assignment, with its redirections. Its span includes any here-document."""
 
     start: int
     end: int
     line: int
     text: str
-    """The step's text, up to its here-document if it has one."""
+    """The statement's text, up to the body of its here-document if it has one."""
     commands: tuple[SimpleCommand, ...]
+    """All commands in it, including those in ``$(...)``."""
     is_assignment: bool
 
 
 class HereDocumentBody(NamedTuple):
-    """The body of a here-document."""
+    """The lines between ``<<EOF`` and ``EOF``."""
 
     start: int
     end: int
     line: int
     """The number of its first line."""
-    head: str
-    """The line that introduces it."""
+    introduction: str
+    """The line that has the ``<<EOF``."""
+
+
+class Assignment(NamedTuple):
+    name: str
+    value: str
+    """Without quotes, and with its variables not yet expanded."""
+    is_conditional: bool
 
 
 class ParsedScript:
-    """A parsed shell script."""
+    """A parsed shell script. A syntax error raises nothing, but makes ``is_readable`` False."""
 
     def __init__(self, text: str) -> None:
-        """Parse the text, and find its steps, here-documents, functions and conditional lines.
-
-        A syntax error raises nothing, but makes ``is_readable`` False.
-        """
         self.text = text
-        self.documents = list(_find_documents(text))
-        # The parser fails on some here-documents and counts bytes, so it gets ASCII with their bodies blanked out.
-        hidden = (TextEdit(d.start, d.end, re.sub(r"[^\n]", "x", text[d.start : d.end])) for d in self.documents)
-        self._root = _PARSER.parse(apply_edits(text, hidden).encode("ascii", "replace") + b"\n").root_node
-        self.steps = list(self._find_steps(self._root, None))
+        self.here_documents = list(_find_here_documents(text))
+        self._root = _parse(text, self.here_documents)
+        self.statements = list(self._find_statements(self._root, None))
         self.is_readable = not self._root.has_error
-        self.conditional_lines = {
-            line + 1
-            for node in _nodes_of_types(self._root, {"if_statement", "case_statement", "list"})
-            if node.type != "list" or re.match(r"\[|test\b|grep\b", self._text(node))
-            for line in range(node.start_point[0], node.end_point[0] + 1)
-        }
-        self.functions = {
-            self._text(node.named_children[0]) for node in _nodes_of_types(self._root, {"function_definition"})
-        }
+        self.conditional_lines = self._find_conditional_lines()
+        """The numbers of the lines that are part of an ``if``, a ``case``, or a test with ``&&`` or ``||``."""
+        definitions = _nodes_of_types(self._root, {"function_definition"})
+        self.functions = {self._text_of(definition.named_children[0]) for definition in definitions}
+        """The names of the functions that the script defines."""
 
-    def assignments(self) -> Iterator[tuple[str, str, bool]]:
-        """Yield the name and value of each assignment, and whether it is under a condition."""
+    def assignments(self) -> Iterator[Assignment]:
+        """Yield the script's assignments in order. ``NAME+=x`` is yielded as ``NAME=${NAME}x``."""
         for node in _nodes_of_types(self._root, {"variable_assignment"}):
-            name, _, value = self._text(node).partition("=")
-            before = f"${{{name[:-1]}}}" if name.endswith("+") else ""
-            yield name.rstrip("+"), before + _unquoted(value), node.start_point[0] + 1 in self.conditional_lines
+            target, _, value = self._text_of(node).partition("=")
+            old_value = f"${{{target[:-1]}}}" if target.endswith("+") else ""
+            is_conditional = _first_line(node) in self.conditional_lines
+            yield Assignment(target.rstrip("+"), old_value + _unquote(value), is_conditional)
 
-    def _text(self, node: Node) -> str:
-        return self.text[node.start_byte : node.end_byte]
+    def _text_of(self, node: Node) -> str:
+        return self.text[node.start_byte : node.end_byte]  # ``_parse`` has made each character one byte
 
-    def _find_steps(self, node: Node, end: int | None) -> Iterator[Statement]:
-        """Yield the steps below a syntax node.
+    def _find_conditional_lines(self) -> set[int]:
+        lines: set[int] = set()
+        for node in _nodes_of_types(self._root, {"if_statement", "case_statement", _AND_OR_LIST}):
+            if node.type != _AND_OR_LIST or _STARTS_WITH_TEST.match(self._text_of(node)):
+                lines.update(range(_first_line(node), _last_line(node) + 1))
+        return lines
 
-        If ``end`` is given, the last step is extended to that position, so that it includes trailing redirections.
+    def _find_statements(self, node: Node, extended_end: int | None) -> Iterator[Statement]:
+        """Yield the statements at or below a syntax node.
+
+        If ``extended_end`` is given, the last statement ends there, so that it includes trailing redirections.
         """
         body = node.child_by_field_name("body") if node.type == "redirected_statement" else None
-        if body is not None and body.type not in _STEPS:
-            yield from self._find_steps(body, node.end_byte if body.type == "list" else None)
-        elif node.type in _STEPS:
-            start, end = node.start_byte, end or node.end_byte
-            head = next((d.start for d in self.documents if start < d.start < end), end)
-            commands = tuple(filter(None, map(self._parse_command, _nodes_of_types(node, {"command"}))))
-            is_assignment = node.type in {"variable_assignment", "declaration_command"}
-            yield Statement(start, end, node.start_point[0] + 1, self.text[start:head].strip(), commands, is_assignment)
+        if body is not None and body.type not in _STATEMENT_TYPES:
+            # In "a && b > file", the grammar attaches the redirection to the whole list, but it belongs to b alone.
+            # The redirection of a loop or a block belongs to none of its statements.
+            yield from self._find_statements(body, node.end_byte if body.type == _AND_OR_LIST else None)
+        elif node.type in _STATEMENT_TYPES:
+            yield self._parse_statement(node, extended_end or node.end_byte)
         else:
             for child in node.named_children:
-                yield from self._find_steps(child, end if child == node.named_children[-1] else None)
+                is_last = child == node.named_children[-1]
+                yield from self._find_statements(child, extended_end if is_last else None)
+
+    def _parse_statement(self, node: Node, end: int) -> Statement:
+        start = node.start_byte
+        text_end = next((body.start for body in self.here_documents if start < body.start < end), end)
+        commands = [self._parse_command(command_node) for command_node in _nodes_of_types(node, {"command"})]
+        return Statement(
+            start=start,
+            end=end,
+            line=_first_line(node),
+            text=self.text[start:text_end].strip(),
+            commands=tuple(command for command in commands if command is not None),
+            is_assignment=node.type in {"variable_assignment", "declaration_command"},
+        )
 
     def _parse_command(self, node: Node) -> SimpleCommand | None:
-        """Convert a syntax node into a ``SimpleCommand``, without wrappers such as sudo.
-
-        Returns None if no word is left.
-        """
-        parts = [p for p in node.named_children if not p.type.endswith(("assignment", "comment", "redirect"))]
-        words = [_unquoted(self._text(part)) for part in parts]
-        while words and words[0] in _WRAPPERS:
-            del words[0], parts[0]
-            while words and re.match(r"-|\w+=|[0-9]+[smh]?$", words[0]):
-                del words[0], parts[0]
-        return (
-            SimpleCommand(tuple(words), tuple(part.start_byte for part in parts), parts[-1].end_byte) if words else None
-        )
+        """Convert a syntax node into a ``SimpleCommand``. Returns None if it has nothing but wrappers."""
+        word_nodes = [
+            child for child in node.named_children if not child.type.endswith(("assignment", "comment", "redirect"))
+        ]
+        words = [_unquote(self._text_of(word_node)) for word_node in word_nodes]
+        program_index = _skip_wrappers(words)
+        if program_index == len(words):
+            return None
+        starts = tuple(word_node.start_byte for word_node in word_nodes[program_index:])
+        return SimpleCommand(tuple(words[program_index:]), starts, word_nodes[-1].end_byte)
 
 
 def apply_edits(text: str, edits: Iterable[TextEdit]) -> str:
     """Return the text with these edits applied. An edit that starts inside another one is dropped."""
-    pieces, done = list[str](), 0
-    for edit in sorted(edits, key=lambda edit: (edit.start, -edit.end)):
-        if edit.start >= done:
-            pieces += [text[done : edit.start], edit.text]
-            done = edit.end
-    return "".join(pieces) + text[done:]
+    pieces: list[str] = []
+    position = 0
+    for edit in sorted(edits, key=lambda edit: (edit.start, -edit.end)):  # of two with the same start, the longer wins
+        if edit.start >= position:
+            pieces += [text[position : edit.start], edit.text]
+            position = edit.end
+    return "".join(pieces) + text[position:]
 
 
 def known_variables(scripts: Iterable[ParsedScript]) -> dict[str, str]:
-    """Return the final value of each shell variable in the scripts, where it can be known without running them.
-
-    A variable is left out if its last assignment is conditional or runs a command. To stop runaway expansion, values
-    longer than the whole script are left out too.
-    """
-    values = dict[str, str]()
+    """Return the final value of each shell variable in the scripts, where it can be known without running them."""
+    values: dict[str, str] = {}
     for script in scripts:
         for name, value, is_conditional in script.assignments():
-            values[name] = expanded(value, values)
-            if is_conditional or len(values[name]) > len(script.text) or "$(" in value or "`" in value:
-                del values[name]
+            values[name] = expand_variables(value, values)
+            runs_command = "$(" in value or "`" in value
+            is_runaway = len(values[name]) > len(script.text)  # each A=$A$A would double it
+            if is_conditional or runs_command or is_runaway:
+                del values[name]  # any earlier value is no longer known to hold either
     return values
 
 
-def expanded(text: str, values: Mapping[str, str]) -> str:
-    """Return the text with each known variable replaced by its value."""
-    return _VARIABLE.sub(lambda found: values.get(found[1] or found[2], found[0]), text)
+def expand_variables(text: str, values: Mapping[str, str]) -> str:
+    """Return the text with each known variable replaced by its value. The others stay as they are."""
+
+    def expand(variable: re.Match[str]) -> str:
+        name = variable[1] or variable[2]
+        return values.get(name, variable[0])
+
+    return _VARIABLE.sub(expand, text)
 
 
 def mask_substitutions(text: str) -> tuple[str, Callable[[str], str]]:
-    """Replace each ``$(command)`` and ``{{ template }}`` by a one-word placeholder.
+    """Replace each ``$(command)`` and ``{{ template }}`` by a one-word placeholder, so that the text can be split.
 
-    Returns the masked text and a function that restores the originals in any part of it.
+    Returns the masked text and a function that restores the originals in any part of it. For example,
+    ``--name=$(hostname -f)`` becomes ``--name=$__0__``.
     """
-    originals = list[str]()
+    originals: list[str] = []
 
-    def mask(found: re.Match[str]) -> str:
-        originals.append(restore(found[0]))
+    def mask(substitution: re.Match[str]) -> str:
+        originals.append(restore(substitution[0]))  # it may contain placeholders of an earlier round
         return f"$__{len(originals) - 1}__"
 
-    def restore(part: str) -> str:
-        return _MASK.sub(lambda found: originals[int(found[1])] if int(found[1]) < len(originals) else found[0], part)
+    def original_of(placeholder: re.Match[str]) -> str:
+        index = int(placeholder[1])
+        return originals[index] if index < len(originals) else placeholder[0]  # or else the script itself had this text
 
-    count = 1
-    while count:
+    def restore(masked_text: str) -> str:
+        return _MASK.sub(original_of, masked_text)
+
+    while True:  # deeply nested substitutions take several rounds, from the inside out
         text, count = _SUBSTITUTION.subn(mask, text)
-    return text, restore
+        if not count:
+            return text, restore
 
 
-def _find_documents(text: str) -> Iterator[HereDocumentBody]:
+def _parse(text: str, bodies: Iterable[HereDocumentBody]) -> Node:
+    """Return the root of the script's syntax tree, whose byte offsets are also offsets into ``text``."""
+    # The parser fails on some here-documents, so their bodies are overwritten with as many harmless characters.
+    fillers = (TextEdit(body.start, body.end, re.sub(r"[^\n]", "x", text[body.start : body.end])) for body in bodies)
+    # It counts bytes, so each character outside ASCII becomes one question mark.
+    ascii_text = apply_edits(text, fillers).encode("ascii", "replace")
+    return _PARSER.parse(ascii_text + b"\n").root_node
+
+
+def _find_here_documents(text: str) -> Iterator[HereDocumentBody]:
     """Yield the position of each terminated here-document in a script."""
     lines = text.splitlines(keepends=True)
-    offsets, free = [0, *accumulate(map(len, lines))], 0
-    for number, word, body in here_documents(text):
-        if body is not None:
-            first = max(number, free)  # one line may introduce several
-            last = next(n for n in range(first, len(lines)) if lines[n].strip() == word)
-            yield HereDocumentBody(offsets[first], offsets[last], first + 1, lines[number - 1])
-            free = last + 1
+    line_offsets = [0, *accumulate(map(len, lines))]
+    first_unused_index = 0
+    for line_number, delimiter, body in here_documents(text):
+        if body is None:
+            continue  # it has no closing delimiter
+        # Indexes count from 0, so the introduction's line number is the index of the line after it. If that line
+        # introduces several here-documents, each begins after the previous one.
+        first_index = max(line_number, first_unused_index)
+        delimiter_index = next(index for index in range(first_index, len(lines)) if lines[index].strip() == delimiter)
+        yield HereDocumentBody(
+            start=line_offsets[first_index],
+            end=line_offsets[delimiter_index],
+            line=first_index + 1,
+            introduction=lines[line_number - 1],
+        )
+        first_unused_index = delimiter_index + 1
+
+
+def _skip_wrappers(words: list[str]) -> int:
+    """Return the index of the first word after any wrappers and their arguments; ``len(words)`` if there is none."""
+    index = 0
+    while index < len(words) and words[index] in _WRAPPERS:
+        index += 1
+        while index < len(words) and _WRAPPER_ARGUMENT.match(words[index]):
+            index += 1
+    return index
+
+
+def _first_line(node: Node) -> int:
+    return node.start_point[0] + 1  # a point is a row and a column, both from 0
+
+
+def _last_line(node: Node) -> int:
+    return node.end_point[0] + 1
 
 
 def _nodes_of_types(node: Node, types: set[str]) -> Iterator[Node]:
@@ -209,10 +285,12 @@ def _nodes_of_types(node: Node, types: set[str]) -> Iterator[Node]:
         yield from _nodes_of_types(child, types)
 
 
-def _unquoted(word: str) -> str:
+def _unquote(word: str) -> str:
     """Return a shell word without its quotes and line continuations, or unchanged if it cannot be parsed."""
     try:
         parts = shlex.split(word.replace("\\\n", ""))
     except ValueError:
         return word
-    return parts[0] if len(parts) == 1 else word.strip("'\"")
+    if len(parts) == 1:
+        return parts[0]
+    return word.strip("'\"")  # shlex splits a word such as $(hostname -f), which the shell does not
