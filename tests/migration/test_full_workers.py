@@ -16,10 +16,12 @@ from agent.cli.commands.install import crd_manifests
 from agent.cli.fixed_workers.full_node_taint_status import wait_for_full_node_taints, with_taint_status
 from agent.cli.fixed_workers.instances_and_usage import has_metrics
 from agent.cli.planning.without_daemon import read_cluster
-from agent.core.forecast.fixed_workers.cost_reduction_steps import EditedCluster, with_declared_needs
-from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage, find_pods_that_could_overfill
+from agent.core.forecast.fixed_workers.declared_needs import with_declared_needs
+from agent.core.forecast.fixed_workers.edited_cluster import EditedCluster
+from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
+from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
+from agent.core.forecast.fixed_workers.memory_and_spread_check import find_pods_that_could_overfill
 from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
-from agent.core.forecast.fixed_workers.removable_workers import FixedWorkerFacts
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now

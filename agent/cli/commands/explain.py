@@ -324,7 +324,8 @@ def _with_removal_blocker(snapshot: Snapshot, explained: NodeExplanation) -> Nod
     This runs the same search as `joinery cost`, but ignores whether the removal would save money.
     """
     from agent.cli.fixed_workers.cost_inputs import cost_inputs_from_snapshot  # noqa: PLC0415 - slow import, needed only for fixed nodes
-    from agent.core.forecast.fixed_workers.removable_workers import KeepCause, find_removable_workers  # noqa: PLC0415
+    from agent.core.forecast.fixed_workers.keep_reasons import KeepCause  # noqa: PLC0415
+    from agent.core.forecast.fixed_workers.removable_workers import find_removable_workers  # noqa: PLC0415
 
     is_being_replaced = any(
         node.name == explained.node and names.REPLACE_LABEL in node.meta.labels for node in snapshot.nodes

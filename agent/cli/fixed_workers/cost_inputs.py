@@ -24,10 +24,10 @@ from agent.cli.fixed_workers.full_node_taint_status import with_taint_status
 from agent.cli.fixed_workers.imported_pools_preview import ImportPreview
 from agent.cli.fixed_workers.instances_and_usage import list_idle_workloads, measure_cluster_usage
 from agent.cli.planning.input_and_result import show_notes
-from agent.core.forecast.fixed_workers.cost_reduction_steps import FirstContainer
+from agent.core.forecast.fixed_workers.declared_needs import FirstContainer
+from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.core.forecast.fixed_workers.full_node_taint_check import why_untainted
-from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage
-from agent.core.forecast.fixed_workers.removable_workers import FixedWorkerFacts
+from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.kube import api_paths
 from agent.kube.api import KubeApi

@@ -17,7 +17,7 @@ from agent import wire
 from agent.cli.leader_check import find_daemon_namespace
 from agent.cli.planning.input_and_result import show_notes
 from agent.core.forecast.fixed_workers.full_node_taint_check import why_untainted, workers_awaiting_taint
-from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage
+from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.kube import api_paths
 from agent.kube.api import KubeApi

@@ -20,7 +20,7 @@ from agent import wire
 from agent.aws.errors import AwsError
 from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, open_clients
 from agent.cli.planning.input_and_result import show_notes
-from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage
+from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
 from agent.core.memory_usage.nodes_without_metrics import (
     describe_missing_metrics,

@@ -26,8 +26,8 @@ from agent.core.draining.workloads.pod_storage import (
     sign_of_data,
 )
 from agent.core.draining.workloads.workload_replicas import topmost_owner
-from agent.core.forecast.fixed_workers.cost_reduction_steps import EditedCluster
-from agent.core.forecast.fixed_workers.removable_workers import why_never_removable
+from agent.core.forecast.fixed_workers.edited_cluster import EditedCluster
+from agent.core.forecast.fixed_workers.keep_reasons import why_never_removable
 from agent.core.state.cluster import ClusterState
 from agent.model.commands import Command
 from agent.model.kubernetes import Pod

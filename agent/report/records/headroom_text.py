@@ -97,7 +97,9 @@ def _trial_table(baseline: ReplayResult, proposal: HeadroomProposal) -> Iterator
     rows.append(("as it is", *_wait_cells(baseline), "", ""))
     for trial in proposal.trials:
         extra_cost = f"+{_monthly_cost(trial)}"
-        rows.append((_size_text(trial.headroom), *_wait_cells(trial.result), extra_cost, f"{trial.extra:+.0%}"))
+        rows.append(
+            (_size_text(trial.headroom), *_wait_cells(trial.result), extra_cost, f"{trial.added_bill_share:+.0%}")
+        )
     for line in align_columns(rows):
         yield f"  {line}"
 

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from agent.aws.bundled_instance_types import bundled_price_table
 from agent.core.decide import decide
 from agent.core.draining.workloads.workload_replicas import topmost_owner
-from agent.core.forecast.fixed_workers.cost_reduction_steps import FirstContainer
-from agent.core.forecast.fixed_workers.removable_workers import FixedWorkerFacts
+from agent.core.forecast.fixed_workers.declared_needs import FirstContainer
+from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.model import names
 from agent.model.ec2 import Offering
 from agent.model.kubernetes import Node, Taint, Toleration, Workload

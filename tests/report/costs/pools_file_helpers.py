@@ -2,9 +2,10 @@
 
 from msgspec.structs import replace
 
-from agent.core.forecast.fixed_workers.cost_reduction_steps import EditedCluster, with_declared_needs
-from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage
-from agent.core.forecast.fixed_workers.removable_workers import FixedWorkerFacts
+from agent.core.forecast.fixed_workers.declared_needs import with_declared_needs
+from agent.core.forecast.fixed_workers.edited_cluster import EditedCluster
+from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
+from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from tests.report.costs.advice_helpers import Team, steps
 
 POOL = """\

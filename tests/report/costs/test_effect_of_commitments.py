@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.aws.commitments import ReservedInstances, RunningInstance, SavingsPlan
-from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage
+from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from agent.model import names
 from agent.model.resources import Resources
 from agent.report.costs import effect_of_commitments_text, step_script

@@ -6,6 +6,9 @@ A fixed worker is a node that Joinery did not launch. `joinery cost` recommends 
 Start with ``pod_destinations``, which runs the daemon's own decision as if some workers were being replaced.
 ``removable_workers`` calls it for many sets of workers, to find one that is safe to remove and saves money.
 ``cost_reduction_steps`` has the edits, such as allowing spot instances, after which that search may save more.
+``shared_nodes`` and ``declared_needs`` are two larger edits, and ``edited_cluster`` holds the result of any edit.
+
+The search's inputs are ``fixed_worker_facts`` and ``measured_usage``. ``keep_reasons`` says why it keeps a worker.
 
 The other modules add what the daemon's decision does not consider:
 

@@ -11,7 +11,7 @@ A "counted" snapshot is one in which the pods' requests have been raised to thei
 from collections.abc import Collection
 
 from agent.core.draining.untainted_full_workers import workers_exempt_from_taint
-from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage, with_usage_as_requests
+from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage, with_usage_as_requests
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.memory_usage.full_nodes import find_full_nodes
 from agent.core.memory_usage.nodes_without_metrics import format_node_names

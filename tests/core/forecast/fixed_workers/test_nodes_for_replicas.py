@@ -2,7 +2,8 @@
 
 from msgspec.structs import replace
 
-from agent.core.forecast.fixed_workers.removable_workers import FixedWorkerFacts, find_removable_workers
+from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
+from agent.core.forecast.fixed_workers.removable_workers import find_removable_workers
 from agent.model import names
 from agent.model.plan import DecisionSettings
 from tests.core.disruption.replica_separation_helpers import POOL, replica, with_deployments

@@ -5,19 +5,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from agent.core.forecast.fixed_workers.memory_and_spread_check import (
-    MeasuredUsage,
-    find_pods_that_could_overfill,
-    node_for_launch,
-)
+from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
+from agent.core.forecast.fixed_workers.keep_reasons import KeepCause
+from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
+from agent.core.forecast.fixed_workers.memory_and_spread_check import find_pods_that_could_overfill, node_for_launch
 from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
-from agent.core.forecast.fixed_workers.removable_workers import (
-    MAX_CANDIDATES,
-    FixedWorkerFacts,
-    KeepCause,
-    RemovableWorkers,
-    find_removable_workers,
-)
+from agent.core.forecast.fixed_workers.removable_workers import MAX_CANDIDATES, RemovableWorkers, find_removable_workers
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
 from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.state.cluster import ClusterState
@@ -97,7 +90,7 @@ def test_the_last_place_of_a_workload_without_pods_stays(template: dict[str, Any
 
     result = find_removable_workers(snapshot(nodes=nodes), facts)
 
-    assert len(result.keep_reasons) == len(result.kept_for(KeepCause.LAST_PLACE)) == staying
+    assert len(result.keep_reasons) == len(result.kept_for(KeepCause.NEEDED_BY_IDLE_WORKLOAD)) == staying
     assert all(
         why.startswith("Deployment default/worker could run its next pod") for _, why in result.keep_reasons.values()
     )
@@ -176,7 +169,7 @@ def test_replicas_stay_on_two_nodes_and_in_two_zones_if_they_were() -> None:
         nodes = [fixed(f"{zone}{number}", **{names.ZONE: zone}) for number, zone in enumerate(zones)]
         pods = [pod(f"web-{one.name}", cpu="100m", memory="128Mi", node=one.name, owner_uid="web") for one in nodes]
         result = found({one.name: MEDIUM for one in nodes}, nodes, pods)
-        return [name[0] for name in result.kept_for(KeepCause.RISK)]
+        return [name[0] for name in result.kept_for(KeepCause.MEMORY_OR_SPREAD)]
 
     assert staying("aaaa") == ["a", "a"]
     assert staying("accc") == ["a", "c"]

@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from agent.core.forecast.fixed_workers.cost_reduction_steps import with_shared_nodes
 from agent.core.forecast.fixed_workers.cpu_check import describe_cpu_shortage
-from agent.core.forecast.fixed_workers.memory_and_spread_check import MeasuredUsage
+from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
+from agent.core.forecast.fixed_workers.shared_nodes import with_shared_nodes
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.ec2 import Offering

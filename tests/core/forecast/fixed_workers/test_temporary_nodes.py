@@ -6,7 +6,9 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.core.forecast.fixed_workers.removable_workers import FixedWorkerFacts, KeepCause, find_removable_workers
+from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
+from agent.core.forecast.fixed_workers.keep_reasons import KeepCause
+from agent.core.forecast.fixed_workers.removable_workers import find_removable_workers
 from agent.model import names
 from agent.model.kubernetes import Toleration, Workload
 from tests.build import NOW, meta, pod

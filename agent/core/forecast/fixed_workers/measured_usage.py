@@ -1,0 +1,109 @@
+"""Holds the memory and CPU usage that a command has measured, and compares it with what the daemon knows.
+
+`joinery cost` and `joinery replace` can read usage from the kubelets, whereas the daemon needs metrics-server. So a
+command may see that a pod needs more memory than the daemon would plan for it. Terms:
+
+* A pod's *excess* (``Pod.unrequested_memory_bytes``) is the memory that it uses beyond its request. The daemon adds the
+  excess that it knows of to ``Pod.requests``; kube-scheduler sees none of it.
+* A worker is *full* if its memory is taken up by excess. The daemon gives it a PreferNoSchedule taint, the *memory
+  taint*.
+* A pod is *underestimated* if the daemon knows less than its measured excess, or does not taint full workers.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from agent.core.consolidation.pods_without_requests import ASSUMED_MEMORY_BYTES
+from agent.core.forecast.missing_requests import UsageByPod
+from agent.core.memory_usage.effective_requests import with_used_memory
+from agent.core.scheduling.pod_classification import is_reschedulable
+from agent.core.state.cluster import ClusterState
+from agent.model import names
+from agent.model.ec2 import SYSTEM_MEMORY_MIB
+from agent.model.kubernetes import Pod
+from agent.model.names import PodKey
+from agent.model.plan import Snapshot
+from agent.model.resources import Resources
+
+MIB: Final = 1 << 20
+_EVICTION_THRESHOLD_BYTES: Final = 100 * MIB
+"""By default, the kubelet evicts pods when less memory than this is available."""
+MIN_OVERHEAD_BYTES: Final = SYSTEM_MEMORY_MIB * MIB + _EVICTION_THRESHOLD_BYTES
+"""The memory that pods cannot use on any node, even if its kubelet reserves none."""
+
+
+class MeasuredUsage(msgspec.Struct, frozen=True):
+    """The current memory and CPU usage, as a command has read it from the metrics API or from the kubelets."""
+
+    pods: UsageByPod = {}
+    """The memory that each pod uses, by the pod's key."""
+    nodes: Mapping[str, int] = {}
+    """The bytes of memory that each node uses, including its pods."""
+    cpu: Mapping[PodKey, int] = {}
+    """The millicores that each pod uses, where that is known."""
+    why_untainted: str = ""
+    """A message that says why full workers do not get the memory taint. Empty if they do."""
+
+    @classmethod
+    def of(
+        cls, pods: Mapping[PodKey, int], nodes: Mapping[str, int], cpu: Mapping[PodKey, int] | None = None
+    ) -> MeasuredUsage:
+        """Build a measurement from the bytes that pods and nodes use, and the millicores that pods use."""
+        pod_usage = {key: Resources(memory_bytes=used_bytes) for key, used_bytes in pods.items()}
+        return cls(pod_usage, nodes, cpu or {})
+
+    def memory_of(self, pod: Pod) -> int:
+        """Return the bytes that a pod uses. If it is not measured, return its request, or else a default."""
+        usage = self.pods.get(pod.key)
+        if usage is not None:
+            return usage.memory_bytes
+        if pod.requests.memory_bytes or pod.is_tied_to_node:
+            return pod.requests.memory_bytes
+        return ASSUMED_MEMORY_BYTES
+
+    def overhead_of(self, cluster: ClusterState, node: str) -> int:
+        """Return the bytes that a node needs for its system, its DaemonSets and the eviction threshold."""
+        pods = [pod for pod in cluster.pods_by_node.get(names.NodeName(node), ()) if not pod.is_finished]
+        daemon_bytes = sum(self.memory_of(pod) for pod in pods if pod.is_tied_to_node)
+        workload_bytes = sum(self.memory_of(pod) for pod in pods if not pod.is_tied_to_node)
+        # The node may have no metrics, so the usual size of a system is the minimum.
+        assumed_bytes = MIN_OVERHEAD_BYTES + daemon_bytes
+        measured_bytes = self.nodes.get(node, 0) - workload_bytes + _EVICTION_THRESHOLD_BYTES
+        return max(assumed_bytes, measured_bytes)
+
+
+def find_underestimated_pods(snapshot: Snapshot, measured: MeasuredUsage) -> dict[PodKey, Pod]:
+    """Return the underestimated pods by key, each with its measured excess added to its requests.
+
+    Those are the reschedulable pods whose excess is larger than the daemon knows. Without a metrics API, that is every
+    pod with an excess.
+    """
+    if measured.why_untainted:
+        # Without the memory taint, even what the daemon knows has no effect on kube-scheduler.
+        pods = with_usage_as_requests(snapshot, measured).pods
+        return {pod.key: pod for pod in pods if pod.unrequested_memory_bytes and is_reschedulable(pod)}
+    if measured.pods.keys() <= snapshot.used_memory.keys():
+        return {}  # the daemon measures all of these pods itself
+
+    # ``with_used_memory`` keeps the pods in their order, so the two sequences are parallel.
+    known_pods = with_used_memory(snapshot).pods
+    measured_pods = with_used_memory(with_measurements(snapshot, measured)).pods
+    return {
+        measured_pod.key: measured_pod
+        for known_pod, measured_pod in zip(known_pods, measured_pods, strict=True)
+        if measured_pod.unrequested_memory_bytes > known_pod.unrequested_memory_bytes and is_reschedulable(measured_pod)
+    }
+
+
+def with_usage_as_requests(snapshot: Snapshot, measured: MeasuredUsage) -> Snapshot:
+    """Return the snapshot with all known or measured excess added to pods' requests, even if countUsedMemory is off."""
+    settings = msgspec.structs.replace(snapshot.settings, count_used_memory=True)
+    return with_used_memory(msgspec.structs.replace(with_measurements(snapshot, measured), settings=settings))
+
+
+def with_measurements(snapshot: Snapshot, measured: MeasuredUsage) -> Snapshot:
+    """Return the snapshot as if the daemon had taken these measurements too. Its own take precedence."""
+    used_bytes = {key: usage.memory_bytes for key, usage in measured.pods.items()}
+    return msgspec.structs.replace(snapshot, used_memory=used_bytes | snapshot.used_memory)
