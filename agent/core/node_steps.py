@@ -1,0 +1,141 @@
+"""Chooses the next step for one NodeClaim or node, without removing a node that has data.
+
+``lifecycle`` and ``draining`` say what would normally happen next. If that would lose data, the user gets a warning
+instead. A *fixed worker* is a node that Joinery did not launch. It has no NodeClaim.
+"""
+
+from msgspec.structs import replace
+
+from agent.core.disruption import deleted_nodes_with_data
+from agent.core.disruption.deleted_nodeclaims import (
+    annotate_wait_for_data,
+    find_deletion_blocker,
+    release_if_superseded,
+    return_to_pool,
+)
+from agent.core.disruption_blockers.blocker import DisruptionBlocker
+from agent.core.disruption_blockers.blocking_rules import find_data_blocker
+from agent.core.disruption_blockers.node_rules import do_not_repair_blocker
+from agent.core.draining import dead_nodes, fixed_workers, termination
+from agent.core.draining.drain_steps import DrainPlanner
+from agent.core.lifecycle import nodeclaims
+from agent.core.lifecycle.cordons import request_uncordon
+from agent.core.state.cluster import ClusterState
+from agent.core.state.node_health import UNHEALTHY
+from agent.model.actions import DeleteClaim
+from agent.model.commands import delete_node_command
+from agent.model.kubernetes import Node, NodeClaim
+from agent.model.plan import Notice
+from agent.model.reasons import Reason
+
+
+def reconcile_claim(cluster: ClusterState, claim: NodeClaim) -> nodeclaims.ReconcileResult:
+    """Return the next step of a NodeClaim that is not deleted.
+
+    A stopped or unhealthy instance is normally replaced. If its node has data, the user gets a warning instead.
+    """
+    instance = cluster.instance_of_claim(claim)
+    node = cluster.node_of(claim)
+    # The NodeClaim of a deleted Node is deleted next. ``reconcile_deleted_claim`` then protects the data.
+    live_node = node if node is not None and node.meta.deleted_at is None else None
+
+    is_stopped = instance is not None and instance.state == "stopped"
+    if is_stopped and live_node is not None:
+        blocker = _blocker_of_stopped_instance(cluster, claim, live_node)
+        if blocker is not None:
+            message = f"the instance of node {live_node.name} is stopped. Start it again: it is not replaced"
+            warning = _warn_node_not_removed(live_node, message, blocker)
+            return replace(warning, actions=dead_nodes.evict_stateless_pods(cluster, claim))
+
+    # A test node, such as that of `joinery try`, has a lifecycle of its own.
+    result = (
+        nodeclaims.next_test_node_step(cluster, claim) if claim.is_test_node else nodeclaims.next_step(cluster, claim)
+    )
+
+    deletion_reasons = [action.reason for action in result.actions if isinstance(action, DeleteClaim)]
+    health_problems = [reason for reason in deletion_reasons if reason.code == UNHEALTHY]
+    if health_problems and live_node is not None:
+        blocker = find_data_blocker(cluster, live_node)
+        if blocker is not None:
+            message = f"{health_problems[0].message}. Fix its machine: it is not replaced"
+            return _warn_node_not_removed(live_node, message, blocker)
+
+    # The instance failed an EC2 status check but is not being replaced, so its pods without data must run elsewhere.
+    if claim.uid in cluster.snapshot.in_process_state.failed_checks and not claim.is_being_removed:
+        return replace(result, actions=(*result.actions, *dead_nodes.evict_stateless_pods(cluster, claim)))
+    return result
+
+
+def _blocker_of_stopped_instance(cluster: ClusterState, claim: NodeClaim, node: Node) -> DisruptionBlocker | None:
+    """Return what blocks replacing a stopped instance: its data, or do-not-repair (as for a post-mortem), or None."""
+    data_blocker = find_data_blocker(cluster, node, is_dead=True)
+    if data_blocker is not None:
+        return data_blocker
+    repair_blocker = do_not_repair_blocker(claim, node)
+    if repair_blocker is None:
+        return None
+    message = f"{repair_blocker.message}; to give it up: {delete_node_command('nodeclaim', claim.name)}"
+    return replace(repair_blocker, message=message)
+
+
+def reconcile_deleted_claim(
+    cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim
+) -> nodeclaims.ReconcileResult:
+    """Return the next step of a deleted NodeClaim: its node returns to the pool, is kept for its data, or drains."""
+    # A deletion cannot be undone, so a node that returns gets a new NodeClaim, which then supersedes this one.
+    result = return_to_pool(cluster, claim) or release_if_superseded(cluster, claim)
+    if result is not None:
+        return result
+
+    node = cluster.node_of(claim)
+    if node is not None and (blocker := find_deletion_blocker(cluster, claim)) is not None:
+        message = _blocked_deletion_message(cluster, claim, node)
+        partial_drain = deleted_nodes_with_data.next_step(cluster, drains, claim, node)
+        actions = (
+            *annotate_wait_for_data(cluster, claim, is_kept=True),
+            *dead_nodes.evict_stateless_pods(cluster, claim),
+            *partial_drain.actions,
+        )
+        warning = _warn_node_not_removed(node, message, blocker)
+        return replace(
+            warning, actions=actions, next_at=partial_drain.next_at, cordon_request=partial_drain.cordon_request
+        )
+
+    # If data blocked the deletion until now, record that first, so that terminationGracePeriod counts from here.
+    if annotation_updates := annotate_wait_for_data(cluster, claim, is_kept=False):
+        return nodeclaims.ReconcileResult(annotation_updates)
+    return termination.next_step(cluster, claim, drains)
+
+
+def _blocked_deletion_message(cluster: ClusterState, claim: NodeClaim, node: Node) -> str:
+    """Return the start of the warning that a node is not removed, although it or its NodeClaim is deleted."""
+    instance = cluster.instance_of_claim(claim)
+    is_stopped = instance is not None and instance.state == "stopped"
+    stopped_suffix = " and its instance is stopped" if is_stopped else ""
+
+    is_pool_deleted = claim.pool is not None and cluster.pool_of(claim) is None
+    if is_pool_deleted and node.meta.deleted_at is None:
+        # A GitOps tool may have pruned the pool by mistake. Discarding the data would then be the wrong fix.
+        advice = "if that was a mistake, apply the pool and its EC2NodeClass again"
+        return f"NodePool {claim.pool} was deleted; {advice}. Its node {node.name} stays{stopped_suffix}"
+
+    deleted_object = "its NodeClaim" if node.meta.deleted_at is None else "it"
+    return f"node {node.name} stays although {deleted_object} is deleted{stopped_suffix}"
+
+
+def drain_fixed_worker(cluster: ClusterState, drains: DrainPlanner, node: Node) -> nodeclaims.ReconcileResult:
+    """Return the next step in the drain of a fixed worker. If data blocks the drain, warn and uncordon the node."""
+    blocker = find_data_blocker(cluster, node)
+    if blocker is None:
+        return fixed_workers.next_step(cluster, drains, node)
+
+    warning = _warn_node_not_removed(node, f"node {node.name} is not emptied", blocker)
+    if fixed_workers.is_drained_fixed_worker(node):
+        return warning  # It was already reported as safe to terminate, so it stays cordoned.
+    return replace(warning, cordon_request=request_uncordon(warning.notices[0].reason))
+
+
+def _warn_node_not_removed(node: Node, message: str, blocker: DisruptionBlocker) -> nodeclaims.ReconcileResult:
+    """Return a result without actions, whose only notice is the message followed by the blocker's explanation."""
+    reason = Reason("NodeKept", f"{message}, because {blocker.message}")
+    return nodeclaims.ReconcileResult(notices=(Notice("Node", node.name, reason, uid=node.meta.uid),))
