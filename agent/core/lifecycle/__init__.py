@@ -5,6 +5,8 @@ notices (messages for the user), and ``daemon/act`` carries the actions out. Cho
 ``core/provisioning``; removing nodes is that of ``core/disruption`` and ``core/draining``.
 
 Start reading at ``nodeclaims``, which is the state machine: launch, register, uncordon, initialize, or delete.
+Its phases are in ``nodeclaim_launch``, ``nodeclaim_registration`` and ``nodeclaim_initialization``, and each returns
+one of the ``reconcile_results``.
 
 * When a new node may take pods: ``uncordoning``, ``pod_network_readiness``, ``network_test`` and ``volume_drivers``.
 * Who cordons a node: ``cordons`` combines the requests of all rules into one write.

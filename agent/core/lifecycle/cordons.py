@@ -104,7 +104,7 @@ def _winning_request(
     current_purpose = cordon_reason_of(node, claim)
     uncordon_request = request_uncordon(Reason("Opened", f"nothing keeps node {node.name} closed any longer"))
     for purpose in CordonReason:  # the order of the enum's members is their precedence
-        if purpose is current_purpose and purpose not in requests and not _has_ended(node, claim, purpose):
+        if purpose is current_purpose and purpose not in requests and not _is_purpose_over(node, claim, purpose):
             return purpose, UNCHANGED  # the rule that cordoned the node did not run
         request = requests.get(purpose, {}).get(node.name)
         if request is None:
@@ -120,7 +120,7 @@ def _winning_request(
     return purpose, uncordon_request
 
 
-def _has_ended(node: Node, claim: NodeClaim | None, purpose: CordonReason) -> bool:
+def _is_purpose_over(node: Node, claim: NodeClaim | None, purpose: CordonReason) -> bool:
     """Return whether the Node or its NodeClaim shows that the cordon's purpose is over.
 
     This is for the purposes that are ended by an action and not by a request. For the others it is always False.
@@ -167,16 +167,8 @@ def build_cordon_write(
 
     if should_block_pods:
         cordon_annotation: CordonAnnotation | None = CordonAnnotation(purpose, should_own_cordon)
-    elif names.REPLACE_LABEL in node.meta.labels:
-        # Without an annotation, a user's later cordon on a node with this label would count as that of
-        # `joinery replace`, and would be lifted.
-        cordon_annotation = CordonAnnotation(CordonReason.REPLACE, has_cordon=False)
     else:
-        cordon_annotation = None
-    if cordon_annotation is None:
-        is_annotation_current = names.CORDON_REASON not in node.meta.annotations
-    else:
-        is_annotation_current = read_cordon_annotation(node, claim) == cordon_annotation
+        cordon_annotation = _annotation_after_uncordon(node)
 
     timestamp = now.isoformat(timespec="seconds")
     labels, exclusion_annotations = _load_balancer_patches(node, request, timestamp)
@@ -189,6 +181,7 @@ def build_cordon_write(
     taints = _new_taints(node, claim, request)
 
     has_other_changes = bool(annotations or labels) or taints is not None
+    is_annotation_current = _has_annotation(node, claim, cordon_annotation)
     if is_annotation_current and should_be_cordoned == node.unschedulable and not has_other_changes:
         return None
     annotations[names.CORDON_REASON] = cordon_annotation.text if cordon_annotation is not None else None
@@ -202,6 +195,21 @@ def build_cordon_write(
         taints=taints,
         pods=request.evictions,
     )
+
+
+def _annotation_after_uncordon(node: Node) -> CordonAnnotation | None:
+    """Return the cordon annotation of a node that no rule wants cordoned, or None if it should have none."""
+    if names.REPLACE_LABEL not in node.meta.labels:
+        return None
+    # Without an annotation, a user's later cordon on this node would count as that of `joinery replace`, and be lifted.
+    return CordonAnnotation(CordonReason.REPLACE, has_cordon=False)
+
+
+def _has_annotation(node: Node, claim: NodeClaim | None, expected: CordonAnnotation | None) -> bool:
+    """Return whether the node has this cordon annotation or, if ``expected`` is None, none at all."""
+    if expected is None:
+        return names.CORDON_REASON not in node.meta.annotations
+    return read_cordon_annotation(node, claim) == expected
 
 
 def _cordon_time_patch(

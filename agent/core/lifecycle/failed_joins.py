@@ -45,8 +45,16 @@ class _LaunchTarget(NamedTuple):
 
     @property
     def subject(self) -> str:
-        """The name under which the back-off is stored: ``pool/zone/type``. So do not reorder the fields."""
-        return "/".join(self)
+        """The name under which the back-off is stored. ``_stored_failures`` parses it."""
+        return f"{self.pool}/{self.zone}/{self.instance_type}"
+
+
+class _AvoidedCapacity(NamedTuple):
+    """An instance type in every zone, or a zone with every type. As in a ``CapacityError``, "" matches any."""
+
+    pool: str
+    instance_type: str = ""
+    zone: str = ""
 
 
 def with_failed_joins(cluster: ClusterState, current: Backoffs) -> Backoffs:
@@ -114,8 +122,8 @@ def _avoided_after_failed_joins(cluster: ClusterState) -> list[tuple[CapacityErr
     """Return the zones and instance types to avoid now, each with the reason of the back-off that ends last."""
     failures = _stored_failures(cluster)
 
-    # The keys are (pool, instance type, zone), where "" stands for all. Back-offs that end later overwrite the others.
-    backoff_by_scope: dict[tuple[str, str, str], Backoff] = {}
+    # Back-offs that end later overwrite the others.
+    backoff_by_capacity: dict[_AvoidedCapacity, Backoff] = {}
     for failed in sorted(failures, key=lambda failed: (failures[failed].until, failed)):
         backoff = failures[failed]
         if backoff.until <= cluster.snapshot.now:
@@ -128,19 +136,19 @@ def _avoided_after_failed_joins(cluster: ClusterState) -> list[tuple[CapacityErr
         )
         is_type_suspected = zone_works or failed_zone_count > 1 or backoff.tries >= _FAILURES_TO_AVOID_TYPE
         if not zone_works:
-            backoff_by_scope[failed.pool, "", failed.zone] = backoff
+            backoff_by_capacity[_AvoidedCapacity(failed.pool, zone=failed.zone)] = backoff
         if is_type_suspected and not type_works:
-            backoff_by_scope[failed.pool, failed.instance_type, ""] = backoff
+            backoff_by_capacity[_AvoidedCapacity(failed.pool, instance_type=failed.instance_type)] = backoff
 
     errors_and_reasons = []
-    for (pool, instance_type, zone), backoff in sorted(backoff_by_scope.items()):
+    for capacity, backoff in sorted(backoff_by_capacity.items()):
         error = CapacityError(
             capacity_type="",
             until=backoff.until,
-            instance_type=instance_type,
-            zone=zone,
+            instance_type=capacity.instance_type,
+            zone=capacity.zone,
             code=backoff.reason.code,
-            pool=pool,
+            pool=capacity.pool,
         )
         errors_and_reasons.append((error, backoff.reason))
     return errors_and_reasons
@@ -150,9 +158,9 @@ def _stored_failures(cluster: ClusterState) -> dict[_LaunchTarget, Backoff]:
     """Return the stored back-offs for failed joins, including expired ones. Malformed subjects are skipped."""
     failures = {}
     for subject, backoff in backoffs.of_kind(backoffs.stored_in(cluster.snapshot), BackoffKind.FAILED_JOIN).items():
-        parts = subject.split("/")
-        if len(parts) == len(_LaunchTarget._fields):
-            failures[_LaunchTarget(*parts)] = backoff
+        match subject.split("/"):
+            case [pool, zone, instance_type]:
+                failures[_LaunchTarget(pool=pool, zone=zone, instance_type=instance_type)] = backoff
     return failures
 
 

@@ -45,6 +45,10 @@ from agent.model.times import earliest_after
 
 _NOT_SERVED: Final = "NotServed"
 """The reason code for a new node that cannot run the pod that it was launched for."""
+_ANY_REVISION: Final = ""
+"""The revision of a pod that has none, and of a back-off that applies to every revision of its workload."""
+_NO_POD: Final = PodKey("")
+"""The pod of a static pool's back-off."""
 
 _BackoffId = tuple[BackoffKind, str]
 """The kind and the subject of a back-off: ``(LAUNCH, workload_id_of(pod))`` or ``(STATIC_POOL, pool name)``."""
@@ -69,7 +73,7 @@ def updated_backoffs(cluster: ClusterState) -> Backoffs:
     pods_by_key = {pod.key: pod for pod in cluster.snapshot.pods}
     launch_backoffs = _without_recovered(cluster, launch_backoffs, pods_by_key)
     for claim in sorted(failed_claims, key=lambda claim: (_end_time(claim), claim.name)):
-        _count_failure(cluster, claim, launch_backoffs, pods_by_key)
+        launch_backoffs |= _backoffs_changed_by_failure(cluster, claim, launch_backoffs, pods_by_key)
     if failed_claims:
         # A failed NodeClaim may still exist after its replacement has started, for example if its drain hangs. It must
         # not bring back the back-off that was removed above.
@@ -79,21 +83,23 @@ def updated_backoffs(cluster: ClusterState) -> Backoffs:
     return trim_to_limit(other_backoffs | launch_backoffs_by_key)
 
 
-def _count_failure(
+def _backoffs_changed_by_failure(
     cluster: ClusterState,
     claim: NodeClaim,
-    launch_backoffs: dict[_BackoffId, Backoff],
+    launch_backoffs: Mapping[_BackoffId, Backoff],
     pods_by_key: Mapping[PodKey, Pod],
-) -> None:
-    """Update ``launch_backoffs`` in place, so that every back-off that this failed NodeClaim affects counts it once."""
+) -> dict[_BackoffId, Backoff]:
+    """Return the new state of each back-off that this failed NodeClaim affects. Each counts the failure only once."""
+    changed: dict[_BackoffId, Backoff] = {}
     for backoff_id, pod_key in _affected_backoffs(cluster, claim, pods_by_key).items():
         kind, _ = backoff_id
         previous = launch_backoffs.get(backoff_id)
         if previous is not None and previous.claim == claim.name:
-            launch_backoffs[backoff_id] = _with_latest_cause(cluster, claim, previous)
+            changed[backoff_id] = _with_latest_cause(cluster, claim, previous)
         elif is_new_failure(previous, claim, _end_time(claim)):
             backoff = _next_backoff(cluster, kind, claim, previous, pod_key)
-            launch_backoffs[backoff_id] = replace(backoff, revision=_revision(pods_by_key.get(pod_key)))
+            changed[backoff_id] = replace(backoff, revision=_revision(pods_by_key.get(pod_key)))
+    return changed
 
 
 def _without_recovered(
@@ -104,7 +110,7 @@ def _without_recovered(
         return {}
     recovered: set[_BackoffId] = set()
     for claim in cluster.snapshot.claims:
-        recovered.update(_backoffs_ended_by(cluster, claim, launch_backoffs, pods_by_key))
+        recovered.update(_backoffs_recovered_by(cluster, claim, launch_backoffs, pods_by_key))
     return {backoff_id: backoff for backoff_id, backoff in launch_backoffs.items() if backoff_id not in recovered}
 
 
@@ -115,12 +121,7 @@ def backoffs_for_useless_nodes(cluster: ClusterState, pods: Iterable[Pod], place
     being deleted and the pod has no placement at all.
     """
     placement_by_pod = {placement.pod: placement for placement in placements}
-    pods_without_node: dict[PodKey, Pod] = {}
-    for pod in pods:
-        fits_existing_node = pod.key in placement_by_pod and placement_by_pod[pod.key].launch is None
-        # Gangs (pods that are scheduled all or nothing) have their own kind of back-off.
-        if pod.node_name is None and not fits_existing_node and not pod.gang:
-            pods_without_node[pod.key] = pod
+    pods_without_node = _pods_without_node(pods, placement_by_pod)
     if not pods_without_node:
         return {}
 
@@ -138,6 +139,17 @@ def backoffs_for_useless_nodes(cluster: ClusterState, pods: Iterable[Pod], place
             if backoff is not None:
                 backoff_by_workload[workload_id_of(pod)] = replace(backoff, revision=_revision(pod))
     return by_stored_key(BackoffKind.LAUNCH, backoff_by_workload)
+
+
+def _pods_without_node(pods: Iterable[Pod], placement_by_pod: Mapping[PodKey, Placement]) -> dict[PodKey, Pod]:
+    """Return the unbound pods that the plan places on no existing node or NodeClaim."""
+    pods_without_node: dict[PodKey, Pod] = {}
+    for pod in pods:
+        fits_existing_node = pod.key in placement_by_pod and placement_by_pod[pod.key].launch is None
+        # Gangs (pods that are scheduled all or nothing) have their own kind of back-off.
+        if pod.node_name is None and not fits_existing_node and not pod.gang:
+            pods_without_node[pod.key] = pod
+    return pods_without_node
 
 
 def _backoff_after_useless_node(cluster: ClusterState, claim: NodeClaim, pod: Pod) -> Backoff | None:
@@ -220,7 +232,7 @@ def pods_in_backoff(
 
         if scheduler_backoff is not None and pod.key not in retried:
             reasons[pod.key] = scheduler_backoff.reason
-        elif backoff is not None and backoff.revision in {"", _revision(pod)}:  # "": it applies to every revision
+        elif backoff is not None and backoff.revision in {_ANY_REVISION, _revision(pod)}:
             reasons[pod.key] = _reason_for_delayed_pod(backoff)
     return reasons
 
@@ -253,11 +265,11 @@ def workload_id_of(pod: Pod) -> str:
 
 
 def _revision(pod: Pod | None) -> str:
-    """Return the revision of a StatefulSet's pod, or "" for other pods.
+    """Return the revision of a StatefulSet's pod, or ``_ANY_REVISION`` for other pods.
 
     A back-off applies only to the revision that failed. A Deployment needs none: each revision has its own ReplicaSet.
     """
-    return pod.meta.labels.get(names.CONTROLLER_REVISION_HASH, "") if pod is not None else ""
+    return pod.meta.labels.get(names.CONTROLLER_REVISION_HASH, _ANY_REVISION) if pod is not None else _ANY_REVISION
 
 
 def _end_time(claim: NodeClaim) -> datetime | None:
@@ -268,7 +280,7 @@ def _end_time(claim: NodeClaim) -> datetime | None:
     return claim.meta.deleted_at or claim.interruption
 
 
-def _backoffs_ended_by(
+def _backoffs_recovered_by(
     cluster: ClusterState,
     claim: NodeClaim,
     launch_backoffs: Mapping[_BackoffId, Backoff],
@@ -325,7 +337,7 @@ def _affected_backoffs(
         example_pods.setdefault((BackoffKind.LAUNCH, subject), pod_key)
     pool = cluster.pool_of(claim)  # None if the NodePool has been deleted
     if pool is not None and pool.replicas is not None:
-        example_pods[BackoffKind.STATIC_POOL, pool.name] = PodKey("")  # a static pool has no pod to name
+        example_pods[BackoffKind.STATIC_POOL, pool.name] = _NO_POD
     return example_pods
 
 

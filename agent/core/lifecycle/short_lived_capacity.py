@@ -24,11 +24,6 @@ from agent.model.reasons import Reason
 
 _EARLY_ENDS_TO_AVOID: Final = 2
 """After this many early ends in a row, the capacity is avoided. Nodes that were launched together count once."""
-_SUBJECT_LABELS: Final = (names.NODEPOOL, names.CAPACITY_TYPE, names.INSTANCE_TYPE, names.ZONE)
-"""The labels whose values, joined by slashes, form the subject (the name) of a back-off.
-
-Subjects are stored in the cluster, and ``_backoff_subject`` and ``capacity_to_avoid`` unpack them in this order.
-"""
 
 
 def with_early_ends(cluster: ClusterState, current: Backoffs) -> Backoffs:
@@ -73,13 +68,13 @@ def capacity_to_avoid(cluster: ClusterState) -> Iterator[tuple[CapacityError, Re
     """
     early_ends = backoffs.of_kind(backoffs.stored_in(cluster.snapshot), BackoffKind.EARLY_END)
     for subject, backoff in sorted(early_ends.items()):
-        parts = subject.split("/")
-        if len(parts) != len(_SUBJECT_LABELS):
+        if backoff.tries < _EARLY_ENDS_TO_AVOID or backoff.until <= cluster.snapshot.now:
             continue
-        if backoff.tries >= _EARLY_ENDS_TO_AVOID and backoff.until > cluster.snapshot.now:
-            pool, capacity_type, instance_type, zone = parts
-            code = backoff.reason.code
-            yield CapacityError(capacity_type, backoff.until, instance_type, zone, code=code, pool=pool), backoff.reason
+        match subject.split("/"):  # as ``_backoff_subject`` has stored it; a malformed one is skipped
+            case [pool, capacity_type, instance_type, zone]:
+                reason = backoff.reason
+                error = CapacityError(capacity_type, backoff.until, instance_type, zone, code=reason.code, pool=pool)
+                yield error, reason
 
 
 def _has_survived(cluster: ClusterState, claim: NodeClaim, backoff: Backoff) -> bool:
@@ -95,8 +90,12 @@ def _has_survived(cluster: ClusterState, claim: NodeClaim, backoff: Backoff) -> 
 
 
 def _backoff_subject(claim: NodeClaim) -> str:
-    """Return ``pool/capacity type/instance type/zone``. For spot, the last two are empty, which matches any."""
-    pool, capacity_type, instance_type, zone = (claim.meta.labels.get(key, "") for key in _SUBJECT_LABELS)
+    """Return the name under which the back-off for the NodeClaim's capacity is stored. An empty part matches any."""
+    labels = claim.meta.labels
+    pool = labels.get(names.NODEPOOL, "")
+    capacity_type = labels.get(names.CAPACITY_TYPE, "")
     if capacity_type == "spot":
         return f"{pool}/spot//"
+    instance_type = labels.get(names.INSTANCE_TYPE, "")
+    zone = labels.get(names.ZONE, "")
     return f"{pool}/{capacity_type}/{instance_type}/{zone}"
