@@ -53,6 +53,7 @@ def next_in_process_state(
 
     failed_joins = _failed_joins(cluster, claim_results)
     # A failed NodeClaim appears in several snapshots. It is remembered until it is gone, so that it counts only once.
+    new_failures = failed_joins.difference(snapshot.in_process_state.counted_join_failures)
     counted_failures = failed_joins | claim_uids.intersection(state.counted_join_failures)
 
     return msgspec.structs.replace(
@@ -66,8 +67,8 @@ def next_in_process_state(
         launches=tuple(time for time in state.launches if snapshot.now - time < _LAUNCH_RATE_WINDOW),
         orphans=sweep.orphans,
         terminated=tuple(time for time in state.terminated if snapshot.now - time < TERMINATION_LIMIT_WINDOW),
-        join_failures=_count_join_failures(cluster, claim_results, failed_joins),
-        recent_joins=recent_joins(cluster, _join_outcomes(cluster, claim_results, failed_joins)),
+        join_failures=_count_join_failures(cluster, claim_results, new_failures),
+        recent_joins=recent_joins(cluster, _join_outcomes(cluster, claim_results, new_failures)),
         counted_join_failures=tuple(sorted(counted_failures)),
         pods=pod_digests,
         host_path_nodes=last_nodes_of_writers(cluster),
@@ -148,15 +149,14 @@ def _failed_joins(cluster: ClusterState, claim_results: dict[ClaimName, Reconcil
 
 
 def _count_join_failures(
-    cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult], failed_joins: frozenset[ClaimUid]
+    cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult], new_failures: frozenset[ClaimUid]
 ) -> dict[PoolName, int]:
     """Return how many joins in a row have failed in each pool. A successful join resets the count."""
     counts = dict(cluster.snapshot.in_process_state.join_failures)
-    already_counted = cluster.snapshot.in_process_state.counted_join_failures
     for claim in cluster.snapshot.claims:
         if claim.pool is None:
             continue
-        if claim.uid in failed_joins and claim.uid not in already_counted:
+        if claim.uid in new_failures:
             counts[claim.pool] = counts.get(claim.pool, 0) + 1
         elif claim.name in claim_results and claim_results[claim.name].joined:
             counts[claim.pool] = 0
@@ -164,14 +164,12 @@ def _count_join_failures(
 
 
 def _join_outcomes(
-    cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult], failed_joins: frozenset[ClaimUid]
+    cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult], new_failures: frozenset[ClaimUid]
 ) -> dict[PoolName, list[bool]]:
     """Return this cycle's join outcomes by pool: True for each node that joined, False for each new failure."""
     outcomes: dict[PoolName, list[bool]] = {}
-    already_counted = cluster.snapshot.in_process_state.counted_join_failures
     for claim in cluster.snapshot.claims:
         has_joined = claim.name in claim_results and claim_results[claim.name].joined
-        is_new_failure = claim.uid in failed_joins and claim.uid not in already_counted
-        if claim.pool is not None and (has_joined or is_new_failure):
+        if claim.pool is not None and (has_joined or claim.uid in new_failures):
             outcomes.setdefault(claim.pool, []).append(has_joined)
     return outcomes

@@ -32,12 +32,12 @@ from agent.model.kubernetes import Pod
 def blocked_by_only_replica(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
     """Block a node with a pod whose eviction would take its Service down."""
     blocking_pods = []
-    causes = []
+    first_cause: DowntimeCause | None = None
     for pod in candidate.pods:
         cause = single_replica_blockers.why_not_consolidated(cluster, pod, candidate.pool)
         if cause is not None:
             blocking_pods.append(pod)
-            causes.append(cause)
+            first_cause = first_cause or cause
     if not blocking_pods:
         return None
 
@@ -50,7 +50,7 @@ def blocked_by_only_replica(cluster: ClusterState, candidate: Candidate) -> Disr
     pod = blocking_pods[0]
     price = f"; the node costs ${candidate.price / 1e9:.4f}/h" if candidate.price else ""
     message = f"{single_replica_blockers.describe_only_replica(cluster, pod)}{price}; {advice}"
-    return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.ONLY_REPLICA, cause=causes[0])
+    return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.ONLY_REPLICA, cause=first_cause)
 
 
 def blocked_by_replica_shortage(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
@@ -190,9 +190,9 @@ def blocked_by_load_balancer_reach(cluster: ClusterState, candidate: Candidate) 
 
         for node, explanation in unreached_nodes:
             has_replica = node.name in replicas.count_by_node
-            may_get_replacement = node.ready == "True" and not node.unschedulable and pod_fits_node(cluster, pod, node)
-            if has_replica and keeps_replicas_apart(pod):
-                may_get_replacement = False
+            is_schedulable = node.ready == "True" and not node.unschedulable
+            is_repelled = has_replica and keeps_replicas_apart(pod)
+            may_get_replacement = is_schedulable and not is_repelled and pod_fits_node(cluster, pod, node)
             if may_get_replacement or (has_replica and is_only_reached_replica):
                 message = (
                     f"replicas of pod {pod.key} can run on node {node.name}, where they get no requests, because that "

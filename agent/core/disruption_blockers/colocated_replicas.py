@@ -203,7 +203,9 @@ def workload_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     empty_pool = NodePool(Meta(""), ClassName(""))
     # The ReplicaSet chooses which pod it deletes at the end, so each of them must be movable.
     for pod in replicas.pods:
-        for cause, _ in blocking_causes_of(cluster, pod, empty_pool, _DISRUPTION_REASON):
+        first_cause = next(blocking_causes_of(cluster, pod, empty_pool, _DISRUPTION_REASON), None)
+        if first_cause is not None:
+            cause, _rule = first_cause
             return _MESSAGE_BY_CAUSE.get(cause, cause.explanation)
     return ""
 

@@ -26,11 +26,7 @@ from agent.core.draining.workloads.pod_storage import (
     mark_disposable_commands,
     sign_of_data,
 )
-from agent.core.scheduling.pod_classification import (
-    is_active,
-    local_volumes_of,
-    pdb_selects,
-)
+from agent.core.scheduling.pod_classification import is_active, local_volumes_of, pdb_selects
 from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.state.local_volumes import describe_blocking_data
@@ -45,22 +41,20 @@ _INSTANCE_MANAGER_HINT: Final = "Longhorn starts its instance manager only on a 
 def blocked_by_data_on_disks(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
     """Block a node with data on its disks that is not disposable, whether or not a pod uses it."""
     volumes = cluster.local_volumes.get(candidate.node.name, ())
-    # This is "" if the node has no data, or only disposable data.
-    data_owner = next((volume.owner for volume in volumes if not volume.is_disposable), "")
+    protected_volume = next((volume for volume in volumes if not volume.is_disposable), None)
+    if protected_volume is None and not candidate.only_pod:
+        return None
 
-    pods: tuple[Pod, ...]
-    if candidate.only_pod:
-        pods = (candidate.only_pod,)  # it would put its data on any node, even if its present one has none
-    elif data_owner:
-        pods = candidate.pods
-    else:
-        return None
+    # ``only_pod`` would put its data on any node, even if its present one has none.
+    pods = (candidate.only_pod,) if candidate.only_pod else candidate.pods
     has_pod_with_disk_data = any(data_location_of(cluster, pod) is DataLocation.NODE_DISK for pod in pods)
-    if not data_owner and not has_pod_with_disk_data:
+    if protected_volume is None and not has_pod_with_disk_data:
         return None
-    message = describe_blocking_data(volumes, price_text=_describe_monthly_price(candidate))
     return DisruptionBlocker(
-        data_owner, message, BlockerKind.DATA, cause=DowntimeCause.NODE_DISK if has_pod_with_disk_data else None
+        source=protected_volume.owner if protected_volume is not None else "",
+        message=describe_blocking_data(volumes, price_text=_describe_monthly_price(candidate)),
+        kind=BlockerKind.DATA,
+        cause=DowntimeCause.NODE_DISK if has_pod_with_disk_data else None,
     )
 
 
@@ -68,7 +62,7 @@ def blocked_by_pod_data(cluster: ClusterState, candidate: Candidate) -> Disrupti
     """Block a node with a pod that seems to have data in an emptyDir or in its memory."""
     if candidate.only_pod:
         pods = [candidate.only_pod] if has_data_to_lose(cluster, candidate.only_pod) else []
-    elif _is_dead(cluster, candidate):
+    elif _is_down_for_good(cluster, candidate):
         return None  # that data is already lost
     else:
         pods = cluster.once(_pods_with_data, candidate.node.name)
@@ -84,11 +78,8 @@ def blocked_by_pod_data(cluster: ClusterState, candidate: Candidate) -> Disrupti
         f"{_describe_monthly_price(candidate)}; copy that to a volume or, to give it up: "
         f"{mark_disposable_commands(cluster, pods)}"
     )
-    cause = (
-        DowntimeCause.EMPTY_DIR
-        if data_location_of(cluster, pod) is DataLocation.EMPTY_DIR
-        else DowntimeCause.DATA_STORE
-    )
+    is_in_empty_dir = data_location_of(cluster, pod) is DataLocation.EMPTY_DIR
+    cause = DowntimeCause.EMPTY_DIR if is_in_empty_dir else DowntimeCause.DATA_STORE
     return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.DATA, cause=cause)
 
 
@@ -127,7 +118,7 @@ def blocked_by_overlap(cluster: ClusterState, candidate: Candidate) -> Disruptio
     """Block a node if an eviction would let a Recreate Deployment run twice on a shared volume."""
     for pod in all_pods_of(cluster, candidate):
         message = single_replica_overlap.why_eviction_is_unsafe(cluster, pod)
-        if message and not _is_dead(cluster, candidate):
+        if message and not _is_down_for_good(cluster, candidate):
             return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.OVERLAP, cause=DowntimeCause.OVERLAP)
     return None
 
@@ -191,11 +182,8 @@ def _running_pods(cluster: ClusterState, node: Node) -> list[Pod]:
     return [pod for pod in running_pods if is_active(pod)]
 
 
-def _is_dead(cluster: ClusterState, candidate: Candidate) -> bool:
-    """Return whether the node is NotReady, and is not expected to come back.
-
-    This lifts the protection of data in pods, so it is stricter than ``node_disruptions._is_dead``.
-    """
+def _is_down_for_good(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether the node is NotReady and is not expected to come back, so that the data in its pods is lost."""
     if candidate.node.ready == "True":
         return False
     claim = candidate.claim

@@ -36,9 +36,8 @@ def blocked_by_annotation(cluster: ClusterState, candidate: Candidate) -> Disrup
     """Block a node that has an annotation such as do-not-disrupt, on the Node or on its NodeClaim."""
     node = candidate.node
     claim = candidate.claim
-    annotation = find_protecting_annotation(node.meta, NODE_PROTECTIONS) or find_protecting_annotation(
-        claim.meta, NODE_PROTECTIONS
-    )
+    node_annotation = find_protecting_annotation(node.meta, NODE_PROTECTIONS)
+    annotation = node_annotation or find_protecting_annotation(claim.meta, NODE_PROTECTIONS)
     if annotation is not None:
         value = node.meta.annotations.get(annotation) or claim.meta.annotations.get(annotation)
         return DisruptionBlocker(

@@ -58,13 +58,11 @@ def blocked_by_protected_pod(cluster: ClusterState, candidate: Candidate) -> Dis
         annotation = find_pod_protection(pod) or names.DO_NOT_DISRUPT
         message = f'pod {pod.key} is annotated {annotation}: "{pod.meta.annotations.get(annotation)}"'
         is_permanent = protection_end == datetime.max.replace(tzinfo=now.tzinfo)
-        if is_permanent:
-            return DisruptionBlocker(
-                f"Pod {pod.key}", message, BlockerKind.PROTECTED_POD, cause=DowntimeCause.DO_NOT_DISRUPT
-            )
-        message += f", which protects it until {format_time(protection_end, now)}"
+        if not is_permanent:
+            message += f", which protects it until {format_time(protection_end, now)}"
+        until = None if is_permanent else protection_end
         return DisruptionBlocker(
-            f"Pod {pod.key}", message, BlockerKind.PROTECTED_POD, protection_end, DowntimeCause.DO_NOT_DISRUPT
+            f"Pod {pod.key}", message, BlockerKind.PROTECTED_POD, until, DowntimeCause.DO_NOT_DISRUPT
         )
     return None
 
@@ -159,15 +157,12 @@ def blocked_by_terminating_pods(cluster: ClusterState, candidate: Candidate) -> 
     The pod may be finishing its work, which a drain's deadline would cut short. Besides, its capacity is soon free.
     """
     for pod in cluster.pods_by_node.get(candidate.node.name, ()):
-        if (
-            pod.meta.deleted_at is not None
-            and not pod.is_tied_to_node
-            and must_stop_before_termination(pod, cluster.snapshot.now)
-        ):
+        if pod.meta.deleted_at is None or pod.is_tied_to_node:
+            continue
+        if must_stop_before_termination(pod, cluster.snapshot.now):
+            message = f"pod {pod.key} is still ending"
             until = pod.meta.deleted_at + STUCK_AFTER
-            return DisruptionBlocker(
-                f"Pod {pod.key}", f"pod {pod.key} is still ending", BlockerKind.TERMINATING_POD, until
-            )
+            return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.TERMINATING_POD, until)
     return None
 
 

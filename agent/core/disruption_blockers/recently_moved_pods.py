@@ -46,17 +46,7 @@ def recent_moves(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
     This is the next value of ``StoredState.recent_moves``. A period is kept for moveAgainAfterSeconds after its end,
     and for as long as a replacement pod is missing or not Ready.
     """
-    now = cluster.snapshot.now
-    retention = timedelta(seconds=cluster.snapshot.settings.move_again_after_seconds)
-    periods: dict[str, tuple[datetime, datetime]] = {}
-    for owner_uid, (start, end) in cluster.snapshot.configmap.stored.recent_moves.items():
-        if end == ONGOING:
-            # End the period, but allow for a Job that delays its replacement pod. The next loop reopens the period if
-            # the controller still has a pod on a draining node.
-            periods[owner_uid] = (start, now.replace(microsecond=0) + MAX_JOB_BACKOFF)
-        elif end > now - retention or replicas_of(cluster, owner_uid).lacks_replacement:
-            periods[owner_uid] = (start, end)
-
+    periods = _ended_periods(cluster)
     for pod, drain_start in pods_being_moved(cluster):
         if not _will_be_recreated(pod):
             continue
@@ -68,6 +58,20 @@ def recent_moves(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
 
     oldest_first = sorted(periods, key=lambda owner_uid: (periods[owner_uid], owner_uid))
     return {owner_uid: periods[owner_uid] for owner_uid in oldest_first[-_MAX_STORED_CONTROLLERS:]}
+
+
+def _ended_periods(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
+    """Return the stored periods that still matter, as they would be if no more pods had to be evicted."""
+    now = cluster.snapshot.now
+    retention = timedelta(seconds=cluster.snapshot.settings.move_again_after_seconds)
+    periods: dict[str, tuple[datetime, datetime]] = {}
+    for owner_uid, (start, end) in cluster.snapshot.configmap.stored.recent_moves.items():
+        if end == ONGOING:
+            # A Job may delay its replacement pod, which must still fall within the period.
+            periods[owner_uid] = (start, now.replace(microsecond=0) + MAX_JOB_BACKOFF)
+        elif end > now - retention or replicas_of(cluster, owner_uid).lacks_replacement:
+            periods[owner_uid] = (start, end)
+    return periods
 
 
 def movable_again_at(cluster: ClusterState, pod: Pod) -> datetime | None:
@@ -149,9 +153,8 @@ def _why_move_failed(cluster: ClusterState, pod: Pod, evicted: Mapping[str, tupl
         # This happens if the old pod had been resized in place, and the new one has the template's larger requests.
         if not pod.own_requests.fits_in(old_requests):
             return "asked for more and found no room"
-    is_replacement = owner_uid in snapshot.configmap.stored.recent_moves and replicas_of(
-        cluster, owner_uid
-    ).is_replacement(pod)
+    was_moved = owner_uid in snapshot.configmap.stored.recent_moves
+    is_replacement = was_moved and replicas_of(cluster, owner_uid).is_replacement(pod)
     if is_replacement and backoffs.find_active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key):
         return "was refused by the scheduler although there was room"
     return ""

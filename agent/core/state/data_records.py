@@ -12,7 +12,8 @@ A record is one of these strings. They are stored, so do not change their format
 """
 
 from datetime import datetime
-from typing import Final
+from enum import StrEnum
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -25,6 +26,30 @@ ADOPTED_INSTANCE_RECORD: Final = "forgotten"
 """The record for an adopted instance. A cluster that was restored from a backup does not know its volumes."""
 
 
+class RecordKind(StrEnum):
+    """The part of a record before its first colon."""
+
+    DIRECTORY = "folder"
+    PVC = "claim"
+    RETAINED_VOLUME = "volume"
+    REPLICAS = "copies"
+
+
+class Record(NamedTuple):
+    """A parsed record."""
+
+    text: str
+    """The record as it is stored."""
+    kind: str
+    """A ``RecordKind``, ``ADOPTED_INSTANCE_RECORD``, or a kind that this release does not know."""
+    subject: str
+    """The part after the first colon."""
+    owner: DataOwner
+    """The workload that wrote to ``directory``. It has no meaning for other kinds of record."""
+    directory: str
+    """The path in a ``DIRECTORY`` record, else ""."""
+
+
 def recorded_data(claim: NodeClaim) -> dict[str, datetime | None]:
     """Return the NodeClaim's records, each with the time since which no pod uses the data, or None if one does."""
     annotation = claim.meta.annotations.get(names.OBSERVED_DATA)
@@ -33,20 +58,22 @@ def recorded_data(claim: NodeClaim) -> dict[str, datetime | None]:
     try:
         records = msgspec.json.decode(annotation, type=dict[str, str | None])
     except msgspec.DecodeError:
-        # There was data, and nobody has said that it may be lost. ``_describe_record`` takes any unknown kind for data.
+        # There was data, and nobody has said that it may be lost. A record of an unknown kind counts as data.
         return {"unreadable": None}
     return {record: parse_time(unused_since or "") for record, unused_since in records.items()}
 
 
 def directory_record(owner: DataOwner, directory: str) -> str:
-    return f"folder:{owner.namespace}/{owner.kind}/{owner.name}:{directory}"
+    """Return the record for a workload's hostPath directory."""
+    return f"{RecordKind.DIRECTORY}:{owner.namespace}/{owner.kind}/{owner.name}:{directory}"
 
 
-def parse_directory_record(record: str) -> tuple[DataOwner, str]:
-    """Return the workload and the path in a ``folder:`` record. For any other record, the path is empty."""
-    record_kind, _, subject = record.partition(":")
+def parse_record(text: str) -> Record:
+    """Split a stored record into its parts. Any string is accepted."""
+    kind, _, subject = text.partition(":")
     owner_text, _, path = subject.partition(":")
     namespace, _, kind_and_name = owner_text.partition("/")
     owner_kind, _, name_and_rest = kind_and_name.partition("/")
     name = name_and_rest.partition("/")[0]
-    return DataOwner(namespace, owner_kind, name), path if record_kind == "folder" else ""
+    directory = path if kind == RecordKind.DIRECTORY else ""
+    return Record(text, kind, subject, DataOwner(namespace, owner_kind, name), directory)

@@ -75,7 +75,7 @@ class DisposableAnnotations:
         # owner is of a kind that Joinery does not watch, such as an Argo Rollout.
         name_without_hash = top.name.rpartition("-")[0] or top.name
         deployment = DataOwner(top.namespace, "Deployment", name_without_hash)
-        if deployment in self._is_editable_by_workload:
+        if deployment in self._watched_workloads:
             return deployment
         return DataOwner(top.namespace, "Workload", name_without_hash)
 
@@ -112,7 +112,7 @@ class DisposableAnnotations:
         """
         if not owner.name:
             return False
-        return owner.kind not in _WATCHED_KINDS or owner in self._is_editable_by_workload
+        return owner.kind not in _WATCHED_KINDS or owner in self._watched_workloads
 
     def marking_command(self, owner: DataOwner, data_location: str) -> Command:
         """Return the kubectl command that marks this workload, and no other, as disposable.
@@ -120,7 +120,8 @@ class DisposableAnnotations:
         ``data_location``, such as a path, is used in the warning about what the command allows to be lost.
         """
         loss = f"{data_location} of {owner}, at its next move"
-        if owner.kind == "Pod" or self._is_editable_by_workload.get(owner, False):
+        is_editable = owner.kind == "Pod" or self._watched_workloads.get(owner, False)
+        if is_editable:
             return mark_disposable(owner.kind.lower(), "-n", owner.namespace, owner.name, destroys=loss)
         # Joinery does not watch this kind, or an operator might undo an edit. So mark it from its Namespace.
         annotation = f"{names.DISPOSABLE_WORKLOAD_PREFIX}{owner.short_name}=true"
@@ -135,8 +136,8 @@ class DisposableAnnotations:
         return namespace in self._marked_by_namespaces or node_name in self._marked_nodes
 
     @cached_property
-    def _is_editable_by_workload(self) -> dict[DataOwner, bool]:
-        """For every watched workload: whether no controller owns it, so that an annotation on it will last."""
+    def _watched_workloads(self) -> dict[DataOwner, bool]:
+        """The workloads in the snapshot, each with whether it is editable: no controller would undo an annotation."""
         snapshot = self._snapshot
         is_editable = {}
         for workload in (*snapshot.workloads.values(), *snapshot.stopped_workloads):

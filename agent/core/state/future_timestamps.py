@@ -20,8 +20,6 @@ from agent.model.times import parse_time, rfc3339
 
 _MAX_CLOCK_SKEW: Final = timedelta(days=1)
 """How far ahead a time may be and still count as plausible. A clock in the wrong time zone stays within this."""
-_POD_TIME_FIELDS: Final = ("ready_since", "started_at", "running_since", "crashed_at")
-"""The fields of ``Pod`` to correct. They are read by name, so no type check notices if one is renamed."""
 _TIME_ANNOTATIONS: Final = (
     names.CORDONED_AT,
     names.DRAINED_AT,
@@ -49,10 +47,14 @@ def _corrected_pod(pod: Pod, latest_plausible: datetime) -> Pod:
     if created_at is None:
         return pod
 
-    for field in _POD_TIME_FIELDS:
-        time = getattr(pod, field)
-        if time is not None and time > latest_plausible:
-            pod = replace(pod, **{field: created_at})
+    if pod.ready_since is not None and pod.ready_since > latest_plausible:
+        pod = replace(pod, ready_since=created_at)
+    if pod.started_at is not None and pod.started_at > latest_plausible:
+        pod = replace(pod, started_at=created_at)
+    if pod.running_since is not None and pod.running_since > latest_plausible:
+        pod = replace(pod, running_since=created_at)
+    if pod.crashed_at is not None and pod.crashed_at > latest_plausible:
+        pod = replace(pod, crashed_at=created_at)
 
     if pod.oom_kill is not None:
         killed_at, limit_bytes = pod.oom_kill

@@ -263,14 +263,8 @@ def _inferred_usage(
 
     Returns 0 if a larger pod was evicted in the same incident, or if another pod's usage is unknown.
     """
-    usage_by_pod = {}
-    # This finds at least ``eviction`` itself, because the caller has checked that it ran out of memory. The incident's
-    # other evictions may be earlier or later.
-    for other in all_evictions:
-        is_same_incident = other.node == eviction.node and abs(other.at - eviction.at) < METRICS_DELAY
-        if is_same_incident and ran_out_of_memory(other):
-            usage_by_pod[other.pod] = other.used_bytes
-    largest_pod = max(usage_by_pod, key=lambda pod_key: (usage_by_pod[pod_key], pod_key))
+    usage_by_pod = _usage_of_pods_evicted_together(eviction, all_evictions)
+    largest_pod = max(usage_by_pod, key=lambda pod_key: (usage_by_pod[pod_key], pod_key), default=None)
     if largest_pod != eviction.pod:
         return 0
 
@@ -285,3 +279,15 @@ def _inferred_usage(
     used_by_others = sum(amount for pod_key, amount in usage_by_pod.items() if pod_key != eviction.pod)
     free_bytes = usable_memory_bytes(node) - used_by_others
     return min(free_bytes, eviction.limit_bytes) if eviction.limit_bytes else free_bytes
+
+
+def _usage_of_pods_evicted_together(
+    eviction: KubeletEviction, all_evictions: Iterable[KubeletEviction]
+) -> dict[str, int]:
+    """Return the bytes used by each pod that ran out of memory in this incident, shortly before or after this one."""
+    usage_by_pod: dict[str, int] = {}
+    for other in all_evictions:
+        is_same_incident = other.node == eviction.node and abs(other.at - eviction.at) < METRICS_DELAY
+        if is_same_incident and ran_out_of_memory(other):
+            usage_by_pod[other.pod] = other.used_bytes
+    return usage_by_pod

@@ -9,18 +9,11 @@ Everything that depends on the reason is in one table, ``POLICIES_BY_REASON``.
 A removal has two phases. First the NodeClaim has the condition DisruptionReason, and waits for its replacements. Then
 it is deleted, and the node is drained. A fixed worker, which is a node that Joinery did not launch, has no NodeClaim;
 `joinery replace` labels it instead.
-
-A deleted NodePool shows in three ways, which need not agree:
-
-* ``_is_owner_pool_gone`` is the plain fact.
-* The reason ``POOL_DELETED`` means that the pool is gone, and that Joinery was not already disrupting the node.
-* ``NodeDisruption.waits_after_pool_deletion`` means that the pool is gone, and that the drain waits for capacity
-  elsewhere, whatever its reason. It becomes False once the user deletes the Node, while the reason stays the same.
 """
 
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from typing import Final, NamedTuple
 
 import msgspec
@@ -151,16 +144,26 @@ POLICIES_BY_REASON: Final[dict[ReasonCode, DisruptionPolicy]] = {
     INTERRUPTED: DisruptionPolicy(Urgency.FORCED),
     DELETED: DisruptionPolicy(Urgency.DATA_ONLY, may_leave_pods_pending=True),
 }
-"""The policy for each reason code. The codes are stored in NodeClaims' conditions, so do not rename them."""
+"""The policy for each reason code. The codes are stored in NodeClaims' conditions, so do not rename them.
+
+Every reason needs a row. One without is treated like ``DELETED``, which only data blocks and no budget limits.
+"""
 
 
 def policy_of(reason: ReasonCode) -> DisruptionPolicy:
-    """Return the policy for a reason. An unknown one, which another release may have stored, counts as a deletion.
-
-    That is not harmless: only data blocks a deletion, no budget limits it, and its pods may stay Pending. So add every
-    new reason to ``POLICIES_BY_REASON``. ``candidates.as_candidate`` relies on "" not counting as consolidation.
-    """
+    """Return the policy for a reason. An unknown one, which another release may have stored, counts as a deletion."""
     return POLICIES_BY_REASON.get(reason, POLICIES_BY_REASON[DELETED])
+
+
+class _DrainMode(Enum):
+    """How hard a drain presses. That can change while it runs, whereas the reason for the removal stays the same."""
+
+    ORDINARY = auto()
+    """Pods are evicted as other nodes can take them, until terminationGracePeriod ends."""
+    DEMANDED = auto()
+    """The user has demanded the removal, so pods are evicted even if they then stay Pending."""
+    WAITS_AFTER_POOL_DELETION = auto()
+    """The NodePool was deleted, perhaps by mistake, so the drain waits for capacity elsewhere."""
 
 
 class NodeDisruption(msgspec.Struct, frozen=True):
@@ -189,10 +192,7 @@ class NodeDisruption(msgspec.Struct, frozen=True):
     cordoned_at: datetime | None = None
     """Since when kube-scheduler certainly binds no more pods to the node. None if it still may."""
     waits_after_pool_deletion: bool = False
-    """Whether the drain waits for capacity elsewhere, because the NodePool was deleted. See ``deleted_pools``.
-
-    False despite a deleted pool if the user has demanded this node's removal, or if the node is being repaired.
-    """
+    """Whether the drain waits for capacity elsewhere, because the NodePool was deleted. See ``deleted_pools``."""
 
     @property
     def policy(self) -> DisruptionPolicy:
@@ -208,12 +208,12 @@ class NodeDisruption(msgspec.Struct, frozen=True):
 
         Its other pods are still evicted, but only as they find capacity elsewhere, and without a deadline.
         """
-        since = self.drain_started_at
-        if since is not None and node.meta.deleted_at is not None:
-            since = max(since, node.meta.deleted_at)
+        drain_started_at = self.drain_started_at
+        if drain_started_at is not None and node.meta.deleted_at is not None:
+            drain_started_at = max(drain_started_at, node.meta.deleted_at)
         return msgspec.structs.replace(
             self,
-            drain_started_at=since,
+            drain_started_at=drain_started_at,
             deadline=None,
             may_leave_pods_pending=False,
             cordoned_at=parse_time_annotation(node.meta, names.CORDONED_AT),
@@ -230,42 +230,45 @@ class NodeDisruption(msgspec.Struct, frozen=True):
         pods: Iterable[Pod],
     ) -> NodeDisruption:
         """Return the state of a NodeClaim that is being disrupted or is deleted. ``pods`` are those on its node."""
-        reason = _removal_reason(claim, pool)
-        is_demanded = _is_removal_demanded(snapshot, claim, node, pool, policy_of(reason.code))
-        waits_for_capacity = (
-            _is_owner_pool_gone(claim, pool) and not is_demanded and not node_health.is_under_repair(claim)
-        )
-
-        if waits_for_capacity:
-            grace_deadline = None  # ``deleted_pools`` applies the period later, once all pods can be rescheduled
-        elif reason.code == POOL_DELETED:
-            # The user has ended that wait, usually by deleting the Node.
-            grace_deadline = _deadline_after_pool_deletion(claim, node)
+        is_pool_gone = _is_owner_pool_gone(claim, pool)
+        reason = _removal_reason(claim, is_pool_gone=is_pool_gone)
+        policy = policy_of(reason.code)
+        if _is_removal_demanded(snapshot, claim, node, pool, policy, is_pool_gone=is_pool_gone):
+            mode = _DrainMode.DEMANDED
+        elif is_pool_gone and not node_health.is_under_repair(claim):
+            mode = _DrainMode.WAITS_AFTER_POOL_DELETION
         else:
-            grace_deadline = termination_deadline_of(claim)
+            mode = _DrainMode.ORDINARY
+
+        grace_deadline = _grace_deadline(claim, node, reason, mode)
         ec2_deadline = _ec2_deadline(claim, snapshot.now)
         repair_deadline = _repair_deadline(snapshot, claim, node)
 
         # A test node's taint does not keep off a pod that tolerates every taint, so its pods have to be checked.
         is_unused_test_node = claim.is_test_node and not _runs_user_pod(claim, pods)
         return cls(
-            claim,
-            reason,
+            claim=claim,
+            reason=reason,
             drain_started_at=drain_began_at(claim),
             deadline=_earliest(ec2_deadline, repair_deadline, grace_deadline),
-            skips_graceful_drain=_is_dead(claim, node, instance) or is_unused_test_node,
+            skips_graceful_drain=_is_out_of_service(claim, node, instance) or is_unused_test_node,
             is_reclaimed=ec2_deadline is not None and ec2_deadline - snapshot.now <= SPOT_NOTICE,
-            may_leave_pods_pending=is_demanded,
+            may_leave_pods_pending=mode is _DrainMode.DEMANDED,
             cordoned_at=_cordoned_at(claim),
-            waits_after_pool_deletion=waits_for_capacity,
+            waits_after_pool_deletion=mode is _DrainMode.WAITS_AFTER_POOL_DELETION,
         )
 
     @classmethod
     def of_fixed_worker(cls, node: Node) -> NodeDisruption:
         """Return the state of a fixed worker that `joinery replace` has labeled. Its drain begins with the cordon."""
-        since = cordon_time_for(node, None, CordonReason.DRAIN) if node.unschedulable else None
-        reason = Reason(REPLACED, f"joinery replace empties node {node.name}")
-        return cls(None, reason, since, skips_graceful_drain=node.ready != "True", cordoned_at=since)
+        cordoned_at = cordon_time_for(node, None, CordonReason.DRAIN) if node.unschedulable else None
+        return cls(
+            claim=None,
+            reason=Reason(REPLACED, f"joinery replace empties node {node.name}"),
+            drain_started_at=cordoned_at,
+            skips_graceful_drain=node.ready != "True",
+            cordoned_at=cordoned_at,
+        )
 
 
 # Why and how the node is removed
@@ -279,13 +282,13 @@ def read_disruption_reason(claim: NodeClaim) -> Reason | None:
     return Reason(condition.reason, condition.message)
 
 
-def _removal_reason(claim: NodeClaim, pool: NodePool | None) -> Reason:
+def _removal_reason(claim: NodeClaim, *, is_pool_gone: bool) -> Reason:
     disruption_reason = read_disruption_reason(claim)
     if disruption_reason is not None:
         return disruption_reason
     # Kubernetes' garbage collector has deleted such a NodeClaim. Taking that for a user's decision to remove this node
     # could lose the node's data.
-    if _is_owner_pool_gone(claim, pool):
+    if is_pool_gone:
         return Reason(POOL_DELETED, f"NodePool {claim.pool} was deleted")
     return Reason(DELETED, f"NodeClaim {claim.name} was deleted")
 
@@ -302,7 +305,13 @@ def _is_owner_pool_gone(claim: NodeClaim, pool: NodePool | None) -> bool:
 
 
 def _is_removal_demanded(
-    snapshot: Snapshot, claim: NodeClaim, node: Node | None, pool: NodePool | None, policy: DisruptionPolicy
+    snapshot: Snapshot,
+    claim: NodeClaim,
+    node: Node | None,
+    pool: NodePool | None,
+    policy: DisruptionPolicy,
+    *,
+    is_pool_gone: bool,
 ) -> bool:
     """Return whether the user has demanded the node's removal, even if its pods then stay Pending."""
     is_node_deleted = node is not None and node.meta.deleted_at is not None
@@ -310,7 +319,7 @@ def _is_removal_demanded(
         return True
     # With the setting terminateFirst, a node is removed before its replacement if that needs the node's own slot.
     may_terminate_first = snapshot.settings.terminate_first and not policy.is_consolidation
-    if may_terminate_first and not _is_owner_pool_gone(claim, pool) and why_replacement_needs_slot(claim, pool):
+    if may_terminate_first and not is_pool_gone and why_replacement_needs_slot(claim, pool):
         return True
     # The pool may have been scaled to zero, or entered its closed hours, after the drain began for another reason.
     return pool is not None and (pool.replicas == 0 or launches_resume_at(pool, snapshot.now) is not None)
@@ -328,11 +337,8 @@ def why_replacement_needs_slot(claim: NodeClaim, pool: NodePool | None) -> str:
     return ""
 
 
-def _is_dead(claim: NodeClaim, node: Node | None, instance: Instance | None) -> bool:
-    """Return whether the node serves nobody: it fails a status check, is not Ready, or is stopped or terminated.
-
-    This skips the graceful drain. ``blocking_rules._is_dead`` decides whether data is lost, and so is stricter.
-    """
+def _is_out_of_service(claim: NodeClaim, node: Node | None, instance: Instance | None) -> bool:
+    """Return whether the node fails a status check, is not Ready, or is stopped or terminated. It may come back."""
     if names.FAILED_STATUS_CHECK in claim.meta.annotations:
         return True
     if node is not None and node.ready != "True":
@@ -393,15 +399,19 @@ def termination_deadline_of(claim: NodeClaim) -> datetime | None:
     return began_at + timedelta(seconds=grace_seconds)
 
 
-def _deadline_after_pool_deletion(claim: NodeClaim, node: Node | None) -> datetime | None:
-    """Return ``termination_deadline_of``, but with terminationGracePeriod counted from the deletion of the Node.
-
-    The NodeClaim was deleted together with its NodePool, and the user may delete the Node only days later.
-    """
+def _grace_deadline(claim: NodeClaim, node: Node | None, reason: Reason, mode: _DrainMode) -> datetime | None:
+    """Return ``termination_deadline_of``, unless the deletion of the NodePool suspends or postpones it."""
+    if mode is _DrainMode.WAITS_AFTER_POOL_DELETION:
+        return None  # ``deleted_pools`` applies terminationGracePeriod later, once all pods can be rescheduled
     deadline = termination_deadline_of(claim)
+    if deadline is None or reason.code != POOL_DELETED:
+        return deadline
+
+    # The NodeClaim was deleted together with its NodePool, and the user may delete the Node only days later. So the
+    # period counts from the deletion of the Node.
     grace_seconds = claim.termination_grace_seconds
     node_deleted_at = node.meta.deleted_at if node is not None else None
-    if deadline is None or grace_seconds is None or node_deleted_at is None:
+    if grace_seconds is None or node_deleted_at is None:
         return deadline
     if parse_time_annotation(claim.meta, names.TERMINATION_TIMESTAMP) is not None:
         return deadline  # an explicit deadline is never extended
@@ -413,11 +423,10 @@ def _ec2_deadline(claim: NodeClaim, now: datetime) -> datetime | None:
     maintenance = maintenance_at(claim)
     if maintenance is not None and maintenance < (claim.meta.deleted_at or now):
         maintenance = None  # it began before the drain did, so it is over
-    # Only on an interrupted NodeClaim is this annotation EC2's deadline. Otherwise see ``termination_deadline_of``.
-    interruption = (
-        parse_time_annotation(claim.meta, names.TERMINATION_TIMESTAMP) if claim.interruption is not None else None
-    )
-    return _earliest(maintenance, interruption)
+    if claim.interruption is None:
+        return maintenance
+    # On an interrupted NodeClaim, this annotation is the end of EC2's notice.
+    return _earliest(maintenance, parse_time_annotation(claim.meta, names.TERMINATION_TIMESTAMP))
 
 
 def _repair_deadline(snapshot: Snapshot, claim: NodeClaim, node: Node | None) -> datetime | None:

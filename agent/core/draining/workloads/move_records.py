@@ -6,19 +6,19 @@ are stored in ``StoredState.replicas_before_drain``, and ``workload_replicas`` c
 
 from collections.abc import Iterator, Mapping
 from datetime import datetime
+from typing import Final
 
 from agent.core.draining.eviction_order import deletion_requested_at
 from agent.core.draining.workloads.workload_replicas import Period, is_move_complete, replicas_of
-from agent.core.scheduling.pod_classification import (
-    is_active,
-    needs_replacement_capacity,
-    standbys_beside_primary,
-)
+from agent.core.scheduling.pod_classification import is_active, needs_replacement_capacity, standbys_beside_primary
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import parse_time_annotation
 from agent.model import names
 from agent.model.kubernetes import Pod
 from agent.model.plan import ReplicasBeforeDrain
+
+_MOVE_COMPLETE: Final = ReplicasBeforeDrain(replicas=0)
+"""The record of a move that has no pods left to restore."""
 
 
 def pods_being_moved(cluster: ClusterState) -> Iterator[tuple[Pod, datetime]]:
@@ -52,7 +52,7 @@ def ready_counts_before_moves(cluster: ClusterState, moves: Mapping[str, Period]
         if leaving := leaving_by_owner.get(owner_uid):
             records[owner_uid] = _record_during_drain(cluster, leaving, replicas.ready_by_owner[owner_uid], previous)
         elif end <= cluster.snapshot.now and not replicas.lacks_replacement:
-            records[owner_uid] = ReplicasBeforeDrain()  # the move is complete
+            records[owner_uid] = _MOVE_COMPLETE
         elif previous is not None:
             records[owner_uid] = previous
     return records
