@@ -2,7 +2,7 @@
 
 The driver asks the instance metadata service (IMDS). Where the hop limit prevents that, it reads its Node object, and
 exits if that lacks a provider ID or one of three labels (github.com/kubernetes-sigs/aws-ebs-csi-driver,
-docs/install.md). Joinery's own Nodes have all of them. Fixed nodes, which Joinery did not launch, may not, so the
+install.md). Joinery's own Nodes have all of them. Fixed nodes, which Joinery did not launch, may not, so the
 warning comes with the kubectl commands that add them.
 """
 
