@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.core.devices.drivers import DEFAULT_DEVICE_CLASSES
 from agent.core.devices.snapshot_with_device_resources import with_devices
-from agent.manifests.device_selectors import matches
+from agent.manifests.device_selectors import device_matches_selector
 from agent.model.devices import DeviceObjects, ResourceClaim
 from agent.model.kubernetes import RESOURCE_CLAIMS_FIELD, PodResourceClaim
 from agent.model.plan import Snapshot
@@ -69,7 +69,7 @@ def _claim(name: str, node: str = "", gpu: int = 0) -> ResourceClaim:
 def _seconds(snapshot: Snapshot, objects: DeviceObjects) -> float:
     gc.collect()
     began = time.process_time()
-    plan = decide(with_devices(snapshot, objects, matches))
+    plan = decide(with_devices(snapshot, objects, device_matches_selector))
     took = time.process_time() - began
     assert len(plan.placements) == PODS, plan.scheduling_failures[:1]
     return took

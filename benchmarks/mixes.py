@@ -33,7 +33,7 @@ from agent.model.kubernetes import Condition, Meta, NodePool, Pod
 from agent.model.names import ClassName, Zone
 from agent.model.plan import ClusterIdentity, DecisionSettings, Snapshot
 from agent.model.resources import Resources
-from agent.snapshot.from_files.conversion import objects
+from agent.snapshot.from_files.conversion import convert_documents
 from benchmarks import constrained
 from benchmarks.workloads import MIB, NOW, ZONES, fixed, pending_pod
 
@@ -148,7 +148,7 @@ def _world(
 
 def _written(there: Path) -> Snapshot:
     documents = load_documents((there / "objects.json").read_text(), "objects.json").documents
-    found = objects(documents, ())
+    found = convert_documents(documents, ())
     catalog = there / "catalog.json"
     types = parse_catalog(load_documents(catalog.read_text(), catalog.name), catalog.name).types
     return Snapshot(

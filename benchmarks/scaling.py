@@ -23,7 +23,7 @@ from agent.model.actions import EvictPod
 from agent.model.ec2 import Instance
 from agent.model.plan import Snapshot
 from agent.report.plans import snapshot_file
-from agent.report.status.document_builder import summary
+from agent.report.status.document_builder import build_status_document
 from benchmarks import busy_cluster
 from benchmarks.planning import plan_arguments, run_process
 from benchmarks.report import Row
@@ -140,6 +140,6 @@ def cycle_seconds(snapshot: Snapshot) -> float:
     gc.collect()
     began = time.process_time()
     plan = decide(snapshot)
-    summary(snapshot, plan, bundled_price_table(snapshot.cluster.region))
+    build_status_document(snapshot, plan, bundled_price_table(snapshot.cluster.region))
     assert any(isinstance(action, EvictPod) for action in plan.actions), "no drain was measured"
     return time.process_time() - began

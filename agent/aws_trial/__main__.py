@@ -18,7 +18,7 @@ import click
 from agent import __version__
 from agent.aws.errors import AwsError
 from agent.aws.session import AwsSession
-from agent.aws_trial.account_checks import IDLE_USD_PER_HOUR, make_offer
+from agent.aws_trial.account_checks import IDLE_USD_PER_HOUR, estimate_trial
 from agent.aws_trial.credentials import ask_for_mfa_once, require_lasting_keys
 from agent.aws_trial.errors import TrialError, describe
 from agent.aws_trial.runner import TrialRun
@@ -26,7 +26,7 @@ from agent.aws_trial.state_file import CLONE, TrialState, load_trial, removal_co
 from agent.aws_trial.terminate_command import terminate_abandoned
 from agent.aws_trial.terraform import find_terraform
 
-KUBERNETES: Final = "1.35.3"
+DEFAULT_KUBERNETES_VERSION: Final = "1.35.3"
 """The default version of the trial's cluster. It must be the same as in the minimal Terraform example."""
 _TRIAL_LIFETIME: Final = timedelta(minutes=110)
 """How long until the instances shut themselves down, in case the trial is never removed.
@@ -62,7 +62,7 @@ def main() -> None:
 @main.command("trial")
 @click.argument("region")
 @click.option("--yes", is_flag=True, help="Do not ask.")
-@click.option("--kubernetes", default=KUBERNETES, show_default=True, help="The cluster's version.")
+@click.option("--kubernetes", default=DEFAULT_KUBERNETES_VERSION, show_default=True, help="The cluster's version.")
 @click.option(
     "--wheel", type=click.Path(exists=True, dir_okay=False, path_type=Path), default=_DEFAULT_WHEEL, help="Joinery."
 )
@@ -72,7 +72,7 @@ def run_trial(region: str, yes: bool, kubernetes: str, wheel: Path, into: Path) 
     with _without_tracebacks(), _open_session(region) as session:
         find_terraform()  # raises if it is not installed
         require_lasting_keys()
-        estimate = make_offer(session)
+        estimate = estimate_trial(session)
         name = f"trial-{secrets.token_hex(6)}"  # must match the pattern of TrialState.name
         directory = into / name
 

@@ -50,7 +50,7 @@ def get_caller_identity(session: AwsSession) -> tuple[str, str]:
     return caller["Account"], caller["Arn"]
 
 
-def make_offer(session: AwsSession) -> TrialEstimate:
+def estimate_trial(session: AwsSession) -> TrialEstimate:
     """Choose the zone and instance type, and estimate the price. Raises ``TrialError`` if the trial cannot run."""
     account, caller_arn = get_caller_identity(session)
     _check_iam(session)
@@ -104,7 +104,7 @@ def _choose_instance_type(session: AwsSession) -> tuple[str, str]:
 def _check_quota(session: AwsSession) -> str:
     """Return a description of the vCPU quota. Raises ``TrialError`` if it is known to be too small."""
     quota_code = STANDARD_QUOTA_CODES["on-demand"]
-    used_vcpus = vcpu_quotas.in_use(session)["on-demand"]
+    used_vcpus = vcpu_quotas.count_vcpus_in_use(session)["on-demand"]
     try:
         quota = read_vcpu_quota(session, quota_code)
     except AwsError as error:

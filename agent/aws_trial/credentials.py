@@ -89,7 +89,7 @@ def require_lasting_keys() -> None:
 
 
 @contextmanager
-def lending_credentials(session: AwsSession) -> Iterator[dict[str, str]]:
+def serve_credentials(session: AwsSession) -> Iterator[dict[str, str]]:
     """Serve the session's keys on loopback, and yield an environment in which a program finds these and no others.
 
     Terraform cannot ask for an MFA code, or assume a role after `aws login`, and exported keys could expire while it

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from agent.aws.session import AwsSession
-from agent.aws_trial.credentials import lending_credentials
+from agent.aws_trial.credentials import serve_credentials
 from agent.aws_trial.errors import TrialError
 from agent.aws_trial.progress_report import TrialReport
 from agent.aws_trial.state_file import CLONE, STATE_FILE
@@ -61,14 +61,14 @@ class Terraform:
                 CLONE / "terraform" / subdirectory, self._copy_directory / subdirectory, ignore=ignore_state_files
             )
         shutil.copy(wheel, self._root_module)
-        with lending_credentials(session) as environment:
+        with serve_credentials(session) as environment:
             self._run(environment, "init", stop_signals=stop_signals)
             self._run(environment, "apply", *self._change_options, stop_signals=stop_signals)
 
     def destroy(self, session: AwsSession) -> None:
         """Destroy what the state lists, if there is a state. Stop signals do not interrupt this."""
         if (self._root_module / "terraform.tfstate").exists():
-            with lending_credentials(session) as environment:
+            with serve_credentials(session) as environment:
                 self._run(environment, "destroy", *self._change_options)
 
     def delete_files(self) -> None:

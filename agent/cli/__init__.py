@@ -172,9 +172,9 @@ class LazyCommandGroup(click.Group):
         is_unknown_command = name not in MODULES and not name.startswith("-")
         # Click sets resilient_parsing for shell completion, which must not fail.
         if is_unknown_command and not ctx.resilient_parsing:
-            from agent.manifests.validation.did_you_mean import similar  # noqa: PLC0415 - only a mistyped command needs it
+            from agent.manifests.validation.did_you_mean import suggest_word  # noqa: PLC0415 - only a mistyped command needs it
 
-            suggestion = similar(name, MODULES.keys() - HIDDEN_COMMANDS.keys())
+            suggestion = suggest_word(name, MODULES.keys() - HIDDEN_COMMANDS.keys())
             if suggestion:
                 ctx.fail(f"No such command {name!r}. Did you mean {suggestion!r}?")
         return super().resolve_command(ctx, args)

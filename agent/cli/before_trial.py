@@ -28,7 +28,7 @@ from agent.model.kubernetes import Condition, Meta, NodePool
 from agent.model.plan import Snapshot
 from agent.model.reasons import pluralize
 from agent.model.user_messages import UserMessage, printable
-from agent.report.problems.missing_leader import START
+from agent.report.problems.missing_leader import START_DAEMON_ADVICE
 from agent.report.status.leader_status import LeaderStatus
 from agent.settings import Settings
 from agent.try_node.instance_choice import TrialSetupError
@@ -54,7 +54,7 @@ def wait_until_ready(api: KubeApi, settings: Settings, pool_name: str) -> None:
         pool = _read_pool(api, pool_name)
         leader = read_published_status(api, settings.namespace)
         if leader.unled:
-            raise TrialSetupError(f"{leader.unled}; {START}")
+            raise TrialSetupError(f"{leader.unled}; {START_DAEMON_ADVICE}")
 
         pending_evaluation = _pending_evaluation(api, pool)
         waited_seconds = time.monotonic() - started_at

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from agent.cli.options import SETTINGS
 from agent.kube.kubeconfigs.context import context_of
-from agent.report.serving.status_client import DaemonUnreachable, ask, listen_address
+from agent.report.serving.status_client import DaemonUnreachable, query_daemon, read_listen_address
 
 NO_DAEMON_HERE = "this is not the daemon's machine"
 _LOCAL_ADMIN_KUBECONFIG = "/etc/kubernetes/admin.conf"
@@ -42,9 +42,9 @@ def request_from_daemon(url_path: str, settings_path: str, kubeconfig: str | Non
     if is_other_computer and kubeconfig:
         raise DaemonUnreachable(NO_DAEMON_HERE)
 
-    address = address or listen_address(settings_path)
+    address = address or read_listen_address(settings_path)
     try:
-        body = ask(address, url_path)
+        body = query_daemon(address, url_path)
     except DaemonUnreachable:
         if is_other_computer:
             raise DaemonUnreachable(NO_DAEMON_HERE) from None
@@ -62,7 +62,7 @@ def _check_same_cluster(address: str, kubeconfig: str) -> None:
     """Raise ``DaemonUnreachable`` unless the daemon at this address belongs to the kubeconfig's cluster."""
     context = context_of(kubeconfig)
     description = f"context {context} of {kubeconfig}" if context else kubeconfig
-    daemon_cluster_uid = ask(address, "/api/v1/cluster").decode(errors="replace")
+    daemon_cluster_uid = query_daemon(address, "/api/v1/cluster").decode(errors="replace")
     if daemon_cluster_uid != _cluster_uid(kubeconfig, description):
         raise DaemonUnreachable(f"the daemon at {address} is of another cluster than {description}")
 

@@ -46,17 +46,17 @@ from agent.model.names import PodKey
 from agent.model.plan import ClusterIdentity, DecisionSettings, Snapshot, StateConfigMap
 from agent.model.reasons import pluralize
 from agent.model.user_messages import wrap_message
-from agent.preflight.list_formatting import listing
+from agent.preflight.list_formatting import format_name_list
 from agent.report.formatting.json_output import API_VERSION, Json, encode_indented_json
 from agent.report.plans import low_memory_requests as low_request_text
 from agent.report.plans import workloads_table
 from agent.report.plans.workloads_summary import Section, short_screen, verbose_screen
-from agent.snapshot.from_files.conversion import objects
-from agent.snapshot.from_files.duplicate_names import with_generated_names, without_repeats
-from agent.snapshot.from_files.hpa_and_keda import autoscaled
+from agent.snapshot.from_files.conversion import convert_documents
+from agent.snapshot.from_files.duplicate_names import drop_duplicate_objects, with_generated_names
+from agent.snapshot.from_files.hpa_and_keda import apply_autoscalers
 from agent.snapshot.from_files.owner_references import deployed_snapshot, in_namespace, named_namespace
-from agent.snapshot.from_files.unreadable_workloads import ignored_hints, service_faults
-from agent.snapshot.pod_templates import is_unusual_hook
+from agent.snapshot.from_files.unreadable_workloads import find_service_errors, ignored_hints
+from agent.snapshot.pod_templates import is_non_install_helm_hook
 from agent.wire import WireDecodeError
 
 _DEFAULT_WIDTH: Final = 80
@@ -207,11 +207,11 @@ def _read_manifests(files: Sequence[str], namespace: str | None, settings_path: 
     documents, parse_errors = read_files(expand_directories(files))
     if namespace:
         documents = list(in_namespace(documents, namespace))
-    unique_documents, duplicate_notes = without_repeats(list(with_generated_names(documents)))
-    documents, _ = autoscaled(list(unique_documents), peak=False)
-    converted = objects(documents)
+    unique_documents, duplicate_notes = drop_duplicate_objects(list(with_generated_names(documents)))
+    documents, _ = apply_autoscalers(list(unique_documents), peak=False)
+    converted = convert_documents(documents)
 
-    validation_errors = [*converted.faults, *service_faults(documents)]
+    validation_errors = [*converted.faults, *find_service_errors(documents)]
     if parse_errors or validation_errors:
         click.echo("\n".join([*parse_errors, *map(str, validation_errors)]), err=True)
         # Helm's warnings, mixed into its output, either break the YAML or parse as a document that is no object.
@@ -241,7 +241,7 @@ def _notes_on_file_limits(documents: Sequence[YamlDocument], snapshot: Snapshot)
     pod_keys = _pods_with_unknown_volumes(snapshot)
     if pod_keys:
         yield (
-            f"the files lack the volumes of {listing(pod_keys)}, so data on a node's disk is not seen; "
+            f"the files lack the volumes of {format_name_list(pod_keys)}, so data on a node's disk is not seen; "
             "use this command without -f"
         )
 
@@ -249,7 +249,7 @@ def _notes_on_file_limits(documents: Sequence[YamlDocument], snapshot: Snapshot)
     for document in documents:
         # None if the namespace does not matter for this kind, and "" if the object names none.
         namespace = named_namespace(document)
-        if namespace is not None and not is_unusual_hook(document.obj):
+        if namespace is not None and not is_non_install_helm_hook(document.obj):
             namespaces.add(namespace)
     # An object without a namespace is put into "default", so that combination is harmless.
     namespaces.discard("default")
@@ -293,4 +293,4 @@ def _forecast_caveats(snapshot: Snapshot, forecasts: Sequence[WorkloadAssessment
         if is_long_running and any(pod.meta.uid and not pod.ready for pod in forecast.pods):
             unready_workloads.append(forecast.workload.key)
     if unready_workloads:
-        yield f"pods of {listing(unready_workloads)} are not ready; this assumes they will be"
+        yield f"pods of {format_name_list(unready_workloads)} are not ready; this assumes they will be"

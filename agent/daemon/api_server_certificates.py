@@ -14,7 +14,7 @@ import structlog
 from agent.kube.api import KubeApi
 from agent.kube.api_server_certificate import read_api_certificate
 from agent.kube.errors import KubeError
-from agent.report.problems.expiring_dependencies import certificate_ends
+from agent.report.problems.expiring_dependencies import certificate_expiry_problem
 from agent.report.status_document import Problem
 
 log = structlog.get_logger(__name__)
@@ -59,5 +59,5 @@ class ApiCertificates:
         earliest_expiry = min((seen.expires_at for seen in self._seen.values()), default=None)
         if earliest_expiry is None:
             return
-        if problem := certificate_ends(earliest_expiry, self._clock()):
+        if problem := certificate_expiry_problem(earliest_expiry, self._clock()):
             yield problem

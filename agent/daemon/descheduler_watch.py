@@ -11,7 +11,7 @@ import structlog
 
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.migration.descheduler import DeschedulerConflict, conflicts
+from agent.migration.descheduler import DeschedulerConflict, find_descheduler_conflicts
 from agent.report.status_document import Problem
 
 log = structlog.get_logger(__name__)
@@ -31,7 +31,7 @@ class DeschedulerWatch:
     def read(self) -> bool:
         """Read the policies, and return whether that worked. After a failure, the previous conflicts are kept."""
         try:
-            self._conflicts = conflicts(self._api, self._namespace)
+            self._conflicts = find_descheduler_conflicts(self._api, self._namespace)
         except KubeError as error:
             log.debug("descheduler.unreadable", error=str(error))
             return False

@@ -15,7 +15,11 @@ from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError, NotFound
 from agent.kube.metrics_api import METRICS_API
 from agent.kube.watch_cache import WatchCache
-from agent.report.problems.missing_metrics import metrics_denied, metrics_unreadable, nodes_not_measured
+from agent.report.problems.missing_metrics import (
+    metrics_denied_problem,
+    metrics_unreadable_problem,
+    unmeasured_nodes_problem,
+)
 from agent.report.status_document import Problem
 
 _REPORT_AFTER: Final = timedelta(seconds=150)
@@ -80,6 +84,10 @@ class MetricsGaps:
     def troubles(self) -> Iterator[Problem]:
         """Yield a problem for the nodes that stay without metrics, and one if the metrics API keeps failing."""
         if node_names := self._reported_nodes:
-            yield nodes_not_measured(node_names, self._cache.items("certificatesigningrequests"))
+            yield unmeasured_nodes_problem(node_names, self._cache.items("certificatesigningrequests"))
         if (error := self._reported_error) is not None:
-            yield metrics_denied() if error.status == HTTPStatus.FORBIDDEN else metrics_unreadable(str(error))
+            yield (
+                metrics_denied_problem()
+                if error.status == HTTPStatus.FORBIDDEN
+                else metrics_unreadable_problem(str(error))
+            )

@@ -38,7 +38,7 @@ from agent.model.ec2 import CapacityReservation, Image, KubeletSettings, Kubelet
 from agent.model.kubernetes import Condition, DaemonSet, DisruptionBudget, Pod
 from agent.model.names import ClassName
 from agent.model.reasons import Reason
-from agent.report.problems.expiring_dependencies import not_found
+from agent.report.problems.expiring_dependencies import selector_not_found_problem
 from agent.report.status_document import Problem
 from agent.wire import conditions, with_condition
 
@@ -214,7 +214,7 @@ class NodeClassCache:
         """Yield a problem for each EC2NodeClass that still works, but names a missing subnet or security group."""
         for name, (manifest, resolution) in sorted(self.resolutions().items()):
             if resolution is not None and (missing_ids := resolution.resolved.unmatched_ids(manifest.spec)):
-                yield not_found(name, missing_ids)
+                yield selector_not_found_problem(name, missing_ids)
 
     def reservations_at(self) -> datetime | None:
         """Return when the capacity reservations were last read, or None if no EC2NodeClass selects any.

@@ -16,7 +16,7 @@ from agent.kube.errors import KubeError
 from agent.kube.installation.recorded_settings import digest
 from agent.kube.status_configmap import read_status, write_status
 from agent.model.plan import Plan, Snapshot
-from agent.report.status.leader_status import decode, encode, leader_status
+from agent.report.status.leader_status import build_leader_status, decode_leader_status, encode_leader_status
 from agent.report.status_document import StatusDocument
 from agent.settings import Settings
 
@@ -87,19 +87,19 @@ class StatusPublisher:
             self._last_error = ""
 
     def _compare_and_write(self, started_at: float) -> None:
-        stored = decode(read_status(self._api, self._namespace))  # None if it is missing or damaged
+        stored = decode_leader_status(read_status(self._api, self._namespace))  # None if it is missing or damaged
 
         cpu_start = time.thread_time()
         latest_cycle = self._get_latest_cycle()
         if latest_cycle is None:
             return
         snapshot, _, status_document = latest_cycle
-        text = encode(leader_status(snapshot, status_document, self._settings_digest))
+        text = encode_leader_status(build_leader_status(snapshot, status_document, self._settings_digest))
         cpu_seconds = time.thread_time() - cpu_start
         self._paused_until = started_at + min(_PAUSE_FACTOR * cpu_seconds, _MAX_PAUSE_SECONDS)
 
         # Decode our own text, so that both sides of the comparison have been through the same encoding.
-        desired = decode(text)
+        desired = decode_leader_status(text)
         assert desired is not None
         if stored is not None:
             stored = stored.at(desired.fleet.at)  # a newer timestamp alone is not a change

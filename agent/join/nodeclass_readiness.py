@@ -14,7 +14,11 @@ from agent.join.errors import UserDataRenderError
 from agent.join.userdata import RenderOptions, render_user_data
 from agent.manifests import YamlDocument, parse_node_class
 from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
-from agent.manifests.userdata_checks.ami_families import default_alias, published, unsupported
+from agent.manifests.userdata_checks.ami_families import (
+    default_alias,
+    find_unsupported_family_problem,
+    resolve_ami_alias,
+)
 from agent.manifests.validation.error_messages import ManifestError
 
 _NOISE: Final = hashlib.shake_256().digest(780)
@@ -60,10 +64,10 @@ def find_nodeclass_errors(documents: Iterable[YamlDocument], *, attested: bool =
 
 def _image_error(spec: EC2NodeClassSpec) -> tuple[str, str] | None:
     """Return (field path, message) if no AMI can be selected for the class, otherwise None."""
-    if message := unsupported(spec.family):
+    if message := find_unsupported_family_problem(spec.family):
         return "spec.amiFamily", message
     alias = next((term.alias for term in spec.ami_selector_terms if term.alias), "")
-    if alias and published(alias) is None:
+    if alias and resolve_ami_alias(alias) is None:
         return "spec.amiSelectorTerms", f"the image alias {alias} is not known"
     if not spec.ami_selector_terms and not default_alias(spec.family):
         return "spec.amiSelectorTerms", f"is required: amiFamily {spec.family} has no default image"

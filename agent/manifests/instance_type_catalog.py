@@ -21,9 +21,9 @@ from pydantic import AllowInfNan, Field, Strict
 from agent.core.scheduling.requirements import normalize_label_key
 from agent.manifests.kinds.requirements_and_taints import Requirement as ManifestRequirement
 from agent.manifests.validation.base_models import CrossFieldRule, SpecModel
-from agent.manifests.validation.error_messages import ManifestError, path_text
-from agent.manifests.validation.string_formats import Between, Flag, NonEmpty, Quantity, Whole
-from agent.manifests.validation.validator import examine
+from agent.manifests.validation.error_messages import ManifestError, format_field_path
+from agent.manifests.validation.string_formats import Between, Boolean, Integer, NonEmpty, Quantity
+from agent.manifests.validation.validator import validate_object
 from agent.manifests.yaml_documents import ParsedFile
 from agent.model import names
 from agent.model.ec2 import InstanceType, Offering
@@ -70,11 +70,11 @@ class CatalogOffering(SpecModel):
     """on-demand, spot or reserved."""
     price: Dollars
     """US dollars per hour."""
-    available: Flag = True
+    available: Boolean = True
     """Whether it can be bought now."""
     requirements: tuple[ManifestRequirement, ...] = ()
     """Labels that only this offering has; of a reserved one karpenter.k8s.aws/capacity-reservation-id."""
-    reservation_capacity: Annotated[Whole, Between(0, _MAX_RESERVATION_CAPACITY)] | None = None
+    reservation_capacity: Annotated[Integer, Between(0, _MAX_RESERVATION_CAPACITY)] | None = None
     """Instances that the capacity reservation still has room for; as many as are asked for when it is not given."""
 
     RULES = (
@@ -148,8 +148,8 @@ def parse_catalog(file: ParsedFile, source: str) -> ParsedCatalog:
         message = f"must contain exactly one {KIND}, not {len(file.documents)} objects"
         return ParsedCatalog(faults=(_catalog_error(source, "", message),))
 
-    result = examine(CatalogManifest, file.documents[0].obj)
-    errors = [_catalog_error(source, path_text(path), message) for path, message in result.faults]
+    result = validate_object(CatalogManifest, file.documents[0].obj)
+    errors = [_catalog_error(source, format_field_path(path), message) for path, message in result.faults]
     entries = result.value.instance_types if result.value is not None else ()
 
     instance_types = []

@@ -19,14 +19,14 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from agent.manifests.validation.base_models import SpecModel
-from agent.manifests.validation.error_messages import path_text
-from agent.manifests.validation.string_formats import Between, NonEmpty, Whole
-from agent.manifests.validation.validator import examine
+from agent.manifests.validation.error_messages import format_field_path
+from agent.manifests.validation.string_formats import Between, Integer, NonEmpty
+from agent.manifests.validation.validator import validate_object
 from agent.model.scheduling_constraints import TopologySpread
 
-SETTING: Final = "defaultSpreadConstraints"
+SPREAD_SETTING_NAME: Final = "defaultSpreadConstraints"
 """The name of Joinery's setting that lists the constraints."""
-COPY: Final = "scheduler.yaml"
+CONSTRAINTS_FILE_NAME: Final = "scheduler.yaml"
 """Name of the file beside the settings into which `joinery scheduler-config` copies the constraints."""
 _DEFAULT_SCHEDULER: Final = "default-scheduler"
 _PLUGIN: Final = "PodTopologySpread"
@@ -39,10 +39,10 @@ class SchedulerConfigError(ValueError):
 class DefaultSpreadConstraint(SpecModel):
     """One entry of ``defaultConstraints`` of kube-scheduler's plugin PodTopologySpread."""
 
-    max_skew: Annotated[Whole, Between(1)]
+    max_skew: Annotated[Integer, Between(1)]
     topology_key: NonEmpty
     when_unsatisfiable: Literal["DoNotSchedule", "ScheduleAnyway"]
-    min_domains: Annotated[Whole, Between(1)] | None = None
+    min_domains: Annotated[Integer, Between(1)] | None = None
     node_affinity_policy: Literal["Honor", "Ignore"] = "Honor"
     node_taints_policy: Literal["Honor", "Ignore"] = "Ignore"
     scheduler_name: NonEmpty = _DEFAULT_SCHEDULER
@@ -193,9 +193,9 @@ def _profile_constraints(profile: _Profile) -> Iterator[DefaultSpreadConstraint]
     for raw_constraint in msgspec.convert(raw_constraints, list[dict[str, Any]]):
         # kube-scheduler accepts matchLabelKeys here, but replaces the selector that they go into.
         fields = {key: value for key, value in raw_constraint.items() if key != "matchLabelKeys"}
-        result = examine(DefaultSpreadConstraint, fields | {"schedulerName": profile.scheduler_name})
+        result = validate_object(DefaultSpreadConstraint, fields | {"schedulerName": profile.scheduler_name})
         if result.faults or result.value is None:
-            errors = "; ".join(f"{path_text(path)}: {message}" for path, message in result.faults)
+            errors = "; ".join(f"{format_field_path(path)}: {message}" for path, message in result.faults)
             raise SchedulerConfigError(f"defaultConstraints: {errors}")
         yield result.value
 

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 from pydantic import AfterValidator
 
-from agent.manifests.kinds.requirements_and_taints import Taint, restriction
+from agent.manifests.kinds.requirements_and_taints import Taint, find_label_restriction
 from agent.manifests.validation.base_models import SpecModel
 from agent.manifests.validation.string_formats import LabelKey, LabelValue, ObjectName, validation_error
 from agent.model import names
@@ -27,7 +27,7 @@ def _is_in_domains(domain: str, parents: tuple[str, ...]) -> bool:
 
 def _check_label_key(key: str) -> str:
     """Return the label key unchanged. Raises a validation error if it is restricted or the kubelet may not set it."""
-    problem = restriction(key)  # what a NodePool may not use is forbidden here too
+    problem = find_label_restriction(key)  # what a NodePool may not use is forbidden here too
     if problem is not None:
         raise validation_error(problem)
 

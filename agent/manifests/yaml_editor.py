@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 import yaml
 
 from agent.manifests.validation.yaml_parser import parse_documents
-from agent.manifests.yaml_writer import dumped, inline
+from agent.manifests.yaml_writer import dump_inline, dump_manifest
 
 _BOM: Final = "\ufeff"
 _AFTER_NEWLINE: Final = re.compile(r"(?<=\n)")
@@ -60,7 +60,7 @@ def find_edits(
         edits: list[TextEdit] = []
         for node, old, new in zip(root_nodes, old_documents, new_documents, strict=True):
             edits += _edit_node(text, node, old, new)
-        edits += [TextEdit(len(text), len(text), f"---\n{dumped(document)}") for document in added]
+        edits += [TextEdit(len(text), len(text), f"---\n{dump_manifest(document)}") for document in added]
         edits.sort(key=lambda edit: edit.start)
         edits = _adapt_to_original(original, edits)
 
@@ -140,7 +140,7 @@ def _edit_node(text: str, node: yaml.Node, old: object, new: object) -> Iterator
         start = node.start_mark.index
         end = _end_position(node)
         separator = " " if start == end else ""  # "key:" has no value yet, and so no space after its colon
-        yield TextEdit(start, end, separator + inline(new))
+        yield TextEdit(start, end, separator + dump_inline(new))
 
 
 def _edit_mapping(text: str, node: yaml.Node, old: dict[str, Any], new: dict[str, Any]) -> Iterator[TextEdit]:
@@ -163,7 +163,7 @@ def _append_entries(text: str, node: yaml.Node, entries: dict[str, Any] | list[A
     end = _entry_end_position(last_entry)
     if node.flow_style:
         uses_double_quotes = isinstance(last_entry, yaml.ScalarNode) and last_entry.style == '"'
-        collection = json.dumps(entries) if uses_double_quotes else inline(entries)
+        collection = json.dumps(entries) if uses_double_quotes else dump_inline(entries)
         without_brackets = collection[1:-1]
         return TextEdit(end, end, f", {without_brackets}")
 
@@ -178,7 +178,7 @@ def _append_entries(text: str, node: yaml.Node, entries: dict[str, Any] | list[A
 
     # Search from end - 1, because a block of text (|) already ends with its newline.
     next_line_start = text.index("\n", end - 1) + 1
-    new_lines = [indent + line for line in _AFTER_NEWLINE.split(dumped(entries)) if line]
+    new_lines = [indent + line for line in _AFTER_NEWLINE.split(dump_manifest(entries)) if line]
     return TextEdit(next_line_start, next_line_start, "".join(new_lines))
 
 

@@ -64,13 +64,13 @@ _ManifestDumper.add_representer(str, _represent_string)
 _InlineDumper.add_representer(str, _represent_string)
 
 
-def dumped(value: object) -> str:
+def dump_manifest(value: object) -> str:
     """Return the value as a YAML document in manifest style, with keys in insertion order."""
     text: str = yaml.dump(value, Dumper=_ManifestDumper, sort_keys=False, allow_unicode=True, width=_DOCUMENT_WIDTH)
     return text
 
 
-def inline(value: object) -> str:
+def dump_inline(value: object) -> str:
     """Return the value as YAML on one line, for insertion into an existing document."""
     # Dump it as the item of a list, so that it is quoted well enough for flow style. Then remove the list's brackets.
     text: str = yaml.dump(

@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from agent.core.scheduling.taints import is_startup_taint
-from agent.manifests.kinds.requirements_and_taints import canonical_label_key, restriction
-from agent.manifests.yaml_writer import dumped
+from agent.manifests.kinds.requirements_and_taints import canonical_label_key, find_label_restriction
+from agent.manifests.yaml_writer import dump_manifest
 from agent.migration.aws_response_models import AwsDescriptions, Description, distinct
 from agent.migration.instance_requirements import Requirement, architectures_of, require, requirements_from_attributes
 from agent.migration.load_balancers import unbound_target_groups
@@ -168,7 +168,7 @@ def import_group(
 def to_yaml(name: str, imported: ImportedGroup) -> str:
     """Return the manifests as one YAML file, headed by a comment with the group's name."""
     name_on_one_line = " ".join(name.split())
-    return f"# From the Auto Scaling group {name_on_one_line}\n" + "---\n".join(map(dumped, imported.manifests))
+    return f"# From the Auto Scaling group {name_on_one_line}\n" + "---\n".join(map(dump_manifest, imported.manifests))
 
 
 def _subnets(group: Description, notes: list[str]) -> list[str]:
@@ -446,7 +446,7 @@ def pool_labels(tags: Mapping[str, Description], node_labels: Mapping[str, str],
     for key, value in candidates.items():
         if canonical_label_key(key) in _AUTOMATIC_LABELS:
             continue
-        if key.startswith(_FOREIGN_LABEL_PREFIXES) or restriction(key):
+        if key.startswith(_FOREIGN_LABEL_PREFIXES) or find_label_restriction(key):
             notes.append(f"the label {key}={value} belongs to another autoscaler or to EKS, and is not carried over")
         elif not is_valid_label(key, value):
             notes.append(f"the label {key}={value} of the group's tags is not valid, and is not carried over")

@@ -17,7 +17,7 @@ from agent.kube.api import KubeApi
 from agent.kube.api_paths import path_of
 from agent.kube.errors import Denied
 from agent.kube.installation.object_kinds import list_items
-from agent.snapshot.limit_ranges_and_runtime_classes import LimitRange, admitted, limit_range
+from agent.snapshot.limit_ranges_and_runtime_classes import LimitRange, apply_admission, parse_limit_range
 from agent.wire.common_fields import WireDecodeError
 
 
@@ -63,7 +63,7 @@ def read_idle_workloads(api: KubeApi, namespace: str | None = None) -> Iterator[
     """
     limit_ranges: list[LimitRange] = []
     with suppress(Denied, WireDecodeError):
-        limit_ranges += map(limit_range, list_items(api, path_of("v1", "limitranges", namespace)))
+        limit_ranges += map(parse_limit_range, list_items(api, path_of("v1", "limitranges", namespace)))
 
     for kind in _IDLE_KINDS:
         plural = f"{kind.name.lower()}s"
@@ -72,7 +72,7 @@ def read_idle_workloads(api: KubeApi, namespace: str | None = None) -> Iterator[
                 continue
             metadata = {key: workload["metadata"][key] for key in ("name", "namespace")}
             template_spec = _nested_map(workload, "spec", *kind.template_path, "spec")
-            pod_spec = admitted(template_spec, metadata["namespace"], limit_ranges, ())
+            pod_spec = apply_admission(template_spec, metadata["namespace"], limit_ranges, ())
             try:
                 yield IdleWorkload(kind.name, wire.pod(msgspec.json.encode({"metadata": metadata, "spec": pod_spec})))
             except WireDecodeError:

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from agent.aws.bundled_instance_types import ARCHITECTURES
-from agent.manifests.kinds.ec2nodeclass_selectors import instance_tag
+from agent.manifests.kinds.ec2nodeclass_selectors import check_instance_tag_key
 from agent.manifests.userdata_checks.ami_families import AMI_FAMILIES, LATEST
 from agent.manifests.userdata_checks.cloud_init import InvalidUserData
 from agent.manifests.userdata_checks.shell_scripts import TOKEN
@@ -434,7 +434,7 @@ def _tags(template: Description, group_tags: Mapping[str, str], notes: list[str]
             notes.append(f"the tag {key} holds a join token, and is left out")
             continue
         try:
-            class_tags[instance_tag(key)] = value
+            class_tags[check_instance_tag_key(key)] = value
         except ValueError:
             notes.append(f"the tag {key} is reserved for Joinery")
             continue

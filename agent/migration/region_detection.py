@@ -1,7 +1,7 @@
 """Finds the AWS region of a cluster when no settings name it, as before Joinery is installed.
 
-There are two ways. ``named_region`` looks for the region in the Nodes' labels and names, and needs no AWS credentials.
-If that fails, ``searched_region`` asks EC2 in which region the Nodes' instances are.
+There are two ways. ``infer_region_from_names`` looks for the region in the Nodes' labels and names, and needs no AWS credentials.
+If that fails, ``search_region_in_ec2`` asks EC2 in which region the Nodes' instances are.
 """
 
 import re
@@ -31,7 +31,7 @@ _MAX_PARALLEL_REGIONS: Final = 4
 """Each region needs a session of its own, which takes 20 MB of memory."""
 
 
-def named_region(nodes: Sequence[Manifest], server: str) -> str:
+def infer_region_from_names(nodes: Sequence[Manifest], server: str) -> str:
     """Return the region in the nodes' labels, provider IDs or names, or in the API server's URL, or else ""."""
     texts = [server]
     for node in nodes:
@@ -49,7 +49,7 @@ def named_region(nodes: Sequence[Manifest], server: str) -> str:
     return _US_EAST_1 if any(text.endswith(".ec2.internal") for text in texts) else ""
 
 
-def searched_region(nodes: Sequence[Manifest]) -> str:
+def search_region_in_ec2(nodes: Sequence[Manifest]) -> str:
     """Return the region that has the instances of most nodes, or "" if none has any. Raises ``AwsError``."""
     default_region = _US_EAST_1
     with suppress(BotoCoreError):  # if the AWS configuration is broken, the session in ``_count_instances`` reports it

@@ -65,7 +65,7 @@ class _TrialRecord(msgspec.Struct, frozen=True):
     system: NodeSoftware
 
 
-def difference(new: NodeSoftware, workers: Sequence[NodeSoftware]) -> str:
+def describe_software_difference(new: NodeSoftware, workers: Sequence[NodeSoftware]) -> str:
     """Return a message on how a new node differs from these workers, or "" if nothing is known to differ."""
     phrases = []
     for name, new_version, worker_versions, caveat in (
@@ -79,7 +79,7 @@ def difference(new: NodeSoftware, workers: Sequence[NodeSoftware]) -> str:
     return f"unlike workers of yours, new nodes get {', and '.join(phrases)}" if phrases else ""
 
 
-def worker_systems(api: KubeApi, node_names: Collection[str] = ()) -> list[NodeSoftware]:
+def read_worker_software(api: KubeApi, node_names: Collection[str] = ()) -> list[NodeSoftware]:
     """Return the versions on the workers that Joinery did not launch: the named ones, or all if none is named.
 
     Raises ``KubeError``.
@@ -91,12 +91,14 @@ def worker_systems(api: KubeApi, node_names: Collection[str] = ()) -> list[NodeS
 
 
 def remember_trial(api: KubeApi, namespace: str, node_class: NodeClass, system: NodeSoftware) -> None:
-    """Store the versions that a test node of this class ran, for ``new_systems``. Raises ``KubeError``."""
+    """Store the versions that a test node of this class ran, for ``read_new_node_software``. Raises ``KubeError``."""
     record_json = msgspec.json.encode(_TrialRecord(_image_ids(node_class), system)).decode()
     write(api, {_TRIAL_KEY_PREFIX + node_class.name: record_json}, namespace)
 
 
-def new_systems(api: KubeApi, snapshot: Snapshot, namespace: str, pools: Iterable[str]) -> Iterator[NodeSoftware]:
+def read_new_node_software(
+    api: KubeApi, snapshot: Snapshot, namespace: str, pools: Iterable[str]
+) -> Iterator[NodeSoftware]:
     """Yield the versions on each named pool's newest node, or else on its class's test node. Raises ``KubeError``.
 
     A pool for which neither is known is skipped. ``pools`` is searched repeatedly, so it must not be an iterator.

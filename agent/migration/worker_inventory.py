@@ -3,9 +3,9 @@
 `joinery import node` copies these workers, and `joinery cost` estimates what replacing them would save. Not every
 caller may read everything, so there are three readers. They all return ``FixedWorker``, with more or fewer details:
 
-* ``read_machines`` reads everything, and the control plane too.
-* ``workers_with_disks`` reads only instances and disks, for which the daemon's IAM role is enough.
-* ``described_by_nodes`` does not call AWS at all.
+* ``read_worker_inventory`` reads everything, and the control plane too.
+* ``read_workers_with_disks`` reads only instances and disks, for which the daemon's IAM role is enough.
+* ``read_workers_without_aws`` does not call AWS at all.
 """
 
 import contextlib
@@ -50,7 +50,7 @@ class FixedWorker(msgspec.Struct, frozen=True):
     image: Description | None
     """None if its image no longer exists, or was not read."""
     disks: dict[str, Description]
-    """Its EBS volumes by device name. ``read_machines`` leaves out ``KmsKeyId`` if AWS manages the key."""
+    """Its EBS volumes by device name. ``read_worker_inventory`` leaves out ``KmsKeyId`` if AWS manages the key."""
     load_balancers: LoadBalancerMemberships
     data_on_disk: str = ""
     """A description of some data on its own disks; empty if it has none."""
@@ -79,7 +79,7 @@ class _NodeContents(NamedTuple):
     pods: dict[str, list[Pod]]
 
 
-def read_machines(api: KubeApi, session: AwsSession, chosen_names: Sequence[str]) -> WorkerInventory:
+def read_worker_inventory(api: KubeApi, session: AwsSession, chosen_names: Sequence[str]) -> WorkerInventory:
     """Read the chosen workers, or all if none is named, and the control plane.
 
     Raises ``KubeError``, ``AwsError``, or ``MissingDescription`` if a chosen node is not a worker with an instance.
@@ -127,7 +127,7 @@ def read_machines(api: KubeApi, session: AwsSession, chosen_names: Sequence[str]
     return WorkerInventory(workers, control_plane, tuple(notes), profiles - {""})
 
 
-def workers_with_disks(api: KubeApi, session: AwsSession) -> list[FixedWorker]:
+def read_workers_with_disks(api: KubeApi, session: AwsSession) -> list[FixedWorker]:
     """Return the workers with their instances and disks only. Raises ``KubeError`` or ``AwsError``."""
     workers = []
     for node, instance in read_unmanaged_nodes(api, session):
@@ -148,7 +148,7 @@ def workers_with_disks(api: KubeApi, session: AwsSession) -> list[FixedWorker]:
     ]
 
 
-def described_by_nodes(api: KubeApi, instances: Mapping[str, FixedInstance]) -> tuple[FixedWorker, ...]:
+def read_workers_without_aws(api: KubeApi, instances: Mapping[str, FixedInstance]) -> tuple[FixedWorker, ...]:
     """Return the workers without any of the details that only AWS knows. Raises ``KubeError``.
 
     ``instances`` is what has been looked up before, by node name. A worker's instance type comes from there, or else

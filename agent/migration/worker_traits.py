@@ -25,7 +25,7 @@ _DISK_FIELDS: Final = ("VolumeSize", "VolumeType", "Iops", "Throughput")
 """The parts of a disk's value, with slashes between them. The last two may be empty."""
 
 
-class WorkerAttribute(NamedTuple):
+class WorkerTrait(NamedTuple):
     """One trait of a worker: a security group, instance profile, subnet, label, taint or disk."""
 
     kind: Kind
@@ -41,33 +41,33 @@ class WorkerAttribute(NamedTuple):
         return f"{self.kind}:{self.key}"
 
 
-def traits_of(fixed: FixedWorker) -> Iterator[WorkerAttribute]:
+def traits_of(fixed: FixedWorker) -> Iterator[WorkerTrait]:
     """Yield what an import would copy from this worker today, as far as it can change on a running instance."""
     for group in fixed.instance.get("SecurityGroups", ()):
-        yield WorkerAttribute("group", group["GroupId"])
+        yield WorkerTrait("group", group["GroupId"])
     if fixed.worker.instance_profile:
-        yield WorkerAttribute("profile", fixed.worker.instance_profile)
-    yield WorkerAttribute("subnet", fixed.worker.subnet)
+        yield WorkerTrait("profile", fixed.worker.instance_profile)
+    yield WorkerTrait("subnet", fixed.worker.subnet)
     yield from label_traits(pool_labels(tags={}, node_labels=user_labels(fixed), notes=[]))
     for taint in user_taints(fixed):
         if not is_startup_taint(taint["key"]):  # a node loses a startup taint in the normal course of things
-            yield WorkerAttribute("taint", f"{taint['key']}:{taint['effect']}", taint.get("value", ""))
+            yield WorkerTrait("taint", f"{taint['key']}:{taint['effect']}", taint.get("value", ""))
     for device, disk in own_disks(fixed).items():
         ebs = ebs_like(disk)
-        yield WorkerAttribute("disk", device, "/".join(str(ebs.get(field) or "") for field in _DISK_FIELDS))
+        yield WorkerTrait("disk", device, "/".join(str(ebs.get(field) or "") for field in _DISK_FIELDS))
 
 
-def label_traits(labels: Mapping[str, str]) -> Iterator[WorkerAttribute]:
-    return (WorkerAttribute("label", key, value) for key, value in labels.items())
+def label_traits(labels: Mapping[str, str]) -> Iterator[WorkerTrait]:
+    return (WorkerTrait("label", key, value) for key, value in labels.items())
 
 
-def annotation_of(traits: Iterable[WorkerAttribute]) -> str:
+def format_traits_annotation(traits: Iterable[WorkerTrait]) -> str:
     """Return the annotation's value for these traits. It has no spaces, so that no message wraps it."""
     unique_traits = {str(trait) for trait in traits}
     return ";".join(sorted(unique_traits))
 
 
-def recorded(annotations: Mapping[str, str]) -> set[str] | None:
+def read_recorded_traits(annotations: Mapping[str, str]) -> set[str] | None:
     """Return the traits in a pool's annotation, each as ``str(trait)``; None if it has no such annotation."""
     annotation = annotations.get(names.WORKER_TRAITS)
     if annotation is None:
@@ -82,8 +82,8 @@ def record_traits(manifests: Sequence[Manifest], workers: Sequence[FixedWorker])
             continue
         annotations = manifest["metadata"]["annotations"]
         worker_names = workers_of(annotations)
-        traits: list[WorkerAttribute] = []
+        traits: list[WorkerTrait] = []
         for fixed in workers:
             if fixed.worker.node in worker_names:
                 traits += traits_of(fixed)
-        annotations[names.WORKER_TRAITS] = annotation_of(traits)
+        annotations[names.WORKER_TRAITS] = format_traits_annotation(traits)

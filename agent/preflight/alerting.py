@@ -21,7 +21,7 @@ _HEARTBEAT: Final = "heartbeatUrl"
 _IN_SECRETS_FILE: Final = "in a file outside Git; then: `joinery install USER@HOST --secrets FILE`"
 
 
-def check_messages(context: CheckContext) -> Iterator[Finding]:
+def check_notification_urls(context: CheckContext) -> Iterator[Finding]:
     """Check that the settings have a webhook and a heartbeat URL. Nothing is sent."""
     urls = _urls_by_setting(context.settings)
     # On another computer than the daemon's host, only the names of these settings are known, and not their values.
@@ -65,10 +65,12 @@ def send_test(settings: Settings) -> Iterator[Finding]:
     for setting, url in urls.items():
         if setting == _WEBHOOK:
             payload_name = "the test message"
-            error_message = webhook.post(url, webhook.message(settings.cluster_name, [test_problem]))
+            error_message = webhook.post_to_webhook(
+                url, webhook.format_problems_post(settings.cluster_name, [test_problem])
+            )
         else:
             payload_name = "a heartbeat"
-            error_message = webhook.ping(url)
+            error_message = webhook.ping_heartbeat_url(url)
 
         if error_message:
             yield Finding(CHECK, "fail", f"{payload_name} could not be sent to {setting}: {error_message}")
@@ -77,6 +79,6 @@ def send_test(settings: Settings) -> Iterator[Finding]:
 
 
 def _urls_by_setting(settings: Settings) -> dict[str, str]:
-    """Return the URLs that are set. The webhook comes first, which ``check_messages`` relies on."""
+    """Return the URLs that are set. The webhook comes first, which ``check_notification_urls`` relies on."""
     urls = {_WEBHOOK: settings.webhook_url, _HEARTBEAT: settings.heartbeat_url}
     return {setting: url for setting, url in urls.items() if url is not None}

@@ -28,8 +28,8 @@ from agent.model.reasons import describe_os_error
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary
 from agent.preflight.list_formatting import format_node_classes
-from agent.report.problems.expiring_dependencies import certificate_ends
-from agent.report.problems.missing_leader import START, no_leader_since
+from agent.report.problems.expiring_dependencies import certificate_expiry_problem
+from agent.report.problems.missing_leader import START_DAEMON_ADVICE, read_no_leader_message
 
 _CLUSTER_AUTOSCALER_SELECTORS: Final = (
     "app=cluster-autoscaler",
@@ -75,7 +75,7 @@ def check_api_certificate(context: CheckContext) -> Iterator[Finding]:
     certificate = read_api_certificate(context.api)
     if certificate is None:
         return
-    if problem := certificate_ends(certificate.ends_at, context.clock()):
+    if problem := certificate_expiry_problem(certificate.ends_at, context.clock()):
         yield Finding.of("certificate", problem)
     else:
         yield Finding("certificate", "ok", f"the API server's certificate lasts until {certificate.ends_at:%Y-%m-%d}")
@@ -200,9 +200,11 @@ def check_credential(context: CheckContext) -> Iterator[Finding]:
 
 def check_daemon(context: CheckContext) -> Iterator[Finding]:
     """Warn unless a Joinery daemon, on any control-plane node, holds the leader Lease."""
-    problem = no_leader_since(context.api, context.settings.namespace, context.clock())  # "" if there is a leader
+    problem = read_no_leader_message(
+        context.api, context.settings.namespace, context.clock()
+    )  # "" if there is a leader
     if problem:
-        yield Finding("daemon", "warn", f"{problem}, so no node is launched, joined or removed", START)
+        yield Finding("daemon", "warn", f"{problem}, so no node is launched, joined or removed", START_DAEMON_ADVICE)
     else:
         yield Finding("daemon", "ok", "a daemon leads")
 

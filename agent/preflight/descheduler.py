@@ -8,7 +8,7 @@ replacements are ready. It can also undo Joinery's bin packing, so that nodes ar
 from collections.abc import Iterator
 from typing import Final
 
-from agent.migration.descheduler import conflicts, packing_conflicts
+from agent.migration.descheduler import find_descheduler_conflicts, find_packing_conflicts
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 
@@ -21,6 +21,6 @@ def check_descheduler(context: CheckContext) -> Iterator[Finding]:
     It is a failure if the policy evicts pods too early, or if permission to read the policy is missing. It is a warning
     if the policy only wastes nodes, or is not found.
     """
-    eviction_conflicts = conflicts(context.api, context.settings.namespace)
-    for conflict in (*eviction_conflicts, *packing_conflicts(context.api)):
+    eviction_conflicts = find_descheduler_conflicts(context.api, context.settings.namespace)
+    for conflict in (*eviction_conflicts, *find_packing_conflicts(context.api)):
         yield Finding(CHECK, "fail" if conflict.needs_action else "warn", conflict.message, conflict.remedy)

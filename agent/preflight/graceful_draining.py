@@ -28,7 +28,7 @@ from agent.preflight.account.iam_simulation import caller_role_arn, is_allowed
 from agent.preflight.account.suggested_iam_statements import format_allow_statement
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary, NoteFinding
-from agent.preflight.list_formatting import listing
+from agent.preflight.list_formatting import format_name_list
 from agent.report.plans.workloads_table import group_downtime, join_workload_names
 
 REPLICAS: Final = "replicas"
@@ -106,9 +106,9 @@ def _consolidation_notes(assessments: list[WorkloadAssessment]) -> Iterator[Find
 
     parts = []
     if without_probe := workloads_with(DowntimeCause.NO_PROBE):
-        parts.append(f"without a readiness probe, consolidation does not move {listing(without_probe)}")
+        parts.append(f"without a readiness probe, consolidation does not move {format_name_list(without_probe)}")
     if without_service := workloads_with(DowntimeCause.NO_SERVICE):
-        parts.append(f"consolidation may restart {listing(without_service)}")
+        parts.append(f"consolidation may restart {format_name_list(without_service)}")
     if parts:
         message = "; ".join(parts)
         command = "`joinery workloads -v`"
@@ -159,14 +159,14 @@ def _find_group_problem(context: CheckContext, arn: str, subnets: tuple[Subnet, 
             response = context.session.client("ec2").describe_subnets(SubnetIds=[subnet.id for subnet in subnets])
         other_vpcs = {subnet["VpcId"] for subnet in response["Subnets"]} - {group["VpcId"]}
         if other_vpcs:
-            description = f"is in {group['VpcId']}, but its nodes are in {listing(other_vpcs)}"
+            description = f"is in {group['VpcId']}, but its nodes are in {format_name_list(other_vpcs)}"
             return _GroupProblem(description, "name a group of their VPC")
 
     if not group.get("LoadBalancerArns"):
         return _GroupProblem("belongs to no load balancer, so its nodes get no requests", "add it to a listener")
     unserved_zones = {subnet.zone for subnet in subnets} - target_groups.zones(group["LoadBalancerArns"])
     if unserved_zones:
-        description = f"gets no requests in {listing(unserved_zones)}, where its load balancer has no subnet"
+        description = f"gets no requests in {format_name_list(unserved_zones)}, where its load balancer has no subnet"
         return _GroupProblem(description, "add that zone to the load balancer, or take it out of the class")
     return None
 

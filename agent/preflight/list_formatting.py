@@ -6,7 +6,7 @@ from typing import Final
 _MAX_NAMES_SHOWN: Final = 3
 
 
-def listing(names: Iterable[str]) -> str:
+def format_name_list(names: Iterable[str]) -> str:
     """Return the first few distinct names in sorted order, such as "a, b, c and 15 more". Returns "" for no names."""
     distinct_names = sorted(set(names))
     shown = ", ".join(distinct_names[:_MAX_NAMES_SHOWN])

@@ -28,8 +28,8 @@ from agent.preflight.account.first_launch_dry_run import dry_run_finding, dry_ru
 from agent.preflight.account.suggested_iam_statements import baking_statements
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary, Level, NoteFinding
-from agent.report.problems.detection import FIRST_POOL
-from agent.report.problems.expiring_dependencies import not_found
+from agent.report.problems.detection import FIRST_POOL_ADVICE
+from agent.report.problems.expiring_dependencies import selector_not_found_problem
 
 if TYPE_CHECKING:
     from types_boto3_ec2.type_defs import TagTypeDef
@@ -47,7 +47,9 @@ def check_node_classes(context: CheckContext) -> Iterator[Finding]:
     if not context.classes:
         # If there is no pool either, use the same summary as ``check_node_pools``, so that only one line is printed.
         summary = None if context.pools else _NO_POOL_SUMMARY
-        yield Finding("nodeclass", "warn", "there is no EC2NodeClass, so nothing can be bought", FIRST_POOL, summary)
+        yield Finding(
+            "nodeclass", "warn", "there is no EC2NodeClass, so nothing can be bought", FIRST_POOL_ADVICE, summary
+        )
     for manifest, resolved in context.resolved:
         yield from _check_node_class(manifest, resolved)
 
@@ -62,7 +64,7 @@ def _check_node_class(manifest: ParsedNodeClass, resolved: ResolvedClass) -> Ite
 
     yield Finding("nodeclass", "ok", f"{name}: {_describe_resources(resolved)}")
     if unmatched_ids := resolved.unmatched_ids(manifest.spec):
-        yield Finding.of("nodeclass", not_found(name, unmatched_ids))
+        yield Finding.of("nodeclass", selector_not_found_problem(name, unmatched_ids))
     for subnet in resolved.subnets:
         if subnet.free_addresses < _MIN_FREE_ADDRESSES:
             message = f"subnet {subnet.id} of {name} has only {_format_free_addresses(subnet.free_addresses)}"
@@ -95,7 +97,7 @@ def check_key_pairs(context: CheckContext) -> Iterator[Finding]:
             yield Finding("key-pair", "ok", f"the key pair {name} exists")
 
 
-def check_launch_rights(context: CheckContext) -> Iterator[Finding]:
+def check_launch_permissions(context: CheckContext) -> Iterator[Finding]:
     """Check with EC2 dry runs that the daemon may launch and terminate instances.
 
     Tries CreateLaunchTemplate, RunInstances (which needs PassRole) and CreateFleet. TerminateInstances is tried only
@@ -135,7 +137,7 @@ def check_launch_rights(context: CheckContext) -> Iterator[Finding]:
         )
 
 
-def check_baking_rights(context: CheckContext) -> Iterator[Finding]:
+def check_baking_permissions(context: CheckContext) -> Iterator[Finding]:
     """If baking is on, check the permissions for it, and add a note for each class whose image was not baked."""
     if not context.settings.bake_images:
         return
@@ -179,7 +181,9 @@ def _baked_conditions(context: CheckContext) -> Iterator[tuple[str, Condition]]:
 def check_node_pools(context: CheckContext) -> Iterator[Finding]:
     """Yield one finding for each NodePool, and warn if there is none."""
     if not context.pools:
-        yield Finding("nodepool", "warn", "there is no NodePool, so nothing is bought", FIRST_POOL, _NO_POOL_SUMMARY)
+        yield Finding(
+            "nodepool", "warn", "there is no NodePool, so nothing is bought", FIRST_POOL_ADVICE, _NO_POOL_SUMMARY
+        )
     class_names = {manifest.meta.name for manifest in context.classes}
     for pool in context.pools:
         yield _check_pool(pool, class_names, has_price_cap=context.settings.max_price_per_hour is not None)

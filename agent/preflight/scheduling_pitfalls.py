@@ -20,14 +20,14 @@ from agent.core.scheduling.taints import tolerates
 from agent.kube import api_paths
 from agent.kube.installation.object_kinds import list_raw_items
 from agent.kube.state_configmap import read_state_configmap
-from agent.manifests.scheduler_config import SETTING, SchedulerConfigError, config_path
+from agent.manifests.scheduler_config import SPREAD_SETTING_NAME, SchedulerConfigError, config_path
 from agent.model import names
 from agent.model.commands import advise_editing_manifest
 from agent.model.names import PodKey
 from agent.model.reasons import pluralize
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary, NoteFinding
-from agent.preflight.list_formatting import listing
+from agent.preflight.list_formatting import format_name_list
 from agent.preflight.pod_inspection import RunningPod
 
 _CNI_POD_KEY: Final = re.compile(
@@ -93,7 +93,7 @@ def check_default_spread(context: CheckContext) -> Iterator[Finding]:
     scheduler_pods = context.listed(api_paths.pods("kube-system"), "component=kube-scheduler")
     if any(_may_have_config_file(pod) for pod in scheduler_pods):
         message = "kube-scheduler has a configuration file, and its default spread constraints are not known"
-        fix = f"set {SETTING}, or let the daemon read them: `systemctl restart joinery`"
+        fix = f"set {SPREAD_SETTING_NAME}, or let the daemon read them: `systemctl restart joinery`"
         yield Finding("scheduler", "warn", message, fix)
     else:
         yield Finding("scheduler", "ok", "no pod of kube-scheduler names a configuration file")
@@ -125,12 +125,12 @@ def check_requests(context: CheckContext) -> Iterator[Finding]:
     message = f"{describe_missing_requests(pod_keys)}, so their nodes may be far too small"
     fix = "give them resources.requests.memory; to see how much: `kubectl top pods -A`"
     key_set = set(pod_keys)
-    workloads = listing(pod.workload for pod in context.pods if pod.model.key in key_set)
+    workloads = format_name_list(pod.workload for pod in context.pods if pod.model.key in key_set)
     summary = FindingSummary(f"without memory requests, {workloads} may get far too small nodes")
     yield Finding("requests", "warn", message, fix, summary)
 
 
-def check_marks(context: CheckContext) -> Iterator[Finding]:
+def check_labels_meant_as_annotations(context: CheckContext) -> Iterator[Finding]:
     """Warn about pods and nodes on which an annotation such as do-not-disrupt was set as a label by mistake.
 
     Such a label does not protect against disruption.

@@ -15,7 +15,7 @@ import yaml
 
 from agent.kube.installation import rbac
 from agent.manifests.generators.write_or_check import ROOT, write_or_check
-from agent.report.serving.metrics import PER_NODE, MetricDescription, descriptions
+from agent.report.serving.metrics import PER_NODE_PREFIX, MetricDescription, describe_metrics
 
 _TEMPLATE_VARIABLE: Final = re.compile(r"\{\{ \$(?:labels\.)?(\w+).*?\}\}")
 """Matches a Prometheus template such as ``{{ $value }}`` or ``{{ $labels.code }}``. The group is its name."""
@@ -67,10 +67,12 @@ With `metricsPrefix: karpenter`, all names begin with `karpenter_`. These metric
 
 def generate_pages() -> dict[Path, str]:
     """Return the content of both pages, by path."""
-    # With Karpenter's prefix (``PER_NODE``), the daemon serves more. Its table lists only what differs beyond the name.
-    default_metrics = descriptions("joinery")
-    only_renamed = {metric._replace(name=metric.name.replace("joinery", PER_NODE, 1)) for metric in default_metrics}
-    karpenter_metrics = set(descriptions(PER_NODE)) - only_renamed
+    # With Karpenter's prefix (``PER_NODE_PREFIX``), the daemon serves more. Its table lists only what differs beyond the name.
+    default_metrics = describe_metrics("joinery")
+    only_renamed = {
+        metric._replace(name=metric.name.replace("joinery", PER_NODE_PREFIX, 1)) for metric in default_metrics
+    }
+    karpenter_metrics = set(describe_metrics(PER_NODE_PREFIX)) - only_renamed
 
     permissions_page = _PERMISSIONS_PAGE.format(rights=rbac.render_markdown_table(rbac.grants(hand_over=True)))
     metrics_page = _METRICS_PAGE.format(

@@ -22,7 +22,7 @@ UNSET_AWS_VARIABLES: Final = r"unset AWS_PROFILE $(env | sed -n 's/^\(AWS_[A-Za-
 """A shell command that unsets all AWS_ variables. It names AWS_PROFILE, because zsh rejects an empty ``unset``."""
 
 
-def isolated(environment: Mapping[str, str]) -> dict[str, str]:
+def isolated_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """Return a copy of the environment that does not lead to the user's credentials, kubeconfig or settings."""
     harmless = {name: value for name, value in environment.items() if not name.startswith(_REMOVED_VARIABLE_PREFIXES)}
     return harmless | _EMPTY_CONFIGURATION
@@ -30,7 +30,7 @@ def isolated(environment: Mapping[str, str]) -> dict[str, str]:
 
 def isolate_this_process() -> None:
     """Isolate ``os.environ`` in place. Child processes inherit that."""
-    removed_names = os.environ.keys() - isolated(os.environ).keys()
+    removed_names = os.environ.keys() - isolated_environment(os.environ).keys()
     for name in removed_names:
         del os.environ[name]
     os.environ.update(_EMPTY_CONFIGURATION)

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-JOINERY: Final = (sys.executable, "-P", "-m", "agent")
+JOINERY_COMMAND: Final = (sys.executable, "-P", "-m", "agent")
 """The command that runs this installation. -P ignores the working directory, which may hold another ``agent``."""
 _STOP_TIMEOUT_SECONDS: Final = 15.0
 
@@ -26,7 +26,11 @@ class DaemonProcess:
     """
 
     def __init__(
-        self, arguments: list[str], environment: Mapping[str, str], log: Path, command: tuple[str, ...] = JOINERY
+        self,
+        arguments: list[str],
+        environment: Mapping[str, str],
+        log: Path,
+        command: tuple[str, ...] = JOINERY_COMMAND,
     ) -> None:
         self.log_path = log
         with log.open("ab") as log_file:

@@ -16,7 +16,7 @@ from typing import Final
 from agent.sim import example_manifests
 from agent.sim.aws.subprocess_client import REGION
 from agent.sim.credential_isolation import UNSET_AWS_VARIABLES
-from agent.sim.daemon_process import JOINERY
+from agent.sim.daemon_process import JOINERY_COMMAND
 from agent.sim.demo.story import DemoRunner, DemoScript
 from agent.sim.demo.terminal import Terminal
 from agent.sim.sandbox import Sandbox, SandboxFailed
@@ -70,7 +70,7 @@ def demonstrate(directory: Path, terminal: Terminal) -> bool:
     with Sandbox(directory) as sandbox:
         terminal.say("simulated: EC2, SSM, SQS, a Kubernetes API, its controllers and the machines, all on 127.0.0.1")
         script = DemoScript(
-            example_manifests.example("worker-scalable.yaml"), example_manifests.example("scan-workers.yaml")
+            example_manifests.load_example("worker-scalable.yaml"), example_manifests.load_example("scan-workers.yaml")
         )
         succeeded = DemoRunner(sandbox, script, terminal).tell()
     terminal.say("the sandbox has been removed, with all its processes and files")
@@ -168,7 +168,7 @@ def _write_wrapper_scripts(sandbox: Sandbox) -> Path:
     bin_directory = sandbox.folder / "bin"
     bin_directory.mkdir()
     # This runs the installation that started the sandbox, even if another one is on the user's PATH.
-    joinery_script = f'exec {shlex.join(JOINERY)} "$@"'
+    joinery_script = f'exec {shlex.join(JOINERY_COMMAND)} "$@"'
     # Version 1 of the AWS command line may ignore AWS_ENDPOINT_URL and call the real AWS, so pass the option too.
     # The first line takes this directory off PATH, or the script would call itself.
     aws_script = (

@@ -17,7 +17,7 @@ def examples_directory() -> Path:
     raise FileNotFoundError("the package was installed without its examples; install it again")
 
 
-def example(name: str) -> list[dict[str, Any]]:
+def load_example(name: str) -> list[dict[str, Any]]:
     """Return the parsed YAML documents of an example file, such as ``general.yaml``. Empty ones are left out."""
     text = (examples_directory() / name).read_text("utf-8")
     return [document for document in yaml.safe_load_all(text) if document]

@@ -4,7 +4,7 @@ A buffer does not describe its pods itself. It refers to a PodTemplate (``podTem
 (``scalableRef``) in its own namespace. For example, ``percentage: 20`` of a Deployment with 12 replicas reserves
 capacity for 3 more of its pods.
 
-``capacity_buffer`` resolves one buffer, with a lookup function for the referenced object. ``capacity_buffers`` does so
+``resolve_capacity_buffer`` resolves one buffer, with a lookup function for the referenced object. ``capacity_buffers`` does so
 for all buffers in a user's files.
 """
 
@@ -17,13 +17,13 @@ from msgspec.structs import replace
 from agent import wire
 from agent.manifests import YamlDocument
 from agent.manifests.kinds.capacitybuffer import (
-    ACTIVE,
+    ACTIVE_CAPACITY_STRATEGY,
     CapacityBufferManifest,
     CapacityBufferSpec,
     CapacityBufferStatus,
 )
-from agent.manifests.kinds.nodepool_to_model import conditions_of, fault_lines, meta_of
-from agent.manifests.validation.validator import examine, read
+from agent.manifests.kinds.nodepool_to_model import conditions_of, format_validation_errors, meta_of
+from agent.manifests.validation.validator import validate_manifest, validate_object
 from agent.model.capacity_buffers import BufferStatus, CapacityBuffer
 from agent.model.kubernetes import Pod
 from agent.model.names import BUFFERS_GROUP
@@ -39,7 +39,7 @@ _CAPACITY_BUFFER: Final = (BUFFERS_GROUP, "CapacityBuffer")
 _RESOURCE_QUOTA: Final = ("", "ResourceQuota")
 BUFFER_KINDS: Final = frozenset({_CAPACITY_BUFFER, _RESOURCE_QUOTA, ("", "PodTemplate")})
 """The kinds that ``capacity_buffers`` reads from files, apart from workloads."""
-BUILT_IN: Final = {
+BUILT_IN_API_GROUPS: Final = {
     "PodTemplate": "",
     "ReplicationController": "",
     "Deployment": "apps",
@@ -49,7 +49,7 @@ BUILT_IN: Final = {
 }
 """The API group of each built-in kind that a buffer may refer to."""
 _API_GROUP_PATTERN: Final = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?")
-FAILED: Final = "ResolutionFailed"
+RESOLUTION_FAILED: Final = "ResolutionFailed"
 """The reason code for a buffer that cannot be resolved, unless the referenced object is simply missing."""
 MAX_PODS: Final = 10_000
 """The most pods for one buffer, so that a typo cannot exhaust memory or launch nodes up to the pools' limits."""
@@ -100,29 +100,29 @@ def capacity_buffers(documents: Iterable[YamlDocument]) -> Iterator[CapacityBuff
                 objects_by_namespace[meta_of(obj).namespace] = obj
         return objects_by_namespace.get(reference.namespace)
 
-    parsed_buffers = (capacity_buffer(obj, find) for obj in objects_of_kind(_CAPACITY_BUFFER))
+    parsed_buffers = (resolve_capacity_buffer(obj, find) for obj in objects_of_kind(_CAPACITY_BUFFER))
     own_buffers = [buffer for buffer in parsed_buffers if buffer is not None]
     return within_quotas(own_buffers, objects_of_kind(_RESOURCE_QUOTA))
 
 
-def capacity_buffer(obj: Mapping[str, Any], find: FindObject) -> CapacityBuffer | None:
+def resolve_capacity_buffer(obj: Mapping[str, Any], find: FindObject) -> CapacityBuffer | None:
     """Parse a CapacityBuffer, and work out its placeholder pod and number of replicas.
 
     ``find`` looks up the object that the buffer refers to. A buffer that is invalid or cannot be resolved is returned
     with the reason in its field ``fault``. Returns None if the buffer's strategy belongs to another autoscaler.
     """
-    validated = read(CapacityBufferManifest, obj)
+    validated = validate_manifest(CapacityBufferManifest, obj)
     buffer = CapacityBuffer(
         meta_of(obj),
         status=_current_status(obj),
         version=str(obj["apiVersion"]).rpartition("/")[2],  # without the API group
     )
     if validated.value is None or validated.faults:
-        message = "; ".join(fault_lines(validated.faults)) or "it cannot be read"
-        return replace(buffer, fault=Reason(FAILED, message))
+        message = "; ".join(format_validation_errors(validated.faults)) or "it cannot be read"
+        return replace(buffer, fault=Reason(RESOLUTION_FAILED, message))
 
     spec = validated.value.spec
-    if spec.provisioning_strategy != ACTIVE:
+    if spec.provisioning_strategy != ACTIVE_CAPACITY_STRATEGY:
         return None
     try:
         return _resolve_buffer(buffer, spec, find)
@@ -143,17 +143,19 @@ def _resolve_buffer(buffer: CapacityBuffer, spec: CapacityBufferSpec, find: Find
     template_parent = referenced if uses_pod_template else mapping_field(referenced, "spec")
     template = mapping_field(template_parent, "template")
     if not template:
-        raise UnresolvedBuffer(FAILED, f"{reference} has no pod or pod template that shows what its pods are like")
+        raise UnresolvedBuffer(
+            RESOLUTION_FAILED, f"{reference} has no pod or pod template that shows what its pods are like"
+        )
 
     try:
         pod = _placeholder_pod(template, reference.namespace)
         workload_replicas = 0 if uses_pod_template else _workload_replicas(referenced)
         replicas = _buffer_replicas(spec, pod, workload_replicas)
     except (WireDecodeError, QuantityError) as error:
-        raise UnresolvedBuffer(FAILED, f"{reference}: {error}") from error
+        raise UnresolvedBuffer(RESOLUTION_FAILED, f"{reference}: {error}") from error
     if replicas > MAX_PODS:
         message = f"it asks for room for {replicas:,} pods, and at most {MAX_PODS:,} are possible"
-        raise UnresolvedBuffer(FAILED, message)
+        raise UnresolvedBuffer(RESOLUTION_FAILED, message)
 
     return replace(
         buffer,
@@ -173,11 +175,11 @@ def _reference(spec: CapacityBufferSpec, namespace: str) -> BufferReference:
     assert spec.scalable_ref is not None, "a rule of the model"
     kind = spec.scalable_ref.kind
     group = spec.scalable_ref.api_group
-    if group in {"", "core"} and kind in BUILT_IN:
-        group = BUILT_IN[kind]
+    if group in {"", "core"} and kind in BUILT_IN_API_GROUPS:
+        group = BUILT_IN_API_GROUPS[kind]
     elif not _API_GROUP_PATTERN.fullmatch(group):
         message = f"spec.scalableRef.apiGroup must be the API group of {kind}, such as argoproj.io"
-        raise UnresolvedBuffer(FAILED, message)
+        raise UnresolvedBuffer(RESOLUTION_FAILED, message)
     return BufferReference(group, kind, namespace, spec.scalable_ref.name)
 
 
@@ -230,7 +232,7 @@ def _divide_rounding_up(dividend: int, divisor: int) -> int:
 
 def _current_status(obj: Mapping[str, Any]) -> BufferStatus:
     """Return the buffer's current status. Unreadable parts count as unset, so that the daemon rewrites them."""
-    status = examine(CapacityBufferStatus, mapping_field(obj, "status")).value
+    status = validate_object(CapacityBufferStatus, mapping_field(obj, "status")).value
     if status is None:
         return BufferStatus()
     return BufferStatus(

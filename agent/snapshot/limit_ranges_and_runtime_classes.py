@@ -37,7 +37,7 @@ class RuntimeClass(msgspec.Struct, frozen=True):
     spec: _Json
 
 
-def limit_range(obj: _Json) -> LimitRange:
+def parse_limit_range(obj: _Json) -> LimitRange:
     """Parse a LimitRange. Raises ``WireDecodeError`` for an invalid quantity."""
     requests: dict[str, Any] = {}
     for limit in _mappings_in_list(mapping_field(obj, "spec"), "limits"):
@@ -57,7 +57,7 @@ def runtime_class(obj: _Json) -> RuntimeClass:
     return RuntimeClass(meta_of(obj), pod_spec)
 
 
-def admitted(
+def apply_admission(
     spec: _Json, namespace: str, limit_ranges: Iterable[LimitRange], runtime_classes: Iterable[RuntimeClass]
 ) -> _Json:
     """Return the spec that a pod in the namespace has after admission. The input is not changed."""

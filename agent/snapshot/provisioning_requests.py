@@ -4,7 +4,7 @@ A request lists pod sets, and each names a PodTemplate and a count. To plan for 
 gives each set a *sample pod*, which stands for all its pods. That takes three steps, in this order:
 
 1. ``provisioning_request`` parses the request, and ``pod_template`` parses each PodTemplate.
-2. ``with_pods`` copies the templates' sample pods into the request.
+2. ``with_sample_pods`` copies the templates' sample pods into the request.
 3. ``with_admitted_pods`` adds what LimitRanges and RuntimeClasses will add to the real pods.
 
 A request that cannot be used raises no exception. It has the reason in its field ``fault``.
@@ -19,15 +19,15 @@ from msgspec.structs import replace
 
 from agent import wire
 from agent.manifests import YamlDocument
-from agent.manifests.kinds.nodepool_to_model import conditions_of, fault_lines, meta_of
+from agent.manifests.kinds.nodepool_to_model import conditions_of, format_validation_errors, meta_of
 from agent.manifests.kinds.provisioningrequest import ProvisioningRequestManifest, ProvisioningRequestStatus
-from agent.manifests.validation.validator import examine, read
+from agent.manifests.validation.validator import validate_manifest, validate_object
 from agent.model.kubernetes import Pod
 from agent.model.names import BUFFERS_GROUP
 from agent.model.provisioning_requests import ACCEPTED, ATOMIC, CHECK_CAPACITY, PodSet, ProvisioningRequest
 from agent.model.reasons import Reason
 from agent.snapshot.capacity_buffers import MAX_PODS
-from agent.snapshot.limit_ranges_and_runtime_classes import LimitRange, RuntimeClass, admitted
+from agent.snapshot.limit_ranges_and_runtime_classes import LimitRange, RuntimeClass, apply_admission
 from agent.snapshot.pod_templates import mapping_field
 from agent.snapshot.server_defaults import encode_json, with_default_namespace
 from agent.wire import WireDecodeError
@@ -79,7 +79,7 @@ def _sample_pod(namespace: str, labels: object, spec: object) -> Pod:
 
 def provisioning_request(obj: Mapping[str, Any]) -> ProvisioningRequest:
     """Parse a ProvisioningRequest, without looking up its templates. An invalid one has its ``fault`` set."""
-    status = examine(ProvisioningRequestStatus, mapping_field(obj, "status")).value
+    status = validate_object(ProvisioningRequestStatus, mapping_field(obj, "status")).value
     request = ProvisioningRequest(meta_of(obj), conditions=conditions_of(status.conditions) if status else ())
 
     # This comes before validation, so that another autoscaler's request is never reported as invalid.
@@ -89,9 +89,9 @@ def provisioning_request(obj: Mapping[str, Any]) -> ProvisioningRequest:
     if class_name not in (ATOMIC, CHECK_CAPACITY) or names_other_processor:
         return replace(request, provisioning_class=_OTHER_AUTOSCALERS_CLASS)
 
-    validated = read(ProvisioningRequestManifest, obj)
+    validated = validate_manifest(ProvisioningRequestManifest, obj)
     if validated.value is None or validated.faults:
-        return _with_error(request, "; ".join(fault_lines(validated.faults)) or "it cannot be read")
+        return _with_error(request, "; ".join(format_validation_errors(validated.faults)) or "it cannot be read")
     spec = validated.value.spec
     request = replace(
         request,
@@ -110,7 +110,7 @@ def provisioning_request(obj: Mapping[str, Any]) -> ProvisioningRequest:
     return request
 
 
-def with_pods(request: ProvisioningRequest, find: Callable[[str], PodTemplate | None]) -> ProvisioningRequest:
+def with_sample_pods(request: ProvisioningRequest, find: Callable[[str], PodTemplate | None]) -> ProvisioningRequest:
     """Return the request with a sample pod in each pod set, or with ``fault`` set if a template is missing or invalid.
 
     ``find`` returns the PodTemplate with the given ``namespace/name``, or None if there is none.
@@ -135,14 +135,14 @@ def with_admitted_pods(
     limit_ranges: Sequence[LimitRange],
     runtime_classes: Sequence[RuntimeClass],
 ) -> ProvisioningRequest:
-    """Return the request with its sample pods as they will be after admission. Call ``with_pods`` first."""
+    """Return the request with its sample pods as they will be after admission. Call ``with_sample_pods`` first."""
     namespace = request.meta.namespace
     pod_sets = []
     for pod_set in request.pod_sets:
         template = templates_by_key.get(f"{namespace}/{pod_set.template}")
         pod = pod_set.pod
         if template is not None and pod is not None:
-            admitted_spec = admitted(template.spec, namespace, limit_ranges, runtime_classes)
+            admitted_spec = apply_admission(template.spec, namespace, limit_ranges, runtime_classes)
             pod = _sample_pod(namespace, pod.meta.labels, admitted_spec)
         pod_sets.append(replace(pod_set, pod=pod))
     return replace(request, pod_sets=tuple(pod_sets))
@@ -165,7 +165,7 @@ def provisioning_requests(documents: Iterable[YamlDocument]) -> Iterator[Provisi
     for document in all_documents:
         if (document.group, document.kind) == PROVISIONING_REQUEST:
             request = provisioning_request(with_default_namespace(document.obj))
-            yield as_accepted(with_pods(request, templates_by_key.get))
+            yield as_accepted(with_sample_pods(request, templates_by_key.get))
 
 
 def pod_templates(documents: Iterable[YamlDocument]) -> Iterator[PodTemplate]:

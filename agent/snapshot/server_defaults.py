@@ -75,7 +75,7 @@ def _is_unseen_by_scheduler(raw: bytes | msgspec.Raw) -> bool:
     return all(condition.type != "PodScheduled" for condition in state.status.conditions or ())
 
 
-def as_node(raw: bytes | msgspec.Raw) -> Node:
+def decode_node_with_taints(raw: bytes | msgspec.Raw) -> Node:
     """Decode a node, adding the not-ready or unreachable taint that a cluster would add. Raises ``WireDecodeError``."""
     node = wire.node(raw)
     is_hand_written = node.ready_since is None  # it has no conditions

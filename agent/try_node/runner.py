@@ -208,13 +208,15 @@ class NodeTrial:
             self._read_claim()
             self._read_events()
             self._read_node_and_pods()
-            no_leader_message = missing_leader.no_leader_since(self._api, self._namespace, utc_now())
+            no_leader_message = missing_leader.read_no_leader_message(self._api, self._namespace, utc_now())
         except KubeError as error:
             return StepFailure(f"the cluster cannot be read: {error}", "check the API server, then try again")
         if time.monotonic() - self._ec2_polled_at >= EC2_POLL_SECONDS:
             self._read_ec2()
         if no_leader_message:
-            return StepFailure(no_leader_message, f"to see why: `journalctl -u joinery`; {missing_leader.START}")
+            return StepFailure(
+                no_leader_message, f"to see why: `journalctl -u joinery`; {missing_leader.START_DAEMON_ADVICE}"
+            )
         self._leader_seen_at = time.monotonic()
         return None
 
@@ -345,7 +347,7 @@ class NodeTrial:
                     self._api.delete(api_paths.node_claims(self._draft.name))
                 # No launch begins after the deletion, so this read shows for certain whether one has begun.
                 self._read_claim()
-            return not missing_leader.no_leader_since(self._api, self._namespace, utc_now())
+            return not missing_leader.read_no_leader_message(self._api, self._namespace, utc_now())
         except KubeError:
             return False
 

@@ -3,8 +3,8 @@
 import pytest
 from click.testing import CliRunner
 
-from agent.aws_trial.__main__ import KUBERNETES, main
-from agent.aws_trial.account_checks import make_offer
+from agent.aws_trial.__main__ import DEFAULT_KUBERNETES_VERSION, main
+from agent.aws_trial.account_checks import estimate_trial
 from agent.aws_trial.errors import TrialError
 from agent.aws_trial.state_file import CLONE
 from tests.sim.aws.server import REGION
@@ -12,25 +12,25 @@ from tests.sim.aws.server import REGION
 
 def test_running_instances_count_against_the_quota(world):
     world.server.ask("/_account", {"vcpus": 6})
-    assert make_offer(world.session).instance_type == "t3.medium"
+    assert estimate_trial(world.session).instance_type == "t3.medium"
     world.launch()
 
     with pytest.raises(TrialError, match=r"6 on-demand vCPUs, of which 2 are in use.*--desired-value 32`$"):
-        make_offer(world.session)
+        estimate_trial(world.session)
 
 
 def test_the_free_plan_needs_another_type_which_this_region_lacks(world):
     world.server.ask("/_account", {"plan": "FREE"})
 
     with pytest.raises(TrialError, match=r"no zone of \S+ offers m7i-flex\.large"):
-        make_offer(world.session)
+        estimate_trial(world.session)
 
 
 def test_a_plan_and_a_quota_that_cannot_be_read_are_called_unknown(world):
     for action in ("GetAccountPlanState", "GetServiceQuota"):
         world.server.fault(action, code="AccessDeniedException")
 
-    offer = make_offer(world.session)
+    offer = estimate_trial(world.session)
 
     assert (offer.instance_type, offer.text.count("not known")) == ("t3.medium", 2)
 
@@ -60,7 +60,7 @@ def test_no_trial_is_offered_to_keys_that_iam_refuses(world):
     world.server.fault("ListRoles", code="InvalidClientTokenId")
 
     with pytest.raises(TrialError, match="IAM refuses your keys"):
-        make_offer(world.session)
+        estimate_trial(world.session)
 
 
 @pytest.mark.parametrize(
@@ -86,4 +86,4 @@ def test_the_trial_has_the_versions_and_the_worker_of_the_minimal_example():
     shared = [line for line in trial.splitlines() if 'version = "' in line or "base_workers" in line]
 
     assert [line in example for line in shared] == [True] * 3
-    assert f'kubernetes_version = "{KUBERNETES}"' in example
+    assert f'kubernetes_version = "{DEFAULT_KUBERNETES_VERSION}"' in example

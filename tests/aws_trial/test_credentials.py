@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import urllib3
 
-from agent.aws_trial.credentials import lending_credentials
+from agent.aws_trial.credentials import serve_credentials
 from agent.aws_trial.state_file import TrialState, save_trial
 from agent.sim.aws.interruption_notices import ACCOUNT
 from tests.aws_trial.profiles import write_profiles
@@ -87,7 +87,7 @@ def test_a_removal_with_expired_keys_names_the_cause_and_the_command(run, tmp_pa
 
 
 def test_only_the_borrowers_password_gets_the_keys(world):
-    with lending_credentials(world.session) as environment, urllib3.PoolManager() as pool:
+    with serve_credentials(world.session) as environment, urllib3.PoolManager() as pool:
         url = environment["AWS_CONTAINER_CREDENTIALS_FULL_URI"]
         password = {"Authorization": environment["AWS_CONTAINER_AUTHORIZATION_TOKEN"]}
 

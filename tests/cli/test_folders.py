@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.sim.example_manifests import example
+from agent.sim.example_manifests import load_example
 
 UNRELATED = {
     "kustomization.yaml": "resources:\n- pool.json\npatches:\n- target: {kind: NodePool}\n",
@@ -21,7 +21,7 @@ UNRELATED = {
 
 @pytest.fixture
 def folder(tmp_path):
-    (tmp_path / "pool.json").write_text(json.dumps({"kind": "List", "items": list(example("general.yaml"))}))
+    (tmp_path / "pool.json").write_text(json.dumps({"kind": "List", "items": list(load_example("general.yaml"))}))
     return tmp_path
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.sim.sandbox import Sandbox, fixed_machines
+from agent.sim.sandbox import Sandbox, default_fixed_instances
 from tests.aws_trial.profiles import write_profiles
 from tests.real.cluster.processes import wait_until
 from tests.sim.aws.server import SharedEc2
@@ -39,7 +39,9 @@ resource.setrlimit(resource.RLIMIT_NOFILE, (256, resource.getrlimit(resource.RLI
 
 @pytest.fixture
 def sandbox(embedded_ec2, tmp_path):
-    fixed = tuple(one for one in fixed_machines() if one.name in {"control-plane", "worker-ai", "worker-storage"})
+    fixed = tuple(
+        one for one in default_fixed_instances() if one.name in {"control-plane", "worker-ai", "worker-storage"}
+    )
     made = Sandbox(tmp_path, fixed=fixed)
     made.ec2 = SharedEc2(embedded_ec2)
     with made:

@@ -12,9 +12,9 @@ from agent.kube import api_paths
 from agent.kube.installation.object_kinds import list_items
 from agent.kube.status_configmap import CONFIG_MAP
 from agent.model import names
-from agent.sim.aws.iam import CONTROL_PLANE
-from agent.sim.daemon_process import JOINERY
-from agent.sim.sandbox import Sandbox, apply, claims, fixed_machines
+from agent.sim.aws.iam import CONTROL_PLANE_IAM_ROLE
+from agent.sim.daemon_process import JOINERY_COMMAND
+from agent.sim.sandbox import Sandbox, create_objects, default_fixed_instances, list_nodeclaims
 from tests.migration.commands_helpers import run_aws_calls
 from tests.real.cluster.processes import wait_until
 from tests.sim.aws.server import SharedEc2
@@ -31,7 +31,7 @@ class Computer:
 
     def run(self, command, code=0):
         done = subprocess.run(
-            [*JOINERY, *command.split()], env=self.environment, capture_output=True, text=True, check=False
+            [*JOINERY_COMMAND, *command.split()], env=self.environment, capture_output=True, text=True, check=False
         )
         print(f"$ joinery {command}\n{done.stderr}{done.stdout[:3000]}")
         assert done.returncode == code
@@ -58,7 +58,7 @@ class Computer:
 @pytest.fixture
 def sandbox(embedded_ec2, tmp_path):
     """Joinery as it is just after its installation: without rights in AWS, and without a pool."""
-    fixed = tuple(one for one in fixed_machines(oversized=True) if one.name in {"control-plane", "worker-ai"})
+    fixed = tuple(one for one in default_fixed_instances(oversized=True) if one.name in {"control-plane", "worker-ai"})
     made = Sandbox(tmp_path, fixed=fixed, bare=True, pace=BRISK)
     made.ec2 = SharedEc2(embedded_ec2)
     with made:
@@ -73,7 +73,7 @@ def import_workers(sandbox, laptop):
     script, manifests = laptop.run("import node --iam shell").stdout, laptop.run("import node").stdout
     with ExitStack() as clients:
         run_aws_calls(script, lambda service: clients.enter_context(sandbox.aws_client(service)))
-    apply(sandbox.api, list(yaml.safe_load_all(manifests)))
+    create_objects(sandbox.api, list(yaml.safe_load_all(manifests)))
     return list_items(sandbox.api, api_paths.node_pools())[0]["metadata"]["name"]
 
 
@@ -82,7 +82,9 @@ def deploy(sandbox, name, pool):
     pod = {"containers": [container], "nodeSelector": {names.NODEPOOL: pool}}
     template = {"metadata": {"labels": {"app": name}}, "spec": pod}
     spec = {"replicas": 1, "selector": {"matchLabels": {"app": name}}, "template": template}
-    apply(sandbox.api, [{"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec}])
+    create_objects(
+        sandbox.api, [{"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec}]
+    )
 
 
 def published(sandbox):
@@ -131,7 +133,9 @@ def test_a_laptop_imports_tries_checks_reads_logs_and_bumps_images(sandbox, tmp_
     assert "the daemon may not get configmaps in joinery-system" in laptop.run("check", code=1).stdout
     deploy(sandbox, "batch", pool)
     wait_until(
-        "a node", lambda: any("providerID" in c.get("status", {}) for c in claims(sandbox.api)), timeout=PATIENCE
+        "a node",
+        lambda: any("providerID" in c.get("status", {}) for c in list_nodeclaims(sandbox.api)),
+        timeout=PATIENCE,
     )
     wait_until("the refusal", lambda: sandbox.daemon.events("status.not_published"), timeout=PATIENCE)
     assert (
@@ -144,7 +148,7 @@ def test_a_laptop_imports_tries_checks_reads_logs_and_bumps_images(sandbox, tmp_
 def test_a_laptop_agrees_with_the_daemons_machine_or_says_what_it_cannot_know(sandbox):
     laptop = Computer(sandbox)
     without_aws = Computer(sandbox, AWS_ACCESS_KEY_ID="", AWS_SECRET_ACCESS_KEY="")
-    plane = Computer(sandbox, JOINERY_SETTINGS=str(sandbox.settings), AWS_ACCESS_KEY_ID=CONTROL_PLANE)
+    plane = Computer(sandbox, JOINERY_SETTINGS=str(sandbox.settings), AWS_ACCESS_KEY_ID=CONTROL_PLANE_IAM_ROLE)
     pool = import_workers(sandbox, laptop)
     deploy(sandbox, "web", pool)
 

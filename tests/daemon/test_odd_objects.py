@@ -17,9 +17,9 @@ from agent.model.actions import DisruptNode
 from agent.model.kubernetes import DisruptionBudget
 from agent.report.plans import snapshot_file
 from agent.report.serving.metrics import Metrics
-from agent.report.serving.status_page import page
-from agent.report.serving.webhook import message
-from agent.report.status.document_builder import summary
+from agent.report.serving.status_page import render_status_page
+from agent.report.serving.webhook import format_problems_post
+from agent.report.status.document_builder import build_status_document
 from agent.report.status_document import problems_needing_attention, status_and_headline
 from agent.snapshot.builder import build_snapshot
 from tests.kube.apihttp import merged
@@ -71,11 +71,11 @@ class Frozen:
         seen = build_snapshot(base, lambda kind: known.get(kind.field) or self._read(kind), self._types, {})
         plan = decide(seen)
         assert not plan.internal_errors
-        fleet = summary(seen, plan, bundled_price_table(seen.cluster.region))
+        fleet = build_status_document(seen, plan, bundled_price_table(seen.cluster.region))
         metrics = Metrics("joinery", lambda: (seen, plan, fleet))
         assert metrics.text()
-        assert page(fleet, status_and_headline(fleet), (), {}, None, None)
-        message("team", problems_needing_attention(fleet))
+        assert render_status_page(fleet, status_and_headline(fleet), (), {}, None, None)
+        format_problems_post("team", problems_needing_attention(fleet))
         snapshot_file.decode(
             snapshot_file.encode(replace(seen, in_process_state=plan.in_process_state, instance_types={}))
         )

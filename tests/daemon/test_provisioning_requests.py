@@ -10,7 +10,7 @@ from agent.daemon.watches import REQUESTS, daemon_watches, read_provisioning_req
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.watch_cache import WatchCache
-from agent.snapshot.watched_kinds import OF_REQUESTS
+from agent.snapshot.watched_kinds import REQUEST_POD_KINDS
 from tests.kube.apiserver import ApiServer
 from tests.manifests.cases import REQUEST
 from tests.real.cluster.processes import wait_until
@@ -29,7 +29,7 @@ def server() -> Iterator[ApiServer]:
 def watching(server: ApiServer, folder: Path) -> Iterator[WatchCache]:
     """Yield a cache once it knows the requests, or knows that it cannot."""
     with KubeApi.from_kubeconfig(server.kubeconfig(folder), patience_seconds=0) as api:
-        needed = {REQUESTS, *(kind.key for kind in OF_REQUESTS)}
+        needed = {REQUESTS, *(kind.key for kind in REQUEST_POD_KINDS)}
         watched = tuple(kind for kind in daemon_watches("joinery-system") if kind.name in needed)
         cache = WatchCache(api, watched, wake=lambda: None, on_fault=lambda _: None)
         assert read_provisioning_requests(cache, dry_run=False) is None, "booked nodes would look abandoned"

@@ -14,7 +14,7 @@ from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED, allowed_d
 from agent.manifests import load_documents
 from agent.manifests.instance_type_catalog import parse_catalog
 from agent.settings import SettingsError, parse
-from agent.snapshot.from_files.conversion import objects
+from agent.snapshot.from_files.conversion import convert_documents
 from tests.docs.examples import WHOLE, completed, example_under, merged
 from tests.docs.pages import Page, pages
 from tests.manifests.cases import CLASS, POOL, changed
@@ -38,7 +38,7 @@ def complaints(example: str) -> list[str]:
         elif whole["kind"] == "InstanceTypeCatalog":
             found += map(str, parse_catalog(loaded, "example").faults)
         elif whole["apiVersion"] not in OF_OTHER_PROGRAMS:
-            read = objects(loaded.documents)
+            read = convert_documents(loaded.documents)
             found += map(str, (*loaded.faults, *read.faults))
             found += (note for note in map(str, read.notes) if not any(told in note for told in TOLD_ON_THE_PAGE))
     return found
@@ -94,7 +94,9 @@ def test_no_pool_buys_spot_without_saying_so() -> None:
     ],
 )
 def test_the_windows_open_when_the_page_says(heading: str, reason: str, berlin: str, nodes: int) -> None:
-    [pool] = objects(load_documents(json.dumps(example_under("workloads/disruption.md", heading)), "").documents).pools
+    [pool] = convert_documents(
+        load_documents(json.dumps(example_under("workloads/disruption.md", heading)), "").documents
+    ).pools
     assert (
         allowed_disruptions(pool, reason, datetime.fromisoformat(f"{berlin}+01:00"), total=20, used_count=0)[0] == nodes
     )

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agent.sim.daemon_process import JOINERY
-from agent.sim.sandbox import Sandbox, fixed_machines
+from agent.sim.daemon_process import JOINERY_COMMAND
+from agent.sim.sandbox import Sandbox, default_fixed_instances
 from agent.snapshot.watched_kinds import KINDS, VOLUMES
 from tests.guides.reader_helpers import reader
 from tests.migration.migration import Migration, containers
@@ -55,7 +55,7 @@ class Team(Migration):
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
         names = {"control-plane", "worker-ai", "worker-storage"}
-        large = (replace(one, instance_type="t3.large") for one in fixed_machines() if one.name in names)
+        large = (replace(one, instance_type="t3.large") for one in default_fixed_instances() if one.name in names)
         self.sandbox = Sandbox(folder, fixed=tuple(large))
         self.kubeconfig = str(self.sandbox.kubeconfig)
 
@@ -63,7 +63,7 @@ class Team(Migration):
         """Return the exit code with all prices, types and verdicts that a command prints, and all its text."""
         words = command.split() + ["--kubeconfig", str(self.sandbox.daemon_kubeconfig)] * (command == "check")
         environment = self._environment() | {"KUBECONFIG": self.kubeconfig}
-        done = subprocess.run([*JOINERY, *words], env=environment, capture_output=True, text=True, check=False)
+        done = subprocess.run([*JOINERY_COMMAND, *words], env=environment, capture_output=True, text=True, check=False)
         assert "Traceback" not in done.stderr, done.stderr
         figures = re.findall(r"\$[0-9.]+|\bt3\.\w+|can go: .*|\d+ pods? to move|\d+ failed", done.stdout)
         return (done.returncode, *figures), done.stdout + done.stderr

@@ -22,9 +22,9 @@ from agent.model import names
 from agent.model.times import HOURS_PER_MONTH
 from agent.sim.apiserver.http_messages import ApiRequest
 from agent.sim.aws.subprocess_client import REGION
-from agent.sim.controllers.input_and_output import is_true
-from agent.sim.daemon_process import JOINERY
-from agent.sim.sandbox import Sandbox, is_ours
+from agent.sim.controllers.input_and_output import is_condition_true
+from agent.sim.daemon_process import JOINERY_COMMAND
+from agent.sim.sandbox import Sandbox, is_launched_by_joinery
 from tests.cli.installer.hosts_helpers import Hosts
 from tests.docs.pages import ROOT, Page
 from tests.guides.bill_helpers import hourly_bill, monthly_invoice
@@ -96,7 +96,7 @@ class Team(Migration):
         sandbox = self.sandbox
         hosts = Hosts(sandbox.folder / "hosts", sandbox.api, cp1="control-plane")
         environment = {"KUBECONFIG": str(sandbox.kubeconfig), "PATH": hosts.path, "AWS_DEFAULT_REGION": REGION}
-        command = [*JOINERY, "install", *words, "--yes"]
+        command = [*JOINERY_COMMAND, "install", *words, "--yes"]
         said = subprocess.check_output(command, env=sandbox.environment | environment, cwd=self.repository, text=True)
         own = yaml.safe_load(sandbox.settings.read_text())
         # Simulated machines install nothing, so a bake would only add machines that come and go.
@@ -118,7 +118,7 @@ class Team(Migration):
                 self.wait("the rollout", lambda: is_rolled_out(json.loads(api.get(f"{DEPLOYMENTS}/{name}"))))
             case ["wait", "--for=condition=Ready", _, "nodepool", *pools]:
                 for path in map(api_paths.node_pools, pools):
-                    self.wait("the pool", lambda path=path: is_true(json.loads(api.get(path)), "Ready"))
+                    self.wait("the pool", lambda path=path: is_condition_true(json.loads(api.get(path)), "Ready"))
             case ["delete", "nodepools.karpenter.sh", "--all"]:
                 for pool in list_items(api, api_paths.node_pools()):
                     api.delete(api_paths.node_pools(pool["metadata"]["name"]))
@@ -157,7 +157,15 @@ class Team(Migration):
         vars(sandbox.server.api)["handle"] = recording
         kubeconfig = reader(sandbox)
         sandbox.ec2.admin("/_calls", method="DELETE")
-        command = [*JOINERY, "cost", "--kubeconfig", kubeconfig, "--settings", str(sandbox.folder / "none"), *options]
+        command = [
+            *JOINERY_COMMAND,
+            "cost",
+            "--kubeconfig",
+            kubeconfig,
+            "--settings",
+            str(sandbox.folder / "none"),
+            *options,
+        ]
         done = subprocess.run(
             command, env=sandbox.environment | {"AWS_ACCESS_KEY_ID": READER}, capture_output=True, text=True, check=True
         )
@@ -189,7 +197,9 @@ class Team(Migration):
     def ready_pods(self) -> Counter[str]:
         """Return how many pods of each of the team's workloads are ready."""
         ready = (
-            pod["metadata"] for pod in list_items(self.sandbox.api, api_paths.pods("team")) if is_true(pod, "Ready")
+            pod["metadata"]
+            for pod in list_items(self.sandbox.api, api_paths.pods("team"))
+            if is_condition_true(pod, "Ready")
         )
         return Counter(meta["labels"]["app"] for meta in ready if "deletionTimestamp" not in meta)
 
@@ -212,7 +222,7 @@ class Team(Migration):
 
     def is_at_rest(self, claims: int) -> bool:
         """Return whether Joinery has this many nodes, and every pod runs."""
-        launched = [one for one in self.sandbox.ec2.listed() if one.alive and is_ours(one.tags)]
+        launched = [one for one in self.sandbox.ec2.listed() if one.alive and is_launched_by_joinery(one.tags)]
         counts = {len(launched), len(list_items(self.sandbox.api, api_paths.node_claims()))}
         return counts == {claims} and self.sandbox.services_ready()
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from agent.manifests import load_documents, parse_node_class, parse_node_pool
 from agent.manifests.validation.base_models import SpecModel
-from agent.manifests.validation.validator import read
+from agent.manifests.validation.validator import validate_manifest
 from agent.manifests.yaml_documents import KINDS
 from tests.manifests.cases import CASES, CLAIM, CLASS, POOL, Case, Json
 
@@ -59,7 +59,7 @@ def test_a_null_is_the_same_as_nothing_wherever_a_field_may_stand(obj: dict[str,
     at(with_null, place)[key] = None
     del at(without, place)[key]
     model = model_of(obj)
-    assert read(model, with_null) == read(model, without)
+    assert validate_manifest(model, with_null) == validate_manifest(model, without)
 
 
 @given(OBJECTS.filter(lambda obj: any(isinstance(at(obj, p), list) for p in places_in(obj))), st.data())
@@ -70,7 +70,7 @@ def test_a_null_in_a_list_is_nothing_and_later_items_keep_their_numbers(
     place = data.draw(st.sampled_from(lists))
     with_null = copy.deepcopy(obj)
     at(with_null, place).insert(0, None)
-    plain, other = read(model_of(obj), obj), read(model_of(obj), with_null)
+    plain, other = validate_manifest(model_of(obj), obj), validate_manifest(model_of(obj), with_null)
     moved = [
         ((*p[: len(place)], p[len(place)] + 1, *p[len(place) + 1 :]), text)  # type: ignore[operator]
         if p[: len(place)] == place and len(p) > len(place) and isinstance(p[len(place)], int)
@@ -83,7 +83,7 @@ def test_a_null_in_a_list_is_nothing_and_later_items_keep_their_numbers(
 
 @given(OBJECTS, st.randoms())
 def test_the_order_of_keys_changes_neither_faults_nor_their_order(obj: dict[str, Any], rng: random.Random) -> None:
-    assert read(model_of(obj), shuffled(obj, rng)) == read(model_of(obj), obj)
+    assert validate_manifest(model_of(obj), shuffled(obj, rng)) == validate_manifest(model_of(obj), obj)
 
 
 @given(st.sampled_from([c for c in CASES if c.obj["kind"] == "NodePool"]), st.data())
@@ -108,7 +108,7 @@ def test_whatever_stands_somewhere_is_a_fault_or_fine_but_never_raises(
     at(broken, place[:-1])[place[-1]] = junk
     parse_node_pool(broken)
     parse_node_class(broken)
-    read(model_of(obj), broken)
+    validate_manifest(model_of(obj), broken)
 
 
 @given(JSON)

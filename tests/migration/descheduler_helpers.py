@@ -3,7 +3,7 @@
 import yaml
 
 from agent.kube import api_paths
-from agent.migration.descheduler import PLUGIN
+from agent.migration.descheduler import TAINT_PLUGIN
 
 OURS = ["node.kubernetes.io/unschedulable", "karpenter.sh/disrupted", "joinery.sh/disrupting", "joinery.sh/finishing"]
 _ABOUT = {"name": "descheduler", "namespace": "kube-system"}
@@ -12,9 +12,9 @@ _ABOUT = {"name": "descheduler", "namespace": "kube-system"}
 def profiles(enabled=True, node_fit=True, **arguments):
     configs = [
         {"name": "DefaultEvictor", "args": {"ignorePvcPods": True, "nodeFit": node_fit}},
-        {"name": PLUGIN} | ({"args": arguments} if arguments else {}),
+        {"name": TAINT_PLUGIN} | ({"args": arguments} if arguments else {}),
     ]
-    plugins = {"balance": {"enabled": ["RemoveDuplicates"]}, "deschedule": {"enabled": [PLUGIN] * enabled}}
+    plugins = {"balance": {"enabled": ["RemoveDuplicates"]}, "deschedule": {"enabled": [TAINT_PLUGIN] * enabled}}
     profile = {"name": "default", "pluginConfig": configs, "plugins": plugins}
     return {"apiVersion": "descheduler/v1alpha2", "kind": "DeschedulerPolicy", "profiles": [profile]}
 
@@ -28,7 +28,7 @@ def profile_with(plugin):
 
 def strategies(enabled=True, **arguments):
     strategy = {"enabled": enabled} | ({"params": arguments} if arguments else {})
-    return {"apiVersion": "descheduler/v1alpha1", "kind": "DeschedulerPolicy", "strategies": {PLUGIN: strategy}}
+    return {"apiVersion": "descheduler/v1alpha1", "kind": "DeschedulerPolicy", "strategies": {TAINT_PLUGIN: strategy}}
 
 
 def pod_template(config_map="descheduler", image="registry.k8s.io/descheduler/descheduler:v0.33.0", flags=()):

@@ -21,9 +21,9 @@ from agent.kube.installation.object_kinds import CRD, list_items, list_raw_items
 from agent.kube.state_configmap import BACKOFFS_KEY, update_state_configmap
 from agent.manifests import node_class, parse_node_class
 from agent.migration.autoscaled_workloads import read_autoscaled
-from agent.migration.region_detection import named_region, searched_region
+from agent.migration.region_detection import infer_region_from_names, search_region_in_ec2
 from agent.migration.system_differences import NodeSoftware, remember_trial
-from agent.migration.worker_removal_warnings import deregistrations
+from agent.migration.worker_removal_warnings import deregistration_commands
 from agent.model import names
 from agent.model.ec2 import KubeletSettings
 from agent.model.plan import FixedInstance
@@ -230,13 +230,13 @@ def test_the_commands_that_give_a_machine_back_first_take_it_out_of_its_target_g
     arn = elbv2.create_target_group(Name="web", **wanted)["TargetGroups"][0]["TargetGroupArn"]
     elbv2.register_targets(TargetGroupArn=arn, Targets=[{"Id": instance, "Port": 30080}])
     which = f"--region {REGION} --target-group-arn {arn} --targets Id={instance},Port=30080"
-    assert list(map(str, deregistrations(["a", "b"], cluster.api, aws))) == [
+    assert list(map(str, deregistration_commands(["a", "b"], cluster.api, aws))) == [
         f"`aws elbv2 deregister-targets {which}`",
         f"`aws elbv2 wait target-deregistered {which}`",
         f"Only the way back needs: `aws elbv2 register-targets {which}`",
     ]
-    assert deregistrations(["b"], cluster.api, aws) == []
-    assert "of metal could not be looked up" in deregistrations(["b", "metal"], cluster.api, aws)[0]
+    assert deregistration_commands(["b"], cluster.api, aws) == []
+    assert "of metal could not be looked up" in deregistration_commands(["b", "metal"], cluster.api, aws)[0]
 
 
 def test_it_names_the_last_targets_of_a_group_that_new_nodes_would_join(cluster: Cluster, tmp_path: Path) -> None:
@@ -366,7 +366,7 @@ def test_without_aws_it_goes_by_labels_or_says_what_it_lacks(
 def test_the_default_region_takes_no_right_to_list_the_others(cluster: Cluster) -> None:
     cluster.world.server.fault("DescribeRegions", code="UnauthorizedOperation", status=403, times=-1)
     workers = [node for node in list_items(cluster.api, api_paths.nodes()) if node["metadata"]["name"] in {"a", "b"}]
-    assert searched_region(workers) == REGION
+    assert search_region_in_ec2(workers) == REGION
 
 
 @pytest.mark.parametrize(
@@ -380,7 +380,7 @@ def test_the_default_region_takes_no_right_to_list_the_others(cluster: Cluster) 
     ],
 )
 def test_the_region_is_read_from_names(node: Json, url: str, region: str) -> None:
-    assert named_region([{"metadata": {"name": "worker-1"}} | node], url) == region
+    assert infer_region_from_names([{"metadata": {"name": "worker-1"}} | node], url) == region
 
 
 def test_a_worker_stays_for_a_folder_that_a_pod_only_reads(cluster: Cluster, tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from agent.daemon.descheduler_watch import DeschedulerWatch
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
-from agent.migration.descheduler import PLUGIN, conflicts
+from agent.migration.descheduler import TAINT_PLUGIN, find_descheduler_conflicts
 from agent.preflight import CheckContext
 from agent.preflight.descheduler import check_descheduler
 from agent.settings import defaults
@@ -135,7 +135,7 @@ def test_a_policy_that_undoes_the_packing_gets_a_warning_that_stops_no_move_unti
     [finding] = cluster.findings()
     assert (finding.level, "undoes Joinery's packing" in finding.message) == ("warn", True)
     assert re.search(f"{place}[^;]*, set nodeFit: true", finding.fix)
-    assert conflicts(cluster.api) == []
+    assert find_descheduler_conflicts(cluster.api) == []
     cluster.install(after)
     assert cluster.findings() == []
 
@@ -169,7 +169,7 @@ def test_a_list_of_included_taints_is_shortened_because_it_may_not_stand_beside_
 )
 def test_it_is_found_in_other_forms(cluster, policy, workload):
     cluster.install(policy, workload)
-    assert [one.is_known for one in conflicts(cluster.api)] == [True]
+    assert [one.is_known for one in find_descheduler_conflicts(cluster.api)] == [True]
 
 
 @pytest.mark.parametrize(
@@ -188,14 +188,14 @@ def test_it_is_found_in_other_forms(cluster, policy, workload):
 )
 def test_a_harmless_descheduler_gets_no_word(cluster, policy, workload):
     cluster.install(policy, workload)
-    assert conflicts(cluster.api) == []
+    assert find_descheduler_conflicts(cluster.api) == []
 
 
 @pytest.mark.parametrize("text", ["kind: DeschedulerPolicy\nprofiles: [", "kind: DeschedulerPolicy\nprofiles: 3", ""])
 def test_a_policy_that_is_not_understood_is_a_warning_with_the_edit(cluster, text):
     cluster.install(text)
     [finding] = cluster.findings()
-    assert (finding.level, PLUGIN in finding.fix, OURS[3] in finding.fix) == ("warn", True, True)
+    assert (finding.level, TAINT_PLUGIN in finding.fix, OURS[3] in finding.fix) == ("warn", True, True)
 
 
 def test_a_policy_that_may_not_be_read_fails_with_the_right_that_is_missing(cluster):

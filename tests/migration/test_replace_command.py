@@ -11,12 +11,12 @@ import yaml
 
 from agent.kube import api_paths
 from agent.model import names
-from agent.report.serving.status_client import DaemonUnreachable, ask
-from agent.sim.aws.iam import NODE
+from agent.report.serving.status_client import DaemonUnreachable, query_daemon
+from agent.sim.aws.iam import NODE_IAM_ROLE
 from agent.sim.aws.subprocess_client import REGION
-from agent.sim.controllers.input_and_output import is_true
-from agent.sim.daemon_process import JOINERY, DaemonProcess
-from agent.sim.sandbox import FixedInstanceSpec, Sandbox, SandboxFailed, apply
+from agent.sim.controllers.input_and_output import is_condition_true
+from agent.sim.daemon_process import JOINERY_COMMAND, DaemonProcess
+from agent.sim.sandbox import FixedInstanceSpec, Sandbox, SandboxFailed, create_objects
 from tests.migration.commands_helpers import run_aws_calls
 from tests.migration.descheduler_helpers import OURS, install_descheduler, profiles
 from tests.real.cluster.processes import wait_until
@@ -41,7 +41,7 @@ def pods_on(sandbox, node):
 
 def has_snapshot(sandbox, pattern=b"."):
     with suppress(DaemonUnreachable):
-        return bool(re.search(pattern, ask(sandbox.status_address, "/api/v1/snapshot")))
+        return bool(re.search(pattern, query_daemon(sandbox.status_address, "/api/v1/snapshot")))
     return False
 
 
@@ -121,7 +121,7 @@ def test_each_node_gets_its_instance_or_a_warning_although_the_daemon_knows_no_i
         for name in ("metal-1", "metal-2"):
             sandbox.api.create(api_paths.nodes(), {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})
         settings = ("--settings", str(sandbox.settings))
-        may_not_read_ec2 = sandbox.environment | {"AWS_ACCESS_KEY_ID": NODE}
+        may_not_read_ec2 = sandbox.environment | {"AWS_ACCESS_KEY_ID": NODE_IAM_ROLE}
         arguments = ["run", *settings, "--kubeconfig", str(sandbox.daemon_kubeconfig)]
         daemon = DaemonProcess(arguments, may_not_read_ec2, tmp_path / "joinery.log")
         stack.callback(daemon.stop)
@@ -190,7 +190,7 @@ def test_a_node_is_not_called_empty_while_the_successor_of_its_pod_does_not_run(
         wait_until("a leader", lambda: daemon.events("lease.leading"))
 
         where = ("--settings", str(sandbox.settings), "--kubeconfig", str(sandbox.kubeconfig))
-        command = [*JOINERY, "replace", node, *where]
+        command = [*JOINERY_COMMAND, "replace", node, *where]
         done = subprocess.run(command, env=sandbox.environment, capture_output=True, text=True, check=False)
         assert done.returncode == 1
         assert re.search(r"no more pods of ReplicaSet default/web are moved[\s\S]*Keep the machines", done.stdout)
@@ -204,7 +204,7 @@ def test_the_command_says_that_the_quota_keeps_the_new_node_from_coming(tmp_path
     with Sandbox(tmp_path, fixed=FIXED[:1]) as sandbox:
         wait_until("a node", lambda: sandbox.fixed_ready() == 1)
         sandbox.ec2.account(vcpus=2)
-        apply(sandbox.api, list(yaml.safe_load_all(EXAMPLE.read_text())))
+        create_objects(sandbox.api, list(yaml.safe_load_all(EXAMPLE.read_text())))
         owner = {"apiVersion": "example.com/v1", "kind": "Site", "name": "web", "uid": "web", "controller": True}
         about = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "ownerReferences": [owner]}}
         spec = {"nodeName": OLD, "containers": [{"name": "main", "image": "main"}]}
@@ -212,12 +212,13 @@ def test_the_command_says_that_the_quota_keeps_the_new_node_from_coming(tmp_path
         daemon = sandbox.start_daemon()
         wait_until("a leader", lambda: daemon.events("lease.leading"))
         wait_until(
-            "a ready pool", lambda: is_true(json.loads(sandbox.api.get(api_paths.node_pools()))["items"][0], "Ready")
+            "a ready pool",
+            lambda: is_condition_true(json.loads(sandbox.api.get(api_paths.node_pools()))["items"][0], "Ready"),
         )
         wait_until("the instance types", lambda: has_snapshot(sandbox, b'"offerings"'))
 
         where = ("--settings", str(sandbox.settings), "--kubeconfig", str(sandbox.kubeconfig))
-        command = [*JOINERY, "replace", OLD, *where]
+        command = [*JOINERY_COMMAND, "replace", OLD, *where]
         with subprocess.Popen(command, env=sandbox.environment, stdout=subprocess.PIPE, text=True) as running:
             said = next((line for line in running.stdout if "has no other place" in line), "")
             running.kill()
@@ -232,7 +233,9 @@ def test_it_stops_for_a_descheduler_of_which_the_daemon_tells_too_until_the_edit
         settings = ("--settings", str(sandbox.settings))
         sandbox.start_daemon()
         wait_until("a snapshot", lambda: has_snapshot(sandbox))
-        wait_until("a trouble", lambda: b"evicts pods too early" in ask(sandbox.status_address, "/api/v1/status"))
+        wait_until(
+            "a trouble", lambda: b"evicts pods too early" in query_daemon(sandbox.status_address, "/api/v1/status")
+        )
 
         with pytest.raises(SandboxFailed, match=r"(?s)descheduler.*excludedTaints.*joinery\.sh/finishing"):
             sandbox.joinery("replace", OLD, *settings)
@@ -247,7 +250,9 @@ def test_one_of_joinerys_own_nodes_is_replaced_too(tmp_path):
     with Sandbox(tmp_path, fixed=()) as sandbox:
         settings = ("--settings", str(sandbox.settings))
         node_class, pool = sorted(yaml.safe_load_all(EXAMPLE.read_text()), key=lambda document: document["kind"])
-        apply(sandbox.api, [node_class, pool | {"spec": {"template": pool["spec"]["template"], "replicas": 1}}])
+        create_objects(
+            sandbox.api, [node_class, pool | {"spec": {"template": pool["spec"]["template"], "replicas": 1}}]
+        )
         sandbox.start_daemon()
 
         def initialized():

@@ -5,7 +5,12 @@ from msgspec.structs import replace
 
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.migration.system_differences import NodeSoftware, difference, new_systems, remember_trial
+from agent.migration.system_differences import (
+    NodeSoftware,
+    describe_software_difference,
+    read_new_node_software,
+    remember_trial,
+)
 from agent.model import names
 from agent.model.ec2 import Image
 from agent.model.kubernetes import Node
@@ -34,7 +39,10 @@ NEW = node("7.0.0-1014-aws", "containerd://2.2.1", "Ubuntu 24.04.3 LTS")
     ],
 )
 def test_only_what_is_known_to_differ_is_said(worker, said):
-    assert difference(NodeSoftware.of(NEW), [NodeSoftware.of(worker)]).partition("new nodes get ")[2] == said
+    assert (
+        describe_software_difference(NodeSoftware.of(NEW), [NodeSoftware.of(worker)]).partition("new nodes get ")[2]
+        == said
+    )
 
 
 def test_a_test_node_counts_until_its_class_has_another_image_or_its_pool_has_a_node(tmp_path):
@@ -48,7 +56,7 @@ def test_a_test_node_counts_until_its_class_has_another_image_or_its_pool_has_a_
         with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf"))) as api:
 
             def kernels(state):
-                return [one.kernel for one in new_systems(api, state, names.NAMESPACE, {"web"})]
+                return [one.kernel for one in read_new_node_software(api, state, names.NAMESPACE, {"web"})]
 
             assert kernels(seen) == []
             remember_trial(api, names.NAMESPACE, node_class, NodeSoftware.of(NEW))

@@ -14,7 +14,7 @@ from agent.cli import root
 from agent.kube import api_paths
 from agent.kube.installation.object_kinds import CRD
 from agent.migration.worker_import import import_workers
-from agent.migration.worker_inventory import read_machines
+from agent.migration.worker_inventory import read_worker_inventory
 from agent.model import names
 from tests.migration.descheduler_helpers import OURS, install_descheduler, profiles
 from tests.migration.fixed_helpers import Json, add_worker, import_node, manifests
@@ -397,7 +397,7 @@ def test_the_soft_taints_of_joinery_are_in_no_pool(cluster: Cluster, tmp_path: P
 
 def imported(cluster: Cluster, kind: str, **changes: Json) -> tuple[dict[str, Json], str]:
     """Return the pools' specs by name, and the notes, for workers of this type with these further fields."""
-    machines = read_machines(cluster.api, cluster.world.session, ()).workers
+    machines = read_worker_inventory(cluster.api, cluster.world.session, ()).workers
     changed = [replace(one, **{k: getattr(one, k) | v for k, v in changes.items()}) for one in machines]
     done = import_workers([replace(one, worker=replace(one.worker, instance_type=kind)) for one in changed], "nodes")
     pools = {one["metadata"]["name"]: one["spec"] for one in done.manifests if one["kind"] == "NodePool"}

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.preflight.alerting import check_messages, send_test
+from agent.preflight.alerting import check_notification_urls, send_test
 from agent.settings import defaults, override
 
 CHAT, MONITOR = "webhookUrl=http://127.0.0.1:1/secret", "heartbeatUrl=http://127.0.0.1:1/secret"
@@ -21,7 +21,7 @@ CHAT, MONITOR = "webhookUrl=http://127.0.0.1:1/secret", "heartbeatUrl=http://127
     ],
 )
 def test_it_says_who_would_be_told(given: tuple[str, ...], level: str, words: str) -> None:
-    [finding] = check_messages(SimpleNamespace(settings=override(defaults(), given), withheld=None))
+    [finding] = check_notification_urls(SimpleNamespace(settings=override(defaults(), given), withheld=None))
     assert (finding.level, words in finding.message, "secret" in finding.message) == (level, True, False)
 
 

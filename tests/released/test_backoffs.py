@@ -15,7 +15,7 @@ from agent.core.decide import decide
 from agent.core.devices.snapshot_with_device_resources import with_devices
 from agent.core.state import backoffs
 from agent.kube.state_configmap import decode_state_configmap
-from agent.manifests.device_selectors import matches
+from agent.manifests.device_selectors import device_matches_selector
 from agent.model.actions import DisruptNode
 from agent.model.devices import DeviceObjects
 from agent.model.kubernetes import PodResourceClaim
@@ -60,5 +60,5 @@ def test_a_pool_whose_node_got_no_devices_still_buys_none():
     claiming = pod(device_claims=(PodResourceClaim(template="t"),))
     now = backoff.ended_at + timedelta(days=30)
     world = snapshot(now=now, pools=(pool("worker-scalable"),), pods=(claiming,), configmap=read)
-    (missing,) = with_devices(world, DeviceObjects(), matches).pools[0].missing_devices
+    (missing,) = with_devices(world, DeviceObjects(), device_matches_selector).pools[0].missing_devices
     assert (missing.resource, missing.message) == ("devices.joinery.sh/fpga.example.com", backoff.reason.message)

@@ -12,7 +12,7 @@ from agent.model.ec2 import Instance, Offering
 from agent.model.kubernetes import Condition, Node, NodeClaim
 from agent.model.names import ClassName, InstanceId
 from agent.model.plan import Plan, Snapshot
-from agent.report.status.document_builder import summary
+from agent.report.status.document_builder import build_status_document
 from agent.report.status_document import StatusDocument
 from tests.build import NOW, TYPES, ZONE_A, claim, conditions, machine, meta, node, pod, pool, snapshot
 
@@ -78,4 +78,4 @@ def drawn(seen: Snapshot | None = None) -> tuple[Snapshot, Plan, StatusDocument]
     """A snapshot with its plan and its picture."""
     seen = seen or world()
     plan = decide(seen)
-    return seen, plan, summary(seen, plan, PriceTable("", "", "", exact=True))
+    return seen, plan, build_status_document(seen, plan, PriceTable("", "", "", exact=True))

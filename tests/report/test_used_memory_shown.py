@@ -6,7 +6,7 @@ import re
 import msgspec
 
 from agent.model.kubernetes import Node
-from agent.report.serving.status_page import page
+from agent.report.serving.status_page import render_status_page
 from agent.report.status import status_text
 from agent.report.status_document import status_and_headline
 from tests.build import amounts, meta, pod, snapshot
@@ -22,7 +22,9 @@ def fleet_with(used):
 
 
 def last_cells(fleet, width):
-    rows = (re.split(r"  +", line) for line in status_text.nodes(fleet, status_text.Screen(width)).splitlines())
+    rows = (
+        re.split(r"  +", line) for line in status_text.format_node_table(fleet, status_text.Screen(width)).splitlines()
+    )
     return {row[0]: row[-2:] for row in rows}
 
 
@@ -36,8 +38,8 @@ def test_each_node_shows_both_on_any_screen():
 def test_the_sum_leaves_out_the_nodes_without_figures_and_says_so():
     fleet = fleet_with({"default/chart": 3 * GIB})
     text, html = (
-        status_text.status(fleet, status_text.Screen()),
-        page(fleet, status_and_headline(fleet), (), {}, None).decode(),
+        status_text.format_status(fleet, status_text.Screen()),
+        render_status_page(fleet, status_and_headline(fleet), (), {}, None).decode(),
     )
     assert re.search(r"memory requested +1Gi of 12Gi +8%\nmemory used +3Gi of 8Gi +38%\n", text)
     assert "3Gi of 8Gi (38%)" in html
@@ -49,6 +51,6 @@ def test_the_sum_leaves_out_the_nodes_without_figures_and_says_so():
 
 def test_without_metrics_the_use_is_not_known():
     fleet = fleet_with({})
-    assert re.search(r"memory used +not known\n", status_text.status(fleet, status_text.Screen()))
+    assert re.search(r"memory used +not known\n", status_text.format_status(fleet, status_text.Screen()))
     assert {cells[1] for cells in last_cells(fleet, 80).values()} == {"USED", "?"}
     assert fleet.used_memory is None

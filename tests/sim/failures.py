@@ -20,7 +20,7 @@ from agent.kube import api_paths
 from agent.kube.errors import KubeError
 from agent.model import names
 from agent.sim.apiserver import watches
-from agent.sim.aws.iam import CONTROL_PLANE
+from agent.sim.aws.iam import CONTROL_PLANE_IAM_ROLE
 from agent.sim.daemon_process import DaemonProcess
 from agent.sim.machines.environment import MachineTimings
 from agent.sim.sandbox import Sandbox
@@ -75,7 +75,7 @@ class Cluster:
             "--kubeconfig",
             str(box.daemon_kubeconfig),
         ]
-        environment = box.environment | {"AWS_ACCESS_KEY_ID": CONTROL_PLANE}
+        environment = box.environment | {"AWS_ACCESS_KEY_ID": CONTROL_PLANE_IAM_ROLE}
         return DaemonProcess(arguments, environment, box.folder / "joinery.log", (sys.executable, "-c", DAEMON))
 
     def stop(self):

@@ -16,12 +16,12 @@ from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.installation.object_kinds import list_items
 from agent.kube.watch_cache import WatchCache
-from agent.manifests.userdata_checks.cloud_init import packed
+from agent.manifests.userdata_checks.cloud_init import pack_user_data
 from agent.sim.aws.subprocess_client import AdminClient, ListedInstance
 from agent.sim.machines.environment import MachineEnvironment as Surroundings
-from agent.sim.machines.environment import MachineTimings, machine_kinds
+from agent.sim.machines.environment import MachineTimings, pod_and_node_resources
 from agent.sim.machines.runner import MachineRunner, SimulatedMachine
-from agent.sim.sandbox import FixedInstanceSpec, Sandbox, fixed_machines
+from agent.sim.sandbox import FixedInstanceSpec, Sandbox, default_fixed_instances
 from tests.join.classes import node_class
 from tests.real.cluster.processes import wait_until
 from tests.sim.aws.server import REGION, UBUNTU, ZONE_A, Server, SharedEc2, World
@@ -30,7 +30,7 @@ PARAMETER = "/joinery/team/bootstrap-token"
 QUICK = MachineTimings(look=0.0, phase=0.0, network=0.0, retry=0.02, pod_start=0.0, pod_stop=0.0, certificate_wait=0.5)
 BRISK = MachineTimings(phase=0.05, network=0.2, pod_start=0.1, pod_stop=0.1, retry=0.2, look=0.2)
 """For a sandbox that runs by itself."""
-FEW = tuple(m for m in fixed_machines() if m.name in {"control-plane", "auth", "worker-ai"})
+FEW = tuple(m for m in default_fixed_instances() if m.name in {"control-plane", "auth", "worker-ai"})
 Manifest = dict[str, Any]
 
 
@@ -48,7 +48,7 @@ class Rig:
         self.aws = world
         self.api = api
         self.steering = AdminClient(world.server.endpoint)
-        self.cache = WatchCache(api, machine_kinds(), wake=lambda: None)
+        self.cache = WatchCache(api, pod_and_node_resources(), wake=lambda: None)
         self.folder = folder
         self.surroundings = Surroundings(self.steering, world.server.endpoint, folder, self.cache, pace)
         self.room = MachineRunner(self.surroundings)
@@ -76,7 +76,7 @@ class Rig:
             SubnetId=self.aws.subnets[ZONE_A],
             MinCount=1,
             MaxCount=1,
-            UserData=packed(text),  # type: ignore[arg-type]  # boto3 takes bytes too
+            UserData=pack_user_data(text),  # type: ignore[arg-type]  # boto3 takes bytes too
         )
         return answer["Instances"][0]["InstanceId"]
 

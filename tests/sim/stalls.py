@@ -22,7 +22,7 @@ import yaml
 from agent.kube import api_paths
 from agent.report.status_document import StatusDocument, status_and_headline
 from agent.sim import sandbox
-from agent.sim.aws.iam import CONTROL_PLANE
+from agent.sim.aws.iam import CONTROL_PLANE_IAM_ROLE
 from agent.sim.daemon_process import DaemonProcess
 from agent.sim.machines.environment import MachineTimings
 from tests.chat import Chat
@@ -70,7 +70,7 @@ class Service:
         self._systemd.bind(str(self.folder / "notify"))
         self._systemd.setblocking(False)
         self._environment = box.environment | {
-            "AWS_ACCESS_KEY_ID": CONTROL_PLANE,
+            "AWS_ACCESS_KEY_ID": CONTROL_PLANE_IAM_ROLE,
             "AWS_ENDPOINT_URL": self.aws.url,
             "AWS_ENDPOINT_URL_STS": box.ec2.endpoint,
             "NOTIFY_SOCKET": str(self.folder / "notify"),
@@ -132,7 +132,7 @@ class Case:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self.box = stack.enter_context(sandbox.Sandbox(folder, fixed=(), pace=MachineTimings(look=3.0, tick=0.5)))
         self.api, self._stack, self.services, self.seen, self._began = self.box.api, stack, [], {}, None
-        sandbox.apply(self.api, list(yaml.safe_load_all(GENERAL.read_text())))
+        sandbox.create_objects(self.api, list(yaml.safe_load_all(GENERAL.read_text())))
 
     def service(self, *options):
         self.services.append(Service(self.box, self._stack, f"daemon-{len(self.services)}", *options))

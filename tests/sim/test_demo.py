@@ -12,20 +12,20 @@ import pytest
 from agent.kube import api_paths
 from agent.model import names
 from agent.sim.aws.subprocess_client import ListedInstance
-from agent.sim.demo.bill import Bill, dollars
-from agent.sim.demo.checks import DemoObservations, checks, fixed_nodes
+from agent.sim.demo.bill import Bill, format_dollars
+from agent.sim.demo.checks import DemoObservations, evaluate_checks, fingerprint_fixed_nodes
 from agent.sim.demo.story import DemoRunner, DemoScript
-from agent.sim.demo.svg_recording import svg
+from agent.sim.demo.svg_recording import render_svg
 from agent.sim.demo.terminal import Terminal
-from agent.sim.example_manifests import example
+from agent.sim.example_manifests import load_example
 from tests.sim.aws.server import Server
 from tests.sim.rig import FEW, brisk_sandbox
 
 
 def script(**more: Any) -> DemoScript:
-    pool = example("worker-scalable.yaml")
+    pool = load_example("worker-scalable.yaml")
     pool[0]["spec"]["disruption"]["consolidateAfter"] = "10m"  # so that no pod moves before the story says so
-    return DemoScript(pool, example("scan-workers.yaml"), **more)
+    return DemoScript(pool, load_example("scan-workers.yaml"), **more)
 
 
 def told(
@@ -123,7 +123,7 @@ GOOD = DemoObservations(
 
 
 def test_an_end_as_it_should_be_passes_every_check() -> None:
-    assert [c.sentence for c in checks(GOOD) if not c.holds] == []
+    assert [c.sentence for c in evaluate_checks(GOOD) if not c.holds] == []
 
 
 @pytest.mark.parametrize(
@@ -156,19 +156,19 @@ def test_an_end_as_it_should_be_passes_every_check() -> None:
     ],
 )
 def test_each_fault_fails_the_check_that_is_about_it(planted: dict[str, Any], sentence: str) -> None:
-    [failed] = [c for c in checks(msgspec.structs.replace(GOOD, **planted)) if not c.holds]
+    [failed] = [c for c in evaluate_checks(msgspec.structs.replace(GOOD, **planted)) if not c.holds]
     assert failed.sentence.startswith(sentence)
     assert failed.found
 
 
 def test_where_nothing_was_bought_nothing_is_called_well() -> None:
     nothing = msgspec.structs.replace(GOOD, instances=(instance(1),), ran=frozenset(), ran_count=0)
-    assert sum(not c.holds for c in checks(nothing)) == 3
+    assert sum(not c.holds for c in evaluate_checks(nothing)) == 3
 
 
 def test_a_mark_of_joinerys_on_a_fixed_node_is_seen() -> None:
     node = {"metadata": {"name": "auth", "uid": "u", "labels": {"karpenter.sh/nodepool": "x"}}, "spec": {}}
-    assert fixed_nodes((node,), frozenset({"auth"})) == {"auth": ("u", ("karpenter.sh/nodepool",))}
+    assert fingerprint_fixed_nodes((node,), frozenset({"auth"})) == {"auth": ("u", ("karpenter.sh/nodepool",))}
 
 
 def test_a_machine_is_billed_by_the_second_and_for_a_minute_at_least() -> None:
@@ -187,7 +187,7 @@ def test_the_price_of_the_same_nodes_kept_leaves_out_their_replacement() -> None
     bill.update([instance(1, ours=True), instance(2, ours=True)], 0.0)
     bill.update([instance(1, state="terminated", ours=True), instance(2, ours=True), instance(3, ours=True)], 10.0)
     nodes_of_the_workers = ["i-1", "i-1", "i-2"]
-    assert dollars(bill.hourly_nano(nodes_of_the_workers)) == "$0.1040"
+    assert format_dollars(bill.hourly_nano(nodes_of_the_workers)) == "$0.1040"
 
 
 def test_a_terminal_that_is_looked_at_has_colours_and_a_line_that_changes() -> None:
@@ -217,11 +217,11 @@ def test_colours_are_asked_for_or_forbidden_by_the_environment(
 
 
 def test_the_picture_holds_every_word_in_its_colour_and_wraps_what_is_too_long() -> None:
-    drawn = svg("\x1b[32mok\x1b[0m  a <b> & c\n" + "x" * 130 + " " + "y" * 20 + "\n", "demo")
+    drawn = render_svg("\x1b[32mok\x1b[0m  a <b> & c\n" + "x" * 130 + " " + "y" * 20 + "\n", "demo")
     root = ET.fromstring(drawn)
     texts = [t for t in root.iter() if t.tag.endswith("}text")]
     assert ["".join(t.itertext()) for t in texts] == ["ok  a <b> & c", "x" * 130 + " ", " " * 11 + "y" * 20]
     assert texts[0][0].get("fill") == "#56d364"
-    assert drawn == svg("\x1b[32mok\x1b[0m  a <b> & c\n" + "x" * 130 + " " + "y" * 20 + "\n", "demo"), (
+    assert drawn == render_svg("\x1b[32mok\x1b[0m  a <b> & c\n" + "x" * 130 + " " + "y" * 20 + "\n", "demo"), (
         "the same text, the same picture"
     )

@@ -10,9 +10,9 @@ from agent.cli import root
 from agent.kube import api_paths
 from agent.kube.installation.object_kinds import list_items
 from agent.sim import example_manifests
-from agent.sim.aws.prices import price
+from agent.sim.aws.prices import simulated_price
 from agent.sim.aws.subprocess_client import REGION
-from agent.sim.sandbox import apply, claims
+from agent.sim.sandbox import create_objects, list_nodeclaims
 from tests.real.cluster.processes import wait_until
 from tests.sim.first_pool_helpers import WEB
 from tests.sim.rig import brisk_sandbox
@@ -29,21 +29,23 @@ def test_it_is_planned_at_the_regions_prices_and_then_runs_a_pod(server, tmp_pat
             assert done.exit_code == 0, done.output
             return json.loads(done.stdout)["actions"], done.stderr
 
-        apply(sandbox.api, [WEB])
+        create_objects(sandbox.api, [WEB])
         sandbox.start_daemon()
-        pool, node_class = example_manifests.example("general.yaml")
+        pool, node_class = example_manifests.load_example("general.yaml")
         wait_until("the daemon knows the prices", lambda: "come with Joinery" not in planned(pool, node_class)[1])
         for capacity_type in ("spot", "on-demand"):
             pool["spec"]["template"]["spec"]["requirements"][0]["values"] = [capacity_type]
             [launch], notes = planned(pool, node_class)
-            assert launch["price"] == price(REGION, launch["instanceType"], launch["zone"], capacity_type) / 1e9
+            assert (
+                launch["price"] == simulated_price(REGION, launch["instanceType"], launch["zone"], capacity_type) / 1e9
+            )
             assert "the subnets of EC2NodeClass general were not looked up" in notes
 
-        apply(sandbox.api, example_manifests.example("general.yaml"))
+        create_objects(sandbox.api, example_manifests.load_example("general.yaml"))
         wait_until(
             "the pod runs",
             lambda: list_items(sandbox.api, api_paths.pods("default"))[0]["status"]["phase"] == "Running",
         )
-        [claim] = claims(sandbox.api)
+        [claim] = list_nodeclaims(sandbox.api)
         assert claim["metadata"]["labels"]["node.kubernetes.io/instance-type"] == launch["instanceType"]
         assert not launch["instanceType"].startswith("t")

@@ -13,8 +13,8 @@ from agent.kube import api_paths
 from agent.kube.installation.object_kinds import list_items
 from agent.report.records.history_record import history_path
 from agent.settings import load
-from agent.sim.example_manifests import example
-from agent.sim.sandbox import Sandbox, apply, claims
+from agent.sim.example_manifests import load_example
+from agent.sim.sandbox import Sandbox, create_objects, list_nodeclaims
 from tests.real.cluster.processes import wait_until
 from tests.sim.aws.server import Server
 from tests.sim.rig import brisk_sandbox
@@ -51,7 +51,7 @@ class Night:
 
     def instances(self) -> set[str]:
         """Of the NodeClaims."""
-        return {c.get("status", {}).get("providerID", "").rpartition("/")[2] for c in claims(self.api)}
+        return {c.get("status", {}).get("providerID", "").rpartition("/")[2] for c in list_nodeclaims(self.api)}
 
     def nodes_in_use(self) -> set[str]:
         return {pod["spec"].get("nodeName") for pod in list_items(self.api, api_paths.pods("default"))}
@@ -68,9 +68,9 @@ def night(server: Server, tmp_path: Path) -> Iterator[Night]:
     with brisk_sandbox(tmp_path, server) as sandbox:
         settings = yaml.safe_load(sandbox.settings.read_text())
         sandbox.settings.write_text(yaml.safe_dump(settings | {"leaseDurationSeconds": 5, "batchIdleSeconds": 0.2}))
-        [pool, *others] = example("worker-scalable.yaml")
+        [pool, *others] = load_example("worker-scalable.yaml")
         pool["spec"]["disruption"] = {"consolidationPolicy": "WhenEmpty", "consolidateAfter": "1s"}
-        apply(sandbox.api, [pool, *others, *example("five-scan-workers.yaml")])
+        create_objects(sandbox.api, [pool, *others, *load_example("five-scan-workers.yaml")])
         sandbox.start_daemon()
         yield Night(sandbox)
 
@@ -89,7 +89,7 @@ def the_bill_jumped(night: Night) -> None:
     told = _until(lambda: night.asks("the bill jumped"), " bought ")
     assert re.search(r"for \d pods?: default/scan-worker-", told), told
     night.scales(0)
-    wait_until("the nodes are gone", lambda: not claims(night.api))
+    wait_until("the nodes are gone", lambda: not list_nodeclaims(night.api))
     assert "it cost $0.00" in _until(lambda: night.asks("the bill jumped"), " removed ")
 
 
@@ -111,7 +111,7 @@ def nodes_do_not_join(night: Night) -> None:
 
     def log_of_a_joining_machine() -> str:
         # The two new pods get one machine or two, and a machine that gives up is replaced.
-        for claim in claims(night.api):
+        for claim in list_nodeclaims(night.api):
             if _is_true(claim, "Launched") and not _is_true(claim, "Registered"):
                 return night.asks("nodes do not join", NODECLAIM=claim["metadata"]["name"])
         return ""
@@ -125,12 +125,14 @@ def nodes_do_not_join(night: Night) -> None:
 def a_node_is_not_drained(night: Night) -> None:
     spec = {"maxUnavailable": 0, "selector": {"matchLabels": {"app": "scan-worker"}}}
     night.api.create(BUDGETS, {"apiVersion": "policy/v1", "metadata": {"name": "scan"}, "spec": spec})
-    [going, *_] = claims(night.api)
+    [going, *_] = list_nodeclaims(night.api)
     night.api.delete(api_paths.node_claims(going["metadata"]["name"]))
     told = _until(lambda: night.asks("a node is not drained"), "cannot be drained")
     assert "kubectl edit pdb -n default scan" in told
     night.api.merge_patch(f"{BUDGETS}/scan", {"spec": {"maxUnavailable": 1}})
-    wait_until("it is gone", lambda: going["metadata"]["uid"] not in {c["metadata"]["uid"] for c in claims(night.api)})
+    wait_until(
+        "it is gone", lambda: going["metadata"]["uid"] not in {c["metadata"]["uid"] for c in list_nodeclaims(night.api)}
+    )
     night.is_well(3)
 
 
@@ -138,7 +140,7 @@ def a_backup(night: Night) -> None:
     assert night.sandbox.daemon is not None
     before = night.instances()
     night.sandbox.daemon.stop()
-    for lost in claims(night.api):
+    for lost in list_nodeclaims(night.api):
         path = api_paths.node_claims(lost["metadata"]["name"])
         night.api.merge_patch(path, {"metadata": {"finalizers": None}})
         night.api.delete(path)

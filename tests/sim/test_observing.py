@@ -11,8 +11,8 @@ from agent.kube.api import KubeApi
 from agent.kube.installation.object_kinds import list_items
 from agent.report.records.dry_run_recorder import read_dry_run_lines
 from agent.sim.daemon_process import DaemonProcess
-from agent.sim.example_manifests import example
-from agent.sim.sandbox import apply
+from agent.sim.example_manifests import load_example
+from agent.sim.sandbox import create_objects
 from tests.real.cluster.processes import wait_until
 from tests.sim.aws.server import Server
 from tests.sim.rig import FEW, brisk_sandbox
@@ -49,7 +49,7 @@ def test_who_only_observes_writes_nothing_but_its_record_and_can_tell_what_it_wo
 ) -> None:
     with brisk_sandbox(tmp_path, server, *FEW) as sandbox:
         for name in ("worker-scalable.yaml", "five-scan-workers.yaml"):
-            apply(sandbox.api, example(name))
+            create_objects(sandbox.api, load_example(name))
         wait_until("the fixed nodes", lambda: sandbox.fixed_ready() == len(FEW))
         before, machines = _versions(sandbox.api), sandbox.ec2.instances()
         settings = ["--settings", str(sandbox.settings)]

@@ -8,8 +8,8 @@ from click.testing import CliRunner
 from agent.cli import root
 from agent.kube import api_paths
 from agent.kube.installation.object_kinds import list_items
-from agent.sim.example_manifests import example
-from agent.sim.sandbox import apply, claims
+from agent.sim.example_manifests import load_example
+from agent.sim.sandbox import create_objects, list_nodeclaims
 from tests.real.cluster.processes import wait_until
 from tests.sim.first_pool_helpers import WEB
 from tests.sim.rig import brisk_sandbox
@@ -21,15 +21,19 @@ def test_every_step_is_known_and_stays_so_when_the_daemon_and_the_pod_are_gone(s
         here = sandbox.environment | {"KUBECONFIG": str(sandbox.kubeconfig), "JOINERY_SETTINGS": str(sandbox.settings)}
 
         def conditions():
-            return {c["type"] for claim in claims(sandbox.api) for c in claim.get("status", {}).get("conditions", ())}
+            return {
+                c["type"]
+                for claim in list_nodeclaims(sandbox.api)
+                for c in claim.get("status", {}).get("conditions", ())
+            }
 
         daemon = sandbox.start_daemon()
-        apply(sandbox.api, [*example("general.yaml"), WEB])
+        create_objects(sandbox.api, [*load_example("general.yaml"), WEB])
         wait_until("the first pod is recorded", lambda: "PodStarted" in conditions())
         daemon.stop()
         sandbox.api.merge_patch("/apis/apps/v1/namespaces/default/deployments/web", {"spec": {"replicas": 0}})
         wait_until("the pod is gone", lambda: not list_items(sandbox.api, api_paths.pods("default")))
-        [claim] = claims(sandbox.api)
+        [claim] = list_nodeclaims(sandbox.api)
         done = CliRunner().invoke(root, ["explain", f"node/{claim['status']['nodeName']}", "-o", "json"], env=here)
         startup = json.loads(done.stdout)["startup"]
         assert list(startup["steps"]) == ["request", "boot", "userData", "join", "ready", "firstPod"]

@@ -11,9 +11,9 @@ import pytest
 from agent.kube import api_paths
 from agent.kube.installation.object_kinds import list_items
 from agent.model import names
-from agent.sim.example_manifests import example
+from agent.sim.example_manifests import load_example
 from agent.sim.machines.boot import Boot, BootFailed, Pauses
-from agent.sim.sandbox import Sandbox, apply, claims
+from agent.sim.sandbox import Sandbox, create_objects, list_nodeclaims
 from tests.real.cluster.processes import wait_until
 from tests.sim.aws.server import Server
 from tests.sim.rig import brisk_sandbox
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def running(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
     with brisk_sandbox(tmp_path_factory.mktemp("trying"), server) as sandbox:
-        apply(sandbox.api, example("worker-scalable.yaml"))
+        create_objects(sandbox.api, load_example("worker-scalable.yaml"))
         yield sandbox
 
 
@@ -42,7 +42,7 @@ def sandbox(running: Sandbox) -> Iterator[Sandbox]:
 
 def assert_nothing_is_left(sandbox: Sandbox) -> None:
     assert not sandbox.ec2.alive()
-    wait_until("no NodeClaim", lambda: not claims(sandbox.api))
+    wait_until("no NodeClaim", lambda: not list_nodeclaims(sandbox.api))
     assert not list_items(sandbox.api, api_paths.nodes())
     assert not list_items(sandbox.api, api_paths.pods())
 
@@ -54,7 +54,7 @@ def test_it_asks_then_buys_the_cheapest_machine_shows_each_step_and_gives_it_bac
     keyboard, terminal = pty.openpty()
     run = trying(sandbox, tmp_path, POOL, stdin=terminal)
     run.until("Buy it? [y/N]")
-    assert not claims(sandbox.api)
+    assert not list_nodeclaims(sandbox.api)
     os.write(keyboard, b"y\n")
 
     assert run.end() == 0
@@ -81,7 +81,7 @@ def test_nothing_is_bought_unasked_or_for_a_pool_that_is_not_there(
     before, run = sandbox.ec2.instances(), trying(sandbox, tmp_path, *words)
     assert run.end() == 1
     assert sentence in run.said
-    assert (claims(sandbox.api), sandbox.ec2.instances()) == ([], before)
+    assert (list_nodeclaims(sandbox.api), sandbox.ec2.instances()) == ([], before)
 
 
 def test_ctrl_c_gives_the_machine_back_however_often_it_is_pressed(sandbox: Sandbox, tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ def test_when_the_command_is_killed_the_daemon_gives_the_machine_back(sandbox: S
     run.until("EC2 has launched")
     run.process.kill()
     run.end()
-    [claim] = claims(sandbox.api)
+    [claim] = list_nodeclaims(sandbox.api)
     assert claim["metadata"]["annotations"][names.TEST_NODE] > claim["metadata"]["creationTimestamp"]
 
     over = {"metadata": {"annotations": {names.TEST_NODE: claim["metadata"]["creationTimestamp"]}}}

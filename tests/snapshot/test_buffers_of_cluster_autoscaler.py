@@ -7,7 +7,7 @@ import yaml
 
 from agent.manifests import load_documents
 from agent.model.capacity_buffers import CapacityBuffer
-from agent.snapshot.from_files.conversion import objects
+from agent.snapshot.from_files.conversion import convert_documents
 
 Manifest = dict[str, Any]
 REQUESTS = {"cpu": "500m", "memory": "1Gi", "nvidia.com/gpu": "1"}
@@ -29,7 +29,7 @@ def quota(hard: Manifest, used: Manifest | None = None, namespace: str = "shop",
 
 def read(*manifests: Manifest) -> tuple[CapacityBuffer, ...]:
     text = yaml.safe_dump_all([made("v1", "PodTemplate", template=TEMPLATE), *manifests])
-    return objects(load_documents(text, "buffers.yaml").documents).buffers
+    return convert_documents(load_documents(text, "buffers.yaml").documents).buffers
 
 
 @pytest.mark.parametrize(

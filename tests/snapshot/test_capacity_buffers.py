@@ -7,7 +7,7 @@ import yaml
 
 from agent.manifests import load_documents
 from agent.model.capacity_buffers import CapacityBuffer
-from agent.snapshot.from_files.conversion import objects
+from agent.snapshot.from_files.conversion import convert_documents
 
 BESIDE = """
 apiVersion: v1
@@ -40,7 +40,7 @@ def buffers(**spec: Any) -> tuple[CapacityBuffer, ...]:
         "metadata": {"name": "spare", "namespace": "shop"},
         "spec": spec,
     }
-    read = objects(load_documents(BESIDE + yaml.dump(written), "buffers.yaml").documents)
+    read = convert_documents(load_documents(BESIDE + yaml.dump(written), "buffers.yaml").documents)
     assert not read.notes
     return read.buffers
 
@@ -121,6 +121,6 @@ def test_a_buffer_of_another_autoscaler_is_left_to_it() -> None:
             },
         }
     )
-    read = objects(load_documents(text, "buffers.yaml").documents)
+    read = convert_documents(load_documents(text, "buffers.yaml").documents)
     assert read.buffers == ()
     assert "it keeps no room" in str(read.notes[0])

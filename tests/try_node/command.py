@@ -6,7 +6,7 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
-from agent.sim.daemon_process import JOINERY
+from agent.sim.daemon_process import JOINERY_COMMAND
 from tests.real.cluster.processes import PATIENCE, wait_until
 
 WHOLE = [
@@ -40,7 +40,7 @@ class Trying:
         self.folder = folder
         with (folder / "said").open("wb") as said:
             self.process = subprocess.Popen(
-                [*JOINERY, "try", *words], cwd=folder, env=environment, stdin=stdin, stdout=said, stderr=said
+                [*JOINERY_COMMAND, "try", *words], cwd=folder, env=environment, stdin=stdin, stdout=said, stderr=said
             )
 
     @property

@@ -28,7 +28,7 @@ def test_a_bake_is_labeled_in_the_status_on_the_page_in_the_history_and_in_expla
             if history.wants(snapshot):
                 history.update(snapshot, fleet, daemon.journal)
             assert [pool.nodes for pool in fleet.pools] == [0]
-            assert "do-not-disrupt" not in status_text.status(fleet, status_text.Screen()) + str(fleet.plan)
+            assert "do-not-disrupt" not in status_text.format_status(fleet, status_text.Screen()) + str(fleet.plan)
             for node in (node for node in fleet.nodes if node.node_pool):
                 assert node.reason.startswith("a builder" if node.node_pool == BUILDERS else "a test node")
                 assert "was deleted" not in node.reason

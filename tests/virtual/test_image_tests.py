@@ -89,7 +89,7 @@ def test_one_test_node_boots_the_image_first_gets_no_pod_and_is_given_back():
 
 def test_status_names_the_image_in_use_and_both_times():
     def said():
-        return status_text.status(world.processes[-1].status(), status_text.Screen())
+        return status_text.format_status(world.processes[-1].status(), status_text.Screen())
 
     with cluster(**ON) as world:
         prepare(world)

@@ -12,7 +12,7 @@ from fnmatch import fnmatchcase
 
 import pytest
 
-from agent.manifests.userdata_checks.cloud_init import unpacked
+from agent.manifests.userdata_checks.cloud_init import unpack_user_data
 from tests.join.script_helpers import make, metadata, store
 from tests.virtual.models.api_server import CLASSES, NODES
 from tests.virtual.models.controllers import IN_DEFAULT, is_deleted, label, name_of
@@ -99,7 +99,7 @@ def install(s):
 def test_four_days_end_without_a_drain(make, family, manager, update):
     def boot_and_update(node):
         [instance] = [one for one in s.world.cloud.alive() if one.id == node]
-        script = unpacked(instance.user_data).partition("\nphase packages\n")[0]
+        script = unpack_user_data(instance.user_data).partition("\nphase packages\n")[0]
         assert machine.boot(script).status == 0
         arrived, asks = update(machine)
         assert "openssl" in arrived

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from agent.report.serving.metrics import Metrics
-from agent.report.serving.status_page import page
+from agent.report.serving.status_page import render_status_page
 from agent.report.status_document import problems_needing_attention, status_and_headline
 from tests.virtual.models.api_server import PODS, path_of
 from tests.virtual.models.controllers import IN_DEFAULT
@@ -57,7 +57,9 @@ def test_no_look_is_green_while_pods_arrive_every_second_beside_a_refused_pod_an
             assert codes(team) == {"PodsRefused", "LimitExceeded"}
             if second % 7 == 0:  # at each moment of the batch window in turn
                 fleet = daemon.status()
-                assert b'id="headline" class="bad"' in page(fleet, status_and_headline(fleet), (), {}, None)
+                assert b'id="headline" class="bad"' in render_status_page(
+                    fleet, status_and_headline(fleet), (), {}, None
+                )
                 assert all(f'joinery_trouble{{code="{code}"}}'.encode() in metrics.text() for code in codes(team))
 
         assert queue(team, 600, look, most=15) > 300

@@ -28,7 +28,7 @@ from agent.model import names
 from agent.model.baking import BAKED_CONDITION, BASE_IMAGE, IN_PROGRESS_REASONS, BakeRecord, read_bake_records
 from agent.model.kubernetes import Condition
 from agent.model.user_messages import shell_quote
-from agent.report.problems.missing_leader import START, no_leader_since
+from agent.report.problems.missing_leader import START_DAEMON_ADVICE, read_no_leader_message
 
 POLL_SECONDS: Final = 1.0
 _CONDITION_TIMEOUT_SECONDS: Final = 10.0
@@ -87,8 +87,8 @@ def bake(classes: tuple[str, ...], again: bool, no_wait: bool, settings: str, ku
 
 def _require_daemon(api: KubeApi, namespace: str) -> None:
     """Raise ``ClickException`` unless a daemon holds its Lease. Without one, the conditions may be out of date."""
-    if no_leader_message := no_leader_since(api, namespace, utc_now()):
-        raise click.ClickException(f"{no_leader_message}, so nothing is baked; {START}")
+    if no_leader_message := read_no_leader_message(api, namespace, utc_now()):
+        raise click.ClickException(f"{no_leader_message}, so nothing is baked; {START_DAEMON_ADVICE}")
 
 
 def _request_bakes(api: KubeApi, class_names: Sequence[str], *, again: bool) -> tuple[dict[str, str], bool]:

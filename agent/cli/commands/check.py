@@ -25,8 +25,8 @@ from agent.manifests import CheckResult, ParsedFile, YamlDocument, check_documen
 from agent.manifests.validation.error_messages import ManifestError, ManifestNote
 from agent.model.reasons import pluralize
 from agent.report.formatting.json_output import API_VERSION, encode_indented_json
-from agent.snapshot.from_files.conversion import why_unread
-from agent.snapshot.from_files.ignored_kinds import FOREIGN
+from agent.snapshot.from_files.conversion import explain_ignored_kind
+from agent.snapshot.from_files.ignored_kinds import UNREAD_KIND_REASON
 
 
 @click.command(name="check")
@@ -186,5 +186,5 @@ def _skipped_notes(file: ParsedFile, result: CheckResult) -> list[ManifestNote]:
 
 def _skip_reason(document: YamlDocument) -> str:
     """Return why a document was skipped: a misspelled kind or API version, or a kind that Joinery does not check."""
-    reason = why_unread(document.kind, document.api_version)
-    return "this is not a kind that you write for Joinery" if reason == FOREIGN else reason
+    reason = explain_ignored_kind(document.kind, document.api_version)
+    return "this is not a kind that you write for Joinery" if reason == UNREAD_KIND_REASON else reason

@@ -523,9 +523,9 @@ def _did_you_mean(name: str, known_names: Sequence[str]) -> str:
         more = f" and {omitted_count} more" if omitted_count > 0 else ""
         return f" (did you mean one of {', '.join(candidates[:_MAX_SUGGESTIONS])}{more}?)"
 
-    from agent.manifests.validation.did_you_mean import similar  # noqa: PLC0415 - slow import, needed only for errors
+    from agent.manifests.validation.did_you_mean import suggest_word  # noqa: PLC0415 - slow import, needed only for errors
 
-    suggestion = candidates[0] if candidates else similar(name, known_names)
+    suggestion = candidates[0] if candidates else suggest_word(name, known_names)
     return f" (did you mean {suggestion}?)" if suggestion else ""
 
 

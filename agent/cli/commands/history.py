@@ -29,7 +29,7 @@ from agent.report.formatting.money_and_units import format_estimate_prefix, form
 from agent.report.records.history_gaps import gaps_between
 from agent.report.records.history_record import HistoryLine, history_path
 from agent.report.records.jsonl_file import in_time_order, read_lines, without_future_lines
-from agent.report.status.status_text import hourly
+from agent.report.status.status_text import format_hourly_cost
 from agent.report.status_document import NodeChange
 
 _GAP_TITLES = {"Restart": "the daemon on this host did not run", "NotWritten": "nothing was recorded on this host"}
@@ -187,7 +187,7 @@ def _change_row(change: NodeChange, entry: HistoryLine) -> tuple[str, ...]:
         f"{format_estimate_prefix(change.is_estimate)}{usd(change.price_per_hour)}/h" if change.price_per_hour else "?"
     )
     cluster_cost = (
-        format_estimate_prefix(entry.is_estimate) + hourly(entry.per_hour, entry.unpriced_nodes)
+        format_estimate_prefix(entry.is_estimate) + format_hourly_cost(entry.per_hour, entry.unpriced_nodes)
         if entry.is_known
         else "?"
     )

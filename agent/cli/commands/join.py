@@ -29,9 +29,9 @@ from agent.join.ssh_join import (
 from agent.join.userdata import SshJoinTarget, render_options, render_ssh_join_script
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.manifests.kinds.nodepool_to_model import fault_lines
+from agent.manifests.kinds.nodepool_to_model import format_validation_errors
 from agent.manifests.ssh_join_options import FixedNode
-from agent.manifests.validation.validator import read
+from agent.manifests.validation.validator import validate_manifest
 from agent.model.user_messages import shell_quote
 from agent.settings import Settings, SettingsError, load
 from agent.ssh.connection import SshAddress, SshConnection
@@ -170,9 +170,9 @@ def _parse_node(name: str | None, labels: tuple[str, ...], taints: tuple[str, ..
         "labels": dict(_parse_label(label) for label in labels),
         "taints": [_parse_taint(taint) for taint in taints],
     }
-    validation = read(FixedNode, fields)
+    validation = validate_manifest(FixedNode, fields)
     if validation.faults or validation.value is None:
-        raise click.UsageError("; ".join(fault_lines(validation.faults)))
+        raise click.UsageError("; ".join(format_validation_errors(validation.faults)))
     return validation.value
 
 

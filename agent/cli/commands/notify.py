@@ -21,7 +21,7 @@ from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.kube.running_controllers import read_lease
 from agent.report.problems import missing_leader
-from agent.report.problems.detection import daemon_fails, lease_unreadable, no_leader
+from agent.report.problems.detection import failing_daemon_problem, lease_unreadable_problem, no_leader_problem
 from agent.report.records.history_record import history_path
 from agent.report.serving.webhook import STATE_FILE, Webhook
 from agent.report.status_document import DAEMON_DOWN, Problem
@@ -53,7 +53,7 @@ def notify(settings: str, stopped: bool) -> None:
     if stopped:
         exit_status = os.environ.get("EXIT_STATUS")
         exit_cause = f"{service_result} {exit_status}" if exit_status else service_result
-        problems = [daemon_fails(socket.gethostname(), settings_error or exit_cause)]
+        problems = [failing_daemon_problem(socket.gethostname(), settings_error or exit_cause)]
         since = None
     else:
         problems, since = _leader_problems(loaded_settings, now)
@@ -92,12 +92,12 @@ def _leader_problems(settings: Settings, now: datetime) -> tuple[list[Problem], 
     """Return a problem if no daemon is the leader or the Lease cannot be read, and the Lease's last renewal, if any."""
     try:
         with KubeApi.from_kubeconfig(settings.kubeconfig, patience_seconds=0) as api:
-            lease = read_lease(api, settings.namespace, missing_leader.LEASE)
+            lease = read_lease(api, settings.namespace, missing_leader.LEASE_NAME)
     except KubeError as error:
-        return [lease_unreadable(socket.gethostname(), str(error))], None
+        return [lease_unreadable_problem(socket.gethostname(), str(error))], None
 
-    no_leader_message = missing_leader.no_leader_clause(lease, now)
+    no_leader_message = missing_leader.describe_missing_leader(lease, now)
     # A cluster that has never had a leader is still being set up, or has only a daemon with --dry-run.
     has_had_leader = lease.renew_time is not None
-    problems = [no_leader(no_leader_message)] if no_leader_message and has_had_leader else []
+    problems = [no_leader_problem(no_leader_message)] if no_leader_message and has_had_leader else []
     return problems, lease.renew_time

@@ -41,7 +41,12 @@ from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.kube.installation.object_kinds import Manifest, uid_of_cluster
 from agent.migration.existing_nodepools import workers_of
-from agent.migration.system_differences import NodeSoftware, difference, remember_trial, worker_systems
+from agent.migration.system_differences import (
+    NodeSoftware,
+    describe_software_difference,
+    read_worker_software,
+    remember_trial,
+)
 from agent.model.actions import Launch
 from agent.model.durations import parse_duration_or_none
 from agent.model.kubernetes import NodePool
@@ -263,8 +268,8 @@ def _report_node_software(api: KubeApi, settings: Settings, snapshot: Snapshot, 
     if software == NodeSoftware():  # no Node has appeared, or it reported no versions
         return
     try:
-        worker_software = worker_systems(api, workers_of(pool.meta.annotations))
-        if message := difference(software, worker_software):
+        worker_software = read_worker_software(api, workers_of(pool.meta.annotations))
+        if message := describe_software_difference(software, worker_software):
             _print_wrapped(f"Note: {message}.")
         node_class = next(candidate for candidate in snapshot.classes if candidate.name == pool.node_class)
         remember_trial(api, settings.namespace, node_class, software)

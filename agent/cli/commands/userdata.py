@@ -26,7 +26,7 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError, NotFound
 from agent.manifests import ParsedNodeClass, parse_node_class
-from agent.manifests.userdata_checks.cloud_init import packed
+from agent.manifests.userdata_checks.cloud_init import pack_user_data
 from agent.settings import SettingsError, load
 
 _KIND = "EC2NodeClass"
@@ -97,7 +97,7 @@ def _print_user_data(user_data: str, *, only_script: bool) -> None:
     elif sys.stdout.isatty():
         click.echo(user_data, nl=False)
     else:
-        click.echo(packed(user_data), nl=False)  # the bytes that EC2 gets, which may be gzip
+        click.echo(pack_user_data(user_data), nl=False)  # the bytes that EC2 gets, which may be gzip
 
 
 @contextmanager

@@ -38,9 +38,9 @@ from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
 from agent.manifests.kinds.ec2nodeclass_disks import DEFAULT_DISK_GIB
 from agent.migration.autoscaled_workloads import read_autoscaled
 from agent.migration.containers_to_resize import pod_spec_of, read_first_containers, read_workloads
-from agent.migration.worker_import import data_of, own_disks
-from agent.migration.worker_inventory import FixedWorker, described_by_nodes, read_machines
-from agent.migration.worker_removal_warnings import own_traffic
+from agent.migration.worker_import import describe_worker_data, own_disks
+from agent.migration.worker_inventory import FixedWorker, read_worker_inventory, read_workers_without_aws
+from agent.migration.worker_removal_warnings import find_direct_traffic
 from agent.migration.workers_used_as_servers import AddressUses, read_address_uses
 from agent.model import names
 from agent.model.ec2 import Image
@@ -98,7 +98,7 @@ def read_cost_inputs(
                 prices,
                 data_by_node,
                 measured,
-                traffic_messages=own_traffic(
+                traffic_messages=find_direct_traffic(
                     snapshot, prices, address_uses.traffic, (api, session) if session else None
                 ),
                 server_messages=address_uses.servers,
@@ -135,7 +135,7 @@ def cost_inputs_from_snapshot(snapshot: Snapshot, prices: Mapping[str, int]) -> 
 
     measured = MeasuredUsage.of(snapshot.used_memory, {})
     measured = msgspec.structs.replace(measured, why_untainted=why_untainted(snapshot, measured))
-    traffic = own_traffic(snapshot, prices, {}, None)
+    traffic = find_direct_traffic(snapshot, prices, {}, None)
     return CostInputs(FixedWorkerFacts(prices, data_by_node, measured, traffic_messages=traffic, autoscaled=None))
 
 
@@ -181,10 +181,10 @@ def _read_fixed_workers(snapshot: Snapshot, api: KubeApi, session: AwsSession | 
     from_ec2: dict[str, FixedWorker] = {}
     if worker_names and session is not None:
         with suppress(AwsError):
-            from_ec2 = {fixed.worker.node: fixed for fixed in read_machines(api, session, ()).workers}
+            from_ec2 = {fixed.worker.node: fixed for fixed in read_worker_inventory(api, session, ()).workers}
     if worker_names <= from_ec2.keys():
         return list(from_ec2.values())
-    from_nodes = described_by_nodes(api, snapshot.fixed_instances)
+    from_nodes = read_workers_without_aws(api, snapshot.fixed_instances)
     return [from_ec2.get(fixed.worker.node, fixed) for fixed in from_nodes]
 
 
@@ -193,7 +193,7 @@ def _data_by_node(workers: Sequence[FixedWorker]) -> dict[str, str]:
     descriptions: dict[str, str] = {}
     for fixed in workers:
         # Leave out the data on the worker's own disks, which the snapshot already shows.
-        if description := data_of(msgspec.structs.replace(fixed, data_on_disk="")):
+        if description := describe_worker_data(msgspec.structs.replace(fixed, data_on_disk="")):
             descriptions[fixed.worker.node] = description
     return descriptions
 

@@ -92,5 +92,5 @@ def _no_leader_message(api: KubeApi, settings_file: str) -> str:
     with suppress(click.ClickException):
         namespace = find_daemon_namespace(api, settings_file)
     with suppress(Denied):
-        return missing_leader.no_leader_since(api, namespace, utc_now())
+        return missing_leader.read_no_leader_message(api, namespace, utc_now())
     return ""

@@ -29,18 +29,18 @@ from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.kube.installation.object_kinds import Manifest
-from agent.manifests.yaml_writer import dumped
+from agent.manifests.yaml_writer import dump_manifest
 from agent.migration import MissingDescription
-from agent.migration.iam_policies import RolePolicies, new_profile, roles_with_policies, warnings
+from agent.migration.iam_policies import RolePolicies, name_new_profile, roles_with_policies, shared_role_warnings
 from agent.migration.iam_scripts import as_shell, as_terraform
 from agent.migration.minimum_node_memory import MemoryFloor
 from agent.migration.worker_import import import_workers
-from agent.migration.worker_inventory import read_machines
+from agent.migration.worker_inventory import read_worker_inventory
 from agent.migration.worker_traits import record_traits
 from agent.model import names
 from agent.model.reasons import pluralize
 from agent.model.user_messages import Instruction, UserMessage, shell_quote, wrap_message
-from agent.preflight.new_nodes.changed_workers import changes
+from agent.preflight.new_nodes.changed_workers import find_outdated_pools
 from agent.preflight.unapplied_manifests import ClusterWithManifests, stored_manifests
 from agent.settings import Settings, SettingsError, parse
 
@@ -92,15 +92,15 @@ class WorkerImport:
         self.messages: list[UserMessage] = []
         """Warnings and other messages that have a level or advice."""
         self._context = context
-        self._inventory = read_machines(context.api, context.session, node_names)
+        self._inventory = read_worker_inventory(context.api, context.session, node_names)
         self._no_metrics_reason = why_no_metrics(context.api) if self.settings.count_used_memory else NO_METRICS
         """Why the daemon will not know how much memory pods use, or "" if it will."""
 
         # For each existing NodePool, a warning if its workers have changed since it was imported.
-        outdated_pools = changes(replace(context, manifests=tuple(self.stored)), node_names)
+        outdated_pools = find_outdated_pools(replace(context, manifests=tuple(self.stored)), node_names)
         self.imported = import_workers(
             self._inventory.workers,
-            new_profile(self.settings),
+            name_new_profile(self.settings),
             are_chosen=bool(node_names),
             stored=self.stored,
             cluster_reserves=read_kubelet_settings(context.api).reserves_memory,
@@ -149,7 +149,7 @@ class WorkerImport:
 
         documents = []
         for manifest in manifests:
-            text = dumped(manifest)
+            text = dump_manifest(manifest)
             if manifest["kind"] == "NodePool":
                 text = _with_floor_comment(text, floors[manifest["metadata"]["name"]])
             documents.append(text)
@@ -167,7 +167,7 @@ class WorkerImport:
                 "there is no worker from which to make a NodePool, and no EC2NodeClass that could launch"
             )
         roles = roles_with_policies(context.session, self.settings, class_needs, self._inventory)
-        self.notes += warnings(roles)
+        self.notes += shared_role_warnings(roles)
         return roles
 
 

@@ -34,9 +34,9 @@ from agent.kube.installation.install import serves_admission_policies
 from agent.kube.installation.object_kinds import list_items
 from agent.manifests import node_class, parse_node_class, parse_node_pool
 from agent.migration.minimum_node_memory import MemoryFloor
-from agent.migration.region_detection import named_region
+from agent.migration.region_detection import infer_region_from_names
 from agent.migration.worker_import import import_workers
-from agent.migration.worker_inventory import FixedWorker, described_by_nodes, read_machines
+from agent.migration.worker_inventory import FixedWorker, read_worker_inventory, read_workers_without_aws
 from agent.model import names
 from agent.model.ec2 import KubeletSettings, NodeClass, Subnet
 from agent.model.kubernetes import Condition
@@ -113,10 +113,10 @@ def _preview_from_aws(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> 
     instances = to_fixed_instances(workers, live)
 
     try:
-        detailed_workers = read_machines(api, session, ()).workers
+        detailed_workers = read_worker_inventory(api, session, ()).workers
     except (AwsError, kube.Denied) as error:
         show_notes([f"the workers' disks and images are not known, because {short_reason(error)}"])
-        detailed_workers = described_by_nodes(api, instances)
+        detailed_workers = read_workers_without_aws(api, instances)
 
     types = live or bundled_types_for_zones((Zone(worker.zone) for worker in workers), session.region)
     snapshot = msgspec.structs.replace(snapshot, fixed_instances=instances)
@@ -125,7 +125,7 @@ def _preview_from_aws(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> 
 
 def _preview_from_labels(snapshot: Snapshot, api: KubeApi, region: str) -> ImportPreview:
     """Return a preview from the Node objects and the bundled prices alone."""
-    region = region or named_region(list_items(api, api_paths.nodes()), api.server)
+    region = region or infer_region_from_names(list_items(api, api_paths.nodes()), api.server)
     if not region:
         show_notes(
             [f"the region is not known, so prices are those of {load_bundled_catalog().region}; name it with --region"]
@@ -133,7 +133,7 @@ def _preview_from_labels(snapshot: Snapshot, api: KubeApi, region: str) -> Impor
     zone_labels = (node.meta.labels.get(names.ZONE) for node in snapshot.nodes)
     zones = {Zone(label) for label in zone_labels if label}
     types = bundled_types_for_zones(zones, region or load_bundled_catalog().region)
-    preview = _build_preview(snapshot, api, described_by_nodes(api, snapshot.fixed_instances), types)
+    preview = _build_preview(snapshot, api, read_workers_without_aws(api, snapshot.fixed_instances), types)
 
     # The preview now has the region of its prices. Restore the cluster's own, so that an unknown one stays unknown.
     cluster = ClusterIdentity(snapshot.cluster.name, snapshot.cluster.uid, region)

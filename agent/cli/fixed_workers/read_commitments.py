@@ -26,7 +26,7 @@ from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForeca
 from agent.join.existing_workers import read_unmanaged_nodes
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.migration.worker_termination_commands import instance_of
+from agent.migration.worker_termination_commands import find_instance_id
 from agent.model.kubernetes import Node
 from agent.model.names import PodKey
 from agent.model.plan import Plan, Snapshot
@@ -34,7 +34,7 @@ from agent.report.costs import effect_of_commitments_text
 from agent.report.costs.effect_of_commitments import AccountCommitments, effect_of_change
 from agent.report.costs.nodepools_for_commitments import Commitment
 from agent.report.plans.cpu_credits import FleetChange, added_credits
-from agent.report.status.document_builder import summary
+from agent.report.status.document_builder import build_status_document
 from agent.report.status_document import StatusDocument
 from agent.settings import SettingsError
 
@@ -125,7 +125,7 @@ def _read_rates(session: AwsSession, plans: list[SavingsPlan], rates_by_plan: di
 
 def _instance_ids_by_node(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> dict[str, str]:
     """Return the ID of each node's instance; "" if none is found. Raises ``AwsError`` or ``KubeError``."""
-    ids = {str(node.name): instance_of(node, snapshot.fixed_instances.get(node.name)) for node in snapshot.nodes}
+    ids = {str(node.name): find_instance_id(node, snapshot.fixed_instances.get(node.name)) for node in snapshot.nodes}
     if all(ids.values()):
         return ids
     from_ec2 = {
@@ -159,7 +159,7 @@ def invoice_warnings(
     measured CPU usage. Prints a note if the commitments cannot be read.
     """
     node_names = {node.name for node in nodes_to_remove}
-    status = summary(snapshot, Plan(snapshot.now), bundled_price_table(snapshot.cluster.region))
+    status = build_status_document(snapshot, Plan(snapshot.now), bundled_price_table(snapshot.cluster.region))
     account = read_account(snapshot, status, settings_file, kubeconfig)
     show_notes([f"these machines may be paid for already: {account.unread}"] if account.unread else [])
 

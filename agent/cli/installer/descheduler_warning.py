@@ -7,7 +7,7 @@ Both programs evict pods, and some descheduler policies conflict with Joinery's 
 from agent.cli.printing import print_messages
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.migration.descheduler import conflicts, packing_conflicts
+from agent.migration.descheduler import find_descheduler_conflicts, find_packing_conflicts
 from agent.model.user_messages import UserMessage
 
 
@@ -17,7 +17,7 @@ def warn_about_deschedulers(api: KubeApi, daemon_namespace: str) -> None:
     Neither a conflict nor an API error stops the installer, because users also run it to lower the spending cap.
     """
     try:
-        all_conflicts = [*conflicts(api, daemon_namespace), *packing_conflicts(api)]
+        all_conflicts = [*find_descheduler_conflicts(api, daemon_namespace), *find_packing_conflicts(api)]
     except KubeError as error:
         print_messages(
             [UserMessage.of(f"it is not known whether a descheduler runs: {error}", level="unknown")], err=True

@@ -17,10 +17,10 @@ from agent.cli.installer.git_directory_files import SETTINGS_FILE
 from agent.cli.installer.git_directory_writer import GitDirectory
 from agent.manifests.validation.yaml_parser import decode_text
 from agent.manifests.yaml_documents import EMPTY_LIST
-from agent.manifests.yaml_writer import inline
+from agent.manifests.yaml_writer import dump_inline
 from agent.settings import SettingsError, parse_document
 
-_FIELDS: Final = [f"{key}: {inline(value)}" for key, value in EMPTY_LIST.items()]
+_FIELDS: Final = [f"{key}: {dump_inline(value)}" for key, value in EMPTY_LIST.items()]
 """The YAML lines of an empty List: apiVersion, kind and items."""
 _COMMENT: Final = "# These three lines make Flux skip this file. Delete them before you use Joinery 0.13.0 or older."
 _SOURCEIGNORE: Final = ".sourceignore"

@@ -22,7 +22,7 @@ from agent.cli.installer.git_directory_files import (
 from agent.cli.pools_file import read_pools_file
 from agent.kube.installation.install import InstallError
 from agent.kube.installation.object_kinds import Manifest
-from agent.manifests.yaml_writer import dumped
+from agent.manifests.yaml_writer import dump_manifest
 from agent.migration.iam_scripts import as_shell, as_terraform
 from agent.model import names
 from agent.model.reasons import pluralize
@@ -103,7 +103,7 @@ class GitDirectory:
         elif any(manifest.get("spec", {}).get("userData") for manifest in manifests):
             notes.append(f"{POOLS_FILE} is not written, because the userData of your classes may hold secrets")
         else:
-            text = "---\n".join(dumped(_without_generated_fields(manifest)) for manifest in manifests)
+            text = "---\n".join(dump_manifest(_without_generated_fields(manifest)) for manifest in manifests)
             self.write(POOLS_FILE, text, "the NodePools and classes that the cluster has")
 
     def write_policies(self, importer: WorkerImport) -> None:

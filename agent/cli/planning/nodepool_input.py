@@ -13,7 +13,7 @@ from agent.manifests import YamlDocument, check_documents
 from agent.model.ec2 import NodeClass
 from agent.model.kubernetes import NodePool
 from agent.model.names import PoolName
-from agent.snapshot.from_files.conversion import objects
+from agent.snapshot.from_files.conversion import convert_documents
 
 
 class ChosenPool(msgspec.Struct, frozen=True):
@@ -32,7 +32,7 @@ def read_chosen_pool(name: str | None, files: tuple[str, ...], kubeconfig: str |
     ``name`` may be None if there is exactly one pool. Raises ``ClickException`` if there is no such pool.
     """
     documents = _documents_from_files(files) if files else _documents_from_cluster(kubeconfig)
-    parsed = objects([document for document in documents if document.kind in {"NodePool", "EC2NodeClass"}])
+    parsed = convert_documents([document for document in documents if document.kind in {"NodePool", "EC2NodeClass"}])
     pool = _select_pool({pool.name: pool for pool in parsed.pools}, name)
     node_class = next((candidate for candidate in parsed.classes if candidate.name == pool.node_class), None)
     manifest = next(document for document in documents if document.kind == "NodePool" and document.name == pool.name)

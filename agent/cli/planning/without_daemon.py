@@ -17,8 +17,8 @@ from agent.cli.planning.input_and_result import PlanInput, show_notes
 from agent.cli.planning.snapshot_input import ClusterUnreadable, LoadedSnapshot, read_snapshot
 from agent.core.decide import decide
 from agent.model.plan import Plan, Snapshot
-from agent.report.status.document_builder import summary
-from agent.report.status.leader_status import completed
+from agent.report.status.document_builder import build_status_document
+from agent.report.status.leader_status import merge_with_leader_status
 from agent.report.status_document import StatusDocument
 
 
@@ -89,7 +89,7 @@ def build_status_from_cluster(daemon_error: str, settings_file: str, kubeconfig:
     # A published status includes the leader's plan, which makes the slow consolidation search unnecessary.
     snapshot = replace(loaded.with_refusals, consolidate=published.status is None)
     prices = loaded.prices or bundled_price_table(snapshot.cluster.region)
-    document = summary(snapshot, decide(snapshot, tolerant=True), prices, published.unled)
+    document = build_status_document(snapshot, decide(snapshot, tolerant=True), prices, published.unled)
     if published.status is None:
         return replace(document, trouble=(published.trouble(), *document.trouble))
-    return completed(document, published.status)
+    return merge_with_leader_status(document, published.status)

@@ -22,7 +22,7 @@ from agent.model import actions as a
 from agent.model import names
 from agent.model.actions import Action
 from agent.model.reasons import format_duration
-from agent.report.problems.detection import LAUNCHES
+from agent.report.problems.detection import LAUNCHES_TOPIC
 from agent.report.status_document import Problem
 
 REPORT_AFTER: Final = timedelta(minutes=1)
@@ -161,7 +161,7 @@ def _as_problem(failure: _Failure, other_count: int, now: datetime) -> Problem:
 
     failing_for = format_duration((now - failure.first_failed_at).total_seconds())
     message = f"Joinery has failed to {task} for {failing_for}: {failure.message}"
-    topic = LAUNCHES if isinstance(action, _LAUNCH_ACTIONS) else ""
+    topic = LAUNCHES_TOPIC if isinstance(action, _LAUNCH_ACTIONS) else ""
     return Problem("Action", class_name, "ActionFailed", message, title=f"Joinery cannot {task}", topic=topic)
 
 

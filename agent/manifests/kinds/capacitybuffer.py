@@ -13,17 +13,17 @@ from pydantic import AfterValidator, Field
 
 from agent.manifests.kinds.metadata import CONDITION_LIST, Conditions, ObjectMeta
 from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
-from agent.manifests.validation.string_formats import Between, NonEmpty, Quantity, Whole
+from agent.manifests.validation.string_formats import Between, Integer, NonEmpty, Quantity
 
-ACTIVE: Final = "buffer.x-k8s.io/active-capacity"
+ACTIVE_CAPACITY_STRATEGY: Final = "buffer.x-k8s.io/active-capacity"
 """The only provisioning strategy that Joinery implements: free capacity on running nodes."""
 VERSIONS: Final = ("v1beta1", "v1alpha1")
 """API versions, newest first. Both have the same fields; Cluster Autoscaler 1.34 knows only the older."""
-Count = Annotated[Whole, Between(0, 2**31 - 1)]  # an int32, as in the upstream API
+Count = Annotated[Integer, Between(0, 2**31 - 1)]  # an int32, as in the upstream API
 
 
 def _default_if_empty(strategy: str) -> str:
-    return strategy or ACTIVE
+    return strategy or ACTIVE_CAPACITY_STRATEGY
 
 
 class LocalObjectRef(SpecModel):
@@ -49,7 +49,7 @@ class ScalableRef(SpecModel):
 class CapacityBufferSpec(SpecModel):
     """For which pods room is kept, and for how many."""
 
-    provisioning_strategy: Annotated[str, AfterValidator(_default_if_empty)] = ACTIVE
+    provisioning_strategy: Annotated[str, AfterValidator(_default_if_empty)] = ACTIVE_CAPACITY_STRATEGY
     """How room is kept; empty means the default. Joinery ignores buffers with any other strategy."""
     pod_template_ref: LocalObjectRef | None = None
     """PodTemplate that says what the pods are like. Exactly one of this and scalableRef must be set."""
@@ -85,7 +85,7 @@ class CapacityBufferStatus(StatusModel):
 
     pod_template_ref: LocalObjectRef | None = None
     """PodTemplate in use."""
-    pod_template_generation: Whole | None = Field(None, json_schema_extra={"format": "int64"})
+    pod_template_generation: Integer | None = Field(None, json_schema_extra={"format": "int64"})
     """Its generation."""
     replicas: Count | None = Field(None, json_schema_extra={"format": "int32"})
     """For how many pods room is kept."""

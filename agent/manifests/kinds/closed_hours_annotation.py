@@ -13,9 +13,9 @@ from pydantic import Field
 
 from agent.manifests.validation.base_models import SpecModel
 from agent.manifests.validation.cron_schedules import Schedule
-from agent.manifests.validation.error_messages import path_text
+from agent.manifests.validation.error_messages import format_field_path
 from agent.manifests.validation.string_formats import BudgetDuration
-from agent.manifests.validation.validator import examine
+from agent.manifests.validation.validator import validate_object
 from agent.manifests.validation.yaml_parser import YamlSyntaxError, parse_documents
 from agent.model import names
 from agent.model.durations import parse_duration
@@ -36,7 +36,7 @@ class _Annotation(SpecModel):
     windows: Annotated[tuple[_Window, ...], Field(max_length=20)]
 
 
-def parse_closed(text: str) -> tuple[tuple[ClosedWindow, ...], tuple[str, ...]]:
+def parse_closed_windows(text: str) -> tuple[tuple[ClosedWindow, ...], tuple[str, ...]]:
     """Parse the annotation's text, which is "" if it is absent. Return its time windows and its error messages.
 
     If there is any error, no windows are returned, so the pool stays open.
@@ -49,10 +49,11 @@ def parse_closed(text: str) -> tuple[tuple[ClosedWindow, ...], tuple[str, ...]]:
     except YamlSyntaxError as error:
         return (), (f"{annotation_path}: {error}; the pool stays open",)
 
-    result = examine(_Annotation, {"windows": first_document})
+    result = validate_object(_Annotation, {"windows": first_document})
     if result.value is None or result.faults:
         errors = tuple(
-            f"{annotation_path}{path_text(path[1:])}: {message}; the pool stays open" for path, message in result.faults
+            f"{annotation_path}{format_field_path(path[1:])}: {message}; the pool stays open"
+            for path, message in result.faults
         )
         return (), errors
     windows = tuple(ClosedWindow(window.schedule, parse_duration(window.duration)) for window in result.value.windows)

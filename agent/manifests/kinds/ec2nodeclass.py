@@ -28,8 +28,8 @@ from agent.manifests.kinds.ec2nodeclass_selectors import (
     PlacementGroupSelector,
     SecurityGroupSelectorTerm,
     SubnetSelectorTerm,
+    check_instance_tag_key,
     check_instance_tag_value,
-    instance_tag,
 )
 from agent.manifests.kinds.kubelet_config import Kubelet
 from agent.manifests.kinds.metadata import CONDITION_LIST, OBSERVED_GENERATION, SHORT_NAME_RULE, Conditions, ObjectMeta
@@ -37,11 +37,11 @@ from agent.manifests.userdata_checks.ami_families import FamilyName, family_of_a
 from agent.manifests.validation.aws_names import InstanceProfileName, RoleName
 from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
 from agent.manifests.validation.cron_schedules import Schedule
-from agent.manifests.validation.string_formats import Between, Flag, NonEmpty, Whole
+from agent.manifests.validation.string_formats import Between, Boolean, Integer, NonEmpty
 from agent.model import names
 from agent.model.target_groups import TARGET_GROUP_ARN, split_arns
 
-InstanceTagKey = Annotated[str, AfterValidator(instance_tag)]
+InstanceTagKey = Annotated[str, AfterValidator(check_instance_tag_key)]
 InstanceTagValue = Annotated[str, AfterValidator(check_instance_tag_value)]
 MAX_TERMS: Final = 30
 """The most selector terms in one list."""
@@ -61,7 +61,7 @@ class EC2NodeClassSpec(SpecModel):
     terms change, or with `joinery ami bump`. A time at which no daemon runs is missed."""
     ami_drift_action: Literal["ReplaceNode"] | None = None
     """What happens to a node whose image is no longer selected. It is always replaced, which is Karpenter's default."""
-    bake: Flag | None = None
+    bake: Boolean | None = None
     """Joinery's extension: whether the class's images are baked, if the setting bakeImages is on. Unset: only if the
     class has the distribution's own image, joins by Joinery's script, and can have a node for $1 an hour or less.
     Changing it replaces no node."""
@@ -106,11 +106,11 @@ class EC2NodeClassSpec(SpecModel):
     network_interfaces: tuple[NetworkInterface, ...] = Field(default=(), max_length=150)
     """Network cards of the nodes. Unset: one, and the EFA adapters that pods ask for. List them all for EFA on types
     whose first card cannot take an adapter, such as p6-b300.48xlarge and hpc6id.32xlarge."""
-    detailed_monitoring: Flag | None = None
+    detailed_monitoring: Boolean | None = None
     """Whether to have CloudWatch metrics every minute instead of every five, which costs extra. Unset: no."""
-    associate_public_ip_address: Flag | None = Field(None, alias="associatePublicIPAddress")
+    associate_public_ip_address: Boolean | None = Field(None, alias="associatePublicIPAddress")
     """Whether nodes get a public address. Unset: as the subnet says."""
-    ip_prefix_count: Annotated[Whole, Between(0)] | None = Field(
+    ip_prefix_count: Annotated[Integer, Between(0)] | None = Field(
         None, alias="ipPrefixCount", json_schema_extra={"format": "int32"}
     )
     """IPv4 prefixes for the first network card. Ignored where nodes have an IPv6 address: EC2 does not launch an
@@ -128,12 +128,12 @@ class EC2NodeClassSpec(SpecModel):
         },
     )
     """The nodes' metadata service."""
-    source_dest_check: Flag | None = None
+    source_dest_check: Boolean | None = None
     """Joinery's extension: false turns EC2's source/destination check off before a node takes pods, as pod networks
     without a tunnel need. Unset: it stays on."""
     key_name: Annotated[NonEmpty, Field(max_length=255)] | None = None
     """Joinery's extension: name of the EC2 key pair for SSH. Unset: none."""
-    ecr_credential_provider: Flag | None = None
+    ecr_credential_provider: Boolean | None = None
     """Joinery's extension: whether nodes install the program by which the kubelet pulls from ECR with the node's role.
     Unset: once a pod of the cluster has an image from ECR."""
     connection_tracking: ConnectionTracking | None = None
@@ -253,7 +253,7 @@ class EC2NodeClassStatus(StatusModel):
     """Placement group found."""
     instance_profile: str | None = None
     """Instance profile in use."""
-    observed_generation: Whole | None = OBSERVED_GENERATION
+    observed_generation: Integer | None = OBSERVED_GENERATION
     """The generation of the spec to which this status refers; -1 until the daemon has written it."""
     conditions: Conditions = CONDITION_LIST
     """Ready, AMIsReady, SubnetsReady, SecurityGroupsReady, InstanceProfileReady, CapacityReservationsReady,

@@ -22,7 +22,7 @@ DEFAULT_DISK_GIB: Final = 20
 """The size of Karpenter's default disks (karpenter.sh/docs/concepts/nodeclasses, "spec.blockDeviceMappings")."""
 
 
-def least_root_gib(spec: EC2NodeClassSpec) -> int:
+def min_root_disk_gib(spec: EC2NodeClassSpec) -> int:
     """Return the size to which a smaller root disk of the class's images is enlarged, or 0 if it is not enlarged."""
     has_separate_kubelet_disk = bool(BY_NAME[spec.family].data_device)
     if spec.block_device_mappings or has_separate_kubelet_disk:
@@ -30,7 +30,7 @@ def least_root_gib(spec: EC2NodeClassSpec) -> int:
     return DEFAULT_DISK_GIB
 
 
-def volumes(spec: EC2NodeClassSpec) -> int:
+def count_ebs_volumes(spec: EC2NodeClassSpec) -> int:
     """Return the number of EBS volumes that an instance starts with: the image's own and those that the class adds."""
     mapped_devices = {mapping.device_name for mapping in spec.block_device_mappings if mapping.ebs is not None}
     devices = kubelet_devices(spec)
@@ -71,7 +71,7 @@ def root_volume_bytes(spec: EC2NodeClassSpec, images: Sequence[Image] = ()) -> i
     mapping = _kubelet_disk_mapping(spec)
     disk_bytes = _volume_bytes(mapping)
     if not disk_bytes:
-        disk_bytes = max(family.disk_gib, least_root_gib(spec)) * _GIB
+        disk_bytes = max(family.disk_gib, min_root_disk_gib(spec)) * _GIB
 
     # As in the launch template, the disk is at least as large as the images' snapshots.
     devices = kubelet_devices(spec) if mapping is None else (mapping.device_name or "",)

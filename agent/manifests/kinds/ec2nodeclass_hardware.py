@@ -12,7 +12,7 @@ from pydantic import Field
 from agent.manifests.kinds.volume_types import VolumeType
 from agent.manifests.validation.aws_names import resource_id
 from agent.manifests.validation.base_models import CrossFieldRule, SpecModel
-from agent.manifests.validation.string_formats import Between, Flag, Matching, NonEmpty, Whole
+from agent.manifests.validation.string_formats import Between, Boolean, Integer, Matching, NonEmpty
 
 VOLUME_LIMITS: Final = {"Gi": 65536, "G": 70368, "Ti": 64, "T": 70}
 """The largest volume that EC2 has, 64 TiB, in each unit that Karpenter's schema allows."""
@@ -26,7 +26,7 @@ TAKE_IOPS: Final = (*TAKE_THROUGHPUT, *NEED_IOPS)
 """The volume types that accept ``iops``."""
 
 
-def one_to(limit: int) -> str:
+def integer_range_pattern(limit: int) -> str:
     """Return a regular expression that matches the integers from 1 to ``limit``, without leading zeroes.
 
     For 64, that is ``([1-9][0-9]{0,0}|[1-5][0-9]{1}|6[0-3]|64)``. A CRD can bound a string such as 40Gi this way.
@@ -48,7 +48,7 @@ def one_to(limit: int) -> str:
     return f"({'|'.join(alternatives)})"
 
 
-_VOLUME_SIZE_PATTERN: Final = "|".join(f"{one_to(limit)}{unit}" for unit, limit in VOLUME_LIMITS.items())
+_VOLUME_SIZE_PATTERN: Final = "|".join(f"{integer_range_pattern(limit)}{unit}" for unit, limit in VOLUME_LIMITS.items())
 _VOLUME_SIZE_RANGES: Final = ", ".join(f"1..{limit}{unit}" for unit, limit in VOLUME_LIMITS.items())
 _VOLUME_SIZE_NOUN: Final = f"a volume size such as 40Gi ({_VOLUME_SIZE_RANGES})"
 USUAL_ROOT_DEVICES: Final = ("/dev/sda1", "/dev/xvda")
@@ -58,19 +58,19 @@ USUAL_ROOT_DEVICES: Final = ("/dev/sda1", "/dev/xvda")
 class Ebs(SpecModel):
     """An EBS volume. The ranges of iops and throughput depend on the type and are EC2's to check."""
 
-    delete_on_termination: Flag | None = None
+    delete_on_termination: Boolean | None = None
     """Whether to delete the volume with its instance. Unset: yes. While the node has data, it is kept anyway."""
-    encrypted: Flag | None = None
+    encrypted: Boolean | None = None
     """Whether to encrypt the volume. Unset: it is encrypted. With false, the image and the account's default decide."""
-    iops: Annotated[Whole, Between(1)] | None = Field(None, json_schema_extra={"format": "int64"})
+    iops: Annotated[Integer, Between(1)] | None = Field(None, json_schema_extra={"format": "int64"})
     """I/O operations per second: gp3 3000..80000, gp3a 1000..80000, io1 100..64000, io2 and io2a 100..256000."""
     kms_key_id: NonEmpty | None = Field(None, alias="kmsKeyID")
     """KMS key (id, alias or ARN) to encrypt with. Unset: the account's key for EBS."""
     snapshot_id: Annotated[str, resource_id("snap", "a snapshot")] | None = Field(None, alias="snapshotID")
     """Snapshot that the volume starts from."""
-    throughput: Annotated[Whole, Between(1)] | None = Field(None, json_schema_extra={"format": "int64"})
+    throughput: Annotated[Integer, Between(1)] | None = Field(None, json_schema_extra={"format": "int64"})
     """MiB per second, gp3 and gp3a only: 125..2000."""
-    volume_initialization_rate: Annotated[Whole, Between(100, 300)] | None = Field(
+    volume_initialization_rate: Annotated[Integer, Between(100, 300)] | None = Field(
         None, json_schema_extra={"format": "int32"}
     )
     """MiB per second at which EBS fetches the volume's snapshot, for a fee. For the root disk, that is the image."""
@@ -110,7 +110,7 @@ class BlockDeviceMapping(SpecModel):
     """Device name, such as /dev/sda1 (Ubuntu, RHEL) or /dev/xvda (Debian, Amazon Linux, Flatcar, Bottlerocket)."""
     ebs: Ebs | None = None
     """The EBS volume behind it."""
-    root_volume: Flag = False
+    root_volume: Boolean = False
     """Marks the disk that contains the kubelet's directory and therefore determines ephemeral-storage."""
 
     RULES = (
@@ -133,7 +133,7 @@ class MetadataOptions(SpecModel):
     """Whether it is on. A node needs it to read its join token."""
     http_protocol_ipv6: Literal["enabled", "disabled"] = Field("disabled", alias="httpProtocolIPv6")
     """Whether it can be reached by IPv6."""
-    http_put_response_hop_limit: Annotated[Whole, Between(1, 64)] = Field(1, json_schema_extra={"format": "int64"})
+    http_put_response_hop_limit: Annotated[Integer, Between(1, 64)] = Field(1, json_schema_extra={"format": "int64"})
     """How many network hops its answers may take. With 1, pods cannot use the node's role."""
     http_tokens: Literal["required", "optional"] = "required"
     """required: IMDSv2 only."""
@@ -142,9 +142,9 @@ class MetadataOptions(SpecModel):
 class NetworkInterface(SpecModel):
     """A network interface of the nodes."""
 
-    network_card_index: Annotated[Whole, Between(0)] = Field(json_schema_extra={"format": "int32"})
+    network_card_index: Annotated[Integer, Between(0)] = Field(json_schema_extra={"format": "int32"})
     """Which card of the instance."""
-    device_index: Annotated[Whole, Between(0)] = Field(json_schema_extra={"format": "int32"})
+    device_index: Annotated[Integer, Between(0)] = Field(json_schema_extra={"format": "int32"})
     """Which device of the card."""
     interface_type: Literal["interface", "efa-only"]
     """An ordinary interface, or one for EFA traffic only."""
@@ -153,15 +153,15 @@ class NetworkInterface(SpecModel):
 class ConnectionTracking(SpecModel):
     """Idle timeouts after which security groups forget a connection; instances on Nitro only."""
 
-    tcp_established_timeout: Annotated[Whole, Between(60, 432000)] | None = Field(
+    tcp_established_timeout: Annotated[Integer, Between(60, 432000)] | None = Field(
         None, json_schema_extra={"format": "int32"}
     )
     """Seconds for established TCP connections. Unset: 350 on Nitro v6 types (most of the eighth generation) and five
     days on others, so the type that was cheapest decides whether idle connections survive. Set it if pods keep
     connections idle, as pools of database connections do."""
-    udp_stream_timeout: Annotated[Whole, Between(60, 180)] | None = Field(None, json_schema_extra={"format": "int32"})
+    udp_stream_timeout: Annotated[Integer, Between(60, 180)] | None = Field(None, json_schema_extra={"format": "int32"})
     """Seconds for UDP flows with several packets each way."""
-    udp_timeout: Annotated[Whole, Between(30, 60)] | None = Field(None, json_schema_extra={"format": "int32"})
+    udp_timeout: Annotated[Integer, Between(30, 60)] | None = Field(None, json_schema_extra={"format": "int32"})
     """Seconds for other UDP flows."""
 
     RULES = (
@@ -179,7 +179,7 @@ class ConnectionTracking(SpecModel):
 class EnclaveOptions(SpecModel):
     """Options of Nitro Enclaves."""
 
-    enabled: Flag | None = None
+    enabled: Boolean | None = None
     """true: instances can run enclaves, and only types that support them are bought. Your image or userData must give
     the enclaves their processors and memory; put that amount into kubelet.systemReserved."""
 

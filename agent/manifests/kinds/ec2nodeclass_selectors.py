@@ -187,7 +187,7 @@ RESERVED_TAGS: Final = (
 """Tags that record who owns an instance. Users may not set them in ``spec.tags``."""
 
 
-def instance_tag(key: str) -> str:
+def check_instance_tag_key(key: str) -> str:
     """Return a key of ``spec.tags`` unchanged. Raises a validation error if it is invalid or reserved.
 
     ``INSTANCE_TAGS_RULE`` repeats these checks for the API server. Keep the two in step.

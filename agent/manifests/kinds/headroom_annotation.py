@@ -13,9 +13,9 @@ from pydantic import Field
 
 from agent.manifests.validation.base_models import CrossFieldRule, SpecModel
 from agent.manifests.validation.cron_schedules import Schedule
-from agent.manifests.validation.error_messages import path_text
-from agent.manifests.validation.string_formats import Between, BudgetDuration, Quantity, Whole
-from agent.manifests.validation.validator import examine
+from agent.manifests.validation.error_messages import format_field_path
+from agent.manifests.validation.string_formats import Between, BudgetDuration, Integer, Quantity
+from agent.manifests.validation.validator import validate_object
 from agent.manifests.validation.yaml_parser import YamlSyntaxError, parse_documents
 from agent.model import names
 from agent.model.durations import parse_duration
@@ -26,7 +26,7 @@ from agent.model.quantity import parse_resources
 class HeadroomEntry(SpecModel):
     """Room for pods of one size, always or within a window."""
 
-    replicas: Annotated[Whole, Between(0, 1000)]
+    replicas: Annotated[Integer, Between(0, 1000)]
     """How many pods."""
     requests: dict[str, Quantity]
     """What each of them requests."""
@@ -62,10 +62,11 @@ def parse_headroom(text: str) -> tuple[tuple[Headroom, ...], tuple[str, ...]]:
     except YamlSyntaxError as error:
         return (), (f"{annotation_path}: {error}; no room is kept",)
 
-    result = examine(_Annotation, {"rooms": first_document})
+    result = validate_object(_Annotation, {"rooms": first_document})
     if result.value is None or result.faults:
         errors = tuple(
-            f"{annotation_path}{path_text(path[1:])}: {message}; no room is kept" for path, message in result.faults
+            f"{annotation_path}{format_field_path(path[1:])}: {message}; no room is kept"
+            for path, message in result.faults
         )
         return (), errors
     return tuple(map(_to_headroom, result.value.rooms)), ()

@@ -34,9 +34,9 @@ from agent.manifests.kinds import kubelet_expressions
 from agent.manifests.validation.base_models import SpecModel
 from agent.manifests.validation.string_formats import (
     Between,
-    Flag,
+    Boolean,
+    Integer,
     Quantity,
-    Whole,
     check_duration,
     number_to_string,
     validation_error,
@@ -131,9 +131,9 @@ ReservableResource = Annotated[str, AfterValidator(_check_reservable)]
 EvictionThreshold = Annotated[str, BeforeValidator(number_to_string), AfterValidator(_check_threshold)]
 Text = Annotated[str, BeforeValidator(_scalar_as_string)]
 KubeletDuration = Annotated[str, BeforeValidator(_reject_bare_number), AfterValidator(check_duration)]
-Count = Annotated[Whole, Between(0, 2**31 - 1)]
+Count = Annotated[Integer, Between(0, 2**31 - 1)]
 ReservedAmount = Annotated[Quantity, BeforeValidator(_check_if_reserve_expression)]
-Percent = Annotated[Whole, Between(0, 100)]
+Percent = Annotated[Integer, Between(0, 100)]
 
 
 class KubeletFields(SpecModel):
@@ -163,7 +163,7 @@ class KubeletFields(SpecModel):
     """Disk use at which unused images are removed."""
     image_gc_low_threshold_percent: Percent | None = Field(None, alias="imageGCLowThresholdPercent")
     """Disk use down to which they are removed."""
-    cpu_cfs_quota: Flag | None = Field(None, alias="cpuCFSQuota")
+    cpu_cfs_quota: Boolean | None = Field(None, alias="cpuCFSQuota")
     """Enforce CPU limits."""
     cluster_dns: tuple[str, ...] | None = Field(None, alias="clusterDNS")
     """Addresses of the cluster's DNS."""
@@ -186,7 +186,7 @@ _FIELDS_BY_TYPE: Final[tuple[tuple[Any, str], ...]] = (
         ),
     ),
     (
-        Flag,
+        Boolean,
         (
             "cgroupsPerQOS enableControllerAttachDetach enableDebugFlagsHandler enableDebuggingHandlers "
             "enableProfilingHandler enableServer enableSystemLogHandler enableSystemLogQuery failSwapOn "
@@ -196,7 +196,7 @@ _FIELDS_BY_TYPE: Final[tuple[tuple[Any, str], ...]] = (
         ),
     ),
     (
-        Whole,
+        Integer,
         (
             "containerLogMaxFiles containerLogMaxWorkers eventBurst eventRecordQPS healthzPort iptablesDropBit "
             "iptablesMasqueradeBit kubeAPIBurst kubeAPIQPS maxOpenFiles maxParallelImagePulls "
@@ -214,9 +214,9 @@ _FIELDS_BY_TYPE: Final[tuple[tuple[Any, str], ...]] = (
             "volumeStatsAggPeriod"
         ),
     ),
-    (StrictFloat | Whole, "memoryThrottlingFactor"),
+    (StrictFloat | Integer, "memoryThrottlingFactor"),
     (dict[str, Text], "cpuManagerPolicyOptions memorySwap qosReserved topologyManagerPolicyOptions"),
-    (dict[str, Flag], "featureGates"),
+    (dict[str, Boolean], "featureGates"),
     (
         tuple[Text, ...],
         "allowedUnsafeSysctls enforceNodeAllocatable preloadedImagesVerificationAllowlist tlsCipherSuites",

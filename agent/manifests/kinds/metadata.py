@@ -9,7 +9,7 @@ from typing import Any, Final, Literal
 from pydantic import Field
 
 from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
-from agent.manifests.validation.string_formats import NonEmpty, ObjectName, Whole
+from agent.manifests.validation.string_formats import Integer, NonEmpty, ObjectName
 
 _MAX_LABEL_VALUE_LENGTH: Final = 63
 
@@ -41,13 +41,13 @@ class ObjectMeta(SpecModel):
     """Set by the API server."""
     resource_version: str | None = None
     """Set by the API server."""
-    generation: Whole | None = None
+    generation: Integer | None = None
     """Set by the API server; counts changes of the spec."""
     creation_timestamp: str | None = None
     """Set by the API server."""
     deletion_timestamp: str | None = None
     """Set by the API server when a deletion was asked for."""
-    deletion_grace_period_seconds: Whole | None = None
+    deletion_grace_period_seconds: Integer | None = None
     """Set by the API server."""
     finalizers: tuple[str, ...] = ()
     """What must happen before the object may disappear."""
@@ -72,7 +72,7 @@ class Condition(StatusModel):
     """An explanation for people."""
     last_transition_time: str | None = Field(None, json_schema_extra={"format": "date-time"})
     """When the status last changed."""
-    observed_generation: Whole | None = None
+    observed_generation: Integer | None = None
     """The generation of the spec to which this refers."""
 
 

@@ -38,10 +38,10 @@ from agent.manifests.validation.string_formats import (
     BudgetDuration,
     Duration,
     DurationOrNever,
+    Integer,
     LabelValue,
     Matching,
     Quantity,
-    Whole,
 )
 from agent.model import names
 
@@ -147,9 +147,9 @@ class NodePoolSpec(SpecModel):
     limits: dict[str, Quantity] = Field(default_factory=dict)
     """The most that the pool's nodes may have in total, by resource: cpu, memory, nodes or any other. Unset: only the
     settings maxNodes and maxPricePerHour apply."""
-    weight: Annotated[Whole, Between(1, 100)] | None = Field(None, json_schema_extra={"format": "int32"})
+    weight: Annotated[Integer, Between(1, 100)] | None = Field(None, json_schema_extra={"format": "int32"})
     """If several pools suit a pod, the one with the highest weight is used first. Unset: 0."""
-    replicas: Annotated[Whole, Between(0)] | None = Field(None, json_schema_extra={"format": "int64"})
+    replicas: Annotated[Integer, Between(0)] | None = Field(None, json_schema_extra={"format": "int64"})
     """Makes the pool static: it always has this many nodes, whether pods need them or not."""
 
     RULES = (
@@ -179,11 +179,11 @@ class NodePoolStatus(StatusModel):
 
     resources: dict[str, Quantity] = Field(default_factory=dict)
     """Total capacity of the pool's nodes."""
-    nodes: Whole = Field(0, json_schema_extra={"format": "int64", "default": 0})
+    nodes: Integer = Field(0, json_schema_extra={"format": "int64", "default": 0})
     """How many nodes the pool has."""
-    observed_generation: Whole | None = OBSERVED_GENERATION
+    observed_generation: Integer | None = OBSERVED_GENERATION
     """The generation of the spec to which this status refers; -1 until the daemon has written it."""
-    node_class_observed_generation: Whole | None = Field(None, json_schema_extra={"format": "int64"})
+    node_class_observed_generation: Integer | None = Field(None, json_schema_extra={"format": "int64"})
     """The generation of the class to which the conditions refer."""
     conditions: Conditions = CONDITION_LIST
     """Ready, ValidationSucceeded, NodeClassReady, NodeRegistrationHealthy."""

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from agent.manifests.kinds.nodepool import NodePoolSpec
 from agent.manifests.kinds.requirements_and_taints import Requirement, canonical_label_key
-from agent.manifests.validation.did_you_mean import similar
+from agent.manifests.validation.did_you_mean import suggest_word
 from agent.model import names
 from agent.model.quantity import parse_amount
 from agent.model.resources import CPU, EPHEMERAL_STORAGE, MEMORY, PODS
@@ -159,7 +159,7 @@ def _resource_mistake(name: str) -> str:
     elif "/" in name:
         return ""  # device plugins choose their own names
     else:
-        suggestion = similar(stem, _STANDARD_RESOURCES)
+        suggestion = suggest_word(stem, _STANDARD_RESOURCES)
 
     if suggestion:
         hint = f"did you mean {suggestion}?"

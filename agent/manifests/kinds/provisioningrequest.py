@@ -13,7 +13,7 @@ from pydantic import Field
 
 from agent.manifests.kinds.metadata import CONDITION_LIST, Conditions, ObjectMeta
 from agent.manifests.validation.base_models import CrossFieldRule, SpecModel, StatusModel
-from agent.manifests.validation.string_formats import Between, ObjectName, Whole
+from agent.manifests.validation.string_formats import Between, Integer, ObjectName
 
 
 class PodTemplateRef(SpecModel):
@@ -28,7 +28,7 @@ class PodSet(SpecModel):
 
     pod_template_ref: PodTemplateRef
     """PodTemplate that says what the pods are like."""
-    count: Annotated[Whole, Between(1, 2**31 - 1)] = Field(json_schema_extra={"format": "int32"})
+    count: Annotated[Integer, Between(1, 2**31 - 1)] = Field(json_schema_extra={"format": "int32"})
     """How many pods."""
 
 

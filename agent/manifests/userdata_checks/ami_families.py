@@ -265,7 +265,7 @@ def family_of_alias(alias: str) -> AmiFamily:
     return BY_ALIAS[alias.partition("@")[0]]
 
 
-def published(alias: str) -> tuple[AmiSource, str] | None:
+def resolve_ami_alias(alias: str) -> tuple[AmiSource, str] | None:
     """Return the image source and the version for an alias such as ``ubuntu@24.04``; None if it is not supported."""
     name, _, version = alias.partition("@")
     version = version.removeprefix("v")
@@ -275,7 +275,7 @@ def published(alias: str) -> tuple[AmiSource, str] | None:
     return family.published, version
 
 
-def cgroup_v1_fault(aliases: Iterable[str | None], kubernetes_minor: str) -> str:
+def find_cgroup_v1_problem(aliases: Iterable[str | None], kubernetes_minor: str) -> str:
     """Return an error message if an alias selects images with cgroup v1, which this kubelet rejects; otherwise "".
 
     ``kubernetes_minor`` is the kubelet's version, such as ``1.36``.
@@ -286,7 +286,7 @@ def cgroup_v1_fault(aliases: Iterable[str | None], kubernetes_minor: str) -> str
     for alias in aliases:
         if not alias:
             continue
-        source_and_version = published(alias)
+        source_and_version = resolve_ami_alias(alias)
         if source_and_version is None:
             continue
         source, version = source_and_version
@@ -305,6 +305,6 @@ def default_alias(family: str) -> str:
     return f"{record.alias}@{LATEST}" if record.published is not None else ""
 
 
-def unsupported(family: str) -> str:
+def find_unsupported_family_problem(family: str) -> str:
     """Return why nodes cannot run this family, or "" if they can."""
     return "" if family in SUPPORTED else f"{family} is not supported; use one of {', '.join(SUPPORTED)}"

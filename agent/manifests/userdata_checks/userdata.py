@@ -23,11 +23,11 @@ from agent.manifests.userdata_checks.cloud_init import (
     SCRIPT,
     InvalidUserData,
     MimePart,
-    cloud_config,
     config_sets_host_name,
     has_node_config,
-    parts,
-    unpacked,
+    parse_cloud_config,
+    split_mime_parts,
+    unpack_user_data,
     whole_text,
 )
 from agent.manifests.userdata_checks.shell_scripts import (
@@ -41,7 +41,7 @@ from agent.manifests.userdata_checks.shell_scripts import (
 
 EKS_ONLY: Final = ("/etc/eks/bootstrap.sh", "nodeadm")
 """Programs that join a node to EKS; only EKS's own images have them."""
-PLAIN_BYTES: Final = 1_024
+ALWAYS_FITTING_BYTES: Final = 1_024
 """userData up to this size fits into EC2's limit together with Joinery's own, even if it cannot be compressed."""
 
 
@@ -68,7 +68,7 @@ def read_user_data(family: str, text: str) -> UserData:
     Raises:
         InvalidUserData: the text is not in the family's format, or would not work as intended.
     """
-    text = unpacked(text)
+    text = unpack_user_data(text)
     if "\0" in text:
         raise InvalidUserData("userData contains a NUL character, which scripts must not")
     if not text:
@@ -84,7 +84,7 @@ def read_user_data(family: str, text: str) -> UserData:
             return UserData(settings=read_ignition(text))
         mime_parts = [MimePart(SCRIPT, text)]  # Joinery also accepts a single script for Flatcar
     else:
-        mime_parts = parts(text)
+        mime_parts = split_mime_parts(text)
 
     for part in mime_parts:
         _check_part(part)
@@ -113,7 +113,7 @@ def _check_part(part: MimePart) -> None:
             "which starts with #!"
         )
     elif part.content_type == CLOUD_CONFIG:
-        cloud_config(part.text)  # raises if it is invalid
+        parse_cloud_config(part.text)  # raises if it is invalid
 
 
 def is_surely_valid(family: str, text: str) -> bool:
@@ -125,7 +125,7 @@ def is_surely_valid(family: str, text: str) -> bool:
         return False
     try:
         read_user_data(family, text)
-        return len(unpacked(text).encode()) <= PLAIN_BYTES
+        return len(unpack_user_data(text).encode()) <= ALWAYS_FITTING_BYTES
     except InvalidUserData:
         return False
 

@@ -25,7 +25,7 @@ from pydantic.alias_generators import to_camel
 from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import CoreSchema
 
-from agent.manifests.validation.field_descriptions import meanings
+from agent.manifests.validation.field_descriptions import read_field_docstrings
 
 
 class CrossFieldRule(msgspec.Struct, frozen=True):
@@ -69,7 +69,7 @@ class SpecModel(BaseModel):
     def __get_pydantic_json_schema__(cls, schema: CoreSchema, handler: GetJsonSchemaHandler) -> JsonSchemaValue:
         """Return pydantic's schema of the model, with the fields' descriptions and the CEL rules added."""
         json_schema = handler.resolve_ref_schema(handler(schema))
-        for name, description in meanings(cls).items():
+        for name, description in read_field_docstrings(cls).items():
             yaml_name = cls.model_fields[name].alias or name
             json_schema["properties"][yaml_name]["description"] = description
 

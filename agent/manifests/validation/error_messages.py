@@ -15,14 +15,14 @@ import msgspec
 from pydantic import BaseModel
 from pydantic_core import ErrorDetails
 
-from agent.manifests.validation.did_you_mean import nearest, similar
+from agent.manifests.validation.did_you_mean import find_nearest_field, suggest_word
 
-Place = tuple[str | int, ...]
+FieldPath = tuple[str | int, ...]
 """A path into an object: keys and zero-based list indices."""
 
 _MAX_LISTED_OPTIONS: Final = 5
 """A message lists the valid values of an enum only if there are at most this many."""
-_MOVED_FIELDS: Final[dict[Place, str]] = {
+_MOVED_FIELDS: Final[dict[FieldPath, str]] = {
     ("spec", "template", "spec", "kubelet"): "spec.kubelet of the EC2NodeClass",
     ("spec", "template", "spec", "nodeClassRef", "apiVersion"): "group, without a version,",
     ("spec", "nodeClassRef", "apiVersion"): "group, without a version,",
@@ -57,7 +57,7 @@ class ManifestMessage(msgspec.Struct, frozen=True, order=True):
     kind: str
     name: str
     path: str
-    """The field, as ``path_text`` formats it."""
+    """The field, as ``format_field_path`` formats it."""
     message: str
 
     def __str__(self) -> str:
@@ -79,7 +79,7 @@ class ManifestNote(ManifestMessage, frozen=True):
     """Something in a manifest that is accepted, but that the user should know about."""
 
 
-def path_text(path: Iterable[str | int]) -> str:
+def format_field_path(path: Iterable[str | int]) -> str:
     """Format a path for users: ``spec.template.spec.requirements[0].operator``, ``labels[example.com/team]``."""
     text = ""
     for step in path:
@@ -96,13 +96,13 @@ def _is_simple_name(key: str) -> bool:
     return key.replace("-", "").replace("_", "").isalnum()
 
 
-def order(path: Place) -> tuple[tuple[int, int, str], ...]:
+def path_sort_key(path: FieldPath) -> tuple[tuple[int, int, str], ...]:
     """Return a sort key that orders paths by field name, and list items by index."""
     # Each step becomes a tuple of the same shape, because an int and a str cannot be compared.
     return tuple((0, step, "") if isinstance(step, int) else (1, 0, step) for step in path)
 
 
-def describe_error(error: ErrorDetails, path: Place, model: type[BaseModel]) -> str:
+def describe_error(error: ErrorDetails, path: FieldPath, model: type[BaseModel]) -> str:
     """Return a message for a pydantic error at ``path`` in ``model``, with a hint at the fix where there is one."""
     error_type = error["type"]
     if error_type == "extra_forbidden":
@@ -128,7 +128,7 @@ def _quoting_hint(value: object) -> str:
     return ""
 
 
-def _unknown_value_message(error: ErrorDetails, path: Place) -> str:
+def _unknown_value_message(error: ErrorDetails, path: FieldPath) -> str:
     """Return the message for a value that is not in an enum.
 
     It suggests a similar value if there is one. Otherwise it lists the options, if there are only a few.
@@ -143,7 +143,7 @@ def _unknown_value_message(error: ErrorDetails, path: Place) -> str:
     expected = str(error.get("ctx", {}).get("expected", ""))
     options = expected.replace("'", "").replace(" or ", ", ").split(", ")
 
-    suggestion = similar(value, options) if isinstance(value, str) else None
+    suggestion = suggest_word(value, options) if isinstance(value, str) else None
     if suggestion is not None:
         return f"{message} (did you mean {suggestion}?)"
     if len(options) == 1:
@@ -153,7 +153,7 @@ def _unknown_value_message(error: ErrorDetails, path: Place) -> str:
     return message
 
 
-def _unknown_field_hint(path: Place, model: type[BaseModel]) -> str:
+def _unknown_field_hint(path: FieldPath, model: type[BaseModel]) -> str:
     """Return a hint to append to "unknown field", or "" if there is none.
 
     The hint names the field that was probably meant. That is the replacement of an obsolete field, a sibling with a
@@ -163,13 +163,13 @@ def _unknown_field_hint(path: Place, model: type[BaseModel]) -> str:
         return f" (it is {_MOVED_FIELDS[path]} since karpenter.sh/v1)"
 
     *parent_path, name = path
-    sibling = similar(str(name), _field_models(_model_at(model, parent_path)))
+    sibling = suggest_word(str(name), _field_models(_model_at(model, parent_path)))
     if sibling is not None:
-        return f" (did you mean {path_text((*parent_path, sibling))}?)"
+        return f" (did you mean {format_field_path((*parent_path, sibling))}?)"
 
     root = ((), model)
-    _, other_path = nearest(str(name), [root], _field_models)
-    return f" (did you mean {path_text(other_path)}?)" if other_path is not None else ""
+    _, other_path = find_nearest_field(str(name), [root], _field_models)
+    return f" (did you mean {format_field_path(other_path)}?)" if other_path is not None else ""
 
 
 def _model_at(model: type[BaseModel], path: Iterable[str | int]) -> type[BaseModel]:

@@ -12,7 +12,7 @@ from itertools import pairwise
 from pydantic import BaseModel
 
 
-def meanings(model: type[BaseModel]) -> dict[str, str]:
+def read_field_docstrings(model: type[BaseModel]) -> dict[str, str]:
     """Return the docstrings of a model's fields, inherited ones included, by the field's Python name."""
     docstrings: dict[str, str] = {}
     for base in reversed(model.__mro__):  # base classes first, so that a subclass overrides them

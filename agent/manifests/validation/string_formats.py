@@ -194,8 +194,8 @@ class QuantityText:
 
 
 # Strict, because the API server does not accept the strings "true" and "5" for such fields either.
-Flag = StrictBool
-Whole = StrictInt
+Boolean = StrictBool
+Integer = StrictInt
 
 Quantity = Annotated[str, BeforeValidator(number_to_string), QuantityText()]
 Duration = Annotated[str, GoDuration(DURATION, "a duration", unit="s")]

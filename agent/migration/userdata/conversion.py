@@ -35,7 +35,7 @@ from agent.manifests.userdata_checks.cloud_init import (
 )
 from agent.manifests.userdata_checks.shell_scripts import REMOVED_SECRET
 from agent.manifests.userdata_checks.userdata import read_ignition
-from agent.manifests.yaml_writer import dumped
+from agent.manifests.yaml_writer import dump_manifest
 from agent.migration.userdata.join_command import NODE_NAME_REASON, JoinRewriter, detect_distribution
 from agent.migration.userdata.kubelet_options import KubeletOptions
 from agent.migration.userdata.scripts_and_files import UserDataSource, quote_excerpt
@@ -110,7 +110,7 @@ def import_user_data(user_data: str) -> ImportedUserData:
 
     Removes secrets, makes the join use Joinery's token, and extracts labels, taints and kubelet settings.
     """
-    text = cloud_init.unpacked(user_data)
+    text = cloud_init.unpack_user_data(user_data)
     if cloud_init.format_of(text) == "TOML":
         return _import_bottlerocket(text)
 
@@ -174,7 +174,7 @@ def _find_other_distribution(sources: Iterable[UserDataSource]) -> str:
 def _join_parts(parts: Sequence[MimePart]) -> str:
     if not parts:
         return ""
-    return parts[0].text if len(parts) == 1 else cloud_init.archive(parts)
+    return parts[0].text if len(parts) == 1 else cloud_init.build_mime_archive(parts)
 
 
 def _review_notes(
@@ -229,7 +229,7 @@ def _transform_parts(text: str, transform: _Transform) -> list[MimePart]:
     if cloud_init.format_of(text) == _IGNITION:
         return [MimePart(_IGNITION, _transform_ignition(text, transform))]
 
-    old_parts = cloud_init.parts(text)
+    old_parts = cloud_init.split_mime_parts(text)
     parts: list[MimePart] = []
     scripts: list[MimePart] = []
     runcmd_scripts: list[MimePart] = []
@@ -262,7 +262,7 @@ def _transform_cloud_config(text: str, transform: _Transform) -> tuple[str, str]
     The script is empty unless ``transform.runcmd_as_script`` is set, which moves the runcmd section there. The
     cloud-config is empty if nothing useful remains in it.
     """
-    old_config = cloud_init.cloud_config(text)
+    old_config = cloud_init.parse_cloud_config(text)
     is_jinja = text.startswith(_JINJA_HEADER)
     source_lists = {
         key: old_config[key] for key in ("write_files", "bootcmd", "runcmd") if isinstance(old_config.get(key), list)
@@ -311,7 +311,7 @@ def _format_cloud_config(config: Mapping[str, Any], *, is_jinja: bool) -> str:
     config = {key: value for key, value in config.items() if value != []}
     if config.keys() <= _PASSIVE_CLOUD_CONFIG_KEYS:
         return ""
-    body = f"#cloud-config\n{dumped(config)}"
+    body = f"#cloud-config\n{dump_manifest(config)}"
     still_has_jinja = is_jinja and re.search(r"\{[{%]", body)  # {{ or {%
     return _JINJA_HEADER + body if still_has_jinja else body
 
@@ -341,10 +341,10 @@ def _cloud_config_file_text(entry: Mapping[str, Any]) -> str | None:
     """Return the decoded content of an entry of ``write_files``, or None if it is binary."""
     content = entry.get("content") or ""
     if isinstance(content, bytes):  # YAML's !!binary, which may still be gzip
-        return cloud_init.decoded(base64.b64encode(content).decode())
+        return cloud_init.decode_base64_text(base64.b64encode(content).decode())
     text = str(content)
     is_encoded = entry.get("encoding", "text/plain") != "text/plain"
-    return cloud_init.decoded(text) if is_encoded and text.isascii() else text
+    return cloud_init.decode_base64_text(text) if is_encoded and text.isascii() else text
 
 
 def _command_line(entry: object) -> str:
@@ -400,7 +400,7 @@ def _ignition_file_text(file: Mapping[str, Any]) -> str:
         return ""
     payload = unquote(payload)
     if header.endswith(";base64") and payload.isascii():
-        return cloud_init.decoded(payload) or ""
+        return cloud_init.decode_base64_text(payload) or ""
     return payload
 
 

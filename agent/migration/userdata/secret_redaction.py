@@ -274,7 +274,7 @@ class SecretRedactor:
         Returns None if its content tells nothing. The caller then judges it like any other random-looking literal.
         """
         try:
-            text = cloud_init.decoded(encoded)
+            text = cloud_init.decode_base64_text(encoded)
         except cloud_init.InvalidUserData:
             return None
         if text is None:

@@ -43,7 +43,7 @@ from agent.core.scheduling.offerings import LaunchCandidates, best_subnets, buil
 from agent.join.errors import UserDataRenderError
 from agent.join.userdata import render_options, render_user_data
 from agent.manifests import EC2NodeClassSpec, ParsedNodeClass, node_class
-from agent.manifests.userdata_checks.cloud_init import packed
+from agent.manifests.userdata_checks.cloud_init import pack_user_data
 from agent.model import names
 from agent.model.ec2 import CapacityType, FleetOverride, KubeletSettings, LaunchRequest, NodeClass
 from agent.model.kubernetes import NodePool
@@ -258,7 +258,7 @@ def _run_instances_request(content: TemplateContent, offering: FleetOverride, ta
         "MaxCount": 1,
         "ImageId": offering.image_id,
         "InstanceType": offering.instance_type,
-        "UserData": packed(content.user_data),  # not in base64: for RunInstances, botocore encodes it
+        "UserData": pack_user_data(content.user_data),  # not in base64: for RunInstances, botocore encodes it
         "TagSpecifications": [{"ResourceType": kind, "Tags": tags} for kind in ("instance", "volume")],
     }
 

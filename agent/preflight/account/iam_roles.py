@@ -21,7 +21,7 @@ from agent.manifests.userdata_checks.cloud_init import whole_text
 from agent.preflight.account.iam_simulation import ANY_INSTANCE, PRINT_POLICY_ADVICE, may_write_token
 from agent.preflight.check_context import CheckContext, SharedRole
 from agent.preflight.finding import Finding
-from agent.preflight.list_formatting import format_node_classes, listing
+from agent.preflight.list_formatting import format_name_list, format_node_classes
 from agent.preflight.pod_inspection import RunningPod
 
 _IMDS_URL: Final = "169.254.169.254/latest/"
@@ -97,14 +97,14 @@ def _check_pods_keep_role(context: CheckContext) -> Iterator[Finding]:
         if manifest.spec is None:
             continue
         name = manifest.meta.name
-        workloads = listing(pod.workload for pod in pods if context.may_run_on(pod, name))
+        workloads = format_name_list(pod.workload for pod in pods if context.may_run_on(pod, name))
         if not workloads:
             continue
         if not describe_class_imds_exposure(manifest.spec):
             blocking_classes_by_workloads.setdefault(workloads, []).append(name)
         elif current_profiles and resolved.instance_profile not in current_profiles:
             message = (
-                f"{workloads} can move from nodes with profile {listing(current_profiles)} "
+                f"{workloads} can move from nodes with profile {format_name_list(current_profiles)} "
                 f"to those of {format_node_classes([name])}, which have {resolved.instance_profile}"
             )
             yield Finding("pod-role", "unknown", message, "see that its role has the rights that these pods use")
@@ -152,7 +152,7 @@ def check_shared_role(context: CheckContext) -> Iterator[Finding]:
 def _describe_sharing(shared: SharedRole) -> str:
     """Return a text such as "the control plane's role k8s is also that of worker-1 and of EC2NodeClass default"."""
     other_users = []
-    if workers := listing(worker.node for worker in shared.workers):
+    if workers := format_name_list(worker.node for worker in shared.workers):
         other_users.append(workers)
     if shared.classes:
         other_users.append(format_node_classes(shared.classes))

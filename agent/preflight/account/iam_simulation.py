@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from agent.aws.errors import AwsError, Denied, Invalid, translate_errors
 from agent.kube.errors import KubeError
-from agent.preflight.account.suggested_iam_statements import SIMULATE, format_allow_statement, statements_for
+from agent.preflight.account.suggested_iam_statements import SIMULATE_ACTION, format_allow_statement, statements_for
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary, UntestedFinding
 
@@ -54,7 +54,7 @@ def check_node_roles(context: CheckContext) -> Iterator[Finding]:
         yield Finding("node-role", "unknown", message, fix)
 
 
-def check_token_rights(context: CheckContext) -> Iterator[Finding]:
+def check_token_permissions(context: CheckContext) -> Iterator[Finding]:
     """Check that the daemon's IAM role may write the join parameters. Nothing is written."""
     if context.is_daemon:
         role = caller_role_arn(context)
@@ -82,7 +82,7 @@ def check_caller(context: CheckContext) -> Iterator[Finding]:
             yield Finding(check, "fail", message, PRINT_POLICY_ADVICE)
 
 
-def check_control_plane_machines(context: CheckContext) -> Iterator[Finding]:
+def check_control_plane_instances(context: CheckContext) -> Iterator[Finding]:
     """If workers share the control plane's role, check that the daemon's policy names every control-plane instance.
 
     An instance that was added or rebuilt is missing from the policy until that is applied again.
@@ -119,7 +119,7 @@ def _check_parameter_access(context: CheckContext, check: str, subject: str, rol
     except AwsError as error:
         is_simulation_denied = isinstance(error, Denied) and error.denial is not None
         if is_simulation_denied:
-            fix = f"to check it, use credentials that may call {SIMULATE}; the daemon does not need that"
+            fix = f"to check it, use credentials that may call {SIMULATE_ACTION}; the daemon does not need that"
             return UntestedFinding(check, "unknown", f"{subject}: could not be checked", fix)
         return Finding(check, "unknown", f"{subject}: could not be checked: {error}")
     if denied:
@@ -157,7 +157,7 @@ def is_allowed(
         {"ContextKeyName": key, "ContextKeyValues": [value], "ContextKeyType": "string"}
         for key, value in {**defaults, **(condition_values or {})}.items()
     ]
-    with translate_errors(SIMULATE):
+    with translate_errors(SIMULATE_ACTION):
         response = context.session.client("iam").simulate_principal_policy(
             PolicySourceArn=role, ActionNames=[action], ResourceArns=[resource], ContextEntries=entries
         )
@@ -167,7 +167,7 @@ def is_allowed(
         # The simulator ignores the conditions of service control policies, and so denies calls that work.
         if denial.get("OrganizationsDecisionDetail", {}).get("AllowedByOrganizations") is False:
             message = f"IAM's simulator cannot tell whether your organization's policies allow {action}"
-            raise Invalid(message, code="OrganizationsDecision", operation=SIMULATE)
+            raise Invalid(message, code="OrganizationsDecision", operation=SIMULATE_ACTION)
     return not denials
 
 

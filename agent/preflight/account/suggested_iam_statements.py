@@ -21,9 +21,9 @@ from agent.aws.iam_policy_templates import limit_to_instances
 from agent.kube.errors import KubeError
 from agent.preflight.check_context import CheckContext
 
-QUOTA: Final = "servicequotas:GetServiceQuota"
-SIMULATE: Final = "iam:SimulatePrincipalPolicy"
-_CHECK_ONLY_ACTIONS: Final = frozenset({SIMULATE})
+READ_QUOTA_ACTION: Final = "servicequotas:GetServiceQuota"
+SIMULATE_ACTION: Final = "iam:SimulatePrincipalPolicy"
+_CHECK_ONLY_ACTIONS: Final = frozenset({SIMULATE_ACTION})
 """Read-only actions that only `joinery check` uses, and that are therefore not in the policy."""
 _ARN_RESOURCE_TYPE: Final = re.compile(r"^arn:[^:]*:[^:]*:[^:]*:[^:]*:([a-z-]+)/")
 """Captures ``subnet`` in ``arn:aws:ec2:REGION:ACCOUNT:subnet/ID``."""

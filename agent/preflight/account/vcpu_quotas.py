@@ -17,7 +17,7 @@ from agent.model import names
 from agent.model.kubernetes import NodePool
 from agent.model.resources import CPU
 from agent.model.vcpu_quotas import quota_group, quota_name
-from agent.preflight.account.suggested_iam_statements import QUOTA, statements_for
+from agent.preflight.account.suggested_iam_statements import READ_QUOTA_ACTION, statements_for
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 
@@ -32,7 +32,7 @@ _STANDARD_INSTANCE_TYPE: Final = "m5.large"
 
 def check_quotas(context: CheckContext) -> Iterator[Finding]:
     """Yield one finding each for the on-demand and the spot quota, unless no pool allows that capacity type."""
-    used_vcpus = in_use(context.session)
+    used_vcpus = count_vcpus_in_use(context.session)
     for capacity_type, quota_code in STANDARD_QUOTA_CODES.items():
         pools = [pool for pool in context.pools if _allows_capacity_type(pool, capacity_type)]
         if not pools:
@@ -40,7 +40,7 @@ def check_quotas(context: CheckContext) -> Iterator[Finding]:
         try:
             quota = read_vcpu_quota(context.session, quota_code)
         except (Denied, Gone) as error:
-            fix = f"to check it, allow `{statements_for(QUOTA, context)}`"
+            fix = f"to check it, allow `{statements_for(READ_QUOTA_ACTION, context)}`"
             yield Finding("quota", "unknown", f"vCPUs of {capacity_type} instances: {error}", fix)
             continue
         yield compare_quota(capacity_type, quota, pools, used_vcpus[capacity_type])
@@ -73,7 +73,7 @@ def _allows_capacity_type(pool: NodePool, capacity_type: str) -> bool:
     return requirements.get(names.CAPACITY_TYPE).allows(capacity_type)
 
 
-def in_use(session: AwsSession) -> Counter[str]:
+def count_vcpus_in_use(session: AwsSession) -> Counter[str]:
     """Return the vCPUs that count against the Standard quotas, by capacity type. Raises ``AwsError``.
 
     This covers all instances in the region, not only Joinery's. A type that the bundled catalog lacks counts as 0.

@@ -20,10 +20,16 @@ from typing import Final, NamedTuple
 
 from agent.aws.nodeclass_resolution import ResolvedClass
 from agent.manifests import EC2NodeClassSpec
-from agent.manifests.yaml_writer import inline
+from agent.manifests.yaml_writer import dump_inline
 from agent.migration.existing_nodepools import workers_of
-from agent.migration.worker_inventory import FixedWorker, workers_with_disks
-from agent.migration.worker_traits import WorkerAttribute, annotation_of, label_traits, recorded, traits_of
+from agent.migration.worker_inventory import FixedWorker, read_workers_with_disks
+from agent.migration.worker_traits import (
+    WorkerTrait,
+    format_traits_annotation,
+    label_traits,
+    read_recorded_traits,
+    traits_of,
+)
 from agent.model import names
 from agent.model.commands import APPLY_POOLS
 from agent.model.kubernetes import NodePool
@@ -65,21 +71,21 @@ class _NewNodes(NamedTuple):
     spec: EC2NodeClassSpec
     resolved: ResolvedClass
 
-    def traits(self) -> Iterator[WorkerAttribute]:
+    def traits(self) -> Iterator[WorkerTrait]:
         """Yield the traits that can count as lost, which excludes subnets and the profile.
 
         A disk has only its device name here, and no value.
         """
         for group_id in self.resolved.security_groups:
-            yield WorkerAttribute("group", group_id)
+            yield WorkerTrait("group", group_id)
         yield from label_traits(self.pool.labels)
         for taint in self.pool.taints:
-            yield WorkerAttribute("taint", f"{taint.key}:{taint.effect}", taint.value)
+            yield WorkerTrait("taint", f"{taint.key}:{taint.effect}", taint.value)
         for mapping in self.spec.block_device_mappings:
             if mapping.device_name:
-                yield WorkerAttribute("disk", mapping.device_name)
+                yield WorkerTrait("disk", mapping.device_name)
 
-    def lack(self, trait: WorkerAttribute) -> bool:
+    def lack(self, trait: WorkerTrait) -> bool:
         """Return whether new nodes lack a worker's trait. False if that is unknown because the class is unresolved."""
         match trait.kind:
             case "profile":
@@ -96,7 +102,7 @@ class _NewNodes(NamedTuple):
                 return bool(self.ebs_fields_to_set(trait))
         return trait not in self.traits()
 
-    def ebs_fields_to_set(self, disk: WorkerAttribute) -> dict[str, object]:
+    def ebs_fields_to_set(self, disk: WorkerTrait) -> dict[str, object]:
         """Return the fields of ``ebs`` that the class needs to match a worker's disk; empty if it is good enough."""
         size_gib, volume_type, iops_text, throughput_text = disk.value.split("/")  # the last two may be empty
         iops = int(iops_text or 0)
@@ -123,10 +129,10 @@ class _NewNodes(NamedTuple):
 
 def check_changed_workers(context: CheckContext) -> Iterator[Finding]:
     """Warn about each pool whose workers have changed since it was imported."""
-    yield from changes(context).values()
+    yield from find_outdated_pools(context).values()
 
 
-def changes(context: CheckContext, worker_names: Collection[str] = ()) -> dict[str, Finding]:
+def find_outdated_pools(context: CheckContext, worker_names: Collection[str] = ()) -> dict[str, Finding]:
     """Return a warning for each pool whose workers have changed, by pool name. Raises ``KubeError`` or ``AwsError``.
 
     If ``worker_names`` is not empty, only the pools that were imported from one of those workers are checked.
@@ -138,7 +144,7 @@ def changes(context: CheckContext, worker_names: Collection[str] = ()) -> dict[s
     if not pools:
         return {}
 
-    fixed_workers = workers_with_disks(context.api, context.session)
+    fixed_workers = read_workers_with_disks(context.api, context.session)
     class_by_name = {
         manifest.meta.name: (manifest.spec, resolved)
         for manifest, resolved in context.resolved
@@ -162,11 +168,11 @@ def _compare_with_workers(
     new_nodes: _NewNodes, workers: Sequence[FixedWorker], sibling_pools: Sequence[str]
 ) -> Finding | None:
     """Return the warning for one pool, or None. ``sibling_pools`` are the other pools that use its class."""
-    nodes_by_trait: dict[WorkerAttribute, list[str]] = defaultdict(list)
+    nodes_by_trait: dict[WorkerTrait, list[str]] = defaultdict(list)
     for fixed in workers:
         for trait in traits_of(fixed):
             nodes_by_trait[trait].append(fixed.worker.node)
-    recorded_traits = recorded(new_nodes.pool.meta.annotations)  # None if the pool has no annotation
+    recorded_traits = read_recorded_traits(new_nodes.pool.meta.annotations)  # None if the pool has no annotation
 
     gained = []
     for trait in sorted(nodes_by_trait):
@@ -189,12 +195,12 @@ def _compare_with_workers(
     return Finding(CHECK, "warn", message, _advice(new_nodes, gained, lost, nodes_by_trait, sibling_pools))
 
 
-def _kind_and_key(trait: WorkerAttribute) -> tuple[str, str]:
+def _kind_and_key(trait: WorkerTrait) -> tuple[str, str]:
     """Return what identifies a trait regardless of its value."""
     return trait.kind, trait.key
 
 
-def _workers_had(trait: WorkerAttribute, recorded_traits: Collection[str]) -> bool:
+def _workers_had(trait: WorkerTrait, recorded_traits: Collection[str]) -> bool:
     """Return whether the annotation has this trait of new nodes. For a disk, any with the same device name counts."""
     if str(trait) in recorded_traits:
         return True
@@ -202,9 +208,9 @@ def _workers_had(trait: WorkerAttribute, recorded_traits: Collection[str]) -> bo
 
 
 def _describe_differences(
-    gained: Sequence[WorkerAttribute],
-    lost: Sequence[WorkerAttribute],
-    nodes_by_trait: Mapping[WorkerAttribute, list[str]],
+    gained: Sequence[WorkerTrait],
+    lost: Sequence[WorkerTrait],
+    nodes_by_trait: Mapping[WorkerTrait, list[str]],
 ) -> str:
     """Return a text such as "a, b have the label team=x, which new nodes lack", grouping traits by their workers."""
     traits_by_subject: dict[str, list[str]] = defaultdict(list)
@@ -222,9 +228,9 @@ def _describe_differences(
 
 def _advice(
     new_nodes: _NewNodes,
-    gained: Sequence[WorkerAttribute],
-    lost: Sequence[WorkerAttribute],
-    worker_traits: Collection[WorkerAttribute],
+    gained: Sequence[WorkerTrait],
+    lost: Sequence[WorkerTrait],
+    worker_traits: Collection[WorkerTrait],
     sibling_pools: Sequence[str],
 ) -> str:
     """Return the user's two options: edit the manifests to match the workers, or accept the difference."""
@@ -253,11 +259,11 @@ def _advice(
     return (
         f"to follow in your pools.yaml, {'; '.join(edits)}; apply the file{drift_warning}: {APPLY_POOLS}; if the "
         f"difference is meant, give NodePool {pool.name} this annotation instead, and no node is replaced: "
-        f"{names.WORKER_TRAITS}: '{annotation_of(worker_traits)}'"
+        f"{names.WORKER_TRAITS}: '{format_traits_annotation(worker_traits)}'"
     )
 
 
-def _describe_location(trait: WorkerAttribute, pool: NodePool, sibling_pools: Sequence[str]) -> str:
+def _describe_location(trait: WorkerTrait, pool: NodePool, sibling_pools: Sequence[str]) -> str:
     """Return where the trait is set, such as "spec.subnetSelectorTerms of EC2NodeClass default (also of batch)"."""
     if trait.kind in _KINDS_IN_NODEPOOL:
         owner = f"NodePool {pool.name}"
@@ -268,7 +274,7 @@ def _describe_location(trait: WorkerAttribute, pool: NodePool, sibling_pools: Se
     return f"{_WORDING_BY_KIND[trait.kind].manifest_path} of {owner}"
 
 
-def _describe_trait(trait: WorkerAttribute) -> str:
+def _describe_trait(trait: WorkerTrait) -> str:
     """Return a text such as "the taint gpu=true:NoSchedule" or "the disk /dev/sdb of 100 GiB gp3"."""
     noun = _WORDING_BY_KIND[trait.kind].noun
     if trait.kind == "disk" and trait.value:
@@ -281,7 +287,7 @@ def _describe_trait(trait: WorkerAttribute) -> str:
     return f"{noun} {trait.key}{value}"
 
 
-def _format_as_yaml(trait: WorkerAttribute, new_nodes: _NewNodes) -> str:
+def _format_as_yaml(trait: WorkerTrait, new_nodes: _NewNodes) -> str:
     """Return the one-line YAML to add to the manifest for this trait."""
     match trait.kind:
         case "profile":
@@ -291,13 +297,13 @@ def _format_as_yaml(trait: WorkerAttribute, new_nodes: _NewNodes) -> str:
         case "taint":
             key, _, effect = trait.key.partition(":")
             if trait.value:
-                return inline({"key": key, "value": trait.value, "effect": effect})
-            return inline({"key": key, "effect": effect})
+                return dump_inline({"key": key, "value": trait.value, "effect": effect})
+            return dump_inline({"key": key, "effect": effect})
         case "disk":
-            return inline({"deviceName": trait.key, "ebs": new_nodes.ebs_fields_to_set(trait)})
-    return inline({"id": trait.key})  # a selector term for a security group or a subnet
+            return dump_inline({"deviceName": trait.key, "ebs": new_nodes.ebs_fields_to_set(trait)})
+    return dump_inline({"id": trait.key})  # a selector term for a security group or a subnet
 
 
 def _format_yaml_fields(fields: dict[str, object]) -> str:
     """Return a mapping as one line of YAML, without the surrounding braces."""
-    return inline(fields)[1:-1]
+    return dump_inline(fields)[1:-1]

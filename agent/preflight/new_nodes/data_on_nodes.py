@@ -24,7 +24,7 @@ from agent.model import names
 from agent.model.kubernetes import NodePool
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary
-from agent.preflight.list_formatting import listing
+from agent.preflight.list_formatting import format_name_list
 from agent.preflight.pod_inspection import RunningPod
 
 _CHECK: Final = "node-data"
@@ -53,7 +53,7 @@ def _check_storage_systems(context: CheckContext) -> Iterator[Finding]:
             continue
 
         message = (
-            f"{storage.name} may put the only copy of a volume on a node of NodePool {listing(affected_pools)}, "
+            f"{storage.name} may put the only copy of a volume on a node of NodePool {format_name_list(affected_pools)}, "
             "so none of them is ever removed"
         )
         fix = (
@@ -72,7 +72,7 @@ def _check_host_paths(context: CheckContext) -> Iterator[Finding]:
     pods = _find_movable_pods_with_host_data(context)
     if not pods:
         return
-    workloads = listing(pod.workload for pod in pods)
+    workloads = format_name_list(pod.workload for pod in pods)
     message = (
         f"pods of {workloads} keep data in a hostPath, and nothing ties them to its "
         "node. On a node of Joinery's they would start without their files, and keep that node for ever"

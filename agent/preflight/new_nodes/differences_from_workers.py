@@ -27,7 +27,7 @@ from agent.model.quantity import parse_amount
 from agent.model.resources import Resources
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary
-from agent.preflight.list_formatting import format_node_classes, listing
+from agent.preflight.list_formatting import format_name_list, format_node_classes
 
 _MIB: Final = 1 << 20
 _TOLERANCE_MIB: Final = 128
@@ -122,7 +122,7 @@ def check_registries(context: CheckContext) -> Iterator[Finding]:
     for name, spec in context.specs.items():
         registries = _private_registries(context, name) - set(context.settings.registry_mirrors)
         script = whole_text(spec.user_data or "")
-        unconfigured = listing(registry for registry in registries if registry not in script)
+        unconfigured = format_name_list(registry for registry in registries if registry not in script)
         if not unconfigured:
             continue
         message = f"pods pull from {unconfigured}, and {format_node_classes([name])} has no CA or plain HTTP for that"

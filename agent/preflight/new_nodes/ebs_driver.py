@@ -20,7 +20,7 @@ from agent.model.user_messages import shell_quote
 from agent.preflight.account.iam_roles import describe_imds_exposure
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
-from agent.preflight.list_formatting import listing
+from agent.preflight.list_formatting import format_name_list
 
 CHECK: Final = "ebs-driver"
 _REQUIRED_ON_NODE: Final = "a provider ID or the labels of instance type, zone and region"
@@ -31,7 +31,7 @@ def check_ebs_driver(context: CheckContext) -> Iterator[Finding]:
     broken_workers = [worker for worker in find_workers_where_driver_needs_imds(context) if _blocks_imds(worker)]
     if not broken_workers:
         return
-    node_names = listing(worker.node for worker in broken_workers)
+    node_names = format_name_list(worker.node for worker in broken_workers)
     message = (
         f"the EBS driver cannot start on {node_names}, so pods with volumes hang "
         f"there: it cannot reach the metadata service, and the Node lacks {_REQUIRED_ON_NODE}"

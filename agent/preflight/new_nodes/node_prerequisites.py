@@ -13,7 +13,7 @@ from agent.model import names
 from agent.model.reasons import pluralize
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
-from agent.preflight.list_formatting import format_node_classes, listing
+from agent.preflight.list_formatting import format_name_list, format_node_classes
 from agent.preflight.pod_inspection import RunningPod, find_env_or_flag
 
 
@@ -40,7 +40,7 @@ def _check_ssh_keys(context: CheckContext) -> Iterator[Finding]:
     classes_without_key = [name for name, spec in context.specs.items() if not spec.key_name]
     if classes_without_key:
         classes = format_node_classes(classes_without_key)
-        message = f"your workers have the SSH key pair {listing(key_names)}, and {classes} has none"
+        message = f"your workers have the SSH key pair {format_name_list(key_names)}, and {classes} has none"
         most_common_key = max(key_names, key=key_names.count)
         yield Finding("ssh-key", "warn", message, f"to log in to its nodes, set spec.keyName: {most_common_key}")
 
@@ -65,7 +65,7 @@ def check_other_approver(context: CheckContext) -> Iterator[Finding]:
     approvers = [pod.workload for pod in context.pods if _is_approver_that_denies(pod)]
     if class_names and approvers:
         message = (
-            f"{listing(approvers)} denies the serving certificate of a node whose name it does not expect or cannot "
+            f"{format_name_list(approvers)} denies the serving certificate of a node whose name it does not expect or cannot "
             f"resolve; kubectl logs and exec then fail on nodes of {format_node_classes(class_names)}"
         )
         yield Finding("approver", "warn", message, "give it the variable SKIP_DENY_STEP=true, so that it only approves")

@@ -32,7 +32,7 @@ from agent.preflight.account.iam_roles import (
 )
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
-from agent.preflight.list_formatting import listing
+from agent.preflight.list_formatting import format_name_list
 from agent.preflight.new_nodes.ebs_driver import find_workers_where_driver_needs_imds, format_node_patch_command
 from agent.preflight.pod_inspection import RunningPod
 
@@ -223,7 +223,7 @@ def check_hop_limits(context: CheckContext) -> Iterator[Finding]:
     own_instance_id = _own_instance_id(context)
     instances = _list_tagged_fixed_instances(context, extra_instance_id=own_instance_id)
     if unknown_ids := [instance["InstanceId"] for instance in instances if "MetadataOptions" not in instance]:
-        message = f"EC2 does not show the metadata options of {listing(unknown_ids)}"
+        message = f"EC2 does not show the metadata options of {format_name_list(unknown_ids)}"
         problems.append(Finding("hop-limit", "unknown", message))
     exposure_by_instance = _describe_instance_exposures(context, instances, own_instance_id)
     problems += _instance_exposure_warnings(context, exposure_by_instance, pods_using_role)
@@ -303,7 +303,7 @@ def _instance_exposure_warnings(
             ids_by_exposure.setdefault(exposure, []).append(instance_id)
 
     for exposure, ids in ids_by_exposure.items():
-        subject = f"instance {ids[0]} has" if len(ids) == 1 else f"instances {listing(ids)} have"
+        subject = f"instance {ids[0]} has" if len(ids) == 1 else f"instances {format_name_list(ids)} have"
         yield Finding("hop-limit", "warn", f"{subject} {exposure}", _instance_advice(context, ids, pods_using_role))
 
 
@@ -334,13 +334,13 @@ def _instance_advice(context: CheckContext, instance_ids: Sequence[str], pods_us
 
 
 def _credentials_first_advice(pods_using_role: Sequence[RunningPod]) -> str:
-    workloads = listing(pod.workload for pod in pods_using_role)
+    workloads = format_name_list(pod.workload for pod in pods_using_role)
     return f"leave it until the pods of {workloads} have hostNetwork or AWS credentials of their own"
 
 
 def _list_possible_aws_callers(pods: Iterable[RunningPod]) -> str:
     """Return the names of the workloads that might notice if IMDS were blocked, for a message; "" if there are none."""
-    return listing(
+    return format_name_list(
         pod.workload for pod in pods if not pod.has_host_network and not pod.runs(*_IMAGES_THAT_NEVER_CALL_AWS)
     )
 

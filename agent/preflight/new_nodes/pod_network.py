@@ -27,7 +27,7 @@ from agent.preflight.account import iam_simulation
 from agent.preflight.account.suggested_iam_statements import statements_for
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
-from agent.preflight.list_formatting import format_node_classes, listing
+from agent.preflight.list_formatting import format_name_list, format_node_classes
 from agent.preflight.pod_inspection import find_env_or_flag
 
 FLANNEL_CONFIG_MAPS: Final = {"kube-flannel-ds": "kube-flannel-cfg", "canal": "canal-config"}
@@ -65,7 +65,7 @@ def check_source_dest_check(context: CheckContext) -> Iterator[Finding]:
         yield _dropped_packets_warning(context, direct_routing, classes_with_check)
     elif classes_with_check and workers_without_check:
         message = (
-            f"the source/destination check is off on {listing(workers_without_check)}, "
+            f"the source/destination check is off on {format_name_list(workers_without_check)}, "
             f"and on for {format_node_classes(classes_with_check)}"
         )
         if direct_routing is _UNKNOWN_ROUTING:
@@ -93,7 +93,7 @@ def _dropped_packets_warning(context: CheckContext, direct_routing: str, class_n
     )
 
     fix = "set spec.sourceDestCheck: false"
-    if workers_with_check := listing(worker.node for worker in context.workers if worker.source_dest_check):
+    if workers_with_check := format_name_list(worker.node for worker in context.workers if worker.source_dest_check):
         fix += f" and turn it off on {workers_with_check} too"
     return Finding(_SOURCE_CHECK, "warn", message, fix)
 

@@ -21,7 +21,7 @@ import msgspec
 from agent.aws.bundled_instance_types import INSTANCE_LABEL_PREFIX
 from agent.aws.commitments import LINUX, ReservedInstances, SavingsPlan
 from agent.core.scheduling.requirements import normalize_label_key
-from agent.manifests.yaml_writer import dumped
+from agent.manifests.yaml_writer import dump_manifest
 from agent.model import names
 from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import NodePool
@@ -132,8 +132,8 @@ def manifests(source: Mapping[str, Any], coverages: Iterable[Coverage], share: f
         name = f"{source['metadata']['name']}-paid-{paid_pool.suffix}".replace(".", "-")
         comments = "".join(_limit_comment(covered, share) for covered in pool_coverages)
         cpu_limit = sum(int(covered.vcpus * share) for covered in pool_coverages)
-        yield comments + dumped(_node_pool(source, name, paid_pool, cpu_limit))
-        yield dumped(_overlay(name))
+        yield comments + dump_manifest(_node_pool(source, name, paid_pool, cpu_limit))
+        yield dump_manifest(_overlay(name))
 
 
 def _limit_comment(covered: Coverage, share: float) -> str:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from agent.core.provisioning.nodepool_fit import may_run_in
 from agent.core.scheduling.pod_classification import is_reschedulable
-from agent.manifests.yaml_writer import dumped
+from agent.manifests.yaml_writer import dump_manifest
 from agent.model.kubernetes import NodePool
 from agent.report.costs.advice import CLOSE, SavingStep
 from agent.report.costs.advice_text import CostReport
@@ -94,16 +94,16 @@ def edit_to_copy(changes: PoolChanges, objects: Collection[ObjectKey]) -> str:
     for key in objects:
         kind, name = key
         if key in changes.added:
-            documents.append(f"# Add this {kind}:\n{dumped(changes.added[key])}")
+            documents.append(f"# Add this {kind}:\n{dump_manifest(changes.added[key])}")
         elif key in changes.patches:
-            documents.append(f"# In {kind} {name}, set:\n{dumped(changes.patches[key])}")
+            documents.append(f"# In {kind} {name}, set:\n{dump_manifest(changes.patches[key])}")
         else:
             entries = [
                 {"key": widened.key, "operator": "In", "values": widened.new_values}
                 for widened in changes.requirements[key]
             ]
             location = f"spec.template.spec.requirements of {kind} {name}"
-            documents.append(f"# In {location}, set these values and keep the rest:\n{dumped(entries)}")
+            documents.append(f"# In {location}, set these values and keep the rest:\n{dump_manifest(entries)}")
     return "---\n".join(documents)
 
 

@@ -21,14 +21,14 @@ from agent.report.status_document import HOURS_PER_MONTH, FleetNode, Problem
 
 ROLLBACK_PERIOD: Final = timedelta(days=2)
 """How long a drained worker is assumed to be kept for a rollback. After that, it is reported as forgotten."""
-MOST_NAMES: Final = 12
+MAX_NODES_IN_COMMAND: Final = 12
 """The maximum number of node names in one command, so that the command fits into a chat message."""
 
 type _HourlyPrices = Mapping[str, float | None]
 """Dollars per hour by node name. None means that the price is not known."""
 
 
-def running_emptied_nodes(snapshot: Snapshot) -> list[Node]:
+def find_running_drained_workers(snapshot: Snapshot) -> list[Node]:
     """Return the drained fixed workers whose instances are known to be running."""
     return [node for node in snapshot.nodes if is_drained_fixed_worker(node) and _is_running(snapshot, node)]
 
@@ -44,7 +44,7 @@ def _is_running(snapshot: Snapshot, node: Node) -> bool:
     return node.ready == "True" and not has_stopped
 
 
-def emptied_troubles(snapshot: Snapshot, fleet_nodes: Iterable[FleetNode]) -> Iterator[Problem]:
+def find_drained_worker_problems(snapshot: Snapshot, fleet_nodes: Iterable[FleetNode]) -> Iterator[Problem]:
     """Yield up to three problems: for the drained workers that still run, that are kept on purpose, and that are off.
 
     Each covers all workers of its group, so that a team gets one warning. Only the first can need action.
@@ -53,7 +53,7 @@ def emptied_troubles(snapshot: Snapshot, fleet_nodes: Iterable[FleetNode]) -> It
     if not drained_nodes:
         return
     prices = {node.name: node.price_per_hour for node in fleet_nodes}
-    running_names = {node.name for node in running_emptied_nodes(snapshot)}
+    running_names = {node.name for node in find_running_drained_workers(snapshot)}
 
     running_nodes: list[Node] = []
     retained_nodes: list[Node] = []
@@ -112,7 +112,7 @@ def _stopped_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: 
     return Problem("Cluster", snapshot.cluster.name, "MachinesOff", message, title, handled=True)
 
 
-def uncordoned_worker_troubles(snapshot: Snapshot) -> Iterator[Problem]:
+def find_uncordoned_worker_problems(snapshot: Snapshot) -> Iterator[Problem]:
     """Yield a warning for each drained worker that a user, or a program such as kured, has uncordoned."""
     for node in snapshot.nodes:
         if is_uncordoned_after_drain(node) and node.ready == "True":
@@ -135,14 +135,18 @@ def _describe_monthly_cost(nodes: Sequence[Node], prices: _HourlyPrices) -> str:
 
 
 def _termination_advice(nodes: Sequence[Node]) -> str:
-    covered = _singular_or_plural(nodes, "it", "them") if len(nodes) <= MOST_NAMES else f"the first {MOST_NAMES}"
+    covered = (
+        _singular_or_plural(nodes, "it", "them")
+        if len(nodes) <= MAX_NODES_IN_COMMAND
+        else f"the first {MAX_NODES_IN_COMMAND}"
+    )
     return (
         f"to print the commands that give {covered} back: `joinery replace {shell_quote(*_names_for_command(nodes))}`"
     )
 
 
 def _names_for_command(nodes: Sequence[Node]) -> list[str]:
-    return [node.name for node in nodes[:MOST_NAMES]]
+    return [node.name for node in nodes[:MAX_NODES_IN_COMMAND]]
 
 
 def _singular_or_plural(nodes: Sequence[Node], singular: str, plural: str) -> str:

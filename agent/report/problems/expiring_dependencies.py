@@ -16,7 +16,7 @@ CERTIFICATE_WARNING_PERIOD: Final = timedelta(days=30)
 """How long before the API server's certificate expires the warning begins."""
 
 
-def certificate_ends(expires_at: datetime, now: datetime) -> Problem | None:
+def certificate_expiry_problem(expires_at: datetime, now: datetime) -> Problem | None:
     """Return the problem that the API server's certificate expires soon or has expired, or None if it is not due."""
     if expires_at - now > CERTIFICATE_WARNING_PERIOD:
         return None
@@ -26,7 +26,7 @@ def certificate_ends(expires_at: datetime, now: datetime) -> Problem | None:
     return Problem("Cluster", "kube-apiserver", "CertificateExpiring", message, title)
 
 
-def not_found(node_class: str, missing_ids: Sequence[str]) -> Problem:
+def selector_not_found_problem(node_class: str, missing_ids: Sequence[str]) -> Problem:
     """Return the problem that an EC2NodeClass selects subnets or security groups by IDs that EC2 does not find."""
     title = f"EC2NodeClass {node_class} names {', '.join(missing_ids)}, which EC2 does not find"
     message = (

@@ -1,6 +1,6 @@
 """Reports nodes that fail as a whole: they are not Ready, evict pods, or have no free capacity for a DaemonSet.
 
-``node_troubles`` is the entry point. Unready nodes and memory shortages have modules of their own. This module adds
+``find_node_problems`` is the entry point. Unready nodes and memory shortages have modules of their own. This module adds
 evictions for disk space or process IDs, and DaemonSet pods that stay Pending. Problems of one kind are merged, so that
 ten nodes with a full disk cause one message.
 """
@@ -21,9 +21,9 @@ from agent.model.reasons import pluralize
 from agent.model.scheduling_constraints import single_required_value
 from agent.model.user_messages import quote_output, shell_quote
 from agent.report.formatting.money_and_units import format_clock_time
-from agent.report.problems.out_of_memory import out_of_memory
-from agent.report.problems.pods_not_starting import and_others, daemonset_name, node_trouble
-from agent.report.problems.unready_nodes import unready_nodes
+from agent.report.problems.out_of_memory import find_out_of_memory_problems
+from agent.report.problems.pods_not_starting import build_node_problem, daemonset_name, format_node_and_others
+from agent.report.problems.unready_nodes import find_unready_node_problems
 from agent.report.status_document import Problem
 
 EVICTION_BURST: Final = timedelta(minutes=5)
@@ -32,10 +32,10 @@ DAEMONSET_PENDING_TIMEOUT: Final = timedelta(minutes=5)
 """How long a DaemonSet's pod may wait for free capacity on its node before that is reported."""
 
 
-def node_troubles(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
+def find_node_problems(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
     """Yield the problems of failing nodes, and a notice for each Service whose replicas share one node."""
-    yield from unready_nodes(cluster, plan)
-    yield from out_of_memory(cluster, plan)
+    yield from find_unready_node_problems(cluster, plan)
+    yield from find_out_of_memory_problems(cluster, plan)
     for note in plan.colocation_notes:
         yield Problem("Service", note.service, "ReplicasGathered", note.message, note.title, handled=True)
     yield from _disk_or_pid_eviction_problems(cluster, plan)
@@ -48,7 +48,7 @@ def _disk_or_pid_eviction_problems(cluster: ClusterState, plan: Plan) -> Iterato
     A single eviction is enough, because a disk that was full once stays nearly full.
     """
     now = cluster.snapshot.now
-    # Evictions for memory are reported by ``out_of_memory``.
+    # Evictions for memory are reported by ``find_out_of_memory_problems``.
     evictions = [
         eviction for eviction in plan.in_process_state.kubelet_evictions.values() if not is_for_memory(eviction)
     ]
@@ -60,13 +60,13 @@ def _disk_or_pid_eviction_problems(cluster: ClusterState, plan: Plan) -> Iterato
     is_repeated = latest.at - first_at >= EVICTION_BURST
     verb = "are evicted again and again" if is_repeated else "were evicted"
     node_names = {eviction.node for eviction in evictions}
-    title = f"pods {verb} on {and_others(latest.node, len(node_names) - 1)}"
+    title = f"pods {verb} on {format_node_and_others(latest.node, len(node_names) - 1)}"
     details = (
         f"kubelets have evicted {pluralize(len(evictions), 'pod')} since {format_clock_time(first_at, now)} UTC, "
         f"last {latest.pod} with {quote_output(latest.message)}; {_eviction_advice(cluster, latest)}; to see them: "
         "`kubectl get events -A --field-selector reason=Evicted,source=kubelet`"
     )
-    yield node_trouble(cluster, latest.node, title, details, topic="evictions")
+    yield build_node_problem(cluster, latest.node, title, details, topic="evictions")
 
 
 def _eviction_advice(cluster: ClusterState, eviction: KubeletEviction) -> str:
@@ -116,13 +116,13 @@ def _target_node_name(pod: Pod) -> str:
 def _daemonset_problem(cluster: ClusterState, pod: Pod, node_name: str, other_node_count: int) -> Problem:
     daemonset = daemonset_name(cluster, pod)
     namespace = pod.meta.namespace
-    title = f"DaemonSet {namespace}/{daemonset} has no room on {and_others(node_name, other_node_count)}"
+    title = f"DaemonSet {namespace}/{daemonset} has no room on {format_node_and_others(node_name, other_node_count)}"
     details = (
         f"the scheduler says of {pod.key}: {quote_output(pod.unschedulable_message)}; new nodes get room for it, but "
         "full ones are not replaced for it; give it a priorityClassName above that of other pods, which then make "
         f"room and get a new node: `kubectl edit daemonset -n {shell_quote(namespace)} {shell_quote(daemonset)}`"
     )
-    return node_trouble(cluster, node_name, title, details, topic=f"no room/{namespace}/{daemonset}")
+    return build_node_problem(cluster, node_name, title, details, topic=f"no room/{namespace}/{daemonset}")
 
 
 def _is_overdue(cluster: ClusterState, pod: Pod) -> bool:

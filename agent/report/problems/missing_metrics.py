@@ -12,7 +12,7 @@ from agent.model.user_messages import quote_output
 from agent.report.status_document import Problem
 
 
-def nodes_not_measured(node_names: Sequence[str], csrs: Iterable[CertificateRequest]) -> Problem:
+def unmeasured_nodes_problem(node_names: Sequence[str], csrs: Iterable[CertificateRequest]) -> Problem:
     """Return one problem for all nodes that metrics-server has no metrics for.
 
     ``csrs`` are the cluster's CertificateSigningRequests, which help to find the likely cause.
@@ -23,7 +23,7 @@ def nodes_not_measured(node_names: Sequence[str], csrs: Iterable[CertificateRequ
     return Problem("Cluster", "metrics", "NodesNotMeasured", message, title)
 
 
-def metrics_denied() -> Problem:
+def metrics_denied_problem() -> Problem:
     """Return the problem that the daemon lacks the RBAC permission to read the metrics API."""
     title = "the daemon may not read what pods use"
     message = (
@@ -33,7 +33,7 @@ def metrics_denied() -> Problem:
     return Problem("Cluster", "metrics", "MetricsDenied", message, title)
 
 
-def metrics_unreadable(error: str) -> Problem:
+def metrics_unreadable_problem(error: str) -> Problem:
     """Return the problem that requests to the metrics API fail."""
     title = "metrics-server does not answer"
     message = (

@@ -28,7 +28,7 @@ from agent.model.names import ClaimName, NodeName
 from agent.model.plan import KubeletEviction, Plan, Snapshot
 from agent.model.reasons import pluralize
 from agent.report.formatting.money_and_units import format_clock_time, usd
-from agent.report.problems.pods_not_starting import and_others, node_trouble
+from agent.report.problems.pods_not_starting import build_node_problem, format_node_and_others
 from agent.report.status_document import HOURS_PER_MONTH, Problem
 
 MAX_WORKLOADS_IN_MESSAGE: Final = 3
@@ -49,7 +49,7 @@ class _PodMemory(NamedTuple):
         return self.used_bytes - self.requested_bytes
 
 
-def out_of_memory(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
+def find_out_of_memory_problems(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
     """Yield one problem if a node has run out of memory within the last hour (``EVICTION_SERIES_WINDOW``)."""
     snapshot = cluster.snapshot
     victims = _unresolved_victims(snapshot, plan)
@@ -85,7 +85,7 @@ def out_of_memory(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
         )
 
     node_names = {victim.node for victim in victims}
-    title = f"memory ran out on {and_others(latest.node, len(node_names) - 1)}"
+    title = f"memory ran out on {format_node_and_others(latest.node, len(node_names) - 1)}"
     if prices_by_leak:
         worst_leak = next(iter(prices_by_leak))
         title += f", probably from a leak in {worst_leak}"
@@ -94,7 +94,7 @@ def out_of_memory(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
     price_by_claim: dict[ClaimName, float] = {}
     for prices in prices_by_leak.values():
         price_by_claim |= prices
-    problem = node_trouble(cluster, latest.node, title, "; ".join(parts), topic="memory")
+    problem = build_node_problem(cluster, latest.node, title, "; ".join(parts), topic="memory")
     yield replace(problem, wasted_per_hour=sum(price_by_claim.values()))
 
 

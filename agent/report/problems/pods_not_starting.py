@@ -26,8 +26,8 @@ from agent.model.reasons import pluralize
 from agent.model.user_messages import quote_output, shell_quote
 from agent.report.status_document import Problem
 
-CODE: Final = "PodsCannotStart"
-"""The code of every problem that ``node_trouble`` builds."""
+PODS_CANNOT_START_CODE: Final = "PodsCannotStart"
+"""The code of every problem that ``build_node_problem`` builds."""
 SLOW_START_TIMEOUT: Final = timedelta(minutes=10)
 """How long a pod may wait on its node without an error from the kubelet. A large image takes minutes."""
 READY_GRACE_PERIOD: Final = timedelta(minutes=3)
@@ -56,7 +56,7 @@ class _WorkingPods(NamedTuple):
     """The UIDs of the topmost owners, such as Deployments, that have a working pod."""
 
 
-def unstarted_troubles(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
+def find_pod_start_problems(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
     """Yield one problem for each NodePool with Ready nodes on which pods fail.
 
     Also yields one for each workload for which Joinery launches no more nodes, because its pods fail on them.
@@ -71,7 +71,7 @@ def unstarted_troubles(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
         owner = top_owner(cluster.snapshot, failing.pod)
         # If the pod works nowhere, the cause may lie in its workload. That topic spares the workload a second message.
         may_be_workload_error = has_start_error(failing.pod) and not failing.working_node
-        subject = owner if may_be_workload_error else pool_of(cluster, failing.node_name)
+        subject = owner if may_be_workload_error else pool_name_of_node(cluster, failing.node_name)
         topic = f"pods fail/{subject}"
         topic_by_owner[owner] = topic
         failures_by_topic[topic].append(failing)
@@ -87,19 +87,19 @@ def unstarted_troubles(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
         if not first.working_node and top_owner(cluster.snapshot, first.pod) in rejected_workloads:
             continue  # reported above, as a problem of the workload
         verb = "crash" if first.pod.crash else "cannot start"
-        title = f"pods {verb} on {and_others(first.node_name, len(others))}"
-        yield node_trouble(cluster, first.node_name, title, _cause_and_advice(cluster, first), topic)
+        title = f"pods {verb} on {format_node_and_others(first.node_name, len(others))}"
+        yield build_node_problem(cluster, first.node_name, title, _cause_and_advice(cluster, first), topic)
 
 
-def node_trouble(cluster: ClusterState, node_name: str, title: str, details: str, topic: str) -> Problem:
+def build_node_problem(cluster: ClusterState, node_name: str, title: str, details: str, topic: str) -> Problem:
     """Return a problem of a node. It is attributed to the node's NodePool, if the node has one."""
     message = f"{title}; {details}"
-    if pool_name := pool_of(cluster, node_name):
-        return Problem("NodePool", pool_name, CODE, message, title, topic=topic)
-    return Problem("Node", node_name, CODE, message, title, topic=topic)
+    if pool_name := pool_name_of_node(cluster, node_name):
+        return Problem("NodePool", pool_name, PODS_CANNOT_START_CODE, message, title, topic=topic)
+    return Problem("Node", node_name, PODS_CANNOT_START_CODE, message, title, topic=topic)
 
 
-def pool_of(cluster: ClusterState, node_name: str) -> str:
+def pool_name_of_node(cluster: ClusterState, node_name: str) -> str:
     """Return the name of the node's NodePool, or "" if Joinery did not launch the node or it no longer exists."""
     claim = cluster.claim_of(node_name)
     if claim is None:
@@ -107,12 +107,12 @@ def pool_of(cluster: ClusterState, node_name: str) -> str:
     return claim.pool or ""
 
 
-def and_others(node_name: str, other_count: int) -> str:
+def format_node_and_others(node_name: str, other_count: int) -> str:
     """Return a phrase such as "node-a and 2 other nodes", or only the name if there are no others."""
     return f"{node_name} and {pluralize(other_count, 'other node')}" if other_count else node_name
 
 
-def failing_daemon_clause(cluster: ClusterState, node: Node) -> str:
+def describe_failing_daemonset(cluster: ClusterState, node: Node) -> str:
     """Return a suffix for a message, beginning with "; ", that names a DaemonSet whose pod fails on the node, or "".
 
     Other pods may depend on that DaemonSet, so it can be why they do not start.
@@ -233,7 +233,7 @@ def _cause_and_advice(cluster: ClusterState, failing: _FailingPod) -> str:
     cause = f"the kubelet says of {pod.key}: {quote_output(error)}"
     if not _has_error(pod):
         node = next(node for node in cluster.snapshot.nodes if node.name == failing.node_name)
-        cause += failing_daemon_clause(cluster, node)
+        cause += describe_failing_daemonset(cluster, node)
 
     pod_arguments = ("-n", pod.meta.namespace, pod.meta.name)
     if pod.crash:
@@ -247,8 +247,8 @@ def _cause_and_advice(cluster: ClusterState, failing: _FailingPod) -> str:
         return f"{cause}; {how_to_inspect}; to test what new nodes need: `joinery check`"
 
     cause += f"; the same pod works on node {failing.working_node}; {how_to_inspect}"
-    pool_name = pool_of(cluster, failing.node_name)
-    if pool_name and pool_name != pool_of(cluster, failing.working_node):
+    pool_name = pool_name_of_node(cluster, failing.node_name)
+    if pool_name and pool_name != pool_name_of_node(cluster, failing.working_node):
         return (
             f"{cause}; give the nodes of NodePool {pool_name} what that node has (architecture, sysctls, rights, "
             "security groups), or keep the pod off them with a nodeSelector"

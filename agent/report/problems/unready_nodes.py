@@ -31,10 +31,10 @@ from agent.model.plan import Plan
 from agent.model.reasons import format_duration, pluralize
 from agent.model.user_messages import shell_quote
 from agent.report.formatting.money_and_units import format_clock_time
-from agent.report.problems.pods_not_starting import and_others, node_trouble, pool_of
+from agent.report.problems.pods_not_starting import build_node_problem, format_node_and_others, pool_name_of_node
 from agent.report.status_document import Problem
 
-AWAITS_REPAIR: Final = "NodeAwaitsRepair"
+AWAITS_REPAIR_CODE: Final = "NodeAwaitsRepair"
 """The code for a node that Joinery will replace. It appears in the status headline, but the webhook does not get it."""
 STATEFUL_POD_STUCK_AFTER: Final = timedelta(minutes=5)
 """Longer than a reboot takes."""
@@ -42,7 +42,7 @@ STATELESS_POD_STUCK_AFTER: Final = timedelta(minutes=6)
 """Kubernetes deletes the pods of a node that is not Ready after five minutes, and most then start elsewhere."""
 
 
-def unready_nodes(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
+def find_unready_node_problems(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
     """Yield a problem for each fixed worker that is not Ready, and for each NodePool with such nodes."""
     nodes_with_blocked_removal = {notice.name for notice in plan.notices if notice.reason.code == "NodeKept"}
     # A group is the name of a NodePool, or the node's own name if it has no pool.
@@ -64,7 +64,7 @@ def unready_nodes(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
         if node.name in nodes_with_blocked_removal or is_starting_or_deleted:
             continue  # each of these cases has a warning of its own
 
-        group = pool_of(cluster, node.name) or node.name
+        group = pool_name_of_node(cluster, node.name) or node.name
         if stuck_pods := _stuck_pods(cluster, node, unready_for=cluster.snapshot.now - node.ready_since):
             stuck_by_group[group].append((node, stuck_pods))
         elif claim is None and names.TERMINATION_FINALIZER in node.meta.finalizers:
@@ -72,7 +72,7 @@ def unready_nodes(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
         elif is_control_plane or is_drained_fixed_worker(node):
             continue  # reported above, or drained by `joinery replace` and meant to be switched off
         else:
-            code = AWAITS_REPAIR if _is_repairable(cluster, claim, node) else "NodeNotReady"
+            code = AWAITS_REPAIR_CODE if _is_repairable(cluster, claim, node) else "NodeNotReady"
             unready_by_group_and_code[group, code].append(node)
 
     for group, nodes_and_pods in sorted(stuck_by_group.items()):
@@ -83,19 +83,19 @@ def unready_nodes(cluster: ClusterState, plan: Plan) -> Iterator[Problem]:
 
 def _stuck_pods_problem(cluster: ClusterState, group: str, nodes_and_pods: Sequence[tuple[Node, list[Pod]]]) -> Problem:
     node, stuck_pods = min(nodes_and_pods, key=lambda node_and_pods: node_and_pods[0].name)
-    title = f"pods are stuck on {and_others(node.name, len(nodes_and_pods) - 1)}"
+    title = f"pods are stuck on {format_node_and_others(node.name, len(nodes_and_pods) - 1)}"
     details = _state_and_advice(cluster, node, stuck_pods)
-    return node_trouble(cluster, node.name, title, details, topic=f"not ready/{group}")
+    return build_node_problem(cluster, node.name, title, details, topic=f"not ready/{group}")
 
 
 def _not_ready_problem(cluster: ClusterState, group: str, code: str, nodes: Sequence[Node]) -> Problem:
     node = min(nodes, key=lambda node: node.name)
     verb = "is" if len(nodes) == 1 else "are"
-    title = f"node {and_others(node.name, len(nodes) - 1)} {verb} not ready"
+    title = f"node {format_node_and_others(node.name, len(nodes) - 1)} {verb} not ready"
     # No pod counts as stuck yet, but the message already names those that cannot start elsewhere.
     stateful_pods = _stuck_pods(cluster, node, unready_for=STATEFUL_POD_STUCK_AFTER)
     details = _state_and_advice(cluster, node, stateful_pods)
-    problem = node_trouble(cluster, node.name, title, details, topic=f"not ready/{group}")
+    problem = build_node_problem(cluster, node.name, title, details, topic=f"not ready/{group}")
     return msgspec.structs.replace(problem, code=code)
 
 

@@ -75,7 +75,7 @@ class CostChart(msgspec.Struct, frozen=True):
     replay: ReplaySummary | None
 
 
-def picture(hours: TotalsByHour, replay: ReplaySummary | None, now: datetime) -> CostChart | None:
+def build_cost_chart(hours: TotalsByHour, replay: ReplaySummary | None, now: datetime) -> CostChart | None:
     """Return the chart of daily costs and node counts, or None if fewer than ``MIN_DAYS`` days are known."""
     totals_by_day = sum_by_day(hours)
     if replay is not None and now - replay.ended >= HOURLY_RETENTION:

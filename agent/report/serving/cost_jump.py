@@ -46,7 +46,7 @@ class _EarlierCost(NamedTuple):
     """Nodes that were created from this time on are part of the rise."""
 
 
-def cost_jump(
+def detect_cost_jump(
     snapshot: Snapshot,
     fleet: StatusDocument,
     entries: Sequence[HistoryLine],

@@ -31,24 +31,24 @@ from agent.model.plan import Plan, Snapshot
 from agent.report.plans import snapshot_file
 from agent.report.problems import missing_leader
 from agent.report.problems.detection import (
-    disk_unwritable,
-    lease_unreadable,
-    no_leader,
-    not_delivered,
-    token_expires,
-    worst_first,
+    delivery_failure_problem,
+    disk_unwritable_problem,
+    find_token_expiry_problems,
+    lease_unreadable_problem,
+    no_leader_problem,
+    sort_by_severity,
 )
 from agent.report.records.demand_record import DemandRecorder, demand_path
 from agent.report.records.history_record import HistoryRecorder, history_path
 from agent.report.records.log_and_events import CycleLogger
 from agent.report.records.replay_comparison import ReplaySummaryReader
-from agent.report.serving.cost_jump import cost_jump
+from agent.report.serving.cost_jump import detect_cost_jump
 from agent.report.serving.metrics import Metrics
-from agent.report.serving.status_page import SCRIPT, page, waiting_page
-from agent.report.serving.status_server import HTML, JSON, TEXT, HttpResponse, Pages, StatusServer
-from agent.report.serving.webhook import STATE_FILE, Webhook, ping
-from agent.report.status.document_builder import summary
-from agent.report.status.leader_status import decode, with_troubles_before_start, with_troubles_of
+from agent.report.serving.status_page import REFRESH_SCRIPT, render_status_page, render_waiting_page
+from agent.report.serving.status_server import HTML, JSON, TEXT, HandlersByPath, HttpResponse, StatusServer
+from agent.report.serving.webhook import STATE_FILE, Webhook, ping_heartbeat_url
+from agent.report.status.document_builder import build_status_document
+from agent.report.status.leader_status import decode_leader_status, with_leader_problems, with_problems_before_start
 from agent.report.status.pending_pods import pods_of_closed_pools
 from agent.report.status_document import (
     DAEMON_DOWN,
@@ -178,7 +178,7 @@ class Reporter:
     def recall_status(self) -> None:
         """Read the status that was published last. Its problems are reported until this daemon's first full cycle."""
         with suppress(KubeError):
-            status = decode(read_status(self._api, self._namespace))
+            status = decode_leader_status(read_status(self._api, self._namespace))
             self._earlier_fleet = status.fleet if status is not None else None
 
     # The status document
@@ -207,14 +207,14 @@ class Reporter:
             pending_pods=tuple(
                 msgspec.structs.replace(pod, waits_from=pool_opened_at.get(pod.name)) for pod in fleet.pending_pods
             ),
-            trouble=worst_first((*daemon_problems, *fleet.trouble)) if daemon_problems else fleet.trouble,
+            trouble=sort_by_severity((*daemon_problems, *fleet.trouble)) if daemon_problems else fleet.trouble,
         )
 
         leaders_fleet = self._leaders_fleet  # read once, because another thread sets it
         if leaders_fleet is not None and not self._get_daemon_status().leading:
-            fleet = with_troubles_of(leaders_fleet, fleet)
+            fleet = with_leader_problems(leaders_fleet, fleet)
         elif self._earlier_fleet is not None and not self._journal.lasting.has_decided:
-            fleet = with_troubles_before_start(self._earlier_fleet, fleet)
+            fleet = with_problems_before_start(self._earlier_fleet, fleet)
         return snapshot, plan, fleet
 
     def _base_document(self, snapshot: Snapshot, plan: Plan, no_leader_message: str) -> StatusDocument:
@@ -223,31 +223,31 @@ class Reporter:
             cached = self._cached_document
             if cached is not None and cached.snapshot is snapshot and cached.no_leader_message == no_leader_message:
                 return cached.fleet
-            fleet = summary(snapshot, plan, self._fallback_prices, no_leader_message)
+            fleet = build_status_document(snapshot, plan, self._fallback_prices, no_leader_message)
             self._cached_document = _CachedDocument(snapshot, no_leader_message, fleet)
             return fleet
 
     def _daemon_problems(self, snapshot: Snapshot, fleet: StatusDocument, no_leader_message: str) -> list[Problem]:
         """Return the problems that cannot be seen in a snapshot and its plan."""
         history = self._history
-        problems = [no_leader(no_leader_message)] if no_leader_message else []
+        problems = [no_leader_problem(no_leader_message)] if no_leader_message else []
         problems += self._get_job_problems()
         problems += self._reporting_problems()
-        problems += cost_jump(snapshot, fleet, history.entries, history.hours, history.bought_for)
+        problems += detect_cost_jump(snapshot, fleet, history.entries, history.hours, history.bought_for)
         if write_error := history.fault():
-            problems.append(disk_unwritable(write_error))
+            problems.append(disk_unwritable_problem(write_error))
         if self._uptime_seconds() > TOKEN_GRACE_SECONDS:
-            problems += token_expires(self._token_expires_at, fleet.at)
+            problems += find_token_expiry_problems(self._token_expires_at, fleet.at)
         return problems
 
     def _reporting_problems(self) -> Iterator[Problem]:
         """Yield a problem for each job of this class that fails: reading the Lease, posting and the heartbeat."""
         if self._lease_error:
-            yield lease_unreadable(socket.gethostname(), self._lease_error)
+            yield lease_unreadable_problem(socket.gethostname(), self._lease_error)
         if self._webhook is not None and self._webhook.failure:
-            yield not_delivered("webhookUrl", self._webhook.failure)
+            yield delivery_failure_problem("webhookUrl", self._webhook.failure)
         if self._heartbeat_error:
-            yield not_delivered("heartbeatUrl", self._heartbeat_error)
+            yield delivery_failure_problem("heartbeatUrl", self._heartbeat_error)
 
     def _daemon_state(self) -> DaemonStatus:
         """Return the daemon's own state, completed with its last cycle and the bootstrap token's expiry."""
@@ -272,7 +272,7 @@ class Reporter:
         is_acting_leader = daemon.leading and not daemon.dry_run
         if lease is None or is_acting_leader:
             return ""
-        return missing_leader.no_leader_clause(lease, self._clock())
+        return missing_leader.describe_missing_leader(lease, self._clock())
 
     def _uptime_seconds(self) -> float:
         return time.monotonic() - self._started_at_monotonic
@@ -357,7 +357,7 @@ class Reporter:
         """
         url = self._settings.heartbeat_url
         is_healthy = self._is_healthy_leader()
-        self._heartbeat_error = ping(url) if url is not None and is_healthy else ""
+        self._heartbeat_error = ping_heartbeat_url(url) if url is not None and is_healthy else ""
         return is_healthy and not self._heartbeat_error
 
     def _is_healthy_leader(self) -> bool:
@@ -385,10 +385,10 @@ class Reporter:
         if daemon.dry_run or not daemon.leading:
             try:
                 lease, is_status_current = read_lease_and_status_freshness(
-                    self._api, self._namespace, missing_leader.LEASE
+                    self._api, self._namespace, missing_leader.LEASE_NAME
                 )
                 if is_status_current and lease.is_renewed(self._clock()) and not daemon.dry_run:
-                    status = decode(read_status(self._api, self._namespace))
+                    status = decode_leader_status(read_status(self._api, self._namespace))
             except KubeError as error:
                 lease_error = str(error)
         self._lease = lease
@@ -397,7 +397,7 @@ class Reporter:
 
     # The HTTP endpoints
 
-    def pages(self) -> Pages:
+    def pages(self) -> HandlersByPath:
         """Return the handler for each URL path of the status server."""
         return {
             "/": self._status_page,
@@ -427,14 +427,14 @@ class Reporter:
         if is_well and fleet.money.unpriced_nodes and self._uptime_seconds() < PAGE_PRICE_WAIT_SECONDS:
             return self._waiting_page("it is reading the prices of the nodes")
         history = self._history
-        html = page(
+        html = render_status_page(
             fleet, (is_well, headline), history.entries, history.hours, self._replay_reader.last(), history.baseline
         )
-        return HttpResponse(html, HTML, script=SCRIPT)
+        return HttpResponse(html, HTML, script=REFRESH_SCRIPT)
 
     def _waiting_page(self, reason: str) -> HttpResponse:
-        html = waiting_page(self._settings.cluster_name, reason)
-        return HttpResponse(html, HTML, HTTPStatus.SERVICE_UNAVAILABLE, SCRIPT)
+        html = render_waiting_page(self._settings.cluster_name, reason)
+        return HttpResponse(html, HTML, HTTPStatus.SERVICE_UNAVAILABLE, REFRESH_SCRIPT)
 
     def _last_cycle_handler(
         self, respond: Callable[[Snapshot, StatusDocument], HttpResponse]

@@ -45,9 +45,9 @@ from agent.report import status_document as doc
 from agent.report.formatting.json_output import nano_usd_to_dollars
 from agent.report.plans import image_baking
 from agent.report.plans.plan_json import disruptions
-from agent.report.problems.detection import troubles, why_pool_cannot_launch
-from agent.report.problems.drained_workers_still_running import running_emptied_nodes
-from agent.report.status.pending_pods import pending_pods
+from agent.report.problems.detection import find_problems, why_pool_cannot_launch
+from agent.report.problems.drained_workers_still_running import find_running_drained_workers
+from agent.report.status.pending_pods import explain_pending_pods
 
 GIB_PER_CORE: Final = 9
 """This much memory costs the same as one core at AWS Fargate's prices. Used to split a node's price among its pods."""
@@ -60,7 +60,7 @@ _OnDemandPrices = dict[tuple[str, str], int]
 """Nano-dollars per hour, by instance type and zone. ``_ANY_ZONE`` has the lowest price of all zones."""
 
 
-def summary(
+def build_status_document(
     snapshot: Snapshot, plan: Plan, fallback_prices: PriceTable, no_leader_message: str = ""
 ) -> doc.StatusDocument:
     """Return the status document for a snapshot and its plan: nodes, pools, costs, pending pods and problems.
@@ -101,9 +101,9 @@ def summary(
         used_memory=_total_used_memory(rows_in_use),
         nodes=rows,
         pools=tuple(_pool_rows(cluster, rows)),
-        pending_pods=tuple(pending_pods(cluster, plan, rows, no_leader_message)),
+        pending_pods=tuple(explain_pending_pods(cluster, plan, rows, no_leader_message)),
         provisioning_requests=tuple(_open_provisioning_requests(cluster, plan)),
-        trouble=troubles(cluster, plan, rows),
+        trouble=find_problems(cluster, plan, rows),
         plan=tuple(_plan_items(plan, test_node_names)),
         images=tuple(image_baking.class_images(snapshot)),
     )
@@ -482,7 +482,7 @@ def _total_resources(resources_of_nodes: Iterable[dict[str, doc.ResourceUsage]])
 # Costs
 
 
-def weight(cpu: float, memory: float) -> float:
+def cost_weight(cpu: float, memory: float) -> float:
     """Convert CPU (in cores) and memory (in bytes) to one number, for splitting a node's price among its pods.
 
     ``GIB_PER_CORE`` GiB of memory count as one core, because they cost the same.
@@ -493,7 +493,7 @@ def weight(cpu: float, memory: float) -> float:
 def _requested_and_allocatable_weight(resources: dict[str, doc.ResourceUsage]) -> tuple[float, float]:
     cpu = resources.get("cpu", doc.ResourceUsage())
     memory = resources.get("memory", doc.ResourceUsage())
-    return weight(cpu.requested, memory.requested), weight(cpu.allocatable, memory.allocatable)
+    return cost_weight(cpu.requested, memory.requested), cost_weight(cpu.allocatable, memory.allocatable)
 
 
 def _idle_dollars_per_hour(price_nano_usd: int, resources: dict[str, doc.ResourceUsage]) -> float:
@@ -516,7 +516,7 @@ def _fleet_costs(cluster: ClusterState, rows: Sequence[doc.FleetNode], prices: _
         for row in billed_rows
         if row.capacity_type == "spot" and row.price_per_hour is not None
     )
-    drained_workers = {node.name for node in running_emptied_nodes(cluster.snapshot)}
+    drained_workers = {node.name for node in find_running_drained_workers(cluster.snapshot)}
     return doc.FleetCost(
         per_hour=per_hour,
         per_month=round(per_hour * doc.HOURS_PER_MONTH, 2),
@@ -554,7 +554,7 @@ def _namespace_costs(cluster: ClusterState, rows: Iterable[doc.FleetNode]) -> di
             continue
         for pod in cluster.pods_by_node.get(names.NodeName(row.name), ()):
             if not pod.is_finished:
-                share = weight(pod.requests.cpu_milli / 1000, pod.requests.memory_bytes) / node_weight
+                share = cost_weight(pod.requests.cpu_milli / 1000, pod.requests.memory_bytes) / node_weight
                 costs[pod.meta.namespace] += row.price_per_hour * share
     highest_first = sorted(costs, key=lambda namespace: (-costs[namespace], namespace))
     return {namespace: _rounded(costs[namespace]) for namespace in highest_first}

@@ -27,7 +27,7 @@ _SELECTOR_TERM: Final = re.compile(
 
 LabelMatcher = Callable[[Mapping[str, str]], bool]
 
-SORTS: Final[dict[str, Callable[[FleetNode], object]]] = {
+SORT_KEYS: Final[dict[str, Callable[[FleetNode], object]]] = {
     "name": lambda node: node.name,
     "pool": lambda node: (not node.node_pool, node.node_pool, node.name),
     "type": lambda node: (node.instance_type, node.name),
@@ -47,7 +47,7 @@ Text sorts from a to z, amounts largest first, and age youngest first. Ready nod
 """
 
 
-def selector(text: str) -> LabelMatcher:
+def parse_label_selector(text: str) -> LabelMatcher:
     """Parse a label selector into a function that tests a set of labels. Raises ``ValueError`` if it is invalid."""
     matchers: list[LabelMatcher] = []
     # The text cannot be split at its commas, because "in (a, b)" contains some.
@@ -80,6 +80,6 @@ def _term_matcher(term: re.Match[str]) -> LabelMatcher:
     return lambda labels: labels.get(key) in values
 
 
-def ordered(nodes: Sequence[FleetNode], column: str) -> tuple[FleetNode, ...]:
-    """Return the nodes sorted by a column, which is a key of ``SORTS``."""
-    return tuple(sorted(nodes, key=SORTS[column]))  # type: ignore[arg-type]  # the keys of one column are comparable
+def sort_nodes(nodes: Sequence[FleetNode], column: str) -> tuple[FleetNode, ...]:
+    """Return the nodes sorted by a column, which is a key of ``SORT_KEYS``."""
+    return tuple(sorted(nodes, key=SORT_KEYS[column]))  # type: ignore[arg-type]  # the keys of one column are comparable

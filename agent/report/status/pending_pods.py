@@ -26,9 +26,9 @@ from agent.model.plan import Placement, Plan
 from agent.model.reasons import SchedulingFailure, pluralize
 from agent.report import status_document as doc
 from agent.report.plans.plan_text import describe_launch
-from agent.report.problems.detection import BRAKES
+from agent.report.problems.detection import LIMIT_CODES
 
-POOL_UNAVAILABLE_CODES: Final = BRAKES | {"LaunchRate", "ProtectedMode", "NodePoolNotReady", "NodeClassNotReady"}
+POOL_UNAVAILABLE_CODES: Final = LIMIT_CODES | {"LaunchRate", "ProtectedMode", "NodePoolNotReady", "NodeClassNotReady"}
 """The codes which mean that a NodePool has a suitable node for the pod, but cannot launch it now."""
 TEMPORARY_CODES: Final = frozenset({"LaunchRate", "BackOff"})
 """The codes of scheduling failures that end by themselves, at a time given in their message."""
@@ -75,7 +75,7 @@ class _DrainBeforeLaunch(NamedTuple):
     message: str
 
 
-def pending_pods(
+def explain_pending_pods(
     cluster: ClusterState, plan: Plan, nodes: Iterable[doc.FleetNode], no_leader_message: str = ""
 ) -> Iterator[doc.PendingPod]:
     """Yield each pod that waits for a node, with its state and an explanation. Leaves out DaemonSet and mirror pods.
@@ -153,7 +153,7 @@ def _pod_state(decisions: _Decisions, pod: Pod) -> _PodState:
         if message := _awaited_drain_message(decisions.cluster, pod, failure):
             return _PodState("Waiting", message)
         is_temporary = _main_code(failure) in TEMPORARY_CODES
-        return _PodState("Waiting" if is_temporary else "Refused", refused_because(failure))
+        return _PodState("Waiting" if is_temporary else "Refused", describe_scheduling_failure(failure))
 
     if not is_pending(pod):
         return _PodState("Waiting", "it is being scheduled, or has a scheduling gate")
@@ -241,7 +241,7 @@ def _why_undecided(decisions: _Decisions) -> str:
     return "it is waiting a few seconds for other pods, so that nodes are bought for all of them together"
 
 
-def refused_because(failure: SchedulingFailure) -> str:
+def describe_scheduling_failure(failure: SchedulingFailure) -> str:
     """Return one message on why no NodePool can launch a node for the pod, or "" if the failure has no reasons.
 
     The message begins with the reason of the pool that comes closest, and names all pools that share this reason. The

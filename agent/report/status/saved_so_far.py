@@ -10,7 +10,7 @@ from agent.report.formatting.money_and_units import format_short_duration
 from agent.report.status_document import HOURS_PER_MONTH, StatusDocument
 
 
-def saved_so_far(fleet: StatusDocument) -> Iterator[str]:
+def describe_savings_so_far(fleet: StatusDocument) -> Iterator[str]:
     """Yield one paragraph on the average saving over the daemon's cost history, or nothing if that is not known."""
     saved = fleet.saved
     if saved is None:

@@ -71,8 +71,8 @@ class ApiRequest(msgspec.Struct, frozen=True):
     def json(self) -> Any:  # noqa: ANN401 - any JSON value
         """Return the body as decoded JSON, even if it was sent as protobuf. Raises StatusError (400) if malformed."""
         try:
-            if self.media_type == protobuf.MEDIA:
-                return protobuf.decoded(self.body)
+            if self.media_type == protobuf.MEDIA_TYPE:
+                return protobuf.decode_object(self.body)
             return msgspec.json.decode(self.body)
         except (msgspec.DecodeError, RecursionError, ValueError) as error:
             raise bad_request(f"the object provided is unrecognized: {error}") from error

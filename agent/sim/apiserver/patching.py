@@ -45,7 +45,7 @@ _PATCH_DIRECTIVE: Final = "$patch"
 """Its value ``replace`` replaces the enclosing object or list, and ``delete`` deletes the enclosing list item."""
 
 
-def merge(target: Any, patch: Any) -> Any:  # noqa: ANN401 - any JSON value
+def apply_merge_patch(target: Any, patch: Any) -> Any:  # noqa: ANN401 - any JSON value
     """Return the target with a JSON merge patch applied. The result shares its unchanged parts with the target."""
     if not isinstance(patch, dict):
         return patch
@@ -54,11 +54,11 @@ def merge(target: Any, patch: Any) -> Any:  # noqa: ANN401 - any JSON value
         if value is None:
             merged.pop(key, None)
         else:
-            merged[key] = merge(merged.get(key), value)
+            merged[key] = apply_merge_patch(merged.get(key), value)
     return merged
 
 
-def strategic(target: Any, patch: Any) -> Any:  # noqa: ANN401 - any JSON value
+def apply_strategic_merge_patch(target: Any, patch: Any) -> Any:  # noqa: ANN401 - any JSON value
     """Return the target with a strategic merge patch applied. The result shares its unchanged parts with the target."""
     if not isinstance(patch, dict):
         return patch
@@ -79,7 +79,7 @@ def strategic(target: Any, patch: Any) -> Any:  # noqa: ANN401 - any JSON value
         elif isinstance(value, list):
             merged[key] = _merge_list(key, merged.get(key) or (), value, parent_patch=patch)
         else:
-            merged[key] = strategic(merged.get(key), value)
+            merged[key] = apply_strategic_merge_patch(merged.get(key), value)
     return merged
 
 
@@ -106,7 +106,7 @@ def _merge_list(
         if item.get(_PATCH_DIRECTIVE) == "delete":
             items_by_key.pop(key, None)
         else:
-            items_by_key[key] = strategic(items_by_key.get(key), item)
+            items_by_key[key] = apply_strategic_merge_patch(items_by_key.get(key), item)
 
     merged_items = list(items_by_key.values())
     element_order = parent_patch.get(f"$setElementOrder/{field}")
@@ -128,7 +128,7 @@ def _merge_key(field: str, items: Sequence[Any]) -> str | None:
     return _MERGE_KEY_BY_FIELD.get(field)
 
 
-def json_patch(target: Any, operations: Any) -> Any:  # noqa: ANN401 - any JSON value
+def apply_json_patch(target: Any, operations: Any) -> Any:  # noqa: ANN401 - any JSON value
     """Return a copy of the target with a JSON patch applied.
 
     Raises StatusError (422) if an operation cannot be applied or a ``test`` fails.
@@ -147,7 +147,7 @@ def json_patch(target: Any, operations: Any) -> Any:  # noqa: ANN401 - any JSON 
 def _apply_operation(document: Any, operation: dict[str, Any]) -> Any:  # noqa: ANN401 - any JSON value
     """Apply one JSON patch operation, in place where possible, and return the resulting document.
 
-    A missing field or a path that leads nowhere raises one of the built-in errors that ``json_patch`` catches.
+    A missing field or a path that leads nowhere raises one of the built-in errors that ``apply_json_patch`` catches.
     """
     name = operation["op"]
     path = _parse_pointer(operation["path"])

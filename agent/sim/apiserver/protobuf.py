@@ -26,7 +26,7 @@ from typing import Any, Final
 from agent.model.times import rfc3339
 from agent.sim.apiserver.resources import Object
 
-MEDIA: Final = "application/vnd.kubernetes.protobuf"
+MEDIA_TYPE: Final = "application/vnd.kubernetes.protobuf"
 _MAGIC_PREFIX: Final = b"k8s\x00"
 _PACKAGE_BY_API_VERSION: Final = {
     "v1": "core",
@@ -64,7 +64,7 @@ _INT64_SIGN_BIT: Final = 1 << 63
 _MAX_VARINT_BYTES: Final = 10
 
 
-def decoded(body: bytes) -> Object:
+def decode_object(body: bytes) -> Object:
     """Decode a Kubernetes object from protobuf. Raises ``ValueError`` if it is malformed or of an unknown kind."""
     if not body.startswith(_MAGIC_PREFIX):
         raise ValueError("it does not begin as an object does")

@@ -53,9 +53,9 @@ from agent.sim.apiserver.watches import WatchStream
 
 _VERB_BY_WRITE_METHOD: Final = {"POST": "create", "PUT": "update", "PATCH": "patch"}
 _PATCH_FUNCTION_BY_MEDIA_TYPE: Final[dict[str, Callable[[Any, Any], Any]]] = {
-    patching.MERGE: patching.merge,
-    patching.JSON_PATCH: patching.json_patch,
-    patching.STRATEGIC: patching.strategic,
+    patching.MERGE: patching.apply_merge_patch,
+    patching.JSON_PATCH: patching.apply_json_patch,
+    patching.STRATEGIC: patching.apply_strategic_merge_patch,
 }
 _HEALTH_PATHS: Final = frozenset({"/healthz", "/livez", "/readyz"})
 _REVIEW_RESOURCES: Final = frozenset((review.group, review.plural) for review in discovery.REVIEWS)
@@ -339,7 +339,7 @@ def _updated_object(request: ApiRequest, current: Object) -> Object:
 
 def _check_body_type(request: ApiRequest) -> None:
     """Raise StatusError (415) if the request has a content type other than JSON or protobuf."""
-    accepted = ("application/json", protobuf.MEDIA)
+    accepted = ("application/json", protobuf.MEDIA_TYPE)
     if request.media_type and request.media_type not in accepted:
         message = f"the body of the request was in an unknown format ({request.media_type})"
         raise unsupported_media_type(f"{message}; accepted: {', '.join(accepted)}")

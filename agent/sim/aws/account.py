@@ -17,7 +17,7 @@ import msgspec
 
 from agent.model.vcpu_quotas import quota_group
 from agent.sim.aws import moto_backends
-from agent.sim.aws.prices import on_demand
+from agent.sim.aws.prices import simulated_on_demand_prices
 from agent.sim.aws.query_protocol import (
     AwsCall,
     AwsResponse,
@@ -86,7 +86,7 @@ class SimulatedCommitments(msgspec.Struct, forbid_unknown_fields=True, rename="c
         # A Compute plan has neither a family nor a region. It covers all families, and is listed for ``region`` only.
         plan_region = plan.get("region", region)
         rates = []
-        for instance_type, price_nano_usd in on_demand(region).items():
+        for instance_type, price_nano_usd in simulated_on_demand_prices(region).items():
             family = instance_type.partition(".")[0]
             if plan.get("ec2InstanceFamily", family) != family:
                 continue

@@ -18,7 +18,7 @@ from agent.sim.aws import moto_backends
 from agent.sim.aws.capacity_reservations import CAPACITY_BLOCK, INTERRUPTIBLE_RESERVATION, MARKET_TYPE_PARAMETER
 from agent.sim.aws.client_tokens import CallResult
 from agent.sim.aws.instance_states import Delays
-from agent.sim.aws.prices import price
+from agent.sim.aws.prices import simulated_price
 from agent.sim.aws.query_protocol import (
     OK,
     AwsCall,
@@ -146,7 +146,7 @@ class SimulatedFleets:
         def by_price(override: Form) -> tuple[int, str, str]:
             instance_type = override.get("InstanceType", "")
             zone = override.get("AvailabilityZone", "")
-            return price(self._region, instance_type, zone, capacity_type), instance_type, zone
+            return simulated_price(self._region, instance_type, zone, capacity_type), instance_type, zone
 
         ranked = sorted(overrides, key=by_price)
         if strategy.endswith("prioritized"):

@@ -14,7 +14,7 @@ import msgspec
 
 from agent.aws.iam_policy_templates import Document, render_policy
 
-__all__ = ["Document", "PermissionCheck", "allows", "denies", "render_policy", "several"]
+__all__ = ["Document", "PermissionCheck", "allows", "as_list", "denies", "render_policy"]
 
 
 class PermissionCheck(msgspec.Struct, frozen=True):
@@ -31,7 +31,7 @@ class PermissionCheck(msgspec.Struct, frozen=True):
         return f"{self.action} on {self.resource} {dict(self.context)}"
 
 
-def several(value: object) -> list[Any]:
+def as_list(value: object) -> list[Any]:
     """Return the value as a list. A policy may have a single string in place of any list."""
     return value if isinstance(value, list) else [value]
 
@@ -54,13 +54,13 @@ def _statements(documents: Sequence[Document]) -> Iterator[Mapping[str, Any]]:
 
 def _matches(statement: Mapping[str, Any], request: PermissionCheck) -> bool:
     """Return whether a statement's actions, resources and conditions all match the request."""
-    if not any(_matches_wildcard(request.action, pattern) for pattern in several(statement["Action"])):
+    if not any(_matches_wildcard(request.action, pattern) for pattern in as_list(statement["Action"])):
         return False
-    if not any(_matches_wildcard(request.resource, pattern) for pattern in several(statement.get("Resource", "*"))):
+    if not any(_matches_wildcard(request.resource, pattern) for pattern in as_list(statement.get("Resource", "*"))):
         return False
     for operator, values_by_key in statement.get("Condition", {}).items():
         for key, policy_values in values_by_key.items():
-            if not _condition_holds(operator, several(policy_values), request.context.get(key)):
+            if not _condition_holds(operator, as_list(policy_values), request.context.get(key)):
                 return False
     return True
 

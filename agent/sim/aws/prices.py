@@ -40,16 +40,16 @@ _PAGE_SIZE: Final = 100
 
 
 @lru_cache(maxsize=8)
-def on_demand(region: str) -> dict[str, int]:
+def simulated_on_demand_prices(region: str) -> dict[str, int]:
     """Return a region's on-demand prices in nano-dollars per hour, by instance type. Do not modify the result."""
     factor = _PRICE_FACTOR_BY_REGION.get(region, 1.0)
     bundled_prices = load_bundled_catalog().prices_nano_usd
     return {str(instance_type): round(nano_usd * factor) for instance_type, nano_usd in bundled_prices.items()}
 
 
-def price(region: str, instance_type: str, zone: str, capacity_type: str) -> int:
+def simulated_price(region: str, instance_type: str, zone: str, capacity_type: str) -> int:
     """Return an offering's price in nano-dollars per hour, without any ``PriceOverrides``."""
-    on_demand_price = on_demand(region).get(instance_type, _UNKNOWN_TYPE_PRICE)
+    on_demand_price = simulated_on_demand_prices(region).get(instance_type, _UNKNOWN_TYPE_PRICE)
     if capacity_type != "spot":
         return on_demand_price
     zone_letter = zone[-1] if zone else "a"
@@ -102,7 +102,7 @@ class SimulatedPrices:
         """Return the instance types that match the filters of GetProducts, each with its price in dollars."""
         # AWS lists bare metal as a product family of its own.
         wants_metal = "bare metal" in filters.get("productFamily", "")
-        prices = on_demand(filters.get("regionCode", "us-east-1"))
+        prices = simulated_on_demand_prices(filters.get("regionCode", "us-east-1"))
         if filters.get("tenancy") == "Dedicated" and not wants_metal:
             prices = {
                 instance_type: round(nano_usd * _DEDICATED_TENANCY_FACTOR)
@@ -131,7 +131,7 @@ class SimulatedPrices:
             for zone in sorted(zones_by_type.get(instance_type, ())):
                 if not is_sold_as_spot(instance_type, zone):
                     continue
-                nano_usd = price(self._region, instance_type, zone, "spot")
+                nano_usd = simulated_price(self._region, instance_type, zone, "spot")
                 fields = {
                     "instanceType": instance_type,
                     "productDescription": "Linux/UNIX",

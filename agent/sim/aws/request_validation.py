@@ -88,7 +88,7 @@ def _validate_form(input_shape: Shape, form: Form) -> AwsResponse | None:
         shape = _find_parameter_shape(input_shape, key)
         if shape is None:
             return query_error("UnknownParameter", f"The parameter {key} is not recognized")
-        if problem := fault(shape, value):
+        if problem := validate_value(shape, value):
             message = f"Value ({value[:_MAX_QUOTED_CHARACTERS]}) for parameter {key} is invalid. {problem}"
             return query_error("InvalidParameterValue", message)
     return None
@@ -108,12 +108,12 @@ def _json_errors(shape: _AnyShape, value: object, path: str) -> Iterator[str]:
     elif shape.type_name == "list" and isinstance(value, list):
         for index, item in enumerate(value):
             yield from _json_errors(shape.member, item, f"{path}{index}.")
-    elif isinstance(value, str) and (problem := fault(shape, value)):
+    elif isinstance(value, str) and (problem := validate_value(shape, value)):
         quoted = value[:_MAX_QUOTED_CHARACTERS]
         yield f"Value '{quoted}' at '{path.rstrip('.')}' failed to satisfy constraint: {problem}"
 
 
-def fault(shape: Shape, value: str) -> str:
+def validate_value(shape: Shape, value: str) -> str:
     """Return why a text is not a valid value for this shape, or "" if it is valid."""
     choices = getattr(shape, "enum", None)
     if choices and value not in choices:

@@ -67,7 +67,7 @@ class RoleCredentials(msgspec.Struct, frozen=True):
     token: str
 
 
-def instance_keys(instance_id: str) -> RoleCredentials:
+def derive_instance_credentials(instance_id: str) -> RoleCredentials:
     """Derive an instance's credentials from its ID. ``instance_id_of_key`` reverses this."""
     return RoleCredentials(
         access_key=_TEMPORARY_KEY_PREFIX + instance_id.removeprefix("i-").upper(),
@@ -115,7 +115,7 @@ class SimulatedSts:
             return _invalid_token_error()
         role = _role_name(instance)
         headers = _request_headers(call.environ)
-        credentials = instance_keys(instance.id)
+        credentials = derive_instance_credentials(instance.id)
         if not role or headers.get("x-amz-security-token") != credentials.token:
             return _invalid_token_error()
 

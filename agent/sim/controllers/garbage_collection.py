@@ -48,7 +48,7 @@ _RESOURCE_BY_OWNER_KIND: Final = {
 _UNREACHABLE_TAINT: Final = "node.kubernetes.io/unreachable"
 
 
-def lost_pods(view: ClusterView) -> Iterator[ApiWrite]:
+def delete_pods_of_deleted_nodes(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield a deletion for each pod whose node no longer exists, unless the pod was only just created."""
     node_names = {node["metadata"]["name"] for node in view.items(NODES)}
     for pod in view.items(PODS):
@@ -69,7 +69,7 @@ def _created_at(manifest: Manifest) -> datetime | None:
     return parse_time(manifest["metadata"].get("creationTimestamp") or "")
 
 
-def ownerless(view: ClusterView) -> Iterator[ApiWrite]:
+def delete_orphaned_dependents(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield a deletion for each ReplicaSet and pod whose controlling workload no longer exists.
 
     The API server deletes the dependents that an owner has at the moment of its deletion. This catches those that a
@@ -97,7 +97,7 @@ def _is_orphan_to_delete(dependent: Manifest, uids_by_kind: dict[str, set[str]])
     return owner["uid"] not in uids_by_kind[owner["kind"]] and not is_terminating(dependent)
 
 
-def silent_nodes(view: ClusterView) -> Iterator[ApiWrite]:
+def reconcile_unreachable_nodes(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield the patches that mark a node as unreachable when its Lease is overdue, and undo that when it recovers.
 
     This takes two rounds. The first sets the node's conditions to Unknown. The next sees that, and adds the taints.

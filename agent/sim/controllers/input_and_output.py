@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from agent.kube.watcher import WatchedResource
-from agent.sim.machines.environment import kind, machine_kinds
+from agent.sim.machines.environment import pod_and_node_resources, watched_as_dicts
 
 Manifest = dict[str, Any]
 """A Kubernetes object, or a part of one, as decoded JSON."""
@@ -67,13 +67,13 @@ class ApiWrite(msgspec.Struct, frozen=True):
 def watched_resources() -> tuple[WatchedResource, ...]:
     """Return the resources that a ``ClusterView`` contains."""
     return (
-        *machine_kinds(),  # pods and nodes
-        kind(DEPLOYMENTS, f"{_APPS_API}/deployments"),
-        kind(REPLICA_SETS, f"{_APPS_API}/replicasets"),
-        kind(STATEFUL_SETS, f"{_APPS_API}/statefulsets"),
-        kind(DAEMON_SETS, f"{_APPS_API}/daemonsets"),
-        kind(PDBS, "/apis/policy/v1/poddisruptionbudgets"),
-        kind(LEASES, "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"),
+        *pod_and_node_resources(),  # pods and nodes
+        watched_as_dicts(DEPLOYMENTS, f"{_APPS_API}/deployments"),
+        watched_as_dicts(REPLICA_SETS, f"{_APPS_API}/replicasets"),
+        watched_as_dicts(STATEFUL_SETS, f"{_APPS_API}/statefulsets"),
+        watched_as_dicts(DAEMON_SETS, f"{_APPS_API}/daemonsets"),
+        watched_as_dicts(PDBS, "/apis/policy/v1/poddisruptionbudgets"),
+        watched_as_dicts(LEASES, "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"),
     )
 
 
@@ -84,7 +84,7 @@ def object_path(resource: str, manifest: Manifest) -> str:
     return f"{api_prefix}/namespaces/{metadata['namespace']}/{resource}/{metadata['name']}"
 
 
-def collection(resource: str, namespace: str) -> str:
+def collection_path(resource: str, namespace: str) -> str:
     """Return the API path at which workloads of a resource, such as ``DEPLOYMENTS``, are created in a namespace."""
     return f"{_APPS_API}/namespaces/{namespace}/{resource}"
 
@@ -127,7 +127,7 @@ def find_condition(manifest: Manifest, condition_type: str) -> Manifest | None:
     return next((condition for condition in conditions if condition["type"] == condition_type), None)
 
 
-def is_true(manifest: Manifest, condition_type: str) -> bool:
+def is_condition_true(manifest: Manifest, condition_type: str) -> bool:
     """Return whether the object has a status condition of this type with the status True."""
     conditions = manifest.get("status", {}).get("conditions") or ()
     return any(condition["type"] == condition_type and condition["status"] == "True" for condition in conditions)

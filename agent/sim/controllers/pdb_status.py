@@ -26,14 +26,14 @@ from agent.sim.controllers.input_and_output import (
     controller_uid,
     find_condition,
     is_active,
+    is_condition_true,
     is_status_outdated,
-    is_true,
     object_path,
 )
 from agent.sim.machines.environment import PODS
 
 
-def budgets(view: ClusterView) -> Iterator[ApiWrite]:
+def reconcile_pdbs(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield a status patch for each PDB whose status is out of date."""
     for pdb in view.items(PDBS):
         status = _compute_status(view, pdb)
@@ -44,7 +44,7 @@ def budgets(view: ClusterView) -> Iterator[ApiWrite]:
 def _compute_status(view: ClusterView, pdb: Manifest) -> Manifest:
     pods = list(_selected_pods(view, pdb))
     expected_pods = _count_expected_pods(view, pods)
-    current_healthy = sum(is_true(pod, "Ready") for pod in pods)
+    current_healthy = sum(is_condition_true(pod, "Ready") for pod in pods)
     desired_healthy = _count_desired_healthy(pdb["spec"], expected_pods)
     # Like the real controller, allow nothing while no pod is expected.
     disruptions_allowed = max(0, current_healthy - desired_healthy) if expected_pods else 0

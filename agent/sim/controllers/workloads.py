@@ -31,13 +31,13 @@ from agent.sim.controllers.input_and_output import (
     ApiWrite,
     ClusterView,
     Manifest,
-    collection,
+    collection_path,
     controller_uid,
     find_condition,
     is_active,
+    is_condition_true,
     is_status_outdated,
     is_terminating,
-    is_true,
     object_path,
     owner_reference,
 )
@@ -54,7 +54,7 @@ _MAX_PODS_PER_ROUND: Final = 500
 # Deployments
 
 
-def deployments(view: ClusterView) -> Iterator[ApiWrite]:
+def reconcile_deployments(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield the writes that create and scale each Deployment's ReplicaSets, and update its status.
 
     There is one ReplicaSet for each template that the Deployment has had. The current one gets all replicas at once,
@@ -100,7 +100,7 @@ def _create_replica_set(deployment: Manifest, name: str) -> ApiWrite:
         },
         "spec": {"replicas": _desired_replicas(deployment), "selector": selector, "template": template},
     }
-    return ApiWrite("create", REPLICA_SETS, collection(REPLICA_SETS, namespace), body)
+    return ApiWrite("create", REPLICA_SETS, collection_path(REPLICA_SETS, namespace), body)
 
 
 def _scale_replica_sets(deployment: Manifest, owned_sets: list[Manifest], current_set: Manifest) -> Iterator[ApiWrite]:
@@ -150,7 +150,7 @@ def _available_condition(view: ClusterView, deployment: Manifest, *, is_availabl
 # ReplicaSets
 
 
-def replica_sets(view: ClusterView) -> Iterator[ApiWrite]:
+def reconcile_replica_sets(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield the writes that create or delete pods until each ReplicaSet has its replicas, and update its status."""
     for replica_set in view.items(REPLICA_SETS):
         if is_terminating(replica_set):
@@ -180,7 +180,7 @@ def _in_deletion_order(pods: list[Manifest]) -> list[Manifest]:
     def deletion_priority(pod: Manifest) -> tuple[bool, bool, int, str, str]:
         node_name = pod["spec"].get("nodeName")
         is_unbound = not node_name
-        is_unready = not is_true(pod, "Ready")
+        is_unready = not is_condition_true(pod, "Ready")
         created_at = pod["metadata"].get("creationTimestamp", "")
         return is_unbound, is_unready, pod_counts_by_node[node_name], created_at, pod["metadata"]["name"]
 
@@ -190,7 +190,7 @@ def _in_deletion_order(pods: list[Manifest]) -> list[Manifest]:
 # DaemonSets
 
 
-def daemon_sets(view: ClusterView) -> Iterator[ApiWrite]:
+def reconcile_daemon_sets(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield the writes that keep one pod of each DaemonSet on every eligible node and no other, and update its status.
 
     The pods are created with their node already set, so they bypass the scheduler.
@@ -229,7 +229,7 @@ def _eligible_node_names(daemon_set: Manifest, nodes: list[Node]) -> set[str]:
 
 
 def _daemon_set_status(daemon_set: Manifest, active_pods: list[Manifest], eligible_node_count: int) -> Manifest:
-    ready_count = sum(is_true(pod, "Ready") for pod in active_pods)
+    ready_count = sum(is_condition_true(pod, "Ready") for pod in active_pods)
     return {
         "currentNumberScheduled": len(active_pods),
         "desiredNumberScheduled": eligible_node_count,
@@ -244,7 +244,7 @@ def _daemon_set_status(daemon_set: Manifest, active_pods: list[Manifest], eligib
 # StatefulSets
 
 
-def stateful_sets(view: ClusterView) -> Iterator[ApiWrite]:
+def reconcile_stateful_sets(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield the next pod creations and deletions of each StatefulSet, and a patch if its status has changed."""
     for stateful_set in view.items(STATEFUL_SETS):
         if is_terminating(stateful_set):
@@ -282,7 +282,7 @@ def _next_pod_writes(stateful_set: Manifest, pods_by_name: dict[str, Manifest]) 
         elif not is_active(pod) and not is_terminating(pod):  # it has finished
             yield delete_pod(pod)
 
-        is_ready = pod is not None and is_active(pod) and is_true(pod, "Ready")
+        is_ready = pod is not None and is_active(pod) and is_condition_true(pod, "Ready")
         if is_ordered and not is_ready:
             return
 
@@ -370,7 +370,7 @@ def delete_pod(pod: Manifest) -> ApiWrite:
 
 def _replica_counts(workload: Manifest, active_pods: list[Manifest]) -> Manifest:
     """Return a ReplicaSet's status. Deployments and StatefulSets build theirs from it."""
-    ready_count = sum(is_true(pod, "Ready") for pod in active_pods)
+    ready_count = sum(is_condition_true(pod, "Ready") for pod in active_pods)
     return {
         "replicas": len(active_pods),
         "fullyLabeledReplicas": len(active_pods),

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from agent.sim.aws.prices import price
+from agent.sim.aws.prices import simulated_price
 from agent.sim.aws.subprocess_client import REGION, ListedInstance
 
 HOURS_PER_MONTH: Final = 730
@@ -43,7 +43,7 @@ class BilledInstance(msgspec.Struct):
     @property
     def hourly_nano(self) -> int:
         """The instance's price in nano-dollars per hour."""
-        return price(REGION, self.instance.type, self.instance.zone, self.instance.capacity_type)
+        return simulated_price(REGION, self.instance.type, self.instance.zone, self.instance.capacity_type)
 
     def nano(self, now: float) -> int:
         """Return the instance's cost so far, in nano-dollars."""
@@ -83,6 +83,6 @@ class Bill:
         return sum(entry.hourly_nano for instance_id, entry in self.entries.items() if instance_id in instance_ids)
 
 
-def dollars(nano_usd: int, digits: int = 4) -> str:
+def format_dollars(nano_usd: int, digits: int = 4) -> str:
     """Format nano-dollars as dollars, such as ``$0.0520``."""
     return f"${nano_usd / _NANO_USD_PER_DOLLAR:,.{digits}f}"

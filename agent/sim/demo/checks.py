@@ -15,7 +15,7 @@ import msgspec
 from agent.join.userdata_formats import extract_boot_script
 from agent.model import names
 from agent.sim.aws.subprocess_client import ListedInstance
-from agent.sim.sandbox import is_ours
+from agent.sim.sandbox import is_launched_by_joinery
 
 _BOOTSTRAP_TOKEN: Final = re.compile(r"\b[a-z0-9]{6}\.[a-z0-9]{16}\b")
 
@@ -58,9 +58,9 @@ class Check(msgspec.Struct, frozen=True):
     """What was observed instead. It is only meaningful, and only printed, if the check failed."""
 
 
-def checks(observed: DemoObservations) -> tuple[Check, ...]:
+def evaluate_checks(observed: DemoObservations) -> tuple[Check, ...]:
     """Return the result of every check, in the order in which they are printed."""
-    launched = [instance for instance in observed.instances if is_ours(instance.tags)]
+    launched = [instance for instance in observed.instances if is_launched_by_joinery(instance.tags)]
     # Joinery names a node after its instance ID, so these are also the names of the launched nodes.
     launched_ids = {instance.id for instance in launched}
     return (
@@ -145,7 +145,9 @@ def _check_only_fixed_instances_remain(observed: DemoObservations, launched_ids:
     )
 
 
-def fixed_nodes(nodes: tuple[dict[str, Any], ...], fixed_names: frozenset[str]) -> dict[str, NodeFingerprint]:
+def fingerprint_fixed_nodes(
+    nodes: tuple[dict[str, Any], ...], fixed_names: frozenset[str]
+) -> dict[str, NodeFingerprint]:
     """Return the fingerprint of each of the nodes whose name is in ``fixed_names``, by name."""
     return {node["metadata"]["name"]: _fingerprint(node) for node in nodes if node["metadata"]["name"] in fixed_names}
 

@@ -22,16 +22,16 @@ from typing import Final
 import msgspec
 
 from agent.model import names
-from agent.sim.aws.prices import price
+from agent.sim.aws.prices import simulated_price
 from agent.sim.aws.subprocess_client import REGION, ListedInstance
-from agent.sim.controllers.input_and_output import Manifest, is_terminating, is_true
-from agent.sim.demo.bill import HOURS_PER_MONTH, Bill, dollars
-from agent.sim.demo.checks import DemoObservations, NodeFingerprint, checks, fixed_nodes
+from agent.sim.controllers.input_and_output import Manifest, is_condition_true, is_terminating
+from agent.sim.demo.bill import HOURS_PER_MONTH, Bill, format_dollars
+from agent.sim.demo.checks import DemoObservations, NodeFingerprint, evaluate_checks, fingerprint_fixed_nodes
 from agent.sim.demo.daemon_log import DaemonLogFollower
 from agent.sim.demo.terminal import Terminal
 from agent.sim.machines.environment import NODES, PODS
 from agent.sim.machines.hardware import vcpus_and_memory
-from agent.sim.sandbox import Sandbox, SandboxFailed, apply, claims, is_ours
+from agent.sim.sandbox import Sandbox, SandboxFailed, create_objects, is_launched_by_joinery, list_nodeclaims
 
 _NODE_POOLS_PATH: Final = "/apis/karpenter.sh/v1/nodepools"
 _DEPLOYMENT_PATH: Final = "/apis/apps/v1/namespaces/default/deployments/scan-worker"
@@ -121,7 +121,7 @@ class DemoRunner:
         self._terminal.say(f"a small team's cluster: {count} fixed nodes, tainted domain=<name> but for two workers")
         self._terminal.table(self._fixed_node_rows())
         hourly_price = sum(_on_demand_price(spec.instance_type) for spec in self._sandbox.fixed)
-        self._terminal.note(f"together {dollars(hourly_price)} an hour, queue or no queue")
+        self._terminal.note(f"together {format_dollars(hourly_price)} an hour, queue or no queue")
 
     def _start_daemon_and_pool(self) -> None:
         """Start the daemon, apply the NodePool, and wait until the pool is ready and a bootstrap token is published."""
@@ -129,7 +129,7 @@ class DemoRunner:
         self._sandbox.start_daemon()
 
         self._terminal.command("kubectl apply -f examples/worker-scalable.yaml", "what it may buy")
-        apply(self._sandbox.api, self._script.pool_manifests)
+        create_objects(self._sandbox.api, self._script.pool_manifests)
         pool_name = self._script.node_pool_name
         self._wait(f"NodePool {pool_name} gets ready", until=self._is_pool_ready)
         limits = self._script.node_pool["spec"].get("limits") or {}
@@ -143,7 +143,7 @@ class DemoRunner:
         """Create the scan workers, wait until they run on new nodes, and print those nodes and their prices."""
         worker_count = self._script.worker_count
         self._terminal.command("kubectl apply -f examples/scan-workers.yaml", "the queue fills")
-        apply(self._sandbox.api, self._script.workload_manifests)
+        create_objects(self._sandbox.api, self._script.workload_manifests)
         self._wait("the scheduler looks for nodes", until=lambda: len(self._unschedulable_workers()) == worker_count)
         self._terminal.say(f"{worker_count} scan workers of 1 CPU and 2 GiB find no node")
         self._show_scheduler_message()
@@ -161,7 +161,9 @@ class DemoRunner:
         self._terminal.table(self._launched_node_rows())
         hourly_price = self._bill.hourly_nano(self._peak_worker_nodes)
         price_per_pod = hourly_price // worker_count
-        self._terminal.note(f"together {dollars(hourly_price)} an hour, {dollars(price_per_pod)} for each pod")
+        self._terminal.note(
+            f"together {format_dollars(hourly_price)} an hour, {format_dollars(price_per_pod)} for each pod"
+        )
         self._show_boot_phases()
 
     def _scale_to_half(self) -> None:
@@ -173,14 +175,14 @@ class DemoRunner:
         self._sandbox.api.merge_patch(_DEPLOYMENT_PATH, {"spec": {"replicas": replicas}})
         self._wait("pods end", until=lambda: len(self._workers()) == replicas)
         price_before = self._current_hourly_price()
-        self._terminal.say(f"{replicas} pods are left, scattered over nodes for {dollars(price_before)} an hour")
+        self._terminal.say(f"{replicas} pods are left, scattered over nodes for {format_dollars(price_before)} an hour")
 
         self._allow_immediate_consolidation()
         self._wait("pods move to cheaper nodes", until=lambda: self._is_consolidated(replicas, price_before))
         price_after = self._current_hourly_price()
         node_count = len({str(pod["spec"]["nodeName"]) for pod in self._ready_workers()})
         nodes_text = "one node" if node_count == 1 else f"{node_count} nodes"
-        message = f"they run on {nodes_text} for {dollars(price_after)} an hour instead of {dollars(price_before)}"
+        message = f"they run on {nodes_text} for {format_dollars(price_after)} an hour instead of {format_dollars(price_before)}"
         self._terminal.say(message, "good")
 
     def _allow_immediate_consolidation(self) -> None:
@@ -209,13 +211,15 @@ class DemoRunner:
         self._terminal.heading("The bill")
         self._terminal.table(self._bill_rows(now))
         total_cost = self._bill.nano(now)
-        self._terminal.note(f"this queue: {dollars(total_cost)} (EC2 bills by the second, a minute at least)", "money")
+        self._terminal.note(
+            f"this queue: {format_dollars(total_cost)} (EC2 bills by the second, a minute at least)", "money"
+        )
 
         peak_price = self._bill.hourly_nano(self._peak_worker_nodes)
         if not peak_price:
             return  # the demo failed before the scan workers ran
-        per_hour = dollars(peak_price)
-        per_month = dollars(peak_price * HOURS_PER_MONTH, digits=2)
+        per_hour = format_dollars(peak_price)
+        per_month = format_dollars(peak_price * HOURS_PER_MONTH, digits=2)
         self._terminal.note(
             f"the same nodes kept: {per_hour} an hour, {per_month} a month, without disks and CPU credits", "money"
         )
@@ -223,7 +227,7 @@ class DemoRunner:
     def _run_checks(self) -> bool:
         """Print the final checks, and return whether all of them passed."""
         self._terminal.heading("Is all as it should be?")
-        results = checks(self._collect_observations())
+        results = evaluate_checks(self._collect_observations())
         for check in results:
             verdict = self._terminal.paint("ok", "good") if check.holds else self._terminal.paint("NOT SO", "bad")
             details = "" if check.holds else f": {check.found}"
@@ -272,11 +276,11 @@ class DemoRunner:
 
     def _is_pool_ready(self) -> bool:
         pool = msgspec.json.decode(self._sandbox.api.get(f"{_NODE_POOLS_PATH}/{self._script.node_pool_name}"))
-        return is_true(pool, "Ready")
+        return is_condition_true(pool, "Ready")
 
     def _are_all_nodeclaims_launched(self) -> bool:
         """Return whether there are NodeClaims, and each has an instance."""
-        nodeclaims = claims(self._sandbox.api)
+        nodeclaims = list_nodeclaims(self._sandbox.api)
         return bool(nodeclaims) and all((nodeclaim.get("status") or {}).get("providerID") for nodeclaim in nodeclaims)
 
     def _is_consolidated(self, replicas: int, price_before: int) -> bool:
@@ -285,8 +289,10 @@ class DemoRunner:
         ``price_before`` is the hourly price of the peak's nodes. The number of nodes does not matter, because one large
         node costs as much as several small ones.
         """
-        nodeclaims = claims(self._sandbox.api)
-        are_nodes_settled = all(is_true(claim, "Initialized") and not is_terminating(claim) for claim in nodeclaims)
+        nodeclaims = list_nodeclaims(self._sandbox.api)
+        are_nodes_settled = all(
+            is_condition_true(claim, "Initialized") and not is_terminating(claim) for claim in nodeclaims
+        )
         # This compares the prices per pod without a division.
         is_cheap_enough = self._current_hourly_price() * self._script.worker_count <= price_before * replicas
         return len(self._ready_workers()) == replicas and are_nodes_settled and is_cheap_enough
@@ -294,7 +300,7 @@ class DemoRunner:
     def _are_all_nodes_removed(self) -> bool:
         if any(instance.alive for instance in self._launched_instances()):
             return False
-        return not claims(self._sandbox.api)
+        return not list_nodeclaims(self._sandbox.api)
 
     def _describe_boot_progress(self) -> str:
         """Return a progress line with each launched instance's boot phase or EC2 state, and the count of ready pods."""
@@ -312,14 +318,14 @@ class DemoRunner:
         """Return a progress line with the number of empty nodes, the cost so far, and what blocks their removal."""
         node_count = sum(instance.alive for instance in self._launched_instances())
         blocker = self._daemon_log.latest_blocker()
-        cost = dollars(self._bill.nano(time.monotonic()))
+        cost = format_dollars(self._bill.nano(time.monotonic()))
         return f"{node_count} empty nodes, {cost} so far; {blocker or 'waiting for joinery'}"
 
     # Reading the sandbox
 
     def _launched_instances(self) -> list[ListedInstance]:
         """Return the instances that Joinery launched, including the terminated ones."""
-        return [instance for instance in self._sandbox.ec2.listed() if is_ours(instance.tags)]
+        return [instance for instance in self._sandbox.ec2.listed() if is_launched_by_joinery(instance.tags)]
 
     def _current_hourly_price(self) -> int:
         """Return the combined price of the launched instances that are still alive."""
@@ -337,10 +343,10 @@ class DemoRunner:
         return [pod for pod in unbound_pods if pod.get("status", {}).get("conditions")]
 
     def _ready_workers(self) -> list[Manifest]:
-        return [pod for pod in self._workers() if is_true(pod, "Ready")]
+        return [pod for pod in self._workers() if is_condition_true(pod, "Ready")]
 
     def _fixed_node_fingerprints(self) -> dict[str, NodeFingerprint]:
-        return fixed_nodes(self._sandbox.controllers.cache.items(NODES), self._fixed_names)
+        return fingerprint_fixed_nodes(self._sandbox.controllers.cache.items(NODES), self._fixed_names)
 
     def _collect_observations(self) -> DemoObservations:
         instances = tuple(self._sandbox.ec2.listed())
@@ -348,7 +354,7 @@ class DemoRunner:
         fixed_instance_ids = frozenset(
             instance.id
             for instance in instances
-            if instance.tags.get(names.TAG_NAME) in self._fixed_names and not is_ours(instance.tags)
+            if instance.tags.get(names.TAG_NAME) in self._fixed_names and not is_launched_by_joinery(instance.tags)
         )
         return DemoObservations(
             workers=self._script.worker_count,
@@ -358,7 +364,7 @@ class DemoRunner:
             fixed_after=self._fixed_node_fingerprints(),
             instances=instances,
             fixed_instances=fixed_instance_ids,
-            claims=tuple(_name_of(nodeclaim) for nodeclaim in claims(self._sandbox.api)),
+            claims=tuple(_name_of(nodeclaim) for nodeclaim in list_nodeclaims(self._sandbox.api)),
             nodes=frozenset(_name_of(node) for node in cache.items(NODES)),
             pending=tuple(_name_of(pod) for pod in cache.items(PODS) if not pod["spec"].get("nodeName")),
         )
@@ -393,7 +399,7 @@ class DemoRunner:
         rows: list[tuple[str, ...]] = [("TYPE", "VCPU", "GIB", "EACH", "NODES")]
         for instance_type in sorted(names_by_type, key=_on_demand_price, reverse=True):
             vcpus, memory_mib = vcpus_and_memory(instance_type)
-            price_text = f"{dollars(_on_demand_price(instance_type))}/h"
+            price_text = f"{format_dollars(_on_demand_price(instance_type))}/h"
             names_text = _abbreviate_names(names_by_type[instance_type])
             rows.append((instance_type, str(vcpus), str(memory_mib // _MIB_PER_GIB), price_text, names_text))
         return rows
@@ -405,7 +411,7 @@ class DemoRunner:
             instance = entry.instance
             vcpus, memory_mib = vcpus_and_memory(instance.type)
             memory_gib = memory_mib // _MIB_PER_GIB
-            price_text = f"{dollars(entry.hourly_nano)}/h"
+            price_text = f"{format_dollars(entry.hourly_nano)}/h"
             pod_count = self._peak_worker_nodes.count(instance.id)
             rows.append((instance.type, str(vcpus), str(memory_gib), price_text, str(pod_count), instance.id))
         return rows
@@ -415,15 +421,15 @@ class DemoRunner:
         rows: list[tuple[str, ...]] = [("TYPE", "INSTANCE", "PAID FOR", "PRICE", "COST")]
         for entry in self._bill.entries.values():
             runtime_text = f"{entry.runtime_seconds(now):.0f} s"
-            price_text = f"{dollars(entry.hourly_nano)}/h"
-            cost_text = dollars(entry.nano(now), digits=5)
+            price_text = f"{format_dollars(entry.hourly_nano)}/h"
+            cost_text = format_dollars(entry.nano(now), digits=5)
             rows.append((entry.instance.type, entry.instance.id, runtime_text, price_text, cost_text))
         return rows
 
 
 def _on_demand_price(instance_type: str) -> int:
     """Return the price per hour. It is the same in every zone."""
-    return price(REGION, instance_type, "", "on-demand")
+    return simulated_price(REGION, instance_type, "", "on-demand")
 
 
 def _abbreviate_names(node_names: list[str]) -> str:

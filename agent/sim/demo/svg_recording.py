@@ -49,7 +49,7 @@ class _Span(NamedTuple):
     text: str
 
 
-def svg(text: str, title: str) -> str:
+def render_svg(text: str, title: str) -> str:
     """Return an SVG document that shows the colored text in a terminal window. ``title`` is its accessible name."""
     rows: list[list[_Span]] = []
     for line in text.rstrip("\n").split("\n"):
@@ -124,4 +124,4 @@ def _split_into_spans(line: str) -> Iterator[_Span]:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(svg(sys.stdin.read(), "make demo: a queue fills, nodes are bought, join, and go again"))
+    sys.stdout.write(render_svg(sys.stdin.read(), "make demo: a queue fills, nodes are bought, join, and go again"))

@@ -61,7 +61,7 @@ class MachineEnvironment(msgspec.Struct):
     folder: Path
     """The directory in which each machine keeps its kubeconfigs, under its instance ID."""
     seen: WatchCache
-    """A shared cache that must watch ``machine_kinds``. Machines read from it, but write with their own credentials."""
+    """A shared cache that must watch ``pod_and_node_resources``. Machines read from it, but write with their own credentials."""
     pace: MachineTimings = MachineTimings()
     clock: Callable[[], datetime] = utc_now
     """The source of the timestamps that machines report. Their delays and timeouts use ``time.monotonic`` instead."""
@@ -73,11 +73,11 @@ def _decode_manifest(raw: bytes | msgspec.Raw) -> dict[str, Any]:
     return msgspec.json.decode(raw, type=dict[str, Any])
 
 
-def kind(name: str, path: str, params: dict[str, str] | None = None) -> WatchedResource:
+def watched_as_dicts(name: str, path: str, params: dict[str, str] | None = None) -> WatchedResource:
     """Return a resource for a ``WatchCache``, which then keeps the objects at ``path`` under ``name``, as dicts."""
     return WatchedResource(name, path, _decode_manifest, params or {})
 
 
-def machine_kinds() -> tuple[WatchedResource, ...]:
+def pod_and_node_resources() -> tuple[WatchedResource, ...]:
     """Return the resources that machines read from the cache: pods and nodes."""
-    return (kind(PODS, pods()), kind(NODES, nodes()))
+    return (watched_as_dicts(PODS, pods()), watched_as_dicts(NODES, nodes()))

@@ -3,7 +3,7 @@
 The sandbox is Joinery's simulated AWS and cluster. Its instances make real HTTP requests, so that a wrong token, CA
 hash or IAM policy keeps them out, as it would on EC2. ``boot`` uses this module in this order:
 
-1. ``read_parameter`` reads the bootstrap token from SSM Parameter Store.
+1. ``read_bootstrap_token`` reads the bootstrap token from SSM Parameter Store.
 2. ``discover_cluster_ca`` fetches the cluster's CA, as `kubeadm join` does.
 3. ``NodeKey`` builds the kubelet's CertificateSigningRequest. With ``admission: attested``, the request also carries
    the result of ``sign_identity_proof``.
@@ -36,7 +36,7 @@ from agent.join.cluster_info import JoinFacts, ca_hashes, extract_ca_bundle
 from agent.join.sts_caller_identity import BODY, CONTENT_TYPE
 from agent.kube import api_paths
 from agent.model.names import CALLER_IDENTITY
-from agent.sim.aws.sts import instance_keys
+from agent.sim.aws.sts import derive_instance_credentials
 
 _TIMEOUT_SECONDS: Final = 5.0
 _HTTP_OK: Final = 200
@@ -128,7 +128,7 @@ def _fetch_cluster_info(endpoint: str) -> bytes:
     return body
 
 
-def read_parameter(facts: JoinFacts, endpoint: str, instance_id: str) -> str:
+def read_bootstrap_token(facts: JoinFacts, endpoint: str, instance_id: str) -> str:
     """Read the bootstrap token from Parameter Store at the URL ``endpoint``, with the instance's IAM role.
 
     Raises:
@@ -163,7 +163,7 @@ def _signed_token_request(facts: JoinFacts, endpoint: str, instance_id: str) -> 
         headers={"Content-Type": "application/x-amz-json-1.1", "X-Amz-Target": "AmazonSSM.GetParameter"},
         data=json.dumps({"Name": facts.token_parameter, "WithDecryption": True}).encode(),
     )
-    keys = instance_keys(instance_id)
+    keys = derive_instance_credentials(instance_id)
     SigV4Auth(Credentials(keys.access_key, keys.secret, keys.token), "ssm", facts.region).add_auth(request)
     return request
 
@@ -176,7 +176,7 @@ def sign_identity_proof(facts: JoinFacts, instance_id: str, key_digest: str) -> 
     """
     headers = {"Content-Type": CONTENT_TYPE, "X-Joinery-Cluster": facts.cluster_uid, "X-Joinery-Key": key_digest}
     request = AWSRequest("POST", f"https://sts.{facts.region}.amazonaws.com/", headers=headers, data=BODY)
-    keys = instance_keys(instance_id)
+    keys = derive_instance_credentials(instance_id)
     SigV4Auth(Credentials(keys.access_key, keys.secret, keys.token), "sts", facts.region).add_auth(request)
     _, _, signature = request.headers["Authorization"].rpartition("=")  # the header ends with "Signature=..."
     return " ".join((keys.access_key, request.headers["X-Amz-Date"], signature, keys.token))

@@ -65,7 +65,7 @@ def builder_phases(instance: ListedInstance) -> list[str]:
     return phases if builds_image else []
 
 
-def read_script(instance: ListedInstance) -> BootScript:
+def parse_boot_script(instance: ListedInstance) -> BootScript:
     """Parse the instance's userData.
 
     Raises:

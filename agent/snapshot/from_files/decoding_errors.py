@@ -7,7 +7,7 @@ To be fast for valid objects, a decoder stops at the first error, and words it t
 This module parses such a message, and rewords it: ``must be an integer (write 3, without quotes)``. It then replaces
 the invalid value and decodes the object again, to find the next error. It depends on the exact wording of msgspec.
 
-A ``Place`` is a path as a tuple of field names and list indexes, such as ``("spec", "containers", 0)``.
+A ``FieldPath`` is a path as a tuple of field names and list indexes, such as ``("spec", "containers", 0)``.
 """
 
 import re
@@ -16,8 +16,8 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.manifests.validation.collect_all_errors import RecoverableError, read_despite_faults
-from agent.manifests.validation.error_messages import Place, order, path_text
+from agent.manifests.validation.collect_all_errors import RecoverableError, decode_collecting_errors
+from agent.manifests.validation.error_messages import FieldPath, format_field_path, path_sort_key
 from agent.model.quantity import QuantityError
 from agent.wire import WireDecodeError
 from agent.wire.common_fields import parse_resource_list
@@ -61,14 +61,14 @@ def list_decoding_errors(raw: bytes, decode: Callable[[bytes], object]) -> tuple
         return _translate_error(obj, error)
 
     # This writes the stand-ins into ``obj`` itself, so ``translate`` always sees what was decoded last.
-    _, all_errors = read_despite_faults(obj, decode_again, WireDecodeError, translate)
+    _, all_errors = decode_collecting_errors(obj, decode_again, WireDecodeError, translate)
 
     # An error without a place may have been caused by the stand-in for another error.
     errors = [error for error in all_errors if error.at]
     if not errors:
         errors = all_errors[:1]
-    errors.sort(key=lambda error: order(error.at))
-    return tuple((path_text(error.at), error.sentence) for error in errors)
+    errors.sort(key=lambda error: path_sort_key(error.at))
+    return tuple((format_field_path(error.at), error.sentence) for error in errors)
 
 
 def _translate_error(obj: object, error: WireDecodeError) -> list[RecoverableError]:
@@ -102,12 +102,12 @@ def _split_message(message: str) -> tuple[str, str]:
     return match["problem"], match["path"] or ""
 
 
-def _error_at(place: Place, message: str, stand_in: object = None) -> RecoverableError:
+def _error_at(place: FieldPath, message: str, stand_in: object = None) -> RecoverableError:
     """Return an error whose value is replaced with ``stand_in``, by default null, for the next attempt."""
     return RecoverableError(at=place, sentence=message, replaced=place, instead=stand_in)
 
 
-def _wrong_type_error(place: Place, value: object, expected: str) -> RecoverableError:
+def _wrong_type_error(place: FieldPath, value: object, expected: str) -> RecoverableError:
     """Return the error for a value of the wrong type. ``expected`` is as msgspec writes it, such as ``int | null``."""
     expected_types = [type_name for type_name in expected.split(" | ") if type_name != "null"]
     stand_in = None if "null" in expected else _STAND_INS.get(expected_types[0])
@@ -133,7 +133,7 @@ def _wrong_type_message(expected_types: list[str], value: object) -> str:
     return f"must be {description}{hint}"
 
 
-def _quantity_errors(value: object, place: Place) -> Iterator[RecoverableError]:
+def _quantity_errors(value: object, place: FieldPath) -> Iterator[RecoverableError]:
     """Yield an error for each invalid quantity in any resource list inside ``value``, which is at ``place``."""
     if isinstance(value, list):
         for index, item in enumerate(value):
@@ -145,7 +145,7 @@ def _quantity_errors(value: object, place: Place) -> Iterator[RecoverableError]:
             yield from _quantity_errors(child, (*place, field))
 
 
-def _resource_list_errors(resource_list: Mapping[str, Any], place: Place) -> Iterator[RecoverableError]:
+def _resource_list_errors(resource_list: Mapping[str, Any], place: FieldPath) -> Iterator[RecoverableError]:
     """Yield an error for each invalid quantity in one resource list."""
     for resource, quantity in resource_list.items():
         if not isinstance(quantity, str | int | float):
@@ -156,13 +156,13 @@ def _resource_list_errors(resource_list: Mapping[str, Any], place: Place) -> Ite
             yield _error_at((*place, resource), str(error).removeprefix(f"{resource}: "))
 
 
-def _place_from_path(obj: object, path: str, actual_type: str) -> Place:
+def _place_from_path(obj: object, path: str, actual_type: str) -> FieldPath:
     """Convert the path in a decoder's error message to a place in ``obj``.
 
     Such a path omits the keys of maps, as in ``.metadata.labels[...]``. For each map, this picks the first entry whose
     value has ``actual_type``, the type that the decoder has rejected.
     """
-    place: Place = ()
+    place: FieldPath = ()
     for field, subscript in _PATH_STEP.findall(path):
         if field:
             place = (*place, field)
@@ -193,7 +193,7 @@ def _type_name(value: object) -> str:
     return type(value).__name__
 
 
-def _value_at(obj: object, place: Place) -> object:
+def _value_at(obj: object, place: FieldPath) -> object:
     """Return the value at ``place`` in ``obj``, or None if there is none."""
     value = obj
     for step in place:

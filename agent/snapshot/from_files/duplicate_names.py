@@ -35,7 +35,7 @@ def with_generated_names(documents: Iterable[YamlDocument]) -> Iterator[YamlDocu
         yield replace(document, name=name, content=content)
 
 
-def without_repeats(documents: Sequence[YamlDocument]) -> tuple[tuple[YamlDocument, ...], list[ManifestNote]]:
+def drop_duplicate_objects(documents: Sequence[YamlDocument]) -> tuple[tuple[YamlDocument, ...], list[ManifestNote]]:
     """Return the documents with only the last copy of each object, and a note for each dropped copy that differs."""
     candidates = {index: document for index, document in enumerate(documents) if _can_be_replaced(document)}
     name_counts = Counter((document.kind, document.name) for document in candidates.values())

@@ -67,7 +67,9 @@ class _Autoscaler(NamedTuple):
         return min(self.max_replicas, max(self.min_replicas, replicas))
 
 
-def autoscaled(documents: Sequence[YamlDocument], *, peak: bool) -> tuple[list[YamlDocument], list[ManifestNote]]:
+def apply_autoscalers(
+    documents: Sequence[YamlDocument], *, peak: bool
+) -> tuple[list[YamlDocument], list[ManifestNote]]:
     """Return all documents, with each autoscaled workload within its bounds, or with ``peak`` at its maximum.
 
     Also returns notes on the autoscalers that cannot be applied, and on which number of replicas was used.

@@ -14,7 +14,7 @@ from agent.manifests import YamlDocument
 from agent.manifests.validation.error_messages import ManifestNote
 from agent.model.reasons import pluralize
 
-FOREIGN: Final = "a plan does not read this kind"
+UNREAD_KIND_REASON: Final = "a plan does not read this kind"
 """The reason for ignoring an object that is simply of another kind. Callers compare reasons with this constant."""
 _CREATES_PODS: Final = "the plan lacks the pods that {} to make; add them as Deployments or StatefulSets"
 """The reason for an object that seems to create pods. ``_describe_reason`` fills in the subject."""
@@ -33,11 +33,11 @@ _POD_COUNT_FIELDS: Final = ("replicas", "instances", "count", "size")
 def ignored_notes(ignored: Iterable[tuple[YamlDocument, str]]) -> Iterator[ManifestNote]:
     """Yield one note for each reason why objects were ignored. ``ignored`` has each object with its reason.
 
-    The reason ``FOREIGN`` is replaced with a more specific one where possible.
+    The reason ``UNREAD_KIND_REASON`` is replaced with a more specific one where possible.
     """
     documents_by_reason: defaultdict[str, list[YamlDocument]] = defaultdict(list)
     for document, given_reason in ignored:
-        reason = _specific_reason(document) if given_reason == FOREIGN else given_reason
+        reason = _specific_reason(document) if given_reason == UNREAD_KIND_REASON else given_reason
         documents_by_reason[reason].append(document)
     for reason, documents in documents_by_reason.items():
         yield _note_for(reason, documents)
@@ -62,23 +62,23 @@ def _describe_reason(reason: str, *, object_count: int, kind_count: int) -> str:
     """Return the reason in the singular or the plural."""
     if reason == _CREATES_PODS:
         return reason.format("they seem" if object_count > 1 else "it seems")
-    if reason == FOREIGN and kind_count > 1:
+    if reason == UNREAD_KIND_REASON and kind_count > 1:
         return "a plan does not read these kinds"
     return reason
 
 
 def may_make_pods(document: YamlDocument) -> bool:
     """Return whether an ignored object seems to describe pods, or points at manifests that may."""
-    return _specific_reason(document) != FOREIGN
+    return _specific_reason(document) != UNREAD_KIND_REASON
 
 
 def _specific_reason(document: YamlDocument) -> str:
-    """Return what a plan misses by ignoring this object, or ``FOREIGN`` if it seems to miss nothing."""
+    """Return what a plan misses by ignoring this object, or ``UNREAD_KIND_REASON`` if it seems to miss nothing."""
     if command := RENDER_COMMANDS.get((document.group, document.kind)):
         return f"the workloads are in other manifests; render those first, as in: `{command} | joinery plan -f -`"
     if _describes_pods(document.obj.get("spec")):
         return _CREATES_PODS
-    return FOREIGN
+    return UNREAD_KIND_REASON
 
 
 def _describes_pods(spec: object) -> bool:

@@ -24,11 +24,17 @@ from agent.model.kubernetes import (
 )
 from agent.model.names import Zone
 from agent.snapshot.from_files.dra_objects import DRA_V1BETA1, convert_to_v1, decode_compute_domain
-from agent.snapshot.server_defaults import as_node, decode_pod, decode_volume_claim, encode_json, with_default_namespace
+from agent.snapshot.server_defaults import (
+    decode_node_with_taints,
+    decode_pod,
+    decode_volume_claim,
+    encode_json,
+    with_default_namespace,
+)
 from agent.snapshot.watched_kinds import JOBS, KINDS, POD_TEMPLATES, REQUESTS, SELECTING_KINDS, WatchedKind
 
 
-def assumed_class(obj: Mapping[str, Any]) -> NodeClass:
+def parse_node_class_offline(obj: Mapping[str, Any]) -> NodeClass:
     """Parse an EC2NodeClass without asking AWS, taking its subnets and placement group from its status.
 
     A class that has no conditions is assumed to be ready.
@@ -99,11 +105,11 @@ READERS: Final[Mapping[tuple[str, str], _Reader]] = {
     **{(kind.group, kind.name): _standard_reader(kind) for kind in KINDS if kind not in _KINDS_WITHOUT_READER},
     # These override standard readers, because hand-written objects lack what a cluster would add.
     ("", "Pod"): lambda _, raw: decode_pod(raw),
-    ("", "Node"): lambda _, raw: as_node(raw),
+    ("", "Node"): lambda _, raw: decode_node_with_taints(raw),
     ("", "PersistentVolumeClaim"): lambda _, raw: decode_volume_claim(raw),
     # With given_hash, drift is judged by the hash in the object's annotations, if it has one.
     ("karpenter.sh", "NodePool"): lambda document, _: parse_node_pool(document.obj, given_hash=True),
-    ("karpenter.k8s.aws", "EC2NodeClass"): lambda document, _: assumed_class(document.obj),
+    ("karpenter.k8s.aws", "EC2NodeClass"): lambda document, _: parse_node_class_offline(document.obj),
     # These are not watched, because a cluster turns them into a pod's priority and into a ResourceClaimTemplate.
     ("scheduling.k8s.io", "PriorityClass"): lambda _, raw: wire.priority_class(raw),
     _COMPUTE_DOMAIN: lambda _, raw: decode_compute_domain(raw),

@@ -125,7 +125,7 @@ def simulate_edits(
     return [*results, *unapplied_edits.values()], notes
 
 
-def not_looked_up(documents: Iterable[YamlDocument], edits: Iterable[YamlDocument]) -> tuple[str, ...]:
+def find_changed_ec2_selectors(documents: Iterable[YamlDocument], edits: Iterable[YamlDocument]) -> tuple[str, ...]:
     """Return the EC2 resources, such as ``subnets``, whose selectors the edits change in existing EC2NodeClasses."""
     old_classes = {document.name: document for document in documents if document.kind == "EC2NodeClass"}
     class_edits = [edit for edit in edits if edit.kind == "EC2NodeClass" and edit.name in old_classes]

@@ -10,13 +10,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from agent.manifests import YamlDocument
-from agent.manifests.validation.did_you_mean import alike
+from agent.manifests.validation.did_you_mean import find_most_similar
 from agent.manifests.validation.error_messages import ManifestError
 from agent.manifests.validation.yaml_parser import YamlSyntaxError
 from agent.snapshot import watched_kinds
-from agent.snapshot.from_files.conversion import why_unread
+from agent.snapshot.from_files.conversion import explain_ignored_kind
 from agent.snapshot.from_files.decoding_errors import list_decoding_errors
-from agent.snapshot.from_files.ignored_kinds import FOREIGN, RENDER_COMMANDS, may_make_pods
+from agent.snapshot.from_files.ignored_kinds import RENDER_COMMANDS, UNREAD_KIND_REASON, may_make_pods
 from agent.snapshot.pod_templates import mapping_field
 from agent.snapshot.server_defaults import encode_json, with_default_namespace
 from agent.wire import WireDecodeError
@@ -25,7 +25,7 @@ _TYPO_SIMILARITY: Final = 0.8
 """The minimum similarity, from 0 to 1, of a word and its misspelling."""
 
 
-def service_faults(documents: Iterable[YamlDocument]) -> Iterator[ManifestError]:
+def find_service_errors(documents: Iterable[YamlDocument]) -> Iterator[ManifestError]:
     """Yield the errors of the Services, and of objects that were meant to be Services."""
     for document in documents:
         if (document.api_version, document.kind) == ("v1", "Service"):
@@ -52,7 +52,7 @@ def _errors_of_service(document: YamlDocument) -> Sequence[tuple[str, str]]:
     spec = mapping_field(document.obj, "spec")
     if "selector" in spec:
         return []
-    misspelled_field = alike("selector", map(str, spec), _TYPO_SIMILARITY)
+    misspelled_field = find_most_similar("selector", map(str, spec), _TYPO_SIMILARITY)
     if not misspelled_field:
         return []  # a Service without a selector is valid
     return [(f"spec.{misspelled_field}", "unknown field (did you mean selector?)")]
@@ -88,10 +88,10 @@ def _fixable_reason(document: YamlDocument) -> str | None:
     """Return what the user has to change so that the object is read, or None if it is simply of another kind."""
     if command := RENDER_COMMANDS.get((document.group, document.kind)):
         return f"the workloads are in other manifests; render those first, as in: `{command} | joinery workloads -f -`"
-    reason = why_unread(document.kind, document.api_version)
-    if reason != FOREIGN:
+    reason = explain_ignored_kind(document.kind, document.api_version)
+    if reason != UNREAD_KIND_REASON:
         return reason
-    # Service is not among the kinds that ``why_unread`` suggests.
-    if not _is_custom_resource(document) and alike(document.kind, ["Service"], _TYPO_SIMILARITY):
+    # Service is not among the kinds that ``explain_ignored_kind`` suggests.
+    if not _is_custom_resource(document) and find_most_similar(document.kind, ["Service"], _TYPO_SIMILARITY):
         return "there is no such kind (did you mean Service?)"
     return None

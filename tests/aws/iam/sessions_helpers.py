@@ -3,7 +3,7 @@
 import pytest
 
 from agent.aws.session import AwsSession
-from agent.sim.aws.sts import instance_keys
+from agent.sim.aws.sts import derive_instance_credentials
 from tests.sim.aws.server import REGION
 
 
@@ -13,7 +13,7 @@ def session_on(monkeypatch):
     sessions = []
 
     def make(instance):
-        keys = instance_keys(instance)
+        keys = derive_instance_credentials(instance)
         with monkeypatch.context() as environment:
             environment.setenv("AWS_ACCESS_KEY_ID", keys.access_key)
             environment.setenv("AWS_SECRET_ACCESS_KEY", keys.secret)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from agent.migration.iam_policies import DAEMON, NODE, RolePolicies, managed_policies
-from agent.sim.aws.iam_policy_evaluation import Document, PermissionCheck, allows, several
+from agent.sim.aws.iam_policy_evaluation import Document, PermissionCheck, allows, as_list
 from agent.sim.aws.required_permissions import IamScope
 from tests.aws.iam.calls_helpers import NOT_FOR_NODES, recorded, unknown_actions, unknown_keys
 from tests.aws.iam.policies_helpers import ACCOUNT, FORBIDDEN, KEY, PREFIX, arn, on, parameter
@@ -59,7 +59,7 @@ def test_with_every_feature_on_each_call_of_the_daemon_is_allowed_and_each_right
     assert list(policies) == [("control", DAEMON), ("joinery-node", NODE)]
     assert refused(calls, [daemon], where) == []
     used = {request.action for call in calls for request in needs(call, where)}
-    assert {action for one in daemon["Statement"] for action in several(one["Action"])} - used == set()
+    assert {action for one in daemon["Statement"] for action in as_list(one["Action"])} - used == set()
     for one in daemon["Statement"]:
         assert refused(calls, [{"Statement": [other for other in daemon["Statement"] if other != one]}], where), one
     assert [what for what, request in FORBIDDEN.items() if allows([daemon], request)] == []
@@ -83,7 +83,7 @@ def test_only_the_subnets_of_the_workers_and_of_stored_classes_are_allowed(clust
 def test_what_neither_the_settings_nor_the_cluster_use_is_not_granted(cluster: Cluster, tmp_path: Path) -> None:
     settings(tmp_path)
     daemon, node = printed(tmp_path).values()
-    granted = {action for one in daemon["Statement"] for action in several(one["Action"])}
+    granted = {action for one in daemon["Statement"] for action in as_list(one["Action"])}
     assert not {a for a in granted if a.startswith(("sqs:", "kms:", "elasticloadbalancing:"))}
     assert "ec2:CreateImage" not in granted
     assert allows([node], PermissionCheck("ssm:GetParameter", parameter(f"{PREFIX}/bootstrap-token")))

@@ -10,7 +10,7 @@ from agent.aws.errors import Denied
 from agent.aws.ssm import Ssm
 from agent.model import names
 from agent.preflight.account.iam_roles import check_shared_role
-from agent.preflight.account.iam_simulation import check_control_plane_machines, check_token_rights
+from agent.preflight.account.iam_simulation import check_control_plane_instances, check_token_permissions
 from agent.preflight.account.suggested_iam_statements import statements_for
 from tests.aws.iam.policies_helpers import PREFIX
 from tests.aws.iam.sessions_helpers import session_on
@@ -34,8 +34,8 @@ def cluster(world, tmp_path):
 
 def findings(cluster, session):
     site = replace(cluster.site(), session=session)
-    found = list(check_control_plane_machines(site))
-    return found or [*check_shared_role(site), *(one for one in check_token_rights(site) if one.level != "ok")]
+    found = list(check_control_plane_instances(site))
+    return found or [*check_shared_role(site), *(one for one in check_token_permissions(site) if one.level != "ok")]
 
 
 def test_the_control_plane_buys_and_a_worker_may_only_read_the_token(cluster, session_on, world, tmp_path):

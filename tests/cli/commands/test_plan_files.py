@@ -12,7 +12,7 @@ from agent.core.decide import decide
 from agent.manifests import CLUSTER, YamlDocument
 from agent.report.plans import snapshot_file
 from agent.report.plans.plan_notes import notes
-from agent.snapshot.from_files.conversion import objects
+from agent.snapshot.from_files.conversion import convert_documents
 from tests.cli.commands.plan_files_helpers import deployment
 from tests.core.exception_barrier_helpers import contradictory
 from tests.manifests.cases import CLASS
@@ -123,7 +123,10 @@ def test_a_default_class_is_assumed_for_claims_that_name_none() -> None:
 
 def test_a_cluster_has_no_storage_but_its_own() -> None:
     there = pod("web", volumes=[{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}])
-    told = [objects([YamlDocument(source, "Pod", "v1", "web", there)]).volume_claims for source in (CLUSTER, "file")]
+    told = [
+        convert_documents([YamlDocument(source, "Pod", "v1", "web", there)]).volume_claims
+        for source in (CLUSTER, "file")
+    ]
     assert list(map(len, told)) == [0, 1]
 
 

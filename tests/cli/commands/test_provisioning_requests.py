@@ -12,7 +12,7 @@ from agent.cli import root
 from agent.core.decide import decide
 from agent.model.plan import Snapshot
 from agent.report.status import status_text
-from agent.report.status.document_builder import summary
+from agent.report.status.document_builder import build_status_document
 from agent.report.status_document import StatusDocument, status_and_headline
 from tests import build
 from tests.cli.commands.live_helpers import fill, run, server  # noqa: F401 - a fixture
@@ -96,12 +96,12 @@ def test_the_plan_of_a_cluster_has_its_requests(server: InstallServer, tmp_path:
 
 
 def fleet_of(asked: Snapshot) -> StatusDocument:
-    return summary(asked, decide(asked), PriceTable("ap-northeast-2", "", "", exact=True))
+    return build_status_document(asked, decide(asked), PriceTable("ap-northeast-2", "", "", exact=True))
 
 
 def test_the_status_shows_booked_nodes_and_a_request_that_needs_a_person() -> None:
     booked = fleet_of(provisioned())
     assert {node.phase for node in booked.nodes} == {"Booked"}
-    assert "Provisioned, its room is kept until 12:10:00 UTC" in status_text.status(booked, status_text.Screen())
+    assert "Provisioned, its room is kept until 12:10:00 UTC" in status_text.format_status(booked, status_text.Screen())
     too_large = fleet_of(build.snapshot(requests=(request(cpu="64"),)))
     assert "ProvisioningRequest default/train cannot get nodes" in status_and_headline(too_large)[1]

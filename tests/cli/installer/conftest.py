@@ -9,9 +9,9 @@ from click.testing import CliRunner
 from agent.cli import root
 from agent.kube import api_paths
 from agent.kube.errors import NotFound
-from agent.sim.aws.iam import CONTROL_PLANE
+from agent.sim.aws.iam import CONTROL_PLANE_IAM_ROLE
 from agent.sim.aws.subprocess_client import REGION
-from agent.sim.sandbox import ZONES, FixedInstanceSpec, Sandbox, fixed_machines
+from agent.sim.sandbox import ZONES, FixedInstanceSpec, Sandbox, default_fixed_instances
 from tests.cli.installer.folder_helpers import folder
 from tests.cli.installer.hosts_helpers import Hosts
 from tests.real.cluster.processes import wait_until
@@ -20,9 +20,9 @@ from tests.real.cluster.processes import wait_until
 @pytest.fixture(scope="module")
 def sandbox(tmp_path_factory):
     control_plane = (
-        FixedInstanceSpec(name, "t3.medium", ZONES[0], "control-plane", CONTROL_PLANE) for name in ("a", "b")
+        FixedInstanceSpec(name, "t3.medium", ZONES[0], "control-plane", CONTROL_PLANE_IAM_ROLE) for name in ("a", "b")
     )
-    fixed = (*control_plane, *(one for one in fixed_machines() if one.name == "worker-ai"))
+    fixed = (*control_plane, *(one for one in default_fixed_instances() if one.name == "worker-ai"))
     with Sandbox(tmp_path_factory.mktemp("sandbox"), fixed=fixed, bare=True) as made:
         wait_until("the fixed nodes", lambda: made.fixed_ready() == len(fixed))
         yield made

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.manifests.device_selectors import matches
+from agent.manifests.device_selectors import device_matches_selector
 from agent.model import names
 from agent.model.devices import SelectorError
 from agent.wire.devices import resource_slice
@@ -303,7 +303,7 @@ def test_a_thousand_pods_get_a_thousand_gpus(tmp_path: Path) -> None:
 )
 def test_selectors_have_the_functions_of_kubernetes(expression: str, expected: object) -> None:
     device = resource_slice(json.dumps(gpu_slice("n", "g4dn.xlarge")).encode()).devices["gpu-0"]
-    assert matches(expression, device) == expected
+    assert device_matches_selector(expression, device) == expected
 
 
 def test_a_claim_in_the_format_of_an_older_api_is_a_fault(tmp_path: Path) -> None:

@@ -14,8 +14,8 @@ from agent.model import names
 from agent.model.kubernetes import Taint, Workload
 from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import Requirement, TopologySpread
-from agent.report.status.document_builder import summary
-from agent.report.status.status_text import Screen, status
+from agent.report.status.document_builder import build_status_document
+from agent.report.status.status_text import Screen, format_status
 from agent.report.status_document import problems_needing_attention
 from tests.build import NOW, meta
 from tests.core.disruption.replica_separation_helpers import (
@@ -33,7 +33,7 @@ from tests.core.memory_usage.full_workers_helpers import Workers
 
 
 def fleet_of(snapshot):
-    return summary(snapshot, decide(snapshot), bundled_price_table("us-east-1"))
+    return build_status_document(snapshot, decide(snapshot), bundled_price_table("us-east-1"))
 
 
 def notes(snapshot):
@@ -53,11 +53,11 @@ def after_one_decision(snapshot):
 def test_status_has_a_note_and_no_alarm():
     fleet = fleet_of(cluster(home()))
     assert not problems_needing_attention(fleet)
-    assert f"note: all 2 replicas of Deployment default/web run on node {HOME}" in status(fleet, Screen())
+    assert f"note: all 2 replicas of Deployment default/web run on node {HOME}" in format_status(fleet, Screen())
 
 
 def test_status_shows_the_memory_taint():
-    text = status(
+    text = format_status(
         fleet_of(Workers().fixed("attic", mib=5500, has_memory_full_taint=True).bought().snapshot()), Screen()
     )
     assert [line.split()[0] for line in text.splitlines() if f"tainted {names.MEMORY_FULL_TAINT}" in line] == ["attic"]

@@ -19,7 +19,7 @@ from agent.model.kubernetes import (
     Service,
     Toleration,
 )
-from agent.report.status.document_builder import summary
+from agent.report.status.document_builder import build_status_document
 from agent.report.status_document import problems_needing_attention
 from tests.build import NOW, after_failed_replacement, amounts, conditions, meta, pod
 from tests.core.disruption.methods.repair_helpers import unready
@@ -148,7 +148,7 @@ def test_a_node_that_goes_causes_a_pause_only_if_it_was_bought_as_the_replacemen
 
 def test_the_pods_of_a_closed_pool_need_nobody():
     found = world(pods=(pod("web"),), pools=(replace(ANY, closed=(ClosedWindow("0 12 * * *", 8 * 3600),)),))
-    fleet = summary(found, decide(found), bundled_price_table(found.cluster.region))
+    fleet = build_status_document(found, decide(found), bundled_price_table(found.cluster.region))
     assert "PodsRefused" not in {trouble.code for trouble in problems_needing_attention(fleet)}
 
 

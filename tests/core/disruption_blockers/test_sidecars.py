@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent import wire
-from agent.snapshot.services_and_controllers import selection_reader
+from agent.snapshot.services_and_controllers import make_selector_decoder
 from tests.core.disruption.rules_disruption_helpers import going, kept
 from tests.core.draining.single_replica_blockers_helpers import GOES, PROBE, WORKLOADS, plan_for, web
 
@@ -18,7 +18,7 @@ SOCKETS = [{"name": "files", "mountPath": "/var/run/secrets/workload-spiffe-uds"
 def plan_with_template(*containers):
     """Return the plan for a pod that has a probe, whatever its template says."""
     raw = json.dumps({"metadata": {}, "spec": {"template": {"spec": {"containers": containers}}}}).encode()
-    read, known = selection_reader("apps/v1", "ReplicaSet")(raw), WORKLOADS["uid-web-abc"]
+    read, known = make_selector_decoder("apps/v1", "ReplicaSet")(raw), WORKLOADS["uid-web-abc"]
     owner = replace(read, meta=known.meta, owner_uid=known.owner_uid)
     return plan_for(web(), workloads=WORKLOADS | {"uid-web-abc": owner})
 

@@ -4,7 +4,7 @@ import msgspec
 
 from agent.core.decide import decide
 from agent.core.explanations.nodes import explain_node
-from agent.snapshot.server_defaults import as_node
+from agent.snapshot.server_defaults import decode_node_with_taints
 from tests.build import NOW
 from tests.core.disruption.rules_disruption_helpers import own, running, world
 from tests.core.disruption.stuck_nodes_helpers import HOUR, with_local_volume
@@ -32,7 +32,7 @@ def test_a_node_of_a_file_that_is_not_ready_takes_no_pods() -> None:
     for status, taints in (("True", []), ("False", ["not-ready"]), ("Unknown", ["unreachable"]), (None, [])):
         said = [{"type": "Ready", "status": status, "lastTransitionTime": "2026-12-20T08:00:00Z"}] if status else []
         raw = msgspec.json.encode({"metadata": {"name": "base"}, "status": {"conditions": said}})
-        assert [t.key.partition("/")[2] for t in as_node(raw).taints] == taints
+        assert [t.key.partition("/")[2] for t in decode_node_with_taints(raw).taints] == taints
 
 
 def test_a_pod_that_waits_for_a_volume_on_a_node_that_goes_is_told_so() -> None:

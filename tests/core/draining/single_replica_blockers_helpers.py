@@ -7,7 +7,7 @@ from agent import wire
 from agent.core.decide import decide
 from agent.model.kubernetes import Workload
 from agent.model.plan import DecisionSettings
-from agent.snapshot.services_and_controllers import selection_reader
+from agent.snapshot.services_and_controllers import make_selector_decoder
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import own, world
 
@@ -38,7 +38,7 @@ def web(name="web", hours=2, annotations=None, owner="ReplicaSet", init=(), volu
 def service(*ports, name="web", **spec):
     spec |= {"selector": {"app": "web"}, "ports": ports}
     raw = json.dumps({"metadata": {"name": name, "namespace": "default"}, "spec": spec}).encode()
-    return selection_reader("v1", "Service")(raw)
+    return make_selector_decoder("v1", "Service")(raw)
 
 
 def plan_for(pod, **fields):

@@ -12,7 +12,7 @@ from agent.core.memory_usage.workload_peaks import MIB
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
 from agent.model.plan import DecisionSettings, StateConfigMap
-from agent.report.problems.detection import troubles
+from agent.report.problems.detection import find_problems
 from tests.build import NOW, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, own, world
 from tests.core.memory_usage.used_memory_helpers import DAY, EVICTED, replica, using
@@ -35,7 +35,7 @@ def leaking(*, last_mib=7000, name="web-v1-3", successor=None, **about):
 
 
 def told(snapshot):
-    return troubles(ClusterState.of(snapshot), decide(snapshot), ())
+    return find_problems(ClusterState.of(snapshot), decide(snapshot), ())
 
 
 def test_the_message_names_the_cost_of_the_leaks_node_and_advises_a_limit_but_no_request():

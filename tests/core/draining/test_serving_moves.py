@@ -21,8 +21,8 @@ from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import HostPort, PodAffinityTerm, PodCount, Requirement, TopologySpread
 from agent.model.target_groups import TargetGroup
 from agent.report.plans.explain import node_text
-from agent.report.status.document_builder import summary
-from agent.snapshot.services_and_controllers import selection_reader
+from agent.report.status.document_builder import build_status_document
+from agent.snapshot.services_and_controllers import make_selector_decoder
 from tests.build import NOW, amounts, claim, conditions, machine, meta, node, node_class, pod, pool, snapshot
 
 OLD, OTHER, NEW = (machine(number, claim=f"workers-{number}") for number in (1, 2, 3))
@@ -269,7 +269,7 @@ def test_the_only_pod_of_a_webhook_leaves_after_those_whose_successors_need_it()
     app = pod("app", cpu="10m", memory="10Mi", node=OLD.id, owner_uid="other", ready=True)
 
     def state(*more):
-        return world(web("injector"), *more, replicas=1, services=(selection_reader("v1", "Service")(text),))
+        return world(web("injector"), *more, replicas=1, services=(make_selector_decoder("v1", "Service")(text),))
 
     assert evicted(state(app)) == ["app"]
     assert evicted(state(ending(app))) == []
@@ -647,7 +647,7 @@ def test_explain_names_the_setting_only_where_it_is_missing():
 )
 def test_status_names_a_released_pod_once(fields, said):
     waiting = single(released(), web("b", NEW, ready=None, created=0), seconds=100, **fields)
-    fleet = summary(waiting, decide(waiting), bundled_price_table("ap-northeast-2"))
+    fleet = build_status_document(waiting, decide(waiting), bundled_price_table("ap-northeast-2"))
     assert [row.name for row in fleet.nodes if said in row.reason] == [OLD.id]
     assert not [trouble for trouble in fleet.trouble if "default/a" in trouble.message]
 

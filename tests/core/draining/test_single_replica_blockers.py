@@ -11,7 +11,7 @@ from agent.core.decide import decide
 from agent.model import names
 from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import PersistentVolume, PersistentVolumeClaim
-from agent.snapshot.services_and_controllers import selection_reader
+from agent.snapshot.services_and_controllers import make_selector_decoder
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import ANY, going, kept, own, running, small, world
 from tests.core.draining.single_replica_blockers_helpers import GOES, PROBE, WORKLOADS, plan_for, service, web
@@ -201,5 +201,5 @@ def test_no_pod_that_could_take_that_room_moves_while_its_workload_is_scaled_to_
     containers = [{"resources": {"requests": {"cpu": cpu}}}]
     template = {"spec": {"containers": containers, "volumes": [{"persistentVolumeClaim": {"claimName": claim}}]}}
     raw = {"metadata": {"name": name, "namespace": "default"}, "spec": {"replicas": 0, "template": template}}
-    stopped = selection_reader("apps/v1", kind)(json.dumps(raw).encode())
+    stopped = make_selector_decoder("apps/v1", kind)(json.dumps(raw).encode())
     assert going(beside_a_volume(kind="t3.xlarge", stopped_workloads=(stopped,))) == ({} if is_held else GOES)

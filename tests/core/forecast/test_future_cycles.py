@@ -13,7 +13,7 @@ from agent.kube.api import KubeApi
 from agent.kube.installation.object_kinds import list_items
 from agent.kube.list_objects import read_cluster_documents
 from agent.model import names
-from agent.sim.example_manifests import example
+from agent.sim.example_manifests import load_example
 from agent.sim.sandbox import Sandbox
 from tests.real.cluster.processes import wait_until
 from tests.report.example_plans import run, written
@@ -28,7 +28,7 @@ IMAGES = ("ami-0000000000ubu2404", "ami-0000000000ubu24ol")
 
 def pool(name: str, *types: str, **spec: Any) -> Manifest:
     """For pods of its own only; how it is before it is edited."""
-    [body] = [document for document in example("general.yaml") if document["kind"] == "NodePool"]
+    [body] = [document for document in load_example("general.yaml") if document["kind"] == "NodePool"]
     template = body["spec"]["template"]["spec"]
     template["nodeClassRef"]["name"] = name if name == "image" else "default"
     template["requirements"] = [
@@ -40,7 +40,7 @@ def pool(name: str, *types: str, **spec: Any) -> Manifest:
 
 
 def image(number: int) -> Manifest:
-    [body] = [document for document in example("worker-scalable.yaml") if document["kind"] == "EC2NodeClass"]
+    [body] = [document for document in load_example("worker-scalable.yaml") if document["kind"] == "EC2NodeClass"]
     spec = body["spec"] | {"amiSelectorTerms": [{"id": IMAGES[number]}]}
     return body | {"metadata": {"name": "image"}, "spec": spec}
 
@@ -155,7 +155,7 @@ class Cluster:
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     with Sandbox(tmp_path / "sandbox", fixed=()) as sandbox:
         found = Cluster(sandbox)
-        for body in (*(d for d in example("worker-scalable.yaml") if d["kind"] == "EC2NodeClass"), image(0)):
+        for body in (*(d for d in load_example("worker-scalable.yaml") if d["kind"] == "EC2NodeClass"), image(0)):
             sandbox.api.create(api_paths.node_classes(), body)
         for name, body in BEFORE.items():
             sandbox.api.create(api_paths.node_pools(), body)

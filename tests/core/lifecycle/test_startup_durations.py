@@ -18,7 +18,7 @@ from agent.model.kubernetes import Condition, Node, NodeClaim, Pod
 from agent.model.plan import Snapshot
 from agent.report.plans.explain import node_json, node_text
 from agent.report.records.log_and_events import CycleLogger
-from agent.report.status.status_text import Screen, nodes, pools, status
+from agent.report.status.status_text import Screen, format_node_table, format_pool_table, format_status
 from tests.build import NOW, meta, pod, snapshot
 from tests.report.fleets import drawn, joined
 from tests.report.serving.metrics_helpers import of, samples
@@ -196,9 +196,9 @@ def test_status_shows_the_median_of_the_nodes_that_have_become_ready() -> None:
     assert (
         "\nworkers: ready in 48s (median of 3 nodes, 1 from a baked image): "
         "request 2s, boot 15s, userData 8s, join 3s, Ready 20s, first pod 7s\n"
-    ) in status(fleet, Screen())
-    assert pools(fleet, Screen(), wide=True).split()[-1] == "48s"
-    headings, *rows = nodes(fleet, Screen(), wide=True).splitlines()
+    ) in format_status(fleet, Screen())
+    assert format_pool_table(fleet, Screen(), wide=True).split()[-1] == "48s"
+    headings, *rows = format_node_table(fleet, Screen(), wide=True).splitlines()
     assert [row[headings.index("START") :].split()[0] for row in rows] == ["35s", "48s", "300s", "<none>"]
     body = json.loads(msgspec.json.encode(fleet))
     assert body["nodes"][0]["startup"] == {"steps": STEPS, "readySeconds": 35, "baked": True}
@@ -207,7 +207,7 @@ def test_status_shows_the_median_of_the_nodes_that_have_become_ready() -> None:
 
 def test_a_headline_that_begins_with_the_name_of_a_slow_node_spells_it_as_it_is() -> None:
     slow = started(4, ends=first(2))
-    assert status(drawn(cluster(slow))[2], Screen()).startswith(f"{slow[1].name} takes long")
+    assert format_status(drawn(cluster(slow))[2], Screen()).startswith(f"{slow[1].name} takes long")
 
 
 def test_the_median_does_not_mix_joined_steps_of_old_nodes_with_the_steps_of_new_ones() -> None:

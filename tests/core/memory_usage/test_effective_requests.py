@@ -19,7 +19,7 @@ from agent.model.kubernetes import DaemonSet, Service, Taint
 from agent.model.plan import DecisionSettings, InProcessState, MemoryPeak, StateConfigMap
 from agent.model.scheduling_constraints import Requirement
 from agent.report.plans import snapshot_file
-from agent.report.problems.out_of_memory import out_of_memory
+from agent.report.problems.out_of_memory import find_out_of_memory_problems
 from agent.wire import pod as read_pod
 from tests.build import NOW, conditions, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, OLD, READY, going, own, running, world
@@ -256,7 +256,7 @@ def test_a_saved_snapshot_repeats_the_decision_and_its_explanation():
 
 
 def troubles(cluster):
-    return [one.message for one in out_of_memory(ClusterState.of(cluster), decide(cluster))]
+    return [one.message for one in find_out_of_memory_problems(ClusterState.of(cluster), decide(cluster))]
 
 
 def killed(limit=None, exit_code=137):

@@ -15,7 +15,7 @@ from agent.model.actions import EvictPod, SetMemoryFull
 from agent.model.kubernetes import Job
 from agent.model.plan import DecisionSettings, InProcessState, StateConfigMap
 from agent.model.scheduling_constraints import Requirement
-from agent.report.problems.out_of_memory import out_of_memory
+from agent.report.problems.out_of_memory import find_out_of_memory_problems
 from tests.build import NOW, TYPES, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, own, running, world
 from tests.core.memory_usage.used_memory_helpers import EVICTED, bought, counted, replica, stored, using
@@ -107,7 +107,7 @@ def evicted(plan):
 
 
 def message(snapshot):
-    (trouble,) = out_of_memory(ClusterState.of(snapshot), decide(snapshot))
+    (trouble,) = find_out_of_memory_problems(ClusterState.of(snapshot), decide(snapshot))
     return trouble.message
 
 

@@ -4,8 +4,8 @@ from datetime import UTC, datetime
 import pytest
 
 from agent.manifests import EC2NodeClassSpec, kubelet_configuration, kubelet_settings, parse_node_class, parse_node_pool
-from agent.manifests.kinds.ec2nodeclass_disks import root_volume_bytes, volumes
-from agent.manifests.kinds.ec2nodeclass_hardware import one_to
+from agent.manifests.kinds.ec2nodeclass_disks import count_ebs_volumes, root_volume_bytes
+from agent.manifests.kinds.ec2nodeclass_hardware import integer_range_pattern
 from agent.model.durations import DurationError, parse_duration, parse_duration_or_never
 from agent.model.ec2 import KubeletSettings
 from agent.model.kubernetes import Condition, DisruptionBudget, Taint
@@ -215,7 +215,7 @@ def test_never_and_unset_are_no_duration_at_all() -> None:
 
 @pytest.mark.parametrize("limit", [1, 7, 10, 58, 64, 99, 100, 305, 64_000])
 def test_a_pattern_of_numbers_matches_exactly_those(limit: int) -> None:
-    pattern = re.compile(one_to(limit))
+    pattern = re.compile(integer_range_pattern(limit))
     near = {0, 1, 2, 9, 10, 11, limit - 1, limit, limit + 1, limit * 10, *range(0, limit + 200, max(1, limit // 500))}
     for number in near:
         assert (pattern.fullmatch(str(number)) is not None) == (1 <= number <= limit)
@@ -318,8 +318,10 @@ def test_kubelets_file_has_kubelets_types() -> None:
     ],
 )
 def test_the_disks_of_a_class_are_counted_with_the_images_own(mappings: list[object], count: int) -> None:
-    assert volumes(EC2NodeClassSpec.model_validate(CLASS["spec"] | {"blockDeviceMappings": mappings})) == count
+    assert (
+        count_ebs_volumes(EC2NodeClassSpec.model_validate(CLASS["spec"] | {"blockDeviceMappings": mappings})) == count
+    )
 
 
 def test_an_image_of_bottlerocket_has_two_disks() -> None:
-    assert volumes(EC2NodeClassSpec.model_validate(CLASS["spec"] | {"amiFamily": "Bottlerocket"})) == 2
+    assert count_ebs_volumes(EC2NodeClassSpec.model_validate(CLASS["spec"] | {"amiFamily": "Bottlerocket"})) == 2

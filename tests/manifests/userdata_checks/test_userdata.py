@@ -7,7 +7,13 @@ import pytest
 
 from agent.manifests import EC2NodeClassSpec, is_surely_valid_class, planned_kubelet
 from agent.manifests.userdata_checks.bottlerocket import kubelet_fields
-from agent.manifests.userdata_checks.cloud_init import CLOUD_CONFIG, SCRIPT, InvalidUserData, MimePart, archive
+from agent.manifests.userdata_checks.cloud_init import (
+    CLOUD_CONFIG,
+    SCRIPT,
+    InvalidUserData,
+    MimePart,
+    build_mime_archive,
+)
 from agent.manifests.userdata_checks.userdata import read_user_data, user_data_notes
 from tests.manifests.cases import CLASS, changed
 from tests.manifests.validation.faults_helpers import lines
@@ -188,7 +194,7 @@ def test_a_script_that_joins_under_another_name_is_told(script: str) -> None:
 def test_what_joins_in_an_archive_is_read_however_it_is_wrapped() -> None:
     script = f"#!/bin/bash\nkubeadm join x --token {TOKEN}\n"
     parts = [MimePart(CLOUD_CONFIG, "#cloud-config\nhostname: worker-1\n"), MimePart(SCRIPT, script)]
-    packed = base64.b64encode(gzip.compress(archive(parts).encode())).decode()
+    packed = base64.b64encode(gzip.compress(build_mime_archive(parts).encode())).decode()
     token, name = user_data_notes("Ubuntu", packed)
     assert "$BOOTSTRAP_TOKEN" in token
     assert "renames the machine" in name

@@ -272,7 +272,10 @@ def test_commands_of_a_cloud_config_become_a_script_that_gets_the_token(tmp_path
     commands = "runcmd:\n- [step, be fore]\n- kubeadm join --config /run/kubeadm/kubeadm-join.yaml && step after\n"
     imported = import_user_data(f"{written(CONFIGURATION)}hostname: a\npackages: [nfs-common]\n{commands}")
     assert calls(imported, tmp_path) == ["be fore", NEW_JOIN, "after"]
-    assert cloud_init.cloud_config(cloud_init.parts(imported.text)[0].text).keys() == {"packages", "write_files"}
+    assert cloud_init.parse_cloud_config(cloud_init.split_mime_parts(imported.text)[0].text).keys() == {
+        "packages",
+        "write_files",
+    }
     assert said(imported, "runcmd, line 2", "fresh token")
     assert said(imported, "hostname of the cloud-config is left out")
 

@@ -10,7 +10,7 @@ from agent import wire
 from agent.cli import root
 from agent.kube import api_paths
 from agent.model import names
-from agent.preflight.account.kept_disks import check_disk_rights, check_left_disks
+from agent.preflight.account.retained_disks import check_disk_permissions, check_retained_disks
 from tests.aws.iam.sessions_helpers import session_on
 from tests.migration.fixed_helpers import grant
 from tests.preflight.node_prerequisites.making import made
@@ -43,7 +43,10 @@ def test_missing_rights_are_warned_of_until_the_policy_is_applied_again(cluster,
     def levels():
         sessions = (session_on(cluster.instances["control-plane"]), world.session)
         sites = [replace(cluster.site(), session=one) for one in sessions]
-        return [[one.level for check in (check_disk_rights, check_left_disks) for one in check(site)] for site in sites]
+        return [
+            [one.level for check in (check_disk_permissions, check_retained_disks) for one in check(site)]
+            for site in sites
+        ]
 
     assert levels() == [["warn", "warn"], ["warn", "warn"]]
     grant(cluster, tmp_path)
@@ -55,12 +58,12 @@ def test_a_disk_that_is_left_is_named_and_can_be_read_and_deleted_as_advised(clu
     machine, ec2 = launch(cluster), world.session.client("ec2")
     [volume] = machine.delete_on_termination_volumes
     world.ec2.set_delete_on_termination(machine.id, [volume], is_deleted=False)
-    assert list(check_left_disks(cluster.site())) == []
+    assert list(check_retained_disks(cluster.site())) == []
     ec2.terminate_instances(InstanceIds=[machine.id])
     (tmp_path / "agent.yaml").write_text(json.dumps({"clusterName": CLUSTER, "region": REGION}))
     where = ["--kubeconfig", str(tmp_path / "admin.conf"), "--settings", str(tmp_path / "agent.yaml")]
 
-    [finding] = check_left_disks(cluster.site())
+    [finding] = check_retained_disks(cluster.site())
 
     assert f"disk {volume} of NodeClaim worker-1" in finding.message
     assert "8 GiB cost about $0.91 a month" in finding.message
@@ -71,5 +74,5 @@ def test_a_disk_that_is_left_is_named_and_can_be_read_and_deleted_as_advised(clu
     ec2.attach_volume(VolumeId=volume, Device="/dev/sdf", InstanceId=cluster.instances["worker-1"])
     ec2.detach_volume(VolumeId=volume, Device="/dev/sdf", InstanceId=cluster.instances["worker-1"])
     ec2.delete_tags(Resources=[volume], Tags=[{"Key": names.TAG_MANAGED}])
-    assert list(check_left_disks(cluster.site())) == []
+    assert list(check_retained_disks(cluster.site())) == []
     ec2.delete_volume(VolumeId=volume)

@@ -16,10 +16,10 @@ from agent.kube.api import KubeApi
 from agent.kube.kubeconfigs.connection import ApiConnection, ClientCredentials
 from agent.manifests import parse_node_class
 from agent.preflight.account import iam_simulation
-from agent.preflight.account.suggested_iam_statements import QUOTA, SIMULATE, fix_for, statements_for
+from agent.preflight.account.suggested_iam_statements import READ_QUOTA_ACTION, SIMULATE_ACTION, fix_for, statements_for
 from agent.preflight.check_context import CheckContext
 from agent.settings import Settings
-from agent.sim.aws.iam_policy_evaluation import PermissionCheck, allows, several
+from agent.sim.aws.iam_policy_evaluation import PermissionCheck, allows, as_list
 from tests.aws.iam.policies_helpers import ACCOUNT, AGENT, FORBIDDEN, NODE, NODE_ROLE, VALUES
 from tests.aws.iam.policy import MODULES, ROOT, rendered
 from tests.loopback import Loopback
@@ -115,13 +115,13 @@ def test_for_every_action_of_the_policy_its_own_statements_are_printed_and_allow
     site: CheckContext,
 ) -> None:
     whole = rendered("iam/policies/agent.json.tftpl", VALUES | {"discovery": "DISCOVERY-TAG"})["Statement"]
-    for action in {a for s in whole for a in several(s["Action"])}:
+    for action in {a for s in whole for a in as_list(s["Action"])}:
         printed = json.loads(statements_for(action, site))
-        assert printed == [{**s, "Action": action} for s in whole if action in several(s["Action"])]
+        assert printed == [{**s, "Action": action} for s in whole if action in as_list(s["Action"])]
 
 
 def test_whoever_adds_all_that_is_ever_printed_still_must_not_do_what_is_forbidden(site: CheckContext) -> None:
-    actions = {a for s in AGENT[0]["Statement"] for a in several(s["Action"])} | {QUOTA, SIMULATE}
+    actions = {a for s in AGENT[0]["Statement"] for a in as_list(s["Action"])} | {READ_QUOTA_ACTION, SIMULATE_ACTION}
     printed = [{"Statement": json.loads(statements_for(action, site))} for action in actions]
     assert [what for what, request in FORBIDDEN.items() if allows(printed, request)] == []
 
@@ -152,7 +152,7 @@ def test_an_explicit_deny_and_missing_credentials_are_not_mended_by_a_statement(
 
 
 def test_roles_that_have_the_modules_policies_may_read_and_write_what_they_must(site: CheckContext, iam: Iam) -> None:
-    found = [*iam_simulation.check_token_rights(site), *iam_simulation.check_node_roles(site)]
+    found = [*iam_simulation.check_token_permissions(site), *iam_simulation.check_node_roles(site)]
     assert [(f.check, f.level) for f in found] == [("token-rights", "ok"), ("node-role", "ok")]
     asked = {(f["PolicySourceArn"], f["ActionNames.member.1"]) for f in iam.asked if "PolicySourceArn" in f}
     assert asked == {
@@ -175,10 +175,10 @@ def test_a_node_role_that_may_read_only_the_token_is_told_with_the_statement_tha
 
 def test_whoever_may_not_ask_iam_is_told_that_nobody_looked(site: CheckContext, iam: Iam) -> None:
     iam.denies = True
-    for found in (*iam_simulation.check_token_rights(site), *iam_simulation.check_node_roles(site)):
+    for found in (*iam_simulation.check_token_permissions(site), *iam_simulation.check_node_roles(site)):
         assert found.level == "unknown"
         assert "could not be checked" in found.message
-        assert SIMULATE in found.fix
+        assert SIMULATE_ACTION in found.fix
 
 
 def test_a_class_whose_role_is_not_known_is_told(site: CheckContext) -> None:

@@ -13,7 +13,7 @@ from agent.model import names
 from agent.model.kubernetes import Meta, NodePool
 from agent.model.names import ClassName
 from agent.model.scheduling_constraints import Requirement
-from agent.preflight.account.vcpu_quotas import check_quotas, compare_quota, in_use
+from agent.preflight.account.vcpu_quotas import check_quotas, compare_quota, count_vcpus_in_use
 from tests.loopback import Loopback
 from tests.sim.aws.server import World
 from tests.sim.conftest import server, session, world
@@ -70,7 +70,7 @@ def test_what_runs_is_counted_against_the_quota_that_it_uses(world: World) -> No
     spot = world.ec2.create_fleet(world.request(world.override("t3.xlarge"), kind="spot", claim="b"), world.token("b"))
     assert spot.instance is not None
     world.ec2.create_fleet(world.request(world.override("g4dn.xlarge"), claim="c"), world.token("c"))
-    assert in_use(world.session) == {"on-demand": 2, "spot": 4}
+    assert count_vcpus_in_use(world.session) == {"on-demand": 2, "spot": 4}
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 from agent.kube import api_paths
 from agent.manifests import parse_node_pool
 from agent.model import names
-from agent.preflight.new_nodes.changed_workers import changes
+from agent.preflight.new_nodes.changed_workers import find_outdated_pools
 from agent.preflight.scheduling_pitfalls import check_manifest_notes
 from tests.migration.fixed_helpers import add_worker, import_node, manifests
 from tests.preflight.node_prerequisites.making import made
@@ -31,7 +31,7 @@ class Team:
         self.api.create(api_paths.node_classes(), manifests(done, "EC2NodeClass")["workers"])
 
     def told(self):
-        found = changes(self.cluster.site())
+        found = find_outdated_pools(self.cluster.site())
         return " ".join(f"{one.message}; {one.fix}" for one in found.values())
 
     def label(self, node, **labels):

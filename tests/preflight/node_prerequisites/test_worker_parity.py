@@ -16,7 +16,7 @@ from agent.kube import api_paths
 from agent.kube.state_configmap import BACKOFFS_KEY, update_state_configmap
 from agent.model import names
 from agent.preflight import Finding, run_checks
-from agent.preflight.account.iam_simulation import check_node_roles, check_token_rights
+from agent.preflight.account.iam_simulation import check_node_roles, check_token_permissions
 from agent.preflight.check_context import CheckContext
 from agent.preflight.memory_limits import check_memory_limits
 from agent.preflight.new_nodes.joining import _hosts_file_findings, check_endpoint
@@ -157,7 +157,7 @@ def test_rights_that_the_daemon_may_not_ask_about_are_one_line(cluster: Cluster,
     denial = "User: arn:aws:sts::123456789012:assumed-role/control/i-1 is not authorized to perform: "
     action = "SimulatePrincipalPolicy"
     cluster.world.server.fault(action, code="AccessDenied", message=f"{denial}iam:{action}", status=403, times=-1)
-    findings = [*check_node_roles(cluster.site()), *check_token_rights(cluster.site())]
+    findings = [*check_node_roles(cluster.site()), *check_token_permissions(cluster.site())]
 
     show_findings(findings, verbose=False)
     said = capsys.readouterr().out

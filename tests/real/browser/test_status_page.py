@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from agent.report.records.daily_costs import with_cost_added
 from agent.report.records.history_record import DAY, HistoryLine
-from agent.report.serving.status_client import DaemonUnreachable, ask
-from agent.report.serving.status_page import SCRIPT, page, waiting_page
+from agent.report.serving.status_client import DaemonUnreachable, query_daemon
+from agent.report.serving.status_page import REFRESH_SCRIPT, render_status_page, render_waiting_page
 from agent.report.serving.status_server import HTML, HttpResponse, StatusServer
 from agent.report.status_document import (
     DaemonStatus,
@@ -25,7 +25,7 @@ from agent.report.status_document import (
     StatusDocument,
     status_and_headline,
 )
-from agent.sim.sandbox import Sandbox, apply
+from agent.sim.sandbox import Sandbox, create_objects
 from tests.build import NOW
 from tests.real.browser.chromium import Browser, chromium, eventually
 from tests.report.fleets import drawn
@@ -52,7 +52,9 @@ class Site:
     """The daemon's server with a page that the test chooses."""
 
     def __init__(self) -> None:
-        self.answer = HttpResponse(waiting_page("team", "it is starting"), HTML, HTTPStatus.SERVICE_UNAVAILABLE, SCRIPT)
+        self.answer = HttpResponse(
+            render_waiting_page("team", "it is starting"), HTML, HTTPStatus.SERVICE_UNAVAILABLE, REFRESH_SCRIPT
+        )
         self.server = StatusServer("127.0.0.1:0", {"/": lambda: self.answer})
 
     @property
@@ -63,9 +65,9 @@ class Site:
         shares = (PoolCost("workers", "spot", 4, 1, 0),)
         hours = with_cost_added({}, NOW - 9 * DAY, NOW, shares)
         self.answer = HttpResponse(
-            page(fleet, status_and_headline(fleet), [HistoryLine(NOW - DAY / 2, shares)], hours, None),
+            render_status_page(fleet, status_and_headline(fleet), [HistoryLine(NOW - DAY / 2, shares)], hours, None),
             HTML,
-            script=SCRIPT,
+            script=REFRESH_SCRIPT,
         )
 
 
@@ -83,12 +85,12 @@ def calm(**fields) -> StatusDocument:
 
 def test_all_is_well_ends_within_a_minute_of_the_daemon_and_comes_back(browser: Browser, tmp_path: Path) -> None:
     with Sandbox(tmp_path, fixed=()) as sandbox:
-        apply(sandbox.api, list(yaml.safe_load_all(EXAMPLE.read_text())))
+        create_objects(sandbox.api, list(yaml.safe_load_all(EXAMPLE.read_text())))
         sandbox.start_daemon()
 
         def answers() -> bool:
             try:
-                return bool(ask(sandbox.status_address, "/healthz"))
+                return bool(query_daemon(sandbox.status_address, "/healthz"))
             except DaemonUnreachable:
                 return False
 

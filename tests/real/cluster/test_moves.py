@@ -5,7 +5,7 @@ from pathlib import Path
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.model import names
-from agent.sim.controllers.input_and_output import is_true
+from agent.sim.controllers.input_and_output import is_condition_true
 from tests.real.karpenter.cluster import cluster
 from tests.real.nodes.manifests import nginx, node_class, node_pool, service, workload
 
@@ -14,7 +14,7 @@ def test_a_pod_is_handed_over_and_the_right_to_patch_pods_is_narrow(tmp_path: Pa
     with cluster(tmp_path / "cluster", handOver=True) as stack:
 
         def serving() -> list[dict]:
-            ready = (pod["metadata"] for pod in stack.listed("pods") if is_true(pod, "Ready"))
+            ready = (pod["metadata"] for pod in stack.listed("pods") if is_condition_true(pod, "Ready"))
             return [pod for pod in ready if pod["name"].startswith("web-") and "deletionTimestamp" not in pod]
 
         stack.apply(node_class(), node_pool(["t3.small"]), workload("web", 1, nginx()), service("web"))

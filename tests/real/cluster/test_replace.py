@@ -13,8 +13,8 @@ from agent.join.cluster_info import read_facts
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.model import names
-from agent.sim.controllers.input_and_output import is_true
-from agent.sim.sandbox import FIXED_TOKEN, IMAGE, ZONES, FixedInstanceSpec, user_data
+from agent.sim.controllers.input_and_output import is_condition_true
+from agent.sim.sandbox import FIXED_TOKEN_PARAMETER, IMAGE, ZONES, FixedInstanceSpec, render_fixed_user_data
 from tests.real.cluster.slow_watch import SlowWatch
 from tests.real.karpenter.cluster import cluster
 from tests.real.nodes.manifests import container, node_class, node_pool, service, workload
@@ -51,23 +51,27 @@ def launch_workers(stack, api):
     """Launch the sandbox's kind of fixed machines, and return their instances' IDs by name."""
     session = boto3.Session("test", "test", region_name=stack.ec2.region)
     with closing(session.client("ssm", endpoint_url=stack.ec2.endpoint)) as ssm:
-        ssm.put_parameter(Name=FIXED_TOKEN, Value=stack.control_plane.token(), Type="SecureString")
-    facts = read_facts(api, cluster="team", region=stack.ec2.region, token_parameter=FIXED_TOKEN)
+        ssm.put_parameter(Name=FIXED_TOKEN_PARAMETER, Value=stack.control_plane.token(), Type="SecureString")
+    facts = read_facts(api, cluster="team", region=stack.ec2.region, token_parameter=FIXED_TOKEN_PARAMETER)
     usual = {"ImageId": IMAGE, "InstanceType": "t3.medium", "MinCount": 1, "MaxCount": 1}
     usual["SubnetId"] = stack.seeded["subnets"][ZONES[0]]
-    scripts = {name: user_data(Worker(name, "t3.medium", ZONES[0]), facts) for name in WORKERS}
+    scripts = {name: render_fixed_user_data(Worker(name, "t3.medium", ZONES[0]), facts) for name in WORKERS}
     with closing(session.client("ec2", endpoint_url=stack.ec2.endpoint)) as ec2:
         made = {name: ec2.run_instances(UserData=script, **usual) for name, script in scripts.items()}
     return {name: answer["Instances"][0]["InstanceId"] for name, answer in made.items()}
 
 
 def open_nodes(stack):
-    return {n["metadata"]["name"] for n in stack.listed("nodes") if is_true(n, "Ready") and not n["spec"].get("taints")}
+    return {
+        n["metadata"]["name"]
+        for n in stack.listed("nodes")
+        if is_condition_true(n, "Ready") and not n["spec"].get("taints")
+    }
 
 
 def places(stack):
     """Return the nodes on which a pod is ready."""
-    return {pod["spec"]["nodeName"] for pod in stack.listed("pods") if is_true(pod, "Ready")}
+    return {pod["spec"]["nodeName"] for pod in stack.listed("pods") if is_condition_true(pod, "Ready")}
 
 
 def version_of(one):
@@ -92,7 +96,7 @@ def test_five_single_databases_move_once_each_and_only_when_their_new_node_is_re
             stack.apply(workload(name, 1, main, "StatefulSet", terminationGracePeriodSeconds=1), service(name))
         stack.wait("a database on each worker", lambda: places(stack) == set(WORKERS))
         stack.apply(node_class(), node_pool(["t3.medium"]))
-        stack.wait("a ready pool", lambda: is_true(stack.listed("nodepools.karpenter.sh")[0], "Ready"))
+        stack.wait("a ready pool", lambda: is_condition_true(stack.listed("nodepools.karpenter.sh")[0], "Ready"))
         old = {pod["metadata"]["uid"] for pod in stack.listed("pods")}
         since = version_of(json.loads(api.get(api_paths.pods())))
 
@@ -111,7 +115,7 @@ def test_five_single_databases_move_once_each_and_only_when_their_new_node_is_re
         assert proxy.writes >= len(WORKERS)
         ready_at, evicted_at, went_to = {}, {}, defaultdict(dict)
         for node in changes(api, api_paths.nodes(), since):
-            if is_true(node, "Ready"):
+            if is_condition_true(node, "Ready"):
                 ready_at.setdefault(node["metadata"]["name"], version_of(node))
         for pod in changes(api, api_paths.pods("default"), since):
             about = pod["metadata"]

@@ -17,7 +17,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from agent.sim.aws.iam_policy_evaluation import PermissionCheck, allows
-from agent.sim.aws.sts import instance_keys
+from agent.sim.aws.sts import derive_instance_credentials
 from agent.sim.aws.subprocess_client import REGION
 from tests.real.cluster.processes import wait_until
 from tests.real.nodes import aws
@@ -62,7 +62,7 @@ def _has_signed(instance: str, path: str, headers: Message) -> bool:
     found = re.search(r"SignedHeaders=(\S+), Signature=(\w+)", headers.get("Authorization", ""))
     if found is None or not _REQUIRED_HEADERS.issubset(found[1].split(";")):
         return False
-    keys = instance_keys(instance)
+    keys = derive_instance_credentials(instance)
     request = AWSRequest("GET", f"https://{headers['Host']}{path}", {one: headers[one] for one in found[1].split(";")})
     request.context["timestamp"] = headers["x-amz-date"]
     signer = S3SigV4Auth(Credentials(keys.access_key, keys.secret, keys.token), "s3", REGION)

@@ -35,8 +35,8 @@ SETTINGS = "/etc/joinery/agent.yaml"
 def test_two_colleagues_install_on_two_control_plane_nodes_and_on_no_other_host():
     with start() as cluster:
         cluster.run(kubeadm.SHARE_CONTROL_PLANE)
-        cluster.launch(SECOND, kubeadm.join_control_plane(SECOND), iam.CONTROL_PLANE)
-        cluster.launch("staging", kubeadm.init(), iam.CONTROL_PLANE)
+        cluster.launch(SECOND, kubeadm.join_control_plane(SECOND), iam.CONTROL_PLANE_IAM_ROLE)
+        cluster.launch("staging", kubeadm.init(), iam.CONTROL_PLANE_IAM_ROLE)
         laptop = Laptop(cluster)
         laptop.type(f"cd {CLONE}; git init -q; git add .; git -c user.name=a -c user.email=a commit -qm all")
         laptop.type("uv tool install --python 3.14 git+file://localhost$HOME/clone")

@@ -11,7 +11,7 @@ import pytest
 
 from agent.model import names
 from agent.model.quantity import parse_amount
-from agent.sim.controllers.input_and_output import is_true
+from agent.sim.controllers.input_and_output import is_condition_true
 from tests.real.nodes import aws, metrics_api
 from tests.real.nodes.cluster import Cluster, Json, start
 from tests.real.nodes.commands import say
@@ -98,7 +98,9 @@ def assert_none_ran_out(cluster: Cluster):
         assert pods
         assert not {pod["metadata"]["name"] for pod in pods if has_suffered(pod)}
 
-    cluster.wait("ready pods", lambda: check() or all(is_true(pod, "Ready") for pod in cluster.get("pods").values()))
+    cluster.wait(
+        "ready pods", lambda: check() or all(is_condition_true(pod, "Ready") for pod in cluster.get("pods").values())
+    )
     cluster.wait_for_pods()
     cluster.show("kubectl get pods -o wide")
     check()

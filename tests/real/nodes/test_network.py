@@ -7,7 +7,7 @@ from datetime import datetime
 import pytest
 
 from agent.model import names
-from agent.sim.controllers.input_and_output import is_true
+from agent.sim.controllers.input_and_output import is_condition_true
 from tests.real.nodes import aws, images
 from tests.real.nodes.clients import DATABASE
 from tests.real.nodes.cluster import Cluster, start
@@ -55,7 +55,7 @@ def set_user_data(cluster: Cluster, command: str) -> float:
 def next_ready_node(cluster: Cluster, *known: str) -> str:
     def new() -> list[str]:
         nodes = cluster.get(f"nodes -l {names.NODEPOOL}")
-        return [name for name, node in nodes.items() if name not in known and is_true(node, "Ready")]
+        return [name for name, node in nodes.items() if name not in known and is_condition_true(node, "Ready")]
 
     return cluster.wait("a new node", new)[0]
 

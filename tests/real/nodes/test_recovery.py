@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from agent.model import names
-from agent.sim.controllers.input_and_output import is_true
+from agent.sim.controllers.input_and_output import is_condition_true
 from tests.real.nodes import aws, flannel
 from tests.real.nodes.cluster import Cluster, start
 from tests.real.nodes.manifests import Json, container, database, nginx, node_class, node_pool, service, workload
@@ -62,7 +62,7 @@ def test_a_drift_takes_nothing_down_while_flannel_cannot_start(cluster: Cluster)
 
     cluster.wait("Flannel's third crash", has_crashed_often)
     node = cluster.get("nodes")[new]
-    assert is_true(node, "Ready")
+    assert is_condition_true(node, "Ready")
     assert node["spec"]["unschedulable"]
     assert names.INITIALIZED not in node["metadata"]["labels"]
     assert cluster.get("pods").keys() == pods
@@ -101,7 +101,9 @@ def test_three_single_databases_drift_in_turn(cluster: Cluster) -> None:
 
     def have_moved() -> bool:
         pods = cluster.get("pods").values()
-        serving = [pod for pod in pods if is_true(pod, "Ready") and "deletionTimestamp" not in pod["metadata"]]
+        serving = [
+            pod for pod in pods if is_condition_true(pod, "Ready") and "deletionTimestamp" not in pod["metadata"]
+        ]
         assert len(serving) >= 2
         return len({pod["spec"]["nodeName"] for pod in serving} - old) == 3
 

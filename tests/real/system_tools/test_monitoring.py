@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 import yaml
 
-from agent.sim.example_manifests import example
-from agent.sim.sandbox import Sandbox, apply
+from agent.sim.example_manifests import load_example
+from agent.sim.sandbox import Sandbox, create_objects
 from tests.real.cluster.controlplane import own_address
 
 MONITORING = Path(__file__).resolve().parents[3] / "monitoring"
@@ -63,7 +63,7 @@ def daemon(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Address of a daemon that has bought a node for a pod."""
     with Sandbox(tmp_path_factory.mktemp("sandbox"), fixed=()) as sandbox:
         sandbox.start_daemon()
-        apply(sandbox.api, [*example("worker-scalable.yaml"), *example("scan-workers.yaml")])
+        create_objects(sandbox.api, [*load_example("worker-scalable.yaml"), *load_example("scan-workers.yaml")])
         wait("a node that is ready", lambda: b'step="ready"' in get(f"http://{sandbox.status_address}/metrics"))
         yield sandbox.status_address
 

@@ -12,8 +12,8 @@ import yaml
 from agent import __version__
 from agent.model import names
 from agent.model.user_messages import COMMAND_START_PATTERN
-from agent.sim.daemon_process import JOINERY
-from agent.sim.sandbox import Sandbox, apply, fixed_machines
+from agent.sim.daemon_process import JOINERY_COMMAND
+from agent.sim.sandbox import Sandbox, create_objects, default_fixed_instances
 from tests.docs.pages import ROOT, Page
 from tests.real.cluster.processes import wait_until
 from tests.real.system_tools.terminal import SHELLS, at_terminal, paste
@@ -42,11 +42,13 @@ def store(name: str, path: str) -> dict[str, object]:
 def screens(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
     """The lines of each screen at a narrow terminal, for a user who has chosen a context and a profile."""
     folder = tmp_path_factory.mktemp("sandbox")
-    fixed = tuple(one for one in fixed_machines(oversized=True) if one.name.startswith(("control-plane", "worker-")))
+    fixed = tuple(
+        one for one in default_fixed_instances(oversized=True) if one.name.startswith(("control-plane", "worker-"))
+    )
     with Sandbox(folder, fixed=fixed, bare=True, pace=BRISK) as sandbox:
         wait_until("the nodes", lambda: sandbox.fixed_ready() == len(fixed), timeout=240)
-        apply(sandbox.api, [store(*one) for one in STORES.items()])
-        apply(sandbox.api, list(yaml.safe_load_all(sandbox.joinery("import", "node"))))
+        create_objects(sandbox.api, [store(*one) for one in STORES.items()])
+        create_objects(sandbox.api, list(yaml.safe_load_all(sandbox.joinery("import", "node"))))
         kubeconfig = yaml.safe_load(sandbox.kubeconfig.read_text())
         kubeconfig["contexts"][0]["name"] = CONTEXT
         (folder / "config").write_text(yaml.safe_dump(kubeconfig))
@@ -55,7 +57,7 @@ def screens(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
         environment |= {"AWS_PROFILE": "ops", "AWS_CONFIG_FILE": str(folder / "aws"), "TERM": "xterm"}
         found = {}
         for screen in SCREENS:
-            text = at_terminal([*JOINERY, *screen.split(), "--context", CONTEXT], environment, folder)
+            text = at_terminal([*JOINERY_COMMAND, *screen.split(), "--context", CONTEXT], environment, folder)
             shown = (line.rpartition("\r")[2] for line in text.split("\r\n"))
             found[screen] = [re.sub(r"\x1b\[[\d;]*[a-zA-Z]", "", line) for line in shown]
             print(f"$ joinery {screen}", *found[screen], sep="\n")

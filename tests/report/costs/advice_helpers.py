@@ -17,7 +17,7 @@ from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
 from agent.report.costs import advice_text
 from agent.report.costs.advice import CostAdvice
-from agent.report.status.document_builder import summary
+from agent.report.status.document_builder import build_status_document
 from tests.build import ZONE_A, ZONE_C, amounts, instance_type, meta, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import ANY, own, running, world
 
@@ -87,7 +87,7 @@ class Team:
                 tolerations[owner.meta.uid] = to_builtins(one.tolerations)
         facts = {"tolerations": tolerations} | facts
         advised = CostAdvice(seen, FixedWorkerFacts({node.name: price for node in self.nodes}, **facts), containers)
-        fleet = summary(seen, decide(seen), bundled_price_table("ap-northeast-2"))
+        fleet = build_status_document(seen, decide(seen), bundled_price_table("ap-northeast-2"))
         return advice_text.CostReport(seen, fleet, advised, None, time_zone="Asia/Seoul")
 
 
@@ -114,7 +114,7 @@ def own_report(*pods, fixed=None, **fields):
     launched_at = seen.now - timedelta(days=2)
     claims = tuple(replace(claim, meta=replace(claim.meta, created_at=launched_at)) for claim in seen.claims)
     seen = replace(seen, instance_types={"default": types}, claims=claims, **every)
-    fleet = summary(seen, decide(seen), bundled_price_table("ap-northeast-2"))
+    fleet = build_status_document(seen, decide(seen), bundled_price_table("ap-northeast-2"))
     return advice_text.CostReport(
         seen, fleet, CostAdvice(seen, FixedWorkerFacts({node.name: MEDIUM for node in fixed.nodes}), {}), None
     )

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from agent.cli.commands.history import history_table
 from agent.core.forecast.history_replay.replay import ReplayResult
 from agent.report.costs import cost_text
-from agent.report.problems.detection import token_not_renewed
+from agent.report.problems.detection import token_renewal_problem
 from agent.report.records.history_record import HistoryLine
 from agent.report.records.period_costs import sum_period_costs
 from agent.report.records.replay_comparison import comparison_table
-from agent.report.serving.status_page import curve
+from agent.report.serving.status_page import build_hourly_cost_curve
 from agent.report.status import status_text
 from agent.report.status_document import (
     DaemonStatus,
@@ -40,8 +40,12 @@ def entry(minutes_ago, dollars, unpriced=0, **fields):
 def test_status_pools_and_the_page_show_no_amount():
     bought = NodeChange(NOW, "bought", "workers-1", "workers", "t3.large", "spot", 0, "for a pod")
     fleet, screen = replace(drawn(UNPRICED)[2], changes=(bought,)), status_text.Screen()
-    assert "The cost is not known" in status_text.status(fleet, screen)
-    for text in (status_text.status(fleet, screen), status_text.pools(fleet, screen), draw(fleet).words):
+    assert "The cost is not known" in status_text.format_status(fleet, screen)
+    for text in (
+        status_text.format_status(fleet, screen),
+        status_text.format_pool_table(fleet, screen),
+        draw(fleet).words,
+    ):
         assert "$" not in text
 
 
@@ -52,7 +56,7 @@ def test_the_metrics_have_no_cost_but_count_the_nodes():
 
 
 def test_the_last_day_does_not_rise_from_the_time_without_prices():
-    found = curve([entry(50, 0, 18), entry(40, 0.1, 17), entry(30, 2)], NOW)
+    found = build_hourly_cost_curve([entry(50, 0, 18), entry(40, 0.1, 17), entry(30, 2)], NOW)
     assert (found.least, found.since) == (2, NOW - 30 * MINUTE)
 
 
@@ -84,7 +88,7 @@ def test_replacing_fixed_nodes_without_a_price_is_not_called_dearer():
 def without_rights(seen, faults=DENIED, *, is_denied=True):
     fleet = drawn(replace(seen, instances=None, instances_listed_at=NOW))[2]
     daemon = DaemonStatus("1", faults=faults, is_denied=is_denied)
-    return replace(fleet, daemon=daemon, trouble=(*fleet.trouble, token_not_renewed("not allowed")))
+    return replace(fleet, daemon=daemon, trouble=(*fleet.trouble, token_renewal_problem("not allowed")))
 
 
 def test_the_rights_are_one_next_step_of_a_new_installation_and_no_alarm():
@@ -93,7 +97,7 @@ def test_the_rights_are_one_next_step_of_a_new_installation_and_no_alarm():
         (),
         (True, "The daemon has no rights in AWS yet"),
     )
-    for text in (status_text.status(fleet, status_text.Screen()), draw(fleet).words):
+    for text in (status_text.format_status(fleet, status_text.Screen()), draw(fleet).words):
         assert text.count("not allowed") == 1
         assert text.index("not allowed") < text.index("there is no NodePool")
 

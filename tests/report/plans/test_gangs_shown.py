@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.model.plan import Snapshot, StateConfigMap
-from agent.report.status.status_text import Screen, status
+from agent.report.status.status_text import Screen, format_status
 from tests.core.disruption.methods.partial_gangs_helpers import half
 from tests.core.provisioning.all_or_nothing_gangs_helpers import gang, limited
 from tests.report.fleets import drawn
@@ -16,7 +16,7 @@ from tests.report.serving.page_helpers import draw
 def shown(asked: Snapshot) -> tuple[str, str]:
     """Return the text of the status and that of the page."""
     fleet = drawn(asked)[2]
-    return " ".join(status(fleet, Screen()).split()), draw(fleet).words
+    return " ".join(format_status(fleet, Screen()).split()), draw(fleet).words
 
 
 def test_a_gang_at_a_limit_is_shown_with_the_room_that_there_is() -> None:

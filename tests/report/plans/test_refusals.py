@@ -5,7 +5,7 @@ import pytest
 from agent.core.decide import decide
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Taint
-from agent.report.status.pending_pods import pending_pods
+from agent.report.status.pending_pods import explain_pending_pods
 from tests.build import pod, pool, snapshot
 
 DOMAINS = ("auth", "chat", "image")
@@ -14,7 +14,7 @@ TAINTED = tuple(pool(name, taints=(Taint("domain", "NoSchedule", name),), labels
 
 def refused(waiting, *pools):
     world = snapshot(pods=(waiting,), pools=pools)
-    (found,) = pending_pods(ClusterState.of(world), decide(world), ())
+    (found,) = explain_pending_pods(ClusterState.of(world), decide(world), ())
     return found
 
 

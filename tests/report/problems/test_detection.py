@@ -22,11 +22,11 @@ from agent.model.plan import (
 )
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import PodCount
-from agent.report.problems.detection import no_leader, token_expires, worst_first
-from agent.report.problems.missing_leader import no_leader_clause
-from agent.report.serving.status_page import page
+from agent.report.problems.detection import find_token_expiry_problems, no_leader_problem, sort_by_severity
+from agent.report.problems.missing_leader import describe_missing_leader
+from agent.report.serving.status_page import render_status_page
 from agent.report.status import status_text
-from agent.report.status.document_builder import summary
+from agent.report.status.document_builder import build_status_document
 from agent.report.status.status_text import Screen
 from agent.report.status_document import DaemonStatus, StatusDocument, problems_needing_attention, status_and_headline
 from tests.build import NOW, claim, conditions, failed_claim, failed_instance, machine, meta, pod, pool, snapshot
@@ -47,7 +47,7 @@ def test_spot_that_is_short_while_on_demand_runs_the_pods_is_no_trouble_and_stan
     other = msgspec.structs.replace(short, zone="c")
     seen = snapshot(pods=(pod(),), in_process_state=InProcessState(capacity_errors=(short, other)))
     assert headline(seen) == "All is well"
-    lines = status_text.status(drawn(seen)[2], Screen()).splitlines()
+    lines = status_text.format_status(drawn(seen)[2], Screen()).splitlines()
     assert lines[-2].endswith("(and 1 more like it)")
     assert lines[-1] == "    The next attempt is after 12:03 UTC."
     assert not any(line.startswith("!") for line in lines)
@@ -95,7 +95,7 @@ def test_several_things_are_named_worst_first_and_those_of_a_kind_once() -> None
         "Nodes of NodePool workers do not join; workers-3 takes long to join; maxPricePerHour is reached"
     )
     fleet = drawn(seen)[2]
-    late = worst_first((*fleet.trouble, no_leader("no daemon has led since 11:57 UTC")))
+    late = sort_by_severity((*fleet.trouble, no_leader_problem("no daemon has led since 11:57 UTC")))
     assert status_and_headline(StatusDocument(NOW, trouble=late))[1] == (
         "No daemon has led since 11:57 UTC; nodes of NodePool workers do not join; 2 more things need attention"
     )
@@ -106,10 +106,12 @@ def test_nodes_that_were_bought_in_vain_are_told_from_the_second_on() -> None:
     once = Backoff(1, NOW, NOW + MINUTE, gone, PodKey("default/web"), pool=PoolName("workers"))
     for tries, said in ((1, "All is well"), (2, "New nodes for pod default/web do not serve it")):
         plan = Plan(NOW, stored=StoredState(backoffs={"default/web": msgspec.structs.replace(once, tries=tries)}))
-        fleet = summary(snapshot(pods=(pod("web"),)), plan, PriceTable("", "", "", exact=True))
+        fleet = build_status_document(snapshot(pods=(pod("web"),)), plan, PriceTable("", "", "", exact=True))
         assert status_and_headline(msgspec.structs.replace(fleet, daemon=DaemonStatus("1")))[1] == said
     assert "the last because instance i-1 was terminated (Client.InternalError)" in fleet.trouble[0].message
-    assert not summary(snapshot(), plan, PriceTable("", "", "", exact=True)).trouble, "no pod waits any more"
+    assert not build_status_document(snapshot(), plan, PriceTable("", "", "", exact=True)).trouble, (
+        "no pod waits any more"
+    )
 
 
 def test_a_failed_join_is_in_the_headline_also_when_no_pod_is_pending() -> None:
@@ -128,7 +130,7 @@ def test_a_node_that_never_became_ready_is_in_the_headline_also_when_no_pod_is_p
 def test_a_warning_of_the_plan_needs_attention_whatever_its_code_and_other_notices_do_not() -> None:
     new = Notice("Node", "i-1", Reason("NeverSeenBefore", "put the tag back"))
     for notice, expected in ((new, ["put the tag back"]), (msgspec.structs.replace(new, warning=False), [])):
-        fleet = summary(snapshot(), Plan(NOW, notices=(notice,)), PriceTable("", "", "", exact=True))
+        fleet = build_status_document(snapshot(), Plan(NOW, notices=(notice,)), PriceTable("", "", "", exact=True))
         assert [trouble.message for trouble in problems_needing_attention(fleet)] == expected
 
 
@@ -143,10 +145,10 @@ def test_pods_with_one_reason_are_one_row_and_one_trouble() -> None:
     fleet = drawn(snapshot(pods=pods, settings=DecisionSettings(max_price_nano_usd=5 * 10**9)))[2]
     assert [trouble.name for trouble in problems_needing_attention(fleet)] == ["default/big", "default/odd"]
     assert status_and_headline(fleet)[1] == "61 pods cannot get a node"
-    rows = status_text.pending(fleet, Screen()).splitlines()[1:]
+    rows = status_text.format_pending_table(fleet, Screen()).splitlines()[1:]
     assert [row.split("  ")[0] for row in rows] == ["default/big-0 (+59)", "default/odd-1"]
-    assert len(status_text.pending(fleet, Screen(), wide=True).splitlines()) == 62
-    html = page(fleet, status_and_headline(fleet), (), {}, None).decode()
+    assert len(status_text.format_pending_table(fleet, Screen(), wide=True).splitlines()) == 62
+    html = render_status_page(fleet, status_and_headline(fleet), (), {}, None).decode()
     assert html.count("default/big-0 (+59)") == 2, "under Needs attention, and among the pending pods"
     assert "default/big-1" not in html
     assert "of at most $5.00" in html
@@ -160,23 +162,23 @@ def test_a_quota_is_not_called_want_of_capacity() -> None:
 
 def test_advice_is_no_trouble() -> None:
     advice = Notice("Node", "i-1", Reason("MarkIgnored", "its annotation keeps nothing"))
-    fleet = summary(snapshot(), Plan(NOW, notices=(advice,)), PriceTable("", "", "", exact=True))
+    fleet = build_status_document(snapshot(), Plan(NOW, notices=(advice,)), PriceTable("", "", "", exact=True))
     assert status_and_headline(msgspec.structs.replace(fleet, daemon=DaemonStatus("1"))) == (True, "All is well")
-    assert "its annotation keeps nothing" in status_text.status(fleet, Screen()).splitlines()[-1]
+    assert "its annotation keeps nothing" in status_text.format_status(fleet, Screen()).splitlines()[-1]
 
 
 def test_a_token_that_should_have_been_replaced_by_now_is_told() -> None:
-    assert not [*token_expires(NOW + 61 * MINUTE, NOW), *token_expires(None, NOW)]
-    [trouble] = token_expires(NOW + 20 * MINUTE, NOW)
+    assert not [*find_token_expiry_problems(NOW + 61 * MINUTE, NOW), *find_token_expiry_problems(None, NOW)]
+    [trouble] = find_token_expiry_problems(NOW + 20 * MINUTE, NOW)
     assert "expires at 12:20 UTC, and nobody has renewed it; to see why: `joinery token rotate`" in trouble.message
 
 
 def test_a_lease_says_since_when_nobody_leads() -> None:
     led = LeaseSpec("cp-1_7", 15, NOW)
-    assert no_leader_clause(led, NOW + timedelta(seconds=14)) == ""
-    assert no_leader_clause(led, NOW + 3 * MINUTE) == "no daemon has led since 12:00 UTC"
-    assert no_leader_clause(LeaseSpec("", 1, NOW), NOW) == "no daemon has led since 12:00 UTC", "it was stopped"
-    assert no_leader_clause(LeaseSpec(), NOW) == "no daemon has led this cluster yet"
+    assert describe_missing_leader(led, NOW + timedelta(seconds=14)) == ""
+    assert describe_missing_leader(led, NOW + 3 * MINUTE) == "no daemon has led since 12:00 UTC"
+    assert describe_missing_leader(LeaseSpec("", 1, NOW), NOW) == "no daemon has led since 12:00 UTC", "it was stopped"
+    assert describe_missing_leader(LeaseSpec(), NOW) == "no daemon has led this cluster yet"
 
 
 def test_what_blocks_a_drain_is_told_once() -> None:
@@ -184,9 +186,9 @@ def test_what_blocks_a_drain_is_told_once() -> None:
     fleet = drawn(seen)[2]
     [blocked] = fleet.trouble
     assert status_and_headline(fleet)[1] == f"Node {blocked.name} cannot be drained"
-    text = status_text.status(fleet, Screen())
+    text = status_text.format_status(fleet, Screen())
     assert text.count("PodDisruptionBudget default/web") == 1
-    assert "PodDisruptionBudget default/web" in status_text.nodes(fleet, Screen())
+    assert "PodDisruptionBudget default/web" in status_text.format_node_table(fleet, Screen())
 
 
 def test_a_full_quota_is_called_a_quota_with_where_to_raise_it() -> None:
@@ -207,7 +209,7 @@ def test_without_a_pool_the_status_gives_the_next_step_and_alarms_nobody() -> No
     fleet = drawn(snapshot(pools=()))[2]
 
     assert status_and_headline(fleet) == (True, "There is no NodePool, so nothing is bought")
-    assert "      joinery import node" in status_text.status(fleet, Screen(80)).splitlines()
+    assert "      joinery import node" in status_text.format_status(fleet, Screen(80)).splitlines()
 
 
 def test_all_is_not_well_between_a_node_that_never_became_ready_and_the_next() -> None:
@@ -223,7 +225,7 @@ def test_all_is_not_well_between_a_node_that_never_became_ready_and_the_next() -
         return [
             one.message
             for one in problems_needing_attention(
-                summary(snapshot(pods=(pod(),)), plan, bundled_price_table("us-east-1"))
+                build_status_document(snapshot(pods=(pod(),)), plan, bundled_price_table("us-east-1"))
             )
         ]
 

@@ -8,9 +8,9 @@ from agent.aws.bundled_instance_types import PriceTable
 from agent.model import names
 from agent.model.kubernetes import Node
 from agent.model.plan import FixedInstance, Plan
-from agent.report.serving.status_page import page
+from agent.report.serving.status_page import render_status_page
 from agent.report.status import status_text
-from agent.report.status.document_builder import summary
+from agent.report.status.document_builder import build_status_document
 from agent.report.status_document import DRAINED_WORKER_CODES, problems_needing_attention, status_and_headline
 from tests.build import NOW, ZONE_A, meta, snapshot
 
@@ -30,7 +30,9 @@ def emptied(name="old", days=3, kind="t3.medium", ready="True", marks=None):
 
 def fleet_of(*nodes, **fields):
     seen = snapshot(nodes=nodes, instance_types={}, **fields)
-    return summary(seen, Plan(NOW), PriceTable("", "", "", on_demand={"t3.medium": 52_000_000}, exact=True))
+    return build_status_document(
+        seen, Plan(NOW), PriceTable("", "", "", on_demand={"t3.medium": 52_000_000}, exact=True)
+    )
 
 
 def told(fleet):
@@ -45,8 +47,8 @@ def test_the_status_and_the_page_say_at_once_what_they_cost_and_how_to_give_them
     assert told(fleet) == {"2 emptied machines still run, for $76 a month": False}
     assert (fleet.money.emptied_nodes, fleet.money.emptied_per_hour) == (2, 0.104)
     for text in (
-        status_text.status(fleet, status_text.Screen(80)),
-        page(fleet, status_and_headline(fleet), (), {}, None),
+        status_text.format_status(fleet, status_text.Screen(80)),
+        render_status_page(fleet, status_and_headline(fleet), (), {}, None),
     ):
         assert [str(text).count(words) for words in ("for $76 a month", "joinery replace a b")] == [1, 1]
 
@@ -81,7 +83,7 @@ def test_a_machine_that_is_off_is_not_said_to_run():
     fleet = fleet_of(emptied(ready="Unknown"))
     assert told(fleet) == {"1 emptied machine seems to be stopped or terminated": False}
     assert fleet.money.emptied_nodes == 0
-    assert "kubectl delete node old" in status_text.status(fleet, status_text.Screen())
+    assert "kubectl delete node old" in status_text.format_status(fleet, status_text.Screen())
 
 
 def test_a_machine_that_was_just_terminated_is_not_said_to_run_although_its_node_is_still_ready():
@@ -115,6 +117,6 @@ def test_a_node_that_is_still_being_drained_is_not_to_be_given_back():
 def test_the_status_says_that_an_uncordoned_worker_is_no_longer_safe_to_terminate(label, annotations, is_warning):
     labels = {} if label is None else {names.REPLACE_LABEL: label}
     fleet = fleet_of(Node(meta("old", labels=labels, annotations=annotations), ready="True"))
-    screen = str(status_text.status(fleet, status_text.Screen(120)))
+    screen = str(status_text.format_status(fleet, status_text.Screen(120)))
     assert ("WorkerUncordoned" in {trouble.code for trouble in problems_needing_attention(fleet)}) == is_warning
     assert ("joinery replace --undo old" in screen) == is_warning

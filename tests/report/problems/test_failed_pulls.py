@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.core.state.cluster import ClusterState
-from agent.report.problems.pods_not_starting import unstarted_troubles
+from agent.report.problems.pods_not_starting import find_pod_start_problems
 from tests.build import NOW
 from tests.core.disruption.rules_disruption_helpers import own, small, world
 
@@ -27,7 +27,7 @@ def test_only_a_pod_that_has_its_image_is_told_to_compare_sysctls(waiting, advic
     new = new._replace(pods=(replace(new.pods[0], **about),))
     snapshot = world(fixed, new, claims=(new.claim,), instances=(new.machine,))
 
-    [trouble] = unstarted_troubles(ClusterState.of(snapshot), decide(snapshot))
+    [trouble] = find_pod_start_problems(ClusterState.of(snapshot), decide(snapshot))
 
     assert advice in trouble.message
     assert f"works on node {fixed.node.name}" in trouble.message

@@ -7,7 +7,7 @@ import pytest
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Node
 from agent.model.plan import Plan
-from agent.report.problems.failing_nodes import node_troubles
+from agent.report.problems.failing_nodes import find_node_problems
 from tests.build import NOW, meta, pod, snapshot
 
 
@@ -17,7 +17,7 @@ def test_no_reboot_is_advised_for_an_instance_that_two_nodes_report(others_insta
     other = Node(meta("other"), f"aws:///a/{others_instance}", ready="True")
     seen = snapshot(nodes=(hanging, other), pods=(pod("web", node="clone"),))
 
-    [trouble] = node_troubles(ClusterState.of(seen), Plan(NOW))
+    [trouble] = find_node_problems(ClusterState.of(seen), Plan(NOW))
 
     assert "restart its machine" in trouble.message
     assert ("--instance-ids i-0abc" in trouble.message) == is_named

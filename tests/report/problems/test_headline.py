@@ -50,7 +50,7 @@ def test_a_pools_node_is_in_the_headline_at_once_and_in_the_chat_only_if_nothing
     one = own(1, running("web"), **DOWN)
     fleet = status(world(one, settings=DecisionSettings(repair=repair)))
     assert status_and_headline(fleet) == (False, f"Node {one.node.name} is not ready")
-    assert "1 (1 NotReady)" in status_text.pools(fleet, status_text.Screen())
+    assert "1 (1 NotReady)" in status_text.format_pool_table(fleet, status_text.Screen())
     assert bool(posted_after(fleet, 4)) != repair
 
 

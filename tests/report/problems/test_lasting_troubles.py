@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agent.model.actions import DisruptNode, ObjectRef
 from agent.model.plan import InternalError, Notice, Placement, Plan
 from agent.model.reasons import BlockedNode, Reason, SchedulingFailure
-from agent.report.problems.lasting_troubles import OngoingProblems
+from agent.report.problems.ongoing_problems import OngoingProblems
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import own, small, world
 

@@ -7,10 +7,10 @@ import pytest
 
 from agent.report.records.history_record import HistoryRecorder
 from agent.report.records.log_and_events import CycleLogger
-from agent.report.serving.cost_chart import picture
-from agent.report.serving.status_page import page
-from agent.report.status.saved_so_far import saved_so_far
-from agent.report.status.status_text import Screen, status
+from agent.report.serving.cost_chart import build_cost_chart
+from agent.report.serving.status_page import render_status_page
+from agent.report.status.saved_so_far import describe_savings_so_far
+from agent.report.status.status_text import Screen, format_status
 from agent.report.status_document import FleetCost, PoolCost, SavingsSinceBaseline, StatusDocument, status_and_headline
 from tests.build import NOW, snapshot
 from tests.report.serving.page_helpers import Document
@@ -48,12 +48,12 @@ def recorded(path, story, most_bytes=1 << 30):
 
 
 def saved(history):
-    return picture(history.hours, None, NOW).saved
+    return build_cost_chart(history.hours, None, NOW).saved
 
 
 def words(history):
     fleet = StatusDocument(NOW)
-    html = page(fleet, status_and_headline(fleet), history.entries, history.hours, None, history.baseline)
+    html = render_status_page(fleet, status_and_headline(fleet), history.entries, history.hours, None, history.baseline)
     return " ".join(Document(html).words.split())
 
 
@@ -144,15 +144,15 @@ def test_the_average_begins_with_the_first_node_and_outlasts_a_restart(tmp_path)
 def test_a_peak_leaves_the_average_as_it_is(tmp_path, now, moment):
     fleet = StatusDocument(NOW, money=now, saved=recorded(tmp_path / "h", MOVED).saved())
 
-    assert list(saved_so_far(fleet)) == [AVERAGE + moment]
-    assert AVERAGE in status(fleet, Screen())
+    assert list(describe_savings_so_far(fleet)) == [AVERAGE + moment]
+    assert AVERAGE in format_status(fleet, Screen())
 
 
 @pytest.mark.parametrize(("per_hour", "words"), [(0, "as much as"), (-0.01, "$7 a month more than")])
 def test_a_higher_cost_is_no_saving(per_hour, words):
     fleet = StatusDocument(NOW, money=costs(2, 1 - per_hour), saved=SavingsSinceBaseline(per_hour, 7200, NOW, 1))
 
-    [said] = saved_so_far(fleet)
+    [said] = describe_savings_so_far(fleet)
 
     assert said.startswith(f"Saved so far: nothing. The machines have cost {words} the fixed ones of ")
     assert said.endswith("on average over 2h.")

@@ -17,7 +17,7 @@ from agent.report.records.history_record import HistoryLine, HistoryRecorder
 from agent.report.records.jsonl_file import JsonlFile, read_lines
 from agent.report.records.log_and_events import CycleLogger
 from agent.report.records.period_costs import sum_period_costs
-from agent.report.serving.status_page import curve
+from agent.report.serving.status_page import build_hourly_cost_curve
 from agent.report.status_document import NodeChange, PoolCost
 from tests.build import NOW, machine, meta, pod, snapshot
 from tests.report.fleets import drawn, joined
@@ -312,7 +312,7 @@ def test_prices_of_another_region_are_recorded_and_shown_as_estimates(tmp_path: 
     assert "cost $0.800/h (at prices of us-east-1) at first and $1.00/h at last" in output
     period = sum_period_costs(read_lines(tmp_path / "h", HistoryLine)[0], None, NOW + HOUR / 2)
     assert "For 10m of this time, nodes count at prices of us-east-1." in cost_text.format_past_cost(period)
-    chart = curve(history.entries, NOW + HOUR / 2)
+    chart = build_hourly_cost_curve(history.entries, NOW + HOUR / 2)
     assert (chart.least, chart.most) == (1, 1)
 
 

@@ -16,7 +16,7 @@ from agent.model.names import ClaimName, PodKey
 from agent.model.plan import ClusterIdentity, InProcessState, Notice, Placement, Plan, Snapshot, StateConfigMap
 from agent.model.reasons import BlockedNode, Reason, SchedulingFailure
 from agent.report.records.log_and_events import CycleLogger
-from agent.report.status.pending_pods import refused_because
+from agent.report.status.pending_pods import describe_scheduling_failure
 from tests.build import meta, pod, pool, snapshot
 from tests.core.disruption import replica_separation_helpers as separation
 from tests.report.fleets import joined
@@ -118,7 +118,7 @@ def test_a_refused_pod_has_its_uid_and_each_reason_once_for_all_pools_that_give_
 def test_reasons_that_differ_from_the_first_are_only_counted() -> None:
     reasons = (("a", Reason("MaxNodes", "x")), ("b", Reason("MaxNodes", "y")), ("c", Reason("MaxNodes", "z")))
     assert (
-        refused_because(SchedulingFailure(PodKey("n/p"), reasons))
+        describe_scheduling_failure(SchedulingFailure(PodKey("n/p"), reasons))
         == "a: x; 2 other pools cannot launch a node for it now"
     )
 

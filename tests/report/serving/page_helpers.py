@@ -4,7 +4,7 @@ from html.parser import HTMLParser
 
 from agent.report.records.daily_costs import TotalsByHour
 from agent.report.records.replay_comparison import ReplaySummary
-from agent.report.serving.status_page import page
+from agent.report.serving.status_page import render_status_page
 from agent.report.status_document import StatusDocument, status_and_headline
 
 VOID = {"meta", "br", "link", "img", "polyline", "polygon", "rect", "path"}
@@ -40,6 +40,6 @@ class Document(HTMLParser):
 
 
 def draw(fleet: StatusDocument, hours: TotalsByHour | None = None, replay: ReplaySummary | None = None) -> Document:
-    found = Document(page(fleet, status_and_headline(fleet), (), hours or {}, replay))
+    found = Document(render_status_page(fleet, status_and_headline(fleet), (), hours or {}, replay))
     found.words = " ".join(found.words.split())
     return found

@@ -10,7 +10,7 @@ from agent.model import names
 from agent.model.capacity_buffers import CapacityBuffer
 from agent.report.records.daily_costs import HourlyTotals
 from agent.report.records.history_record import HistoryLine
-from agent.report.serving.cost_jump import cost_jump
+from agent.report.serving.cost_jump import detect_cost_jump
 from agent.report.status_document import DaemonStatus, FleetCost, NodeChange, PoolCost, status_and_headline
 from tests.build import NOW, amounts, meta, pod, snapshot
 from tests.report.fleets import drawn, joined
@@ -42,7 +42,7 @@ def jumps(dollars, entries, hours=None, *bought, pods=(), recorded=None, buffers
     nodes = tuple(replace(node, price_per_hour=price) for node, price in zip(fleet.nodes, prices, strict=True))
     fleet = replace(fleet, money=FleetCost(per_hour=dollars), daemon=DaemonStatus("1"), nodes=nodes)
     seen = replace(seen, pods=tuple(pods), buffers=buffers)
-    return replace(fleet, trouble=tuple(cost_jump(seen, fleet, entries, hours or {}, lambda: recorded or {})))
+    return replace(fleet, trouble=tuple(detect_cost_jump(seen, fleet, entries, hours or {}, lambda: recorded or {})))
 
 
 def keys(pods):

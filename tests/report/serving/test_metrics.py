@@ -9,7 +9,7 @@ from agent.model import names
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 from agent.report.records.log_and_events import CycleLogger
-from agent.report.serving.metrics import LATEST, Metrics
+from agent.report.serving.metrics import QUANTILE_WINDOW, Metrics
 from tests.build import NOW, conditions, meta, pod, snapshot
 from tests.report.fleets import LABELS, drawn, joined
 from tests.report.serving.metrics_helpers import of, samples
@@ -160,12 +160,12 @@ def test_each_start_of_a_pod_is_counted_once_and_the_count_of_a_summary_never_st
         return pod(meta=meta(name, uid=name, created_at=NOW - timedelta(seconds=40)), running_since=NOW)
 
     metrics, journal = of(snapshot()), CycleLogger(None)
-    before, new = started("before-the-daemon"), [started(f"web-{n}") for n in range(LATEST + 1)]
+    before, new = started("before-the-daemon"), [started(f"web-{n}") for n in range(QUANTILE_WINDOW + 1)]
     for pods in ((before,), (before, *new), (before, *new)):
         metrics.update(snapshot(pods=pods), journal, leads=True)
     found = samples(metrics)
-    assert found["joinery_pods_startup_duration_seconds_count", ()] == LATEST + 1
-    assert found["joinery_pods_startup_duration_seconds_sum", ()] == 40 * (LATEST + 1)
+    assert found["joinery_pods_startup_duration_seconds_count", ()] == QUANTILE_WINDOW + 1
+    assert found["joinery_pods_startup_duration_seconds_sum", ()] == 40 * (QUANTILE_WINDOW + 1)
     assert found["joinery_pods_startup_duration_seconds", ("0.5",)] == 40
 
 

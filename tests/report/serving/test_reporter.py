@@ -11,7 +11,7 @@ from agent.kube.api import KubeApi
 from agent.kube.status_configmap import write_status
 from agent.report.records.log_and_events import CycleLogger
 from agent.report.serving.reporter import Reporter
-from agent.report.status.leader_status import encode, leader_status
+from agent.report.status.leader_status import build_leader_status, encode_leader_status
 from agent.report.status_document import DaemonStatus, problems_needing_attention, status_and_headline
 from agent.settings import defaults, override
 from tests.build import NOW, machine, node, pod, snapshot
@@ -98,7 +98,7 @@ def test_after_a_start_the_published_troubles_stand_until_the_first_whole_decisi
     earlier = replace(drawn(GIANT)[2], daemon=DaemonStatus("1", waiting="the API server was down"), paused=True)
     try:
         with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf"))) as api:
-            write_status(api, settings.namespace, encode(leader_status(GIANT, earlier, "")))
+            write_status(api, settings.namespace, encode_leader_status(build_leader_status(GIANT, earlier, "")))
             reporting = Reporter(settings, journal, api, lambda: DaemonStatus("1"))
             reporting.recall_status()
     finally:

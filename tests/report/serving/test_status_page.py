@@ -8,7 +8,7 @@ import pytest
 from agent.report.records.daily_costs import with_cost_added
 from agent.report.records.history_record import DAY, HistoryLine
 from agent.report.records.replay_comparison import DailyCost, ReplaySummary
-from agent.report.serving.status_page import curve, page
+from agent.report.serving.status_page import build_hourly_cost_curve, render_status_page
 from agent.report.status_document import (
     DaemonStatus,
     FleetPool,
@@ -87,12 +87,12 @@ def test_the_last_day_is_a_line_of_steps() -> None:
     def entry(hours: float, price: float) -> HistoryLine:
         return HistoryLine(NOW - timedelta(hours=hours), (PoolCost("workers", "spot", 1, price, 0),))
 
-    found = curve([entry(30, 9), entry(12, 2), entry(6, 4)], NOW)
+    found = build_hourly_cost_curve([entry(30, 9), entry(12, 2), entry(6, 4)], NOW)
     assert found is not None
     assert found.points == "0.0,50.0 500.0,50.0 500.0,0.0 1000.0,0.0"
     assert found.since == NOW - timedelta(hours=12)
     assert (found.least, found.most) == (2, 4)
-    assert curve([], NOW) is None
+    assert build_hourly_cost_curve([], NOW) is None
 
 
 def test_long_lists_end_with_how_many_more_there_are() -> None:
@@ -149,7 +149,7 @@ def test_a_group_of_refused_pods_is_named_by_the_same_pod_above_and_below() -> N
 
 def test_a_refresh_can_tell_the_rows_of_the_plan_and_of_the_types_and_no_id_in_a_command_wraps() -> None:
     fleet = msgspec.structs.replace(drawn()[2], plan=(PlanItem("keep", "a", "", 0, "see `joinery logs i-0123`"),))
-    html = page(fleet, status_and_headline(fleet), (), {}, None).decode()
+    html = render_status_page(fleet, status_and_headline(fleet), (), {}, None).decode()
     pair = html.partition('class="pair"')[2].partition("</div>")[0]
     assert pair.count("<tr") == pair.count("<tr data-key=") > 1
     assert "<code>joinery logs <span>i-0123</span></code>" in pair
@@ -172,4 +172,6 @@ def test_the_rate_of_a_month_follows_the_cost_that_it_is_made_from() -> None:
 def test_only_commands_are_set_as_code_and_other_backticks_stay() -> None:
     message = "no node has the label team=a`b`c; see: `joinery pending`"
     fleet = msgspec.structs.replace(drawn()[2], pending_pods=(PendingPod("shop/web", "Waiting", message),))
-    assert b"team=a`b`c; see: <code>joinery pending</code>" in page(fleet, status_and_headline(fleet), (), {}, None)
+    assert b"team=a`b`c; see: <code>joinery pending</code>" in render_status_page(
+        fleet, status_and_headline(fleet), (), {}, None
+    )

@@ -11,7 +11,7 @@ from http import HTTPStatus
 import pytest
 from structlog.testing import capture_logs
 
-from agent.report.serving.status_server import MOST_CONNECTIONS, HttpResponse, StatusServer
+from agent.report.serving.status_server import MAX_CONNECTIONS, HttpResponse, StatusServer
 
 
 def _broken() -> HttpResponse:
@@ -109,11 +109,11 @@ def test_quiet_connections_get_few_threads_and_lock_nobody_out(server: StatusSer
     host, port = server.address.split(":")
     before = threading.active_count()
     with ExitStack() as stack:
-        for _ in range(3 * MOST_CONNECTIONS):
+        for _ in range(3 * MAX_CONNECTIONS):
             stack.enter_context(socket.create_connection((host, int(port)), timeout=10)).sendall(sent)
 
         assert ask(server, "GET", "/")[0].status == HTTPStatus.OK
-        assert threading.active_count() - before < 1.5 * MOST_CONNECTIONS  # a displaced thread takes a moment to end
+        assert threading.active_count() - before < 1.5 * MAX_CONNECTIONS  # a displaced thread takes a moment to end
 
 
 def test_quiet_connections_do_not_displace_one_whose_page_is_being_made() -> None:
@@ -127,7 +127,7 @@ def test_quiet_connections_do_not_displace_one_whose_page_is_being_made() -> Non
         slow = stack.enter_context(socket.create_connection((host, int(port)), timeout=60))
         slow.sendall(b"GET /slow HTTP/1.0\r\nHost: localhost\r\n\r\n")
         assert begun.wait(60)
-        for _ in range(2 * MOST_CONNECTIONS):
+        for _ in range(2 * MAX_CONNECTIONS):
             stack.enter_context(socket.create_connection((host, int(port)), timeout=10))
         ask(server, "GET", "/")
         done.set()

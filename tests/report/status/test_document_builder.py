@@ -14,7 +14,7 @@ from agent.model.plan import DecisionSettings, InProcessState, StateConfigMap
 from agent.report.costs import cost_text
 from agent.report.costs.optimal_fleet_price import PackingComparison
 from agent.report.status import status_text
-from agent.report.status.document_builder import summary
+from agent.report.status.document_builder import build_status_document
 from agent.report.status.status_text import Screen
 from agent.report.status_document import FleetNode, StatusDocument, status_and_headline
 from tests.build import NOW, claim, failed_claim, failed_instance, machine, meta, node, pod, pool, snapshot
@@ -89,16 +89,16 @@ def test_a_type_that_no_class_offers_has_its_price_from_the_list_or_counts_as_un
     nodes = (node(fixed, taints=()), node(machine(9), meta=meta("strange"), provider_id=None, taints=()))
     seen, plan, without = drawn(snapshot(nodes=nodes, instances=(fixed,), instance_types={}))
     assert (without.money.per_hour, without.money.unpriced_nodes) == (0, 2)
-    said = status_text.status(without, Screen())
+    said = status_text.format_status(without, Screen())
     assert "not known, since no price was found for 2 nodes" in said
     assert "/month" not in said
     table = PriceTable(
         "ap-northeast-2", "2026-11", "a list", exact=True, on_demand={InstanceTypeName("t3.large"): 10**8}
     )
-    listed = summary(seen, plan, table).money
+    listed = build_status_document(seen, plan, table).money
     assert (listed.per_hour, listed.unpriced_nodes, listed.estimated_nodes) == (0.1, 1, 0)
-    other = summary(seen, plan, msgspec.structs.replace(table, exact=False))
-    assert "counting 1 node at prices of us-east-1" in status_text.status(other, Screen())
+    other = build_status_document(seen, plan, msgspec.structs.replace(table, exact=False))
+    assert "counting 1 node at prices of us-east-1" in status_text.format_status(other, Screen())
 
 
 def test_a_pool_without_any_known_price_is_not_shown_as_free() -> None:

@@ -15,7 +15,7 @@ COLOURED = Screen(80, 24, colour=True)
 
 def test_the_trouble_comes_first_and_once_then_money_then_bars_then_a_row_for_each_node() -> None:
     _, _, fleet = drawn()
-    lines = status_text.status(fleet, TERMINAL).splitlines()
+    lines = status_text.format_status(fleet, TERMINAL).splitlines()
     assert lines[0] == "Pod default/huge cannot get a node."
     assert sum("cannot get a node" in line or "pending" in line for line in lines) == 1
     money = lines.index("") + 1
@@ -40,7 +40,9 @@ def test_the_trouble_comes_first_and_once_then_money_then_bars_then_a_row_for_ea
 def test_several_pending_pods_are_counted() -> None:
     _, _, fleet = drawn()
     other = msgspec.structs.replace(fleet.pending_pods[0], name="default/other")
-    text = status_text.status(msgspec.structs.replace(fleet, pending_pods=(*fleet.pending_pods, other)), TERMINAL)
+    text = status_text.format_status(
+        msgspec.structs.replace(fleet, pending_pods=(*fleet.pending_pods, other)), TERMINAL
+    )
     assert "2 pending pods, 2 of them refused" in text
 
 
@@ -48,45 +50,50 @@ def test_a_terminal_of_eighty_columns_is_never_wrapped_by_itself() -> None:
     _, _, fleet = drawn()
     long = "a sentence of many words " * 12
     fleet = msgspec.structs.replace(fleet, trouble=(Problem("NodePool", "workers", "x", long),))
-    for draw in (status_text.status, status_text.nodes, status_text.pools, status_text.pending):
+    for draw in (
+        status_text.format_status,
+        status_text.format_node_table,
+        status_text.format_pool_table,
+        status_text.format_pending_table,
+    ):
         for wide in (False, True):
             assert max(map(len, draw(fleet, TERMINAL, wide=wide).splitlines())) <= 80 + 45 * wide
 
 
 def test_names_which_people_copy_are_never_cut() -> None:
     _, _, fleet = drawn()
-    text = status_text.nodes(fleet, TERMINAL)
+    text = status_text.format_node_table(fleet, TERMINAL)
     assert all(node.name in text for node in fleet.nodes)
 
 
 def test_a_pipe_gets_one_line_for_each_object_with_nothing_cut_drawn_or_coloured() -> None:
     _, _, fleet = drawn()
-    text = status_text.pending(fleet, Screen())
+    text = status_text.format_pending_table(fleet, Screen())
     [heading, row] = text.splitlines()
     assert heading.split() == ["NAME", "AGE", "CPU", "MEMORY", "REASON"]
     assert row.endswith(fleet.pending_pods[0].message)
-    assert not re.search("[\033█░…]", status_text.status(fleet, Screen(), wide=True))
+    assert not re.search("[\033█░…]", status_text.format_status(fleet, Screen(), wide=True))
 
 
 def test_colours_are_only_where_they_are_asked_for() -> None:
     _, _, fleet = drawn()
-    coloured = status_text.status(fleet, COLOURED)
+    coloured = status_text.format_status(fleet, COLOURED)
     assert "\033[33m" in coloured
-    assert re.sub("\033\\[[0-9]+m", "", coloured) == status_text.status(fleet, TERMINAL)
+    assert re.sub("\033\\[[0-9]+m", "", coloured) == status_text.format_status(fleet, TERMINAL)
 
 
 def test_text_of_the_cluster_cannot_steer_the_terminal() -> None:
     _, _, fleet = drawn()
     pod = msgspec.structs.replace(fleet.pending_pods[0], message="a\033[2Jb\nc")
-    text = status_text.pending(msgspec.structs.replace(fleet, pending_pods=(pod,)), Screen())
+    text = status_text.format_pending_table(msgspec.structs.replace(fleet, pending_pods=(pod,)), Screen())
     assert "a [2Jb c" in text
 
 
 def test_who_stands_by_or_only_observes_says_so() -> None:
     _, _, fleet = drawn()
     standby = msgspec.structs.replace(fleet, daemon=DaemonStatus("1", leading=False, leader="cp-2_17"))
-    assert "; this daemon is on standby, cp-2_17 is leading." in status_text.status(standby, Screen())
+    assert "; this daemon is on standby, cp-2_17 is leading." in status_text.format_status(standby, Screen())
     observer = msgspec.structs.replace(fleet, daemon=DaemonStatus("1", dry_run=True))
-    assert "only observing (--dry-run)" in status_text.status(observer, Screen())
+    assert "only observing (--dry-run)" in status_text.format_status(observer, Screen())
     stuck = msgspec.structs.replace(fleet, daemon=DaemonStatus("1", cycle_age_seconds=90))
-    assert "The daemon has not finished a cycle for 90 s" in status_text.status(stuck, Screen())
+    assert "The daemon has not finished a cycle for 90 s" in status_text.format_status(stuck, Screen())

@@ -3,7 +3,7 @@
 import pytest
 
 from agent.sim.apiserver import ADMIN, ApiRequest, ApiRouter
-from agent.sim.apiserver.protobuf import MEDIA, decoded
+from agent.sim.apiserver.protobuf import MEDIA_TYPE, decode_object
 
 NAMESPACE = bytes.fromhex(
     "6b3873000a0f0a02763112094e616d657370616365121c0a140a0473686f7012001a0022002a0032003800420012001a020a001a002200"
@@ -21,12 +21,12 @@ DEPLOYMENT = bytes.fromhex(
 def test_kubectl_creates_a_namespace_and_a_deployment() -> None:
     api = ApiRouter()
     for path, body in (("/api/v1/namespaces", NAMESPACE), ("/apis/apps/v1/namespaces/shop/deployments", DEPLOYMENT)):
-        answer = api.handle(ApiRequest("POST", path, body=body, content_type=MEDIA, user=ADMIN))
+        answer = api.handle(ApiRequest("POST", path, body=body, content_type=MEDIA_TYPE, user=ADMIN))
         assert answer.code == 201, answer.body
 
 
 def test_what_is_set_is_there_and_what_is_not_is_not() -> None:
-    web = decoded(DEPLOYMENT)
+    web = decode_object(DEPLOYMENT)
     assert (web["apiVersion"], web["kind"], web["metadata"]["labels"]) == ("apps/v1", "Deployment", {"app": "web"})
     assert web["spec"]["replicas"] == 0, "a pointer, which says that it was meant"
     assert "paused" not in web["spec"]
@@ -36,5 +36,5 @@ def test_what_is_set_is_there_and_what_is_not_is_not() -> None:
 
 @pytest.mark.parametrize("body", [b"", b"{}", NAMESPACE[:-20], NAMESPACE.replace(b"Namespace", b"Nonespace")])
 def test_what_is_no_object_is_refused(body: bytes) -> None:
-    request = ApiRequest("POST", "/api/v1/namespaces", body=body or b"k8s\0", content_type=MEDIA, user=ADMIN)
+    request = ApiRequest("POST", "/api/v1/namespaces", body=body or b"k8s\0", content_type=MEDIA_TYPE, user=ADMIN)
     assert ApiRouter().handle(request).code == 400

@@ -8,8 +8,13 @@ import pytest
 from agent.model.times import rfc3339
 from agent.sim.controllers import garbage_collection
 from agent.sim.controllers.input_and_output import ApiWrite
-from agent.sim.controllers.pdb_status import budgets
-from agent.sim.controllers.workloads import daemon_sets, deployments, replica_sets, stateful_sets
+from agent.sim.controllers.pdb_status import reconcile_pdbs
+from agent.sim.controllers.workloads import (
+    reconcile_daemon_sets,
+    reconcile_deployments,
+    reconcile_replica_sets,
+    reconcile_stateful_sets,
+)
 from tests.sim.manifests import NOW, Manifest, metadata, node, owned_by, pod, view, workload
 
 
@@ -26,13 +31,13 @@ def removed(writes: list[ApiWrite]) -> list[str]:
 
 
 def replica_set_of(deployment: Manifest, **status: int) -> Manifest:
-    [body] = made(list(deployments(view(deployments=[deployment]))))
+    [body] = made(list(reconcile_deployments(view(deployments=[deployment]))))
     return body | {"metadata": metadata(body["metadata"]["name"]) | body["metadata"], "status": status}
 
 
 def test_a_deployment_makes_one_replica_set_for_its_template() -> None:
     web = workload("web", 3)
-    [body] = made(list(deployments(view(deployments=[web]))))
+    [body] = made(list(reconcile_deployments(view(deployments=[web]))))
     assert body["spec"]["replicas"] == 3
     label = body["spec"]["selector"]["matchLabels"]["pod-template-hash"]
     assert body["metadata"]["name"] == f"web-{label}"
@@ -45,7 +50,7 @@ def test_scaling_a_deployment_scales_its_replica_set() -> None:
     web = workload("web", 3)
     owned = replica_set_of(web)
     web["spec"]["replicas"] = 0
-    writes = list(deployments(view(deployments=[web], replicasets=[owned])))
+    writes = list(reconcile_deployments(view(deployments=[web], replicasets=[owned])))
     assert writes[0].body == {"spec": {"replicas": 0}}
 
 
@@ -54,7 +59,7 @@ def test_a_new_template_takes_over_as_its_pods_get_ready() -> None:
     old = replica_set_of(web, readyReplicas=3)
     web["spec"]["template"]["spec"]["priority"] = 7
     new = replica_set_of(web, readyReplicas=2)
-    writes = list(deployments(view(deployments=[web], replicasets=[old, new])))
+    writes = list(reconcile_deployments(view(deployments=[web], replicasets=[old, new])))
     scaled = {w.path.rpartition("/")[2]: w.body["spec"]["replicas"] for w in writes if "spec" in w.body}
     assert scaled == {old["metadata"]["name"]: 1}
 
@@ -63,18 +68,20 @@ def test_a_deployments_status_counts_its_pods_and_says_when_they_suffice() -> No
     web = workload("web", 2)
     owned = replica_set_of(web)
     pods = [pod(ready=ready, owner=owned_by(owned, "ReplicaSet")) for ready in (True, False)]
-    [status] = statuses(list(deployments(view(deployments=[web], replicasets=[owned], pods=pods))))
+    [status] = statuses(list(reconcile_deployments(view(deployments=[web], replicasets=[owned], pods=pods))))
     assert (status["replicas"], status["readyReplicas"], status["unavailableReplicas"]) == (2, 1, 1)
     assert [(c["type"], c["status"]) for c in status["conditions"]] == [("Available", "False")]
     web["status"] = status
-    assert not list(deployments(view(deployments=[web], replicasets=[owned], pods=pods))), "nothing is written twice"
+    assert not list(reconcile_deployments(view(deployments=[web], replicasets=[owned], pods=pods))), (
+        "nothing is written twice"
+    )
 
 
 def test_a_replica_set_makes_what_is_missing() -> None:
     owned = workload("web-1", 3)
     there = pod("x", owner=owned_by(owned, "ReplicaSet"))
     ended = pod("y", owner=owned_by(owned, "ReplicaSet"), phase="Failed")
-    bodies = made(list(replica_sets(view(replicasets=[owned], pods=[there, ended, pod("stranger")]))))
+    bodies = made(list(reconcile_replica_sets(view(replicasets=[owned], pods=[there, ended, pod("stranger")]))))
     assert [b["metadata"]["generateName"] for b in bodies] == ["web-1-", "web-1-"]
     assert bodies[0]["spec"]["containers"] == owned["spec"]["template"]["spec"]["containers"]
 
@@ -88,7 +95,7 @@ def test_of_too_many_pods_the_unbound_go_first_then_the_unready_then_the_young()
         pod("unready", owner=owner, nodeName="n"),
         pod("unbound", owner=owner),
     ]
-    writes = list(replica_sets(view(replicasets=[owned], pods=pods)))
+    writes = list(reconcile_replica_sets(view(replicasets=[owned], pods=pods)))
     assert removed(writes) == ["unbound", "unready", "young"]
     assert [w.grace_seconds for w in writes if w.verb == "delete"] == [0, None, None]
 
@@ -103,7 +110,7 @@ def test_a_daemon_set_has_a_pod_on_each_node_that_it_may_run_on() -> None:
         node("tainted", taints=[{"key": "domain", "value": "x", "effect": "NoSchedule"}]),
     ]
     pods = [pod("on-a", owner=owner, nodeName="a", ready=True), pod("on-t", owner=owner, nodeName="tainted")]
-    writes = list(daemon_sets(view(daemonsets=[agents], nodes=nodes, pods=pods)))
+    writes = list(reconcile_daemon_sets(view(daemonsets=[agents], nodes=nodes, pods=pods)))
     assert [b["spec"]["nodeName"] for b in made(writes)] == ["b", "cordoned"]
     assert removed(writes) == ["on-t"]
     [status] = statuses(writes)
@@ -117,7 +124,7 @@ def test_a_stateful_set_makes_its_pods_in_order_and_removes_the_last_first() -> 
     owner = owned_by(database, "StatefulSet")
 
     def steps(*pods: Manifest) -> list[ApiWrite]:
-        return list(stateful_sets(view(statefulsets=[database], pods=list(pods))))
+        return list(reconcile_stateful_sets(view(statefulsets=[database], pods=list(pods))))
 
     [first] = made(steps())
     assert first["metadata"]["name"] == "db-0"
@@ -151,25 +158,25 @@ def test_a_budget_allows_what_its_spec_leaves_of_the_healthy_pods(spec: dict[str
     pods = [pod(owner=owner, ready=ready, labels={"app": "web"}) for ready in (True, True, True, False)]
     budget = {"metadata": metadata("b"), "spec": spec | {"selector": {"matchLabels": {"app": "web"}}}}
     objects = {"poddisruptionbudgets": [budget], "pods": [*pods, pod(ready=True)], "replicasets": [owned]}
-    [status] = statuses(list(budgets(view(**objects))))
+    [status] = statuses(list(reconcile_pdbs(view(**objects))))
     assert (status["expectedPods"], status["currentHealthy"]) == (4, 3)
     assert status["disruptionsAllowed"] == allowed
     assert status["conditions"][0]["status"] == ("True" if allowed else "False")
     budget["status"] = status
-    assert not list(budgets(view(**objects)))
+    assert not list(reconcile_pdbs(view(**objects)))
 
 
 def test_what_a_replica_set_is_short_of_counts_as_unhealthy() -> None:
     owned = workload("web-1", 3)
     pods = [pod(owner=owned_by(owned, "ReplicaSet"), ready=True) for _ in range(2)]
     budget = {"metadata": metadata("b"), "spec": {"maxUnavailable": 1, "selector": {}}}
-    [status] = statuses(list(budgets(view(poddisruptionbudgets=[budget], pods=pods, replicasets=[owned]))))
+    [status] = statuses(list(reconcile_pdbs(view(poddisruptionbudgets=[budget], pods=pods, replicasets=[owned]))))
     assert (status["expectedPods"], status["disruptionsAllowed"]) == (3, 0)
 
 
 def test_pods_end_with_their_node() -> None:
     pods = [pod("lost", nodeName="gone"), pod("kept", nodeName="n"), pod("unbound")]
-    [write] = list(garbage_collection.lost_pods(view(nodes=[node("n")], pods=pods)))
+    [write] = list(garbage_collection.delete_pods_of_deleted_nodes(view(nodes=[node("n")], pods=pods)))
     assert (write.path.rpartition("/")[2], write.uid, write.grace_seconds) == ("lost", "uid-lost", 0)
 
 
@@ -182,7 +189,9 @@ def test_what_belongs_to_an_owner_that_is_gone_goes_too() -> None:
     ]
     strange = pod("job-1", owner=owned_by(workload("job"), "Job"))
     writes = list(
-        garbage_collection.ownerless(view(deployments=[kept], replicasets=sets, pods=[*pods, strange, pod("bare")]))
+        garbage_collection.delete_orphaned_dependents(
+            view(deployments=[kept], replicasets=sets, pods=[*pods, strange, pod("bare")])
+        )
     )
     assert removed(writes) == [sets[0]["metadata"]["name"], "lost"]
     assert all(w.uid for w in writes), "never one of the same name that was made since"
@@ -195,15 +204,17 @@ def lease(name: str, age_seconds: int) -> Manifest:
 
 def test_a_silent_node_becomes_unknown_and_unreachable_and_a_lively_one_is_left_alone() -> None:
     world = {"nodes": [node("dead"), node("alive")], "leases": [lease("dead", 41), lease("alive", 39)]}
-    [write] = list(garbage_collection.silent_nodes(view(**world)))
+    [write] = list(garbage_collection.reconcile_unreachable_nodes(view(**world)))
     assert write.path.endswith("/nodes/dead/status")
     assert [c["status"] for c in write.body["status"]["conditions"]] == ["Unknown"]
     [taints] = list(
-        garbage_collection.silent_nodes(view(nodes=[node("dead", ready="Unknown")], leases=[lease("dead", 41)]))
+        garbage_collection.reconcile_unreachable_nodes(
+            view(nodes=[node("dead", ready="Unknown")], leases=[lease("dead", 41)])
+        )
     )
     assert [t["effect"] for t in taints.body["spec"]["taints"]] == ["NoSchedule", "NoExecute"]
     back = node("dead", taints=taints.body["spec"]["taints"])
-    [lifted] = list(garbage_collection.silent_nodes(view(nodes=[back], leases=[lease("dead", 1)])))
+    [lifted] = list(garbage_collection.reconcile_unreachable_nodes(view(nodes=[back], leases=[lease("dead", 1)])))
     assert lifted.body == {"spec": {"taints": []}}
 
 

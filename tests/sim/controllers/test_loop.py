@@ -12,13 +12,13 @@ from agent.kube.api import KubeApi
 from agent.kube.errors import AlreadyExists
 from agent.kube.installation.object_kinds import list_items
 from agent.sim.apiserver import ApiServer, AuthenticatedUser
-from agent.sim.controllers.input_and_output import DEPLOYMENTS, REPLICA_SETS, collection
+from agent.sim.controllers.input_and_output import DEPLOYMENTS, REPLICA_SETS, collection_path
 from agent.sim.controllers.loop import ControllerLoop
 from tests.real.cluster.processes import wait_until
 from tests.sim.manifests import Manifest, workload
 
-DEPLOYED = collection(DEPLOYMENTS, "default")
-SETS = collection(REPLICA_SETS, "default")
+DEPLOYED = collection_path(DEPLOYMENTS, "default")
+SETS = collection_path(REPLICA_SETS, "default")
 BUDGETS = api_paths.pdbs("default")
 
 

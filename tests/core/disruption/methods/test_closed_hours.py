@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.manifests.kinds.closed_hours_annotation import parse_closed
+from agent.manifests.kinds.closed_hours_annotation import parse_closed_windows
 from agent.model import names
 from agent.model.kubernetes import ClosedWindow, DisruptionBudget, NodePool
 from tests.build import NOW, meta, pod
@@ -80,7 +80,7 @@ def test_an_unhealthy_node_goes_at_closing_time_unless_it_must_not_be_disrupted(
 def test_the_annotation_is_read_as_that_of_headroom_is(
     text: str, windows: tuple[ClosedWindow, ...], fault: str
 ) -> None:
-    found, faults = parse_closed(text)
+    found, faults = parse_closed_windows(text)
     assert found == windows
     assert bool(faults) is bool(fault)
     assert all(fault in one and "the pool stays open" in one for one in faults)

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
 from agent.core.state.cluster import ClusterState
-from agent.migration.worker_removal_warnings import cautions
+from agent.migration.worker_removal_warnings import find_removal_warnings
 from agent.model import names
 from agent.model.kubernetes import Node, PodDisruptionBudget, Service
 from agent.model.plan import StateConfigMap
@@ -87,7 +87,7 @@ def test_data_that_may_be_on_a_node_is_a_caution():
         volumes=(PersistentVolume(meta("disk"), host_folder="/mnt/data"),),
         volume_claims=(PersistentVolumeClaim(meta("data", namespace="default"), "disk", phase="Bound"),),
     )
-    guarded, unused, _ = cautions(world, {"old-1"}, (), None)
+    guarded, unused, _ = find_removal_warnings(world, {"old-1"}, (), None)
     assert guarded.startswith("old-1: PodDisruptionBudget default/manager may guard the only copy of a volume")
     assert unused.endswith("has the data of PersistentVolumeClaim default/data; look for /mnt/data on these")
 
@@ -112,7 +112,7 @@ def test_the_folder_of_a_finished_backup_keeps_a_fixed_node():
 def test_a_finished_job_that_is_tied_to_a_node_is_a_caution():
     done = {"node": "old-1", "owner_kind": "Job", "phase": "Succeeded"}
     pods = (pod("free", **done), pod("report", node_selector={names.HOSTNAME: "old-1"}, **done))
-    tied, _ = cautions(snapshot(nodes=(old("old-1"),), pods=pods), {"old-1"}, (), None)
+    tied, _ = find_removal_warnings(snapshot(nodes=(old("old-1"),), pods=pods), {"old-1"}, (), None)
     assert tied.startswith("old-1: pod default/report could run only there")
 
 

@@ -4,7 +4,7 @@ import os
 import time
 from pathlib import Path
 
-from agent.manifests.userdata_checks.cloud_init import packed
+from agent.manifests.userdata_checks.cloud_init import pack_user_data
 from agent.model import names
 from tests.real.nodes.cloud_image import content, downloads
 from tests.real.nodes.commands import run
@@ -52,7 +52,7 @@ class CloudMachine(Machine):
         for name in _ON_DISK:
             (disk / name).mkdir(exist_ok=True)
             (self.folder / name).symlink_to(disk / name)
-        (self.folder / "ec2/user-data").write_bytes(packed(self._instance.user_data))
+        (self.folder / "ec2/user-data").write_bytes(pack_user_data(self._instance.user_data))
         self._write_files(Path(__file__).with_name("disk.sh"), self._lower_folders(), downloads.URL, content.REGISTRY)
 
     def _lower_folders(self) -> str:

@@ -31,7 +31,7 @@ type _Permissions = dict[str, bool]
 """Whether each IAM action is allowed. An action that could not be checked has no entry."""
 
 
-def check_disk_rights(context: CheckContext) -> Iterator[Finding]:
+def check_disk_permissions(context: CheckContext) -> Iterator[Finding]:
     """Yield a finding for each of the two permissions that is missing or unknown, or else a single "ok"."""
     permissions = _try_permissions(context) if context.is_daemon else _simulate_permissions(context)
     fix = f"apply today's Terraform modules, or apply the daemon's policy again; {PRINT_POLICY_ADVICE}"
@@ -52,10 +52,10 @@ def check_disk_rights(context: CheckContext) -> Iterator[Finding]:
         yield Finding(CHECK, "ok", "the daemon may keep disks with data, and list those that are left")
 
 
-def check_left_disks(context: CheckContext) -> Iterator[Finding]:
+def check_retained_disks(context: CheckContext) -> Iterator[Finding]:
     """Warn about each retained volume that has outlived its instance."""
     if context.is_daemon and not _may_list_volumes(context):
-        return  # ``check_disk_rights`` reports that
+        return  # ``check_disk_permissions`` reports that
     settings = context.settings
     volumes = list_retained_volumes(context.session, settings.cluster_name)
     for volume in retained_volumes.exclude_other_clusters(volumes, settings.other_clusters):
