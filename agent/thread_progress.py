@@ -6,7 +6,7 @@ still ends, with an error or a timeout. So the end of any call counts as progres
 
 1. A thread wraps each task in ``with progress.working("the job token"):``.
 2. The Kubernetes and AWS clients call ``record_progress`` whenever a call ends.
-3. The health check asks ``Progress.overdue`` for the tasks that have made no progress for too long.
+3. The health check asks ``ThreadProgress.overdue`` for the tasks that have made no progress for too long.
 """
 
 import threading
@@ -35,7 +35,7 @@ _current_work: ContextVar[ThreadActivity | None] = ContextVar("work", default=No
 
 
 def record_progress(next_in_seconds: float = 0.0) -> None:
-    """Record that this thread has made progress. Does nothing outside a ``Progress.working`` block.
+    """Record that this thread has made progress. Does nothing outside a ``ThreadProgress.working`` block.
 
     A thread that is about to wait on purpose passes the length of that wait as ``next_in_seconds``.
     """

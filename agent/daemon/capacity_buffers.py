@@ -91,7 +91,7 @@ def create_buffer_watch(
 ) -> WatchCache:
     """Return a watch, not started yet, that calls ``on_change`` when a buffer is created, edited or deleted."""
     kind = WatchedResource("capacitybuffers", api_paths.capacity_buffers(), _spec_version)
-    # The watch's errors are ignored, because ``CapacityBuffers.refresh`` reports why the buffers cannot be read.
+    # The watch's errors are ignored, because ``CapacityBufferCache.refresh`` reports why the buffers cannot be read.
     return WatchCache(api, (kind,), wake=on_change, on_fault=lambda _error: None, progress=progress)
 
 

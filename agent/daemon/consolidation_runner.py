@@ -3,10 +3,10 @@
 Each search runs in its own subprocess, which frees its memory when it exits. If it crashes or hangs, only that search
 is lost. In each cycle, the control loop calls three methods of ``ConsolidationRunner``:
 
-1. ``Consolidating.answer`` returns the result of a finished search. The loop adds it to its snapshot (the immutable
+1. ``ConsolidationRunner.answer`` returns the result of a finished search. The loop adds it to its snapshot (the immutable
    input of a decision), and the decision drops the parts that are no longer valid.
-2. ``Consolidating.annotate`` adds the last search's errors to the plan.
-3. ``Consolidating.consider`` starts the next search if one is due.
+2. ``ConsolidationRunner.annotate`` adds the last search's errors to the plan.
+3. ``ConsolidationRunner.consider`` starts the next search if one is due.
 """
 
 import signal

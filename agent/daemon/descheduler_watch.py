@@ -17,7 +17,7 @@ from agent.report.status_document import Problem
 log = structlog.get_logger(__name__)
 
 DESCHEDULER_POLL_SECONDS: Final = 300.0
-"""How often ``Deschedulers.read`` runs."""
+"""How often ``DeschedulerWatch.read`` runs."""
 
 
 class DeschedulerWatch:

@@ -1,6 +1,6 @@
 """Elects one leader among the daemons on the control-plane nodes, so that only one of them changes the cluster.
 
-A thread acquires and renews a Kubernetes Lease. Every action calls ``Leadership.fence`` just before it writes, which
+A thread acquires and renews a Kubernetes Lease. Every action calls ``LeaderElector.fence`` just before it writes, which
 stops the action if the Lease has been lost. A process that loses the Lease becomes a standby instead of exiting. Its
 caches stay warm, and it may become the leader again.
 

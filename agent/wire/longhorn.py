@@ -48,4 +48,4 @@ class _Replica(msgspec.Struct, gc=False):
 
 
 replica: Final = make_decoder(_Replica, _Replica.model)
-"""Decodes one Replica's JSON to a ``LonghornReplica``. Raises ``WireFault`` if it is invalid."""
+"""Decodes one Replica's JSON to a ``LonghornReplica``. Raises ``WireDecodeError`` if it is invalid."""
