@@ -5,6 +5,7 @@ nodes are not handled here. Prices are in nano-dollars per hour throughout.
 
 * ``underutilized_nodes``: the strategy, that is, which sets of nodes to try and in what order. Start here.
 * ``find_commands``: runs that strategy with the real scheduler, and explains why the other nodes are not consolidated.
+* ``replacement_planner``: finds the replacement for one set of nodes.
 * ``validation``: checks a result again, because the cluster changes while the search runs.
 
 They use two quick estimates, ``fit_on_existing_nodes`` and ``price_on_new_nodes``, and these rules:

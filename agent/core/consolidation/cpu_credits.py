@@ -96,9 +96,9 @@ class CpuCreditEstimator:
         )
         for node_name, added_milli in arriving_milli.items():
             instance_type, current_milli = self._t_instances[node_name]
-            cost_change += surplus_credit_price(instance_type, current_milli + added_milli) - surplus_credit_price(
-                instance_type, current_milli
-            )
+            cost_before = surplus_credit_price(instance_type, current_milli)
+            cost_after = surplus_credit_price(instance_type, current_milli + added_milli)
+            cost_change += cost_after - cost_before
         for candidate in self._to_remove:
             load = self._t_instances.get(candidate.node.name)
             if load is not None:

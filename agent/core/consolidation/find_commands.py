@@ -1,8 +1,8 @@
 """Searches one snapshot for a consolidation, and explains why the other nodes are not consolidated.
 
 The result is a *command*, as in Karpenter: the nodes to remove, and their replacement. The base class, in
-``underutilized_nodes``, chooses which sets of nodes to try. This module checks each set with the real scheduler, under
-stricter rules than kube-scheduler's:
+``underutilized_nodes``, chooses which sets of nodes to try. Each set is checked with the real scheduler (see
+``replacement_planner``), under stricter rules than kube-scheduler's:
 
 * A scheduling preference that a pod has met now must still be met afterwards.
 * Replicas on several nodes must not end up on one.
@@ -12,16 +12,22 @@ An *objection* is a message for users that says why a set of nodes cannot be con
 nano-dollars per hour. ``Candidate.disruption_cost`` is not money, but measures how disruptive a node's drain is.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import cached_property
 from itertools import chain
 from math import inf
-from typing import Final, Protocol
+from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.consolidation.cpu_credits import CpuCreditEstimator, bar_from_t_instances
 from agent.core.consolidation.fit_on_existing_nodes import PodMoveSimulator
 from agent.core.consolidation.price_on_new_nodes import NewNodePrices
+from agent.core.consolidation.replacement_planner import (
+    Objection,
+    ReplacementFinder,
+    ReplacementPlanner,
+    ValidationCheck,
+)
 from agent.core.consolidation.replica_spread import bar_from_sibling_node, find_sibling_nodes
 from agent.core.consolidation.savings import (
     MIN_SAVING_FRACTION,
@@ -35,14 +41,12 @@ from agent.core.consolidation.underutilized_nodes import ConsolidationStrategy, 
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
-from agent.core.provisioning.nodeclaims import with_cheaper_fallbacks
 from agent.core.provisioning.scheduling_run import start_scheduling
 from agent.core.scheduling.existing_nodes import ExistingNode
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.met_preferences import require_met_preferences
 from agent.core.state.cluster import ClusterState
 from agent.core.verification.pod_moves import check_replacements_cheaper
-from agent.model.actions import Launch
 from agent.model.kubernetes import NodePool, Pod
 from agent.model.names import ClaimName, PodKey
 from agent.model.reasons import pluralize
@@ -52,15 +56,6 @@ _MAX_SINGLE_NODE_TRIES: Final = 10
 """This many nodes are tried one by one if no set of nodes can be removed. Each try takes as long as a decision."""
 _MAX_UTILIZATION_TO_SHRINK: Final = 0.75
 """The next smaller node has half the size. One that is fuller than this would have to give away too many pods."""
-
-
-class ReplacementFinder(Protocol):
-    """A function that runs the scheduler to find a cheaper replacement for some nodes."""
-
-    def __call__(
-        self, to_remove: Sequence[Candidate], /, *, launch: bool, excluded_targets: Collection[str] = ()
-    ) -> Replacement | str:
-        """Return the replacement or an objection. ``launch`` allows new nodes. ``excluded_targets`` take no pods."""
 
 
 class ConsolidationSearch(ConsolidationStrategy):
@@ -78,7 +73,7 @@ class ConsolidationSearch(ConsolidationStrategy):
         budgets: BudgetTracker,
         find_replacement: ReplacementFinder,
         *,
-        validation_objection: Callable[[Sequence[Candidate], Replacement], str] = lambda _to_remove, _replacement: "",
+        validation_objection: ValidationCheck | None = None,
         ignore_preferences: bool = False,
     ) -> None:
         """Group the candidates' pods, and prepare the price estimates.
@@ -89,21 +84,24 @@ class ConsolidationSearch(ConsolidationStrategy):
             candidates: The nodes whose disruption nothing blocks. Each must have a pod to reschedule.
             budgets: The NodePools' disruption budgets.
             find_replacement: Runs the scheduler.
-            validation_objection: Returns the objection that validation would have to a command, or "". Such a command
-                is not proposed.
+            validation_objection: A command that this rejects is not proposed. None skips validation.
             ignore_preferences: Lets pods lose their met preferences, and replicas share a node. This is only for
                 finding out what those two rules cost.
         """
         self._cluster = cluster
         self._budgets = budgets
         self._find_replacement = find_replacement
-        self._validation_objection = validation_objection
-        self._ignore_preferences = ignore_preferences
         self.savings = cluster.once(SavingsPolicy.of)
 
         self._original_inputs = inputs
         self._original_candidates = candidates
-        self._original_by_name = {candidate.claim.name: candidate for candidate in candidates}
+        self._planner = ReplacementPlanner(
+            cluster=cluster,
+            savings=self.savings,
+            find_replacement=find_replacement,
+            validation_objection=None if ignore_preferences else validation_objection,
+            original_candidates={candidate.claim.name: candidate for candidate in candidates},
+        )
 
         # The stricter rules are enforced by turning them into hard requirements on copies of the pods.
         pods = chain.from_iterable(candidate.pods for candidate in candidates)
@@ -126,8 +124,6 @@ class ConsolidationSearch(ConsolidationStrategy):
 
         self.rejected_claims: set[ClaimName] = set()
         """The nodes whose removal was rejected by validation or because of CPU credits."""
-        self._drainable: set[ClaimName] = set()
-        """The nodes whose pods ``simulate_drains`` could fit on other nodes. Empty until that has run."""
         self._objections: dict[ClaimName, str] = {}
         """The objections to the nodes that were tried alone."""
 
@@ -151,13 +147,16 @@ class ConsolidationSearch(ConsolidationStrategy):
         Raises:
             PlanInvalid: The final check found that the replacement is not cheaper, which is a bug.
         """
-        # The order matters. If the base class finds nothing, it has run ``simulate_drains``, which fills ``_drainable``
-        # for the single-node tries and for ``explain_unconsolidated``.
         command = super().find_command() or self._try_single_nodes()
         if command is not None:
             to_remove, replacement = command
             check_replacements_cheaper(self._cluster, total_price(to_remove), replacement.launches)
         return command
+
+    @cached_property
+    def _drainable_claims(self) -> set[ClaimName]:
+        """The nodes whose pods fit on other nodes."""
+        return {candidate.claim.name for candidate in self._drainable_nodes}
 
     def _try_single_nodes(self) -> ConsolidationCommand | None:
         """Try to replace single nodes, most promising first. Return the first command that works, or None.
@@ -172,11 +171,11 @@ class ConsolidationSearch(ConsolidationStrategy):
         shrinkable.sort(key=lambda node: (self.utilization(node), node.disturbance))
 
         for candidate in (promising + shrinkable)[:_MAX_SINGLE_NODE_TRIES]:
-            outcome = self._validated_replacement(
+            outcome = self._plan_and_record_rejection(
                 (candidate,), launch=True, excluded_targets=self._inputs.excluded_nodes
             )
-            if isinstance(outcome, str):
-                self._objections[candidate.claim.name] = outcome
+            if isinstance(outcome, Objection):
+                self._objections[candidate.claim.name] = outcome.message
             elif objection := self.savings.objection((candidate,), outcome):
                 self._objections[candidate.claim.name] = objection
             else:
@@ -196,7 +195,7 @@ class ConsolidationSearch(ConsolidationStrategy):
 
         The result is zero or negative if there is no saving worth trying.
         """
-        if candidate.claim.name in self._drainable:
+        if candidate.claim.name in self._drainable_claims:
             return candidate.price
         # The lower bound is much cheaper to compute than the price of a single node.
         if not self._is_enough_saving(candidate, candidate.price - self.price_lower_bound(candidate)):
@@ -280,101 +279,26 @@ class ConsolidationSearch(ConsolidationStrategy):
             node = node_by_name.get(candidate.node.name)
             if node is not None and simulator.try_drain(node):
                 drained.append(candidate)
-        self._drainable = {candidate.claim.name for candidate in drained}
         return drained
 
     def plan_replacement(
         self, to_remove: Sequence[Candidate], removed_later: Collection[str], *, launch: bool
     ) -> Replacement | None:
         excluded_targets = self._inputs.excluded_nodes.union(removed_later)
-        outcome = self._validated_replacement(to_remove, launch=launch, excluded_targets=excluded_targets)
-        return None if isinstance(outcome, str) else outcome
+        outcome = self._plan_and_record_rejection(to_remove, launch=launch, excluded_targets=excluded_targets)
+        return None if isinstance(outcome, Objection) else outcome
 
-    # Planning a replacement
-
-    def _validated_replacement(
+    def _plan_and_record_rejection(
         self, to_remove: Sequence[Candidate], *, launch: bool, excluded_targets: Collection[str]
-    ) -> Replacement | str:
-        """Return a cheaper replacement for the nodes, or an objection. The caller must check that it saves enough."""
-        outcome = self._replacement_after_credits(to_remove, launch=launch, excluded_targets=excluded_targets)
-        if isinstance(outcome, str):
-            return outcome
-        if self._ignore_preferences or not self.savings.accepts(to_remove, outcome):
-            return outcome  # It will not be carried out, so it needs no validation.
-
-        # Validation sees the pods as kube-scheduler does, without the restrictions of this search.
-        originals = [self._original_by_name[candidate.claim.name] for candidate in to_remove]
-        objection = self._validation_objection(originals, outcome)
-        if not objection:
-            return outcome
-
-        if launch:
-            # kube-scheduler may prefer the node of a pod's other replicas to a gap on a fairly full node, but not to a
-            # new, empty node. So try again with new nodes only.
-            all_nodes = {str(node.name) for node in self._cluster.snapshot.nodes}.union(excluded_targets)
-            on_new_nodes = self._replacement_after_credits(to_remove, launch=True, excluded_targets=all_nodes)
-            if not isinstance(on_new_nodes, str) and not self._validation_objection(originals, on_new_nodes):
-                return on_new_nodes
-        if len(to_remove) == 1:
-            self.rejected_claims.add(to_remove[0].claim.name)
-        return objection
-
-    def _replacement_after_credits(
-        self, to_remove: Sequence[Candidate], *, launch: bool, excluded_targets: Collection[str]
-    ) -> Replacement | str:
-        """Return a replacement that is still cheaper with the cost of CPU credits, or an objection."""
-        outcome = self._find_replacement(to_remove, launch=launch, excluded_targets=excluded_targets)
-        if isinstance(outcome, str):
-            return outcome
-        objection = self.savings.credits_objection(to_remove, outcome)
-        if not objection:
-            narrowed = self._with_affordable_fallbacks(to_remove, outcome)
-            if narrowed is not None:
-                return narrowed
-            objection = "with CPU credits, too few instance types or zones would be cheaper"
-
-        # The scheduler goes by list prices, so T instances would hide every other saving. Try again without them.
-        barred = [bar_from_t_instances(candidate) for candidate in to_remove]
-        second_try = self._find_replacement(
-            barred, launch=launch, excluded_targets={*excluded_targets, *self.savings.t_instances}
-        )
-        if not isinstance(second_try, str) and self.savings.accepts(to_remove, second_try):
-            return second_try
-
-        if len(to_remove) == 1:
-            self.rejected_claims.add(to_remove[0].claim.name)
-            self._objections[to_remove[0].claim.name] = objection
-        return objection
-
-    def _with_affordable_fallbacks(
-        self, to_remove: Sequence[Candidate], replacement: Replacement
-    ) -> Replacement | None:
-        """Narrow the launches to the offerings that save money after CPU credits. Returns None if too few remain.
-
-        EC2 may launch any offering that a launch lists, so each of them has to be cheap enough.
-        """
-        estimator = CpuCreditEstimator(self.savings.t_instances, to_remove)
-        credit_cost = estimator.added_cost(replacement.launches, replacement.result.placements)
-        launches = tuple(map(estimator.without_costlier_fallbacks, replacement.launches))
-        is_unaffected_by_credits = not credit_cost and launches == replacement.launches
-        if not replacement.price or is_unaffected_by_credits:
-            return replacement
-
-        total_ceiling = total_price(to_remove) - credit_cost
-        narrowed_launches: list[Launch] = []
-        for launch in launches:
-            # Each launch gets a share of the ceiling in proportion to its price.
-            ceiling = total_ceiling * launch.price_nano_usd // replacement.price
-            narrowed = with_cheaper_fallbacks((launch,), self._cluster.snapshot.instance_types, ceiling)
-            if narrowed is None:
-                return None
-            narrowed_launches += narrowed
-
-        # The replacement's launches are the last ones in the result of the whole plan (see ``Replacement.launches``).
-        # There is at least one, because the replacement has a price.
-        other_launches = replacement.result.launches[: -len(narrowed_launches)]
-        result = replace(replacement.result, launches=(*other_launches, *narrowed_launches))
-        return Replacement(result, tuple(narrowed_launches))
+    ) -> Replacement | Objection:
+        """Plan a replacement for the nodes. If it is for a single node and is rejected, record that for the node."""
+        outcome = self._planner.plan(to_remove, launch=launch, excluded_targets=excluded_targets)
+        if isinstance(outcome, Objection) and outcome.is_rejection and len(to_remove) == 1:
+            claim_name = to_remove[0].claim.name
+            self.rejected_claims.add(claim_name)
+            if outcome.credits_message is not None:
+                self._objections[claim_name] = outcome.credits_message
+        return outcome
 
     # Explaining why nodes are not consolidated
 
@@ -411,17 +335,17 @@ class ConsolidationSearch(ConsolidationStrategy):
         )
         return search.find_command()
 
-    def _first_barred_replica(self, candidates: Sequence[Candidate]) -> str:
-        """Return the key of a pod on these nodes that may not join its other replicas, or "" if there is none."""
+    def _first_barred_replica(self, candidates: Sequence[Candidate]) -> PodKey | None:
+        """Return the key of a pod on these nodes that may not join its other replicas, or None."""
         for candidate in candidates:
             for pod in candidate.pods:
                 if pod.key in self._sibling_nodes:
                     return pod.key
-        return ""
+        return None
 
     def _describe_existing_nodes(self, candidate: Candidate) -> str:
         """Return the part of the message that says whether the node's pods fit elsewhere. It ends in a conjunction."""
-        if candidate.claim.name in self._drainable:
+        if candidate.claim.name in self._drainable_claims:
             return "its pods would fit on other nodes, but"
         other_nodes = "the nodes that may take pods now" if self._inputs.excluded_nodes else "the other nodes"
         if replica := self._first_barred_replica([candidate]):
@@ -433,7 +357,7 @@ class ConsolidationSearch(ConsolidationStrategy):
         if candidate.claim.name in self._objections:
             return self._objections[candidate.claim.name]
 
-        if candidate.claim.name not in self._drainable:
+        if candidate.claim.name not in self._drainable_claims:
             lower_bound = self.price_lower_bound(candidate)
             if lower_bound == inf:
                 return "no new node could be launched for them at present"
@@ -455,10 +379,10 @@ class ConsolidationSearch(ConsolidationStrategy):
         )
 
 
-def _restriction_message(candidate: Candidate, forgone_command: ConsolidationCommand, replica: str) -> str:
+def _restriction_message(candidate: Candidate, forgone_command: ConsolidationCommand, replica: PodKey | None) -> str:
     """Return the message for a node that only the search's stricter rules keep, with the saving that is forgone.
 
-    ``replica`` is the key of a pod that is kept apart from its other replicas. If it is "", preferences are the cause.
+    ``replica`` is a pod that is kept apart from its other replicas. None means that preferences are the cause.
     """
     nodes, replacement = forgone_command
     saved_dollars = hourly_saving(nodes, replacement) / 1e9

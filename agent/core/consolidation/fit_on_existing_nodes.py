@@ -4,7 +4,7 @@ A full scheduling run for each node would be too slow. So one simulation is kept
 drained in it one after the other. Each successful drain uses up capacity that later drains cannot have. A drain in
 which some pod does not fit is rolled back.
 
-Pods are handled in *groups* of identical pods. ``number`` is a group's index in ``PodPlacer.groups``.
+Pods are handled in *groups* of identical pods. A ``group_index`` is an index into ``PodPlacer.groups``.
 """
 
 from collections import defaultdict
@@ -36,7 +36,7 @@ class _UndoRecord(msgspec.Struct):
     previous_host: HostState
     topology_entries: tuple[TableEntry, ...]
     """The topology counters in which the pods were counted."""
-    group_number: int
+    group_index: int
     pod_keys: Sequence[PodKey]
 
 
@@ -46,11 +46,14 @@ class PodMoveSimulator(PodPlacer):
     pods_by_node: defaultdict[str, _PodsByGroup] = msgspec.field(default_factory=lambda: defaultdict(dict))
     _undo_log: list[_UndoRecord] = []
     """The placements that the current call of ``try_drain`` has made."""
+    _has_started: bool = False
 
     def start_from(self, current_nodes: Mapping[PodKey, ExistingNode]) -> None:
         """Record every pod as placed on its current node. ``current_nodes`` must not have nodes that are not ready."""
+        assert not self._has_started, "drains are not undone, so a simulation cannot be started again"
+        self._has_started = True
         self.place_unchecked(current_nodes)
-        self.waiting = {number: [] for number in self.waiting}
+        self.waiting = {group_index: [] for group_index in self.waiting}
 
     def try_drain(self, node: ExistingNode) -> bool:
         """Try to move all pods of the node to other nodes, and return whether that succeeded.
@@ -62,14 +65,14 @@ class PodMoveSimulator(PodPlacer):
         previous_host = node.host_state
 
         # Take the pods off the node first, so that their own affinities and spread constraints do not count them there.
-        removed = [(self._topology_entries(number, node), keys) for number, keys in pods_by_group.items()]
+        removed = [(self._topology_entries(group_index, node), keys) for group_index, keys in pods_by_group.items()]
         for entries, keys in removed:
             add_to_counts(entries, -len(keys))
         node.free = _NO_FREE_CAPACITY
         node.host_state = EMPTY_HOST
 
         self._undo_log = []
-        if all(self._move_group(number, keys) for number, keys in pods_by_group.items()):
+        if all(self._move_group(group_index, keys) for group_index, keys in pods_by_group.items()):
             return True
 
         # Roll back. Whatever ``_put_on_node`` or the lines above change has to be restored here.
@@ -83,23 +86,23 @@ class PodMoveSimulator(PodPlacer):
         self._announce_freed_capacity(node)
         return False
 
-    def _move_group(self, number: int, keys: Sequence[PodKey]) -> bool:
+    def _move_group(self, group_index: int, keys: Sequence[PodKey]) -> bool:
         """Place these pods of one group on other nodes, and return whether all of them fit."""
-        self.waiting[number] = list(keys)
+        self.waiting[group_index] = list(keys)
         # Level 0 has all of the pods' scheduling preferences, and each further level has fewer.
-        for level in range(len(self.groups[number].levels)):
-            if self.waiting[number]:
-                self._place_group(number, level, _NO_NEW_NODES, [])
-        unplaced = self.waiting[number]
-        self.waiting[number] = []
+        for level in range(len(self.groups[group_index].levels)):
+            if self.waiting[group_index]:
+                self._place_group(group_index, level, _NO_NEW_NODES, [])
+        unplaced = self.waiting[group_index]
+        self.waiting[group_index] = []
         return not unplaced
 
-    def _put_on_node(self, number: int, level: int, node: ExistingNode, keys: Sequence[PodKey]) -> None:
+    def _put_on_node(self, group_index: int, level: int, node: ExistingNode, keys: Sequence[PodKey]) -> None:
         """Extend the base class's method, through which all placements go, to record how to undo each."""
-        entries = self._topology_entries(number, node)
-        self._undo_log.append(_UndoRecord(node, node.free, node.host_state, entries, number, keys))
-        self.pods_by_node[node.name].setdefault(number, []).extend(keys)
-        super()._put_on_node(number, level, node, keys)
+        entries = self._topology_entries(group_index, node)
+        self._undo_log.append(_UndoRecord(node, node.free, node.host_state, entries, group_index, keys))
+        self.pods_by_node[node.name].setdefault(group_index, []).extend(keys)
+        super()._put_on_node(group_index, level, node, keys)
 
     def _undo_placements(self) -> None:
         """Take the pods in the undo log off their target nodes again."""
@@ -108,8 +111,8 @@ class PodMoveSimulator(PodPlacer):
             record.node.free = record.previous_free
             record.node.host_state = record.previous_host
             pods_by_group = self.pods_by_node[record.node.name]
-            group_pods = pods_by_group[record.group_number]
-            pods_by_group[record.group_number] = [key for key in group_pods if key not in record.pod_keys]
+            group_pods = pods_by_group[record.group_index]
+            pods_by_group[record.group_index] = [key for key in group_pods if key not in record.pod_keys]
 
     def _announce_freed_capacity(self, source_node: ExistingNode) -> None:
         """Tell the cached node lists which nodes got capacity back in a rollback. They would skip them otherwise."""
@@ -119,9 +122,9 @@ class PodMoveSimulator(PodPlacer):
             for node_list in node_list_by_domain.values():
                 node_list.record_freed_capacity(freed_nodes.values())
 
-    def _topology_entries(self, number: int, node: ExistingNode) -> tuple[TableEntry, ...]:
+    def _topology_entries(self, group_index: int, node: ExistingNode) -> tuple[TableEntry, ...]:
         """Return the topology counters in which a pod of this group on this node is counted."""
-        last_level = len(self.groups[number].levels) - 1
-        rules = self.topology_rules(number, last_level)
+        last_level = len(self.groups[group_index].levels) - 1
+        rules = self.topology_rules(group_index, last_level)
         topology_values = tuple(map(node.domain, rules.keys))
         return rules.entries(topology_values, lambda spread: spread.includes_node(node))

@@ -17,12 +17,13 @@ drain is.
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Sequence
-from functools import cache
+from functools import cached_property
 from math import inf
 from typing import Final
 
 from agent.core.consolidation.price_on_new_nodes import NewNodePrices
 from agent.core.consolidation.savings import (
+    MIN_GAIN_BY_POLICY,
     MIN_SAVING_FRACTION,
     ConsolidationCommand,
     Replacement,
@@ -36,11 +37,8 @@ from agent.model.kubernetes import NodePool
 from agent.model.names import PoolName
 from agent.model.resources import Resources
 
-UNDERUTILIZATION_POLICIES: Final = frozenset({"WhenEmptyOrUnderutilized", "Balanced"})
-"""The values of consolidationPolicy that allow removing nodes that are not empty.
-
-If you add one, also add it to ``savings._MIN_GAIN_BY_POLICY``.
-"""
+UNDERUTILIZATION_POLICIES: Final = frozenset(MIN_GAIN_BY_POLICY)
+"""The values of consolidationPolicy that allow removing nodes that are not empty."""
 _OVERPRICED_MARGIN: Final = 0.1
 """A node is overpriced if its used part costs more than its pods would cost elsewhere, by more than this fraction."""
 _MAX_NODES_PER_MERGE: Final = 4
@@ -90,18 +88,15 @@ class ConsolidationStrategy(ABC):
 
     def find_command(self) -> ConsolidationCommand | None:
         """Return the first set of nodes whose removal saves enough, with its replacement, or None."""
-        # Each strategy, with whether it may launch nodes. It runs when first needed, and is cached for round two. The
-        # cache is not only for speed: ``_drainable_nodes`` changes the simulation, and so must not run twice.
-        strategies = (
-            (cache(self._overpriced_nodes), True),
-            (cache(self._drainable_nodes), False),
-            (cache(self._mergeable_nodes), True),
-        )
         for with_jobs in (False, True):
-            for find_nodes, may_launch in strategies:
-                command = self._largest_worthwhile_set(find_nodes(), launch=may_launch, with_jobs=with_jobs)
-                if command is not None:
-                    return command
+            # Each list of nodes is computed only when its strategy is reached.
+            command = (
+                self._largest_worthwhile_set(self._overpriced_nodes, launch=True, with_jobs=with_jobs)
+                or self._largest_worthwhile_set(self._drainable_nodes, launch=False, with_jobs=with_jobs)
+                or self._largest_worthwhile_set(self._mergeable_nodes, launch=True, with_jobs=with_jobs)
+            )
+            if command is not None:
+                return command
         return None
 
     def _largest_worthwhile_set(
@@ -126,7 +121,8 @@ class ConsolidationStrategy(ABC):
             if replacement is not None:
                 # Spare the nodes that would only be launched again as they are, unless that lowers the saving.
                 fewer_nodes = _without_identical_replacements(to_remove, replacement)
-                alternative = plan_for(fewer_nodes) if fewer_nodes else None
+                spares_some_nodes = 0 < len(fewer_nodes) < len(to_remove)
+                alternative = plan_for(fewer_nodes) if spares_some_nodes else None
                 saving = hourly_saving(to_remove, replacement)
                 if alternative is not None and hourly_saving(fewer_nodes, alternative) >= saving:
                     to_remove = fewer_nodes
@@ -147,8 +143,9 @@ class ConsolidationStrategy(ABC):
                 remaining_budget[pool.name] -= 1
                 yield candidate
 
+    @cached_property
     def _overpriced_nodes(self) -> list[Candidate]:
-        """Return the nodes whose pods would be clearly cheaper on other instance types.
+        """The nodes whose pods would be clearly cheaper on other instance types.
 
         A node's free capacity is left out of the comparison: a half-full node counts with half its price. The nodes
         that waste most money per pod come first. Nodes with Job pods come last.
@@ -161,15 +158,17 @@ class ConsolidationStrategy(ABC):
                 waste_per_pod[candidate] = waste / candidate.disruption_cost
         return sorted(waste_per_pod, key=lambda node: (node.job_rank, -waste_per_pod[node], node.disturbance))
 
+    @cached_property
     def _drainable_nodes(self) -> list[Candidate]:
-        """Return the nodes whose pods fit on the others. Those with the highest price per pod get the first chance."""
+        """The nodes whose pods fit on the others. Those with the highest price per pod get the first chance."""
         ordered = sorted(
             self.candidates, key=lambda node: (node.job_rank, -node.price / node.disruption_cost, node.disturbance)
         )
         return self.simulate_drains(ordered)
 
+    @cached_property
     def _mergeable_nodes(self) -> list[Candidate]:
-        """Return the nodes that could be replaced by one cheaper node, either singly or in small groups.
+        """The nodes that could be replaced by one cheaper node, either singly or in small groups.
 
         The nodes are sorted by utilization, and only neighbors in that order are merged.
         """
@@ -229,10 +228,7 @@ def has_few_long_running_pods(candidate: Candidate) -> bool:
 
 
 def _without_identical_replacements(to_remove: Sequence[Candidate], replacement: Replacement) -> list[Candidate]:
-    """Return ``to_remove`` without the nodes that would only be replaced by an identical node with the same pods.
-
-    Returns an empty list if there are no such nodes, to tell the caller that there is nothing else to try.
-    """
+    """Return ``to_remove`` without the nodes that would only be replaced by an identical node with the same pods."""
     # A match requires ``Launch.pods`` to be sorted, like ``pod_keys`` below.
     launched = {(*launch.pods, str(launch.instance_type), str(launch.capacity_type)) for launch in replacement.launches}
 
@@ -241,5 +237,4 @@ def _without_identical_replacements(to_remove: Sequence[Candidate], replacement:
         pod_keys = sorted(pod.key for pod in candidate.pods)
         return (*pod_keys, labels.get(names.INSTANCE_TYPE, ""), labels.get(names.CAPACITY_TYPE, "")) in launched
 
-    other_nodes = [candidate for candidate in to_remove if not is_launched_again(candidate)]
-    return other_nodes if len(other_nodes) < len(to_remove) else []
+    return [candidate for candidate in to_remove if not is_launched_again(candidate)]

@@ -26,6 +26,7 @@ from agent.model.scheduling_constraints import PodAffinityTerm, Requirement, Top
 
 _Term = PodAffinityTerm | TopologySpread
 _Labels = Mapping[str, str]
+_PodCounts = defaultdict[tuple[str, int], Counter[str]]
 
 
 def require_met_preferences(cluster: ClusterState, pods: Iterable[Pod]) -> dict[PodKey, dict[str, object]]:
@@ -37,10 +38,7 @@ def require_met_preferences(cluster: ClusterState, pods: Iterable[Pod]) -> dict[
     pods_with_preferences = [pod for pod in pods if pod.node_name is not None and _has_preferences(pod)]
     if not pods_with_preferences or cluster.snapshot.settings.preference_policy != "Respect":
         return {}
-    namespaces_with_pods = (pod.meta.namespace for pod in cluster.bound_pods)
-    selectors = SelectorRegistry(known_namespaces(cluster.snapshot.namespaces, namespaces_with_pods))
-    checker = _PreferenceChecker(cluster, selectors)
-    checker.count_pods(pods_with_preferences)
+    checker = _PreferenceChecker(cluster, pods_with_preferences)
     return {pod.key: checker.changed_fields(pod) for pod in pods_with_preferences}
 
 
@@ -50,24 +48,26 @@ def _has_preferences(pod: Pod) -> bool:
     return any(not spread.hard for spread in pod.spread)
 
 
-class _PreferenceChecker(msgspec.Struct):
-    """Finds out which preferences of running pods are met. Call ``count_pods`` once, before ``changed_fields``."""
+class _PreferenceChecker:
+    """Finds out which preferences of some running pods are met."""
 
-    cluster: ClusterState
-    selectors: SelectorRegistry
-    """Gives a number to each pod selector."""
-    labels_by_node: dict[str, _Labels] = {}
-    pod_counts: defaultdict[tuple[str, int], Counter[str]] = msgspec.field(default_factory=lambda: defaultdict(Counter))
-    """By topology key and selector number, how many matching pods run in each domain."""
-    _domains_cache: dict[str, frozenset[str]] = {}
+    def __init__(self, cluster: ClusterState, pods_with_preferences: Iterable[Pod]) -> None:
+        self.cluster = cluster
+        namespaces_with_pods = (pod.meta.namespace for pod in cluster.bound_pods)
+        self.selectors = SelectorRegistry(known_namespaces(cluster.snapshot.namespaces, namespaces_with_pods))
+        """Gives a number to each pod selector."""
+        self.labels_by_node: dict[str, _Labels] = {
+            node.name: normalized_labels(node.meta.labels) | {names.HOSTNAME: node.name}
+            for node in cluster.snapshot.nodes
+        }
+        self.pod_counts = self._count_running_pods(self._register_selectors(pods_with_preferences))
+        """By topology key and selector number, how many matching pods run in each domain."""
+        self._domains_cache: dict[str, frozenset[str]] = {}
 
-    def count_pods(self, pods_with_preferences: Iterable[Pod]) -> None:
-        """Record the labels of all nodes, and count the running pods that these pods' preferences select."""
-        keys_by_selector = self._register_selectors(pods_with_preferences)
-        for node in self.cluster.snapshot.nodes:
-            self.labels_by_node[node.name] = normalized_labels(node.meta.labels) | {names.HOSTNAME: node.name}
+    def _count_running_pods(self, keys_by_selector: Mapping[int, set[str]]) -> _PodCounts:
+        pod_counts: _PodCounts = defaultdict(Counter)
         if not keys_by_selector:
-            return
+            return pod_counts
 
         for pod in self.cluster.bound_pods:
             node_labels = self.labels_by_node.get(pod.node_name or "")
@@ -76,7 +76,8 @@ class _PreferenceChecker(msgspec.Struct):
             for selector in self.selectors.matching(pod):
                 for key in keys_by_selector[selector]:
                     if key in node_labels:
-                        self.pod_counts[key, selector][node_labels[key]] += 1
+                        pod_counts[key, selector][node_labels[key]] += 1
+        return pod_counts
 
     def changed_fields(self, pod: Pod) -> dict[str, object]:
         """Return new values for the pod's fields, in which met preferences are required and the others are dropped."""
@@ -89,7 +90,7 @@ class _PreferenceChecker(msgspec.Struct):
                 met_affinity.append(_as_required(term))
         met_anti_affinity = []
         for term in pod.preferred_anti_affinity:
-            if self._count_neighbors(pod, term, node_labels) == 0:  # None does not count as met
+            if self._count_neighbors(pod, term, node_labels) == 0:  # a node without the key does not meet it
                 met_anti_affinity.append(_as_required(term))
         spreads = [spread for spread in pod.spread if spread.hard]
         for spread in _soft_spreads(pod):

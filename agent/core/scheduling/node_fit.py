@@ -21,9 +21,8 @@ from agent.model.resources import Resources
 
 def pod_fits_node(cluster: ClusterState, pod: Pod, node: Node, taints: Sequence[Taint] | None = None) -> bool:
     """Return whether kube-scheduler sees enough free capacity for the pod, and ``node_allows_pod`` is true too."""
-    return pod.own_requests.fits_in(unrequested_capacity_of(cluster, node)) and node_allows_pod(
-        cluster, pod, node, taints
-    )
+    has_capacity = pod.own_requests.fits_in(unrequested_capacity_of(cluster, node))
+    return has_capacity and node_allows_pod(cluster, pod, node, taints)
 
 
 def node_allows_pod(cluster: ClusterState, pod: Pod, node: Node, taints: Sequence[Taint] | None = None) -> bool:

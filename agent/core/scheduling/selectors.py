@@ -38,8 +38,8 @@ class PodSelector(msgspec.Struct, frozen=True):
 class SelectorRegistry(msgspec.Struct):
     """Numbers the pod selectors of one scheduling run, and matches pods against them.
 
-    ``register`` all selectors before the first call of ``matching``. That call builds an index, which is never
-    updated, so a selector that is new after it matches no pod. Host ports may be registered at any time.
+    The first call of ``matching`` builds an index, and ``register`` accepts no new selector after that. Host ports
+    may be registered at any time.
     """
 
     namespaces: Mapping[str, Mapping[str, str]]
@@ -64,6 +64,7 @@ class SelectorRegistry(msgspec.Struct):
         """
         unique_selectors = tuple(dict.fromkeys(selectors))
         number = self._number_for(frozenset(unique_selectors))
+        assert self._index is None or number in self._selectors_by_number, "the index would miss this selector"
         self._selectors_by_number[number] = unique_selectors
         for key in topology_keys:
             if key == names.HOSTNAME:

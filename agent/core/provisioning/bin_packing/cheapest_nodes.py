@@ -10,7 +10,7 @@ a set of offerings, as the bits of an int. Prices are in nano-dollars per hour. 
 from collections import Counter
 from collections.abc import Iterable
 from itertools import product
-from math import inf, prod
+from math import prod
 from operator import add, le, sub
 from typing import Final, NamedTuple
 
@@ -78,7 +78,7 @@ def _run_heuristics(problem: PackingProblem) -> list[list[NewNode]]:
 
     quick_result = pack_greedily(problem)
     results = [quick_result]
-    if not is_large or problem.total_price(quick_result) > _quick_lower_bound(problem) * _ACCEPTABLE_PRICE_RATIO:
+    if not is_large or _is_far_above_lower_bound(problem, quick_result):
         first_pod_choices = _FIRST_PODS_IF_SMALL if is_small else 1
         results.append(pack_greedily(problem, thorough=True, first_pod_choices=first_pod_choices))
     if is_small or problem.min_values:
@@ -123,15 +123,11 @@ def _first_fit(problem: PackingProblem, price_ceiling: int | None = None) -> lis
     return [node.finish() for node in nodes]
 
 
-def _quick_lower_bound(problem: PackingProblem) -> float:
-    """Return a lower bound on the price of nodes for all pods, based on their total requests alone.
-
-    Returns infinity if some pod restricts the other pods on its node, as with anti-affinity or host ports. Requests say
-    too little about the price then, so the caller accepts the result that it has.
-    """
+def _is_far_above_lower_bound(problem: PackingProblem, nodes: Iterable[NewNode]) -> bool:
+    """Return whether the nodes cost clearly more than a lower bound that follows from the pods' total requests."""
     demands = [demand for demand in problem.demands if problem.mask_fitting(demand)]
     if any(demand.host_rule is not NO_HOST_RULE for demand in demands):
-        return inf
+        return False  # With anti-affinity or host ports, requests say too little about the price.
 
     offerings = problem.offerings
     total_requests = []
@@ -139,7 +135,8 @@ def _quick_lower_bound(problem: PackingProblem) -> float:
         total_requests.append(sum(demand.requests[dimension] * demand.count for demand in demands))
     bits = offerings.non_dominated(union(demand.mask for demand in demands), total_requests)
     offers = [(offerings.by_price[bit].price, problem.usable_capacity(bit)) for bit in bits]
-    return value_of(total_requests, solve_lp(total_requests, offers).unit_prices)
+    lower_bound = value_of(total_requests, solve_lp(total_requests, offers).unit_prices)
+    return problem.total_price(nodes) > lower_bound * _ACCEPTABLE_PRICE_RATIO
 
 
 def _merge_pairs(problem: PackingProblem, nodes: Iterable[NewNode]) -> list[NewNode]:

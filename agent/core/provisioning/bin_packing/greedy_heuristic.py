@@ -4,7 +4,7 @@ First fit ignores prices, and wastes a node's memory when its CPU runs out first
 as follows instead:
 
 1. Pods that may use the same offerings form a *batch*. The batch with the fewest offerings is packed first, and the
-   pods of later batches fill the gaps on its nodes.
+   pods of later batches fill the gaps on its nodes; see ``batches``.
 2. A linear program (LP) gives each resource a unit price, for the pods that remain; see ``linear_program``. The
    *value* of a pod or an instance type is its resources at those prices.
 3. A trial node is filled for each of the few instance types with the lowest price per value. Filling repeatedly finds
@@ -26,16 +26,16 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from math import ceil, inf
+from math import inf
 from operator import le, mul
 from typing import Final, NamedTuple
 
 import msgspec
 
+from agent.core.provisioning.bin_packing.batches import form_batches, reserved_for_later_batches
 from agent.core.provisioning.bin_packing.linear_program import solve_lp, value_of
 from agent.core.provisioning.bin_packing.offering_index import OfferingMask, ResourceVector, sum_vectors
 from agent.core.provisioning.bin_packing.problem import NewNode, NodeBeingFilled, PackingProblem
-from agent.core.scheduling.hostname_constraints import HostRule
 
 # These constants trade the price of the result against speed. No value makes a result invalid.
 _PRICE_TOLERANCE: Final = 0.03
@@ -67,12 +67,12 @@ def pack_greedily(
         first_pod_choices: How many different demands to try as the first pod of each node.
     """
     demands = problem.demands
-    batches = _form_batches(problem)
+    batches = form_batches(problem)
     remaining_units = [demand.count for demand in demands]
     nodes: list[NewNode] = []
     for position, batch in enumerate(batches):
         # Units that are reserved for later batches are hidden from this one.
-        reserved = _reserved_for_later_batches(problem, remaining_units, batches[position:])
+        reserved = reserved_for_later_batches(problem, remaining_units, batches[position:])
         for index, units in reserved.items():
             remaining_units[index] -= units
 
@@ -84,66 +84,6 @@ def pack_greedily(
         for index, units in reserved.items():
             remaining_units[index] += units
     return nodes
-
-
-def _form_batches(problem: PackingProblem) -> list[list[int]]:
-    """Return the batches in the order in which they are packed, each as a list of demand indexes."""
-    demands_by_mask: defaultdict[OfferingMask, list[int]] = defaultdict(list)
-    for index, demand in enumerate(problem.demands):
-        if problem.mask_fitting(demand):
-            demands_by_mask[demand.mask].append(index)
-
-    # A demand whose affinity requires other pods on its node first gets a batch of its own, while those are unplaced.
-    batches = []
-    for indexes in demands_by_mask.values():
-        batches += [[index] for index in indexes if problem.demands[index].host_rule.affinity_selectors]
-    for mask in sorted(demands_by_mask, key=lambda mask: (mask.bit_count(), mask)):
-        batches.append(demands_by_mask[mask])
-    return batches
-
-
-def _reserved_for_later_batches(
-    problem: PackingProblem, remaining_units: Sequence[int], batches: Sequence[list[int]]
-) -> dict[int, int]:
-    """Return how many units of each demand the first of the batches must leave for the later ones.
-
-    Suppose that 90 pods each need a node of their own in any zone, and that each of three zones has a batch of other
-    pods. If the first zone took all 90, the other zones would need further nodes. So each batch gets a share of such
-    pods, in proportion to its own size.
-    """
-    demands = problem.demands
-    # A pod that needs other pods on its node must be able to get any of them.
-    if any(remaining_units[index] and demands[index].host_rule.affinity_selectors for index in batches[0]):
-        return {}
-
-    masks = [demands[batch[0]].mask for batch in batches]
-    sizes = []
-    for batch in batches:
-        sizes.append(sum(remaining_units[index] for index in batch))
-
-    reserved: dict[int, int] = {}
-    for later in range(1, len(batches)):
-        if not sizes[0] or not masks[0] & masks[later]:
-            continue
-        capped = [
-            index for index in batches[later] if remaining_units[index] and _caps_own_pods(demands[index].host_rule)
-        ]
-        if not capped:
-            continue
-        competing_units = sum(sizes[earlier] for earlier in range(later) if masks[earlier] & masks[later])
-        # Many demands have a single unit, so each one's rounding error is carried over to the next.
-        share = 0.0
-        for index in capped:
-            share += remaining_units[index] * sizes[0] / competing_units
-            usable = min(remaining_units[index], ceil(share))
-            share -= usable
-            reserved[index] = remaining_units[index] - usable
-    return reserved
-
-
-def _caps_own_pods(rule: HostRule) -> bool:
-    """Return whether the rule limits how many of its own pods share a node, as anti-affinity among replicas does."""
-    return any(selector in rule.matching_selectors for selector, _ in (*rule.caps, *rule.preferred_caps))
 
 
 class _NodeType(NamedTuple):
@@ -205,8 +145,6 @@ class _BatchPacker(msgspec.Struct):
 
     They are positions in ``all_types``, so that list must not change during ``pack``.
     """
-    trial_types: list[_NodeType] = []
-    """The types worth trying, best first."""
 
     # Set by ``_sort_demands``.
     caps_force_nodes: bool = False
@@ -215,6 +153,8 @@ class _BatchPacker(msgspec.Struct):
     """If ``caps_force_nodes``, the demands of later batches that are under that cap."""
     queues: list[_DemandQueue] = []
     """One for each dimension."""
+    trial_types: list[_NodeType] = []
+    """The types worth trying, best first. Between two sorts, ``pack`` adjusts them unless ``caps_force_nodes``."""
 
     def pack(self, mask: OfferingMask, min_node_price: int) -> Iterator[NewNode]:
         """Yield new nodes from the offerings in ``mask``, and subtract their pods from ``remaining_units``."""
@@ -232,11 +172,21 @@ class _BatchPacker(msgspec.Struct):
                 size_at_sort = sum(map(mul, total_requests, scale_at_sort))
             elif not self.caps_force_nodes:
                 self._update_prices(total_requests, all_types)
+                has_winners_to_reuse = self.thorough and self.trial_types
+                if not has_winners_to_reuse:
+                    self.trial_types = self._promising_types(all_types)
 
-            node = self._best_node(total_requests, all_types, first_demands)
-            if node is None:
+            trial_nodes = self._trial_nodes(total_requests, all_types, first_demands)
+            if not trial_nodes:
                 return
+            # Trying all types for every node would be too slow, so until the next sort only the winners are tried.
+            if self.thorough and not self.caps_force_nodes:
+                winning_bits = {node.offering_bit for node in trial_nodes[:_MAX_TRIAL_TYPES]}
+                self.trial_types = [
+                    node_type for node_type in self.trial_types if node_type.offering_bit in winning_bits
+                ]
 
+            node = trial_nodes[0]
             possible_copies = min(self.remaining_units[index] // units for index, units in node.units_by_demand.items())
             copies = max(1, possible_copies // _COPIES_DIVISOR)
             for index, units in node.units_by_demand.items():
@@ -266,7 +216,7 @@ class _BatchPacker(msgspec.Struct):
         return list(islice(unplaced, self.first_pod_choices))
 
     def _update_prices(self, total_requests: ResourceVector, all_types: list[_NodeType]) -> float:
-        """Solve the LP, and update the fields that depend on it. Return its fractional number of nodes."""
+        """Solve the LP, and set ``unit_prices`` and ``scale`` from it. Return its fractional number of nodes."""
         offers = [(node_type.price, node_type.capacity) for node_type in all_types]
         solution = solve_lp(total_requests, offers, self.lp_type_indexes)
         self.lp_type_indexes = tuple(solution.instances)
@@ -277,10 +227,6 @@ class _BatchPacker(msgspec.Struct):
             capacity = sum(count * all_types[index].capacity[dimension] for index, count in solution.instances.items())
             scale.append(1.0 / capacity if capacity else 0.0)
         self.scale = tuple(scale)
-
-        # In thorough mode, the types that did best in the trials are kept until the next sort.
-        if not (self.thorough and self.trial_types):
-            self.trial_types = self._promising_types(all_types)
         return sum(solution.instances.values())
 
     def _promising_types(self, all_types: list[_NodeType]) -> list[_NodeType]:
@@ -297,7 +243,6 @@ class _BatchPacker(msgspec.Struct):
 
     def _sort_demands(self, total_requests: ResourceVector, all_types: list[_NodeType]) -> None:
         """Update the prices, choose the trial types anew, sort the remaining demands and rebuild the queues."""
-        self.trial_types = []  # makes ``_update_prices`` choose them anew, even in thorough mode
         self.eligible_demands = [index for index in self.eligible_demands if self.remaining_units[index]]
         nodes_for_resources = self._update_prices(total_requests, all_types)
 
@@ -306,6 +251,8 @@ class _BatchPacker(msgspec.Struct):
         if self.caps_force_nodes:
             equal_share = [amount / nodes_for_cap for amount in total_requests]
             self.trial_types = _types_around(equal_share, all_types)
+        else:
+            self.trial_types = self._promising_types(all_types)
 
         # The batch's own demands come first, among them the capped ones, and among those the most valuable.
         self.eligible_demands.sort(
@@ -358,13 +305,10 @@ class _BatchPacker(msgspec.Struct):
         tightest = max(pods_by_cap, key=lambda cap: (forced_nodes(cap), cap))
         return set(pods_by_cap[tightest]), forced_nodes(tightest)
 
-    def _best_node(
+    def _trial_nodes(
         self, total_requests: ResourceVector, all_types: Sequence[_NodeType], first_demands: Sequence[int]
-    ) -> NodeBeingFilled | None:
-        """Fill a trial node for each of a few types and each first demand, and return the best value for money.
-
-        Returns None if no trial node took a pod.
-        """
+    ) -> list[NodeBeingFilled]:
+        """Fill a node for each of a few types and each first demand. Return those that took a pod, best value first."""
         trial_nodes = []
         for node_type in self._types_to_try(total_requests, all_types, first_demands[0]):
             for first_demand in first_demands:
@@ -372,12 +316,7 @@ class _BatchPacker(msgspec.Struct):
                 if node is not None:
                     trial_nodes.append(node)
         trial_nodes.sort(key=self._price_per_value)
-
-        # Trying all types for every node would be too slow, so the following nodes try only the winners.
-        if self.thorough and not self.caps_force_nodes:
-            best_bits = {node.offering_bit for node in trial_nodes[:_MAX_TRIAL_TYPES]}
-            self.trial_types = [node_type for node_type in self.trial_types if node_type.offering_bit in best_bits]
-        return trial_nodes[0] if trial_nodes else None
+        return trial_nodes
 
     def _types_to_try(
         self, total_requests: ResourceVector, all_types: Sequence[_NodeType], first_demand: int
