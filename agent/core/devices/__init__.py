@@ -8,8 +8,13 @@ Start with ``snapshot_with_device_resources``, which does that for a whole snaps
 * ``drivers``: predicts the devices of an instance type that has not been launched yet.
 * ``inventories``: collects the devices of all nodes and instance types.
 * ``allocation``: counts how many times one node's devices can satisfy a set of ResourceClaims.
-* ``claims_as_resources``: defines the virtual resources, and computes their amounts.
-* ``pod_requests``: rewrites the pods to request those resources.
-* ``missing_drivers``: stops launches for devices whose driver is missing or broken.
+* ``device_index``: answers questions about those devices, such as which driver is behind a DeviceClass.
+* ``virtual_resources``: names the resources that stand for ResourceClaims and devices.
+* ``claims_as_resources``: converts ResourceClaims into requests for those resources.
+* ``device_supply``: converts a node's devices into amounts of those resources.
+* ``pod_claims``: looks up each pod's ResourceClaims.
+* ``pod_requests``: rewrites the pods to request the resources.
+* ``missing_drivers``: stops launches for devices whose driver would not run on a new node.
+* ``driver_failures``: pauses launches after a node did not get its devices.
 * ``unschedulable_reasons``: explains why no instance type satisfies a ResourceClaim.
 """

@@ -1,135 +1,106 @@
 """Rewrites the ResourceClaims of pods as resource requests and affinities, which Joinery's scheduler understands.
 
-Each ResourceClaim of a pod falls into one of three cases:
+``pod_claims`` has sorted each pod's ResourceClaims into three cases, which are rewritten as follows:
 
-* It needs devices on whichever node the pod gets, because it has none yet, or releases them when the pod is evicted.
-  It becomes requests for the virtual resources of ``claims_as_resources``.
-* It is allocated, and will stay so. It becomes a node affinity for the nodes that can use its devices.
-* It is missing or unusable. The pod gets a request that no node can meet, and a message that says why.
+* A claim that needs devices on whichever node the pod gets becomes requests for ``virtual_resources``.
+* A claim that keeps its allocation becomes a node affinity for the nodes that can use its devices.
+* A missing or unusable claim becomes a request that no node can meet, and a message that says why.
 
-Pods that share a claim must run on one node, and need its devices only once. So the first pod of such a group requests
-the devices and the resources of the whole group, and the others get a pod affinity to it.
+Pods that share a claim must run on one node, and need its devices only once. So the *leader* of such a group requests
+the devices and the resources of the whole group, and its *followers* get a pod affinity to it.
 
 Only copies of the pods are changed. In this module, "claim" always means ResourceClaim.
 """
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import product
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from enum import Enum, auto
 
-import msgspec
 from msgspec.structs import replace
 
-from agent.core.devices.claims_as_resources import DeviceDemand, DeviceResourceConverter, unsatisfiable_demand
-from agent.core.scheduling.pod_classification import find_pdbs_of, is_active, is_pending
-from agent.core.state.cluster import ClusterState
+from agent.core.devices.claims_as_resources import ClaimRegistry, DeviceDemand, unsatisfiable_demand
+from agent.core.devices.pod_claims import PodClaims, PodClaimsIndex, intersect_terms
+from agent.core.devices.virtual_resources import pause_resource_for
+from agent.core.scheduling.pod_classification import is_active, is_pending
 from agent.model import names
-from agent.model.devices import DeviceAllocation, DeviceObjects, NodeSelectorTerms, ResourceClaimSpec
+from agent.model.devices import NodeSelectorTerms, ResourceClaimSpec
 from agent.model.kubernetes import RESOURCE_CLAIMS_FIELD, MissingDevices, Pod
 from agent.model.names import NodeName, PodKey, PoolName
 from agent.model.resources import ZERO, Resources
-from agent.model.scheduling_constraints import PodAffinityTerm, Requirement, single_required_value
+from agent.model.scheduling_constraints import PodAffinityTerm, Requirement
 
 
-class _PodClaims(msgspec.Struct):
-    """The claims of one pod, and what they mean for its placement."""
+class _Unplaced(Enum):
+    """Takes the place of a node's name for the pods that are pending, or whose node is being disrupted."""
 
-    pod: Pod
-    to_allocate: dict[str, ResourceClaimSpec] = {}
-    """The claims that need devices on whichever node the pod gets. A shared claim has the same key in every pod."""
-    node_terms: NodeSelectorTerms = ()
-    """The node selector terms of the claims that keep their allocation. Empty means any node."""
-    is_allocated: bool = True
-    """Whether all claims in ``to_allocate`` have devices at present."""
-    error: str = ""
-    """Why no node at all can run the pod, or ""."""
-    no_launch_reason: str = ""
-    """Why no node is launched for the pod, although an existing one may run it, or ""."""
+    NEEDS_NODE = auto()
 
-    @property
-    def specs(self) -> tuple[ResourceClaimSpec, ...]:
-        return tuple(self.to_allocate.values())
+
+type _SharedClaim = tuple[str, NodeName | _Unplaced]
+"""A claim's key, and where a pod uses it. Pods must be scheduled together only if both parts are equal."""
 
 
 class ResourceClaimTranslator:
-    """Translates the ResourceClaims of pods into ordinary resource requests and affinities."""
+    """Translates the ResourceClaims of pods into ordinary resource requests and affinities.
 
-    def __init__(self, cluster: ClusterState, objects: DeviceObjects, converter: DeviceResourceConverter) -> None:
-        """Look up the claims of every unfinished pod. Claims and templates are keyed by ``namespace/name``."""
-        self._cluster = cluster
-        self._converter = converter
-        self._claims = {f"{claim.meta.namespace}/{claim.meta.name}": claim for claim in objects.claims}
-        self._templates = {
-            f"{template.meta.namespace}/{template.meta.name}": template for template in objects.templates
-        }
-        self._remaining_nodes = {
-            state_node.node.name
-            for state_node in cluster.state_nodes()
-            if state_node.node and not state_node.is_being_removed
-        }
-        """The nodes that are not being disrupted."""
+    Every translation registers the pod's claims with the ``ClaimRegistry``.
+    """
 
-        pods = [pod for pod in cluster.snapshot.pods if pod.device_claims and not pod.is_finished]
-        self._pods_by_claim: dict[str, list[Pod]] = defaultdict(list)
-        """The active pods that refer to each claim by its name, rather than through a template."""
-        for pod in filter(is_active, pods):
-            for name in {reference.claim for reference in pod.device_claims if not reference.template}:
-                self._pods_by_claim[f"{pod.meta.namespace}/{name}"].append(pod)
-        self._is_permanent_cache: dict[str, bool] = {}
-
-        self._claims_by_pod = {pod.key: self._look_up_claims(pod) for pod in pods}
-        self._pause_resource_by_pod = {
-            key: converter.register_pause_resource(claims.specs) for key, claims in self._claims_by_pod.items()
-        }
-
-    def pods_waiting_for_devices(self, keys: Iterable[PodKey], node_name: NodeName) -> Iterator[tuple[PodKey, str]]:
-        """Yield those of the pods that need devices and are not on this node.
-
-        Each comes with the resource by which a NodePool pauses its launches for exactly that pod's claims.
-        """
-        for key in keys:
-            claims = self._claims_by_pod.get(key)
-            if claims is not None and claims.to_allocate and claims.pod.node_name != node_name:
-                yield key, self._pause_resource_by_pod[key]
+    def __init__(self, pod_claims: PodClaimsIndex, registry: ClaimRegistry, paused_resources: frozenset[str]) -> None:
+        """``paused_resources`` are those for which some NodePool has paused its launches."""
+        self._pod_claims = pod_claims
+        self._registry = registry
+        self._paused_resources = paused_resources
 
     def translate_pods(self) -> tuple[dict[PodKey, Pod], dict[NodeName, Resources]]:
-        """Return the rewritten pods by key, and the device resources that bound pods already hold on each node.
+        """Return the rewritten pods by key, and the device resources that bound pods already use on each node.
 
         The caller adds the second result to each node's free devices, so that the node's own pods still fit on it.
         """
         pods = {}
-        held_by_node: dict[NodeName, Resources] = defaultdict(Resources)
-        for group in self._group_by_shared_claims(self._claims_by_pod.values()):
-            demand = self._demand_of(group)
-            leader = group[0].pod  # `_colocate` takes the first pod as the leader too
-            for pod in _colocate([_with_node_terms(claims.pod, claims.node_terms) for claims in group]):
-                requests = pod.requests + demand.requests if pod.key == leader.key else pod.requests
-                pods[pod.key] = replace(pod, requests=requests, device_failure=demand.unschedulable_reason)
+        in_use_by_node: dict[NodeName, Resources] = defaultdict(Resources)
+        all_claims = list(self._pod_claims.by_pod.values())
+        for indexes in _connected_groups([self._shared_claims_of(claims) for claims in all_claims]):
+            group = sorted((all_claims[index] for index in indexes), key=_unbound_pods_first)
+            demand = self._register_group(group)
+            leader, *followers = _colocate([_with_node_terms(claims.pod, claims.node_terms) for claims in group])
+            pods[leader.key] = _with_demand(leader, demand)
+            for follower in followers:
+                pods[follower.key] = replace(follower, device_failure=demand.unschedulable_reason)
 
             if leader.node_name is None:
                 continue
-            # An unsatisfiable demand counts as held too, because no free device could cover it.
+            # An unsatisfiable demand counts as in use too, because no free device could cover it.
             if demand.unschedulable_reason or all(claims.is_allocated for claims in group):
-                held_by_node[leader.node_name] += demand.requests
-        return pods, held_by_node
+                in_use_by_node[leader.node_name] += demand.requests
+        return pods, in_use_by_node
 
     def translate_template(self, pod: Pod) -> tuple[Pod, DeviceDemand]:
         """Return a rewritten copy of a pod template, such as a DaemonSet's, and what its claims alone need."""
-        claims = self._look_up_claims(pod)
-        demand = self._demand_of([claims])
-        pod = _with_node_terms(pod, claims.node_terms)
-        pod = replace(pod, requests=pod.requests + demand.requests, device_failure=demand.unschedulable_reason)
-        return pod, demand
+        claims = self._pod_claims.look_up(pod)
+        demand = self._register_group([claims])
+        return _with_demand(_with_node_terms(pod, claims.node_terms), demand), demand
 
-    def _demand_of(self, group: Sequence[_PodClaims]) -> DeviceDemand:
-        """Return the resource requests for all claims of the group. A shared claim counts once."""
+    def _shared_claims_of(self, claims: PodClaims) -> list[_SharedClaim]:
+        """Return the claims through which the pod may be tied to others. A pod that is never scheduled has none."""
+        pod = claims.pod
+        may_be_rescheduled = pod.node_name is not None and is_active(pod) and not pod.is_daemonset_pod
+        if not is_pending(pod) and not may_be_rescheduled:
+            return []
+        location: NodeName | _Unplaced = _Unplaced.NEEDS_NODE
+        if pod.node_name in self._pod_claims.undisrupted_nodes:
+            location = pod.node_name
+        return [(key, location) for key in claims.to_allocate]
+
+    def _register_group(self, group: Sequence[PodClaims]) -> DeviceDemand:
+        """Register all claims of the group together, and return their requests. A shared claim counts once."""
         specs_by_key: dict[str, ResourceClaimSpec] = {}
         for claims in group:
             if claims.error:
                 return unsatisfiable_demand(claims.error)
             specs_by_key |= claims.to_allocate
-        demand = self._converter.demand(tuple(specs_by_key.values()))
+        demand = self._registry.register(tuple(specs_by_key.values()))
 
         for claims in group:
             if claims.no_launch_reason:
@@ -137,119 +108,39 @@ class ResourceClaimTranslator:
                 break
 
         # Requesting a paused resource keeps the pods away from the new nodes of the NodePool that has paused it.
-        pause_resources = (self._converter.register_pause_resource(claims.specs) for claims in group)
-        if paused := self._converter.paused_resources.intersection(pause_resources):
+        pause_resources = (pause_resource_for(claims.specs) for claims in group)
+        if paused := self._paused_resources.intersection(pause_resources):
             demand = replace(demand, requests=demand.requests + Resources.of(dict.fromkeys(paused, 1)))
         return demand
 
-    def _look_up_claims(self, pod: Pod) -> _PodClaims:
-        """Sort each entry of the pod's ``resourceClaims`` into one of the three cases in the module's docstring."""
-        result = _PodClaims(pod)
-        for index, reference in enumerate(pod.device_claims):
-            if not reference.claim and not reference.template:
-                result.error = (
-                    "an entry of its resourceClaims has neither resourceClaimName nor resourceClaimTemplateName"
-                )
-                continue
 
-            claim_key = f"{pod.meta.namespace}/{reference.claim}"
-            template_key = f"{pod.meta.namespace}/{reference.template}"
-            claim = self._claims.get(claim_key)
-            # Until Kubernetes has generated the claim, its template describes it.
-            source = claim or self._templates.get(template_key)
-            if source is None:
-                missing = (
-                    f"ResourceClaimTemplate {template_key}" if reference.template else f"ResourceClaim {claim_key}"
-                )
-                result.error = f"its {missing} does not exist; create it, or correct the pod's resourceClaims"
-                continue
-            # A generated claim may be deleted: the replacement pod gets a new one from the template.
-            if claim is not None and claim.meta.deleted_at is not None and not reference.template:
-                result.error = f"its ResourceClaim {claim_key} is being deleted"
-                continue
+def _unbound_pods_first(claims: PodClaims) -> tuple[bool, PodKey]:
+    return claims.pod.node_name is not None, claims.pod.key
 
-            allocation = claim.allocation if claim is not None else None
-            if allocation is not None and self._must_follow_allocation(pod, claim_key, allocation):
-                result.node_terms = _intersect_terms(result.node_terms, allocation.terms)
-                continue
 
-            if source.spec.admin_requests and not pod.is_daemonset_pod:
-                self._restrict_to_existing_nodes(result, source.spec)
-            key = claim_key if claim is not None else f"{pod.key}/{index}"
-            result.to_allocate[key] = source.spec
-            if allocation is None:
-                result.is_allocated = False
-        return result
+def _with_demand(pod: Pod, demand: DeviceDemand) -> Pod:
+    return replace(pod, requests=pod.requests + demand.requests, device_failure=demand.unschedulable_reason)
 
-    def _restrict_to_existing_nodes(self, claims: _PodClaims, spec: ResourceClaimSpec) -> None:
-        """Restrict a pod with ``adminAccess`` to the existing nodes that have its devices."""
-        claims.no_launch_reason = (
-            "it claims devices with adminAccess, which is for watching devices; no node is bought for that"
-        )
-        node_names = self._converter.nodes_with_devices(spec.admin_requests)
-        if node_names:
-            on_those_nodes = (Requirement(names.HOSTNAME, "In", node_names),)
-            claims.node_terms = _intersect_terms(claims.node_terms, (on_those_nodes,))
-        else:
-            claims.error = claims.no_launch_reason
 
-    def _must_follow_allocation(self, pod: Pod, claim_key: str, allocation: DeviceAllocation) -> bool:
-        """Return whether the pod is tied to the nodes on which the claim's devices are already allocated.
+def _connected_groups[Key](keys_per_item: Sequence[Collection[Key]]) -> Iterable[list[int]]:
+    """Group the indexes of the items that have a key in common, directly or through other items.
 
-        False means that the claim will be released, and can get new devices on another node.
-        """
-        # None if the devices are not tied to one node.
-        device_node = single_required_value(allocation.terms[0], names.HOSTNAME) if len(allocation.terms) == 1 else None
-        if claim_key not in self._is_permanent_cache:
-            self._is_permanent_cache[claim_key] = self._is_permanent(claim_key, allocation, device_node)
-        if self._is_permanent_cache[claim_key]:
-            return True
-        if pod.node_name is not None:
-            return False  # evicting the claim's pods releases it
-        return device_node is None or device_node in self._remaining_nodes
-
-    def _is_permanent(self, claim_key: str, allocation: DeviceAllocation, device_node: str | None) -> bool:
-        """Return whether the claim would stay allocated even if a node of its pods were drained."""
-        if allocation.has_other_consumers:
-            return True
-        pods = self._pods_by_claim.get(claim_key, ())
-        if len(pods) <= 1:
-            return False
-        # A shared claim is released only with its last pod. A drain does not reach that pod if it may run on another
-        # node, if it belongs to a DaemonSet, or if a PodDisruptionBudget stops the drain halfway.
-        return device_node is None or any(pod.is_daemonset_pod or find_pdbs_of(self._cluster, pod) for pod in pods)
-
-    def _group_by_shared_claims(self, all_claims: Iterable[_PodClaims]) -> list[list[_PodClaims]]:
-        """Group the pods that must be scheduled together, because they share claims directly or through other pods.
-
-        Every pod is in exactly one group. Within a group, the pods without a node come first.
-        """
-        groups: dict[int, list[_PodClaims]] = {}
-        group_id_by_claim: dict[tuple[str, NodeName | None], int] = {}
-        for own_id, claims in enumerate(all_claims):
-            groups[own_id] = [claims]
-            pod = claims.pod
-            may_be_rescheduled = pod.node_name is not None and is_active(pod) and not pod.is_daemonset_pod
-            if not is_pending(pod) and not may_be_rescheduled:
-                continue  # it remains a group of its own
-
-            # Pods that stay are grouped node by node. Pending pods and pods on disrupted nodes all go under None.
-            node_name = pod.node_name if pod.node_name in self._remaining_nodes else None
-            # Merge the pod's group and all groups that use one of its claims into the oldest of them.
-            linked_ids = {group_id_by_claim.get((key, node_name), own_id) for key in claims.to_allocate}
-            target_id, *merged_ids = sorted(linked_ids | {own_id})
-            merged_members = []
-            for group_id in merged_ids:
-                merged_members += groups.pop(group_id)
-            groups[target_id] += merged_members
-            for member in (claims, *merged_members):
-                for key in member.to_allocate:
-                    group_id_by_claim[key, node_name] = target_id
-
-        return [
-            sorted(group, key=lambda claims: (claims.pod.node_name is not None, claims.pod.key))
-            for group in groups.values()
-        ]
+    For example, ["ab", "x", "c", "bc"] gives the groups {0, 2, 3} and {1}. Groups are ordered by their lowest index.
+    """
+    groups: dict[int, list[int]] = {}  # by their lowest index
+    group_by_key: dict[Key, int] = {}
+    for index, keys in enumerate(keys_per_item):
+        groups[index] = [index]
+        linked_groups = {group_by_key.get(key, index) for key in keys}
+        oldest_group, *other_groups = sorted(linked_groups | {index})
+        joining_members: list[int] = []
+        for group in other_groups:
+            joining_members += groups.pop(group)
+        groups[oldest_group] += joining_members
+        for member in (index, *joining_members):
+            for key in keys_per_item[member]:
+                group_by_key[key] = oldest_group
+    return groups.values()
 
 
 def restrict_to_instance_types(pod: Pod, type_names: Iterable[str]) -> Pod:
@@ -277,22 +168,7 @@ def avoid_missing_devices(pod: Pod, missing_by_pool: Mapping[PoolName, Iterable[
 def _with_node_terms(pod: Pod, terms: NodeSelectorTerms) -> Pod:
     """Return the pod with these node selector terms added, and with its claims no longer marked as unsupported."""
     unsupported = tuple(field for field in pod.unsupported if field != RESOURCE_CLAIMS_FIELD)
-    return replace(pod, unsupported=unsupported, affinity_terms=_intersect_terms(pod.affinity_terms, terms))
-
-
-def _intersect_terms(left: NodeSelectorTerms, right: NodeSelectorTerms) -> NodeSelectorTerms:
-    """Return node selector terms that match where both ``left`` and ``right`` match. Empty terms match anywhere."""
-    if not left:
-        return right
-    if not right or left == right:
-        return left
-    # Terms are ORed, and the requirements within a term are ANDed: (a or b) and c = (a and c) or (b and c).
-    combined = [_without_duplicates((*left_term, *right_term)) for left_term, right_term in product(left, right)]
-    return _without_duplicates(combined)
-
-
-def _without_duplicates[T](items: Iterable[T]) -> tuple[T, ...]:
-    return tuple(dict.fromkeys(items))
+    return replace(pod, unsupported=unsupported, affinity_terms=intersect_terms(pod.affinity_terms, terms))
 
 
 def _colocate(pods: Sequence[Pod]) -> Sequence[Pod]:
@@ -308,8 +184,8 @@ def _colocate(pods: Sequence[Pod]) -> Sequence[Pod]:
     node_terms = leader.affinity_terms
     follower_requests = ZERO
     for pod in followers:
-        node_terms = _intersect_terms(node_terms, pod.affinity_terms)
-        node_terms = _intersect_terms(node_terms, _node_selector_as_terms(pod.node_selector))
+        node_terms = intersect_terms(node_terms, pod.affinity_terms)
+        node_terms = intersect_terms(node_terms, _node_selector_as_terms(pod.node_selector))
         follower_requests += replace(pod.requests, pods=0)
 
     group_label = hashlib.sha256(leader.key.encode()).hexdigest()[:12]

@@ -1,0 +1,114 @@
+"""Converts a node's devices (its *inventory*) into amounts of the virtual resources that pods request.
+
+``virtual_resources`` lists those resources. Which of them exist depends on the pods' ResourceClaims, so the conversion
+starts from the ``RequestedResources`` that ``claims_as_resources`` has collected. A pod fits on no node if it requests
+a resource for which this module reports no amount.
+
+A *shared* device serves several ResourceClaims at once. ``allocation`` defines capacities, counters and variants.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping
+
+from agent.core.devices.allocation import (
+    DeviceInventory,
+    count_allocations,
+)
+from agent.core.devices.claims_as_resources import RequestedResources
+from agent.core.devices.device_index import DeviceIndex
+from agent.core.devices.virtual_resources import (
+    CAPACITY_PREFIX,
+    COUNTER_PREFIX,
+    MORE_THAN_MAX_PODS,
+    PAUSED_PREFIX,
+    all_devices_resource,
+)
+from agent.model.resources import (
+    DEVICE_RESOURCE_PREFIX,
+)
+
+
+class DeviceSupply:
+    """The amounts of the requested resources that each inventory provides."""
+
+    def __init__(self, index: DeviceIndex, requested: RequestedResources, paused_resources: Collection[str]) -> None:
+        """``paused_resources`` are those for which some NodePool has paused its launches."""
+        self._index = index
+        self._requested = requested
+        self._paused_resources = paused_resources
+        self._cache: dict[DeviceInventory, dict[str, int]] = {}
+
+    def amounts_of(self, inventory: DeviceInventory) -> Mapping[str, int]:
+        """Return the resource amounts that a node's free devices provide. Resources with amount 0 are left out."""
+        if inventory not in self._cache:
+            self._cache[inventory] = self._compute_amounts(inventory)
+        return self._cache[inventory]
+
+    def _compute_amounts(self, inventory: DeviceInventory) -> dict[str, int]:
+        amounts = self._index.device_counts(inventory)
+        for name in self._requested.sizes_by_capacity:
+            amounts[CAPACITY_PREFIX + name] += self._guaranteed_capacity(inventory, name)
+        amounts.update(self._remaining_counters(inventory))
+        # A pause must not keep pods off existing nodes or other NodePools, so every inventory provides its resource.
+        for resource in self._paused_resources:
+            if resource.startswith(PAUSED_PREFIX):
+                amounts[resource] += MORE_THAN_MAX_PODS
+        for driver in self._index.drivers_claimed_whole:
+            if amounts[DEVICE_RESOURCE_PREFIX + driver]:
+                amounts[all_devices_resource(driver)] += MORE_THAN_MAX_PODS
+        for resource, variants in self._requested.variants_by_resource.items():
+            amounts[resource] += count_allocations(variants, inventory, self._index.matches)
+        return {resource: amount for resource, amount in amounts.items() if amount > 0}
+
+    def _guaranteed_capacity(self, inventory: DeviceInventory, name: str) -> int:
+        """Return how much of a capacity the node's devices are sure to provide, in whichever order pods arrive.
+
+        This can be less than the free total, because one request cannot be split across devices.
+        """
+        request_sizes = self._requested.sizes_by_capacity[name]
+        unit = math.gcd(*request_sizes)  # any mix of requests consumes a multiple of this; sizes are never 0
+        largest_request = max(request_sizes)
+        consumed = dict(inventory.consumed)
+
+        remaining_per_device = []
+        unshared_device_count = 0
+        for device_index, device in enumerate(inventory.free):
+            if not self._index.is_usable(device):
+                continue
+            if device.is_shareable:
+                for capacity in device.capacities:
+                    if capacity.name == name:
+                        remaining = max(0, capacity.total - consumed.get((device_index, name), 0))
+                        remaining_per_device.append(remaining // unit * unit)
+            elif (device.driver, name) in self._index.shared_capacities:
+                unshared_device_count += 1
+
+        # At worst, all shared devices but one are left with a remainder that is just too small for the largest request.
+        stranded = max(0, len(remaining_per_device) - 1) * (largest_request - unit)
+        on_emptiest_device = max(remaining_per_device, default=0)
+        on_shared_devices = max(sum(remaining_per_device) - stranded, on_emptiest_device)
+        # A device that is not shared counts as serving one request of the largest size.
+        return on_shared_devices + unshared_device_count * largest_request
+
+    def _remaining_counters(self, inventory: DeviceInventory) -> Counter[str]:
+        """Return the amount of each requested ``counter-NAME`` resource, summed over the node's physical devices."""
+        totals = {}
+        for device in inventory.free:
+            for use in device.counters:
+                totals[use.counter_set, use.name] = use.total
+
+        remaining: Counter[str] = Counter()
+        has_only_whole_devices = inventory.free and not totals
+        if has_only_whole_devices:
+            # Counters must not limit a node without partitions: a claim for a whole GPU may still use it.
+            for resource, largest_request in self._requested.largest_counter_requests.items():
+                remaining[resource] = MORE_THAN_MAX_PODS * largest_request
+            return remaining
+
+        consumed = dict(inventory.consumed)
+        for (counter_set, name), total in totals.items():
+            resource = COUNTER_PREFIX + name
+            if resource in self._requested.largest_counter_requests:
+                remaining[resource] += max(0, total - consumed.get((counter_set, name), 0))
+        return remaining
