@@ -33,10 +33,7 @@ from agent.core.devices.virtual_resources import (
     all_devices_resource,
     digest_resource,
 )
-from agent.model.devices import (
-    DeviceRequest,
-    ResourceClaimSpec,
-)
+from agent.model.devices import DeviceRequest, ResourceClaimSpec
 from agent.model.resources import (
     ALLOCATION_RESOURCE_PREFIX,
     DEVICE_RESOURCE_PREFIX,

@@ -31,9 +31,7 @@ from agent.model.devices import (
     qualify_name,
 )
 from agent.model.names import NodeName
-from agent.model.resources import (
-    DEVICE_RESOURCE_PREFIX,
-)
+from agent.model.resources import DEVICE_RESOURCE_PREFIX
 
 UNKNOWN_DRIVER: Final = ""
 """Stands for the driver of a DeviceClass that selects no known device, or devices of several drivers."""

@@ -11,10 +11,7 @@ import math
 from collections import Counter
 from collections.abc import Collection, Mapping
 
-from agent.core.devices.allocation import (
-    DeviceInventory,
-    count_allocations,
-)
+from agent.core.devices.allocation import DeviceInventory, count_allocations
 from agent.core.devices.claims_as_resources import RequestedResources
 from agent.core.devices.device_index import DeviceIndex
 from agent.core.devices.virtual_resources import (
@@ -24,9 +21,7 @@ from agent.core.devices.virtual_resources import (
     PAUSED_PREFIX,
     all_devices_resource,
 )
-from agent.model.resources import (
-    DEVICE_RESOURCE_PREFIX,
-)
+from agent.model.resources import DEVICE_RESOURCE_PREFIX
 
 
 class DeviceSupply:

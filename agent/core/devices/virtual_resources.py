@@ -27,12 +27,8 @@ from typing import Final
 
 import msgspec
 
-from agent.model.devices import (
-    ResourceClaimSpec,
-)
-from agent.model.resources import (
-    ALLOCATION_RESOURCE_PREFIX,
-)
+from agent.model.devices import ResourceClaimSpec
+from agent.model.resources import ALLOCATION_RESOURCE_PREFIX
 
 MORE_THAN_MAX_PODS: Final = 1 << 10
 """A node with this amount of a resource never runs out if each pod requests 1. A pod that requests it all is alone."""

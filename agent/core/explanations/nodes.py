@@ -7,8 +7,8 @@ The blockers are read from the plan instead of being computed again, so that the
 never differ.
 """
 
-from collections.abc import Iterable, Iterator
-from typing import Final, Literal
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -29,7 +29,7 @@ from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, RecordPodEvent
 from agent.model.kubernetes import Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.names import PodKey
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Placement, Plan, Snapshot
 from agent.model.reasons import ReasonCode, describe_blocked_disruption
 from agent.model.user_messages import shell_quote
 
@@ -94,6 +94,15 @@ class NodeExplanation(msgspec.Struct, frozen=True):
     """The workloads that block the node's removal, because they would lose data."""
 
 
+class _Status(NamedTuple):
+    state: State
+    message: str
+
+
+_DEPENDS_ON_REASONS: Final = _Status("Stays", "")
+"""The status of a node for which only the disruption reasons can supply the message."""
+
+
 def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplanation | None:
     """Explain the node, NodeClaim or builder instance with this name or ID. Return None if there is none.
 
@@ -114,13 +123,7 @@ def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplanation |
 def _explain_managed_node(cluster: ClusterState, plan: Plan, claim: NodeClaim, node: Node | None) -> NodeExplanation:
     """Return the explanation for a node that Joinery launched. ``node`` is None if it has not joined."""
     candidate = _find_candidate(cluster, plan, claim)
-    # The first of these that is not None decides. An empty message makes the disruption reasons explain the node.
-    state, message = (
-        _removal_state(plan, claim, is_paused=is_joinery_paused(cluster.snapshot))
-        or _test_node_state(cluster, claim)
-        or _state_regardless_of_reasons(cluster, plan, claim, node, candidate)
-        or ("Stays", "")
-    )
+    state, message = _node_status(cluster, plan, claim, node, candidate)
     causes: tuple[DisruptionCause, ...] = ()
     if not message:
         if candidate is not None:
@@ -242,8 +245,41 @@ def _explain_builder(cluster: ClusterState, instance_id: str) -> NodeExplanation
     )
 
 
-def _removal_state(plan: Plan, claim: NodeClaim, *, is_paused: bool) -> tuple[State, str] | None:
-    """Return the state and the message if the node is being removed or this plan removes it. Otherwise return None."""
+def _node_status(
+    cluster: ClusterState, plan: Plan, claim: NodeClaim, node: Node | None, candidate: Candidate | None
+) -> _Status:
+    """Return the state of a node that Joinery launched, with the most important reason for that state."""
+    if (removal := _removal_status(plan, claim, is_paused=is_joinery_paused(cluster.snapshot))) is not None:
+        return removal
+    if launch_error := cluster.launch_error(claim.name):
+        return _Status("Starting", f"EC2 has refused to launch it: {launch_error}")
+
+    state: State = "Stays" if claim.is_true("Initialized") else "Starting"
+    if claim.is_test_node:
+        return _Status(state, "its test has not ended yet")
+    placements = [
+        placement
+        for placement in plan.placements
+        if placement.claim == claim.name or (node is not None and placement.node == node.name)
+    ]
+    if separated_replicas := separated_pods(cluster, placements):
+        pod = separated_replicas[0]
+        message = f"pod {pod.key} is moving here, because all replicas of its Deployment run on node {pod.node_name}"
+        return _Status(state, message)
+    if state == "Starting":
+        return _Status(state, "it has not taken pods yet")
+
+    if message := _why_pods_need_node(claim, placements, candidate):
+        return _Status("Stays", message)
+    if cluster.snapshot.configmap.paused:
+        return _Status("Stays", _PAUSED_MESSAGE)
+    if candidate is None:
+        return _Status("Stays", _why_no_candidate(cluster, claim, node))
+    return _DEPENDS_ON_REASONS
+
+
+def _removal_status(plan: Plan, claim: NodeClaim, *, is_paused: bool) -> _Status | None:
+    """Return the status if the node is being removed or this plan removes it. Otherwise return None."""
     # A NodeClaim whose disruption has begun has the reason stored on it.
     stored_reason = read_disruption_reason(claim)
     stored_message = stored_reason.message if stored_reason is not None else ""
@@ -255,69 +291,34 @@ def _removal_state(plan: Plan, claim: NodeClaim, *, is_paused: bool) -> tuple[St
         notices = [notice for notice in plan.notices if notice.name in {claim.name, claim.node_name}]
         if notices and notices[0].reason.message:
             message += f"; {notices[0].reason.message}"
-        return "Leaving", message
+        return _Status("Leaving", message)
 
     for action in plan.actions:
         if not isinstance(action, DisruptNode | DeleteClaim) or action.claim.name != claim.name:
             continue
         # A pause postpones only the disruptions that have not begun.
         if is_paused and not stored_message and action.reason.code in _REASONS_STOPPED_BY_PAUSE:
-            return "Stays", f"{_PAUSED_MESSAGE}. After that, it is removed: {action.reason.message}"
+            return _Status("Stays", f"{_PAUSED_MESSAGE}. After that, it is removed: {action.reason.message}")
         if isinstance(action, DisruptNode) and action.waits_for:
-            return "Goes", f"{action.reason.message}; its replacement comes first"
-        return "Goes", action.reason.message
+            return _Status("Goes", f"{action.reason.message}; its replacement comes first")
+        return _Status("Goes", action.reason.message)
 
     if stored_message:
-        return "Leaving", f"it is waiting for its replacement: {stored_message}"
+        return _Status("Leaving", f"it is waiting for its replacement: {stored_message}")
     return None
 
 
-def _test_node_state(cluster: ClusterState, claim: NodeClaim) -> tuple[State, str] | None:
-    """Return the state and the message for a test node whose launch has not failed, or None for any other node."""
-    if not claim.is_test_node or cluster.launch_error(claim.name):
-        return None
-    state: State = "Stays" if claim.is_true("Initialized") else "Starting"
-    return state, "its test has not ended yet"
-
-
-def _state_regardless_of_reasons(
-    cluster: ClusterState, plan: Plan, claim: NodeClaim, node: Node | None, candidate: Candidate | None
-) -> tuple[State, str] | None:
-    """Return the state and the message if the node is not disrupted for any reason now, or else None.
-
-    For example, the node is still starting, or a pending pod needs it.
-    """
-    if launch_error := cluster.launch_error(claim.name):
-        return "Starting", f"EC2 has refused to launch it: {launch_error}"
-
-    placements = [
-        placement
-        for placement in plan.placements
-        if placement.claim == claim.name or (node is not None and placement.node == node.name)
-    ]
-    if separated_replicas := separated_pods(cluster, placements):
-        pod = separated_replicas[0]
-        state: State = "Stays" if claim.is_true("Initialized") else "Starting"
-        message = f"pod {pod.key} is moving here, because all replicas of its Deployment run on node {pod.node_name}"
-        return state, message
-    if not claim.is_true("Initialized"):
-        return "Starting", "it has not taken pods yet"
-
-    planned_pods = [placement.pod for placement in placements]
-    if planned_pods:
-        if request := claim.meta.annotations.get(names.BOOKED_FOR):
-            return "Stays", f"it is booked for ProvisioningRequest {request}, and cordoned until its pods come"
-        # Headroom alone does not prevent a disruption, because it can be rescheduled.
-        has_only_headroom = candidate is not None and len(planned_pods) <= len(candidate.headroom)
-        if not has_only_headroom:
-            others_text = f" (+{len(planned_pods) - 1})" if len(planned_pods) > 1 else ""
-            return "Stays", f"{min(planned_pods)}{others_text} needs it"
-
-    if cluster.snapshot.configmap.paused:
-        return "Stays", _PAUSED_MESSAGE
-    if candidate is None:
-        return "Stays", _why_no_candidate(cluster, claim, node)
-    return None
+def _why_pods_need_node(claim: NodeClaim, placements: Sequence[Placement], candidate: Candidate | None) -> str:
+    """Return why the pods that the plan puts on the node prevent its disruption, or "" if they do not."""
+    if not placements:
+        return ""
+    if request := claim.meta.annotations.get(names.BOOKED_FOR):
+        return f"it is booked for ProvisioningRequest {request}, and cordoned until its pods come"
+    has_only_headroom = candidate is not None and len(placements) <= len(candidate.headroom)
+    if has_only_headroom:
+        return ""  # headroom can be rescheduled
+    others_text = f" (+{len(placements) - 1})" if len(placements) > 1 else ""
+    return f"{min(placement.pod for placement in placements)}{others_text} needs it"
 
 
 def _why_no_candidate(cluster: ClusterState, claim: NodeClaim, node: Node | None) -> str:

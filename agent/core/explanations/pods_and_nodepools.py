@@ -251,28 +251,32 @@ def _launch_options(
     inputs = msgspec.structs.replace(inputs, nodes=tuple(_as_full_node(state_node) for state_node in inputs.nodes))
 
     for pool in chain.from_iterable(group_pools_by_weight(pools)):
-        launch, reason = _schedule_in_pool(inputs, pool)
+        option = _schedule_in_pool(inputs, pool)
         # Like the plan, do not advise higher limits or larger nodes if a memory leak would only fill them.
+        reason = option.reason
         if reason is not None and has_memory_leak:
             reason = reason_with_leak_advice(reason, pool.name, workload)
-        elif reason is not None and reason.code in LIMIT_CODES:
-            # The pool is at a limit, perhaps because another workload leaks.
-            leak_reason = leak_reason_by_pool.get(pool.name)
-            if leak_reason is not None and not leak_reason.mismatch:
-                reason = leak_reason
-        yield PoolLaunchOption(pool.name, pool.weight, launch, reason)
+        elif reason is not None:
+            reason = _blame_other_workload(reason, leak_reason_by_pool.get(pool.name))
+        yield msgspec.structs.replace(option, reason=reason)
 
 
-def _schedule_in_pool(inputs: SchedulingInput, pool: NodePool) -> tuple[Launch | None, Reason | None]:
-    """Schedule the input's one pod with this pool alone. Return its launch, or the reason why it gets none."""
+def _blame_other_workload(reason: Reason, leak_reason: Reason | None) -> Reason:
+    """Return ``leak_reason`` instead of ``reason`` if the pool is at a limit because another workload leaks memory."""
+    if reason.code in LIMIT_CODES and leak_reason is not None and not leak_reason.mismatch:
+        return leak_reason
+    return reason
+
+
+def _schedule_in_pool(inputs: SchedulingInput, pool: NodePool) -> PoolLaunchOption:
+    """Schedule the input's one pod with this pool alone."""
     if (unusable_reason := why_unusable(pool, inputs)) is not None:
-        return None, unusable_reason
+        return PoolLaunchOption(pool.name, pool.weight, reason=unusable_reason)
     result = schedule(msgspec.structs.replace(inputs, pools=(pool,)))
     launch = result.launches[0] if result.launches else None
-    for failure in result.failures:
-        for _, reason in failure.reasons:
-            return launch, reason
-    return launch, None
+    pools_and_reasons = chain.from_iterable(failure.reasons for failure in result.failures)
+    first_reason = next((reason for _, reason in pools_and_reasons), None)
+    return PoolLaunchOption(pool.name, pool.weight, launch, first_reason)
 
 
 def _leak_reasons(plan: Plan) -> dict[str, Reason]:

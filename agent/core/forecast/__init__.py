@@ -4,7 +4,7 @@ A forecast uses the daemon's own ``decide``, so it follows the same rules. It ch
 
 * ``future_cycles``: runs one decision after the other, until nothing more happens. Start here.
 * ``cluster_after_plan``: predicts the snapshot that follows a plan, for the next of those decisions.
-* ``effects_on_workloads``: what consolidation and drift do to each workload.
+* ``effects_on_workloads``: what consolidation and drift do to each workload, in the cluster's ``steady_state``.
 * ``fixed_workers``: what replacing the nodes that Joinery did not launch would do, and save.
 * ``history_replay``: what past weeks would have cost with other NodePools.
 

@@ -7,7 +7,7 @@ its name, and stands for the pod that its controller would create.
 
 from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -25,6 +25,7 @@ from agent.model.ec2 import Instance, InstanceType, Offering
 from agent.model.kubernetes import Condition, Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.names import ClaimName, NodeName, PodKey, ProviderId
 from agent.model.plan import Plan, Snapshot
+from agent.model.reasons import BlockedNode
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
 
@@ -34,30 +35,35 @@ STARTUP_CONDITIONS: Final = ("Launched", "Registered", "Initialized")
 type _ClaimAndNode = tuple[NodeClaim, Node]
 
 
+class BlockedDeletions(NamedTuple):
+    """The nodes that remain although their NodeClaim is deleted, by NodeClaim name."""
+
+    partly_drained: dict[str, BlockedNode]
+    """The nodes of deleted NodePools, on which some pod cannot be rescheduled. Their other pods are evicted."""
+    not_drained: dict[str, BlockedNode]
+    """The nodes whose deletion is blocked, as by their data."""
+
+    @classmethod
+    def after(cls, cluster: ClusterState, plan: Plan) -> BlockedDeletions:
+        """Return the deletions that are still blocked once the plan has been carried out."""
+        return cls(nodes_that_cannot_drain(cluster, plan.scheduling_failures), find_blocked_deletions(cluster))
+
+    @property
+    def by_claim(self) -> dict[str, BlockedNode]:
+        """The nodes of both kinds."""
+        return self.partly_drained | self.not_drained
+
+
 def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
     """Return the cluster as expected at ``now``, with the plan and everything already in progress completed."""
     cluster = ClusterState.of(snapshot)
     started = _finish_starting_claims(cluster, now)
     launched = {launch.id: predict_launched_node(cluster, launch, now) for launch in plan.launches}
 
-    # A deleted NodeClaim remains if its pool was deleted and some pod has nowhere to go, or if its node has data.
-    # If you change these exceptions, also change ``future_cycles._blocked_deletions``.
-    removed_claims = {action.claim.name for action in plan.actions if isinstance(action, DisruptNode | DeleteClaim)}
-    removed_claims |= {claim.name for claim in snapshot.claims if claim.meta.deleted_at is not None}
-    stuck_in_deleted_pools = nodes_that_cannot_drain(cluster, plan.scheduling_failures)
-    removed_claims -= find_blocked_deletions(cluster).keys() | stuck_in_deleted_pools.keys()
+    blocked_deletions = BlockedDeletions.after(cluster, plan)
+    removed_claims = _deleted_claims(snapshot, plan) - blocked_deletions.by_claim.keys()
     removed_nodes = _node_names(cluster, removed_claims)
-
-    pod_event_times = {action.claim.name: action.at for action in plan.actions if isinstance(action, RecordPodEvent)}
-    claims: list[NodeClaim] = []
-    started_nodes: list[Node] = []
-    for claim in snapshot.claims:
-        if claim.name in removed_claims:
-            continue
-        updated_claim, node = started.get(claim.name, (claim, None))
-        claims.append(_with_pod_event(updated_claim, pod_event_times))
-        if node is not None:
-            started_nodes.append(node)
+    claims, started_nodes = _remaining_claims(snapshot, plan, removed_claims, started)
     # Only real instances remain. No EC2 instance is made up for the NodeClaims that are launched in the simulation.
     instances = _instances_of(snapshot, claims)
 
@@ -69,11 +75,7 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
         claims.append(claim)
         nodes.append(node)
 
-    # Some nodes remain, but still lose the pods that have a target node: those of deleted pools, and those from which a
-    # replica is moved in order to separate it from its other replicas.
-    partly_drained_nodes = {NodeName(blocked.node) for blocked in stuck_in_deleted_pools.values()}
-    separated_replicas = separated_pods(cluster, plan.placements)
-    partly_drained_nodes |= {pod.node_name for pod in separated_replicas if pod.node_name is not None}
+    partly_drained_nodes = _partly_drained_nodes(cluster, plan, blocked_deletions)
     target_nodes = _target_nodes(plan, started, launched)
 
     return replace(
@@ -92,6 +94,39 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
         # Earlier lookups in EC2 do not apply to simulated instances.
         in_process_state=replace(plan.in_process_state, empty_lookups={}, unwritten=None),
     )
+
+
+def _deleted_claims(snapshot: Snapshot, plan: Plan) -> set[str]:
+    """Return the names of the NodeClaims that the plan disrupts or deletes, and of those that are deleted already."""
+    in_plan = {action.claim.name for action in plan.actions if isinstance(action, DisruptNode | DeleteClaim)}
+    return in_plan | {claim.name for claim in snapshot.claims if claim.meta.deleted_at is not None}
+
+
+def _remaining_claims(
+    snapshot: Snapshot, plan: Plan, removed_claims: Collection[str], started: Mapping[ClaimName, _ClaimAndNode]
+) -> tuple[list[NodeClaim], list[Node]]:
+    """Return the existing NodeClaims that remain after the plan, and the nodes of those that finish starting."""
+    pod_event_times = {action.claim.name: action.at for action in plan.actions if isinstance(action, RecordPodEvent)}
+    claims: list[NodeClaim] = []
+    started_nodes: list[Node] = []
+    for claim in snapshot.claims:
+        if claim.name in removed_claims:
+            continue
+        if claim.name in started:
+            started_claim, node = started[claim.name]
+            claims.append(_with_pod_event(started_claim, pod_event_times))
+            started_nodes.append(node)
+        else:
+            claims.append(_with_pod_event(claim, pod_event_times))
+    return claims, started_nodes
+
+
+def _partly_drained_nodes(cluster: ClusterState, plan: Plan, blocked_deletions: BlockedDeletions) -> set[NodeName]:
+    """Return the nodes that remain, but lose those of their pods for which the plan has a target node."""
+    in_deleted_pools = {NodeName(blocked.node) for blocked in blocked_deletions.partly_drained.values()}
+    # A replica is rescheduled if all replicas of its Deployment share a node.
+    separated_replicas = separated_pods(cluster, plan.placements)
+    return in_deleted_pools | {pod.node_name for pod in separated_replicas if pod.node_name is not None}
 
 
 def _node_names(cluster: ClusterState, claim_names: Collection[str]) -> set[NodeName]:
@@ -260,14 +295,13 @@ def _pods_after_plan(
     for pod in pods:
         target_node = target_nodes.get(pod.key)
         has_target = target_node is not None
+        is_evicted = pod.node_name in removed_nodes or (has_target and pod.node_name in partly_drained_nodes)
         if pod.node_name is None:
             result.append(_scheduled_on(pod, target_node))
-        elif pod.node_name in removed_nodes or (has_target and pod.node_name in partly_drained_nodes):
-            # An evicted pod comes back only if a controller recreates it.
-            if is_reschedulable(pod) and pod.owner_kind:
-                result.append(_scheduled_on(pod, target_node))
-        else:
+        elif not is_evicted:
             result.append(pod)
+        elif is_reschedulable(pod) and pod.owner_kind:  # An evicted pod comes back only if a controller recreates it.
+            result.append(_scheduled_on(pod, target_node))
     return tuple(result)
 
 

@@ -6,17 +6,15 @@ One plan shows only the first step: with a budget of one node, an edit that make
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
 import msgspec
 
 from agent.core.decide import decide
-from agent.core.disruption.deleted_nodeclaims import find_blocked_deletions
 from agent.core.disruption.replica_separation import separated_pods
-from agent.core.draining.deleted_pools import nodes_that_cannot_drain
-from agent.core.forecast.cluster_after_plan import simulate_plan
+from agent.core.forecast.cluster_after_plan import BlockedDeletions, simulate_plan
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.model import names
@@ -100,7 +98,7 @@ def run_forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecas
     events: list[ForecastEvent] = []
     evicted_pods: set[PodKey] = set()
     first_plan: Plan | None = None
-    has_reached_end = False
+    has_settled = False
 
     for _ in range(_MAX_DECISIONS):
         plan = decide(snapshot, tolerant=True)
@@ -110,18 +108,15 @@ def run_forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecas
         events += new_events
         evicted_pods |= _evicted_pods(snapshot, new_events)
 
-        next_time = snapshot.now + CYCLE_DURATION
-        if not new_events and not _has_pods_to_bind(snapshot, plan):
-            # Nothing is in progress, so skip to when time alone changes the decision, such as a budget's schedule.
-            next_time = max(next_time, plan.next_at) if plan.next_at is not None else end_time
-        if next_time >= end_time:
-            has_reached_end = True
+        next_time = _next_decision_time(snapshot, plan, new_events)
+        if next_time is None or next_time >= end_time:
+            has_settled = True
             break
         snapshot = simulate_plan(snapshot, plan, next_time)
 
     assert first_plan is not None
     cluster = ClusterState.of(snapshot)
-    blocked_by_node = {blocked.node: blocked for blocked in _blocked_deletions(cluster, plan).values()}
+    blocked_by_node = {blocked.node: blocked for blocked in BlockedDeletions.after(cluster, plan).by_claim.values()}
     return Forecast(
         events=tuple(events),
         evicted_pods=frozenset(evicted_pods),
@@ -129,10 +124,19 @@ def run_forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecas
         last_plan=plan,
         price_nano_usd=sum(price_of(cluster, claim) for claim in snapshot.claims),
         instance_types=tuple(sorted(claim.meta.labels.get(names.INSTANCE_TYPE, "") for claim in snapshot.claims)),
-        has_settled=has_reached_end,
+        has_settled=has_settled,
         blocked_deletions=tuple(blocked_by_node.values()),
         pods_on_blocked_nodes=frozenset(pod.key for pod in cluster.bound_pods if pod.node_name in blocked_by_node),
     )
+
+
+def _next_decision_time(snapshot: Snapshot, plan: Plan, events: Sequence[ForecastEvent]) -> datetime | None:
+    """Return when the next decision may differ from this plan, or None if the cluster never changes by itself."""
+    next_cycle = snapshot.now + CYCLE_DURATION
+    if events or _has_pods_to_bind(snapshot, plan):
+        return next_cycle
+    # Nothing is in progress, so skip to when time alone changes the decision, such as a budget's schedule.
+    return max(next_cycle, plan.next_at) if plan.next_at is not None else None
 
 
 def _events_of(cluster: ClusterState, plan: Plan) -> list[ForecastEvent]:
@@ -152,22 +156,13 @@ def _events_of(cluster: ClusterState, plan: Plan) -> list[ForecastEvent]:
 
 def _deleted_claim_disruptions(cluster: ClusterState, plan: Plan) -> Iterator[DisruptNode]:
     """Yield a made-up disruption for each NodeClaim that is already being deleted, so that the forecast lists it."""
-    blocked_claims = _blocked_deletions(cluster, plan)
+    blocked_claims = BlockedDeletions.after(cluster, plan).by_claim
     for claim in cluster.snapshot.claims:
         if claim.meta.deleted_at is not None and claim.name not in blocked_claims:
             reason = Reason("ClaimDeleted", f"NodeClaim {claim.name} is deleted")
             node = cluster.node_of(claim)
             node_ref = object_ref(node.meta) if node is not None else None
             yield DisruptNode(reason, object_ref(claim.meta), node_ref, claim.pool or PoolName(""))
-
-
-def _blocked_deletions(cluster: ClusterState, plan: Plan) -> dict[str, BlockedNode]:
-    """Return the nodes that remain although their NodeClaim is deleted, by NodeClaim name.
-
-    These must be the NodeClaims that ``simulate_plan`` keeps. Any other one that it kept would be listed as removed
-    again in every cycle.
-    """
-    return nodes_that_cannot_drain(cluster, plan.scheduling_failures) | find_blocked_deletions(cluster)
 
 
 def _evicted_pods(snapshot: Snapshot, events: Iterable[ForecastEvent]) -> set[PodKey]:

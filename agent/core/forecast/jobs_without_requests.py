@@ -10,7 +10,12 @@ These workloads often have no running pod, so they are looked for in three place
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
-from agent.core.forecast.low_memory_requests import NON_RECURRING_KINDS, find_low_requests, find_template, may_run_again
+from agent.core.forecast.low_memory_requests import (
+    NON_RECURRING_KINDS,
+    find_low_requests,
+    find_template,
+    recurs_without_template,
+)
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload, may_run_on_node
 from agent.core.memory_usage.workload_peaks import pods_by_workload
 from agent.core.state.cluster import ClusterState
@@ -82,7 +87,7 @@ def _unsized_by_pods(
             continue
         owner = top_owner(snapshot, pod)
         # A known template takes precedence, because it shows what the next run will request.
-        if may_run_again(owner, idle_workloads) and find_template(owner, idle_workloads) is None:
+        if recurs_without_template(owner, idle_workloads):
             workloads.add(str(owner))
     return workloads
 

@@ -87,7 +87,7 @@ def _check_workload_between_runs(
     template = find_template(owner, idle_workloads or ())
     if template is not None:
         return _check_request(owner, peak, template)
-    if may_run_again(owner, idle_workloads):
+    if recurs_without_template(owner, idle_workloads):
         return _check_request(owner, peak, last_pod)
     return None
 
@@ -117,15 +117,18 @@ def _last_finished_pods(snapshot: Snapshot) -> dict[str, Pod]:
     return {workload_key(snapshot, pod): pod for pod in oldest_first}
 
 
-def may_run_again(owner: TopOwner, idle_workloads: Sequence[IdleWorkload] | None) -> bool:
-    """Return whether an owner that is not among the idle workloads may create pods again.
+def recurs_without_template(owner: TopOwner, idle_workloads: Sequence[IdleWorkload] | None) -> bool:
+    """Return whether the owner may create pods again, but no template shows what those will request.
 
-    Callers must check ``find_template`` too. ``idle_workloads`` is None if they are not known.
+    ``idle_workloads`` is None if they are not known.
     """
     if owner.kind in NON_RECURRING_KINDS:
         return False
-    is_deleted = idle_workloads is not None and owner.kind in _ALWAYS_IDLE_KINDS
-    return not is_deleted
+    if idle_workloads is None:
+        return True
+    if owner.kind in _ALWAYS_IDLE_KINDS:
+        return False  # Either its template is known, or it has been deleted.
+    return find_template(owner, idle_workloads) is None
 
 
 def find_template(owner: TopOwner, idle_workloads: Iterable[IdleWorkload]) -> Pod | None:

@@ -107,11 +107,11 @@ def compute_caps_mib(snapshot: Snapshot) -> dict[str, int]:
         node_bytes = usable_memory_bytes(node) * _FULL_NODE_FRACTION
         usage = usage_by_node.get(node.name, ())
         if _MARGIN * sum(used_bytes for _, used_bytes in usage) > node_bytes:
-            cap_mib_by_pod |= _share_out_node(node_bytes, usage)
+            cap_mib_by_pod |= _caps_on_full_node(node_bytes, usage)
     return cap_mib_by_pod
 
 
-def _share_out_node(node_bytes: float, usage: Iterable[tuple[Pod, int]]) -> dict[str, int]:
+def _caps_on_full_node(node_bytes: float, usage: Iterable[tuple[Pod, int]]) -> dict[str, int]:
     """Return the caps for one full node: its large pods share what the others leave, in proportion to their usage."""
     remaining_bytes = node_bytes
     small_pod_bytes = node_bytes * SMALL_POD_FRACTION
@@ -242,7 +242,7 @@ def _median_reading(
 
     # A DaemonSet's successive pods on one node are one replica, although each has a new name.
     is_daemonset = key.startswith("DaemonSet ")  # ``workload_key`` begins with the kind
-    readings: dict[str | None, _Reading] = {}
+    readings: dict[str | None, _Reading] = {}  # the highest of each replica
     for pod in running:
         replica = pod.node_name if is_daemonset else pod.key
         reading = (snapshot.used_memory.get(pod.key, 0), pod.requested_bytes, cap_mib_by_pod.get(pod.key, math.inf))

@@ -41,7 +41,7 @@ class EditedCluster(msgspec.Struct, frozen=True):
     commands: tuple[KubectlArguments, ...] = ()
     """The changes to workloads and nodes, in the order in which to run them."""
     class_patches: dict[str, dict[str, Any]] = {}
-    """Merge patches, by the name of the EC2NodeClass. ``_with_reserved_memory`` overwrites all earlier ones."""
+    """Merge patches, by the name of the EC2NodeClass. ``with_declared_needs`` overwrites all earlier ones."""
     changed_workload_uids: frozenset[str] = frozenset()
     """The UIDs of the workloads that are changed, and whose pods therefore restart."""
 

@@ -47,6 +47,7 @@ from agent.model.reasons import Reason, SchedulingFailure
 
 _EC2_UNREADABLE: Final = "EC2 cannot be read, so it is not known what Joinery could buy; to see why: `joinery check`"
 _TYPES_UNKNOWN: Final = "the instance types of EC2NodeClass {} are not known yet; to see why: `joinery check`"
+_NO_PARTICULAR_POOL: Final = ""
 _UNDECIDED: Final = "no place was decided for it"
 
 
@@ -136,28 +137,16 @@ def predict_placements(cluster: ClusterState, node_names: Collection[str]) -> Re
     plan = decide(hypothetical, prepared_cluster=cluster.once(_shared_decision_state))
     moving_pods = {pod.key: pod for pod in _moving_pods(cluster, node_names)}
     placements = tuple(placement for placement in plan.placements if placement.pod in moving_pods)
+    ready_targets, awaited_targets = _describe_targets(snapshot, placements, plan.launches)
 
-    ready_nodes = {node.name for node in snapshot.nodes if node.ready == "True"}
-    launch_by_id = {launch.id: launch for launch in plan.launches}
-    ready_targets: dict[str, str] = {}
-    awaited_targets: dict[str, str] = {}
-    for placement in placements:
-        if placement.node is not None and placement.node in ready_nodes:
-            ready_targets[placement.pod] = placement.node
-        elif placement.launch is not None:
-            awaited_targets[placement.pod] = f"a new {launch_by_id[placement.launch].instance_type}"
-        else:
-            awaited_targets[placement.pod] = placement.claim or placement.node or ""
-
-    failures = {failure.pod: failure for failure in plan.scheduling_failures if failure.pod in moving_pods}
     missing_information = _missing_information(cluster)
-    for key, pod in moving_pods.items():
-        if key in ready_targets or key in awaited_targets or not needs_replacement_capacity(cluster, pod):
-            continue
-        # A pod for which the plan says nothing counts as unschedulable too.
-        if missing_information or key not in failures:
+    unplaced_pods = (pod for key, pod in moving_pods.items() if key not in ready_targets and key not in awaited_targets)
+    failures = {failure.pod: failure for failure in plan.scheduling_failures if failure.pod in moving_pods}
+    for pod in unplaced_pods:
+        has_reliable_reason = pod.key in failures and not missing_information
+        if not has_reliable_reason and needs_replacement_capacity(cluster, pod):
             reason = Reason("FailedScheduling", missing_information or _UNDECIDED)
-            failures[key] = SchedulingFailure(key, (("", reason),))  # "": the reason concerns no particular NodePool
+            failures[pod.key] = SchedulingFailure(pod.key, ((_NO_PARTICULAR_POOL, reason),))
 
     # The plan may also launch nodes for pods that are Pending anyway.
     needed_launch_ids = {placement.launch for placement in placements}
@@ -171,6 +160,24 @@ def predict_placements(cluster: ClusterState, node_names: Collection[str]) -> Re
         placements=placements,
         load_balancer_blockers=_load_balancer_blockers(cluster, node_names),
     )
+
+
+def _describe_targets(
+    snapshot: Snapshot, placements: Iterable[Placement], launches: Iterable[Launch]
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the ``ready_targets`` and the ``awaited_targets`` of a ``ReplacementForecast``."""
+    ready_nodes = {node.name for node in snapshot.nodes if node.ready == "True"}
+    launch_by_id = {launch.id: launch for launch in launches}
+    ready_targets: dict[str, str] = {}
+    awaited_targets: dict[str, str] = {}
+    for placement in placements:
+        if placement.node is not None and placement.node in ready_nodes:
+            ready_targets[placement.pod] = placement.node
+        elif placement.launch is not None:
+            awaited_targets[placement.pod] = f"a new {launch_by_id[placement.launch].instance_type}"
+        else:
+            awaited_targets[placement.pod] = placement.claim or placement.node or ""
+    return ready_targets, awaited_targets
 
 
 def _shared_decision_state(cluster: ClusterState) -> ClusterState:
@@ -330,10 +337,9 @@ def _why_not_evictable(cluster: ClusterState, pod: Pod) -> str:
     if (annotation := find_protecting_annotation(pod.meta, POD_PROTECTIONS)) is not None:
         return f"is annotated {annotation}"
     pdb_names = sorted(pdb.meta.name for pdb in find_pdbs_of(cluster, pod))
+    if len(pdb_names) == 1:
+        return f"has a PodDisruptionBudget that never lets a pod go ({pdb_names[0]})"
     if pdb_names:
         # The Eviction API rejects a pod that several PDBs select, whatever they allow.
-        pdbs = (
-            "a PodDisruptionBudget that never lets a pod go" if len(pdb_names) == 1 else "several PodDisruptionBudgets"
-        )
-        return f"has {pdbs} ({', '.join(pdb_names)})"
+        return f"has several PodDisruptionBudgets ({', '.join(pdb_names)})"
     return f"is annotated {names.DO_NOT_DISRUPT}"

@@ -36,6 +36,7 @@ from agent.model.quantity import format_amount
 from agent.model.scheduling_constraints import Requirement
 
 _SHARED_POOL_NAME: Final = "shared"
+_CONSOLIDATE_AFTER_MINUTES: Final = 10
 _MAX_POOL_WEIGHT: Final = 100
 """The highest ``spec.weight`` that a NodePool may have."""
 
@@ -57,11 +58,7 @@ def with_shared_nodes(edit: EditedCluster) -> EditedCluster:
     pods: list[Pod] = []
     for node in nodes:
         pods += filter(is_reschedulable, cluster.pods_by_node.get(node.name, ()))
-    dedicated_pools: list[NodePool] = []
-    for pool in edit.snapshot.pools:
-        is_static = pool.replicas is not None
-        if pool.taints and not is_static and any(may_run_in(pod, pool) for pod in pods):
-            dedicated_pools.append(pool)
+    dedicated_pools = [pool for pool in edit.snapshot.pools if _is_dedicated_to_any(pool, pods)]
     if not dedicated_pools:
         return edit
 
@@ -74,6 +71,12 @@ def with_shared_nodes(edit: EditedCluster) -> EditedCluster:
         new_tolerations = [Toleration(taint.key, value=taint.value) for taint in untolerated]
         edited = _with_relaxed_placement(edited, editable_workloads[owner_uid], pod, new_tolerations)
     return edited
+
+
+def _is_dedicated_to_any(pool: NodePool, pods: Iterable[Pod]) -> bool:
+    """Return whether the pool is tainted, and launches nodes on demand for some of these pods."""
+    is_static = pool.replicas is not None
+    return bool(pool.taints) and not is_static and any(may_run_in(pod, pool) for pod in pods)
 
 
 def _can_be_shared(
@@ -128,7 +131,7 @@ def _with_shared_pool(edit: EditedCluster, pools: list[NodePool]) -> EditedClust
         startup_taints=template_pool.startup_taints,
         requirements=_without_custom_labels(dict.fromkeys(requirements)),
         limits=limits,
-        consolidate_after_seconds=600,  # ``_shared_pool_manifest`` repeats this as "10m"
+        consolidate_after_seconds=_CONSOLIDATE_AFTER_MINUTES * 60,
         conditions=template_pool.conditions,
     )
     manifest = _shared_pool_manifest(shared_pool)
@@ -145,8 +148,8 @@ def _shared_pool_manifest(pool: NodePool) -> dict[str, Any]:
     }
     if pool.startup_taints:
         template["startupTaints"] = msgspec.to_builtins(list(pool.startup_taints))
-    # "10m" must equal the ``consolidate_after_seconds`` that ``_with_shared_pool`` simulates.
-    spec = {"weight": pool.weight, "template": {"spec": template}, "disruption": {"consolidateAfter": "10m"}}
+    disruption = {"consolidateAfter": f"{_CONSOLIDATE_AFTER_MINUTES}m"}
+    spec = {"weight": pool.weight, "template": {"spec": template}, "disruption": disruption}
     if pool.limits:
         spec["limits"] = {"cpu": format_amount("cpu", pool.limits["cpu"])}
     return {"apiVersion": "karpenter.sh/v1", "kind": "NodePool", "metadata": {"name": _SHARED_POOL_NAME}, "spec": spec}
@@ -186,12 +189,10 @@ def _with_relaxed_placement(
         return edit
 
     command = patch_command(workload, spec_patch)
-    pod_fields = {
-        "node_selector": selector,
-        "affinity_terms": terms,
-        "tolerations": (*pod.tolerations, *new_tolerations),
-    }
-    return with_workload_change(edit, workload, command, **pod_fields)
+    tolerations = (*pod.tolerations, *new_tolerations)
+    return with_workload_change(
+        edit, workload, command, node_selector=selector, affinity_terms=terms, tolerations=tolerations
+    )
 
 
 def _selects_custom_label(pod: Pod) -> bool:

@@ -3,6 +3,7 @@
 The daemon records when each pod was created, scheduled and deleted. Start with ``replay``, an event-driven simulation
 that feeds those pods to the daemon's own decision. It uses these modules:
 
+* ``event_queue`` holds the future events and the simulated clock.
 * ``replayed_cluster`` holds the simulated nodes and pending pods, and stands in for kube-scheduler.
 * ``replayed_node`` is one simulated node.
 * ``recorded_workloads`` makes up the Services and Deployments that the record lacks.
