@@ -53,8 +53,8 @@ def wait_until_ready(api: KubeApi, settings: Settings, pool_name: str) -> None:
     while True:
         pool = _read_pool(api, pool_name)
         leader = read_published_status(api, settings.namespace)
-        if leader.unled:
-            raise TrialSetupError(f"{leader.unled}; {START_DAEMON_ADVICE}")
+        if leader.no_leader_message:
+            raise TrialSetupError(f"{leader.no_leader_message}; {START_DAEMON_ADVICE}")
 
         pending_evaluation = _pending_evaluation(api, pool)
         waited_seconds = time.monotonic() - started_at
@@ -153,13 +153,13 @@ def trial_snapshot(settings_path: str, kubeconfig: str | None, pool_name: str) -
     Raises ``TrialSetupError`` if the region's instance types cannot be read, or if the NodePool has been deleted.
     """
     reading = read_cluster(settings_path, kubeconfig)
-    # ``provided`` is the list of instance types that ships with Joinery. It is a fallback for estimates only.
-    if reading.provided is not None:
+    # ``bundled_types`` is the list of instance types that ships with Joinery. It is a fallback for estimates only.
+    if reading.bundled_types is not None:
         raise TrialSetupError("; ".join(reading.notes))
     show_notes([*reading.notes, *reading.published.version_note()])
 
     # The NodeClaim's name is derived from the seed, so each trial needs a new one.
-    snapshot = replace(reading.with_refusals, now=utc_now(), seed=secrets.token_hex())
+    snapshot = replace(reading.with_daemon_restrictions, now=utc_now(), seed=secrets.token_hex())
     for pool in snapshot.pools:
         if pool.name == pool_name:
             return snapshot, pool

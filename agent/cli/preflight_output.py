@@ -35,16 +35,16 @@ _SUBJECT_AND_TEXT: Final = re.compile(r"([a-z0-9.-]+): (.*)", re.DOTALL)
 
 
 def check_installation(
-    settings_path: str, kubeconfig: str | None, output: str, *, only_test: bool, verbose: bool
+    settings_path: str, kubeconfig: str | None, output: str, *, send_test_only: bool, verbose: bool
 ) -> None:
     """Run all preflight checks, and print their findings as text or JSON. Exit with code 1 if any failed.
 
-    With ``only_test``, run no checks, but send a test alert and a heartbeat instead.
+    With ``send_test_only``, run no checks, but send a test alert and a heartbeat instead.
     """
     try:
         settings = load_settings(settings_path, kubeconfig or default_path())
         session = aws_session(settings)
-        if only_test:
+        if send_test_only:
             findings = list(send_test(settings))
         else:
             findings = list(run_checks(settings_path, settings, kubeconfig, session))
@@ -55,7 +55,7 @@ def check_installation(
     if output == "json":
         _print_json(findings)
     else:
-        show_findings(findings, verbose=verbose or only_test)
+        show_findings(findings, verbose=verbose or send_test_only)
     if any(finding.level == "fail" for finding in findings):
         raise click.exceptions.Exit(1)
 

@@ -34,7 +34,7 @@ class ProbeTargets(msgspec.Struct, frozen=True):
 
     daemonsets: dict[str, str] = {}
     """``namespace/name`` of each DaemonSet that should run on the node, by UID."""
-    kept_off: int = 0
+    untolerating_daemonset_count: int = 0
     """How many more DaemonSets would run there, but do not tolerate the taint that keeps pods off a test node."""
     peer: str = ""
     """The name of the node from which a pod connects to the test pod."""
@@ -80,7 +80,7 @@ def select_probe_targets(api: KubeApi, session: AwsSession, pool: NodePool, imag
         _rank, image = min(candidates, default=(None, ""))
     return ProbeTargets(
         daemonsets={meta.uid: f"{meta.namespace}/{meta.name}" for meta in expected},
-        kept_off=len(matching) - len(expected),
+        untolerating_daemonset_count=len(matching) - len(expected),
         peer=peer,
         is_peer_in_subnet=node_name in subnets_by_node and subnets_by_node.get(peer) == subnets_by_node[node_name],
         image=image,

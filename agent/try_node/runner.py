@@ -74,7 +74,7 @@ class CleanupResult(msgspec.Struct, frozen=True):
 
 
 class NodeTrial:
-    """One test launch of `joinery try`. Call ``run``, and afterwards always ``give_back`` to terminate the instance."""
+    """One test launch of `joinery try`. Call ``run``, and afterwards always ``clean_up`` to terminate the instance."""
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class NodeTrial:
         because the NodeClaim's providerID could name any instance."""
         self._claim_may_exist = False
         """Whether the API server may have stored the NodeClaim."""
-        self.seen = ObservedState()
+        self.observed = ObservedState()
         """The last observed state."""
 
     def run(self, timeouts: Mapping[str, float], interrupted: Callable[[], bool]) -> Iterator[StepOutcome]:
@@ -126,9 +126,9 @@ class NodeTrial:
         while done_count < len(STEPS) and not interrupted():
             poll_failure = self._poll()
             now = time.monotonic()
-            for step in STEPS[done_count : step_verdicts.count_done_steps(self.seen)]:
+            for step in STEPS[done_count : step_verdicts.count_done_steps(self.observed)]:
                 seconds = now - step_started_at if now > step_started_at else None
-                yield StepOutcome(step, seconds, step_verdicts.success_message(step, self.seen))
+                yield StepOutcome(step, seconds, step_verdicts.success_message(step, self.observed))
                 step_started_at = now
                 done_count += 1
             if done_count == len(STEPS):
@@ -145,17 +145,17 @@ class NodeTrial:
             if (
                 error_persists
                 or lost_daemon
-                or step_verdicts.has_failed_permanently(self.seen)
+                or step_verdicts.has_failed_permanently(self.observed)
                 or elapsed > timeouts[step]
             ):
                 if poll_failure is None and self._poll_one_last_time() > done_count:
                     continue  # the step has succeeded after all
-                failure = poll_failure or step_verdicts.explain_failure(step, self.seen)
+                failure = poll_failure or step_verdicts.explain_failure(step, self.observed)
                 yield StepOutcome(step, elapsed, failure.cause, failure)
                 return
             time.sleep(POLL_SECONDS)
 
-    def give_back(self) -> CleanupResult:
+    def clean_up(self) -> CleanupResult:
         """Delete the trial's pods and the NodeClaim, and wait until the instance is terminated.
 
         Normally the daemon terminates the instance. This method does so itself if no daemon is leading, or after
@@ -166,7 +166,7 @@ class NodeTrial:
         started_at = time.monotonic()
         while True:
             has_leader = self._delete_pods_and_claim()
-            if has_leader and self.seen.claim is None:
+            if has_leader and self.observed.claim is None:
                 return CleanupResult("nothing was bought")  # the API server responds, and has never shown the NodeClaim
 
             waited_seconds = time.monotonic() - started_at
@@ -176,7 +176,7 @@ class NodeTrial:
             except AwsError as error:
                 # Without EC2, only the NodeClaim's disappearance shows that no instance is left.
                 if self._is_claim_finalized():
-                    return self._terminated() if self.seen.instance else CleanupResult("nothing was bought")
+                    return self._terminated() if self.observed.instance_id else CleanupResult("nothing was bought")
                 if waited_seconds > CLEANUP_TIMEOUT_SECONDS:
                     return self._still_running(str(error))
             time.sleep(POLL_SECONDS)
@@ -186,7 +186,7 @@ class NodeTrial:
         self._claim_may_exist = True
         try:
             response = self._api.create(api_paths.node_claims(), wire.claim_manifest(self._draft))
-            self.seen.claim = wire.node_claim(response)
+            self.observed.claim = wire.node_claim(response)
         except KubeError as error:
             # If only the response was lost, the NodeClaim exists, and has to be cleaned up.
             self._claim_may_exist = isinstance(error, Retryable) and error.maybe_done
@@ -196,11 +196,11 @@ class NodeTrial:
     def _daemon_reports_error(self, *, is_launched: bool) -> bool:
         """Return whether the NodeClaim has a Warning Event about the launch, or after that, about the registration."""
         if is_launched:
-            return bool(step_verdicts.find_registration_error(self.seen))
-        return bool(self.seen.warning("NodeClaim"))
+            return bool(step_verdicts.find_registration_error(self.observed))
+        return bool(self.observed.latest_warning("NodeClaim"))
 
     def _poll(self) -> StepFailure | None:
-        """Read the current state from the cluster and EC2 into ``seen``, and create the test pods that are due.
+        """Read the current state from the cluster and EC2 into ``observed``, and create the test pods that are due.
 
         Normally returns None. Returns a failure if the cluster cannot be read or no daemon is leading.
         """
@@ -221,24 +221,24 @@ class NodeTrial:
         return None
 
     def _poll_one_last_time(self) -> int:
-        """Wait a moment for late Events and console output, refresh ``seen``, and return the number of done steps."""
+        """Wait a moment for late Events and console output, poll again, and return the number of done steps."""
         time.sleep(POLL_SECONDS * 2)
         self._ec2_polled_at = 0.0  # forces a poll of EC2
         self._poll()
-        return step_verdicts.count_done_steps(self.seen)
+        return step_verdicts.count_done_steps(self.observed)
 
     def _read_claim(self) -> bool:
-        """Read the NodeClaim into ``seen``, and return whether it still exists."""
+        """Read the NodeClaim into ``observed``, and return whether it still exists."""
         try:
-            self.seen.claim = wire.node_claim(self._api.get(api_paths.node_claims(self._draft.name)))
+            self.observed.claim = wire.node_claim(self._api.get(api_paths.node_claims(self._draft.name)))
         except NotFound:
-            self.seen.claim_gone = True
+            self.observed.claim_gone = True
             return False
-        self.seen.claim_gone = self.seen.claim.meta.deleted_at is not None
+        self.observed.claim_gone = self.observed.claim.meta.deleted_at is not None
         return True
 
     def _read_events(self) -> None:
-        """Read the Events of the NodeClaim and of the trial's pods into ``seen``."""
+        """Read the Events of the NodeClaim and of the trial's pods into ``observed``."""
         # A NodeClaim has no namespace, so its Events are in "default". The test pod has the NodeClaim's name.
         subjects: set[tuple[str, str]] = {("default", self._draft.name), (self._namespace, self._draft.name)}
         subjects.update((self._namespace, pod_name) for pod_name in self._pod_names())
@@ -246,30 +246,30 @@ class NodeTrial:
         for namespace, name in subjects:
             query = {"fieldSelector": f"involvedObject.name={name}"}
             events += list_items(self._api, api_paths.core_events(namespace), query)
-        self.seen.events = sorted(events, key=lambda event: event.get("lastTimestamp") or "")
+        self.observed.events = sorted(events, key=lambda event: event.get("lastTimestamp") or "")
 
     def _read_node_and_pods(self) -> None:
-        """Read the node and its pods into ``seen``, and create each of the trial's pods when its step begins."""
-        seen = self.seen
-        claim = seen.claim
+        """Read the node and its pods into ``observed``, and create each of the trial's pods when its step begins."""
+        observed = self.observed
+        claim = observed.claim
         if claim is None or not claim.node_name:
             return
-        seen.node = read_object(self._api, api_paths.nodes(claim.node_name)) or seen.node
+        observed.node = read_object(self._api, api_paths.nodes(claim.node_name)) or observed.node
         if not claim.is_true("Initialized"):
             return
 
-        if seen.targets is None:
-            seen.targets = self._choose_targets(claim.node_name)
-        targets = seen.targets
-        seen.pod = self._create_or_read_pod(seen.pod, pod_manifest(claim, self._image))
-        seen.daemons = self._read_pods_by_owner(claim.node_name)
+        if observed.targets is None:
+            observed.targets = self._choose_targets(claim.node_name)
+        targets = observed.targets
+        observed.pod = self._create_or_read_pod(observed.pod, pod_manifest(claim, self._image))
+        observed.pods_by_owner = self._read_pods_by_owner(claim.node_name)
 
-        if targets.peer and step_verdicts.count_done_steps(seen) >= STEPS.index("peer"):
-            test_pod_ip = seen.pod["status"].get("podIP", "")
+        if targets.peer and step_verdicts.count_done_steps(observed) >= STEPS.index("peer"):
+            test_pod_ip = observed.pod["status"].get("podIP", "")
             manifest = peer_manifest(claim, self._image, targets.peer, test_pod_ip)
-            seen.peer_pod = self._create_or_read_pod(seen.peer_pod, manifest)
-        if targets.image and step_verdicts.count_done_steps(seen) >= STEPS.index("pull"):
-            seen.pull_pod = self._create_or_read_pod(seen.pull_pod, pull_manifest(claim, targets.image))
+            observed.peer_pod = self._create_or_read_pod(observed.peer_pod, manifest)
+        if targets.image and step_verdicts.count_done_steps(observed) >= STEPS.index("pull"):
+            observed.pull_pod = self._create_or_read_pod(observed.pull_pod, pull_manifest(claim, targets.image))
 
     def _read_pods_by_owner(self, node_name: str) -> dict[str, Manifest]:
         """Return the node's pods by the UID of their owner, such as a DaemonSet."""
@@ -282,55 +282,59 @@ class NodeTrial:
     def _create_or_read_pod(self, last_state: Manifest, manifest: Manifest) -> Manifest:
         """Return the current state of one of the trial's pods, or ``last_state`` if the pod does not exist.
 
-        If ``last_state`` is empty, the pod is created first. A rejection or a deletion is recorded in ``seen``.
+        If ``last_state`` is empty, the pod is created first. A rejection or a deletion is recorded in ``observed``.
         """
-        if not last_state and not self.seen.claim_gone:
+        if not last_state and not self.observed.claim_gone:
             try:
                 with suppress(AlreadyExists):  # an earlier request succeeded, but its response was lost
                     self._api.create(api_paths.pods(self._namespace), manifest)
             except (Denied, Invalid) as error:
-                self.seen.pod_error = str(error)
+                self.observed.pod_error = str(error)
         current = read_object(self._api, api_paths.pods(self._namespace, manifest["metadata"]["name"]))
         if last_state and (not current or "deletionTimestamp" in current["metadata"]):
-            self.seen.pod_gone = True
+            self.observed.pod_gone = True
         return current or last_state
 
     def _pod_names(self) -> list[str]:
         """Return the names of the pods that the trial has created."""
-        return [pod["metadata"]["name"] for pod in (self.seen.pod, self.seen.peer_pod, self.seen.pull_pod) if pod]
+        return [
+            pod["metadata"]["name"]
+            for pod in (self.observed.pod, self.observed.peer_pod, self.observed.pull_pod)
+            if pod
+        ]
 
     def _read_ec2(self) -> None:
-        """Read the instance's state and console output into ``seen``.
+        """Read the instance's state and console output into ``observed``.
 
-        An AWS error is not raised, but stored in ``seen.console_error``.
+        An AWS error is not raised, but stored in ``observed.console_error``.
         """
-        seen = self.seen
-        if not seen.instance:
+        observed = self.observed
+        if not observed.instance_id:
             return
         self._ec2_polled_at = time.monotonic()
         try:
-            instance = self._ec2.machine(seen.instance)
+            instance = self._ec2.machine(observed.instance_id)
             if instance is not None:
                 self._record_instance(instance)
-            seen.console = self._ec2.console_output(seen.instance) or seen.console
-            seen.console_error = ""
+            observed.console = self._ec2.console_output(observed.instance_id) or observed.console
+            observed.console_error = ""
         except AwsError as error:
-            seen.console_error = str(error)
+            observed.console_error = str(error)
 
     def _record_instance(self, instance: Instance) -> None:
         """Store EC2's description of the instance that the NodeClaim names."""
-        seen = self.seen
-        if seen.claim is not None and instance.claim_uid == seen.claim.uid:
+        observed = self.observed
+        if observed.claim is not None and instance.claim_uid == observed.claim.uid:
             self._verified_instance_id = instance.id
         self._launched_at = instance.launched_at
-        seen.instance_pending = instance.state == "pending"
+        observed.instance_pending = instance.state == "pending"
 
         if instance.state in {"pending", "running"}:
             return
         # The daemon terminates the instance of a deleted NodeClaim. That is the result of a failure, not its cause.
-        was_terminated_by_daemon = seen.claim_gone and "UserInitiated" in instance.state_reason
+        was_terminated_by_daemon = observed.claim_gone and "UserInitiated" in instance.state_reason
         if not was_terminated_by_daemon:
-            seen.instance_end = f"is {instance.state} ({instance.state_reason or 'EC2 gives no reason'})"
+            observed.instance_end = f"is {instance.state} ({instance.state_reason or 'EC2 gives no reason'})"
 
     def _delete_pods_and_claim(self) -> bool:
         """Delete the trial's pods and the NodeClaim if they still exist.
@@ -342,7 +346,7 @@ class NodeTrial:
             for name in self._pod_names():
                 with suppress(NotFound):
                     self._api.delete(api_paths.pods(self._namespace, name), grace_seconds=0)
-            if self._read_claim() and not self.seen.claim_gone:
+            if self._read_claim() and not self.observed.claim_gone:
                 with suppress(NotFound):
                     self._api.delete(api_paths.node_claims(self._draft.name))
                 # No launch begins after the deletion, so this read shows for certain whether one has begun.
@@ -367,7 +371,7 @@ class NodeTrial:
         If no daemon is leading, or the wait has been too long, this terminates the instance itself. It never does so
         while another workload's pod runs on the node. Raises ``AwsError`` if EC2 fails.
         """
-        claim = self.seen.claim
+        claim = self.observed.claim
         is_overdue = waited_seconds > CLEANUP_TIMEOUT_SECONDS
         if claim is None:
             return self._still_running("the API server does not answer") if is_overdue else None
@@ -391,12 +395,12 @@ class NodeTrial:
 
         # EC2 shows no instance, but a new one may not be visible yet. The daemon annotates the NodeClaim before it
         # calls EC2, so a deleted NodeClaim without that annotation will never have an instance.
-        may_have_launched = names.LAUNCH_INTENT in claim.meta.annotations or not self.seen.claim_gone
+        may_have_launched = names.LAUNCH_INTENT in claim.meta.annotations or not self.observed.claim_gone
         if self._is_claim_finalized() or not may_have_launched:
-            return self._terminated() if self.seen.instance else CleanupResult(f"nothing was bought{claim_note}")
+            return self._terminated() if self.observed.instance_id else CleanupResult(f"nothing was bought{claim_note}")
         if waited_seconds <= EC2_VISIBILITY_DELAY.total_seconds():
             return None
-        if self.seen.instance:
+        if self.observed.instance_id:
             return self._still_running("EC2 does not show it to these credentials")
         return CleanupResult(f"EC2 shows no instance of NodeClaim {claim.name}{claim_note}")
 
@@ -405,7 +409,7 @@ class NodeTrial:
 
         Returns "" if there is none, or if the pods cannot be listed.
         """
-        claim = self.seen.claim
+        claim = self.observed.claim
         if claim is None or not claim.node_name:
             return ""
         with suppress(KubeError):
@@ -418,10 +422,10 @@ class NodeTrial:
     def _terminated(self, message_suffix: str = "", instance_id: str = "") -> CleanupResult:
         """Return the cleanup result for a terminated instance, by default the one that the NodeClaim names."""
         launched_at = self._launched_at
-        if launched_at is None and self.seen.claim is not None:
-            launched_at = self.seen.claim.changed_at("Launched")
+        if launched_at is None and self.observed.claim is not None:
+            launched_at = self.observed.claim.changed_at("Launched")
         seconds = (utc_now() - launched_at).total_seconds() if launched_at is not None else 0.0
-        message = f"instance {instance_id or self.seen.instance} is terminated{message_suffix}"
+        message = f"instance {instance_id or self.observed.instance_id} is terminated{message_suffix}"
         return CleanupResult(message, billed_seconds=max(seconds, _MIN_BILLED_SECONDS))
 
     def _still_running(self, cause: str) -> CleanupResult:

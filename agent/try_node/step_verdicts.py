@@ -111,19 +111,19 @@ class ObservedState(msgspec.Struct):
     """The Events of the NodeClaim and of the three pods, oldest first."""
     targets: ProbeTargets | None = None
     """The DaemonSets, peer node and image to test with. None until the node is initialized."""
-    daemons: dict[str, Manifest] = {}
+    pods_by_owner: dict[str, Manifest] = {}
     """The pods on the node, by the UID of their owner, such as a DaemonSet."""
     peer_pod: Manifest = {}
     pull_pod: Manifest = {}
 
     @property
-    def instance(self) -> str:
+    def instance_id(self) -> str:
         """The instance's ID, which is the last part of the providerID; empty before the launch."""
         if self.claim is None or self.claim.provider_id is None:
             return ""
         return self.claim.provider_id.rpartition("/")[2]
 
-    def warning(self, kind: str, container: str = "") -> Manifest:
+    def latest_warning(self, kind: str, container: str = "") -> Manifest:
         """Return the latest Warning Event for ``kind``, which is "NodeClaim" or "Pod"; an empty dict if there is none.
 
         If ``container`` is given, only Events about that container count.
@@ -196,7 +196,7 @@ def find_registration_error(state: ObservedState) -> str:
         or join_progress.parse_console_output(state.console).phase != "joined"
     ):
         return ""
-    event = state.warning("NodeClaim")
+    event = state.latest_warning("NodeClaim")
     warned_at = parse_time(event.get("lastTimestamp") or "")
     launched_at = claim.changed_at("Launched")
     # An older warning is about a launch attempt, not about the registration.
@@ -211,7 +211,11 @@ def success_message(step: str, state: ObservedState) -> str:
     targets = state.targets or ProbeTargets()
     kubelet_version = state.node.get("status", {}).get("nodeInfo", {}).get("kubeletVersion")
     version_note = f", with kubelet {kubelet_version}" if kubelet_version else ""
-    taint_note = f"; the trial's taint keeps {targets.kept_off} more off" if targets.kept_off else ""
+    taint_note = (
+        f"; the trial's taint keeps {targets.untolerating_daemonset_count} more off"
+        if targets.untolerating_daemonset_count
+        else ""
+    )
     subnet_note = "in its subnet" if targets.is_peer_in_subnet else "though none in its subnet was found to try"
 
     if step == "peer" and not targets.peer:
@@ -219,7 +223,7 @@ def success_message(step: str, state: ObservedState) -> str:
     if step == "pull" and not targets.image:
         return "not tried: no pod has an image for this node that needs no secret; name one with --pull"
     messages = {
-        "request": f"EC2 has launched {state.instance} from {claim.image_id if claim is not None else ''}",
+        "request": f"EC2 has launched {state.instance_id} from {claim.image_id if claim is not None else ''}",
         "boot": "the machine has started",
         "packages": "the machine is prepared for the join",
         "join": f"node {claim.node_name if claim is not None else ''} is registered",
@@ -245,7 +249,7 @@ def explain_failure(step: str, state: ObservedState) -> StepFailure:
 
     # Losing the instance or the NodeClaim explains a failure of any remaining step.
     if state.instance_end:
-        return StepFailure(f"instance {state.instance} {state.instance_end}", "try again")
+        return StepFailure(f"instance {state.instance_id} {state.instance_end}", "try again")
     if state.claim_gone:
         cause = "the NodeClaim was deleted"
         if has_interruption_notice:
@@ -270,7 +274,7 @@ def explain_failure(step: str, state: ObservedState) -> StepFailure:
 
 def _explain_not_launched(state: ObservedState) -> StepFailure:
     """Return the failure for an instance that was not launched, based on the NodeClaim's last Warning Event."""
-    event = state.warning("NodeClaim")
+    event = state.latest_warning("NodeClaim")
     if not event:
         cause = "the NodeClaim was deleted before it had an instance" if state.claim_gone else "nothing was launched"
         return StepFailure(cause, f"{_JOURNAL_ADVICE}; {_CHECK_ADVICE}")
@@ -293,7 +297,7 @@ def _explain_not_launched(state: ObservedState) -> StepFailure:
 def _explain_not_joined(state: ObservedState) -> StepFailure:
     """Return the failure for an instance that has not joined, based on its console output and its state in EC2."""
     progress = join_progress.parse_console_output(state.console)
-    subject = f"instance {state.instance}"
+    subject = f"instance {state.instance_id}"
     if state.instance_end and not progress.failed:
         subject += f" {state.instance_end}, and"
 
@@ -310,10 +314,10 @@ def _explain_not_joined(state: ObservedState) -> StepFailure:
         return StepFailure(cause_from_console, _ADVICE_BY_PHASE.get(progress.phase, _AMI_ADVICE))
 
     if is_kms_key_error(state.instance_end):  # EC2 probably could not use a disk's KMS key, so nothing has booted
-        return StepFailure(f"instance {state.instance} {state.instance_end}", KMS_KEY_ADVICE)
+        return StepFailure(f"instance {state.instance_id} {state.instance_end}", KMS_KEY_ADVICE)
     if state.instance_pending:
         advice = "try again, or give it longer with --timeout boot=10m"
-        return StepFailure(f"EC2 has not started instance {state.instance} yet; it is still pending", advice)
+        return StepFailure(f"EC2 has not started instance {state.instance_id} yet; it is still pending", advice)
     if state.console_error:
         return StepFailure(
             f"{subject} has not joined; its console cannot be read: {state.console_error}", _CHECK_ADVICE
@@ -322,7 +326,7 @@ def _explain_not_joined(state: ObservedState) -> StepFailure:
         shown = f"its console only up to phase {progress.phase}" if progress.phase else "no output of its script yet"
         advice = (
             "wait a few minutes for EC2 to post the console, then read it: "
-            f"`joinery logs {shell_quote(state.instance)}`"
+            f"`joinery logs {shell_quote(state.instance_id)}`"
         )
         return StepFailure(f"{subject} has not joined; EC2 shows {shown}", advice)
     # The console has output, but none from the boot script.
@@ -363,7 +367,7 @@ def _explain_pod_not_started(state: ObservedState) -> StepFailure:
     waiting_states = _waiting_states(_container_statuses(state.pod))
     messages = [waiting.get("message") for waiting in waiting_states]
     messages.append(state.pod.get("status", {}).get("message"))
-    messages.append(state.warning("Pod").get("message"))
+    messages.append(state.latest_warning("Pod").get("message"))
     cause = _first_nonempty(messages) or "the kubelet has not said why"
 
     has_image_error = any("Image" in waiting.get("reason", "") for waiting in waiting_states)  # such as ErrImagePull
@@ -442,7 +446,7 @@ def _unready_daemonsets(state: ObservedState) -> list[tuple[str, Manifest]]:
     targets = state.targets or ProbeTargets()
     unready = []
     for uid, name in targets.daemonsets.items():
-        pod = state.daemons.get(uid, {})
+        pod = state.pods_by_owner.get(uid, {})
         if not _is_ready(pod):
             unready.append((name, pod))
     return unready
@@ -469,7 +473,7 @@ def _has_pulled(pod: Manifest) -> bool:
 
 def _last_probe_error(state: ObservedState, container: str) -> str:
     """Return the output of the container's last failed startup probe, which the kubelet reports in an Event."""
-    message: str = state.warning("Pod", container).get("message", "no answer")
+    message: str = state.latest_warning("Pod", container).get("message", "no answer")
     return message.removeprefix("Startup probe failed: ").strip()
 
 

@@ -106,7 +106,7 @@ def test_a_pool_says_once_what_its_budget_allows_and_nothing_of_that_without_nod
 def test_try_points_to_logs_while_the_console_is_late(console: str, end: str) -> None:
     seen = step_verdicts.ObservedState(LAUNCHED, console=console, instance_end=end)
     advice = step_verdicts.explain_failure("boot", seen).advice
-    assert advice.endswith(f"`joinery logs {seen.instance}`")
+    assert advice.endswith(f"`joinery logs {seen.instance_id}`")
     assert "amiFamily" not in advice
 
 

@@ -22,7 +22,7 @@ def test_only_an_instance_with_the_claims_tag_is_proposed_for_termination(world:
         SubnetId=world.subnets[ZONE_A],
     )["Instances"]
     trial = NodeTrial(None, world.ec2, made, "", "")
-    trial.seen.claim = replace(made, provider_id=f"aws:///{ZONE_A}/{launched['InstanceId']}")
+    trial.observed.claim = replace(made, provider_id=f"aws:///{ZONE_A}/{launched['InstanceId']}")
     trial._read_ec2()
 
     advice = trial._still_running("EC2 refuses").failure.advice

@@ -67,11 +67,11 @@ def check(
         _check_files(expand_directories(files, also_include=_is_settings_file), settings, output)
     elif send_test and (host := daemon_host(settings, folder, kubeconfig)) is not None:
         # The URLs are secrets that only the daemon's host has, so run the command there, over SSH.
-        host.run("check", "--send-test", "-o", output)
+        host.run_and_exit("check", "--send-test", "-o", output)
     else:
         from agent.cli.preflight_output import check_installation  # noqa: PLC0415 - files need no client of AWS or Kubernetes
 
-        check_installation(settings, kubeconfig, output, only_test=send_test, verbose=verbose)
+        check_installation(settings, kubeconfig, output, send_test_only=send_test, verbose=verbose)
 
 
 def _check_files(files: tuple[str, ...], settings_path: str, output: str) -> None:

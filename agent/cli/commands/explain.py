@@ -137,7 +137,7 @@ def explain(
     *,
     target: str,
     name: str | None,
-    question: PlanInput,
+    plan_input: PlanInput,
     namespace: str | None,
     record: Path | None,
     folder: Path | None,
@@ -160,11 +160,11 @@ def explain(
     if kind in _NAMESPACED_KINDS:
         name = _qualified_name(name, namespace)
     history = (
-        _read_history(question, record, folder or default_git_directory()) if kind in _KINDS_WITH_HISTORY else None
+        _read_history(plan_input, record, folder or default_git_directory()) if kind in _KINDS_WITH_HISTORY else None
     )
 
     try:
-        result = plan_options.load_and_plan(question)
+        result = plan_options.load_and_plan(plan_input)
     except click.ClickException:
         # The past is needed most when something is down, so print it before the error.
         if history is not None and output == "text":
@@ -178,10 +178,10 @@ def explain(
         history.now = result.snapshot.now  # a saved snapshot is explained as of its own time
         past = _past_of(history, kind, name, result.snapshot)
     relevant_result = msgspec.structs.replace(result, plan=_relevant_plan(result, kind, name))
-    plan_options.print_notes(question, relevant_result, shows_prices=bool(result.snapshot.pools) or kind == "node")
+    plan_options.print_notes(plan_input, relevant_result, shows_prices=bool(result.snapshot.pools) or kind == "node")
 
     try:
-        explanation = _explain_present(question, result, kind, name)
+        explanation = _explain_present(plan_input, result, kind, name)
     except _Absent as absent:
         if past is None or not past.happenings:
             raise _absence_error(absent, history, result.snapshot, is_bare_name=name == target) from None
@@ -229,13 +229,13 @@ def _print_explanation(explanation: _Explanation, past: ObjectHistory | None, ou
     click.echo(text, nl=False)
 
 
-def _explain_present(question: PlanInput, result: PlanResult, kind: str, name: str) -> _Explanation:
+def _explain_present(plan_input: PlanInput, result: PlanResult, kind: str, name: str) -> _Explanation:
     """Explain the object as it is now. Raises ``_Absent``."""
     width = terminal_width()
     if kind == "pod":
-        return _explain_single_pod(question, result, name, width)
+        return _explain_single_pod(plan_input, result, name, width)
     if kind in _WORKLOAD_KINDS:
-        return _explain_workload(question, result, kind, name, width)
+        return _explain_workload(plan_input, result, kind, name, width)
     if kind == "request":
         return _explain_request(result.snapshot, result.plan, name, width)
     if kind == "node":
@@ -243,16 +243,18 @@ def _explain_present(question: PlanInput, result: PlanResult, kind: str, name: s
     return _explain_nodepool(result.snapshot, result.plan, name, width)
 
 
-def _explain_single_pod(question: PlanInput, result: PlanResult, key: str, width: int | None) -> _Explanation:
+def _explain_single_pod(plan_input: PlanInput, result: PlanResult, key: str, width: int | None) -> _Explanation:
     snapshot = result.snapshot
     explained = explain_pod(snapshot, result.plan, PodKey(key))
     if explained is None:
         raise _Absent("pod", key, [pod.key for pod in snapshot.pods])
-    effects = _disruption_effects(question, snapshot, {key}) if explained.state == "Running" else None
+    effects = _disruption_effects(plan_input, snapshot, {key}) if explained.state == "Running" else None
     return _Explanation(rendered.pod_text(explained, width, effects), rendered.pod_json(explained, effects))
 
 
-def _explain_workload(question: PlanInput, result: PlanResult, kind: str, key: str, width: int | None) -> _Explanation:
+def _explain_workload(
+    plan_input: PlanInput, result: PlanResult, kind: str, key: str, width: int | None
+) -> _Explanation:
     """Explain the workload's pod that is worst off, and what disruptions do to its pods."""
     snapshot = result.snapshot
     pods_by_workload = _pods_by_workload(snapshot, kind)
@@ -265,7 +267,7 @@ def _explain_workload(question: PlanInput, result: PlanResult, kind: str, key: s
     worst_pod = min(pods, key=lambda pod: (pod.key not in unschedulable, pod.node_name is not None, pod.ready, pod.key))
     explained = explain_pod(snapshot, result.plan, worst_pod.key)
     assert explained is not None
-    effects = _disruption_effects(question, snapshot, {pod.key for pod in pods})
+    effects = _disruption_effects(plan_input, snapshot, {pod.key for pod in pods})
 
     pending_count = sum(pod.node_name is None for pod in pods)
     has_bound_pod = pending_count < len(pods)
@@ -366,21 +368,21 @@ def _pods_by_workload(snapshot: Snapshot, kind: str) -> dict[str, list[Pod]]:
 
 
 def _disruption_effects(
-    question: PlanInput, snapshot: Snapshot, pod_keys: Collection[str]
+    plan_input: PlanInput, snapshot: Snapshot, pod_keys: Collection[str]
 ) -> WorkloadAssessment | None:
     """Return what consolidation and drift would do to these pods of one workload.
 
     Returns None if the pods end with their node anyway, or if the input is files, whose snapshot has no Deployments.
     """
-    if question.files:
+    if plan_input.files:
         return None
     # The effects depend on the setting handOver, which lets a pod's replacement start before the pod is evicted. For a
     # live cluster, look up the daemon's value, unless the user has overridden it.
-    overrides_hand_over = any(override.startswith("handOver=") for override in question.settings)
-    if not question.snapshot and not overrides_hand_over:
+    overrides_hand_over = any(override.startswith("handOver=") for override in plan_input.settings)
+    if not plan_input.snapshot and not overrides_hand_over:
         from agent.cli.daemon_settings import with_cluster_hand_over_setting  # noqa: PLC0415 - slow import, not needed for files
 
-        snapshot = with_cluster_hand_over_setting(snapshot, _settings_path(), question.kubeconfig)
+        snapshot = with_cluster_hand_over_setting(snapshot, _settings_path(), plan_input.kubeconfig)
     effects = assess_workloads(snapshot, lambda pod: pod.key in pod_keys)
     return next(iter(effects), None)
 
@@ -418,13 +420,13 @@ def _settings_path() -> str:
     return os.environ.get(SETTINGS_VARIABLE) or SETTINGS
 
 
-def _read_history(question: PlanInput, record: Path | None, folder: Path) -> RecordedHistory | None:
+def _read_history(plan_input: PlanInput, record: Path | None, folder: Path) -> RecordedHistory | None:
     """Return the content of the file ``record``, or else of the daemon's history file.
 
     Returns None if the file is empty, or if the input is not the live cluster and no ``record`` is named. If the
     daemon's file cannot be read, prints a note and returns None. Raises ``ClickException`` if ``record`` cannot be.
     """
-    if record is None and (question.files or question.snapshot):
+    if record is None and (plan_input.files or plan_input.snapshot):
         return None
     from agent.cli import record_files  # noqa: PLC0415 - slow imports, not needed for files
     from agent.report.records.history_record import history_path  # noqa: PLC0415
@@ -433,10 +435,12 @@ def _read_history(question: PlanInput, record: Path | None, folder: Path) -> Rec
     try:
         path = record
         if path is None:
-            if question.kubeconfig and os.access(settings_path, os.R_OK):
+            if plan_input.kubeconfig and os.access(settings_path, os.R_OK):
                 # This raises unless the local daemon, and so its record, belongs to the kubeconfig's cluster.
-                request_from_daemon("/api/v1/cluster", settings_path, question.kubeconfig)
-            settings = record_files.settings_with_records(settings_path, folder, question.kubeconfig, only_history=True)
+                request_from_daemon("/api/v1/cluster", settings_path, plan_input.kubeconfig)
+            settings = record_files.settings_with_records(
+                settings_path, folder, plan_input.kubeconfig, only_history=True
+            )
             path = history_path(settings)
         try:
             history, damaged_line_count = RecordedHistory.read(path)

@@ -69,7 +69,7 @@ def join(
     *,
     host: SshAddress,
     user: str | None,
-    way: SshOptions,
+    ssh: SshOptions,
     node_name: str | None,
     labels: tuple[str, ...],
     taints: tuple[str, ...],
@@ -93,7 +93,7 @@ def join(
                 script = _render_script(options.script_values(address.host), facts, loaded_settings)
                 click.echo(script, nl=False)
                 return
-            with way.to(address) as connection:
+            with ssh.connect(address) as connection:
                 _join_host(connection, api, options, facts, loaded_settings)
 
 

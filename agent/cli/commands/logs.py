@@ -55,7 +55,7 @@ def logs(
     *,
     target: str,
     address: SshAddress | None,
-    way: SshOptions,
+    ssh: SshOptions,
     settings: str,
     kubeconfig: str | None,
 ) -> None:
@@ -68,7 +68,7 @@ def logs(
     """
     with _as_click_errors():
         if address is not None:
-            with way.to(address) as connection:
+            with ssh.connect(address) as connection:
                 _print_host_logs(connection)
             return
         loaded_settings = load_settings(settings, kubeconfig)

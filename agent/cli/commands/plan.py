@@ -3,7 +3,7 @@
 The daemon's decision is a pure function from a *snapshot* (all objects and settings at one moment) to a *plan* (the
 launches and disruptions of one cycle). This command builds a snapshot from the live cluster, from manifests or from a
 saved file, makes the same decision, and prints the plan. ``agent.cli.planning.plan_options`` has the input options,
-and passes them to the command as ``question``.
+and passes them to the command as ``plan_input``.
 
 With --with or --without, it instead simulates cycles until the cluster settles, once as it is and once with the edits,
 and prints the difference.
@@ -61,7 +61,7 @@ Examples:
 @click.option("--save", metavar="FILE", help="Save the input of the plan to a file, for a bug report; see --snapshot.")
 def plan(
     *,
-    question: PlanInput,
+    plan_input: PlanInput,
     output: str,
     what: str,
     detailed_exitcode: bool,
@@ -80,22 +80,22 @@ def plan(
     if edits or removed:
         if what != "all" or save is not None:
             raise click.UsageError("--what and --save are for a plan without --with and --without")
-        has_no_effect = _print_effect_of_edits(question, plan_options.ProposedEdits(edits, removed), output)
+        has_no_effect = _print_effect_of_edits(plan_input, plan_options.ProposedEdits(edits, removed), output)
         if detailed_exitcode and not has_no_effect:
             raise click.exceptions.Exit(_EXIT_CODE_CHANGES)
         return
 
-    result = plan_options.load_and_plan(question, disrupt=what != "provision")
+    result = plan_options.load_and_plan(plan_input, disrupt=what != "provision")
     if what == "disrupt":
         result = plan_options.keep_only_disruptions(result)
     if save is not None:
         _save_snapshot(result.snapshot, save)
 
     # Notes on manifests in files were already printed when the files were read.
-    is_live_cluster = not question.files and question.snapshot is None
+    is_live_cluster = not plan_input.files and plan_input.snapshot is None
     if is_live_cluster:
         plan_options.show_notes(_manifest_notes(result.snapshot))
-    plan_options.print_notes(question, result)
+    plan_options.print_notes(plan_input, result)
     _print_plan(result.snapshot, result.plan, output)
     if detailed_exitcode and (result.plan.launches or plan_json.disruptions(result.plan)):
         raise click.exceptions.Exit(_EXIT_CODE_CHANGES)
@@ -116,7 +116,7 @@ def _save_snapshot(snapshot: Snapshot, file: str) -> None:
         raise click.ClickException(f"{file}: cannot be written: {describe_os_error(error)}") from error
 
 
-def _print_effect_of_edits(question: PlanInput, edits: plan_options.ProposedEdits, output: str) -> bool:
+def _print_effect_of_edits(plan_input: PlanInput, edits: plan_options.ProposedEdits, output: str) -> bool:
     """Forecast the cluster with and without the edits, and print the difference.
 
     Returns True if the edits are known to make no difference.
@@ -126,14 +126,16 @@ def _print_effect_of_edits(question: PlanInput, edits: plan_options.ProposedEdit
     from agent.report.plans import forecast_text  # noqa: PLC0415
     from agent.report.records.dry_run_totals import fixed_nodes  # noqa: PLC0415
 
-    snapshots = read_edited_snapshots(question, edits)
+    snapshots = read_edited_snapshots(plan_input, edits)
     before = run_forecast(snapshots.before)
     after = run_forecast(snapshots.after)
     # Pods whose node the edits delete have to move too, although no simulated cycle evicts them.
-    after = msgspec.structs.replace(after, evicted_pods=after.evicted_pods | snapshots.displaced)
+    after = msgspec.structs.replace(after, evicted_pods=after.evicted_pods | snapshots.displaced_pods)
 
-    first_cycle = plan_options.PlanResult(snapshots.after, after.first_plan, snapshots.brakes, snapshots.provided)
-    plan_options.print_notes(question, first_cycle)
+    first_cycle = plan_options.PlanResult(
+        snapshots.after, after.first_plan, snapshots.daemon_limits, snapshots.bundled_types
+    )
+    plan_options.print_notes(plan_input, first_cycle)
     # Fixed nodes are those that Joinery did not launch.
     removed_fixed_nodes = [node.name for node in fixed_nodes(snapshots.before) if ("node", node.name) in edits.removed]
     if removed_fixed_nodes:
@@ -150,7 +152,7 @@ def _print_effect_of_edits(question: PlanInput, edits: plan_options.ProposedEdit
         text = forecast_text.render(before, after, changes, colour=use_color, unknown=snapshots.not_looked_up)
         echo(text, nl=False, color=use_color)
     # What the edits select in EC2, such as subnets, is not looked up, so the effect of such an edit is unknown.
-    return changes.is_empty and not snapshots.displaced and not snapshots.not_looked_up
+    return changes.is_empty and not snapshots.displaced_pods and not snapshots.not_looked_up
 
 
 def _should_use_color() -> bool:

@@ -169,7 +169,7 @@ def report(
         summary_file = _save_for_status_page(demand_file, description, comparison)
         # On another computer, the record is only a local copy, so the summary must be sent to the daemon's host.
         if record is None and (host := daemon_host(settings, folder, None)) is not None:
-            host.put(summary_file)
+            host.upload(summary_file)
         click.echo("note: the status page shows this now", err=True)
 
 
@@ -321,7 +321,7 @@ def _snapshots_before_and_after(
     """Return the cluster without the edits and with them, each with the recorded fixed nodes and DaemonSets."""
     plan_input = PlanInput(files=files, catalog=None, now=None, settings=(), kubeconfig=None, snapshot=None)
     snapshots = read_edited_snapshots(plan_input, edits)
-    uses_shipped_prices = snapshots.provided is not None
+    uses_shipped_prices = snapshots.bundled_types is not None
     if uses_shipped_prices:
         plan_options.show_notes([_SHIPPED_PRICES_NOTE])
     before = msgspec.structs.replace(snapshots.before, nodes=demand.fixed, daemonsets=demand.daemonsets)

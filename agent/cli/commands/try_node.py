@@ -236,9 +236,9 @@ def _run_trial(
             if was_interrupted:
                 _print_line("\ninterrupted; the machine is given back first")
         finally:
-            observed = copy(trial.seen)  # the state before the cleanup, for the bug report
+            observed = copy(trial.observed)  # the state before the cleanup, for the bug report
             finished_at = time.monotonic()
-            cleanup = trial.give_back()
+            cleanup = trial.clean_up()
         cleanup_outcome = StepOutcome("give back", time.monotonic() - finished_at, cleanup.sentence, cleanup.failure)
         outcomes.append(cleanup_outcome)
         _print_outcome(cleanup_outcome)

@@ -81,7 +81,7 @@ def read_cost_inputs(
         with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api, ExitStack() as stack:
             session = _try_open_aws(stack, snapshot, settings_file, kubeconfig)
             if preview is not None:
-                workers = preview.machines
+                workers = preview.workers
                 class_manifests = preview.classes
             else:
                 workers = _read_fixed_workers(snapshot, api, session)

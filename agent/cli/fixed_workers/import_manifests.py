@@ -120,19 +120,19 @@ class WorkerImport:
         return any(manifest["kind"] == "NodePool" for manifest in self.stored)
 
     @property
-    def pools(self) -> list[str]:
+    def new_pool_names(self) -> list[str]:
         """The names of the new NodePools."""
         return [manifest["metadata"]["name"] for manifest in self.imported.manifests if manifest["kind"] == "NodePool"]
 
-    def note_workers(self) -> None:
+    def add_worker_notes(self) -> None:
         """Add notes on how new nodes will differ from the workers, and on the workers that get no NodePool."""
         self.notes += self.imported.notes
         if self.imported.with_data:
             self.messages.append(_skipped_workers_message(self.imported.with_data))
 
-    def manifests(self) -> str:
+    def render_manifests(self) -> str:
         """Return the new manifests as YAML, and add notes on them. Raises ``MissingDescription`` if there are none."""
-        self.note_workers()
+        self.add_worker_notes()
         manifests = self.imported.manifests
         if not manifests:
             raise MissingDescription(_NO_WORKER)
@@ -202,14 +202,16 @@ def print_import(node_names: Sequence[str], iam_format: str | None, settings: Se
     """
     with open_worker_import(settings, kubeconfig, node_names) as importer:
         if not iam_format:
-            click.echo(importer.manifests(), nl=False)
-            importer.notes.append(f"once it is applied, try a pool: `joinery try {shell_quote(importer.pools[0])}`")
+            click.echo(importer.render_manifests(), nl=False)
+            importer.notes.append(
+                f"once it is applied, try a pool: `joinery try {shell_quote(importer.new_pool_names[0])}`"
+            )
             return
 
-        if importer.pools:
+        if importer.new_pool_names:
             next_command = f"{shell_quote('joinery', 'import', 'node', *node_names)} | kubectl apply -f -"
         else:
-            importer.note_workers()
+            importer.add_worker_notes()
             next_command = "joinery check"
         roles = importer.roles(importer.imported.manifests)
         script = as_shell(roles, settings.region) + iam_script_footer(next_command)

@@ -53,7 +53,7 @@ class ImportPreview(msgspec.Struct, frozen=True):
     """A snapshot with the NodePools that an import would write, and what they were made from."""
 
     snapshot: Snapshot
-    machines: Sequence[FixedWorker]
+    workers: Sequence[FixedWorker]
     """The existing workers."""
     classes: Sequence[dict[str, Any]]
     """The manifests of the generated EC2NodeClasses."""

@@ -105,13 +105,13 @@ class DaemonHost:
             ) from error
         return self._settings.model_copy(update={"observe_record": str(local_directory / dry_run_record.name)})
 
-    def put(self, file: Path) -> None:
+    def upload(self, file: Path) -> None:
         """Upload a file to the directory of the daemon's records."""
         target = Path(self._settings.observe_record).with_name(file.name)
         with _as_click_exception():
             run_script_on(self._destination, f"writing {target}", _UPLOAD_SCRIPT, str(target), stdin=file.read_bytes())
 
-    def run(self, *arguments: str) -> None:
+    def run_and_exit(self, *arguments: str) -> None:
         """Run `joinery` on the host with these arguments, print its output, and exit with its exit code."""
         with _as_click_exception():
             facts, output = collect_facts(self._destination, _RUN_SCRIPT, *arguments)

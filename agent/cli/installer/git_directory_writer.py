@@ -46,7 +46,7 @@ class GitDirectory:
     path: Path
     written: dict[str, str] = field(default_factory=dict)
     """A description for the user of each file that this run has written, by file name."""
-    has_new_rights: bool = False
+    has_changed_iam_script: bool = False
     """Whether this run has changed an existing iam.sh, so that the user has to run it again."""
 
     def write(self, name: str, text: str, description: str) -> None:
@@ -88,13 +88,15 @@ class GitDirectory:
         if importer.has_stored_pools:
             self._write_stored_pools(importer.stored, importer.notes)
             return
-        if not importer.pools:
-            importer.note_workers()
+        if not importer.new_pool_names:
+            importer.add_worker_notes()
             raise InstallError(
                 f"no worker gives a NodePool; write {self.path / POOLS_FILE} after examples/general.yaml"
             )
-        text = importer.manifests()
-        self.write(POOLS_FILE, text, f"{pluralize(len(importer.pools), 'NodePool')} for more nodes like your workers")
+        text = importer.render_manifests()
+        self.write(
+            POOLS_FILE, text, f"{pluralize(len(importer.new_pool_names), 'NodePool')} for more nodes like your workers"
+        )
 
     def _write_stored_pools(self, manifests: Sequence[Manifest], notes: list[str]) -> None:
         """Copy the cluster's NodePools and EC2NodeClasses into pools.yaml, or append to ``notes`` why not."""
@@ -128,7 +130,7 @@ class GitDirectory:
         self._write_unless_edited(
             IAM_TERRAFORM_FILE, as_terraform(roles), "the same, if Terraform manages those roles", importer.notes
         )
-        self.has_new_rights = script_existed and IAM_SCRIPT_FILE in self.written
+        self.has_changed_iam_script = script_existed and IAM_SCRIPT_FILE in self.written
 
     def _write_unless_edited(
         self, name: str, content: str, description: str, notes: list[str], *, footer: str = ""

@@ -70,7 +70,7 @@ def uninstall_over_ssh(
     try:
         for host in hosts:
             run_script_on(host.destination, "stopping the daemon", STOP_SCRIPT)
-        if control_plane.left_out or describe_active_leases(api, utc_now(), namespace=settings.namespace):
+        if control_plane.omitted_nodes or describe_active_leases(api, utc_now(), namespace=settings.namespace):
             # Let the Lease expire, so that the next step can tell whether a daemon still runs. A standby daemon on
             # another host shows only by taking the Lease over, and a daemon that was killed has not released it.
             time.sleep(settings.lease_duration_seconds)
@@ -117,5 +117,5 @@ def _describe_removal(
     yield "  the cluster: Joinery's namespace and roles"
     for crd in delete_crds:
         yield f"  the cluster: {crd}, with all of its objects"
-    for node in control_plane.left_out:
+    for node in control_plane.omitted_nodes:
         yield f"Control-plane node {node} is left out. If it has Joinery, name it too."

@@ -38,7 +38,7 @@ class AwsInput(msgspec.Struct, frozen=True):
     """The region's instance types and prices."""
     classes: tuple[NodeClass, ...]
     """The EC2NodeClasses, with their selectors resolved to AWS resources."""
-    machines: tuple[Instance, ...]
+    instances: tuple[Instance, ...]
     """The cluster's EC2 instances."""
     fixed_instances: dict[str, FixedInstance]
     """The instances of fixed workers (nodes that Joinery did not launch), by node name."""
@@ -50,7 +50,7 @@ class AwsInput(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(
             base,
             cluster=self.cluster,
-            instances=self.machines,
+            instances=self.instances,
             fixed_instances=self.fixed_instances,
             join_version=self.join_version,
             reservations_at=base.now,

@@ -61,9 +61,9 @@ class PlanResult(msgspec.Struct, frozen=True):
 
     snapshot: Snapshot
     plan: Plan
-    brakes: DecisionSettings
+    daemon_limits: DecisionSettings
     """The limits that the daemon would apply. In a plan for files, the snapshot's own limits are lifted."""
-    provided: BundledInstanceTypes | None
+    bundled_types: BundledInstanceTypes | None
     """The instance types and prices that are bundled with Joinery, if the plan used them. Otherwise None."""
 
 

@@ -23,13 +23,13 @@ from agent.report.status_document import StatusDocument
 
 
 def read_cluster_and_plan(
-    daemon_error: str, settings_file: str, kubeconfig: str | None, *, heed_pause: bool = True
+    daemon_error: str, settings_file: str, kubeconfig: str | None, *, respect_pause: bool = True
 ) -> tuple[Snapshot, Plan]:
     """Read the cluster, print notes on what may be inaccurate, and return the snapshot with its plan.
 
-    If ``heed_pause`` is False, the plan is made as if Joinery were not paused.
+    If ``respect_pause`` is False, the plan is made as if Joinery were not paused.
     """
-    loaded = read_cluster(settings_file, kubeconfig, heed_pause=heed_pause, daemon_error=daemon_error)
+    loaded = read_cluster(settings_file, kubeconfig, respect_pause=respect_pause, daemon_error=daemon_error)
     print_fallback_notes(daemon_error, loaded)
     return loaded.snapshot, decide(loaded.snapshot, tolerant=True)
 
@@ -38,17 +38,19 @@ def read_cluster(
     settings_file: str,
     kubeconfig: str | None,
     *,
-    heed_pause: bool = True,
+    respect_pause: bool = True,
     daemon_error: str = "",
-    at_daemons_prices: bool = False,
+    use_published_prices: bool = False,
 ) -> LoadedSnapshot:
     """Return a snapshot of the live cluster. Raises ``ClickException`` if the cluster cannot be read.
 
-    ``heed_pause`` and ``at_daemons_prices`` are passed on to ``read_snapshot``, which describes them.
+    ``respect_pause`` and ``use_published_prices`` are passed on to ``read_snapshot``, which describes them.
     """
     live_cluster = PlanInput(files=(), catalog=None, now=None, settings=(), kubeconfig=kubeconfig, snapshot=None)
     try:
-        return read_snapshot(live_cluster, settings_file, heed_pause=heed_pause, at_daemons_prices=at_daemons_prices)
+        return read_snapshot(
+            live_cluster, settings_file, respect_pause=respect_pause, use_published_prices=use_published_prices
+        )
     except ClusterUnreadable as error:
         # The error's full message suggests -f. Unlike `joinery plan`, these commands have no such option.
         message = error.reason
@@ -68,7 +70,7 @@ def _data_source_notes(daemon_error: str, loaded: LoadedSnapshot) -> list[str]:
     if daemon_error != NO_DAEMON_HERE:
         notes.append(f"{daemon_error}; reading the cluster instead")
     notes += loaded.notes
-    if loaded.provided is not None:
+    if loaded.bundled_types is not None:
         bundled = load_bundled_catalog()
         notes.append(
             f"prices are list prices of {bundled.region} of {bundled.date}, and spot counts at the on-demand price"
@@ -82,14 +84,14 @@ def build_status_from_cluster(daemon_error: str, settings_file: str, kubeconfig:
     Problems and prices come from the leader's published status, so AWS credentials are not needed. If that status is
     missing or out of date, the document lists this as its first problem.
     """
-    loaded = read_cluster(settings_file, kubeconfig, daemon_error=daemon_error, at_daemons_prices=True)
+    loaded = read_cluster(settings_file, kubeconfig, daemon_error=daemon_error, use_published_prices=True)
     published = loaded.published
     show_notes([*_data_source_notes(daemon_error, loaded), *published.version_note()])
 
     # A published status includes the leader's plan, which makes the slow consolidation search unnecessary.
-    snapshot = replace(loaded.with_refusals, consolidate=published.status is None)
+    snapshot = replace(loaded.with_daemon_restrictions, consolidate=published.status is None)
     prices = loaded.prices or bundled_price_table(snapshot.cluster.region)
-    document = build_status_document(snapshot, decide(snapshot, tolerant=True), prices, published.unled)
+    document = build_status_document(snapshot, decide(snapshot, tolerant=True), prices, published.no_leader_message)
     if published.status is None:
-        return replace(document, trouble=(published.trouble(), *document.trouble))
+        return replace(document, trouble=(published.missing_status_problem(), *document.trouble))
     return merge_with_leader_status(document, published.status)

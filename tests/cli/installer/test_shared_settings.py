@@ -36,7 +36,7 @@ def test_any_url_can_be_a_secret_and_is_then_neither_copied_nor_shown_nor_record
 
     assert not shared_settings.without_urls(host.settings)
     assert list(shared_settings.describe_changes(host, {name: OTHER}, {})) == [f"{name}: a secret -> another secret"]
-    assert "hush" not in str(host.record)
+    assert "hush" not in str(host.last_installed)
     assert shared_settings.with_secrets({}, [host], {}) == {name: URL}
 
 
