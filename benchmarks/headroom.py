@@ -46,8 +46,8 @@ def compare(story: str, seed: int, folder: Path) -> Iterator[str]:
     bill, waits, recorder = play(story, seed, folder / "before.jsonl", {})
     world, record = recorder.read()
     began = time.process_time()
-    before = replay_with_warm_up(world, record.stays, record.began, record.ended, record.start_times)
-    proposals = list(propose_headroom(world, record.stays, before))
+    before = replay_with_warm_up(world, record.lifetimes, record.began, record.ended, record.start_times)
+    proposals = list(propose_headroom(world, record.lifetimes, before))
     yield f"\n{story}: the proposal took {time.process_time() - began:.1f} s of processor time"
     yield from headroom_text.format_headroom_lines(before, proposals)
     yield f"\npredicted as it is:      ${before.nano_usd / 1e9:.2f}; {before.wait_stats}"

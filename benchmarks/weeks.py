@@ -63,7 +63,9 @@ class Recording(Recorder):
     def replayed_dollars(self) -> float:
         """Return what a replay with the same pool says that the whole time has cost."""
         world, record = self.read()
-        return replay(world, record.stays, record.began, record.ended, start_times=record.start_times).nano_usd / 1e9
+        return (
+            replay(world, record.lifetimes, record.began, record.ended, start_times=record.start_times).nano_usd / 1e9
+        )
 
 
 def _machines_for(pods: Sequence[Resources], size: Resources) -> float:

@@ -103,7 +103,7 @@ class StatusPublisher:
         assert desired is not None
         if stored is not None:
             stored = stored.at(desired.fleet.at)  # a newer timestamp alone is not a change
-        has_significant_change = stored is None or stored.gist != desired.gist
+        has_significant_change = stored is None or stored.stable_part != desired.stable_part
         if has_significant_change or (stored != desired and started_at - self._written_at >= DETAILS_SECONDS):
             write_status(self._api, self._namespace, text)
             self._written_at = started_at

@@ -75,7 +75,7 @@ def test_no_route_record_or_post_has_them(tmp_path: Path, has_started: bool) -> 
         world.components.deploy("web", 2, annotations={"a": MARKER}, extra={"containers": [container]})
         story.wait(8)
         story.reporting.record_costs()
-        story.reporting.keep_demand()
+        story.reporting.record_demand()
 
         assert "kubelet says of default/web" in "".join(chat.lines)
         routes = [page().body for path, page in story.reporting.pages().items() if path != "/catalogue"]

@@ -119,7 +119,7 @@ def test_a_standby_gives_no_all_clear_while_the_leader_is_in_trouble_and_leaves_
 
     def headline_after(*troubles):
         leader.publish(trouble=troubles)
-        standby.look_at_lease()
+        standby.poll_lease()
         return status_and_headline(standby.published()[2])[1]
 
     assert headline_after(REFUSES) == "EC2 refuses"

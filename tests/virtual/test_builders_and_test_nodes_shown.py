@@ -25,7 +25,7 @@ def test_a_bake_is_labeled_in_the_status_on_the_page_in_the_history_and_in_expla
             world.run(seconds)
             snapshot, plan = daemon.journal.last()
             fleet = daemon.status()
-            if history.wants(snapshot):
+            if history.is_update_due(snapshot):
                 history.update(snapshot, fleet, daemon.journal)
             assert [pool.nodes for pool in fleet.pools] == [0]
             assert "do-not-disrupt" not in status_text.format_status(fleet, status_text.Screen()) + str(fleet.plan)
@@ -50,7 +50,7 @@ def test_a_bake_is_labeled_in_the_status_on_the_page_in_the_history_and_in_expla
 
     recorded, _ = RecordedHistory.read(tmp_path / "history.jsonl")
     for launch, noun in zip(launches, ("builder", "test node", "test node"), strict=True):
-        bought, removed = recorded.of_node(launch.instance).happenings
+        bought, removed = recorded.of_node(launch.instance).events
         assert bought.message.startswith(f"{noun} {launch.instance} bought")
         assert removed.message.startswith(f"{noun} {launch.instance} removed")
 

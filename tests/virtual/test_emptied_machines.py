@@ -58,7 +58,7 @@ class Team:
 
         def report() -> None:
             while True:
-                reporting.tell()
+                reporting.post_problems()
                 self.world.fibers.sleep(HOUR / 4)
 
         settings = self.world.settings

@@ -33,7 +33,7 @@ def recording(folder, *apps):
 def past(cluster, workload):
     recorded, torn = RecordedHistory.read(history_path(cluster.world.settings))
     assert not torn
-    return recorded.of_workload(f"Deployment default/{workload}").happenings
+    return recorded.of_workload(f"Deployment default/{workload}").events
 
 
 def test_a_drift_is_told_of_every_pod_and_only_the_evicted_replicas_were_short(tmp_path):

@@ -169,7 +169,7 @@ def explain(
         # The past is needed most when something is down, so print it before the error.
         if history is not None and output == "text":
             recorded_past = _past_of(history, kind, name, snapshot=None)
-            if recorded_past.happenings:
+            if recorded_past.events:
                 click.echo(_past_text(recorded_past), nl=False)
         raise
 
@@ -183,7 +183,7 @@ def explain(
     try:
         explanation = _explain_present(plan_input, result, kind, name)
     except _Absent as absent:
-        if past is None or not past.happenings:
+        if past is None or not past.events:
             raise _absence_error(absent, history, result.snapshot, is_bare_name=name == target) from None
         explanation = _explain_absence(absent, history)
     _print_explanation(explanation, past, output)
@@ -219,7 +219,7 @@ def _print_explanation(explanation: _Explanation, past: ObjectHistory | None, ou
                 "recordedSince": past.since,
                 "podsRecordedSince": past.pods_since,
                 "recordGaps": past.gaps,
-                "past": past.happenings,
+                "past": past.events,
             }
         click.echo(encode_indented_json(document))
         return

@@ -64,7 +64,7 @@ def notify(settings: str, stopped: bool) -> None:
         loaded_settings.cluster_name,
         problems,
         now,
-        is_looked_for=lambda problem: problem.topic == DAEMON_DOWN,
+        is_checked=lambda problem: problem.topic == DAEMON_DOWN,
         since=since,
     )
     for problem in problems:

@@ -236,7 +236,7 @@ def _print_wait_report(
 
     headroom = None
     if demand is not None:
-        note_damaged_lines(demand_file, demand.torn)
+        note_damaged_lines(demand_file, demand.unreadable_lines)
         try:
             headroom = _headroom_proposals(demand, since, files)
         except ClusterUnreadable as error:
@@ -278,7 +278,7 @@ def _headroom_proposals(
     """
     start = max(demand.began, since or demand.ended - _DEFAULT_PERIOD)
     if since is None:
-        affordable_start = choose_quick_period_start(demand.stays, start, demand.ended)
+        affordable_start = choose_quick_period_start(demand.lifetimes, start, demand.ended)
         # A replay starts without nodes, so its waits during WARM_UP do not count. A shorter replay would show nothing.
         if affordable_start > max(start, demand.ended - WARM_UP):
             plan_options.show_notes(
@@ -301,7 +301,7 @@ def _headroom_proposals(
         # Each pool whose pods often wait needs replays of its own, so these pools share the time budget.
         if since is None and (pool_count := len(pools_with_frequent_waits(snapshot, baseline))) > 1:
             later_start = choose_quick_period_start(
-                demand.stays, start, demand.ended, DEFAULT_WORK_BUDGET // pool_count
+                demand.lifetimes, start, demand.ended, DEFAULT_WORK_BUDGET // pool_count
             )
             if later_start > start:
                 baseline = replay_from(later_start)
@@ -312,7 +312,7 @@ def _headroom_proposals(
 
 def _pods_alive_after(demand: RecordedDemand, moment: datetime) -> list[PodLifetime]:
     """Return the lifetimes of the recorded pods that had not ended by that moment."""
-    return [lifetime for lifetime in demand.stays if lifetime.ended_at is None or lifetime.ended_at > moment]
+    return [lifetime for lifetime in demand.lifetimes if lifetime.ended_at is None or lifetime.ended_at > moment]
 
 
 def _snapshots_before_and_after(
@@ -342,13 +342,13 @@ def _replay_before_and_after(
         raise unreadable_record_error(demand_file, error) from error
     if demand is None:
         raise click.ClickException(f"{demand_file} has no entries for that time")
-    note_damaged_lines(demand_file, demand.torn)
+    note_damaged_lines(demand_file, demand.unreadable_lines)
     current_snapshot, edited_snapshot = _snapshots_before_and_after(demand, edits, files)
 
     start = demand.began
     if since is None:
         # Shorten the period to what can be replayed quickly, but not to less than WARM_UP.
-        affordable_start = choose_quick_period_start(demand.stays, start, demand.ended)
+        affordable_start = choose_quick_period_start(demand.lifetimes, start, demand.ended)
         start = max(start, min(affordable_start, demand.ended - WARM_UP))
     if start > demand.began:
         note = f"the record begins on {demand.began:%Y-%m-%d}; an earlier --since plays more of it, and takes longer"

@@ -66,7 +66,7 @@ def run(settings: str, kubeconfig: str | None, dry_run: bool, once: bool) -> Non
 
 def _start_status_publisher(daemon: Daemon, reporter: Reporter) -> None:
     """Have the daemon write its status to a ConfigMap while it is the leader, for commands on other computers."""
-    reporter.recall_status()
+    reporter.load_previous_status()
     publisher = StatusPublisher(daemon.api, daemon.settings, daemon.leadership.leading, reporter.published)
     # Readers trust the ConfigMap only while this annotation on the Lease says that it is up to date.
     daemon.lease.holder_annotations = lambda: {

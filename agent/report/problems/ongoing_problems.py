@@ -47,7 +47,7 @@ class OngoingProblems:
         self.has_decided = False
         """Whether this process has had a cycle in which it knew EC2's instances and could plan launches."""
 
-    def completed(self, snapshot: Snapshot, plan: Plan) -> Plan:
+    def carry_over(self, snapshot: Snapshot, plan: Plan) -> Plan:
         """Remember the plan's findings, and return the plan with the earlier ones that it has not resolved."""
         if snapshot.provision and snapshot.instances is not None:
             self.has_decided = True

@@ -89,8 +89,8 @@ type _PodStates = dict[str, tuple[int, bool]]
 class DemandRecorder:
     """Writes the demand record. Used by one thread."""
 
-    def __init__(self, path: Path, most_bytes: int = MAX_FILE_BYTES) -> None:
-        self._file = JsonlFile[DemandLine](path, "what pods ask for", most_bytes)
+    def __init__(self, path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
+        self._file = JsonlFile[DemandLine](path, "what pods ask for", max_bytes)
         self._full_state_at: datetime | None = None
         """When the full state was last written. None if the next line must have it."""
         self._next_pod_number = 0
@@ -344,12 +344,12 @@ class RecordedDemand(msgspec.Struct, frozen=True):
 
     began: datetime
     ended: datetime
-    stays: tuple[PodLifetime, ...]
+    lifetimes: tuple[PodLifetime, ...]
     """The lifetime of each pod that existed during the period."""
     fixed: tuple[Node, ...]
     """The fixed nodes at the end of the period."""
     daemonsets: tuple[DaemonSet, ...]
-    torn: int
+    unreadable_lines: int
     """The number of lines that could not be read."""
     start_times: StartTimes
     """The startup times of the latest nodes in the whole record, whatever the period."""
@@ -380,10 +380,10 @@ def read_demand(path: Path, since: datetime | None = None) -> RecordedDemand | N
     return RecordedDemand(
         began=began,
         ended=entries[-1].at,
-        stays=lifetimes,
+        lifetimes=lifetimes,
         fixed=last_fixed_nodes,
         daemonsets=last_daemonsets,
-        torn=unreadable_count,
+        unreadable_lines=unreadable_count,
         start_times=StartTimes.of(chain.from_iterable(entry.starts for entry in all_entries)),
     )
 

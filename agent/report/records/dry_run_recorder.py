@@ -21,9 +21,9 @@ MAX_FILE_BYTES: Final = 8 << 20
 class DryRunRecorder:
     """A publisher that records what each plan would do, and forwards everything to another publisher."""
 
-    def __init__(self, publisher: Publisher, path: Path, most_bytes: int = MAX_FILE_BYTES) -> None:
+    def __init__(self, publisher: Publisher, path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
         self._publisher = publisher
-        self._file = JsonlFile[DryRunLine](path, "what was observed", most_bytes)
+        self._file = JsonlFile[DryRunLine](path, "what was observed", max_bytes)
         self._last_written: DryRunLine | None = None
 
     def publish(self, snapshot: Snapshot, plan: Plan, started: tuple[Action, ...]) -> None:
@@ -35,7 +35,7 @@ class DryRunRecorder:
 
     def _should_write(self, line: DryRunLine) -> bool:
         """Return whether the decisions have changed, or are due to be repeated to show that the daemon is running."""
-        if self._last_written is None or not line.same(self._last_written):
+        if self._last_written is None or not line.equals_except_time(self._last_written):
             return True
         # abs(), because the last line is in the future if the clock has been set back.
         return abs(line.at - self._last_written.at) >= REPEAT_LINE_AFTER

@@ -143,14 +143,14 @@ class HistoryRecorder:
     never changed in place.
     """
 
-    def __init__(self, path: Path, most_bytes: int = MAX_FILE_BYTES, *, now: datetime | None = None) -> None:
+    def __init__(self, path: Path, max_bytes: int = MAX_FILE_BYTES, *, now: datetime | None = None) -> None:
         """Load the last day's entries, the hourly totals and the running nodes from the file, if it is readable.
 
         The costs of lines that are dated well after ``now`` are skipped.
         """
-        self._file = JsonlFile[HistoryLine](path, "what the fleet has cost", most_bytes)
+        self._file = JsonlFile[HistoryLine](path, "what the fleet has cost", max_bytes)
         self._unwritten: deque[HistoryLine] = deque(maxlen=_MAX_UNWRITTEN_ENTRIES)
-        self.counter = WaitCounter()
+        self.wait_counter = WaitCounter()
         """The pods' waits for a node that are not in any entry yet."""
         self._fingerprint: frozenset[object] = frozenset()
         """The NodeClaims and nodes as of the last update."""
@@ -209,14 +209,14 @@ class HistoryRecorder:
             recent_changes += [change for change in entry.changes if change.at > cutoff]
         return tuple(sorted(recent_changes, key=lambda change: change.at, reverse=True))
 
-    def bought_for(self) -> dict[str, dict[str, float]]:
+    def launch_shares_by_claim(self) -> dict[str, dict[str, float]]:
         """Return what each running node was launched for, by NodeClaim: the fraction of its price for each cause."""
         running_nodes = self._running_nodes.copy()  # another thread may be changing it
         return {name: launch.bought_for for name, launch in running_nodes.items()}
 
     def waits(self) -> PodWaitStats:
         """Return the pods' waits for a node during the last day, including those that have not ended."""
-        unrecorded = self.counter.ended + self.counter.ongoing
+        unrecorded = self.wait_counter.ended + self.wait_counter.ongoing
         return sum((entry.waits for entry in self._entries if entry.waits), start=unrecorded)
 
     def saved(self) -> SavingsSinceBaseline | None:
@@ -233,23 +233,23 @@ class HistoryRecorder:
             fixed_unpriced_nodes=baseline.unpriced_nodes,
         )
 
-    def fault(self) -> str:
+    def write_error(self) -> str:
         """Return why entries cannot be written, or an empty string if they can."""
-        return self._file.fault()
+        return self._file.write_error()
 
     def flush(self) -> None:
         """Write the buffered entries to the file, stopping at the first that fails."""
         while self._unwritten and self._file.append(self._unwritten[0]):
             self._unwritten.popleft()
 
-    def wants(self, snapshot: Snapshot, *, has_pod_news: bool = False) -> bool:
+    def is_update_due(self, snapshot: Snapshot, *, has_pod_records: bool = False) -> bool:
         """Return whether ``update`` should be called with this snapshot.
 
-        Asking first saves the caller from building a status document in every cycle. ``has_pod_news`` means that
+        Asking first saves the caller from building a status document in every cycle. ``has_pod_records`` means that
         actions on pods are waiting to be recorded.
         """
         now = snapshot.now
-        has_pod_data = has_pod_news or self.counter.ended.waited
+        has_pod_data = has_pod_records or self.wait_counter.ended.waited
         if has_pod_data and not self._is_writing_too_often(now) and now != self._updated_at:
             return True
         is_check_due = self._updated_at is None or abs(now - self._updated_at) >= _CHECK_INTERVAL
@@ -286,7 +286,7 @@ class HistoryRecorder:
             troubles=_problem_titles(fleet),
             unpriced_nodes=costs.unpriced_nodes,
             down_since=self._down_since,
-            causes=causes.per_hour(fleet.nodes, self.bought_for()),
+            causes=causes.per_hour(fleet.nodes, self.launch_shares_by_claim()),
             headroom=causes.headroom_per_hour(fleet.nodes),
             pods=(*self._take_command_evictions(snapshot), *pod_changes),
             shortages=shortages,
@@ -309,7 +309,7 @@ class HistoryRecorder:
         # A saving is an average between two entries, so the entry with a new baseline is followed by another at once.
         if self._is_comparable(entry) and self.saved() is None:
             return True
-        if entry.changes or entry.pods or entry.shortages or self.counter.ended.waited:
+        if entry.changes or entry.pods or entry.shortages or self.wait_counter.ended.waited:
             return True
         return _significant_state(entry) != _significant_state(previous)
 
@@ -319,7 +319,7 @@ class HistoryRecorder:
             self._add_to_hours(self._entries[-1], until=entry.at)
         self._update_baseline(entry, self._entries)
         entry = msgspec.structs.replace(
-            entry, waits=self.counter.take(), waited=self.counter.take_by_workload(), baseline=self.baseline
+            entry, waits=self.wait_counter.take(), waited=self.wait_counter.take_by_workload(), baseline=self.baseline
         )
         self._unwritten.append(entry)
         self.flush()
@@ -381,7 +381,7 @@ class HistoryRecorder:
         for claim_name, launch in list(self._running_nodes.items()):
             if claim_name in existing_claims or launch.is_builder:
                 continue
-            own_reason = journal.why_ended(ClaimName(claim_name))
+            own_reason = journal.removal_reason_of(ClaimName(claim_name))
             condition_message = self._disruption_messages.pop(claim_name, "")
             if own_reason is not None:
                 reason = own_reason.message
@@ -516,7 +516,7 @@ def _launch_change(
     snapshot: Snapshot, node: FleetNode, claim: NodeClaim, journal: CycleLogger, causes: CostCauses
 ) -> NodeChange:
     """Return the record of a NodeClaim's launch."""
-    launch_cause = journal.why_launched(claim.name)
+    launch_cause = journal.launch_cause_of(claim.name)
     if launch_cause is not None:
         planned_reason = launch_cause.reason
         placeholders = launch_cause.placeholders
@@ -524,8 +524,8 @@ def _launch_change(
     else:
         # Another process has launched the node, so this snapshot is the only source.
         planned_reason = None
-        placeholders = causes.askers
-        price_shares = causes.bought_for(claim)
+        placeholders = causes.requester_by_placeholder
+        price_shares = causes.launch_shares_of(claim)
 
     real_pods = [key for key in pods_launched_for(claim) if key not in placeholders]
     return NodeChange(

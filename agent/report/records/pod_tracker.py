@@ -152,7 +152,7 @@ class PodTracker:
         self._measure_shortages(cluster)
         return changes
 
-    def has_news(self) -> bool:
+    def has_records(self) -> bool:
         """Return whether ``take`` would return anything."""
         return bool(self._unrecorded)
 

@@ -166,7 +166,7 @@ def _prices_by_cause(
     prices: list[dict[str, float]] = []
     for node in nodes:
         # The record still knows a workload that has ended since the launch.
-        shares = recorded_causes.get(node.node_claim) or current_causes.bought_for(claims[node.node_claim])
+        shares = recorded_causes.get(node.node_claim) or current_causes.launch_shares_of(claims[node.node_claim])
         prices.append({cause: share * (node.price_per_hour or 0) for cause, share in shares.items()})
     return prices
 

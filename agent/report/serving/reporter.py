@@ -105,7 +105,7 @@ class Reporter:
         journal: CycleLogger,
         api: KubeApi,
         running: Callable[[], DaemonStatus],
-        job_troubles: Callable[[], Iterable[Problem]] = tuple,
+        job_problems: Callable[[], Iterable[Problem]] = tuple,
         catalogue: Callable[[], LiveInstanceTypes | None] = lambda: None,
         *,
         clock: Callable[[], datetime] = utc_now,
@@ -117,7 +117,7 @@ class Reporter:
             journal: Has the control loop's last snapshot and plan.
             api: The client for the API server.
             running: Returns the daemon's current state, such as whether it is the leader.
-            job_troubles: Returns the problems that the daemon's other background jobs have found.
+            job_problems: Returns the problems that the daemon's other background jobs have found.
             catalogue: Returns the instance types that the daemon has read from AWS, or None until it has.
             clock: Returns the current time.
         """
@@ -126,7 +126,7 @@ class Reporter:
         self._api = api
         self._namespace = settings.namespace
         self._get_daemon_status = running
-        self._get_job_problems = job_troubles
+        self._get_job_problems = job_problems
         self._get_catalog = catalogue
         self._clock = clock
         self._started_at_monotonic = time.monotonic()
@@ -165,17 +165,17 @@ class Reporter:
         """Start the HTTP server, and schedule the periodic jobs by calling ``every(seconds, name, job)``."""
         if self._server is not None:
             self._server.start()
-        every(METRICS_SECONDS, "metrics", self.count)
+        every(METRICS_SECONDS, "metrics", self.update_metrics)
         every(HISTORY_SECONDS, "history", self.record_costs)
-        every(DEMAND_SECONDS, "demand", self.keep_demand)
-        every(TOKEN_SECONDS, "expiry", self.look_at_token)
-        every(LEASE_SECONDS, "leader", self.look_at_lease)
+        every(DEMAND_SECONDS, "demand", self.record_demand)
+        every(TOKEN_SECONDS, "expiry", self.poll_token_expiry)
+        every(LEASE_SECONDS, "leader", self.poll_lease)
         if self._webhook is not None:
-            every(WEBHOOK_SECONDS, "webhook", self.tell)
+            every(WEBHOOK_SECONDS, "webhook", self.post_problems)
         if self._settings.heartbeat_url is not None:
             every(HEARTBEAT_SECONDS, "heartbeat", self.send_heartbeat)
 
-    def recall_status(self) -> None:
+    def load_previous_status(self) -> None:
         """Read the status that was published last. Its problems are reported until this daemon's first full cycle."""
         with suppress(KubeError):
             status = decode_leader_status(read_status(self._api, self._namespace))
@@ -192,12 +192,12 @@ class Reporter:
         if last_cycle is None:
             return None
         snapshot, plan = last_cycle
-        no_leader_message = self.unled()
+        no_leader_message = self.no_leader_message()
         fleet = self._base_document(snapshot, plan, no_leader_message)
         daemon_problems = self._daemon_problems(snapshot, fleet, no_leader_message)
 
         # The time during which a pod's NodePool was outside its opening hours does not count as waiting.
-        pool_opened_at = self._history.counter.opens_at
+        pool_opened_at = self._history.wait_counter.opens_at
         fleet = msgspec.structs.replace(
             fleet,
             daemon=self._daemon_state(),
@@ -213,7 +213,7 @@ class Reporter:
         leaders_fleet = self._leaders_fleet  # read once, because another thread sets it
         if leaders_fleet is not None and not self._get_daemon_status().leading:
             fleet = with_leader_problems(leaders_fleet, fleet)
-        elif self._earlier_fleet is not None and not self._journal.lasting.has_decided:
+        elif self._earlier_fleet is not None and not self._journal.ongoing_problems.has_decided:
             fleet = with_problems_before_start(self._earlier_fleet, fleet)
         return snapshot, plan, fleet
 
@@ -233,8 +233,8 @@ class Reporter:
         problems = [no_leader_problem(no_leader_message)] if no_leader_message else []
         problems += self._get_job_problems()
         problems += self._reporting_problems()
-        problems += detect_cost_jump(snapshot, fleet, history.entries, history.hours, history.bought_for)
-        if write_error := history.fault():
+        problems += detect_cost_jump(snapshot, fleet, history.entries, history.hours, history.launch_shares_by_claim)
+        if write_error := history.write_error():
             problems.append(disk_unwritable_problem(write_error))
         if self._uptime_seconds() > TOKEN_GRACE_SECONDS:
             problems += find_token_expiry_problems(self._token_expires_at, fleet.at)
@@ -251,18 +251,18 @@ class Reporter:
 
     def _daemon_state(self) -> DaemonStatus:
         """Return the daemon's own state, completed with its last cycle and the bootstrap token's expiry."""
-        last_beat = self._journal.beat
+        last_beat = self._journal.heartbeat
         daemon = self._get_daemon_status()
         return msgspec.structs.replace(
             daemon,
             # An expired Lease still names the last leader.
-            leader="" if self.unled() else daemon.leader,
+            leader="" if self.no_leader_message() else daemon.leader,
             cycle_age_seconds=round(time.monotonic() - last_beat.at, 1),
             waiting=last_beat.waiting,
             token_expires_at=self._token_expires_at,
         )
 
-    def unled(self) -> str:
+    def no_leader_message(self) -> str:
         """Return a message such as "no daemon has led since 12:00 UTC" if the cluster has no leader.
 
         Returns "" if some daemon is the leader, or if the Lease has not been read yet.
@@ -279,7 +279,7 @@ class Reporter:
 
     # The periodic jobs
 
-    def count(self) -> None:
+    def update_metrics(self) -> None:
         """Update the metrics' counters and histograms from the last snapshot."""
         if (last_cycle := self._journal.last()) is not None:
             snapshot, _ = last_cycle
@@ -292,9 +292,9 @@ class Reporter:
         if last_cycle is None:
             return
         snapshot, plan = last_cycle
-        self._history.counter.update(snapshot, pods_of_closed_pools(plan))
+        self._history.wait_counter.update(snapshot, pods_of_closed_pools(plan))
 
-        is_due = self._history.wants(snapshot, has_pod_news=self._journal.pods.has_news())
+        is_due = self._history.is_update_due(snapshot, has_pod_records=self._journal.pods.has_records())
         if not is_due or self._is_waiting_for_prices(snapshot):
             return
         if (published := self.published()) is not None:
@@ -309,13 +309,13 @@ class Reporter:
         has_other_regions_prices = bool(snapshot.fallback_price_region)
         return has_other_regions_prices and abs(self._clock() - self._started_at) < HISTORY_REGIONAL_PRICE_WAIT
 
-    def keep_demand(self) -> None:
+    def record_demand(self) -> None:
         """Update the history of the cluster's pods, which can later be replayed with other NodePools."""
         if (last_cycle := self._journal.last()) is not None:
             snapshot, _ = last_cycle
             self._demand.update(snapshot)
 
-    def tell(self) -> None:
+    def post_problems(self) -> None:
         """Post to the webhook the problems that need action, and those that are over.
 
         Only the leader reports the cluster's problems. Any other daemon reports its own, and that there is no leader.
@@ -336,7 +336,7 @@ class Reporter:
         if daemon.leading:
             self._last_led_at = now
         elif lease is not None and lease.is_renewed(now) and now - self._last_led_at >= FORGET_POSTED_AFTER:
-            self._webhook.forget_cluster()
+            self._webhook.forget_cluster_problems()
 
         is_deciding = find_stalled_daemon_problem(daemon) is None
         checks_everything = is_deciding and daemon.leading and knows_instances
@@ -348,7 +348,7 @@ class Reporter:
             return is_deciding and problem.kind in DAEMON_PROBLEM_KINDS
 
         problems = _problems_to_post(fleet, daemon, lease, is_deciding=is_deciding)
-        self._webhook.update(self._settings.cluster_name, problems, now, is_looked_for=is_checked)
+        self._webhook.update(self._settings.cluster_name, problems, now, is_checked=is_checked)
 
     def send_heartbeat(self) -> bool:
         """Request the heartbeat URL if this daemon is the leader, does its work and can post its problems.
@@ -368,7 +368,7 @@ class Reporter:
             return False
         return not any(problem.code == JOB_FAILING for problem in self._get_job_problems())
 
-    def look_at_token(self) -> None:
+    def poll_token_expiry(self) -> None:
         """Read and store the expiry time of the newest valid bootstrap token."""
         with suppress(KubeError):  # errors of the API server are reported elsewhere
             expiry_times = [
@@ -376,7 +376,7 @@ class Reporter:
             ]
             self._token_expires_at = max(expiry_times, default=None)
 
-    def look_at_lease(self) -> None:
+    def poll_lease(self) -> None:
         """Read the leader's Lease and published status, if this daemon is on standby or in a dry run."""
         daemon = self._get_daemon_status()
         lease = None
@@ -409,7 +409,7 @@ class Reporter:
                 lambda snapshot, _: HttpResponse(snapshot.cluster.uid.encode())
             ),
             "/api/v1/baseline": lambda: HttpResponse(msgspec.json.encode(self._history.baseline), JSON),
-            "/api/v1/leader": lambda: HttpResponse(self.unled().encode()),
+            "/api/v1/leader": lambda: HttpResponse(self.no_leader_message().encode()),
             "/catalogue": lambda: HttpResponse(msgspec.msgpack.encode(self._get_catalog()), "application/vnd.msgpack"),
             "/metrics": lambda: HttpResponse(self._metrics.text(), "text/plain; version=0.0.4; charset=utf-8"),
             "/healthz": self._healthz,
@@ -420,7 +420,7 @@ class Reporter:
         """Respond with the status page, or with a page that waits for the first decision and the first prices."""
         published = self.published()
         if published is None:
-            return self._waiting_page(self._journal.beat.waiting)
+            return self._waiting_page(self._journal.heartbeat.waiting)
 
         _, _, fleet = published
         is_well, headline = status_and_headline(fleet)
@@ -444,7 +444,7 @@ class Reporter:
         def handle() -> HttpResponse:
             published = self.published()
             if published is None:
-                return _unavailable(f"no decision yet: {self._journal.beat.waiting}")
+                return _unavailable(f"no decision yet: {self._journal.heartbeat.waiting}")
             snapshot, _, fleet = published
             return respond(snapshot, fleet)
 
@@ -457,7 +457,7 @@ class Reporter:
 
     def _readyz(self) -> HttpResponse:
         """Respond with 503 and the reason while the daemon cannot make decisions, or else with 200."""
-        reason = self._journal.beat.waiting
+        reason = self._journal.heartbeat.waiting
         return _unavailable(reason) if reason else HttpResponse(b"ok\n")
 
 

@@ -57,7 +57,7 @@ def test_a_replay_moves_the_pods_that_the_daemon_moves(tmp_path, workload, moves
     record.update(replace(seen, now=NOW + timedelta(hours=1), pods=pods))
 
     empty = replace(seen, nodes=(), claims=(), instances=(), pods=())
-    played = replay(empty, read_demand(path).stays, NOW, NOW + timedelta(hours=3))
+    played = replay(empty, read_demand(path).lifetimes, NOW, NOW + timedelta(hours=3))
     assert bool(going(decide(seen))) == bool(played.eviction_count) == moves
 
 

@@ -36,7 +36,7 @@ PARTIAL = {
 def told(*cycles):
     """Return the refusals, notices and holds that are reported after the last of the cycles."""
     lasting = OngoingProblems()
-    *_, plan = (lasting.completed(*cycle) for cycle in cycles)
+    *_, plan = (lasting.carry_over(*cycle) for cycle in cycles)
     return plan.scheduling_failures, plan.notices, plan.blocked
 
 

@@ -40,8 +40,8 @@ def moments(story):
         yield NOW - (len(quarters) - number) * STEP, money
 
 
-def recorded(path, story, most_bytes=1 << 30):
-    history = HistoryRecorder(path, most_bytes)
+def recorded(path, story, max_bytes=1 << 30):
+    history = HistoryRecorder(path, max_bytes)
     for at, money in moments(story):
         history.update(msgspec.structs.replace(EMPTY, now=at), StatusDocument(at, money=money), CycleLogger(None))
     return history
@@ -100,7 +100,7 @@ def test_a_machine_that_never_has_a_price_hides_no_saving(tmp_path):
 
 
 def test_the_baseline_outlasts_the_lines_that_had_those_machines(tmp_path):
-    recorded(tmp_path / "h", [*MOVED, (48, AFTER)], most_bytes=20_000)
+    recorded(tmp_path / "h", [*MOVED, (48, AFTER)], max_bytes=20_000)
     history = HistoryRecorder(tmp_path / "h")
     assert {entry.per_hour for entry in history.entries} == {0.5}
     assert min(history.hours) > history.baseline.at + timedelta(days=1)

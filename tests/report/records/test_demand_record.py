@@ -32,7 +32,7 @@ def test_pods_are_kept_with_when_they_came_ran_and_went_but_without_their_names(
     demand.update(seen(5, own("web-1", "i-2", anti_affinity=apart)))
     found = read_demand(path)
     assert found is not None
-    gone, there = sorted(found.stays, key=lambda stay: stay.ended_at is None)
+    gone, there = sorted(found.lifetimes, key=lambda stay: stay.ended_at is None)
     assert (gone.created_at, gone.scheduled_at, gone.ended_at) == (NOW, NOW + MINUTE, NOW + 5 * MINUTE)
     assert there.ended_at is None
     assert gone.pod is there.pod
@@ -75,7 +75,7 @@ def test_a_pod_that_is_told_again_after_a_day_or_a_restart_counts_once(tmp_path:
     DemandRecorder(path).update(seen(26 * 60, own("web-0", "i-1")))
     found = read_demand(path)
     assert found is not None
-    assert sorted(stay.ended_at is None for stay in found.stays) == [False, True]
+    assert sorted(stay.ended_at is None for stay in found.lifetimes) == [False, True]
 
 
 def test_a_record_whose_beginning_was_dropped_is_read_from_the_next_whole_line(tmp_path: Path) -> None:
@@ -87,7 +87,7 @@ def test_a_record_whose_beginning_was_dropped_is_read_from_the_next_whole_line(t
     path.write_bytes(b"".join(lines[1:]))
     found = read_demand(path)
     assert found is not None
-    assert [stay.pod.requests for stay in found.stays] == [own("web-0").requests]
+    assert [stay.pod.requests for stay in found.lifetimes] == [own("web-0").requests]
     path.write_bytes(msgspec.json.encode({"at": NOW}))
     assert read_demand(path) is None
 
@@ -98,7 +98,7 @@ def test_a_pod_that_gets_a_service_is_still_one_pod(tmp_path: Path) -> None:
     service = Service(meta("web", namespace="shop"), "Service", (Requirement("app", "Exists"),))
     DemandRecorder(path).update(seen(0, server))
     DemandRecorder(path).update(msgspec.structs.replace(seen(5, server), services=(service,)))
-    [stay] = read_demand(path).stays
+    [stay] = read_demand(path).lifetimes
     assert (stay.ended_at, list(stay.pod.meta.labels)) == (None, [names.RECORDED_WORKLOAD])
     assert "web" not in path.read_text()
 
@@ -111,4 +111,4 @@ def test_lines_from_a_clock_that_was_ahead_hide_no_later_pod(tmp_path: Path) -> 
     record = read_demand(tmp_path / "demand.jsonl")
     assert record is not None
     assert (record.began, record.ended) == (NOW + MINUTE, NOW + 5 * MINUTE)
-    assert {stay.ended_at for stay in record.stays} == {None, NOW + 5 * MINUTE}
+    assert {stay.ended_at for stay in record.lifetimes} == {None, NOW + 5 * MINUTE}

@@ -161,16 +161,16 @@ def test_a_line_is_written_when_prices_change_and_every_ten_minutes(tmp_path: Pa
 
 def test_a_look_is_wanted_for_news_and_every_ten_minutes_and_else_no_picture_is_made(tmp_path: Path) -> None:
     history, seen = HistoryRecorder(tmp_path / "h"), with_node()
-    assert history.wants(seen)
+    assert history.is_update_due(seen)
     look(history, seen, 0)
-    assert not history.wants(seen)
+    assert not history.is_update_due(seen)
     going = Condition("DisruptionReason", "True", "Empty", "", NOW)
     marked = msgspec.structs.replace(seen.claims[0], conditions=(*seen.claims[0].conditions, going))
-    assert history.wants(msgspec.structs.replace(seen, claims=(marked,))), "its reason is lost with the claim"
-    assert history.wants(snapshot())
+    assert history.is_update_due(msgspec.structs.replace(seen, claims=(marked,))), "its reason is lost with the claim"
+    assert history.is_update_due(snapshot())
     look(history, snapshot(), 0)
-    assert not history.wants(snapshot())
-    assert history.wants(snapshot(now=NOW + timedelta(minutes=10)))
+    assert not history.is_update_due(snapshot())
+    assert history.is_update_due(snapshot(now=NOW + timedelta(minutes=10)))
 
 
 @pytest.mark.linux
@@ -189,7 +189,7 @@ def test_a_record_that_cannot_be_written_stops_nothing(tmp_path: Path, capsys: p
 
 
 def test_the_record_is_bounded(tmp_path: Path) -> None:
-    history = HistoryRecorder(tmp_path / "h", most_bytes=2000)
+    history = HistoryRecorder(tmp_path / "h", max_bytes=2000)
     for hour in range(60):
         look(history, with_node(), 60 * hour)
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 4000
@@ -283,7 +283,7 @@ def test_a_daemon_goes_on_recording_after_its_clock_has_been_set_back(tmp_path: 
     history = HistoryRecorder(tmp_path / "h")
     for minutes in (0, 3 * 24 * 60, 3 * 24 * 60 + 10, 10, 20, 30):
         cluster = msgspec.structs.replace(with_node(), now=NOW + timedelta(minutes=minutes))
-        assert history.wants(cluster)
+        assert history.is_update_due(cluster)
         look(history, cluster, minutes)
     assert [entry.at - NOW for entry in history.entries] == [timedelta(minutes=minutes) for minutes in (10, 20, 30)]
     assert list(history.hours) == [NOW]

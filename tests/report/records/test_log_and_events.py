@@ -186,8 +186,8 @@ def test_why_a_claim_ended_is_remembered_for_who_asks_later() -> None:
     claim, node, machine = joined(1)
     journal = CycleLogger(Events())  # type: ignore[arg-type]
     publish(journal, snapshot(claims=(claim,), nodes=(node,), instances=(machine,)))
-    assert journal.why_ended(claim.name) is not None
-    assert journal.why_ended(ClaimName("other")) is None
+    assert journal.removal_reason_of(claim.name) is not None
+    assert journal.removal_reason_of(ClaimName("other")) is None
 
 
 def test_a_pod_may_be_called_like_anything() -> None:

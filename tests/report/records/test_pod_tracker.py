@@ -152,7 +152,7 @@ def test_endless_evictions_write_about_a_line_a_minute(tmp_path):
         one, seen = web(f"web-{seconds}"), replace(empty, now=NOW + timedelta(seconds=seconds))
         cycle(journal, replace(empty, pods=(one,)), seconds, [evict(one)])
         journal.completed([evict(one)])
-        if history.wants(seen, has_pod_news=journal.pods.has_news()):
+        if history.is_update_due(seen, has_pod_records=journal.pods.has_records()):
             history.update(seen, StatusDocument(seen.now), journal)
     lines, _ = read_lines(tmp_path / "h", HistoryLine)
     assert len(lines) <= 120

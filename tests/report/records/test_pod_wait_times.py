@@ -75,7 +75,7 @@ def test_waits_outlast_their_pods_their_nodes_and_the_daemon(tmp_path):
     history = HistoryRecorder(tmp_path / "h")
     for second, pods in {0: (), 5: (refused("a"),), 95: (running("a", 90), running("b")), 700: (), 1400: ()}.items():
         seen = snapshot(now=at(second), pods=pods)
-        history.counter.update(seen)
+        history.wait_counter.update(seen)
         history.update(seen, drawn(snapshot())[2], CycleLogger(None))
     said = "1 of 2 new pods waited for a node, for 1m30s"
 

@@ -31,7 +31,7 @@ def test_a_standby_says_that_nobody_leads_and_promises_nothing(tmp_path: Path) -
         server.store(LEASE, {"metadata": {"name": "joinery", "namespace": "joinery-system"}, "spec": spec})
         with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf"))) as api:
             reporting = Reporter(settings, journal, api, lambda: DaemonStatus("1", leading=False, leader="cp-2_7"))
-            reporting.look_at_lease()
+            reporting.poll_lease()
             found = reporting.published()
         assert found is not None
         assert status_and_headline(found[2])[1] == "No daemon has led since 2026-01-02 17:57 UTC"
@@ -100,7 +100,7 @@ def test_after_a_start_the_published_troubles_stand_until_the_first_whole_decisi
         with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf"))) as api:
             write_status(api, settings.namespace, encode_leader_status(build_leader_status(GIANT, earlier, "")))
             reporting = Reporter(settings, journal, api, lambda: DaemonStatus("1"))
-            reporting.recall_status()
+            reporting.load_previous_status()
     finally:
         server.close()
     journal.publish(*drawn(replace(GIANT, provision=False))[:2], ())
@@ -119,7 +119,7 @@ def test_a_daemon_that_cannot_decide_keeps_its_troubles_and_posts_only_that_it_c
         reporting = Reporter(override(defaults(), own), journal, None, lambda: running, clock=lambda: times[-1])
         for minutes in (0, 4):
             times.append(NOW + timedelta(minutes=minutes))
-            reporting.tell()
+            reporting.post_problems()
     assert codes(reporting) == ["CannotDecide", "PodsRefused"]
     assert ["cannot decide" in " ".join(chat.lines), "giant" in " ".join(chat.lines)] == [True, False]
 
