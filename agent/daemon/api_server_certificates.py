@@ -54,7 +54,7 @@ class ApiCertificates:
         self._seen = recent
         return True
 
-    def troubles(self) -> Iterator[Problem]:
+    def problems(self) -> Iterator[Problem]:
         """Yield a problem if one of the certificates expires soon."""
         earliest_expiry = min((seen.expires_at for seen in self._seen.values()), default=None)
         if earliest_expiry is None:

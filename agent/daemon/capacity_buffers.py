@@ -56,7 +56,7 @@ class CapacityBufferCache:
         self.is_known = True
         return has_changed
 
-    def troubles(self) -> Iterator[Problem]:
+    def problems(self) -> Iterator[Problem]:
         """Yield a problem if the last read failed for any reason other than a missing permission."""
         error = self._error
         if error is None or isinstance(error, Denied):

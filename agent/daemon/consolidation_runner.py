@@ -3,10 +3,10 @@
 Each search runs in its own subprocess, which frees its memory when it exits. If it crashes or hangs, only that search
 is lost. In each cycle, the control loop calls three methods of ``ConsolidationRunner``:
 
-1. ``ConsolidationRunner.answer`` returns the result of a finished search. The loop adds it to its snapshot (the immutable
+1. ``take_result`` returns the result of a finished search. The loop adds it to its snapshot (the immutable
    input of a decision), and the decision drops the parts that are no longer valid.
-2. ``ConsolidationRunner.annotate`` adds the last search's errors to the plan.
-3. ``ConsolidationRunner.consider`` starts the next search if one is due.
+2. ``annotate`` adds the last search's errors to the plan.
+3. ``start_if_due`` starts the next search if one is due.
 """
 
 import signal
@@ -130,7 +130,7 @@ class ConsolidationRunner:
         """Whether a search was started whose result has not been collected yet."""
         return self._running is not None
 
-    def answer(self) -> ConsolidationResult | None:
+    def take_result(self) -> ConsolidationResult | None:
         """Collect and return the result of a finished search. Each result is returned only once.
 
         Returns None if no search has finished, or if the search failed. Also sets the pause before the next search.
@@ -163,7 +163,7 @@ class ConsolidationRunner:
         self._last_chosen_claims = result.claims_to_remove
         return result
 
-    def consider(self, snapshot: Snapshot, plan: Plan) -> None:
+    def start_if_due(self, snapshot: Snapshot, plan: Plan) -> None:
         """Start a search in the background if one is due. The loop is woken when the search ends."""
         now = self._clock()
         if self.is_running or now < self._paused_until:

@@ -181,7 +181,7 @@ class CsrReviewer:
 
         Several instances can match, because EC2 reuses private DNS names. One that is alive is preferred then.
         """
-        instances = listing.machines or ()
+        instances = listing.instances or ()
         matches = (instance for instance in instances if node_name_of(instance, self._node_naming) == node_name)
         return max(matches, key=lambda instance: instance.alive, default=None)
 
@@ -208,7 +208,7 @@ def _is_listing_conclusive(request: CertificateRequest, listing: InstanceListing
     created.
     """
     created_at = request.meta.created_at
-    if listing.machines is None or listing.at is None or created_at is None:
+    if listing.instances is None or listing.at is None or created_at is None:
         return False
     return listing.at - created_at > timedelta(seconds=EC2_VISIBILITY_SECONDS)
 
@@ -273,13 +273,13 @@ class AdmissionHealth:
         """Wait up to a minute for the first probe of STS to finish, so that no node is launched before it."""
         self._probed.wait(_FIRST_PROBE_TIMEOUT_SECONDS)
 
-    def learn_roles(self, classes: Iterable[NodeClass], instances: Iterable[Instance] | None) -> None:
+    def refresh_roles(self, classes: Iterable[NodeClass], instances: Iterable[Instance] | None) -> None:
         """Ask IAM for the role of each instance profile in use, so that it is cached before an instance joins."""
         profiles = {instance.instance_profile for instance in instances or () if instance.alive}
         profiles.update(node_class.instance_profile for node_class in classes)
         self._verifier.roles.refresh(profiles)
 
-    def obstacle(self, profile: str, user_data: str) -> str:
+    def why_inadmissible(self, profile: str, user_data: str) -> str:
         """Return why instances with this instance profile and userData would be denied, or "" if they can join."""
         if not self._can_prove_identity(user_data):
             if self._attested_only:

@@ -37,7 +37,7 @@ class DeschedulerWatch:
             return False
         return True
 
-    def troubles(self) -> Iterator[Problem]:
+    def problems(self) -> Iterator[Problem]:
         """Yield a problem for each conflict.
 
         A conflict that the user cannot fix by an edit or a permission is marked as needing no action.

@@ -65,7 +65,7 @@ class HealthMonitor:
         if is_fit != was_fit:
             self._fit_state = (is_fit, self._last_cycle_at)
 
-    def stuck(self) -> str:
+    def why_stuck(self) -> str:
         """Return why the daemon needs a restart, such as "the job token hangs", or "" if it needs none."""
         seconds_since_cycle = self._clock.monotonic() - self._last_cycle_at
         if seconds_since_cycle > STUCK_SECONDS:
@@ -80,12 +80,12 @@ class HealthMonitor:
             return f"this machine's clock was set back by {setback_seconds:.0f} s"
         return ""
 
-    def fatal(self) -> DaemonStuck | None:
+    def exit_error_if_stuck(self) -> DaemonStuck | None:
         """Return the error to exit with once the daemon has been stuck for ``GRACE_SECONDS``, otherwise None.
 
         Only the control loop may call this, because it updates the timer without a lock.
         """
-        reason = self.stuck()
+        reason = self.why_stuck()
         now = self._clock.monotonic()
         if not reason:
             self._stuck_since = None
@@ -106,7 +106,7 @@ class HealthMonitor:
     def fitness(self) -> Fitness:
         """Return whether the daemon is fit to lead; "unsettled" if that has changed within ``SETTLED_SECONDS``."""
         is_fit, since = self._fit_state
-        if self.stuck():
+        if self.why_stuck():
             return "unfit"
         if self._clock.monotonic() - since < SETTLED_SECONDS:
             return "unsettled"

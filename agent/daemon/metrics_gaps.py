@@ -81,7 +81,7 @@ class MetricsGaps:
                 return isinstance(discovery_error, NotFound)
         return isinstance(error, NotFound)
 
-    def troubles(self) -> Iterator[Problem]:
+    def problems(self) -> Iterator[Problem]:
         """Yield a problem for the nodes that stay without metrics, and one if the metrics API keeps failing."""
         if node_names := self._reported_nodes:
             yield unmeasured_nodes_problem(node_names, self._cache.items("certificatesigningrequests"))

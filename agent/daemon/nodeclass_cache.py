@@ -103,7 +103,7 @@ class NodeClassCache:
         """The tag by which the cloud controller manager finds instances, copied from the cluster's existing ones."""
         self.kubelet = KubeletSettings()
         """The cluster's own kubelet configuration."""
-        self.admission_obstacle: Callable[[str, str], str] = lambda _profile, _user_data: ""
+        self.why_inadmissible: Callable[[str, str], str] = lambda _profile, _user_data: ""
         """Returns why instances with this instance profile and userData could not join, or "" if they could."""
 
     @property
@@ -158,7 +158,7 @@ class NodeClassCache:
             self._resolutions = {name: entry for name, entry in self._resolutions.items() if name not in deleted}
         return has_changed or bool(deleted)
 
-    def resolved(self) -> bool:
+    def are_all_resolved(self) -> bool:
         """Return whether every EC2NodeClass has been resolved since it was created or last changed."""
         resolutions = dict(self._resolutions)
         for manifest in self._get_manifests():
@@ -166,7 +166,7 @@ class NodeClassCache:
                 return False
         return True
 
-    def outdated(self) -> bool:
+    def is_outdated(self) -> bool:
         """Return whether an EC2NodeClass was created, changed or deleted since the last refresh."""
         resolutions = dict(self._resolutions)
         manifests = self._manifests_by_name()
@@ -174,7 +174,7 @@ class NodeClassCache:
             return True
         return any(_is_changed(resolutions[name], manifest) for name, manifest in manifests.items())
 
-    def blueprint(self, node_class: ClassName, reservation: str, kubelet: KubeletValues = ()) -> TemplateContent:
+    def launch_template(self, node_class: ClassName, reservation: str, kubelet: KubeletValues = ()) -> TemplateContent:
         """Return the content of an EC2NodeClass's current launch template.
 
         Args:
@@ -210,7 +210,7 @@ class NodeClassCache:
             result[name] = (manifest, None if _is_resolving(resolution, manifest) else resolution)
         return result
 
-    def troubles(self) -> Iterator[Problem]:
+    def problems(self) -> Iterator[Problem]:
         """Yield a problem for each EC2NodeClass that still works, but names a missing subnet or security group."""
         for name, (manifest, resolution) in sorted(self.resolutions().items()):
             if resolution is not None and (missing_ids := resolution.resolved.unmatched_ids(manifest.spec)):
@@ -230,7 +230,7 @@ class NodeClassCache:
                 read_times.append(resolution.at)
         return min(read_times, default=None)
 
-    def contents(self) -> frozenset[str]:
+    def template_hashes(self) -> frozenset[str]:
         """Return the hashes of the launch templates in use: one per EC2NodeClass and capacity type or reservation."""
         with self._lock:
             resolutions = list(self._resolutions.values())
@@ -261,7 +261,7 @@ class NodeClassCache:
             models.append(msgspec.structs.replace(model, resolving=_is_resolving(resolution, manifest)))
         return tuple(models)
 
-    def statuses(self) -> tuple[Action, ...]:
+    def status_writes(self) -> tuple[Action, ...]:
         """Return a status write for each EC2NodeClass whose stored status or hash annotation is out of date.
 
         Skips those that are being deleted, or that have changed since they were resolved.
@@ -294,7 +294,7 @@ class NodeClassCache:
         content = resolution.content
         if content is None:
             return resolution.resolved
-        message = self.admission_obstacle(content.instance_profile, content.user_data)
+        message = self.why_inadmissible(content.instance_profile, content.user_data)
         if not message:
             return resolution.resolved
         condition = Condition("ValidationSucceeded", "False", "AdmissionUnavailable", message)

@@ -49,7 +49,7 @@ class PodMetricsCache:
             self.used = {}
             self.error = error
 
-    def noting_evictions(self, watches: Iterable[WatchedResource]) -> tuple[WatchedResource, ...]:
+    def with_eviction_recording(self, watches: Iterable[WatchedResource]) -> tuple[WatchedResource, ...]:
         """Return the watches, with the pod watch changed so that it records evicted pods in ``evicted``.
 
         This has to happen in the watch: a StatefulSet deletes its evicted pod at once, so cycles rarely see that pod.

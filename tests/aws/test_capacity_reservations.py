@@ -240,10 +240,10 @@ def test_templates_of_the_reservations_that_a_class_finds_are_in_use(world: Worl
     classes.facts = FACTS
     assert classes.reservations_at() is None
     assert classes.refresh()
-    plain, pinned = (classes.blueprint(ClassName("default"), name) for name in ("", "cr-1"))
+    plain, pinned = (classes.launch_template(ClassName("default"), name) for name in ("", "cr-1"))
     assert (plain.reservation, pinned.reservation) == ("", "cr-1")
     stopping = {with_shutdown_behavior(plain, "on-demand").hash, with_shutdown_behavior(pinned, "reserved").hash}
-    assert classes.contents() == {plain.hash, *stopping}
+    assert classes.template_hashes() == {plain.hash, *stopping}
     assert classes.reservations_at() == now
     [model] = classes.models()
     assert [(r.id, r.available_count) for r in model.reservations] == [("cr-1", 1)]

@@ -19,7 +19,7 @@ def test_prices_that_were_denied_are_asked_for_again_within_two_minutes(world: W
     market = PricingProvider(world.session, lambda: now)
     world.server.fault("GetProducts", code="AccessDeniedException", status=400, times=-1)
     market.refresh()
-    [trouble] = (one for one in market.troubles() if "on-demand prices cannot be read" in one.message)
+    [trouble] = (one for one in market.problems() if "on-demand prices cannot be read" in one.message)
     assert "go by those of us-east-1" in trouble.message
     assert not market.prices().exact
 
@@ -30,7 +30,7 @@ def test_prices_that_were_denied_are_asked_for_again_within_two_minutes(world: W
     now += timedelta(minutes=2)
     market.refresh()
     assert market.prices().exact
-    assert trouble not in market.troubles()
+    assert trouble not in market.problems()
 
 
 class Proxy(BaseHTTPRequestHandler):
@@ -66,4 +66,4 @@ def test_prices_that_do_not_come_or_make_no_sense_stop_no_purchase(
             assert market.ready()
             Proxy.answers.set()
             refreshed.result()
-    assert any("the answer is not what AWS sends" in one.message and not one.handled for one in market.troubles())
+    assert any("the answer is not what AWS sends" in one.message and not one.handled for one in market.problems())

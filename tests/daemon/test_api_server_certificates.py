@@ -92,7 +92,7 @@ def test_both_warn_of_kubeadms_certificate_in_its_last_30_days(server, api, days
 
     assert [finding.level for finding in findings] == levels
     said = [f"{one.message}; {one.fix}" for one in findings if COMMAND in one.fix]
-    assert [trouble.message for trouble in certificates.troubles()] == said
+    assert [trouble.message for trouble in certificates.problems()] == said
     assert len(said) == levels.count("warn")
 
 
@@ -104,7 +104,7 @@ def test_the_warning_outlasts_answers_of_other_machines_and_ends_with_a_renewal_
         server.issue(days, machine)
         now[0] += later
         assert certificates.read()
-        return any(certificates.troubles())
+        return any(certificates.problems())
 
     assert warns_after(7, "a")
     assert warns_after(300, "b")

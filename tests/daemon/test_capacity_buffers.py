@@ -71,9 +71,9 @@ def test_the_trouble_names_the_api_server_if_that_gives_no_answer(tmp_path: Path
         buffers = CapacityBufferCache(api)
         server.fail("GET", "/capacitybuffers", 500, "InternalError")
         buffers.refresh()
-        assert [trouble.title for trouble in buffers.troubles()] == ["the CapacityBuffers cannot be read"]
+        assert [trouble.title for trouble in buffers.problems()] == ["the CapacityBuffers cannot be read"]
     server.close()
     with KubeApi.from_kubeconfig(str(kubeconfig)) as api:
         buffers = CapacityBufferCache(api)
         buffers.refresh()
-    assert [trouble.title for trouble in buffers.troubles()] == ["the API server cannot be read"]
+    assert [trouble.title for trouble in buffers.problems()] == ["the API server cannot be read"]

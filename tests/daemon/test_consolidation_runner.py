@@ -124,10 +124,10 @@ class Daemon:
 
     def cycle(self, there: Snapshot, after: timedelta | float = 0.0) -> Plan:
         self.now += after if isinstance(after, timedelta) else timedelta(seconds=after)
-        found = self.consolidating.answer()
+        found = self.consolidating.take_result()
         seen = msgspec.structs.replace(there, now=self.now, consolidate=False, consolidated=found)
         plan = self.consolidating.annotate(decide(seen))
-        self.consolidating.consider(seen, plan)
+        self.consolidating.start_if_due(seen, plan)
         return plan
 
 

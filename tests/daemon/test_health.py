@@ -65,12 +65,12 @@ def test_a_job_that_hangs_ends_the_daemon_although_its_loop_turns(time, health):
         jobs.start()
         assert began.wait(10)
         cycle(time, health, HANG_SECONDS)
-        assert health.stuck() == ""
+        assert health.why_stuck() == ""
         cycle(time, health, 1)
-        assert health.stuck() == "the job token hangs"
-        assert health.fatal() is None
+        assert health.why_stuck() == "the job token hangs"
+        assert health.exit_error_if_stuck() is None
         cycle(time, health, GRACE_SECONDS)
-        assert str(health.fatal()) == "the job token hangs"
+        assert str(health.exit_error_if_stuck()) == "the job token hangs"
     assert any("in renew_token" in line.get("at", "") for line in logs), "the log says where"
 
 
@@ -78,14 +78,14 @@ def test_a_hang_that_ends_in_time_restarts_nothing(time, health):
     for _ in range(2):
         with health.progress.working("the job token"):
             cycle(time, health, HANG_SECONDS + 1)
-            assert health.fatal() is None
+            assert health.exit_error_if_stuck() is None
         cycle(time, health, GRACE_SECONDS)
-        assert (health.stuck(), health.fatal()) == ("", None)
+        assert (health.why_stuck(), health.exit_error_if_stuck()) == ("", None)
 
 
 def test_a_loop_that_finishes_no_cycle_is_stuck(time, health):
     time.pass_by(61)
-    assert health.stuck() == "it has not finished a cycle for 61 s"
+    assert health.why_stuck() == "it has not finished a cycle for 61 s"
     assert health.fitness() == "unfit"
 
 
@@ -93,7 +93,7 @@ def test_calls_to_an_api_server_that_is_down_are_progress(time, health, server, 
     with health.progress.working("the job facts"):
         for _ in range(10):
             cycle(time, health, 60)
-            assert health.stuck() == ""
+            assert health.why_stuck() == ""
             server.hang_up("POST", "/nodes")
             with pytest.raises(KubeError):
                 api.create(api_paths.nodes(), {})
@@ -118,7 +118,7 @@ def test_only_a_clock_that_is_set_far_back_needs_a_restart(time, health):
     for step, why in ((-60, ""), (3600, ""), (0, "this machine's clock was set back by 3600 s")):
         time.step = timedelta(seconds=step)
         cycle(time, health, 10)
-        assert health.stuck() == why
+        assert health.why_stuck() == why
 
 
 class Daemons:

@@ -113,7 +113,7 @@ def test_the_daemon_reports_a_utilization_plugin_under_its_own_title(cluster):
     cluster.install(profile_with("LowNodeUtilization"))
     deschedulers = DeschedulerWatch(cluster.api, "joinery-system")
     deschedulers.read()
-    [trouble] = deschedulers.troubles()
+    [trouble] = deschedulers.problems()
     assert trouble.title == "the descheduler kube-system/descheduler evicts pods by node utilization"
 
 
@@ -209,4 +209,4 @@ def test_the_daemon_names_a_descheduler_that_evicts_too_early(cluster):
     cluster.install(profiles())
     watch = DeschedulerWatch(cluster.api, "joinery-system")
     assert watch.read()
-    assert [(one.name, one.handled) for one in watch.troubles()] == [("kube-system/descheduler", False)]
+    assert [(one.name, one.handled) for one in watch.problems()] == [("kube-system/descheduler", False)]

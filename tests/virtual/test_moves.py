@@ -52,7 +52,7 @@ def test_a_refused_hand_over_is_trouble_and_the_pod_serves_until_it_works():
         refuse(process, "release_pod", "403")
         drift(world)
         world.run(1800)
-        assert [one.title for one in process.actor.troubles()] == ["Joinery cannot hand over pod default/site-5d8f7c-1"]
+        assert [one.title for one in process.actor.problems()] == ["Joinery cannot hand over pod default/site-5d8f7c-1"]
         refuse(process, "nothing", "403")
         world.until(lambda: not world.cloud.instances[node].alive, 400)
         assert site.fewest_since(420) == 1

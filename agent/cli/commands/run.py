@@ -55,8 +55,8 @@ def run(settings: str, kubeconfig: str | None, dry_run: bool, once: bool) -> Non
             daemon.journal,
             daemon.api,
             lambda: _daemon_state(daemon),
-            daemon.troubles,
-            daemon.market.catalogue,
+            daemon.problems,
+            daemon.pricing.catalog,
         )
         reporter.start(daemon.jobs.every)
         if not dry_run:
@@ -82,8 +82,8 @@ def _namespace_uid(namespace: Namespace | None) -> str:
 def _daemon_state(daemon: Daemon) -> DaemonStatus:
     """Return the daemon's own state for the status page: version, host, leadership and any read failures."""
     error_by_source = {
-        "EC2": daemon.machines.fault,
-        "the catalogue": daemon.market.fault,
+        "EC2": daemon.instance_poller.read_error,
+        "the catalogue": daemon.pricing.catalog_error,
         "the API server": daemon.cache.fault,
     }
     return DaemonStatus(
@@ -93,8 +93,8 @@ def _daemon_state(daemon: Daemon) -> DaemonStatus:
         leader=daemon.leadership.holder(),
         dry_run=daemon.options.dry_run,
         faults=tuple(f"{source} cannot be read: {error}" for source, error in error_by_source.items() if error),
-        is_denied=daemon.machines.is_denied,
-        stuck=daemon.health.stuck(),
+        is_denied=daemon.instance_poller.is_denied,
+        stuck=daemon.health.why_stuck(),
     )
 
 

@@ -104,7 +104,7 @@ class FailingActions:
                 elif now - failure.last_planned_at >= forget_after:
                     del self._failures[key]
 
-    def troubles(self, now: datetime) -> list[Problem]:
+    def problems(self, now: datetime) -> list[Problem]:
         """Return one problem for each type of action that keeps failing. It quotes the longest-failing action."""
         failures_by_type: dict[type, list[_Failure]] = {}
         with self._lock:

@@ -94,30 +94,32 @@ def create_image(context: EffectContext, action: a.CreateImage) -> None:
 
     image_id = ""  # remains unknown if an earlier attempt has created the AMI
     with suppress(aws.AlreadyExists):
-        version = context.bakery.kubernetes_version()
-        image_id = context.bakery.images.create(action.name, action.bake, action.base_image_id, version, tags)
-    context.bakery.created(BakedImage(image_id, action.bake, action.node_class, "pending", context.clock()))
+        version = context.baked_images.kubernetes_version()
+        image_id = context.baked_images.client.create(action.name, action.bake, action.base_image_id, version, tags)
+    context.baked_images.record_creation(
+        BakedImage(image_id, action.bake, action.node_class, "pending", context.clock())
+    )
 
 
 @effect
 def terminate_builder(context: EffectContext, action: a.TerminateBuilder) -> None:
     """Terminate a builder. The EC2 client first checks that its tags still show that this cluster launched it."""
     context.ec2.terminate(action.name)
-    context.machines.terminated(names.InstanceId(action.name))
+    context.instance_poller.record_termination(names.InstanceId(action.name))
 
 
 @effect
 def deregister_image(context: EffectContext, action: a.DeregisterImage) -> None:
     """Deregister a baked AMI. A later cycle deletes its EBS snapshot."""
     with _recording_removal(context, action.name):
-        context.bakery.images.deregister(action.name)
+        context.baked_images.client.deregister(action.name)
 
 
 @effect
 def delete_snapshot(context: EffectContext, action: a.DeleteSnapshot) -> None:
     """Delete the EBS snapshot of a deregistered AMI."""
     with _recording_removal(context, action.name):
-        context.bakery.images.delete_snapshot(action.name)
+        context.baked_images.client.delete_snapshot(action.name)
 
 
 @contextmanager
@@ -129,7 +131,7 @@ def _recording_removal(context: EffectContext, resource_id: str) -> Iterator[Non
         raise  # says nothing about this resource, so the usual back-off applies
     except (aws.Denied, aws.Invalid) as error:
         raise RemovalRefused(str(error), code=error.code, operation=error.operation) from error
-    context.bakery.removed(resource_id)
+    context.baked_images.record_removal(resource_id)
 
 
 def launch_builder(context: EffectContext, action: a.LaunchBuilder) -> None:
@@ -150,7 +152,7 @@ def launch_builder(context: EffectContext, action: a.LaunchBuilder) -> None:
         names.TAG_BAKE: bake_id,
     }
     try:
-        content = context.bakery.builder_template(class_name, action.architecture, action.containers)
+        content = context.baked_images.builder_template(class_name, action.architecture, action.containers)
         template_id, template_version = ensure_template(context, content)
         request = LaunchRequest(
             attempt=1,
@@ -166,7 +168,7 @@ def launch_builder(context: EffectContext, action: a.LaunchBuilder) -> None:
         return
 
     if response.instance is not None:
-        context.machines.add(as_pending_instance(response.instance, request, context.clock()))
+        context.instance_poller.record_launch(as_pending_instance(response.instance, request, context.clock()))
         return
     _avoid_unavailable_offerings(context, request, response)
     _record_bake_failure(context, class_name, bake_id, f"no builder could be launched: {response.failure}")

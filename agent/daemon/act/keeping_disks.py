@@ -34,7 +34,7 @@ def note_kept_disks(context: EffectContext, claim: ObjectRef, volumes: tuple[str
 def set_delete_on_termination(context: EffectContext, action: KeepDisks | ReleaseDisks) -> None:
     """Turn DeleteOnTermination off for ``KeepDisks``, or on for ``ReleaseDisks``."""
     context.ec2.set_delete_on_termination(action.instance, action.volumes, is_deleted=isinstance(action, ReleaseDisks))
-    context.machines.poll_soon()
+    context.instance_poller.poll_soon()
 
 
 def retain_volumes(context: EffectContext, action: KeepDisks) -> None:

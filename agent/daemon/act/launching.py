@@ -213,7 +213,7 @@ def _start_attempt(
     compatible = (candidate for candidate in candidates if candidate.kubelet == kubelet)
     overrides = tuple(msgspec.structs.replace(candidate, kubelet=()) for candidate in compatible)
 
-    content = context.blueprint(attempt.node_class, attempt.reservation, kubelet)
+    content = context.launch_template(attempt.node_class, attempt.reservation, kubelet)
     content = _with_claim_settings(content, claim)
     content = with_shutdown_behavior(content, capacity_type)
     try:
@@ -344,7 +344,7 @@ def _record_response(
     _avoid_offerings(context, _unavailable_offerings(context, request, capacity_errors))
 
     if response.instance is not None:
-        context.machines.add(as_pending_instance(response.instance, request, sent_at))
+        context.instance_poller.record_launch(as_pending_instance(response.instance, request, sent_at))
     elif response.failure is not None:
         other_errors = (error for error in response.errors if error.kind not in capacity_kinds)
         persistent = [error for error in other_errors if fleet.should_try_other_offerings(error.error, failing_for)]

@@ -228,13 +228,15 @@ def relabel_claim(context: EffectContext, action: RelabelNode) -> None:
 
 
 @effect
-def taint_disrupted(context: EffectContext, node: Node, *extra_taints: Taint, keeps_traffic: bool = False) -> None:
+def taint_disrupted(
+    context: EffectContext, node: Node, *extra_taints: Taint, stays_in_load_balancers: bool = False
+) -> None:
     """Add Karpenter's disrupted taint and the ``extra_taints`` to the node.
 
-    The load balancer controller deregisters a node that has Karpenter's taint. So with ``keeps_traffic``, the node gets
-    Joinery's own taint ``DISRUPTING`` instead.
+    The load balancer controller deregisters a node that has Karpenter's taint. So with ``stays_in_load_balancers``,
+    the node gets Joinery's own taint ``DISRUPTING`` instead.
     """
-    disruption_taint = DISRUPTING if keeps_traffic else DISRUPTED
+    disruption_taint = DISRUPTING if stays_in_load_balancers else DISRUPTED
     new_taints = (disruption_taint, *extra_taints)
     new_keys = {taint.key for taint in new_taints}
     other_taints = tuple(taint for taint in node.undisrupted_taints if taint.key not in new_keys)
@@ -245,19 +247,19 @@ def taint_disrupted(context: EffectContext, node: Node, *extra_taints: Taint, ke
     _patch_node(context, node.name, patch)
 
 
-def _needs_disrupted_taint(node: Node, *, keeps_traffic: bool) -> bool:
-    if keeps_traffic:
+def _needs_disrupted_taint(node: Node, *, stays_in_load_balancers: bool) -> bool:
+    if stays_in_load_balancers:
         # Either taint will do. A node that has Karpenter's is never switched back to Joinery's.
         return not node.is_disrupted
     return not node.has_taint(names.DISRUPTED_TAINT)
 
 
-def ensure_disrupted_taint(context: EffectContext, node: Node, *, keeps_traffic: bool = False) -> None:
+def ensure_disrupted_taint(context: EffectContext, node: Node, *, stays_in_load_balancers: bool = False) -> None:
     """Taint the node as in ``taint_disrupted``, unless it has the taint already. Retries on conflicts."""
 
     def taint_if_needed(latest: Node) -> None:
-        if _needs_disrupted_taint(latest, keeps_traffic=keeps_traffic):
-            taint_disrupted(context, latest, keeps_traffic=keeps_traffic)
+        if _needs_disrupted_taint(latest, stays_in_load_balancers=stays_in_load_balancers):
+            taint_disrupted(context, latest, stays_in_load_balancers=stays_in_load_balancers)
 
     _retry_on_conflict(context, node, taint_if_needed)
 
@@ -412,8 +414,8 @@ def disrupt_immediately(context: EffectContext, action: DisruptNode) -> None:
         node = cached_node(context, action.node)
         if node is None:
             return
-        if _needs_disrupted_taint(node, keeps_traffic=action.stays_in_load_balancers):
-            taint_disrupted(context, node, keeps_traffic=action.stays_in_load_balancers)
+        if _needs_disrupted_taint(node, stays_in_load_balancers=action.stays_in_load_balancers):
+            taint_disrupted(context, node, stays_in_load_balancers=action.stays_in_load_balancers)
 
         # The pods are listed only after tainting, because another one could be scheduled until then.
         is_unused = action.reason.code in {"Empty", "GangIncomplete"}

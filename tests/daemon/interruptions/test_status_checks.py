@@ -21,7 +21,7 @@ def failing(site: Site, member: Member, seconds: int, check: str = "instance") -
 def ask(site: Site, daemon: Daemon, *members: Member) -> None:
     site.until("the nodes in the cache", lambda: all(daemon.cache.get("nodes", m.instance) for m in members))
     site.until("their claims", lambda: all(daemon.cache.get("nodeclaims", m.claim) for m in members if m.claim))
-    daemon.machines.poll()
+    daemon.instance_poller.poll()
     assert daemon.interruptions is not None
     daemon.interruptions.poll_ec2()
 

@@ -73,7 +73,7 @@ class VirtualJobs:
         world = process.world
         match name:
             case "classes":
-                return 2 * world.idle_seconds if process.classes.resolved() else interval_seconds
+                return 2 * world.idle_seconds if process.classes.are_all_resolved() else interval_seconds
             case "interruptions":
                 return interval_seconds
             case "rights":
@@ -82,7 +82,7 @@ class VirtualJobs:
                 return interval_seconds
             case "targets":
                 shortest_seconds = 8 * interval_seconds
-            case "memory" if process.use.used:
+            case "memory" if process.pod_metrics.used:
                 return max(interval_seconds, min(world.chore_seconds, 300.0))
             case "memory":
                 shortest_seconds = 300.0
