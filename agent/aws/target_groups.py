@@ -61,7 +61,7 @@ class TargetGroups:
             unhealthy=tuple(sorted(unhealthy)),
         )
 
-    def described(self, arn: str) -> dict[str, Any]:
+    def describe(self, arn: str) -> dict[str, Any]:
         """Return a target group's settings as AWS describes them, such as ``TargetType`` and ``VpcId``."""
         with translate_errors("elasticloadbalancing:DescribeTargetGroups"):
             response = self._session.client("elbv2").describe_target_groups(TargetGroupArns=[arn])

@@ -78,7 +78,7 @@ def _cluster_uid(kubeconfig: str, description: str) -> str:
     from agent.kube.installation.object_kinds import uid_of_cluster  # noqa: PLC0415
 
     try:
-        with KubeApi.from_kubeconfig(kubeconfig, patience_seconds=0) as api:
+        with KubeApi.from_kubeconfig(kubeconfig, throttle_retry_seconds=0) as api:
             return uid_of_cluster(api)
     except KubeError as error:
         raise DaemonUnreachable(

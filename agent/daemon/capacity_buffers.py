@@ -92,7 +92,7 @@ def create_buffer_watch(
     """Return a watch, not started yet, that calls ``on_change`` when a buffer is created, edited or deleted."""
     kind = WatchedResource("capacitybuffers", api_paths.capacity_buffers(), _spec_version)
     # The watch's errors are ignored, because ``CapacityBufferCache.refresh`` reports why the buffers cannot be read.
-    return WatchCache(api, (kind,), wake=on_change, on_fault=lambda _error: None, progress=progress)
+    return WatchCache(api, (kind,), wake=on_change, on_read_failure=lambda _error: None, progress=progress)
 
 
 def _spec_version(raw: bytes | msgspec.Raw) -> tuple[str | None, int | None]:

@@ -138,12 +138,12 @@ class CsrReviewer:
 
         # An instance that was launched moments ago is listed without its profile, so the list cannot decide.
         if listed.alive and not listed.instance_profile:
-            return self._review_against(request, self._ec2.machine(listed.id))
+            return self._review_against(request, self._ec2.get_instance(listed.id))
 
         verdict = self._review_against(request, listed)
         if verdict.decision != "approve":
             return verdict
-        current = self._ec2.machine(listed.id)
+        current = self._ec2.get_instance(listed.id)
         return verdict if current == listed else self._review_against(request, current)
 
     def _review_against(self, request: CertificateRequest, instance: Instance | None) -> CsrVerdict:
@@ -197,8 +197,8 @@ class CsrReviewer:
     def _fetch_instance(self, node_name: str) -> Instance | None:
         """Ask EC2 for the instance with this node name, which is an instance ID or a private DNS name."""
         if INSTANCE_ID_PATTERN.fullmatch(node_name):
-            return self._ec2.machine(node_name)
-        return self._find_instance(node_name, InstanceListing(None, self._ec2.machines()))
+            return self._ec2.get_instance(node_name)
+        return self._find_instance(node_name, InstanceListing(None, self._ec2.list_instances()))
 
 
 def _is_listing_conclusive(request: CertificateRequest, listing: InstanceListing) -> bool:

@@ -66,7 +66,7 @@ class LeaderElector:
             return "starting, and changing nothing yet"
         holder = self._lease.holder
         # After an error, the last known holder is outdated, and may be this very daemon.
-        is_holder_known = holder and self._lease.fault is None
+        is_holder_known = holder and self._lease.last_error is None
         explanation = f"the Lease is held by {holder}" if is_holder_known else "the Lease could not be taken"
         return f"standing by, and changing nothing: {explanation}"
 
@@ -83,7 +83,7 @@ class LeaderElector:
             self._lease.renew()
         else:
             is_acquired = self._lease.try_acquire()
-            if not is_acquired and fitness == "fit" and self._lease.fault is None:
+            if not is_acquired and fitness == "fit" and self._lease.last_error is None:
                 self._lease.volunteer()  # does nothing unless the leader has asked for a successor
 
         pause_seconds = self._lease.pause_seconds()

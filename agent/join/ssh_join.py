@@ -138,7 +138,7 @@ def run_join_script(
     try:
         machine.push(_TOKEN_PATH, token.text + "\n")
         machine.push(_SCRIPT_PATH, script)
-        result = machine.as_root("bash", _SCRIPT_PATH, told=on_line)
+        result = machine.as_root("bash", _SCRIPT_PATH, on_line=on_line)
     finally:
         _delete_pushed_files(machine)
     if result.status != 0:

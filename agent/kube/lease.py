@@ -58,7 +58,7 @@ class LeaseLock:
         """Returns extra annotations that the holder sets on the Lease with each write. By default there are none."""
         self.holder = ""
         """The identity that holds the lock, as last seen; "" for nobody."""
-        self.fault: KubeError | None = None
+        self.last_error: KubeError | None = None
         """The error of the last attempt, or None if it succeeded or merely lost to another candidate."""
         self.wants_successor = False
         """Set by the caller to ask for a successor with each renewal; see the module's docstring."""
@@ -114,15 +114,15 @@ class LeaseLock:
         return self._duration_seconds * 2 / 15 * (1 + self.clock.jitter() / 5)
 
     def _attempt(self, operation: Callable[[], bool]) -> bool:
-        """Return the operation's result, or False on an API error. Any error but Conflict is stored in ``fault``."""
-        self.fault = None
+        """Return the operation's result, or False on an API error. Any error but Conflict goes to ``last_error``."""
+        self.last_error = None
         try:
             return operation()
         except Conflict:
             # Another process wrote the Lease first. The next attempt will read its version.
             return False
         except KubeError as error:
-            self.fault = error
+            self.last_error = error
             return False
 
     def _acquire(self) -> bool:

@@ -149,7 +149,7 @@ def _check_target_group(
 def _find_group_problem(context: CheckContext, arn: str, subnets: tuple[Subnet, ...]) -> _GroupProblem | None:
     """Return the first reason why nodes in these subnets cannot serve in the group, or None. Raises ``AwsError``."""
     target_groups = TargetGroups(context.session)
-    group = target_groups.described(arn)
+    group = target_groups.describe(arn)
     target_groups.targets(arn)  # only tests the permission, which the daemon needs
     if group["TargetType"] != "instance":
         return _GroupProblem(f"takes targets of the type {group['TargetType']}", "name a group of the type instance")
@@ -208,7 +208,7 @@ def _check_attributes(context: CheckContext, arn: str, subject: str) -> Iterator
 
 def _lacks_connection_termination(context: CheckContext, arn: str) -> bool:
     """Return whether the load balancer goes on using its connections to a deregistered target. Raises ``AwsError``."""
-    protocol = TargetGroups(context.session).described(arn).get("Protocol")
+    protocol = TargetGroups(context.session).describe(arn).get("Protocol")
     if protocol not in _NETWORK_LOAD_BALANCER_PROTOCOLS:
         return False  # an Application Load Balancer sends each request to a registered target
     with translate_errors("elasticloadbalancing:DescribeTargetGroupAttributes"):
@@ -227,7 +227,7 @@ def _lacks_cross_zone_balancing(context: CheckContext, arn: str) -> bool:
     if group_setting == "true":
         return False
 
-    for balancer_arn in target_groups.described(arn)["LoadBalancerArns"]:
+    for balancer_arn in target_groups.describe(arn)["LoadBalancerArns"]:
         with translate_errors("elasticloadbalancing:DescribeLoadBalancerAttributes"):
             balancer_attributes = elbv2.describe_load_balancer_attributes(LoadBalancerArn=balancer_arn)
         balancer_setting = _attribute_value(balancer_attributes, _CROSS_ZONE_ATTRIBUTE)

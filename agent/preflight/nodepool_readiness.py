@@ -123,7 +123,7 @@ def check_launch_permissions(context: CheckContext) -> Iterator[Finding]:
     )
     yield from dry_run_launches(context, tags)
 
-    instances = Ec2(context.session, context.settings.cluster_name, cluster_uid).machines()
+    instances = Ec2(context.session, context.settings.cluster_name, cluster_uid).list_instances()
     own_instance_ids = [
         instance.id
         for instance in instances

@@ -313,7 +313,7 @@ class NodeTrial:
             return
         self._ec2_polled_at = time.monotonic()
         try:
-            instance = self._ec2.machine(observed.instance_id)
+            instance = self._ec2.get_instance(observed.instance_id)
             if instance is not None:
                 self._record_instance(instance)
             observed.console = self._ec2.console_output(observed.instance_id) or observed.console
@@ -376,7 +376,7 @@ class NodeTrial:
         if claim is None:
             return self._still_running("the API server does not answer") if is_overdue else None
 
-        instances = self._ec2.machines_of_claim(claim.uid)
+        instances = self._ec2.instances_of_claim(claim.uid)
         if instances:
             self._launched_at = instances[0].launched_at
         claim_note = "" if has_leader else "; the NodeClaim stays until a daemon removes it"

@@ -106,7 +106,7 @@ def test_an_instance_runs_in_the_reservation_that_its_template_names(world: Worl
     answer = into(world, "cr-1")
     assert answer.instance is not None
     assert answer.instance.capacity_type == "reserved"
-    machine = world.ec2.machine(answer.instance.id)
+    machine = world.ec2.get_instance(answer.instance.id)
     assert machine is not None
     assert (machine.capacity_type, machine.zone) == ("reserved", ZONE_A)
     assert found(world, {"id": "cr-1"}) == {"cr-1": 1}
@@ -119,7 +119,7 @@ def test_an_instance_outlives_its_reservation_on_demand(world: World) -> None:
     answer = into(world, "cr-1")
     assert answer.instance is not None
     reserve(world, "cr-1", state="expired")
-    machine = world.ec2.machine(answer.instance.id)
+    machine = world.ec2.get_instance(answer.instance.id)
     assert machine is not None
     assert (machine.alive, machine.capacity_type) == (True, "on-demand")
 
@@ -156,7 +156,7 @@ def test_capacity_blocks_and_interruptible_reservations_have_markets_of_their_ow
     assert isinstance(into(world, "cr-1").failure, errors.Invalid), "as if it were an ordinary one"
     answer = into(world, "cr-1", "second", market)
     assert answer.instance is not None, answer.errors
-    machine = world.ec2.machine(answer.instance.id)
+    machine = world.ec2.get_instance(answer.instance.id)
     assert machine is not None
     assert (answer.instance.capacity_type, machine.capacity_type) == ("reserved", "reserved")
 
@@ -192,7 +192,7 @@ def test_a_capacity_block_that_has_not_begun_is_no_room_yet(world: World) -> Non
 
 def test_other_launches_leave_open_reservations_alone(world: World) -> None:
     reserve(world, "cr-1", 1, criteria="open")
-    machine = world.ec2.machine(world.launch())
+    machine = world.ec2.get_instance(world.launch())
     assert machine is not None
     assert machine.capacity_type == "on-demand"
     assert found(world, {"id": "cr-1"}) == {"cr-1": 1}
@@ -227,7 +227,7 @@ def test_an_instance_that_came_into_an_open_reservation_by_chance_is_not_reserve
             {"ResourceType": "instance", "Tags": [{"Key": k, "Value": v} for k, v in world.request().tags.items()]}
         ],
     )
-    assert [m.capacity_type for m in world.ec2.machines()] == ["on-demand"]
+    assert [m.capacity_type for m in world.ec2.list_instances()] == ["on-demand"]
     assert found(world, {"id": "cr-1"}) == {"cr-1": 0}
 
 

@@ -44,7 +44,7 @@ def test_the_cheapest_offering_is_launched_and_described(world: World) -> None:
     assert answer.instance is not None
     assert (answer.instance.instance_type, answer.instance.zone) == ("t3.medium", ZONE_C)
     assert (answer.instance.image_id, answer.instance.capacity_type) == (UBUNTU, "on-demand")
-    machine = world.ec2.machine(answer.instance.id)
+    machine = world.ec2.get_instance(answer.instance.id)
     assert machine is not None
     assert (machine.instance_type, machine.zone, machine.subnet_id) == ("t3.medium", ZONE_C, world.subnets[ZONE_C])
     assert machine.is_ours("team", CLUSTER_UID)
@@ -106,7 +106,7 @@ def test_a_lost_answer_costs_nothing_because_the_same_token_returns_the_same_ins
     with pytest.raises(errors.Retryable):
         world.ec2.create_fleet(request, token)
     assert len(world.server.calls("CreateFleet")) == 1
-    by_tag = world.ec2.machines_of_claim(ClaimUid("claim-uid"))
+    by_tag = world.ec2.instances_of_claim(ClaimUid("claim-uid"))
     answer = world.ec2.create_fleet(request, token)
     assert answer.instance is not None
     assert [m.id for m in by_tag] == [answer.instance.id]
@@ -118,7 +118,7 @@ def test_a_call_that_never_arrived_launches_when_it_is_sent_again(world: World) 
     world.server.fault("CreateFleet", moment="cut")
     with pytest.raises(errors.Retryable):
         world.ec2.create_fleet(request, token)
-    assert world.ec2.machines_of_claim(ClaimUid("claim-uid")) == ()
+    assert world.ec2.instances_of_claim(ClaimUid("claim-uid")) == ()
     assert world.ec2.create_fleet(request, token).instance is not None
 
 
@@ -134,7 +134,7 @@ def test_another_request_with_the_same_token_is_a_definite_answer(world: World) 
     world.ec2.create_fleet(world.request(), world.token())
     with pytest.raises(errors.TokenSpent, match="the next attempt uses a new token"):
         world.ec2.create_fleet(world.request(world.override("t3.large")), world.token())
-    assert len(world.ec2.machines()) == 1
+    assert len(world.ec2.list_instances()) == 1
 
 
 def test_a_token_whose_instance_is_terminated_is_a_definite_answer_and_the_next_launches(world: World) -> None:
@@ -378,7 +378,7 @@ def test_spot_is_bought_as_spot_and_not_always_where_it_is_cheapest(world: World
     answer = world.ec2.create_fleet(request, world.token())
     assert answer.instance is not None
     assert (answer.instance.zone, answer.instance.capacity_type) == (ZONE_C, "spot")
-    machine = world.ec2.machine(answer.instance.id)
+    machine = world.ec2.get_instance(answer.instance.id)
     assert machine is not None
     assert machine.capacity_type == "spot"
 
@@ -425,7 +425,7 @@ def test_every_type_of_the_region_is_known_where_it_is_launched(world: World) ->
 def test_a_fleet_names_a_shared_cause_once_and_only_that_is_believed(world: World, code: str) -> None:
     world.server.ask("/_capacity", {"*/*/*": code})
     request = world.request(*(world.override(name) for name in ("t3.medium", "t3.large", "m5.large")))
-    result = world.session.once().create_fleet(**build_fleet_request(request, world.token("a")))
+    result = world.session.ec2_without_retries().create_fleet(**build_fleet_request(request, world.token("a")))
     assert [one["ErrorCode"] for one in result["Errors"]] == [code, "UnfulfillableCapacity", "UnfulfillableCapacity"]
     assert [one.code for one in parse_fleet_response(request, result).errors] == [code]
 

@@ -180,7 +180,7 @@ def test_json_services_are_mapped_alike(world: World) -> None:
 
 def test_a_read_survives_one_throttle_because_the_sdk_repeats_it(world: World) -> None:
     world.server.fault("DescribeInstances", code="RequestLimitExceeded", status=503, times=1)
-    assert world.ec2.machines() == ()
+    assert world.ec2.list_instances() == ()
     assert len(world.server.calls("DescribeInstances")) == 2
 
 
@@ -189,9 +189,9 @@ def test_no_credentials_is_a_denial_that_says_where_to_put_them(monkeypatch: pyt
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
     session = AwsSession(REGION)
-    assert not session.credentials()
+    assert not session.has_credentials()
     with pytest.raises(errors.NoCredentials, match="instance profile"):
-        Ec2(session, CLUSTER, CLUSTER_UID).machines()
+        Ec2(session, CLUSTER, CLUSTER_UID).list_instances()
     session.close()
 
 
@@ -203,9 +203,9 @@ def test_a_client_that_was_made_without_credentials_gets_them_once_there_are_som
     session = AwsSession(REGION)
     ec2 = Ec2(session, CLUSTER, CLUSTER_UID)
     with pytest.raises(errors.NoCredentials):
-        ec2.machines()
+        ec2.list_instances()
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIAEXAMPLE")
-    assert ec2.machines() == ()
+    assert ec2.list_instances() == ()
     assert session.client("ec2") is session.client("ec2")
     session.close()
 
@@ -244,9 +244,9 @@ def test_a_metadata_service_that_was_not_ready_once_is_asked_again(monkeypatch: 
     ec2 = Ec2(session, CLUSTER, CLUSTER_UID)
     try:
         with pytest.raises(errors.NoCredentials):
-            ec2.machines()
+            ec2.list_instances()
         monkeypatch.setattr(Metadata, "ready", True)
-        assert ec2.machines() == ()
+        assert ec2.list_instances() == ()
     finally:
         session.close()
         service.close()
@@ -255,7 +255,7 @@ def test_a_metadata_service_that_was_not_ready_once_is_asked_again(monkeypatch: 
 @pytest.mark.usefixtures("world")
 def test_a_region_that_is_no_region_is_named() -> None:
     with pytest.raises(errors.Invalid, match="ap-northeast-2"):
-        Ec2(AwsSession("not a region"), CLUSTER, CLUSTER_UID).machines()
+        Ec2(AwsSession("not a region"), CLUSTER, CLUSTER_UID).list_instances()
 
 
 @pytest.mark.usefixtures("world")

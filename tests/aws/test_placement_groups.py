@@ -84,7 +84,7 @@ def test_instances_are_launched_into_the_group_and_the_partition(world: World) -
     third = launch(world, request(world, "parted", ZONE_A, partition=3), 1)
     assert placement(world, third)["PartitionNumber"] == 3
     assert third.instance is not None
-    machine = world.ec2.machine(third.instance.id)
+    machine = world.ec2.get_instance(third.instance.id)
     assert machine is not None
     assert machine.partition == 3
 

@@ -95,7 +95,7 @@ def test_an_abandoned_clusters_baked_images_are_deleted_if_the_user_confirms(wor
 
 def with_kept_disk(world, **tags):
     """Launch an instance whose disk outlives it, and return that disk's ID."""
-    machine = world.ec2.machine(world.launch(**tags))
+    machine = world.ec2.get_instance(world.launch(**tags))
     world.ec2.set_delete_on_termination(machine.id, machine.delete_on_termination_volumes, is_deleted=False)
     return machine.delete_on_termination_volumes[0]
 

@@ -70,7 +70,7 @@ def api(server, tmp_path):
     authority = base64.b64encode(server.authority.pem.encode()).decode()
     endpoint = Endpoint(server.url.replace("http://127.0.0.1", "https://localhost"), authority)
     (tmp_path / "kubeconfig").write_text(render_kubeconfig(endpoint, tmp_path / "token"))
-    with KubeApi.from_kubeconfig(str(tmp_path / "kubeconfig"), patience_seconds=0) as made:
+    with KubeApi.from_kubeconfig(str(tmp_path / "kubeconfig"), throttle_retry_seconds=0) as made:
         yield made
 
 

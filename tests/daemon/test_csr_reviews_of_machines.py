@@ -25,10 +25,10 @@ class Known:
         self._known = known
         self._requests = requests
 
-    def machine(self, instance_id: str) -> Instance | None:
+    def get_instance(self, instance_id: str) -> Instance | None:
         return self._known if instance_id == self._known.id else None
 
-    def machines(self) -> tuple[Instance, ...]:
+    def list_instances(self) -> tuple[Instance, ...]:
         return (self._known,)
 
     def items(self, kind: str) -> tuple[Any, ...]:

@@ -41,7 +41,7 @@ def server():
 
 @pytest.fixture
 def api(server, tmp_path):
-    with KubeApi.from_kubeconfig(server.kubeconfig(tmp_path), patience_seconds=0) as made:
+    with KubeApi.from_kubeconfig(server.kubeconfig(tmp_path), throttle_retry_seconds=0) as made:
         yield made
 
 

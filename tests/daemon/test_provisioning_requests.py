@@ -28,10 +28,10 @@ def server() -> Iterator[ApiServer]:
 @contextmanager
 def watching(server: ApiServer, folder: Path) -> Iterator[WatchCache]:
     """Yield a cache once it knows the requests, or knows that it cannot."""
-    with KubeApi.from_kubeconfig(server.kubeconfig(folder), patience_seconds=0) as api:
+    with KubeApi.from_kubeconfig(server.kubeconfig(folder), throttle_retry_seconds=0) as api:
         needed = {REQUESTS, *(kind.key for kind in REQUEST_POD_KINDS)}
         watched = tuple(kind for kind in daemon_watches("joinery-system") if kind.name in needed)
-        cache = WatchCache(api, watched, wake=lambda: None, on_fault=lambda _: None)
+        cache = WatchCache(api, watched, wake=lambda: None, on_read_failure=lambda _: None)
         assert read_provisioning_requests(cache, dry_run=False) is None, "booked nodes would look abandoned"
         cache.start()
         try:

@@ -84,7 +84,7 @@ class Leader:
 def leader(tmp_path):
     server = InstallServer()
     kubeconfig = str(server.kubeconfig(tmp_path / "admin.conf"))
-    with KubeApi.from_kubeconfig(kubeconfig, patience_seconds=0) as api:
+    with KubeApi.from_kubeconfig(kubeconfig, throttle_retry_seconds=0) as api:
         yield Leader(server, api, kubeconfig)
     server.close()
 

@@ -22,7 +22,7 @@ def server() -> Iterator[ApiServer]:
 
 @pytest.fixture
 def api(server: ApiServer, tmp_path: Path) -> Iterator[KubeApi]:
-    with KubeApi.from_kubeconfig(server.kubeconfig(tmp_path), timeout_seconds=3.0, patience_seconds=0) as made:
+    with KubeApi.from_kubeconfig(server.kubeconfig(tmp_path), timeout_seconds=3.0, throttle_retry_seconds=0) as made:
         yield made
 
 
@@ -44,7 +44,7 @@ def owner() -> Owner:
 
 @pytest.fixture
 def cache(api: KubeApi, owner: Owner) -> Iterator[WatchCache]:
-    made = WatchCache(api, (NODES, PODS), wake=owner.wake, on_fault=owner.faults.append)
+    made = WatchCache(api, (NODES, PODS), wake=owner.wake, on_read_failure=owner.faults.append)
     yield made
     made.stop()
 

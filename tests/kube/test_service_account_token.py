@@ -257,4 +257,4 @@ def test_a_token_is_due_exactly_from_half_of_its_life(issued: int, life: int, pa
     assert read is not None
     now = datetime.fromtimestamp(issued, UTC) + timedelta(seconds=passed)
     assert read.remaining_seconds(now) == life - passed
-    assert read.half_over(now) == (2 * passed >= life)
+    assert read.is_due_for_renewal(now) == (2 * passed >= life)

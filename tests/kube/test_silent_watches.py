@@ -22,7 +22,7 @@ class Watching:
             server.put(api_paths.nodes(f"n{number:02}"), {})
         self.progress = ThreadProgress(lambda: self.now)
         pace = WatchTimeouts(watch_seconds=(70, 70), clock=Clock(lambda: self.now))
-        self.cache = WatchCache(api, (NODES,), wake=tuple, pace=pace, progress=self.progress)
+        self.cache = WatchCache(api, (NODES,), wake=tuple, timeouts=pace, progress=self.progress)
         self.cache.start()
         self._await_watch(1)
 
@@ -49,7 +49,7 @@ def test_a_quiet_kind_stays_fresh_without_a_list(it, server):
         server.put(api_paths.pods("shop", "web"), {})
         it.end_watch()
         assert it.cache.stale(1) == ()
-    assert (lists(server), it.cache.failing(120)) == (1, {})
+    assert (lists(server), it.cache.degraded_watches(120)) == (1, {})
 
 
 def test_a_watch_that_delivers_is_not_compared(it, server, eventually):
@@ -76,11 +76,11 @@ def test_a_watch_that_misses_a_change_is_not_fresh_and_is_followed_by_a_list(it,
     assert it.cache.stale(60) == ("nodes",)
     it.end_watch(10)
     assert it.cache.items("nodes") != before
-    assert (lists(server), list(it.cache.failing(120))) == (2, ["nodes"])
+    assert (lists(server), list(it.cache.degraded_watches(120))) == (2, ["nodes"])
 
     server.silent = False
     server.put(api_paths.nodes("later"), {})
-    eventually(lambda: not it.cache.failing(120))
+    eventually(lambda: not it.cache.degraded_watches(120))
 
 
 def test_an_edit_beyond_the_sample_is_found_after_a_long_silence(it, server):
@@ -95,7 +95,7 @@ def test_a_long_silence_of_a_quiet_kind_costs_one_reading(it, server):
     it.end_watch(FULL_COMPARISON_AFTER_SECONDS + 1)
     it.end_watch()
     assert server.count("GET", "/nodes", limit=str(PAGE_SIZE)) == 2
-    assert it.cache.failing(120) == {}
+    assert it.cache.degraded_watches(120) == {}
 
 
 def test_a_change_between_two_watches_is_no_missed_one(it, server, eventually):
@@ -105,7 +105,7 @@ def test_a_change_between_two_watches_is_no_missed_one(it, server, eventually):
         it.now += 70
     eventually(lambda: "new" in names(it.cache))
     it.end_watch(10)
-    assert (lists(server), it.cache.failing(120)) == (1, {})
+    assert (lists(server), it.cache.degraded_watches(120)) == (1, {})
 
 
 def test_a_watch_hangs_only_once_its_timeout_is_past(it, eventually):
@@ -122,7 +122,7 @@ def test_an_optional_kind_that_keeps_failing_is_reported_unless_it_is_refused(ap
     cache = WatchCache(api, (WatchedResource("jobs", "/apis/batch/v1/jobs", bytes, is_optional=True),), wake=tuple)
     cache.start()
     try:
-        eventually(lambda: cache.trouble("jobs"))
-        assert (cache.failing(120), list(cache.failing(0))) == ({}, failing)
+        eventually(lambda: cache.error_of("jobs"))
+        assert (cache.degraded_watches(120), list(cache.degraded_watches(0))) == ({}, failing)
     finally:
         cache.stop()

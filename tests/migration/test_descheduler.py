@@ -47,7 +47,7 @@ class Cluster:
 def cluster(tmp_path):
     server = InstallServer()
     try:
-        with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf")), patience_seconds=0) as api:
+        with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf")), throttle_retry_seconds=0) as api:
             yield Cluster(server, api)
     finally:
         server.close()

@@ -31,7 +31,7 @@ def test_it_is_asked_for_only_if_it_is_needed_and_does_not_answer(tmp_path, requ
         server.store(PATH, {"metadata": {"name": "v1beta1"}})
         if status != 200:
             server.fail("GET", PATH, status, "Failure")
-        with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf")), patience_seconds=0) as api:
+        with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf")), throttle_retry_seconds=0) as api:
             site = CheckContext(defaults(), api, "", None, utc_now)
             vars(site).update(all_pods=(pod,), classes=(), pools=())
             findings = list(check_metrics_api(site))

@@ -36,7 +36,7 @@ def session(server: Server) -> Iterator[AwsSession]:
         set_environment(patch, server.endpoint)
         for service in ("ec2", "ssm", "iam", "pricing"):
             made.client(service)
-        made.once()
+        made.ec2_without_retries()
     yield made
     made.close()
 

@@ -70,7 +70,7 @@ class Rig:
 
     def launch(self, user_data: str | None = None, image: str = UBUNTU) -> str:
         text = render_user_data(node_class(), self.facts()) if user_data is None else user_data
-        answer = self.aws.session.once().run_instances(
+        answer = self.aws.session.ec2_without_retries().run_instances(
             ImageId=image,
             InstanceType="t3.medium",
             SubnetId=self.aws.subnets[ZONE_A],

@@ -15,7 +15,7 @@ def test_check_and_sweep_give_the_price_and_the_command_unless_the_other_cluster
         name = load(str(sandbox.settings)).cluster_name
         tags = {names.TAG_CLUSTER: name, names.TAG_CLUSTER_UID: "before-the-reset", names.TAG_MANAGED: "true"}
         tagging = {"ResourceType": "instance", "Tags": [{"Key": key, "Value": value} for key, value in tags.items()]}
-        ec2 = world.session.once()
+        ec2 = world.session.ec2_without_retries()
         [instance] = ec2.run_instances(
             ImageId=UBUNTU,
             InstanceType="t3.medium",

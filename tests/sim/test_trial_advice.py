@@ -13,7 +13,7 @@ from tests.sim.aws.server import REGION, UBUNTU, ZONE_A, World
 def test_only_an_instance_with_the_claims_tag_is_proposed_for_termination(world: World, *, is_tagged: bool) -> None:
     made = claim()
     tags = [{"Key": names.TAG_CLAIM_UID, "Value": made.uid if is_tagged else "another"}]
-    [launched] = world.session.once().run_instances(
+    [launched] = world.session.ec2_without_retries().run_instances(
         ImageId=UBUNTU,
         MinCount=1,
         MaxCount=1,

@@ -91,7 +91,7 @@ def _read_settings(path: str) -> tuple[Settings, str]:
 def _leader_problems(settings: Settings, now: datetime) -> tuple[list[Problem], datetime | None]:
     """Return a problem if no daemon is the leader or the Lease cannot be read, and the Lease's last renewal, if any."""
     try:
-        with KubeApi.from_kubeconfig(settings.kubeconfig, patience_seconds=0) as api:
+        with KubeApi.from_kubeconfig(settings.kubeconfig, throttle_retry_seconds=0) as api:
             lease = read_lease(api, settings.namespace, missing_leader.LEASE_NAME)
     except KubeError as error:
         return [lease_unreadable_problem(socket.gethostname(), str(error))], None

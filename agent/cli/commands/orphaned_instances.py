@@ -101,7 +101,7 @@ def _find_orphans(api: KubeApi, settings: Settings) -> tuple[Instance, ...]:
     for page in api.pages(api_paths.node_claims()):
         claims += wire.node_claims(page)
     with closing(aws_session(settings)) as session:
-        instances = Ec2(session, cluster.name, cluster.uid).machines()
+        instances = Ec2(session, cluster.name, cluster.uid).list_instances()
         snapshot = Snapshot(utc_now(), cluster, settings.for_decisions, claims=tuple(claims), instances=instances)
         for problem, advice in price_instances_of_earlier_clusters(session, snapshot):
             echo(f"{problem}; this command leaves them alone\n{advice}\n\nin this cluster:")

@@ -84,7 +84,7 @@ def _daemon_state(daemon: Daemon) -> DaemonStatus:
     error_by_source = {
         "EC2": daemon.instance_poller.read_error,
         "the catalogue": daemon.pricing.catalog_error,
-        "the API server": daemon.cache.fault,
+        "the API server": daemon.cache.required_kind_error,
     }
     return DaemonStatus(
         version=__version__,
@@ -105,7 +105,7 @@ def _create_daemon(settings: Settings, kubeconfig: str | None, options: RunOptio
     """
     try:
         # The client need not retry failed requests, because the next cycle does.
-        api = KubeApi.from_kubeconfig(kubeconfig or settings.kubeconfig, patience_seconds=0)
+        api = KubeApi.from_kubeconfig(kubeconfig or settings.kubeconfig, throttle_retry_seconds=0)
         ensure_karpenter_is_stopped(api)
         return Daemon(settings, api, aws_session(settings), options)
     except (KubeError, AwsError, StartupError) as error:

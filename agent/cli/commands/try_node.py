@@ -137,7 +137,7 @@ def try_(
             ec2 = Ec2(session, loaded_settings.cluster_name, uid_of_cluster(api))
             wait_until_ready(api, loaded_settings, pool_name)
             # Fail now if the user may not list instances, and so could not verify that the test instance is terminated.
-            ec2.machines()
+            ec2.list_instances()
             checks_passed = check_installation(
                 settings, loaded_settings, find_admin_kubeconfig(kubeconfig), session, pool_name
             )

@@ -131,7 +131,10 @@ def _choose_host(git_directory: Path, kubeconfig: str | None) -> tuple[str, Sett
 
     leader_hostname = ""
     # The records are needed most during an outage, so carry on without the API server, and do not wait for it.
-    with suppress(KubeError), KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig), patience_seconds=0) as api:
+    with (
+        suppress(KubeError),
+        KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig), throttle_retry_seconds=0) as api,
+    ):
         check_same_cluster(git_directory, uid_of_cluster(api))
         leader_hostname = read_leader_hostname(api, parse(git_settings, settings_path).namespace)
 

@@ -67,7 +67,7 @@ def read_aws(api: KubeApi, settings: Settings, stored_classes: Sequence[NodeClas
 
     with closing(aws_session(settings)) as session, progress() as show_progress:
         show_progress(f"reading the instances and prices of {settings.region}")
-        instances = Ec2(session, cluster.name, cluster.uid).machines()
+        instances = Ec2(session, cluster.name, cluster.uid).list_instances()
         types = once_per_command(f"types of {settings.region}", lambda: read_live_types(session))
         classes = _resolve_classes(api, session, stored_classes, kubelet, minor_version)
         worker_instances = to_fixed_instances(read_workers(api, session), types)

@@ -62,7 +62,7 @@ def create_claim(context: EffectContext, draft: NodeClaimDraft) -> NodeClaim:
         response = context.api.create(api_paths.node_claims(), wire.claim_manifest(draft))
     except kube.Retryable:
         # The NodeClaim may have been created although the response was lost, so the cache must list them again.
-        context.cache.unknown(CLAIMS)
+        context.cache.relist(CLAIMS)
         raise
     context.cache.wrote(CLAIMS, response)
     return wire.node_claim(response)

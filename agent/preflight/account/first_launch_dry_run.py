@@ -199,7 +199,7 @@ def _dry_run_run_instances(
     request = _run_instances_request(with_shutdown_behavior(content, capacity_type), offering, tags)
     if capacity_type == "spot":
         request["InstanceMarketOptions"] = {"MarketType": "spot"}
-    ec2 = context.session.once()  # a client that does not retry
+    ec2 = context.session.ec2_without_retries()  # a client that does not retry
     finding = dry_run_finding(context, "ec2:RunInstances", lambda: ec2.run_instances(**request))
 
     # An error's text may have advice after a semicolon. The offering is inserted before that.
@@ -226,7 +226,9 @@ def _dry_run_create_fleet(
     client_token = secrets.token_hex(16)
     request = build_fleet_request(launch, client_token)
     request["DryRun"] = True
-    finding = dry_run_finding(context, "ec2:CreateFleet", lambda: context.session.once().create_fleet(**request))
+    finding = dry_run_finding(
+        context, "ec2:CreateFleet", lambda: context.session.ec2_without_retries().create_fleet(**request)
+    )
 
     # When IAM denies the use of a template that does not exist, its message has * instead of the ID.
     is_made_up_template_denied = not templates and "launch-template/*" in finding.message

@@ -92,7 +92,7 @@ def check_control_plane_instances(context: CheckContext) -> Iterator[Finding]:
     except Denied as error:
         # If an instance's role lacks an Allow even for these reads, the daemon's policy does not apply to it.
         # (``cure`` is set if something else blocks the call, such as an explicit Deny.)
-        lacks_allow = error.denial is not None and not error.denial.cure
+        lacks_allow = error.denial is not None and not error.denial.advice
         if not lacks_allow or not context.own_instance:
             raise
         message = f"the daemon's policy is missing, or does not name this machine, {context.own_instance}"

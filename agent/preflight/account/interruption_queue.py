@@ -48,7 +48,7 @@ def _check_queue(context: CheckContext, name_or_url: str) -> Finding:
     queue = InterruptionQueue(context.session, name_or_url)
     try:
         # The daemon must not miss a real notice. So nothing is hidden, and the deleted message is made up.
-        queue.receive(wait_seconds=0, hidden_seconds=0)
+        queue.receive(wait_seconds=0, visibility_timeout_seconds=0)
         queue.delete([QueueMessage("", "joinery-check")])
     except NoCredentials, Retryable, Throttled:
         raise  # these errors are not about the queue

@@ -70,7 +70,7 @@ def _try_permissions(context: CheckContext) -> _Permissions:
     ec2 = Ec2(context.session, cluster_name, cluster_uid)
     running_ids = [
         instance.id
-        for instance in ec2.machines()
+        for instance in ec2.list_instances()
         if instance.state == "running" and instance.is_ours(cluster_name, cluster_uid)
     ]
     permissions = {_LIST_ACTION: _may_list_volumes(context)}
@@ -81,7 +81,7 @@ def _try_permissions(context: CheckContext) -> _Permissions:
             permissions[_RETAIN_ACTION] = _is_allowed_in_simulation(context, caller_role_arn(context), _RETAIN_ACTION)
         return permissions
     try:
-        ec2.try_keeping_disks(running_ids[0])
+        ec2.check_can_retain_disks(running_ids[0])
     except Denied:
         permissions[_RETAIN_ACTION] = False
     else:

@@ -61,7 +61,7 @@ def check_earlier_clusters(context: CheckContext) -> Iterator[Finding]:
     """Warn about instances that Joinery launched for a cluster with the same name but another UID."""
     settings = context.settings
     cluster = ClusterIdentity(settings.cluster_name, uid_of_cluster(context.api), settings.region)
-    instances = Ec2(context.session, cluster.name, cluster.uid).machines()
+    instances = Ec2(context.session, cluster.name, cluster.uid).list_instances()
     snapshot = Snapshot(context.clock(), cluster, settings.for_decisions, instances=instances)
     leftovers = price_instances_of_earlier_clusters(context.session, snapshot)
     for message, fix in leftovers:

@@ -36,8 +36,8 @@ def fix_for(error: Denied, context: CheckContext) -> str:
     if isinstance(error, NoCredentials | NotOurs) or error.denial is None:
         return ""
     denial = error.denial
-    if denial.cure:  # advice for when no Allow would help, as with an explicit Deny or a permissions boundary
-        return denial.cure
+    if denial.advice:  # advice for when no Allow would help, as with an explicit Deny or a permissions boundary
+        return denial.advice
     if not context.is_daemon:
         return "your own credentials lack that, which says nothing of the daemon's"
     return f"add to this machine's role: `{statements_for(denial.action, context, denial.resource)}`"

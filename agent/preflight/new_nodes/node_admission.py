@@ -121,7 +121,7 @@ def _instances_without_proof(context: CheckContext) -> Iterator[str]:
         provider_id = (node.get("spec") or {}).get("providerID", "")  # aws:///ZONE/INSTANCE-ID
         joined_instance_ids.add(provider_id.rpartition("/")[2])
 
-    for instance in Ec2(context.session, context.settings.cluster_name, "").machines():
+    for instance in Ec2(context.session, context.settings.cluster_name, "").list_instances():
         tags = instance.tags
         # Another UID means another cluster of the same name. Instances that Joinery did not launch may have none.
         is_of_this_cluster = tags.get(names.TAG_CLUSTER_UID) in {None, context.facts.cluster_uid}

@@ -21,7 +21,7 @@ def session_on(monkeypatch):
             sessions.append(AwsSession(REGION))
             for service in ("ec2", "iam", "ssm", "sts"):
                 sessions[-1].client(service)
-            sessions[-1].once()
+            sessions[-1].ec2_without_retries()
         return sessions[-1]
 
     yield make

@@ -31,7 +31,7 @@ def cluster(world, tmp_path):
 
 def launch(cluster):
     uid = wire.uid(cluster.api.get(api_paths.namespaces("kube-system")))
-    return cluster.world.ec2.machine(cluster.world.launch(**{names.TAG_CLUSTER_UID: uid}))
+    return cluster.world.ec2.get_instance(cluster.world.launch(**{names.TAG_CLUSTER_UID: uid}))
 
 
 def test_missing_rights_are_warned_of_until_the_policy_is_applied_again(cluster, world, session_on, tmp_path):
@@ -51,7 +51,7 @@ def test_missing_rights_are_warned_of_until_the_policy_is_applied_again(cluster,
     assert levels() == [["warn", "warn"], ["warn", "warn"]]
     grant(cluster, tmp_path)
     assert levels() == [["ok"], ["ok"]]
-    assert world.ec2.machine(machine.id).delete_on_termination_volumes == machine.delete_on_termination_volumes
+    assert world.ec2.get_instance(machine.id).delete_on_termination_volumes == machine.delete_on_termination_volumes
 
 
 def test_a_disk_that_is_left_is_named_and_can_be_read_and_deleted_as_advised(cluster, world, tmp_path):

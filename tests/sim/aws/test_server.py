@@ -37,7 +37,7 @@ def test_the_seed_is_the_network_of_the_story(world: World) -> None:
 
 
 def test_several_launches_take_as_much_capacity_and_as_many_addresses(world: World) -> None:
-    once = world.session.once()
+    once = world.session.ec2_without_retries()
     world.server.ask("/_capacity", {f"t3.medium/{ZONE_A}/on-demand": 3})
     once.run_instances(ImageId=UBUNTU, InstanceType="t3.medium", SubnetId=world.subnets[ZONE_A], MinCount=3, MaxCount=3)
     with pytest.raises(once.exceptions.ClientError, match="InsufficientInstanceCapacity"):
@@ -77,7 +77,7 @@ def test_an_instance_is_listed_with_what_a_machine_needs_to_boot(world: World) -
 
 
 def test_compressed_user_data_is_listed_as_cloud_init_would_read_it(world: World) -> None:
-    ec2 = world.session.once()
+    ec2 = world.session.ec2_without_retries()
     for user_data in (gzip.compress(b"#!/bin/sh\n"), b"\x1f\x8bbroken", b"\xff\xfe"):
         ec2.run_instances(
             ImageId=UBUNTU,
