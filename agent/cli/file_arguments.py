@@ -109,9 +109,9 @@ def _may_have_objects(path: Path) -> bool:
         return True
 
     parsed = load_documents(text, str(path))
-    if parsed.faults:
+    if parsed.errors:
         return _has_two_fields(_FIELD_AT_ANY_LEVEL, text)
-    return parsed.lists or any(_may_be_object(document.content) for document in parsed.documents)
+    return parsed.has_list or any(_may_be_object(document.content) for document in parsed.documents)
 
 
 def _has_two_fields(pattern: re.Pattern[str], text: str) -> bool:

@@ -211,17 +211,17 @@ def _read_manifests(files: Sequence[str], namespace: str | None, settings_path: 
     documents, _ = apply_autoscalers(list(unique_documents), peak=False)
     converted = convert_documents(documents)
 
-    validation_errors = [*converted.faults, *find_service_errors(documents)]
+    validation_errors = [*converted.errors, *find_service_errors(documents)]
     if parse_errors or validation_errors:
         click.echo("\n".join([*parse_errors, *map(str, validation_errors)]), err=True)
         # Helm's warnings, mixed into its output, either break the YAML or parse as a document that is no object.
         has_broken_stdin = bool(parse_errors) and STDIN in files
-        has_non_object = any(error.path == "apiVersion" and not error.name for error in converted.faults)
+        has_non_object = any(error.path == "apiVersion" and not error.name for error in converted.errors)
         show_notes([_HELM_OUTPUT_HINT] if has_broken_stdin or has_non_object else [])
         raise click.exceptions.Exit(1)
 
     settings = read_decision_settings(settings_path)
-    now = converted.newest or utc_now()
+    now = converted.latest_timestamp or utc_now()
     empty_snapshot = Snapshot(now, ClusterIdentity("", ""), settings or DecisionSettings(hand_over=True))
     try:
         snapshot = deployed_snapshot(empty_snapshot, documents, converted)

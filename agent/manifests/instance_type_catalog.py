@@ -81,13 +81,15 @@ class CatalogOffering(SpecModel):
         CrossFieldRule(
             "an offering in a capacity reservation must have the capacity type reserved and one reservation ID "
             f"({names.RESERVATION})",
-            holds=_is_reservation_valid,
+            is_valid=_is_reservation_valid,
             reads=("capacityType", "requirements"),
             at="requirements",
         ),
         CrossFieldRule(
             f"reservationCapacity needs a requirement that names the reservation ({names.RESERVATION})",
-            holds=lambda offering: offering.reservation_capacity is None or bool(_reservation_requirements(offering)),
+            is_valid=lambda offering: (
+                offering.reservation_capacity is None or bool(_reservation_requirements(offering))
+            ),
             reads=("requirements", "reservationCapacity"),
             at="reservationCapacity",
         ),
@@ -124,7 +126,7 @@ class CatalogManifest(SpecModel):
     RULES = (
         CrossFieldRule(
             "names must be unique",
-            holds=_has_unique_names,
+            is_valid=_has_unique_names,
             reads=("instanceTypes",),
             at="instanceTypes",
         ),
@@ -135,21 +137,21 @@ class ParsedCatalog(msgspec.Struct, frozen=True):
     """The result of reading a catalog file."""
 
     types: tuple[InstanceType, ...] = ()
-    """Sorted by name. If there are ``faults``, this has only what could still be read."""
-    faults: tuple[ManifestError, ...] = ()
+    """Sorted by name. If there are ``errors``, this has only what could still be read."""
+    errors: tuple[ManifestError, ...] = ()
     """The validation errors."""
 
 
 def parse_catalog(file: ParsedFile, source: str) -> ParsedCatalog:
     """Return the instance types in a catalog file, with all validation errors. ``source`` names the file in those."""
-    if file.faults:
-        return ParsedCatalog(faults=file.faults)
+    if file.errors:
+        return ParsedCatalog(errors=file.errors)
     if len(file.documents) != 1:
         message = f"must contain exactly one {KIND}, not {len(file.documents)} objects"
-        return ParsedCatalog(faults=(_catalog_error(source, "", message),))
+        return ParsedCatalog(errors=(_catalog_error(source, "", message),))
 
     result = validate_object(CatalogManifest, file.documents[0].obj)
-    errors = [_catalog_error(source, format_field_path(path), message) for path, message in result.faults]
+    errors = [_catalog_error(source, format_field_path(path), message) for path, message in result.errors]
     entries = result.value.instance_types if result.value is not None else ()
 
     instance_types = []

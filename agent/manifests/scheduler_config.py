@@ -194,8 +194,8 @@ def _profile_constraints(profile: _Profile) -> Iterator[DefaultSpreadConstraint]
         # kube-scheduler accepts matchLabelKeys here, but replaces the selector that they go into.
         fields = {key: value for key, value in raw_constraint.items() if key != "matchLabelKeys"}
         result = validate_object(DefaultSpreadConstraint, fields | {"schedulerName": profile.scheduler_name})
-        if result.faults or result.value is None:
-            errors = "; ".join(f"{format_field_path(path)}: {message}" for path, message in result.faults)
+        if result.errors or result.value is None:
+            errors = "; ".join(f"{format_field_path(path)}: {message}" for path, message in result.errors)
             raise SchedulerConfigError(f"defaultConstraints: {errors}")
         yield result.value
 

@@ -543,8 +543,7 @@ def _searchable_text(image_id: str, image: Description | None) -> str:
 def _guess_family(user_data: str, root_device: str) -> str:
     """Return the likeliest ``amiFamily``, judging by the commands in the userData and the root device's name."""
     for family in AMI_FAMILIES:
-        # ``only_here`` is a pattern that matches only userData written for this family.
-        if family.only_here and re.search(family.only_here, user_data):
+        if family.user_data_pattern and re.search(family.user_data_pattern, user_data):
             return family.name
 
     uses_dnf = re.search(r"\b(dnf|yum)\b", user_data) is not None

@@ -4,8 +4,8 @@ A buffer does not describe its pods itself. It refers to a PodTemplate (``podTem
 (``scalableRef``) in its own namespace. For example, ``percentage: 20`` of a Deployment with 12 replicas reserves
 capacity for 3 more of its pods.
 
-``resolve_capacity_buffer`` resolves one buffer, with a lookup function for the referenced object. ``capacity_buffers`` does so
-for all buffers in a user's files.
+``resolve_capacity_buffer`` resolves one buffer, with a lookup function for the referenced object.
+``capacity_buffers`` does so for all buffers in a user's files.
 """
 
 import re
@@ -117,8 +117,8 @@ def resolve_capacity_buffer(obj: Mapping[str, Any], find: FindObject) -> Capacit
         status=_current_status(obj),
         version=str(obj["apiVersion"]).rpartition("/")[2],  # without the API group
     )
-    if validated.value is None or validated.faults:
-        message = "; ".join(format_validation_errors(validated.faults)) or "it cannot be read"
+    if validated.value is None or validated.errors:
+        message = "; ".join(format_validation_errors(validated.errors)) or "it cannot be read"
         return replace(buffer, fault=Reason(RESOLUTION_FAILED, message))
 
     spec = validated.value.spec

@@ -47,7 +47,7 @@ class PodTemplate(msgspec.Struct, frozen=True):
 
     pod: Pod | None = None
     """A sample of its pods, or None if the template is invalid."""
-    fault: str = ""
+    error: str = ""
     """Why the template is invalid; "" if it is valid."""
     key: str = ""
     """``namespace/name``."""
@@ -56,7 +56,7 @@ class PodTemplate(msgspec.Struct, frozen=True):
 
 
 def pod_template(obj: Mapping[str, Any]) -> PodTemplate:
-    """Parse a PodTemplate. An invalid pod spec is reported in the result's ``fault``."""
+    """Parse a PodTemplate. An invalid pod spec is reported in the result's ``error``."""
     template = mapping_field(obj, "template")
     meta = meta_of(obj)
     key = f"{meta.namespace}/{meta.name}"
@@ -64,7 +64,7 @@ def pod_template(obj: Mapping[str, Any]) -> PodTemplate:
     try:
         pod = _sample_pod(meta.namespace, labels, template.get("spec"))
     except WireDecodeError as error:
-        return PodTemplate(fault=str(error), key=key)
+        return PodTemplate(error=str(error), key=key)
     return PodTemplate(pod, key=key, spec=mapping_field(template, "spec"))
 
 
@@ -90,8 +90,8 @@ def provisioning_request(obj: Mapping[str, Any]) -> ProvisioningRequest:
         return replace(request, provisioning_class=_OTHER_AUTOSCALERS_CLASS)
 
     validated = validate_manifest(ProvisioningRequestManifest, obj)
-    if validated.value is None or validated.faults:
-        return _with_error(request, "; ".join(format_validation_errors(validated.faults)) or "it cannot be read")
+    if validated.value is None or validated.errors:
+        return _with_error(request, "; ".join(format_validation_errors(validated.errors)) or "it cannot be read")
     spec = validated.value.spec
     request = replace(
         request,
@@ -124,7 +124,7 @@ def with_sample_pods(request: ProvisioningRequest, find: Callable[[str], PodTemp
         if template is None:
             return _with_error(request, f"there is no PodTemplate {key}")
         if template.pod is None:
-            return _with_error(request, f"PodTemplate {key} cannot be read: {template.fault}")
+            return _with_error(request, f"PodTemplate {key} cannot be read: {template.error}")
         pod_sets.append(replace(pod_set, pod=template.pod))
     return replace(request, pod_sets=tuple(pod_sets))
 

@@ -36,10 +36,10 @@ def complaints(example: str) -> list[str]:
             except SettingsError as error:
                 found += error.faults
         elif whole["kind"] == "InstanceTypeCatalog":
-            found += map(str, parse_catalog(loaded, "example").faults)
+            found += map(str, parse_catalog(loaded, "example").errors)
         elif whole["apiVersion"] not in OF_OTHER_PROGRAMS:
             read = convert_documents(loaded.documents)
-            found += map(str, (*loaded.faults, *read.faults))
+            found += map(str, (*loaded.errors, *read.errors))
             found += (note for note in map(str, read.notes) if not any(told in note for told in TOLD_ON_THE_PAGE))
     return found
 

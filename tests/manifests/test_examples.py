@@ -13,7 +13,7 @@ MANIFESTS = sorted(p.name for p in EXAMPLES.glob("*.yaml") if p.name != "agent.y
 
 def faults_of(name: str, folder: Path = MISTAKEN) -> list[str]:
     found = load_documents((folder / name).read_text("utf-8"), name)
-    return [str(f) for f in (*found.faults, *check_documents(found.documents).faults)]
+    return [str(f) for f in (*found.errors, *check_documents(found.documents).errors)]
 
 
 @pytest.mark.parametrize("name", MANIFESTS)

@@ -75,9 +75,9 @@ def test_a_null_in_a_list_is_nothing_and_later_items_keep_their_numbers(
         ((*p[: len(place)], p[len(place)] + 1, *p[len(place) + 1 :]), text)  # type: ignore[operator]
         if p[: len(place)] == place and len(p) > len(place) and isinstance(p[len(place)], int)
         else (p, text)
-        for p, text in plain.faults
+        for p, text in plain.errors
     ]
-    assert list(other.faults) == moved
+    assert list(other.errors) == moved
     assert other.value == plain.value
 
 
@@ -120,7 +120,7 @@ def test_a_status_that_nobody_expects_is_no_fault_and_never_raises(status: Json)
 @given(st.text(max_size=60))
 def test_any_text_is_documents_or_faults(text: str) -> None:
     found = load_documents(text, "f")
-    assert all(str(f).startswith("f: ") for f in found.faults)
+    assert all(str(f).startswith("f: ") for f in found.errors)
 
 
 @given(st.lists(st.sampled_from([POOL, CLASS, CLAIM]), max_size=4))
@@ -128,5 +128,5 @@ def test_a_list_is_the_same_as_documents_and_json_the_same_as_yaml(objects: list
     many = load_documents("\n---\n".join(json.dumps(o, indent=1) for o in objects), "f")
     whole = load_documents(json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}), "f")
     one, other = ([msgspec.structs.replace(d, text="") for d in read.documents] for read in (many, whole))
-    assert (one, many.faults) == (other, whole.faults)
+    assert (one, many.errors) == (other, whole.errors)
     assert [msgspec.to_builtins(d.obj) for d in many.documents] == objects

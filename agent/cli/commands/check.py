@@ -90,11 +90,11 @@ def _check_files(files: tuple[str, ...], settings_path: str, output: str) -> Non
             object_count += 1
             continue
 
-        result = check_documents(file.documents, advise=True)
-        errors += [*file.faults, *result.faults, *find_unusable_node_classes(file.documents, attested=attested)]
+        result = check_documents(file.documents, warn_of_omissions=True)
+        errors += [*file.errors, *result.errors, *find_unusable_node_classes(file.documents, attested=attested)]
         notes += [*_skipped_notes(file, result), *result.notes]
         object_count += sum(document.model is not None for document in file.documents)
-        is_empty = not (file.documents or file.faults or file.lists)
+        is_empty = not (file.documents or file.errors or file.has_list)
         if is_empty:
             errors.append(ManifestError(name, "", "", "", "contains no objects"))
 
@@ -148,7 +148,7 @@ def _settings_in(file: ParsedFile) -> dict[str, Any] | None:
 
     A settings file has a single document, which is not a Kubernetes object and has at least one known setting.
     """
-    if file.faults or file.lists or len(file.documents) != 1:
+    if file.errors or file.has_list or len(file.documents) != 1:
         return None
     content = file.documents[0].obj
     if "kind" in content:
@@ -174,7 +174,7 @@ def _settings_errors(file_name: str, content: dict[str, Any]) -> list[ManifestEr
 
 def _skipped_notes(file: ParsedFile, result: CheckResult) -> list[ManifestNote]:
     """Return a "not checked" note for each object that was skipped, so that nobody assumes it is valid."""
-    invalid_objects = {(error.kind, error.name) for error in result.faults}
+    invalid_objects = {(error.kind, error.name) for error in result.errors}
     notes = []
     for document in file.documents:
         was_skipped = document.model is None and (document.kind, document.name) not in invalid_objects

@@ -171,8 +171,8 @@ def _parse_node(name: str | None, labels: tuple[str, ...], taints: tuple[str, ..
         "taints": [_parse_taint(taint) for taint in taints],
     }
     validation = validate_manifest(FixedNode, fields)
-    if validation.faults or validation.value is None:
-        raise click.UsageError("; ".join(format_validation_errors(validation.faults)))
+    if validation.errors or validation.value is None:
+        raise click.UsageError("; ".join(format_validation_errors(validation.errors)))
     return validation.value
 
 

@@ -127,8 +127,8 @@ def _class_from_file(path: str, name: str | None) -> ParsedNodeClass:
     Raises ``UserDataRenderError`` if the file has errors, or unless exactly one class matches.
     """
     file = read_documents(path)
-    if file.faults:
-        raise UserDataRenderError("\n".join(str(error) for error in file.faults))
+    if file.errors:
+        raise UserDataRenderError("\n".join(str(error) for error in file.errors))
     classes = [parse_node_class(document.obj) for document in file.documents if document.obj.get("kind") == _KIND]
     matches = [node_class for node_class in classes if name is None or node_class.meta.name == name]
     if len(matches) != 1:

@@ -59,8 +59,8 @@ def _documents_from_files(files: tuple[str, ...]) -> list[YamlDocument]:
     errors = []
     for parsed_file in parsed_files:
         documents += parsed_file.documents
-        errors += list(parsed_file.faults)
-    errors += check_documents(tuple(documents)).faults
+        errors += list(parsed_file.errors)
+    errors += check_documents(tuple(documents)).errors
 
     for error in errors:
         click.echo(str(error), err=True)

@@ -39,8 +39,10 @@ def _family_row(family: AmiFamily) -> str:
         return f"| `{family.name}` | none; choose one | | your own script's | as the image reads it | as in the image |"
 
     default_version, *other_latest_versions = source.latest
-    default_image = family.system.format(version=default_version)
-    other_aliases = ", ".join(f"`{family.alias}@{version}`" for version in (*other_latest_versions, *source.others))
+    default_image = family.display_name.format(version=default_version)
+    other_aliases = ", ".join(
+        f"`{family.alias}@{version}`" for version in (*other_latest_versions, *source.other_versions)
+    )
 
     packages: str = family.package_manager
     if packages == "none":

@@ -67,13 +67,13 @@ class CapacityBufferSpec(SpecModel):
     RULES = (
         CrossFieldRule(
             "exactly one of podTemplateRef and scalableRef must be set",
-            holds=lambda spec: (spec.pod_template_ref is None) != (spec.scalable_ref is None),
+            is_valid=lambda spec: (spec.pod_template_ref is None) != (spec.scalable_ref is None),
             reads=("podTemplateRef", "scalableRef"),
             cel="has(self.podTemplateRef) != has(self.scalableRef)",
         ),
         CrossFieldRule(
             "podTemplateRef needs replicas or limits",
-            holds=lambda spec: spec.pod_template_ref is None or spec.replicas is not None or bool(spec.limits),
+            is_valid=lambda spec: spec.pod_template_ref is None or spec.replicas is not None or bool(spec.limits),
             reads=("podTemplateRef", "replicas", "limits"),
             cel="!has(self.podTemplateRef) || has(self.replicas) || has(self.limits)",
         ),

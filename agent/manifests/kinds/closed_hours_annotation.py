@@ -50,10 +50,10 @@ def parse_closed_windows(text: str) -> tuple[tuple[ClosedWindow, ...], tuple[str
         return (), (f"{annotation_path}: {error}; the pool stays open",)
 
     result = validate_object(_Annotation, {"windows": first_document})
-    if result.value is None or result.faults:
+    if result.value is None or result.errors:
         errors = tuple(
             f"{annotation_path}{format_field_path(path[1:])}: {message}; the pool stays open"
-            for path, message in result.faults
+            for path, message in result.errors
         )
         return (), errors
     windows = tuple(ClosedWindow(window.schedule, parse_duration(window.duration)) for window in result.value.windows)

@@ -287,13 +287,13 @@ class EC2NodeClassManifest(SpecModel):
         SHORT_NAME_RULE,
         CrossFieldRule(
             f"{names.USERDATA_MODE} must be jinja or left out",
-            holds=_has_valid_userdata_mode,
+            is_valid=_has_valid_userdata_mode,
             reads=("metadata",),
             at="metadata.annotations",
         ),
         CrossFieldRule(
             f"{names.TARGET_GROUPS} must be ARNs of target groups, separated by commas",
-            holds=_has_valid_target_groups,
+            is_valid=_has_valid_target_groups,
             reads=("metadata",),
             at="metadata.annotations",
         ),

@@ -1,7 +1,7 @@
 """The validation rules that span several fields of an EC2NodeClass's spec.
 
-Each rule's ``holds`` gets an ``EC2NodeClassSpec`` and returns whether it is valid. ``reads`` must list every field that
-it uses, because the rule is skipped if one of those is invalid, and ``at`` is where the error is reported.
+Each rule's ``is_valid`` gets an ``EC2NodeClassSpec`` and returns whether it is valid. ``reads`` must list every field
+that it uses, because the rule is skipped if one of those is invalid, and ``at`` is where the error is reported.
 
 ``cel`` is the same check for the API server, so change both together and run `make generate`. A rule without ``cel`` is
 checked only by Joinery.
@@ -67,13 +67,13 @@ _CEL_FAMILY_MATCHES_ALIAS: Final = " && ".join(
 CLASS_RULES: Final = (
     CrossFieldRule(
         "needs exactly one of role and instanceProfile",
-        holds=lambda spec: (spec.role is None) != (spec.instance_profile is None),
+        is_valid=lambda spec: (spec.role is None) != (spec.instance_profile is None),
         reads=("role", "instanceProfile"),
         cel="has(self.role) != has(self.instanceProfile)",
     ),
     CrossFieldRule(
         "amiFamily is required when no term of amiSelectorTerms has an alias",
-        holds=lambda spec: spec.ami_family is not None or bool(_aliases(spec.ami_selector_terms)),
+        is_valid=lambda spec: spec.ami_family is not None or bool(_aliases(spec.ami_selector_terms)),
         reads=("amiFamily", "amiSelectorTerms"),
         at="amiFamily",
         cel="has(self.amiFamily) || "
@@ -81,7 +81,7 @@ CLASS_RULES: Final = (
     ),
     CrossFieldRule(
         "amiFamily must be that of the alias, or Custom",
-        holds=lambda spec: _family_matches_alias(spec.ami_family, spec.ami_selector_terms),
+        is_valid=lambda spec: _family_matches_alias(spec.ami_family, spec.ami_selector_terms),
         reads=("amiFamily", "amiSelectorTerms"),
         at="amiFamily",
         cel="!has(self.amiFamily) || self.amiFamily == 'Custom' || !has(self.amiSelectorTerms) || "
@@ -89,7 +89,7 @@ CLASS_RULES: Final = (
     ),
     CrossFieldRule(
         "a term with an alias must be the only term",
-        holds=lambda spec: not _aliases(spec.ami_selector_terms) or len(spec.ami_selector_terms) == 1,
+        is_valid=lambda spec: not _aliases(spec.ami_selector_terms) or len(spec.ami_selector_terms) == 1,
         reads=("amiSelectorTerms",),
         at="amiSelectorTerms",
         cel="!has(self.amiSelectorTerms) || self.amiSelectorTerms.size() == 1 || "
@@ -97,7 +97,7 @@ CLASS_RULES: Final = (
     ),
     CrossFieldRule(
         "Custom needs amiSelectorTerms: there is no default image",
-        holds=lambda spec: spec.ami_family != "Custom" or bool(spec.ami_selector_terms),
+        is_valid=lambda spec: spec.ami_family != "Custom" or bool(spec.ami_selector_terms),
         reads=("amiFamily", "amiSelectorTerms"),
         at="amiSelectorTerms",
         cel="!has(self.amiFamily) || self.amiFamily != 'Custom' || "
@@ -105,7 +105,7 @@ CLASS_RULES: Final = (
     ),
     CrossFieldRule(
         "only one disk can be the rootVolume",
-        holds=lambda spec: sum(disk.root_volume for disk in spec.block_device_mappings) <= 1,
+        is_valid=lambda spec: sum(disk.root_volume for disk in spec.block_device_mappings) <= 1,
         reads=("blockDeviceMappings",),
         at="blockDeviceMappings",
         cel="!has(self.blockDeviceMappings) || "
@@ -113,7 +113,7 @@ CLASS_RULES: Final = (
     ),
     CrossFieldRule(
         "networkInterfaces must contain card 0, device 0 of type interface",
-        holds=lambda spec: _has_primary_interface(spec.network_interfaces),
+        is_valid=lambda spec: _has_primary_interface(spec.network_interfaces),
         reads=("networkInterfaces",),
         at="networkInterfaces",
         cel="!has(self.networkInterfaces) || self.networkInterfaces.size() == 0 || self.networkInterfaces.exists(nic, "
@@ -121,32 +121,32 @@ CLASS_RULES: Final = (
     ),
     CrossFieldRule(
         "no two networkInterfaces may share card and device",
-        holds=lambda spec: _interfaces_are_distinct(spec.network_interfaces),
+        is_valid=lambda spec: _interfaces_are_distinct(spec.network_interfaces),
         reads=("networkInterfaces",),
         at="networkInterfaces",
     ),
     CrossFieldRule(
         "a network card can have one efa-only interface",
-        holds=lambda spec: _has_at_most_one_efa_per_card(spec.network_interfaces),
+        is_valid=lambda spec: _has_at_most_one_efa_per_card(spec.network_interfaces),
         reads=("networkInterfaces",),
         at="networkInterfaces",
     ),
     CrossFieldRule(
         "sourceDestCheck cannot be false with several networkInterfaces: EC2 sets it only for an instance with one",
-        holds=lambda spec: spec.source_dest_check is not False or len(spec.network_interfaces) <= 1,
+        is_valid=lambda spec: spec.source_dest_check is not False or len(spec.network_interfaces) <= 1,
         reads=("networkInterfaces", "sourceDestCheck"),
         at="sourceDestCheck",
     ),
     CrossFieldRule(
         "the script needs an interpreter that the image has",
-        holds=lambda spec: not _interpreter_problem(spec.family, spec.ami_selector_terms, spec.user_data),
+        is_valid=lambda spec: not _interpreter_problem(spec.family, spec.ami_selector_terms, spec.user_data),
         reads=("amiFamily", "amiSelectorTerms", "userData"),
         at="userData",
-        exactly=lambda spec: _interpreter_problem(spec.family, spec.ami_selector_terms, spec.user_data),
+        specific_message=lambda spec: _interpreter_problem(spec.family, spec.ami_selector_terms, spec.user_data),
     ),
     CrossFieldRule(
         "evictionSoft and evictionSoftGracePeriod must name the same signals",
-        holds=lambda spec: (
+        is_valid=lambda spec: (
             set(spec.kubelet.get("evictionSoft", ())) == set(spec.kubelet.get("evictionSoftGracePeriod", ()))
         ),
         reads=("kubelet",),
@@ -154,7 +154,7 @@ CLASS_RULES: Final = (
     ),
     CrossFieldRule(
         "imageGCHighThresholdPercent must be greater than imageGCLowThresholdPercent",
-        holds=lambda spec: (
+        is_valid=lambda spec: (
             spec.kubelet.get("imageGCHighThresholdPercent", DEFAULT_IMAGE_GC_HIGH_PERCENT)
             > spec.kubelet.get("imageGCLowThresholdPercent", DEFAULT_IMAGE_GC_LOW_PERCENT)
         ),

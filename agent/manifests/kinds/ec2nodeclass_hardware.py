@@ -1,8 +1,8 @@
 """The models of an EC2NodeClass's disks, network interfaces, metadata service and processor options.
 
 The docstrings of the models and their fields are published in the CRD and the manual. After a change, run
-`make generate`. ``RULES`` are checks across several fields: ``holds`` in Python for Joinery, and ``cel``, where there
-is one, for the API server.
+`make generate`. ``RULES`` are checks across several fields: ``is_valid`` in Python for Joinery, and ``cel``, where
+there is one, for the API server.
 """
 
 from typing import Annotated, Final, Literal, get_args
@@ -82,13 +82,13 @@ class Ebs(SpecModel):
     RULES = (
         CrossFieldRule(
             "needs snapshotID or volumeSize",
-            holds=lambda ebs: ebs.snapshot_id is not None or ebs.volume_size is not None,
+            is_valid=lambda ebs: ebs.snapshot_id is not None or ebs.volume_size is not None,
             reads=("snapshotID", "volumeSize"),
             cel="has(self.snapshotID) || has(self.volumeSize)",
         ),
         CrossFieldRule(
             f"{', '.join(NEED_IOPS[:-1])} and {NEED_IOPS[-1]} need iops",
-            holds=lambda ebs: ebs.volume_type not in NEED_IOPS or ebs.iops is not None,
+            is_valid=lambda ebs: ebs.volume_type not in NEED_IOPS or ebs.iops is not None,
             reads=("volumeType", "iops"),
             at="iops",
         ),
@@ -116,7 +116,7 @@ class BlockDeviceMapping(SpecModel):
     RULES = (
         CrossFieldRule(
             "volumeInitializationRate needs snapshotID, except on the root disk",
-            holds=_has_snapshot_to_initialize,
+            is_valid=_has_snapshot_to_initialize,
             reads=("deviceName", "ebs", "rootVolume"),
             at="ebs",
             cel="!has(self.ebs) || !has(self.ebs.volumeInitializationRate) || has(self.ebs.snapshotID) || "
@@ -167,7 +167,7 @@ class ConnectionTracking(SpecModel):
     RULES = (
         CrossFieldRule(
             "needs at least one timeout",
-            holds=lambda tracking: any(
+            is_valid=lambda tracking: any(
                 (tracking.tcp_established_timeout, tracking.udp_stream_timeout, tracking.udp_timeout)
             ),
             reads=("tcpEstablishedTimeout", "udpStreamTimeout", "udpTimeout"),

@@ -58,21 +58,21 @@ def _join_with_or(fields: tuple[str, ...]) -> str:
 def _requires_any(*fields: str) -> CrossFieldRule:
     """Return the rule that a term must set at least one of these fields, which are given by their YAML names."""
 
-    def holds(term: SpecModel) -> bool:
+    def is_valid(term: SpecModel) -> bool:
         return any(_is_set(term, field) for field in fields)
 
-    return CrossFieldRule(f"needs {_join_with_or(fields)}", holds=holds, reads=fields, cel=_cel_has_any(*fields))
+    return CrossFieldRule(f"needs {_join_with_or(fields)}", is_valid=is_valid, reads=fields, cel=_cel_has_any(*fields))
 
 
 def _excludes(field: str, *others: str) -> CrossFieldRule:
     """Return the rule that a term which sets ``field`` must set none of ``others``."""
 
-    def holds(term: SpecModel) -> bool:
+    def is_valid(term: SpecModel) -> bool:
         return not (_is_set(term, field) and any(_is_set(term, other) for other in others))
 
     return CrossFieldRule(
         f"{field} cannot stand together with {_join_with_or(others)}",
-        holds=holds,
+        is_valid=is_valid,
         reads=(field, *others),
         cel=f"!has(self.{field}) || !({_cel_has_any(*others)})",
     )
@@ -132,7 +132,7 @@ class SecurityGroupSelectorTerm(SpecModel):
         _excludes("name", "tags"),
         CrossFieldRule(
             "names do not begin with sg-; write an id as id",
-            holds=lambda term: term.name is None or not term.name.startswith("sg-"),
+            is_valid=lambda term: term.name is None or not term.name.startswith("sg-"),
             reads=("name",),
             at="name",
             cel="!has(self.name) || !self.name.startsWith('sg-')",
@@ -171,7 +171,7 @@ class PlacementGroupSelector(SpecModel):
     RULES = (
         CrossFieldRule(
             "needs exactly one of name and id",
-            holds=lambda group: (group.name is None) != (group.id is None),
+            is_valid=lambda group: (group.name is None) != (group.id is None),
             reads=("name", "id"),
             cel="has(self.name) != has(self.id)",
         ),

@@ -38,7 +38,7 @@ class HeadroomEntry(SpecModel):
     RULES = (
         CrossFieldRule(
             "schedule and duration must be set together",
-            holds=lambda entry: (entry.schedule is None) == (entry.duration is None),
+            is_valid=lambda entry: (entry.schedule is None) == (entry.duration is None),
             reads=("schedule", "duration"),
         ),
     )
@@ -63,10 +63,10 @@ def parse_headroom(text: str) -> tuple[tuple[Headroom, ...], tuple[str, ...]]:
         return (), (f"{annotation_path}: {error}; no room is kept",)
 
     result = validate_object(_Annotation, {"rooms": first_document})
-    if result.value is None or result.faults:
+    if result.value is None or result.errors:
         errors = tuple(
             f"{annotation_path}{format_field_path(path[1:])}: {message}; no room is kept"
-            for path, message in result.faults
+            for path, message in result.errors
         )
         return (), errors
     return tuple(map(_to_headroom, result.value.rooms)), ()

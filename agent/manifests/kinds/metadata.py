@@ -15,7 +15,7 @@ _MAX_LABEL_VALUE_LENGTH: Final = 63
 
 SHORT_NAME_RULE = CrossFieldRule(
     "must have at most 63 characters, because it becomes a label value",
-    holds=lambda manifest: len(manifest.metadata.name) <= _MAX_LABEL_VALUE_LENGTH,
+    is_valid=lambda manifest: len(manifest.metadata.name) <= _MAX_LABEL_VALUE_LENGTH,
     reads=("metadata",),
     at="metadata.name",
     cel="self.metadata.name.size() <= 63",
@@ -98,7 +98,7 @@ class NodeClassRef(SpecModel):
     RULES = (
         CrossFieldRule(
             "group must not contain a slash (a version does not belong here)",
-            holds=lambda ref: "/" not in ref.group,
+            is_valid=lambda ref: "/" not in ref.group,
             reads=("group",),
             at="group",
             cel="!self.group.contains('/')",

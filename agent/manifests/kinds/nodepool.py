@@ -6,8 +6,8 @@ this module. ``nodepool_to_model`` converts a parsed manifest for planning.
 The docstrings of the models and their fields are published in the CRD and the manual. After a change, run
 `make generate`. ``json_schema_extra`` affects only the CRD, so a default in it must agree with the Python one.
 
-``RULES`` are checks across several fields: ``holds`` in Python for Joinery, and ``cel`` for the API server. A rule may
-have only one of the two.
+``RULES`` are checks across several fields: ``is_valid`` in Python for Joinery, and ``cel`` for the API server. A rule
+may have only one of the two.
 """
 
 from typing import Annotated, Literal
@@ -65,7 +65,7 @@ class Budget(SpecModel):
     RULES = (
         CrossFieldRule(
             "schedule and duration must be set together",
-            holds=lambda budget: (budget.schedule is None) == (budget.duration is None),
+            is_valid=lambda budget: (budget.schedule is None) == (budget.duration is None),
             reads=("schedule", "duration"),
             cel="has(self.schedule) == has(self.duration)",
         ),
@@ -155,14 +155,14 @@ class NodePoolSpec(SpecModel):
     RULES = (
         CrossFieldRule(
             "weight is not allowed with replicas",
-            holds=lambda spec: spec.replicas is None or spec.weight is None,
+            is_valid=lambda spec: spec.replicas is None or spec.weight is None,
             reads=("replicas", "weight"),
             at="weight",
             cel="!has(self.replicas) || !has(self.weight)",
         ),
         CrossFieldRule(
             "with replicas, only nodes can be limited",
-            holds=lambda spec: spec.replicas is None or set(spec.limits) <= {"nodes"},
+            is_valid=lambda spec: spec.replicas is None or set(spec.limits) <= {"nodes"},
             reads=("replicas", "limits"),
             at="limits",
             cel="!has(self.replicas) || !has(self.limits) || self.limits.all(name, name == 'nodes')",
@@ -212,13 +212,13 @@ class NodePoolManifest(SpecModel):
         SHORT_NAME_RULE,
         CrossFieldRule(
             f"{names.TIME_ZONE} is not a time zone that this system knows (one is Asia/Seoul)",
-            holds=_has_valid_time_zone,
+            is_valid=_has_valid_time_zone,
             reads=("metadata",),
             at="metadata.annotations",
         ),
         CrossFieldRule(
             f'{names.ALLOW_DOWNTIME} must be "true" or "false"',
-            holds=lambda pool: pool.metadata.annotations.get(names.ALLOW_DOWNTIME, "false") in {"true", "false"},
+            is_valid=lambda pool: pool.metadata.annotations.get(names.ALLOW_DOWNTIME, "false") in {"true", "false"},
             reads=("metadata",),
             at="metadata.annotations",
         ),

@@ -33,7 +33,7 @@ class AmiSource(msgspec.Struct, frozen=True):
     """Patterns of the images' names."""
     latest: tuple[str, ...]
     """The versions that ``latest`` stands for. The first one that has a published image is used."""
-    others: tuple[str, ...] = ()
+    other_versions: tuple[str, ...] = ()
     """Further versions that the documentation names."""
     any_version: bool = True
     """Whether an alias may name versions other than those in ``latest``."""
@@ -41,7 +41,7 @@ class AmiSource(msgspec.Struct, frozen=True):
     """Names of the SSM parameters that hold the image ID. The first one that exists is used."""
     owner: str = ""
     """The publisher's AWS account, for distributions that have no SSM parameters."""
-    kept: str = ""
+    pinned_name_pattern: str = ""
     """Name pattern of the images that still count as ``latest`` once they are pinned in an EC2NodeClass's status.
 
     If it is empty, only the images of the versions in ``latest`` count.
@@ -58,8 +58,8 @@ class AmiSource(msgspec.Struct, frozen=True):
 
     def names_of(self, version: str) -> tuple[str, ...]:
         """Return the patterns of image names for an alias's version."""
-        if version == LATEST and self.kept:
-            return (self.kept,)
+        if version == LATEST and self.pinned_name_pattern:
+            return (self.pinned_name_pattern,)
         patterns = []
         for release in self.versions(version):
             patterns += [name.format(version=release) for name in self.names]
@@ -88,7 +88,7 @@ class AmiFamily(msgspec.Struct, frozen=True):
     """The value of ``spec.amiFamily``."""
     alias: str = ""
     """The part before the @ in an image alias."""
-    system: str = ""
+    display_name: str = ""
     """Readable name of the default image; ``{version}`` is the version that ``latest`` stands for."""
     published: AmiSource | None = None
     """Where its images are found; None if it has no image of its own that can join."""
@@ -96,7 +96,7 @@ class AmiFamily(msgspec.Struct, frozen=True):
     """The format of its userData. "any" means that the user decides it, and "" that its instances cannot join."""
     package_manager: Literal["apt", "dnf", "none"] = "none"
     """The tool that installs containerd and the kubelet; "none" if they are downloaded or are in the image."""
-    lacks: tuple[str, ...] = ()
+    missing_interpreters: tuple[str, ...] = ()
     """Interpreters that its images do not have, though those of the other families do."""
     root_device: str = ""
     """Device name of the first disk; empty if it depends on the image."""
@@ -108,7 +108,7 @@ class AmiFamily(msgspec.Struct, frozen=True):
     """The space that other partitions take on that disk."""
     image_names: str = ""
     """Regular expression that recognizes this system in the name of an image or its SSM parameter, for an import."""
-    only_here: str = ""
+    user_data_pattern: str = ""
     """Regular expression that matches only userData written for this system, also for an import."""
 
 
@@ -116,49 +116,49 @@ AMI_FAMILIES: Final = (
     AmiFamily(
         "Bottlerocket",
         alias="bottlerocket",
-        system="Bottlerocket for the cluster's minor version",
+        display_name="Bottlerocket for the cluster's minor version",
         published=AmiSource(
             parameters=("/aws/service/bottlerocket/aws-k8s-{kubernetes}/{x86_64}/{version}/image_id",),
             names=("bottlerocket-aws-k8s-*{version}-*",),
             latest=(LATEST,),
-            kept="bottlerocket-aws-k8s-*",
+            pinned_name_pattern="bottlerocket-aws-k8s-*",
         ),
         user_data="TOML",
         root_device=_XVDA,
         data_device=_XVDB,
         disk_gib=20,
         image_names="bottlerocket",
-        only_here=r"(?m)^\s*\[settings[.\]]",
+        user_data_pattern=r"(?m)^\s*\[settings[.\]]",
     ),
     AmiFamily(
         "Flatcar",
         alias="flatcar",
-        system="Flatcar, {version}",
+        display_name="Flatcar, {version}",
         published=AmiSource(
             owner="075585003325",
             names=("Flatcar-{version}-*hvm", "Flatcar-*-{version}-*hvm"),
             latest=("stable",),
-            others=("beta", "lts"),
+            other_versions=("beta", "lts"),
         ),
         user_data="Ignition",
-        lacks=("python", "perl"),
+        missing_interpreters=("python", "perl"),
         root_device=_XVDA,
         disk_gib=12,
         system_gib=6,  # two copies of /usr (github.com/flatcar/scripts, build_library/disk_layout.json)
         image_names="flatcar|coreos",
-        only_here=r"(?s)^\s*\{.*\"ignition\"",
+        user_data_pattern=r"(?s)^\s*\{.*\"ignition\"",
     ),
     # Red Hat's own images have an hourly subscription fee, which Joinery's prices do not include. So the alias means
     # Rocky Linux, and users select Red Hat's images by owner and name.
     AmiFamily(
         "RHEL",
         alias="rhel",
-        system="Rocky Linux {version}",
+        display_name="Rocky Linux {version}",
         published=AmiSource(
             owner="792107900819",
             names=("Rocky-{version}-EC2-Base-*",),
             latest=("9",),
-            others=("10",),
+            other_versions=("10",),
             cgroup_v2_from=9,
         ),
         user_data="cloud-init",
@@ -166,12 +166,12 @@ AMI_FAMILIES: Final = (
         root_device=_SDA1,
         disk_gib=10,
         image_names="rocky|alma|rhel|red ?hat|centos",
-        only_here=r"\b(rocky|almalinux|centos|subscription-manager|epel-release)\b|/etc/redhat-release",
+        user_data_pattern=r"\b(rocky|almalinux|centos|subscription-manager|epel-release)\b|/etc/redhat-release",
     ),
     AmiFamily(
         "Ubuntu",
         alias="ubuntu",
-        system="Ubuntu {version}",
+        display_name="Ubuntu {version}",
         published=AmiSource(  # documentation.ubuntu.com/aws
             parameters=(
                 "/aws/service/canonical/ubuntu/server/{version}/stable/current/{amd64}/hvm/ebs-gp3/ami-id",
@@ -186,18 +186,18 @@ AMI_FAMILIES: Final = (
         root_device=_SDA1,
         disk_gib=8,
         image_names="ubuntu|canonical",
-        only_here=r"\bubuntu\b|\bsnap install\b|\badd-apt-repository\b|\bdo-release-upgrade\b",
+        user_data_pattern=r"\bubuntu\b|\bsnap install\b|\badd-apt-repository\b|\bdo-release-upgrade\b",
     ),
     AmiFamily(
         "Debian",
         alias="debian",
-        system="Debian {version}",
+        display_name="Debian {version}",
         published=AmiSource(  # wiki.debian.org/Cloud/AmazonEC2Image
             parameters=("/aws/service/debian/release/{version}/latest/{amd64}",),
             names=("debian-{version}-*",),
             latest=("13",),
-            others=("12",),
-            kept="debian-1*",
+            other_versions=("12",),
+            pinned_name_pattern="debian-1*",
             cgroup_v2_from=11,
         ),
         user_data="cloud-init",
@@ -205,24 +205,24 @@ AMI_FAMILIES: Final = (
         root_device=_XVDA,
         disk_gib=8,
         image_names="debian",
-        only_here=r"(?i)\bdebian\b(?!_frontend)|\bbackports\b",
+        user_data_pattern=r"(?i)\bdebian\b(?!_frontend)|\bbackports\b",
     ),
     AmiFamily(
         "AL2023",
         alias="al2023",
-        system="Amazon Linux 2023",
+        display_name="Amazon Linux 2023",
         published=AmiSource(  # docs.aws.amazon.com/linux/al2023; versions are those of the kernel
             parameters=("/aws/service/ami-amazon-linux-latest/al2023-ami-kernel-{version}-{x86_64}",),
             names=("al2023-ami-2*-{version}-*",),
             latest=("default",),
-            kept="al2023-ami-2*",
+            pinned_name_pattern="al2023-ami-2*",
         ),
         user_data="cloud-init",
         package_manager="dnf",
         root_device=_XVDA,
         disk_gib=8,
         image_names="al2023|amazon-linux-2023",
-        only_here=r"amazon-linux|\bal2023\b|\bec2-user\b",
+        user_data_pattern=r"amazon-linux|\bal2023\b|\bec2-user\b",
     ),
     AmiFamily("Custom", user_data="any"),
     # These exist only for EKS. They are listed so that a manifest from Karpenter gets a clear message.

@@ -55,7 +55,7 @@ def find_interpreter_problem(family: str, script: str) -> str:
     elif directory not in _SYSTEM_BIN_DIRECTORIES:
         return f"images of {family} have no interpreter {program}; write #!/bin/bash"
 
-    missing_in_family = BY_NAME[family].lacks  # prefixes, so that "python" covers python3
+    missing_in_family = BY_NAME[family].missing_interpreters  # prefixes, so that "python" covers python3
     if interpreter in _MISSING_INTERPRETERS or interpreter.startswith(missing_in_family):
         can_use_python3 = interpreter == "python" and interpreter not in missing_in_family
         substitute = "python3" if can_use_python3 else "bash"

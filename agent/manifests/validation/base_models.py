@@ -5,7 +5,7 @@ the model that has its fields:
 
     CrossFieldRule(
         "weight is not allowed with replicas",
-        holds=lambda spec: spec.replicas is None or spec.weight is None,
+        is_valid=lambda spec: spec.replicas is None or spec.weight is None,
         reads=("replicas", "weight"),
         at="weight",
         cel="!has(self.replicas) || !has(self.weight)",
@@ -33,16 +33,16 @@ class CrossFieldRule(msgspec.Struct, frozen=True):
 
     message: str
     """The error message, used both by Joinery and by the API server."""
-    holds: Callable[[Any], bool] | None = None
+    is_valid: Callable[[Any], bool] | None = None
     """Returns whether a parsed object is valid. None if only the API server checks, as for a rule on ``oldSelf``."""
     reads: tuple[str, ...] = ()
-    """The YAML names of all fields that ``holds`` reads. The rule is skipped if one of them is invalid.
+    """The YAML names of all fields that ``is_valid`` reads. The rule is skipped if one of them is invalid.
 
     The validator removes invalid fields, so a rule would otherwise report that such a field is missing.
     """
     at: str = ""
     """The field at which the error is reported, or a dotted path to it; empty for the object itself."""
-    exactly: Callable[[Any], str] | None = None
+    specific_message: Callable[[Any], str] | None = None
     """Returns a more specific message for an object that violates the rule, to be used instead of ``message``."""
     cel: str = ""
     """The same rule in CEL, for the API server; empty if it cannot be expressed within CEL's cost limit."""

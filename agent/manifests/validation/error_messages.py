@@ -66,7 +66,7 @@ class ManifestMessage(msgspec.Struct, frozen=True, order=True):
         return ": ".join(part for part in (self.source, object_name, self.path, self.message) if part)
 
     @property
-    def sentence(self) -> str:
+    def path_and_message(self) -> str:
         """The line without file and object."""
         return f"{self.path}: {self.message}" if self.path else self.message
 

@@ -64,11 +64,11 @@ def list_decoding_errors(raw: bytes, decode: Callable[[bytes], object]) -> tuple
     _, all_errors = decode_collecting_errors(obj, decode_again, WireDecodeError, translate)
 
     # An error without a place may have been caused by the stand-in for another error.
-    errors = [error for error in all_errors if error.at]
+    errors = [error for error in all_errors if error.path]
     if not errors:
         errors = all_errors[:1]
-    errors.sort(key=lambda error: path_sort_key(error.at))
-    return tuple((format_field_path(error.at), error.sentence) for error in errors)
+    errors.sort(key=lambda error: path_sort_key(error.path))
+    return tuple((format_field_path(error.path), error.message) for error in errors)
 
 
 def _translate_error(obj: object, error: WireDecodeError) -> list[RecoverableError]:
@@ -104,7 +104,7 @@ def _split_message(message: str) -> tuple[str, str]:
 
 def _error_at(place: FieldPath, message: str, stand_in: object = None) -> RecoverableError:
     """Return an error whose value is replaced with ``stand_in``, by default null, for the next attempt."""
-    return RecoverableError(at=place, sentence=message, replaced=place, instead=stand_in)
+    return RecoverableError(path=place, message=message, replaced_path=place, replacement=stand_in)
 
 
 def _wrong_type_error(place: FieldPath, value: object, expected: str) -> RecoverableError:

@@ -39,7 +39,7 @@ def parse_node_class_offline(obj: Mapping[str, Any]) -> NodeClass:
 
     A class that has no conditions is assumed to be ready.
     """
-    manifest = parse_node_class(obj, given_hash=True)
+    manifest = parse_node_class(obj, use_annotated_hash=True)
     unresolved = node_class(manifest, KubeletSettings())
     return msgspec.structs.replace(
         unresolved,
@@ -107,8 +107,8 @@ READERS: Final[Mapping[tuple[str, str], _Reader]] = {
     ("", "Pod"): lambda _, raw: decode_pod(raw),
     ("", "Node"): lambda _, raw: decode_node_with_taints(raw),
     ("", "PersistentVolumeClaim"): lambda _, raw: decode_volume_claim(raw),
-    # With given_hash, drift is judged by the hash in the object's annotations, if it has one.
-    ("karpenter.sh", "NodePool"): lambda document, _: parse_node_pool(document.obj, given_hash=True),
+    # With use_annotated_hash, drift is judged by the hash in the object's annotations, if it has one.
+    ("karpenter.sh", "NodePool"): lambda document, _: parse_node_pool(document.obj, use_annotated_hash=True),
     ("karpenter.k8s.aws", "EC2NodeClass"): lambda document, _: parse_node_class_offline(document.obj),
     # These are not watched, because a cluster turns them into a pod's priority and into a ResourceClaimTemplate.
     ("scheduling.k8s.io", "PriorityClass"): lambda _, raw: wire.priority_class(raw),

@@ -31,11 +31,11 @@ def find_service_errors(documents: Iterable[YamlDocument]) -> Iterator[ManifestE
         if (document.api_version, document.kind) == ("v1", "Service"):
             try:
                 for path, message in _errors_of_service(document):
-                    yield document.fault(path, message)
+                    yield document.error_at(path, message)
             except (WireDecodeError, YamlSyntaxError) as error:
-                yield document.fault("", str(error))
+                yield document.error_at("", str(error))
         elif document.api_version and not _is_custom_resource(document) and document.kind.lower() == "service":
-            yield document.fault("", "a Service has apiVersion: v1 and kind: Service")
+            yield document.error_at("", "a Service has apiVersion: v1 and kind: Service")
 
 
 def _is_custom_resource(document: YamlDocument) -> bool:

@@ -164,4 +164,4 @@ def test_commands_that_read_the_directory_still_take_the_file_for_settings(repos
 
 def test_an_empty_list_from_kubectl_is_still_a_list():
     loaded = load_documents("apiVersion: v1\nitems: []\nkind: List\nmetadata: {resourceVersion: ''}\n", "pods.yaml")
-    assert (loaded.lists, loaded.documents) == (True, ())
+    assert (loaded.has_list, loaded.documents) == (True, ())

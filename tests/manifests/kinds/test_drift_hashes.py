@@ -143,12 +143,12 @@ def test_a_hash_that_the_object_carries_counts_only_where_files_are_taken_as_giv
     annotations = {"karpenter.sh/nodepool-hash": "42", "karpenter.sh/nodepool-hash-version": "v3"}
     pool = changed(POOL, ("metadata.annotations", annotations))
     assert parse_node_pool(pool).hash == pool_hash()
-    given = parse_node_pool(pool, given_hash=True)
+    given = parse_node_pool(pool, use_annotated_hash=True)
     assert (given.hash, given.hash_version) == ("42", "v3")
     annotations = {"karpenter.k8s.aws/ec2nodeclass-hash": "7", "karpenter.k8s.aws/ec2nodeclass-hash-version": "v6"}
-    found = parse_node_class(changed(CLASS, ("metadata.annotations", annotations)), given_hash=True)
+    found = parse_node_class(changed(CLASS, ("metadata.annotations", annotations)), use_annotated_hash=True)
     assert (found.hash, found.hash_version) == ("7", "v6")
 
 
 def test_a_pool_that_carries_no_hash_gets_one_even_where_files_are_taken_as_given() -> None:
-    assert parse_node_pool(POOL, given_hash=True).hash == pool_hash()
+    assert parse_node_pool(POOL, use_annotated_hash=True).hash == pool_hash()

@@ -7,5 +7,5 @@ from agent.manifests import check_documents, load_documents
 
 def lines(obj: object) -> list[str]:
     found = load_documents(json.dumps(obj), "f")
-    assert not found.faults
-    return [fault.sentence for fault in check_documents(found.documents).faults]
+    assert not found.errors
+    return [fault.path_and_message for fault in check_documents(found.documents).errors]

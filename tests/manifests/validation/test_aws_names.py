@@ -50,5 +50,5 @@ def test_a_class_that_gives_its_role_as_an_arn_is_a_fault_in_a_file_and_goes_on_
     arn = "arn:aws:iam::111122223333:role/team/nodes"
     written = CLASS | {"spec": CLASS["spec"] | {"role": arn}}
     found = check_documents(load_documents(json.dumps(written), "class.json").documents)
-    assert [fault.message for fault in found.faults] == ["must be a name, not an ARN (write nodes)"]
+    assert [fault.message for fault in found.errors] == ["must be a name, not an ARN (write nodes)"]
     assert parse_node_class(written).faults == ()

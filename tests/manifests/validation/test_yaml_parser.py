@@ -17,7 +17,7 @@ def only(text: str) -> Json:
 
 
 def faults(text: str) -> list[str]:
-    return [str(f) for f in load_documents(text, "f").faults]
+    return [str(f) for f in load_documents(text, "f").errors]
 
 
 def test_what_is_no_yaml_is_said_with_its_line() -> None:
@@ -51,7 +51,7 @@ def test_files_that_were_joined_may_have_byte_order_marks_in_their_midst() -> No
 def test_documents_before_the_fault_are_read_all_the_same() -> None:
     found = load_documents("kind: A\n---\nb: [\n", "f")
     assert [d.kind for d in found.documents] == ["A"]
-    assert len(found.faults) == 1
+    assert len(found.errors) == 1
 
 
 def test_a_key_that_stands_twice_is_a_fault() -> None:
@@ -125,7 +125,7 @@ def test_nothing_and_null_documents_are_nothing() -> None:
 
 def objects(text: str) -> list[tuple[str, str, str]]:
     found = load_documents(text, "f")
-    assert found.faults == ()
+    assert found.errors == ()
     return [(d.kind, d.api_version, d.name) for d in found.documents]
 
 
