@@ -102,8 +102,8 @@ SECTIONS: Final = {
 }
 """The commands of each section of `--help`, as ``name: (module in agent.cli.commands, summary)``.
 
-A summary repeats the first sentence of the command's docstring, so that `--help` needs no imports. A test checks that
-the two are equal.
+A summary repeats the first sentence of the command's docstring, so that `--help` needs no imports. A test in
+tests/cli/test_output.py checks that the two are equal.
 """
 HIDDEN_COMMANDS: Final = {"notify": "notify", "credentials": "install", "scheduler-config": "scheduler_config"}
 """The commands that only systemd runs, each with its module. `--help` leaves them out."""
@@ -277,7 +277,7 @@ def main() -> None:
     sys.stderr = sys.stderr or _open_devnull()
     # Otherwise pydantic searches every installed package for plugins.
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")
-    gc.disable()  # ``Commands.get_command`` enables it if the command needs it
+    gc.disable()  # ``LazyCommandGroup.get_command`` enables it if the command needs it
 
     try:
         exit_code = root.main(prog_name="joinery", standalone_mode=False)

@@ -46,7 +46,7 @@ def wait_until_ready(api: KubeApi, settings: Settings, pool_name: str) -> None:
     The wait also ends if the NodePool turns out not to be ready, because ``cheapest_launch`` reports the reason.
 
     Raises:
-        TrialError: there is no such NodePool, no daemon is the leader, or it has not evaluated the NodePool in time.
+        TrialSetupError: there is no such NodePool, no daemon leads, or it has not evaluated the NodePool in time.
     """
     started_at = time.monotonic()
     has_announced_wait = False
@@ -152,14 +152,14 @@ def trial_snapshot(settings_path: str, kubeconfig: str | None, pool_name: str) -
 
     Raises ``TrialSetupError`` if the region's instance types cannot be read, or if the NodePool has been deleted.
     """
-    reading = read_cluster(settings_path, kubeconfig)
-    # ``bundled_types`` is the list of instance types that ships with Joinery. It is a fallback for estimates only.
-    if reading.bundled_types is not None:
-        raise TrialSetupError("; ".join(reading.notes))
-    show_notes([*reading.notes, *reading.published.version_note()])
+    loaded = read_cluster(settings_path, kubeconfig)
+    # The instance types that ship with Joinery are good enough for an estimate, but not for a launch.
+    if loaded.bundled_types is not None:
+        raise TrialSetupError("; ".join(loaded.notes))
+    show_notes([*loaded.notes, *loaded.published.version_note()])
 
     # The NodeClaim's name is derived from the seed, so each trial needs a new one.
-    snapshot = replace(reading.with_daemon_restrictions, now=utc_now(), seed=secrets.token_hex())
+    snapshot = replace(loaded.with_daemon_restrictions, now=utc_now(), seed=secrets.token_hex())
     for pool in snapshot.pools:
         if pool.name == pool_name:
             return snapshot, pool

@@ -6,7 +6,7 @@ _UNLIMITED_LENGTH = 10**6
 
 
 class FullSummaryGroup(click.Group):
-    """A group that does not shorten its commands' summaries. Use it as ``@click.group(cls=Group)``."""
+    """A group that does not shorten its commands' summaries. Use it as ``@click.group(cls=FullSummaryGroup)``."""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List each command with the whole first sentence of its help."""

@@ -28,7 +28,7 @@ def request_from_daemon(url_path: str, settings_path: str, kubeconfig: str | Non
         address: Overrides the address in the settings.
 
     Raises:
-        Unanswered: no daemon responds, it is or may be another cluster's, or the named settings cannot be read.
+        DaemonUnreachable: no daemon responds, it is or may be another cluster's, or the named settings cannot be read.
     """
     uses_default_daemon = address is None and settings_path == SETTINGS
     is_other_computer = uses_default_daemon and not os.access(SETTINGS, os.F_OK)

@@ -16,6 +16,7 @@ SETTINGS: Final = "/etc/joinery/agent.yaml"
 """The default path of the daemon's settings file.
 
 It is repeated from ``agent.settings``, because importing that module takes longer than all of `joinery status`.
+A test in tests/cli/commands/test_status.py checks that the two are equal.
 """
 SETTINGS_VARIABLE: Final = "JOINERY_SETTINGS"
 STDIN: Final = "-"

@@ -33,7 +33,7 @@ def cheapest_launch(snapshot: Snapshot, pool: NodePool) -> Launch:
     """Return a launch of the pool's cheapest available offering. It has no fallback types, so its price is known.
 
     Raises:
-        TrialError: the pool cannot launch now, or a limit forbids one more node.
+        TrialSetupError: the pool cannot launch now, or a limit forbids one more node.
     """
     if snapshot.configmap.paused:
         raise TrialSetupError("Joinery is paused; to continue: `joinery resume`")
@@ -64,8 +64,9 @@ def cheapest_launch(snapshot: Snapshot, pool: NodePool) -> Launch:
         raise TrialSetupError(reason.message)
 
     cheapest_index = lowest_bit(within_limits)
+    only_cheapest = 1 << cheapest_index
     only_its_zone = Requirements.from_labels({names.ZONE: offerings.by_price[cheapest_index].offering.zone})
-    return LaunchFactory(inputs).build_launch(offerings, 1 << cheapest_index, 0, required=only_its_zone)
+    return LaunchFactory(inputs).build_launch(offerings, only_cheapest, 0, required=only_its_zone)
 
 
 def _explain_no_capacity(pool: NodePool, capacity_errors: Sequence[CapacityError]) -> str:

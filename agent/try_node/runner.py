@@ -52,7 +52,7 @@ _MIN_BILLED_SECONDS: Final = 60
 
 
 class StepOutcome(msgspec.Struct, frozen=True):
-    """The result of one step of a trial."""
+    """The result of one step of a trial. Its fields are JSON keys in the bug report."""
 
     step: str
     seconds: float | None
@@ -66,7 +66,7 @@ class StepOutcome(msgspec.Struct, frozen=True):
 class CleanupResult(msgspec.Struct, frozen=True):
     """The result of cleaning up after a trial: whether the instance was terminated, and its billed time."""
 
-    sentence: str
+    message: str
     """The message for the user."""
     failure: StepFailure | None = None
     """Set if an instance may still be running."""
@@ -122,7 +122,7 @@ class NodeTrial:
             return
 
         done_count = 0
-        error_since = None
+        error_since: float | None = None  # when the daemon began to report an error; None while it reports none
         while done_count < len(STEPS) and not interrupted():
             poll_failure = self._poll()
             now = time.monotonic()
@@ -142,12 +142,8 @@ class NodeTrial:
             error_persists = error_since is not None and now - error_since > RETRY_SECONDS
             lost_daemon = poll_failure is not None and now - self._leader_seen_at > TAKEOVER_SECONDS
             elapsed = now - step_started_at
-            if (
-                error_persists
-                or lost_daemon
-                or step_verdicts.has_failed_permanently(self.observed)
-                or elapsed > timeouts[step]
-            ):
+            is_hopeless = error_persists or lost_daemon or step_verdicts.has_failed_permanently(self.observed)
+            if is_hopeless or elapsed > timeouts[step]:
                 if poll_failure is None and self._poll_one_last_time() > done_count:
                     continue  # the step has succeeded after all
                 failure = poll_failure or step_verdicts.explain_failure(step, self.observed)
@@ -264,11 +260,11 @@ class NodeTrial:
         observed.pod = self._create_or_read_pod(observed.pod, pod_manifest(claim, self._image))
         observed.pods_by_owner = self._read_pods_by_owner(claim.node_name)
 
-        if targets.peer and step_verdicts.count_done_steps(observed) >= STEPS.index("peer"):
+        if targets.peer and step_verdicts.has_reached(observed, "peer"):
             test_pod_ip = observed.pod["status"].get("podIP", "")
             manifest = peer_manifest(claim, self._image, targets.peer, test_pod_ip)
             observed.peer_pod = self._create_or_read_pod(observed.peer_pod, manifest)
-        if targets.image and step_verdicts.count_done_steps(observed) >= STEPS.index("pull"):
+        if targets.image and step_verdicts.has_reached(observed, "pull"):
             observed.pull_pod = self._create_or_read_pod(observed.pull_pod, pull_manifest(claim, targets.image))
 
     def _read_pods_by_owner(self, node_name: str) -> dict[str, Manifest]:

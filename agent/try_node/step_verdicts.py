@@ -11,7 +11,7 @@ peer pod on another node that connects to it, and a pod that pulls one of the cl
 
 import re
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, Literal, get_args
 
 import msgspec
 
@@ -27,7 +27,7 @@ from agent.report import join_progress
 from agent.try_node.peer_and_image_choice import ProbeTargets
 from agent.wire.termination_message_filter import safe_waiting_message
 
-STEPS: Final = (
+Step = Literal[
     "request",  # EC2 launches the instance
     "boot",  # the boot script starts
     "packages",  # it prepares the instance for the join
@@ -39,7 +39,11 @@ STEPS: Final = (
     "dns",  # the test pod reaches the API server by name
     "peer",  # a pod on another node reaches the test pod
     "pull",  # the node pulls an image that the cluster uses
-)
+]
+STEPS: Final[tuple[Step, ...]] = get_args(Step)
+"""The steps of a trial, in order."""
+_PROBE_STEPS: Final[tuple[Step, ...]] = ("service", "dns")
+"""The steps for which the test pod has a container of the same name; see ``probe_pods.pod_manifest``."""
 _JOIN_PHASES: Final = frozenset({"certificate", "token", "user-script", "join", "joined"})
 """The phases of the boot script that belong to the step "join". All earlier ones belong to "packages"."""
 _WAITING_REASONS_AFTER_PULL: Final = frozenset(
@@ -137,45 +141,56 @@ class ObservedState(msgspec.Struct):
 
 
 class StepFailure(msgspec.Struct, frozen=True):
-    """Why a step has failed, and what to do about it."""
+    """Why a step has failed, and what to do about it. Its fields are JSON keys in the bug report."""
 
     cause: str
     advice: str
 
 
 def count_done_steps(state: ObservedState) -> int:
-    """Return how many of the ``STEPS`` are done, which is also the index of the current step.
+    """Return how many of the ``STEPS`` are done, which is also the index of the current step."""
+    step = _current_step(state)
+    return len(STEPS) if step is None else STEPS.index(step)
+
+
+def has_reached(state: ObservedState, step: Step) -> bool:
+    """Return whether all steps before this one are done."""
+    return count_done_steps(state) >= STEPS.index(step)
+
+
+def _current_step(state: ObservedState) -> Step | None:
+    """Return the first step that is not done, or None if all are.
 
     The early steps are judged from the console output. That may lag, so they all count as done once the node registers.
     """
     claim = state.claim
     phase = join_progress.parse_console_output(state.console).phase
     if claim is None or claim.provider_id is None:
-        return STEPS.index("request")
+        return "request"
     if not claim.is_true("Registered"):
         if not phase:
-            return STEPS.index("boot")
-        return STEPS.index("join" if phase in _JOIN_PHASES else "packages")
+            return "boot"
+        return "join" if phase in _JOIN_PHASES else "packages"
     if not claim.is_true("Initialized") or _lacks_internal_ip(state):
-        return STEPS.index("ready")
+        return "ready"
 
     containers = {status["name"]: status for status in _container_statuses(state.pod)}
     if not containers or not all(_is_running(status) for status in containers.values()):
-        return STEPS.index("pod")
+        return "pod"
 
     targets = state.targets
     # Once a later step has created its pod, a restart of a DaemonSet's pod must not undo the progress.
     later_step_has_begun = bool(state.peer_pod or state.pull_pod)
     if targets is None or (not later_step_has_begun and _unready_daemonsets(state)):
-        return STEPS.index("daemonsets")
-    for step in ("service", "dns"):  # the test pod has a container of that name for each
+        return "daemonsets"
+    for step in _PROBE_STEPS:
         if not containers.get(step, {}).get("ready"):
-            return STEPS.index(step)
+            return step
     if targets.peer and not _is_ready(state.peer_pod):
-        return STEPS.index("peer")
+        return "peer"
     if targets.image and not _has_pulled(state.pull_pod):
-        return STEPS.index("pull")
-    return len(STEPS)
+        return "pull"
+    return None
 
 
 def has_failed_permanently(state: ObservedState) -> bool:

@@ -10,6 +10,7 @@ annotation with one ``BakeRecord`` for each architecture, which repeats the ID o
 
 import time
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 import click
@@ -43,13 +44,27 @@ _TEST_STALLED: Final = frozenset({"Untested", "TightQuota", "Outdated"})
 """The command stops waiting for the test of a new image, and reports a failure."""
 
 
+class _Outcome(Enum):
+    RUNNING = auto()
+    SUCCEEDED = auto()
+    FAILED = auto()
+
+
+class _Requests(NamedTuple):
+    """The result of asking the daemon for bakes."""
+
+    id_by_class: dict[str, str]
+    """The ID of the request to wait for, by the name of the EC2NodeClass."""
+    has_unbakeable_class: bool
+    """Whether a class that should be baked cannot be."""
+
+
 class _Progress(NamedTuple):
     """The state of the requested bakes of one EC2NodeClass."""
 
     message: str
     """Empty if there is nothing to print."""
-    succeeded: bool | None
-    """None while the bakes are still running."""
+    outcome: _Outcome
 
 
 @click.command(name="bake")
@@ -71,17 +86,16 @@ def bake(classes: tuple[str, ...], again: bool, no_wait: bool, settings: str, ku
     try:
         with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
             _require_daemon(api, find_daemon_namespace(api, settings))
-            pending_requests, has_failed = _request_bakes(api, classes, again=again)
+            requests = _request_bakes(api, classes, again=again)
+            all_succeeded = True
             if no_wait:
-                for name in pending_requests:
+                for name in requests.id_by_class:
                     echo(f"{name}: to be baked; follow it with: `joinery bake {shell_quote(name)}`")
             else:
-                all_succeeded = _follow_bakes(api, pending_requests, find_daemon_namespace(api, settings))
-                if not all_succeeded:
-                    has_failed = True
+                all_succeeded = _follow_bakes(api, requests.id_by_class, find_daemon_namespace(api, settings))
     except KubeError as error:
         raise click.ClickException(str(error)) from error
-    if has_failed:
+    if requests.has_unbakeable_class or not all_succeeded:
         raise click.exceptions.Exit(1)
 
 
@@ -91,17 +105,14 @@ def _require_daemon(api: KubeApi, namespace: str) -> None:
         raise click.ClickException(f"{no_leader_message}, so nothing is baked; {START_DAEMON_ADVICE}")
 
 
-def _request_bakes(api: KubeApi, class_names: Sequence[str], *, again: bool) -> tuple[dict[str, str], bool]:
-    """Request a bake of each class that needs one, and print why the others are skipped.
-
-    Returns the request ID to wait for by class name, and whether a class that should be baked cannot be.
-    """
+def _request_bakes(api: KubeApi, class_names: Sequence[str], *, again: bool) -> _Requests:
+    """Request a bake of each class that needs one, and print why the others are skipped."""
     # IDs in this format can be compared as strings to tell which request is later.
     request_id = f"{utc_now():%Y-%m-%dT%H:%M:%S.%fZ}"
     # A class that has nothing to bake is an error only if the user named it.
     failure_reasons = _CANNOT_BAKE if class_names else _CANNOT_BAKE - _NOTHING_TO_BAKE
     pending_requests: dict[str, str] = {}
-    has_failed = False
+    has_unbakeable_class = False
     for node_class in _select_classes(api, class_names):
         name = node_class.meta.name
         condition = _baked_condition(node_class)
@@ -109,7 +120,7 @@ def _request_bakes(api: KubeApi, class_names: Sequence[str], *, again: bool) -> 
         if condition.reason in _CANNOT_BAKE or is_up_to_date:
             echo(f"{name}: {condition.message}")
             if condition.reason in failure_reasons:
-                has_failed = True
+                has_unbakeable_class = True
         elif condition.reason in IN_PROGRESS_REASONS and not again:
             # Follow the running bake. A new request ID would start another one.
             pending_requests[name] = node_class.meta.annotations.get(names.BAKE_NOW, "")
@@ -117,7 +128,7 @@ def _request_bakes(api: KubeApi, class_names: Sequence[str], *, again: bool) -> 
             patch = {"metadata": {"annotations": {names.BAKE_NOW: request_id}}}
             api.merge_patch(api_paths.node_classes(name), patch)
             pending_requests[name] = request_id
-    return pending_requests, has_failed
+    return _Requests(pending_requests, has_unbakeable_class)
 
 
 def _read_classes(api: KubeApi) -> dict[str, ParsedNodeClass]:
@@ -164,11 +175,9 @@ def _baked_condition(node_class: ParsedNodeClass) -> Condition:
     return Condition(BAKED_CONDITION, "False", "Disabled", advice)
 
 
-def _follow_bakes(api: KubeApi, pending_requests: dict[str, str], namespace: str) -> bool:
-    """Print the progress of the classes' bakes until all have ended. Return whether all have succeeded.
-
-    ``pending_requests`` maps each class name to the ID of the request to wait for. Finished ones are removed from it.
-    """
+def _follow_bakes(api: KubeApi, request_id_by_class: dict[str, str], namespace: str) -> bool:
+    """Print the progress of the classes' bakes until all have ended. Return whether all have succeeded."""
+    pending_requests = dict(request_id_by_class)
     started_at = time.monotonic()
     last_message_by_class: dict[str, str] = {}
     all_succeeded = True
@@ -180,16 +189,16 @@ def _follow_bakes(api: KubeApi, pending_requests: dict[str, str], namespace: str
             if name in classes_by_name:
                 progress = _bake_progress(classes_by_name[name], request_id)
             else:
-                progress = _Progress("it was deleted", succeeded=False)
+                progress = _Progress("it was deleted", _Outcome.FAILED)
 
             if progress.message and last_message_by_class.get(name) != progress.message:
                 last_message_by_class[name] = progress.message
                 minutes, seconds = divmod(int(time.monotonic() - started_at), 60)
                 echo(f"{minutes:2}:{seconds:02}  {name}: {progress.message}")
-            if progress.succeeded is not None:
+            if progress.outcome is not _Outcome.RUNNING:
                 del pending_requests[name]
-                if not progress.succeeded:
-                    all_succeeded = False
+            if progress.outcome is _Outcome.FAILED:
+                all_succeeded = False
     return all_succeeded
 
 
@@ -199,28 +208,28 @@ def _bake_progress(node_class: ParsedNodeClass, request_id: str) -> _Progress:
     records_by_architecture = read_bake_records(node_class.meta.annotations)
     records = records_by_architecture.values()
     if condition.reason in _CANNOT_BAKE:
-        return _Progress(condition.message, succeeded=False)
+        return _Progress(condition.message, _Outcome.FAILED)
     if condition.reason in {*IN_PROGRESS_REASONS, "ImagesUnreadable"}:
-        return _Progress(condition.message, succeeded=None)
+        return _Progress(condition.message, _Outcome.RUNNING)
 
     # Until the daemon has picked up the request, the records describe an earlier bake. A later request, by somebody
     # else, starts the same bakes, so it counts too.
     is_picked_up = bool(records) and all(record.request >= request_id for record in records)
     is_building = any(not record.image and not record.failure for record in records)
     if not is_picked_up or is_building:
-        return _Progress("", succeeded=None)
+        return _Progress("", _Outcome.RUNNING)
     if failures := [record.failure for record in records if record.failure]:
-        return _Progress(f"the image is not used: {'; '.join(failures)}", succeeded=False)
+        return _Progress(f"the image is not used: {'; '.join(failures)}", _Outcome.FAILED)
 
-    # `proven` is the latest image that has passed its test.
+    # ``proven_image`` is the latest image that has passed its test.
     has_untested_image = any(record.proven_image != record.image for record in records)
     if has_untested_image:
         if condition.reason in _TEST_STALLED:
-            return _Progress(condition.message, succeeded=False)
-        return _Progress("", succeeded=None)
+            return _Progress(condition.message, _Outcome.FAILED)
+        return _Progress("", _Outcome.RUNNING)
 
     results = [_describe_result(architecture, record) for architecture, record in records_by_architecture.items()]
-    return _Progress(". ".join(results), succeeded=True)
+    return _Progress(". ".join(results), _Outcome.SUCCEEDED)
 
 
 def _describe_result(architecture: str, record: BakeRecord) -> str:

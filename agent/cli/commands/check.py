@@ -166,7 +166,7 @@ def _settings_errors(file_name: str, content: dict[str, Any]) -> list[ManifestEr
     try:
         parse(content, file_name)
     except SettingsError as error:
-        # A printed `Fault` begins with the file name already.
+        # A printed ``ManifestError`` begins with the file name already.
         messages = [message.removeprefix(f"{file_name}: ") for message in error.faults]
         return [ManifestError(file_name, "", "", "", message) for message in messages]
     return []

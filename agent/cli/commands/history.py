@@ -32,7 +32,8 @@ from agent.report.records.jsonl_file import in_time_order, read_lines, without_f
 from agent.report.status.status_text import format_hourly_cost
 from agent.report.status_document import NodeChange
 
-_GAP_TITLES = {"Restart": "the daemon on this host did not run", "NotWritten": "nothing was recorded on this host"}
+_RESTART_TITLE = "the daemon on this host did not run"
+_GAP_TITLES = {"Restart": _RESTART_TITLE, "NotWritten": "nothing was recorded on this host"}
 """The title of the incident for a gap in the record, by the gap's reason."""
 _USD_DECIMALS = 9
 """Dollar amounts in JSON are rounded to nano-dollars, the unit of Joinery's prices."""
@@ -207,7 +208,7 @@ def _change_row(change: NodeChange, entry: HistoryLine) -> tuple[str, ...]:
 def _incident_row(incident: Incident) -> tuple[str, str, str]:
     length = format_duration((incident.ended - incident.began).total_seconds()) if incident.ended else "not over"
     # A daemon may have run for a while after its last line.
-    if incident.title == _GAP_TITLES["Restart"]:
+    if incident.title == _RESTART_TITLE:
         length = f"up to {length}"
     return f"{incident.began:%m-%d %H:%M:%S}", length, incident.title
 

@@ -92,8 +92,7 @@ def plan(
         _save_snapshot(result.snapshot, save)
 
     # Notes on manifests in files were already printed when the files were read.
-    is_live_cluster = not plan_input.files and plan_input.snapshot is None
-    if is_live_cluster:
+    if plan_input.is_live_cluster:
         plan_options.show_notes(_manifest_notes(result.snapshot))
     plan_options.print_notes(plan_input, result)
     _print_plan(result.snapshot, result.plan, output)

@@ -75,7 +75,9 @@ _DEFAULT_TIMEOUTS: Final = {
     "peer": 120,
     "pull": 180,
 }
-"""In seconds, by step. The steps from boot to join are not listed: they get registrationTimeoutSeconds, as any node."""
+"""In seconds, by step."""
+_JOIN_STEPS: Final = tuple(step for step in STEPS if step not in _DEFAULT_TIMEOUTS)
+"""The steps from boot to join. They get the setting registrationTimeoutSeconds, which applies to any node."""
 _MAX_TIMEOUT_SECONDS: Final = 7200
 _LIFETIME_MARGIN_SECONDS: Final = 60
 """How much longer than all its steps' timeouts the test node may live."""
@@ -173,11 +175,12 @@ def _resolve_timeouts(settings: Settings, overrides: Mapping[str, int]) -> tuple
     ``overrides`` are the user's --timeout values.
     """
     registration_seconds = settings.registration_timeout_seconds
-    timeouts = {**dict.fromkeys(STEPS, registration_seconds), **_DEFAULT_TIMEOUTS, **overrides}
+    timeouts: dict[str, int] = dict.fromkeys(STEPS, registration_seconds)
+    timeouts.update(_DEFAULT_TIMEOUTS)
+    timeouts.update(overrides)
 
     # The daemon's registration timeout limits the steps from boot to join together.
-    join_steps = [step for step in STEPS if step not in _DEFAULT_TIMEOUTS]
-    join_seconds = min(registration_seconds, sum(timeouts[step] for step in join_steps))
+    join_seconds = min(registration_seconds, sum(timeouts[step] for step in _JOIN_STEPS))
     other_seconds = sum(timeouts[step] for step in _DEFAULT_TIMEOUTS)
     return timeouts, timedelta(seconds=join_seconds + other_seconds + _LIFETIME_MARGIN_SECONDS)
 
@@ -239,7 +242,7 @@ def _run_trial(
             observed = copy(trial.observed)  # the state before the cleanup, for the bug report
             finished_at = time.monotonic()
             cleanup = trial.clean_up()
-        cleanup_outcome = StepOutcome("give back", time.monotonic() - finished_at, cleanup.sentence, cleanup.failure)
+        cleanup_outcome = StepOutcome("give back", time.monotonic() - finished_at, cleanup.message, cleanup.failure)
         outcomes.append(cleanup_outcome)
         _print_outcome(cleanup_outcome)
 

@@ -4,7 +4,8 @@ A fixed worker is a node that Joinery did not launch, such as one that was joine
 workers from Kubernetes and AWS with the user's own credentials, so they also work before Joinery is installed. The
 calculations are in ``agent.core.forecast`` and ``agent.migration``.
 
-Start with ``cost_advice`` (`joinery cost`) or ``import_manifests`` (`joinery import node`). The rest reads their input:
+Start with ``cost_advice`` (`joinery cost`), ``import_manifests`` (`joinery import node`), or ``drain_assessment`` and
+``drain_warnings`` (`joinery replace`). The rest reads their input:
 
 * ``cluster_and_aws_clients`` opens the Kubernetes and AWS clients.
 * ``cost_inputs`` collects what `joinery cost` needs, partly from ``instances_and_usage`` and

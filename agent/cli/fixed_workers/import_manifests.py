@@ -235,6 +235,7 @@ def _skipped_workers_message(data_by_node: Mapping[str, str]) -> UserMessage:
 def _with_floor_comment(pool_yaml: str, floor: MemoryFloor) -> str:
     """Return a NodePool's YAML with a comment above its requirement for minimum memory, which explains the value."""
     lines = pool_yaml.splitlines()
+    # ``dump_manifest`` writes each requirement on one line, in flow style.
     index = next(index for index, line in enumerate(lines) if f"key: {names.INSTANCE_MEMORY}," in line)
     indentation, _, _ = lines[index].partition("-")
     prefix = f"{indentation}# "

@@ -62,11 +62,25 @@ def read_account(
     except (AwsError, KubeError, SettingsError, NoRegion) as error:
         return _unreadable_account(short_reason(error))
 
-    # Sort the instances into three groups. Each is removed from `running` or `in_cluster` as it is assigned.
+    return _with_instances(account, snapshot, status, running, instance_ids)
+
+
+def _with_instances(
+    account: AccountCommitments,
+    snapshot: Snapshot,
+    status: StatusDocument,
+    running: Mapping[str, RunningInstance],
+    instance_ids: Mapping[str, str],
+) -> AccountCommitments:
+    """Return the account with the running instances priced, and sorted into nodes, drained nodes and all others.
+
+    ``running`` is by instance ID, and ``instance_ids`` by node name.
+    """
+    unassigned = dict(running)
     list_prices = _on_demand_prices(snapshot)
     in_cluster: dict[str, RunningInstance] = {}
     for row in status.nodes:
-        instance = running.pop(instance_ids.get(row.name, ""), None)
+        instance = unassigned.pop(instance_ids.get(row.name, ""), None)
         if instance is not None:
             # Prefer the price that savings are computed with, so that a NodeOverlay's discount is not applied twice.
             price = round((row.price_per_hour or 0) * 1e9) or list_prices.get(instance.instance_type, 0)
@@ -78,7 +92,7 @@ def read_account(
             drained[str(node.name)] = in_cluster.pop(node.name)
 
     outside_cluster = [
-        replace(other, price_nano_usd=list_prices.get(other.instance_type, 0)) for other in running.values()
+        replace(other, price_nano_usd=list_prices.get(other.instance_type, 0)) for other in unassigned.values()
     ]
     return replace(account, nodes=in_cluster, others=outside_cluster, emptied=drained)
 

@@ -4,7 +4,8 @@ The daemon keeps its records (the history of costs, pods and dry runs) in files 
 such as `joinery history` cannot read them from another computer. So this module connects to one of the hosts that are
 listed in the Git directory (joinery/, which `joinery install` writes), and copies the files or runs the command there.
 
-The scripts run as root. Their `fact NAME COMMAND...` lines send a command's output back under that name; see ``ask``.
+The scripts run as root. Their `fact NAME COMMAND...` lines send a command's output back under that name; see
+``collect_facts``.
 """
 
 import io
@@ -13,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Final, NoReturn
 
 import click
 
@@ -111,7 +112,7 @@ class DaemonHost:
         with _as_click_exception():
             run_script_on(self._destination, f"writing {target}", _UPLOAD_SCRIPT, str(target), stdin=file.read_bytes())
 
-    def run_and_exit(self, *arguments: str) -> None:
+    def run_and_exit(self, *arguments: str) -> NoReturn:
         """Run `joinery` on the host with these arguments, print its output, and exit with its exit code."""
         with _as_click_exception():
             facts, output = collect_facts(self._destination, _RUN_SCRIPT, *arguments)

@@ -25,6 +25,9 @@ IAM_SCRIPT_FILE: Final = "iam.sh"
 IAM_TERRAFORM_FILE: Final = "iam.tf"
 """The same policies, for Terraform."""
 
+CLUSTER_UID_PREFIX: Final = "# cluster-uid: "
+"""Begins the comment line in ``SETTINGS_FILE`` that has the UID of the cluster that the directory is for."""
+
 _DEFAULT_DIRECTORY: Final = Path("joinery")
 
 
@@ -69,7 +72,8 @@ def find_pools_file(directory: Path, cluster_uid: str) -> Path | None:
 
 def _is_for_other_cluster(directory: Path, cluster_uid: str) -> bool:
     """Return whether the settings file records a different UID. False if it records none, or ``cluster_uid`` is ""."""
-    match = re.search(r"^# cluster-uid: (\S+)", _read_if_exists(directory / SETTINGS_FILE), re.MULTILINE)
+    settings_text = _read_if_exists(directory / SETTINGS_FILE)
+    match = re.search(rf"^{re.escape(CLUSTER_UID_PREFIX)}(\S+)", settings_text, re.MULTILINE)
     if match is None or cluster_uid == "":
         return False
     return match[1] != cluster_uid

@@ -46,6 +46,11 @@ class PlanInput(msgspec.Struct, frozen=True):
     peak: bool = False
     """Whether to plan for the maximum replicas of each autoscaled workload."""
 
+    @property
+    def is_live_cluster(self) -> bool:
+        """Whether the objects come from the cluster or its daemon, not from files or a saved snapshot."""
+        return not self.files and self.snapshot is None
+
 
 class ProposedEdits(msgspec.Struct, frozen=True):
     """Changes to preview, as given by --with and --without."""
