@@ -2,7 +2,8 @@
 
 Each kind is described once, by pydantic models. Joinery's own validation, the CRDs and the manual's reference pages all
 come from those models, so they cannot disagree. Invalid input does not raise: the problems are returned as data, either
-as *faults* (validation errors) or as *notes* (warnings about something that is accepted).
+as errors or as *notes* (warnings about something that is accepted). Parsed objects, such as a ``NodePool``, have their
+errors in the field ``faults``.
 
 Start with ``yaml_documents``, which splits a file into objects and validates them. The layers, from top to bottom:
 

@@ -7,9 +7,10 @@ mirror Kubernetes' schema but declare only the fields that Joinery uses. Their f
 so they cannot be renamed. Then a ``*_model`` function or ``model`` method converts a struct to its model value.
 
 * Start with ``common_fields``: metadata, conditions, taints, quantities and selectors.
-* ``pods`` decodes pods, with the help of ``affinity``, ``pod_resource_requests`` and ``termination_message_filter``.
-  ``database_detection`` and ``data_directory_detection`` guess whether a pod holds data.
-* ``nodes_and_other_kinds``, ``storage``, ``devices``, ``jobs``, ``pod_groups`` and ``longhorn`` decode the other kinds.
+* ``pods`` decodes pods, with the help of ``pod_spec``, ``containers``, ``affinity``, ``pod_resource_requests`` and
+  ``termination_message_filter``. ``database_detection`` and ``data_directory_detection`` guess whether a pod has data.
+* ``nodes_and_other_kinds``, ``pod_disruption_budgets``, ``storage``, ``devices``, ``jobs``, ``pod_groups`` and
+  ``longhorn`` decode the other kinds.
 
 Every update of every pod and node passes through this package, so its speed matters.
 """
@@ -29,7 +30,7 @@ from agent.model.kubernetes import (
     VolumeAttachment,
 )
 from agent.model.volumes import AttachLimits, PersistentVolume, PersistentVolumeClaim, StorageClass
-from agent.wire import nodes_and_other_kinds, storage
+from agent.wire import nodes_and_other_kinds, pod_disruption_budgets, storage
 from agent.wire.common_fields import WireDecodeError, conditions, quantities, taints, with_condition
 from agent.wire.decoder_factory import make_decoder
 from agent.wire.nodes_and_other_kinds import claim_manifest
@@ -66,10 +67,10 @@ node: Callable[[bytes | msgspec.Raw], Node] = make_decoder(
     nodes_and_other_kinds.WireNode, nodes_and_other_kinds.node_model
 )
 node_claim: Callable[[bytes | msgspec.Raw], NodeClaim] = make_decoder(
-    nodes_and_other_kinds.WireClaim, nodes_and_other_kinds.claim_model
+    nodes_and_other_kinds.WireNodeClaim, nodes_and_other_kinds.node_claim_model
 )
 pod_disruption_budget: Callable[[bytes | msgspec.Raw], PodDisruptionBudget] = make_decoder(
-    nodes_and_other_kinds.WireBudget, nodes_and_other_kinds.budget_model
+    pod_disruption_budgets.WirePdb, pod_disruption_budgets.pdb_model
 )
 daemonset: Callable[[bytes | msgspec.Raw], DaemonSet] = make_decoder(
     nodes_and_other_kinds.WireDaemonSet, nodes_and_other_kinds.daemonset_model

@@ -21,6 +21,11 @@ from agent.model.times import rfc3339
 class WireDecodeError(ValueError):
     """Raised if an object cannot be decoded. The message names the field and the reason."""
 
+    @classmethod
+    def at(cls, path: str, problem: str) -> WireDecodeError:
+        """Return an error for the field at ``path``, worded like msgspec's, so that one parser finds both paths."""
+        return cls(f"{problem} - at `$.{path}`")
+
 
 StringMap = dict[str, str | None]
 """A map of strings, such as labels or annotations. The API server stores no null values, but they count as unset."""
@@ -198,8 +203,8 @@ def _parse_quantities(amounts: tuple[tuple[str, str | int | float | None], ...])
 
 def quantities(amounts: Resources) -> dict[str, str]:
     """Format resources as a ResourceList for the API server. A negative amount is written as zero."""
-    # Allocatable memory is negative if the reserves exceed a small instance type's memory. ``resources`` would reject
-    # that when the object is read back.
+    # Allocatable memory is negative if the reserves exceed a small instance type's memory. When the object is
+    # read back, ``parse_resource_list`` would reject that.
     return format_resources(amounts.max_with(ZERO))
 
 

@@ -5,7 +5,7 @@ only *scratch* files, such as caches, logs and sockets, or give a pod access to 
 as data, hardly any node could be removed. No field tells the two apart, so this module goes by names: a volume at
 /var/lib/mysql is data, and one at /tmp is not.
 
-``agent.wire.pods`` combines these tests. ``can_host_path_hold_data``, ``can_mount_hold_data`` and
+``agent.wire.pod_spec`` combines these tests. ``can_host_path_hold_data``, ``can_mount_hold_data`` and
 ``is_scratch_host_path`` are for hostPath volumes; the other public names are for emptyDirs.
 """
 
@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import PurePosixPath
 from typing import Final
 
-from agent.wire.pod_resource_requests import VolumeMount
+from agent.wire.containers import VolumeMount
 
 _NODE_SYSTEM_DIRECTORIES: Final = (
     "/boot",

@@ -39,7 +39,7 @@ from agent.model.quantity import QuantityError, parse_cpu_milli
 from agent.wire.affinity import NodeSelector
 from agent.wire.common_fields import WireDecodeError, WireMeta
 from agent.wire.decoder_factory import make_decoder
-from agent.wire.pods import WireToleration
+from agent.wire.pod_spec import WireToleration
 
 API_VERSION: Final = "resource.k8s.io/v1"
 TAINT_RULE_VERSIONS: Final = (API_VERSION, "resource.k8s.io/v1beta2", "resource.k8s.io/v1alpha3")
@@ -482,11 +482,3 @@ resource_slice: Final = make_decoder(_Slice, _Slice.model)
 resource_claim: Final = make_decoder(_Claim, _Claim.model)
 resource_claim_template: Final = make_decoder(_Template, _Template.model)
 device_taint_rule: Final = make_decoder(_TaintRule, _TaintRule.model)
-
-KINDS: Final = (
-    ("DeviceClass", "deviceclasses", device_class),
-    ("ResourceSlice", "resourceslices", resource_slice),
-    ("ResourceClaim", "resourceclaims", resource_claim),
-    ("ResourceClaimTemplate", "resourceclaimtemplates", resource_claim_template),
-)
-"""(kind, plural, decoder) for each kind. The order must match the first fields of ``DeviceObjects``."""

@@ -1,13 +1,11 @@
-"""Decodes Nodes, NodeClaims, DaemonSets, VolumeAttachments, Namespaces, PriorityClasses and PodDisruptionBudgets.
+"""Decodes Nodes, NodeClaims, DaemonSets, VolumeAttachments, Namespaces and PriorityClasses.
 
 Each kind has a ``Wire*`` struct, whose fields are the Kubernetes JSON keys that Joinery uses, and a ``*_model``
 function, which converts that struct to a value of ``agent.model``. ``agent.wire`` pairs them into decoders such as
 ``wire.node``. ``claim_manifest`` goes the other way, and builds the JSON of a new NodeClaim.
 """
 
-import re
 from datetime import datetime
-from typing import Final
 
 import msgspec
 
@@ -21,15 +19,12 @@ from agent.model.kubernetes import (
     Namespace,
     Node,
     NodeClaim,
-    PodDisruptionBudget,
     PriorityClass,
     VolumeAttachment,
 )
 from agent.model.names import ClassName, NodeName, PoolName, ProviderId
-from agent.model.scheduling_constraints import PodCount
 from agent.model.times import parse_time
 from agent.wire.common_fields import (
-    LabelSelector,
     OwnerReference,
     Quantities,
     WireCondition,
@@ -41,11 +36,8 @@ from agent.wire.common_fields import (
     quantities,
     taints,
 )
-from agent.wire.pod_resource_requests import Container
-from agent.wire.pods import WirePod, WirePodSpec, pod_model
-
-_PERCENTAGE: Final = re.compile("0*([0-9]{1,3})%")
-"""A percentage in a PodDisruptionBudget. The group is the number."""
+from agent.wire.pod_spec import WirePodSpec
+from agent.wire.pods import WirePod, pod_model
 
 
 class _NodeSpec(msgspec.Struct, gc=False, rename="camel"):
@@ -147,7 +139,7 @@ class _Requests(msgspec.Struct, gc=False):
     requests: Quantities | None = None
 
 
-class _ClaimSpec(msgspec.Struct, gc=False, rename="camel"):
+class _NodeClaimSpec(msgspec.Struct, gc=False, rename="camel"):
     node_class_ref: _ClassRef | None = None
     requirements: tuple[WireRequirement, ...] | None = None
     resources: _Requests | None = None
@@ -157,7 +149,7 @@ class _ClaimSpec(msgspec.Struct, gc=False, rename="camel"):
     termination_grace_period: str | None = None
 
 
-class _ClaimStatus(msgspec.Struct, gc=False, rename="camel"):
+class _NodeClaimStatus(msgspec.Struct, gc=False, rename="camel"):
     provider_id: str | None = msgspec.field(default=None, name="providerID")
     node_name: str | None = None
     image_id: str | None = msgspec.field(default=None, name="imageID")
@@ -167,18 +159,18 @@ class _ClaimStatus(msgspec.Struct, gc=False, rename="camel"):
     last_pod_event_time: datetime | None = None
 
 
-class WireClaim(msgspec.Struct, gc=False):
+class WireNodeClaim(msgspec.Struct, gc=False):
     """A NodeClaim."""
 
     metadata: WireMeta
-    spec: _ClaimSpec | None = None
-    status: _ClaimStatus | None = None
+    spec: _NodeClaimSpec | None = None
+    status: _NodeClaimStatus | None = None
 
 
-def claim_model(wire: WireClaim) -> NodeClaim:
+def node_claim_model(wire: WireNodeClaim) -> NodeClaim:
     """Convert a NodeClaim to its model."""
-    spec = wire.spec or _ClaimSpec()
-    status = wire.status or _ClaimStatus()
+    spec = wire.spec or _NodeClaimSpec()
+    status = wire.status or _NodeClaimStatus()
     meta = wire.metadata.model()
     pool = meta.labels.get(names.NODEPOOL)
     owners = wire.metadata.owner_references or ()
@@ -241,20 +233,9 @@ def claim_manifest(draft: NodeClaimDraft) -> dict[str, object]:
     return {"apiVersion": f"{names.KARPENTER_GROUP}/v1", "kind": "NodeClaim", "metadata": metadata, "spec": spec}
 
 
-class _DaemonContainer(Container, gc=False):
-    image: str | None = None
-
-
-class _DaemonPodSpec(WirePodSpec, gc=False):
-    """The spec of a DaemonSet's pod template."""
-
-    containers: tuple[_DaemonContainer, ...] | None = None
-    init_containers: tuple[_DaemonContainer, ...] | None = None
-
-
 class _Template(msgspec.Struct, gc=False):
     metadata: WireMeta | None = None
-    spec: _DaemonPodSpec | None = None
+    spec: WirePodSpec | None = None
 
 
 class _DaemonSpec(msgspec.Struct, gc=False):
@@ -279,8 +260,8 @@ def daemonset_model(wire: WireDaemonSet) -> DaemonSet:
         annotations=template_metadata.annotations,
         owner_references=(OwnerReference(kind="DaemonSet", uid=wire.metadata.uid, controller=True),),
     )
-    pod_spec = template.spec or _DaemonPodSpec()
-    containers = (pod_spec.init_containers or ()) + (pod_spec.containers or ())
+    pod_spec = template.spec or WirePodSpec()
+    containers = pod_spec.all_containers()
     return DaemonSet(
         meta=wire.metadata.model(keep=frozenset()),
         template=pod_model(WirePod(metadata=pod_metadata, spec=template.spec)),
@@ -349,84 +330,3 @@ class WirePriorityClass(msgspec.Struct, gc=False, rename="camel"):
 def priority_class_model(wire: WirePriorityClass) -> PriorityClass:
     """Convert a PriorityClass to its model."""
     return PriorityClass(wire.metadata.model(keep=frozenset()), wire.value or 0, bool(wire.global_default))
-
-
-class _BudgetSpec(msgspec.Struct, gc=False, rename="camel"):
-    selector: LabelSelector | None = None
-    min_available: int | str | None = None
-    max_unavailable: int | str | None = None
-    unhealthy_pod_eviction_policy: str | None = None
-
-
-class _BudgetCondition(msgspec.Struct, gc=False):
-    reason: str | None = None
-    message: str | None = None
-
-
-class _BudgetStatus(msgspec.Struct, gc=False, rename="camel"):
-    conditions: tuple[_BudgetCondition, ...] | None = None
-    disruptions_allowed: int | None = None
-    current_healthy: int | None = None
-    desired_healthy: int | None = None
-    disrupted_pods: dict[str, str | None] | None = None
-    observed_generation: int | None = None
-
-
-class WireBudget(msgspec.Struct, gc=False):
-    """A PodDisruptionBudget."""
-
-    metadata: WireMeta
-    spec: _BudgetSpec | None = None
-    status: _BudgetStatus | None = None
-
-
-def budget_model(wire: WireBudget) -> PodDisruptionBudget:
-    """Convert a PodDisruptionBudget to its model."""
-    spec = wire.spec or _BudgetSpec()
-    status = wire.status or _BudgetStatus()
-    meta = wire.metadata.model(keep=frozenset())
-
-    # While the status is older than the spec, the Eviction API allows no disruption. The model follows the same rule.
-    is_status_current = (status.observed_generation or 0) >= meta.generation
-    disruptions_allowed = (status.disruptions_allowed or 0) if is_status_current else 0
-
-    # A controller that fails leaves its old counts: failSafe in Kubernetes' pkg/controller/disruption/disruption.go.
-    sync_failure = _sync_failure(status)
-    healthy_pods = None
-    if is_status_current and not sync_failure and status.current_healthy is not None:
-        # ``disruptedPods`` are the evictions that were granted, but that the controller has not seen yet.
-        healthy_pods = status.current_healthy - len(status.disrupted_pods or ())
-
-    desired_healthy = status.desired_healthy or 0
-    return PodDisruptionBudget(
-        meta=meta,
-        selector=spec.selector.model() if spec.selector is not None else None,
-        min_available=_parse_pod_count(spec.min_available),
-        max_unavailable=_parse_pod_count(spec.max_unavailable),
-        disruptions_allowed=disruptions_allowed,
-        is_counted=status.disruptions_allowed is not None,
-        is_met=desired_healthy > 0 and (status.current_healthy or 0) >= desired_healthy,
-        always_allow_unhealthy=spec.unhealthy_pod_eviction_policy == "AlwaysAllow",
-        blocks=spec.max_unavailable in {0, "0", "0%"} or spec.min_available == "100%",
-        is_owned=bool(wire.metadata.owner_references),
-        healthy=healthy_pods,
-        failure=sync_failure,
-    )
-
-
-def _sync_failure(status: _BudgetStatus) -> str:
-    """Return why the disruption controller cannot count a budget's pods, or "" if it can."""
-    for condition in status.conditions or ():
-        if condition.reason == "SyncFailed":
-            return condition.message or "SyncFailed"
-    return ""
-
-
-def _parse_pod_count(value: int | str | None) -> PodCount | None:
-    """Parse a number or percentage of pods. Return None if it is unset, or if the API server would reject it."""
-    if value is None:
-        return None
-    if isinstance(value, int):
-        return PodCount(value)
-    match = _PERCENTAGE.fullmatch(value)
-    return PodCount(int(match[1]), is_percent=True) if match is not None else None

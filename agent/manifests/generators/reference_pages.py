@@ -26,9 +26,9 @@ def with_family_table(text: str) -> str:
         "| `amiFamily` | default image | other aliases | packages | `userData` | disks |",
         "|---|---|---|---|---|---|",
     ]
-    # By name, but those without a default image (Custom) last. Families without a userData format cannot join.
+    # By name, but those without a default image (Custom) last.
     families = sorted(AMI_FAMILIES, key=lambda family: (family.published is None, family.name))
-    lines += [_family_row(family) for family in families if family.user_data]
+    lines += [_family_row(family) for family in families if family.can_join]
     return "\n".join([text_before + _TABLE_BEGIN, *lines, "", _TABLE_END + text_after])
 
 
@@ -46,8 +46,7 @@ def _family_row(family: AmiFamily) -> str:
 
     packages: str = family.package_manager
     if packages == "none":
-        is_bottlerocket = family.user_data == "TOML"
-        packages = "in the image" if is_bottlerocket else "downloaded"
+        packages = "in the image" if family.is_bottlerocket else "downloaded"
 
     disks = f"`{family.root_device}`"
     if family.data_device:

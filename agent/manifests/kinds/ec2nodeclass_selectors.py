@@ -185,18 +185,20 @@ RESERVED_TAGS: Final = (
     "karpenter.k8s.aws/ec2nodeclass",
 )
 """Tags that record who owns an instance. Users may not set them in ``spec.tags``."""
+_RESERVED_TAG_PREFIXES: Final = ("kubernetes.io/cluster", "joinery.sh/")
+_AWS_TAG_PREFIX: Final = "aws:"
 
 
 def check_instance_tag_key(key: str) -> str:
     """Return a key of ``spec.tags`` unchanged. Raises a validation error if it is invalid or reserved.
 
-    ``INSTANCE_TAGS_RULE`` repeats these checks for the API server. Keep the two in step.
+    ``INSTANCE_TAGS_RULE`` repeats these checks for the API server, from the same constants.
     """
     if not key:
         raise validation_error("a tag's key must not be empty")
-    if key in RESERVED_TAGS or key.startswith(("kubernetes.io/cluster", "joinery.sh/")):
+    if key in RESERVED_TAGS or key.startswith(_RESERVED_TAG_PREFIXES):
         raise validation_error(f'"{key}" is restricted: it marks who owns a machine')
-    if key.lower().startswith("aws:"):
+    if key.lower().startswith(_AWS_TAG_PREFIX):
         raise validation_error(f'"{key}" is restricted: EC2 keeps tags that begin with aws: for itself')
     if len(key) > TAG_KEY_LENGTH:
         raise validation_error(f"a tag's key may have {TAG_KEY_LENGTH} characters, not {len(key)}")
@@ -211,10 +213,12 @@ def check_instance_tag_value(value: str) -> str:
 
 
 _CEL_RESERVED_TAGS: Final = ", ".join(f"'{tag}'" for tag in RESERVED_TAGS)
+_CEL_HAS_NO_RESERVED_PREFIX: Final = " && ".join(
+    f"!key.startsWith('{prefix}')" for prefix in (*_RESERVED_TAG_PREFIXES, _AWS_TAG_PREFIX)
+)
 INSTANCE_TAGS_RULE: Final[dict[str, JsonValue]] = {
     "rule": f"self.all(key, key != '' && !(key in [{_CEL_RESERVED_TAGS}]) && "
-    "!key.startsWith('kubernetes.io/cluster') && !key.startsWith('joinery.sh/') && "
-    f"!key.startsWith('aws:') && key.size() <= {TAG_KEY_LENGTH} && self[key].size() <= {TAG_VALUE_LENGTH})",
+    f"{_CEL_HAS_NO_RESERVED_PREFIX} && key.size() <= {TAG_KEY_LENGTH} && self[key].size() <= {TAG_VALUE_LENGTH})",
     "message": "tags must have keys of 1 to 127 and values of up to 256 characters; those that identify a machine's "
     "owner, and EC2's own (aws:), are reserved",
 }

@@ -14,11 +14,11 @@ from agent.manifests.validation.string_formats import Integer, NonEmpty, ObjectN
 _MAX_LABEL_VALUE_LENGTH: Final = 63
 
 SHORT_NAME_RULE = CrossFieldRule(
-    "must have at most 63 characters, because it becomes a label value",
+    f"must have at most {_MAX_LABEL_VALUE_LENGTH} characters, because it becomes a label value",
     is_valid=lambda manifest: len(manifest.metadata.name) <= _MAX_LABEL_VALUE_LENGTH,
     reads=("metadata",),
     at="metadata.name",
-    cel="self.metadata.name.size() <= 63",
+    cel=f"self.metadata.name.size() <= {_MAX_LABEL_VALUE_LENGTH}",
 )
 """The rule for the names of NodePools and EC2NodeClasses, which become the values of labels on their nodes."""
 

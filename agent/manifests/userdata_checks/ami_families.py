@@ -111,6 +111,16 @@ class AmiFamily(msgspec.Struct, frozen=True):
     user_data_pattern: str = ""
     """Regular expression that matches only userData written for this system, also for an import."""
 
+    @property
+    def can_join(self) -> bool:
+        """Whether its instances can join a kubeadm cluster. Those of the families that exist only for EKS cannot."""
+        return bool(self.user_data)
+
+    @property
+    def is_bottlerocket(self) -> bool:
+        """Whether it is Bottlerocket, whose userData has settings and no scripts."""
+        return self.user_data == "TOML"
+
 
 AMI_FAMILIES: Final = (
     AmiFamily(
@@ -240,7 +250,7 @@ if TYPE_CHECKING:  # type checkers cannot evaluate a computed Literal
 else:
     FamilyName = Literal[tuple(BY_NAME)]
 """The values of ``spec.amiFamily``, which the CRD lists."""
-SUPPORTED: Final = tuple(sorted(family.name for family in AMI_FAMILIES if family.user_data))
+SUPPORTED: Final = tuple(sorted(family.name for family in AMI_FAMILIES if family.can_join))
 """Values of ``spec.amiFamily`` whose instances can join."""
 
 

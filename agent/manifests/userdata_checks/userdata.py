@@ -142,7 +142,7 @@ def user_data_notes(family: str, text: str) -> Iterator[str]:
     if eks_program is not None and family_format == "cloud-init":
         yield f"{eks_program} exists only on EKS's images; remove it, since nodes join without it"
 
-    is_bottlerocket = family_format == "TOML"
+    is_bottlerocket = BY_NAME[family].is_bottlerocket
     may_control_join = is_bottlerocket or calls_kubeadm_join(content) or "JoinConfiguration" in content
     if not may_control_join:
         return

@@ -6,6 +6,7 @@ of YAML, with a hint where there is one:
     pools.yaml: NodePool/general: spec.limts: unknown field (did you mean spec.limits?)
 """
 
+import re
 import types
 import typing
 from collections.abc import Iterable, Mapping
@@ -116,11 +117,13 @@ def describe_error(error: ErrorDetails, path: FieldPath, model: type[BaseModel])
     return error["msg"]
 
 
-def _quoting_hint(value: object) -> str:
-    """Return a hint to put a number or boolean in quotes, or "" for other values.
+QUOTING_HINT: Final = re.compile(r'(?<=must be a string) \(write "([^"]*)"\)$')
+"""Matches what ``_quoting_hint`` returns, and captures the value. tests/manifests/kinds/test_nodepool_lint.py has a
+case with ``1.10`` that needs this pattern to match."""
 
-    ``yaml_documents._QUOTING_HINT`` matches this wording, to restore the value's spelling. Keep the two in step.
-    """
+
+def _quoting_hint(value: object) -> str:
+    """Return a hint to put a number or boolean in quotes, or "" for other values."""
     if isinstance(value, bool):
         return f' (write "{str(value).lower()}")'
     if isinstance(value, int | float):

@@ -3,7 +3,7 @@
 pydantic's own constraints give messages that quote a regular expression. The annotations here say what is wrong and how
 to fix it, and put the same constraint into the CRD. A model uses a type from the end of this module, or makes its own:
 
-    weight: Annotated[Whole, Between(1, 100)]
+    weight: Annotated[Integer, Between(1, 100)]
 
 pydantic calls an annotation's ``__get_pydantic_core_schema__`` to learn how to validate the field, and its
 ``__get_pydantic_json_schema__`` for the schema from which the CRD is made.

@@ -63,7 +63,7 @@ def list_decoding_errors(raw: bytes, decode: Callable[[bytes], object]) -> tuple
     # This writes the stand-ins into ``obj`` itself, so ``translate`` always sees what was decoded last.
     _, all_errors = decode_collecting_errors(obj, decode_again, WireDecodeError, translate)
 
-    # An error without a place may have been caused by the stand-in for another error.
+    # An error without a path may have been caused by the stand-in for another error.
     errors = [error for error in all_errors if error.path]
     if not errors:
         errors = all_errors[:1]
@@ -72,26 +72,26 @@ def list_decoding_errors(raw: bytes, decode: Callable[[bytes], object]) -> tuple
 
 
 def _translate_error(obj: object, error: WireDecodeError) -> list[RecoverableError]:
-    """Return a decoder's error with its place in ``obj``, a readable message, and a stand-in for the invalid value.
+    """Return a decoder's error with its path in ``obj``, a readable message, and a stand-in for the invalid value.
 
     For an invalid quantity, returns one error for every invalid quantity in the object.
     """
     if isinstance(error.__cause__, QuantityError):
         return list(_quantity_errors(obj, ()))
 
-    problem, path = _split_message(str(error))
+    problem, decoder_path = _split_message(str(error))
     wrong_type = _WRONG_TYPE.fullmatch(problem)
     actual_type = wrong_type["actual"] if wrong_type is not None else ""
-    place = _place_from_path(obj, path, actual_type)
+    path = _resolve_path(obj, decoder_path, actual_type)
 
     if missing := _MISSING_FIELD.fullmatch(problem):
-        return [_error_at((*place, missing["field"]), "is required", stand_in={})]
-    value = _value_at(obj, place)
+        return [_error_at((*path, missing["field"]), "is required", stand_in={})]
+    value = _value_at(obj, path)
     if wrong_type is not None:
-        return [_wrong_type_error(place, value, wrong_type["expected"])]
+        return [_wrong_type_error(path, value, wrong_type["expected"])]
     if problem == _INVALID_TIME:
-        return [_error_at(place, f'"{value}" is not a time such as 2026-11-20T12:00:00Z')]
-    return [_error_at(place, problem[:1].lower() + problem[1:])]
+        return [_error_at(path, f'"{value}" is not a time such as 2026-11-20T12:00:00Z')]
+    return [_error_at(path, problem[:1].lower() + problem[1:])]
 
 
 def _split_message(message: str) -> tuple[str, str]:
@@ -102,16 +102,16 @@ def _split_message(message: str) -> tuple[str, str]:
     return match["problem"], match["path"] or ""
 
 
-def _error_at(place: FieldPath, message: str, stand_in: object = None) -> RecoverableError:
+def _error_at(path: FieldPath, message: str, stand_in: object = None) -> RecoverableError:
     """Return an error whose value is replaced with ``stand_in``, by default null, for the next attempt."""
-    return RecoverableError(path=place, message=message, replaced_path=place, replacement=stand_in)
+    return RecoverableError(path=path, message=message, replaced_path=path, replacement=stand_in)
 
 
-def _wrong_type_error(place: FieldPath, value: object, expected: str) -> RecoverableError:
+def _wrong_type_error(path: FieldPath, value: object, expected: str) -> RecoverableError:
     """Return the error for a value of the wrong type. ``expected`` is as msgspec writes it, such as ``int | null``."""
     expected_types = [type_name for type_name in expected.split(" | ") if type_name != "null"]
     stand_in = None if "null" in expected else _STAND_INS.get(expected_types[0])
-    return _error_at(place, _wrong_type_message(expected_types, value), stand_in)
+    return _error_at(path, _wrong_type_message(expected_types, value), stand_in)
 
 
 def _wrong_type_message(expected_types: list[str], value: object) -> str:
@@ -133,19 +133,19 @@ def _wrong_type_message(expected_types: list[str], value: object) -> str:
     return f"must be {description}{hint}"
 
 
-def _quantity_errors(value: object, place: FieldPath) -> Iterator[RecoverableError]:
-    """Yield an error for each invalid quantity in any resource list inside ``value``, which is at ``place``."""
+def _quantity_errors(value: object, path: FieldPath) -> Iterator[RecoverableError]:
+    """Yield an error for each invalid quantity in any resource list inside ``value``, which is at ``path``."""
     if isinstance(value, list):
         for index, item in enumerate(value):
-            yield from _quantity_errors(item, (*place, index))
+            yield from _quantity_errors(item, (*path, index))
     elif isinstance(value, Mapping):
         for field, child in value.items():
             if field in _RESOURCE_LIST_FIELDS and isinstance(child, Mapping):
-                yield from _resource_list_errors(child, (*place, field))
-            yield from _quantity_errors(child, (*place, field))
+                yield from _resource_list_errors(child, (*path, field))
+            yield from _quantity_errors(child, (*path, field))
 
 
-def _resource_list_errors(resource_list: Mapping[str, Any], place: FieldPath) -> Iterator[RecoverableError]:
+def _resource_list_errors(resource_list: Mapping[str, Any], path: FieldPath) -> Iterator[RecoverableError]:
     """Yield an error for each invalid quantity in one resource list."""
     for resource, quantity in resource_list.items():
         if not isinstance(quantity, str | int | float):
@@ -153,24 +153,24 @@ def _resource_list_errors(resource_list: Mapping[str, Any], place: FieldPath) ->
         try:
             parse_resource_list({resource: quantity})
         except WireDecodeError as error:
-            yield _error_at((*place, resource), str(error).removeprefix(f"{resource}: "))
+            yield _error_at((*path, resource), str(error).removeprefix(f"{resource}: "))
 
 
-def _place_from_path(obj: object, path: str, actual_type: str) -> FieldPath:
-    """Convert the path in a decoder's error message to a place in ``obj``.
+def _resolve_path(obj: object, decoder_path: str, actual_type: str) -> FieldPath:
+    """Convert the path in a decoder's error message to the full path in ``obj``.
 
     Such a path omits the keys of maps, as in ``.metadata.labels[...]``. For each map, this picks the first entry whose
     value has ``actual_type``, the type that the decoder has rejected.
     """
-    place: FieldPath = ()
-    for field, subscript in _PATH_STEP.findall(path):
+    path: FieldPath = ()
+    for field, subscript in _PATH_STEP.findall(decoder_path):
         if field:
-            place = (*place, field)
+            path = (*path, field)
         elif subscript.isdigit():
-            place = (*place, int(subscript))
-        elif (key := _first_key_of_type(_value_at(obj, place), actual_type)) is not None:
-            place = (*place, key)
-    return place
+            path = (*path, int(subscript))
+        elif (key := _first_key_of_type(_value_at(obj, path), actual_type)) is not None:
+            path = (*path, key)
+    return path
 
 
 def _first_key_of_type(entries: object, type_name: str) -> str | None:
@@ -193,10 +193,10 @@ def _type_name(value: object) -> str:
     return type(value).__name__
 
 
-def _value_at(obj: object, place: FieldPath) -> object:
-    """Return the value at ``place`` in ``obj``, or None if there is none."""
+def _value_at(obj: object, path: FieldPath) -> object:
+    """Return the value at ``path`` in ``obj``, or None if there is none."""
     value = obj
-    for step in place:
+    for step in path:
         if isinstance(value, list) and isinstance(step, int) and step < len(value):
             value = value[step]
         elif isinstance(value, dict):

@@ -109,7 +109,9 @@ def simulate_edits(
         if rollouts and document.kind == "Pod" and _is_replaced_by_rollout(document, rollouts):
             continue
         if deleted_node_ids and deleted_node_ids & _node_ids(document):
-            results += _after_node_deletion(document, notes)
+            outcome = _after_node_deletion(document)
+            results += outcome.remaining
+            notes += outcome.notes
             continue
 
         may_be_edited = (document.kind, document.name) in edited_kinds_and_names
@@ -167,27 +169,34 @@ def _node_ids(document: YamlDocument) -> set[str]:
     return {str(node_id) for node_id in (node_name, fields.get("providerID")) if node_id}
 
 
-def _after_node_deletion(document: YamlDocument, notes: list[ManifestNote]) -> list[YamlDocument]:
+class _NodeDeletionOutcome(NamedTuple):
+    """What becomes of an object whose node is deleted. With the defaults, it simply disappears."""
+
+    remaining: tuple[YamlDocument, ...] = ()
+    notes: tuple[ManifestNote, ...] = ()
+
+
+def _after_node_deletion(document: YamlDocument) -> _NodeDeletionOutcome:
     """Return what is left of a pod or NodeClaim whose node is deleted: a pending replacement pod, or nothing.
 
-    Appends to ``notes`` for a pod that is lost because it has no controller.
+    A pod that is lost because it has no controller gets a note.
     """
     if document.kind != "Pod":
-        return []
+        return _NodeDeletionOutcome()
     try:
         pod = wire.pod(encode_json(document.obj))
     except WireDecodeError:
-        return [document]  # ``conversion`` reports its errors
+        return _NodeDeletionOutcome(remaining=(document,))  # ``conversion`` reports its errors
     if not is_reschedulable(pod):
-        return []
+        return _NodeDeletionOutcome()
     if not pod.owner_kind:
         message = "is lost: no controller would create it anew"
-        notes.append(ManifestNote(document.source, "Pod", document.name, "", message))
-        return []
+        return _NodeDeletionOutcome(notes=(ManifestNote(document.source, "Pod", document.name, "", message),))
 
     metadata = {key: value for key, value in document.obj["metadata"].items() if key != "deletionTimestamp"}
     spec = {key: value for key, value in document.obj["spec"].items() if key != "nodeName"}
-    return [replace(document, content={**document.obj, "metadata": metadata, "spec": spec, "status": {}})]
+    pending_pod = replace(document, content={**document.obj, "metadata": metadata, "spec": spec, "status": {}})
+    return _NodeDeletionOutcome(remaining=(pending_pod,))
 
 
 # Applied workloads

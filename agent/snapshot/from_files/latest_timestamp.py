@@ -3,7 +3,8 @@
 A plan from files needs a current time, for example to tell how old a node is, and the files may be days old.
 
 An object is either a dict or, as an item of a large JSON List, still undecoded. The latter is searched without decoding
-all of it, for speed. Both ways must find the same timestamps.
+all of it, for speed. Both ways must find the same timestamps, which
+``test_the_newest_time_is_the_same_in_a_json_list_and_alone`` checks.
 """
 
 import re
