@@ -79,7 +79,7 @@ def _placeholder_subnets(market: MarketData) -> tuple[Subnet, ...]:
 
     subnets = []
     for zone in sorted(all_zones):
-        zone_id = zone if _ZONE_ID_SUFFIX.search(zone) else ""  # ``zones`` can return an ID in place of a name
+        zone_id = zone if _ZONE_ID_SUFFIX.search(zone) else ""  # see ``collect_zones``
         subnets.append(Subnet(f"zone-{zone}", zone, zone_id))
     return tuple(subnets)
 

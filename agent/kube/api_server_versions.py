@@ -14,7 +14,10 @@ from agent.kube.api import KubeApi
 from agent.kube.errors import Denied
 
 OLDEST_SUPPORTED_MINOR: Final = 28
-"""The oldest supported Kubernetes 1.x: the first to serve SelfSubjectReview as v1. Keep install.sh in step with it."""
+"""The oldest supported Kubernetes 1.x: the first to serve SelfSubjectReview as v1.
+
+install.sh has the same limit. tests/install/test_install.py fails if the two differ.
+"""
 _API_SERVER_SELECTOR: Final = "component=kube-apiserver"
 """The label that kubeadm gives the API servers' static pods."""
 _VERSION_TAG: Final = re.compile(r":(v(\d+)\.(\d+)\.(\d+)[^@]*)")

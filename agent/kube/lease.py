@@ -93,12 +93,12 @@ class LeaseLock:
 
     def volunteer(self) -> None:
         """Offer to take over the lock, if the holder was asking for a successor at the last read. Never raises."""
-        if self._annotations().get(NEXT_LEADER) == SUCCESSOR_WANTED:
+        if self._mutable_annotations().get(NEXT_LEADER) == SUCCESSOR_WANTED:
             self._attempt(self._write_as_successor)
 
     def successor(self) -> str:
         """Return the identity that has volunteered to take over the lock, or "" if none has."""
-        annotation = self._annotations().get(NEXT_LEADER, SUCCESSOR_WANTED)
+        annotation = self._mutable_annotations().get(NEXT_LEADER, SUCCESSOR_WANTED)
         return "" if annotation == SUCCESSOR_WANTED else annotation
 
     @property
@@ -153,7 +153,7 @@ class LeaseLock:
             self._last_renew = None
             return False
 
-    def _annotations(self) -> dict[str, str]:
+    def _mutable_annotations(self) -> dict[str, str]:
         """Return the annotations of the Lease as last read. Changes to them go out with the next write."""
         annotations: dict[str, str] = self._lease_json.setdefault("metadata", {}).setdefault("annotations", {})
         return annotations
@@ -161,7 +161,7 @@ class LeaseLock:
     def _write_as_successor(self) -> bool:
         """Write our identity into the ``NEXT_LEADER`` annotation. Returns True or raises."""
         # The spec is not changed, so this does not extend the holder's lock.
-        self._annotations()[NEXT_LEADER] = self._identity
+        self._mutable_annotations()[NEXT_LEADER] = self._identity
         self._replace(self._lease_json)
         return True
 
@@ -197,9 +197,10 @@ class LeaseLock:
         if is_new_holder:
             spec["acquireTime"] = now
         if self.wants_successor and not is_new_holder:
-            self._annotations().setdefault(NEXT_LEADER, SUCCESSOR_WANTED)  # do not overwrite a volunteer's identity
+            # Do not overwrite a volunteer's identity.
+            self._mutable_annotations().setdefault(NEXT_LEADER, SUCCESSOR_WANTED)
         else:
-            self._annotations().pop(NEXT_LEADER, None)
+            self._mutable_annotations().pop(NEXT_LEADER, None)
         spec |= {
             "holderIdentity": self._identity,
             "leaseDurationSeconds": self._duration_seconds,

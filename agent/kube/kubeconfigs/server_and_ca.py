@@ -65,16 +65,16 @@ def read_endpoint(kubeconfig: Path) -> Endpoint | None:
         return _current_endpoint(content, kubeconfig.parent)
     except FileNotFoundError:
         return None
-    except (OSError, ValueError, StopIteration) as error:
-        # The StopIteration from ``_current_endpoint`` has no message of its own.
-        cause = " ".join(str(error).split()) or "its current context names no cluster"
+    except (OSError, ValueError) as error:
+        cause = " ".join(str(error).split())
         raise EndpointError(f"{kubeconfig} does not name an API server: {cause}") from error
 
 
 def _current_endpoint(kubeconfig: Kubeconfig, directory: Path) -> Endpoint:
-    """Return the API server of the current context. Raises StopIteration if the context or its cluster is missing."""
-    context = next(entry.context for entry in kubeconfig.contexts or () if entry.name == kubeconfig.current_context)
-    cluster = next(entry.cluster for entry in kubeconfig.clusters or () if entry.name == context.cluster)
+    """Return the API server of the current context. Raises ``ValueError`` or ``OSError``."""
+    cluster = _current_cluster(kubeconfig)
+    if cluster is None:
+        raise ValueError("its current context names no cluster")
 
     is_ca_in_file = cluster.certificate_authority and not cluster.certificate_authority_data
     if not is_ca_in_file:
@@ -82,6 +82,15 @@ def _current_endpoint(kubeconfig: Kubeconfig, directory: Path) -> Endpoint:
     # A relative path starts at the kubeconfig's directory, as in client-go.
     ca_bundle = (directory / cluster.certificate_authority).read_bytes()
     return Endpoint(cluster.server, base64.b64encode(ca_bundle).decode())
+
+
+def _current_cluster(kubeconfig: Kubeconfig) -> ClusterEntry | None:
+    """Return the cluster of the current context, or None if that context or its cluster is missing."""
+    contexts = (entry.context for entry in kubeconfig.contexts or () if entry.name == kubeconfig.current_context)
+    context = next(contexts, None)
+    if context is None:
+        return None
+    return next((entry.cluster for entry in kubeconfig.clusters or () if entry.name == context.cluster), None)
 
 
 def render_kubeconfig(endpoint: Endpoint, token_file: Path) -> str:
