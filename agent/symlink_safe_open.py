@@ -3,7 +3,7 @@
 Commands that run as root read the daemon's token and append to its history files, which are in directories that the
 daemon's user owns. By replacing such a file with a symlink, that user could choose which file root reads or overwrites.
 
-Usage: ``open(path, "rb", opener=open_no_foreign_link)``.
+Usage: ``open(path, "rb", opener=symlink_safe_opener)``.
 """
 
 import errno

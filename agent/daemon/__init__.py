@@ -7,6 +7,7 @@ on a plan, and executes the plan (``act``). ``startup_and_shutdown`` creates and
   ``baked_image_cache``, ``target_group_cache``, ``capacity_buffers`` and ``pod_metrics``.
 * Work beside the loop: ``interruptions``, ``consolidation_runner``, ``csr_reviews`` and ``housekeeping``.
   ``task_scheduler`` runs the periodic jobs.
+* What some of those write: ``nodeclass_status`` and ``interruption_annotations``.
 * The process itself: ``leader_election``, ``health``, ``systemd`` and ``runtime``.
 * Reporting: ``status_publisher``, ``crash_snapshots``, ``metrics_gaps``, ``api_server_certificates`` and
   ``descheduler_watch``.

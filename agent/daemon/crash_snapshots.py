@@ -1,8 +1,8 @@
 """Saves the input of a decision that hit a bug, so that the bug can be reproduced.
 
-When a part of the decision raises an exception, the other parts continue, and the plan lists the error in its ``bugs``.
-A decision is a pure function of its snapshot (the state of the cluster and AWS). So the snapshot is saved to a file,
-and `joinery plan --snapshot FILE` raises the same error on any computer.
+When a part of the decision raises an exception, the other parts continue, and the plan lists the error in its
+``internal_errors``. A decision is a pure function of its snapshot (the state of the cluster and AWS). So the snapshot
+is saved to a file, and `joinery plan --snapshot FILE` raises the same error on any computer.
 """
 
 import hashlib

@@ -39,6 +39,7 @@ from agent.core.admission.client_certificates import (
 )
 from agent.core.admission.serving_certificates import is_from_kubelet, review_serving
 from agent.daemon.instance_poller import InstanceListing
+from agent.daemon.watches import BOOTSTRAP_TOKENS, CLAIMS, CSRS, NODES
 from agent.join.sts_caller_identity import CallerVerifier, SignatureRejected, read_signature
 from agent.join.userdata import includes_identity_proof
 from agent.kube.watch_cache import WatchCache
@@ -115,7 +116,7 @@ class CsrReviewer:
 
         # Remember an approval until the cache shows it, so that no second CSR for the node is approved meanwhile.
         with self._lock:
-            pending_uids = {csr.meta.uid for csr in self._cache.items("certificatesigningrequests") if not csr.decided}
+            pending_uids = {csr.meta.uid for csr in self._cache.items(CSRS) if not csr.decided}
             self._approved_uids &= pending_uids
             if verdict.decision == "approve":
                 self._approved_uids |= {request.meta.uid}
@@ -167,11 +168,11 @@ class CsrReviewer:
         return CsrEvidence(
             now=self._clock(),
             cluster=self._cluster,
-            token_ids=frozenset(token.id for token in self._cache.items("tokens")),
+            token_ids=frozenset(token.id for token in self._cache.items(BOOTSTRAP_TOKENS)),
             machine=None,
-            nodes=self._cache.items("nodes"),
-            claims=self._cache.items("nodeclaims"),
-            requests=self._cache.items("certificatesigningrequests"),
+            nodes=self._cache.items(NODES),
+            claims=self._cache.items(CLAIMS),
+            requests=self._cache.items(CSRS),
             approved=self._approved_uids,
             node_name=self._node_naming,
         )

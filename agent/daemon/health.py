@@ -16,7 +16,7 @@ import socket
 import sys
 import traceback
 from collections.abc import Iterator, Mapping
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import structlog
 
@@ -40,6 +40,12 @@ an outage up to a minute apart.
 Fitness = Literal["fit", "unfit", "unsettled"]
 
 
+class _FitState(NamedTuple):
+    is_fit: bool
+    since: float
+    """On the monotonic clock."""
+
+
 class DaemonStuck(Exception):  # noqa: N818 - names a state
     """The daemon must be restarted. The message gives the reason."""
 
@@ -54,16 +60,15 @@ class HealthMonitor:
         self._max_wall_offset = self._read_wall_offset()
         """The highest offset seen so far. A lower current offset means that the wall clock was set back."""
         self._stuck_since: float | None = None
-        self._fit_state = (False, clock.monotonic())
-        """Whether the daemon is fit, and since when. One tuple, so that other threads never read half an update."""
+        self._fit_state = _FitState(is_fit=False, since=clock.monotonic())
+        """One tuple, so that other threads never read half an update."""
 
     def cycle_ended(self, *, is_fit: bool) -> None:
         """Record that a cycle has ended without an error, and whether the daemon can read enough to launch a node."""
         self._last_cycle_at = self._clock.monotonic()
         self._max_wall_offset = max(self._max_wall_offset, self._read_wall_offset())
-        was_fit, _ = self._fit_state
-        if is_fit != was_fit:
-            self._fit_state = (is_fit, self._last_cycle_at)
+        if is_fit != self._fit_state.is_fit:
+            self._fit_state = _FitState(is_fit, self._last_cycle_at)
 
     def why_stuck(self) -> str:
         """Return why the daemon needs a restart, such as "the job token hangs", or "" if it needs none."""

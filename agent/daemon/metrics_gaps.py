@@ -11,6 +11,7 @@ from typing import Final
 
 from agent.core.memory_usage.nodes_without_metrics import has_just_become_ready, unmeasured_nodes
 from agent.daemon.pod_metrics import PodMetricsCache
+from agent.daemon.watches import CSRS
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError, NotFound
 from agent.kube.metrics_api import METRICS_API
@@ -84,10 +85,7 @@ class MetricsGaps:
     def problems(self) -> Iterator[Problem]:
         """Yield a problem for the nodes that stay without metrics, and one if the metrics API keeps failing."""
         if node_names := self._reported_nodes:
-            yield unmeasured_nodes_problem(node_names, self._cache.items("certificatesigningrequests"))
+            yield unmeasured_nodes_problem(node_names, self._cache.items(CSRS))
         if (error := self._reported_error) is not None:
-            yield (
-                metrics_denied_problem()
-                if error.status == HTTPStatus.FORBIDDEN
-                else metrics_unreadable_problem(str(error))
-            )
+            is_denied = error.status == HTTPStatus.FORBIDDEN
+            yield metrics_denied_problem() if is_denied else metrics_unreadable_problem(str(error))

@@ -15,16 +15,17 @@ Two terms are used here:
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
+from typing import NamedTuple
 
 import msgspec
 import structlog
 from msgspec import UNSET
 
 from agent.aws.errors import AwsError, Invalid
-from agent.aws.images import ami_statuses
 from agent.aws.launch_templates import TemplateContent, template_content, with_shutdown_behavior
 from agent.aws.nodeclass_resolution import NodeClassResolver, ResolvedClass
 from agent.core.state.cron_windows import is_window_open
+from agent.daemon.nodeclass_status import desired_status, status_differs
 from agent.join import ecr_credential_provider
 from agent.join.cluster_info import JoinFacts
 from agent.join.errors import UserDataRenderError
@@ -34,13 +35,12 @@ from agent.manifests import ParsedNodeClass, node_class
 from agent.manifests.kinds.kubelet_expressions import with_values
 from agent.model import names
 from agent.model.actions import Action, ObjectRef, WriteClassStatus
-from agent.model.ec2 import CapacityReservation, Image, KubeletSettings, KubeletValues, NodeClass, PlacementGroup
+from agent.model.ec2 import CapacityReservation, Image, KubeletSettings, KubeletValues, NodeClass
 from agent.model.kubernetes import Condition, DaemonSet, DisruptionBudget, Pod
 from agent.model.names import ClassName
 from agent.model.reasons import Reason
 from agent.report.problems.expiring_dependencies import selector_not_found_problem
 from agent.report.status_document import Problem
-from agent.wire import conditions, with_condition
 
 log = structlog.get_logger(__name__)
 
@@ -68,6 +68,14 @@ class ClassResolution(msgspec.Struct, frozen=True):
             return False
         # The status may still have the images that this resolution started from, or already have its result.
         return pinned_ids not in (_image_ids(self.manifest.pinned), _image_ids(self.resolved.images))
+
+
+class _Rendering(NamedTuple):
+    """The result of rendering a launch template. Both fields are None if the EC2NodeClass was not ready anyway."""
+
+    content: TemplateContent | None = None
+    failure: Condition | None = None
+    """Why the template could not be rendered."""
 
 
 class NodeClassCache:
@@ -194,7 +202,7 @@ class NodeClassCache:
             content = resolution.content
             # The cached template has no values for a specific instance type, and may have outdated join facts.
             if kubelet or resolution.facts != self.facts:
-                content, _ = self._render_template(resolution.manifest, resolution.resolved, kubelet)
+                content = self._render_template(resolution.manifest, resolution.resolved, kubelet).content
         if resolution is None or content is None:
             message = f"EC2NodeClass {node_class} is not ready; its conditions say why"
             raise Invalid(message, code="NodeClassNotReady", operation="ec2:CreateLaunchTemplate")
@@ -275,9 +283,10 @@ class NodeClassCache:
             manifest = manifests.get(ClassName(resolution.manifest.meta.name))
             if manifest is None or manifest.meta.deleted_at is not None or _is_changed(resolution, manifest):
                 continue
-            status = self._desired_status(manifest, self._with_admission_state(resolution))
+            resolved = self._with_admission_state(resolution)
+            status = desired_status(manifest, resolved, self._ecr_usage, self._clock)
             has_current_hash = manifest.meta.annotations.get(names.NODECLASS_HASH) == manifest.hash
-            if _status_differs(manifest.status, status) or not has_current_hash:
+            if status_differs(manifest.status, status) or not has_current_hash:
                 actions.append(
                     WriteClassStatus(
                         reason=Reason("StatusChanged", f"EC2NodeClass {manifest.meta.name} was resolved"),
@@ -316,23 +325,24 @@ class NodeClassCache:
         fallback = None
         if previous is not None and _version(previous.manifest) == _version(manifest):
             fallback = previous.resolved
-        pinned_images = self._images_to_pin(manifest, previous, now)
+        pinned_images = self._refresh_pinned_images(manifest, previous, now)
         resolved = self._resolver.resolve(manifest.spec, pinned_images, manifest.faults, fallback)
         reservations = tuple(reservation.with_state_at(now) for reservation in resolved.reservations)
         resolved = msgspec.structs.replace(resolved, reservations=reservations)
 
-        content, failed_condition = self._render_template(manifest, resolved)
-        if failed_condition is not None:
-            resolved = _mark_not_ready(resolved, failed_condition)
+        rendering = self._render_template(manifest, resolved)
+        if rendering.failure is not None:
+            resolved = _mark_not_ready(resolved, rendering.failure)
         self._log_if_not_ready(manifest.meta.name, resolved)
-        return ClassResolution(manifest, resolved, content, now, facts)
+        return ClassResolution(manifest, resolved, rendering.content, now, facts)
 
-    def _images_to_pin(
+    def _refresh_pinned_images(
         self, manifest: ParsedNodeClass, previous: ClassResolution | None, now: datetime
     ) -> tuple[Image, ...]:
         """Return the images that the EC2NodeClass should use, even if newer ones exist.
 
-        If its amiRefresh schedule has fired since the last call, these are the newest images in AWS.
+        If its amiRefresh schedule has fired since the last call, these are the newest images in AWS, and the firing
+        is marked as handled.
         """
         pinned = _currently_pinned(manifest, previous)
         name = manifest.meta.name
@@ -371,17 +381,16 @@ class NodeClassCache:
 
     def _render_template(
         self, manifest: ParsedNodeClass, resolved: ResolvedClass, kubelet: KubeletValues = ()
-    ) -> tuple[TemplateContent | None, Condition | None]:
-        """Render the launch template, and return ``(content, None)``.
+    ) -> _Rendering:
+        """Render the launch template with the current join facts.
 
-        If rendering fails, returns ``(None, condition)``, where the condition gives the reason. Returns
-        ``(None, None)`` if the EC2NodeClass is already invalid or not ready.
+        ``kubelet`` has the values of the kubelet settings that are computed from the instance type.
         """
         if manifest.spec is None or not resolved.ready:
-            return None, None
+            return _Rendering()
         if self.facts is None:
             message = "the cluster's join facts (kube-public/cluster-info) have not been read yet"
-            return None, Condition("ValidationSucceeded", "Unknown", "JoinFactsUnknown", message)
+            return _Rendering(failure=Condition("ValidationSucceeded", "Unknown", "JoinFactsUnknown", message))
 
         name = ClassName(manifest.meta.name)
         spec = manifest.spec.model_copy(update={"kubelet": with_values(manifest.spec.kubelet, kubelet)})
@@ -390,42 +399,11 @@ class NodeClassCache:
             has_ipv6 = _IPV6_FAMILY in self.facts.families
             content = template_content(manifest.spec, resolved, name, user_data, ipv6=has_ipv6)
         except (UserDataRenderError, Invalid) as error:
-            return None, Condition("ValidationSucceeded", "False", "UserDataInvalid", str(error))
+            return _Rendering(failure=Condition("ValidationSucceeded", "False", "UserDataInvalid", str(error)))
 
         # The cluster's tag is left out if it would exceed EC2's limit of 50 tags on an instance.
         cluster_tags = self.cluster_tags if len(content.tags) <= MAX_NODECLASS_TAGS else {}
-        return msgspec.structs.replace(content, tags=cluster_tags | content.tags), None
-
-    def _desired_status(self, manifest: ParsedNodeClass, resolved: ResolvedClass) -> dict[str, object]:
-        """Return the status to write on the EC2NodeClass."""
-        merged_conditions = self._merge_conditions(manifest, resolved)
-        security_groups = sorted(resolved.security_group_names.items())
-        return {
-            "subnets": [
-                {"id": subnet.id, "zone": subnet.zone, "zoneID": subnet.zone_id} for subnet in resolved.subnets
-            ],
-            "securityGroups": [{"id": group_id, "name": name} for group_id, name in security_groups],
-            "amis": ami_statuses(resolved.images),
-            "capacityReservations": [_reservation_status(reservation) for reservation in resolved.reservations],
-            "placementGroup": _placement_group_status(resolved.placement_group),
-            "instanceProfile": resolved.instance_profile,
-            "conditions": conditions(merged_conditions),
-            "observedGeneration": manifest.meta.generation,
-        }
-
-    def _merge_conditions(self, manifest: ParsedNodeClass, resolved: ResolvedClass) -> tuple[Condition, ...]:
-        """Return the stored conditions, updated with the resolved ones. Those come first, and the others by type."""
-        updates = list(resolved.conditions)
-        if self._ecr_usage is not None:
-            updates.append(self._ecr_usage)
-
-        merged = manifest.conditions
-        for condition in updates:
-            current = msgspec.structs.replace(condition, observed_generation=manifest.meta.generation)
-            merged = with_condition(merged, current, self._clock())
-
-        ranks = {condition.type: index for index, condition in enumerate(resolved.conditions)}
-        return tuple(sorted(merged, key=lambda condition: (ranks.get(condition.type, len(ranks)), condition.type)))
+        return _Rendering(msgspec.structs.replace(content, tags=cluster_tags | content.tags))
 
 
 def _image_ids(images: Iterable[Image]) -> frozenset[str]:
@@ -474,50 +452,6 @@ def _with_reservation(
         return content
     market = next((reservation.market for reservation in reservations if reservation.id == reservation_id), "")
     return msgspec.structs.replace(content, reservation=reservation_id, market=market or UNSET)
-
-
-def _reservation_status(reservation: CapacityReservation) -> dict[str, object]:
-    """Return the reservation as an entry of ``status.capacityReservations``."""
-    status: dict[str, object] = {
-        "id": reservation.id,
-        "availabilityZone": reservation.zone,
-        "instanceType": reservation.instance_type,
-        "instanceMatchCriteria": reservation.match_criteria,
-        "ownerID": reservation.owner,
-        "reservationType": reservation.kind,
-        "state": reservation.state,
-        "interruptible": reservation.interruptible,
-    }
-    if reservation.ends_at is not None:
-        status["endTime"] = f"{reservation.ends_at:%Y-%m-%dT%H:%M:%SZ}"
-    return status
-
-
-def _placement_group_status(group: PlacementGroup | None) -> dict[str, object] | None:
-    """Return the value for ``status.placementGroup``.
-
-    Without a placement group it is None, which removes the field in a merge patch.
-    """
-    if group is None:
-        return None
-    status: dict[str, object] = {"id": group.id, "name": group.name, "strategy": group.strategy}
-    if group.partitions:
-        status["partitionCount"] = group.partitions
-    return status
-
-
-def _status_differs(stored: dict[str, object], desired: dict[str, object]) -> bool:
-    """Return whether any field of the desired status has another value in the stored status."""
-    # The CRD of 0.13.0 prunes observedGeneration. Waiting for it to appear would repeat the write in every cycle.
-    stored = {"observedGeneration": desired["observedGeneration"]} | _with_sorted_subnets(stored)
-    return any(stored.get(field) != value for field, value in _with_sorted_subnets(desired).items())
-
-
-def _with_sorted_subnets(status: dict[str, object]) -> dict[str, object]:
-    """Return the status with its subnets sorted by ID. Their usual order changes with their free addresses."""
-    subnets = status.get("subnets") or []
-    assert isinstance(subnets, list)
-    return status | {"subnets": sorted(subnets, key=lambda subnet: str(subnet.get("id")))}
 
 
 def _mark_not_ready(resolved: ResolvedClass, failed: Condition) -> ResolvedClass:

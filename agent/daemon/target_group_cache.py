@@ -22,7 +22,10 @@ from agent.model.names import InstanceId
 from agent.model.target_groups import TargetGroup, target_groups_in
 
 TARGET_GROUPS_POLL_SECONDS: Final = 15.0
-"""How often ``TargetGroupCache.refresh`` runs. A group is read this often while it changes, or a member is being interrupted."""
+"""How often ``TargetGroupCache.refresh`` runs.
+
+A group is read this often while it changes, or while a member is being interrupted.
+"""
 _IDLE_INTERVAL: Final = timedelta(minutes=1)
 """How often a group is read otherwise."""
 _WRITE_VISIBLE_WITHIN: Final = timedelta(seconds=10)

@@ -15,10 +15,12 @@ The handlers and their effects are grouped by subject:
 * ``image_baking``: building and deleting prepared AMIs.
 * ``status_writes``: statuses, the daemon's stored state, and certificate requests.
 
-The executor keeps its bookkeeping in ``failing_actions`` and ``unseen_evictions``.
+``action_objects`` and ``action_order`` tell the executor what may run in parallel, and what comes first. It keeps its
+bookkeeping in ``failing_actions`` and ``unseen_evictions``.
 """
 
+from agent.daemon.act.action_objects import object_key_of
 from agent.daemon.act.effect_registry import EFFECTS, EffectContext, Fenced
-from agent.daemon.act.executor import ActionExecutor, object_key_of
+from agent.daemon.act.executor import ActionExecutor
 
 __all__ = ["EFFECTS", "ActionExecutor", "EffectContext", "Fenced", "object_key_of"]

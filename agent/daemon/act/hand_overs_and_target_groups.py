@@ -12,7 +12,8 @@ from collections.abc import Iterable
 
 from agent.aws.errors import AwsError
 from agent.daemon.act.effect_registry import EffectContext, effect
-from agent.daemon.act.node_writes import CLAIMS, cached_claim
+from agent.daemon.act.node_writes import cached_claim
+from agent.daemon.watches import CLAIMS
 from agent.kube import api_paths
 from agent.model import names
 from agent.model.actions import HandOverPod, ObjectRef, ReturnPod, SetTargetGroups

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from agent.aws import errors as aws
 from agent.daemon.act.effect_registry import EffectContext, effect
-from agent.daemon.act.node_writes import CLAIMS
+from agent.daemon.watches import CLAIMS
 from agent.kube import api_paths
 from agent.model import names
 from agent.model.actions import KeepDisks, ObjectRef, ReleaseDisks

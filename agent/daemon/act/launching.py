@@ -29,6 +29,7 @@ from agent.aws.launch_templates import TemplateContent, interfaces_with_efa, wit
 from agent.core.lifecycle.nodeclaim_ready_condition import with_ready_condition
 from agent.core.state.backoffs import exponential_delay
 from agent.daemon.act.effect_registry import EffectContext, effect
+from agent.daemon.watches import CLAIMS
 from agent.join.userdata import includes_identity_proof
 from agent.kube import api_paths
 from agent.kube import errors as kube
@@ -43,8 +44,6 @@ from agent.model.scheduling_constraints import single_required_value
 
 log = structlog.get_logger(__name__)
 
-CLAIMS = "nodeclaims"
-"""The watch cache's key for NodeClaims."""
 ENCLAVE_RESOURCE = "eks.amazonaws.com/nitro-sandbox"
 """As in Karpenter, a node for pods that request this resource has Nitro Enclaves enabled."""
 FIRST_RETRY_DELAY = timedelta(seconds=5)

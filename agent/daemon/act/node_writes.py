@@ -27,6 +27,7 @@ from agent.core.scheduling.pod_classification import is_reschedulable, pods_laun
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.core.state.cordon_annotations import CordonReason
 from agent.daemon.act.effect_registry import EffectContext, effect
+from agent.daemon.watches import CLAIMS, CLASSES, NODES
 from agent.kube import api_paths
 from agent.kube import errors as kube
 from agent.kube.cordons import cordon_patch
@@ -49,10 +50,6 @@ from agent.model.actions import (
 from agent.model.kubernetes import DISRUPTED, DISRUPTING, Condition, Node, NodeClaim, Pod, Taint
 from agent.model.reasons import Reason
 from agent.model.times import rfc3339
-
-# The watch cache's keys.
-CLAIMS = "nodeclaims"
-NODES = "nodes"
 
 UNREGISTERED = Taint(names.UNREGISTERED_TAINT, "NoExecute")
 """The taint with which a node joins. It keeps pods off until the node has its NodePool's labels and taints."""
@@ -329,7 +326,7 @@ def register_node(context: EffectContext, action: RegisterNode) -> None:
 
 
 def _needs_source_dest_check_off(context: EffectContext, claim: NodeClaim) -> bool:
-    node_class = context.cache.get("ec2nodeclasses", claim.node_class)
+    node_class = context.cache.get(CLASSES, claim.node_class)
     if not isinstance(node_class, ParsedNodeClass) or node_class.spec is None:
         return False
     return node_class.spec.source_dest_check is False
