@@ -6,7 +6,8 @@ prints a line there as it enters each phase, and another if it fails:
     joinery: phase=packages
     joinery: phase=failed at=packages status=100 reason=...
 
-``read`` finds the last of these lines. Bootstrap tokens are masked, because the result is logged and shown to users.
+``parse_console_output`` finds the last of these lines. Bootstrap tokens are masked, because the result is logged and
+shown to users.
 """
 
 import re
@@ -120,7 +121,9 @@ def _progress_at_phase(
         # The script reads the token in this phase too, and cannot request a certificate without it.
         _, _, error = wait_message.partition(": ")
         status = f"cannot read the bootstrap token from Parameter Store, so it has asked for nothing: {error}"
-        return JoinProgress(f"it {status}", "token", failed, last_lines, status, shut_down)
+        return JoinProgress(
+            f"it {status}", phase="token", failed=failed, lines=last_lines, predicate=status, shut_down=shut_down
+        )
 
     if failed:
         status = (
@@ -132,7 +135,9 @@ def _progress_at_phase(
         status = f"is in phase {phase}: {PHASE_DESCRIPTIONS.get(phase, 'a phase of a later version')}"
     if wait_message:
         status += f"; its last message: {wait_message}"
-    return JoinProgress(f"it {status}", phase, failed, last_lines, status, shut_down)
+    return JoinProgress(
+        f"it {status}", phase=phase, failed=failed, lines=last_lines, predicate=status, shut_down=shut_down
+    )
 
 
 def _last_wait_message(lines: list[str]) -> str:

@@ -67,7 +67,7 @@ With `metricsPrefix: karpenter`, all names begin with `karpenter_`. These metric
 
 def generate_pages() -> dict[Path, str]:
     """Return the content of both pages, by path."""
-    # With Karpenter's prefix (``PER_NODE_PREFIX``), the daemon serves more. Its table lists only what differs beyond the name.
+    # With Karpenter's prefix, the daemon serves more. That table lists only what differs beyond the name.
     default_metrics = describe_metrics("joinery")
     only_renamed = {
         metric._replace(name=metric.name.replace("joinery", PER_NODE_PREFIX, 1)) for metric in default_metrics

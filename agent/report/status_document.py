@@ -1,8 +1,8 @@
 """The status document that `joinery status`, the status page and ``/api/v1/status`` all show.
 
-The classes define its JSON (docs/reference/json.md), with ``StatusDocument`` at the top. Fields may be added, but never renamed
-or dropped. Money is in US dollars at list price, CPU is in cores, and memory and storage are in bytes. The functions
-derive the list of problems and the headline from a document, so that all outputs agree on them.
+The classes define its JSON (docs/reference/json.md), with ``StatusDocument`` at the top. Fields may be added, but never
+renamed or dropped. Money is in US dollars at list price, CPU is in cores, and memory and storage are in bytes. The
+functions derive the list of problems and the headline from a document, so that all outputs agree on them.
 
 A *fixed* node is one that Joinery did not launch. A *baked image* is an AMI that Joinery has prepared from an
 EC2NodeClass's base image, so that nodes start faster. A *builder* is the instance that prepares it.
@@ -583,14 +583,14 @@ def shared_title(problems: Iterable[Problem]) -> str:
 
 
 def list_problem_messages(problems: Iterable[Problem], max_per_code: int = MAX_LISTED_PROBLEMS) -> list[str]:
-    """Return the problems' distinct messages, up to ``max_per_code`` for each code. The last says how many were left out."""
+    """Return the problems' distinct messages, up to ``max_per_code`` for each code, and count those left out."""
     return [_message_with_object(problem) + suffix for problem, suffix in _limit_per_code(problems, max_per_code)]
 
 
 def list_problem_user_messages(
     problems: Iterable[Problem], max_per_code: int = MAX_LISTED_PROBLEMS
 ) -> list[UserMessage]:
-    """Return the same selection as ``messages``, but with each message split into its parts for display."""
+    """Return the selection of ``list_problem_messages``, but with each message split into its parts for display."""
     user_messages = []
     for problem, suffix in _limit_per_code(problems, max_per_code):
         message = _to_user_message(problem)
@@ -682,11 +682,11 @@ def _unschedulable_pod_problems(fleet: StatusDocument, reported: Iterable[Proble
     such pods, so that it agrees with the list of pending pods.
     """
     reported_codes = {problem.code for problem in reported}
-    stuck_pods = [pod for pod in fleet.pending_pods if _is_stuck(pod, fleet.at)]
+    stuck_pods = [pod for pod in fleet.pending_pods if _pod_needs_attention(pod, fleet.at)]
     subject = f"pod {stuck_pods[0].name}" if len(stuck_pods) == 1 else f"{len(stuck_pods)} pods"
     title = f"{subject} cannot get a node"
 
-    # The order is that of ``group_pending_pods``, so that this list and the list of pending pods name a group by the same pod.
+    # The order is that of ``group_pending_pods``, so that the list of pending pods names a group by the same pod.
     groups: dict[tuple[str, str, str], list[PendingPod]] = {}
     for pod in chain.from_iterable(group_pending_pods(stuck_pods)):
         if pod.code not in reported_codes:
@@ -695,11 +695,14 @@ def _unschedulable_pod_problems(fleet: StatusDocument, reported: Iterable[Proble
 
     for (workload, _, _), pods in groups.items():
         first = pods[0]
-        message = f"pod {group_name(pods)} cannot get a node: {first.message}; see: `joinery explain pod/{shell_quote(first.name)}`"
+        message = (
+            f"pod {group_name(pods)} cannot get a node: {first.message}; "
+            f"see: `joinery explain pod/{shell_quote(first.name)}`"
+        )
         yield Problem("Workload", workload, "PodsRefused", message, title=title)
 
 
-def _is_stuck(pod: PendingPod, now: datetime) -> bool:
+def _pod_needs_attention(pod: PendingPod, now: datetime) -> bool:
     """Return whether the pod gets no node at all, or has waited too long for a temporary reason."""
     if pod.is_meant_to_wait:
         return False

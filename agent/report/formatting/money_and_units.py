@@ -4,6 +4,8 @@ from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 from typing import Final
 
+from agent.report.formatting import causes
+
 # Durations in seconds.
 MINUTE: Final = 60
 HOUR: Final = 3600
@@ -93,33 +95,29 @@ def format_clock_time(moment: datetime, now: datetime) -> str:
     return f"{moment:%Y-%m-%d %H:%M}"
 
 
-def cause_name(cause: str) -> str:
-    """Return the display name of a cause of cost.
-
-    A cause is what a node's price is charged to, written as a kind and a key, such as ``Deployment shop/cart``. A
-    NodePool or a CapacityBuffer is charged for its headroom: the spare capacity that it keeps for future pods.
-    """
-    kind, _, key = cause.partition(" ")
+def cause_name(cause: causes.Cause) -> str:
+    """Return the display name of a cause of cost. A workload, such as ``Deployment shop/cart``, keeps its name."""
+    kind, key = causes.split_cause(cause)
     match kind:
-        case "NodePool" | "CapacityBuffer":
+        case causes.NODE_POOL | causes.CAPACITY_BUFFER:
             return f"the headroom of {cause}"
-        case "Others":
+        case causes.OTHERS:
             return f"various workloads in namespace {namespace_of(cause)}" if key else "everything else"
-        case "EmptyNodes":
+        case causes.EMPTY_NODES:
             return f"empty nodes of NodePool {key}"
-        case "Baking":
+        case causes.BAKING:
             return "image baking"
-        case "Try":
+        case causes.TRY:
             return "joinery try"
-        case "Unrecorded":
+        case causes.UNRECORDED:
             return "causes that were not recorded"
         case _:
             return cause
 
 
-def namespace_of(cause: str) -> str:
+def namespace_of(cause: causes.Cause) -> str:
     """Return the namespace of a cause of cost, such as ``Deployment shop/cart``, or "" if it has none."""
-    _, _, key = cause.partition(" ")
+    _, key = causes.split_cause(cause)
     namespace, _, _ = key.rpartition("/")
     return namespace
 

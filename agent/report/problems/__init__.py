@@ -10,5 +10,5 @@ Start with ``detection``, which collects all problems of a snapshot and its plan
 * ``drained_workers_still_running``, for what `joinery replace` leaves behind.
 
 ``expiring_dependencies``, ``missing_leader`` and ``missing_metrics`` describe what the daemon's background jobs find.
-``lasting_troubles`` keeps a problem reported during the cycles that do not check it.
+``ongoing_problems`` keeps a problem reported during the cycles that do not check it.
 """

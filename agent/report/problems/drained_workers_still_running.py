@@ -135,11 +135,9 @@ def _describe_monthly_cost(nodes: Sequence[Node], prices: _HourlyPrices) -> str:
 
 
 def _termination_advice(nodes: Sequence[Node]) -> str:
-    covered = (
-        _singular_or_plural(nodes, "it", "them")
-        if len(nodes) <= MAX_NODES_IN_COMMAND
-        else f"the first {MAX_NODES_IN_COMMAND}"
-    )
+    covered = _singular_or_plural(nodes, "it", "them")
+    if len(nodes) > MAX_NODES_IN_COMMAND:
+        covered = f"the first {MAX_NODES_IN_COMMAND}"
     return (
         f"to print the commands that give {covered} back: `joinery replace {shell_quote(*_names_for_command(nodes))}`"
     )

@@ -1,8 +1,8 @@
 """Reports nodes that fail as a whole: they are not Ready, evict pods, or have no free capacity for a DaemonSet.
 
-``find_node_problems`` is the entry point. Unready nodes and memory shortages have modules of their own. This module adds
-evictions for disk space or process IDs, and DaemonSet pods that stay Pending. Problems of one kind are merged, so that
-ten nodes with a full disk cause one message.
+``find_node_problems`` is the entry point. Unready nodes and memory shortages have modules of their own. This module
+adds evictions for disk space or process IDs, and DaemonSet pods that stay Pending. Problems of one kind are merged, so
+that ten nodes with a full disk cause one message.
 """
 
 from collections import defaultdict

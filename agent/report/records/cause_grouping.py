@@ -9,31 +9,29 @@ from collections import defaultdict
 from collections.abc import Container, Mapping
 from typing import Final
 
+from agent.report.formatting.causes import OTHERS, Cause, make_cause
 from agent.report.formatting.money_and_units import namespace_of
 
-OTHERS: Final = "Others"
-UNRECORDED: Final = "Unrecorded"
-"""Stands for cost that a line of the history does not attribute. Version 0.13.0 stored only the largest causes."""
 MIN_SHARE_OF_NAMESPACE: Final = 0.2
 """A summary lists a cause by name only if it has at least this fraction of its namespace's cost."""
 
 
-def namespace_group_name(namespace: str) -> str:
+def namespace_group_name(namespace: str) -> Cause:
     """Return the name of the group for a namespace's small causes."""
-    return f"{OTHERS} {namespace}/*"
+    return make_cause(OTHERS, f"{namespace}/*")
 
 
-def largest_first(amounts: Mapping[str, float]) -> list[str]:
+def largest_first(amounts: Mapping[Cause, float]) -> list[Cause]:
     """Return the causes, sorted by descending amount and then by name."""
     return sorted(amounts, key=lambda cause: (-amounts[cause], cause))
 
 
-def grouped_by_namespace(amounts: Mapping[str, float], named: Container[str] = ()) -> dict[str, float]:
+def grouped_by_namespace(amounts: Mapping[Cause, float], named: Container[Cause] = ()) -> dict[Cause, float]:
     """Return the amounts, with the causes that are not ``named`` added up for each namespace.
 
     A cause without a namespace, such as ``NodePool gpu``, is never grouped.
     """
-    grouped: defaultdict[str, float] = defaultdict(float)
+    grouped: defaultdict[Cause, float] = defaultdict(float)
     for cause, amount in amounts.items():
         namespace = namespace_of(cause)
         if namespace and cause not in named:
@@ -43,20 +41,20 @@ def grouped_by_namespace(amounts: Mapping[str, float], named: Container[str] = (
     return dict(grouped)
 
 
-def prominent_causes(amounts: Mapping[str, float]) -> set[str]:
+def prominent_causes(amounts: Mapping[Cause, float]) -> set[Cause]:
     """Return the causes that make up a large part of their namespace's amount."""
     namespace_totals: defaultdict[str, float] = defaultdict(float)
     for cause, amount in amounts.items():
         namespace_totals[namespace_of(cause)] += amount
 
-    prominent: set[str] = set()
+    prominent: set[Cause] = set()
     for cause, amount in amounts.items():
         if amount >= MIN_SHARE_OF_NAMESPACE * namespace_totals[namespace_of(cause)]:
             prominent.add(cause)
     return prominent
 
 
-def summarize_causes(costs: Mapping[str, float], limit: int) -> dict[str, float]:
+def summarize_causes(costs: Mapping[Cause, float], limit: int) -> dict[Cause, float]:
     """Return the ``limit`` largest causes or namespace groups, followed by ``OTHERS`` if there are more."""
     grouped = grouped_by_namespace(costs, named=prominent_causes(costs))
     ranked = largest_first(grouped)

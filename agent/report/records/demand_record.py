@@ -126,7 +126,7 @@ class DemandRecorder:
         if is_full_state:
             self._restart_numbering(snapshot)
 
-        pod_entry, pod_states = self._diff_pods(snapshot)
+        pod_entry, pod_states = self._number_and_diff_pods(snapshot)
         ready_fixed_nodes = _ready_fixed_nodes(snapshot)
         daemonsets = tuple(_anonymous_daemonset(daemonset, self._selected_keys) for daemonset in snapshot.daemonsets)
         ready_claims = {claim.meta.uid: claim for claim in snapshot.claims if claim.is_true("Initialized")}
@@ -160,7 +160,7 @@ class DemandRecorder:
         self._ready_claim_uids = set()
         self._selected_keys = _selected_label_keys(snapshot.pods)
 
-    def _diff_pods(self, snapshot: Snapshot) -> tuple[DemandLine, _PodStates]:
+    def _number_and_diff_pods(self, snapshot: Snapshot) -> tuple[DemandLine, _PodStates]:
         """Return an entry with only the changes of pods, and the pods' new states. New pods and shapes get numbers."""
         # Shapes need only the cluster's Services and workloads, so its pods need not be indexed.
         cluster = ClusterState.of(msgspec.structs.replace(snapshot, pods=()))
@@ -178,7 +178,7 @@ class DemandRecorder:
                 number = self._next_pod_number
                 self._next_pod_number += 1
                 had_node = False
-                shape_number = self._shape_number(cluster, pod, new_shapes)
+                shape_number = self._assign_shape_number(cluster, pod, new_shapes)
                 created.append((number, shape_number, pod.meta.created_at or snapshot.now))
 
             has_node = pod.node_name is not None
@@ -192,7 +192,7 @@ class DemandRecorder:
         )
         return entry, pod_states
 
-    def _shape_number(self, cluster: ClusterState, pod: Pod, new_shapes: list[Pod]) -> int:
+    def _assign_shape_number(self, cluster: ClusterState, pod: Pod, new_shapes: list[Pod]) -> int:
         """Return the number of the pod's shape. An unseen shape gets the next number and is added to ``new_shapes``."""
         shape = _with_workload_facts(cluster, pod, shape_of(pod, self._selected_keys))
         shape_hash = hashlib.sha256(msgspec.json.encode(shape)).digest()

@@ -38,7 +38,7 @@ from agent.model.pod_wait_times import PodWaitStats
 from agent.model.reasons import Reason
 from agent.report.plans.plan_text import describe_pods
 from agent.report.records.cost_baseline import CostBaseline, choose_baseline
-from agent.report.records.cost_causes import CostCauses
+from agent.report.records.cost_causes import CostCauses, Shares
 from agent.report.records.daily_costs import HourlyTotals, TotalsByHour, with_cost_added
 from agent.report.records.jsonl_file import MAX_LINE_GAP, REPEAT_LINE_AFTER, JsonlFile, iter_decoded_lines
 from agent.report.records.pod_wait_times import WaitCounter
@@ -209,7 +209,7 @@ class HistoryRecorder:
             recent_changes += [change for change in entry.changes if change.at > cutoff]
         return tuple(sorted(recent_changes, key=lambda change: change.at, reverse=True))
 
-    def launch_shares_by_claim(self) -> dict[str, dict[str, float]]:
+    def launch_shares_by_claim(self) -> dict[str, Shares]:
         """Return what each running node was launched for, by NodeClaim: the fraction of its price for each cause."""
         running_nodes = self._running_nodes.copy()  # another thread may be changing it
         return {name: launch.bought_for for name, launch in running_nodes.items()}
@@ -350,26 +350,24 @@ class HistoryRecorder:
 
     def _record_launches(
         self, snapshot: Snapshot, fleet: StatusDocument, journal: CycleLogger, causes: CostCauses
-    ) -> Iterable[NodeChange]:
-        """Yield a "bought" change for each NodeClaim that has an instance and is not recorded yet.
-
-        Also adds each of these NodeClaims to the running nodes.
-        """
+    ) -> list[NodeChange]:
+        """Add the NodeClaims that have got an instance to the running nodes, and return their launches."""
         new_claims = {
             claim.name: claim
             for claim in snapshot.claims
             if claim.provider_id is not None and claim.name not in self._running_nodes
         }
+        launches = []
         for node in fleet.nodes:
             claim = new_claims.get(ClaimName(node.node_claim))
             if claim is not None:
                 launch = _launch_change(snapshot, node, claim, journal, causes)
                 self._running_nodes[claim.name] = launch
-                yield launch
+                launches.append(launch)
+        return launches
 
-    def _record_removals(self, snapshot: Snapshot, journal: CycleLogger) -> Iterable[NodeChange]:
-        """Yield a "removed" change for each recorded NodeClaim that no longer exists, and stop tracking it."""
-        # A removal is noticed only once the NodeClaim is gone, so save now what its record will need.
+    def _remember_removal_details(self, snapshot: Snapshot) -> None:
+        """Save what the record of a removal will need. A removal is noticed only once the NodeClaim is gone."""
         for claim in snapshot.claims:
             if claim.node_name:
                 self._node_names[claim.name] = claim.node_name
@@ -377,60 +375,48 @@ class HistoryRecorder:
             if condition is not None and condition.status == "True":
                 self._disruption_messages[claim.name] = condition.message
 
+    def _record_removals(self, snapshot: Snapshot, journal: CycleLogger) -> list[NodeChange]:
+        """Drop the NodeClaims that no longer exist from the running nodes, and return their removals."""
+        self._remember_removal_details(snapshot)
         existing_claims = {claim.name for claim in snapshot.claims}
+        removals = []
         for claim_name, launch in list(self._running_nodes.items()):
             if claim_name in existing_claims or launch.is_builder:
                 continue
             own_reason = journal.removal_reason_of(ClaimName(claim_name))
             condition_message = self._disruption_messages.pop(claim_name, "")
-            if own_reason is not None:
-                reason = own_reason.message
-            elif condition_message:
-                reason = condition_message
-            elif launch.node_pool == TEST_NODES:
-                reason = "its test has ended"
-            else:
-                reason = "its NodeClaim was deleted"
-
             del self._running_nodes[claim_name]
-            yield msgspec.structs.replace(
+            removal = msgspec.structs.replace(
                 launch,
                 at=snapshot.now,
                 action="removed",
-                reason=reason,
+                reason=_removal_reason(launch, own_reason, condition_message),
                 bought_at=launch.at,
                 pods=(),
                 node_name=self._node_names.pop(claim_name, ""),
             )
+            removals.append(removal)
+        return removals
 
-    def _record_builders(self, snapshot: Snapshot, fleet: StatusDocument) -> Iterable[NodeChange]:
-        """Yield a change for each builder that has appeared or disappeared, and update the running nodes."""
+    def _record_builders(self, snapshot: Snapshot, fleet: StatusDocument) -> list[NodeChange]:
+        """Update the running nodes with the builders that have appeared or disappeared, and return those changes."""
         if snapshot.instances is None:
-            return  # EC2 cannot be read, so a missing builder may still be running
+            return []  # EC2 cannot be read, so a missing builder may still be running
         builders = {node.name: node for node in fleet.nodes if node.node_pool == BUILDERS}
-
+        changes = []
         for instance_id, builder in builders.items():
             if instance_id not in self._running_nodes:
-                self._running_nodes[instance_id] = NodeChange(
-                    at=builder.created_at or snapshot.now,
-                    action="bought",
-                    node=instance_id,
-                    node_pool=BUILDERS,
-                    instance_type=builder.instance_type,
-                    capacity_type=builder.capacity_type,
-                    price_per_hour=builder.price_per_hour or 0,
-                    reason=builder.reason,
-                    instance=instance_id,
-                    is_estimate=bool(snapshot.fallback_price_region),
-                )
-                yield self._running_nodes[instance_id]
-
+                launch = _builder_launch_change(snapshot, builder)
+                self._running_nodes[instance_id] = launch
+                changes.append(launch)
         for instance_id, launch in list(self._running_nodes.items()):
             if launch.is_builder and instance_id not in builders:
                 del self._running_nodes[instance_id]
-                yield msgspec.structs.replace(
+                removal = msgspec.structs.replace(
                     launch, at=snapshot.now, action="removed", reason="its bake has ended", bought_at=launch.at
                 )
+                changes.append(removal)
+        return changes
 
     def _track_running_nodes(self, changes: Iterable[NodeChange]) -> None:
         """Update the set of running nodes with launches and removals read from the file."""
@@ -542,6 +528,31 @@ def _launch_change(
         instance=(claim.provider_id or "").rpartition("/")[2],
         is_estimate=bool(snapshot.fallback_price_region),
     )
+
+
+def _builder_launch_change(snapshot: Snapshot, builder: FleetNode) -> NodeChange:
+    """Return the record of a builder's launch. A builder's name is its instance ID."""
+    return NodeChange(
+        at=builder.created_at or snapshot.now,
+        action="bought",
+        node=builder.name,
+        node_pool=BUILDERS,
+        instance_type=builder.instance_type,
+        capacity_type=builder.capacity_type,
+        price_per_hour=builder.price_per_hour or 0,
+        reason=builder.reason,
+        instance=builder.name,
+        is_estimate=bool(snapshot.fallback_price_region),
+    )
+
+
+def _removal_reason(launch: NodeChange, own_reason: Reason | None, condition_message: str) -> str:
+    """Return why a NodeClaim was removed: this process's reason, or else that of its DisruptionReason condition."""
+    if own_reason is not None:
+        return own_reason.message
+    if condition_message:
+        return condition_message
+    return "its test has ended" if launch.node_pool == TEST_NODES else "its NodeClaim was deleted"
 
 
 def _launch_reason(

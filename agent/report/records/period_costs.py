@@ -17,14 +17,9 @@ from typing import Final
 import msgspec
 
 from agent.model.pod_wait_times import PodWaitStats
+from agent.report.formatting.causes import OTHERS, UNRECORDED
 from agent.report.formatting.money_and_units import namespace_of
-from agent.report.records.cause_grouping import (
-    OTHERS,
-    UNRECORDED,
-    grouped_by_namespace,
-    largest_first,
-    prominent_causes,
-)
+from agent.report.records.cause_grouping import grouped_by_namespace, largest_first, prominent_causes
 from agent.report.records.cost_causes import MAX_CAUSES_PER_LINE
 from agent.report.records.daily_costs import HOUR
 from agent.report.records.history_record import HistoryLine
@@ -114,16 +109,7 @@ def sum_period_costs(entries: Sequence[HistoryLine], since: datetime | None, unt
 
     node_changes = _node_changes(ordered_entries, requested_from, until)
 
-    # Lines of old releases have no waits, which must not be mistaken for "no pod waited".
-    entries_with_waits = [
-        entry for entry in ordered_entries if entry.waits is not None and recorded_from <= entry.at <= until
-    ]
-    waits = None
-    waits_since = None
-    if entries_with_waits:
-        waits = sum((entry.waits for entry in entries_with_waits if entry.waits), start=PodWaitStats())
-        if first_entry.waits is None:
-            waits_since = entries_with_waits[0].at
+    waits, waits_since = _sum_waits(ordered_entries, first_entry, recorded_from, until)
 
     causes = _highest_first(_cost_by_cause(period))
     compared_length = min(until - requested_from, _MAX_COMPARED_PERIOD)
@@ -174,6 +160,19 @@ class _Totals:
             self.namespaces[namespace] += price * hours
         for requester, price in entry.headroom.items():
             self.headroom[requester] += price * hours
+
+
+def _sum_waits(
+    entries: Iterable[HistoryLine], first_entry: HistoryLine, since: datetime, until: datetime
+) -> tuple[PodWaitStats | None, datetime | None]:
+    """Return ``PeriodCosts.waits`` and ``PeriodCosts.waits_since``, for a period that begins with ``first_entry``."""
+    # Lines of old releases have no waits, which must not be mistaken for "no pod waited".
+    entries_with_waits = [entry for entry in entries if entry.waits is not None and since <= entry.at <= until]
+    if not entries_with_waits:
+        return None, None
+    waits = sum((entry.waits for entry in entries_with_waits if entry.waits), start=PodWaitStats())
+    has_recording_begun_later = first_entry.waits is None
+    return waits, entries_with_waits[0].at if has_recording_begun_later else None
 
 
 def _node_changes(entries: Iterable[HistoryLine], since: datetime, until: datetime) -> list[NodeChange]:

@@ -78,7 +78,7 @@ class _OpenShortage:
     """When the workload last lacked ready pods, or one of its pods was last moved."""
     is_short: bool = False
     """Whether the workload lacked ready pods in the last cycle."""
-    is_recorded: bool = False
+    has_interim_record: bool = False
 
     def to_record(self, workload: WorkloadName, *, is_over: bool) -> ReplicaShortage:
         # A shortage of under a second must not be rounded to 0, which would mean that no pod was ever missing.
@@ -183,10 +183,10 @@ class PodTracker:
         stops_pod = action_name not in {pod_changes.HANDED_OVER, pod_changes.RETURNED}
         if stops_pod and pod.meta.uid not in self._reported_uids:
             self._reported_uids.add(pod.meta.uid)
-            self._open_shortage(tracked)
+            self._begin_or_extend_shortage(tracked)
         return change
 
-    def _open_shortage(self, tracked: _TrackedPod) -> None:
+    def _begin_or_extend_shortage(self, tracked: _TrackedPod) -> None:
         """Begin to measure the workload of a pod that was stopped, or extend the measurement that is under way."""
         # No replacement comes for a DaemonSet pod or a bare pod, and a workload without ready pods has none to lose.
         if tracked.pod.is_tied_to_node or tracked.workload.kind == "Pod" or not tracked.ready_before:
@@ -229,8 +229,8 @@ class PodTracker:
 
             if shortage.is_short:
                 shortage.min_ready = min(shortage.min_ready, ready_counts[workload])
-                if not shortage.is_recorded and now - shortage.began_at >= _INTERIM_RECORD_AFTER:
-                    shortage.is_recorded = True
+                if not shortage.has_interim_record and now - shortage.began_at >= _INTERIM_RECORD_AFTER:
+                    shortage.has_interim_record = True
                     self._unrecorded.append(shortage.to_record(workload, is_over=False))
             elif now - shortage.last_affected_at >= _RECOVERY_TIME:
                 self._unrecorded.append(shortage.to_record(workload, is_over=True))

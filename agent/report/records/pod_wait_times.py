@@ -10,7 +10,7 @@ Time behind a scheduling gate is left out, and so is time during which the pod's
 from collections.abc import Container, Mapping
 from datetime import datetime, timedelta
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from agent.core.disruption.effects_on_pods import workload_name
 from agent.core.state.cluster import ClusterState
@@ -26,6 +26,12 @@ _MAX_WORKLOADS: Final = 50
 _MAX_PODS_PER_WORKLOAD: Final = 10
 _MAX_ONGOING_WAIT: Final = timedelta(days=1)
 """A pod that has been pending for longer is left out of the ongoing waits. One forgotten pod would spoil the mean."""
+
+
+class _UnschedulablePod(NamedTuple):
+    workload: str
+    """Looked up when the wait begins, because the pod may be gone when it ends."""
+    key: PodKey
 
 
 class WaitCounter:
@@ -45,8 +51,8 @@ class WaitCounter:
         """The pods that have a node or have finished. None before the first snapshot."""
         self._waiting_since: dict[str, datetime] = {}
         """By UID, for each pending pod: when it was created, or was last seen before it became unschedulable."""
-        self._unschedulable: dict[str, tuple[str, PodKey]] = {}
-        """By UID: the workload and the key of each pending pod that kube-scheduler has marked unschedulable."""
+        self._unschedulable: dict[str, _UnschedulablePod] = {}
+        """By UID: each pending pod that kube-scheduler has marked unschedulable."""
         self._ended_by_workload: dict[str, WorkloadWait] = {}
         self._last_pods: tuple[Pod, ...] | None = None
 
@@ -90,12 +96,13 @@ class WaitCounter:
 
     def _track_unschedulable(self, snapshot: Snapshot, pending: Mapping[str, Pod]) -> None:
         """Forget the pods that are no longer pending, and add those that have become unschedulable."""
-        self._unschedulable = {uid: names for uid, names in self._unschedulable.items() if uid in pending}
+        self._unschedulable = {uid: pod for uid, pod in self._unschedulable.items() if uid in pending}
         new_pods = {uid: pod for uid, pod in pending.items() if pod.unschedulable and uid not in self._unschedulable}
         if new_pods:
-            # The workload is looked up now, because the pod may be gone when its wait ends.
             cluster = ClusterState.of(snapshot)
-            self._unschedulable |= {uid: (str(workload_name(cluster, pod)), pod.key) for uid, pod in new_pods.items()}
+            self._unschedulable |= {
+                uid: _UnschedulablePod(str(workload_name(cluster, pod)), pod.key) for uid, pod in new_pods.items()
+            }
 
     def _track_wait_starts(self, pending: Mapping[str, Pod], closed: Container[str], now: datetime) -> None:
         """Update the time from which each pending pod counts as waiting."""
@@ -103,8 +110,7 @@ class WaitCounter:
         opens_at: dict[str, datetime] = {}
         for uid, pod in pending.items():
             if pod.key in closed:
-                # A pool resumes launching ``LAUNCH_LEAD_TIME`` before it opens, so the opening is at least that far
-                # away.
+                # A pool resumes launching ``LAUNCH_LEAD_TIME`` before it opens, so it opens no sooner than this.
                 waiting_since[uid] = now + LAUNCH_LEAD_TIME
                 opens_at[pod.key] = now + LAUNCH_LEAD_TIME
                 continue

@@ -15,9 +15,10 @@ from typing import Final, NamedTuple
 
 from agent.model.plan import Snapshot
 from agent.model.reasons import pluralize
+from agent.report.formatting.causes import Cause, split_cause
 from agent.report.formatting.money_and_units import cause_name, format_clock_time, usd
 from agent.report.records.cause_grouping import grouped_by_namespace, largest_first
-from agent.report.records.cost_causes import CostCauses
+from agent.report.records.cost_causes import CostCauses, Shares
 from agent.report.records.daily_costs import HOUR, TotalsByHour
 from agent.report.records.history_record import HistoryLine
 from agent.report.records.jsonl_file import MAX_LINE_GAP, compute_line_spans
@@ -33,8 +34,8 @@ SETTLING_TIME: Final = timedelta(minutes=1)
 FIRST_ENTRY_DELAY: Final = timedelta(minutes=2)
 """A new daemon may launch nodes for this long before it writes the first entry of the cost history."""
 
-type _CausesByClaim = Mapping[str, Mapping[str, float]]
-"""By NodeClaim name, the share of the node's price (from 0 to 1) that each cause is responsible for."""
+type _SharesByClaim = Mapping[str, Shares]
+"""What each node was launched for, by the name of its NodeClaim."""
 
 
 class _EarlierCost(NamedTuple):
@@ -51,7 +52,7 @@ def detect_cost_jump(
     fleet: StatusDocument,
     entries: Sequence[HistoryLine],
     hours: TotalsByHour,
-    read_causes: Callable[[], _CausesByClaim],
+    read_causes: Callable[[], _SharesByClaim],
 ) -> Iterator[Problem]:
     """Yield one problem if the cluster's hourly cost has jumped far above its usual cost.
 
@@ -82,7 +83,7 @@ def detect_cost_jump(
     if cause:
         title += f": {_describe_nodes_of(cause, new_node_prices)}"
     message = f"{title}; to see what was bought: `joinery history`; to stop buying: `joinery pause`"
-    _, _, name_without_kind = cause.partition(" ")
+    _, name_without_kind = split_cause(cause)
     yield Problem("Workload", name_without_kind, "CostJump", message, title=title, topic="cost")
 
 
@@ -158,12 +159,12 @@ def _is_launched_since(node: FleetNode, since: datetime) -> bool:
 
 
 def _prices_by_cause(
-    nodes: Iterable[FleetNode], snapshot: Snapshot, recorded_causes: _CausesByClaim
-) -> list[dict[str, float]]:
+    nodes: Iterable[FleetNode], snapshot: Snapshot, recorded_causes: _SharesByClaim
+) -> list[dict[Cause, float]]:
     """Return each node's hourly price, split among the causes that it was launched for."""
     current_causes = CostCauses(snapshot)
     claims = {str(claim.name): claim for claim in snapshot.claims}
-    prices: list[dict[str, float]] = []
+    prices: list[dict[Cause, float]] = []
     for node in nodes:
         # The record still knows a workload that has ended since the launch.
         shares = recorded_causes.get(node.node_claim) or current_causes.launch_shares_of(claims[node.node_claim])
@@ -172,10 +173,10 @@ def _prices_by_cause(
 
 
 def _rise_by_cause(
-    new_node_prices: Iterable[Mapping[str, float]], entries: Iterable[HistoryLine], since: datetime
-) -> dict[str, float]:
+    new_node_prices: Iterable[Mapping[Cause, float]], entries: Iterable[HistoryLine], since: datetime
+) -> dict[Cause, float]:
     """Return how many dollars per hour each cause has added since a time."""
-    rises: defaultdict[str, float] = defaultdict(float)
+    rises: defaultdict[Cause, float] = defaultdict(float)
     for prices in new_node_prices:
         for cause, price in prices.items():
             rises[cause] += price
@@ -190,7 +191,7 @@ def _rise_by_cause(
     return rises
 
 
-def _main_cause(rises: Mapping[str, float], total_rise: float) -> str:
+def _main_cause(rises: Mapping[Cause, float], total_rise: float) -> str:
     """Return the cause, or else the namespace, that explains more than half of the rise; "" if none does."""
     for candidates in (rises, grouped_by_namespace(rises)):
         for cause in largest_first(candidates):
@@ -199,7 +200,7 @@ def _main_cause(rises: Mapping[str, float], total_rise: float) -> str:
     return ""
 
 
-def _describe_nodes_of(cause: str, new_node_prices: Iterable[Mapping[str, float]]) -> str:
+def _describe_nodes_of(cause: Cause, new_node_prices: Iterable[Mapping[Cause, float]]) -> str:
     """Return a phrase with the hourly price and the number of the new nodes of a cause or a namespace."""
     prices: list[float] = []
     for prices_of_node in new_node_prices:

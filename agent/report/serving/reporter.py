@@ -86,6 +86,8 @@ FORGET_POSTED_AFTER: Final = timedelta(minutes=5)
 """After this long on standby, a daemon leaves the problems that it has posted to the leader. A restart takes less."""
 SERVER_DISABLED: Final = "none"
 """The value of listenAddress that turns the HTTP server off."""
+_WEBHOOK_SETTING: Final = "webhookUrl"
+"""Also the name of the problem that the webhook cannot be reached, which is never posted to the webhook."""
 
 
 class _CachedDocument(NamedTuple):
@@ -136,9 +138,9 @@ class Reporter:
         self._lease: LeaseSpec | None = None
         """The leader Lease. It is read only while this daemon is on standby or in a dry run, and is None otherwise."""
         self._lease_error = ""
-        self._leaders_fleet: StatusDocument | None = None
+        self._leader_status: StatusDocument | None = None
         """The status that the leader has published, while this daemon is on standby."""
-        self._earlier_fleet: StatusDocument | None = None
+        self._previous_status: StatusDocument | None = None
         """The status that was published last before this daemon started."""
         self._heartbeat_error = ""
         self._last_led_at = clock()
@@ -179,7 +181,7 @@ class Reporter:
         """Read the status that was published last. Its problems are reported until this daemon's first full cycle."""
         with suppress(KubeError):
             status = decode_leader_status(read_status(self._api, self._namespace))
-            self._earlier_fleet = status.fleet if status is not None else None
+            self._previous_status = status.fleet if status is not None else None
 
     # The status document
 
@@ -210,11 +212,11 @@ class Reporter:
             trouble=sort_by_severity((*daemon_problems, *fleet.trouble)) if daemon_problems else fleet.trouble,
         )
 
-        leaders_fleet = self._leaders_fleet  # read once, because another thread sets it
-        if leaders_fleet is not None and not self._get_daemon_status().leading:
-            fleet = with_leader_problems(leaders_fleet, fleet)
-        elif self._earlier_fleet is not None and not self._journal.ongoing_problems.has_decided:
-            fleet = with_problems_before_start(self._earlier_fleet, fleet)
+        leader_status = self._leader_status  # read once, because another thread sets it
+        if leader_status is not None and not self._get_daemon_status().leading:
+            fleet = with_leader_problems(leader_status, fleet)
+        elif self._previous_status is not None and not self._journal.ongoing_problems.has_decided:
+            fleet = with_problems_before_start(self._previous_status, fleet)
         return snapshot, plan, fleet
 
     def _base_document(self, snapshot: Snapshot, plan: Plan, no_leader_message: str) -> StatusDocument:
@@ -245,20 +247,20 @@ class Reporter:
         if self._lease_error:
             yield lease_unreadable_problem(socket.gethostname(), self._lease_error)
         if self._webhook is not None and self._webhook.failure:
-            yield delivery_failure_problem("webhookUrl", self._webhook.failure)
+            yield delivery_failure_problem(_WEBHOOK_SETTING, self._webhook.failure)
         if self._heartbeat_error:
             yield delivery_failure_problem("heartbeatUrl", self._heartbeat_error)
 
     def _daemon_state(self) -> DaemonStatus:
         """Return the daemon's own state, completed with its last cycle and the bootstrap token's expiry."""
-        last_beat = self._journal.heartbeat
+        heartbeat = self._journal.heartbeat
         daemon = self._get_daemon_status()
         return msgspec.structs.replace(
             daemon,
             # An expired Lease still names the last leader.
             leader="" if self.no_leader_message() else daemon.leader,
-            cycle_age_seconds=round(time.monotonic() - last_beat.at, 1),
-            waiting=last_beat.waiting,
+            cycle_age_seconds=round(time.monotonic() - heartbeat.at, 1),
+            waiting=heartbeat.waiting,
             token_expires_at=self._token_expires_at,
         )
 
@@ -393,7 +395,7 @@ class Reporter:
                 lease_error = str(error)
         self._lease = lease
         self._lease_error = lease_error
-        self._leaders_fleet = status.fleet if status is not None else None
+        self._leader_status = status.fleet if status is not None else None
 
     # The HTTP endpoints
 
@@ -469,7 +471,7 @@ def _problems_to_post(
     fleet: StatusDocument, daemon: DaemonStatus, lease: LeaseSpec | None, *, is_deciding: bool
 ) -> list[Problem]:
     """Return those problems in the status that this daemon is responsible for posting."""
-    problems = [problem for problem in problems_needing_attention(fleet) if problem.name != "webhookUrl"]
+    problems = [problem for problem in problems_needing_attention(fleet) if problem.name != _WEBHOOK_SETTING]
 
     has_ever_had_leader = lease is not None and lease.renew_time is not None
     if daemon.dry_run and not has_ever_had_leader:

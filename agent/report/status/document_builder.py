@@ -1,7 +1,7 @@
 """Builds the status document, from which `joinery status`, the status page, its JSON and the metrics are all made.
 
-``summary`` is a pure function of a snapshot (all that was observed in one cycle) and the plan that was made from it. It
-first builds a row for everything that costs money:
+``build_status_document`` is a pure function of a snapshot (all that was observed in one cycle) and the plan that was
+made from it. It first builds a row for everything that costs money:
 
 * each NodeClaim, with its node if that has joined;
 * each orphan, which is an instance that has lost its NodeClaim;

@@ -11,7 +11,7 @@ Kubernetes only says that such a pod is Pending. The plan knows more, so the pod
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -34,8 +34,10 @@ TEMPORARY_CODES: Final = frozenset({"LaunchRate", "BackOff"})
 """The codes of scheduling failures that end by themselves, at a time given in their message."""
 _POOL_PLACEHOLDER: Final = "\0"
 """Replaces "NodePool <name>" in a message, so that the messages of several pools can be compared."""
+_OTHER_MISMATCH: Final = ""
+"""Stands for a reason that is no mismatch, or whose mismatch has no phrase of its own."""
 _MISMATCH_PHRASES: Final = {
-    "": ("cannot launch a node for it now", "cannot launch a node for it now"),
+    _OTHER_MISMATCH: ("cannot launch a node for it now", "cannot launch a node for it now"),
     "types": ("has no type that suits it", "have no type that suits it"),
     "static": ("is static", "are static"),
     "taints": ("has a taint that it does not tolerate", "have taints that it does not tolerate"),
@@ -45,8 +47,7 @@ _MISMATCH_PHRASES: Final = {
 
 
 class _PodState(NamedTuple):
-    name: str
-    """Launching, Placed, Refused or Waiting."""
+    name: Literal["Launching", "Placed", "Refused", "Waiting"]
     message: str
 
 
@@ -258,7 +259,7 @@ def describe_scheduling_failure(failure: SchedulingFailure) -> str:
         if message == closest_message:
             closest_pools.append(pool_name)
         else:
-            mismatch = reason.mismatch if reason.mismatch in _MISMATCH_PHRASES else ""
+            mismatch = reason.mismatch if reason.mismatch in _MISMATCH_PHRASES else _OTHER_MISMATCH
             pool_count_by_mismatch[mismatch] += 1
 
     other_pools = []

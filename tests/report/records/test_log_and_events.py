@@ -220,5 +220,5 @@ def test_a_dry_run_logs_a_launch_once_and_forgets_it_when_it_is_no_longer_planne
     assert [logged(waiting, seed=seed) for seed in "abc"] == [1, 0, 0]
     assert [logged(waiting, provision=False), logged(waiting, seed="d")] == [0, 0], "a batch window changes nothing"
     assert logged(waiting, pods=()) == 0
-    assert not any(key.startswith("would/Launch") for key in journal._last_messages)
+    assert not any(key.startswith("would/Launch") for key in journal._dry_run_reasons)
     assert logged(waiting) == 1
