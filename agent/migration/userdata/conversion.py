@@ -18,7 +18,7 @@ import re
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
-from urllib.parse import quote, unquote
+from urllib.parse import quote, unquote_to_bytes
 
 import msgspec
 
@@ -374,34 +374,63 @@ def _transform_ignition(text: str, transform: _Transform) -> str:
     config = read_ignition(text)  # a second copy, which is edited in place
     for file in _mappings_in(config.get("storage"), "files"):
         path = str(file.get("path"))
-        old_text = _ignition_file_text(file)
         if path == "/etc/hostname":
             transform.notes.append(f"{path} is left out, because {NODE_NAME_REASON}")
             config["storage"]["files"].remove(file)  # safe, because the loop is over a copy of the list
             continue
-        new_text = transform.rewrite_source(UserDataSource(path, old_text, origin=path))
-        if new_text != old_text:
-            file["contents"] = {"source": f"data:,{quote(new_text)}"}
+        for resource in _ignition_resources(file):
+            _transform_ignition_resource(path, resource, transform)
 
     for unit in _mappings_in(config.get("systemd"), "units"):
         for unit_file in (unit, *_mappings_in(unit, "dropins")):
             if unit_file.get("contents"):
                 source = UserDataSource(str(unit_file.get("name")), str(unit_file["contents"]))
                 unit_file["contents"] = transform.rewrite_source(source)
-    config = transform.rewrite_settings(config)
-    return text if config == old_config else json.dumps(config, indent=2) + "\n"
+    new_config = transform.rewrite_settings(config)
+    _restore_public_binaries(config, new_config)
+    return text if new_config == old_config else json.dumps(new_config, indent=2) + "\n"
 
 
-def _ignition_file_text(file: Mapping[str, Any]) -> str:
-    """Return the content of an Ignition file entry. Returns "" if it is binary, or not in a ``data:`` URL."""
-    url = str(_table(file, "contents").get("source") or "")
-    header, _, payload = url.partition(",")
+def _ignition_resources(file: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the mappings that give an Ignition file its content: ``contents``, and the entries of ``append``."""
+    return [_table(file, "contents"), *_mappings_in(file, "append")]
+
+
+def _transform_ignition_resource(path: str, resource: dict[str, Any], transform: _Transform) -> None:
+    """Transform the content of an Ignition file in place."""
+    old_text = _ignition_resource_text(resource)
+    if old_text is not None:
+        new_text = transform.rewrite_source(UserDataSource(path, old_text, origin=path))
+    elif path.endswith(_PUBLIC_BINARY_SUFFIXES):
+        return
+    else:
+        new_text = REMOVED_SECRET  # a binary file cannot be searched, and may be a key store or a keytab
+    if new_text != old_text:
+        resource.clear()  # ``compression`` and ``verification`` describe the old content
+        resource["source"] = f"data:,{quote(new_text)}"
+
+
+def _ignition_resource_text(resource: Mapping[str, Any]) -> str | None:
+    """Return the decoded and decompressed content. Returns None if it is binary, and "" if not in a ``data:`` URL."""
+    header, _, payload = str(resource.get("source") or "").partition(",")
     if not header.startswith("data:"):
         return ""
-    payload = unquote(payload)
-    if header.endswith(";base64") and payload.isascii():
-        return cloud_init.decode_base64_text(payload) or ""
-    return payload
+    data = unquote_to_bytes(payload)
+    is_base64 = header.endswith(";base64") and data.isascii()
+    base64_data = data if is_base64 else base64.b64encode(data)
+    return cloud_init.decode_base64_text(base64_data.decode())
+
+
+def _restore_public_binaries(config: Mapping[str, Any], redacted_config: Mapping[str, Any]) -> None:
+    """Copy the public binary files into ``redacted_config``, where their base64 was taken for a random secret."""
+    files = _mappings_in(config.get("storage"), "files")
+    redacted_files = _mappings_in(redacted_config.get("storage"), "files")
+    for file, redacted_file in zip(files, redacted_files, strict=True):
+        if not str(file.get("path")).endswith(_PUBLIC_BINARY_SUFFIXES):
+            continue
+        for resource, redacted in zip(_ignition_resources(file), _ignition_resources(redacted_file), strict=True):
+            if _ignition_resource_text(resource) is None:
+                redacted["source"] = resource["source"]
 
 
 def _mappings_in(section: object, key: str) -> list[dict[str, Any]]:

@@ -1,6 +1,7 @@
 """Secrets in a group's userData are recognized by their structure. All secrets here are made up."""
 
 import base64
+import gzip
 import hashlib
 import json
 import random
@@ -9,6 +10,7 @@ from urllib.parse import quote
 
 import pytest
 
+from agent.manifests.userdata_checks.cloud_init import MAX_UNPACKED_BYTES, InvalidUserData
 from agent.migration.userdata.conversion import import_user_data
 from agent.migration.userdata.secret_redaction import SecretRedactor
 
@@ -225,3 +227,59 @@ def test_a_very_long_line_is_redacted_to_its_end(piece):
     text = piece * (50_000 // len(piece))
 
     assert WEAK not in redacted(f"{text}\nPASSWORD={WEAK}")
+
+
+def base64_url(data):
+    return f"data:;base64,{base64.b64encode(data).decode()}"
+
+
+def percent_url(data):
+    return f"data:,{quote(data)}"
+
+
+def ignition_with(file):
+    return json.dumps({"ignition": {"version": "3.3.0"}, "storage": {"files": [file]}})
+
+
+@pytest.mark.parametrize("url", [base64_url, percent_url])
+@pytest.mark.parametrize(
+    ("data", "expected"),
+    [
+        (gzip.compress(b"PASSWORD=madeup\n", mtime=0), "PASSWORD=REMOVED_SECRET\n"),
+        (gzip.compress(b"\xff\0madeup", mtime=0), "REMOVED_SECRET"),
+        (b"\xff\0madeup", "REMOVED_SECRET"),
+    ],
+    ids=["compressed text", "compressed binary", "binary"],
+)
+def test_a_compressed_or_binary_ignition_file_loses_its_secrets(url, data, expected):
+    contents = {"source": url(data), "verification": {"hash": f"sha256-{SHA256}"}}
+    if data.startswith(b"\x1f\x8b"):
+        contents["compression"] = "gzip"
+
+    imported = import_user_data(ignition_with({"path": "/etc/app", "contents": contents, "append": [contents]}))
+
+    new_contents = {"source": percent_url(expected)}
+    assert json.loads(imported.text)["storage"]["files"] == [
+        {"path": "/etc/app", "contents": new_contents, "append": [new_contents]}
+    ]
+    assert any("contained secrets" in note for note in imported.notes)
+
+
+@pytest.mark.parametrize("url", [base64_url, percent_url])
+@pytest.mark.parametrize(
+    ("path", "data"),
+    [("/etc/motd", b"hello there\n" * 30), ("/etc/docker.gpg", base64.b64decode(BINARY))],
+    ids=["text", "public key"],
+)
+def test_a_compressed_ignition_file_without_secrets_is_unchanged(url, path, data):
+    text = ignition_with({"path": path, "contents": {"source": url(gzip.compress(data)), "compression": "gzip"}})
+
+    assert import_user_data(text).text == text
+
+
+@pytest.mark.parametrize("url", [base64_url, percent_url])
+def test_an_ignition_file_that_is_too_large_once_decompressed_is_rejected(url):
+    contents = {"source": url(gzip.compress(b" " * (2 * MAX_UNPACKED_BYTES))), "compression": "gzip"}
+
+    with pytest.raises(InvalidUserData, match="more than 1 MiB"):
+        import_user_data(ignition_with({"path": "/etc/app", "contents": contents}))
