@@ -121,7 +121,8 @@ def with_priorities(pods: Iterable[Pod], priority_classes: Iterable[PriorityClas
     """
     classes = tuple(priority_classes)
     priority_by_class = {priority_class.meta.name: priority_class.value for priority_class in classes}
-    default_priority = max((priority_class.value for priority_class in classes if priority_class.is_default), default=0)
+    # Of several default classes, admission takes the lowest (getDefaultPriorityClass in kube-apiserver).
+    default_priority = min((priority_class.value for priority_class in classes if priority_class.is_default), default=0)
     for pod in pods:
         priority = priority_by_class.get(pod.priority_class, 0) if pod.priority_class else default_priority
         if priority and not pod.priority:
