@@ -11,9 +11,8 @@ import msgspec
 
 from agent.aws.errors import AwsError, Denied, Gone, NoCredentials, Retryable, Throttled
 from agent.aws.interruptions import InterruptionQueue, QueueMessage, fetch_scheduled_events, fetch_spot_interruptions
-from agent.model import names
-from agent.model.kubernetes import NodePool
 from agent.preflight.account.suggested_iam_statements import format_allow_statement
+from agent.preflight.account.vcpu_quotas import allows_capacity_type
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 
@@ -24,12 +23,12 @@ _QUEUE_ACTIONS: Final = ("sqs:DeleteMessage", "sqs:GetQueueUrl", "sqs:ReceiveMes
 def check_interruptions(context: CheckContext) -> Iterator[Finding]:
     """Check that the daemon may read the interruption queue and poll EC2 for interruptions.
 
-    Having no queue gives a warning if a pool asks for spot instances, and is fine otherwise.
+    Having no queue gives a warning if a pool allows spot instances, and is fine otherwise.
     """
     queue_name = context.settings.interruption_queue
     if queue_name is not None:
         yield _check_queue(context, queue_name)
-    elif any(_asks_for_spot(pool) for pool in context.pools):
+    elif any(allows_capacity_type(pool, "spot") for pool in context.pools):
         message = "interruptionQueue is not set, so EC2 is polled every 30 s; spot nodes have less time to drain"
         yield Finding(CHECK, "warn", message, "set it to the queue that Terraform creates (interruption_queue = true)")
     else:
@@ -68,11 +67,3 @@ def _queue_statement(context: CheckContext, name_or_url: str) -> str:
     name = name_or_url.rpartition("/")[2]
     arn = f"arn:{context.partition}:sqs:{context.settings.region}:{context.account or 'ACCOUNT'}:{name}"
     return msgspec.json.encode([{"Effect": "Allow", "Action": _QUEUE_ACTIONS, "Resource": arn}]).decode()
-
-
-def _asks_for_spot(pool: NodePool) -> bool:
-    """Return whether the pool lists spot explicitly. One that allows it only by naming no capacity type does not."""
-    for requirement in pool.requirements:
-        if requirement.key == names.CAPACITY_TYPE and requirement.operator == "In" and "spot" in requirement.values:
-            return True
-    return False

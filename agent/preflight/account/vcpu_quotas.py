@@ -34,7 +34,7 @@ def check_quotas(context: CheckContext) -> Iterator[Finding]:
     """Yield one finding each for the on-demand and the spot quota, unless no pool allows that capacity type."""
     used_vcpus = count_vcpus_in_use(context.session)
     for capacity_type, quota_code in STANDARD_QUOTA_CODES.items():
-        pools = [pool for pool in context.pools if _allows_capacity_type(pool, capacity_type)]
+        pools = [pool for pool in context.pools if allows_capacity_type(pool, capacity_type)]
         if not pools:
             continue
         try:
@@ -67,7 +67,7 @@ def compare_quota(capacity_type: str, quota: int, pools: Sequence[NodePool], use
     return Finding("quota", "ok", message)
 
 
-def _allows_capacity_type(pool: NodePool, capacity_type: str) -> bool:
+def allows_capacity_type(pool: NodePool, capacity_type: str) -> bool:
     """Return whether the pool's requirements and labels allow the capacity type. A pool that names none allows all."""
     requirements = Requirements.of(pool.requirements) & Requirements.from_labels(pool.labels)
     return requirements.get(names.CAPACITY_TYPE).allows(capacity_type)
