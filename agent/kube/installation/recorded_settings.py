@@ -118,12 +118,17 @@ def _find_annotated_namespace(api: KubeApi) -> Manifest | None:
     if default_namespace := _read_namespace_if_annotated(api, names.NAMESPACE):
         return default_namespace
 
-    # Joinery may be installed in another namespace, which the daemon's ClusterRoleBinding names. A search by label
-    # would be unsafe, because it would also find a namespace that a tenant has created.
+    namespace = find_installed_namespace(api)
+    return _read_namespace_if_annotated(api, namespace) if namespace else None
+
+
+def find_installed_namespace(api: KubeApi) -> str | None:
+    """Return the namespace that the daemon's ClusterRoleBinding names, or None if there is no such binding."""
+    # A search by label would be unsafe, because it would also find a namespace that a tenant has created.
     binding = read_object(api, f"/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/{rbac.SERVICE_ACCOUNT}") or {}
     for subject in binding.get("subjects") or ():
         if "namespace" in subject:
-            return _read_namespace_if_annotated(api, subject["namespace"])
+            return str(subject["namespace"])
     return None
 
 

@@ -339,6 +339,15 @@ def test_uninstall_says_how_to_use_an_emptied_node_again(server: InstallServer, 
     assert uninstall(api)[-1].endswith("joinery replace --undo old`")
 
 
+def test_uninstall_refuses_while_a_daemon_runs_in_another_namespace(server: InstallServer, api: KubeApi) -> None:
+    install(api, rbac.objects("platform"))
+    lease(server, "platform/other-controller", "other", datetime.now(UTC))
+    lease(server, "platform/joinery", "cp0", datetime.now(UTC))
+
+    with pytest.raises(InstallError, match="a Joinery daemon is running: cp0 renews the Lease platform/joinery"):
+        uninstall(api)
+
+
 def test_uninstall_refuses_while_a_daemon_runs(server: InstallServer, api: KubeApi) -> None:
     install(api, all_objects())
     lease(server, "joinery-system/joinery", "cp0", datetime.now(UTC))
