@@ -1,8 +1,9 @@
 """What `install` and `uninstall` do to a cluster, against an API server on loopback."""
 
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import pytest
 
@@ -426,3 +427,32 @@ def test_every_object_of_the_installation_has_a_path() -> None:
     ]
     with pytest.raises(ValueError, match="v1 Pod is no kind"):
         kind_of({"apiVersion": "v1", "kind": "Pod"})
+
+
+class ConcurrentTaintServer(InstallServer):
+    """Adds a taint to a node just before the first patch of that node arrives."""
+
+    TAINT: Final = {"key": "added-meanwhile", "effect": "NoSchedule"}
+
+    def answer(self, method: str, url: str, body: Any, token: str) -> tuple[int, dict[str, Any]]:
+        path = url.partition("?")[0]
+        if method == "PATCH" and "/nodes/" in path and (method, path) not in self.requests:
+            self.objects[path]["spec"]["taints"].append(self.TAINT)
+            self.store(path, self.objects[path])
+        return super().answer(method, url, body, token)
+
+
+@pytest.mark.parametrize("key", ["joinery.sh/memory-full", names.DISRUPTED_TAINT])
+def test_uninstall_keeps_a_taint_that_is_added_meanwhile(tmp_path: Path, key: str) -> None:
+    with (
+        closing(ConcurrentTaintServer()) as server,
+        KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf"))) as api,
+    ):
+        install(api, all_objects())
+        server.store(f"{CLAIMS}/default-1", {"metadata": {"name": "default-1"}, "spec": {}})
+        taints = [{"key": key, "effect": "PreferNoSchedule"}]
+        server.store("/api/v1/nodes/worker", {"metadata": {"name": "worker"}, "spec": {"taints": taints}})
+
+        uninstall(api, force=True)
+
+        assert server.objects["/api/v1/nodes/worker"]["spec"]["taints"] == [server.TAINT]
