@@ -68,7 +68,7 @@ class DisruptionPlanBuilder:
         self.budgets = BudgetTracker(cluster)
         self.actions: list[DisruptNode] = []
         self.disrupted: set[str] = set()
-        """The names of the nodes and NodeClaims that this plan disrupts, except those of a static scale-down."""
+        """The names of the nodes and NodeClaims that this plan disrupts."""
         self.blocked: list[BlockedNode] = []
         """The nodes that a method would disrupt, each with what prevents it."""
         self.unschedulable_pods: set[PodKey] = set()

@@ -187,6 +187,19 @@ def test_a_pod_without_an_owner_outlasts_others_but_not_one_that_is_marked() -> 
     assert sorted(gone(decide(world(static(1), *nodes, pods=pods)))) == ["fixed-2", "fixed-3"]
 
 
+def test_an_expired_surplus_node_is_disrupted_only_once() -> None:
+    instance, old_claim, old_node = ending(1)
+    expired = (instance, msgspec.structs.replace(old_claim, expire_after_seconds=60), old_node)
+    plan = decide(world(static(1), expired, owned(2)))
+    assert gone(plan) == ["fixed-1"]
+    assert plan.blocked == ()
+
+
+def test_an_interrupted_surplus_node_is_disrupted_only_once() -> None:
+    plan = decide(world(static(1), owned(1, interruption=NOW), owned(2)))
+    assert gone(plan) == ["fixed-1"]
+
+
 def test_of_nodes_with_pods_those_that_cost_least_to_move_go_first() -> None:
     dear = on("dear", 1, priority=2**25)
     plan = decide(world(static(1), owned(1), owned(2), pods=(dear, on("cheap", 2))))

@@ -58,6 +58,8 @@ class StaticScaleDownMethod(DisruptionMethod):
         del candidates  # they lack the NodeClaims that have no initialized node
         cluster = plan.cluster
         for pool, claim, reason in _surplus_claims(cluster):
+            if claim.name in plan.disrupted:
+                continue
             node = cluster.node_of(claim)
             # Nodes that are starting or not ready do not use the disruption budget.
             uses_budget = claim.is_true("Initialized") and (node is None or node.ready == "True")
@@ -70,6 +72,9 @@ class StaticScaleDownMethod(DisruptionMethod):
 
             if uses_budget:
                 plan.budgets.count_disruption(pool)
+            plan.disrupted.add(claim.name)
+            if node is not None:
+                plan.disrupted.add(node.name)
             node_ref = object_ref(node.meta) if node is not None else None
             price = price_of(cluster, claim)
             plan.actions.append(
