@@ -49,7 +49,7 @@ def _saving(done: Run) -> tuple[float, str]:
 def _fill(box: sandbox.Sandbox, workers: int) -> int:
     """Stop the simulated controllers, store the workers with six workloads for each, and return the number of pods."""
     box.controllers.__exit__(None, None, None)
-    box.room.__exit__(None, None, None)
+    box.machine_runner.__exit__(None, None, None)
     _add_workers(box, workers)
     dice = random.Random(1)
     return sum(_add_workload(box, number, dice, workers) for number in range(6 * workers))
@@ -124,5 +124,5 @@ def _put(box: sandbox.Sandbox, kind: str, meta: dict, spec: dict, status: dict) 
     about = {"apiVersion": served.api_version, "kind": kind}
     metadata = meta | {"uid": uid, "generation": 1, "creationTimestamp": SINCE}
     observed = status | {"observedGeneration": 1}
-    box.server.api.store.put(served.store, about | {"metadata": metadata, "spec": spec, "status": observed})
+    box.server.api.store.put(served.collection, about | {"metadata": metadata, "spec": spec, "status": observed})
     return {"ownerReferences": [about | {"name": meta["name"], "uid": uid, "controller": True}]}

@@ -29,7 +29,7 @@ from tests.real.cluster.processes import wait_until
 RUNS = 7
 AT_ONCE = 200
 LONGEST_SECONDS = 600.0
-NO_MACHINES = MachineTimings(look=86_400.0)
+NO_MACHINES = MachineTimings(ec2_poll=86_400.0)
 """Nothing boots: to look for machines that should keeps the sandbox's EC2 busy, with many of them most of the time."""
 
 
@@ -37,7 +37,7 @@ def measure() -> Iterator[Row]:
     """The nodes are objects only: nothing boots, and no pods have to leave."""
     with (
         tempfile.TemporaryDirectory(prefix="joinery-bench-") as folder,
-        Sandbox(Path(folder) / "sandbox", fixed=(), pace=NO_MACHINES) as sandbox,
+        Sandbox(Path(folder) / "sandbox", fixed=(), timings=NO_MACHINES) as sandbox,
         Notices() as notices,
         pytest.MonkeyPatch.context() as patch,
     ):

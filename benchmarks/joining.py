@@ -40,6 +40,6 @@ def _once(bench: Bench, number: int) -> float:
         instance.wait_exit()
     finally:
         instance.terminate()
-        stack.ec2.by_hand("terminate", facts.instance_id)
+        stack.ec2.apply_action("terminate", facts.instance_id)
     stack.control_plane.kubectl("delete", "node", facts.instance_id)
     return took

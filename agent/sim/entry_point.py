@@ -52,9 +52,9 @@ def serve(directory: Path, *, daemon: bool, fixed: bool, say: Callable[[str], No
     with Sandbox(directory, fixed=fixed_instances, bare=bare) as sandbox:
         if daemon:
             sandbox.start_daemon()
-        _wait_until(sandbox, lambda: sandbox.fixed_ready() == len(sandbox.fixed))
-        sandbox.start_services()
-        _wait_until(sandbox, sandbox.services_ready)
+        _wait_until(sandbox, lambda: sandbox.ready_fixed_count() == len(sandbox.fixed))
+        sandbox.create_demo_workloads()
+        _wait_until(sandbox, sandbox.are_demo_pods_ready)
 
         environment_file = _write_environment_file(sandbox)
         examples = sandbox.folder / "examples"
@@ -72,7 +72,7 @@ def demonstrate(directory: Path, terminal: Terminal) -> bool:
         script = DemoScript(
             example_manifests.load_example("worker-scalable.yaml"), example_manifests.load_example("scan-workers.yaml")
         )
-        succeeded = DemoRunner(sandbox, script, terminal).tell()
+        succeeded = DemoRunner(sandbox, script, terminal).run()
     terminal.say("the sandbox has been removed, with all its processes and files")
     return succeeded
 
@@ -92,7 +92,7 @@ def _monitor_forever(sandbox: Sandbox, say: Callable[[str], None]) -> None:
     has_reported_exit = False
     while True:
         sandbox.check()
-        if not has_reported_exit and (exit_message := sandbox.daemon_ended()):
+        if not has_reported_exit and (exit_message := sandbox.daemon_exit_message()):
             has_reported_exit = True
             say("")
             say(exit_message)

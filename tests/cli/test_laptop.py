@@ -45,7 +45,7 @@ def sandbox(embedded_ec2, tmp_path):
     made = Sandbox(tmp_path, fixed=fixed)
     made.ec2 = SharedEc2(embedded_ec2)
     with made:
-        wait_until("the fixed nodes", lambda: made.fixed_ready() == len(fixed))
+        wait_until("the fixed nodes", lambda: made.ready_fixed_count() == len(fixed))
         yield made
 
 

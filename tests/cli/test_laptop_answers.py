@@ -59,10 +59,10 @@ class Computer:
 def sandbox(embedded_ec2, tmp_path):
     """Joinery as it is just after its installation: without rights in AWS, and without a pool."""
     fixed = tuple(one for one in default_fixed_instances(oversized=True) if one.name in {"control-plane", "worker-ai"})
-    made = Sandbox(tmp_path, fixed=fixed, bare=True, pace=BRISK)
+    made = Sandbox(tmp_path, fixed=fixed, bare=True, timings=BRISK)
     made.ec2 = SharedEc2(embedded_ec2)
     with made:
-        wait_until("the fixed nodes", lambda: made.fixed_ready() == len(fixed), timeout=PATIENCE)
+        wait_until("the fixed nodes", lambda: made.ready_fixed_count() == len(fixed), timeout=PATIENCE)
         daemon = made.start_daemon()
         wait_until("a daemon without rights", lambda: daemon.events("ec2.unreadable"), timeout=PATIENCE)
         yield made

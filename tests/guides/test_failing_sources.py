@@ -99,7 +99,7 @@ class Team(Migration):
 def test_no_figure_changes_in_silence(tmp_path: Path) -> None:
     team = Team(tmp_path)
     with team.sandbox as sandbox:
-        team.wait("three nodes", lambda: sandbox.fixed_ready() == 3)
+        team.wait("three nodes", lambda: sandbox.ready_fixed_count() == 3)
         team._workload("Deployment", "web", "web", 1, containers("300m"))
         team.wait("the pod", lambda: team.ready("web") == 1)
         team.apply(team.joinery("import", "node"))

@@ -224,16 +224,16 @@ class Team(Migration):
         """Return whether Joinery has this many nodes, and every pod runs."""
         launched = [one for one in self.sandbox.ec2.listed() if one.alive and is_launched_by_joinery(one.tags)]
         counts = {len(launched), len(list_items(self.sandbox.api, api_paths.node_claims()))}
-        return counts == {claims} and self.sandbox.services_ready()
+        return counts == {claims} and self.sandbox.are_demo_pods_ready()
 
 
 @pytest.fixture
 def team(tmp_path: Path) -> Iterator[Team]:
     there = Team(tmp_path)
     with there.sandbox as sandbox:
-        there.wait("eighteen nodes", lambda: sandbox.fixed_ready() == 18)
-        sandbox.start_services()
-        there.wait("the services", sandbox.services_ready)
+        there.wait("eighteen nodes", lambda: sandbox.ready_fixed_count() == 18)
+        sandbox.create_demo_workloads()
+        there.wait("the services", sandbox.are_demo_pods_ready)
         yield there
 
 
@@ -316,5 +316,5 @@ def test_the_page_and_a_second_step_each_lower_the_bill_of_the_readmes_example_a
     [sharing] = re.findall(r"^  \$(\d+) +share ", team.enter("joinery cost -v"), re.MULTILINE)
     _, said = team.play(["joinery cost --step share >share.sh", "sh share.sh"])
     team.give_back(said)
-    team.wait("the moved pods", team.sandbox.services_ready)
+    team.wait("the moved pods", team.sandbox.are_demo_pods_ready)
     assert second_invoice - team.monthly_invoice() == pytest.approx(int(sharing), rel=0.1)

@@ -48,7 +48,7 @@ def has_snapshot(sandbox, pattern=b"."):
 @pytest.mark.parametrize("has_daemon", [True, False])
 def test_a_node_with_a_node_pod_and_a_server_is_emptied_and_taken_back(tmp_path, has_daemon):
     with Sandbox(tmp_path, fixed=FIXED) as sandbox:
-        wait_until("two nodes", lambda: sandbox.fixed_ready() == 2)
+        wait_until("two nodes", lambda: sandbox.ready_fixed_count() == 2)
         for name, (kind, spec) in OPERATORS.items():
             owner = {"apiVersion": "example.com/v1", "kind": kind, "name": name, "uid": name, "controller": True}
             containers = [{"name": "main", "image": "main", "resources": {"requests": {"memory": "64Mi"}}}]
@@ -98,7 +98,7 @@ def test_a_node_with_a_node_pod_and_a_server_is_emptied_and_taken_back(tmp_path,
 def test_one_command_terminates_the_emptied_workers_and_the_daemon_deletes_their_nodes(tmp_path):
     stopped = FixedInstanceSpec("stopped", "t3.medium", f"{REGION}a")
     with Sandbox(tmp_path, fixed=(*FIXED, stopped)) as sandbox, sandbox.aws_client("ec2") as ec2:
-        wait_until("three nodes", lambda: sandbox.fixed_ready() == 3)
+        wait_until("three nodes", lambda: sandbox.ready_fixed_count() == 3)
         daemon = sandbox.start_daemon()
         wait_until("a leader", lambda: daemon.events("lease.leading"))
         wait_until("the instances", lambda: has_snapshot(sandbox, b"fixed_instances"))
@@ -117,7 +117,7 @@ def test_one_command_terminates_the_emptied_workers_and_the_daemon_deletes_their
 
 def test_each_node_gets_its_instance_or_a_warning_although_the_daemon_knows_no_instance(tmp_path):
     with Sandbox(tmp_path, fixed=FIXED) as sandbox, ExitStack() as stack:
-        wait_until("two nodes", lambda: sandbox.fixed_ready() == 2)
+        wait_until("two nodes", lambda: sandbox.ready_fixed_count() == 2)
         for name in ("metal-1", "metal-2"):
             sandbox.api.create(api_paths.nodes(), {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})
         settings = ("--settings", str(sandbox.settings))
@@ -154,7 +154,7 @@ def test_a_dead_node_is_no_way_back_and_a_refusal_names_an_earlier_run(tmp_path)
 
 def test_nothing_is_cordoned_while_a_pause_would_keep_room_from_being_bought(tmp_path):
     with Sandbox(tmp_path, fixed=FIXED[:1]) as sandbox:
-        wait_until("a node", lambda: sandbox.fixed_ready() == 1)
+        wait_until("a node", lambda: sandbox.ready_fixed_count() == 1)
         settings = ("--settings", str(sandbox.settings))
         for document in yaml.safe_load_all(EXAMPLE.read_text()):
             path = api_paths.node_pools() if document["kind"] == "NodePool" else api_paths.node_classes()
@@ -175,7 +175,7 @@ def test_nothing_is_cordoned_while_a_pause_would_keep_room_from_being_bought(tmp
 
 def test_a_node_is_not_called_empty_while_the_successor_of_its_pod_does_not_run(tmp_path):
     with Sandbox(tmp_path, fixed=FIXED) as sandbox:
-        wait_until("two nodes", lambda: sandbox.fixed_ready() == 2)
+        wait_until("two nodes", lambda: sandbox.ready_fixed_count() == 2)
         settings = yaml.safe_load(sandbox.settings.read_text()) | {"handOverSeconds": 20}
         sandbox.settings.write_text(yaml.safe_dump(settings))
         labels, sets = {"app": "web"}, api_paths.path_of("apps/v1", "replicasets", "default")
@@ -202,7 +202,7 @@ def test_a_node_is_not_called_empty_while_the_successor_of_its_pod_does_not_run(
 
 def test_the_command_says_that_the_quota_keeps_the_new_node_from_coming(tmp_path):
     with Sandbox(tmp_path, fixed=FIXED[:1]) as sandbox:
-        wait_until("a node", lambda: sandbox.fixed_ready() == 1)
+        wait_until("a node", lambda: sandbox.ready_fixed_count() == 1)
         sandbox.ec2.account(vcpus=2)
         create_objects(sandbox.api, list(yaml.safe_load_all(EXAMPLE.read_text())))
         owner = {"apiVersion": "example.com/v1", "kind": "Site", "name": "web", "uid": "web", "controller": True}
@@ -228,7 +228,7 @@ def test_the_command_says_that_the_quota_keeps_the_new_node_from_coming(tmp_path
 
 def test_it_stops_for_a_descheduler_of_which_the_daemon_tells_too_until_the_edit_is_made(tmp_path):
     with Sandbox(tmp_path, fixed=FIXED) as sandbox:
-        wait_until("two nodes", lambda: sandbox.fixed_ready() == 2)
+        wait_until("two nodes", lambda: sandbox.ready_fixed_count() == 2)
         install_descheduler(sandbox.api, profiles())
         settings = ("--settings", str(sandbox.settings))
         sandbox.start_daemon()

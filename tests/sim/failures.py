@@ -161,9 +161,9 @@ def machines_fail(it):
     """Silent: a spot interruption, a crash, a failed status check, and a problem that is due for repair."""
     it.ec2.give_notice("interrupt", old := it.instance())
     it.replaced(old)
-    it.ec2.by_hand("terminate", old := it.instance())
+    it.ec2.apply_action("terminate", old := it.instance())
     it.replaced(old)
-    it.ec2.by_hand("impair", old := it.instance(), seconds=120)
+    it.ec2.apply_action("impair", old := it.instance(), seconds=120)
     it.replaced(old)
     broken = {"type": "KernelReady", "status": "False", "reason": "Bug", "lastTransitionTime": "2020-01-01T00:00:00Z"}
     added = [{"op": "add", "path": "/status/conditions/-", "value": broken}]
@@ -303,7 +303,7 @@ def the_api_server_is_unreachable(it):
         return request
 
     with it.intercepting(cut):
-        it.sandbox.server._http.cut()
+        it.sandbox.server._http.close_connections()
         it.told()
 
 
@@ -366,7 +366,9 @@ def play(failure):
     """Play one failure, print its messages, and return whether they are the expected ones."""
     with ExitStack() as stack:
         folder, chat = Path(stack.enter_context(tempfile.TemporaryDirectory())), stack.enter_context(Chat())
-        it = Cluster(stack.enter_context(Sandbox(folder, fixed=(), pace=MachineTimings(look=3.0, tick=0.5))), chat)
+        it = Cluster(
+            stack.enter_context(Sandbox(folder, fixed=(), timings=MachineTimings(ec2_poll=3.0, tick=0.5))), chat
+        )
         stack.callback(it.stop)
         try:
             it.deploy("web")

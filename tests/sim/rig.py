@@ -27,8 +27,10 @@ from tests.real.cluster.processes import wait_until
 from tests.sim.aws.server import REGION, UBUNTU, ZONE_A, Server, SharedEc2, World
 
 PARAMETER = "/joinery/team/bootstrap-token"
-QUICK = MachineTimings(look=0.0, phase=0.0, network=0.0, retry=0.02, pod_start=0.0, pod_stop=0.0, certificate_wait=0.5)
-BRISK = MachineTimings(phase=0.05, network=0.2, pod_start=0.1, pod_stop=0.1, retry=0.2, look=0.2)
+QUICK = MachineTimings(
+    ec2_poll=0.0, phase=0.0, network=0.0, retry=0.02, pod_start=0.0, pod_stop=0.0, certificate_wait=0.5
+)
+BRISK = MachineTimings(phase=0.05, network=0.2, pod_start=0.1, pod_stop=0.1, retry=0.2, ec2_poll=0.2)
 """For a sandbox that runs by itself."""
 FEW = tuple(m for m in default_fixed_instances() if m.name in {"control-plane", "auth", "worker-ai"})
 Manifest = dict[str, Any]
@@ -36,7 +38,7 @@ Manifest = dict[str, Any]
 
 def brisk_sandbox(folder: Path, server: Server, *fixed: FixedInstanceSpec) -> Sandbox:
     """Everything but a daemon, in the process of the test."""
-    sandbox = Sandbox(folder, fixed=fixed, pace=BRISK)
+    sandbox = Sandbox(folder, fixed=fixed, timings=BRISK)
     sandbox.ec2 = SharedEc2(server)
     return sandbox
 
@@ -82,7 +84,7 @@ class Rig:
 
     def until(self, what: str, condition: Callable[[], object]) -> None:
         def turned() -> bool:
-            self.room.turn()
+            self.room.tick()
             return bool(condition())
 
         wait_until(what, turned)

@@ -130,7 +130,9 @@ class Case:
 
     def __init__(self, stack):
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        self.box = stack.enter_context(sandbox.Sandbox(folder, fixed=(), pace=MachineTimings(look=3.0, tick=0.5)))
+        self.box = stack.enter_context(
+            sandbox.Sandbox(folder, fixed=(), timings=MachineTimings(ec2_poll=3.0, tick=0.5))
+        )
         self.api, self._stack, self.services, self.seen, self._began = self.box.api, stack, [], {}, None
         sandbox.create_objects(self.api, list(yaml.safe_load_all(GENERAL.read_text())))
 

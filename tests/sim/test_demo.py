@@ -35,7 +35,7 @@ def told(
     out = io.StringIO()
     with brisk_sandbox(folder, server, *FEW) as sandbox:
         sandbox.ec2.capacity(**capacity)
-        ended_well = kind(sandbox, story, Terminal(out)).tell()
+        ended_well = kind(sandbox, story, Terminal(out)).run()
     return ended_well, out.getvalue()
 
 
@@ -94,7 +94,7 @@ def test_the_story_also_ends_well_if_the_large_node_is_replaced(server: Server, 
 
 @pytest.mark.slow
 def test_without_capacity_in_ec2_the_story_does_not_end_well(server: Server, tmp_path: Path) -> None:
-    ended_well, said = told(tmp_path, server, script(patience=6.0), **{"*/*/*": 0})
+    ended_well, said = told(tmp_path, server, script(timeout_seconds=6.0), **{"*/*/*": 0})
     assert not ended_well
     assert "still waiting" in said
     assert "NOT SO  7 of 7 scan workers ran, on nodes that Joinery bought: 0 ran, on no node" in said
@@ -109,29 +109,29 @@ def instance(number: int, *, state: str = "running", ours: bool = False, **more:
 
 LEAK = instance(2, state="terminated", ours=True, user_data="token=abcdef.0123456789abcdef")
 GOOD = DemoObservations(
-    workers=2,
-    ran=frozenset({"i-2"}),
-    ran_count=2,
+    worker_count=2,
+    worker_nodes=frozenset({"i-2"}),
+    running_worker_count=2,
     fixed_before={"auth": ("uid-auth", ("domain",))},
     fixed_after={"auth": ("uid-auth", ("domain",))},
     instances=(instance(1), instance(2, state="terminated", ours=True)),
-    fixed_instances=frozenset({"i-1"}),
-    claims=(),
+    fixed_instance_ids=frozenset({"i-1"}),
+    nodeclaims=(),
     nodes=frozenset({"auth"}),
-    pending=(),
+    pending_pods=(),
 )
 
 
 def test_an_end_as_it_should_be_passes_every_check() -> None:
-    assert [c.sentence for c in evaluate_checks(GOOD) if not c.holds] == []
+    assert [c.description for c in evaluate_checks(GOOD) if not c.passed] == []
 
 
 @pytest.mark.parametrize(
     ("planted", "sentence"),
     [
-        ({"ran_count": 1}, "2 of 2 scan workers ran"),
-        ({"ran": frozenset({"auth"})}, "2 of 2 scan workers ran"),
-        ({"ran": frozenset(), "ran_count": 0}, "2 of 2 scan workers ran"),
+        ({"running_worker_count": 1}, "2 of 2 scan workers ran"),
+        ({"worker_nodes": frozenset({"auth"})}, "2 of 2 scan workers ran"),
+        ({"worker_nodes": frozenset(), "running_worker_count": 0}, "2 of 2 scan workers ran"),
         (
             {
                 "instances": (
@@ -142,9 +142,9 @@ def test_an_end_as_it_should_be_passes_every_check() -> None:
             "no user data held a bootstrap token",
         ),
         ({"instances": (instance(1), instance(2, ours=True))}, "0 instances of Joinery's"),
-        ({"claims": ("worker-1",)}, "0 NodeClaims"),
+        ({"nodeclaims": ("worker-1",)}, "0 NodeClaims"),
         ({"nodes": frozenset({"auth", "i-2"})}, "0 NodeClaims"),
-        ({"pending": ("scan-worker-1",)}, "0 pods are pending"),
+        ({"pending_pods": ("scan-worker-1",)}, "0 pods are pending"),
         ({"fixed_after": {}}, "1 fixed nodes are the same"),
         ({"fixed_after": {"auth": ("uid-other", ("domain",))}}, "1 fixed nodes are the same"),
         ({"fixed_after": {"auth": ("uid-auth", ("domain", "karpenter.sh/disrupted"))}}, "1 fixed nodes are the same"),
@@ -156,14 +156,14 @@ def test_an_end_as_it_should_be_passes_every_check() -> None:
     ],
 )
 def test_each_fault_fails_the_check_that_is_about_it(planted: dict[str, Any], sentence: str) -> None:
-    [failed] = [c for c in evaluate_checks(msgspec.structs.replace(GOOD, **planted)) if not c.holds]
-    assert failed.sentence.startswith(sentence)
+    [failed] = [c for c in evaluate_checks(msgspec.structs.replace(GOOD, **planted)) if not c.passed]
+    assert failed.description.startswith(sentence)
     assert failed.found
 
 
 def test_where_nothing_was_bought_nothing_is_called_well() -> None:
-    nothing = msgspec.structs.replace(GOOD, instances=(instance(1),), ran=frozenset(), ran_count=0)
-    assert sum(not c.holds for c in evaluate_checks(nothing)) == 3
+    nothing = msgspec.structs.replace(GOOD, instances=(instance(1),), worker_nodes=frozenset(), running_worker_count=0)
+    assert sum(not c.passed for c in evaluate_checks(nothing)) == 3
 
 
 def test_a_mark_of_joinerys_on_a_fixed_node_is_seen() -> None:
@@ -177,9 +177,9 @@ def test_a_machine_is_billed_by_the_second_and_for_a_minute_at_least() -> None:
     ended = bill.update([instance(1, state="terminated", ours=True), instance(2, ours=True)], 10.0)
     assert [e.instance.id for e in ended] == ["i-1"]
     minute = round(0.052e9 / 60)
-    assert bill.entries["i-1"].nano(7200.0) == minute
-    assert bill.entries["i-2"].nano(7200.0) == round(2 * 0.052e9)
-    assert bill.nano(30.0) == 2 * minute
+    assert bill.entries["i-1"].cost_nano(7200.0) == minute
+    assert bill.entries["i-2"].cost_nano(7200.0) == round(2 * 0.052e9)
+    assert bill.cost_nano(30.0) == 2 * minute
 
 
 def test_the_price_of_the_same_nodes_kept_leaves_out_their_replacement() -> None:

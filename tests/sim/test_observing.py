@@ -50,7 +50,7 @@ def test_who_only_observes_writes_nothing_but_its_record_and_can_tell_what_it_wo
     with brisk_sandbox(tmp_path, server, *FEW) as sandbox:
         for name in ("worker-scalable.yaml", "five-scan-workers.yaml"):
             create_objects(sandbox.api, load_example(name))
-        wait_until("the fixed nodes", lambda: sandbox.fixed_ready() == len(FEW))
+        wait_until("the fixed nodes", lambda: sandbox.ready_fixed_count() == len(FEW))
         before, machines = _versions(sandbox.api), sandbox.ec2.instances()
         settings = ["--settings", str(sandbox.settings)]
         command = ["run", *settings, "--kubeconfig", str(sandbox.daemon_kubeconfig), "--dry-run"]

@@ -32,7 +32,7 @@ def running(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 @pytest.fixture
 def sandbox(running: Sandbox) -> Iterator[Sandbox]:
-    if running.daemon is None or running.daemon_ended():
+    if running.daemon is None or running.daemon_exit_message():
         daemon = running.start_daemon()
         wait_until("a daemon that leads", lambda: daemon.events("token.rotated"))
     yield running

@@ -194,7 +194,7 @@ def _node_authorizer_allows(node_name: str, access: AccessRequest) -> bool:
 def check_node_restriction(user: AuthenticatedUser, collection: str, obj: Object) -> None:
     """Raise StatusError (403) if the user is a kubelet, and ``obj`` is another node's Node, pod or Lease.
 
-    ``collection`` is the object's collection in the store (``Resource.store``).
+    ``collection`` is the object's collection in the store (``Resource.collection``).
     """
     node_name = _node_name_of(user)
     if not node_name:

@@ -107,7 +107,7 @@ class GetHandler:
         field_selector = query.get("fieldSelector", "")
         matches = parse_selectors(resource, query.get("labelSelector", ""), field_selector)
         watch_filter = WatchFilter(
-            collection=resource.store,
+            collection=resource.collection,
             namespace=target.namespace,
             name=target.name or required_name(field_selector),
             matches=matches,
@@ -149,13 +149,13 @@ class GetHandler:
         return tables.render_table(resource, objects, version, self._clock(), row_object)
 
     def _current_objects(self, target: RequestTarget) -> dict[Key, StoredObject]:
-        objects = self._store.all(target.resource.store, target.namespace)
+        objects = self._store.all(target.resource.collection, target.namespace)
         return {key_of(stored.object): stored for stored in objects}
 
     def _objects_at(self, resource: Resource, revision: int) -> dict[Key, StoredObject]:
         """Return the objects of all namespaces at a revision. Raises StatusError (410) if that is too long ago."""
         try:
-            return self._store.at(resource.store, revision)
+            return self._store.objects_at(resource.collection, revision)
         except HistoryGone as error:
             raise expired(_CONTINUE_TOO_OLD_MESSAGE) from error
 

@@ -74,11 +74,11 @@ class ApiServer:
     ) -> None:
         # Wake the sleeping watches, so that they see the flag and end their streams before the connections are cut.
         self._http.is_stopping = True
-        with self.api.store.changed:
-            self.api.store.changed.notify_all()
+        with self.api.store.lock:
+            self.api.store.lock.notify_all()
         self._http.shutdown()
         self._http.wait_for_watches()
-        self._http.cut()
+        self._http.close_connections()
         self._http.server_close()
         self._thread.join()
 
@@ -178,7 +178,7 @@ class _Server(ThreadingHTTPServer):
         with self._lock:
             self._lock.wait_for(lambda: not self._watch_count, _WATCH_SHUTDOWN_SECONDS)
 
-    def cut(self) -> None:
+    def close_connections(self) -> None:
         """Shut down all open connections, including those that are waiting for their next request."""
         with self._lock:
             for connection in self._connections:
@@ -268,7 +268,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _wait_for_lines(self, stream: WatchStream) -> list[bytes]:
         """Return the watch's next lines, or an empty list if none came within ``_MAX_WATCH_SLEEP``."""
-        changed = self.server.api.store.changed
+        changed = self.server.api.store.lock
         # Hold the store's lock from the poll to the wait, so that no change between the two is missed.
         with changed:
             lines = stream.poll()

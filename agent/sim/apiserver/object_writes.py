@@ -84,7 +84,7 @@ class ObjectWriter:
 
     def get_existing(self, target: RequestTarget) -> StoredObject:
         """Return the target's stored object. Raises StatusError (404) if it does not exist."""
-        stored = self._store.get(target.resource.store, (target.namespace, target.name))
+        stored = self._store.get(target.resource.collection, (target.namespace, target.name))
         if stored is None:
             raise not_found(target.resource, target.name)
         return stored
@@ -110,7 +110,7 @@ class ObjectWriter:
             raise not_found(NAMESPACE, target.namespace)
         _default_and_validate(resource, obj, request)
         defaults_and_validation.prepare_new_object(resource, obj, user)
-        if self._store.get(resource.store, key_of(obj)) is not None:
+        if self._store.get(resource.collection, key_of(obj)) is not None:
             raise already_exists(resource, meta["name"])
 
         meta["uid"] = str(uuid.UUID(int=self._random.getrandbits(128), version=4))
@@ -185,7 +185,7 @@ class ObjectWriter:
 
     def remove(self, resource: Resource, stored: StoredObject, user: AuthenticatedUser) -> StoredObject:
         """Remove an object at once, ignoring finalizers, delete its dependents, and return its last state."""
-        last_state = self._store.remove(resource.store, key_of(stored.object))
+        last_state = self._store.remove(resource.collection, key_of(stored.object))
         self.effects.after_removal(resource, last_state.object, user)
         return last_state
 
@@ -199,13 +199,13 @@ class ObjectWriter:
         meta["deletionGracePeriodSeconds"] = grace_seconds
         if resource.has_generation and "generation" in meta:
             meta["generation"] += 1
-        stored = self._store.put(resource.store, obj)
+        stored = self._store.put(resource.collection, obj)
         if FOREGROUND_FINALIZER not in (meta.get("finalizers") or ()):
             return DeletionResult(stored, is_removed=False)
 
         # The removal of the last dependent takes the finalizer off, which may remove this object too.
         self.effects.delete_dependents(meta["uid"], user)
-        current = self._store.get(resource.store, key_of(obj))
+        current = self._store.get(resource.collection, key_of(obj))
         return DeletionResult(current or stored, is_removed=current is None)
 
     def _deletion_requested_at(self, meta: dict[str, Any]) -> datetime:
@@ -234,11 +234,11 @@ class ObjectWriter:
         is_deletion_complete = (
             "deletionTimestamp" in meta and not meta.get("finalizers") and not meta.get("deletionGracePeriodSeconds")
         )
-        stored = self._store.put(resource.store, obj)
+        stored = self._store.put(resource.collection, obj)
         if is_deletion_complete:
             return self.remove(resource, stored, user)
         self.effects.after_write(resource, stored, user)
-        return self._store.get(resource.store, key_of(obj)) or stored
+        return self._store.get(resource.collection, key_of(obj)) or stored
 
 
 def check_preconditions(resource: Resource, stored: StoredObject, uid: str | None, version: str | None) -> None:
@@ -472,7 +472,7 @@ class ControllerManagerEffects:
         for resource in self.served.values():
             if (resource.kind, resource.api_version) != (owner_reference["kind"], owner_reference["apiVersion"]):
                 continue
-            for stored in self._store.all(resource.store):
+            for stored in self._store.all(resource.collection):
                 meta = stored.object["metadata"]
                 if meta["uid"] == owner_uid and FOREGROUND_FINALIZER in (meta.get("finalizers") or ()):
                     owner = stored.copy()
@@ -482,14 +482,14 @@ class ControllerManagerEffects:
     def _resource_stored_in(self, collection: str) -> Resource | None:
         """Return the first served resource whose objects are in this collection, or None if none is served."""
         for resource in self.served.values():
-            if resource.store == collection:
+            if resource.collection == collection:
                 return resource
         return None
 
     def _sign_cluster_info(self) -> None:
         """Update cluster-info, if it exists, to have one signature for each bootstrap token that may sign."""
         info_key = ("kube-public", "cluster-info")
-        stored_info = self._store.get(CONFIG_MAP.store, info_key)
+        stored_info = self._store.get(CONFIG_MAP.collection, info_key)
         if stored_info is None:
             return
         info = stored_info.copy()
@@ -505,7 +505,7 @@ class ControllerManagerEffects:
         self._writer.update(RequestTarget(CONFIG_MAP, *info_key), info | {"data": data}, ADMIN, _CONTROLLER_REQUEST)
 
     def _create_default_account(self, namespace: str) -> None:
-        if self._store.get(SERVICE_ACCOUNT.store, (namespace, "default")) is None:
+        if self._store.get(SERVICE_ACCOUNT.collection, (namespace, "default")) is None:
             account: Object = {"metadata": {"name": "default", "namespace": namespace}}
             self._writer.create(RequestTarget(SERVICE_ACCOUNT, namespace), account, ADMIN, _CONTROLLER_REQUEST)
 
@@ -558,7 +558,7 @@ class ControllerManagerEffects:
         resources = resources_of_crd(crd)
         if resources:
             resource = resources[0]  # all versions share one collection
-            for stored in self._store.all(resource.store):
+            for stored in self._store.all(resource.collection):
                 self._writer.remove(resource, stored, user)
         self._stop_serving_crd(crd)
 

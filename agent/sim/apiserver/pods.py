@@ -73,7 +73,7 @@ class PodSubresources:
         pod["status"]["conditions"] = [*other_conditions, scheduled]
         if not request.is_dry_run:
             # ``ObjectWriter.update`` cannot change the spec and the status in one write.
-            self._store.put(POD.store, pod)
+            self._store.put(POD.collection, pod)
         return success_status(target)
 
     def _pdb_of(self, pod: Object) -> StoredObject | None:
@@ -81,7 +81,7 @@ class PodSubresources:
         meta = pod["metadata"]
         labels = meta.get("labels") or {}
         pdbs = []
-        for pdb in self._store.all(_PDB.store, meta["namespace"]):
+        for pdb in self._store.all(_PDB.collection, meta["namespace"]):
             selector = (pdb.object.get("spec") or {}).get("selector")
             if label_selector_matches(selector, labels):
                 pdbs.append(pdb)
@@ -117,7 +117,7 @@ class PodSubresources:
         status["disruptionsAllowed"] -= 1
         disrupted_pods = status.setdefault("disruptedPods", {})
         disrupted_pods[pod["metadata"]["name"]] = rfc3339(self._clock())
-        self._store.put(_PDB.store, pdb)
+        self._store.put(_PDB.collection, pdb)
 
 
 def success_status(target: RequestTarget, uid: str = "") -> Object:

@@ -107,7 +107,7 @@ class ApiRouter:
         A rejected request gets an error response; StatusError is not raised.
         """
         try:
-            with self.store.changed:
+            with self.store.lock:
                 user = self._authenticator.authenticate(request)
                 return self._route(request, user)
         except StatusError as error:
@@ -215,7 +215,7 @@ class ApiRouter:
         storage_target, obj = _to_storage_version(target, request.object())
         defaults_and_validation.check_shape(storage_target.resource, obj)
         with_metadata = obj | {"metadata": obj.get("metadata") or {}}
-        check_node_restriction(user, storage_target.resource.store, with_metadata)
+        check_node_restriction(user, storage_target.resource.collection, with_metadata)
         stored = self._writer.create(storage_target, obj, user, request)
         return self._reader.object_response(target.resource, stored, request, 201)
 
@@ -224,7 +224,7 @@ class ApiRouter:
         resource = target.resource
         _check_update_type(request, target)
         before = self._writer.get_existing(target)
-        check_node_restriction(user, resource.store, before.object)
+        check_node_restriction(user, resource.collection, before.object)
         if target.subresource == "scale":
             return self._update_scale(request, user, target, before)
 
@@ -256,7 +256,7 @@ class ApiRouter:
     def _delete(self, request: ApiRequest, user: AuthenticatedUser, target: RequestTarget) -> ApiResponse:
         """Delete one object. Respond with a success Status, or with the object if it is not removed yet."""
         resource = target.resource
-        check_node_restriction(user, resource.store, self._writer.get_existing(target).object)
+        check_node_restriction(user, resource.collection, self._writer.get_existing(target).object)
         result = self._writer.delete(target, _delete_options(request), user, request)
         if result.is_removed and resource.kind not in _KINDS_RETURNED_ON_DELETE:
             return json_response(success_status(target, result.latest.object["metadata"]["uid"]))
@@ -267,10 +267,12 @@ class ApiRouter:
         resource = target.resource
         query = request.query
         matches = parse_selectors(resource, query.get("labelSelector", ""), query.get("fieldSelector", ""))
-        selected = [stored for stored in self.store.all(resource.store, target.namespace) if matches(stored.object)]
+        selected = [
+            stored for stored in self.store.all(resource.collection, target.namespace) if matches(stored.object)
+        ]
         for stored in selected:
             key = key_of(stored.object)
-            if self.store.get(resource.store, key) is None:
+            if self.store.get(resource.collection, key) is None:
                 continue  # it was removed as a dependent of an earlier object
             self._writer.delete(RequestTarget(resource, *key), _delete_options(request), user, request)
 

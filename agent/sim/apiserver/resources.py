@@ -72,7 +72,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.plural}.{self.group}" if self.group else self.plural
 
     @property
-    def store(self) -> str:
+    def collection(self) -> str:
         """The name of the collection in ``RevisionStore`` that holds the objects. All versions share it."""
         return self.stored_as or self.qualified_name
 

@@ -5,7 +5,7 @@ counts the changes of all objects, and an object's resourceVersion is the revisi
 a limited length. A client that asks for an older revision gets a 410 (Expired), and has to list again.
 
 Objects are grouped into collections, one for each resource, with names such as ``pods`` or
-``leases.coordination.k8s.io`` (``Resource.store``).
+``leases.coordination.k8s.io`` (``Resource.collection``).
 """
 
 import threading
@@ -63,12 +63,12 @@ def key_of(obj: Object) -> Key:
 class RevisionStore:
     """All objects, by collection and key.
 
-    The methods that write take the lock ``changed`` themselves, but those that read do not. Hold it to read while other
+    The methods that write take ``lock`` themselves, but those that read do not. Hold it to read while other
     threads may write, or to make several calls atomic.
     """
 
     def __init__(self, history_length: int = HISTORY_LENGTH) -> None:
-        self.changed = threading.Condition(threading.RLock())
+        self.lock = threading.Condition(threading.RLock())
         """The store's reentrant lock. Every change notifies it, which wakes the watches."""
         self.revision = 1
         """The revision of the latest change."""
@@ -97,21 +97,21 @@ class RevisionStore:
         """Return the names of the collections that are not empty."""
         return [collection for collection, objects in self._collections.items() if objects]
 
-    def at(self, collection: str, revision: int) -> dict[Key, StoredObject]:
+    def objects_at(self, collection: str, revision: int) -> dict[Key, StoredObject]:
         """Return a collection's objects as they were at a revision, by undoing the later changes.
 
         Raises:
             HistoryGone: The history does not go back that far.
         """
         objects = dict(self._collections.get(collection, {}))
-        for change in reversed(self.since(collection, revision)):
+        for change in reversed(self.changes_since(collection, revision)):
             if change.before is None:
                 objects.pop(change.key, None)
             else:
                 objects[change.key] = change.before
         return objects
 
-    def since(self, collection: str, revision: int) -> list[ObjectChange]:
+    def changes_since(self, collection: str, revision: int) -> list[ObjectChange]:
         """Return a collection's changes after a revision, oldest first.
 
         Raises:
@@ -131,7 +131,7 @@ class RevisionStore:
 
         The object is not copied, so the caller must not change it afterwards.
         """
-        with self.changed:
+        with self.lock:
             self.revision += 1
             obj["metadata"]["resourceVersion"] = str(self.revision)
             stored = StoredObject(obj, msgspec.json.encode(obj))
@@ -151,7 +151,7 @@ class RevisionStore:
 
     def remove(self, collection: str, key: Key) -> StoredObject:
         """Remove an existing object and return its last state, with the removal's revision as its resourceVersion."""
-        with self.changed:
+        with self.lock:
             self.revision += 1
             before = self._collections[collection].pop(key)
             self._remove_from_owner_index(collection, key, before)
@@ -164,10 +164,10 @@ class RevisionStore:
 
     def compact(self) -> None:
         """Forget all history, so that watches and continue tokens with an older revision get a 410."""
-        with self.changed:
+        with self.lock:
             self._compacted_revision = self.revision
             self._history.clear()
-            self.changed.notify_all()
+            self.lock.notify_all()
 
     def _add_to_owner_index(self, collection: str, key: Key, stored: StoredObject) -> None:
         for owner in stored.object["metadata"].get("ownerReferences") or ():
@@ -188,4 +188,4 @@ class RevisionStore:
         if excess > batch_size:
             self._compacted_revision = self._history[excess - 1].revision
             del self._history[:excess]
-        self.changed.notify_all()
+        self.lock.notify_all()

@@ -46,7 +46,7 @@ class WatchStream:
     """The events of one watch.
 
     Call ``start_after`` or ``start_with_existing_objects`` once, and then ``poll`` until ``ended`` is set. The store's
-    condition ``changed`` is notified when there may be more events.
+    ``lock`` is notified when there may be more events.
     """
 
     def __init__(
@@ -95,14 +95,14 @@ class WatchStream:
 
         Sets ``ended`` when the watch times out, or after an ERROR event if the history it needs is gone.
         """
-        with self._store.changed:
+        with self._store.lock:
             lines = self._initial_lines
             self._initial_lines = []
             if self.ended:
                 return lines
 
             try:
-                changes = self._store.since(self._filter.collection, self._read_revision)
+                changes = self._store.changes_since(self._filter.collection, self._read_revision)
             except HistoryGone:
                 self.ended = True
                 error = expired(f"too old resource version: {self._read_revision} ({self._store.revision})")

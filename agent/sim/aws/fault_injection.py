@@ -116,7 +116,7 @@ class FaultInjector:
         """Begin to throttle EC2's actions at EC2's own rates. An action with its own throttle keeps that."""
         self._uses_ec2_rate_limits = True
 
-    def throttled(self, call: AwsCall) -> AwsResponse | None:
+    def take_token(self, call: AwsCall) -> AwsResponse | None:
         """Take a token from the action's bucket. Return a RequestLimitExceeded error if it is empty, else None."""
         with self._lock:
             bucket = self._buckets_by_action.get(call.action)

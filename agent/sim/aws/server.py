@@ -193,7 +193,7 @@ class SimulatedAws:
     def _serve_aws_call(self, call: AwsCall) -> AwsResponse | None:
         """Return the response to a call, with any injected fault applied, or None to drop the connection."""
         self._faults.log_call(call)
-        if throttling_error := self._faults.throttled(call):
+        if throttling_error := self._faults.take_token(call):
             return throttling_error
 
         rule = self._faults.take_rule(call)

@@ -133,7 +133,7 @@ class AdminClient:
         """Make pending and future images fail with this message. An empty message lets them succeed again."""
         self.admin("/_images", {"failure": message})
 
-    def by_hand(self, action: str, instance_id: str, **options: str) -> None:
+    def apply_action(self, action: str, instance_id: str, **options: str) -> None:
         """Act on an instance behind Joinery's back. ``InstanceStateMachine.apply_action`` lists the actions."""
         self.admin("/_instances", {"do": action, "id": instance_id, **options})
 

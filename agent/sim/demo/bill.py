@@ -45,7 +45,7 @@ class BilledInstance(msgspec.Struct):
         """The instance's price in nano-dollars per hour."""
         return simulated_price(REGION, self.instance.type, self.instance.zone, self.instance.capacity_type)
 
-    def nano(self, now: float) -> int:
+    def cost_nano(self, now: float) -> int:
         """Return the instance's cost so far, in nano-dollars."""
         billed_seconds = max(_MIN_BILLED_SECONDS, self.runtime_seconds(now))
         return round(self.hourly_nano * billed_seconds / _SECONDS_PER_HOUR)
@@ -74,9 +74,9 @@ class Bill:
                 newly_ended.append(entry)
         return newly_ended
 
-    def nano(self, now: float) -> int:
+    def cost_nano(self, now: float) -> int:
         """Return the total cost so far, in nano-dollars."""
-        return sum(entry.nano(now) for entry in self.entries.values())
+        return sum(entry.cost_nano(now) for entry in self.entries.values())
 
     def hourly_nano(self, instance_ids: Container[str]) -> int:
         """Return the combined price of these instances, ended or not, in nano-dollars per hour. Each counts once."""

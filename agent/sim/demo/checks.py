@@ -26,33 +26,33 @@ NodeFingerprint = tuple[str, tuple[str, ...]]
 class DemoObservations(msgspec.Struct, frozen=True):
     """What the demo has observed. Unless a field says otherwise, this is the state at its end."""
 
-    workers: int
+    worker_count: int
     """How many scan worker pods were requested."""
-    ran: frozenset[str]
+    worker_nodes: frozenset[str]
     """The names of the nodes that those pods ran on after the scale-up."""
-    ran_count: int
+    running_worker_count: int
     """How many of those pods ran at the same time."""
     fixed_before: dict[str, NodeFingerprint]
     """The fixed nodes before the daemon started, by name."""
     fixed_after: dict[str, NodeFingerprint]
     instances: tuple[ListedInstance, ...]
     """Every instance that EC2 knows, including the terminated ones."""
-    fixed_instances: frozenset[str]
+    fixed_instance_ids: frozenset[str]
     """The IDs of the fixed nodes' instances."""
-    claims: tuple[str, ...]
+    nodeclaims: tuple[str, ...]
     """The names of all NodeClaims."""
     nodes: frozenset[str]
     """The names of all Nodes."""
-    pending: tuple[str, ...]
+    pending_pods: tuple[str, ...]
     """The names of the pods that have no node."""
 
 
 class Check(msgspec.Struct, frozen=True):
     """The result of one check."""
 
-    sentence: str
+    description: str
     """The statement that should be true, as the demo prints it."""
-    holds: bool
+    passed: bool
     """Whether the check passed."""
     found: str = ""
     """What was observed instead. It is only meaningful, and only printed, if the check failed."""
@@ -68,18 +68,18 @@ def evaluate_checks(observed: DemoObservations) -> tuple[Check, ...]:
         _check_no_token_leaked(launched),
         _check_instances_terminated(launched),
         _check_objects_deleted(observed, launched_ids),
-        Check("0 pods are pending", holds=not observed.pending, found=", ".join(observed.pending)),
+        Check("0 pods are pending", passed=not observed.pending_pods, found=", ".join(observed.pending_pods)),
         _check_fixed_nodes_unchanged(observed),
         _check_only_fixed_instances_remain(observed, launched_ids),
     )
 
 
 def _check_workers_ran(observed: DemoObservations, launched_ids: set[str]) -> Check:
-    ran_on_launched_nodes = bool(observed.ran) and observed.ran <= launched_ids
+    ran_on_launched_nodes = bool(observed.worker_nodes) and observed.worker_nodes <= launched_ids
     return Check(
-        f"{observed.workers} of {observed.workers} scan workers ran, on nodes that Joinery bought",
-        holds=observed.ran_count == observed.workers and ran_on_launched_nodes,
-        found=f"{observed.ran_count} ran, on {', '.join(sorted(observed.ran)) or 'no node'}",
+        f"{observed.worker_count} of {observed.worker_count} scan workers ran, on nodes that Joinery bought",
+        passed=observed.running_worker_count == observed.worker_count and ran_on_launched_nodes,
+        found=f"{observed.running_worker_count} ran, on {', '.join(sorted(observed.worker_nodes)) or 'no node'}",
     )
 
 
@@ -87,7 +87,7 @@ def _check_no_token_leaked(launched: list[ListedInstance]) -> Check:
     leaking_ids = [instance.id for instance in launched if _contains_token(instance.user_data)]
     return Check(
         "no user data held a bootstrap token",
-        holds=bool(launched) and not leaking_ids,
+        passed=bool(launched) and not leaking_ids,
         found=", ".join(leaking_ids) or "no instance",
     )
 
@@ -103,16 +103,16 @@ def _check_instances_terminated(launched: list[ListedInstance]) -> Check:
     alive_ids = [instance.id for instance in launched if instance.alive]
     return Check(
         "0 instances of Joinery's are left",
-        holds=bool(launched) and not alive_ids,
+        passed=bool(launched) and not alive_ids,
         found=", ".join(alive_ids) or "none was bought",
     )
 
 
 def _check_objects_deleted(observed: DemoObservations, launched_ids: set[str]) -> Check:
-    leftover_names = [*observed.claims, *sorted(observed.nodes & launched_ids)]
+    leftover_names = [*observed.nodeclaims, *sorted(observed.nodes & launched_ids)]
     return Check(
         "0 NodeClaims and none of their nodes are left",
-        holds=not leftover_names,
+        passed=not leftover_names,
         found=", ".join(leftover_names),
     )
 
@@ -122,14 +122,14 @@ def _check_fixed_nodes_unchanged(observed: DemoObservations) -> Check:
     changed_names = sorted(name for name in before if observed.fixed_after.get(name) != before[name])
     return Check(
         f"{len(before)} fixed nodes are the same, with the same taints",
-        holds=bool(before) and not changed_names,
+        passed=bool(before) and not changed_names,
         found=", ".join(changed_names) or "there were none",
     )
 
 
 def _check_only_fixed_instances_remain(observed: DemoObservations, launched_ids: set[str]) -> Check:
     """Check that every fixed instance runs, and that each other instance was launched by Joinery."""
-    fixed_ids = observed.fixed_instances
+    fixed_ids = observed.fixed_instance_ids
     stopped_ids = []
     unknown_ids = []
     for instance in observed.instances:
@@ -140,7 +140,7 @@ def _check_only_fixed_instances_remain(observed: DemoObservations, launched_ids:
             unknown_ids.append(instance.id)
     return Check(
         f"{len(fixed_ids)} fixed instances run, and EC2 has no other",
-        holds=bool(fixed_ids) and not stopped_ids and not unknown_ids,
+        passed=bool(fixed_ids) and not stopped_ids and not unknown_ids,
         found=", ".join([*stopped_ids, *unknown_ids]) or "there were none",
     )
 

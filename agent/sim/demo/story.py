@@ -58,7 +58,7 @@ class DemoScript(msgspec.Struct, frozen=True):
     """The NodePool and its EC2NodeClass."""
     workload_manifests: list[Manifest]
     """The first must be the scan workers' Deployment, and its pods must have its name as their ``app`` label."""
-    patience: float = 120.0
+    timeout_seconds: float = 120.0
     """The timeout of each wait, in seconds."""
 
     @property
@@ -80,7 +80,7 @@ class DemoScript(msgspec.Struct, frozen=True):
 
 
 class DemoRunner:
-    """Plays the demo on a running sandbox. Call ``tell`` once to run all of it."""
+    """Plays the demo on a running sandbox. Call ``run`` once to run all of it."""
 
     def __init__(self, sandbox: Sandbox, script: DemoScript, terminal: Terminal) -> None:
         self._sandbox = sandbox
@@ -94,7 +94,7 @@ class DemoRunner:
         self._peak_worker_nodes: list[str] = []
         """The node of each scan worker after the scale-up, so names repeat. A node's name is its instance ID."""
 
-    def tell(self) -> bool:
+    def run(self) -> bool:
         """Play all steps, print the bill and the final checks, and return whether all checks passed."""
         try:
             self._show_fixed_nodes()
@@ -113,9 +113,9 @@ class DemoRunner:
     def _show_fixed_nodes(self) -> None:
         """Wait for the fixed nodes to join, record their state, and print a table of them with their prices."""
         count = len(self._fixed_names)
-        self._wait(f"{count} fixed machines join", until=lambda: self._sandbox.fixed_ready() == count)
-        self._sandbox.start_services()
-        self._wait("the team's services start", until=self._sandbox.services_ready)
+        self._wait(f"{count} fixed machines join", until=lambda: self._sandbox.ready_fixed_count() == count)
+        self._sandbox.create_demo_workloads()
+        self._wait("the team's services start", until=self._sandbox.are_demo_pods_ready)
         self._fixed_nodes_before = self._fixed_node_fingerprints()
 
         self._terminal.say(f"a small team's cluster: {count} fixed nodes, tainted domain=<name> but for two workers")
@@ -182,8 +182,11 @@ class DemoRunner:
         price_after = self._current_hourly_price()
         node_count = len({str(pod["spec"]["nodeName"]) for pod in self._ready_workers()})
         nodes_text = "one node" if node_count == 1 else f"{node_count} nodes"
-        message = f"they run on {nodes_text} for {format_dollars(price_after)} an hour instead of {format_dollars(price_before)}"
-        self._terminal.say(message, "good")
+        self._terminal.say(
+            f"they run on {nodes_text} for {format_dollars(price_after)} an hour "
+            f"instead of {format_dollars(price_before)}",
+            "good",
+        )
 
     def _allow_immediate_consolidation(self) -> None:
         pool_name = self._script.node_pool_name
@@ -210,7 +213,7 @@ class DemoRunner:
             return
         self._terminal.heading("The bill")
         self._terminal.table(self._bill_rows(now))
-        total_cost = self._bill.nano(now)
+        total_cost = self._bill.cost_nano(now)
         self._terminal.note(
             f"this queue: {format_dollars(total_cost)} (EC2 bills by the second, a minute at least)", "money"
         )
@@ -229,10 +232,10 @@ class DemoRunner:
         self._terminal.heading("Is all as it should be?")
         results = evaluate_checks(self._collect_observations())
         for check in results:
-            verdict = self._terminal.paint("ok", "good") if check.holds else self._terminal.paint("NOT SO", "bad")
-            details = "" if check.holds else f": {check.found}"
-            self._terminal.line(f"  {verdict}  {check.sentence}{details}")
-        return all(check.holds for check in results)
+            verdict = self._terminal.paint("ok", "good") if check.passed else self._terminal.paint("NOT SO", "bad")
+            details = "" if check.passed else f": {check.found}"
+            self._terminal.line(f"  {verdict}  {check.description}{details}")
+        return all(check.passed for check in results)
 
     # Waiting
 
@@ -244,11 +247,11 @@ class DemoRunner:
 
         Raises ``SandboxFailed`` on timeout, or if the daemon or a part of the sandbox has stopped.
         """
-        timeout_seconds = self._script.patience
+        timeout_seconds = self._script.timeout_seconds
         deadline = time.monotonic() + timeout_seconds
         while True:
             self._sandbox.check()
-            if exit_message := self._sandbox.daemon_ended():
+            if exit_message := self._sandbox.daemon_exit_message():
                 raise SandboxFailed(exit_message)
             self._daemon_log.print_new_events()
             self._update_bill()
@@ -307,7 +310,8 @@ class DemoRunner:
         booting = []
         not_booting = []
         for instance in sorted(self._launched_instances(), key=lambda instance: instance.id):
-            machine = self._sandbox.room.machines.get(instance.id)  # only a running instance has a simulated machine
+            # Only a running instance has a simulated machine.
+            machine = self._sandbox.machine_runner.machines.get(instance.id)
             if machine is None:
                 not_booting.append(f"{instance.type} {instance.state}")
             else:
@@ -318,7 +322,7 @@ class DemoRunner:
         """Return a progress line with the number of empty nodes, the cost so far, and what blocks their removal."""
         node_count = sum(instance.alive for instance in self._launched_instances())
         blocker = self._daemon_log.latest_blocker()
-        cost = format_dollars(self._bill.nano(time.monotonic()))
+        cost = format_dollars(self._bill.cost_nano(time.monotonic()))
         return f"{node_count} empty nodes, {cost} so far; {blocker or 'waiting for joinery'}"
 
     # Reading the sandbox
@@ -357,16 +361,16 @@ class DemoRunner:
             if instance.tags.get(names.TAG_NAME) in self._fixed_names and not is_launched_by_joinery(instance.tags)
         )
         return DemoObservations(
-            workers=self._script.worker_count,
-            ran=frozenset(self._peak_worker_nodes),
-            ran_count=len(self._peak_worker_nodes),
+            worker_count=self._script.worker_count,
+            worker_nodes=frozenset(self._peak_worker_nodes),
+            running_worker_count=len(self._peak_worker_nodes),
             fixed_before=self._fixed_nodes_before,
             fixed_after=self._fixed_node_fingerprints(),
             instances=instances,
-            fixed_instances=fixed_instance_ids,
-            claims=tuple(_name_of(nodeclaim) for nodeclaim in list_nodeclaims(self._sandbox.api)),
+            fixed_instance_ids=fixed_instance_ids,
+            nodeclaims=tuple(_name_of(nodeclaim) for nodeclaim in list_nodeclaims(self._sandbox.api)),
             nodes=frozenset(_name_of(node) for node in cache.items(NODES)),
-            pending=tuple(_name_of(pod) for pod in cache.items(PODS) if not pod["spec"].get("nodeName")),
+            pending_pods=tuple(_name_of(pod) for pod in cache.items(PODS) if not pod["spec"].get("nodeName")),
         )
 
     # Details and tables
@@ -422,7 +426,7 @@ class DemoRunner:
         for entry in self._bill.entries.values():
             runtime_text = f"{entry.runtime_seconds(now):.0f} s"
             price_text = f"{format_dollars(entry.hourly_nano)}/h"
-            cost_text = format_dollars(entry.nano(now), digits=5)
+            cost_text = format_dollars(entry.cost_nano(now), digits=5)
             rows.append((entry.instance.type, entry.instance.id, runtime_text, price_text, cost_text))
         return rows
 

@@ -45,7 +45,7 @@ class MachineTimings(msgspec.Struct, frozen=True):
     """How long a deleted pod takes to stop, whatever its grace period."""
     heartbeat: float = 10.0
     """The interval between renewals of a node's Lease, the same as the kubelet's."""
-    look: float = 0.5
+    ec2_poll: float = 0.5
     """The interval between polls of EC2's instances."""
     tick: float = 0.1
     """The interval between checks for work that is due. A machine takes at most one step in each."""
@@ -60,9 +60,9 @@ class MachineEnvironment(msgspec.Struct):
     """The URL of the simulated Parameter Store, which has the bootstrap token."""
     folder: Path
     """The directory in which each machine keeps its kubeconfigs, under its instance ID."""
-    seen: WatchCache
-    """A shared cache that must watch ``pod_and_node_resources``. Machines read from it, but write with their own credentials."""
-    pace: MachineTimings = MachineTimings()
+    cache: WatchCache
+    """Must watch ``pod_and_node_resources``. Machines read from it, but write with their own credentials."""
+    timings: MachineTimings = MachineTimings()
     clock: Callable[[], datetime] = utc_now
     """The source of the timestamps that machines report. Their delays and timeouts use ``time.monotonic`` instead."""
     builder_failure: str = ""

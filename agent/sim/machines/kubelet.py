@@ -43,7 +43,7 @@ class Kubelet:
 
         # These are times of ``time.monotonic``.
         self._next_heartbeat_at = 0.0
-        self._network_ready_at = time.monotonic() + environment.pace.network
+        self._network_ready_at = time.monotonic() + environment.timings.network
         self._waiting_since: dict[tuple[str, _PodAction], float] = {}
         """When each pod was first seen waiting to start or to stop, by its UID and that action."""
 
@@ -60,12 +60,12 @@ class Kubelet:
                 self._sync_pods()
             except KubeError:
                 # Like the real kubelet, retry the failed step in the next iteration.
-                yield self._environment.pace.retry
-            yield self._environment.pace.tick
+                yield self._environment.timings.retry
+            yield self._environment.timings.tick
 
     def _sync_node(self) -> None:
         """Report the node ready once its pod network has started, and renew its Lease if a heartbeat is due."""
-        node = self._environment.seen.get(NODES, self.name)
+        node = self._environment.cache.get(NODES, self.name)
         now = time.monotonic()
         # This also restores a node that was marked Unknown because it missed its heartbeats.
         if node is not None and not _is_ready(node) and now >= self._network_ready_at:
@@ -73,7 +73,7 @@ class Kubelet:
 
         if now >= self._next_heartbeat_at:
             self._renew_lease()
-            self._next_heartbeat_at = now + self._environment.pace.heartbeat
+            self._next_heartbeat_at = now + self._environment.timings.heartbeat
 
     def _ready_status_patch(self) -> dict[str, object]:
         return {"status": node_status(self._instance, self._script, self._environment.clock())}
@@ -98,8 +98,8 @@ class Kubelet:
 
     def _sync_pods(self) -> None:
         """Start the node's new pods and remove its terminating ones, each after its simulated delay."""
-        timings = self._environment.pace
-        pods = [pod for pod in self._environment.seen.items(PODS) if pod["spec"].get("nodeName") == self.name]
+        timings = self._environment.timings
+        pods = [pod for pod in self._environment.cache.items(PODS) if pod["spec"].get("nodeName") == self.name]
         for pod in pods:
             if pod["metadata"].get("deletionTimestamp"):
                 if self._has_waited(pod, "stop", timings.pod_stop):
@@ -133,7 +133,7 @@ class Kubelet:
         path = api_paths.status(api_paths.pods(pod["metadata"]["namespace"], pod["metadata"]["name"]))
         try:
             # Update the cache at once, so that the next tick does not start the pod again.
-            self._environment.seen.wrote(PODS, self._api.merge_patch(path, {"status": status}))
+            self._environment.cache.wrote(PODS, self._api.merge_patch(path, {"status": status}))
         except NotFound:
             return  # the pod was deleted meanwhile
 
@@ -155,7 +155,7 @@ class Kubelet:
             self._api.delete(api_paths.pods(namespace, name), uid=uid, grace_seconds=0)
         except NotFound:
             return
-        self._environment.seen.deleted(PODS, f"{namespace}/{name}", uid)
+        self._environment.cache.deleted(PODS, f"{namespace}/{name}", uid)
 
 
 def _is_ready(node: Manifest) -> bool:

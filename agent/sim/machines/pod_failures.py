@@ -49,7 +49,7 @@ def is_probe_dropped(pod: Manifest, instance: ListedInstance, environment: Machi
     match = _POD_IP.search(str(probes))
     if match is None:
         return False
-    all_pods = environment.seen.items(PODS)
+    all_pods = environment.cache.items(PODS)
     if not _uses_calico_cross_subnet(all_pods):
         return False
 

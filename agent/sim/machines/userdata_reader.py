@@ -38,7 +38,7 @@ class BootScript(msgspec.Struct, frozen=True):
     node_name: str
     before_token: tuple[str, ...]
     """The phases before the first one that reads the bootstrap token. They prepare the instance."""
-    patient: bool
+    retries_join: bool
     """Whether a failed join is retried. Joinery's script does that, but a user's own script runs only once."""
     proves_identity: bool = False
     """Whether the script requests its certificate before the join, with a proof (``admission: attested``)."""
@@ -55,7 +55,7 @@ class BootScript(msgspec.Struct, frozen=True):
     @property
     def runs_user_script(self) -> bool:
         """Whether the join is left to a user's own script."""
-        return not self.patient
+        return not self.retries_join
 
 
 def builder_phases(instance: ListedInstance) -> list[str]:
@@ -81,7 +81,7 @@ def parse_boot_script(instance: ListedInstance) -> BootScript:
         facts=extract_join_facts(text),
         node_name=_node_name(text, instance),
         before_token=tuple(preparation_phases),
-        patient="user-script" not in phases,
+        retries_join="user-script" not in phases,
         proves_identity=first_join_step == "certificate",
         taints=_parse_taints(text),
         labels={key: value for key, value in labels.items() if not value.startswith("$")},

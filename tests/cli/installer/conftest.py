@@ -24,7 +24,7 @@ def sandbox(tmp_path_factory):
     )
     fixed = (*control_plane, *(one for one in default_fixed_instances() if one.name == "worker-ai"))
     with Sandbox(tmp_path_factory.mktemp("sandbox"), fixed=fixed, bare=True) as made:
-        wait_until("the fixed nodes", lambda: made.fixed_ready() == len(fixed))
+        wait_until("the fixed nodes", lambda: made.ready_fixed_count() == len(fixed))
         yield made
 
 

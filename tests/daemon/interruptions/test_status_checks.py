@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 def failing(site: Site, member: Member, seconds: int, check: str = "instance") -> Member:
     site.until("a running instance", lambda: site.sandbox.ec2.state(member.instance) == "running")
-    site.sandbox.ec2.by_hand("impair", member.instance, check=check, seconds=str(seconds))
+    site.sandbox.ec2.apply_action("impair", member.instance, check=check, seconds=str(seconds))
     return member
 
 

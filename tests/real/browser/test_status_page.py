@@ -98,7 +98,7 @@ def test_all_is_well_ends_within_a_minute_of_the_daemon_and_comes_back(browser: 
             return {browser.switch_to(window).text("#headline") for window in windows}
 
         def is_back() -> bool:
-            if sandbox.daemon_ended():
+            if sandbox.daemon_exit_message():
                 sandbox.start_daemon()  # as systemd would
             return headlines() == {WELL}
 

@@ -96,7 +96,7 @@ class Machine:
         """Start or stop as the instance's state demands, and tell EC2 of the console and of a poweroff."""
         with self._lock:
             if (console := self.console) != self._published_console:
-                aws.EC2.by_hand("console", self.id, text=console)
+                aws.EC2.apply_action("console", self.id, text=console)
                 self._published_console = console
             if self._process is None:
                 if state != "running":
@@ -107,7 +107,7 @@ class Machine:
             elif self._process.poll() is not None or state == "terminated":
                 self._power_off()
                 if not (self.folder / "upper/reboots").exists():
-                    aws.EC2.by_hand("poweroff", self.id)
+                    aws.EC2.apply_action("poweroff", self.id)
             elif state != "running":
                 self._signal(POWER_BUTTON)
 

@@ -84,7 +84,7 @@ def test_all_sites_come_back_after_a_crash(sites):
     with sites.measure("a crash") as traffic:
         sites.cluster.machines[old].crash()
         time.sleep(STATUS_CHECK_SECONDS)
-        aws.EC2.by_hand("impair", old)
+        aws.EC2.apply_action("impair", old)
         sites.cluster.wait_until_gone(old)
     assert traffic.new.failed.keys() == traffic.new.sent.keys()
     assert traffic.kept.failed.keys() == traffic.kept.sent.keys()

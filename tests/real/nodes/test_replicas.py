@@ -90,7 +90,7 @@ def crash(cluster: Cluster, node: str, separated_site: str):
     with clients.sending(ports) as traffic:
         cluster.machines[node].crash()
         time.sleep(STATUS_CHECK_SECONDS)
-        aws.EC2.by_hand("impair", cluster.machines[node].id)
+        aws.EC2.apply_action("impair", cluster.machines[node].id)
         cluster.wait("responses from both sites", lambda: not failed_requests(ports), seconds=900)
     failed = traffic.new.failed
     print(f"after the crash of {node}:", *traffic.new.outages(), sep="\n  ")

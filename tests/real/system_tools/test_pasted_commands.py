@@ -45,8 +45,8 @@ def screens(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
     fixed = tuple(
         one for one in default_fixed_instances(oversized=True) if one.name.startswith(("control-plane", "worker-"))
     )
-    with Sandbox(folder, fixed=fixed, bare=True, pace=BRISK) as sandbox:
-        wait_until("the nodes", lambda: sandbox.fixed_ready() == len(fixed), timeout=240)
+    with Sandbox(folder, fixed=fixed, bare=True, timings=BRISK) as sandbox:
+        wait_until("the nodes", lambda: sandbox.ready_fixed_count() == len(fixed), timeout=240)
         create_objects(sandbox.api, [store(*one) for one in STORES.items()])
         create_objects(sandbox.api, list(yaml.safe_load_all(sandbox.joinery("import", "node"))))
         kubeconfig = yaml.safe_load(sandbox.kubeconfig.read_text())

@@ -41,5 +41,5 @@ def rigged(world: World, api: KubeApi, folder: Path, pace: MachineTimings) -> It
     wait_until("a view", made.cache.synced)
     yield made
     for machine in made.room.machines.values():
-        machine.off()
+        machine.stop()
     made.cache.stop()

@@ -30,9 +30,9 @@ def test_a_rendered_script_makes_an_unregistered_node_named_after_its_instance(n
 
 
 def test_a_script_of_a_users_own_is_run_once_and_the_plain_one_until_it_joins() -> None:
-    assert not parse_boot_script(machine(variants()["ubuntu-user-script.sh"])).patient
+    assert not parse_boot_script(machine(variants()["ubuntu-user-script.sh"])).retries_join
     plain = parse_boot_script(machine(variants()["ubuntu.sh"]))
-    assert plain.patient
+    assert plain.retries_join
     assert plain.before_token[-2:] == ("packages", "containerd")
 
 

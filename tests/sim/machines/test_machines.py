@@ -236,10 +236,10 @@ def test_it_renews_its_lease_and_takes_back_that_it_is_silent(rig: Rig) -> None:
 
 def test_it_dies_with_its_instance(rig: Rig) -> None:
     name = rig.join()
-    rig.steering.by_hand("terminate", name)
+    rig.steering.apply_action("terminate", name)
     rig.until("it is off", lambda: not rig.room.machines)
     rig.api.create(api_paths.pods("default"), bound_pod("late", name))
     wait_until("the pod is seen", lambda: bool(rig.cache.items("pods")))
     for _ in range(5):
-        rig.room.turn()
+        rig.room.tick()
     assert phases(rig) == {"late": "Pending"}, "nobody runs it"
