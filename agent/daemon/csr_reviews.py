@@ -222,10 +222,10 @@ def _verify_sender(request: CertificateRequest, instance: Instance, verifier: Ca
     if time_error := why_signature_time_invalid(request, signature.date):
         return time_error
     try:
-        caller = verifier.caller(signature, request.public_key)
+        caller = verifier.signer_arn(signature, request.public_key)
     except SignatureRejected as error:
         return f"AWS does not accept its signature for this key and cluster: {error}"
-    return verifier.refusal(caller, instance)
+    return verifier.why_not_instance(caller, instance)
 
 
 class AdmissionHealth:
@@ -288,5 +288,5 @@ class AdmissionHealth:
             return ""  # they are exempt from the proof, so they need neither STS nor IAM
         if self._sts_error:
             return f"no machine can be admitted while STS does not answer: {self._sts_error}"
-        role_problem = self._verifier.doubt(profile)
+        role_problem = self._verifier.why_waiting_for_iam(profile)
         return f"its machines cannot be admitted: {role_problem}" if role_problem else ""

@@ -62,7 +62,7 @@ class HostJoinState(msgspec.Struct, frozen=True):
     authority: str = ""
     """The CA of the cluster that it joined, as base64-encoded PEM. "" if that is not known."""
 
-    def is_of(self, facts: JoinFacts) -> bool:
+    def has_joined_cluster(self, facts: JoinFacts) -> bool:
         """Return whether the host has joined the cluster that ``facts`` describes. Compares the CAs' public keys."""
         try:
             host_ca_hashes = ca_hashes(self.authority)

@@ -53,7 +53,7 @@ class TokenApi:
     def __init__(self, api: KubeApi) -> None:
         self._api = api
 
-    def ours(self) -> tuple[TokenSecret, ...]:
+    def list_managed(self) -> tuple[TokenSecret, ...]:
         """Return all tokens that have Joinery's label, newest first."""
         selector = {"labelSelector": f"{MANAGED_BY}={MANAGED_BY_VALUE}"}
         return parse_secrets(self._api.get(api_paths.secrets(NAMESPACE), selector))
@@ -72,7 +72,7 @@ class TokenApi:
         """
         self._api.create(api_paths.secrets(NAMESPACE), secret_manifest(token, expires_at, replaces))
 
-    def shorten(self, secret: TokenSecret, expires_at: datetime) -> None:
+    def set_expiry(self, secret: TokenSecret, expires_at: datetime) -> None:
         """Set the token's expiry to ``expires_at``, provided that its Secret is unchanged since it was read.
 
         Raises:
@@ -91,7 +91,7 @@ class TokenApi:
         except NotFound:
             return
 
-    def awaited(self, token_id: str) -> bool:
+    def has_pending_csr(self, token_id: str) -> bool:
         """Return whether a kubelet's certificate request that was made with this token is still pending."""
         csrs = msgspec.json.decode(self._api.get(api_paths.csrs()), type=_CsrList).items or ()
         for csr in csrs:

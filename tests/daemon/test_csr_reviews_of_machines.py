@@ -45,7 +45,7 @@ class Aws:
         self._fault = fault
         self.asked = 0
 
-    def caller(self, _: Signature, key: str) -> str:
+    def signer_arn(self, _: Signature, key: str) -> str:
         self.asked += 1
         if self._fault is not None:
             raise self._fault
@@ -53,7 +53,7 @@ class Aws:
             raise SignatureRejected("The request signature we calculated does not match (SignatureDoesNotMatch)")
         return self._caller
 
-    def refusal(self, caller: str, found: Instance) -> str:
+    def why_not_instance(self, caller: str, found: Instance) -> str:
         return why_caller_invalid(caller, found.id)
 
 

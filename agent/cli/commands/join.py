@@ -117,7 +117,7 @@ def _join_host(
     node_ready = is_node_ready(api, target.name)  # None if there is no such node
     if host_state.joined and not options.reset:
         # If the host has joined another cluster, a node of the same name in this cluster is a different host.
-        is_in_this_cluster = host_state.is_of(facts)
+        is_in_this_cluster = host_state.has_joined_cluster(facts)
         _report_earlier_join(connection, target.name, node_ready if is_in_this_cluster else None)
         return
     if node_ready and not host_state.joined:

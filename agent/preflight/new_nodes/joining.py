@@ -176,15 +176,15 @@ def check_published_token(context: CheckContext) -> Iterator[Finding]:
     published_token = PublishedToken(context.api, ssm, policy, context.clock)
     # ``state.published`` is the token in SSM, and ``state.current`` is the same token in the cluster.
     state = published_token.verify()
-    if state.faults or state.published is None or state.current is None or state.current.expires_at is None:
-        yield Finding("token", "fail", "; ".join(state.faults) or "no token is published", "`joinery token rotate`")
+    if state.problems or state.published is None or state.current is None or state.current.expires_at is None:
+        yield Finding("token", "fail", "; ".join(state.problems) or "no token is published", "`joinery token rotate`")
         return
 
     minutes_left = int((state.current.expires_at - context.clock()).total_seconds()) // 60
     message = (
         f"{state.published.id} in {policy.parameter}, accepted by the API server, valid for another {minutes_left} min"
     )
-    if published_token.due(state):
+    if published_token.is_rotation_due(state):
         statements = statements_for("ssm:PutParameter", context)
         fix = f"start the daemon, or run: `joinery token rotate`; if that is denied: `{statements}`"
         yield Finding("token", "warn", f"{message}; it should have been replaced by now", fix)

@@ -95,7 +95,7 @@ def _check_profile_roles(context: CheckContext, verifier: CallerVerifier) -> Ite
         if role.name is None and profile not in context.settings.profile_roles:
             problem = f"machines with instance profile {profile} are admitted only if their role has the same name"
             fix = f"name the role in the settings: profileRoles: {{{profile}: ROLE}}"
-            yield Finding(CHECK, "warn", f"{problem}, since IAM does not answer: {role.fault}", fix)
+            yield Finding(CHECK, "warn", f"{problem}, since IAM does not answer: {role.last_error}", fix)
 
 
 def _classes_without_proof(context: CheckContext) -> Iterator[str]:

@@ -114,7 +114,7 @@ def _allowed_types(pool: NodePool, paid_pool: PaidPool, types: Sequence[Instance
         requirement for requirement in pool.requirements if normalize_label_key(requirement.key) != names.CAPACITY_TYPE
     )
     copy = msgspec.structs.replace(pool, requirements=inherited + paid_pool.requirements, limits={})
-    return [entry.type for entry in list_instance_types(types, copy) if not entry.out]
+    return [entry.type for entry in list_instance_types(types, copy) if not entry.why_excluded]
 
 
 def manifests(source: Mapping[str, Any], coverages: Iterable[Coverage], share: float) -> Iterator[str]:

@@ -33,11 +33,11 @@ class PackingComparison(msgspec.Struct, frozen=True):
     """The price of the fresh packing."""
     lower_bound: int
     """A proven lower bound for the price of any nodes for these pods. It may count fractions of nodes."""
-    left_out: int
+    unschedulable_count: int
     """How many more pods are unschedulable in the fresh packing. If there are any, the prices cannot be compared."""
     next_saving: int = 0
     """What the next consolidation saves."""
-    kept_by: str = ""
+    blocker_message: str = ""
     """A message that says why the most expensive node is not consolidated. Empty if any node is."""
 
 
@@ -59,9 +59,9 @@ def fresh_packing(snapshot: Snapshot, plan: Plan) -> PackingComparison:
         now=plan.price.before,
         fresh=fresh_plan.price.after,
         lower_bound=fresh_plan.price.lower_bound or 0,
-        left_out=len(unschedulable_then - unschedulable_now),
+        unschedulable_count=len(unschedulable_then - unschedulable_now),
         next_saving=next_saving,
-        kept_by=blocker_message,
+        blocker_message=blocker_message,
     )
 
 

@@ -76,7 +76,7 @@ def closed_pools(report: CostReport, step: SavingStep) -> list[NodePool]:
         return []
     snapshot = step.edit.snapshot
     own_nodes = {node.name for node in snapshot.nodes if not node.is_fixed}
-    affected_nodes = {*step.found.nodes, *own_nodes}  # the fixed workers that the step removes, and Joinery's nodes
+    affected_nodes = {*step.removal.nodes, *own_nodes}  # the fixed workers that the step removes, and Joinery's nodes
     pods = [pod for pod in snapshot.pods if pod.node_name in affected_nodes and is_reschedulable(pod)]
     used_pools = _pools_with_nodes(report, step)
     # Any pool that could run these pods must close too, or they would move there at closing time.
@@ -109,7 +109,7 @@ def edit_to_copy(changes: PoolChanges, objects: Collection[ObjectKey]) -> str:
 
 def _pools_with_nodes(report: CostReport, step: SavingStep) -> set[str | None]:
     """Return the names of the NodePools that have nodes now, or that launch some in this step."""
-    return {claim.pool for claim in report.snapshot.claims} | {launch.draft.pool for launch in step.found.launches}
+    return {claim.pool for claim in report.snapshot.claims} | {launch.draft.pool for launch in step.removal.launches}
 
 
 def _widened_requirements(pool: NodePool, edited_pool: NodePool) -> list[WidenedRequirement]:

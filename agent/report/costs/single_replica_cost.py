@@ -67,7 +67,7 @@ class SingleReplicaCost(msgspec.Struct, frozen=True):
     """The most expensive first."""
     saving: int = 0
     """What consolidating the nodes would save."""
-    staying: BlockingWorkloads = BlockingWorkloads()
+    blocking_workloads: BlockingWorkloads = BlockingWorkloads()
     """The workloads that block the nodes, with advice for each."""
     is_estimate: bool = False
     """Whether the saving includes the daemon's estimate, and does not come only from forecasts."""
@@ -166,7 +166,7 @@ def format_paragraph(kept: SingleReplicaCost, *, is_verbose: bool = False) -> li
     nodes = pluralize(len(kept.nodes), "node")
     paragraph = [f"Pods that consolidation may not move keep {nodes} for {price} a month; {wasted}."]
 
-    workloads = kept.staying
+    workloads = kept.blocking_workloads
     paragraph += [f"  {advice}" for advice in workloads.describe(names_all=is_verbose)]
     if workloads.downtime_pools:
         paragraph.append(f"As a last resort, {ACCEPT_DOWNTIME}: {workloads.downtime_command}")
@@ -200,6 +200,6 @@ def document(kept: SingleReplicaCost) -> Json:
             "nodes": nodes,
             "savingPerHour": nano_usd_to_dollars(kept.saving),
             "isEstimate": kept.is_estimate,
-            "workloadsByCause": {cause.code: keys for cause, keys in kept.staying.by_cause.items()},
+            "workloadsByCause": {cause.code: keys for cause, keys in kept.blocking_workloads.by_cause.items()},
         }
     }

@@ -35,7 +35,7 @@ class ListedType(msgspec.Struct, frozen=True):
     """An instance type in the list."""
 
     type: InstanceType
-    out: str = ""
+    why_excluded: str = ""
     """Why the type cannot be launched. Empty if it can be."""
 
     def price(self, capacity_type: str) -> int | None:
@@ -203,12 +203,12 @@ def text(types: Sequence[ListedType], *, wide: bool = False) -> str:
     headings = ["NAME", "ARCH", "CPU", "MEMORY", "PODS", "ON-DEMAND", "SPOT", "ZONES"]
     if wide:
         headings += ["DEVICES", "LOCAL-DISK", "NETWORK"]
-    headings.append("OUT BECAUSE" if any(entry.out for entry in types) else "")
+    headings.append("OUT BECAUSE" if any(entry.why_excluded for entry in types) else "")
 
     rows = [headings]
     for entry in types:
         wide_cells = _wide_cells(entry.type) if wide else []
-        rows.append([*_cells(entry), *wide_cells, entry.out])
+        rows.append([*_cells(entry), *wide_cells, entry.why_excluded])
     return "".join(f"{line}\n" for line in align_columns(rows))
 
 
@@ -244,7 +244,7 @@ def document(types: Iterable[ListedType], currency: str) -> Json:
         {
             **_type_json(entry.type),
             "allocatable": format_resources(entry.type.allocatable),
-            "out": entry.out or None,
+            "out": entry.why_excluded or None,
         }
         for entry in types
     ]

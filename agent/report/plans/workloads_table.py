@@ -40,7 +40,7 @@ class DowntimeGroup(NamedTuple):
     """A warning about the workloads that have downtime for the same cause, with advice or ""."""
 
     message: str
-    remedy: str
+    advice: str
 
 
 class _LegendEntry(NamedTuple):
@@ -242,7 +242,7 @@ def group_downtime(assessments: Iterable[WorkloadAssessment]) -> Iterator[Downti
 
 def downtime_warnings(assessments: Sequence[WorkloadAssessment]) -> list[str]:
     """Return each of the ``harms`` as one line."""
-    return [_join_fragments(warning.message, warning.remedy) for warning in group_downtime(assessments)]
+    return [_join_fragments(warning.message, warning.advice) for warning in group_downtime(assessments)]
 
 
 def blocker_warnings(assessments: Iterable[WorkloadAssessment]) -> Iterator[str]:

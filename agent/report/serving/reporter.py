@@ -374,7 +374,9 @@ class Reporter:
         """Read and store the expiry time of the newest valid bootstrap token."""
         with suppress(KubeError):  # errors of the API server are reported elsewhere
             expiry_times = [
-                token.expires_at for token in self._tokens.ours() if token.expires_at is not None and not token.faults
+                token.expires_at
+                for token in self._tokens.list_managed()
+                if token.expires_at is not None and not token.problems
             ]
             self._token_expires_at = max(expiry_times, default=None)
 

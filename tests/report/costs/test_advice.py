@@ -81,11 +81,11 @@ def test_a_move_into_a_pool_that_closes_is_named():
     team = Team()
     team.worker("a")
     team.run("web", "a")
-    assert team.report(price=4 * MEDIUM).advice.first.found.drawbacks == ()
+    assert team.report(price=4 * MEDIUM).advice.first.removal.drawbacks == ()
 
     team.pools["workers"] = replace(team.pools["workers"], closed=(ClosedWindow("0 0 29 2 *", 3600),))
 
-    [clause] = team.report(price=4 * MEDIUM).advice.first.found.drawbacks
+    [clause] = team.report(price=4 * MEDIUM).advice.first.removal.drawbacks
     assert clause.startswith("pods run in NodePool workers, and may be down at its closing time")
 
 
@@ -171,10 +171,10 @@ def test_a_single_replica_with_data_in_an_empty_dir_is_neither_moved_nor_restart
     team.run("api", "c")
     report = team.report(price=4 * MEDIUM)
 
-    assert report.advice.first.found.keep_reasons["a"][1].startswith(
+    assert report.advice.first.removal.keep_reasons["a"][1].startswith(
         "pod shop/db-0 seems to keep data in the emptyDir data;"
     )
-    assert report.advice.first.found.nodes == ("b", "c")
+    assert report.advice.first.removal.nodes == ("b", "c")
     assert [one.workload.key for one in assess_workloads(report.snapshot) if one.data.is_lost_on_eviction] == [
         "shop/db"
     ]
@@ -190,9 +190,10 @@ def test_a_single_store_without_a_volume_is_neither_moved_nor_restarted():
     team.run("api", "b")
     first = team.report(price=4 * MEDIUM).advice.first
 
-    assert first.found.nodes == ("b",)
+    assert first.removal.nodes == ("b",)
     assert (
-        "(it has port 6379); if that is only a cache: `kubectl annotate statefulset" in first.found.keep_reasons["a"][1]
+        "(it has port 6379); if that is only a cache: `kubectl annotate statefulset"
+        in first.removal.keep_reasons["a"][1]
     )
     assert not with_declared_needs(
         first.edit, ["a"], dict.fromkeys(team.workloads, FirstContainer("main"))
@@ -215,7 +216,7 @@ def test_stateful_pods_are_kept_off_spot_or_their_pool_gets_none():
         return team.report()
 
     report = with_database()
-    assert steps(report)["spot"].found.nodes == ("a",)
+    assert steps(report)["spot"].removal.nodes == ("a",)
     assert '"operator": "NotIn", "values": ["spot"]' in json.dumps(patches(report, "spot")["db"])
     assert "spot" not in steps(with_database(operator="uid-of-an-operators-object"))
 
@@ -229,7 +230,10 @@ def test_replicas_get_a_spread_constraint_where_smaller_nodes_would_gather_them(
 
     first = report.advice.first
 
-    assert (first.declares, sorted(launch.zone for launch in first.found.launches)) == (True, [ZONE_A, ZONE_C])
+    assert (first.has_declared_needs, sorted(launch.zone for launch in first.removal.launches)) == (
+        True,
+        [ZONE_A, ZONE_C],
+    )
     [rule] = patches(report, "first")["web"]["spec"]["template"]["spec"]["topologySpreadConstraints"]
     assert (rule["topologyKey"], rule["minDomains"], rule["whenUnsatisfiable"]) == (names.ZONE, 2, "DoNotSchedule")
     assert "with edits to 1 workload:" in "\n".join(screen_of(report))
@@ -274,9 +278,9 @@ def test_room_on_joinerys_nodes_takes_a_fixed_workers_pods_or_is_given_up_but_no
 
     beside_fixed = spot_step(web, fixed=team)
 
-    assert (beside_fixed.found.nodes, beside_fixed.found.launches) == (("a",), ())
+    assert (beside_fixed.removal.nodes, beside_fixed.removal.launches) == (("a",), ())
     assert {pod for launch in beside_fixed.own.after for pod in launch.pods} == {"default/web", "shop/api-0"}
-    assert beside_fixed.own_saving < spot_step(web).own_saving
+    assert beside_fixed.managed_nodes_saving < spot_step(web).managed_nodes_saving
 
 
 def charts(workers="a", apps=6, used_mib=700):
@@ -310,7 +314,7 @@ def test_use_that_the_daemon_cannot_see_is_written_down_one_workload_after_the_o
     team, used = charts("abc")
     report = team.report(measured=MeasuredUsage.of(used, {}), lacks_metrics_api=True)
 
-    assert len(report.advice.first.found.nodes) == 1
+    assert len(report.advice.first.removal.nodes) == 1
     assert requests(report) == {f"app-{number}": "896Mi" for number in range(6)}
     assert [one.words[1] for one in step_script.commands(report, report.advice.first)][:-1] == [
         "set",
@@ -323,13 +327,13 @@ def test_use_that_the_daemon_sees_needs_no_edit_and_its_peak_counts():
     team, used = charts("abc")
     team.seen = {"used_memory": used}
     report = team.report(measured=MeasuredUsage.of(used, {}))
-    assert (len(report.advice.first.found.nodes), requests(report)) == (1, {})
+    assert (len(report.advice.first.removal.nodes), requests(report)) == (1, {})
 
     peaks = with_used_memory(
         replace(report.snapshot, used_memory=dict.fromkeys(used, 1100 << 20))
     ).in_process_state.peak_memory
     team.seen |= {"configmap": StateConfigMap(peak_memory=peaks)}
-    assert team.report(measured=MeasuredUsage.of(used, {})).advice.first.found.nodes == ()
+    assert team.report(measured=MeasuredUsage.of(used, {})).advice.first.removal.nodes == ()
 
 
 def test_a_leaking_replica_does_not_set_the_request_of_the_others():
@@ -376,7 +380,7 @@ def test_an_emptied_machine_is_told_of_and_is_part_of_no_new_saving():
     team.nodes.append(replace(old, meta=about, unschedulable=True))
     report = team.report()
 
-    assert not any("old" in step.found.nodes for step in steps(report).values())
+    assert not any("old" in step.removal.nodes for step in steps(report).values())
     assert report.advice.first.saving == MEDIUM
     lines = screen_of(report)
     assert any(line.startswith("1 emptied machine still runs, for $38 a month.") for line in lines)
@@ -414,7 +418,7 @@ def test_a_saving_that_guesses_hold_back_is_told_and_comes_true_with_the_printed
             team.workloads[uid] = replace(one, meta=replace(one.meta, annotations=dict([mark.split("=")])))
 
     followed = team.report(**facts)
-    assert (followed.advice.first.saving, followed.held_back) == (report.held_back, 0)
+    assert (followed.advice.first.saving, followed.saving_blocked_by_data) == (report.saving_blocked_by_data, 0)
     assert screen_of(followed)[-2:] == ["Next:", "  joinery cost --step first >first.sh"]
 
 
@@ -443,7 +447,7 @@ def test_a_guess_on_the_worker_that_stays_for_the_others_pods_is_shown_too():
 
 def test_before_the_installation_next_is_the_decision_on_data_unless_a_worker_can_go():
     team, facts = two_caches(), {"price": 4 * MEDIUM, "data": {"c": "its disk outlives the instance"}}
-    preview = {"is_preview": True, "way_to_pools": "Next: `joinery install`"}
+    preview = {"is_preview": True, "setup_hint": "Next: `joinery install`"}
     assert screen_of(replace(team.report(**facts), **preview))[-2] == "Next, once you have decided on that data:"
     team.worker("empty")
     assert screen_of(replace(team.report(**facts), **preview))[-1] == "  joinery install"

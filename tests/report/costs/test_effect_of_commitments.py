@@ -42,7 +42,7 @@ def test_a_step_that_removes_no_fixed_worker_names_the_commitment_of_joinerys_ow
 
     paid = replace(report, account=account)
 
-    [spot] = step.own.after
+    [spot] = step.replaced.after
     assert paid.effect(steps(paid)["spot"]).saving == -spot.price_nano_usd
     assert paid.effect(steps(paid)["close"]).saving == 0
     assert "Each of these steps" not in said(screen_of(paid))
@@ -92,7 +92,7 @@ def test_pods_that_gather_on_a_t_worker_add_only_the_credits_that_they_did_not_c
 
     report = team.report(measured=MeasuredUsage(cpu={pod.key: used for pod in team.pods}))
 
-    assert not report.advice.first.found.launches
+    assert not report.advice.first.removal.launches
     assert report.effect(report.advice.first).credits == CpuCreditCost(round(vcpus * VCPU_HOUR), CpuUsageBasis.MEASURED)
     assert ("CPU credits" in said(screen_of(report))) == bool(vcpus)
 
@@ -149,7 +149,7 @@ def test_another_worker_is_given_back_if_the_one_that_was_taken_as_unpaid_cannot
 
     report = paid_for(team, ReservedInstances("ri", "t3.medium", 3, END))
 
-    assert report.advice.first.found.nodes == ("b",)
+    assert report.advice.first.removal.nodes == ("b",)
     effect = report.effect(report.advice.first)
     assert effect == replace(effect, saving=MEDIUM, unused=[])
 

@@ -45,7 +45,7 @@ def test_fixed_nodes_and_their_pods_stay_where_they_are() -> None:
 def test_brakes_of_the_daemon_do_not_hold_where_nothing_is_bought() -> None:
     seen = wasteful()
     paused = drawn(seen)[0]
-    assert fresh_packing(paused, decide(paused)).left_out == 0
+    assert fresh_packing(paused, decide(paused)).unschedulable_count == 0
 
 
 def test_a_brief_report_adds_up_the_cheaper_pools_and_leaves_out_the_namespaces() -> None:

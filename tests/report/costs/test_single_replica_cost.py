@@ -132,7 +132,7 @@ def test_a_store_is_advised_to_give_its_data_up_only_if_its_node_can_then_go(nei
     seen = replace(seen, pods=tuple(replace(pod, started_at=NOW - timedelta(days=3)) for pod in seen.pods))
     kept = find_single_replica_cost(seen)
     assert any(line.startswith(f"  default/redis (store): {advice}") for line in format_paragraph(kept))
-    assert bool(kept.staying.editable_nodes) == is_editable
+    assert bool(kept.blocking_workloads.editable_nodes) == is_editable
 
 
 def test_the_hold_for_a_folder_says_that_its_loss_alone_would_free_no_node() -> None:

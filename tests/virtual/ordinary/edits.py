@@ -54,7 +54,9 @@ def give_up_as_told(cluster: Site) -> None:
 
 def printed_script(cluster: Site) -> list[str]:
     snapshot, _ = cluster.world.processes[-1].journal.last()
-    needs = workload_edits.find_needed_edits(snapshot, find_single_replica_cost(snapshot).staying.editable_nodes)
+    needs = workload_edits.find_needed_edits(
+        snapshot, find_single_replica_cost(snapshot).blocking_workloads.editable_nodes
+    )
     deployments = [
         {"metadata": {"namespace": "default", "name": name}, "spec": {"template": app.template().pod()}}
         for name, app in cluster.apps.items()
