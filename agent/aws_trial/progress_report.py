@@ -51,15 +51,15 @@ class TrialReport:
         self.path = directory / "report.txt"
         self._last_printed_at = time.monotonic()
 
-    def say(self, text: str) -> None:
+    def print(self, text: str) -> None:
         """Print a text and add it to the report, both redacted."""
         self._last_printed_at = time.monotonic()
         show(redact(text))
         self.attach(text)
 
     def progress(self, text: str) -> None:
-        """Like ``say``, with the time in front."""
-        self.say(f"{time.strftime('%H:%M:%S')}  {text}")
+        """Like ``print``, with the time in front."""
+        self.print(f"{time.strftime('%H:%M:%S')}  {text}")
 
     def waiting_for(self, description: str) -> None:
         """Say what the trial waits for, but only if nothing was printed for a minute. So it can be called often."""

@@ -51,7 +51,7 @@ class TrialRun:
     def run(self, session: AwsSession, wheel: Path) -> int:
         """Create, test and remove the cluster, and return the exit status."""
         trial = self._trial
-        self._report.say(
+        self._report.print(
             f"\nJoinery {__version__}, Kubernetes {trial.kubernetes_version}, {trial.instance_type} in {trial.zone}, "
             f"cluster {trial.name}, {datetime.now(UTC):%Y-%m-%d}"
         )
@@ -154,9 +154,9 @@ class TrialRun:
 
     def _print_summary(self, consoles: ConsoleReader) -> None:
         results = consoles.results | self._local_results
-        self._report.say("")
+        self._report.print("")
         for step in ("create", "boot", *STEPS, "remove"):
-            self._report.say(str(results.get(step, StepResult(step, "not run"))))
+            self._report.print(str(results.get(step, StepResult(step, "not run"))))
         show(f"\nPlease read the report and send it to Joinery's maintainers, whatever it says: {self._report.path}")
 
     def _warn_about_costs(self) -> None:

@@ -100,7 +100,7 @@ class Terraform:
         if exit_status == 0:
             return
 
-        self._report.say(_error_excerpt(log))
+        self._report.print(_error_excerpt(log))
         if exit_status is None:
             problem = f"did not end within {_COMMAND_TIMEOUT_SECONDS // 60} minutes"
         else:

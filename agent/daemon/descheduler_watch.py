@@ -44,7 +44,7 @@ class DeschedulerWatch:
         """
         for conflict in self._conflicts:
             title = f"the descheduler {conflict.name} {conflict.headline}"
-            message = f"{conflict.message}; {conflict.remedy}"
+            message = f"{conflict.message}; {conflict.fix}"
             yield Problem(
                 "Descheduler", conflict.name, "DeschedulerEvicts", message, title, handled=not conflict.needs_action
             )

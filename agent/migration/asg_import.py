@@ -83,14 +83,14 @@ _MAX_NAME_LENGTH: Final = 50
 class ImportedGroup(msgspec.Struct, frozen=True):
     """The result of an import: manifests, and notes on what they lack and what the user should check.
 
-    Only an import of fixed workers (nodes that Joinery did not launch) fills ``with_data`` and ``floors``.
+    Only an import of fixed workers (nodes that Joinery did not launch) fills the last two fields.
     """
 
     manifests: tuple[dict[str, Any], ...]
     notes: tuple[str, ...]
-    with_data: dict[str, str] = {}
+    data_by_skipped_worker: dict[str, str] = {}
     """The workers that get no NodePool because they have data: a description of that data, by node name."""
-    floors: dict[str, MemoryFloor] = {}
+    memory_floors: dict[str, MemoryFloor] = {}
     """The minimum memory of each NodePool's nodes, by NodePool name."""
 
 

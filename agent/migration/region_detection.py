@@ -1,7 +1,7 @@
 """Finds the AWS region of a cluster when no settings name it, as before Joinery is installed.
 
-There are two ways. ``infer_region_from_names`` looks for the region in the Nodes' labels and names, and needs no AWS credentials.
-If that fails, ``search_region_in_ec2`` asks EC2 in which region the Nodes' instances are.
+There are two ways. ``infer_region_from_names`` looks for the region in the Nodes' labels and names, and needs
+no AWS credentials. If that fails, ``search_region_in_ec2`` asks EC2 in which region their instances are.
 """
 
 import re

@@ -73,7 +73,7 @@ class WorkerReplacement:
         self.snapshot = snapshot
         self._print = print_message
         self._printed_messages: set[str] = set()
-        self.has_labelled_all = False
+        self.has_requested_all_drains = False
         """Whether ``run`` has labeled all its nodes, so that a daemon would drain them without this process."""
 
     def run(
@@ -81,19 +81,19 @@ class WorkerReplacement:
         node_names: Sequence[str],
         *,
         has_daemon: bool = True,
-        ask_daemon: Callable[[], Snapshot | None] = lambda: None,
+        fetch_daemon_snapshot: Callable[[], Snapshot | None] = lambda: None,
     ) -> Iterator[Node]:
         """Start the drains of these nodes, print what they wait for, and yield each node once it is drained.
 
-        Without a daemon, the steps of the drains are carried out here. ``ask_daemon`` returns the daemon's snapshot,
-        or None if it does not respond. Raises ``DrainHalted``.
+        Without a daemon, the steps of the drains are carried out here. ``fetch_daemon_snapshot`` returns the daemon's
+        snapshot, or None if it does not respond. Raises ``DrainHalted``.
         """
         self._request_drains(node_names)
         remaining = list(node_names)
         last_explained_at = utc_now()
         first_seen_by_message: dict[str, datetime] = {}
         while remaining:
-            snapshot = self._read_snapshot(ask_daemon() if has_daemon else None)
+            snapshot = self._read_snapshot(fetch_daemon_snapshot() if has_daemon else None)
             cluster = ClusterState.of(snapshot)
             nodes_by_name = {str(node.name): node for node in snapshot.nodes}
             for name in list(remaining):
@@ -168,7 +168,7 @@ class WorkerReplacement:
             writes = [executor.submit(self._label_for_drain, node) for node in nodes_to_label]
         for write in writes:
             write.result()  # raises the write's error, if any
-        self.has_labelled_all = True
+        self.has_requested_all_drains = True
 
     def _label_for_drain(self, node: Node) -> None:
         """Set the label that starts a drain. ``node`` must be the Node as it was before this run cordoned it."""

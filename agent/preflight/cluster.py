@@ -218,7 +218,7 @@ def check_other_autoscalers(context: CheckContext) -> Iterator[Finding]:
     if karpenter is not None:
         message = f"Karpenter is running ({karpenter}); the daemon does not start beside it"
         yield Finding("neighbours", "fail", message, "scale its Deployment to 0")
-    if any(context.listed(api_paths.pods(), selector) for selector in _CLUSTER_AUTOSCALER_SELECTORS):
+    if any(context.list_objects(api_paths.pods(), selector) for selector in _CLUSTER_AUTOSCALER_SELECTORS):
         message = "Cluster Autoscaler is running; it buys nodes for the same pods"
         yield Finding("neighbours", "warn", message, "separate its pods with taints, or scale it to 0")
     elif karpenter is None:
@@ -249,7 +249,7 @@ def check_cloud_provider(context: CheckContext) -> Iterator[Finding]:
 
     if tag:
         # EC2 limits the number of tags on an instance.
-        full_classes = [name for name, spec in context.specs.items() if len(spec.tags) > MAX_NODECLASS_TAGS]
+        full_classes = [name for name, spec in context.class_specs.items() if len(spec.tags) > MAX_NODECLASS_TAGS]
         if full_classes:
             classes = format_node_classes(full_classes)
             message = f"your machines have the tag {tag}, for which the tags of {classes} leave no room"

@@ -23,4 +23,4 @@ def check_descheduler(context: CheckContext) -> Iterator[Finding]:
     """
     eviction_conflicts = find_descheduler_conflicts(context.api, context.settings.namespace)
     for conflict in (*eviction_conflicts, *find_packing_conflicts(context.api)):
-        yield Finding(CHECK, "fail" if conflict.needs_action else "warn", conflict.message, conflict.remedy)
+        yield Finding(CHECK, "fail" if conflict.needs_action else "warn", conflict.message, conflict.fix)

@@ -65,7 +65,7 @@ def check_single_replicas(context: CheckContext) -> Iterator[Finding]:
     # Only long-running pods that may run on Joinery's nodes are of interest.
     pod_keys = set()
     for pod in context.pods:
-        if any(context.may_run_on(pod, class_name) for class_name in context.specs):
+        if any(context.may_run_on(pod, class_name) for class_name in context.class_specs):
             pod_keys.add(pod.model.key)
     assessments = assess_workloads(snapshot, lambda pod: pod.key in pod_keys and pod.restart_policy == "Always")
 
@@ -118,8 +118,8 @@ def _consolidation_notes(assessments: list[WorkloadAssessment]) -> Iterator[Find
 def check_target_groups(context: CheckContext) -> Iterator[Finding]:
     """Check that the nodes of each class can be registered in its target groups, and would get requests there."""
     if not any(target_groups_in(manifest.meta) for manifest in context.classes):
-        return  # ``context.resolved`` would call AWS for nothing
-    for manifest, resolved in context.resolved:
+        return  # ``context.resolved_classes`` would call AWS for nothing
+    for manifest, resolved in context.resolved_classes:
         for arn in target_groups_in(manifest.meta):
             subject = f"target group {group_name(arn)} of EC2NodeClass {manifest.meta.name}"
             yield from _check_target_group(context, arn, subject, resolved.subnets)

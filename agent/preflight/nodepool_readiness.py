@@ -50,7 +50,7 @@ def check_node_classes(context: CheckContext) -> Iterator[Finding]:
         yield Finding(
             "nodeclass", "warn", "there is no EC2NodeClass, so nothing can be bought", FIRST_POOL_ADVICE, summary
         )
-    for manifest, resolved in context.resolved:
+    for manifest, resolved in context.resolved_classes:
         yield from _check_node_class(manifest, resolved)
 
 
@@ -91,7 +91,7 @@ def check_key_pairs(context: CheckContext) -> Iterator[Finding]:
 
     A missing key pair yields nothing here: it makes its class not ready, which ``check_node_classes`` reports.
     """
-    key_names = {spec.key_name for spec in context.specs.values() if spec.key_name}
+    key_names = {spec.key_name for spec in context.class_specs.values() if spec.key_name}
     for name in sorted(key_names):
         if has_key_pair(context.session, name):
             yield Finding("key-pair", "ok", f"the key pair {name} exists")

@@ -90,7 +90,7 @@ def check_default_spread(context: CheckContext) -> Iterator[Finding]:
         yield Finding("scheduler", "ok", f"Joinery counts {pluralize(len(constraints), 'default spread constraint')}")
         return
 
-    scheduler_pods = context.listed(api_paths.pods("kube-system"), "component=kube-scheduler")
+    scheduler_pods = context.list_objects(api_paths.pods("kube-system"), "component=kube-scheduler")
     if any(_may_have_config_file(pod) for pod in scheduler_pods):
         message = "kube-scheduler has a configuration file, and its default spread constraints are not known"
         fix = f"set {SPREAD_SETTING_NAME}, or let the daemon read them: `systemctl restart joinery`"
@@ -119,7 +119,7 @@ def find_pods_without_memory_request(context: CheckContext, class_names: Collect
 
 def check_requests(context: CheckContext) -> Iterator[Finding]:
     """Warn about pods that request no memory and may run on Joinery's nodes, which are sized by requests."""
-    pod_keys = find_pods_without_memory_request(context, context.specs)
+    pod_keys = find_pods_without_memory_request(context, context.class_specs)
     if not pod_keys:
         return
     message = f"{describe_missing_requests(pod_keys)}, so their nodes may be far too small"
@@ -138,7 +138,7 @@ def check_labels_meant_as_annotations(context: CheckContext) -> Iterator[Finding
     has_warned = False
     for kind, path in (("pod", api_paths.pods()), ("node", api_paths.nodes())):
         for key, value in sorted((POD_PROTECTIONS | NODE_PROTECTIONS).items()):
-            labeled = [manifest["metadata"] for manifest in context.listed(path, f"{key}={value}")]
+            labeled = [manifest["metadata"] for manifest in context.list_objects(path, f"{key}={value}")]
             unprotected = [metadata for metadata in labeled if key not in (metadata.get("annotations") or {})]
             if not unprotected:
                 continue

@@ -28,7 +28,7 @@ def check_zone_labels(context: CheckContext) -> Iterator[Finding]:
     if not used_labels:
         return
 
-    fixed_nodes = [node["metadata"] for node in context.listed(api_paths.nodes(), f"!{names.NODEPOOL}")]
+    fixed_nodes = [node["metadata"] for node in context.list_objects(api_paths.nodes(), f"!{names.NODEPOOL}")]
     for label in sorted(used_labels):
         unlabeled_nodes = sorted(node["name"] for node in fixed_nodes if label not in (node.get("labels") or {}))
         if not unlabeled_nodes:

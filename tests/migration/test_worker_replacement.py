@@ -128,7 +128,7 @@ def test_it_says_why_a_pod_went_back_and_the_way_back_ends_that_warning(cut):
 
     replacing = WorkerReplacement(api, snapshot(), print)
     with pytest.raises(DrainHalted, match=f"node a stays and takes its pod back, because {why}"):
-        list(replacing.run(["a"], ask_daemon=send_back))
+        list(replacing.run(["a"], fetch_daemon_snapshot=send_back))
     replacing.undo(*nodes_of(api))
     assert not any(node.unschedulable or node.meta.annotations for node in nodes_of(api))
 

@@ -127,8 +127,8 @@ class WorkerImport:
     def add_worker_notes(self) -> None:
         """Add notes on how new nodes will differ from the workers, and on the workers that get no NodePool."""
         self.notes += self.imported.notes
-        if self.imported.with_data:
-            self.messages.append(_skipped_workers_message(self.imported.with_data))
+        if self.imported.data_by_skipped_worker:
+            self.messages.append(_skipped_workers_message(self.imported.data_by_skipped_worker))
 
     def render_manifests(self) -> str:
         """Return the new manifests as YAML, and add notes on them. Raises ``MissingDescription`` if there are none."""
@@ -136,10 +136,10 @@ class WorkerImport:
         manifests = self.imported.manifests
         if not manifests:
             raise MissingDescription(_NO_WORKER)
-        self.messages += replace(self._context, manifests=manifests).left_to_do()
+        self.messages += replace(self._context, manifests=manifests).run_comparison_checks()
 
         # A pool's floor is the least memory that its instance types may have. It is higher without metrics.
-        floors = self.imported.floors
+        floors = self.imported.memory_floors
         if pools_with_high_floor := [name for name, floor in floors.items() if floor.mib > floor.measured_mib]:
             # A comment in the YAML says this too, but a user who pipes the manifests into kubectl never sees it.
             self.notes.append(
@@ -161,7 +161,7 @@ class WorkerImport:
         Raises ``MissingDescription`` if no class could launch a node.
         """
         context = replace(self._context, manifests=tuple(manifests)).with_stored_classes()
-        class_needs = list(context.needs(self.notes))
+        class_needs = list(context.class_needs(self.notes))
         if not class_needs:
             raise MissingDescription(
                 "there is no worker from which to make a NodePool, and no EC2NodeClass that could launch"

@@ -166,7 +166,7 @@ def _build_preview(
         instance_types={resolved.name: types.instance_types(resolved) for resolved in classes},
         instances=snapshot.instances or (),  # None would mean that EC2's instances could not be read
     )
-    return ImportPreview(with_running_prices(with_pools, types.table), workers, class_manifests, imported.floors)
+    return ImportPreview(with_running_prices(with_pools, types.table), workers, class_manifests, imported.memory_floors)
 
 
 def _resolve_class(

@@ -23,5 +23,5 @@ def warn_about_deschedulers(api: KubeApi, daemon_namespace: str) -> None:
             [UserMessage.of(f"it is not known whether a descheduler runs: {error}", level="unknown")], err=True
         )
         return
-    warnings = (UserMessage.of(conflict.message, advice=conflict.remedy, level="warn") for conflict in all_conflicts)
+    warnings = (UserMessage.of(conflict.message, advice=conflict.fix, level="warn") for conflict in all_conflicts)
     print_messages(warnings, err=True)

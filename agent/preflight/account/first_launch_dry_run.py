@@ -74,7 +74,7 @@ def dry_run_launches(context: CheckContext, tags: list[TagTypeDef]) -> Iterator[
     ``tags`` are those that the daemon gives every instance. They must include ``names.TAG_CLUSTER_UID``.
     """
     catalog = describe_catalog(context.session)
-    for manifest, resolved in context.resolved:
+    for manifest, resolved in context.resolved_classes:
         if manifest.spec is None or not resolved.ready:
             continue  # the check "nodeclass" reports that
         valid_pools = [pool for pool in context.pools if pool.node_class == manifest.meta.name and not pool.faults]

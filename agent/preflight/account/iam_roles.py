@@ -77,7 +77,7 @@ def check_pod_roles(context: CheckContext) -> Iterator[Finding]:
     """Warn about pods and userData scripts that would not get what they need from IMDS on Joinery's nodes."""
     yield from _check_pods_keep_role(context)
 
-    if class_names := [name for name, spec in context.specs.items() if _user_data_needs_imdsv1(spec)]:
+    if class_names := [name for name, spec in context.class_specs.items() if _user_data_needs_imdsv1(spec)]:
         classes = format_node_classes(class_names)
         message = f"the userData of {classes} asks the metadata service without a token, which the class requires"
         fix = "use IMDSv2 in the script, or set spec.metadataOptions.httpTokens: optional"
@@ -93,7 +93,7 @@ def _check_pods_keep_role(context: CheckContext) -> Iterator[Finding]:
 
     # Classes that would cut off the same workloads share one warning.
     blocking_classes_by_workloads: dict[str, list[str]] = {}
-    for manifest, resolved in context.resolved:
+    for manifest, resolved in context.resolved_classes:
         if manifest.spec is None:
             continue
         name = manifest.meta.name
@@ -138,7 +138,9 @@ def check_shared_role(context: CheckContext) -> Iterator[Finding]:
             applies_to_any_instance = may_write_token(context, shared.role, ANY_INSTANCE)
         except AwsError:
             # A policy that names the instances also lets them run simulations. So this error is itself suspicious.
-            this_instance = f", and among them this one, {context.own_instance}" if context.own_instance else ""
+            this_instance = (
+                f", and among them this one, {context.caller_instance_id}" if context.caller_instance_id else ""
+            )
             doubt = (
                 f"IAM does not confirm that the daemon's policy names only the control plane's instances{this_instance}"
             )

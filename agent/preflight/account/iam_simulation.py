@@ -93,9 +93,9 @@ def check_control_plane_instances(context: CheckContext) -> Iterator[Finding]:
         # If an instance's role lacks an Allow even for these reads, the daemon's policy does not apply to it.
         # (``cure`` is set if something else blocks the call, such as an explicit Deny.)
         lacks_allow = error.denial is not None and not error.denial.advice
-        if not lacks_allow or not context.own_instance:
+        if not lacks_allow or not context.caller_instance_id:
             raise
-        message = f"the daemon's policy is missing, or does not name this machine, {context.own_instance}"
+        message = f"the daemon's policy is missing, or does not name this machine, {context.caller_instance_id}"
         yield Finding("daemon-rights", "fail", message, f"{PRINT_POLICY_ADVICE}, with your own credentials")
         return
 
@@ -179,8 +179,8 @@ def _called_from(instance_id: str) -> dict[str, str]:
 
 def _daemon_instance_id(context: CheckContext) -> str:
     """Return the caller's instance if it is the daemon's, else a control-plane instance, else ``ANY_INSTANCE``."""
-    if context.is_daemon and context.own_instance:
-        return context.own_instance
+    if context.is_daemon and context.caller_instance_id:
+        return context.caller_instance_id
     with suppress(AwsError, KubeError):
         for node in context.workers:
             if node.is_control_plane:

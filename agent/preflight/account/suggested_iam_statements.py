@@ -109,8 +109,8 @@ def _instances_to_limit_to(context: CheckContext) -> list[str]:
         shared_roles = context.shared_roles
     except Denied as error:
         # The role may be shared, so to be safe, allow only the instance on which this command runs.
-        if error.denial is not None and context.own_instance:
-            return [context.own_instance]
+        if error.denial is not None and context.caller_instance_id:
+            return [context.caller_instance_id]
         return []
     except AwsError, KubeError:
         return []

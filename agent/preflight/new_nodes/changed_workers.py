@@ -85,7 +85,7 @@ class _NewNodes(NamedTuple):
             if mapping.device_name:
                 yield WorkerTrait("disk", mapping.device_name)
 
-    def lack(self, trait: WorkerTrait) -> bool:
+    def would_lack(self, trait: WorkerTrait) -> bool:
         """Return whether new nodes lack a worker's trait. False if that is unknown because the class is unresolved."""
         match trait.kind:
             case "profile":
@@ -147,7 +147,7 @@ def find_outdated_pools(context: CheckContext, worker_names: Collection[str] = (
     fixed_workers = read_workers_with_disks(context.api, context.session)
     class_by_name = {
         manifest.meta.name: (manifest.spec, resolved)
-        for manifest, resolved in context.resolved
+        for manifest, resolved in context.resolved_classes
         if manifest.spec is not None
     }
     warning_by_pool: dict[str, Finding] = {}
@@ -177,7 +177,7 @@ def _compare_with_workers(
     gained = []
     for trait in sorted(nodes_by_trait):
         is_recorded = recorded_traits is not None and str(trait) in recorded_traits
-        if not is_recorded and new_nodes.lack(trait):
+        if not is_recorded and new_nodes.would_lack(trait):
             gained.append(trait)
 
     # A trait whose value has changed counts as gained, and not also as lost.

@@ -138,7 +138,7 @@ def _udp_tunnel(configured_port: str | None, default_port: int) -> _Tunnel:
 
 def _class_endpoints(context: CheckContext) -> list[_Endpoint]:
     endpoints = []
-    for manifest, resolved in context.resolved:
+    for manifest, resolved in context.resolved_classes:
         if not resolved.subnets or not resolved.security_groups:
             continue  # the check "nodeclass" reports that
         subnet_ids = [subnet.id for subnet in resolved.subnets]

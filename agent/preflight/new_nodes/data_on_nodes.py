@@ -53,8 +53,8 @@ def _check_storage_systems(context: CheckContext) -> Iterator[Finding]:
             continue
 
         message = (
-            f"{storage.name} may put the only copy of a volume on a node of NodePool {format_name_list(affected_pools)}, "
-            "so none of them is ever removed"
+            f"{storage.name} may put the only copy of a volume on a node of NodePool "
+            f"{format_name_list(affected_pools)}, so none of them is ever removed"
         )
         fix = (
             f'{storage.keep_off_advice}; then add the annotation {names.DISPOSABLE}: "true" to the pools\' '
@@ -86,7 +86,7 @@ def _check_host_paths(context: CheckContext) -> Iterator[Finding]:
 
 def _find_movable_pods_with_host_data(context: CheckContext) -> list[RunningPod]:
     """Return the pods that may run in a NodePool and have data in a hostPath, directly or through a PVC."""
-    manifests = context.listed(api_paths.persistent_volumes())
+    manifests = context.list_objects(api_paths.persistent_volumes())
     volumes = (wire.volume(msgspec.json.encode(manifest)) for manifest in manifests)
     # A volume with node affinity (``terms``) already ties its pod to the right node.
     unpinned_pvcs = {volume.claim for volume in volumes if volume.host_folder and not volume.terms}
@@ -110,7 +110,7 @@ def _node_selector_advice(context: CheckContext, pods: list[RunningPod]) -> str:
     """Return advice that includes the nodeSelector for each workload whose files are all on one node."""
     stored_state = read_state_configmap(context.api, context.settings.namespace).stored
     former_node_by_writer = nodes_with_data_left_behind(stored_state)  # a writer is a pod's key or a workload
-    nodes = (wire.node(msgspec.json.encode(node)) for node in context.listed(api_paths.nodes()))
+    nodes = (wire.node(msgspec.json.encode(node)) for node in context.list_objects(api_paths.nodes()))
     hostname_by_node = {str(node.name): node.meta.labels.get(names.HOSTNAME, node.name) for node in nodes}
 
     hostnames_by_workload: dict[str, set[str]] = {}

@@ -56,7 +56,7 @@ def check_reservations(context: CheckContext) -> Iterator[Finding]:
         return
     message = f"{format_node_classes(class_names)} reserves no memory for the system, so a full node may hang"
     # With amiFamily Custom, the user's own script configures the kubelet.
-    if custom_classes := [name for name in class_names if context.specs[name].family == "Custom"]:
+    if custom_classes := [name for name in class_names if context.class_specs[name].family == "Custom"]:
         message += f". The userData of {', '.join(custom_classes)} must also give the reserve to the kubelet"
     fix = f'set spec.kubelet.systemReserved: {{"memory": "{SYSTEM_MEMORY_MIB}Mi"}}, which replaces its nodes'
     yield Finding("reserved", "warn", message, fix)
@@ -66,7 +66,7 @@ def _compare_reservations_with_workers(
     context: CheckContext, kubelet_by_class: Mapping[str, KubeletSettings]
 ) -> Finding | None:
     """Return a warning if some class reserves less CPU or memory than every fixed worker does, else None."""
-    workers = context.listed(api_paths.nodes(), f"!{names.NODEPOOL},!{names.CONTROL_PLANE}")
+    workers = context.list_objects(api_paths.nodes(), f"!{names.NODEPOOL},!{names.CONTROL_PLANE}")
     reservations = [_unallocatable_resources(wire.node(msgspec.json.encode(node))) for node in workers]
     worker_cpu_milli = min((reserved.cpu_milli for reserved in reservations), default=0)
     worker_memory_mib = min((reserved.memory_bytes for reserved in reservations), default=0) // _MIB
@@ -119,7 +119,7 @@ def check_registries(context: CheckContext) -> Iterator[Finding]:
     Workers often have a CA or plain HTTP configured for such a registry. Whether they do cannot be seen, so the finding
     is "unknown".
     """
-    for name, spec in context.specs.items():
+    for name, spec in context.class_specs.items():
         registries = _private_registries(context, name) - set(context.settings.registry_mirrors)
         script = whole_text(spec.user_data or "")
         unconfigured = format_name_list(registry for registry in registries if registry not in script)
@@ -156,7 +156,7 @@ def check_security_groups(context: CheckContext) -> Iterator[Finding]:
     """
     groups_by_class = {
         manifest.meta.name: resolved.security_groups
-        for manifest, resolved in context.resolved
+        for manifest, resolved in context.resolved_classes
         if len(resolved.security_groups) > 1
     }
     if not groups_by_class or not _has_load_balancer_controller(context):

@@ -67,7 +67,7 @@ def _patch_commands_by_node(context: CheckContext, workers: list[ExistingWorker]
     """Return the commands that each worker's Node needs, if any. A Node that no longer exists is left out."""
     if not workers:
         return {}
-    fixed_nodes = context.listed(api_paths.nodes(), f"!{names.NODEPOOL}")
+    fixed_nodes = context.list_objects(api_paths.nodes(), f"!{names.NODEPOOL}")
     node_by_name = {node["metadata"]["name"]: node for node in fixed_nodes}
     commands_by_node = {}
     for worker in workers:

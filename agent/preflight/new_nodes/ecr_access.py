@@ -35,7 +35,9 @@ def check_ecr(context: CheckContext) -> Iterator[Finding]:
     """Check the provider and the role of every class if the cluster uses ECR, or else of those that ask for it."""
     usage = context.ecr_usage
     cluster_uses_ecr = usage is not None
-    specs = {name: spec for name, spec in context.specs.items() if cluster_uses_ecr or spec.ecr_credential_provider}
+    specs = {
+        name: spec for name, spec in context.class_specs.items() if cluster_uses_ecr or spec.ecr_credential_provider
+    }
     usage_prefix = f"{usage.message}, but " if usage is not None else ""
 
     opted_out_classes = [

@@ -77,7 +77,9 @@ def _anonymous_access_denied_finding(context: CheckContext, error: Denied) -> Fi
 
     Joinery's own join script does not need anonymous access.
     """
-    class_names = [name for name, spec in context.specs.items() if calls_kubeadm_join(whole_text(spec.user_data or ""))]
+    class_names = [
+        name for name, spec in context.class_specs.items() if calls_kubeadm_join(whole_text(spec.user_data or ""))
+    ]
     if not class_names:
         return Finding("discovery", "ok", "nodes can join although the API server refuses anonymous requests")
     message = (
@@ -128,7 +130,7 @@ def _hosts_file_findings(context: CheckContext) -> Iterator[Finding]:
     """
     facts = context.facts
     local_entry = f"this machine has {facts.host} in /etc/hosts, as {facts.endpoint_address}"
-    class_names = [name for name, spec in context.specs.items() if spec.family in {"Bottlerocket", "Custom"}]
+    class_names = [name for name, spec in context.class_specs.items() if spec.family in {"Bottlerocket", "Custom"}]
     if not facts.hosts_line:  # the address is of no use elsewhere, such as a loopback address
         fix = "unless DNS knows the name, give it this machine's private address there"
         yield Finding("endpoint", "warn", f"{local_entry}, which is of no use to new nodes", fix)

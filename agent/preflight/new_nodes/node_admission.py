@@ -89,7 +89,7 @@ def _check_profile_roles(context: CheckContext, verifier: CallerVerifier) -> Ite
 
     STS reports an instance's role, but EC2 only its instance profile, so the daemon must know which belongs to which.
     """
-    profiles = {resolved.instance_profile for _, resolved in context.resolved} - {""}
+    profiles = {resolved.instance_profile for _, resolved in context.resolved_classes} - {""}
     for profile in sorted(profiles):
         role = verifier.roles.of(profile)
         if role.name is None and profile not in context.settings.profile_roles:
@@ -117,7 +117,7 @@ def _classes_without_proof(context: CheckContext) -> Iterator[str]:
 def _instances_without_proof(context: CheckContext) -> Iterator[str]:
     """Yield "instance ID" for each worker that has not joined yet, and will not prove its identity when it does."""
     joined_instance_ids = set()
-    for node in context.listed(api_paths.nodes()):
+    for node in context.list_objects(api_paths.nodes()):
         provider_id = (node.get("spec") or {}).get("providerID", "")  # aws:///ZONE/INSTANCE-ID
         joined_instance_ids.add(provider_id.rpartition("/")[2])
 

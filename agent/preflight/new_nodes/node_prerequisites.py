@@ -19,7 +19,7 @@ from agent.preflight.pod_inspection import RunningPod, find_env_or_flag
 
 def check_workers(context: CheckContext) -> Iterator[Finding]:
     """Report how many fixed nodes the other checks compare the classes with, and warn if only those have an SSH key."""
-    fixed_node_count = len(context.listed(api_paths.nodes(), f"!{names.NODEPOOL}"))
+    fixed_node_count = len(context.list_objects(api_paths.nodes(), f"!{names.NODEPOOL}"))
     # ``context.workers`` has only those fixed nodes whose instance was found in EC2.
     if fixed_node_count and not context.workers:
         message = (
@@ -37,7 +37,7 @@ def _check_ssh_keys(context: CheckContext) -> Iterator[Finding]:
     key_names = [worker.key_name for worker in context.workers if worker.key_name and not worker.is_control_plane]
     if not key_names:
         return
-    classes_without_key = [name for name, spec in context.specs.items() if not spec.key_name]
+    classes_without_key = [name for name, spec in context.class_specs.items() if not spec.key_name]
     if classes_without_key:
         classes = format_node_classes(classes_without_key)
         message = f"your workers have the SSH key pair {format_name_list(key_names)}, and {classes} has none"
@@ -47,7 +47,7 @@ def _check_ssh_keys(context: CheckContext) -> Iterator[Finding]:
 
 def check_kubelet_fields(context: CheckContext) -> Iterator[Finding]:
     """Warn about each class that sets kubelet fields which the cluster's Kubernetes version does not have yet."""
-    for name, spec in context.specs.items():
+    for name, spec in context.class_specs.items():
         first_minor_by_field = fields_too_new(spec.kubelet, context.facts.minor_number)
         if first_minor_by_field:
             fields = ", ".join(f"{field} (from 1.{minor})" for field, minor in first_minor_by_field.items())
@@ -60,13 +60,13 @@ def check_other_approver(context: CheckContext) -> Iterator[Finding]:
     # Only a kubelet with serverTLSBootstrap requests a serving certificate.
     cluster_default = context.facts.kubelet.get("serverTLSBootstrap")
     class_names = [
-        name for name, spec in context.specs.items() if spec.kubelet.get("serverTLSBootstrap", cluster_default)
+        name for name, spec in context.class_specs.items() if spec.kubelet.get("serverTLSBootstrap", cluster_default)
     ]
     approvers = [pod.workload for pod in context.pods if _is_approver_that_denies(pod)]
     if class_names and approvers:
         message = (
-            f"{format_name_list(approvers)} denies the serving certificate of a node whose name it does not expect or cannot "
-            f"resolve; kubectl logs and exec then fail on nodes of {format_node_classes(class_names)}"
+            f"{format_name_list(approvers)} denies the serving certificate of a node whose name it does not expect "
+            f"or cannot resolve; kubectl logs and exec then fail on nodes of {format_node_classes(class_names)}"
         )
         yield Finding("approver", "warn", message, "give it the variable SKIP_DENY_STEP=true, so that it only approves")
 

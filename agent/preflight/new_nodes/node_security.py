@@ -71,7 +71,7 @@ def check_node_restriction(context: CheckContext) -> Iterator[Finding]:
     They limit each kubelet to changing its own Node and reading the Secrets of its own pods. The flags are read from
     the API server's pods, or from kubeadm-config if there are no such pods.
     """
-    pods = context.listed(api_paths.pods("kube-system"), "component=kube-apiserver")
+    pods = context.list_objects(api_paths.pods("kube-system"), "component=kube-apiserver")
     flags_by_source = {f"pod {pod['metadata']['name']}": _flags_of_pod(pod) for pod in pods}
     if not flags_by_source:
         try:
@@ -177,7 +177,7 @@ def _worker_instance_profiles(context: CheckContext) -> set[str]:
         if _role_tag(instance) == "base":
             profile_arn = instance.get("IamInstanceProfile", {}).get("Arn", "")
             profiles.add(profile_arn.rpartition("/")[2])
-    profiles.update(resolved.instance_profile for _, resolved in context.resolved)
+    profiles.update(resolved.instance_profile for _, resolved in context.resolved_classes)
     return profiles - {""}
 
 
@@ -228,7 +228,7 @@ def check_hop_limits(context: CheckContext) -> Iterator[Finding]:
     exposure_by_instance = _describe_instance_exposures(context, instances, own_instance_id)
     problems += _instance_exposure_warnings(context, exposure_by_instance, pods_using_role)
 
-    checked_count = len(context.specs) + len(exposure_by_instance)
+    checked_count = len(context.class_specs) + len(exposure_by_instance)
     if problems:
         yield from problems
     elif checked_count:
@@ -243,7 +243,7 @@ def check_hop_limits(context: CheckContext) -> Iterator[Finding]:
 
 def _class_exposure_warnings(context: CheckContext, pods_using_role: Sequence[RunningPod]) -> Iterator[Finding]:
     """Yield a warning for each EC2NodeClass that lets all pods use its role."""
-    for name, spec in context.specs.items():
+    for name, spec in context.class_specs.items():
         exposure = describe_class_imds_exposure(spec)
         if not exposure:
             continue
@@ -275,7 +275,7 @@ def _describe_instance_exposures(
 
     # For an instance that both loops cover, this second one decides.
     daemon_profiles = {node.instance_profile for node in context.workers if node.is_control_plane}
-    class_profiles = {resolved.instance_profile for _, resolved in context.resolved}
+    class_profiles = {resolved.instance_profile for _, resolved in context.resolved_classes}
     profiles = (daemon_profiles | class_profiles) - {""}
     for node in context.workers:
         if node.instance_profile in profiles:

@@ -28,7 +28,7 @@ def check_image_ages(context: CheckContext, now: datetime | None = None) -> Iter
     # Both map a class's name to the age of its oldest image, in months.
     bumpable_classes: dict[str, int] = {}
     custom_image_classes: dict[str, int] = {}
-    for manifest, resolved in context.resolved:
+    for manifest, resolved in context.resolved_classes:
         ages = ((now - image.created_at).days // _DAYS_PER_MONTH for image in resolved.images if image.created_at)
         age_months = max(ages, default=0)
         if manifest.spec is None or age_months < _WARNING_AGE_MONTHS:

@@ -58,7 +58,7 @@ def check_source_dest_check(context: CheckContext) -> Iterator[Finding]:
     For the classes that do turn it off, also check that the daemon has the permission to do so.
     """
     direct_routing = _describe_direct_routing(context)
-    classes_with_check = [name for name, spec in context.specs.items() if spec.source_dest_check is not False]
+    classes_with_check = [name for name, spec in context.class_specs.items() if spec.source_dest_check is not False]
     workers_without_check = [worker.node for worker in context.workers if not worker.source_dest_check]
 
     if classes_with_check and direct_routing:
@@ -75,7 +75,7 @@ def check_source_dest_check(context: CheckContext) -> Iterator[Finding]:
         else:
             yield Finding(_SOURCE_CHECK, "ok", f"{message}; the pod network works with it on")
 
-    if classes_without_check := [name for name in context.specs if name not in classes_with_check]:
+    if classes_without_check := [name for name in context.class_specs if name not in classes_with_check]:
         yield _check_permission_to_turn_off(context, classes_without_check)
 
 
@@ -221,7 +221,7 @@ def check_vpc_addresses(context: CheckContext) -> Iterator[Finding]:
     else:
         return
 
-    class_names = [name for name, spec in context.specs.items() if _has_unprepared_image(spec)]
+    class_names = [name for name, spec in context.class_specs.items() if _has_unprepared_image(spec)]
     if class_names:
         message = (
             f"the plain images of {format_node_classes(class_names)} are not prepared for {network}: "
@@ -249,7 +249,7 @@ def check_pod_addresses(context: CheckContext) -> Iterator[Finding]:
     if find_env_or_flag(_pod_spec(daemonset), "ENABLE_PREFIX_DELEGATION") == "true":
         return  # an interface then gets whole prefixes instead of single addresses
 
-    class_names = [name for name, spec in context.specs.items() if "maxPods" not in planned_kubelet(spec)]
+    class_names = [name for name, spec in context.class_specs.items() if "maxPods" not in planned_kubelet(spec)]
     if class_names:
         max_pods = context.facts.kubelet.get("maxPods") or DEFAULT_MAX_PODS
         message = (
@@ -269,7 +269,7 @@ def check_local_api_address(context: CheckContext) -> Iterator[Finding]:
     forwarded_by_user = []
     forwarded_by_joinery = []
     not_forwarded = []
-    for name, spec in context.specs.items():
+    for name, spec in context.class_specs.items():
         if mentions_local_api(spec, facts):
             forwarded_by_user.append(name)
         elif BY_NAME[spec.family].user_data in {"cloud-init", "Ignition"}:  # these run Joinery's join script

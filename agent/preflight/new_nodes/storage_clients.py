@@ -55,7 +55,7 @@ def check_storage_clients(context: CheckContext) -> Iterator[Finding]:
     """Warn about the classes that do not set up a client which something in the cluster needs."""
     # Each volume comes with a name for messages: its own, or that of the workload that defines it inline.
     named_volumes = []
-    for volume in context.listed(api_paths.persistent_volumes()):
+    for volume in context.list_objects(api_paths.persistent_volumes()):
         named_volumes.append((f"PersistentVolume {volume['metadata']['name']}", volume["spec"]))
     for pod in context.pods:
         named_volumes += [(pod.workload, volume) for volume in pod.spec.get("volumes") or ()]
@@ -71,7 +71,7 @@ def _check_client(context: CheckContext, client: _StorageClient, dependents: lis
     """Yield the findings for one client. ``dependents`` names what needs it, and must not be empty."""
     # Classes with the same level and advice share one finding.
     classes_by_result: dict[tuple[Level, str], list[str]] = {}
-    for name, spec in context.specs.items():
+    for name, spec in context.class_specs.items():
         fix = _installation_advice(client, spec, is_for_longhorn=_LONGHORN_DAEMONSET in dependents)
         if not fix:
             continue

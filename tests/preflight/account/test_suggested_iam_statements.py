@@ -100,7 +100,7 @@ def site(iam: Iam) -> Iterator[CheckContext]:
         made = CheckContext(settings, api, "", session, lambda: datetime(2026, 3, 2, tzinfo=UTC))
         manifest = parse_node_class({**NODE_CLASS, "spec": class_spec().model_dump(by_alias=True)})
         vars(made).update(
-            classes=(manifest,), resolved=((manifest, ResolvedClass()),), node_roles={"default": NODE_ROLE}
+            classes=(manifest,), resolved_classes=((manifest, ResolvedClass()),), node_roles={"default": NODE_ROLE}
         )
         yield made
     session.close()

@@ -18,8 +18,8 @@ def found(site, days):
 
 
 def test_a_pinned_image_is_named_with_the_command_once_it_is_three_months_old(site):
-    [(manifest, _)] = with_class(site).resolved
-    vars(site)["resolved"] = ((manifest, NodeClassResolver(site.session).resolve(manifest.spec, (OLDER,), ())),)
+    [(manifest, _)] = with_class(site).resolved_classes
+    vars(site)["resolved_classes"] = ((manifest, NodeClassResolver(site.session).resolve(manifest.spec, (OLDER,), ())),)
 
     assert not found(site, 0)
     [finding] = found(site, 60)

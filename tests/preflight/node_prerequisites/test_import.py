@@ -52,7 +52,7 @@ def test_the_result_passes_check_or_names_what_is_left(described: Described, wor
         assert offline.stdout == "2 objects, no faults\n", offline.stderr
         cluster.api.create(api_paths.node_pools(), manifests(done, "NodePool")["workers"])
         cluster.api.create(api_paths.node_classes(), manifests(done, "EC2NodeClass")["workers"])
-        assert [resolved.ready for _, resolved in cluster.site().resolved] == [True]
+        assert [resolved.ready for _, resolved in cluster.site().resolved_classes] == [True]
         left = cluster.findings("warn", "fail", "unknown")
         assert sorted({finding.check for finding in left}) == LEFT[described.name]
         assert [one.message for one in left if not one.fix or words(one.fix) not in words(done.stderr)] == []
