@@ -11,7 +11,7 @@ import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 from agent.sim import example_manifests
 from agent.sim.aws.subprocess_client import REGION
@@ -84,7 +84,7 @@ def _wait_until(sandbox: Sandbox, condition: Callable[[], bool]) -> None:
         time.sleep(_STARTUP_POLL_SECONDS)
 
 
-def _monitor_forever(sandbox: Sandbox, say: Callable[[str], None]) -> None:
+def _monitor_forever(sandbox: Sandbox, say: Callable[[str], None]) -> NoReturn:
     """Raise ``SandboxFailed`` when a simulated part stops.
 
     The daemon's exit is only reported, because killing and restarting it is one of the things to try.

@@ -22,7 +22,7 @@ Start reading at ``request_routing``. A request passes through these modules:
 
 ``resources`` lists the kinds that are served, and ``initial_objects`` the objects with which a new cluster starts.
 
-The immediate work of kube-controller-manager is done here too (``object_writes.ControllerManagerEffects``): collecting
+The immediate work of kube-controller-manager is done here too (``controller_effects``): collecting
 garbage, emptying deleted namespaces, creating the default ServiceAccount, signing cluster-info, approving certificate
 requests from kubeadm's own group, and signing approved requests. Deployments, DaemonSets, scheduling, the status of
 PodDisruptionBudgets and node health are left to ``agent.sim.controllers``.

@@ -19,13 +19,12 @@ from agent.model.times import format_micro_time, parse_time, rfc3339
 from agent.sim.apiserver.authentication import BOOTSTRAP_SECRET_TYPE, secret_data
 from agent.sim.apiserver.certificates import parse_request
 from agent.sim.apiserver.http_messages import AuthenticatedUser
+from agent.sim.apiserver.initial_objects import SYSTEM_PRIORITIES
 from agent.sim.apiserver.resources import Object, Resource
 from agent.sim.apiserver.status_errors import bad_request, invalid, invalid_field
 
 _DNS_SUBDOMAIN: Final = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
 _MAX_NAME_LENGTH: Final = 253
-_SYSTEM_PRIORITIES: Final = {"system-cluster-critical": 2_000_000_000, "system-node-critical": 2_000_001_000}
-"""The values of the built-in PriorityClasses, as in ``initial_objects``. Other PriorityClasses are not looked up."""
 
 _IMMUTABLE_FIELD_BY_KIND: Final = {
     "RoleBinding": ("roleRef",),
@@ -178,7 +177,8 @@ def _prepare_pod(_: Resource, pod: Object) -> None:
     spec = pod.setdefault("spec", {})
     _set_pod_spec_defaults(spec)
     spec.setdefault("serviceAccountName", "default")
-    spec.setdefault("priority", _SYSTEM_PRIORITIES.get(spec.get("priorityClassName", ""), 0))
+    # Only the built-in PriorityClasses are looked up.
+    spec.setdefault("priority", SYSTEM_PRIORITIES.get(spec.get("priorityClassName", ""), 0))
 
     # These are added as by the admission plugin DefaultTolerationSeconds.
     tolerations = spec.setdefault("tolerations", [])

@@ -35,7 +35,7 @@ _SUBRESOURCES_BY_KIND: Final[Mapping[str, tuple[_Subresource, ...]]] = {
     "ServiceAccount": (_Subresource("token", "TokenRequest", ("create",), "authentication.k8s.io", "v1"),),
     "CertificateSigningRequest": (_Subresource("approval", "CertificateSigningRequest", _READ_AND_UPDATE_VERBS),),
 }
-"""The subresources of built-in kinds, besides status and scale. Keep it in step with ``request_routing``'s table."""
+"""The subresources of built-in kinds, besides status and scale."""
 
 
 class ReviewResource(NamedTuple):
@@ -122,6 +122,11 @@ def _resource_entry(resource: Resource) -> Object:
     if resource.categories:
         entry["categories"] = list(resource.categories)
     return entry
+
+
+def has_subresource(resource: Resource, name: str) -> bool:
+    """Return whether the resource has a subresource of this name, such as ``status``."""
+    return any(subresource.name == name for subresource in _subresources_of(resource))
 
 
 def _subresources_of(resource: Resource) -> list[_Subresource]:

@@ -53,8 +53,7 @@ class GetHandler:
         """Return a response with one object, as a table if the request asks for one. Writes use this too."""
         if tables.is_requested(request.accept):
             return json_response(self._single_row_table(resource, stored, request), code)
-        is_dry_run_result = not stored.json
-        if events.is_alternate_version(resource) or is_dry_run_result:
+        if events.is_alternate_version(resource) or stored.is_dry_run_result:
             return json_response(_in_requested_version(resource, stored.object), code)
         return ApiResponse(code, stored.json)
 

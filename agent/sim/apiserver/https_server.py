@@ -268,12 +268,12 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _wait_for_lines(self, stream: WatchStream) -> list[bytes]:
         """Return the watch's next lines, or an empty list if none came within ``_MAX_WATCH_SLEEP``."""
-        changed = self.server.api.store.lock
+        lock = self.server.api.store.lock
         # Hold the store's lock from the poll to the wait, so that no change between the two is missed.
-        with changed:
+        with lock:
             lines = stream.poll()
             if not lines and not stream.ended and not self.server.is_stopping:
-                changed.wait(stream.time_until_next_timer(_MAX_WATCH_SLEEP).total_seconds())
+                lock.wait(stream.time_until_next_timer(_MAX_WATCH_SLEEP).total_seconds())
                 lines = stream.poll()
             return lines
 

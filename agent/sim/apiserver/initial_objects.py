@@ -20,6 +20,8 @@ from agent.sim.apiserver.resources import Object
 
 NAMESPACES: Final = ("default", "kube-system", "kube-public", "kube-node-lease")
 KUBERNETES_VERSION: Final = "v1.36.3"
+SYSTEM_PRIORITIES: Final = {"system-cluster-critical": 2_000_000_000, "system-node-critical": 2_000_001_000}
+"""The values of the built-in PriorityClasses, by name."""
 _RBAC_API_GROUP: Final = "rbac.authorization.k8s.io"
 _CERTIFICATES_API_GROUP: Final = "certificates.k8s.io"
 _NODES_GROUP: Final = "system:nodes"
@@ -106,8 +108,7 @@ def _config_map(namespace: str, name: str, data: dict[str, str]) -> Object:
 
 
 def _priority_classes() -> Iterator[Object]:
-    # ``defaults_and_validation`` has the same values, for the pods that name these classes.
-    for name, value in (("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)):
+    for name, value in SYSTEM_PRIORITIES.items():
         yield {
             "apiVersion": "scheduling.k8s.io/v1",
             "kind": "PriorityClass",

@@ -37,7 +37,7 @@ _PACKAGE_BY_API_VERSION: Final = {
     "scheduling.k8s.io/v1": "scheduling",
     "authentication.k8s.io/v1": "authentication",
 }
-"""The first part of a message's name in `protobuf.json`. Keep it in step with ``PACKAGES`` in the generator."""
+"""The first part of a message's name in `protobuf.json`. The generator's ``PACKAGES`` must include each of them."""
 
 # The field numbers of the messages that are not in `protobuf.json`. The envelope is Go's ``runtime.Unknown``.
 _ENVELOPE_TYPE_META: Final = 1

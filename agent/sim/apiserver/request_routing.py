@@ -59,12 +59,6 @@ _PATCH_FUNCTION_BY_MEDIA_TYPE: Final[dict[str, Callable[[Any, Any], Any]]] = {
 }
 _HEALTH_PATHS: Final = frozenset({"/healthz", "/livez", "/readyz"})
 _REVIEW_RESOURCES: Final = frozenset((review.group, review.plural) for review in discovery.REVIEWS)
-_SUBRESOURCES_BY_KIND: Final = {
-    "Pod": {"eviction", "binding"},
-    "ServiceAccount": {"token"},
-    "CertificateSigningRequest": {"approval"},
-}
-"""The subresources of built-in kinds, besides status and scale. Keep it in step with the table in ``discovery``."""
 _KINDS_RETURNED_ON_DELETE: Final = frozenset({"Pod", "Namespace", "ServiceAccount", "PersistentVolume"})
 """For these kinds, kube-apiserver responds to a deletion with the object instead of a Status."""
 
@@ -170,7 +164,7 @@ class ApiRouter:
         self, request: ApiRequest, user: AuthenticatedUser, target: RequestTarget
     ) -> ApiResponse | WatchStream:
         """Authorize a request for a resource and pass it to the handler of its HTTP method."""
-        if target.subresource and not _has_subresource(target):
+        if target.subresource and not discovery.has_subresource(target.resource, target.subresource):
             raise no_such_path()
         self._authorizer.check(user, _access_request(request, target))
 
@@ -283,16 +277,6 @@ class ApiRouter:
             "items": [msgspec.Raw(stored.json) for stored in selected],
         }
         return json_response(deleted_list)
-
-
-def _has_subresource(target: RequestTarget) -> bool:
-    """Return whether the target's resource has the subresource that the target names."""
-    resource = target.resource
-    if target.subresource == "status":
-        return resource.has_status
-    if target.subresource == "scale":
-        return resource.scale is not None
-    return not resource.is_custom and target.subresource in _SUBRESOURCES_BY_KIND.get(resource.kind, ())
 
 
 def _access_request(request: ApiRequest, target: RequestTarget) -> AccessRequest:

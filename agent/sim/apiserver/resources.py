@@ -240,8 +240,8 @@ BUILT_IN: Final = (
     ),
 )
 
-BY_KIND: Final = {resource.kind: resource for resource in reversed(BUILT_IN)}
-"""The built-in resources by kind. Reversed so that the first in ``BUILT_IN`` wins: ``Event`` is the core one."""
+BY_KIND: Final = {resource.kind: resource for resource in BUILT_IN if not resource.stored_as}
+"""The built-in resources by kind. ``Event`` is the one in the core group."""
 CRD: Final = BY_KIND["CustomResourceDefinition"]
 POD: Final = BY_KIND["Pod"]
 NAMESPACE: Final = BY_KIND["Namespace"]

@@ -32,6 +32,10 @@ class StoredObject(msgspec.Struct, frozen=True):
     json: bytes
     """The same object, encoded once for all readers. It is empty in the result of a dry run, which is never stored."""
 
+    @property
+    def is_dry_run_result(self) -> bool:
+        return not self.json
+
     def copy(self) -> Object:
         """Return a deep copy of the object, which the caller may change."""
         decoded: Object = msgspec.json.decode(self.json)

@@ -32,6 +32,17 @@ class _Layout(NamedTuple):
     """Given an object and the current time, returns one value for each of ``columns``, in the same order."""
 
 
+_Cells = dict[str, Any]
+"""The values of one row, by the name of their column."""
+
+
+class _KindLayout(NamedTuple):
+    """The part of a built-in kind's table between the name and the age."""
+
+    columns: tuple[Column, ...]
+    cells_by_column: Callable[[Object, datetime], _Cells]
+
+
 def is_requested(accept: str) -> bool:
     """Return whether an Accept header asks for a table."""
     return "as=Table" in accept
@@ -82,7 +93,9 @@ def _layout_of(resource: Resource) -> _Layout:
     kind_layout = _BUILT_IN_LAYOUTS[resource.kind]
 
     def cells(obj: Object, now: datetime) -> list[Any]:
-        return [obj["metadata"]["name"], *kind_layout.cells(obj, now), _cell(obj, _AGE_COLUMN, now)]
+        cells_by_column = kind_layout.cells_by_column(obj, now)
+        kind_cells = [cells_by_column[column.name] for column in kind_layout.columns]
+        return [obj["metadata"]["name"], *kind_cells, _cell(obj, _AGE_COLUMN, now)]
 
     return _Layout((_NAME_COLUMN, *kind_layout.columns, _AGE_COLUMN), cells)
 
@@ -147,11 +160,10 @@ def _format_age(timestamp: str | None, now: datetime) -> str:
     return f"{hours // 24}d"
 
 
-# Each of the following functions returns its cells in the order of the kind's columns in ``_BUILT_IN_LAYOUTS``.
+# The cells of the built-in kinds
 
 
-def _pod_cells(pod: Object, _: datetime) -> list[Any]:
-    """Return a pod's cells: ready containers, status, restarts, IP and node."""
+def _pod_cells(pod: Object, _: datetime) -> _Cells:
     spec = pod["spec"]
     status = pod.get("status") or {}
     container_statuses = status.get("containerStatuses") or ()
@@ -162,17 +174,16 @@ def _pod_cells(pod: Object, _: datetime) -> list[Any]:
         status_text = "Terminating"
     else:
         status_text = status.get("reason") or status.get("phase", "")
-    return [
-        f"{ready_count}/{container_count}",
-        status_text,
-        str(restart_count),
-        status.get("podIP") or _NONE,
-        spec.get("nodeName") or _NONE,
-    ]
+    return {
+        "Ready": f"{ready_count}/{container_count}",
+        "Status": status_text,
+        "Restarts": str(restart_count),
+        "Ip": status.get("podIP") or _NONE,
+        "Node": spec.get("nodeName") or _NONE,
+    }
 
 
-def _node_cells(node: Object, _: datetime) -> list[Any]:
-    """Return a node's cells: status, roles, kubelet version and internal IP."""
+def _node_cells(node: Object, _: datetime) -> _Cells:
     status = node.get("status") or {}
     ready_status = _value_at(status, '.conditions[?(@.type=="Ready")].status')
     if ready_status:
@@ -184,59 +195,74 @@ def _node_cells(node: Object, _: datetime) -> list[Any]:
 
     labels = node["metadata"].get("labels") or {}
     roles = sorted(key.removeprefix(_ROLE_LABEL_PREFIX) for key in labels if key.startswith(_ROLE_LABEL_PREFIX))
-    return [
-        status_text,
-        ",".join(roles) or _NONE,
-        _value_at(status, ".nodeInfo.kubeletVersion") or "",
-        _value_at(status, '.addresses[?(@.type=="InternalIP")].address') or _NONE,
-    ]
+    return {
+        "Status": status_text,
+        "Roles": ",".join(roles) or _NONE,
+        "Version": _value_at(status, ".nodeInfo.kubeletVersion") or "",
+        "Internal-Ip": _value_at(status, '.addresses[?(@.type=="InternalIP")].address') or _NONE,
+    }
 
 
-def _namespace_cells(namespace: Object, _: datetime) -> list[Any]:
-    return [namespace["status"]["phase"]]
+def _namespace_cells(namespace: Object, _: datetime) -> _Cells:
+    return {"Status": namespace["status"]["phase"]}
 
 
-def _secret_cells(secret: Object, _: datetime) -> list[Any]:
-    return [secret.get("type"), len(secret.get("data") or ())]
+def _secret_cells(secret: Object, _: datetime) -> _Cells:
+    return {"Type": secret.get("type"), "Data": len(secret.get("data") or ())}
 
 
-def _config_map_cells(config_map: Object, _: datetime) -> list[Any]:
-    return [len(config_map.get("data") or ())]
+def _config_map_cells(config_map: Object, _: datetime) -> _Cells:
+    return {"Data": len(config_map.get("data") or ())}
 
 
-def _replica_cells(workload: Object, _: datetime) -> list[Any]:
+def _replica_cells(workload: Object, _: datetime) -> _Cells:
     status = workload.get("status") or {}
-    return [workload["spec"].get("replicas", 0), status.get("replicas", 0), status.get("readyReplicas", 0)]
+    return {
+        "Desired": workload["spec"].get("replicas", 0),
+        "Current": status.get("replicas", 0),
+        "Ready": status.get("readyReplicas", 0),
+    }
 
 
-def _deployment_cells(deployment: Object, _: datetime) -> list[Any]:
+def _deployment_cells(deployment: Object, _: datetime) -> _Cells:
     status = deployment.get("status") or {}
     ready = f"{status.get('readyReplicas', 0)}/{deployment['spec'].get('replicas', 0)}"
-    return [ready, status.get("updatedReplicas", 0), status.get("availableReplicas", 0)]
+    return {
+        "Ready": ready,
+        "Up-to-date": status.get("updatedReplicas", 0),
+        "Available": status.get("availableReplicas", 0),
+    }
 
 
-def _daemon_set_cells(daemon_set: Object, _: datetime) -> list[Any]:
+def _daemon_set_cells(daemon_set: Object, _: datetime) -> _Cells:
     status = daemon_set.get("status") or {}
-    return [status.get(field, 0) for field in ("desiredNumberScheduled", "currentNumberScheduled", "numberReady")]
+    return {
+        "Desired": status.get("desiredNumberScheduled", 0),
+        "Current": status.get("currentNumberScheduled", 0),
+        "Ready": status.get("numberReady", 0),
+    }
 
 
-def _job_cells(job: Object, _: datetime) -> list[Any]:
+def _job_cells(job: Object, _: datetime) -> _Cells:
     status = job.get("status") or {}
-    return [f"{status.get('succeeded', 0)}/{job['spec'].get('completions', 1)}"]
+    return {"Completions": f"{status.get('succeeded', 0)}/{job['spec'].get('completions', 1)}"}
 
 
-def _pdb_cells(pdb: Object, _: datetime) -> list[Any]:
+def _pdb_cells(pdb: Object, _: datetime) -> _Cells:
     spec = pdb["spec"]
     status = pdb.get("status") or {}
-    return [spec.get("minAvailable", "N/A"), spec.get("maxUnavailable", "N/A"), status.get("disruptionsAllowed", 0)]
+    return {
+        "Min Available": spec.get("minAvailable", "N/A"),
+        "Max Unavailable": spec.get("maxUnavailable", "N/A"),
+        "Allowed Disruptions": status.get("disruptionsAllowed", 0),
+    }
 
 
-def _lease_cells(lease: Object, _: datetime) -> list[Any]:
-    return [(lease.get("spec") or {}).get("holderIdentity", "")]
+def _lease_cells(lease: Object, _: datetime) -> _Cells:
+    return {"Holder": (lease.get("spec") or {}).get("holderIdentity", "")}
 
 
-def _csr_cells(csr: Object, _: datetime) -> list[Any]:
-    """Return a certificate request's cells: signer, requester and conditions."""
+def _csr_cells(csr: Object, _: datetime) -> _Cells:
     spec = csr["spec"]
     status = csr.get("status") or {}
     states = [condition["type"] for condition in status.get("conditions") or ()]
@@ -244,20 +270,19 @@ def _csr_cells(csr: Object, _: datetime) -> list[Any]:
         states.append("Pending")
     if status.get("certificate"):
         states.append("Issued")
-    return [spec["signerName"], spec.get("username", ""), ",".join(states)]
+    return {"SignerName": spec["signerName"], "Requestor": spec.get("username", ""), "Condition": ",".join(states)}
 
 
-def _event_cells(event: Object, now: datetime) -> list[Any]:
-    """Return an Event's cells: last seen, type, reason, object and message."""
+def _event_cells(event: Object, now: datetime) -> _Cells:
     involved = event.get("involvedObject") or {}
     last_seen = event.get("lastTimestamp") or event.get("eventTime") or event["metadata"]["creationTimestamp"]
-    return [
-        _format_age(last_seen, now),
-        event.get("type", ""),
-        event.get("reason", ""),
-        f"{involved.get('kind', '').lower()}/{involved.get('name', '')}",
-        event.get("message", ""),
-    ]
+    return {
+        "Last Seen": _format_age(last_seen, now),
+        "Type": event.get("type", ""),
+        "Reason": event.get("reason", ""),
+        "Object": f"{involved.get('kind', '').lower()}/{involved.get('name', '')}",
+        "Message": event.get("message", ""),
+    }
 
 
 def _columns(*names: str, wide: tuple[str, ...] = ()) -> tuple[Column, ...]:
@@ -267,20 +292,20 @@ def _columns(*names: str, wide: tuple[str, ...] = ()) -> tuple[Column, ...]:
     return (*default_columns, *wide_columns)
 
 
-_BUILT_IN_LAYOUTS: Final[dict[str, _Layout]] = {
-    "Pod": _Layout(_columns("Ready", "Status", "Restarts", wide=("Ip", "Node")), _pod_cells),
-    "Node": _Layout(_columns("Status", "Roles", "Version", wide=("Internal-Ip",)), _node_cells),
-    "Namespace": _Layout(_columns("Status"), _namespace_cells),
-    "Secret": _Layout(_columns("Type", "Data"), _secret_cells),
-    "ConfigMap": _Layout(_columns("Data"), _config_map_cells),
-    "Deployment": _Layout(_columns("Ready", "Up-to-date", "Available"), _deployment_cells),
-    "ReplicaSet": _Layout(_columns("Desired", "Current", "Ready"), _replica_cells),
-    "StatefulSet": _Layout(_columns("Desired", "Current", "Ready"), _replica_cells),
-    "DaemonSet": _Layout(_columns("Desired", "Current", "Ready"), _daemon_set_cells),
-    "Job": _Layout(_columns("Completions"), _job_cells),
-    "PodDisruptionBudget": _Layout(_columns("Min Available", "Max Unavailable", "Allowed Disruptions"), _pdb_cells),
-    "Lease": _Layout(_columns("Holder"), _lease_cells),
-    "CertificateSigningRequest": _Layout(_columns("SignerName", "Requestor", "Condition"), _csr_cells),
-    "Event": _Layout(_columns("Last Seen", "Type", "Reason", "Object", "Message"), _event_cells),
+_BUILT_IN_LAYOUTS: Final[dict[str, _KindLayout]] = {
+    "Pod": _KindLayout(_columns("Ready", "Status", "Restarts", wide=("Ip", "Node")), _pod_cells),
+    "Node": _KindLayout(_columns("Status", "Roles", "Version", wide=("Internal-Ip",)), _node_cells),
+    "Namespace": _KindLayout(_columns("Status"), _namespace_cells),
+    "Secret": _KindLayout(_columns("Type", "Data"), _secret_cells),
+    "ConfigMap": _KindLayout(_columns("Data"), _config_map_cells),
+    "Deployment": _KindLayout(_columns("Ready", "Up-to-date", "Available"), _deployment_cells),
+    "ReplicaSet": _KindLayout(_columns("Desired", "Current", "Ready"), _replica_cells),
+    "StatefulSet": _KindLayout(_columns("Desired", "Current", "Ready"), _replica_cells),
+    "DaemonSet": _KindLayout(_columns("Desired", "Current", "Ready"), _daemon_set_cells),
+    "Job": _KindLayout(_columns("Completions"), _job_cells),
+    "PodDisruptionBudget": _KindLayout(_columns("Min Available", "Max Unavailable", "Allowed Disruptions"), _pdb_cells),
+    "Lease": _KindLayout(_columns("Holder"), _lease_cells),
+    "CertificateSigningRequest": _KindLayout(_columns("SignerName", "Requestor", "Condition"), _csr_cells),
+    "Event": _KindLayout(_columns("Last Seen", "Type", "Reason", "Object", "Message"), _event_cells),
 }
-"""For each built-in kind, the columns between the name and the age."""
+"""The layouts of the common built-in kinds, by kind."""

@@ -33,6 +33,7 @@ from agent.sim.aws.moto_backends import MotoObject
 from agent.sim.aws.prices import PriceOverrides, SimulatedPrices
 from agent.sim.aws.query_protocol import OK, AwsResponse
 from agent.sim.aws.run_instances import InstanceLauncher
+from agent.sim.aws.subprocess_client import SEEDED_ZONE_LETTERS
 
 _Request = dict[str, Any]
 """The JSON body of a request, or the query parameters of a GET."""
@@ -40,8 +41,6 @@ _Handler = Callable[[_Request], object]
 """Its result is sent as JSON; None is sent as ``{}``."""
 
 _CONTENT_TYPE: Final = "application/json"
-_SEEDED_ZONE_LETTERS: Final = ("a", "c")
-"""Keep this in step with ``sandbox.ZONES``."""
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 
 
@@ -165,7 +164,7 @@ class AdminApi:
         backend = moto_backends.ec2_backend(self._region)
         vpc = backend.create_vpc("10.42.0.0/16")
         subnet_ids_by_zone = {}
-        for index, letter in enumerate(_SEEDED_ZONE_LETTERS):
+        for index, letter in enumerate(SEEDED_ZONE_LETTERS):
             zone = f"{self._region}{letter}"
             subnet = backend.create_subnet(vpc.id, f"10.42.{index}.0/24", availability_zone=zone)
             backend.create_tags([subnet.id], tags)

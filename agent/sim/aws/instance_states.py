@@ -51,6 +51,10 @@ _STATE_CODES: Final = {
     "stopping": 64,
     "stopped": 80,
 }
+_DEFAULT_REASON_BY_TERMINATING_ACTION: Final = {
+    "terminate": "Client.UserInitiatedShutdown",
+    "interrupt": "Server.SpotInstanceTermination",
+}
 _STATUS_CHECKS: Final = ("instance", "system")
 STATUS_CHECK_BY_FILTER: Final = {f"{check}-status.status": check for check in _STATUS_CHECKS}
 """Filters of DescribeInstanceStatus that moto does not support. They must be removed before moto gets the call."""
@@ -203,10 +207,10 @@ class InstanceStateMachine:
             _set_state_reason(backend.get_instance(instance_id), "Client.UserInitiatedShutdown")
         elif action == "poweroff":
             _power_off(backend, instance_id)
-        elif action in {"terminate", "interrupt"}:
+        elif action in _DEFAULT_REASON_BY_TERMINATING_ACTION:
             backend.terminate_instances([instance_id])
-            reason = "Server.SpotInstanceTermination" if action == "interrupt" else "Client.UserInitiatedShutdown"
-            _set_state_reason(backend.get_instance(instance_id), request.get("reason", reason))
+            reason = request.get("reason", _DEFAULT_REASON_BY_TERMINATING_ACTION[action])
+            _set_state_reason(backend.get_instance(instance_id), reason)
         else:
             raise LookupError(f"there is no action {action!r}")
         self.tick()

@@ -41,8 +41,6 @@ _EC2_XML_NAMESPACE: Final = "http://ec2.amazonaws.com/doc/2016-11-15/"
 _JSON_CONTENT_TYPE: Final = "application/x-amz-json-1.1"
 _UNLIMITED_PAGE_SIZE: Final = 100_000
 """A page size that no list in the simulation reaches."""
-_SCOPE_SERVICE_INDEX: Final = 3
-"""The position of the service's name in the result of ``_credential_scope``."""
 
 
 class AwsResponse(msgspec.Struct):
@@ -93,8 +91,11 @@ def access_key_of(call: AwsCall) -> str:
 
 
 def _service_of(environ: Mapping[str, Any]) -> str:
-    scope = _credential_scope(environ)
-    return scope[_SCOPE_SERVICE_INDEX] if len(scope) > _SCOPE_SERVICE_INDEX else ""
+    match _credential_scope(environ):
+        case [_key, _date, _region, service, *_]:
+            return service
+        case _:
+            return ""
 
 
 def _credential_scope(environ: Mapping[str, Any]) -> list[str]:

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from agent.sim.aws.capacity_reservations import TARGET_RESERVATION_PARAMETER
 from agent.sim.aws.iam_policy_evaluation import PermissionCheck
 from agent.sim.aws.query_protocol import Form, list_items, security_groups_of, subnet_of, tags_of_specification
 
@@ -39,8 +40,6 @@ _TYPES_WITHOUT_ACCOUNT_IN_ARN: Final = frozenset({"image", "snapshot"})
 # The actions that are checked on each existing resource that a launch uses
 _RUN_INSTANCES_ACTIONS: Final = ("ec2:RunInstances",)
 _CREATE_FLEET_ACTIONS: Final = ("ec2:CreateFleet", "ec2:RunInstances")
-
-_RESERVATION_PARAMETER: Final = "CapacityReservationSpecification.CapacityReservationTarget.CapacityReservationId"
 
 
 class IamScope(msgspec.Struct, frozen=True):
@@ -201,7 +200,7 @@ def _resources_used(launches: Sequence[Form], scope: IamScope) -> dict[str, str 
     first_launch = launches[0]
     for group_id in security_groups_of(first_launch):
         resources[scope.ec2_arn("security-group", group_id)] = group_id
-    if reservation_id := first_launch.get(_RESERVATION_PARAMETER):
+    if reservation_id := first_launch.get(TARGET_RESERVATION_PARAMETER):
         resources[scope.ec2_arn("capacity-reservation", reservation_id)] = None
     if placement_group_id := first_launch.get("Placement.GroupId"):
         resources[scope.ec2_arn("placement-group", placement_group_id)] = None

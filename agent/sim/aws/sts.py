@@ -38,10 +38,9 @@ _STS_XML_NAMESPACE: Final = "https://sts.amazonaws.com/doc/2011-06-15/"
 _MAX_CLOCK_SKEW: Final = timedelta(minutes=15)
 """How far a signature's time may be from STS's own, in either direction."""
 _AUTHORIZATION_PATTERN: Final = re.compile(
-    r"AWS4-HMAC-SHA256 Credential=(\w+)/(\d{8})/([a-z0-9-]+)/sts/aws4_request, *SignedHeaders=([a-z0-9;-]+), *"
-    r"Signature=([0-9a-f]{64})"
+    r"AWS4-HMAC-SHA256 Credential=(?P<access_key>\w+)/(?P<date>\d{8})/(?P<region>[a-z0-9-]+)/sts/aws4_request, *"
+    r"SignedHeaders=(?P<signed_headers>[a-z0-9;-]+), *Signature=(?P<signature>[0-9a-f]{64})"
 )
-"""Its groups are the fields of ``_Authorization``, in the same order."""
 _TEMPORARY_KEY_PREFIX: Final = "ASIA"
 _TIMESTAMP_FORMAT: Final = "%Y%m%dT%H%M%SZ"
 """The format of X-Amz-Date. Such timestamps can be compared as strings."""
@@ -104,7 +103,7 @@ class SimulatedSts:
         match = _AUTHORIZATION_PATTERN.fullmatch(call.environ.get("HTTP_AUTHORIZATION", ""))
         if match is None:
             return None
-        authorization = _Authorization(*match.groups())
+        authorization = _Authorization(**match.groupdict())
         access_key = authorization.access_key
         # The keys that moto issues for AssumeRole have the same prefix as those of instances.
         if not access_key.startswith(_TEMPORARY_KEY_PREFIX) or moto_backends.is_assumed_role(access_key):

@@ -22,6 +22,8 @@ from typing import Any, Final, Self
 import msgspec
 
 REGION: Final = "ap-northeast-2"
+SEEDED_ZONE_LETTERS: Final = ("a", "c")
+"""The zones of the region in which ``AdminClient.seed`` creates subnets."""
 CREDENTIALS: Final = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test"}
 """Dummy credentials that may do anything, because no role with policies has the name ``test`` (see ``iam``)."""
 

@@ -46,6 +46,12 @@ class _DecodedPod(NamedTuple):
     pod: Pod
 
 
+class _Unschedulable(NamedTuple):
+    """No node fits the pod."""
+
+    message: str
+
+
 def schedule(view: ClusterView) -> Iterator[ApiWrite]:
     """Yield a binding for each pending pod that fits on a node, and a PodScheduled=False patch for the others."""
     all_pods = [_DecodedPod(manifest, wire.pod(msgspec.json.encode(manifest))) for manifest in view.items(PODS)]
@@ -57,9 +63,9 @@ def schedule(view: ClusterView) -> Iterator[ApiWrite]:
             message = "Scheduling is blocked due to non-empty scheduling gates"
             yield from _mark_unschedulable(view, manifest, message, reason="SchedulingGated")
             continue
-        target, message = _choose_node(pod, node_infos)
-        if target is None:
-            yield from _mark_unschedulable(view, manifest, message)
+        target = _choose_node(pod, node_infos)
+        if isinstance(target, _Unschedulable):
+            yield from _mark_unschedulable(view, manifest, target.message)
             continue
         # The view does not change during this call, so record the pod here for the pods that follow.
         target.free -= pod.requests
@@ -96,10 +102,10 @@ def _queue_position(decoded: _DecodedPod) -> tuple[int, str, str]:
     return -pod.priority, str(pod.meta.created_at), pod.key  # ``str``, because the time may be None
 
 
-def _choose_node(pod: Pod, node_infos: list[_NodeInfo]) -> tuple[_NodeInfo | None, str]:
-    """Return the best node for the pod and "", or None and the message that says why no node fits."""
+def _choose_node(pod: Pod, node_infos: list[_NodeInfo]) -> _NodeInfo | _Unschedulable:
+    """Return the best node for the pod, or why no node fits."""
     if unsupported := _unsupported_constraints(pod):
-        return None, f"the sandbox's scheduler does not support {unsupported}, so this pod is not scheduled."
+        return _Unschedulable(f"the sandbox's scheduler does not support {unsupported}, so this pod is not scheduled.")
 
     hard_spreads = (spread for spread in pod.spread if spread.hard)
     domains_by_key = {spread.topology_key: _domains_within_skew(pod, spread, node_infos) for spread in hard_spreads}
@@ -111,11 +117,11 @@ def _choose_node(pod: Pod, node_infos: list[_NodeInfo]) -> tuple[_NodeInfo | Non
         if not reasons:
             feasible.append(info)
     if feasible:
-        return max(feasible, key=lambda info: _score(pod, info)), ""
+        return max(feasible, key=lambda info: _score(pod, info))
 
     summary = ", ".join(f"{count} {reason}" for reason, count in sorted(node_counts_by_reason.items()))
     ending = f": {summary}." if summary else "."
-    return None, f"0/{len(node_infos)} nodes are available{ending}"
+    return _Unschedulable(f"0/{len(node_infos)} nodes are available{ending}")
 
 
 def _unsupported_constraints(pod: Pod) -> str:

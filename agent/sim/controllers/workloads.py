@@ -278,7 +278,7 @@ def _next_pod_writes(stateful_set: Manifest, pods_by_name: dict[str, Manifest]) 
                 _REVISION_LABEL: revision,
                 "apps.kubernetes.io/pod-index": str(ordinal),
             }
-            yield _create_pod(stateful_set, "StatefulSet", identity={"name": pod_name, "labels": labels})
+            yield _create_pod(stateful_set, "StatefulSet", name=pod_name, extra_labels=labels)
         elif not is_active(pod) and not is_terminating(pod):  # it has finished
             yield delete_pod(pod)
 
@@ -328,17 +328,21 @@ def _revision_name(workload: Manifest) -> str:
 
 
 def _create_pod(
-    owner: Manifest, owner_kind: str, *, spec_overrides: Manifest | None = None, identity: Manifest | None = None
+    owner: Manifest,
+    owner_kind: str,
+    *,
+    name: str | None = None,
+    extra_labels: dict[str, str] | None = None,
+    spec_overrides: Manifest | None = None,
 ) -> ApiWrite:
     """Return the write that creates a pod from the template of the workload ``owner``.
 
-    ``identity`` has the pod's ``name`` and extra ``labels``. Without it, the name is generated from the owner's.
+    Without a ``name``, the API server generates one from the owner's.
     """
     namespace = owner["metadata"]["namespace"]
     template = owner["spec"]["template"]
     template_metadata = template.get("metadata") or {}
-    if identity is None:
-        identity = {"generateName": f"{owner['metadata']['name']}-"}
+    name_field = {"generateName": f"{owner['metadata']['name']}-"} if name is None else {"name": name}
 
     tolerations = list(template["spec"].get("tolerations") or ())
     if owner_kind == "DaemonSet":
@@ -352,8 +356,8 @@ def _create_pod(
             "namespace": namespace,
             "annotations": template_metadata.get("annotations") or {},
             "ownerReferences": [owner_reference(owner, "apps/v1", owner_kind)],
-            **identity,
-            "labels": (template_metadata.get("labels") or {}) | identity.get("labels", {}),
+            **name_field,
+            "labels": (template_metadata.get("labels") or {}) | (extra_labels or {}),
         },
         "spec": template["spec"] | {"tolerations": tolerations} | (spec_overrides or {}),
     }

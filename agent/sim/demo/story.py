@@ -152,7 +152,7 @@ class DemoRunner:
         self._wait(
             "machines boot and join: ",
             until=lambda: len(self._ready_workers()) == worker_count,
-            progress=self._describe_boot_progress,
+            progress=lambda: f"machines boot and join: {self._describe_boot_progress()}",
         )
         self._peak_worker_nodes = [str(pod["spec"]["nodeName"]) for pod in self._ready_workers()]
 
@@ -203,7 +203,7 @@ class DemoRunner:
         self._sandbox.api.merge_patch(_DEPLOYMENT_PATH, {"spec": {"replicas": 0}})
         self._wait("pods end", until=lambda: not self._workers())
         self._terminal.say("no pod is left")
-        self._wait("", until=self._are_all_nodes_removed, progress=self._describe_scale_down_progress)
+        self._wait("nodes to go", until=self._are_all_nodes_removed, progress=self._describe_scale_down_progress)
         self._terminal.say("drained, terminated, forgotten: the cluster is as it was", "good")
 
     def _show_bill(self) -> None:
@@ -239,11 +239,10 @@ class DemoRunner:
 
     # Waiting
 
-    def _wait(self, description: str, until: Callable[[], bool], progress: Callable[[], str] = lambda: "") -> None:
+    def _wait(self, description: str, until: Callable[[], bool], progress: Callable[[], str] | None = None) -> None:
         """Poll until ``until`` returns true. Meanwhile, print the daemon's events and update the bill.
 
-        The progress line shows ``description``, followed by the result of ``progress``. Only the last wait, for the
-        removal of the nodes, has an empty description.
+        ``description`` names the wait in the timeout's message, and on the progress line unless ``progress`` is given.
 
         Raises ``SandboxFailed`` on timeout, or if the daemon or a part of the sandbox has stopped.
         """
@@ -261,10 +260,9 @@ class DemoRunner:
                 self._daemon_log.print_new_events()
                 return
             if time.monotonic() >= deadline:
-                awaited = description or "nodes to go"
                 hints = self._daemon_log.describe_last_events() + self._describe_read_error()
-                raise SandboxFailed(f"after {timeout_seconds:.0f} s still waiting: {awaited}{hints}")
-            self._terminal.progress(description + progress())
+                raise SandboxFailed(f"after {timeout_seconds:.0f} s still waiting: {description}{hints}")
+            self._terminal.progress(description if progress is None else progress())
             time.sleep(_POLL_SECONDS)
 
     def _update_bill(self) -> None:

@@ -19,7 +19,7 @@ from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.machines.boot import JoinedNode, Pauses
 from agent.sim.machines.environment import NODES, PODS, MachineEnvironment
 from agent.sim.machines.hardware import node_status
-from agent.sim.machines.pod_failures import is_probe_dropped, unpullable_image
+from agent.sim.machines.pod_failures import POD_NETWORK_PREFIX, is_probe_dropped, unpullable_image
 
 _LEASE_NAMESPACE: Final = "kube-node-lease"
 _LEASE_DURATION_SECONDS: Final = 40
@@ -138,13 +138,10 @@ class Kubelet:
             return  # the pod was deleted meanwhile
 
     def _allocate_pod_ip(self) -> str:
-        """Return the next address in 10.244.N.0/24, where N is the last octet of the instance's address.
-
-        Addresses repeat after 250 pods. ``pod_failures`` recognizes them by the prefix 10.244.
-        """
+        """Return the next address in the node's own /24 of the pod network. Addresses repeat after 250 pods."""
         self._pod_ip_counter += 1
         node_octet = self._instance.private_ip.split(".")[-1]
-        return f"10.244.{node_octet}.{self._pod_ip_counter % 250 + 2}"
+        return f"{POD_NETWORK_PREFIX}.{node_octet}.{self._pod_ip_counter % 250 + 2}"
 
     def _remove_pod(self, pod: Manifest) -> None:
         """Delete the pod without a grace period, as the real kubelet does once its containers have stopped."""

@@ -18,8 +18,9 @@ from agent.sim.machines.userdata_reader import BootScript
 
 Manifest = dict[str, Any]
 
-_POD_IP: Final = re.compile(r"\b10\.244\.\d+\.\d+\b")
-"""Matches the addresses that ``kubelet.Kubelet`` gives to pods."""
+POD_NETWORK_PREFIX: Final = "10.244"
+"""The first two octets of the addresses that ``kubelet.Kubelet`` gives to pods."""
+_POD_IP: Final = re.compile(rf"\b{re.escape(POD_NETWORK_PREFIX)}\.\d+\.\d+\b")
 _CALICO_ENCAPSULATION_VARIABLES: Final = frozenset({"CALICO_IPV4POOL_IPIP", "CALICO_IPV4POOL_VXLAN"})
 
 

@@ -1,8 +1,8 @@
 """Reads an instance's userData, without running it, to learn how the instance joins and which Node it becomes.
 
 The sandbox, Joinery's simulated AWS and cluster, cannot run the boot script, which installs packages and starts a
-kubelet. So this module finds the few lines that affect the cluster with regular expressions. These must be kept in step
-with the script's templates in ``userdata_templates/``.
+kubelet. So this module finds the few lines that affect the cluster with regular expressions. They mirror the templates
+in ``userdata_templates/``, and tests/sim/machines/test_boot_script.py runs them on the rendered scripts.
 
 A *phase* is a named step of the script, which begins with a line such as ``phase packages``.
 """
