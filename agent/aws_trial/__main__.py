@@ -27,7 +27,10 @@ from agent.aws_trial.terminate_command import terminate_abandoned
 from agent.aws_trial.terraform import find_terraform
 
 DEFAULT_KUBERNETES_VERSION: Final = "1.35.3"
-"""The default version of the trial's cluster. It must be the same as in the minimal Terraform example."""
+"""The default version of the trial's cluster. It must be the same as in the minimal Terraform example.
+
+tests/aws_trial/test_account_checks.py compares the two.
+"""
 _TRIAL_LIFETIME: Final = timedelta(minutes=110)
 """How long until the instances shut themselves down, in case the trial is never removed.
 

@@ -25,7 +25,7 @@ STEPS: Final = (
 )
 """The steps in the order in which they run. Each verifies on AWS what a simulation can only assume.
 
-``ControlPlaneSteps.run`` must have a method for every name.
+``ControlPlaneSteps.run`` must have a method for every name. tests/real/first_day/test_trial.py runs them all.
 """
 RESULT_PREFIX: Final = "result="
 

@@ -4,7 +4,7 @@ A *fixed worker* is a worker node that Joinery did not launch. The package has t
 
 * `joinery import asg` converts an Auto Scaling group into manifests. Start reading at ``asg_import``. It gets AWS's
   descriptions from ``asg_reader`` and ``aws_response_models``, and delegates to ``instance_requirements``,
-  ``nodeclass_import`` and ``userdata``.
+  ``nodeclass_import``, ``userdata``, ``manifest_builders`` and ``asg_notes``.
 * `joinery import node` does the same for fixed workers. ``worker_inventory`` reads them, ``worker_import`` converts
   them, and ``existing_nodepools`` leaves out what the cluster has already. ``iam_policies`` and ``iam_scripts`` write
   the IAM policies that the new nodes need.

@@ -9,24 +9,38 @@ new nodes should be like the old ones, so these become manifests:
 
 Much of a group has no equivalent, such as a lifecycle hook. The user gets a *note* on each such setting: a message that
 says what is lost and what to do instead. Every function with a parameter ``notes`` appends to that list.
-
-``worker_import`` builds its manifests with the public helpers of this module.
+``asg_notes`` has the notes on the group as a whole.
 """
 
 import hashlib
 import math
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from agent.core.scheduling.taints import is_startup_taint
-from agent.manifests.kinds.requirements_and_taints import canonical_label_key, find_label_restriction
 from agent.manifests.yaml_writer import dump_manifest
-from agent.migration.aws_response_models import AwsDescriptions, Description, distinct
+from agent.migration.asg_notes import behavior_notes
+from agent.migration.aws_response_models import (
+    AwsDescriptions,
+    Description,
+    distinct,
+    suspended_processes,
+    target_group_arns,
+)
 from agent.migration.instance_requirements import Requirement, architectures_of, require, requirements_from_attributes
 from agent.migration.load_balancers import unbound_target_groups
+from agent.migration.manifest_builders import (
+    MAX_NAME_LENGTH,
+    build_manifest,
+    class_manifest,
+    kubernetes_name,
+    node_template_tags,
+    pool_labels,
+    pool_taints,
+    pool_template,
+)
 from agent.migration.minimum_node_memory import MemoryFloor
 from agent.migration.nodeclass_import import (
     DEDICATED,
@@ -37,47 +51,18 @@ from agent.migration.nodeclass_import import (
     template_from_configuration,
 )
 from agent.migration.system_reserved import SYSTEM_RESERVED_MEMORY, with_system_reserved
-from agent.migration.userdata.kubelet_options import is_valid_label, parse_taint
 from agent.model import names
-from agent.model.reasons import pluralize
 from agent.model.user_messages import shell_quote
 
-_NODE_TEMPLATE_TAG_PREFIX: Final = "k8s.io/cluster-autoscaler/node-template/"
-"""Prefix of the tags that describe an empty group's nodes to Cluster Autoscaler (see its README for AWS)."""
 _DEFAULT_UNNEEDED_TIME: Final = "10m"
 """The default of Cluster Autoscaler's scale-down-unneeded-time."""
-_AUTOMATIC_LABELS: Final = frozenset(
-    {names.ARCH, names.OS, names.HOSTNAME, names.ZONE, names.REGION, names.INSTANCE_TYPE}
-)
-"""Every node gets these labels with values of its own, so a NodePool must not set them."""
-_FOREIGN_LABEL_PREFIXES: Final = ("karpenter.", "eks.amazonaws.com/", "alpha.eksctl.io/")
-_CONTROLLER_TAINT_PREFIXES: Final = (
-    "node.kubernetes.io/",
-    "node.cloudprovider.kubernetes.io/",
-    "karpenter.sh/",
-    "status-taint.cluster-autoscaler.kubernetes.io/",
-)
-"""Prefixes of taints that controllers add and remove as a node's state changes."""
 _KNOWN_RESOURCES: Final = re.compile(
     r"cpu|memory|pods|ephemeral-storage|(nvidia|amd)\.com/gpu|aws\.amazon\.com/neuron.*"
 )
 """Matches the resources that Joinery knows without a NodeOverlay, such as ``cpu`` or ``nvidia.com/gpu``."""
 
-_ADVICE_BY_HOOK_TRANSITION: Final = {
-    "autoscaling:EC2_INSTANCE_LAUNCHING": (
-        "does not run for new nodes. Do its work in userData, or in a DaemonSet that then removes a startup taint"
-    ),
-    "autoscaling:EC2_INSTANCE_TERMINATING": (
-        "does not run for new nodes. If it drains them, Joinery does that itself; other work needs a preStop hook in a "
-        "DaemonSet, or an EventBridge rule on the instance's state"
-    ),
-}
-_SUPPORTED_HEALTH_CHECKS: Final = frozenset({"EC2", "EBS"})
-"""The group's health check types that need no note, because Joinery also replaces nodes that fail status checks."""
-_UNSUPPORTED_GROUP_FIELDS: Final = ("InstanceMaintenancePolicy", "AvailabilityZoneImpairmentPolicy", "Context")
 _ALL_ON_DEMAND_PERCENTAGE: Final = 100
 _SECONDS_PER_HOUR: Final = 3600
-_MAX_NAME_LENGTH: Final = 50
 
 
 class ImportedGroup(msgspec.Struct, frozen=True):
@@ -138,7 +123,7 @@ def import_group(
         variant_name = name if number == 1 else f"{name}-{number}"
         image = descriptions.image(str(variant.template.get("ImageId")))
         node_class = node_class_from_template(variant.template, subnets, instance_tags, image, notes)
-        node_class = _apply_group_settings(node_class, group, notes)
+        node_class = _with_group_settings(node_class, group, notes)
         manifests += _pool_manifests(variant_name, group, tags, variant, node_class, notes)
 
         class_spec = with_system_reserved(node_class.spec)
@@ -160,7 +145,7 @@ def import_group(
             f"`aws ec2 create-tags --resources {shell_quote(*network_ids)} --tags "
             "Key=karpenter.sh/discovery,Value=CLUSTER`"
         )
-    notes += _behavior_notes(group, descriptions)
+    notes += behavior_notes(group, descriptions)
     unique_notes = tuple(dict.fromkeys(notes))  # several variants may cause the same note
     return ImportedGroup(tuple(manifests), unique_notes)
 
@@ -184,7 +169,7 @@ def _target_groups_to_join(
     group: Description, bound_target_groups: Collection[str] | None, notes: list[str]
 ) -> list[str]:
     """Return the ARNs of the target groups in which Joinery has to register new nodes."""
-    target_groups = unbound_target_groups(_target_groups(group), bound_target_groups or ())
+    target_groups = unbound_target_groups(target_group_arns(group), bound_target_groups or ())
     if target_groups:
         caveat = ""
         if bound_target_groups is None:
@@ -194,13 +179,6 @@ def _target_groups_to_join(
             f"the daemon needs rights{caveat}; to print those once it is applied: `joinery import node --iam shell`"
         )
     return target_groups
-
-
-def _target_groups(group: Description) -> list[str]:
-    """Return the ARNs of the Elastic Load Balancing target groups in which a group registers its instances."""
-    traffic_sources = group.get("TrafficSources") or ()
-    source_arns = (str(source.get("Identifier")) for source in traffic_sources if source.get("Type") == "elbv2")
-    return [*group.get("TargetGroupARNs", ()), *source_arns]
 
 
 def _subnet_and_security_group_ids(manifests: Iterable[Mapping[str, Any]]) -> list[str]:
@@ -240,19 +218,17 @@ def _template_variants(group: Description, descriptions: AwsDescriptions) -> lis
     return variants
 
 
-def _apply_group_settings(node_class: ImportedNodeClass, group: Description, notes: list[str]) -> ImportedNodeClass:
-    """Return the class with the group's capacity reservations and placement group, which override the template's.
-
-    This also changes ``node_class.spec`` in place.
-    """
+def _with_group_settings(node_class: ImportedNodeClass, group: Description, notes: list[str]) -> ImportedNodeClass:
+    """Return the class with the group's capacity reservations and placement group, which override the template's."""
+    spec = dict(node_class.spec)
+    capacity_types = node_class.capacity_types
     terms, is_reserved_only = reservation_selector_terms(group.get("CapacityReservationSpecification") or {}, notes)
     if terms:
-        node_class.spec["capacityReservationSelectorTerms"] = terms
+        spec["capacityReservationSelectorTerms"] = terms
         capacity_types = ("reserved",) if is_reserved_only else ("reserved", "on-demand")
-        node_class = msgspec.structs.replace(node_class, capacity_types=capacity_types)
     if placement_group := group.get("PlacementGroup"):
-        node_class.spec["placementGroupSelector"] = {"name": placement_group}
-    return node_class
+        spec["placementGroupSelector"] = {"name": placement_group}
+    return msgspec.structs.replace(node_class, spec=spec, capacity_types=capacity_types)
 
 
 def _pool_manifests(
@@ -295,33 +271,11 @@ def _disruption_settings(group: Description, tags: Mapping[str, Description], no
         "consolidationPolicy": "WhenEmptyOrUnderutilized",
         "consolidateAfter": _consolidate_after(tags, notes),
     }
-    if _suspended_processes(group) & {"ReplaceUnhealthy", "HealthCheck"}:
+    if suspended_processes(group) & {"ReplaceUnhealthy", "HealthCheck"}:
         # A list of budgets replaces the default one, so that has to be repeated.
         disruption["budgets"] = [{"nodes": "10%"}, {"nodes": "0", "reasons": ["Unhealthy"]}]
         notes.append("the group does not replace unhealthy instances, so a budget of 0 keeps Joinery from doing it")
     return disruption
-
-
-def pool_template(
-    class_name: str,
-    requirements: list[Requirement],
-    labels: Mapping[str, str],
-    taints: Sequence[dict[str, str]],
-    expire_after: str,
-) -> dict[str, Any]:
-    """Return ``spec.template`` of a NodePool. Well-known startup taints become ``startupTaints``."""
-    spec: dict[str, Any] = {
-        "nodeClassRef": {"group": names.AWS_GROUP, "kind": "EC2NodeClass", "name": class_name},
-        "requirements": requirements,
-    }
-    if startup_taints := [taint for taint in taints if is_startup_taint(taint["key"])]:
-        spec["startupTaints"] = startup_taints
-    if permanent_taints := [taint for taint in taints if not is_startup_taint(taint["key"])]:
-        spec["taints"] = permanent_taints
-    spec["expireAfter"] = expire_after
-    if labels:
-        return {"metadata": {"labels": labels}, "spec": spec}
-    return {"spec": spec}
 
 
 def _instance_type_requirements(
@@ -429,86 +383,9 @@ def _limits(
     return {"nodes": max(1, int(share.size // max(weights)))}
 
 
-def pool_labels(tags: Mapping[str, Description], node_labels: Mapping[str, str], notes: list[str]) -> dict[str, str]:
-    """Return a NodePool's labels, from those that the nodes have and a group's tags. If they disagree, nodes win.
-
-    Well-known, restricted and invalid labels are left out.
-    """
-    candidates = dict(node_labels)
-    for key, tag in _node_template_tags(tags, "label/"):
-        tag_value = str(tag.get("Value") or "")
-        if key not in candidates:
-            candidates[key] = tag_value
-        elif candidates[key] != tag_value:
-            notes.append(f"the label {key} is {candidates[key]} as in userData, not {tag_value} as in the group's tag")
-
-    labels = {}
-    for key, value in candidates.items():
-        if canonical_label_key(key) in _AUTOMATIC_LABELS:
-            continue
-        if key.startswith(_FOREIGN_LABEL_PREFIXES) or find_label_restriction(key):
-            notes.append(f"the label {key}={value} belongs to another autoscaler or to EKS, and is not carried over")
-        elif not is_valid_label(key, value):
-            notes.append(f"the label {key}={value} of the group's tags is not valid, and is not carried over")
-        else:
-            labels[key] = value
-    return labels
-
-
-def pool_taints(
-    tags: Mapping[str, Description], node_taints: Iterable[dict[str, str]], notes: list[str]
-) -> list[dict[str, str]]:
-    """Return a NodePool's taints, startup taints included, from those that the nodes have and a group's tags.
-
-    Taints that a controller manages are left out. Of two with the same key and effect, the first wins.
-    """
-    candidates = [*node_taints, *_taints_from_tags(tags, notes)]
-    taints_by_key_and_effect: dict[tuple[str, str], dict[str, str]] = {}
-    for taint in candidates:
-        key = taint["key"]
-        if key.startswith(_CONTROLLER_TAINT_PREFIXES) and not is_startup_taint(key):
-            notes.append(f"the taint {key} is not carried over: a controller adds and removes it")
-            continue
-        first = taints_by_key_and_effect.setdefault((key, taint["effect"]), taint)
-        if first != taint:
-            notes.append(
-                f"the taint {key} has the value {first.get('value', '')!r}, not also {taint.get('value', '')!r}"
-            )
-
-    if startup_keys := [key for key, _ in taints_by_key_and_effect if is_startup_taint(key)]:
-        notes.append(
-            f"startupTaints has {', '.join(startup_keys)}. A node takes no pods until something removes them, so "
-            "delete those that nothing in your cluster does"
-        )
-    return list(taints_by_key_and_effect.values())
-
-
-def _taints_from_tags(tags: Mapping[str, Description], notes: list[str]) -> list[dict[str, str]]:
-    """Return the valid taints in Cluster Autoscaler's tags, whose values are ``value:Effect`` or only ``Effect``."""
-    taints = []
-    for key, tag in _node_template_tags(tags, "taint/"):
-        value = str(tag.get("Value") or "")
-        value_and_effect = value if ":" in value else ":" + value
-        taint = parse_taint(f"{key}={value_and_effect}")
-        if taint is None:
-            notes.append(f"the tag for taint {key} has the value {value!r}, which is not value:Effect; add the taint")
-        else:
-            taints.append(taint)
-    return taints
-
-
-def _node_template_tags(tags: Mapping[str, Description], kind: str) -> Iterable[tuple[str, Description]]:
-    """Return the ``(key, tag)`` pairs of Cluster Autoscaler's node-template tags of one kind, such as ``label/``.
-
-    The prefix and the kind are removed from each key.
-    """
-    prefix = _NODE_TEMPLATE_TAG_PREFIX + kind
-    return ((key.removeprefix(prefix), tag) for key, tag in tags.items() if key.startswith(prefix))
-
-
 def _resource_overlay(name: str, pool_names: list[str], tags: Mapping[str, Description]) -> Iterable[dict[str, Any]]:
     """Yield a NodeOverlay if the tags declare resources that EC2 does not report, such as those of device plugins."""
-    resources = {key: str(tag.get("Value")) for key, tag in _node_template_tags(tags, "resources/")}
+    resources = {key: str(tag.get("Value")) for key, tag in node_template_tags(tags, "resources/")}
     extra_resources = {key: amount for key, amount in resources.items() if not _KNOWN_RESOURCES.fullmatch(key)}
     if extra_resources:
         spec = {"requirements": [require(names.NODEPOOL, "In", *pool_names)], "capacity": extra_resources}
@@ -520,7 +397,7 @@ def _consolidate_after(tags: Mapping[str, Description], notes: list[str]) -> str
 
     Without a valid tag, it is Cluster Autoscaler's default of 10 minutes.
     """
-    options = {key: str(tag.get("Value")) for key, tag in _node_template_tags(tags, "autoscaling-options/")}
+    options = {key: str(tag.get("Value")) for key, tag in node_template_tags(tags, "autoscaling-options/")}
     if unsupported_options := sorted(options.keys() - {"scaledownunneededtime"}):
         notes.append(f"Cluster Autoscaler's options {', '.join(unsupported_options)} have no counterpart")
 
@@ -534,21 +411,6 @@ def _consolidate_after(tags: Mapping[str, Description], notes: list[str]) -> str
     return _DEFAULT_UNNEEDED_TIME
 
 
-def build_manifest(
-    api_version: str, kind: str, name: str, spec: dict[str, Any], annotations: Mapping[str, str] | None = None
-) -> dict[str, Any]:
-    metadata: dict[str, Any] = {"name": name}
-    if annotations:
-        metadata["annotations"] = annotations
-    return {"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec}
-
-
-def class_manifest(name: str, spec: dict[str, Any], target_groups: Sequence[str]) -> dict[str, Any]:
-    """Return an EC2NodeClass whose nodes join the target groups with these ARNs."""
-    annotations = {names.TARGET_GROUPS: ",".join(target_groups)} if target_groups else None
-    return build_manifest("karpenter.k8s.aws/v1", "EC2NodeClass", name, spec, annotations)
-
-
 def _unique_name(group_name: str, descriptions: AwsDescriptions) -> str:
     """Return the name for a group's manifests. A hash is appended if another group would get the same name."""
     other_group_names = {str(group.get("AutoScalingGroupName")) for group in descriptions.groups} - {group_name}
@@ -556,88 +418,4 @@ def _unique_name(group_name: str, descriptions: AwsDescriptions) -> str:
     if name == group_name or name not in map(kubernetes_name, other_group_names):
         return name
     suffix = f"-{hashlib.sha256(group_name.encode()).hexdigest()[:6]}"
-    return name[: _MAX_NAME_LENGTH - len(suffix)].rstrip("-.") + suffix
-
-
-def kubernetes_name(text: str) -> str:
-    """Convert a text into a valid Kubernetes name of at most 50 characters: ``My_Group`` becomes ``my-group``."""
-    name = re.sub(r"[^a-z0-9.-]+", "-", text.lower())
-    name = re.sub(r"[.-]*\.[.-]*", ".", name)  # a dot must stand between letters or digits: a-.b becomes a.b
-    name = re.sub(r"(?<![a-z0-9])[.-]+|[.-]+(?![a-z0-9.-])", "", name)  # -a- becomes a
-    return name[:_MAX_NAME_LENGTH].strip("-.") or "workers"
-
-
-def _suspended_processes(group: Description) -> set[str]:
-    return {str(process.get("ProcessName")) for process in group.get("SuspendedProcesses") or ()}
-
-
-def _behavior_notes(group: Description, descriptions: AwsDescriptions) -> Iterator[str]:
-    """Yield a note for each behavior of the Auto Scaling group that the generated manifests do not reproduce."""
-    yield from _size_notes(group)
-
-    traffic_sources = [str(source.get("Identifier")) for source in group.get("TrafficSources") or ()]
-    balancers = (*group.get("LoadBalancerNames", ()), *traffic_sources)
-    if unsupported_balancers := [name for name in balancers if name not in _target_groups(group)]:
-        balancer_list = ", ".join(dict.fromkeys(unsupported_balancers))
-        yield (
-            f"the group registers its instances with a load balancer ({balancer_list}) that new "
-            "nodes cannot join, so its traffic stops with the last old node. Before that, move to a target group"
-        )
-
-    health_checks = [check.strip() for check in str(group.get("HealthCheckType") or "").split(",")]
-    if unsupported_checks := [check for check in health_checks if check and check not in _SUPPORTED_HEALTH_CHECKS]:
-        yield (
-            f"the group also replaces instances by the health check {', '.join(unsupported_checks)}; Joinery replaces "
-            "nodes that stay NotReady or fail EC2's status checks"
-        )
-
-    if group.get("NewInstancesProtectedFromScaleIn") or "Terminate" in _suspended_processes(group):
-        yield (
-            "the group does not terminate instances when it scales in; Joinery removes nodes that no pod needs. To "
-            "keep them, set consolidateAfter: Never"
-        )
-    if "Launch" in _suspended_processes(group):
-        yield "the group's process Launch is suspended, but the NodePool launches nodes once it is applied"
-    for field in _UNSUPPORTED_GROUP_FIELDS:
-        if group.get(field):
-            yield f"the group sets {field}, for which a NodePool has no field"
-    yield from _attachment_notes(str(group["AutoScalingGroupName"]), descriptions)
-
-
-def _size_notes(group: Description) -> Iterator[str]:
-    """Yield notes on the group's minimum size, its warm pool, and a maximum size of 0.
-
-    They recommend *headroom*, which is free capacity that Joinery maintains on running nodes.
-    """
-    min_size = int(group.get("MinSize") or 0)
-    max_size = int(group.get("MaxSize") or 0)
-    if not max_size:
-        yield "the group's maximum size is 0, so the NodePool buys nothing until you raise its limits"
-    elif min_size:
-        if min_size == max_size:
-            advice = f"For a fixed size, set spec.replicas: {min_size}"
-        else:
-            advice = f"To keep room, annotate the NodePool with {names.HEADROOM}"
-        instances = pluralize(min_size, "instance")
-        yield f"the group keeps at least {instances} (minSize); Joinery removes nodes that no pod needs. {advice}"
-    if group.get("WarmPoolConfiguration"):
-        yield (
-            f"the group has a warm pool; Joinery keeps no stopped instances. The annotation {names.HEADROOM} keeps "
-            "room on running nodes, at their full price; to let new nodes join sooner: `joinery ami bake`"
-        )
-
-
-def _attachment_notes(group_name: str, descriptions: AwsDescriptions) -> Iterator[str]:
-    """Yield notes on the group's lifecycle hooks, scheduled actions and scaling policies."""
-    for hook in descriptions.attachments_of("LifecycleHooks", group_name):
-        advice = _ADVICE_BY_HOOK_TRANSITION.get(str(hook.get("LifecycleTransition")), "does not run for new nodes")
-        yield f"the lifecycle hook {hook.get('LifecycleHookName')} {advice}"
-    for action in descriptions.attachments_of("ScheduledUpdateGroupActions", group_name):
-        yield (
-            f"the scheduled action {action.get('ScheduledActionName')} is not carried over; the annotations "
-            f"{names.HEADROOM} and {names.CLOSED_WINDOWS} have schedules"
-        )
-    for policy in descriptions.attachments_of("ScalingPolicies", group_name):
-        yield f"the scaling policy {policy.get('PolicyName')} is not carried over; Joinery buys nodes for pending pods"
-    if subcommands := descriptions.missing_subcommands():
-        yield f"what else is attached to the group is not known; see aws autoscaling {', '.join(subcommands)}"
+    return name[: MAX_NAME_LENGTH - len(suffix)].rstrip("-.") + suffix

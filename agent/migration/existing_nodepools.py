@@ -8,7 +8,7 @@ cluster has already, and gives everything else a name that is still free.
 description annotation, as in ``like worker-1, worker-2``. That is how a later import recognizes it.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from agent.kube.installation.object_kinds import Manifest
@@ -20,7 +20,7 @@ from agent.model.target_groups import target_groups_in
 
 _DESCRIPTION_ANNOTATION: Final = "kubernetes.io/description"
 _WORKERS_PREFIX: Final = "like "
-"""Precedes the names of the workers in the description, which ``worker_import`` writes."""
+"""Precedes the names of the workers in the description."""
 _SELECTOR_FIELDS: Final = ("amiSelectorTerms", "securityGroupSelectorTerms")
 """The fields of an EC2NodeClass that must be equal, but are not part of its hash."""
 
@@ -87,6 +87,11 @@ def unused_name(name: str, taken: Collection[str]) -> str:
         number += 1
         candidate = f"{name}-{number}"
     return candidate
+
+
+def annotations_naming_workers(worker_names: Iterable[str]) -> dict[str, str]:
+    """Return the annotations for a pool that is imported from these workers. ``workers_of`` is the inverse."""
+    return {_DESCRIPTION_ANNOTATION: _WORKERS_PREFIX + ", ".join(worker_names)}
 
 
 def workers_of(annotations: Mapping[str, str]) -> set[str]:

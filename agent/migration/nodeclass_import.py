@@ -118,6 +118,7 @@ def template_from_configuration(configuration: Description) -> Description:
     security_groups = configuration.get("SecurityGroups") or []
     has_public_ip = configuration.get("AssociatePublicIpAddress")
     spot_price = configuration.get("SpotPrice")
+    market_options = {"MarketType": "spot", "SpotOptions": {"MaxPrice": spot_price}} if spot_price else None
     tenancy = configuration.get("PlacementTenancy")
     return {
         "ImageId": configuration.get("ImageId"),
@@ -131,9 +132,7 @@ def template_from_configuration(configuration: Description) -> Description:
         "Monitoring": configuration.get("InstanceMonitoring"),
         "MetadataOptions": configuration.get("MetadataOptions"),
         "NetworkInterfaces": [] if has_public_ip is None else [{"AssociatePublicIpAddress": has_public_ip}],
-        "InstanceMarketOptions": {"MarketType": "spot", "SpotOptions": {"MaxPrice": spot_price}}
-        if spot_price
-        else None,
+        "InstanceMarketOptions": market_options,
         "Placement": {"Tenancy": tenancy} if tenancy else None,
         "KernelId": configuration.get("KernelId"),
     }

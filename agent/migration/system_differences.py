@@ -6,7 +6,7 @@ the test node of `joinery try`. That test node is terminated again, so its versi
 """
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -97,11 +97,11 @@ def remember_trial(api: KubeApi, namespace: str, node_class: NodeClass, system: 
 
 
 def read_new_node_software(
-    api: KubeApi, snapshot: Snapshot, namespace: str, pools: Iterable[str]
+    api: KubeApi, snapshot: Snapshot, namespace: str, pools: Collection[str]
 ) -> Iterator[NodeSoftware]:
     """Yield the versions on each named pool's newest node, or else on its class's test node. Raises ``KubeError``.
 
-    A pool for which neither is known is skipped. ``pools`` is searched repeatedly, so it must not be an iterator.
+    A pool for which neither is known is skipped.
     """
     config_map = read_object(api, api_paths.config_maps(namespace, CONFIG_MAP)) or {}
     stored_values: Mapping[str, str] = config_map.get("data") or {}

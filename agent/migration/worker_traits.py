@@ -14,8 +14,8 @@ from typing import Final, Literal, NamedTuple
 
 from agent.core.scheduling.taints import is_startup_taint
 from agent.kube.installation.object_kinds import Manifest
-from agent.migration.asg_import import pool_labels
 from agent.migration.existing_nodepools import workers_of
+from agent.migration.manifest_builders import pool_labels
 from agent.migration.worker_import import ebs_like, own_disks, user_labels, user_taints
 from agent.migration.worker_inventory import FixedWorker
 from agent.model import names
@@ -55,6 +55,11 @@ def traits_of(fixed: FixedWorker) -> Iterator[WorkerTrait]:
     for device, disk in own_disks(fixed).items():
         ebs = ebs_like(disk)
         yield WorkerTrait("disk", device, "/".join(str(ebs.get(field) or "") for field in _DISK_FIELDS))
+
+
+def split_disk_value(disk: WorkerTrait) -> list[str]:
+    """Return the size in GiB, type, IOPS and throughput of a disk from ``traits_of``. The last two may be empty."""
+    return disk.value.split("/")
 
 
 def label_traits(labels: Mapping[str, str]) -> Iterator[WorkerTrait]:

@@ -200,9 +200,7 @@ def check_credential(context: CheckContext) -> Iterator[Finding]:
 
 def check_daemon(context: CheckContext) -> Iterator[Finding]:
     """Warn unless a Joinery daemon, on any control-plane node, holds the leader Lease."""
-    problem = read_no_leader_message(
-        context.api, context.settings.namespace, context.clock()
-    )  # "" if there is a leader
+    problem = read_no_leader_message(context.api, context.settings.namespace, context.clock())
     if problem:
         yield Finding("daemon", "warn", f"{problem}, so no node is launched, joined or removed", START_DAEMON_ADVICE)
     else:

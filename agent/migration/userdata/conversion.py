@@ -36,7 +36,12 @@ from agent.manifests.userdata_checks.cloud_init import (
 from agent.manifests.userdata_checks.shell_scripts import REMOVED_SECRET
 from agent.manifests.userdata_checks.userdata import read_ignition
 from agent.manifests.yaml_writer import dump_manifest
-from agent.migration.userdata.join_command import NODE_NAME_REASON, JoinRewriter, detect_distribution
+from agent.migration.userdata.join_command import (
+    FRESH_TOKEN_PHRASE,
+    NODE_NAME_REASON,
+    JoinRewriter,
+    detect_distribution,
+)
 from agent.migration.userdata.kubelet_options import KubeletOptions
 from agent.migration.userdata.scripts_and_files import UserDataSource, quote_excerpt
 from agent.migration.userdata.secret_redaction import SecretRedactor
@@ -137,8 +142,7 @@ def import_user_data(user_data: str) -> ImportedUserData:
     scripts = [part for part in parts if part.content_type == SCRIPT]
     if rewriter.has_found_join and scripts and all(rewriter.only_joins(script.text) for script in scripts):
         parts = [part for part in parts if part not in scripts]
-        # This is the wording of the note in ``JoinRewriter._rewrite_kubeadm_join``, which no longer applies.
-        notes = [note for note in notes if "fresh token from Joinery" not in note]
+        notes = [note for note in notes if FRESH_TOKEN_PHRASE not in note]
         notes.append("userData's script only joined the node, which Joinery does itself, so it is left out")
 
     new_user_data = _join_parts(parts)

@@ -15,7 +15,7 @@ another distribution, such as k3s, is removed. The user gets a *note*, a message
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from agent.manifests.userdata_checks.shell_scripts import has_join_command
@@ -34,6 +34,9 @@ from agent.migration.userdata.shell_parser import (
 
 NODE_NAME_REASON: Final = "Joinery names the nodes (setting nodeName)"
 """Why userData must not set the host name."""
+
+FRESH_TOKEN_PHRASE: Final = "fresh token from Joinery"  # noqa: S105 - a message
+"""Ends, and so identifies, the note on each ``kubeadm join`` that was rewritten where it stands."""
 
 _PREAMBLE: Final = """\
 # Joinery gives each new machine the address of the cluster and a fresh token.
@@ -271,8 +274,7 @@ class JoinRewriter:
             return _replace_statement(statement, "true")
 
         self.has_found_join = True
-        # ``conversion`` finds this note by its last four words.
-        self.notes.append(f"{location}: kubeadm join now gets address, node name and a fresh token from Joinery")
+        self.notes.append(f"{location}: kubeadm join now gets address, node name and a {FRESH_TOKEN_PHRASE}")
         old_program = command.words[kubeadm_index]
         program = old_program if old_program.endswith("kubeadm") else "kubeadm"  # keeps a path, but not a variable
         return TextEdit(command.starts[kubeadm_index], command.end, f"{program} {self._join_arguments()}")
@@ -381,27 +383,22 @@ class JoinRewriter:
         return arguments
 
     def _disabling_edit(self, statement: Statement, location: str) -> TextEdit | None:
-        """Return an edit that replaces the statement by ``true`` if it must not run on Joinery's nodes, else None."""
+        """Return an edit that replaces the statement by ``true`` if it must not run on Joinery's nodes, else None.
+
+        Also collects the labels and taints that the statement sets with kubectl.
+        """
         if statement.is_assignment:
             return None
-        # Only the first reason is printed, but the generator must run to its end, because it also collects labels.
-        reasons = list(self._reasons_to_disable(statement, location))
+        reasons = [NODE_NAME_REASON] if _WRITES_HOST_NAME.search(statement.text) else []
+        for command in statement.commands:
+            reasons += _reasons_to_forbid(command)
+            has_collected_options = self.kubelet.read_kubectl(command, location)
+            if has_collected_options:
+                reasons.append("the NodePool does it")
         if not reasons:
             return None
         self.notes.append(f"{location}: {quote_excerpt(statement.text)} is replaced by true, because {reasons[0]}")
         return _replace_statement(statement, "true")
-
-    def _reasons_to_disable(self, statement: Statement, location: str) -> Iterator[str]:
-        """Yield the reasons why a statement must not run. Collects the labels and taints that it sets with kubectl."""
-        if _WRITES_HOST_NAME.search(statement.text):
-            yield NODE_NAME_REASON
-        for command in statement.commands:
-            command_line = " ".join((command.program, *command.words[1:]))
-            for pattern, reason in _REASON_BY_FORBIDDEN_COMMAND.items():
-                if pattern.match(command_line):
-                    yield reason
-            if self.kubelet.read_kubectl(command, location):
-                yield "the NodePool does it"
 
     def _without_hostname_override(self, source: UserDataSource, text: str) -> str:
         """Return the text without the kubelet's --hostname-override, and add a note if it had one."""
@@ -427,6 +424,11 @@ class JoinRewriter:
             f"{location}: kubeadm join is replaced by true, because only scripts that Joinery runs get a token. The "
             "node joins when these have ended, so move what must follow the join to the end of the last one"
         )
+
+
+def _reasons_to_forbid(command: SimpleCommand) -> list[str]:
+    command_line = " ".join((command.program, *command.words[1:]))
+    return [reason for pattern, reason in _REASON_BY_FORBIDDEN_COMMAND.items() if pattern.match(command_line)]
 
 
 def _replace_statement(statement: Statement, text: str) -> TextEdit:

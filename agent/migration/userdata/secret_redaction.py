@@ -17,7 +17,7 @@ pattern must do the same.
 
 import base64
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
@@ -172,11 +172,8 @@ class SecretRedactor:
         """
         self._is_foreign = is_foreign
         self._placeholder_by_variable: dict[str, str] = {}
-        # ``_secret_positions`` reads the mapping that this loop fills, so it has to finish first.
-        for position, placeholder in list(self._secret_positions(all_text)):
-            variable = _VARIABLE.match(all_text, _skip_quote(all_text, position))
-            if variable is not None:
-                self._placeholder_by_variable[variable[1]] = placeholder
+        # This first search knows no variables yet, so it goes only by names and positions.
+        self._placeholder_by_variable |= _variables_at(all_text, self._secret_positions(all_text))
 
         self._checksum_variables: set[str] = set()
         for line in all_text.split("\n"):
@@ -293,6 +290,16 @@ class SecretRedactor:
         # Matches token, --token or NODE_TOKEN.
         is_plain_token = re.fullmatch(r"(--)?((agent|node|cluster|server)[_-])?token", name, re.IGNORECASE)
         return REMOVED if is_join_token or (self._is_foreign and is_plain_token) else REMOVED_SECRET
+
+
+def _variables_at(text: str, positions: Iterable[tuple[int, str]]) -> dict[str, str]:
+    """Return the placeholder for each shell variable that is used at one of these ``_secret_positions``, by name."""
+    placeholder_by_variable = {}
+    for position, placeholder in positions:
+        variable = _VARIABLE.match(text, _skip_quote(text, position))
+        if variable is not None:
+            placeholder_by_variable[variable[1]] = placeholder
+    return placeholder_by_variable
 
 
 def _skip_quote(text: str, position: int) -> int:

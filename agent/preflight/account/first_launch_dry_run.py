@@ -199,7 +199,7 @@ def _dry_run_run_instances(
     request = _run_instances_request(with_shutdown_behavior(content, capacity_type), offering, tags)
     if capacity_type == "spot":
         request["InstanceMarketOptions"] = {"MarketType": "spot"}
-    ec2 = context.session.ec2_without_retries()  # a client that does not retry
+    ec2 = context.session.ec2_without_retries()
     finding = dry_run_finding(context, "ec2:RunInstances", lambda: ec2.run_instances(**request))
 
     # An error's text may have advice after a semicolon. The offering is inserted before that.

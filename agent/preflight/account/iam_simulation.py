@@ -91,7 +91,7 @@ def check_control_plane_instances(context: CheckContext) -> Iterator[Finding]:
         shared_roles = context.shared_roles
     except Denied as error:
         # If an instance's role lacks an Allow even for these reads, the daemon's policy does not apply to it.
-        # (``cure`` is set if something else blocks the call, such as an explicit Deny.)
+        # (``advice`` is set if something else blocks the call, such as an explicit Deny.)
         lacks_allow = error.denial is not None and not error.denial.advice
         if not lacks_allow or not context.caller_instance_id:
             raise

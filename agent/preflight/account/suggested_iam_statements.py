@@ -4,8 +4,8 @@ A naive suggestion, such as the denied action on all resources, would give the d
 are taken from the standard policy, which the Terraform module ``iam`` gives the control plane's role, with all their
 conditions. They never allow more than that policy.
 
-``policy.json`` must stay a copy of the module's ``policies/agent.json.tftpl``, which a test verifies. The manual
-explains each statement.
+``policy.json`` must stay a copy of the module's ``policies/agent.json.tftpl``, which
+tests/preflight/account/test_suggested_iam_statements.py verifies. The manual explains each statement.
 """
 
 import re

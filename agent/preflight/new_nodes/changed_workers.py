@@ -28,6 +28,7 @@ from agent.migration.worker_traits import (
     format_traits_annotation,
     label_traits,
     read_recorded_traits,
+    split_disk_value,
     traits_of,
 )
 from agent.model import names
@@ -104,7 +105,7 @@ class _NewNodes(NamedTuple):
 
     def ebs_fields_to_set(self, disk: WorkerTrait) -> dict[str, object]:
         """Return the fields of ``ebs`` that the class needs to match a worker's disk; empty if it is good enough."""
-        size_gib, volume_type, iops_text, throughput_text = disk.value.split("/")  # the last two may be empty
+        size_gib, volume_type, iops_text, throughput_text = split_disk_value(disk)
         iops = int(iops_text or 0)
         throughput = int(throughput_text or 0)
         worker_fields = {
@@ -278,7 +279,7 @@ def _describe_trait(trait: WorkerTrait) -> str:
     """Return a text such as "the taint gpu=true:NoSchedule" or "the disk /dev/sdb of 100 GiB gp3"."""
     noun = _WORDING_BY_KIND[trait.kind].noun
     if trait.kind == "disk" and trait.value:
-        size_gib, volume_type, *_ = trait.value.split("/")
+        size_gib, volume_type, *_ = split_disk_value(trait)
         return f"{noun} {trait.key} of {size_gib} GiB {volume_type}"
     value = f"={trait.value}" if trait.value else ""
     if trait.kind == "taint":

@@ -12,6 +12,7 @@ workers" are the nodes that Joinery did not launch.
 
 import re
 from collections.abc import Iterator, Mapping
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from agent.aws.errors import AwsError
@@ -39,10 +40,22 @@ _FLANNEL_DIRECT_ROUTES: Final = re.compile(r'"type"\s*:\s*"host-gw"|"directrouti
 _MAX_PODS_EXPRESSION: Final = "default_enis * (ips_per_eni - 1) + 2"
 """The Amazon VPC CNI's limit of pods for an instance type, as a CEL expression for ``spec.kubelet.maxPods``."""
 
-_NO_DIRECT_ROUTING: Final = ""
-"""The pod network works with the source/destination check on: it uses a tunnel, or addresses of the instance."""
-_UNKNOWN_ROUTING: Final = None
-"""The pod network, or its configuration, was not recognized."""
+
+class _DirectRouting(NamedTuple):
+    """The pod network sends packets with addresses that do not belong to the instance, and without a tunnel."""
+
+    description: str
+    """The CNI plugin and its mode, for messages."""
+
+
+class _OtherRouting(Enum):
+    NOT_DIRECT = auto()
+    """The pod network works with the source/destination check on: it uses a tunnel, or addresses of the instance."""
+    UNKNOWN = auto()
+    """The pod network, or its configuration, was not recognized."""
+
+
+type _Routing = _DirectRouting | _OtherRouting
 
 
 class CalicoModes(NamedTuple):
@@ -57,18 +70,18 @@ def check_source_dest_check(context: CheckContext) -> Iterator[Finding]:
 
     For the classes that do turn it off, also check that the daemon has the permission to do so.
     """
-    direct_routing = _describe_direct_routing(context)
+    routing = _detect_routing(context)
     classes_with_check = [name for name, spec in context.class_specs.items() if spec.source_dest_check is not False]
     workers_without_check = [worker.node for worker in context.workers if not worker.source_dest_check]
 
-    if classes_with_check and direct_routing:
-        yield _dropped_packets_warning(context, direct_routing, classes_with_check)
+    if classes_with_check and isinstance(routing, _DirectRouting):
+        yield _dropped_packets_warning(context, routing.description, classes_with_check)
     elif classes_with_check and workers_without_check:
         message = (
             f"the source/destination check is off on {format_name_list(workers_without_check)}, "
             f"and on for {format_node_classes(classes_with_check)}"
         )
-        if direct_routing is _UNKNOWN_ROUTING:
+        if routing is _OtherRouting.UNKNOWN:
             # The workers' setting is the only hint that the pod network may need the check off.
             fix = "if the pod network has no tunnel, set spec.sourceDestCheck: false"
             yield Finding(_SOURCE_CHECK, "warn", message, fix)
@@ -98,11 +111,13 @@ def _dropped_packets_warning(context: CheckContext, direct_routing: str, class_n
     return Finding(_SOURCE_CHECK, "warn", message, fix)
 
 
-def _check_permission_to_turn_off(context: CheckContext, class_names: list[str]) -> Finding:
-    """Return a finding on whether the caller's role may turn the source/destination check off, by IAM simulation.
+def is_about_caller_permissions(finding: Finding) -> bool:
+    """Return whether a finding may be from ``_check_permission_to_turn_off``, which never returns a warning."""
+    return finding.check == _SOURCE_CHECK and finding.level != "warn"
 
-    This must never return "warn": ``unapplied_manifests`` tells these findings from the others by their level.
-    """
+
+def _check_permission_to_turn_off(context: CheckContext, class_names: list[str]) -> Finding:
+    """Return a finding on whether the caller's role may turn the source/destination check off, by IAM simulation."""
     condition_values = {
         f"aws:ResourceTag/{names.TAG_CLUSTER}": context.settings.cluster_name,
         f"aws:ResourceTag/{names.TAG_MANAGED}": "true",
@@ -124,11 +139,8 @@ def _check_permission_to_turn_off(context: CheckContext, class_names: list[str])
     return Finding(_SOURCE_CHECK, "fail", f"{consequence}, and {_MODIFY_INSTANCE} is not allowed", fix)
 
 
-def _describe_direct_routing(context: CheckContext) -> str | None:
-    """Return the CNI plugin and its mode if it sends packets with addresses that do not belong to the instance.
-
-    Otherwise return ``_NO_DIRECT_ROUTING`` or ``_UNKNOWN_ROUTING``, which are both falsy. So do the helpers below.
-    """
+def _detect_routing(context: CheckContext) -> _Routing:
+    """Return how the cluster's CNI plugin sends packets between nodes."""
     daemonsets = context.daemonsets
     for name, config_map in FLANNEL_CONFIG_MAPS.items():
         if name in daemonsets:
@@ -136,47 +148,51 @@ def _describe_direct_routing(context: CheckContext) -> str | None:
     if "cilium" in daemonsets:
         return _cilium_routing(read_daemonset_config(context, daemonsets["cilium"], "cilium-config"))
     if "aws-node" in daemonsets:  # this comes before Calico, which beside it only enforces policies
-        return _NO_DIRECT_ROUTING
+        return _OtherRouting.NOT_DIRECT
     if "calico-node" in daemonsets:
         return _calico_routing(read_calico_modes(context, daemonsets["calico-node"]))
     if "kube-router" in daemonsets:
         return _kube_router_routing(_pod_spec(daemonsets["kube-router"]))
-    return _UNKNOWN_ROUTING
+    return _OtherRouting.UNKNOWN
 
 
-def _flannel_routing(config: Mapping[str, str]) -> str | None:
+def _flannel_routing(config: Mapping[str, str]) -> _Routing:
     net_conf = config.get("net-conf.json")
     if net_conf is None:
-        return _UNKNOWN_ROUTING
-    return "Flannel with direct routes" if _FLANNEL_DIRECT_ROUTES.search(net_conf) else _NO_DIRECT_ROUTING
+        return _OtherRouting.UNKNOWN
+    if _FLANNEL_DIRECT_ROUTES.search(net_conf):
+        return _DirectRouting("Flannel with direct routes")
+    return _OtherRouting.NOT_DIRECT
 
 
-def _cilium_routing(config: Mapping[str, str]) -> str | None:
+def _cilium_routing(config: Mapping[str, str]) -> _Routing:
     if not config:
-        return _UNKNOWN_ROUTING
+        return _OtherRouting.UNKNOWN
     is_native = config.get("routing-mode") == "native" or config.get("tunnel") == "disabled"
     has_vpc_addresses = config.get("ipam") == "eni" or config.get("cni-chaining-mode") == "aws-cni"
-    return "Cilium with native routing" if is_native and not has_vpc_addresses else _NO_DIRECT_ROUTING
+    if is_native and not has_vpc_addresses:
+        return _DirectRouting("Cilium with native routing")
+    return _OtherRouting.NOT_DIRECT
 
 
-def _calico_routing(pool_modes: list[CalicoModes]) -> str | None:
+def _calico_routing(pool_modes: list[CalicoModes]) -> _Routing:
     if not pool_modes:
-        return _UNKNOWN_ROUTING
+        return _OtherRouting.UNKNOWN
     for modes in pool_modes:
         if "Always" in (modes.ipip, modes.vxlan):
             continue
         # CrossSubnet uses no tunnel between nodes in the same subnet.
         if "CrossSubnet" in (modes.ipip, modes.vxlan):
-            return "Calico with CrossSubnet"
-        return "Calico without encapsulation"
-    return _NO_DIRECT_ROUTING
+            return _DirectRouting("Calico with CrossSubnet")
+        return _DirectRouting("Calico without encapsulation")
+    return _OtherRouting.NOT_DIRECT
 
 
-def _kube_router_routing(pod_spec: Manifest) -> str:
+def _kube_router_routing(pod_spec: Manifest) -> _Routing:
     always_uses_tunnel = find_env_or_flag(pod_spec, "overlay-type") == "full"
     if always_uses_tunnel or find_env_or_flag(pod_spec, "run-router") == "false":
-        return _NO_DIRECT_ROUTING
-    return "kube-router"
+        return _OtherRouting.NOT_DIRECT
+    return _DirectRouting("kube-router")
 
 
 def read_calico_modes(context: CheckContext, daemonset: Manifest) -> list[CalicoModes]:

@@ -1,0 +1,97 @@
+"""Tells the user which behavior of an Auto Scaling group is lost when `joinery import asg` converts it to NodePools.
+
+A group can do things for which a NodePool has no field, such as keeping a minimum size or running lifecycle hooks.
+Each gets a *note*: a message that says what is lost, and what to do instead. Nothing here affects the manifests.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from agent.migration.aws_response_models import AwsDescriptions, Description, suspended_processes, target_group_arns
+from agent.model import names
+from agent.model.reasons import pluralize
+
+_ADVICE_BY_HOOK_TRANSITION: Final = {
+    "autoscaling:EC2_INSTANCE_LAUNCHING": (
+        "does not run for new nodes. Do its work in userData, or in a DaemonSet that then removes a startup taint"
+    ),
+    "autoscaling:EC2_INSTANCE_TERMINATING": (
+        "does not run for new nodes. If it drains them, Joinery does that itself; other work needs a preStop hook in a "
+        "DaemonSet, or an EventBridge rule on the instance's state"
+    ),
+}
+_SUPPORTED_HEALTH_CHECKS: Final = frozenset({"EC2", "EBS"})
+"""The group's health check types that need no note, because Joinery also replaces nodes that fail status checks."""
+_UNSUPPORTED_GROUP_FIELDS: Final = ("InstanceMaintenancePolicy", "AvailabilityZoneImpairmentPolicy", "Context")
+
+
+def behavior_notes(group: Description, descriptions: AwsDescriptions) -> Iterator[str]:
+    """Yield a note for each behavior of the Auto Scaling group that the generated manifests do not reproduce."""
+    yield from _size_notes(group)
+
+    traffic_sources = [str(source.get("Identifier")) for source in group.get("TrafficSources") or ()]
+    balancers = (*group.get("LoadBalancerNames", ()), *traffic_sources)
+    if unsupported_balancers := [name for name in balancers if name not in target_group_arns(group)]:
+        balancer_list = ", ".join(dict.fromkeys(unsupported_balancers))
+        yield (
+            f"the group registers its instances with a load balancer ({balancer_list}) that new "
+            "nodes cannot join, so its traffic stops with the last old node. Before that, move to a target group"
+        )
+
+    health_checks = [check.strip() for check in str(group.get("HealthCheckType") or "").split(",")]
+    if unsupported_checks := [check for check in health_checks if check and check not in _SUPPORTED_HEALTH_CHECKS]:
+        yield (
+            f"the group also replaces instances by the health check {', '.join(unsupported_checks)}; Joinery replaces "
+            "nodes that stay NotReady or fail EC2's status checks"
+        )
+
+    if group.get("NewInstancesProtectedFromScaleIn") or "Terminate" in suspended_processes(group):
+        yield (
+            "the group does not terminate instances when it scales in; Joinery removes nodes that no pod needs. To "
+            "keep them, set consolidateAfter: Never"
+        )
+    if "Launch" in suspended_processes(group):
+        yield "the group's process Launch is suspended, but the NodePool launches nodes once it is applied"
+    for field in _UNSUPPORTED_GROUP_FIELDS:
+        if group.get(field):
+            yield f"the group sets {field}, for which a NodePool has no field"
+    yield from _attachment_notes(str(group["AutoScalingGroupName"]), descriptions)
+
+
+def _size_notes(group: Description) -> Iterator[str]:
+    """Yield notes on the group's minimum size, its warm pool, and a maximum size of 0.
+
+    They recommend *headroom*, which is free capacity that Joinery maintains on running nodes.
+    """
+    min_size = int(group.get("MinSize") or 0)
+    max_size = int(group.get("MaxSize") or 0)
+    if not max_size:
+        yield "the group's maximum size is 0, so the NodePool buys nothing until you raise its limits"
+    elif min_size:
+        if min_size == max_size:
+            advice = f"For a fixed size, set spec.replicas: {min_size}"
+        else:
+            advice = f"To keep room, annotate the NodePool with {names.HEADROOM}"
+        instances = pluralize(min_size, "instance")
+        yield f"the group keeps at least {instances} (minSize); Joinery removes nodes that no pod needs. {advice}"
+    if group.get("WarmPoolConfiguration"):
+        yield (
+            f"the group has a warm pool; Joinery keeps no stopped instances. The annotation {names.HEADROOM} keeps "
+            "room on running nodes, at their full price; to let new nodes join sooner: `joinery ami bake`"
+        )
+
+
+def _attachment_notes(group_name: str, descriptions: AwsDescriptions) -> Iterator[str]:
+    """Yield notes on the group's lifecycle hooks, scheduled actions and scaling policies."""
+    for hook in descriptions.attachments_of("LifecycleHooks", group_name):
+        advice = _ADVICE_BY_HOOK_TRANSITION.get(str(hook.get("LifecycleTransition")), "does not run for new nodes")
+        yield f"the lifecycle hook {hook.get('LifecycleHookName')} {advice}"
+    for action in descriptions.attachments_of("ScheduledUpdateGroupActions", group_name):
+        yield (
+            f"the scheduled action {action.get('ScheduledActionName')} is not carried over; the annotations "
+            f"{names.HEADROOM} and {names.CLOSED_WINDOWS} have schedules"
+        )
+    for policy in descriptions.attachments_of("ScalingPolicies", group_name):
+        yield f"the scaling policy {policy.get('PolicyName')} is not carried over; Joinery buys nodes for pending pods"
+    if subcommands := descriptions.missing_subcommands():
+        yield f"what else is attached to the group is not known; see aws autoscaling {', '.join(subcommands)}"
