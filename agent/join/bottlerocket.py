@@ -78,7 +78,7 @@ def render_settings(
         mirrors: Mirror URLs, by image registry.
 
     Raises:
-        TemplateFault: the EC2NodeClass sets a kubelet field that Bottlerocket does not have.
+        UserDataRenderError: the EC2NodeClass sets a kubelet field that Bottlerocket does not have.
     """
     joinery_settings: dict[str, Any] = {
         "kubernetes": _kubelet_settings(spec.kubelet) | _join_settings(facts, node_name),

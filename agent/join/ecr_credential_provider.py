@@ -103,7 +103,7 @@ def _new_condition(workload: str) -> Condition:
 
 
 def read_ecr_usage(api: KubeApi) -> Condition | None:
-    """Return the result of ``usage`` for the live cluster. Lists all pods; raises ``KubeError``."""
+    """Return the result of ``find_ecr_usage`` for the live cluster. Lists all pods; raises ``KubeError``."""
     return find_ecr_usage(
         map(parse_node_class, list_items(api, api_paths.node_classes())),
         map(wire.pod, list_raw_items(api, api_paths.pods())),
@@ -112,7 +112,7 @@ def read_ecr_usage(api: KubeApi) -> Condition | None:
 
 
 def with_ecr_usage(facts: JoinFacts, used: Condition | None) -> JoinFacts:
-    """Return the facts with ``uses_ecr`` set, unless ``used``, the result of ``usage``, is None."""
+    """Return the facts with ``uses_ecr`` set, unless ``used``, the result of ``find_ecr_usage``, is None."""
     return facts if used is None else msgspec.structs.replace(facts, uses_ecr=True)
 
 

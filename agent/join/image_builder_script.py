@@ -67,18 +67,19 @@ def render_builder_user_data(
         local_disks: The nodes move containerd's directory to instance store disks. So install mdadm, and pull no image.
 
     Raises:
-        TemplateFault: the family has nothing to bake, or a template cannot be rendered.
+        UserDataRenderError: the family has nothing to bake, or a template cannot be rendered.
     """
     full_names = {full_image_name(image) for image in images}
     usable_names = [name for name in full_names if name and len(name) <= MAX_NAME_LENGTH]
+    ecr_download = None
+    if with_ecr:
+        ecr_download = ecr_credential_provider.download_variables(options.package_mirror, required=False)
     values = {
         "builder": True,
         "images": sorted(usable_names)[:MAX_IMAGES],
         "poweroff": True,
         "local_disks": local_disks,
-        "ecr_download": ecr_credential_provider.download_variables(options.package_mirror, required=False)
-        if with_ecr
-        else None,
+        "ecr_download": ecr_download,
         "pull_wait_seconds": PULL_WAIT_SECONDS,
         "one_pull_wait_seconds": ONE_PULL_WAIT_SECONDS,
     }
@@ -103,7 +104,7 @@ def render_manual_bake_script(
         poweroff: Power off the instance at the end, which EC2 needs for a clean image.
 
     Raises:
-        TemplateFault: the family has nothing to bake, or a template cannot be rendered.
+        UserDataRenderError: the family has nothing to bake, or a template cannot be rendered.
     """
     # The script joins no cluster, so only the version matters. The other values are placeholders.
     facts = JoinFacts(

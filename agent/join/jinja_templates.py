@@ -38,7 +38,7 @@ def render_template(folder: Path | None, names: tuple[str, ...], values: Mapping
         values: The template's variables.
 
     Raises:
-        TemplateFault: the directory or template does not exist, or the template uses an undefined name.
+        UserDataRenderError: the directory or template does not exist, or the template uses an undefined name.
     """
     try:
         search_path = tuple(str(directory) for directory in _template_directories(folder))
@@ -55,7 +55,7 @@ def render_user_template(text: str, values: Mapping[str, object]) -> str:
     The sandbox is needed because the class's author may have fewer permissions than the daemon.
 
     Raises:
-        TemplateFault: it cannot be rendered.
+        UserDataRenderError: it cannot be rendered.
     """
     environment = ImmutableSandboxedEnvironment(
         undefined=StrictUndefined, finalize=_shell_quote, keep_trailing_newline=True

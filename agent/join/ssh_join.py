@@ -132,7 +132,7 @@ def run_join_script(
     Both files are removed afterwards.
 
     Raises:
-        NotJoined: the script failed.
+        JoinScriptFailed: the script failed.
         SshError: the SSH connection failed.
     """
     try:

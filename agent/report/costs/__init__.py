@@ -5,8 +5,8 @@ allowing spot instances, together with the *fixed workers* (nodes that Joinery d
 
 Start with ``advice``, which finds and prices the steps. The other modules fall into these groups:
 
-* Showing the steps: ``advice_text`` (the screen, and the ``Report`` that all formats share) and ``advice_json``. They
-  use ``guessed_data``, ``fixed_worker_comparison`` and ``waits_for_machines``.
+* Showing the steps: ``cost_report`` has the figures that all formats share, ``advice_text`` the screen, and
+  ``advice_json`` the JSON. They use ``suspected_data_savings``, ``fixed_worker_comparison`` and ``node_wait_advice``.
 * Applying a step: ``step_script`` writes a shell script, with the help of ``pool_changes``, ``pools_file_edit``,
   ``closing_hours`` and ``deploying_tools``. ``workload_edits`` writes the script of the step `workloads`.
 * Reserved Instances and Savings Plans: ``commitment_usage`` applies them as AWS does, ``effect_of_commitments`` turns a

@@ -20,6 +20,7 @@ from agent.model import names
 from agent.model.kubernetes import NodePool
 
 _CLOSING_HOUR: Final = 20
+"""The working hours also appear in ``_schedules``, ``step_script._opening_hours`` and ``OPEN_HOURS_PER_WEEK``."""
 _UTC_NAMES: Final = frozenset({"UTC", "UCT", "GMT", "Universal", "Zulu"})
 
 

@@ -12,6 +12,7 @@ from itertools import pairwise
 
 from agent.report.costs.effect_of_commitments import (
     DOLLAR_A_MONTH,
+    MIN_VISIBLE_AMOUNT,
     AccountCommitments,
     InvoiceEffect,
     are_credits_notable,
@@ -59,7 +60,7 @@ def describe_saving_over_time(effect: InvoiceEffect) -> str:
 
 
 def _saving_phrase(saving: int, period: str = "") -> str:
-    if abs(saving) < DOLLAR_A_MONTH / 2:
+    if abs(saving) < MIN_VISIBLE_AMOUNT:
         return "saves nothing"
     return f"saves {_monthly(saving)}{period}" if saving > 0 else f"raises the invoice by {_monthly(-saving)}{period}"
 

@@ -5,7 +5,7 @@ need. The benchmark is a *fresh packing*: the nodes that Joinery would launch if
 pods were pending at once. Fixed nodes, which Joinery did not launch, and their pods stay as they are.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -41,16 +41,20 @@ class PackingComparison(msgspec.Struct, frozen=True):
     """A message that says why the most expensive node is not consolidated. Empty if any node is."""
 
 
+class _NextConsolidation(NamedTuple):
+    saving: int = 0
+    blocker_message: str = ""
+    """Empty unless the saving is 0."""
+
+
 def fresh_packing(snapshot: Snapshot, plan: Plan) -> PackingComparison:
     """Compare Joinery's current nodes with a fresh packing. ``plan`` must have been made from ``snapshot``.
 
     If the fresh packing is cheaper, the result also says what the next consolidation saves, or why there is none.
     """
     fresh_plan = decide(without_launched_nodes(snapshot))
-    next_saving = 0
-    blocker_message = ""
-    if fresh_plan.price.after < plan.price.before:
-        next_saving, blocker_message = _next_consolidation_saving(snapshot)
+    is_cheaper = fresh_plan.price.after < plan.price.before
+    consolidation = _plan_next_consolidation(snapshot) if is_cheaper else _NextConsolidation()
 
     unschedulable_now = {failure.pod for failure in plan.scheduling_failures}
     unschedulable_then = {failure.pod for failure in fresh_plan.scheduling_failures}
@@ -60,16 +64,13 @@ def fresh_packing(snapshot: Snapshot, plan: Plan) -> PackingComparison:
         fresh=fresh_plan.price.after,
         lower_bound=fresh_plan.price.lower_bound or 0,
         unschedulable_count=len(unschedulable_then - unschedulable_now),
-        next_saving=next_saving,
-        blocker_message=blocker_message,
+        next_saving=consolidation.saving,
+        blocker_message=consolidation.blocker_message,
     )
 
 
-def _next_consolidation_saving(snapshot: Snapshot) -> tuple[int, str]:
-    """Plan the next consolidation, and return (saving in nano-dollars per hour, explanation).
-
-    The explanation is empty unless the saving is 0.
-    """
+def _plan_next_consolidation(snapshot: Snapshot) -> _NextConsolidation:
+    """Return what the next consolidation saves, or why there is none."""
     # Make the decision search for a consolidation now, instead of using the daemon's last result.
     snapshot = msgspec.structs.replace(snapshot, consolidate=True, consolidated=None, provision=True, busy=())
     plan = decide(snapshot)
@@ -79,8 +80,8 @@ def _next_consolidation_saving(snapshot: Snapshot) -> tuple[int, str]:
         if isinstance(action, DisruptNode) and action.reason.code in {"Empty", "Underutilized"}
     )
     if saving:
-        return saving, ""
-    return 0, _explain_most_expensive_node(snapshot, plan)
+        return _NextConsolidation(saving)
+    return _NextConsolidation(blocker_message=_explain_most_expensive_node(snapshot, plan))
 
 
 def _explain_most_expensive_node(snapshot: Snapshot, plan: Plan) -> str:

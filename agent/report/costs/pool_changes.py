@@ -15,8 +15,8 @@ from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.manifests.yaml_writer import dump_manifest
 from agent.model.kubernetes import NodePool
 from agent.report.costs.advice import CLOSE, SavingStep
-from agent.report.costs.advice_text import CostReport
 from agent.report.costs.closing_hours import closing_annotations, closing_time_zone
+from agent.report.costs.cost_report import CostReport
 
 ObjectKey = tuple[str, str]
 """The kind and name of a NodePool or EC2NodeClass."""

@@ -14,6 +14,7 @@ of them.
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -55,6 +56,13 @@ class SuspectedData(msgspec.Struct, frozen=True):
     """The command that marks each workload as disposable, in the same order."""
     by_node: Sequence[DisposableCommands]
     """The same commands, grouped by node. Those for other fixed workers that only suspected data blocks follow."""
+
+
+class _CommandGroup(NamedTuple):
+    """What the commands of one ``DisposableCommands`` have in common. The needed groups sort first."""
+
+    is_optional: bool
+    nodes: tuple[str, ...]
 
 
 def with_suspected_data_disposable(edit: EditedCluster) -> EditedCluster | None:
@@ -102,19 +110,17 @@ def find_blocking_data(edit: EditedCluster, unblocked: EditedCluster, nodes: Col
         command_by_owner[owner] = mark_disposable_command(cluster, pod)
         nodes_by_owner[owner].add(str(pod.node_name))
 
-    # The key is (is optional, node names), so that sorting puts the needed commands first.
-    commands_by_group: dict[tuple[bool, tuple[str, ...]], list[Command]] = defaultdict(list)
+    commands_by_group: dict[_CommandGroup, list[Command]] = defaultdict(list)
     for owner in sorted(command_by_owner):
-        is_optional = owner not in sign_by_owner
-        node_names = tuple(sorted(nodes_by_owner[owner]))
-        commands_by_group[is_optional, node_names].append(command_by_owner[owner])
+        group = _CommandGroup(is_optional=owner not in sign_by_owner, nodes=tuple(sorted(nodes_by_owner[owner])))
+        commands_by_group[group].append(command_by_owner[owner])
 
     return SuspectedData(
         signs={str(owner): sign for owner, sign in sorted(sign_by_owner.items())},
         commands=[command_by_owner[owner] for owner in sorted(sign_by_owner)],
         by_node=[
-            DisposableCommands(node_names, commands, is_needed=not is_optional)
-            for (is_optional, node_names), commands in sorted(commands_by_group.items())
+            DisposableCommands(group.nodes, commands, is_needed=not group.is_optional)
+            for group, commands in sorted(commands_by_group.items())
         ],
     )
 

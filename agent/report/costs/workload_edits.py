@@ -46,6 +46,8 @@ edit() {
   fi
   failed="$failed $1/$2"
 }"""
+_EDIT_FUNCTION_NAME: Final = "edit"
+"""The name of the shell function that ``EDIT_FUNCTION`` defines."""
 REPORT_FAILURES: Final = '[ -z "$failed" ] || { echo "These edits have failed:$failed" >&2; false; }'
 """The script's last line. It makes the script fail if any edit has failed."""
 _RESTART_WARNING: Final = (
@@ -139,7 +141,7 @@ def script(
             deployment = deployment_by_key.get(assessment.workload.key, {})
             body += _opt_in_lines(cluster, assessment, deployment)
 
-    has_commands = any(line.startswith("edit ") for line in body)
+    has_commands = any(line.startswith(f"{_EDIT_FUNCTION_NAME} ") for line in body)
     if not has_commands:
         return [*header, *body]
     return [*header, "", *EDIT_FUNCTION.splitlines(), *body, "", REPORT_FAILURES]
@@ -244,7 +246,7 @@ def _edit_lines(cluster: ClusterState, assessment: WorkloadAssessment, deploymen
     has_downtime = _rollout_stops_pod_first(deployment)
     if not manager and not has_downtime:
         patches = (_deployment_patch(edit.patch), _deployment_patch(edit.undo_patch))
-        return [Command(("edit", workload.namespace, workload.name, *patches)).line]
+        return [Command((_EDIT_FUNCTION_NAME, workload.namespace, workload.name, *patches)).line]
 
     reasons = []
     if manager:

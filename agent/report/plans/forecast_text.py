@@ -44,9 +44,8 @@ def render(
     """
     added_rows = [_event_row(event) for event in difference.added]
     prevented_rows = [_event_row(event) for event in difference.dropped]
-    final_rows = [blocked_row(blocked, "") for blocked in difference.blocked] + unschedulable_rows(
-        difference.scheduling_failures
-    )
+    final_rows = [blocked_row(blocked, pool="") for blocked in difference.blocked]
+    final_rows += unschedulable_rows(difference.scheduling_failures)
 
     # All rows are formatted as one table and then split again, so that the columns line up across the sections.
     table_lines = table([*added_rows, *prevented_rows, *final_rows], colour=colour)
@@ -134,7 +133,7 @@ def _summary(before: Forecast, after: Forecast, difference: ForecastDifference) 
     """Return the closing line, which sums up the effect of the edits: launches, disruptions, moved pods and cost."""
     price_without = before.price_nano_usd
     price_with = after.price_nano_usd
-    moves_no_other_pods = after.evicted_pods <= before.evicted_pods  # these are sets
+    moves_no_other_pods = after.evicted_pods <= before.evicted_pods  # a subset
     if difference.is_empty and moves_no_other_pods:
         return f"The edits change nothing within {DAYS} days: {format_hourly_price(price_with)} with and without them."
 
@@ -147,7 +146,7 @@ def _summary(before: Forecast, after: Forecast, difference: ForecastDifference) 
     if difference.scheduling_failures:
         problems += f"Pods that get no node: {len(difference.scheduling_failures)}. "
 
-    # ``rests`` is false if the simulation was cut off while the cluster was still changing.
+    # ``has_settled`` is false if the simulation was cut off while the cluster was still changing.
     when = "in the end" if after.has_settled else "after the last decision that was looked at, and it goes on changing"
     price_change = format_hourly_price(price_with - price_without, sign=True)
     return (

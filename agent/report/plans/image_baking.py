@@ -79,7 +79,7 @@ def class_images(snapshot: Snapshot) -> Iterator[status_document.ClassImage]:
     """Yield the image in use, with startup times, for each EC2NodeClass and architecture whose first bake has begun."""
     for node_class in sorted(snapshot.classes, key=lambda node_class: node_class.name):
         for architecture, record in sorted(read_bake_records(node_class.meta.annotations).items()):
-            # ``proven`` is the baked image that has passed its test. Without one, the last baked image's time is shown.
+            # Until a baked image has passed its test, the time of the last baked image is shown.
             baked_seconds = record.median_start_seconds(record.proven_image or record.image)
             base_seconds = record.median_start_seconds(BASE_IMAGE)
             yield status_document.ClassImage(

@@ -4,7 +4,7 @@ A plan's table says what Joinery would launch, but not what may make that mislea
 prices that are only estimates, T instances that cost more under load, or limits that would slow the daemon down. Each
 such caveat becomes one note, which is a message without a capital letter or a period.
 
-``notes`` is the entry point. ``prices`` adds notes for a plan that uses Joinery's bundled prices.
+``notes`` is the entry point. ``bundled_price_notes`` adds notes for a plan that uses Joinery's bundled prices.
 """
 
 import math
@@ -96,7 +96,7 @@ def _pod_memory_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
     placed_keys = {placement.pod for placement in plan.placements} - plan.placeholders.keys()
     placed_pods = [pod for pod in with_used_memory(snapshot).pods if pod.key in placed_keys]
 
-    # Joinery plans with a pod's measured use if that exceeds its request. The difference is ``excess_bytes``.
+    # Joinery plans with a pod's measured use if that exceeds its request.
     above_request = [pod for pod in placed_pods if pod.unrequested_memory_bytes]
     if above_request:
         worst_pod = min(above_request, key=lambda pod: (-pod.unrequested_memory_bytes, pod.key))

@@ -4,9 +4,9 @@ Before users let Joinery replace nodes, they need to know which workloads would 
 their nodes. The table and the JSON are for `joinery workloads`, the paragraph is for `joinery explain`, and the
 warnings are for commands that replace nodes.
 
-The input is one ``WorkloadAssessment`` per workload. It has two effects: ``saving`` is that of consolidation, and
-``upgrade`` is that of drift. Each has an outcome, a cause and advice (``remedy``). If the workload seems to have data
-that an eviction would lose, ``give_up`` is the command that marks that data as disposable.
+The input is one ``WorkloadAssessment`` per workload. It has two effects, ``on_consolidation`` and ``on_drift``, each
+with an outcome, a cause and advice. It has a ``mark_disposable_command`` only if the workload seems to have data that
+an eviction would lose.
 """
 
 from collections import defaultdict
@@ -131,11 +131,9 @@ def _data_entries(assessments: Sequence[WorkloadAssessment]) -> list[_LegendEntr
     entries = []
     for data in DataLocation:
         if data in present:
-            explanation = (
-                f"{data.explanation}: {_empty_dirs(assessments)}"
-                if data is DataLocation.EMPTY_DIR
-                else data.explanation
-            )
+            explanation = data.explanation
+            if data is DataLocation.EMPTY_DIR:
+                explanation += f": {_empty_dirs(assessments)}"
             entries.append(_LegendEntry(_data_word(data), explanation, data.advice))
     return entries
 
@@ -241,7 +239,7 @@ def group_downtime(assessments: Iterable[WorkloadAssessment]) -> Iterator[Downti
 
 
 def downtime_warnings(assessments: Sequence[WorkloadAssessment]) -> list[str]:
-    """Return each of the ``harms`` as one line."""
+    """Return each warning of ``group_downtime`` as one line."""
     return [_join_fragments(warning.message, warning.advice) for warning in group_downtime(assessments)]
 
 
