@@ -2,13 +2,17 @@
 
 import re
 from contextlib import contextmanager
+from itertools import count
+from unittest.mock import patch
 
 import pytest
 
+from agent.core.draining.workloads import workload_replicas
 from agent.model import names
 from agent.report.status_document import problems_needing_attention
 from tests.virtual.models import failures
 from tests.virtual.models.api_server import CLAIMS, NODES
+from tests.virtual.models.components import Joining
 from tests.virtual.models.controllers import label, name_of
 from tests.virtual.models.websites import APPS
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, site
@@ -131,7 +135,12 @@ def test_it_gets_back_past_other_fixed_workers_which_are_open_again_afterwards()
         assert (cluster.nodes_of("db"), cordoned(cluster), cluster.nodes()) == ([cluster.old], [], {})
 
 
-def test_replicas_of_two_nodes_both_get_back_although_kube_scheduler_prefers_the_others_node():
+@contextmanager
+def moving_two(boot_gap_seconds):
+    """Yield a cluster in which the nodes of two single replicas have just drifted, and each replica's node by name.
+
+    A replica starts only on its own node, which kube-scheduler likes least. The second new node boots so much later.
+    """
     with site(handOver=True, sizes=["large"]) as cluster:
         kubelets, home = failures.Kubelets(cluster.world), {}
         cluster.world.pool(disruption={"consolidateAfter": "10m", "budgets": [{"nodes": "2"}]})
@@ -141,9 +150,43 @@ def test_replicas_of_two_nodes_both_get_back_although_kube_scheduler_prefers_the
             [home[name]] = cluster.nodes_of(name)
         kubelets.fails = lambda pod: None if pod["spec"]["nodeName"] == home[label(pod, "app")] else failures.NO_IMAGE
         cluster.world.components.prefers = lambda node, pod: -9.0 * (name_of(node) == home[label(pod, "app")])
+        boot_seconds = count(70.0, boot_gap_seconds)
+        cluster.world.components.joining = lambda _: Joining(next(boot_seconds), ready_seconds=15.0, spread_seconds=0.0)
         cluster.upgrade(0)
-        cluster.run(8 * MINUTE)
+        yield cluster, home
+
+
+def test_replicas_of_two_nodes_both_get_back_although_kube_scheduler_prefers_the_others_node():
+    with moving_two(boot_gap_seconds=0) as (cluster, home):
+        cluster.run(3 * MINUTE)
+        assert [cluster.nodes_of(name) for name in home] == [[], []]
+        cluster.run(5 * MINUTE)
         assert [cluster.nodes_of(name) for name in home] == [[node] for node in home.values()]
+        assert not cordoned(cluster)
+
+
+def test_a_second_database_is_not_evicted_while_the_first_goes_back_and_then_gets_back_too():
+    with moving_two(boot_gap_seconds=9) as (cluster, home):
+        for name, other in (("db", "queue"), ("queue", "db")):
+            cluster.world.until(lambda name=name: not cluster.nodes_of(name), 3 * MINUTE, 5)
+            down_at = cluster.now
+            cluster.world.until(lambda name=name: cluster.nodes_of(name) == [home[name]], 5 * MINUTE, 1)
+            assert cluster.fewest_nodes(other, down_at) == 1
+        cluster.run(MINUTE)
+        assert not cordoned(cluster)
+
+
+def test_a_replica_gets_back_although_another_nodes_replica_has_failed_on_its_old_node():
+    with moving_two(boot_gap_seconds=9) as (cluster, home):
+        cluster.world.until(lambda: home["db"] in cordoned(cluster), 3 * MINUTE, 1)
+        cluster.world.until(lambda: home["db"] not in cordoned(cluster), 4 * MINUTE, 1)
+        # Drains evict other pods than databases during a rollback. This one takes the capacity of the first replica.
+        cluster.world.components.prefers = lambda node, _pod: 9.0 * (name_of(node) == home["db"])
+        with patch.object(workload_replicas, "is_single_database", return_value=False):
+            cluster.world.until(lambda: not cluster.nodes_of("queue"), MINUTE, 1)
+        cluster.run(7 * MINUTE)
+        assert [cluster.nodes_of(name) for name in home] == [[node] for node in home.values()]
+        cluster.run(15 * MINUTE)  # until the empty new nodes are removed
         assert not cordoned(cluster)
 
 

@@ -78,9 +78,14 @@ def current_rollbacks(cluster: ClusterState) -> list[ReplicaRollback]:
     rollbacks = _needed_rollbacks(cluster)
     in_progress = [rollback for rollback in rollbacks if _is_rolling_back_to(cluster, rollback.old_node)]
     if cluster.once(_awaits_recreated_pod) or in_progress:
-        return in_progress
+        rollbacks = in_progress
     first_node_name = min((rollback.old_node.name for rollback in rollbacks), default=None)
     return [rollback for rollback in rollbacks if rollback.old_node.name == first_node_name]
+
+
+def is_any_rollback_in_progress(cluster: ClusterState) -> bool:
+    """Return whether a pod is on its way back to its old node, also while it is evicted and not yet recreated."""
+    return _has_rollback_begun(cluster, (rollback.old_node for rollback in cluster.once(current_rollbacks)))
 
 
 def _needed_rollbacks(cluster: ClusterState) -> list[ReplicaRollback]:
@@ -165,8 +170,7 @@ def actions(cluster: ClusterState, changed_claims: Collection[str]) -> Iterator[
     ``changed_claims`` names the NodeClaims whose nodes have just gained or lost a pod.
     """
     rollbacks = cluster.once(current_rollbacks)
-    has_begun = _has_rollback_begun(cluster, (rollback.old_node for rollback in rollbacks))
-    if rollbacks and not has_begun:
+    if rollbacks and not is_any_rollback_in_progress(cluster):
         yield _cancel_drain(cluster, rollbacks[0])  # they all have the same old node
     for rollback in rollbacks:
         yield from _evict_from_failed_node(cluster, rollback)
@@ -192,6 +196,9 @@ def rollback_cordons(cluster: ClusterState) -> dict[str, CordonRequest]:
         if node.unschedulable and cordon_reason_of(node, cluster.claim_of(node.name)) is CordonReason.ROLLBACK:
             cordon_requests[node.name] = UNCHANGED
     for rollback in rollbacks:
+        if not cluster.once(_awaits_recreated_pod):
+            # Another node's pod may have failed on the old node. That cordon would keep this pod from going back.
+            cordon_requests.pop(rollback.old_node.name, None)
         failed_node = _failed_node(cluster, rollback)
         if failed_node is not None and not failed_node.unschedulable:
             cordon_requests[failed_node.name] = CordonRequest(CordonState.CORDONED, _rollback_reason(rollback))
