@@ -6,7 +6,7 @@ from tests.virtual import found
 from tests.virtual.checks.history import Evicted, Launched, PodDeleted, Said, Terminated
 from tests.virtual.claims import is_true, reason_of
 from tests.virtual.histories import History, play, step
-from tests.virtual.models.api_server import CLAIMS
+from tests.virtual.models.api_server import CLAIMS, PODS
 from tests.virtual.models.cloud import ZONES
 
 FIRST_FIT = step(0, "scheduler_spreads", value=False)
@@ -283,10 +283,15 @@ def test_a_drain_for_a_saving_gets_a_deadline_when_its_machine_is_lost(event, ea
     assert earliest <= deleted.at <= latest
 
 
-def records_of(kind, history, until):
+def records_of(kind, history, until, prepare_world=lambda _: None):
     """Play the history, which must keep its promises, and return its records of one kind."""
     happened = []
-    played = play(history, until=until, prepare=lambda daemon: daemon.world.record.listeners.append(happened.append))
+
+    def prepare(daemon):
+        daemon.world.record.listeners.append(happened.append)
+        prepare_world(daemon.world)
+
+    played = play(history, until=until, prepare=prepare)
     assert played.violations == []
     return [one for one in happened if isinstance(one, kind) and one.at < history.seconds]
 
@@ -528,9 +533,16 @@ def test_an_old_node_does_not_wait_for_the_slow_shutdown_of_a_successor_that_is_
 
 
 def test_members_take_turns_beside_a_database_whose_grace_period_fills_the_drain():
+    def schedule_beside_the_database(world):
+        def has_database(node, _pod):
+            database = world.cluster.objects[PODS].get("default/postgres-0")
+            return database is not None and database["spec"].get("nodeName") == node["metadata"]["name"]
+
+        world.components.prefers = has_database
+
     steps = [step(0, "expiry", after="1h"), step(0, "grace_period", period="30m"), step(88, "postgres")]
     steps += [step(646, "ebs_volume", replicas=3), step(735, "postgres", replicas=1)]
-    evicted = records_of(Evicted, History(10274, 4500, steps), "members-leave-in-turn")
+    evicted = records_of(Evicted, History(10274, 4500, steps), "members-leave-in-turn", schedule_beside_the_database)
     first, second, *_ = (one.at for one in evicted if one.pod.startswith("default/queue-"))
     assert second - first > 5
 
