@@ -15,8 +15,8 @@ from agent import wire
 from agent.cli.kubeconfig_options import echo
 from agent.cli.printing import print_messages
 from agent.core.decide import decide
-from agent.core.disruption.deleted_nodeclaims import UNDONE_BY_JOINERY
 from agent.core.disruption.methods.drift import DriftMethod
+from agent.core.disruption.returning_nodes import UNDONE_BY_JOINERY
 from agent.core.disruption_blockers.blocker import BlockerKind
 from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import as_candidate

@@ -10,9 +10,8 @@ from agent.core.disruption import deleted_nodes_with_data
 from agent.core.disruption.deleted_nodeclaims import (
     annotate_wait_for_data,
     find_deletion_blocker,
-    release_if_superseded,
-    return_to_pool,
 )
+from agent.core.disruption.returning_nodes import release_if_superseded, return_to_pool
 from agent.core.disruption_blockers.blocker import DisruptionBlocker
 from agent.core.disruption_blockers.blocking_rules import find_data_blocker
 from agent.core.disruption_blockers.node_rules import do_not_repair_blocker
@@ -92,7 +91,7 @@ def reconcile_deleted_claim(
         message = _blocked_deletion_message(cluster, claim, node)
         partial_drain = deleted_nodes_with_data.next_step(cluster, drains, claim, node)
         actions = (
-            *annotate_wait_for_data(cluster, claim, is_kept=True),
+            *annotate_wait_for_data(cluster, claim, is_blocked=True),
             *dead_nodes.evict_stateless_pods(cluster, claim),
             *partial_drain.actions,
         )
@@ -102,7 +101,7 @@ def reconcile_deleted_claim(
         )
 
     # If data blocked the deletion until now, record that first, so that terminationGracePeriod counts from here.
-    if annotation_updates := annotate_wait_for_data(cluster, claim, is_kept=False):
+    if annotation_updates := annotate_wait_for_data(cluster, claim, is_blocked=False):
         return nodeclaims.ReconcileResult(annotation_updates)
     return termination.next_step(cluster, claim, drains)
 

@@ -7,11 +7,13 @@ itself is in ``core.draining``, and the rules that protect a node are in ``core.
 
 The other modules, by topic:
 
+* Which nodes can be replaced together: ``node_selection``.
 * Nodes that take no pods from consolidation: ``consolidation_targets``.
 * Too little capacity for a replacement: ``terminate_first``, ``memory_usage_fallback``.
 * Taints and cordons that prepare a disruption: ``empty_node_taints``, ``waiting_for_jobs``, ``job_node_taints``,
   ``cordon_for_database_operators``.
 * Deleted objects whose node has data: ``deleted_nodeclaims``, ``deleted_nodes_with_data``.
+* Undoing the deletion of a NodeClaim: ``returning_nodes``.
 * Replicas that share one node: ``replica_separation``, ``second_nodes``, ``colocation_notes``.
 * Warnings and advice: ``blocked_node_warnings``, ``blocked_savings``, ``blocking_workloads``, ``effects_on_pods``,
   ``data_at_closing``, ``warnings_during_closed_hours``.

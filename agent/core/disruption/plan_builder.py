@@ -39,6 +39,19 @@ from agent.model.names import ClaimName, NodeName, PodKey
 from agent.model.reasons import BlockedNode, Reason, ReasonCode, format_duration
 
 
+class ConsolidationFindings(msgspec.Struct, frozen=True):
+    """What consolidation has found out in this cycle, apart from its disruptions. Empty if it has not run."""
+
+    consolidatable: tuple[ClaimName, ...] = ()
+    """The nodes that the consolidation search may consider."""
+    excluded_targets: frozenset[str] = frozenset()
+    """The names of the nodes and NodeClaims that consolidation must not move pods to."""
+    unconsolidatable: tuple[BlockedNode, ...] = ()
+    """The nodes whose consolidation is not worthwhile, each with the explanation."""
+    finishing: tuple[ClaimName, ...] = ()
+    """The nodes that consolidation would remove once their Jobs and other run-once pods have finished."""
+
+
 class DisruptionPlanBuilder:
     """The disruptions decided so far in this cycle, with methods to simulate and add more."""
 
@@ -66,6 +79,7 @@ class DisruptionPlanBuilder:
         self.result = result
         """The placements and launches for ``pods``."""
         self.budgets = BudgetTracker(cluster)
+        self._counted_in_budgets: set[tuple[ClaimName, ReasonCode]] = set()
         self.actions: list[DisruptNode] = []
         self.disrupted: set[str] = set()
         """The names of the nodes and NodeClaims that this plan disrupts."""
@@ -77,17 +91,7 @@ class DisruptionPlanBuilder:
         """The times at which the decision may change just because time has passed."""
         if consolidation_resumes_at := cluster.once(consolidation_paused_until):
             self.recheck_times.append(consolidation_resumes_at)
-
-        # The consolidation method fills in these four.
-        self.consolidatable: tuple[ClaimName, ...] = ()
-        """The nodes that the consolidation search may consider."""
-        self.unconsolidatable: tuple[BlockedNode, ...] = ()
-        """The nodes whose consolidation is not worthwhile, each with the explanation."""
-        self.excluded_targets: frozenset[str] = frozenset()
-        """The names of the nodes and NodeClaims that consolidation must not move pods to."""
-        self.finishing: tuple[ClaimName, ...] = ()
-        """The nodes that consolidation would remove once their Jobs and other run-once pods have finished."""
-
+        self.consolidation = ConsolidationFindings()
         self.gang_blockers = blockers_for_pending_gangs(cluster, self.pods)
         """A blocker, by NodeClaim name, for each unused node whose gang (PodGroup) still waits for its other nodes."""
         self.reserved_nodes = _reserved_replacements(cluster, result) | _nominated_nodes(cluster)
@@ -117,7 +121,7 @@ class DisruptionPlanBuilder:
             use_reserved: Whether the pods may move to nodes that are reserved for other pods.
         """
         if not candidates:
-            return self._empty_simulation()
+            return self.empty_simulation()
         removed = set(self.disrupted)
         for candidate in candidates:
             removed.update((candidate.claim.name, candidate.node.name))
@@ -133,7 +137,7 @@ class DisruptionPlanBuilder:
             self.unschedulable_pods |= simulation.unschedulable_pods
         return simulation
 
-    def _empty_simulation(self) -> RemovalSimulation:
+    def empty_simulation(self) -> RemovalSimulation:
         """Return a simulation in which no pod moves and nothing is launched."""
         return RemovalSimulation(Replacement(self.result, ()))
 
@@ -151,6 +155,16 @@ class DisruptionPlanBuilder:
         if blocker.until is not None:
             self.recheck_times.append(blocker.until)
 
+    def use_budget(self, candidate: Candidate, reason: ReasonCode) -> None:
+        """Count the node's disruption against its pool's budgets, if the reason has a budget. A repeat has no effect.
+
+        ``disrupt`` does this. Call it earlier if the choice of the next node depends on the remaining budget.
+        """
+        disruption = (candidate.claim.name, reason)
+        if policy_of(reason).budget_reason and disruption not in self._counted_in_budgets:
+            self._counted_in_budgets.add(disruption)
+            self.budgets.count_disruption(candidate.pool)
+
     def disrupt(
         self,
         candidates: Sequence[Candidate],
@@ -160,7 +174,7 @@ class DisruptionPlanBuilder:
         *,
         immediately: bool = False,
     ) -> None:
-        """Add the disruption of these nodes to the plan, with their replacements. The caller updates ``budgets``.
+        """Add the disruption of these nodes to the plan, with their replacements, and count it in ``budgets``.
 
         Args:
             candidates: The nodes to disrupt.
@@ -175,7 +189,7 @@ class DisruptionPlanBuilder:
             PlanInvalid: A pod of these nodes would not fit on its new node.
         """
         if simulation is None:
-            simulation = self._empty_simulation()
+            simulation = self.empty_simulation()
         launches = simulation.replacement.launches
         result = simulation.replacement.result
         if not immediately:
@@ -211,6 +225,8 @@ class DisruptionPlanBuilder:
         self.actions += actions.values()
         self.pods = self.with_pods_of(candidates)
         self.result = msgspec.structs.replace(result, failures=(*result.failures, *simulation.failures))
+        for candidate in candidates:
+            self.use_budget(candidate, reason)
 
     def claims_awaiting_pods(self) -> set[ClaimName]:
         """Return the NodeClaims that were launched for a pod which has yet to move, and may still move there.
@@ -220,32 +236,33 @@ class DisruptionPlanBuilder:
         moving = pods_yet_to_move(self.cluster)
         if not moving:
             return set()
-        planned_node = self._reliable_placements(moving)
+        moving_pods = [pod for pod in self.cluster.snapshot.pods if pod.key in moving]
+        # The capacity that a terminating pod's replacement needs may still look free, so no placement is reliable then.
+        is_any_terminating = any(pod.meta.deleted_at is not None for pod in moving_pods)
+        destinations = {} if is_any_terminating else self._reliable_destinations(moving_pods)
+
         awaiting: set[ClaimName] = set()
         for claim in self.cluster.snapshot.claims:
-            # A pod without a reliable placement (None) may still land on this node.
-            if any(
-                key in moving and planned_node.get(key) in {None, claim.node_name} for key in pods_launched_for(claim)
-            ):
-                awaiting.add(claim.name)
+            for key in pods_launched_for(claim):
+                goes_elsewhere = key in destinations and destinations[key] != claim.node_name
+                if key in moving and not goes_elsewhere:
+                    awaiting.add(claim.name)
+                    break
         return awaiting
 
-    def _reliable_placements(self, moving: Collection[PodKey]) -> dict[PodKey, str | None]:
-        """Return each pod's planned node, except where kube-scheduler may well decide otherwise."""
-        # kube-scheduler avoids nodes with the idle taint, and nodes that run other replicas of the pod.
+    def _reliable_destinations(self, pods: Iterable[Pod]) -> dict[PodKey, str]:
+        """Return the existing node that the plan has chosen for each pod, if kube-scheduler will probably agree."""
         idle_nodes = {node.name for node in self.cluster.snapshot.nodes if node.is_idle}
-        planned_node = {p.pod: p.node for p in self.result.placements if p.node not in idle_nodes}
-        for pod in self.cluster.snapshot.pods:
-            if pod.key not in moving:
+        planned_nodes = {placement.pod: placement.node for placement in self.result.placements}
+        destinations: dict[PodKey, str] = {}
+        for pod in pods:
+            node_name = planned_nodes.get(pod.key)
+            if node_name is None:
                 continue
-            if pod.meta.deleted_at is not None:
-                return {}  # the capacity that its replacement pod needs may still look free
-            if (
-                pod.key in planned_node
-                and planned_node[pod.key] in replicas_of(self.cluster, pod.owner_uid).count_by_node
-            ):
-                del planned_node[pod.key]
-        return planned_node
+            # kube-scheduler avoids nodes with the idle taint, and nodes that run other replicas of the pod.
+            if node_name not in idle_nodes and node_name not in replicas_of(self.cluster, pod.owner_uid).count_by_node:
+                destinations[pod.key] = node_name
+        return destinations
 
     def nodes_expecting_pods(self) -> frozenset[str]:
         """Return the names of the nodes and NodeClaims whose free capacity is meant for pods that have not arrived."""

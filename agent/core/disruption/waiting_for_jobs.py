@@ -12,6 +12,8 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+import msgspec
+
 from agent.core.disruption.job_node_taints import nodes_to_reserve_for_jobs
 from agent.core.disruption.methods.drift import DriftMethod
 from agent.core.disruption.methods.method import DisruptionMethod
@@ -139,7 +141,7 @@ def _nodes_to_taint(
 
 def _blocked_indefinitely(plan: DisruptionPlanBuilder) -> set[tuple[str, ReasonCode]]:
     """Return (node name, reason) for each blocker that has no end time, and is not just the node's turn in its pool."""
-    entries = (*plan.blocked, *plan.unconsolidatable)
+    entries = (*plan.blocked, *plan.consolidation.unconsolidatable)
     return {(e.node, e.reason) for e in entries if e.until is None and e.kind not in POOL_LEVEL_KINDS}
 
 
@@ -204,7 +206,7 @@ def _is_disrupted_later(
         if not policy_of(method.reason).is_consolidation:
             return True
         # Only the consolidation search knows whether the node is worth removing, and it does not run in every cycle.
-        return candidate.claim.name in plan.finishing or may_keep_taint
+        return candidate.claim.name in plan.consolidation.finishing or may_keep_taint
 
     # No pod has to finish first. An existing taint stays while the node only waits for its turn.
     only_waits = blocker is None or blocker.is_temporary or blocker.kind is BlockerKind.REPLICAS
@@ -229,7 +231,8 @@ def _report_awaited_pods(
 
     unchanged = [e for e in plan.blocked if e.node not in new_entries or e.reason not in waiting_reasons]
     plan.blocked = [*new_entries.values(), *unchanged]
-    plan.unconsolidatable = tuple(entry for entry in plan.unconsolidatable if entry.node not in new_entries)
+    unconsolidatable = tuple(entry for entry in plan.consolidation.unconsolidatable if entry.node not in new_entries)
+    plan.consolidation = msgspec.structs.replace(plan.consolidation, unconsolidatable=unconsolidatable)
 
 
 def _waiting_entry(candidate: Candidate, reason: ReasonCode, deadline_entry: BlockedNode | None) -> BlockedNode:

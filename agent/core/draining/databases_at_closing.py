@@ -8,7 +8,7 @@ all work that runs in a closed pool.
 """
 
 from collections.abc import Iterable
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Final
 
 from agent.core.draining.delay_warnings import may_never_finish
@@ -100,10 +100,14 @@ def _work_by_namespace(cluster: ClusterState, pool_name: PoolName) -> dict[str |
         namespace = _ALL_NAMESPACES if is_in_closed_pool(cluster, pod.node_name or "") else pod.meta.namespace
         if namespace in work_by_namespace:
             continue
-        # Two times lie in the same closed period if the pool's next opening is the same for both.
-        # So this is true if the pool had been closed for LATE_WORK_WITHIN when the pod was created.
         created_at = pod.meta.created_at or now
-        was_created_too_late = launches_resume_at(pool, created_at - LATE_WORK_WITHIN) == opens_at
-        if not was_created_too_late:
+        is_late_work = _had_closed_by(pool, created_at - LATE_WORK_WITHIN, opens_at)
+        if not is_late_work:
             work_by_namespace[namespace] = pod
     return work_by_namespace
+
+
+def _had_closed_by(pool: NodePool, time: datetime, opens_at: datetime | None) -> bool:
+    """Return whether the closed period that ends at ``opens_at`` had already begun at this past time."""
+    # Cron windows give only the end of a period. Two times lie in the same period if its end is the same for both.
+    return launches_resume_at(pool, time) == opens_at

@@ -346,14 +346,13 @@ def _disruption_causes(cluster: ClusterState, plan: Plan, candidate: Candidate) 
 
     deferred_message = _why_deferred(plan)
     for method in METHODS:
-        # "" means that the reason applies, and None that there is nothing worth reporting.
-        why_not = method.why_not_disrupt(cluster, candidate)
-        if why_not is None or method.reason in blocked_reasons:
+        if method.reason in blocked_reasons:
             continue
-        if why_not:
-            yield DisruptionCause(method.reason, applies=False, message=why_not)
-        else:
+        applies, why_not = method.applicability(cluster, candidate)
+        if applies:
             yield DisruptionCause(method.reason, applies=True, message=deferred_message)
+        elif why_not:
+            yield DisruptionCause(method.reason, applies=False, message=why_not)
 
 
 def _why_deferred(plan: Plan) -> str:

@@ -40,7 +40,7 @@ def _with_node_affinity(cluster: ClusterState, pod: Pod) -> Pod:
         return pod
 
     # An empty term means here that any node will do. In a node affinity it would match no node, so set none at all.
-    allows_any_node = not all(node_terms)
+    allows_any_node = () in node_terms
     return replace(pod, affinity=(), affinity_terms=() if allows_any_node else tuple(node_terms))
 
 

@@ -33,6 +33,8 @@ DRIFT_REPLACEMENT_TIMEOUT: Final = timedelta(minutes=10)
 """How long a drifted node waits for its replacement, as in Karpenter."""
 SPOT_NOTICE: Final = timedelta(seconds=150)
 """The length of a spot interruption notice: EC2's two minutes, plus a margin for clock skew."""
+STILL_BLOCKED_BY_DATA: Final = "data"
+"""The value of the annotation ``names.BLOCKED_BY_DATA_UNTIL`` until the time at which the block ended is known."""
 
 
 class Urgency(IntEnum):
@@ -199,7 +201,7 @@ class NodeDisruption(msgspec.Struct, frozen=True):
         return policy_of(self.reason.code)
 
     @property
-    def is_consolidation(self) -> bool:
+    def is_consolidation_without_deadline(self) -> bool:
         """Whether the node is removed only for consolidation, and nothing has given it a deadline since."""
         return self.policy.is_consolidation and self.deadline is None
 
@@ -240,9 +242,7 @@ class NodeDisruption(msgspec.Struct, frozen=True):
         else:
             mode = _DrainMode.ORDINARY
 
-        grace_deadline = _grace_deadline(claim, node, reason, mode)
         ec2_deadline = _ec2_deadline(claim, snapshot.now)
-        repair_deadline = _repair_deadline(snapshot, claim, node)
 
         # A test node's taint does not keep off a pod that tolerates every taint, so its pods have to be checked.
         is_unused_test_node = claim.is_test_node and not _runs_user_pod(claim, pods)
@@ -250,7 +250,7 @@ class NodeDisruption(msgspec.Struct, frozen=True):
             claim=claim,
             reason=reason,
             drain_started_at=drain_began_at(claim),
-            deadline=_earliest(ec2_deadline, repair_deadline, grace_deadline),
+            deadline=_drain_deadline(snapshot, claim, node, reason, mode, ec2_deadline=ec2_deadline),
             skips_graceful_drain=_is_out_of_service(claim, node, instance) or is_unused_test_node,
             is_reclaimed=ec2_deadline is not None and ec2_deadline - snapshot.now <= SPOT_NOTICE,
             may_leave_pods_pending=mode is _DrainMode.DEMANDED,
@@ -365,7 +365,15 @@ def drain_began_at(claim: NodeClaim) -> datetime | None:
     """
     if claim.meta.deleted_at is None:
         return None
-    return parse_time_annotation(claim.meta, names.BLOCKED_BY_DATA_UNTIL) or claim.meta.deleted_at
+    if is_annotated_blocked_by_data(claim):
+        return claim.meta.deleted_at
+    unblocked_at = parse_time_annotation(claim.meta, names.BLOCKED_BY_DATA_UNTIL)
+    return unblocked_at or claim.meta.deleted_at
+
+
+def is_annotated_blocked_by_data(claim: NodeClaim) -> bool:
+    """Return whether an earlier cycle has recorded that data blocks the drain, and none has recorded the end of it."""
+    return claim.meta.annotations.get(names.BLOCKED_BY_DATA_UNTIL) == STILL_BLOCKED_BY_DATA
 
 
 def _cordoned_at(claim: NodeClaim) -> datetime | None:
@@ -376,19 +384,54 @@ def _cordoned_at(claim: NodeClaim) -> datetime | None:
     return drained.last_transition
 
 
-def termination_deadline_of(claim: NodeClaim) -> datetime | None:
-    """Return the NodeClaim's own deadline for its drain, or None if it has none.
+def _drain_deadline(
+    snapshot: Snapshot,
+    claim: NodeClaim,
+    node: Node | None,
+    reason: Reason,
+    mode: _DrainMode,
+    *,
+    ec2_deadline: datetime | None,
+) -> datetime | None:
+    """Return when the drain ends even if pods remain, or None. That is the earliest of three deadlines.
 
-    That is the time in its termination-timestamp annotation, or else the end of its terminationGracePeriod.
+    1. EC2's, for maintenance or an interruption. It always applies.
+    2. That of a repair, if the node is due for one. It applies whatever the drain's reason is.
+    3. The NodeClaim's own (``termination_deadline_of``). The deletion of the NodePool suspends or postpones it.
+    """
+    if mode is _DrainMode.WAITS_AFTER_POOL_DELETION:
+        own_deadline = None  # ``deleted_pools`` applies terminationGracePeriod later, once all pods can be rescheduled
+    elif reason.code == POOL_DELETED and node is not None:
+        # The NodeClaim was deleted together with its NodePool, and the user may delete the Node only days later.
+        own_deadline = termination_deadline_of(claim, grace_restarted_at=node.meta.deleted_at)
+    else:
+        own_deadline = termination_deadline_of(claim)
+    return _earliest(ec2_deadline, _repair_deadline(snapshot, claim, node), own_deadline)
+
+
+def termination_deadline_of(claim: NodeClaim, *, grace_restarted_at: datetime | None = None) -> datetime | None:
+    """Return the NodeClaim's own deadline for its drain, or None if it has none. The first case that applies decides.
+
+    1. Consolidation has none, unless EC2 has interrupted the instance.
+    2. The time in the termination-timestamp annotation, which is never extended.
+    3. The end of terminationGracePeriod, counted from the start of the drain or from ``grace_restarted_at``, whichever
+       ends later.
     """
     reason = read_disruption_reason(claim)
-    is_consolidation = reason is not None and policy_of(reason.code).is_consolidation
-    if is_consolidation and claim.interruption is None:
+    if reason is not None and policy_of(reason.code).is_consolidation and claim.interruption is None:
         return None  # saving money never justifies forcing pods off a node
     annotated_deadline = parse_time_annotation(claim.meta, names.TERMINATION_TIMESTAMP)
     if annotated_deadline is not None:
         return annotated_deadline
 
+    grace_end = _grace_period_end(claim)
+    if grace_end is None or grace_restarted_at is None or claim.termination_grace_seconds is None:
+        return grace_end
+    return max(grace_end, grace_restarted_at + timedelta(seconds=claim.termination_grace_seconds))
+
+
+def _grace_period_end(claim: NodeClaim) -> datetime | None:
+    """Return the start of the drain plus terminationGracePeriod, which a repair caps. None if either is missing."""
     grace_seconds = claim.termination_grace_seconds
     if node_health.is_under_repair(claim):
         limit_seconds = node_health.DEFAULT_REPAIR_POLICY.drain_timeout.seconds
@@ -397,25 +440,6 @@ def termination_deadline_of(claim: NodeClaim) -> datetime | None:
     if began_at is None or grace_seconds is None:
         return None
     return began_at + timedelta(seconds=grace_seconds)
-
-
-def _grace_deadline(claim: NodeClaim, node: Node | None, reason: Reason, mode: _DrainMode) -> datetime | None:
-    """Return ``termination_deadline_of``, unless the deletion of the NodePool suspends or postpones it."""
-    if mode is _DrainMode.WAITS_AFTER_POOL_DELETION:
-        return None  # ``deleted_pools`` applies terminationGracePeriod later, once all pods can be rescheduled
-    deadline = termination_deadline_of(claim)
-    if deadline is None or reason.code != POOL_DELETED:
-        return deadline
-
-    # The NodeClaim was deleted together with its NodePool, and the user may delete the Node only days later. So the
-    # period counts from the deletion of the Node.
-    grace_seconds = claim.termination_grace_seconds
-    node_deleted_at = node.meta.deleted_at if node is not None else None
-    if grace_seconds is None or node_deleted_at is None:
-        return deadline
-    if parse_time_annotation(claim.meta, names.TERMINATION_TIMESTAMP) is not None:
-        return deadline  # an explicit deadline is never extended
-    return max(deadline, node_deleted_at + timedelta(seconds=grace_seconds))
 
 
 def _ec2_deadline(claim: NodeClaim, now: datetime) -> datetime | None:

@@ -88,7 +88,7 @@ class EmptinessMethod(DisruptionMethod):
             if blocker is not None:
                 plan.record_blocker(candidate.node.name, blocker, self.reason)
                 continue
-            plan.budgets.count_disruption(candidate.pool)
+            plan.use_budget(candidate, self.reason)
             chosen.append(candidate)
             removed_names.add(candidate.node.name)
         if chosen:

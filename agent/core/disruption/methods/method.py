@@ -2,20 +2,22 @@
 
 A method is one reason to disrupt nodes, such as drift. Most subclasses only implement ``why_disrupt``, which says
 whether the reason applies to a node. The inherited ``disrupt`` then skips the nodes that are blocked, simulates the
-removal of the others, and adds those that can be replaced to the plan. `joinery explain` asks the same objects, so it
-agrees with the plan. ``disrupt.METHODS`` lists the methods in the order they run.
+removal of the others, and adds those that can be replaced (``node_selection``) to the plan. `joinery explain` asks the
+same objects, so it agrees with the plan. ``disrupt.METHODS`` lists the methods in the order they run.
 
 A gang is a group of pods that can only start together (a PodGroup). Its nodes are disrupted together or not at all, so
 that it restarts only once.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from typing import Final, NamedTuple, final
 
+from agent.core.disruption.node_selection import Selection, select_forceful, select_voluntary
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
-from agent.core.disruption.simulation import NoPlacement, RemovalSimulation
+from agent.core.disruption.simulation import RemovalSimulation
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.blocking_rules import find_first_blocker
 from agent.core.disruption_blockers.candidates import Candidate
@@ -24,7 +26,6 @@ from agent.core.disruption_blockers.running_gangs import (
     blocked_by_gang_backoff,
     blocked_by_other_gang_node,
     blocked_by_pool_budgets,
-    extend_blockers_to_gangs,
     group_by_shared_gangs,
 )
 from agent.core.state.cluster import ClusterState
@@ -34,18 +35,14 @@ from agent.model.reasons import ReasonCode
 
 _MAX_FAILED_GANG_SIMULATIONS: Final = 8
 """After this many gangs whose pods fit nowhere else, no further gang is simulated in the same cycle."""
-_MAX_SINGLE_NODE_TRIES: Final = 3
-"""If the preferred nodes cannot be replaced, this many others are simulated one by one, smallest pod requests first."""
 
 
-class _Selection(NamedTuple):
-    """The nodes that can be replaced now, and why the others cannot."""
+class Applicability(NamedTuple):
+    """Whether a method's reason applies to a node."""
 
-    chosen: list[Candidate]
-    simulation: RemovalSimulation
-    """The simulated removal of the chosen nodes."""
-    stuck: dict[ClaimName, NoPlacement]
-    """Why nodes could not be replaced in other simulations. This may include a node that was chosen in the end."""
+    applies: bool
+    why_not: str | None = None
+    """Why it does not apply, if that is worth reporting."""
 
 
 class DisruptionMethod(ABC):
@@ -75,11 +72,11 @@ class DisruptionMethod(ABC):
         """Return why the node should be disrupted, or None if this reason does not apply to it."""
 
     @final
-    def why_not_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return "" if this reason applies to the node, and otherwise ``_why_inapplicable``. For `joinery explain`."""
+    def applicability(self, cluster: ClusterState, candidate: Candidate) -> Applicability:
+        """Return whether this reason applies to the node, and if not, why. For `joinery explain`."""
         if self.why_disrupt(cluster, candidate) is not None:
-            return ""
-        return self._why_inapplicable(cluster, candidate)
+            return Applicability(applies=True)
+        return Applicability(applies=False, why_not=self._why_inapplicable(cluster, candidate))
 
     def _why_inapplicable(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return why ``why_disrupt`` has returned None for the node, or None if that is not worth reporting."""
@@ -116,14 +113,13 @@ class DisruptionMethod(ABC):
 
         unblocked = [c for c in affected if blockers[c.claim.name] is None and c.claim.name not in plan.disrupted]
         excluded = self.excluded_targets(plan.cluster, affected)
-        chosen, simulation, stuck = self._select_avoiding_next_in_line(plan, unblocked, excluded)
-        self._disrupt_and_count(plan, chosen, messages, simulation)
+        selection = self._select_avoiding_next_in_line(plan, unblocked, excluded)
+        plan.disrupt(selection.chosen, self.reason, messages, selection.simulation)
 
         # The chosen nodes may have used up the budgets, which now block the others.
         for candidate in unblocked:
-            if candidate.claim.name in stuck:
-                blocker = stuck[candidate.claim.name].blocker
-            else:
+            blocker = selection.blockers.get(candidate.claim.name)
+            if blocker is None:
                 blocker = plan.budgets.find_blocker(candidate.pool, self.reason)
             if blocker is not None and candidate.claim.name not in plan.disrupted:
                 plan.record_blocker(candidate.node.name, blocker, self.reason)
@@ -139,18 +135,6 @@ class DisruptionMethod(ABC):
             if message := self.why_disrupt(cluster, candidate):
                 messages[candidate.claim.name] = message
         return messages
-
-    def _disrupt_and_count(
-        self,
-        plan: DisruptionPlanBuilder,
-        nodes: Sequence[Candidate],
-        messages: Mapping[ClaimName, str],
-        simulation: RemovalSimulation,
-    ) -> None:
-        """Add the nodes' disruption to the plan, and count it against their pools' budgets."""
-        plan.disrupt(nodes, self.reason, messages, simulation)
-        for candidate in nodes:
-            plan.budgets.count_disruption(candidate.pool)
 
     def _disrupt_gangs(
         self,
@@ -183,7 +167,7 @@ class DisruptionMethod(ABC):
             if blocker is None:
                 simulation = plan.simulate(group, self.reason, excluded_targets={c.node.name for c in affected})
                 if not simulation.stuck:
-                    self._disrupt_and_count(plan, group, messages, simulation)
+                    plan.disrupt(group, self.reason, messages, simulation)
                     continue
                 failed_simulations += 1
                 blocker = as_group_blocker(group, simulation.first_blocker())
@@ -193,63 +177,16 @@ class DisruptionMethod(ABC):
 
     def _select_avoiding_next_in_line(
         self, plan: DisruptionPlanBuilder, unblocked: Sequence[Candidate], excluded_targets: set[str]
-    ) -> _Selection:
-        """Call ``_select_replaceable``. If possible, pods avoid the nodes that only wait for their pool's budget."""
+    ) -> Selection:
+        """Call ``select_voluntary``. If possible, pods avoid the nodes that only wait for their pool's budget."""
         next_in_line: set[str] = set()
         if len(plan.budgets.select_within_budgets(unblocked, self.reason)) < len(unblocked):
             next_in_line = {c.node.name for c in unblocked}
-        selection = self._select_replaceable(plan, unblocked, next_in_line | excluded_targets)
-        if next_in_line and selection.stuck and not selection.chosen:
+        selection = select_voluntary(plan, self.reason, unblocked, next_in_line | excluded_targets)
+        if next_in_line and selection.blockers and not selection.chosen:
             # No node can be launched for the pods, so they have to use those nodes, and move again later.
-            return self._select_replaceable(plan, unblocked, excluded_targets)
+            return select_voluntary(plan, self.reason, unblocked, excluded_targets)
         return selection
-
-    def _select_replaceable(
-        self, plan: DisruptionPlanBuilder, unblocked: Sequence[Candidate], excluded_targets: Collection[str] = ()
-    ) -> _Selection:
-        """Choose as many of the ``unblocked`` nodes as the budgets allow and as can be replaced, earlier ones first.
-
-        One irreplaceable node does not block the others. If a launch limit is in the way, fewer nodes are chosen. No
-        pods are moved to the nodes named in ``excluded_targets``.
-        """
-        chosen = plan.budgets.select_within_budgets(unblocked, self.reason)
-        simulation = plan.simulate(chosen, self.reason, excluded_targets=excluded_targets)
-        if not simulation.stuck:
-            return _Selection(chosen, simulation, {})
-        return self._select_around_stuck_nodes(plan, unblocked, excluded_targets)
-
-    def _select_around_stuck_nodes(
-        self, plan: DisruptionPlanBuilder, unblocked: Sequence[Candidate], excluded_targets: Collection[str]
-    ) -> _Selection:
-        """Choose other or fewer of the ``unblocked`` nodes, because the preferred ones cannot all be replaced."""
-        # One simulation of all nodes without the launch limits shows which of them cannot be replaced at all. A node
-        # that is only temporarily stuck is still tried, but last: perhaps only all nodes together need too much.
-        stuck = plan.simulate(unblocked, self.reason, apply_limits=False).stuck
-        viable = [c for c in unblocked if c.claim.name not in stuck or stuck[c.claim.name].may_be_temporary]
-        chosen = plan.budgets.select_within_budgets(sorted(viable, key=lambda c: c.claim.name in stuck), self.reason)
-        # The first chosen node is left out, because the halving below ends with it.
-        alternatives = [
-            c for c in viable if c not in chosen[:1] and plan.budgets.find_blocker(c.pool, self.reason) is None
-        ]
-        single_tries = sorted(alternatives, key=lambda c: c.disturbance)[:_MAX_SINGLE_NODE_TRIES]
-
-        # Drop the stuck nodes. If all are stuck, try half as many, and finally a few others one by one. The loop ends
-        # at the latest when no node is left, because nothing is stuck in an empty simulation.
-        simulation = plan.simulate(chosen, self.reason, excluded_targets=excluded_targets)
-        while simulation.stuck:
-            not_stuck = [c for c in chosen if c.claim.name not in simulation.stuck]
-            chosen = not_stuck or chosen[: len(chosen) // 2]
-            if not chosen:
-                stuck |= simulation.stuck
-                chosen = [single_tries.pop(0)] if single_tries else []
-            simulation = plan.simulate(chosen, self.reason, excluded_targets=excluded_targets)
-
-        if not chosen:
-            for candidate in alternatives:
-                message = "other nodes were checked first, and none of them can be replaced"
-                blocker = DisruptionBlocker(f"NodePool {candidate.pool.name}", message, kind=BlockerKind.NO_REPLACEMENT)
-                stuck.setdefault(candidate.claim.name, NoPlacement(blocker, may_be_temporary=True))
-        return _Selection(chosen, simulation, stuck)
 
 
 class ForcefulMethod(DisruptionMethod):
@@ -271,7 +208,7 @@ class ForcefulMethod(DisruptionMethod):
             chosen = affected
             simulation = self._simulate(plan, chosen)
         else:
-            chosen, simulation = self._select_or_record_blockers(plan, affected)
+            chosen, simulation, _ = self._select_or_record_blockers(plan, affected)
 
         # The message is stored, so it gets only what stays true. The drain reports pods that are unschedulable for now.
         for name, stuck in simulation.stuck.items():
@@ -299,53 +236,17 @@ class ForcefulMethod(DisruptionMethod):
         """Simulate the removal of the nodes. Their pods may use nodes that were launched for other pods."""
         return plan.simulate(nodes, self.reason, use_reserved=True)
 
-    def _select_or_record_blockers(
-        self, plan: DisruptionPlanBuilder, affected: Sequence[Candidate]
-    ) -> tuple[list[Candidate], RemovalSimulation]:
-        """Return the nodes that can be disrupted now, with the simulation of their removal.
-
-        Records in the plan what blocks the others.
-        """
+    def _select_or_record_blockers(self, plan: DisruptionPlanBuilder, affected: Sequence[Candidate]) -> Selection:
+        """Choose the nodes that can be disrupted now, and record in the plan what blocks the others."""
         own_blockers: dict[ClaimName, DisruptionBlocker] = {}
         for candidate in affected:
             if (blocker := self.find_blocker(plan.cluster, candidate)) is not None:
                 own_blockers[candidate.claim.name] = blocker
-        chosen, simulation, all_blockers = self._drop_blocked_and_stuck(plan, affected, own_blockers)
-
-        unblocked = [c for c in affected if c.claim.name not in own_blockers]
-        if not chosen and len(unblocked) > 1:
-            # Nodes that compete for the capacity under a limit can all get stuck, although one alone would fit.
-            without_gang = [c for c in unblocked if not c.gangs]
-            for candidate in sorted(without_gang, key=lambda c: c.disturbance)[:_MAX_SINGLE_NODE_TRIES]:
-                chosen, simulation, _ = self._drop_blocked_and_stuck(plan, [candidate], {})
-                if chosen:
-                    del all_blockers[candidate.claim.name]
-                    break
-
+        selection = select_forceful(plan.cluster, partial(self._simulate, plan), affected, own_blockers)
         for candidate in affected:
-            if candidate.claim.name in all_blockers:
-                plan.record_blocker(candidate.node.name, all_blockers[candidate.claim.name], self.reason)
-        return chosen, simulation
-
-    def _drop_blocked_and_stuck(
-        self,
-        plan: DisruptionPlanBuilder,
-        nodes: Sequence[Candidate],
-        new_blockers: Mapping[ClaimName, DisruptionBlocker],
-    ) -> tuple[list[Candidate], RemovalSimulation, dict[ClaimName, DisruptionBlocker]]:
-        """Drop the nodes in ``new_blockers``, then those that cannot be replaced, each with the rest of its gang.
-
-        Returns (remaining nodes, simulation of their removal, blockers of the dropped nodes by NodeClaim name).
-        """
-        all_blockers: dict[ClaimName, DisruptionBlocker] = {}
-        while True:
-            all_blockers |= extend_blockers_to_gangs(plan.cluster, nodes, new_blockers)
-            nodes = [c for c in nodes if c.claim.name not in all_blockers]
-            simulation = self._simulate(plan, nodes)
-            # If no new node would ever help, waiting is pointless, so the node is disrupted anyway.
-            new_blockers = {name: stuck.blocker for name, stuck in simulation.stuck.items() if not stuck.is_permanent}
-            if not new_blockers:
-                return nodes, simulation, all_blockers
+            if (blocker := selection.blockers.get(candidate.claim.name)) is not None:
+                plan.record_blocker(candidate.node.name, blocker, self.reason)
+        return selection
 
 
 def _first_member_blocker(

@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from agent.core.disruption.methods.method import DisruptionMethod
+from agent.core.disruption.node_selection import select_voluntary
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.blocking_rules import find_data_blocker
@@ -72,10 +73,11 @@ class RepairMethod(DisruptionMethod):
         blockers = {c.claim.name: self.find_blocker(cluster, c) or pool_blockers.get(c.pool.name) for c in due}
         unblocked = [c for c in due if blockers[c.claim.name] is None]
         # Pods avoid every node with a problem, even one that is not due yet: they would have to move again.
-        chosen, simulation, stuck = self._select_replaceable(plan, unblocked, excluded_targets=nodes_with_problems)
-        self._disrupt_and_count(plan, chosen, self._messages_by_claim(cluster, chosen), simulation)
+        selection = select_voluntary(plan, self.reason, unblocked, excluded_targets=nodes_with_problems)
+        messages = self._messages_by_claim(cluster, selection.chosen)
+        plan.disrupt(selection.chosen, self.reason, messages, selection.simulation)
 
-        blockers |= {name: obstacle.blocker for name, obstacle in stuck.items()}
+        blockers |= selection.blockers
         for candidate in due:
             blocker = blockers[candidate.claim.name] or plan.budgets.find_blocker(candidate.pool, self.reason)
             if blocker is not None and candidate.claim.name not in plan.disrupted:

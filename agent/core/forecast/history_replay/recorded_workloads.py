@@ -11,6 +11,7 @@ moves by ReplicaSet, so this tells it exactly which pods have moved.
 
 from collections import Counter
 from datetime import datetime
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -22,6 +23,9 @@ from agent.model.kubernetes import Meta, Pod, Service, Workload
 from agent.model.plan import Snapshot, StateConfigMap, StoredState
 from agent.model.scheduling_constraints import Requirement
 
+_MOVED_WITHOUT_WORKLOAD_UID: Final = MOVED_SUFFIX
+"""The owner UID that all moved pods without a digest share."""
+
 
 def workload_digest(pod: Pod) -> str:
     """Return the digest that identifies the recorded pod's workload, or "" if the pod has none."""
@@ -29,9 +33,11 @@ def workload_digest(pod: Pod) -> str:
 
 
 def simulated_owner_uid(pod: Pod, *, has_moved: bool) -> str:
-    """Return the UID of the pod's made-up ReplicaSet. Without a digest, that is "" or just ``MOVED_SUFFIX``."""
+    """Return the UID of the pod's made-up ReplicaSet, or "" for a pod that has no digest and has not moved."""
     digest = workload_digest(pod)
-    return digest + MOVED_SUFFIX if has_moved else digest
+    if not has_moved:
+        return digest
+    return digest + MOVED_SUFFIX if digest else _MOVED_WITHOUT_WORKLOAD_UID
 
 
 def with_recorded_workloads(snapshot: Snapshot, began: datetime, backoffs: Backoffs) -> Snapshot:
@@ -56,8 +62,7 @@ def with_recorded_workloads(snapshot: Snapshot, began: datetime, backoffs: Backo
             workloads[owner_uid] = Workload(replace(meta, uid=owner_uid), "ReplicaSet", (), replicas, meta.uid)
 
     # The daemon stores, by owner, a period in which new pods count as moved. For these owners, it is the whole replay.
-    # The bare suffix is the owner of the moved pods that have no digest.
-    moved_owner_uids = [uid for uid in (MOVED_SUFFIX, *workloads) if uid.endswith(MOVED_SUFFIX)]
+    moved_owner_uids = [_MOVED_WITHOUT_WORKLOAD_UID, *(uid for uid in workloads if uid.endswith(MOVED_SUFFIX))]
     move_periods = dict.fromkeys(moved_owner_uids, (began, ONGOING))
     configmap = StateConfigMap(stored=StoredState(recent_moves=move_periods, backoffs=backoffs))
     return replace(snapshot, services=tuple(services), workloads=workloads, configmap=configmap)

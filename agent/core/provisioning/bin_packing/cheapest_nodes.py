@@ -57,9 +57,10 @@ def solve_heuristically(problem: PackingProblem) -> list[NewNode]:
 
     # While every result has too many nodes, try again with more expensive, and so larger, nodes.
     price_per_allowed_node = min(map(problem.total_price, results)) // max(problem.max_nodes, 1)
+    is_any_node_allowed = problem.max_nodes > 0  # if not, larger nodes cannot help
     for factor in (1, 2, 4):
         fewest_nodes = min(map(len, results))
-        if 0 < problem.max_nodes < fewest_nodes:
+        if is_any_node_allowed and fewest_nodes > problem.max_nodes:
             results.append(pack_greedily(problem, min_node_price=price_per_allowed_node * factor))
 
     def rank(nodes: list[NewNode]) -> tuple[int, int, int, int]:

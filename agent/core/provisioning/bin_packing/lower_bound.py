@@ -29,6 +29,8 @@ from agent.core.provisioning.bin_packing.offering_index import (
 )
 from agent.core.provisioning.bin_packing.problem import PackingProblem, PodDemand
 
+_INSTEAD_OF_ZERO_VALUE: Final = 1.0
+"""The divisor for an offering whose capacity is worth nothing. It allows any factor, so any positive one is valid."""
 _MAX_SPLITTING_MASKS: Final = 12
 """At most this many masks are used to partition the offerings. Each can double the number of linear programs."""
 _ROUNDING_MARGIN: Final = 1e-9
@@ -105,7 +107,8 @@ def _total_charge(
             # These pods may be excluded from the part's best offerings. So their prices are scaled until the best
             # offering that they can use is worth exactly what it costs.
             factor = min(
-                offerings.by_price[bit].price / (value_of(problem.usable_capacity(bit), unit_prices) or 1.0)
+                offerings.by_price[bit].price
+                / (value_of(problem.usable_capacity(bit), unit_prices) or _INSTEAD_OF_ZERO_VALUE)
                 for bit in offerings.non_dominated(mask & part, requests)
             )
             price_lists_by_mask[mask].append([unit_price * factor for unit_price in unit_prices])

@@ -80,6 +80,6 @@ def test_a_node_that_waits_for_the_window_is_neither_cordoned_for_a_switchover_n
 def test_explain_names_the_window():
     cluster = ClusterState.of(expired(OFFICE_HOURS))
     [candidate] = find_candidates(cluster, (), {})
-    assert ExpirationMethod().why_not_disrupt(cluster, candidate) == (
+    assert ExpirationMethod().applicability(cluster, candidate).why_not == (
         "not before 2026-11-25 18:00 UTC, in the first maintenance window after its expiry at 2026-11-25 04:00 UTC"
     )

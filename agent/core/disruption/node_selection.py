@@ -1,0 +1,155 @@
+"""Chooses which of the nodes that a method wants to disrupt can be replaced now.
+
+A node is *stuck* in a simulation if one of its pods gets no node there. That depends on the other nodes in the same
+simulation, because they compete for free capacity and for launches. So when nodes are stuck, other sets are tried.
+There are two searches, because the two kinds of method treat a stuck node differently:
+
+* ``select_voluntary`` chooses no more nodes than the budgets allow, and never a stuck one.
+* ``select_forceful`` ignores the budgets, and also chooses a stuck node if no new node would ever help it.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder
+from agent.core.disruption.simulation import RemovalSimulation
+from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
+from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.running_gangs import extend_blockers_to_gangs
+from agent.core.state.cluster import ClusterState
+from agent.model.names import ClaimName
+from agent.model.reasons import ReasonCode
+
+_MAX_SINGLE_NODE_TRIES: Final = 3
+"""If no set of nodes can be replaced, this many nodes are simulated one by one."""
+
+type _Simulate = Callable[[Sequence[Candidate]], RemovalSimulation]
+
+
+class Selection(NamedTuple):
+    """The nodes that can be replaced now, and why others cannot."""
+
+    chosen: list[Candidate]
+    simulation: RemovalSimulation
+    """The simulated removal of the chosen nodes."""
+    blockers: dict[ClaimName, DisruptionBlocker]
+    """Why other nodes were rejected, by NodeClaim name. A node that is merely over its pool's budget has no entry."""
+
+
+def select_voluntary(
+    plan: DisruptionPlanBuilder, reason: ReasonCode, unblocked: Sequence[Candidate], excluded_targets: Collection[str]
+) -> Selection:
+    """Choose as many of the ``unblocked`` nodes as the budgets allow and as can be replaced, earlier ones first.
+
+    One irreplaceable node does not block the others. If a launch limit is in the way, fewer nodes are chosen. No pods
+    are moved to the nodes named in ``excluded_targets``.
+    """
+    preferred = plan.budgets.select_within_budgets(unblocked, reason)
+    simulation = plan.simulate(preferred, reason, excluded_targets=excluded_targets)
+    if not simulation.stuck:
+        return Selection(preferred, simulation, {})
+    return _select_other_or_fewer(plan, reason, unblocked, excluded_targets)
+
+
+def _select_other_or_fewer(
+    plan: DisruptionPlanBuilder, reason: ReasonCode, unblocked: Sequence[Candidate], excluded_targets: Collection[str]
+) -> Selection:
+    """Try the most promising nodes together, and then a few others one by one, until an attempt succeeds."""
+    viable, blockers = _screen_without_limits(plan, reason, unblocked)
+    promising = plan.budgets.select_within_budgets(sorted(viable, key=lambda c: c.claim.name in blockers), reason)
+    # The first promising node is left out, because halving ends with it.
+    alternatives = [c for c in viable if c not in promising[:1] and plan.budgets.find_blocker(c.pool, reason) is None]
+
+    attempt = _shrink_until_replaceable(plan, reason, promising, excluded_targets)
+    blockers |= attempt.blockers
+    for candidate in _worth_trying_alone(alternatives):
+        if not attempt.blockers:
+            break
+        attempt = _shrink_until_replaceable(plan, reason, [candidate], excluded_targets)
+        blockers |= attempt.blockers
+
+    for candidate in attempt.chosen:
+        blockers.pop(candidate.claim.name, None)  # it was stuck only together with other nodes
+    if not attempt.chosen:
+        for candidate in alternatives:
+            blockers.setdefault(candidate.claim.name, _not_tried_blocker(candidate))
+    return Selection(attempt.chosen, attempt.simulation, blockers)
+
+
+def _screen_without_limits(
+    plan: DisruptionPlanBuilder, reason: ReasonCode, nodes: Sequence[Candidate]
+) -> tuple[list[Candidate], dict[ClaimName, DisruptionBlocker]]:
+    """Simulate all nodes without the launch limits. Return (nodes still worth trying, blockers of the stuck nodes).
+
+    A node that is only temporarily stuck is in both: perhaps only all nodes together need too much.
+    """
+    stuck = plan.simulate(nodes, reason, apply_limits=False).stuck
+    viable = [c for c in nodes if c.claim.name not in stuck or stuck[c.claim.name].may_be_temporary]
+    return viable, {name: no_placement.blocker for name, no_placement in stuck.items()}
+
+
+def _shrink_until_replaceable(
+    plan: DisruptionPlanBuilder, reason: ReasonCode, nodes: list[Candidate], excluded_targets: Collection[str]
+) -> Selection:
+    """Drop the stuck nodes, or the second half if all are stuck, until the rest can be replaced.
+
+    The result has blockers only if the attempt fails, which means that even the last node was stuck.
+    """
+    while True:
+        simulation = plan.simulate(nodes, reason, excluded_targets=excluded_targets)
+        if not simulation.stuck:
+            return Selection(nodes, simulation, {})
+        not_stuck = [c for c in nodes if c.claim.name not in simulation.stuck]
+        nodes = not_stuck or nodes[: len(nodes) // 2]
+        if not nodes:
+            blockers = {name: no_placement.blocker for name, no_placement in simulation.stuck.items()}
+            return Selection([], plan.empty_simulation(), blockers)
+
+
+def _worth_trying_alone(nodes: Iterable[Candidate]) -> list[Candidate]:
+    """Return the few nodes with the smallest pod requests, which are the most likely to be replaceable."""
+    return sorted(nodes, key=lambda c: c.disturbance)[:_MAX_SINGLE_NODE_TRIES]
+
+
+def _not_tried_blocker(candidate: Candidate) -> DisruptionBlocker:
+    message = "other nodes were checked first, and none of them can be replaced"
+    return DisruptionBlocker(f"NodePool {candidate.pool.name}", message, kind=BlockerKind.NO_REPLACEMENT)
+
+
+def select_forceful(
+    cluster: ClusterState,
+    simulate: _Simulate,
+    affected: Sequence[Candidate],
+    own_blockers: Mapping[ClaimName, DisruptionBlocker],
+) -> Selection:
+    """Choose every ``affected`` node that does not have to wait for a blocker, for a launch, or for its gang."""
+    together = _drop_waiting_nodes(cluster, simulate, affected, own_blockers)
+    unblocked = [c for c in affected if c.claim.name not in own_blockers]
+    if together.chosen or len(unblocked) <= 1:
+        return together
+
+    # Nodes that compete for the capacity under a limit can all get stuck, although one alone would fit.
+    for candidate in _worth_trying_alone(c for c in unblocked if not c.gangs):
+        alone = _drop_waiting_nodes(cluster, simulate, [candidate], {})
+        if alone.chosen:
+            del together.blockers[candidate.claim.name]
+            return Selection(alone.chosen, alone.simulation, together.blockers)
+    return together
+
+
+def _drop_waiting_nodes(
+    cluster: ClusterState,
+    simulate: _Simulate,
+    nodes: Sequence[Candidate],
+    new_blockers: Mapping[ClaimName, DisruptionBlocker],
+) -> Selection:
+    """Drop the nodes in ``new_blockers``, then those that cannot be replaced, each with the rest of its gang."""
+    all_blockers: dict[ClaimName, DisruptionBlocker] = {}
+    while True:
+        all_blockers |= extend_blockers_to_gangs(cluster, nodes, new_blockers)
+        nodes = [c for c in nodes if c.claim.name not in all_blockers]
+        simulation = simulate(nodes)
+        # If no new node would ever help, waiting is pointless, so the node is disrupted anyway.
+        new_blockers = {name: stuck.blocker for name, stuck in simulation.stuck.items() if not stuck.is_permanent}
+        if not new_blockers:
+            return Selection(nodes, simulation, all_blockers)
