@@ -33,7 +33,6 @@ from agent.core.in_process_state import next_in_process_state
 from agent.core.lifecycle import (
     instances_of_deleted_clusters,
     network_test,
-    nodeclaims,
     nodepool_status,
     orphaned_instances,
     protected_mode,
@@ -42,6 +41,7 @@ from agent.core.lifecycle import (
 from agent.core.lifecycle.cordons import CordonRequest, CordonRequests
 from agent.core.lifecycle.last_pod_event_time import detect_pod_events
 from agent.core.lifecycle.pod_network_readiness import dead_peer_notices
+from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.node_steps import drain_fixed_worker, reconcile_claim, reconcile_deleted_claim
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.offerings import price_of
@@ -74,10 +74,10 @@ class ExistingResult(msgspec.Struct, frozen=True):
 def reconcile_existing(cluster: ClusterState, barrier: ExceptionBarrier) -> ExistingResult:
     """Reconcile the NodeClaims that are not deleted, the orphans, and the certificate requests of kubelets."""
     snapshot = cluster.snapshot
-    claim_results: dict[ClaimName, nodeclaims.ReconcileResult] = {}
+    claim_results: dict[ClaimName, ReconcileResult] = {}
     for claim in snapshot.claims:
         if claim.name not in snapshot.busy and claim.meta.deleted_at is None:
-            claim_results[claim.name] = nodeclaims.ReconcileResult()
+            claim_results[claim.name] = ReconcileResult()
             with barrier.guard(f"the next step of NodeClaim {claim.name}"):
                 claim_results[claim.name] = reconcile_claim(cluster, claim)
 
@@ -212,10 +212,10 @@ def add_drains(
     This comes after provisioning, because a drain needs to know where its pods can run, which ``scheduled`` says.
     """
     drains = DrainPlanner(cluster, scheduled)
-    results: list[nodeclaims.ReconcileResult] = []
+    results: list[ReconcileResult] = []
     cordon_requests: dict[str, CordonRequest] = {}
 
-    def record(node: Node | None, result: nodeclaims.ReconcileResult) -> None:
+    def record(node: Node | None, result: ReconcileResult) -> None:
         results.append(result)
         if node is None:
             return
@@ -224,7 +224,7 @@ def add_drains(
             cordon_requests[node.name] = result.cordon_request
 
     # A drain that is busy or raises is still recorded. A node without any cordon request would be uncordoned.
-    no_change = nodeclaims.ReconcileResult()
+    no_change = ReconcileResult()
     for claim in cluster.snapshot.claims:
         if claim.meta.deleted_at is None:
             continue
@@ -243,7 +243,7 @@ def add_drains(
 
     with barrier.guard("deleted pools"):
         pool_warnings = tuple(deleted_pools.notices(cluster, drains.by_node.values()))
-        results.append(nodeclaims.ReconcileResult(notices=pool_warnings))
+        results.append(ReconcileResult(notices=pool_warnings))
 
     actions: list[Action] = []
     notices: list[Notice] = []

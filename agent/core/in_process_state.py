@@ -15,10 +15,11 @@ import msgspec
 from agent.core.draining.workloads.lost_data import last_nodes_of_writers
 from agent.core.lifecycle.failed_launches import detect_failed_launch
 from agent.core.lifecycle.image_bakes import shorten_quota_errors
-from agent.core.lifecycle.nodeclaims import EC2_VISIBILITY_DELAY, ReconcileResult, stored_launch_request_of
+from agent.core.lifecycle.nodeclaim_launch import EC2_VISIBILITY_DELAY, stored_launch_request_of
 from agent.core.lifecycle.nodepool_status import recent_joins
 from agent.core.lifecycle.observed_allocatable import with_seen_allocatable
 from agent.core.lifecycle.orphaned_instances import TERMINATION_LIMIT_WINDOW, OrphanSweep
+from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import DeleteClaim
 from agent.model.kubernetes import NodeClaim

@@ -19,6 +19,7 @@ from agent.core.draining import dead_nodes, fixed_workers, termination
 from agent.core.draining.drain_steps import DrainPlanner
 from agent.core.lifecycle import nodeclaims
 from agent.core.lifecycle.cordons import request_uncordon
+from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_health import UNHEALTHY
 from agent.model.actions import DeleteClaim
@@ -28,7 +29,7 @@ from agent.model.plan import Notice
 from agent.model.reasons import Reason
 
 
-def reconcile_claim(cluster: ClusterState, claim: NodeClaim) -> nodeclaims.ReconcileResult:
+def reconcile_claim(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult:
     """Return the next step of a NodeClaim that is not deleted.
 
     A stopped or unhealthy instance is normally replaced. If its node has data, the user gets a warning instead.
@@ -77,9 +78,7 @@ def _blocker_of_stopped_instance(cluster: ClusterState, claim: NodeClaim, node: 
     return replace(repair_blocker, message=message)
 
 
-def reconcile_deleted_claim(
-    cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim
-) -> nodeclaims.ReconcileResult:
+def reconcile_deleted_claim(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim) -> ReconcileResult:
     """Return the next step of a deleted NodeClaim: its node returns to the pool, is kept for its data, or drains."""
     # A deletion cannot be undone, so a node that returns gets a new NodeClaim, which then supersedes this one.
     result = return_to_pool(cluster, claim) or release_if_superseded(cluster, claim)
@@ -102,7 +101,7 @@ def reconcile_deleted_claim(
 
     # If data blocked the deletion until now, record that first, so that terminationGracePeriod counts from here.
     if annotation_updates := annotate_wait_for_data(cluster, claim, is_blocked=False):
-        return nodeclaims.ReconcileResult(annotation_updates)
+        return ReconcileResult(annotation_updates)
     return termination.next_step(cluster, claim, drains)
 
 
@@ -122,7 +121,7 @@ def _blocked_deletion_message(cluster: ClusterState, claim: NodeClaim, node: Nod
     return f"node {node.name} stays although {deleted_object} is deleted{stopped_suffix}"
 
 
-def drain_fixed_worker(cluster: ClusterState, drains: DrainPlanner, node: Node) -> nodeclaims.ReconcileResult:
+def drain_fixed_worker(cluster: ClusterState, drains: DrainPlanner, node: Node) -> ReconcileResult:
     """Return the next step in the drain of a fixed worker. If data blocks the drain, warn and uncordon the node."""
     blocker = find_data_blocker(cluster, node)
     if blocker is None:
@@ -134,7 +133,7 @@ def drain_fixed_worker(cluster: ClusterState, drains: DrainPlanner, node: Node) 
     return replace(warning, cordon_request=request_uncordon(warning.notices[0].reason))
 
 
-def _warn_node_not_removed(node: Node, message: str, blocker: DisruptionBlocker) -> nodeclaims.ReconcileResult:
+def _warn_node_not_removed(node: Node, message: str, blocker: DisruptionBlocker) -> ReconcileResult:
     """Return a result without actions, whose only notice is the message followed by the blocker's explanation."""
     reason = Reason("NodeKept", f"{message}, because {blocker.message}")
-    return nodeclaims.ReconcileResult(notices=(Notice("Node", node.name, reason, uid=node.meta.uid),))
+    return ReconcileResult(notices=(Notice("Node", node.name, reason, uid=node.meta.uid),))

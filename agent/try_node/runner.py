@@ -20,7 +20,7 @@ import msgspec
 from agent import wire
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError
-from agent.core.lifecycle.nodeclaims import EC2_VISIBILITY_DELAY
+from agent.core.lifecycle.nodeclaim_launch import EC2_VISIBILITY_DELAY
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.kube import api_paths
 from agent.kube.api import KubeApi

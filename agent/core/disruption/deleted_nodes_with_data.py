@@ -20,7 +20,7 @@ from agent.core.draining.suspended_drains import is_drain_suspended, suspend_dra
 from agent.core.draining.workloads.pod_storage import has_data_to_lose
 from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node
 from agent.core.lifecycle.cordons import CordonRequest, CordonState, is_in_requested_state, request_uncordon
-from agent.core.lifecycle.nodeclaims import ReconcileResult
+from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.scheduling.taints import UNSCHEDULABLE

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from agent.core.draining.drain_steps import why_cancel_drain
 from agent.core.draining.single_replica_rollback import can_undo_deletion
 from agent.core.lifecycle.cordons import request_uncordon
-from agent.core.lifecycle.nodeclaims import ReconcileResult
 from agent.core.lifecycle.orphaned_instances import rebuilt_claim
+from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.model import names
 from agent.model.actions import (

@@ -5,7 +5,7 @@ cordoned would keep new pods Pending for nothing. The NodeClaim's condition Drai
 """
 
 from agent.core.lifecycle.cordons import request_uncordon
-from agent.core.lifecycle.nodeclaims import ReconcileResult
+from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.state.cluster import object_ref
 from agent.model.actions import SetCondition
 from agent.model.kubernetes import Condition, NodeClaim

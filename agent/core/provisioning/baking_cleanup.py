@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from agent.core.lifecycle import image_bakes
-from agent.core.lifecycle.nodeclaims import stored_launch_request_of
+from agent.core.lifecycle.nodeclaim_launch import stored_launch_request_of
 from agent.core.provisioning.baking_cycle import BakingCycle
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.model import actions, names

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.lifecycle.nodeclaims import initialization_blocker
+from agent.core.lifecycle.nodeclaim_initialization import initialization_blocker
 from agent.core.lifecycle.pod_network_readiness import dead_peer_notices
 from agent.core.state.cluster import ClusterState
 from agent.model import names
