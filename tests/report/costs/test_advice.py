@@ -279,7 +279,7 @@ def test_room_on_joinerys_nodes_takes_a_fixed_workers_pods_or_is_given_up_but_no
     beside_fixed = spot_step(web, fixed=team)
 
     assert (beside_fixed.removal.nodes, beside_fixed.removal.launches) == (("a",), ())
-    assert {pod for launch in beside_fixed.own.after for pod in launch.pods} == {"default/web", "shop/api-0"}
+    assert {pod for launch in beside_fixed.replaced.after for pod in launch.pods} == {"default/web", "shop/api-0"}
     assert beside_fixed.managed_nodes_saving < spot_step(web).managed_nodes_saving
 
 
