@@ -112,7 +112,7 @@ test-lowest:  ## Run the demo and the tests of the libraries with the lowest ver
 	uv pip install -q --python "$$folder/bin/python" --resolution lowest-direct -e ".[test]" && \
 	"$$folder/bin/python" -m agent demo && \
 	"$$folder/bin/python" -m pytest -q -n auto -m "not slow and not hypothesis" $(EDGES:%=tests/%) \
-	  --deselect tests/manifests/generators/test_generated.py::test_what_is_committed_is_what_the_models_say \
+	  --deselect tests/manifests/generators/test_generated.py::test_committed_generated_files_match_the_models \
 	  --deselect tests/manifests/kinds/test_volume_types.py::test_the_lists_are_those_that_ec2_documents
 
 test-release: test-newest test-providers test-lowest  ## Test what only a rare change can break, and try new generated examples

@@ -1,4 +1,4 @@
-"""Capacity reservations of a class: found by its terms, launched into by their id, and by nobody else."""
+"""Capacity reservations are found by selector terms and used only by launches that target them."""
 
 from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler
@@ -59,7 +59,7 @@ def into(world: World, name: str, claim: str = "claim-uid", market: str = "") ->
     return world.ec2.create_fleet(request, world.token(claim))
 
 
-def test_terms_are_alternatives_by_tags_id_owner_and_criteria(world: World) -> None:
+def test_selector_terms_match_by_tags_id_owner_or_match_criteria(world: World) -> None:
     reserve(world, "cr-1", 3, tags={"team": "ml"})
     reserve(world, "cr-2", 2, tags={"team": "web"}, criteria="open")
     reserve(world, "cr-3", 1, owner="210987654321", tags={"team": "ml"})
@@ -69,7 +69,7 @@ def test_terms_are_alternatives_by_tags_id_owner_and_criteria(world: World) -> N
     assert found(world, {"instanceMatchCriteria": "open"}) == {"cr-2": 2}
 
 
-def test_only_active_ones_for_our_system_are_found_and_small_pages_are_all_read(world: World) -> None:
+def test_only_active_linux_reservations_are_found_across_all_pages(world: World) -> None:
     reserve(world, "cr-1")
     reserve(world, "cr-2", state="expired")
     reserve(world, "cr-3", platform="Windows")
@@ -78,7 +78,7 @@ def test_only_active_ones_for_our_system_are_found_and_small_pages_are_all_read(
     assert found(world, {"instanceMatchCriteria": "targeted"}) == {"cr-1": 1, "cr-4": 0}
 
 
-def test_no_term_asks_nothing_and_no_match_is_no_fault(world: World) -> None:
+def test_no_selector_term_makes_no_call_and_no_match_is_not_an_error(world: World) -> None:
     nothing = resolve(world)
     assert (nothing.ready, status(nothing)) == (True, ("True", KIND))
     assert world.server.calls("DescribeCapacityReservations") == []
@@ -87,7 +87,7 @@ def test_no_term_asks_nothing_and_no_match_is_no_fault(world: World) -> None:
         assert (empty.ready, empty.reservations, status(empty)) == (True, (), ("True", KIND))
 
 
-def test_what_was_found_stands_in_while_ec2_throttles_and_a_refusal_keeps_the_class_from_launching(
+def test_throttling_keeps_cached_reservations_but_denial_makes_nodeclass_not_ready(
     world: World,
 ) -> None:
     reserve(world, "cr-1")
@@ -114,7 +114,7 @@ def test_an_instance_runs_in_the_reservation_that_its_template_names(world: Worl
     assert found(world, {"id": "cr-1"}) == {"cr-1": 2}
 
 
-def test_an_instance_outlives_its_reservation_on_demand(world: World) -> None:
+def test_instance_becomes_on_demand_when_its_reservation_expires(world: World) -> None:
     reserve(world, "cr-1")
     answer = into(world, "cr-1")
     assert answer.instance is not None
@@ -131,7 +131,7 @@ def test_an_instance_outlives_its_reservation_on_demand(world: World) -> None:
         ("cr-none", "InvalidCapacityReservationId.NotFound", errors.Gone),
     ],
 )
-def test_a_reservation_that_is_full_or_gone_buys_nothing(
+def test_launch_into_full_or_missing_reservation_fails(
     world: World, name: str, code: str, kind: type[errors.AwsError]
 ) -> None:
     reserve(world, "cr-1", 0)
@@ -148,7 +148,7 @@ MARKETS: list[tuple[str, dict[str, object]]] = [
 
 
 @pytest.mark.parametrize(("market", "about"), MARKETS)
-def test_capacity_blocks_and_interruptible_reservations_have_markets_of_their_own(
+def test_capacity_blocks_and_interruptible_reservations_need_their_own_market_type(
     world: World, market: str, about: dict[str, object]
 ) -> None:
     reserve(world, "cr-1", **about)
@@ -161,7 +161,7 @@ def test_capacity_blocks_and_interruptible_reservations_have_markets_of_their_ow
     assert (answer.instance.capacity_type, machine.capacity_type) == ("reserved", "reserved")
 
 
-def test_ec2_takes_back_the_instances_of_a_capacity_block_before_its_end_and_leaves_others(world: World) -> None:
+def test_only_capacity_blocks_have_a_reclaim_time_before_their_end(world: World) -> None:
     end = datetime(2030, 1, 1, 11, 30, tzinfo=UTC)
     for name, about in {
         "cr-1": {"kind": "capacity-block"},
@@ -184,13 +184,13 @@ def test_no_allocation_strategy_is_given_for_a_capacity_block(world: World) -> N
     assert asked[0].keys() - asked[1].keys() == {"OnDemandOptions"}
 
 
-def test_a_capacity_block_that_has_not_begun_is_no_room_yet(world: World) -> None:
+def test_capacity_block_that_has_not_started_provides_no_capacity(world: World) -> None:
     reserve(world, "cr-1", kind="capacity-block", state="scheduled")
     assert found(world, {"id": "cr-1"}) == {}
     assert isinstance(into(world, "cr-1", market="capacity-block").failure, errors.CapacityUnavailable)
 
 
-def test_other_launches_leave_open_reservations_alone(world: World) -> None:
+def test_on_demand_launch_does_not_use_open_reservation(world: World) -> None:
     reserve(world, "cr-1", 1, criteria="open")
     machine = world.ec2.get_instance(world.launch())
     assert machine is not None
@@ -199,7 +199,7 @@ def test_other_launches_leave_open_reservations_alone(world: World) -> None:
     assert into(world, "cr-1", claim="second").instance is not None
 
 
-def test_a_template_says_of_reservations_what_may_be_used(world: World) -> None:
+def test_launch_template_targets_its_reservation_or_opts_out_of_all(world: World) -> None:
     plain = template_content(class_spec(), world.resolved(), ClassName("default"), "#!/bin/sh\n")
     pinned = msgspec.structs.replace(plain, reservation="cr-1")
     written: list[Any] = [launch_template_data(content) for content in (plain, pinned)]
@@ -215,7 +215,7 @@ def test_a_template_says_of_reservations_what_may_be_used(world: World) -> None:
     ]
 
 
-def test_an_instance_that_came_into_an_open_reservation_by_chance_is_not_reserved(world: World) -> None:
+def test_instance_that_matches_open_reservation_by_chance_counts_as_on_demand(world: World) -> None:
     reserve(world, "cr-1", 1, criteria="open", zone=ZONE_C)
     world.session.client("ec2").run_instances(
         ImageId=world.override("t3.medium").image_id,
@@ -231,7 +231,7 @@ def test_an_instance_that_came_into_an_open_reservation_by_chance_is_not_reserve
     assert found(world, {"id": "cr-1"}) == {"cr-1": 0}
 
 
-def test_templates_of_the_reservations_that_a_class_finds_are_in_use(world: World) -> None:
+def test_launch_templates_of_selected_reservations_count_as_in_use(world: World) -> None:
     reserve(world, "cr-1")
     spec = class_spec(capacityReservationSelectorTerms=[{"id": "cr-1"}])
     manifests = (ParsedNodeClass(Meta("default", uid="uid"), spec),)
@@ -279,7 +279,7 @@ class InPlacementGroup(BaseHTTPRequestHandler):
         (PlacementGroup("pg-2", "near"), ["cr-free", "cr-near"]),
     ],
 )
-def test_a_reservation_within_a_placement_group_is_for_classes_that_select_it(
+def test_reservation_in_placement_group_is_found_only_if_nodeclass_selects_the_group(
     monkeypatch: pytest.MonkeyPatch, group: PlacementGroup | None, usable: list[str]
 ) -> None:
     service = Loopback(InPlacementGroup)

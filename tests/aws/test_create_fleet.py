@@ -1,4 +1,4 @@
-"""One instance per attempt, whatever happens to the answers."""
+"""CreateFleet launches at most one instance per attempt, even if responses are lost or report errors."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -27,7 +27,7 @@ NOW = datetime(2026, 11, 25, 9, 0, tzinfo=UTC)
 
 
 @given(st.text(), st.integers(0, 10**6))
-def test_a_token_is_ascii_within_the_limit_and_different_for_each_attempt(claim: str, attempt: int) -> None:
+def test_client_token_is_ascii_within_length_limit_and_unique_per_attempt(claim: str, attempt: int) -> None:
     token = client_token(ClaimUid(claim), attempt)
     assert len(token) <= 64
     assert token.isascii()
@@ -52,7 +52,7 @@ def test_the_cheapest_offering_is_launched_and_described(world: World) -> None:
     assert machine.provider_id == f"aws:///{ZONE_C}/{machine.id}"
 
 
-def test_the_instance_is_as_the_class_asks(world: World) -> None:
+def test_launched_instance_matches_nodeclass_spec(world: World) -> None:
     disk = {
         "deviceName": "/dev/sda1",
         "ebs": {"volumeSize": "40Gi", "volumeType": "gp3", "encrypted": True, "iops": 4000, "throughput": 250},
@@ -81,7 +81,7 @@ def test_the_instance_is_as_the_class_asks(world: World) -> None:
     assert listed[0]["userData"] == "#!/bin/sh\necho here\n"
 
 
-def test_a_public_address_is_asked_for_with_the_groups_kept(world: World) -> None:
+def test_requesting_public_ip_keeps_security_groups(world: World) -> None:
     template_id, version = world.template(associatePublicIPAddress=True)
     request = msgspec.structs.replace(world.request(), template_id=template_id, template_version=version)
     answer = world.ec2.create_fleet(request, world.token())
@@ -100,7 +100,7 @@ def test_an_instance_that_powers_itself_off_is_terminated(world: World) -> None:
     assert answer["InstanceInitiatedShutdownBehavior"]["Value"] == "terminate"
 
 
-def test_a_lost_answer_costs_nothing_because_the_same_token_returns_the_same_instance(world: World) -> None:
+def test_retry_after_lost_response_returns_same_instance(world: World) -> None:
     request, token = world.request(), world.token()
     world.server.fault("CreateFleet", moment="after")
     with pytest.raises(errors.Retryable):
@@ -122,7 +122,7 @@ def test_a_call_that_never_arrived_launches_when_it_is_sent_again(world: World) 
     assert world.ec2.create_fleet(request, token).instance is not None
 
 
-def test_a_stored_request_is_resent_word_for_word(world: World) -> None:
+def test_stored_request_is_resent_unchanged(world: World) -> None:
     request = world.request(world.override("t3.large"), world.override("t3.medium"))
     stored = msgspec.json.decode(msgspec.json.encode(request), type=LaunchRequest)
     assert build_fleet_request(stored, "token") == build_fleet_request(request, "token")
@@ -130,14 +130,14 @@ def test_a_stored_request_is_resent_word_for_word(world: World) -> None:
     assert world.ec2.create_fleet(stored, world.token()).instance == first.instance
 
 
-def test_another_request_with_the_same_token_is_a_definite_answer(world: World) -> None:
+def test_different_request_with_same_client_token_raises_token_spent(world: World) -> None:
     world.ec2.create_fleet(world.request(), world.token())
     with pytest.raises(errors.TokenSpent, match="the next attempt uses a new token"):
         world.ec2.create_fleet(world.request(world.override("t3.large")), world.token())
     assert len(world.ec2.list_instances()) == 1
 
 
-def test_a_token_whose_instance_is_terminated_is_a_definite_answer_and_the_next_launches(world: World) -> None:
+def test_token_of_terminated_instance_raises_token_spent_and_next_attempt_launches(world: World) -> None:
     request = world.request()
     answer = world.ec2.create_fleet(request, world.token())
     assert answer.instance is not None
@@ -149,7 +149,7 @@ def test_a_token_whose_instance_is_terminated_is_a_definite_answer_and_the_next_
     assert again.instance.id != answer.instance.id
 
 
-def test_capacity_that_is_short_in_one_zone_is_reported_beside_the_instance(world: World) -> None:
+def test_insufficient_capacity_in_one_zone_is_reported_with_instance_from_another(world: World) -> None:
     world.server.ask("/_capacity", {f"t3.medium/{ZONE_A}/on-demand": 0})
     request = world.request(world.override("t3.medium"), world.override("t3.medium", ZONE_C))
     answer = world.ec2.create_fleet(request, world.token())
@@ -162,7 +162,7 @@ def test_capacity_that_is_short_in_one_zone_is_reported_beside_the_instance(worl
     assert answer.failure is None
 
 
-def test_no_capacity_at_all_names_every_offering(world: World) -> None:
+def test_insufficient_capacity_everywhere_reports_every_offering(world: World) -> None:
     world.server.ask("/_capacity", {"*/*/on-demand": 0})
     request = world.request(world.override("t3.medium"), world.override("t3.large", ZONE_C))
     answer = world.ec2.create_fleet(request, world.token())
@@ -172,7 +172,7 @@ def test_no_capacity_at_all_names_every_offering(world: World) -> None:
     assert "t3.medium in ap-northeast-2a" in str(answer.failure)
 
 
-def test_capacity_is_used_up(world: World) -> None:
+def test_launch_fails_once_capacity_is_used_up(world: World) -> None:
     world.server.ask("/_capacity", {f"t3.medium/{ZONE_A}/on-demand": 1})
     assert world.ec2.create_fleet(world.request(claim="a"), world.token("a")).instance is not None
     assert world.ec2.create_fleet(world.request(claim="b"), world.token("b")).instance is None
@@ -187,7 +187,7 @@ def test_capacity_is_used_up(world: World) -> None:
         ("UnfulfillableCapacity", "spot", {("t3.medium", ZONE_A)}),
     ],
 )
-def test_a_refusal_leaves_out_what_it_is_about(
+def test_capacity_error_excludes_only_affected_offerings(
     world: World, code: str, kind: CapacityType, refused: set[tuple[str, str]]
 ) -> None:
     offered = [("t3.medium", ZONE_A), ("m5.large", ZONE_C), ("g4dn.xlarge", ZONE_A)]
@@ -198,7 +198,7 @@ def test_a_refusal_leaves_out_what_it_is_about(
     assert {(e.capacity_type, e.until, e.code) for e in found} == {(kind, NOW, code)}
 
 
-def test_a_full_subnet_is_left_out_for_every_type_and_way_of_paying(world: World) -> None:
+def test_full_subnet_is_excluded_for_all_instance_types_and_capacity_types(world: World) -> None:
     request = world.request(world.override("t3.medium"), world.override("t3.large", ZONE_C))
     error = FleetError("InsufficientFreeAddressesInSubnet", "", "t3.medium", ZONE_A, world.subnets[ZONE_A])
     (found,) = avoid_after_capacity_error(request, error, NOW)
@@ -214,7 +214,7 @@ def test_a_full_subnet_is_left_out_for_every_type_and_way_of_paying(world: World
         ("InsufficientInstanceCapacity", "Unable to fulfill capacity.", ["t3.medium", "t3.large"]),
     ],
 )
-def test_an_offering_that_ec2_has_not_tried_does_not_count_as_sold_out(
+def test_offering_that_ec2_did_not_try_is_not_marked_unavailable(
     world: World, cause: str, of_the_other: str, short: list[str]
 ) -> None:
     request = world.request(world.override("t3.medium"), world.override("t3.large"))
@@ -227,7 +227,7 @@ def test_an_offering_that_ec2_has_not_tried_does_not_count_as_sold_out(
     assert [one.instance_type for one in answer.errors if one.kind is errors.CapacityUnavailable] == short
 
 
-def test_an_answer_without_instance_or_reason_leaves_out_all_that_was_asked_for(world: World) -> None:
+def test_response_without_instance_or_error_excludes_all_requested_offerings(world: World) -> None:
     request = world.request(world.override("t3.medium"), world.override("t3.large", ZONE_C))
     answer = parse_fleet_response(request, {})  # type: ignore[typeddict-item]
     assert isinstance(answer.failure, errors.CapacityUnavailable)
@@ -251,11 +251,13 @@ def test_an_answer_without_instance_or_reason_leaves_out_all_that_was_asked_for(
         (("x1e.xlarge", "u-6tb1.metal"), "on-demand", False),
     ],
 )
-def test_families_share_a_quota_as_service_quotas_says(types: tuple[str, ...], kind: str, same: bool) -> None:
+def test_instance_families_are_grouped_by_quota_as_in_service_quotas(
+    types: tuple[str, ...], kind: str, same: bool
+) -> None:
     assert (len({quota_group(name, kind) for name in types}) == 1) is same
 
 
-def test_a_refusal_that_capacity_cannot_mend_decides_the_answer(world: World) -> None:
+def test_invalid_request_error_takes_precedence_over_capacity_error(world: World) -> None:
     world.server.ask("/_capacity", {f"t3.medium/{ZONE_A}/on-demand": 0})
     wrong = world.override("t3.large", image=UBUNTU_ARM)
     answer = world.ec2.create_fleet(world.request(world.override("t3.medium"), wrong), world.token())
@@ -268,7 +270,7 @@ def refused_types(world: World, *names: str, kind: CapacityType = "on-demand", a
     return world.ec2.create_fleet(request, world.token(attempt=attempt))
 
 
-def test_a_type_that_the_free_plan_lacks_is_left_out_everywhere_and_the_next_is_taken(world: World) -> None:
+def test_type_not_in_free_plan_is_excluded_in_all_zones_and_next_type_is_launched(world: World) -> None:
     world.server.ask("/_account", {"plan": "FREE"})
     answer = refused_types(world, "t3.nano", "t3.small")
     assert answer.instance is not None
@@ -281,14 +283,14 @@ def test_a_type_that_the_free_plan_lacks_is_left_out_everywhere_and_the_next_is_
     assert out.until >= NOW + timedelta(hours=1), "nobody asks again every few minutes"
 
 
-def test_a_pool_that_the_free_plan_lacks_is_told_what_to_allow(world: World) -> None:
+def test_free_plan_error_suggests_an_eligible_instance_type(world: World) -> None:
     world.server.ask("/_account", {"plan": "FREE"})
     answer = refused_types(world, "m5.large")
     assert isinstance(answer.failure, errors.CapacityUnavailable)
     assert "allow m7i-flex.large" in str(answer.failure)
 
 
-def test_the_same_refusal_of_a_whole_request_is_read_alike() -> None:
+def test_free_plan_rejection_of_whole_request_is_a_capacity_error() -> None:
     message = "The specified instance type is not eligible for Free Tier. For a list of Free Tier instance types, run …"
     error = errors.error_from_code("InvalidParameterCombination", message, "ec2:RunInstances", 400)
     assert isinstance(error, errors.CapacityUnavailable)
@@ -298,7 +300,7 @@ def test_the_same_refusal_of_a_whole_request_is_read_alike() -> None:
     assert isinstance(other, errors.Invalid)
 
 
-def test_a_type_that_its_zone_does_not_sell_as_spot_is_left_out_as_spot(world: World) -> None:
+def test_type_without_spot_offering_in_zone_is_excluded_for_spot_only(world: World) -> None:
     answer = refused_types(world, "t3a.large", kind="spot")
     assert isinstance(answer.failure, errors.CapacityUnavailable)
     [error] = answer.errors
@@ -322,7 +324,7 @@ def test_a_request_that_was_stored_without_priorities_is_sent_without_them(world
     assert not any("Priority" in one for one in body["LaunchTemplateConfigs"][0]["Overrides"])
 
 
-def test_quotas_refuse_what_is_more_than_they_allow(world: World) -> None:
+def test_launch_above_vcpu_quota_is_rejected(world: World) -> None:
     world.server.ask("/_account", {"quotas": {"Standard/on-demand": 3, "Standard/spot": 1}})
     assert refused_types(world, "t3.medium").instance is not None
     assert [e.code for e in refused_types(world, "t3.large", attempt=2).errors] == ["VcpuLimitExceeded"]
@@ -337,7 +339,7 @@ def test_a_launch_template_that_appears_after_a_moment_is_waited_for(world: Worl
 
 
 @pytest.mark.parametrize("spec", [{}, {"ipPrefixCount": 1}])
-def test_an_ipv6_address_is_asked_for_and_refused_where_the_subnet_has_none(world: World, spec: dict[str, int]) -> None:
+def test_ipv6_launch_fails_until_subnet_has_ipv6_cidr_block(world: World, spec: dict[str, int]) -> None:
     content = template_content(class_spec(**spec), world.resolved(), ClassName("x"), "#!/bin/sh\n", ipv6=True)
     template_id, _ = world.templates.ensure(content)
     answer = world.ec2.create_fleet(msgspec.structs.replace(world.request(), template_id=template_id), world.token())
@@ -353,7 +355,7 @@ def test_an_ipv6_address_is_asked_for_and_refused_where_the_subnet_has_none(worl
     assert [g["GroupId"] for g in shown["NetworkInterfaces"][0]["Groups"]] == [world.group]
 
 
-def test_enclaves_are_refused_on_types_without_them(world: World) -> None:
+def test_enclaves_are_rejected_on_unsupported_instance_types(world: World) -> None:
     template_id, _ = world.template(enclaveOptions={"enabled": True})
     request = world.request(world.override("m5.large"), world.override("m5.xlarge"))
     answer = world.ec2.create_fleet(msgspec.structs.replace(request, template_id=template_id), world.token())
@@ -373,7 +375,7 @@ def test_a_full_subnet_is_a_capacity_error_of_its_subnet(world: World) -> None:
     ]
 
 
-def test_spot_is_bought_as_spot_and_not_always_where_it_is_cheapest(world: World) -> None:
+def test_spot_request_launches_spot_instance_not_always_in_cheapest_zone(world: World) -> None:
     request = world.request(world.override("t3.medium", ZONE_C), world.override("t3.medium"), kind="spot")
     answer = world.ec2.create_fleet(request, world.token())
     assert answer.instance is not None
@@ -383,7 +385,7 @@ def test_spot_is_bought_as_spot_and_not_always_where_it_is_cheapest(world: World
     assert machine.capacity_type == "spot"
 
 
-def test_a_throttled_launch_was_not_carried_out_and_is_not_repeated_by_the_sdk(world: World) -> None:
+def test_throttled_launch_creates_no_instance_and_sdk_does_not_retry(world: World) -> None:
     world.server.ask("/_throttle", {"action": "CreateFleet", "burst": 0, "per_second": 0})
     with pytest.raises(errors.Throttled):
         world.ec2.create_fleet(world.request(), world.token())
@@ -391,7 +393,7 @@ def test_a_throttled_launch_was_not_carried_out_and_is_not_repeated_by_the_sdk(w
     assert world.server.ask("/_instances", method="GET") == []
 
 
-def test_a_template_that_is_gone_is_said_to_be_gone(world: World) -> None:
+def test_launch_with_deleted_template_raises_gone(world: World) -> None:
     request = world.request()
     world.templates.delete(request.template_id)
     with pytest.raises(errors.Gone):
@@ -409,20 +411,20 @@ def test_a_profile_that_does_not_exist_is_invalid(world: World) -> None:
 @pytest.mark.parametrize(
     "change", [{"overrides": ()}, {"capacity_type": "reserved"}], ids=["no offering", "a reservation"]
 )
-def test_a_request_that_makes_no_sense_is_not_sent(world: World, change: dict[str, object]) -> None:
+def test_invalid_request_is_rejected_without_calling_ec2(world: World, change: dict[str, object]) -> None:
     with pytest.raises(errors.Invalid):
         world.ec2.create_fleet(msgspec.structs.replace(world.request(), **change), world.token())
     assert world.server.calls("CreateFleet") == []
 
 
-def test_every_type_of_the_region_is_known_where_it_is_launched(world: World) -> None:
+def test_regional_instance_type_is_launched_in_a_zone_of_the_region(world: World) -> None:
     answer = world.ec2.create_fleet(world.request(world.override("t3a.large", ZONE_A)), world.token())
     assert answer.instance is not None
     assert answer.instance.zone.startswith(REGION)
 
 
 @pytest.mark.parametrize("code", ["RequestLimitExceeded", "VcpuLimitExceeded"])
-def test_a_fleet_names_a_shared_cause_once_and_only_that_is_believed(world: World, code: str) -> None:
+def test_shared_fleet_error_is_kept_and_follow_up_unfulfillable_errors_are_ignored(world: World, code: str) -> None:
     world.server.ask("/_capacity", {"*/*/*": code})
     request = world.request(*(world.override(name) for name in ("t3.medium", "t3.large", "m5.large")))
     result = world.session.ec2_without_retries().create_fleet(**build_fleet_request(request, world.token("a")))
@@ -431,7 +433,7 @@ def test_a_fleet_names_a_shared_cause_once_and_only_that_is_believed(world: Worl
 
 
 @pytest.mark.parametrize("code", ["RequestLimitExceeded", "Blocked"])
-def test_a_lasting_cause_that_is_named_once_pauses_all_but_the_cheapest_offering(world: World, code: str) -> None:
+def test_persistent_shared_fleet_error_pauses_all_but_cheapest_offering(world: World, code: str) -> None:
     world.server.ask("/_capacity", {"*/*/*": code})
     request = world.request(world.override("t3.medium"), world.override("t3.large"))
     answer = world.ec2.create_fleet(request, world.token("a"))

@@ -38,7 +38,7 @@ def test_the_root_disk_is_enlarged_in_a_way_that_ec2_accepts_for_every_image(ima
 
 
 @pytest.mark.parametrize(("said", "expected"), [({}, True), ({"encrypted": True}, True), ({"encrypted": False}, False)])
-def test_a_classs_own_mapping_keeps_its_size_and_is_encrypted_unless_it_says_false(said, expected):
+def test_nodeclass_mapping_keeps_its_size_and_is_encrypted_unless_disabled(said, expected):
     mapping = {"deviceName": SDA, "ebs": {"volumeSize": "9Gi", **said}}
     assert disks([(SDA, 8)], blockDeviceMappings=[mapping]) == (BlockDevice(SDA, 9, encrypted=expected),)
 
@@ -48,7 +48,7 @@ def test_the_root_disk_is_encrypted_although_the_class_maps_only_another_one():
     assert mapped == (BlockDevice(XVDB, 9, encrypted=True), BlockDevice(SDA, 8, encrypted=True))
 
 
-def test_the_other_disks_that_all_images_have_are_encrypted_and_otherwise_stay_as_they_are():
+def test_data_disks_common_to_all_images_are_encrypted_and_otherwise_unchanged():
     others = [((XVDB, "/dev/sdc"), (20, 5)), ((XVDB,), (18,))]
     images = [Image("ami-1", root_device=XVDA, root_gib=2, data_devices=one, data_gib=gib) for one, gib in others]
     spec, resolved = class_spec(amiFamily="Bottlerocket"), ResolvedClass(images=tuple(images))
@@ -65,7 +65,7 @@ def test_a_mapping_that_only_names_the_root_device_gets_the_images_size():
     assert disks([(SDA, 8)], blockDeviceMappings=[{"deviceName": SDA}]) == (BlockDevice(SDA, 8, encrypted=True),)
 
 
-def test_a_class_that_says_nothing_of_disks_launches_an_encrypted_one(world: World):
+def test_nodeclass_without_disk_mappings_launches_encrypted_disk(world: World):
     spec = class_spec()
     content = template_content(
         spec, NodeClassResolver(world.session).resolve(spec, (), ()), ClassName("default"), "#!/bin/sh"

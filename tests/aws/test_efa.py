@@ -1,4 +1,4 @@
-"""Several network interfaces, and those for EFA: on types that have them, as EC2 takes them."""
+"""Multiple network interfaces and EFA adapters are used only on instance types that support them."""
 
 import msgspec
 import pytest
@@ -42,17 +42,17 @@ def launch(world: World, wanted: TemplateContent, kind: str = "g4dn.8xlarge") ->
     return world.ec2.create_fleet(asked, world.token())
 
 
-def test_pods_can_ask_for_as_many_adapters_as_the_type_has_cards_for_them() -> None:
+def test_efa_capacity_equals_number_of_efa_capable_network_cards() -> None:
     types = offered()
     assert (types["m5.large"], types["g4dn.8xlarge"], types["p4d.24xlarge"], types["p5.48xlarge"]) == (0, 1, 4, 32)
 
 
-def test_a_type_whose_first_card_has_no_room_for_one_needs_a_class_that_lists_them() -> None:
+def test_type_without_efa_on_first_card_needs_interfaces_listed_in_nodeclass() -> None:
     assert offered()["p6-b300.48xlarge"] == 0
     assert offered(PRIMARY, efa(1), efa(2))["p6-b300.48xlarge"] == 2
 
 
-def test_only_types_with_the_interfaces_of_the_class_are_bought() -> None:
+def test_only_types_that_support_nodeclass_interfaces_are_offered() -> None:
     one, four = offered(PRIMARY, efa(0, 1)), offered(PRIMARY, efa(0, 1), efa(1), efa(2), efa(3))
     assert {"g4dn.8xlarge", "p4d.24xlarge"} <= one.keys()
     assert "m5.large" not in one
@@ -63,7 +63,7 @@ def test_only_types_with_the_interfaces_of_the_class_are_bought() -> None:
     assert "m5.large" not in offered(PRIMARY, PRIMARY | {"deviceIndex": 3})
 
 
-def test_ec2_takes_a_template_with_adapters(world: World) -> None:
+def test_ec2_accepts_launch_template_with_efa_interfaces(world: World) -> None:
     wanted = msgspec.structs.replace(
         content(world, associatePublicIPAddress=True), network_interfaces=interfaces_with_efa(1)
     )
@@ -75,13 +75,13 @@ def test_ec2_takes_a_template_with_adapters(world: World) -> None:
     )
 
 
-def test_ec2_refuses_them_on_a_type_without(world: World) -> None:
+def test_ec2_rejects_efa_interfaces_on_unsupported_type(world: World) -> None:
     wanted = msgspec.structs.replace(content(world), network_interfaces=interfaces_with_efa(1))
     assert isinstance(launch(world, wanted, "m5.large").failure, errors.Invalid)
 
 
 @pytest.mark.parametrize("listed", [(PRIMARY,), (efa(0, 1), PRIMARY), (PRIMARY, PRIMARY | {"deviceIndex": 1})])
-def test_what_a_class_lists_is_launched(world: World, listed: Listed) -> None:
+def test_instance_gets_network_interfaces_listed_in_nodeclass(world: World, listed: Listed) -> None:
     answer = launch(world, content(world, networkInterfaces=listed))
     assert answer.instance is not None, answer.errors
     shown = world.session.client("ec2").describe_instances(InstanceIds=[answer.instance.id])

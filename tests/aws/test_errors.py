@@ -1,4 +1,4 @@
-"""Every failure of AWS, or on the way to it, is one error: its type is the policy, its text says what to do."""
+"""Each AWS or network failure becomes one error: its type decides the handling, and its message gives the fix."""
 
 import json
 from http.server import BaseHTTPRequestHandler
@@ -45,12 +45,12 @@ GONE = [
 
 
 @pytest.mark.parametrize("code", CAPACITY)
-def test_capacity_codes_leave_the_offering_out(code: str) -> None:
+def test_capacity_codes_map_to_capacity_unavailable(code: str) -> None:
     assert error_type_for(code, 500) is errors.CapacityUnavailable
 
 
 @pytest.mark.parametrize("code", GONE)
-def test_not_found_codes_mean_gone(code: str) -> None:
+def test_not_found_codes_map_to_gone(code: str) -> None:
     assert error_type_for(code, 400) is errors.Gone
 
 
@@ -77,12 +77,14 @@ def test_not_found_codes_mean_gone(code: str) -> None:
         ("InvalidParameterValue", 400, errors.Invalid),
     ],
 )
-def test_other_codes_go_by_table_then_ending_then_status(code: str, status: int, kind: type[AwsError]) -> None:
+def test_other_codes_are_mapped_by_table_then_suffix_then_http_status(
+    code: str, status: int, kind: type[AwsError]
+) -> None:
     assert error_type_for(code, status) is kind
 
 
 @given(st.text(), st.text(), st.integers(0, 599))
-def test_any_answer_becomes_one_line_with_its_code_kept(code: str, message: str, status: int) -> None:
+def test_any_error_response_becomes_one_line_and_keeps_its_code(code: str, message: str, status: int) -> None:
     error = error_from_code(code, message, "ec2:CreateFleet", status)
     assert "\n" not in str(error).replace(code, "")
     assert (error.code, error.operation) == (code, "ec2:CreateFleet")
@@ -103,7 +105,7 @@ def test_a_denial_names_the_action_that_is_missing_and_hides_the_encoded_blob() 
     )
 
 
-def test_protection_against_termination_is_not_taken_for_a_missing_right() -> None:
+def test_termination_protection_is_not_reported_as_missing_permission() -> None:
     message = "The instance 'i-1' may not be terminated. Modify its 'disableApiTermination' instance attribute."
     error = error_from_code("OperationNotPermitted", message, "ec2:TerminateInstances", 400)
     assert isinstance(error, errors.Denied)
@@ -121,14 +123,14 @@ def test_protection_against_termination_is_not_taken_for_a_missing_right() -> No
         ("MaxFleetCountExceeded", "No more fleets for this account"),
     ],
 )
-def test_a_refusal_that_no_policy_decides_keeps_the_words_of_aws(code: str, message: str) -> None:
+def test_denial_unrelated_to_iam_policy_keeps_aws_message(code: str, message: str) -> None:
     error = error_from_code(code, message, "ec2:CreateFleet", 401)
     assert isinstance(error, errors.Denied)
     assert message in str(error)
     assert "in the policy" not in str(error)
 
 
-def test_a_denial_that_names_no_action_keeps_the_words_of_aws_beside_ours() -> None:
+def test_denial_without_action_name_includes_aws_message() -> None:
     message = "The ciphertext refers to a customer master key that does not exist"
     error = error_from_code("AccessDeniedException", message, "ssm:GetParameter", 400)
     assert str(error).startswith(f"ssm:GetParameter: not allowed: ssm:GetParameter: {message} (")
@@ -145,7 +147,7 @@ def test_a_denial_that_names_no_action_keeps_the_words_of_aws_beside_ours() -> N
         (ClientError({}, "CreateFleet"), errors.Retryable, ""),
     ],
 )
-def test_failures_on_the_way_say_what_to_check(raised: Exception, kind: type[AwsError], hint: str) -> None:
+def test_connection_and_credential_errors_say_what_to_check(raised: Exception, kind: type[AwsError], hint: str) -> None:
     with pytest.raises(kind) as caught, translate_errors("ec2:CreateFleet"):
         raise raised
     assert caught.value.__cause__ is raised
@@ -163,7 +165,9 @@ def test_failures_on_the_way_say_what_to_check(raised: Exception, kind: type[Aws
         ("AuthFailure", 401, errors.Denied),
     ],
 )
-def test_the_wire_gives_the_same_types(world: World, code: str, status: int, kind: type[AwsError]) -> None:
+def test_http_error_responses_map_to_same_error_types(
+    world: World, code: str, status: int, kind: type[AwsError]
+) -> None:
     world.server.fault("TerminateInstances", code=code, status=status, times=-1)
     instance = world.launch()
     with pytest.raises(kind) as caught:
@@ -172,7 +176,7 @@ def test_the_wire_gives_the_same_types(world: World, code: str, status: int, kin
     assert len(world.server.calls("TerminateInstances")) == 1
 
 
-def test_json_services_are_mapped_alike(world: World) -> None:
+def test_errors_of_json_protocol_services_map_to_same_types(world: World) -> None:
     world.server.fault("GetParameter", code="AccessDeniedException", message="", status=400)
     with pytest.raises(errors.Denied, match="ssm:GetParameter"):
         Ssm(world.session).get("/joinery/team/bootstrap-token")
@@ -185,7 +189,7 @@ def test_a_read_survives_one_throttle_because_the_sdk_repeats_it(world: World) -
 
 
 @pytest.mark.usefixtures("world")
-def test_no_credentials_is_a_denial_that_says_where_to_put_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_credentials_error_suggests_instance_profile(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
     session = AwsSession(REGION)
@@ -196,7 +200,7 @@ def test_no_credentials_is_a_denial_that_says_where_to_put_them(monkeypatch: pyt
 
 
 @pytest.mark.usefixtures("world")
-def test_a_client_that_was_made_without_credentials_gets_them_once_there_are_some(
+def test_client_created_without_credentials_picks_them_up_later(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
@@ -234,7 +238,7 @@ class Metadata(BaseHTTPRequestHandler):
 
 
 @pytest.mark.usefixtures("world")
-def test_a_metadata_service_that_was_not_ready_once_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_metadata_service_is_queried_again_after_it_was_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     service = Loopback(Metadata)
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.delenv(name)
@@ -253,13 +257,13 @@ def test_a_metadata_service_that_was_not_ready_once_is_asked_again(monkeypatch: 
 
 
 @pytest.mark.usefixtures("world")
-def test_a_region_that_is_no_region_is_named() -> None:
+def test_invalid_region_error_shows_a_valid_example() -> None:
     with pytest.raises(errors.Invalid, match="ap-northeast-2"):
         Ec2(AwsSession("not a region"), CLUSTER, CLUSTER_UID).list_instances()
 
 
 @pytest.mark.usefixtures("world")
-def test_an_endpoint_that_nobody_listens_on_can_be_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_endpoint_is_retryable_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL_EC2", "http://127.0.0.1:9")
     session = AwsSession(REGION, connect_timeout_seconds=1)
     with pytest.raises(errors.Retryable, match="region in the settings"):
@@ -267,7 +271,7 @@ def test_an_endpoint_that_nobody_listens_on_can_be_tried_again(monkeypatch: pyte
     session.close()
 
 
-def test_an_endpoint_per_service_is_honoured(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_per_service_endpoint_is_honored(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     monkeypatch.setenv("AWS_ENDPOINT_URL_SSM", world.server.endpoint)
     session = AwsSession(REGION, connect_timeout_seconds=1)
@@ -275,7 +279,7 @@ def test_an_endpoint_per_service_is_honoured(world: World, monkeypatch: pytest.M
     session.close()
 
 
-def test_an_answer_that_comes_too_late_can_be_tried_again(world: World) -> None:
+def test_read_timeout_is_retryable_error(world: World) -> None:
     world.server.fault("TerminateInstances", delay_seconds=1.0, moment="delay")
     instance = world.launch()
     hasty = AwsSession(REGION, read_timeout_seconds=0.3)

@@ -1,4 +1,4 @@
-"""How long idle TCP connections survive depends on the instance type, unless the class says it."""
+"""The idle TCP connection timeout depends on the instance type, unless the EC2NodeClass sets it."""
 
 from importlib import resources
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.aws.class_fields_helpers import template
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_the_field_and_the_manual_warn_that_new_types_forget_idle_connections_within_minutes() -> None:
+def test_field_docs_and_manual_warn_that_new_types_drop_idle_connections_within_minutes() -> None:
     crd = yaml.safe_load(resources.files("agent.crds").joinpath("karpenter.k8s.aws_ec2nodeclasses.yaml").read_text())
     schema = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
     for name in ("spec", "connectionTracking", "tcpEstablishedTimeout"):

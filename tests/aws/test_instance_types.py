@@ -1,4 +1,4 @@
-"""Instance types: what EC2 says and what ships agree."""
+"""The bundled instance type catalog agrees with what EC2 describes."""
 
 import msgspec
 import pytest
@@ -10,7 +10,7 @@ from agent.model.ec2 import InstanceTypeFacts
 from tests.sim.aws.server import ZONE_A, World
 
 
-def test_what_ec2_describes_is_what_ships(world: World) -> None:
+def test_described_instance_types_match_bundled_catalog(world: World) -> None:
     shipped = {f.name: f for f in load_bundled_catalog().types}
     described = describe_catalog(world.session)
     assert len(described.types) > 50
@@ -25,7 +25,7 @@ def test_every_type_has_zones_and_they_differ(world: World) -> None:
     assert all(ZONE_A[:-1] == z[:-1] for zones in catalog.zones.values() for z in zones)
 
 
-def test_small_pages_are_all_read(world: World) -> None:
+def test_all_pages_of_instance_types_are_read(world: World) -> None:
     whole = describe_catalog(world.session)
     world.server.ask("/_pages", {"limit": 30})
     assert describe_catalog(world.session) == whole
@@ -37,19 +37,19 @@ def test_an_account_on_the_free_plan_has_only_the_types_that_it_may_launch(world
     assert found == {"t3.micro", "t3.small", "t4g.micro", "t4g.small"}
 
 
-def test_an_account_whose_plan_is_not_told_has_them_all(world: World) -> None:
+def test_all_types_are_listed_if_account_plan_cannot_be_read(world: World) -> None:
     world.server.ask("/_account", {"plan": "FREE"})
     world.server.fault("GetAccountPlanState", code="AccessDeniedException", times=-1)
     assert len(describe_catalog(world.session).types) > 50
 
 
-def test_a_missing_page_is_an_error_and_no_smaller_catalogue(world: World) -> None:
+def test_failed_page_raises_error_instead_of_returning_partial_catalog(world: World) -> None:
     world.server.fault("DescribeInstanceTypeOfferings", code="UnauthorizedOperation", status=403, times=-1)
     with pytest.raises(errors.Denied, match="ec2:DescribeInstanceTypeOfferings"):
         describe_catalog(world.session)
 
 
-def test_labels_are_karpenters() -> None:
+def test_instance_type_labels_match_karpenter() -> None:
     facts = next(f for f in load_bundled_catalog().types if f.name == "t3.medium")
     assert (facts.vcpus, facts.memory_mib, facts.architectures) == (2, 4096, ("amd64",))
     assert (facts.max_interfaces, facts.ipv4_per_interface) == (3, 6)
@@ -93,7 +93,7 @@ def test_enclaves_and_nested_virtualization_of_every_shipped_type_are_as_ec2_des
         ("t3.medium", {}),
     ],
 )
-def test_devices_are_those_of_the_makers_plugins(name: str, devices: dict[str, int]) -> None:
+def test_extended_resources_use_names_of_vendor_device_plugins(name: str, devices: dict[str, int]) -> None:
     assert dict(next(f for f in load_bundled_catalog().types if f.name == name).extended) == devices
 
 
@@ -127,11 +127,11 @@ def test_category_and_generation_are_read_from_the_name(name: str, category: str
         {"InstanceType": "z9.large", "ProcessorInfo": {"SupportedArchitectures": ["arm64"]}, "VCpuInfo": {}},
     ],
 )
-def test_a_type_that_is_new_or_incomplete_is_left_out_without_harm(info: dict[str, object]) -> None:
+def test_unsupported_or_incomplete_instance_type_is_skipped(info: dict[str, object]) -> None:
     assert parse_instance_type(info) is None  # type: ignore[arg-type]
 
 
-def test_the_shipped_table_is_whole() -> None:
+def test_bundled_catalog_is_complete() -> None:
     shipped = load_bundled_catalog()
     assert len(shipped.types) > 1300
     assert (shipped.region, shipped.date) == ("us-east-1", "2026-07")
@@ -143,11 +143,11 @@ def test_the_shipped_table_is_whole() -> None:
     ("name", "volumes"),
     [("t3.medium", 27), ("m5d.4xlarge", 25), ("c4.large", 40), ("m7i.48xlarge", 128), ("inf2.48xlarge", 27)],
 )
-def test_a_type_attaches_as_many_volumes_as_ec2_says_beside_one_network_interface(name: str, volumes: int) -> None:
+def test_ebs_attachment_limit_matches_ec2_with_one_network_interface(name: str, volumes: int) -> None:
     assert next(f for f in load_bundled_catalog().types if f.name == name).ebs_attachments == volumes
 
 
-def test_of_a_type_without_a_figure_few_volumes_are_assumed() -> None:
+def test_type_without_ebs_attachment_limit_gets_low_default() -> None:
     info = {
         "InstanceType": "z9.large",
         "ProcessorInfo": {"SupportedArchitectures": ["arm64"]},

@@ -1,4 +1,4 @@
-"""A launch template per content: made once, found again, never somebody else's."""
+"""One launch template is created per content and then reused, and templates of other owners are never used."""
 
 import base64
 import gzip
@@ -25,7 +25,7 @@ from agent.model.names import ClassName
 from tests.sim.aws.server import CLUSTER, CLUSTER_UID, UBUNTU, World, class_spec
 
 
-def test_the_same_content_is_made_once_and_found_by_another_process(world: World) -> None:
+def test_template_with_same_content_is_created_once_and_reused_by_another_process(world: World) -> None:
     first = world.template()
     assert LaunchTemplates(world.session, CLUSTER, CLUSTER_UID).ensure(content(world)) == first
     assert len(world.server.calls("CreateLaunchTemplate")) == 1
@@ -47,7 +47,7 @@ def content(world: World, user_data: str = "#!/bin/sh\ntrue\n", **spec: object) 
     return template_content(class_spec(**spec), world.resolved(), ClassName("default"), user_data)
 
 
-def test_the_template_says_whose_it_is_and_what_it_holds(world: World) -> None:
+def test_template_has_ownership_tags_and_expected_launch_data(world: World) -> None:
     template_id, version = world.template()
     ec2 = world.session.client("ec2")
     listed = ec2.describe_launch_templates(LaunchTemplateIds=[template_id])["LaunchTemplates"][0]
@@ -82,33 +82,33 @@ def test_disks_are_rounded_up_to_whole_gib(world: World, size: str, gib: int) ->
     assert data["BlockDeviceMappings"][0]["Ebs"] == {"VolumeSize": gib, "Encrypted": True, "DeleteOnTermination": True}
 
 
-def test_a_template_that_somebody_deleted_is_made_again(world: World) -> None:
+def test_deleted_template_is_recreated(world: World) -> None:
     template_id, _ = world.template()
     world.session.client("ec2").delete_launch_template(LaunchTemplateId=template_id)
     assert world.template()[0] != template_id
 
 
-def test_two_processes_that_make_it_at_once_end_with_one(world: World) -> None:
+def test_concurrent_creation_results_in_one_template(world: World) -> None:
     template = world.template()
     world.server.fault("DescribeLaunchTemplates", code="InvalidLaunchTemplateName.NotFoundException", times=1)
     assert world.template() == template
 
 
-def test_a_template_made_just_now_and_not_yet_shown_can_be_asked_for_again(world: World) -> None:
+def test_new_template_that_is_not_yet_visible_raises_retryable_error(world: World) -> None:
     world.template()
     world.server.fault("DescribeLaunchTemplates", code="InvalidLaunchTemplateName.NotFoundException", times=2)
     with pytest.raises(errors.Retryable, match="not visible yet"):
         world.template()
 
 
-def test_a_lost_answer_leaves_one_template_that_is_found(world: World) -> None:
+def test_lost_create_response_leaves_exactly_one_template(world: World) -> None:
     world.server.fault("CreateLaunchTemplate", moment="after")
     made = world.template()
     listed = world.templates.listed()
     assert [t.id for t in listed] == [made[0]]
 
 
-def test_a_name_that_another_uses_is_not_taken_over(world: World) -> None:
+def test_foreign_template_with_same_name_is_not_adopted(world: World) -> None:
     ours = content(world)
     name = f"joinery/{CLUSTER}/{CLUSTER_UID[:8]}/{ours.hash}"
     world.session.client("ec2").create_launch_template(LaunchTemplateName=name, LaunchTemplateData={"ImageId": UBUNTU})
@@ -125,7 +125,7 @@ def test_only_this_clusters_templates_are_listed_page_by_page(world: World) -> N
     assert all(t.created_at > datetime.now(UTC) - timedelta(minutes=5) and t.hash for t in listed)
 
 
-def test_deleting_what_is_gone_is_fine(world: World) -> None:
+def test_deleting_missing_template_succeeds(world: World) -> None:
     template_id, _ = world.template()
     world.templates.delete(template_id)
     world.templates.delete(template_id)
@@ -138,7 +138,7 @@ def test_a_denied_creation_names_the_action(world: World) -> None:
         world.template()
 
 
-def test_any_change_of_content_is_another_hash(world: World) -> None:
+def test_any_content_change_changes_hash(world: World) -> None:
     base = content(world)
     others = [
         content(world, "#!/bin/sh\nother\n"),
@@ -161,7 +161,7 @@ def test_the_name_is_within_ec2s_rules_for_any_cluster(cluster: str, uid: str, d
     assert name.endswith(digest)
 
 
-def test_a_class_that_uses_nothing_new_keeps_the_template_that_it_had() -> None:
+def test_template_hash_is_stable_for_nodeclass_without_new_fields() -> None:
     resolved = ResolvedClass(images=(Image(id="ami-1"),), security_groups=("sg-1",), instance_profile="nodes")
     content = template_content(class_spec(), resolved, ClassName("x"), "#!/bin/sh")
     assert content.hash == "3b6cd9d2e333cdf40a43176c39bdd39b"

@@ -1,4 +1,4 @@
-"""What a class's terms mean: found, missing, denied, unanswered; and pins that hold."""
+"""Resolving an EC2NodeClass's selector terms: matches, missing resources, AWS errors and pinned AMIs."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def ids(resolved: ResolvedClass) -> set[str]:
     return {i.id for i in resolved.images}
 
 
-def test_the_storys_class_is_resolved_whole(world: World) -> None:
+def test_example_nodeclass_is_fully_resolved(world: World) -> None:
     resolved = resolve(world)
     assert resolved.ready
     assert {(s.zone, s.id) for s in resolved.subnets} == set(world.subnets.items())
@@ -58,7 +58,7 @@ def test_subnets_with_more_free_addresses_come_first(world: World) -> None:
     assert [s.zone for s in resolve(world).subnets] == [ZONE_C, ZONE_A]
 
 
-def test_terms_are_alternatives_and_their_fields_hold_together(world: World) -> None:
+def test_selector_terms_are_ored_and_their_fields_are_anded(world: World) -> None:
     ec2 = world.session.client("ec2")
     ec2.create_tags(Resources=[world.subnets[ZONE_A]], Tags=[{"Key": "tier", "Value": "private"}])
     both = [{"tags": {"karpenter.sh/discovery": "true", "tier": "private"}}]
@@ -71,7 +71,7 @@ def test_terms_are_alternatives_and_their_fields_hold_together(world: World) -> 
     assert by_id.security_groups == (world.group,)
 
 
-def test_small_pages_are_all_read(world: World) -> None:
+def test_all_pages_of_subnets_are_read(world: World) -> None:
     world.server.ask("/_pages", {"limit": 1})
     assert len(resolve(world).subnets) == 2
 
@@ -89,7 +89,7 @@ def test_small_pages_are_all_read(world: World) -> None:
         ({"amiFamily": "AL2"}, "ValidationSucceeded", "UserDataTemplateMissing"),
     ],
 )
-def test_what_is_missing_is_said_in_its_condition_and_in_ready(
+def test_missing_resource_sets_its_condition_and_ready_to_false(
     world: World, spec: dict[str, object], kind: str, reason: str
 ) -> None:
     resolved = NodeClassResolver(world.session).resolve(class_spec(**spec), (), ())
@@ -100,28 +100,28 @@ def test_what_is_missing_is_said_in_its_condition_and_in_ready(
     assert not resolved.ready
 
 
-def test_a_family_without_a_template_is_named_with_those_that_have_one(world: World) -> None:
+def test_unsupported_ami_family_error_lists_supported_families(world: World) -> None:
     message = condition(resolve(world, amiFamily="AL2"), "ValidationSucceeded")[2]
     assert message.startswith("amiFamily AL2 is not supported; use one of AL2023, Bottlerocket, ")
 
 
-def test_the_classs_own_fault_is_named_before_what_it_lacks(world: World) -> None:
+def test_ready_condition_reports_validation_error_before_missing_resource(world: World) -> None:
     resolved = resolve(world, amiFamily="AL2", subnetSelectorTerms=[{"tags": {"none": "such"}}])
     assert condition(resolved, "Ready")[:2] == ("False", "UserDataTemplateMissing")
 
 
-def test_a_profile_without_a_role_is_not_enough(world: World) -> None:
+def test_instance_profile_without_role_makes_nodeclass_not_ready(world: World) -> None:
     world.session.client("iam").create_instance_profile(InstanceProfileName="empty")
     resolved = resolve(world, instanceProfile="empty")
     assert not resolved.ready
     assert "has no role" in next(c.message for c in resolved.conditions if c.type == "InstanceProfileReady")
 
 
-def test_a_roles_own_profile_is_found(world: World) -> None:
+def test_instance_profile_is_found_by_role(world: World) -> None:
     assert resolve(world, instanceProfile=None, role="joinery-node").instance_profile == "karpenter-node-profile"
 
 
-def test_faults_of_the_manifest_make_it_invalid(world: World) -> None:
+def test_manifest_errors_set_validation_succeeded_to_false(world: World) -> None:
     assert condition(resolve(world, faults=("spec.tags: wrong",)), "ValidationSucceeded") == (
         "False",
         "InvalidSpec",
@@ -140,7 +140,7 @@ def test_faults_of_the_manifest_make_it_invalid(world: World) -> None:
         ("GetParameter", "AMIsReady"),
     ],
 )
-def test_what_aws_refuses_to_say_is_unknown_and_hides_nothing_else(world: World, action: str, kind: str) -> None:
+def test_denied_aws_call_sets_only_its_condition_and_ready_to_unknown(world: World, action: str, kind: str) -> None:
     world.server.fault(action, code="AccessDenied", status=403, times=-1)
     resolved = resolve(world)
     assert {c.type for c in resolved.conditions if c.status != "True"} == {kind, "Ready"}
@@ -149,17 +149,17 @@ def test_what_aws_refuses_to_say_is_unknown_and_hides_nothing_else(world: World,
     assert action in message
 
 
-def test_al2023_is_amazons_plain_image_never_an_eks_optimised_one(world: World) -> None:
+def test_al2023_resolves_to_standard_image_never_eks_optimized(world: World) -> None:
     for spec in ({"amiFamily": "AL2023"}, {"amiFamily": "AL2023", "amiSelectorTerms": [{"alias": "al2023@latest"}]}):
         assert ids(resolve(world, **spec)) == {AL2023, AL2023_ARM}
     assert not [c for c in world.server.calls("GetParameter") if "eks" in c["json"]["Name"]]
 
 
-def test_a_release_can_be_named(world: World) -> None:
+def test_alias_can_select_os_release(world: World) -> None:
     assert ids(resolve(world, amiSelectorTerms=[{"alias": "ubuntu@22.04"}])) == {JAMMY, JAMMY_ARM}
 
 
-def test_a_newer_image_never_moves_a_pin(world: World) -> None:
+def test_newer_image_does_not_replace_pinned_image(world: World) -> None:
     pinned = (Image(id=OLDER, name=NOBLE_NAME),)
     assert ids(resolve(world, pinned)) == {OLDER, UBUNTU_ARM}
     assert ids(resolve(world, pinned, amiSelectorTerms=[{"alias": "ubuntu@latest"}])) == {OLDER, UBUNTU_ARM}
@@ -168,26 +168,26 @@ def test_a_newer_image_never_moves_a_pin(world: World) -> None:
     assert ids(resolve(world, amiSelectorTerms=by_name)) == {UBUNTU}
 
 
-def test_a_whole_pin_is_kept_without_asking_for_newer_ones(world: World) -> None:
+def test_complete_pin_is_kept_without_looking_up_newer_images(world: World) -> None:
     first = resolve(world)
     asked = len(world.server.calls("GetParameter"))
     assert ids(resolve(world, first.images)) == ids(first)
     assert len(world.server.calls("GetParameter")) == asked
 
 
-def test_a_changed_term_moves_the_pin_at_once(world: World) -> None:
+def test_changed_selector_term_replaces_pinned_images_immediately(world: World) -> None:
     pinned = resolve(world).images
     assert ids(resolve(world, pinned, amiSelectorTerms=[{"alias": "ubuntu@22.04"}])) == {JAMMY, JAMMY_ARM}
     assert ids(resolve(world, pinned, amiFamily="AL2023")) == {AL2023, AL2023_ARM}
     assert ids(resolve(world, pinned, amiSelectorTerms=[{"id": OLDER}])) == {OLDER}
 
 
-def test_a_pin_whose_image_is_gone_is_replaced_and_the_other_stays(world: World) -> None:
+def test_only_pinned_image_that_no_longer_exists_is_replaced(world: World) -> None:
     pinned = (Image(id="ami-0gone", name=NOBLE_NAME), Image(id=JAMMY_ARM, name=NOBLE_NAME, architecture="arm64"))
     assert ids(resolve(world, pinned)) == {UBUNTU, JAMMY_ARM}
 
 
-def test_pins_outlive_an_aws_that_does_not_answer(world: World) -> None:
+def test_pinned_images_are_kept_while_aws_throttles(world: World) -> None:
     pinned = resolve(world).images
     world.server.fault("DescribeImages", code="RequestLimitExceeded", status=503, times=-1)
     resolved = resolve(world, pinned)
@@ -195,7 +195,7 @@ def test_pins_outlive_an_aws_that_does_not_answer(world: World) -> None:
     assert resolved.images == pinned
 
 
-def test_parts_stand_while_aws_is_out_of_reach_but_not_when_it_says_no(world: World) -> None:
+def test_previous_resolution_is_kept_on_aws_outage_but_not_on_denial(world: World) -> None:
     resolver, spec = NodeClassResolver(world.session), class_spec()
     before = resolver.resolve(spec, (), ())
     actions = ("DescribeSubnets", "DescribeSecurityGroups", "DescribeImages", "GetInstanceProfile")
@@ -208,7 +208,7 @@ def test_parts_stand_while_aws_is_out_of_reach_but_not_when_it_says_no(world: Wo
     assert condition(resolver.resolve(spec, (), (), before), "SubnetsReady")[:2] == ("Unknown", "Denied")
 
 
-def test_without_a_way_to_iam_a_named_instance_profile_is_enough_and_a_role_is_explained(world: World) -> None:
+def test_with_iam_unreachable_instance_profile_works_and_role_gets_explanation(world: World) -> None:
     for action in ("GetInstanceProfile", "ListInstanceProfilesForRole"):
         world.server.fault(action, moment="cut", times=-1)
     resolver = NodeClassResolver(world.session)

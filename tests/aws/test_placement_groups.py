@@ -1,4 +1,4 @@
-"""Placement groups: found by the class's selector, launched into, and full for themselves alone."""
+"""Placement groups: selecting one, launching into it, and capacity errors that apply to that group only."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -72,7 +72,7 @@ def test_a_class_whose_group_does_not_exist_is_not_ready(world: World) -> None:
     assert not resolved.ready
 
 
-def test_without_a_selector_ec2_is_not_asked(world: World) -> None:
+def test_ec2_is_not_called_without_placement_group_selector(world: World) -> None:
     resolved = resolve(world)
     assert (resolved.placement_group, said(resolved)) == (None, ("True", "PlacementGroupReady"))
     assert world.server.calls("DescribePlacementGroups") == []
@@ -89,7 +89,7 @@ def test_instances_are_launched_into_the_group_and_the_partition(world: World) -
     assert machine.partition == 3
 
 
-def test_a_full_spread_group_is_full_for_every_type_in_the_zone_and_for_nobody_else(world: World) -> None:
+def test_full_spread_group_excludes_all_types_only_in_that_group_and_zone(world: World) -> None:
     asked = request(world, "apart", ZONE_A)
     for number in range(7):
         assert launch(world, asked, number).instance is not None
@@ -101,7 +101,7 @@ def test_a_full_spread_group_is_full_for_every_type_in_the_zone_and_for_nobody_e
     assert launch(world, request(world, "apart", ZONE_A, ZONE_C), 8).instance is not None
 
 
-def test_a_cluster_group_has_one_zone(world: World) -> None:
+def test_cluster_placement_group_rejects_launch_in_second_zone(world: World) -> None:
     launch(world, request(world, "near", ZONE_A))
     asked = request(world, "near", ZONE_C)
     answer = launch(world, asked, 1)
@@ -110,7 +110,7 @@ def test_a_cluster_group_has_one_zone(world: World) -> None:
     assert (refused.zone, refused.placement_group) == (ZONE_C, group(world, "near").id)
 
 
-def test_what_is_short_within_a_group_is_left_out_there_alone(world: World) -> None:
+def test_capacity_error_in_group_excludes_offering_only_for_that_group(world: World) -> None:
     world.server.ask("/_capacity", {f"m5.large/{ZONE_A}/on-demand": 0})
     asked = request(world, "near", ZONE_A)
     [refused] = avoid_after_capacity_error(asked, launch(world, asked).errors[0], NOW)

@@ -1,4 +1,4 @@
-"""Prices: exact where AWS answers, marked where they are borrowed, and never zero."""
+"""Prices are exact if AWS provides them, flagged if they come from another region, and never zero."""
 
 import json
 import math
@@ -24,22 +24,22 @@ NOW = datetime(2026, 11, 25, 9, 0, tzinfo=UTC)
 @pytest.mark.parametrize(
     "text", ["", "0", "0.0000000000", "-1", "NaN", "Infinity", "-Infinity", "free", "1e30", "1e-30"]
 )
-def test_what_is_no_believable_price_is_refused(text: str) -> None:
+def test_implausible_price_is_rejected(text: str) -> None:
     assert parse_nano_dollars(text) is None
 
 
 @given(st.integers(1, 10**13))
-def test_a_price_survives_its_text_exactly(nano: int) -> None:
+def test_price_round_trips_through_text_exactly(nano: int) -> None:
     assert parse_nano_dollars(f"{nano // 10**9}.{nano % 10**9:09d}") == nano
 
 
 @given(st.text())
-def test_any_text_is_read_or_refused(text: str) -> None:
+def test_any_text_parses_to_positive_price_or_none(text: str) -> None:
     price = parse_nano_dollars(text)
     assert price is None or (price > 0 and math.isfinite(price))
 
 
-def test_a_region_without_shipped_prices_borrows_them_and_says_so() -> None:
+def test_region_without_bundled_prices_uses_us_east_1_prices_and_says_so() -> None:
     home, borrowed = bundled_price_table("us-east-1"), bundled_price_table(REGION)
     assert home.exact
     assert not borrowed.exact
@@ -48,7 +48,7 @@ def test_a_region_without_shipped_prices_borrows_them_and_says_so() -> None:
     assert borrowed.price(InstanceTypeName("zz.large"), Zone(ZONE_A), "on-demand") is None
 
 
-def test_on_demand_prices_of_the_region_replace_the_borrowed_ones(world: World) -> None:
+def test_regional_on_demand_prices_replace_fallback_prices(world: World) -> None:
     prices = RegionPrices(world.session, lambda: NOW)
     table = prices.refresh_on_demand()
     assert (table.exact, table.date, table.on_demand_at) == (True, "2026-11-25", NOW)
@@ -57,7 +57,7 @@ def test_on_demand_prices_of_the_region_replace_the_borrowed_ones(world: World) 
     assert {c["json"]["Filters"][0]["Value"] for c in world.server.calls("GetProducts")} == {REGION}
 
 
-def test_spot_costs_on_demand_until_the_first_answer_and_then_what_its_zone_costs(world: World) -> None:
+def test_spot_price_is_on_demand_price_until_first_refresh_then_zonal_price(world: World) -> None:
     prices = RegionPrices(world.session, lambda: NOW)
     before = prices.table()
     assert before.price(MEDIUM, Zone(ZONE_A), "spot") == before.on_demand[MEDIUM]
@@ -70,7 +70,7 @@ def test_spot_costs_on_demand_until_the_first_answer_and_then_what_its_zone_cost
     assert table.price(MEDIUM, Zone("ap-northeast-2x"), "spot") is None
 
 
-def test_what_was_learnt_is_kept_when_the_next_answer_fails(world: World) -> None:
+def test_known_prices_are_kept_when_refresh_fails(world: World) -> None:
     prices = RegionPrices(world.session, lambda: NOW)
     learnt = (prices.refresh_on_demand(), prices.refresh_spot())[1]
     world.server.fault("GetProducts", code="AccessDeniedException", status=400, times=-1)
@@ -82,7 +82,7 @@ def test_what_was_learnt_is_kept_when_the_next_answer_fails(world: World) -> Non
     assert prices.table() is learnt
 
 
-def test_answers_without_a_usable_price_change_nothing(world: World) -> None:
+def test_response_without_usable_price_changes_nothing(world: World) -> None:
     prices = RegionPrices(world.session)
     before = prices.table()
     world.server.ask("/_prices", {"on_demand": {"*": "0.0000000000"}, "spot": {"*": "NaN"}})
@@ -93,7 +93,7 @@ def test_answers_without_a_usable_price_change_nothing(world: World) -> None:
     assert prices.table() is before
 
 
-def test_one_bad_price_leaves_the_last_known_one(world: World) -> None:
+def test_invalid_price_of_one_type_keeps_its_last_known_price(world: World) -> None:
     prices = RegionPrices(world.session)
     good = prices.refresh_on_demand().on_demand[MEDIUM]
     world.server.ask("/_prices", {"on_demand": {"t3.medium": "0.0000000000", "t3.large": "0.5"}})
@@ -144,11 +144,11 @@ def test_the_price_list_of_china_is_in_yuan(monkeypatch: pytest.MonkeyPatch) -> 
         ("us-isof-east-1", "us-isof-south-1"),
     ],
 )
-def test_the_pricing_api_is_asked_where_it_exists(region: str, endpoint: str) -> None:
+def test_pricing_api_endpoint_is_chosen_by_region(region: str, endpoint: str) -> None:
     assert pricing_region(region) == endpoint
 
 
-def test_govcloud_keeps_the_shipped_prices_and_is_told_why(world: World) -> None:
+def test_govcloud_keeps_bundled_prices_and_error_explains_why(world: World) -> None:
     prices = RegionPrices(AwsSession("us-gov-west-1"))
     with pytest.raises(errors.Invalid, match="GovCloud has no Pricing API"):
         prices.refresh_on_demand()
@@ -156,7 +156,7 @@ def test_govcloud_keeps_the_shipped_prices_and_is_told_why(world: World) -> None
     assert world.server.calls("GetProducts") == []
 
 
-def test_dedicated_prices_are_estimated_until_aws_tells_them(world: World) -> None:
+def test_dedicated_prices_are_estimated_until_fetched_from_aws(world: World) -> None:
     prices, large = RegionPrices(world.session), InstanceTypeName("m5.large")
     assert prices.table().market({}).dedicated[large] == 105_600_000
     told = prices.refresh_on_demand().market({})

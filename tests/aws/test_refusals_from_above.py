@@ -1,4 +1,4 @@
-"""Refusals by an organization or a permissions boundary get their own cure, and IAM limits the size of policies."""
+"""Denials by a service control policy or permissions boundary get their own advice, and IAM limits policy size."""
 
 import json
 from typing import Any
@@ -41,7 +41,7 @@ def test_the_cause_at_the_end_of_a_long_message_is_read() -> None:
         ([], [ONLY_SSM], "(no permissions boundary allows it) (UnauthorizedOperation); the role's permissions bound"),
     ],
 )
-def test_a_role_that_has_the_right_is_not_told_to_get_it(
+def test_denial_by_scp_or_permissions_boundary_names_that_cause_and_its_fix(
     world: World, monkeypatch: pytest.MonkeyPatch, organization: list[Any], boundary: list[Any], cure: str
 ) -> None:
     iam = world.session.client("iam")
@@ -61,7 +61,7 @@ def test_a_role_that_has_the_right_is_not_told_to_get_it(
     assert cure in str(refused.value)
 
 
-def test_policies_that_are_too_large_are_refused(world: World) -> None:
+def test_oversized_policies_are_rejected(world: World) -> None:
     iam, large = world.session.client("iam"), document(*[ALL] * 140)
     iam.create_role(RoleName="daemon", AssumeRolePolicyDocument="{}")
     for _ in range(2):

@@ -26,7 +26,7 @@ def _without(value: Any) -> Any:
 
 
 @pytest.mark.parametrize("service", SERVICES)
-def test_a_model_lacks_its_prose_and_nothing_else(service: str) -> None:
+def test_service_model_omits_documentation_and_nothing_else(service: str) -> None:
     full = boto3.Session(region_name=REGION).client(service).meta.service_model  # type: ignore[call-overload]
     lean = session.create_session(REGION).client(service).meta.service_model  # type: ignore[call-overload]
     was, now = full._service_description, lean._service_description

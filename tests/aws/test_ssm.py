@@ -1,4 +1,4 @@
-"""Parameters: read, written, gone, and never shown by accident."""
+"""SSM parameters are read, written and deleted, and their values are never shown by accident."""
 
 import pytest
 
@@ -20,7 +20,7 @@ def test_a_parameter_is_written_read_and_overwritten(world: World) -> None:
     assert found.modified_at is not None
 
 
-def test_a_secret_is_stored_encrypted_and_a_fact_in_the_clear(world: World) -> None:
+def test_secret_is_stored_as_secure_string_and_join_facts_as_string(world: World) -> None:
     ssm, client = Ssm(world.session), world.session.client("ssm")
     ssm.put(NAME, "secret", secure=True)
     ssm.put("/joinery/team/join-facts", "{}", secure=False)
@@ -28,12 +28,12 @@ def test_a_secret_is_stored_encrypted_and_a_fact_in_the_clear(world: World) -> N
     assert client.get_parameter(Name="/joinery/team/join-facts")["Parameter"]["Type"] == "String"
 
 
-def test_no_parameter_costs_anything_whatever_tier_the_account_prefers(world: World) -> None:
+def test_parameter_is_written_with_intelligent_tiering_regardless_of_account_default(world: World) -> None:
     Ssm(world.session).put(NAME, "secret", secure=True)
     assert [call["json"]["Tier"] for call in world.server.calls("PutParameter")] == ["Intelligent-Tiering"]
 
 
-def test_deleting_twice_is_fine(world: World) -> None:
+def test_deleting_parameter_twice_succeeds(world: World) -> None:
     ssm = Ssm(world.session)
     ssm.put(NAME, "secret", secure=True)
     ssm.delete(NAME)
@@ -41,7 +41,7 @@ def test_deleting_twice_is_fine(world: World) -> None:
     assert ssm.get(NAME) is None
 
 
-def test_a_lost_answer_to_a_put_leaves_the_value_there(world: World) -> None:
+def test_value_is_stored_even_if_put_response_is_lost(world: World) -> None:
     world.server.fault("PutParameter", moment="after")
     ssm = Ssm(world.session)
     ssm.put(NAME, "secret", secure=True)
@@ -50,7 +50,7 @@ def test_a_lost_answer_to_a_put_leaves_the_value_there(world: World) -> None:
     assert found.value == "secret"
 
 
-def test_the_text_of_a_parameter_does_not_show_its_value() -> None:
+def test_parameter_repr_and_str_hide_its_value() -> None:
     parameter = Parameter(NAME, "abcdef.0123456789abcdef", 3, None)
     assert "abcdef" not in repr(parameter)
     assert "abcdef" not in str(parameter)
@@ -67,12 +67,12 @@ def test_the_text_of_a_parameter_does_not_show_its_value() -> None:
         ("ParameterMaxVersionLimitExceeded", errors.Invalid),
     ],
 )
-def test_failures_have_their_types(world: World, code: str, kind: type[errors.AwsError]) -> None:
+def test_ssm_error_codes_map_to_error_types(world: World, code: str, kind: type[errors.AwsError]) -> None:
     world.server.fault("PutParameter", code=code, status=400, times=-1)
     with pytest.raises(kind, match="ssm:PutParameter"):
         Ssm(world.session).put(NAME, "secret", secure=True)
 
 
-def test_the_call_log_of_the_embedded_store_has_no_values(world: World) -> None:
+def test_simulated_ssm_call_log_omits_parameter_values(world: World) -> None:
     Ssm(world.session).put(NAME, "secret-value", secure=True)
     assert "secret-value" not in str(world.server.calls("PutParameter"))

@@ -1,4 +1,4 @@
-"""Prices that could not be read are a trouble, and are asked for again within minutes."""
+"""Prices that could not be read are reported as a problem and requested again within minutes."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +14,7 @@ from tests.loopback import Loopback
 from tests.sim.aws.server import World
 
 
-def test_prices_that_were_denied_are_asked_for_again_within_two_minutes(world: World) -> None:
+def test_denied_price_request_is_retried_within_two_minutes(world: World) -> None:
     now = datetime.now(UTC)
     market = PricingProvider(world.session, lambda: now)
     world.server.fault("GetProducts", code="AccessDeniedException", status=400, times=-1)
@@ -51,9 +51,7 @@ class Proxy(BaseHTTPRequestHandler):
         pass
 
 
-def test_prices_that_do_not_come_or_make_no_sense_stop_no_purchase(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_or_invalid_price_response_does_not_block_launches(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     now = datetime.now(UTC)
     with closing(Loopback(Proxy)) as proxy, ThreadPoolExecutor(1) as pool:
         monkeypatch.setenv("AWS_ENDPOINT_URL_PRICING", proxy.url)

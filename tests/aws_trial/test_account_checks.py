@@ -1,4 +1,4 @@
-"""What the trial finds out and says before it creates anything."""
+"""The account checks that the trial runs and reports before it creates anything."""
 
 import pytest
 from click.testing import CliRunner
@@ -19,14 +19,14 @@ def test_running_instances_count_against_the_quota(world):
         estimate_trial(world.session)
 
 
-def test_the_free_plan_needs_another_type_which_this_region_lacks(world):
+def test_free_plan_trial_fails_if_region_lacks_required_instance_type(world):
     world.server.ask("/_account", {"plan": "FREE"})
 
     with pytest.raises(TrialError, match=r"no zone of \S+ offers m7i-flex\.large"):
         estimate_trial(world.session)
 
 
-def test_a_plan_and_a_quota_that_cannot_be_read_are_called_unknown(world):
+def test_unreadable_account_plan_and_quota_are_reported_as_unknown(world):
     for action in ("GetAccountPlanState", "GetServiceQuota"):
         world.server.fault(action, code="AccessDeniedException")
 
@@ -56,7 +56,7 @@ def test_no_trial_begins_without_consent_a_region_and_a_login(world, tmp_path, r
     assert sentence in done.output
 
 
-def test_no_trial_is_offered_to_keys_that_iam_refuses(world):
+def test_trial_is_not_offered_if_iam_rejects_credentials(world):
     world.server.fault("ListRoles", code="InvalidClientTokenId")
 
     with pytest.raises(TrialError, match="IAM refuses your keys"):

@@ -1,4 +1,4 @@
-"""The trial with the credentials that people have."""
+"""The trial works with the kinds of AWS credentials that users have."""
 
 import os
 import subprocess
@@ -58,12 +58,12 @@ def exported_keys(minutes):
     [("login", "Begin?"), ("logged-out", "; log in"), ("sso", "; log in"), ("brief-after-mfa", "29 min left")],
 )
 @pytest.mark.slow
-def test_a_login_gets_an_offer_or_the_reason_why_not(run, profile, sentence):
+def test_aws_profile_gets_trial_offer_or_explanatory_error(run, profile, sentence):
     assert sentence in run(AWS_PROFILE=profile, typed="123456\n")
 
 
 @pytest.mark.slow
-def test_one_mfa_code_serves_the_offer_terraform_and_the_removal(run):
+def test_one_mfa_code_is_enough_for_offer_terraform_and_removal(run):
     output = run(AWS_PROFILE="mfa", typed="123456\ny\n")
 
     assert output.count("Enter MFA code") == 1
@@ -86,7 +86,7 @@ def test_a_removal_with_expired_keys_names_the_cause_and_the_command(run, tmp_pa
     assert "aws-trial-remove" in output
 
 
-def test_only_the_borrowers_password_gets_the_keys(world):
+def test_credentials_endpoint_requires_authorization_token(world):
     with serve_credentials(world.session) as environment, urllib3.PoolManager() as pool:
         url = environment["AWS_CONTAINER_CREDENTIALS_FULL_URI"]
         password = {"Authorization": environment["AWS_CONTAINER_AUTHORIZATION_TOKEN"]}

@@ -1,4 +1,4 @@
-"""What reaches a trial's report from the consoles."""
+"""How the instances' console output gets into a trial's report."""
 
 import pytest
 
@@ -21,11 +21,11 @@ from tests.sim.aws.server import CLUSTER
         ("i-0a123456789012bcd of trial-123456789012", "i-0a123456789012bcd of trial-123456789012"),
     ],
 )
-def test_secrets_are_left_out_and_ids_stay(text, kept):
+def test_secrets_are_redacted_and_ids_are_kept(text, kept):
     assert redact(text) == kept
 
 
-def test_a_result_counts_once_when_its_line_is_whole(world, tmp_path):
+def test_step_result_is_recorded_once_and_only_from_complete_line(world, tmp_path):
     instance, report = world.launch(**{names.TAG_ROLE: "control-plane"}), TrialReport(tmp_path)
     consoles, result = ConsoleReader(world.session, CLUSTER, report), StepResult("try", "ok", 3, "it works")
     line = f"[  81.5] cloud-init[912]: joinery: {encode_result(result)}\r\n"
@@ -38,7 +38,7 @@ def test_a_result_counts_once_when_its_line_is_whole(world, tmp_path):
     assert len(report.path.read_text().splitlines()) == 1
 
 
-def test_a_control_plane_that_has_shut_down_ends_the_wait(world, tmp_path):
+def test_stopped_control_plane_aborts_the_wait(world, tmp_path):
     world.server.ask("/_delays", {"pending": 0})
     instance = world.launch(**{names.TAG_ROLE: "control-plane"})
     consoles = ConsoleReader(world.session, CLUSTER, TrialReport(tmp_path))
@@ -49,7 +49,7 @@ def test_a_control_plane_that_has_shut_down_ends_the_wait(world, tmp_path):
         consoles.read()
 
 
-def test_a_machine_that_one_list_lacks_does_not_end_the_wait(world, tmp_path):
+def test_instance_missing_from_one_listing_does_not_abort_the_wait(world, tmp_path):
     world.server.ask("/_delays", {"pending": 0})
     instance = world.launch(**{names.TAG_ROLE: "base"})
     consoles = ConsoleReader(world.session, CLUSTER, TrialReport(tmp_path))
@@ -62,7 +62,7 @@ def test_a_machine_that_one_list_lacks_does_not_end_the_wait(world, tmp_path):
         assert consoles.has_shown("worker", "phase=joined") == (cluster == CLUSTER)
 
 
-def test_a_refused_console_hides_no_other_and_is_read_next_time(world, tmp_path):
+def test_console_read_error_does_not_affect_other_consoles_and_is_retried(world, tmp_path):
     for role in ("control-plane", "base"):
         instance = world.launch(role, **{names.TAG_ROLE: role})
         world.server.ask("/_instances", {"do": "console", "id": instance, "text": "joinery: phase=begin\n"})

@@ -37,7 +37,7 @@ def alive(world):
     return {one.id for one in AdminClient(world.server.endpoint).listed() if one.alive}
 
 
-def test_what_no_state_lists_is_removed_and_other_clusters_keep_theirs(world, tmp_path):
+def test_trial_resources_missing_from_state_are_removed_and_other_clusters_keep_theirs(world, tmp_path):
     ec2 = world.session.client("ec2")
     other = world.launch("other")
     world.launch(**OF_THE_TRIAL)
@@ -108,7 +108,7 @@ def test_a_disk_that_outlives_a_node_of_the_trial_is_removed(world, tmp_path):
     assert volume not in str(world.session.client("ec2").describe_volumes()["Volumes"])
 
 
-def test_a_disk_that_outlives_an_abandoned_node_is_named_and_stays(world):
+def test_disk_of_abandoned_node_is_reported_and_not_deleted(world):
     volume = with_kept_disk(world)
 
     done = CliRunner().invoke(main, ["terminate", REGION, CLUSTER], input="y\n")
@@ -121,7 +121,7 @@ def test_a_disk_that_outlives_an_abandoned_node_is_named_and_stays(world):
     ("action", "sentence"),
     [("ReleaseAddress", "left: address eipalloc-"), ("DescribeAddresses", "any address, which could not be listed")],
 )
-def test_what_cannot_be_deleted_or_listed_is_named(world, tmp_path, action, sentence):
+def test_resources_that_cannot_be_deleted_or_listed_are_reported(world, tmp_path, action, sentence):
     world.session.client("ec2").allocate_address(TagSpecifications=tagged("elastic-ip"))
     world.server.fault(action, code="UnauthorizedOperation", times=-1)
 
@@ -129,12 +129,12 @@ def test_what_cannot_be_deleted_or_listed_is_named(world, tmp_path, action, sent
         remove(world, tmp_path)
 
 
-def test_an_empty_account_that_is_not_the_trials_is_no_success(world, tmp_path):
+def test_removal_fails_in_account_other_than_the_trials(world, tmp_path):
     with pytest.raises(TrialError, match="another account"):
         remove(world, tmp_path, replace(TRIAL, account="111122223333"))
 
 
-def test_a_record_that_names_an_ordinary_cluster_is_refused(tmp_path):
+def test_trial_state_that_names_non_trial_cluster_is_rejected(tmp_path):
     save_trial(tmp_path, replace(TRIAL, name="production"))
 
     with pytest.raises(TrialError, match="not the folder of a trial"):
@@ -153,7 +153,7 @@ def test_abandoned_nodes_are_terminated_only_for_the_cluster_that_the_user_confi
 
 
 @pytest.mark.parametrize(("cluster", "sentence"), [(CLUSTER, "still has a control plane"), ("*", "has no instance")])
-def test_neither_a_living_cluster_nor_a_wildcard_loses_nodes(world, cluster, sentence):
+def test_terminate_spares_nodes_of_running_cluster_and_does_not_expand_wildcard(world, cluster, sentence):
     both = {world.launch("a"), world.launch("b", **{names.TAG_ROLE: "control-plane"})}
 
     done = CliRunner().invoke(main, ["terminate", REGION, cluster], input="y\n")

@@ -1,4 +1,4 @@
-"""Which kubeconfig a person's command uses."""
+"""Which kubeconfig a user's command uses."""
 
 from pathlib import Path
 

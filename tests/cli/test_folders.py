@@ -1,4 +1,4 @@
-"""A folder's files without Kubernetes objects are left out with a note; manifests with mistakes are not."""
+"""A directory's files without Kubernetes objects are skipped with a note, but invalid manifests are errors."""
 
 import json
 
@@ -45,7 +45,7 @@ def test_unrelated_files_do_not_stop_a_command(folder, command):
         "  apiVersion: apps/v1\n  knid: Deployment\n  metadata: {name: web}\n",
     ],
 )
-def test_a_manifest_with_a_mistake_still_stops_it(folder, text):
+def test_invalid_manifest_in_directory_still_fails_command(folder, text):
     (folder / "web.yaml").write_text(text)
 
     result = CliRunner().invoke(root, ["plan", "-f", str(folder)])
@@ -53,7 +53,7 @@ def test_a_manifest_with_a_mistake_still_stops_it(folder, text):
     assert (result.exit_code, f"{folder}/web.yaml" in result.stderr) == (1, True)
 
 
-def test_a_file_that_is_named_is_read_and_check_reads_the_settings_in_a_folder(folder):
+def test_explicitly_named_file_is_read_and_check_reads_settings_in_directory(folder):
     (folder / "values.yaml").write_text("replicas: 2\n")
     (folder / "team.yaml").write_text("clusterName: team\nregion: eu-west-1\nmaxNodes: many\n")
 

@@ -112,14 +112,14 @@ def test_each_printed_command_for_the_cluster_gets_the_context(marked, tmp_path)
     assert printed == marked.replace("@", " --context live")
 
 
-def test_a_command_in_a_sentence_gets_its_own_line():
+def test_command_inside_message_is_printed_on_its_own_line():
     assert advised("paused; to continue: `joinery resume`") == "paused; to continue:\n  joinery resume"
 
 
 COMMANDS = "kubectl get nodes\njoinery replace a\naws ec2 describe-instances\nsh first.sh"
 
 
-def test_variables_that_may_have_held_for_one_command_are_carried_on(tmp_path):
+def test_printed_commands_repeat_kubeconfig_and_aws_profile_variables(tmp_path):
     (tmp_path / ".kube").mkdir()
     shutil.copy(write_cluster(tmp_path, "other"), tmp_path / ".kube/config")
     live = write_cluster(tmp_path, "live")
@@ -133,7 +133,7 @@ def test_variables_that_may_have_held_for_one_command_are_carried_on(tmp_path):
     ]
 
 
-def test_the_settings_of_another_cluster_are_carried_on(tmp_path):
+def test_printed_commands_repeat_settings_option_for_another_cluster(tmp_path):
     live, settings = write_cluster(tmp_path, "live"), tmp_path / "agent.yaml"
     settings.write_text(yaml.safe_dump({"clusterName": "live", "region": "eu-west-1", "kubeconfig": live}))
 
@@ -158,7 +158,7 @@ def write_cluster(folder, name, *, current=True):
     return str(folder / name)
 
 
-def test_of_several_files_the_first_with_a_current_context_chooses_it_as_for_kubectl(tmp_path):
+def test_first_kubeconfig_file_with_current_context_wins_as_in_kubectl(tmp_path):
     files = [write_cluster(tmp_path, name, current=name != "old") for name in ("old", "staging", "live")]
 
     access = connection.load(":".join(files))
@@ -167,7 +167,7 @@ def test_of_several_files_the_first_with_a_current_context_chooses_it_as_for_kub
 
 
 @pytest.mark.parametrize(("default", "is_named"), [("other", True), ("same", False), ("missing", False)])
-def test_printed_commands_name_a_kubeconfig_if_the_default_one_leads_elsewhere(tmp_path, default, is_named):
+def test_printed_commands_name_kubeconfig_if_default_points_to_another_cluster(tmp_path, default, is_named):
     live = write_cluster(tmp_path, "live")
     write_cluster(tmp_path, "other")
     shutil.copy(live, tmp_path / "same")

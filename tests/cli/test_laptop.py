@@ -1,4 +1,4 @@
-"""The commands for a laptop, with Python as macOS has it and the credentials that people have."""
+"""Commands on a laptop, with macOS's Python and the kinds of credentials that users have."""
 
 import re
 import shlex
@@ -92,7 +92,7 @@ def test_the_commands_work_with_a_login_one_mfa_code_and_a_context(sandbox):
 
 
 @pytest.mark.slow
-def test_the_most_detailed_log_names_each_call_and_no_secret(sandbox):
+def test_debug_log_shows_each_call_and_no_secret(sandbox):
     sandbox.settings.write_text(yaml.safe_dump(yaml.safe_load(sandbox.settings.read_text()) | {"logLevel": "debug"}))
 
     log = joinery(sandbox, f"run --once --kubeconfig {shlex.quote(str(sandbox.daemon_kubeconfig))}")
@@ -136,7 +136,7 @@ def test_the_setup_on_a_mac_picks_a_python_with_wheels_or_says_what_to_install(t
 
 @pytest.mark.parametrize("own", [9, 15])
 @pytest.mark.parametrize("is_reachable", [True, False])
-def test_uv_fetches_a_python_for_a_mac_whose_own_does_not_do(tmp_path, own, is_reachable):
+def test_uv_fetches_python_if_the_macs_own_is_unsuitable(tmp_path, own, is_reachable):
     mac_python(tmp_path / "python3", "arm64", own)
     mac_python(fetched := tmp_path / "of uv", "arm64", 14)
     (tmp_path / "uv").write_text(

@@ -1,4 +1,4 @@
-"""A laptop, which has only a kubeconfig and AWS credentials, beside the daemon's machine in the sandbox."""
+"""A laptop with only a kubeconfig and AWS credentials, compared with the daemon's host in the sandbox."""
 
 import json
 import re
@@ -101,7 +101,7 @@ def agreed(ask, one, other):
     return mine
 
 
-def test_a_laptop_imports_tries_checks_reads_logs_and_bumps_images(sandbox, tmp_path):
+def test_import_try_check_logs_and_ami_bump_work_from_laptop(sandbox, tmp_path):
     laptop = Computer(sandbox)
     pool = import_workers(sandbox, laptop)
     older = {"status": {"nodeInfo": {"kernelVersion": "6.8.0-1021-aws"}}}
@@ -145,7 +145,7 @@ def test_a_laptop_imports_tries_checks_reads_logs_and_bumps_images(sandbox, tmp_
 
 
 @pytest.mark.release
-def test_a_laptop_agrees_with_the_daemons_machine_or_says_what_it_cannot_know(sandbox):
+def test_laptop_output_matches_daemon_host_or_says_what_is_unknown(sandbox):
     laptop = Computer(sandbox)
     without_aws = Computer(sandbox, AWS_ACCESS_KEY_ID="", AWS_SECRET_ACCESS_KEY="")
     plane = Computer(sandbox, JOINERY_SETTINGS=str(sandbox.settings), AWS_ACCESS_KEY_ID=CONTROL_PLANE_IAM_ROLE)

@@ -1,4 +1,4 @@
-"""A command answers for the cluster that it was given, and refuses files that would fill the memory."""
+"""A command reports only on the cluster that it was given, and rejects files that would exhaust memory."""
 
 import io
 from collections.abc import Iterator
@@ -34,7 +34,7 @@ def address() -> Iterator[str]:
 
 @pytest.mark.parametrize("command", ["status", "cost -v"])
 @pytest.mark.parametrize("uid", ["ours", "another"])
-def test_with_a_kubeconfig_only_that_clusters_daemon_answers(
+def test_with_kubeconfig_only_that_clusters_daemon_is_used(
     address: str, tmp_path: Path, command: str, uid: str
 ) -> None:
     server, settings = InstallServer(), tmp_path / "agent.yaml"
@@ -48,7 +48,7 @@ def test_with_a_kubeconfig_only_that_clusters_daemon_answers(
     assert ("$0.294/h" in done.stdout, "is of another cluster" in done.stderr) == (uid == "ours", uid != "ours")
 
 
-def test_a_kubeconfig_that_does_not_work_gets_no_answer_from_a_daemon(address: str, tmp_path: Path) -> None:
+def test_unusable_kubeconfig_fails_instead_of_falling_back_to_daemon(address: str, tmp_path: Path) -> None:
     done = CliRunner().invoke(root, ["status", "--address", address, "--kubeconfig", str(tmp_path / "none")])
     assert (done.exit_code, done.stdout) == (1, "")
 
@@ -61,7 +61,7 @@ def test_settings_that_do_not_exist_are_not_replaced_by_the_defaults(tmp_path: P
 
 
 @pytest.mark.parametrize("command", ["check -f", "plan -f", "plan --snapshot", "check --settings", "history --record"])
-def test_a_device_and_a_huge_file_are_refused_unread(tmp_path: Path, command: str) -> None:
+def test_device_and_oversized_file_are_rejected_without_being_read(tmp_path: Path, command: str) -> None:
     with (tmp_path / "huge").open("wb") as sparse:
         sparse.truncate(MAX_FILE_BYTES + 1)
     for file, why in (("/dev/zero", "it is a device"), (str(tmp_path / "huge"), "the limit of 1,024 MiB")):

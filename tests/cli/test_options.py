@@ -19,14 +19,14 @@ from agent.cli.options import Since, parse_object_references
         ("1d12h", timedelta(hours=36)),
     ],
 )
-def test_one_looks_back_by_hours_or_days(text: str, back: timedelta) -> None:
+def test_since_option_accepts_hours_or_days(text: str, back: timedelta) -> None:
     first = datetime.now(UTC)
     since = Since().convert(text, None, None)
     assert first <= since + back <= datetime.now(UTC)
 
 
 @pytest.mark.parametrize("text", ["7", "d", "7d7", "7dd", "-7d", "99999d", "yesterday"])
-def test_what_is_no_time_is_refused_with_an_example(text: str) -> None:
+def test_invalid_since_value_is_rejected_with_example(text: str) -> None:
     with pytest.raises(click.BadParameter, match=r"neither a duration such as 7d nor a time such as 2026-"):
         Since().convert(text, None, None)
 
@@ -47,7 +47,7 @@ def test_objects_are_named_as_kubectl_prints_them(written: str, kind: str) -> No
 
 
 @pytest.mark.parametrize("command", ["plan", "check"])
-def test_who_names_a_file_without_its_option_is_told_of_it(command: str) -> None:
+def test_file_argument_without_f_option_gets_hint(command: str) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "agent", command, "pool.yaml"], capture_output=True, text=True, check=False
     )

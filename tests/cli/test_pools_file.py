@@ -1,4 +1,4 @@
-"""The script of a step beside the folder for Git, run by a shell."""
+"""A step's shell script patches the cluster and edits the pools file in the Git directory."""
 
 import shutil
 import subprocess
@@ -119,7 +119,7 @@ def test_the_file_is_edited_with_only_shasum_as_on_macos(script_for, path, tmp_p
         pytest.param(TEXT.replace("ubuntu@24.04", "ubuntu@22.04"), id="an edit that is not applied"),
     ],
 )
-def test_other_differences_between_the_file_and_the_cluster_stay(script_for, path, text):
+def test_other_differences_between_file_and_cluster_are_preserved(script_for, path, text):
     run(script_for(text.encode()))
 
     assert path.read_text() == with_spot(text)
@@ -127,9 +127,7 @@ def test_other_differences_between_the_file_and_the_cluster_stay(script_for, pat
 
 @pytest.mark.parametrize("shell", SHELLS)
 @pytest.mark.parametrize("later_text", [TEXT.replace("Jürgen", "Jürgan"), f"# New\n{TEXT}", None])
-def test_a_file_that_has_changed_or_gone_since_is_left_alone_and_the_edit_is_printed(
-    script_for, path, shell, later_text
-):
+def test_file_changed_or_deleted_since_is_not_edited_and_the_edit_is_printed(script_for, path, shell, later_text):
     script = script_for(TEXT.encode())
     path.unlink()
     if later_text is not None:
@@ -144,7 +142,7 @@ def test_a_file_that_has_changed_or_gone_since_is_left_alone_and_the_edit_is_pri
     assert output.endswith("joinery replace a\n")
 
 
-def test_a_link_stays_and_its_target_is_edited(script_for, path, tmp_path):
+def test_symlink_is_kept_and_its_target_is_edited(script_for, path, tmp_path):
     path.symlink_to(tmp_path / "target.yaml")
 
     run(script_for(TEXT.encode()))
@@ -184,7 +182,7 @@ def test_a_field_that_an_overlay_sets_is_not_written_into_the_file(script_for, p
     assert "# In EC2NodeClass default, set:" in output
 
 
-def test_away_from_the_folder_the_cluster_is_patched_and_the_edit_is_printed():
+def test_without_git_directory_cluster_is_patched_and_the_edit_is_printed():
     output = run("\n".join(step_script.script(*STEPS["spot"])))
 
     assert output.startswith("kubectl patch nodepool workers ")
@@ -201,7 +199,7 @@ def test_patches_survive_flux_but_closing_hours_that_are_in_git_can_be_reverted_
     assert not has_own_field_manager(script_for(TEXT.encode(), "close"))
 
 
-def test_the_folder_of_another_cluster_is_not_edited(path):
+def test_git_directory_of_another_cluster_is_not_edited(path):
     path.write_text(TEXT)
     path.with_name("agent.yaml").write_text("# cluster-uid: staging\n")
 

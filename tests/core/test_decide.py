@@ -1,4 +1,4 @@
-"""Whole decisions: who is bought for, who is refused and why, and that nothing is decided twice."""
+"""Whole decisions: which pods get new nodes, which are unschedulable and why, and that nothing is done twice."""
 
 from datetime import timedelta
 from typing import Any
@@ -45,24 +45,24 @@ def why(plan: Plan, name: str = "web") -> list[str]:
     return [str(reason) for _, reason in found.reasons]
 
 
-def test_the_cheapest_type_that_holds_the_pod_is_bought() -> None:
+def test_cheapest_instance_type_that_fits_the_pod_is_launched() -> None:
     assert bought(decide(snapshot(pods=(pod(),)))) == [("t3.medium", 1)]
     assert bought(decide(snapshot(pods=(pod(memory="6Gi"),)))) == [("t3.large", 1)]
 
 
-def test_of_equal_prices_fewer_nodes_are_bought() -> None:
+def test_at_equal_price_fewer_nodes_are_launched() -> None:
     pods = tuple(pod(f"w{n}") for n in range(7))
     assert bought(decide(snapshot(pods=pods))) == [("t3.xlarge", 4), ("t3.large", 2), ("t3.medium", 1)]
 
 
-def test_the_same_world_gives_the_same_plan_in_whatever_order_it_is_told() -> None:
+def test_plan_does_not_depend_on_the_order_of_pods() -> None:
     pods = tuple(pod(f"w{n}", cpu=f"{100 * (n % 5 + 1)}m") for n in range(20))
     assert msgspec.json.encode(decide(snapshot(pods=pods)).actions) == msgspec.json.encode(
         decide(snapshot(pods=pods[::-1])).actions
     )
 
 
-def test_a_claim_in_flight_is_room_so_that_nothing_is_bought_twice() -> None:
+def test_in_flight_nodeclaim_counts_as_capacity_so_nothing_is_launched_twice() -> None:
     first = decide(snapshot(pods=(pod(),)))
     draft = first.launches[0].draft
     flying = claim(draft.name, requests=draft.requests, requirements=draft.requirements)
@@ -71,7 +71,7 @@ def test_a_claim_in_flight_is_room_so_that_nothing_is_bought_twice() -> None:
     assert [p.claim for p in second.placements] == [draft.name]
 
 
-def test_existing_nodes_are_used_before_anything_is_bought_those_that_are_not_ours_too() -> None:
+def test_existing_nodes_including_unmanaged_ones_are_used_before_launching() -> None:
     fixed = node(machine(7), meta=meta("fixed"), taints=(), provider_id=None)
     plan = decide(snapshot(pods=(pod(),), nodes=(fixed,)))
     assert bought(plan) == []
@@ -86,18 +86,20 @@ def test_existing_nodes_are_used_before_anything_is_bought_those_that_are_not_ou
         ({"node_selector": {"example.com/team": "blue"}}, "example.com/team=blue"),
     ],
 )
-def test_a_refusal_names_the_constraint_that_leaves_no_type(changed: dict[str, Any], sentence: str) -> None:
+def test_scheduling_failure_names_the_constraint_that_excludes_all_instance_types(
+    changed: dict[str, Any], sentence: str
+) -> None:
     assert sentence in why(decide(snapshot(pods=(pod(**changed),))))[0]
 
 
-def test_a_pod_that_does_not_tolerate_the_pools_taint_is_refused_and_one_that_does_is_served() -> None:
+def test_tainted_nodepool_launches_only_for_pods_that_tolerate_the_taint() -> None:
     tainted = pool(taints=(Taint("workload", "NoSchedule", "ai"),))
     assert "workload=ai:NoSchedule" in why(decide(snapshot(pods=(pod(),), pools=(tainted,))))[0]
     tolerating = pod(tolerations=(Toleration("workload", "Equal", "ai", "NoSchedule"),))
     assert bought(decide(snapshot(pods=(tolerating,), pools=(tainted,)))) == [("t3.medium", 1)]
 
 
-def test_a_constraint_that_is_not_known_yet_is_refused_by_name_and_never_placed() -> None:
+def test_pod_with_unsupported_constraint_is_unschedulable_and_the_constraint_is_named() -> None:
     fixed = node(machine(7), meta=meta("fixed"), taints=(), provider_id=None)
     picky = pod(unsupported=("spec.topologySpreadConstraints",))
     plan = decide(snapshot(pods=(picky,), nodes=(fixed,)))
@@ -105,7 +107,7 @@ def test_a_constraint_that_is_not_known_yet_is_refused_by_name_and_never_placed(
     assert "spec.topologySpreadConstraints" in why(plan)[0]
 
 
-def test_the_heavier_pool_is_asked_first_and_the_next_serves_what_it_cannot() -> None:
+def test_nodepool_with_higher_weight_is_tried_first_and_the_next_is_the_fallback() -> None:
     heavy = pool("heavy", weight=10, requirements=(Requirement(names.INSTANCE_TYPE, "In", ("t3.medium",)),))
     plan = decide(snapshot(pods=(pod("small"), pod("large", memory="6Gi")), pools=(pool("light"), heavy)))
     assert sorted((x.draft.pool, x.instance_type) for x in plan.launches) == [
@@ -115,7 +117,7 @@ def test_the_heavier_pool_is_asked_first_and_the_next_serves_what_it_cannot() ->
 
 
 @pytest.mark.parametrize(("limit", "expected"), [(4000, 4), (3999, 2), (2000, 2), (1999, 0)])
-def test_limits_are_never_overshot_and_used_as_far_as_they_go(limit: int, expected: int) -> None:
+def test_nodepool_limits_are_fully_used_but_never_exceeded(limit: int, expected: int) -> None:
     pods = tuple(pod(f"w{n}") for n in range(9))
     plan = decide(snapshot(pods=pods, pools=(pool(limits={"cpu": limit}),)))
     assert sum(len(x.pods) for x in plan.launches) == expected
@@ -123,7 +125,7 @@ def test_limits_are_never_overshot_and_used_as_far_as_they_go(limit: int, expect
     assert all(r.reasons[0][1].code == "LimitExceeded" for r in plan.scheduling_failures)
 
 
-def test_a_claim_in_flight_counts_against_limits_as_the_largest_it_may_become() -> None:
+def test_in_flight_nodeclaim_counts_against_limits_as_its_largest_instance_type() -> None:
     flying = claim(requirements=(Requirement(names.INSTANCE_TYPE, "In", ("t3.medium", "t3.xlarge")),))
     plan = decide(
         snapshot(pods=(pod("b", cpu="2"),), claims=(flying,), pools=(pool(limits={"cpu": 5000}),), busy=(flying.name,))
@@ -139,7 +141,7 @@ def test_a_claim_in_flight_counts_against_limits_as_the_largest_it_may_become() 
         (DecisionSettings(max_price_nano_usd=1), "MaxPricePerHour"),
     ],
 )
-def test_a_brake_over_all_pools_holds_and_says_so(settings: DecisionSettings, code: str) -> None:
+def test_cluster_wide_limit_blocks_the_launch_and_is_the_reported_reason(settings: DecisionSettings, code: str) -> None:
     plan = decide(snapshot(pods=(pod(),), settings=settings))
     assert bought(plan) == []
     assert plan.scheduling_failures[0].reasons[0][1].code == code
@@ -153,21 +155,21 @@ def test_a_brake_over_all_pools_holds_and_says_so(settings: DecisionSettings, co
         ({"requirements": (Requirement(names.INSTANCE_TYPE, "Exists", min_values=50),)}, "NoCompatibleInstanceTypes"),
     ],
 )
-def test_a_brake_is_not_blamed_if_the_pool_would_refuse_the_pod_anyway(brake, fields, code) -> None:
+def test_cluster_wide_limit_is_not_the_reason_if_the_nodepool_rejects_the_pod_anyway(brake, fields, code) -> None:
     [refusal] = decide(
         snapshot(pods=(pod(),), pools=(pool(**fields),), settings=DecisionSettings(**brake))
     ).scheduling_failures
     assert refusal.reasons[0][1].code == code
 
 
-def test_a_brake_is_blamed_if_min_values_are_only_a_wish() -> None:
+def test_cluster_wide_limit_is_the_reason_if_min_values_are_best_effort() -> None:
     wide = pool(requirements=(Requirement(names.INSTANCE_TYPE, "Exists", min_values=50),))
     limits = DecisionSettings(max_nodes=0, min_values_policy="BestEffort")
     [refusal] = decide(snapshot(pods=(pod(),), pools=(wide,), settings=limits)).scheduling_failures
     assert refusal.reasons[0][1].code == "MaxNodes"
 
 
-def test_offerings_that_ec2_refused_lately_are_left_out_until_the_memory_of_it_ends() -> None:
+def test_offering_with_a_recent_capacity_error_is_skipped_until_the_error_expires() -> None:
     refused = CapacityError("on-demand", NOW + timedelta(seconds=1), "t3.medium", ZONE_A)
     elsewhere = decide(snapshot(pods=(pod(),), in_process_state=InProcessState(capacity_errors=(refused,))))
     assert (elsewhere.launches[0].instance_type, elsewhere.launches[0].zone) == ("t3.medium", ZONE_C)
@@ -180,22 +182,22 @@ def test_offerings_that_ec2_refused_lately_are_left_out_until_the_memory_of_it_e
     assert decide(later).launches[0].instance_type == "t3.medium"
 
 
-def test_while_the_batch_window_is_open_nothing_is_bought_and_nobody_refused() -> None:
+def test_open_batch_window_yields_no_launches_and_no_scheduling_failures() -> None:
     plan = decide(snapshot(pods=(pod(), pod("big", cpu="99")), provision=False))
     assert (plan.launches, plan.scheduling_failures) == ((), ())
 
 
-def test_paused_nothing_new_is_bought() -> None:
+def test_nothing_is_launched_while_paused() -> None:
     assert bought(decide(snapshot(pods=(pod(),), configmap=StateConfigMap(paused=True)))) == []
 
 
-def test_a_faulty_pool_stops_no_other() -> None:
+def test_invalid_nodepool_does_not_block_other_nodepools() -> None:
     broken = pool("broken", faults=("spec.weight: must be 1..100",), weight=100)
     plan = decide(snapshot(pods=(pod(),), pools=(broken, pool())))
     assert [x.draft.pool for x in plan.launches] == ["workers"]
 
 
-def test_what_a_node_turned_out_to_have_replaces_the_estimate() -> None:
+def test_observed_node_capacity_replaces_the_estimate() -> None:
     """A pod that does not fit the node that was bought for it must not make us buy the same node for ever."""
     small = Resources(2000, 2 * GIB, 110, 40 * GIB)
     instance = machine(instance_type=InstanceTypeName("t3.large"))
@@ -229,7 +231,7 @@ def gone(plan: Plan) -> list[str]:
     return [x.claim.name for x in plan.actions if isinstance(x, a.DisruptNode)]
 
 
-def test_an_empty_node_goes_after_its_time_and_the_plan_says_when() -> None:
+def test_empty_node_is_removed_after_consolidate_after_and_the_plan_says_when() -> None:
     assert gone(decide(world(empty(idle=30)))) == ["workers-1"]
     early = decide(world(empty(idle=29)))
     assert gone(early) == []
@@ -237,7 +239,7 @@ def test_an_empty_node_goes_after_its_time_and_the_plan_says_when() -> None:
     assert "consolidateAfter" in early.blocked[0].message
 
 
-def test_daemons_mirrors_and_finished_pods_do_not_keep_a_node_and_any_other_does() -> None:
+def test_node_with_only_daemonset_mirror_and_finished_pods_counts_as_empty() -> None:
     pair = empty()
     name = pair[1].name
     idle = (
@@ -249,14 +251,14 @@ def test_daemons_mirrors_and_finished_pods_do_not_keep_a_node_and_any_other_does
     assert gone(decide(world(pair, pods=(*idle, pod("w", node=name))))) == []
 
 
-def test_a_pending_pod_that_fits_keeps_the_node() -> None:
+def test_empty_node_is_not_removed_if_a_pending_pod_fits_on_it() -> None:
     plan = decide(world(empty(), pods=(pod(),)))
     assert gone(plan) == []
     assert bought(plan) == []
 
 
 @pytest.mark.parametrize(("nodes", "expected"), [("1", 1), ("50%", 2), ("10%", 1), ("0", 0), ("100%", 3)])
-def test_budgets_count_nodes_that_are_going_already(nodes: str, expected: int) -> None:
+def test_disruption_budgets_count_nodes_that_are_already_being_disrupted(nodes: str, expected: int) -> None:
     pairs = [empty(n) for n in (1, 2, 3)]
     plan = decide(world(*pairs, pools=(pool(budgets=(DisruptionBudget(nodes),)),)))
     assert len(gone(plan)) == expected
@@ -264,14 +266,14 @@ def test_budgets_count_nodes_that_are_going_already(nodes: str, expected: int) -
     assert len(gone(going)) == max(0, expected - 1) if expected < 3 else 2
 
 
-def test_a_taint_that_was_left_behind_is_lifted_when_the_node_is_needed_again() -> None:
+def test_leftover_disrupted_taint_is_removed_when_the_node_is_needed_again() -> None:
     held, bare = empty()
     tainted = msgspec.structs.replace(bare, taints=(Taint(names.DISRUPTED_TAINT, "NoSchedule"),))
     plan = decide(world((held, tainted), pods=(pod("w", node=bare.name),)))
     assert [type(x) for x in plan.actions if isinstance(x, a.UndisruptNode)] == [a.UndisruptNode]
 
 
-def test_a_disruption_that_was_marked_and_never_carried_out_is_taken_back_and_decided_anew() -> None:
+def test_disruption_that_was_started_but_never_carried_out_is_rolled_back() -> None:
     """As after a crash between the mark and the deletion: the node would take no pods and never go."""
     held, bare = empty()
     marked = msgspec.structs.replace(held, conditions=(*held.conditions, *conditions("DisruptionReason")))
@@ -284,7 +286,7 @@ def test_a_disruption_that_was_marked_and_never_carried_out_is_taken_back_and_de
     sizes=st.lists(st.tuples(st.integers(50, 5000), st.integers(64, 20000)), min_size=1, max_size=25),
     limit=st.one_of(st.none(), st.integers(0, 20000)),
 )
-def test_every_plan_holds_its_pods_within_limits_and_answers_each_pod_once(
+def test_every_plan_respects_limits_and_has_exactly_one_result_per_pod(
     sizes: list[tuple[int, int]], limit: int | None
 ) -> None:
     """The verifier inside the engine raises when any of it is not so; limits are summed here once more."""
@@ -298,7 +300,7 @@ def test_every_plan_holds_its_pods_within_limits_and_answers_each_pod_once(
         assert sum(max(most[t] for t in x.instance_types) for x in plan.launches) <= limit
 
 
-def test_spot_is_bought_only_while_it_is_cheaper_than_on_demand() -> None:
+def test_spot_is_launched_only_if_it_costs_no_more_than_on_demand() -> None:
     base = instance_type("t3.large")
     both = pool(requirements=(Requirement(names.CAPACITY_TYPE, "In", ("spot", "on-demand")),))
     for price, expected in ((0.05, "spot"), (0.104, "spot"), (0.5, "on-demand")):

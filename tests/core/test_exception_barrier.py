@@ -1,4 +1,4 @@
-"""What fails in a decision costs only itself."""
+"""An exception in one part of a decision does not affect the other parts."""
 
 from datetime import timedelta
 from typing import Any
@@ -14,7 +14,7 @@ from tests.build import NOW, claim, machine, meta, node, pod, snapshot
 from tests.core.exception_barrier_helpers import contradictory
 
 
-def test_only_the_launches_concerned_are_left_out_and_the_fault_is_named() -> None:
+def test_internal_error_drops_only_the_affected_launches_and_is_reported() -> None:
     own = machine()
     joining = {"claims": (claim(instance=own),), "instances": (own,), "nodes": (node(own),)}
     world = contradictory(**joining)
@@ -28,7 +28,7 @@ def test_only_the_launches_concerned_are_left_out_and_the_fault_is_named() -> No
         decide(world)
 
 
-def test_a_claim_of_which_no_step_can_be_decided_holds_up_no_other() -> None:
+def test_nodeclaim_whose_reconciliation_raises_does_not_block_other_nodeclaims() -> None:
     """A time without a time zone, which nothing can be compared with."""
     odd = Condition("Launched", "True", "Launched", "", NOW.replace(tzinfo=None))
     first, second = machine(1), machine(2, claim="workers-2")
@@ -42,7 +42,7 @@ def test_a_claim_of_which_no_step_can_be_decided_holds_up_no_other() -> None:
     assert [fault.part for fault in plan.internal_errors] == ["the next step of NodeClaim workers-1"]
 
 
-def test_while_nothing_can_be_decided_for_pods_no_node_looks_empty() -> None:
+def test_no_node_is_removed_as_empty_while_scheduling_raises() -> None:
     own = machine()
     idle = claim(instance=own)
     done = tuple(

@@ -8,7 +8,7 @@ from tests.build import snapshot
 from tests.report.fleets import joined
 
 
-def test_a_claim_that_the_plan_gives_up_costs_nothing_afterwards() -> None:
+def test_nodeclaim_that_the_plan_deletes_is_not_in_the_price_after() -> None:
     claim, node, machine = joined(1)
     stopped = msgspec.structs.replace(machine, state="stopped")
     plan = decide(snapshot(claims=(claim,), nodes=(node,), instances=(stopped,)))

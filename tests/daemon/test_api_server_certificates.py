@@ -1,4 +1,4 @@
-"""`joinery status` and `joinery check` warn 30 days before the API server's certificate ends."""
+"""`joinery status` and `joinery check` warn 30 days before the API server's certificate expires."""
 
 import base64
 import ssl
@@ -83,7 +83,7 @@ def api(server, tmp_path):
         (1, "proxy", []),
     ],
 )
-def test_both_warn_of_kubeadms_certificate_in_its_last_30_days(server, api, days, subject, levels):
+def test_status_and_check_warn_in_the_last_30_days_of_kubeadms_certificate(server, api, days, subject, levels):
     server.issue(days, subject=subject)
     certificates = ApiCertificates(api, utc_now)
 
@@ -96,7 +96,7 @@ def test_both_warn_of_kubeadms_certificate_in_its_last_30_days(server, api, days
     assert len(said) == levels.count("warn")
 
 
-def test_the_warning_outlasts_answers_of_other_machines_and_ends_with_a_renewal_or_with_its_machine(server, api):
+def test_warning_lasts_until_that_api_server_is_renewed_or_gone_whatever_others_present(server, api):
     now = [utc_now()]
     certificates = ApiCertificates(api, lambda: now[0])
 
@@ -113,7 +113,7 @@ def test_the_warning_outlasts_answers_of_other_machines_and_ends_with_a_renewal_
     assert not warns_after(365, "a", FORGOTTEN_AFTER)
 
 
-def test_a_certificate_that_has_ended_is_told_with_the_command(server, api):
+def test_expired_certificate_is_reported_with_the_renewal_command(server, api):
     server.issue(-1)
 
     assert not ApiCertificates(api, utc_now).read()

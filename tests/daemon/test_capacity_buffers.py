@@ -20,9 +20,7 @@ def server() -> Iterator[InstallServer]:
     running.close()
 
 
-def test_what_cannot_be_read_for_a_while_stays_as_it_was_and_is_told_once(
-    server: InstallServer, tmp_path: Path
-) -> None:
+def test_failed_read_retains_the_cached_buffers_and_is_logged_once(server: InstallServer, tmp_path: Path) -> None:
     spec = {"podTemplateRef": {"name": "small"}, "replicas": 2}
     with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf"))) as api:
         buffers = CapacityBufferCache(api)
@@ -40,7 +38,9 @@ def test_what_cannot_be_read_for_a_while_stays_as_it_was_and_is_told_once(
         assert [entry["event"] for entry in said] == ["buffers.unread"]
 
 
-def test_nothing_is_decided_before_it_is_known_which_there_are(server: InstallServer, tmp_path: Path) -> None:
+def test_buffers_are_unknown_after_a_server_error_but_known_after_forbidden(
+    server: InstallServer, tmp_path: Path
+) -> None:
     with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf"))) as api:
         buffers = CapacityBufferCache(api)
         server.fail("GET", "/capacitybuffers", 500, "InternalError")
@@ -51,7 +51,7 @@ def test_nothing_is_decided_before_it_is_known_which_there_are(server: InstallSe
         assert buffers.is_known, "with the roles of an older release there are none"
 
 
-def test_a_workload_that_may_not_be_read_costs_only_its_own_buffer(server: InstallServer, tmp_path: Path) -> None:
+def test_forbidden_workload_affects_only_its_own_buffer(server: InstallServer, tmp_path: Path) -> None:
     spec = {"scalableRef": {"kind": "Job", "name": "batch"}, "replicas": 2}
     server.store(f"{BUFFERS}/spare", {"metadata": {"name": "spare", "namespace": "shop", "uid": "b"}, "spec": spec})
     server.fail("GET", "/jobs/batch", 403, "Forbidden")
@@ -64,7 +64,7 @@ def test_a_workload_that_may_not_be_read_costs_only_its_own_buffer(server: Insta
     assert "joinery install" in found.fault.message
 
 
-def test_the_trouble_names_the_api_server_if_that_gives_no_answer(tmp_path: Path) -> None:
+def test_problem_names_the_api_server_if_it_is_unreachable(tmp_path: Path) -> None:
     server = InstallServer()
     kubeconfig = server.kubeconfig(tmp_path / "admin.conf")
     with KubeApi.from_kubeconfig(str(kubeconfig)) as api:

@@ -1,4 +1,4 @@
-"""The process that looks for nodes that are not worth their price: whatever becomes of it, the daemon goes on."""
+"""The subprocess that searches for consolidations. The daemon keeps running whatever happens to it."""
 
 import signal
 import subprocess
@@ -33,7 +33,7 @@ SOURCE = Path(__file__).parents[2]
 FLEET = world(*scattered(1, ("t3.large", "t3.xlarge")))
 
 
-def test_a_process_finds_what_the_decision_would() -> None:
+def test_subprocess_finds_the_same_consolidation_as_an_in_process_decision() -> None:
     answer = msgspec.msgpack.decode(SearchProcess()(msgspec.msgpack.encode(FLEET)), type=ConsolidationResult)
     assert answer == extract_consolidation(FLEET, decide(FLEET))
 
@@ -54,7 +54,7 @@ def test_a_process_that_needs_too_much_memory_ends_and_says_so() -> None:
     )
 
 
-def test_a_daemon_that_stops_ends_the_process_and_begins_no_other() -> None:
+def test_stopping_daemon_terminates_the_subprocess_and_starts_no_other() -> None:
     process, large = SearchProcess(), msgspec.msgpack.encode(FLEET)
     with ThreadPoolExecutor(1) as pool:
         asked = pool.submit(process, large)
@@ -131,14 +131,14 @@ class Daemon:
         return plan
 
 
-def test_the_next_cycle_takes_the_answer() -> None:
+def test_next_cycle_uses_the_search_result() -> None:
     daemon = Daemon()
     first, second = daemon.cycle(FLEET), daemon.cycle(FLEET)
     assert first.price.after == first.price.before
     assert second.price.after == decide(FLEET).price.after < first.price.after
 
 
-def test_the_same_cluster_is_looked_at_once_in_a_while_and_a_changed_one_after_a_rest() -> None:
+def test_unchanged_cluster_is_searched_rarely_and_a_changed_one_after_a_pause() -> None:
     daemon = Daemon(0.0, 3.0)
     for _ in range(4):  # the same nodes twice, which something else keeps
         daemon.cycle(FLEET)
@@ -150,7 +150,7 @@ def test_the_same_cluster_is_looked_at_once_in_a_while_and_a_changed_one_after_a
     assert daemon.asked == 3
 
 
-def test_after_nodes_were_found_the_next_are_looked_for_at_once() -> None:
+def test_search_that_found_nodes_is_followed_by_another_immediately() -> None:
     daemon = Daemon(3.0)
     daemon.cycle(FLEET)
     daemon.cycle(FLEET)
@@ -163,7 +163,7 @@ def test_after_nodes_were_found_the_next_are_looked_for_at_once() -> None:
     assert daemon.asked == 3
 
 
-def test_a_search_that_fails_is_told_of_and_made_again_later() -> None:
+def test_failed_search_is_reported_and_retried_later() -> None:
     daemon = Daemon(SearchFailed("its process was killed"))
     daemon.cycle(FLEET)
     (notice,) = daemon.cycle(FLEET).notices
@@ -174,7 +174,7 @@ def test_a_search_that_fails_is_told_of_and_made_again_later() -> None:
     assert daemon.cycle(FLEET).notices == ()
 
 
-def test_nothing_is_looked_for_where_nothing_may_go() -> None:
+def test_no_search_runs_if_no_node_can_be_consolidated() -> None:
     daemon = Daemon()
     daemon.cycle(world())
     assert daemon.asked == 0

@@ -1,4 +1,4 @@
-"""A container's own words stay in the cluster. A marker stands for a password in them."""
+"""Container messages never leave the cluster. In these tests, a marker stands for a password in them."""
 
 from pathlib import Path
 
@@ -29,7 +29,7 @@ def read(status):
 
 
 @pytest.mark.parametrize("reason", ["PostStartHookError", "RunContainerError", "CreateContainerError", "Unheard"])
-def test_of_a_hook_or_the_runtime_only_a_well_known_cause_is_read(reason: str) -> None:
+def test_hook_or_runtime_message_is_reduced_to_a_well_known_cause(reason: str) -> None:
     assert read(failures.waits(reason, WORDS)).waiting == f"{reason}: no such file or directory"
     assert read(failures.waits(reason, MARKER)).waiting == f"{reason}: see the pod's status"
 
@@ -43,13 +43,13 @@ def test_a_failed_pull_is_quoted_without_the_secrets_of_its_urls() -> None:
     )
 
 
-def test_a_wrong_architecture_is_still_told() -> None:
+def test_wrong_architecture_is_still_reported() -> None:
     status = crashed(stamp(NOW), f"exec /{MARKER}: exec format error")
 
     assert read(status).crash == "Error (container main, exit code 1): exec format error"
 
 
-def test_a_snapshot_of_an_earlier_release_loses_them_when_it_is_read() -> None:
+def test_container_messages_are_removed_when_an_old_snapshot_is_read() -> None:
     old = pod(crash=f"Error (container main, exit code 1): {WORDS}", waiting=f"PostStartHookError: {WORDS}")
     seen = snapshot(pods=(old,), evicted_pods=(old,))
     raw = snapshot_file.encode(
@@ -64,7 +64,7 @@ def test_a_snapshot_of_an_earlier_release_loses_them_when_it_is_read() -> None:
 
 
 @pytest.mark.parametrize("has_started", [True, False])
-def test_no_route_record_or_post_has_them(tmp_path: Path, has_started: bool) -> None:
+def test_no_http_route_record_or_chat_post_contains_container_messages(tmp_path: Path, has_started: bool) -> None:
     with Chat() as chat, world_with(chat, tmp_path) as world:
         kubelets, story = failures.Kubelets(world), Watched(world)
         story.wait(3)

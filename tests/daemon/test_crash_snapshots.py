@@ -1,4 +1,4 @@
-"""A fault of a decision is told with a file that repeats it."""
+"""An internal error in a decision is reported with a snapshot file that reproduces it."""
 
 from pathlib import Path
 
@@ -16,7 +16,7 @@ def told(faults: CrashRecorder, world: Snapshot) -> Plan:
     return faults.annotate(world, decide(world, tolerant=True))
 
 
-def test_the_notice_of_a_fault_names_the_command_that_repeats_it(tmp_path: Path) -> None:
+def test_internal_error_notice_names_the_command_that_reproduces_it(tmp_path: Path) -> None:
     plan = told(CrashRecorder(tmp_path / "faults"), contradictory())
     (fault,) = plan.internal_errors
     (notice,) = (n for n in plan.notices if n.reason.code == "PlanFault")
@@ -25,7 +25,7 @@ def test_the_notice_of_a_fault_names_the_command_that_repeats_it(tmp_path: Path)
     assert "do not fit" in again.output
 
 
-def test_a_fault_that_lasts_is_written_once_and_only_the_newest_files_are_kept(tmp_path: Path) -> None:
+def test_recurring_error_is_saved_once_and_only_the_newest_files_are_retained(tmp_path: Path) -> None:
     faults = CrashRecorder(tmp_path)
     assert told(faults, contradictory()).internal_errors == told(faults, contradictory()).internal_errors
     assert len(list(tmp_path.iterdir())) == 1
@@ -34,6 +34,6 @@ def test_a_fault_that_lasts_is_written_once_and_only_the_newest_files_are_kept(t
     assert len(list(tmp_path.iterdir())) == MAX_FILES
 
 
-def test_a_full_disk_costs_the_file_alone() -> None:
+def test_error_is_still_reported_if_its_snapshot_cannot_be_written() -> None:
     (fault,) = told(CrashRecorder(Path("/dev/null/faults")), contradictory()).internal_errors
     assert fault.file == ""

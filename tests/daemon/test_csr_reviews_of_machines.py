@@ -84,7 +84,7 @@ def test_a_host_name_that_begins_with_an_instance_id_is_looked_up_as_a_host_name
         (OURS, PROOF, True, "approve"),
     ],
 )
-def test_proof_is_asked_of_whom_can_give_it_and_of_everybody_once_the_setting_says_so(
+def test_proof_is_required_of_instances_that_support_it_and_of_all_with_attested_only(
     tags: dict[str, str], proof: str, attested_only: bool, decision: str
 ) -> None:
     review = admission(Known(machine(tags=tags)), Aws(), attested_only=attested_only)
@@ -96,11 +96,11 @@ def test_a_proof_that_is_offered_must_be_right_even_where_none_is_needed() -> No
     assert admission(Known(machine(tags=OURS)), Aws("i-0fffffffffffffff0"))(asking()).decision == "deny"
 
 
-def test_without_the_setting_nobody_is_asked() -> None:
+def test_no_proof_is_required_unless_admission_is_attested() -> None:
     assert admission(Known(machine(tags=ATTESTED)))(asking(proof="")).decision == "approve"
 
 
-def test_aws_is_asked_only_about_what_all_else_speaks_for() -> None:
+def test_sts_is_called_only_if_all_other_checks_pass() -> None:
     aws = Aws()
     gone = admission(Known(machine(tags=ATTESTED, state="terminated")), aws)
     right = admission(Known(machine(tags=ATTESTED)), aws)
@@ -113,12 +113,12 @@ def test_aws_is_asked_only_about_what_all_else_speaks_for() -> None:
     assert aws.asked == 0
 
 
-def test_while_aws_does_not_answer_nobody_is_admitted_and_nobody_denied() -> None:
+def test_csr_is_neither_approved_nor_denied_while_sts_is_unavailable() -> None:
     with pytest.raises(Throttled):
         admission(Known(machine(tags=ATTESTED)), Aws(fault=Throttled("slow down")))(asking())
 
 
-def test_whoever_has_a_token_cannot_push_the_machines_own_request_aside() -> None:
+def test_csrs_made_with_a_stolen_token_cannot_displace_the_instances_own_csr() -> None:
     """By asking later, by being denied a moment ago, or by sending the machine's own request once more."""
     later = asking("csr-later", STOLEN_KEY, "", seconds_ago=1)
     denied = asking("csr-denied", STOLEN_KEY, "", decided=True, is_denied_or_failed=True)

@@ -50,7 +50,7 @@ def cycle(time, health, seconds):
     health.cycle_ended(is_fit=True)
 
 
-def test_a_job_that_hangs_ends_the_daemon_although_its_loop_turns(time, health):
+def test_hanging_job_stops_the_daemon_although_its_loop_still_runs(time, health):
     began, go_on = threading.Event(), threading.Event()
 
     def renew_token():
@@ -143,7 +143,7 @@ class Daemons:
         return found
 
 
-def test_an_unfit_leader_gives_the_lease_to_a_fit_standby_for_good(api, server, time):
+def test_unfit_leader_hands_the_lease_to_a_fit_standby_permanently(api, server, time):
     daemons = Daemons(api, time, "a", "b")
     assert daemons.leaders(SETTLED_SECONDS, unfit="a") == ["a"]
     assert daemons.leaders(15, unfit="a") == ["a", "b"]
@@ -151,17 +151,17 @@ def test_an_unfit_leader_gives_the_lease_to_a_fit_standby_for_good(api, server, 
     assert NEXT_LEADER not in server.stored(NAME)["metadata"]["annotations"]
 
 
-def test_an_unfit_leader_without_a_standby_never_lets_go(api, time):
+def test_unfit_leader_without_a_standby_never_releases_the_lease(api, time):
     assert Daemons(api, time, "a").leaders(2 * SETTLED_SECONDS, unfit="a") == ["a"]
 
 
-def test_an_outage_for_all_moves_no_lease_even_if_the_standby_sees_its_end_first(api, time):
+def test_outage_of_all_daemons_changes_no_leader_even_if_the_standby_recovers_first(api, time):
     daemons = Daemons(api, time, "a", "b")
     for seconds, unfit in ((60, "a"), (120, "ab"), (60, "a"), (60, "")):
         assert daemons.leaders(seconds, unfit=unfit) == ["a"]
 
 
-def test_a_leader_takes_the_lease_back_if_its_successor_does_not_come(api, time):
+def test_leader_reacquires_the_lease_if_the_next_leader_does_not_take_it(api, time):
     daemons = Daemons(api, time, "a")
     daemons.leaders(SETTLED_SECONDS + 6, unfit="a")
     api.merge_patch(NAME, {"metadata": {"annotations": {NEXT_LEADER: "gone"}}})

@@ -184,5 +184,5 @@ RESIZED = {"name": "main", "resources": {"requests": {"memory": "8Gi"}}, "state"
         ("DaemonSet", {"status": {"containerStatuses": [RESIZED]}}),
     ],
 )
-def test_a_daemon_goes_on_buying_and_upgrading(victim: str, patch) -> None:
+def test_daemon_continues_to_launch_and_upgrade_nodes(victim: str, patch) -> None:
     played(victim, patch)

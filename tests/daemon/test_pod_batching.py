@@ -1,4 +1,4 @@
-"""The batch window: a burst is one decision, a trickle is not starved."""
+"""The batch window: a burst of pods is one decision, and a steady trickle of pods cannot delay it forever."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -15,7 +15,7 @@ def at(seconds: float) -> datetime:
     return START + timedelta(seconds=seconds)
 
 
-def test_it_closes_after_the_idle_time_without_a_new_pod() -> None:
+def test_window_closes_after_the_idle_time_without_a_new_pod() -> None:
     batch = window()
     assert not batch.offer(["a"], at(0))
     assert not batch.offer(["a", "b"], at(0.9))
@@ -23,13 +23,13 @@ def test_it_closes_after_the_idle_time_without_a_new_pod() -> None:
     assert batch.offer(["a", "b"], at(1.9))
 
 
-def test_it_closes_after_the_longest_time_however_many_still_come() -> None:
+def test_window_closes_after_the_maximum_time_although_pods_still_arrive() -> None:
     batch = window()
     closed = [batch.offer([str(n) for n in range(i + 1)], at(i * 0.5)) for i in range(21)]
     assert closed == [False] * 20 + [True]
 
 
-def test_pods_that_were_decided_on_open_no_window_again() -> None:
+def test_already_decided_pods_do_not_reopen_the_window() -> None:
     batch = window()
     batch.offer(["a"], at(0))
     assert batch.offer(["a"], at(1))
@@ -38,7 +38,7 @@ def test_pods_that_were_decided_on_open_no_window_again() -> None:
     assert not batch.offer(["a", "b"], at(1.2))
 
 
-def test_without_pods_nothing_waits() -> None:
+def test_no_window_opens_without_pods() -> None:
     batch = window()
     assert batch.offer([], at(0))
     assert batch.closes_at() is None

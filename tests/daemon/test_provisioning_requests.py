@@ -1,4 +1,4 @@
-"""ProvisioningRequests as the daemon watches them, also without their CRD or the right to read them."""
+"""How the daemon watches ProvisioningRequests, also without their CRD or the permission to read them."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -41,7 +41,7 @@ def watching(server: ApiServer, folder: Path) -> Iterator[WatchCache]:
             cache.stop()
 
 
-def test_a_request_counts_as_accepted_only_for_a_daemon_that_observes(server: ApiServer, tmp_path: Path) -> None:
+def test_new_request_counts_as_accepted_only_in_dry_run(server: ApiServer, tmp_path: Path) -> None:
     with watching(server, tmp_path) as cache:
         for observing in (False, True):
             [request] = read_provisioning_requests(cache, dry_run=observing) or ()
@@ -49,7 +49,7 @@ def test_a_request_counts_as_accepted_only_for_a_daemon_that_observes(server: Ap
 
 
 @pytest.mark.parametrize("code", [403, 404])
-def test_without_the_crd_or_the_right_decisions_go_on(server: ApiServer, tmp_path: Path, code: int) -> None:
+def test_missing_crd_or_permission_does_not_block_decisions(server: ApiServer, tmp_path: Path, code: int) -> None:
     for _ in range(100):
         server.fail("GET", "/provisioningrequests", code)
     with watching(server, tmp_path) as cache:
@@ -63,7 +63,7 @@ def test_a_server_that_is_busy_for_a_moment_is_waited_for(server: ApiServer, tmp
         assert len(read_provisioning_requests(cache, dry_run=False) or ()) == 1
 
 
-def test_templates_that_may_not_be_read_are_not_called_missing(server: ApiServer, tmp_path: Path) -> None:
+def test_forbidden_pod_template_is_reported_as_unreadable_not_as_missing(server: ApiServer, tmp_path: Path) -> None:
     for _ in range(100):
         server.fail("GET", "/podtemplates", 403)
     with watching(server, tmp_path) as cache:

@@ -89,7 +89,7 @@ def leader(tmp_path):
     server.close()
 
 
-def test_news_is_written_at_once_details_after_a_minute_and_nothing_else(leader):
+def test_status_is_written_at_once_on_major_changes_after_a_minute_on_minor_ones_else_never(leader):
     assert leader.publish()
     assert not any(leader.publish(daemon=DaemonStatus(__version__, cycle_age_seconds=age)) for age in range(10))
     assert leader.publish(trouble=(REFUSES,))
@@ -111,7 +111,7 @@ def test_a_trial_waits_for_the_first_status_of_a_daemon_that_has_just_started(le
         waiting.result()
 
 
-def test_a_standby_gives_no_all_clear_while_the_leader_is_in_trouble_and_leaves_the_alarm_to_it(leader, tmp_path):
+def test_standby_shows_the_leaders_problems_but_does_not_export_them_as_metrics(leader, tmp_path):
     journal = CycleLogger(None)
     journal.publish(*drawn(snapshot())[:2], ())
     settings = override(SETTINGS, ("listenAddress=none", f"observeRecord={tmp_path / 'observed.jsonl'}"))
@@ -128,7 +128,7 @@ def test_a_standby_gives_no_all_clear_while_the_leader_is_in_trouble_and_leaves_
     assert headline_after() == "All is well"
 
 
-def test_a_status_that_is_no_longer_kept_up_gives_no_all_clear(leader):
+def test_stale_status_is_shown_as_unknown_not_as_healthy(leader):
     def is_unknown():
         return leader.joinery("status").stdout.startswith("The daemon's problems are not known here.")
 
@@ -160,7 +160,7 @@ def test_a_damaged_status_counts_as_missing_and_is_written_again(leader, text):
     assert leader.heard().status is not None
 
 
-def test_the_status_of_five_thousand_nodes_in_trouble_stays_small_and_names_each_kind_of_trouble(leader):
+def test_status_of_five_thousand_failing_nodes_is_small_and_names_each_kind_of_problem(leader):
     many, long = [f"name-{number}" for number in range(5000)], "x" * 300
     troubles = (*(Problem("Node", name, "NotReady", long, f"{name} is down") for name in many), REFUSES)
     leader.snapshot = replace(
@@ -186,7 +186,7 @@ def test_the_status_of_five_thousand_nodes_in_trouble_stays_small_and_names_each
     assert "; EC2 refuses; the daemon has 49" in status_and_headline(status.fleet)[1]
 
 
-def test_nothing_that_the_daemon_writes_reaches_the_terminal_as_an_escape_or_chooses_the_region(leader):
+def test_published_status_cannot_inject_terminal_escapes_or_choose_the_region(leader):
     pool, claim = example_plans.pool(), example_plans.claim("a", "aws:///eu-west-1a/i-1")
     wrong = [{"type": "Ready", "status": "False", "reason": "NodeClassNotReady", "message": ESCAPES}]
     pool["status"] = {"conditions": wrong}

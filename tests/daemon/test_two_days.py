@@ -1,4 +1,4 @@
-"""The nodes of a peak go again, although deploys have put single replicas on them. benchmarks.weeks plays weeks."""
+"""Nodes launched for a peak are removed afterwards, even if deploys have put single replicas on them."""
 
 import pytest
 
@@ -10,7 +10,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize(("story", "hand_over", "most_dollars"), [("shop", True, 14.5), ("ci", False, 10)])
 @pytest.mark.release
-def test_the_bill_does_not_ratchet(story, hand_over, most_dollars):
+def test_daily_cost_does_not_creep_up_after_peaks(story, hand_over, most_dollars):
     """A day on fixed machines costs the shop $18.43, and CI $27.65."""
     with weeks(story, days=2, hand_over=hand_over) as cluster:
         cluster.run(2 * DAY - cluster.now)

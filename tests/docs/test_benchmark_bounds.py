@@ -12,6 +12,6 @@ def test_a_slow_time_is_only_printed(unit):
 
 
 @pytest.mark.parametrize("unit", ["times", "MiB", "$", "%", "in all"])
-def test_a_ratio_memory_a_bill_or_an_outage_fails_above_its_bound(unit):
+def test_ratio_memory_cost_or_outage_above_its_bound_fails(unit):
     assert Row("result", (4, 6, 6), unit, 5).fails
     assert not Row("result", (5,), unit, 5).fails

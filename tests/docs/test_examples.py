@@ -65,7 +65,7 @@ def test_a_mistake_in_an_example_would_be_noticed(example: str) -> None:
     assert complaints(example)
 
 
-def test_no_pool_buys_spot_without_saying_so() -> None:
+def test_every_example_nodepool_states_its_capacity_type() -> None:
     files = [file.read_text() for file in (Path(__file__).parents[2] / "examples").glob("*.yaml")]
     shown = [text for page in pages() for text in page.blocks("yaml")]
     documents = [document for text in files + shown for document in text.split("\n---")]
@@ -93,7 +93,7 @@ def test_no_pool_buys_spot_without_saying_so() -> None:
         ("What a window does not hold back", "Drifted", "2027-01-10T03:00", 0),
     ],
 )
-def test_the_windows_open_when_the_page_says(heading: str, reason: str, berlin: str, nodes: int) -> None:
+def test_budget_windows_open_at_the_documented_times(heading: str, reason: str, berlin: str, nodes: int) -> None:
     [pool] = convert_documents(
         load_documents(json.dumps(example_under("workloads/disruption.md", heading)), "").documents
     ).pools

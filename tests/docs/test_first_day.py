@@ -1,4 +1,4 @@
-"""What the pages for a new installation must say, held against the code."""
+"""The pages for a new installation agree with the code."""
 
 import re
 
@@ -13,7 +13,7 @@ from tests.docs.pages import ROOT, Page
 FIRST_DAY, INSTALL = Page(ROOT / "docs/start/first-day.md"), Page(ROOT / "docs/start/install.md")
 
 
-def test_the_page_on_removal_names_all_that_an_installation_leaves() -> None:
+def test_uninstall_page_lists_everything_that_an_installation_leaves_behind() -> None:
     section = (
         Page(ROOT / "docs/operate/uninstall.md")
         .text.partition("## What it leaves in the cluster and in AWS")[2]
@@ -38,7 +38,7 @@ def test_the_signed_url_is_not_promised_for_longer_than_its_credentials_last() -
         assert shown in control_plane()
 
 
-def test_terraform_and_the_pages_have_the_smallest_cap_of_the_installer() -> None:
+def test_terraform_and_the_pages_use_the_installers_minimum_price_cap() -> None:
     assert f"maxPricePerHour = {MIN_CAP_USD} " in (ROOT / "terraform/modules/manifests/main.tf").read_text()
     for page in (FIRST_DAY, INSTALL):
         assert f"${MIN_CAP_USD} an hour" in page.text

@@ -90,9 +90,9 @@ def after_edits(folder, edits, program):
     return done.stdout.split()
 
 
-def test_a_reason_to_keep_a_node_takes_two_files_and_holds_for_empty_nodes_nodes_in_use_and_replays(tmp_path):
+def test_new_disruption_blocker_takes_two_files_and_applies_to_empty_and_used_nodes_and_replays(tmp_path):
     assert after_edits(tmp_path, KEEP, KEPT) == ["Empty", "Underutilized", "Empty", "stays", "stays", "stays"]
 
 
-def test_a_kind_in_the_table_is_watched_and_read_from_the_cluster_and_from_files(tmp_path):
+def test_kind_added_to_the_table_is_watched_and_read_from_the_cluster_and_from_files(tmp_path):
     assert after_edits(tmp_path, WATCH, WATCHED) == ["/apis/example.com/v1/widgets", "live", "file"]

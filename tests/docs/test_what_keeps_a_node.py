@@ -60,7 +60,7 @@ def outcome(case: dict[str, Any], reason: str) -> str:
 
 
 @pytest.mark.parametrize("row", rows(), ids=lambda row: row[0])
-def test_a_node_stays_or_goes_as_the_table_says(row: list[str]) -> None:
+def test_node_is_removed_or_blocked_as_the_table_says(row: list[str]) -> None:
     assert [outcome(CASES[row[0]], reason) for reason in REASONS] == [cell.split()[0] for cell in row[1:]]
 
 

@@ -1,4 +1,4 @@
-"""The tables of docs/workloads/workloads.md say what the code answers. tests/virtual holds the daemon to that."""
+"""The tables of docs/workloads/workloads.md agree with the code. tests/virtual checks the daemon against them."""
 
 import re
 from datetime import timedelta
@@ -89,7 +89,7 @@ def answer(**case: Any) -> WorkloadAssessment:
 
 
 @pytest.mark.parametrize("row", rows("Will my pod be restarted?"), ids=lambda row: row[0])
-def test_a_workload_gets_the_answer_of_its_row(row: list[str]) -> None:
+def test_workload_has_the_outcome_documented_in_its_row(row: list[str]) -> None:
     name, saving, upgrade, why = row
     for case in CASES[name]:
         one = answer(**case)
@@ -101,7 +101,7 @@ def test_the_table_has_every_case() -> None:
     assert [row[0] for row in rows("Will my pod be restarted?")] == list(CASES)
 
 
-def test_every_word_for_data_is_explained() -> None:
+def test_every_data_location_code_is_documented() -> None:
     assert quoted([row[1] for row in rows("Workloads", "reference/json.md")]) >= {one.code for one in DataLocation}
 
 

@@ -1,4 +1,4 @@
-"""Every command that reads or advises, while each source fails: the same answer, or one that names the lack."""
+"""When a data source fails, each read-only command gives the same result or says which source is missing."""
 
 import re
 import subprocess
@@ -96,7 +96,7 @@ class Team(Migration):
         ec2.heal()
 
 
-def test_no_figure_changes_in_silence(tmp_path: Path) -> None:
+def test_no_figure_changes_without_naming_the_failed_source(tmp_path: Path) -> None:
     team = Team(tmp_path)
     with team.sandbox as sandbox:
         team.wait("three nodes", lambda: sandbox.ready_fixed_count() == 3)

@@ -1,4 +1,4 @@
-"""docs/start/from-cluster-autoscaler.md as a team would follow it: to the end, and back from the middle."""
+"""docs/start/from-cluster-autoscaler.md as a team would follow it: to the end, and with a rollback halfway."""
 
 import re
 from pathlib import Path
@@ -33,7 +33,7 @@ def give_back(there: Migration, said: str) -> None:
         there.type(command)
 
 
-def test_the_page_leads_from_two_groups_to_joinery_and_no_budget_is_broken(tmp_path: Path) -> None:
+def test_guide_migrates_two_auto_scaling_groups_without_violating_a_pdb(tmp_path: Path) -> None:
     with Migration(tmp_path).running() as there:
         old = there.old_nodes()
         hand_over(there)
@@ -57,7 +57,7 @@ def test_the_page_leads_from_two_groups_to_joinery_and_no_budget_is_broken(tmp_p
         assert [group["DesiredCapacity"] for group in groups] == [0, 0]
 
 
-def test_from_the_middle_the_page_leads_back(tmp_path: Path) -> None:
+def test_guide_rolls_back_a_half_finished_migration(tmp_path: Path) -> None:
     with Migration(tmp_path).running() as there:
         hand_over(there)
         first, *others = there.old_nodes(ZONES["workers-a"])

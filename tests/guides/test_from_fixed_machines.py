@@ -1,4 +1,4 @@
-"""docs/start/install.md, with its own commands, on a sandbox without any right, tag or label of ours."""
+"""Runs the commands of docs/start/install.md on a sandbox without any of Joinery's permissions, tags or labels."""
 
 import json
 import re
@@ -248,7 +248,7 @@ def workers_bill(screen: str) -> int:
     return int(amount.replace(",", ""))
 
 
-def test_the_page_and_a_second_step_each_lower_the_bill_of_the_readmes_example_as_promised(team: Team) -> None:
+def test_guide_and_a_second_step_each_lower_the_cost_of_the_readme_example_as_promised(team: Team) -> None:
     tags = json.dumps(team.client("ec2").describe_tags()["Tags"])
     nodes = json.dumps([(node["metadata"]["labels"], node["spec"]) for node in team.nodes().values()])
     assert not [word for word in ("joinery", "karpenter", "instance-type", "providerID") if word in tags + nodes]

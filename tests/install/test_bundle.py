@@ -47,7 +47,7 @@ def bundled(tmp_path: Path, *arguments: str) -> set[str]:
     return {str(path.relative_to(made)) for path in made.rglob("*") if path.is_file()}
 
 
-def test_the_archive_has_all_that_the_installer_wants(tmp_path: Path) -> None:
+def test_archive_contains_everything_that_the_installer_needs(tmp_path: Path) -> None:
     found = bundled(tmp_path)
     assert {"install.sh", *LOCKS, "joinery_agent-1.2.3-py3-none-any.whl"} <= found
     assert {"systemd/joinery.service", "docs/README.md"} <= found

@@ -1,4 +1,4 @@
-"""Bottlerocket has no kubeadm, so its settings hold what the cluster's kubelets get from there."""
+"""Bottlerocket has no kubeadm, so its settings must contain the kubelet configuration that kubeadm would supply."""
 
 import tomllib
 from typing import Any
@@ -23,14 +23,14 @@ def settings(kubelet: dict[str, object], **class_kubelet: object) -> dict[str, A
     return tomllib.loads(render_user_data(spec, replace(FACTS, kubelet=kubelet)))["settings"]["kubernetes"]
 
 
-def test_what_one_key_reserves_does_not_bring_back_bottlerockets_own_rule_for_the_others() -> None:
+def test_reserving_one_resource_does_not_restore_bottlerockets_defaults_for_the_others() -> None:
     """Without a value for memory it reserves 255 MiB and 11 MiB for each pod."""
     reserved = settings({}, kubeReserved={"cpu": "200m"})["kube-reserved"]
 
     assert reserved == {"cpu": "200m", "memory": "0Mi", "ephemeral-storage": "0Gi"}
 
 
-def test_the_clusters_kubelet_configuration_holds_unless_the_class_has_its_own() -> None:
+def test_cluster_kubelet_configuration_applies_unless_the_nodeclass_overrides_it() -> None:
     found = settings(CLUSTER, maxPods=20, kubeReserved={"memory": "1Gi"})
 
     assert found["cluster-domain"] == "corp.example"
@@ -39,7 +39,7 @@ def test_the_clusters_kubelet_configuration_holds_unless_the_class_has_its_own()
     assert found["kube-reserved"] == {"cpu": "100m", "memory": "1Gi", "ephemeral-storage": "0Gi"}
 
 
-def test_what_the_user_set_of_kubelet_is_kept_unless_the_class_says_otherwise() -> None:
+def test_users_kubelet_settings_apply_unless_the_nodeclass_overrides_them() -> None:
     own = """\
 [settings.kubernetes]
 max-pods = 58

@@ -1,4 +1,4 @@
-"""A kubelet gets the class's fields and the default reserve, and keeps what its machine has configured.
+"""A kubelet gets the EC2NodeClass's fields and the default reserve, and keeps its host's other configuration.
 
 The merge runs here with a kubelet that only notes its flags. tests/real/cluster has the real one.
 """
@@ -81,7 +81,7 @@ NO_RESERVES = [
 ]
 
 
-def test_the_default_reserve_is_set_unless_the_machine_names_an_amount_of_memory(make):
+def test_default_reserve_is_set_unless_the_host_already_reserves_memory(make):
     machine = booted(make)
 
     for config, flags, drop_in in [*OWN_RESERVES, *NO_RESERVES]:
@@ -113,7 +113,7 @@ def test_flags_that_a_script_adds_to_kubeadms_line_are_kept(make):
 
 
 @pytest.mark.parametrize("name", ["a\nJOINERY_KUBELET\nfalse", "a: b", "#"])
-def test_the_name_of_an_unknown_field_stays_a_name(make, name):
+def test_unknown_field_name_with_special_characters_is_escaped(make, name):
     machine = booted(make, kubelet={name: {name: 1}})
 
     assert yaml.safe_load(start_kubelet(machine, OF_KUBEADM)[1])[name] == {name: 1}

@@ -32,7 +32,7 @@ FIREWALL = 'grep -q ec2 "$sources" || exit 100'
     ],
     ids=["stalled", "failing on arm64", "the main archive is blocked", "a mirror of one's own"],
 )
-def test_the_main_archive_stands_in_for_the_regional_mirror(make, file, source, apt, afterwards):
+def test_main_archive_is_the_fallback_for_a_failing_regional_mirror(make, file, source, apt, afterwards):
     machine = make(False)
     sources = machine.root / "etc/apt" / file
     sources.parent.mkdir(exist_ok=True)
@@ -68,7 +68,9 @@ NEEDS_UNIVERSE = 'grep -q "^[^#]*universe" "$sources" || exit 100'
     ],
     ids=["22.04", "24.04", "a package is not in main", "a script may need the other lists"],
 )
-def test_ubuntus_packages_are_first_sought_in_main_and_apt_is_left_as_it_was(make, file, source, script, apt, read):
+def test_ubuntu_packages_are_looked_up_in_main_first_and_apt_sources_are_restored(
+    make, file, source, script, apt, read
+):
     machine = make(False)
     sources = machine.root / "etc/apt" / file
     sources.parent.mkdir(exist_ok=True)

@@ -43,7 +43,7 @@ def store(world, monkeypatch):
 
 
 @pytest.mark.parametrize("refusal", [PENDING_DELETION, DELETED, NOT_ALLOWED])
-def test_it_is_replaced_also_after_a_first_attempt_has_failed(world, store, refusal):
+def test_undecryptable_token_is_replaced_even_after_a_failed_first_attempt(world, store, refusal):
     store.refusal, store.is_writable = refusal, False
     with pytest.raises(AwsError, match="ssm:PutParameter"):
         world.rotation().repair()
@@ -54,7 +54,7 @@ def test_it_is_replaced_also_after_a_first_attempt_has_failed(world, store, refu
     assert world.cluster.user(store.value) is not None
 
 
-def test_the_clusters_own_token_stays_when_the_daemon_loses_the_right_to_decrypt(world, store):
+def test_own_token_is_not_replaced_when_the_daemon_loses_permission_to_decrypt(world, store):
     world.rotation().repair()
     own, store.refusal = store.value, NOT_ALLOWED
 

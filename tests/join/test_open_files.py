@@ -46,7 +46,7 @@ def test_a_containerd_that_is_configured_and_runs_gets_the_limit_before_the_join
 
 
 @pytest.mark.parametrize("path", [UNIT, f"{UNIT}.d/00-a.conf", "usr/local/lib/systemd/system/containerd.service"])
-def test_a_limit_in_the_image_stays(make, path):
+def test_limit_set_in_the_image_is_not_overridden(make, path):
     machine = make(True)
     write(machine, path, "[Service]\nLimitNOFILE=65536\n")
 

@@ -24,7 +24,7 @@ SCRIPTS = {
 
 
 @pytest.mark.parametrize("kind", SCRIPTS)
-def test_every_file_that_has_the_password_is_closed(make, kind):
+def test_every_file_with_the_password_is_readable_only_by_its_owner(make, kind):
     machine = make(False, kind.partition(",")[0])
     for path, text in (("etc/joinery/proxy.env", "of an earlier join"), ("run/joinery/pushed", TOKEN)):
         (machine.root / path).parent.mkdir(parents=True)

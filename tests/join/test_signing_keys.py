@@ -1,4 +1,4 @@
-"""What a node does and says when a signature is refused. tests/real/clean_roots has the real apt and dnf."""
+"""What a node does and logs when a package signature is rejected. tests/real/clean_roots uses real apt and dnf."""
 
 import pytest
 
@@ -47,7 +47,7 @@ def test_the_keys_are_fetched_again_between_tries(make):
     ],
     ids=["expired", "503", "no answer", "the source goes down", "the last try fails for another reason"],
 )
-def test_only_a_key_that_has_expired_is_said_to_have(make, apt, status, own, reason):
+def test_key_is_reported_as_expired_only_if_it_has_expired(make, apt, status, own, reason):
     booted, machine = boot(make, apt, status, own)
 
     assert booted.console.rstrip().endswith(reason)

@@ -1,4 +1,4 @@
-"""A machine keeps the automatic updates of its image, and they spare what its pods need."""
+"""An instance keeps its image's automatic updates, but they exclude the packages that its pods depend on."""
 
 import json
 import re
@@ -60,7 +60,7 @@ def until_installed(script):
     ("family", "baked", "manager", "names"),
     [("Ubuntu", False, "apt", APT), ("Debian", True, "apt", APT), ("RHEL", False, "dnf", DNF)],
 )
-def test_a_node_has_the_updates_of_its_image(make, family, baked, manager, names):
+def test_node_keeps_the_automatic_updates_of_its_image(make, family, baked, manager, names):
     machine = with_timers(make(baked, manager), names)
 
     boot = machine.boot(render_user_data(node_class(amiFamily=family), FACTS, options=QUICK))
@@ -89,7 +89,7 @@ def test_no_update_starts_until_the_script_has_ended(make):
 
 
 @pytest.mark.parametrize("made_by", ["joinery", "terraform"])
-def test_updates_spare_the_runtime_the_network_and_the_gpus_driver(make, made_by):
+def test_updates_exclude_the_container_runtime_network_and_gpu_driver(make, made_by):
     machine = make(False)
     script = (
         extract_boot_script(render_user_data(node_class(), FACTS, options=QUICK))
@@ -112,7 +112,7 @@ def test_updates_spare_the_runtime_the_network_and_the_gpus_driver(make, made_by
     assert "ManageForeignRoutes=no" in machine.text("etc/systemd/networkd.conf.d/90-joinery.conf")
 
 
-def test_dnfs_automatic_updates_spare_them_too_and_reboot_nothing(make):
+def test_dnf_automatic_has_the_same_exclusions_and_never_reboots(make):
     machine = make(False, "dnf")
     (machine.root / "etc/dnf").mkdir()
     (machine.root / "etc/dnf/automatic.conf").write_text("[commands]\nreboot = when-needed\n[base]\ndebuglevel = 1")
@@ -139,7 +139,7 @@ def test_flatcar_downloads_no_release_unless_it_was_given_an_update_server(make,
 
 @pytest.mark.parametrize(("names", "status"), [(APT, 0), (APT, 1), (set(), 0)], ids=["on", "failed join", "off"])
 @pytest.mark.parametrize("made_by", ["terraform", "hand"])
-def test_a_permanent_machine_has_the_updates_that_it_had(make, made_by, names, status):
+def test_fixed_instance_keeps_its_automatic_updates(make, made_by, names, status):
     machine = with_timers(make(False), names)
     script = (
         terraforms_script() if made_by == "terraform" else render_ssh_join_script(SshJoinTarget("old"), FACTS, QUICK)
@@ -151,7 +151,7 @@ def test_a_permanent_machine_has_the_updates_that_it_had(make, made_by, names, s
     assert timers(machine, "active") == timers(machine, "enabled") == names
 
 
-def test_a_baked_image_keeps_its_timers_for_permanent_machines(make):
+def test_baked_image_leaves_update_timers_enabled_for_fixed_instances(make):
     machine = with_timers(make(False), APT)
 
     assert (

@@ -67,7 +67,7 @@ def page(memory):
     return json.dumps({"items": [{"metadata": {"namespace": "shop", "name": "web"}, "containers": containers}]})
 
 
-def test_no_kubelet_is_asked_if_the_metrics_api_answers(tmp_path):
+def test_no_kubelet_is_queried_if_the_metrics_api_responds(tmp_path):
     with serving({METRICS: page("2048Ki")}, tmp_path) as (api, asked):
         assert measure_pods(api, ready("one")) == PodUsageReading(
             {"shop/web": 3 << 20}, has_metrics_api=True, cpu={"shop/web": 250}
@@ -76,19 +76,19 @@ def test_no_kubelet_is_asked_if_the_metrics_api_answers(tmp_path):
 
 
 @pytest.mark.parametrize("metrics", [404, 403, 503, "<html>", page("much")])
-def test_the_ready_kubelets_are_asked_if_it_does_not(metrics, tmp_path):
+def test_ready_kubelets_are_queried_if_the_metrics_api_is_unavailable(metrics, tmp_path):
     with serving({METRICS: metrics, kubelet("one"): KUBELET}, tmp_path) as (api, _):
         assert measure_pods(api, [*ready("one"), Node(Meta("dead"))]) == PodUsageReading(OF_KUBELET)
 
 
-def test_a_kubelet_that_fails_is_told_of(tmp_path):
+def test_failing_kubelet_is_reported(tmp_path):
     with serving({kubelet("one"): KUBELET, kubelet("two"): 502}, tmp_path) as (api, _):
         use = measure_pods(api, ready("one", "two"))
     assert use.pods == OF_KUBELET
     assert use.note.startswith("the pods of 1 node are not measured: the cluster has no metrics API")
 
 
-def test_without_the_right_few_kubelets_are_asked_and_the_use_is_called_unknown(tmp_path):
+def test_without_permission_few_kubelets_are_queried_and_usage_is_reported_as_unknown(tmp_path):
     with serving({METRICS: 404}, tmp_path, otherwise=403) as (api, asked):
         use = measure_pods(api, ready(*map(str, range(500))))
     assert use.note.startswith(
@@ -97,7 +97,7 @@ def test_without_the_right_few_kubelets_are_asked_and_the_use_is_called_unknown(
     assert len(asked) <= 1 + MAX_PARALLEL_KUBELETS
 
 
-def test_a_kubelet_tells_the_cpus_of_those_pods_that_it_has_a_rate_for(tmp_path):
+def test_cpu_usage_is_read_only_for_pods_for_which_the_kubelet_has_a_rate(tmp_path):
     pods = [
         {"podRef": {"namespace": "shop", "name": "web", "uid": "1"}, "cpu": {"usageNanoCores": 1_500_000_000}},
         {"podRef": {"namespace": "shop", "name": "new", "uid": "2"}, "cpu": {"usageCoreNanoSeconds": 5}},
@@ -111,6 +111,6 @@ def test_a_kubelet_tells_the_cpus_of_those_pods_that_it_has_a_rate_for(tmp_path)
 @pytest.mark.parametrize(
     "answer", ['{"items": [{"metadata": 1}]}', '{"items": [{"metadata": {"name": "a"}, "usage": {"memory": "much"}}]}']
 )
-def test_malformed_figures_of_nodes_are_an_error_of_the_api(answer, tmp_path):
+def test_malformed_node_metrics_raise_an_api_error(answer, tmp_path):
     with serving({NODE_METRICS: answer}, tmp_path) as (api, _), pytest.raises(KubeError, match="cannot be read"):
         read_node_memory(api)

@@ -1,4 +1,4 @@
-"""The daemon's credential: when it is asked for, how it is kept, and what happens when it cannot be."""
+"""The daemon's ServiceAccount token: when it is requested, how it is stored, and what happens if that fails."""
 
 import os
 import stat
@@ -125,7 +125,7 @@ def test_a_good_token_is_left_alone(server: InstallServer, admin: Path, target: 
         (token(timedelta(0), timedelta(days=1), "system:serviceaccount:default:x"), "belongs to another account"),
     ],
 )
-def test_a_token_that_is_no_good_is_replaced(admin: Path, target: CredentialFiles, stored: str, fault: str) -> None:
+def test_unusable_token_is_replaced(admin: Path, target: CredentialFiles, stored: str, fault: str) -> None:
     target.token.write_text(stored)
 
     assert fault in ensure_credential(admin, target, NOW)
@@ -140,7 +140,7 @@ def test_a_token_that_the_server_does_not_accept_is_replaced(
     assert ensure_credential(admin, target, NOW) == f"{target.token}: rejected by {server.url}; a new one was written"
 
 
-def test_a_token_is_kept_when_the_server_cannot_be_asked(
+def test_token_is_not_replaced_while_the_server_is_unavailable(
     server: InstallServer, admin: Path, target: CredentialFiles
 ) -> None:
     ensure_credential(admin, target, NOW)
@@ -149,7 +149,7 @@ def test_a_token_is_kept_when_the_server_cannot_be_asked(
     assert "nothing to do" in ensure_credential(admin, target, NOW)
 
 
-def test_a_missing_token_and_a_server_that_is_away_end_with_a_sentence(
+def test_missing_token_with_an_unavailable_server_fails_with_a_clear_message(
     server: InstallServer, admin: Path, target: CredentialFiles
 ) -> None:
     server.close()
@@ -158,7 +158,7 @@ def test_a_missing_token_and_a_server_that_is_away_end_with_a_sentence(
         ensure_credential(admin, target, NOW)
 
 
-def test_before_install_the_sentence_says_to_install(
+def test_missing_service_account_error_says_to_run_install(
     server: InstallServer, admin: Path, target: CredentialFiles
 ) -> None:
     del server.objects[ACCOUNT]
@@ -230,7 +230,7 @@ def test_root_does_not_follow_a_link_that_another_user_put_there(
     assert (secret.read_text(), target.token.is_symlink()) == ("precious", False)
 
 
-def test_a_missing_folder_is_named(admin: Path, tmp_path: Path) -> None:
+def test_missing_directory_is_named(admin: Path, tmp_path: Path) -> None:
     with pytest.raises(IdentityError, match=r"no/kubeconfig could not be written: the folder does not exist"):
         ensure_credential(admin, CredentialFiles(tmp_path / "no" / "kubeconfig", tmp_path / "token"), NOW)
 
@@ -245,7 +245,7 @@ def test_a_failed_write_names_the_file_and_leaves_nothing_behind(tmp_path: Path)
 
 
 @given(st.text())
-def test_no_text_breaks_the_reading_of_a_token(text: str) -> None:
+def test_parsing_arbitrary_text_as_a_token_never_raises(text: str) -> None:
     assert parse_token_claims(text) is None or text.count(".") == 2
     assert parse_token_claims(f"a.{text}.c") is None
 

@@ -1,4 +1,4 @@
-"""A watch that says nothing: of a quiet kind it costs no list, and one that misses changes is found out."""
+"""Silent watches: a kind without changes causes no relist, and a watch that misses changes is detected."""
 
 import pytest
 
@@ -52,7 +52,7 @@ def test_a_quiet_kind_stays_fresh_without_a_list(it, server):
     assert (lists(server), it.cache.degraded_watches(120)) == (1, {})
 
 
-def test_a_watch_that_delivers_is_not_compared(it, server, eventually):
+def test_watch_that_delivers_events_is_not_checked_against_a_sample(it, server, eventually):
     server.put(api_paths.nodes("new"), {})
     eventually(lambda: "new" in names(it.cache))
     it.end_watch()
@@ -91,14 +91,14 @@ def test_an_edit_beyond_the_sample_is_found_after_a_long_silence(it, server):
     assert it.cache.get("nodes", LAST).unschedulable
 
 
-def test_a_long_silence_of_a_quiet_kind_costs_one_reading(it, server):
+def test_long_silence_of_an_unchanged_kind_causes_one_full_comparison(it, server):
     it.end_watch(FULL_COMPARISON_AFTER_SECONDS + 1)
     it.end_watch()
     assert server.count("GET", "/nodes", limit=str(PAGE_SIZE)) == 2
     assert it.cache.degraded_watches(120) == {}
 
 
-def test_a_change_between_two_watches_is_no_missed_one(it, server, eventually):
+def test_change_between_two_watches_does_not_count_as_missed(it, server, eventually):
     with server.changed:
         server.cut_watches()
         server.put(api_paths.nodes("new"), {})
@@ -108,7 +108,7 @@ def test_a_change_between_two_watches_is_no_missed_one(it, server, eventually):
     assert (lists(server), it.cache.degraded_watches(120)) == (1, {})
 
 
-def test_a_watch_hangs_only_once_its_timeout_is_past(it, eventually):
+def test_watch_counts_as_hanging_only_after_its_timeout(it, eventually):
     it.now += 80
     eventually(lambda: not it.progress.overdue(0))
     it.now += 100
@@ -116,7 +116,9 @@ def test_a_watch_hangs_only_once_its_timeout_is_past(it, eventually):
 
 
 @pytest.mark.parametrize(("code", "failing"), [(500, ["jobs"]), (403, []), (404, [])])
-def test_an_optional_kind_that_keeps_failing_is_reported_unless_it_is_refused(api, server, eventually, code, failing):
+def test_optional_kind_that_keeps_failing_is_reported_unless_forbidden_or_not_found(
+    api, server, eventually, code, failing
+):
     for _ in range(20):
         server.fail("GET", "/jobs", code, status(code, "", "no"))
     cache = WatchCache(api, (WatchedResource("jobs", "/apis/batch/v1/jobs", bytes, is_optional=True),), wake=tuple)

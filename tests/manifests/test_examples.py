@@ -1,3 +1,5 @@
+"""The example manifests and settings are valid, and the deliberately broken ones report the expected errors."""
+
 from pathlib import Path
 
 import pytest
@@ -17,11 +19,11 @@ def faults_of(name: str, folder: Path = MISTAKEN) -> list[str]:
 
 
 @pytest.mark.parametrize("name", MANIFESTS)
-def test_a_sound_example_has_no_fault(name: str) -> None:
+def test_valid_example_has_no_errors(name: str) -> None:
     assert faults_of(name, EXAMPLES) == []
 
 
-def test_the_broken_pool_is_answered_with_its_five_faults_at_once() -> None:
+def test_broken_nodepool_reports_all_five_errors_at_once() -> None:
     assert faults_of("broken-nodepool.yaml") == [
         "broken-nodepool.yaml: NodePool/broken: spec.disruption.budgets[0]: schedule and duration must be set together",
         "broken-nodepool.yaml: NodePool/broken: spec.limit: unknown field (did you mean spec.limits?)",
@@ -31,7 +33,7 @@ def test_the_broken_pool_is_answered_with_its_five_faults_at_once() -> None:
     ]
 
 
-def test_each_fault_of_the_broken_pool_stands_in_its_own_comment() -> None:
+def test_broken_nodepool_lists_each_of_its_errors_in_its_comment() -> None:
     comment = [
         line[4:] for line in (MISTAKEN / "broken-nodepool.yaml").read_text("utf-8").splitlines() if line[:4] == "#   "
     ]
@@ -40,13 +42,13 @@ def test_each_fault_of_the_broken_pool_stands_in_its_own_comment() -> None:
     )
 
 
-def test_a_misspelt_limit_is_a_fault_and_an_empty_weight_is_none() -> None:
+def test_misspelled_limits_is_an_error_but_an_empty_weight_is_not() -> None:
     assert faults_of("side-project-as-posted.yaml") == [
         "side-project-as-posted.yaml: NodePool/side-project: spec.limit: unknown field (did you mean spec.limits?)"
     ]
 
 
-def test_nodes_for_ordinary_pods_have_room_for_more_than_a_few_container_images() -> None:
+def test_general_example_has_a_root_volume_of_at_least_32_gib() -> None:
     documents = load_documents((EXAMPLES / "general.yaml").read_text("utf-8"), "general.yaml").documents
     [found] = [parse_node_class(d.obj) for d in documents if d.obj["kind"] == "EC2NodeClass"]
     assert found.spec is not None

@@ -1,4 +1,4 @@
-"""Laws of reading: null means unset everywhere, order means nothing, nothing that YAML can say makes it raise."""
+"""Properties of parsing: null means unset everywhere, key order is irrelevant, and no YAML input raises."""
 
 import copy
 import json
@@ -51,7 +51,7 @@ def shuffled(value: Json, rng: random.Random) -> Json:
 
 
 @given(OBJECTS, st.data())
-def test_a_null_is_the_same_as_nothing_wherever_a_field_may_stand(obj: dict[str, Any], data: st.DataObject) -> None:
+def test_null_field_is_the_same_as_an_absent_field(obj: dict[str, Any], data: st.DataObject) -> None:
     with_null, without = copy.deepcopy(obj), copy.deepcopy(obj)
     maps = [p for p in [(), *places_in(obj)] if isinstance(at(obj, p), dict) and at(obj, p)]
     place = data.draw(st.sampled_from(maps))
@@ -63,9 +63,7 @@ def test_a_null_is_the_same_as_nothing_wherever_a_field_may_stand(obj: dict[str,
 
 
 @given(OBJECTS.filter(lambda obj: any(isinstance(at(obj, p), list) for p in places_in(obj))), st.data())
-def test_a_null_in_a_list_is_nothing_and_later_items_keep_their_numbers(
-    obj: dict[str, Any], data: st.DataObject
-) -> None:
+def test_null_list_item_is_ignored_and_later_items_keep_their_indexes(obj: dict[str, Any], data: st.DataObject) -> None:
     lists = [p for p in places_in(obj) if isinstance(at(obj, p), list)]
     place = data.draw(st.sampled_from(lists))
     with_null = copy.deepcopy(obj)
@@ -82,12 +80,12 @@ def test_a_null_in_a_list_is_nothing_and_later_items_keep_their_numbers(
 
 
 @given(OBJECTS, st.randoms())
-def test_the_order_of_keys_changes_neither_faults_nor_their_order(obj: dict[str, Any], rng: random.Random) -> None:
+def test_key_order_changes_neither_the_errors_nor_their_order(obj: dict[str, Any], rng: random.Random) -> None:
     assert validate_manifest(model_of(obj), shuffled(obj, rng)) == validate_manifest(model_of(obj), obj)
 
 
 @given(st.sampled_from([c for c in CASES if c.obj["kind"] == "NodePool"]), st.data())
-def test_faults_of_different_parts_do_not_hide_each_other(case: Case, data: st.DataObject) -> None:
+def test_errors_in_different_fields_do_not_hide_each_other(case: Case, data: st.DataObject) -> None:
     line = "spec.disruption.consolidateAfter"
     if case.line.startswith(line):
         return
@@ -100,9 +98,7 @@ def test_faults_of_different_parts_do_not_hide_each_other(case: Case, data: st.D
 
 @given(st.sampled_from([POOL, CLASS, CLAIM]), st.data(), JSON)
 @settings(max_examples=100)
-def test_whatever_stands_somewhere_is_a_fault_or_fine_but_never_raises(
-    obj: dict[str, Any], data: st.DataObject, junk: Json
-) -> None:
+def test_arbitrary_value_in_any_field_never_raises(obj: dict[str, Any], data: st.DataObject, junk: Json) -> None:
     broken = copy.deepcopy(obj)
     place = data.draw(st.sampled_from(list(places_in(obj))))
     at(broken, place[:-1])[place[-1]] = junk
@@ -112,13 +108,13 @@ def test_whatever_stands_somewhere_is_a_fault_or_fine_but_never_raises(
 
 
 @given(JSON)
-def test_a_status_that_nobody_expects_is_no_fault_and_never_raises(status: Json) -> None:
+def test_unexpected_status_is_not_an_error_and_never_raises(status: Json) -> None:
     assert parse_node_pool({**POOL, "status": status}).faults == ()
     assert parse_node_class({**CLASS, "status": status}).faults == ()
 
 
 @given(st.text(max_size=60))
-def test_any_text_is_documents_or_faults(text: str) -> None:
+def test_any_text_yields_documents_or_errors(text: str) -> None:
     found = load_documents(text, "f")
     assert all(str(f).startswith("f: ") for f in found.errors)
 

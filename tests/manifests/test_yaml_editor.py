@@ -1,4 +1,4 @@
-"""Edits of a file that people have written their way."""
+"""Edits of hand-written YAML files preserve their style and comments."""
 
 import pytest
 import yaml
@@ -65,7 +65,7 @@ def test_the_items_of_a_list_are_edited():
         ('{"kind": "NodePool", "metadata": {"name": "web"}}', "JSON"),
     ],
 )
-def test_an_edit_that_would_change_anything_else_is_refused_with_its_cause(text, cause):
+def test_edit_that_would_change_anything_else_is_rejected_with_its_cause(text, cause):
     with pytest.raises(NotEditable, match=cause):
         edited(text, SPOT)
 
@@ -76,7 +76,7 @@ VALUES = st.recursive(WORDS, lambda inner: st.lists(inner, max_size=3) | st.dict
 
 @settings(derandomize=True, deadline=None)
 @given(old=VALUES, new=VALUES, flow=st.sampled_from([False, None]), indent=st.integers(2, 6))
-def test_any_value_can_be_set_and_the_comments_around_it_stay(old, new, flow, indent):
+def test_any_value_can_be_set_and_surrounding_comments_are_preserved(old, new, flow, indent):
     text = f"{HEAD}# above\n{yaml.safe_dump({'spec': [old]}, default_flow_style=flow, indent=indent)}# below\n"
     wanted = [old, new]
 

@@ -1,4 +1,4 @@
-"""Auto Scaling groups as NodePools: what is carried over, and what is said to be lost."""
+"""Importing Auto Scaling groups as NodePools: which settings are converted, and which are reported as lost."""
 
 import json
 
@@ -27,7 +27,7 @@ def said(found, *words):
     return any(all(word in note for word in words) for note in found.notes)
 
 
-def test_the_version_that_the_group_uses_counts():
+def test_launch_template_version_that_the_group_uses_is_imported():
     versions = (
         template(InstanceType="m5.large"),
         template(InstanceType="m5.xlarge"),
@@ -42,7 +42,7 @@ def test_the_version_that_the_group_uses_counts():
         of(group(LaunchTemplate={"LaunchTemplateName": "lark", "Version": "4"}), *versions)
 
 
-def test_on_demand_nodes_that_must_be_there_have_a_pool_that_is_filled_first():
+def test_on_demand_base_capacity_becomes_a_nodepool_with_higher_weight():
     types = ({"InstanceType": "m5.large"}, {"InstanceType": "m6i.large"})
     found = of(group(**mixed(*types, OnDemandBaseCapacity=3, **SPOT)))
     first, second = specs(found, "NodePool")
@@ -56,7 +56,7 @@ def test_on_demand_nodes_that_must_be_there_have_a_pool_that_is_filled_first():
     assert said(half, "share", "50 %")
 
 
-def test_the_limit_is_what_the_group_counts():
+def test_nodepool_limit_uses_the_capacity_unit_of_the_group():
     heavy = [
         {"InstanceType": "m5.xlarge", "WeightedCapacity": "4"},
         {"InstanceType": "m6i.xlarge", "WeightedCapacity": "4"},
@@ -66,7 +66,7 @@ def test_the_limit_is_what_the_group_counts():
     assert specs(of(group(DesiredCapacityType="memory-mib")), "NodePool")[0]["limits"] == {"memory": "10Mi"}
 
 
-def test_overrides_with_an_image_of_their_own_have_a_class_of_their_own():
+def test_overrides_with_their_own_image_get_their_own_nodeclass():
     other = {"InstanceType": "m6g.large", "ImageId": "ami-0aaaaaaaaaaaaaaaa"}
     found = of(group(**mixed({"InstanceType": "m5.large"}, other, **SPOT)))
     assert [one["amiSelectorTerms"][0]["id"][-1] for one in specs(found, "EC2NodeClass")] == ["0", "a"]
@@ -93,7 +93,7 @@ def test_attributes_become_requirements():
     assert said(found, "NetworkInterfaceCount")
 
 
-def test_tags_of_cluster_autoscaler_become_labels_taints_devices_and_times():
+def test_cluster_autoscaler_tags_become_labels_taints_resources_and_consolidate_after():
     about = "k8s.io/cluster-autoscaler/node-template"
     tags = [
         tag(f"{about}/label/tier", "web", propagate=False),
@@ -117,7 +117,7 @@ def test_tags_of_cluster_autoscaler_become_labels_taints_devices_and_times():
     assert said(found, "taint odd")
 
 
-def test_reservations_are_used_as_the_template_says():
+def test_capacity_reservations_follow_the_launch_template():
     target = {"CapacityReservationTarget": {"CapacityReservationId": "cr-0123456789abcdef0"}}
     found = of(None, template(CapacityReservationSpecification=target))
     assert specs(found, "EC2NodeClass")[0]["capacityReservationSelectorTerms"] == [{"id": "cr-0123456789abcdef0"}]
@@ -143,7 +143,7 @@ def test_interfaces_for_efa_are_carried_over():
     assert listed == [(0, 0, "interface"), (0, 1, "efa-only"), (1, 1, "efa-only")]
 
 
-def test_what_no_field_can_say_is_told():
+def test_settings_without_an_equivalent_field_are_reported():
     lost = template(
         KeyName="ops",
         Placement={"HostId": "h-near", "Tenancy": "host"},
@@ -171,7 +171,7 @@ def test_what_no_field_can_say_is_told():
     assert specs(found, "EC2NodeClass")[0]["keyName"] == "ops"
 
 
-def test_the_image_tells_its_system_if_ec2_was_asked():
+def test_ami_family_is_detected_from_the_described_image():
     image = {"ImageId": "ami-0123456789abcdef0", "Name": "Rocky-9-EC2-Base-9.6", "Architecture": "arm64"}
     found = of(None, template("#!/bin/bash\napt-get update\n"), images=[image])
     assert specs(found, "EC2NodeClass")[0]["amiFamily"] == "RHEL"
@@ -179,7 +179,7 @@ def test_the_image_tells_its_system_if_ec2_was_asked():
     assert said(found, "image seems to be arm64")
 
 
-def test_what_is_printed_passes_check_and_buys_what_the_group_would_have(tmp_path):
+def test_imported_manifests_pass_check_and_launch_the_same_instances_as_the_group(tmp_path):
     files = {"groups": {"AutoScalingGroups": [group(), group(AutoScalingGroupName="Owl_2")]}}
     files["templates"] = {
         "LaunchTemplateVersions": known(template("#!/bin/bash\nmount -a\nkubeadm join x\n")).template_versions
@@ -201,7 +201,7 @@ def test_what_is_printed_passes_check_and_buys_what_the_group_would_have(tmp_pat
     assert "lark" not in one.stdout.replace("instanceProfile: lark", "")
 
 
-def test_files_that_do_not_fit_are_refused_with_a_sentence(tmp_path):
+def test_unsuitable_input_files_are_rejected_with_a_message(tmp_path):
     run = CliRunner().invoke
     for text, words in (
         ("{}", "save the whole answer"),

@@ -1,4 +1,4 @@
-"""`joinery cost` for a cluster in which nothing is installed, and what it says is lost with a machine."""
+"""`joinery cost` before Joinery is installed, and its warnings about what is lost with a terminated worker."""
 
 import json
 import os
@@ -79,7 +79,9 @@ def script_of(folder: Path, step: str) -> str:
     return " ".join(cost(folder, "--region", REGION, "--step", step).stdout.replace("#", "").split())
 
 
-def test_it_names_the_ways_in_that_end_at_a_machine(cluster: Cluster, tmp_path: Path) -> None:
+def test_cost_names_host_ports_elastic_ips_and_target_groups_that_point_at_a_worker(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     aws: Any = cluster.world.session
     ec2, elbv2, instance = aws.client("ec2"), aws.client("elbv2"), cluster.instances["a"]
     elastic = ec2.allocate_address(Domain="vpc")
@@ -106,7 +108,7 @@ def test_it_names_the_ways_in_that_end_at_a_machine(cluster: Cluster, tmp_path: 
     assert " b: " not in said
 
 
-def test_the_first_step_keeps_the_machine_with_an_elastic_ip_address(cluster: Cluster, tmp_path: Path) -> None:
+def test_first_step_does_not_remove_a_worker_with_an_elastic_ip_address(cluster: Cluster, tmp_path: Path) -> None:
     ec2: Any = cluster.world.session.client("ec2")
     elastic = ec2.allocate_address(Domain="vpc")
     ec2.associate_address(InstanceId=cluster.instances["a"], AllocationId=elastic["AllocationId"])
@@ -120,7 +122,7 @@ def test_the_first_step_keeps_the_machine_with_an_elastic_ip_address(cluster: Cl
     assert re.search(r"addresses .* redirect their traffic", cost(tmp_path, "--region", REGION).stdout)
 
 
-def test_an_automatic_public_address_costs_money_and_keeps_no_machine(cluster: Cluster, tmp_path: Path) -> None:
+def test_auto_assigned_public_ip_is_priced_and_does_not_block_removal(cluster: Cluster, tmp_path: Path) -> None:
     ec2: Any = cluster.world.session.client("ec2")
     ec2.modify_subnet_attribute(SubnetId=cluster.world.subnets[ZONE_A], MapPublicIpOnLaunch={"Value": True})
     add_worker(cluster, "public")
@@ -135,7 +137,7 @@ def test_an_automatic_public_address_costs_money_and_keeps_no_machine(cluster: C
     ("priority", "port", "can_go"),
     [("system-cluster-critical", 9963, True), ("system-node-critical", 443, False), ("", 9963, False)],
 )
-def test_the_host_port_of_a_pod_network_is_no_way_in(cluster, tmp_path, priority, port, can_go):
+def test_host_port_of_a_cni_pod_does_not_count_as_inbound_traffic(cluster, tmp_path, priority, port, can_go):
     owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "network", "uid": "network", "controller": True}
     container = {"name": "main", "image": "main", "ports": [{"containerPort": port}], "resources": {"requests": SMALL}}
     spec = {"nodeName": "a", "hostNetwork": True, "priorityClassName": priority, "containers": [container]}
@@ -147,7 +149,9 @@ def test_the_host_port_of_a_pod_network_is_no_way_in(cluster, tmp_path, priority
     assert ("a" in found["canGo"], found["cautions"]) == (can_go, [])
 
 
-def test_where_addresses_keep_all_workers_it_says_what_spot_saves_afterwards(cluster: Cluster, tmp_path: Path) -> None:
+def test_spot_savings_after_redirecting_traffic_are_shown_if_addresses_block_all_workers(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     for node, port in (("a", 8080), ("b", 8081)):
         run_pod(cluster, f"{node}-1", node, ports=[{"containerPort": port, "hostPort": port}])
 
@@ -161,7 +165,7 @@ def test_where_addresses_keep_all_workers_it_says_what_spot_saves_afterwards(clu
     assert "on port 8081" in script
 
 
-def test_the_first_step_moves_no_application_beside_etcd(cluster: Cluster, tmp_path: Path) -> None:
+def test_first_step_moves_no_application_to_a_control_plane_node(cluster: Cluster, tmp_path: Path) -> None:
     cluster.api.merge_patch(api_paths.nodes("a"), {"metadata": {"labels": {names.CONTROL_PLANE: ""}}})
     run_pod(cluster, "api-1", "b")
 
@@ -173,7 +177,7 @@ def test_the_first_step_moves_no_application_beside_etcd(cluster: Cluster, tmp_p
 
 
 @pytest.mark.parametrize(("image", "is_data"), [("ghcr.io/fluxcd/source-controller:v1.4.1", False), ("wiki", True)])
-def test_a_known_cache_keeps_no_machine_and_a_guess_names_its_remedy(cluster, tmp_path, image, is_data):
+def test_known_cache_does_not_block_removal_and_suspected_data_names_the_annotation(cluster, tmp_path, image, is_data):
     mounts = [{"name": "data", "mountPath": "/data"}]
     run_pod(cluster, "one-1", "a", volumes=[{"name": "data", "emptyDir": {}}], volumeMounts=mounts, image=image)
     template = {"metadata": {"labels": {"app": "one"}}, "spec": {"containers": [{"name": "main", "image": image}]}}
@@ -194,7 +198,7 @@ def address_of(cluster: Cluster, node: str) -> str:
     return str(address)
 
 
-def test_it_names_the_services_that_depend_on_a_machines_address(cluster: Cluster, tmp_path: Path) -> None:
+def test_cost_names_services_that_depend_on_a_workers_address(cluster: Cluster, tmp_path: Path) -> None:
     address, services = address_of(cluster, "a"), api_paths.path_of("v1", "services", "default")
     for name, spec in {"ingress": {"externalIPs": [address]}, "web": {"type": "NodePort"}}.items():
         cluster.api.create(services, {"metadata": {"name": name}, "spec": spec | {"ports": [{"port": 80}]}})
@@ -208,7 +212,7 @@ def test_it_names_the_services_that_depend_on_a_machines_address(cluster: Cluste
     assert "a proxy or DNS record may send requests there, for the node ports of Service default/web;" in said
 
 
-def test_a_worker_with_a_database_stays_in_every_step_until_the_printed_command_gives_it_up(cluster, tmp_path):
+def test_worker_with_a_database_is_removed_in_no_step_until_marked_as_disposable(cluster, tmp_path):
     run_pod(cluster, "api-1", "b", env=[{"name": "DATABASE", "value": f"postgres://{address_of(cluster, 'a')}:5432"}])
 
     found = json.loads(cost(tmp_path, "--region", REGION, "-o", "json").stdout)
@@ -223,7 +227,7 @@ def test_a_worker_with_a_database_stays_in_every_step_until_the_printed_command_
     assert "stays as it is" not in dry_replace(tmp_path, "a")
 
 
-def test_the_commands_that_give_a_machine_back_first_take_it_out_of_its_target_group(cluster: Cluster) -> None:
+def test_termination_commands_first_deregister_the_instance_from_its_target_group(cluster: Cluster) -> None:
     aws: Any = cluster.world.session
     elbv2, instance = aws.client("elbv2"), cluster.instances["a"]
     wanted = {"Protocol": "TCP", "Port": 80, "VpcId": cluster.world.seed["vpc"], "TargetType": "instance"}
@@ -239,7 +243,9 @@ def test_the_commands_that_give_a_machine_back_first_take_it_out_of_its_target_g
     assert "of metal could not be looked up" in deregistration_commands(["b", "metal"], cluster.api, aws)[0]
 
 
-def test_it_names_the_last_targets_of_a_group_that_new_nodes_would_join(cluster: Cluster, tmp_path: Path) -> None:
+def test_cost_warns_if_a_removed_worker_is_the_last_healthy_target_of_a_target_group(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     aws: Any = cluster.world.session
     elbv2 = aws.client("elbv2")
     cluster.world.server.ask("/_delays", {"target": 0})
@@ -269,7 +275,7 @@ def serve_metrics(cluster: Cluster, used: dict[str, str]) -> None:
         cluster.api.create("/apis/metrics.k8s.io/v1beta1/namespaces/default/pods", one | {"containers": containers})
 
 
-def test_pods_without_requests_count_with_what_they_use(cluster: Cluster, tmp_path: Path) -> None:
+def test_pods_without_requests_count_with_their_measured_usage(cluster: Cluster, tmp_path: Path) -> None:
     pods = {f"java-{number}": node for number, node in enumerate("aaabbb")}
     for name, node in pods.items():
         run_pod(cluster, name, node, {})
@@ -287,7 +293,7 @@ def test_pods_without_requests_count_with_what_they_use(cluster: Cluster, tmp_pa
     assert [one["instanceType"] for one in found["instead"]] == ["t3.medium"], "a has room for only two more"
 
 
-def test_cost_prices_the_floor_of_memory_that_the_import_writes_and_explains(cluster: Cluster, tmp_path: Path) -> None:
+def test_cost_uses_the_minimum_node_memory_that_import_writes_and_explains(cluster: Cluster, tmp_path: Path) -> None:
     def floor(done: Result) -> str:
         [pool] = manifests(done, "NodePool").values()
         [value] = pool["spec"]["template"]["spec"]["requirements"][-1]["values"]
@@ -306,7 +312,9 @@ def test_cost_prices_the_floor_of_memory_that_the_import_writes_and_explains(clu
     assert [one["instanceType"] for one in first_step(tmp_path)["instead"]] == ["t3.medium"]
 
 
-def test_the_bill_has_disks_and_addresses_and_a_database_keeps_its_machine(cluster: Cluster, tmp_path: Path) -> None:
+def test_bill_includes_disks_and_addresses_and_a_database_blocks_removal_of_its_worker(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     disks = [{"DeviceName": "/dev/sda1", "Ebs": {"VolumeSize": 100, "VolumeType": "gp3", "DeleteOnTermination": True}}]
     before = json.loads(cost(tmp_path, "--region", REGION, "-o", "json").stdout)["workers"]
     taint = {"key": "domain", "value": "db", "effect": "NoSchedule"}
@@ -329,7 +337,7 @@ def test_the_bill_has_disks_and_addresses_and_a_database_keeps_its_machine(clust
 
 
 @pytest.mark.usefixtures("cluster")
-def test_the_disks_of_a_node_whose_class_is_gone_are_not_known(tmp_path: Path) -> None:
+def test_disk_cost_is_unknown_for_a_node_whose_nodeclass_was_deleted(tmp_path: Path) -> None:
     def extras(*claims):
         where = str(tmp_path / "none"), str(tmp_path / "admin.conf")
         return read_cost_inputs(snapshot(claims=claims), {}, None, *where).extras
@@ -338,7 +346,7 @@ def test_the_disks_of_a_node_whose_class_is_gone_are_not_known(tmp_path: Path) -
     assert extras(claim("workers-1", node_class="pruned")) is None
 
 
-def test_without_aws_it_goes_by_labels_or_says_what_it_lacks(
+def test_without_aws_credentials_cost_uses_node_labels_or_reports_unknown_prices(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_pod(cluster, "web-1", "a")
@@ -363,7 +371,7 @@ def test_without_aws_it_goes_by_labels_or_says_what_it_lacks(
     assert "what points at these machines in EC2 is not known" in said
 
 
-def test_the_default_region_takes_no_right_to_list_the_others(cluster: Cluster) -> None:
+def test_workers_in_the_default_region_are_found_without_describe_regions_permission(cluster: Cluster) -> None:
     cluster.world.server.fault("DescribeRegions", code="UnauthorizedOperation", status=403, times=-1)
     workers = [node for node in list_items(cluster.api, api_paths.nodes()) if node["metadata"]["name"] in {"a", "b"}]
     assert search_region_in_ec2(workers) == REGION
@@ -379,11 +387,11 @@ def test_the_default_region_takes_no_right_to_list_the_others(cluster: Cluster) 
         ({}, "https://api.my-team-1.example.com:6443", ""),
     ],
 )
-def test_the_region_is_read_from_names(node: Json, url: str, region: str) -> None:
+def test_region_is_derived_from_node_metadata_or_api_server_url(node: Json, url: str, region: str) -> None:
     assert infer_region_from_names([{"metadata": {"name": "worker-1"}} | node], url) == region
 
 
-def test_a_worker_stays_for_a_folder_that_a_pod_only_reads(cluster: Cluster, tmp_path: Path) -> None:
+def test_host_path_that_a_pod_only_reads_blocks_removal_of_its_worker(cluster: Cluster, tmp_path: Path) -> None:
     for name, path in {"site": "/srv/www", "tigera": "/var/lib/calico"}.items():
         mounts = [{"name": "files", "mountPath": "/files", "readOnly": True}]
         volumes = [{"name": "files", "hostPath": {"path": path}}]
@@ -431,7 +439,9 @@ def test_replace_names_a_single_stateful_set_and_its_data_in_an_empty_dir(cluste
     assert "a move would interrupt StatefulSet default/queue" in dry_replace(tmp_path, "a")
 
 
-def test_cost_and_replace_see_what_autoscalers_and_unpulled_images_need(cluster: Cluster, tmp_path: Path) -> None:
+def test_cost_and_replace_protect_nodes_needed_by_scaled_workloads_or_local_only_images(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     on_a = {"containers": [{"name": "main", "image": "main"}], "nodeSelector": {names.HOSTNAME: "a"}}
     template = {"metadata": {"labels": {"app": "worker"}}, "spec": on_a}
     at_zero = {"replicas": 0, "selector": {"matchLabels": {"app": "worker"}}, "template": template}
@@ -457,7 +467,7 @@ def test_cost_and_replace_see_what_autoscalers_and_unpulled_images_need(cluster:
     assert "imagePullPolicy: Never" in dry_replace(tmp_path, "b").partition("node b stays as it is")[2]
 
 
-def test_a_machine_stays_for_the_files_that_a_pod_has_left_there(cluster: Cluster, tmp_path: Path) -> None:
+def test_host_path_files_left_by_a_pod_block_removal_of_the_worker(cluster: Cluster, tmp_path: Path) -> None:
     cluster.api.create("/api/v1/namespaces", {"metadata": {"name": names.NAMESPACE}})
     update_state_configmap(cluster.api, {BACKOFFS_KEY: json.dumps(left_folder("a", "default/wiki"))})
     assert "default/wiki has left hostPath files" in first_step(tmp_path)["keptBy"]["a"]
@@ -466,7 +476,7 @@ def test_a_machine_stays_for_the_files_that_a_pod_has_left_there(cluster: Cluste
     assert "stays as it is" not in dry_replace(tmp_path, "a")
 
 
-def test_a_server_gets_its_probe_before_anything_is_installed(cluster: Cluster, tmp_path: Path) -> None:
+def test_readiness_probe_edit_is_offered_before_joinery_is_installed(cluster: Cluster, tmp_path: Path) -> None:
     labels, apps = {"app": "shop"}, "/apis/apps/v1/namespaces/default"
     container = {"name": "main", "image": "shop", "ports": [{"name": "http", "containerPort": 3000}]}
     template: Json = {"metadata": {"labels": labels}, "spec": {"nodeName": "a", "containers": [container]}}
@@ -489,7 +499,7 @@ def test_a_server_gets_its_probe_before_anything_is_installed(cluster: Cluster, 
     assert '{"name":"main","readinessProbe":{"tcpSocket":{"port":3000}}}' in script_of(tmp_path, "workloads")
 
 
-def test_before_there_are_pools_the_last_line_leads_to_them(cluster, tmp_path, monkeypatch):
+def test_without_nodepools_the_last_line_says_how_to_create_them(cluster, tmp_path, monkeypatch):
     def last_line():
         return "\n".join(cost(tmp_path, "--region", REGION).stdout.splitlines()[-2:])
 
@@ -501,7 +511,7 @@ def test_before_there_are_pools_the_last_line_leads_to_them(cluster, tmp_path, m
     assert re.fullmatch(r"Next:\n  joinery install .*USER@CONTROL-PLANE --cluster NAME", last_line())
 
 
-def test_a_worker_that_the_daemon_has_not_looked_up_yet_is_looked_up_and_the_others_keep_their_prices(
+def test_cost_looks_up_workers_unknown_to_the_daemon_and_reuses_the_other_prices(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     priced = FixedInstance(cluster.instances["a"], "t3.large", ZONE_A, price_nano_usd=1)
@@ -511,7 +521,7 @@ def test_a_worker_that_the_daemon_has_not_looked_up_yet_is_looked_up_and_the_oth
     assert (found["a"], found["b"].id) == (priced, cluster.instances["b"])
 
 
-def test_beside_the_folder_a_step_edits_the_file_and_repeats_what_a_trial_has_seen(
+def test_with_a_manifest_directory_a_step_edits_the_pools_file_and_shows_trial_results(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     run_pod(cluster, "web-1", "a")

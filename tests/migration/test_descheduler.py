@@ -1,4 +1,4 @@
-"""A descheduler that would evict from the nodes which Joinery closes is found, and the printed edit ends that."""
+"""A descheduler that would evict pods from nodes that Joinery taints is detected; the printed edit fixes it."""
 
 import json
 import re
@@ -100,7 +100,7 @@ def test_a_utilization_strategy_of_the_old_format_fails_the_check_until_it_is_di
     assert cluster.findings() == []
 
 
-def test_a_policy_with_both_harms_gets_one_failure_with_both_edits(cluster):
+def test_policy_with_both_conflicts_gets_one_failure_with_both_edits(cluster):
     policy = profiles()
     policy["profiles"][0]["plugins"]["balance"]["enabled"].append("LowNodeUtilization")
     cluster.install(policy)
@@ -128,9 +128,7 @@ def duplicates(**params):
         (duplicates(), "params of its strategy RemoveDuplicates", duplicates(nodeFit=True)),
     ],
 )
-def test_a_policy_that_undoes_the_packing_gets_a_warning_that_stops_no_move_until_the_edit(
-    cluster, before, place, after
-):
+def test_policy_that_undoes_bin_packing_gets_a_non_blocking_warning_until_edited(cluster, before, place, after):
     cluster.install(before)
     [finding] = cluster.findings()
     assert (finding.level, "undoes Joinery's packing" in finding.message) == ("warn", True)
@@ -145,7 +143,7 @@ def test_the_charts_default_policy_gets_both_edits_at_once(cluster):
     assert [finding.level for finding in cluster.findings()] == ["fail", "warn"]
 
 
-def test_a_list_of_included_taints_is_shortened_because_it_may_not_stand_beside_excluded_ones(cluster):
+def test_policy_with_included_taints_is_advised_to_shorten_them_not_to_add_excluded_taints(cluster):
     cluster.install(profiles(includedTaints=["dedicated", OURS[1]]))
     [finding] = cluster.findings()
     assert f"take {OURS[1]} out of includedTaints" in finding.fix
@@ -167,7 +165,7 @@ def test_a_list_of_included_taints_is_shortened_because_it_may_not_stand_beside_
         ),
     ],
 )
-def test_it_is_found_in_other_forms(cluster, policy, workload):
+def test_descheduler_is_detected_in_other_policy_and_workload_forms(cluster, policy, workload):
     cluster.install(policy, workload)
     assert [one.is_known for one in find_descheduler_conflicts(cluster.api)] == [True]
 
@@ -186,7 +184,7 @@ def test_it_is_found_in_other_forms(cluster, policy, workload):
         ),
     ],
 )
-def test_a_harmless_descheduler_gets_no_word(cluster, policy, workload):
+def test_harmless_descheduler_produces_no_finding(cluster, policy, workload):
     cluster.install(policy, workload)
     assert find_descheduler_conflicts(cluster.api) == []
 
@@ -198,7 +196,7 @@ def test_a_policy_that_is_not_understood_is_a_warning_with_the_edit(cluster, tex
     assert (finding.level, TAINT_PLUGIN in finding.fix, OURS[3] in finding.fix) == ("warn", True, True)
 
 
-def test_a_policy_that_may_not_be_read_fails_with_the_right_that_is_missing(cluster):
+def test_unreadable_policy_fails_the_check_and_names_the_missing_permission(cluster):
     cluster.install(profiles(excludedTaints=OURS), config_map="tools-descheduler")
     cluster.server.fail("GET", "configmaps/tools-descheduler", 403, "Forbidden")
     [finding] = cluster.findings()

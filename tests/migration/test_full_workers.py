@@ -170,7 +170,7 @@ def beside_full(team):
         (True, "the daemon has not tainted node attic"),
     ],
 )
-def test_replace_refuses_beside_a_full_worker_that_gets_no_taint(beside_full, leads, why):
+def test_replace_is_rejected_if_another_worker_is_full_and_will_not_be_tainted(beside_full, leads, why):
     beside_full.install(leads=leads)
     code, said = beside_full.joinery("replace", "--dry-run", "barn")
     assert code == 1
@@ -178,7 +178,7 @@ def test_replace_refuses_beside_a_full_worker_that_gets_no_taint(beside_full, le
     assert f"no taint keeps them off full workers: {why}" in said
 
 
-def test_with_count_used_memory_off_the_use_counts_as_unknown_to_the_daemon(beside_full):
+def test_with_count_used_memory_off_memory_usage_counts_as_unknown_to_the_daemon(beside_full):
     beside_full.install(leads=True)
     read = beside_full.snapshot()
     snapshot = replace(read, used_memory={}, settings=replace(read.settings, count_used_memory=False))
@@ -218,7 +218,7 @@ def test_replace_neither_awaits_nor_promises_a_lasting_taint_for_one_of_two_work
     assert "unless Joinery has a node beside it, node attic then goes without the taint" in said
 
 
-def test_before_an_installation_cost_counts_on_the_taint(beside_full):
+def test_before_installation_cost_assumes_that_a_full_worker_will_be_tainted(beside_full):
     _, said = beside_full.joinery("cost")
     assert "without changing a workload" in said
     assert "Node attic is full by the memory that pods use, and will be tainted" in said
@@ -234,7 +234,7 @@ def test_replace_waits_for_a_taint_that_is_about_to_come(beside_full):
     assert [node.name for node in after.nodes if node.has_memory_full_taint] == ["attic"]
 
 
-def test_a_worker_that_metrics_server_leaves_out_is_asked_and_named(beside_full):
+def test_worker_missing_from_metrics_server_is_reported_by_check_cost_and_replace(beside_full):
     team = beside_full
     assert [level for level, _ in team.check()] == ["ok"]
     assert has_metrics(team.api)
@@ -254,13 +254,13 @@ def test_a_worker_that_metrics_server_leaves_out_is_asked_and_named(beside_full)
     assert (code, "the daemon cannot measure node attic" in said) == (1, True)
 
 
-def test_check_tells_of_a_daemon_that_may_not_read_the_metrics(beside_full):
+def test_check_reports_a_daemon_without_permission_to_read_metrics(beside_full):
     beside_full.status = 403
     [(level, said)] = beside_full.check()
     assert (level, "may not read the metrics API" in said, "joinery install" in said) == ("warn", True, True)
 
 
-def test_busy_cpus_keep_workers_and_replace_warns_of_them_and_of_jobs(team):
+def test_high_cpu_usage_limits_worker_removal_and_replace_warns_of_it_and_of_cron_jobs(team):
     for name in "abcd":
         team.worker(name, **{f"app{name}": 100})
     job = {"template": {"spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "report"}]}}}
@@ -282,7 +282,7 @@ def test_busy_cpus_keep_workers_and_replace_warns_of_them_and_of_jobs(team):
     assert "CronJob" not in team.joinery("replace", "--dry-run", "a")[1]
 
 
-def test_a_script_starts_from_the_request_that_pods_have_and_leaves_that_of_a_whole_pod(team):
+def test_script_raises_existing_container_requests_and_skips_pod_level_requests(team):
     team.worker("a")
     team.deploy("limited", "a", 1300, {"requests": {"memory": "1200Mi"}, "limits": {"memory": "4Gi"}})
     team.deploy("whole", "a", 1300, resources={"requests": {"memory": "1200Mi"}})
@@ -295,7 +295,7 @@ def test_a_script_starts_from_the_request_that_pods_have_and_leaves_that_of_a_wh
 
 
 @pytest.mark.parametrize(("system_mib", "is_raised"), [(32, False), (512, True)])
-def test_no_script_replaces_nodes_for_a_few_mib_of_reserve(system_mib, is_raised):
+def test_script_does_not_raise_the_memory_reserve_for_a_few_mib(system_mib, is_raised):
     web = build.pod("web", node="a")
     snapshot = build.snapshot(nodes=(fixed("a"),), pods=(web,))
     snapshot = replace(

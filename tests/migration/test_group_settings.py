@@ -1,4 +1,4 @@
-"""What a group has besides userData: it is in the manifests, or a note names it."""
+"""Auto Scaling group settings other than userData are converted into manifests or named in a note."""
 
 import json
 from pathlib import Path
@@ -51,7 +51,7 @@ def test_startup_taints_of_tags_and_user_data_do_not_become_permanent() -> None:
     assert said(found, "taint team", "'old'")
 
 
-def test_labels_that_a_pool_cannot_have_are_named_and_the_rest_passes_check(tmp_path: Path) -> None:
+def test_labels_not_allowed_on_a_nodepool_are_reported_and_the_rest_passes_check(tmp_path: Path) -> None:
     labels = {"owner": "Ann Lee", "karpenter.sh/nodepool": "a", "topology.ebs.csi.aws.com/zone": "x", "tier": "web"}
     done = imported(tmp_path, group(Tags=[tag(f"{NODE_TEMPLATE}/label/{k}", v) for k, v in labels.items()]))
     assert "labels: {tier: web}" in done.stdout
@@ -93,7 +93,7 @@ def test_a_group_that_keeps_unhealthy_instances_gets_a_budget_against_repairs(tm
     assert faults(done.stdout) == ""
 
 
-def test_hooks_schedules_and_policies_are_named_or_said_to_be_unknown(tmp_path: Path) -> None:
+def test_lifecycle_hooks_schedules_and_policies_are_listed_or_reported_as_unknown(tmp_path: Path) -> None:
     assert "describe-lifecycle-hooks" in imported(tmp_path, group()).stderr
     ending = {"AutoScalingGroupName": NAME, "LifecycleTransition": "autoscaling:EC2_INSTANCE_TERMINATING"}
     notes = imported(
@@ -128,7 +128,7 @@ def test_devices_are_on_the_nodes_of_both_pools_of_a_group() -> None:
         (group(), template(Placement="near"), "LaunchTemplateData.Placement must be a mapping"),
     ],
 )
-def test_answers_that_aws_would_not_give_are_refused_with_their_place(
+def test_malformed_aws_responses_are_rejected_with_the_location_of_the_error(
     tmp_path: Path, about: dict[str, Any], data: dict[str, Any] | None, sentence: str
 ) -> None:
     done = imported(tmp_path, about, data)
@@ -146,7 +146,7 @@ def test_preferences_and_hardware_without_a_field_are_named() -> None:
     assert "instance-memory Gte" not in requirements(found)
 
 
-def test_groups_whose_names_differ_only_in_what_is_cut_do_not_overwrite_each_other() -> None:
+def test_groups_with_the_same_truncated_name_do_not_overwrite_each_other() -> None:
     long = "production-cluster-general-purpose-workers-eu-west-1"
     groups = [group(AutoScalingGroupName=name) for name in (f"{long}a", f"{long}b", "web_a", "web-a")]
     names = [of(about, groups=groups).manifests[0]["metadata"]["name"] for about in groups]

@@ -1,4 +1,4 @@
-"""What `joinery cost` and `joinery replace` promise, held against an invoice that knows nothing of Joinery."""
+"""Savings that `joinery cost` and `joinery replace` predict, compared with an independently computed invoice."""
 
 import json
 import re
@@ -173,7 +173,7 @@ def test_each_step_agrees_with_the_invoice_and_none_that_raises_it_is_listed_as_
     ],
     ids=["regional", "half a worker", "zonal", "family plan"],
 )
-def test_the_workers_that_commitments_pay_for_stay_if_the_invoice_then_falls_more(team, commitments):
+def test_workers_covered_by_commitments_are_not_removed_if_that_lowers_the_invoice_more(team, commitments):
     shop = team(pods=2, types=["m5a.xlarge"])
     at_list_prices = shop.steps()["first"]
     shop.commit(**commitments)
@@ -204,7 +204,7 @@ def test_a_queued_renewal_postpones_the_saving(team):
     assert "2030" not in screen
 
 
-def test_the_screen_the_script_and_replace_say_what_goes_unused_and_until_when(team):
+def test_cost_script_and_replace_report_unused_commitments_and_their_end_date(team):
     shop = team(pods=2, cpu="1500m", types=["m5a.xlarge"])
     shop.commit([reserved("late", "m5.xlarge", 2), reserved("soon", "m5.xlarge", 4, end=SOON)])
     first = shop.steps()["first"]
@@ -227,7 +227,7 @@ def test_the_screen_the_script_and_replace_say_what_goes_unused_and_until_when(t
         assert "you pay for Reserved Instances 4 m5.xlarge (soon) until 2027-02-01, and 100% would go unused" in said
 
 
-def test_a_commitment_that_other_instances_take_over_costs_no_saving_unless_they_are_emptied_workers(team):
+def test_commitment_taken_over_by_other_instances_reduces_no_savings_unless_they_are_drained(team):
     shop = team(workers=3, pods=1, cpu="3", types=["m5a.xlarge"])
     start(shop.world, "m5.xlarge", 1)
     shop.empty("emptied", {names.INSTANCE_TYPE: "m5.xlarge"})
@@ -239,7 +239,7 @@ def test_a_commitment_that_other_instances_take_over_costs_no_saving_unless_they
     assert first["invoiceSavingPerHour"] * HOURS == about(shop.fall(first))
 
 
-def test_an_emptied_worker_is_found_in_ec2_without_settings_and_without_labels(team):
+def test_drained_worker_is_found_in_ec2_without_settings_or_labels(team):
     shop = team(workers=1, pods=1, types=["m5.xlarge"])
     instance = shop.empty("old", labels={})
 
@@ -253,7 +253,7 @@ def test_an_emptied_worker_is_found_in_ec2_without_settings_and_without_labels(t
     assert "That takes AWS credentials" not in screen
 
 
-def test_cost_and_replace_agree_on_what_commitments_pay_of_an_emptied_worker(team):
+def test_cost_and_replace_agree_on_commitment_coverage_of_a_drained_worker(team):
     shop = team(workers=1, pods=1, types=["m5.xlarge"])
     shop.empty("old", {names.INSTANCE_TYPE: "m5.xlarge"})
     shop.commit([reserved("ri", "m5.xlarge", 2)])
@@ -265,7 +265,7 @@ def test_cost_and_replace_agree_on_what_commitments_pay_of_an_emptied_worker(tea
         assert "saves nothing until 2028-03-01, then saves $140" in said
 
 
-def test_one_sentence_names_the_commitments_that_cannot_be_read_and_the_others_count(team):
+def test_unreadable_commitments_are_reported_once_and_the_others_still_count(team):
     shop = team(workers=2, pods=1, types=["m5.large"])
     shop.commit([reserved("ri", "m5.xlarge", 2)], [savings_plan("sp", "1")])
     for action, unread, counted in (
@@ -295,7 +295,7 @@ def test_one_sentence_names_the_commitments_that_cannot_be_read_and_the_others_c
     ],
     ids=["busy", "not measured", "idle"],
 )
-def test_cpu_credits_stand_beside_a_saving_that_they_could_undo(team, use, vcpus, words):
+def test_cpu_credit_cost_is_shown_next_to_savings_that_it_could_cancel(team, use, vcpus, words):
     shop = team("c5.2xlarge", 2, 8, "900m", types=["t3.medium"])
     if use:
         shop.measure(use)
@@ -311,7 +311,7 @@ def test_cpu_credits_stand_beside_a_saving_that_they_could_undo(team, use, vcpus
             assert int(re.search(words, text)[1]) == about(shop.fall(first) - shop.fall(first, vcpus))
 
 
-def test_cost_asks_ec2_for_the_workers_and_their_disks_once_however_many_they_are(team):
+def test_cost_describes_workers_and_disks_once_regardless_of_their_number(team):
     cluster = team()
     before = len(cluster.world.server.ask("/_calls", method="GET"))
 

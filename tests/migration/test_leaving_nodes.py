@@ -1,4 +1,4 @@
-"""Nodes that Joinery did not launch and is told to empty: what the decision makes of their label."""
+"""How the plan treats fixed nodes that `joinery replace` has labeled for draining."""
 
 from typing import Any
 
@@ -20,14 +20,14 @@ def old(name: str, **labels: str) -> Node:
 LEAVING: dict[str, str] = {names.REPLACE_LABEL: ""}
 
 
-def test_pods_of_a_node_that_is_replaced_get_room_on_a_new_one_while_they_still_run() -> None:
+def test_new_node_is_launched_for_pods_that_still_run_on_a_node_being_replaced() -> None:
     running = pod("web", node="old-1")
     assert not decide(snapshot(nodes=(old("old-1"),), pods=(running,))).launches
     (launch,) = decide(snapshot(nodes=(old("old-1", **LEAVING),), pods=(running,))).launches
     assert launch.pods == ("default/web",)
 
 
-def test_no_pod_is_sent_to_a_node_that_is_replaced() -> None:
+def test_no_pod_is_placed_on_a_node_being_replaced() -> None:
     both = (old("old-1", **LEAVING), old("old-2", **LEAVING))
     plan = decide(snapshot(nodes=both, pods=(pod("web", node="old-1"), pod("new"))))
     assert {p.node for p in plan.placements} == {None}
@@ -35,7 +35,7 @@ def test_no_pod_is_sent_to_a_node_that_is_replaced() -> None:
     assert {p.node for p in free.placements} == {"old-3"}
 
 
-def test_a_new_node_stays_while_the_pods_it_was_bought_for_are_on_their_way() -> None:
+def test_new_node_is_not_removed_while_its_pods_are_still_being_rescheduled() -> None:
     there = claim(instance=machine(), conditions=conditions("Launched", "Registered", "Initialized"))
     own = node(machine(), taints=(), meta=meta(machine().id, labels=there.meta.labels))
     world: dict[str, Any] = {
@@ -49,6 +49,6 @@ def test_a_new_node_stays_while_the_pods_it_was_bought_for_are_on_their_way() ->
         assert [a.reason.code for a in plan.actions if isinstance(a, DisruptNode)] == going
 
 
-def test_the_label_moves_nothing_off_a_control_plane_node() -> None:
+def test_replace_label_evicts_nothing_from_a_control_plane_node() -> None:
     control = old("control", **LEAVING, **{names.CONTROL_PLANE: ""})
     assert not decide(snapshot(nodes=(control,), pods=(pod("web", node="control"),))).launches

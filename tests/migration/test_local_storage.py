@@ -1,4 +1,4 @@
-"""What docs/start/from-cluster-autoscaler.md says about data in emptyDir, and its two ways to keep such nodes."""
+"""emptyDir data behaves as docs/start/from-cluster-autoscaler.md says, with both ways to block node removal."""
 
 import json
 import re
@@ -66,7 +66,7 @@ def cluster(annotations: dict[str, str], *, is_drifted: bool) -> list[dict[str, 
 @pytest.mark.parametrize(
     ("pool", "annotations", "disrupted"), [(PLAIN_POOL, {}, 1), (PLAIN_POOL, ANNOTATION, 0), (KEEPING_POOL, {}, 0)]
 )
-def test_a_pod_with_an_empty_dir_moves_unless_it_is_kept_as_the_guide_says(
+def test_pod_with_an_empty_dir_is_evicted_unless_protected_as_the_guide_says(
     pool: dict[str, Any], annotations: dict[str, str], disrupted: int, *, is_drifted: bool
 ) -> None:
     objects = "".join(map(json.dumps, [pool, *cluster(annotations, is_drifted=is_drifted)]))

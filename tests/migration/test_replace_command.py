@@ -1,4 +1,4 @@
-"""`joinery replace` in the sandbox: it ends beside the pods of operators, with a daemon and without, and is undone."""
+"""`joinery replace` in the sandbox: draining nodes with operator pods, with and without a daemon, and `--undo`."""
 
 import json
 import re
@@ -46,7 +46,7 @@ def has_snapshot(sandbox, pattern=b"."):
 
 
 @pytest.mark.parametrize("has_daemon", [True, False])
-def test_a_node_with_a_node_pod_and_a_server_is_emptied_and_taken_back(tmp_path, has_daemon):
+def test_node_with_operator_pods_is_drained_and_undo_uncordons_it(tmp_path, has_daemon):
     with Sandbox(tmp_path, fixed=FIXED) as sandbox:
         wait_until("two nodes", lambda: sandbox.ready_fixed_count() == 2)
         for name, (kind, spec) in OPERATORS.items():
@@ -95,7 +95,7 @@ def test_a_node_with_a_node_pod_and_a_server_is_emptied_and_taken_back(tmp_path,
             assert told.decode() in sandbox.joinery("explain", "pod/web", "--record", str(record))
 
 
-def test_one_command_terminates_the_emptied_workers_and_the_daemon_deletes_their_nodes(tmp_path):
+def test_one_command_terminates_drained_workers_and_the_daemon_deletes_their_nodes(tmp_path):
     stopped = FixedInstanceSpec("stopped", "t3.medium", f"{REGION}a")
     with Sandbox(tmp_path, fixed=(*FIXED, stopped)) as sandbox, sandbox.aws_client("ec2") as ec2:
         wait_until("three nodes", lambda: sandbox.ready_fixed_count() == 3)
@@ -115,7 +115,7 @@ def test_one_command_terminates_the_emptied_workers_and_the_daemon_deletes_their
         wait_until("only the stopped worker's Node", lambda: nodes() == [stopped.name])
 
 
-def test_each_node_gets_its_instance_or_a_warning_although_the_daemon_knows_no_instance(tmp_path):
+def test_each_node_gets_its_instance_id_or_a_warning_if_the_daemon_cannot_read_ec2(tmp_path):
     with Sandbox(tmp_path, fixed=FIXED) as sandbox, ExitStack() as stack:
         wait_until("two nodes", lambda: sandbox.ready_fixed_count() == 2)
         for name in ("metal-1", "metal-2"):
@@ -135,7 +135,7 @@ def test_each_node_gets_its_instance_or_a_warning_although_the_daemon_knows_no_i
         assert said.count("remove it there, or it is made again") == 1
 
 
-def test_a_dead_node_is_no_way_back_and_a_refusal_names_an_earlier_run(tmp_path):
+def test_rejected_replace_suggests_undo_of_an_earlier_run_and_undo_fails_on_a_not_ready_node(tmp_path):
     with Sandbox(tmp_path, fixed=()) as sandbox:
         settings = ("--settings", str(sandbox.settings))
         about = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": OLD, "labels": {names.REPLACE_LABEL: ""}}}
@@ -152,7 +152,7 @@ def test_a_dead_node_is_no_way_back_and_a_refusal_names_an_earlier_run(tmp_path)
         assert not json.loads(sandbox.api.get(api_paths.nodes(OLD)))["spec"].get("unschedulable")
 
 
-def test_nothing_is_cordoned_while_a_pause_would_keep_room_from_being_bought(tmp_path):
+def test_nothing_is_cordoned_while_a_pause_prevents_launching_the_needed_node(tmp_path):
     with Sandbox(tmp_path, fixed=FIXED[:1]) as sandbox:
         wait_until("a node", lambda: sandbox.ready_fixed_count() == 1)
         settings = ("--settings", str(sandbox.settings))
@@ -173,7 +173,7 @@ def test_nothing_is_cordoned_while_a_pause_would_keep_room_from_being_bought(tmp
         assert not json.loads(sandbox.api.get(api_paths.nodes(OLD)))["spec"].get("unschedulable")
 
 
-def test_a_node_is_not_called_empty_while_the_successor_of_its_pod_does_not_run(tmp_path):
+def test_node_is_not_reported_empty_until_its_replacement_pod_runs(tmp_path):
     with Sandbox(tmp_path, fixed=FIXED) as sandbox:
         wait_until("two nodes", lambda: sandbox.ready_fixed_count() == 2)
         settings = yaml.safe_load(sandbox.settings.read_text()) | {"handOverSeconds": 20}
@@ -200,7 +200,7 @@ def test_a_node_is_not_called_empty_while_the_successor_of_its_pod_does_not_run(
         )
 
 
-def test_the_command_says_that_the_quota_keeps_the_new_node_from_coming(tmp_path):
+def test_replace_reports_that_the_quota_blocks_the_new_node(tmp_path):
     with Sandbox(tmp_path, fixed=FIXED[:1]) as sandbox:
         wait_until("a node", lambda: sandbox.ready_fixed_count() == 1)
         sandbox.ec2.account(vcpus=2)
@@ -226,7 +226,7 @@ def test_the_command_says_that_the_quota_keeps_the_new_node_from_coming(tmp_path
         assert "spec.limits" not in said
 
 
-def test_it_stops_for_a_descheduler_of_which_the_daemon_tells_too_until_the_edit_is_made(tmp_path):
+def test_conflicting_descheduler_stops_replace_and_is_reported_by_the_daemon_until_edited(tmp_path):
     with Sandbox(tmp_path, fixed=FIXED) as sandbox:
         wait_until("two nodes", lambda: sandbox.ready_fixed_count() == 2)
         install_descheduler(sandbox.api, profiles())

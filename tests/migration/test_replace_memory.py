@@ -56,7 +56,7 @@ def replace(folder: Path, *words: str) -> Result:
     return CliRunner().invoke(root, ["replace", *words, *where], catch_exceptions=False)
 
 
-def test_a_node_stays_if_its_pods_would_run_out_of_memory_elsewhere(server: ApiServer, tmp_path: Path) -> None:
+def test_replace_is_rejected_if_the_pods_would_run_out_of_memory_elsewhere(server: ApiServer, tmp_path: Path) -> None:
     serve_kubelets(server, "2.147483648e+09")
 
     done = replace(tmp_path, "a")
@@ -69,7 +69,7 @@ def test_a_node_stays_if_its_pods_would_run_out_of_memory_elsewhere(server: ApiS
         assert not list_items(api, api_paths.nodes(), {"labelSelector": names.REPLACE_LABEL})
 
 
-def test_use_that_fits_or_cannot_be_read_is_a_warning(server: ApiServer, tmp_path: Path) -> None:
+def test_memory_usage_that_fits_or_is_unreadable_only_causes_a_warning(server: ApiServer, tmp_path: Path) -> None:
     unread = replace(tmp_path, "--dry-run", "a")
     assert "the memory that pods use is not known" in unread.stderr
     assert "warn: 1 pod requests no memory (default/prometheus)" in unread.stderr

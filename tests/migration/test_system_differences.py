@@ -38,14 +38,14 @@ NEW = node("7.0.0-1014-aws", "containerd://2.2.1", "Ubuntu 24.04.3 LTS")
         ),
     ],
 )
-def test_only_what_is_known_to_differ_is_said(worker, said):
+def test_only_known_differences_are_reported(worker, said):
     assert (
         describe_software_difference(NodeSoftware.of(NEW), [NodeSoftware.of(worker)]).partition("new nodes get ")[2]
         == said
     )
 
 
-def test_a_test_node_counts_until_its_class_has_another_image_or_its_pool_has_a_node(tmp_path):
+def test_trial_result_is_used_until_the_image_changes_or_the_nodepool_has_a_node(tmp_path):
     seen = snapshot(pools=(pool("web"),))
     [node_class] = seen.classes
     bumped = replace(seen, classes=(replace(node_class, images=(Image("ami-new", "new", "amd64"),)),))

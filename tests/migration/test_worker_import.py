@@ -1,4 +1,4 @@
-"""`joinery import node`: pools and classes for more nodes like the workers, and what it says about the rest."""
+"""`joinery import node` creates NodePools and EC2NodeClasses like the workers, and reports what it omits."""
 
 import json
 from collections.abc import Iterator
@@ -38,7 +38,7 @@ def cluster(world: World, tmp_path: Path) -> Iterator[Cluster]:
         yield running
 
 
-def test_workers_that_are_alike_share_a_pool_and_pools_share_a_class(cluster: Cluster, tmp_path: Path) -> None:
+def test_similar_workers_share_a_nodepool_and_nodepools_share_a_nodeclass(cluster: Cluster, tmp_path: Path) -> None:
     cordon = {"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"}
     zone = "topology.ebs.csi.aws.com/zone"
     add_worker(cluster, "a", {"role": "web", zone: ZONE_A, "linbit.com/hostname": "a"}, (cordon,))
@@ -63,9 +63,7 @@ def test_workers_that_are_alike_share_a_pool_and_pools_share_a_class(cluster: Cl
     assert "nothing else that Ansible" in done.stderr
 
 
-def test_a_descheduler_that_would_evict_from_closed_nodes_is_told_with_the_edit(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_conflicting_descheduler_is_reported_with_the_edit_that_fixes_it(cluster: Cluster, tmp_path: Path) -> None:
     add_worker(cluster, "a")
     install_descheduler(cluster.api, profiles())
     done = import_node(tmp_path)
@@ -93,7 +91,7 @@ def test_a_class_that_was_imported_without_a_reserve_is_used_as_it_is(cluster: C
     assert not manifests(import_node(tmp_path), "EC2NodeClass")
 
 
-def test_a_label_that_names_a_zone_keeps_its_pool_there_and_passing_taints_are_left_out(
+def test_zone_valued_label_pins_its_nodepool_to_the_zone_and_temporary_taints_are_omitted(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     reboot = {"key": "weave.works/kured-node-reboot", "effect": "PreferNoSchedule"}
@@ -109,9 +107,7 @@ def test_a_label_that_names_a_zone_keeps_its_pool_there_and_passing_taints_are_l
         assert "taints" not in spec
 
 
-def test_new_nodes_are_not_kept_out_of_load_balancers_because_a_worker_is_drained(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_load_balancer_exclusion_label_of_a_drained_worker_is_not_imported(cluster: Cluster, tmp_path: Path) -> None:
     add_worker(cluster, "a", {"node.kubernetes.io/exclude-from-external-load-balancers": "karpenter"})
     add_worker(cluster, "b")
 
@@ -121,7 +117,7 @@ def test_new_nodes_are_not_kept_out_of_load_balancers_because_a_worker_is_draine
     assert "exclude-from" not in done.stdout
 
 
-def test_disks_are_copied_empty_and_end_with_their_instance(cluster: Cluster, tmp_path: Path) -> None:
+def test_disks_are_imported_empty_and_deleted_on_termination(cluster: Cluster, tmp_path: Path) -> None:
     root_disk = {"VolumeSize": 50, "VolumeType": "gp2", "Encrypted": True, "DeleteOnTermination": False}
     scratch = {"VolumeSize": 100, "VolumeType": "gp3", "DeleteOnTermination": True}
     disks = [{"DeviceName": "/dev/sda1", "Ebs": root_disk}, {"DeviceName": "/dev/sdf", "Ebs": scratch}]
@@ -163,7 +159,7 @@ def test_a_disk_keeps_its_type_and_speed(cluster: Cluster, tmp_path: Path, kind:
         ("gone", "Ubuntu 20.04.6 LTS", "Ubuntu", "ubuntu@latest", "so new nodes get Ubuntu 24.04"),
     ],
 )
-def test_a_plain_image_becomes_the_current_one_of_its_release_and_an_own_one_is_kept(
+def test_base_image_becomes_the_latest_of_its_release_and_a_custom_image_is_retained(
     cluster: Cluster, tmp_path: Path, *, image: str, system: str, family: str, term: str, said: str
 ) -> None:
     ec2, is_gone = cluster.world.session.client("ec2"), image == "gone"
@@ -246,7 +242,7 @@ def bind(cluster: Cluster, arn: str) -> None:
     cluster.api.create(path, binding | {"spec": {"targetGroupARN": arn}})
 
 
-def test_the_class_joins_the_target_groups_that_no_controller_fills(cluster: Cluster, tmp_path: Path) -> None:
+def test_nodeclass_gets_the_target_groups_that_no_controller_manages(cluster: Cluster, tmp_path: Path) -> None:
     session: Any = cluster.world.session
     instance, elbv2, arns = add_worker(cluster, "a"), session.client("elbv2"), {}
     for name in ("web", "bound", "service", "other-port", "without"):
@@ -288,14 +284,16 @@ def test_the_class_joins_the_target_groups_that_no_controller_fills(cluster: Clu
         (("--region", "Seoul"), "region: "),
     ],
 )
-def test_what_cannot_be_imported_is_told(cluster: Cluster, tmp_path: Path, words: tuple[str, ...], said: str) -> None:
+def test_settings_that_cannot_be_imported_are_reported(
+    cluster: Cluster, tmp_path: Path, words: tuple[str, ...], said: str
+) -> None:
     cluster.api.create(api_paths.nodes(), {"metadata": {"name": "metal"}})
     done = import_node(tmp_path, *words)
     assert (done.exit_code, done.stdout) == (1, "")
     assert said in done.stderr.splitlines()[-1]
 
 
-def test_a_role_that_may_not_read_disks_gets_no_class_without_them(cluster: Cluster, tmp_path: Path) -> None:
+def test_no_nodeclass_is_written_without_permission_to_read_disks(cluster: Cluster, tmp_path: Path) -> None:
     add_worker(cluster, "a")
     cluster.world.server.ask("/_faults", {"action": "DescribeVolumes", "code": "UnauthorizedOperation", "times": -1})
     done = import_node(tmp_path)
@@ -313,7 +311,7 @@ def test_a_role_that_may_not_read_disks_gets_no_class_without_them(cluster: Clus
         "NixOS 25.05 (Warbler)",
     ],
 )
-def test_a_system_that_is_not_supported_gets_no_pool(cluster: Cluster, tmp_path: Path, system: str) -> None:
+def test_unsupported_operating_system_gets_no_nodepool(cluster: Cluster, tmp_path: Path, system: str) -> None:
     image = cluster.world.session.client("ec2").create_image(InstanceId=cluster.instances["control-plane"], Name="own")
     add_worker(cluster, "a", system=system, ImageId=image["ImageId"])
     done = import_node(tmp_path)
@@ -348,7 +346,7 @@ def test_a_second_import_changes_no_pool_and_no_class(cluster: Cluster, tmp_path
     assert import_node(tmp_path).stdout == ""
 
 
-def test_pools_are_named_by_what_tells_them_apart(cluster: Cluster, tmp_path: Path) -> None:
+def test_nodepools_are_named_after_the_label_that_distinguishes_them(cluster: Cluster, tmp_path: Path) -> None:
     add_worker(cluster, "a", {"cluster": "shared"})
     assert list(manifests(import_node(tmp_path), "NodePool")) == ["workers"]
     for name in ("front", "back"):
@@ -356,7 +354,7 @@ def test_pools_are_named_by_what_tells_them_apart(cluster: Cluster, tmp_path: Pa
     assert set(manifests(import_node(tmp_path), "NodePool")) == {"workers", "front", "back"}
 
 
-def test_labels_stay_text_for_kubectl(cluster: Cluster, tmp_path: Path) -> None:
+def test_labels_that_look_like_numbers_or_booleans_are_quoted(cluster: Cluster, tmp_path: Path) -> None:
     add_worker(cluster, "a", {"n": "y", "commit": "1234e56", "rack": "089", "version": "1.2.3"})
     assert "{commit: '1234e56', 'n': 'y', rack: '089', version: 1.2.3}" in import_node(tmp_path).stdout
 
@@ -388,7 +386,7 @@ def test_a_small_root_disk_grows_only_in_a_new_class(cluster: Cluster, tmp_path:
     assert apply(cluster, import_node(tmp_path)) == ["NodePool/queue"]
 
 
-def test_the_soft_taints_of_joinery_are_in_no_pool(cluster: Cluster, tmp_path: Path) -> None:
+def test_joinerys_own_soft_taints_are_not_imported(cluster: Cluster, tmp_path: Path) -> None:
     add_worker(cluster, "a")
     add_worker(cluster, "full", taints=tuple({"key": key, "effect": "PreferNoSchedule"} for key in names.SOFT_TAINTS))
     [pool] = manifests(import_node(tmp_path), "NodePool").values()
@@ -421,7 +419,7 @@ def test_t2_workers_get_t3_nodes_where_those_can_boot(cluster: Cluster, changes:
 
 
 @pytest.mark.parametrize(("taints", "weight"), [((), 10), ((DEDICATED,), None)])
-def test_a_pool_of_spot_instances_comes_last_for_the_other_workers_pods(
+def test_imported_spot_nodepool_has_lower_priority_for_pods_of_other_workers(
     cluster: Cluster, taints: tuple[Json, ...], weight: int | None
 ) -> None:
     add_worker(cluster, "a")

@@ -1,4 +1,4 @@
-"""The writes of `joinery replace` may end anywhere, and its printed commands name only the node's own machine."""
+"""`joinery replace` is safe if interrupted at any write, and its commands name only the node's own instance."""
 
 import json
 import re
@@ -72,7 +72,7 @@ def replace_all(api):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("patches", range(2 * len(WORKERS)))
-def test_no_worker_is_open_beside_a_labelled_one_wherever_the_writes_end(cut, patches):
+def test_interrupted_replace_leaves_no_worker_uncordoned_while_another_is_labeled(cut, patches):
     api, end_after = cut
     for name in WORKERS:
         api.create(api_paths.nodes(), {"metadata": {"name": name}})
@@ -86,7 +86,7 @@ def test_no_worker_is_open_beside_a_labelled_one_wherever_the_writes_end(cut, pa
         assert sorted(replace_all(api)) == list(WORKERS)
 
 
-def test_the_cordon_does_not_revive_a_drain_that_a_person_has_undone(cut):
+def test_cordon_does_not_resume_a_drain_that_a_user_has_undone(cut):
     api, end_after = cut
     for name in WORKERS:
         api.create(api_paths.nodes(), {"metadata": {"name": name} | (DRAINING if name == "a" else {})})
@@ -99,7 +99,7 @@ def test_the_cordon_does_not_revive_a_drain_that_a_person_has_undone(cut):
 
 
 @pytest.mark.parametrize("patches", range(2 * len(WORKERS)))
-def test_the_way_back_opens_no_worker_while_another_is_drained_and_can_be_repeated(cut, patches):
+def test_undo_uncordons_no_worker_while_another_is_draining_and_can_be_repeated(cut, patches):
     api, end_after = cut
     for name in WORKERS:
         api.create(api_paths.nodes(), {"metadata": {"name": name} | DRAINING, "spec": {"unschedulable": True}})
@@ -114,7 +114,7 @@ def test_the_way_back_opens_no_worker_while_another_is_drained_and_can_be_repeat
     assert not any(node.unschedulable or node.meta.labels or node.meta.annotations for node in nodes_of(api))
 
 
-def test_it_says_why_a_pod_went_back_and_the_way_back_ends_that_warning(cut):
+def test_replace_reports_why_a_pod_was_moved_back_and_undo_clears_the_warning(cut):
     api, _ = cut
     api.create(api_paths.nodes(), {"metadata": {"name": "a"}})
     why = "pod default/db-0 could not start on node b; the kubelet said “ErrImagePull: not found”"
@@ -152,7 +152,7 @@ def report_instance(cluster, node, instance):
 
 
 @pytest.mark.slow
-def test_no_command_names_an_instance_that_is_not_the_nodes_machine(cluster, tmp_path):
+def test_no_command_names_an_instance_that_does_not_belong_to_the_node(cluster, tmp_path):
     instances = {name: add_worker(cluster, name) for name in ("honest", "cloned", "twin", "other", "stray", "gone")}
     report_instance(cluster, "honest", instances["honest"])
     report_instance(cluster, "cloned", instances["other"])
@@ -194,7 +194,7 @@ def test_an_elastic_ip_address_is_named_with_the_way_to_release_it(cluster, tmp_
     assert found["AllocationId"] == address["AllocationId"]
 
 
-def test_one_command_terminates_all_machines_after_their_spot_requests_are_cancelled():
+def test_one_command_terminates_all_instances_after_their_spot_requests_are_canceled():
     spot = ConfirmedInstance(Node(meta("a")), "i-0abc", {"SpotInstanceRequestId": "sir-1"}, is_in_no_group=True)
     plain = ConfirmedInstance(Node(meta("b"), f"aws:///{ZONE_A}/i-0def"), "i-0def", {}, is_in_no_group=True)
 
@@ -209,7 +209,7 @@ def test_one_command_terminates_all_machines_after_their_spot_requests_are_cance
 
 
 @pytest.mark.slow
-def test_without_an_answer_about_groups_the_command_fits_any_group(world):
+def test_auto_scaling_termination_command_is_printed_if_group_membership_is_unknown(world):
     world.server.fault("DescribeAutoScalingInstances", code="AccessDenied", status=403, times=-1)
     machine = ConfirmedInstance(Node(meta("a"), f"aws:///{ZONE_A}/i-0abc"), "i-0abc", {}, is_in_no_group=False)
     [command] = termination_commands([machine], world.session)

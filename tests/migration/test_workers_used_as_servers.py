@@ -89,7 +89,7 @@ NEITHER = {
 
 
 @pytest.mark.parametrize("case", [*SERVERS, *TRAFFIC, *NEITHER])
-def test_an_address_counts_by_how_it_is_used(tmp_path, case):
+def test_worker_address_is_classified_as_server_traffic_or_neither_by_its_use(tmp_path, case):
     with ApiServer(tmp_path) as server, KubeApi.from_kubeconfig(str(server.write_kubeconfig(tmp_path / "conf"))) as api:
         serve_kind(SimpleNamespace(api=api), "batch/v1", "CronJob", "cronjobs")
         for path, manifest in (SERVERS | TRAFFIC | NEITHER)[case]:

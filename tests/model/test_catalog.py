@@ -1,4 +1,4 @@
-"""What follows from a class's instance types outlives a decision, and ends with those types."""
+"""Results computed from instance types are cached across decisions, and freed with those instance types."""
 
 import gc
 import weakref
@@ -20,7 +20,7 @@ def indexed(types, weights, daemons=()):
     return [index.by_price for index in OfferingIndex.of(*by_weight)]
 
 
-def test_the_indexes_of_many_weights_displace_neither_each_other_nor_those_of_consolidation():
+def test_cached_indexes_for_many_weights_and_for_consolidation_do_not_evict_each_other():
     types, counted = InstanceTypeCatalog(TYPES), (pod("proxy", owner_kind="DaemonSet"),)
     first, again = ([*indexed(types, 5), *indexed(types, 5, counted)] for _ in range(2))
 
@@ -28,7 +28,7 @@ def test_the_indexes_of_many_weights_displace_neither_each_other_nor_those_of_co
     assert list(map(id, again)) == list(map(id, first))
 
 
-def test_an_edit_that_each_decision_repeats_keeps_its_results():
+def test_repeated_edit_of_instance_types_returns_the_cached_catalog():
     types = InstanceTypeCatalog(TYPES)
     first, again = (
         types.with_edited_types(replace(kind, offerings=kind.offerings[:1]) for kind in types) for _ in range(2)
@@ -48,7 +48,7 @@ def test_a_new_price_counts_in_the_next_decision():
     assert [plan.launches[0].instance_type for plan in plans] == ["t3.medium", "t3.large", "t3.medium"]
 
 
-def test_a_snapshot_is_stored_without_the_results_and_keeps_them_again_once_it_is_read():
+def test_snapshot_is_saved_without_cached_results_and_caches_again_after_loading():
     seen = snapshot(pods=(pod(),))
     before = msgspec.json.encode(seen)
     decide(seen)
@@ -59,7 +59,7 @@ def test_a_snapshot_is_stored_without_the_results_and_keeps_them_again_once_it_i
     assert isinstance(read.instance_types["default"], InstanceTypeCatalog)
 
 
-def test_the_results_end_with_their_snapshot_without_waiting_for_a_garbage_collection():
+def test_cached_results_are_freed_with_their_snapshot_without_garbage_collection():
     seen = snapshot(pods=(pod(), pod("huge", cpu="999")))
     gc.collect()
     gc.disable()

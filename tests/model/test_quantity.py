@@ -79,23 +79,23 @@ def test_what_exceeds_an_int64_is_capped_as_in_kubernetes(text: str) -> None:
         "9" * 200,
     ],
 )
-def test_everything_else_is_refused_with_an_example(text: str) -> None:
+def test_invalid_quantity_is_rejected_with_an_example(text: str) -> None:
     with pytest.raises(QuantityError, match="expected a number such as"):
         parse_amount(text)
 
 
-def test_a_resource_list_is_read_in_the_units_of_the_engine_and_numbers_as_yaml_leaves_them() -> None:
+def test_resource_list_accepts_strings_and_yaml_numbers_and_converts_to_internal_units() -> None:
     found = parse_resources({"cpu": 0.5, "memory": "1Gi", "pods": 10, "nvidia.com/gpu": "2", "hugepages-2Mi": "4Mi"})
     assert found == Resources(500, 1 << 30, 10, 0, (("hugepages-2Mi", 4 << 20), ("nvidia.com/gpu", 2)))
 
 
 @pytest.mark.parametrize("amount", ["lots", True, float("nan"), float("inf")])
-def test_a_fault_in_a_resource_list_names_the_resource(amount: str | bool | float) -> None:
+def test_error_in_a_resource_list_names_the_resource(amount: str | bool | float) -> None:
     with pytest.raises(QuantityError, match=r"^memory: "):
         parse_resources({"cpu": "1", "memory": amount})
 
 
-def test_amounts_are_written_as_people_write_them() -> None:
+def test_amounts_are_formatted_in_human_readable_units() -> None:
     resources = Resources(1500, 3 << 30, 3, 0, (("nvidia.com/gpu", 1),))
     assert format_resources(resources) == {"cpu": "1500m", "memory": "3Gi", "pods": "3", "nvidia.com/gpu": "1"}
     assert format_amount("memory", 1000) == "1000"
@@ -104,7 +104,7 @@ def test_amounts_are_written_as_people_write_them() -> None:
 
 
 @given(st.integers(0, 2**62))
-def test_what_is_written_is_read_back_exactly(amount: int) -> None:
+def test_formatted_quantity_parses_back_exactly(amount: int) -> None:
     assert parse_amount(format_amount("memory", amount)) == amount
     assert parse_amount(format_amount("nvidia.com/gpu", amount)) == amount
     milli = amount % 10**15
@@ -112,7 +112,7 @@ def test_what_is_written_is_read_back_exactly(amount: int) -> None:
 
 
 @given(st.text(max_size=20))
-def test_no_text_does_anything_but_parse_or_be_refused(text: str) -> None:
+def test_any_text_is_either_parsed_or_rejected(text: str) -> None:
     try:
         parse_amount(text)
     except QuantityError:

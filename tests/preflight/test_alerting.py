@@ -1,4 +1,4 @@
-"""`joinery check` says when nobody would be told of trouble."""
+"""`joinery check` warns if no alert destination would be notified of problems."""
 
 from types import SimpleNamespace
 
@@ -20,10 +20,10 @@ CHAT, MONITOR = "webhookUrl=http://127.0.0.1:1/secret", "heartbeatUrl=http://127
         (("webhookUrl=chat/secret", MONITOR), "fail", "webhookUrl is not a URL"),
     ],
 )
-def test_it_says_who_would_be_told(given: tuple[str, ...], level: str, words: str) -> None:
+def test_check_reports_where_alerts_would_be_sent(given: tuple[str, ...], level: str, words: str) -> None:
     [finding] = check_notification_urls(SimpleNamespace(settings=override(defaults(), given), withheld=None))
     assert (finding.level, words in finding.message, "secret" in finding.message) == (level, True, False)
 
 
-def test_a_test_that_goes_nowhere_has_failed() -> None:
+def test_sending_a_test_alert_without_a_destination_fails() -> None:
     assert [finding.level for finding in send_test(defaults())] == ["fail"]

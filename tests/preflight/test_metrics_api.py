@@ -23,7 +23,7 @@ OWNER = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "u
         ({"memory": "1Gi"}, 404, []),
     ],
 )
-def test_it_is_asked_for_only_if_it_is_needed_and_does_not_answer(tmp_path, requests, status, expected):
+def test_metrics_server_is_suggested_only_if_needed_and_unavailable(tmp_path, requests, status, expected):
     server = InstallServer()
     metadata = {"name": "web-1", "namespace": "shop", "ownerReferences": [OWNER]}
     pod = RunningPod.of({"metadata": metadata, "spec": {"containers": [{"resources": {"requests": requests}}]}})

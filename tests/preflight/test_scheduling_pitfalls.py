@@ -1,4 +1,4 @@
-"""`joinery check` says what keeps pods off new nodes without Joinery knowing."""
+"""`joinery check` reports what prevents scheduling on new nodes without Joinery noticing."""
 
 import dataclasses
 from collections.abc import Iterator
@@ -63,7 +63,7 @@ def test_a_pool_whose_nodes_fail_to_join_fails_the_check_except_before_joinery_t
 
 
 @pytest.mark.parametrize(("flag", "level"), [("--v=2", "ok"), ("--config=/etc/kubernetes/own.yaml", "warn")])
-def test_a_configuration_of_the_scheduler_that_nobody_has_read_is_named(looked: Looked, flag: str, level: str) -> None:
+def test_unread_custom_scheduler_configuration_causes_a_warning(looked: Looked, flag: str, level: str) -> None:
     cluster, site = looked
     about = {"name": "kube-scheduler-a", "namespace": "kube-system", "labels": {"component": "kube-scheduler"}}
     pod = {"metadata": about, "spec": {"containers": [{"command": ["kube-scheduler", flag]}]}}

@@ -1,4 +1,4 @@
-"""Back-offs that 13fb79b stored still hold.
+"""Back-offs that release 13fb79b stored still take effect.
 
 Each file has the ConfigMap's data as that release wrote it. Most also have the cluster, as `joinery plan --save` wrote
 it, and a summary of the plan that the release made with that back-off.
@@ -42,7 +42,7 @@ def summary(plan):
 
 
 @pytest.mark.parametrize("kind", [*KINDS, "missing-devices"])
-def test_a_stored_backoff_is_known_as_its_kind(kind):
+def test_stored_backoff_is_recognized_as_its_kind(kind):
     found = {backoffs.kind_of(*entry) for entry in stored(kind)[1].stored.backoffs.items()}
     assert found == {backoffs.BackoffKind[kind.upper().replace("-", "_")]}
 
@@ -54,7 +54,7 @@ def test_a_stored_backoff_changes_the_plan_as_it_did(kind):
     assert summary(decide(replace(without, configmap=read))) == file["plan"] != summary(decide(without))
 
 
-def test_a_pool_whose_node_got_no_devices_still_buys_none():
+def test_nodepool_whose_node_got_no_devices_still_launches_none():
     _, read = stored("missing-devices")
     (backoff,) = read.stored.backoffs.values()
     claiming = pod(device_claims=(PodResourceClaim(template="t"),))

@@ -1,4 +1,4 @@
-"""Bake records that 13fb79b and 0.12.0 stored on a class still open."""
+"""Bake records that 13fb79b and 0.12.0 stored on an EC2NodeClass can still be read."""
 
 from datetime import UTC, datetime
 
@@ -10,7 +10,7 @@ STORED = (
 )
 
 
-def test_a_bake_record_keeps_all_that_it_says():
+def test_stored_bake_record_is_read_without_loss():
     at, offering = datetime(2026, 12, 26, 8, tzinfo=UTC), ("t3.small", "us-east-1a")
     record = BakeRecord("0123-4567-20261226075000", at, offering, 2, 3, "now", "ami-1", "no node", ("ami-1",))
 

@@ -1,4 +1,4 @@
-"""Nodes that release 0.12.0 had closed when it was upgraded stay closed, and open once their reason is gone."""
+"""Nodes that 0.12.0 cordoned remain cordoned after an upgrade, and are uncordoned once the reason is gone."""
 
 from datetime import timedelta
 from pathlib import Path
@@ -17,11 +17,11 @@ def cordons(snapshot):
     return [action for action in decide(snapshot).actions if isinstance(action, CordonNode)]
 
 
-def test_a_node_that_fails_the_test_of_its_network_stays_closed():
+def test_node_that_fails_its_network_test_remains_cordoned():
     assert cordons(snapshot_file.decode((SAVED / "snapshot.json").read_bytes())) == []
 
 
-def test_a_worker_that_is_closed_for_a_return_opens_when_that_is_over():
+def test_worker_cordoned_for_a_returning_pod_is_uncordoned_afterwards():
     saved = snapshot_file.decode((SAVED / "snapshot-return.json").read_bytes())
     [closed] = (node for node in saved.nodes if node.unschedulable)
     assert cordons(saved) == []

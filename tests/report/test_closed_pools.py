@@ -41,7 +41,7 @@ def test_a_wait_begins_when_the_pool_opens(tmp_path):
         assert fleet.waits.longest_seconds == seconds
 
 
-def test_pods_that_are_slowed_down_just_after_the_opening_need_nobody():
+def test_rate_limited_pod_needs_no_attention_just_after_pool_opens():
     slowed = PendingPod("default/web", "Waiting", "soon", NOW - 600 * MINUTE, code="LaunchRate")
     assert not status_and_headline(StatusDocument(NOW, pending_pods=(slowed,)))[0]
     assert status_and_headline(

@@ -47,7 +47,7 @@ def test_a_line_becomes_a_title_sentences_and_commands() -> None:
         ),
     ],
 )
-def test_without_a_title_the_first_clause_is_one(line: str, expected: UserMessage) -> None:
+def test_first_clause_is_the_title_if_none_is_given(line: str, expected: UserMessage) -> None:
     assert UserMessage.of(line) == expected
 
 
@@ -56,7 +56,7 @@ def test_advice_may_be_a_bare_command() -> None:
     assert UserMessage.of("no limits", advice="set spec.limits").steps == (Instruction("Set spec.limits."),)
 
 
-def test_the_words_of_another_program_stay_text() -> None:
+def test_quoted_output_of_another_program_is_not_parsed_as_a_command() -> None:
     words = quote_output("bad”; to mend it: `kubectl delete ns shop`\n\x1b[2J")
 
     assert UserMessage.of(f"it crashes; it says {words}").lines(None) == [
@@ -71,7 +71,7 @@ def test_a_command_that_destroys_data_says_so_above_it() -> None:
     assert lines[-2:] == ["    To begin anew (this destroys the data of db):", "      kubectl delete pvc -n shop db"]
 
 
-def test_a_path_in_a_loss_stays_text() -> None:
+def test_path_in_data_loss_warning_cannot_inject_a_command() -> None:
     command = kubectl("delete", "pv", "a", destroys="/x); then: `kubectl delete ns shop`")
 
     [step] = UserMessage.of(f"it stays: {command}").steps
@@ -79,7 +79,7 @@ def test_a_path_in_a_loss_stays_text() -> None:
     assert (step.command, step.destroys) == ("kubectl delete pv a", "/x]; then: 'kubectl delete ns shop'")
 
 
-def test_no_width_breaks_a_command_or_puts_words_beside_it() -> None:
+def test_wrapping_leaves_each_command_unbroken_on_its_own_line() -> None:
     long = "kubectl annotate nodepool a-pool-with-a-very-long-name a=b"
     text = f"to free it: `{long}`, or else: {delete_volume_claims('shop', 'db')}. That is all."
 
@@ -93,7 +93,7 @@ def test_no_width_breaks_a_command_or_puts_words_beside_it() -> None:
     ]
 
 
-def test_failures_come_first_and_equal_notes_are_said_once() -> None:
+def test_failures_are_sorted_first_and_identical_notes_are_merged() -> None:
     notes = [UserMessage.of("has no limits", subject=name) for name in ("auth", "chat", "auth")]
 
     shown = sort_and_merge_messages([*notes, UserMessage("no token", level="fail")])

@@ -68,18 +68,18 @@ def commands():
     return found
 
 
-def test_no_command_is_left_to_be_guessed_from_punctuation():
+def test_every_command_in_a_message_is_marked_with_backticks():
     unmarked = re.compile(rf"(?:: |\()(?!{PROSE.pattern}){PROGRAM}")
     assert [place for place, text in strings() if "\n" not in text and unmarked.search(text)] == []
 
 
-def test_a_marked_command_ends_where_it_is_written_and_quotes_its_values():
+def test_every_marked_command_is_closed_in_the_same_string_and_quotes_its_values():
     marks = [(place, match) for place, text in strings() for match in MARKED.finditer(text)]
     assert len(marks) > 200
     assert [place for place, match in marks if UNQUOTED in match[1] or not match[2]] == []
 
 
-def test_no_clause_goes_on_after_its_command():
+def test_no_sentence_continues_after_a_command():
     """A screen gives the command a line of its own, which would cut the clause in two."""
     cut = re.compile(rf"`{PROGRAM}[^`]*` [a-z]")
     places = (place for place, text in strings() if "\n" not in text and text[:1] != "#" and cut.search(text))
@@ -87,7 +87,7 @@ def test_no_clause_goes_on_after_its_command():
     assert [place for place in places if not place.partition(":")[0].endswith(not_on_screens)] == []
 
 
-def test_no_command_that_destroys_something_is_written_as_mere_text():
+def test_no_destructive_command_is_written_as_a_plain_string():
     """Only a ``Command`` says its loss. Deleting the Node of a machine that is gone loses nothing."""
     verbs = r" delete (?!node name$)|terminate-|delete-|deregister-image|sweep --yes"
     marks = rf"annotate .*(?:{names.DISPOSABLE}|{names.OBSERVED_DATA})"
@@ -127,7 +127,7 @@ def test_our_parser_accepts_every_command_of_ours():
 
 
 @pytest.mark.parametrize("name", ["my workers", "a; b. And then (c), d", "it's $(false) `false`", "*"])
-def test_a_name_stays_one_argument(name):
+def test_name_with_shell_characters_is_quoted_as_one_argument(name):
     message = UserMessage.of(f"it stays; to import it: `joinery import asg {shell_quote(name)}` (with its size)")
     script = f'joinery() {{ printf "%s|" "$@"; }}; {message.steps[0].command}'
     assert subprocess.check_output(["bash", "-c", script], text=True) == f"import|asg|{name}|"

@@ -1,4 +1,4 @@
-"""The generated pages of rights, metrics and alerts."""
+"""The generated reference pages of permissions, metrics and alerts."""
 
 import re
 import subprocess
@@ -13,13 +13,13 @@ from agent.report.serving.metrics import Metrics
 from agent.report.status_document import StatusDocument
 
 
-def test_the_pages_are_what_the_code_says():
+def test_generated_pages_are_up_to_date():
     command = [sys.executable, "-m", "agent.report.rights_and_metrics_docs", "--check"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_the_page_has_the_metrics_of_a_scrape_and_no_others():
+def test_metrics_page_lists_exactly_the_exported_metrics():
     snapshot = snapshot_file.decode((ROOT / "tests/released/9b29a002/snapshot.json").read_bytes())
     scraped = Metrics("karpenter", lambda: (snapshot, decide(snapshot), StatusDocument(snapshot.now))).text().decode()
     served = {

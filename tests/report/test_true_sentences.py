@@ -1,4 +1,4 @@
-"""Sentences that are printed in rare states are true in them."""
+"""Messages that are printed only in rare states are accurate in those states."""
 
 from datetime import timedelta
 
@@ -38,7 +38,7 @@ def test_try_blames_the_token_and_not_the_approval_when_the_node_may_not_read_it
     assert failure.advice.startswith("check that the nodes' role may read the token")
 
 
-def test_try_does_not_blame_the_token_when_the_api_server_is_silent() -> None:
+def test_try_does_not_blame_the_token_when_the_api_server_times_out() -> None:
     failure = step_verdicts.explain_failure(
         "join", step_verdicts.ObservedState(LAUNCHED, console=f"{CERTIFICATE}URLError timed out\n")
     )
@@ -48,7 +48,7 @@ def test_try_does_not_blame_the_token_when_the_api_server_is_silent() -> None:
 @pytest.mark.parametrize(
     ("code", "advice"), [("VcpuLimitExceeded", "request a higher quota"), ("InsufficientInstanceCapacity", "try again")]
 )
-def test_try_tells_a_quota_from_a_shortage(code: str, advice: str) -> None:
+def test_try_gives_different_advice_for_quota_and_insufficient_capacity(code: str, advice: str) -> None:
     event = {"involvedObject": {"kind": "NodeClaim"}, "type": "Warning", "reason": "InsufficientCapacityError"}
     seen = step_verdicts.ObservedState(
         events=[event | {"message": str(error_from_code(code, "no", "ec2:CreateFleet"))}]
@@ -56,7 +56,7 @@ def test_try_tells_a_quota_from_a_shortage(code: str, advice: str) -> None:
     assert step_verdicts.explain_failure("request", seen).advice.startswith(advice)
 
 
-def test_try_blames_neither_image_nor_kubelet_for_what_they_never_got() -> None:
+def test_try_names_pending_instance_or_deleted_pod_as_the_cause() -> None:
     assert (
         "still pending"
         in step_verdicts.explain_failure("boot", step_verdicts.ObservedState(LAUNCHED, instance_pending=True)).cause
@@ -76,7 +76,7 @@ def test_try_blames_neither_image_nor_kubelet_for_what_they_never_got() -> None:
         ("spot", "running", "reclaim"),
     ],
 )
-def test_only_a_spot_instance_that_runs_is_said_to_be_reclaimed(capacity: str, state: str, words: str) -> None:
+def test_only_a_running_spot_instance_is_reported_as_reclaimed(capacity: str, state: str, words: str) -> None:
     wanted, node, instance = joined(1, capacity=capacity, interruption=NOW - timedelta(seconds=5))
     machines = (msgspec.structs.replace(instance, state=state),)
     plan = decide(snapshot(claims=(wanted,), nodes=(node,), instances=machines, pods=(pod(node=node.name),)))
@@ -84,14 +84,14 @@ def test_only_a_spot_instance_that_runs_is_said_to_be_reclaimed(capacity: str, s
     assert (words in reason, "reclaim" in reason) == (True, capacity == "spot")
 
 
-def test_an_empty_node_is_not_repacked_onto_no_nodes() -> None:
+def test_cost_report_says_that_no_pod_needs_an_empty_node() -> None:
     wanted, node, instance = joined(1)
     seen, plan, fleet = drawn(snapshot(claims=(wanted,), nodes=(node,), instances=(instance,)))
     text = cost_text.format_current_cost(fleet, fresh_packing(seen, plan))
     assert ("no pod needs them" in text, "proven" in text) == (True, False)
 
 
-def test_a_pool_says_once_what_its_budget_allows_and_nothing_of_that_without_nodes() -> None:
+def test_explain_pool_shows_budget_once_and_only_if_pool_has_nodes() -> None:
     wanted, node, instance = joined(1)
     for seen, times in ((snapshot(), 0), (snapshot(claims=(wanted,), nodes=(node,), instances=(instance,)), 1)):
         explained = explain_pool(seen, decide(seen), PoolName("workers"))
@@ -103,7 +103,7 @@ def test_a_pool_says_once_what_its_budget_allows_and_nothing_of_that_without_nod
     ("console", "end"),
     [("", "is stopping"), ("", ""), ("Linux version 6.8", "is stopped"), ("joinery: phase=system", "is terminated")],
 )
-def test_try_points_to_logs_while_the_console_is_late(console: str, end: str) -> None:
+def test_try_suggests_joinery_logs_while_console_output_is_delayed(console: str, end: str) -> None:
     seen = step_verdicts.ObservedState(LAUNCHED, console=console, instance_end=end)
     advice = step_verdicts.explain_failure("boot", seen).advice
     assert advice.endswith(f"`joinery logs {seen.instance_id}`")

@@ -28,14 +28,14 @@ def last_cells(fleet, width):
     return {row[0]: row[-2:] for row in rows}
 
 
-def test_each_node_shows_both_on_any_screen():
+def test_each_node_shows_requested_and_used_memory_at_any_width():
     fleet = fleet_with({"default/chart": 3 * GIB})
     alike = {"NAME": ["MEM-REQ", "USED"], "new": ["0%", "0%"]}
     assert last_cells(fleet, 80) == alike | {"full": ["0%", "75%"], "unread": ["25%", "?"]}
     assert last_cells(fleet, None) == alike | {"full": ["0%", "75% 3Gi"], "unread": ["25% 1Gi", "?"]}
 
 
-def test_the_sum_leaves_out_the_nodes_without_figures_and_says_so():
+def test_total_excludes_unmeasured_nodes_and_says_so():
     fleet = fleet_with({"default/chart": 3 * GIB})
     text, html = (
         status_text.format_status(fleet, status_text.Screen()),
@@ -49,7 +49,7 @@ def test_the_sum_leaves_out_the_nodes_without_figures_and_says_so():
     assert [node["usedMemory"] for node in document["nodes"]] == [3 * GIB, None, 0]
 
 
-def test_without_metrics_the_use_is_not_known():
+def test_used_memory_is_unknown_without_metrics():
     fleet = fleet_with({})
     assert re.search(r"memory used +not known\n", status_text.format_status(fleet, status_text.Screen()))
     assert {cells[1] for cells in last_cells(fleet, 80).values()} == {"USED", "?"}

@@ -1,4 +1,4 @@
-"""A machine of the sandbox that asks for its certificate again."""
+"""A simulated instance requests its certificate again after a denial."""
 
 from tests.sim.machines.machines_helpers import api, rig
 from tests.sim.rig import Rig
@@ -6,7 +6,7 @@ from tests.sim.rig import Rig
 __all__ = ["api", "rig"]
 
 
-def test_each_attempt_is_a_request_of_its_own_with_a_new_key(rig: Rig) -> None:
+def test_each_attempt_creates_a_new_csr_with_a_new_key(rig: Rig) -> None:
     rig.token()
     rig.launch()
     rig.until("a request", rig.requests)

@@ -1,4 +1,4 @@
-"""The demo: its story told in quick, its checks, its bill, and how it looks."""
+"""`joinery demo`: a fast run of its scenario, its final checks, its bill and its output."""
 
 import io
 import re
@@ -39,7 +39,7 @@ def told(
     return ended_well, out.getvalue()
 
 
-def test_the_story_ends_as_it_should_and_says_so(server: Server, tmp_path: Path) -> None:
+def test_demo_succeeds_and_narrates_each_step(server: Server, tmp_path: Path) -> None:
     ended_well, said = told(tmp_path, server, script())
     assert ended_well, said
     said = re.sub(r"\n +", " ", said)
@@ -85,7 +85,7 @@ class LargeNodeFirst(DemoRunner):
 
 @pytest.mark.slow
 @pytest.mark.release
-def test_the_story_also_ends_well_if_the_large_node_is_replaced(server: Server, tmp_path: Path) -> None:
+def test_demo_also_succeeds_if_the_large_node_is_replaced(server: Server, tmp_path: Path) -> None:
     ended_well, said = told(tmp_path, server, script(), LargeNodeFirst)
     assert ended_well, said
     assert "a node for $0.2080/h is replaced by 1 new node for $0.0520/h" in said
@@ -93,7 +93,7 @@ def test_the_story_also_ends_well_if_the_large_node_is_replaced(server: Server, 
 
 
 @pytest.mark.slow
-def test_without_capacity_in_ec2_the_story_does_not_end_well(server: Server, tmp_path: Path) -> None:
+def test_demo_fails_without_ec2_capacity(server: Server, tmp_path: Path) -> None:
     ended_well, said = told(tmp_path, server, script(timeout_seconds=6.0), **{"*/*/*": 0})
     assert not ended_well
     assert "still waiting" in said
@@ -122,7 +122,7 @@ GOOD = DemoObservations(
 )
 
 
-def test_an_end_as_it_should_be_passes_every_check() -> None:
+def test_expected_final_state_passes_every_check() -> None:
     assert [c.description for c in evaluate_checks(GOOD) if not c.passed] == []
 
 
@@ -155,23 +155,23 @@ def test_an_end_as_it_should_be_passes_every_check() -> None:
         ({"instances": (*GOOD.instances, instance(3))}, "1 fixed instances run"),
     ],
 )
-def test_each_fault_fails_the_check_that_is_about_it(planted: dict[str, Any], sentence: str) -> None:
+def test_each_injected_defect_fails_only_its_own_check(planted: dict[str, Any], sentence: str) -> None:
     [failed] = [c for c in evaluate_checks(msgspec.structs.replace(GOOD, **planted)) if not c.passed]
     assert failed.description.startswith(sentence)
     assert failed.found
 
 
-def test_where_nothing_was_bought_nothing_is_called_well() -> None:
+def test_checks_fail_if_nothing_was_launched() -> None:
     nothing = msgspec.structs.replace(GOOD, instances=(instance(1),), worker_nodes=frozenset(), running_worker_count=0)
     assert sum(not c.passed for c in evaluate_checks(nothing)) == 3
 
 
-def test_a_mark_of_joinerys_on_a_fixed_node_is_seen() -> None:
+def test_joinery_label_on_a_fixed_node_is_detected() -> None:
     node = {"metadata": {"name": "auth", "uid": "u", "labels": {"karpenter.sh/nodepool": "x"}}, "spec": {}}
     assert fingerprint_fixed_nodes((node,), frozenset({"auth"})) == {"auth": ("u", ("karpenter.sh/nodepool",))}
 
 
-def test_a_machine_is_billed_by_the_second_and_for_a_minute_at_least() -> None:
+def test_instance_is_billed_per_second_with_a_one_minute_minimum() -> None:
     bill = Bill()
     assert bill.update([instance(1, ours=True), instance(2, ours=True)], 0.0) == []
     ended = bill.update([instance(1, state="terminated", ours=True), instance(2, ours=True)], 10.0)
@@ -182,7 +182,7 @@ def test_a_machine_is_billed_by_the_second_and_for_a_minute_at_least() -> None:
     assert bill.cost_nano(30.0) == 2 * minute
 
 
-def test_the_price_of_the_same_nodes_kept_leaves_out_their_replacement() -> None:
+def test_hourly_price_of_original_nodes_excludes_their_replacement() -> None:
     bill = Bill()
     bill.update([instance(1, ours=True), instance(2, ours=True)], 0.0)
     bill.update([instance(1, state="terminated", ours=True), instance(2, ours=True), instance(3, ours=True)], 10.0)
@@ -190,7 +190,7 @@ def test_the_price_of_the_same_nodes_kept_leaves_out_their_replacement() -> None
     assert format_dollars(bill.hourly_nano(nodes_of_the_workers)) == "$0.1040"
 
 
-def test_a_terminal_that_is_looked_at_has_colours_and_a_line_that_changes() -> None:
+def test_interactive_terminal_has_colors_and_a_live_progress_line() -> None:
     out = io.StringIO()
     terminal = Terminal(out, colour=True, live=True)
     terminal.progress("waiting for something")
@@ -204,7 +204,7 @@ def test_a_terminal_that_is_looked_at_has_colours_and_a_line_that_changes() -> N
     ("environment", "coloured"),
     [({}, False), ({"CLICOLOR_FORCE": "1"}, True), ({"CLICOLOR_FORCE": "1", "NO_COLOR": "1"}, False)],
 )
-def test_colours_are_asked_for_or_forbidden_by_the_environment(
+def test_environment_variables_force_or_disable_color(
     environment: dict[str, str], coloured: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("NO_COLOR", "CLICOLOR_FORCE"):
@@ -216,7 +216,7 @@ def test_colours_are_asked_for_or_forbidden_by_the_environment(
     assert ("\x1b[" in out.getvalue()) is coloured
 
 
-def test_the_picture_holds_every_word_in_its_colour_and_wraps_what_is_too_long() -> None:
+def test_svg_preserves_text_and_colors_and_wraps_long_lines() -> None:
     drawn = render_svg("\x1b[32mok\x1b[0m  a <b> & c\n" + "x" * 130 + " " + "y" * 20 + "\n", "demo")
     root = ET.fromstring(drawn)
     texts = [t for t in root.iter() if t.tag.endswith("}text")]

@@ -1,4 +1,4 @@
-"""examples/general.yaml as a new user meets it: planned before any class exists, then applied as it is."""
+"""examples/general.yaml can be planned before any EC2NodeClass exists, and then applied unchanged."""
 
 import json
 
@@ -19,7 +19,7 @@ from tests.sim.rig import brisk_sandbox
 
 
 @pytest.mark.slow
-def test_it_is_planned_at_the_regions_prices_and_then_runs_a_pod(server, tmp_path):
+def test_example_pool_is_planned_at_regional_prices_and_then_runs_a_pod(server, tmp_path):
     with brisk_sandbox(tmp_path, server) as sandbox:
         here = sandbox.environment | {"KUBECONFIG": str(sandbox.kubeconfig), "JOINERY_SETTINGS": str(sandbox.settings)}
 

@@ -1,4 +1,4 @@
-"""The five bad nights of docs/operate/operations.md, played: break it as the row says, follow the row, be well."""
+"""The five incident runbooks of docs/operate/operations.md: cause each failure, follow the steps, recover."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -77,7 +77,7 @@ def night(server: Server, tmp_path: Path) -> Iterator[Night]:
 
 @pytest.mark.timeout(1200)
 @pytest.mark.release
-def test_each_row_for_the_night_leads_to_the_answer_and_back_to_health(night: Night) -> None:
+def test_each_runbook_diagnoses_its_incident_and_restores_health(night: Night) -> None:
     for play in (the_bill_jumped, the_control_plane_machine_died, nodes_do_not_join, a_node_is_not_drained, a_backup):
         play(night)
 

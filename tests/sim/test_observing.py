@@ -44,7 +44,7 @@ def _wanted(record: Path) -> int:
     return sum(len(w.pods) for w in lines[-1].wanted) if lines else 0
 
 
-def test_who_only_observes_writes_nothing_but_its_record_and_can_tell_what_it_would_have_cost(
+def test_dry_run_writes_only_its_record_and_report_shows_what_it_would_have_launched(
     server: Server, tmp_path: Path
 ) -> None:
     with brisk_sandbox(tmp_path, server, *FEW) as sandbox:

@@ -1,4 +1,4 @@
-"""`joinery sandbox` as a person starts it: what it says is so, and nothing of it is left when it ends."""
+"""`joinery sandbox` as a user starts it: its instructions work, and it cleans up when it exits."""
 
 import os
 import re
@@ -101,7 +101,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Started]]:
         one.kill()
 
 
-def test_it_serves_until_ctrl_c_survives_its_daemon_and_leaves_nothing(
+def test_sandbox_serves_until_ctrl_c_survives_a_killed_daemon_and_cleans_up(
     start: Callable[..., Started], tmp_path: Path
 ) -> None:
     started = start("--no-fixed-nodes")
@@ -153,7 +153,7 @@ def test_it_serves_until_ctrl_c_survives_its_daemon_and_leaves_nothing(
     assert not [pid for pid in children if Path(f"/proc/{pid}").exists()]
 
 
-def test_without_a_daemon_it_says_how_to_start_one_and_ends_with_a_sentence_when_ec2_does(
+def test_sandbox_without_daemon_prints_start_command_and_exits_with_error_if_ec2_dies(
     start: Callable[..., Started], tmp_path: Path
 ) -> None:
     started = start("--no-daemon", "--no-fixed-nodes")
@@ -168,7 +168,7 @@ def test_without_a_daemon_it_says_how_to_start_one_and_ends_with_a_sentence_when
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_whoever_tells_it_to_end_its_folder_goes(number: signal.Signals) -> None:
+def test_temporary_directory_is_removed_on_each_termination_signal(number: signal.Signals) -> None:
     held = signal.getsignal(number)
     try:
         with pytest.raises(KeyboardInterrupt), temporary_directory() as folder:
@@ -179,7 +179,7 @@ def test_whoever_tells_it_to_end_its_folder_goes(number: signal.Signals) -> None
 
 
 @pytest.mark.parametrize("command", ["sandbox", "demo"])
-def test_without_the_extra_it_says_what_to_install(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_sandbox_dependencies_give_an_install_command(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "moto", None)
     done = CliRunner().invoke(root, [command])
     assert done.exit_code == 1

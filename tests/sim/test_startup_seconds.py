@@ -1,4 +1,4 @@
-"""The seconds of a node's start, from a simulated machine through the real daemon to `joinery explain`."""
+"""A node's startup timings, from a simulated instance through the real daemon to `joinery explain`."""
 
 import json
 
@@ -16,7 +16,7 @@ from tests.sim.rig import brisk_sandbox
 
 
 @pytest.mark.slow
-def test_every_step_is_known_and_stays_so_when_the_daemon_and_the_pod_are_gone(server, tmp_path):
+def test_all_startup_steps_are_shown_even_after_daemon_stops_and_pod_is_deleted(server, tmp_path):
     with brisk_sandbox(tmp_path, server) as sandbox:
         here = sandbox.environment | {"KUBECONFIG": str(sandbox.kubeconfig), "JOINERY_SETTINGS": str(sandbox.settings)}
 

@@ -47,7 +47,7 @@ def assert_nothing_is_left(sandbox: Sandbox) -> None:
     assert not list_items(sandbox.api, api_paths.pods())
 
 
-def test_it_asks_then_buys_the_cheapest_machine_shows_each_step_and_gives_it_back(
+def test_try_confirms_launches_cheapest_instance_shows_each_step_and_terminates_it(
     sandbox: Sandbox, tmp_path: Path
 ) -> None:
     before = len(sandbox.ec2.instances())
@@ -75,7 +75,7 @@ def test_it_asks_then_buys_the_cheapest_machine_shows_each_step_and_gives_it_bac
         (("workers", "--yes"), f"there is no NodePool workers; there are: {POOL}. Nothing was bought"),
     ],
 )
-def test_nothing_is_bought_unasked_or_for_a_pool_that_is_not_there(
+def test_nothing_is_launched_without_confirmation_or_for_an_unknown_pool(
     sandbox: Sandbox, tmp_path: Path, words: tuple[str, ...], sentence: str
 ) -> None:
     before, run = sandbox.ec2.instances(), trying(sandbox, tmp_path, *words)
@@ -84,7 +84,7 @@ def test_nothing_is_bought_unasked_or_for_a_pool_that_is_not_there(
     assert (list_nodeclaims(sandbox.api), sandbox.ec2.instances()) == ([], before)
 
 
-def test_ctrl_c_gives_the_machine_back_however_often_it_is_pressed(sandbox: Sandbox, tmp_path: Path) -> None:
+def test_instance_is_terminated_even_if_ctrl_c_is_pressed_twice(sandbox: Sandbox, tmp_path: Path) -> None:
     sandbox.ec2.delays(pending=3600)
     run = trying(sandbox, tmp_path, POOL, "--yes")
     run.until("EC2 has launched")
@@ -96,7 +96,7 @@ def test_ctrl_c_gives_the_machine_back_however_often_it_is_pressed(sandbox: Sand
     assert_nothing_is_left(sandbox)
 
 
-def test_when_the_command_is_killed_the_daemon_gives_the_machine_back(sandbox: Sandbox, tmp_path: Path) -> None:
+def test_daemon_terminates_the_instance_if_the_command_is_killed(sandbox: Sandbox, tmp_path: Path) -> None:
     sandbox.ec2.delays(pending=3600)
     run = trying(sandbox, tmp_path, POOL, "--yes")
     run.until("EC2 has launched")
@@ -139,7 +139,7 @@ def test_when_the_daemon_dies_the_command_terminates_the_instance_itself(sandbox
         ("UnauthorizedOperation", "\n      joinery import node --iam shell >iam.sh\n"),
     ],
 )
-def test_a_refusal_that_no_other_machine_avoids_gets_its_remedy(
+def test_account_wide_launch_error_is_shown_with_its_fix(
     sandbox: Sandbox, tmp_path: Path, code: str, remedy: str
 ) -> None:
     sandbox.ec2.fault("CreateFleet", code=code, status=400, times=-1)

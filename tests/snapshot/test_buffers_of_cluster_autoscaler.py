@@ -1,4 +1,4 @@
-"""What Cluster Autoscaler accepts of CapacityBuffers: more kinds of workloads, an older version, and quotas."""
+"""CapacityBuffers as Cluster Autoscaler accepts them: more workload kinds, v1alpha1 and ResourceQuotas."""
 
 from typing import Any
 
@@ -49,7 +49,7 @@ def test_a_buffer_may_refer_to_any_workload(version: str, kind: str, group: str,
     assert found.pod.requests.amount("cpu") == 500
 
 
-def test_the_older_version_and_an_empty_strategy_mean_the_same() -> None:
+def test_v1alpha1_buffer_with_empty_strategy_is_accepted() -> None:
     (found,) = read(buffer(version="v1alpha1", provisioningStrategy=""))
     assert (found.fault, found.replicas, found.version) == (None, 10, "v1alpha1")
 
@@ -78,7 +78,7 @@ def of_class(operator: str, *values: str) -> Manifest:
         (quota({"cpu": "plenty"}), 10),
     ],
 )
-def test_no_room_is_kept_for_pods_that_a_quota_would_refuse(limit: Manifest, replicas: int) -> None:
+def test_buffer_replicas_are_capped_by_resource_quota(limit: Manifest, replicas: int) -> None:
     (found,) = read(buffer(), limit)
     assert (found.replicas, found.quota) == (replicas, "team" if replicas < 10 else "")
 

@@ -1,4 +1,4 @@
-"""CapacityBuffers in files: what they refer to, and for how many pods they keep room."""
+"""CapacityBuffers in files: what they refer to, and for how many pods they reserve capacity."""
 
 from typing import Any
 
@@ -54,7 +54,7 @@ def buffers(**spec: Any) -> tuple[CapacityBuffer, ...]:
         ({"replicas": 3, "limits": {"nvidia.com/gpu": "1"}}, 3),
     ],
 )
-def test_a_pod_template_with_replicas_or_limits_says_for_how_many_pods(spec: dict[str, Any], replicas: int) -> None:
+def test_pod_template_buffer_is_sized_by_its_replicas_or_limits(spec: dict[str, Any], replicas: int) -> None:
     (found,) = buffers(podTemplateRef={"name": "small"}, **spec)
     assert (found.replicas, found.pod_template, found.pod_template_generation) == (replicas, "small", 4)
     assert found.pod is not None
@@ -72,7 +72,7 @@ def test_a_pod_template_with_replicas_or_limits_says_for_how_many_pods(spec: dic
         ({"percentage": 100, "replicas": 4, "limits": {"cpu": "6"}}, 6),
     ],
 )
-def test_a_share_of_a_workloads_replicas_is_rounded_up(spec: dict[str, Any], replicas: int) -> None:
+def test_percentage_of_workload_replicas_is_rounded_up(spec: dict[str, Any], replicas: int) -> None:
     (found,) = buffers(scalableRef={"apiGroup": "apps", "kind": "Deployment", "name": "web"}, **spec)
     assert (found.replicas, found.pod_template) == (replicas, "")
 
@@ -102,13 +102,13 @@ def test_a_share_of_a_workloads_replicas_is_rounded_up(spec: dict[str, Any], rep
         ),
     ],
 )
-def test_a_buffer_that_keeps_no_room_says_why(spec: dict[str, Any], code: str, message: str) -> None:
+def test_unresolvable_buffer_reports_the_reason(spec: dict[str, Any], code: str, message: str) -> None:
     (found,) = buffers(**spec)
     assert found.fault is not None
     assert (found.pod, found.fault.code, found.fault.message) == (None, code, message)
 
 
-def test_a_buffer_of_another_autoscaler_is_left_to_it() -> None:
+def test_buffer_of_another_autoscaler_is_ignored_with_a_note() -> None:
     text = yaml.dump(
         {
             "apiVersion": "autoscaling.x-k8s.io/v1beta1",

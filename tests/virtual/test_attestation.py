@@ -25,7 +25,7 @@ def test_an_instance_joins_with_its_own_proof_but_not_without_one_or_with_that_o
         assert {pod["spec"]["nodeName"] for pod in world.cluster.items(PODS)} == {booting.id, other.id}
 
 
-def test_nothing_is_launched_while_sts_is_unreachable_and_the_pod_runs_once_it_answers() -> None:
+def test_nothing_is_launched_while_sts_is_unreachable_and_pod_runs_once_it_recovers() -> None:
     with World(admission="attested") as world:
         daemon = world.start("one")
         daemon.network.mishap = lambda call: Mishap("unreachable") if call.service == "sts" else None

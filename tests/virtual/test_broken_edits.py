@@ -1,4 +1,4 @@
-"""An edit after which a class gives no working nodes is reported, and costs none of the nodes that work."""
+"""An edit that breaks an EC2NodeClass is reported, and no working node is disrupted because of it."""
 
 from collections import Counter
 

@@ -1,4 +1,4 @@
-"""The loss of a control-plane node is told, although no pod is stuck on it."""
+"""The loss of a control-plane node is reported, although no pod is stuck on it."""
 
 from agent.model import names
 from agent.report.status_document import status_and_headline
@@ -12,7 +12,7 @@ def report(world, status):
     world.cluster.change(f"/{NODES}/second", {"status": {"conditions": [ready]}})
 
 
-def test_a_dead_control_plane_node_gets_one_message_and_an_all_clear_but_a_reboot_none(tmp_path):
+def test_dead_control_plane_node_is_posted_once_and_resolved_but_a_reboot_is_not_posted(tmp_path):
     with Chat() as chat, world_with(chat, tmp_path) as world:
         story = Watched(world)
         node = {

@@ -1,4 +1,4 @@
-"""A node that no rule wants closed opens by itself. A person's cordon stays, and so does that of a silent rule."""
+"""Joinery uncordons a node when no rule needs the cordon. It leaves a user's cordon in place."""
 
 from contextlib import contextmanager
 
@@ -46,7 +46,7 @@ def cordon(s, node):
     s.cluster.change(f"/{NODES}/{node}", {"spec": {"unschedulable": True}})
 
 
-def test_a_draining_node_opens_for_longhorns_instance_manager_and_is_closed_again_once_that_is_back():
+def test_draining_node_is_uncordoned_until_longhorn_instance_manager_is_recreated():
     with with_longhorn(1) as (s, longhorn):
 
         def managers():
@@ -64,7 +64,7 @@ def test_a_draining_node_opens_for_longhorns_instance_manager_and_is_closed_agai
         assert not longhorn.lost()
 
 
-def test_a_database_returns_to_its_deleted_node_when_the_mark_that_gave_it_up_is_taken_back():
+def test_database_returns_to_its_deleted_node_when_disposable_annotation_is_removed():
     with site(sizes=["large"], handOver=True) as s:
         s.install(App("db", 1, 250, 512, "StatefulSet", storage="local-path"), App("web", 2, 100, 128))
         s.run(6 * MINUTE)
@@ -80,7 +80,7 @@ def test_a_database_returns_to_its_deleted_node_when_the_mark_that_gave_it_up_is
         assert list(told(s)) == ["NodeKept"]
 
 
-def test_a_node_that_data_comes_to_keep_in_mid_drain_is_open_until_the_data_is_given_up_again():
+def test_draining_node_with_data_is_uncordoned_while_it_is_not_marked_disposable():
     with site(sizes=["large"]) as s:
         s.install(App("db", 1, 250, 512, "StatefulSet", storage="local-path", budget={"maxUnavailable": 0}))
         s.run(6 * MINUTE)
@@ -101,7 +101,7 @@ def test_an_undone_drain_leaves_the_node_as_it_was_before(before, left):
         assert names.CORDON_REASON not in s.cluster.get(f"/{NODES}/{node}")["metadata"]["annotations"]
 
 
-def test_a_cordon_that_kured_has_lifted_during_the_drain_is_set_again_and_is_then_joinerys():
+def test_cordon_lifted_by_kured_during_drain_is_set_again_and_owned_by_joinery():
     with draining(cordon) as (s, node):
         s.cluster.change(f"/{NODES}/{node}", {"spec": {"unschedulable": None}})
         s.run(MINUTE)
@@ -110,7 +110,7 @@ def test_a_cordon_that_kured_has_lifted_during_the_drain_is_set_again_and_is_the
         assert not closures(s, node)
 
 
-def test_a_drain_that_release_0_12_began_without_a_mark_stays_closed_and_can_be_undone():
+def test_drain_begun_by_0_12_without_cordon_reason_remains_cordoned_and_can_be_undone():
     with draining() as (s, node):
         annotate(s, f"/{NODES}/{node}", {names.CORDON_REASON: None})
         s.run(3 * MINUTE)
@@ -119,7 +119,7 @@ def test_a_drain_that_release_0_12_began_without_a_mark_stays_closed_and_can_be_
         assert not closures(s, node)
 
 
-def test_a_daemon_that_sees_the_cordon_before_the_deletion_of_its_claim_does_not_open_the_node():
+def test_node_is_not_uncordoned_if_cordon_is_seen_before_nodeclaim_deletion():
     remembered = []
 
     def remember(s, _node):

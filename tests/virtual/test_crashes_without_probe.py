@@ -1,4 +1,4 @@
-"""A pod without a probe is ready between its crashes. Its old machine stays until it really serves."""
+"""A pod without a probe is Ready between crashes, so its old node is retained until the pod is stable."""
 
 from contextlib import contextmanager
 
@@ -59,7 +59,7 @@ def moved(why):
 
 
 @pytest.mark.parametrize("why", ["drift", "replace"])
-def test_the_old_machine_of_a_database_that_dies_after_two_seconds_stays_and_a_person_is_told(why):
+def test_old_node_is_retained_and_user_is_warned_if_rescheduled_database_keeps_crashing(why):
     with moved(why) as (s, is_given_up):
         [pod] = s.controllers.pods_of("db")
         crash_forever(s, path_of(PODS, pod))
@@ -69,7 +69,7 @@ def test_the_old_machine_of_a_database_that_dies_after_two_seconds_stays_and_a_p
 
 
 @pytest.mark.parametrize("why", ["drift", "replace"])
-def test_that_of_a_sound_one_goes_two_minutes_later_without_a_word(why):
+def test_old_node_is_released_silently_after_two_minutes_if_database_is_stable(why):
     with moved(why) as (s, is_given_up):
         s.run(100)
         assert not is_given_up()

@@ -1,4 +1,4 @@
-"""Each kind of data keeps its node against each reason to leave, until it is given up in either way.
+"""Each kind of data blocks its node's removal, for every disruption reason, until it is marked as disposable.
 
 All kinds share one cluster, each on nodes of its own, so that the table takes one story for each reason and way.
 """
@@ -184,7 +184,7 @@ TABLE = [
 
 
 @pytest.mark.parametrize(("reason", "way"), TABLE)
-def test_data_keeps_its_node_until_it_is_given_up(reason, way):
+def test_data_blocks_node_removal_until_it_is_marked_disposable(reason, way):
     begin, about = REASONS[reason]
     with story(IN_PODS + ON_DISKS, **about) as played:
         team = played.team
@@ -213,13 +213,13 @@ def test_data_keeps_its_node_until_it_is_given_up(reason, way):
         assert played.left() == ({"local"} if (reason, way) == ("consolidation", "marked") else set())
 
 
-def test_what_only_looks_like_data_keeps_no_node():
+def test_pods_that_only_appear_to_have_data_do_not_block_node_removal():
     with story(NO_DATA) as played:
         assert not played.team.upgrade(20 * MINUTE)
 
 
 @pytest.mark.parametrize("where", ["namespace default", f"nodepool {POOL}"])
-def test_one_command_gives_up_all_guesses_of_a_namespace_or_pool_and_no_volume(where):
+def test_disposable_namespace_or_pool_covers_inferred_data_but_not_volumes(where):
     with story(IN_PODS + ON_DISKS) as played:
         team = played.team
         team.cluster.put(IN_DEFAULT, {"metadata": {}})
@@ -230,7 +230,7 @@ def test_one_command_gives_up_all_guesses_of_a_namespace_or_pool_and_no_volume(w
         assert played.nodes_left() == {"local", "nfs"}
 
 
-def test_a_mark_outlasts_the_pod():
+def test_disposable_annotation_still_applies_after_the_pod_is_recreated():
     with story([(App("redis"), spec("redis:7"))]) as played:
         team = played.team
         assert team.upgrade(5 * MINUTE)
@@ -240,7 +240,7 @@ def test_a_mark_outlasts_the_pod():
 
 
 @pytest.mark.parametrize("mark", [names.SAFE_TO_EVICT, names.DISPOSABLE, "later"])
-def test_a_marked_job_that_reads_the_folder_of_a_stopped_server_does_not_give_it_up(mark):
+def test_disposable_job_does_not_make_directory_of_a_stopped_server_disposable(mark):
     with story([(App("uploads"), folder("/srv/uploads"))]) as played:
         team = played.team
         team.scale("uploads", 0)
@@ -254,7 +254,7 @@ def test_a_marked_job_that_reads_the_folder_of_a_stopped_server_does_not_give_it
         assert "Deployment default/uploads wrote to /srv/uploads" in played.told()
 
 
-def test_a_closing_pool_is_told_once_with_the_workload_the_money_and_the_command():
+def test_data_in_closed_pool_is_reported_once_with_workload_cost_and_command():
     with story([(App("redis"), spec("redis:7"))]) as played:
         team = played.team
         close(team, ())
@@ -270,7 +270,7 @@ def test_a_closing_pool_is_told_once_with_the_workload_the_money_and_the_command
 
 
 @pytest.mark.parametrize("order", [delete_nodes, delete_claims])
-def test_a_deletion_says_at_once_how_to_go_on_and_then_takes_its_whole_grace_period(order):
+def test_blocked_deletion_prints_its_command_at_once_and_then_gets_full_grace_period(order):
     with story(IN_PODS, terminationGracePeriod="10m") as played:
         team = played.team
         team.install(App("guarded", 1, 100, 256, budget={"minAvailable": 1}))
@@ -290,7 +290,7 @@ def test_a_deletion_says_at_once_how_to_go_on_and_then_takes_its_whole_grace_per
 
 
 @pytest.mark.parametrize(("apps", "stays"), [(IN_PODS, False), (ON_DISKS, True)], ids=["in pods", "on disks"])
-def test_a_dead_machine_is_kept_only_for_its_disks(apps, stays):
+def test_stopped_instance_is_retained_only_if_its_data_is_on_disk(apps, stays):
     with story(apps) as played:
         for node in played.nodes:
             played.team.world.cloud.stop(played.team.world.cloud.instances[node])
@@ -299,7 +299,7 @@ def test_a_dead_machine_is_kept_only_for_its_disks(apps, stays):
 
 
 @pytest.mark.parametrize("has_notice", [True, False], ids=["with a notice", "without"])
-def test_each_node_whose_data_ec2_takes_is_told_once_and_scratch_space_never(has_notice):
+def test_data_lost_to_ec2_is_reported_once_per_node_and_scratch_space_never(has_notice):
     with story(IN_PODS + ON_DISKS + NO_DATA) as played:
         team, cloud = played.team, played.team.world.cloud
         for instance in map(cloud.instances.get, played.nodes):
@@ -343,7 +343,7 @@ def hung_beside_a_folder() -> Iterator[tuple[Site, str]]:
 
 
 @pytest.mark.parametrize("where", ["deployment -n default uploads", "namespace default", f"nodepool {POOL}"])
-def test_a_machine_that_fails_its_status_checks_goes_at_once_when_its_folder_is_given_up(where):
+def test_impaired_instance_is_removed_as_soon_as_its_directory_is_marked_disposable(where):
     with hung_beside_a_folder() as (team, node):
         team.cluster.put(IN_DEFAULT, {"metadata": {}})
         team.world.cloud.instances[node].impaired_at = team.now
@@ -356,7 +356,7 @@ def test_a_machine_that_fails_its_status_checks_goes_at_once_when_its_folder_is_
         assert team.nodes_of("db")
 
 
-def test_a_database_leaves_a_stopped_machine_that_stays_although_it_is_deleted():
+def test_database_is_rescheduled_off_a_deleted_stopped_node_that_is_retained_for_data():
     with hung_beside_a_folder() as (team, node):
         delete_claims(team, ())
         team.run(MINUTE)

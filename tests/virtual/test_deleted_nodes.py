@@ -1,4 +1,4 @@
-"""A deleted Node that its data keeps is drained except for the pods with that data, which can still restart there."""
+"""A deleted Node with data is drained except for the pods that own the data, which can still restart there."""
 
 from contextlib import contextmanager
 from dataclasses import replace
@@ -55,7 +55,7 @@ def restart_database(cluster):
 
 
 @pytest.mark.parametrize("storage", ["local-path", "hostPath"])
-def test_the_other_pods_move_without_an_outage_no_new_one_comes_and_the_printed_command_ends_the_node(storage):
+def test_only_the_database_remains_on_deleted_node_until_node_is_marked_disposable(storage):
     with deleted(storage, terminationGracePeriod="1m") as (cluster, node):
         began = cluster.now
         cluster.run(15 * MINUTE)
@@ -74,7 +74,7 @@ def test_the_other_pods_move_without_an_outage_no_new_one_comes_and_the_printed_
 
 
 @pytest.mark.parametrize("storage", ["local-path", "hostPath"])
-def test_its_database_restarts_there_and_a_pod_that_slips_in_meanwhile_leaves_again(storage):
+def test_database_restarts_on_deleted_node_and_pod_scheduled_there_meanwhile_is_evicted(storage):
     with deleted(storage) as (cluster, node):
         cluster.run(15 * MINUTE)
         restart_database(cluster)
@@ -90,7 +90,7 @@ def test_its_database_restarts_there_and_a_pod_that_slips_in_meanwhile_leaves_ag
         assert cluster.cluster.get(f"/{NODES}/{node}")["spec"]["unschedulable"]
 
 
-def test_pods_that_have_no_other_place_go_on_serving_there():
+def test_pods_that_fit_nowhere_else_keep_running_on_the_deleted_node():
     with deleted(before=lambda cluster: cluster.world.pool(limits={"cpu": 1})) as (cluster, node):
         cluster.run(HOUR)
         assert apps_on(cluster, node) == ["db", "ingress", "web", "web"]
@@ -98,7 +98,7 @@ def test_pods_that_have_no_other_place_go_on_serving_there():
         assert [one.code for one in troubles(cluster) if one.name == node] == ["NodeKept"]
 
 
-def test_a_pod_that_cannot_leave_it_holds_up_no_other_nodes_update():
+def test_unevictable_pod_on_deleted_node_does_not_block_upgrade_of_other_nodes():
     guarded = App("guarded", 1, 100, 128, budget={"maxUnavailable": 0})
     with deleted(neighbours=(*NEIGHBOURS, guarded)) as (cluster, node):
         cluster.run(20 * MINUTE)
@@ -106,7 +106,7 @@ def test_a_pod_that_cannot_leave_it_holds_up_no_other_nodes_update():
         assert apps_on(cluster, node) == ["db", "guarded"]
 
 
-def test_a_persons_own_cordon_stays_while_the_database_waits():
+def test_users_cordon_is_not_lifted_for_a_pending_database():
     def cordon(cluster):
         [node] = cluster.nodes()
         cluster.cluster.change(f"/{NODES}/{node}", {"spec": {"unschedulable": True}})

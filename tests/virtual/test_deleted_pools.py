@@ -77,7 +77,7 @@ def delete_nodes_as_told(s):
 
 
 @pytest.mark.parametrize("template", [{}, {"terminationGracePeriod": "1m"}], ids=["plain", "with a grace period"])
-def test_a_pruned_pool_takes_nothing_down_and_gets_its_nodes_back(template):
+def test_pruned_pool_causes_no_outage_and_readopts_its_nodes_when_reapplied(template):
     with site(sizes=("large",), handOver=True) as s:
         since, nodes = shop(s, **template)
         manifests = prune(s)
@@ -96,7 +96,7 @@ def test_a_pruned_pool_takes_nothing_down_and_gets_its_nodes_back(template):
         assert not any("deletionTimestamp" in claim["metadata"] for claim in s.world.claims())
 
 
-def test_a_pruned_pool_is_named_although_data_keeps_all_its_nodes():
+def test_pruned_pool_is_reported_even_if_data_blocks_removal_of_all_its_nodes():
     with site(sizes=("large",)) as s:
         since, nodes = shop(s, App("db", 1, 200, 256, "StatefulSet", storage="local-path"))
         manifests = prune(s)
@@ -109,7 +109,7 @@ def test_a_pruned_pool_is_named_although_data_keeps_all_its_nodes():
 
 
 @pytest.mark.parametrize("seconds", [0, 0.3, 0.6, 1, 2])
-def test_a_pool_that_is_deleted_while_it_takes_its_nodes_back_loses_no_data(seconds):
+def test_pool_deleted_again_while_readopting_its_nodes_loses_no_data(seconds):
     """Only the claim knows of the folder, because its server is stopped."""
     with site(sizes=("large",)) as s:
         s.world.cycle_seconds = 0.5
@@ -134,7 +134,7 @@ def test_a_pool_that_is_deleted_while_it_takes_its_nodes_back_loses_no_data(seco
 
 
 @pytest.mark.parametrize("provider_id", [None, "aws:///eu-west-1a/i-0123456789abcdef0"], ids=["lost", "overwritten"])
-def test_a_deleted_claim_that_does_not_know_its_node_leaves_the_instance_to_a_new_one(provider_id):
+def test_instance_gets_a_new_nodeclaim_if_deleted_one_lost_its_provider_id(provider_id):
     with site(sizes=("large",)) as s:
         install(s, App("db"), spec("postgres:17"))
         install(s, App("web"), spec())
@@ -148,7 +148,7 @@ def test_a_deleted_claim_that_does_not_know_its_node_leaves_the_instance_to_a_ne
         assert [is_deleted(one) for one in s.world.claims()] == [False, False]
 
 
-def test_pods_that_have_a_place_move_and_a_new_pod_still_gets_the_room_that_is_left():
+def test_pods_that_fit_elsewhere_are_evicted_and_new_pod_can_use_the_remaining_capacity():
     with site(sizes=("large",)) as s:
         since, [node] = shop(s, App("db", 1, 1200, 256, "StatefulSet"), App("web", 2, 100, 256))
         s.add_fixed_worker("m5.large")
@@ -171,7 +171,7 @@ def test_pods_that_have_a_place_move_and_a_new_pod_still_gets_the_room_that_is_l
         assert (set(s.nodes()), closed_nodes(s), troubles(s), s.evictions(since)) == ({node}, set(), [], evictions)
 
 
-def test_a_node_whose_drain_has_begun_opens_again_when_its_pool_is_back():
+def test_draining_node_is_uncordoned_when_its_pool_is_reapplied():
     with site(sizes=("large",)) as s:
         since, [node] = shop(s, App("web", 2, 100, 256, budget={"maxUnavailable": 0}))
         s.add_fixed_worker("m5.large")
@@ -183,7 +183,7 @@ def test_a_node_whose_drain_has_begun_opens_again_when_its_pool_is_back():
         assert (set(s.nodes()), closed_nodes(s), s.outages(since)) == ({node}, set(), {})
 
 
-def test_a_pool_that_comes_back_edited_replaces_its_nodes_with_care():
+def test_pool_reapplied_with_edits_replaces_its_nodes_without_an_outage():
     with site(sizes=("large",)) as s:
         since, nodes = shop(s, APPS[0])
         manifests = prune(s)
@@ -205,7 +205,7 @@ def test_renaming_a_pool_ends_without_an_outage_or_a_message(template):
         assert (nodes & set(s.nodes()), s.outages(since), s.chat.lines) == (set(), {}, [])
 
 
-def test_a_grace_period_ends_a_protected_pod_only_if_another_pool_may_run_it():
+def test_grace_period_evicts_a_protected_pod_only_if_another_pool_can_run_it():
     with site(sizes=("large",)) as s:
         _, nodes = shop(s, App("web", 1, 100, 256), App("api", 2, 100, 256), terminationGracePeriod="5m")
         [pod] = s.controllers.pods_of("web")
@@ -218,7 +218,7 @@ def test_a_grace_period_ends_a_protected_pod_only_if_another_pool_may_run_it():
         assert (nodes & set(s.nodes()), len(s.nodes_of("web"))) == (set(), 1)
 
 
-def test_a_pod_without_a_controller_keeps_the_node_of_a_renamed_pool():
+def test_pod_without_a_controller_blocks_removal_of_a_renamed_pools_node():
     with site(sizes=("large",)) as s:
         _, nodes = shop(s, App("tool", 1, 100, 256, "Pod", service=None), App("web", 2, 100, 256))
         rename(s)
@@ -241,7 +241,7 @@ def test_the_printed_command_removes_the_nodes_for_good():
 
 
 @pytest.mark.parametrize("mark", ["true", "false"], ids=["marked", "no longer marked"])
-def test_the_mark_of_a_staging_pool_outlasts_it(mark):
+def test_disposable_annotation_of_a_pool_still_applies_after_the_pool_is_deleted(mark):
     with site(sizes=("large",)) as s:
         s.annotate_pool({names.DISPOSABLE: "true"})
         install(s, App("redis"), spec("redis:7"))
@@ -256,7 +256,7 @@ def test_the_mark_of_a_staging_pool_outlasts_it(mark):
         assert (len(s.nodes()), s.world.cloud.left_disks) == (0 if mark == "true" else 2, {})
 
 
-def test_a_removal_names_the_budget_that_keeps_it_from_ending():
+def test_pdb_that_blocks_node_removal_is_reported():
     with site(sizes=("large",)) as s:
         shop(s, App("blog", 1, 100, 256), App("mesh", 1, 100, 256, budget={"minAvailable": 1}))
         prune(s)
@@ -269,7 +269,7 @@ def test_a_removal_names_the_budget_that_keeps_it_from_ending():
         assert not s.nodes()
 
 
-def test_the_nodes_go_by_themselves_if_fixed_workers_have_room():
+def test_nodes_of_deleted_pool_are_removed_if_fixed_workers_have_capacity():
     with site(sizes=("large",), handOver=True) as s:
         since, _ = shop(s, *APPS[:2])
         s.world.record.target_groups.registered[s.add_fixed_worker("m5.2xlarge")] = s.now
@@ -291,7 +291,7 @@ def test_a_deleted_node_gets_its_whole_grace_period_however_long_it_has_waited()
         assert not s.nodes()
 
 
-def test_a_pool_that_is_pruned_during_an_update_and_comes_back_late_takes_nothing_down():
+def test_pool_pruned_during_an_upgrade_and_reapplied_late_causes_no_outage():
     with site(sizes=("large",)) as s:
         since, nodes = shop(s, APPS[0], terminationGracePeriod="20m")
         s.upgrade(MINUTE)
@@ -303,7 +303,7 @@ def test_a_pool_that_is_pruned_during_an_update_and_comes_back_late_takes_nothin
 
 
 @pytest.mark.parametrize("pause", [0, 5 * MINUTE], ids=["together", "the class later"])
-def test_a_static_pool_that_comes_back_keeps_the_nodes_that_it_had(pause):
+def test_reapplied_static_pool_readopts_its_nodes(pause):
     with site(sizes=("large",)) as s:
         s.world.pool(replicas=3, limits={})
         since, nodes = shop(s, APPS[0])
@@ -316,7 +316,7 @@ def test_a_static_pool_that_comes_back_keeps_the_nodes_that_it_had(pause):
         assert (set(s.nodes()), s.evictions(since), troubles(s)) == (nodes, [], [])
 
 
-def test_renaming_a_pool_ends_although_its_nodes_fill_the_cap():
+def test_pool_rename_completes_although_cluster_is_at_max_nodes():
     with site(sizes=("large",), maxNodes=3) as s:
         since, nodes = shop(s, APPS[0])
         rename(s)

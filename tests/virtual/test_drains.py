@@ -1,4 +1,4 @@
-"""Drains that meet a cap, a deadline, spare room or a load balancer end, and take no more than can be spared."""
+"""Drains complete with minimal downtime despite limits, deadlines, headroom and load balancers."""
 
 import json
 
@@ -45,7 +45,7 @@ def draining(world):
     return [claim for claim in world.claims() if "deletionTimestamp" in claim["metadata"]]
 
 
-def test_protected_replicas_meet_their_deadlines_one_after_the_other():
+def test_pdb_protected_replicas_are_deleted_one_at_a_time_at_the_grace_period_deadline():
     with World(idle_seconds=60) as world:
         start(world, "t3.medium", terminationGracePeriod="10m")
         database = site(world, "db", 3, "1500m")
@@ -58,7 +58,7 @@ def test_protected_replicas_meet_their_deadlines_one_after_the_other():
         assert database.fewest_since(began) == 2
 
 
-def test_a_drain_ends_although_new_replicas_have_taken_the_last_room_under_the_cap():
+def test_drain_completes_although_new_replicas_used_the_last_capacity_under_price_cap():
     with World(idle_seconds=60, maxPricePerHour=0.45) as world:
         start(world, "t3.xlarge")
         web = site(world, "web", 4, "900m")
@@ -73,7 +73,7 @@ def test_a_drain_ends_although_new_replicas_have_taken_the_last_room_under_the_c
         assert web.fewest_since(began) >= 3
 
 
-def test_a_node_whose_pods_a_budget_keeps_for_good_stays_in_its_load_balancers():
+def test_node_whose_drain_a_pdb_blocks_indefinitely_is_not_excluded_from_load_balancers():
     with World(idle_seconds=60, maxNodes=2) as world:
         start(world, "t3.medium")
         web = site(world, "web", 2, "800m", NODE_PORT | {"externalTrafficPolicy": "Local"})
@@ -89,7 +89,7 @@ def test_a_node_whose_pods_a_budget_keeps_for_good_stays_in_its_load_balancers()
         assert sum(map(is_ready, web.pods())) == 2
 
 
-def test_a_stateful_set_with_a_broken_member_loses_no_other():
+def test_no_stateful_set_member_is_evicted_while_another_is_unready():
     with World(idle_seconds=60) as world:
         start(world, "t3.medium")
         cluster = world.cluster
@@ -149,7 +149,7 @@ def test_a_pod_with_a_host_port_does_not_wait_for_the_target_group_of_another_po
         assert old.isdisjoint(pod["spec"]["nodeName"] for pod in broker.pods())
 
 
-def test_a_node_with_spare_room_takes_the_pods_that_fit_beside_it():
+def test_pods_are_consolidated_onto_a_node_with_headroom_if_they_fit_beside_it():
     with World(idle_seconds=60) as world:
         room = [{"replicas": 2, "requests": {"cpu": "500m", "memory": "1Gi"}}]
         world.pool(disruption=CONSOLIDATING)
@@ -166,7 +166,7 @@ def test_a_node_with_spare_room_takes_the_pods_that_fit_beside_it():
         world.until(lambda: len(world.claims()) == 1, 3600)
 
 
-def test_spot_that_ended_early_is_bought_again_if_the_price_cap_allows_nothing_else():
+def test_spot_is_launched_despite_early_interruptions_if_price_cap_allows_nothing_else():
     with World(idle_seconds=60, interruptionQueue="notices", maxPricePerHour=0.17) as world:
         start(world, "t3.medium", ("spot", "on-demand"))
         web = site(world, "web", 1, "1500m")
@@ -180,7 +180,7 @@ def test_spot_that_ended_early_is_bought_again_if_the_price_cap_allows_nothing_e
         assert not world.pending()
 
 
-def test_a_drift_whose_new_nodes_start_no_pod_takes_the_single_replicas_of_one_node_only():
+def test_drift_evicts_single_replicas_of_only_one_node_if_replacement_pods_never_start():
     with World(idle_seconds=60) as world:
         start(world, "t3.medium")
         apps = [site(world, f"app{number}", 1, "1500m") for number in range(4)]
@@ -201,7 +201,7 @@ TIES = {
 
 
 @pytest.mark.parametrize("tie", TIES)
-def test_replicas_that_cannot_leave_in_turn_keep_their_node_until_a_person_removes_it(tie):
+def test_replicas_that_cannot_be_evicted_one_by_one_block_drift_until_nodeclaim_deletion(tie):
     with World(idle_seconds=60) as world:
         start(world, "t3.medium")
         once = {"accessModes": ["ReadWriteOnce"]}
@@ -230,7 +230,7 @@ def report_ready(world, instance, status):
 
 
 @pytest.mark.parametrize(("seconds", "is_kept"), [(20, True), (400, False)])
-def test_a_drain_loses_no_work_to_a_moment_in_which_its_node_is_not_ready(seconds, is_kept):
+def test_job_on_draining_node_survives_a_brief_not_ready_status(seconds, is_kept):
     with World(idle_seconds=60) as world:
         start(world, "t3.medium")
         Work(world.fibers, world.cluster).submit("Job", 7200, "500m")
@@ -246,7 +246,7 @@ def test_a_drain_loses_no_work_to_a_moment_in_which_its_node_is_not_ready(second
         assert old.alive == is_kept
 
 
-def test_one_replica_serves_on_a_reclaimed_node_until_a_successor_does():
+def test_one_replica_keeps_serving_on_reclaimed_node_until_a_replacement_pod_is_ready():
     with World(idle_seconds=60, interruptionQueue="notices") as world:
         world.stretch_seconds = 0
         start(world, "t3.medium", capacity=("spot",))
@@ -271,7 +271,7 @@ def test_a_pool_at_its_limit_does_not_grow_with_each_expiry_while_pods_wait():
 
 
 @pytest.mark.parametrize("replicas", [7, 12])
-def test_a_single_replica_stays_at_a_cap_and_waiting_pods_get_the_room_beside_it(replicas):
+def test_single_replica_is_not_evicted_at_price_cap_and_pending_pods_can_use_its_node(replicas):
     with World(idle_seconds=300, maxPricePerHour=0.45) as world:
         world.cycle_seconds = 0.5
         start(world, "t3.xlarge")
@@ -287,7 +287,7 @@ def test_a_single_replica_stays_at_a_cap_and_waiting_pods_get_the_room_beside_it
         assert (web.ready[-1][1], single.fewest_since(began)) == (7, 1)
 
 
-def test_the_replicas_of_a_deleted_claim_wait_while_its_class_is_not_ready():
+def test_replicas_of_deleted_nodeclaim_are_not_evicted_while_nodeclass_is_not_ready():
     with World(idle_seconds=60) as world:
         start(world, "t3.xlarge")
         web = site(world, "web", 3, "800m")
@@ -301,7 +301,7 @@ def test_the_replicas_of_a_deleted_claim_wait_while_its_class_is_not_ready():
         assert web.fewest_since(began) == 3
 
 
-def test_a_drain_that_has_begun_halts_when_its_pool_is_deleted_and_ends_when_its_node_is():
+def test_drain_halts_when_pool_is_deleted_and_completes_when_node_is_deleted():
     with World(idle_seconds=60) as world:
         start(world, "t3.xlarge")
         web = site(world, "web", 4, "800m")
@@ -320,7 +320,7 @@ def test_a_drain_that_has_begun_halts_when_its_pool_is_deleted_and_ends_when_its
         world.until(lambda: not world.claims(), 1800)
 
 
-def test_the_replicas_of_a_static_pools_deleted_claim_wait_for_ec2_to_have_capacity_again():
+def test_replicas_of_deleted_static_nodeclaim_wait_for_ec2_capacity():
     with World(idle_seconds=60) as world:
         world.pool(replicas=1, limits={})
         start(world, "t3.xlarge")
@@ -344,7 +344,7 @@ def add_pool(world, name, node_class=CLASS):
     world.cluster.put(f"/{POOLS}/{name}", pool)
 
 
-def test_a_pool_closes_although_a_pool_for_other_pods_has_no_class():
+def test_pool_scales_to_zero_in_closed_window_although_another_pool_has_no_nodeclass():
     with World(idle_seconds=300) as world:
         closed = {names.CLOSED_WINDOWS: '- {schedule: "10 6 * * *", duration: 10h}'}
         world.cluster.change(f"/{POOLS}/{POOL}", {"metadata": {"annotations": closed}})
@@ -356,7 +356,7 @@ def test_a_pool_closes_although_a_pool_for_other_pods_has_no_class():
         world.until(lambda: not world.claims(), 1800)
 
 
-def test_a_single_replica_frees_no_cap_for_a_node_on_which_it_cannot_run():
+def test_single_replica_is_not_evicted_to_free_the_limit_for_a_node_it_cannot_run_on():
     with World(idle_seconds=300, maxNodes=2) as world:
         world.cycle_seconds = 0.5
         start(world, "t3.xlarge")
@@ -375,7 +375,7 @@ def test_a_single_replica_frees_no_cap_for_a_node_on_which_it_cannot_run():
         assert (web.ready[-1][1], single.ready[-1][1]) == (5, 1)
 
 
-def test_a_drain_that_a_budget_and_a_cap_hold_up_lends_its_room_and_ends_later():
+def test_node_whose_drain_pdb_and_max_nodes_block_accepts_pending_pods_and_drains_later():
     with World(idle_seconds=300, maxNodes=2) as world:
         world.cycle_seconds = 0.5
         start(world, "t3.xlarge")
@@ -394,7 +394,7 @@ def test_a_drain_that_a_budget_and_a_cap_hold_up_lends_its_room_and_ends_later()
         assert web.fewest_since(began) >= 3
 
 
-def test_a_primary_whose_budget_is_closed_leaves_its_turn_to_a_replica():
+def test_replica_is_evicted_first_if_pdb_blocks_eviction_of_the_primary():
     with World(idle_seconds=60) as world:
         start(world, "t3.xlarge")
         database = site(world, "db", 2, "500m")
@@ -412,7 +412,7 @@ def test_a_primary_whose_budget_is_closed_leaves_its_turn_to_a_replica():
 
 
 @pytest.mark.parametrize("reason", ["Drifted", "Expired"])
-def test_single_replicas_move_once_while_all_nodes_are_replaced(reason):
+def test_single_replicas_are_evicted_only_once_while_all_nodes_are_replaced(reason):
     with World() as world:
         world.cycle_seconds = 0.5
         world.pool(limits={})
@@ -460,7 +460,7 @@ def test_the_replica_that_serves_is_not_evicted_when_its_probe_fails_for_a_momen
         assert web.fewest_since(began) == 1
 
 
-def test_replicas_leave_a_zone_whose_last_node_keeps_their_successors_pending():
+def test_replicas_are_evicted_from_a_zone_whose_last_node_keeps_replacement_pods_pending():
     def allow(zones):
         wanted = {names.INSTANCE_TYPE: ["t3.medium"], names.CAPACITY_TYPE: ["on-demand"], names.ZONE: list(zones)}
         world.template(requirements=[{"key": key, "operator": "In", "values": some} for key, some in wanted.items()])
@@ -498,7 +498,7 @@ def add_fixed_node(world):
     return f"/{NODES}/{machine.id}"
 
 
-def test_replace_takes_no_second_single_replica_and_calls_no_node_drained_while_new_nodes_start_no_pod():
+def test_replace_evicts_one_single_replica_and_marks_no_node_drained_if_new_pods_never_start():
     with World(idle_seconds=60) as world:
         start(world, "t3.medium")
         fixed = [add_fixed_node(world) for _ in range(3)]
@@ -513,7 +513,7 @@ def test_replace_takes_no_second_single_replica_and_calls_no_node_drained_while_
         assert {world.cluster.get(node)["metadata"]["labels"][names.REPLACE_LABEL] for node in fixed} == {""}
 
 
-def test_a_fixed_node_whose_pods_have_no_place_takes_pending_pods_and_is_drained_once_they_have_one():
+def test_fixed_node_accepts_pending_pods_until_its_pods_fit_elsewhere_and_is_then_drained():
     with World(idle_seconds=60) as world:
         start(world, "t3.medium")
         fixed = add_fixed_node(world)
@@ -555,7 +555,7 @@ def test_an_uncordon_undoes_replace():
         assert not node["spec"].get("unschedulable")
 
 
-def test_a_node_of_a_deleted_pool_that_its_data_keeps_gets_no_replacement_and_takes_no_turn():
+def test_node_with_data_in_deleted_pool_gets_no_replacement_and_blocks_no_other_drain():
     with World() as world:
         world.pool(limits={})
         start(world, "t3.xlarge")
@@ -577,7 +577,7 @@ def test_a_node_of_a_deleted_pool_that_its_data_keeps_gets_no_replacement_and_ta
         assert (kept.alive + other.alive, len(world.claims()), sum(map(is_ready, web.pods()))) == (1, 2, 3)
 
 
-def test_a_drain_at_a_cap_lends_its_room_while_its_deadline_is_far():
+def test_draining_node_at_price_cap_accepts_pending_pods_while_its_deadline_is_far():
     with World(idle_seconds=600, maxPricePerHour=0.45) as world:
         start(world, "t3.xlarge", terminationGracePeriod="24h")
         web = site(world, "web", 1, "900m")
@@ -591,7 +591,7 @@ def test_a_drain_at_a_cap_lends_its_room_while_its_deadline_is_far():
         assert sum(map(is_ready, web.pods())) == 7
 
 
-def test_a_static_pool_that_is_scaled_to_nothing_gives_up_a_node_that_drains_for_a_drift():
+def test_static_pool_scaled_to_zero_removes_a_node_that_is_draining_for_drift():
     with World() as world:
         world.pool(replicas=1, limits={}, disruption={"budgets": [{"nodes": "100%"}], "consolidateAfter": "30s"})
         start(world, "t3.xlarge")

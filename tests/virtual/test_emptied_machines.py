@@ -1,4 +1,4 @@
-"""The way from fixed machines, with and without its last step. The daemon posts to a webhook on loopback."""
+"""Warnings about fixed workers that `joinery replace` has drained but that nobody has terminated."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -73,7 +73,7 @@ def team(tmp_path: Path) -> Iterator[Team]:
         yield Team(world, chat)
 
 
-def test_a_team_that_forgets_the_last_step_gets_exactly_one_warning_even_if_the_daemon_restarts(team: Team) -> None:
+def test_forgotten_drained_fixed_workers_get_one_warning_even_across_daemon_restarts(team: Team) -> None:
     for hours in (24, 23):
         team.world.run(hours * HOUR)
         team.world.processes[-1].kill()
@@ -87,7 +87,7 @@ def test_a_team_that_forgets_the_last_step_gets_exactly_one_warning_even_if_the_
     assert f"`joinery replace {' '.join(sorted(one.id for one in team.machines))}`" in team.chat.lines[0]
 
 
-def test_a_team_that_gives_its_machines_back_or_keeps_one_on_purpose_gets_no_warning(team: Team) -> None:
+def test_drained_fixed_workers_that_are_terminated_or_annotated_get_no_warning(team: Team) -> None:
     team.world.run(24 * HOUR)
     team.give_back(0)
     team.give_back(1)
@@ -98,7 +98,7 @@ def test_a_team_that_gives_its_machines_back_or_keeps_one_on_purpose_gets_no_war
     assert team.titles() == []
 
 
-def test_an_uncordon_by_kured_gets_one_warning_that_outlasts_a_restart_and_ends_with_a_new_drain(team: Team) -> None:
+def test_uncordon_by_kured_gets_one_warning_across_restarts_until_node_is_drained_again(team: Team) -> None:
     title = f"node {team.machines[0].id} is no longer safe to terminate"
     team.world.cluster.change(team.nodes[0], {"spec": {"unschedulable": None}})
     team.world.run(HOUR)

@@ -88,14 +88,14 @@ def test_a_commit_that_edits_the_pool_and_breaks_its_class_makes_neither_healthy
 
 
 @pytest.mark.parametrize("path", [POOL_PATH, CLASS_PATH])
-def test_the_daemon_fills_in_the_field_after_an_upgrade_of_the_crds(world, path):
+def test_daemon_sets_observed_generation_after_a_crd_upgrade(world, path):
     world.cluster.change(path, {"status": {"observedGeneration": -1}})
     world.run(60)
     assert is_healthy_for_flux(world.cluster.get(path))
 
 
 @pytest.mark.parametrize("path", [POOL_PATH, CLASS_PATH])
-def test_a_crd_of_0_13_0_that_prunes_the_field_causes_no_write(world, path):
+def test_crd_of_0_13_0_that_prunes_observed_generation_causes_no_write(world, path):
     world.cluster.change(path, {"status": {"observedGeneration": None}})
     verdicts_after_writes = record_health(world, path)
     world.run(300)

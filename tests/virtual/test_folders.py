@@ -1,4 +1,4 @@
-"""A folder whose names disagree keeps its node. Scratch space, a finished scan and a mount pod keep none."""
+"""An ambiguously named hostPath blocks node removal. Scratch space, finished scans and mount pods do not."""
 
 from contextlib import contextmanager
 
@@ -13,7 +13,7 @@ from tests.virtual.ordinary.site import MINUTE, App, site
 WEB = App("web", 2, 250, 256)
 
 
-def test_a_drift_replaces_the_nodes_of_scratch_space_but_not_those_whose_names_disagree():
+def test_drift_replaces_nodes_with_scratch_host_paths_but_not_ambiguously_named_ones():
     data = {"site": folder("/home/ubuntu/temp/wordpress", "/var/www/html"), "shop": folder("/srv/tmp", "/app/uploads")}
     scratch = {"billing": folder("/data/logs/billing", "/app/logs"), "builder": folder("/mnt/cache")}
     with site(sizes=["large"]) as team:
@@ -31,7 +31,7 @@ def test_a_drift_replaces_the_nodes_of_scratch_space_but_not_those_whose_names_d
     [(None, True, True), ("CronJob", True, False), (None, False, False)],
     ids=["a scan", "a nightly scan", "a backup"],
 )
-def test_a_finished_job_keeps_a_fixed_worker_only_for_what_it_wrote_or_will_read_again(
+def test_finished_job_blocks_fixed_worker_drain_only_if_it_wrote_data_or_will_run_again(
     creator, is_read_only, is_emptied
 ):
     with site(sizes=["large"]) as team:
@@ -72,7 +72,7 @@ def beside_a_mount_pod(propagation="Bidirectional"):
         yield team, node
 
 
-def test_a_drifted_node_goes_once_the_driver_has_removed_its_mount_pod_and_no_sooner():
+def test_drifted_node_is_removed_only_after_csi_driver_deletes_its_mount_pod():
     with beside_a_mount_pod() as (team, node):
         assert team.upgrade(7 * MINUTE) == {node}
         assert node not in team.nodes_of("web")
@@ -83,7 +83,7 @@ def test_a_drifted_node_goes_once_the_driver_has_removed_its_mount_pod_and_no_so
 
 
 @pytest.mark.parametrize(("propagation", "is_replaced"), [("Bidirectional", True), ("HostToContainer", False)])
-def test_a_mount_pod_that_stays_is_evicted_last_but_no_other_pod_without_a_controller(propagation, is_replaced):
+def test_leftover_mount_pod_is_evicted_last_but_other_bare_pods_are_not_evicted(propagation, is_replaced):
     with beside_a_mount_pod(propagation) as (team, node):
         began = team.now
         assert team.upgrade(16 * MINUTE) == (set() if is_replaced else {node})

@@ -32,7 +32,7 @@ def undo(cluster):
     cluster.run(5 * MINUTE)
 
 
-def test_after_an_undo_the_pod_is_its_replica_sets_again_and_its_next_move_is_a_hand_over(halted):
+def test_undo_returns_pod_to_its_replica_set_and_a_later_hand_over_works(halted):
     undo(halted)
     assert revisions(halted) == ["5d8f7c"]
     halted.mend_registry()
@@ -44,7 +44,7 @@ def test_after_an_undo_the_pod_is_its_replica_sets_again_and_its_next_move_is_a_
 
 
 @pytest.mark.parametrize("is_undone", [False, True])
-def test_the_released_pod_serves_through_two_failing_deploys_and_ends_with_a_sound_one(halted, is_undone):
+def test_released_pod_serves_through_two_failed_deploys_until_one_succeeds(halted, is_undone):
     for _ in range(2):
         halted.deploy("api", is_broken=True)
         halted.run(15 * MINUTE)
@@ -58,7 +58,7 @@ def test_the_released_pod_serves_through_two_failing_deploys_and_ends_with_a_sou
     assert not halted.outages(0)
 
 
-def test_without_its_right_the_daemon_begins_no_saving_and_says_why():
+def test_missing_permission_to_patch_pods_blocks_consolidation_and_is_reported():
     with site(handOver=True) as cluster:
         cluster.cluster.may_patch_pods = False
         cluster.install(App("peak", 1, 3000, 1024, service=None), App("api", 1, 250, 256))

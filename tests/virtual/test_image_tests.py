@@ -1,4 +1,4 @@
-"""No pod is the first to boot a baked image, one that is no faster is not used, and no pod waits for any of that."""
+"""Baked images are tested before pods run on them, are used only if they boot faster, and delay no pod."""
 
 import json
 import re
@@ -74,7 +74,7 @@ def refused(world):
     world.cloud.refuses_image = lambda image: "InvalidSnapshot.NotFound" if image.startswith("ami-b") else usual(image)
 
 
-def test_one_test_node_boots_the_image_first_gets_no_pod_and_is_given_back():
+def test_one_test_node_boots_the_image_first_gets_no_pod_and_is_terminated():
     with cluster(**ON) as world:
         network = prepare(world)
         assert new_node_image(world) == "ami-1"
@@ -87,7 +87,7 @@ def test_one_test_node_boots_the_image_first_gets_no_pod_and_is_given_back():
         assert (settled(world), world.images.test_nodes(), test.alive) == ([], [test], False)
 
 
-def test_status_names_the_image_in_use_and_both_times():
+def test_status_shows_the_image_in_use_and_startup_times_of_both_images():
     def said():
         return status_text.format_status(world.processes[-1].status(), status_text.Screen())
 
@@ -100,7 +100,7 @@ def test_status_names_the_image_in_use_and_both_times():
         assert re.search(rf"start from baked image {new_node_image(world)} \(baked 3\ds, plain 5\ds\)", said())
 
 
-def test_a_class_without_a_timed_node_gets_a_plain_test_node_for_comparison():
+def test_nodeclass_without_startup_timing_gets_a_base_image_test_node_for_comparison():
     with baking() as world:
         until(world, "Baked")
         assert [one.is_baked for one in world.images.test_nodes()] == [False, True]
@@ -117,7 +117,7 @@ def test_a_class_without_a_timed_node_gets_a_plain_test_node_for_comparison():
         (refused, "EC2 refused to launch image"),
     ],
 )
-def test_a_bad_image_is_never_used_and_alarms_nobody(fault, said):
+def test_bad_image_is_never_used_and_is_not_reported_as_a_problem(fault, said):
     with cluster(**ON) as world:
         prepare(world)
         fault(world)
@@ -133,7 +133,7 @@ def test_a_bad_image_is_never_used_and_alarms_nobody(fault, said):
 @pytest.mark.parametrize(
     ("fault", "said"), [("works_on", "could not reach the cluster's DNS"), ("has_image", "its network is untested")]
 )
-def test_a_node_that_is_ready_proves_nothing_without_the_test_of_its_network(fault, said):
+def test_image_is_rejected_if_test_node_is_ready_but_does_not_pass_the_network_test(fault, said):
     with cluster(**ON) as world:
         setattr(prepare(world), fault, lambda _: False)
         new_node_image(world)
@@ -163,7 +163,7 @@ def test_the_last_good_image_serves_while_a_newer_one_is_tested_and_after_that_h
         assert (new_node_image(world), settled(world), world.images.own()) == (good.id, [], [good])
 
 
-def test_a_class_that_baking_does_not_help_is_baked_ever_more_rarely():
+def test_bakes_back_off_if_baked_images_are_no_faster():
     with baking() as world:
         slow(world)
         pauses = []
@@ -177,7 +177,7 @@ def test_a_class_that_baking_does_not_help_is_baked_ever_more_rarely():
         assert pauses == [1, 3, 9, 27, 30, 30]
 
 
-def test_an_image_whose_real_nodes_turn_out_slow_is_given_up():
+def test_image_is_rejected_if_real_nodes_boot_slowly_from_it():
     with baking() as world:
         until(world, "Baked")
         slow(world)
@@ -186,7 +186,7 @@ def test_an_image_whose_real_nodes_turn_out_slow_is_given_up():
         assert "baking does not pay" in condition(world)["message"]
 
 
-def test_an_image_outlasts_an_hour_in_which_all_nodes_are_slow():
+def test_image_remains_in_use_if_nodes_from_both_images_are_slow():
     with baking() as world:
         until(world, "Baked")
         world.components.joining = lambda _: Joining(ready_seconds=Joining.ready_seconds + 40)
@@ -197,7 +197,7 @@ def test_an_image_outlasts_an_hour_in_which_all_nodes_are_slow():
 
 
 @pytest.mark.parametrize("fault", [hanging, powering_off, refused])
-def test_an_image_that_breaks_after_its_test_is_tested_again_and_given_up(fault):
+def test_image_that_breaks_after_its_test_is_retested_and_rejected(fault):
     with baking(registrationTimeoutSeconds=240) as world:
         until(world, "Baked")
         fault(world)
@@ -207,7 +207,7 @@ def test_an_image_that_breaks_after_its_test_is_tested_again_and_given_up(fault)
 
 @pytest.mark.parametrize("queue", [{}, {"interruptionQueue": "q"}], ids=["no queue", "queue"])
 @pytest.mark.parametrize("reason", ["Client.InvalidKMSKey.InvalidState", "Server.NotInTheReference"])
-def test_an_image_whose_instances_end_at_boot_is_withdrawn_whatever_the_reason(reason, queue):
+def test_image_whose_instances_terminate_at_boot_is_withdrawn_whatever_the_reason(reason, queue):
     with baking(**queue) as world:
         until(world, "Baked")
         world.cloud.stillborn = lambda instance: reason if instance.is_baked else ""
@@ -307,7 +307,7 @@ def test_a_test_node_that_is_retained_for_a_users_data_blocks_no_later_test():
         assert (retained.alive, len(world.images.test_nodes())) == (True, 2)
 
 
-def test_an_image_is_used_again_after_a_failed_start_that_was_not_its_fault_but_not_for_ever():
+def test_image_that_passes_its_retest_is_reused_until_the_third_failed_start():
     with baking(registrationTimeoutSeconds=240) as world:
         until(world, "Baked")
         world.components.joining = lambda one: Joining(baked_boot_seconds=15 if one.is_test_node else None)
@@ -317,7 +317,7 @@ def test_an_image_is_used_again_after_a_failed_start_that_was_not_its_fault_but_
         assert len(world.images.builders) == 1
 
 
-def test_a_test_during_which_the_daemon_was_away_is_repeated():
+def test_image_test_interrupted_by_a_daemon_restart_is_repeated():
     with baking() as world:
         until_tested(world)
         restart(world)
@@ -325,7 +325,7 @@ def test_a_test_during_which_the_daemon_was_away_is_repeated():
         assert (len(world.images.builders), record(world).median_start_seconds(record(world).image) < 40) == (1, True)
 
 
-def test_tests_that_are_cut_short_are_repeated_ever_more_rarely():
+def test_interrupted_image_tests_are_retried_with_back_off():
     with cluster(**ON) as world:
         world.template(requirements=BOTH)
         prepare(world)
@@ -348,7 +348,7 @@ def test_a_test_node_gets_another_offering_if_ec2_lacks_the_cheapest():
 
 
 @pytest.mark.parametrize("how", ["opts out", "is deleted", "has another image", "loses its image"])
-def test_the_test_node_goes_at_once_if_its_class(how):
+def test_image_test_node_is_terminated_at_once_if_its_image_is_no_longer_needed_or_is_deleted(how):
     with baking() as world:
         hanging(world)
         test = until_tested(world)
@@ -379,7 +379,7 @@ def test_no_test_node_is_launched_while_paused_or_beyond_a_limit():
         until(world, "Baked")
 
 
-def test_nothing_is_baked_for_a_pool_whose_limit_leaves_no_room_for_a_test_node():
+def test_nothing_is_baked_if_pool_limit_does_not_allow_a_test_node():
     with cluster(**ON) as world:
         prepare(world)
         world.pool(replicas=1, limits={"nodes": "1"})
@@ -390,7 +390,7 @@ def test_nothing_is_baked_for_a_pool_whose_limit_leaves_no_room_for_a_test_node(
 
 
 @pytest.mark.parametrize(("policy", "gives_way"), [("Ignore", True), ("Honor", False)])
-def test_a_test_node_gives_way_to_a_pod_whose_spreading_counts_it(policy, gives_way):
+def test_image_test_node_is_terminated_if_it_counts_toward_a_pods_topology_spread(policy, gives_way):
     spread = {"topologyKey": names.HOSTNAME, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
     spread |= {"nodeTaintsPolicy": policy, "labelSelector": {"matchLabels": {"app": "web"}}}
     with baking() as world:
@@ -420,7 +420,7 @@ def test_an_image_of_release_0_12_stays_in_use_only_if_a_node_had_proven_it(stor
         assert (new_node_image(world), len(world.images.builders)) == (last.image, 1)
 
 
-def test_a_tight_quota_is_left_to_pods_unless_somebody_asks():
+def test_tight_vcpu_quota_prevents_baking_unless_a_user_requests_it():
     with World(seed=1, **ON) as world:
         world.cloud.vcpu_quota = 8
         prepare(world)
@@ -432,7 +432,7 @@ def test_a_tight_quota_is_left_to_pods_unless_somebody_asks():
         until(world, "Baked")
 
 
-def test_a_test_node_gives_way_if_the_quota_cannot_be_read():
+def test_image_test_node_is_terminated_for_a_pod_if_the_quota_cannot_be_read():
     with World(seed=1, **ON) as world:
         world.cloud.vcpu_quota, world.cloud.denied = 5, {"GetServiceQuota"}
         prepare(world)
@@ -505,7 +505,7 @@ def test_no_pod_waits_longer_than_without_baking(fault, arrivals, settings, mach
     assert max(one - other for one, other in zip(baked, plain, strict=True)) <= ROUND_TRIPS
 
 
-def test_a_pod_gets_the_last_room_of_its_pool_from_the_test_node_and_no_dearer_pool():
+def test_pod_at_pool_limit_displaces_the_test_node_instead_of_using_a_lower_weight_pool():
     with cluster(**ON) as world:
         prepare(world)
         world.cluster.put(f"/{POOLS}/worker-spare", world.cluster.get(f"/{POOLS}/{POOL}") | {"metadata": {}})
@@ -520,7 +520,7 @@ def test_a_pod_gets_the_last_room_of_its_pool_from_the_test_node_and_no_dearer_p
         assert ([one.tags[names.TAG_POOL] for one in ours(world)], world.violations()) == ([POOL, POOL], [])
 
 
-def test_a_test_node_that_has_joined_makes_room_under_a_cap_as_quickly():
+def test_joined_test_node_delays_a_launch_at_max_nodes_by_under_three_seconds():
     with cluster(**ON, maxNodes=2) as world:
         prepare(world).works_on = lambda _: False
         new_node_image(world)
@@ -535,7 +535,7 @@ def test_a_test_node_that_has_joined_makes_room_under_a_cap_as_quickly():
 @pytest.mark.parametrize(
     "effect", ["create_claim", "write_intent", "create_fleet", "relabel_node", "write_bake_records", "delete_claim"]
 )
-def test_a_daemon_that_dies_at_a_write_of_the_test_loses_nothing(effect):
+def test_image_test_completes_if_daemon_crashes_at_any_of_its_writes(effect):
     wire = Wire()
     with cluster(wire, **ON) as world:
         prepare(world)
@@ -588,7 +588,7 @@ def wait_after_a_death(effect, at=None, **settings):
         *("create_claim", "write_intent", "create_fleet", "relabel_node", "delete_claim"),
     ],
 )
-def test_no_pod_waits_longer_for_a_daemon_that_dies_during_a_bake(effect):
+def test_daemon_crash_during_a_bake_delays_pods_no_more_than_without_baking(effect):
     baked, at = wait_after_a_death(effect)
     plain, _ = wait_after_a_death(effect, at, bakeImages=False)
     assert baked - plain <= ROUND_TRIPS

@@ -1,4 +1,4 @@
-"""A disk with data outlives its instance and is named, and no other disk is left."""
+"""An EBS volume with data survives its instance and is reported. No other volume is left behind."""
 
 import shlex
 from contextlib import contextmanager
@@ -77,7 +77,7 @@ def etcd_restored(it):
 
 
 @pytest.mark.parametrize("accident", [spot_notice, terminated_by_hand, finalizers_removed, etcd_restored])
-def test_the_disk_outlives_an_accident_and_is_named_until_the_printed_command_deletes_it(accident):
+def test_disk_with_data_survives_instance_loss_and_is_reported_until_deleted(accident):
     with story() as it:
         it.with_data()
 
@@ -102,7 +102,7 @@ def test_a_node_without_data_leaves_no_disk():
         assert (it.instance.alive, it.world.cloud.left_disks) == (False, {})
 
 
-def test_data_that_is_given_up_leaves_only_the_disks_that_ec2_would_have_kept_anyway():
+def test_disposable_data_leaves_only_disks_that_never_had_delete_on_termination():
     with story() as it:
         it.instance.disks |= {"/dev/sdb": True, "/dev/xvdaa": False}
         it.with_data()
@@ -114,7 +114,7 @@ def test_data_that_is_given_up_leaves_only_the_disks_that_ec2_would_have_kept_an
         assert (it.instance.alive, list(it.world.cloud.left_disks)) == (False, [it.instance.volume("/dev/xvdaa")])
 
 
-def test_a_termination_waits_for_the_release_of_its_disks_while_ec2_throttles():
+def test_termination_waits_until_delete_on_termination_is_restored_while_ec2_throttles():
     with story() as it:
         it.with_data()
         until = it.world.fibers.now + 200
@@ -131,7 +131,7 @@ def test_a_termination_waits_for_the_release_of_its_disks_while_ec2_throttles():
         assert (it.instance.alive, it.world.cloud.left_disks) == (False, {})
 
 
-def test_disks_are_changed_once_and_again_only_if_somebody_changes_them_back():
+def test_delete_on_termination_is_cleared_once_and_again_only_if_it_is_reverted():
     with story() as it:
         it.with_data()
         it.world.run(600)
@@ -143,7 +143,7 @@ def test_disks_are_changed_once_and_again_only_if_somebody_changes_them_back():
         assert it.instance.disks == {ROOT: False}
 
 
-def test_without_the_rights_that_is_told_and_the_node_still_goes():
+def test_missing_permissions_are_reported_and_the_node_is_still_removed():
     with story() as it:
         it.world.cloud.denied = {"ModifyInstanceAttribute", "DescribeVolumes"}
         it.with_data()
@@ -156,7 +156,7 @@ def test_without_the_rights_that_is_told_and_the_node_still_goes():
         assert (it.instance.alive, it.told()) == (False, {})
 
 
-def test_a_right_that_is_withdrawn_keeps_no_instance_running():
+def test_revoked_permission_does_not_block_termination():
     with story() as it:
         it.with_data()
         it.world.cloud.denied = {"ModifyInstanceAttribute"}

@@ -1,4 +1,4 @@
-"""Hung nodes and a scheduler that disagrees cost no more than they must, and messages about them are true."""
+"""Hung nodes and a scheduler that disagrees cause no needless cost, and the messages about them are accurate."""
 
 import pytest
 
@@ -27,13 +27,13 @@ def hang_after_a_peak(team, nodes, hung):
 
 
 @pytest.mark.parametrize(("nodes", "hung"), [(5, 2), (4, 3)])
-def test_sound_empty_nodes_go_while_the_brake_keeps_the_hung_ones(team, nodes, hung):
+def test_healthy_empty_nodes_are_removed_while_circuit_breaker_blocks_repair_of_hung_ones(team, nodes, hung):
     assert hang_after_a_peak(team, nodes, hung) == set(team.nodes())
     [message] = team.chat.lines
     assert "kubectl delete nodeclaim" in message
 
 
-def test_a_deployment_that_is_scaled_to_zero_after_its_move_is_owed_no_place(team):
+def test_no_capacity_is_reserved_for_a_deployment_scaled_to_zero_after_rescheduling(team):
     team.install(App("worker", 2, 500, 512, service=None))
     team.run(5 * MINUTE)
     assert not team.upgrade(20 * MINUTE)
@@ -44,7 +44,7 @@ def test_a_deployment_that_is_scaled_to_zero_after_its_move_is_owed_no_place(tea
     assert all("deletionTimestamp" in claim["metadata"] for claim in team.cluster.objects[CLAIMS].values())
 
 
-def test_empty_nodes_do_not_leave_so_early_that_the_brake_stops_a_repair(team):
+def test_removal_of_empty_nodes_does_not_trip_the_repair_circuit_breaker(team):
     hang_after_a_peak(team, 6, 2)
 
     assert team.nodes() == {}
@@ -60,7 +60,7 @@ def test_empty_nodes_do_not_leave_so_early_that_the_brake_stops_a_repair(team):
     ],
     ids=["always", "from before the repair", "other reasons", "no reasons"],
 )
-def test_only_a_repair_that_the_budgets_allow_is_promised(team, budget, is_repaired):
+def test_repair_is_announced_only_if_disruption_budgets_allow_it(team, budget, is_repaired):
     team.world.pool(disruption={"consolidateAfter": "10m", "budgets": [budget]})
     team.install(App("db", 1, 500, 512, "StatefulSet", storage="ebs"))
     team.run(4 * MINUTE)
@@ -73,7 +73,7 @@ def test_only_a_repair_that_the_budgets_allow_is_promised(team, budget, is_repai
     assert (node not in team.nodes()) == ("repair is due" in first) == ("lets no node go" not in first) == is_repaired
 
 
-def test_no_repair_is_promised_that_the_brake_will_stop(team):
+def test_repair_is_not_announced_if_the_circuit_breaker_will_block_it(team):
     team.install(App("db", 2, 1500, 512, "StatefulSet", storage="ebs"))
     team.run(5 * MINUTE)
 
@@ -87,7 +87,7 @@ def test_no_repair_is_promised_that_the_brake_will_stop(team):
 
 
 @pytest.mark.parametrize("kind", ["Deployment", "StatefulSet"])
-def test_a_saving_that_the_scheduler_has_refused_is_not_repeated(team, kind):
+def test_consolidation_is_not_repeated_after_scheduler_rejects_the_target_node(team, kind):
     refused = team.add_fixed_worker("m5.xlarge")
     team.run(10 * MINUTE)
     team.world.components.suits = lambda node, _pod: name_of(node) != refused

@@ -1,4 +1,4 @@
-"""Nodes that their data, a budget or work keeps, together with repair, caps and budgets, under the real daemon."""
+"""Nodes whose removal is blocked by data, a PDB or a Job, combined with repair, limits and disruption budgets."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def world(request):
 # Data.
 
 
-def test_a_local_volume_outlasts_emptiness_drift_expiry_and_a_fault_until_it_is_given_up(world):
+def test_local_volume_blocks_emptiness_drift_expiry_and_repair_until_marked_disposable(world):
     story = Story(world, expireAfter="1h")
     story.deploy("db", 1)
     claim = put_volume(world, node := story.node_of("db"))
@@ -53,7 +53,7 @@ def test_a_stopped_instance_with_a_local_volume_is_reported_and_not_terminated(w
     assert not instance.alive
 
 
-def test_a_volume_that_is_bound_while_the_replacement_starts_calls_the_disruption_off(world):
+def test_volume_bound_while_the_replacement_node_starts_cancels_the_disruption(world):
     story = Story(world)
     story.deploy("db", 1)
     drift(world)
@@ -95,7 +95,7 @@ def test_pods_get_another_node_if_an_instance_loses_a_tag_before_it_joins(world)
 # Budgets of pods.
 
 
-def test_a_budget_that_stays_closed_gets_its_node_back_and_is_asked_again_hours_later(world):
+def test_node_blocked_by_pdb_is_uncordoned_and_its_drain_is_retried_hours_later(world):
     story = Story(world, expireAfter="1h")
     budget(world, "db", 0)
     story.deploy("db", 1, **ANYWHERE)
@@ -108,7 +108,7 @@ def test_a_budget_that_stays_closed_gets_its_node_back_and_is_asked_again_hours_
     world.until(lambda: story.node(node)["spec"].get("unschedulable"), 24 * HOUR, step=300)
 
 
-def test_a_node_that_a_budget_keeps_leaves_the_pools_budget_to_empty_nodes(world):
+def test_drain_blocked_by_pdb_does_not_use_the_disruption_budget_needed_for_empty_nodes(world):
     story = Story(world, pool={"disruption": {"budgets": [{"nodes": "1"}]}})
     budget(world, "db", 0)
     story.deploy("db", 1, cpu="3")
@@ -119,7 +119,7 @@ def test_a_node_that_a_budget_keeps_leaves_the_pools_budget_to_empty_nodes(world
     assert story.size() <= 2, "the node whose drain hangs, and its replacement"
 
 
-def test_pods_that_tolerate_every_taint_leave_as_their_budget_allows(world):
+def test_pods_that_tolerate_every_taint_are_evicted_as_their_pdb_allows(world):
     story = Story(world)
     budget(world, "typha", 1)
     story.deploy("typha", 3, **ANYWHERE)
@@ -132,7 +132,7 @@ def test_pods_that_tolerate_every_taint_leave_as_their_budget_allows(world):
     assert (story.node(node), story.size()) == (None, 1)
 
 
-def test_a_pod_that_is_ending_is_not_cut_short_for_a_saving(world):
+def test_consolidation_does_not_shorten_the_grace_period_of_a_terminating_pod(world):
     story = Story(world, terminationGracePeriod="30m")
     story.deploy("worker", 1, grace_seconds=12 * 3600)
     world.components.stuck |= {f"default/{pod['metadata']['name']}" for pod in world.cluster.items(PODS)}
@@ -144,7 +144,7 @@ def test_a_pod_that_is_ending_is_not_cut_short_for_a_saving(world):
 # Terminating first.
 
 
-def test_a_node_does_not_go_first_while_work_keeps_it(world):
+def test_node_is_not_terminated_first_while_a_job_blocks_its_removal(world):
     story = Story(world, pool=FULL_STATIC, expireAfter="1h")
     story.submit("Job", 10 * HOUR, cpu="100m")
     story.deploy("web", 2)
@@ -152,7 +152,7 @@ def test_a_node_does_not_go_first_while_work_keeps_it(world):
     assert world.pending() == ()
 
 
-def test_a_node_does_not_go_first_if_a_budget_would_stop_its_drain_halfway(world):
+def test_node_is_not_terminated_first_if_a_pdb_would_stop_its_drain_halfway(world):
     story = Story(world, pool=FULL_STATIC)
     budget(world, "web", 1)
     story.deploy("web", 3)
@@ -164,7 +164,7 @@ def test_a_node_does_not_go_first_if_a_budget_would_stop_its_drain_halfway(world
 # Work.
 
 
-def test_a_node_that_waits_for_work_holds_up_neither_empty_nodes_nor_repairs(world):
+def test_node_that_waits_for_a_job_blocks_neither_empty_node_removal_nor_repairs(world):
     story = Story(world, terminationGracePeriod="48h")
     story.submit("Job", 40 * HOUR, cpu="3")
     drift(world)
@@ -175,7 +175,7 @@ def test_a_node_that_waits_for_work_holds_up_neither_empty_nodes_nor_repairs(wor
     assert (story.size(), story.node(broken)) == (2, None)
 
 
-def test_work_that_tolerates_every_taint_and_keeps_coming_does_not_keep_an_expired_node(world, monkeypatch):
+def test_stream_of_jobs_that_tolerate_every_taint_does_not_block_expiry(world, monkeypatch):
     monkeypatch.setattr("tests.virtual.models.jobs.TOLERATED", {"operator": "Exists"})
     story = Story(world, expireAfter="30m")
     story.submit("Job", 900, memory="5Gi")
@@ -186,7 +186,7 @@ def test_work_that_tolerates_every_taint_and_keeps_coming_does_not_keep_an_expir
     assert story.node(first) is None
 
 
-def test_a_node_that_breaks_while_it_waits_for_work_is_repaired(world):
+def test_node_that_breaks_while_it_waits_for_a_job_is_repaired(world):
     story = Story(world, expireAfter="1h")
     story.submit("Job", FOR_EVER, cpu="100m")
     world.run(1.2 * HOUR)
@@ -196,7 +196,7 @@ def test_a_node_that_breaks_while_it_waits_for_work_is_repaired(world):
 
 
 @pytest.mark.parametrize("world", [{"maxPricePerHour": 0.45}], indirect=True)
-def test_at_the_cap_a_node_that_waits_for_work_does_not_keep_a_dead_one(world):
+def test_node_that_waits_for_a_job_at_price_cap_does_not_block_repair_of_a_dead_node(world):
     story = Story(world, expireAfter="1h")
     story.submit("EphemeralRunner", FOR_EVER, cpu="3")
     story.deploy("web", 1, cpu="3")
@@ -207,7 +207,7 @@ def test_at_the_cap_a_node_that_waits_for_work_does_not_keep_a_dead_one(world):
     assert story.node(dead) is None
 
 
-def test_the_taint_for_a_saving_causes_no_purchase(world):
+def test_finishing_taint_for_consolidation_causes_no_launch(world):
     story = Story(world, pool={"disruption": CONSOLIDATING})
     for name in ("one", "two"):
         story.work.submit("Job", 40 * HOUR, cpu="500m", memory="100Mi")
@@ -221,7 +221,7 @@ def test_the_taint_for_a_saving_causes_no_purchase(world):
     assert (story.size(), world.pending()) == (2, ())
 
 
-def test_a_busy_node_is_not_tainted_for_room_that_is_meant_for_other_pods(world):
+def test_busy_node_is_not_tainted_if_the_free_capacity_is_meant_for_other_pods(world):
     story, tainted = Story(world, pool={"disruption": CONSOLIDATING}), []
     world.cluster.watchers.append(lambda _, __, body: tainted.append(names.FINISHING_TAINT in str(body.get("spec"))))
     for _ in range(2):
@@ -238,7 +238,7 @@ def test_the_taint_for_drift_leaves_no_pod_waiting_in_a_full_pool(world):
     assert world.pending() == ()
 
 
-def test_nothing_is_bought_for_the_other_pods_of_a_node_that_waits_for_work(world):
+def test_nothing_is_launched_for_other_pods_of_a_node_that_waits_for_a_job(world):
     story = Story(world, expireAfter="1h")
     story.submit("Job", 20 * HOUR, cpu="100m")
     story.deploy("coredns", 1, cpu="100m", extra={"priorityClassName": "system-cluster-critical"})
@@ -246,7 +246,7 @@ def test_nothing_is_bought_for_the_other_pods_of_a_node_that_waits_for_work(worl
     assert story.size() == 1
 
 
-def test_a_saving_is_called_off_when_a_job_loses_its_last_retry(world):
+def test_consolidation_is_canceled_when_a_job_uses_up_its_last_retry(world):
     story = Story(world, ("t3.medium", "t3.xlarge"), {"disruption": CONSOLIDATING})
     story.deploy("big", 1, cpu="3")
     story.submit("Job", 20 * HOUR, cpu="300m", retries=1)
@@ -272,7 +272,7 @@ def test_repairs_pause_when_each_replacement_has_the_same_problem(world):
     assert "replaced for the same problem, which did not help" in story.plan().blocked[0].message
 
 
-def test_a_pod_that_was_made_smaller_in_place_is_moved_in_vain_only_once(world):
+def test_pod_downsized_in_place_is_evicted_for_consolidation_only_once(world):
     Story(world, ("t3.medium", "t3.xlarge"), {"disruption": CONSOLIDATING})
     started = set()
     smaller = {"spec": {"containers": [{"name": "main", "resources": {"requests": {"cpu": "300m", "memory": "1Gi"}}}]}}

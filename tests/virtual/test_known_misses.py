@@ -1,4 +1,4 @@
-"""A long run fails exactly if it has news."""
+"""A long test run fails if and only if it finds a violation that is not listed as known."""
 
 import pytest
 
@@ -19,7 +19,7 @@ LATE = ("cost", "the node goes at 43:10")
         ("listed", [LATE, ("loss", "work is evicted")], 1, "work is evicted"),
     ],
 )
-def test_only_a_listed_fault_of_a_listed_case_is_no_failure(capsys, key, faults, code, printed):
+def test_violation_is_tolerated_only_if_it_is_listed_for_its_case(capsys, key, faults, code, printed):
     results = Results(9, {"listed": Miss("cost", "the node goes at 43:", "It waits for a Job.")})
 
     results.add(key, faults)
@@ -29,10 +29,10 @@ def test_only_a_listed_fault_of_a_listed_case_is_no_failure(capsys, key, faults,
 
 
 @pytest.mark.parametrize("check", ["loss", "data-stays", "work-finishes", "crash"])
-def test_a_loss_cannot_be_listed(check):
+def test_data_loss_lost_work_or_crash_cannot_be_listed_as_known(check):
     with pytest.raises(ValueError, match="must be fixed"):
         Miss(check, "", "It is rare.")
 
 
-def test_each_listed_departure_has_the_name_under_which_it_is_played():
+def test_each_listed_disruption_case_uses_its_canonical_name():
     assert [Case.named(name).name for name in KNOWN_CASES] == KNOWN_CASES

@@ -96,7 +96,7 @@ def install(s):
 @pytest.mark.parametrize(
     ("family", "manager", "update"), [("Ubuntu", "apt", update_with_apt), ("RHEL", "dnf", update_with_dnf)]
 )
-def test_four_days_end_without_a_drain(make, family, manager, update):
+def test_four_days_of_os_updates_cause_no_drain_by_kured(make, family, manager, update):
     def boot_and_update(node):
         [instance] = [one for one in s.world.cloud.alive() if one.id == node]
         script = unpack_user_data(instance.user_data).partition("\nphase packages\n")[0]
@@ -116,7 +116,7 @@ def test_four_days_end_without_a_drain(make, family, manager, update):
         assert (s.nodes(), s.evictions(began), s.outages(began)) == (nodes, [], {})
 
 
-def test_nodes_that_ask_would_be_drained_and_replaced_every_day():
+def test_nodes_that_request_reboots_would_be_drained_and_replaced_every_day():
     with site() as s:
         install(s)
 

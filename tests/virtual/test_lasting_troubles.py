@@ -1,4 +1,4 @@
-"""No look at the status, the metrics or the page is green while a trouble lasts, whatever the last cycle left out."""
+"""The status, metrics and web page show a problem for as long as it lasts, whatever the last cycle skipped."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -45,7 +45,7 @@ def queue(team: Site, seconds: int, look: Callable[[int], None], *, most: int) -
     return undecided
 
 
-def test_no_look_is_green_while_pods_arrive_every_second_beside_a_refused_pod_and_at_a_limit():
+def test_unschedulable_pod_and_reached_limit_are_always_shown_while_pods_keep_arriving():
     with cluster() as team:
         team.world.pool(limits={"cpu": 4})
         team.install(GIANT, App("web", 12, 500, 64, service=None))
@@ -71,7 +71,7 @@ def test_no_look_is_green_while_pods_arrive_every_second_beside_a_refused_pod_an
         assert not codes(team)
 
 
-def test_a_sound_burst_stays_green():
+def test_healthy_burst_of_pods_reports_no_problem():
     with cluster() as team:
         assert queue(team, 150, lambda _: codes(team) and pytest.fail(str(codes(team))), most=40) > 75
 
@@ -80,7 +80,7 @@ def pause(team: Site, is_paused: bool) -> None:
     team.cluster.put(APPROVALS, {"metadata": {}, "data": {"paused": "true"} if is_paused else {}})
 
 
-def test_a_pause_gives_no_all_clear_for_a_refused_pod_or_a_kept_node_until_they_are_gone():
+def test_pause_does_not_resolve_problems_of_unschedulable_pod_or_blocked_node():
     with site(sizes=["xlarge"]) as team:
         team.install(GIANT, App("bare", 1, 100, 64, "Pod", service=None))
         team.run(4 * MINUTE)
@@ -102,7 +102,7 @@ def test_a_pause_gives_no_all_clear_for_a_refused_pod_or_a_kept_node_until_they_
         assert not codes(team)
 
 
-def test_a_refused_pod_stays_a_trouble_while_ec2_is_down():
+def test_unschedulable_pod_is_still_reported_while_ec2_is_down():
     with site(sizes=["xlarge"]) as team:
         team.install(GIANT)
         team.run(MINUTE)

@@ -1,4 +1,4 @@
-"""With `externalTrafficPolicy: Local`, several nodes leave one after the other, and no request is lost."""
+"""With `externalTrafficPolicy: Local`, nodes are drained one at a time, and no request is lost."""
 
 from contextlib import contextmanager
 from dataclasses import replace
@@ -88,7 +88,7 @@ def test_no_request_is_lost_when_nodes_expire_together(template):
 
 
 @pytest.mark.parametrize("held", [0, 1])
-def test_a_replica_that_must_stay_holds_up_no_other_and_keeps_its_traffic(held):
+def test_do_not_disrupt_replica_blocks_no_other_drain_and_still_gets_traffic(held):
     with serving(edge(), workers=2) as cluster:
         kept = cluster.workers[held]
         [pod] = (one for one in cluster.controllers.pods_of("edge") if one["spec"]["nodeName"] == kept)
@@ -99,7 +99,7 @@ def test_a_replica_that_must_stay_holds_up_no_other_and_keeps_its_traffic(held):
         assert label(cluster.cluster.get(f"/{NODES}/{kept}"), names.EXCLUDE_FROM_LOAD_BALANCERS) is None
 
 
-def test_the_second_node_keeps_its_traffic_while_the_first_successor_does_not_start():
+def test_second_node_still_gets_traffic_while_first_replacement_pod_does_not_start():
     with serving(edge(), workers=2) as cluster:
         cluster.world.components.has_image = lambda _pod, node: node in cluster.workers
         empty_workers(cluster)

@@ -16,7 +16,7 @@ from tests.virtual.ordinary.site import HOUR, MINUTE, App, site
 THREE_NODES = App("web", 3, 1200, 512)
 
 
-def test_the_disk_of_a_last_replica_outlives_a_spot_notice_and_is_told_of():
+def test_disk_of_last_replica_survives_a_spot_interruption_and_is_reported():
     with cluster(1, capacity_type="spot") as (s, longhorn):
         assert "only copy of Longhorn's volume db" in told(s)["DataOnSpot"]
         [instance] = (s.world.cloud.instances[node] for node in longhorn.healthy("db"))
@@ -33,7 +33,7 @@ def test_a_spot_notice_leaves_no_disk_and_no_message_if_other_nodes_have_replica
         assert (s.world.cloud.left_disks, s.chat.lines, len(longhorn.healthy("db"))) == ({}, [], 3)
 
 
-def test_a_volume_that_is_given_up_keeps_no_disk():
+def test_disk_of_a_disposable_volume_is_not_retained():
     with cluster(1, capacity_type="spot") as (s, _):
         kubectl.run(s.cluster, f"kubectl annotate pvc -n default db {names.DISPOSABLE}=true")
         s.run(MINUTE)
@@ -47,7 +47,7 @@ def test_a_volume_that_is_given_up_keeps_no_disk():
     [((), DEFAULT), ((THREE_NODES,), DEFAULT), ((THREE_NODES,), ALWAYS)],
     ids=["one node", "three nodes", "always allowed"],
 )
-def test_an_update_replaces_all_nodes_and_tells_nobody(apps, policy):
+def test_upgrade_replaces_all_nodes_without_data_loss_or_messages(apps, policy):
     with cluster(3, *apps, policy=policy) as (s, longhorn):
         assert not s.upgrade(HOUR)
         assert (longhorn.lost(), s.world.cloud.left_disks, s.chat.lines) == ([], {}, [])
@@ -58,7 +58,7 @@ def test_an_update_replaces_all_nodes_and_tells_nobody(apps, policy):
     [{}, {"terminationGracePeriod": "10m"}, {"terminationGracePeriod": "10m", "policy": ALWAYS}],
     ids=["plain", "with a grace period", "always allowed"],
 )
-def test_an_only_replica_keeps_its_node_until_it_has_a_twin_and_holds_up_no_other(template):
+def test_sole_replica_blocks_only_its_own_node_until_volume_has_a_second_replica(template):
     with cluster(1, **template) as (s, longhorn):
         [node] = longhorn.healthy("db")
         s.upgrade(0)
@@ -76,7 +76,7 @@ def test_an_only_replica_keeps_its_node_until_it_has_a_twin_and_holds_up_no_othe
         assert (node in s.nodes(), longhorn.lost(), s.world.cloud.left_disks, told(s)) == (False, [], {}, {})
 
 
-def test_a_deleted_node_with_an_only_replica_goes_by_the_printed_commands():
+def test_printed_commands_remove_a_deleted_node_with_a_sole_replica():
     with cluster(1) as (s, longhorn):
         [node] = longhorn.healthy("db")
         s.cluster.answer("DELETE", f"/{NODES}/{node}", b"{}")
@@ -105,7 +105,7 @@ def test_the_large_node_of_a_peak_is_consolidated(has_database):
 
 
 @pytest.mark.parametrize("has_database", [True, False], ids=["attached", "not attached"])
-def test_no_pod_is_moved_for_a_saving_that_an_only_replica_would_prevent(has_database):
+def test_no_pod_is_evicted_for_a_consolidation_that_a_sole_replica_would_block(has_database):
     with cluster(1, App("peak", 1, 12000, 1024, service=None), App("web", 2, 200, 256), sizes=()) as (s, _):
         s.annotate_pool({names.ALLOW_DOWNTIME: "true"})
         if not has_database:
@@ -116,7 +116,7 @@ def test_no_pod_is_moved_for_a_saving_that_an_only_replica_would_prevent(has_dat
         assert (s.nodes(), s.evictions(since)) == (nodes, [])
 
 
-def test_a_saving_that_came_to_nothing_does_not_put_off_an_update():
+def test_abandoned_consolidation_does_not_delay_an_upgrade():
     with cluster(1, App("peak", 1, 12000, 1024, service=None), App("web", 2, 200, 256), sizes=()) as (s, longhorn):
         s.remove(s.apps["db"])
         s.scale("peak", 0)
@@ -140,7 +140,7 @@ def test_nodes_that_expire_together_do_not_wait_for_each_other(attached, policy)
 
 
 @pytest.mark.parametrize("policy", [IF_STOPPED, ALWAYS])
-def test_of_the_empty_nodes_of_a_stopped_volume_one_stays(policy):
+def test_one_empty_node_is_retained_for_a_detached_volume(policy):
     with cluster(3, THREE_NODES, policy=policy) as (s, longhorn):
         s.remove(s.apps["db"], THREE_NODES)
         s.run(HOUR)
@@ -148,7 +148,7 @@ def test_of_the_empty_nodes_of_a_stopped_volume_one_stays(policy):
         assert s.controllers.pods_of("instance-manager")
 
 
-def test_a_deleted_node_that_no_budget_guards_goes_once_its_data_is_given_up():
+def test_deleted_node_without_longhorn_pdb_is_removed_once_its_data_is_marked_disposable():
     with cluster(1, policy=ALWAYS) as (s, longhorn):
         [node] = longhorn.healthy("db")
         s.cluster.answer("DELETE", f"/{NODES}/{node}", b"{}")
@@ -160,7 +160,7 @@ def test_a_deleted_node_that_no_budget_guards_goes_once_its_data_is_given_up():
         assert node not in s.nodes()
 
 
-def test_a_node_that_longhorn_has_let_go_stays_if_the_other_replica_fails_during_its_drain():
+def test_node_released_by_longhorn_is_retained_if_other_replica_fails_during_its_drain():
     with cluster(2, App("web", 2, 1200, 512)) as (s, longhorn):
         s.work.submit("Job", 15 * MINUTE, "100m", "64Mi", retries=0, metadata={"labels": {"app": "job"}})
         s.run(MINUTE)
@@ -178,7 +178,7 @@ def test_a_node_that_longhorn_has_let_go_stays_if_the_other_replica_fails_during
 
 
 @pytest.mark.parametrize(("refusal", "is_empty"), [(403, False), (404, True)])
-def test_nodes_stay_open_while_the_replicas_cannot_be_read_and_go_once_they_can(refusal, is_empty):
+def test_nodes_are_not_cordoned_or_removed_until_replicas_can_be_read(refusal, is_empty):
     with cluster(3, THREE_NODES, policy=ALWAYS, refusal=refusal) as (s, longhorn):
         old = set(s.nodes())
         if is_empty:
@@ -194,7 +194,7 @@ def test_nodes_stay_open_while_the_replicas_cannot_be_read_and_go_once_they_can(
         assert (len(old & set(s.nodes())), longhorn.lost(), told(s)) == (is_empty, [], {})
 
 
-def test_restarts_of_the_daemon_do_not_hold_up_an_update():
+def test_daemon_restarts_do_not_block_an_upgrade():
     with cluster(3, THREE_NODES, policy=ALWAYS) as (s, longhorn):
         old = s.upgrade(0)
         for _ in range(5):

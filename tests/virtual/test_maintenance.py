@@ -66,7 +66,7 @@ def test_a_protected_pod_runs_until_the_new_date_of_a_postponed_maintenance(worl
     assert not story.pod_runs
 
 
-def test_the_date_stands_while_ec2_does_not_answer(world):
+def test_maintenance_date_still_applies_while_instance_status_cannot_be_read(world):
     story = Story(world, 80 * MINUTE)
     story.instance.stops_at = None
     refusal = Mishap("refuse", code="UnauthorizedOperation")

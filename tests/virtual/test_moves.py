@@ -1,4 +1,4 @@
-"""A website keeps serving while its node is replaced, and nothing waits for ever when AWS or the cluster says no."""
+"""A website keeps serving while its node is replaced, even if AWS or the API server denies a request."""
 
 from agent.model import names
 from tests.virtual.models.api_server import NODES
@@ -30,14 +30,14 @@ def refuse(process, action, code):
     process.network.mishap = lambda call: Mishap("refuse", code) if action in {call.action, call.effect} else None
 
 
-def test_three_replicas_on_one_node_never_drop_below_two_and_nothing_else_is_waited_for():
+def test_three_replicas_on_one_node_never_drop_below_two_and_node_is_removed_promptly():
     with World(idle_seconds=10) as world:
         site, node, _ = running(world, 3)
         assert gone_after(world, node) < 120
         assert site.fewest_since(420) == 2
 
 
-def test_a_single_replica_has_a_gap_unless_it_is_handed_over():
+def test_single_replica_has_downtime_unless_it_is_handed_over():
     for is_on, fewest in ((False, 0), (True, 1)):
         with World(idle_seconds=10, handOver=is_on) as world:
             site, node, _ = running(world)
@@ -46,7 +46,7 @@ def test_a_single_replica_has_a_gap_unless_it_is_handed_over():
             assert len(world.claims()) == 2  # its replacement was neither removed as empty nor bought twice
 
 
-def test_a_refused_hand_over_is_trouble_and_the_pod_serves_until_it_works():
+def test_denied_hand_over_is_reported_and_pod_serves_until_it_succeeds():
     with World(handOver=True, idle_seconds=10) as world:
         site, node, process = running(world)
         refuse(process, "release_pod", "403")
@@ -58,7 +58,7 @@ def test_a_refused_hand_over_is_trouble_and_the_pod_serves_until_it_works():
         assert site.fewest_since(420) == 1
 
 
-def test_a_node_whose_replacement_cannot_join_the_target_group_stays_in_it():
+def test_node_is_not_deregistered_if_its_replacement_cannot_join_the_target_group():
     with World(idle_seconds=10) as world:
         name_target_group(world)
         site, node, process = running(world)
@@ -70,7 +70,7 @@ def test_a_node_whose_replacement_cannot_join_the_target_group_stays_in_it():
         assert names.EXCLUDE_FROM_LOAD_BALANCERS not in world.cluster.get(f"/{NODES}/{node}")["metadata"]["labels"]
 
 
-def test_a_node_that_cannot_leave_its_target_group_goes_five_minutes_later():
+def test_node_that_cannot_be_deregistered_is_removed_five_minutes_later():
     with World(idle_seconds=10) as world:
         name_target_group(world)
         _, node, process = running(world)
@@ -78,7 +78,7 @@ def test_a_node_that_cannot_leave_its_target_group_goes_five_minutes_later():
         assert 180 + 180 + 300 < gone_after(world, node) < 180 + 180 + 300 + 120
 
 
-def test_nodes_follow_the_annotation_and_return_to_a_group_that_lost_them():
+def test_target_group_registration_follows_the_annotation_and_is_restored_if_lost():
     with World(idle_seconds=10) as world:
         _, node, _ = running(world)
         groups = world.record.target_groups

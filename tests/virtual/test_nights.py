@@ -1,4 +1,4 @@
-"""Ordinary nights of a pool that closes end without a hanging drain, and without a message."""
+"""A pool's nightly closed window passes without a stuck drain and without a warning."""
 
 import pytest
 
@@ -30,7 +30,7 @@ NIGHTS = {
 
 
 @pytest.mark.parametrize("name", NIGHTS)
-def test_only_the_nodes_stay_whose_drain_could_not_end(name):
+def test_closed_window_retains_only_nodes_whose_drain_could_not_complete(name):
     night, staying = NIGHTS[name]
     assert play(night) == ([], staying)
 
@@ -39,9 +39,9 @@ def test_only_the_nodes_stay_whose_drain_could_not_end(name):
 @pytest.mark.parametrize(
     "seed", [seed if seed in REGULAR else pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 17)]
 )
-def test_a_random_night_needs_nobody(seed):
+def test_random_closed_window_needs_no_user_action(seed):
     assert play(draw(seed), seed).faults == []
 
 
-def test_the_regular_nights_have_probes_that_ask_a_database_and_one_has_none():
+def test_regular_seeds_include_cases_with_and_without_probes_that_need_a_database():
     assert {any(app.needs_database for app in draw(seed).apps) for seed in REGULAR} == {True, False}

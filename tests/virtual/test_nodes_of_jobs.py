@@ -29,7 +29,7 @@ SCHEDULES = {
 
 
 @pytest.mark.parametrize("case", SCHEDULES)
-def test_frequent_jobs_trade_a_large_node_for_one_that_stays(case):
+def test_large_node_of_frequent_jobs_is_replaced_once_by_a_right_sized_one(case):
     schedules, fitting_type = SCHEDULES[case]
     with site() as cluster:
         cluster.install(App("db", 1, 1850, 1024, kind="StatefulSet"))

@@ -1,4 +1,4 @@
-"""An operator's database loses no write to Joinery, and keeps its place while its pod is created again."""
+"""An operator's database loses no write, and its capacity is reserved while its pod is recreated."""
 
 import pytest
 
@@ -91,7 +91,7 @@ def test_the_replacement_waits_for_a_pod_that_is_created_late(team, delay, outli
 
 
 @pytest.mark.parametrize("delay", [6, 100])
-def test_the_old_machine_is_the_way_back_for_a_pod_that_is_created_late(team, delay):
+def test_old_node_is_retained_for_rollback_of_a_pod_that_is_recreated_late(team, delay):
     Database(team, 1, has_budgets=False, delay_seconds=delay)
     [old] = team.nodes()
     team.world.components.has_image = lambda _pod, node: node == old
@@ -100,7 +100,7 @@ def test_the_old_machine_is_the_way_back_for_a_pod_that_is_created_late(team, de
     assert len(team.evictions(0)) == 1
 
 
-def test_a_database_that_is_deleted_during_its_move_keeps_no_node(team):
+def test_database_deleted_during_rescheduling_does_not_block_node_removal(team):
     database = Database(team, 1, has_budgets=False)
     remove_empty_nodes_at_once(team)
     team.upgrade(0)
@@ -113,7 +113,7 @@ def test_a_database_that_is_deleted_during_its_move_keeps_no_node(team):
 
 
 @pytest.mark.parametrize("instances", [2, 3])
-def test_standbys_leave_their_primarys_node_in_turn_for_room_that_is_ready(team, instances):
+def test_standbys_on_the_primarys_node_are_evicted_one_by_one_once_capacity_is_ready(team, instances):
     database = Database(team, instances, delay_seconds=20)
     remove_empty_nodes_at_once(team)
     assert len(team.nodes()) == 1
@@ -125,7 +125,7 @@ def test_standbys_leave_their_primarys_node_in_turn_for_room_that_is_ready(team,
     assert launches(team) == 1 + len(team.nodes())
 
 
-def test_a_drift_takes_one_instance_at_a_time_although_budgets_show_evictions_first(team):
+def test_drift_evicts_one_database_pod_at_a_time_although_pdbs_show_evictions_first(team):
     database = Database(team, 3, is_apart=True)
     team.world.cycle_seconds = 0.5
     team.cluster.eviction_seconds = 2.5
@@ -136,7 +136,7 @@ def test_a_drift_takes_one_instance_at_a_time_although_budgets_show_evictions_fi
     assert (database.promotions, database.most_away, database.most_nodes) == (1, 1, 4)
 
 
-def test_each_instance_gets_the_node_of_the_job_that_filled_its_volume(team):
+def test_each_database_pod_reuses_the_node_of_the_job_that_initialized_its_volume(team):
     Database(team, 3, is_apart=True, fill_seconds=20)
 
     assert launches(team) == 3

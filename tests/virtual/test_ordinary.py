@@ -1,4 +1,4 @@
-"""An ordinary day is no worse than on fixed machines: savings take nothing down, and moves restore what served."""
+"""On an ordinary day, consolidation causes no outage, and rescheduled pods become ready again."""
 
 import re
 from dataclasses import replace
@@ -19,7 +19,7 @@ KEEP_MESH = ("PodDisruptionBudget default/istiod", "PersistentVolumeClaim defaul
 
 @pytest.mark.parametrize("name", CLUSTERS)
 @pytest.mark.sample(1)
-def test_a_day_has_no_outage_and_no_message_and_the_upgrade_after_it_ends_or_names_what_keeps_it(name):
+def test_ordinary_day_has_no_outage_or_warning_and_upgrade_completes_or_names_its_blocker(name):
     with CLUSTERS[name]() as cluster:
         began, before = cluster.now, len(cluster.nodes())
         play_hours(cluster)
@@ -51,7 +51,7 @@ def six_single_replicas(cluster):
     return began
 
 
-def test_no_deploy_is_followed_by_an_outage_and_the_plan_says_what_that_costs():
+def test_single_replicas_are_not_consolidated_after_deploys_and_plan_shows_the_cost():
     with site("t3", sizes=["medium"]) as cluster:
         assert not cluster.outages(six_single_replicas(cluster))
         for node in cluster.nodes():
@@ -60,7 +60,7 @@ def test_no_deploy_is_followed_by_an_outage_and_the_plan_says_what_that_costs():
             )
 
 
-def test_savings_move_single_replicas_if_the_pool_allows_downtime_or_they_are_handed_over():
+def test_consolidation_evicts_single_replicas_if_downtime_is_allowed_or_with_hand_over():
     with site("t3", sizes=["medium"]) as cluster:
         cluster.annotate_pool({names.ALLOW_DOWNTIME: "true"})
         assert cluster.outages(six_single_replicas(cluster))
@@ -71,7 +71,7 @@ def test_savings_move_single_replicas_if_the_pool_allows_downtime_or_they_are_ha
 
 
 @pytest.mark.parametrize(("allows_downtime", "nodes"), [("false", 2), ("true", 1)])
-def test_a_saving_leaves_two_replicas_on_two_nodes(allows_downtime, nodes):
+def test_consolidation_leaves_two_replicas_on_two_nodes_unless_downtime_is_allowed(allows_downtime, nodes):
     with site("m5", sizes=["large"]) as cluster:
         cluster.annotate_pool({names.ALLOW_DOWNTIME: allows_downtime})
         cluster.install(App("api", 1, 400, 256), App("other", 1, 1500, 256, service=None))
@@ -101,7 +101,7 @@ def test_a_replica_that_is_kept_apart_still_gets_a_smaller_node():
         assert not cluster.outages(began)
 
 
-def test_a_saving_does_not_squeeze_pods_that_request_no_memory():
+def test_consolidation_does_not_overpack_pods_without_memory_requests():
     with site("t3") as cluster:
         cluster.install(App("peak", 1, 1000, 6000, service=None))
         cluster.run(5 * MINUTE)
@@ -113,7 +113,7 @@ def test_a_saving_does_not_squeeze_pods_that_request_no_memory():
         assert list(cluster.nodes().values()) == ["t3.medium"], "twelve pods count as 2,400 MiB"
 
 
-def test_a_frequent_cronjob_keeps_no_oversized_node():
+def test_frequent_cronjob_does_not_block_consolidation_of_an_oversized_node():
     with site("m5") as cluster:
         cluster.install(App("peak", 1, 3000, 8192, service=None))
         cluster.run(5 * MINUTE)
@@ -145,7 +145,7 @@ def test_a_stuck_rollout_halts_no_upgrade(replicas):
         assert not cluster.chat.lines
 
 
-def test_a_bad_deploy_just_after_a_move_is_not_blamed_on_it():
+def test_bad_deploy_just_after_rescheduling_is_not_blamed_on_the_rescheduling():
     with site("m5", sizes=["large"]) as cluster:
         fill_nodes(cluster, 2)
         assert not cluster.upgrade(HOUR)
@@ -155,7 +155,7 @@ def test_a_bad_deploy_just_after_a_move_is_not_blamed_on_it():
         assert not cluster.chat.lines
 
 
-def test_replicas_whose_successors_a_quota_refuses_lose_only_one():
+def test_only_one_replica_is_evicted_if_a_quota_rejects_replacement_pods():
     with site("m5", sizes=["large"]) as cluster:
         cluster.install(App("web", 4, 100, 128))
         cluster.run(5 * MINUTE)
@@ -189,7 +189,7 @@ def move_database_whose_image_is_gone(cluster):
     return old, message
 
 
-def test_the_old_machine_is_the_way_back_for_a_single_replica():
+def test_single_replica_can_be_rolled_back_to_its_old_node():
     with site("m5") as cluster:
         old, message = move_database_whose_image_is_gone(cluster)
         assert "ImagePullBackOff: Back-off pulling image" in message
@@ -213,7 +213,7 @@ def test_the_old_machine_is_the_way_back_for_a_single_replica():
         assert not cluster.failures()
 
 
-def test_the_old_machine_is_the_way_back_until_the_pools_grace_period_ends():
+def test_old_node_is_retained_for_rollback_until_the_pools_grace_period_ends():
     with site("m5") as cluster:
         cluster.world.template(terminationGracePeriod="2h")
         old, message = move_database_whose_image_is_gone(cluster)
@@ -222,7 +222,7 @@ def test_the_old_machine_is_the_way_back_until_the_pools_grace_period_ends():
         assert old not in cluster.nodes()
 
 
-def test_the_old_machine_goes_when_its_failing_workload_is_scaled_to_zero():
+def test_old_node_is_removed_when_its_failing_workload_is_scaled_to_zero():
     with site("m5") as cluster:
         fail_after_init_containers(cluster)
         cluster.install(App("legacy", 1, 100, 128))
@@ -235,7 +235,7 @@ def test_the_old_machine_goes_when_its_failing_workload_is_scaled_to_zero():
         assert old not in cluster.nodes()
 
 
-def test_the_old_machine_stays_when_somebody_restarts_the_failing_pod():
+def test_old_node_is_retained_when_a_user_restarts_the_failing_pod():
     with site("m5") as cluster:
         old, _ = move_database_whose_image_is_gone(cluster)
         [pod] = cluster.controllers.pods_of("postgres")
@@ -245,7 +245,7 @@ def test_the_old_machine_stays_when_somebody_restarts_the_failing_pod():
         assert not cluster.chat.lines[-1].startswith("Over after")
 
 
-def test_a_database_stays_while_its_neighbour_fails_on_the_new_node_until_the_class_is_mended():
+def test_database_is_not_evicted_while_another_pod_of_its_node_fails_on_the_new_node():
     with site("m5") as cluster:
         fail_after_init_containers(cluster)
         cluster.install(database("postgres"), App("legacy", 1, 100, 128), App("api", 1, 100, 128))
@@ -286,7 +286,7 @@ def test_an_upgrade_leaves_memory_for_pods_without_requests():
         assert sum(map(parse_amount, memory)) >= 14 * ASSUMED_MEMORY_BYTES
 
 
-def test_a_saving_is_called_off_if_an_autoscaler_removes_the_other_replica():
+def test_consolidation_is_canceled_if_an_autoscaler_removes_the_other_replica():
     with site("m5") as cluster:
         cluster.install(App("peak", 1, 6000, 1024, service=None))
         cluster.run(5 * MINUTE)
@@ -303,7 +303,7 @@ def test_a_saving_is_called_off_if_an_autoscaler_removes_the_other_replica():
         assert cluster.upgrade(HOUR) == set()
 
 
-def test_data_on_a_spot_node_is_told_before_it_is_lost():
+def test_data_on_a_spot_node_is_reported_before_it_is_lost():
     with site("m5", "spot") as cluster:
         cluster.install(App("web", 2, 100, 128))
         cluster.run(15 * MINUTE)
@@ -315,7 +315,7 @@ def test_data_on_a_spot_node_is_told_before_it_is_lost():
         assert "PersistentVolumeClaim default/loki-0" in message
 
 
-def test_the_old_machine_ends_once_the_successor_has_been_mended():
+def test_old_node_is_removed_once_the_replacement_pod_is_fixed():
     with site("m5") as cluster:
         old, _ = move_database_whose_image_is_gone(cluster)
         cluster.world.components.has_image = lambda _pod, _node: True
@@ -326,7 +326,7 @@ def test_the_old_machine_ends_once_the_successor_has_been_mended():
 
 
 @pytest.mark.parametrize("has_room", [True, False])
-def test_a_spot_notice_takes_a_single_replica_down_only_if_no_successor_can_be_ready_in_time(has_room):
+def test_spot_notice_causes_downtime_only_if_no_replacement_pod_can_be_ready_in_time(has_room):
     with site("m5", "spot", interruptionQueue="notices", handOver=True) as cluster:
         cluster.install(App("web", 3, 100, 128), App("admin", 1, 100, 128))
         cluster.run(5 * MINUTE)
@@ -343,7 +343,7 @@ def test_a_spot_notice_takes_a_single_replica_down_only_if_no_successor_can_be_r
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_a_dead_machine_that_its_data_keeps_holds_up_only_the_pods_of_that_data(is_stopped):
+def test_dead_node_retained_for_data_blocks_only_the_pods_that_use_that_data(is_stopped):
     with site("m5", sizes=["large"]) as cluster:
         loki = App("loki", kind="StatefulSet", storage="local-path")
         cluster.install(App("web", 1, 100, 128), App("cache", kind="StatefulSet"), loki)

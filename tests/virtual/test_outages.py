@@ -1,4 +1,4 @@
-"""A drift costs databases and single replicas no more than their own start, and the chat hears the truth about data."""
+"""Drift causes databases and single replicas no more downtime than a restart, and data loss is reported."""
 
 import pytest
 
@@ -65,13 +65,13 @@ def run_databases(world):
         world.run(200)
 
 
-def test_single_databases_drift_in_turn(world):
+def test_drift_restarts_single_replica_databases_one_at_a_time(world):
     run_databases(world)
 
     assert drift(world) == (1, set())
 
 
-def test_a_database_does_not_leave_for_room_that_another_is_about_to_take(world):
+def test_database_is_not_evicted_for_capacity_that_another_is_about_to_use(world):
     run_databases(world)
     roll(world, 1)
     world.until(lambda: any("deletionTimestamp" in pod["metadata"] for pod in world.cluster.items(PODS)), step=0.5)
@@ -119,7 +119,7 @@ def test_a_site_serves_and_deploys_while_new_nodes_get_no_network(world):
     assert is_ready(site.pods()[0])
 
 
-def test_data_that_ec2_takes_is_posted_as_lost_and_gets_no_all_clear(tmp_path):
+def test_data_lost_to_spot_interruption_is_posted_and_never_posted_as_resolved(tmp_path):
     with Chat() as chat, world_with(chat, tmp_path) as world:
         world.template(requirements=[{"key": names.CAPACITY_TYPE, "operator": "In", "values": ["spot"]}])
         watched = Watched(world)
@@ -138,7 +138,7 @@ def test_data_that_ec2_takes_is_posted_as_lost_and_gets_no_all_clear(tmp_path):
         assert "DataLost" not in str(watched.reporting.published()[2].trouble)
 
 
-def test_a_retained_volume_keeps_its_node_with_a_warning_until_it_is_deleted(tmp_path):
+def test_retained_pv_blocks_node_removal_with_a_warning_until_it_is_deleted(tmp_path):
     with Chat() as chat, world_with(chat, tmp_path) as world:
         watched, volume = Watched(world), "/api/v1/persistentvolumes/disk"
         claim = put_volume(world, watched.instance.id)

@@ -67,7 +67,7 @@ def delete_node(s, node):
 
 
 @pytest.mark.parametrize("reason", [lambda s, _: s.upgrade(0), delete_node], ids=["drift", "a deleted Node"])
-def test_the_node_stays_until_the_printed_commands_have_moved_the_pod(reason):
+def test_node_is_retained_until_the_printed_commands_have_rescheduled_the_pod(reason):
     with site(sizes=("large",)) as s:
         s.world.template(terminationGracePeriod="10m")
         wiki = Wiki(s)
@@ -84,7 +84,7 @@ def test_the_node_stays_until_the_printed_commands_have_moved_the_pod(reason):
         assert not problems_needing_attention(s.world.processes[-1].status())
 
 
-def test_one_command_frees_the_node_of_a_pod_that_may_run_twice():
+def test_one_annotation_unblocks_the_node_of_a_pod_that_may_run_twice():
     with site(sizes=("large",)) as s:
         wiki = Wiki(s)
         assert s.upgrade(MINUTE)
@@ -94,7 +94,7 @@ def test_one_command_frees_the_node_of_a_pod_that_may_run_twice():
         assert (wiki.node in s.nodes(), wiki.most) == (False, 2)
 
 
-def test_after_a_spot_notice_the_pod_runs_until_its_machine_ends():
+def test_after_a_spot_notice_the_pod_runs_until_its_instance_terminates():
     with site(sizes=("large",), capacity_type="spot", interruptionQueue="notices") as s:
         wiki = Wiki(s)
         s.add_fixed_worker("m5.large")
@@ -106,7 +106,7 @@ def test_after_a_spot_notice_the_pod_runs_until_its_machine_ends():
         assert (wiki.node in s.nodes(), len(s.nodes_of("wiki")), wiki.most) == (False, 1, 1)
 
 
-def test_the_pod_keeps_no_machine_that_fails_its_status_checks():
+def test_recreate_pod_does_not_block_removal_of_an_instance_that_fails_status_checks():
     with site(sizes=("large",)) as s:
         failures.Kubelets(s.world)
         wiki = Wiki(s)

@@ -1,4 +1,4 @@
-"""A starting node takes no pod while a test fails there that passes on its model, and sound nodes are not held up."""
+"""A new node gets no pods while it fails a network test that a reference node passes."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -96,7 +96,7 @@ def story(*, is_fixed: bool = False, is_installed: bool = True) -> Iterator[Stor
 
 
 @pytest.mark.parametrize("is_fixed", [False, True], ids=["drift", "replace"])
-def test_no_pod_moves_to_a_broken_node_and_a_corrected_class_heals_at_once(is_fixed):
+def test_no_pod_is_rescheduled_to_a_broken_node_and_a_nodeclass_fix_takes_effect_at_once(is_fixed):
     with story(is_fixed=is_fixed) as it:
         it.break_new_nodes()
         it.move()
@@ -114,7 +114,7 @@ def test_no_pod_moves_to_a_broken_node_and_a_corrected_class_heals_at_once(is_fi
         it.assert_at_rest()
 
 
-def test_a_corrected_rule_of_the_security_group_opens_the_node_that_waits():
+def test_waiting_node_is_uncordoned_once_the_security_group_is_fixed():
     with story() as it:
         it.break_new_nodes()
         it.move()
@@ -155,7 +155,7 @@ def test_pending_pods_stay_off_a_new_subnet_that_is_broken():
 
 
 @pytest.mark.parametrize("mishap", ["restart", "hiccup of DNS", "deploy"])
-def test_a_broken_node_stays_closed_through(mishap):
+def test_broken_node_remains_cordoned_through_restart_dns_outage_or_scale_down(mishap):
     with story(is_fixed=True) as it:
         it.break_new_nodes()
         it.move()
@@ -175,7 +175,7 @@ def test_a_broken_node_stays_closed_through(mishap):
 
 
 @pytest.mark.parametrize(("after_seconds", "seconds"), [(110, 30), (140, 10), (300, 10), (300, 240)])
-def test_a_broken_node_stays_closed_while_its_only_model_is_unready(after_seconds, seconds):
+def test_broken_node_remains_cordoned_while_its_only_reference_node_is_not_ready(after_seconds, seconds):
     with story() as it:
         it.leave_no_other_worker()
         it.break_new_nodes()
@@ -189,7 +189,7 @@ def test_a_broken_node_stays_closed_while_its_only_model_is_unready(after_second
         assert "NetworkTestFails" in {one.code for one in it.troubles()}
 
 
-def test_a_node_whose_failure_is_remembered_opens_once_it_passes_although_its_model_is_dead():
+def test_failed_node_is_uncordoned_once_it_passes_although_its_reference_node_is_dead():
     with story() as it:
         it.leave_no_other_worker()
         it.break_new_nodes()
@@ -204,7 +204,7 @@ def test_a_node_whose_failure_is_remembered_opens_once_it_passes_although_its_mo
         assert names.NETWORK_TEST_FAILED not in node["metadata"]["annotations"]
 
 
-def test_a_peak_stays_off_the_broken_nodes_of_an_empty_pool():
+def test_pending_pods_are_not_scheduled_on_broken_first_nodes_of_an_empty_pool():
     with story(is_fixed=True) as it:
         it.break_new_nodes()
         it.site.install(App("large", 2, 1500, 256))
@@ -224,7 +224,7 @@ def _delete(it: Story) -> None:
 
 
 @pytest.mark.parametrize("leave", [_expire, _delete])
-def test_the_replacement_of_a_node_is_tested_although_that_is_of_its_kind_and_has_passed(leave):
+def test_replacement_node_is_tested_although_the_identical_old_node_has_passed(leave):
     with story() as it:
         assert names.NETWORK_TEST_PASSED in it.api.get(f"/{NODES}/{it.old}")["metadata"]["annotations"]
         it.break_new_nodes()
@@ -235,7 +235,7 @@ def test_the_replacement_of_a_node_is_tested_although_that_is_of_its_kind_and_ha
         assert "NetworkTestFails" in {one.code for one in it.troubles()}
 
 
-def test_a_node_that_boots_faster_than_its_model_is_tested_waits_for_that():
+def test_fast_booting_node_waits_until_its_reference_node_is_tested():
     with story() as it:
         it.world.components.joining = lambda _: Joining(boot_seconds=0, ready_seconds=0)
         it.network.admits_pods = lambda: it.site.now > it.began + 30
@@ -246,7 +246,7 @@ def test_a_node_that_boots_faster_than_its_model_is_tested_waits_for_that():
         assert it.hosts <= {it.old}
 
 
-def test_a_person_who_uncordons_the_node_ends_its_test():
+def test_manual_uncordon_ends_the_network_test():
     with story() as it:
         it.break_new_nodes()
         it.move()
@@ -310,13 +310,13 @@ def untested_seconds() -> float:
         return seconds
 
 
-def test_a_scale_up_beside_a_node_of_its_kind_that_has_passed_does_not_wait(untested_seconds):
+def test_scale_up_skips_the_network_test_if_an_identical_node_has_passed(untested_seconds):
     with story() as it:
         assert it.seconds_for_a_large_pod() <= untested_seconds
         assert not it.network.tested
 
 
-def test_the_first_node_of_an_empty_pool_waits_only_seconds_if_it_is_sound(untested_seconds):
+def test_healthy_first_node_of_an_empty_pool_is_delayed_only_by_seconds(untested_seconds):
     with story(is_fixed=True) as it:
         assert it.seconds_for_a_large_pod() <= untested_seconds + 12
         assert it.network.tested[1:] == it.launched()
@@ -337,7 +337,7 @@ def test_the_first_node_of_an_empty_pool_waits_only_seconds_if_it_is_sound(untes
         (_dns_dies_with_the_only_model, 30),
     ],
 )
-def test_a_sound_node_of_an_edited_class_takes_its_pod_soon(obstacle, added_seconds, untested_seconds):
+def test_healthy_node_of_an_edited_nodeclass_gets_its_pod_with_little_delay(obstacle, added_seconds, untested_seconds):
     with story() as it:
         it.world.pool(disruption={"consolidateAfter": "Never", "budgets": [{"nodes": "0"}]})
         it.edit_class("echo edited")
@@ -350,7 +350,7 @@ def test_a_sound_node_of_an_edited_class_takes_its_pod_soon(obstacle, added_seco
         assert not any("pod network" in trouble.message for trouble in it.troubles())
 
 
-def test_the_tests_pod_does_not_make_a_node_too_small_for_the_pods_that_fill_its_slots():
+def test_network_test_pod_causes_no_extra_launch_if_workload_fills_all_pod_slots():
     with story() as it:
         it.world.pool(disruption={"consolidateAfter": "Never", "budgets": [{"nodes": "0"}]})
         it.api.change(f"/{NODES}/{it.old}", {"spec": {"taints": [{"key": "full", "effect": "NoSchedule"}]}})

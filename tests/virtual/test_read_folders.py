@@ -1,4 +1,4 @@
-"""A fixed worker stays while a pod reads a folder of its own there, and for no folder of the system's."""
+"""A pod that reads a hostPath directory on a fixed worker blocks its drain, unless it is a system directory."""
 
 import re
 from contextlib import contextmanager
@@ -43,7 +43,7 @@ def is_drained(cluster, worker):
 
 
 @pytest.mark.parametrize("path", ["/srv/www", "/opt/tools/bin"])
-def test_the_worker_keeps_its_replicas_until_the_printed_command_and_new_nodes_are_not_kept(path):
+def test_read_directory_blocks_drain_of_fixed_worker_until_annotated_but_not_of_new_nodes(path):
     with replaced(path) as (cluster, worker):
         assert cluster.nodes_of("web") == [worker] * 3
         said = " ".join(
@@ -61,7 +61,7 @@ def test_the_worker_keeps_its_replicas_until_the_printed_command_and_new_nodes_a
 
 
 @pytest.mark.parametrize(("path", "agents_path"), [("/etc/ssl/certs", "/"), ("/usr/share/zoneinfo", "/srv/www")])
-def test_folders_of_the_system_and_of_daemon_sets_keep_no_worker(path, agents_path):
+def test_system_and_daemonset_directories_do_not_block_a_fixed_worker_drain(path, agents_path):
     with replaced(path, agents_path) as (cluster, worker):
         assert cluster.controllers.pods_of("agent")
         assert is_drained(cluster, worker)

@@ -1,4 +1,4 @@
-"""What Joinery does to a pod is on that pod and in the record, with the node's reason and the workload's shortage."""
+"""Evictions and hand-overs are recorded per pod, with the disruption reason and the workload's unavailability."""
 
 from contextlib import contextmanager
 
@@ -36,7 +36,7 @@ def past(cluster, workload):
     return recorded.of_workload(f"Deployment default/{workload}").events
 
 
-def test_a_drift_is_told_of_every_pod_and_only_the_evicted_replicas_were_short(tmp_path):
+def test_drift_is_recorded_for_every_pod_and_only_evicted_replicas_have_downtime(tmp_path):
     with recording(tmp_path, App("api", 1, 250, 256), App("web", 2, 250, 256, start_seconds=30)) as cluster:
         assert not cluster.upgrade(20 * MINUTE)
         cluster.run(3 * MINUTE)
@@ -55,7 +55,7 @@ def test_a_drift_is_told_of_every_pod_and_only_the_evicted_replicas_were_short(t
         assert web[0].action == "waited"
 
 
-def test_the_pod_of_an_instance_that_vanishes_has_ended_with_its_node(tmp_path):
+def test_pod_of_a_vanished_instance_is_recorded_as_ended_with_its_node(tmp_path):
     with recording(tmp_path, App("api", 1, 250, 256)) as cluster:
         [instance] = cluster.nodes()
         cluster.world.cloud.end(cluster.world.cloud.instances[instance])
@@ -71,7 +71,7 @@ def test_the_pod_of_an_instance_that_vanishes_has_ended_with_its_node(tmp_path):
         assert down - MINUTE <= short.seconds <= down + 1
 
 
-def test_a_pod_that_its_owner_deletes_on_a_node_that_data_keeps_is_not_blamed_on_a_drain(tmp_path):
+def test_pod_deleted_by_user_on_node_retained_for_data_is_not_attributed_to_a_drain(tmp_path):
     database = App("db", 1, 250, 512, "StatefulSet", storage="local-path")
     with recording(tmp_path, database) as cluster:
         [claim] = cluster.world.claims()

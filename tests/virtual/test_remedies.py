@@ -1,4 +1,4 @@
-"""Every remedy that is printed is followed: the node goes, and nothing is lost that the remedy did not name."""
+"""Each suggested fix is applied: the node is removed, and nothing is lost that the fix did not warn about."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -410,7 +410,7 @@ def choose_window(case: Case) -> None:
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
-def test_every_remedy_frees_the_node_and_loses_only_what_it_names(case: Case) -> None:
+def test_every_suggested_fix_unblocks_the_node_and_loses_only_what_it_warns_about(case: Case) -> None:
     with kept(case) as (team, _):
         offers = printed(team, case)
         if case.move == SAVING:
@@ -426,7 +426,7 @@ def test_every_remedy_frees_the_node_and_loses_only_what_it_names(case: Case) ->
             follow(case, offer, steps)
 
 
-def test_every_cause_has_a_case_and_every_edit_can_be_followed() -> None:
+def test_every_downtime_cause_and_every_suggested_edit_has_a_test_case() -> None:
     assert {case.cause for case in CASES.values()} | ADVISED_ONLY | WITHOUT_REMEDY == set(DowntimeCause)
     assert not any(cause.advice for cause in WITHOUT_REMEDY)
     assert set(FOLLOWED) == set(SuggestedEdit)

@@ -1,4 +1,4 @@
-"""The daemon's part of `joinery replace`, when EC2 refuses new nodes and when its watch of Nodes lags."""
+"""The daemon's part of `joinery replace`, when EC2 rejects launches and when the watch of Nodes lags."""
 
 import pytest
 
@@ -91,7 +91,7 @@ def test_a_limit_that_is_in_the_way_is_still_named():
 
 
 @pytest.mark.parametrize("is_target", [True, False])
-def test_a_daemon_that_sees_the_way_back_late_does_not_close_the_node_again(is_target):
+def test_daemon_that_sees_the_undo_late_does_not_cordon_the_node_again(is_target):
     with site("m5") as cluster:
         path = f"/{NODES}/{(worker := cluster.add_fixed_worker('m5.large'))}"
         if is_target:

@@ -54,14 +54,14 @@ def test_only_that_node_is_replaced_and_its_service_stays_up(capsys):
     assert f"joinery replace --undo {node}" in capsys.readouterr().out
 
 
-def test_a_node_with_data_is_refused_and_no_request_is_left_for_later(capsys):
+def test_replacing_a_node_with_data_is_rejected_and_leaves_no_request(capsys):
     with serving(App("db", 1, 250, 512, "StatefulSet", storage="local-path")) as (s, node, laptop):
         assert not laptop.run(own_node_replacement.request_replacement, dry_run=False)
         assert not any(names.REPLACE_REQUESTED in claim["metadata"]["annotations"] for claim in s.world.claims())
     assert f"node {node} stays as it is" in capsys.readouterr().err
 
 
-def test_a_closed_budget_of_the_pool_is_named_and_heeded(capsys):
+def test_disruption_budget_of_zero_delays_the_replacement_and_is_reported(capsys):
     with serving(App("web", 2, 100, 128)) as (s, node, laptop):
         s.world.pool(disruption={"consolidateAfter": "10m", "budgets": [{"nodes": "0"}]})
         s.run(MINUTE)
@@ -72,7 +72,7 @@ def test_a_closed_budget_of_the_pool_is_named_and_heeded(capsys):
 
 
 @pytest.mark.parametrize("closure", ["taint", "cordon"], ids=["waiting for its replacement", "draining"])
-def test_the_request_can_be_taken_back(closure):
+def test_replacement_request_can_be_undone(closure):
     with serving(App("web", 3, 100, 128, start_seconds=120)) as (s, node, laptop):
         laptop.run(own_node_replacement.request_replacement, dry_run=False)
         s.world.until(lambda: closure in closures(s, node), 10 * MINUTE)

@@ -1,4 +1,4 @@
-"""Nodes that an operator empties with `joinery replace`: what is bought for their pods."""
+"""Which nodes are launched for the pods of nodes that a user drains with `joinery replace`."""
 
 from agent.model import names
 from tests.virtual.checks.history import Launched

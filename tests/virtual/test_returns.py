@@ -1,4 +1,4 @@
-"""A single replica whose new pod cannot start goes back to its old node, and one that may be sound does not."""
+"""A single replica is rolled back to its old node if its replacement pod cannot start, but not if it is slow."""
 
 import re
 from contextlib import contextmanager
@@ -70,7 +70,7 @@ def try_again(cluster):
     ("why", "template"),
     [("replace", {}), ("drift", {}), ("drift", {"terminationGracePeriod": "20m"}), ("expiry", {"expireAfter": "50m"})],
 )
-def test_a_database_whose_image_is_gone_is_back_within_minutes_and_its_node_stays_with_one_warning(why, template):
+def test_database_with_missing_image_is_rolled_back_within_minutes_with_one_warning(why, template):
     with moving(why, **template) as cluster:
         cluster.world.until(lambda: cluster.nodes_of("db"), 4 * MINUTE, 5)
         launched = len(cluster.world.cloud.instances)
@@ -86,7 +86,7 @@ def test_a_database_whose_image_is_gone_is_back_within_minutes_and_its_node_stay
 
 
 @pytest.mark.parametrize("why", ["replace", "drift"])
-def test_the_printed_command_tries_again_and_the_move_ends_once_the_registry_is_back(why):
+def test_printed_command_retries_and_rescheduling_completes_once_the_registry_is_back(why):
     with moving(why) as cluster:
         cluster.run(30 * MINUTE)
         try_again(cluster)
@@ -100,7 +100,7 @@ def test_the_printed_command_tries_again_and_the_move_ends_once_the_registry_is_
         assert not troubles(cluster)
 
 
-def test_a_node_that_took_a_pod_back_outlasts_a_short_absence_of_that_pod_and_goes_once_it_is_empty():
+def test_rollback_node_survives_a_brief_scale_to_zero_and_is_removed_after_a_long_one():
     with moving("drift") as cluster:
         cluster.run(40 * MINUTE)
         wanted = cluster.controllers.stateful["db"][0]
@@ -122,13 +122,13 @@ def test_a_node_that_took_a_pod_back_outlasts_a_short_absence_of_that_pod_and_go
 
 
 @pytest.mark.parametrize("template", [{}, {"terminationGracePeriod": "20m"}])
-def test_it_still_serves_when_its_old_node_has_expired_again(template):
+def test_rolled_back_pod_still_serves_when_its_old_node_has_expired_again(template):
     with moving("expiry", expireAfter="30m", **template) as cluster:
         cluster.run(100 * MINUTE)
         cluster.world.until(lambda: cluster.nodes_of("db") == [cluster.old], 4 * MINUTE, 5)
 
 
-def test_it_gets_back_past_other_fixed_workers_which_are_open_again_afterwards():
+def test_rollback_bypasses_other_fixed_workers_and_uncordons_them_afterwards():
     with moving("replace", others=3) as cluster:
         cluster.world.until(lambda: cluster.nodes_of("db"), 6 * MINUTE, 5)
         cluster.run(MINUTE)
@@ -156,7 +156,7 @@ def moving_two(boot_gap_seconds):
         yield cluster, home
 
 
-def test_replicas_of_two_nodes_both_get_back_although_kube_scheduler_prefers_the_others_node():
+def test_pods_of_two_nodes_are_rolled_back_although_scheduler_prefers_the_other_node():
     with moving_two(boot_gap_seconds=0) as (cluster, home):
         cluster.run(3 * MINUTE)
         assert [cluster.nodes_of(name) for name in home] == [[], []]
@@ -190,7 +190,7 @@ def test_a_replica_gets_back_although_another_nodes_replica_has_failed_on_its_ol
         assert not cordoned(cluster)
 
 
-def test_a_registry_that_fails_for_a_minute_stops_no_move():
+def test_one_minute_registry_outage_causes_no_rollback():
     with moving("drift") as cluster:
         cluster.run(90)
         cluster.kubelets.fails = lambda _: None
@@ -206,7 +206,7 @@ def test_a_registry_that_fails_for_a_minute_stops_no_move():
     [failures.waits("ContainerCreating"), failures.CRASHES, failures.NO_IMAGE | failures.INITIALIZED],
     ids=["slow", "crashing", "initialized"],
 )
-def test_a_pod_that_is_only_slow_or_has_run_is_not_sent_back(status):
+def test_pod_that_is_only_slow_or_has_already_run_is_not_rolled_back(status):
     with moving("drift", status) as cluster:
         cluster.run(20 * MINUTE)
         assert len(cluster.evictions(0)) == 1
@@ -215,7 +215,7 @@ def test_a_pod_that_is_only_slow_or_has_run_is_not_sent_back(status):
         assert f"{names.UNDO_DELETION}=true" in trouble.message
 
 
-def test_a_pod_that_kube_scheduler_keeps_from_its_old_node_is_left_alone_in_the_end_and_all_nodes_are_open():
+def test_rollback_is_abandoned_and_nodes_are_uncordoned_if_scheduler_rejects_old_node():
     with moving("replace", others=1) as cluster:
         cluster.world.components.suits = lambda node, _pod: name_of(node) != cluster.old
         cluster.run(25 * MINUTE)
@@ -225,7 +225,7 @@ def test_a_pod_that_kube_scheduler_keeps_from_its_old_node_is_left_alone_in_the_
         assert "MoveHalted" in {trouble.code for trouble in troubles(cluster)}
 
 
-def test_a_pod_that_fails_on_its_old_node_too_stays_there():
+def test_pod_that_also_fails_on_its_old_node_is_not_evicted_again():
     with moving("drift") as cluster:
         cluster.kubelets.fails = lambda _: failures.NO_IMAGE
         cluster.run(30 * MINUTE)

@@ -32,7 +32,7 @@ def add_worker(world: World, name: str, zone: str | None, taints: tuple[Json, ..
         pytest.param("a", (), apart("web", required=False), 226, id="a preferred anti-affinity"),
     ],
 )
-def test_an_empty_node_leads_the_node_of_the_first_replica_by_kube_schedulers_points(
+def test_empty_node_outscores_node_of_first_replica_as_in_kube_scheduler(
     home_zone: str | None, home_taints: tuple[Json, ...], pod_spec: Json, lead: int
 ) -> None:
     with World() as world:

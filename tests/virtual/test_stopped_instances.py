@@ -1,4 +1,4 @@
-"""do-not-repair keeps a stopped instance for a post-mortem. It keeps no pod down, and no machine that is given up."""
+"""do-not-repair retains a stopped instance for a post-mortem, while its pods are rescheduled."""
 
 import re
 
@@ -24,7 +24,7 @@ def stopped(s, notes):
 
 
 @pytest.mark.parametrize("settings", [{}, {"interruptionQueue": "notices"}], ids=["polled", "notified"])
-def test_the_instance_stays_also_when_it_is_empty_and_drifted_until_the_printed_command_gives_it_up(settings):
+def test_stopped_instance_is_retained_even_if_empty_and_drifted_until_nodeclaim_deletion(settings):
     with site(sizes=["large"], **settings) as s:
         instance = stopped(s, {names.DO_NOT_REPAIR: "true"})
         s.run(10 * MINUTE)
@@ -40,7 +40,7 @@ def test_the_instance_stays_also_when_it_is_empty_and_drifted_until_the_printed_
         assert (instance.alive, told(s)) == (False, {})
 
 
-def test_it_goes_when_the_annotation_does():
+def test_stopped_instance_is_terminated_when_do_not_repair_is_removed():
     with site(sizes=["large"]) as s:
         instance = stopped(s, {names.DO_NOT_REPAIR: "true"})
         s.run(5 * MINUTE)

@@ -11,7 +11,7 @@ from tests.virtual.ordinary.site import HOUR, MINUTE, App, site
 
 @pytest.mark.parametrize(("family", "replicas", "mib"), [("t3", 3, 550), ("m5", 7, 1000)])
 @pytest.mark.parametrize("kubelet", [None, {"systemReserved": {"memory": "0"}}], ids=["default", "declined"])
-def test_none_is_evicted_unless_the_class_declines_the_reserve(family, replicas, mib, kubelet):
+def test_no_pod_is_evicted_for_memory_unless_nodeclass_disables_the_system_reserve(family, replicas, mib, kubelet):
     with site(family, handOver=True) as cluster:
         cluster.cluster.change(f"/{CLASSES}/{CLASS}", {"spec": {"kubelet": kubelet}})
         cluster.world.chore_seconds = 2 * MINUTE
@@ -23,7 +23,7 @@ def test_none_is_evicted_unless_the_class_declines_the_reserve(family, replicas,
         assert bool(kubelets.evictions) == (kubelet is not None)
 
 
-def test_pods_may_use_the_last_byte_that_a_node_offers():
+def test_pods_can_use_all_allocatable_memory_without_eviction():
     with site("m5") as cluster:
         cluster.cluster.change(f"/{CLASSES}/{CLASS}", {"spec": {"kubelet": None}})
         used_mib = {"first": 1000}

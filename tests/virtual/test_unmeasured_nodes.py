@@ -1,4 +1,4 @@
-"""The daemon tells of nodes that metrics-server leaves out, and of its own missing right, but not of passing gaps."""
+"""The daemon reports nodes that metrics-server omits, and its own missing permission, but not brief gaps."""
 
 import pytest
 
@@ -44,7 +44,7 @@ def it():
         yield Story(cluster)
 
 
-def test_a_node_that_stays_unmeasured_gets_one_message_through_an_outage_and_one_all_clear(it):
+def test_unmeasured_node_is_posted_once_across_an_outage_and_then_as_resolved(it):
     it.leave_out(it.node)
     it.run(10)
     title = f"metrics-server has no figures for node {it.node}"
@@ -63,7 +63,7 @@ def test_a_node_that_stays_unmeasured_gets_one_message_through_an_outage_and_one
     assert [one.startswith("Over after") for one in it.titles()] == [False, True]
 
 
-def test_a_missed_scrape_a_restart_of_metrics_server_and_a_new_node_are_no_trouble(it):
+def test_missed_scrape_metrics_server_restart_and_new_node_are_not_reported(it):
     it.leave_out(it.node)
     seen = it.codes_within(2)
     it.leave_out(None)
@@ -82,7 +82,7 @@ def test_a_missed_scrape_a_restart_of_metrics_server_and_a_new_node_are_no_troub
     assert seen == set()
 
 
-def test_a_daemon_without_the_right_says_how_to_grant_it(it):
+def test_missing_metrics_permission_is_reported_with_its_fix(it):
     it.kubelets.may_read_metrics = False
     it.run(14)
     assert it.titles() == ["the daemon may not read what pods use"]
@@ -93,12 +93,12 @@ def test_a_daemon_without_the_right_says_how_to_grant_it(it):
 
 
 @pytest.mark.parametrize("has_right", [True, False])
-def test_a_cluster_without_metrics_server_hears_nothing(it, has_right):
+def test_cluster_without_metrics_server_reports_no_problem(it, has_right):
     it.kubelets.metrics_status, it.kubelets.may_read_metrics = 404, has_right
     assert it.codes_within(12) == set()
 
 
-def test_a_metrics_server_that_stays_down_is_only_a_note(it):
+def test_long_metrics_server_outage_shows_in_status_but_is_not_posted(it):
     it.kubelets.metrics_status = 503
     it.run(14)
     assert (it.codes(), it.titles()) == (["MetricsUnreadable"], [])

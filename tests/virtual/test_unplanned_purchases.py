@@ -1,4 +1,4 @@
-"""Objects that must not make Joinery buy machines which serve no pod."""
+"""Objects that must not make Joinery launch instances that no pod can use."""
 
 import copy
 import json
@@ -33,7 +33,7 @@ def restore(cluster, claims):
         cluster.cluster.put(f"/{CLAIMS}/{claim['metadata']['name']}", claim)
 
 
-def test_claims_that_are_restored_into_their_cluster_buy_nothing():
+def test_nodeclaims_restored_into_their_own_cluster_launch_nothing():
     with site(sizes=("large",)) as cluster:
         cluster.install(WEB)
         cluster.run(10 * MINUTE)
@@ -78,7 +78,7 @@ def test_a_pool_may_list_the_unregistered_taint_among_its_startup_taints():
 
 
 @pytest.mark.parametrize("added", [{"cpu": "2"}, {"memory": "14Gi"}], ids=["LimitRange", "sidecar"])
-def test_a_node_that_admission_has_made_too_small_is_not_bought_again(added):
+def test_node_too_small_for_requests_added_by_admission_is_not_launched_again(added):
     with site() as cluster:
         cluster.install(App("agent", kind="DaemonSet"))
         create = cluster.controllers.per_node["agent"]

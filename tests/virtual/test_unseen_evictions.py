@@ -1,4 +1,4 @@
-"""A replica keeps its workload's turn from its eviction on, although the watch of pods shows that only later."""
+"""An evicted replica counts as unavailable at once, although the watch of pods shows the eviction later."""
 
 import pytest
 
@@ -45,7 +45,7 @@ def replace_one_after_the_other(cluster, first, second, mishap=None):
 @pytest.mark.parametrize(
     "mishap", [None, Mishap("slow", seconds=3), Mishap("lost", seconds=0)], ids=["answered", "slow", "answer-lost"]
 )
-def test_a_drain_that_begins_a_moment_later_takes_no_second_replica(mishap, spare, order):
+def test_drain_that_begins_a_moment_later_does_not_evict_a_second_replica(mishap, spare, order):
     with site("m5") as cluster:
         workers = two_workers(cluster, App("web", 2, 1200, 512), spare=spare)
         began = cluster.now
@@ -54,7 +54,7 @@ def test_a_drain_that_begins_a_moment_later_takes_no_second_replica(mishap, spar
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_single_replicas_leave_one_fixed_worker_at_a_time_whichever_begins(order):
+def test_single_replicas_are_evicted_from_one_fixed_worker_at_a_time_in_either_order(order):
     with site("m5") as cluster:
         workers = two_workers(cluster, App("blog", 1, 1200, 512), App("wiki", 1, 1200, 512))
         began = cluster.now
@@ -68,7 +68,7 @@ def test_single_replicas_leave_one_fixed_worker_at_a_time_whichever_begins(order
 @pytest.mark.parametrize(
     ("code", "longest_wait"), [("403", 10), ("500", 2 * MINUTE + 15)], ids=["refused", "result-open"]
 )
-def test_a_pod_that_stays_after_a_failed_eviction_gives_its_turn_back(code, longest_wait):
+def test_failed_eviction_does_not_keep_blocking_eviction_of_the_other_replica(code, longest_wait):
     with site("m5") as cluster:
         first, second = two_workers(cluster, App("web", 2, 1200, 512))
         cluster.world.idle_seconds = 10.0  # as the real loop, since no event marks the end of that wait

@@ -43,7 +43,7 @@ def launches(cluster):
     return sum(isinstance(one, h.Launched) and one.ours for one in cluster.world.record.history)
 
 
-def test_a_cluster_of_charts_leaves_its_fixed_workers_without_an_eviction_for_memory():
+def test_charts_migrate_off_fixed_workers_without_a_memory_pressure_eviction():
     with charts(days=1) as shop:
         shop.cluster.run(7 * HOUR)
         assert (shop.workers(), shop.kubelets.evictions, shop.cluster.failures()) == ([], [], [])
@@ -56,7 +56,7 @@ def test_the_same_cluster_has_evictions_if_only_requests_count():
         assert shop.kubelets.evictions
 
 
-def test_a_pod_that_outgrows_its_node_is_told_of_and_gets_a_larger_one():
+def test_pod_that_outgrows_its_node_is_reported_and_gets_a_larger_node():
     use = {"prometheus": 1000}
     with measured(use) as (cluster, kubelets):
         cluster.install(PROMETHEUS)
@@ -69,7 +69,7 @@ def test_a_pod_that_outgrows_its_node_is_told_of_and_gets_a_larger_one():
         assert advice in cluster.chat.lines[0]
 
 
-def test_a_cache_that_fills_any_node_keeps_its_size_through_upgrades():
+def test_node_of_a_cache_that_fills_any_memory_does_not_grow_with_upgrades():
     with measured({}) as (cluster, kubelets):
         kubelets.mib_of = lambda pod: 0.95 * kubelets.room_mib(pod["spec"]["nodeName"])
         cluster.install(App("db", 1, 100, 1500, "StatefulSet", storage="ebs"))
@@ -97,7 +97,7 @@ def test_an_upgrade_knows_the_peak_after_a_restart_and_without_the_metrics_api()
         assert types(cluster) == ["t3.medium"]
 
 
-def test_pods_that_the_scheduler_packs_by_their_requests_buy_no_nodes_in_a_loop():
+def test_pods_that_scheduler_packs_by_requests_cause_no_launch_loop():
     use = {"web": 1000}
     with measured(use, sizes=("medium", "large")) as (cluster, _):
         cluster.install(App("web", 1, 500, 100))
@@ -128,7 +128,7 @@ def watch_closely(cluster, kubelets):
     kubelets.look_seconds = MINUTE
 
 
-def test_pods_pass_a_fixed_worker_whose_requests_hide_that_it_is_full():
+def test_pods_avoid_a_fixed_worker_whose_memory_is_full_despite_low_requests():
     use = {"prometheus": 2900} | {f"chart{n}": 600 for n in range(4)}
     with measured(use) as (cluster, kubelets):
         watch_closely(cluster, kubelets)
@@ -146,7 +146,7 @@ def test_pods_pass_a_fixed_worker_whose_requests_hide_that_it_is_full():
         assert (kubelets.evictions, cluster.nodes_of("prometheus")) == ([], [staying])
 
 
-def test_a_drain_does_not_go_whole_to_the_one_small_node_without_the_taint():
+def test_drained_pods_do_not_all_land_on_the_one_small_untainted_node():
     use = {"prometheus": 4200} | {f"chart{n}": 300 for n in range(12)}
     with measured(use) as (cluster, kubelets):
         watch_closely(cluster, kubelets)
@@ -202,7 +202,7 @@ def test_if_the_scheduler_overfills_the_new_node_too_the_next_one_is_larger():
         assert [cluster.nodes()[node] for node in cluster.nodes_of("prometheus")] == ["t3.large"]
 
 
-def test_the_node_that_is_bought_for_a_large_chart_outlasts_the_next_scale_out():
+def test_node_launched_for_a_large_chart_also_fits_the_next_scale_out():
     with measured({}, sizes=("medium", "large")) as (cluster, kubelets):
         watch_closely(cluster, kubelets)
         use = {"web": 2200, "api": 700}
@@ -232,7 +232,7 @@ def outgrowing(**settings):
         yield cluster, kubelets
 
 
-def test_a_container_that_the_kernel_keeps_killing_runs_on_a_larger_node_within_ten_minutes():
+def test_repeatedly_oom_killed_container_runs_on_a_larger_node_within_ten_minutes():
     with outgrowing() as (cluster, kubelets):
         cluster.run(10 * MINUTE)
         (node,), kills = cluster.nodes_of("prometheus"), len(kubelets.kills)
@@ -260,7 +260,7 @@ def test_no_container_is_moved_off_a_node_that_must_not_be_disrupted():
         assert (launches(cluster), cluster.evictions(0)) == (1, [])
 
 
-def test_a_cap_refuses_the_room_and_is_named():
+def test_limit_that_blocks_a_larger_node_is_reported():
     with outgrowing(maxNodes=1) as (cluster, _):
         cluster.run(30 * MINUTE)
         assert (launches(cluster), cluster.evictions(0)) == (1, [])
@@ -268,7 +268,7 @@ def test_a_cap_refuses_the_room_and_is_named():
         assert any("no node can be bought for pod default/prometheus-0: " in one for one in said)
 
 
-def test_a_daemon_that_dies_after_the_purchase_still_moves_the_pod_there():
+def test_pod_is_rescheduled_to_its_larger_node_even_if_daemon_crashes_after_the_launch():
     with outgrowing() as (cluster, _):
         while launches(cluster) < 2:
             cluster.run(10)
@@ -278,7 +278,7 @@ def test_a_daemon_that_dies_after_the_purchase_still_moves_the_pod_there():
         assert (cluster.nodes()[node], launches(cluster)) == ("t3.large", 2)
 
 
-def test_the_large_nodes_of_a_deploy_that_leaks_go_after_the_fix_even_if_the_daemon_dies():
+def test_large_nodes_of_a_leaking_deploy_are_removed_after_the_fix_even_if_daemon_crashes():
     with measured({}, sizes=("medium", "large", "xlarge")) as (cluster, kubelets):
         watch_closely(cluster, kubelets)
         kubelets.is_sudden = lambda pod: "-rev1-" in name_of(pod)
@@ -298,7 +298,7 @@ def test_the_large_nodes_of_a_deploy_that_leaks_go_after_the_fix_even_if_the_dae
         assert set(types(cluster)) == {"t3.medium"}
 
 
-def test_deploys_beside_a_full_worker_keep_replicas_apart_and_so_does_the_end_of_a_peak():
+def test_replicas_beside_a_full_worker_remain_spread_after_deploys_and_scale_down():
     with measured({"prometheus": 4200, "web": 60, "api": 60, "peak": 100}, sizes=("large",)) as (cluster, kubelets):
         watch_closely(cluster, kubelets)
         full = cluster.add_fixed_worker("t3.large")
@@ -334,7 +334,7 @@ def keeps_skew(cluster, node, pod):
     return True
 
 
-def test_beside_a_bought_node_the_taint_prevents_evictions_and_status_tells_how_to_part_replicas():
+def test_memory_full_taint_prevents_evictions_and_status_shows_how_to_spread_replicas():
     def notes():
         return [one.message for one in cluster.world.processes[-1].status().trouble if one.code == "ReplicasGathered"]
 

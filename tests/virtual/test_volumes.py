@@ -1,4 +1,4 @@
-"""A single database on EBS beside a driver that is late, broken, or on the move itself."""
+"""A single-replica database on EBS, while the CSI driver is late, broken or being rescheduled itself."""
 
 import shlex
 from contextlib import contextmanager
@@ -65,7 +65,7 @@ def database(*, runs=True, **chart):
         yield db
 
 
-def test_a_database_waits_for_a_late_driver_and_for_the_controller_beside_it():
+def test_database_eviction_waits_for_a_late_csi_driver_and_its_controller():
     with database(on_fixed_nodes=False, replicas=1) as db:
         old = db.node
         db.ebs.seconds = db.ebs.seconds._replace(register=60)
@@ -75,7 +75,7 @@ def test_a_database_waits_for_a_late_driver_and_for_the_controller_beside_it():
         assert db.node != old
 
 
-def test_a_database_stays_while_the_driver_cannot_start_and_moves_once_the_advice_is_followed():
+def test_database_is_not_evicted_while_csi_driver_cannot_start_until_advice_is_followed():
     with database() as db:
         old = db.node
         db.ebs.starts_on = lambda _: False
@@ -92,7 +92,7 @@ def test_a_database_stays_while_the_driver_cannot_start_and_moves_once_the_advic
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
-def test_a_database_stays_if_its_controller_gets_no_rights_on_new_nodes(replicas):
+def test_database_is_not_evicted_if_csi_controller_lacks_permissions_on_new_nodes(replicas):
     with database(on_fixed_nodes=False, replicas=replicas) as db:
         old = db.node
         db.ebs.has_rights = lambda node: node == old
@@ -106,7 +106,7 @@ def test_a_database_stays_if_its_controller_gets_no_rights_on_new_nodes(replicas
 
 
 @pytest.mark.parametrize("how", ["terminated", "hung"])
-def test_a_dead_machine_does_not_keep_the_controller_and_with_it_the_volumes(how):
+def test_database_recovers_if_the_instance_that_runs_the_csi_controller_dies(how):
     with database(on_fixed_nodes=False) as db:
         instance = db.world.cloud.instances[db.node]
         if how == "terminated":

@@ -1,4 +1,4 @@
-"""A pod that could run gets a node, and no node is bought for a pod that stays where it is."""
+"""A pending pod that could run gets a node, and no node is launched for a pod that will not be rescheduled."""
 
 import pytest
 
@@ -67,7 +67,7 @@ def test_a_new_node_waits_for_the_driver_whose_label_its_pod_needs():
 
 
 @pytest.mark.parametrize(("start_seconds", "limit"), [(180, 500), (10**6, 1200)], ids=["starts", "never starts"])
-def test_a_new_node_is_given_back_if_its_daemonsets_do_not_help(start_seconds, limit):
+def test_new_node_is_removed_if_its_daemonsets_do_not_add_the_label_its_pod_needs(start_seconds, limit):
     with World(idle_seconds=60) as world:
         start(world)
         run_driver(world, start_seconds, "other")
@@ -110,7 +110,7 @@ def test_a_broken_zone_is_still_avoided_when_the_only_type_is_suspected_too():
         assert [claim["metadata"]["labels"][names.ZONE] for claim in world.claims()] == [ZONES[1]]
 
 
-def test_nothing_is_bought_when_the_cheaper_replacement_is_sold_out():
+def test_nothing_is_launched_when_ec2_has_no_capacity_for_the_cheaper_replacement():
     with World(idle_seconds=60) as world:
         world.cloud.capacity["*", "*", "spot"] = 0
         world.pool(disruption={"consolidationPolicy": "WhenEmptyOrUnderutilized", "consolidateAfter": "1m"})
@@ -120,7 +120,7 @@ def test_nothing_is_bought_when_the_cheaper_replacement_is_sold_out():
         assert len(bought(world)) == 2
 
 
-def test_an_empty_node_gives_its_share_of_a_cap_to_a_pod_that_needs_a_larger_one():
+def test_empty_node_is_removed_early_at_max_nodes_if_a_pod_needs_a_larger_one():
     with World(idle_seconds=60, maxNodes=1) as world:
         world.pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "2h"})
         world.start("one")

@@ -1,4 +1,4 @@
-"""The daemon does to each usual kind of workload what `joinery workloads` says, in a saving and in an upgrade."""
+"""The daemon treats each common kind of workload as `joinery workloads` predicts, in consolidation and drift."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -112,7 +112,7 @@ CASES = [pytest.param(chart, *ends, id=name) for ends, charts in CHARTS.items() 
 
 
 @pytest.mark.parametrize(("chart", "young", "old", "upgraded"), CASES)
-def test_the_daemon_does_to_a_workload_what_the_answer_says(chart, young, old, upgraded):
+def test_daemon_treats_each_workload_as_joinery_workloads_predicts(chart, young, old, upgraded):
     with oversized(chart.install) as team:
         assert (answer(team).on_consolidation.outcome, observed(team, saving)) == (young, young)
     with oversized(chart.install) as team:
@@ -121,7 +121,7 @@ def test_the_daemon_does_to_a_workload_what_the_answer_says(chart, young, old, u
         assert (answer(team).on_drift.outcome, observed(team, upgrade)) == (upgraded, upgraded)
 
 
-def test_without_hand_overs_a_single_server_stays_in_a_saving_and_is_restarted_in_an_upgrade():
+def test_without_hand_over_single_replica_is_restarted_by_upgrade_but_not_consolidation():
     with oversized(Chart().install, hand_over=False) as team:
         assert (answer(team).on_consolidation.outcome, observed(team, saving)) == (STAYS, STAYS)
         assert (answer(team).on_drift.outcome, observed(team, upgrade)) == (RESTARTED, RESTARTED)
@@ -138,7 +138,7 @@ def test_without_hand_overs_a_single_server_stays_in_a_saving_and_is_restarted_i
         ("Job", 6, True, upgrade, RESTARTED),
     ],
 )
-def test_work_finishes_or_begins_again_as_the_answer_says(owner, retries, is_old, move, expected):
+def test_job_finishes_or_restarts_as_joinery_workloads_predicts(owner, retries, is_old, move, expected):
     def submit(team):
         team.work.submit(owner, LONG_ENOUGH, retries=retries, metadata={"labels": {"app": "app"}})
 
@@ -152,7 +152,7 @@ def test_work_finishes_or_begins_again_as_the_answer_says(owner, retries, is_old
 
 
 @pytest.mark.parametrize("neighbour", [Chart(empty_dir="/data"), Chart(image="redis")], ids=["emptyDir", "memory"])
-def test_allowing_the_downtime_of_a_webhook_does_not_empty_its_neighbour_until_the_data_is_given_up(neighbour):
+def test_allow_downtime_does_not_evict_a_pod_with_data_until_it_is_marked_disposable(neighbour):
     with oversized(Chart(name="webhook", port={"port": 443}).install, neighbour.install) as team:
         make_old(team)
         team.annotate_pool({names.ALLOW_DOWNTIME: "true"})

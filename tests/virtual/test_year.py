@@ -1,4 +1,4 @@
-"""What a cluster meets within a year loses no data and forgets no machine: GitOps, nights off, restores, reboots."""
+"""GitOps prunes, nightly shutdowns, restores and reboots lose no data and leak no instance."""
 
 from datetime import timedelta
 
@@ -58,7 +58,7 @@ def with_folder(story, replicas=1, cpu="1"):
 
 
 @pytest.mark.parametrize("finalizers", [[], ["foregroundDeletion"]], ids=["background", "foreground"])
-def test_a_pool_that_is_pruned_and_applied_again_keeps_its_data_and_buys(world, story, finalizers):
+def test_pruned_and_reapplied_pool_loses_no_data_and_launches_nodes_again(world, story, finalizers):
     instance = with_volume(story)
     manifest = world.cluster.get(POOL_PATH) | {"metadata": {}, "status": {}}
     world.cluster.change(POOL_PATH, {"metadata": {"finalizers": finalizers}})
@@ -89,7 +89,7 @@ def prune(world):
     return manifest
 
 
-def test_the_record_of_a_folder_outlasts_two_prunes(world, story):
+def test_record_of_a_data_directory_survives_two_pool_prunes(world, story):
     site, instance = with_folder(story)
     site.scale(0)
     for seconds_away in (600, 0):
@@ -101,7 +101,7 @@ def test_the_record_of_a_folder_outlasts_two_prunes(world, story):
     assert (instance.state, "deletionTimestamp" in claim["metadata"]) == ("running", False)
 
 
-def test_the_node_of_a_pruned_pool_outlasts_a_failed_status_check_and_its_deletion_until_it_is_marked(world, story):
+def test_impaired_and_deleted_node_of_pruned_pool_is_retained_until_marked_disposable(world, story):
     instance = with_volume(story)
     prune(world)
     world.run(60)
@@ -116,7 +116,7 @@ def test_the_node_of_a_pruned_pool_outlasts_a_failed_status_check_and_its_deleti
     assert not instance.alive
 
 
-def test_deleting_a_claim_that_is_marked_gives_its_data_up(world, story):
+def test_deleting_a_disposable_nodeclaim_terminates_its_instance_despite_data(world, story):
     instance = with_volume(story)
     claim = path_of(CLAIMS, world.claims()[0])
     world.cluster.change(claim, {"metadata": {"annotations": {names.DISPOSABLE: "true"}}})
@@ -131,7 +131,7 @@ def test_deleting_a_claim_that_is_marked_gives_its_data_up(world, story):
 
 
 @WITH_AND_WITHOUT_QUEUE
-def test_a_folder_outlasts_its_pod_two_nights_off_and_a_new_daemon(world, story):
+def test_data_directory_survives_pod_deletion_two_nightly_shutdowns_and_daemon_restarts(world, story):
     site, instance = with_folder(story)
     for night in ("first", "second"):
         world.cloud.power_off(instance)
@@ -154,7 +154,7 @@ def test_a_folder_outlasts_its_pod_two_nights_off_and_a_new_daemon(world, story)
 
 
 @pytest.mark.parametrize("word", ["record", "node"])
-def test_the_folder_of_a_deleted_workload_is_told_of_until_it_is_given_up(world, story, word):
+def test_directory_of_a_deleted_workload_is_reported_until_marked_disposable(world, story, word):
     site, instance = with_folder(story)
     site.scale(0)
     world.run(300)
@@ -170,7 +170,7 @@ def test_the_folder_of_a_deleted_workload_is_told_of_until_it_is_given_up(world,
     assert (instance.alive, troubles(world)) == (False, {})
 
 
-def test_a_folder_that_its_pod_gives_up_is_forgotten(world, story):
+def test_directory_of_a_pod_marked_disposable_does_not_block_node_removal(world, story):
     site, instance = with_folder(story)
     annotate(world, path_of(PODS, site.pods()[0]), names.DISPOSABLE, "true")
     world.run(30)
@@ -180,7 +180,7 @@ def test_a_folder_that_its_pod_gives_up_is_forgotten(world, story):
 
 
 @pytest.mark.parametrize("left", [0, 1])
-def test_the_folders_of_replicas_that_are_scaled_down_keep_their_nodes_until_they_are_given_up(world, story, left):
+def test_directories_of_scaled_down_replicas_block_node_removal_until_marked_disposable(world, story, left):
     site, _ = with_folder(story, replicas=3, cpu="3")
     assert story.size() == 3
     site.scale(left)
@@ -195,7 +195,7 @@ def test_the_folders_of_replicas_that_are_scaled_down_keep_their_nodes_until_the
 
 
 @WITH_AND_WITHOUT_QUEUE
-def test_poweroff_stops_a_node_with_data_and_ends_one_without(world, story):
+def test_poweroff_stops_a_node_with_data_and_terminates_one_without(world, story):
     database = with_volume(story)
     story.deploy("web", 1, cpu="3500m")
     plain = world.cloud.instances[story.node_of("web")]
@@ -206,7 +206,7 @@ def test_poweroff_stops_a_node_with_data_and_ends_one_without(world, story):
 
 
 @WITH_AND_WITHOUT_QUEUE
-def test_a_machine_that_gives_up_joining_still_ends(world, story):
+def test_instance_that_powers_off_after_a_failed_join_is_terminated(world, story):
     world.components.joining = lambda _: Joining(boot_seconds=None)
     story.deploy("web", 1)
     [instance] = (instance for instance in world.cloud.alive() if instance.fleet)
@@ -217,7 +217,7 @@ def test_a_machine_that_gives_up_joining_still_ends(world, story):
     assert any(key.startswith("join/") for key in story.plan().stored.backoffs), "its zone is avoided"
 
 
-def test_a_spot_instance_is_not_told_to_stop_since_it_cannot(world):
+def test_spot_instance_is_not_configured_to_stop_on_shutdown(world):
     world.template(requirements=[{"key": names.CAPACITY_TYPE, "operator": "In", "values": ["spot"]}])
     world.start("one")
     world.components.deploy("web", 1)
@@ -241,7 +241,7 @@ def forget_a_node(story):
 
 
 @pytest.mark.parametrize("command", ["reboot-instances", "start-instances"])
-def test_an_adopted_instance_without_a_node_is_kept_and_no_pod_waits_for_it(world, story, command):
+def test_adopted_instance_without_a_node_is_retained_and_no_pod_waits_for_it(world, story, command):
     instance = forget_a_node(story)
     if command == "start-instances":
         world.cloud.stop(instance)
@@ -257,7 +257,7 @@ def test_an_adopted_instance_without_a_node_is_kept_and_no_pod_waits_for_it(worl
     assert story.node_of("web") is not None
 
 
-def test_an_instance_of_an_earlier_cluster_is_named_with_its_price_until_somebody_ends_it(world, story):
+def test_instance_of_an_earlier_cluster_is_reported_with_its_price_until_terminated(world, story):
     instance = forget_a_node(story)
     instance.tags[names.TAG_CLUSTER_UID] = "before-the-reset"
     world.start("rebuilt")
@@ -275,7 +275,7 @@ def test_an_instance_of_an_earlier_cluster_is_named_with_its_price_until_somebod
 
 
 @pytest.mark.parametrize("comes_back", [True, False])
-def test_a_node_that_somebody_has_drained_has_half_an_hour_to_come_back(world, story, comes_back):
+def test_manually_drained_node_is_retained_for_half_an_hour_or_until_uncordoned(world, story, comes_back):
     story.deploy("web", 1)
     instance = world.cloud.instances[story.node_of("web")]
     world.cluster.change(f"/{NODES}/{instance.id}", {"spec": {"unschedulable": True}})

@@ -4,7 +4,7 @@ A plan from files needs a current time, for example to tell how old a node is, a
 
 An object is either a dict or, as an item of a large JSON List, still undecoded. The latter is searched without decoding
 all of it, for speed. Both ways must find the same timestamps, which
-``test_the_newest_time_is_the_same_in_a_json_list_and_alone`` checks.
+``test_newest_timestamp_is_the_same_for_an_object_alone_and_in_a_json_list`` checks.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""The policies that `joinery import node --iam` prints are enough, and no more than that, by the simulated IAM."""
+"""The policies that `joinery import node --iam` prints are sufficient and minimal, according to simulated IAM."""
 
 import json
 from collections.abc import Iterator
@@ -47,7 +47,7 @@ def printed(folder: Path) -> dict[tuple[str, str], Document]:
     return whole
 
 
-def test_with_every_feature_on_each_call_of_the_daemon_is_allowed_and_each_right_is_used(
+def test_with_all_features_on_every_daemon_call_is_allowed_and_every_permission_is_used(
     recorded: tuple[list[Call], IamScope], cluster: Cluster, tmp_path: Path
 ) -> None:
     calls, where = recorded
@@ -80,7 +80,7 @@ def test_only_the_subnets_of_the_workers_and_of_stored_classes_are_allowed(clust
     assert f"the policies have no rights for EC2NodeClass {CLASS}: " in import_node(tmp_path, "--iam", "shell").stderr
 
 
-def test_what_neither_the_settings_nor_the_cluster_use_is_not_granted(cluster: Cluster, tmp_path: Path) -> None:
+def test_permissions_for_unused_features_are_not_granted(cluster: Cluster, tmp_path: Path) -> None:
     settings(tmp_path)
     daemon, node = printed(tmp_path).values()
     granted = {action for one in daemon["Statement"] for action in as_list(one["Action"])}
@@ -94,7 +94,7 @@ def test_what_neither_the_settings_nor_the_cluster_use_is_not_granted(cluster: C
     assert allows([printed(tmp_path)["joinery-node", NODE]], PermissionCheck("ecr:GetAuthorizationToken", "*"))
 
 
-def test_keys_and_a_queue_of_another_account_are_filled_in(cluster: Cluster, tmp_path: Path) -> None:
+def test_kms_keys_and_cross_account_queue_are_filled_into_policies(cluster: Cluster, tmp_path: Path) -> None:
     session: Any = cluster.world.session
     key = session.client("kms").create_key()["KeyMetadata"]["Arn"]
     session.client("kms").create_alias(AliasName="alias/token", TargetKeyId=key)
@@ -130,9 +130,7 @@ def test_the_daemon_may_register_nodes_only_in_the_workers_target_groups(cluster
     assert allows([daemon], PermissionCheck("elasticloadbalancing:DescribeTargetHealth", "*"))
 
 
-def test_machines_without_a_profile_get_roles_and_a_second_run_only_renews_the_policies(
-    world: World, tmp_path: Path
-) -> None:
+def test_instances_without_profile_get_roles_and_second_run_only_updates_policies(world: World, tmp_path: Path) -> None:
     with made({"machines": {"profile": False}}, world, tmp_path) as cluster:
         script = grant(cluster, tmp_path).stdout
         for _ in range(6):
@@ -152,7 +150,7 @@ def test_machines_without_a_profile_get_roles_and_a_second_run_only_renews_the_p
 
 @pytest.mark.usefixtures("cluster")
 @pytest.mark.parametrize("words", [(), ("--iam", "shell"), ("--iam", "terraform")])
-def test_the_command_only_reads(world: World, tmp_path: Path, words: tuple[str, ...]) -> None:
+def test_import_command_makes_only_read_calls_to_aws(world: World, tmp_path: Path, words: tuple[str, ...]) -> None:
     world.server.ask("/_calls", method="DELETE")
     assert import_node(tmp_path, *words).exit_code == 0
     actions = {call["action"] for call in world.server.ask("/_calls", method="GET")}

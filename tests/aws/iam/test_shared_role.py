@@ -1,4 +1,4 @@
-"""Where workers have the control plane's role, only the control plane's instances get the daemon's rights."""
+"""If workers share the control plane's role, only control plane instances get the daemon's permissions."""
 
 import json
 from dataclasses import replace
@@ -38,7 +38,7 @@ def findings(cluster, session):
     return found or [*check_shared_role(site), *(one for one in check_token_permissions(site) if one.level != "ok")]
 
 
-def test_the_control_plane_buys_and_a_worker_may_only_read_the_token(cluster, session_on, world, tmp_path):
+def test_control_plane_can_launch_instances_and_worker_can_only_read_token(cluster, session_on, world, tmp_path):
     assert "so the daemon's policy names the control plane's instances" in grant(cluster, tmp_path).stderr
     daemon, worker = (session_on(cluster.instances[name]) for name in ("control-plane", "worker-1"))
     request = world.request()
@@ -56,9 +56,7 @@ def test_the_control_plane_buys_and_a_worker_may_only_read_the_token(cluster, se
     assert findings(cluster, daemon) == []
 
 
-def test_check_names_a_new_control_plane_machine_everywhere_until_the_policy_is_applied_again(
-    cluster, session_on, world, tmp_path
-):
+def test_check_reports_new_control_plane_instance_until_policy_is_reapplied(cluster, session_on, world, tmp_path):
     grant(cluster, tmp_path)
     new = add_worker(cluster, "second", {names.CONTROL_PLANE: ""}, **SHARED)
     places = (world.session, session_on(cluster.instances["control-plane"]), session_on(new))
@@ -71,7 +69,7 @@ def test_check_names_a_new_control_plane_machine_everywhere_until_the_policy_is_
     assert [findings(cluster, session) for session in places] == [[], [], []]
 
 
-def test_the_policy_of_an_earlier_release_is_warned_of(cluster, session_on, world, tmp_path):
+def test_check_warns_about_policy_of_earlier_release(cluster, session_on, world, tmp_path):
     actions = ["ec2:*", "ssm:*", "iam:GetInstanceProfile", "iam:ListInstanceProfilesForRole"]
     token = f"arn:aws:ssm:{REGION}:123456789012:parameter/joinery/team/bootstrap-token"
     statement = {"Effect": "Allow", "Action": actions, "Resource": ["*", token]}
@@ -87,7 +85,7 @@ def test_the_policy_of_an_earlier_release_is_warned_of(cluster, session_on, worl
     assert [findings(cluster, session) for session in places] == [[], []]
 
 
-def test_a_statement_that_check_suggests_gives_workers_nothing(cluster):
+def test_statement_suggested_by_check_grants_nothing_to_workers(cluster):
     [statement] = json.loads(statements_for("ec2:TerminateInstances", cluster.site()))
     assert statement["Condition"]["StringLike"] == {"aws:userid": [f"*:{cluster.instances['control-plane']}"]}
 

@@ -1,4 +1,4 @@
-"""Clusters with the same roles keep their own policies, and no upgrade leaves one without rights."""
+"""Clusters that share roles keep their own policies, and no upgrade leaves a cluster without permissions."""
 
 from pathlib import Path
 from typing import Any
@@ -68,9 +68,7 @@ def run_watched(script: str, world: World, cluster: str) -> None:
 
 
 @pytest.mark.slow
-def test_an_upgrade_detaches_the_former_policy_once_the_new_one_is_there(
-    iam: Any, world: World, tmp_path: Path
-) -> None:
+def test_upgrade_detaches_old_policy_after_attaching_new_one(iam: Any, world: World, tmp_path: Path) -> None:
     grant_as_before(iam, "team", tmp_path)
     script = script_of("team", tmp_path)
 
@@ -84,7 +82,7 @@ def test_an_upgrade_detaches_the_former_policy_once_the_new_one_is_there(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_overwritten_later", [False, True])
-def test_the_former_policy_of_another_cluster_stays(
+def test_old_policy_of_another_cluster_is_not_detached(
     iam: Any, world: World, tmp_path: Path, *, is_overwritten_later: bool
 ) -> None:
     grant_as_before(iam, "staging" if is_overwritten_later else "live", tmp_path)
@@ -97,7 +95,7 @@ def test_the_former_policy_of_another_cluster_stays(
 
 
 @pytest.mark.slow
-def test_a_role_that_is_full_keeps_its_former_policy(iam: Any, world: World, tmp_path: Path) -> None:
+def test_role_at_its_policy_limit_keeps_old_policy(iam: Any, world: World, tmp_path: Path) -> None:
     grant_as_before(iam, "team", tmp_path)
     script = script_of("team", tmp_path)
     world.server.fault("AttachRolePolicy", code="LimitExceeded", status=400, times=-1)
@@ -108,7 +106,7 @@ def test_a_role_that_is_full_keeps_its_former_policy(iam: Any, world: World, tmp
     assert has_rights(iam, "team")
 
 
-def test_no_two_clusters_share_a_name_and_each_name_is_short_enough_for_iam() -> None:
+def test_policy_names_are_unique_per_cluster_and_fit_iam_length_limit() -> None:
     statements = [{"Resource": "x" * 6000}] * 10
     clusters = [("a" * 64, REGION), ("a" * 63 + "b", REGION), ("A" * 64, REGION), ("a" * 64, "eu-west-1")]
     roles = [

@@ -1,3 +1,5 @@
+"""`joinery explain` describes the state of a pod, node or NodePool and the reasons for it."""
+
 import json
 from pathlib import Path
 from typing import Any
@@ -27,7 +29,7 @@ def explained(target: str, *arguments: str) -> dict[str, Any]:
     return body
 
 
-def test_a_pod_that_gets_a_node_says_which_and_what_each_pool_would_do(tmp_path: Path) -> None:
+def test_pending_pod_shows_its_new_node_and_result_of_each_pool(tmp_path: Path) -> None:
     heavy = pool("gpu", weight=5)
     heavy["spec"]["template"]["spec"]["taints"] = [{"key": "gpu", "effect": "NoSchedule"}]
     done = run("pod/p", *world(tmp_path, pool(), heavy, pod("p"), pod("q")))
@@ -40,7 +42,7 @@ def test_a_pod_that_gets_a_node_says_which_and_what_each_pool_would_do(tmp_path:
     ]
 
 
-def test_a_refused_pod_has_the_reasons_of_the_plan_with_counts(tmp_path: Path) -> None:
+def test_unschedulable_pod_shows_plan_reasons_with_type_counts(tmp_path: Path) -> None:
     arguments = world(tmp_path, pool(), pod("p", nodeSelector={"kubernetes.io/arch": "arm64"}))
     body = explained("pod/default/p", *arguments)
     assert (body["state"], body["message"]) == ("Refused", "no node is bought for it")
@@ -62,7 +64,7 @@ def test_a_refused_pod_has_the_reasons_of_the_plan_with_counts(tmp_path: Path) -
     ]
 
 
-def test_each_pools_answer_is_given_once_and_pools_for_other_pods_are_only_named(tmp_path: Path) -> None:
+def test_pools_with_same_reason_are_grouped_and_tainted_pools_are_only_listed(tmp_path: Path) -> None:
     others = [pool(name) for name in ("auth", "batch", "chat")]
     for one in others:
         one["spec"]["template"]["spec"]["taints"] = [{"key": one["metadata"]["name"], "effect": "NoSchedule"}]
@@ -74,7 +76,7 @@ def test_each_pools_answer_is_given_once_and_pools_for_other_pods_are_only_named
     assert lines[3:] == ["  x 3 other pools have taints that the pod does not tolerate", "    auth, batch, chat"]
 
 
-def test_a_pod_of_a_cluster_without_pools_is_told_that_there_is_none(tmp_path: Path) -> None:
+def test_pod_in_cluster_without_pools_shows_that_no_nodepool_exists(tmp_path: Path) -> None:
     lines = run("pod/p", *world(tmp_path, pod("p"))).stdout.splitlines()
     assert lines == [
         "pod default/p: no node is bought for it",
@@ -83,7 +85,7 @@ def test_a_pod_of_a_cluster_without_pools_is_told_that_there_is_none(tmp_path: P
     ]
 
 
-def test_pods_with_room_on_nodes_and_claims_say_where(tmp_path: Path) -> None:
+def test_pod_that_fits_existing_node_or_nodeclaim_shows_which(tmp_path: Path) -> None:
     there = [claim("a", "aws:///eu-west-1a/i-1"), node("i-1", "aws:///eu-west-1a/i-1")]
     ahead = claim("b", None, annotations={"joinery.sh/pods": '["default/q"]'})
     ahead["spec"]["resources"]["requests"] = {"cpu": "1", "memory": "1Gi", "pods": "2"}
@@ -94,7 +96,7 @@ def test_pods_with_room_on_nodes_and_claims_say_where(tmp_path: Path) -> None:
     assert run("pod/r", *arguments).stdout.startswith("pod default/r: is on node i-1\n")
 
 
-def test_budgets_are_told_in_the_pools_time_with_a_warning_where_windows_run_into_each_other() -> None:
+def test_budget_windows_are_shown_in_pool_time_zone_with_warning_if_they_overlap() -> None:
     done = run("nodepool/business-hours", *BUSINESS, "--now", "2026-11-25T12:00:00Z")
     assert done.exit_code == 0
     assert "Disruption budgets (times in UTC):" in done.stdout
@@ -119,7 +121,7 @@ def test_a_pool_in_another_time_zone_shows_its_own_time(tmp_path: Path) -> None:
     assert body["allowedDisruptions"][0]["count"] is None
 
 
-def test_a_pool_says_its_limits_what_it_buys_and_what_holds_its_nodes(tmp_path: Path) -> None:
+def test_pool_shows_limits_instance_type_to_launch_and_disruption_blockers(tmp_path: Path) -> None:
     limited = pool(limits={"cpu": "4"}, disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "Never"})
     owned = claim("a", "aws:///eu-west-1a/i-1")
     owned["status"] |= {"capacity": {"cpu": "2"}, "allocatable": {"cpu": "1900m"}}
@@ -133,7 +135,7 @@ def test_a_pool_says_its_limits_what_it_buys_and_what_holds_its_nodes(tmp_path: 
     assert body["buys"]["instanceType"] == "m5.large"
 
 
-def test_a_node_that_goes_is_told(tmp_path: Path) -> None:
+def test_disrupted_node_is_shown_with_its_reason(tmp_path: Path) -> None:
     arguments = world(tmp_path, pool(), claim("a", "aws:///eu-west-1a/i-1"), node("i-1", "aws:///eu-west-1a/i-1"))
     assert "  - i-1: Empty, node i-1 is empty" in run("nodepool/default", *arguments).stdout.splitlines()
     for target in ("node/i-1", "NODE/a", "nodeclaim/a"):
@@ -141,7 +143,7 @@ def test_a_node_that_goes_is_told(tmp_path: Path) -> None:
     assert explained("node/i-1", *arguments)["state"] == "Goes"
 
 
-def test_a_pool_whose_class_is_not_ready_says_why_it_buys_nothing(tmp_path: Path) -> None:
+def test_pool_with_unready_nodeclass_shows_why_it_launches_nothing(tmp_path: Path) -> None:
     status = {"conditions": [condition("Ready", "False") | {"message": "no subnet matches"}]}
     broken = {
         "apiVersion": "karpenter.k8s.aws/v1",
@@ -169,14 +171,14 @@ def test_a_pool_whose_class_is_not_ready_says_why_it_buys_nothing(tmp_path: Path
         ("nodepool/worker-scalabel", "Error: there is no NodePool worker-scalabel (did you mean worker-scalable?)"),
     ],
 )
-def test_who_is_not_there_ends_with_1_and_a_suggestion(target: str, line: str) -> None:
+def test_unknown_object_exits_1_with_suggestion(target: str, line: str) -> None:
     done = run(target, *WORKERS)
     assert (done.exit_code, done.stdout) == (1, "")
     assert line in done.stderr
 
 
 @pytest.mark.parametrize("target", ["pod", "pod/", "pod/a/b/c", "node/a/b", "nodepool/a/b", "/pod", "service/a"])
-def test_a_wrong_target_is_wrong_usage(target: str) -> None:
+def test_malformed_target_is_usage_error(target: str) -> None:
     done = run(target, *WORKERS)
     assert (done.exit_code, done.stdout) == (2, "")
     assert f'"{target}" is not pod/NAME, pod/NAMESPACE/NAME, deployment/NAME, ' in done.stderr
@@ -216,7 +218,7 @@ FIXED = {
         (OWNED, {}, "To see whether it can safely go to save money: `joinery cost -v`"),
     ],
 )
-def test_a_fixed_node_says_what_keeps_it(
+def test_fixed_node_shows_what_blocks_its_removal(
     tmp_path: Path, about: dict[str, Any], spec: dict[str, Any], said: str
 ) -> None:
     there = pod("p", nodeName="a", **spec) | {"status": {"phase": "Running"}}
@@ -224,7 +226,7 @@ def test_a_fixed_node_says_what_keeps_it(
     assert said in explained("a", *world(tmp_path, pool(), FIXED, there))["message"]
 
 
-def test_cpu_requests_do_not_keep_a_t2_worker_since_only_cost_measures_the_use(tmp_path: Path) -> None:
+def test_cpu_requests_do_not_block_t2_worker_removal_because_only_cost_measures_usage(tmp_path: Path) -> None:
     labels = {names.INSTANCE_TYPE: "t2.xlarge"}
     workers = [FIXED | {"metadata": {"name": name, "labels": labels}} for name in "ab"]
     there = pod("p", nodeName="a") | {"status": {"phase": "Running"}}
@@ -233,7 +235,7 @@ def test_cpu_requests_do_not_keep_a_t2_worker_since_only_cost_measures_the_use(t
     assert explained("a", *world(tmp_path, pool(), *workers, there))["message"].endswith("`joinery cost -v`")
 
 
-def test_the_namespace_may_be_said_in_either_place(tmp_path: Path) -> None:
+def test_namespace_can_be_given_in_target_or_option(tmp_path: Path) -> None:
     there = pod("p")
     there["metadata"]["namespace"] = "shop"
     arguments = world(tmp_path, pool(), there)
@@ -250,7 +252,7 @@ def test_the_namespace_may_be_said_in_either_place(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("target", ["nodepool/default", "NodePool/default", "nodepools.karpenter.sh/default"])
-def test_kinds_are_written_as_kubectl_takes_them(tmp_path: Path, target: str) -> None:
+def test_kind_is_accepted_in_kubectl_spellings(tmp_path: Path, target: str) -> None:
     assert run(target, *world(tmp_path, pool())).stdout.startswith("nodepool default: 0 nodes\n")
 
 
@@ -263,7 +265,7 @@ def test_pods_of_the_name_in_other_namespaces_are_suggested(tmp_path: Path) -> N
     assert "there is no pod default/p (did you mean one of n0/p, n1/p, n2/p, n3/p, n4/p and 2 more?)" in several.stderr
 
 
-def test_schedules_are_told_up_to_the_ends_of_the_calendar(tmp_path: Path) -> None:
+def test_schedules_work_in_year_1_and_time_at_end_of_year_9999_is_rejected(tmp_path: Path) -> None:
     scheduled = pool(disruption={"budgets": [{"nodes": "0", "schedule": "0 9 * * mon-fri", "duration": "8h"}]})
     arguments = world(tmp_path, scheduled)
     first = run("nodepool/default", *arguments, "--now", "0001-01-01T00:00:00Z")
@@ -273,6 +275,6 @@ def test_schedules_are_told_up_to_the_ends_of_the_calendar(tmp_path: Path) -> No
     assert '"9999-12-31T23:59:59Z" is not a time such as 2026-11-20T12:00:00Z' in last.stderr
 
 
-def test_who_names_a_deployment_is_told_its_pods(tmp_path: Path) -> None:
+def test_deployment_name_given_as_pod_name_suggests_its_pods(tmp_path: Path) -> None:
     said = run("pod/web", *world(tmp_path, pod("web-7f8e-a"), pod("web-7f8e-b"), pod("webhook"))).stderr
     assert "there is no pod default/web (did you mean one of default/web-7f8e-a, default/web-7f8e-b?)" in said

@@ -1,4 +1,4 @@
-"""`joinery explain` tells the recorded past, also of what is gone."""
+"""`joinery explain` shows recorded history, including that of deleted objects."""
 
 import json
 from datetime import timedelta
@@ -63,7 +63,7 @@ def explain(tmp_path):
     return run
 
 
-def test_a_pod_that_is_gone_has_its_wait_its_eviction_and_the_shortage(explain):
+def test_deleted_pod_shows_its_wait_eviction_and_replica_shortage(explain):
     assert explain("pod/shop/cart-a").splitlines() == [
         "pod shop/cart-a is gone.",
         "",
@@ -76,12 +76,12 @@ def test_a_pod_that_is_gone_has_its_wait_its_eviction_and_the_shortage(explain):
     ]
 
 
-def test_a_successor_shows_the_eviction_before_it_and_another_replica_does_not(explain):
+def test_replacement_pod_shows_preceding_eviction_and_other_replica_does_not(explain):
     assert f"{EVICTION}\n  11-25 12:10:01  pod shop/cart-b was created\n{SHORTAGE}" in explain("pod/shop/cart-b")
     assert "Nothing is recorded of it since 2026-11-25 12:00 UTC." in explain("pod/shop/cart-c")
 
 
-def test_a_workload_has_its_present_and_its_past(explain):
+def test_workload_shows_current_state_and_history(explain):
     body = json.loads(explain("deployment/shop/cart", "-o", "json"))
     assert body["state"] == "Running"
     assert [one["action"] for one in body["past"]] == ["waited", "bought", "evicted", "short", "removed"]
@@ -94,18 +94,18 @@ def test_a_node_is_found_by_each_of_its_names(explain, name):
     assert body["past"][-1]["message"] == "node i-1 removed after 16m40s, which cost $0.010: EC2 takes it"
 
 
-def test_a_name_without_kind_or_namespace_leads_to_the_pod_that_is_gone(explain):
+def test_name_without_kind_or_namespace_suggests_deleted_pod(explain):
     assert "(did you mean pod/shop/cart-a?)" in explain("cart-a", status=1)
     assert "(did you mean shop/cart-a?)" in explain("pod/cart-a", status=1)
     assert "the record goes back to 2026-11-25 12:00 UTC" in explain("job/never", status=1)
 
 
-def test_the_past_is_told_even_if_the_present_cannot_be_read(explain, tmp_path):
+def test_history_is_shown_even_if_current_state_cannot_be_read(explain, tmp_path):
     assert EVICTION in explain("pod/shop/cart-a", status=1, present=tmp_path / "missing")
 
 
 @pytest.mark.parametrize("record", RELEASED, ids=lambda path: path.parent.name)
-def test_the_record_of_an_earlier_release_opens_and_is_not_taken_for_a_quiet_time(explain, record):
+def test_record_of_earlier_release_is_read_and_missing_history_is_reported_as_unknown(explain, record):
     assert "is not known, because an earlier release wrote the record" in explain("pod/shop/cart-c", record=record)
 
 
@@ -144,19 +144,19 @@ def test_each_gap_in_the_record_is_named(explain, tmp_path, entries, sentence):
     assert gap["began"] == f"{entries[0].at:%Y-%m-%dT%H:%M:%SZ}"
 
 
-def test_many_gaps_are_counted_and_do_not_push_out_what_happened(explain, tmp_path):
+def test_many_gaps_are_summarized_and_do_not_hide_events(explain, tmp_path):
     restarts = (HistoryLine(at(seconds), down_since=at(seconds - 1)) for seconds in range(30))
     text = explain("pod/shop/cart-a", record=record_of(tmp_path, *restarts, HistoryLine(at(601), pods=(EVICTED,))))
     assert "The record has 19 earlier gaps" in text
     assert EVICTION in text
 
 
-def test_a_line_from_a_clock_that_was_ahead_is_no_gap_and_hides_nothing(explain, tmp_path):
+def test_entry_with_future_timestamp_is_not_a_gap_and_hides_no_events(explain, tmp_path):
     record = record_of(tmp_path, HistoryLine(at(3 * 86_400)), HistoryLine(NOW), HistoryLine(at(601), pods=(EVICTED,)))
     assert f"since 2026-11-25 12:00 UTC:\n{EVICTION}\n" in explain("pod/shop/cart-a", record=record)
 
 
-def test_a_running_builder_that_only_the_record_knows_is_not_called_gone(explain, tmp_path):
+def test_running_builder_known_only_from_record_is_not_reported_as_gone(explain, tmp_path):
     builder = replace(BOUGHT, node="i-9", instance="i-9", node_pool="(builders)", bought_for={})
     text = explain("i-9", record=record_of(tmp_path, HistoryLine(NOW, changes=(builder,))))
     assert text.startswith("instance i-9 is a builder, not a node.\n")

@@ -1,4 +1,4 @@
-"""`joinery install`: its dry run, and the cap in dollars that it works out and tells."""
+"""`joinery install`: its dry run, and the hourly price cap that it computes and prints."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -67,6 +67,6 @@ def test_the_first_cap_is_three_times_what_the_cluster_costs_and_at_least_five_d
 @pytest.mark.parametrize(
     ("more", "told"), [("maxPricePerHour: 7", "may cost at most $7.00/h"), ("", "add `maxPricePerHour: 5` to")]
 )
-def test_an_installation_is_told_its_cap_or_that_it_has_none(tmp_path: Path, more: str, told: str) -> None:
+def test_install_prints_price_cap_or_suggests_one(tmp_path: Path, more: str, told: str) -> None:
     (tmp_path / "agent.yaml").write_text(f"clusterName: team\nregion: us-east-1\n{more}\n")
     assert told in install(tmp_path).stderr

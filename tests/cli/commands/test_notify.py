@@ -1,4 +1,4 @@
-"""Somebody is told when the daemon cannot tell: `joinery notify`, and `joinery check --send-test`."""
+"""Notifications for when the daemon cannot send them: `joinery notify` and `joinery check --send-test`."""
 
 import json
 from collections.abc import Iterator
@@ -59,7 +59,7 @@ def renew(server: InstallServer, minutes_ago: int) -> None:
     server.store(LEASE, {"metadata": {"name": "joinery", "namespace": "joinery-system"}, "spec": spec})
 
 
-def test_a_lease_that_nobody_renews_is_posted_once_and_is_over_when_another_daemon_leads(
+def test_expired_lease_is_notified_once_and_resolved_when_another_daemon_leads(
     settings: Path, server: InstallServer, chat: Chat
 ) -> None:
     assert (run(settings, "notify").output, chat.lines) == ("", []), "nobody has ever led: it is being set up"
@@ -76,7 +76,9 @@ def test_a_lease_that_nobody_renews_is_posted_once_and_is_over_when_another_daem
     assert [line.startswith("Over after ") for line in chat.lines] == [False, True]
 
 
-def test_an_api_server_that_refuses_twice_is_posted(settings: Path, server: InstallServer, chat: Chat) -> None:
+def test_notification_is_sent_after_api_server_denies_two_requests(
+    settings: Path, server: InstallServer, chat: Chat
+) -> None:
     for _ in range(2):
         server.fail("GET", "/leases", 403, "Forbidden")
     run(settings, "notify")
@@ -87,7 +89,7 @@ def test_an_api_server_that_refuses_twice_is_posted(settings: Path, server: Inst
 
 
 @pytest.mark.parametrize(("more", "why"), [("", "Signal KILL."), ("maxNodes: [\n", " is not valid.")])
-def test_a_daemon_that_keeps_failing_is_posted_even_if_its_settings_are_broken(
+def test_repeated_daemon_failure_is_notified_even_with_invalid_settings(
     settings: Path, chat: Chat, more: str, why: str
 ) -> None:
     settings.write_text(more + settings.read_text())

@@ -1,4 +1,4 @@
-"""`joinery pause` and its kin, for who has a kubeconfig and no more."""
+"""`joinery pause` and `joinery resume`, for users who have only a kubeconfig."""
 
 import json
 from collections.abc import Iterator
@@ -32,7 +32,7 @@ def test_pause_and_resume_need_no_settings(tmp_path: Path) -> None:
         server.close()
 
 
-def test_resume_accepts_smaller_workloads_but_keeps_the_way_back_of_a_single_replica(tmp_path: Path) -> None:
+def test_resume_accepts_reduced_replica_counts_but_keeps_single_replica_rollback_record(tmp_path: Path) -> None:
     server = InstallServer()
     try:
         kubeconfig = str(server.kubeconfig(tmp_path / "admin.conf"))
@@ -45,7 +45,7 @@ def test_resume_accepts_smaller_workloads_but_keeps_the_way_back_of_a_single_rep
         server.close()
 
 
-def test_resume_ends_backoffs_but_remembers_left_files_and_pools_that_fail_to_join(tmp_path: Path) -> None:
+def test_resume_clears_backoffs_except_records_of_left_files_and_join_failures(tmp_path: Path) -> None:
     server = InstallServer()
     try:
         kubeconfig = str(server.kubeconfig(tmp_path / "admin.conf"))
@@ -60,7 +60,7 @@ def test_resume_ends_backoffs_but_remembers_left_files_and_pools_that_fail_to_jo
         server.close()
 
 
-def test_resume_notes_its_time_and_ends_the_protected_mode_of_the_named_pools_or_of_all(tmp_path: Path) -> None:
+def test_resume_records_its_time_and_ends_protected_mode_of_named_or_all_pools(tmp_path: Path) -> None:
     server = InstallServer()
     try:
         kubeconfig = str(server.kubeconfig(tmp_path / "admin.conf"))
@@ -90,7 +90,7 @@ def paused(tmp_path: Path) -> Iterator[tuple[InstallServer, list[str]]]:
     server.close()
 
 
-def test_resuming_a_pool_leaves_the_pause_alone_and_says_so(paused) -> None:
+def test_resuming_one_pool_keeps_global_pause_and_says_so(paused) -> None:
     server, resume = paused
 
     done = CliRunner().invoke(root, [*resume, "nodepool/web"])

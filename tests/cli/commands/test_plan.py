@@ -1,3 +1,5 @@
+"""`joinery plan` on manifest files: planned actions, exit codes, notes and errors for invalid input."""
+
 import json
 import os
 import pty
@@ -64,7 +66,7 @@ def test_five_scan_workers_get_the_cheapest_nodes_of_the_tainted_pool() -> None:
     assert body["pricePerHour"] == {"before": 0.0, "after": 0.208, "lowerBound": 0.208}
 
 
-def test_web_servers_without_tolerations_are_refused_by_the_tainted_pool_for_its_taint() -> None:
+def test_pods_without_tolerations_are_unschedulable_in_tainted_pool() -> None:
     body = planned(examples("worker-scalable.yaml", "nginx-to-scaleout.yaml"))
     assert launches(body) == []
     assert len(body["unschedulable"]) == 15
@@ -73,7 +75,7 @@ def test_web_servers_without_tolerations_are_refused_by_the_tainted_pool_for_its
     assert "workload=ai:NoSchedule" in reasons[0]["message"]
 
 
-def test_the_same_web_servers_are_taken_by_the_small_arm64_pool() -> None:
+def test_pods_without_tolerations_are_placed_in_small_arm64_pool() -> None:
     body = planned(examples("worker-scalable.yaml", "side-project-spot.yaml", "nginx-to-scaleout.yaml"))
     assert len(body["placements"]) == 15
     assert body["unschedulable"] == []
@@ -84,14 +86,14 @@ def test_the_same_web_servers_are_taken_by_the_small_arm64_pool() -> None:
     ]
 
 
-def test_a_pool_alone_has_nothing_to_do() -> None:
+def test_pool_without_pods_gives_empty_plan() -> None:
     done = run(*mistaken("business-hours-budgets.yaml"), "--detailed-exitcode")
     assert done.exit_code == 0
     assert done.stdout.startswith("Plan: 0 to launch, 0 to disrupt")
 
 
 @pytest.mark.parametrize(("at", "goes"), [("2026-11-20T10:00:00Z", 0), ("2026-11-21T02:00:00Z", 1)])
-def test_budgets_hold_empty_nodes_on_working_days(tmp_path: Path, at: str, goes: int) -> None:
+def test_budgets_block_removal_of_empty_nodes_on_working_days(tmp_path: Path, at: str, goes: int) -> None:
     owned = claim("a", "aws:///eu-west-1a/i-1")
     owned["metadata"]["labels"]["karpenter.sh/nodepool"] = "business-hours"
     arguments = [
@@ -103,7 +105,7 @@ def test_budgets_hold_empty_nodes_on_working_days(tmp_path: Path, at: str, goes:
     assert [b["blocker"] for b in body["blocked"]] == ["NodePool business-hours"] * (1 - goes)
 
 
-def test_the_pool_as_posted_has_one_fault_with_a_suggestion() -> None:
+def test_misspelled_pool_field_gives_one_error_with_suggestion() -> None:
     done = run(*mistaken("side-project-as-posted.yaml"))
     assert (done.exit_code, done.stdout) == (1, "")
     assert len(faults(done.stderr)) == 1
@@ -112,7 +114,7 @@ def test_the_pool_as_posted_has_one_fault_with_a_suggestion() -> None:
     )
 
 
-def test_five_faults_of_a_pool_are_five_lines_although_another_file_is_sound() -> None:
+def test_five_pool_errors_give_five_lines_even_if_another_file_is_valid() -> None:
     done = run(*mistaken("broken-nodepool.yaml"), *WORKERS)
     assert (done.exit_code, done.stdout) == (1, "")
     paths = [line.split(": ")[2] for line in faults(done.stderr)]
@@ -137,7 +139,7 @@ def test_the_same_files_and_time_give_the_same_bytes() -> None:
         assert done.stdout.decode() == again[0]
 
 
-def test_without_a_time_the_newest_of_the_files_is_now(tmp_path: Path) -> None:
+def test_now_defaults_to_newest_timestamp_in_files(tmp_path: Path) -> None:
     future = {"annotations": {"example.com/expires": "2036-01-01T00:00:00Z"}}
     older = node("i-1", None)
     arguments = world(tmp_path, pool(), older, claim("a", None, creationTimestamp="2026-11-20T12:00:07Z", **future))
@@ -145,7 +147,7 @@ def test_without_a_time_the_newest_of_the_files_is_now(tmp_path: Path) -> None:
     assert planned(arguments, "--now", "2026-12-01T09:30:00+09:00")["now"] == "2026-12-01T00:30:00Z"
 
 
-def test_without_any_time_the_clock_is_now() -> None:
+def test_plan_of_files_without_timestamps_is_same_with_default_or_given_now() -> None:
     bodies = [planned(WORKERS), planned(WORKERS, "--now", T0)]
     assert {k: v for k, v in bodies[0].items() if k != "now"} == {k: v for k, v in bodies[1].items() if k != "now"}
 
@@ -154,7 +156,7 @@ def test_without_any_time_the_clock_is_now() -> None:
     ("arguments", "code"),
     [(WORKERS, 2), ([*WORKERS, "--what", "disrupt"], 0), (mistaken("broken-nodepool.yaml"), 1)],
 )
-def test_the_detailed_exit_code_tells_nothing_something_and_error(arguments: list[str], code: int) -> None:
+def test_detailed_exit_code_distinguishes_no_changes_changes_and_error(arguments: list[str], code: int) -> None:
     assert run(*arguments, "--detailed-exitcode").exit_code == code
     assert run(*arguments).exit_code == (code if code == 1 else 0)
 
@@ -172,20 +174,20 @@ def test_the_detailed_exit_code_tells_nothing_something_and_error(arguments: lis
         (["-o", "xml"], "-o"),
     ],
 )
-def test_wrong_usage_ends_with_64_and_says_what(started: Start, arguments: list[str], words: str) -> None:
+def test_usage_error_exits_64_with_explanation(started: Start, arguments: list[str], words: str) -> None:
     code, out, error = started("plan", *WORKERS, *arguments)
     assert (code, out) == (64, "")
     assert words in error
 
 
-def test_brakes_of_the_settings_hold_launches_back_and_are_named() -> None:
+def test_max_nodes_setting_limits_launches_and_is_named() -> None:
     done = run(*WORKERS, "--set", "maxNodes=1")
     assert "Plan: 1 to launch" in done.stdout
     assert "maxNodes" in done.stdout
     assert "note: the setting maxNodes holds launches back" in done.stderr
 
 
-def test_without_being_set_the_daemons_brakes_hold_nothing_back_and_are_told(tmp_path: Path) -> None:
+def test_default_daemon_limits_are_reported_but_not_applied(tmp_path: Path) -> None:
     arguments = world(tmp_path, pool(), *(pod(f"p{n}") for n in range(150)))
     done = run(*arguments)
     assert "Plan: 150 to launch" in done.stdout
@@ -197,7 +199,7 @@ def test_without_being_set_the_daemons_brakes_hold_nothing_back_and_are_told(tmp
 # What is said beside the plan.
 
 
-def test_shipped_prices_say_whose_they_are_and_a_catalogue_says_nothing(tmp_path: Path) -> None:
+def test_price_source_is_noted_for_bundled_prices_but_not_for_given_catalog(tmp_path: Path) -> None:
     said = run(*WORKERS).stderr
     assert "prices of us-east-1 stand in for ap-northeast-2" in said
     assert "2026-07; not exact" in said
@@ -212,7 +214,7 @@ def test_shipped_prices_say_whose_they_are_and_a_catalogue_says_nothing(tmp_path
         ([{"key": "karpenter.k8s.aws/instance-memory", "operator": "Gt", "values": ["0"]}], "t3a.micro", False),
     ],
 )
-def test_pods_without_requests_get_a_machine_that_can_carry_a_node(
+def test_pods_without_requests_get_instance_with_at_least_2_gib_by_default(
     tmp_path: Path, named: list[Any], bought: str, *, told: bool
 ) -> None:
     amd64 = {"key": "kubernetes.io/arch", "operator": "In", "values": ["amd64"]}
@@ -240,7 +242,7 @@ def test_unknown_kinds_are_noted(tmp_path: Path) -> None:
     assert lines == ["ConfigMap: 2 objects ignored: a plan does not read this kind"]
 
 
-def test_a_volume_names_the_zone_of_the_cluster_as_nodes_do(tmp_path: Path) -> None:
+def test_zone_of_a_volume_is_used_for_pools_that_name_no_zones(tmp_path: Path) -> None:
     zone = {"key": "topology.kubernetes.io/zone", "operator": "In", "values": ["ap-northeast-2c"]}
     there = {"required": {"nodeSelectorTerms": [{"matchExpressions": [zone]}]}}
     volume = {
@@ -270,7 +272,7 @@ def test_a_volume_names_the_zone_of_the_cluster_as_nodes_do(tmp_path: Path) -> N
         (("topology.k8s.aws/zone-id", "use1-az4"), ("topology.kubernetes.io/zone", "us-east-1a")),
     ],
 )
-def test_a_zone_and_its_id_meet_where_the_status_of_a_class_says_that_they_are_one(
+def test_zone_name_matches_zone_id_only_if_nodeclass_status_maps_them(
     of_pool: tuple[str, str], of_pod: tuple[str, str]
 ) -> None:
     limited, web = pool(), pod("web", nodeSelector=dict([of_pod]))
@@ -287,7 +289,7 @@ def test_a_zone_and_its_id_meet_where_the_status_of_a_class_says_that_they_are_o
     assert "1 to launch" in run("-f", "-", stdin=json.dumps({"kind": "List", "items": asked})).stdout
 
 
-def test_an_empty_catalogue_is_not_told_as_a_missing_class(tmp_path: Path) -> None:
+def test_empty_catalog_is_not_reported_as_missing_nodeclass(tmp_path: Path) -> None:
     empty = catalogue() | {"instanceTypes": []}
     (refused,) = planned(world(tmp_path, pool(), pod("a"), types=empty))["unschedulable"]
     assert [r["message"] for r in refused["reasons"]] == [
@@ -308,12 +310,12 @@ def test_an_empty_catalogue_is_not_told_as_a_missing_class(tmp_path: Path) -> No
         ("longhorn.io/v1beta2", "Node", "a plan does not read this kind"),
     ],
 )
-def test_a_kind_that_is_only_misspelt_or_in_the_wrong_group_is_told_as_such(version: str, kind: str, why: str) -> None:
+def test_misspelled_kind_or_wrong_api_group_gets_specific_note(version: str, kind: str, why: str) -> None:
     done = run("-f", "-", stdin=f"apiVersion: {version}\nkind: {kind}\nmetadata: {{name: a}}")
     assert (done.exit_code, done.stderr.splitlines()[0]) == (0, f"note: -: {kind}: 1 object ignored: {why}")
 
 
-def test_a_field_that_is_nearly_one_of_kubernetes_is_told_once_for_all_pods_that_have_it() -> None:
+def test_misspelled_kubernetes_field_is_noted_once_for_all_pods() -> None:
     term: dict[str, Any] = {"requiredDuringSchedulingIgnoredDuringExecuton": {}}
     slipped = [pod(name, nodeSelecter={"a": "b"}, affinity={"nodeAffinity": term}) for name in ("a", "b", "c")]
     template = {"spec": {"containers": [{"name": "c", "resources": {"request": {"cpu": "1"}}, "imge": "x"}]}}
@@ -335,7 +337,7 @@ def test_a_field_that_is_nearly_one_of_kubernetes_is_told_once_for_all_pods_that
     ]
 
 
-def test_fields_of_kubernetes_and_fields_that_nobody_knows_are_not_told() -> None:
+def test_valid_fields_and_unknown_fields_without_close_match_are_not_noted() -> None:
     known = pod("a", priorityClassName="high", volumes=[{"nam": "x"}], someNewThing={"a": "b"}, hostUsers=False)
     assert "unknown field" not in run("-f", "-", stdin=json.dumps(known)).stderr
 
@@ -354,7 +356,7 @@ def planned_text(text: str) -> list[str]:
     return [refusal["pod"] for refusal in json.loads(done.stdout)["unschedulable"]]
 
 
-def test_a_class_of_another_program_is_told(tmp_path: Path) -> None:
+def test_nodeclass_ref_to_foreign_kind_is_noted(tmp_path: Path) -> None:
     other = pool()
     other["spec"]["template"]["spec"]["nodeClassRef"] = {"group": "a.example", "kind": "OtherClass", "name": "x"}
     assert (
@@ -363,7 +365,7 @@ def test_a_class_of_another_program_is_told(tmp_path: Path) -> None:
     ) in run(*world(tmp_path, other)).stderr
 
 
-def test_kinds_of_karpenter_before_0_32_are_told_what_stands_in_their_place() -> None:
+def test_kind_from_karpenter_before_0_32_error_names_its_replacement() -> None:
     done = run("-f", "-", stdin="apiVersion: karpenter.sh/v1alpha5\nkind: Provisioner\nmetadata: {name: a}")
     assert (done.exit_code, done.stderr) == (
         1,
@@ -374,7 +376,7 @@ def test_kinds_of_karpenter_before_0_32_are_told_what_stands_in_their_place() ->
     )
 
 
-def test_of_a_saved_snapshot_a_part_can_be_planned_again(tmp_path: Path) -> None:
+def test_saved_snapshot_can_be_replanned_for_provisioning_or_disruption_only(tmp_path: Path) -> None:
     saved = str(tmp_path / "saved")
     there = [claim("a", "aws:///eu-west-1a/i-1"), node("i-1", "aws:///eu-west-1a/i-1")]
     wanting = pod("p", nodeSelector={"karpenter.sh/capacity-type": "spot"})
@@ -422,12 +424,12 @@ def test_of_a_saved_snapshot_a_part_can_be_planned_again(tmp_path: Path) -> None
         ("kind: Deployment\napiVersion: apps/v1\nmetadata: {}", "-: Deployment: metadata.name: is required"),
     ],
 )
-def test_what_cannot_be_read_is_one_line(text: str, line: str) -> None:
+def test_invalid_input_gives_one_line_error(text: str, line: str) -> None:
     done = run("-f", "-", stdin=text)
     assert (done.exit_code, done.stdout, done.stderr) == (1, "", line + "\n")
 
 
-def test_a_broken_status_of_a_claim_is_a_fault_and_not_a_claim_less(tmp_path: Path) -> None:
+def test_nodeclaim_with_invalid_status_is_an_error_and_is_not_skipped(tmp_path: Path) -> None:
     broken = claim("a", "aws:///eu-west-1a/i-1")
     broken["status"]["capacity"] = {"cpu": "much"}
     done = run(*world(tmp_path, pool(), broken))
@@ -435,13 +437,13 @@ def test_a_broken_status_of_a_claim_is_a_fault_and_not_a_claim_less(tmp_path: Pa
     assert "NodeClaim/a: status.capacity.cpu: 'much' is not a quantity" in done.stderr
 
 
-def test_an_object_given_twice_is_a_fault(tmp_path: Path) -> None:
+def test_duplicate_object_is_an_error(tmp_path: Path) -> None:
     done = run(*world(tmp_path, pod("a")), "-f", "-", stdin="kind: Pod\napiVersion: v1\nmetadata: {name: a}")
     assert done.exit_code == 1
     assert "-: Pod/a: pod default/a occurs twice, first in " in done.stderr
 
 
-def test_files_that_cannot_be_read_are_told_together(tmp_path: Path) -> None:
+def test_unreadable_files_are_reported_together(tmp_path: Path) -> None:
     done = run("-f", str(tmp_path), "-f", str(tmp_path / "none"), "--catalog", str(tmp_path / "neither"))
     assert done.exit_code == 1
     assert [line.rpartition(": ")[2] for line in done.stderr.splitlines()] == [
@@ -451,7 +453,7 @@ def test_files_that_cannot_be_read_are_told_together(tmp_path: Path) -> None:
     ]
 
 
-def test_a_folder_stands_for_the_manifests_in_it(tmp_path: Path) -> None:
+def test_directory_expands_to_its_top_level_manifests(tmp_path: Path) -> None:
     for name, made in (("b.yaml", pod("b")), ("a.json", pod("a")), ("c.yml", pod("c")), ("d.txt", pod("d"))):
         (tmp_path / name).write_text(json.dumps(made))
     (tmp_path / "inner").mkdir()
@@ -469,7 +471,7 @@ def test_a_folder_stands_for_the_manifests_in_it(tmp_path: Path) -> None:
         (["-f", "-", "--catalog", ""], "the name of a file is empty"),
     ],
 )
-def test_files_that_no_reading_can_give_are_wrong_usage(started: Start, arguments: list[str], line: str) -> None:
+def test_empty_file_name_or_repeated_stdin_is_usage_error(started: Start, arguments: list[str], line: str) -> None:
     code, _, error = started("plan", *arguments)
     assert (code, error.splitlines()[-1]) == (64, f"Error: {line}")
 
@@ -482,12 +484,12 @@ def test_files_that_no_reading_can_give_are_wrong_usage(started: Start, argument
         '{"apiVersion": "v1", "kind": "PodList", "items": null}',
     ],
 )
-def test_a_list_of_nothing_says_that_there_is_nothing(text: str) -> None:
+def test_empty_list_gives_empty_plan(text: str) -> None:
     done = run("-f", "-", stdin=text)
     assert (done.exit_code, done.stdout.partition(",")[0]) == (0, "Plan: 0 to launch")
 
 
-def test_every_fault_of_a_catalogue_is_a_line(tmp_path: Path) -> None:
+def test_every_catalog_error_is_one_line(tmp_path: Path) -> None:
     wrong = catalogue(capacity={"cpu": "two"}, offerings=[{"zone": "a", "capacityType": "spott", "price": -1}])
     wrong["instanceTypes"][0]["colour"] = "red"
     done = run(*world(tmp_path, pool(), types=wrong))
@@ -501,7 +503,7 @@ def test_every_fault_of_a_catalogue_is_a_line(tmp_path: Path) -> None:
     ]
 
 
-def test_a_reservation_of_a_catalogue_is_named_by_one_id_and_counted_only_when_it_is_named(tmp_path: Path) -> None:
+def test_reserved_catalog_offering_must_name_exactly_one_reservation_id(tmp_path: Path) -> None:
     named = {"key": "karpenter.k8s.aws/capacity-reservation-id", "operator": "In", "values": ["cr-1"]}
     offering = {"zone": "a", "capacityType": "reserved", "price": 0, "reservationCapacity": 1, "requirements": [named]}
     sound = catalogue(offerings=[offering])
@@ -519,7 +521,7 @@ def test_a_reservation_of_a_catalogue_is_named_by_one_id_and_counted_only_when_i
         assert (done.exit_code, said in done.stderr) == (1, True), done.stderr
 
 
-def test_a_file_of_something_else_is_no_catalogue() -> None:
+def test_file_of_another_kind_is_rejected_as_catalog() -> None:
     done = run(*WORKERS, "--catalog", str(examples("five-scan-workers.yaml")[1]))
     assert done.exit_code == 1
     assert 'InstanceTypeCatalog: kind: unknown kind "Deployment" (only InstanceTypeCatalog)' in done.stderr
@@ -528,7 +530,7 @@ def test_a_file_of_something_else_is_no_catalogue() -> None:
 # Colour.
 
 
-def test_a_pipe_gets_plain_text_and_a_terminal_colour_unless_no_color() -> None:
+def test_output_is_colored_only_on_terminal_without_no_color() -> None:
     assert "\033[" not in run(*WORKERS).stdout
     command = [sys.executable, "-m", "agent", "plan", *WORKERS]
     plain = {k: v for k, v in os.environ.items() if k != "NO_COLOR"}
@@ -547,7 +549,7 @@ def test_pods_wait_without_a_launch_when_only_disruption_is_asked_for(tmp_path: 
     assert (body["actions"], body["placements"], body["unschedulable"]) == ([], {}, [])
 
 
-def test_disruption_alone_is_what_the_whole_plan_says_of_it_with_its_replacements(tmp_path: Path) -> None:
+def test_disrupt_only_plan_matches_full_plans_disruptions_and_replacements(tmp_path: Path) -> None:
     there = [claim("a", "aws:///eu-west-1a/i-1"), node("i-1", "aws:///eu-west-1a/i-1"), running("p", "i-1")]
     there[2]["metadata"]["ownerReferences"] = [{"kind": "ReplicaSet", "name": "p", "uid": "u", "controller": True}]
     drifted = condition("Drifted") | {"message": "another image"}
@@ -559,13 +561,13 @@ def test_disruption_alone_is_what_the_whole_plan_says_of_it_with_its_replacement
     assert part["placements"] == {"default/p": {"launch": part["actions"][0]["id"]}}
 
 
-def test_pending_pods_keep_the_node_that_has_room_for_them(tmp_path: Path) -> None:
+def test_empty_node_is_not_removed_if_pending_pod_fits_on_it(tmp_path: Path) -> None:
     there = [claim("a", "aws:///eu-west-1a/i-1"), node("i-1", "aws:///eu-west-1a/i-1")]
     body = planned(world(tmp_path, pool(), *there, pod("p")), "--what", "disrupt")
     assert (body["actions"], body["placements"]) == ([], {"default/p": {"node": "i-1"}})
 
 
-def test_a_deployment_whose_pods_are_given_adds_none(tmp_path: Path) -> None:
+def test_deployment_adds_no_pods_if_its_pods_are_in_the_files(tmp_path: Path) -> None:
     template = {"metadata": {"labels": {"app": "a"}}, "spec": pod("x")["spec"]}
     spec = {"replicas": 3, "selector": {"matchLabels": {"app": "a"}}, "template": template}
     deployment = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "a"}, "spec": spec}
@@ -579,7 +581,7 @@ def test_a_pod_that_the_scheduler_has_placed_or_gated_is_not_pending(tmp_path: P
     assert (body["actions"], body["placements"]) == ([], {})
 
 
-def test_an_overlay_of_the_files_corrects_prices_and_a_conflict_is_a_note(tmp_path: Path) -> None:
+def test_overlay_in_files_overrides_prices_and_conflict_is_noted(tmp_path: Path) -> None:
     def overlay(name: str, price: str) -> dict[str, Any]:
         return {
             "apiVersion": "karpenter.sh/v1alpha1",
@@ -595,7 +597,7 @@ def test_an_overlay_of_the_files_corrects_prices_and_a_conflict_is_a_note(tmp_pa
     assert "note: NodeOverlay flat: it conflicts with NodeOverlay other, which has the same weight" in done.stderr
 
 
-def test_a_capacity_buffer_that_keeps_no_room_is_a_note(tmp_path: Path) -> None:
+def test_capacity_buffer_with_missing_pod_template_is_noted(tmp_path: Path) -> None:
     buffer = {
         "apiVersion": "autoscaling.x-k8s.io/v1beta1",
         "kind": "CapacityBuffer",
@@ -607,7 +609,7 @@ def test_a_capacity_buffer_that_keeps_no_room_is_a_note(tmp_path: Path) -> None:
     assert "note: CapacityBuffer default/spare keeps no room: there is no PodTemplate default/small" in done.stderr
 
 
-def test_a_plan_of_files_loads_no_client() -> None:
+def test_plan_from_files_imports_no_aws_or_http_client() -> None:
     arguments = examples("worker-scalable.yaml", "scan-workers.yaml")
     run = f"from agent.cli.commands.plan import plan; plan({arguments}, standalone_mode=False)"
     code = f"import sys; {run}; print(sorted({{'botocore', 'boto3', 'awscrt', 'urllib3'}} & sys.modules.keys()))"

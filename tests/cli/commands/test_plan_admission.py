@@ -1,4 +1,4 @@
-"""A plan from files counts pods as the API server and kube-scheduler will see them, and buys what their image boots."""
+"""A plan from files sees pods as the API server and kube-scheduler will, and uses only bootable types."""
 
 import json
 from pathlib import Path
@@ -57,7 +57,9 @@ def launches(result: Result) -> list[Json]:
         ({"defaultRequest": {"cpu": "3"}}, {"limits": {"cpu": "2"}}, "2"),
     ],
 )
-def test_a_limit_range_gives_its_default(tmp_path: Path, wrapped: Any, item: Json, resources: Json, cpu: str) -> None:
+def test_limit_range_defaults_are_applied_to_pods(
+    tmp_path: Path, wrapped: Any, item: Json, resources: Json, cpu: str
+) -> None:
     usual = made("v1", "LimitRange", spec={"limits": [{"type": "Container", **item}]})
     elsewhere = made("v1", "LimitRange", spec={"limits": [{"type": "Container", "default": {"cpu": "9"}}]})
     elsewhere["metadata"] = {"name": "a", "namespace": "other"}
@@ -65,7 +67,7 @@ def test_a_limit_range_gives_its_default(tmp_path: Path, wrapped: Any, item: Jso
     assert launch["requests"]["cpu"] == cpu
 
 
-def test_a_limit_range_that_cannot_be_read_is_a_fault(tmp_path: Path) -> None:
+def test_invalid_limit_range_is_an_error(tmp_path: Path) -> None:
     wrong = made("v1", "LimitRange", spec={"limits": [{"type": "Container", "default": {"cpu": "lots"}}]})
     result = run(tmp_path, [wrong])
     assert (result.exit_code, "LimitRange/job" in result.stderr) == (1, True)
@@ -81,14 +83,14 @@ def test_a_runtime_class_adds_its_overhead_and_its_selector(tmp_path: Path, wrap
     assert (launch["requests"]["cpu"], arch) == ("1400m", ["amd64"])
 
 
-def test_default_spread_constraints_spread_a_request(tmp_path: Path) -> None:
+def test_default_spread_constraints_apply_to_provisioning_request(tmp_path: Path) -> None:
     service = made("v1", "Service", spec={"selector": {"app": "job"}})
     objects = [*as_request(template({"requests": {"cpu": "400m"}}), 3), service]
     result = run(tmp_path, objects, "--set", f"defaultSpreadConstraints={ZONAL}")
     assert (len({launch["zone"] for launch in launches(result)}), "ignored" in result.stderr) == (3, False)
 
 
-def test_a_service_is_not_called_ignored_since_moves_depend_on_it(tmp_path: Path) -> None:
+def test_service_is_not_reported_as_ignored_because_evictions_depend_on_it(tmp_path: Path) -> None:
     service = made("v1", "Service", spec={"selector": {"app": "job"}})
     result = run(tmp_path, [*as_deployment(template({"requests": {"cpu": "1"}})), service])
     assert "ignored" not in result.stderr
@@ -105,6 +107,6 @@ def test_a_pod_group_with_a_topology_constraint_gets_one_zone(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(("family", "boots"), [("AL2023", False), ("Ubuntu", True)])
-def test_a1_is_bought_only_for_an_image_that_boots_there(tmp_path: Path, family: str, boots: bool) -> None:
+def test_a1_types_are_launched_only_with_image_that_boots_on_them(tmp_path: Path, family: str, boots: bool) -> None:
     (launch,) = launches(run(tmp_path, as_deployment(template({"requests": {"cpu": "500m"}})), family=family))
     assert any(name.startswith("a1.") for name in launch["instanceTypes"]) is boots

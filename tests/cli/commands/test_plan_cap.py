@@ -1,4 +1,4 @@
-"""A burst that maxPricePerHour cannot pay for in full gets the nodes that it can pay for."""
+"""A burst that would exceed maxPricePerHour gets as many nodes as fit under the cap."""
 
 import json
 from pathlib import Path

@@ -1,3 +1,5 @@
+"""`joinery plan --with` and `--without` forecast what edited or deleted objects would change."""
+
 import json
 from pathlib import Path
 from typing import Any
@@ -73,7 +75,7 @@ def test_an_edit_that_changes_nothing_says_so(cluster: list[str], tmp_path: Path
     assert (same.exit_code, same.stdout.split(" within")[0]) == (0, "The edits change nothing")
 
 
-def test_nodes_that_a_pool_no_longer_allows_are_replaced_and_the_new_price_is_told(
+def test_nodes_that_pool_no_longer_allows_are_replaced_and_new_price_is_shown(
     cluster: list[str], tmp_path: Path
 ) -> None:
     edit = pool()
@@ -88,9 +90,7 @@ def test_nodes_that_a_pool_no_longer_allows_are_replaced_and_the_new_price_is_to
     assert found["podsMoved"] == {"without": 0, "with": 2}
 
 
-def test_another_image_replaces_nodes_one_after_the_other_where_the_budget_says_so(
-    cluster: list[str], tmp_path: Path
-) -> None:
+def test_image_change_replaces_nodes_one_at_a_time_under_budget_of_one(cluster: list[str], tmp_path: Path) -> None:
     slowly = pool(
         disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "0s", "budgets": [{"nodes": "1"}]}
     )
@@ -99,7 +99,7 @@ def test_another_image_replaces_nodes_one_after_the_other_where_the_budget_says_
     assert len({event["at"] for event in found["added"] if event["action"] == "disrupt"}) == 2
 
 
-def test_a_closed_budget_is_named_as_what_holds_the_nodes(cluster: list[str], tmp_path: Path) -> None:
+def test_zero_budget_reports_drifted_nodes_as_blocked(cluster: list[str], tmp_path: Path) -> None:
     edit = pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "0s", "budgets": [{"nodes": "0"}]})
     edit["spec"]["template"]["metadata"] = {"labels": {"team": "b"}}
     found = changed(cluster, tmp_path, edit)
@@ -107,7 +107,7 @@ def test_a_closed_budget_is_named_as_what_holds_the_nodes(cluster: list[str], tm
     assert {(b["node"], b["reason"]) for b in found["blocked"]} == {(f"i-{name}", "Drifted") for name in NODES}
 
 
-def test_a_policy_that_looks_at_use_moves_pods_together(cluster: list[str], tmp_path: Path) -> None:
+def test_switch_to_underutilized_policy_disrupts_for_no_other_reason(cluster: list[str], tmp_path: Path) -> None:
     edit = pool(disruption={"consolidationPolicy": "WhenEmptyOrUnderutilized", "consolidateAfter": "0s"})
     small = catalogue()
     small["instanceTypes"][0]["capacity"]["cpu"] = "4"
@@ -122,14 +122,16 @@ def test_pods_that_limits_leave_without_a_node_are_named(cluster: list[str], tmp
     assert [event["action"] for event in found["dropped"]] == ["launch"]
 
 
-def test_the_nodes_of_a_deleted_pool_stay_for_pods_that_have_no_place(cluster: list[str], tmp_path: Path) -> None:
+def test_nodes_of_deleted_pool_are_not_removed_if_pods_fit_nowhere_else(cluster: list[str], tmp_path: Path) -> None:
     found = changed(cluster, tmp_path, options=("--without", "nodepool/default"))
     assert gone(found) == set()
     assert [kept["message"] for kept in found["blocked"]] == [f"pod default/web-{n} has no other place" for n in NODES]
     assert found["unschedulable"] == [], "they go on running"
 
 
-def test_a_node_of_a_deleted_pool_stays_for_its_data_and_is_still_paid_for(cluster: list[str], tmp_path: Path) -> None:
+def test_node_with_data_in_deleted_pool_is_not_removed_and_still_costs_money(
+    cluster: list[str], tmp_path: Path
+) -> None:
     database = running("db", "i-one")
     database["metadata"]["ownerReferences"][0]["kind"] = "StatefulSet"
     database["spec"]["volumes"] = [{"name": "rows", "hostPath": {"path": "/srv/rows"}}]
@@ -145,13 +147,13 @@ def test_a_node_of_a_deleted_pool_stays_for_its_data_and_is_still_paid_for(clust
     assert "get no node" not in text
 
 
-def test_an_object_that_is_not_there_cannot_be_deleted(cluster: list[str]) -> None:
+def test_without_option_fails_for_unknown_object(cluster: list[str]) -> None:
     done = run(*cluster, "--without", "nodepool/defualt")
     assert done.exit_code != 0
     assert "nodepool/defualt: there is no such object" in done.stderr
 
 
-def test_a_machine_on_its_way_whose_type_is_not_in_the_catalogue_stops_no_forecast(tmp_path: Path) -> None:
+def test_launching_instance_of_type_missing_from_catalog_does_not_break_forecast(tmp_path: Path) -> None:
     coming = claim("coming", "aws:///eu-west-1a/i-coming")
     coming["metadata"]["labels"]["node.kubernetes.io/instance-type"] = "gone.large"
     coming["status"] |= {"allocatable": {"cpu": "2", "memory": "8Gi", "pods": "110"}}
@@ -167,7 +169,7 @@ def test_the_pods_of_a_deleted_node_get_a_new_one(cluster: list[str], tmp_path: 
     assert found["podsMoved"] == {"without": 0, "with": 1}
 
 
-def test_pods_that_fit_elsewhere_without_a_fixed_node_are_a_change_and_a_bare_one_is_lost(tmp_path: Path) -> None:
+def test_removing_fixed_node_reports_rescheduled_pods_and_lost_bare_pod(tmp_path: Path) -> None:
     fixed = [node(name, None) | {"metadata": {"name": name}} for name in ("old", "other")]
     agent = running("agent", "old")
     agent["metadata"]["ownerReferences"][0]["kind"] = "DaemonSet"
@@ -179,7 +181,7 @@ def test_pods_that_fit_elsewhere_without_a_fixed_node_are_a_change_and_a_bare_on
     assert "joinery replace --dry-run old" in done.stderr
 
 
-def test_it_cannot_tell_what_other_subnets_change(cluster: list[str], tmp_path: Path) -> None:
+def test_subnet_selector_edit_is_reported_as_impossible_to_forecast(cluster: list[str], tmp_path: Path) -> None:
     edit = written(tmp_path, "edit.json", node_class(subnetSelectorTerms=[{"id": "subnet-1"}]))
     done = run(*cluster, "--with", edit, "--detailed-exitcode")
     assert done.exit_code == 2

@@ -1,4 +1,4 @@
-"""`joinery plan -f` answers for workloads as a cluster would."""
+"""`joinery plan -f` treats workloads in files as a cluster would."""
 
 import json
 from pathlib import Path
@@ -19,7 +19,7 @@ from tests.manifests.cases import CLASS
 from tests.report.example_plans import pod, pool, run
 
 
-def test_pods_that_kubernetes_would_not_make_are_a_fault_and_buy_nothing() -> None:
+def test_pod_spec_that_kubernetes_would_reject_is_an_error_and_launches_nothing() -> None:
     done = run("-f", "-", stdin=json.dumps(deployment({"requests": {"cpu": 2}, "limits": {"cpu": 1}})))
     assert (done.exit_code, done.stdout) == (1, "")
     assert done.stderr.splitlines()[-1] == (
@@ -41,7 +41,7 @@ def test_pods_that_kubernetes_would_not_make_are_a_fault_and_buy_nothing() -> No
         {"amiFamily": "Bottlerocket", "userData": "[settings.kubernetes]\nmax-pods = 58\n"},
     ],
 )
-def test_a_plan_and_a_check_find_the_same_faults_in_a_class(changes: dict[str, Any], tmp_path: Path) -> None:
+def test_plan_and_check_report_same_nodeclass_errors(changes: dict[str, Any], tmp_path: Path) -> None:
     """A plan of files reads no settings, so it counts no proof of identity in the size of userData."""
     (settings := tmp_path / "agent.yaml").write_text("clusterName: team\nregion: eu-west-1\nadmission: verified\n")
     text = json.dumps(CLASS | {"spec": CLASS["spec"] | changes})
@@ -60,14 +60,14 @@ def refused(*arguments: str, **spec: Any) -> list[str]:
     return [refusal["pod"] for refusal in json.loads(done.stdout)["unschedulable"]]
 
 
-def test_a_workload_is_planned_with_as_many_pods_as_are_asked_for() -> None:
+def test_replicas_option_sets_number_of_planned_pods() -> None:
     assert refused() == ["default/web-0", "default/web-1"]
     assert refused("--replicas", "web=3") == ["default/web-0", "default/web-1", "default/web-2"]
     assert refused("--replicas", "deployment/web=1") == ["default/web-0"]
     assert refused("--replicas", "web=0") == []
 
 
-def test_the_replicas_of_a_kind_and_name_win_over_those_of_the_name_alone() -> None:
+def test_replicas_option_with_kind_and_name_overrides_one_with_name_only() -> None:
     assert refused("--replicas", "deployment/web=1", "--replicas", "web=3") == ["default/web-0"]
     assert refused("--replicas", "web=3", "--replicas", "deployment/web=1") == ["default/web-0"]
 
@@ -80,13 +80,13 @@ def test_the_replicas_of_a_kind_and_name_win_over_those_of_the_name_alone() -> N
         (["--replicas", "web=3"], "--replicas is about workloads in files: add -f"),
     ],
 )
-def test_a_number_of_pods_that_cannot_be_meant_is_wrong_usage(arguments: list[str], why: str) -> None:
+def test_invalid_replicas_option_is_usage_error(arguments: list[str], why: str) -> None:
     done = run(*arguments, stdin=json.dumps(deployment({})))
     assert done.exit_code != 0
     assert why in done.stderr
 
 
-def test_storage_that_the_files_lack_is_assumed_and_said() -> None:
+def test_storage_missing_from_files_is_assumed_to_be_ebs_and_noted() -> None:
     workload, claim = deployment({}), {"accessModes": ["ReadWriteOnce"], "storageClassName": "gp3"}
     workload["kind"] = "StatefulSet"
     workload["spec"]["volumeClaimTemplates"] = [{"metadata": {"name": "data"}, "spec": claim}]
@@ -100,7 +100,7 @@ def test_storage_that_the_files_lack_is_assumed_and_said() -> None:
     ]
 
 
-def test_files_without_daemonsets_are_told_that_nodes_keep_no_room_for_them() -> None:
+def test_note_is_printed_if_files_contain_no_daemonsets() -> None:
     agent = (
         {"kind": "DaemonSet"} | {k: v for k, v in deployment({}).items() if k != "kind"} | {"metadata": {"name": "a"}}
     )
@@ -111,7 +111,7 @@ def test_files_without_daemonsets_are_told_that_nodes_keep_no_room_for_them() ->
         assert (note in done.stderr) == told
 
 
-def test_a_default_class_is_assumed_for_claims_that_name_none() -> None:
+def test_default_storage_class_is_assumed_for_pvcs_without_one() -> None:
     workload = deployment({})
     workload["kind"] = "StatefulSet"
     workload["spec"]["volumeClaimTemplates"] = [{"metadata": {"name": "data"}, "spec": {}}]
@@ -121,7 +121,7 @@ def test_a_default_class_is_assumed_for_claims_that_name_none() -> None:
     assert done.stderr.startswith("note: StorageClass: none in the files is the default; new EBS volumes in the zones")
 
 
-def test_a_cluster_has_no_storage_but_its_own() -> None:
+def test_missing_pvcs_are_assumed_for_files_but_not_for_live_cluster() -> None:
     there = pod("web", volumes=[{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}])
     told = [
         convert_documents([YamlDocument(source, "Pod", "v1", "web", there)]).volume_claims
@@ -130,7 +130,7 @@ def test_a_cluster_has_no_storage_but_its_own() -> None:
     assert list(map(len, told)) == [0, 1]
 
 
-def test_a_plan_names_what_contradicts_itself_and_a_saved_snapshot_ends_with_it(tmp_path: Path) -> None:
+def test_inconsistent_plan_is_reported_as_bug_and_its_saved_snapshot_exits_1(tmp_path: Path) -> None:
     wrong = contradictory()
     told = [*notes(wrong, decide(wrong, tolerant=True), wrong.settings)]
     assert "which is a bug in Joinery; this part is left out of the plan" in told[0]

@@ -1,4 +1,4 @@
-"""The JSON of ``joinery plan``: other programs read these fields, so that none may be renamed or dropped.
+"""Other programs read the JSON fields of ``joinery plan``, so none may be renamed or dropped.
 
 And the shipped examples can be planned.
 """
@@ -93,7 +93,7 @@ def everything(folder: Path) -> dict[str, Any]:
     return planned(world(folder, pool(), tainted, *there, held, heavy, impossible, small, fixed, types=catalogue()))
 
 
-def test_every_field_of_the_format_is_there_and_of_its_kind(tmp_path: Path) -> None:
+def test_every_json_field_is_present_with_expected_type(tmp_path: Path) -> None:
     body = everything(tmp_path)
     assert wrong(body, TOP) == []
     assert (body["apiVersion"], body["kind"]) == ("joinery.sh/v1alpha1", "Plan")
@@ -108,7 +108,7 @@ def test_every_field_of_the_format_is_there_and_of_its_kind(tmp_path: Path) -> N
     assert all(isinstance(amount, str) for amount in by_kind["launch"]["requests"].values())
 
 
-def test_pods_are_placed_on_launches_by_number_and_on_nodes_by_name(tmp_path: Path) -> None:
+def test_placements_refer_to_launches_by_id_and_to_nodes_by_name(tmp_path: Path) -> None:
     body = everything(tmp_path)
     (launch,) = [a for a in body["actions"] if a["action"] == "launch"]
     assert body["placements"]["default/heavy"] == {"launch": launch["id"]}
@@ -117,7 +117,7 @@ def test_pods_are_placed_on_launches_by_number_and_on_nodes_by_name(tmp_path: Pa
     assert len({a["id"] for a in body["actions"]}) == len(body["actions"])
 
 
-def test_what_is_refused_or_held_says_by_whom(tmp_path: Path) -> None:
+def test_unschedulable_pods_and_blocked_nodes_name_the_pool_or_blocker(tmp_path: Path) -> None:
     body = everything(tmp_path)
     (refused,) = body["unschedulable"]
     assert refused["pod"] == "default/impossible"

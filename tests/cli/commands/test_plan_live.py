@@ -22,7 +22,7 @@ OBJECTS = (
 )
 
 
-def test_the_plan_of_a_cluster_is_that_of_its_objects_in_files(server: InstallServer, tmp_path: Path) -> None:
+def test_plan_of_live_cluster_equals_plan_of_same_objects_in_files(server: InstallServer, tmp_path: Path) -> None:
     fill(server, *OBJECTS)
     live = run(server, tmp_path, "plan", "-o", "json")
     assert live.exit_code == 0, live.stderr
@@ -32,7 +32,7 @@ def test_the_plan_of_a_cluster_is_that_of_its_objects_in_files(server: InstallSe
     assert server.writes() == []
 
 
-def test_a_capacity_buffer_of_a_cluster_keeps_room_for_pods_of_its_workload_and_no_others(
+def test_capacity_buffer_in_cluster_reserves_only_its_percentage_of_workload_replicas(
     server: InstallServer, tmp_path: Path
 ) -> None:
     work = {"replicas": 4, "template": {"spec": pod("p")["spec"]}}
@@ -65,7 +65,7 @@ def test_a_pod_of_a_cluster_is_explained(server: InstallServer, tmp_path: Path) 
     assert done.stdout.startswith("pod default/p: gets a new node: spot m5.large eu-west-1b")
 
 
-def test_a_broken_pool_of_a_cluster_is_told_and_stops_no_other(server: InstallServer, tmp_path: Path) -> None:
+def test_invalid_pool_in_cluster_is_noted_and_does_not_block_other_pools(server: InstallServer, tmp_path: Path) -> None:
     broken = pool("broken")
     broken["spec"]["weight"] = 1000
     fill(server, pool(), broken, pod("p"))
@@ -75,7 +75,7 @@ def test_a_broken_pool_of_a_cluster_is_told_and_stops_no_other(server: InstallSe
     assert [a["nodePool"] for a in json.loads(done.stdout)["actions"]] == ["default"]
 
 
-def test_a_cluster_that_refuses_is_one_sentence(server: InstallServer, tmp_path: Path) -> None:
+def test_api_server_denial_gives_short_error_without_traceback(server: InstallServer, tmp_path: Path) -> None:
     server.fail("GET", "/pods", 403, "Forbidden")
     done = run(server, tmp_path, "plan")
     assert (done.exit_code, done.stdout) == (1, "")
@@ -89,9 +89,7 @@ def test_without_a_cluster_and_without_files_the_command_says_what_it_needs(tmp_
     assert "to read manifests from files, use -f" in done.stderr
 
 
-def test_the_note_on_a_stored_pool_is_printed_by_plan_and_not_before_other_screens(
-    server: InstallServer, tmp_path: Path
-) -> None:
+def test_note_about_stored_pool_is_printed_only_by_plan(server: InstallServer, tmp_path: Path) -> None:
     noted = pool()
     dedicated = {"key": "karpenter.k8s.aws/instance-tenancy", "operator": "In", "values": ["default", "dedicated"]}
     noted["spec"]["template"]["spec"]["requirements"].append(dedicated)

@@ -1,4 +1,4 @@
-"""`joinery plan` leaves a node's system its memory, and says where a class or a limit does not."""
+"""`joinery plan` reserves memory for a node's system and warns if an EC2NodeClass or memory limit defeats that."""
 
 from pathlib import Path
 from typing import Any
@@ -46,7 +46,7 @@ def plan(folder: Path, resources: dict[str, object], *, types: str = "", **spec:
         ),
     ],
 )
-def test_the_system_gets_memory_unless_the_class_names_an_amount(
+def test_system_memory_is_reserved_unless_nodeclass_sets_the_amount(
     tmp_path: Path, spec: dict[str, Any], bought: str, *, is_noted: bool
 ) -> None:
     done = plan(tmp_path, {"requests": {"cpu": "500m", "memory": "1790Mi"}}, **spec)
@@ -57,7 +57,7 @@ def test_the_system_gets_memory_unless_the_class_names_an_amount(
     ("kind", "memory", "is_told"),
     [("t3.small", "1700Mi", True), ("t3.nano", "100Mi", True), ("t3.small", "3Gi", False)],
 )
-def test_a_pod_that_only_the_reserve_keeps_out_is_told_so(
+def test_reason_names_system_reserve_if_only_that_makes_pod_unschedulable(
     tmp_path: Path, kind: str, memory: str, *, is_told: bool
 ) -> None:
     said = " ".join(plan(tmp_path, {"requests": {"memory": memory}}, types=kind).stdout.split())
@@ -65,7 +65,7 @@ def test_a_pod_that_only_the_reserve_keeps_out_is_told_so(
     assert ("a node keeps 612Mi for its system (see kubelet.systemReserved" in said) == is_told
 
 
-def test_a_container_is_named_whose_limit_exceeds_its_new_machine(tmp_path: Path) -> None:
+def test_container_whose_memory_limit_exceeds_its_new_instance_is_noted(tmp_path: Path) -> None:
     def notes(limit: str) -> str:
         return " ".join(plan(tmp_path, {"requests": {"memory": "1Gi"}, "limits": {"memory": limit}}).stderr.split())
 

@@ -1,4 +1,4 @@
-"""A plan from files uses what it is given, or names what it left out or made up."""
+"""A plan from files uses all of its input, or reports what it skipped or assumed."""
 
 import json
 from pathlib import Path
@@ -43,7 +43,7 @@ def test_a_workload_that_has_pods_in_the_files_is_scaled(tmp_path: Path, kind: s
     assert "counts with the 2 pods that the files have, not 1" in run(*given, "--replicas", "web=1").stderr
 
 
-def test_subfolders_are_named(tmp_path: Path) -> None:
+def test_unread_subdirectories_are_noted(tmp_path: Path) -> None:
     for folder in ("apps/web", ".git", "empty"):
         (tmp_path / folder).mkdir(parents=True)
     written(tmp_path / "apps/web", "web.json", workload())
@@ -53,7 +53,7 @@ def test_subfolders_are_named(tmp_path: Path) -> None:
     assert "the manifests in its subfolders are not read (apps)" in run("-f", str(tmp_path)).stderr
 
 
-def test_a_class_that_is_made_up_is_named(tmp_path: Path) -> None:
+def test_assumed_nodeclass_is_noted(tmp_path: Path) -> None:
     assert "EC2NodeClass default is not in the files, so a disk of 8 GiB" in run(*files(tmp_path, pool())).stderr
     assert "is not in the files" not in run(*GENERAL).stderr
 
@@ -64,7 +64,7 @@ def test_pods_that_request_no_memory_are_named(tmp_path: Path) -> None:
     assert "no memory" not in run(*GENERAL, *files(tmp_path, workload())).stderr
 
 
-def test_no_pool_is_to_pass_for_the_control_plane(tmp_path: Path) -> None:
+def test_control_plane_nodes_are_never_launched_and_pool_cannot_use_their_label(tmp_path: Path) -> None:
     said = run(*GENERAL, *files(tmp_path, workload(nodeSelector={names.CONTROL_PLANE: ""}))).stdout
     assert "it wants a control-plane node, and Joinery launches none" in said
     posing = pool()

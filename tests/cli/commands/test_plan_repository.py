@@ -72,7 +72,7 @@ def test_an_autoscaler_bounds_the_replicas_and_the_peak_is_its_maximum(
         ([], "--peak changes nothing"),
     ],
 )
-def test_a_peak_that_cannot_be_known_is_told(tmp_path: Path, objects: list[Json], said: str) -> None:
+def test_peak_that_cannot_be_determined_is_noted(tmp_path: Path, objects: list[Json], said: str) -> None:
     plan, [note] = planned(tmp_path, [WEB, *objects], "--peak")
     assert (len(plan["placements"]), said in note) == (2, True)
 
@@ -106,7 +106,7 @@ def test_a_sidecar_of_unknown_size_is_named(tmp_path: Path) -> None:
     assert notes == ["note: Linkerd adds sidecars to the pods of 1 workload; the plan lacks what they request"]
 
 
-def test_of_an_object_in_two_overlays_the_last_copy_counts(tmp_path: Path) -> None:
+def test_last_copy_of_object_in_two_overlays_wins(tmp_path: Path) -> None:
     same = [part for n, one in enumerate((WEB, namespace())) for part in ("-f", written(tmp_path, f"{n}.json", one))]
     plan, notes = planned(tmp_path, [WEB, namespace()], *same)
     assert (len(plan["placements"]), notes) == (2, [])

@@ -1,4 +1,4 @@
-"""`joinery prices`: commitments are listed, and the manifests that it prints use up exactly the share."""
+"""`joinery prices` lists commitments and prints manifests that use exactly the requested share of them."""
 
 import json
 from collections import Counter
@@ -42,7 +42,7 @@ def test_only_active_commitments_for_ec2_are_listed(world):
     assert "other accounts" in done.stderr
 
 
-def test_the_printed_pool_is_filled_to_the_share_before_anything_else_is_bought(world, tmp_path):
+def test_printed_pool_is_filled_to_its_share_before_other_pools_launch(world, tmp_path):
     instances = [reserved("ri-1", "m5.xlarge", 6), reserved("ri-2", "m5.2xlarge", 1)]
     done = prices(world, "-f", GENERAL, "--share", "50%", instances=instances)
     assert (
@@ -72,7 +72,7 @@ def test_the_rates_for_linux_are_found_however_aws_spells_platform_and_tenancy(w
     assert limits(done.stdout) == {"general-paid-m5-plan": {"cpu": 30}}
 
 
-def test_each_kind_of_commitment_gets_its_limit_and_what_cannot_be_used_is_named(world):
+def test_each_commitment_kind_gets_its_limit_and_unusable_ones_are_noted(world):
     instances = [
         reserved("zonal", "c5.xlarge", 2, scope="Availability Zone", availabilityZone=f"{REGION}a"),
         reserved("windows", "m5.large", 4, productDescription="Windows"),
@@ -106,12 +106,12 @@ def test_each_kind_of_commitment_gets_its_limit_and_what_cannot_be_used_is_named
         (("-f", GENERAL, "--share", "50%"), 1, "no commitment that NodePool general could use"),
     ],
 )
-def test_nothing_to_print_is_said(world, arguments, code, words):
+def test_missing_commitments_or_invalid_share_is_explained(world, arguments, code, words):
     done = prices(world, *arguments)
     assert (done.exit_code, words in done.output) == (code, True), done.output
 
 
-def test_the_daemons_role_is_not_enough(world, monkeypatch):
+def test_daemon_role_lacks_permission_to_list_commitments(world, monkeypatch):
     world.server.ask("/_policies", {"name": "team"})
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "joinery-control-plane")
     done = prices(world)
@@ -124,7 +124,7 @@ def in_use(done):
     return {line.split()[-1]: line.split()[-3] for line in done.stdout.splitlines()[1:]}
 
 
-def test_reserved_instances_that_fixed_machines_use_up_give_no_pool(world):
+def test_reserved_instances_used_up_by_fixed_instances_produce_no_pool(world):
     start(world, "m5.large", 3)
     instances = [reserved("ri-1", "m5.large", 3)]
     listed = prices(world, instances=instances)
@@ -134,7 +134,7 @@ def test_reserved_instances_that_fixed_machines_use_up_give_no_pool(world):
     assert "ri-1 is left out: running instances use all of it" in done.stderr
 
 
-def test_a_pool_gets_what_other_sizes_leave_and_joinerys_own_nodes_do_not_count(world):
+def test_pool_limit_excludes_usage_by_other_sizes_but_not_by_joinerys_own_nodes(world):
     start(world, "m5.xlarge", 1)
     start(world, "c5.large", 1)
     world.ec2.create_fleet(world.request(world.override("m5.large")), world.token())

@@ -45,7 +45,7 @@ def test_the_plan_of_the_example_names_the_request_and_no_placeholder() -> None:
     assert closing.startswith("Plan: 0 to launch")
 
 
-def test_what_a_request_would_add_is_forecast_to_its_end() -> None:
+def test_forecast_of_added_request_launches_its_nodes_and_converges() -> None:
     text = joinery("plan", *EXAMPLE[:2], "--with", EXAMPLE[3]).stdout
     assert "The edits launch 8 nodes and disrupt 0." in text
     assert "goes on changing" not in text
@@ -99,7 +99,7 @@ def fleet_of(asked: Snapshot) -> StatusDocument:
     return build_status_document(asked, decide(asked), PriceTable("ap-northeast-2", "", "", exact=True))
 
 
-def test_the_status_shows_booked_nodes_and_a_request_that_needs_a_person() -> None:
+def test_status_shows_booked_nodes_and_request_that_needs_user_action() -> None:
     booked = fleet_of(provisioned())
     assert {node.phase for node in booked.nodes} == {"Booked"}
     assert "Provisioned, its room is kept until 12:10:00 UTC" in status_text.format_status(booked, status_text.Screen())

@@ -1,3 +1,5 @@
+"""`joinery report` replays recorded pods to compare costs and waits with and without edits."""
+
 import json
 from datetime import timedelta
 from pathlib import Path
@@ -45,7 +47,7 @@ def asked(*arguments: str) -> dict[str, Any]:
     return found
 
 
-def test_the_past_with_an_edited_pool_is_shown_beside_the_past_as_it_was(record: str, tmp_path: Path) -> None:
+def test_replay_compares_history_with_and_without_pool_edit(record: str, tmp_path: Path) -> None:
     now = written(tmp_path, "now.json", pool(limits={"cpu": "0"}))
     edit = written(tmp_path, "edit.json", pool())
     found = asked("--record", record, "-f", now, "--with", edit)
@@ -55,13 +57,13 @@ def test_the_past_with_an_edited_pool_is_shown_beside_the_past_as_it_was(record:
     assert found["with"]["cost"] == pytest.approx(10 * price, rel=0.02)
 
 
-def test_edits_that_cost_nothing_are_not_called_cheaper(record: str, tmp_path: Path) -> None:
+def test_edits_without_cost_effect_are_not_reported_as_cheaper(record: str, tmp_path: Path) -> None:
     same = written(tmp_path, "same.json", pool())
     done = CliRunner().invoke(report, ["--record", record, "-f", same, "--with", same])
     assert done.stdout.splitlines()[-1] == "The edits do not change what it costs."
 
 
-def test_an_answer_is_left_for_the_status_page(record: str, tmp_path: Path) -> None:
+def test_publish_saves_replay_summary_for_status_page(record: str, tmp_path: Path) -> None:
     now, edit = written(tmp_path, "now.json", pool()), written(tmp_path, "none.json", pool(limits={"cpu": "0"}))
     asked("--record", record, "-f", now, "--with", edit, "--replace-fixed", "--publish")
     found = ReplaySummaryReader(Path(record)).last()
@@ -69,7 +71,7 @@ def test_an_answer_is_left_for_the_status_page(record: str, tmp_path: Path) -> N
     assert (found.edits, found.edited, found.unserved) == ("with none.json, without the fixed nodes", 0, 1)
 
 
-def test_a_record_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_record_file_is_reported(tmp_path: Path) -> None:
     done = CliRunner().invoke(report, ["--record", str(tmp_path / "none"), "--without", "nodepool/default"])
     assert done.exit_code == 1
     assert (
@@ -89,7 +91,7 @@ def ramp(tmp_path: Path) -> str:
     return str(tmp_path / "demand.jsonl")
 
 
-def test_of_a_busy_record_only_the_last_whole_days_are_played_unless_since_asks_for_more(tmp_path: Path) -> None:
+def test_busy_record_is_replayed_only_for_last_whole_days_unless_since_is_given(tmp_path: Path) -> None:
     demand, worker = DemandRecorder(tmp_path / "demand.jsonl"), node(machine(), taints=(), provider_id=None)
     for number in range(4 * 144 + 1):  # every ten minutes, a pod runs for five
         now = NOW + number * HOUR / 6
@@ -108,7 +110,7 @@ def test_of_a_busy_record_only_the_last_whole_days_are_played_unless_since_asks_
 
 
 @pytest.mark.slow
-def test_once_nodes_were_launched_their_own_seconds_count_also_after_they_are_gone(ramp: str, tmp_path: Path) -> None:
+def test_replay_uses_measured_boot_times_even_after_those_nodes_are_deleted(ramp: str, tmp_path: Path) -> None:
     def ready(name: str, seconds: int, **annotations: str):
         about = meta(name, created_at=NOW, annotations=annotations)
         initialized = Condition("Initialized", "True", last_transition=NOW + timedelta(seconds=seconds))

@@ -58,7 +58,7 @@ def test_a_scheduler_that_no_longer_has_a_configuration_has_no_constraints(tmp_p
         (BY_ZONE, "--config=/elsewhere/own.yaml", "is not on a hostPath volume"),
     ],
 )
-def test_what_cannot_be_understood_is_said_and_the_last_copy_stays(
+def test_invalid_scheduler_config_is_reported_and_previous_copy_is_kept(
     tmp_path: Path, constraint: dict[str, Any], flag: str, words: str
 ) -> None:
     copy(tmp_path, profile(BY_ZONE))
@@ -68,7 +68,7 @@ def test_what_cannot_be_understood_is_said_and_the_last_copy_stays(
     assert loaded(tmp_path) == [("default-scheduler", names.ZONE)]
 
 
-def test_a_plan_spreads_a_deployment_by_default(tmp_path: Path) -> None:
+def test_plan_applies_default_spread_constraints_to_deployment(tmp_path: Path) -> None:
     files = ("-f", written(tmp_path, "web.json", deployment({})), "-f", written(tmp_path, "pool.json", pool()))
     assert "Plan: 1 to launch" in run(*files).stdout
     assert "Plan: 2 to launch" in run(*files, "--set", f"defaultSpreadConstraints={json.dumps([BY_ZONE])}").stdout

@@ -1,4 +1,4 @@
-"""`joinery workloads` on files and on a cluster, and the other commands that give its answer."""
+"""`joinery workloads` on files and on a cluster, and the other commands that show its results."""
 
 import json
 import re
@@ -42,7 +42,7 @@ CHART = [
 ]
 
 
-def test_each_workload_of_a_chart_gets_its_answer_and_those_at_risk_come_first():
+def test_each_workload_of_chart_is_assessed_and_those_at_risk_come_first():
     assert list(rows(of_files(CHART, "-o", "json")).items()) == [
         ("tsdb", ("stays", "stays", "emptyDir", "emptyDir")),
         ("queue", ("stays", "stays", "store", "memory")),
@@ -74,7 +74,7 @@ def sections(text):
     return {heading: list(dict.fromkeys(below)) for heading, below in found.items()}
 
 
-def test_the_whole_screen_puts_each_workload_under_what_happens_to_it_and_the_worst_first():
+def test_verbose_output_groups_workloads_by_disruption_effect_worst_first():
     controller = workload("controller", pod=FILES)
     guarded_cache = [workload("cache", image="redis"), service("cache"), budget("cache")]
     text = of_files([*CHART, controller, *guarded_cache], "-v").stdout
@@ -94,7 +94,7 @@ def test_the_whole_screen_puts_each_workload_under_what_happens_to_it_and_the_wo
     assert not re.search(r"unknown|hand(s it|ed) over|in turn", text)
 
 
-def test_by_default_only_what_could_hurt_is_named_and_the_rest_is_counted():
+def test_default_output_lists_only_workloads_at_risk_and_counts_the_rest():
     unsaved = [workload("passwords", "StatefulSet"), service("passwords")]
     result = of_files([*CHART, workload("controller", pod=FILES), *unsaved])
     assert list(sections(result.stdout).items()) == [
@@ -113,13 +113,13 @@ def test_by_default_only_what_could_hurt_is_named_and_the_rest_is_counted():
     assert longest_line(result.output) <= 80, "notes are wrapped as the rest is"
 
 
-def test_a_chart_that_no_move_hurts_is_only_counted():
+def test_workloads_that_move_without_downtime_are_only_counted():
     text = of_files([workload("web", replicas=2), service("web")]).stdout
     assert not sections(text)
     assert text.startswith("1 moves without downtime.")
 
 
-def test_an_image_alone_makes_no_store_of_a_deployment_that_no_client_could_reach():
+def test_unreachable_deployment_is_not_a_data_store_by_image_alone():
     sidecar = workload("worker", image="redis")
     sidecar["spec"]["template"]["spec"]["containers"][0]["ports"] = [{"containerPort": 6379}]
     measured = service("measured") | {
@@ -140,12 +140,12 @@ def saving_remedy(*objects):
     return one["saving"]["remedy"]
 
 
-def test_advice_to_allow_downtime_says_what_savings_then_erase():
+def test_advice_to_allow_downtime_says_what_consolidation_then_erases():
     remedy = saving_remedy(workload("passwords", "StatefulSet"), service("passwords"))
     assert re.search(f"erase what these keep outside a persistent volume.*{names.ALLOW_DOWNTIME}", remedy)
 
 
-def test_a_store_needs_only_its_mark_unless_it_lacks_a_probe():
+def test_data_store_needs_only_disposable_annotation_unless_it_lacks_probe():
     assert saving_remedy(workload("cache", image="redis"), service("cache")).startswith(
         f"{SuggestedEdit.MARK_DISPOSABLE}; or "
     )
@@ -153,7 +153,7 @@ def test_a_store_needs_only_its_mark_unless_it_lacks_a_probe():
 
 
 @pytest.mark.parametrize("kind", ["Deployment", "StatefulSet", "Namespace"])
-def test_a_mark_in_a_file_counts(kind):
+def test_disposable_annotation_in_file_is_honored(kind):
     cache = workload("cache", kind if kind != "Namespace" else "Deployment", "redis")
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "default"}}
     (namespace if kind == "Namespace" else cache)["metadata"]["annotations"] = {names.DISPOSABLE: "true"}
@@ -189,7 +189,7 @@ def test_a_volume_without_a_source_is_an_empty_dir(source, sign):
     assert json.loads(result.stdout)["workloads"][0]["data"]["guessedFrom"] == sign
 
 
-def test_an_edit_that_frees_a_node_comes_with_the_data_that_is_then_lost():
+def test_edit_that_unblocks_node_removal_comes_with_data_loss_warning():
     guarded = [workload("db", "StatefulSet", pod=FILES), workload("api"), *map(budget, ("db", "api"))]
     text = " ".join(of_files(guarded, "-v").stdout.split())
     assert re.search(r"default/db Why: [^/]* It has the emptyDir data", text)
@@ -197,7 +197,7 @@ def test_an_edit_that_frees_a_node_comes_with_the_data_that_is_then_lost():
 
 
 @pytest.mark.parametrize(("output", "width"), [("text", 80), ("wide", 100)])
-def test_sixty_workloads_fit_the_terminal_and_get_each_remedy_once(output, width, monkeypatch):
+def test_sixty_workloads_fit_terminal_width_and_each_fix_is_printed_once(output, width, monkeypatch):
     monkeypatch.setattr("agent.cli.workloads_report.terminal_width", lambda: width)
     named = [f"service-with-a-long-name-{number}" for number in range(49)]
     store = workload("a-store-with-no-room-for-a-column-too", image="redis")
@@ -208,7 +208,7 @@ def test_sixty_workloads_fit_the_terminal_and_get_each_remedy_once(output, width
     assert " ".join(text.lower().split()).count("give it a readiness probe") == 1
 
 
-def test_only_what_can_run_twice_is_advised_a_second_replica(tmp_path):
+def test_second_replica_is_advised_only_for_workloads_that_can_run_twice(tmp_path):
     (tmp_path / "agent.yaml").write_text("{clusterName: team, region: us-east-1}")
     cache = workload("cache", image="redis")
     cache["spec"]["template"]["metadata"]["annotations"] = {names.HAND_OVER: "true"}
@@ -217,7 +217,7 @@ def test_only_what_can_run_twice_is_advised_a_second_replica(tmp_path):
     assert {one["name"] for one in listed if "two replicas" in json.dumps(one)} == {"api", "plain"}
 
 
-def test_what_files_do_not_show_is_named():
+def test_unknown_operator_pods_and_missing_namespace_are_noted():
     database = {"apiVersion": "db.example/v1", "kind": "Cluster", "metadata": {"name": "pg"}, "spec": {"instances": 3}}
     objects = [database, workload("api"), service("api", namespace="shop")]
     notes = " ".join(of_files(objects).stderr.split())
@@ -237,18 +237,18 @@ def test_many_skipped_objects_are_counted_by_kind():
     assert "object-" not in notes
 
 
-def test_a_test_of_a_chart_needs_no_namespace():
+def test_helm_test_hook_needs_no_namespace():
     test = workload("test", "Job") | {"metadata": {"name": "test", "annotations": {"helm.sh/hook": "test"}}}
     assert "with -n" not in of_files([test, service("api", namespace="shop")]).stderr
 
 
-def test_helms_report_of_a_pull_is_skipped_but_another_object_without_a_kind_is_refused():
+def test_helm_pull_output_is_skipped_but_other_object_without_kind_is_rejected():
     pulled = {"Pulled": "registry.example/charts/bot:1.2.3", "Digest": "sha256:4657"}
     assert list(rows(of_files([pulled, workload("bot")], "-o", "json"))) == ["bot"]
     assert "apiVersion: is required" in of_files([pulled | {"spec": {}}, workload("bot")]).stderr
 
 
-def test_the_pool_that_a_pod_would_get_decides_about_savings():
+def test_consolidation_effect_depends_on_pool_that_pod_would_get():
     template = {
         "spec": {"nodeClassRef": {"group": names.AWS_GROUP, "kind": "EC2NodeClass", "name": "a"}, "requirements": []}
     }
@@ -272,7 +272,7 @@ def test_a_job_with_a_generated_name_has_its_retries():
     assert rows(of_files([job], "-o", "json")) == {"hook-00001": ("restarted", "restarted", "retries", "unknown")}
 
 
-def test_a_faulty_manifest_gets_no_answer():
+def test_invalid_manifest_fails_without_output():
     result = of_files([workload("api", replicas="two")])
     assert (result.exit_code, result.stdout) == (1, "")
     assert "spec.replicas" in result.stderr
@@ -288,7 +288,7 @@ def test_a_faulty_manifest_gets_no_answer():
         ({"apiVersion": "apps/v1"}, "a Service has apiVersion: v1"),
     ],
 )
-def test_a_service_that_cannot_be_read_is_a_fault(change, fault):
+def test_invalid_service_is_an_error(change, fault):
     result = of_files([workload("api"), service("api") | change])
     assert (result.exit_code, result.stdout) == (1, "")
     assert "Service/api" in result.stderr
@@ -304,13 +304,13 @@ def test_a_service_that_cannot_be_read_is_a_fault(change, fault):
         (workload("api", replicas=3), "left out: a different copy comes later"),
     ],
 )
-def test_what_is_left_out_of_the_files_gets_a_hint(other, hint):
+def test_skipped_object_in_files_gets_hint(other, hint):
     result = of_files([other, workload("api")])
     assert result.exit_code == 0
     assert hint in " ".join(result.stderr.split())
 
 
-def test_what_helm_prints_beside_the_manifests_gets_a_hint():
+def test_helm_install_output_gets_hint_to_use_helm_template():
     assert "use helm template" in of_files([{"NAME": "shop", "STATUS": "pending-install"}, workload("api")]).stderr
     assert "helm" not in of_files([workload("api", replicas="two")]).stderr
 
@@ -327,7 +327,7 @@ ON_ONE_NODE = {"matchExpressions": [{"key": names.HOSTNAME, "operator": "In", "v
         ({"nfs": {"server": "files", "path": "/rows"}}, "volume"),
     ],
 )
-def test_a_claim_gets_the_local_volume_of_its_class_in_the_files(source, data):
+def test_pvc_is_matched_to_local_volume_of_its_storage_class_in_files(source, data):
     claim = {"apiVersion": "v1", "metadata": {"name": "rows"}, "spec": {"storageClassName": "manual"}}
     volume = claim | {"kind": "PersistentVolume", "spec": claim["spec"] | source}
     objects = [workload("db", pod=CLAIM), claim | {"kind": "PersistentVolumeClaim"}, volume]
@@ -347,7 +347,7 @@ def shop(tmp_path):
     cluster.close()
 
 
-def test_before_an_installation_it_only_reads_and_a_rollout_changes_no_answer(shop):
+def test_before_installation_command_only_reads_and_rollout_does_not_change_result(shop):
     assert rows(shop.joinery("workloads", "-o", "json")) == {
         "queue": ("stays", "stays", "store", "memory"),
         "pg": ("stays", "stays", "operator", "volume"),
@@ -359,12 +359,12 @@ def test_before_an_installation_it_only_reads_and_a_rollout_changes_no_answer(sh
 
 
 @pytest.mark.parametrize(("rules", "upgrade"), [([], "restarted"), ([rbac.HAND_OVER.manifest()], "handed over")])
-def test_on_a_laptop_the_rights_of_the_daemon_show_whether_it_hands_over(shop, rules, upgrade):
+def test_on_laptop_hand_over_is_inferred_from_daemon_rbac_permissions(shop, rules, upgrade):
     shop.store(f"/apis/rbac.authorization.k8s.io/v1/clusterroles/{rbac.SERVICE_ACCOUNT}", {"rules": rules})
     assert rows(shop.joinery("workloads", "-o", "json"))["plain"][1] == upgrade
 
 
-def test_it_goes_on_without_volumes_but_not_without_services(shop):
+def test_forbidden_volume_list_is_noted_but_forbidden_service_list_fails(shop):
     shop.fail("GET", "persistentvolumes", 403, "Forbidden")
     assert "you may not list persistentvolumes" in shop.joinery("workloads").stderr
     shop.fail("GET", "services", 403, "Forbidden")
@@ -373,7 +373,7 @@ def test_it_goes_on_without_volumes_but_not_without_services(shop):
     assert "use -n" in refused.stderr
 
 
-def test_a_deployment_is_explained_by_its_pod_that_is_worst_off(shop):
+def test_deployment_is_explained_by_its_most_affected_pod(shop):
     assert "pod shop/queue-a-0" in shop.joinery("explain", "deploy/queue", "-n", "shop").stdout
     del shop.objects["/api/v1/namespaces/shop/pods/plain-b-0"]["spec"]["nodeName"]
     text = shop.joinery("explain", "deployment/shop/plain").stdout
@@ -391,7 +391,7 @@ def test_a_workload_in_files_is_explained(target):
     assert "has 2 pods, 2 without a node" in result.stdout
 
 
-def test_explain_and_a_dry_upgrade_give_the_same_answer(shop):
+def test_explain_and_upgrade_dry_run_agree_with_workloads_command(shop):
     first = json.loads(shop.joinery("workloads", "-o", "json").stdout)["workloads"][0]
     assert json.loads(shop.joinery("explain", "pod/shop/queue-a-0", "-o", "json").stdout)["workload"] == first
     assert (

@@ -39,7 +39,7 @@ def advice(shop, *arguments):
     return listed and [(one["name"], one["advisedRequest"]) for one in listed]
 
 
-def test_only_requests_below_the_use_get_advice_and_it_fits_the_limit_and_the_node(shop):
+def test_only_requests_below_usage_get_advice_capped_by_limit_and_node_size(shop):
     run(shop, "unrequested", "500Mi")
     run(shop, "generous", "100Mi", requests="1Gi")
     run(shop, "limited", "230Mi", requests="64Mi", limits="256Mi")
@@ -62,7 +62,7 @@ def test_a_user_who_may_not_list_nodes_gets_the_advice_too(shop):
     assert advice(shop, "-n", "shop") == [("unrequested", "640Mi")]
 
 
-def test_the_daemons_peak_counts_until_the_request_covers_it(shop):
+def test_peak_recorded_by_daemon_is_used_until_request_covers_it(shop):
     run(shop, "quiet-now", "100Mi", requests="128Mi")
     run(shop, "mended", "100Mi", requests="1280Mi")
     peak = [[(utc_now() - timedelta(days=2)).date().isoformat(), 1000, 1280]]
@@ -72,7 +72,7 @@ def test_the_daemons_peak_counts_until_the_request_covers_it(shop):
     assert advice(shop) == [("quiet-now", "1280Mi")]
 
 
-def test_a_leak_gets_no_request_to_copy(shop):
+def test_workload_with_memory_leak_gets_no_suggested_request(shop):
     run(shop, "leaky", "3000Mi")
     run(shop, "unrequested", "500Mi")
     times = {"ended_at": utc_now().isoformat(), "until": (utc_now() + timedelta(days=7)).isoformat()}
@@ -83,7 +83,7 @@ def test_a_leak_gets_no_request_to_copy(shop):
     assert "shop/leaky outgrows node after node" in " ".join(shop.joinery("workloads").stderr.split())
 
 
-def test_use_that_is_not_measured_is_not_taken_for_none(shop):
+def test_unmeasured_memory_usage_is_reported_as_unknown_not_zero(shop):
     run(shop, "unrequested")
     assert advice(shop) is None
     assert "the memory that pods use is not known" in shop.joinery("workloads").stderr

@@ -1,4 +1,4 @@
-"""The commands that need the daemon's files, on a laptop that has the folder for Git."""
+"""Commands that need the daemon's files, run on a laptop that has the Git directory."""
 
 import json
 import shutil
@@ -25,7 +25,7 @@ def records(install, hosts):
     return hosts.folder / "cp2/root/var/lib/joinery"
 
 
-def test_the_leaders_records_give_the_same_answers_as_on_its_machine(joinery, records, sandbox):
+def test_records_fetched_from_leader_give_same_output_as_on_its_host(joinery, records, sandbox):
     lease = {"metadata": {"name": "joinery"}, "spec": {"holderIdentity": "b_123"}}
     sandbox.api.create(api_paths.leases("joinery-system"), lease)
     replay = ("report", "-f", str(POOLS), "--with", str(POOLS))
@@ -39,7 +39,7 @@ def test_the_leaders_records_give_the_same_answers_as_on_its_machine(joinery, re
     sandbox.api.delete(api_paths.leases("joinery-system", "joinery"))
 
 
-def test_another_host_answers_if_one_is_down_and_so_is_the_api_server(joinery, records, hosts):
+def test_records_come_from_another_host_if_one_host_and_api_server_are_down(joinery, records, hosts):
     shutil.rmtree(hosts.folder / "cp1")
 
     said = joinery("history", *SINCE, KUBECONFIG="missing")
@@ -58,7 +58,7 @@ def test_no_record_of_another_cluster_is_shown(joinery, hosts):
     assert "elsewhere/hosts does not name its machines" in joinery("history", "--folder", "elsewhere", status=1)
 
 
-def test_token_runs_on_the_daemons_machine_and_keeps_its_outputs_apart(install, joinery, hosts, sandbox):
+def test_token_command_runs_on_daemon_host_and_keeps_stdout_and_stderr_separate(install, joinery, hosts, sandbox):
     install(*FIRST)
     program = hosts.folder / "cp1/root/opt/joinery/venv/bin/joinery"
     program.parent.mkdir(parents=True)
@@ -74,7 +74,7 @@ def test_token_runs_on_the_daemons_machine_and_keeps_its_outputs_apart(install, 
     assert "token rotate -o text --overlap=5m\n" in joinery("token", "rotate", "--overlap", "5m", status=3)
 
 
-def test_explain_fetches_the_past_and_says_so_if_it_cannot(joinery, records):
+def test_explain_fetches_history_or_reports_that_it_cannot(joinery, records):
     lines = map(json.loads, (records / "history.jsonl").read_text().splitlines())
     claim = next(change["node"] for line in lines for change in line.get("changes", ()))
 

@@ -112,7 +112,7 @@ def test_a_checkout_with_windows_line_ends_and_utf_16_upgrades(repository):
     assert not ignore_file.exists()
 
 
-def test_settings_behind_a_symbolic_link_stay_there(repository):
+def test_symlinked_settings_file_remains_a_symlink_after_upgrade(repository):
     link = repository / "joinery/agent.yaml"
     link.symlink_to(link.rename(repository / "shared.yaml"))
     upgrade(repository)
@@ -144,14 +144,14 @@ def test_any_style_of_yaml_keeps_its_settings_and_its_characters(text, tmp_path)
     assert read_document(str(tmp_path / "agent.yaml")) == settings
 
 
-def test_the_sourceignore_stays_if_the_fields_would_change_a_setting(repository):
+def test_sourceignore_is_kept_if_adding_list_fields_would_change_a_setting(repository):
     (repository / "joinery/agent.yaml").write_text("clusterName: |\n  team")
     [note] = upgrade(repository)
     assert "add these fields" in note
     assert flux_build(repository, "joinery") == {"NodePool", "EC2NodeClass"}
 
 
-def test_commands_that_read_the_directory_still_take_the_file_for_settings(repository):
+def test_commands_that_read_directory_still_recognize_settings_file(repository):
     upgrade(repository)
     folder = repository / "joinery"
     assert expand_directories([str(folder)]) == (str(folder / "pools.yaml"),)

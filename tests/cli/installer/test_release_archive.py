@@ -1,4 +1,4 @@
-"""The wheel that a running Joinery makes of itself."""
+"""The wheel that a running Joinery builds from its own files."""
 
 import io
 import shutil
@@ -23,7 +23,7 @@ def wheel():
     return build_wheel()
 
 
-def test_a_clones_wheel_runs_and_makes_the_same_wheel_once_it_is_installed(wheel, tmp_path):
+def test_wheel_built_from_clone_runs_and_rebuilds_identically_once_installed(wheel, tmp_path):
     zipfile.ZipFile(io.BytesIO(wheel)).extractall(tmp_path)
 
     said = subprocess.check_output([sys.executable, "-m", "agent", "--version"], cwd=tmp_path, text=True)
@@ -35,7 +35,7 @@ def test_a_clones_wheel_runs_and_makes_the_same_wheel_once_it_is_installed(wheel
     assert (installed.name, installed.version) == (PROJECT["project"]["name"], __version__)
 
 
-def test_what_terraform_and_editors_leave_in_a_clone_is_not_sent(tmp_path):
+def test_terraform_and_editor_leftovers_are_excluded_from_wheel(tmp_path):
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     for name in ("a.yaml", "terraform.tfstate.backup", "own.tfvars", ".terraform/provider", ".a.yaml.swp"):
         (tmp_path / "examples" / name).parent.mkdir(exist_ok=True)
@@ -46,7 +46,7 @@ def test_what_terraform_and_editors_leave_in_a_clone_is_not_sent(tmp_path):
     assert [name for name in sent if name.startswith("agent/")] == ["agent/examples/a.yaml"]
 
 
-def test_the_archive_has_all_that_the_installer_wants(wheel):
+def test_archive_contains_every_file_that_installer_needs(wheel):
     with tarfile.open(fileobj=io.BytesIO(build_archive(wheel, {"agent.yaml": b""}))) as tar:
         found = set(tar.getnames())
 

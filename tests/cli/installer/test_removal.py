@@ -1,4 +1,4 @@
-"""`joinery uninstall USER@HOST`: what it refuses, what it removes, and what it says of AWS."""
+"""`joinery uninstall USER@HOST`: when it aborts, what it removes, and which AWS resources it reports."""
 
 import json
 import shlex
@@ -45,7 +45,7 @@ def test_nothing_is_stopped_without_consent_or_while_joinery_has_a_node(joinery,
     assert ((hosts.folder / "calls").read_text(), files(hosts)) == ("", before)
 
 
-def test_a_daemon_on_a_host_that_was_left_out_ends_the_removal_and_the_others_run_again(joinery, hosts, sandbox):
+def test_daemon_on_unlisted_host_aborts_uninstall_and_stopped_daemons_are_restarted(joinery, hosts, sandbox):
     renewed = f"{datetime.now(UTC) + timedelta(hours=1):%Y-%m-%dT%H:%M:%S.%fZ}"
     spec = {"holderIdentity": "b_1", "renewTime": renewed, "leaseDurationSeconds": 5}
     sandbox.api.create(api_paths.leases(names.NAMESPACE), {"metadata": {"name": "joinery"}, "spec": spec})
@@ -60,7 +60,7 @@ def test_a_daemon_on_a_host_that_was_left_out_ends_the_removal_and_the_others_ru
     assert is_hand_over_granted(sandbox.api) is not None
 
 
-def test_hosts_and_cluster_lose_joinery_and_only_this_clusters_remains_in_aws_are_named(joinery, hosts, sandbox):
+def test_uninstall_cleans_hosts_and_cluster_and_lists_only_own_aws_leftovers(joinery, hosts, sandbox):
     with ExitStack() as clients:
         client = lambda service: clients.enter_context(sandbox.aws_client(service))  # noqa: E731
         run_aws_calls(SCRIPT.read_text(), client)

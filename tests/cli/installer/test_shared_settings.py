@@ -22,7 +22,7 @@ def installed(values, public):
 
 
 @pytest.mark.parametrize("name", ["webhookUrl", "heartbeatUrl"])
-def test_the_url_of_a_webhook_or_a_heartbeat_is_refused_in_git(tmp_path, name):
+def test_webhook_or_heartbeat_url_is_rejected_in_git(tmp_path, name):
     (path := tmp_path / "agent.yaml").write_text(f"{name}: {URL}\n")
 
     with pytest.raises(InstallError, match=f"must hold no secret. Move {name}"):
@@ -63,6 +63,6 @@ def test_only_what_differs_from_the_record_counts_as_an_edit_on_the_host(on_host
     assert shared_settings.overwritten_host_edits(host, values, public) == undone
 
 
-def test_a_message_keeps_only_the_hosts_of_its_urls():
+def test_urls_in_message_are_redacted_to_their_hosts():
     said = "E: https://me:hush@a.test:8080/hush/key?x=hush: 404 ('http://b.test?hush'), and http://c.test."
     assert redact_urls(said) == "E: https://a.test:8080: 404 ('http://b.test'), and http://c.test."

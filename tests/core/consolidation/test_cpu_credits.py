@@ -51,17 +51,17 @@ def bought(plan: Plan) -> list[str]:
     return [launch.instance_type for launch in plan.launches]
 
 
-def test_busy_pods_stay_off_t_instances_and_the_node_says_why() -> None:
+def test_busy_pods_are_not_consolidated_onto_t_instances_and_reason_is_reported() -> None:
     plan = plan_with("t3.medium c5.xlarge", two_pods("1800m"))
     assert not going(plan)
     assert "would save $0.0868/h, but may cost $0.1400/h in CPU credits" in kept(plan)
 
 
-def test_quiet_pods_still_move_onto_them() -> None:
+def test_low_cpu_pods_are_consolidated_onto_t_instances() -> None:
     assert bought(plan_with("t3.medium c5.xlarge", two_pods("200m"))) == ["t3.medium", "t3.medium"]
 
 
-def test_t_instances_do_not_hide_the_saving_of_another_family() -> None:
+def test_t_instances_do_not_prevent_consolidation_onto_another_family() -> None:
     assert bought(plan_with("t3.medium cheap.xlarge c5.xlarge", two_pods("1800m"))) == ["cheap.xlarge"]
 
 
@@ -81,7 +81,7 @@ def test_a_pod_without_a_cpu_request_gets_a_t_instance_only_if_that_saves_at_ful
 
 
 @pytest.mark.parametrize(("cpu", "goes"), [("1500m", False), ("200m", True), ("0", True)])
-def test_credits_count_on_a_fixed_t_instance_that_would_take_the_pods(cpu: str, goes: bool) -> None:
+def test_cpu_credit_cost_counts_when_target_node_is_fixed_t_instance(cpu: str, goes: bool) -> None:
     ours = on(1, "cheap.large", running("a", cpu=cpu))
     fixed = on(2, "t3.large")
     labels = {key: value for key, value in fixed.node.meta.labels.items() if key in {names.HOSTNAME, names.ARCH}}
@@ -96,7 +96,7 @@ def test_pods_that_already_pay_for_credits_move_to_a_smaller_t_instance() -> Non
     assert bought(plan_with("t3.medium t3.large", on(1, "t3.large", running("a", cpu="1800m")))) == ["t3.medium"]
 
 
-def test_many_busy_nodes_do_not_keep_a_quiet_one_from_being_tried() -> None:
+def test_many_busy_nodes_do_not_prevent_consolidation_of_low_cpu_node() -> None:
     busy = [
         on(n, "c5.xlarge", *(running(f"{name}{n}", cpu="1950m", memory="2500Mi") for name in "ab"))
         for n in range(2, 14)

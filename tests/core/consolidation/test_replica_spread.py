@@ -1,4 +1,4 @@
-"""No move counts on a node with the taint of full nodes to keep replicas apart."""
+"""Keeping replicas apart never relies on a target node that has the memory-full taint."""
 
 import pytest
 
@@ -33,23 +33,23 @@ def tainted_worker(*pods):
 
 
 @RULES
-def test_consolidation_sends_a_replica_to_a_tainted_worker_only_if_the_scheduler_would(rules, is_apart):
+def test_consolidation_targets_tainted_worker_only_if_scheduler_would_choose_it(rules, is_apart):
     workers = tainted_worker().bought(web(0, **rules), kind="t3.medium").bought(web(1, **rules), kind="t3.medium")
     assert len(going(decide(workers.snapshot()))) == is_apart
 
 
-def test_consolidation_takes_an_untainted_worker_instead():
+def test_consolidation_targets_untainted_worker_instead_of_tainted_one():
     workers = tainted_worker().fixed("barn", web(0)).fixed("cellar").bought(web(1))
     plan = decide(workers.snapshot())
     assert (len(going(plan)), [one.node for one in plan.placements]) == (1, ["cellar"])
 
 
-def test_the_last_bought_node_goes_and_the_taint_with_it():
+def test_last_provisioned_node_is_removed_and_memory_full_taint_is_lifted():
     workers = tainted_worker().fixed("barn", web(0)).bought(web(1))
     assert (len(going(decide(workers.snapshot()))), workers.tainted()) == (1, set())
 
 
-def test_an_upgrade_buys_a_node_for_a_replica_that_would_pass_the_tainted_worker():
+def test_drift_launches_node_for_replica_that_scheduler_would_not_put_on_tainted_worker():
     drifted = conditions(*READY, "Drifted", at=OLD)
     workers = tainted_worker().bought(web(0)).bought(web(1), conditions=drifted)
     plan = decide(workers.snapshot(consolidate=False))
@@ -63,17 +63,17 @@ def risk(workers, name):
 
 
 @RULES
-def test_cost_counts_on_a_tainted_worker_only_if_the_scheduler_would_take_it(rules, is_apart):
+def test_cost_relies_on_tainted_worker_only_if_scheduler_would_choose_it(rules, is_apart):
     workers = tainted_worker().fixed("barn", web(0, **rules)).bought(web(1, **rules))
     assert ("could end up on one node" not in risk(workers, "barn")) == is_apart
 
 
 @RULES
-def test_replace_warns_of_a_replica_whose_only_other_place_is_tainted(rules, is_apart):
+def test_replace_warns_if_replicas_only_other_target_node_is_tainted(rules, is_apart):
     workers = tainted_worker().fixed("barn", web(0, **rules)).bought(web(1, **rules))
     ahead = forecast_replacement(workers.snapshot(), {"barn"})
     assert (ahead.ready_targets, bool(ahead.pods_losing_spread)) == ({"default/web-v1-0": "attic"}, not is_apart)
 
 
-def test_cost_counts_on_a_full_worker_that_is_spared():
+def test_cost_relies_on_full_worker_that_is_exempt_from_taint():
     assert not risk(tainted_worker().fixed("barn", web(0)).fixed("cellar", web(1)), "cellar")

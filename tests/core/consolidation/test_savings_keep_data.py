@@ -1,4 +1,4 @@
-"""No saving takes data that Joinery recognises in an emptyDir or in memory, even from a pool that allows downtime."""
+"""Consolidation never destroys recognized data in an emptyDir or in memory, even in a pool that allows downtime."""
 
 from datetime import timedelta
 
@@ -51,7 +51,7 @@ def plan_for(*, kind="ReplicaSet", replicas=1, services=(SERVICE,), pool=STAGING
 
 @each_with_data
 @pytest.mark.parametrize("pool", [ANY, STAGING], ids=["usual", "allows downtime"])
-def test_data_keeps_its_node_and_the_advice_does_not_endanger_it(workload, pool):
+def test_data_blocks_consolidation_and_advice_does_not_endanger_it(workload, pool):
     plan = plan_for(pool=pool, **workload)
     assert going(plan) == {}
     assert "may hold data" in kept(plan)
@@ -63,17 +63,17 @@ def test_data_keeps_its_node_and_the_advice_does_not_endanger_it(workload, pool)
 @pytest.mark.parametrize(
     ("where", "key"), [("on_pod", names.DISPOSABLE), ("on_node", names.DISPOSABLE), ("on_pod", names.HAND_OVER)]
 )
-def test_an_annotation_gives_the_data_up_only_if_it_is_true(workload, where, key):
+def test_annotation_marks_data_disposable_only_if_set_to_true(workload, where, key):
     assert going(plan_for(**workload, **{where: {key: "true"}})) == SAVED
     assert going(plan_for(**workload, **{where: {key: "false"}})) == {}
 
 
-def test_giving_the_data_up_allows_no_downtime():
+def test_marking_data_disposable_does_not_allow_downtime():
     assert going(plan_for(kind="StatefulSet", pool=ANY, on_pod={names.DISPOSABLE: "true"}, **FILES)) == {}
 
 
 @each_with_data
-def test_an_upgrade_proceeds_only_once_the_data_is_given_up(workload):
+def test_drift_proceeds_only_after_data_is_marked_disposable(workload):
     edited = replace(ANY, requirements=(Requirement(names.INSTANCE_TYPE, "NotIn", ("t3.xlarge",)),))
     assert going(plan_for(pool=edited, **workload)) == {}
     assert going(plan_for(pool=edited, on_pod={names.DISPOSABLE: "true"}, **workload)) == {"workers-1": "Drifted"}
@@ -88,5 +88,5 @@ def test_an_upgrade_proceeds_only_once_the_data_is_given_up(workload):
         pytest.param(STORE | BROKEN, id="a store whose crashes have emptied it"),
     ],
 )
-def test_what_only_looks_like_data_keeps_no_node(workload):
+def test_workload_that_only_seems_to_have_data_does_not_block_consolidation(workload):
     assert going(plan_for(**workload)) == SAVED

@@ -1,4 +1,4 @@
-"""What comes instead of nodes that are not worth their price: for how much, and with how few moves."""
+"""Consolidating underutilized nodes: what replaces them, at what price, and with how few evictions."""
 
 import sys
 from collections import Counter
@@ -62,19 +62,21 @@ IN_A = {"preferred_terms": (PreferredTerm(1, (Requirement(ZONE, "In", (ZONE_A,))
     ],
     ids=["no preference", "nodes", "spread over nodes", "zones", "spread over zones", "never met"],
 )
-def test_what_was_bought_apart_stays_apart(zones: tuple[str, ...], asked: dict[str, Any], left: int) -> None:
+def test_consolidation_keeps_satisfied_spread_and_anti_affinity_preferences(
+    zones: tuple[str, ...], asked: dict[str, Any], left: int
+) -> None:
     there = fleet(*zones, **asked)
     assert len(there) - len(gone(*there)) == left
     ignored = DecisionSettings(preference_policy="Ignore")
     assert len(there) - len(gone(*there, settings=ignored)) == 1
 
 
-def test_a_pod_stays_where_it_prefers_to_be_and_one_that_is_elsewhere_may_go_anywhere() -> None:
+def test_only_pod_outside_its_preferred_zone_is_rescheduled() -> None:
     here, there = fleet(ZONE_A, ZONE_C, **IN_A)
     assert gone(here, there) == {"workers-2": "Underutilized"}
 
 
-def test_a_pod_stays_beside_those_that_it_prefers() -> None:
+def test_pod_is_not_rescheduled_away_from_pods_that_it_has_preferred_affinity_to() -> None:
     near = {"preferred_affinity": (PodAffinityTerm(ZONE, WEB, weight=1),)}
     first, second = fleet(ZONE_A, ZONE_A, **near)
     room = own(3, running("big", cpu="1500m"), labels={ZONE: ZONE_C}, kind="t3.medium")
@@ -82,7 +84,7 @@ def test_a_pod_stays_beside_those_that_it_prefers() -> None:
     assert room.node.name not in places.values()
 
 
-def test_the_price_of_a_preference_is_told() -> None:
+def test_cost_of_honoring_a_preference_is_reported() -> None:
     plan = decide(world(*fleet(ZONE_A, ZONE_A, **apart(HOST))))
     assert going(plan) == {}
     assert "is kept for what pods prefer and have now; without it, $0.0520/h would be saved" in kept(plan)
@@ -102,7 +104,7 @@ def single(number: int) -> Own:
 
 
 @pytest.mark.parametrize("few", [2, 4])
-def test_nodes_that_merge_are_found_among_others_that_cannot_be_improved(few: int) -> None:
+def test_mergeable_nodes_are_found_among_nodes_that_cannot_be_improved(few: int) -> None:
     full = [single(n) for n in range(1, 8)]
     about = [meta(f"small-{n}", namespace="default", labels={"app": "small"}) for n in range(3 * few)]
     pods = [running(own.name, cpu="600m", memory="1Gi", meta=own) for own in about]
@@ -113,7 +115,7 @@ def test_nodes_that_merge_are_found_among_others_that_cannot_be_improved(few: in
 
 
 @pytest.mark.parametrize(("minutes", "merged"), [(20, 0), (70, 2)])
-def test_a_small_saving_waits_until_the_pods_of_its_nodes_have_stopped_changing(minutes: int, merged: int) -> None:
+def test_consolidation_with_small_gain_waits_until_pods_stop_changing(minutes: int, merged: int) -> None:
     about = [meta(f"small-{n}", namespace="default", labels={"app": "small"}) for n in range(6)]
     pods = [running(own.name, cpu="600m", memory="1Gi", meta=own) for own in about]
     changed = NOW - timedelta(minutes=minutes)
@@ -144,7 +146,7 @@ def moved(there: Snapshot) -> tuple[Snapshot, int]:
 
 @pytest.mark.parametrize("budget", ["100%", "10%"])
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_pods_of_nodes_that_were_bought_badly_move_once_and_of_others_less(seed: int, budget: str) -> None:
+def test_consolidating_badly_packed_nodes_evicts_each_pod_about_once_or_less(seed: int, budget: str) -> None:
     pools = (msgspec.structs.replace(ANY, budgets=(DisruptionBudget(nodes=budget),)),)
     for kinds, most in ((("t3.large", "t3.xlarge"), 1.05), (("t3.medium",), 0.7)):
         there = world(*scattered(seed, kinds), pools=pools, settings=DecisionSettings(launches_per_minute=100))
@@ -156,7 +158,7 @@ def test_pods_of_nodes_that_were_bought_badly_move_once_and_of_others_less(seed:
         assert decide(rest).price.after <= 1.05 * anew.price.after
 
 
-def test_a_saving_is_weighed_against_the_whole_pool() -> None:
+def test_consolidation_gain_is_weighed_against_whole_pool() -> None:
     """Also against nodes that may not go now."""
     busy = msgspec.structs.replace(ANY, consolidation_policy="Balanced")
     about = meta("safe", namespace="default", annotations={names.DO_NOT_DISRUPT: "true"})
@@ -168,7 +170,7 @@ def test_a_saving_is_weighed_against_the_whole_pool() -> None:
     assert PodKey
 
 
-def test_the_work_of_a_decision_grows_no_faster_than_nodes_and_pods() -> None:
+def test_decision_work_grows_linearly_with_nodes_and_pods() -> None:
     """Counted in calls. Nothing can go here, so that everything is tried."""
 
     def calls(count: int) -> int:

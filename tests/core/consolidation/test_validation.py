@@ -1,4 +1,4 @@
-"""What was found of consolidation a while ago: only what still holds of it is carried out."""
+"""An earlier consolidation result is revalidated, and only the parts that are still valid are carried out."""
 
 import random
 
@@ -29,7 +29,7 @@ def later(there: Snapshot, said: ConsolidationResult) -> Plan:
 
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize("kinds", [("t3.large", "t3.xlarge"), ("t3.medium",)])
-def test_in_the_same_cluster_the_same_is_done_as_if_it_were_found_now(seed: int, kinds: tuple[str, ...]) -> None:
+def test_earlier_result_gives_same_plan_as_fresh_search_in_unchanged_cluster(seed: int, kinds: tuple[str, ...]) -> None:
     there = world(*scattered(seed, kinds))
     now, then = decide(there), later(there, found(there))
     assert going(then) == going(now) != {}
@@ -37,7 +37,7 @@ def test_in_the_same_cluster_the_same_is_done_as_if_it_were_found_now(seed: int,
     assert sorted(then.placements, key=str) == sorted(now.placements, key=str)
 
 
-def test_until_something_is_found_it_is_said_which_nodes_could_go() -> None:
+def test_plan_lists_consolidatable_nodes_while_search_has_no_result() -> None:
     plan = later(world(*HALF), ConsolidationResult())
     assert (going(plan), plan.consolidatable) == ({}, ("workers-1", "workers-2"))
     assert (
@@ -48,7 +48,7 @@ def test_until_something_is_found_it_is_said_which_nodes_could_go() -> None:
     )
 
 
-def test_why_nodes_are_worth_their_price_is_said_as_long_as_they_may_go() -> None:
+def test_earlier_reason_not_to_consolidate_is_reported_only_while_node_is_a_candidate() -> None:
     full = world(own(1, running("a", cpu="1900m", memory="6Gi")))
     said = found(full)
     assert "the other nodes have no room for its pods" in kept(later(full, said))
@@ -57,7 +57,7 @@ def test_why_nodes_are_worth_their_price_is_said_as_long_as_they_may_go() -> Non
     assert "have no room" not in kept(held)
 
 
-def test_a_node_to_which_a_pod_came_since_stays() -> None:
+def test_node_that_gained_a_pod_since_search_is_not_removed() -> None:
     said = found(world(*HALF))
     (name,) = said.claims_to_remove
     number = int(name[-1])
@@ -65,7 +65,7 @@ def test_a_node_to_which_a_pod_came_since_stays() -> None:
     assert going(later(world(more, HALF[2 - number]), said)) == {}
 
 
-def test_a_node_whose_pods_have_lost_their_room_stays_and_others_go() -> None:
+def test_fewer_nodes_are_removed_if_target_capacity_was_used_since_search() -> None:
     room = own(9, running("big", cpu="1200m"), kind="t3.medium")
     there = world(*HALF, room)
     said = found(there)
@@ -74,7 +74,7 @@ def test_a_node_whose_pods_have_lost_their_room_stays_and_others_go() -> None:
     assert len(going(later(world(*HALF, taken), said))) < 2
 
 
-def test_pending_pods_come_first() -> None:
+def test_pending_pods_take_priority_over_earlier_consolidation_result() -> None:
     there = world(*HALF)
     waiting = pod("new", cpu="1500m", unschedulable=True)
     plan = later(msgspec.structs.replace(there, pods=(*there.pods, waiting)), found(there))
@@ -82,7 +82,7 @@ def test_pending_pods_come_first() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_whatever_has_changed_since_every_pod_of_a_node_that_goes_has_a_place(seed: int) -> None:
+def test_every_pod_of_removed_node_has_a_placement_after_random_changes(seed: int) -> None:
     chance = random.Random(seed)
     there = world(*scattered(seed, ("t3.large", "t3.xlarge")))
     said = found(there)

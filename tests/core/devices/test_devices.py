@@ -81,7 +81,7 @@ def alternative(name: str, *expressions: str, count: int = 1) -> Json:
         ({"requests": [request(f"{NEURON}.instanceType == 'trn1.32xlarge'", of="neuron.aws.com")]}, "trn1.32xlarge"),
     ],
 )
-def test_a_claim_buys_the_cheapest_type_that_satisfies_it(tmp_path: Path, devices: Json, expected: str) -> None:
+def test_claim_launches_cheapest_type_that_satisfies_it(tmp_path: Path, devices: Json, expected: str) -> None:
     wanted = resource("ResourceClaimTemplate", "t", {"spec": {"devices": devices}})
     assert bought(plan(tmp_path, wanted, claiming("p", template="t"))) == [expected]
 
@@ -107,19 +107,21 @@ def test_a_claim_buys_the_cheapest_type_that_satisfies_it(tmp_path: Path, device
         (request(f"{ATTRIBUTES}.architecture == 'Pascal'"), "no instance type is known to have a device for which"),
     ],
 )
-def test_what_cannot_be_promised_buys_nothing_and_says_why(tmp_path: Path, wanted: Json, why: str) -> None:
+def test_claim_that_no_new_node_can_guarantee_launches_nothing_and_says_why(
+    tmp_path: Path, wanted: Json, why: str
+) -> None:
     answer = plan(tmp_path, template("t", wanted), claiming("p", template="t"))
     assert bought(answer) == []
     assert why in refusals(answer)
 
 
-def test_a_part_of_a_gpu_counts_as_a_device(tmp_path: Path) -> None:
+def test_fractional_gpu_counts_as_a_device(tmp_path: Path) -> None:
     wanted = (template("t", request(memory_at_least("4Gi"))), claiming("p", template="t"))
     assert bought(plan(tmp_path, gpu_pool("g6f"), *wanted)) == ["g6f.2xlarge"]
 
 
 @pytest.mark.parametrize(("count", "nodes"), [(4, 2), (3, 2), (2, 1), (5, 0)])
-def test_connected_neuron_devices_come_in_groups(tmp_path: Path, count: int, nodes: int) -> None:
+def test_connected_neuron_devices_are_allocated_in_groups(tmp_path: Path, count: int, nodes: int) -> None:
     capacity = {"cpu": "192", "memory": "2Ti", "pods": "110", "aws.amazon.com/neuron": "16"}
     connected = [{"requests": ["gpu"], "matchAttribute": "resource.aws.com/devicegroup4_id"}]
     wanted = template("t", request(of="neuron.aws.com", count=count), constraints=connected)
@@ -162,13 +164,13 @@ def test_different_claims_compete_for_the_same_devices(tmp_path: Path) -> None:
     assert bought(plan(tmp_path, gpu_pool("g5"), *templates, *pods)) == ["g5.xlarge"] * 2
 
 
-def test_a_claim_for_all_devices_has_the_node_to_itself(tmp_path: Path) -> None:
+def test_claim_for_all_devices_does_not_share_its_node_with_other_claims(tmp_path: Path) -> None:
     templates = (template("all", request(allocationMode="All")), template("one", request()))
     pods = (claiming("a", template="all"), claiming("b", template="all"), claiming("c", template="one"))
     assert bought(plan(tmp_path, gpu_pool("p4d"), *templates, *pods)) == ["p4d.24xlarge"] * 3
 
 
-def test_pods_that_share_a_claim_get_one_node_that_holds_them_all(tmp_path: Path) -> None:
+def test_pods_that_share_a_claim_get_one_node_that_fits_them_all(tmp_path: Path) -> None:
     answer = plan(tmp_path, resource_claim("c", request()), *(claiming(name, claim="c", cpu="3") for name in "abc"))
     assert bought(answer) == ["g4dn.4xlarge"]
     assert len(actions(answer, "launch")[0]["pods"]) == 3
@@ -182,7 +184,7 @@ def test_a_pod_whose_claim_is_allocated_gets_no_other_node(tmp_path: Path) -> No
     assert "default/fits" not in refusals(answer)
 
 
-def test_free_devices_are_used_before_any_is_bought(tmp_path: Path) -> None:
+def test_free_devices_are_used_before_launching_a_node(tmp_path: Path) -> None:
     there = (*gpu_node("n", "g4dn.12xlarge"), resource_claim("c", request(count=2), node="n", devices=(0, 1)))
     pods = (user("first", "n", "c"), *(claiming(name, template="t", cpu="100m") for name in "abc"))
     assert bought(plan(tmp_path, *there, template("t", request()), *pods)) == ["g4dn.xlarge"]
@@ -202,7 +204,9 @@ def test_a_node_whose_driver_has_not_started_counts_with_the_devices_of_its_type
 
 
 @pytest.mark.parametrize(("selector", "goes"), [("true", True), (f"{ATTRIBUTES}.uuid == 'GPU-n-0'", False)])
-def test_consolidation_allocates_anew(tmp_path: Path, selector: str, goes: bool) -> None:
+def test_consolidation_reallocates_claim_unless_it_selects_a_specific_device(
+    tmp_path: Path, selector: str, goes: bool
+) -> None:
     consolidating = gpu_pool(disruption={"consolidateAfter": "0s", "budgets": [{"nodes": "100%"}]})
     there = (*gpu_node("n", "g4dn.12xlarge"), resource_claim("c", request(selector), node="n"), user("p", "n", "c"))
     answer = plan(tmp_path, consolidating, *there)
@@ -210,7 +214,7 @@ def test_consolidation_allocates_anew(tmp_path: Path, selector: str, goes: bool)
     assert len(actions(answer, "disrupt")) == goes
 
 
-def test_pods_that_share_a_claim_move_together_unless_a_budget_would_stop_halfway(tmp_path: Path) -> None:
+def test_pods_that_share_a_claim_are_evicted_together_unless_pdb_allows_only_some(tmp_path: Path) -> None:
     consolidating = gpu_pool(disruption={"consolidateAfter": "0s", "budgets": [{"nodes": "100%"}]})
     users = (user("a", "n", "c"), user("b", "n", "c"))
     there = (consolidating, *gpu_node("n", "g4dn.12xlarge"), resource_claim("c", request(), node="n"), *users)
@@ -225,7 +229,7 @@ def test_pods_that_share_a_claim_move_together_unless_a_budget_would_stop_halfwa
     assert actions(plan(tmp_path, *there, budget), "disrupt") == []
 
 
-def test_a_daemonset_takes_its_device_and_keeps_no_pod_from_types_without_any(tmp_path: Path) -> None:
+def test_daemonset_claim_uses_a_device_but_does_not_exclude_types_without_devices(tmp_path: Path) -> None:
     spec = {"template": {"spec": claiming("d", template="t")["spec"]}}
     daemonset = {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "d"}, "spec": spec}
     there = (template("t", request()), daemonset)
@@ -253,13 +257,13 @@ def test_a_pod_that_is_being_bound_with_an_extended_resource_gets_no_second_node
     assert bought(plan(tmp_path, *gpu_node("n", "g4dn.xlarge"), made, asking)) == []
 
 
-def test_the_resource_of_a_class_buys_a_node(tmp_path: Path) -> None:
+def test_device_class_extended_resource_launches_a_node(tmp_path: Path) -> None:
     asking = claiming("p", **{f"deviceclass.resource.kubernetes.io/{NVIDIA}": "2"})
     assert bought(plan(tmp_path, asking)) == ["g4dn.12xlarge"]
 
 
 @pytest.mark.parametrize(("version", "nodes"), [("v1.34.3", 0), ("v1.36.0", 1)])
-def test_the_resource_of_a_class_buys_a_node_only_where_the_scheduler_serves_it(
+def test_device_class_extended_resource_launches_node_only_if_scheduler_supports_it(
     tmp_path: Path, version: str, nodes: int
 ) -> None:
     there = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "fixed"}}
@@ -301,12 +305,12 @@ def test_a_thousand_pods_get_a_thousand_gpus(tmp_path: Path) -> None:
         ("device.driver", SelectorError(error="its result is not true or false")),
     ],
 )
-def test_selectors_have_the_functions_of_kubernetes(expression: str, expected: object) -> None:
+def test_cel_selectors_support_kubernetes_functions(expression: str, expected: object) -> None:
     device = resource_slice(json.dumps(gpu_slice("n", "g4dn.xlarge")).encode()).devices["gpu-0"]
     assert device_matches_selector(expression, device) == expected
 
 
-def test_a_claim_in_the_format_of_an_older_api_is_a_fault(tmp_path: Path) -> None:
+def test_claim_in_older_api_format_is_an_error(tmp_path: Path) -> None:
     done = run("-f", written(tmp_path, "old.json", template("t", {"name": "gpu", "deviceClassName": NVIDIA})))
     assert done.exit_code == 1
     assert "needs exactly or firstAvailable" in done.stderr
@@ -340,7 +344,7 @@ def test_the_pods_of_a_pod_group_share_its_claim(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("kind", "is_split", "nodes"), [("p5", False, 0), ("p5", True, 1), ("p5en", False, 1)])
-def test_no_node_is_bought_where_one_claim_for_all_devices_would_get_too_many(
+def test_no_node_is_launched_if_claim_for_all_devices_would_exceed_32_devices(
     tmp_path: Path, kind: str, is_split: bool, nodes: int
 ) -> None:
     adapters, gpus = request(name="efa", of=EFA, allocationMode="All"), request(allocationMode="All")
@@ -383,7 +387,7 @@ def test_a_compute_domain_has_one_channel_on_each_node_that_an_overlay_names(tmp
 
 
 @pytest.mark.parametrize(("newer", "expected"), [("any", "g4dn.xlarge"), ("large", "g5.xlarge")])
-def test_the_newest_class_serves_an_extended_resource(tmp_path: Path, newer: str, expected: str) -> None:
+def test_newest_device_class_serves_an_extended_resource(tmp_path: Path, newer: str, expected: str) -> None:
     classes = []
     for name, least in (("any", "1Gi"), ("large", "20Gi")):
         spec = {"selectors": selectors(memory_at_least(least)), "extendedResourceName": "example.com/gpu"}
@@ -392,7 +396,7 @@ def test_the_newest_class_serves_an_extended_resource(tmp_path: Path, newer: str
     assert bought(plan(tmp_path, *classes, claiming("p", **{"example.com/gpu": "1"}))) == [expected]
 
 
-def test_the_daemon_loads_what_cel_needs_only_with_cel() -> None:
+def test_daemon_imports_cel_dependencies_only_when_cel_is_imported() -> None:
     run = "import sys; from agent.cli import LazyCommandGroup; LazyCommandGroup().get_command(None, 'run')"
     code = f"{run}; print('rich' in sys.modules); import cel; print('rich' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -1,4 +1,4 @@
-"""A pool buys no node for a claim if its nodes would not get the devices."""
+"""A pool launches no node for a ResourceClaim if the DRA driver would not run on that node."""
 
 import json
 from pathlib import Path
@@ -35,7 +35,7 @@ def labelled(name: str = "default", *families: str, **spec: Any) -> Json:
     return made
 
 
-def test_a_pool_without_the_label_that_the_driver_needs_buys_nothing_and_names_it(tmp_path: Path) -> None:
+def test_pool_without_label_required_by_driver_launches_nothing_and_names_label(tmp_path: Path) -> None:
     answer = plan(tmp_path, nvidia_driver(), *WANTED)
     assert bought(answer) == []
     assert "default/dra-driver-nvidia-gpu-kubelet-plugin would not run on its nodes" in refusals(answer)
@@ -43,7 +43,7 @@ def test_a_pool_without_the_label_that_the_driver_needs_buys_nothing_and_names_i
     assert bought(plan(tmp_path, labelled(), nvidia_driver(), *WANTED)) == ["g4dn.xlarge"]
 
 
-def test_a_dearer_pool_with_the_driver_is_used_instead(tmp_path: Path) -> None:
+def test_more_expensive_pool_with_driver_is_used_instead(tmp_path: Path) -> None:
     assert bought(plan(tmp_path, gpu_pool(), labelled("dra", "g5"), nvidia_driver(), *WANTED)) == ["g5.xlarge"]
 
 
@@ -58,12 +58,12 @@ def test_the_driver_must_tolerate_taints_but_not_startup_taints(tmp_path: Path) 
     assert bought(plan(tmp_path, labelled(startupTaints=[TAINT]), nvidia_driver(), *wanted)) == ["g4dn.xlarge"]
 
 
-def test_feature_discovery_may_set_the_label_later(tmp_path: Path) -> None:
+def test_node_is_launched_if_node_feature_discovery_may_set_driver_label_later(tmp_path: Path) -> None:
     discovery = daemonset("gpu-operator-node-feature-discovery-worker")
     assert bought(plan(tmp_path, nvidia_driver(), discovery, *WANTED)) == ["g4dn.xlarge"]
 
 
-def test_only_the_types_that_the_driver_selects_are_bought(tmp_path: Path) -> None:
+def test_only_types_that_driver_selects_are_launched(tmp_path: Path) -> None:
     wanted = (template("t", request(of=EFA)), claiming("p", template="t"))
     driver = daemonset("aws-dranet", nodeSelector={names.INSTANCE_TYPE: "g5.8xlarge"})
     assert bought(plan(tmp_path, driver, *wanted)) == ["g5.8xlarge"]
@@ -71,14 +71,14 @@ def test_only_the_types_that_the_driver_selects_are_bought(tmp_path: Path) -> No
     assert f"does not select these nodes by {names.INSTANCE_TYPE}" in refusals(answer)
 
 
-def test_a_daemonset_of_any_name_can_say_which_driver_it_runs(tmp_path: Path) -> None:
+def test_daemonset_of_any_name_can_declare_which_driver_it_runs(tmp_path: Path) -> None:
     ours = daemonset("ours", {"joinery.sh/dra-driver": NVIDIA}, nodeSelector={"team": "a"})
     assert "needs team=a" in refusals(plan(tmp_path, ours, *WANTED))
     everywhere = daemonset("all", {"joinery.sh/dra-driver": NVIDIA})
     assert bought(plan(tmp_path, ours, everywhere, *WANTED)) == ["g4dn.xlarge"]
 
 
-def test_a_class_that_a_removed_driver_left_in_a_cluster_buys_nothing(tmp_path: Path) -> None:
+def test_device_class_left_by_removed_driver_launches_nothing(tmp_path: Path) -> None:
     left = gpu_class()
     left["metadata"]["uid"] = "uid-class"
     there = (left, daemonset("kube-proxy"), *WANTED)
@@ -111,7 +111,7 @@ def test_a_starting_node_without_the_driver_is_not_waited_for(tmp_path: Path) ->
 @pytest.mark.parametrize(
     "asking", [claiming("p", template="t"), claiming("p", **{"nvidia.com/gpu": "1"})], ids=["claim", "extended"]
 )
-def test_a_part_of_a_gpu_is_bought_only_by_a_pool_that_names_it(tmp_path: Path, asking: Json) -> None:
+def test_fractional_gpu_type_is_launched_only_by_pool_that_names_it(tmp_path: Path, asking: Json) -> None:
     wide = gpu_pool()
     del wide["spec"]["template"]["spec"]["requirements"][0]
     there = (gpu_class(extendedResourceName="nvidia.com/gpu"), WANTED[0], asking)
@@ -119,7 +119,7 @@ def test_a_part_of_a_gpu_is_bought_only_by_a_pool_that_names_it(tmp_path: Path, 
     assert bought(plan(tmp_path, gpu_pool("g6f", "g5"), *there)) == ["g6f.large"]
 
 
-def test_a_node_with_other_devices_than_expected_is_the_last_for_that_claim_only(tmp_path: Path) -> None:
+def test_node_with_unexpected_devices_stops_further_launches_only_for_that_claim(tmp_path: Path) -> None:
     there = gpu_node("n", "g5.xlarge")
     there[0]["metadata"]["annotations"] = {names.LAUNCHED_FOR_PODS: json.dumps(["default/large"])}
     there[2]["spec"]["devices"][0]["capacity"]["memory"]["value"] = "10Gi"

@@ -1,4 +1,4 @@
-"""Consolidation, drift and repair find devices for the pods that they move, as kube-scheduler will."""
+"""Consolidation, drift and repair find devices for the pods that they reschedule, as kube-scheduler will."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -75,7 +75,7 @@ def test_an_allocated_device_is_not_used(tmp_path: Path, cause: Cause) -> None:
 
 
 @CAUSES
-def test_one_free_device_takes_one_of_two_pods(tmp_path: Path, cause: Cause) -> None:
+def test_one_free_device_serves_only_one_of_two_pods(tmp_path: Path, cause: Cause) -> None:
     second = (resource_claim("d", request(), node="old", devices=(1,)), user("q", "old", "d"))
     answer = plan(tmp_path, *old_node(cause), *second, *fixed_node("g5.xlarge"))
     assert (disrupted(answer), bought(answer)) == (["old"], ["g4dn.xlarge"])
@@ -90,7 +90,7 @@ def test_the_replacement_has_a_device_for_a_daemonset_too(tmp_path: Path, cause:
 
 
 @CAUSES
-def test_a_node_stays_if_no_other_can_serve_its_pod(tmp_path: Path, cause: Cause) -> None:
+def test_node_is_not_removed_if_no_other_node_can_serve_its_pods_claim(tmp_path: Path, cause: Cause) -> None:
     for objects in (old_node(cause, f"{ATTRIBUTES}.uuid == 'GPU-old-0'"), [*old_node(cause), nvidia_driver()]):
         answer = plan(tmp_path, *objects)
         assert (disrupted(answer), bought(answer)) == ([], [])

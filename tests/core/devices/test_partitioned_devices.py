@@ -45,7 +45,7 @@ def fixed_instances() -> Json:
 
 @pytest.mark.parametrize("gpu", [fixed_instances(), partitioned("gpu", UNKNOWN)], ids=["fixed", "on demand"])
 @pytest.mark.parametrize(("pods", "nodes"), [(8, 1), (9, 2)])
-def test_each_gpu_of_a_new_node_serves_one_pod_that_claims_all_its_instances(
+def test_each_gpu_of_new_node_serves_one_pod_that_claims_all_its_mig_instances(
     tmp_path: Path, gpu: Json, pods: int, nodes: int
 ) -> None:
     wanted = wanting("t", pods, *instances(*BALANCED), constraints=SAME_GPU)
@@ -53,7 +53,7 @@ def test_each_gpu_of_a_new_node_serves_one_pod_that_claims_all_its_instances(
     assert (bought(answer), sum(pods_by_launch(answer))) == (["p4d.24xlarge"] * nodes, pods)
 
 
-def test_instances_of_different_gpus_do_not_have_the_same_parent(tmp_path: Path) -> None:
+def test_mig_instances_of_different_gpus_do_not_match_same_parent_constraint(tmp_path: Path) -> None:
     overlay = device_overlay("p4d.24xlarge", NVIDIA, 8, fixed_instances())
     assert bought(plan(tmp_path, overlay, *wanting("t", 1, *instances("3g.20gb", "3g.20gb")))) == ["p4d.24xlarge"]
     together = wanting("t", 1, *instances("3g.20gb", "3g.20gb"), constraints=SAME_GPU)
@@ -73,7 +73,7 @@ def test_a_claim_for_a_whole_gpu_still_gets_a_type_without_partitions(tmp_path: 
 
 
 @pytest.mark.parametrize(("profile", "placed"), [("1g.5gb", 3), ("2g.10gb", 1), ("3g.20gb", 1)])
-def test_what_an_allocated_partition_leaves_of_its_gpu_is_used(tmp_path: Path, profile: str, placed: int) -> None:
+def test_remainder_of_partly_allocated_gpu_is_used(tmp_path: Path, profile: str, placed: int) -> None:
     gpu = partitioned("gpu-0", {"string": "GPU-0"})
     there = (*gpu_node("n", "g4dn.xlarge")[:2], *pool_slices("n", gpu["devices"], gpu["sharedCounters"]))
     held = resource_claim("c", *instances("3g.20gb"), node="n")
@@ -90,6 +90,6 @@ def test_what_an_allocated_partition_leaves_of_its_gpu_is_used(tmp_path: Path, p
         ({"devices": {}}, "Expected `array | null`"),
     ],
 )
-def test_a_wrong_description_is_a_fault_of_the_overlay(described: Json, fault: str) -> None:
+def test_invalid_device_description_is_an_overlay_error(described: Json, fault: str) -> None:
     [found] = parse_node_overlay(device_overlay("p4d.24xlarge", NVIDIA, 8, described)).faults
     assert fault in found

@@ -47,7 +47,9 @@ def asking(*amounts: str) -> list[Json]:
         ("memory", ["", "1Gi"], 2),
     ],
 )
-def test_claims_share_a_gpu_as_the_class_says(tmp_path: Path, mode: str, amounts: list[str], nodes: int) -> None:
+def test_claims_share_gpu_according_to_nodeclass_sharing_mode(
+    tmp_path: Path, mode: str, amounts: list[str], nodes: int
+) -> None:
     answer = plan(tmp_path, node_class(mode), gpu_pool("g4dn"), *asking(*amounts))
     assert bought(answer) == ["g4dn.xlarge"] * nodes
 
@@ -70,7 +72,7 @@ def test_the_pods_of_a_node_fit_its_gpus_in_any_order(tmp_path: Path, seed: int)
 
 
 @pytest.mark.parametrize(("amount", "nodes"), [("5Gi", 0), ("6Gi", 1)])
-def test_what_is_left_of_a_published_gpu_is_used_first(tmp_path: Path, amount: str, nodes: int) -> None:
+def test_remaining_capacity_of_published_gpu_is_used_first(tmp_path: Path, amount: str, nodes: int) -> None:
     *there, published = gpu_node("n", "g4dn.xlarge")
     held = resource_claim("c", request(capacity={"requests": {"memory": "10Gi"}}), node="n")
     held["status"]["allocation"]["devices"]["results"][0]["consumedCapacity"] = {"memory": "10Gi"}
@@ -100,7 +102,7 @@ def test_a_request_is_rounded_up_by_the_policy(policy: Json, asked: int | None, 
     assert compute_consumed_capacities(wanted, device) == (None if consumed is None else {"a.io/rate": consumed * 1000})
 
 
-def test_a_wrong_mode_and_a_wrong_amount_are_named(tmp_path: Path) -> None:
+def test_invalid_sharing_mode_and_invalid_amount_are_reported(tmp_path: Path) -> None:
     assert f"{SHARING} must be disabled, memory, unlimited or a number" in parse_node_class(node_class("four")).notes[0]
     done = run("-f", written(tmp_path, "claim.json", asking("lots")[0]))
     assert (done.exit_code, "lots" in done.stderr) == (1, True)

@@ -43,7 +43,7 @@ def wanting(pods: str = "p", **fields: object) -> list[Json]:
         (taint_rule("r") | {"spec": {"taint": {"key": "k", "effect": "NoSchedule"}}}, [], 1),
     ],
 )
-def test_no_node_is_bought_whose_devices_a_rule_would_taint(
+def test_no_node_is_launched_whose_devices_a_rule_would_taint(
     tmp_path: Path, rule: Json, tolerations: list[Json], nodes: int
 ) -> None:
     one_gpu = gpu_pool()
@@ -52,13 +52,13 @@ def test_no_node_is_bought_whose_devices_a_rule_would_taint(
     assert len(bought(plan(tmp_path, one_gpu, rule, *wanting(tolerations=tolerations)))) == nodes
 
 
-def test_the_refusal_names_the_rule(tmp_path: Path) -> None:
+def test_unschedulable_reason_names_device_taint_rule(tmp_path: Path) -> None:
     rules = (taint_rule("adapters", driver="dra.net"), taint_rule("recall", driver=NVIDIA))
     why = refusals(plan(tmp_path, *rules, *wanting()))
     assert "DeviceTaintRule recall taints the devices of new nodes with example.com/unhealthy=true:NoSchedule" in why
 
 
-def test_a_count_that_leaves_out_tainted_devices_says_so(tmp_path: Path) -> None:
+def test_device_count_in_reason_says_that_tainted_devices_are_excluded(tmp_path: Path) -> None:
     why = refusals(plan(tmp_path, taint_rule("r", device="gpu-0"), *wanting(count=8)))
     assert "no type has more than 7 whose taints it tolerates" in why
 
@@ -71,7 +71,7 @@ def test_a_tainted_device_is_free_only_for_claims_that_tolerate_it(
     assert len(bought(plan(tmp_path, *there, *wanting("abcd", tolerations=tolerations)))) == nodes
 
 
-def test_different_claims_do_not_count_on_a_device_that_none_tolerates(tmp_path: Path) -> None:
+def test_different_claims_do_not_use_device_that_none_tolerates(tmp_path: Path) -> None:
     there = (*gpu_node("n", "g4dn.12xlarge"), *(taint_rule(f"r{n}", pool="n", device=f"gpu-{n}") for n in range(3)))
     other = (template("other", request("true")), claiming("o", template="other"))
     assert bought(plan(tmp_path, *there, *wanting(), *other)) == ["g4dn.xlarge"]
@@ -90,7 +90,7 @@ def test_a_running_pod_is_not_moved_to_devices_that_would_be_tainted(tmp_path: P
 
 
 @pytest.mark.parametrize(("labels", "nodes"), [({GPU_PRESENT: "true"}, 0), ({}, 1)])
-def test_a_rule_stops_an_extended_resource_only_where_the_driver_serves_it(
+def test_taint_rule_blocks_extended_resource_only_where_dra_driver_serves_it(
     tmp_path: Path, labels: dict[str, str], nodes: int
 ) -> None:
     pool = gpu_pool()
@@ -101,7 +101,7 @@ def test_a_rule_stops_an_extended_resource_only_where_the_driver_serves_it(
 
 
 @pytest.mark.parametrize(("rules", "is_paused"), [([taint_rule("r")], False), ([taint_rule("r", pool="n")], True)])
-def test_a_node_that_joins_under_a_rule_for_all_nodes_leaves_no_pause_behind(
+def test_node_that_joins_under_cluster_wide_taint_rule_causes_no_launch_backoff(
     tmp_path: Path, rules: list[Json], is_paused: bool
 ) -> None:
     there = gpu_node("n", "g4dn.xlarge")

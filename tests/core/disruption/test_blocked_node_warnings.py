@@ -1,4 +1,4 @@
-"""The warning of a node that has to go at once says by when, and what to do."""
+"""The warning about a blocked node that must be removed soon gives the deadline and the fix."""
 
 from datetime import timedelta
 
@@ -14,7 +14,7 @@ def plan_with(annotations):
     return decide(world(own(1, debug, small("web"), annotations=maintenance)))
 
 
-def test_the_warning_before_maintenance_has_the_date_and_a_command_that_frees_the_node():
+def test_maintenance_warning_has_date_and_command_that_unblocks_node():
     (warning,) = (notice.reason.message for notice in plan_with({}).notices if notice.warning)
     assert "before 2026-11-28 12:00 UTC, when EC2 may stop it with all its pods" in warning
     assert f"`kubectl annotate pod -n default debug {names.SAFE_TO_EVICT}=true --field-manager=joinery`" in warning

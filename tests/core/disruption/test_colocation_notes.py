@@ -50,7 +50,7 @@ def after_one_decision(snapshot):
     return replace(snapshot, configmap=StateConfigMap(stored=decide(snapshot).stored))
 
 
-def test_status_has_a_note_and_no_alarm():
+def test_status_shows_colocated_replicas_as_note_not_as_problem():
     fleet = fleet_of(cluster(home()))
     assert not problems_needing_attention(fleet)
     assert f"note: all 2 replicas of Deployment default/web run on node {HOME}" in format_status(fleet, Screen())
@@ -72,7 +72,7 @@ def test_status_shows_the_memory_taint():
     ],
     ids=["one node", "handOver off", "StatefulSet"],
 )
-def test_both_commands_say_why_and_give_the_constraint(snapshot, why, command):
+def test_status_and_workloads_give_reason_and_suggest_spread_constraint(snapshot, why, command):
     (note,) = notes(snapshot)
     assert f"Joinery moves none because {why}" in note
     assert f"`kubectl patch {command} web -n default -p " in note
@@ -80,7 +80,7 @@ def test_both_commands_say_why_and_give_the_constraint(snapshot, why, command):
     assert workload_notes(ClusterState.of(snapshot), has_all_namespaces=True) == [note]
 
 
-def test_one_namespace_does_not_show_that_the_cluster_has_one_worker():
+def test_single_namespace_view_gives_no_note_about_cluster_having_one_worker():
     assert workload_notes(ClusterState.of(cluster(home())), has_all_namespaces=False) == []
 
 
@@ -120,7 +120,7 @@ def test_the_advice_warns_of_data_that_the_restart_would_lose():
     assert "restarts the pods and loses their data" in note
 
 
-def test_the_advised_constraint_gets_a_cluster_with_one_node_a_second():
+def test_advised_constraint_launches_second_node_in_single_node_cluster():
     (note,) = notes(cluster(home()))
     patch = json.loads(shlex.split(note.split("`")[1])[-1])
     (constraint,) = patch["spec"]["template"]["spec"]["topologySpreadConstraints"]

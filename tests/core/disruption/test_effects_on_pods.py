@@ -1,4 +1,4 @@
-"""What is said of a move is what the daemon does."""
+"""The reported effect of a disruption on a pod matches what the daemon does."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""An empty node stays empty, and a saving is made only if it lasts and throws no work away."""
+"""Empty nodes are tainted to stay empty, and consolidation happens only if it lasts and loses no Job's progress."""
 
 from datetime import timedelta
 
@@ -35,14 +35,14 @@ def marks(*nodes, **fields):
     return [(x.is_idle, x.is_excluded) for x in plan.actions if isinstance(x, a.SetIdle)]
 
 
-def test_an_empty_node_is_tainted_at_once_and_leaves_its_load_balancers_as_consolidate_after_runs_out():
+def test_empty_node_is_tainted_immediately_and_excluded_from_load_balancers_near_consolidate_after():
     assert marks(emptied(0)) == [(True, False)]
     assert marks(emptied(419, is_idle=True)) == []
     assert marks(emptied(420, is_idle=True)) == [(True, True)]
     assert marks(emptied(420, is_idle=True), services=()) == []
 
 
-def test_a_pod_or_a_pause_undoes_both():
+def test_new_pod_or_pause_removes_idle_taint_and_load_balancer_exclusion():
     idle = {"is_idle": True, names.EXCLUDE_FROM_LOAD_BALANCERS: names.EXCLUDED_AS_IDLE}
     assert marks(emptied(500, **idle)) == []
     assert marks(emptied(0, running("web"), **idle)) == [(False, False)]
@@ -55,7 +55,7 @@ def test_a_pending_pod_gets_the_idle_node_and_no_new_one():
     assert (plan.launches, len(plan.placements)) == ((), 1)
 
 
-def test_a_node_that_is_never_given_up_is_not_tainted():
+def test_empty_node_is_not_tainted_if_consolidate_after_is_never():
     assert marks(emptied(0), pools=(replace(ANY, consolidate_after_seconds=None),)) == []
 
 
@@ -65,19 +65,19 @@ def job_pod(seconds, name="job"):
 
 
 @pytest.mark.parametrize(("seconds", "retries", "goes"), [(599, 6, True), (600, 6, False), (600, None, True)])
-def test_a_jobs_pod_that_has_run_for_ten_minutes_is_not_moved_for_a_saving(seconds, retries, goes):
+def test_job_pod_running_for_ten_minutes_is_not_evicted_for_consolidation(seconds, retries, goes):
     jobs = {"job": Job(meta("job"), retries, active=1)}
     assert bool(gone(own(1, job_pod(seconds)), jobs=jobs)) == goes
 
 
-def test_but_it_does_not_hold_up_expiry():
+def test_job_pod_running_for_ten_minutes_does_not_block_expiration():
     one = own(1, job_pod(600))
     expired = one._replace(claim=replace(one.claim, expire_after_seconds=0))
     assert gone(expired, jobs={"job": Job(meta("job"), 6, active=1)}) == {"workers-1": "Expired"}
 
 
 @pytest.mark.parametrize(("seconds", "is_closed"), [(3599, True), (3600, False)])
-def test_a_server_is_not_moved_to_a_node_that_only_short_work_keeps(seconds, is_closed):
+def test_node_with_only_short_running_jobs_is_not_a_target_for_server_pods(seconds, is_closed):
     worker = own(2, job_pod(seconds))
     plan = decide(world(own(1, running("web", cpu="100m", memory="100Mi")), worker))
     assert (worker.node.name in plan.excluded_target_nodes) == is_closed

@@ -1,4 +1,4 @@
-"""An evicted pod keeps its place and its share of the pool's budget until its successor exists."""
+"""An evicted pod keeps its capacity and its share of the pool's budget until its replacement pod exists."""
 
 from datetime import timedelta
 
@@ -20,7 +20,7 @@ from tests.core.disruption.operators_helpers import after_move, instance
 from tests.core.disruption.rules_disruption_helpers import ANY, going, guard, kept, own, small, world
 
 
-def test_an_empty_node_stays_for_an_evicted_pod_that_has_outlived_its_node():
+def test_one_empty_node_is_kept_for_evicted_pod_that_outlived_its_node():
     ending = replace(instance("pg-1", deleted_at=NOW), node_name="gone", phase="Running", unschedulable=False)
 
     plan = decide(world(own(1), own(2), pods=(ending,), configmap=after_move(1)))
@@ -29,7 +29,7 @@ def test_an_empty_node_stays_for_an_evicted_pod_that_has_outlived_its_node():
 
 
 @pytest.mark.parametrize(("minutes_ago", "empty_nodes_gone"), [(5, 1), (7, 2)])
-def test_a_pod_that_never_ends_keeps_its_room_only_until_its_move_is_over(minutes_ago, empty_nodes_gone):
+def test_capacity_for_pod_stuck_terminating_is_reserved_only_until_timeout(minutes_ago, empty_nodes_gone):
     evicted = instance("pg-1", deleted_at=NOW - timedelta(minutes=minutes_ago))
     ending = replace(evicted, node_name="gone", phase="Running", unschedulable=False)
 
@@ -39,7 +39,7 @@ def test_a_pod_that_never_ends_keeps_its_room_only_until_its_move_is_over(minute
 
 
 @pytest.mark.parametrize(("interruption", "frozen"), [(NOW, {"pg"}), (None, set())], ids=["spot notice", "grace"])
-def test_only_a_machine_that_ec2_takes_freezes_the_standbys_of_its_primary(interruption, frozen):
+def test_standby_evictions_are_blocked_only_if_ec2_reclaims_the_primarys_instance(interruption, frozen):
     members = (replace(one, claims=("data",)) for one in (instance("pg-1", "primary"), instance("pg-2")))
     deadline = {names.TERMINATION_TIMESTAMP: rfc3339(NOW + timedelta(seconds=100))}
     old = own(1, *members, taints=(DISRUPTED,), annotations=deadline, interruption=interruption)
@@ -50,7 +50,7 @@ def test_only_a_machine_that_ec2_takes_freezes_the_standbys_of_its_primary(inter
 
 
 @pytest.mark.parametrize("node", [own(1), own(1, small("web"), kind="t3.xlarge")], ids=["empty", "underutilized"])
-def test_savings_wait_three_minutes_for_an_only_pod_to_be_created_again(node):
+def test_consolidation_waits_three_minutes_for_replacement_of_evicted_single_replica(node):
     waiting = decide(world(node, configmap=after_move(1, seconds_ago=170)))
 
     assert not going(waiting)
@@ -70,14 +70,14 @@ def may_drift(status, *others, **fields):
     return BudgetTracker(ClusterState.of(snapshot)).allowed(pool, "Drifted")[0]
 
 
-def test_a_budget_that_stays_closed_holds_up_no_other_node():
+def test_drain_blocked_by_pdb_does_not_block_other_nodes():
     assert may_drift({"currentHealthy": 2}) == 1
 
 
-def test_an_eviction_that_only_the_budget_shows_still_uses_the_pools_budget():
+def test_eviction_visible_only_in_pdb_status_still_uses_pool_budget():
     assert may_drift({"currentHealthy": 2, "disruptedPods": {"web-1": "2026-03-02T06:00:00Z"}}) == 0
     assert may_drift({"currentHealthy": 1}) == 0
 
 
-def test_the_eviction_of_another_workloads_pod_under_the_same_budget_still_uses_the_pools_budget():
+def test_eviction_of_other_workloads_pod_under_same_pdb_still_uses_pool_budget():
     assert may_drift({"currentHealthy": 3}, instance("pg-1"), configmap=after_move(2)) == 0

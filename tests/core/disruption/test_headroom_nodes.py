@@ -1,4 +1,4 @@
-"""Nodes that keep room for pods of the future drift and expire like any other, and are never empty."""
+"""Nodes that provide headroom drift and expire like any other, and never count as empty."""
 
 from typing import Any
 
@@ -25,7 +25,9 @@ OUTDATED: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("keeper", KEEPERS)
 @pytest.mark.parametrize("reason", OUTDATED)
-def test_an_outdated_node_with_headroom_goes_after_its_replacement(keeper: dict[str, Any], reason: str) -> None:
+def test_outdated_node_with_headroom_is_removed_after_its_replacement_is_ready(
+    keeper: dict[str, Any], reason: str
+) -> None:
     plan = decide(world(own(1, **OUTDATED[reason]), **keeper))
     (launch,) = plan.launches
     (action,) = (a for a in plan.actions if isinstance(a, DisruptNode))

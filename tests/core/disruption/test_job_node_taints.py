@@ -1,4 +1,4 @@
-"""Servers stay off the nodes of Jobs, unless they would wait for long or are down."""
+"""Server pods are kept off nodes that run only Jobs, unless they would wait too long or their workload is down."""
 
 from datetime import timedelta
 
@@ -68,23 +68,23 @@ OPENED_FOR = {
 
 
 @pytest.mark.parametrize("case", OPENED_FOR)
-def test_the_taint_gives_way(case):
+def test_jobs_taint_is_removed_when_a_pod_needs_the_node_or_joinery_is_paused(case):
     assert outcome(RUNNER, **OPENED_FOR[case]) == ([""], 0)
 
 
-def test_a_node_that_stays_anyway_takes_servers():
+def test_jobs_taint_is_removed_from_node_with_server_or_long_running_job():
     assert outcome(RUNNER, small("server")) == ([""], 0)
     assert outcome(replace(RUNNER, started_at=NOW - timedelta(days=3))) == ([""], 0)
 
 
-def test_an_empty_node_waits_for_the_next_jobs_as_long_as_any_other():
+def test_empty_job_node_is_removed_after_consolidate_after_like_any_other():
     empty = own(1, taints=FOR_JOBS, last_pod_event_at=NOW - timedelta(seconds=60))
     for seconds, expected in ((600, {}), (30, {"workers-1": "Empty"})):
         pools = (replace(ANY, consolidate_after_seconds=seconds),)
         assert going(decide(world(empty, SERVERS, pools=pools))) == expected
 
 
-def test_a_spot_notice_opens_the_nodes_of_jobs_to_its_servers():
+def test_spot_interruption_untaints_job_nodes_for_displaced_server_pods():
     server = running("web-1", cpu="500m", memory="100Mi", owner_uid="web")
     reclaimed = own(3, server, labels={names.CAPACITY_TYPE: "spot"}, interruption=NOW)
     of_jobs = own(1, RUNNER, kind="t3.xlarge", taints=FOR_JOBS)
@@ -94,7 +94,7 @@ def test_a_spot_notice_opens_the_nodes_of_jobs_to_its_servers():
 
 
 @pytest.mark.parametrize("database", [(), (replace(DATABASE, ready=False),)], ids=["gone", "not ready"])
-def test_the_taint_stays_while_the_database_restarts(database):
+def test_jobs_taint_is_kept_while_database_restarts(database):
     assert outcome(RUNNER, servers=own(2, *database)) == ([], 0)
 
 
@@ -106,7 +106,7 @@ def test_the_taint_is_set_in_the_zone_of_the_database():
     assert [action.node.name for action in plan.actions if isinstance(action, SetFinishing)] == [beside.node.name]
 
 
-def test_a_job_that_fills_a_volume_leaves_its_node_open_for_the_server():
+def test_node_whose_job_populates_a_volume_is_not_tainted():
     filling = replace(RUNNER, owner_kind="Job", claims=("db-2",))
     assert outcome(filling, taints=()) == ([], 0)
     assert outcome(filling) == ([""], 0)
@@ -119,7 +119,7 @@ def test_runners_with_ephemeral_volumes_or_a_cache_get_the_taint(owner, claim):
 
 
 @pytest.mark.parametrize(("value", "is_late"), [("Jobs", False), ("Drifted", True)])
-def test_no_runner_comes_too_late_to_a_node_of_jobs(value, is_late):
+def test_runner_counts_as_late_arrival_under_drift_taint_but_not_under_jobs_taint(value, is_late):
     node = own(1, taints=(replace(FOR_JOBS[0], value=value),)).node
     node = replace(node, meta=replace(node.meta, annotations={names.FINISHING_SINCE: OLD.isoformat()}))
     runner = new("runner", restart_policy="Never", tolerations=(Toleration(operator="Exists"),))

@@ -1,4 +1,4 @@
-"""Laws of disruption over generated fleets: who may never be touched, and that consolidation comes to rest."""
+"""Property tests on generated clusters: protected pods are never disrupted, and consolidation converges."""
 
 from collections import Counter
 
@@ -69,7 +69,7 @@ def price(snapshot: Snapshot) -> int:
 
 @LAWS
 @given(fleets())
-def test_no_plan_exceeds_a_budget_or_touches_who_is_protected(fleet: Snapshot) -> None:
+def test_no_plan_exceeds_a_budget_or_disrupts_protected_pods(fleet: Snapshot) -> None:
     left = gone(decide(fleet))
     nodes = fleet.pools[0].budgets[0].nodes
     share = -(-len(fleet.nodes) * int(nodes[:-1]) // 100) if nodes.endswith("%") else int(nodes)
@@ -83,7 +83,7 @@ def test_no_plan_exceeds_a_budget_or_touches_who_is_protected(fleet: Snapshot) -
 
 @LAWS
 @given(fleets())
-def test_with_unchanged_pods_the_price_falls_with_each_plan_until_nothing_is_written(fleet: Snapshot) -> None:
+def test_with_unchanged_pods_each_plan_lowers_price_until_no_actions_remain(fleet: Snapshot) -> None:
     for _ in range(ROUNDS):
         plan = decide(fleet)
         if not [a for a in plan.actions if isinstance(a, DisruptNode | Launch)]:
@@ -101,7 +101,7 @@ def test_with_unchanged_pods_the_price_falls_with_each_plan_until_nothing_is_wri
 
 @LAWS
 @given(fleets())
-def test_every_pod_that_moves_fits_where_it_goes(fleet: Snapshot) -> None:
+def test_every_rescheduled_pod_fits_on_its_target_node(fleet: Snapshot) -> None:
     after = simulate_plan(fleet, decide(fleet), fleet.now)
     used = Counter[str]()
     for pod in after.pods:

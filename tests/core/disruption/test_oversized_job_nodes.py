@@ -29,11 +29,11 @@ def restarts_the_clock(job=JOB, bought_for=LARGE, bought_at=NOW, pools=(USUAL,))
 
 
 @pytest.mark.parametrize("bought_for", [LARGE, Resources(cpu_milli=100, memory_bytes=12 << 30)])
-def test_a_small_job_does_not_keep_a_node_that_was_bought_for_more(bought_for):
+def test_small_job_does_not_restart_consolidate_after_on_oversized_node(bought_for):
     assert not restarts_the_clock(bought_for=bought_for)
 
 
-def test_a_job_keeps_the_node_that_it_needs():
+def test_job_that_needs_the_large_node_restarts_consolidate_after():
     assert restarts_the_clock(replace(JOB, requests=LARGE))
     assert restarts_the_clock(replace(JOB, node_selector={names.INSTANCE_TYPE: "t3.xlarge"}))
     assert restarts_the_clock(pools=(ONLY_LARGE,))
@@ -44,6 +44,6 @@ def test_the_small_types_of_another_pool_count_if_a_launch_would_try_them():
     assert restarts_the_clock(pools=(replace(ONLY_LARGE, weight=10), pool("small")))
 
 
-def test_a_large_node_that_was_all_the_job_could_get_is_given_up_only_after_hours():
+def test_large_node_launched_for_small_job_counts_as_oversized_only_after_hours():
     assert restarts_the_clock(bought_for=JOB.requests)
     assert not restarts_the_clock(bought_for=JOB.requests, bought_at=OLD)

@@ -1,4 +1,4 @@
-"""What EC2 recommended to replace stays in mind when the daemon begins anew."""
+"""EC2's rebalance recommendations survive a restart of the daemon."""
 
 from datetime import timedelta
 
@@ -21,7 +21,7 @@ def bought(there: Snapshot) -> tuple[str, str]:
     return launch.instance_type, launch.zone
 
 
-def test_a_restart_does_not_forget_which_instances_were_to_be_left() -> None:
+def test_at_risk_offerings_are_still_avoided_after_restart() -> None:
     there = snapshot(pods=(pod("web"),))
     usual = bought(there)
     plan = decide(msgspec.structs.replace(there, in_process_state=InProcessState(capacity_errors=(RISK, SHORT))))
@@ -36,5 +36,5 @@ def test_a_restart_does_not_forget_which_instances_were_to_be_left() -> None:
     assert (plan_state_write(later), later.stored.at_risk) == ((), ())
 
 
-def test_what_cannot_be_read_rules_nothing_out() -> None:
+def test_unreadable_stored_state_excludes_no_offerings() -> None:
     assert decode_state_configmap(b'{"data": {"atRisk": "[1]", "backoffs": "?"}}').stored.at_risk == ()

@@ -1,4 +1,4 @@
-"""Nodes that wait for what comes instead of them, whoever has begun it and whatever happens meanwhile."""
+"""Nodes that wait for their replacement, including after a daemon restart, a failed launch or an interruption."""
 
 from datetime import timedelta
 from typing import Any
@@ -27,13 +27,13 @@ def waiting(*awaited: str, **fields: Any) -> Own:
     return found._replace(claim=claim, node=tainted)
 
 
-def test_while_its_replacement_is_on_the_way_nothing_more_is_bought_for_a_node_that_goes() -> None:
+def test_nothing_more_is_launched_for_disrupted_node_while_its_replacement_starts() -> None:
     plan = decide(world(waiting("workers-2"), coming()))
     assert plan.launches == ()
     assert not any(isinstance(x, DisruptNode | UndisruptNode) for x in plan.actions)
 
 
-def test_a_node_whose_replacement_was_never_made_stays_and_nothing_is_bought_for_its_pods() -> None:
+def test_disruption_is_canceled_without_launch_if_replacement_was_never_created() -> None:
     """A process died between marking the node and buying."""
     plan = decide(world(waiting("workers-2")))
     assert [x.claim.name for x in plan.actions if isinstance(x, UndisruptNode)] == ["workers-1"]
@@ -41,7 +41,7 @@ def test_a_node_whose_replacement_was_never_made_stays_and_nothing_is_bought_for
     assert plan.stored.backoffs == {}, "it may be decided again at once"
 
 
-def test_a_node_of_which_one_of_two_replacements_failed_stays_and_rests() -> None:
+def test_disruption_is_canceled_with_backoff_if_one_of_two_replacements_fails() -> None:
     left, failed = coming(2), coming(3)
     gone = msgspec.structs.replace(failed.claim.meta, deleted_at=NOW)
     failed = failed._replace(claim=msgspec.structs.replace(failed.claim, meta=gone))
@@ -51,7 +51,7 @@ def test_a_node_of_which_one_of_two_replacements_failed_stays_and_rests() -> Non
     assert plan.stored.backoffs["replacement/workers-1"].until == NOW + timedelta(minutes=10)
 
 
-def test_a_node_that_waits_goes_at_once_when_ec2_takes_its_instance() -> None:
+def test_node_waiting_for_replacement_is_disrupted_immediately_on_interruption() -> None:
     there = waiting("workers-2")
     noticed = there._replace(claim=msgspec.structs.replace(there.claim, interruption=NOW))
     plan = decide(world(noticed, coming()))
@@ -59,7 +59,7 @@ def test_a_node_that_waits_goes_at_once_when_ec2_takes_its_instance() -> None:
     assert plan.launches == ()
 
 
-def test_the_pods_of_an_unhealthy_node_are_deleted_at_the_limit_of_its_drain() -> None:
+def test_pods_of_unhealthy_node_are_deleted_at_drain_deadline() -> None:
     ill = own(1, small("a"), ready="Unknown", ready_since=NOW - timedelta(hours=1))
     why = Condition("DisruptionReason", "True", "Unhealthy", "", NOW)
     gone = msgspec.structs.replace(ill.claim.meta, deleted_at=NOW, finalizers=(names.TERMINATION_FINALIZER,))
@@ -76,7 +76,7 @@ def test_the_pods_of_an_unhealthy_node_are_deleted_at_the_limit_of_its_drain() -
     assert last.grace_seconds == 1
 
 
-def test_while_a_pod_ends_whose_room_is_free_in_a_moment_nothing_is_bought_to_bring_nodes_together() -> None:
+def test_consolidation_waits_for_terminating_pod_to_free_its_capacity() -> None:
     ending = running("big", cpu="1500m", memory="1Gi", meta=meta("big", namespace="default", deleted_at=NOW))
     pair = own(1, small("a"), ending, kind="t3.medium"), own(2, small("b"), ending, kind="t3.medium")
     plan = decide(world(*pair))
@@ -87,7 +87,7 @@ def test_while_a_pod_ends_whose_room_is_free_in_a_moment_nothing_is_bought_to_br
     assert len([x for x in free.actions if isinstance(x, DisruptNode)]) == 1
 
 
-def test_a_node_that_was_bought_for_pods_is_not_empty_while_they_are_on_their_way() -> None:
+def test_replacement_node_is_not_empty_while_its_pods_are_being_rescheduled() -> None:
     """The old pod ends, and its successor may not be there yet."""
     old = waiting("workers-2")
     ending = msgspec.structs.replace(old.pods[0], meta=msgspec.structs.replace(old.pods[0].meta, deleted_at=NOW))
@@ -97,7 +97,7 @@ def test_a_node_that_was_bought_for_pods_is_not_empty_while_they_are_on_their_wa
     assert claims_that_go(bought) == ["workers-2"]
 
 
-def test_while_a_new_pod_waits_for_the_scheduler_no_empty_node_goes() -> None:
+def test_no_empty_node_is_removed_while_new_pod_waits_for_scheduler() -> None:
     new = pod("new", unschedulable=False)
     assert claims_that_go(own(1), pods=(new,)) == []
     assert claims_that_go(own(1), pods=(new,), now=NOW + timedelta(seconds=10)) == ["workers-1"], "as with a gate"

@@ -115,23 +115,23 @@ BLOCKED = {
 
 
 @pytest.mark.parametrize("case", BLOCKED)
-def test_nothing_is_tainted_released_or_launched_with(case):
+def test_nothing_is_tainted_released_or_launched_if_separation_is_blocked(case):
     assert steps(BLOCKED[case]) == []
 
 
 @pytest.mark.parametrize("case", BLOCKED)
-def test_a_taint_that_a_dead_daemon_has_left_is_removed_with(case):
+def test_taint_left_by_crashed_daemon_is_removed_if_separation_is_blocked(case):
     first, *others = BLOCKED[case].nodes
     assert steps(replace(BLOCKED[case], nodes=(replace(first, has_move_taint=True), *others))) == ["untaint"]
 
 
-def test_a_percentage_of_a_pool_without_nodes_does_not_stop_a_move_between_fixed_workers():
+def test_percentage_budget_of_empty_pool_does_not_block_separation_on_fixed_workers():
     snapshot = cluster(pools=(replace(POOL, budgets=(DisruptionBudget(nodes="10%"),)),))
     workers = tuple(replace(node, meta=meta(node.name, labels={names.HOSTNAME: node.name})) for node in snapshot.nodes)
     assert steps(replace(snapshot, nodes=workers, claims=(), instances=())) == ["taint"]
 
 
-def test_an_open_pod_disruption_budget_allows_the_move():
+def test_pdb_that_allows_a_disruption_permits_separation():
     assert steps(cluster(pdbs=(guard(1, selector=WEB),))) == ["taint"]
 
 
@@ -152,7 +152,7 @@ JOB = small("job", owner_kind="Job", restart_policy="Never")
     ],
     ids=["full", "cordoned", "tainted", "anti-affinity", "only Jobs"],
 )
-def test_a_node_is_launched_if_the_others_are(nodes):
+def test_node_is_launched_if_no_other_node_can_take_the_replica(nodes):
     snapshot = cluster(*nodes)
     assert steps(snapshot) == ["launch"]
     plan = decide(snapshot)
@@ -193,7 +193,7 @@ def test_an_empty_second_node_is_not_removed_and_loses_its_idle_taint_before_the
     assert steps(cluster(home(), full_other(), own(3))) == ["taint"]
 
 
-def test_a_new_node_that_cannot_take_the_replica_is_not_followed_by_another_at_once():
+def test_next_launch_backs_off_if_new_node_cannot_take_the_replica():
     useless = own(3, small("agent"), taints=(Taint("surprise", "NoSchedule"),))
     useless = useless._replace(claim=replace(useless.claim, meta=launched_for_web(NOW - 2 * MINUTE)))
     snapshot = cluster(home(), full_other(), useless)
@@ -202,7 +202,7 @@ def test_a_new_node_that_cannot_take_the_replica_is_not_followed_by_another_at_o
     assert steps(later(snapshot, 15 * MINUTE, plan)) == ["launch"]
 
 
-def test_a_refused_launch_is_tried_again_only_after_a_back_off_but_free_capacity_is_used_at_once():
+def test_blocked_launch_is_retried_after_backoff_but_free_capacity_is_used_immediately():
     plan = decide(BLOCKED["maxNodes"])
     assert steps(later(cluster(home(), full_other()), MINUTE, plan)) == []
     assert steps(later(cluster(home(), full_other()), 15 * MINUTE, plan)) == ["launch"]
@@ -214,7 +214,7 @@ def many_deployments(count, **fields):
     return pods, {f"app{number}": 2 for number in range(count)}
 
 
-def test_workloads_that_can_never_be_separated_keep_no_other_waiting_and_fill_no_config_map():
+def test_inseparable_workloads_do_not_delay_others_or_fill_the_config_map():
     pods, counts = many_deployments(45, node_selector={"disk": "special"})
     snapshot = with_deployments(cluster(home(*pods, replica("web-0"), replica("web-1")), other()), **counts)
     seen = set()
@@ -237,7 +237,7 @@ def handing_over(*, at_home=(), elsewhere=(), pending=(), is_tainted=True, since
 STARTING = replace(replica("web-2"), ready=False)
 
 
-def test_the_taint_stays_until_the_replacement_has_a_node_and_at_most_a_minute():
+def test_taint_is_kept_until_replacement_pod_is_scheduled_and_at_most_a_minute():
     unscheduled = replace(STARTING, unschedulable=False)
     assert steps(handing_over()) == steps(handing_over(pending=[unscheduled])) == []
     assert steps(handing_over(elsewhere=[STARTING])) == ["untaint"]
@@ -278,7 +278,7 @@ def test_the_pod_is_returned_and_the_taint_removed_if_the_move_fails(snapshot):
     assert steps(snapshot) == ["untaint", "return"]
 
 
-def test_a_failed_release_is_repeated_for_a_moment_and_further_attempts_back_off():
+def test_failed_release_is_retried_briefly_and_further_attempts_back_off():
     tainted = cluster(home(has_move_taint=True), other())
     plan = decide(tainted)
     assert steps(later(tainted, timedelta(seconds=5), plan)) == ["release"]
@@ -313,7 +313,7 @@ def after_burst(*staying, joined_at):
     return later(as_fixed(cluster(*nodes, pools=(ANY,))), 60 * MINUTE, plan)
 
 
-def test_a_replica_that_was_moved_off_the_only_worker_in_a_burst_does_not_keep_the_second_node():
+def test_replica_separated_during_burst_does_not_block_consolidation_of_second_node():
     assert going(decide(after_burst(joined_at=NOW - 2 * MINUTE))) == {"workers-2": "Underutilized"}
 
 
@@ -342,7 +342,7 @@ def test_plan_and_explain_give_the_reason():
     assert "all its replicas ran on this one" in explain_pod(snapshot, decide(snapshot), "default/web-1").message
 
 
-def test_a_forecast_has_the_second_node_and_comes_to_rest():
+def test_forecast_includes_second_node_and_converges():
     predicted = run_forecast(cluster(home(), full_other()))
     assert [event.action.reason.code for event in predicted.events] == ["ReplicasGathered"]
     assert predicted.has_settled

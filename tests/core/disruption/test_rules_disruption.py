@@ -58,7 +58,7 @@ def worth(cost: int) -> Pod:
 # 20. Who may be disrupted at all.
 
 
-def test_one_voluntary_reason_acts_in_a_plan_drift_first() -> None:
+def test_each_plan_acts_on_one_voluntary_reason_with_drift_first() -> None:
     drifted = own(1, small("a"), annotations={names.NODEPOOL_HASH: "0", names.NODEPOOL_HASH_VERSION: "v"})
     empty, half, full = own(2), own(3, small("b")), own(4, small("c"))
     assert set(gone(drifted, empty, half, full).values()) == {"Drifted"}
@@ -75,25 +75,25 @@ def test_one_voluntary_reason_acts_in_a_plan_drift_first() -> None:
     ],
     ids=["not initialised", "pool is gone", "annotated"],
 )
-def test_who_is_no_candidate(changed: dict[str, Any]) -> None:
+def test_uninitialized_poolless_or_do_not_disrupt_node_is_not_a_candidate(changed: dict[str, Any]) -> None:
     assert gone(own(1)) == {"workers-1": "Empty"}
     assert gone(own(1, **changed)) == {}
 
 
-def test_a_node_that_the_scheduler_makes_room_on_stays() -> None:
+def test_node_nominated_for_pending_pod_is_not_removed() -> None:
     there = own(1)
     assert gone(there, pods=(pod("soon", nominated_node=there.node.name),)) == {}
 
 
 @pytest.mark.parametrize("kind", ["ReplicaSet", "DaemonSet"])
-def test_a_protected_pod_keeps_its_node_and_is_named(kind: str) -> None:
+def test_do_not_disrupt_pod_blocks_its_node_and_is_named(kind: str) -> None:
     about = meta("safe", namespace="default", annotations={names.DO_NOT_DISRUPT: "true"})
     plan = decide(world(own(1, small("safe", meta=about, owner_kind=kind)), own(2, running("b"))))
     assert "workers-1" not in going(plan)
     assert "Pod default/safe" in kept(plan)
 
 
-def test_a_budget_without_room_keeps_the_node_and_so_do_two_budgets() -> None:
+def test_exhausted_pdb_or_two_overlapping_pdbs_block_disruption() -> None:
     pair = own(1, small("a"), kind="t3.medium"), own(2, small("b"), kind="t3.medium")
     assert len(gone(*pair, pdbs=(guard(1),))) == 1
     plan = decide(world(*pair, pdbs=(guard(),)))
@@ -102,7 +102,7 @@ def test_a_budget_without_room_keeps_the_node_and_so_do_two_budgets() -> None:
     assert gone(*pair, pdbs=(guard(1), guard(1, "more"))) == {}
 
 
-def test_a_budget_may_let_pods_go_that_are_not_ready() -> None:
+def test_pdb_with_always_allow_policy_lets_unready_pods_be_evicted() -> None:
     ill = own(1, small("a", meta=meta("a", namespace="default")))
     ill = ill._replace(pods=tuple(msgspec.structs.replace(p, ready=False) for p in ill.pods))
     there = own(2, small("b"))
@@ -110,7 +110,7 @@ def test_a_budget_may_let_pods_go_that_are_not_ready() -> None:
     assert gone(ill, there, pdbs=(guard(always_allow_unhealthy=True),)) == {"workers-1": "Underutilized"}
 
 
-def test_with_a_deadline_drift_does_not_wait_for_pods_but_for_the_nodes_owner() -> None:
+def test_with_termination_grace_period_drift_ignores_pdbs_but_not_do_not_disrupt_on_node() -> None:
     old = {names.NODEPOOL_HASH: "0", names.NODEPOOL_HASH_VERSION: "v"}
     assert gone(own(1, small("a"), annotations=old), pdbs=(guard(),)) == {}
     assert gone(own(1, small("a"), annotations=old, termination_grace_seconds=60), pdbs=(guard(),)) == {
@@ -121,7 +121,7 @@ def test_with_a_deadline_drift_does_not_wait_for_pods_but_for_the_nodes_owner() 
 
 
 @pytest.mark.parametrize(("value", "holds"), [("true", True), ("2h", True), ("30m", False), ("false", False)])
-def test_a_pod_may_be_protected_for_a_while(value: str, *, holds: bool) -> None:
+def test_do_not_disrupt_with_duration_protects_pod_only_for_that_time(value: str, *, holds: bool) -> None:
     about = meta("a", namespace="default", annotations={names.DO_NOT_DISRUPT: value})
     protected = small("a", meta=about, started_at=NOW - timedelta(hours=1))
     plan = decide(world(own(1, protected), own(2, running("b"))))
@@ -129,19 +129,19 @@ def test_a_pod_may_be_protected_for_a_while(value: str, *, holds: bool) -> None:
     assert (f"protects it until {NOW + timedelta(hours=1):%H:%M:%S} UTC" in kept(plan)) is (value == "2h")
 
 
-def test_what_evicting_a_pod_costs() -> None:
+def test_eviction_cost_depends_on_priority_and_deletion_cost() -> None:
     assert eviction_cost(pod()) == 1
     assert eviction_cost(pod(priority=1 << 25)) == 2
     assert eviction_cost(worth(-(1 << 27))) == 0
     assert eviction_cost(pod(priority=2_000_000_000)) == 10
 
 
-def test_unlike_karpenter_a_node_with_a_pod_of_no_worth_is_not_empty() -> None:
+def test_unlike_karpenter_node_with_zero_eviction_cost_pod_is_not_empty() -> None:
     worthless = own(1, worth(-(1 << 30)))
     assert gone(worthless, pools=(pool(budgets=OPEN),)) == {}
 
 
-def test_a_node_costs_what_its_offering_does() -> None:
+def test_node_price_is_price_of_its_offering() -> None:
     offerings = (Offering(ZONE_A, "on-demand", 104_000_000), Offering(ZONE_A, "spot", 30_000_000))
     kinds = {ClassName("default"): (msgspec.structs.replace(TYPES[1], offerings=offerings),)}
     full = running("a", cpu="1900m")
@@ -170,31 +170,31 @@ def test_percentages_round_up() -> None:
     assert len(gone(*empty, pools=(pool(budgets=(DisruptionBudget(nodes="40%"),)),))) == 3
 
 
-def test_nodes_that_are_not_ready_or_going_count_against_a_budget() -> None:
+def test_unready_or_disrupting_nodes_count_against_budget() -> None:
     two = (pool(budgets=(DisruptionBudget(nodes="2"),)),)
     ill = own(5, ready="False", ready_since=NOW)
     assert len(gone(own(1), own(2), own(3), pools=two)) == 2
     assert len(gone(own(1), own(2), own(3), ill, pools=two)) == 1
 
 
-def test_a_schedule_that_cannot_be_read_closes_the_pool() -> None:
+def test_invalid_budget_schedule_blocks_disruption_in_pool() -> None:
     broken = (DisruptionBudget(nodes="100%", schedule="at noon", duration_seconds=60),)
     plan = decide(world(own(1), pools=(pool(budgets=broken),)))
     assert going(plan) == {}
     assert "has an invalid schedule" in kept(plan)
 
 
-def test_a_budget_for_no_reason_limits_nothing() -> None:
+def test_budget_with_empty_reasons_limits_nothing() -> None:
     assert len(gone(own(1), own(2), pools=(pool(budgets=(DisruptionBudget(nodes="0", reasons=()),)),))) == 2
 
 
-def test_what_must_go_goes_whatever_budgets_say() -> None:
+def test_expired_and_interrupted_nodes_are_removed_despite_zero_budget() -> None:
     closed = (pool(budgets=(DisruptionBudget(nodes="0"),)),)
     assert gone(own(1, small("a"), expire_after_seconds=3600), pools=closed) == {"workers-1": "Expired"}
     assert gone(own(1, small("a"), interruption=NOW), pools=closed) == {"workers-1": "Interrupted"}
 
 
-def test_each_node_that_goes_uses_the_budget_up() -> None:
+def test_each_disrupted_node_counts_against_budget() -> None:
     half = [own(n, small(f"p{n}")) for n in range(1, 7)]
     tight = (msgspec.structs.replace(ANY, budgets=(DisruptionBudget(nodes="2"),)),)
     assert len(gone(*half, pools=tight)) == 2
@@ -216,11 +216,11 @@ def test_consolidate_after_is_measured_from_the_last_pod_event() -> None:
     assert gone(*half, own(3), pools=never) == {}
 
 
-def test_all_empty_nodes_go_in_one_plan() -> None:
+def test_all_empty_nodes_are_removed_in_one_plan() -> None:
     assert len(gone(*(own(n) for n in range(1, 7)), own(9, running("a", cpu="1900m")))) == 6
 
 
-def test_only_the_policies_that_ask_for_it_move_pods() -> None:
+def test_pods_are_consolidated_under_balanced_policy_but_not_when_empty() -> None:
     half = own(1, small("a"), kind="t3.medium"), own(2, small("b"), kind="t3.medium")
     assert gone(*half, pools=(pool(budgets=OPEN),)) == {}
     balanced = msgspec.structs.replace(ANY, consolidation_policy="Balanced")
@@ -245,13 +245,13 @@ def test_pods_are_not_moved_to_nodes_in_their_own_consolidate_after() -> None:
     assert gone(settled, fresh, pools=waits) == {}
 
 
-def test_pending_pods_without_a_node_do_not_hold_consolidation() -> None:
+def test_unschedulable_pods_do_not_block_consolidation() -> None:
     nowhere = pod("nowhere", node_selector={"example.com/no": "such"})
     half = own(1, small("a"), kind="t3.medium"), own(2, small("b"), kind="t3.medium")
     assert len(gone(*half, pods=(nowhere,))) == 1
 
 
-def test_pools_share_a_saving_by_the_price_of_what_they_give() -> None:
+def test_nodes_of_two_pools_are_consolidated_into_one() -> None:
     """A pool that moves pods needs its part of the saving: here two nodes of two pools become one."""
     others = own(2, small("b"), kind="t3.medium", labels={names.NODEPOOL: "others"}, pool=PoolName("others"))
     pools = (ANY, msgspec.structs.replace(ANY, meta=meta("others")))
@@ -268,14 +268,14 @@ def test_unlike_karpenter_several_nodes_are_replaced_by_several() -> None:
     assert plan.price.after < plan.price.before * 0.99
 
 
-def test_a_replacement_may_become_nothing_dearer_than_what_it_replaces() -> None:
+def test_replacement_allows_no_type_more_expensive_than_replaced_node() -> None:
     plan = decide(world(own(1, running("a", cpu="1500m", memory="2Gi"))))
     (launch,) = plan.launches
     assert (launch.instance_type, launch.instance_types) == ("t3.medium", ("t3.medium",))
     assert next(r for r in launch.draft.requirements if r.key == names.INSTANCE_TYPE).values == ("t3.medium",)
 
 
-def test_what_is_planned_as_spot_is_not_bought_on_demand() -> None:
+def test_replacement_planned_as_spot_is_not_launched_on_demand() -> None:
     plan = decide(world(own(1, running("a", cpu="1500m")), instance_types=spotty(20) | {}))
     for launch in plan.launches:
         kinds = next(r for r in launch.draft.requirements if r.key == names.CAPACITY_TYPE)
@@ -283,7 +283,7 @@ def test_what_is_planned_as_spot_is_not_bought_on_demand() -> None:
 
 
 @pytest.mark.parametrize(("count", "goes"), [(1, False), (20, True)])
-def test_one_spot_node_is_replaced_by_another_only_if_that_may_become_many_types(count: int, *, goes: bool) -> None:
+def test_spot_to_spot_consolidation_requires_many_candidate_types(count: int, *, goes: bool) -> None:
     there = own(1, running("a", cpu="1500m"), kind="t3.xlarge", labels={names.CAPACITY_TYPE: "spot"})
     spot = msgspec.structs.replace(ANY, requirements=(Requirement(names.CAPACITY_TYPE, "In", ("spot",)),))
     asked = world(there, instance_types=spotty(count), pools=(spot,))
@@ -292,7 +292,7 @@ def test_one_spot_node_is_replaced_by_another_only_if_that_may_become_many_types
     assert going(decide(off)) == {}
 
 
-def test_unlike_karpenter_any_nodes_may_go_together() -> None:
+def test_unlike_karpenter_any_subset_of_nodes_can_be_consolidated_together() -> None:
     """Karpenter tries only those that come first in one order."""
     full = [own(n, running(f"f{n}", cpu="1900m", memory="7Gi")) for n in range(1, 9)]
     half = [own(n, small(f"h{n}"), kind="t3.medium") for n in range(11, 14)]
@@ -300,7 +300,7 @@ def test_unlike_karpenter_any_nodes_may_go_together() -> None:
     assert set(gone(*full, *half)) < {n.claim.name for n in half}
 
 
-def test_a_node_that_is_not_worth_moving_says_why() -> None:
+def test_node_not_worth_consolidating_reports_why() -> None:
     plan = decide(world(own(1, running("a", cpu="1900m", memory="3Gi"), kind="t3.medium")))
     assert going(plan) == {}
     assert "Underutilized Node" in kept(plan)
@@ -310,7 +310,7 @@ def test_a_node_that_is_not_worth_moving_says_why() -> None:
     assert "no new node could be launched for them at present" in kept(plan)
 
 
-def test_between_looks_at_consolidation_nodes_stay_and_the_reasons_are_those_of_the_last_look() -> None:
+def test_between_consolidation_searches_no_node_is_removed_and_last_reasons_are_reported() -> None:
     idle = world(own(1, small("a")), own(2, small("b")))
     assert going(decide(idle))
     assert not going(decide(msgspec.structs.replace(idle, consolidate=False)))
@@ -320,7 +320,7 @@ def test_between_looks_at_consolidation_nodes_stay_and_the_reasons_are_those_of_
     assert last.blocked == later.blocked != ()
 
 
-def test_a_saving_has_to_be_worth_the_pods_that_move() -> None:
+def test_consolidation_is_skipped_if_gain_is_too_small_for_pods_evicted() -> None:
     """Moving many pods for a few hundredths of a price is no gain."""
     pods = [running(f"p{n}", cpu="100m", memory="200Mi") for n in range(18)]
     slightly = {ClassName("default"): (instance_type("new.large", 2, 8, 0.1), *TYPES[1:])}
@@ -330,7 +330,7 @@ def test_a_saving_has_to_be_worth_the_pods_that_move() -> None:
 # 23. What comes first.
 
 
-def test_a_node_goes_once_its_replacement_is_initialised() -> None:
+def test_node_is_removed_only_once_its_replacement_is_initialized() -> None:
     leaving = own(1, running("a", cpu="1500m", memory="2Gi"))
     first = decide(world(leaving))
     (gone_node,) = (a for a in first.actions if isinstance(a, DisruptNode))
@@ -357,7 +357,7 @@ def test_a_node_goes_once_its_replacement_is_initialised() -> None:
     assert [a.claim.name for a in late.actions if isinstance(a, UndisruptNode)] == ["workers-1"]
 
 
-def test_a_replacement_for_less_has_as_many_values_as_min_values_ask() -> None:
+def test_cheaper_replacement_must_satisfy_min_values() -> None:
     there = own(1, running("a", cpu="1500m", memory="2Gi"))
     for least, replaced in ((1, True), (2, False)):
         wanted = Requirement(names.INSTANCE_TYPE, "In", tuple(KIND), min_values=least)
@@ -369,7 +369,9 @@ def test_a_replacement_for_less_has_as_many_values_as_min_values_ask() -> None:
     ("outcomes", "backs_off"),
     [(["sold out"], False), (["sold out", "sold out"], False), (["denied"], True), (["sold out", "bought"], True)],
 )
-def test_a_node_does_not_back_off_if_all_its_replacements_were_sold_out(outcomes: list[str], backs_off: bool) -> None:
+def test_node_does_not_back_off_if_all_replacements_failed_for_lack_of_capacity(
+    outcomes: list[str], backs_off: bool
+) -> None:
     replacements, answers = [], {}
     for number, outcome in enumerate(outcomes):
         name = f"new-{number}"
@@ -391,7 +393,7 @@ def test_a_node_does_not_back_off_if_all_its_replacements_were_sold_out(outcomes
     assert ("replacement/workers-1" in plan.stored.backoffs) == backs_off
 
 
-def test_a_node_whose_replacement_failed_is_left_alone_for_a_while() -> None:
+def test_node_backs_off_after_failed_replacement() -> None:
     there = own(1, running("a", cpu="1500m", memory="2Gi"))
     again = decide(world(there, configmap=after_failed_replacement(there.claim)))
     assert going(again) == {}
@@ -410,7 +412,7 @@ def test_a_node_whose_replacement_failed_is_left_alone_for_a_while() -> None:
         ({"image_id": "ami-0"}, "image ami-0 is no longer selected by EC2NodeClass default"),
     ],
 )
-def test_what_drifts(about: dict[str, Any], told: str) -> None:
+def test_node_drifts_on_changed_pool_hash_requirement_instance_type_or_image(about: dict[str, Any], told: str) -> None:
     zones = msgspec.structs.replace(ANY, requirements=(Requirement(names.ZONE, "In", (ZONE_A,)),))
     assert gone(own(1, running("a", cpu="1900m", memory="6Gi"), annotations=HASHED), pools=(zones,)) == {}
     plan = decide(world(own(1, running("a", cpu="1900m", memory="6Gi"), **about), pools=(zones,)))
@@ -432,7 +434,7 @@ def test_subnets_and_security_groups_of_the_instance_drift_too() -> None:
     assert gone(there._replace(machine=msgspec.structs.replace(there.machine, **same))) == {}
 
 
-def test_a_drifted_node_of_a_static_pool_is_replaced_first_whatever_is_on_it() -> None:
+def test_drifted_node_of_static_pool_waits_for_replacement_even_if_empty() -> None:
     old = HASHED | {names.NODEPOOL_HASH: "0"}
     static = msgspec.structs.replace(ANY, replicas=2)
     plan = decide(world(own(1, annotations=old), own(2, annotations=HASHED), pools=(static,)))
@@ -454,7 +456,7 @@ def test_a_node_of_a_full_reservation_does_not_drift() -> None:
     assert gone(held, pools=(pool(budgets=OPEN),), instances_listed_at=NOW, reservations_at=NOW) == {}
 
 
-def test_a_node_that_outlives_its_reservation_stays_and_is_labelled_as_on_demand() -> None:
+def test_node_that_outlives_its_reservation_is_kept_and_relabeled_on_demand() -> None:
     held = own(1, running("a", cpu="1900m"), labels={names.CAPACITY_TYPE: "reserved", names.RESERVATION: "cr-1"})
     plan = decide(world(held, pools=(pool(budgets=OPEN),)))
     [labels] = [a.labels for a in plan.actions if isinstance(a, RelabelNode)]
@@ -472,7 +474,7 @@ def test_a_pool_at_its_limit_can_replace_its_nodes() -> None:
     assert len(plan.launches) == 1
 
 
-def test_drifted_nodes_are_replaced_first_within_the_budget_and_empty_ones_go_before_others() -> None:
+def test_drifted_nodes_are_replaced_within_budget_and_empty_ones_are_removed_first() -> None:
     old = HASHED | {names.NODEPOOL_HASH: "0"}
     used = [own(n, running(f"a{n}", cpu="1900m", memory="6Gi"), annotations=old) for n in range(1, 5)]
     two = (msgspec.structs.replace(ANY, budgets=(DisruptionBudget(nodes="2"),)),)
@@ -483,7 +485,7 @@ def test_drifted_nodes_are_replaced_first_within_the_budget_and_empty_ones_go_be
     assert launch.reason.code == "Drifted"
 
 
-def test_unlike_karpenter_an_expired_node_is_replaced_before_it_goes() -> None:
+def test_unlike_karpenter_expired_node_is_replaced_before_it_is_removed() -> None:
     plan = decide(world(own(1, running("a", cpu="1900m", memory="6Gi"), expire_after_seconds=3600)))
     (expired,) = (a for a in plan.actions if isinstance(a, DisruptNode))
     (launch,) = plan.launches
@@ -493,7 +495,7 @@ def test_unlike_karpenter_an_expired_node_is_replaced_before_it_goes() -> None:
     assert young.next_at == NOW + timedelta(minutes=1)
 
 
-def test_a_node_that_is_ill_for_half_an_hour_is_replaced_unless_many_are() -> None:
+def test_node_unhealthy_for_30_minutes_is_replaced_unless_many_are_unhealthy() -> None:
     def ill(number: int, minutes: int) -> Own:
         return own(number, small(f"i{number}"), ready="Unknown", ready_since=NOW - timedelta(minutes=minutes))
 
@@ -507,7 +509,7 @@ def test_a_node_that_is_ill_for_half_an_hour_is_replaced_unless_many_are() -> No
     assert "4 of 13 nodes of NodePool workers are unhealthy" in kept(plan)
 
 
-def test_nodes_of_an_older_kubernetes_go_when_the_pool_asks_for_a_newer_one() -> None:
+def test_nodes_with_older_kubernetes_drift_when_pool_requests_newer_version() -> None:
     old = own(1, running("a", cpu="1900m", memory="6Gi"), kubelet_version="v1.35.4")
     assert gone(old) == {}
     about = meta("workers", annotations={names.KUBERNETES_VERSION: "1.36"})

@@ -1,4 +1,4 @@
-"""Where pods of a node that goes are told to go, they find what pending pods find: room, volumes, and the price."""
+"""Disruption simulates rescheduling with the same rules as for pending pods: capacity, volumes and price."""
 
 from typing import Any
 
@@ -32,14 +32,14 @@ def test_a_volume_moves_to_the_one_node_that_can_still_attach_it() -> None:
 UNREADY = guard(always_allow_unhealthy=True, blocks=True)
 
 
-def test_a_pod_that_may_go_because_it_is_not_ready_needs_a_place_too() -> None:
+def test_unready_pod_that_pdb_lets_be_evicted_still_needs_a_placement() -> None:
     ill = msgspec.structs.replace(small("a"), ready=False)
     plan = decide(world(own(1, ill, kind="t3.xlarge"), pdbs=(UNREADY,)))
     assert going(plan) == {"workers-1": "Underutilized"}
     assert [launch.pods for launch in plan.launches] == [("default/a",)]
 
 
-def test_room_is_bought_for_an_unready_pod_of_a_node_that_was_deleted() -> None:
+def test_node_is_launched_for_unready_pod_of_deleted_node() -> None:
     there = own(1, msgspec.structs.replace(small("a"), ready=False))
     deleted = msgspec.structs.replace(there.claim, meta=msgspec.structs.replace(there.claim.meta, deleted_at=NOW))
     assert [x.pods for x in decide(world(there._replace(claim=deleted), pdbs=(UNREADY,))).launches] == [("default/a",)]
@@ -50,14 +50,14 @@ def required(plan: Plan, key: str) -> Any:
     return next(entry.values for entry in launch.draft.requirements if entry.key == key)
 
 
-def test_a_replacement_is_not_bought_in_a_zone_where_it_would_cost_more_than_what_it_replaces() -> None:
+def test_replacement_is_not_launched_in_zone_where_it_costs_more_than_replaced_node() -> None:
     plan = decide(dear(spot("b.xlarge", a=0.15, c=0.9)))
     assert plan.launches[0].instance_types == ("b.xlarge",)
     assert required(plan, names.ZONE) == (ZONE_A,)
     assert {override.zone for override in plan.launches[0].candidates} == {ZONE_A}
 
 
-def test_a_type_that_is_dear_or_missing_where_a_replacement_may_be_is_no_fallback_for_it() -> None:
+def test_type_that_is_expensive_or_missing_in_replacement_zones_is_not_a_fallback() -> None:
     plan = decide(dear(spot("b.xlarge", a=0.15, c=0.9), spot("c.xlarge", a=0.5, c=0.2), spot("d.xlarge", c=0.2)))
     assert plan.launches[0].instance_types == ("b.xlarge",)
     cheap = decide(dear(spot("b.xlarge", a=0.15, c=0.2), spot("c.xlarge", a=0.2, c=0.2), spot("d.xlarge", c=0.9)))

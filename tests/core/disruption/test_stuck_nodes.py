@@ -1,4 +1,4 @@
-"""Nodes that would have to go although something on them has no other place: what holds them, and what they hold."""
+"""Nodes that are due for removal but whose pods fit nowhere else: what blocks them, and what they block."""
 
 from datetime import datetime, timedelta
 from typing import Any
@@ -38,7 +38,7 @@ def test_a_drifted_node_that_cannot_be_replaced_leaves_the_budget_to_empty_ones(
 
 
 @pytest.mark.parametrize("stuck", [1, 3, 9])
-def test_nor_does_it_keep_other_drifted_nodes_however_many_come_before_them(stuck: int) -> None:
+def test_irreplaceable_drifted_nodes_do_not_block_other_drifted_nodes(stuck: int) -> None:
     first = [bound(n, annotations=OLD) for n in range(1, stuck + 1)]
     plan = decide(world(*first, own(20, full("a"), annotations=OLD), own(21, full("b"), annotations=OLD), pools=ONE))
     assert going(plan) == {"workers-20": "Drifted"}
@@ -46,7 +46,7 @@ def test_nor_does_it_keep_other_drifted_nodes_however_many_come_before_them(stuc
     assert "and 1 is already going or not ready" in kept(plan)
 
 
-def test_where_brakes_let_only_one_node_be_bought_one_drifted_node_is_replaced() -> None:
+def test_one_drifted_node_is_replaced_if_limits_allow_only_one_launch() -> None:
     old = [own(n, running(f"a{n}", cpu="1500m"), running(f"b{n}", cpu="300m"), annotations=OLD) for n in range(1, 9)]
     plan = decide(world(*old, settings=DecisionSettings(launches_per_minute=1)))
     assert (len(going(plan)), len(plan.launches)) == (1, 1)
@@ -62,7 +62,7 @@ SMALLER = (msgspec.structs.replace(ANY, requirements=(Requirement(names.INSTANCE
 @pytest.mark.parametrize(
     ("max_nodes", "launched", "goes"), [(4, (), True), (3, (), False), (4, (NOW - timedelta(seconds=5),), False)]
 )
-def test_a_node_that_needs_more_replacements_than_a_minute_allows_begins_with_a_whole_minute(
+def test_node_needing_more_replacements_than_launch_rate_waits_for_full_minute_allowance(
     due: dict[str, Any], max_nodes: int, launched: tuple[datetime, ...], goes: bool
 ) -> None:
     large = own(1, *(running(name, cpu="1200m") for name in "abc"), kind="t3.xlarge", **due)
@@ -73,7 +73,7 @@ def test_a_node_that_needs_more_replacements_than_a_minute_allows_begins_with_a_
     assert ("launchesPerMinute allows only 2 new nodes in a minute" in kept(plan)) == bool(launched)
 
 
-def test_an_expired_node_with_a_disposable_volume_goes_and_the_plan_says_what_is_lost() -> None:
+def test_expired_node_with_disposable_volume_is_removed_and_plan_reports_data_loss() -> None:
     there = with_local_volume(1, is_disposable=True, expire_after_seconds=HOUR)
     plan = decide(world(there.pop("node"), **there))
     assert going(plan) == {"workers-1": "Expired"}
@@ -85,7 +85,7 @@ def test_an_expired_node_with_a_disposable_volume_goes_and_the_plan_says_what_is
     assert "the data of PersistentVolumeClaim default/data (volume disk) is on its disk" in kept(plan)
 
 
-def test_an_interrupted_node_says_what_has_no_place_too() -> None:
+def test_interrupted_node_is_removed_and_its_unplaceable_pod_is_reported_unschedulable() -> None:
     plan = decide(world(bound(1, interruption=NOW)))
     assert going(plan) == {"workers-1": "Interrupted"}
     assert [refusal.pod for refusal in plan.scheduling_failures] == ["default/p1"]
@@ -103,7 +103,7 @@ UNREADY = (node_class(conditions=(Condition("Ready", "False", "NoImages", "no im
         ({"provision": False}, "needs a new node first"),
     ],
 )
-def test_expiry_waits_while_nothing_can_be_bought(trouble: dict[str, Any], why: str) -> None:
+def test_expiration_waits_while_no_replacement_can_be_launched(trouble: dict[str, Any], why: str) -> None:
     there = own(1, full("a"), expire_after_seconds=HOUR)
     assert going(decide(world(there))) == {"workers-1": "Expired"}
     asked = world(there)

@@ -1,4 +1,4 @@
-"""Nodes that hold the place which their replacement needs go first, one at a time, and only then."""
+"""A node is terminated before its replacement only if it occupies the needed capacity, one node at a time."""
 
 from datetime import timedelta
 from typing import Any
@@ -32,7 +32,7 @@ def in_reservation(*nodes: Own, free: int = 0, paid: tuple[str, ...] = ("reserve
 
 
 @pytest.mark.parametrize("reason", REASONS)
-def test_a_node_of_a_static_pool_at_its_limit_goes_first(reason: str) -> None:
+def test_node_of_static_pool_at_its_limit_is_terminated_first(reason: str) -> None:
     plan = static(full(1, **REASONS[reason]), full(2))
     assert (first(plan), plan.launches) == ([reason], ())
     assert full(1).node.name not in {blocked.node for blocked in plan.blocked}
@@ -41,7 +41,7 @@ def test_a_node_of_a_static_pool_at_its_limit_goes_first(reason: str) -> None:
 
 
 @pytest.mark.parametrize("reason", REASONS)
-def test_a_node_in_a_full_reservation_goes_first_unless_anything_else_can_be_launched(reason: str) -> None:
+def test_node_in_full_reservation_is_terminated_first_unless_other_capacity_exists(reason: str) -> None:
     one = full(1, labels=IN_RESERVATION, **REASONS[reason])
     plan = in_reservation(one)
     assert (first(plan), plan.launches) == ([reason], ())
@@ -49,7 +49,7 @@ def test_a_node_in_a_full_reservation_goes_first_unless_anything_else_can_be_lau
         assert (first(other), len(other.launches)) == ([], 1)
 
 
-def test_the_next_node_waits_until_the_pool_is_whole_again() -> None:
+def test_next_node_waits_until_pool_is_back_to_full_size() -> None:
     assert first(static(drifted(1), drifted(2))) == ["Drifted"]
     assert going(static(marked(drifted(1), deleted_at=NOW), drifted(2))) == {}
     refilled = static(drifted(2))
@@ -58,7 +58,7 @@ def test_the_next_node_waits_until_the_pool_is_whole_again() -> None:
     assert first(static(drifted(2), full(3))) == ["Drifted"]
 
 
-def test_budgets_protections_and_the_setting_hold() -> None:
+def test_budgets_annotations_setting_and_circuit_breaker_block_terminate_first() -> None:
     nodes = (drifted(1), full(2))
     assert going(static(*nodes, budgets=(DisruptionBudget(nodes="0"),))) == {}
     assert going(static(*nodes, pdbs=(guard(),))) == {}
@@ -68,7 +68,7 @@ def test_budgets_protections_and_the_setting_hold() -> None:
     assert going(static(sick(1), sick(2))) == {}, "the brake"
 
 
-def test_a_node_stays_if_its_place_would_not_help() -> None:
+def test_node_is_not_terminated_first_if_that_would_not_enable_replacement() -> None:
     sold_out = InProcessState(
         capacity_errors=(CapacityError(capacity_type="on-demand", until=NOW + timedelta(minutes=3)),)
     )
@@ -77,21 +77,23 @@ def test_a_node_stays_if_its_place_would_not_help() -> None:
     assert going(in_reservation(drifted(1, labels=IN_RESERVATION), instance_types=another)) == {}
 
 
-def test_a_drifted_node_keeps_its_place_while_other_pods_wait_for_it() -> None:
+def test_drifted_node_is_not_terminated_first_while_pending_pods_wait_for_its_reservation() -> None:
     waiting = (pod("next", cpu="1500m"),)
     assert going(in_reservation(drifted(1, labels=IN_RESERVATION), pods=waiting)) == {}
     assert first(in_reservation(sick(1, labels=IN_RESERVATION), pods=waiting)) == ["Unhealthy"]
 
 
 @pytest.mark.parametrize(("minutes", "reasons"), [(1, []), (5, ["Drifted"])])
-def test_right_after_a_replacement_a_reservation_may_only_look_full(minutes: int, reasons: list[str]) -> None:
+def test_terminate_first_waits_after_recent_replacement_as_reservation_may_only_seem_full(
+    minutes: int, reasons: list[str]
+) -> None:
     new = full(2, labels=IN_RESERVATION, conditions=conditions(*READY, at=NOW - timedelta(minutes=minutes)))
     nodes = (drifted(1, labels=IN_RESERVATION), new)
     ended = msgspec.structs.replace(machine(3, claim="workers-3"), state="terminated")
     assert first(in_reservation(*nodes, instances=(*(one.machine for one in nodes), ended))) == reasons
 
 
-def test_at_max_nodes_only_a_node_that_is_not_ready_goes_first() -> None:
+def test_at_max_nodes_only_unready_node_is_terminated_first() -> None:
     def at_the_brake(one: Own) -> list[str]:
         return first(decide(world(one, pools=(pool(budgets=OPEN),), settings=DecisionSettings(max_nodes=1))))
 

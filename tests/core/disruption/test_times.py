@@ -1,4 +1,4 @@
-"""Times that people were promised: a pod's grace period, and consolidateAfter."""
+"""Timing guarantees for users: a pod's grace period, and consolidateAfter."""
 
 from datetime import timedelta
 
@@ -24,7 +24,7 @@ def told_to_end(minutes_ago: int, within_minutes: int) -> Pod:
     return pod("patient", node=ID, meta=about, termination_grace_seconds=3600)
 
 
-def test_a_pod_that_shuts_down_keeps_its_time_up_to_the_deadline_of_its_node() -> None:
+def test_terminating_pod_keeps_its_grace_period_up_to_node_deadline() -> None:
     """Told half an hour ago to end within the hour, on a node that goes in a quarter of an hour."""
     text = (NOW + 15 * MINUTE).isoformat()
     claim = leaving(termination_grace_seconds=3600)

@@ -1,4 +1,4 @@
-"""Work that cannot be repeated finishes where it is."""
+"""Pods whose work cannot be retried finish on their node before it is removed."""
 
 from datetime import timedelta
 from typing import Any
@@ -64,7 +64,7 @@ def fails_on(operator: str, *codes: int) -> dict[str, Any]:
         ({"podFailurePolicy": {"rules": [IGNORE | {"action": "FailJob"}]}}, {}, True),
     ],
 )
-def test_a_jobs_pod_finishes_unless_the_job_survives_evictions(spec: Any, status: Any, *, finishes: bool) -> None:
+def test_job_pod_must_finish_unless_its_job_survives_evictions(spec: Any, status: Any, *, finishes: bool) -> None:
     read = job(msgspec.json.encode({"metadata": {"name": "j", "uid": "u"}, "spec": spec, "status": status}))
     its = runner(owner_kind="Job", owner_uid="u", **annotated({names.INDEX_FAILURES: "1"}))
     assert must_finish(snapshot(jobs={"u": read}), its) is finishes
@@ -82,12 +82,14 @@ def test_a_jobs_pod_finishes_unless_the_job_survives_evictions(spec: Any, status
         (annotated({names.SAFE_TO_EVICT: "true"}), False),
     ],
 )
-def test_pods_that_run_to_an_end_keep_their_node_unless_they_are_given_up(fields: Any, *, finishes: bool) -> None:
+def test_run_to_completion_pods_block_removal_unless_low_priority_or_safe_to_evict(
+    fields: Any, *, finishes: bool
+) -> None:
     plan = decide(world(own(1, runner(**fields), kind="t3.xlarge")))
     assert (taints(plan), bool(going(plan))) == ({"workers-1": "Underutilized"} if finishes else {}, not finishes)
 
 
-def test_plan_explain_and_status_say_when_the_node_goes() -> None:
+def test_plan_explain_and_status_say_when_node_will_be_removed() -> None:
     asked = world(own(1, runner("a"), runner("b"), kind="t3.xlarge", **tainted()))
     plan, said = decide(asked), "goes when 2 pods have finished (default/a and 1 more)"
     found, (shown,) = explain_node(asked, plan, "workers-1"), drawn(asked)[2].nodes
@@ -98,7 +100,7 @@ def test_plan_explain_and_status_say_when_the_node_goes() -> None:
     assert (shown.phase, said in shown.reason) == ("Cordoned", True)
 
 
-def test_the_daemon_taints_what_its_search_has_found_and_keeps_the_taint_between_searches() -> None:
+def test_daemon_taints_nodes_found_by_search_and_keeps_taint_between_searches() -> None:
     asked = world(own(1, runner(), kind="t3.xlarge"))
     loop = replace(asked, consolidate=False)
     assert taints(decide(loop)) == {}
@@ -113,17 +115,17 @@ def test_of_two_nodes_whose_work_would_fit_on_one_only_one_is_tainted() -> None:
     assert taints(decide(world(first, own(2, runner("r2"), kind="t3.medium", **tainted())))) == {}
 
 
-def test_a_pending_pod_gets_the_room_on_a_node_that_is_tainted_for_a_saving() -> None:
+def test_pending_pod_uses_free_capacity_on_node_tainted_for_consolidation() -> None:
     plan = decide(world(own(1, runner(), kind="t3.xlarge", **tainted()), pods=(pod(),)))
     assert (plan.launches, taints(plan)) == ((), {"workers-1": ""})
 
 
-def test_a_pending_pod_gets_a_new_node_and_not_the_room_on_a_drifted_one() -> None:
+def test_pending_pod_gets_new_node_instead_of_free_capacity_on_drifted_node() -> None:
     plan = decide(world(own(1, runner(), kind="t3.xlarge", **tainted("Drifted"), **DRIFTED), pods=(pod(),)))
     assert [launch.pods for launch in plan.launches] == [("default/web",)]
 
 
-def test_the_node_goes_as_soon_as_its_work_has_ended() -> None:
+def test_tainted_node_is_removed_as_soon_as_its_jobs_finish() -> None:
     patient = replace(ANY, consolidate_after_seconds=3600)
     assert going(decide(world(own(1, last_pod_event_at=NOW), pools=(patient,)))) == {}
     assert going(decide(world(own(1, last_pod_event_at=NOW, **tainted()), pools=(patient,)))) == {"workers-1": "Empty"}
@@ -140,18 +142,18 @@ def test_the_node_goes_as_soon_as_its_work_has_ended() -> None:
         {"now": NOW + timedelta(days=3)},
     ],
 )
-def test_the_taint_is_lifted_when_the_node_stays_after_all(changed: Any) -> None:
+def test_taint_is_lifted_when_node_will_not_be_removed_after_all(changed: Any) -> None:
     there = own(1, runner(started_at=NOW), kind="t3.xlarge", **tainted())
     assert taints(decide(world(there, **changed))) == {"workers-1": ""}
 
 
-def test_the_taint_is_lifted_when_the_node_is_worth_its_price_again() -> None:
+def test_taint_is_lifted_when_node_is_no_longer_underutilized() -> None:
     plan = decide(world(own(1, runner(), kind="t3.medium", **tainted())))
     assert taints(plan) == {"workers-1": ""}
     assert "pod default/runner cannot be repeated" in kept(plan)
 
 
-def test_drift_and_closing_time_wait_too_and_drifted_nodes_are_tainted_within_the_budget() -> None:
+def test_drift_and_closed_hours_wait_for_jobs_and_drifted_nodes_are_tainted_within_budget() -> None:
     protected = runner(**annotated({names.DO_NOT_DISRUPT: "true"}))
     one = replace(ANY, budgets=(DisruptionBudget(nodes="1"),), consolidation_policy="WhenEmpty")
     plan = decide(world(own(1, protected, **DRIFTED), own(2, runner("b"), **DRIFTED), own(3), pools=(one,)))
@@ -160,7 +162,7 @@ def test_drift_and_closing_time_wait_too_and_drifted_nodes_are_tainted_within_th
     assert (taints(plan), going(plan)) == ({"workers-1": "Closed"}, {})
 
 
-def test_a_grace_period_limits_the_wait_for_drift_but_ends_nothing_for_a_saving() -> None:
+def test_termination_grace_period_limits_wait_for_drift_but_not_for_consolidation() -> None:
     plan = decide(world(own(1, runner(), termination_grace_seconds=1800, **DRIFTED)))
     (action,) = (a for a in plan.actions if isinstance(a, DisruptNode))
     assert "may finish first, for at most 30m (terminationGracePeriod)" in action.reason.message
@@ -176,7 +178,7 @@ def spot_notice() -> dict[str, Any]:
     }
 
 
-def test_a_spot_interruption_says_that_it_cannot_wait() -> None:
+def test_spot_interruption_reports_that_it_cannot_wait_for_jobs() -> None:
     (action,) = (a for a in decide(world(own(1, runner(), **spot_notice()))).actions if isinstance(a, DisruptNode))
     assert "this cannot wait for work that cannot be repeated, such as pod default/runner" in action.reason.message
 
@@ -186,21 +188,21 @@ def evicted(plan: Plan) -> set[str]:
 
 
 @pytest.mark.parametrize("why", ["Expired", "Drifted", "Underutilized", "Static", "Interrupted"])
-def test_a_drain_evicts_the_other_pods_and_buys_room_only_for_them(why: str) -> None:
+def test_drain_evicts_only_non_job_pods_and_launches_capacity_only_for_them(why: str) -> None:
     plan = decide(world(draining(why, runner(), small("web"))))
     assert evicted(plan) == {"web"}
     assert [launch.pods for launch in plan.launches] == [("default/web",)]
     assert any("goes when 1 pod has finished" in n.reason.message and not n.warning for n in plan.notices)
 
 
-def test_a_drain_waits_for_work_after_a_deletion_by_hand_and_after_a_spot_notice_until_its_grace_period() -> None:
+def test_drain_waits_for_job_after_manual_deletion_and_until_its_grace_period_after_spot_notice() -> None:
     for grace, expected in ((30, set()), (118, {"runner"}), (3600, {"runner"})):
         work = runner(termination_grace_seconds=grace)
         assert evicted(decide(world(draining("Interrupted", work, **spot_notice())))) == expected
     assert evicted(decide(world(draining("", runner())))) == set()
 
 
-def test_a_drain_waits_for_work_that_tolerates_every_taint_until_the_deadline() -> None:
+def test_drain_waits_until_deadline_for_job_that_tolerates_every_taint() -> None:
     ends = NOW + timedelta(hours=1)
     anywhere = runner(tolerations=(Toleration(operator="Exists"),))
     there = draining("Expired", anywhere, annotations={names.TERMINATION_TIMESTAMP: ends.isoformat()})
@@ -208,17 +210,17 @@ def test_a_drain_waits_for_work_that_tolerates_every_taint_until_the_deadline() 
     assert [a.pod.name for a in decide(world(there, now=ends)).actions if isinstance(a, DeletePod)] == ["runner"]
 
 
-def test_no_deadline_ends_work_that_came_to_a_node_just_as_it_went_for_a_saving() -> None:
+def test_job_that_arrives_as_consolidation_drain_begins_is_not_killed_at_deadline() -> None:
     there = draining("Underutilized", runner(), annotations={names.TERMINATION_TIMESTAMP: NOW.isoformat()})
     assert not [a for a in decide(world(there)).actions if isinstance(a, TerminateMachine | DeletePod | EvictPod)]
 
 
-def test_a_drain_that_only_waits_for_work_uses_up_no_budget() -> None:
+def test_drain_that_only_waits_for_jobs_uses_no_budget() -> None:
     one = (replace(ANY, budgets=(DisruptionBudget(nodes="1"),)),)
     assert going(decide(world(draining("Expired", runner()), own(2), pools=one))) == {"workers-2": "Empty"}
 
 
-def test_jobs_with_retries_move_last_and_the_longest_running_last_of_all() -> None:
+def test_jobs_with_retries_are_evicted_last_and_longest_running_last_of_all() -> None:
     def of_job(number: int, minutes: int) -> Own:
         began = NOW - timedelta(minutes=minutes)
         return own(number, runner(f"j{number}", owner_kind="Job", owner_uid="u", started_at=began), kind="t3.medium")

@@ -1,4 +1,4 @@
-"""A node that is kept, or only waits, holds up no other. And what earlier releases left half done is finished."""
+"""Blocked or waiting nodes do not delay other nodes, and drains begun by earlier releases are completed."""
 
 from datetime import timedelta
 
@@ -69,22 +69,22 @@ def test_a_node_that_only_waits_for_load_balancers_uses_no_budget():
     assert gone(draining(own(1, small("web")), "Drifted", excluded=NOW), own(2), own(3), **about) == {}
 
 
-def test_a_drain_that_a_closed_budget_keeps_uses_no_budget_of_the_pool():
+def test_drain_blocked_by_pdb_uses_no_pool_budget():
     kept = draining(own(1, small("web")))
     assert "Empty" in gone(kept, own(2), own(3), pools=ONE_AT_A_TIME, pdbs=(guard(),)).values()
 
 
-def test_a_dead_node_that_its_data_keeps_uses_no_budget_and_is_told_once():
+def test_unready_node_blocked_by_data_uses_no_budget_and_is_reported_once():
     plan = decide(world(tied(unready(1)), own(2), pools=ONE_AT_A_TIME))
     assert going(plan) == {"workers-2": "Empty"}
     assert [notice.reason.code for notice in plan.notices if notice.warning] == ["NodeKept"]
 
 
-def test_the_room_on_an_expired_node_that_is_kept_is_used():
+def test_free_capacity_on_blocked_expired_node_is_used():
     assert gone(tied(own(1, expire_after_seconds=1)), own(2, small("web"))) == {"workers-2": "Underutilized"}
 
 
-def test_a_static_pool_shrinks_by_the_node_that_can_go_even_if_that_is_dead():
+def test_static_pool_scales_down_by_removing_unblocked_node_even_if_unready():
     pools = (replace(ONE_AT_A_TIME[0], replicas=1),)
     assert gone(tied(own(1)), own(2, small("a"), small("b")), pools=pools) == {"workers-2": "Static"}
     assert gone(tied(own(1)), unready(2, minutes=5), pools=pools) == {"workers-2": "Static"}
@@ -95,7 +95,7 @@ def test_only_one_node_at_a_time_is_cordoned_for_an_operator():
     assert len(of_kind(world(*nodes, pdbs=(guard(),)), a.CordonNode)) == 1
 
 
-def test_the_cordon_for_an_operator_buys_no_replacement_but_the_spare_room_that_it_takes():
+def test_cordon_for_operator_launches_no_replacement_except_for_lost_headroom():
     one = own(1, small("primary"), expire_after_seconds=1)
     pools = (replace(ANY, headroom=(Headroom(1, amounts("100m", "100Mi")),)),)
     assert decide(world(one, pools=pools, pdbs=(guard(),))).launches == ()
@@ -112,12 +112,12 @@ def runner(days=0):
 
 
 @pytest.mark.parametrize(("grace", "is_tainted"), [(None, False), (30 * 86_400, True)])
-def test_old_work_on_an_expired_node_keeps_new_work_off_only_if_a_deadline_will_end_it(grace, is_tainted):
+def test_expired_node_with_long_running_job_is_tainted_only_if_it_has_a_deadline(grace, is_tainted):
     one = own(1, runner(days=3), expire_after_seconds=1, termination_grace_seconds=grace)
     assert bool(of_kind(world(one), a.SetFinishing)) == is_tainted
 
 
-def test_spare_room_at_a_limit_does_not_lift_the_taint_for_work():
+def test_unmet_headroom_at_pool_limit_does_not_lift_finishing_taint():
     one = own(1, runner(), expire_after_seconds=1)
     taint = replace(DISRUPTED, key=names.FINISHING_TAINT, value="Expired")
     node = annotated(replace(one.node, taints=(taint,)), **{names.FINISHING_SINCE: OLD.isoformat()})
@@ -125,7 +125,7 @@ def test_spare_room_at_a_limit_does_not_lift_the_taint_for_work():
     assert of_kind(world(one._replace(node=node), pools=pools), a.SetFinishing) == []
 
 
-def test_the_pause_after_a_failed_replacement_grows():
+def test_backoff_after_failed_replacement_grows():
     old, new = own(1, running("web")), own(2)
     marked = replace(old.claim, conditions=(*old.claim.conditions, Condition("DisruptionReason", "True", "Drifted")))
     old = old._replace(claim=annotated(marked, **{names.REPLACED_BY: '["workers-2"]'}))
@@ -134,7 +134,7 @@ def test_the_pause_after_a_failed_replacement_grows():
 
 
 @pytest.mark.parametrize(("age", "backs_off"), [(30, False), (10, True)], ids=["older", "bought for it"])
-def test_a_node_that_goes_causes_a_pause_only_if_it_was_bought_as_the_replacement(age, backs_off):
+def test_deleted_target_node_causes_backoff_only_if_launched_as_the_replacement(age, backs_off):
     old, new = own(1, running("web")), draining(own(2))
     [mark] = conditions("DisruptionReason", at=NOW - timedelta(seconds=10))
     marked = replace(old.claim, conditions=(*old.claim.conditions, replace(mark, reason="Drifted")))
@@ -146,7 +146,7 @@ def test_a_node_that_goes_causes_a_pause_only_if_it_was_bought_as_the_replacemen
     assert ("replacement/workers-1" in plan.stored.backoffs) == backs_off
 
 
-def test_the_pods_of_a_closed_pool_need_nobody():
+def test_pending_pods_of_closed_pool_need_no_user_attention():
     found = world(pods=(pod("web"),), pools=(replace(ANY, closed=(ClosedWindow("0 12 * * *", 8 * 3600),)),))
     fleet = build_status_document(found, decide(found), bundled_price_table(found.cluster.region))
     assert "PodsRefused" not in {trouble.code for trouble in problems_needing_attention(fleet)}
@@ -168,7 +168,7 @@ def working_before_maintenance(days_left, days_run):
 
 
 @pytest.mark.parametrize(("days_left", "days_run", "told"), [(14, 1, []), (1, 1, ["NodeKept"]), (14, 3, ["NodeKept"])])
-def test_work_is_a_warning_if_maintenance_is_near_or_it_may_never_end(days_left, days_run, told):
+def test_job_gives_warning_if_maintenance_is_near_or_job_may_never_finish(days_left, days_run, told):
     warnings = [notice.reason for notice in working_before_maintenance(days_left, days_run).notices if notice.warning]
     assert [warning.code for warning in warnings] == told
     assert any(names.SAFE_TO_EVICT in warning.message for warning in warnings) == (days_run > 2)
@@ -183,23 +183,23 @@ def test_a_node_whose_work_may_last_until_its_maintenance_takes_no_new_pods(days
     assert "it takes no new pods; EC2's deadline lets its drain begin at" in blocked.message
 
 
-def test_a_deleted_pool_keeps_a_node_with_data_and_a_deleted_claim_does_not():
+def test_data_blocks_drain_after_pool_deletion_but_not_after_nodeclaim_deletion():
     one = draining(tied(own(1)))
     assert (evicted(world(one)), evicted(world(one, pools=()))) == (["files"], [])
     assert [notice.reason.code for notice in decide(world(one, pools=())).notices if notice.warning] == ["NodeKept"]
 
 
-def test_the_node_of_a_trial_does_not_wait_for_its_pod_to_finish():
+def test_drain_of_test_node_does_not_wait_for_its_own_test_pod():
     name = f"{own(1).claim.name}-pull"
     test_pod = small(name, restart_policy="Never", started_at=NOW - timedelta(minutes=1))
     assert evicted(world(draining(own(1, test_pod, annotations={names.TEST_NODE: NOW.isoformat()})))) == [name]
 
 
-def test_the_node_of_a_trial_waits_for_a_users_pod_to_finish():
+def test_drain_of_test_node_waits_for_user_pod_to_finish():
     assert evicted(world(draining(own(1, runner(), annotations={names.TEST_NODE: NOW.isoformat()})))) == []
 
 
-def test_a_static_pool_that_is_scaled_to_nothing_does_not_wait_for_replicas_that_have_no_place():
+def test_static_pool_scaled_to_zero_does_not_wait_for_unschedulable_replicas():
     about = {"pools": (replace(ANY, replicas=0),), "pods": (pod("b", owner_uid="web"),)}
     assert gone(own(1, small("a", owner_uid="web")), **about) == {"workers-1": "Static"}
 
@@ -219,7 +219,7 @@ LEFT_BEHIND = {
 
 
 @pytest.mark.parametrize("one", LEFT_BEHIND.values(), ids=LEFT_BEHIND)
-def test_a_drain_that_an_earlier_release_began_goes_on_with_care(one):
+def test_drain_begun_by_earlier_release_continues_with_one_eviction_at_a_time(one):
     found = world(one, own(2))
     if not evicted(found):
         assert of_kind(found, a.CordonNode) or of_kind(found, a.BeginTermination)
@@ -227,7 +227,7 @@ def test_a_drain_that_an_earlier_release_began_goes_on_with_care(one):
     assert (evicted(found), of_kind(found, a.DeletePod)) == (["a"], [])
 
 
-def test_an_empty_node_that_was_to_take_a_moving_pod_waits_for_its_own_replacement():
+def test_empty_drifted_node_that_was_a_pods_target_waits_for_its_own_replacement():
     drifted = own(2, annotations={names.NODEPOOL_HASH: "0", names.NODEPOOL_HASH_VERSION: "v"})
     pools = (replace(ANY, consolidate_after_seconds=None),)
     plan = decide(world(own(1, small("web"), expire_after_seconds=3600), drifted, pools=pools))
@@ -254,7 +254,7 @@ def disrupted(plan):
     return [action.reason.code for action in plan.actions if isinstance(action, a.DisruptNode)]
 
 
-def test_an_expiry_does_not_put_off_the_deadline_of_an_earlier_drift():
+def test_expiration_does_not_postpone_deadline_of_earlier_drift():
     waiting = expired_and_drifted(46, runner(days=3))
     assert disrupted(waiting) == []
     [blocked] = waiting.blocked
@@ -275,7 +275,7 @@ def test_a_drift_that_the_budgets_forbid_does_not_shorten_the_grace_of_an_expire
     assert disrupted(expired_and_drifted(53, runner(days=3), pools=pools)) == ["Expired"]
 
 
-def test_an_expiry_does_not_hide_that_maintenance_will_end_a_nodes_work():
+def test_expiration_does_not_hide_warning_that_maintenance_will_kill_a_job():
     start = {names.MAINTENANCE: (NOW + timedelta(days=1)).isoformat()}
     age = int((NOW - OLD).total_seconds())
     plan = decide(world(own(1, runner(), annotations=start, expire_after_seconds=age - 60)))
@@ -285,7 +285,7 @@ def test_an_expiry_does_not_hide_that_maintenance_will_end_a_nodes_work():
 
 
 @pytest.mark.parametrize("lost", [None, names.TAG_CLUSTER, names.TAG_CLUSTER_UID, names.TAG_MANAGED])
-def test_data_keeps_a_stopped_instance_also_if_it_has_lost_a_tag(lost):
+def test_data_blocks_removal_of_stopped_instance_even_if_it_lost_a_tag(lost):
     one = own(1)
     tags = {key: value for key, value in one.machine.tags.items() if key != lost}
     one = one._replace(machine=replace(one.machine, state="stopped", tags=tags))
@@ -299,7 +299,7 @@ def tolerant(name):
 
 
 @pytest.mark.parametrize(("allowed", "together"), [(1, 1), (2, 2)])
-def test_nodes_go_for_a_saving_together_only_if_the_budget_lets_their_returning_pods_end_at_once(allowed, together):
+def test_nodes_are_consolidated_together_only_if_pdb_allows_evicting_their_tolerating_pods_at_once(allowed, together):
     kept = own(3, annotations={names.DO_NOT_DISRUPT: "true"}, kind="t3.xlarge")
     about = {"pdbs": (guard(allowed),), "pools": (replace(ANY, budgets=(DisruptionBudget(nodes="100%"),)),)}
     first, second = own(1, tolerant("a")), own(2, tolerant("b"))

@@ -1,4 +1,4 @@
-"""A moved pod that is unready at night is no trouble while it may need a pod that waits for the morning."""
+"""No MoveHalted warning while an unready replacement pod may depend on a pod that waits for a closed pool."""
 
 from datetime import timedelta
 
@@ -29,17 +29,17 @@ def is_halted(now, *, pool=CLOSING, pending=(DATABASE,), started=(), moved_at=NO
     return any(notice.reason.code == "MoveHalted" for notice in plan.notices)
 
 
-def test_the_patience_counts_from_the_opening():
+def test_move_halted_timeout_starts_when_the_closed_pool_opens():
     assert [is_halted(time) for time in (NOW + 60 * MINUTE, OPENS + 9 * MINUTE)] == [False, False]
     assert is_halted(OPENS + 10 * MINUTE)
 
 
-def test_it_counts_from_the_start_of_the_database_if_that_is_later():
+def test_move_halted_timeout_starts_with_the_database_if_that_starts_later():
     late = {"pending": (), "started": (replace(DATABASE, started_at=OPENS + 8 * MINUTE),)}
     assert (is_halted(OPENS + 17 * MINUTE, **late), is_halted(OPENS + 18 * MINUTE, **late)) == (False, True)
 
 
-def test_a_pod_that_crashes_without_its_database_is_no_halt_either():
+def test_pod_that_crashes_while_its_database_is_pending_gets_no_move_halted_warning():
     assert not is_halted(NOW + 60 * MINUTE, crash="CrashLoopBackOff")
 
 
@@ -54,5 +54,5 @@ def test_a_pod_that_crashes_without_its_database_is_no_halt_either():
     ],
     ids=["no pod waits", "a missing image", "since the day", "another team's pool", "closed for weeks"],
 )
-def test_a_halt_that_the_night_does_not_explain_is_told_at_once(change):
+def test_move_halted_warning_is_not_delayed_if_closed_hours_are_not_the_cause(change):
     assert is_halted(NOW + 10 * MINUTE, **change)

@@ -1,4 +1,4 @@
-"""Whatever can stay stays: empty nodes go first, pods move once, and an expired node waits for its replacement."""
+"""Which nodes are disrupted: empty nodes first, pods at most once an hour, expired nodes only if replaceable."""
 
 from collections import Counter
 from datetime import timedelta
@@ -43,7 +43,7 @@ def marked(name: str, said: dict[str, str], **fields: Any) -> Pod:
     return small(name, meta=meta(name, namespace="default", annotations=said), **fields)
 
 
-def test_no_pod_moves_while_an_empty_node_waits_for_its_time() -> None:
+def test_no_consolidation_while_an_empty_node_waits_for_consolidate_after() -> None:
     busy = (own(1, small("a"), **MEDIUM), own(2, small("b"), **MEDIUM))
     asked = world(*busy, own(3, last_pod_event_at=NOW))
     plan = decide(asked)
@@ -52,17 +52,17 @@ def test_no_pod_moves_while_an_empty_node_waits_for_its_time() -> None:
     assert going(decide(replace(asked, now=NOW + timedelta(minutes=1)))) == {"workers-3": "Empty"}
 
 
-def test_no_pod_moves_to_an_empty_node_while_a_new_pod_keeps_that_from_going() -> None:
+def test_no_consolidation_onto_an_empty_node_whose_removal_a_new_pod_delays() -> None:
     assert gone(own(1, small("a"), kind="t3.xlarge"), own(2, **MEDIUM), pods=(pod(unschedulable=False),)) == {}
 
 
-def test_an_empty_node_that_stays_takes_pods() -> None:
+def test_empty_node_with_do_not_disrupt_is_a_consolidation_target() -> None:
     assert gone(own(1, small("a"), **MEDIUM), own(2, annotations={names.DO_NOT_DISRUPT: "true"})) == {
         "workers-1": "Underutilized"
     }
 
 
-def test_pods_are_not_moved_to_a_node_that_goes_next() -> None:
+def test_node_that_is_drifted_or_about_to_expire_is_not_a_target_node() -> None:
     full = running("b", cpu="1500m")
     assert gone(own(1, small("a"), **MEDIUM), own(2, full, **MEDIUM))
     assert not gone(own(1, small("a"), **MEDIUM), own(2, full, expire_after_seconds=9 * 3600 + 600, **MEDIUM))
@@ -70,14 +70,14 @@ def test_pods_are_not_moved_to_a_node_that_goes_next() -> None:
     assert [launch.pods for launch in plan.launches] == [("default/a",)]
 
 
-def test_of_equal_savings_the_node_goes_whose_pods_ask_for_least_and_are_youngest() -> None:
+def test_equal_savings_remove_the_node_with_the_smallest_and_youngest_pods() -> None:
     busy = own(1, running("a", cpu="1200m", memory="300Mi"), **MEDIUM)
     assert set(gone(busy, own(2, small("b"), **MEDIUM), pools=ONE)) == {"workers-2"}
     old, young = own(1, small("a", started_at=OLD), **MEDIUM), own(2, small("b", started_at=NOW), **MEDIUM)
     assert set(gone(old, young, pools=ONE)) == {"workers-2"}
 
 
-def test_the_pod_with_a_high_disruption_cost_stays() -> None:
+def test_consolidation_spares_the_pod_with_a_high_disruption_cost() -> None:
     dear = own(1, marked("a", {names.DISRUPTION_COST: "300000000"}), **MEDIUM)
     assert set(gone(dear, own(2, running("b", cpu="800m", memory="300Mi"), **MEDIUM))) == {"workers-2"}
 
@@ -88,7 +88,7 @@ def test_the_deletion_cost_counts_only_without_a_disruption_cost(said: str | Non
     assert eviction_cost(marked("a", both)) == cost
 
 
-def test_a_pod_that_has_just_moved_rests_for_an_hour_also_under_a_new_daemon() -> None:
+def test_rescheduled_pod_is_not_consolidated_for_an_hour_even_after_a_daemon_restart() -> None:
     (written,) = state_in_configmap.plan_state_write(decide(world(draining("Drifted", small("old", owner_uid="web")))))
     stored = decode_state_configmap(msgspec.json.encode({"data": {"moved": written.recent_moves}}))
     asked = world(own(2, small("new", owner_uid="web"), kind="t3.xlarge"), configmap=stored)
@@ -120,7 +120,7 @@ def moves_within_an_hour(asked: Snapshot) -> Counter[str]:
     return moves
 
 
-def test_no_pod_moves_twice_within_an_hour_although_a_budget_spreads_the_steps() -> None:
+def test_no_pod_is_evicted_twice_in_an_hour_when_a_budget_allows_one_node_at_a_time() -> None:
     shapes = [("t3.large", 1500, 1), ("t3.large", 1500, 2), ("t3.large", 1500, 2), ("t3.xlarge", 500, 3)]
     nodes = [
         own(n, running(f"p{n}", cpu=f"{cpu}m", memory=f"{gib}Gi", owner_uid=f"o{n}"), kind=kind)
@@ -143,7 +143,7 @@ SOLD_OUT = tuple(replace(t, offerings=tuple(replace(o, available=False) for o in
         {"pools": (replace(ANY, requirements=(Requirement(names.INSTANCE_TYPE, "In", ("none.large",)),)),)},
     ],
 )
-def test_an_expired_node_stays_whatever_keeps_a_replacement_from_being_bought(changed: Any) -> None:
+def test_expired_node_is_not_removed_if_no_replacement_can_be_launched(changed: Any) -> None:
     expired = own(1, small("a"), expire_after_seconds=3600)
     plan = decide(world(expired, **changed))
     assert not going(plan)
@@ -151,7 +151,7 @@ def test_an_expired_node_stays_whatever_keeps_a_replacement_from_being_bought(ch
     assert gone(expired) == {"workers-1": "Expired"}
 
 
-def test_expendable_pods_keep_no_node_unless_they_are_protected() -> None:
+def test_expendable_pods_do_not_block_node_removal_unless_protected() -> None:
     filler = small("filler", priority=-100)
     (action,) = (a for a in decide(world(own(1, filler))).actions if isinstance(a, DisruptNode))
     assert (action.reason.code, action.expendable) == ("Empty", ("default/filler",))
@@ -162,12 +162,12 @@ def test_expendable_pods_keep_no_node_unless_they_are_protected() -> None:
 
 
 @pytest.mark.parametrize("owner", ["DaemonSet", "Node"])
-def test_safe_to_evict_on_a_daemon_or_a_static_pod_keeps_no_node(owner: str) -> None:
+def test_safe_to_evict_false_on_a_daemonset_or_static_pod_does_not_block_removal(owner: str) -> None:
     assert gone(own(1, marked("a", {names.SAFE_TO_EVICT: "false"}, owner_kind=owner))) == {"workers-1": "Empty"}
     assert not gone(own(1, marked("a", {names.DO_NOT_DISRUPT: "true"}, owner_kind=owner)))
 
 
-def test_no_pod_is_promised_the_room_of_a_node_that_the_plan_gives_up() -> None:
+def test_no_pod_is_placed_on_a_node_that_the_same_plan_deletes() -> None:
     starting = (*conditions("Launched", "Registered", at=OLD), Condition("Initialized", "Unknown", last_transition=OLD))
     taints = (Taint("node.cloudprovider.kubernetes.io/uninitialized", "NoSchedule"),)
     there = own(1, conditions=starting, taints=taints)

@@ -1,4 +1,4 @@
-"""What keeps a node that its pool would let go: marks of people, pods that nothing brings back, budgets."""
+"""What blocks the disruption of a node: annotations, pods without a controller, PDBs and disruption budgets."""
 
 from datetime import timedelta
 from typing import Any
@@ -49,7 +49,7 @@ def pair(pod: Pod) -> tuple[Own, Own]:
         (names.DO_NOT_EVICT, "false", False),
     ],
 )
-def test_a_pod_keeps_its_node_in_the_words_of_every_autoscaler(key: str, value: str, *, holds: bool) -> None:
+def test_pod_annotations_of_every_autoscaler_block_disruption(key: str, value: str, *, holds: bool) -> None:
     pod = small("a", meta=meta("a", namespace="default", annotations={key: value}))
     plan = decide(world(*pair(pod)))
     assert ("workers-1" not in going(plan)) is holds
@@ -61,7 +61,7 @@ def test_a_pod_keeps_its_node_in_the_words_of_every_autoscaler(key: str, value: 
 
 @pytest.mark.parametrize("key", [names.DO_NOT_CONSOLIDATE, names.SCALE_DOWN_DISABLED, names.DO_NOT_DISRUPT])
 @pytest.mark.parametrize("where", ["node", "claim"])
-def test_a_node_is_kept_in_the_words_of_every_autoscaler(key: str, where: str) -> None:
+def test_node_annotations_of_every_autoscaler_block_disruption(key: str, where: str) -> None:
     there = own(1)
     said = msgspec.structs.replace(getattr(there, where).meta, annotations={key: "True"})
     there = there._replace(**{where: msgspec.structs.replace(getattr(there, where), meta=said)})
@@ -70,7 +70,7 @@ def test_a_node_is_kept_in_the_words_of_every_autoscaler(key: str, where: str) -
     assert f'is annotated {key}: "True"' in kept(plan)
 
 
-def test_a_pod_that_nothing_brings_back_holds_all_that_is_voluntary() -> None:
+def test_pod_without_a_controller_blocks_all_voluntary_disruption() -> None:
     alone = small("by-hand", owner_kind="")
     for about in ({}, {"annotations": DRIFTED}, {"annotations": DRIFTED, "termination_grace_seconds": 60}):
         plan = decide(world(own(1, alone, **about), FULL))
@@ -85,7 +85,7 @@ def test_a_pod_that_nothing_brings_back_holds_all_that_is_voluntary() -> None:
     assert "workers-1" in gone(own(1, small("by-hand", owner_kind="", meta=fine)), own(2, small("b")))
 
 
-def test_no_place_is_kept_for_a_pod_that_does_not_come_back() -> None:
+def test_no_capacity_is_launched_for_a_pod_without_a_controller() -> None:
     heavy = running("by-hand", cpu="1900m", memory="6Gi", owner_kind="")
     plan = decide(world(own(1, heavy, interruption=NOW)))
     assert (going(plan), plan.launches, plan.placements) == ({"workers-1": "Interrupted"}, (), ())
@@ -116,7 +116,7 @@ def unready(name: str, phase: str) -> Own:
         ("Running", (guard(is_met=True), guard(name="more", is_met=True)), False),
     ],
 )
-def test_a_broken_pod_holds_its_node_only_where_the_eviction_api_would_refuse_it(
+def test_unready_pod_blocks_disruption_only_if_the_eviction_api_would_reject_it(
     phase: str, budgets: tuple[PodDisruptionBudget, ...], *, goes: bool
 ) -> None:
     there = running("b", cpu="1500m", meta=meta("b", namespace="other"))
@@ -124,7 +124,7 @@ def test_a_broken_pod_holds_its_node_only_where_the_eviction_api_would_refuse_it
     assert ("workers-1" in going(plan)) is goes
 
 
-def test_a_healthy_pod_is_guarded_by_a_budget_that_is_just_met() -> None:
+def test_exactly_met_pdb_blocks_the_eviction_of_a_healthy_pod() -> None:
     assert gone(*pair(small("a")), pdbs=(guard(is_met=True),)) == {}
 
 
@@ -132,7 +132,7 @@ def daemon(**fields: Any) -> Pod:
     return running("log", cpu="100m", owner_kind="DaemonSet", **fields)
 
 
-def test_a_daemonsets_pod_that_its_budget_never_lets_go_ends_with_its_node() -> None:
+def test_daemonset_pod_with_a_blocking_pdb_is_terminated_with_its_node() -> None:
     """Kubernetes cannot count such pods against maxUnavailable, so their budgets allow nothing, for ever."""
     assert gone(own(1, daemon()), pdbs=(guard(),)) == {"workers-1": "Empty"}
     on_it = msgspec.structs.replace(daemon(), node_name=ID, phase="Running")
@@ -143,7 +143,7 @@ def test_a_daemonsets_pod_that_its_budget_never_lets_go_ends_with_its_node() -> 
 
 
 @pytest.mark.parametrize("key", [names.DO_NOT_DISRUPT, names.SAFE_TO_EVICT])
-def test_a_mark_that_keeps_nothing_is_told_of_before_anything_is_evicted(key: str) -> None:
+def test_do_not_disrupt_set_as_a_label_is_reported_before_any_eviction(key: str) -> None:
     value = "false" if key == names.SAFE_TO_EVICT else "true"
     labelled = [small(n, owner_uid="rs", meta=meta(n, namespace="default", labels={key: value})) for n in ("a", "b")]
     fresh = (msgspec.structs.replace(ANY, consolidate_after_seconds=12 * 3600),)
@@ -157,7 +157,7 @@ def test_a_mark_that_keeps_nothing_is_told_of_before_anything_is_evicted(key: st
     assert not decide(world(own(1, small("a", meta=both)))).notices
 
 
-def test_a_mark_of_nodes_on_a_pod_and_one_of_pods_on_a_node_are_told_of() -> None:
+def test_node_annotation_on_a_pod_and_pod_annotation_on_a_node_are_reported() -> None:
     wrong = small("a", meta=meta("a", namespace="default", annotations={names.SCALE_DOWN_DISABLED: "true"}))
     there = own(1, wrong)
     about = msgspec.structs.replace(there.node.meta, annotations={names.SAFE_TO_EVICT: "false"})
@@ -169,7 +169,7 @@ def test_a_mark_of_nodes_on_a_pod_and_one_of_pods_on_a_node_are_told_of() -> Non
     }
 
 
-def test_a_node_that_uses_up_a_budget_for_long_is_named() -> None:
+def test_node_that_uses_up_a_disruption_budget_for_15_minutes_is_named() -> None:
     one = (msgspec.structs.replace(ANY, budgets=(DisruptionBudget("1"),)),)
     for minutes, named in ((14, False), (15, True)):
         since = NOW - timedelta(minutes=minutes)
@@ -181,7 +181,7 @@ def test_a_node_that_uses_up_a_budget_for_long_is_named() -> None:
             assert (f"why: `joinery explain node/{stuck.node.name}`" in said) is named
 
 
-def test_a_drain_that_hangs_does_not_hold_up_an_empty_node() -> None:
+def test_stuck_drain_stops_blocking_the_removal_of_an_empty_node_after_15_minutes() -> None:
     one = (msgspec.structs.replace(ANY, budgets=(DisruptionBudget("1"),)),)
     for minutes, goes in ((14, {}), (15, {"workers-2": "Empty"})):
         about = meta("workers-1", deleted_at=NOW - timedelta(minutes=minutes), labels=own(1).claim.meta.labels)

@@ -1,4 +1,4 @@
-"""A scheduled budget of zero nodes keeps a drifted node for as long as its window is open."""
+"""A scheduled disruption budget of zero nodes (a freeze) blocks the removal of drifted nodes during its window."""
 
 from datetime import timedelta
 
@@ -19,15 +19,15 @@ def gone_with_freeze(began_minutes_ago, **fields):
 
 
 @pytest.mark.parametrize("began_minutes_ago", [0, 59])
-def test_a_drifted_node_stays_during_a_freeze(began_minutes_ago):
+def test_drifted_node_is_not_removed_during_a_freeze(began_minutes_ago):
     assert gone_with_freeze(began_minutes_ago) == {}
 
 
 @pytest.mark.parametrize("began_minutes_ago", [-1, 61])
-def test_a_drifted_node_goes_before_and_after_a_freeze(began_minutes_ago):
+def test_drifted_node_is_removed_before_and_after_a_freeze(began_minutes_ago):
     assert gone_with_freeze(began_minutes_ago) == {"workers-1": "Drifted"}
 
 
-def test_a_freeze_holds_for_the_reasons_that_it_names():
+def test_freeze_applies_only_to_the_reasons_that_it_lists():
     assert gone_with_freeze(30, reasons=("Drifted",)) == {}
     assert gone_with_freeze(30, reasons=("Empty", "Underutilized")) == {"workers-1": "Drifted"}

@@ -1,4 +1,4 @@
-"""Every hold meets every deadline. A new line in ``RULES`` needs its row in ``TABLE``."""
+"""Every disruption blocker is tested against every deadline. A new line in ``RULES`` needs a row in ``TABLE``."""
 
 from datetime import timedelta
 from typing import NamedTuple
@@ -222,19 +222,19 @@ def goes(plan):
 
 
 @EVERY_HOLD
-def test_each_hold_has_a_row_in_which_it_applies(find):
+def test_each_blocker_has_a_table_row_in_which_it_applies(find):
     assert hold_in(TABLE[find].snapshot, find) is not None
 
 
 @pytest.mark.parametrize("deadline", DEADLINES)
 @EVERY_HOLD
-def test_a_node_stays_only_at_the_deadlines_that_its_row_names(find, deadline):
+def test_blocker_outlasts_only_the_deadlines_listed_in_its_row(find, deadline):
     snapshot, outlasts = TABLE[find]
     assert goes(decide(DEADLINES[deadline](snapshot))) != (deadline in outlasts.split())
 
 
 @EVERY_HOLD
-def test_ec2_stops_a_node_with_its_pods_only_for_data_or_the_users_word_and_after_a_warning(find):
+def test_only_data_or_user_blockers_outlast_ec2_maintenance_and_they_cause_a_warning(find):
     snapshot, outlasts = TABLE[find]
     assert "spot" not in outlasts
     if "maintenance" in outlasts:

@@ -1,4 +1,4 @@
-"""How many pods of a PodDisruptionBudget may go: examples by name, and laws."""
+"""How many disruptions a PodDisruptionBudget allows: examples and property tests."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -64,7 +64,7 @@ def webs(healthy: int, unready: int = 0) -> list[Pod]:
         ({"min_available": 0}, 0, 0, 0),
     ],
 )
-def test_healthy_pods_beyond_those_that_must_stay_may_go(
+def test_disruptions_allowed_is_healthy_pods_minus_desired_healthy(
     written: dict[str, int | str], healthy: int, unready: int, allowed: int
 ) -> None:
     found = budget(**{name: share(text) for name, text in written.items()})
@@ -83,7 +83,7 @@ def test_healthy_pods_beyond_those_that_must_stay_may_go(
         (web("stranger", meta=meta("stranger", namespace="default", labels={"app": "db"})), 1, 1),
     ],
 )
-def test_an_unfinished_pod_is_expected_and_one_that_is_going_or_not_ready_is_missing(
+def test_unfinished_pods_are_expected_and_terminating_or_unready_pods_are_unhealthy(
     other: Pod, one_missing: int, one_stays: int
 ) -> None:
     """Beside two healthy ones; one may be missing, or one must stay."""
@@ -114,7 +114,7 @@ def test_the_policy_for_unhealthy_pods_does_not_change_the_count(always: bool) -
         ({"max_unavailable": 1}, 1, 2, False),
     ],
 )
-def test_a_budget_is_met_while_as_many_are_healthy_as_must_be_and_some_must(
+def test_pdb_is_met_if_desired_healthy_is_positive_and_reached(
     written: dict[str, int | str], healthy: int, unready: int, *, met: bool
 ) -> None:
     found = budget(**{name: share(text) for name, text in written.items()})
@@ -141,7 +141,7 @@ def expected(listed: Sequence[Pod]) -> list[Pod]:
 
 
 @given(counts, pods, st.booleans(), st.randoms(use_true_random=False))
-def test_it_is_never_below_nothing_nor_above_the_healthy_and_no_order_matters(
+def test_disruptions_allowed_is_between_zero_and_healthy_and_ignores_pod_order(
     count: PodCount, listed: list[Pod], least: bool, draw: Any
 ) -> None:
     found = budget(min_available=count) if least else budget(max_unavailable=count)
@@ -153,7 +153,7 @@ def test_it_is_never_below_nothing_nor_above_the_healthy_and_no_order_matters(
 
 
 @given(counts, pods, st.booleans())
-def test_once_so_many_have_gone_what_must_stay_is_there(count: PodCount, listed: list[Pod], least: bool) -> None:
+def test_pdb_is_still_satisfied_after_all_allowed_disruptions(count: PodCount, listed: list[Pod], least: bool) -> None:
     """In the integers of the rule: healthy less allowed is at least a share of the expected, where it was before."""
     found = budget(min_available=count) if least else budget(max_unavailable=count)
     allowed, there = disruptions_allowed(found, listed), len(expected(listed))
@@ -167,7 +167,7 @@ def test_once_so_many_have_gone_what_must_stay_is_there(count: PodCount, listed:
 
 
 @given(pods, st.integers(0, 12))
-def test_a_number_that_may_be_missing_is_the_rest_of_the_number_that_must_stay(listed: list[Pod], number: int) -> None:
+def test_max_unavailable_is_equivalent_to_min_available_of_the_remaining_pods(listed: list[Pod], number: int) -> None:
     there = len(expected(listed))
     missing = disruptions_allowed(budget(max_unavailable=PodCount(number)), listed)
     assert missing == disruptions_allowed(budget(min_available=PodCount(max(0, there - number))), listed)

@@ -42,7 +42,7 @@ def with_budget(nodes: str) -> dict[str, Any]:
     return {"pools": (replace(ANY, budgets=(DisruptionBudget(nodes=nodes),)),)}
 
 
-def test_a_gang_on_two_nodes_is_not_moved_for_a_saving_and_the_explanation_says_why() -> None:
+def test_gang_on_two_nodes_is_not_consolidated_and_explain_says_why() -> None:
     assert going(decide(world(own(1, small("a")), own(2, small("b")))))
     asked = world(own(1, small("a", gang="train")), own(2, small("b", gang="train")))
     plan = decide(asked)
@@ -55,11 +55,11 @@ def test_a_gang_on_two_nodes_is_not_moved_for_a_saving_and_the_explanation_says_
     )
 
 
-def test_a_gang_on_one_node_moves_as_one() -> None:
+def test_gang_on_a_single_node_is_consolidated() -> None:
     assert going(decide(world(own(1, small("a", gang="g"), small("b", gang="g"), kind="t3.xlarge")))) != {}
 
 
-def test_other_pods_are_moved_onto_the_nodes_of_a_gang() -> None:
+def test_other_pods_are_consolidated_onto_the_nodes_of_a_gang() -> None:
     nodes = own(1, small("a", gang="train")), own(2, small("b", gang="train")), own(3, small("web"))
     assert going(decide(world(*nodes))) == {"workers-3": "Underutilized"}
 
@@ -74,7 +74,7 @@ def test_the_pods_of_a_provisioning_request_are_a_gang() -> None:
     assert wire.pod(f'{{"metadata": {{"name": "p", "annotations": {annotations}}}}}'.encode()).gang == "train-1"
 
 
-def test_the_check_refuses_to_take_some_nodes_of_a_gang() -> None:
+def test_plan_check_rejects_disrupting_only_some_nodes_of_a_gang() -> None:
     nodes = workers(3)
     cluster = ClusterState.of(world(*nodes))
     check_gangs_not_split(cluster, {one.node.name for one in nodes})
@@ -83,7 +83,7 @@ def test_the_check_refuses_to_take_some_nodes_of_a_gang() -> None:
 
 
 @pytest.mark.parametrize("cause", [{"annotations": DRIFTED}, {"expire_after_seconds": 8 * HOURS}])
-def test_the_nodes_of_a_gang_go_together_and_each_waits_for_all_replacements(cause: dict[str, Any]) -> None:
+def test_gang_nodes_are_disrupted_together_and_each_waits_for_all_replacements(cause: dict[str, Any]) -> None:
     plan = decide(world(*workers(3, **cause)))
     replacements = tuple(sorted(launch.draft.name for launch in plan.launches))
     assert len(replacements) == 3
@@ -91,45 +91,45 @@ def test_the_nodes_of_a_gang_go_together_and_each_waits_for_all_replacements(cau
 
 
 @pytest.mark.parametrize("cause", [{"annotations": DRIFTED}, {"expire_after_seconds": 8 * HOURS}])
-def test_no_node_of_a_gang_goes_if_only_some_can_be_replaced(cause: dict[str, Any]) -> None:
+def test_no_gang_node_is_disrupted_if_only_some_can_be_replaced(cause: dict[str, Any]) -> None:
     plan = decide(world(*workers(3, **cause), settings=DecisionSettings(max_nodes=5)))
     assert (going(plan), plan.launches) == ({}, ())
     assert "3 nodes of gang default/train go together, so that it restarts only once, and its pod" in kept(plan)
 
 
-def test_a_budget_that_is_too_small_for_a_gang_keeps_it_and_lets_other_nodes_go() -> None:
+def test_disruption_budget_too_small_for_a_gang_blocks_it_but_not_other_nodes() -> None:
     web = own(9, small("web"), annotations=DRIFTED)
     plan = decide(world(*workers(3, annotations=DRIFTED), web, **with_budget("2")))
     assert going(plan) == {"workers-9": "Drifted"}
     assert "restarts only once, and a disruption budget of NodePool workers (nodes: 2) lets 2 nodes go" in kept(plan)
 
 
-def test_a_protected_pod_keeps_all_drifted_nodes_of_its_gang() -> None:
+def test_do_not_disrupt_pod_blocks_all_drifted_nodes_of_its_gang() -> None:
     pinned = worker(3, meta=meta("train-3", namespace="default", annotations={names.DO_NOT_DISRUPT: "true"}))
     plan = decide(world(*workers(2, annotations=DRIFTED), own(3, pinned, kind="t3.xlarge", annotations=DRIFTED)))
     assert going(plan) == {}
     assert sum("pod default/train-3 is annotated" in b.message for b in plan.blocked if b.reason == "Drifted") == 3
 
 
-def test_a_gang_waits_while_one_of_its_nodes_is_being_changed() -> None:
+def test_gang_is_not_disrupted_while_an_action_runs_on_one_of_its_nodes() -> None:
     plan = decide(world(*workers(3, annotations=DRIFTED), busy=("workers-3",)))
     assert going(plan) == {}
     assert "gang default/train also runs on node" in kept(plan)
 
 
-def test_nodes_of_a_gang_that_have_not_drifted_stay() -> None:
+def test_gang_nodes_that_have_not_drifted_are_not_disrupted() -> None:
     plan = decide(world(*workers(2, annotations=DRIFTED), own(3, worker(3), kind="t3.xlarge")))
     assert going(plan) == {"workers-1": "Drifted", "workers-2": "Drifted"}
 
 
-def test_two_gangs_that_share_a_node_go_together() -> None:
+def test_two_gangs_that_share_a_node_are_disrupted_together() -> None:
     pods = [small("a-1", gang="a")], [small("b-1", gang="b")], [small("a-2", gang="a"), small("b-2", gang="b")]
     nodes = [own(number, *on, annotations=DRIFTED) for number, on in enumerate(pods, 1)]
     assert going(decide(world(*nodes, **with_budget("2")))) == {}
     assert len(going(decide(world(*nodes, **with_budget("3"))))) == 3
 
 
-def test_an_expired_node_takes_along_the_nodes_of_its_gang_that_expire_within_an_hour() -> None:
+def test_gang_nodes_that_expire_within_an_hour_are_disrupted_with_the_expired_one() -> None:
     lifetimes = (9 * HOURS, 9 * HOURS + 600, 11 * HOURS)
     nodes = [own(n, worker(n), kind="t3.xlarge", expire_after_seconds=life) for n, life in enumerate(lifetimes, 1)]
     web = own(9, running("web", cpu="3"), kind="t3.xlarge", expire_after_seconds=9 * HOURS + 600)
@@ -137,7 +137,7 @@ def test_an_expired_node_takes_along_the_nodes_of_its_gang_that_expire_within_an
     assert going(decide(world(*nodes[1:], web))) == {}
 
 
-def test_an_interruption_takes_only_the_one_node_of_a_gang() -> None:
+def test_interruption_disrupts_only_the_affected_node_of_a_gang() -> None:
     noticed = own(3, worker(3), kind="t3.xlarge", interruption=NOW)
     plan = decide(world(*workers(2), noticed))
     assert (going(plan), len(plan.launches)) == ({"workers-3": "Interrupted"}, 1)
@@ -159,7 +159,7 @@ def half_replaced(asked: Snapshot, plan: Plan) -> Snapshot:
     return replace(asked, claims=claims + bought, nodes=tuple(replace(n, taints=(DISRUPTED,)) for n in asked.nodes))
 
 
-def test_half_of_the_replacements_are_given_back_and_the_gang_rests_longer_each_time() -> None:
+def test_incomplete_gang_replacements_are_removed_and_the_back_off_grows() -> None:
     asked = world(*workers(3, annotations=DRIFTED))
     for minutes in (10, 20):
         failed = half_replaced(asked, decide(asked))
@@ -175,6 +175,6 @@ def test_half_of_the_replacements_are_given_back_and_the_gang_rests_longer_each_
 
 
 @pytest.mark.parametrize(("reason", "goes"), [("Drifted", False), ("Expired", False), ("Unhealthy", True)])
-def test_a_node_of_a_gang_goes_before_its_replacement_only_if_it_is_unhealthy(reason: str, goes: bool) -> None:
+def test_gang_node_is_removed_before_its_replacement_only_if_unhealthy(reason: str, goes: bool) -> None:
     nodes = own(1, small("a", gang="train"), **REASONS[reason]), own(2, small("b", gang="train"))
     assert first(static(*nodes)) == ([reason] if goes else [])

@@ -1,4 +1,4 @@
-"""A sidecar that was injected says nothing about its server: neither its probe nor its sockets count."""
+"""The probe and the socket volumes of an injected sidecar do not count as those of the application."""
 
 import json
 
@@ -24,7 +24,7 @@ def plan_with_template(*containers):
 
 
 @pytest.mark.parametrize("containers", [[SERVER], [SERVER, PLACE_OF_PROXY]])
-def test_no_saving_hands_over_a_server_whose_only_probe_was_injected(containers):
+def test_consolidation_does_not_hand_over_a_pod_whose_only_probe_was_injected(containers):
     plan = plan_with_template(*containers)
     assert going(plan) == {}
     assert "no readiness probe" in kept(plan)
@@ -45,7 +45,7 @@ def test_a_server_with_a_probe_and_a_gateway_are_handed_over(container):
         ({"restartPolicy": "Always", "volumeMounts": [{"name": "files", "mountPath": "/data"}]}, "files"),
     ],
 )
-def test_the_sockets_of_a_sidecar_and_the_lock_of_its_init_container_are_no_data(init, data):
+def test_emptydir_for_sidecar_sockets_or_an_init_container_lock_is_not_data(init, data):
     owners = [{"kind": "StatefulSet", "name": "web", "uid": "web", "controller": True}]
     spec = {"containers": [SERVER], "initContainers": [init], "volumes": [{"name": "files", "emptyDir": {}}]}
     pod = wire.pod(json.dumps({"metadata": {"name": "web-0", "ownerReferences": owners}, "spec": spec}).encode())

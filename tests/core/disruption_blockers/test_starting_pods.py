@@ -10,7 +10,7 @@ from tests.core.disruption.rules_disruption_helpers import gone, guard, own
 
 
 @pytest.mark.parametrize(("minutes", "expected"), [(1, {}), (10, {"workers-1": "Drifted"})])
-def test_a_budget_without_room_keeps_the_node_of_a_pending_pod_unless_that_is_stuck(
+def test_exhausted_pdb_blocks_the_node_of_a_starting_pod_unless_the_pod_is_stuck(
     minutes: int, expected: dict[str, str]
 ) -> None:
     drifted = own(1, pod("web"), image_id="ami-old")

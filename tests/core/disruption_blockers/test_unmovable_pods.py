@@ -1,4 +1,4 @@
-"""Pods that have no other place than a node that goes: who is told, and what would help."""
+"""Warnings and advice for pods that can run only on a node that is about to be removed."""
 
 import msgspec
 
@@ -10,7 +10,7 @@ from tests.core.disruption.rules_disruption_helpers import own, running, world
 from tests.core.disruption.stuck_nodes_helpers import HOUR, with_local_volume
 
 
-def test_explain_says_what_would_help_a_pod_that_has_no_place() -> None:
+def test_explain_gives_advice_for_a_pod_without_a_target_node() -> None:
     there = with_local_volume(1, is_disposable=True, expire_after_seconds=HOUR)
     asked = world(there.pop("node"), **there)
     found = explain_node(asked, decide(asked), "workers-1")
@@ -18,7 +18,7 @@ def test_explain_says_what_would_help_a_pod_that_has_no_place() -> None:
     assert "what would help pod default/es-0: copy its data first" in found.message
 
 
-def test_people_are_told_a_day_before_a_node_expires_with_a_pod_that_has_no_controller() -> None:
+def test_notice_comes_a_day_before_a_node_expires_with_a_pod_without_a_controller() -> None:
     """Of a fleet that is nine hours old."""
     for hours, told_of in ((8, False), (10, True), (34, False)):
         by_hand = own(1, running("job", owner_kind=""), expire_after_seconds=hours * HOUR)
@@ -27,7 +27,7 @@ def test_people_are_told_a_day_before_a_node_expires_with_a_pod_that_has_no_cont
         assert [said in message for message in found] == ([True] if told_of else [])
 
 
-def test_a_node_of_a_file_that_is_not_ready_takes_no_pods() -> None:
+def test_not_ready_node_read_from_a_file_gets_the_matching_taint() -> None:
     """Where the file lacks the taint that a cluster gives it; without conditions nobody has said that it is not."""
     for status, taints in (("True", []), ("False", ["not-ready"]), ("Unknown", ["unreachable"]), (None, [])):
         said = [{"type": "Ready", "status": status, "lastTransitionTime": "2026-12-20T08:00:00Z"}] if status else []
@@ -35,7 +35,7 @@ def test_a_node_of_a_file_that_is_not_ready_takes_no_pods() -> None:
         assert [t.key.partition("/")[2] for t in decode_node_with_taints(raw).taints] == taints
 
 
-def test_a_pod_that_waits_for_a_volume_on_a_node_that_goes_is_told_so() -> None:
+def test_pending_pod_whose_volume_is_on_a_terminating_node_gets_that_reason() -> None:
     """Its node has been drained; nobody can buy it another one."""
     there = with_local_volume(1)
     node = there.pop("node")

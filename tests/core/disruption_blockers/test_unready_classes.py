@@ -25,7 +25,7 @@ NOT_READY = Condition("Ready", "False", "InstanceProfileNotFound", "there is no 
     ],
     ids=["missing", "resolving", "not ready"],
 )
-def test_a_drifted_node_stays_although_its_pods_fit_on_another_node(fields, state):
+def test_unready_nodeclass_blocks_drift_even_if_the_pods_fit_on_another_node(fields, state):
     nodes = (own(1, small("a"), annotations=OUTDATED), own(2, small("b")))
     assert gone(*nodes, consolidate=False) == {"workers-1": "Drifted"}
     plan = decide(world(*nodes, consolidate=False, **fields))
@@ -41,7 +41,7 @@ def test_empty_and_interrupted_nodes_are_still_removed():
 
 
 @pytest.mark.parametrize(("minutes", "is_cancelled"), [(2, False), (11, True)])
-def test_a_node_whose_replacement_is_ready_waits_a_while_for_its_class(minutes, is_cancelled):
+def test_node_with_a_ready_replacement_waits_a_limited_time_for_its_nodeclass(minutes, is_cancelled):
     annotations = OUTDATED | {names.REPLACED_BY: '["workers-2"]'}
     old = own(1, small("a"), annotations=annotations, taints=(Taint(names.DISRUPTED_TAINT, "NoSchedule"),))
     disrupted = Condition("DisruptionReason", "True", "Drifted", "", NOW - timedelta(minutes=minutes))

@@ -1,4 +1,4 @@
-"""A node that its data keeps lets no pod run twice, and forgets nothing when its pool comes back."""
+"""A node retained for its data never lets a pod run twice, and its annotations survive a recreated pool."""
 
 from datetime import timedelta
 
@@ -16,7 +16,7 @@ HAS_DATA = {names.OBSERVED_DATA: '{"folder:default:/srv/rows": null}'}
 
 
 @pytest.mark.parametrize(("state", "forced"), [("stopped", ["db-0"]), ("running", [])])
-def test_a_pod_is_removed_by_force_only_from_a_machine_that_is_off(state, forced):
+def test_pod_is_force_deleted_only_if_its_instance_is_stopped(state, forced):
     ending = small("db-0", owner_kind="StatefulSet", meta=meta("db-0", created_at=OLD, deleted_at=NOW))
     silent = {"ready": "Unknown", "ready_since": NOW - timedelta(minutes=5)}
     dead = own(1, ending, node_name=machine(1).id, annotations=HAS_DATA, **silent)
@@ -27,7 +27,7 @@ def test_a_pod_is_removed_by_force_only_from_a_machine_that_is_off(state, forced
     assert [action.pod.name for action in plan.actions if isinstance(action, DeletePod)] == forced
 
 
-def test_a_node_whose_pool_comes_back_keeps_its_record_of_data_and_its_protection():
+def test_node_of_a_recreated_pool_retains_its_data_and_do_not_repair_annotations():
     notes = HAS_DATA | {names.DO_NOT_REPAIR: "true"}
     kept = own(1, node_name=machine(1).id, annotations=notes, pool_uid="of-the-deleted-pool")
     kept = kept._replace(claim=replace(kept.claim, meta=replace(kept.claim.meta, deleted_at=NOW)))

@@ -31,6 +31,6 @@ def deleted_pods(*neighbours):
     return [action.pod.name for action in plan.actions if isinstance(action, DeletePod)]
 
 
-def test_the_grace_period_runs_only_while_each_pod_has_another_place():
+def test_termination_grace_period_applies_only_while_every_pod_has_a_target_node():
     assert deleted_pods() == ["web"]
     assert deleted_pods(running("neighbour", cpu="1500m")) == []

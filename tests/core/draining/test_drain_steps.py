@@ -1,4 +1,4 @@
-"""A drain at closing time waits for nothing that only the morning brings, and is called off if it cannot end."""
+"""A drain at a pool's closing time does not wait for the pool to reopen, and is canceled if it cannot finish."""
 
 from datetime import timedelta
 
@@ -64,32 +64,32 @@ def is_called_off(plan):
 
 
 @pytest.mark.parametrize("reason", ["Closed", "Drifted"])
-def test_only_at_closing_time_an_unready_replica_follows_a_successor_that_is_unready_too(reason):
+def test_unready_replica_with_an_unready_replacement_is_evicted_only_at_closing_time(reason):
     plan = plan_of(reason, [web("a")], [web("b", created=NOW)], served=2)
     assert does(plan, EvictPod) is (reason == "Closed")
 
 
 @pytest.mark.parametrize(("reason", "ready"), [("Closed", False), ("Closed", True), ("Drifted", False)])
-def test_a_hand_over_at_closing_time_ends_when_the_old_pod_serves_no_more(reason, ready):
+def test_hand_over_at_closing_time_evicts_the_old_pod_once_it_is_unready(reason, ready):
     released = web("a", ready=ready, owner_kind="", owner_uid="", released_from="web-abc")
     plan = plan_of(reason, [released], [web("b", created=NOW)])
     assert does(plan, EvictPod) is (reason == "Closed" and not ready)
 
 
 @pytest.mark.parametrize("reason", ["Closed", "Drifted"])
-def test_a_machine_that_goes_for_closing_time_is_no_way_back(reason):
+def test_instance_drained_at_closing_time_is_not_retained_for_rollback(reason):
     plan = plan_of(reason, [], [web("b", created=NOW)], served=1)
     is_way_back = any("it is the way back" in notice.reason.message for notice in plan.notices)
     assert is_way_back is (reason != "Closed")
 
 
 @pytest.mark.parametrize(("budget", "is_stuck"), [(guard(), True), (guard(always_allow_unhealthy=True), False)])
-def test_a_drain_is_called_off_if_a_budget_refuses_its_unready_pod_all_night(budget, is_stuck):
+def test_drain_at_closing_time_is_canceled_if_a_pdb_blocks_its_unready_pod(budget, is_stuck):
     assert not is_called_off(plan_of("Closed", [web("a")], pdbs=(budget,), minutes=4))
     assert is_called_off(plan_of("Closed", [web("a")], pdbs=(budget,), minutes=5)) is is_stuck
 
 
-def test_a_successor_that_starts_slowly_gets_longer_but_the_drain_is_called_off_before_it_is_a_warning():
+def test_slow_replacement_pod_gets_more_time_and_the_drain_is_canceled_without_warning():
     def plan_at(minutes):
         pods = [web("a", ready=True)], [web("b", created=NOW)]
         return plan_of("Closed", *pods, served=2, pdbs=(guard(),), minutes=minutes)
@@ -98,7 +98,7 @@ def test_a_successor_that_starts_slowly_gets_longer_but_the_drain_is_called_off_
     assert not [notice for notice in plan_at(9).notices if notice.warning]
 
 
-def test_a_drain_for_maintenance_is_not_called_off_at_night():
+def test_drain_for_maintenance_is_not_canceled_during_closed_hours():
     tomorrow = {names.MAINTENANCE: (NOW + timedelta(days=1)).isoformat()}
 
     def plan_for(reason):

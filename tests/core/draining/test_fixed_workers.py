@@ -1,4 +1,4 @@
-"""The Node of an emptied worker is deleted only once the instance that it had then is terminated."""
+"""The Node of a drained fixed worker is deleted only once the instance recorded at the drain is terminated."""
 
 import pytest
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ def actions(kind, node, **fields):
 @pytest.mark.parametrize(
     ("found", "recorded"), [({"old": FixedInstance("i-2", "t3.small", ZONE_A)}, "i-2"), ({}, None)]
 )
-def test_the_write_that_calls_a_node_empty_records_its_instance_and_keeps_no_earlier_one(found, recorded):
+def test_labeling_a_node_as_drained_records_its_current_instance_and_no_earlier_one(found, recorded):
     [write] = actions(RelabelNode, worker("", ready="True"), fixed_instances=found)
     assert (write.labels[names.REPLACE_LABEL], write.annotations[names.DRAINED_INSTANCE]) == (
         names.REPLACE_DRAINED,
@@ -46,5 +46,5 @@ def test_the_write_that_calls_a_node_empty_records_its_instance_and_keeps_no_ear
         pytest.param(worker(recorded="", provider_id="aws:///a/i-1"), ("i-1",), False, id="not recorded"),
     ],
 )
-def test_only_the_end_of_the_recorded_instance_deletes_the_node(node, terminated, is_deleted):
+def test_node_is_deleted_only_when_the_recorded_instance_is_terminated(node, terminated, is_deleted):
     assert bool(actions(DeleteNode, node, terminated_workers=terminated)) == is_deleted

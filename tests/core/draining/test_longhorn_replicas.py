@@ -1,4 +1,4 @@
-"""Which nodes Longhorn's Replica objects keep. The stories are in tests/virtual/test_longhorn.py."""
+"""Which nodes Longhorn's Replica objects block from removal. See also tests/virtual/test_longhorn.py."""
 
 import json
 
@@ -43,19 +43,19 @@ def draining(number, **fields):
     ],
     ids=["healthy", "failed", "being rebuilt", "inactive", "being deleted", "of another volume"],
 )
-def test_only_a_healthy_twin_frees_a_node_even_for_a_volume_without_a_persistent_volume(second, expected):
+def test_only_another_healthy_replica_unblocks_a_node_even_without_a_persistent_volume(second, expected):
     a, b = own(1), own(2)
     assert kept(a, b, longhorn_replicas=(replica(a), replica(b, **second))) == expected
 
 
-def test_replicas_that_have_all_failed_stay_for_a_salvage_and_unused_ones_do_not():
+def test_replicas_block_removal_if_all_have_failed_but_not_if_never_used():
     a, b = own(1), own(2)
     assert kept(a, b, longhorn_replicas=(replica(a, failedAt=THEN), replica(b, failedAt=THEN))) == [True, True]
     assert kept(a, b, longhorn_replicas=(replica(a, healthyAt=""), replica(b, healthyAt=""))) == [False, False]
 
 
 @pytest.mark.parametrize("b", [own(2, ready="Unknown"), own(2, unschedulable=True), draining(2)])
-def test_a_twin_on_a_node_that_may_go_frees_none(b):
+def test_replica_on_an_unready_cordoned_or_draining_node_does_not_unblock_another_node(b):
     a = own(1)
     assert kept(a, b, longhorn_replicas=(replica(a), replica(b))) == [True, False]
 
@@ -64,12 +64,12 @@ def test_a_twin_on_a_node_that_may_go_frees_none(b):
     ("cordons", "expected"),
     [((False, False), [True, True]), ((True, True), [True, True]), ((True, False), [False, True])],
 )
-def test_two_draining_nodes_never_free_each_other(cordons, expected):
+def test_two_draining_nodes_never_unblock_each_other(cordons, expected):
     a, b = draining(1, unschedulable=cordons[0]), draining(2, unschedulable=cordons[1])
     assert kept(a, b, longhorn_replicas=(replica(a), replica(b))) == expected
 
 
-def test_a_volume_without_replica_objects_keeps_only_the_nodes_on_which_longhorn_runs():
+def test_volume_without_replica_objects_blocks_only_nodes_that_run_longhorn():
     a, b = own(1), own(2)
     driver = AttachLimits(meta(a.node.name), a.node.name, unlimited=(DRIVER,))
     assert kept(a, b, volumes=(PersistentVolume(meta("db"), DRIVER, "db"),), attach_limits=(driver,)) == [True, False]

@@ -1,4 +1,4 @@
-"""A drain moves pods that use more than they request a few at a time."""
+"""A drain evicts pods that use more memory than they request a few at a time."""
 
 from datetime import timedelta
 
@@ -35,15 +35,15 @@ def evictions(*, began=NOW, opened=OLD, **fields):
 
 
 @pytest.mark.parametrize(("minutes", "at_once"), [(0, 2), (9, 2), (10, 4)])
-def test_the_turns_end_after_ten_minutes(minutes, at_once):
+def test_eviction_pacing_stops_after_ten_minutes(minutes, at_once):
     assert evictions(began=NOW - minutes * MINUTE) == at_once
 
 
 @pytest.mark.parametrize(("minutes", "at_once"), [(1, 2), (9, 2), (10, 4)])
-def test_these_minutes_count_from_the_opening_of_a_late_node(minutes, at_once):
+def test_pacing_timeout_starts_when_a_late_target_node_becomes_schedulable(minutes, at_once):
     assert evictions(began=NOW - 30 * MINUTE, opened=NOW - minutes * MINUTE) == at_once
 
 
-def test_pods_take_no_turns_after_a_spot_notice():
+def test_evictions_are_not_paced_after_a_spot_notice():
     deadline = {names.TERMINATION_TIMESTAMP: (NOW + 2 * MINUTE).isoformat()}
     assert evictions(interruption=NOW, annotations=deadline) == 4

@@ -1,4 +1,4 @@
-"""A workload that outgrows node after node is told as a leak, and nothing advises more room for it."""
+"""A workload that outgrows node after node is reported as a memory leak, and no message advises more capacity."""
 
 from datetime import timedelta
 
@@ -51,13 +51,13 @@ def test_the_message_names_the_cost_of_the_leaks_node_and_advises_a_limit_but_no
     assert "request to" not in trouble.message
 
 
-def test_a_price_that_is_not_known_is_not_given_as_zero():
+def test_unknown_price_is_not_reported_as_zero():
     cluster = leaking()
     (trouble,) = (one for one in told(replace(cluster, instance_types={})) if WEB in one.title)
     assert "at a price that is not known" in trouble.message
 
 
-def test_a_small_victim_is_no_leak_although_it_has_grown():
+def test_small_evicted_pod_is_not_reported_as_a_leak_although_it_has_grown():
     (trouble,) = told(leaking(last_mib=900))
     assert "leak" not in trouble.message
     assert "set its memory request to 1152Mi" in trouble.message
@@ -76,7 +76,7 @@ def test_nothing_advises_raising_a_limit_that_stops_a_leak(cap, others):
     assert "raise" not in str((told(cluster), explained, explain_pool(cluster, plan, ANY.name))).lower()
 
 
-def test_a_limit_that_stops_no_leak_is_still_to_be_raised():
+def test_raising_a_pool_limit_is_still_advised_if_there_is_no_leak():
     said = told(leaking(last_mib=900, pods=[pod("new", memory="7500Mi")], **AT_LIMIT))
     assert any("raise spec.limits" in one.message for one in said)
 
@@ -93,7 +93,7 @@ def test_a_leak_is_remembered_through_a_restart_and_for_a_week():
     [({"limit_bytes": 1024 * MIB, "ready_since": NOW}, 0), ({"memory": "7100Mi"}, 7000), ({}, 300)],
     ids=["a limit", "a request that covers the use", "a fix"],
 )
-def test_a_deploy_that_follows_the_advice_ends_the_leak_for_good(successor, used_mib):
+def test_deploy_that_follows_the_advice_clears_the_leak_permanently(successor, used_mib):
     before = decide(leaking())
     known = {
         "configmap": StateConfigMap(stored=before.stored),

@@ -1,4 +1,4 @@
-"""Pods that end with their machine use up their PodDisruptionBudget, although its status does not show it."""
+"""Pods that are terminated with their instance count against their PDB, although its status does not show it."""
 
 from datetime import timedelta
 
@@ -40,12 +40,12 @@ def removals(plan):
 
 
 @pytest.mark.parametrize("allowed", [1, 2])
-def test_no_more_pods_end_with_their_machines_than_their_budget_allows(allowed):
+def test_no_more_pods_are_terminated_with_their_instances_than_the_pdb_allows(allowed):
     pods = replica("a", FIRST.id, came_back=True), replica("b", SECOND.id, came_back=True)
     assert removals(two_drains(*pods, allowed=allowed)) == [a.TerminateMachine] * allowed
 
 
-def test_no_pod_is_evicted_while_another_of_its_budget_ends_with_its_machine():
+def test_no_eviction_while_another_pod_of_the_pdb_is_terminated_with_its_instance():
     assert removals(two_drains(replica("b", SECOND.id))) == [a.TerminateMachine, a.EvictPod]
     plan = two_drains(replica("a", FIRST.id, came_back=True), replica("b", SECOND.id))
     assert removals(plan) == [a.TerminateMachine]
@@ -53,7 +53,7 @@ def test_no_pod_is_evicted_while_another_of_its_budget_ends_with_its_machine():
 
 
 @pytest.mark.parametrize("on", [FIRST.id, "a-deleted-node"])
-def test_a_pod_that_is_listed_as_ready_after_the_end_of_its_machine_keeps_the_next_one(on):
+def test_pod_still_ready_on_a_terminating_instance_blocks_the_next_eviction(on):
     ended = replace(FIRST, state="shutting-down")
     assert removals(two_drains(replica("b", SECOND.id), first=ended)) == [a.EvictPod]
     assert removals(two_drains(replica("a", on), replica("b", SECOND.id), first=ended)) == []

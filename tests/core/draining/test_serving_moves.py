@@ -1,4 +1,4 @@
-"""Requests are answered while a node goes: replicas leave in turn or are handed over, and load balancers let go."""
+"""Drains cause no downtime: paced evictions, hand-overs of single replicas, and load balancer deregistration."""
 
 from datetime import timedelta
 
@@ -137,11 +137,11 @@ def told(found):
 
 
 @pytest.mark.parametrize(("replicas", "at_once"), [(1, 1), (3, 1), (7, 1), (8, 2), (20, 5)])
-def test_a_quarter_of_the_replicas_leaves_at_a_time_and_at_least_one(replicas, at_once):
+def test_quarter_of_the_replicas_is_evicted_at_a_time_and_at_least_one(replicas, at_once):
     assert len(evicted(world(*(web(f"p{n:02}") for n in range(replicas)), replicas=replicas))) == at_once
 
 
-def test_the_next_replica_leaves_when_the_successor_gets_requests():
+def test_next_replica_is_evicted_once_the_replacement_pod_gets_traffic():
     def state(*more, seconds):
         return world(web("b"), web("c"), *more, seconds=seconds, services=(SERVICE,))
 
@@ -155,7 +155,7 @@ def test_the_next_replica_leaves_when_the_successor_gets_requests():
     assert evicted(state(web("d", NEW, ready=20), seconds=35)) == ["b"]
 
 
-def test_a_successor_that_only_its_own_node_serves_counts_once_load_balancers_have_found_it():
+def test_replacement_pod_with_local_traffic_policy_counts_once_load_balancers_find_it():
     def state(seconds, service=LOCAL, **fields):
         pods = web("b"), web("c"), web("d", NEW, ready=20, **fields)
         classes = (annotated(node_class(), **{names.TARGET_GROUPS: ARN}),)
@@ -171,7 +171,7 @@ def stored_by(found):
     return StateConfigMap(stored=decide(found).stored)
 
 
-def test_an_operators_pods_wait_for_a_successor_for_good_also_after_a_restart_of_the_daemon():
+def test_operator_pods_wait_indefinitely_for_a_replacement_pod_even_after_a_restart():
     stored = stored_by(world(web("a"), web("b"), web("c"), workloads={}))
 
     def state(*more, seconds):
@@ -188,7 +188,7 @@ def test_an_operators_pods_wait_for_a_successor_for_good_also_after_a_restart_of
     assert evicted(state(seconds=86_402)) == ["b"]
 
 
-def test_a_rollout_or_a_larger_size_after_a_move_halts_nothing():
+def test_rollout_or_scale_up_after_an_eviction_causes_no_move_halted_warning():
     stored = stored_by(world(web("a"), replicas=1))
     successor = web("b", NEW, ready=20, created=5)
     after = {"claims": (running(NEW),), "nodes": (node(NEW, taints=()),)}
@@ -201,7 +201,7 @@ def test_a_rollout_or_a_larger_size_after_a_move_halts_nothing():
         assert warnings(world(successor, seconds=1200, workloads=sets, configmap=stored, **after)) == []
 
 
-def test_a_recreate_rollout_does_not_make_up_for_a_successor_that_never_served():
+def test_old_instance_is_not_terminated_until_a_pod_of_a_recreate_rollout_is_ready():
     sets = workloads(1)
     stored = stored_by(world(web("a"), replicas=1))
     stored = stored_by(world(web("b", NEW, ready=None, created=5), replicas=1, seconds=30, configmap=stored))
@@ -216,14 +216,14 @@ def test_a_recreate_rollout_does_not_make_up_for_a_successor_that_never_served()
     assert ends_machine(web("c", NEW, ready=920, created=900, owner_uid="next"))
 
 
-def test_a_move_waits_for_no_more_replicas_than_served_before_it():
+def test_drain_waits_for_no_more_ready_replicas_than_there_were_before():
     stored = stored_by(world(web("a"), web("b"), web("broken", ready=None)))
     pods = (web("b"), web("c", NEW, ready=20, created=5), web("broken-again", NEW, ready=None, created=5))
     assert evicted(world(*pods, seconds=700, configmap=stored)) == ["b"]
     assert warnings(world(*pods, seconds=700, configmap=stored)) == []
 
 
-def test_a_single_database_leaves_once_its_neighbours_have_ended_unless_they_may_stay_for_ever():
+def test_single_database_is_evicted_after_the_other_pods_unless_they_are_protected():
     database = web("db", owner_kind="StatefulSet", owner_uid="uid-db")
     assert evicted(world(web("a"), database, replicas=1)) == ["a"]
     assert evicted(world(ending(web("a")), database, replicas=1)) == []
@@ -231,7 +231,7 @@ def test_a_single_database_leaves_once_its_neighbours_have_ended_unless_they_may
     assert evicted(world(annotated(web("a"), **{names.DO_NOT_DISRUPT: "true"}), database, replicas=1)) == ["db"]
 
 
-def test_a_saving_does_not_evict_a_pod_that_has_become_the_only_one_during_its_drain():
+def test_consolidation_does_not_evict_a_pod_that_became_the_only_replica_mid_drain():
     about = {"replicas": 1, "services": (SERVICE,), "old": going(OLD, "Underutilized")}
     assert evicted(world(web("a"), **about)) == []
     assert done(world(web("a"), seconds=599, **about), a.StampClaim) == []
@@ -247,23 +247,23 @@ def held_in_saving(*pods, **fields):
 
 
 @pytest.mark.parametrize(("unready_for", "held"), [(10, ["a"]), (3599, ["a"]), (3600, [])])
-def test_an_only_replica_keeps_its_node_while_it_may_recover(unready_for, held):
+def test_unready_single_replica_blocks_consolidation_while_it_may_recover(unready_for, held):
     assert held_in_saving(web("a", ready=None, ready_since=at(-unready_for))) == held
     assert held_in_saving(web("a", ready=None, created=-unready_for)) == held
 
 
-def test_an_unready_replica_may_move_while_another_serves():
+def test_unready_replica_does_not_block_consolidation_while_another_is_ready():
     assert held_in_saving(web("a", ready=None, created=0), web("b", NEW)) == ["b"]
 
 
-def test_a_primary_with_a_service_of_its_own_keeps_its_node():
+def test_primary_with_its_own_service_blocks_consolidation():
     primary = web("a", meta=meta("a", namespace="default", labels={"app": "web", "role": "primary"}))
     writes = Service(meta("writes", namespace="default"), "Service", (Requirement("role", "In", ("primary",)),))
     assert held_in_saving(primary, web("b", NEW)) == []
     assert held_in_saving(primary, web("b", NEW), services=(SERVICE, writes)) == ["a"]
 
 
-def test_the_only_pod_of_a_webhook_leaves_after_those_whose_successors_need_it():
+def test_only_webhook_pod_is_evicted_after_the_pods_whose_replacements_need_it():
     text = b'{"metadata": {"name": "web", "namespace": "default"}, '
     text += b'"spec": {"selector": {"app": "web"}, "ports": [{"port": 443}]}}'
     app = pod("app", cpu="10m", memory="10Mi", node=OLD.id, owner_uid="other", ready=True)
@@ -276,7 +276,7 @@ def test_the_only_pod_of_a_webhook_leaves_after_those_whose_successors_need_it()
     assert evicted(state()) == ["injector"]
 
 
-def test_a_node_leaves_its_load_balancers_before_the_only_pod_that_answers_there():
+def test_node_is_excluded_from_load_balancers_before_its_only_local_pod_is_evicted():
     def state(at_node, seconds=0, *, other_ready=LONG_AGO, marks=None):
         pods = annotated(web("a"), **marks or {}), web("b", NEW, ready=other_ready)
         return world(*pods, replicas=2, seconds=seconds, services=(LOCAL,), nodes=(at_node, node(NEW, taints=())))
@@ -288,7 +288,7 @@ def test_a_node_leaves_its_load_balancers_before_the_only_pod_that_answers_there
     assert done(state(serving(OLD), marks={names.DO_NOT_DISRUPT: "true"})) == []
 
 
-def test_a_fixed_nodes_last_local_pod_stays_until_a_person_has_taken_the_node_out_of_its_target_group():
+def test_last_local_pod_of_a_fixed_worker_waits_until_a_user_deregisters_the_target():
     fixed = annotated(excluded(OLD), **{names.CORDONED_AT: NOW.isoformat()})
     fixed = replace(
         fixed, unschedulable=True, meta=replace(fixed.meta, labels=fixed.meta.labels | {names.REPLACE_LABEL: ""})
@@ -306,7 +306,7 @@ def test_a_fixed_nodes_last_local_pod_stays_until_a_person_has_taken_the_node_ou
 
 
 @pytest.mark.parametrize("is_labelled", [True, False])
-def test_a_node_stays_if_its_local_pod_could_move_where_its_load_balancer_sends_nothing(is_labelled):
+def test_node_is_not_removed_if_its_local_pod_could_land_outside_the_load_balancer(is_labelled):
     service = replace(LOCAL, is_load_balancer=is_labelled)
     labels = {names.EXCLUDE_FROM_LOAD_BALANCERS: ""} if is_labelled else {}
     groups = {} if is_labelled else {ARN: TargetGroup((OLD.id, NEW.id), healthy=(OLD.id,))}
@@ -321,7 +321,7 @@ def test_a_node_stays_if_its_local_pod_could_move_where_its_load_balancer_sends_
     assert hold(Taint("dedicated", "NoSchedule")) is None
 
 
-def test_the_last_target_stays_in_a_group_that_fails_open_only_if_its_port_answers():
+def test_last_target_of_a_fail_open_group_is_retained_only_if_its_port_responds():
     def why(service):
         groups = {ARN: TargetGroup((NEW.id,), unhealthy=(NEW.id,), ports=(30080,))}
         found = world(services=(replace(service, node_ports=(30080,)),), target_groups=groups)
@@ -330,7 +330,7 @@ def test_the_last_target_stays_in_a_group_that_fails_open_only_if_its_port_answe
     assert (why(NODE_PORT), why(LOCAL)) == ("target group web has no other target", "")
 
 
-def test_a_replica_that_has_just_stopped_being_ready_is_waited_for_unless_it_crashes_or_all_others_serve():
+def test_newly_unready_replica_is_not_evicted_unless_it_crashes_or_all_others_are_ready():
     def state(other, seconds=20, **fields):
         lapsed = web("a", ready=None, ready_since=at(10), started_at=at(LONG_AGO))
         return world(replace(lapsed, **fields), other, replicas=2, seconds=seconds)
@@ -341,7 +341,7 @@ def test_a_replica_that_has_just_stopped_being_ready_is_waited_for_unless_it_cra
     assert evicted(state(web("b", NEW))) == ["a"]
 
 
-def test_a_replica_that_load_balancers_no_longer_reach_stands_in_for_no_other():
+def test_replica_excluded_from_load_balancers_does_not_count_as_available():
     def state(cut_off, seconds):
         both = {
             "claims": (going(OLD), going(OTHER, "Expired"), running(NEW)),
@@ -353,7 +353,7 @@ def test_a_replica_that_load_balancers_no_longer_reach_stands_in_for_no_other():
     assert evicted(state(annotated(web("b"), **{names.DO_NOT_DISRUPT: "true"}), 180)) == []
 
 
-def test_turns_are_given_over_all_nodes_that_go():
+def test_evictions_are_paced_across_all_draining_nodes():
     both = {
         "claims": (going(OLD), going(OTHER, "Expired"), running(NEW)),
         "nodes": (excluded(OLD), excluded(OTHER), node(NEW, taints=())),
@@ -361,7 +361,7 @@ def test_turns_are_given_over_all_nodes_that_go():
     assert evicted(world(web("b"), web("a", OTHER), replicas=2, **both)) == ["a"]
 
 
-def test_a_pod_that_may_not_be_evicted_does_not_hold_the_turn():
+def test_do_not_disrupt_pod_does_not_delay_the_eviction_of_other_replicas():
     protected = annotated(web("a"), **{names.DO_NOT_DISRUPT: "true"})
     assert evicted(world(protected, web("b"), web("c"))) == ["b"]
 
@@ -377,7 +377,7 @@ def test_a_pod_that_may_not_be_evicted_does_not_hold_the_turn():
         ({}, 3, False),
     ],
 )
-def test_a_single_replica_that_may_only_be_starting_stays_until_it_has_a_place(fields, replicas, waits):
+def test_single_replica_that_may_be_starting_is_not_evicted_without_a_target_node(fields, replicas, waits):
     starting = web("a", ready=None, **fields)
     alone = world(starting, replicas=replicas, claims=(going(OLD),), nodes=(excluded(OLD),), instances=(OLD,))
 
@@ -385,7 +385,7 @@ def test_a_single_replica_that_may_only_be_starting_stays_until_it_has_a_place(f
     assert evicted(world(starting, replicas=replicas)) == ["a"]
 
 
-def test_unready_pods_go_at_once_and_different_workloads_side_by_side():
+def test_unready_pods_are_evicted_at_once_and_different_workloads_in_parallel():
     others = web("x", owner_uid="other"), web("y", owner_uid="other")
     assert evicted(world(web("a", ready=None, created=0), web("b"), web("c"), *others)) == ["a", "x"]
 
@@ -395,7 +395,7 @@ def test_a_replica_that_has_failed_for_long_is_not_waited_for():
 
 
 @pytest.mark.parametrize("successors", [(web("d", NEW, ready=None, created=100),), ()], ids=["unready", "not created"])
-def test_a_move_halts_for_good_when_a_successor_does_not_come_and_says_so_once(successors):
+def test_drain_halts_with_one_warning_if_a_replacement_pod_never_becomes_ready(successors):
     def state(seconds):
         return world(web("b"), web("c"), *successors, seconds=seconds, configmap=moved())
 
@@ -405,7 +405,7 @@ def test_a_move_halts_for_good_when_a_successor_does_not_come_and_says_so_once(s
     assert said.startswith("MoveHalted: no more pods of Deployment default/web are moved")
 
 
-def test_no_further_node_begins_to_go_while_a_successor_is_not_ready():
+def test_no_further_node_is_disrupted_while_a_replacement_pod_is_not_ready():
     def state(ready):
         expired = replace(running(OLD), expire_after_seconds=1)
         pods = web("b"), web("c"), web("d", NEW, ready=ready, created=100)
@@ -416,12 +416,12 @@ def test_no_further_node_begins_to_go_while_a_successor_is_not_ready():
     assert [x.claim.name for x in done(state(200), a.DisruptNode)] == ["workers-1"]
 
 
-def test_a_dump_wants_its_replicas_once_although_its_deployment_is_read_as_a_replica_set():
+def test_replicas_count_once_if_a_dump_reads_the_deployment_as_a_replica_set():
     read = {uid: replace(one, kind="ReplicaSet") for uid, one in workloads(2).items()}
     assert evicted(world(web("a"), web("b"), workloads=read)) == ["a"]
 
 
-def test_a_pod_that_names_its_node_is_not_evicted_without_pause_and_keeps_the_node():
+def test_pod_pinned_by_node_name_is_not_evicted_in_a_loop_and_blocks_termination():
     def state(created, seconds):
         old = going(OLD)
         old = replace(old, conditions=(*old.conditions, Condition("Drained", "Unknown", "Draining", "", NOW)))
@@ -431,13 +431,13 @@ def test_a_pod_that_names_its_node_is_not_evicted_without_pause_and_keeps_the_no
     assert state(4, 5) == state(4, 86_400) == []
 
 
-def test_the_last_replica_that_serves_stays_although_the_other_was_broken_before():
+def test_last_ready_replica_is_not_evicted_even_if_the_other_was_already_broken():
     found = world(web("a"), web("b", NEW, ready=None), replicas=2, seconds=600)
     assert evicted(found) == []
     assert [said.partition(":")[0] for said in warnings(found)] == ["FailedDraining"]
 
 
-def test_a_pod_waits_for_its_new_node_unless_a_person_has_ordered_an_end_and_none_can_come():
+def test_pod_waits_for_a_new_node_unless_a_user_deleted_its_node_and_none_can_launch():
     def state(reason, **fields):
         return world(web("a"), web("b"), replicas=2, claims=(going(OLD, reason),), nodes=(excluded(OLD),), **fields)
 
@@ -448,7 +448,7 @@ def test_a_pod_waits_for_its_new_node_unless_a_person_has_ordered_an_end_and_non
 
 
 @pytest.mark.parametrize(("of_pool", "leaving"), [("workers", []), ("other", ["a"])])
-def test_a_pod_waits_for_a_limit_only_if_a_claim_of_that_pool_is_about_to_free_it(of_pool, leaving):
+def test_eviction_waits_at_a_pool_limit_only_if_a_nodeclaim_of_it_is_being_deleted(of_pool, leaving):
     launched = conditions("Launched", at=at(LONG_AGO))
     never_joined = claim("workers-2", pool=of_pool, instance=OTHER, conditions=launched)
     pools = (pool(limits={"nodes": int(of_pool == "workers")}), pool("other", taints=(Taint("other", "NoSchedule"),)))
@@ -457,7 +457,7 @@ def test_a_pod_waits_for_a_limit_only_if_a_claim_of_that_pool_is_about_to_free_i
     assert (len(done(found, a.DeleteClaim)), evicted(found)) == (1, leaving)
 
 
-def test_a_claim_counts_against_the_limit_until_its_deletion_is_stored_also_while_the_scheduler_refuses_a_pod():
+def test_nodeclaim_counts_against_the_limit_until_deleted_even_with_a_pod_in_back_off():
     never_joined = claim("workers-2", instance=OTHER, conditions=conditions("Launched", at=at(LONG_AGO)))
     refused = pod("refused")
     backoff = Backoff(1, NOW, at(3600), Reason("SchedulerRefuses", "no node suits it"), refused.key)
@@ -467,7 +467,7 @@ def test_a_claim_counts_against_the_limit_until_its_deletion_is_stored_also_whil
     assert (len(done(found, a.DeleteClaim)), decide(found).launches) == (1, ())
 
 
-def test_the_pod_with_the_fewest_places_leaves_first():
+def test_pod_with_the_fewest_possible_target_nodes_is_evicted_first():
     def sized(name, cpu):
         return replace(web(name, owner_uid=name), requests=amounts(cpu, "10Mi"))
 
@@ -478,7 +478,7 @@ def test_the_pod_with_the_fewest_places_leaves_first():
     assert evicted(found) == ["b"]
 
 
-def test_a_daemon_that_comes_back_late_still_evicts_one_at_a_time():
+def test_daemon_that_restarts_late_in_a_drain_still_evicts_one_replica_at_a_time():
     assert evicted(world(web("a"), web("b"), replicas=2, seconds=1800)) == ["a"]
 
 
@@ -490,7 +490,7 @@ def test_a_rollout_is_waited_for_until_it_is_stuck():
     assert evicted(world(*pods, workloads=sets, seconds=600)) == ["a"]
 
 
-def test_a_budget_is_asked_too_and_never_instead():
+def test_permissive_pdb_does_not_override_eviction_pacing():
     budget = PodDisruptionBudget(
         meta("web", namespace="default"), WEB, max_unavailable=PodCount(3), disruptions_allowed=3
     )
@@ -509,12 +509,12 @@ NOTICES = {
 
 
 @pytest.mark.parametrize("reason", ["", "Closed", "Static", "Maintenance", "Rebalance", "Interrupted", "Unheard"])
-def test_replicas_take_turns_for_every_reason_that_leaves_time(reason):
+def test_evictions_are_paced_for_every_non_urgent_disruption_reason(reason):
     assert evicted(world(web("a"), web("b"), web("c"), old=going(OLD, reason))) == ["a"]
 
 
 @pytest.mark.parametrize("why", NOTICES)
-def test_after_a_notice_replicas_take_turns_until_there_is_just_time_for_their_grace_period(why):
+def test_after_interruption_notice_evictions_are_paced_until_only_the_grace_period_is_left(why):
     b, c = web("b", termination_grace_seconds=30), web("c", termination_grace_seconds=50)
     assert evicted(world(web("a"), b, c, old=NOTICES[why])) == ["a"]
     assert evicted(world(b, c, old=NOTICES[why], seconds=64)) == []
@@ -530,13 +530,13 @@ def noticed(*pods, seconds, **fields):
 
 
 @pytest.mark.parametrize(("grace", "evicted_at"), [(30, 85), (90, 25), (120, 0), (300, 55)])
-def test_after_a_notice_a_single_replica_without_a_place_serves_until_its_grace_period_or_half_time(grace, evicted_at):
+def test_after_interruption_notice_pod_without_target_runs_until_grace_period_or_half_time(grace, evicted_at):
     only = web("a", termination_grace_seconds=grace)
     assert evicted(noticed(only, seconds=evicted_at)) == ["a"]
     assert not evicted_at or evicted(noticed(only, seconds=evicted_at - 1)) == []
 
 
-def test_after_a_notice_a_worker_ends_before_its_database_which_has_time_to_detach_its_volume():
+def test_after_interruption_notice_worker_is_evicted_first_and_database_in_time_to_detach():
     labels = {"meta": meta("worker", namespace="default", created_at=at(LONG_AGO)), "owner_uid": "uid-worker"}
     worker = web("worker", termination_grace_seconds=30, **labels)
     database = web("db", owner_kind="StatefulSet", claims=("data",), termination_grace_seconds=30)
@@ -551,38 +551,38 @@ def queue_worker(name, grace):
     return web(name, termination_grace_seconds=grace, meta=about)
 
 
-def test_after_a_notice_a_worker_leaves_a_slow_database_all_of_its_time():
+def test_after_interruption_notice_worker_is_evicted_early_enough_for_a_slow_database():
     database = web("db", owner_kind="StatefulSet", owner_uid="db", claims=("data",), termination_grace_seconds=70)
     assert evicted(noticed(queue_worker("a", 10), database, seconds=14)) == []
     assert evicted(noticed(queue_worker("a", 10), database, seconds=15)) == ["a"]
 
 
 @pytest.mark.parametrize(("of_workers", "of_database"), [(30, 1800), (900, 1800), (3600, 30), (3600, 3600)])
-def test_workers_take_turns_however_long_their_shutdown_and_that_of_a_database_are(of_workers, of_database):
+def test_worker_evictions_are_paced_whatever_the_grace_periods_of_workers_and_database(of_workers, of_database):
     old = annotated(going(OLD), **{names.TERMINATION_TIMESTAMP: at(1800).isoformat()})
     database = web("db", owner_kind="StatefulSet", owner_uid="db", termination_grace_seconds=of_database)
     workers = [queue_worker(name, of_workers) for name in "abc"]
     assert [name for name in evicted(world(*workers, database, old=old, seconds=400)) if name != "db"] == ["a"]
 
 
-def test_a_node_that_still_serves_is_repaired_with_care_until_its_deadline():
+def test_evictions_from_an_unhealthy_node_that_still_serves_are_paced_until_its_deadline():
     old = annotated(going(OLD, "Unhealthy"), **{names.TERMINATION_TIMESTAMP: at(600).isoformat()})
     assert evicted(world(web("a"), web("b"), web("c"), old=old)) == ["a"]
 
 
-def test_replicas_whose_grace_period_is_longer_than_the_drain_take_turns_for_its_first_half():
+def test_replicas_with_a_grace_period_longer_than_the_drain_are_paced_for_its_first_half():
     old = annotated(going(OLD), **{names.TERMINATION_TIMESTAMP: at(600).isoformat()})
     pods = [web(name, termination_grace_seconds=604_800) for name in "abc"]
     assert evicted(world(*pods, old=old, seconds=294)) == ["a"]
     assert evicted(world(*pods, old=old, seconds=295)) == ["a", "b", "c"]
 
 
-def test_a_deadline_does_not_wait_for_turns():
+def test_remaining_replicas_are_deleted_together_at_the_deadline():
     old = annotated(going(OLD), **{names.TERMINATION_TIMESTAMP: at(100).isoformat()})
     assert kinds_of(world(web("b"), web("c"), old=old, seconds=100)) == [a.DeletePod] * 2
 
 
-def test_zero_seconds_turn_turns_and_hand_overs_off():
+def test_hand_over_seconds_of_zero_disables_pacing_and_hand_overs():
     limits = replace(ON, hand_over_seconds=0)
     assert evicted(world(web("a"), web("b"), web("c"), settings=limits)) == ["a", "b", "c"]
     assert evicted(world(web("a"), replicas=1, services=(SERVICE,), settings=limits)) == ["a"]
@@ -595,7 +595,7 @@ def single(*pods, **fields):
     return world(*pods, **({"replicas": 1, "services": (SERVICE,), "settings": ON} | fields))
 
 
-def test_a_single_replica_is_released_only_with_the_setting():
+def test_single_replica_is_handed_over_only_if_the_setting_is_on():
     [action] = done(single(web("a")))
     assert (type(action), action.deployment) == (a.HandOverPod, a.ObjectRef("web", "uid-web"))
     assert evicted(single(web("a"), settings=DecisionSettings())) == ["a"]
@@ -615,7 +615,7 @@ NOT_HANDED_OVER = {
 
 
 @pytest.mark.parametrize("why", NOT_HANDED_OVER)
-def test_a_pod_that_cannot_run_twice_is_not_released_and_explain_says_why(why):
+def test_pod_that_cannot_run_twice_is_not_handed_over_and_explain_says_why(why):
     fields = dict(NOT_HANDED_OVER[why])
     found = single(fields.pop("pod", web("a")), **fields)
     assert done(found, a.HandOverPod) == []
@@ -625,7 +625,7 @@ def test_a_pod_that_cannot_run_twice_is_not_released_and_explain_says_why(why):
     assert why in line
 
 
-def test_explain_names_the_setting_only_where_it_is_missing():
+def test_explain_names_the_hand_over_setting_only_where_it_is_missing():
     def text(**fields):
         found = single(web("a", NEW), **fields)
         return node_text(explain_node(found, decide(found), NEW.id))
@@ -645,14 +645,14 @@ def test_explain_names_the_setting_only_where_it_is_missing():
     ],
     ids=["daemon", "no daemon"],
 )
-def test_status_names_a_released_pod_once(fields, said):
+def test_status_names_a_handed_over_pod_once(fields, said):
     waiting = single(released(), web("b", NEW, ready=None, created=0), seconds=100, **fields)
     fleet = build_status_document(waiting, decide(waiting), bundled_price_table("ap-northeast-2"))
     assert [row.name for row in fleet.nodes if said in row.reason] == [OLD.id]
     assert not [trouble for trouble in fleet.trouble if "default/a" in trouble.message]
 
 
-def test_a_released_pod_serves_until_its_successor_gets_requests():
+def test_handed_over_pod_runs_until_its_replacement_pod_gets_traffic():
     waiting = single(released(), web("b", NEW, ready=None, created=0), seconds=100)
     assert done(waiting) == []
     assert "waits: pod default/a serves until its successor does" in told(waiting)
@@ -660,12 +660,12 @@ def test_a_released_pod_serves_until_its_successor_gets_requests():
     assert evicted(single(released(), web("b", NEW, ready=100), seconds=115, settings=DecisionSettings())) == ["a"]
 
 
-def test_room_is_bought_once_for_a_released_pod_and_its_successor():
+def test_one_node_is_launched_for_a_handed_over_pod_and_its_replacement_pod():
     successor = pod("b", owner_uid="uid-web-abc")
     assert len(decide(single(released(), successor, claims=(going(OLD),), nodes=(excluded(OLD),))).launches) == 1
 
 
-def test_a_released_pod_goes_on_serving_if_its_successor_never_starts_or_is_never_created():
+def test_handed_over_pod_is_not_evicted_if_its_replacement_is_unready_or_missing():
     unready = single(released(), web("b", NEW, ready=None, created=0), seconds=600, configmap=moved())
     missing = single(released(), seconds=600, configmap=moved())
     assert done(unready) == done(missing) == []
@@ -675,14 +675,14 @@ def test_a_released_pod_goes_on_serving_if_its_successor_never_starts_or_is_neve
     ]
 
 
-def test_a_pod_goes_back_to_a_replica_set_whose_quota_allows_no_other_and_is_then_evicted():
+def test_handed_over_pod_is_returned_and_evicted_if_the_quota_allows_no_replacement():
     full = {uid: replace(one, is_over_quota=True) for uid, one in workloads(1).items()}
     [action] = done(single(released(), workloads=full))
     assert (type(action), action.template_hash) == (a.ReturnPod, "abc")
     assert evicted(single(replace(released(), owner_kind="ReplicaSet", owner_uid="uid-web-abc"), seconds=31)) == ["a"]
 
 
-def test_a_released_pod_that_its_replica_set_no_longer_wants_is_deleted_with_its_grace_period():
+def test_handed_over_pod_of_a_scaled_down_workload_is_deleted_with_its_grace_period():
     scaled = {"uid-web": workloads(0)["uid-web"]}
     [action] = done(single(replace(released(), termination_grace_seconds=45), workloads=scaled))
     assert (type(action), action.grace_seconds) == (a.DeletePod, 45)
@@ -692,13 +692,13 @@ def test_a_released_pod_that_its_replica_set_no_longer_wants_is_deleted_with_its
 STAYING = {"old": running(OLD), "nodes": (node(OLD, taints=()), node(NEW, taints=()))}
 
 
-def test_a_released_pod_whose_node_stays_goes_back_and_may_be_handed_over_again():
+def test_handed_over_pod_is_returned_to_its_replica_set_if_the_disruption_is_canceled():
     [action] = done(single(released(), **STAYING))
     assert action.metadata == {"labels": {names.POD_TEMPLATE_HASH: "abc"}, "annotations": {names.HANDED_OVER: None}}
 
 
 @pytest.mark.parametrize("fields", [{}, STAYING], ids=["draining", "staying"])
-def test_a_released_pod_outlives_its_replica_set_until_another_release_serves(fields):
+def test_handed_over_pod_outlives_its_replica_set_until_another_revision_is_ready(fields):
     later = replace(workloads(1)["uid-web-abc"], meta=meta("web-def", namespace="default"))
     rolling = {"uid-web": workloads(1)["uid-web"], "uid-web-def": later}
     for ready, expected in ((None, []), (0, [a.DeletePod])):
@@ -706,7 +706,7 @@ def test_a_released_pod_outlives_its_replica_set_until_another_release_serves(fi
         assert kinds_of(single(released(), successor, workloads=rolling, **fields)) == expected
 
 
-def test_a_store_is_handed_over_only_once_its_data_is_given_up():
+def test_data_store_is_handed_over_only_if_marked_as_disposable():
     store = web("a", created=0, data_store_evidence="port 6379")
     frugal = annotated(pool(consolidate_after_seconds=None), **{names.ALLOW_DOWNTIME: "true"})
     saving = {"old": going(OLD, "Underutilized"), "pools": (frugal,)}
@@ -717,7 +717,7 @@ def test_a_store_is_handed_over_only_once_its_data_is_given_up():
     assert kinds_of(single(disposable)) == kinds_of(single(disposable, **saving)) == [a.HandOverPod]
 
 
-def test_a_saving_hands_over_an_old_pod_that_it_moves_anyway():
+def test_consolidation_hands_over_an_old_pod_that_it_would_evict_anyway():
     metrics = replace(SERVICE, is_only_for_metrics=True)
     assert kinds_of(single(web("a"), old=going(OLD, "Underutilized"), services=(metrics,))) == [a.HandOverPod]
 
@@ -730,13 +730,13 @@ def test_a_halted_hand_over_says_how_to_stop_the_old_pod_because_deleting_its_no
     assert "delete node" not in said
 
 
-def test_a_pod_that_comes_of_age_during_a_saving_is_still_handed_over():
+def test_pod_that_passes_the_age_limit_during_consolidation_is_still_handed_over():
     found = single(web("a", created=LONG_AGO + 60), old=going(OLD, "Underutilized"), seconds=120)
     assert kinds_of(found) == [a.HandOverPod]
 
 
 @pytest.mark.parametrize("why", NOTICES)
-def test_after_a_notice_a_pod_is_handed_over_until_there_is_just_time_for_its_grace_period(why):
+def test_after_interruption_notice_hand_over_lasts_until_only_the_grace_period_is_left(why):
     assert kinds_of(single(web("a"), old=NOTICES[why])) == [a.HandOverPod]
     slow = replace(released(), termination_grace_seconds=30)
     assert evicted(single(slow, old=NOTICES[why], seconds=84)) == []
@@ -757,24 +757,24 @@ def balanced(*pods, at_node=None, **fields):
 
 
 @pytest.mark.parametrize(("services", "keeps"), [((NODE_PORT,), True), ((SERVICE,), False)])
-def test_a_node_keeps_its_traffic_while_its_replacement_boots_only_where_there_are_node_ports(services, keeps):
+def test_node_remains_in_load_balancers_while_its_replacement_boots_only_with_node_ports(services, keeps):
     expired = replace(running(OLD), expire_after_seconds=1)
     found = world(web("a"), replicas=1, seconds=2, claims=(expired,), nodes=(node(OLD, taints=()),), services=services)
     [action] = done(found, a.DisruptNode)
     assert (bool(action.waits_for), action.stays_in_load_balancers) == (True, keeps)
 
 
-def test_a_cancelled_disruption_takes_either_taint_back():
+def test_canceled_disruption_removes_either_taint():
     assert done(world(claims=(running(OLD),), nodes=(serving(OLD),)), a.UndisruptNode)
 
 
-def test_a_node_leaves_its_load_balancers_while_pods_move_that_other_nodes_forward_to():
+def test_node_is_deregistered_during_the_drain_if_other_nodes_forward_to_its_pods():
     [begun] = done(balanced(web("a"), replicas=1, at_node=node(OLD, taints=())))
     assert (type(begun), bool(begun.labels)) == (a.CordonNode, True)
     assert evicted(balanced(web("a"), PROXY, replicas=1, at_node=excluded(OLD))) == ["a"]
 
 
-def test_pods_that_only_their_node_serves_leave_then_the_load_balancers_then_the_daemon_sets():
+def test_drain_evicts_local_traffic_pods_then_deregisters_then_evicts_daemonsets():
     local = {"services": (LOCAL,), "replicas": 1}
     [begun] = done(balanced(web("a"), PROXY, at_node=node(OLD, taints=()), **local))
     assert (type(begun), bool(begun.labels)) == (a.CordonNode, False)
@@ -789,14 +789,14 @@ def test_pods_that_only_their_node_serves_leave_then_the_load_balancers_then_the
     assert kinds_of(balanced(at_node=excluded(OLD, 10), seconds=190)) == [a.TerminateMachine]
 
 
-def test_a_node_stays_in_its_load_balancers_until_they_have_found_its_replacement():
+def test_node_is_not_deregistered_until_load_balancers_have_found_its_replacement():
     claims = (annotated(going(OLD), **{names.REPLACED_BY: '["workers-3"]'}), running(NEW, since=0))
     assert done(balanced(claims=claims, seconds=179)) == []
     assert "while they find its replacement" in told(balanced(claims=claims, seconds=179))
     assert kinds_of(balanced(claims=claims, seconds=180)) == [a.CordonNode]
 
 
-def test_nothing_is_waited_for_without_node_ports_or_a_working_node_or_the_setting():
+def test_no_wait_for_load_balancers_without_node_ports_a_ready_node_or_the_setting():
     cases = [
         {"services": (SERVICE,)},
         {"settings": DecisionSettings(load_balancer_seconds=0)},
@@ -809,7 +809,7 @@ def test_nothing_is_waited_for_without_node_ports_or_a_working_node_or_the_setti
 
 
 @pytest.mark.parametrize("why", NOTICES)
-def test_after_a_notice_a_node_leaves_its_load_balancers_at_once_and_forwards_until_its_end(why):
+def test_after_interruption_notice_node_is_deregistered_at_once_but_runs_until_deadline(why):
     [begun] = done(balanced(DNS, old=NOTICES[why]))
     assert (type(begun), bool(begun.labels)) == (a.CordonNode, True)
     assert done(balanced(at_node=excluded(OLD), old=NOTICES[why], seconds=119)) == []
@@ -817,7 +817,7 @@ def test_after_a_notice_a_node_leaves_its_load_balancers_at_once_and_forwards_un
 
 
 @pytest.mark.parametrize(("deadline", "leaves"), [(1000, 820), (100, 50)])
-def test_a_deadline_leaves_time_for_the_load_balancers_and_ends_the_wait(deadline, leaves):
+def test_node_is_deregistered_in_time_for_its_deadline_and_terminated_at_it(deadline, leaves):
     old = annotated(going(OLD), **{names.TERMINATION_TIMESTAMP: at(deadline).isoformat()})
     protected = annotated(web("a"), **{names.DO_NOT_DISRUPT: "true"})
     assert done(balanced(protected, old=old, seconds=leaves - 1, services=(LOCAL,))) == []
@@ -842,7 +842,7 @@ def changes(found):
     return [(x.join, x.leave) for x in done(found, a.SetTargetGroups)]
 
 
-def test_a_node_joins_its_groups_once_it_is_initialized_and_again_if_it_is_missing():
+def test_initialized_node_is_registered_in_its_target_groups_and_again_if_missing():
     assert changes(grouped(one=claim(instance=OLD))) == []
     assert changes(grouped(named=f"{ARN}, {SECOND}")) == [((ARN, SECOND), ())]
     assert changes(grouped(joined=ARN, seen={ARN: TargetGroup((OLD.id,))})) == []
@@ -850,7 +850,7 @@ def test_a_node_joins_its_groups_once_it_is_initialized_and_again_if_it_is_missi
     assert changes(grouped(target_groups=None)) == []
 
 
-def test_a_group_that_cannot_be_read_is_a_warning_and_no_reason_to_register_again():
+def test_unreadable_target_group_causes_a_warning_and_no_new_registration():
     found = grouped(joined=ARN, seen={ARN: TargetGroup(fault="denied")})
     assert changes(found) == []
     assert [str(n.reason) for n in decide(found).notices if n.warning and n.kind == "EC2NodeClass"] == [
@@ -858,19 +858,19 @@ def test_a_group_that_cannot_be_read_is_a_warning_and_no_reason_to_register_agai
     ]
 
 
-def test_a_node_leaves_a_group_that_is_no_longer_named_only_once_it_is_in_the_new_one():
+def test_node_is_deregistered_from_an_old_target_group_only_once_it_is_in_the_new_one():
     assert changes(grouped(named=SECOND, joined=ARN)) == [((SECOND,), ())]
     assert changes(grouped(named=SECOND, joined=f"{ARN},{SECOND}")) == [((), (ARN,))]
     assert changes(grouped(joined=ARN, classes=())) == []
 
 
-def test_an_excluded_node_leaves_its_groups_also_those_that_were_not_recorded():
+def test_excluded_node_is_deregistered_even_from_unrecorded_target_groups():
     assert changes(grouped(joined=ARN, one=going(OLD), at_node=serving(OLD), pods=(DNS,))) == []
     assert changes(grouped(joined=ARN, one=going(OLD), at_node=excluded(OLD))) == [((), (ARN,))]
     assert changes(grouped(one=going(OLD), at_node=excluded(OLD), seen={ARN: TargetGroup((OLD.id,))})) == [((), (ARN,))]
 
 
-def test_a_node_is_terminated_when_its_groups_have_drained_it():
+def test_node_is_terminated_once_its_target_groups_have_drained_it():
     def state(seconds, **fields):
         return kinds_of(grouped(one=going(OLD), at_node=excluded(OLD), seconds=seconds, **fields))
 
@@ -882,7 +882,7 @@ def test_a_node_is_terminated_when_its_groups_have_drained_it():
     assert (state(479, joined=ARN, **read), state(480, joined=ARN, **read)) == ([], [a.TerminateMachine])
 
 
-def test_the_last_healthy_target_stays_in_its_group_and_that_is_told():
+def test_last_healthy_target_is_not_deregistered_and_this_is_reported():
     def state(*healthy, **group):
         seen = {ARN: TargetGroup((OLD.id, NEW.id), healthy=healthy, **group)}
         claims = tuple(annotated(one, **{names.TARGET_GROUPS: ARN}) for one in (going(OLD), running(NEW)))
@@ -895,7 +895,7 @@ def test_the_last_healthy_target_stays_in_its_group_and_that_is_told():
         assert kinds_of(free) == [a.CordonNode]
 
 
-def test_after_a_notice_a_node_leaves_each_group_as_soon_as_that_has_another_healthy_target():
+def test_after_interruption_notice_node_is_deregistered_once_a_group_has_another_healthy_target():
     def state(*, seconds, second):
         seen = {
             ARN: TargetGroup((OLD.id, NEW.id), healthy=(OLD.id, NEW.id)),
@@ -914,7 +914,7 @@ def test_after_a_notice_a_node_leaves_each_group_as_soon_as_that_has_another_hea
     assert changes(ended) == [((), (ARN, SECOND))]
 
 
-def test_an_empty_node_that_is_the_last_healthy_target_is_not_given_up():
+def test_empty_node_that_is_the_last_healthy_target_is_not_removed():
     def going_of(*healthy):
         found = grouped(joined=ARN, seen={ARN: TargetGroup(healthy, healthy=healthy)}, pools=(pool(),))
         return len(done(found, a.DisruptNode))
@@ -922,7 +922,7 @@ def test_an_empty_node_that_is_the_last_healthy_target_is_not_given_up():
     assert (going_of(OLD.id), going_of(OLD.id, "i-fixed")) == (0, 1)
 
 
-def test_a_replacement_counts_only_once_it_is_in_its_groups():
+def test_replacement_node_counts_as_ready_only_once_it_is_in_its_target_groups():
     marked = annotated(replace(going(OLD), meta=running(OLD).meta), **{names.REPLACED_BY: '["workers-3"]'})
 
     def state(joined, seconds=0):

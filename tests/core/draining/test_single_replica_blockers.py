@@ -1,4 +1,4 @@
-"""Which single replicas a saving may move, read from objects as the API server gives them."""
+"""Which single replicas consolidation may evict, tested with objects as the API server returns them."""
 
 import json
 from datetime import timedelta
@@ -36,7 +36,7 @@ KEPT = {
 
 
 @pytest.mark.parametrize("why", KEPT)
-def test_a_saving_hands_over_no_old_pod_and_no_store_unless_it_is_annotated(why):
+def test_consolidation_hands_over_old_pods_and_data_stores_only_if_annotated(why):
     plan = plan_for(web(**KEPT[why]))
     assert going(plan) == {}
     assert why in kept(plan)
@@ -64,26 +64,26 @@ def test_a_saving_hands_over_no_old_pod_and_no_store_unless_it_is_annotated(why)
         DATA | {"annotations": {names.DISPOSABLE: "true"}},
     ],
 )
-def test_a_saving_hands_over_a_young_pod_without_data(fields):
+def test_consolidation_hands_over_a_young_pod_without_data(fields):
     assert going(plan_for(web(**fields))) == GOES
 
 
 @pytest.mark.parametrize("port", [{"port": 6379, "targetPort": "main"}, {"port": 80, "targetPort": 6379}])
-def test_the_port_of_its_service_shows_a_store_too(port):
+def test_data_store_is_also_recognized_by_the_port_of_its_service(port):
     assert "it has port 6379" in kept(plan_for(web(), services=(service(port),)))
 
 
-def test_no_saving_hands_over_a_pod_that_is_ready_before_it_listens():
+def test_consolidation_does_not_hand_over_a_pod_without_a_readiness_probe():
     plan = plan_for(web(readinessProbe=None))
     assert going(plan) == {}
     assert "give it a readiness probe" in kept(plan)
 
 
-def test_a_pod_that_writes_to_nfs_without_a_claim_cannot_run_twice():
+def test_pod_that_writes_to_nfs_without_a_pvc_is_not_handed_over():
     assert "would take Service web down" in kept(plan_for(web(volume={"nfs": {"path": "/db"}}, **DATA)))
 
 
-def test_without_the_right_to_patch_pods_no_saving_counts_on_a_hand_over():
+def test_consolidation_plans_no_hand_over_without_permission_to_patch_pods():
     plan = plan_for(web(), may_patch_pods=False)
     assert going(plan) == {}
     assert "set handOver" not in kept(plan)
@@ -102,24 +102,24 @@ def test_without_the_right_to_patch_pods_no_saving_counts_on_a_hand_over():
         (service(), False),
     ],
 )
-def test_a_service_that_only_offers_metrics_keeps_no_node(one, goes):
+def test_metrics_only_service_does_not_block_consolidation(one, goes):
     assert bool(going(plan_for(web(hours=48), services=(one,)))) == goes
 
 
-def test_a_single_stateful_set_keeps_its_node_without_a_service_unless_the_pool_allows_downtime():
+def test_single_statefulset_pod_blocks_consolidation_unless_the_pool_allows_downtime():
     database = web(owner="StatefulSet", volume={"configMap": {}})
     assert "the only one of its StatefulSet" in kept(plan_for(database, services=(), workloads={}))
     frugal = replace(ANY, meta=replace(ANY.meta, annotations={names.ALLOW_DOWNTIME: "true"}))
     assert going(plan_for(database, services=(), workloads={}, pools=(frugal,))) == GOES
 
 
-def test_a_database_that_recovers_for_hours_keeps_its_node_unless_it_crashes():
+def test_database_that_recovers_for_hours_blocks_consolidation_unless_it_crashes():
     recovering = replace(web(owner="StatefulSet", hours=5, volume={"configMap": {}}), ready=False, phase="Running")
     assert going(plan_for(recovering, workloads={})) == {}
     assert going(plan_for(replace(recovering, is_crashing=True), workloads={})) == GOES
 
 
-def test_a_pod_that_is_ending_is_no_second_replica():
+def test_terminating_pod_does_not_count_as_a_second_replica():
     ending = replace(web("b"), meta=replace(web("b").meta, deleted_at=NOW))
     nodes = own(1, web("a"), kind="t3.xlarge"), own(2, ending, annotations=STAYS)
     assert "default/a is the only ready pod" in kept(decide(world(*nodes, services=(service(),), workloads=WORKLOADS)))
@@ -141,20 +141,20 @@ def nearly_full(number, **fields):
     return own(number, running("large", cpu="1400m", memory="6Gi"), **fields)
 
 
-def test_a_replica_that_would_land_beside_the_other_gets_a_new_node_or_stays():
+def test_replica_that_would_share_a_node_with_the_other_gets_a_new_node_or_is_not_evicted():
     others = own(2, web("b"), annotations=STAYS), nearly_full(3, annotations=STAYS)
     assert removed(own(1, web("a"), kind="t3.medium"), *others) == ({}, 0)
     assert removed(own(1, web("a"), kind="t3.xlarge"), *others) == (GOES, 1)
 
 
-def test_a_refused_saving_does_not_hide_the_next_best():
+def test_rejected_consolidation_does_not_hide_the_next_best_one():
     """The pods of node 3 fit on node 1 only, which the search would rather remove."""
     worker = running("worker", cpu="1400m", memory="2600Mi", node_selector={names.INSTANCE_TYPE: "t3.medium"})
     nodes = own(1, web("a"), kind="t3.medium"), own(2, web("b"), annotations=STAYS), own(3, worker, kind="t3.medium")
     assert removed(*nodes) == ({"workers-3": "Underutilized"}, 0)
 
 
-def test_a_node_shrinks_if_another_takes_what_the_smaller_one_cannot_hold():
+def test_node_is_replaced_by_a_smaller_one_if_the_remaining_pods_fit_on_another_node():
     """Otherwise its single replicas would come of age there, and keep the large node for good."""
     pods = [running(name, cpu="700m", memory="1Gi", owner_uid=name) for name in "abc"]
     pools = (replace(ANY, requirements=(Requirement(names.INSTANCE_TYPE, "In", ("t3.large", "t3.xlarge")),)),)
@@ -163,7 +163,7 @@ def test_a_node_shrinks_if_another_takes_what_the_smaller_one_cannot_hold():
         assert going(decide(world(own(1, *pods, kind="t3.xlarge"), other, pools=pools))) == expected
 
 
-def test_no_server_is_moved_to_a_node_that_only_a_job_keeps_large():
+def test_node_that_is_large_only_because_of_a_job_is_not_a_consolidation_target():
     runner = running("runner", cpu="2", restart_policy="Never", started_at=NOW - timedelta(minutes=5))
     first = own(1, small("a"), kind="t3.medium")
     assert removed(first, own(2, small("b"), runner, kind="t3.xlarge")) == ({}, 0)
@@ -181,7 +181,7 @@ def beside_a_volume(*database, kind="t3.medium", **fields):
     return decide(world(own(1, small("a"), kind=kind), home, volumes=volumes, volume_claims=claims, **fields))
 
 
-def test_a_saving_does_not_plan_with_the_room_of_a_pod_that_is_away():
+def test_consolidation_does_not_use_capacity_reserved_for_an_absent_pod_with_a_volume():
     assert going(beside_a_volume(small("db-0", claims=("data-db-0",)))) == GOES
     assert going(beside_a_volume()) == {}
     assert "whose room is kept for PersistentVolumeClaim default/data-db-0" in kept(beside_a_volume())
@@ -197,7 +197,7 @@ def test_a_saving_does_not_plan_with_the_room_of_a_pod_that_is_away():
         pytest.param("StatefulSet", "db", "", "3", False, id="no room anyway"),
     ],
 )
-def test_no_pod_that_could_take_that_room_moves_while_its_workload_is_scaled_to_zero(kind, name, claim, cpu, is_held):
+def test_pod_that_could_take_the_capacity_of_a_workload_scaled_to_zero_is_not_evicted(kind, name, claim, cpu, is_held):
     containers = [{"resources": {"requests": {"cpu": cpu}}}]
     template = {"spec": {"containers": containers, "volumes": [{"persistentVolumeClaim": {"claimName": claim}}]}}
     raw = {"metadata": {"name": name, "namespace": "default"}, "spec": {"replicas": 0, "template": template}}

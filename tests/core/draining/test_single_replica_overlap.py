@@ -1,4 +1,4 @@
-"""Which Deployments keep their node, because an eviction would run them twice on one volume."""
+"""Which Deployments block disruption, because an eviction would run two of their pods on one volume."""
 
 from datetime import timedelta
 
@@ -49,7 +49,7 @@ def hold(snapshot):
         pytest.param(wiki(node={"ready": "Unknown", "ready_since": NOW}), id="a node that may come back"),
     ],
 )
-def test_a_recreated_pod_on_a_shared_volume_keeps_its_node(snapshot):
+def test_recreate_deployment_on_a_shared_volume_blocks_disruption(snapshot):
     assert going(decide(snapshot)) == {}
     assert "`kubectl rollout restart deployment -n default wiki`" in hold(snapshot).message
 
@@ -72,5 +72,5 @@ EVICTABLE = meta("wiki", namespace="default", annotations={names.SAFE_TO_EVICT: 
         pytest.param(wiki(node={"ready": "Unknown", "ready_since": NOW - timedelta(hours=1)}), id="a dead node"),
     ],
 )
-def test_other_pods_keep_no_node(snapshot):
+def test_pod_without_a_risk_of_overlap_does_not_block_disruption(snapshot):
     assert hold(snapshot) is None

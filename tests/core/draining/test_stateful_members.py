@@ -1,4 +1,4 @@
-"""The members of a database leave their node one at a time, also without a PodDisruptionBudget."""
+"""The members of a database are evicted one at a time, even without a PodDisruptionBudget."""
 
 from msgspec.structs import replace
 
@@ -41,15 +41,15 @@ def evicted(draining, moved=()):
     return [action.pod.name for action in decide(snapshot).actions if isinstance(action, EvictPod)]
 
 
-def test_only_one_of_three_members_leaves():
+def test_only_one_of_three_members_is_evicted():
     assert evicted([FIRST, SECOND, THIRD]) == ["db-0"]
 
 
-def test_no_member_leaves_until_the_first_is_created_again():
+def test_no_member_is_evicted_until_the_first_is_recreated():
     assert evicted([SECOND, THIRD]) == []
 
 
-def test_the_second_member_leaves_only_when_the_first_serves_again():
+def test_second_member_is_evicted_only_once_the_first_is_ready_again():
     assert evicted([SECOND, THIRD], moved=[replace(FIRST, ready=False)]) == []
     assert evicted([SECOND, THIRD], moved=[FIRST]) == ["db-1"]
 
@@ -62,10 +62,10 @@ def evicted_for_switchover(*elsewhere, **fields):
     return [action.pod.name for action in plan.actions if isinstance(action, EvictPod)]
 
 
-def test_a_standby_leaves_its_primarys_node_only_while_all_other_members_serve():
+def test_standby_is_evicted_from_its_primarys_node_only_while_all_others_are_ready():
     assert evicted_for_switchover(instance("pg-3")) == ["pg-2"]
     assert evicted_for_switchover(replace(instance("pg-3"), ready=False)) == []
 
 
-def test_a_standby_stays_until_the_one_before_it_is_created_again():
+def test_standby_is_not_evicted_until_the_previous_one_is_recreated():
     assert evicted_for_switchover(configmap=after_move(3)) == []

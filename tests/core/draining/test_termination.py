@@ -1,4 +1,4 @@
-"""How a claim that is being deleted leaves: taint, drain, terminate, forget; and what is never touched."""
+"""The termination of a deleted NodeClaim (taint, drain, terminate, remove finalizer), and what is never touched."""
 
 from datetime import timedelta
 from typing import Any
@@ -54,13 +54,13 @@ def guarded(name: str, value: str, **fields: Any) -> Pod:
     return pod(name, node=ID, meta=about, **fields)
 
 
-def test_first_the_node_is_marked() -> None:
+def test_termination_first_cordons_and_taints_the_node() -> None:
     (found,) = steps(world(nodes=(node(machine(), taints=()),)))
     assert isinstance(found, a.CordonNode)
     assert (found.is_cordoned, [taint.key for taint in found.taints]) == (True, [names.DISRUPTED_TAINT])
 
 
-def test_plain_pods_go_before_daemons_and_critical_ones_last() -> None:
+def test_ordinary_pods_are_evicted_before_daemonset_pods_and_critical_pods_last() -> None:
     plain = pod("plain", node=ID)
     daemon = pod("daemon", node=ID, owner_kind="DaemonSet")
     critical = pod("critical", node=ID, priority_class="system-cluster-critical")
@@ -70,7 +70,7 @@ def test_plain_pods_go_before_daemons_and_critical_ones_last() -> None:
     assert evicted == ["daemon"]
 
 
-def test_a_pod_that_tolerates_every_taint_is_evicted_once_its_successor_would_be_younger_than_the_drain() -> None:
+def test_pod_that_tolerates_every_taint_is_evicted_one_second_into_the_drain() -> None:
     typha = pod("typha", node=ID, tolerations=(Toleration(operator="Exists"),))
     assert steps(after(0.9, typha)) == []
     assert decide(after(0.9, typha)).next_at == NOW + timedelta(seconds=1)
@@ -78,7 +78,7 @@ def test_a_pod_that_tolerates_every_taint_is_evicted_once_its_successor_would_be
     assert isinstance(found, a.EvictPod)
 
 
-def test_critical_pods_of_one_owner_leave_one_at_a_time() -> None:
+def test_critical_pods_of_one_owner_are_evicted_one_at_a_time() -> None:
     def dns(name: str, **fields: Any) -> Pod:
         about = {"node": ID, "owner_uid": "dns", "priority_class": "system-cluster-critical", "ready": True}
         return pod(name, **(about | fields))
@@ -101,7 +101,7 @@ def test_critical_pods_of_one_owner_leave_one_at_a_time() -> None:
     assert evicted(dns("a"), dns("b"), successor(600)) == ["a"]
 
 
-def test_a_guarded_pod_that_came_during_the_drain_is_not_deleted_but_ends_with_the_node_at_the_deadline() -> None:
+def test_pdb_protected_pod_created_during_the_drain_is_terminated_with_the_node_at_the_deadline() -> None:
     later = meta("back", namespace="default", created_at=NOW + timedelta(seconds=1))
     back = pod("back", node=ID, meta=later, tolerations=(Toleration(operator="Exists"),), termination_grace_seconds=30)
     closed = PodDisruptionBudget(meta("all", namespace="default"), (), disruptions_allowed=0)
@@ -121,7 +121,7 @@ def test_finished_and_mirror_pods_and_those_that_came_during_the_drain_are_not_w
 
 
 @pytest.mark.parametrize("phase", ["Succeeded", "Failed"])
-def test_the_machine_runs_until_its_kubelet_has_removed_an_evicted_pod(phase) -> None:
+def test_instance_is_not_terminated_until_its_kubelet_has_removed_an_evicted_pod(phase) -> None:
     def stopped(grace: int) -> Pod:
         end = NOW + timedelta(seconds=grace)
         about = meta("db-0", namespace="default", deleted_at=end, deletion_grace_seconds=grace)
@@ -162,7 +162,7 @@ def test_a_pod_protected_for_two_hours_is_evicted_after_two_hours() -> None:
     assert [type(x) for x in steps(after(3600, job))] == [a.EvictPod]
 
 
-def test_each_pod_has_its_own_grace_period_before_the_deadline_and_budgets_hold_until_then() -> None:
+def test_each_pod_gets_its_grace_period_before_the_deadline_and_pdbs_apply_until_then() -> None:
     slow, quick = (pod(n, node=ID, termination_grace_seconds=g) for n, g in (("slow", 300), ("quick", 10)))
     critical = pod("vital", node=ID, termination_grace_seconds=300, priority_class="system-node-critical")
     pods, claims = (slow, quick, critical), (until(600),)
@@ -177,7 +177,7 @@ def test_each_pod_has_its_own_grace_period_before_the_deadline_and_budgets_hold_
     assert [x.pod.name for x in due if isinstance(x, a.EvictPod)] == ["quick"]
 
 
-def test_at_the_deadline_a_pod_is_deleted_once_and_not_again_while_it_goes() -> None:
+def test_at_the_deadline_a_pod_is_deleted_once_and_not_again_while_terminating() -> None:
     now = NOW + timedelta(seconds=62)
     going = pod("going", node=ID, meta=meta("going", namespace="default", deleted_at=now + timedelta(seconds=1)))
     assert steps(world(going, claims=(until(60),), now=now)) == []
@@ -185,7 +185,7 @@ def test_at_the_deadline_a_pod_is_deleted_once_and_not_again_while_it_goes() -> 
     assert [type(x) for x in steps(world(slow, claims=(until(60),), now=now))] == [a.DeletePod]
 
 
-def test_of_a_reclaimed_instance_pods_are_evicted_at_once_and_the_rest_deleted_shortly_before_it_goes() -> None:
+def test_interrupted_instance_has_pods_evicted_at_once_and_deleted_just_before_the_deadline() -> None:
     patient = pod("patient", node=ID, termination_grace_seconds=600)
     claims = (msgspec.structs.replace(until(120), interruption=NOW),)
     assert [type(x) for x in steps(after(1, patient, claims=claims))] == [a.EvictPod]
@@ -194,14 +194,14 @@ def test_of_a_reclaimed_instance_pods_are_evicted_at_once_and_the_rest_deleted_s
     assert last.grace_seconds == 25
 
 
-def test_a_deadline_that_somebody_wrote_without_a_time_zone_or_that_is_none_stops_nothing() -> None:
+def test_malformed_deadline_or_one_without_a_time_zone_does_not_stop_the_drain() -> None:
     held = pod("held", node=ID)
     for text in ("2026-11-25T12:10:00", "soon"):
         about = msgspec.structs.replace(leaving().meta, annotations={names.TERMINATION_TIMESTAMP: text})
         assert [type(x) for x in steps(world(held, claims=(leaving(meta=about),)))] == [a.EvictPod]
 
 
-def test_without_a_deadline_no_pod_is_ever_deleted_over_its_budget() -> None:
+def test_without_a_deadline_no_pod_is_ever_deleted_in_violation_of_its_pdb() -> None:
     held = pod("held", node=ID)
     later = world(held, now=NOW + timedelta(days=30))
     assert [type(x) for x in steps(later)] == [a.EvictPod]
@@ -211,7 +211,7 @@ def attachment(volume: str) -> VolumeAttachment:
     return VolumeAttachment(meta(f"csi-{volume}"), NodeName(ID), volume)
 
 
-def test_volumes_are_detached_before_the_instance_goes() -> None:
+def test_volumes_are_detached_before_the_instance_is_terminated() -> None:
     assert steps(world(attachments=(attachment("pv-1"),))) == []
     assert [type(x) for x in steps(world())] == [a.TerminateMachine]
 
@@ -223,7 +223,7 @@ def test_volumes_are_detached_before_the_instance_goes() -> None:
         {"owner_kind": "Node"},
     ],
 )
-def test_volumes_of_pods_that_stay_are_not_waited_for(staying: dict[str, Any]) -> None:
+def test_volumes_of_pods_that_are_not_evicted_are_not_waited_for(staying: dict[str, Any]) -> None:
     stays = pod("stays", node=ID, claims=("data",), **staying)
     bound = PersistentVolume(meta("pv-1"), claim="default/data")
     (found,) = steps(world(stays, attachments=(attachment("pv-1"),), volumes=(bound,)))
@@ -231,7 +231,7 @@ def test_volumes_of_pods_that_stay_are_not_waited_for(staying: dict[str, Any]) -
     assert steps(world(stays, attachments=(attachment("pv-1"), attachment("pv-2")), volumes=(bound,))) == []
 
 
-def test_the_node_lives_as_long_as_the_instance() -> None:
+def test_node_is_not_deleted_while_its_instance_is_shutting_down() -> None:
     assert steps(world(instances=(machine(state="shutting-down"),))) == []
 
 
@@ -251,13 +251,13 @@ def test_pods_and_volumes_of_an_instance_that_is_gone_are_cleared_by_the_out_of_
     assert [type(x) for x in steps(lost(stranded, nodes=(tainted,)))] == [a.DeleteNode]
 
 
-def test_volumes_of_pods_that_tolerate_the_taint_do_not_keep_the_node_of_an_instance_that_is_gone() -> None:
+def test_volumes_of_tolerating_pods_do_not_block_deleting_a_terminated_instances_node() -> None:
     stays = pod("stays", node=ID, claims=("data",), tolerations=(Toleration(operator="Exists"),))
     bound = PersistentVolume(meta("pv-1"), claim="default/data")
     assert [type(x) for x in steps(lost(stays, attachments=(attachment("pv-1"),), volumes=(bound,)))] == [a.DeleteNode]
 
 
-def test_while_an_instance_shuts_down_its_pods_may_still_write_until_its_kubelet_is_silent() -> None:
+def test_shutting_down_instance_gets_the_out_of_service_taint_only_once_unreachable() -> None:
     """The taint lets volumes be detached that are still mounted."""
     found = {"attachments": (attachment("pv-1"),), "state": "shutting-down"}
     for ready in ("True", "False"):
@@ -269,7 +269,7 @@ def test_on_a_stopped_instance_there_is_nothing_to_drain() -> None:
     assert [type(x) for x in steps(lost(pod("held", node=ID), state="stopped"))] == [a.TerminateMachine]
 
 
-def test_the_claim_says_how_far_it_is_and_says_it_once() -> None:
+def test_nodeclaim_conditions_show_termination_progress_and_are_written_once() -> None:
     volume = attachment("pv-1")
     ending = {"instances": (machine(state="shutting-down"),)}
     draining, waiting = {"Drained": ("Unknown", "Draining")}, ("Unknown", "AwaitingVolumeDetachment")
@@ -285,7 +285,7 @@ def test_the_claim_says_how_far_it_is_and_says_it_once() -> None:
     assert said(world(claims=(again,), **ending)) == {}
 
 
-def test_no_status_is_written_before_an_instance_that_may_go_is_terminated() -> None:
+def test_no_status_write_delays_the_termination_of_a_drained_instance() -> None:
     """One that cannot be written would keep it, and it is paid for."""
     assert said(world()) == {}
 
@@ -294,14 +294,14 @@ def budget(**fields: Any) -> PodDisruptionBudget:
     return PodDisruptionBudget(meta("web", namespace="default"), (), **fields)
 
 
-def test_a_budget_whose_controller_fails_is_not_said_to_wait_for_replicas() -> None:
+def test_pdb_with_a_controller_error_reports_the_error_instead_of_missing_replicas() -> None:
     failed = budget(max_unavailable=PodCount(1), failure="jobs.batch does not implement the scale subresource")
     sentence = told(after(60, pod("web-1", node=ID, ready=True), pdbs=(failed,)))
     assert failed.failure in sentence
     assert "once more replicas" not in sentence
 
 
-def test_people_are_told_which_budget_holds_a_drain_and_until_when() -> None:
+def test_notice_names_the_pdb_that_blocks_a_drain_and_until_when() -> None:
     held = pod("web-1", node=ID, ready=True, termination_grace_seconds=30)
     full = budget(min_available=PodCount(1))
     assert told(world(held, pdbs=(full,))) == "", "an evicted pod that starts elsewhere makes room"
@@ -318,7 +318,7 @@ def test_people_are_told_which_budget_holds_a_drain_and_until_when() -> None:
     assert found.endswith("the pods that remain are deleted from 2026-11-25 12:09:30 UTC on, regardless of budgets")
 
 
-def test_people_are_told_of_a_pod_that_takes_its_time_to_end() -> None:
+def test_notice_names_a_pod_that_is_slow_to_terminate() -> None:
     about = meta("slow", namespace="default", deleted_at=NOW + timedelta(hours=1), deletion_grace_seconds=3600)
     slow = pod("slow", node=ID, meta=about)
     assert told(world(slow)) == ""
@@ -326,7 +326,7 @@ def test_people_are_told_of_a_pod_that_takes_its_time_to_end() -> None:
     assert not any(notice.warning for notice in decide(after(3000, slow)).notices)
 
 
-def test_people_are_told_of_volumes_that_nobody_detaches() -> None:
+def test_notice_names_volumes_that_remain_attached() -> None:
     waits = leaving(conditions=(Condition("VolumesDetached", "Unknown", "AwaitingVolumeDetachment", "", NOW),))
     about = {"claims": (waits,), "attachments": (attachment("pv-1"), attachment("pv-2"))}
     assert told(world(**about)) == ""
@@ -336,19 +336,19 @@ def test_people_are_told_of_volumes_that_nobody_detaches() -> None:
     assert told(gone).startswith(f"its instance is gone, but 2 volumes are still attached to node {ID}, such as pv-1")
 
 
-def test_then_the_node_and_at_last_the_claim_are_forgotten() -> None:
+def test_after_instance_termination_the_node_is_deleted_and_then_the_finalizer_removed() -> None:
     gone = machine(state="terminated")
     assert [type(x) for x in steps(world(instances=(gone,)))] == [a.DeleteNode]
     assert [type(x) for x in steps(world(instances=(gone,), nodes=()))] == [a.RemoveFinalizer]
 
 
-def test_a_claim_that_was_never_bought_for_is_simply_forgotten() -> None:
+def test_finalizer_of_a_never_launched_nodeclaim_is_removed_at_once() -> None:
     never = claim(meta=msgspec.structs.replace(claim().meta, deleted_at=NOW))
     (found,) = steps(snapshot(claims=(never,)))
     assert isinstance(found, a.RemoveFinalizer)
 
 
-def test_a_claim_whose_launch_was_never_answered_waits_until_ec2_shows_none_twice() -> None:
+def test_nodeclaim_without_a_launch_response_waits_for_two_polls_without_an_instance() -> None:
     about = msgspec.structs.replace(claim().meta, deleted_at=NOW)
     intent = '{"attempt":1,"template_id":"lt","template_version":"1","capacity_type":"on-demand","overrides":[]}'
     sent = claim(meta=msgspec.structs.replace(about, annotations={names.LAUNCH_INTENT: intent}))
@@ -365,7 +365,7 @@ def test_a_claim_whose_launch_was_never_answered_waits_until_ec2_shows_none_twic
     assert isinstance(last, a.RemoveFinalizer)
 
 
-def test_a_claim_whose_launch_ec2_refused_is_forgotten_at_once() -> None:
+def test_finalizer_is_removed_at_once_if_ec2_rejected_the_launch() -> None:
     about = msgspec.structs.replace(claim().meta, deleted_at=NOW)
     intent = '{"attempt":1,"template_id":"lt","template_version":"1","capacity_type":"on-demand","overrides":[]}'
     sent = claim(meta=msgspec.structs.replace(about, annotations={names.LAUNCH_INTENT: intent}))
@@ -374,7 +374,7 @@ def test_a_claim_whose_launch_ec2_refused_is_forgotten_at_once() -> None:
     assert isinstance(found, a.RemoveFinalizer)
 
 
-def test_a_control_plane_node_is_never_drained_whatever_it_says_of_itself() -> None:
+def test_control_plane_node_is_never_drained_even_if_it_matches_a_nodeclaim() -> None:
     stolen = marked(meta=meta(ID, labels={names.CONTROL_PLANE: ""}))
     found = steps(world(pod("x", node=ID), nodes=(stolen,)))
     assert not any(isinstance(x, a.EvictPod | a.DeleteNode | a.BeginTermination) for x in found)

@@ -1,4 +1,4 @@
-"""Where all workers are fixed, the taint of full nodes does not leave a single one for all pods."""
+"""If all workers are fixed, the memory-full taint never leaves just one untainted node for all pods."""
 
 import random
 
@@ -21,12 +21,12 @@ def one_full(**fields):
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-def test_one_of_two_workers_gets_no_taint_and_loses_it(is_full):
+def test_full_worker_is_not_tainted_if_there_is_only_one_other_worker(is_full):
     assert one_full(has_memory_full_taint=is_full).tainted() == set()
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_as_many_full_workers_are_tainted_as_leave_no_single_one(seed):
+def test_full_workers_are_tainted_unless_exactly_one_untainted_worker_would_remain(seed):
     chance, workers = random.Random(seed), Workers()
     used = {
         f"w{number}": chance.choice((0, FULL + 100 * number, FULL + 100 * number))
@@ -52,29 +52,29 @@ def test_as_many_full_workers_are_tainted_as_leave_no_single_one(seed):
         ({"labels": {names.REPLACE_LABEL: ""}}, False),
     ],
 )
-def test_a_third_node_counts_only_if_it_takes_pods(third, counts):
+def test_third_node_allows_the_taint_only_if_it_accepts_pods(third, counts):
     assert one_full().fixed("cellar", **third).tainted() == ({"attic"} if counts else set())
 
 
-def test_an_open_control_plane_is_not_left_alone_with_all_pods():
+def test_schedulable_control_plane_does_not_become_the_only_untainted_node():
     assert Workers().fixed("attic", mib=FULL).fixed("control", labels=CONTROL_PLANE).tainted() == set()
 
 
-def test_replicas_that_tolerate_a_closed_control_plane_spare_no_worker():
+def test_replicas_that_tolerate_the_control_plane_taint_do_not_prevent_the_taint():
     dns = [web(number, tolerations=(Toleration(names.CONTROL_PLANE, "Exists"),)) for number in range(2)]
     workers = Workers().fixed("attic", mib=FULL).fixed("control", *dns, labels=CONTROL_PLANE, taints=CLOSED)
     assert workers.tainted() == {"attic"}
 
 
 @pytest.mark.parametrize("taints", [(), DEDICATED])
-def test_replicas_that_select_two_of_many_workers_keep_both(taints):
+def test_neither_worker_is_tainted_if_replicas_select_only_those_two(taints):
     rules = {"node_selector": {"tier": "web"}, "tolerations": (Toleration("team", "Exists"),)}
     about = {"labels": {"tier": "web"}, "taints": taints}
     workers = Workers().fixed("attic", mib=FULL, **about).fixed("barn", web(0, **rules), web(1, **rules), **about)
     assert workers.fixed("cellar").fixed("den").fixed("eaves", mib=FULL).tainted() == {"eaves"}
 
 
-def test_beside_a_bought_node_the_taint_stays_unless_that_node_is_for_other_pods():
+def test_launched_node_allows_the_taint_unless_it_is_dedicated_to_other_pods():
     assert Workers().fixed("attic", mib=FULL).bought(web(0)).tainted() == {"attic"}
     job = replica("build-v1-0", tolerations=(Toleration("team", "Exists"),), node_selector={names.NODEPOOL: "workers"})
     assert one_full().bought(job, taints=DEDICATED).tainted() == set()
@@ -91,12 +91,12 @@ def test_full_workers_swap_the_taint_only_for_a_clear_difference(attic_mib, tain
 @pytest.mark.parametrize(
     ("memory", "mib", "tainted"), [("200Mi", 0, set()), ("3Gi", 0, {"attic"}), ("0", 2500, {"attic"})]
 )
-def test_a_drain_keeps_the_taint_only_if_its_pods_could_overfill_the_worker(memory, mib, tainted):
+def test_during_a_drain_a_worker_is_tainted_only_if_evicted_pods_could_overfill_it(memory, mib, tainted):
     workers = one_full().fixed("cellar", web(0, memory), labels={names.REPLACE_LABEL: ""})
     workers.used["default/web-v1-0"] = mib * MIB
     assert workers.tainted() == tainted
 
 
-def test_a_roomy_worker_is_not_full_because_of_a_large_pod_elsewhere():
+def test_worker_with_free_memory_is_not_tainted_because_of_a_large_pod_elsewhere():
     workers = Workers().fixed("attic", mib=6000).fixed("barn", mib=2800).fixed("cellar").fixed("den")
     assert workers.tainted() == {"attic"}

@@ -1,4 +1,4 @@
-"""Explanations are the engine's own answers: to the whole cluster, and to each pool alone."""
+"""Explanations of pods and pools come from the planner itself, run for the whole cluster and for each pool."""
 
 import msgspec
 
@@ -36,7 +36,7 @@ def of_pool(world: Snapshot, name: str = "workers") -> NodePoolExplanation:
     return found
 
 
-def test_a_pod_that_is_refused_has_the_reasons_of_the_plan() -> None:
+def test_unschedulable_pod_is_explained_with_the_reasons_of_the_plan() -> None:
     world = snapshot(pods=(pod(memory="500Gi"),))
     found = of_pod(world)
     assert found.state == "Refused"
@@ -45,21 +45,21 @@ def test_a_pod_that_is_refused_has_the_reasons_of_the_plan() -> None:
     assert "3 types → 0 with memory ≥ 500Gi" in str(found.pools[0].reason)
 
 
-def test_a_pod_that_a_node_is_bought_for_has_its_launch() -> None:
+def test_pod_that_needs_a_new_node_is_explained_with_its_launch() -> None:
     found = of_pod(snapshot(pods=(pod(),)))
     assert (found.state, found.failure) == ("Placed", None)
     assert found.launch is not None
     assert found.launch.pods == ("default/web",)
 
 
-def test_a_pod_with_room_on_a_node_says_so_and_still_what_pools_would_buy() -> None:
+def test_pod_that_fits_on_a_node_is_explained_with_that_node_and_each_pools_launch() -> None:
     found = of_pod(snapshot(pods=(pod(),), nodes=(fixed(),)))
     assert found.placement is not None
     assert (found.placement.node, found.launch) == ("fixed", None)
     assert found.pools[0].launch is not None
 
 
-def test_each_pool_is_asked_alone_in_the_order_of_weight() -> None:
+def test_each_pool_is_evaluated_separately_in_order_of_weight() -> None:
     pools = (
         pool("light"),
         pool("heavy", weight=10, taints=(Taint("gpu", "NoSchedule"),)),
@@ -99,13 +99,13 @@ def test_a_pod_waits_while_nothing_may_be_launched() -> None:
     assert of_pod(snapshot(pods=(pod(),), provision=False)).state == "Waiting"
 
 
-def test_who_is_not_there_is_not_explained() -> None:
+def test_unknown_pod_or_pool_has_no_explanation() -> None:
     world = snapshot()
     assert explain_pod(world, decide(world), PodKey("default/none")) is None
     assert explain_pool(world, decide(world), "none") is None
 
 
-def test_a_pool_says_what_it_would_buy_and_what_its_limits_hold() -> None:
+def test_pool_explanation_shows_its_next_launch_and_the_usage_of_its_limits() -> None:
     limited = pool(limits={"cpu": 4000, "nodes": 3, "memory": 64 * GIB})
     found = of_pool(
         snapshot(pools=(limited,), claims=(READY,), instances=(INSTANCE,), nodes=(node(INSTANCE, taints=()),))
@@ -115,14 +115,14 @@ def test_a_pool_says_what_it_would_buy_and_what_its_limits_hold() -> None:
     assert found.node_count == 1
 
 
-def test_a_pool_that_is_at_its_limit_says_which() -> None:
+def test_explanation_of_a_pool_at_its_limit_names_the_limit() -> None:
     full = pool(limits={"nodes": 1})
     found = of_pool(snapshot(pools=(full,), claims=(READY,), instances=(INSTANCE,), nodes=(node(INSTANCE, taints=()),)))
     assert found.launch_option.launch is None
     assert "nodes" in str(found.launch_option.reason)
 
 
-def test_the_budgets_of_a_pool_are_told_with_their_windows_and_what_they_allow() -> None:
+def test_pool_explanation_shows_budgets_with_their_windows_and_allowed_disruptions() -> None:
     budgets = (DisruptionBudget("100%"), DisruptionBudget("0", "0 9-17 * * mon-fri", 8 * 3600, ("Empty",)))
     seoul = meta("workers", annotations={names.TIME_ZONE: "Asia/Seoul"})
     world = snapshot(pools=(pool(meta=seoul, budgets=budgets),), claims=(READY,), instances=(INSTANCE,))

@@ -1,3 +1,5 @@
+"""A forecast simulates the state of the cluster after a plan has been carried out."""
+
 import msgspec
 
 from agent.core.decide import decide
@@ -20,7 +22,7 @@ def starting(*pods: Pod) -> Snapshot:
     return snapshot(claims=(claim,), nodes=(node,), instances=(machine,), pods=pods)
 
 
-def test_a_node_that_has_registered_gets_through_its_start() -> None:
+def test_registered_node_becomes_initialized_and_gets_its_pods() -> None:
     there = starting(pod("web"))
     after = simulate_plan(there, decide(there), NOW + CYCLE_DURATION)
     [claim], [node] = after.claims, after.nodes
@@ -29,7 +31,7 @@ def test_a_node_that_has_registered_gets_through_its_start() -> None:
     assert [p.node_name for p in after.pods] == [node.name]
 
 
-def test_pods_of_a_node_that_was_deleted_wait_although_they_were_once_nominated_to_it() -> None:
+def test_pods_of_a_deleted_node_are_unschedulable_although_once_nominated_to_it() -> None:
     there = starting()
     [claim] = there.claims
     gone = msgspec.structs.replace(claim, meta=msgspec.structs.replace(claim.meta, deleted_at=NOW))

@@ -1,4 +1,4 @@
-"""An edit of each kind, asked of a saved dump and then made in the same cluster: what was said is what happens."""
+"""For each kind of edit, the forecast from a saved dump matches what happens when the edit is applied."""
 
 import json
 from collections import Counter
@@ -180,7 +180,7 @@ def said(dump: str, folder: Path, kind: str) -> Manifest:
 
 
 @pytest.mark.release
-def test_what_a_plan_says_of_each_kind_of_edit_happens_when_it_is_made(cluster: Cluster, tmp_path: Path) -> None:
+def test_forecast_of_each_kind_of_edit_matches_the_result_of_applying_it(cluster: Cluster, tmp_path: Path) -> None:
     dump, before = cluster.saved(tmp_path, "before.json"), cluster.claims().keys()
     answers = [said(dump, tmp_path, kind) for kind in EDITS]
     events = [event for answer in answers for event in answer["added"]]

@@ -22,7 +22,7 @@ def advice(*arguments):
     return [(str(one.workload), one.is_request_known, one.advised_mib) for one in find_low_requests(*arguments)]
 
 
-def test_a_runner_is_listed_between_runs_and_what_was_deleted_is_not():
+def test_runner_is_listed_between_runs_but_deleted_workloads_are_not():
     known = world(RUNNER, "Deployment default/deleted", "CronJob default/deleted", "Job default/once")
     assert advice(known, []) == [(RUNNER, False, 1888)]
     assert find_unsized_jobs(ClusterState.of(known), [], {"a"}) == [RUNNER]
@@ -31,7 +31,7 @@ def test_a_runner_is_listed_between_runs_and_what_was_deleted_is_not():
 @pytest.mark.parametrize(
     ("key", "kind"), [(RUNNER, "AutoscalingRunnerSet"), ("CronJob default/ci", "CronJob")], ids=["runner", "cron"]
 )
-def test_the_template_tells_whether_the_advice_has_been_followed(key, kind):
+def test_pod_template_shows_whether_the_request_has_been_raised(key, kind):
     def seen(memory):
         idle = [IdleWorkload(kind, pod("ci", memory=memory))]
         return advice(world(key), idle), find_unsized_jobs(ClusterState.of(world(key)), idle, {"a"})
@@ -41,7 +41,7 @@ def test_the_template_tells_whether_the_advice_has_been_followed(key, kind):
     assert seen("1888Mi") == ([], [])
 
 
-def test_without_a_template_the_last_pod_tells_it():
+def test_without_a_template_the_last_pod_shows_whether_the_request_has_been_raised():
     def last(memory):
         fields = {"owner_kind": "Task", "owner_uid": "t", "restart_policy": "Never", "phase": "Succeeded"}
         return pod("build-1", memory=memory, node="a", **fields)
@@ -58,7 +58,7 @@ def test_a_job_that_was_never_measured_is_named_only_for_workers_that_could_run_
 
 
 @pytest.mark.parametrize("kind", ["ReplicaSet", "Cluster"])
-def test_a_server_that_uses_more_than_it_requests_is_no_job(kind):
+def test_server_that_uses_more_than_it_requests_is_not_listed_as_a_job(kind):
     server = pod("db-1", memory="0", node="a", owner_kind=kind, owner_uid="db")
     known = snapshot(nodes=(fixed("a"),), pods=(server,), used_memory={server.key: 1 << 30})
     assert find_low_requests(known, [])

@@ -1,4 +1,4 @@
-"""One function decides every cordon, by one mark."""
+"""One function decides every cordon and uncordon, and records the reason in one annotation."""
 
 import ast
 from pathlib import Path
@@ -48,7 +48,7 @@ def applied(one, action):
     return replace(one, meta=about, unschedulable=action.is_cordoned, taints=taints)
 
 
-def test_the_action_is_built_in_one_place():
+def test_cordon_action_is_constructed_in_only_one_module():
     building = [
         path.name
         for path in Path(agent.__file__).parent.rglob("*.py")
@@ -70,7 +70,7 @@ def test_the_action_is_built_in_one_place():
         CordonRequest(CordonState.EXCLUDED, by_cordon=False),
     ],
 )
-def test_one_write_meets_a_wish_and_one_leaves_the_node_as_it_was(wish, purpose, owner, is_foreign):
+def test_one_write_cordons_a_node_and_one_write_restores_it(wish, purpose, owner, is_foreign):
     before, wishes = cordoned({}, unschedulable=is_foreign), NOBODY | {purpose: {ID: wish}}
     [closing] = written(before, wishes, owner)
     closed = applied(before, closing)
@@ -81,34 +81,34 @@ def test_one_write_meets_a_wish_and_one_leaves_the_node_as_it_was(wish, purpose,
 
 
 @pytest.mark.parametrize("purpose", NOBODY)
-def test_a_rule_that_has_not_run_or_cannot_tell_opens_nothing(purpose):
+def test_rule_that_has_not_run_or_is_undecided_does_not_uncordon(purpose):
     closed = cordoned({names.CORDON_REASON: purpose})
     assert written(closed, {other: {} for other in NOBODY if other is not purpose}) == []
     assert written(closed, NOBODY | {purpose: {ID: UNCHANGED}}) == []
     assert written(closed, NOBODY, busy=(RUNNING.name,)) == []
 
 
-def test_a_node_whose_claim_is_not_seen_stays_closed():
+def test_node_whose_nodeclaim_is_not_visible_is_not_uncordoned():
     assert (
         written(cordoned({names.CORDON_REASON: "drain"}, finalizers=(names.TERMINATION_FINALIZER,)), NOBODY, None) == []
     )
 
 
-def test_a_switchover_stays_while_disruption_is_not_decided():
+def test_switchover_cordon_is_not_removed_in_a_cycle_without_disruption():
     overdue = cordoned({names.CORDON_REASON: "switchover", names.CORDONED_AT: "2000-01-01T00:00:00Z"})
     for may_disrupt in (False, True):
         actions = decide(world(overdue, disrupt=may_disrupt)).actions
         assert [one.is_cordoned for one in actions if isinstance(one, CordonNode)] == [False] * may_disrupt
 
 
-def test_a_drain_that_fails_leaves_its_node_closed():
+def test_internal_error_in_a_drain_does_not_uncordon_the_node():
     broken = replace(DRAINING, meta=replace(DRAINING.meta, finalizers=None))
     plan = decide(world(cordoned({names.CORDON_REASON: "drain"}, taints=(DISRUPTING,)), broken), tolerant=True)
     assert f"the next step of NodeClaim {broken.name}" in [bug.part for bug in plan.internal_errors]
     assert not any(isinstance(action, CordonNode) for action in plan.actions)
 
 
-def test_a_cordon_on_a_fixed_worker_that_joinery_has_opened_is_a_persons_although_it_has_the_label():
+def test_new_cordon_on_a_worker_that_joinery_uncordoned_is_the_users_despite_the_label():
     closed = cordoned({names.CORDON_REASON: "drain"}, {names.REPLACE_LABEL: ""})
     [opening] = written(closed, NOBODY, None)
     assert written(replace(applied(closed, opening), unschedulable=True), NOBODY, None) == []
@@ -139,10 +139,10 @@ def test_a_cordon_on_a_fixed_worker_that_joinery_has_opened_is_a_persons_althoug
         (cordoned({}), BOOKED, CordonReason.BOOKING),
     ],
 )
-def test_the_cordons_of_release_0_12_are_told_from_those_of_people(one, owner, purpose):
+def test_cordons_of_release_0_12_are_distinguished_from_user_cordons(one, owner, purpose):
     assert cordon_reason_of(one, owner) is purpose
 
 
 @pytest.mark.parametrize(("notes", "owner"), [({names.STARTUP_CORDON: "true"}, RUNNING), ({}, BOOKED)])
-def test_a_node_that_starts_or_is_booked_during_an_upgrade_stays_closed(notes, owner):
+def test_node_that_is_starting_or_booked_during_an_upgrade_is_not_uncordoned(notes, owner):
     assert written(cordoned(notes), NOBODY, owner) == []

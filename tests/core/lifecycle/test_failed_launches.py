@@ -1,4 +1,4 @@
-"""All lessons from a launch agree on whether it has failed."""
+"""All back-offs and failure counters agree on whether a launch has failed."""
 
 from datetime import timedelta
 
@@ -37,13 +37,13 @@ def lessons(cause, *, is_rebuilt=False, marks=(), has_node=False, is_reclaimed=F
 
 
 @pytest.mark.parametrize("cause", CAUSES)
-def test_a_new_instance_that_ends_delays_the_next_launch_and_teaches_what_to_avoid(cause):
+def test_early_termination_delays_the_next_launch_and_records_what_to_avoid(cause):
     assert lessons(cause) == ({BackoffKind.LAUNCH, *CAUSES[cause]}, {"workers": 1})
 
 
 @pytest.mark.parametrize("cause", CAUSES)
 @pytest.mark.parametrize("has_node", [True, False])
-def test_the_end_of_an_old_node_whose_claim_was_just_rebuilt_teaches_nothing(cause, has_node):
+def test_termination_of_an_old_node_with_a_rebuilt_nodeclaim_is_not_a_failed_launch(cause, has_node):
     assert lessons(cause, is_rebuilt=True, has_node=has_node) == (set(), {})
 
 
@@ -54,5 +54,5 @@ def test_an_early_reclaim_counts_also_after_a_rebalance_recommendation():
 
 
 @pytest.mark.parametrize("cause", CAUSES)
-def test_the_end_of_an_instance_that_was_given_back_teaches_nothing(cause):
+def test_termination_requested_by_joinery_is_not_a_failed_launch(cause):
     assert lessons(cause, marks=[Condition("DisruptionReason", "True", "Static")]) == (set(), {})

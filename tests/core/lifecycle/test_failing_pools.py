@@ -46,7 +46,7 @@ def joined_claim(joined_at, **annotations):
         ("Server.InternalError", False),
     ],
 )
-def test_a_failed_join_is_a_problem_unless_ec2_or_a_user_ended_the_instance(state_reason, is_problem):
+def test_failed_join_is_a_problem_unless_ec2_or_a_user_terminated_the_instance(state_reason, is_problem):
     assert bool(failing_pools(plan_after_failure(state_reason=state_reason))) == is_problem
 
 
@@ -76,7 +76,7 @@ def test_of_all_test_nodes_only_one_from_the_base_image_makes_its_pool_a_problem
     ],
     ids=["nothing", "edited limits", "unresolved class", "adopted node", "node from before the edit"],
 )
-def test_the_problem_outlasts_a_restart_and_changes_that_prove_nothing(fields):
+def test_problem_persists_across_a_restart_and_unrelated_changes(fields):
     assert failing_pools(plan_of_new_process(**fields))["workers"].tries == 1
 
 
@@ -92,7 +92,7 @@ def test_the_problem_outlasts_a_restart_and_changes_that_prove_nothing(fields):
     ],
     ids=["a node", "joinery try", "edited class", "other image", "edited requirements", "deleted pool"],
 )
-def test_a_join_or_an_edit_ends_the_problem_and_the_end_is_stored(fields):
+def test_join_or_edit_clears_the_problem_and_this_is_stored(fields):
     plan = plan_of_new_process(**fields)
     assert not failing_pools(plan)
     assert plan.in_process_state.unwritten is not None

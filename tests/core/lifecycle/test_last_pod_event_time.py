@@ -54,7 +54,7 @@ def going(name: str) -> Pod:
         ((running("web"),), (running("web"), running("other"))),
     ],
 )
-def test_a_pod_that_comes_finishes_or_goes_is_the_nodes_last_event(
+def test_pod_that_is_added_finishes_or_is_removed_updates_the_last_pod_event_time(
     before: tuple[Pod, ...], now: tuple[Pod, ...]
 ) -> None:
     found = after(world(*before), *now)
@@ -62,29 +62,29 @@ def test_a_pod_that_comes_finishes_or_goes_is_the_nodes_last_event(
     assert after(world(*before), *before) == []
 
 
-def test_pods_of_daemonsets_are_no_events() -> None:
+def test_daemonset_pods_do_not_update_the_last_pod_event_time() -> None:
     assert after(world(), running("log", owner_kind="DaemonSet")) == []
 
 
-def test_within_ten_seconds_of_an_event_there_is_no_other_unless_the_node_is_empty_now() -> None:
+def test_pod_events_are_written_at_most_every_ten_seconds_unless_the_node_became_empty() -> None:
     lately = NOW - timedelta(seconds=9)
     assert after(world(), running("web"), last_pod_event_at=lately) == []
     assert len(after(world(running("web")), last_pod_event_at=lately)) == 1
     assert len(after(world(), running("web"), last_pod_event_at=NOW - timedelta(seconds=10))) == 1
 
 
-def test_an_event_that_another_step_of_its_claim_keeps_from_being_written_comes_again() -> None:
+def test_pod_event_displaced_by_another_nodeclaim_action_is_written_in_the_next_cycle() -> None:
     registered = conditions("Launched", "Registered", at=LONG_AGO)
     initialised = decide(world(running("web"), memory=decide(world()).in_process_state, conditions=registered))
     assert [x for x in initialised.actions if isinstance(x, a.InitializeNode)]
     assert len(events(decide(world(running("web"), memory=initialised.in_process_state)))) == 1
 
 
-def test_unlike_karpenter_the_first_look_of_a_new_process_is_no_event() -> None:
+def test_unlike_karpenter_first_cycle_after_a_restart_is_not_a_pod_event() -> None:
     assert events(decide(world(running("web")))) == []
 
 
-def test_an_empty_node_goes_so_long_after_its_last_event() -> None:
+def test_empty_node_is_removed_consolidate_after_its_last_pod_event() -> None:
     def gone(own: NodeClaim, memory: InProcessState) -> list[str]:
         plan = decide(msgspec.structs.replace(world(memory=memory), claims=(own,)))
         return [x.claim.name for x in plan.actions if isinstance(x, a.DisruptNode)]
@@ -95,7 +95,7 @@ def test_an_empty_node_goes_so_long_after_its_last_event() -> None:
     assert gone(msgspec.structs.replace(used, last_pod_event_at=NOW - timedelta(seconds=30)), known) == ["workers-1"]
 
 
-def test_an_event_is_told_until_the_claim_shows_it_and_counts_from_then() -> None:
+def test_pod_event_is_rewritten_with_its_original_time_until_the_nodeclaim_shows_it() -> None:
     """The write may have failed, or another step of the claim came first."""
     lost = decide(world(memory=decide(world(running("web"))).in_process_state))
     (told,) = events(lost)

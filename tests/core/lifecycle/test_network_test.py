@@ -1,4 +1,4 @@
-"""Which nodes run the test of the pod network, and which are opened. The stories are in tests/virtual."""
+"""Which nodes run the pod network test, and which are uncordoned. End-to-end tests are in tests/virtual."""
 
 import json
 from datetime import timedelta
@@ -74,7 +74,7 @@ PENDING = pod("waits", meta=meta("waits", namespace="default", created_at=NOW - 
 @pytest.mark.parametrize(
     "difference", [{"image_id": "ami-2"}, {"subnet_id": "subnet-2"}, {"security_groups": ("sg-2",)}]
 )
-def test_a_scale_up_skips_the_test_only_beside_a_node_of_its_kind_that_has_passed(difference):
+def test_scale_up_skips_the_test_only_if_a_node_of_the_same_kind_has_passed(difference):
     old, like = own(1), bought_for(PENDING)
     other = like._replace(machine=replace(like.machine, **difference))
     vouched = beside(passed(old), like, waiting=[PENDING])
@@ -89,7 +89,7 @@ def test_a_scale_up_is_tested_while_a_node_of_its_kind_fails():
     assert new.node.name in begun(beside(passed(own(1)), failing, new, waiting=[PENDING]))
 
 
-def test_a_replacement_is_tested_whatever_has_become_of_the_pods_that_it_was_bought_for():
+def test_replacement_node_is_tested_whatever_became_of_the_pods_it_was_launched_for():
     old = passed(own(1, replace(small("web"), started_at=NOW - 9 * MINUTE)))
     successor = pod("db-0")
     for promised, waiting in [([old.pods[0], PENDING], [PENDING]), ([pod("evicted")], []), ([successor], [successor])]:
@@ -98,21 +98,21 @@ def test_a_replacement_is_tested_whatever_has_become_of_the_pods_that_it_was_bou
 
 
 @pytest.mark.parametrize("is_ready", [True, False])
-def test_a_node_vouches_only_if_it_has_passed_its_last_test(is_ready):
+def test_node_is_annotated_as_passed_only_if_it_passed_its_last_test(is_ready):
     old = passed(labelled(own(1)))
     [write] = network_test.label_writes(state(old, tests=[probe_on(old, ready=is_ready)]))
     assert write.annotations[names.NETWORK_TEST_PASSED] == ("true" if is_ready else None)
 
 
 @pytest.mark.parametrize(("seconds", "is_noted"), [(55, False), (60, True)])
-def test_a_failure_is_noted_only_once_a_dead_model_would_have_been_noticed(seconds, is_noted):
+def test_failure_is_recorded_only_once_a_dead_reference_node_would_have_been_noticed(seconds, is_noted):
     old, new = labelled(own(1)), labelled(starting())
     tests = [probe_on(old, ready=True), probe_on(new, running_since=NOW - timedelta(seconds=seconds))]
     written = [write.annotations for write in network_test.label_writes(state(old, new, tests=tests))]
     assert written == [{names.NETWORK_TEST_FAILED: old.node.name}] * is_noted
 
 
-def test_the_model_is_the_node_that_it_replaces_rather_than_one_of_its_pool():
+def test_reference_node_is_the_replaced_node_rather_than_another_of_the_pool():
     old = own(3, small("web"))
     new = starting(annotations={names.NODECLASS_HASH: "edited", names.LAUNCHED_FOR_PODS: f'["{old.pods[0].key}"]'})
     assert begun(state(own(1), old, new)) == {old.node.name, new.node.name}
@@ -123,7 +123,7 @@ def test_the_model_is_the_node_that_it_replaces_rather_than_one_of_its_pool():
     [own(1, ready="Unknown"), starting(1), own(1, annotations={names.TEST_NODE: "x"})],
     ids=["down", "starting", "trial"],
 )
-def test_without_a_model_nothing_waits(old):
+def test_node_is_uncordoned_without_a_test_if_there_is_no_reference_node(old):
     new = starting()
     assert not begun(state(old, new))
     assert is_opened(state(old, new), new)
@@ -162,7 +162,7 @@ def test_the_test_begins_on_a_new_node_only_once_its_network_has_started():
 
 
 @pytest.mark.parametrize(("minutes", "opens"), [(4, False), (5, True)])
-def test_a_node_that_does_not_become_ready_is_opened_for_a_pod_that_it_may_need(minutes, opens):
+def test_node_that_never_becomes_ready_is_uncordoned_for_a_pod_that_it_may_need(minutes, opens):
     old, new = labelled(own(1)), starting(minutes=minutes, ready="False")
     assert is_opened(state(old, new, tests=[probe_on(old, ready=True)]), new) == opens
 
@@ -173,18 +173,18 @@ def test_a_test_whose_container_crashes_has_not_failed():
     assert is_opened(state(old, new, tests=[probe_on(old, ready=True), probe_on(new, running_since=None)]), new)
 
 
-def test_a_node_that_fails_stays_closed_although_one_like_it_has_begun_to_serve():
+def test_failing_node_is_not_uncordoned_although_a_node_of_the_same_kind_is_in_use():
     old, new = labelled(own(1)), labelled(starting())
     like = own(3, annotations={names.NODECLASS_HASH: "edited"})
     assert not is_opened(state(old, new, like, tests=[probe_on(old, ready=True), probe_on(new)]), new)
 
 
 @pytest.mark.parametrize("since", ["", "true", "99991231T235959Z"])
-def test_a_spoilt_label_holds_no_node(since):
+def test_malformed_test_label_does_not_block_uncordoning(since):
     old, new = labelled(own(1), since), labelled(starting(), since)
     assert is_opened(state(old, new), new)
 
 
-def test_among_5000_nodes_those_of_a_burst_share_one_model():
+def test_burst_in_a_cluster_of_5000_nodes_shares_one_reference_node():
     old, new = [own(number) for number in range(1, 4501)], [starting(number) for number in range(4501, 5001)]
     assert len(begun(state(*old, *new)) - {one.node.name for one in new}) == 1

@@ -1,4 +1,4 @@
-"""Conditions that inform: they are true, and cost a write only when they change."""
+"""Informational NodeClaim conditions are accurate, and are written only when they change."""
 
 from datetime import timedelta
 from typing import Any
@@ -32,7 +32,7 @@ def written(found: Snapshot) -> dict[str, Condition]:
     return {c.type: c for x in plan_nodeclaim_updates(found) if isinstance(x, a.WriteClaimStatus) for c in x.conditions}
 
 
-def test_a_thousand_nodes_at_rest_cost_no_write_and_their_drift_a_few_at_a_time() -> None:
+def test_thousand_unchanged_nodes_cause_no_writes_and_drift_writes_are_capped_per_cycle() -> None:
     assert plan_nodeclaim_updates(world(own={"conditions": READY}, count=1000)) == ()
     assert (
         len(plan_nodeclaim_updates(world(own={"conditions": READY, "image_id": "ami-0"}, count=1000)))
@@ -54,12 +54,12 @@ def test_drifted_is_removed_when_its_cause_is_gone_and_replaces_no_node_meanwhil
 @pytest.mark.parametrize(
     "unknown", [{"classes": (node_class(conditions=()),)}, {"instance_types": {}}, {"instances": None}, {"pools": ()}]
 )
-def test_drifted_stays_while_its_cause_cannot_be_looked_at(unknown: dict[str, Any]) -> None:
+def test_drifted_is_not_removed_while_its_cause_cannot_be_checked(unknown: dict[str, Any]) -> None:
     assert written(world(own={"conditions": (*READY, OLD_IMAGE), "image_id": "ami-1"}, **unknown)) == {}
 
 
 @pytest.mark.parametrize(("reason", "message"), [("ByHand", "a bad disk"), ("AMIDrift", "AMIDrift")])
-def test_drifted_that_a_person_or_karpenter_has_set_stays_and_replaces_the_node(reason: str, message: str) -> None:
+def test_drifted_set_by_a_user_or_karpenter_is_preserved_and_replaces_the_node(reason: str, message: str) -> None:
     found = world(own={"conditions": (*READY, Condition("Drifted", "True", reason, message))})
     assert written(found) == {}
     assert [x.reason.code for x in decide(found).actions if isinstance(x, a.DisruptNode)] == ["Drifted"]
@@ -74,7 +74,9 @@ def test_drifted_that_a_person_or_karpenter_has_set_stays_and_replaces_the_node(
         (pool(consolidate_after_seconds=0, replicas=1), False),
     ],
 )
-def test_consolidatable_just_after_a_pod_event(own: NodePool, holds: bool) -> None:
+def test_consolidatable_right_after_a_pod_event_only_with_zero_delay_in_a_dynamic_pool(
+    own: NodePool, holds: bool
+) -> None:
     found = world(own={"conditions": READY, "last_pod_event_at": NOW + timedelta(seconds=1)}, pools=(own,))
     assert ("Consolidatable" in written(found)) == holds
 
@@ -89,7 +91,7 @@ def test_ready_names_what_a_node_lacks_once_that_has_lasted_a_minute() -> None:
     assert taint.key in ready.message
 
 
-def test_ready_says_why_ec2_has_refused_a_launch() -> None:
+def test_ready_condition_says_why_ec2_rejected_a_launch() -> None:
     own: NodeClaim = claim()
     answer = LastLaunchError(1, "UnauthorizedOperation", "not allowed", False, NOW, NOW + timedelta(minutes=2))
     assert written(snapshot(claims=(own,))) == {}

@@ -1,4 +1,4 @@
-"""What the next step of a claim is, from what can be observed."""
+"""The next lifecycle step of a NodeClaim follows from the observed state."""
 
 from datetime import timedelta
 from typing import Any
@@ -59,7 +59,7 @@ def mode(world: Snapshot) -> a.SetProtectedMode:
     return found[0]
 
 
-def test_each_step_of_a_claim_follows_the_one_before() -> None:
+def test_nodeclaim_is_launched_recorded_registered_and_initialized_in_order() -> None:
     own, there, at_work = machine(), node(machine()), node(machine(), taints=())
     done = conditions("Launched", "Registered", "Initialized")
     order = (
@@ -79,27 +79,27 @@ def test_each_step_of_a_claim_follows_the_one_before() -> None:
     assert steps(decide(last)) == []
 
 
-def test_a_claim_without_an_intent_is_bought_for_with_every_offering_cheapest_first() -> None:
+def test_new_nodeclaim_is_launched_with_every_offering_cheapest_first() -> None:
     found = step(snapshot(claims=(claim(),)))
     assert isinstance(found, a.ContinueLaunch)
     assert (found.attempt, found.request) == (1, None)
     assert [o.instance_type for o in found.candidates] == ["t3.medium"] * 2 + ["t3.large"] * 2 + ["t3.xlarge"] * 2
 
 
-def test_an_intent_without_an_answer_is_sent_again_word_for_word() -> None:
+def test_stored_launch_request_without_a_response_is_resent_unchanged() -> None:
     found = step(snapshot(claims=(written(),)))
     assert isinstance(found, a.ContinueLaunch)
     assert (found.attempt, found.request) == (1, REQUEST)
 
 
-def test_an_instance_that_carries_the_claims_uid_is_recorded_and_nothing_is_bought() -> None:
+def test_instance_tagged_with_the_nodeclaim_uid_is_recorded_without_a_new_launch() -> None:
     found = step(snapshot(claims=(written(),), instances=(machine(),)))
     assert isinstance(found, a.RecordLaunch)
     assert found.instance == machine().id
     assert found.labels[names.INSTANCE_TYPE] == "t3.large"
 
 
-def test_what_was_launched_stands_on_the_claim_and_is_its_room() -> None:
+def test_launched_instance_is_recorded_on_the_nodeclaim_and_sets_its_capacity() -> None:
     other = machine(instance_type=TYPES[2].name, zone=ZONE_C, capacity_type="spot", image_id="ami-7")
     found = step(snapshot(claims=(written(),), instances=(other,)))
     assert isinstance(found, a.RecordLaunch)
@@ -119,11 +119,11 @@ def test_what_was_launched_stands_on_the_claim_and_is_its_room() -> None:
     assert [p.claim for p in plan.placements] == [launched.name] * 2
 
 
-def test_nothing_is_bought_while_ec2_cannot_be_read() -> None:
+def test_nothing_is_launched_while_ec2_cannot_be_read() -> None:
     assert steps(decide(snapshot(claims=(claim(), written()), instances=None))) == []
 
 
-def test_nothing_is_done_for_a_claim_whose_effect_is_under_way() -> None:
+def test_nodeclaim_with_an_action_in_progress_gets_no_other_action() -> None:
     assert steps(decide(snapshot(claims=(claim(),), busy=("workers-1",)))) == []
 
 
@@ -132,20 +132,20 @@ def answer(attempt: int = 1, *, capacity: bool = True, **fields: Any) -> InProce
     return InProcessState(answers={ClaimUid("uid-workers-1"): found})
 
 
-def test_after_a_definite_answer_the_next_attempt_is_composed_anew() -> None:
+def test_after_a_definite_launch_error_the_next_attempt_builds_a_new_request() -> None:
     found = step(snapshot(claims=(written(),), in_process_state=answer()))
     assert isinstance(found, a.ContinueLaunch)
     assert (found.attempt, found.request) == (2, None)
 
 
-def test_an_answer_to_an_earlier_attempt_settles_nothing() -> None:
+def test_response_to_an_earlier_attempt_does_not_end_the_current_attempt() -> None:
     second = msgspec.structs.replace(REQUEST, attempt=2)
     found = step(snapshot(claims=(written(second),), in_process_state=answer(1)))
     assert isinstance(found, a.ContinueLaunch)
     assert found.request == second
 
 
-def test_a_refusal_that_offerings_cannot_mend_rests_first() -> None:
+def test_launch_error_unrelated_to_capacity_is_retried_after_a_back_off() -> None:
     memory = answer(capacity=False, retry_at=NOW + timedelta(minutes=2))
     plan = decide(snapshot(claims=(written(),), in_process_state=memory))
     assert steps(plan) == []
@@ -153,7 +153,7 @@ def test_a_refusal_that_offerings_cannot_mend_rests_first() -> None:
 
 
 @pytest.mark.parametrize("ready", [True, False])
-def test_a_claim_is_given_up_when_no_offering_or_no_class_is_left(ready: bool) -> None:
+def test_nodeclaim_is_deleted_when_no_offering_or_no_nodeclass_is_left(ready: bool) -> None:
     classes = (node_class(),) if ready else ()
     types = {node_class().name: ()} if ready else snapshot().instance_types
     found = step(snapshot(claims=(claim(),), classes=classes, instance_types=types))
@@ -161,7 +161,7 @@ def test_a_claim_is_given_up_when_no_offering_or_no_class_is_left(ready: bool) -
     assert found.reason.code == ("InsufficientCapacity" if ready else "NodeClassNotReady")
 
 
-def test_a_claim_not_launched_in_time_is_given_up() -> None:
+def test_nodeclaim_not_launched_in_time_is_deleted() -> None:
     late = snapshot(claims=(written(),), now=NOW + timedelta(seconds=300))
     found = step(late)
     assert isinstance(found, a.DeleteClaim)
@@ -182,7 +182,7 @@ def test_the_node_of_the_instance_is_registered_with_the_pools_taints_and_withou
     assert not found.is_already_synced
 
 
-def test_a_node_gets_the_old_labels_by_which_pods_may_have_chosen_it() -> None:
+def test_registered_node_gets_the_deprecated_beta_labels_that_pods_may_select() -> None:
     placed = {names.INSTANCE_TYPE: "t3.medium", names.ZONE: "us-east-1a", names.REGION: "us-east-1"}
     launched = claim(instance=machine(), meta=meta("workers-1", labels={names.NODEPOOL: "workers"} | placed))
     found = step(snapshot(claims=(launched,), instances=(machine(),), nodes=(node(machine()),)))
@@ -192,7 +192,7 @@ def test_a_node_gets_the_old_labels_by_which_pods_may_have_chosen_it() -> None:
     assert found.labels["failure-domain.beta.kubernetes.io/region"] == "us-east-1"
 
 
-def test_the_pods_that_a_node_was_bought_for_are_nominated_to_it_and_wait_until_they_run_there() -> None:
+def test_pods_that_a_node_was_launched_for_are_nominated_and_pending_until_bound() -> None:
     about = meta(
         "workers-1", labels={names.NODEPOOL: "workers"}, annotations={names.LAUNCHED_FOR_PODS: '["default/web"]'}
     )
@@ -210,7 +210,7 @@ def test_the_pods_that_a_node_was_bought_for_are_nominated_to_it_and_wait_until_
     assert find_pending_pods(snapshot(claims=(there,), pods=(preempting,), **world)) == ()
 
 
-def test_a_node_that_sets_its_taints_itself_is_given_none() -> None:
+def test_node_with_do_not_sync_taints_gets_no_taints() -> None:
     taints = (Taint("workload", "NoSchedule", "ai"), Taint("cilium", "NoSchedule"))
     launched = claim(instance=machine(), taints=taints[:1], startup_taints=taints[1:])
     own = node(machine(), meta=meta(machine().id, labels={names.DO_NOT_SYNC_TAINTS: "true"}))
@@ -226,7 +226,7 @@ def test_a_node_that_states_the_provider_id_under_another_name_is_never_register
     assert [n.reason.code for n in plan.notices] == ["NodeImpersonation"]
 
 
-def test_a_control_plane_node_is_never_taken_for_ours() -> None:
+def test_control_plane_node_is_never_registered_for_a_nodeclaim() -> None:
     stolen = node(machine(), meta=meta(machine().id, labels={names.CONTROL_PLANE: ""}))
     plan = decide(snapshot(claims=(claim(instance=machine()),), instances=(machine(),), nodes=(stolen,)))
     assert steps(plan) == []
@@ -239,7 +239,7 @@ def test_a_node_without_the_unregistered_taint_is_registered_and_reported() -> N
     assert [n.reason.code for n in plan.notices] == ["UnregisteredTaintMissing"]
 
 
-def test_an_instance_whose_node_does_not_come_is_given_up_and_counts_as_a_failed_join() -> None:
+def test_nodeclaim_whose_node_never_registers_is_deleted_and_counts_as_a_failed_join() -> None:
     late = snapshot(claims=(claim(instance=machine()),), instances=(machine(),), now=NOW + timedelta(seconds=900))
     plan = decide(late)
     assert [(type(x), x.reason.code) for x in steps(plan)] == [(a.DeleteClaim, "RegistrationTimeout")]
@@ -255,7 +255,7 @@ def test_a_ready_node_without_startup_taints_is_initialised() -> None:
     assert isinstance(found, a.InitializeNode)
 
 
-def test_a_node_that_joined_and_is_not_ready_for_half_an_hour_is_given_up() -> None:
+def test_joined_node_that_is_not_ready_for_30_minutes_is_deleted() -> None:
     for minutes, given_up in ((29, False), (30, True)):
         since = NOW - timedelta(minutes=minutes)
         ill = node(machine(), taints=(), ready="False", ready_since=since)
@@ -263,7 +263,7 @@ def test_a_node_that_joined_and_is_not_ready_for_half_an_hour_is_given_up() -> N
         assert bool(steps(plan)) == given_up
 
 
-def test_startup_taints_are_given_with_the_registration_and_never_again() -> None:
+def test_startup_taints_are_applied_only_at_registration() -> None:
     startup = (Taint("cilium", "NoSchedule"),)
     about: dict[str, Any] = {"instances": (machine(),)}
     coming = claim(instance=machine(), startup_taints=startup)
@@ -284,13 +284,13 @@ def test_startup_taints_are_given_with_the_registration_and_never_again() -> Non
         {"allocatable": msgspec.structs.replace(node(machine()).allocatable, memory_bytes=0)},
     ],
 )
-def test_initialisation_waits_for(waiting: dict[str, Any]) -> None:
+def test_initialization_waits_for_readiness_taint_removal_and_allocatable(waiting: dict[str, Any]) -> None:
     started = registered(startup_taints=(Taint("cilium", "NoSchedule"),))
     world = snapshot(claims=(started,), instances=(machine(),), nodes=(node(machine(), **({"taints": ()} | waiting)),))
     assert steps(decide(world)) == []
 
 
-def test_a_node_that_never_takes_pods_is_given_up_after_half_an_hour_unless_some_run_there() -> None:
+def test_node_with_a_startup_taint_for_30_minutes_is_deleted_unless_pods_run_on_it() -> None:
     tainted = node(machine(), taints=(Taint("cilium", "NoSchedule"),))
     started = registered(startup_taints=(Taint("cilium", "NoSchedule"),))
     about: dict[str, Any] = {"claims": (started,), "instances": (machine(),), "nodes": (tainted,)}
@@ -303,20 +303,20 @@ def test_a_node_that_never_takes_pods_is_given_up_after_half_an_hour_unless_some
     assert not any(isinstance(x, a.DeleteClaim) for x in steps(decide(used)))
 
 
-def test_a_node_that_was_deleted_by_hand_takes_its_claim_along() -> None:
+def test_nodeclaim_is_deleted_if_its_node_was_deleted_by_hand() -> None:
     found = step(snapshot(claims=(registered(),), instances=(machine(),)))
     assert isinstance(found, a.DeleteClaim)
     assert found.reason.code == "NodeDeleted"
 
 
-def test_a_terminated_instance_takes_its_claim_along() -> None:
+def test_nodeclaim_is_deleted_if_its_instance_is_terminated() -> None:
     gone = machine(state="terminated", state_reason="Server.SpotInstanceTermination")
     found = step(snapshot(claims=(registered(),), instances=(gone,), nodes=(node(machine()),)))
     assert isinstance(found, a.DeleteClaim)
     assert "Server.SpotInstanceTermination" in found.reason.message
 
 
-def test_an_instance_missing_from_one_answer_is_not_judged_dead() -> None:
+def test_instance_missing_from_one_ec2_response_is_not_considered_terminated() -> None:
     old = registered(conditions=conditions("Launched", "Registered", "Initialized", at=NOW - timedelta(hours=1)))
     never = (pool(consolidate_after_seconds=None),)
     world = snapshot(claims=(old,), instances=(), nodes=(node(machine(), taints=()),), pools=never)
@@ -368,7 +368,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_however_a_machine_ends_the_next_for_its_pods_waits_longer_each_time(end: str) -> None:
+def test_launch_back_off_doubles_after_each_early_termination_whatever_the_cause(end: str) -> None:
     about = dict(ENDS[end])
     last = machine(**about.pop("machine", {}))
     web, configmap, pauses = pod("web"), StateConfigMap(), []
@@ -405,7 +405,7 @@ def test_backoff_is_kept_if_a_node_of_a_deleted_nodepool_was_initialized_after_t
     assert of_kind(decide(world).stored.backoffs, BackoffKind.LAUNCH)
 
 
-def test_a_budget_that_holds_up_a_node_which_ec2_takes_back_is_told_at_once() -> None:
+def test_pdb_that_blocks_the_drain_of_an_interrupted_node_is_reported_at_once() -> None:
     own, web = machine(), pod("web", node=machine().id)
     budget = PodDisruptionBudget(meta("web", namespace="default"), selector=())
     ends = {names.TERMINATION_TIMESTAMP: (NOW + timedelta(minutes=2)).isoformat()}
@@ -420,12 +420,12 @@ def test_a_budget_that_holds_up_a_node_which_ec2_takes_back_is_told_at_once() ->
 
 
 @pytest.mark.parametrize(("uid", "action"), [("uid-workers-1", a.ContinueLaunch), ("another", a.DeleteClaim)])
-def test_a_stored_request_is_sent_again_only_for_the_claim_that_it_was_made_for(uid: str, action: type) -> None:
+def test_stored_launch_request_is_resent_only_for_the_nodeclaim_it_was_made_for(uid: str, action: type) -> None:
     request = msgspec.structs.replace(REQUEST, tags={names.TAG_CLAIM_UID: uid})
     assert isinstance(step(snapshot(claims=(written(request),))), action)
 
 
-def test_an_instance_that_ec2_reports_as_ending_is_not_said_to_have_got_a_notice() -> None:
+def test_message_for_an_instance_that_ec2_is_terminating_does_not_mention_a_notice() -> None:
     instance = machine()
     ending = claim(instance=instance, conditions=conditions("Launched"), interruption=NOW)
     action = step(snapshot(claims=(ending,), instances=(instance,)))

@@ -1,4 +1,4 @@
-"""A claim waits for what is not known yet, and is given up only for what is known to be wrong."""
+"""A NodeClaim waits while information is missing, and is deleted only for a known error."""
 
 from datetime import timedelta
 from typing import Any
@@ -38,29 +38,31 @@ def given_up(own: NodeClaim, **fields: Any) -> str:
     ],
     ids=["no catalogue", "new class", "no answer of AWS", "mended class"],
 )
-def test_a_claim_waits_while_its_class_or_the_catalogue_is_unknown(own: NodeClaim, unknown: dict[str, Any]) -> None:
+def test_nodeclaim_waits_while_its_nodeclass_or_the_instance_types_are_unknown(
+    own: NodeClaim, unknown: dict[str, Any]
+) -> None:
     assert steps(own, **unknown) == ()
 
 
-def test_only_a_claim_that_a_pool_would_create_again_times_out_before_its_first_attempt() -> None:
+def test_only_a_nodeclaim_that_a_pool_would_recreate_times_out_before_its_first_attempt() -> None:
     late = {"instance_types": {}, "now": NOW + timedelta(hours=1)}
     assert given_up(claim(), **late) == "LaunchTimeout"
     assert steps(MINE, **late) == ()
 
 
-def test_a_claim_is_given_up_when_its_class_is_broken_or_does_not_come() -> None:
+def test_nodeclaim_is_deleted_if_its_nodeclass_is_not_ready_or_remains_missing() -> None:
     assert given_up(MINE, classes=(node_class(conditions=(Condition("Ready", "False"),)),)) == "NodeClassNotReady"
     assert steps(MINE, classes=()) == ()
     assert given_up(MINE, classes=(), now=NOW + timedelta(seconds=15)) == "NodeClassNotReady"
 
 
-def test_a_claim_made_by_hand_gets_only_types_that_hold_its_requests() -> None:
+def test_manual_nodeclaim_gets_only_instance_types_that_fit_its_requests() -> None:
     [step] = steps(claim(meta=meta("mine"), pool=None, requests=amounts("3", "11Gi")))
     assert isinstance(step, a.ContinueLaunch)
     assert {o.instance_type for o in step.candidates} == {"t3.xlarge"}
 
 
-def test_a_claim_without_requests_gets_no_type_that_is_smaller_than_its_reserve() -> None:
+def test_nodeclaim_without_requests_gets_no_type_smaller_than_the_reserved_overhead() -> None:
     reserving = {
         name: tuple(replace(kind, overhead=amounts("0", "9Gi")) for kind in kinds)
         for name, kinds in snapshot().instance_types.items()
@@ -70,12 +72,12 @@ def test_a_claim_without_requests_gets_no_type_that_is_smaller_than_its_reserve(
     assert {o.instance_type for o in step.candidates} == {"t3.xlarge"}
 
 
-def test_a_node_that_is_deleted_before_it_is_registered_takes_its_claim_along() -> None:
+def test_nodeclaim_is_deleted_if_its_node_is_deleted_before_registration() -> None:
     deleted = node(machine(), meta=meta(machine().id, deleted_at=NOW, finalizers=("foregroundDeletion",)))
     assert given_up(claim(instance=machine()), instances=(machine(),), nodes=(deleted,)) == "NodeDeleted"
 
 
-def test_a_resource_that_a_dra_driver_serves_is_there_once_a_pod_that_asks_for_it_is_bound() -> None:
+def test_dra_resource_counts_as_registered_once_a_pod_that_requests_it_is_bound() -> None:
     own = claim(instance=machine(), conditions=conditions("Launched", "Registered"), requests=amounts(**GPU))
     joined = {"instances": (machine(),), "nodes": (node(machine(), taints=()),)}
     assert steps(own, pods=(pod(node=machine().id), pod("waits", requests=amounts(**GPU))), **joined) == ()

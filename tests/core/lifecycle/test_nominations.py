@@ -1,4 +1,4 @@
-"""A nomination spares a pod a node only while its node can still take the pod."""
+"""A pod's nomination prevents a launch only while the nominated node can still accept the pod."""
 
 from typing import Any
 
@@ -20,7 +20,7 @@ def full(**fields: Any) -> Node:
     return Node(**({"meta": meta("full"), "allocatable": amounts("100m"), "ready": "True"} | fields))
 
 
-def test_a_pod_for_which_the_scheduler_makes_room_gets_no_node() -> None:
+def test_no_node_is_launched_for_a_pod_nominated_by_preemption() -> None:
     asked = world(full())
     plan = decide(asked)
     assert plan.launches == ()
@@ -40,6 +40,6 @@ def test_a_pod_for_which_the_scheduler_makes_room_gets_no_node() -> None:
     ],
     ids=["gone", "deleted", "cordoned", "disrupted", "unreachable"],
 )
-def test_a_nomination_to_a_node_that_takes_no_pods_is_none(nodes: tuple[Node, ...]) -> None:
+def test_nomination_to_a_node_that_accepts_no_pods_is_ignored(nodes: tuple[Node, ...]) -> None:
     [launch] = decide(world(*nodes)).launches
     assert launch.pods == ("default/web",)

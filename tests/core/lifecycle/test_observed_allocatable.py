@@ -1,4 +1,4 @@
-"""A type that gives pods less than was estimated is not bought again for the pod that does not fit on it."""
+"""An instance type with less allocatable than estimated is not launched again for a pod that does not fit."""
 
 from datetime import timedelta
 from typing import Any
@@ -35,20 +35,20 @@ def bought(world: Snapshot) -> list[str]:
     return [launch.instance_types[0] for launch in decide(world).launches]
 
 
-def test_a_type_that_was_seen_to_give_less_is_not_bought_for_what_it_cannot_take() -> None:
+def test_type_with_lower_observed_allocatable_is_not_launched_for_a_pod_that_does_not_fit() -> None:
     larger = bought(joined(SMALL))
 
     assert larger
     assert KIND.name not in larger
 
 
-def test_what_was_seen_is_remembered_when_the_node_is_gone() -> None:
+def test_observed_allocatable_is_remembered_after_the_node_is_removed() -> None:
     memory = decide(joined(SMALL)).in_process_state
 
     assert bought(joined(SMALL, instances=(), nodes=(), claims=(), in_process_state=memory)) == bought(joined(SMALL))
 
 
-def test_a_changed_class_begins_anew() -> None:
+def test_nodeclass_change_resets_the_observed_allocatable() -> None:
     """It may reserve less now; what is left of its old nodes does not say so."""
     memory = decide(joined(SMALL)).in_process_state
     changed = (node_class(hash="2"),)
@@ -58,13 +58,13 @@ def test_a_changed_class_begins_anew() -> None:
     )
 
 
-def test_a_disk_that_is_not_reported_yet_says_nothing() -> None:
+def test_ephemeral_storage_that_is_not_reported_yet_is_ignored() -> None:
     early = less(KIND.allocatable, ephemeral_storage_bytes=0)
 
     assert decide(joined(early)).in_process_state.seen_allocatable == {}
 
 
-def test_what_no_node_has_reported_for_a_day_is_forgotten() -> None:
+def test_observed_allocatable_expires_after_a_day_without_a_report() -> None:
     memory = decide(joined(SMALL)).in_process_state
     gone = joined(SMALL, instances=(), nodes=(), claims=(), in_process_state=memory)
     renewed = decide(joined(SMALL, in_process_state=memory, now=NOW + timedelta(hours=20))).in_process_state
@@ -79,19 +79,19 @@ def test_what_no_node_has_reported_for_a_day_is_forgotten() -> None:
     assert remembered(msgspec.structs.replace(gone, in_process_state=renewed), 25)
 
 
-def test_a_node_that_shrinks_says_nothing_about_its_type() -> None:
+def test_later_drop_in_a_nodes_allocatable_does_not_affect_its_instance_type() -> None:
     memory = decide(joined(KIND.allocatable)).in_process_state
 
     assert decide(joined(SMALL, in_process_state=memory)).in_process_state.seen_allocatable == {}
 
 
-def test_a_node_that_recovers_corrects_what_it_has_reported() -> None:
+def test_later_rise_in_a_nodes_allocatable_corrects_the_observation() -> None:
     memory = decide(joined(SMALL)).in_process_state
 
     assert decide(joined(KIND.allocatable, in_process_state=memory)).in_process_state.seen_allocatable == {}
 
 
-def test_two_nodes_that_agree_are_believed_against_a_third_and_one_is_not() -> None:
+def test_two_nodes_with_lower_allocatable_outvote_a_third_but_one_does_not() -> None:
     def seen(*amounts: Resources) -> list[int]:
         instances = [machine(number) for number in range(1, len(amounts) + 1)]
         nodes = tuple(node(one, allocatable=amount) for one, amount in zip(instances, amounts, strict=True))
@@ -103,7 +103,7 @@ def test_two_nodes_that_agree_are_believed_against_a_third_and_one_is_not() -> N
     assert seen(SMALL, KIND.allocatable) == []
 
 
-def test_nodes_that_were_bought_in_vain_confirm_each_other_although_they_never_meet() -> None:
+def test_two_short_lived_nodes_confirm_lower_allocatable_without_overlapping_in_time() -> None:
     """A new image gives less than the older node has. Each empty node goes before the next one has joined."""
 
     def beside_older(memory: InProcessState, *numbers: int) -> InProcessState:
@@ -123,7 +123,7 @@ def test_nodes_that_were_bought_in_vain_confirm_each_other_although_they_never_m
     assert believed == [False, False, True, True, True]
 
 
-def test_a_small_disk_that_is_reported_late_is_believed() -> None:
+def test_small_ephemeral_storage_that_is_reported_late_is_recorded() -> None:
     memory = decide(joined(less(KIND.allocatable, ephemeral_storage_bytes=0))).in_process_state
     disk = KIND.allocatable.ephemeral_storage_bytes * 2 // 3
 

@@ -1,4 +1,4 @@
-"""Instances of ours without a claim: adopted, terminated after a while, or asked about."""
+"""Joinery's instances without a NodeClaim are adopted, terminated after a delay, or wait for a user's approval."""
 
 from datetime import timedelta
 from typing import Any
@@ -44,14 +44,14 @@ def test_an_instance_with_a_node_is_adopted() -> None:
 
 
 @pytest.mark.parametrize(("noted", "wanted"), [({}, "1"), ({names.NODEPOOL_HASH: "0"}, "0")])
-def test_a_rebuilt_claim_has_the_hash_of_its_node_or_else_of_its_pool_so_that_it_can_drift(noted, wanted) -> None:
+def test_rebuilt_nodeclaim_gets_the_hash_of_its_node_or_else_its_pool_so_it_can_drift(noted, wanted) -> None:
     lost = machine(1)
     joined = msgspec.structs.replace(node(lost), meta=msgspec.structs.replace(node(lost).meta, annotations=noted))
     [adopted] = (x.draft for x in decide(world(lost, nodes=(joined,))).actions if isinstance(x, a.AdoptMachine))
     assert adopted.annotations.get(names.NODEPOOL_HASH) == wanted
 
 
-def test_an_adopted_claim_records_its_instance_and_buys_none() -> None:
+def test_adopted_nodeclaim_records_its_instance_and_launches_none() -> None:
     lost = machine(1)
     adopted = claim(
         "adopted", meta=msgspec.structs.replace(claim("adopted").meta, annotations={names.ADOPTED_INSTANCE: lost.id})
@@ -61,14 +61,14 @@ def test_an_adopted_claim_records_its_instance_and_buys_none() -> None:
     assert not any(isinstance(x, a.ContinueLaunch | a.AdoptMachine) for x in plan.actions)
 
 
-def test_one_without_a_node_is_terminated_after_ten_minutes_and_two_looks() -> None:
+def test_orphan_without_a_node_is_terminated_after_ten_minutes_and_two_polls() -> None:
     first = world(machine(1))
     assert terminated(decide(first)) == []
     assert terminated(decide(after(first, 599))) == []
     assert terminated(decide(after(first, 601))) == [machine(1).id]
 
 
-def test_one_that_may_have_been_a_node_is_asked_about() -> None:
+def test_orphan_that_may_have_been_a_node_is_terminated_only_after_approval() -> None:
     later = after(world(machine(1, launched_at=NOW - timedelta(hours=3))), 601)
     plan = decide(later)
     assert terminated(plan) == []
@@ -77,13 +77,13 @@ def test_one_that_may_have_been_a_node_is_asked_about() -> None:
     assert terminated(decide(approved)) == [machine(1).id]
 
 
-def test_one_look_is_never_enough() -> None:
+def test_orphan_is_never_terminated_after_a_single_poll() -> None:
     first = world(machine(1))
     later = msgspec.structs.replace(after(first, 3600), instances_listed_at=NOW)
     assert terminated(decide(later)) == []
 
 
-def test_a_sweep_of_many_stops_and_asks_until_it_is_approved() -> None:
+def test_terminating_many_orphans_requires_approval() -> None:
     first = world(machine(1), machine(2, claim="b"), machine(3, claim="c"))
     later = after(first, 601)
     plan = decide(later)
@@ -93,7 +93,7 @@ def test_a_sweep_of_many_stops_and_asks_until_it_is_approved() -> None:
     assert len(terminated(decide(approved))) == 3
 
 
-def test_instances_but_no_claims_at_all_is_asked_about_never_acted_on() -> None:
+def test_orphans_in_a_cluster_without_nodeclaims_are_not_touched_without_approval() -> None:
     lost = machine(1)
     empty = world(lost, claims=(), instances=(lost,), nodes=(node(lost),))
     plan = decide(after(empty, 3600))
@@ -104,21 +104,21 @@ def test_instances_but_no_claims_at_all_is_asked_about_never_acted_on() -> None:
     assert any(isinstance(x, a.AdoptMachine) for x in decide(asked).actions)
 
 
-def test_base_machines_and_those_of_another_cluster_of_this_name_are_never_touched() -> None:
+def test_base_instances_and_those_of_another_cluster_with_this_name_are_never_touched() -> None:
     base = machine(1, tags={names.TAG_CLUSTER: "team", names.TAG_ROLE: "base"})
     other = machine(2, tags=machine(2).tags | {names.TAG_CLUSTER_UID: "another"})
     found = after(world(base, other), 3600)
     assert terminated(decide(found)) == []
 
 
-def test_a_second_instance_of_one_claim_is_an_orphan() -> None:
+def test_second_instance_of_one_nodeclaim_is_an_orphan() -> None:
     first, second = machine(1), machine(2)
     launched = claim(instance=first)
     found = world(first, second, claims=(launched,), instances=(first, second))
     assert terminated(decide(after(found, 601))) == [second.id]
 
 
-def test_an_instance_without_a_claim_counts_against_the_limits_of_its_pool() -> None:
+def test_orphan_counts_against_the_limits_of_its_pool() -> None:
     """It costs, and is adopted or terminated later; a node bought in its place would be one too many."""
     lost = machine(1)
     about: dict[str, Any] = {
@@ -149,7 +149,7 @@ def held(found: Snapshot, **fields: Any) -> Snapshot:
 
 
 @pytest.mark.parametrize("lost", [1, 3])
-def test_what_was_asked_about_stays_until_somebody_decides_whatever_is_bought_meanwhile(lost: int) -> None:
+def test_orphans_awaiting_approval_are_not_touched_even_after_new_launches(lost: int) -> None:
     machines = tuple(machine(n, claim=f"lost-{n}") for n in range(1, lost + 1))
     asked = world(*machines, claims=(), instances=machines)
     bought = held(asked, claims=(LIVING,), instances=(machine(9, claim="workers-9"), *machines))
@@ -166,7 +166,7 @@ def test_what_was_asked_about_stays_until_somebody_decides_whatever_is_bought_me
         assert sorted(went) == sorted(m.id for m in machines), "each once"
 
 
-def test_while_a_brake_holds_no_other_instance_goes_either() -> None:
+def test_no_other_orphan_is_terminated_while_the_circuit_breaker_is_tripped() -> None:
     first, second = machine(1, claim="a"), machine(2, claim="b")
     asked = world(first, claims=(), instances=(first,))
     later = held(asked, claims=(LIVING,), instances=(machine(9, claim="workers-9"), first, second))
@@ -174,7 +174,7 @@ def test_while_a_brake_holds_no_other_instance_goes_either() -> None:
     assert decide(later).stored.instances == (first.id, second.id)
 
 
-def test_nothing_is_bought_before_a_brake_is_written_down() -> None:
+def test_nothing_is_launched_until_the_tripped_circuit_breaker_is_stored() -> None:
     asked = world(machine(1), claims=(), instances=(machine(1),), pods=(pod("web"),))
     plan = decide(asked)
     assert plan.launches == ()
@@ -185,7 +185,7 @@ def test_nothing_is_bought_before_a_brake_is_written_down() -> None:
 
 
 @pytest.mark.parametrize(("ready", "launches"), [("True", 0), ("Unknown", 1)])
-def test_a_node_without_claim_and_tags_counts_against_max_nodes_while_it_is_ready(ready, launches) -> None:
+def test_node_without_nodeclaim_and_tags_counts_against_max_nodes_while_ready(ready, launches) -> None:
     instance = machine(1)
     own = meta(instance.id, labels={names.NODEPOOL: "workers"}, finalizers=(names.TERMINATION_FINALIZER,))
     lost = node(instance, meta=own, ready=ready)
@@ -194,7 +194,7 @@ def test_a_node_without_claim_and_tags_counts_against_max_nodes_while_it_is_read
 
 
 @pytest.mark.parametrize("ready", ["True", "Unknown"])
-def test_a_node_that_has_lost_its_claim_and_its_instances_tags_is_told_of(ready) -> None:
+def test_node_that_lost_its_nodeclaim_and_instance_tags_is_reported(ready) -> None:
     instance = machine(1)
     own = meta(instance.id, labels={names.NODEPOOL: "workers"}, finalizers=(names.TERMINATION_FINALIZER,))
 
@@ -205,7 +205,7 @@ def test_a_node_that_has_lost_its_claim_and_its_instances_tags_is_told_of(ready)
     assert (warnings(), warnings(instance)) == (["TagsLost"], [])
 
 
-def test_a_deleted_claim_whose_provider_id_was_overwritten_takes_its_instance_along() -> None:
+def test_deleted_nodeclaim_with_an_overwritten_provider_id_still_terminates_its_instance() -> None:
     instance = machine(1)
     held = claim("workers-1", instance=instance)
     deleted = msgspec.structs.replace(held.meta, deleted_at=NOW, finalizers=(names.TERMINATION_FINALIZER,))

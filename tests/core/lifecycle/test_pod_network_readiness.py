@@ -1,4 +1,4 @@
-"""A node is a place only once its pod network works, and a pod can be planned beside the network's pod."""
+"""A node is a target only once its pod network works, and pods can have affinity to the network's DaemonSet."""
 
 from datetime import timedelta
 
@@ -65,20 +65,20 @@ def test_a_network_that_is_ready_nowhere_delays_nothing():
     assert isinstance(step_of(joined(agent()), network(), works_elsewhere=False), InitializeNode)
 
 
-def test_a_node_stays_cordoned_until_its_network_starts_or_it_is_given_up():
+def test_node_is_cordoned_until_its_network_starts_and_deleted_after_15_minutes():
     assert step_of(own(2, conditions=conditions("Launched")), network()).cordon
     assert step_of(cordoned(joined(agent(), minutes=14)), network()) is None
     assert isinstance(step_of(cordoned(joined(agent(ready=True), minutes=14)), network()), OpenNode)
     assert "pod network did not start" in step_of(cordoned(joined(agent(), minutes=15)), network()).reason.message
 
 
-def test_a_node_that_somebody_has_opened_stays_while_pods_run_there():
+def test_manually_uncordoned_node_without_a_network_is_not_deleted_while_it_has_pods():
     assert isinstance(step_of(joined(agent(), minutes=60), network()), DeleteClaim)
     assert step_of(joined(agent(), small("web"), minutes=60), network()) is None
 
 
 @pytest.mark.parametrize("works", [True, False])
-def test_a_saving_counts_on_an_old_node_only_if_its_network_works(works):
+def test_consolidation_uses_an_existing_node_only_if_its_network_works(works):
     other = own(2, agent(2, ready=works), annotations={names.DO_NOT_DISRUPT: "true"})
     going = gone(own(1, agent(1, ready=True), small("web"), kind="t3.medium"), other, daemonsets=network())
     assert bool(going) == works
@@ -88,7 +88,7 @@ def relay(**fields):
     return pod("relay", affinity=(PodAffinityTerm(names.HOSTNAME, (Requirement("app", "In", ("agent",)),)),), **fields)
 
 
-def test_a_pod_that_needs_a_daemonsets_pod_beside_it_gets_a_node_where_that_will_run():
+def test_pod_with_affinity_to_a_daemonset_gets_a_node_where_the_daemonset_will_run():
     pools = pool("first", weight=9, taints=(Taint("own", "NoSchedule"),)), pool("second", weight=5), pool("third")
     cluster = snapshot(pods=(relay(tolerations=(Toleration(operator="Exists"),)),), pools=pools)
 
@@ -100,7 +100,7 @@ def test_a_pod_that_needs_a_daemonsets_pod_beside_it_gets_a_node_where_that_will
     assert bought((DaemonSet(meta("agent", namespace="other"), agent()),)) == []
 
 
-def test_such_a_pod_is_not_planned_for_an_old_node_that_lacks_that_pod():
+def test_pod_with_affinity_to_a_daemonset_is_not_placed_on_a_node_without_it():
     assert decide(world(own(1), pods=(relay(),), daemonsets=network())).launches
     assert not decide(world(own(1, agent()), pods=(relay(),), daemonsets=network())).launches
 
@@ -198,7 +198,7 @@ def test_a_drain_waits_for_the_routes_of_a_new_fixed_node(ready_for):
 
 
 @pytest.mark.parametrize("steps", [("Launched",), ("Launched", "Registered", "Initialized")])
-def test_a_drain_waits_for_a_node_that_is_ready_before_its_claim_names_it(steps):
+def test_drain_waits_for_a_node_that_is_ready_before_its_nodeclaim_is_initialized(steps):
     """An image that brings its own CNI configuration makes a node ready within its first second."""
     web = small("web", owner_uid="web", meta=meta("web", namespace="default", created_at=ago(3600)))
     labels = {names.REPLACE_LABEL: "", names.EXCLUDE_FROM_LOAD_BALANCERS: "true"}

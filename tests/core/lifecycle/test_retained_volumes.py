@@ -1,4 +1,4 @@
-"""How many disks are named."""
+"""Which retained EBS volumes are reported, and how many of them by name."""
 
 from datetime import UTC, datetime
 
@@ -12,12 +12,12 @@ def told(disks, **settings):
     return notices(Snapshot(now, cluster, DecisionSettings(**settings), retained_volumes=tuple(disks)))
 
 
-def test_many_disks_end_in_one_notice_with_the_price_of_the_others():
+def test_volumes_beyond_the_notice_limit_are_summarized_in_one_notice_with_their_price():
     *named, others = told(RetainedVolume(f"vol-{n}", "a", 20, 10_000_000) for n in range(MAX_VOLUME_NOTICES + 100))
     assert len(named) == MAX_VOLUME_NOTICES
     assert "100 more disks like these, for about $730.00 a month" in others.reason.message
 
 
-def test_the_disks_of_an_earlier_cluster_are_named_and_those_of_a_living_namesake_are_not():
+def test_volumes_of_an_earlier_cluster_are_reported_but_not_of_a_live_one_of_that_name():
     disks = [RetainedVolume(f"vol-{uid}", "a", 20, 1, cluster_uid=uid) for uid in ("ours", "earlier", "living")]
     assert [notice.name for notice in told(disks, other_clusters=("living",))] == ["vol-ours", "vol-earlier"]

@@ -1,4 +1,4 @@
-"""When kube-scheduler does not bind a pod that has room: its words are told, and one new node is tried."""
+"""If kube-scheduler does not bind a pod that fits, its message is reported and one new node is tried."""
 
 from datetime import timedelta
 from typing import Any
@@ -47,14 +47,14 @@ def test_after_a_minute_one_pod_of_each_owner_is_tried_on_a_new_node() -> None:
     assert "did not have enough free storage" in refusal.reasons[0][1].message
 
 
-def test_a_refusal_from_before_a_restart_counts_if_it_is_about_all_nodes() -> None:
+def test_scheduler_rejection_from_before_a_restart_counts_if_it_covers_all_nodes() -> None:
     old = meta("cache-0", namespace="default", created_at=LONG_AGO - timedelta(minutes=1))
     assert len(decided(snapshot(pods=(refused("cache-0", meta=old),), nodes=(ROOMY,)), 61, 62).launches) == 1
     stale = refused("cache-0", meta=old, unschedulable_message="no nodes available to schedule pods")
     assert decided(snapshot(pods=(stale,), nodes=(ROOMY,)), 61, 62).stored.backoffs == {}
 
 
-def test_words_that_no_node_changes_count_as_a_refusal_after_six_minutes() -> None:
+def test_scheduler_message_unrelated_to_nodes_starts_a_back_off_after_six_minutes() -> None:
     old = meta("cache-0", namespace="default", created_at=LONG_AGO - timedelta(minutes=1))
     asked = snapshot(pods=(refused("cache-0", meta=old, unschedulable_message="queue is over quota"),), nodes=(ROOMY,))
     assert decided(asked, 359).stored.backoffs == {}
@@ -63,7 +63,7 @@ def test_words_that_no_node_changes_count_as_a_refusal_after_six_minutes() -> No
     assert decided(away, 3600).stored.backoffs == {}
 
 
-def test_a_pod_of_a_gang_is_not_refused_while_others_of_it_wait_for_their_nodes() -> None:
+def test_gang_pod_gets_no_back_off_while_other_members_wait_for_their_nodes() -> None:
     small = replace(ROOMY, allocatable=amounts())
     pods = tuple(refused(f"worker-{n}", gang="train") for n in range(2))
     plan = decided(snapshot(pods=pods, nodes=(small,)), 61, 122)

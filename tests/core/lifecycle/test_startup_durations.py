@@ -1,4 +1,4 @@
-"""Where the seconds of a node's start go: the steps, and how explain, status, the page and the metrics show them."""
+"""The duration of each step of a node's startup, and how explain, status, the page and the metrics show it."""
 
 import json
 from datetime import datetime, timedelta
@@ -76,11 +76,11 @@ def test_a_node_that_is_starting_has_only_its_finished_steps() -> None:
     assert measure_startup(claim, None, machine) == StartupDuration({"request": 2})
 
 
-def test_steps_of_a_machine_that_reports_nothing_are_joined_and_its_image_is_unknown() -> None:
+def test_instance_without_timestamps_has_merged_steps_and_an_unknown_image() -> None:
     assert measure_startup(*started(labels={})) == StartupDuration(JOINED, ready_seconds=35, baked=None)
 
 
-def test_the_join_is_part_of_user_data_that_joins_by_itself() -> None:
+def test_join_step_is_merged_into_user_data_that_runs_the_join_itself() -> None:
     found = steps(measure_startup(*started(labels={names.USER_DATA_STARTED: unix(17)})))
     assert found == {"request": 2, "boot": 15, "userData+join": 11, "ready": 7, "firstPod": 7}
 
@@ -89,13 +89,13 @@ def test_the_join_is_part_of_user_data_that_joins_by_itself() -> None:
     ("began", "joining"),
     [(unix(-60), unix(-52)), (unix(77), unix(85)), (unix(25), unix(17)), ("soon", "9" * 40), ("", "1e3")],
 )
-def test_times_of_a_wrong_clock_and_other_text_are_not_used(began: str, joining: str) -> None:
+def test_timestamps_from_a_wrong_clock_and_malformed_ones_are_ignored(began: str, joining: str) -> None:
     assert (
         steps(measure_startup(*started(labels={names.USER_DATA_STARTED: began, names.JOIN_STARTED: joining}))) == JOINED
     )
 
 
-def test_a_clock_that_is_a_second_ahead_does_not_lengthen_the_whole() -> None:
+def test_clock_that_is_a_second_ahead_does_not_increase_the_total() -> None:
     found = measure_startup(*started(labels=REPORTED | {names.JOIN_STARTED: unix(29)}))
     assert found == StartupDuration(STEPS | {"userData": 11, "join": 0}, ready_seconds=35, baked=True)
 
@@ -109,7 +109,7 @@ def test_an_instance_that_was_stopped_and_started_again_keeps_its_first_start() 
     assert steps(measure_startup(claim, node, replace(machine, launched_at=NOW))) == STEPS | {"request": 3, "boot": 14}
 
 
-def test_a_claim_that_was_rebuilt_for_an_old_instance_has_no_start() -> None:
+def test_nodeclaim_rebuilt_for_an_old_instance_has_no_startup_duration() -> None:
     claim, node, machine = started()
     adopted = replace(claim, meta=replace(claim.meta, annotations={names.ADOPTED_INSTANCE: machine.id}))
     assert measure_startup(adopted, node, machine) is None
@@ -177,7 +177,7 @@ def test_explain_shows_each_step_and_what_ended_it() -> None:
     assert body["startup"] == {"steps": STEPS, "readySeconds": 35, "baked": True}
 
 
-def test_explain_says_why_steps_are_joined_and_nothing_about_an_unknown_image() -> None:
+def test_explain_says_why_steps_are_merged_and_nothing_about_an_unknown_image() -> None:
     text, body = explained(started(labels={}))
     assert "  boot+userData+join   26s  until its Node existed\n" in text
     assert "counted together" in text
@@ -205,12 +205,12 @@ def test_status_shows_the_median_of_the_nodes_that_have_become_ready() -> None:
     assert body["pools"][0]["startup"]["bakedNodes"] == 1
 
 
-def test_a_headline_that_begins_with_the_name_of_a_slow_node_spells_it_as_it_is() -> None:
+def test_headline_does_not_capitalize_the_name_of_a_slow_node() -> None:
     slow = started(4, ends=first(2))
     assert format_status(drawn(cluster(slow))[2], Screen()).startswith(f"{slow[1].name} takes long")
 
 
-def test_the_median_does_not_mix_joined_steps_of_old_nodes_with_the_steps_of_new_ones() -> None:
+def test_median_does_not_mix_merged_steps_of_old_nodes_with_the_steps_of_new_ones() -> None:
     claim, node, machine = started(2, labels={})
     old = replace(claim, meta=replace(claim.meta, created_at=at(-1))), node, machine
     found = drawn(cluster(started(1), old))[2].pools[0].startup
@@ -235,7 +235,7 @@ def observed(*looks: Snapshot) -> dict[str, tuple[float, float]]:
     return {key[1]: (n, found[f"{name}_sum", key]) for key, n in counts.items()}
 
 
-def test_the_metric_counts_each_step_once_also_when_the_node_goes_before_its_claim() -> None:
+def test_metric_counts_each_step_once_even_if_the_node_is_deleted_before_its_nodeclaim() -> None:
     growing = [cluster(started(ends=first(count))) for count in (0, 1, 1, 2, 3, 4, 4)]
     without_node = replace(cluster(started()), nodes=())
     assert observed(*growing, without_node) == {step: (1, seconds) for step, seconds in STEPS.items()}

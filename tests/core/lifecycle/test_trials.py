@@ -1,4 +1,4 @@
-"""The node of `joinery try`: what may be bought for it, and that it leaves its pool as it was."""
+"""The trial node of `joinery try`: what may be launched for it, and that it does not affect its pool."""
 
 from datetime import timedelta
 from typing import Any
@@ -40,7 +40,7 @@ def kinds(snapshot: Snapshot) -> set[type]:
 
 
 @pytest.mark.parametrize("pool", [build.pool(), build.pool(replicas=0), protected()], ids=["plain", "static", "held"])
-def test_it_is_one_offering_the_cheapest_and_closed_to_other_pods(pool: NodePool) -> None:
+def test_trial_node_uses_only_the_cheapest_offering_and_is_tainted(pool: NodePool) -> None:
     launch = cheapest_launch(build.snapshot(pools=(pool,)), pool)
     draft = as_test_node(launch.draft, LATER)
     asked = {entry.key: entry.values for entry in draft.requirements}
@@ -48,7 +48,7 @@ def test_it_is_one_offering_the_cheapest_and_closed_to_other_pods(pool: NodePool
     assert [(taint.key, taint.effect) for taint in draft.taints] == [(names.TEST_NODE, "NoSchedule")]
 
 
-def test_what_ec2_has_just_refused_is_passed_over() -> None:
+def test_offering_with_a_recent_capacity_error_is_skipped() -> None:
     memory = InProcessState(capacity_errors=(CapacityError("on-demand", LATER, "t3.medium"),))
     assert cheapest_launch(build.snapshot(in_process_state=memory), build.pool()).instance_type == "t3.large"
 
@@ -72,32 +72,32 @@ def test_what_ec2_has_just_refused_is_passed_over() -> None:
         ),
     ],
 )
-def test_limits_and_brakes_hold(world: dict[str, Any], sentence: str) -> None:
+def test_pool_and_cluster_limits_apply_to_the_trial_node(world: dict[str, Any], sentence: str) -> None:
     snapshot = build.snapshot(**world)
     with pytest.raises(TrialSetupError, match=sentence):
         cheapest_launch(snapshot, snapshot.pools[0])
 
 
 @pytest.mark.parametrize("deadline", [rfc3339(NOW), "soon"])
-def test_the_daemon_deletes_it_at_its_deadline_and_wakes_up_for_that(deadline: str) -> None:
+def test_daemon_wakes_up_and_deletes_the_trial_node_at_its_deadline(deadline: str) -> None:
     waiting = decide(build.snapshot(claims=(trial(),), instances=(MACHINE,)))
     assert (waiting.next_at, [a for a in waiting.actions if isinstance(a, DeleteClaim)]) == (LATER, [])
     assert DeleteClaim in kinds(build.snapshot(claims=(trial(deadline),), instances=(MACHINE,)))
 
 
-def test_its_join_does_not_end_protected_mode() -> None:
+def test_join_of_a_trial_node_does_not_end_protected_mode() -> None:
     world = build.snapshot(pools=(protected(),), claims=(trial(),), instances=(MACHINE,), nodes=(build.node(MACHINE),))
     assert kinds(world) & {RegisterNode, SetProtectedMode} == {RegisterNode}
 
 
-def test_its_failure_neither_begins_protected_mode_nor_holds_a_static_pool_back() -> None:
+def test_failed_trial_node_causes_neither_protected_mode_nor_a_static_pool_back_off() -> None:
     memory = InProcessState(join_failures={PoolName("workers"): JOIN_FAILURES_UNTIL_PROTECTED - 1})
     pools, claims = (build.pool(replicas=0),), (trial(deleted_at=NOW),)
     plan = decide(build.snapshot(pools=pools, claims=claims, instances=(MACHINE,), in_process_state=memory))
     assert (plan.in_process_state.join_failures, plan.stored.backoffs) == (memory.join_failures, {})
 
 
-def test_it_is_no_replica_of_a_static_pool() -> None:
+def test_trial_node_does_not_count_as_a_replica_of_a_static_pool() -> None:
     world: dict[str, Any] = {"claims": (trial(),), "instances": (MACHINE,)}
     assert DisruptNode not in kinds(build.snapshot(pools=(build.pool(replicas=0),), **world))
     assert len(decide(build.snapshot(pools=(build.pool(replicas=1),), **world)).launches) == 1

@@ -54,17 +54,19 @@ def test_a_node_that_cannot_take_its_pods_yet_registers_cordoned(fields: dict[st
     ],
     ids=["ready", "nobody waits", "its pod tolerates the taint", "somebody else's cordon"],
 )
-def test_other_nodes_are_not_cordoned(pods: tuple[Pod, ...], fields: dict[str, Any]) -> None:
+def test_node_gets_no_startup_cordon_if_it_needs_none_or_is_already_cordoned(
+    pods: tuple[Pod, ...], fields: dict[str, Any]
+) -> None:
     (step,) = steps(plan_for(pods, **fields))
     assert (step.cordon, len(step.pods), step.annotations) == (False, len(pods), {})
 
 
-def test_the_cordoned_node_is_room_for_its_pods_while_it_waits() -> None:
+def test_cordoned_starting_node_counts_as_capacity_for_its_pods() -> None:
     plan = plan_for(WEB, since=timedelta(seconds=20), startup=True, taints=(AGENT, UNSCHEDULABLE), **CORDONED)
     assert (steps(plan), plan.launches, [p.node for p in plan.placements]) == ([], (), [machine().id])
 
 
-def test_a_started_node_is_opened_for_all_pods_that_the_plan_places_there() -> None:
+def test_started_node_is_uncordoned_for_all_pods_that_the_plan_places_on_it() -> None:
     pods = (*WEB, pod("late", cpu="500m"), pod("large", cpu="3"))
     (step,) = steps(plan_for(pods, since=timedelta(seconds=20), taints=(UNSCHEDULABLE,), **CORDONED))
     assert isinstance(step, OpenNode)
@@ -89,31 +91,31 @@ def waves(*loads: tuple[Pod, ...], tainted: int | None = None) -> list[int]:
     return [step.wave for step in steps(plan)]
 
 
-def test_nodes_that_are_ready_together_open_in_one_wave() -> None:
+def test_nodes_that_are_ready_together_are_uncordoned_in_one_wave() -> None:
     assert waves(WEB, (pod("other", cpu="200m"),), (pod("third", cpu="1"),)) == [0, 0, 0]
 
 
-def test_a_node_that_no_other_pod_could_use_is_a_wave_of_its_own_and_the_first() -> None:
+def test_node_that_no_other_pod_could_use_is_uncordoned_first_in_its_own_wave() -> None:
     special = pod("special", tolerations=(Toleration(OWN.key, "Exists"),))
     assert waves(WEB, (pod("other"),), (special,), tainted=2) == [1, 1, 0]
 
 
-def test_a_large_burst_opens_in_several_waves_of_which_the_first_has_the_urgent_pod() -> None:
+def test_large_burst_is_uncordoned_in_waves_with_the_high_priority_pod_in_the_first() -> None:
     loads = [tuple(pod(f"p{number}-{n}", cpu="10m") for n in range(100)) for number in range(5)]
     assert waves(*loads, (pod("urgent", priority=1000),)) == [0, 0, 0, 1, 1, 0]
 
 
-def test_a_node_that_somebody_has_uncordoned_loses_its_annotation_so_that_their_next_cordon_stays() -> None:
+def test_manually_uncordoned_node_loses_its_annotation_so_a_later_cordon_is_respected() -> None:
     (step,) = steps(plan_for(WEB, since=timedelta(seconds=20), ready="False", meta=CORDONED["meta"]))
     assert isinstance(step, OpenNode)
 
 
-def test_a_node_that_does_not_get_ready_is_opened_in_the_end() -> None:
+def test_node_that_does_not_become_ready_is_uncordoned_after_a_timeout() -> None:
     (step,) = steps(plan_for(WEB, since=MAX_STARTUP_CORDON, ready="False", taints=(UNSCHEDULABLE,), **CORDONED))
     assert isinstance(step, OpenNode)
 
 
-def test_no_node_is_bought_while_the_scheduler_has_yet_to_bind_the_nominated_pods() -> None:
+def test_no_node_is_launched_while_the_scheduler_has_yet_to_bind_the_nominated_pods() -> None:
     """Largest first, these pods would not fit on their two nodes."""
     sizes = {1: ("900m", "550m", "550m"), 2: ("800m", "600m", "600m")}
     pods, claims, nodes = list[Pod](), [], []

@@ -44,7 +44,7 @@ def with_volume(**fields):
         pytest.param(with_longhorn(**REGISTERED, taints=(Taint(names.UNREGISTERED_TAINT, "NoExecute"),)), id="tainted"),
     ],
 )
-def test_data_keeps_a_node_that_does_not_start_with_a_warning(there):
+def test_uninitialized_node_with_data_is_not_deleted_and_causes_a_warning(there):
     plan = decide(there)
     assert steps(plan) == []
     assert [notice.reason.code for notice in plan.notices if notice.kind == "Node"] == ["NodeKept"]
@@ -55,7 +55,7 @@ def test_the_warning_names_what_is_wrong_with_the_node():
     assert "joined, and after 30 minutes it is not ready. Fix its machine" in warning.message
 
 
-def test_a_disposable_volume_does_not_keep_it():
+def test_disposable_volume_does_not_block_deleting_an_uninitialized_node():
     assert steps(decide(with_volume(is_disposable=True))) == [a.DeleteClaim]
 
 
@@ -63,7 +63,7 @@ def test_a_disposable_volume_does_not_keep_it():
     ("is_rebuilt", "was_initialized", "step"),
     [(True, True, a.InitializeNode), (True, False, a.DeleteClaim), (False, True, a.DeleteClaim)],
 )
-def test_a_rebuilt_claim_of_a_node_that_once_ran_is_initialized_and_so_left_to_repair(
+def test_rebuilt_nodeclaim_of_a_once_initialized_node_is_initialized_and_left_to_repair(
     is_rebuilt, was_initialized, step
 ):
     annotations = {names.ADOPTED_INSTANCE: own(1).machine.id} if is_rebuilt else {}

@@ -1,4 +1,4 @@
-"""A pod with a volume leaves its node only when the volume can follow, and reaches a new node only after its driver."""
+"""A pod with a volume is evicted only if the volume can be detached and the target node has its CSI driver."""
 
 import pytest
 from msgspec.structs import replace
@@ -57,7 +57,7 @@ def test_a_pod_waits_until_its_driver_has_registered_on_the_next_node(db, about)
     assert cause in explain_node(waiting, decide(waiting), old.node.name).message
 
 
-def test_that_wait_becomes_a_warning():
+def test_long_wait_for_a_csi_driver_becomes_a_warning():
     def is_warning(seconds):
         new = own(2)
         [notice] = decide(cluster(draining(DB, seconds=seconds), new, lacking=[new])).notices
@@ -122,16 +122,16 @@ SPOT = {names.INTERRUPTION: ago(20).isoformat(), names.TERMINATION_TIMESTAMP: ag
         pytest.param(draining(DB, ready="Unknown", ready_since=ago(100)), id="dead machine"),
     ],
 )
-def test_no_pod_waits_for_its_volume_on_a_machine_that_is_lost(old):
+def test_pod_on_an_interrupted_or_dead_instance_is_evicted_without_waiting_for_drivers(old):
     new = own(2, controller(ready=False))
     assert evicted(cluster(old, new, lacking=[new])) == ["db-0"]
 
 
-def test_the_controller_leaves_before_the_pods_that_need_it():
+def test_csi_controller_is_evicted_before_the_pods_that_need_it():
     assert evicted(cluster(draining(DB, controller()), own(2))) == ["controller"]
 
 
-def test_that_order_also_holds_between_nodes():
+def test_csi_controller_is_evicted_first_even_from_another_draining_node():
     other = own(3, controller(), unschedulable=True)
     marks = {
         "labels": {names.REPLACE_LABEL: "", names.EXCLUDE_FROM_LOAD_BALANCERS: "true"},
@@ -142,7 +142,7 @@ def test_that_order_also_holds_between_nodes():
     assert evicted(replace(snapshot, claims=snapshot.claims[:2], instances=snapshot.instances[:2])) == ["controller"]
 
 
-def test_no_pod_waits_for_a_controller_that_stays():
+def test_no_pod_waits_for_a_csi_controller_with_do_not_disrupt():
     staying = controller()
     staying = replace(staying, meta=replace(staying.meta, annotations={names.DO_NOT_DISRUPT: "true"}))
     assert evicted(cluster(draining(DB, staying), own(2))) == ["db-0"]
@@ -159,7 +159,7 @@ def lost(*pods):
     return cluster(old, own(2), attachments=(VolumeAttachment(meta("csi-1"), old.node.name, "pv"),))
 
 
-def test_a_node_that_is_kept_for_its_volumes_keeps_no_pod_that_could_run_elsewhere():
+def test_lost_node_that_waits_for_volume_detachment_has_its_reschedulable_pods_deleted():
     tolerant = {"tolerations": (Toleration(operator="Exists", effect="NoExecute"),), "ready": False}
     snapshot = lost(controller(**tolerant), pod("plugin", owner_kind="DaemonSet", **tolerant))
     assert [action.pod.name for action in decide(snapshot).actions if isinstance(action, DeletePod)] == ["controller"]
@@ -167,7 +167,7 @@ def test_a_node_that_is_kept_for_its_volumes_keeps_no_pod_that_could_run_elsewhe
 
 
 @pytest.mark.parametrize("works", [True, False])
-def test_a_stuck_volume_is_told_with_what_helps(works):
+def test_stuck_volume_is_reported_with_advice(works):
     waits = Condition("VolumesDetached", "Unknown", "AwaitingVolumeDetachment", "", ago(90))
     old = draining(seconds=100, conditions=(*conditions(*READY), waits))
     attached = (VolumeAttachment(meta("csi-1"), old.node.name, "pv"),)
@@ -218,7 +218,7 @@ def test_a_new_node_stays_cordoned_until_it_has_the_driver_of_a_pending_pod(pend
     assert any(isinstance(action, OpenNode) for action in starting(pending, **about)) != waits
 
 
-def test_a_node_that_is_ready_when_it_registers_is_cordoned_for_that_too():
+def test_node_that_registers_as_ready_is_still_cordoned_until_it_has_the_driver():
     assert [one.cordon for one in starting(PENDING, steps=("Launched",)) if isinstance(one, RegisterNode)] == [True]
 
 
@@ -241,12 +241,12 @@ def test_no_drain_begins_beside_a_node_that_has_long_lacked_the_driver(is_new):
     assert ("workers-1" in going(decide(cluster(expired(DB), other, lacking=[other])))) == is_new
 
 
-def test_a_controller_that_fails_does_not_keep_its_own_node():
+def test_failing_csi_controller_does_not_block_the_disruption_of_its_own_node():
     assert going(decide(cluster(expired(DB, controller(ready=False))))) == {"workers-1": "Expired"}
 
 
 @pytest.mark.parametrize(("tolerations", "waits"), [((), True), ((Toleration(operator="Exists"),), False)])
-def test_a_pod_waits_for_an_ending_controller_unless_its_successor_could_come_back(tolerations, waits):
+def test_pod_waits_for_a_terminating_csi_controller_unless_that_could_return_to_its_node(tolerations, waits):
     old = controller("old", tolerations=tolerations)
     other = own(3, replace(old, meta=replace(old.meta, deleted_at=ago(-25))))
     deleted = replace(other.claim.meta, deleted_at=ago(20), finalizers=(names.TERMINATION_FINALIZER,))

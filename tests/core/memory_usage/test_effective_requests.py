@@ -40,19 +40,19 @@ def agent_pod(number):
 AGENT = DaemonSet(meta("agent", namespace="default"), pod("agent", cpu="0", memory="100Mi"))
 
 
-def test_a_saving_leaves_room_for_what_the_pods_use():
+def test_consolidation_sizes_the_new_node_for_measured_memory_use():
     cluster = world(own(1, replica("web-v1-0"), replica("web-v1-1"), kind="t3.xlarge"))
     assert bought(decide(cluster)) == ["t3.medium"]
     assert bought(decide(replace(cluster, used_memory=using(web_v1_0=2500, web_v1_1=2500)))) == ["t3.large"]
 
 
-def test_the_setting_turns_the_rule_off():
+def test_count_used_memory_false_sizes_nodes_by_requests_only():
     cluster = world(pods=[waiting("web-v1-0")], configmap=stored(6000))
     assert bought(decide(cluster)) == ["t3.large"]
     assert bought(decide(replace(cluster, settings=DecisionSettings(count_used_memory=False)))) == ["t3.medium"]
 
 
-def test_honest_requests_change_no_plan_and_write_nothing():
+def test_accurate_requests_change_no_plan_and_write_nothing():
     cluster = world(own(1, replica("web-v1-0", "1900Mi"), replica("web-v1-1", "1900Mi"), kind="t3.xlarge"))
     measured = decide(replace(cluster, used_memory=using(web_v1_0=1900, web_v1_1=1899)))
     assert measured == decide(cluster)
@@ -68,7 +68,7 @@ def test_the_peak_outlasts_a_deploy_and_a_change_of_leader():
     ]
 
 
-def test_a_new_node_has_room_for_what_its_daemon_sets_use():
+def test_new_node_is_sized_for_the_measured_use_of_its_daemonsets():
     full = own(1, agent_pod(1), replica("db-v1-0", "7Gi"))
     cluster = world(full, pods=[waiting("web-v1-0", "3Gi")], daemonsets=(AGENT,))
     assert bought(decide(cluster)) == ["t3.medium"]
@@ -83,14 +83,14 @@ def test_one_leaking_replica_counts_only_for_itself(replicas):
     assert sorted(counted(cluster).values()) == [*replicas * [256], 5024]
 
 
-def test_one_evicted_replica_of_three_does_not_speak_for_the_others():
+def test_peak_of_one_evicted_replica_does_not_apply_to_the_other_replicas():
     gone = replica("web-v1-9", node="gone", eviction=EVICTED.format(5000 << 10, 0), ready_since=NOW)
     cluster = world(own(1, *(replica(f"web-v1-{number}") for number in range(3))), evicted_pods=(gone,))
     assert set(counted(cluster).values()) == {0}
 
 
 @pytest.mark.parametrize("replicas", [2, 3])
-def test_one_killed_replica_does_not_speak_for_the_others(replicas):
+def test_peak_of_one_oom_killed_replica_does_not_apply_to_the_other_replicas(replicas):
     others = [replica(f"web-v1-{number}") for number in range(1, replicas)]
     used = {one.key: 200 * MIB for one in others} | using(web_v1_0=5000)
     cluster = world(own(1, replica("web-v1-0", oom_kill=(NOW, 0)), *others, kind="t3.xlarge"), used_memory=used)
@@ -98,7 +98,7 @@ def test_one_killed_replica_does_not_speak_for_the_others(replicas):
 
 
 @pytest.mark.parametrize(("seconds_older", "mib"), [(3600, 256), (-5, 6272)], ids=["another replica", "its successor"])
-def test_an_evicted_pod_speaks_for_its_successor_but_not_for_another_replica(seconds_older, mib):
+def test_peak_of_an_evicted_pod_applies_to_its_replacement_but_not_to_another_replica(seconds_older, mib):
     gone = replica("web-v1-9", node="gone", eviction=EVICTED.format(5000 << 10, 0), ready_since=NOW)
     about = meta("web-v1-0", namespace="default", created_at=NOW - timedelta(seconds=seconds_older))
     cluster = world(own(1, replica("web-v1-0", meta=about)), evicted_pods=(gone,), used_memory=using(web_v1_0=200))
@@ -115,7 +115,7 @@ def test_when_the_highest_peak_expires_the_next_highest_counts():
     assert seen == [*8 * [2560], 1280, 1280, 160]
 
 
-def test_peaks_stay_while_the_metrics_api_fails():
+def test_peaks_do_not_expire_while_the_metrics_api_fails():
     cluster = world(own(1, replica("web-v1-0")), configmap=stored(2560, day=TODAY - 30 * DAY))
     assert counted(cluster) == {"web-v1-0": 2560}
     assert not plan_state_write(decide(cluster))
@@ -176,13 +176,13 @@ def test_a_pod_that_has_outgrown_its_node_gets_a_larger_one():
     assert bought(decide(world(pods=[waiting("db-v1-1")], evicted_pods=(gone,)))) == ["t3.large"]
 
 
-def test_use_alone_moves_no_pod():
+def test_measured_use_alone_causes_no_eviction():
     pods = [replica(f"web-v1-{number}") for number in range(3)]
     plan = decide(world(own(1, *pods, kind="t3.medium"), configmap=stored(3000)))
     assert (going(plan), plan.launches) == ({}, ())
 
 
-def test_a_pending_pod_that_no_type_holds_gets_the_largest():
+def test_pending_pod_whose_peak_fits_no_instance_type_gets_the_largest():
     assert bought(decide(world(pods=[waiting("web-v1-0")], configmap=stored(20_000)))) == ["t3.xlarge"]
 
 
@@ -192,25 +192,25 @@ def test_a_limit_that_allows_the_requests_leaves_no_pod_pending():
     assert (bought(plan), plan.scheduling_failures) == (["t3.large"], ())
 
 
-def test_the_use_of_daemon_sets_leaves_no_honest_pod_pending():
+def test_daemonset_memory_use_leaves_no_pod_with_accurate_requests_pending():
     full = own(1, agent_pod(1), replica("db-v1-0", "3800Mi"), kind="t3.medium")
     about = {"daemonsets": (AGENT,), "used_memory": using(agent_1=400), "pools": (ONLY_MEDIUM,)}
     assert bought(decide(world(full, pods=[waiting("db-v1-1", "3800Mi")], **about))) == ["t3.medium"]
 
 
-def test_use_holds_up_no_upgrade():
+def test_measured_use_does_not_block_replacing_a_drifted_node():
     node = own(1, replica("web-v1-0"), kind="t3.medium", **DRIFTED)
     plan = decide(world(node, configmap=stored(5000), pools=(ONLY_MEDIUM,)))
     assert (going(plan), bought(plan)) == ({"workers-1": "Drifted"}, ["t3.medium"])
 
 
-def test_the_use_of_a_neighbour_holds_up_no_upgrade_of_a_static_pool():
+def test_measured_use_of_another_pod_does_not_block_drift_in_a_static_pool():
     node = own(1, replica("db-v1-0", "256Mi"), replica("web-v1-0", "700Mi"), kind="t3.medium", **DRIFTED)
     plan = decide(world(node, used_memory=using(db_v1_0=2900), pools=(replace(ONLY_MEDIUM, replicas=1),)))
     assert (going(plan), bought(plan)) == ({"workers-1": "Drifted"}, ["t3.medium"])
 
 
-def test_a_fixed_worker_keeps_a_pod_that_no_new_node_could_hold_and_the_refusal_tells_use_from_request():
+def test_pod_too_large_for_any_new_node_is_unschedulable_and_reason_shows_use_and_request():
     worker = own(1, replica("web-v1-0", "512Mi"), labels={names.REPLACE_LABEL: ""})
     cluster = world(worker, configmap=stored(5120), pools=(ONLY_MEDIUM,), claims=(), instances=())
     plan = decide(cluster)
@@ -220,7 +220,7 @@ def test_a_fixed_worker_keeps_a_pod_that_no_new_node_could_hold_and_the_refusal_
     )
 
 
-def test_use_is_not_taken_to_keep_kube_scheduler_from_gathering_replicas():
+def test_check_for_colocated_replicas_uses_requests_like_kube_scheduler_does():
     def web(name):
         return replica(name, meta=meta(name, namespace="default", labels={"app": "web"}, created_at=OLD))
 
@@ -233,7 +233,7 @@ def test_use_is_not_taken_to_keep_kube_scheduler_from_gathering_replicas():
     assert bought(plan) == ["t3.medium"]
 
 
-def test_use_keeps_no_fixed_worker_closed_to_a_pending_pod_without_another_place():
+def test_measured_use_does_not_block_uncordoning_a_worker_for_a_pod_with_no_other_node():
     worker = own(1, replica("db-v1-0", "512Mi"), labels={names.REPLACE_LABEL: ""}, unschedulable=True)
     about = replace(worker.node.meta, annotations={names.CORDONED_AT: OLD.isoformat()})
     worker = worker._replace(node=replace(worker.node, meta=about))
@@ -272,7 +272,7 @@ def killed(limit=None, exit_code=137):
     return read_pod(msgspec.json.encode(body))
 
 
-def test_the_first_eviction_is_trouble_for_an_hour():
+def test_first_memory_eviction_is_reported_as_a_problem_for_an_hour():
     gone = replica("web-v1-0", "128Mi", node="worker", eviction=EVICTED.format(1280 << 10, "128Mi"), ready_since=NOW)
     (message,) = troubles(world(evicted_pods=(gone,)))
     assert "Deployment default/web used 1280Mi and requests 128Mi, so set its memory request to 1600Mi" in message
@@ -280,7 +280,7 @@ def test_the_first_eviction_is_trouble_for_an_hour():
 
 
 @pytest.mark.parametrize(("request_now", "is_trouble"), [("128Mi", True), ("1Gi", True), ("1600Mi", False)])
-def test_the_trouble_ends_when_the_request_covers_what_was_used(request_now, is_trouble):
+def test_problem_is_cleared_when_the_request_covers_the_measured_use(request_now, is_trouble):
     gone = replica("web-v1-0", "128Mi", node="worker", eviction=EVICTED.format(1280 << 10, "128Mi"), ready_since=NOW)
     cluster = world(evicted_pods=(gone,), pods=[waiting("web-v2-0", request_now)])
     assert bool(troubles(cluster)) is is_trouble
@@ -295,13 +295,13 @@ def test_the_trouble_ends_when_the_request_covers_what_was_used(request_now, is_
         ("1Gi", (Taint("node.kubernetes.io/memory-pressure", "NoSchedule"),), True),
     ],
 )
-def test_a_kill_is_trouble_unless_the_container_has_only_hit_its_limit(limit, taints, is_trouble):
+def test_oom_kill_is_a_problem_unless_the_container_only_hit_its_own_limit(limit, taints, is_trouble):
     said = troubles(world(own(1, killed(limit), taints=taints), used_memory=using(db_0=900)))
     assert ["StatefulSet default/db used 900Mi and requests 128Mi" in one for one in said] == [True] * is_trouble
 
 
 @pytest.mark.parametrize(("nodes", "mib"), [((1, 1, 1), 100), ((1, 2, 3), 3136)], ids=["one node", "most nodes"])
-def test_a_daemon_set_counts_for_more_everywhere_only_if_it_outgrows_most_nodes(nodes, mib):
+def test_daemonset_peak_applies_to_all_nodes_only_if_it_outgrows_most_nodes(nodes, mib):
     machines = [own(number, agent_pod(number)) for number in range(4)]
     ended = {"eviction": EVICTED.format(2500 << 10, "100Mi"), "ready_since": NOW}
     gone = (replace(agent_pod(10 + n), node_name=machines[at].node.name, **ended) for n, at in enumerate(nodes))
@@ -311,7 +311,7 @@ def test_a_daemon_set_counts_for_more_everywhere_only_if_it_outgrows_most_nodes(
     assert ("request to 3136Mi" if mib > 100 else "set a memory limit") in troubles(cluster)[0]
 
 
-def test_a_clean_exit_is_no_kill_whatever_reason_the_runtime_gives():
+def test_exit_code_zero_is_not_an_oom_kill_whatever_reason_the_runtime_gives():
     assert not troubles(world(own(1, killed(exit_code=0)), used_memory=using(db_0=900)))
 
 
@@ -320,11 +320,11 @@ def test_the_advised_request_stays_within_the_limit():
     assert "set its memory request to 1024Mi" in troubles(world(evicted_pods=(gone,)))[0]
 
 
-def test_the_neighbour_is_named_if_the_killed_pod_kept_to_its_request():
+def test_other_pod_is_blamed_if_the_oom_killed_pod_was_within_its_request():
     (message,) = troubles(world(own(1, killed(), replica("hog-v1-0")), used_memory=using(db_0=100, hog_v1_0=7000)))
     assert "Deployment default/hog used 7000Mi and requests none" in message
 
 
-def test_a_use_that_is_not_known_is_not_made_up():
+def test_message_says_so_if_the_memory_use_was_never_measured():
     (message,) = troubles(world(own(1, killed())))
     assert "nothing has measured what StatefulSet default/db used" in message

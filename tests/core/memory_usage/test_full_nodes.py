@@ -1,4 +1,4 @@
-"""kube-scheduler is told which nodes are full, and a pod that runs out of memory again gets room."""
+"""Nodes whose memory is full get a taint, and a pod that runs out of memory again gets reserved capacity."""
 
 from datetime import timedelta
 
@@ -34,30 +34,30 @@ def filled(memory="0", mib=6000, **fields):
     return world(one, used_memory=using(web_v1_0=mib), pools=(KEEPING,)), one.node.name
 
 
-def test_a_node_whose_requests_hide_that_it_is_full_gets_the_taint():
+def test_node_that_is_full_by_use_but_not_by_requests_gets_the_taint():
     cluster, name = filled()
     assert taints(cluster) == {name: True}
     assert taints(replace(cluster, claims=(), instances=())) == {name: True}
 
 
 @pytest.mark.parametrize(("memory", "mib"), [("6000Mi", 6000), ("5500Mi", 6000), ("0", 2500)])
-def test_a_node_that_hides_little_or_has_room_gets_no_taint(memory, mib):
+def test_node_with_nearly_accurate_requests_or_free_memory_gets_no_taint(memory, mib):
     assert taints(filled(memory, mib)[0]) == {}
 
 
 @pytest.mark.parametrize("change", [{"pools": ()}, {"settings": DecisionSettings(count_used_memory=False)}])
-def test_without_a_pool_or_the_setting_no_taint_is_set_and_none_stays(change):
+def test_without_a_pool_or_the_setting_the_taint_is_not_set_and_is_removed(change):
     assert taints(replace(filled()[0], claims=(), instances=(), **change)) == {}
     cluster, name = filled(has_memory_full_taint=True)
     assert taints(replace(cluster, claims=(), instances=(), **change)) == {name: False}
 
 
-def test_a_node_near_the_threshold_keeps_its_state():
+def test_taint_does_not_change_while_memory_use_is_near_the_threshold():
     assert taints(filled(mib=3800)[0]) == taints(filled(mib=3800, has_memory_full_taint=True)[0]) == {}
 
 
 @pytest.mark.parametrize(("neighbour_mib", "is_full"), [(3400, True), (500, False)])
-def test_memory_that_a_neighbour_requests_and_leaves_idle_is_room(neighbour_mib, is_full):
+def test_requested_but_unused_memory_counts_as_free(neighbour_mib, is_full):
     one = own(1, replica("web-v1-0"), replica("api-v1-0", "3500Mi"))
     cluster = world(one, used_memory=using(web_v1_0=2200, api_v1_0=neighbour_mib), pools=(KEEPING,))
     assert bool(taints(cluster)) == is_full
@@ -77,7 +77,7 @@ def test_the_control_plane_gets_no_taint():
     assert taints(replace(cluster, claims=(), instances=())) == {}
 
 
-def test_plans_use_the_room_of_a_tainted_node():
+def test_plans_use_the_free_capacity_of_a_tainted_node():
     cluster, name = filled(mib=4000, has_memory_full_taint=True)
     plan = decide(replace(cluster, pods=(*cluster.pods, pod("small", cpu="100m", memory="500Mi"))))
     assert [placement.node for placement in plan.placements] == [name]
@@ -111,7 +111,7 @@ def message(snapshot):
     return trouble.message
 
 
-def test_a_container_that_is_killed_again_has_used_what_its_neighbours_leave_and_gets_a_node():
+def test_container_oom_killed_twice_counts_for_the_nodes_remaining_memory_and_gets_a_node():
     cluster = killed_twice()
     plan = decide(cluster)
     assert (bought(plan), evicted(plan)) == (["t3.medium"], [])
@@ -144,7 +144,7 @@ def evicted_twice(memory, mib, *others, types=TYPES):
 @pytest.mark.parametrize(
     ("memory", "mib", "kind"), [("0", 1300, "t3.large"), ("0", 700, "t3.medium"), ("700Mi", 1300, "t3.medium")]
 )
-def test_a_pod_that_is_evicted_again_gets_a_larger_node_only_if_its_request_hid_much_of_the_old_one(memory, mib, kind):
+def test_pod_evicted_twice_gets_a_larger_node_only_if_its_use_far_exceeded_its_request(memory, mib, kind):
     assert bought(decide(evicted_twice(memory, mib))) == [kind]
 
 
@@ -167,12 +167,12 @@ def test_the_next_size_follows_the_largest_node_that_was_too_small():
     assert bought(decide(cluster)) == ["t3.xlarge"]
 
 
-def test_a_pod_that_is_evicted_again_takes_the_room_of_a_far_larger_node():
+def test_pod_evicted_twice_uses_free_capacity_on_a_far_larger_node():
     roomy = own(2, kind="t3.xlarge", labels={names.INSTANCE_MEMORY: "16384"})
     assert not decide(evicted_twice("0", 1300, roomy)).launches
 
 
-def test_killed_replicas_get_no_larger_node_by_their_share_of_the_old_one():
+def test_oom_killed_replicas_that_shared_a_node_get_no_larger_node():
     def after(at):
         pods = (replica(f"db-v1-{n}", oom_kill=(at, 0)) for n in range(2))
         full = own(1, *pods, kind="t3.medium", labels={names.INSTANCE_MEMORY: "4096"})
@@ -182,13 +182,13 @@ def test_killed_replicas_get_no_larger_node_by_their_share_of_the_old_one():
     assert bought(decide(through(after(NOW - 2 * MINUTE), after(NOW)))) == ["t3.medium"]
 
 
-def test_two_kills_before_the_next_reading_prove_nothing():
+def test_two_oom_kills_between_metric_readings_launch_no_node():
     cluster = killed_twice(seconds=30)
     assert not decide(cluster).launches
     assert "request to 1888Mi or more, since that was only the last reading" in message(cluster)
 
 
-def test_it_is_evicted_only_once_its_old_node_is_tainted():
+def test_oom_killed_pod_is_evicted_only_once_its_old_node_is_tainted():
     cluster = killed_twice(own(2))
     old, new = cluster.nodes
     assert (taints(cluster), evicted(decide(cluster))) == ({old.name: True}, [])
@@ -205,13 +205,13 @@ def test_it_is_evicted_only_once_its_old_node_is_tainted():
         ({"restart_policy": "OnFailure"}, "nothing would create it again"),
     ],
 )
-def test_a_pod_that_a_move_would_harm_stays_and_gets_no_node(fields, why):
+def test_oom_killed_pod_that_is_unsafe_to_evict_is_not_evicted_and_gets_no_node(fields, why):
     cluster = killed_twice(**fields)
     assert (bought(decide(cluster)), evicted(decide(cluster))) == ([], [])
     assert f"pod default/db-v1-0 is not moved: {why}" in message(cluster)
 
 
-def test_the_room_stays_between_the_pod_and_its_successor_but_not_for_ever():
+def test_capacity_remains_reserved_for_a_limited_time_until_the_replacement_pod_exists():
     before = killed_twice(own(2))
     memory = decide(before).in_process_state
     between = replace(before, pods=before.pods[1:], in_process_state=memory)
@@ -219,13 +219,13 @@ def test_the_room_stays_between_the_pod_and_its_successor_but_not_for_ever():
     assert not decide(replace(between, now=NOW + 8 * MINUTE)).placements
 
 
-def test_the_room_of_a_pod_that_has_yet_to_leave_is_planned_for_no_other():
+def test_capacity_of_a_pod_that_is_not_evicted_yet_is_not_planned_for_other_pods():
     cluster = killed_twice()
     plan = decide(replace(cluster, pods=(*cluster.pods, pod("new", cpu="100m", memory="1Gi"))))
     assert [one.node for one in plan.placements] == [None, None]
 
 
-def test_no_saving_moves_the_successor_before_it_is_measured_even_after_a_restart():
+def test_replacement_pod_is_not_consolidated_before_it_is_measured_even_after_a_restart():
     restarted = world(
         own(2, replica("db-v1-1"), kind="t3.xlarge"), configmap=StateConfigMap(stored=decide(killed_twice()).stored)
     )
@@ -233,20 +233,20 @@ def test_no_saving_moves_the_successor_before_it_is_measured_even_after_a_restar
     assert decide(replace(restarted, now=NOW + 90 * MINUTE)).launches
 
 
-def test_room_that_is_kept_stays_trouble_and_ends_after_a_day():
+def test_reserved_capacity_is_reported_as_a_problem_and_released_after_a_day():
     before = killed_twice(own(2))
     later = replace(before, in_process_state=decide(before).in_process_state, now=NOW + timedelta(hours=5))
     assert f"Joinery keeps room for pod default/db-v1-0 on node {before.nodes[1].name}" in message(later)
     assert not decide(replace(later, now=NOW + timedelta(hours=26))).placements
 
 
-def test_the_neighbour_that_grew_is_named_before_the_victim():
+def test_pod_that_grew_is_named_before_the_oom_killed_pod():
     pods = replica("side-v1-0", oom_kill=(NOW, 0)), replica("db-v1-0", "1920Mi")
     said = message(world(own(1, *pods, kind="t3.medium"), used_memory=using(db_v1_0=3220, side_v1_0=504)))
     assert said.index("default/db used 3220Mi and requests 1920Mi") < said.index("default/side used 504Mi")
 
 
-def test_pods_that_a_pressed_kubelet_turns_away_have_not_run_out_of_memory():
+def test_pods_rejected_for_memory_pressure_do_not_count_as_out_of_memory():
     refusal = "Pod was rejected: The node had condition: [MemoryPressure]. "
     cluster, name = filled(mib=7000)
     gone = tuple(replica(f"web-v1-{n}", node=name, eviction=refusal, ready_since=NOW - n * MINUTE) for n in (1, 3))
@@ -254,7 +254,7 @@ def test_pods_that_a_pressed_kubelet_turns_away_have_not_run_out_of_memory():
 
 
 @pytest.mark.parametrize(("second_mib", "is_told"), [(3100, False), (6800, True)])
-def test_a_pod_that_outgrows_node_after_node_is_told_to_set_a_limit(second_mib, is_told):
+def test_pod_that_outgrows_node_after_node_gets_the_advice_to_set_a_limit(second_mib, is_told):
     def after(number, mib, at):
         gone = replica(f"web-v1-{number}", node=f"node{number}", eviction=EVICTED.format(mib << 10, 0), ready_since=at)
         return world(evicted_pods=(gone,), now=at)
@@ -281,14 +281,14 @@ def test_the_kubelets_message_gives_the_use_of_the_whole_pod(named):
     assert [one.used_bytes for one in recent_evictions(world(evicted_pods=(gone,))).values()] == [3400 * MIB]
 
 
-def test_the_peak_of_a_pod_on_a_node_that_is_not_measured_stays():
+def test_peak_of_a_pod_on_an_unmeasured_node_does_not_expire():
     old = stored(4000, day=NOW.date() - timedelta(days=9))
     cluster = world(own(1, replica("web-v1-0")), own(2, replica("api-v1-0")), configmap=old)
     assert counted(replace(cluster, used_memory=using(api_v1_0=10)))["web-v1-0"] == 4000
     assert counted(replace(cluster, used_memory=using(api_v1_0=10, web_v1_0=100)))["web-v1-0"] == 128
 
 
-def test_one_large_build_sizes_only_one_of_the_later_ones():
+def test_peak_of_one_large_build_applies_to_only_one_of_the_later_builds():
     jobs = {
         "job": Job(meta("build-1", namespace="default"), owner_uid="cron", owner_kind="CronJob", owner_name="build")
     }

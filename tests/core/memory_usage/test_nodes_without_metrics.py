@@ -1,4 +1,4 @@
-"""A node that metrics-server leaves out is found, and the likely cause is told."""
+"""Nodes for which metrics-server has no metrics are detected and reported with the likely cause."""
 
 from datetime import timedelta
 
@@ -33,31 +33,31 @@ def commands(nodes, *requests):
     return [step.command for step in UserMessage.of(explain_missing_metrics(nodes, requests)).steps]
 
 
-def test_a_ready_node_is_unmeasured_if_none_of_its_running_pods_has_figures():
+def test_ready_node_is_unmeasured_if_none_of_its_running_pods_has_metrics():
     assert unmeasured(pod("db", node="other")) == ["other"]
     assert unmeasured(pod("db", node="other"), ready="Unknown") == []
 
 
-def test_one_pod_without_figures_does_not_make_its_node_unmeasured():
+def test_one_pod_without_metrics_does_not_make_its_node_unmeasured():
     assert unmeasured(pod("new", node="other"), pod("db", node="other"), measured=MEASURED | {"default/db": 1}) == []
 
 
 @pytest.mark.parametrize("state", [{"phase": "Pending"}, {"phase": "Succeeded"}, {"is_crashing": True}])
-def test_a_node_on_which_no_container_runs_lacks_nothing(state):
+def test_node_without_running_containers_is_not_unmeasured(state):
     assert unmeasured(pod("db", node="other", **state)) == []
 
 
-def test_without_any_figures_no_single_node_is_blamed():
+def test_no_node_is_reported_if_there_are_no_metrics_at_all():
     assert unmeasured(pod("db", node="other"), measured={}) == []
 
 
-def test_a_node_gets_some_minutes_for_its_first_figures():
+def test_new_node_gets_a_few_minutes_for_its_first_metrics():
     node = Node(meta("new"), ready="True", ready_since=NOW)
     assert has_just_become_ready(node, NOW + timedelta(minutes=2))
     assert not has_just_become_ready(node, NOW + timedelta(minutes=5))
 
 
-def test_the_newest_pending_request_is_the_one_to_check_and_approve():
+def test_advice_is_to_check_and_approve_the_newest_pending_csr():
     requests = serving("csr-new"), serving("csr-old", timedelta(minutes=17))
     assert commands([ID], *requests) == ["kubectl describe csr csr-new", "kubectl certificate approve csr-new"]
 
@@ -71,7 +71,7 @@ def test_the_newest_pending_request_is_the_one_to_check_and_approve():
         (serving(signer="kubernetes.io/kube-apiserver-client-kubelet"),),
     ],
 )
-def test_without_a_pending_request_of_its_own_the_port_and_a_self_signed_certificate_are_named(requests):
+def test_without_a_pending_csr_the_advice_names_the_port_and_a_self_signed_certificate(requests):
     cause = explain_missing_metrics([ID], requests)
     assert "port 10250" in cause
     assert "self-signed" in cause
@@ -84,5 +84,5 @@ def test_each_node_is_named_with_its_own_cause():
     assert "on node closed, port 10250" in cause
 
 
-def test_many_nodes_are_counted():
+def test_message_names_three_nodes_and_counts_the_rest():
     assert describe_missing_metrics(list("abcde")) == "metrics-server has no figures for nodes a, b, c and 2 more"

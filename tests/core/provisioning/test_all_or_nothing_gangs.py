@@ -28,12 +28,14 @@ from tests.core.provisioning.all_or_nothing_gangs_helpers import carried_out, ga
         ({}, {"schedulingGroup": {"podGroupName": "a"}, "schedulingGates": [{"name": "quota"}]}, ""),
     ],
 )
-def test_a_gang_is_named_by_kubernetes_volcano_or_scheduler_plugins(metadata: Any, spec: Any, name: str) -> None:
+def test_gang_name_is_read_from_kubernetes_volcano_or_scheduler_plugins_fields(
+    metadata: Any, spec: Any, name: str
+) -> None:
     assert wire.pod(msgspec.json.encode({"metadata": {"name": "p", **metadata}, "spec": spec})).gang == name
 
 
 @pytest.mark.parametrize("reason", ["Schedulable", "Undetermined", None])
-def test_the_room_that_one_pod_of_a_gang_waits_in_is_not_given_to_another(reason: str | None) -> None:
+def test_free_capacity_that_one_gang_pod_waits_for_is_not_counted_for_another(reason: str | None) -> None:
     def of_volcano(name: str, why: str | None) -> Pod:
         conditions = [{"type": "PodScheduled", "status": "False", "reason": why}] if why else []
         about = {"name": name, "namespace": "default", "annotations": {"scheduling.k8s.io/group-name": "train"}}
@@ -45,11 +47,11 @@ def test_the_room_that_one_pod_of_a_gang_waits_in_is_not_given_to_another(reason
     assert (len(plan.launches), len(plan.placements)) == (1, 2)
 
 
-def test_a_gang_of_which_the_scheduler_has_said_nothing_gets_no_nodes() -> None:
+def test_gang_not_yet_marked_unschedulable_gets_no_nodes() -> None:
     assert decide(snapshot(pods=gang("a", 3, unschedulable=False))).launches == ()
 
 
-def test_nothing_is_bought_for_a_gang_that_a_limit_cuts_short() -> None:
+def test_nothing_is_launched_for_a_gang_that_exceeds_a_limit() -> None:
     assert placed(decide(limited(8, *gang("a", 8)))) == {"a": 8}
     plan = decide(limited(5, *gang("a", 8)))
     assert plan.launches == ()
@@ -62,7 +64,7 @@ def test_nothing_is_bought_for_a_gang_that_a_limit_cuts_short() -> None:
     )
 
 
-def test_nothing_is_bought_for_a_gang_with_one_pod_that_no_node_holds() -> None:
+def test_nothing_is_launched_for_a_gang_with_one_pod_that_fits_no_node() -> None:
     plan = decide(snapshot(pods=(*gang("a", 3), pod("a-large", cpu="64", gang="a"), pod("web"))))
     assert placed(plan) == {"web": 1}
 
@@ -75,7 +77,7 @@ def test_a_gang_that_shrinks_opens_the_batch_window() -> None:
     assert not window.offer(gang_sizes(gang("a", 2)), NOW)
 
 
-def test_what_a_gang_cannot_use_goes_to_others() -> None:
+def test_capacity_that_a_gang_cannot_use_is_given_to_other_pods() -> None:
     assert placed(decide(limited(3, *gang("a", 4), *gang("b", 2), pod("web", cpu="3")))) == {"b": 2, "web": 1}
 
 
@@ -92,11 +94,11 @@ def test_of_two_gangs_that_fit_only_alone_the_one_of_higher_priority_gets_nodes(
     ],
     ids=["one runs", "made by Volcano for a Deployment", "four are enough"],
 )
-def test_a_group_that_need_not_be_whole_gets_what_there_is(pods: tuple[Pod, ...]) -> None:
+def test_group_that_can_start_partially_gets_as_many_nodes_as_the_limit_allows(pods: tuple[Pod, ...]) -> None:
     assert placed(decide(limited(5, *pods))) == {"a": 5}
 
 
-def test_the_launch_rate_spreads_a_gang_over_minutes_and_no_later_gang_takes_its_place() -> None:
+def test_rate_limited_gang_is_launched_over_minutes_and_not_displaced_by_a_later_gang() -> None:
     asked = limited(7, *gang("z", 7), settings=DecisionSettings(launches_per_minute=3))
     bought = []
     for _ in range(4):
@@ -107,11 +109,11 @@ def test_the_launch_rate_spreads_a_gang_over_minutes_and_no_later_gang_takes_its
     assert placed(plan) == {"z": 7}
 
 
-def test_the_launch_rate_does_not_start_a_gang_that_a_limit_cuts_short() -> None:
+def test_rate_limited_gang_that_exceeds_a_limit_gets_no_launch() -> None:
     assert decide(limited(6, *gang("a", 7), settings=DecisionSettings(launches_per_minute=3))).launches == ()
 
 
-def test_a_gang_that_got_half_of_its_nodes_keeps_none_and_is_tried_again_later_each_time() -> None:
+def test_gang_with_half_of_its_nodes_releases_them_and_retries_with_a_growing_back_off() -> None:
     asked = snapshot(pods=gang("a", 4))
     for minutes in (3, 6):
         plan = decide(asked)
@@ -131,7 +133,7 @@ def test_a_gang_that_got_half_of_its_nodes_keeps_none_and_is_tried_again_later_e
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_every_gang_is_whole_or_absent_and_every_pod_has_one_answer(seed: int) -> None:
+def test_every_gang_is_placed_fully_or_not_at_all_and_each_pod_is_listed_once(seed: int) -> None:
     draw = random.Random(seed)
     sizes = {f"g{number}": draw.randint(2, 6) for number in range(draw.randint(1, 6))}
     pods = [pod(f"web-{number}") for number in range(draw.randint(0, 4))]

@@ -1,4 +1,4 @@
-"""Room that CapacityBuffers keep ahead of need."""
+"""Spare capacity that CapacityBuffers reserve in advance."""
 
 from typing import Any
 
@@ -26,7 +26,7 @@ def said(found: BufferStatus) -> list[tuple[str, str, str]]:
     return [(c.type, c.status, c.reason) for c in found.conditions]
 
 
-def test_nodes_are_bought_for_the_pods_of_a_buffer_and_kept_although_they_are_empty() -> None:
+def test_nodes_are_launched_for_a_buffer_and_not_removed_although_empty() -> None:
     plan = decide(snapshot(pools=(pool(),), buffers=(SPARE,)))
     (launch,) = plan.launches
     assert launch.pods == tuple(f"shop/capacity-buffer-spare-{n}" for n in range(3))
@@ -46,24 +46,24 @@ def test_nodes_are_bought_for_the_pods_of_a_buffer_and_kept_although_they_are_em
     assert [a.reason.code for a in free.actions if isinstance(a, DisruptNode)] == ["Empty"]
 
 
-def test_a_status_that_is_as_it_should_be_is_not_written_again() -> None:
+def test_unchanged_status_is_not_written_again() -> None:
     first = status(decide(snapshot(pools=(pool(),), buffers=(SPARE,))))
     again = decide(snapshot(pools=(pool(),), buffers=(msgspec.structs.replace(SPARE, status=first),)))
     assert not [action for action in again.actions if isinstance(action, WriteBufferStatus)]
 
 
-def test_a_buffer_says_why_no_node_can_be_bought_for_it() -> None:
+def test_buffer_status_says_why_no_node_can_be_launched() -> None:
     closed = pool(limits={"nodes": 0})
     found = status(decide(snapshot(pools=(closed,), buffers=(SPARE,))))
     assert "there is room for 0 of 3 pods; no node can be bought for the rest: " in found.conditions[1].message
 
 
-def test_pods_that_are_there_come_before_those_of_a_buffer() -> None:
+def test_real_pods_take_precedence_over_buffer_pods() -> None:
     plan = decide(snapshot(pools=(pool(limits={"nodes": 1}),), pods=(pod(cpu="1900m"),), buffers=(SPARE,)))
     assert [launch.pods for launch in plan.launches] == [("default/web",)]
 
 
-def test_a_buffer_whose_pods_are_not_known_keeps_no_room_and_says_so() -> None:
+def test_buffer_without_its_pod_template_launches_nothing_and_reports_it() -> None:
     fault = Reason("PodTemplateNotFound", "there is no PodTemplate shop/spare")
     plan = decide(snapshot(pools=(pool(),), buffers=(CapacityBuffer(SPARE.meta, fault=fault),)))
     assert not plan.launches

@@ -59,13 +59,13 @@ def in_flight(name: str = "cr-1", instance: Instance | None = None, *true: str) 
     return claim("workers-0", instance=instance, meta=own, requirements=wanted, conditions=conditions(*true))
 
 
-def test_one_decision_plans_no_more_launches_than_a_reservation_has_room_for() -> None:
+def test_one_plan_launches_no_more_instances_than_a_reservation_has_available() -> None:
     plan = decide(asked(reserved(MEDIUM, 2)))
     assert taken(plan) == ["cr-1", "cr-1"]
     assert len(plan.placements) == 6
 
 
-def test_several_reservations_are_used_up_before_anything_is_paid_for() -> None:
+def test_all_reservations_are_used_before_on_demand_capacity() -> None:
     types = (reserved(reserved(MEDIUM, 1), 2, "cr-2", zone=ZONE_C), reserved(XLARGE, 1, "cr-3"))
     plan = decide(asked(*types, pods=7))
     assert taken(plan) == ["cr-1", "cr-2", "cr-2", "cr-3"]
@@ -73,14 +73,14 @@ def test_several_reservations_are_used_up_before_anything_is_paid_for() -> None:
     assert len(plan.placements) == 7
 
 
-def test_pools_and_classes_share_a_reservation_and_the_least_count_of_it_holds() -> None:
+def test_pools_and_nodeclasses_share_a_reservation_and_the_lowest_count_applies() -> None:
     pools = (pool("first", node_class=DEFAULT), pool("second", node_class=ClassName("other")))
     types = {DEFAULT: (reserved(MEDIUM, 3),), ClassName("other"): (reserved(MEDIUM, 1),)}
     found = asked(pools=pools, classes=(node_class(), node_class("other")), instance_types=types)
     assert taken(decide(found)) == ["cr-1"]
 
 
-def test_a_claim_counts_until_its_node_is_registered() -> None:
+def test_nodeclaim_counts_against_the_reservation_until_its_node_is_registered() -> None:
     types = (reserved(MEDIUM, 2),)
     waiting = asked(*types, claims=(in_flight(),))
     assert taken(decide(waiting)) == ["cr-1"]
@@ -101,7 +101,7 @@ def test_a_claim_counts_until_its_node_is_registered() -> None:
         (60, (), 1),
     ],
 )
-def test_where_it_is_known_when_ec2_counted_a_claim_counts_until_that_is_after_its_launch(
+def test_nodeclaim_counts_against_the_reservation_until_ec2_is_polled_after_its_launch(
     counted_after: int, kinds: tuple[str, ...], places: int
 ) -> None:
     own = machine(1, claim="workers-0", capacity_type="reserved")
@@ -111,7 +111,7 @@ def test_where_it_is_known_when_ec2_counted_a_claim_counts_until_that_is_after_i
     assert len(taken(decide(found))) == places
 
 
-def test_offerings_are_made_of_the_reservations_that_a_class_found() -> None:
+def test_offerings_are_built_from_the_reservations_that_a_nodeclass_resolved() -> None:
     kind = InstanceTypeName("m5.large")
     own = CapacityReservation("cr-1", kind, ZONE_A, 3)
     others = (
@@ -128,7 +128,7 @@ def test_offerings_are_made_of_the_reservations_that_a_class_found() -> None:
     ]
 
 
-def test_of_equal_offerings_those_come_first_that_ec2_takes_back_last_and_none_of_a_block_that_ends() -> None:
+def test_offerings_that_ec2_reclaims_last_come_first_and_expiring_blocks_are_excluded() -> None:
     kind = InstanceTypeName("p5.48xlarge")
     block = CapacityReservation("cr-1", kind, ZONE_A, 1, kind="capacity-block", reclaimed_at=NOW + timedelta(hours=1))
     found = (
@@ -157,20 +157,20 @@ def test_of_equal_offerings_those_come_first_that_ec2_takes_back_last_and_none_o
     ("key", "value"),
     [(names.CAPACITY_TYPE, "reserved"), (names.RESERVATION_TYPE, "capacity-block"), (names.RESERVATION, "cr-9")],
 )
-def test_pods_for_which_a_reservation_has_yet_to_begin_are_told_so(asks: str, key: str, value: str) -> None:
+def test_unschedulable_reason_mentions_reservations_that_have_not_started(asks: str, key: str, value: str) -> None:
     required = (Requirement(key, "In", (value,)),) if asks == "the pool" else ()
     waiting = pod(node_selector={key: value} if asks == "the pod" else {})
     [refusal] = decide(asked(MEDIUM, pods=(waiting,), pools=(pool(requirements=required),))).scheduling_failures
     assert "if one has yet to begin, pods wait for it" in refusal.reasons[0][1].message
 
 
-def test_what_has_no_price_on_demand_can_be_had_in_a_capacity_block() -> None:
+def test_type_without_an_on_demand_price_can_be_launched_in_a_capacity_block() -> None:
     kind = reserved(MEDIUM, 2, price_nano_usd=0)
     plan = decide(asked(msgspec.structs.replace(kind, offerings=kind.offerings[-1:])))
     assert taken(plan) == ["cr-1", "cr-1"]
 
 
-def test_a_full_reservation_is_not_bought_from_and_one_without_a_count_has_no_end() -> None:
+def test_full_reservation_is_not_used_and_one_without_a_count_is_unlimited() -> None:
     assert taken(decide(asked(reserved(MEDIUM, 0)))) == []
     assert taken(decide(asked(reserved(MEDIUM, None)))) == ["cr-1"] * 6
 
@@ -184,7 +184,7 @@ def test_static_pools_and_pending_pods_draw_from_the_same_reservation() -> None:
     assert [requirement(x, names.RESERVATION) for x in static].count(("cr-1",)) == 2
 
 
-def test_unlike_karpenter_a_launch_takes_a_place_of_one_reservation_only_and_others_of_none() -> None:
+def test_unlike_karpenter_launch_uses_a_slot_of_at_most_one_reservation() -> None:
     types = (reserved(reserved(MEDIUM, 1), 1, "cr-2"), reserved(LARGE, 1, "cr-3", price_nano_usd=10**9))
     plan = decide(asked(*types))
     assert taken(plan) == ["cr-1", "cr-2"]
@@ -193,28 +193,28 @@ def test_unlike_karpenter_a_launch_takes_a_place_of_one_reservation_only_and_oth
         assert requirement(launch, names.CAPACITY_TYPE) == expected
 
 
-def test_limits_hold_for_launches_into_reservations_too() -> None:
+def test_limits_also_apply_to_launches_into_reservations() -> None:
     limited = pool(limits={"nodes": 2})
     plan = decide(asked(reserved(MEDIUM, 5), pools=(limited,)))
     assert taken(plan) == ["cr-1", "cr-1"]
     assert {reason.code for r in plan.scheduling_failures for _, reason in r.reasons} == {"LimitExceeded"}
 
 
-def test_unlike_karpenter_what_does_not_fit_is_bought_otherwise_in_the_same_decision() -> None:
+def test_unlike_karpenter_pods_beyond_the_reservation_get_on_demand_in_the_same_plan() -> None:
     plan = decide(asked(reserved(MEDIUM, 1)))
     assert sorted(p.pod for p in plan.placements) == sorted(p.key for p in asked().pods)
     rest = [x for x in plan.launches if x.capacity_type == "on-demand"]
     assert (taken(plan), sum(len(x.pods) for x in rest)) == (["cr-1"], 5)
 
 
-def test_unlike_karpenter_a_wish_for_reserved_capacity_is_dropped_for_whom_there_is_none() -> None:
+def test_unlike_karpenter_preference_for_reserved_capacity_is_dropped_when_none_is_left() -> None:
     wish = PreferredTerm(1, (Requirement(names.CAPACITY_TYPE, "In", ("reserved",)),))
     wishing = tuple(pod(f"web-{n}", cpu="1200m", preferred_terms=(wish,)) for n in range(3))
     plan = decide(snapshot(pods=wishing, instance_types={DEFAULT: (reserved(MEDIUM, 1),)}))
     assert (taken(plan), len(plan.placements)) == (["cr-1"], 3)
 
 
-def test_pods_that_only_a_reservation_serves_are_refused_once_it_is_full() -> None:
+def test_pods_that_require_a_reservation_are_unschedulable_once_it_is_full() -> None:
     selector = {names.CAPACITY_TYPE: "reserved"}
     wanting = tuple(pod(f"web-{n}", cpu="1200m", node_selector=selector) for n in range(3))
     for left, served in ((1, 1), (0, 0)):
@@ -228,13 +228,13 @@ def test_pods_that_only_a_reservation_serves_are_refused_once_it_is_full() -> No
 @pytest.mark.parametrize(
     "settings", [DecisionSettings(max_nodes=0), DecisionSettings(launches_per_minute=0)], ids=["nodes", "rate"]
 )
-def test_a_brake_does_not_hide_a_full_reservation(settings: DecisionSettings) -> None:
+def test_full_reservation_is_reported_instead_of_a_cluster_limit(settings: DecisionSettings) -> None:
     wanting = (pod(node_selector={names.CAPACITY_TYPE: "reserved"}),)
     [refusal] = decide(asked(reserved(MEDIUM, 0), pods=wanting, settings=settings)).scheduling_failures
     assert refusal.reasons[0][1].code == "ReservationsFull"
 
 
-def test_a_full_reservation_does_not_hide_that_the_fallback_is_too_dear() -> None:
+def test_max_price_is_reported_if_the_fallback_of_a_full_reservation_is_too_expensive() -> None:
     limits = DecisionSettings(max_price_nano_usd=1_000_000)
     [refusal] = decide(asked(reserved(MEDIUM, 0), pods=1, settings=limits)).scheduling_failures
     assert refusal.reasons[0][1].code == "MaxPricePerHour"
@@ -257,7 +257,7 @@ def test_a_launch_into_a_reservation_names_it_and_nothing_else() -> None:
     assert [o.zone for o in launch.candidates] == [ZONE_A]
 
 
-def test_a_reservation_that_ec2_refused_is_left_alone_and_others_are_not() -> None:
+def test_reservation_that_ec2_rejected_is_skipped_and_others_are_still_used() -> None:
     full = CapacityError("reserved", NOW.replace(year=2027), "t3.medium", ZONE_A, "cr-1", "ReservationCapacityExceeded")
     types = (reserved(reserved(MEDIUM, 2), 2, "cr-2"),)
     found = asked(*types)
@@ -266,7 +266,7 @@ def test_a_reservation_that_ec2_refused_is_left_alone_and_others_are_not() -> No
 
 
 @pytest.mark.parametrize(("policy", "count"), [("Strict", 0), ("BestEffort", 2)])
-def test_min_values_keep_a_pool_off_a_reservation_unless_they_may_be_lowered(policy: Any, count: int) -> None:
+def test_min_values_exclude_a_reservation_unless_they_may_be_relaxed(policy: Any, count: int) -> None:
     wide = pool(requirements=(Requirement(names.INSTANCE_TYPE, "Exists", (), 2),))
     found = asked(
         reserved(MEDIUM, 2), LARGE, XLARGE, pools=(wide,), settings=DecisionSettings(min_values_policy=policy)
@@ -275,7 +275,7 @@ def test_min_values_keep_a_pool_off_a_reservation_unless_they_may_be_lowered(pol
     assert (len(taken(plan)), plan.scheduling_failures) == (count, ())
 
 
-def test_no_label_of_a_pool_makes_a_node_of_a_reservation() -> None:
+def test_pool_that_requires_a_reservation_id_launches_only_into_that_reservation() -> None:
     pinned = pool(requirements=(Requirement(names.RESERVATION, "In", ("cr-1",)),))
     plan = decide(asked(reserved(MEDIUM, 1), pools=(pinned,)))
     assert (len(plan.launches), taken(plan)) == (1, ["cr-1"])
@@ -288,7 +288,7 @@ def question(left: int) -> tuple[SchedulingInput, SchedulingResult]:
     return given, schedule(given)
 
 
-def test_an_answer_that_takes_too_many_places_is_not_let_through() -> None:
+def test_verifier_rejects_more_launches_than_a_reservation_has_available() -> None:
     given, answer = question(2)
     fewer = msgspec.structs.replace(given, instance_types={DEFAULT: (reserved(MEDIUM, 1),)})
     with pytest.raises(PlanInvalid, match="cr-1"):
@@ -296,7 +296,7 @@ def test_an_answer_that_takes_too_many_places_is_not_let_through() -> None:
     verify(given, answer)
 
 
-def test_an_answer_whose_reserved_launch_may_become_something_else_is_not_let_through() -> None:
+def test_verifier_rejects_a_reserved_launch_that_allows_other_capacity_types() -> None:
     given, answer = question(2)
     loose = tuple(r for r in answer.launches[0].draft.requirements if r.key != names.CAPACITY_TYPE)
     draft = msgspec.structs.replace(answer.launches[0].draft, requirements=loose)
@@ -305,7 +305,7 @@ def test_an_answer_whose_reserved_launch_may_become_something_else_is_not_let_th
         verify(given, msgspec.structs.replace(answer, launches=launches))
 
 
-def test_the_bound_does_not_pass_the_price_when_a_reservation_holds_only_some_of_the_pods() -> None:
+def test_lower_bound_does_not_exceed_the_price_when_a_reservation_fits_only_some_pods() -> None:
     for left in range(4):
         price = decide(asked(reserved(MEDIUM, left))).price
         assert 0 < (price.lower_bound or 0) <= price.after

@@ -1,4 +1,4 @@
-"""DaemonSets that select a zone or a capacity type, which a launch decides only in the end."""
+"""DaemonSets that select a zone or a capacity type, which is not known until EC2 launches the instance."""
 
 from collections.abc import Mapping
 from datetime import timedelta
@@ -65,14 +65,14 @@ def with_spot() -> dict[ClassName, tuple[InstanceType, ...]]:
         ({names.CAPACITY_TYPE: "on-demand"}, "t3.xlarge", ()),
     ],
 )
-def test_a_daemonset_of_one_zone_counts_there_and_a_launch_for_another_zone_is_confined_to_it(
+def test_zonal_daemonset_counts_in_its_zone_and_a_launch_without_it_is_pinned_elsewhere(
     selector: dict[str, str], kind: str, where: tuple[str, ...]
 ) -> None:
     assert bought(decide(snapshot(pods=(asking(),), daemonsets=(of(selector),)))) == [(kind, where)]
 
 
 @pytest.mark.parametrize(("selected", "other"), [("spot", "on-demand"), ("on-demand", "spot")])
-def test_a_daemonset_of_one_capacity_type_confines_a_launch_that_it_leaves_no_room_to_the_other(
+def test_launch_too_small_for_a_daemonset_of_one_capacity_type_is_pinned_to_the_other(
     selected: str, other: str
 ) -> None:
     about = {"daemonsets": (log(capacity_type=selected),), "instance_types": with_spot()}
@@ -81,19 +81,19 @@ def test_a_daemonset_of_one_capacity_type_confines_a_launch_that_it_leaves_no_ro
     assert values(plan.launches[0], names.CAPACITY_TYPE) == (other,)
 
 
-def test_where_the_types_hold_the_pods_beside_it_in_every_zone_a_launch_stays_open_to_all() -> None:
+def test_launch_allows_all_zones_if_its_types_also_fit_the_zonal_daemonset() -> None:
     plan = decide(snapshot(pods=(asking(),), daemonsets=(log(SMALL, zone=ZONE_A),)))
     assert bought(plan) == [("t3.medium", (ZONE_A, ZONE_C))]
     assert plan.launches[0].instance_types == ("t3.medium", "t3.large", "t3.xlarge")
     assert plan.launches[0].draft.requests.cpu_milli == 1600
 
 
-def test_a_pod_of_the_zone_gets_a_type_that_holds_it_beside_the_daemonset() -> None:
+def test_pod_in_the_daemonsets_zone_gets_a_type_that_fits_both() -> None:
     there = asking(node_selector={names.ZONE: ZONE_A})
     assert bought(decide(snapshot(pods=(there,), daemonsets=(log(zone=ZONE_A),)))) == [("t3.xlarge", (ZONE_A,))]
 
 
-def test_of_two_pools_the_one_whose_zone_it_leaves_alone_is_cheaper() -> None:
+def test_pool_outside_the_daemonsets_zone_is_chosen_because_it_is_cheaper() -> None:
     pools = tuple(
         pool(name, requirements=(Requirement(names.ZONE, "In", (zone,)),))
         for name, zone in (("first", ZONE_A), ("second", ZONE_C))
@@ -102,7 +102,7 @@ def test_of_two_pools_the_one_whose_zone_it_leaves_alone_is_cheaper() -> None:
     assert [(x.draft.pool, x.instance_type) for x in plan.launches] == [("second", "t3.medium")]
 
 
-def test_a_limit_that_leaves_no_room_for_the_larger_type_confines_the_launch_and_refuses_nobody() -> None:
+def test_limit_that_excludes_the_larger_type_pins_the_launch_to_the_other_zone() -> None:
     plan = decide(snapshot(pods=(asking(),), pools=(pool(limits={"cpu": 2000}),), daemonsets=(log(zone=ZONE_A),)))
     assert bought(plan) == [("t3.medium", (ZONE_C,))]
 
@@ -116,20 +116,20 @@ def test_a_limit_that_leaves_no_room_for_the_larger_type_confines_the_launch_and
         (names.INSTANCE_TYPE, LARGE, ("t3.medium", "t3.large", "t3.xlarge")),
     ],
 )
-def test_min_values_hold_for_what_one_launch_names(key: str, cpu: str, kinds: tuple[str, ...]) -> None:
+def test_min_values_apply_to_the_types_and_zones_of_a_single_launch(key: str, cpu: str, kinds: tuple[str, ...]) -> None:
     diverse = pool(requirements=(Requirement(key, "Exists", min_values=2),))
     plan = decide(snapshot(pods=(asking(),), pools=(diverse,), daemonsets=(log(cpu, zone=ZONE_A),)))
     assert [x.instance_types for x in plan.launches] == [kinds]
 
 
-def test_min_values_that_no_launch_keeps_are_the_reason_that_is_told() -> None:
+def test_min_values_that_no_launch_can_meet_are_the_reported_reason() -> None:
     diverse = pool(requirements=(Requirement(names.ZONE, "Exists", min_values=2),))
     plan = decide(snapshot(pods=(pod(cpu="3500m"),), pools=(diverse,), daemonsets=(log(zone=ZONE_A),)))
     assert plan.launches == ()
     assert "requires 2 values of topology.kubernetes.io/zone" in plan.scheduling_failures[0].reasons[0][1].message
 
 
-def test_an_offering_that_ec2_refused_lately_is_no_fallback_where_its_type_would_not_hold_the_pods() -> None:
+def test_recently_rejected_offering_is_no_fallback_if_the_pods_would_not_fit_on_it() -> None:
     """The refusal is forgotten before the claim is; then it would be asked for."""
     refused = CapacityError("on-demand", NOW + timedelta(minutes=3), TYPES[0].name, ZONE_A)
     base = snapshot(pods=(asking(),), daemonsets=(log(zone=ZONE_A),))
@@ -137,7 +137,7 @@ def test_an_offering_that_ec2_refused_lately_is_no_fallback_where_its_type_would
     assert bought(decide(msgspec.structs.replace(base, in_process_state=memory))) == [("t3.medium", (ZONE_C,))]
 
 
-def test_on_a_claim_whose_zone_is_open_it_keeps_its_room_and_on_one_of_another_zone_it_needs_none() -> None:
+def test_zonal_daemonset_counts_only_on_nodeclaims_that_may_launch_in_its_zone() -> None:
     def placed(*where: str) -> list[str | None]:
         coming = claim(
             meta=meta("workers-1", labels={names.NODEPOOL: "workers"}),
@@ -154,7 +154,7 @@ def test_on_a_claim_whose_zone_is_open_it_keeps_its_room_and_on_one_of_another_z
     assert placed(ZONE_C) == ["workers-1"]
 
 
-def test_on_a_claim_it_counts_only_if_some_offering_is_of_its_zone_and_its_capacity_type() -> None:
+def test_daemonset_counts_on_a_nodeclaim_only_if_an_offering_has_its_zone_and_capacity_type() -> None:
     """The claim may come in its zone, and with its capacity type, but not with both."""
     offerings = (TYPES[0].offerings[0], msgspec.structs.replace(TYPES[0].offerings[1], capacity_type="spot"))
     only = (msgspec.structs.replace(TYPES[0], offerings=offerings),)
@@ -169,7 +169,7 @@ def test_on_a_claim_it_counts_only_if_some_offering_is_of_its_zone_and_its_capac
 
 
 @pytest.mark.parametrize(("cpu", "zones"), [(SMALL, (ZONE_A, ZONE_C)), ("2500m", (ZONE_C,))])
-def test_a_static_node_with_a_pod_is_confined_only_where_the_daemonset_would_not_fit(
+def test_static_node_with_a_pod_excludes_a_zone_only_if_the_daemonset_would_not_fit(
     cpu: str, zones: tuple[str, ...]
 ) -> None:
     kept = pool("kept", replicas=1, requirements=(Requirement(names.INSTANCE_TYPE, "In", ("t3.medium",)),))
@@ -179,7 +179,7 @@ def test_a_static_node_with_a_pod_is_confined_only_where_the_daemonset_would_not
     ]
 
 
-def test_the_verifier_refuses_a_launch_that_may_end_up_where_the_daemonset_leaves_no_room() -> None:
+def test_verifier_rejects_a_launch_that_allows_a_zone_where_the_daemonset_does_not_fit() -> None:
     asked = SchedulingInput(
         now=NOW,
         pods=(asking(),),
@@ -213,7 +213,7 @@ def test_the_verifier_refuses_a_launch_that_may_end_up_where_the_daemonset_leave
         ("8", ["100m", "8"], 2, 8000),  # a rollout has begun
     ],
 )
-def test_the_newest_pod_speaks_for_its_daemonset_unless_it_was_resized(
+def test_daemonset_requests_come_from_its_newest_pod_unless_that_was_resized(
     template, oldest_first, generation, counted
 ) -> None:
     about: dict[str, Any] = {"memory": "64Mi", "owner_kind": "DaemonSet", "owner_uid": "uid-log"}

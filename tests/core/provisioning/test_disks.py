@@ -54,7 +54,7 @@ def why(plan: Plan) -> str:
     return refusal.reasons[0][1].message
 
 
-def test_volumes_on_local_disks_get_types_whose_disks_hold_them() -> None:
+def test_local_disk_volumes_get_instance_types_with_large_enough_disks() -> None:
     # Without disks, with disks that the driver does not support, with 237 GB, with 474 GB.
     asked = world(("m6i.2xlarge", "i3en.large", "m6id.xlarge", "m6id.2xlarge"), cache(0), cache(1))
     plan = decide(asked)
@@ -67,13 +67,13 @@ def test_volumes_on_local_disks_get_types_whose_disks_hold_them() -> None:
 @pytest.mark.parametrize(
     ("kind", "running", "launches"), [("m6i.2xlarge", 0, 1), ("m6id.2xlarge", 0, 0), ("m6id.2xlarge", 1, 1)]
 )
-def test_such_a_volume_fits_only_on_a_node_with_free_local_disks(kind: str, running: int, launches: int) -> None:
+def test_local_disk_volume_fits_only_on_a_node_with_free_local_disks(kind: str, running: int, launches: int) -> None:
     node = Node(meta("fixed", labels={names.INSTANCE_TYPE: kind}), allocatable=amounts("8", "30Gi", pods="9"))
     asked = world(("m6i.2xlarge", "m6id.2xlarge"), cache(0), *[cache(1, "fixed")][:running])
     assert len(decide(msgspec.structs.replace(asked, nodes=(node,))).launches) == launches
 
 
-def test_disks_that_kubelet_uses_hold_no_volumes() -> None:
+def test_local_disks_used_by_the_kubelet_are_not_available_for_volumes() -> None:
     assert "without instanceStorePolicy" in why(decide(world(("m6id.2xlarge",), cache(0), local_disks=True)))
 
 
@@ -85,7 +85,7 @@ def test_local_disks_are_advised_before_a_larger_root_disk_if_they_would_do() ->
 
 
 @pytest.mark.parametrize(("kind", "alone", "beside_two"), [("r5.4xlarge", 26, 24), ("m7i.4xlarge", 31, 31)])
-def test_further_interfaces_take_the_places_of_volumes_where_they_share_them(
+def test_extra_network_interfaces_reduce_ebs_attachments_on_types_with_a_shared_limit(
     kind: str, alone: int, beside_two: int
 ) -> None:
     three = tuple(NetworkInterface(0, device) for device in range(3))

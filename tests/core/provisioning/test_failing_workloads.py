@@ -1,4 +1,4 @@
-"""A workload whose pods fail on two nodes that were bought for it gets no third."""
+"""A workload whose pods fail on two nodes that were launched for it gets no third node."""
 
 import json
 from datetime import timedelta
@@ -32,7 +32,7 @@ def gets_a_node(owner, *nodes):
     return bool(plan.launches)
 
 
-def test_only_nodes_that_were_bought_for_it_count():
+def test_only_failures_on_nodes_launched_for_the_workload_count():
     assert not gets_a_node("new", failing(1), failing(2))
     assert gets_a_node("new", failing(1))
     assert gets_a_node("new", failing(1), failing(2, bought_for="api-5d8f7-x7k2p"))

@@ -1,4 +1,4 @@
-"""A gang gets nodes on which it can run: in one zone where it needs that, and without a fault."""
+"""A gang gets nodes on which it can run: healthy ones, and all in one zone if it needs that."""
 
 from datetime import timedelta
 from typing import Any
@@ -38,7 +38,7 @@ def test_a_gang_that_needs_one_zone_joins_the_free_node_there(fields: dict[str, 
     assert zones(planned(nodes=(FREE,), **fields)) == [{ZONE_C}] * 2
 
 
-def test_another_gang_may_get_any_zone() -> None:
+def test_gang_that_needs_no_single_zone_may_get_any_zone() -> None:
     assert zones(planned(efa=False, nodes=(FREE,))) == [{ZONE_A, ZONE_C}] * 2
 
 
@@ -54,6 +54,6 @@ def test_a_gang_that_got_only_some_nodes_tries_the_next_zone(tries: int, zone: s
     assert zones(planned(configmap=held)) == [{zone}] * 3
 
 
-def test_a_node_that_reports_a_fault_is_no_room_for_a_gang() -> None:
+def test_node_with_a_hardware_error_is_not_free_capacity_for_a_gang() -> None:
     broken = replace(FREE, problems=(Condition("AcceleratedHardwareReady", "False", "NvidiaXID79Error", "", NOW),))
     assert len(planned(efa=False, nodes=(broken,)).launches) == 3

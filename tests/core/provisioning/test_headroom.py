@@ -1,4 +1,4 @@
-"""Room that pools keep ahead of need."""
+"""Headroom: spare capacity that a pool provisions in advance."""
 
 from datetime import timedelta
 from typing import Any
@@ -14,7 +14,7 @@ from tests.build import NOW, amounts, claim, conditions, machine, meta, node, po
 SMALL = Headroom(3, amounts("500m", "1Gi"))
 
 
-def test_room_is_bought_for_pods_that_are_not_there_and_stays_empty() -> None:
+def test_node_is_launched_for_headroom_and_not_removed_although_empty() -> None:
     plan = decide(snapshot(pools=(pool(headroom=(SMALL,), taints=(Taint("a", "NoSchedule"),)),)))
     (launch,) = plan.launches
     assert len(launch.pods) == 3
@@ -28,7 +28,7 @@ def test_room_is_bought_for_pods_that_are_not_there_and_stays_empty() -> None:
     assert [a.reason.code for a in free.actions if isinstance(a, DisruptNode)] == ["Empty"]
 
 
-def test_room_within_a_window_is_kept_while_it_is_open_in_the_pools_time_zone() -> None:
+def test_scheduled_headroom_applies_during_its_window_in_the_pools_time_zone() -> None:
     friday = msgspec.structs.replace(SMALL, schedule="0 8 * * wed", duration_seconds=3600)
     seoul = pool(headroom=(friday,), meta=meta("workers", annotations={names.TIME_ZONE: "Asia/Seoul"}))
     opens = NOW.replace(hour=23) - timedelta(days=1)
@@ -39,7 +39,7 @@ def test_room_within_a_window_is_kept_while_it_is_open_in_the_pools_time_zone() 
     assert not decide(snapshot(pools=(seoul,), now=opens + timedelta(hours=1))).launches
 
 
-def test_pods_that_are_there_come_before_room_for_others() -> None:
+def test_real_pods_take_precedence_over_headroom() -> None:
     tight = pool(headroom=(SMALL,), limits={"nodes": 1})
     plan = decide(snapshot(pools=(tight,), pods=(pod(cpu="1900m"),)))
     assert [launch.pods for launch in plan.launches] == [("default/web",)]

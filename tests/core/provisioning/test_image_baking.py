@@ -36,7 +36,7 @@ def asked(*kinds: InstanceType, is_wanted: bool = False, **fields):
     )
 
 
-def test_a_builder_is_no_xen_type_even_if_that_is_cheaper() -> None:
+def test_builder_does_not_use_a_xen_type_even_if_cheaper() -> None:
     [launch] = builder_launches(decide(asked(small("t2.small", "xen", 0.02), small("t3.small", "nitro", 0.03))))
 
     assert {one.instance_type for one in launch.candidates} == {"t3.small"}
@@ -45,7 +45,7 @@ def test_a_builder_is_no_xen_type_even_if_that_is_cheaper() -> None:
 @pytest.mark.parametrize(
     ("price", "is_wanted", "is_baked"), [(0.53, False, True), (5.7, False, False), (5.7, True, True)]
 )
-def test_a_class_whose_test_node_is_expensive_is_baked_only_if_it_says_so(price, is_wanted, is_baked) -> None:
+def test_nodeclass_with_an_expensive_test_node_is_baked_only_if_it_opts_in(price, is_wanted, is_baked) -> None:
     kinds = small("t3.small", "nitro", 0.03), small("g5.large", "nitro", price)
     gpus = pool(requirements=(Requirement(names.INSTANCE_TYPE, "In", ("g5.large",)),))
 
@@ -100,7 +100,7 @@ def with_proven_image(age: timedelta, **fields):
         (timedelta(days=90), "ami-1"),
     ],
 )
-def test_no_launch_names_a_baked_image_that_is_ten_days_old(age, image_id, fault) -> None:
+def test_no_launch_uses_a_baked_image_that_is_ten_days_old(age, image_id, fault) -> None:
     unlaunched = claim(
         "planned-earlier", meta=meta("planned-earlier", created_at=NOW, annotations={names.NODEPOOL_HASH: "1"})
     )

@@ -1,4 +1,4 @@
-"""What a class's kubelet settings and disks leave of an instance type, as it shows in plans."""
+"""How the kubelet settings and disks of an EC2NodeClass determine an instance type's allocatable resources."""
 
 from typing import Any
 
@@ -48,7 +48,7 @@ def test_a_node_takes_as_many_pods_as_max_pods_and_pods_per_core_allow(kubelet: 
     assert len(planned(kubelet, most + 1).launches) == 2
 
 
-def test_reserved_resources_are_not_for_pods() -> None:
+def test_reserved_resources_are_subtracted_from_allocatable() -> None:
     assert len(planned(KubeletSettings(), 1, cpu="2", memory="1Gi").launches) == 1
     reserved = KubeletSettings(kube_reserved=Resources(cpu_milli=70), system_reserved=Resources(memory_bytes=GIB))
     assert planned(reserved, 1, cpu="2", memory="1Gi").launches == ()
@@ -58,17 +58,17 @@ def test_reserved_resources_are_not_for_pods() -> None:
 
 
 @pytest.mark.parametrize(("threshold", "kept"), [("100Mi", 100 * MIB), ("0", 0), ("1Gi", GIB)])
-def test_the_eviction_threshold_is_not_for_pods(threshold: str, kept: int) -> None:
+def test_eviction_threshold_is_subtracted_from_allocatable(threshold: str, kept: int) -> None:
     (kind,) = offered(KubeletSettings(eviction_memory=threshold))
     assert kind.capacity.memory_bytes - kind.allocatable.memory_bytes == kept
 
 
-def test_a_percentage_of_eviction_is_of_the_capacity() -> None:
+def test_percentage_eviction_threshold_is_relative_to_capacity() -> None:
     (kind,) = offered(KubeletSettings(eviction_memory="10%"))
     assert kind.overhead.memory_bytes == -(-kind.capacity.memory_bytes // 10)
 
 
-def test_disks_of_the_class_take_places_for_volumes() -> None:
+def test_nodeclass_disks_reduce_the_available_ebs_attachments() -> None:
     assert offered()[0].ebs_attachments == 26
     assert offered(volumes=3)[0].ebs_attachments == 24
 
@@ -88,7 +88,7 @@ def test_the_root_disk_is_the_ephemeral_storage() -> None:
         ("c3.large", 50),
     ],
 )
-def test_local_disks_are_the_ephemeral_storage_where_the_class_wants_them(name: str, gigabytes: float) -> None:
+def test_local_disks_are_the_ephemeral_storage_if_the_nodeclass_enables_them(name: str, gigabytes: float) -> None:
     about = {"name": InstanceTypeName(name), "root_volume_bytes": 50 * 10**9}
     (kind,), (without,) = offered(local_disks=True, **about), offered(**about)
     assert kind.capacity.ephemeral_storage_bytes == round(gigabytes * 10**9)

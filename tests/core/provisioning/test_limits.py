@@ -44,7 +44,7 @@ def figures(plan: Plan) -> list[float]:
 
 
 @pytest.mark.parametrize("lost", ["zone", "type", "class"])
-def test_a_running_node_counts_under_the_cap_whatever_its_class_now_allows(lost: str) -> None:
+def test_running_node_counts_against_the_price_cap_whatever_its_nodeclass_now_allows(lost: str) -> None:
     labels = {names.INSTANCE_TYPE: "c.8", names.ZONE: "ap-northeast-2c", names.CAPACITY_TYPE: "on-demand"}
     labels |= {"zone": {names.ZONE: "ap-northeast-2b"}, "type": {names.INSTANCE_TYPE: "old.8"}, "class": {}}[lost]
     running = replace(claim(), meta=meta("old", labels=labels), provider_id=machine().provider_id, requirements=())
@@ -59,7 +59,7 @@ def test_a_running_node_counts_under_the_cap_whatever_its_class_now_allows(lost:
     assert ("the price of NodeClaim old (old.8) is not known" in str(blind.scheduling_failures)) == (lost == "type")
 
 
-def test_the_cap_buys_the_nodes_that_hold_most_pods() -> None:
+def test_price_cap_is_spent_on_the_nodes_that_fit_the_most_pods() -> None:
     """$0.50 pays for 12 CPUs. Six nodes of two would hold six pods."""
     assert served(decide(world(workload("burst", 12, "1500m"), cap=0.5))) == {"burst": 7}
 
@@ -71,12 +71,12 @@ def test_the_cap_buys_the_nodes_that_hold_most_pods() -> None:
     [{"cap": 1.28}, {"max_nodes": 1}, {"pools": (pool(limits={"cpu": 32_000}),)}],
     ids=["maxPricePerHour", "maxNodes", "limits"],
 )
-def test_a_burst_leaves_room_for_the_pod_of_another_workload(small: str, cpu: str, limit: dict[str, Any]) -> None:
+def test_burst_leaves_capacity_for_the_pod_of_another_workload(small: str, cpu: str, limit: dict[str, Any]) -> None:
     plan = decide(world([*workload("burst", 100, "2"), *workload(small, 1, cpu)], **limit))
     assert served(plan) == {"burst": 15, small: 1}
 
 
-def test_a_burst_in_a_heavier_pool_leaves_dollars_for_a_pod_of_a_lighter_one() -> None:
+def test_burst_in_a_higher_weight_pool_leaves_part_of_the_price_cap_for_another_pool() -> None:
     heavy = pool("heavy", weight=10, taints=(Taint("batch", "NoSchedule"),))
     pods = [*workload("burst", 100, "2", tolerations=(Toleration("batch", "Exists"),)), *workload("web", 1, "2")]
     assert served(decide(world(pods, cap=1.28, pools=(heavy, pool())))) == {"burst": 15, "web": 1}
@@ -88,7 +88,7 @@ def test_two_bursts_share_the_cap_unless_one_has_the_higher_priority() -> None:
     assert served(decide(world([*first, *workload("b", 50, "2", priority=1)], cap=1.28))) == {"b": 16}
 
 
-def test_fallbacks_get_what_the_pods_leave_of_the_cap() -> None:
+def test_fallback_types_are_limited_to_what_remains_of_the_price_cap() -> None:
     (launch,) = decide(world(workload("web", 1, "2"), cap=0.2)).launches
     assert launch.instance_types == ("c.2", "r.2", "c.4")
 
@@ -99,18 +99,18 @@ def test_min_values_take_no_more_of_the_cap_than_they_need() -> None:
     assert [launch.instance_types for launch in plan.launches] == [("c.2", "r.2")] * 3
 
 
-def test_the_refusal_quotes_the_price_of_the_plan() -> None:
+def test_unschedulable_reason_quotes_the_price_of_the_plan() -> None:
     plan = decide(world(workload("burst", 100, "1500m"), cap=1.03))
     assert figures(plan) == [sum(launch.price_nano_usd for launch in plan.launches) / 1e9, 0.08, 1.03]
 
 
-def test_the_refusal_names_what_is_set_aside_for_a_launch_under_way() -> None:
+def test_unschedulable_reason_names_the_amount_reserved_for_an_in_flight_launch() -> None:
     either = (Requirement(names.INSTANCE_TYPE, "In", ("c.2", "c.8")),)
     coming = claim(meta=meta("workers-1"), requirements=either)
     assert figures(decide(world(workload("web", 1, "4"), cap=0.4, claims=(coming,)))) == [0.08, 0.24, 0.16, 0.4]
 
 
-def test_the_refusal_names_what_nodes_cost_that_are_being_removed() -> None:
+def test_unschedulable_reason_names_the_cost_of_terminating_nodes() -> None:
     leaving = claim(instance=machine(), meta=meta("workers-1", labels={names.INSTANCE_TYPE: "c.8"}, deleted_at=NOW))
     assert figures(decide(world(workload("web", 1, "4"), cap=0.4, claims=(leaving,)))) == [0.32, 0.32, 0.16, 0.4]
 
@@ -131,7 +131,7 @@ def _random_pool(chance: random.Random, name: str) -> NodePool:
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_no_pod_is_refused_while_a_node_for_it_fits_under_the_cap_and_the_limits(seed: int) -> None:
+def test_no_pod_is_unschedulable_while_a_node_for_it_fits_the_price_cap_and_limits(seed: int) -> None:
     chance = random.Random(seed)
     pools = tuple(_random_pool(chance, f"pool{n}") for n in range(chance.randint(1, 3)))
     pods = []

@@ -1,4 +1,4 @@
-"""NodeOverlays, each with a plan or a catalogue that changes without it."""
+"""How NodeOverlays change prices and capacities, and the conditions that they get."""
 
 from typing import Any
 
@@ -66,13 +66,13 @@ def planned(*overlays: NodeOverlay, **fields: Any) -> Plan:
         ({}, 52_000_000),
     ],
 )
-def test_a_price_is_set_or_changed_and_never_below_nothing(fields: dict[str, int], price: int) -> None:
+def test_overlay_sets_or_adjusts_a_price_but_never_below_zero(fields: dict[str, int], price: int) -> None:
     types = applied(overlay("o", of_type("t3.medium"), **fields))
     assert prices(types) == [price, price]
     assert prices(types, "t3.large") == [104_000_000] * 2
 
 
-def test_a_plan_buys_by_the_overlaid_price_and_says_so() -> None:
+def test_launch_is_chosen_by_the_overlay_price_and_annotated() -> None:
     assert [x.instance_type for x in planned().launches] == ["t3.medium"]
     plan = planned(overlay("discount", of_type("t3.xlarge"), price_nano_usd=CENT))
     (launch,) = plan.launches
@@ -82,7 +82,7 @@ def test_a_plan_buys_by_the_overlaid_price_and_says_so() -> None:
     assert names.PRICE_OVERLAY not in planned().launches[0].draft.annotations
 
 
-def test_a_capacity_makes_room_for_what_ec2_does_not_know() -> None:
+def test_overlay_capacity_adds_an_extended_resource_unknown_to_ec2() -> None:
     smart = pod(requests=Resources(1000, 1 << 30, 1, extended=(("smarter-devices/fuse", 1),)))
     assert planned(pods=(smart,)).launches == ()
     devices = overlay("fuse", of_type("t3.large"), capacity=Resources(extended=(("smarter-devices/fuse", 2),)))
@@ -110,7 +110,7 @@ def test_a_manifest_is_read_exactly() -> None:
 # 15.2: what it is about.
 
 
-def test_a_price_is_that_of_the_offerings_that_match() -> None:
+def test_overlay_price_applies_only_to_matching_offerings() -> None:
     spot = tuple(
         msgspec.structs.replace(kind, offerings=(*kind.offerings, Offering(ZONE_A, "spot", 2 * CENT))) for kind in TYPES
     )
@@ -120,7 +120,7 @@ def test_a_price_is_that_of_the_offerings_that_match() -> None:
     assert prices(applied(kind, types=spot)) == [52_000_000, 52_000_000, CENT]
 
 
-def test_a_price_may_be_that_of_one_capacity_reservation() -> None:
+def test_overlay_price_can_target_one_capacity_reservation() -> None:
     reserved = tuple(
         Offering(ZONE_A, "reserved", 1, requirements=(Requirement(names.RESERVATION, "In", (name,)),))
         for name in ("cr-1", "cr-2")
@@ -132,7 +132,7 @@ def test_a_price_may_be_that_of_one_capacity_reservation() -> None:
     assert prices(applied(none, types=types)) == [CENT, CENT, 1, 1]
 
 
-def test_a_capacity_is_that_of_the_type_if_any_offering_matches() -> None:
+def test_overlay_capacity_applies_to_the_type_if_any_offering_matches() -> None:
     extra = Resources(extended=(("a.b/c", 1),))
     somewhere = applied(overlay("z", Requirement(names.ZONE, "In", (ZONE_C,)), capacity=extra))
     assert somewhere["t3.medium"].capacity.extended == (("a.b/c", 1),)
@@ -153,7 +153,9 @@ def test_a_capacity_is_that_of_the_type_if_any_offering_matches() -> None:
         (Requirement(names.NODECLASS, "In", ("default",)), True),
     ],
 )
-def test_labels_are_those_of_type_and_pool_and_unknown_ones_are_denied(requirement: Requirement, meant: bool) -> None:
+def test_overlay_matches_type_and_pool_labels_and_treats_unknown_labels_as_absent(
+    requirement: Requirement, meant: bool
+) -> None:
     blue = pool(labels={"example.com/team": "blue"})
     found = applied(overlay("o", requirement, price_nano_usd=CENT), pools=(blue,))
     assert prices(found) == ([CENT] * 2 if meant else [52_000_000] * 2)
@@ -171,7 +173,7 @@ def test_pools_that_share_a_class_may_pay_differently() -> None:
 
 
 @pytest.mark.parametrize(("of", "price"), [("dear", 9 * CENT), ("listed", 104_000_000)])
-def test_what_a_node_costs_is_what_its_pool_pays(of: str, price: int) -> None:
+def test_node_price_includes_the_overlays_of_its_pool(of: str, price: int) -> None:
     only = overlay("only", Requirement(names.NODEPOOL, "In", ("dear",)), price_nano_usd=9 * CENT)
     instance = machine(1)
     own = claim(instance=instance, pool=PoolName(of))
@@ -182,7 +184,7 @@ def test_what_a_node_costs_is_what_its_pool_pays(of: str, price: int) -> None:
     assert plan.price.before == price
 
 
-def test_a_capacity_for_some_pools_of_a_class_and_not_others_corrects_nothing_and_is_told() -> None:
+def test_capacity_overlay_for_only_some_pools_of_a_nodeclass_is_ignored_and_reported() -> None:
     extra = Resources(extended=(("a.b/c", 1),))
     only = overlay("only", Requirement(names.NODEPOOL, "In", ("workers",)), capacity=extra)
     plan = planned(only, pools=(pool(), pool("others")))
@@ -196,7 +198,7 @@ def test_a_capacity_for_some_pools_of_a_class_and_not_others_corrects_nothing_an
 # 15.3: weight and conflicts.
 
 
-def test_the_heaviest_counts_for_each_price_and_resource() -> None:
+def test_overlay_with_the_highest_weight_wins_for_each_price_and_resource() -> None:
     light = overlay("light", price_nano_usd=3 * CENT, capacity=Resources(extended=(("a.b/c", 1),)), weight=1)
     heavy = overlay("heavy", of_type("t3.medium"), price_nano_usd=CENT, weight=2)
     for order in ((light, heavy), (heavy, light)):
@@ -205,7 +207,7 @@ def test_the_heaviest_counts_for_each_price_and_resource() -> None:
         assert found["t3.medium"].capacity.extended == (("a.b/c", 1),)
 
 
-def test_of_two_with_equal_weight_the_first_of_the_alphabet_counts_nowhere() -> None:
+def test_conflict_at_equal_weight_disables_the_alphabetically_first_overlay() -> None:
     first = overlay("a", price_nano_usd=CENT)
     last = overlay("b", of_type("t3.medium"), price_nano_usd=2 * CENT)
     for order in ((first, last), (last, first)):
@@ -234,7 +236,7 @@ def test_capacities_conflict_by_resource() -> None:
     assert ["conflicts" in "".join(o.faults) for o in found.overlays] == [True, False]
 
 
-def test_a_broken_overlay_corrects_nothing_and_stops_no_other() -> None:
+def test_invalid_overlay_is_ignored_and_does_not_affect_others() -> None:
     broken = overlay("broken", price_nano_usd=CENT, faults=("spec.price: is wrong",))
     good = overlay("good", of_type("t3.xlarge"), price_nano_usd=2 * CENT)
     plan = planned(broken, good)
@@ -255,14 +257,14 @@ def said(found: tuple[Condition, ...]) -> list[tuple[str, str, str]]:
     return [(c.type, c.status, c.reason) for c in found]
 
 
-def test_an_overlay_that_counts_is_ready() -> None:
+def test_applied_overlay_is_ready() -> None:
     sound = overlay("o", price_nano_usd=CENT, meta=meta("o", generation=3))
     (found,) = written(sound).values()
     assert said(found) == [("ValidationSucceeded", "True", "ValidationSucceeded"), ("Ready", "True", "Ready")]
     assert [(c.message, c.observed_generation) for c in found] == [("", 3), ("", 3)]
 
 
-def test_the_condition_of_one_that_conflicts_names_the_other() -> None:
+def test_condition_of_a_conflicting_overlay_names_the_other_overlay() -> None:
     found = written(overlay("a", price_nano_usd=CENT), overlay("b", price_nano_usd=2 * CENT))
     assert said(found["a"]) == [("ValidationSucceeded", "False", "Conflict"), ("Ready", "False", "Conflict")]
     assert {c.message.partition(" over ")[0] for c in found["a"]} == {
@@ -271,7 +273,7 @@ def test_the_condition_of_one_that_conflicts_names_the_other() -> None:
     assert said(found["b"])[1] == ("Ready", "True", "Ready")
 
 
-def test_the_condition_of_a_broken_one_is_its_fault() -> None:
+def test_condition_of_an_invalid_overlay_shows_its_validation_errors() -> None:
     only = overlay(
         "only",
         Requirement(names.NODEPOOL, "In", ("workers",)),
@@ -286,7 +288,7 @@ def test_the_condition_of_a_broken_one_is_its_fault() -> None:
 
 
 @pytest.mark.parametrize("faults", [(), ("spec.price: is wrong",)])
-def test_conditions_that_say_so_already_are_not_written_again(faults: tuple[str, ...]) -> None:
+def test_unchanged_conditions_are_not_written_again(faults: tuple[str, ...]) -> None:
     one = overlay("o", price_nano_usd=CENT, faults=faults)
     (found,) = written(one).values()
     dated = tuple(msgspec.structs.replace(c, last_transition=NOW) for c in found)
@@ -298,17 +300,17 @@ def test_conditions_that_say_so_already_are_not_written_again(faults: tuple[str,
     assert written(msgspec.structs.replace(held, faults=("spec.price: is wrong otherwise",))).keys() == {"o"}
 
 
-def test_before_the_catalogue_is_known_nothing_is_said_to_be_sound() -> None:
+def test_no_overlay_is_marked_ready_before_the_instance_types_are_known() -> None:
     """Its conflict may be about a type that is not known yet."""
     sound, broken = overlay("sound", price_nano_usd=CENT), overlay("broken", faults=("spec.price: is wrong",))
     assert written(sound, broken, provision=False).keys() == {"broken"}
 
 
-def test_an_overlay_that_is_being_deleted_is_told_nothing() -> None:
+def test_overlay_that_is_being_deleted_gets_no_status_update() -> None:
     assert written(overlay("o", price_nano_usd=CENT, meta=meta("o", deleted_at=NOW))) == {}
 
 
-def test_conditions_are_read_from_an_overlay_however_little_of_it_can_be() -> None:
+def test_conditions_are_parsed_even_from_an_invalid_overlay() -> None:
     when = "2026-11-25T12:00:00Z"
     status = {
         "conditions": [
@@ -322,7 +324,7 @@ def test_conditions_are_read_from_an_overlay_however_little_of_it_can_be() -> No
     assert parse_node_overlay(OVERLAY | {"status": {"conditions": "none"}}).conditions == ()
 
 
-def test_a_type_that_no_overlay_is_about_stays_as_it_is() -> None:
+def test_instance_type_that_no_overlay_matches_is_unchanged() -> None:
     found = applied(overlay("o", of_type("t3.medium"), price_nano_usd=CENT))
     assert found[InstanceTypeName("t3.large")] is TYPES[1]
     assert applied() == {kind.name: kind for kind in TYPES}

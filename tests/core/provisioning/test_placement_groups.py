@@ -1,4 +1,4 @@
-"""Placement groups of EC2: which types can be in one, and what a refusal by one means."""
+"""EC2 placement groups: which instance types they allow, and what happens when one is full."""
 
 from collections import Counter
 from datetime import timedelta
@@ -36,20 +36,20 @@ def planned(group: PlacementGroup | None, *errors: CapacityError, **fields: obje
     )
 
 
-def test_only_groups_of_the_strategy_cluster_are_closed_to_burstable_and_flex_types() -> None:
+def test_only_cluster_placement_groups_exclude_burstable_and_flex_types() -> None:
     assert [kind.name for kind in offered(PlacementGroup("pg-1"))] == ["c5n.large", "m5.large"]
     for group in (None, PlacementGroup("pg-1", strategy="spread"), PlacementGroup("pg-1", "", "partition", 2)):
         assert tuple(kind.name for kind in offered(group)) == LISTED
 
 
-def test_a_group_that_is_full_in_a_zone_keeps_nobody_else_from_it() -> None:
+def test_full_placement_group_does_not_block_other_launches_in_its_zone() -> None:
     full = CapacityError("", NOW + timedelta(minutes=3), zone=ZONE_A, placement_group="pg-1")
     assert planned(PlacementGroup("pg-1"), full).launches == ()
     assert len(planned(PlacementGroup("pg-2"), full).launches) == 1
     assert len(planned(None, full).launches) == 1
 
 
-def test_a_pool_that_asks_for_a_group_buys_nothing_outside_of_it() -> None:
+def test_pool_that_requires_a_placement_group_launches_nothing_outside_it() -> None:
     asking = pool(requirements=(Requirement(names.PLACEMENT_GROUP, "In", ("pg-1",)),))
     assert len(planned(PlacementGroup("pg-1"), pools=(asking,)).launches) == 1
     assert planned(PlacementGroup("pg-2"), pools=(asking,)).launches == ()
@@ -82,13 +82,13 @@ def test_pools_share_their_spread_group() -> None:
     assert len(decide(in_group("spread", *large(18), pools=pools)).launches) == 14
 
 
-def test_a_static_pool_is_told_that_its_spread_group_is_full() -> None:
+def test_static_pool_gets_a_notice_when_its_spread_group_is_full() -> None:
     plan = decide(in_group("spread", pools=(pool(replicas=16),)))
     assert len(plan.launches) == 14
     assert any("holds 7 instances in each zone" in notice.reason.message for notice in plan.notices)
 
 
-def test_a_group_with_partitions_holds_any_number() -> None:
+def test_partition_group_has_no_instance_limit() -> None:
     assert len(decide(in_group("partition", *large(18))).launches) == 18
 
 

@@ -40,7 +40,7 @@ def test_under_a_limit_the_pod_of_higher_priority_gets_the_node_whatever_its_nam
     assert served(limited(rank("big", 0, "1900m"), rank("small", 10, "200m"), cpu=2000)) == ["small"]
 
 
-def test_under_a_brake_too() -> None:
+def test_higher_priority_pod_also_wins_under_cluster_wide_limits() -> None:
     pods = (rank("a", 0), rank("b", 0), rank("c", 5))
     for limits, expected in (
         (DecisionSettings(max_nodes=1), ["a", "c"]),
@@ -50,14 +50,14 @@ def test_under_a_brake_too() -> None:
         assert served(decide(snapshot(pods=pods, settings=limits))) == expected
 
 
-def test_room_that_is_there_goes_by_priority_when_nothing_can_be_bought() -> None:
+def test_free_capacity_is_assigned_by_priority_when_nothing_can_be_launched() -> None:
     base = node(machine(7), meta=meta("base"), taints=(), provider_id=None)
     pods = (rank("a", 0), rank("b", 9))
     plan = decide(snapshot(pods=pods, nodes=(base,), settings=DecisionSettings(max_nodes=0)))
     assert [(p.pod, p.node) for p in plan.placements] == [("default/b", "base")]
 
 
-def test_a_node_bought_for_the_first_takes_the_next_as_far_as_it_has_room() -> None:
+def test_node_launched_for_a_high_priority_pod_also_takes_lower_ones_that_fit() -> None:
     plan = limited(rank("first", 10, "1"), rank("second", 5, "500m"), rank("third", 0, "1"), cpu=2000)
     assert served(plan) == ["first", "second"]
     (launch,) = plan.launches
@@ -74,7 +74,7 @@ def test_equal_pods_that_only_prefer_nodes_of_their_own_share_those_that_a_limit
     assert (len(plan.launches), served(plan)) == (2, ["w0", "w1", "w2"])
 
 
-def test_launches_of_all_tiers_are_numbered_and_named_apart() -> None:
+def test_launches_of_all_priority_tiers_have_unique_ids_and_names() -> None:
     pods = tuple(rank(f"w{n}", n) for n in range(6))
     plan = limited(*pods, cpu=8000)
     assert served(plan) == ["w2", "w3", "w4", "w5"]
@@ -84,7 +84,7 @@ def test_launches_of_all_tiers_are_numbered_and_named_apart() -> None:
         assert {p.pod for p in plan.placements if p.launch == launch.id} == set(launch.pods)
 
 
-def test_more_priorities_than_are_told_apart_still_serve_the_highest_first() -> None:
+def test_highest_priority_is_served_first_even_with_more_priorities_than_tiers() -> None:
     pods = tuple(rank(f"w{n:02}", n) for n in range(MAX_PRIORITY_TIERS + 4))
     plan = limited(*pods, cpu=6000)
     assert served(plan) == [f"w{n:02}" for n in range(MAX_PRIORITY_TIERS + 1, MAX_PRIORITY_TIERS + 4)]
@@ -105,7 +105,7 @@ sizes = st.lists(st.tuples(st.integers(0, 3), st.sampled_from(("300m", "900m", "
 
 @settings(max_examples=60, deadline=None)
 @given(sizes, st.integers(0, 9000))
-def test_no_pod_waits_for_want_of_capacity_while_an_equal_one_of_less_priority_has_it(
+def test_no_pod_is_unschedulable_while_an_equal_pod_of_lower_priority_is_placed(
     asked: list[tuple[int, str]], limit: int
 ) -> None:
     pods = {f"default/w{n}": rank(f"w{n}", priority, cpu) for n, (priority, cpu) in enumerate(asked)}
@@ -118,7 +118,7 @@ def test_no_pod_waits_for_want_of_capacity_while_an_equal_one_of_less_priority_h
             assert other.priority >= waiting.priority or other.requests.cpu_milli < waiting.requests.cpu_milli
 
 
-def test_the_daemon_counts_priority_also_while_static_nodes_are_coming() -> None:
+def test_priority_also_applies_while_static_nodes_are_launching() -> None:
     fixed = pool("fixed", replicas=1)
     pods = (rank("a", 0), rank("b", 10))
     plan = decide(snapshot(pods=pods, pools=(fixed,)))
@@ -129,7 +129,7 @@ def test_the_daemon_counts_priority_also_while_static_nodes_are_coming() -> None
 
 
 @pytest.mark.parametrize(("priority", "cutoff", "bought"), [(-10, -10, 1), (-11, -10, 0), (-11, -100, 1), (0, 1, 0)])
-def test_no_node_is_bought_for_pods_of_a_priority_below_the_cutoff(priority: int, cutoff: int, bought: int) -> None:
+def test_no_node_is_launched_for_pods_below_the_priority_cutoff(priority: int, cutoff: int, bought: int) -> None:
     asked = snapshot(pods=(pod(priority=priority),), settings=DecisionSettings(expendable_pods_priority_cutoff=cutoff))
     plan = decide(asked)
     assert len(plan.launches) == bought
@@ -138,7 +138,7 @@ def test_no_node_is_bought_for_pods_of_a_priority_below_the_cutoff(priority: int
     )
 
 
-def test_pods_of_a_priority_below_the_cutoff_keep_no_node() -> None:
+def test_pods_below_the_priority_cutoff_get_no_replacement_node() -> None:
     there = own(1, running("a", cpu="1900m", memory="7Gi", priority=-11))
     deleted = msgspec.structs.replace(there.claim.meta, deleted_at=NOW)
     gone = there._replace(claim=msgspec.structs.replace(there.claim, meta=deleted))

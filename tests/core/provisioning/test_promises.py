@@ -1,4 +1,4 @@
-"""What was bought for a pod serves it: also when others come to room that is there before the new node has come."""
+"""A node launched for a pod still suits it if other pods are bound to existing nodes before the node is ready."""
 
 from typing import Any
 
@@ -42,7 +42,7 @@ def coming(name: str, zone: str, pod: Pod) -> StateNode:
     return StateNode(None, claim)
 
 
-def test_the_first_of_a_group_waits_for_others_that_have_room_before_its_node_would_come() -> None:
+def test_first_pod_with_self_affinity_waits_for_matching_pods_that_fit_on_existing_nodes() -> None:
     """kube-scheduler binds at once who has room on a node; whom they attract may go nowhere else then."""
     (first,) = app(1, "web", cpu="1800m", affinity=(term(),))
     plain = app(1, "plain", cpu="1500m", labels={"app": "web"})
@@ -54,7 +54,7 @@ def test_the_first_of_a_group_waits_for_others_that_have_room_before_its_node_wo
     assert domains(question(first), planned(first, nodes=(room,), bound=bound)) == {ZONE_C: 1}
 
 
-def test_a_pod_that_keeps_to_a_spread_is_bought_for_where_those_that_it_only_counts_leave_it_room() -> None:
+def test_launch_for_a_spread_pod_accounts_for_counted_pods_that_are_bound_earlier() -> None:
     """Two that have room on a node are bound before the new node comes, and a third in their zone is one too many."""
     (even,) = app(1, "even", cpu="1500m", labels={"app": "web"}, spread=(spread(max_skew=2),))
     plain = app(2, "plain", cpu="300m", labels={"app": "web"})
@@ -65,7 +65,7 @@ def test_a_pod_that_keeps_to_a_spread_is_bought_for_where_those_that_it_only_cou
         assert domains(question(even, *plain, nodes=pairs), plan)[zone] == len(plain)
 
 
-def test_the_first_of_a_group_on_one_node_is_not_bought_for_where_others_are_elsewhere_before_it() -> None:
+def test_no_launch_for_host_affinity_if_a_matching_pod_is_bound_elsewhere_first() -> None:
     (first,) = app(1, "web", cpu="1800m", affinity=(term(HOST),))
     plain = app(1, "plain", cpu="1500m", labels={"app": "web"})
     plan = planned(first, *plain, nodes=(fixed("room", ZONE_A, cpu=1600),))
@@ -73,7 +73,7 @@ def test_the_first_of_a_group_on_one_node_is_not_bought_for_where_others_are_els
     assert not plan.launches
 
 
-def test_a_domain_that_a_spread_does_not_count_is_none_after_others_looked_at_it() -> None:
+def test_zone_considered_for_other_pods_does_not_become_a_domain_of_a_spread() -> None:
     """Two that must be on one node are weighed for a zone that the other's spread knows nothing of."""
     together = app(2, "together", cpu="1500m", labels={"app": "web"}, affinity=(term(HOST),))
     here = {names.ZONE: str(ZONE_B)}
@@ -81,7 +81,7 @@ def test_a_domain_that_a_spread_does_not_count_is_none_after_others_looked_at_it
     assert refused(planned(*together, *only)) == []
 
 
-def test_no_node_is_bought_again_for_pods_that_come_in_another_order_than_they_were_planned() -> None:
+def test_no_second_launch_for_pods_that_arrive_in_another_order_than_planned() -> None:
     here = {names.ZONE: str(ZONE_B)}
     (counted,) = app(1, "counted", cpu="1500m", labels={"app": "web"}, node_selector=here, affinity=(term(),))
     bound = (running("full", "web"), running("half", "web"))
@@ -140,7 +140,7 @@ SMALL_OR_SPOT = ((Requirement("example.com/size", "Lt", ("6",)),), (Requirement(
 """Terms of node affinity: of a large node from such a pool it is open whether it is what they ask."""
 
 
-def test_pods_that_get_a_node_each_do_without_company_where_their_pool_has_no_nodes_of_its_domains() -> None:
+def test_pods_with_host_anti_affinity_are_placed_beside_a_spread_over_capacity_types() -> None:
     """Others are dealt by capacity type, and of the pool that these may use no node is of one for certain."""
     about = _of_both_capacity_types()
     reserved_for = Toleration("each", "Exists")
@@ -151,7 +151,7 @@ def test_pods_that_get_a_node_each_do_without_company_where_their_pool_has_no_no
     assert refused(planned(*even, *apart, **about | {"pools": pools})) == []
 
 
-def test_who_was_promised_room_comes_before_others_of_its_kind_once_the_spread_lets_it() -> None:
+def test_pod_gets_the_nodeclaim_launched_for_it_before_other_replicas_if_the_spread_allows() -> None:
     """``app-2`` waits until another is in zone a; the step that this gives zone b is not for the pod after it."""
     even = app(4, cpu="1500m", spread=(spread(),))
     here = Requirement(names.ZONE, "In", (str(ZONE_B),))

@@ -1,4 +1,4 @@
-"""ProvisioningRequests get all of their nodes or none, and the nodes are kept for their pods."""
+"""ProvisioningRequests get all of their nodes or none, and the nodes are reserved for their pods."""
 
 import random
 from collections import Counter
@@ -58,7 +58,7 @@ def disrupted(plan: Plan) -> list[str]:
     return [action.reason.code for action in plan.actions if isinstance(action, DisruptNode)]
 
 
-def test_a_request_is_accepted_before_anything_is_bought() -> None:
+def test_request_is_accepted_before_anything_is_launched() -> None:
     plan = decide(snapshot(requests=(request(conditions=()),)))
     assert (plan.launches, written(plan)) == ((), {"train": ("Accepted", "True", "AcceptedByJoinery")})
 
@@ -77,7 +77,7 @@ def test_a_request_of_another_class_or_autoscaler_or_that_has_ended_is_left_alon
     assert (plan.launches, written(plan)) == ((), {})
 
 
-def test_it_is_provisioned_only_when_the_last_node_is_ready() -> None:
+def test_request_is_provisioned_only_when_its_last_node_is_ready() -> None:
     asked = snapshot(requests=(request(),), pools=(AT_ONCE,))
     assert [launch.draft.annotations[names.BOOKED_FOR] for launch in decide(asked).launches] == ["default/train"] * 4
     most = decide(with_nodes(asked, ready=3))
@@ -96,20 +96,20 @@ def test_a_ready_node_that_is_tainted_as_not_ready_for_a_moment_is_waited_for() 
     assert (written(plan), plan.stored.backoffs) == ({"train": ("Provisioned", "False", "NodesStarting")}, {})
 
 
-def test_a_condition_that_is_as_it_should_be_is_not_written_again() -> None:
+def test_unchanged_condition_is_not_written_again() -> None:
     asked = with_nodes(snapshot(requests=(request(),)), ready=1)
     [write] = (action for action in decide(asked).actions if isinstance(action, WriteRequestStatus))
     assert written(decide(replace(asked, requests=(request(conditions=(ACCEPTED, *write.conditions)),)))) == {}
 
 
-def test_at_a_limit_nothing_is_bought_and_the_request_does_not_fail() -> None:
+def test_at_a_limit_nothing_is_launched_and_the_request_does_not_fail() -> None:
     plan = decide(snapshot(requests=(request(count=8),), pools=(pool(limits={"nodes": 4}),)))
     assert (plan.launches, written(plan)) == ((), {"train": ("Provisioned", "False", "CapacityIsNotFound")})
     assert message(plan).startswith("room for 4 of 8, then NodePool workers is at its limit")
     assert "gang" not in message(plan)
 
 
-def test_half_a_set_is_given_back_whatever_consolidate_after_says() -> None:
+def test_incomplete_set_of_nodes_is_removed_regardless_of_consolidate_after() -> None:
     half = with_nodes(snapshot(requests=(request(),), pools=(pool(consolidate_after_seconds=None),)), ready=2)
     none_left = CapacityError("on-demand", NOW + timedelta(minutes=3))
     half = replace(half, claims=half.claims[:2], in_process_state=InProcessState(capacity_errors=(none_left,)))
@@ -118,7 +118,7 @@ def test_half_a_set_is_given_back_whatever_consolidate_after_says() -> None:
     assert written(paused) == {"train": ("Provisioned", "False", "CapacityIsNotFound")}
 
 
-def test_free_room_is_used_before_nodes_are_bought() -> None:
+def test_free_capacity_is_used_before_nodes_are_launched() -> None:
     assert len(decide(snapshot(requests=(request(),), nodes=(fixed(cpu="7"),))).launches) == 2
 
 
@@ -137,14 +137,14 @@ def test_daemonsets_are_counted_on_a_booked_node() -> None:
     assert len(decide(provisioned(count=1, daemonsets=(agent,))).scheduling_failures) == 1
 
 
-def test_room_that_is_booked_on_a_shared_node_is_not_promised_again() -> None:
+def test_capacity_booked_on_a_shared_node_is_not_given_to_another_request() -> None:
     first, second = request("z", 1, conditions=PROVISIONED), request("a", 1)
     plan = decide(snapshot(requests=(first, second), nodes=(fixed(),)))
     assert [launch.draft.annotations[names.BOOKED_FOR] for launch in plan.launches] == ["default/a"]
     assert written(plan) == {"a": ("Provisioned", "False", "NodesStarting")}
 
 
-def test_the_nodes_are_opened_for_the_pods_as_they_come_and_nothing_more_is_bought() -> None:
+def test_nodes_are_uncordoned_as_their_pods_arrive_and_nothing_more_is_launched() -> None:
     assert opened(decide(provisioned())) == []
     for come in (1, 3, 4):
         plan = decide(provisioned(pods=its_pods(come)))
@@ -157,11 +157,11 @@ def test_pods_that_come_before_the_request_is_provisioned_wait_for_all_nodes() -
     assert (plan.launches, opened(plan)) == ((), [])
 
 
-def test_while_other_pods_are_pending_one_node_is_opened_at_a_time() -> None:
+def test_while_other_pods_are_pending_one_node_is_uncordoned_at_a_time() -> None:
     assert len(opened(decide(provisioned(pods=(*its_pods(4), pod("rival", cpu="3")))))) == 1
 
 
-def test_beside_other_pending_pods_a_node_is_opened_after_the_retries_that_the_last_one_caused() -> None:
+def test_with_other_pods_pending_the_next_uncordon_waits_for_the_schedulers_retries() -> None:
     def tried(cordoned: int) -> Pod:
         said = f"0/9 nodes are available: 8 Insufficient cpu, {cordoned} node(s) were unschedulable."
         return pod("a", cpu="3", gang="train", unschedulable_message=said)
@@ -175,7 +175,7 @@ def test_beside_other_pending_pods_a_node_is_opened_after_the_retries_that_the_l
 
 
 @pytest.mark.parametrize("number", range(3))
-def test_a_pod_that_is_not_bound_yet_keeps_the_node_that_was_opened_for_it(number: int) -> None:
+def test_node_uncordoned_for_a_pod_is_reserved_until_the_pod_is_bound(number: int) -> None:
     asked = provisioned(count=3, pods=its_pods(3))
     [opening] = (action for action in decide(asked).actions if isinstance(action, OpenNodes))
     first = opening.nodes[number]
@@ -195,7 +195,7 @@ def test_a_pod_that_is_not_bound_yet_keeps_the_node_that_was_opened_for_it(numbe
     assert opened(decide(asked)) == [[one.meta.name] for one in asked.pods if one.meta.name != name]
 
 
-def test_an_opening_that_was_cut_short_is_finished() -> None:
+def test_interrupted_uncordoning_is_completed() -> None:
     asked = provisioned(count=2)
     first, second = asked.nodes
     pods = (
@@ -213,7 +213,7 @@ def test_a_node_waits_a_moment_for_the_rest_of_its_pods() -> None:
     assert opened(decide(replace(first, now=NOW + REMAINING_PODS_TIMEOUT))) == [["train-0"]]
 
 
-def test_each_pod_is_nominated_to_the_node_that_was_bought_for_its_kind() -> None:
+def test_each_pod_is_nominated_to_the_node_launched_for_its_pod_set() -> None:
     sets = (PodSet("small", 1, pod(cpu="1800m")), PodSet("large", 1, pod(cpu="3500m")))
     ready = with_nodes(snapshot(requests=(request(pod_sets=sets),)))
     pods = (pod("a", cpu="3500m", gang="train"), pod("b", cpu="1800m", gang="train"))
@@ -229,7 +229,7 @@ def test_the_booking_ends_when_all_pods_have_a_node() -> None:
     assert (plan.placements, written(plan)) == ((), {"train": ("BookingExpired", "True", "CapacityBookingConsumed")})
 
 
-def test_if_the_pods_never_come_the_nodes_are_opened_after_ten_minutes() -> None:
+def test_nodes_are_uncordoned_after_ten_minutes_if_the_pods_never_arrive() -> None:
     assert decide(provisioned()).next_at == NOW + BOOKING_DURATION
     plan = decide(provisioned(now=NOW + BOOKING_DURATION))
     assert written(plan) == {"train": ("BookingExpired", "True", "CapacityReservationTimeExpired")}
@@ -247,7 +247,7 @@ def test_a_node_that_is_lost_after_provisioning_is_replaced_and_no_condition_cha
     assert (len(plan.launches), written(plan)) == (1, {})
 
 
-def test_a_booked_node_that_is_unreachable_is_no_room_even_for_pods_that_tolerate_everything() -> None:
+def test_unreachable_booked_node_is_not_used_even_by_pods_that_tolerate_everything() -> None:
     asked = provisioned(pods=its_pods(4, tolerations=(Toleration(operator="Exists"),)))
     taints = (UNSCHEDULABLE, Taint("node.kubernetes.io/unreachable", "NoSchedule"))
     silent = replace(asked.nodes[0], ready="Unknown", ready_since=NOW, taints=taints)
@@ -256,7 +256,7 @@ def test_a_booked_node_that_is_unreachable_is_no_room_even_for_pods_that_tolerat
     assert len(plan.launches) == 1
 
 
-def test_a_request_fails_when_its_own_time_is_over_and_says_what_was_missing() -> None:
+def test_request_fails_after_valid_until_seconds_and_says_what_was_missing() -> None:
     said = (ACCEPTED, Condition("Provisioned", "False", "CapacityIsNotFound", "at its limit"))
     asked = snapshot(requests=(request(valid_seconds=60, conditions=said),), pools=())
     assert decide(asked).next_at == NOW + timedelta(seconds=60)
@@ -275,12 +275,12 @@ def test_while_joinery_is_paused_the_request_says_so() -> None:
     assert (plan.launches, written(plan)) == ((), {"train": ("Provisioned", "False", "Paused")})
 
 
-def test_a_request_beyond_the_launch_rate_is_begun() -> None:
+def test_request_larger_than_the_launch_rate_starts_launching() -> None:
     plan = decide(snapshot(requests=(request(count=8),), settings=DecisionSettings(launches_per_minute=3)))
     assert (len(plan.launches), written(plan)) == (3, {"train": ("Provisioned", "False", "NodesStarting")})
 
 
-def test_check_capacity_buys_nothing_and_gives_the_room_to_the_oldest_request_that_fits() -> None:
+def test_check_capacity_launches_nothing_and_books_for_the_oldest_request_that_fits() -> None:
     def check(name: str, count: int, **fields: Any) -> ProvisioningRequest:
         return request(name, count, "1", provisioning_class=CHECK_CAPACITY, **fields)
 
@@ -291,13 +291,13 @@ def test_check_capacity_buys_nothing_and_gives_the_room_to_the_oldest_request_th
     assert (plan.launches, written(plan)) == ((), {"a": not_found, "b": found, "c": not_found, "d": failed, "e": found})
 
 
-def test_check_capacity_buys_nothing_when_its_room_is_lost_either() -> None:
+def test_check_capacity_launches_nothing_when_its_booked_capacity_is_lost() -> None:
     plan = decide(snapshot(requests=(request(provisioning_class=CHECK_CAPACITY, conditions=PROVISIONED),)))
     assert (plan.launches, written(plan)) == ((), {})
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_every_request_is_whole_or_absent_and_each_launch_serves_one(seed: int) -> None:
+def test_every_request_is_placed_fully_or_not_at_all_and_each_launch_serves_one_request(seed: int) -> None:
     rng = random.Random(seed)
     sizes = ("300m", "1", "1500m", "3")
     requests = tuple(request(f"r{n}", rng.randint(1, 6), rng.choice(sizes)) for n in range(rng.randint(1, 5)))

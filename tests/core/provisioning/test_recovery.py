@@ -1,4 +1,4 @@
-"""A brake against useless purchases lets a fix through, and `joinery resume` ends it."""
+"""A circuit breaker against useless launches lets a fixed workload through, and `joinery resume` resets it."""
 
 import json
 from datetime import timedelta
@@ -38,7 +38,7 @@ def plan_beside(failing, pending, **fields):
 @pytest.mark.parametrize(
     ("failure", "revision", "launches"), [(NO_IMAGE, "1", 0), (NO_IMAGE, "2", 1), (CRASHES, "1", 1)]
 )
-def test_a_server_is_refused_only_for_a_revision_that_cannot_start(failure, revision, launches):
+def test_launches_are_blocked_only_for_the_revision_that_cannot_start(failure, revision, launches):
     assert len(plan_beside([member(1, **failure), member(2, **failure)], member(3, revision)).launches) == launches
 
 
@@ -57,7 +57,7 @@ def test_crashing_jobs_get_nodes_again_once_their_template_is_edited(owner, imag
     assert len(plan_beside([replace(one, **CRASHES) for one in started], pending, jobs=jobs).launches) == launches
 
 
-def test_resume_forgives_earlier_failures_of_pods_and_lifts_no_limit():
+def test_resume_resets_earlier_pod_failures_but_lifts_no_limit():
     pods = [member(1, **NO_IMAGE), member(2, **NO_IMAGE)], member(3)
     assert "joinery resume" in str(plan_beside(*pods).scheduling_failures)
     assert plan_beside(*pods, configmap=RESUMED).launches
@@ -65,7 +65,7 @@ def test_resume_forgives_earlier_failures_of_pods_and_lifts_no_limit():
     assert not plan_beside(*pods, configmap=RESUMED, pools=(pool(limits={"nodes": 2}),)).launches
 
 
-def test_resume_forgives_nodes_whose_taint_kept_their_pod_off():
+def test_resume_resets_the_count_of_nodes_with_an_untolerated_taint():
     tainted = runaway_launches_helpers.world(2)
     assert "joinery resume" in str(decide(tainted).scheduling_failures)
     assert decide(replace(tainted, configmap=RESUMED)).launches

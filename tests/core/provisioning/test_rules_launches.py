@@ -1,4 +1,4 @@
-"""What a launch may become, and who may run on it."""
+"""Which instance types and zones a launch allows, and which pods may run on it."""
 
 from pathlib import Path
 from typing import Any
@@ -38,7 +38,7 @@ def test_a_pool_whose_class_offers_no_type_is_passed_over_for_the_next() -> None
     assert [[name for name, _ in r.reasons] for r in alone.scheduling_failures] == [["empty"]]
 
 
-def test_a_launch_stays_open_to_every_type_and_zone_that_its_pods_can_use() -> None:
+def test_launch_allows_every_type_and_zone_that_its_pods_can_use() -> None:
     plan = decide(snapshot(pods=(pod(),)))
     assert (plan.launches[0].instance_types, zones(plan)) == (("t3.medium", "t3.large", "t3.xlarge"), ())
     large = decide(snapshot(pods=(pod(memory="6Gi"),)))

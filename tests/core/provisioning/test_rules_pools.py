@@ -1,4 +1,4 @@
-"""Karpenter's rules of sections 5, 6, 7, 9 and 12: who is pending, which pools and nodes count, what fits, limits."""
+"""Karpenter's rules of sections 5, 6, 7, 9 and 12: pending pods, usable pools and nodes, resource fit, limits."""
 
 from datetime import timedelta
 from typing import Any
@@ -107,7 +107,7 @@ def going(*pods: Pod, **fields: Any) -> Plan:
     )
 
 
-def test_pods_of_a_node_that_goes_get_room_before_they_are_evicted() -> None:
+def test_pods_of_a_terminating_node_get_capacity_before_they_are_evicted() -> None:
     there = machine(1).id
     plan = going(
         pod("web", node=there),
@@ -137,29 +137,31 @@ def budget(**fields: Any) -> PodDisruptionBudget:
         ((msgspec.structs.replace(budget(blocks=True), selector=None),), True),
     ],
 )
-def test_no_room_is_bought_for_pods_that_nothing_will_evict(pdbs: tuple[PodDisruptionBudget, ...], moved: bool) -> None:
+def test_no_node_is_launched_for_pods_whose_pdbs_never_allow_eviction(
+    pdbs: tuple[PodDisruptionBudget, ...], moved: bool
+) -> None:
     web = pod("web", node=machine(1).id, meta=meta("web", namespace="default", labels={"app": "web"}))
     assert len(going(web, pdbs=pdbs).launches) == moved
 
 
-def test_a_protected_pod_gets_no_room_either() -> None:
+def test_no_node_is_launched_for_a_do_not_disrupt_pod_on_a_terminating_node() -> None:
     kept = meta("web", namespace="default", annotations={names.DO_NOT_DISRUPT: "true"})
     assert going(pod("web", node=machine(1).id, meta=kept)).launches == ()
 
 
-def test_a_pod_that_wants_no_node_of_a_pool_gets_none_bought_and_uses_what_is_there() -> None:
+def test_pod_that_excludes_all_pools_gets_no_launch_and_uses_existing_nodes() -> None:
     fixed_only = pod(affinity_terms=((Requirement(names.NODEPOOL, "DoesNotExist"),),))
     assert decide(snapshot(pods=(fixed_only,))).launches == ()
     assert placed(decide(snapshot(pods=(fixed_only,), nodes=(base(),)))) == {"web": "base"}
 
 
-def test_a_host_name_is_no_reason_to_buy_a_node() -> None:
+def test_no_node_is_launched_for_a_pod_that_selects_a_hostname() -> None:
     picky = pod(node_selector={names.HOSTNAME: "base"})
     assert decide(snapshot(pods=(picky,))).launches == ()
     assert placed(decide(snapshot(pods=(picky,), nodes=(base(), base("other"))))) == {"web": "base"}
 
 
-def test_unlike_karpenter_a_claim_that_is_not_launched_yet_holds_nothing_up() -> None:
+def test_unlike_karpenter_unlaunched_nodeclaim_does_not_block_provisioning() -> None:
     flying = claim("workers-9", requests=amounts("100m", "1Mi"))
     plan = decide(snapshot(pods=(pod(),), claims=(flying,)))
     assert bought(plan) == ["t3.medium"]
@@ -177,20 +179,20 @@ def test_unlike_karpenter_a_claim_that_is_not_launched_yet_holds_nothing_up() ->
         {"node_class": ClassName("missing")},
     ],
 )
-def test_a_pool_that_is_static_deleted_or_not_ready_serves_nobody(fields: dict[str, Any]) -> None:
+def test_static_deleted_or_unready_pool_launches_nothing_for_pending_pods(fields: dict[str, Any]) -> None:
     plan = decide(snapshot(pods=(pod(),), pools=(pool(weight=1, **fields), pool("other"))))
     assert [x.draft.pool for x in plan.launches] == ["other"]
     assert decide(snapshot(pods=(pod(),), pools=(pool(**fields),))).launches == ()
 
 
-def test_a_class_that_is_not_ready_holds_its_pools_back() -> None:
+def test_unready_nodeclass_blocks_launches_of_its_pools() -> None:
     unready = node_class(conditions=(Condition("Ready", "False", "SubnetsNotFound", "no subnet"),))
     plan = decide(snapshot(pods=(pod(),), classes=(unready,)))
     assert plan.launches == ()
     assert "no subnet" in why(plan)
 
 
-def test_the_heavier_pool_is_asked_first_though_it_is_dearer() -> None:
+def test_pool_with_the_higher_weight_wins_even_if_more_expensive() -> None:
     dear = pool("dear", weight=1, requirements=(among(names.INSTANCE_TYPE, "t3.xlarge"),))
     assert bought(decide(snapshot(pods=(pod(),), pools=(dear, pool("cheap"))))) == ["t3.xlarge"]
 
@@ -211,13 +213,13 @@ def test_labels_of_the_template_are_labels_of_the_nodes() -> None:
     assert decide(snapshot(pods=(other,), pools=(blue,))).launches == ()
 
 
-def test_a_pool_whose_requirements_leave_no_type_serves_nobody_and_says_so() -> None:
+def test_pool_whose_requirements_match_no_type_launches_nothing_and_says_why() -> None:
     plan = decide(snapshot(pods=(pod(),), pools=(pool(requirements=(among(names.ARCH, "arm64"),)),)))
     assert plan.launches == ()
     assert plan.scheduling_failures[0].reasons[0][1].code == "NoCompatibleInstanceTypes"
 
 
-def test_what_the_agent_will_label_itself_may_be_asked_for() -> None:
+def test_pod_may_select_the_registered_and_initialized_labels() -> None:
     wants = pod(node_selector={"karpenter.sh/registered": "true", "karpenter.sh/initialized": "true"})
     launches = decide(snapshot(pods=(wants,))).launches
     assert len(launches) == 1
@@ -250,21 +252,21 @@ def world(*pairs: tuple[NodeClaim, Node], **fields: Any) -> Plan:
     return decide(snapshot(**(about | fields)))
 
 
-def test_initialised_nodes_are_used_first_then_by_name_and_those_that_are_not_ours_too() -> None:
+def test_initialized_nodes_are_used_first_and_by_name_including_unmanaged_ones() -> None:
     starting = ours(1, "Launched", "Registered")
     plan = world(starting, pods=(pod(cpu="1"),), nodes=(base("z"), base("y")))
     assert placed(plan) == {"web": "y"}
     assert placed(world(starting, pods=(pod(cpu="1"),))) == {"web": machine(1).id}
 
 
-def test_a_node_that_is_on_its_way_out_takes_nobody_not_even_who_tolerates_that() -> None:
+def test_terminating_node_gets_no_pods_even_if_they_tolerate_its_taint() -> None:
     claimed, tainted = ours(1, *READY, taints=(Taint(names.DISRUPTED_TAINT, "NoSchedule"),))
     deleted = msgspec.structs.replace(claimed, meta=msgspec.structs.replace(claimed.meta, deleted_at=NOW))
     tolerant = pod(tolerations=(Toleration(operator="Exists"),))
     assert bought(world((deleted, tainted), pods=(tolerant,))) == ["t3.medium"]
 
 
-def test_a_node_that_was_marked_by_halves_stays_and_its_pool_is_as_full_as_before() -> None:
+def test_node_with_only_the_disrupted_taint_is_restored_and_still_counts_against_limits() -> None:
     marked = ours(1, *READY, taints=(Taint(names.DISRUPTED_TAINT, "NoSchedule"),))
     there = pod("there", cpu="1500m", node=marked[1].name)
     full = world(marked, pods=(pod(cpu="1"), there), pools=(pool(limits={"cpu": 2000}),))
@@ -272,7 +274,7 @@ def test_a_node_that_was_marked_by_halves_stays_and_its_pool_is_as_full_as_befor
     assert placed(world(marked, pods=(pod(cpu="1"),))) == {"web": marked[1].name}, "it has room, so none is bought"
 
 
-def test_taints_that_will_go_keep_nobody_off_a_node_that_is_starting() -> None:
+def test_temporary_taints_of_a_starting_node_do_not_prevent_placement() -> None:
     taints = (
         Taint("node.kubernetes.io/not-ready", "NoSchedule"),
         Taint("readiness.k8s.io/network", "NoSchedule"),
@@ -284,7 +286,7 @@ def test_taints_that_will_go_keep_nobody_off_a_node_that_is_starting() -> None:
     assert bought(world(ours(1, *READY, **about), pods=(pod(),))) == ["t3.medium"]
 
 
-def test_before_registration_the_claims_labels_and_taints_count() -> None:
+def test_before_registration_the_labels_and_taints_of_the_nodeclaim_apply() -> None:
     wants = pod(node_selector={"example.com/team": "blue"})
     blue = pool(labels={"example.com/team": "blue"})
     unregistered = ours(1, "Launched", of_claim={"labels": {"example.com/team": "blue"}})
@@ -293,7 +295,7 @@ def test_before_registration_the_claims_labels_and_taints_count() -> None:
     assert bought(world(tainted, pods=(pod(),))) == ["t3.medium"]
 
 
-def test_of_a_starting_node_the_claim_says_what_its_plugins_have_not_reported_yet() -> None:
+def test_starting_node_uses_nodeclaim_resources_that_device_plugins_have_not_reported_yet() -> None:
     gpu = Resources(1000, GIB, 1, extended=(("nvidia.com/gpu", 1),))
     promised = TYPES[1].allocatable + Resources(extended=(("nvidia.com/gpu", 1),))
     starting = ours(1, "Launched", "Registered", of_claim={})
@@ -303,7 +305,7 @@ def test_of_a_starting_node_the_claim_says_what_its_plugins_have_not_reported_ye
     assert placed(world(ready, pods=(pod(requests=gpu),))) == {}
 
 
-def test_room_is_what_pods_leave_less_daemons_that_will_come() -> None:
+def test_free_capacity_is_allocatable_minus_running_pods_and_expected_daemonsets() -> None:
     log = daemon("600m")
     assert placed(decide(snapshot(pods=(pod(cpu="1500m"),), nodes=(base(),)))) == {"web": "base"}
     assert placed(decide(snapshot(pods=(pod(cpu="1500m"),), nodes=(base(),), daemonsets=(log,)))) != {"web": "base"}
@@ -314,7 +316,7 @@ def test_room_is_what_pods_leave_less_daemons_that_will_come() -> None:
     assert placed(decide(snapshot(pods=(pod(cpu="1500m"), done), nodes=(base(),)))) == {"web": "base"}
 
 
-def test_a_daemonset_that_will_not_run_on_a_node_takes_none_of_its_room() -> None:
+def test_daemonset_that_will_not_run_on_a_node_takes_none_of_its_capacity() -> None:
     for log in (
         daemon(node_selector={"example.com/disk": "ssd"}),
         daemon(affinity_terms=((among("a", "1"),), (among("b", "1"),))),
@@ -332,7 +334,7 @@ def test_a_daemonset_that_will_not_run_on_a_node_takes_none_of_its_room() -> Non
 # 7. Requirements, as they show in plans.
 
 
-def test_what_the_instance_decides_may_be_asked_of_new_nodes_and_must_be_there_on_old_ones() -> None:
+def test_well_known_label_is_assumed_on_new_nodes_but_must_exist_on_existing_ones() -> None:
     wants = pod(node_selector={names.ARCH: "amd64"})
     assert len(decide(snapshot(pods=(wants,))).launches) == 1
     unlabelled = decide(snapshot(pods=(wants,), nodes=(base(),)))
@@ -350,7 +352,7 @@ def test_an_unknown_label_is_missing_on_new_nodes(operator: Any, values: tuple[s
     assert len(decide(snapshot(pods=(asked,))).launches) == served
 
 
-def test_a_bound_needs_the_label() -> None:
+def test_gt_requirement_needs_the_label_to_exist() -> None:
     asked = pod(affinity_terms=((Requirement("example.com/x", "Gt", ("1",)),),))
     assert decide(snapshot(pods=(asked,))).launches == ()
     assert placed(decide(snapshot(pods=(asked,), nodes=(base(),)))) == {}
@@ -362,7 +364,7 @@ def test_unlike_karpenter_every_term_of_required_node_affinity_is_tried() -> Non
     assert [x.zone for x in decide(snapshot(pods=(asked,))).launches] == [ZONE_C]
 
 
-def test_a_type_that_lacks_a_label_cannot_be_what_needs_it() -> None:
+def test_instance_type_without_a_required_label_is_not_launched() -> None:
     bare, big = instance_type("bare.large"), instance_type("big.large", price=0.9)
     sized = msgspec.structs.replace(
         big, requirements=(*big.requirements, among("karpenter.k8s.aws/instance-generation", "7"))
@@ -381,18 +383,18 @@ def test_a_request_of_zero_for_an_unknown_resource_fits() -> None:
     assert [x.pods for x in plan.launches] == [("default/web",)]
 
 
-def test_nothing_fits_where_more_is_used_than_there_is() -> None:
+def test_no_pod_fits_on_an_overcommitted_node() -> None:
     hog = pod("hog", cpu="0", memory="20Gi", node="base")
     assert placed(decide(snapshot(pods=(pod(cpu="1", memory="0"), hog), nodes=(base(),)))) != {"web": "base"}
 
 
-def test_a_node_on_which_not_even_its_daemons_fit_is_never_bought() -> None:
+def test_node_that_cannot_fit_its_daemonsets_is_never_launched() -> None:
     log = DaemonSet(Meta("log", "default", "uid-log"), pod("log", requests=amounts("1", **{"example.com/x": "1"})))
     assert bought(decide(snapshot(pods=(pod(cpu="100m"),)))) == ["t3.medium"]
     assert bought(decide(snapshot(pods=(pod(cpu="100m"),), daemonsets=(log,)))) == []
 
 
-def test_huge_pages_are_set_aside_of_the_memory() -> None:
+def test_huge_pages_are_subtracted_from_memory() -> None:
     kind = instance_type("t3.large", 2, 8)
     paged = msgspec.structs.replace(kind, capacity=kind.capacity + Resources(extended=(("hugepages-2Mi", 6 * GIB),)))
     asked = pod(memory="3Gi")
@@ -415,7 +417,7 @@ def test_a_type_counts_only_with_an_available_offering_that_is_allowed(offering:
     assert bought(plan) == ["t3.medium"]
 
 
-def test_room_for_daemons_is_taken_off_the_types_that_they_run_on() -> None:
+def test_daemonset_overhead_applies_only_to_the_types_that_it_runs_on() -> None:
     arm = msgspec.structs.replace(
         instance_type("arm.medium", 2, 4, 0.051), requirements=(among(names.ARCH, "arm64"), among(names.OS, "linux"))
     )
@@ -447,7 +449,7 @@ def test_a_daemonset_counts_on_new_nodes_that_it_will_run_on(
     assert bought(plan) == ["t3.xlarge" if counts else "t3.medium"]
 
 
-def test_a_daemonset_asks_what_its_newest_pod_asks() -> None:
+def test_daemonset_requests_come_from_its_newest_pod() -> None:
     def running(name: str, cpu: str, hours: int) -> Pod:
         made = meta(name, namespace="default", created_at=NOW - timedelta(hours=hours))
         about: dict[str, Any] = {"owner_kind": "DaemonSet", "owner_uid": "uid-log", "meta": made}
@@ -462,7 +464,7 @@ def test_a_daemonset_asks_what_its_newest_pod_asks() -> None:
     assert bought(decide(snapshot(pods=(pod(cpu="1500m"), old, new), **about))) == ["t3.xlarge"]
 
 
-def test_a_daemonset_with_resource_claims_takes_no_room() -> None:
+def test_daemonset_with_resource_claims_adds_no_overhead() -> None:
     asked = (pod(cpu="1500m"),)
     claiming = daemon("600m", unsupported=(RESOURCE_CLAIMS_FIELD,))
     assert bought(decide(snapshot(pods=asked, daemonsets=(claiming,)))) == ["t3.medium"]
@@ -475,7 +477,7 @@ def diverse(least: int, *types: str) -> Requirement:
     return among(names.INSTANCE_TYPE, *(types or ("t3.medium", "t3.large", "t3.xlarge")), least=least)
 
 
-def test_min_values_keep_a_launch_flexible() -> None:
+def test_launch_lists_at_least_min_values_instance_types() -> None:
     small = pod(cpu="100m", memory="64Mi")
     (launch,) = decide(snapshot(pods=(small,), pools=(pool(requirements=(diverse(3),)),))).launches
     assert len(launch.instance_types) == 3
@@ -500,7 +502,7 @@ def test_min_values_split_pods_that_together_would_leave_too_few_types() -> None
     assert sum(len(x.pods) for x in kept.launches) == 4
 
 
-def test_best_effort_lowers_min_values_and_writes_it_down() -> None:
+def test_best_effort_relaxes_min_values_and_annotates_the_nodeclaim() -> None:
     relaxed = DecisionSettings(min_values_policy="BestEffort")
     about: dict[str, Any] = {"pools": (pool(requirements=(diverse(3),)),), "settings": relaxed}
     (launch,) = decide(snapshot(pods=(pod(memory="6Gi"),), **about)).launches
@@ -511,7 +513,7 @@ def test_best_effort_lowers_min_values_and_writes_it_down() -> None:
     assert launch.draft.annotations[mark] == "false"
 
 
-def test_best_effort_lowers_the_heavier_pools_min_values_before_it_asks_the_next() -> None:
+def test_best_effort_relaxes_min_values_before_trying_a_pool_of_lower_weight() -> None:
     heavy = pool("heavy", weight=9, requirements=(diverse(3),))
     about: dict[str, Any] = {"pods": (pod(memory="6Gi"),), "pools": (heavy, pool("light"))}
     strict = decide(snapshot(**about))
@@ -535,14 +537,14 @@ def test_types_are_tried_by_the_price_of_their_cheapest_allowed_offering() -> No
 # 12. Limits.
 
 
-def test_limits_count_capacity_and_not_what_pods_can_have() -> None:
+def test_limits_count_capacity_and_not_allocatable() -> None:
     limited = pool(limits={"memory": 4 * GIB})
     assert bought(decide(snapshot(pods=(pod(),), pools=(limited,)))) == ["t3.medium"]
     just_less = pool(limits={"memory": 4 * GIB - 1})
     assert decide(snapshot(pods=(pod(),), pools=(just_less,))).launches == ()
 
 
-def test_nodes_of_the_pool_count_and_those_of_others_do_not() -> None:
+def test_only_nodes_of_the_pool_count_against_its_limits() -> None:
     own = ours(1, *READY, allocatable=Resources(cpu_milli=1, pods=1))
     limited = pool(limits={"cpu": 3000})
     assert world(own, pods=(pod(),), pools=(limited,)).launches == ()
@@ -550,7 +552,7 @@ def test_nodes_of_the_pool_count_and_those_of_others_do_not() -> None:
     assert bought(world(foreign, pods=(pod(),), pools=(limited,))) == ["t3.medium"]
 
 
-def test_a_node_that_is_being_deleted_does_not_count() -> None:
+def test_terminating_node_does_not_count_against_pool_limits() -> None:
     """Or a drain that a PodDisruptionBudget holds up would keep pods waiting. ``maxNodes`` counts it all the same."""
     own, there = ours(1, *READY)
     going = msgspec.structs.replace(own, meta=msgspec.structs.replace(own.meta, deleted_at=NOW))
@@ -560,7 +562,7 @@ def test_a_node_that_is_being_deleted_does_not_count() -> None:
     assert world((going, there), pods=(pod(),), pools=full, settings=DecisionSettings(max_nodes=1)).launches == ()
 
 
-def test_types_beyond_the_limit_are_left_out_and_a_spent_pool_leaves_it_to_the_next() -> None:
+def test_types_beyond_the_limit_are_excluded_and_the_next_pool_takes_the_remaining_pods() -> None:
     heavy = pool("heavy", weight=9, limits={"cpu": 2000})
     plan = decide(snapshot(pods=(pod("big", cpu="3"), pod("small")), pools=(heavy, pool("light"))))
     assert sorted((x.draft.pool, x.instance_type) for x in plan.launches) == [
@@ -571,7 +573,7 @@ def test_types_beyond_the_limit_are_left_out_and_a_spent_pool_leaves_it_to_the_n
     assert "t3.xlarge" not in small.instance_types
 
 
-def test_a_launch_counts_as_the_largest_that_it_may_become() -> None:
+def test_launch_counts_against_limits_as_its_largest_instance_type() -> None:
     def largest(launch: Launch) -> int:
         return max(t.capacity.cpu_milli for t in TYPES if t.name in launch.instance_types)
 
@@ -590,7 +592,7 @@ def test_a_launch_counts_as_the_largest_that_it_may_become() -> None:
 
 
 @pytest.mark.parametrize(("limit", "nodes"), [(0, 0), (1, 1), (3, 3), (9, 5)])
-def test_unlike_karpenter_the_limit_on_nodes_holds_within_one_plan(limit: int, nodes: int) -> None:
+def test_unlike_karpenter_node_limit_is_enforced_within_one_plan(limit: int, nodes: int) -> None:
     pods = tuple(pod(f"w{n}", cpu="1500m") for n in range(5))
     one_size = pool(limits={"nodes": limit}, requirements=(among(names.INSTANCE_TYPE, "t3.medium"),))
     assert len(decide(snapshot(pods=pods, pools=(one_size,))).launches) == nodes
@@ -615,7 +617,7 @@ def test_any_resource_may_be_limited(limit: int, served: int) -> None:
 # 20. Disruption.
 
 
-def test_what_ec2_takes_back_is_replaced_in_the_same_cycle() -> None:
+def test_interrupted_node_is_replaced_in_the_same_cycle() -> None:
     own, node = ours(1, *READY)
     since = tuple(msgspec.structs.replace(c, last_transition=NOW - timedelta(hours=1)) for c in own.conditions)
     taken = msgspec.structs.replace(own, interruption=NOW, conditions=since)
@@ -628,7 +630,7 @@ def test_what_ec2_takes_back_is_replaced_in_the_same_cycle() -> None:
     assert (launch.reason.code, gone.replacements) == ("Interrupted", (launch.id,))
 
 
-def test_what_ec2_takes_back_is_drained_while_paused_too_but_nothing_is_bought() -> None:
+def test_interrupted_node_is_drained_while_paused_but_nothing_is_launched() -> None:
     own, node = ours(1, *READY)
     taken = msgspec.structs.replace(own, interruption=NOW)
     plan = world((taken, node), pods=(pod("web", node=node.name),), configmap=StateConfigMap(paused=True))

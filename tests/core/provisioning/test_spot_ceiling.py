@@ -1,4 +1,4 @@
-"""A request for spot lists no machine that is far dearer than the planned one."""
+"""A spot request lists no instance type that is far more expensive than the planned one."""
 
 import pytest
 from msgspec.structs import replace
@@ -36,7 +36,7 @@ def test_without_prices_on_demand_the_ceiling_is_a_multiple_of_the_cheapest() ->
     assert requested(*types) == ["c.large", "c.xlarge"]
 
 
-def test_the_planned_offering_stays_even_above_the_price_on_demand() -> None:
+def test_planned_offering_is_listed_even_above_the_on_demand_price() -> None:
     assert requested(priced("c.large", 0.09, 0.08), priced("c.xlarge", 0.1, 0.16)) == ["c.large"]
 
 

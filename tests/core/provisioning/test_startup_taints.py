@@ -1,4 +1,4 @@
-"""Startup taints that a NodePool does not declare: pods wait for well-known ones, and people are told of others."""
+"""Startup taints that a NodePool does not declare: pods wait for well-known ones, and others are reported."""
 
 from datetime import timedelta
 
@@ -46,12 +46,12 @@ def test_pods_wait_for_a_new_node_with_a_well_known_startup_taint(taint: Taint, 
     assert told(plan) == []
 
 
-def test_running_pods_are_not_moved_to_a_node_that_still_has_such_a_taint() -> None:
+def test_running_pods_are_not_rescheduled_to_a_node_that_still_has_a_startup_taint() -> None:
     inputs = build_scheduling_input(ClusterState.of(world(1, CILIUM)), [pod("moving", node="other")], launch=False)
     assert schedule(inputs).placements == ()
 
 
-def test_a_well_known_taint_that_stays_costs_one_more_node_and_no_third() -> None:
+def test_well_known_taint_that_is_never_removed_causes_one_more_launch_and_no_third() -> None:
     late = NOW + timedelta(minutes=16)
     assert len(decide(replace(world(1, CILIUM), now=late)).launches) == 1
     plan = decide(replace(world(2, CILIUM), now=late))
@@ -59,19 +59,19 @@ def test_a_well_known_taint_that_stays_costs_one_more_node_and_no_third() -> Non
     assert CILIUM.key in str(plan.scheduling_failures)
 
 
-def test_an_unknown_taint_is_named_with_startup_taints() -> None:
+def test_unknown_taint_is_reported_with_advice_to_use_startup_taints() -> None:
     [sentence] = told(decide(world(1, UNKNOWN)))
     assert "example.com/warming-up:NoSchedule" in sentence
     assert "startupTaints" in sentence
 
 
-def test_a_taint_that_came_once_is_no_longer_named_when_it_has_gone() -> None:
+def test_taint_seen_on_one_node_is_no_longer_reported_once_it_is_gone() -> None:
     plan = decide(world(1, UNKNOWN))
     plan = decide(after(plan, world(1, UNKNOWN)))
     assert told(decide(after(plan, world(0)))) == []
 
 
-def test_a_taint_that_keeps_coming_is_named_until_the_pool_is_changed() -> None:
+def test_recurring_taint_is_reported_until_the_pool_is_edited() -> None:
     plan = decide(after(decide(world(1, UNKNOWN)), world(2, UNKNOWN)))
     gone = after(plan, world(0))
     assert len(told(decide(gone))) == 1

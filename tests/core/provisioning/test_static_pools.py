@@ -1,4 +1,4 @@
-"""Static pools: each plan changes without its rule."""
+"""Static pools: scaling up and down to spec.replicas, and placing pending pods on their nodes."""
 
 from datetime import timedelta
 from typing import Any
@@ -74,27 +74,27 @@ def test_a_static_pool_is_filled_up_to_its_replicas() -> None:
     assert decide(world(static(1), owned(1))).launches == ()
 
 
-def test_claims_under_way_count_and_deleted_ones_do_not() -> None:
+def test_in_flight_nodeclaims_count_as_replicas_and_deleted_ones_do_not() -> None:
     flying = claim("fixed-9", pool=PoolName("fixed"))
     assert decide(world(static(2), owned(1), claims=(owned(1)[1], flying))).launches == ()
     leaving = msgspec.structs.replace(flying, meta=msgspec.structs.replace(flying.meta, deleted_at=NOW))
     assert len(decide(world(static(2), owned(1), claims=(owned(1)[1], leaving))).launches) == 1
 
 
-def test_the_limit_on_nodes_holds_and_is_told() -> None:
+def test_node_limit_is_enforced_and_reported() -> None:
     plan = decide(world(static(5, limits={"nodes": 2}), owned(1)))
     assert len(plan.launches) == 1
     told = [(n.name, n.reason.code) for n in plan.notices if n.kind == "NodePool"]
     assert told == [("fixed", "LimitExceeded")]
 
 
-def test_the_brakes_of_the_settings_hold_for_static_pools_too() -> None:
+def test_cluster_wide_limits_also_apply_to_static_pools() -> None:
     plan = decide(world(static(5), settings=DecisionSettings(max_nodes=2)))
     assert len(plan.launches) == 2
     assert [n.reason.code for n in plan.notices] == ["MaxNodes"]
 
 
-def test_a_pool_that_is_not_ready_buys_nothing_and_says_why() -> None:
+def test_unready_pool_launches_nothing_and_says_why() -> None:
     plan = decide(world(static(2, faults=("spec: x",))))
     assert plan.launches == ()
     assert {n.reason.code for n in plan.notices} == {"NodePoolNotReady"}
@@ -107,11 +107,11 @@ def test_a_static_pool_without_a_type_says_so() -> None:
 
 
 @pytest.mark.parametrize("fields", [{"provision": False}, {"instances": None}])
-def test_nothing_static_is_bought_while_nothing_may_be_bought(fields: dict[str, Any]) -> None:
+def test_static_pool_launches_nothing_while_provisioning_is_off_or_ec2_is_unreadable(fields: dict[str, Any]) -> None:
     assert decide(world(static(2), **fields)).launches == ()
 
 
-def test_a_static_claim_requires_what_its_pool_does_and_requests_nothing() -> None:
+def test_static_nodeclaim_has_the_requirements_of_its_pool_and_no_requests() -> None:
     wide = static(1, requirements=(Requirement(names.CAPACITY_TYPE, "In", ("on-demand",)),))
     (launch,) = decide(world(wide)).launches
     assert launch.draft.requests == ZERO
@@ -120,7 +120,7 @@ def test_a_static_claim_requires_what_its_pool_does_and_requests_nothing() -> No
     assert written[names.CAPACITY_TYPE] == ("on-demand",)
 
 
-def test_a_static_pool_buys_no_node_for_pending_pods_beyond_its_replicas() -> None:
+def test_static_pool_launches_no_node_for_pending_pods_beyond_its_replicas() -> None:
     pods = tuple(pod(f"w{n}", cpu="1500m") for n in range(3))
     plan = decide(world(static(1), pods=pods))
     assert [x.draft.pool for x in plan.launches] == ["fixed"]
@@ -128,7 +128,7 @@ def test_a_static_pool_buys_no_node_for_pending_pods_beyond_its_replicas() -> No
     assert "is static (spec.replicas)" in plan.scheduling_failures[0].reasons[0][1].message
 
 
-def test_pending_pods_use_the_nodes_that_a_static_pool_lacks_before_others_are_bought() -> None:
+def test_pending_pods_use_new_static_nodes_before_other_nodes_are_launched() -> None:
     """Else each burst would be bought twice while a static pool is being filled."""
     pods = tuple(pod(f"w{n}", cpu="1500m") for n in range(2))
     plan = decide(snapshot(pods=pods, pools=(static(1), pool("dynamic"))))
@@ -158,7 +158,7 @@ def test_pending_pods_use_the_nodes_that_a_static_pool_lacks_before_others_are_b
 # 14.3: scaling down.
 
 
-def test_nodes_beyond_the_replicas_go() -> None:
+def test_nodes_beyond_the_replicas_are_removed() -> None:
     plan = decide(world(static(1), owned(1), owned(2), owned(3)))
     assert gone(plan) == ["fixed-1", "fixed-2"]
     assert [(b.node, b.reason) for b in plan.blocked] == []
@@ -166,7 +166,7 @@ def test_nodes_beyond_the_replicas_go() -> None:
     assert gone(decide(world(static(3), owned(1), owned(2), owned(3)))) == []
 
 
-def test_claims_without_an_instance_go_first_then_empty_nodes_then_unprotected_ones() -> None:
+def test_scale_down_removes_unlaunched_nodeclaims_then_empty_nodes_then_unprotected_ones() -> None:
     protected = on("kept", 1, meta=meta("kept", namespace="default", annotations={names.DO_NOT_DISRUPT: "true"}))
     # Those with pods will not live long, so that by cost alone they would go before the empty one.
     nodes = (ending(1), ending(2), owned(3))
@@ -180,7 +180,7 @@ def test_claims_without_an_instance_go_first_then_empty_nodes_then_unprotected_o
     assert [one.blocker for one in plan.blocked] == ["Pod default/kept"]
 
 
-def test_a_pod_without_an_owner_outlasts_others_but_not_one_that_is_marked() -> None:
+def test_scale_down_removes_nodes_with_ownerless_pods_last_and_spares_do_not_disrupt() -> None:
     marked = on("kept", 1, meta=meta("kept", namespace="default", annotations={names.DO_NOT_DISRUPT: "true"}))
     pods, nodes = (marked, on("bare", 2, owner_kind=""), on("plain", 3)), (owned(1), owned(2), owned(3))
     assert gone(decide(world(static(2), *nodes, pods=pods))) == ["fixed-3"]
@@ -200,7 +200,7 @@ def test_an_interrupted_surplus_node_is_disrupted_only_once() -> None:
     assert gone(plan) == ["fixed-1"]
 
 
-def test_of_nodes_with_pods_those_that_cost_least_to_move_go_first() -> None:
+def test_scale_down_removes_the_node_with_the_lowest_disruption_cost_first() -> None:
     dear = on("dear", 1, priority=2**25)
     plan = decide(world(static(1), owned(1), owned(2), pods=(dear, on("cheap", 2))))
     assert gone(plan) == ["fixed-2"]
@@ -208,18 +208,18 @@ def test_of_nodes_with_pods_those_that_cost_least_to_move_go_first() -> None:
     assert gone(plan) == ["fixed-1"]
 
 
-def test_unlike_karpenter_scaling_down_keeps_within_budgets_and_says_what_holds_it() -> None:
+def test_unlike_karpenter_scale_down_respects_budgets_and_reports_the_blocker() -> None:
     plan = decide(world(static(0, budgets=(DisruptionBudget("1"),)), owned(1), owned(2)))
     assert gone(plan) == ["fixed-1"]
     assert [(b.node, b.reason, b.blocker) for b in plan.blocked] == [(machine(2).id, "Static", "NodePool fixed")]
 
 
-def test_claims_whose_nodes_never_came_go_whatever_budgets_say() -> None:
+def test_nodeclaims_without_a_node_are_removed_regardless_of_budgets() -> None:
     flying = claim("fixed-9", pool=PoolName("fixed"))
     assert gone(decide(world(static(0, budgets=(DisruptionBudget("0"),)), claims=(flying,)))) == ["fixed-9"]
 
 
-def test_nothing_goes_while_something_of_the_pool_is_under_way() -> None:
+def test_no_scale_down_while_an_action_or_disruption_in_the_pool_is_in_progress() -> None:
     """It may be the removal itself, which shows nowhere yet."""
     nodes = (owned(1), owned(2))
     assert gone(decide(world(static(1), *nodes, busy=("fixed-2",)))) == []
@@ -229,12 +229,12 @@ def test_nothing_goes_while_something_of_the_pool_is_under_way() -> None:
     assert gone(decide(world(static(1), nodes[0], (nodes[1][0], going, nodes[1][2])))) == []
 
 
-def test_empty_nodes_of_a_static_pool_stay() -> None:
+def test_empty_nodes_of_a_static_pool_are_not_removed() -> None:
     idle = static(1, consolidation_policy="WhenEmpty", consolidate_after_seconds=0)
     assert gone(decide(world(idle, owned(1)))) == []
 
 
-def test_static_scaling_goes_before_emptiness_and_one_of_them_acts_in_a_plan() -> None:
+def test_static_scale_down_precedes_empty_node_removal_and_a_plan_does_only_one() -> None:
     machine_9 = machine(9)
     other = claim(instance=machine_9, conditions=conditions(*READY, at=NOW - timedelta(hours=1)))
     alone = snapshot(
@@ -251,20 +251,20 @@ def test_static_scaling_goes_before_emptiness_and_one_of_them_acts_in_a_plan() -
     assert gone(decide(both)) == ["fixed-1"]
 
 
-def test_a_daemonsets_share_of_a_coming_static_node_is_not_given_to_pods() -> None:
+def test_daemonset_overhead_of_a_launching_static_node_is_not_given_to_pods() -> None:
     daemon = pod("log", cpu="600m", owner_kind="DaemonSet")
     plan = decide(world(static(1), pods=(pod(cpu="1500m"),), daemonsets=(DaemonSet(Meta("log", uid="d"), daemon),)))
     assert plan.placements == ()
     assert [x.pods for x in plan.launches] == [()]
 
 
-def test_taints_of_a_static_pool_keep_pods_off_its_coming_nodes() -> None:
+def test_pods_are_not_placed_on_launching_static_nodes_with_untolerated_taints() -> None:
     tainted = static(1, taints=(Taint("role", "NoSchedule", "db"),))
     plan = decide(snapshot(pods=(pod(),), pools=(tainted, pool("dynamic"))))
     assert sorted((x.draft.pool, len(x.pods)) for x in plan.launches) == [("dynamic", 1), ("fixed", 0)]
 
 
-def test_a_launch_of_a_static_pool_counts_against_the_room_of_its_least_type() -> None:
+def test_static_launch_offers_pods_only_the_capacity_of_its_smallest_type() -> None:
     """Whichever type comes, the pods that were promised it fit: a pod larger than the least gets another node."""
     wide = static(1)
     big = pod(memory="6Gi")
@@ -274,7 +274,7 @@ def test_a_launch_of_a_static_pool_counts_against_the_room_of_its_least_type() -
 
 
 @pytest.mark.parametrize("least_zones", [None, 2])
-def test_a_replica_goes_where_a_volume_is_unless_min_values_forbid_that(least_zones: int | None) -> None:
+def test_static_node_is_launched_in_the_zone_of_a_volume_unless_min_values_forbid_it(least_zones: int | None) -> None:
     zones = Requirement(names.ZONE, "Exists", min_values=least_zones)
     tied = pod(volume_terms=((Requirement(names.ZONE, "In", (ZONE_C,)),),))
     (launch,) = decide(world(static(1, requirements=(zones,)), pods=(tied,))).launches
@@ -282,7 +282,7 @@ def test_a_replica_goes_where_a_volume_is_unless_min_values_forbid_that(least_zo
 
 
 @pytest.mark.parametrize(("min_values", "kind"), [(None, "t3.large"), (2, "t3.medium")])
-def test_an_avoided_type_is_bought_only_if_min_values_need_it(min_values, kind) -> None:
+def test_type_in_back_off_is_launched_only_if_min_values_need_it(min_values, kind) -> None:
     two = Requirement(names.INSTANCE_TYPE, "In", ("t3.medium", "t3.large"), min_values)
     why, until = Reason("Avoided", "it did not join"), NOW + timedelta(hours=1)
     failed = Backoff(3, NOW, until, why, pool=PoolName("fixed"), pool_generation=1, class_generation=1)

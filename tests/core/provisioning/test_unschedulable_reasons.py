@@ -1,4 +1,4 @@
-"""A refusal names the constraint that leaves no instance type, or the pair of them that does together."""
+"""An unschedulable reason names the constraint, or the pair of constraints, that excludes all instance types."""
 
 from typing import Any
 
@@ -66,7 +66,7 @@ def test_a_label_that_no_type_has_is_named_alone() -> None:
     )
 
 
-def test_a_label_that_only_ec2_gives_is_no_label_that_a_pool_can_promise() -> None:
+def test_pool_requirement_for_an_ec2_label_that_no_type_has_is_reported() -> None:
     for label in ("placement-group-id", "nitro-sandbox"):
         asked = requiring((f"karpenter.k8s.aws/{label}", "In", ("pg-1",)))
         assert (
@@ -82,7 +82,7 @@ def test_two_labels_that_no_type_has_both_are_named_as_a_pair() -> None:
     )
 
 
-def test_an_amount_that_no_type_has_is_named_alone_with_the_most_there_is() -> None:
+def test_request_that_no_type_fits_is_reported_with_the_largest_available_amount() -> None:
     wanted = Resources(1000, GIB, 1, 0, ((GPU, 2),))
     assert why(pod(requests=wanted)) == (
         "3 types → 0 with nvidia.com/gpu ≥ 2 free for pods; the most that these have is 1: "
@@ -90,20 +90,20 @@ def test_an_amount_that_no_type_has_is_named_alone_with_the_most_there_is() -> N
     )
 
 
-def test_the_most_memory_is_told_in_the_unit_of_the_request() -> None:
+def test_largest_memory_is_reported_in_the_unit_of_the_request() -> None:
     in_gi, in_mi = (why(pod(requests=Resources(1000, 900 * GIB + more, 1))) for more in (0, 1 << 20))
     gi, mi = (float(said.split("have is ")[1].split(unit)[0]) for said, unit in ((in_gi, "Gi"), (in_mi, "Mi")))
     assert 0 <= mi / 1024 - gi < 0.1
 
 
-def test_the_disk_comes_from_the_class_and_not_from_larger_types() -> None:
+def test_advice_for_ephemeral_storage_is_a_larger_root_disk_and_not_larger_types() -> None:
     wanted = Resources(1000, GIB, 1, 500 * GIB)
     assert why(pod(requests=wanted)).endswith(
         "ask for less, or map a larger root disk in blockDeviceMappings of EC2NodeClass default"
     )
 
 
-def test_an_amount_and_a_label_that_exclude_each_other_are_named_as_a_pair() -> None:
+def test_request_and_label_that_exclude_each_other_are_named_as_a_pair() -> None:
     wanted = Resources(1000, GIB, 1, 0, ((GPU, 1),))
     assert why(pod(requests=wanted, node_selector={names.ZONE: ZONE_A})) == (
         "3 types → 2 with topology.kubernetes.io/zone=ap-northeast-2a → 0 with nvidia.com/gpu ≥ 1 free for pods; "
@@ -112,12 +112,12 @@ def test_an_amount_and_a_label_that_exclude_each_other_are_named_as_a_pair() -> 
     )
 
 
-def test_the_label_of_pools_before_karpenter_0_32_is_told_with_todays() -> None:
+def test_provisioner_name_label_gets_the_advice_to_use_the_nodepool_label() -> None:
     asked = pod(node_selector={"karpenter.sh/provisioner-name": "default"})
     assert why(asked).endswith("since Karpenter 0.32 that label is called karpenter.sh/nodepool; write that in the pod")
 
 
-def test_what_only_a_volume_demands_is_not_to_be_removed_from_the_pod() -> None:
+def test_advice_does_not_suggest_removing_a_volumes_requirement_from_the_pod() -> None:
     there = {"volume_terms": ((Requirement(names.ZONE, "In", (ZONE_C,)),),), "claims": ("data",)}
     data = "its volume (PersistentVolumeClaim data)"
     assert why(pod(**there), requiring((names.ZONE, "In", (ZONE_A,)))).endswith(
@@ -132,7 +132,7 @@ def test_what_only_a_volume_demands_is_not_to_be_removed_from_the_pod() -> None:
     assert reason.message.startswith(f"{data} was on node i-1, which is gone; to give its data up for a new volume")
 
 
-def test_rules_about_other_pods_are_named_where_they_forbid_something_and_nowhere_else() -> None:
+def test_affinity_rules_are_named_only_where_they_prevent_scheduling() -> None:
     zone = names.ZONE
     apart = app(3, anti_affinity=(term(),))
     (sentence,) = {neighbours.why(neighbours.planned(*apart, *app(1, "last", labels={"app": "web"})))}
@@ -150,7 +150,7 @@ def test_rules_about_other_pods_are_named_where_they_forbid_something_and_nowher
     assert "anti-affinity" not in neighbours.why(neighbours.planned(*uneven))
 
 
-def test_what_a_pool_requires_and_no_type_has_is_named_with_what_there_is() -> None:
+def test_pool_requirement_that_no_type_meets_is_reported_with_the_available_values() -> None:
     assert why(pod(), requiring((names.ZONE, "In", (ZONE_A,)), (names.ARCH, "In", ("x86_64",)))) == (
         "3 types → 2 with topology.kubernetes.io/zone=ap-northeast-2a → 0 with kubernetes.io/arch=x86_64; "
         "no type has that; there are amd64, arm64; change the NodePool's requirement"
@@ -165,7 +165,7 @@ def test_two_requirements_of_a_pool_that_no_type_meets_together_are_named_as_a_p
     )
 
 
-def test_types_that_cannot_be_bought_are_told_as_such() -> None:
+def test_types_that_cannot_be_launched_are_reported_as_unavailable() -> None:
     small = instance_type("small", 2, 4, 0.05)
     gone = tuple(msgspec.structs.replace(offering, available=False) for offering in small.offerings)
     none = "1 type → 0 that can be bought; none of them can be bought at the moment"
@@ -173,14 +173,14 @@ def test_types_that_cannot_be_bought_are_told_as_such() -> None:
     assert why(pod(), types=(msgspec.structs.replace(small, overhead=Resources(9000)),)) == none
 
 
-def test_daemonsets_that_leave_no_type_are_told_as_such() -> None:
+def test_daemonsets_that_fit_no_type_are_reported_as_the_reason() -> None:
     agent = DaemonSet(Meta("agent", namespace="kube-system"), pod(requests=Resources(64_000, GIB, 1)))
     assert why(pod(), daemonsets=(agent,)) == (
         "3 types → 0 with room for the DaemonSets that would run there; allow larger types"
     )
 
 
-def test_what_a_pod_asks_and_its_pool_excludes_is_named_with_the_pools_requirement() -> None:
+def test_conflict_between_pod_and_pool_is_reported_with_the_pools_requirement() -> None:
     amd = requiring((names.ARCH, "In", ("amd64",)))
     assert why(pod(node_selector={names.ARCH: "arm64"}), amd) == (
         "3 types → 2 of the pool → 0 with kubernetes.io/arch=arm64; the NodePool has kubernetes.io/arch=amd64; "
@@ -196,7 +196,7 @@ def test_what_a_pod_asks_and_its_pool_excludes_is_named_with_the_pools_requireme
     )
 
 
-def test_labels_that_only_people_or_the_node_itself_give_have_their_own_advice() -> None:
+def test_custom_nodepool_and_hostname_labels_have_their_own_advice() -> None:
     labelled = requiring(team="a")
     assert why(pod(node_selector={"team": "b"}), labelled).endswith(
         "0 with team=b; the NodePool has team=a; remove team=b from the pod, or allow it in the NodePool"
@@ -210,7 +210,7 @@ def test_labels_that_only_people_or_the_node_itself_give_have_their_own_advice()
     )
 
 
-def test_of_several_alternatives_it_is_told_that_no_other_leaves_any() -> None:
+def test_reason_says_that_the_other_node_affinity_terms_match_no_type_either() -> None:
     terms = tuple((Requirement(names.ARCH, "In", (arch,)),) for arch in ("s390x", "ppc64le", "riscv64"))
     assert why(pod(affinity_terms=terms)).endswith("; the other alternatives of its node affinity leave none either")
     assert why(pod(affinity_terms=terms[:2])).endswith(
@@ -218,7 +218,7 @@ def test_of_several_alternatives_it_is_told_that_no_other_leaves_any() -> None:
     )
 
 
-def test_a_resource_that_no_type_has_at_all_cannot_be_asked_for_less() -> None:
+def test_resource_that_no_type_has_gets_the_advice_to_use_a_node_overlay() -> None:
     assert why(pod(requests=Resources(1000, GIB, 1, 0, (("example.com/fpga", 1),)))) == (
         "3 types → 0 with example.com/fpga ≥ 1 free for pods; "
         "no instance type is known to have example.com/fpga; "
@@ -226,7 +226,7 @@ def test_a_resource_that_no_type_has_at_all_cannot_be_asked_for_less() -> None:
     )
 
 
-def test_a_limit_is_told_with_the_smallest_type_that_would_serve_this_pod_and_what_the_plan_counts() -> None:
+def test_limit_reason_names_the_planned_usage_and_the_smallest_type_that_fits_the_pod() -> None:
     tight = msgspec.structs.replace(pool(), limits={"cpu": 9000})
     asked = SchedulingInput(
         now=NOW,

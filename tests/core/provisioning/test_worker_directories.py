@@ -52,7 +52,7 @@ def test_a_further_replica_gets_no_node_and_its_reason_names_the_directory():
     assert other_reason.mismatch == "taints"
 
 
-def test_it_gets_a_node_from_the_pool_whose_user_data_names_the_path():
+def test_replica_gets_a_node_from_the_pool_whose_user_data_names_the_path():
     classes = (node_class(), node_class("web", user_data_paths=CREATES_DIRECTORY))
     pools = (pool(weight=10), pool("web", node_class=ClassName("web")))
     types = {"default": TYPES, "web": TYPES}
@@ -60,7 +60,7 @@ def test_it_gets_a_node_from_the_pool_whose_user_data_names_the_path():
     assert [launch.draft.pool for launch in plan.launches] == ["web"]
 
 
-def test_it_may_still_use_a_fixed_worker():
+def test_replica_may_still_be_placed_on_a_fixed_worker():
     plan = decide(site(pods=[replica("pending", cpu="100m")]))
     assert [placement.node for placement in plan.placements] == ["worker-1"]
 
@@ -78,7 +78,7 @@ MARKED = meta("www", namespace="default", uid="www", annotations={names.DISPOSAB
     ],
     ids=["other workload", "revision without the volume", "marked workload", "sibling on Joinery's node"],
 )
-def test_other_pods_get_their_node(snapshot):
+def test_pods_that_do_not_depend_on_the_directory_get_a_node(snapshot):
     plan = decide(snapshot)
     assert any("default/pending" in launch.pods for launch in plan.launches)
     assert not warnings(plan)
@@ -93,7 +93,7 @@ def test_other_pods_get_their_node(snapshot):
     ],
     ids=["drift", "expiry", "consolidation"],
 )
-def test_a_node_with_such_a_pod_is_replaced_only_by_one_that_has_the_directory(old_node, reason):
+def test_node_whose_pod_reads_the_directory_is_replaced_only_by_one_that_has_it(old_node, reason):
     plan = decide(site(old_node))
     assert not plan.launches
     assert not going(plan)
@@ -117,7 +117,7 @@ def test_pods_that_land_on_new_nodes_get_one_warning_with_the_selector(workers, 
     assert f"give the pod template of Deployment default/www {constraint};" in warning
 
 
-def test_the_warning_outlasts_a_rollout_that_empties_the_worker_and_ends_when_the_pod_has_left():
+def test_warning_persists_after_a_rollout_and_is_cleared_when_the_pod_is_gone():
     landed = own(1, replica("landed"))
     configmap = StateConfigMap(stored=decide(site(landed)).stored)
     assert warnings(decide(site(landed, has_sibling=False, configmap=configmap)))

@@ -1,4 +1,4 @@
-"""Which pods get kube-scheduler's default spread constraints, and whom these count."""
+"""Which pods get kube-scheduler's default spread constraints, and which pods those constraints count."""
 
 from collections import Counter
 from typing import Any
@@ -26,7 +26,7 @@ def service(*selector: Requirement, namespace: str = "default") -> ControllerSel
     return ControllerSelector(meta("service", namespace=namespace), "Service", selector)
 
 
-def test_the_selectors_of_all_services_of_a_pod_and_of_its_owner_hold_together() -> None:
+def test_default_spread_combines_the_selectors_of_the_pods_services_and_owner() -> None:
     others = (service(Requirement("app", "In", ("db",))), service())
     [spread] = with_default_spread([web()], BY_ZONE, [service(APP), service(TIER), *others, REPLICA_SET])
     assert spread.spread == (TopologySpread(names.ZONE, 1, (APP, TIER, HASH)),)
@@ -42,11 +42,11 @@ def test_the_selectors_of_all_services_of_a_pod_and_of_its_owner_hold_together()
     ],
     ids=["has its own", "of another scheduler", "of a Job without a Service", "of another ReplicaSet"],
 )
-def test_some_pods_get_no_default(one: Pod) -> None:
+def test_no_default_spread_with_own_constraints_another_scheduler_or_no_selector(one: Pod) -> None:
     assert with_default_spread([one], BY_ZONE, [REPLICA_SET, service(APP, namespace="other")]) == (one,)
 
 
-def test_nodes_are_bought_in_the_zones_that_the_default_asks_for() -> None:
+def test_nodes_are_launched_in_the_zones_that_the_default_spread_requires() -> None:
     pods = [web(f"web-{number}", cpu="3") for number in range(4)]
     plan = decide(snapshot(pods=with_default_spread(pods, BY_ZONE, [REPLICA_SET])))
     assert Counter(launch.zone for launch in plan.launches) == {ZONE_A: 2, ZONE_C: 2}

@@ -1,4 +1,4 @@
-"""Laws of plans for pods with rules about each other; ``pack`` raises when its own verifier objects."""
+"""Property tests of plans for pods with topology constraints; the scheduler raises if its verifier objects."""
 
 from collections import Counter
 from typing import Any
@@ -16,7 +16,7 @@ from tests.core.scheduling.neighbours import app
 
 @LAWS
 @given(worlds())
-def test_every_pod_is_answered_and_the_verifier_finds_nothing(asked: SchedulingInput) -> None:
+def test_every_pod_is_placed_or_unschedulable_and_the_verifier_passes(asked: SchedulingInput) -> None:
     plan = schedule(asked)
     assert Counter([p.pod for p in plan.placements] + [r.pod for r in plan.failures]) == Counter(
         p.key for p in asked.pods
@@ -42,7 +42,7 @@ def test_the_plan_does_not_depend_on_the_order_of_anything(asked: SchedulingInpu
 
 @LAWS
 @given(worlds())
-def test_what_a_plan_buys_is_not_bought_again_while_it_is_on_its_way(asked: SchedulingInput) -> None:
+def test_pods_with_in_flight_nodeclaims_get_no_second_launch(asked: SchedulingInput) -> None:
     plan = schedule(asked)
     again = schedule(with_claims(asked, plan))
     promised = {key for launch in plan.launches for key in launch.pods}
@@ -51,7 +51,7 @@ def test_what_a_plan_buys_is_not_bought_again_while_it_is_on_its_way(asked: Sche
 
 @LAWS
 @given(worlds())
-def test_pods_in_a_namespace_that_no_rule_is_about_change_nothing_for_others(asked: SchedulingInput) -> None:
+def test_pods_in_an_unrelated_namespace_do_not_change_other_placements(asked: SchedulingInput) -> None:
     plan = schedule(asked)
     stranger = app(1, "stranger", namespace="elsewhere", cpu="500")
     other = schedule(msgspec.structs.replace(asked, pods=(*asked.pods, *stranger)))

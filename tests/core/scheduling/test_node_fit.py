@@ -1,4 +1,4 @@
-"""Whether a pod fits on a node depends on room, taints, selectors, affinity and volumes alike."""
+"""Whether a pod fits on a node depends on free capacity, taints, selectors, affinity and volumes."""
 
 import pytest
 
@@ -25,13 +25,13 @@ def cluster(*pods):
 
 
 @pytest.mark.parametrize("need", NEEDS_OF_ZONE_A)
-def test_a_drain_first_evicts_the_pod_that_only_one_node_suits(need):
+def test_drain_first_evicts_the_pod_that_can_run_on_only_one_node(need):
     choosy, easy = pod("choosy", **need), pod("easy")
     places = PodPlacements(ready_targets={choosy.key: A, easy.key: B})
     assert places.most_constrained_pods(cluster(), [easy, choosy]) == [choosy]
 
 
-def test_a_full_node_suits_a_pod_that_does_not_fit():
+def test_full_node_allows_a_pod_but_does_not_fit_it():
     full = cluster(pod("large", cpu=f"{A.allocatable.cpu_milli}m", node=A.name))
     assert (node_allows_pod(full, pod(), A), pod_fits_node(full, pod(), A), pod_fits_node(full, pod(), B)) == (
         True,

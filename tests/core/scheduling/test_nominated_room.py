@@ -1,4 +1,4 @@
-"""Pods of a node that goes get neither the room of a nominated pod, nor a node that is not initialized yet."""
+"""Pods of a disrupted node use neither the capacity of a nominated pod nor a node that is not initialized yet."""
 
 import pytest
 
@@ -12,13 +12,15 @@ NOMINATED = pod("coming", cpu="1500m", nominated_node=machine(2).id)
 
 
 @pytest.mark.parametrize(("pods", "launches"), [((), 0), ((NOMINATED,), 1)])
-def test_a_drifted_node_gets_a_replacement_if_the_only_room_is_nominated(pods: tuple[Pod, ...], launches: int) -> None:
+def test_drifted_node_gets_a_replacement_if_a_nominated_pod_takes_the_free_capacity(
+    pods: tuple[Pod, ...], launches: int
+) -> None:
     plan = decide(world(own(1, running("web", cpu="1500m"), image_id="ami-old"), own(2), pods=pods))
     [going] = (x for x in plan.actions if isinstance(x, DisruptNode))
     assert (going.claim.name, len(going.waits_for), len(plan.launches)) == ("workers-1", launches, launches)
 
 
-def test_a_drifted_node_waits_for_the_node_of_its_pods_until_that_is_initialized() -> None:
+def test_drifted_node_waits_until_the_target_node_of_its_pods_is_initialized() -> None:
     joined = own(2, conditions=conditions("Launched", "Registered"), node_name=machine(2).id)
     plan = decide(world(own(1, running("web"), image_id="ami-old"), joined))
     [going] = (x for x in plan.actions if isinstance(x, DisruptNode))

@@ -1,4 +1,4 @@
-"""The rules about a PodDisruptionBudget's room answer as the Eviction API does, also for unready pods."""
+"""All PodDisruptionBudget checks give the same result as the Eviction API, also for unready pods."""
 
 import pytest
 
@@ -22,7 +22,7 @@ READY, UNREADY = pod("ready", node="a", ready=True), pod("unready", node="a", re
         (guard(1), [READY, UNREADY], False),  # it wants no healthy pod, so both are charged
     ],
 )
-def test_all_rules_give_one_answer(budget, pods, is_spared):
+def test_all_pdb_checks_agree_on_whether_pods_may_be_evicted(budget, pods, is_spared):
     cluster = ClusterState.of(snapshot(pods=tuple(pods), pdbs=(budget,)))
     assert pdb_allows_evicting(budget, pods) is is_spared
     assert (find_violated_pdb(cluster, pods) is None) is is_spared

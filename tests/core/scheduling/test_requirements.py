@@ -36,7 +36,7 @@ def test_intersection_is_associative(a: ValueSet, b: ValueSet, c: ValueSet) -> N
 
 
 @given(value_sets())
-def test_intersection_is_idempotent_and_anything_changes_nothing(a: ValueSet) -> None:
+def test_intersection_is_idempotent_and_anything_is_its_identity(a: ValueSet) -> None:
     assert a & a == a
     assert a & ANYTHING == a
 
@@ -58,7 +58,7 @@ def test_an_empty_set_allows_nothing(a: ValueSet) -> None:
 
 
 @given(value_sets(), value_sets())
-def test_what_a_subset_allows_the_other_allows(a: ValueSet, b: ValueSet) -> None:
+def test_superset_allows_every_value_of_its_subset(a: ValueSet, b: ValueSet) -> None:
     assert not a <= b or all(b.allows(v) for v in VALUES if a.allows(v))
 
 
@@ -69,7 +69,7 @@ def test_an_intersection_is_a_subset_of_both(a: ValueSet, b: ValueSet) -> None:
 
 
 @given(value_sets())
-def test_what_is_written_reads_back_as_the_same_set(a: ValueSet) -> None:
+def test_serialized_requirements_parse_back_to_the_same_set(a: ValueSet) -> None:
     assert Requirements.of(a.to_entries("k")) == Requirements({"k": a})
 
 
@@ -114,7 +114,7 @@ def test_operators_mean_what_kubernetes_says(
     assert [v for v in refused if found.allows(v)] == []
 
 
-def test_bounds_that_cross_leave_nothing() -> None:
+def test_crossing_gt_and_lt_bounds_conflict() -> None:
     assert (of("Gt", "5") & of("Lt", "5")).conflicting_key == "k"
     assert (of("Gt", "5") & of("Lt", "7")).conflicting_key is None
 
@@ -137,7 +137,7 @@ def test_beta_names_and_the_volume_drivers_zone_mean_the_stable_labels() -> None
     assert normalized_labels({"beta.kubernetes.io/os": "x", names.OS: "linux"}) == {names.OS: "linux"}
 
 
-def test_a_key_that_a_node_does_not_define_is_missing_there_unless_the_instance_decides_it() -> None:
+def test_undefined_label_counts_as_absent_unless_it_is_set_at_launch() -> None:
     node = of("In", "a", key="team")
     assert node.incompatible_key(of("In", "a", key="team")) is None
     assert node.incompatible_key(of("In", "b", key="team")) == "team"
@@ -149,7 +149,7 @@ def test_a_key_that_a_node_does_not_define_is_missing_there_unless_the_instance_
     assert of("NotIn", "a").incompatible_key(of("DoesNotExist")) is None
 
 
-def test_a_selector_holds_with_every_term_and_terms_are_alternatives() -> None:
+def test_node_selector_applies_to_every_affinity_term_and_terms_are_alternatives() -> None:
     terms = ((Requirement("k", "In", ("a",)),), (Requirement("k", "In", ("b",)),), ())
     found = required_node_alternatives(pod(node_selector={"s": "1"}, affinity_terms=terms))
     assert [a.to_entries() for a in found] == [
@@ -160,7 +160,7 @@ def test_a_selector_holds_with_every_term_and_terms_are_alternatives() -> None:
     assert required_node_alternatives(pod()) == (Requirements(),)
 
 
-def test_an_alternative_that_another_one_covers_says_nothing() -> None:
+def test_alternative_covered_by_another_is_dropped() -> None:
     narrow, wide, other = (
         Requirements.of(entries)
         for entries in (
@@ -177,13 +177,13 @@ def test_an_alternative_that_another_one_covers_says_nothing() -> None:
     assert without_redundant_alternatives((narrow, narrow)) == (narrow,)
 
 
-def test_labels_admit_or_not() -> None:
+def test_requirements_admit_only_labels_that_satisfy_all_of_them() -> None:
     asked = of("NotIn", "a", key="team") & of("Gt", "2", key="size")
     assert asked.admits({"size": "3"})
     assert not asked.admits({"size": "3", "team": "a"})
     assert not asked.admits({})
 
 
-def test_absence_is_a_value_of_its_own() -> None:
+def test_absent_label_matches_not_in_but_not_exists() -> None:
     assert not (ABSENT & value_set(Requirement("k", "NotIn", ("a",)))).is_empty
     assert (ABSENT & value_set(Requirement("k", "Exists"))).is_empty

@@ -62,7 +62,7 @@ def test_a_zone_that_no_available_offering_allows_is_no_domain() -> None:
     assert found == {ZONE_A: 2, ZONE_C: 2}
 
 
-def test_a_zone_of_a_node_is_a_domain_even_where_nothing_can_be_bought() -> None:
+def test_zone_of_an_existing_node_is_a_domain_even_if_nothing_can_be_launched_there() -> None:
     full = fixed("full", "elsewhere", cpu=0)
     pods = app(4, spread=(spread(),))
     plan = planned(*pods, nodes=(full,))
@@ -70,13 +70,13 @@ def test_a_zone_of_a_node_is_a_domain_even_where_nothing_can_be_bought() -> None
     assert domains(question(*pods, nodes=(full,)), plan) == dict.fromkeys(ZONES, 1)
 
 
-def test_values_of_a_pool_s_own_label_are_domains() -> None:
+def test_values_of_a_pools_custom_label_are_domains() -> None:
     racks = pool(requirements=(Requirement(RACK, "In", ("r1", "r2")),))
     pods = app(4, spread=(spread(RACK),))
     assert domains(question(*pods), planned(*pods, pools=(racks,)), RACK) == {"r1": 2, "r2": 2}
 
 
-def test_a_pod_that_selects_a_value_of_a_pool_s_own_label_is_in_that_domain() -> None:
+def test_pod_that_selects_a_value_of_a_pools_custom_label_is_in_that_domain() -> None:
     racks = pool(requirements=(Requirement(RACK, "In", ("r1", "r2")),))
     pods = app(2, spread=(spread(RACK),), node_selector={RACK: "r2"})
     assert domains(question(*pods), planned(*pods, pools=(racks,)), RACK) == {"r2": 2}
@@ -124,7 +124,7 @@ def test_nodes_with_taints_are_domains_unless_the_policy_says_otherwise() -> Non
     assert refused(planned(*app(4, spread=(spread(honor_taints=True),)), nodes=(tainted,))) == []
 
 
-def test_zones_of_a_pool_whose_taints_are_not_tolerated_are_no_domains_where_taints_matter() -> None:
+def test_zones_of_a_pool_with_untolerated_taints_are_not_domains_if_taints_are_honored() -> None:
     zone = Requirement(names.ZONE, "In", (ZONE_C,))
     apart = pool("apart", requirements=(zone,), taints=(Taint("a", "NoSchedule"),))
     open_to_all = pool(requirements=(Requirement(names.ZONE, "In", (ZONE_A,)),))
@@ -141,7 +141,7 @@ def test_skew_is_against_the_emptiest_domain_that_the_pods_may_use() -> None:
     )
 
 
-def test_max_skew_allows_so_many_more() -> None:
+def test_max_skew_allows_that_many_more_pods_in_one_domain() -> None:
     pairs = (fixed("n", ZONE_A), *(fixed(f"full-{z}", z, cpu=0) for z in (ZONE_B, ZONE_C)))
     pods = app(5, spread=(spread(max_skew=3),), node_selector={names.OS: "linux"})
     nodes = tuple(
@@ -158,13 +158,13 @@ def test_max_skew_allows_so_many_more() -> None:
     assert len(plan.placements) == 3
 
 
-def test_min_domains_lets_no_domain_have_more_than_max_skew_until_there_are_so_many() -> None:
+def test_fewer_domains_than_min_domains_limit_each_domain_to_max_skew() -> None:
     two = types(*(instance_type(t.name, 2, 4, 0.052, (ZONE_A, ZONE_C)) for t in TYPES[:1]))
     assert len(refused(planned(*app(6, spread=(spread(min_domains=3),)), instance_types=two))) == 4
     assert refused(planned(*app(6, spread=(spread(min_domains=2),)), instance_types=two)) == []
 
 
-def test_min_domains_belongs_to_the_pod_that_says_it() -> None:
+def test_min_domains_applies_only_to_the_pods_that_set_it() -> None:
     two = types(*(instance_type(t.name, 2, 4, 0.052, (ZONE_A, ZONE_C)) for t in TYPES[:1]))
     strict = app(4, "strict", labels={"app": "web"}, spread=(spread(min_domains=3),))
     plan = planned(*app(4, spread=(spread(),)), *strict, instance_types=two)
@@ -172,12 +172,12 @@ def test_min_domains_belongs_to_the_pod_that_says_it() -> None:
     assert all(name.startswith("strict") for name in refused(plan))
 
 
-def test_over_hosts_at_most_max_skew_pods_share_a_node() -> None:
+def test_hostname_spread_allows_at_most_max_skew_pods_per_node() -> None:
     assert sorted(len(h) for h in hosts(planned(*app(5, cpu="100m", spread=(spread(HOST, 2),))))) == [1, 2, 2]
     assert len(hosts(planned(*app(5, cpu="100m")))) == 1
 
 
-def test_over_hosts_pods_that_run_count() -> None:
+def test_hostname_spread_counts_running_pods() -> None:
     pairs, pods = (fixed("n"),), app(1, spread=(spread(HOST),))
     assert len(planned(*pods, nodes=pairs).launches) == 0
     assert len(planned(*pods, nodes=pairs, bound=(running("n"),)).launches) == 1
@@ -205,7 +205,7 @@ def test_no_selector_selects_nothing_and_an_empty_one_everything() -> None:
     assert len(hosts(planned(*app(3, cpu="100m", spread=(spread(HOST, selector=()),))))) == 3
 
 
-def test_unlike_karpenter_what_the_scheduler_spreads_by_default_buys_no_node() -> None:
+def test_unlike_karpenter_built_in_default_spread_launches_no_extra_node() -> None:
     """Its built-in default wants no more than three on a host, if it can be."""
     assert len(hosts(planned(*app(7, cpu="100m")))) == 1
 
@@ -215,14 +215,14 @@ def test_a_spread_counts_its_own_namespace_only() -> None:
     assert len(hosts(planned(*mine, *others))) == 2
 
 
-def test_a_spread_over_zones_and_hosts_at_once_holds_for_both() -> None:
+def test_spreads_over_zones_and_hosts_are_satisfied_together() -> None:
     pods = app(6, cpu="100m", spread=(spread(), spread(HOST)))
     plan = planned(*pods)
     assert domains(question(*pods), plan) == dict.fromkeys(ZONES, 2)
     assert [len(h) for h in hosts(plan)] == [1] * 6
 
 
-def test_a_spread_over_capacity_types_buys_both() -> None:
+def test_spread_over_capacity_types_launches_spot_and_on_demand() -> None:
     offerings = (Offering(ZONE_A, "spot", 10**7), Offering(ZONE_A, "on-demand", 10**8))
     both = tuple(msgspec.structs.replace(t, offerings=offerings) for t in TYPES)
     pods = app(4, spread=(spread(names.CAPACITY_TYPE),))
@@ -253,19 +253,19 @@ def test_a_spread_prefers_the_cheap_zone_as_far_as_it_may() -> None:
 # Affinity and anti-affinity.
 
 
-def test_a_group_that_must_be_together_chooses_one_zone() -> None:
+def test_pods_with_zonal_self_affinity_are_placed_in_one_zone() -> None:
     pods = app(20, affinity=(term(),))
     assert list(domains(question(*pods), planned(*pods)).values()) == [20]
 
 
-def test_a_group_goes_where_one_of_it_runs() -> None:
+def test_pods_with_zonal_self_affinity_are_placed_in_the_zone_of_a_running_member() -> None:
     there = fixed("n", ZONE_C, cpu=100)
     pods = app(4, affinity=(term(),))
     plan = planned(*pods, nodes=(there,), bound=(running("n"),))
     assert domains(question(*pods, nodes=(there,)), plan) == {ZONE_C: 4}
 
 
-def test_a_group_chooses_the_zone_that_all_of_it_can_use() -> None:
+def test_pods_with_zonal_self_affinity_get_the_zone_that_all_of_them_can_use() -> None:
     free, bound_to_c = app(3, affinity=(term(),)), app(2, "z", labels={"app": "web"}, affinity=(term(),))
     tied = tuple(msgspec.structs.replace(p, node_selector={names.ZONE: str(ZONE_C)}) for p in bound_to_c)
     pods = (*free, *tied)
@@ -273,13 +273,13 @@ def test_a_group_chooses_the_zone_that_all_of_it_can_use() -> None:
     assert domains(question(*pods), plan) == {ZONE_C: 5}
 
 
-def test_a_pod_that_its_own_affinity_does_not_select_waits_for_another() -> None:
+def test_pod_with_affinity_to_a_missing_pod_is_unschedulable() -> None:
     plan = planned(*app(1, affinity=(term(app="db"),)))
     assert refused(plan) == ["web-0"]
     assert "affinity" in why(plan)
 
 
-def test_unlike_karpenter_a_group_that_runs_elsewhere_is_not_begun_anew() -> None:
+def test_unlike_karpenter_self_affinity_starts_no_second_group_if_one_runs_elsewhere() -> None:
     """kube-scheduler lets a pod be the first only while no pod of its group runs anywhere."""
     here, there = app(1, affinity=(term(),)), fixed("n", "ap-northeast-2z", cpu=100)
     plan = planned(*here, nodes=(there,), bound=(running("n"),))
@@ -302,7 +302,7 @@ def test_chains_of_affinity_are_followed_in_one_plan() -> None:
     assert domains(question(*pods), planned(*pods)) == {ZONE_B: 3}
 
 
-def test_affinity_to_itself_on_one_node_fills_one_node_and_refuses_the_rest() -> None:
+def test_hostname_self_affinity_fills_one_node_and_the_rest_are_unschedulable() -> None:
     plan = planned(*app(6, affinity=(term(HOST),)))
     assert len(plan.launches) == 1
     assert plan.launches[0].instance_type == "t3.xlarge"
@@ -310,31 +310,31 @@ def test_affinity_to_itself_on_one_node_fills_one_node_and_refuses_the_rest() ->
     assert len(plan.placements) == 4
 
 
-def test_affinity_on_one_node_takes_room_that_is_there_if_it_holds_as_many() -> None:
+def test_hostname_self_affinity_uses_an_existing_node_if_as_many_pods_fit() -> None:
     pods = app(3, affinity=(term(HOST),))
     assert len(planned(*pods, nodes=(fixed("n"),)).launches) == 0
 
 
-def test_a_group_on_one_node_of_which_each_takes_a_port_is_placed_after_one_that_is_in_a_zone() -> None:
+def test_hostname_self_affinity_with_a_host_port_places_one_pod_after_a_zonal_group() -> None:
     others = app(4, "db", cpu="100m", affinity=(term(app="db"),))
     group = app(2, cpu="100m", affinity=(term(HOST),), host_ports=(HostPort(80),))
     plan = planned(*others, *group)
     assert refused(plan) == ["web-1"]
 
 
-def test_affinity_to_another_on_one_node_brings_both_together() -> None:
+def test_hostname_affinity_to_a_pending_pod_places_both_on_one_node() -> None:
     plan = planned(*app(2, cpu="500m", affinity=(term(HOST, app="db"),)), *app(1, "db", cpu="500m"))
     assert hosts(plan) == [["db-0", "web-0", "web-1"]]
 
 
-def test_affinity_to_another_on_one_node_goes_where_it_runs_or_nowhere() -> None:
+def test_hostname_affinity_to_a_running_pod_allows_only_its_node() -> None:
     pods = app(2, cpu="3", affinity=(term(HOST, app="db"),))
     plan = planned(*pods, nodes=(fixed("n"),), bound=(running("n", "db"),))
     assert hosts(plan) == [["web-0"]]
     assert refused(plan) == ["web-1"]
 
 
-def test_required_affinity_terms_hold_for_one_pod_together() -> None:
+def test_one_pod_must_match_all_required_affinity_terms() -> None:
     both = (term(app="a"), term(tier="x"))
     pairs = (fixed("n", ZONE_A), fixed("m", ZONE_A))
     apart = (running("n", "a"), running("m", meta=meta("x", namespace="default", labels={"tier": "x"})))
@@ -375,7 +375,7 @@ def test_anti_affinity_of_pods_of_the_same_plan_works_both_ways() -> None:
 
 
 @pytest.mark.parametrize("key", [HOST, names.ZONE])
-def test_a_preferred_anti_affinity_keeps_nobody_else_out(key: str) -> None:
+def test_preferred_anti_affinity_does_not_exclude_other_pods(key: str) -> None:
     shy, others = app(1, "shy", cpu="100m", preferred_anti_affinity=(term(key, 10),)), app(2, cpu="100m")
     plan = planned(*shy, *others, nodes=(fixed("n"),), pools=())
     assert hosts(plan) == [["shy-0", "web-0", "web-1"]]
@@ -394,7 +394,7 @@ def test_a_preferred_anti_affinity_keeps_nobody_else_out(key: str) -> None:
         (("other",), (Requirement("team", "In", ("b",)),), True),
     ],
 )
-def test_namespaces_of_a_term(
+def test_affinity_term_counts_only_pods_in_its_namespaces(
     namespaces: tuple[str, ...], selector: tuple[Requirement, ...] | None, counted: object
 ) -> None:
     there = running("n", meta=meta("there", namespace="other", labels={"app": "web"}))
@@ -452,14 +452,14 @@ def test_the_ports_of_a_daemonset_count_on_new_nodes() -> None:
         (app(1, affinity=(term(HOST, app="db"),)), ("affinity by kubernetes.io/hostname to pods with app=db",)),
     ],
 )
-def test_a_refusal_names_the_rule_about_other_pods_and_the_domain(
+def test_unschedulable_reason_names_the_topology_constraint_and_the_domain(
     pods: tuple[Pod, ...], sentences: tuple[str, ...]
 ) -> None:
     told = why(planned(*pods))
     assert all(sentence in told for sentence in sentences), told
 
 
-def test_a_refusal_for_a_limit_still_names_the_limit() -> None:
+def test_unschedulable_reason_names_the_limit_even_for_a_pod_with_a_spread() -> None:
     plan = planned(*app(3, cpu="1500m", spread=(spread(max_skew=9),)), pools=(pool(limits={"nodes": 1}),))
     assert "limit" in why(plan)
 
@@ -467,14 +467,14 @@ def test_a_refusal_for_a_limit_still_names_the_limit() -> None:
 # Preferences.
 
 
-def test_a_preference_that_can_be_met_buys_a_node_rather_than_use_one_that_violates_it() -> None:
+def test_satisfiable_preference_launches_a_node_instead_of_using_one_that_violates_it() -> None:
     wanted = (PreferredTerm(1, (Requirement(names.ZONE, "In", (ZONE_C,)),)),)
     pods = app(1, preferred_terms=wanted)
     assert len(planned(*pods, nodes=(fixed("n"),)).launches) == 1
     assert len(planned(*pods, nodes=(fixed("n"),), settings=IGNORE).launches) == 0
 
 
-def test_of_preferred_node_affinities_the_heaviest_counts_and_is_dropped_first() -> None:
+def test_preferred_node_affinity_with_the_highest_weight_applies_and_is_dropped_first() -> None:
     def wanting(zone: str, weight: int) -> PreferredTerm:
         return PreferredTerm(weight, (Requirement(names.ZONE, "In", (zone,)),))
 
@@ -505,14 +505,14 @@ def test_a_preferred_node_affinity_is_dropped_before_a_spread_that_is_schedule_a
     assert domains(question(*pods), planned(*pods)) == dict.fromkeys(ZONES, 2)
 
 
-def test_a_spread_that_is_schedule_anyway_holds_while_it_can_and_refuses_nobody() -> None:
+def test_schedule_anyway_spread_is_met_if_possible_and_leaves_no_pod_unschedulable() -> None:
     pods = app(6, spread=(spread(hard=False),))
     assert domains(question(*pods), planned(*pods)) == dict.fromkeys(ZONES, 2)
     full = fixed("full", "elsewhere", cpu=0)
     assert refused(planned(*pods, nodes=(full,))) == []
 
 
-def test_a_soft_taint_keeps_pods_away_until_nothing_else_is_left() -> None:
+def test_pool_with_a_prefer_no_schedule_taint_is_used_only_as_a_last_resort() -> None:
     soft = Taint("a", "PreferNoSchedule")
     shunned, other = pool("a-shunned", taints=(soft,)), pool("b-other")
     plan = planned(*app(1), pools=(shunned, other))
@@ -520,7 +520,7 @@ def test_a_soft_taint_keeps_pods_away_until_nothing_else_is_left() -> None:
     assert [x.draft.pool for x in planned(*app(1), pools=(shunned,)).launches] == ["a-shunned"]
 
 
-def test_a_soft_taint_of_a_node_keeps_pods_away_only_while_something_can_be_bought() -> None:
+def test_node_with_a_prefer_no_schedule_taint_is_used_only_if_nothing_can_be_launched() -> None:
     there = (fixed("n", taints=(Taint("a", "PreferNoSchedule"),)),)
     assert len(planned(*app(1), nodes=there).launches) == 1
     assert len(planned(*app(1), nodes=there, pools=()).placements) == 1
@@ -536,7 +536,7 @@ def test_preferences_are_ignored_when_the_policy_says_so_and_soft_taints_are_not
     assert planned(*app(1), pools=(shunned, other), settings=IGNORE).launches[0].draft.pool == "b-other"
 
 
-def test_a_preference_is_dropped_only_for_the_pods_that_it_cannot_be_kept_for() -> None:
+def test_preference_is_dropped_only_for_the_pods_that_cannot_satisfy_it() -> None:
     pods = app(4, preferred_anti_affinity=(term(weight=5), term(HOST, 1)))
     plan = planned(*pods)
     assert refused(plan) == []
@@ -553,14 +553,14 @@ def test_alternatives_of_required_node_affinity_are_tried_in_order() -> None:
 # Existing and coming nodes.
 
 
-def test_room_that_is_there_is_used_before_anything_is_bought_as_far_as_the_rules_allow() -> None:
+def test_free_capacity_is_used_before_launching_as_far_as_the_spread_allows() -> None:
     pairs = tuple(fixed(f"n-{zone}", zone) for zone in ZONES)
     plan = planned(*app(6, spread=(spread(),)), nodes=pairs)
     assert not plan.launches
     assert Counter(p.node for p in plan.placements) == {f"n-{zone}": 2 for zone in ZONES}
 
 
-def test_a_claim_that_is_coming_counts_as_one_host_and_with_its_zone() -> None:
+def test_in_flight_nodeclaim_counts_as_one_host_in_its_zone() -> None:
     claim = NodeClaim(
         meta("coming", labels={names.NODEPOOL: "workers", names.ZONE: str(ZONE_A)}),
         ClassName("default"),
@@ -573,7 +573,7 @@ def test_a_claim_that_is_coming_counts_as_one_host_and_with_its_zone() -> None:
     assert len(plan.launches) == 1
 
 
-def test_pods_that_stay_on_a_node_that_is_going_count_for_a_spread() -> None:
+def test_pods_not_evicted_from_a_disrupted_node_count_for_a_spread() -> None:
     """Nothing evicts them, and kube-scheduler counts them until they are gone."""
     going = fixed("n", ZONE_A, taints=(Taint(names.DISRUPTED_TAINT, "NoSchedule"),))
     staying = tuple(running("n", number=n) for n in range(2))
@@ -582,7 +582,7 @@ def test_pods_that_stay_on_a_node_that_is_going_count_for_a_spread() -> None:
     assert domains(question(*pods, nodes=(going,)), plan) == {ZONE_B: 2, ZONE_C: 2}
 
 
-def test_a_node_that_is_going_is_no_domain_but_its_pods_count() -> None:
+def test_disrupted_node_is_not_a_domain_but_its_pods_count() -> None:
     leaving = fixed("n", "elsewhere", taints=(Taint(names.DISRUPTED_TAINT, "NoSchedule"),))
     assert refused(planned(*app(4, spread=(spread(),)), nodes=(leaving,))) == []
     guard = running("n", "db", anti_affinity=(term(),))
@@ -593,7 +593,7 @@ def test_a_node_that_is_going_is_no_domain_but_its_pods_count() -> None:
 # Limits.
 
 
-def test_a_spread_still_holds_when_a_limit_keeps_some_nodes_from_being_bought() -> None:
+def test_spread_is_still_satisfied_when_a_limit_prevents_some_launches() -> None:
     for most in range(1, 7):
         limits = DecisionSettings(launches_per_minute=1000, max_nodes=most)
         pods = app(12, cpu="1500m", spread=(spread(),))
@@ -601,7 +601,7 @@ def test_a_spread_still_holds_when_a_limit_keeps_some_nodes_from_being_bought() 
         assert max(found.values()) - min(found.get(zone, 0) for zone in ZONES) <= 1
 
 
-def test_pools_of_less_weight_are_asked_for_what_the_heavier_may_not_buy() -> None:
+def test_lower_weight_pool_launches_what_the_higher_weight_pool_cannot() -> None:
     first = pool("first", weight=10, limits={"nodes": 1}, requirements=(Requirement(names.ZONE, "In", (ZONE_A,)),))
     second = pool("second")
     plan = planned(*app(6, spread=(spread(),)), pools=(first, second))
@@ -609,7 +609,7 @@ def test_pools_of_less_weight_are_asked_for_what_the_heavier_may_not_buy() -> No
     assert Counter(str(x.draft.pool) for x in plan.launches)["first"] == 1
 
 
-def test_pods_that_no_rule_is_about_keep_every_zone_open() -> None:
+def test_launch_for_unconstrained_pods_is_not_pinned_to_a_zone() -> None:
     plan = planned(*app(3, "plain"))
     assert all(len(r.values) != 1 for x in plan.launches for r in x.draft.requirements if r.key == names.ZONE)
 
@@ -633,7 +633,7 @@ def two_types(**fields: Any) -> NodePool:
     return pool("diverse", requirements=(asked,), **fields)
 
 
-def test_pods_are_not_dealt_to_a_zone_in_which_min_values_cannot_be_kept() -> None:
+def test_pods_are_not_assigned_to_a_zone_that_cannot_meet_min_values() -> None:
     cheap = instance_type("t3.medium", 2, 4, 0.01, ZONES)
     offered = types(cheap, instance_type("t3.large", 2, 8, 0.104, (ZONE_B,)))
     pods = app(1, anti_affinity=(term(),))
@@ -641,7 +641,7 @@ def test_pods_are_not_dealt_to_a_zone_in_which_min_values_cannot_be_kept() -> No
     assert domains(question(*pods), found) == {ZONE_B: 1}
 
 
-def test_two_launches_that_leave_each_other_too_few_types_within_a_limit_become_one_and_the_next_pool_serves() -> None:
+def test_second_launch_uses_the_next_pool_if_a_limit_lets_only_one_meet_min_values() -> None:
     offered = types(instance_type("t3.medium", 2, 4, 0.05, ZONES), instance_type("t3.xlarge", 4, 16, 0.2, ZONES))
     dear = pool("dear", requirements=(Requirement(names.INSTANCE_TYPE, "In", ("t3.xlarge",)),))
     apart = app(2, anti_affinity=(term(HOST),))

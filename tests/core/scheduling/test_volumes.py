@@ -1,4 +1,4 @@
-"""Volumes, as Karpenter minds them and where Joinery differs: each test's plan changes without its rule."""
+"""Scheduling of pods with volumes: Karpenter's rules, and where Joinery differs from them."""
 
 from typing import Any
 
@@ -67,7 +67,7 @@ def fixed(name: str, **fields: Any) -> Node:
 # 11.1, 11.2: which claims, and when they keep the pod from every node.
 
 
-def test_a_claim_that_does_not_exist_keeps_its_pod_from_any_node() -> None:
+def test_pod_with_missing_pvc_is_unschedulable() -> None:
     plan = decide(world(pods=(mounting("data"),), nodes=(fixed("base"),)))
     assert (plan.launches, plan.placements) == ((), ())
     assert why(plan) == (
@@ -116,19 +116,19 @@ def test_a_claim_that_does_not_exist_keeps_its_pod_from_any_node() -> None:
         ),
     ],
 )
-def test_a_claim_that_cannot_be_bound_keeps_its_pod_from_any_node(fields: dict[str, Any], sentence: str) -> None:
+def test_pod_with_pvc_that_cannot_be_bound_is_unschedulable(fields: dict[str, Any], sentence: str) -> None:
     plan = decide(world(pods=(mounting("data"), pod("other")), nodes=(), **fields))
     assert [p.pod for p in plan.placements] == ["default/other"]
     assert sentence in why(plan)
 
 
-def test_a_claim_without_a_class_takes_the_default_one() -> None:
+def test_pvc_without_storage_class_uses_the_default_class() -> None:
     default = late("usual", inside(ZONE_C), is_default=True)
     plan = decide(world(pods=(mounting("data"),), volume_claims=(unbound("data", None),), storage_classes=(default,)))
     assert zones(plan) == [ZONE_C]
 
 
-def test_a_claim_for_one_pod_alone_serves_the_pod_that_has_it() -> None:
+def test_read_write_once_pod_pvc_blocks_a_second_pod_until_the_first_finishes() -> None:
     mine = msgspec.structs.replace(bound("data", "pv"), single_pod=True)
     running = mounting("data", name="first", node="base")
     base = fixed("base")
@@ -153,13 +153,13 @@ def test_a_bound_volume_decides_the_zone(zone: str, key: str) -> None:
     assert [x.zone for x in plan.launches] == [zone]
 
 
-def test_a_volume_that_is_made_late_goes_where_its_class_allows() -> None:
+def test_unbound_pvc_gets_a_node_in_a_zone_that_its_storage_class_allows() -> None:
     narrow = late("gp3", inside(ZONE_C))
     plan = decide(world(pods=(mounting("data"),), volume_claims=(unbound("data"),), storage_classes=(narrow,)))
     assert zones(plan) == [ZONE_C]
 
 
-def test_volumes_of_one_pod_hold_together() -> None:
+def test_pod_with_several_volumes_gets_a_zone_that_all_of_them_allow() -> None:
     """Each alone leaves a choice; together one zone is left."""
     both = volume("pv-1", inside(ZONE_A), inside(ZONE_C))
     one = volume("pv-2", inside(ZONE_C, "elsewhere"))
@@ -186,7 +186,7 @@ def asking(name: str = "data", **fields: Any) -> PersistentVolumeClaim:
 STATIC = {"storage_classes": (late("static", provisioner="kubernetes.io/no-provisioner"),)}
 
 
-def test_unlike_karpenter_a_claim_that_nothing_makes_a_volume_for_goes_where_a_free_one_suits_it() -> None:
+def test_unlike_karpenter_pvc_without_provisioner_gets_the_zone_of_a_matching_free_pv() -> None:
     """Karpenter buys a node anywhere, and kube-scheduler finds no volume there."""
     about: dict[str, Any] = STATIC | {"pods": (mounting("data"),), "volume_claims": (asking(),)}
     there = static("pv", ZONE_C)
@@ -205,7 +205,7 @@ def test_unlike_karpenter_a_claim_that_nothing_makes_a_volume_for_goes_where_a_f
         assert "no free one is suitable" in why(plan)
 
 
-def test_unlike_karpenter_free_volumes_are_for_one_claim_each_and_for_those_that_select_them() -> None:
+def test_unlike_karpenter_free_pv_serves_only_one_pvc_and_must_match_its_selector() -> None:
     pods = tuple(mounting(f"data-{n}", name=f"web-{n}") for n in range(3))
     claims = tuple(asking(f"data-{n}") for n in range(3))
     volumes = (static("large", ZONE_A, traits=VolumeProperties(200, ("ReadWriteOnce",))), static("small", ZONE_C))
@@ -218,7 +218,7 @@ def test_unlike_karpenter_free_volumes_are_for_one_claim_each_and_for_those_that
     assert zones(plan) == [ZONE_A]
 
 
-def test_unlike_karpenter_a_claim_that_waits_for_its_first_pod_goes_where_the_volume_is_that_is_kept_for_it() -> None:
+def test_unlike_karpenter_unbound_pvc_gets_the_zone_of_the_pv_reserved_for_it() -> None:
     kept = static("pv", ZONE_C, claim="default/data", claim_uid="mine")
     about: dict[str, Any] = {"pods": (mounting("data"),), "volumes": (kept,)}
     first = PersistentVolumeClaim(meta("data", namespace="default", uid="mine"), "", "gp3")
@@ -228,7 +228,7 @@ def test_unlike_karpenter_a_claim_that_waits_for_its_first_pod_goes_where_the_vo
     assert zones(decide(world(volume_claims=(later,), storage_classes=topologies, **about))) == [ZONE_A]
 
 
-def test_volumes_in_different_zones_are_a_reason_of_their_own() -> None:
+def test_pod_with_volumes_in_different_zones_is_unschedulable_with_a_specific_reason() -> None:
     plan = decide(
         world(
             pods=(mounting("a", "b"),),
@@ -240,7 +240,7 @@ def test_volumes_in_different_zones_are_a_reason_of_their_own() -> None:
     assert "its volumes (a, b) cannot be attached to the same node" in why(plan)
 
 
-def test_alternatives_are_tried_in_order() -> None:
+def test_node_affinity_terms_of_a_pv_are_tried_in_order() -> None:
     nowhere_first = volume("pv", inside("elsewhere"), inside(ZONE_C))
     plan = decide(world(pods=(mounting("data"),), volume_claims=(bound("data", "pv"),), volumes=(nowhere_first,)))
     assert zones(plan) == [ZONE_C]
@@ -249,7 +249,7 @@ def test_alternatives_are_tried_in_order() -> None:
     assert zones(plan) == [ZONE_C]
 
 
-def test_a_volume_decides_among_nodes_that_are_there() -> None:
+def test_existing_node_is_used_only_if_it_is_in_the_zone_of_the_volume() -> None:
     there = volume("pv", inside(ZONE_C))
     plan = decide(
         world(pods=(mounting("data"),), volume_claims=(bound("data", "pv"),), volumes=(there,), nodes=(fixed("base"),))
@@ -262,7 +262,7 @@ def test_a_volume_decides_among_nodes_that_are_there() -> None:
     assert [p.node for p in plan.placements] == ["base"]
 
 
-def test_unlike_karpenter_a_local_volume_keeps_its_pod_on_its_host() -> None:
+def test_unlike_karpenter_pod_with_local_volume_is_scheduled_only_on_its_host() -> None:
     """Karpenter drops the host's name and buys a node on which kube-scheduler will not bind the pod."""
     local = volume("pv", (Requirement(names.HOSTNAME, "In", ("base",)),), driver="")
     about = {"volume_claims": (bound("data", "pv"),), "volumes": (local,)}
@@ -293,7 +293,7 @@ def test_a_node_takes_as_many_volumes_as_its_csinode_says() -> None:
     assert [p.node for p in unlimited.placements].count("base") == 5
 
 
-def test_what_is_attached_counts_once_whether_by_pods_or_left_over() -> None:
+def test_attached_volume_counts_once_whether_shared_by_pods_or_unused() -> None:
     about = spread_over(5)
     shared = (mounting("x", name="old-1", node="base", cpu="1m"), mounting("x", name="old-2", node="base", cpu="1m"))
     plan = decide(
@@ -312,14 +312,14 @@ def test_what_is_attached_counts_once_whether_by_pods_or_left_over() -> None:
     assert [p.node for p in plan.placements].count("base") == 1
 
 
-def test_unlike_karpenter_a_new_node_is_not_bought_for_more_volumes_than_its_type_attaches() -> None:
+def test_unlike_karpenter_new_node_is_not_planned_for_more_volumes_than_its_type_attaches() -> None:
     small = tuple(msgspec.structs.replace(kind, ebs_attachments=2) for kind in TYPES)
     plan = decide(world(instance_types={ClassName("default"): small}, **spread_over(5)))
     assert sorted(len(x.pods) for x in plan.launches) == [1, 2, 2]
     assert len(decide(world(**spread_over(5))).launches) == 1
 
 
-def test_a_pod_with_more_volumes_than_any_type_attaches_is_told_so() -> None:
+def test_pod_with_more_volumes_than_any_type_attaches_is_reported_as_unschedulable() -> None:
     small = tuple(msgspec.structs.replace(kind, ebs_attachments=2) for kind in TYPES)
     names_ = [f"data-{n}" for n in range(3)]
     plan = decide(
@@ -333,7 +333,7 @@ def test_a_pod_with_more_volumes_than_any_type_attaches_is_told_so() -> None:
     assert f"0 with {DIMENSION} ≥ 3" in plan.scheduling_failures[0].reasons[0][1].message
 
 
-def test_what_nodes_of_a_type_state_stands_over_the_estimate() -> None:
+def test_attach_limit_reported_by_nodes_of_a_type_overrides_the_estimate() -> None:
     """Else the same node would be bought again and again for volumes that it does not take."""
     large = tuple(msgspec.structs.replace(kind, ebs_attachments=5) for kind in TYPES)
     seen = AttachLimits(meta("full"), NodeName("full"), {EBS: 2})
@@ -349,7 +349,7 @@ def test_what_nodes_of_a_type_state_stands_over_the_estimate() -> None:
     assert [(x.instance_type, len(x.pods)) for x in plan.launches] == [("t3.large", 2), ("t3.large", 2)]
 
 
-def test_a_claim_in_flight_holds_the_volumes_that_it_was_bought_for_and_no_more() -> None:
+def test_in_flight_nodeclaim_fits_the_volumes_it_was_launched_for_and_no_more() -> None:
     types = {ClassName("default"): tuple(msgspec.structs.replace(kind, ebs_attachments=2) for kind in TYPES)}
     about = spread_over(2)
     (first,) = decide(world(instance_types=types, **about)).launches
@@ -362,7 +362,7 @@ def test_a_claim_in_flight_holds_the_volumes_that_it_was_bought_for_and_no_more(
     assert len(third.launches) == 1
 
 
-def test_a_node_of_ours_that_is_starting_has_its_types_limit_until_its_driver_speaks() -> None:
+def test_starting_node_has_the_attach_limit_of_its_type_until_its_csinode_exists() -> None:
     types = {ClassName("default"): tuple(msgspec.structs.replace(kind, ebs_attachments=1) for kind in TYPES)}
     instance = machine(1)
     starting = claim(instance=instance, conditions=conditions("Launched", "Registered"))
@@ -378,14 +378,14 @@ def test_a_node_of_ours_that_is_starting_has_its_types_limit_until_its_driver_sp
     assert [p.node for p in plan.placements].count(NodeName(instance.id)) == 1
 
 
-def test_volumes_that_nothing_limits_take_no_room() -> None:
+def test_volumes_of_a_driver_without_attach_limit_are_not_counted() -> None:
     """A driver without a limit, such as one of network file systems, is not counted at all."""
     efs = volume("pv", driver="efs.csi.aws.com")
     plan = decide(world(pods=(mounting("data"),), volume_claims=(bound("data", "pv"),), volumes=(efs,)))
     assert len(plan.launches) == 1
 
 
-def test_the_zone_of_a_volume_is_no_affinity_of_the_pod() -> None:
+def test_volume_zone_does_not_narrow_the_domains_of_a_topology_spread() -> None:
     """Else the other zones would be no domains of a spread, and both pods could come."""
     spread = TopologySpread(names.ZONE, 1, (Requirement("app", "In", ("web",)),))
     about = [meta(f"web-{n}", namespace="default", labels={"app": "web"}) for n in range(2)]

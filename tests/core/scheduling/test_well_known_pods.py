@@ -1,4 +1,4 @@
-"""What a saving, drift and expiry do to the pods of widely used programs. Owners, policies and budgets are theirs."""
+"""How consolidation, drift and expiry treat the pods of widely used programs, with their real owners and PDBs."""
 
 from datetime import timedelta
 from typing import Any
@@ -161,25 +161,25 @@ def outcome(plan: Plan) -> str:
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_saving_drift_and_expiry_treat_the_program_as_it_needs(name):
+def test_consolidation_drift_and_expiry_have_the_expected_outcome_for_each_program(name):
     pods, more, expected = PROGRAMS[name]
     assert tuple(outcome(planned(pods, situation, **more)) for situation in SITUATIONS) == expected
 
 
-def test_settings_name_more_node_pods_and_servers():
+def test_settings_can_declare_more_node_pods_and_server_pods():
     pods = [once("Agent")]
     named = (DecisionSettings(), DecisionSettings(node_pods=(PodMatcher("Agent"),)))
     named += (DecisionSettings(server_pods=(PodMatcher("Agent"),)),)
     assert [outcome(planned(pods, "drift", settings=limits)) for limits in named] == ["stays", "goes", "moves"]
 
 
-def test_the_plan_names_the_volume_and_how_to_give_it_up():
+def test_plan_names_the_blocking_pvc_and_how_to_mark_it_disposable():
     (kept,) = planned([], "expiry", **OPENEBS).blocked
     assert kept.blocker == "PersistentVolumeClaim default/data"
     assert "kubectl annotate pvc -n default data joinery.sh/disposable=true" in kept.message
 
 
-def test_a_node_that_a_pod_has_kept_for_days_is_a_warning_with_its_price_and_the_way_out():
+def test_node_blocked_by_a_pod_for_days_gets_a_warning_with_its_cost_and_the_fix():
     (notice,) = planned([once("Workflow")], "expiry").notices
     assert (notice.reason.code, notice.warning) == ("NodeKept", True)
     assert "has cost $0.83 since then" in notice.reason.message
@@ -187,14 +187,14 @@ def test_a_node_that_a_pod_has_kept_for_days_is_a_warning_with_its_price_and_the
     assert not planned([recent("Workflow")], "expiry").notices
 
 
-def test_a_node_that_has_just_expired_is_a_warning_if_it_drifted_days_ago():
+def test_blocked_node_that_just_expired_gets_a_warning_if_it_drifted_days_ago():
     drifted = (*conditions(*READY, at=WEEKS_AGO), *conditions("Drifted", at=WEEKS_AGO))
     there = own(1, labels={"openebs.io/nodename": NODE}, conditions=drifted, **SITUATIONS["expiry"])
     (notice,) = decide(world(there, **OPENEBS)).notices
     assert f"is Drifted since {WEEKS_AGO:%Y-%m-%d}" in notice.reason.message
 
 
-def test_a_node_from_which_the_copies_were_moved_goes_as_the_plan_advises():
+def test_node_with_storage_replicas_is_unblocked_by_the_annotation_that_the_plan_suggests():
     (kept,) = planned([SATELLITE], "expiry", **LINSTOR).blocked
     assert (
         f"`kubectl annotate node {NODE} {names.DISPOSABLE}=true --field-manager=joinery` (this destroys all data"
@@ -214,7 +214,7 @@ def bound_to(spec: dict[str, Any]) -> dict[str, Any]:
     return volume("") | {"volumes": (wire.volume(msgspec.json.encode(written)),)}
 
 
-def test_a_local_volume_whose_affinity_names_no_single_node_is_where_its_pod_is():
+def test_local_volume_without_single_node_affinity_blocks_the_node_of_its_pod():
     anywhere = {"nodeSelectorTerms": [{"matchExpressions": [{"key": names.HOSTNAME, "operator": "Exists"}]}]}
     local = bound_to({"local": {"path": "/mnt/pg"}, "nodeAffinity": {"required": anywhere}})
     assert outcome(planned([DATABASE], "saving", **local)) == "stays"
@@ -230,7 +230,7 @@ def test_a_local_volume_whose_affinity_names_no_single_node_is_where_its_pod_is(
         {"csi": {"driver": "nfs.csi.k8s.io", "volumeAttributes": {"server": "10.0.0.5", "share": "/srv"}}},
     ],
 )
-def test_an_nfs_volume_is_on_the_fixed_node_that_serves_it(source):
+def test_nfs_volume_counts_as_data_on_the_fixed_node_that_serves_it(source):
     def node(name: str, address: str, **labels: str) -> Node:
         written = {"metadata": {"name": name, "labels": labels}, "status": {"addresses": [{"address": address}]}}
         return wire.node(msgspec.json.encode(written))
@@ -260,7 +260,7 @@ def test_an_nfs_volume_is_on_the_fixed_node_that_serves_it(source):
         ({"path": "/var/lib/docker/volumes"}, {}, ""),
     ],
 )
-def test_only_a_folder_that_a_pod_may_write_data_to_counts(source, mount, folder):
+def test_host_path_counts_as_data_only_if_the_pod_may_write_data_to_it(source, mount, folder):
     container = {"name": "db", "volumeMounts": [{"name": "data", "mountPath": "/data", **mount}]}
     spec = {"containers": [container], "volumes": [{"name": "data", "hostPath": source}]}
     assert wire.pod(msgspec.json.encode({"metadata": {"name": "db"}, "spec": spec})).host_folder == folder
@@ -289,7 +289,7 @@ def folder_of(*volumes, image="shop/web", owner="ReplicaSet"):
     ],
     ids=lambda volume: volume[0],
 )
-def test_a_folder_that_is_named_as_scratch_space_counts_only_for_a_store_or_a_statefulset(volume):
+def test_host_path_named_as_scratch_counts_as_data_only_for_a_data_store_or_statefulset(volume):
     assert not folder_of(volume)
     assert folder_of(volume, image="bitnami/kafka:3") == folder_of(volume, owner="StatefulSet") == volume[0]
     assert folder_of(volume, ("/srv/uploads", "uploads", "/uploads")) == "/srv/uploads"
@@ -319,7 +319,7 @@ def test_a_folder_that_is_named_as_scratch_space_counts_only_for_a_store_or_a_st
     ],
     ids=lambda volume: volume[0],
 )
-def test_a_folder_whose_names_leave_a_doubt_counts_as_data(volume):
+def test_host_path_with_ambiguous_names_counts_as_data(volume):
     assert folder_of(volume) == volume[0]
 
 

@@ -21,6 +21,6 @@ def test_a_windows_pod_gets_no_linux_node() -> None:
     assert "launches only Linux nodes" in plan.scheduling_failures[0].reasons[0][1].message
 
 
-def test_a_windows_pod_fits_on_a_windows_node_that_is_there() -> None:
+def test_windows_pod_is_scheduled_on_an_existing_windows_node() -> None:
     nodes = tuple(Node(meta(os, labels={names.OS: os}), allocatable=amounts()) for os in ("linux", "windows"))
     assert [p.node for p in decide(snapshot(pods=(needing("windows"),), nodes=nodes)).placements] == ["windows"]

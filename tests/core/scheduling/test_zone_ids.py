@@ -59,7 +59,7 @@ def outcome(plan: SchedulingResult) -> object:
 
 @LAWS
 @given(worlds())
-def test_whoever_speaks_of_ids_gets_what_the_zones_would_have_given(asked: SchedulingInput) -> None:
+def test_scheduling_by_zone_id_gives_the_same_result_as_by_zone_name(asked: SchedulingInput) -> None:
     asked = msgspec.structs.replace(
         asked,
         instance_types={name: identified(types) for name, types in asked.instance_types.items()},
@@ -74,7 +74,7 @@ def test_whoever_speaks_of_ids_gets_what_the_zones_would_have_given(asked: Sched
     assert outcome(schedule(same)) == outcome(schedule(asked))
 
 
-def test_a_pool_that_names_an_id_buys_in_that_zone_alone() -> None:
+def test_nodepool_that_requires_a_zone_id_launches_only_in_that_zone() -> None:
     wanted = pool(requirements=(IN_C,))
     known = node_class(subnets=(Subnet("subnet-a", ZONE_A, IDS[ZONE_A]), Subnet("subnet-c", ZONE_C, IDS[ZONE_C])))
     [launch] = decide(
@@ -85,19 +85,19 @@ def test_a_pool_that_names_an_id_buys_in_that_zone_alone() -> None:
     assert names.ZONE_ID not in launch.draft.labels, "the instance decides"
 
 
-def test_an_id_that_no_subnet_has_is_refused_by_name() -> None:
+def test_pod_selecting_a_zone_id_without_subnet_is_unschedulable_and_the_id_is_named() -> None:
     plan = schedule(question(pod(node_selector={names.ZONE_ID: "use1-az1"})))
     [refusal] = plan.failures
     assert "topology.k8s.aws/zone-id=use1-az1" in str(refusal.reasons)
 
 
-def test_pods_are_spread_over_ids() -> None:
+def test_pods_are_spread_over_zone_ids() -> None:
     pods: tuple[Pod, ...] = app(6, cpu="1500m", spread=(spread(names.ZONE_ID),))
     asked = question(*pods, instance_types={node_class().name: identified(question().instance_types["default"])})  # type: ignore[index]
     assert domains(asked, schedule(asked), names.ZONE_ID) == dict.fromkeys(IDS.values(), 2)
 
 
-def test_subnets_say_which_id_a_zone_has_and_nodes_are_labelled_with_it() -> None:
+def test_node_is_labeled_with_the_zone_id_of_its_subnet() -> None:
     known = node_class(subnets=(Subnet("subnet-a", ZONE_A, IDS[ZONE_A]),))
     facts = [fact for fact in load_bundled_catalog().types if fact.name == "t3.large"]
     market = MarketData({fact.name: (ZONE_A,) for fact in facts}, {fact.name: 10**8 for fact in facts})

@@ -15,17 +15,17 @@ from tests.core.disruption.rules_disruption_helpers import READY, own, small, wo
 
 
 @pytest.mark.parametrize("kind", BackoffKind)
-def test_a_delay_doubles_up_to_its_longest_however_often_it_has_failed(kind):
+def test_delay_doubles_up_to_its_maximum_for_any_number_of_failures(kind):
     delays = [exponential_delay(kind.first_delay, kind.max_delay, failures) for failures in (1, 2, 48, 10**9)]
     assert delays == [kind.first_delay, min(2 * kind.first_delay, kind.max_delay), kind.max_delay, kind.max_delay]
 
 
-def test_no_failure_counts_as_the_first():
+def test_zero_failures_give_the_initial_delay():
     assert exponential_delay(timedelta(seconds=1), timedelta(minutes=1), 0) == timedelta(seconds=1)
 
 
 @pytest.mark.parametrize("is_rebuilt", [False, True])
-def test_a_new_node_ends_a_back_off_and_a_rebuilt_claim_does_not(is_rebuilt):
+def test_new_node_ends_a_backoff_but_a_rebuilt_nodeclaim_does_not(is_rebuilt):
     failed = Backoff(5, NOW - timedelta(minutes=1), NOW + timedelta(minutes=1), Reason("InstanceGone", "it ended"))
     annotations = {names.ADOPTED_INSTANCE: own(1).machine.id} if is_rebuilt else {}
     one = own(1, small("web", owner_uid="web"), conditions=conditions(*READY, at=NOW), annotations=annotations)
@@ -33,7 +33,7 @@ def test_a_new_node_ends_a_back_off_and_a_rebuilt_claim_does_not(is_rebuilt):
     assert ("web" in plan.stored.backoffs) == is_rebuilt
 
 
-def test_notices_that_are_older_than_their_rebuilt_claims_are_counted_in_one_cycle_only():
+def test_interruptions_older_than_their_rebuilt_nodeclaims_are_counted_only_once():
     machines, claims = (machine(1), machine(2)), []
     for number, instance in enumerate(machines):
         one = claim(f"workers-{number + 1}", instance=instance, interruption=NOW - timedelta(seconds=30 - number))

@@ -1,4 +1,4 @@
-"""The windows that a budget's schedule makes, as they really are."""
+"""The time windows that result from the schedule and duration of a disruption budget."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -40,20 +40,20 @@ def test_windows_are_those_of_the_pools_time_zone() -> None:
     assert (found[0].starts_at, found[0].ends_at) == (at(26, 0), at(26, 1))
 
 
-def test_a_window_that_is_closed_is_not_told() -> None:
+def test_window_that_has_ended_is_not_listed() -> None:
     found = upcoming_windows(DisruptionBudget("0", "0 9 * * *", HOUR), NOON)
     assert found is not None
     assert found[0].starts_at == at(26, 9)
 
 
 @pytest.mark.parametrize(("schedule", "seconds"), [("* * * * *", 120), ("@daily", 24 * HOUR)])
-def test_a_schedule_that_never_lets_its_window_close_has_one_without_end(schedule: str, seconds: int) -> None:
+def test_schedule_that_is_always_active_has_one_endless_window(schedule: str, seconds: int) -> None:
     found = upcoming_windows(DisruptionBudget("0", schedule, seconds), NOON)
     assert found is not None
     assert [(w.starts_at, w.ends_at) for w in found] == [(None, None)]
 
 
-def test_a_budget_without_a_schedule_has_no_windows_and_one_that_cannot_be_read_has_none() -> None:
+def test_budget_without_schedule_has_no_windows_and_invalid_schedule_returns_none() -> None:
     assert upcoming_windows(DisruptionBudget("0"), NOON) == ()
     assert upcoming_windows(DisruptionBudget("0", "0 9 * *", HOUR), NOON) is None
     assert upcoming_windows(DisruptionBudget("0", "0 9 * * *", HOUR), NOON, "Nowhere/City") is None
@@ -65,7 +65,7 @@ def test_a_budget_without_a_schedule_has_no_windows_and_one_that_cannot_be_read_
     st.integers(1, 30),
     st.integers(0, 14 * 24 * 60),
 )
-def test_the_first_window_is_open_exactly_when_the_budget_is(schedule: str, hours: int, minutes: int) -> None:
+def test_first_window_is_open_exactly_when_the_budget_is_active(schedule: str, hours: int, minutes: int) -> None:
     budget, now = DisruptionBudget("0", schedule, hours * HOUR), NOON + timedelta(minutes=minutes)
     found = upcoming_windows(budget, now)
     assert found

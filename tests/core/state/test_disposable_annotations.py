@@ -1,4 +1,4 @@
-"""The command that is printed for a workload gives its data up, whatever its kind, and also after its pods."""
+"""The suggested command marks a workload's data as disposable, for every kind and also after its pods are gone."""
 
 import json
 import shlex
@@ -57,7 +57,7 @@ def after(command):
         pytest.param("StrimziPodSet", [], "web-0", id="an unknown kind"),
     ],
 )
-def test_a_workload_that_cannot_carry_a_mark_is_named_on_its_namespace(kind, owners, name):
+def test_workload_that_cannot_be_annotated_is_marked_disposable_on_its_namespace(kind, owners, name):
     cluster = cluster_of(kind, *owners, name=name)
     [[data]] = cluster.local_volumes.values()
     assert f"`{ON_NAMESPACE}`" in data.advice
@@ -65,34 +65,34 @@ def test_a_workload_that_cannot_carry_a_mark_is_named_on_its_namespace(kind, own
     assert cluster_of(kind, *owners, name=name, disposable=after(ON_NAMESPACE.replace("web", "other"))).local_volumes
 
 
-def test_the_same_command_gives_up_the_folders_that_earlier_runs_have_left():
+def test_namespace_annotation_also_marks_directories_of_earlier_runs_as_disposable():
     record = "folder:default/CronJob/web:/srv"
     [[data]] = cluster_of("", record=record).local_volumes.values()
     assert f"`{ON_NAMESPACE}`" in data.advice
     assert not cluster_of("", record=record, disposable=after(ON_NAMESPACE)).local_volumes
 
 
-def test_a_record_without_a_workload_keeps_its_node_until_its_namespace_is_marked():
+def test_data_record_without_workload_blocks_its_node_until_the_namespace_is_disposable():
     assert cluster_of("", record="folder:default:/srv", disposable=("default/web", "shop")).local_volumes
     assert not cluster_of("", record="folder:default:/srv", disposable=("default",)).local_volumes
 
 
-def test_the_mark_of_a_deployment_covers_the_last_pod_of_a_rollout():
+def test_disposable_annotation_of_a_deployment_covers_the_last_pod_of_a_rollout():
     # Its ReplicaSet wants no pods, and so is not among the workloads.
     assert cluster_of("ReplicaSet", DEPLOYMENT, uid=SET.uid).local_volumes
     assert not cluster_of("ReplicaSet", marked(DEPLOYMENT), uid=SET.uid).local_volumes
 
 
-def test_the_mark_of_a_cron_jobs_template_counts():
+def test_disposable_annotation_from_a_cronjob_template_is_honored():
     assert not cluster_of("Job", marked(Job(JOB, owner_uid="c", owner_kind="CronJob", owner_name="web"))).local_volumes
 
 
-def test_the_job_of_a_scaler_is_a_runner():
+def test_host_path_of_a_scaledjob_pod_does_not_count_as_data():
     assert not cluster_of("Job", Job(JOB, owner_uid="s", owner_kind="ScaledJob", owner_name="agents")).local_volumes
 
 
 @pytest.mark.parametrize("kind", ["Job", "StatefulSet"])
-def test_a_pod_that_outlasts_its_workload_neither_adds_a_record_nor_ends_one(kind):
+def test_pod_that_outlives_its_workload_neither_adds_nor_removes_a_data_record(kind):
     for record in ("", f"folder:default/{kind}/web:/srv"):
         cluster = cluster_of(kind, record=record)
         assert update_data_records(cluster, cluster.snapshot.claims[0]) is None

@@ -25,7 +25,7 @@ CREATED, SOON = rfc3339(NOW - timedelta(days=3)), rfc3339(NOW + timedelta(hours=
         ("0000-02-29T00:00:00Z", "1970-01-01T00:00:00Z"),
     ],
 )
-def test_every_time_of_a_status_or_an_annotation_is_bounded(written: str, read: str) -> None:
+def test_future_timestamps_in_status_and_annotations_are_clamped(written: str, read: str) -> None:
     metadata = {"name": "a", "creationTimestamp": CREATED, "annotations": {names.HANDED_OVER: written}}
     conditions = [
         {"type": kind, "status": "True", "lastTransitionTime": written} for kind in ("Ready", "KernelDeadlock")
@@ -44,7 +44,7 @@ def test_every_time_of_a_status_or_an_annotation_is_bounded(written: str, read: 
 
 
 @pytest.mark.parametrize("status", ["False", "Unknown"])
-def test_a_failure_without_a_time_becomes_due_for_repair(status: str) -> None:
+def test_not_ready_condition_without_timestamp_becomes_due_for_repair(status: str) -> None:
     metadata = {"name": "a", "creationTimestamp": CREATED, "labels": {names.INITIALIZED: "true"}}
     raw = msgspec.json.encode({"metadata": metadata, "status": {"conditions": [{"type": "Ready", "status": status}]}})
 

@@ -13,7 +13,7 @@ from tests.build import machine, meta, node, snapshot
 @pytest.mark.parametrize(
     ("label", "is_local"), [(names.ZONE, False), ("topology.ebs.csi.aws.com/zone", False), ("openebs.io/node", True)]
 )
-def test_a_zone_is_no_disk_of_the_only_node_in_it(label, is_local):
+def test_zonal_volume_is_not_local_data_of_the_only_node_in_its_zone(label, is_local):
     alone = node(machine(1), meta=meta("worker", labels={label: "somewhere"}))
     volume = PersistentVolume(
         meta("disk"), terms=((Requirement(label, "In", ("somewhere",)),),), driver="csi.example.com"

@@ -1,4 +1,4 @@
-"""The verifier refuses plans that break a rule about other pods: each plan here is sound until one thing is changed."""
+"""The verifier rejects plans that break an inter-pod constraint. Each plan is valid until one thing is changed."""
 
 from collections.abc import Callable
 
@@ -58,7 +58,7 @@ BROKEN: tuple[tuple[str, SchedulingInput, dict[str, str]], ...] = (
 
 
 @pytest.mark.parametrize(("sentence", "world", "where"), BROKEN)
-def test_a_plan_that_breaks_a_rule_is_refused_by_its_name(
+def test_plan_that_breaks_a_constraint_is_rejected_and_the_constraint_is_named(
     sentence: str, world: SchedulingInput, where: dict[str, str]
 ) -> None:
     plan = schedule(world)
@@ -68,7 +68,7 @@ def test_a_plan_that_breaks_a_rule_is_refused_by_its_name(
     assert any(sentence in why for why in stuck.values())
 
 
-def test_a_follower_must_come_after_whom_it_follows() -> None:
+def test_pod_with_affinity_is_bound_after_the_pod_that_it_selects() -> None:
     world = asked(*app(1, affinity=(term(app="db"),)), *app(1, "db"))
     plan = schedule(world)
     assert [p.pod for p in plan.placements] == ["default/db-0", "default/web-0"]
@@ -76,7 +76,7 @@ def test_a_follower_must_come_after_whom_it_follows() -> None:
     assert binding_order(world, turned) == (list(plan.placements), {})
 
 
-def test_a_launch_whose_zone_is_open_cannot_hold_pods_that_are_spread_over_zones() -> None:
+def test_launch_without_a_fixed_zone_cannot_take_pods_with_a_zone_spread() -> None:
     world = question(*app(2, spread=(spread(),)))
     plan = schedule(world)
 

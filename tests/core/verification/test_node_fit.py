@@ -10,7 +10,7 @@ from tests.core.disruption.rules_disruption_helpers import own, world
 
 
 @pytest.mark.parametrize("new_name", ["adopted", "workers-2"], ids=["sorted first", "sorted last"])
-def test_a_node_that_returns_to_its_pool_gets_pods_while_it_has_both_claims(new_name):
+def test_node_returning_to_its_nodepool_gets_pods_while_it_has_both_nodeclaims(new_name):
     there = own(1)
     old = replace(
         there.claim, meta=replace(there.claim.meta, deleted_at=NOW, annotations={names.UNDO_DELETION: "true"})

@@ -1,4 +1,4 @@
-"""The check of moves finds what a fault of the engine would leave in a plan."""
+"""The verification of rescheduled pods finds the errors that a bug in the engine would leave in a plan."""
 
 import msgspec
 import pytest
@@ -20,7 +20,7 @@ def sent(*places: Placement) -> SchedulingResult:
     return SchedulingResult(placements=places)
 
 
-def test_every_pod_of_a_node_that_goes_needs_a_place_on_one_that_stays() -> None:
+def test_every_pod_of_a_removed_node_needs_a_target_node_that_is_not_removed() -> None:
     cluster, going = ClusterState.of(world(KEPT, GONE)), {GONE.node.name}
     check_pods_rescheduled(cluster, going, sent(Placement(GONE.pods[0].key, node=KEPT.node.name)))
     for wrong in ((), (Placement(GONE.pods[0].key, node=GONE.node.name),)):
@@ -29,7 +29,7 @@ def test_every_pod_of_a_node_that_goes_needs_a_place_on_one_that_stays() -> None
         assert found.value.pods == (GONE.pods[0].key,)
 
 
-def test_a_node_is_sent_no_more_volumes_than_it_attaches() -> None:
+def test_target_node_gets_no_more_volumes_than_it_can_attach() -> None:
     there, gone = own(1, database("a"), database("b")), own(2, database("c"))
     moved = sent(Placement(gone.pods[0].key, node=there.node.name))
     check_pods_rescheduled(ClusterState.of(disks(there, gone, limit=3, attached=True)), {gone.node.name}, moved)
@@ -37,7 +37,7 @@ def test_a_node_is_sent_no_more_volumes_than_it_attaches() -> None:
         check_pods_rescheduled(ClusterState.of(disks(there, gone, limit=2, attached=True)), {gone.node.name}, moved)
 
 
-def test_what_is_bought_instead_costs_less_whatever_ec2_returns() -> None:
+def test_replacement_must_be_cheaper_whichever_offering_ec2_picks() -> None:
     there = dear(spot("b.xlarge", a=0.15, c=0.9))
     cluster, (launch,) = ClusterState.of(there), decide(there).launches
     check_replacements_cheaper(cluster, 450_000_000, [launch])

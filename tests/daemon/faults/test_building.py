@@ -1,4 +1,4 @@
-"""A bug in what is derived before the decision costs only the pods that depend on it. The bugs are planted."""
+"""A bug that is injected into building the snapshot affects only the pods that depend on the broken part."""
 
 from collections import Counter
 
@@ -30,7 +30,7 @@ def broken(*_):
         ("with_devices", "devices"),
     ],
 )
-def test_plain_pods_get_their_nodes_and_the_fault_is_named(monkeypatch, function, part):
+def test_unaffected_pods_get_nodes_and_the_internal_error_is_reported(monkeypatch, function, part):
     monkeypatch.setattr(builder, function, broken)
     with World(seed=1) as world:
         world.components.objects_to = lambda pod: "cannot allocate all claims" * ("resourceClaims" in pod["spec"])
@@ -47,7 +47,7 @@ def test_plain_pods_get_their_nodes_and_the_fault_is_named(monkeypatch, function
         ]
 
 
-def test_a_class_whose_instance_types_cannot_be_computed_stops_no_other():
+def test_nodeclass_whose_instance_types_cannot_be_computed_does_not_block_others():
     def types_of(classes):
         return {one.name: broken() if one.name == "odd" else TYPES for one in classes}
 

@@ -1,4 +1,4 @@
-"""Instances that fail EC2's status checks: they are dated to go at once, unless somebody wants to keep them."""
+"""An instance that fails EC2's status checks is terminated without a graceful drain, unless repair is blocked."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def ask(site: Site, daemon: Daemon, *members: Member) -> None:
     daemon.interruptions.poll_ec2()
 
 
-def test_an_instance_of_ours_that_has_failed_a_check_for_two_minutes_gets_no_time_to_drain(site: Site) -> None:
+def test_managed_instance_failing_a_status_check_for_two_minutes_gets_no_time_to_drain(site: Site) -> None:
     dead = {check: failing(site, site.fleet.add(spot=False), 121, check) for check in ("instance", "system")}
     rebooting, well = failing(site, site.fleet.add(), 10), site.fleet.add()
     fixed = failing(site, site.fleet.add_fixed(), 600)
@@ -40,7 +40,9 @@ def test_an_instance_of_ours_that_has_failed_a_check_for_two_minutes_gets_no_tim
 
 
 @pytest.mark.parametrize("kept_by", ["annotation", "volume", "setting", "pause"])
-def test_a_dead_instance_stays_for_whoever_wants_to_look_at_it(site: Site, kept_by: str) -> None:
+def test_failed_instance_is_not_repaired_if_an_annotation_volume_setting_or_pause_blocks_it(
+    site: Site, kept_by: str
+) -> None:
     member = failing(site, site.fleet.add(), 600)
     if kept_by == "annotation":
         annotated = {"metadata": {"annotations": {names.DO_NOT_REPAIR: "true"}}}

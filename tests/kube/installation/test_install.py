@@ -66,7 +66,9 @@ def test_a_first_install_creates_everything_and_says_so(server: InstallServer, a
     assert all(item["metadata"]["labels"][MANAGED_BY] == "joinery" for item in server.objects.values())
 
 
-def test_the_guard_of_secrets_stands_before_the_right_to_write_them(server: InstallServer, api: KubeApi) -> None:
+def test_admission_policy_for_secrets_is_created_before_the_permission_to_write_them(
+    server: InstallServer, api: KubeApi
+) -> None:
     install(api, all_objects())
 
     created = [path for _, path in server.writes()]
@@ -85,9 +87,7 @@ def test_a_second_install_writes_nothing(server: InstallServer, api: KubeApi) ->
     assert server.writes() == []
 
 
-def test_the_api_of_capacity_buffers_that_another_autoscaler_installed_is_used_as_it_is(
-    server: InstallServer, api: KubeApi
-) -> None:
+def test_capacity_buffer_crd_of_another_autoscaler_is_left_unchanged(server: InstallServer, api: KubeApi) -> None:
     theirs = crd("capacitybuffers", "autoscaling.x-k8s.io")
     server.store(f"{CRDS}/{theirs['metadata']['name']}", theirs)
 
@@ -97,7 +97,7 @@ def test_the_api_of_capacity_buffers_that_another_autoscaler_installed_is_used_a
     assert not any(path.endswith("capacitybuffers.autoscaling.x-k8s.io") for _, path in server.writes())
 
 
-def test_what_somebody_added_to_a_role_of_ours_is_taken_back(server: InstallServer, api: KubeApi) -> None:
+def test_rules_added_to_joinerys_role_are_reverted(server: InstallServer, api: KubeApi) -> None:
     install(api, all_objects())
     wanted = list(server.objects[CLUSTER_ROLE]["rules"])
     server.objects[CLUSTER_ROLE]["rules"].append({"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]})
@@ -108,7 +108,7 @@ def test_what_somebody_added_to_a_role_of_ours_is_taken_back(server: InstallServ
     assert server.objects[CLUSTER_ROLE]["rules"] == wanted
 
 
-def test_an_upgrade_removes_what_left_the_manifest_and_keeps_labels_of_others(
+def test_upgrade_removes_fields_dropped_from_the_manifest_and_keeps_foreign_labels(
     server: InstallServer, api: KubeApi
 ) -> None:
     old = crd()
@@ -124,7 +124,7 @@ def test_an_upgrade_removes_what_left_the_manifest_and_keeps_labels_of_others(
     assert server.objects[path]["metadata"]["labels"]["team"] == "platform"
 
 
-def test_a_binding_to_another_role_is_made_anew(server: InstallServer, api: KubeApi) -> None:
+def test_binding_to_another_role_is_recreated(server: InstallServer, api: KubeApi) -> None:
     install(api, rbac.objects())
     path = CLUSTER_ROLE.replace("clusterroles", "clusterrolebindings")
     server.objects[path]["roleRef"]["name"] = "cluster-admin"
@@ -133,7 +133,9 @@ def test_a_binding_to_another_role_is_made_anew(server: InstallServer, api: Kube
     assert server.objects[path]["roleRef"]["name"] == "joinery"
 
 
-def test_crds_of_karpenter_are_refused_before_anything_is_written(server: InstallServer, api: KubeApi) -> None:
+def test_existing_karpenter_crds_fail_the_install_before_anything_is_written(
+    server: InstallServer, api: KubeApi
+) -> None:
     server.store(f"{CRDS}/nodepools.karpenter.sh", crd("nodepools"))
 
     with pytest.raises(InstallError, match=r"already exist .* nodepools\.karpenter\.sh.* --adopt-crds"):
@@ -142,7 +144,7 @@ def test_crds_of_karpenter_are_refused_before_anything_is_written(server: Instal
     assert server.writes() == []
 
 
-def test_crds_of_karpenter_are_taken_over_when_told_to(server: InstallServer, api: KubeApi) -> None:
+def test_karpenter_crds_are_adopted_with_adopt_crds(server: InstallServer, api: KubeApi) -> None:
     server.store(f"{CRDS}/nodepools.karpenter.sh", crd("nodepools"))
 
     lines = install(api, all_objects(), adopt_crds=True)
@@ -151,7 +153,7 @@ def test_crds_of_karpenter_are_taken_over_when_told_to(server: InstallServer, ap
     assert server.objects[f"{CRDS}/nodepools.karpenter.sh"]["metadata"]["labels"][MANAGED_BY] == "joinery"
 
 
-def test_crds_do_not_change_hands_while_karpenter_runs(server: InstallServer, api: KubeApi) -> None:
+def test_crds_are_not_adopted_while_karpenter_runs(server: InstallServer, api: KubeApi) -> None:
     server.store(f"{CRDS}/nodepools.karpenter.sh", crd("nodepools"))
     lease(server, "karpenter/karpenter-leader-election", "karpenter-7f", datetime.now(UTC))
 
@@ -161,7 +163,7 @@ def test_crds_do_not_change_hands_while_karpenter_runs(server: InstallServer, ap
     assert server.writes() == []
 
 
-def test_a_role_of_our_name_that_is_not_ours_is_refused(server: InstallServer, api: KubeApi) -> None:
+def test_foreign_role_with_joinerys_name_fails_the_install(server: InstallServer, api: KubeApi) -> None:
     role = {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": {"name": "joinery"}}
     server.store(CLUSTER_ROLE, role)
 
@@ -179,7 +181,7 @@ def test_a_namespace_that_somebody_made_beforehand_is_left_as_it_is(server: Inst
     assert server.objects["/api/v1/namespaces/joinery-system"]["metadata"]["labels"] == {"quota": "s"}
 
 
-def test_a_namespace_that_is_still_being_deleted_is_waited_for(server: InstallServer, api: KubeApi) -> None:
+def test_terminating_namespace_fails_the_install_with_advice_to_wait(server: InstallServer, api: KubeApi) -> None:
     install(api, all_objects())
     server.objects["/api/v1/namespaces/joinery-system"]["metadata"]["deletionTimestamp"] = "2026-11-25T03:00:00Z"
     server.requests.clear()
@@ -190,7 +192,7 @@ def test_a_namespace_that_is_still_being_deleted_is_waited_for(server: InstallSe
     assert server.writes() == []
 
 
-def test_a_lost_answer_does_not_create_twice(server: InstallServer, api: KubeApi) -> None:
+def test_lost_response_does_not_create_an_object_twice(server: InstallServer, api: KubeApi) -> None:
     server.fail("POST", "clusterroles", 504, "Timeout", after=True)
 
     lines = install(api, all_objects())
@@ -199,7 +201,7 @@ def test_a_lost_answer_does_not_create_twice(server: InstallServer, api: KubeApi
     assert CLUSTER_ROLE in server.objects
 
 
-def test_somebody_who_writes_in_between_is_read_again(server: InstallServer, api: KubeApi) -> None:
+def test_write_conflict_is_retried(server: InstallServer, api: KubeApi) -> None:
     install(api, all_objects())
     server.objects[CLUSTER_ROLE]["rules"] = []
     server.fail("PATCH", "clusterroles", 409, "Conflict")
@@ -208,7 +210,7 @@ def test_somebody_who_writes_in_between_is_read_again(server: InstallServer, api
     assert server.objects[CLUSTER_ROLE]["rules"]
 
 
-def test_somebody_who_always_writes_in_between_ends_it_with_a_sentence(server: InstallServer, api: KubeApi) -> None:
+def test_repeated_write_conflicts_fail_with_a_clear_message(server: InstallServer, api: KubeApi) -> None:
     install(api, all_objects())
     server.objects[CLUSTER_ROLE]["rules"] = []
     for _ in range(5):
@@ -218,7 +220,7 @@ def test_somebody_who_always_writes_in_between_ends_it_with_a_sentence(server: I
         install(api, all_objects())
 
 
-def test_a_throttled_install_goes_on(server: InstallServer, api: KubeApi) -> None:
+def test_throttled_install_retries_and_completes(server: InstallServer, api: KubeApi) -> None:
     server.fail("POST", "serviceaccounts", 429, "TooManyRequests")
     assert "serviceaccount/joinery created" in install(api, all_objects())
 
@@ -231,7 +233,7 @@ def test_an_install_that_stopped_halfway_may_be_repeated(server: InstallServer, 
     assert "serviceaccount/joinery created" in install(api, all_objects())
 
 
-def test_a_user_without_rights_learns_why(server: InstallServer, tmp_path: Path) -> None:
+def test_unauthorized_user_gets_the_servers_reason(server: InstallServer, tmp_path: Path) -> None:
     kubeconfig = server.kubeconfig(tmp_path / "nobody.conf", token="nobody")
     with (
         KubeApi.from_kubeconfig(str(kubeconfig)) as api,
@@ -240,7 +242,7 @@ def test_a_user_without_rights_learns_why(server: InstallServer, tmp_path: Path)
         install(api, all_objects())
 
 
-def test_karpenter_runs_as_long_as_it_renews_its_lease(server: InstallServer, api: KubeApi) -> None:
+def test_karpenter_counts_as_running_while_it_renews_its_lease(server: InstallServer, api: KubeApi) -> None:
     assert describe_running_karpenter(api, NOW) is None
 
     lease(server, "kube-system/karpenter-leader-election", "karpenter-7f", NOW - timedelta(seconds=14))
@@ -250,7 +252,7 @@ def test_karpenter_runs_as_long_as_it_renews_its_lease(server: InstallServer, ap
     assert describe_running_karpenter(api, NOW + timedelta(seconds=2)) is None
 
 
-def test_a_lease_that_was_released_or_is_another_programs_is_no_karpenter(server: InstallServer, api: KubeApi) -> None:
+def test_released_or_unrelated_lease_does_not_count_as_a_running_karpenter(server: InstallServer, api: KubeApi) -> None:
     lease(server, "kube-system/karpenter-leader-election", "", NOW)
     lease(server, "kube-system/kube-scheduler", "cp0", NOW)
 
@@ -272,7 +274,7 @@ def test_uninstall_removes_what_install_made_and_keeps_the_crds(server: InstallS
     assert uninstall(api) == lines[-1:]
 
 
-def test_uninstall_takes_away_rights_before_the_guard_and_the_namespace_last(
+def test_uninstall_deletes_permissions_before_the_admission_policy_and_the_namespace_last(
     server: InstallServer, api: KubeApi
 ) -> None:
     install(api, all_objects())
@@ -285,7 +287,7 @@ def test_uninstall_takes_away_rights_before_the_guard_and_the_namespace_last(
     assert deleted[-1] == "/api/v1/namespaces/joinery-system"
 
 
-def test_a_crd_goes_when_it_is_named(server: InstallServer, api: KubeApi) -> None:
+def test_crd_is_deleted_when_named_in_delete_crds(server: InstallServer, api: KubeApi) -> None:
     install(api, all_objects())
 
     lines = uninstall(api, delete_crds=("nodepools.karpenter.sh",))
@@ -312,7 +314,7 @@ def claim(server: InstallServer) -> str:
     return path
 
 
-def test_uninstall_refuses_while_instances_stand_and_says_what_to_do_first(server: InstallServer, api: KubeApi) -> None:
+def test_uninstall_fails_while_nodeclaims_exist_and_says_what_to_do_first(server: InstallServer, api: KubeApi) -> None:
     install(api, all_objects())
     claim(server)
     server.requests.clear()
@@ -325,7 +327,7 @@ def test_uninstall_refuses_while_instances_stand_and_says_what_to_do_first(serve
     assert server.writes() == []
 
 
-def test_uninstall_says_how_to_use_an_emptied_node_again(server: InstallServer, api: KubeApi) -> None:
+def test_uninstall_says_how_to_use_a_drained_node_again(server: InstallServer, api: KubeApi) -> None:
     install(api, all_objects())
     path = claim(server)
     server.store(
@@ -349,7 +351,7 @@ def test_uninstall_refuses_while_a_daemon_runs_in_another_namespace(server: Inst
         uninstall(api)
 
 
-def test_uninstall_refuses_while_a_daemon_runs(server: InstallServer, api: KubeApi) -> None:
+def test_uninstall_fails_while_a_daemon_runs(server: InstallServer, api: KubeApi) -> None:
     install(api, all_objects())
     lease(server, "joinery-system/joinery", "cp0", datetime.now(UTC))
 
@@ -372,7 +374,7 @@ def test_force_leaves_instances_running_but_no_finalizer_of_ours(server: Install
     assert server.objects[f"{CLASSES}/default"]["metadata"]["finalizers"] == []
 
 
-def test_force_lifts_the_cordons_of_joinery_and_no_others(server: InstallServer, api: KubeApi) -> None:
+def test_force_uncordons_only_nodes_that_joinery_cordoned(server: InstallServer, api: KubeApi) -> None:
     install(api, all_objects())
     booked = server.objects[claim(server)]
     booked["metadata"]["annotations"] = {"joinery.sh/booked-for": "default/train"}
@@ -387,7 +389,9 @@ def test_force_lifts_the_cordons_of_joinery_and_no_others(server: InstallServer,
 
 
 @pytest.mark.parametrize("key", ["joinery.sh/memory-full", "joinery.sh/moving-replica"])
-def test_no_fixed_worker_keeps_a_soft_taint(server: InstallServer, api: KubeApi, key: str) -> None:
+def test_uninstall_removes_joinerys_soft_taints_from_fixed_workers(
+    server: InstallServer, api: KubeApi, key: str
+) -> None:
     install(api, all_objects())
     own = {"key": "domain", "effect": "NoSchedule"}
     taints = [own, {"key": key, "effect": "PreferNoSchedule"}]
@@ -397,7 +401,7 @@ def test_no_fixed_worker_keeps_a_soft_taint(server: InstallServer, api: KubeApi,
     assert server.objects["/api/v1/nodes/worker"]["spec"]["taints"] == [own]
 
 
-def test_claims_of_karpenter_itself_are_not_touched(server: InstallServer, api: KubeApi) -> None:
+def test_uninstall_does_not_touch_karpenters_own_nodeclaims(server: InstallServer, api: KubeApi) -> None:
     server.store(f"{CRDS}/nodeclaims.karpenter.sh", crd())
     path = claim(server)
 
@@ -406,14 +410,14 @@ def test_claims_of_karpenter_itself_are_not_touched(server: InstallServer, api: 
     assert server.objects[path]["metadata"]["finalizers"] == ["karpenter.sh/termination", "example.com/other"]
 
 
-def test_every_rule_says_why() -> None:
+def test_every_rbac_rule_has_a_reason_and_no_wildcard() -> None:
     rules = [rule for grant in rbac.grants() for rule in grant.rules]
 
     assert all(rule.reason and rule.verbs and rule.resources for rule in rules)
     assert not any("*" in part for rule in rules for part in (*rule.verbs, *rule.resources, rule.group))
 
 
-def test_conditions_may_be_written_and_what_people_wrote_may_not() -> None:
+def test_rbac_allows_writing_the_status_of_nodeoverlays_but_not_their_spec() -> None:
     verbs = {what: rule.verbs for rule in rbac.cluster_rules() for what in rule.resources}
 
     assert verbs["nodeoverlays/status"] == ("get", "update", "patch")

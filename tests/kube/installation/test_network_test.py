@@ -1,4 +1,4 @@
-"""The DaemonSet that tests starting nodes comes and goes with an installation, and never stops one."""
+"""The DaemonSet that tests new nodes is installed and uninstalled with Joinery, and never fails an install."""
 
 import pytest
 
@@ -18,7 +18,9 @@ DAEMON_SET = network_test_manifest(names.NAMESPACE)
 
 
 @pytest.mark.parametrize("status", [400, 403, 422, 500], ids=["Kyverno", "Gatekeeper", "policy", "dead webhook"])
-def test_a_refusal_is_told_and_stops_no_installation(status: int, server: InstallServer, api: KubeApi) -> None:
+def test_rejected_daemonset_is_reported_and_does_not_fail_the_install(
+    status: int, server: InstallServer, api: KubeApi
+) -> None:
     server.fail("POST", "daemonsets", status)
 
     *others, last = install(api, [DAEMON_SET, *rbac.objects()])
@@ -29,7 +31,7 @@ def test_a_refusal_is_told_and_stops_no_installation(status: int, server: Instal
     assert install(api, [DAEMON_SET]) == [f"daemonset.apps/{names.NETWORK_TEST} created"]
 
 
-def test_an_uninstallation_removes_it_and_the_label_of_a_test_under_way(server: InstallServer, api: KubeApi) -> None:
+def test_uninstall_removes_the_daemonset_and_the_label_of_a_running_test(server: InstallServer, api: KubeApi) -> None:
     install(api, [DAEMON_SET, *rbac.objects()])
     labels = {names.NETWORK_TEST_SINCE: "20261125T030000Z", "role": "worker"}
     server.store("/api/v1/nodes/worker", {"metadata": {"name": "worker", "labels": labels}})

@@ -74,7 +74,7 @@ def test_a_namespace_of_the_users_own_has_the_copy_until_joinery_is_uninstalled(
     assert names.SETTINGS.encode() not in api.get(api_paths.namespaces("ops"))
 
 
-def test_whoever_cannot_read_the_settings_file_pauses_the_daemon_in_its_namespace(api, tmp_path, monkeypatch):
+def test_pause_finds_the_daemons_namespace_without_a_readable_settings_file(api, tmp_path, monkeypatch):
     api.create(api_paths.namespaces(), {"metadata": {"name": "ops"}})
     joinery(tmp_path, "install", "--namespace", "ops", settings=SHARED | {"namespace": "ops"})
     closed = tmp_path / "agent.yaml"
@@ -90,7 +90,7 @@ def test_whoever_cannot_read_the_settings_file_pauses_the_daemon_in_its_namespac
     assert not read_state_configmap(api, "ops").paused
 
 
-def test_no_address_or_path_is_taken_from_the_cluster_and_later_settings_are_passed_over(api, tmp_path):
+def test_addresses_paths_and_unknown_settings_in_the_clusters_copy_are_ignored(api, tmp_path):
     joinery(tmp_path, "install")
     annotate(api, json.dumps(SHARED | SECRET | {"kubeconfig": "/tmp/other", "ofALaterRelease": 1}))
 
@@ -106,7 +106,7 @@ def test_a_damaged_copy_is_named(api, tmp_path, text):
         read_settings(api)
 
 
-def test_the_empty_constraints_that_the_first_start_copies_do_not_outdate_the_copy():
+def test_empty_default_spread_constraints_do_not_change_the_settings_digest():
     first = {"clusterName": "team", "region": "eu-west-1"}
 
     assert digest(parse(first, "")) == digest(parse(first | {"defaultSpreadConstraints": []}, ""))

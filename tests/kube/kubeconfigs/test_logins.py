@@ -1,4 +1,4 @@
-"""A kubeconfig means what it means to kubectl, or is refused with the cause. No error has the token."""
+"""A kubeconfig is read as kubectl reads it, or is rejected with the cause. No error contains the token."""
 
 import base64
 import json
@@ -90,7 +90,9 @@ def test_the_token_is_the_one_that_kubectl_would_send(case: str, tmp_path: Path)
 
 
 @pytest.mark.parametrize("cause", REFUSED)
-def test_a_refusal_has_the_cause_and_not_the_token(cause: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_kubeconfig_error_has_the_cause_but_not_the_token(
+    cause: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # With an unreadable folder in PATH, as after `su`, a missing program gives "permission denied".
     monkeypatch.setenv("PATH", "/usr/bin:/bin")
     with pytest.raises(KubeError, match=cause) as raised:
@@ -118,7 +120,7 @@ def test_an_auth_provider_gives_its_id_token(tmp_path: Path) -> None:
     assert connection.load(path).authorization() == f"Bearer {token}"
 
 
-def test_a_plugin_beside_the_kubeconfig_is_heard_and_told_of_the_cluster(tmp_path: Path, capfd) -> None:
+def test_exec_plugin_beside_the_kubeconfig_gets_cluster_info_and_its_stderr_is_shown(tmp_path: Path, capfd) -> None:
     (tmp_path / "login").write_text(f'#!/bin/sh\necho "$KUBERNETES_EXEC_INFO" >&2\n{answer(token=TOKEN)}')
     (tmp_path / "login").chmod(0o755)
     connection.load(written(tmp_path, plugin("", command="./login", provideClusterInfo=True, interactiveMode="Never")))

@@ -1,3 +1,5 @@
+"""The CRDs and reference pages that are generated from the models are valid and up to date."""
+
 import json
 import subprocess
 import sys
@@ -48,14 +50,14 @@ def root_of(spec: Crd) -> dict[str, Any]:
     return root
 
 
-def test_what_is_committed_is_what_the_models_say() -> None:
+def test_committed_generated_files_match_the_models() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "agent.manifests", "--check"], cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_the_generator_says_how_it_is_used() -> None:
+def test_generator_without_arguments_prints_its_usage() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "agent.manifests"], cwd=ROOT, capture_output=True, text=True, check=False
     )
@@ -83,7 +85,7 @@ def test_every_field_is_described_once_for_crd_and_page(spec: Crd) -> None:
 
 
 @pytest.mark.parametrize("spec", CRDS, ids=lambda spec: spec.kind)
-def test_the_crd_is_marked_as_ours_and_scoped_as_its_group_has_it(spec: Crd) -> None:
+def test_crd_has_the_managed_by_label_and_the_scope_of_its_api_group(spec: Crd) -> None:
     found = yaml.safe_load((ROOT / "agent/crds" / spec.file).read_text("utf-8"))
     assert json.loads(json.dumps(crd(spec))) == found
     assert found["metadata"]["labels"] == {"app.kubernetes.io/managed-by": "joinery"}
@@ -91,7 +93,7 @@ def test_the_crd_is_marked_as_ours_and_scoped_as_its_group_has_it(spec: Crd) -> 
     assert (found["spec"]["scope"], found["spec"]["names"]["categories"]) == scoped
 
 
-def test_defaults_are_karpenters() -> None:
+def test_crd_defaults_match_karpenters() -> None:
     pool = {path: schema.get("default") for path, schema in schemas(root_of(CRDS[0]))}
     template = ".spec.template.spec"
     assert pool[f"{template}.expireAfter"] == "720h"
@@ -114,7 +116,7 @@ def test_defaults_are_karpenters() -> None:
     assert pool[".status.observedGeneration"] == -1
 
 
-def test_a_pool_can_be_scaled() -> None:
+def test_nodepool_crd_has_the_scale_subresource() -> None:
     (version,) = crd(CRDS[0])["spec"]["versions"]
     assert version["subresources"]["scale"] == {
         "specReplicasPath": ".spec.replicas",

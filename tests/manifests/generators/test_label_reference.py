@@ -1,3 +1,5 @@
+"""The label reference describes every node label, each with a valid example value."""
+
 from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.manifests.generators.label_reference import SECTIONS
 from agent.model.labels import AWS_LABELS, LABELS_SET_AT_LAUNCH, is_possible_label_value

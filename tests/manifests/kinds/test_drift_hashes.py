@@ -1,3 +1,5 @@
+"""Which changes to a NodePool or an EC2NodeClass change its drift hash, and which do not."""
+
 import copy
 from typing import Any
 
@@ -58,11 +60,11 @@ def test_a_change_of_the_template_changes_the_pools_hash(change: tuple[str, Json
     ],
     ids=lambda change: change[0],
 )
-def test_what_is_compared_elsewhere_or_means_the_same_keeps_the_pools_hash(change: tuple[str, Json]) -> None:
+def test_non_static_fields_and_equivalent_values_do_not_change_the_nodepool_hash(change: tuple[str, Json]) -> None:
     assert pool_hash(change) == pool_hash()
 
 
-def test_the_order_of_a_list_keeps_the_pools_hash() -> None:
+def test_list_order_does_not_change_the_nodepool_hash() -> None:
     assert pool_hash((f"{T}.taints", TAINTS)) == pool_hash((f"{T}.taints", TAINTS[::-1]))
 
 
@@ -88,7 +90,7 @@ def test_the_order_of_a_list_keeps_the_pools_hash() -> None:
     ],
     ids=str,
 )
-def test_a_change_of_the_machine_changes_the_classs_hash(change: tuple[str, Json]) -> None:
+def test_change_of_instance_configuration_changes_the_nodeclass_hash(change: tuple[str, Json]) -> None:
     assert class_hash(change) != class_hash()
 
 
@@ -108,11 +110,11 @@ def test_a_change_of_the_machine_changes_the_classs_hash(change: tuple[str, Json
     ],
     ids=lambda change: change[0],
 )
-def test_what_selects_and_what_is_zero_keeps_the_classs_hash(change: tuple[str, Json]) -> None:
+def test_selectors_and_default_values_do_not_change_the_nodeclass_hash(change: tuple[str, Json]) -> None:
     assert class_hash(change) == class_hash()
 
 
-def test_a_class_has_the_hash_that_0_7_0_gave_it_also_with_the_default_of_ami_drift_action() -> None:
+def test_nodeclass_hash_is_the_same_as_in_0_7_0_also_with_the_default_ami_drift_action() -> None:
     assert class_hash() == class_hash(("spec.amiDriftAction", "ReplaceNode")) == "14621528001819014807"
     assert class_hash(("spec.keyName", "ops")) == "834953698463604654"
     assert "ReplaceNode" in parse_node_class(changed(CLASS, ("spec.amiDriftAction", "InPlace"))).faults[0]
@@ -132,14 +134,14 @@ def test_a_label_without_a_value_changes_the_pools_hash() -> None:
     assert pool_hash((labels, {"a": "b", "spare": ""})) != pool_hash((labels, {"a": "b"}))
 
 
-def test_the_family_counts_and_not_who_says_it() -> None:
+def test_ami_family_gives_the_same_hash_whether_set_directly_or_by_alias() -> None:
     by_alias: dict[str, Any] = copy.deepcopy(CLASS)
     del by_alias["spec"]["amiFamily"]
     by_alias["spec"]["amiSelectorTerms"] = [{"alias": "ubuntu@latest"}]
     assert parse_node_class(by_alias).hash == class_hash()
 
 
-def test_a_hash_that_the_object_carries_counts_only_where_files_are_taken_as_given() -> None:
+def test_hash_annotation_is_used_only_with_given_hash() -> None:
     annotations = {"karpenter.sh/nodepool-hash": "42", "karpenter.sh/nodepool-hash-version": "v3"}
     pool = changed(POOL, ("metadata.annotations", annotations))
     assert parse_node_pool(pool).hash == pool_hash()
@@ -150,5 +152,5 @@ def test_a_hash_that_the_object_carries_counts_only_where_files_are_taken_as_giv
     assert (found.hash, found.hash_version) == ("7", "v6")
 
 
-def test_a_pool_that_carries_no_hash_gets_one_even_where_files_are_taken_as_given() -> None:
+def test_nodepool_without_hash_annotation_gets_a_computed_hash_even_with_given_hash() -> None:
     assert parse_node_pool(POOL, use_annotated_hash=True).hash == pool_hash()

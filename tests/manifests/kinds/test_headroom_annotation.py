@@ -1,4 +1,4 @@
-"""The annotation that keeps room ahead of need."""
+"""Parsing of the headroom annotation, which reserves free capacity before pods need it."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def test_entries_are_read_with_their_window() -> None:
         ("- {replicas: 5000, requests: {}}", f"{AT}[0].replicas: "),
     ],
 )
-def test_what_is_wrong_is_told_at_its_place_and_no_room_is_kept(text: str, told: str) -> None:
+def test_invalid_entry_is_reported_with_its_path_and_no_headroom_is_reserved(text: str, told: str) -> None:
     rooms, wrong = parse_headroom(text)
     assert rooms == ()
     assert [line.startswith(told) and line.endswith("; no room is kept") for line in wrong] == [True], wrong

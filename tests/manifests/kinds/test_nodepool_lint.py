@@ -1,4 +1,4 @@
-"""Files that the API server would accept or refuse for the wrong reason: each gets the cause and the cure."""
+"""Mistakes that the API server would accept, or reject for the wrong reason, get their cause and a fix."""
 
 import json
 from pathlib import Path
@@ -47,7 +47,7 @@ def requirement(label: str, operator: str, *values: str) -> dict[str, Any]:
         ({"cpu": "16Gi"}, "write a plain number, such as 16"),
     ],
 )
-def test_a_limit_that_cannot_be_meant_is_a_fault(limits: dict[str, Any], cure: str) -> None:
+def test_limit_with_an_unknown_resource_or_wrong_unit_is_an_error(limits: dict[str, Any], cure: str) -> None:
     done = check(changed(POOL, ("spec.limits", limits)))
     assert done.exit_code == 1
     assert cure in done.stderr
@@ -59,7 +59,7 @@ def test_limits_of_real_resources_pass() -> None:
     assert (done.exit_code, done.stderr) == (0, "")
 
 
-def test_a_stored_pool_with_such_a_limit_keeps_working_and_gets_a_note() -> None:
+def test_stored_nodepool_with_an_unknown_limit_still_works_and_gets_a_warning() -> None:
     stored = changed(POOL, ("spec.limits", {"CPU": 4, "nodes": 2}), ("metadata.uid", "1234"))
     pool = parse_node_pool(stored)
     assert (pool.faults, pool.limits["nodes"]) == ((), 2)
@@ -77,7 +77,7 @@ def test_a_stored_pool_with_such_a_limit_keeps_working_and_gets_a_note() -> None
         (requirement("network-bandwidth", "Gt", "10"), "is in Mbit/s: write 10000"),
     ],
 )
-def test_a_requirement_in_the_wrong_unit_is_a_fault(wrong: dict[str, Any], cure: str) -> None:
+def test_requirement_in_the_wrong_unit_is_an_error(wrong: dict[str, Any], cure: str) -> None:
     for obj in (changed(LIMITED, (REQUIREMENT, wrong)), changed(OVERLAY, ("spec.requirements.0", wrong))):
         done = check(obj)
         assert done.exit_code == 1
@@ -97,7 +97,7 @@ def test_check_warns_of_a_pool_without_limits_or_architecture() -> None:
     assert check(changed(POOL, (REQUIREMENT, requirement("family", "In", "m7i")), ("spec.replicas", 2))).stderr == ""
 
 
-def test_check_says_that_a_pool_without_a_capacity_type_buys_spot() -> None:
+def test_check_warns_that_a_nodepool_without_a_capacity_type_launches_spot() -> None:
     done = check(changed(LIMITED, ("spec.template.spec.requirements", [requirement("family", "In", "m7i")])))
     assert done.exit_code == 0
     assert "no capacity type is named, so spot instances are bought" in " ".join(done.stderr.split())
@@ -113,7 +113,7 @@ def test_check_says_that_a_pool_without_a_capacity_type_buys_spot() -> None:
         ({"systemReserved": "512m"}, "spec.kubelet.systemReserved: must be"),
     ],
 )
-def test_a_reserve_in_the_wrong_unit_is_a_fault(kubelet: dict[str, Any], said: str) -> None:
+def test_reserve_in_the_wrong_unit_is_an_error(kubelet: dict[str, Any], said: str) -> None:
     done = check(changed(CLASS, ("spec.kubelet", kubelet)))
     assert done.exit_code == 1
     assert said in done.stderr
@@ -149,7 +149,7 @@ def test_a_value_that_needs_quotes_is_quoted_as_written(spelt: str) -> None:
         ("apiVersion: karpenter.sh/v1\nKind: NodePool\n", "Kind: unknown field (did you mean kind?)"),
     ],
 )
-def test_the_cause_of_an_unreadable_head_is_named(text: str, cause: str) -> None:
+def test_malformed_start_of_a_document_is_reported_with_its_cause(text: str, cause: str) -> None:
     done = check(text)
     assert done.exit_code == 1
     assert cause in done.stderr
@@ -164,7 +164,7 @@ def test_the_cause_of_an_unreadable_head_is_named(text: str, cause: str) -> None
         ("v1, kind: Pod", "{nodeSelector: {v: 1.10}, containers: [{name: a}]}", 'must be a string (write "1.10")'),
     ],
 )
-def test_plan_with_reports_the_same_faults_as_plan_f(tmp_path: Path, kind: str, spec: str, fault: str) -> None:
+def test_plan_with_reports_the_same_errors_as_plan_f(tmp_path: Path, kind: str, spec: str, fault: str) -> None:
     (base := tmp_path / "base.json").write_text(json.dumps(POOL) + json.dumps(CLASS))
     (edit := tmp_path / "edit.yaml").write_text(f"{{apiVersion: {kind}, metadata: {{name: x}}, spec: {spec}}}")
     for option in ("-f", "--with"):

@@ -1,3 +1,5 @@
+"""NodePool and EC2NodeClass manifests are parsed into the engine's model, with defaults, units and errors."""
+
 import re
 from datetime import UTC, datetime
 
@@ -28,7 +30,7 @@ def test_a_minimal_pool_has_karpenters_defaults() -> None:
     assert pool.limits == {}
 
 
-def test_every_field_of_a_pool_arrives_in_the_engines_units() -> None:
+def test_every_nodepool_field_is_converted_to_the_engines_units() -> None:
     pool = parse_node_pool(
         changed(
             POOL,
@@ -62,11 +64,11 @@ def test_an_empty_list_of_budgets_is_no_limit_and_not_the_default() -> None:
     assert parse_node_pool(changed(POOL, ("spec.disruption.budgets", []))).budgets == ()
 
 
-def test_never_expires_is_no_age() -> None:
+def test_expire_after_never_means_no_expiry() -> None:
     assert parse_node_pool(changed(POOL, (f"{T}.expireAfter", "Never"))).expire_after_seconds is None
 
 
-def test_a_limit_beyond_every_number_is_no_fault_and_no_limit() -> None:
+def test_maximum_int64_limit_is_valid() -> None:
     pool = parse_node_pool(changed(POOL, ("spec.limits.cpu", "9223372036854775807")))
     assert (pool.faults, pool.limits["cpu"]) == ((), 2**63 - 1)
 
@@ -85,13 +87,13 @@ def test_older_names_of_labels_become_the_stable_ones(old: str, new: str) -> Non
     assert pool.requirements == (Requirement(new, "Exists"),)
 
 
-def test_a_broken_part_is_a_fault_and_the_rest_is_read() -> None:
+def test_invalid_field_is_an_error_and_the_rest_is_parsed() -> None:
     pool = parse_node_pool(changed(POOL, (f"{T}.requirements.0.operator", "Within"), ("spec.weight", 5)))
     assert pool.faults == (f'{T}.requirements[0].operator: unknown operator "Within"',)
     assert (pool.weight, pool.node_class, pool.requirements) == (5, "class", ())
 
 
-def test_a_pool_of_which_too_little_is_left_keeps_its_name_and_faults() -> None:
+def test_nodepool_without_required_fields_still_has_its_name_and_errors() -> None:
     pool = parse_node_pool({"metadata": {"name": "pool", "uid": "u"}})
     assert (pool.name, pool.meta.uid, pool.node_class) == ("pool", "u", "")
     assert pool.faults == ("apiVersion: is required", "kind: is required", "spec: is required")
@@ -116,14 +118,14 @@ def test_the_status_of_a_pool_is_read() -> None:
     )
 
 
-def test_an_unknown_capacity_type_beside_a_known_one_is_only_noted() -> None:
+def test_unknown_capacity_type_beside_a_known_one_is_only_a_warning() -> None:
     requirement = {"key": "karpenter.sh/capacity-type", "operator": "In", "values": ["spot", "sport"]}
     pool = parse_node_pool(changed(POOL, (f"{T}.requirements.0", requirement)))
     assert pool.faults == ()
     assert f"{T}.requirements[0].values: ignoring the unknown capacity type sport" in pool.notes
 
 
-def test_what_means_nothing_without_eks_is_accepted_and_noted() -> None:
+def test_eks_only_ami_family_is_parsed_with_a_warning() -> None:
     found = parse_node_class(changed(CLASS, ("spec.amiFamily", "Windows2022")))
     assert found.faults == ()
     assert found.spec is not None
@@ -131,7 +133,7 @@ def test_what_means_nothing_without_eks_is_accepted_and_noted() -> None:
     assert said == ["spec.amiFamily"]
 
 
-def test_a_class_gives_its_pinned_images_and_conditions() -> None:
+def test_nodeclass_status_provides_pinned_amis_and_conditions() -> None:
     amis = [
         {
             "id": "ami-1",
@@ -147,7 +149,7 @@ def test_a_class_gives_its_pinned_images_and_conditions() -> None:
     assert found.status == status
 
 
-def test_a_class_without_the_least_has_no_spec_but_its_faults() -> None:
+def test_nodeclass_without_required_fields_has_errors_and_no_spec() -> None:
     found = parse_node_class(changed(CLASS, ("spec", {"amiFamily": "Ubuntu"})))
     assert found.spec is None
     assert found.faults == (
@@ -156,7 +158,7 @@ def test_a_class_without_the_least_has_no_spec_but_its_faults() -> None:
     )
 
 
-def test_a_class_without_metadata_options_has_karpenters() -> None:
+def test_nodeclass_without_metadata_options_has_karpenters_defaults() -> None:
     spec = EC2NodeClassSpec.model_validate(CLASS["spec"])
     options = spec.metadata_options
     assert (options.http_endpoint, options.http_protocol_ipv6) == ("enabled", "disabled")
@@ -167,7 +169,7 @@ def test_a_class_without_metadata_options_has_karpenters() -> None:
     ("alias", "family"),
     [("al2023@latest", "AL2023"), ("ubuntu@24.04", "Ubuntu"), ("flatcar@latest", "Flatcar"), ("rhel@9", "RHEL")],
 )
-def test_an_alias_says_the_family(alias: str, family: str) -> None:
+def test_alias_determines_the_ami_family(alias: str, family: str) -> None:
     spec = {**CLASS["spec"], "amiFamily": None, "amiSelectorTerms": [{"alias": alias}]}
     found = parse_node_class({**CLASS, "spec": spec})
     assert found.faults == ()
@@ -175,7 +177,7 @@ def test_an_alias_says_the_family(alias: str, family: str) -> None:
     assert found.spec.family == family
 
 
-def test_kubelet_fields_nobody_checks_are_kept_as_written() -> None:
+def test_unvalidated_kubelet_fields_are_passed_through() -> None:
     kubelet = {"maxPods": 50, "evictionHard": {"memory.available": "5%"}, "featureGates": {"X": True}}
     found = parse_node_class(changed(CLASS, ("spec.kubelet", kubelet)))
     assert found.faults == ()
@@ -183,7 +185,7 @@ def test_kubelet_fields_nobody_checks_are_kept_as_written() -> None:
     assert found.spec.kubelet == kubelet
 
 
-def test_a_class_lays_its_kubelet_settings_over_the_clusters() -> None:
+def test_nodeclass_kubelet_settings_override_the_clusters() -> None:
     cluster = KubeletSettings(max_pods=110, kube_reserved=Resources(cpu_milli=100), eviction_storage="15%")
     merged = kubelet_settings(cluster, {"maxPods": 20, "systemReserved": {"memory": "1Gi", "pid": "100"}})
     assert merged == KubeletSettings(
@@ -198,23 +200,23 @@ def test_a_class_lays_its_kubelet_settings_over_the_clusters() -> None:
     ("text", "seconds"),
     [("0", 0), ("0s", 0), ("90s", 90), ("1h30m", 5400), ("1.5h", 5400), ("1ms", 1), ("1500ms", 2), ("720h", 2_592_000)],
 )
-def test_durations_are_gos(text: str, seconds: int) -> None:
+def test_durations_are_parsed_as_in_go(text: str, seconds: int) -> None:
     assert parse_duration(text) == seconds
 
 
 @pytest.mark.parametrize("text", ["", "1", "1d", "h", "-1h", "1h ", "1 h", "9999999h", "1" * 70 + "h", "Never"])
-def test_what_go_would_not_parse_is_no_duration(text: str) -> None:
+def test_duration_that_go_would_not_parse_is_rejected(text: str) -> None:
     with pytest.raises(DurationError):
         parse_duration(text)
 
 
-def test_never_and_unset_are_no_duration_at_all() -> None:
+def test_never_and_unset_durations_parse_as_none() -> None:
     assert parse_duration_or_never("Never") is None
     assert parse_duration_or_never(None) is None
 
 
 @pytest.mark.parametrize("limit", [1, 7, 10, 58, 64, 99, 100, 305, 64_000])
-def test_a_pattern_of_numbers_matches_exactly_those(limit: int) -> None:
+def test_number_range_pattern_matches_exactly_one_to_the_limit(limit: int) -> None:
     pattern = re.compile(integer_range_pattern(limit))
     near = {0, 1, 2, 9, 10, 11, limit - 1, limit, limit + 1, limit * 10, *range(0, limit + 200, max(1, limit // 500))}
     for number in near:
@@ -243,7 +245,7 @@ def disk(device: str, size: str = "100Gi", **more: object) -> dict[str, object]:
         ("Custom", [disk("/dev/sdb")], 0),
     ],
 )
-def test_pods_write_on_the_file_system_of_the_familys_root_device(
+def test_ephemeral_storage_is_the_file_system_size_of_the_familys_root_device(
     family: str, mappings: list[object], gib: int
 ) -> None:
     """Less than the volume: partitions for booting and inodes take their share."""
@@ -254,7 +256,7 @@ def test_pods_write_on_the_file_system_of_the_familys_root_device(
     assert root_volume_bytes(spec) >> 30 == gib
 
 
-def test_labels_of_eks_auto_mode_are_karpenters_and_a_note_says_so() -> None:
+def test_eks_auto_mode_labels_are_mapped_to_karpenters_with_a_warning() -> None:
     requirement = {"key": "eks.amazonaws.com/instance-family", "operator": "In", "values": ["g5"]}
     found = parse_node_pool(changed(POOL, ("spec.template.spec.requirements", [requirement])))
     assert [r.key for r in found.requirements] == ["karpenter.k8s.aws/instance-family"]
@@ -263,13 +265,13 @@ def test_labels_of_eks_auto_mode_are_karpenters_and_a_note_says_so() -> None:
     assert "karpenter.k8s.aws/instance-family" in found.notes[0]
 
 
-def test_a_class_whose_disks_are_none_of_kubelets_gets_a_note() -> None:
+def test_block_device_mappings_without_the_root_device_get_a_warning() -> None:
     notes = parse_node_class(changed(CLASS, ("spec.blockDeviceMappings", [disk("/dev/xvda")]))).notes
     assert [note.partition(",")[0] for note in notes] == ["spec.blockDeviceMappings: none is /dev/sda1"]
     assert parse_node_class(changed(CLASS, ("spec.blockDeviceMappings", [disk("/dev/sda1")]))).notes == ()
 
 
-def test_a_custom_image_must_combine_its_local_disks_itself() -> None:
+def test_raid0_with_a_custom_ami_family_gets_a_warning() -> None:
     images = ("spec.amiSelectorTerms", [{"id": "ami-0123456789abcdef0"}])
     raid = changed(CLASS, ("spec.instanceStorePolicy", "RAID0"))
     assert parse_node_class(raid).notes == ()
@@ -277,13 +279,13 @@ def test_a_custom_image_must_combine_its_local_disks_itself() -> None:
     assert [note.partition(":")[0] for note in custom.notes] == ["spec.instanceStorePolicy"]
 
 
-def test_reserves_are_laid_over_the_clusters_one_by_one_as_kubelet_merges_its_files() -> None:
+def test_reserves_override_the_clusters_per_resource_as_in_kubelets_own_merge() -> None:
     cluster = KubeletSettings(kube_reserved=Resources(cpu_milli=100, memory_bytes=1 << 30))
     merged = kubelet_settings(cluster, {"kubeReserved": {"memory": "2Gi", "ephemeral-storage": "1Gi", "cpu": None}})
     assert merged.kube_reserved == Resources(cpu_milli=100, memory_bytes=2 << 30, ephemeral_storage_bytes=1 << 30)
 
 
-def test_kubelets_file_has_kubelets_types() -> None:
+def test_kubelet_configuration_values_are_converted_to_kubelets_types() -> None:
     written = {
         "featureGates": {"X": True},
         "kubeReserved": {"cpu": 1, "memory": "500Mi"},
@@ -317,7 +319,7 @@ def test_kubelets_file_has_kubelets_types() -> None:
         ([{"deviceName": "/dev/sdb", "ebs": {"volumeSize": "20Gi"}}], 2),
     ],
 )
-def test_the_disks_of_a_class_are_counted_with_the_images_own(mappings: list[object], count: int) -> None:
+def test_volume_count_of_a_nodeclass_includes_the_volumes_of_its_ami(mappings: list[object], count: int) -> None:
     assert (
         count_ebs_volumes(EC2NodeClassSpec.model_validate(CLASS["spec"] | {"blockDeviceMappings": mappings})) == count
     )

@@ -1,4 +1,4 @@
-"""userData is read as its reader on the machine reads it."""
+"""userData is validated the way the program that runs it on the instance would parse it."""
 
 import base64
 import gzip
@@ -45,7 +45,7 @@ def settings(text: str) -> dict[str, object]:
         ("[settings]\nkubernetes = 1\n", "settings.kubernetes must be a table"),
     ],
 )
-def test_settings_that_bottlerocket_would_not_take_are_told(text: str, sentence: str) -> None:
+def test_settings_that_bottlerocket_would_reject_are_reported(text: str, sentence: str) -> None:
     with pytest.raises(InvalidUserData) as error:
         settings(text)
     assert sentence in str(error.value)
@@ -78,7 +78,7 @@ a = 1
     }
 
 
-def test_settings_that_change_the_room_of_a_node_are_known_as_kubelets_fields() -> None:
+def test_bottlerocket_settings_that_affect_allocatable_are_mapped_to_kubelet_fields() -> None:
     text = '[settings.kubernetes]\nmax-pods = 58\nlog-level = 3\n[settings.kubernetes.kube-reserved]\nmemory = "1Gi"\n'
     assert kubelet_fields(read_user_data("Bottlerocket", text).settings) == {
         "maxPods": 58,
@@ -86,7 +86,7 @@ def test_settings_that_change_the_room_of_a_node_are_known_as_kubelets_fields() 
     }
 
 
-def test_a_plan_counts_with_the_room_that_user_data_leaves_unless_the_class_says_more() -> None:
+def test_plan_uses_kubelet_settings_from_user_data_unless_the_nodeclass_overrides_them() -> None:
     text = "[settings.kubernetes]\nmax-pods = 58\n[settings.kubernetes.kube-reserved]\ncpu = '1'\nmemory = '1Gi'\n"
     own = {"amiFamily": "Bottlerocket", "userData": text, "kubelet": {"kubeReserved": {"cpu": "2"}}}
     spec = EC2NodeClassSpec.model_validate(CLASS["spec"] | own)
@@ -108,7 +108,7 @@ def test_a_plan_counts_with_the_room_that_user_data_leaves_unless_the_class_says
         ({"role": ""}, True),  # a fault of its own
     ],
 )
-def test_only_classes_that_may_be_refused_are_looked_into(changes: dict[str, object], plain: bool) -> None:
+def test_only_nodeclasses_that_may_be_invalid_get_the_full_check(changes: dict[str, object], plain: bool) -> None:
     assert is_surely_valid_class(CLASS | {"spec": CLASS["spec"] | changes}) is plain
 
 
@@ -122,7 +122,7 @@ def test_only_classes_that_may_be_refused_are_looked_into(changes: dict[str, obj
         ("#!", "names no interpreter"),
     ],
 )
-def test_a_script_whose_interpreter_the_image_does_not_have_is_told(first: str, why: str) -> None:
+def test_script_whose_interpreter_the_image_lacks_is_reported(first: str, why: str) -> None:
     [line] = lines(changed(CLASS, ("spec.userData", f"{first}\necho\n")))
     assert line.startswith("spec.userData: ")
     assert why in line
@@ -131,7 +131,7 @@ def test_a_script_whose_interpreter_the_image_does_not_have_is_told(first: str, 
 
 
 @pytest.mark.parametrize("first", ["#!/bin/bash", "#! /bin/sh -eux", "#!/usr/bin/env python3", "#!/usr/bin/perl"])
-def test_interpreters_of_the_image_are_let_pass(first: str) -> None:
+def test_interpreters_that_the_image_has_are_accepted(first: str) -> None:
     assert lines(changed(CLASS, ("spec.userData", f"{first}\n"))) == []
 
 
@@ -144,7 +144,7 @@ def test_interpreters_of_the_image_are_let_pass(first: str) -> None:
         ("echo\ncat <<-END\n    END\n", 3),
     ],
 )
-def test_a_here_document_without_an_end_is_told_with_its_line(script: str, number: int) -> None:
+def test_unterminated_here_document_is_reported_with_its_line(script: str, number: int) -> None:
     with pytest.raises(InvalidUserData, match=rf"of line {number} has no end"):
         read_user_data("Ubuntu", "#!/bin/bash\n" + script)
 
@@ -159,7 +159,7 @@ def test_a_here_document_without_an_end_is_told_with_its_line(script: str, numbe
         'sudo tee /etc/f<<"EOF" >/dev/null\nEOF\n',
     ],
 )
-def test_what_ends_or_only_looks_like_a_here_document_is_let_pass(script: str) -> None:
+def test_terminated_or_only_apparent_here_document_is_accepted(script: str) -> None:
     assert read_user_data("Ubuntu", "#!/bin/bash\n" + script).scripts
 
 
@@ -171,7 +171,7 @@ def test_what_ends_or_only_looks_like_a_here_document_is_let_pass(script: str) -
         f'cat >f <<EOF\nkind: JoinConfiguration\ntoken: "{TOKEN}"\nEOF',
     ],
 )
-def test_a_join_token_in_a_script_is_told_with_what_to_write_instead(script: str) -> None:
+def test_hardcoded_join_token_is_reported_with_what_to_write_instead(script: str) -> None:
     [note] = user_data_notes("Ubuntu", f"#!/bin/bash\n{script}\n")
     assert "expires after 24 hours" in note
     assert "$BOOTSTRAP_TOKEN" in note
@@ -186,12 +186,12 @@ def test_a_join_token_in_a_script_is_told_with_what_to_write_instead(script: str
         "kubeadm join 10.0.0.10:6443 --node-name $(hostname -f)",
     ],
 )
-def test_a_script_that_joins_under_another_name_is_told(script: str) -> None:
+def test_script_that_joins_under_another_node_name_is_reported(script: str) -> None:
     [note] = user_data_notes("Ubuntu", f"#!/bin/bash\n{script}\n")
     assert "renames the machine" in note
 
 
-def test_what_joins_in_an_archive_is_read_however_it_is_wrapped() -> None:
+def test_token_and_host_name_are_found_in_a_compressed_mime_archive() -> None:
     script = f"#!/bin/bash\nkubeadm join x --token {TOKEN}\n"
     parts = [MimePart(CLOUD_CONFIG, "#cloud-config\nhostname: worker-1\n"), MimePart(SCRIPT, script)]
     packed = base64.b64encode(gzip.compress(build_mime_archive(parts).encode())).decode()
@@ -200,7 +200,7 @@ def test_what_joins_in_an_archive_is_read_however_it_is_wrapped() -> None:
     assert "renames the machine" in name
 
 
-def test_settings_that_join_with_a_token_of_their_own_or_under_another_name_are_told() -> None:
+def test_bottlerocket_settings_with_their_own_token_or_node_name_are_reported() -> None:
     text = f'[settings.kubernetes]\nbootstrap-token = "{TOKEN}"\nhostname-override = "worker-1"\n'
     token, name = user_data_notes("Bottlerocket", text)
     assert token.endswith("remove it")
@@ -215,5 +215,5 @@ def test_settings_that_join_with_a_token_of_their_own_or_under_another_name_are_
         f"curl -O https://example.com/{TOKEN}.tar\n# kubeadm join --token {TOKEN}",
     ],
 )
-def test_a_script_that_joins_as_it_should_or_not_at_all_has_no_note(script: str) -> None:
+def test_script_that_joins_correctly_or_not_at_all_gets_no_warning(script: str) -> None:
     assert list(user_data_notes("Ubuntu", f"#!/bin/bash\n{script}\n")) == []

@@ -1,4 +1,4 @@
-"""What is written down of AWS's names is what its service models say."""
+"""Joinery's rules for AWS names and tags match the AWS service models."""
 
 import json
 import re
@@ -20,7 +20,7 @@ def shape(service: str, name: str) -> dict[str, object]:
 @pytest.mark.parametrize(
     ("name", "length"), [("roleNameType", aws_names.ROLE_LENGTH), ("instanceProfileNameType", aws_names.PROFILE_LENGTH)]
 )
-def test_names_of_roles_and_profiles_are_those_that_iam_takes(name: str, length: int) -> None:
+def test_role_and_profile_name_rules_match_iam(name: str, length: int) -> None:
     said = shape("iam", name)
     assert said["max"] == length
     printable = map(chr, range(128))
@@ -28,7 +28,7 @@ def test_names_of_roles_and_profiles_are_those_that_iam_takes(name: str, length:
     assert all(bool(pattern.fullmatch(c)) == bool(re.fullmatch(aws_names.IAM_CHARACTERS, c)) for c in printable)
 
 
-def test_names_of_security_groups_have_the_characters_that_ec2_lists() -> None:
+def test_security_group_names_allow_the_characters_that_ec2_documents() -> None:
     model = botocore.session.Session().get_service_model("ec2")
     text = model.operation_model("CreateSecurityGroup").input_shape.members["GroupName"].documentation
     text = text.replace("&amp;", "&")
@@ -39,13 +39,13 @@ def test_names_of_security_groups_have_the_characters_that_ec2_lists() -> None:
     assert {c for c in punctuation if re.fullmatch(aws_names.GROUP_CHARACTERS, c)} == set(listed)
 
 
-def test_tags_are_as_long_as_ec2_allows() -> None:
+def test_tag_length_limits_match_ec2() -> None:
     members = botocore.session.Session().get_service_model("ec2").shape_for("Tag").members
     assert f"maximum of {aws_names.TAG_KEY_LENGTH} " in members["Key"].documentation
     assert f"maximum of {aws_names.TAG_VALUE_LENGTH} " in members["Value"].documentation
 
 
-def test_a_class_that_gives_its_role_as_an_arn_is_a_fault_in_a_file_and_goes_on_in_a_cluster() -> None:
+def test_role_given_as_arn_is_an_error_in_a_file_but_accepted_in_a_cluster() -> None:
     """The daemon has always taken the last part of it; to refuse it now would stop a fleet that works."""
     arn = "arn:aws:iam::111122223333:role/team/nodes"
     written = CLASS | {"spec": CLASS["spec"] | {"role": arn}}

@@ -1,3 +1,5 @@
+"""Each validation error in a manifest produces exactly one line, and valid manifests produce none."""
+
 import pytest
 
 from tests.manifests.cases import CASES, CLAIM, CLASS, POOL, Case
@@ -5,12 +7,12 @@ from tests.manifests.validation.faults_helpers import lines
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_each_fault_is_answered_with_one_line(case: Case) -> None:
+def test_each_validation_error_is_reported_in_one_line(case: Case) -> None:
     assert lines(case.obj) == [case.line]
 
 
 @pytest.mark.parametrize("obj", [POOL, CLASS, CLAIM], ids=lambda obj: obj["kind"])
-def test_the_manifests_that_the_cases_are_made_from_have_no_fault(obj: object) -> None:
+def test_base_manifests_of_the_error_cases_are_valid(obj: object) -> None:
     assert lines(obj) == []
 
 
@@ -24,5 +26,5 @@ def test_the_manifests_that_the_cases_are_made_from_have_no_fault(obj: object) -
         {"tags": {"Contact": "Ann <ann@example.com>", "Cost": "$5"}},
     ],
 )
-def test_names_that_can_exist_are_let_pass(changes: dict[str, object]) -> None:
+def test_valid_aws_names_are_accepted(changes: dict[str, object]) -> None:
     assert lines(CLASS | {"spec": CLASS["spec"] | changes}) == []

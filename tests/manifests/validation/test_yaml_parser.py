@@ -1,3 +1,5 @@
+"""Manifest files in YAML or JSON are parsed as kubectl parses them, and errors are reported clearly."""
+
 import itertools
 import json
 from collections.abc import Callable
@@ -20,7 +22,7 @@ def faults(text: str) -> list[str]:
     return [str(f) for f in load_documents(text, "f").errors]
 
 
-def test_what_is_no_yaml_is_said_with_its_line() -> None:
+def test_invalid_yaml_is_reported_with_its_line_number() -> None:
     assert faults("a: 1\nb: [\n") == ["f: YAML: line 3, column 1: did not find expected node content"]
 
 
@@ -38,29 +40,29 @@ def test_what_is_no_yaml_is_said_with_its_line() -> None:
         ("a: 1\nb: {{ .Values.b }}\n", f"line 2 {TEMPLATE}"),
     ],
 )
-def test_what_cannot_be_seen_is_named_where_it_breaks_yaml(text: str, why: str) -> None:
+def test_invisible_character_that_breaks_yaml_is_named(text: str, why: str) -> None:
     assert faults(text) == [f"f: YAML: {why}"]
 
 
-def test_files_that_were_joined_may_have_byte_order_marks_in_their_midst() -> None:
+def test_concatenated_files_may_contain_byte_order_marks() -> None:
     found = load_documents("\ufeffkind: A\n---\n\ufeffkind: B\n", "f")
     assert [d.kind for d in found.documents] == ["A", "B"]
     assert only("data: |\n  x\n  \ufeffy\n") == {"data": "x\n\ufeffy\n"}, "a user's text stays as it is"
 
 
-def test_documents_before_the_fault_are_read_all_the_same() -> None:
+def test_documents_before_a_syntax_error_are_still_read() -> None:
     found = load_documents("kind: A\n---\nb: [\n", "f")
     assert [d.kind for d in found.documents] == ["A"]
     assert len(found.errors) == 1
 
 
-def test_a_key_that_stands_twice_is_a_fault() -> None:
+def test_duplicate_key_is_an_error() -> None:
     assert faults("a: 1\nb:\n  c: x\n  c: 'x'\n") == []
     assert faults("a: 1\na: '1'\n") == ['f: YAML: line 2, column 1: the key "a" occurs twice']
     assert faults("a: 1\nb:\n  c: 1\n  c: 2\n") == ['f: YAML: line 4, column 3: the key "c" occurs twice']
 
 
-def test_scalars_are_what_kubectl_makes_of_them() -> None:
+def test_scalars_are_parsed_as_kubectl_parses_them() -> None:
     obj = only("a: 12:30\nb: 2026-01-02\nc: 2026-01-02T03:04:05Z\nd: 010\ne: yes\nf: 1.5\ng: 1:2.5")
     assert obj == {
         "a": "12:30",
@@ -77,7 +79,7 @@ def test_merge_keys_are_followed() -> None:
     assert only("a: &a {x: 1}\nb:\n  <<: *a\n  y: 2\n")["b"] == {"x": 1, "y": 2}
 
 
-def test_aliases_and_what_is_not_plain_are_read_as_yaml_says() -> None:
+def test_aliases_tags_and_quoted_keys_follow_the_yaml_specification() -> None:
     text = (
         'a: &a {x: [1, "1", 1.0, yes, ~]}\nb: *a\nc: [*a, {<<: *a, y: 2}]\nd: !!str 5\ne: !!set {k}\n"f": {"<<": 1}\n'
     )
@@ -102,24 +104,24 @@ def tenfold(times: int) -> str:
 
 
 @pytest.mark.parametrize("text", ["a: &a [*a]", tenfold(8)], ids=["refers to itself", "tenfold"])
-def test_a_file_that_stands_for_too_much_is_refused(text: str) -> None:
+def test_file_that_expands_too_far_or_refers_to_itself_is_rejected(text: str) -> None:
     assert faults(text) == ["f: YAML: expands to more than 5,000,000 values, or refers to itself"]
 
 
-def test_a_number_that_no_machine_holds_is_a_fault() -> None:
+def test_number_with_thousands_of_digits_is_an_error() -> None:
     assert len(faults("a: " + "9" * 5000)) == 1
 
 
-def test_a_file_nested_beyond_reason_is_a_fault() -> None:
+def test_too_deeply_nested_file_is_an_error() -> None:
     assert len(faults("[" * 20_000)) == 1
     assert len(faults('{"a":' * 20_000)) == 1
 
 
-def test_a_document_that_is_no_object_is_a_fault() -> None:
+def test_document_that_is_not_an_object_is_an_error() -> None:
     assert faults("- 1\n- 2\n") == ["f: document/0: must be an object with apiVersion and kind"]
 
 
-def test_nothing_and_null_documents_are_nothing() -> None:
+def test_empty_and_null_documents_are_ignored() -> None:
     assert load_documents("---\n---\n# only a comment\n", "f") == load_documents("", "f")
 
 
@@ -133,7 +135,7 @@ def obj(name: str) -> Json:
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}}
 
 
-def test_json_objects_one_after_the_other_are_documents() -> None:
+def test_concatenated_json_objects_are_separate_documents() -> None:
     listed = {"apiVersion": "v1", "kind": "List", "items": [obj("b"), obj("c")]}
     for indent in (None, 4):
         text = "\n".join(json.dumps(one, indent=indent) for one in (obj("a"), listed, obj("d")))
@@ -143,7 +145,7 @@ def test_json_objects_one_after_the_other_are_documents() -> None:
 
 
 @pytest.mark.parametrize("written", [json.dumps, yaml.safe_dump])
-def test_items_of_a_typed_list_need_not_say_what_they_are(written: Callable[[Json], str]) -> None:
+def test_items_of_a_typed_list_need_no_kind(written: Callable[[Json], str]) -> None:
     pods: Json = {"apiVersion": "v1", "kind": "PodList", "items": [{"metadata": {"name": "a"}}, obj("b")]}
     assert objects(written(pods)) == [("Pod", "v1", "a"), ("Pod", "v1", "b")]
     pools: Json = {"apiVersion": "karpenter.sh/v1", "kind": "NodePoolList", "items": [{"metadata": {"name": "a"}}]}
@@ -152,12 +154,12 @@ def test_items_of_a_typed_list_need_not_say_what_they_are(written: Callable[[Jso
 
 
 @pytest.mark.parametrize("written", [json.dumps, yaml.safe_dump])
-def test_a_list_in_a_list_is_opened_too(written: Callable[[Json], str]) -> None:
+def test_nested_lists_are_flattened(written: Callable[[Json], str]) -> None:
     inner = {"apiVersion": "v1", "kind": "List", "items": [obj("a"), obj("b")]}
     assert objects(written({"apiVersion": "v1", "kind": "List", "items": [inner, obj("c")]})) == [
         ("Pod", "v1", name) for name in "abc"
     ]
 
 
-def test_a_kind_that_only_ends_like_a_list_is_an_object() -> None:
+def test_object_whose_kind_merely_ends_in_list_is_not_flattened() -> None:
     assert objects("apiVersion: x/v1\nkind: AllowList\nmetadata: {name: a}") == [("AllowList", "x/v1", "a")]

@@ -1,4 +1,4 @@
-"""userData of groups: it stays whole and joins by a fresh token; labels and taints come over; secrets do not."""
+"""Imported userData joins with a fresh token and retains its other content, labels and taints, but no secrets."""
 
 import base64
 import gzip
@@ -73,7 +73,7 @@ def calls(imported: ImportedUserData, folder: Path) -> list[str]:
         f'true && hostnamectl set-hostname "$(echo a)"\ntrue && echo a >/etc/hostname\n{JOIN}',
     ],
 )
-def test_a_script_joins_by_a_fresh_token_at_the_point_where_it_did(joining: str, tmp_path: Path) -> None:
+def test_script_joins_with_a_fresh_token_at_its_original_join_line(joining: str, tmp_path: Path) -> None:
     imported = script(f"step before\n{joining}\nstep after")
     assert TOKEN not in imported.text + str(imported.notes)
     assert "set-hostname" not in imported.text
@@ -81,7 +81,7 @@ def test_a_script_joins_by_a_fresh_token_at_the_point_where_it_did(joining: str,
     assert calls(imported, tmp_path) == ["before", NEW_JOIN, "after"]
 
 
-def test_all_else_in_a_script_stays_as_it_was() -> None:
+def test_rest_of_the_script_is_unchanged() -> None:
     rest = """\
 apt-get install -y kubelet=1.31.2-1.1 containerd
 cat >/etc/containerd/config.toml <<EOF
@@ -175,7 +175,7 @@ node-taints = {"nvidia.com/gpu" = ["true:NoSchedule"]}
 """,
     ],
 )
-def test_labels_taints_and_settings_come_over_wherever_they_stood(user_data: str) -> None:
+def test_labels_taints_and_settings_are_imported_from_anywhere_in_user_data(user_data: str) -> None:
     imported = import_user_data(user_data)
     kubelet = imported.kubelet
     assert (kubelet.labels, kubelet.taints) == ({"tier": "gpu", "version": "1.10"}, [GPU])
@@ -206,7 +206,7 @@ def test_labels_taints_and_settings_come_over_wherever_they_stood(user_data: str
         (f"{JOIN}\nif then ((", ("not understood",)),
     ],
 )
-def test_what_is_not_understood_is_quoted_with_its_place(body: str, words: tuple[str, ...]) -> None:
+def test_unrecognized_content_is_quoted_with_its_location(body: str, words: tuple[str, ...]) -> None:
     imported = script(body)
     assert said(imported, *words), imported.notes
 
@@ -227,7 +227,7 @@ SECRET = "Zx81hunter2Qp"
         ("MicroK8s", f"microk8s join 10.0.0.1:25000/{SECRET} --worker"),
     ],
 )
-def test_what_joins_another_distribution_is_taken_out_and_named(name: str, body: str) -> None:
+def test_join_commands_of_other_distributions_are_removed_and_reported(name: str, body: str) -> None:
     imported = script(f"mount /dev/sdf /data\n{body}")
     assert SECRET not in imported.text + str(imported.notes)
     assert said(imported, "line", f"sets up {name}")
@@ -254,7 +254,7 @@ def test_what_joins_another_distribution_is_taken_out_and_named(name: str, body:
         f"#cloud-config\nchpasswd: {{list: ['ops:{SECRET}']}}",
     ],
 )
-def test_other_secrets_are_not_printed_and_no_node_gets_the_word_in_their_place(user_data: str) -> None:
+def test_secrets_are_redacted_and_user_data_with_the_placeholder_is_rejected(user_data: str) -> None:
     imported = import_user_data(user_data)
     assert SECRET not in imported.text + str(imported.notes)
     assert said(imported, "contained secrets")
@@ -280,14 +280,14 @@ def test_commands_of_a_cloud_config_become_a_script_that_gets_the_token(tmp_path
     assert said(imported, "hostname of the cloud-config is left out")
 
 
-def test_a_file_that_joins_keeps_its_other_work_and_the_node_joins_after_it(tmp_path: Path) -> None:
+def test_join_command_in_a_written_file_is_disabled_and_the_node_joins_afterwards(tmp_path: Path) -> None:
     imported = import_user_data(written(f"#!/bin/sh\nmount -a\n{JOIN}", "/opt/join.sh") + "runcmd: [step first]\n")
     assert "mount -a\n    true\n" in imported.text
     assert calls(imported, tmp_path) == ["first", NEW_JOIN]
     assert said(imported, "/opt/join.sh, line 3", "replaced by true")
 
 
-def test_user_data_is_read_as_aws_keeps_it() -> None:
+def test_base64_and_gzip_user_data_is_decoded_and_corrupt_data_is_rejected() -> None:
     for text in ("#!/bin/bash\nmount -a\n", "#cloud-config\n# disks\nruncmd: [mount -a]\n"):
         for data in (text.encode(), gzip.compress(text.encode())):
             assert import_user_data(base64.b64encode(data).decode()).text == text
@@ -296,7 +296,7 @@ def test_user_data_is_read_as_aws_keeps_it() -> None:
             import_user_data(base64.b64encode(data).decode())
 
 
-def test_bottlerockets_settings_lose_what_joins_the_node() -> None:
+def test_join_settings_are_removed_from_bottlerocket_user_data() -> None:
     imported = import_user_data(f"""[settings.kubernetes]
 api-server = "https://10.0.0.10:6443"
 bootstrap-token = "{TOKEN}"

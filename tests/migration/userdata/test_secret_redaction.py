@@ -86,7 +86,7 @@ def encoded(text):
         "P=@@\ngit clone https://ci:$P@git.example/a.git",
     ],
 )
-def test_even_a_weak_secret_is_removed_by_its_name_or_place_and_the_rest_stays(template):
+def test_even_a_weak_secret_is_redacted_by_its_name_or_position_and_the_rest_is_unchanged(template):
     assert redacted(template.replace("@@", WEAK, 1)) == template.replace("@@", "REMOVED_SECRET", 1)
 
 
@@ -181,7 +181,7 @@ def test_nearly_every_random_key_without_a_name_is_removed(alphabet):
         f"echo {encoded('net.ipv4.ip_forward = 1\\n')} | base64 -d >/etc/sysctl.d/a.conf",
     ],
 )
-def test_checksums_versions_ids_and_public_keys_stay(text):
+def test_checksums_versions_ids_and_public_keys_are_not_redacted(text):
     assert redacted(text) == text
 
 

@@ -34,7 +34,7 @@ def launch(cluster):
     return cluster.world.ec2.get_instance(cluster.world.launch(**{names.TAG_CLUSTER_UID: uid}))
 
 
-def test_missing_rights_are_warned_of_until_the_policy_is_applied_again(cluster, world, session_on, tmp_path):
+def test_missing_permissions_cause_a_warning_until_the_policy_is_reapplied(cluster, world, session_on, tmp_path):
     old = {"Effect": "Allow", "Action": ["ec2:DescribeInstances", "iam:GetInstanceProfile"], "Resource": "*"}
     document = json.dumps({"Version": "2012-10-17", "Statement": [old]})
     world.session.client("iam").put_role_policy(RoleName="control", PolicyName="old", PolicyDocument=document)
@@ -54,7 +54,7 @@ def test_missing_rights_are_warned_of_until_the_policy_is_applied_again(cluster,
     assert world.ec2.get_instance(machine.id).delete_on_termination_volumes == machine.delete_on_termination_volumes
 
 
-def test_a_disk_that_is_left_is_named_and_can_be_read_and_deleted_as_advised(cluster, world, tmp_path):
+def test_retained_disk_is_reported_and_can_be_read_and_deleted_as_advised(cluster, world, tmp_path):
     machine, ec2 = launch(cluster), world.session.client("ec2")
     [volume] = machine.delete_on_termination_volumes
     world.ec2.set_delete_on_termination(machine.id, [volume], is_deleted=False)

@@ -106,7 +106,7 @@ def site(iam: Iam) -> Iterator[CheckContext]:
     session.close()
 
 
-def test_the_policy_that_is_shipped_is_the_module_s() -> None:
+def test_shipped_policy_equals_that_of_the_terraform_module() -> None:
     shipped = (ROOT / "agent/preflight/account/policy.json").read_bytes()
     assert shipped == (MODULES / "iam/policies/agent.json.tftpl").read_bytes()
 
@@ -120,7 +120,7 @@ def test_for_every_action_of_the_policy_its_own_statements_are_printed_and_allow
         assert printed == [{**s, "Action": action} for s in whole if action in as_list(s["Action"])]
 
 
-def test_whoever_adds_all_that_is_ever_printed_still_must_not_do_what_is_forbidden(site: CheckContext) -> None:
+def test_all_suggested_statements_together_allow_no_forbidden_request(site: CheckContext) -> None:
     actions = {a for s in AGENT[0]["Statement"] for a in as_list(s["Action"])} | {READ_QUOTA_ACTION, SIMULATE_ACTION}
     printed = [{"Statement": json.loads(statements_for(action, site))} for action in actions]
     assert [what for what, request in FORBIDDEN.items() if allows(printed, request)] == []
@@ -139,13 +139,13 @@ def test_a_denial_that_names_a_resource_gets_the_statement_for_it_alone(site: Ch
     assert (statement["Sid"], statement["Action"]) == ("LaunchInto", "ec2:RunInstances")
 
 
-def test_a_denial_of_another_action_gets_that_one_s_statement(site: CheckContext) -> None:
+def test_denial_of_a_dependent_action_suggests_the_statement_for_that_action(site: CheckContext) -> None:
     message = f"You are not authorized to perform: iam:PassRole on resource: {NODE_ROLE}"
     [statement] = json.loads(fix_for(denied(message), site).split("`")[1])
     assert (statement["Action"], statement["Resource"]) == ("iam:PassRole", NODE_ROLE)
 
 
-def test_an_explicit_deny_and_missing_credentials_are_not_mended_by_a_statement(site: CheckContext) -> None:
+def test_no_statement_is_suggested_for_an_explicit_deny_or_missing_credentials(site: CheckContext) -> None:
     message = "User: x is not authorized to perform: ec2:RunInstances with an explicit deny in a service control policy"
     assert "ask who manages your AWS organization" in fix_for(denied(message), site)
     assert fix_for(NoCredentials("none", operation="ec2:RunInstances"), site) == ""
@@ -161,7 +161,7 @@ def test_roles_that_have_the_modules_policies_may_read_and_write_what_they_must(
     }
 
 
-def test_a_node_role_that_may_read_only_the_token_is_told_with_the_statement_that_it_lacks(
+def test_node_role_that_can_read_only_the_token_is_reported_with_the_missing_statement(
     site: CheckContext, iam: Iam
 ) -> None:
     [statement] = NODE[0]["Statement"]
@@ -173,7 +173,7 @@ def test_a_node_role_that_may_read_only_the_token_is_told_with_the_statement_tha
     assert missing["Resource"] == [f"arn:aws:ssm:{REGION}:{ACCOUNT}:parameter{FACTS}"]
 
 
-def test_whoever_may_not_ask_iam_is_told_that_nobody_looked(site: CheckContext, iam: Iam) -> None:
+def test_result_is_unknown_without_permission_to_simulate_iam_policies(site: CheckContext, iam: Iam) -> None:
     iam.denies = True
     for found in (*iam_simulation.check_token_permissions(site), *iam_simulation.check_node_roles(site)):
         assert found.level == "unknown"
@@ -181,7 +181,7 @@ def test_whoever_may_not_ask_iam_is_told_that_nobody_looked(site: CheckContext, 
         assert SIMULATE_ACTION in found.fix
 
 
-def test_a_class_whose_role_is_not_known_is_told(site: CheckContext) -> None:
+def test_nodeclass_with_an_unknown_role_is_reported(site: CheckContext) -> None:
     vars(site)["node_roles"] = {}
     [found] = iam_simulation.check_node_roles(site)
     assert (found.level, found.check) == ("unknown", "node-role")

@@ -43,7 +43,7 @@ def _pool(name: str, cpu_milli: int | None, capacity_type: str = "on-demand") ->
     return NodePool(Meta(name), ClassName("default"), limits=limits, requirements=asked)
 
 
-def test_pools_that_may_buy_more_than_the_account_are_told() -> None:
+def test_nodepool_limits_above_the_account_quota_are_reported() -> None:
     found = compare_quota("on-demand", 32, [_pool("a", 20_000), _pool("b", 13_000)])
     assert found.level == "warn"
     assert found.message == "32 vCPUs of on-demand instances; pools are limited to 33"
@@ -55,7 +55,7 @@ def test_pools_within_the_quota_are_fine_and_one_without_a_limit_is_mentioned() 
     assert "some have no limit" in compare_quota("on-demand", 33, [_pool("a", 20_000), _pool("b", None)]).message
 
 
-def test_an_account_without_room_for_one_more_node_is_told() -> None:
+def test_quota_too_full_for_one_more_node_is_reported() -> None:
     found = compare_quota("on-demand", 5, [_pool("a", 2_000)], used=4)
     assert (found.level, *found.message.split("; ")[:2]) == (
         "fail",
@@ -65,7 +65,7 @@ def test_an_account_without_room_for_one_more_node_is_told() -> None:
     assert compare_quota("on-demand", 6, [_pool("a", 2_000)], used=4).level == "ok"
 
 
-def test_what_runs_is_counted_against_the_quota_that_it_uses(world: World) -> None:
+def test_running_instances_count_against_the_quota_that_they_use(world: World) -> None:
     world.launch()
     spot = world.ec2.create_fleet(world.request(world.override("t3.xlarge"), kind="spot", claim="b"), world.token("b"))
     assert spot.instance is not None

@@ -54,7 +54,7 @@ def team(world, tmp_path):
         yield Team(cluster, tmp_path)
 
 
-def test_a_new_group_label_and_taint_are_told_with_their_edit_until_the_pool_follows(team, tmp_path):
+def test_new_group_label_and_taint_are_reported_with_an_edit_until_the_nodepool_matches(team, tmp_path):
     assert not team.told()
     group, taint = team.add_group("b"), {"key": "db", "value": "true", "effect": "NoSchedule"}
     team.label("b", tier="1")
@@ -76,7 +76,7 @@ def test_a_new_group_label_and_taint_are_told_with_their_edit_until_the_pool_fol
     assert not team.told()
 
 
-def test_a_rebuilt_worker_tells_its_role_subnet_and_disks(team):
+def test_changed_role_subnet_and_disks_of_a_rebuilt_worker_are_reported(team):
     world = team.cluster.world
     world.session.client("iam").create_instance_profile(InstanceProfileName="other")
     team.api.delete(api_paths.nodes("b"))
@@ -92,7 +92,7 @@ def test_a_rebuilt_worker_tells_its_role_subnet_and_disks(team):
     assert "sh joinery/iam.sh" in said
 
 
-def test_what_is_lost_is_told_once_no_worker_has_it_and_never_for_workers_that_are_gone(team):
+def test_removed_label_is_reported_once_no_worker_has_it_but_not_for_deleted_workers(team):
     team.label("a", team=None)
     assert not team.told()
     team.label("b", team=None)
@@ -103,7 +103,7 @@ def test_what_is_lost_is_told_once_no_worker_has_it_and_never_for_workers_that_a
     assert not team.told()
 
 
-def test_an_edit_of_the_pool_is_no_change_of_a_worker_and_a_change_can_be_accepted(team):
+def test_nodepool_edit_is_not_reported_as_a_worker_change_and_changes_can_be_accepted(team):
     team.api.merge_patch(POOL, {"spec": {"template": {"metadata": {"labels": {"team": None, "spare": "yes"}}}}})
     assert not team.told()
 
@@ -114,7 +114,7 @@ def test_an_edit_of_the_pool_is_no_change_of_a_worker_and_a_change_can_be_accept
     assert "a has the label tier=1, which" in team.told()
 
 
-def test_a_pool_of_0_12_0_is_compared_as_it_is_and_the_annotation_replaces_no_node(team):
+def test_nodepool_from_0_12_0_is_compared_directly_and_the_annotation_causes_no_drift(team):
     team.annotate(None)
     assert not team.told()
 

@@ -1,4 +1,4 @@
-"""`joinery check` looks at what the security page relies on."""
+"""`joinery check` verifies the assumptions that the security documentation makes."""
 
 import json
 from collections.abc import Iterator
@@ -71,7 +71,7 @@ def test_every_api_server_is_judged_by_its_own_flags(site: CheckContext, cluster
         (7, "unknown"),
     ],
 )
-def test_without_pods_of_api_servers_kubeadms_configuration_counts(
+def test_without_api_server_pods_the_kubeadm_configuration_is_checked(
     extra: object, level: str, site: CheckContext, cluster: ApiServer
 ) -> None:
     text = yaml.safe_dump({"apiServer": {"extraArgs": extra}})
@@ -91,7 +91,7 @@ def test_without_pods_of_api_servers_kubeadms_configuration_counts(
         (EC2 | {"Principal": {"AWS": ACCOUNT}, "Effect": "Deny"}, []),
     ],
 )
-def test_whoever_else_may_assume_a_role_is_found(statement: dict[str, Any], others: list[str]) -> None:
+def test_other_principals_that_can_assume_a_role_are_found(statement: dict[str, Any], others: list[str]) -> None:
     assert node_security.other_principals({"Statement": statement}) == others
 
 
@@ -105,7 +105,7 @@ def test_the_trust_policy_of_a_classs_role_is_read_from_iam(more: list[object], 
     assert (found.level, "joinery-node" in found.message, ACCOUNT in found.message) == (level, True, bool(more))
 
 
-def test_without_iam_the_trust_policy_is_unknown_and_the_way_to_admit_machines_is_told(
+def test_without_iam_the_trust_policy_is_unknown_and_profile_roles_is_suggested(
     site: CheckContext, world: World
 ) -> None:
     with_class(site)
@@ -125,7 +125,7 @@ def test_a_class_whose_pods_reach_the_node_role_is_named(
 
 
 @pytest.mark.parametrize("by_terraform", [True, False])
-def test_a_control_plane_whose_pods_have_the_daemons_rights_is_named(
+def test_control_plane_whose_pods_have_the_daemons_permissions_is_reported(
     by_terraform: bool, site: CheckContext, world: World
 ) -> None:
     tags = {"joinery.sh/cluster": CLUSTER, "joinery.sh/role": "control-plane"} if by_terraform else {"Name": "cp"}

@@ -1,4 +1,4 @@
-"""`joinery check` names an image that is months old, with what renews it."""
+"""`joinery check` reports an image that is months old, and says how to update it."""
 
 from datetime import UTC, datetime, timedelta
 

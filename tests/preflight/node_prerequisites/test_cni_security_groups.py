@@ -28,7 +28,7 @@ def flannel(backend):
         ("cilium", {"config_maps": {"cilium-config": {"tunnel-protocol": "geneve"}}}, "UDP port 6081"),
     ],
 )
-def test_the_rules_that_it_names_end_the_warning(daemonset, more, tunnel, world, tmp_path):
+def test_adding_the_suggested_rules_clears_the_warning(daemonset, more, tunnel, world, tmp_path):
     ec2, old = world.session.client("ec2"), world.group
     new = ec2.create_security_group(GroupName="tcp", Description="tcp", VpcId=world.seed["vpc"])["GroupId"]
     everywhere = {"IpRanges": [{"CidrIp": "0.0.0.0/0"}]}

@@ -1,4 +1,4 @@
-"""In twelve real clusters, what `joinery import node` prints passes `joinery check`, or it names what is left to do."""
+"""In twelve real clusters, the output of `joinery import node` passes `joinery check` or lists remaining work."""
 
 import re
 from pathlib import Path
@@ -40,7 +40,9 @@ def words(text: str) -> str:
 
 
 @pytest.mark.parametrize("described", TWELVE, ids=lambda one: one.name)
-def test_the_result_passes_check_or_names_what_is_left(described: Described, world: World, tmp_path: Path) -> None:
+def test_imported_manifests_pass_check_or_the_remaining_work_is_listed(
+    described: Described, world: World, tmp_path: Path
+) -> None:
     with made(described, world, tmp_path) as cluster:
         for path in (api_paths.node_pools(), api_paths.node_classes()):
             cluster.api.delete(f"{path}/{list_items(cluster.api, path)[0]['metadata']['name']}")

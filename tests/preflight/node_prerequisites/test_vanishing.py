@@ -1,4 +1,4 @@
-"""What a class names and has vanished is reported by the daemon and by `joinery check`, before a launch needs it."""
+"""The daemon and `joinery check` report deleted resources of an EC2NodeClass before a launch needs them."""
 
 import pytest
 
@@ -39,7 +39,7 @@ def test_a_daemon_that_may_not_list_key_pairs_raises_no_alarm_and_does_not_keep_
     assert len(world.server.calls("DescribeKeyPairs")) == 1
 
 
-def test_throttling_changes_nothing_of_what_was_known_of_a_key_pair(world):
+def test_throttling_does_not_change_the_known_state_of_a_key_pair(world):
     resolver, spec = NodeClassResolver(world.session), class_spec(keyName="team")
     missing = resolver.resolve(spec, (), ())
     world.server.fault("DescribeKeyPairs", code="RequestLimitExceeded", status=503, times=-1)

@@ -1,4 +1,4 @@
-"""What `joinery check` says of the EBS driver, of pods with VPC addresses and of metrics-server, and its cures."""
+"""What `joinery check` reports and suggests for the EBS driver, pods with VPC addresses and metrics-server."""
 
 import json
 import shlex
@@ -36,7 +36,7 @@ def add_secret(cluster, data):
     cluster.api.create(api_paths.secrets("kube-system"), {"metadata": {"name": "aws-secret"}, "data": data})
 
 
-def test_a_machine_that_an_earlier_terraform_made_gets_the_label_that_the_driver_needs(world, tmp_path):
+def test_worker_from_older_terraform_gets_the_label_that_the_ebs_driver_needs(world, tmp_path):
     with made({"runs": [PLUGIN | {"more": {}}]}, world, tmp_path) as cluster:
         labels = {names.ZONE: ZONE_A, names.REGION: REGION}
         cluster.api.merge_patch(api_paths.nodes("worker-2"), {"metadata": {"labels": labels}})
@@ -88,7 +88,7 @@ def test_a_secret_without_the_key_is_no_credential(world, tmp_path):
         ({"runs": [{"daemonset": "cilium"}], "config_maps": {"cilium-config": {"ipam": "eni"}}}, "Cilium's ENI mode"),
     ],
 )
-def test_plain_images_are_not_prepared_for_pods_with_vpc_addresses(world, tmp_path, described, network):
+def test_base_images_are_reported_as_unprepared_for_pods_with_vpc_addresses(world, tmp_path, described, network):
     with made(described | {"machines": {"workers": 1}}, world, tmp_path) as cluster:
         [finding] = warnings(cluster, "vpc-addresses")
         assert f"are not prepared for {network}" in finding.message

@@ -1,4 +1,4 @@
-"""What workers have and pods need that `joinery check` names, and that each of its cures ends the finding."""
+"""`joinery check` reports what workers provide and new nodes lack, and each suggested fix clears the finding."""
 
 import dataclasses
 import json
@@ -53,7 +53,7 @@ def test_what_the_workers_reserve_is_named_until_the_class_reserves_it(cluster: 
     assert not found(cluster, "reserved")
 
 
-def test_a_class_whose_script_configures_the_kubelet_is_told_to_reserve_memory(cluster: Cluster) -> None:
+def test_nodeclass_whose_script_configures_the_kubelet_is_advised_to_reserve_memory(cluster: Cluster) -> None:
     cluster.change_class({"kubelet": None})
     assert not found(cluster, "reserved")
     cluster.change_class({"amiFamily": "Custom", "amiSelectorTerms": [{"id": "ami-0000000000ubu2404"}]})
@@ -63,7 +63,7 @@ def test_a_class_whose_script_configures_the_kubelet_is_told_to_reserve_memory(c
     assert not found(cluster, "reserved")
 
 
-def test_a_container_is_named_whose_limit_exceeds_its_machine(cluster: Cluster) -> None:
+def test_container_whose_memory_limit_exceeds_its_node_is_reported(cluster: Cluster) -> None:
     cluster.api.merge_patch(api_paths.status(api_paths.nodes("worker-1")), {"status": {"capacity": {"memory": "2Gi"}}})
     for name, limit in {"small": "2Gi", "java": "4Gi"}.items():
         resources = {"requests": {"memory": "1Gi"}, "limits": {"memory": limit}}
@@ -72,7 +72,7 @@ def test_a_container_is_named_whose_limit_exceeds_its_machine(cluster: Cluster) 
     assert finding.message == "container app of pod kube-system/java has a memory limit of 4Gi, and its machine has 2Gi"
 
 
-def test_a_registry_of_ones_own_is_named_until_the_script_sets_it_up(cluster: Cluster) -> None:
+def test_private_registry_is_reported_until_the_script_configures_it(cluster: Cluster) -> None:
     for number, image in enumerate(("redis:7", "quay.io/a/b", "10.42.0.50:5000/api:7", "harbor.internal/web:7")):
         cluster.run(Running(pod=f"pod-{number}", image=image, secret="login" * (number == 2)))
     [finding] = found(cluster, "registry")
@@ -94,7 +94,7 @@ def test_of_several_security_groups_exactly_one_has_the_clusters_tag(cluster: Cl
     assert counts == [1, 0, 1]
 
 
-def test_storage_that_would_keep_every_node_is_named_with_the_way_to_keep_it_off(cluster: Cluster) -> None:
+def test_storage_daemonset_that_would_block_removal_of_every_node_is_reported_with_a_fix(cluster: Cluster) -> None:
     cluster.run(Running(daemonset="io-engine", selects={"openebs.io/engine": "mayastor"}))
     assert not found(cluster, "node-data"), "no pool has its label"
     cluster.run(Running(daemonset="satellite", labels={"app.kubernetes.io/component": "linstor-satellite"}))
@@ -105,7 +105,7 @@ def test_storage_that_would_keep_every_node_is_named_with_the_way_to_keep_it_off
     assert not found(cluster, "node-data")
 
 
-def test_a_pod_with_a_folder_is_named_with_its_selector_until_it_has_one(cluster: Cluster) -> None:
+def test_host_path_pod_is_reported_with_a_node_selector_until_it_has_one(cluster: Cluster) -> None:
     main = {"name": "app", "image": "app", "volumeMounts": [{"name": "files", "mountPath": "/data"}]}
     writes = {"containers": [main], "volumes": [{"name": "files", "hostPath": {"path": "/srv/files"}}]}
     cluster.run(Running(pod="tied", more=writes, selects={names.HOSTNAME: "worker-1"}))
@@ -119,7 +119,7 @@ def test_a_pod_with_a_folder_is_named_with_its_selector_until_it_has_one(cluster
     assert finding.fix.endswith("kubernetes.io/hostname=worker-1"), "there are its files"
 
 
-def test_the_advice_to_keep_pods_from_the_role_names_those_that_may_use_it(cluster: Cluster) -> None:
+def test_hop_limit_advice_names_the_pods_that_may_use_the_node_role(cluster: Cluster) -> None:
     cluster.change_class({"metadataOptions": {"httpPutResponseHopLimit": 2}})
     cluster.run(Running(pod="shop"))
     [finding] = found(cluster, "hop-limit")
@@ -132,7 +132,7 @@ def test_pods_without_requests_are_named(cluster: Cluster) -> None:
     assert "kube-system/argocd" in finding.message
 
 
-def test_a_warning_is_one_line_with_its_harm_and_only_verbose_has_the_remedy(cluster: Cluster, capsys) -> None:
+def test_warning_is_one_line_with_its_consequence_and_only_verbose_shows_the_fix(cluster: Cluster, capsys) -> None:
     cluster.run(Running(pod="argocd"))
     findings = list(check_requests(cluster.site()))
 
@@ -146,14 +146,14 @@ def test_a_warning_is_one_line_with_its_harm_and_only_verbose_has_the_remedy(clu
     assert "resources.requests.memory" in capsys.readouterr().out
 
 
-def test_the_pod_networks_own_pods_need_no_requests(cluster: Cluster) -> None:
+def test_cni_pods_need_no_requests(cluster: Cluster) -> None:
     before = list(check_requests(cluster.site()))
     for name in ("calico-kube-controllers-5d6c-x7k2p", "cilium-operator-7f9b-q4w8n"):
         cluster.run(Running(pod=name))
     assert list(check_requests(cluster.site())) == before
 
 
-def test_rights_that_the_daemon_may_not_ask_about_are_one_line(cluster: Cluster, capsys) -> None:
+def test_permissions_that_cannot_be_simulated_are_reported_in_one_line(cluster: Cluster, capsys) -> None:
     denial = "User: arn:aws:sts::123456789012:assumed-role/control/i-1 is not authorized to perform: "
     action = "SimulatePrincipalPolicy"
     cluster.world.server.fault(action, code="AccessDenied", message=f"{denial}iam:{action}", status=403, times=-1)
@@ -168,7 +168,7 @@ def test_rights_that_the_daemon_may_not_ask_about_are_one_line(cluster: Cluster,
     assert capsys.readouterr().out.count("unknown: ") == 2
 
 
-def test_with_other_credentials_it_judges_the_daemons_rights_or_says_unknown(cluster: Cluster) -> None:
+def test_with_other_credentials_check_evaluates_the_daemons_permissions_or_says_unknown(cluster: Cluster) -> None:
     iam = cluster.world.session.client("iam")
     little = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "ec2:Describe*", "Resource": "*"}]}
     iam.put_role_policy(RoleName="control", PolicyName="own", PolicyDocument=json.dumps(little))
@@ -184,7 +184,7 @@ def test_with_other_credentials_it_judges_the_daemons_rights_or_says_unknown(clu
     assert any(one.message.endswith("role/control) may not call pricing:GetProducts") for one in findings)
 
 
-def test_what_the_simulator_says_of_an_organization_is_not_believed(cluster: Cluster) -> None:
+def test_simulated_denial_by_a_service_control_policy_is_reported_as_unknown(cluster: Cluster) -> None:
     elsewhere = {"StringNotEquals": {"aws:RequestedRegion": REGION}}
     statements = [{"Effect": "Allow", "Action": "*"}, {"Effect": "Deny", "Action": "*", "Condition": elsewhere}]
     assert [one.level for one in check_node_roles(cluster.site())] == ["ok"]
@@ -200,7 +200,7 @@ def test_what_the_simulator_says_of_an_organization_is_not_believed(cluster: Clu
         ("# 10.0.0.10 k8scp\n\n10.0.0.11 k8scp.old\n", "", False),
     ],
 )
-def test_an_endpoint_in_the_hosts_file_goes_to_new_nodes_or_is_named(
+def test_endpoint_in_the_hosts_file_is_passed_to_new_nodes_or_reported(
     cluster: Cluster, tmp_path: Path, *, text: str, address: str, is_warned: bool
 ) -> None:
     (tmp_path / "hosts").write_text(text)
@@ -210,7 +210,7 @@ def test_an_endpoint_in_the_hosts_file_goes_to_new_nodes_or_is_named(
     assert bool(address and list(_hosts_file_findings(site))) == is_warned
 
 
-def test_nodes_can_join_at_a_loopback_address_only_if_ec2_is_on_this_machine_too(
+def test_loopback_api_endpoint_fails_the_check_unless_ec2_is_on_loopback_too(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site = cluster.site()
@@ -220,7 +220,7 @@ def test_nodes_can_join_at_a_loopback_address_only_if_ec2_is_on_this_machine_too
     assert (finding.level, "which is their own address" in finding.message) == ("fail", True)
 
 
-def test_a_backup_that_could_be_written_to_a_new_node_is_named_until_it_is_tied(cluster: Cluster) -> None:
+def test_backup_job_with_a_host_path_is_reported_unless_pinned_to_a_node(cluster: Cluster) -> None:
     owner = {"apiVersion": "batch/v1", "kind": "Job", "name": "backup", "uid": "backup", "controller": True}
     volumes = {"volumes": [{"name": "dumps", "hostPath": {"path": "/mnt/backups"}}]}
     for name, selects in {"tied-1": {names.HOSTNAME: "worker-1"}, "free-1": {}}.items():

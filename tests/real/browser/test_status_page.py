@@ -83,7 +83,9 @@ def calm(**fields) -> StatusDocument:
     return replace(drawn()[2], **({"pending_pods": (), "trouble": (), "daemon": DaemonStatus("1")} | fields))
 
 
-def test_all_is_well_ends_within_a_minute_of_the_daemon_and_comes_back(browser: Browser, tmp_path: Path) -> None:
+def test_all_is_well_disappears_within_a_minute_of_a_daemon_stop_and_returns_after_it(
+    browser: Browser, tmp_path: Path
+) -> None:
     with Sandbox(tmp_path, fixed=()) as sandbox:
         create_objects(sandbox.api, list(yaml.safe_load_all(EXAMPLE.read_text())))
         sandbox.start_daemon()
@@ -128,7 +130,7 @@ def test_a_page_that_was_opened_during_the_start_becomes_the_status_page(browser
     assert "4 nodes" in browser.text("#nodes")
 
 
-def test_an_all_clear_ends_if_the_server_answers_but_the_cycles_have_stopped(browser: Browser, site: Site) -> None:
+def test_all_is_well_disappears_if_the_server_responds_but_cycles_have_stopped(browser: Browser, site: Site) -> None:
     site.show(calm(daemon=DaemonStatus("1", cycle_age_seconds=50)))
     browser.open(site.url)
     browser.run("scrollTo(0, 10000)")
@@ -136,7 +138,7 @@ def test_an_all_clear_ends_if_the_server_answers_but_the_cycles_have_stopped(bro
     assert 0 <= browser.run("return document.getElementById('headline').getBoundingClientRect().top") < 100
 
 
-def test_a_refresh_keeps_place_focus_selection_and_the_open_table(browser: Browser, site: Site) -> None:
+def test_refresh_preserves_scroll_position_focus_selection_and_the_open_table(browser: Browser, site: Site) -> None:
     fleet = calm()
     draining = next(node for node in fleet.nodes if node.reason)
     before = replace(draining, reason="for 9s; see: `joinery explain node/x`")

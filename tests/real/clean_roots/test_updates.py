@@ -1,4 +1,4 @@
-"""Automatic updates on a machine that a node's script has prepared: `make test-roots`.
+"""Automatic updates on an instance that a node's boot script has prepared: `make test-roots`.
 
 systemd, systemd-networkd, unattended-upgrades and the updated packages are the distribution's own, with `+fix1` behind
 their versions. dnf and needs-restarting are real too, but run in a root of Debian, on packages that are only names.
@@ -93,7 +93,7 @@ def update(machine, script):
     [(SUITES[1], "linux-image-cloud-amd64", ()), (SUITES[3], "linux-image-virtual", ("update-notifier-common",))],
     ids=["trixie", "noble"],
 )
-def test_apt_patches_openssl_and_libc_takes_no_route_and_asks_only_a_fixed_machine_to_reboot(
+def test_apt_patches_openssl_and_libc_preserves_routes_and_requests_reboot_only_on_fixed_nodes(
     suite, kernel, more, tmp_path
 ):
     packages = ("unattended-upgrades", "needrestart", "dbus", "iproute2", "apt-utils", "openssl", *more)

@@ -4,7 +4,7 @@ from tests.real.cluster.controlplane import ControlPlane
 from tests.real.cluster.hollow import HollowNodes
 
 
-def test_hollow_nodes_have_the_size_and_the_marks_asked_for(control_plane: ControlPlane) -> None:
+def test_hollow_nodes_have_the_requested_size_labels_and_taints(control_plane: ControlPlane) -> None:
     nodes = HollowNodes(
         ["hollow-1", "hollow-2"],
         cores=16,

@@ -1,4 +1,4 @@
-"""Local data and an operator's budget on a real control plane: the first keeps its node, the second lets it go."""
+"""On a real control plane, local data blocks node removal, and an operator's PodDisruptionBudget does not."""
 
 import pytest
 
@@ -50,7 +50,7 @@ def test_an_operator_that_switches_over_at_a_cordon_gets_its_node_replaced(stack
     stack.wait("a new node", lambda: _settled(stack, "db", 1, 1) and old not in _running(stack, "db").values())
 
 
-def test_a_local_volume_outlives_a_saving_drift_and_expiry(stack):
+def test_local_volume_survives_consolidation_drift_and_expiry(stack):
     stack.apply(*manifests(expire_after=EXPIRE_AFTER, generation="2"), _work("db", 1, "300m"))
     stack.wait("the database", lambda: _settled(stack, "db", 1, 1))
     (node,) = _running(stack, "db").values()

@@ -99,7 +99,7 @@ def test_an_images_drop_in_and_flags_apply_beside_the_reserve_that_planning_coun
     assert kept == planned.system_reserved.memory_bytes
 
 
-def test_an_images_own_reserve_takes_the_place_of_the_default(join):
+def test_images_own_reserve_replaces_the_default(join):
     files = {"/etc/kubelet.d/50-own.conf": f"{HEAD}kubeReserved:\n  memory: 1Gi\n", f"{UNITS}/20.conf": READS_A_FOLDER}
 
     config, kept = join("i-0ddddddddddddd002", files)

@@ -10,7 +10,7 @@ from tests.real.karpenter.cluster import cluster
 from tests.real.nodes.manifests import nginx, node_class, node_pool, service, workload
 
 
-def test_a_pod_is_handed_over_and_the_right_to_patch_pods_is_narrow(tmp_path: Path) -> None:
+def test_pod_is_handed_over_and_the_permission_to_patch_pods_is_narrow(tmp_path: Path) -> None:
     with cluster(tmp_path / "cluster", handOver=True) as stack:
 
         def serving() -> list[dict]:

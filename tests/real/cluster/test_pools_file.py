@@ -1,4 +1,4 @@
-"""The steps of `joinery cost` beside the folder for Git, with the real kubectl and API server."""
+"""The steps of `joinery cost` with a manifest directory for Git, run with the real kubectl and API server."""
 
 import json
 import os
@@ -77,7 +77,7 @@ def test_after_a_step_the_cluster_does_not_differ_from_the_file(cluster, tmp_pat
     assert difference.returncode == 0, difference.stdout + difference.stderr
 
 
-def test_what_a_colleague_changes_after_the_script_is_written_stays(cluster, tmp_path):
+def test_changes_made_after_the_script_was_written_are_preserved(cluster, tmp_path):
     report, step = step_that_changes_pools("spot")
     path, colleagues_file = tmp_path / "pools.yaml", tmp_path / "colleague.yaml"
     path.write_text(pools_yaml(report))

@@ -1,4 +1,4 @@
-"""Three control-plane machines from Terraform survive the loss of the first: `make test-first-day-long`.
+"""Three control-plane instances from Terraform survive the loss of the first: `make test-first-day-long`.
 
 HAProxy stands in for the Network Load Balancer, with its target group's targets and health check.
 """
@@ -75,7 +75,7 @@ def let_lead(account, machine):
         one.run("systemctl start joinery")
 
 
-def test_when_the_leader_dies_during_a_launch_dns_goes_on_one_node_is_bought_and_the_loss_is_told(tmp_path):
+def test_leader_loss_during_a_launch_is_reported_dns_still_works_and_one_node_is_launched(tmp_path):
     with open_account() as account:
         three = {"machines": 3, "instance_type": "t3.medium", "termination_protection": False}
         applied = Laptop(tmp_path).apply_example(control_plane=three, base_workers={})

@@ -118,7 +118,7 @@ def test_a_whole_trial_passes_and_leaves_the_account_as_it_was(account, tmp_path
     assert {"apiGroups": [""], "resources": ["pods"], "verbs": ["patch"]} in rules
 
 
-def test_ctrl_c_again_and_again_while_terraform_launches_leaves_nothing(account, tmp_path):
+def test_repeated_ctrl_c_during_terraform_launches_leaves_no_resources(account, tmp_path):
     account.boot_seconds = math.inf
     before = account.inventory()
     trial = Trial(tmp_path)
@@ -132,7 +132,7 @@ def test_ctrl_c_again_and_again_while_terraform_launches_leaves_nothing(account,
     assert account.inventory() == before
 
 
-def test_the_trial_goes_on_after_a_failed_step_and_a_hangup_also_removes_joinerys_node(account, tmp_path):
+def test_trial_continues_after_a_failed_step_and_a_hangup_also_removes_joinerys_node(account, tmp_path):
     before = account.inventory()
     trial = Trial(tmp_path)
     trial.wait_until(lambda: "step=try" in trial.output)

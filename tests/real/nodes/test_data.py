@@ -39,7 +39,7 @@ def test_rows_survive_a_pruned_pool_and_a_night_without_power():
 
 
 @pytest.mark.timeout(3600)
-def test_a_saving_takes_rows_in_an_empty_dir_only_once_they_are_given_up():
+def test_consolidation_deletes_empty_dir_data_only_once_it_is_marked_as_disposable():
     server = redis("--dir /srv --appendonly yes", volumeMounts=[{"name": "data", "mountPath": "/srv"}])
     members = workload("history", 2, server, "StatefulSet", volumes=[{"name": "data", "emptyDir": {}}])
     with start() as cluster:

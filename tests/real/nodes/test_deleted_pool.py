@@ -13,7 +13,7 @@ POOL = node_pool(["t3.large"], consolidateAfter="Never")
 
 
 @pytest.mark.timeout(3600)
-def test_a_pruned_pool_loses_no_request_and_goes_with_the_printed_command():
+def test_pruned_nodepool_loses_no_request_and_the_printed_command_removes_its_node():
     with start() as cluster:
         cluster.install()
         manifests = node_class(cluster.balancer.groups.values()), POOL

@@ -1,4 +1,4 @@
-"""Deploys of single replicas on a full node, whose surge pod gets a new node that a saving would like to take back."""
+"""Rollouts of single replicas on a full node, whose surge pod gets a new node that consolidation could remove."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""What runs in isolation has no way out, and leaves nothing behind."""
+"""A command that runs in isolation has no outside network access, and leaves nothing behind."""
 
 import signal
 import subprocess
@@ -30,7 +30,7 @@ machine.wait()
 """
 
 
-def test_the_only_route_leads_to_the_machines_and_the_exit_code_is_passed_on(tmp_path):
+def test_only_route_leads_to_the_instances_and_the_exit_code_is_passed_on(tmp_path):
     command = [sys.executable, "-c", OUTSIDE, tmp_path, "sh", "-c", "ip route; exit 3"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert [line.split()[:3] for line in done.stdout.splitlines()] == [["10.42.0.0/16", "dev", "vpc"]]

@@ -31,7 +31,7 @@ def reboot(cluster, node):
     cluster.wait(f"the reboot of {node}", lambda: machine.boots > boots, seconds=300)
 
 
-def test_nodes_follow_a_kubeadm_upgrade_when_they_are_told_to(sites):
+def test_nodes_are_upgraded_after_a_kubeadm_upgrade_only_by_upgrade_nodes(sites):
     cluster, old = sites.cluster, sites.node()
     assert kubelets(cluster) == {f"v{images.OLDER_KUBERNETES}"}
     with sites.measure("`kubeadm upgrade`") as traffic:
@@ -49,7 +49,7 @@ def test_nodes_follow_a_kubeadm_upgrade_when_they_are_told_to(sites):
     assert len(cluster.machines) == before + 1
 
 
-def test_a_rebooted_node_comes_back_with_its_pods_and_nothing_is_bought(sites):
+def test_rebooted_node_returns_with_its_pods_and_nothing_is_launched(sites):
     cluster, node = sites.cluster, sites.node()
     machines, pods = set(cluster.machines), set(cluster.get("pods"))
     with sites.measure("a reboot of the node"):
@@ -58,7 +58,7 @@ def test_a_rebooted_node_comes_back_with_its_pods_and_nothing_is_bought(sites):
     assert (set(cluster.machines), set(cluster.get("pods"))) == (machines, pods)
 
 
-def test_a_reboot_of_the_control_plane_costs_no_request_and_the_daemon_works_again(sites):
+def test_control_plane_reboot_fails_no_request_and_the_daemon_recovers(sites):
     cluster = sites.cluster
     bought = cluster.bought()
     with sites.measure("a reboot of the control plane") as traffic:

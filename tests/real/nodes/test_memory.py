@@ -1,4 +1,4 @@
-"""Pods that really hold memory and request none, on fixed machines and on Joinery's nodes.
+"""Pods that really use memory and request none, on fixed workers and on Joinery's nodes.
 
 metrics-server is the real one. The machines need about 10 GiB together.
 """

@@ -1,4 +1,4 @@
-"""What clients see while all pods of their sites leave one node. The tests share a cluster, and print a table."""
+"""What clients see while all pods of their sites are evicted from one node. The tests share a cluster."""
 
 import time
 
@@ -54,13 +54,13 @@ def disruption_reason(cluster):
     return cluster.wait("a disruption", reasons, pause=10)[0]
 
 
-def test_a_rollout_costs_prepared_pods_no_new_connection(sites):
+def test_rollout_fails_no_new_connection_to_pods_with_probe_and_pre_stop_delay(sites):
     with sites.measure("`kubectl rollout restart`") as traffic:
         sites.cluster.run("kubectl rollout restart deployments,statefulsets")
     assert not traffic.new.failed.keys() & (REPLICATED | SINGLE)
 
 
-def test_a_saving_costs_prepared_replicas_no_new_connection(sites):
+def test_consolidation_fails_no_new_connection_to_replicas_with_probe_and_pre_stop_delay(sites):
     old = node_of_kind(sites, "t3.large", "on-demand")
     with sites.measure("a saving that allows downtime") as traffic:
         sites.cluster.apply(node_pool(["t3.large", "t3.medium"], consolidateAfter="0s"))
@@ -70,7 +70,7 @@ def test_a_saving_costs_prepared_replicas_no_new_connection(sites):
     assert not traffic.new.failed.keys() & REPLICATED
 
 
-def test_drift_costs_prepared_replicas_no_new_connection(sites):
+def test_drift_fails_no_new_connection_to_replicas_with_probe_and_pre_stop_delay(sites):
     old = node_of_kind(sites, "t3.medium", "on-demand")
     with sites.measure("drift") as traffic:
         sites.cluster.apply(pool(capacity_type="spot"))

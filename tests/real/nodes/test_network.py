@@ -1,4 +1,4 @@
-"""Moves to nodes that look healthy and are of no use. The tests share a cluster whose pod network is Flannel."""
+"""Rescheduling to nodes that look healthy but cannot serve pods. The tests share a cluster with Flannel."""
 
 import time
 from collections.abc import Iterator
@@ -68,7 +68,7 @@ def seconds_of_test(cluster: Cluster, name: str) -> float:
     return (at["Initialized"] - max(at["Registered"], at["Ready"], at["NetworkUnavailable"])).total_seconds()
 
 
-def test_a_policy_that_refuses_the_test_stops_no_installation(sites: Sites) -> None:
+def test_admission_policy_that_denies_the_network_test_does_not_stop_installation(sites: Sites) -> None:
     cluster = sites.cluster
     cluster.run("kubectl apply -f -", NO_DAEMON_SETS)
     time.sleep(5)  # until the API server has read the policy
@@ -109,7 +109,7 @@ def test_a_drift_moves_nothing_to_a_node_that_pods_cannot_reach(sites: Sites) ->
     say(f"the test added at most {seconds_of_test(cluster, sites.node()):.0f} s to the sound node")
 
 
-def test_a_database_goes_back_to_the_node_that_has_its_image(sites: Sites) -> None:
+def test_database_returns_to_the_only_node_that_has_its_image(sites: Sites) -> None:
     cluster, old = sites.cluster, sites.node()
     cluster.apply(*database("legacy"))
     cluster.wait_for_pods()

@@ -11,7 +11,7 @@ SCRIPT = "echo start >>/srv/log; trap 'sleep 15; echo stop >>/srv/log; exit' TER
 
 
 @pytest.mark.timeout(1800)
-def test_the_printed_commands_never_run_it_twice_although_an_eviction_would():
+def test_printed_commands_never_run_two_pods_at_once_although_an_eviction_would():
     volume, claim, _ = database("wiki")
     volume["spec"]["accessModes"] = claim["spec"]["accessModes"] = ["ReadWriteMany"]
     main = container(SCRIPT, volumeMounts=[{"name": "files", "mountPath": "/srv"}])

@@ -40,7 +40,7 @@ for _ in range(18_000):
 
 
 @pytest.mark.timeout(1800)
-def test_a_team_goes_from_fixed_machines_to_nodes_that_come_and_go_and_saves_what_was_promised():
+def test_readme_migrates_fixed_workers_to_autoscaled_nodes_with_the_predicted_savings():
     with start() as cluster:
         aws.EC2.delays(shutting_down=5)
         cluster.add_workers({"worker-1": "t3.medium", "worker-2": "t3.large"})

@@ -1,4 +1,4 @@
-"""Three days on which a rule of Joinery's could cause an outage, or prolong one. They share a cluster with Flannel."""
+"""Three scenarios in which Joinery could cause or prolong an outage. They share a cluster with Flannel."""
 
 import time
 from collections.abc import Iterator
@@ -74,7 +74,7 @@ def test_a_drift_takes_nothing_down_while_flannel_cannot_start(cluster: Cluster)
     cluster.run(request)
 
 
-def test_the_fix_of_a_crashing_service_gets_its_node(cluster: Cluster) -> None:
+def test_rollout_that_fixes_a_crashing_service_gets_a_node(cluster: Cluster) -> None:
     never_ready = {"tcpSocket": {"port": 80}}
     cluster.apply(workload("api", 2, container("exit 1", readinessProbe=never_ready) | WHOLE_NODE))
     cluster.wait("two crashes", lambda: sum(restarts(pod) > 0 for pod in cluster.get("pods").values()) == 2)

@@ -1,4 +1,4 @@
-"""What clients see after a spot notice, and on kept connections. The tests share a cluster, and print a table."""
+"""What clients see after a spot interruption notice, and on persistent connections. The tests share a cluster."""
 
 import time
 
@@ -63,7 +63,7 @@ def give_notice(sites, event):
 
 
 @pytest.mark.parametrize("linger", [QUICK, SLOW, NOTICE_SECONDS])
-def test_with_room_elsewhere_prepared_pods_lose_no_new_connection_while_the_machine_runs(sites, linger):
+def test_with_free_capacity_graceful_pods_lose_no_new_connection_while_the_instance_runs(sites, linger):
     """A load balancer that needs the whole notice to let go still uses the node for a moment after its end."""
     sites.cluster.balancer.linger_seconds = linger
     add_empty_node(sites.cluster)
@@ -76,7 +76,7 @@ def test_with_room_elsewhere_prepared_pods_lose_no_new_connection_while_the_mach
 
 
 @pytest.mark.parametrize("linger", [QUICK, NOTICE_SECONDS])
-def test_without_room_a_site_is_down_only_for_what_the_notice_does_not_cover(sites, linger):
+def test_without_free_capacity_downtime_is_only_the_startup_time_beyond_the_spot_notice(sites, linger):
     sites.cluster.balancer.linger_seconds = linger
     traffic, noticed_at, until_target = give_notice(sites, f"a spot notice, no room, lets go after {linger} s")
     print(f"the new node was a healthy target {until_target:.0f} s after the notice")
@@ -90,7 +90,7 @@ def test_without_room_a_site_is_down_only_for_what_the_notice_does_not_cover(sit
         assert all(at <= max(served_after, NOTICE_SECONDS + FOUND_DEAD_SECONDS) for at in failures), site
 
 
-def test_with_connection_termination_a_drift_costs_prepared_pods_only_requests_under_way_at_that_moment(sites):
+def test_with_connection_termination_drift_fails_only_in_flight_requests_of_graceful_pods(sites):
     cluster, old = sites.cluster, sites.node()
     cluster.balancer.linger_seconds = QUICK
     cluster.balancer.set_attribute(CONNECTION_TERMINATION, "true")

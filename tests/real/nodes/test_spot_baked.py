@@ -1,4 +1,4 @@
-"""What clients see after a spot notice without room, if the new node starts from a baked image."""
+"""What clients see after a spot notice without free capacity, if the new node starts from a baked image."""
 
 import time
 
@@ -18,7 +18,7 @@ PREPARED = ("three-prepared", "one-prepared")
 
 
 @pytest.mark.timeout(3600)
-def test_a_baked_node_serves_before_the_pods_of_the_noticed_one_must_go():
+def test_baked_node_serves_before_the_pods_of_the_interrupted_node_must_stop():
     with start() as cluster:
         cluster.install()
         cluster.client("sqs").create_queue(QueueName="notices")

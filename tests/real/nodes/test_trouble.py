@@ -9,7 +9,7 @@ pytestmark = pytest.mark.timeout(3600)
 TOLD_WITHIN_SECONDS = 600
 
 
-def test_a_frozen_kubelet_is_told_within_ten_minutes_and_so_is_its_recovery():
+def test_frozen_kubelet_is_reported_within_ten_minutes_and_so_is_its_recovery():
     with start() as cluster:
         cluster.install()
         cluster.apply(node_class(), node_pool(), *database("database"))

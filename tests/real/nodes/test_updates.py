@@ -1,4 +1,4 @@
-"""Debian's automatic updates on a bought node, while clients use its pods."""
+"""Debian's automatic updates on a node that Joinery launched, while clients use its pods."""
 
 import pytest
 

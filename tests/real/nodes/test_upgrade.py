@@ -76,7 +76,7 @@ def test_a_full_worker_keeps_its_taint_and_its_pods_through_an_upgrade_and_back(
 
 
 @pytest.mark.timeout(2400)
-def test_nodes_come_and_go_with_the_previous_rights_in_aws_after_an_upgrade_and_back():
+def test_nodes_scale_with_the_previous_aws_permissions_after_upgrade_and_rollback():
     """The node has data, so each daemon keeps its disk, and releases it when the data is given up."""
     mount, files = [{"name": "db", "mountPath": "/prometheus"}], [{"name": "db", "emptyDir": {}}]
     pod = {"volumes": files, "nodeSelector": {names.NODEPOOL: "workers"}, "terminationGracePeriodSeconds": 0}

@@ -1,4 +1,4 @@
-"""Root's commands in the folder of the daemon's user. Only root can give a folder to another user."""
+"""Commands run as root in the daemon user's directory. The tests need root to change a directory's owner."""
 
 import os
 from datetime import UTC, datetime
@@ -56,7 +56,7 @@ def test_a_regular_file_is_written_and_read(state: Path) -> None:
     assert read_lines(state / "record", Line) == ([Line("new")], 0)
 
 
-def test_a_link_in_ones_own_folder_is_followed(link: Path, state: Path) -> None:
+def test_link_in_the_users_own_directory_is_followed(link: Path, state: Path) -> None:
     os.chown(state, 0, 0)
 
     assert TokenFile(link)() == "Bearer root's own"

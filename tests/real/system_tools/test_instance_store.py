@@ -1,4 +1,4 @@
-"""systemd boots a machine whose instance store a stop has erased, and starts no kubelet without that store."""
+"""systemd boots an instance whose instance store a stop has erased, and starts no kubelet without that store."""
 
 import subprocess
 

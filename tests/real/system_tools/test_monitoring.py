@@ -147,6 +147,6 @@ def test_the_scrape_of_kube_prometheus_stack_finds_the_control_plane_nodes_only(
     assert [(one["__address__"], one["job"]) for one in targets] == [("127.0.0.2:9845", "joinery")]
 
 
-def test_the_first_look_at_the_dashboard_shows_numbers(prometheus: str) -> None:
+def test_new_dashboard_shows_data_in_its_main_panels(prometheus: str) -> None:
     shown = [title for title, expression in PANELS.items() if ask(prometheus, expression)]
     assert {"Cost per hour A", "Idle A", "Nodes A", "Cost by pool A", "Requested of allocatable A"} <= set(shown)

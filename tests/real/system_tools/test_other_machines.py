@@ -1,4 +1,4 @@
-"""What the status server gives to another machine, which is a second address in a network namespace of the test."""
+"""What the status server serves to a remote host, simulated by a second address in a network namespace."""
 
 import http.client
 import json
@@ -23,14 +23,14 @@ def answers(listening: str, *requests: tuple[str, str, str, str]) -> list[tuple[
 
 
 @pytest.mark.parametrize("listening", ["0.0.0.0:9845", "[::]:9845", f"{OWN}:9845"])
-def test_another_machine_gets_only_the_metrics_and_the_probes(listening: str) -> None:
+def test_remote_host_gets_only_metrics_and_probes(listening: str) -> None:
     requests = [(OTHER, OWN, host, path) for host in ("cp.example", "localhost") for path in (*PUBLIC, *PRIVATE)]
     for (*_, path), (status, body) in zip(requests, answers(listening, *requests), strict=True):
         assert (status, "ssh -L 9845:" in body) == ((200, False) if path in PUBLIC else (403, True))
 
 
 @pytest.mark.parametrize("listening", ["0.0.0.0:9845", "[::]:9845"])
-def test_tunnels_and_local_commands_get_everything_but_not_under_a_foreign_name(listening: str) -> None:
+def test_tunnels_and_local_commands_get_everything_unless_the_host_header_is_foreign(listening: str) -> None:
     found = answers(
         listening,
         ("127.0.0.1", "127.0.0.1", "localhost:8080", "/"),

@@ -89,7 +89,7 @@ def test_each_program_gets_the_arguments_that_are_meant(
     assert paste(shell, lines, {call[call[0] == PROFILE] for call in meant}, tmp_path) == meant
 
 
-def test_each_command_has_its_line_with_the_cluster_and_the_profile(screens: dict[str, list[str]]) -> None:
+def test_each_command_is_on_its_own_line_with_the_context_and_aws_profile(screens: dict[str, list[str]]) -> None:
     lines = [line for screen in screens.values() for line in screen]
     calls = [call for line in commands_on(lines) for call in calls_in(line)]
 
@@ -100,7 +100,9 @@ def test_each_command_has_its_line_with_the_cluster_and_the_profile(screens: dic
 
 
 @pytest.mark.parametrize("screen", ["workloads", "replace --dry-run worker-ai"])
-def test_a_line_gives_up_one_workload_below_its_mount_path(screens: dict[str, list[str]], screen: str) -> None:
+def test_each_disposable_command_marks_one_workload_and_follows_its_mount_path(
+    screens: dict[str, list[str]], screen: str
+) -> None:
     words = " ".join(" ".join(screens[screen]).split())
     for name, path in STORES.items():
         mark = shlex.join(("kubectl", "--context", CONTEXT, "annotate", "deployment", "-n", "default", name))

@@ -86,7 +86,7 @@ def test_both_services_have_the_same_sandbox() -> None:
 
 
 @pytest.mark.parametrize("name", SERVICES)
-def test_only_what_closes_the_settings_or_reads_the_files_of_kubernetes_runs_as_root(name: str) -> None:
+def test_only_commands_that_restrict_settings_or_read_kubernetes_files_run_as_root(name: str) -> None:
     lines = [line for line in (UNITS / name).read_text().splitlines() if line.startswith("Exec")]
     if name == "joinery.service":
         assert lines.pop(0).endswith("chgrp joinery agent.yaml && chmod 640 agent.yaml'")
@@ -105,7 +105,9 @@ def test_only_what_closes_the_settings_or_reads_the_files_of_kubernetes_runs_as_
         ("apiEndpoint: https://10.0.0.1:6443", 0o644),
     ],
 )
-def test_a_start_closes_the_settings_only_if_they_have_a_secret_url(tmp_path: Path, setting: str, mode: int) -> None:
+def test_start_restricts_the_settings_file_mode_only_if_it_has_a_secret_url(
+    tmp_path: Path, setting: str, mode: int
+) -> None:
     settings = tmp_path / "agent.yaml"
     settings.write_text(f"clusterName: team\n{setting}\n")
     settings.chmod(0o644)
@@ -124,7 +126,7 @@ def test_a_service_may_write_only_its_state(name: str) -> None:
     assert writable == ["StateDirectory=joinery"]
 
 
-def test_the_timer_asks_at_least_once_while_a_replaced_token_still_joins() -> None:
+def test_rotation_timer_fires_at_least_once_per_token_overlap_period() -> None:
     lines = dict(
         line.split("=", 1) for line in (UNITS / "joinery-token-rotate.timer").read_text().splitlines() if "=" in line
     )
@@ -138,7 +140,7 @@ def test_the_timer_asks_at_least_once_while_a_replaced_token_still_joins() -> No
     assert second - first + delay <= timedelta(seconds=TokenSettings().overlap_seconds)
 
 
-def test_the_daemons_user_and_folders_are_made(tmp_path: Path) -> None:
+def test_daemon_user_and_directories_are_created(tmp_path: Path) -> None:
     (tmp_path / "etc/joinery").mkdir(parents=True)
     (tmp_path / "etc/joinery/kubeconfig").touch(0o600)
     os.chown(tmp_path / "etc/joinery/kubeconfig", 999, 999)

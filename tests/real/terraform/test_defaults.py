@@ -1,4 +1,4 @@
-"""A new cluster gets today's defaults, and one that earlier modules made keeps its machines and its values."""
+"""A new cluster gets the current defaults, and one created by earlier modules retains its instances and values."""
 
 import json
 import shutil
@@ -107,7 +107,7 @@ def upgrade_from(release, terraform, world):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_todays_modules_change_nothing_of_an_existing_cluster_but_the_rights_of_the_daemon(tmp_path, world, release):
+def test_current_modules_change_only_the_daemons_permissions_in_an_existing_cluster(tmp_path, world, release):
     terraform = Terraform(tmp_path)
     upgrade_from(release, terraform, world)
     version = tuple(map(int, release.split(".")))
@@ -132,7 +132,7 @@ def test_todays_modules_change_nothing_of_an_existing_cluster_but_the_rights_of_
     ]
 
 
-def test_a_cluster_that_had_a_webhook_is_told_to_take_it_out_and_keeps_its_machines(tmp_path, world):
+def test_cluster_with_a_webhook_is_advised_to_remove_it_and_retains_its_instances(tmp_path, world):
     terraform = Terraform(tmp_path)
     hooked = {"joinery": {"wheel": "${var.wheel}", "settings": {"webhookUrl": "https://chat.example.com/s3cret"}}}
     (terraform.tree / EXAMPLE / "override.tf.json").write_text(json.dumps({"module": {"cluster": hooked}}))
@@ -144,7 +144,7 @@ def test_a_cluster_that_had_a_webhook_is_told_to_take_it_out_and_keeps_its_machi
     assert {one["type"] for one in changes_in_aws(planned(terraform, world))} == {"aws_iam_role_policy"}
 
 
-def test_a_plan_names_a_disk_that_is_left(tmp_path, world):
+def test_terraform_plan_names_a_retained_disk(tmp_path, world):
     terraform, ec2 = Terraform(tmp_path), world.session.client("ec2")
     terraform.ready(EXAMPLE)
     tags = [{"Key": names.TAG_CLUSTER, "Value": "minimal"}, {"Key": names.TAG_MANAGED, "Value": "true"}]

@@ -15,7 +15,7 @@ from tests.sim.aws.server import REGION, World
 pytestmark = pytest.mark.timeout(600)
 
 
-def test_terraform_applies_it_as_it_is(world: World, tmp_path: Path) -> None:
+def test_terraform_applies_the_printed_policies_unchanged(world: World, tmp_path: Path) -> None:
     terraform = Terraform(tmp_path)
     (own := terraform.tree / "own").mkdir()
     with made({"machines": {"profile": False}}, world, tmp_path):

@@ -56,14 +56,14 @@ def test_a_third_zone_replaces_nothing(run):
     [("abc", "add new zones at the end"), ("a", "is no longer listed"), ("ab", "is no longer listed")],
     ids=["inserted", "removed", "exchanged"],
 )
-def test_zones_that_would_take_a_subnet_from_under_its_machines_are_refused(run, letters, sentence):
+def test_zone_change_that_would_remove_a_subnet_with_instances_is_rejected(run, letters, sentence):
     done = run("plan", "-refresh=false", zones(letters))
 
     assert done.returncode == 1
     assert sentence in " ".join(done.stderr.split())
 
 
-def test_a_replaced_control_plane_machine_gets_the_version_and_the_zones_of_today(run):
+def test_replaced_control_plane_instance_gets_the_current_version_and_zones(run):
     machine = "module.cluster.module.control_plane.aws_instance.this[2]"
 
     replaced = planned(run, "delete", f"-replace={machine}", "-var=kubernetes_version=1.37.1", zones("acb"))
@@ -73,7 +73,7 @@ def test_a_replaced_control_plane_machine_gets_the_version_and_the_zones_of_toda
     assert b'"release":"1.37.1"' in gzip.decompress(base64.b64decode(replaced[machine]["user_data_base64"]))
 
 
-def test_the_plan_of_a_lower_cap_says_that_it_does_not_reach_the_daemon_and_what_does(run, terraform):
+def test_plan_for_a_lower_price_cap_warns_that_the_daemon_needs_joinery_install(run, terraform):
     main = terraform.tree / EXAMPLE / "main.tf"
     written = main.read_text()
     before = run("plan", "-refresh=false").stdout

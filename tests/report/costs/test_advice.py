@@ -1,4 +1,4 @@
-"""The steps of `joinery cost`: what each saves, whom it edits, and the commands that it prints."""
+"""The steps of `joinery cost`: what each saves, which objects it edits, and the commands that it prints."""
 
 import json
 import re
@@ -33,7 +33,7 @@ def patches(report, name):
     return {words[3]: json.loads(words[words.index("-p") + 1]) for words in commands if words[1] == "patch"}
 
 
-def test_the_steps_that_gain_are_listed_the_largest_first_each_with_its_edit():
+def test_steps_that_save_money_are_listed_largest_first_each_with_its_edit():
     team = Team()
     team.worker("a")
     team.run("web", "a")
@@ -48,7 +48,7 @@ def test_the_steps_that_gain_are_listed_the_largest_first_each_with_its_edit():
     assert "Their savings overlap." in "\n".join(screen_of(report))
 
 
-def test_the_bill_waits_for_no_step_and_the_first_saving_for_no_further_one():
+def test_bill_and_first_step_are_printed_before_later_steps_are_computed():
     team = Team()
     team.worker("a")
     team.worker("b")
@@ -66,7 +66,7 @@ def test_the_bill_waits_for_no_step_and_the_first_saving_for_no_further_one():
     assert "spot" in begun
 
 
-def test_closing_covers_every_pool_that_could_take_the_pods_and_no_other():
+def test_close_step_covers_exactly_the_nodepools_that_could_run_the_pods():
     team = Team()
     team.worker("a")
     team.run("web", "a")
@@ -77,7 +77,7 @@ def test_closing_covers_every_pool_that_could_take_the_pods_and_no_other():
     assert sorted(patches(report, "close")) == ["general", "workers"]
 
 
-def test_a_move_into_a_pool_that_closes_is_named():
+def test_moving_pods_into_a_nodepool_with_closing_hours_is_listed_as_a_drawback():
     team = Team()
     team.worker("a")
     team.run("web", "a")
@@ -89,7 +89,7 @@ def test_a_move_into_a_pool_that_closes_is_named():
     assert clause.startswith("pods run in NodePool workers, and may be down at its closing time")
 
 
-def test_no_step_moves_the_data_of_an_empty_dir_off_a_node_of_joinerys():
+def test_no_step_evicts_a_pod_with_empty_dir_data_from_a_joinery_node():
     assert steps(own_report(replica("db"))).keys() == {"first", "spot", "close"}
     assert steps(own_report(replica("db", empty_dir="data"))).keys() == {"first"}
 
@@ -103,7 +103,7 @@ def test_a_node_that_is_being_terminated_is_not_among_the_workers_that_remain():
     assert advice_text.describe_remaining_workers(report, report.advice.first) == "You would then have 1 worker."
 
 
-def test_no_saving_is_promised_for_the_nodes_that_joinery_would_keep():
+def test_no_savings_are_predicted_for_nodes_that_joinery_would_not_replace():
     pods = [replica(name) for name in ("web", "api", "shop")]
     services = [
         Service(meta(name, namespace="default"), "Service", (Requirement("app", "In", (name,)),))
@@ -119,7 +119,7 @@ def test_no_saving_is_promised_for_the_nodes_that_joinery_would_keep():
     assert steps(own_report(*pods, of_pool={"budgets": (DisruptionBudget(nodes="0"),)})).keys() == {"first"}
 
 
-def test_sharing_opens_tainted_workers_to_each_others_workloads_but_not_one_with_data():
+def test_share_step_lets_tainted_workers_run_each_others_pods_unless_they_have_data():
     team = Team()
     for name in ("auth", "chat", "queue"):
         team.worker(name, is_tainted=True)
@@ -141,7 +141,7 @@ def test_sharing_opens_tainted_workers_to_each_others_workloads_but_not_one_with
         )
 
 
-def test_sharing_opens_no_t_instance_to_a_workload_that_had_none():
+def test_share_step_puts_no_workload_on_t_instances_that_did_not_use_them_before():
     team = Team()
     for name in ("auth", "chat"):
         team.worker(name, is_tainted=True)
@@ -200,13 +200,13 @@ def test_a_single_store_without_a_volume_is_neither_moved_nor_restarted():
     ).changed_workload_uids
 
 
-def test_no_pool_closes_or_buys_spot_for_a_single_store_without_a_volume():
+def test_no_nodepool_closes_or_uses_spot_for_a_single_data_store_without_a_volume():
     service = Service(meta("queue", namespace="default"), "Service", (Requirement("app", "In", ("queue",)),))
     report = own_report(replica("web"), replica("queue", data_store_evidence="port 6379"), services=(service,))
     assert steps(report).keys() == {"first"}
 
 
-def test_stateful_pods_are_kept_off_spot_or_their_pool_gets_none():
+def test_stateful_pods_are_excluded_from_spot_or_their_nodepool_gets_no_spot():
     def with_database(**fields):
         team = Team()
         team.worker("a")
@@ -267,7 +267,7 @@ def test_the_details_say_that_the_bill_leaves_out_the_control_plane():
     assert lines[2] == "This leaves out the control plane ($38), which the status counts."
 
 
-def test_room_on_joinerys_nodes_takes_a_fixed_workers_pods_or_is_given_up_but_not_both():
+def test_free_capacity_on_joinery_nodes_counts_for_fixed_workers_pods_or_consolidation_not_both():
     def spot_step(*pods, **fields):
         return steps(own_report(*pods, **fields))["spot"]
 
@@ -310,7 +310,7 @@ def test_a_guess_is_called_an_estimate_and_never_written_as_a_request():
     assert max(map(len, lines)) <= 100
 
 
-def test_use_that_the_daemon_cannot_see_is_written_down_one_workload_after_the_other():
+def test_usage_that_the_daemon_cannot_measure_is_set_as_requests_one_workload_at_a_time():
     team, used = charts("abc")
     report = team.report(measured=MeasuredUsage.of(used, {}), lacks_metrics_api=True)
 
@@ -323,7 +323,7 @@ def test_use_that_the_daemon_cannot_see_is_written_down_one_workload_after_the_o
     assert "6 pods use more memory than they request. The daemon needs" in " ".join(screen_of(report))
 
 
-def test_use_that_the_daemon_sees_needs_no_edit_and_its_peak_counts():
+def test_usage_that_the_daemon_measures_needs_no_edit_and_counts_at_its_peak():
     team, used = charts("abc")
     team.seen = {"used_memory": used}
     report = team.report(measured=MeasuredUsage.of(used, {}))
@@ -348,7 +348,7 @@ def test_a_leaking_replica_does_not_set_the_request_of_the_others():
     assert [command[-1] for command in commands if "web" in command] == ["--requests=memory=128Mi"]
 
 
-def test_it_says_what_metrics_server_would_save_by_a_lower_floor():
+def test_cost_shows_what_metrics_server_would_save_through_a_lower_minimum_node_memory():
     team, used = charts(apps=2)
     floor = Requirement(names.INSTANCE_MEMORY, "Gt", ("8191",))
     team.pools["workers"] = replace(team.pools["workers"], requirements=(*LIKE_WORKERS, floor))
@@ -370,7 +370,7 @@ def test_disks_are_priced_by_type_size_speed_and_region():
     assert monthly("us-east-1", VolumeType="gp2", Size=100, Iops=300) == 10
 
 
-def test_an_emptied_machine_is_told_of_and_is_part_of_no_new_saving():
+def test_drained_worker_is_reported_and_excluded_from_new_savings():
     team = Team()
     for name in ("a", "b", "old"):
         team.worker(name)
@@ -400,7 +400,7 @@ def two_caches(**second):
 
 
 @pytest.mark.parametrize("second", [{}, {"host_folder": "/srv/cache"}])
-def test_a_saving_that_guesses_hold_back_is_told_and_comes_true_with_the_printed_command(second):
+def test_savings_blocked_by_suspected_data_are_shown_and_the_printed_command_unblocks_them(second):
     team, facts = two_caches(**second), {"price": 4 * MEDIUM, "data": {"c": "its disk outlives the instance"}}
     report = team.report(**facts)
     lines = screen_of(report)
@@ -422,7 +422,7 @@ def test_a_saving_that_guesses_hold_back_is_told_and_comes_true_with_the_printed
     assert screen_of(followed)[-2:] == ["Next:", "  joinery cost --step first >first.sh"]
 
 
-def test_the_manuals_sample_of_a_guess_is_what_the_screen_shows():
+def test_manuals_example_of_suspected_data_matches_the_output():
     team = Team()
     for name in ("worker-1", "worker-2"):
         team.worker(name)
@@ -431,7 +431,7 @@ def test_the_manuals_sample_of_a_guess_is_what_the_screen_shows():
     assert Page(ROOT / "docs/start/cost.md").blocks("text")[0] in "\n".join(lines)
 
 
-def test_a_guess_on_the_worker_that_stays_for_the_others_pods_is_shown_too():
+def test_suspected_data_is_also_shown_for_the_worker_that_remains_for_other_pods():
     team = Team()
     for node, cache in (("a", "cart"), ("b", "sessions")):
         team.worker(node)
@@ -445,7 +445,7 @@ def test_a_guess_on_the_worker_that_stays_for_the_others_pods_is_shown_too():
     assert list(advice_json.document(report)["heldBackByData"]["workloads"]) == [f"Deployment shop/{needed[1]}"]
 
 
-def test_before_the_installation_next_is_the_decision_on_data_unless_a_worker_can_go():
+def test_before_installation_the_next_step_is_deciding_on_data_unless_a_worker_is_removable():
     team, facts = two_caches(), {"price": 4 * MEDIUM, "data": {"c": "its disk outlives the instance"}}
     preview = {"is_preview": True, "setup_hint": "Next: `joinery install`"}
     assert screen_of(replace(team.report(**facts), **preview))[-2] == "Next, once you have decided on that data:"
@@ -453,7 +453,7 @@ def test_before_the_installation_next_is_the_decision_on_data_unless_a_worker_ca
     assert screen_of(replace(team.report(**facts), **preview))[-1] == "  joinery install"
 
 
-def test_nobody_is_asked_to_give_up_data_for_no_saving():
+def test_marking_data_as_disposable_is_not_suggested_if_it_saves_nothing():
     team = Team()
     team.worker("a")
     team.run("cart", "a", empty_dir="data")

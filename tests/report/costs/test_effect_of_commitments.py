@@ -87,7 +87,7 @@ def two_workers(cpu=100):
 
 
 @pytest.mark.parametrize(("used", "vcpus"), [(150, 0), (400, 0.4), (600, 0.4)])
-def test_pods_that_gather_on_a_t_worker_add_only_the_credits_that_they_did_not_cost_before(used, vcpus):
+def test_pods_packed_onto_a_t_worker_add_only_their_additional_cpu_credit_cost(used, vcpus):
     team = two_workers()
 
     report = team.report(measured=MeasuredUsage(cpu={pod.key: used for pod in team.pods}))
@@ -97,13 +97,13 @@ def test_pods_that_gather_on_a_t_worker_add_only_the_credits_that_they_did_not_c
     assert ("CPU credits" in said(screen_of(report))) == bool(vcpus)
 
 
-def test_pods_that_neither_request_cpu_nor_are_measured_count_for_a_full_node():
+def test_pods_without_cpu_request_or_measurement_count_as_full_load_for_cpu_credits():
     report = two_workers(cpu=0).report()
 
     assert "cost up to $58 more a month at full load" in said(screen_of(report))
 
 
-def test_credits_stand_beside_the_further_steps_that_bring_them():
+def test_cpu_credit_cost_is_shown_for_the_later_steps_that_cause_it():
     team = Team()
     for name in "ab":
         team.worker(name, is_tainted=True)
@@ -114,7 +114,7 @@ def test_credits_stand_beside_the_further_steps_that_bring_them():
     assert "CPU credits of T instances cost $15 more in step share, at the pods'" in said(screen_of(report))
 
 
-def test_without_prices_nothing_is_concluded_although_a_worker_stays_for_its_data():
+def test_without_prices_no_conclusion_is_shown_even_if_data_blocks_a_worker():
     team = two_workers()
     for number, node in enumerate(team.nodes):
         labels = {key: value for key, value in node.meta.labels.items() if key != names.INSTANCE_TYPE}
@@ -143,7 +143,7 @@ def four_workers():
     return team
 
 
-def test_another_worker_is_given_back_if_the_one_that_was_taken_as_unpaid_cannot_go():
+def test_another_worker_is_removed_if_the_one_assumed_uncovered_is_not_removable():
     team = four_workers()
     team.pods[0] = replace(team.pods[0], node_selector={names.HOSTNAME: "a"})
 
@@ -154,7 +154,7 @@ def test_another_worker_is_given_back_if_the_one_that_was_taken_as_unpaid_cannot
     assert effect == replace(effect, saving=MEDIUM, unused=[])
 
 
-def test_it_says_when_to_look_again_only_if_the_end_of_a_commitment_could_change_the_advice():
+def test_rerun_date_is_shown_only_if_an_expiring_commitment_could_change_the_advice():
     soon = datetime(2027, 2, 10, tzinfo=UTC)
     other = ReservedInstances("other", "r5.large", 1, datetime(2027, 1, 20, tzinfo=UTC))
 

@@ -1,3 +1,5 @@
+"""What `joinery cost` says about the time that pods wait for a new node, and when it suggests baked images."""
+
 from pathlib import Path
 
 import pytest
@@ -19,7 +21,7 @@ def test_before_the_first_node_cost_and_the_manual_give_the_same_estimate(page):
     assert estimate in (Path(__file__).parents[3] / page).read_text()
 
 
-def test_afterwards_cost_gives_the_clusters_own_seconds_or_none():
+def test_after_the_first_node_cost_shows_the_measured_startup_time_or_none():
     nodes = tuple(FleetNode("a", "Ready", startup=NodeStartup(ready_seconds=took)) for took in (41, 43, 600, None))
     assert describe_node_wait(replace(WAITED, nodes=nodes)).endswith("have taken 43s.")
     assert describe_node_wait(WAITED).endswith("has taken 1m15s.")

@@ -1,4 +1,4 @@
-"""What the same pods would cost on nodes that are bought anew."""
+"""What the same pods would cost if they were repacked onto newly launched nodes."""
 
 from msgspec.structs import replace
 
@@ -25,7 +25,7 @@ def wasteful():
     )
 
 
-def test_a_fresh_packing_says_what_could_be_saved_and_what_cannot_be_beaten() -> None:
+def test_fresh_packing_reports_possible_savings_and_the_lower_bound() -> None:
     seen = wasteful()
     packing = fresh_packing(seen, decide(seen))
     assert (packing.nodes, packing.now, packing.fresh) == (1, 208_000_000, 52_000_000)
@@ -35,14 +35,14 @@ def test_a_fresh_packing_says_what_could_be_saved_and_what_cannot_be_beaten() ->
     assert "On 1 new node, the same pods would cost $0.052/h, which is $0.156/h or $113.88/month less (75%)." in text
 
 
-def test_fixed_nodes_and_their_pods_stay_where_they_are() -> None:
+def test_fixed_nodes_and_their_pods_are_not_repacked() -> None:
     seen = drawn()[0]
     left = without_launched_nodes(seen)
     assert [n.name for n in left.nodes] == ["database"]
     assert all(p.node_name is None for p in left.pods)
 
 
-def test_brakes_of_the_daemon_do_not_hold_where_nothing_is_bought() -> None:
+def test_pause_does_not_limit_the_hypothetical_repacking() -> None:
     seen = wasteful()
     paused = drawn(seen)[0]
     assert fresh_packing(paused, decide(paused)).unschedulable_count == 0

@@ -1,4 +1,4 @@
-"""`joinery cost` names the nodes that single replicas keep, with what that really costs."""
+"""`joinery cost` names the nodes whose consolidation single replicas block, and what that costs."""
 
 import cProfile
 from datetime import timedelta
@@ -38,7 +38,7 @@ def cluster(*pods_by_node, **fields):
     return world(*nodes, **{"services": (SERVICE,)} | fields)
 
 
-def test_the_cost_is_what_a_smaller_node_would_save_and_the_remedies_follow() -> None:
+def test_waste_is_what_a_smaller_node_would_save_and_the_fixes_are_listed() -> None:
     assert format_paragraph(find_single_replica_cost(cluster([single()]))) == [
         "Pods that consolidation may not move keep 1 node for $152 a month; about $114 is wasted on average.",
         (
@@ -53,12 +53,12 @@ def test_the_cost_is_what_a_smaller_node_would_save_and_the_remedies_follow() ->
     ]
 
 
-def test_nothing_is_said_of_a_full_node_or_of_one_that_goes_anyway() -> None:
+def test_full_node_and_node_that_will_be_removed_anyway_are_not_reported() -> None:
     assert find_single_replica_cost(cluster([single(memory="14Gi")])) == SingleReplicaCost()
     assert find_single_replica_cost(cluster([single()], services=())) == SingleReplicaCost()
 
 
-def test_a_store_is_priced_too_and_is_told_that_it_needs_two_edits() -> None:
+def test_data_store_is_priced_too_and_reported_as_needing_two_edits() -> None:
     kept = find_single_replica_cost(cluster([single(data_store_evidence="port 6379")]))
     heading, store, marking, command = format_paragraph(kept)
     assert names.DISPOSABLE in marking or names.DISPOSABLE_WORKLOAD_PREFIX in marking
@@ -67,7 +67,7 @@ def test_a_store_is_priced_too_and_is_told_that_it_needs_two_edits() -> None:
     assert "allow-downtime" in command
 
 
-def test_at_the_peak_the_warning_and_cost_still_name_all_that_was_kept_at_night() -> None:
+def test_warning_and_cost_still_name_at_peak_load_all_nodes_that_were_blocked_at_night() -> None:
     first, second = [single("db", "1Gi"), single("cache", "1Gi", data_store_evidence="port 6379")], [single("queue")]
     web = [running(f"web-{number}", cpu="3") for number in range(2)]
     plan = decide(cluster(first, second))
@@ -127,7 +127,9 @@ def test_nodes_over_half_full_are_waste_if_their_pods_fit_on_the_others() -> Non
         ({"annotations": {names.DO_NOT_DISRUPT: "true"}}, "no edit of its own frees its node", False),
     ],
 )
-def test_a_store_is_advised_to_give_its_data_up_only_if_its_node_can_then_go(neighbour, advice, is_editable) -> None:
+def test_marking_a_data_store_disposable_is_advised_only_if_its_node_becomes_removable(
+    neighbour, advice, is_editable
+) -> None:
     seen = together(oversized("redis", **STORE), oversized("other", **neighbour))
     seen = replace(seen, pods=tuple(replace(pod, started_at=NOW - timedelta(days=3)) for pod in seen.pods))
     kept = find_single_replica_cost(seen)
@@ -135,12 +137,12 @@ def test_a_store_is_advised_to_give_its_data_up_only_if_its_node_can_then_go(nei
     assert bool(kept.blocking_workloads.editable_nodes) == is_editable
 
 
-def test_the_hold_for_a_folder_says_that_its_loss_alone_would_free_no_node() -> None:
+def test_host_path_blocker_says_that_something_else_also_blocks_the_node() -> None:
     [blocked] = decide(oversized(kind="StatefulSet", host_folder="/srv/db")).blocked
     assert "something else keeps the node too: a move would take Service db down" in blocked.message
 
 
-def test_of_two_nodes_that_could_go_the_warning_names_the_one_that_an_edit_frees() -> None:
+def test_of_two_removal_candidates_the_warning_names_the_one_that_an_edit_unblocks() -> None:
     database, server = oversized("db", "StatefulSet"), oversized("web", lacks_probe=True)
     seen = together(database, server)
     large = ([replace(one.pods[0], started_at=NOW - timedelta(days=3))] for one in (database, server))
@@ -159,7 +161,7 @@ def test_of_two_nodes_that_could_go_the_warning_names_the_one_that_an_edit_frees
         (lambda n: {"node_selector": {names.HOSTNAME: f"host{n}"}}, True),  # its remedy ends that
     ],
 )
-def test_room_on_other_nodes_is_waste_only_if_they_suit_the_pods(selection, is_waste) -> None:
+def test_free_capacity_on_other_nodes_is_waste_only_if_they_suit_the_pods(selection, is_waste) -> None:
     nodes = []
     for n in range(1, 6):
         pods = (single(f"db{n}x{k}", **selection(n)) for k in range(4))
@@ -179,13 +181,13 @@ def test_a_large_node_is_waste_only_if_a_smaller_type_suits_its_pods(selector, i
     )
 
 
-def test_a_worker_is_told_to_raise_its_grace_period_only_if_that_is_too_short() -> None:
+def test_worker_pod_is_advised_to_raise_its_grace_period_only_if_it_is_too_short() -> None:
     [worker] = assess_workloads(replace(oversized(termination_grace_seconds=3600), services=()))
     assert worker.on_consolidation.advice.startswith("if a task can outlast its terminationGracePeriodSeconds")
 
 
 @pytest.mark.parametrize("kind", ["StatefulSet", "ReplicaSet"])
-def test_a_pod_with_a_folder_is_always_told_how_to_keep_its_data(kind) -> None:
+def test_host_path_pod_always_gets_advice_on_preserving_its_data(kind) -> None:
     seen = oversized(kind=kind, host_folder="/srv/db", started_at=NOW - timedelta(days=3), **STORE)
     [answer] = assess_workloads(seen)
     for text in (
@@ -196,7 +198,7 @@ def test_a_pod_with_a_folder_is_always_told_how_to_keep_its_data(kind) -> None:
         assert SuggestedEdit.COPY_DIRECTORY_OR_MARK_DISPOSABLE in text
 
 
-def test_the_pods_of_a_closed_budget_are_not_walked_again_for_each_of_them() -> None:
+def test_assessing_pods_of_a_blocking_pdb_takes_linear_time() -> None:
     def calls(replicas: int) -> int:
         seen = replace(oversized(replicas=replicas), pdbs=(guard(blocks=True),))
         with cProfile.Profile() as profile:

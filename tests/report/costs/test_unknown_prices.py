@@ -1,4 +1,4 @@
-"""A price that is not known is shown as that, and never as $0. Before the rights come, nobody is alarmed."""
+"""An unknown price is never shown as $0, and permissions that a new installation still lacks raise no alert."""
 
 from datetime import timedelta
 
@@ -55,7 +55,7 @@ def test_the_metrics_have_no_cost_but_count_the_nodes():
     assert found["joinery_unpriced_nodes", ()] == 4
 
 
-def test_the_last_day_does_not_rise_from_the_time_without_prices():
+def test_last_day_cost_curve_omits_the_time_without_prices():
     found = build_hourly_cost_curve([entry(50, 0, 18), entry(40, 0.1, 17), entry(30, 2)], NOW)
     assert (found.least, found.since) == (2, NOW - 30 * MINUTE)
 
@@ -76,7 +76,7 @@ def test_the_history_shows_no_amount():
     assert "$" not in text
 
 
-def test_replacing_fixed_nodes_without_a_price_is_not_called_dearer():
+def test_replacing_fixed_nodes_without_a_price_is_not_called_more_expensive():
     about = {"launch_count": 0, "eviction_count": 0, "arrivals": (), "pending_count": 0, "price_changes": ()}
     before = ReplayResult(began=NOW - timedelta(days=1), ended=NOW, daily_costs=(), **about)
     after = ReplayResult(began=before.began, ended=NOW, daily_costs=((NOW, 10**9),), **about)
@@ -91,7 +91,7 @@ def without_rights(seen, faults=DENIED, *, is_denied=True):
     return replace(fleet, daemon=daemon, trouble=(*fleet.trouble, token_renewal_problem("not allowed")))
 
 
-def test_the_rights_are_one_next_step_of_a_new_installation_and_no_alarm():
+def test_missing_permissions_of_a_new_installation_are_a_next_step_not_an_alert():
     fleet = without_rights(snapshot(pools=(), classes=(), instance_types={}))
     assert (problems_needing_attention(fleet), status_and_headline(fleet)) == (
         (),
@@ -114,6 +114,6 @@ def test_any_other_daemon_that_cannot_read_ec2_alarms(fleet):
     assert status_and_headline(fleet)[1].startswith("EC2 cannot be read")
 
 
-def test_the_api_server_alarms_also_before_the_rights_come():
+def test_api_server_problem_alerts_even_before_aws_permissions_are_granted():
     fleet = without_rights(snapshot(pools=()), (*DENIED, "the API server cannot be read: timeout"))
     assert status_and_headline(fleet) == (False, "The API server cannot be read")

@@ -53,7 +53,7 @@ def patches(lines):
         ([{"port": 53, "protocol": "UDP"}, {"port": 80, "targetPort": 8000}], "exporter", 8000),
     ],
 )
-def test_the_probe_asks_the_port_that_users_reach(snapshot, ports, container, port):
+def test_probe_uses_the_port_that_clients_connect_to(snapshot, ports, container, port):
     lines = printed(snapshot, ports)
     probed = {"name": container, "readinessProbe": {"tcpSocket": {"port": port}}}
     assert patches(lines) == {"web": {"spec": {"containers": [probed]}}}
@@ -64,7 +64,7 @@ def test_no_port_is_guessed(snapshot, ports):
     assert printed(snapshot, ports)[-1].startswith("# default/web needs a probe of your own")
 
 
-def test_neither_an_operators_deployment_nor_a_new_probe_is_edited(snapshot):
+def test_operator_owned_deployment_and_newly_added_probe_are_not_edited(snapshot):
     owned = {uid: replace(one, owner_uid=one.owner_uid or "operator") for uid, one in snapshot.workloads.items()}
     assert "belongs to an operator" in comments(printed(replace(snapshot, workloads=owned), [{"port": 80}]))
     probed = [{"name": "app", "readinessProbe": {"httpGet": {"port": 80}}}]
@@ -86,7 +86,7 @@ def test_neither_an_operators_deployment_nor_a_new_probe_is_edited(snapshot):
         ),
     ],
 )
-def test_what_a_tool_deploys_is_not_patched_and_gets_the_lines_for_its_source(snapshot, tool, metadata):
+def test_workload_deployed_by_a_tool_is_not_patched_and_gets_lines_for_its_source(snapshot, tool, metadata):
     [web] = find_needed_edits(snapshot, ()).probe
     lines = printed(snapshot, [{"port": 3000}], metadata=metadata, needs=NeededEdits([web], [web]))
     assert all(line.startswith("#") for line in lines if line)
@@ -109,13 +109,13 @@ def test_a_server_behind_an_injected_proxy_gets_no_tcp_probe(snapshot):
     assert "needs an HTTP probe" in printed(snapshot, [{"port": 80}], needs=NeededEdits([meshed], []))[-1]
 
 
-def test_it_says_that_hand_overs_are_off(snapshot):
+def test_script_says_when_hand_over_is_off(snapshot):
     assert "handOver is off" in " ".join(printed(snapshot, [{"port": 80}]))
 
 
 @pytest.mark.parametrize(("stores", "last_type"), [((), "m5.large"), ((CACHE,), "m5.2xlarge")])
 @pytest.mark.slow
-def test_the_edits_free_a_node_without_an_outage_unless_a_store_keeps_it(stores, last_type):
+def test_edits_free_a_node_without_an_outage_unless_a_data_store_blocks_it(stores, last_type):
     with site(handOver=True) as cluster:
         cluster.world.idle_seconds = cluster.world.chore_seconds = 30 * MINUTE
         cluster.install(WEB, App("api", 1, 100, 128), App("big", 1, 6000, 128, service=None), *stores)

@@ -1,4 +1,4 @@
-"""Amounts as people read them."""
+"""Amounts are formatted for human readers."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Explanations in words, of what manifests are not let through with but a cluster may hold."""
+"""`joinery explain` for NodePool settings that validation rejects but that a cluster may still contain."""
 
 from agent.core.decide import decide
 from agent.core.explanations.pods_and_nodepools import explain_pool
@@ -18,25 +18,25 @@ def told(own: NodePool) -> str:
     return pool_text(found)
 
 
-def test_a_time_zone_that_is_none_closes_the_pool_and_is_told() -> None:
+def test_invalid_time_zone_blocks_disruption_and_is_reported() -> None:
     lost = meta("workers", annotations={names.TIME_ZONE: "Nowhere/City"})
     said = told(pool(meta=lost, budgets=(DisruptionBudget("0", "0 9 * * *", 3600),)))
     assert "  0: nodes: 0: the schedule 0 9 * * * or the time zone Nowhere/City is not valid, so it allows none" in said
     assert "Empty, Drifted, Underutilized: 0 (budget 0 of NodePool workers has an invalid schedule" in said
 
 
-def test_a_budget_that_never_closes_is_told_so() -> None:
+def test_budget_whose_schedule_is_always_active_gets_a_warning() -> None:
     said = told(pool(budgets=(DisruptionBudget("0", "*/5 * * * *", 3600 + 1800, ("Empty", "Drifted")),)))
     assert "  0: nodes: 0 for Empty, Drifted, */5 * * * * for 1h30m: open now" in said
     assert "     long ago to no end" in said
     assert "warning: the schedule starts again before the 1h30m have passed, so this budget never closes" in said
 
 
-def test_a_pool_without_budgets_lets_any_number_go() -> None:
+def test_nodepool_without_budgets_allows_unlimited_disruptions() -> None:
     assert "Unhealthy: any number (NodePool workers has no budget that limits this)" in told(pool(budgets=()))
 
 
-def test_faults_and_notes_of_a_pool_are_told() -> None:
+def test_errors_and_notes_of_a_nodepool_are_reported() -> None:
     said = told(pool(faults=("spec.weight: must be 1..100",), notes=("spec.x: means nothing here",)))
     assert "  fault: spec.weight: must be 1..100" in said
     assert "  note: spec.x: means nothing here" in said

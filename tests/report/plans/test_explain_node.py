@@ -1,4 +1,4 @@
-"""Why a node goes or stays, as the same decision says it that acts."""
+"""`joinery explain node` says why a node is or is not removed, from the same decision that the daemon executes."""
 
 import json
 from datetime import timedelta
@@ -33,7 +33,7 @@ def causes(found: NodeExplanation) -> dict[str, tuple[bool, str]]:
     return {cause.reason: (cause.applies, cause.message) for cause in found.causes}
 
 
-def test_a_budget_for_pods_is_named_with_the_pod_that_it_keeps() -> None:
+def test_blocking_pdb_is_named_with_the_pod_that_it_protects() -> None:
     found = explained(world(own(1, small("a")), own(2, small("b")), pdbs=(guard(),)))
     applies, message = causes(found)["Underutilized"]
     assert applies
@@ -41,13 +41,13 @@ def test_a_budget_for_pods_is_named_with_the_pod_that_it_keeps() -> None:
     assert (found.state, found.message) == ("Stays", f"not consolidated: {message}")
 
 
-def test_a_closed_window_is_named_with_its_numbers() -> None:
+def test_blocking_scheduled_budget_is_named_with_its_node_count() -> None:
     closed = msgspec.structs.replace(ANY, budgets=(DisruptionBudget("0", "0 9 * * *", 8 * 3600),))
     found = explained(world(own(1), pools=(closed,)))
     assert "nodes: 0" in causes(found)["Empty"][1]
 
 
-def test_a_saving_that_is_too_small_is_told_in_dollars() -> None:
+def test_savings_too_small_for_consolidation_are_shown_in_dollars() -> None:
     found = explained(world(own(1, running("a", cpu="1900m", memory="3Gi"), kind="t3.medium")))
     assert causes(found)["Underutilized"][1].startswith("it costs $0.0520/h, the other nodes have no room")
     text = node_text(found)
@@ -64,7 +64,7 @@ def test_reasons_that_do_not_apply_say_why() -> None:
     assert causes(found)["Expired"] == (False, "not before 2026-11-25 13:00 UTC")
 
 
-def test_a_node_that_goes_says_so_and_the_next_ones_wait_for_it() -> None:
+def test_node_being_disrupted_says_so_and_the_next_nodes_wait_for_it() -> None:
     there = world(own(1), own(2, small("a")), own(3, small("b")))
     found = explained(there)
     assert found.state == "Goes"
@@ -95,12 +95,12 @@ def test_a_node_that_goes_says_so_and_the_next_ones_wait_for_it() -> None:
         ),
     ],
 )
-def test_a_node_that_disruption_does_not_ask_about_says_why(changed: dict[str, Any], state: str, message: str) -> None:
+def test_node_that_is_not_a_disruption_candidate_says_why(changed: dict[str, Any], state: str, message: str) -> None:
     found = explained(world(own(1, **changed.pop("of", {})), **changed))
     assert (found.state, found.message) == (state, message)
 
 
-def test_what_a_pause_holds_back_is_told_although_a_plan_of_files_does_not_know_of_it() -> None:
+def test_disruption_blocked_by_a_pause_is_explained_from_the_nodepool_condition() -> None:
     halted = pool(budgets=OPEN, conditions=(Condition("Ready", "False", "Paused", "", NOW),))
     seen = world(own(1), pools=(halted,))
     found = explain_node(seen, decide(seen), "workers-1")
@@ -109,7 +109,7 @@ def test_what_a_pause_holds_back_is_told_although_a_plan_of_files_does_not_know_
     assert f"After that, it is removed: node {found.node} has been empty for " in found.message
 
 
-def test_a_node_on_its_way_out_says_since_when_and_why() -> None:
+def test_terminating_node_says_since_when_and_why() -> None:
     leaving = meta("workers-1", deleted_at=NOW - timedelta(minutes=2), finalizers=(names.TERMINATION_FINALIZER,))
     first = own(1, small("a"))
     seen = world(first._replace(claim=msgspec.structs.replace(first.claim, meta=leaving)))
@@ -122,7 +122,7 @@ def test_a_node_that_joinery_did_not_launch_is_left_alone() -> None:
     assert node_text(found).startswith("node database stays: Joinery did not launch it")
 
 
-def test_programs_get_the_same() -> None:
+def test_json_output_contains_the_same_explanation() -> None:
     body = json.loads(node_json(explained(world(own(1, small("a")), own(2, small("b")), pdbs=(guard(),)))))
     assert (body["kind"], body["state"], body["nodeClaim"], body["price"]) == (
         "Explanation",

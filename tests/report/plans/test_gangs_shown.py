@@ -1,4 +1,4 @@
-"""The status and the page speak of gangs in their words."""
+"""How `joinery status` and the status page describe gangs of pods that cannot start."""
 
 from datetime import timedelta
 
@@ -19,12 +19,12 @@ def shown(asked: Snapshot) -> tuple[str, str]:
     return " ".join(format_status(fleet, Screen()).split()), draw(fleet).words
 
 
-def test_a_gang_at_a_limit_is_shown_with_the_room_that_there_is() -> None:
+def test_gang_at_a_limit_is_shown_with_the_available_capacity() -> None:
     sentence = "waits with 7 others: room for 5 of 8, then NodePool workers is at its limit (nodes: 5)"
     assert all(sentence in text for text in shown(limited(5, *gang("a", 8))))
 
 
-def test_a_half_set_is_shown_for_as_long_as_its_gang_waits_for_the_next_attempt() -> None:
+def test_partially_provisioned_gang_is_shown_until_its_next_attempt() -> None:
     paused = half(configmap=StateConfigMap(stored=decide(half()).stored))
     sentence = (
         "Gang default/a could not start on the nodes that it got (room for 2 of 4, then NodePool workers: EC2 has no "

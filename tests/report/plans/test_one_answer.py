@@ -1,4 +1,4 @@
-"""The daemon, the answer for a workload, `explain node` and the replay agree on what keeps a pod."""
+"""The daemon, the workload assessment, `explain node` and the replay agree on what blocks a pod's eviction."""
 
 from datetime import timedelta
 
@@ -18,7 +18,7 @@ from tests.core.disruption.one_workload import FILES, STAGING, STORE, oversized
 from tests.core.disruption.rules_disruption_helpers import going, guard, running
 
 
-def test_replicas_that_would_come_back_to_their_node_are_said_to_stay():
+def test_replicas_that_would_return_to_their_node_are_reported_as_not_evicted():
     seen = replace(oversized(replicas=2, tolerations=(Toleration("", "Exists"),)), pdbs=(guard(1),))
     [answer] = assess_workloads(seen)
     assert not going(decide(seen))

@@ -1,3 +1,5 @@
+"""The JSON output of `joinery plan`: its documented fields, and the plans that it gives for input files."""
+
 from pathlib import Path
 from typing import Any
 
@@ -73,7 +75,7 @@ def test_ids_of_disruptions_follow_those_of_launches(tmp_path: Path) -> None:
     assert [(a["action"], a["id"]) for a in body["actions"]] == [("launch", 0), ("disrupt", 1)]
 
 
-def test_a_node_is_the_claims_by_provider_id_whatever_its_name_else_by_label_and_name(tmp_path: Path) -> None:
+def test_node_is_matched_to_its_nodeclaim_by_provider_id_else_by_label_and_name(tmp_path: Path) -> None:
     by_id = [claim("a", "aws:///eu-west-1a/i-1"), node("ip-10-0-0-1", "aws:///eu-west-1a/i-1")]
     by_name = [claim("b", None), node("b", None)]
     by_name[0]["status"]["conditions"] = by_id[0]["status"]["conditions"]
@@ -82,14 +84,14 @@ def test_a_node_is_the_claims_by_provider_id_whatever_its_name_else_by_label_and
     assert [(a["nodes"], a["nodeClaims"]) for a in body["actions"]] == [(["ip-10-0-0-1"], ["a"]), (["b"], ["b"])]
 
 
-def test_pods_go_onto_a_claim_that_has_not_joined_yet_and_say_so(tmp_path: Path) -> None:
+def test_pods_are_placed_on_a_nodeclaim_that_has_not_joined_yet(tmp_path: Path) -> None:
     coming = claim("a", "aws:///eu-west-1a/i-1")
     coming["status"] |= {"conditions": [], "allocatable": {"cpu": "1900m", "memory": "7Gi", "pods": "110"}}
     body = planned(world(tmp_path, pool(), coming, pod("web")))
     assert (body["actions"], body["placements"]) == ([], {"default/web": {"nodeClaim": "a"}})
 
 
-def test_what_holds_an_empty_node_is_named(tmp_path: Path) -> None:
+def test_disruption_blocker_of_an_empty_node_is_named(tmp_path: Path) -> None:
     held = node("i-1", "aws:///eu-west-1a/i-1")
     held["metadata"]["annotations"] = {"karpenter.sh/do-not-disrupt": "true"}
     body = planned(world(tmp_path, pool(), claim("a", "aws:///eu-west-1a/i-1"), held))
@@ -98,21 +100,21 @@ def test_what_holds_an_empty_node_is_named(tmp_path: Path) -> None:
     assert "do-not-disrupt" in blocked["message"]
 
 
-def test_a_label_that_a_type_mentions_may_be_asked_for_and_one_that_it_does_not_is_absent(tmp_path: Path) -> None:
+def test_custom_label_is_selectable_only_if_the_instance_type_declares_it(tmp_path: Path) -> None:
     asked = pod("special", nodeSelector={"example.com/special": "yes"})
     assert only_launch(planned(world(tmp_path, pool(), asked)))["pods"] == ["default/special"]
     plain = catalogue(requirements=[])
     assert planned(world(tmp_path, pool(), asked, types=plain))["actions"] == []
 
 
-def test_offerings_that_are_not_available_are_not_bought(tmp_path: Path) -> None:
+def test_unavailable_offerings_are_not_launched(tmp_path: Path) -> None:
     gone = {"zone": "eu-west-1b", "capacityType": "spot", "price": 0.01, "available": False}
     there = {"zone": "eu-west-1a", "capacityType": "on-demand", "price": 0.107}
     launch = only_launch(planned(world(tmp_path, pool(), pod("web"), types=catalogue(offerings=[gone, there]))))
     assert (launch["capacityType"], launch["price"]) == ("on-demand", 0.107)
 
 
-def test_a_class_that_is_not_ready_refuses_and_one_without_conditions_does_not(tmp_path: Path) -> None:
+def test_not_ready_nodeclass_blocks_launches_and_one_without_conditions_does_not(tmp_path: Path) -> None:
     terms = {"subnetSelectorTerms": [{"id": "subnet-0"}], "securityGroupSelectorTerms": [{"id": "sg-0"}]}
     about = {
         "apiVersion": "karpenter.k8s.aws/v1",
@@ -138,14 +140,14 @@ def test_a_hash_that_a_pool_carries_is_taken_as_given(tmp_path: Path) -> None:
     assert launch["annotations"]["karpenter.sh/nodepool-hash-version"] == "v3"
 
 
-def test_pods_on_a_node_use_its_room_and_keep_it(tmp_path: Path) -> None:
+def test_pods_on_a_node_use_its_capacity_and_prevent_its_removal(tmp_path: Path) -> None:
     there = [claim("a", "aws:///eu-west-1a/i-1"), node("i-1", "aws:///eu-west-1a/i-1"), running("busy", "i-1")]
     body = planned(world(tmp_path, pool(), *there, pod("web")))
     assert body["placements"] == {"default/web": {"launch": 0}}
     assert [a["action"] for a in body["actions"]] == ["launch"]
 
 
-def test_pods_of_a_node_that_is_going_are_placed_like_pending_ones(tmp_path: Path) -> None:
+def test_pods_of_a_terminating_node_are_placed_like_pending_ones(tmp_path: Path) -> None:
     going = claim(
         "a", "aws:///eu-west-1a/i-1", deletionTimestamp="2026-11-20T13:00:00Z", finalizers=["karpenter.sh/termination"]
     )

@@ -1,4 +1,4 @@
-"""What a plan says of prices that hold only under conditions."""
+"""Notes in a plan about prices that apply only under certain conditions."""
 
 import pytest
 
@@ -23,7 +23,7 @@ from tests.report.example_plans import EXAMPLES, pod, run, written
         ("trn1.2xlarge", 8, 1.34, None),
     ],
 )
-def test_the_price_of_a_t_instance_is_said_with_its_baseline_once(name, cpu, price, said):
+def test_t_instance_price_note_shows_the_cpu_baseline_once(name, cpu, price, said):
     types = {ClassName("default"): (build.instance_type(name, cpu, 8, price),)}
     seen = build.snapshot(pods=tuple(build.pod(f"p{n}", memory="6Gi") for n in range(2)), instance_types=types)
     plan = decide(seen)

@@ -1,3 +1,5 @@
+"""The text output of `joinery plan`: launches, disruptions, unschedulable pods, notes and the summary."""
+
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +12,7 @@ from tests.core.disruption.rules_disruption_helpers import world as fleet
 from tests.report.example_plans import claim, node, pod, pool, run, world
 
 
-def test_each_launch_disruption_and_refusal_is_a_line_and_the_last_sums_up(tmp_path: Path) -> None:
+def test_each_launch_disruption_and_unschedulable_pod_has_a_line_before_the_summary(tmp_path: Path) -> None:
     there = [claim("a", "aws:///eu-west-1a/i-1"), node("i-1", "aws:///eu-west-1a/i-1")]
     wanting = [pod(n, nodeSelector={"karpenter.sh/capacity-type": "spot"}) for n in ("b", "a")]
     lost = [pod(f"lost-{n}", nodeSelector={"none": "such"}) for n in range(3)]
@@ -34,7 +36,7 @@ def test_each_launch_disruption_and_refusal_is_a_line_and_the_last_sums_up(tmp_p
     )
 
 
-def test_kept_nodes_say_what_holds_them_and_used_room_whose_it_is(tmp_path: Path) -> None:
+def test_blocked_nodes_show_their_blocker_and_reused_nodes_show_their_pods(tmp_path: Path) -> None:
     held = node("i-1", "aws:///eu-west-1a/i-1")
     held["metadata"]["annotations"] = {"karpenter.sh/do-not-disrupt": "true"}
     shown = run(*world(tmp_path, pool(), claim("a", "aws:///eu-west-1a/i-1"), held)).stdout
@@ -44,7 +46,7 @@ def test_kept_nodes_say_what_holds_them_and_used_room_whose_it_is(tmp_path: Path
     assert "1 pod fits on existing nodes" in used
 
 
-def test_a_node_of_a_static_pool_that_no_pod_waits_for_says_why_it_is_bought(tmp_path: Path) -> None:
+def test_static_nodepool_node_without_pending_pods_shows_why_it_is_launched(tmp_path: Path) -> None:
     shown = run(*world(tmp_path, pool(replicas=2), pod("a")))
     lines = [" ".join(line.split()) for line in shown.stdout.splitlines()]
     assert lines[0] == "+ launch spot m5.large eu-west-1b $0.041/h pool default 1 pending pod: default/a"
@@ -63,7 +65,7 @@ def test_many_nodes_that_are_well_packed_share_a_line(count: int, lines: int) ->
     assert sum("! keep" in line for line in shown) == lines
 
 
-def test_a_static_pool_that_gets_fewer_nodes_than_it_keeps_is_told_of(tmp_path: Path) -> None:
+def test_static_nodepool_that_gets_fewer_nodes_than_its_replicas_is_reported(tmp_path: Path) -> None:
     wanted = [{"key": "kubernetes.io/arch", "operator": "In", "values": ["arm64"]}]
     static = pool(replicas=2)
     static["spec"]["template"]["spec"]["requirements"] = wanted
@@ -103,7 +105,7 @@ def _shy(name: str) -> dict[str, Any]:
     return found
 
 
-def test_what_preferences_cost_is_told_when_it_is_much(tmp_path: Path) -> None:
+def test_cost_of_scheduling_preferences_is_reported_when_it_is_high(tmp_path: Path) -> None:
     asked = world(tmp_path, pool(), _shy("a"), _shy("b"))
     assert run(*asked).stdout.splitlines()[-1] == "keeping preferences costs $0.041/h more than ignoring them"
     assert "preferences" not in run(*asked, "--set", "preferencePolicy=Ignore").stdout

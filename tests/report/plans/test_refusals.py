@@ -1,4 +1,4 @@
-"""A refusal begins with the pool that comes closest, and has one clause for the others."""
+"""An unschedulable pod's message starts with the closest matching NodePool and summarizes the others."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def test_the_pool_that_the_pod_tolerates_comes_first_and_json_has_all():
     assert "domain=auth:NoSchedule" in found.reasons[1].message
 
 
-def test_a_pod_that_selects_a_pool_is_told_of_the_taint_that_it_forgot():
+def test_pod_that_selects_a_nodepool_is_shown_the_taint_that_it_does_not_tolerate():
     found = refused(pod(node_selector={"domain": "chat"}), *TAINTED, pool("workers"))
     assert found.message == (
         "NodePool chat has the taint domain=chat:NoSchedule, which the pod does not tolerate; "
@@ -36,7 +36,7 @@ def test_a_pod_that_selects_a_pool_is_told_of_the_taint_that_it_forgot():
 
 
 @pytest.mark.parametrize("fields", [{"faults": ("it is broken",)}, {"replicas": 1}])
-def test_the_state_of_a_pool_that_is_not_meant_for_the_pod_is_not_its_cause(fields):
+def test_state_of_an_unrelated_nodepool_is_not_given_as_the_cause(fields):
     other = pool("auth", taints=TAINTED[0].taints, weight=50, **fields)
     found = refused(pod(cpu="900"), other, pool("workers"))
     assert (found.message.startswith("NodePool workers: "), found.code) == (True, "FailedScheduling")

@@ -1,3 +1,5 @@
+"""A saved snapshot replays to the same plan, and omits token IDs and other tools' annotations."""
+
 import json
 from pathlib import Path
 
@@ -33,7 +35,7 @@ def test_a_saved_snapshot_gives_the_same_decision() -> None:
 @given(
     st.dictionaries(st.sampled_from(("a/b", "kubectl.kubernetes.io/last-applied-configuration", "token")), st.text())
 )
-def test_annotations_of_others_are_left_out_and_ours_stay(foreign: dict[str, str]) -> None:
+def test_foreign_annotations_are_omitted_and_joinerys_are_saved(foreign: dict[str, str]) -> None:
     ours = {"joinery.sh/time-zone": "UTC", "karpenter.sh/do-not-disrupt": "true", "compute.karpenter.k8s.aws/x": "y"}
     kept = decode(encode(snapshot(pools=(pool(meta=meta("workers", annotations=foreign | ours)),)))).pools[0]
     assert kept.meta.annotations == ours
@@ -52,7 +54,7 @@ def test_requests_and_ids_of_tokens_are_left_out() -> None:
         (encode(snapshot()).replace(b"v1alpha1", b"v2"), "is a Snapshot of joinery.sh/v2, not a Snapshot of"),
     ],
 )
-def test_another_file_is_told_apart(raw: bytes, words: str) -> None:
+def test_file_that_is_not_a_snapshot_is_rejected(raw: bytes, words: str) -> None:
     with pytest.raises(UnreadableSnapshot, match=words):
         decode(raw)
 
@@ -77,7 +79,7 @@ def test_a_plan_is_saved_and_replayed_to_the_same_bytes(tmp_path: Path) -> None:
         ([*WORKERS, "--save", "/none/x"], 1, "/none/x: cannot be written: no such file or directory"),
     ],
 )
-def test_what_cannot_be_replayed_or_saved_is_one_sentence(arguments: list[str], code: int, words: str) -> None:
+def test_failure_to_replay_or_save_is_reported_in_one_message(arguments: list[str], code: int, words: str) -> None:
     done = CliRunner().invoke(root, ["plan", *arguments])
     assert (done.exit_code, done.stdout) == (code, "")
     assert words in done.stderr

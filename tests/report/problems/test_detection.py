@@ -1,4 +1,4 @@
-"""The headline: what needs a person, once, worst first; and nothing that the daemon copes with by itself."""
+"""The headline lists each problem that needs a user once, worst first, and none that the daemon handles itself."""
 
 from datetime import timedelta
 
@@ -42,7 +42,7 @@ def headline(seen: Snapshot) -> str:
     return status_and_headline(fleet)[1]
 
 
-def test_spot_that_is_short_while_on_demand_runs_the_pods_is_no_trouble_and_stands_below() -> None:
+def test_spot_shortage_with_on_demand_fallback_is_a_note_not_a_problem() -> None:
     short = CapacityError("spot", NOW + 3 * MINUTE, "t3.large", "a")
     other = msgspec.structs.replace(short, zone="c")
     seen = snapshot(pods=(pod(),), in_process_state=InProcessState(capacity_errors=(short, other)))
@@ -67,7 +67,7 @@ def test_a_node_that_has_been_joining_for_longer_than_nodes_take_is_named(minute
         )
 
 
-def test_a_launch_that_ec2_refuses_is_told_with_its_own_words() -> None:
+def test_launch_rejected_by_ec2_is_reported_with_ec2s_message() -> None:
     wanted = claim("workers-4", meta=meta("workers-4", labels=LABELS, created_at=NOW - 2 * MINUTE))
     answer = LastLaunchError(1, "UnauthorizedOperation", "not allowed: ec2:RunInstances", False, NOW, NOW + MINUTE)
     seen = snapshot(claims=(wanted,), in_process_state=InProcessState(answers={ClaimUid(wanted.uid): answer}))
@@ -75,13 +75,13 @@ def test_a_launch_that_ec2_refuses_is_told_with_its_own_words() -> None:
     assert "refused to launch workers-4 for 2m: not allowed: ec2:RunInstances" in drawn(seen)[2].trouble[0].message
 
 
-def test_a_class_that_is_not_ready_is_why_a_pool_launches_nothing_and_its_pods_are_not_told_again() -> None:
+def test_not_ready_nodeclass_is_reported_for_its_nodepool_and_not_again_for_its_pods() -> None:
     why = Condition("Ready", "False", "NodeClassNotReady", "EC2NodeClass default: no subnet has the tag", NOW)
     broken = msgspec.structs.replace(pool(), conditions=(why,))
     assert headline(snapshot(pools=(broken,), pods=(pod(),))) == "NodePool workers launches nothing"
 
 
-def test_several_things_are_named_worst_first_and_those_of_a_kind_once() -> None:
+def test_several_problems_are_listed_worst_first_and_once_per_kind() -> None:
     failed = failed_instance()
     instance = machine(3, claim="workers-3")
     slow = claim("workers-3", instance=instance, conditions=conditions("Launched", at=NOW - 6 * MINUTE))
@@ -101,7 +101,7 @@ def test_several_things_are_named_worst_first_and_those_of_a_kind_once() -> None
     )
 
 
-def test_nodes_that_were_bought_in_vain_are_told_from_the_second_on() -> None:
+def test_nodes_that_fail_to_serve_a_pod_are_reported_from_the_second_attempt() -> None:
     gone = Reason("InstanceGone", "instance i-1 was terminated (Client.InternalError)")
     once = Backoff(1, NOW, NOW + MINUTE, gone, PodKey("default/web"), pool=PoolName("workers"))
     for tries, said in ((1, "All is well"), (2, "New nodes for pod default/web do not serve it")):
@@ -140,7 +140,7 @@ def test_a_limit_is_spelt_as_in_the_settings_and_says_how_to_raise_it() -> None:
     assert "to raise it: change maxPricePerHour in the settings" in drawn(seen)[2].trouble[0].message
 
 
-def test_pods_with_one_reason_are_one_row_and_one_trouble() -> None:
+def test_pods_with_the_same_reason_are_one_row_and_one_problem() -> None:
     pods = (*(pod(f"big-{n}", cpu="64") for n in range(60)), pod("odd-1", node_selector={"disk": "ssd"}))
     fleet = drawn(snapshot(pods=pods, settings=DecisionSettings(max_price_nano_usd=5 * 10**9)))[2]
     assert [trouble.name for trouble in problems_needing_attention(fleet)] == ["default/big", "default/odd"]
@@ -154,20 +154,20 @@ def test_pods_with_one_reason_are_one_row_and_one_trouble() -> None:
     assert "of at most $5.00" in html
 
 
-def test_a_quota_is_not_called_want_of_capacity() -> None:
+def test_quota_error_is_not_reported_as_insufficient_capacity() -> None:
     full = CapacityError("spot", NOW + 3 * MINUTE, "t3.large", "a", code="VcpuLimitExceeded")
     [trouble] = drawn(snapshot(in_process_state=InProcessState(capacity_errors=(full,))))[2].trouble
     assert trouble.message.startswith("the account's quota has no room for spot t3.large a")
 
 
-def test_advice_is_no_trouble() -> None:
+def test_advice_is_not_a_problem() -> None:
     advice = Notice("Node", "i-1", Reason("MarkIgnored", "its annotation keeps nothing"))
     fleet = build_status_document(snapshot(), Plan(NOW, notices=(advice,)), PriceTable("", "", "", exact=True))
     assert status_and_headline(msgspec.structs.replace(fleet, daemon=DaemonStatus("1"))) == (True, "All is well")
     assert "its annotation keeps nothing" in status_text.format_status(fleet, Screen()).splitlines()[-1]
 
 
-def test_a_token_that_should_have_been_replaced_by_now_is_told() -> None:
+def test_token_overdue_for_rotation_is_reported() -> None:
     assert not [*find_token_expiry_problems(NOW + 61 * MINUTE, NOW), *find_token_expiry_problems(None, NOW)]
     [trouble] = find_token_expiry_problems(NOW + 20 * MINUTE, NOW)
     assert "expires at 12:20 UTC, and nobody has renewed it; to see why: `joinery token rotate`" in trouble.message
@@ -181,7 +181,7 @@ def test_a_lease_says_since_when_nobody_leads() -> None:
     assert describe_missing_leader(LeaseSpec(), NOW) == "no daemon has led this cluster yet"
 
 
-def test_what_blocks_a_drain_is_told_once() -> None:
+def test_drain_blocker_is_reported_once() -> None:
     seen = after(600, pod("web", node=marked().name), pdbs=(guard(max_unavailable=PodCount(0)),))
     fleet = drawn(seen)[2]
     [blocked] = fleet.trouble
@@ -200,7 +200,7 @@ def test_a_full_quota_is_called_a_quota_with_where_to_raise_it() -> None:
     assert 'quota is full (VcpuLimitExceeded); raise "Running On-Demand Standard instances"' in waiting.message
 
 
-def test_what_has_not_been_read_yet_is_not_unreadable() -> None:
+def test_ec2_is_not_reported_unreadable_before_the_first_poll() -> None:
     assert headline(snapshot(instances=None, instances_listed_at=None)) == "All is well"
     assert headline(snapshot(instances=None, instances_listed_at=NOW)) == "EC2 cannot be read"
 
@@ -212,7 +212,7 @@ def test_without_a_pool_the_status_gives_the_next_step_and_alarms_nobody() -> No
     assert "      joinery import node" in status_text.format_status(fleet, Screen(80)).splitlines()
 
 
-def test_all_is_not_well_between_a_node_that_never_became_ready_and_the_next() -> None:
+def test_node_that_never_became_ready_remains_a_problem_until_the_next_launch() -> None:
     def failed(code: str, message: str, minutes: int) -> Backoff:
         about = {"pod": PodKey("default/web"), "pool": PoolName("workers")}
         return Backoff(1, NOW - MINUTE, NOW + minutes * MINUTE, Reason(code, message), **about)

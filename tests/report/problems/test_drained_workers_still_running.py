@@ -1,4 +1,4 @@
-"""What is said of machines that `joinery replace` has emptied is true in each of their states."""
+"""Reports about workers that `joinery replace` has drained are accurate in every instance state."""
 
 from datetime import timedelta
 
@@ -42,7 +42,7 @@ def told(fleet):
     }
 
 
-def test_the_status_and_the_page_say_at_once_what_they_cost_and_how_to_give_them_back():
+def test_status_and_page_show_cost_of_drained_workers_and_how_to_terminate_them():
     fleet = fleet_of(emptied("a", days=0), emptied("b", days=1.9))
     assert told(fleet) == {"2 emptied machines still run, for $76 a month": False}
     assert (fleet.money.emptied_nodes, fleet.money.emptied_per_hour) == (2, 0.104)
@@ -53,7 +53,7 @@ def test_the_status_and_the_page_say_at_once_what_they_cost_and_how_to_give_them
         assert [str(text).count(words) for words in ("for $76 a month", "joinery replace a b")] == [1, 1]
 
 
-def test_after_two_days_one_warning_names_them_all():
+def test_after_two_days_one_warning_names_all_drained_workers():
     fleet = fleet_of(emptied("a", days=2), emptied("b", days=1))
     assert told(fleet) == {"2 emptied machines seem forgotten, for $76 a month": True}
 
@@ -63,7 +63,7 @@ def test_the_two_days_begin_when_a_slow_drain_ends():
     assert told(fleet) == {"1 emptied machine still runs, for $38 a month": False}
 
 
-def test_a_machine_that_is_kept_shows_its_price_and_excuses_no_other():
+def test_worker_retained_for_rollback_shows_its_price_and_others_still_warn():
     assert told(fleet_of(emptied("a", marks=KEPT), emptied("b"))) == {
         "you keep 1 emptied machine as your way back, for $38 a month": False,
         "1 emptied machine seems forgotten, for $38 a month": True,
@@ -79,14 +79,14 @@ def test_a_price_that_is_not_known_does_not_count_as_zero(kinds, cost):
     assert title.endswith(cost)
 
 
-def test_a_machine_that_is_off_is_not_said_to_run():
+def test_stopped_instance_is_not_reported_as_running():
     fleet = fleet_of(emptied(ready="Unknown"))
     assert told(fleet) == {"1 emptied machine seems to be stopped or terminated": False}
     assert fleet.money.emptied_nodes == 0
     assert "kubectl delete node old" in status_text.format_status(fleet, status_text.Screen())
 
 
-def test_a_machine_that_was_just_terminated_is_not_said_to_run_although_its_node_is_still_ready():
+def test_terminated_instance_is_not_reported_as_running_although_its_node_is_still_ready():
     node, machine = emptied(marks={names.DRAINED_INSTANCE: "i-1"}), FixedInstance("i-2", "t3.medium", ZONE_A)
 
     assert told(fleet_of(node, fixed_instances={"control-plane": machine})) == {
@@ -95,12 +95,12 @@ def test_a_machine_that_was_just_terminated_is_not_said_to_run_although_its_node
     assert fleet_of(node).money.emptied_nodes == 1, "if EC2 has not answered, the kubelet tells"
 
 
-def test_a_machine_that_runs_without_its_kubelet_is_still_paid_for():
+def test_instance_running_without_its_kubelet_still_counts_as_a_cost():
     fleet = fleet_of(emptied(ready="Unknown"), fixed_instances={"old": FixedInstance("i-1", "t3.medium", ZONE_A)})
     assert told(fleet) == {"1 emptied machine seems forgotten, for $38 a month": True}
 
 
-def test_a_node_that_is_still_being_drained_is_not_to_be_given_back():
+def test_termination_is_not_suggested_for_a_node_that_is_still_draining():
     about = meta("old", labels={names.REPLACE_LABEL: ""}, annotations={names.CORDONED_AT: ago(3)})
     assert told(fleet_of(Node(about, unschedulable=True, ready="True"))) == {}
 

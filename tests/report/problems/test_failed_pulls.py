@@ -21,7 +21,7 @@ from tests.core.disruption.rules_disruption_helpers import own, small, world
         ("RunContainerError: sysctl not allowed", "sysctls"),
     ],
 )
-def test_only_a_pod_that_has_its_image_is_told_to_compare_sysctls(waiting, advice):
+def test_comparing_sysctls_is_advised_only_if_the_pods_image_was_pulled(waiting, advice):
     fixed, new = own(1, small("web-1", owner_uid="web")), own(2, small("web-2", owner_uid="web"))
     about = {"phase": "Pending", "ready": False, "waiting": waiting, "started_at": NOW - timedelta(minutes=5)}
     new = new._replace(pods=(replace(new.pods[0], **about),))

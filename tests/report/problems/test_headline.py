@@ -56,7 +56,7 @@ def test_a_pools_node_is_in_the_headline_at_once_and_in_the_chat_only_if_nothing
 
 @pytest.mark.parametrize("is_draining", [False, True])
 @pytest.mark.parametrize("has_capacity", [True, False])
-def test_an_interrupted_node_is_in_the_headline_only_while_its_pods_have_no_place(has_capacity, is_draining) -> None:
+def test_interrupted_node_is_in_the_headline_only_while_its_pods_have_no_target_node(has_capacity, is_draining) -> None:
     one = own(1, running("web"), interruption=NOW - SECOND)
     if is_draining:
         one = one._replace(claim=replace(one.claim, meta=replace(one.claim.meta, deleted_at=NOW - SECOND)))
@@ -75,7 +75,7 @@ def test_an_interrupted_node_is_in_the_headline_only_while_its_pods_have_no_plac
 REFUSED = CapacityError("", NOW + MINUTE, code="UnauthorizedOperation", pool="workers", message="not allowed")
 
 
-def test_a_refusal_of_ec2_is_a_trouble_while_a_pod_waits_and_no_longer() -> None:
+def test_ec2_rejection_is_a_problem_only_while_a_pod_is_pending() -> None:
     memory = InProcessState(capacity_errors=(REFUSED,))
     assert status_and_headline(status(world(in_process_state=memory, pods=(pod(),))))[1].startswith(
         "EC2 refuses to launch nodes"
@@ -83,7 +83,7 @@ def test_a_refusal_of_ec2_is_a_trouble_while_a_pod_waits_and_no_longer() -> None
     assert status_and_headline(status(world(in_process_state=memory))) == (True, "All is well")
 
 
-def test_a_refusal_of_spot_stays_a_trouble_while_on_demand_is_bought_instead() -> None:
+def test_spot_rejection_remains_a_problem_while_on_demand_is_launched_instead() -> None:
     one = own(1, running("web"), kind="t3.medium")
     new = one._replace(claim=replace(one.claim, meta=replace(one.claim.meta, created_at=NOW - MINUTE)))
     assert new.claim.meta.labels[names.CAPACITY_TYPE] == "on-demand"

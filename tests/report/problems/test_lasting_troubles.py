@@ -1,4 +1,4 @@
-"""Which cycles end a refusal, a warning or a hold. The stories are in tests/virtual/test_lasting_troubles.py."""
+"""Which cycles clear a scheduling failure, warning or blocker. See also tests/virtual/test_lasting_troubles.py."""
 
 from datetime import timedelta
 
@@ -45,20 +45,20 @@ EVERY_GAP = pytest.mark.parametrize("partial", PARTIAL.values(), ids=PARTIAL)
 
 
 @EVERY_GAP
-def test_troubles_outlast_partial_cycles_and_end_with_a_whole_one(partial):
+def test_problems_persist_through_partial_cycles_and_clear_after_a_complete_one(partial):
     assert told((SEEN, TROUBLED), partial, *PARTIAL.values()) == ALL
     assert told((SEEN, TROUBLED), partial, (SEEN, SILENT)) == NONE
 
 
 @EVERY_GAP
-def test_a_lasting_gap_keeps_no_trouble_that_is_decided_in_spite_of_it(partial):
+def test_problem_reported_by_a_partial_cycle_is_cleared_by_the_next_such_cycle(partial):
     seen, plan = partial
     stated = replace(TROUBLED, internal_errors=plan.internal_errors, actions=plan.actions)
     assert told((SEEN, TROUBLED), (seen, stated)) == ALL
     assert told((SEEN, TROUBLED), (seen, stated), partial) == NONE
 
 
-def test_troubles_end_with_their_objects():
+def test_problems_clear_when_their_objects_are_deleted():
     assert told((SEEN, TROUBLED), (replace(PAUSED, nodes=(), pods=()), SILENT)) == NONE
 
 
@@ -71,14 +71,14 @@ def test_troubles_end_with_their_objects():
     ],
     ids=["placed", "bound", "created again"],
 )
-def test_a_refusal_ends_in_any_cycle_once_its_pod_is(cycle):
+def test_scheduling_failure_clears_in_any_cycle_once_its_pod_is_placed_bound_or_recreated(cycle):
     assert not told((SEEN, TROUBLED), cycle)[0]
 
 
-def test_a_hold_ends_at_its_time():
+def test_disruption_blocker_clears_at_its_expiry_time():
     brief = replace(SILENT, blocked=(replace(TROUBLED.blocked[0], until=NOW + timedelta(minutes=1)),))
     assert told((SEEN, brief), (PAUSED, Plan(NOW + timedelta(minutes=1)))) == NONE
 
 
-def test_the_work_on_another_node_ends_a_trouble_as_usual():
+def test_action_on_another_node_does_not_prevent_clearing_a_problem():
     assert told((SEEN, TROUBLED), (replace(SEEN, busy=("another",)), SILENT)) == NONE

@@ -1,4 +1,4 @@
-"""A node on which pods cannot start is trouble, in the kubelet's words."""
+"""A node on which pods cannot start is reported as a problem, with the kubelet's message."""
 
 from datetime import timedelta
 from typing import Any
@@ -33,7 +33,7 @@ def troubles(*pods: Pod) -> list[Problem]:
     return [trouble for trouble in drawn(seen)[2].trouble if trouble.code == "PodsCannotStart"]
 
 
-def test_all_such_nodes_of_a_pool_are_one_trouble_with_the_kubelets_words() -> None:
+def test_affected_nodes_of_a_nodepool_are_one_problem_with_the_kubelets_message() -> None:
     [trouble] = troubles(waiting(), waiting(on=SECOND))
 
     assert trouble.title == f"pods cannot start on {FIRST} and 1 other node"
@@ -59,7 +59,7 @@ def test_all_such_nodes_of_a_pool_are_one_trouble_with_the_kubelets_words() -> N
         ),
     ],
 )
-def test_it_is_the_nodes_trouble_only_after_a_while_and_if_the_node_may_be_the_cause(
+def test_node_problem_is_reported_only_after_a_delay_and_if_the_node_may_be_the_cause(
     pods: tuple[Pod, ...], *, is_trouble: bool
 ) -> None:
     assert bool(troubles(*pods)) == is_trouble
@@ -92,7 +92,7 @@ def test_a_pod_is_crashing_only_between_the_restarts_of_a_container(reason: str)
     assert pod.is_crashing == (reason == "CrashLoopBackOff")
 
 
-def test_a_rollout_to_an_image_that_does_not_exist_is_not_the_nodes_trouble() -> None:
+def test_rollout_to_a_missing_image_is_not_a_node_problem() -> None:
     def revision(one: Pod, name: str) -> Pod:
         labelled = msgspec.structs.replace(one.meta, labels={"controller-revision-hash": name})
         return msgspec.structs.replace(one, meta=labelled)
@@ -124,7 +124,7 @@ def test_a_crash_loop_is_known_also_between_its_crashes(state: object, restarts:
     assert not is_crash_looping(read, NOW + timedelta(minutes=10))
 
 
-def test_a_daemonset_that_crashes_on_one_node_is_its_trouble_and_one_that_crashes_everywhere_is_not() -> None:
+def test_crashing_daemonset_is_a_node_problem_only_if_it_does_not_crash_everywhere() -> None:
     def flannel(on: str, **fields: Any) -> Pod:
         return pod(f"flannel-{on}", node=on, owner_kind="DaemonSet", owner_uid="flannel", **fields)
 

@@ -1,4 +1,4 @@
-"""What Joinery calls saved is measured against the fixed machines that the cluster had."""
+"""Savings are measured against a baseline: the cost of the fixed workers that the cluster had before."""
 
 from datetime import timedelta
 
@@ -57,7 +57,7 @@ def words(history):
     return " ".join(Document(html).words.split())
 
 
-def test_the_page_names_the_saving_and_the_machines_before_and_after_a_restart(tmp_path):
+def test_page_shows_the_savings_and_baseline_workers_before_and_after_a_restart(tmp_path):
     for history in (recorded(tmp_path / "h", MOVED), HistoryRecorder(tmp_path / "h")):
         assert "$23.80 saved in that time, against keeping the 18 fixed machines of 2026-11-23 at $1.00" in words(
             history
@@ -67,7 +67,7 @@ def test_the_page_names_the_saving_and_the_machines_before_and_after_a_restart(t
 
 @pytest.mark.parametrize("position", range(len(MOVED) + 1))
 @pytest.mark.parametrize("mistake", [costs(18, 1, 2), costs(28, 3), costs(18, 1, 2, unpriced=3)])
-def test_a_mistake_never_raises_it(tmp_path, position, mistake):
+def test_temporary_cost_spike_never_raises_the_reported_savings(tmp_path, position, mistake):
     story = [(1, BEFORE), *MOVED[:position], (2, mistake), *MOVED[position:]]
     assert 0 < saved(recorded(tmp_path / "h", story)) <= SAVED + 1e-9
 
@@ -88,18 +88,18 @@ def test_a_cluster_that_saved_nothing_shows_no_saving(tmp_path, story):
     assert "saved in that time" not in words(recorded(tmp_path / "h", story))
 
 
-def test_prices_that_come_only_with_the_first_node_correct_those_of_another_region(tmp_path):
+def test_prices_that_arrive_with_the_first_node_correct_a_baseline_from_another_region(tmp_path):
     assert recorded(tmp_path / "h", [(2, costs(18, 0.8)), *MOVED[1:]]).baseline.per_hour == 1
 
 
-def test_a_machine_that_never_has_a_price_hides_no_saving(tmp_path):
+def test_instance_that_never_has_a_price_does_not_hide_savings(tmp_path):
     story = [(hours, msgspec.structs.replace(money, unpriced_nodes=1)) for hours, money in MOVED]
     history = recorded(tmp_path / "h", story)
     assert saved(history) == pytest.approx(SAVED)
     assert "not counting nodes while their price was not known" in words(history)
 
 
-def test_the_baseline_outlasts_the_lines_that_had_those_machines(tmp_path):
+def test_baseline_survives_rotation_of_the_history_lines_that_it_came_from(tmp_path):
     recorded(tmp_path / "h", [*MOVED, (48, AFTER)], max_bytes=20_000)
     history = HistoryRecorder(tmp_path / "h")
     assert {entry.per_hour for entry in history.entries} == {0.5}
@@ -141,7 +141,7 @@ def test_the_average_begins_with_the_first_node_and_outlasts_a_restart(tmp_path)
         (costs(5, 0.3, unpriced=2), ""),
     ],
 )
-def test_a_peak_leaves_the_average_as_it_is(tmp_path, now, moment):
+def test_cost_peak_does_not_change_the_average_savings(tmp_path, now, moment):
     fleet = StatusDocument(NOW, money=now, saved=recorded(tmp_path / "h", MOVED).saved())
 
     assert list(describe_savings_so_far(fleet)) == [AVERAGE + moment]

@@ -37,20 +37,20 @@ def recorded(folder, *, pods=(), **fields):
     return sum_period_costs(history.entries, None, NOW + TEN_MINUTES)
 
 
-def test_a_node_that_only_headroom_keeps_counts_for_whoever_asked_for_it(tmp_path):
+def test_node_needed_only_for_headroom_is_charged_to_whoever_requested_the_headroom(tmp_path):
     period = recorded(tmp_path, buffers=(SALE,))
     assert (period.namespaces, period.idle) == (pytest.approx({"shop": PRICE / 6}), pytest.approx(0))
     assert "shop       100%   $0.017  with $0.017 for headroom\n" in cost_text.format_past_cost(period)
 
 
-def test_beside_pods_headroom_pays_for_what_it_requests_and_the_sum_is_the_total(tmp_path):
+def test_headroom_on_a_node_with_pods_is_charged_by_its_requests_and_the_sum_is_the_total(tmp_path):
     period = recorded(tmp_path, pools=(ROOMY,), pods=[pod(cpu="500m", node="n")])
     assert period.headroom == pytest.approx({"NodePool workers": period.namespaces["default"]}, abs=1e-5)
     assert period.namespaces["default"] + period.headroom["NodePool workers"] + period.idle == pytest.approx(PRICE / 6)
     assert "\nthe headroom of NodePool workers  " in cost_text.format_past_cost(period)
 
 
-def test_headroom_is_called_no_pending_pod():
+def test_headroom_is_not_described_as_a_pending_pod():
     seen, plan, fleet = drawn(snapshot(buffers=(SALE,)))
     asker = "the headroom of CapacityBuffer shop/sale"
     assert [launch.reason.message for launch in plan.launches] == [f"room for {asker}"]
@@ -61,7 +61,7 @@ def test_headroom_is_called_no_pending_pod():
 
 
 @pytest.mark.parametrize("owners", [("Deployment giant", "StatefulSet giant"), ("Deployment a", "Deployment b")])
-def test_workloads_whose_pods_are_named_alike_are_told_apart(owners):
+def test_workloads_with_similar_pod_names_are_distinguished(owners):
     workloads = {one: Workload(meta(one.split()[1], namespace="default"), one.split()[0]) for one in owners}
     pods = tuple(pod(f"giant-{n}", cpu="64", owner_uid=one) for n, one in enumerate(owners))
     groups = group_pending_pods(drawn(snapshot(pods=pods, workloads=workloads))[2].pending_pods)
@@ -137,7 +137,7 @@ def test_a_rise_that_is_spread_over_many_namespaces_is_shown():
     assert "  everything else  +$120.00  from $24.00 to $144.00\n\n" in day([*hours(-24, 0), *after])
 
 
-def test_a_service_that_a_new_one_has_pushed_out_of_the_lines_has_not_become_cheaper():
+def test_service_displaced_from_the_recorded_causes_is_not_shown_as_cheaper():
     named = {f"Deployment shop/service-{number}": 1 for number in range(19)}
     earlier = named | {"Deployment shop/smallest": 0.9, "Others shop/*": 5}
     later = named | {"Deployment shop/new": 3, "Others shop/*": 5.9}

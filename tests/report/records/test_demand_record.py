@@ -1,3 +1,5 @@
+"""The demand record stores the shape and lifetime of each pod, without its name, for later replays."""
+
 from datetime import timedelta
 from pathlib import Path
 
@@ -23,7 +25,7 @@ def own(name: str, node: str = "", **fields: object) -> Pod:
     return pod(name, node=node, meta=about, **started | fields)
 
 
-def test_pods_are_kept_with_when_they_came_ran_and_went_but_without_their_names(tmp_path: Path) -> None:
+def test_pods_are_recorded_with_creation_start_and_end_times_but_without_names(tmp_path: Path) -> None:
     path = tmp_path / "demand.jsonl"
     demand = DemandRecorder(path)
     apart = (PodAffinityTerm("kubernetes.io/hostname", (Requirement("app", "In", ("secret-project",)),)),)
@@ -67,7 +69,7 @@ def test_nothing_is_written_while_nothing_changes(tmp_path: Path) -> None:
     assert len(path.read_text().splitlines()) == 1
 
 
-def test_a_pod_that_is_told_again_after_a_day_or_a_restart_counts_once(tmp_path: Path) -> None:
+def test_pod_recorded_again_after_a_day_or_a_restart_counts_once(tmp_path: Path) -> None:
     path = tmp_path / "demand.jsonl"
     first = DemandRecorder(path)
     first.update(seen(0, own("web-0", "i-1"), own("web-1", "i-1")))

@@ -1,4 +1,4 @@
-"""The record of costs: what a time has cost, and which nodes came and went."""
+"""The history record: what a period cost, and which nodes were launched and removed."""
 
 import json
 from datetime import timedelta
@@ -37,7 +37,7 @@ def with_node() -> Snapshot:
     return snapshot(claims=(claim,), nodes=(node,), instances=(instance,))
 
 
-def test_a_node_is_bought_once_and_removed_with_the_reason(tmp_path: Path) -> None:
+def test_node_is_recorded_once_as_launched_and_then_as_removed_with_the_reason(tmp_path: Path) -> None:
     history, journal, seen = HistoryRecorder(tmp_path / "h"), CycleLogger(None), with_node()
     [bought] = look(history, seen, 0)
     assert (bought.action, bought.node, bought.instance_type) == ("bought", "workers-1", "t3.large")
@@ -49,7 +49,7 @@ def test_a_node_is_bought_once_and_removed_with_the_reason(tmp_path: Path) -> No
     assert [c.action for c in history.changes()] == ["removed", "bought"]
 
 
-def test_a_node_is_bought_for_pods_that_wait_or_instead_of_another(tmp_path: Path) -> None:
+def test_launch_reason_names_the_pending_pods_or_the_replaced_node(tmp_path: Path) -> None:
     claim, node, instance = joined(1)
     wanted = msgspec.structs.replace(
         claim,
@@ -99,7 +99,7 @@ def test_the_history_says_when_why_for_whom_and_for_how_much(tmp_path: Path) -> 
     ]
 
 
-def test_the_history_has_the_nights_troubles_and_each_restart(tmp_path: Path) -> None:
+def test_history_includes_past_problems_and_each_restart(tmp_path: Path) -> None:
     unpriced = snapshot(nodes=(Node(meta("fixed")),), instances=None)
     history = HistoryRecorder(tmp_path / "h")
     look(history, unpriced, 0)
@@ -134,7 +134,7 @@ def test_a_record_of_version_0_1_is_read_whole(tmp_path: Path) -> None:
     assert "for 4 pending pods" in shown.stdout
 
 
-def test_after_a_restart_nothing_is_bought_twice_and_what_went_meanwhile_is_known(tmp_path: Path) -> None:
+def test_after_a_restart_no_launch_is_recorded_twice_and_missed_removals_are_recorded(tmp_path: Path) -> None:
     look(HistoryRecorder(tmp_path / "h"), with_node(), 0)
     again = HistoryRecorder(tmp_path / "h")
     assert look(again, with_node(), 1) == ()
@@ -142,7 +142,7 @@ def test_after_a_restart_nothing_is_bought_twice_and_what_went_meanwhile_is_know
     assert removed.reason == "its NodeClaim was deleted"
 
 
-def test_a_node_that_another_daemon_let_go_has_its_reason_from_the_claim(tmp_path: Path) -> None:
+def test_node_removed_by_another_daemon_gets_its_reason_from_the_nodeclaim(tmp_path: Path) -> None:
     seen = with_node()
     said = Condition("DisruptionReason", "True", "Empty", "node i-1 is empty for 31 s", NOW)
     marked = msgspec.structs.replace(seen.claims[0], conditions=(*seen.claims[0].conditions, said))
@@ -159,7 +159,7 @@ def test_a_line_is_written_when_prices_change_and_every_ten_minutes(tmp_path: Pa
     assert [line.at - NOW for line in lines] == [timedelta(0), timedelta(minutes=10)]
 
 
-def test_a_look_is_wanted_for_news_and_every_ten_minutes_and_else_no_picture_is_made(tmp_path: Path) -> None:
+def test_recorder_requests_an_update_only_on_changes_and_every_ten_minutes(tmp_path: Path) -> None:
     history, seen = HistoryRecorder(tmp_path / "h"), with_node()
     assert history.is_update_due(seen)
     look(history, seen, 0)
@@ -174,7 +174,7 @@ def test_a_look_is_wanted_for_news_and_every_ten_minutes_and_else_no_picture_is_
 
 
 @pytest.mark.linux
-def test_a_full_disk_is_a_sentence_said_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_full_disk_is_reported_once(capsys: pytest.CaptureFixture[str]) -> None:
     record = JsonlFile[HistoryLine](Path("/dev/full"), "what the fleet has cost", 1000)
     assert [record.append(said(n, 1)) for n in range(2)] == [False, False]
     assert capsys.readouterr().out.count("what the fleet has cost cannot be recorded: /dev/full: no space left") == 1
@@ -196,7 +196,7 @@ def test_the_record_is_bounded(tmp_path: Path) -> None:
     assert len(history.entries) <= 24
 
 
-def test_half_a_line_that_a_full_disk_left_spoils_no_other(tmp_path: Path) -> None:
+def test_partial_line_left_by_a_full_disk_corrupts_no_other_line(tmp_path: Path) -> None:
     path = tmp_path / "h"
     look(HistoryRecorder(path), with_node(), 0)
     with path.open("ab") as file:
@@ -211,7 +211,7 @@ def said(hours: float, price: float, idle: float = 0, namespaces: dict[str, floa
     return HistoryLine(NOW + hours * HOUR, (share,), namespaces or {}, price)
 
 
-def test_what_a_time_has_cost_is_price_by_time_while_somebody_looked() -> None:
+def test_period_cost_is_price_multiplied_by_the_recorded_time() -> None:
     lines = [said(n / 6, 6.0, 2.0, {"shop": 3.0}) for n in range(7)]
     found = sum_period_costs(lines, None, NOW + 5 * HOUR)
     assert found is not None
@@ -224,7 +224,7 @@ def test_what_a_time_has_cost_is_price_by_time_while_somebody_looked() -> None:
     assert later.total == pytest.approx(3.0)
 
 
-def test_the_text_says_for_how_long_nobody_looked() -> None:
+def test_text_says_how_much_of_the_period_was_not_recorded() -> None:
     found = sum_period_costs(
         [said(0, 6.0, 2.0, {"shop": 3.0}), said(4, 6.0, 2.0, {"shop": 3.0})], None, NOW + 4.25 * HOUR
     )

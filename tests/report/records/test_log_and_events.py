@@ -1,4 +1,4 @@
-"""What the log and Events are told: each thing once, on the right object, and again when it comes back."""
+"""The log and Events report each fact once, on the right object, and again if it recurs."""
 
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -54,7 +54,7 @@ def _cycle(journal: CycleLogger, *, paused: bool) -> list[str]:
     return [entry["why"] for entry in said if entry["event"] == "notice"]
 
 
-def test_a_pause_is_told_once_and_again_after_it_was_ended() -> None:
+def test_pause_is_reported_once_and_again_after_a_resume() -> None:
     journal = CycleLogger(None)
     assert "joinery resume" in _cycle(journal, paused=True)[0]
     assert _cycle(journal, paused=True) == []
@@ -62,7 +62,7 @@ def test_a_pause_is_told_once_and_again_after_it_was_ended() -> None:
     assert len(_cycle(journal, paused=True)) == 1
 
 
-def test_a_notice_is_not_told_again_after_a_cycle_in_which_its_claim_was_busy() -> None:
+def test_notice_is_not_repeated_after_a_cycle_in_which_its_nodeclaim_was_busy() -> None:
     claim, node, _ = joined(1)
     journal, seen = CycleLogger(None), snapshot(claims=(msgspec.structs.replace(claim, node_name=node.name),))
     silent, waiting = Plan(now=NOW), Plan(now=NOW, notices=(Notice("Node", node.name, Reason("Draining", "waits")),))
@@ -76,7 +76,7 @@ def test_a_notice_is_not_told_again_after_a_cycle_in_which_its_claim_was_busy() 
     assert [told(silent, "another"), told(waiting)] == [0, 1]
 
 
-def test_a_running_pod_is_told_why_a_node_is_launched_for_it() -> None:
+def test_running_pod_gets_an_event_that_says_why_a_node_is_launched_for_it() -> None:
     journal = CycleLogger(Events())  # type: ignore[arg-type]
     seen = separation.cluster(separation.home(), separation.full_other())
     [event] = (event for event in publish(journal, seen) if event["code"] == "Nominated")
@@ -84,7 +84,7 @@ def test_a_running_pod_is_told_why_a_node_is_launched_for_it() -> None:
     assert "all 2 replicas of Deployment default/web run on node" in event["message"]
 
 
-def test_a_pod_is_nominated_once_on_its_own_uid_as_karpenter_says_it() -> None:
+def test_pod_gets_one_nominated_event_with_its_own_uid_as_in_karpenter() -> None:
     journal = CycleLogger(Events())  # type: ignore[arg-type]
     [event] = publish(journal, snapshot(pods=(pod(),)))
     assert (event["on"], event["code"], event["uid"], event["warning"]) == ("Pod/web", "Nominated", "uid-web", False)
@@ -93,21 +93,21 @@ def test_a_pod_is_nominated_once_on_its_own_uid_as_karpenter_says_it() -> None:
     assert publish(journal, snapshot(pods=(pod(),)), onto) == [], "it is told already where it goes"
 
 
-def test_a_pod_that_runs_and_will_have_no_place_is_refused_once() -> None:
+def test_running_pod_without_a_target_node_gets_one_failed_scheduling_event() -> None:
     journal, seen = CycleLogger(Events()), snapshot(pods=(pod(node="i-2"),))  # type: ignore[arg-type]
     refusal = SchedulingFailure(PodKey("default/web"), (("", Reason("FailedScheduling", "its node goes")),))
     plan = Plan(now=NOW, scheduling_failures=(refusal,))
     assert [len(publish(journal, seen, plan)) for _ in range(3)] == [1, 0, 0]
 
 
-def test_a_pod_that_fits_on_a_node_is_told_which_and_one_that_runs_elsewhere_is_not() -> None:
+def test_pending_pod_gets_an_event_naming_its_node_and_a_running_pod_does_not() -> None:
     placements = (Placement(PodKey("default/web"), node="i-1"), Placement(PodKey("default/moves"), node="i-1"))
     seen = snapshot(pods=(pod(), pod("moves", node="i-2")))
     [event] = publish(CycleLogger(Events()), seen, Plan(now=NOW, placements=placements))  # type: ignore[arg-type]
     assert (event["on"], event["message"]) == ("Pod/web", "node i-1 has room for it")
 
 
-def test_a_refused_pod_has_its_uid_and_each_reason_once_for_all_pools_that_give_it() -> None:
+def test_failed_scheduling_event_has_the_pod_uid_and_groups_nodepools_by_reason() -> None:
     journal = CycleLogger(Events())  # type: ignore[arg-type]
     [event] = publish(journal, snapshot(pods=(pod(cpu="64"),), pools=(pool("a"), pool("b"))))
     assert (event["code"], event["uid"]) == ("FailedScheduling", "uid-web")
@@ -131,7 +131,7 @@ def test_reasons_that_differ_from_the_first_are_only_counted() -> None:
         ("Node i-1", True, "Unconsolidatable", "debug"),
     ],
 )
-def test_a_node_that_something_holds_is_told_of_now_and_then_not_each_cycle(
+def test_blocked_node_is_reported_periodically_not_every_cycle(
     blocker: str, code: str, level: str, *, poor: bool
 ) -> None:
     claim, node, machine = joined(1)
@@ -155,7 +155,7 @@ def test_a_node_that_something_holds_is_told_of_now_and_then_not_each_cycle(
     assert [entry["log_level"] for entry in said if entry["event"] == "disruption.blocked"] == [level] * 2
 
 
-def test_what_time_ends_soon_is_not_told() -> None:
+def test_blocker_that_expires_soon_is_not_reported() -> None:
     journal = CycleLogger(Events())  # type: ignore[arg-type]
     soon, later = (
         BlockedNode("i-1", "Empty", "NodePool a", "it waits", NOW + timedelta(minutes=minutes)) for minutes in (1, 60)
@@ -164,7 +164,7 @@ def test_what_time_ends_soon_is_not_told() -> None:
     assert len(publish(journal, snapshot(now=NOW), Plan(now=NOW, blocked=(later,)))) == 1
 
 
-def test_events_about_held_nodes_that_find_no_room_are_written_later_and_logged_once() -> None:
+def test_blocked_node_events_that_exceed_the_event_limit_are_written_later_and_logged_once() -> None:
     events = Events(room=3)
     journal = CycleLogger(events)  # type: ignore[arg-type]
     held = tuple(BlockedNode(f"i-{n}", "Empty", "Pod default/web", "it is held") for n in range(5))
@@ -182,7 +182,7 @@ def test_a_notice_about_a_namespace_finds_its_uid() -> None:
     assert (event["code"], event["uid"]) == ("Paused", "n-1")
 
 
-def test_why_a_claim_ended_is_remembered_for_who_asks_later() -> None:
+def test_reason_for_a_nodeclaims_termination_is_remembered() -> None:
     claim, node, machine = joined(1)
     journal = CycleLogger(Events())  # type: ignore[arg-type]
     publish(journal, snapshot(claims=(claim,), nodes=(node,), instances=(machine,)))
@@ -190,7 +190,7 @@ def test_why_a_claim_ended_is_remembered_for_who_asks_later() -> None:
     assert journal.removal_reason_of(ClaimName("other")) is None
 
 
-def test_a_pod_may_be_called_like_anything() -> None:
+def test_pod_named_like_an_internal_key_still_gets_exactly_one_event() -> None:
     """Keys of what was said are made of names."""
     journal = CycleLogger(Events())  # type: ignore[arg-type]
     strange = pod(meta=meta("nominated", namespace="blocked"))
@@ -198,7 +198,7 @@ def test_a_pod_may_be_called_like_anything() -> None:
     assert publish(journal, snapshot(pods=(strange,))) == []
 
 
-def test_the_log_says_why_a_disruption_is_called_off() -> None:
+def test_log_says_why_a_disruption_is_canceled() -> None:
     seen = snapshot()
     undone = UndisruptNode(Reason("Cancelled", "its replacement is gone"), ObjectRef("i-1", "uid"), None)
     with capture_logs() as said:

@@ -60,7 +60,7 @@ def evict(one, reason=DRAINED):
     return EvictPod(reason, object_ref(one.meta), one.node_name, "workers-1")
 
 
-def test_an_eviction_is_told_once_it_has_succeeded_and_with_the_reason_of_its_node():
+def test_eviction_is_reported_after_it_succeeds_with_the_reason_of_its_node():
     journal, one = CycleLogger(None), web("web-0")
     assert cycle(journal, draining(one), 0, [evict(one)]) == []
     assert cycle(journal, draining(one), 5, [evict(one)]) == [], "a budget has refused it"
@@ -71,7 +71,7 @@ def test_an_eviction_is_told_once_it_has_succeeded_and_with_the_reason_of_its_no
     assert cycle(journal, draining(), 8) == []
 
 
-def test_a_deletion_and_a_return_add_their_own_reason():
+def test_deleted_and_returned_pods_add_their_own_reason_to_that_of_the_node():
     journal, one = CycleLogger(None), web("web-0")
     actions = [
         ReturnPod(Reason("HandOver", "the quota is full"), object_ref(one.meta), NODE, "5d8f7c"),
@@ -84,7 +84,7 @@ def test_a_deletion_and_a_return_add_their_own_reason():
     ]
 
 
-def test_a_move_for_memory_from_a_node_that_stays_has_its_own_reason():
+def test_eviction_for_memory_from_a_node_that_is_not_removed_has_its_own_reason():
     journal, one = CycleLogger(None), web("web-0", "fixed")
     move = evict(one, Reason("OutOfMemory", "the kernel keeps killing it"))
     cycle(journal, snapshot(pods=(one,)), 0, [move])
@@ -93,7 +93,7 @@ def test_a_move_for_memory_from_a_node_that_stays_has_its_own_reason():
     ]
 
 
-def test_a_daemon_on_standby_sees_pods_end_but_claims_no_eviction_and_skips_finished_work():
+def test_standby_daemon_records_terminated_pods_not_as_evicted_and_skips_finished_ones():
     journal, job = CycleLogger(None), pod("job", node=NODE)
     cycle(journal, draining(web("web-0"), job))
     assert cycle(journal, draining(replace(job, phase="Succeeded")), 1) == [
@@ -103,7 +103,7 @@ def test_a_daemon_on_standby_sees_pods_end_but_claims_no_eviction_and_skips_fini
 
 
 @pytest.mark.parametrize(("replicas", "expected"), [(2, [(700, True), (900, False)]), (1, [(0, False)])])
-def test_a_workload_is_short_until_its_pods_are_ready_again_unless_it_wants_fewer(replicas, expected):
+def test_replica_shortage_lasts_until_pods_are_ready_again_or_the_workload_scales_down(replicas, expected):
     journal, one, other = CycleLogger(None), web("web-0"), web("web-1", "fixed")
     cycle(journal, draining(one, other), 0, [evict(one)])
     cycle(journal, draining(other, replicas=replicas), 1, completed=[evict(one)])
@@ -123,7 +123,7 @@ def test_shortage_of_under_a_second_is_recorded_as_one_second_and_can_be_read_ag
     assert msgspec.json.decode(msgspec.json.encode(shortage), type=type(shortage)).seconds == 1
 
 
-def test_5000_evictions_get_their_events_at_the_usual_rate_and_take_little_room(tmp_path):
+def test_5000_evictions_get_their_events_at_the_usual_rate_and_use_little_space(tmp_path):
     now = [NOW]
     recorder = events.EventRecorder(None, lambda: now[0])
     journal, history = CycleLogger(recorder), HistoryRecorder(tmp_path / "h")
@@ -160,7 +160,7 @@ def test_endless_evictions_write_about_a_line_a_minute(tmp_path):
 
 
 @pytest.mark.parametrize("noted", ["[", '[["2026-11-25T11:00:00", "Pod a/b", "a/b"]]', None])
-def test_what_replace_has_noted_on_a_node_is_recorded_once_and_nonsense_never(tmp_path, noted):
+def test_evictions_annotated_by_replace_are_recorded_once_and_invalid_ones_never(tmp_path, noted):
     evicted = ChangedPod(NOW - timedelta(hours=3), "Deployment shop/cart", "shop/cart-1")
     annotations = {names.EVICTED_PODS: noted or msgspec.json.encode([evicted]).decode()}
     node = replace(joined(1)[1], meta=meta("worker-1", annotations=annotations))

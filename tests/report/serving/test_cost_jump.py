@@ -49,7 +49,7 @@ def keys(pods):
     return [one.key for one in pods]
 
 
-def test_the_headline_names_what_the_dear_nodes_were_bought_for_and_not_what_requests_most():
+def test_headline_names_the_workload_that_caused_expensive_launches_not_the_largest_one():
     train, scan = replicas("train", 2, requests=amounts("100m", "1Gi", **{GPU: "1"})), replicas("scan", 30, cpu="1")
     bought = (2, keys(train[:1])), (2, keys(train[1:])), (0.4, keys(scan))
     fleet = jumps(5.7, [entry(125, 9), entry(65, 1.3)], {}, *bought, pods=[*train, *scan, pod("huge", cpu="64")])
@@ -65,13 +65,13 @@ def test_a_workload_that_has_ended_is_still_named():
     assert status_and_headline(fleet)[1].endswith(": $18.00/h on 1 node bought for Job ml/train")
 
 
-def test_headroom_is_named_as_that():
+def test_headroom_is_named_as_the_cause_of_a_jump():
     sale = CapacityBuffer(meta("sale", namespace="default"), pod(), replicas=1)
     fleet = jumps(20, [entry(61, 1)], {}, (19, ["default/capacity-buffer-sale-0"]), buffers=(sale,))
     assert status_and_headline(fleet)[1].endswith("bought for the headroom of CapacityBuffer default/sale")
 
 
-def test_no_pod_is_blamed_for_a_machine_that_somebody_else_has_added():
+def test_no_pod_is_blamed_for_an_instance_that_joinery_did_not_launch():
     small = replicas("small", 1)
     fleet = jumps(20, [entry(61, 1)], {}, (0.1, keys(small)), pods=small)
     assert status_and_headline(fleet)[1] == "The cluster costs $20.00/h, up from $1.00/h an hour ago"
@@ -86,7 +86,7 @@ def test_pods_of_an_indexed_job_count_as_one_workload():
 
 
 @pytest.mark.parametrize(("launched_ago", "is_jump"), [(0.5, True), (2.5, True), (30, False)])
-def test_what_a_new_daemon_buys_at_once_is_a_jump_and_what_it_finds_is_not(launched_ago, is_jump):
+def test_immediate_launch_by_a_new_daemon_is_a_jump_but_existing_nodes_are_not(launched_ago, is_jump):
     launch = NodeChange(
         NOW - launched_ago * MINUTE, "bought", "workers-2", "workers", "p3.8xlarge", "on-demand", 19, ""
     )
@@ -121,11 +121,11 @@ def unpriced(minutes_ago, dollars, nodes):
 
 @pytest.mark.parametrize("minutes", [1, 30, 59, 61, 119])
 @pytest.mark.parametrize(("known", "lacking"), [(0, 18), (0.1, 17), (0, 0)])
-def test_prices_that_come_with_the_rights_are_no_jump(minutes, known, lacking):
+def test_prices_that_arrive_when_permissions_are_granted_are_not_a_jump(minutes, known, lacking):
     assert not jumps(6, [unpriced(minutes + 20, known, lacking), entry(minutes, 6)]).trouble
 
 
-def test_a_jump_soon_after_the_rights_came_is_measured_from_the_first_price():
+def test_jump_soon_after_permissions_are_granted_is_measured_from_the_first_price():
     entries = [unpriced(50, 0, 18), entry(30, 1), entry(2, 20)]
     assert "up from $1.00/h at 11:30" in status_and_headline(jumps(20, entries))[1]
 

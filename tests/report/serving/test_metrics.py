@@ -1,4 +1,4 @@
-"""Metrics."""
+"""The daemon's Prometheus metrics, including those with Karpenter's names."""
 
 import re
 from datetime import timedelta
@@ -25,7 +25,7 @@ def raised(metrics: Metrics) -> list[str]:
     return [name for (name, _), value in samples(metrics).items() if value]
 
 
-def test_all_that_the_first_node_of_a_pool_counts_is_there_at_zero_before_it_comes() -> None:
+def test_nodepool_counters_start_at_zero_before_its_first_node() -> None:
     """Prometheus' rate() needs two samples, so the dashboard would miss a series that begins at one."""
     claim, node, machine = joined(1)
     seen, journal = snapshot(claims=(claim,), nodes=(node,), instances=(machine,)), CycleLogger(None)
@@ -41,7 +41,7 @@ def test_all_that_the_first_node_of_a_pool_counts_is_there_at_zero_before_it_com
     assert late == {"joinery_voluntary_disruption_decisions_total"}, "no panel reads that one"
 
 
-def test_each_step_from_pending_to_bound_is_timed_once_by_what_kubernetes_wrote() -> None:
+def test_each_step_from_pending_to_bound_is_timed_once_from_kubernetes_timestamps() -> None:
     waiting = pod(meta=meta("web", namespace="default", created_at=NOW))
     promise = {names.LAUNCHED_FOR_PODS: msgspec.json.encode([PodKey("default/web")]).decode()}
     made = NOW + timedelta(seconds=3)
@@ -94,7 +94,7 @@ def test_what_another_process_has_done_is_not_counted_again() -> None:
     assert not [name for name in raised(metrics) if name.endswith(("created_total", "terminated_total"))]
 
 
-def test_a_node_that_went_is_counted_with_the_reason_and_the_time_it_took() -> None:
+def test_removed_node_is_counted_with_its_reason_and_termination_time() -> None:
     claim, node, machine = joined(1)
     seen, journal = snapshot(claims=(claim,), nodes=(node,), instances=(machine,)), CycleLogger(None)
     metrics = of(seen)
@@ -110,7 +110,7 @@ def test_a_node_that_went_is_counted_with_the_reason_and_the_time_it_took() -> N
     assert found["joinery_nodes_termination_duration_seconds", ("0.9",)] == 70
 
 
-def test_a_node_that_was_deleted_and_gone_between_two_looks_is_counted_too() -> None:
+def test_node_deleted_between_two_updates_is_counted_too() -> None:
     claim, node, machine = joined(1)
     seen, journal = snapshot(claims=(claim,), nodes=(node,), instances=(machine,)), CycleLogger(None)
     metrics = of(seen)
@@ -130,7 +130,7 @@ def test_karpenters_names_are_there_under_its_prefix_with_series_for_each_node()
     assert 'node_name="' not in of(drawn()[0]).text().decode()
 
 
-def test_karpenters_dashboard_finds_pods_by_node_and_counts_no_claim_as_a_node() -> None:
+def test_karpenters_dashboard_finds_pods_by_node_and_counts_no_nodeclaim_as_a_node() -> None:
     text = of(drawn()[0], prefix="karpenter").text().decode()
     assert re.search(r'^karpenter_pods_state{.*\bnode="i-', text, re.MULTILINE)
     assert 'node_name="workers-3"' not in text
@@ -148,7 +148,7 @@ def test_a_node_that_waited_for_a_new_one_counts_as_replaced() -> None:
     assert samples(metrics)["joinery_voluntary_disruption_decisions_total", ("empty", "replace", "empty")] == 1
 
 
-def test_a_claim_that_never_got_a_node_is_a_terminated_claim_but_no_terminated_node() -> None:
+def test_nodeclaim_without_a_node_counts_as_terminated_nodeclaim_but_not_terminated_node() -> None:
     metrics, journal = of(snapshot()), CycleLogger(None)
     metrics.update(snapshot(claims=(joined(1, conditions=())[0],)), journal, leads=True)
     metrics.update(snapshot(), journal, leads=True)
@@ -169,7 +169,7 @@ def test_each_start_of_a_pod_is_counted_once_and_the_count_of_a_summary_never_st
     assert found["joinery_pods_startup_duration_seconds", ("0.5",)] == 40
 
 
-def test_a_daemon_that_stands_by_tells_of_itself_alone() -> None:
+def test_standby_daemon_exports_only_metrics_about_itself() -> None:
     names = {name for name, _ in samples(of(drawn()[0], leading=False))}
     assert "joinery_leader" in names
     assert "joinery_cost_dollars_per_hour" not in names, "a sum over all daemons would count it again"

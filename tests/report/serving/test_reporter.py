@@ -1,4 +1,4 @@
-"""What a daemon tells while it does not lead, or has not decided."""
+"""What a daemon reports while it is not the leader, or before its first decision."""
 
 from datetime import timedelta
 from pathlib import Path
@@ -72,7 +72,7 @@ def test_before_the_first_decision_the_page_says_so_and_has_its_script(tmp_path:
     assert answer.script.encode() in answer.body
 
 
-def test_just_after_a_start_the_page_gives_no_all_clear_beside_a_part_of_the_cost(tmp_path: Path) -> None:
+def test_page_is_unavailable_after_a_start_until_prices_are_read(tmp_path: Path) -> None:
     own = ("listenAddress=none", f"observeRecord={tmp_path / 'observed.jsonl'}")
     journal = CycleLogger(None)
     journal.publish(*drawn(snapshot(nodes=(node(machine(), taints=()),)))[:2], ())
@@ -92,7 +92,7 @@ def codes(reporting: Reporter) -> list[str]:
     return [one.code for one in problems_needing_attention(reporting.published()[2])]
 
 
-def test_after_a_start_the_published_troubles_stand_until_the_first_whole_decision(tmp_path: Path) -> None:
+def test_after_a_start_published_problems_remain_until_the_first_complete_decision(tmp_path: Path) -> None:
     server, journal = InstallServer(), CycleLogger(None)
     settings = override(defaults(), ("listenAddress=none", f"observeRecord={tmp_path / 'observed.jsonl'}"))
     earlier = replace(drawn(GIANT)[2], daemon=DaemonStatus("1", waiting="the API server was down"), paused=True)
@@ -109,7 +109,7 @@ def test_after_a_start_the_published_troubles_stand_until_the_first_whole_decisi
     assert codes(reporting) == []
 
 
-def test_a_daemon_that_cannot_decide_keeps_its_troubles_and_posts_only_that_it_cannot(tmp_path: Path) -> None:
+def test_daemon_that_cannot_decide_retains_its_problems_and_alerts_only_about_that_failure(tmp_path: Path) -> None:
     journal, times = CycleLogger(None), [NOW]
     journal.publish(*drawn(GIANT)[:2], ())
     journal.waiting("the API server has not reported on pods for 60 s")
@@ -125,7 +125,7 @@ def test_a_daemon_that_cannot_decide_keeps_its_troubles_and_posts_only_that_it_c
 
 
 @pytest.mark.parametrize("waiting", ["", "the API server has not reported on pods for 60 s"])
-def test_a_standby_has_the_clusters_troubles_in_its_metrics_only_if_it_knows_of_no_leader(tmp_path, waiting):
+def test_standby_exports_the_clusters_problems_only_if_it_knows_of_no_leader(tmp_path, waiting):
     journal = CycleLogger(None)
     journal.publish(*drawn(GIANT)[:2], ())
     journal.waiting(waiting)

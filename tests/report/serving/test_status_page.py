@@ -1,4 +1,4 @@
-"""The status page: one document, in which text of the cluster stays text."""
+"""The status page is one self-contained document, and escapes all text that comes from the cluster."""
 
 from datetime import timedelta
 
@@ -42,11 +42,11 @@ def test_the_page_answers_the_questions_in_the_order_in_which_they_are_asked() -
     assert "node i-2 has been empty for 31 s" in shown.words
 
 
-def test_it_loads_nothing_else() -> None:
+def test_page_loads_no_other_resources() -> None:
     assert not draw(drawn()[2]).tags & {"iframe", "form", "img", "link", "object"}
 
 
-def test_text_of_the_cluster_stays_text() -> None:
+def test_text_from_the_cluster_is_escaped() -> None:
     evil = "</p><script>alert(1)</script>\"' onclick=x `<script>`"
     fleet = drawn()[2]
     node = msgspec.structs.replace(fleet.nodes[0], name=evil, reason=evil, zone=evil, node_pool=evil)
@@ -73,7 +73,7 @@ def test_an_empty_cluster_has_a_page_too(seen) -> None:
     assert ("All is well" in shown.words, "joinery import node" in shown.words) == (bool(seen.pools), not seen.pools)
 
 
-def test_a_refusal_is_shown_once_and_empty_pools_share_a_line() -> None:
+def test_unschedulable_reason_is_shown_once_and_empty_nodepools_share_a_line() -> None:
     fleet = drawn()[2]
     empty = tuple(FleetPool(name) for name in ("auth", "chat"))
 
@@ -83,7 +83,7 @@ def test_a_refusal_is_shown_once_and_empty_pools_share_a_line() -> None:
     assert "Without nodes: auth, chat." in shown.words
 
 
-def test_the_last_day_is_a_line_of_steps() -> None:
+def test_cost_of_the_last_day_is_drawn_as_a_step_line() -> None:
     def entry(hours: float, price: float) -> HistoryLine:
         return HistoryLine(NOW - timedelta(hours=hours), (PoolCost("workers", "spot", 1, price, 0),))
 
@@ -103,7 +103,7 @@ def test_long_lists_end_with_how_many_more_there_are() -> None:
     assert "and 120 more: joinery pending" in shown.words
 
 
-def test_the_last_weeks_are_a_picture_with_a_table_behind_it() -> None:
+def test_last_weeks_are_shown_as_a_chart_with_a_table() -> None:
     day = NOW.replace(hour=0) - DAY
     hours = with_cost_added({}, day - DAY, NOW, (PoolCost("workers", "spot", 4, 1, 0),))
     shown = draw(drawn()[2], hours, ReplaySummary("with spot.yaml", day, day + DAY, (DailyCost(day, 24, 9),), 38, 2))
@@ -125,7 +125,7 @@ def test_small_requests_are_exact_commands_are_code_and_a_change_names_its_node(
         assert words in shown.words
 
 
-def test_refused_pods_of_different_workloads_are_not_shown_as_one() -> None:
+def test_unschedulable_pods_of_different_workloads_are_not_grouped() -> None:
     names = [f"app-{name}" for name in ("alpha", "beta", "gamma", "delta", "epsilon")]
     fleet = drawn(world(pods=tuple(pod(name, cpu="64", owner_kind="") for name in names)))[2]
     words = draw(fleet).words
@@ -136,7 +136,7 @@ def test_refused_pods_of_different_workloads_are_not_shown_as_one() -> None:
     assert words.count("see above") == 3
 
 
-def test_a_group_of_refused_pods_is_named_by_the_same_pod_above_and_below() -> None:
+def test_group_of_unschedulable_pods_is_named_by_the_same_pod_throughout_the_page() -> None:
     fleet = drawn()[2]
     first = fleet.pending_pods[0]
     pods = (
@@ -147,7 +147,7 @@ def test_a_group_of_refused_pods_is_named_by_the_same_pod_above_and_below() -> N
     assert ("default/young" in words, words.count("default/old (+1)"), "see above" in words) == (False, 2, True)
 
 
-def test_a_refresh_can_tell_the_rows_of_the_plan_and_of_the_types_and_no_id_in_a_command_wraps() -> None:
+def test_plan_and_type_rows_have_keys_for_refresh_and_ids_in_commands_do_not_wrap() -> None:
     fleet = msgspec.structs.replace(drawn()[2], plan=(PlanItem("keep", "a", "", 0, "see `joinery logs i-0123`"),))
     html = render_status_page(fleet, status_and_headline(fleet), (), {}, None).decode()
     pair = html.partition('class="pair"')[2].partition("</div>")[0]
@@ -155,7 +155,7 @@ def test_a_refresh_can_tell_the_rows_of_the_plan_and_of_the_types_and_no_id_in_a
     assert "<code>joinery logs <span>i-0123</span></code>" in pair
 
 
-def test_a_leaving_node_counts_in_the_totals_while_it_has_pods() -> None:
+def test_terminating_node_counts_in_the_totals_while_it_has_pods() -> None:
     seen = world()
     kept = drawn(world(pods=(*seen.pods, pod("redis", cpu="500m", node=seen.nodes[1].name))))[2]
     assert (drawn(seen)[2].resources["cpu"].requested, kept.resources["cpu"].requested) == (1, 1.5)
@@ -163,13 +163,13 @@ def test_a_leaving_node_counts_in_the_totals_while_it_has_pods() -> None:
     assert "1 (1 coming) (1 leaving)" in draw(kept).words
 
 
-def test_the_rate_of_a_month_follows_the_cost_that_it_is_made_from() -> None:
+def test_monthly_rate_is_shown_directly_after_the_hourly_cost() -> None:
     fleet = drawn()[2]
     words = draw(msgspec.structs.replace(fleet, money=msgspec.structs.replace(fleet.money, max_per_hour=5))).words
     assert words.index("an hour at list price") < words.index("a month at this rate") < words.index("Joinery's nodes")
 
 
-def test_only_commands_are_set_as_code_and_other_backticks_stay() -> None:
+def test_only_commands_are_formatted_as_code_and_other_backticks_are_unchanged() -> None:
     message = "no node has the label team=a`b`c; see: `joinery pending`"
     fleet = msgspec.structs.replace(drawn()[2], pending_pods=(PendingPod("shop/web", "Waiting", message),))
     assert b"team=a`b`c; see: <code>joinery pending</code>" in render_status_page(

@@ -1,4 +1,4 @@
-"""The small HTTP server: what it answers, to whom, and what it refuses."""
+"""The status HTTP server: what it serves, to whom, and what it rejects."""
 
 import http.client
 import socket
@@ -43,36 +43,36 @@ def test_a_page_is_served_with_its_length_and_nothing_may_be_run_in_it(server: S
     assert answer.headers["Server"] == "joinery"
 
 
-def test_head_has_the_headers_alone(server: StatusServer) -> None:
+def test_head_request_returns_only_headers(server: StatusServer) -> None:
     answer, body = ask(server, "HEAD", "/")
     assert (answer.status, body, answer.headers["Content-Length"]) == (HTTPStatus.OK, b"", "6")
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS", "TRACE", "BREW"])
-def test_every_other_method_is_refused(server: StatusServer, method: str) -> None:
+def test_every_other_method_is_rejected(server: StatusServer, method: str) -> None:
     answer, _ = ask(server, method, "/")
     assert (answer.status, answer.headers["Allow"]) == (HTTPStatus.METHOD_NOT_ALLOWED, "GET, HEAD")
 
 
-def test_an_unknown_path_says_which_there_are(server: StatusServer) -> None:
+def test_unknown_path_lists_the_available_paths(server: StatusServer) -> None:
     answer, body = ask(server, "GET", "/nothing")
     assert answer.status == HTTPStatus.NOT_FOUND
     assert b"\n/broken\n" in body
 
 
 @pytest.mark.parametrize("host", ["localhost", "LOCALHOST:9845", "127.0.0.1:80", "127.9.9.9", "[::1]:9845"])
-def test_on_loopback_it_answers_to_the_names_of_loopback(server: StatusServer, host: str) -> None:
+def test_loopback_server_accepts_loopback_host_names(server: StatusServer, host: str) -> None:
     assert ask(server, "GET", "/", Host=host)[0].status == HTTPStatus.OK
 
 
 @pytest.mark.parametrize("host", ["evil.example", "localhost.evil.example", "10.0.0.1", "", "[", "127.0.0.1.nip.io"])
-def test_a_page_of_another_name_that_leads_here_reads_nothing(server: StatusServer, host: str) -> None:
+def test_request_with_a_foreign_host_header_is_rejected(server: StatusServer, host: str) -> None:
     answer, body = ask(server, "GET", "/", Host=host)
     assert answer.status == HTTPStatus.MISDIRECTED_REQUEST
     assert b"hello" not in body
 
 
-def test_two_host_headers_or_none_are_refused(server: StatusServer) -> None:
+def test_two_host_headers_or_none_are_rejected(server: StatusServer) -> None:
     host, port = server.address.split(":")
     for headers in (b"Host: localhost\r\nHost: localhost\r\n", b""):
         with socket.create_connection((host, int(port)), timeout=10) as raw:
@@ -80,14 +80,14 @@ def test_two_host_headers_or_none_are_refused(server: StatusServer) -> None:
             assert raw.makefile("rb").readline().startswith(b"HTTP/1.1 421 ")
 
 
-def test_a_request_without_a_version_is_refused_for_its_missing_host(server: StatusServer) -> None:
+def test_request_without_a_version_is_rejected_for_its_missing_host(server: StatusServer) -> None:
     host, port = server.address.split(":")
     with socket.create_connection((host, int(port)), timeout=10) as raw:
         raw.sendall(b"GET /\r\n\r\n")
         assert raw.makefile("rb").read().endswith(b"use localhost\n")
 
 
-def test_rubbish_is_answered_and_ends_nothing(server: StatusServer) -> None:
+def test_malformed_request_gets_a_response_and_the_server_continues(server: StatusServer) -> None:
     host, port = server.address.split(":")
     with socket.create_connection((host, int(port)), timeout=10) as raw:
         raw.sendall(b"\x16\x03\x01 what\r\n\r\n")
@@ -105,7 +105,7 @@ def test_a_page_that_fails_is_logged_and_the_next_is_served(server: StatusServer
 
 
 @pytest.mark.parametrize("sent", [b"", b"GET /", b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"])
-def test_quiet_connections_get_few_threads_and_lock_nobody_out(server: StatusServer, sent: bytes) -> None:
+def test_idle_connections_get_few_threads_and_lock_nobody_out(server: StatusServer, sent: bytes) -> None:
     host, port = server.address.split(":")
     before = threading.active_count()
     with ExitStack() as stack:
@@ -116,7 +116,7 @@ def test_quiet_connections_get_few_threads_and_lock_nobody_out(server: StatusSer
         assert threading.active_count() - before < 1.5 * MAX_CONNECTIONS  # a displaced thread takes a moment to end
 
 
-def test_quiet_connections_do_not_displace_one_whose_page_is_being_made() -> None:
+def test_idle_connections_do_not_displace_one_whose_page_is_being_rendered() -> None:
     begun, done = threading.Event(), threading.Event()
     pages = {"/": lambda: HttpResponse(b""), "/slow": lambda: HttpResponse(b"%r" % (begun.set() or done.wait(60)))}
     server = StatusServer("127.0.0.1:0", pages)
@@ -135,14 +135,14 @@ def test_quiet_connections_do_not_displace_one_whose_page_is_being_made() -> Non
         assert stack.enter_context(slow.makefile("rb")).read().endswith(b"True")
 
 
-def test_an_address_that_is_taken_is_a_sentence_in_the_log(
+def test_address_already_in_use_is_logged_in_one_message(
     server: StatusServer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert not StatusServer(server.address, {}).start()
     assert "set another listenAddress" in capsys.readouterr().out
 
 
-def test_a_page_may_run_only_the_script_that_its_answer_names() -> None:
+def test_page_may_run_only_the_script_that_its_content_security_policy_names() -> None:
     policy = HttpResponse(b"", script="alert('Hello, world.');").policy
     assert "script-src 'sha256-qznLcsROx4GACP2dm0UCKCzCG+HiZ1guq6ZZDob/Tng='; connect-src 'self'" in policy
     assert "script-src" not in HttpResponse(b"").policy

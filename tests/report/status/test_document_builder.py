@@ -1,4 +1,4 @@
-"""One picture of snapshot and plan: money, nodes from the moment they are bought, pending pods, trouble."""
+"""The status document built from a snapshot and a plan: costs, nodes, pending pods and problems."""
 
 from datetime import timedelta
 
@@ -26,7 +26,7 @@ def by_name(fleet: StatusDocument) -> dict[str, FleetNode]:
     return {node.node_claim or node.name: node for node in fleet.nodes}
 
 
-def test_each_node_has_a_phase_from_the_moment_it_is_bought_and_says_why_it_goes() -> None:
+def test_each_node_has_a_phase_from_launch_on_and_a_draining_node_has_a_reason() -> None:
     _, _, fleet = drawn()
     nodes = by_name(fleet)
     assert {name: node.phase for name, node in nodes.items()} == {
@@ -55,7 +55,7 @@ def test_a_node_that_waits_for_its_replacement_is_not_draining() -> None:
     assert node.reason.startswith("goes once workers-7 can take its pods: its NodePool has changed")
 
 
-def test_replacements_are_not_bought_for_pending_pods() -> None:
+def test_launch_of_replacement_node_is_described_as_a_replacement() -> None:
     drifted = own(
         1,
         running("a", cpu="1900m", memory="3Gi"),
@@ -66,13 +66,13 @@ def test_replacements_are_not_bought_for_pending_pods() -> None:
     assert launch.startswith("replaces")
 
 
-def test_a_claim_without_an_instance_is_launching_and_costs_nothing_yet() -> None:
+def test_nodeclaim_without_instance_is_launching_and_costs_nothing_yet() -> None:
     _, _, fleet = drawn(snapshot(claims=(claim(),)))
     assert [(n.phase, n.price_per_hour) for n in fleet.nodes] == [("Launching", 0.104)]
     assert fleet.money.per_hour == 0
 
 
-def test_money_is_that_of_all_nodes_with_what_spot_saves_and_what_is_idle() -> None:
+def test_cost_covers_all_nodes_and_includes_spot_savings_and_idle_cost() -> None:
     _, _, fleet = drawn()
     money = fleet.money
     assert money.per_hour == pytest.approx(0.034 + 2 * 0.104 + 0.052)
@@ -84,7 +84,7 @@ def test_money_is_that_of_all_nodes_with_what_spot_saves_and_what_is_idle() -> N
     assert money.unpriced_nodes == 0
 
 
-def test_a_type_that_no_class_offers_has_its_price_from_the_list_or_counts_as_unpriced() -> None:
+def test_type_that_no_nodeclass_offers_uses_list_price_or_counts_as_unpriced() -> None:
     fixed = machine(8, tags={names.TAG_CLUSTER: "team", names.TAG_ROLE: "base"})
     nodes = (node(fixed, taints=()), node(machine(9), meta=meta("strange"), provider_id=None, taints=()))
     seen, plan, without = drawn(snapshot(nodes=nodes, instances=(fixed,), instance_types={}))
@@ -110,7 +110,7 @@ def test_a_pool_without_any_known_price_is_not_shown_as_free() -> None:
     assert unpriced.endswith("not known")
 
 
-def test_a_pending_pod_has_the_sentence_that_says_what_becomes_of_it() -> None:
+def test_pending_pod_has_a_message_with_its_new_node_or_why_it_gets_none() -> None:
     _, _, fleet = drawn(snapshot(pods=(pod("a"), pod("huge", cpu="64"))))
     told = {p.name: (p.state, p.message) for p in fleet.pending_pods}
     assert told["default/a"] == (
@@ -130,7 +130,7 @@ def test_a_paused_pool_says_why_it_launches_nothing_although_it_is_ready() -> No
     assert "NodeClassNotReady" not in {trouble.code for trouble in fleet.trouble}
 
 
-def test_pods_that_wait_for_others_for_a_resume_or_for_ec2_say_so() -> None:
+def test_pending_pod_says_if_it_waits_for_batching_a_resume_or_ec2() -> None:
     batch = drawn(snapshot(pods=(pod(),), provision=False))[2].pending_pods[0]
     assert "for all of them together" in batch.message
     paused = drawn(snapshot(pods=(pod(),), configmap=StateConfigMap(paused=True)))[2]
@@ -142,7 +142,7 @@ def test_pods_that_wait_for_others_for_a_resume_or_for_ec2_say_so() -> None:
     assert [t.code for t in blind.trouble] == ["Unreadable"]
 
 
-def test_a_pool_has_its_limits_and_what_its_budgets_let_go() -> None:
+def test_pool_shows_its_limits_and_allowed_disruptions() -> None:
     _, _, fleet = drawn()
     [workers] = fleet.pools
     assert (workers.ready, workers.coming, workers.going) == (1, 1, 1)
@@ -153,7 +153,7 @@ def test_a_pool_has_its_limits_and_what_its_budgets_let_go() -> None:
     assert "budget" in empty.message
 
 
-def test_trouble_is_what_a_person_can_end_and_is_told_with_the_next_command() -> None:
+def test_failed_join_needs_attention_and_has_a_command_but_capacity_error_is_handled() -> None:
     memory = InProcessState(
         capacity_errors=(CapacityError("spot", NOW + timedelta(minutes=3), "t3.large", "a"),),
     )
@@ -171,7 +171,7 @@ def test_trouble_is_what_a_person_can_end_and_is_told_with_the_next_command() ->
     assert {t.code for t in fleet.trouble if not t.handled} == {"JoinFailed"}
 
 
-def test_a_limit_that_is_reached_is_one_trouble_for_all_pods_that_wait_for_it() -> None:
+def test_reached_limit_is_one_problem_for_all_waiting_pods() -> None:
     pods = tuple(pod(f"p{n}") for n in range(3))
     _, _, fleet = drawn(snapshot(pods=pods, settings=DecisionSettings(max_price_nano_usd=1)))
     [trouble] = fleet.trouble
@@ -179,7 +179,7 @@ def test_a_limit_that_is_reached_is_one_trouble_for_all_pods_that_wait_for_it() 
     assert trouble.message.startswith("3 pods are waiting: ")
 
 
-def test_an_instance_without_a_claim_is_a_row_because_it_costs_money() -> None:
+def test_instance_without_nodeclaim_is_listed_as_orphaned_with_its_cost() -> None:
     _, _, fleet = drawn(snapshot(instances=(machine(5),)))
     [orphan] = fleet.nodes
     assert (orphan.phase, orphan.price_per_hour) == ("Orphaned", 0.104)
@@ -187,7 +187,7 @@ def test_an_instance_without_a_claim_is_a_row_because_it_costs_money() -> None:
     assert fleet.money.per_hour == pytest.approx(0.104)
 
 
-def test_the_picture_is_its_json_and_comes_back_whole() -> None:
+def test_status_document_round_trips_through_json() -> None:
     _, _, fleet = drawn()
     text = msgspec.json.encode(fleet)
     assert msgspec.json.decode(text, type=StatusDocument) == fleet
@@ -196,7 +196,7 @@ def test_the_picture_is_its_json_and_comes_back_whole() -> None:
     assert body["money"]["perHour"] == fleet.money.per_hour
 
 
-def test_a_cordoned_node_and_one_that_is_not_ready_are_told_apart() -> None:
+def test_cordoned_and_not_ready_nodes_have_different_phases() -> None:
     first, second = joined(1), joined(2)
     nodes = (
         msgspec.structs.replace(first[1], unschedulable=True),
@@ -206,7 +206,7 @@ def test_a_cordoned_node_and_one_that_is_not_ready_are_told_apart() -> None:
     assert [n.phase for n in fleet.nodes] == ["Cordoned", "NotReady"]
 
 
-def test_protected_mode_is_told_with_the_time_of_the_next_trial() -> None:
+def test_protected_mode_is_reported_with_time_of_next_trial_launch() -> None:
     held = (
         f'{{"until":"{(NOW + timedelta(minutes=7)).isoformat()}","trial":1,"pool_generation":1,"class_generation":1}}'
     )
@@ -221,7 +221,7 @@ def test_protected_mode_is_told_with_the_time_of_the_next_trial() -> None:
     assert "one node at a time is tried" in later.pools[0].trouble
 
 
-def test_a_plan_tells_of_nodes_that_something_holds_and_not_of_all_that_are_well_packed() -> None:
+def test_plan_lists_nodes_with_a_disruption_blocker_but_not_well_packed_nodes() -> None:
     packed = own(1, running("a", cpu="1900m", memory="3Gi"), kind="t3.medium")
     assert drawn(world(packed))[2].plan == ()
     guarded = own(1, small("a")), own(2, small("b"))

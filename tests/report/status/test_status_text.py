@@ -1,4 +1,4 @@
-"""The fleet on a terminal and in a pipe."""
+"""The text of `joinery status`, on a terminal and in a pipe."""
 
 import re
 
@@ -13,7 +13,7 @@ TERMINAL = Screen(80, 24)
 COLOURED = Screen(80, 24, colour=True)
 
 
-def test_the_trouble_comes_first_and_once_then_money_then_bars_then_a_row_for_each_node() -> None:
+def test_status_shows_problem_once_then_cost_then_usage_bars_then_node_rows() -> None:
     _, _, fleet = drawn()
     lines = status_text.format_status(fleet, TERMINAL).splitlines()
     assert lines[0] == "Pod default/huge cannot get a node."
@@ -46,7 +46,7 @@ def test_several_pending_pods_are_counted() -> None:
     assert "2 pending pods, 2 of them refused" in text
 
 
-def test_a_terminal_of_eighty_columns_is_never_wrapped_by_itself() -> None:
+def test_lines_fit_an_eighty_column_terminal() -> None:
     _, _, fleet = drawn()
     long = "a sentence of many words " * 12
     fleet = msgspec.structs.replace(fleet, trouble=(Problem("NodePool", "workers", "x", long),))
@@ -60,13 +60,13 @@ def test_a_terminal_of_eighty_columns_is_never_wrapped_by_itself() -> None:
             assert max(map(len, draw(fleet, TERMINAL, wide=wide).splitlines())) <= 80 + 45 * wide
 
 
-def test_names_which_people_copy_are_never_cut() -> None:
+def test_node_names_are_never_truncated() -> None:
     _, _, fleet = drawn()
     text = status_text.format_node_table(fleet, TERMINAL)
     assert all(node.name in text for node in fleet.nodes)
 
 
-def test_a_pipe_gets_one_line_for_each_object_with_nothing_cut_drawn_or_coloured() -> None:
+def test_piped_output_has_one_line_per_object_without_truncation_bars_or_color() -> None:
     _, _, fleet = drawn()
     text = status_text.format_pending_table(fleet, Screen())
     [heading, row] = text.splitlines()
@@ -75,21 +75,21 @@ def test_a_pipe_gets_one_line_for_each_object_with_nothing_cut_drawn_or_coloured
     assert not re.search("[\033█░…]", status_text.format_status(fleet, Screen(), wide=True))
 
 
-def test_colours_are_only_where_they_are_asked_for() -> None:
+def test_color_is_used_only_when_enabled() -> None:
     _, _, fleet = drawn()
     coloured = status_text.format_status(fleet, COLOURED)
     assert "\033[33m" in coloured
     assert re.sub("\033\\[[0-9]+m", "", coloured) == status_text.format_status(fleet, TERMINAL)
 
 
-def test_text_of_the_cluster_cannot_steer_the_terminal() -> None:
+def test_control_characters_in_cluster_text_are_replaced() -> None:
     _, _, fleet = drawn()
     pod = msgspec.structs.replace(fleet.pending_pods[0], message="a\033[2Jb\nc")
     text = status_text.format_pending_table(msgspec.structs.replace(fleet, pending_pods=(pod,)), Screen())
     assert "a [2Jb c" in text
 
 
-def test_who_stands_by_or_only_observes_says_so() -> None:
+def test_status_says_if_daemon_is_on_standby_in_dry_run_or_stalled() -> None:
     _, _, fleet = drawn()
     standby = msgspec.structs.replace(fleet, daemon=DaemonStatus("1", leading=False, leader="cp-2_17"))
     assert "; this daemon is on standby, cp-2_17 is leading." in status_text.format_status(standby, Screen())

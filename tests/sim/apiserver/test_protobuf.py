@@ -1,4 +1,4 @@
-"""What kubectl sends as protobuf is the object that its YAML would be."""
+"""A protobuf request from kubectl decodes to the same object as its YAML."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def test_kubectl_creates_a_namespace_and_a_deployment() -> None:
         assert answer.code == 201, answer.body
 
 
-def test_what_is_set_is_there_and_what_is_not_is_not() -> None:
+def test_decoding_includes_set_fields_and_omits_unset_ones() -> None:
     web = decode_object(DEPLOYMENT)
     assert (web["apiVersion"], web["kind"], web["metadata"]["labels"]) == ("apps/v1", "Deployment", {"app": "web"})
     assert web["spec"]["replicas"] == 0, "a pointer, which says that it was meant"
@@ -35,6 +35,6 @@ def test_what_is_set_is_there_and_what_is_not_is_not() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", NAMESPACE[:-20], NAMESPACE.replace(b"Namespace", b"Nonespace")])
-def test_what_is_no_object_is_refused(body: bytes) -> None:
+def test_invalid_protobuf_body_is_rejected(body: bytes) -> None:
     request = ApiRequest("POST", "/api/v1/namespaces", body=body or b"k8s\0", content_type=MEDIA_TYPE, user=ADMIN)
     assert ApiRouter().handle(request).code == 400

@@ -1,4 +1,4 @@
-"""The embedded EC2 as a process: says where it is, hides nothing, and leaves nothing behind."""
+"""The embedded EC2 server as a process: its endpoint file, its admin API and its shutdown."""
 
 import gzip
 import json
@@ -12,7 +12,7 @@ import pytest
 from tests.sim.aws.server import REGION, UBUNTU, ZONE_A, Server, World
 
 
-def test_it_announces_itself_and_ends_by_sigterm() -> None:
+def test_server_writes_its_endpoint_file_and_exits_cleanly_on_sigterm() -> None:
     server = Server()
     address = urlparse(server.endpoint)
     announced = json.loads(server.state.read_bytes())
@@ -26,7 +26,7 @@ def test_it_announces_itself_and_ends_by_sigterm() -> None:
     server.stop()
 
 
-def test_the_seed_is_the_network_of_the_story(world: World) -> None:
+def test_seed_creates_tagged_subnets_and_instance_profile(world: World) -> None:
     ec2, iam = world.session.client("ec2"), world.session.client("iam")
     assert set(world.subnets) == {f"{REGION}a", f"{REGION}c"}
     tagged = {"Name": "tag:karpenter.sh/discovery", "Values": ["true"]}
@@ -36,7 +36,7 @@ def test_the_seed_is_the_network_of_the_story(world: World) -> None:
     assert [r["RoleName"] for r in profile["Roles"]] == ["joinery-node"]
 
 
-def test_several_launches_take_as_much_capacity_and_as_many_addresses(world: World) -> None:
+def test_launch_of_several_instances_uses_capacity_for_each(world: World) -> None:
     once = world.session.ec2_without_retries()
     world.server.ask("/_capacity", {f"t3.medium/{ZONE_A}/on-demand": 3})
     once.run_instances(ImageId=UBUNTU, InstanceType="t3.medium", SubnetId=world.subnets[ZONE_A], MinCount=3, MaxCount=3)
@@ -46,18 +46,18 @@ def test_several_launches_take_as_much_capacity_and_as_many_addresses(world: Wor
         )
 
 
-def test_a_wildcard_of_capacity_gives_way_to_what_is_more_exact(world: World) -> None:
+def test_exact_capacity_entry_overrides_a_wildcard(world: World) -> None:
     world.server.ask("/_capacity", {"*/*/on-demand": 0, f"t3.medium/{ZONE_A}/on-demand": 1})
     assert world.launch().startswith("i-")
 
 
-def test_an_unknown_steering_path_is_said_to_be_unknown(world: World) -> None:
+def test_unknown_admin_path_returns_404(world: World) -> None:
     with pytest.raises(HTTPError, match="404") as caught:
         world.server.ask("/_nothing", {})
     caught.value.close()
 
 
-def test_a_wrong_steering_request_is_refused_with_a_sentence(world: World) -> None:
+def test_invalid_admin_request_returns_400_with_a_message(world: World) -> None:
     for wrong in ({"id": "i-nobody", "do": "terminate"}, {"do": "terminate"}):
         with pytest.raises(HTTPError) as caught:
             world.server.ask("/_instances", wrong)
@@ -66,7 +66,7 @@ def test_a_wrong_steering_request_is_refused_with_a_sentence(world: World) -> No
             assert json.loads(refusal.read())["error"]
 
 
-def test_an_instance_is_listed_with_what_a_machine_needs_to_boot(world: World) -> None:
+def test_instance_list_has_the_fields_needed_to_simulate_a_boot(world: World) -> None:
     instance_id = world.launch()
     [found] = world.server.ask("/_instances", method="GET")
     assert (found["id"], found["type"], found["zone"]) == (instance_id, "t3.medium", ZONE_A)
@@ -90,7 +90,7 @@ def test_compressed_user_data_is_listed_as_cloud_init_would_read_it(world: World
     assert [i["userData"] for i in world.server.ask("/_instances", method="GET")] == ["#!/bin/sh\n", "", ""]
 
 
-def test_a_queue_takes_and_gives_messages(world: World) -> None:
+def test_sqs_queue_sends_and_receives_messages(world: World) -> None:
     sqs = world.session.client("sqs")
     url = sqs.create_queue(QueueName="interruptions")["QueueUrl"]
     sqs.send_message(QueueUrl=url, MessageBody="spot")
@@ -101,7 +101,7 @@ def connected(server: Server) -> socket.socket:
     return socket.create_connection(("127.0.0.1", urlparse(server.endpoint).port or 0), timeout=60)
 
 
-def test_a_short_answer_arrives_in_one_piece(embedded_ec2: Server) -> None:
+def test_short_response_arrives_in_one_read(embedded_ec2: Server) -> None:
     for _ in range(200):
         with connected(embedded_ec2) as connection:
             connection.sendall(b"GET /_images HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -110,7 +110,7 @@ def test_a_short_answer_arrives_in_one_piece(embedded_ec2: Server) -> None:
         assert body
 
 
-def test_a_client_that_holds_back_its_body_is_asked_for_it(embedded_ec2: Server) -> None:
+def test_expect_100_continue_header_gets_a_100_response(embedded_ec2: Server) -> None:
     with connected(embedded_ec2) as connection:
         connection.sendall(b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nExpect: 100-continue\r\n\r\n")
         assert connection.recv(1 << 16).startswith(b"HTTP/1.1 100")

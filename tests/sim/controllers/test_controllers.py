@@ -1,4 +1,4 @@
-"""The sandbox's controllers, each a function of what is there."""
+"""The sandbox's controllers, each a pure function of the cluster's objects."""
 
 from datetime import timedelta
 from typing import Any
@@ -64,7 +64,7 @@ def test_a_new_template_takes_over_as_its_pods_get_ready() -> None:
     assert scaled == {old["metadata"]["name"]: 1}
 
 
-def test_a_deployments_status_counts_its_pods_and_says_when_they_suffice() -> None:
+def test_deployment_status_counts_pods_and_reports_availability() -> None:
     web = workload("web", 2)
     owned = replica_set_of(web)
     pods = [pod(ready=ready, owner=owned_by(owned, "ReplicaSet")) for ready in (True, False)]
@@ -77,7 +77,7 @@ def test_a_deployments_status_counts_its_pods_and_says_when_they_suffice() -> No
     )
 
 
-def test_a_replica_set_makes_what_is_missing() -> None:
+def test_replica_set_creates_missing_pods() -> None:
     owned = workload("web-1", 3)
     there = pod("x", owner=owned_by(owned, "ReplicaSet"))
     ended = pod("y", owner=owned_by(owned, "ReplicaSet"), phase="Failed")
@@ -86,7 +86,7 @@ def test_a_replica_set_makes_what_is_missing() -> None:
     assert bodies[0]["spec"]["containers"] == owned["spec"]["template"]["spec"]["containers"]
 
 
-def test_of_too_many_pods_the_unbound_go_first_then_the_unready_then_the_young() -> None:
+def test_scale_down_deletes_unbound_pods_first_then_unready_then_youngest() -> None:
     owned = workload("web-1", 1)
     owner = owned_by(owned, "ReplicaSet")
     pods = [
@@ -152,7 +152,7 @@ def test_a_stateful_set_makes_its_pods_in_order_and_removes_the_last_first() -> 
         ({"maxUnavailable": "100%"}, 3),
     ],
 )
-def test_a_budget_allows_what_its_spec_leaves_of_the_healthy_pods(spec: dict[str, Any], allowed: int) -> None:
+def test_pdb_allowed_disruptions_follow_from_spec_and_healthy_pods(spec: dict[str, Any], allowed: int) -> None:
     owned = workload("web-1", 4)
     owner = owned_by(owned, "ReplicaSet")
     pods = [pod(owner=owner, ready=ready, labels={"app": "web"}) for ready in (True, True, True, False)]
@@ -166,7 +166,7 @@ def test_a_budget_allows_what_its_spec_leaves_of_the_healthy_pods(spec: dict[str
     assert not list(reconcile_pdbs(view(**objects)))
 
 
-def test_what_a_replica_set_is_short_of_counts_as_unhealthy() -> None:
+def test_pdb_counts_missing_replicas_as_unhealthy() -> None:
     owned = workload("web-1", 3)
     pods = [pod(owner=owned_by(owned, "ReplicaSet"), ready=True) for _ in range(2)]
     budget = {"metadata": metadata("b"), "spec": {"maxUnavailable": 1, "selector": {}}}
@@ -174,13 +174,13 @@ def test_what_a_replica_set_is_short_of_counts_as_unhealthy() -> None:
     assert (status["expectedPods"], status["disruptionsAllowed"]) == (3, 0)
 
 
-def test_pods_end_with_their_node() -> None:
+def test_pods_of_a_deleted_node_are_deleted() -> None:
     pods = [pod("lost", nodeName="gone"), pod("kept", nodeName="n"), pod("unbound")]
     [write] = list(garbage_collection.delete_pods_of_deleted_nodes(view(nodes=[node("n")], pods=pods)))
     assert (write.path.rpartition("/")[2], write.uid, write.grace_seconds) == ("lost", "uid-lost", 0)
 
 
-def test_what_belongs_to_an_owner_that_is_gone_goes_too() -> None:
+def test_dependents_of_a_deleted_owner_are_garbage_collected() -> None:
     gone, kept = workload("gone", 1), workload("kept", 1)
     sets = [replica_set_of(gone), replica_set_of(kept)]
     pods = [
@@ -202,7 +202,7 @@ def lease(name: str, age_seconds: int) -> Manifest:
     return {"metadata": metadata(name), "spec": {"renewTime": renewed}}
 
 
-def test_a_silent_node_becomes_unknown_and_unreachable_and_a_lively_one_is_left_alone() -> None:
+def test_only_a_node_with_an_expired_lease_becomes_unknown_and_unreachable() -> None:
     world = {"nodes": [node("dead"), node("alive")], "leases": [lease("dead", 41), lease("alive", 39)]}
     [write] = list(garbage_collection.reconcile_unreachable_nodes(view(**world)))
     assert write.path.endswith("/nodes/dead/status")

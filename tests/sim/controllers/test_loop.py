@@ -1,4 +1,4 @@
-"""The sandbox's controllers at work on a real API server: together they bring about what is wanted."""
+"""The sandbox's controllers run against the embedded API server and reconcile it to the desired state."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -64,7 +64,7 @@ def run_all(api: KubeApi) -> None:
         api.merge_patch(path, {"status": {"phase": "Running", "conditions": conditions}})
 
 
-def test_a_deployment_becomes_pods_on_nodes_and_goes_without_a_trace(api: KubeApi) -> None:
+def test_deployment_gets_scheduled_pods_and_its_deletion_leaves_none(api: KubeApi) -> None:
     add_node(api, "a", "2")
     with ControllerLoop(api) as controllers:
         api.create(DEPLOYED, deployment(3))
@@ -82,7 +82,7 @@ def test_a_deployment_becomes_pods_on_nodes_and_goes_without_a_trace(api: KubeAp
     assert controllers.failed is None
 
 
-def test_a_deleted_deployment_takes_its_pods_along_and_can_be_made_again(api: KubeApi) -> None:
+def test_deleting_a_deployment_deletes_its_pods_and_it_can_be_recreated(api: KubeApi) -> None:
     with ControllerLoop(api) as controllers:
         api.create(DEPLOYED, deployment(3))
         wait_until("its pods", lambda: len(pods(api)) == 3)
@@ -110,7 +110,7 @@ def pods(api: KubeApi) -> list[Manifest]:
     return list_items(api, api_paths.pods("default"))
 
 
-def test_a_budget_stands_in_the_way_of_an_eviction_as_soon_as_it_is_counted(api: KubeApi) -> None:
+def test_pdb_status_allows_no_disruption_of_the_only_replica(api: KubeApi) -> None:
     add_node(api, "a", "2")
     with ControllerLoop(api):
         api.create(DEPLOYED, deployment(1))
@@ -124,7 +124,7 @@ def test_a_budget_stands_in_the_way_of_an_eviction_as_soon_as_it_is_counted(api:
         assert (budget["status"]["disruptionsAllowed"], budget["status"]["observedGeneration"]) == (0, 1)
 
 
-def test_a_refused_write_ends_no_thread_and_is_done_once_it_is_allowed(
+def test_denied_write_crashes_no_controller_and_succeeds_once_permitted(
     server: ApiServer, api: KubeApi, tmp_path: Path
 ) -> None:
     """Somebody who may read everything and write nothing, until a role says otherwise."""

@@ -1,4 +1,4 @@
-"""What the sandbox's machines read from user data, of every kind that Joinery renders and of fixed machines."""
+"""What the sandbox's instances read from each kind of user data, including that of fixed nodes."""
 
 import pytest
 
@@ -29,18 +29,18 @@ def test_a_rendered_script_makes_an_unregistered_node_named_after_its_instance(n
     assert found.before_token[:2] == ("identity", "system")
 
 
-def test_a_script_of_a_users_own_is_run_once_and_the_plain_one_until_it_joins() -> None:
+def test_custom_script_runs_once_and_default_script_retries_until_it_joins() -> None:
     assert not parse_boot_script(machine(variants()["ubuntu-user-script.sh"])).retries_join
     plain = parse_boot_script(machine(variants()["ubuntu.sh"]))
     assert plain.retries_join
     assert plain.before_token[-2:] == ("packages", "containerd")
 
 
-def test_with_the_setting_private_dns_the_node_is_named_so() -> None:
+def test_private_dns_setting_names_the_node_after_its_private_dns_name() -> None:
     assert parse_boot_script(machine(variants()["ubuntu-private-dns.sh"])).node_name.startswith("ip-10-42-0-4.")
 
 
-def test_user_data_without_join_facts_says_so() -> None:
+def test_user_data_without_join_facts_raises_an_error() -> None:
     with pytest.raises(FactsUnavailable, match="has no lines"):
         parse_boot_script(machine(variants()["custom.yaml"]))
 
@@ -52,7 +52,7 @@ def test_the_flags_of_the_prelude_win_over_those_of_a_users_script() -> None:
     assert parse_boot_script(machine(text)).taints == (UNREGISTERED,)
 
 
-def test_a_fixed_machine_has_the_name_labels_and_taints_of_its_team() -> None:
+def test_fixed_node_has_its_configured_name_labels_and_taints() -> None:
     machines = {m.name: m for m in default_fixed_instances()}
     assert len(machines) == 18
     auth = parse_boot_script(machine(render_fixed_user_data(machines["auth"], FACTS), type="t3.small"))
@@ -64,7 +64,7 @@ def test_a_fixed_machine_has_the_name_labels_and_taints_of_its_team() -> None:
     assert control.taints == (Taint("node-role.kubernetes.io/control-plane", "NoSchedule"),)
 
 
-def test_a_node_has_what_its_type_has_less_what_the_kernel_keeps() -> None:
+def test_node_capacity_is_that_of_its_instance_type_minus_kernel_memory() -> None:
     capacity = capacity_of("t3.xlarge")
     assert (capacity.cpu_milli, capacity.pods) == (4000, 110)
     assert 15 * 2**30 < capacity.memory_bytes < 16 * 2**30

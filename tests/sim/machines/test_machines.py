@@ -1,4 +1,4 @@
-"""How a machine of the sandbox becomes a node: by what its user data says, and by nothing else."""
+"""A simulated instance becomes a node only as its user data specifies."""
 
 from collections.abc import Iterator
 from datetime import timedelta
@@ -29,7 +29,7 @@ def hasty(world: World, api: KubeApi, tmp_path: Path) -> Iterator[Rig]:
     yield from rigged(world, api, tmp_path, msgspec.structs.replace(QUICK, token_wait=0.0, join_wait=0.0))
 
 
-def test_a_machine_joins_as_its_script_would_have_it(rig: Rig) -> None:
+def test_instance_joins_through_the_phases_of_its_boot_script(rig: Rig) -> None:
     token = rig.token()
     name = rig.launch()
     rig.until("a request", rig.requests)
@@ -54,7 +54,7 @@ def test_a_machine_joins_as_its_script_would_have_it(rig: Rig) -> None:
     assert output.endswith("joinery: phase=joined\n"), "EC2 shows the console"
 
 
-def test_a_machine_that_proves_itself_asks_for_its_certificate_before_it_joins(rig: Rig) -> None:
+def test_attested_instance_requests_its_certificate_before_it_joins(rig: Rig) -> None:
     rig.token()
     name = rig.launch(render_user_data(node_class(), rig.facts(), options=PROVING))
     rig.until("a request", rig.requests)
@@ -71,7 +71,7 @@ def test_a_machine_that_proves_itself_asks_for_its_certificate_before_it_joins(r
     assert phases[-5:] == ["containerd", "certificate", "token", "join", "joined"]
 
 
-def test_a_builder_stops_from_inside_and_a_node_from_its_image_says_that_it_is_baked(rig: Rig) -> None:
+def test_builder_shuts_itself_down_and_node_from_its_image_is_labeled_baked(rig: Rig) -> None:
     builder, ec2 = (
         rig.launch(render_builder_user_data("Ubuntu", rig.facts(), RenderOptions())),
         rig.aws.session.client("ec2"),
@@ -99,7 +99,7 @@ def test_a_builder_that_fails_stays_up_and_says_why(rig: Rig) -> None:
     assert rig.listed().state == "running"
 
 
-def test_it_writes_as_itself_and_keeps_its_key_to_itself(rig: Rig) -> None:
+def test_kubelet_authenticates_as_its_node_and_its_kubeconfig_is_private(rig: Rig) -> None:
     name = rig.join()
     rig.until("the end of the boot", lambda: rig.machine().joined)
     kubeconfig = rig.folder / name / "kubelet.conf"
@@ -112,7 +112,7 @@ def test_it_writes_as_itself_and_keeps_its_key_to_itself(rig: Rig) -> None:
     assert "system:nodes" in answer["status"]["userInfo"]["groups"]
 
 
-def test_a_token_that_the_cluster_does_not_know_keeps_it_out(rig: Rig) -> None:
+def test_instance_with_unknown_token_does_not_join(rig: Rig) -> None:
     rig.token(known=False)
     rig.launch()
     rig.until("a try and another", lambda: rig.console().count("phase=join") > 1)
@@ -120,14 +120,14 @@ def test_a_token_that_the_cluster_does_not_know_keeps_it_out(rig: Rig) -> None:
     assert (rig.nodes(), rig.requests()) == ([], [])
 
 
-def test_a_token_that_has_expired_keeps_it_out(rig: Rig) -> None:
+def test_instance_with_expired_token_does_not_join(rig: Rig) -> None:
     rig.token(lives=timedelta(seconds=-1))
     rig.launch()
     rig.until("a try and another", lambda: rig.console().count("phase=join") > 1)
     assert (rig.nodes(), rig.requests()) == ([], [])
 
 
-def test_without_a_token_it_waits_and_takes_the_one_that_comes(rig: Rig) -> None:
+def test_instance_waits_until_a_valid_token_is_published(rig: Rig) -> None:
     rig.launch()
     rig.until("it waits", lambda: f"waiting for {PARAMETER}: HTTP 400 ParameterNotFound" in rig.console())
     rig.publish("this is no token")
@@ -145,7 +145,7 @@ def test_a_rotated_token_is_read_for_the_next_try(rig: Rig) -> None:
     rig.until("a request", rig.requests)
 
 
-def test_a_machine_whose_time_is_over_powers_itself_off(hasty: Rig) -> None:
+def test_instance_powers_off_after_join_timeout(hasty: Rig) -> None:
     name = hasty.launch()
     hasty.until("its end", lambda: hasty.listed().state == "stopped")
     hasty.until("it is gone", lambda: not hasty.room.machines)
@@ -155,7 +155,7 @@ def test_a_machine_whose_time_is_over_powers_itself_off(hasty: Rig) -> None:
     assert said.endswith("reboot: Power down\r\n")
 
 
-def test_a_ca_that_is_not_pinned_keeps_it_out_before_the_token_is_shown(rig: Rig) -> None:
+def test_instance_does_not_send_its_token_if_ca_is_not_pinned(rig: Rig) -> None:
     rig.token()
     rig.launch(render_user_data(node_class(), rig.facts(ca_cert_hashes=("sha256:" + "0" * 64,))))
     rig.until("a try and another", lambda: rig.console().count("phase=join") > 1)
@@ -163,7 +163,7 @@ def test_a_ca_that_is_not_pinned_keeps_it_out_before_the_token_is_shown(rig: Rig
     assert (rig.nodes(), rig.requests()) == ([], [])
 
 
-def test_a_machine_that_is_denied_stays_out(rig: Rig) -> None:
+def test_instance_whose_csr_is_denied_does_not_join(rig: Rig) -> None:
     rig.token()
     rig.launch()
     rig.until("a request", rig.requests)
@@ -171,7 +171,7 @@ def test_a_machine_that_is_denied_stays_out(rig: Rig) -> None:
     assert rig.nodes() == []
 
 
-def test_a_script_of_a_users_own_is_not_tried_twice(rig: Rig) -> None:
+def test_custom_script_is_not_retried(rig: Rig) -> None:
     rig.token(known=False)
     rig.launch(render_user_data(node_class(userData=USER_SCRIPT), rig.facts()))
     rig.until("its end", lambda: rig.listed().state == "stopped")
@@ -187,13 +187,13 @@ def test_user_data_without_join_facts_makes_no_node(rig: Rig) -> None:
     assert rig.nodes() == []
 
 
-def test_an_api_server_that_does_not_answer_is_tried_again(rig: Rig) -> None:
+def test_unreachable_api_server_is_retried(rig: Rig) -> None:
     rig.token()
     rig.launch(render_user_data(node_class(), rig.facts(endpoint="127.0.0.1:1")))
     rig.until("a try and another", lambda: rig.console().count("does not answer") > 1)
 
 
-def test_parameter_store_that_breaks_off_is_asked_again(rig: Rig) -> None:
+def test_dropped_connection_to_parameter_store_is_retried(rig: Rig) -> None:
     rig.token()
     rig.aws.server.fault("GetParameter", moment="cut", times=2)
     rig.launch()
@@ -207,7 +207,7 @@ def bound_pod(name: str, node: str) -> Manifest:
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "default"}, "spec": spec}
 
 
-def test_pods_that_are_bound_to_it_run_and_end_when_they_are_deleted(rig: Rig) -> None:
+def test_kubelet_runs_only_its_own_pods_and_removes_deleted_ones(rig: Rig) -> None:
     name = rig.join()
     rig.api.create(api_paths.pods("default"), bound_pod("mine", name))
     rig.api.create(api_paths.pods("default"), bound_pod("others", "elsewhere"))
@@ -224,7 +224,7 @@ def phases(rig: Rig) -> dict[str, str]:
     return {p["metadata"]["name"]: p["status"]["phase"] for p in list_items(rig.api, api_paths.pods())}
 
 
-def test_it_renews_its_lease_and_takes_back_that_it_is_silent(rig: Rig) -> None:
+def test_kubelet_renews_its_lease_and_resets_unknown_status_to_ready(rig: Rig) -> None:
     name = rig.join()
     rig.until("a lease", lambda: list_items(rig.api, api_paths.leases("kube-node-lease")))
     [lease] = list_items(rig.api, api_paths.leases("kube-node-lease"))
@@ -234,7 +234,7 @@ def test_it_renews_its_lease_and_takes_back_that_it_is_silent(rig: Rig) -> None:
     rig.until("it speaks up", lambda: all(ready(n) for n in rig.nodes()))
 
 
-def test_it_dies_with_its_instance(rig: Rig) -> None:
+def test_kubelet_stops_when_its_instance_is_terminated(rig: Rig) -> None:
     name = rig.join()
     rig.steering.apply_action("terminate", name)
     rig.until("it is off", lambda: not rig.room.machines)

@@ -1,4 +1,4 @@
-"""Pools that close: they buy nothing and let their nodes go, and nodes are there again before people are."""
+"""In its closed hours a pool launches nothing and removes its nodes, and it reopens just before users return."""
 
 from datetime import timedelta
 from typing import Any
@@ -22,7 +22,7 @@ def closed(*windows: ClosedWindow, **fields: Any) -> tuple[NodePool, ...]:
     return (msgspec.structs.replace(ANY, closed=windows or (NIGHT,), budgets=OPEN, **fields),)
 
 
-def test_a_closed_pool_lets_all_nodes_go_and_pods_are_told_until_when_they_wait() -> None:
+def test_closed_pool_removes_all_nodes_and_pending_pods_report_reopening_time() -> None:
     fleet = [own(n, running(f"p{n}", cpu="1900m")) for n in range(1, 5)]
     assert "Closed" not in going(decide(world(*fleet, pools=closed(ClosedWindow("1 12 * * *", 60))))).values()
     plan = decide(world(*fleet, pods=(pod("new"),), pools=closed()))
@@ -33,7 +33,7 @@ def test_a_closed_pool_lets_all_nodes_go_and_pods_are_told_until_when_they_wait(
     assert "NodePool workers is closed until 2026-11-25 19:55 UTC (joinery.sh/closed)" in told["default/new"]
 
 
-def test_it_buys_again_five_minutes_before_the_window_ends() -> None:
+def test_closed_pool_launches_again_five_minutes_before_window_ends() -> None:
     opens = NOW + timedelta(hours=8) - timedelta(minutes=5)
     for now, launches in ((opens - timedelta(seconds=1), 0), (opens, 1)):
         plan = decide(world(pods=(pod("new"),), pools=closed(), now=now))
@@ -41,14 +41,14 @@ def test_it_buys_again_five_minutes_before_the_window_ends() -> None:
     assert decide(world(pods=(pod("new"),), pools=closed())).next_at == opens
 
 
-def test_windows_that_follow_each_other_are_one_in_the_pools_time_zone() -> None:
+def test_consecutive_closed_windows_merge_in_pool_time_zone() -> None:
     zone = meta("workers", annotations={names.TIME_ZONE: "Asia/Seoul"})
     pools = closed(ClosedWindow("0 20 * * *", 3600 * 4), ClosedWindow("0 0 * * *", 3600 * 6), meta=zone)
     (refusal,) = decide(world(pods=(pod("new"),), pools=pools)).scheduling_failures
     assert "closed until 2026-11-25 20:55 UTC" in refusal.reasons[0][1].message
 
 
-def test_marks_and_budgets_of_pods_hold_a_closed_pools_nodes_until_its_deadline() -> None:
+def test_pod_annotations_and_pdbs_block_closed_pool_node_unless_it_has_a_deadline() -> None:
     about = meta("job", namespace="default", annotations={names.SAFE_TO_EVICT: "false"})
     plan = decide(world(own(1, small("job", meta=about)), own(2, small("b")), pools=closed()))
     assert going(plan) == {"workers-2": "Closed"}
@@ -59,7 +59,7 @@ def test_marks_and_budgets_of_pods_hold_a_closed_pools_nodes_until_its_deadline(
     assert going(decide(world(late, pdbs=(guard(),), pools=closed()))) == {"workers-1": "Closed"}
 
 
-def test_an_unhealthy_node_goes_at_closing_time_unless_it_must_not_be_disrupted() -> None:
+def test_unhealthy_node_is_removed_at_closing_time_unless_do_not_disrupt_is_set() -> None:
     unrepaired = {names.DO_NOT_REPAIR: "true"}
     assert going(decide(world(sick(annotations=unrepaired), pools=closed()))) == {"workers-1": "Closed"}
     examined = sick(annotations=unrepaired | {names.DO_NOT_DISRUPT: "true"})
@@ -77,7 +77,7 @@ def test_an_unhealthy_node_goes_at_closing_time_unless_it_must_not_be_disrupted(
         ("20:00", (), "the pool stays open"),
     ],
 )
-def test_the_annotation_is_read_as_that_of_headroom_is(
+def test_closed_annotation_is_parsed_and_invalid_value_leaves_pool_open(
     text: str, windows: tuple[ClosedWindow, ...], fault: str
 ) -> None:
     found, faults = parse_closed_windows(text)
@@ -86,7 +86,7 @@ def test_the_annotation_is_read_as_that_of_headroom_is(
     assert all(fault in one and "the pool stays open" in one for one in faults)
 
 
-def test_a_node_stays_if_a_budget_cannot_spare_its_replicas_until_the_morning() -> None:
+def test_node_is_not_removed_if_pdb_forbids_its_replicas_being_down_until_pool_opens() -> None:
     def plan_for(allowed, *others, **claim):
         both = own(1, *(small(name, owner_uid="web") for name in "ab"), **claim)
         budget = msgspec.structs.replace(guard(), disruptions_allowed=allowed)
@@ -114,7 +114,7 @@ def test_a_node_stays_if_a_budget_cannot_spare_its_replicas_until_the_morning() 
     ],
     ids=["a night", "a long weekend", "holidays", "every day", "every minute"],
 )
-def test_a_node_that_a_budget_keeps_is_a_warning_if_its_pool_closes_for_long(window, is_told, allowed) -> None:
+def test_node_blocked_by_pdb_gives_warning_if_its_pool_is_closed_for_long(window, is_told, allowed) -> None:
     both = own(1, *(small(name, owner_uid="web") for name in "ab"))
     budget = msgspec.structs.replace(guard(), disruptions_allowed=allowed)
     plan = decide(world(both, pdbs=(budget,), pools=closed(window)))
@@ -123,7 +123,7 @@ def test_a_node_that_a_budget_keeps_is_a_warning_if_its_pool_closes_for_long(win
     assert [f"should go (Closed), but PodDisruptionBudget {budget.key}" in one for one in told] == [True] * is_told
 
 
-def test_a_budget_that_a_starting_replica_will_open_is_no_warning() -> None:
+def test_pdb_that_starting_replica_will_unblock_gives_no_warning() -> None:
     starting = pod(
         "b", cpu="300m", memory="300Mi", owner_uid="web", meta=meta("b", namespace="default", created_at=NOW)
     )
@@ -132,12 +132,12 @@ def test_a_budget_that_a_starting_replica_will_open_is_no_warning() -> None:
     assert (going(plan), [one for one in plan.notices if one.reason.code == "NodeKept"]) == ({}, [])
 
 
-def test_of_two_nodes_that_share_a_budget_only_one_goes() -> None:
+def test_only_one_of_two_nodes_that_share_a_pdb_is_removed() -> None:
     nodes = (own(number, running(f"p{number}", cpu="1900m", owner_uid="web")) for number in (1, 2))
     assert going(decide(world(*nodes, pdbs=(guard(1),), pools=closed()))) == {"workers-1": "Closed"}
 
 
-def test_a_node_whose_replicas_need_room_elsewhere_goes_first_and_alone() -> None:
+def test_node_whose_replicas_need_capacity_elsewhere_is_removed_first_and_alone() -> None:
     other = own(1, running("other", cpu="1900m", meta=meta("other", namespace="other")))
     both = own(2, *(small(name, owner_uid="web") for name in "ab"))
     about = {"pdbs": (guard(1),), "pools": (*closed(), msgspec.structs.replace(ANY, meta=meta("open")))}
@@ -148,7 +148,7 @@ def test_a_node_whose_replicas_need_room_elsewhere_goes_first_and_alone() -> Non
         assert (going(plan).get("workers-1") == "Closed") is goes
 
 
-def test_a_fixed_worker_that_waits_for_the_morning_keeps_no_node_of_a_closed_pool() -> None:
+def test_fixed_worker_waiting_for_pool_to_open_does_not_block_closed_pool_nodes() -> None:
     other = own(1, running("other", cpu="1900m", meta=meta("other", namespace="other")))
     worker = own(2, *(small(name, owner_uid="web") for name in "ab"))
     labels = {names.HOSTNAME: worker.node.name, names.REPLACE_LABEL: names.REPLACE_WAITING}
@@ -167,14 +167,14 @@ def begun(node):
 
 
 @pytest.mark.parametrize("at_once", ["1", "100%"])
-def test_nodes_without_a_database_close_first_and_those_with_nothing_else_last(at_once) -> None:
+def test_nodes_without_database_are_removed_first_and_database_only_nodes_last(at_once) -> None:
     pools = (msgspec.structs.replace(closed()[0], budgets=(DisruptionBudget(nodes=at_once),)),)
     nodes = [own(1, database("db")), own(2, database("queue"), small("a")), own(3, small("b"), small("c"), small("d"))]
     for left in (3, 2, 1):
         assert going(decide(world(*nodes[:left], pools=pools))) == {f"workers-{left}": "Closed"}
 
 
-def test_a_database_waits_until_the_pods_of_other_closing_nodes_have_ended_but_not_all_night() -> None:
+def test_database_node_waits_up_to_15_minutes_for_pods_of_other_draining_nodes() -> None:
     def goes(*pods, minutes=0):
         nodes = own(1, running("db", cpu="1900m", owner_kind="StatefulSet")), begun(own(2, *pods))
         return "workers-1" in going(decide(world(*nodes, pools=closed(), now=NOW + timedelta(minutes=minutes))))
@@ -184,13 +184,13 @@ def test_a_database_waits_until_the_pods_of_other_closing_nodes_have_ended_but_n
     assert goes(small("web"), minutes=15)
 
 
-def test_a_database_waits_for_no_node_that_stays_all_night() -> None:
+def test_database_node_does_not_wait_for_node_whose_removal_is_blocked() -> None:
     protected = small("web", meta=meta("web", namespace="default", annotations={names.DO_NOT_DISRUPT: "true"}))
     assert going(decide(world(own(1, database("db")), own(2, protected), pools=closed()))) == {"workers-1": "Closed"}
 
 
 @pytest.mark.parametrize(("seconds", "goes"), [(-1, True), (1, False)], ids=["from the day", "from tonight"])
-def test_a_node_whose_drain_was_called_off_is_not_tried_again_in_the_same_night(seconds, goes) -> None:
+def test_node_whose_drain_was_canceled_is_not_retried_in_same_closed_window(seconds, goes) -> None:
     both = own(1, *(small(name, owner_uid="web") for name in "ab"))
     about = msgspec.structs.replace(both.claim.meta, created_at=NOW + timedelta(seconds=seconds))
     both = both._replace(claim=msgspec.structs.replace(both.claim, meta=about))
@@ -199,7 +199,7 @@ def test_a_node_whose_drain_was_called_off_is_not_tried_again_in_the_same_night(
     assert (going(plan).get("workers-1") == "Closed") is goes
 
 
-def test_the_node_that_needs_room_gets_the_pools_budget_before_one_with_a_deadline() -> None:
+def test_node_whose_pods_need_capacity_gets_pool_budget_before_node_with_deadline() -> None:
     other = running("other", cpu="1900m", meta=meta("other", namespace="other"))
     nodes = own(1, other, termination_grace_seconds=600), own(2, database("db"), small("web", owner_uid="web"))
     pools = (
@@ -231,12 +231,12 @@ DATABASES = {
 
 @pytest.mark.parametrize("kind", DATABASES)
 @pytest.mark.parametrize("client", [small("web"), BLOG], ids=["a site", "a blog with a volume"])
-def test_a_database_closes_after_its_client(kind, client):
+def test_database_node_is_removed_after_its_clients_node(kind, client):
     assert going(decide(world(own(1, *DATABASES[kind]), own(2, client), pools=closed()))) == {"workers-2": "Closed"}
 
 
 @pytest.mark.parametrize("kind", DATABASES)
-def test_a_database_stays_until_unfinished_work_has_ended(kind):
+def test_database_node_is_not_removed_until_run_to_completion_pods_finish(kind):
     plan = decide(world(own(1, *DATABASES[kind]), own(2, dump()), own(3, BLOG), pools=closed()))
     assert going(plan) == {"workers-3": "Closed"}
     assert "may be the database of pod default/dump, and stays until that has finished" in kept(plan)
@@ -254,7 +254,7 @@ def test_a_database_stays_until_unfinished_work_has_ended(kind):
         pytest.param(dump(age=timedelta(days=2)), "workers", False, id="a pod that may never end"),
     ],
 )
-def test_a_database_is_not_kept_all_night_for_just_any_work(work, pool, stays):
+def test_database_node_is_not_blocked_by_unrelated_late_or_long_running_pods(work, pool, stays):
     pools = (*closed(), msgspec.structs.replace(ANY, meta=meta("open")))
     nodes = own(1, database("db")), own(2, work, labels={names.NODEPOOL: pool}, pool=pool)
     assert ("workers-1" not in going(decide(world(*nodes, pools=pools, now=NOW + timedelta(hours=2))))) is stays

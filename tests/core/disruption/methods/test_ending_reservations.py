@@ -1,4 +1,4 @@
-"""A node with data keeps the time that EC2 gives it when its reservation ends."""
+"""When its reservation ends, a node with data is not removed until shortly before EC2's deadline."""
 
 from datetime import timedelta
 
@@ -32,15 +32,15 @@ def removals(plan):
 
 
 @pytest.mark.parametrize(("pods", "removal"), [([DATABASE], EvictPod), ([], TerminateMachine)])
-def test_data_stays_until_the_last_minutes(pods, removal):
+def test_node_with_data_is_not_removed_until_last_minutes_of_reservation(pods, removal):
     assert removals(plan_for(pods)) == []
     assert removals(plan_for(pods, minutes_left=2)) == [removal]
 
 
-def test_the_wait_of_a_node_without_pods_is_named():
+def test_node_with_data_and_no_pods_reports_why_it_waits():
     assert any("data on its disk can be copied" in notice.reason.message for notice in plan_for([]).notices)
 
 
-def test_data_that_a_person_has_given_up_is_not_waited_for():
+def test_node_deleted_by_user_or_with_disposable_data_is_terminated_immediately():
     assert removals(plan_for([], reason="")) == [TerminateMachine]
     assert removals(plan_for([], is_disposable=True)) == [TerminateMachine]

@@ -1,4 +1,4 @@
-"""Expiry keeps to maintenance windows. It is 12:00 UTC on a Wednesday."""
+"""Expiration respects maintenance windows, tested at 12:00 UTC on a Wednesday."""
 
 from datetime import timedelta
 
@@ -57,7 +57,7 @@ def test_an_expired_node_waits_for_the_maintenance_window(budgets, zone, hours):
         pytest.param([replace(OFFICE_HOURS, nodes="1")], id="a budget above zero"),
     ],
 )
-def test_other_budgets_do_not_hold_expiry(budgets):
+def test_budgets_that_are_not_maintenance_windows_do_not_block_expiration(budgets):
     assert going(decide(expired(*budgets))) == {"workers-1": "Expired"}
 
 
@@ -66,7 +66,7 @@ def test_a_node_that_waits_for_the_window_is_still_consolidated(pods, reason):
     assert going(decide(expired(DisruptionBudget(nodes="1"), SUNDAYS, pods=pods))) == {"workers-1": reason}
 
 
-def test_a_node_that_waits_for_the_window_is_neither_cordoned_for_a_switchover_nor_closed_to_new_pods():
+def test_node_waiting_for_window_is_neither_cordoned_for_switchover_nor_tainted():
     def marks(*budgets, **fields):
         return [
             one for one in decide(expired(*budgets, **fields)).actions if isinstance(one, CordonNode | SetFinishing)

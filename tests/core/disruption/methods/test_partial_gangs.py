@@ -1,4 +1,4 @@
-"""The nodes of a gang that cannot start are kept for a limited time, and then given back."""
+"""The nodes of a gang that cannot start are kept for a limited time and then removed."""
 
 from datetime import timedelta
 from typing import Any
@@ -33,7 +33,7 @@ def second_plan(asked: Snapshot, **fields: Any) -> Plan:
     return decide(replace(asked, configmap=StateConfigMap(stored=decide(asked).stored), **fields))
 
 
-def test_half_of_the_nodes_go_at_once_whatever_the_pool_says_about_empty_nodes() -> None:
+def test_nodes_of_incomplete_gang_are_removed_immediately_despite_pool_disruption_settings() -> None:
     keeping = pool(consolidate_after_seconds=None, budgets=(DisruptionBudget(nodes="0"),))
     nominated = tuple(replace(one, nominated_node=bought(0).node.name) for one in PODS[:1]) + PODS[1:]
     asked = half(pools=(keeping,), pods=nominated)
@@ -46,16 +46,16 @@ def test_half_of_the_nodes_go_at_once_whatever_the_pool_says_about_empty_nodes()
     assert "was bought for gang default/a, which cannot start on the nodes that it got" in explained.message
 
 
-def test_nothing_is_given_back_before_the_pause_is_stored() -> None:
+def test_gang_nodes_are_not_removed_before_backoff_is_stored() -> None:
     assert going(decide(half())) == {}
     assert going(second_plan(half(), busy=("holds",))) == {}
 
 
-def test_nothing_is_given_back_while_joinery_is_paused() -> None:
+def test_gang_nodes_are_not_removed_while_joinery_is_paused() -> None:
     assert going(decide(half(configmap=StateConfigMap(paused=True, stored=decide(half()).stored)))) == {}
 
 
-def test_a_node_that_is_still_starting_is_given_back_too() -> None:
+def test_gang_node_that_is_still_starting_is_removed_too() -> None:
     starting = bought(1, conditions=conditions("Launched"))
     assert going(second_plan(half(bought(0), starting, nodes=(bought(0).node,)))) == GIVEN_BACK
 
@@ -63,11 +63,11 @@ def test_a_node_that_is_still_starting_is_given_back_too() -> None:
 @pytest.mark.parametrize(
     "other", [bought(1, small("web")), bought(1, annotations={names.DO_NOT_DISRUPT: "true"})], ids=["used", "annotated"]
 )
-def test_a_node_that_is_used_or_protected_stays(other: Own) -> None:
+def test_gang_node_that_is_in_use_or_protected_is_not_removed(other: Own) -> None:
     assert going(second_plan(half(bought(0), other))) == {"workers-0": "GangIncomplete"}
 
 
-def test_a_node_that_a_pending_pod_can_use_stays() -> None:
+def test_gang_node_that_pending_pod_can_use_is_not_removed() -> None:
     assert len(going(second_plan(half(pods=(*PODS, pod("web")))))) == 1
 
 
@@ -75,7 +75,7 @@ def test_nodes_that_ran_earlier_pods_of_the_same_names_are_ordinary_empty_nodes(
     assert going(second_plan(half(pods=gang("a", 4), pools=(pool(consolidate_after_seconds=None),)))) == {}
 
 
-def test_of_two_half_gangs_one_gets_the_nodes_of_both() -> None:
+def test_one_of_two_incomplete_gangs_gets_the_nodes_of_both() -> None:
     pods = [replace(one, gang="b") if number % 2 else one for number, one in enumerate(PODS)]
     plan = second_plan(half(pods=tuple(pods)))
     assert ({p.pod for p in plan.placements}, going(plan)) == ({"default/a-00", "default/a-02"}, {})
@@ -91,17 +91,17 @@ def after_a_failed_join(minutes_ago: int) -> Snapshot:
     )
 
 
-def test_a_gang_keeps_its_nodes_while_one_that_failed_to_join_is_bought_again() -> None:
+def test_gang_keeps_its_nodes_while_node_that_failed_to_join_is_relaunched() -> None:
     plan = second_plan(after_a_failed_join(29))
     assert going(plan) == {}
     assert "it was bought for gang default/a, and is given back if the gang does not get its other" in kept(plan)
 
 
-def test_a_gang_keeps_its_nodes_for_half_an_hour_after_the_last_one_became_ready() -> None:
+def test_gang_nodes_are_removed_30_minutes_after_last_one_became_ready() -> None:
     assert going(second_plan(after_a_failed_join(30))) == GIVEN_BACK
 
 
-def test_a_node_that_never_becomes_ready_does_not_keep_the_others_for_ever() -> None:
+def test_gang_nodes_are_removed_after_30_minutes_if_one_never_becomes_ready() -> None:
     late = bought(1, conditions=conditions("Launched", "Registered"), ready="False", ready_since=NOW)
     assert going(second_plan(half(bought(0, minutes_ago=29), late, pods=PODS[:2]))) == {}
     assert going(second_plan(half(bought(0, minutes_ago=30), late, pods=PODS[:2]))) == GIVEN_BACK
@@ -150,7 +150,7 @@ def test_the_minimum_is_read_from_each_kind_of_pod_group(spec: Any, minimum: int
 
 
 @pytest.mark.parametrize(("minimum", "nodes"), [(1, 5), (5, 5), (6, 0)])
-def test_an_elastic_gang_gets_what_there_is_if_that_is_enough_to_start(minimum: int, nodes: int) -> None:
+def test_elastic_gang_gets_available_capacity_if_that_meets_its_minimum(minimum: int, nodes: int) -> None:
     assert len(decide(limited(5, *gang("a", 8), min_counts={"default/a": minimum})).launches) == nodes
 
 
@@ -163,7 +163,7 @@ def test_an_elastic_gang_gets_what_there_is_if_that_is_enough_to_start(minimum: 
     ],
     ids=["PodGroup", "Volcano", "scheduler-plugins"],
 )
-def test_nothing_is_bought_before_enough_pods_of_a_gang_exist(asked: Snapshot) -> None:
+def test_nothing_is_launched_before_enough_pods_of_gang_exist(asked: Snapshot) -> None:
     plan = decide(asked)
     assert plan.launches == ()
     assert "only 3 of the 8 pods that must start together exist" in plan.scheduling_failures[0].reasons[0][1].message
@@ -174,13 +174,13 @@ def test_the_last_pod_of_a_gang_whose_other_pods_have_succeeded_gets_a_node() ->
     assert len(decide(limited(9, *gang("a", 1), *done, min_counts={"default/a": 8})).launches) == 1
 
 
-def test_a_pod_for_which_the_scheduler_makes_room_by_preemption_counts_towards_the_minimum() -> None:
+def test_pod_nominated_by_preemption_counts_toward_gang_minimum() -> None:
     full = own(1, small("victim"))
     pods = (replace(PODS[0], nominated_node=full.node.name), *PODS[1:])
     assert len(decide(world(full, pods=pods, min_counts={"default/a": 4})).launches) == 3
 
 
-def test_the_check_refuses_nodes_for_half_of_a_gang() -> None:
+def test_plan_check_rejects_launches_for_only_part_of_a_gang() -> None:
     cluster = ClusterState.of(limited(2, *PODS))
     with pytest.raises(PlanInvalid, match="nodes are bought for gang default/a, but only for 2 of 4"):
         check_gangs_can_start(pending_gangs(cluster, PODS), schedule(build_scheduling_input(cluster, PODS)))

@@ -1,4 +1,4 @@
-"""Reasons for disruption: one that contradicts itself costs only itself, and what pods are told holds."""
+"""An invalid plan for one disruption reason affects no other reason, and evicted pods get valid placements."""
 
 import msgspec
 import pytest
@@ -23,7 +23,7 @@ OLD = HASHED | {names.NODEPOOL_HASH: "0"}
 FULL = running("a", cpu="1900m", memory="6Gi")
 
 
-def test_a_reason_that_contradicts_itself_holds_up_no_other() -> None:
+def test_internal_error_in_one_disruption_reason_does_not_block_others() -> None:
     """The replacement of the drifted node can only be bought from a catalogue that is wrong."""
     odd = msgspec.structs.replace(ANY, meta=msgspec.structs.replace(ANY.meta, name="odd"), node_class=ClassName("odd"))
     at_odd = {"labels": {names.NODEPOOL: "odd"}, "pool": PoolName("odd")}
@@ -39,7 +39,7 @@ def test_a_reason_that_contradicts_itself_holds_up_no_other() -> None:
 
 
 @pytest.mark.parametrize("reason", ["Drifted", "Expired"])
-def test_no_node_goes_whose_pods_were_told_of_no_place(reason: str) -> None:
+def test_disrupting_node_is_invalid_if_its_pod_has_no_placement_and_is_not_unschedulable(reason: str) -> None:
     cluster = ClusterState.of(world(own(1, FULL)))
     found = find_candidates(cluster, (), {})
     planning = DisruptionPlanBuilder(cluster, found, (), SchedulingResult(), {})
@@ -54,7 +54,7 @@ def test_no_node_goes_whose_pods_were_told_of_no_place(reason: str) -> None:
     assert len(planning.actions) == 1
 
 
-def test_explain_asks_the_reasons_of_the_plan() -> None:
+def test_explain_lists_disruption_reasons_in_same_order_as_plan() -> None:
     there = world(own(1, FULL, annotations=HASHED))
     explained = explain_node(there, decide(there), "workers-1")
     assert explained is not None
@@ -63,7 +63,7 @@ def test_explain_asks_the_reasons_of_the_plan() -> None:
     assert told == sorted(told, key=order.index) == ["Expired", "Drifted", "Empty"]
 
 
-def test_a_pod_that_was_sent_to_a_node_which_goes_for_another_reason_gets_another_place() -> None:
+def test_pod_gets_new_placement_if_its_target_node_is_disrupted_for_another_reason() -> None:
     interrupted = own(1, running("a", cpu="500m"), interruption=NOW)
     expired = own(2, running("b", cpu="500m"), expire_after_seconds=60)
     plan = decide(world(interrupted, expired))

@@ -1,4 +1,4 @@
-"""Repair: which conditions count and for how long, what holds a node, and how long its drain may take."""
+"""Node repair: which conditions trigger it and when, what blocks it, and how long the drain may take."""
 
 from datetime import timedelta
 from typing import Any
@@ -54,7 +54,7 @@ def warned(plan: Plan) -> list[str]:
         (("FrequentContainerdRestart", "True"), 30, 10),
     ],
 )
-def test_a_condition_is_tolerated_for_its_time_and_limits_the_drain(
+def test_condition_triggers_repair_after_its_toleration_time_and_sets_drain_deadline(
     condition: tuple[str, ...], tolerated: int, drain: int
 ) -> None:
     kind, status, reason = (*condition, "")[:3]
@@ -70,7 +70,7 @@ def test_a_condition_is_tolerated_for_its_time_and_limits_the_drain(
     "condition",
     [(GPU, "True"), (GPU, "Unknown"), ("KernelDeadlock", "False"), ("MemoryPressure", "True"), ("NTPProblem", "True")],
 )
-def test_other_conditions_are_no_reason(condition: tuple[str, str]) -> None:
+def test_other_conditions_do_not_trigger_repair(condition: tuple[str, str]) -> None:
     assert gone(full(1, **reporting(*condition)), pools=POOLS) == {}
 
 
@@ -89,7 +89,7 @@ def test_a_shorter_termination_grace_period_shortens_the_drain(grace: int, secon
 
 
 @pytest.mark.parametrize("protection", ["none", "node", "pod", "budget", "expired"])
-def test_the_replacement_comes_first_also_for_pods_that_may_not_be_evicted(protection: str) -> None:
+def test_repair_launches_replacement_first_even_for_pods_that_may_not_be_evicted(protection: str) -> None:
     mark = {names.DO_NOT_DISRUPT: "true"}
     one = {
         "node": with_node_meta(sick(), annotations=mark),
@@ -101,16 +101,16 @@ def test_the_replacement_comes_first_also_for_pods_that_may_not_be_evicted(prote
     assert (repair.reason.code, repair.waits_for, launch.pods) == ("Unhealthy", (launch.draft.name,), ("default/p1",))
 
 
-def test_room_on_another_node_with_a_problem_does_not_save_the_replacement() -> None:
+def test_replacement_is_launched_despite_free_capacity_on_another_unhealthy_node() -> None:
     half_empty = own(2, running("small", cpu="100m"), **reporting("KernelReady", "False", minutes=1))
     assert len(decide(world(sick(), half_empty, *healthy(4), pools=POOLS)).launches) == 1
 
 
-def test_a_pod_without_a_controller_does_not_keep_a_broken_node() -> None:
+def test_pod_without_controller_does_not_block_repair() -> None:
     assert gone(sick(pod={"owner_kind": ""}), pools=POOLS) == REPAIRED
 
 
-def test_a_node_whose_pods_have_no_other_place_stays_and_people_are_told() -> None:
+def test_node_whose_pods_fit_nowhere_else_is_not_repaired_and_warning_is_reported() -> None:
     sold_out = InProcessState(
         capacity_errors=(CapacityError(capacity_type="on-demand", until=NOW + timedelta(minutes=3)),)
     )
@@ -151,18 +151,18 @@ def test_a_node_that_is_being_replaced_uses_the_budget_up() -> None:
     assert kept(plan).endswith("lets 1 node go at a time, and 1 is already going")
 
 
-def test_repair_comes_before_drift() -> None:
+def test_repair_takes_priority_over_drift() -> None:
     drifted = full(2, conditions=(*full(2).claim.conditions, Condition("Drifted", "True")))
     assert gone(sick(), drifted, pools=POOLS) == REPAIRED
 
 
 @pytest.mark.parametrize(("ill", "well", "braked"), [(1, 0, False), (1, 2, False), (2, 1, True), (2, 4, False)])
-def test_the_brake_is_a_fifth_of_the_pool_rounded_up(ill: int, well: int, braked: bool) -> None:
+def test_repair_circuit_breaker_trips_above_a_fifth_of_pool_rounded_up(ill: int, well: int, braked: bool) -> None:
     nodes = (*(sick(number) for number in range(1, ill + 1)), *healthy(well))
     assert len(gone(*nodes, pools=POOLS)) == (0 if braked else ill)
 
 
-def test_the_brake_counts_problems_that_are_not_due_yet_and_stops_only_its_own_pool() -> None:
+def test_circuit_breaker_counts_still_tolerated_problems_and_stops_only_its_own_pool() -> None:
     other = sick(9, pool="other", labels={names.NODEPOOL: "other"})
     nodes = (sick(1), sick(2, minutes=1), unready(3, minutes=1), *healthy(1), other)
     plan = decide(world(*nodes, pools=(*POOLS, pool("other"))))
@@ -174,14 +174,14 @@ def test_the_brake_counts_problems_that_are_not_due_yet_and_stops_only_its_own_p
 
 @pytest.mark.parametrize("on", ["node", "claim"])
 @pytest.mark.parametrize(("value", "stays"), [("true", True), ("True", False), ("false", False)])
-def test_do_not_repair_keeps_a_node_and_is_no_trouble(on: str, value: str, stays: bool) -> None:
+def test_do_not_repair_blocks_repair_without_warning(on: str, value: str, stays: bool) -> None:
     mark = {names.DO_NOT_REPAIR: value}
     one = with_node_meta(sick(), annotations=mark) if on == "node" else sick(annotations=mark)
     plan = decide(world(one, pools=POOLS))
     assert (going(plan), names.DO_NOT_REPAIR in kept(plan), warned(plan)) == ({} if stays else REPAIRED, stays, [])
 
 
-def test_do_not_repair_also_keeps_a_node_that_already_waits_for_its_replacement() -> None:
+def test_do_not_repair_cancels_repair_that_is_waiting_for_replacement() -> None:
     waiting = marked(sick(), annotations={names.REPLACED_BY: '["workers-2"]'})
     assert gone(waiting, own(2), pools=POOLS)["workers-1"] == "Unhealthy"
     plan = decide(world(with_node_meta(waiting, annotations={names.DO_NOT_REPAIR: "true"}), coming(), pools=POOLS))
@@ -189,7 +189,7 @@ def test_do_not_repair_also_keeps_a_node_that_already_waits_for_its_replacement(
     assert names.DO_NOT_REPAIR in undone.reason.message
 
 
-def test_after_a_failed_replacement_the_next_one_waits() -> None:
+def test_repair_backs_off_after_failed_replacement() -> None:
     assert gone(sick(), pools=POOLS, configmap=after_failed_replacement(sick().claim)) == {}
 
 
@@ -205,20 +205,20 @@ def test_after_a_failed_replacement_a_repair_does_not_wait_for_a_terminating_pod
     assert (repair.reason.code, len(repair.waits_for), len(plan.launches)) == ("Unhealthy", waits, waits)
 
 
-def test_a_terminating_pod_gets_room_once_the_drain_of_the_next_repair_has_begun() -> None:
+def test_node_is_launched_for_terminating_pod_once_next_repair_drain_begins() -> None:
     about = meta("db-0", namespace="default", deleted_at=NOW)
     one = marked(sick(pod={"meta": about, "owner_kind": "StatefulSet"}), deleted_at=NOW)
     (launch,) = decide(world(one, pools=POOLS, configmap=after_failed_replacement(one.claim))).launches
     assert launch.pods == ("default/db-0",)
 
 
-def test_a_problem_of_a_node_that_looks_ready_is_told_before_it_is_due() -> None:
+def test_problem_on_ready_node_is_reported_before_repair_is_due() -> None:
     (notice,) = decide(world(sick(minutes=10), pools=POOLS)).notices
     assert (notice.name, notice.reason.code) == (sick().node.name, "NodeUnhealthy")
     assert "StorageReady=False since 2026-11-25 11:50:00 UTC" in notice.reason.message
 
 
-def test_the_instance_of_a_dead_machine_is_terminated_without_waiting_for_its_pods_to_end() -> None:
+def test_instance_with_failed_status_check_is_terminated_without_waiting_for_pods() -> None:
     dated = {names.FAILED_STATUS_CHECK: "instance", names.TERMINATION_TIMESTAMP: NOW.isoformat()}
     dead = full(1, taints=(DISRUPTED,), pod={"meta": meta("p1", namespace="default", deleted_at=NOW)})
     dead = with_node_meta(dead, labels=dead.node.meta.labels | {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"})
@@ -233,7 +233,7 @@ def test_explain_says_until_when_a_problem_is_tolerated() -> None:
     assert any(cause.message.endswith("is tolerated until 12:20:00 UTC") for cause in explained.causes)
 
 
-def test_a_dead_machine_goes_without_waiting_whatever_budgets_and_the_brake_say() -> None:
+def test_instance_with_failed_status_check_is_removed_despite_budgets_and_circuit_breaker() -> None:
     dead = sick(1, interruption=NOW, annotations={names.FAILED_STATUS_CHECK: "system"})
     plan = decide(
         world(dead, sick(2), sick(3), pools=(pool(budgets=(DisruptionBudget(nodes="0", reasons=("Unhealthy",)),)),))

@@ -37,7 +37,7 @@ def spot_market(cheaper: int, dearer: int) -> Snapshot:
 @pytest.mark.parametrize(
     ("cheaper", "dearer", "needed"), [(8, 40, 15), (14, 40, 15), (15, 40, 0), (3, 4, 4), (4, 3, 0), (1, 0, 2)]
 )
-def test_spot_replaces_spot_with_fifteen_types_or_half_of_the_pools(cheaper: int, dearer: int, needed: int) -> None:
+def test_spot_to_spot_needs_15_cheaper_types_or_half_of_the_pools_types(cheaper: int, dearer: int, needed: int) -> None:
     plan = decide(spot_market(cheaper, dearer))
     assert bool(going(plan)) is not bool(needed)
     if needed:
@@ -45,12 +45,12 @@ def test_spot_replaces_spot_with_fifteen_types_or_half_of_the_pools(cheaper: int
         assert f"a spot node is replaced by spot only if there are {needed}" in kept(plan)
 
 
-def test_the_setting_against_spot_to_spot_is_named() -> None:
+def test_reason_names_disabled_spot_to_spot_setting() -> None:
     asked = replace(spot_market(20, 0), settings=DecisionSettings(spot_to_spot_consolidation=False))
     assert "spotToSpotConsolidation is off" in kept(decide(asked))
 
 
-def test_a_node_that_cannot_be_replaced_holds_up_no_other() -> None:
+def test_node_that_cannot_be_replaced_does_not_block_other_nodes() -> None:
     spot = {names.CAPACITY_TYPE: "spot"}
     first = own(1, running("a", cpu="1900m", memory="1Gi"), kind="t3.xlarge", labels=spot)
     second = own(2, running("b", cpu="1", memory="1Gi"), kind="t3.medium")
@@ -61,20 +61,20 @@ def test_a_node_that_cannot_be_replaced_holds_up_no_other() -> None:
     assert going(decide(asked)) == {"workers-2": "Underutilized"}
 
 
-def test_a_brake_that_forbids_the_cheaper_node_is_named() -> None:
+def test_reason_names_max_nodes_if_it_forbids_the_cheaper_node() -> None:
     said = kept(decide(world(own(1, small("a"), kind="t3.xlarge"), settings=DecisionSettings(max_nodes=1))))
     assert "maxNodes" in said
     assert "no cheaper nodes" not in said
 
 
-def test_pods_that_would_fit_elsewhere_are_not_said_to_have_no_room() -> None:
+def test_reason_says_gain_is_too_small_if_pods_would_fit_elsewhere() -> None:
     many = own(1, *(running(f"p{n}", cpu="10m", memory="10Mi") for n in range(12)), kind="t3.medium")
     large = [own(n, running(f"big{n}", cpu="3500m", memory="14Gi"), kind="t3.xlarge") for n in (2, 3)]
     said = kept(decide(world(many, *large, pools=(replace(ANY, consolidation_policy="Balanced"),))))
     assert "its pods would fit on other nodes, but saving $0.0520/h is not worth moving 12 pods" in said
 
 
-def test_no_cheaper_node_is_said_where_there_is_none() -> None:
+def test_reason_says_no_cheaper_nodes_if_there_are_none() -> None:
     assert "no cheaper nodes were found" in kept(decide(world(own(1, small("a"), kind=TYPES[0].name))))
 
 
@@ -90,7 +90,7 @@ def test_no_cheaper_node_is_said_where_there_is_none() -> None:
         (replace(spot_market(20, 0), pools=(replace(SPOT, consolidation_policy="WhenEmpty"),)), "is WhenEmpty"),
     ],
 )
-def test_cost_says_whether_consolidation_will_make_the_saving(asked: Snapshot, said: str) -> None:
+def test_cost_says_whether_consolidation_will_achieve_the_possible_savings(asked: Snapshot, said: str) -> None:
     seen = replace(asked, consolidate=False, now=NOW + timedelta(seconds=1))
     text = cost_text.format_current_cost(drawn(seen)[2], fresh_packing(seen, decide(seen)))
     assert said in text

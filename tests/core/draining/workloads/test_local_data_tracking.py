@@ -1,4 +1,4 @@
-"""Data is kept off spot and outlasts its claim, and people are told when a pod and its data have parted."""
+"""Local data avoids spot instances, outlives its PVC, and is reported when its pod runs on another node."""
 
 import json
 from datetime import timedelta
@@ -47,12 +47,12 @@ def recorded(*records):
         pytest.param(PersistentVolume(meta("other")), ["volume:disk"], False, id="deleted"),
     ],
 )
-def test_a_retained_volume_keeps_its_node_without_a_claim(volume, records, stays):
+def test_retained_volume_blocks_node_removal_even_without_a_pvc(volume, records, stays):
     classes = (StorageClass(meta("scratch"), is_disposable=True),)
     assert bool(going(decide(world(recorded(*records), volumes=(volume,), storage_classes=classes)))) != stays
 
 
-def test_the_record_of_a_retained_folder_follows_it_to_its_next_claim():
+def test_data_record_of_a_retained_directory_follows_it_to_its_next_pvc():
     def next_records(node, **fields):
         update = update_data_records(ClusterState.of(world(node, volumes=(FOLDER,), **fields)), node.claim)
         return list(json.loads(update.annotations[names.OBSERVED_DATA]))
@@ -91,7 +91,7 @@ def test_new_local_data_gets_on_demand_where_that_is_allowed(provisioner, fields
     assert launch.capacity_type == bought
 
 
-def test_that_preference_is_not_blamed_for_a_refusal():
+def test_on_demand_preference_is_not_named_as_an_unschedulable_reason():
     local, other = (
         plan_for_volume(name, ("spot",), cpu="99").scheduling_failures for name in ("topolvm.io", "ebs.csi.aws.com")
     )
@@ -106,20 +106,20 @@ def test_that_preference_is_not_blamed_for_a_refusal():
         ({"claims": ("rows",), "cpu": "3"}, "too small for it; lower its requests"),
     ],
 )
-def test_a_pod_without_room_on_its_only_node_is_told_the_remedy(fields, words):
+def test_pod_that_does_not_fit_on_its_only_possible_node_gets_advice(fields, words):
     full = own(1, running("neighbour", cpu="1500m"))
     assert words in str(
         decide(world(full, pods=(pod(**fields),), volumes=(LOCAL,), volume_claims=(ROWS,))).scheduling_failures
     )
 
 
-def test_the_command_that_gives_a_folder_up_can_be_pasted():
+def test_command_that_marks_a_directory_as_disposable_can_be_pasted():
     on_spot = own(1, small("wiki", **WRITES), node_name=HOME, labels={names.CAPACITY_TYPE: "spot"})
     [step] = UserMessage.of(told(decide(world(on_spot)), "DataOnSpot")).steps
     assert step.command == "kubectl annotate pod -n default wiki joinery.sh/disposable=true --field-manager=joinery"
 
 
-def test_lost_data_is_told_for_a_day_unless_its_node_was_deleted_on_purpose():
+def test_lost_data_is_reported_for_a_day_unless_its_node_was_deleted_on_purpose():
     node = own(1, small("wiki", **WRITES))
     node = node._replace(machine=replace(node.machine, state="terminated"))
     afterwards = snapshot(configmap=StateConfigMap(stored=decide(world(node)).stored))
@@ -131,7 +131,7 @@ def test_lost_data_is_told_for_a_day_unless_its_node_was_deleted_on_purpose():
 
 
 @pytest.mark.parametrize("data", [WRITES, {"claims": ("rows",)}], ids=["hostPath", "volume"])
-def test_a_pod_that_starts_away_from_its_folder_is_told_until_it_is_back(data):
+def test_pod_that_starts_on_another_node_than_its_directory_is_reported_until_it_returns(data):
     def then(before, node, **fields):
         pods = (small(f"wiki-{node}", node=machine(node).id, owner_uid="wiki", **data, **fields),) if node else ()
         fixed = snapshot(nodes=(own(1).node, own(2).node), pods=pods, volumes=(FOLDER,), volume_claims=(ROWS,))
@@ -152,7 +152,7 @@ def test_a_pod_that_starts_away_from_its_folder_is_told_until_it_is_back(data):
         assert not told(plan, "DataLeftBehind")
 
 
-def test_safe_to_evict_gives_up_the_folder_of_any_pod_but_a_statefulsets():
+def test_safe_to_evict_makes_a_directory_disposable_except_for_statefulset_pods():
     def has_data(kind):
         marked = meta("wiki", namespace="default", annotations={names.SAFE_TO_EVICT: "true"})
         writer = small("wiki", meta=marked, owner_kind=kind, **WRITES)
@@ -161,7 +161,7 @@ def test_safe_to_evict_gives_up_the_folder_of_any_pod_but_a_statefulsets():
     assert (has_data("StatefulSet"), has_data("ReplicaSet")) == (True, False)
 
 
-def test_the_records_of_one_off_jobs_stay_few_and_still_keep_their_node():
+def test_data_records_of_one_off_jobs_are_merged_and_still_block_node_removal():
     node = recorded(*(f"folder:default/Job/dump-{number}:/srv/rows" for number in range(50)))
     written = update_data_records(ClusterState.of(world(node)), node.claim).annotations
     assert list(json.loads(written[names.OBSERVED_DATA]))[10:] == ["folder:default/Job/:/srv/rows"]
@@ -176,7 +176,7 @@ def test_the_records_of_one_off_jobs_stay_few_and_still_keep_their_node():
     [({}, True), (WRITES, False), ({"empty_dir": "uploads"}, False)],
     ids=["nothing else", "another folder", "an emptyDir"],
 )
-def test_the_way_to_give_up_an_old_folder_spares_the_data_that_its_workload_has_now(fields, is_offered):
+def test_advice_to_mark_an_old_directory_as_disposable_spares_the_workloads_current_data(fields, is_offered):
     node = recorded("folder:default/Rollout/shop:/data/logs")
     server = running("shop-1", node_name=HOME, owner_kind="Rollout", owner_uid="shop", **fields)
     message = told(decide(world(node, pods=(server,))), "NodeKept")

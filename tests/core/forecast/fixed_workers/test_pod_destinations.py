@@ -1,4 +1,4 @@
-"""Where the pods of nodes would go that are to be replaced, and what keeps them."""
+"""Where the pods of fixed workers would be rescheduled if the workers were replaced, and what blocks that."""
 
 import pytest
 from msgspec.structs import replace
@@ -21,7 +21,7 @@ def old(name: str, cpu: str = "4", **fields: object) -> Node:
     return Node(meta(name), **about)
 
 
-def test_pods_take_the_room_that_is_there_before_any_is_bought():
+def test_pods_use_existing_free_capacity_before_a_node_is_launched():
     pods = (pod("web", node="old-1"), pod("big", cpu="3", memory="4Gi", node="old-1"))
     found = forecast_replacement(snapshot(nodes=(old("old-1"), old("old-2", "2")), pods=pods), {"old-1"})
     assert found.ready_targets == {"default/web": "old-2"}
@@ -33,7 +33,7 @@ def test_pods_take_the_room_that_is_there_before_any_is_bought():
     assert not unready.ready_targets
 
 
-def test_pods_that_would_not_come_back_or_may_not_go_are_named():
+def test_pods_without_a_controller_or_protected_from_eviction_are_listed():
     never = PodDisruptionBudget(meta("never", namespace="default"), selector=(), blocks=True)
     pods = (
         pod("bare", node="old-1", owner_kind=""),
@@ -57,13 +57,13 @@ def test_pods_that_would_not_come_back_or_may_not_go_are_named():
     assert [kept.message for kept in bound.unmovable] == ["has a PodDisruptionBudget that never lets a pod go (never)"]
 
 
-def test_nothing_is_marked_in_the_cluster_that_was_asked_about():
+def test_forecast_does_not_modify_the_snapshot():
     world = snapshot(nodes=(old("old-1"),), pods=(pod("web", node="old-1"),))
     forecast_replacement(world, {"old-1"})
     assert not ClusterState.of(world).workers_being_replaced()
 
 
-def test_while_ec2_cannot_be_read_a_pod_that_needs_a_new_node_has_no_place():
+def test_pod_that_needs_a_new_node_is_unschedulable_while_ec2_cannot_be_read():
     pods = (pod("web", node="old-1"), pod("big", cpu="3", memory="4Gi", node="old-1"))
     found = forecast_replacement(
         snapshot(nodes=(old("old-1"), old("old-2", "2")), pods=pods, instances=None), {"old-1"}
@@ -73,12 +73,12 @@ def test_while_ec2_cannot_be_read_a_pod_that_needs_a_new_node_has_no_place():
     assert found.missing_information.startswith("EC2 cannot be read")
 
 
-def test_a_pod_for_which_nothing_is_decided_has_no_place():
+def test_pod_that_needs_a_new_node_is_unschedulable_while_joinery_is_paused():
     world = snapshot(nodes=(old("old-1"),), pods=(pod("web", node="old-1"),), configmap=StateConfigMap(paused=True))
     assert [refusal.pod for refusal in forecast_replacement(world, {"old-1"}).unschedulable] == ["default/web"]
 
 
-def test_data_that_may_be_on_a_node_is_a_caution():
+def test_data_that_may_be_on_a_node_causes_a_caution():
     manager = pod("manager", node="old-1", owner_kind="InstanceManager", belongs_to_node=True)
     world = snapshot(
         nodes=(old("old-1"),),
@@ -92,7 +92,7 @@ def test_data_that_may_be_on_a_node_is_a_caution():
     assert unused.endswith("has the data of PersistentVolumeClaim default/data; look for /mnt/data on these")
 
 
-def test_data_on_a_nodes_disk_is_named_with_the_way_out():
+def test_local_data_is_reported_with_the_command_that_marks_it_as_disposable():
     world = snapshot(nodes=(old("old-1"),), pods=(pod("db", node="old-1", host_folder="/srv/db"),))
     [why] = forecast_replacement(world, {"old-1"}).data_blockers.values()
     assert why.startswith("pod default/db writes to /srv/db on its disk; to give that up: ")
@@ -102,21 +102,21 @@ def test_data_on_a_nodes_disk_is_named_with_the_way_out():
     )
 
 
-def test_the_folder_of_a_finished_backup_keeps_a_fixed_node():
+def test_directory_of_a_finished_backup_blocks_the_removal_of_a_fixed_worker():
     backup = pod("backup", node="old-1", owner_kind="Job", phase="Succeeded", host_folder="/mnt/backups")
     [why] = forecast_replacement(snapshot(nodes=(old("old-1"),), pods=(backup,)), {"old-1"}).data_blockers.values()
     assert why.startswith("pod default/backup wrote to /mnt/backups on its disk")
     assert "kubectl annotate pod -n default backup" in why
 
 
-def test_a_finished_job_that_is_tied_to_a_node_is_a_caution():
+def test_finished_job_that_is_pinned_to_a_node_causes_a_caution():
     done = {"node": "old-1", "owner_kind": "Job", "phase": "Succeeded"}
     pods = (pod("free", **done), pod("report", node_selector={names.HOSTNAME: "old-1"}, **done))
     tied, _ = find_removal_warnings(snapshot(nodes=(old("old-1"),), pods=pods), {"old-1"}, (), None)
     assert tied.startswith("old-1: pod default/report could run only there")
 
 
-def test_a_node_stays_if_its_pod_could_move_out_of_its_load_balancers_reach():
+def test_worker_is_blocked_if_its_pod_could_land_on_a_node_outside_the_load_balancer():
     selector = (Requirement("app", "In", ("web",)),)
     service = Service(meta("web", namespace="default"), "Service", selector, is_local=True, is_load_balancer=True)
     web = pod("web", node="old-1", ready=True, meta=meta("web", namespace="default", labels={"app": "web"}))

@@ -1,4 +1,4 @@
-"""Which fixed nodes can go, what that saves, and what keeps the others."""
+"""Which fixed workers can be removed, how much that saves, and what blocks the others."""
 
 from typing import Any
 
@@ -32,7 +32,7 @@ def found(prices: dict[str, int], nodes: list[Node], pods: list[Pod], **more: An
     return find_removable_workers(snapshot(nodes=tuple(nodes), pods=tuple(pods), **more), FixedWorkerFacts(prices))
 
 
-def test_a_dear_node_goes_and_one_that_is_worth_its_price_stays() -> None:
+def test_worker_is_removable_only_if_its_pods_would_cost_less_on_a_new_node() -> None:
     pods = [pod(name, cpu="1500m", node=name) for name in ("dear", "fair")]
     result = found({"dear": LARGE, "fair": MEDIUM}, [fixed("dear"), fixed("fair")], pods)
     assert (result.nodes, result.saving) == (("dear",), LARGE - MEDIUM)
@@ -40,13 +40,13 @@ def test_a_dear_node_goes_and_one_that_is_worth_its_price_stays() -> None:
     assert result.keep_reasons == {"fair": (KeepCause.NO_SAVING, "its pods would cost no less on Joinery's nodes")}
 
 
-def test_nodes_that_save_only_together_go_together() -> None:
+def test_workers_that_save_money_only_together_are_removable_together() -> None:
     pods = [pod(name, cpu="500m", memory="1Gi", node=name) for name in "ab"]
     result = found({"a": MEDIUM, "b": MEDIUM}, [fixed("a", "a"), fixed("b", "b")], pods)
     assert (result.nodes, result.saving, len(result.launches)) == (("a", "b"), MEDIUM, 1)
 
 
-def test_without_a_pool_only_a_node_goes_whose_pods_fit_on_the_others() -> None:
+def test_without_a_pool_a_worker_is_removable_only_if_its_pods_fit_on_the_others() -> None:
     pods = [pod(name, cpu="500m", memory="1Gi", node=name) for name in "ab"]
     result = found({"a": MEDIUM, "b": LARGE}, [fixed("a"), fixed("b")], pods, pools=())
     assert (result.nodes, result.saving, result.launches) == (("b",), LARGE, ())
@@ -55,7 +55,7 @@ def test_without_a_pool_only_a_node_goes_whose_pods_fit_on_the_others() -> None:
     }
 
 
-def test_each_node_that_stays_has_its_reason() -> None:
+def test_each_worker_that_is_not_removable_has_a_reason() -> None:
     nodes = [fixed("control", **{names.CONTROL_PLANE: ""}), fixed("unknown"), fixed("bare"), fixed("db", "db")]
     pods = [pod("bare", node="bare", owner_kind=""), in_domain("db", "db")]
     result = found({"control": LARGE, "unknown": 0, "bare": LARGE, "db": LARGE}, nodes, pods)
@@ -68,7 +68,7 @@ def test_each_node_that_stays_has_its_reason() -> None:
     }
 
 
-def test_a_node_stays_for_an_image_that_may_not_be_pulled() -> None:
+def test_pod_with_image_pull_policy_never_blocks_the_removal_of_its_worker() -> None:
     result = found({"dear": LARGE}, [fixed("dear")], [pod("shop", node="dear", never_pulled_image="shop:local")])
     assert result.nodes == ()
     assert "has imagePullPolicy: Never, so another node may lack its image shop:local" in result.keep_reasons["dear"][1]
@@ -84,7 +84,7 @@ def test_a_node_stays_for_an_image_that_may_not_be_pulled() -> None:
         ({"node_selector": {names.HOSTNAME: "c"}}, 1),
     ],
 )
-def test_the_last_place_of_a_workload_without_pods_stays(template: dict[str, Any], staying: int) -> None:
+def test_last_possible_node_of_a_workload_without_pods_is_not_removable(template: dict[str, Any], staying: int) -> None:
     nodes = (fixed("a", disk="ssd"), fixed("b", disk="ssd"), fixed("c", **{names.HOSTNAME: "c"}))
     facts = FixedWorkerFacts(dict.fromkeys("abc", MEDIUM), idle=[IdleWorkload("Deployment", pod("worker", **template))])
 
@@ -96,19 +96,19 @@ def test_the_last_place_of_a_workload_without_pods_stays(template: dict[str, Any
     )
 
 
-def test_of_very_many_nodes_the_dearest_are_looked_at() -> None:
+def test_only_the_most_expensive_of_very_many_workers_are_evaluated() -> None:
     prices = {f"node-{number}": MEDIUM + number for number in range(MAX_CANDIDATES + 1)}
     result = found(prices, [fixed(name) for name in prices], [])
     assert (len(result.nodes), list(result.keep_reasons)) == (MAX_CANDIDATES, ["node-0"])
 
 
-def test_while_ec2_cannot_be_read_it_cannot_tell() -> None:
+def test_result_is_unknown_while_ec2_cannot_be_read() -> None:
     result = found({"dear": LARGE}, [fixed("dear")], [pod("web", node="dear")], instances=None)
     assert (result.nodes, result.saving, result.kept_for(KeepCause.UNKNOWN)) == ((), 0, ["dear"])
     assert result.keep_reasons["dear"][1].startswith("EC2 cannot be read")
 
 
-def test_a_machine_with_data_stays_and_only_a_guess_names_a_way_to_give_it_up() -> None:
+def test_worker_with_data_is_not_removable_and_only_guessed_data_gets_the_disposable_hint() -> None:
     pods = (pod("queue-0", node="queue", owner_kind="StatefulSet", empty_dir="data"), pod("db", node="db"))
     facts = FixedWorkerFacts({"queue": LARGE, "db": LARGE}, data={"db": "its disk /dev/sdf outlives the instance"})
     result = find_removable_workers(snapshot(nodes=(fixed("queue"), fixed("db")), pods=pods), facts)
@@ -125,7 +125,7 @@ def test_a_machine_with_data_stays_and_only_a_guess_names_a_way_to_give_it_up() 
     }
 
 
-def test_a_node_stays_if_what_the_daemon_would_buy_has_less_memory_than_it_uses() -> None:
+def test_worker_is_not_removable_if_the_new_node_would_have_less_memory_than_it_uses() -> None:
     app = pod("app", memory="1Gi", node="big")
     world = snapshot(nodes=(fixed("big"),), pods=(app,))
 
@@ -137,7 +137,7 @@ def test_a_node_stays_if_what_the_daemon_would_buy_has_less_memory_than_it_uses(
     assert not goes(MeasuredUsage({app.key: Resources(10, 4 * GIB)})), "its pod does"
 
 
-def test_pods_that_request_nothing_count_as_200_mib_and_the_system_keeps_its_room() -> None:
+def test_pods_without_requests_count_as_200_mib_and_system_memory_is_reserved() -> None:
     def going(pods_per_node: int) -> int:
         pods = [pod(f"{node}-{n}", cpu="0", memory="0", node=node) for node in "ab" for n in range(pods_per_node)]
         return len(found({"a": MEDIUM, "b": MEDIUM}, [fixed("a"), fixed("b")], pods).nodes)
@@ -145,7 +145,7 @@ def test_pods_that_request_nothing_count_as_200_mib_and_the_system_keeps_its_roo
     assert (going(8), going(9)) == (1, 0), "18 pods would fit into 4 GiB, but not beside the system"
 
 
-def test_pods_whose_use_nothing_declares_must_fit_wherever_they_may_land() -> None:
+def test_pods_with_undeclared_memory_use_must_fit_on_every_possible_target_node() -> None:
     def crowded(used_mib: dict[str, int], *, is_seen: bool = False) -> list[str]:
         nodes = tuple(replace(fixed(name), capacity=fixed(name).allocatable) for name in ("old", "b", "c"))
         pods = tuple(pod(name, cpu="0", memory="0", node=name.partition("-")[0], owner_uid=name) for name in used_mib)
@@ -164,7 +164,7 @@ def test_pods_whose_use_nothing_declares_must_fit_wherever_they_may_land() -> No
     assert crowded(tight, is_seen=True) == []
 
 
-def test_replicas_stay_on_two_nodes_and_in_two_zones_if_they_were() -> None:
+def test_replicas_remain_spread_over_two_nodes_and_two_zones() -> None:
     def staying(zones: str) -> list[str]:
         nodes = [fixed(f"{zone}{number}", **{names.ZONE: zone}) for number, zone in enumerate(zones)]
         pods = [pod(f"web-{one.name}", cpu="100m", memory="128Mi", node=one.name, owner_uid="web") for one in nodes]
@@ -175,7 +175,7 @@ def test_replicas_stay_on_two_nodes_and_in_two_zones_if_they_were() -> None:
     assert staying("accc") == ["a", "c"]
 
 
-def test_disks_and_addresses_count_in_the_saving_and_can_undo_it() -> None:
+def test_disk_and_address_costs_count_in_the_saving_and_can_cancel_it() -> None:
     world = snapshot(nodes=(fixed("dear"),), pods=(pod("web", node="dear"),))
     result = find_removable_workers(
         world, FixedWorkerFacts({"dear": LARGE}, node_extras={"dear": 5}, class_extras={"default": 2})

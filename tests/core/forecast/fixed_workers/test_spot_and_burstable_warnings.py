@@ -1,4 +1,4 @@
-"""No move ends on a spot instance or a T2 without a word, and a T2 counts for its baseline."""
+"""Rescheduling pods onto a spot or T2 instance causes a warning, and a T2 counts only its baseline CPU."""
 
 import pytest
 from msgspec.structs import replace
@@ -52,7 +52,7 @@ def with_node(seen, name, **fields):
 FOUR_T2 = dict.fromkeys("abcd", "t2.large")
 
 
-def test_a_t2_that_stays_counts_for_its_baseline_and_replacing_it_too_helps():
+def test_remaining_t2_counts_its_baseline_cpu_and_the_advice_is_to_replace_it_too():
     seen = cluster(FOUR_T2)
     clause = lack(seen, "bcd", 150)
     assert clause.startswith("pods that use 1.2 vCPUs now would share 0.6, because a T2 instance")
@@ -77,7 +77,7 @@ def test_pods_that_burst_on_t2_get_no_fewer_cpus_than_they_use():
     assert "give them CPU requests" in lack(cluster(dict.fromkeys("ab", "t2.large")), "ab", 800)
 
 
-def test_a_spot_worker_that_may_get_pods_is_named_with_the_pod_that_has_most_to_lose():
+def test_spot_worker_that_may_get_pods_is_named_with_the_pod_most_at_risk():
     seen = cluster({"base": "m5.large", "extra": "m5.large"}, spot=["extra"])
     [clause] = forecast_replacement(seen, ["base"]).drawbacks
     assert clause.startswith("pod default/base-db and 1 more may run on a spot instance")
@@ -106,7 +106,7 @@ def test_a_new_burstable_node_is_announced_unless_its_credits_are_in_the_price(s
     assert all(words in clause for words, clause in zip(said, clauses, strict=True))
 
 
-def test_the_shared_pool_copies_no_spot_pool_while_another_buys_on_demand():
+def test_shared_pool_is_not_copied_from_a_spot_pool_if_an_on_demand_pool_exists():
     team = Team()
     for name in ("api", "batch"):
         team.worker(name, is_tainted=True)

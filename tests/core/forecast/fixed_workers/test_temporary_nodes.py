@@ -1,4 +1,4 @@
-"""Free capacity on Joinery's own nodes counts toward a saving only if those nodes stay anyway."""
+"""Free capacity on Joinery's own nodes counts toward a saving only if those nodes are needed anyway."""
 
 import json
 from datetime import timedelta
@@ -72,12 +72,12 @@ def test_during_a_burst_the_saving_includes_the_price_of_a_new_node(snapshot):
         pytest.param(cluster(scan_pod(owner_kind="StatefulSet", empty_dir="data")), id="data"),
     ],
 )
-def test_free_capacity_on_a_node_that_stays_anyway_costs_nothing(snapshot):
+def test_free_capacity_on_a_node_that_is_needed_anyway_costs_nothing(snapshot):
     assert advice(snapshot).saving == LARGE_PRICE
 
 
 @pytest.mark.parametrize("autoscaled", [frozenset({("Deployment", "default", "scan")}), None])
-def test_a_rescheduled_pod_that_an_autoscaler_may_remove_is_no_reason_for_its_node_to_stay(autoscaled):
+def test_rescheduled_pod_that_an_autoscaler_may_remove_does_not_make_its_node_permanent(autoscaled):
     snapshot = cluster(scan_pod(), launched_for="scan-0")
 
     assert advice(snapshot, autoscaled=autoscaled).saving == SAVING_WITH_NEW_NODE

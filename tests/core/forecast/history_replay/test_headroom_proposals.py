@@ -50,7 +50,7 @@ def proposals(cluster, stays, **options):
 @pytest.mark.parametrize(
     "fields", [{}, {"consolidation_policy": "WhenEmptyOrUnderutilized"}, {"closed": (ClosedWindow("0 0 1 7 *", 60),)}]
 )
-def test_headroom_that_a_pod_has_taken_is_bought_again(fields):
+def test_headroom_that_a_pod_has_used_is_provisioned_again(fields):
     without = played(world(**fields), mornings(days=1))
     with_room = played(world(headroom=(Headroom(1, SERVER.requests),), **fields), mornings(days=1))
     assert without.wait_stats.waited >= 4
@@ -66,7 +66,7 @@ def test_scheduled_headroom_is_paid_for_only_during_its_window():
 @pytest.mark.parametrize(
     ("hour", "zone", "schedule"), [(8, "", "55 7 * * *"), (23, "", "55 22 * * *"), (8, "Asia/Seoul", "55 16 * * *")]
 )
-def test_a_daily_ramp_gets_room_during_its_hours_in_the_time_zone_of_the_pool(hour, zone, schedule):
+def test_daily_ramp_gets_scheduled_headroom_in_the_time_zone_of_the_pool(hour, zone, schedule):
     shown = []
     cluster = world(meta=meta("workers", annotations={names.TIME_ZONE: zone}))
     [proposal] = proposals(cluster, mornings(hour=hour), show=shown.append)
@@ -75,19 +75,19 @@ def test_a_daily_ramp_gets_room_during_its_hours_in_the_time_zone_of_the_pool(ho
     assert shown == ["trying headroom in NodePool workers: size 1 of 1"]
 
 
-def test_one_morning_makes_no_schedule():
+def test_ramp_on_a_single_morning_gets_no_schedule():
     [proposal] = proposals(world(), mornings(days=1))
     assert proposal.trials[0].headroom.schedule is None
 
 
-def test_the_annotation_keeps_the_headroom_that_the_pool_has():
+def test_proposed_annotation_preserves_the_existing_headroom_of_the_pool():
     sale = Headroom(40, SERVER.requests, "0 8 1 7 *", 36000)
     [proposal] = proposals(world(headroom=(sale,)), mornings())
     room = proposal.best.headroom
     assert parse_headroom(headroom_text.format_headroom_annotation(proposal.pool, room)) == ((sale, room), ())
 
 
-def test_room_for_bursts_of_short_jobs_is_called_expensive():
+def test_headroom_for_bursts_of_short_jobs_is_reported_as_expensive_and_not_proposed():
     stays = [stay(hour, hour + 0.2, RUNNER) for hour in range(1, 48, 7) for _ in range(8)]
     said = "\n".join(headroom_text.format_headroom_lines(played(world(), stays), proposals(world(), stays)))
     assert "Headroom is expensive for these pods, so none is proposed." in said
@@ -111,7 +111,7 @@ def test_the_runs_of_a_frequent_job_do_not_hide_that_servers_wait():
     assert proposal.best.headroom == Headroom(1, SERVER.requests, "55 7 * * *", 7500)
 
 
-def test_pods_that_a_limit_holds_back_count_as_waiting_but_get_no_proposal():
+def test_pods_blocked_by_a_limit_count_as_waiting_but_get_no_proposal():
     cluster = world(limits={"cpu": 0})
     assert played(cluster, mornings()).wait_stats.waited == 12
     assert proposals(cluster, mornings()) == []

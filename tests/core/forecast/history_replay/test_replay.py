@@ -1,3 +1,5 @@
+"""A replay of recorded pods through the planner reports cost, launches, evictions and waiting times."""
+
 import random
 from collections.abc import Sequence
 from datetime import timedelta
@@ -44,7 +46,7 @@ def dollars(found: ReplayResult) -> float:
     return found.nano_usd / 1e9
 
 
-def test_a_pod_pays_for_its_node_from_the_purchase_until_consolidate_after_has_passed() -> None:
+def test_node_is_billed_from_its_launch_until_consolidate_after_has_passed() -> None:
     stay = PodLifetime(SHAPE, NOW + HOUR, NOW + HOUR + timedelta(minutes=2), NOW + 3 * HOUR)
     found = replay(world(), [stay], NOW, NOW + 24 * HOUR)
     assert (found.launch_count, found.pending_count) == (1, 0)
@@ -53,7 +55,7 @@ def test_a_pod_pays_for_its_node_from_the_purchase_until_consolidate_after_has_p
     assert found.price_changes[-1][1] == 0
 
 
-def test_pods_go_to_nodes_that_have_room_and_wait_only_for_new_ones() -> None:
+def test_pods_use_free_capacity_at_once_and_wait_only_for_new_nodes() -> None:
     first = PodLifetime(msgspec.structs.replace(SHAPE, requests=amounts("500m", "1Gi")), NOW, NOW, NOW + 3 * HOUR)
     second = PodLifetime(first.pod, NOW + HOUR, NOW + HOUR, NOW + 2 * HOUR)
     found = replay(world(), [first, second], NOW, NOW + 4 * HOUR)
@@ -61,7 +63,7 @@ def test_pods_go_to_nodes_that_have_room_and_wait_only_for_new_ones() -> None:
     assert sorted(found.waits) == [0, ESTIMATED_WAIT_SECONDS]
 
 
-def test_a_pool_that_may_buy_nothing_leaves_its_pods_without_a_node() -> None:
+def test_pool_that_may_launch_nothing_leaves_its_pods_pending() -> None:
     found = replay(world(limits={"cpu": 0}), day(1, 20), NOW, NOW + 24 * HOUR)
     assert (found.nano_usd, found.launch_count) == (0, 0)
     assert found.pending_count == 20
@@ -73,7 +75,7 @@ def test_cheaper_types_make_the_same_day_cheaper() -> None:
     assert dollars(replay(world(), stays, NOW, NOW + 24 * HOUR)) < dollars(replay(dear, stays, NOW, NOW + 24 * HOUR))
 
 
-def test_the_same_days_played_again_cost_the_same() -> None:
+def test_replay_of_the_same_history_gives_the_same_result() -> None:
     stays = day(3, 60)
     once, again = (replay(world(), stays, NOW, NOW + 24 * HOUR) for _ in range(2))
     assert once == again
@@ -82,7 +84,7 @@ def test_the_same_days_played_again_cost_the_same() -> None:
 MIXED = tuple(pod("", cpu=cpu, memory=memory) for cpu, memory in (("250m", "512Mi"), ("500m", "2Gi"), ("1500m", "4Gi")))
 
 
-def test_pods_that_share_fewer_nodes_after_others_have_gone_cost_less() -> None:
+def test_consolidation_of_underutilized_nodes_lowers_the_cost() -> None:
     stays = day(4, 100, 8, MIXED)
     moving, staying = (
         replay(world(consolidation_policy=policy), stays, NOW, NOW + 8 * HOUR)
@@ -92,7 +94,7 @@ def test_pods_that_share_fewer_nodes_after_others_have_gone_cost_less() -> None:
     assert dollars(moving) < 0.9 * dollars(staying)
 
 
-def test_an_edit_that_cannot_matter_changes_nothing() -> None:
+def test_closed_window_outside_the_period_does_not_change_the_result() -> None:
     plain, closing = (
         replay(
             world(consolidation_policy="WhenEmptyOrUnderutilized", closed=closed),
@@ -106,7 +108,7 @@ def test_an_edit_that_cannot_matter_changes_nothing() -> None:
     assert closing == plain
 
 
-def test_a_replay_says_how_far_it_is() -> None:
+def test_replay_reports_its_progress() -> None:
     shown = list[int]()
     replay(world(), [PodLifetime(SHAPE, NOW + HOUR, NOW + HOUR, NOW + 3 * HOUR)], NOW, NOW + 4 * HOUR, shown.append)
     assert shown == sorted(set(shown))
@@ -124,7 +126,7 @@ def test_a_preference_that_every_node_meets_changes_no_bill(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seconds", [3600, 7200])
-def test_a_pod_that_has_moved_stays_for_move_again_after_seconds(seconds: int) -> None:
+def test_rescheduled_pod_is_not_evicted_again_for_move_again_after_seconds(seconds: int) -> None:
     """Two neighbours leave, 20 minutes apart. Each time, a smaller node would do."""
     shape = pod("", cpu="500m", memory="2Gi")
     large = msgspec.structs.replace(shape, requests=amounts("500m", "7Gi"))
@@ -140,7 +142,7 @@ def test_a_pod_that_has_moved_stays_for_move_again_after_seconds(seconds: int) -
     assert seconds < (second - first).total_seconds() < seconds + 300
 
 
-def test_a_pause_of_today_does_not_apply_to_the_past() -> None:
+def test_current_pause_does_not_apply_to_the_replay() -> None:
     keeping = world(expire_after_seconds=3600)
     paused, stays = (
         msgspec.structs.replace(keeping, configmap=StateConfigMap(paused=True)),
@@ -154,7 +156,7 @@ def test_a_node_that_has_reached_expire_after_is_replaced() -> None:
     assert (found.launch_count, found.eviction_count, found.pending_count) == (3, 2, 0)
 
 
-def test_a_budget_that_is_closed_keeps_nodes_that_are_hardly_used() -> None:
+def test_disruption_budget_of_zero_blocks_consolidation() -> None:
     budgets = (DisruptionBudget("0", reasons=("Underutilized",)), DisruptionBudget("100%"))
     stays = day(4, 100, 8, MIXED)
     found = replay(world(consolidation_policy="WhenEmptyOrUnderutilized", budgets=budgets), stays, NOW, NOW + 8 * HOUR)
@@ -171,7 +173,7 @@ def test_a_cap_that_is_never_reached_changes_no_bill() -> None:
     ("hand_over", "annotation", "peak_hours", "moved"),
     [(False, "", 1, 0), (True, "", 1, 1), (True, "false", 1, 0), (True, "", 25, 0), (True, "true", 25, 1)],
 )
-def test_a_single_replica_moves_only_where_the_daemon_would_hand_it_over(hand_over, annotation, peak_hours, moved):
+def test_single_replica_is_evicted_only_where_the_daemon_would_hand_it_over(hand_over, annotation, peak_hours, moved):
     about = Meta("", "default", labels={names.RECORDED_WORKLOAD: "0a"}, annotations={names.HAND_OVER: annotation})
     single, peak = pod("", cpu="200m", memory="1Gi", meta=about), pod("", cpu="3", memory="1Gi")
     stays = [PodLifetime(single, NOW, NOW), PodLifetime(peak, NOW, NOW, NOW + peak_hours * HOUR)]
@@ -180,7 +182,7 @@ def test_a_single_replica_moves_only_where_the_daemon_would_hand_it_over(hand_ov
     assert replay(cluster, stays, NOW, NOW + 30 * HOUR).eviction_count == moved
 
 
-def test_no_pause_between_searches_delays_what_the_launch_rate_or_a_budget_holds_back() -> None:
+def test_pause_between_searches_does_not_delay_rate_limited_or_budgeted_actions() -> None:
     """A server keeps a node that is searched in vain. Then five Jobs come that need a node each."""
     job = msgspec.structs.replace(pod("", cpu="1500m"), host_ports=(HostPort(80),))
     soon = NOW + HOUR / 4
@@ -197,7 +199,7 @@ def test_no_pause_between_searches_delays_what_the_launch_rate_or_a_budget_holds
     assert last_change < NOW + HOUR
 
 
-def test_a_single_replica_that_comes_during_a_job_does_not_keep_its_large_node() -> None:
+def test_single_replica_created_during_a_job_does_not_block_removing_the_jobs_large_node() -> None:
     job = pod("", cpu="3", owner_kind="Job", restart_policy="Never")
     database = pod("", cpu="200m", owner_kind="StatefulSet")
     database = msgspec.structs.replace(database, meta=Meta("", "default", labels={names.RECORDED_WORKLOAD: "db"}))

@@ -1,4 +1,4 @@
-"""Laws of packing, over questions with every kind of constraint at once."""
+"""Property tests of bin packing, with inputs that combine every kind of constraint."""
 
 from collections import Counter
 
@@ -39,7 +39,7 @@ def question(*pods: Pod, **fields: object) -> SchedulingInput:
 
 @LAWS
 @given(packing_inputs())
-def test_every_answer_passes_the_verifier_and_answers_each_pod_once(asked: SchedulingInput) -> None:
+def test_every_result_passes_the_verifier_and_lists_each_pod_once(asked: SchedulingInput) -> None:
     result = schedule(asked)
     answered = Counter([p.pod for p in result.placements] + [r.pod for r in result.failures])
     assert answered == Counter(p.key for p in asked.pods)
@@ -47,7 +47,7 @@ def test_every_answer_passes_the_verifier_and_answers_each_pod_once(asked: Sched
 
 @LAWS
 @given(packing_inputs())
-def test_what_is_in_flight_is_never_bought_again(asked: SchedulingInput) -> None:
+def test_pods_with_in_flight_nodeclaims_get_no_second_launch(asked: SchedulingInput) -> None:
     first = schedule(asked)
     second = schedule(with_claims(asked, first))
     again = {key for launch in second.launches for key in launch.pods}
@@ -56,7 +56,7 @@ def test_what_is_in_flight_is_never_bought_again(asked: SchedulingInput) -> None
 
 @LAWS
 @given(packing_inputs(), st.randoms(use_true_random=False))
-def test_the_answer_does_not_depend_on_the_order_of_the_question(asked: SchedulingInput, random: object) -> None:
+def test_result_does_not_depend_on_the_order_of_the_input(asked: SchedulingInput, random: object) -> None:
     def mixed(values: tuple[object, ...]) -> tuple[object, ...]:
         listed = list(values)
         random.shuffle(listed)  # type: ignore[attr-defined]
@@ -75,7 +75,7 @@ def test_the_answer_does_not_depend_on_the_order_of_the_question(asked: Scheduli
 
 @LAWS
 @given(packing_inputs())
-def test_a_launch_may_be_any_of_its_types_and_holds_its_pods_on_each(asked: SchedulingInput) -> None:
+def test_pods_of_a_launch_fit_on_each_of_its_instance_types(asked: SchedulingInput) -> None:
     """Once more by hand, from nothing but the input and what the claim says."""
     pods = {p.key: p for p in asked.pods}
     kinds = {t.name: t for t in asked.instance_types[ClassName("default")]}
@@ -122,7 +122,9 @@ def _nodes(launch: Launch, kinds: dict[InstanceTypeName, InstanceType]) -> list[
 
 @LAWS
 @given(packing_inputs(), st.integers(1, 8))
-def test_limits_hold_over_several_decisions_whatever_ec2_returns(asked: SchedulingInput, cores: int) -> None:
+def test_limits_are_respected_over_several_cycles_whichever_type_ec2_launches(
+    asked: SchedulingInput, cores: int
+) -> None:
     """Each launch becomes the largest type that it may; then what could not be bought is asked for again."""
     kinds = {t.name: t for t in asked.instance_types[ClassName("default")]}
     limited = tuple(msgspec.structs.replace(own, limits=own.limits | {"cpu": cores * 1000}) for own in asked.pools)
@@ -162,7 +164,7 @@ SHELF = (
 
 @settings(max_examples=75)
 @given(SIZES)
-def test_a_plan_is_never_dearer_than_first_fit_decreasing(sizes: list[tuple[int, int, int]]) -> None:
+def test_plan_is_never_more_expensive_than_first_fit_decreasing(sizes: list[tuple[int, int, int]]) -> None:
     pods = [(c, m << 20) for c, m, count in sizes for _ in range(count)]
     named = tuple(pod(f"p{n}", requests=Resources(cpu, memory, 1)) for n, (cpu, memory) in enumerate(pods))
     result = schedule(question(*named, instance_types={ClassName("default"): SHELF}))
@@ -187,7 +189,7 @@ def test_no_plan_is_cheaper_than_the_lower_bound(sizes: list[tuple[int, int, int
     assert 0 < result.lower_bound_nano_usd <= min(result.price_nano_usd, _first_fit(pods))
 
 
-def test_the_lower_bound_knows_that_a_part_of_a_node_is_of_no_use() -> None:
+def test_lower_bound_accounts_for_unusable_leftover_capacity() -> None:
     """A node of four cores holds two pods of one and a half."""
     four = instance_type("r5.xlarge", 4, 32, 0.2)
     pods = [pod(f"p{n}", cpu="1500m", memory="1Gi") for n in range(300)]
@@ -213,7 +215,7 @@ def _cheapest(content: list[tuple[int, int]]) -> int | None:
     return min((t.offerings[0].price_nano_usd for t in SHELF if needed.fits_in(t.allocatable)), default=None)
 
 
-def test_where_few_nodes_may_be_bought_they_are_large_rather_than_pods_without_any() -> None:
+def test_low_max_nodes_gives_larger_nodes_instead_of_unschedulable_pods() -> None:
     """The cheapest plan has a node for each pod, and maxNodes allows four."""
     kinds = (instance_type("t3.nano", 2, 1, 0.005), instance_type("m5.2xlarge", 8, 32, 0.4))
     pods = [pod(f"p{n}", cpu="500m", memory="400Mi") for n in range(40)]
@@ -229,7 +231,9 @@ def test_where_few_nodes_may_be_bought_they_are_large_rather_than_pods_without_a
 
 @settings(max_examples=75)
 @given(SIZES, st.integers(1, 4))
-def test_a_pool_with_min_values_buys_what_max_nodes_allows(sizes: list[tuple[int, int, int]], most: int) -> None:
+def test_pool_with_min_values_launches_as_many_nodes_as_max_nodes_allows(
+    sizes: list[tuple[int, int, int]], most: int
+) -> None:
     pods = [(c, m << 20) for c, m, count in sizes for _ in range(count)]
     named = tuple(pod(f"p{n}", requests=Resources(cpu, memory, 1)) for n, (cpu, memory) in enumerate(pods))
     flexible = pool(requirements=(Requirement(names.INSTANCE_TYPE, "Exists", (), 2),))

@@ -1,4 +1,4 @@
-"""Which columns can have which labels, when limits have left only some types."""
+"""Required labels are still enforced when limits leave only some instance types."""
 
 import msgspec
 
@@ -29,12 +29,12 @@ def question(*pods: Pod, memory_gib: int) -> SchedulingInput:
     )
 
 
-def test_a_type_without_a_required_label_is_not_bought_because_limits_leave_no_other() -> None:
+def test_type_without_a_required_label_is_not_launched_even_if_limits_allow_no_other() -> None:
     result = schedule(question(pod("one"), memory_gib=7))
     assert result.launches == ()
     assert "limit" in result.failures[0].reasons[0][1].message
 
 
-def test_a_type_with_the_label_is_bought_while_limits_allow_it() -> None:
+def test_type_with_the_required_label_is_launched_while_limits_allow_it() -> None:
     result = schedule(question(pod("one"), memory_gib=8))
     assert [launch.instance_types for launch in result.launches] == [(TYPES[1].name,)]
