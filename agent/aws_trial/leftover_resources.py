@@ -3,7 +3,7 @@
 `terraform destroy` is not enough to remove a trial's test cluster. Terraform's state lacks what the cluster itself
 created, and what AWS created while Terraform was killed or lost the response. So this module asks AWS directly.
 
-Instances are handled in ``instances``. To cover another kind of resource, add it to ``KINDS``.
+Instances are handled in ``instances``. To cover another kind of resource, add it to ``KINDS_IN_DELETION_ORDER``.
 """
 
 from typing import Any, Final, NamedTuple
@@ -54,7 +54,7 @@ BAKED_IMAGE_KINDS: Final = (
     ),
 )
 """The parts of a baked image, which is an AMI that Joinery has built. The image must be deleted before its snapshot."""
-KINDS: Final = (
+KINDS_IN_DELETION_ORDER: Final = (
     *BAKED_IMAGE_KINDS,
     ResourceKind("NAT gateway", "ec2", "DescribeNatGateways", "NatGatewayId", "DeleteNatGateway"),
     ResourceKind("VPC endpoint", "ec2", "DescribeVpcEndpoints", "VpcEndpointId", "DeleteVpcEndpoints"),
@@ -69,7 +69,7 @@ KINDS: Final = (
     ResourceKind("instance profile", "iam", "ListInstanceProfiles", "InstanceProfileName", "DeleteInstanceProfile"),
     ResourceKind("role", "iam", "ListRoles", "RoleName", "DeleteRole"),
 )
-"""All kinds, in the order of deletion. Route tables and security groups are left out: they cannot outlive their VPC."""
+"""Route tables and security groups are left out: they cannot outlive their VPC."""
 _NAME_PREFIXES: Final = {"ssm": "/joinery/{cluster}/", "s3": "joinery-{cluster}-", "iam": "{cluster}-"}
 """These services list no tags, so a cluster's resources are recognized by name. Every service but EC2 must be here."""
 

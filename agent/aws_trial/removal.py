@@ -16,7 +16,7 @@ from agent.aws.session import AwsSession
 from agent.aws_trial.account_checks import get_caller_identity
 from agent.aws_trial.errors import TrialError, describe
 from agent.aws_trial.instances import TrialInstance, list_instances, terminate_all
-from agent.aws_trial.leftover_resources import KINDS, ResourceKind, delete_resource, list_resources
+from agent.aws_trial.leftover_resources import KINDS_IN_DELETION_ORDER, ResourceKind, delete_resource, list_resources
 from agent.aws_trial.progress_report import TrialReport
 from agent.aws_trial.state_file import TrialState
 from agent.aws_trial.terraform import Terraform
@@ -72,7 +72,7 @@ class TrialTeardown:
             terminate_all(self._session, self._list_instances, self._report.waiting_for)
         with self._continuing_after_errors():
             self._terraform.destroy(self._session)
-        for kind in KINDS:
+        for kind in KINDS_IN_DELETION_ORDER:
             with self._continuing_after_errors():
                 self._delete_all(kind)
         return self._find_leftovers()
@@ -89,7 +89,7 @@ class TrialTeardown:
     def _find_leftovers(self) -> list[str]:
         self._report.progress("asking AWS what is left")
         leftovers = _describe_leftovers("instance", lambda: [instance.id for instance in self._list_instances()])
-        for kind in KINDS:
+        for kind in KINDS_IN_DELETION_ORDER:
             list_ids = partial(list_resources, self._session, kind, self._trial.name)
             leftovers += _describe_leftovers(kind.name, list_ids)
         return leftovers

@@ -58,14 +58,14 @@ _Reading = tuple[int, int, float]
 _NO_READING: Final[_Reading] = (0, 0, 0)
 
 
-def with_margin(used_bytes: int) -> int:
+def mib_with_margin(used_bytes: int) -> int:
     """Return the MiB to plan for a pod that was seen to use this many bytes, rounded up to ``STEP_MIB``."""
     return math.ceil(used_bytes * _MARGIN / MIB / STEP_MIB) * STEP_MIB
 
 
 def recommend_request_mib(used_bytes: int, limit_bytes: int) -> int:
     """Return the memory request to recommend, in MiB. ``limit_bytes`` is the pod's memory limit, or 0 for none."""
-    request_mib = with_margin(used_bytes)
+    request_mib = mib_with_margin(used_bytes)
     if limit_bytes:
         return min(request_mib, limit_bytes // MIB)  # Kubernetes rejects a request above the limit
     return request_mib
@@ -120,7 +120,7 @@ def _caps_on_full_node(node_bytes: float, usage: Iterable[tuple[Pod, int]]) -> d
         if used_bytes <= pod.requested_bytes:
             remaining_bytes -= pod.requested_bytes
         elif pod.is_daemonset_pod or used_bytes < small_pod_bytes:
-            remaining_bytes -= with_margin(used_bytes) * MIB
+            remaining_bytes -= mib_with_margin(used_bytes) * MIB
         else:
             usage_of_large_pods[pod.key] = used_bytes
     if not usage_of_large_pods:
@@ -219,7 +219,7 @@ def _current_peaks(
         used_bytes, requested_bytes, cap_mib = reading
         if used_bytes <= requested_bytes:
             continue
-        if counted_mib := int(min(with_margin(used_bytes), cap_mib)):
+        if counted_mib := int(min(mib_with_margin(used_bytes), cap_mib)):
             yield key, MemoryPeak(snapshot.now.date(), math.ceil(used_bytes / MIB), counted_mib)
 
 
@@ -350,7 +350,7 @@ def median_run_peak(
         return highest
 
     median_bytes = sorted(finished_bytes)[len(finished_bytes) // 2]
-    counted_mib = min(with_margin(median_bytes), highest.counted_mib)
+    counted_mib = min(mib_with_margin(median_bytes), highest.counted_mib)
     return MemoryPeak(highest.day, math.ceil(median_bytes / MIB), counted_mib)
 
 

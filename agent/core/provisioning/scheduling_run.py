@@ -39,7 +39,7 @@ from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 
 
-class PlannedNode(msgspec.Struct):
+class NodeToLaunch(msgspec.Struct):
     """A new node that the limits have allowed, and the pods that it is for."""
 
     offerings: OfferingIndex
@@ -59,7 +59,7 @@ class SchedulingRun(msgspec.Struct):
     daemon_rules: tuple[HostRule, ...]
     """The host rule of each DaemonSet's pods, in the order of each index's ``daemons``."""
     limits: LimitTracker
-    planned_nodes: list[PlannedNode] = []
+    planned_nodes: list[NodeToLaunch] = []
     blocked_ranks: set[int] = set()
     """The weight ranks whose pools can launch nothing more in this run."""
     avoided: tuple[CapacityError, ...] = ()

@@ -23,9 +23,9 @@ from agent.migration.userdata.kubelet_options import KubeletOptions
 from agent.migration.userdata.scripts_and_files import UserDataSource, quote_excerpt
 from agent.migration.userdata.shell_parser import (
     ParsedScript,
+    ScriptEdit,
     SimpleCommand,
     Statement,
-    TextEdit,
     apply_edits,
     expand_variables,
     known_variables,
@@ -170,7 +170,7 @@ class JoinRewriter:
 
     def _rewrite_script(self, source: UserDataSource, script: ParsedScript) -> str:
         """Return the script with its join replaced and its forbidden statements disabled. Collects kubelet flags."""
-        edits = [TextEdit(body.start, body.end, self.rewrite(inner)) for body, inner in source.here_documents]
+        edits = [ScriptEdit(body.start, body.end, self.rewrite(inner)) for body, inner in source.here_documents]
         handled_lines: list[int] = []  # these are not searched for kubelet flags
         removed_lines: list[int] = []  # these are, although they will not be in the new script
         for statement in script.statements:
@@ -253,7 +253,7 @@ class JoinRewriter:
                     self._has_join_configuration = True
         return has_configuration
 
-    def _join_edit(self, source: UserDataSource, statement: Statement) -> TextEdit | None:
+    def _join_edit(self, source: UserDataSource, statement: Statement) -> ScriptEdit | None:
         """Return the edit that replaces a statement's join command, or None if the statement does not join the node."""
         for command in statement.commands:
             kubeadm_index = self._kubeadm_join_index(command)
@@ -265,7 +265,7 @@ class JoinRewriter:
 
     def _rewrite_kubeadm_join(
         self, source: UserDataSource, statement: Statement, command: SimpleCommand, kubeadm_index: int
-    ) -> TextEdit:
+    ) -> ScriptEdit:
         """Return the edit that gives a ``kubeadm join`` Joinery's token, or that disables it if it cannot get one."""
         location = source.location(statement.line)
         self._read_join_flags(command.words[kubeadm_index:], location)
@@ -277,9 +277,9 @@ class JoinRewriter:
         self.notes.append(f"{location}: kubeadm join now gets address, node name and a {FRESH_TOKEN_PHRASE}")
         old_program = command.words[kubeadm_index]
         program = old_program if old_program.endswith("kubeadm") else "kubeadm"  # keeps a path, but not a variable
-        return TextEdit(command.starts[kubeadm_index], command.end, f"{program} {self._join_arguments()}")
+        return ScriptEdit(command.starts[kubeadm_index], command.end, f"{program} {self._join_arguments()}")
 
-    def _rewrite_indirect_join(self, source: UserDataSource, statement: Statement) -> TextEdit:
+    def _rewrite_indirect_join(self, source: UserDataSource, statement: Statement) -> ScriptEdit:
         """Return the edit that replaces a whole statement for which ``_joins_indirectly`` is true."""
         self.has_found_join = True
         # If the userData never mentions kubeadm, it may not be installed yet. Joinery then joins the node afterwards.
@@ -382,7 +382,7 @@ class JoinRewriter:
                 arguments += f' --{name}="{value}"'
         return arguments
 
-    def _disabling_edit(self, statement: Statement, location: str) -> TextEdit | None:
+    def _disabling_edit(self, statement: Statement, location: str) -> ScriptEdit | None:
         """Return an edit that replaces the statement by ``true`` if it must not run on Joinery's nodes, else None.
 
         Also collects the labels and taints that the statement sets with kubectl.
@@ -431,8 +431,8 @@ def _reasons_to_forbid(command: SimpleCommand) -> list[str]:
     return [reason for pattern, reason in _REASON_BY_FORBIDDEN_COMMAND.items() if pattern.match(command_line)]
 
 
-def _replace_statement(statement: Statement, text: str) -> TextEdit:
-    return TextEdit(statement.start, statement.end, text)
+def _replace_statement(statement: Statement, text: str) -> ScriptEdit:
+    return ScriptEdit(statement.start, statement.end, text)
 
 
 def _mentions_kubeadm(source: UserDataSource) -> bool:

@@ -40,7 +40,7 @@ _MASK: Final = re.compile(r"\$__(\d+)__")
 """Finds a placeholder of ``mask_substitutions``, such as ``$__0__``."""
 
 
-class TextEdit(NamedTuple):
+class ScriptEdit(NamedTuple):
     """A replacement for the characters from ``start`` to ``end``."""
 
     start: int
@@ -170,7 +170,7 @@ class ParsedScript:
         return SimpleCommand(tuple(words[program_index:]), starts, word_nodes[-1].end_byte)
 
 
-def apply_edits(text: str, edits: Iterable[TextEdit]) -> str:
+def apply_edits(text: str, edits: Iterable[ScriptEdit]) -> str:
     """Return the text with these edits applied. An edit that starts inside another one is dropped."""
     pieces: list[str] = []
     position = 0
@@ -232,7 +232,7 @@ def mask_substitutions(text: str) -> tuple[str, Callable[[str], str]]:
 def _parse(text: str, bodies: Iterable[HereDocumentBody]) -> Node:
     """Return the root of the script's syntax tree, whose byte offsets are also offsets into ``text``."""
     # The parser fails on some here-documents, so their bodies are overwritten with as many harmless characters.
-    fillers = (TextEdit(body.start, body.end, re.sub(r"[^\n]", "x", text[body.start : body.end])) for body in bodies)
+    fillers = (ScriptEdit(body.start, body.end, re.sub(r"[^\n]", "x", text[body.start : body.end])) for body in bodies)
     # It counts bytes, so each character outside ASCII becomes one question mark.
     ascii_text = apply_edits(text, fillers).encode("ascii", "replace")
     return _PARSER.parse(ascii_text + b"\n").root_node
