@@ -67,10 +67,13 @@ def _delete_old_sourceignore(directory: GitDirectory, notes: list[str]) -> None:
 def with_empty_list(text: str) -> str | None:
     """Return the text of a valid settings file with the fields of an empty List. Every other character is kept.
 
-    Returns None if the result would not parse to the same settings.
+    Returns None if the text has no mapping, or if the result would not parse to the same settings.
     """
     with suppress(yaml.YAMLError, SettingsError):
-        root = next(node for node in yaml.compose_all(text, yaml.SafeLoader) if isinstance(node, yaml.MappingNode))
+        documents = yaml.compose_all(text, yaml.SafeLoader)
+        root = next((node for node in documents if isinstance(node, yaml.MappingNode)), None)
+        if root is None:
+            return None
         has_fields_already = any(key.value == "kind" for key, _ in root.value)
         if has_fields_already:
             return text

@@ -151,6 +151,16 @@ def test_sourceignore_is_kept_if_adding_list_fields_would_change_a_setting(repos
     assert flux_build(repository, "joinery") == {"NodePool", "EC2NodeClass"}
 
 
+@pytest.mark.parametrize("text", ["", "# only a comment\n", "---\n", "- a list\n"])
+def test_settings_file_without_a_mapping_is_kept_and_gets_a_note(text, tmp_path):
+    settings_path = tmp_path / "joinery/agent.yaml"
+    settings_path.parent.mkdir()
+    settings_path.write_text(text)
+    [note] = upgrade(tmp_path)
+    assert "add these fields" in note
+    assert settings_path.read_text() == text
+
+
 def test_commands_that_read_directory_still_recognize_settings_file(repository):
     upgrade(repository)
     folder = repository / "joinery"
