@@ -121,9 +121,11 @@ def build_empty_snapshot(api: KubeApi, path: str) -> tuple[Snapshot, str]:
     if settings is None and (cluster_copy := read_settings_copy(api)) is not None:
         settings = cluster_copy.for_decisions
     if settings is not None:
-        # The permission counts as missing only if the settings need it.
-        may_patch_pods = may_hand_over or not settings.hand_over
-        return Snapshot(utc_now(), ClusterIdentity("", ""), settings, may_patch_pods=may_patch_pods), ""
+        snapshot = Snapshot(utc_now(), ClusterIdentity("", ""), settings)
+        # Without handOver the daemon needs no permission to patch pods, so none is reported as missing.
+        if settings.hand_over and not may_hand_over:
+            snapshot = replace(snapshot, may_patch_pods=False)
+        return snapshot, ""
 
     hand_overs = f"{'with' if may_hand_over else 'without'} hand-overs"
     if is_granted is None:

@@ -55,12 +55,10 @@ class PodMetricsCache:
         This has to happen in the watch: a StatefulSet deletes its evicted pod at once, so cycles rarely see that pod.
         """
         return tuple(
-            msgspec.structs.replace(watch, decode=self._decode_and_record) if watch.name == PODS.key else watch
+            msgspec.structs.replace(watch, on_decoded=self._record_if_evicted) if watch.name == PODS.key else watch
             for watch in watches
         )
 
-    def _decode_and_record(self, raw: bytes | msgspec.Raw) -> Pod:
-        pod: Pod = PODS.decode(raw)
+    def _record_if_evicted(self, pod: Pod) -> None:
         if pod.eviction:
             self.evicted.append(pod)
-        return pod

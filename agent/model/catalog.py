@@ -10,7 +10,7 @@ cycle. It can refer to ``InstanceTypeCatalog.as_tuple`` instead.
 
 from collections.abc import Callable, Hashable, Iterable
 from functools import cached_property
-from typing import Any, Final, cast
+from typing import Any, Final, Self, cast
 
 from agent.model import names
 from agent.model.ec2 import InstanceType
@@ -46,6 +46,14 @@ class RecentResultsCache[Key, T]:
 class InstanceTypeCatalog(tuple[InstanceType, ...]):  # noqa: SLOT001 - cached_property needs a __dict__
     """The instance types of one EC2NodeClass. It compares equal to a plain tuple of them, and is encoded as one."""
 
+    indexes: RecentResultsCache[Any, Any]
+    """The cache for the indexes of offerings that recent decisions have built."""
+
+    def __new__(cls, types: Iterable[InstanceType] = (), indexes: RecentResultsCache[Any, Any] | None = None) -> Self:
+        catalog = super().__new__(cls, types)
+        catalog.indexes = RecentResultsCache() if indexes is None else indexes
+        return catalog
+
     @staticmethod
     def of(types: Iterable[InstanceType]) -> InstanceTypeCatalog:
         """Return ``types`` itself if it is an ``InstanceTypeCatalog``, which keeps its caches, or else a new one."""
@@ -75,11 +83,6 @@ class InstanceTypeCatalog(tuple[InstanceType, ...]):  # noqa: SLOT001 - cached_p
             names.ZONE_ID: {offering.zone_id for offering in offerings} - {""},
             names.CAPACITY_TYPE: {offering.capacity_type for offering in offerings},
         }
-
-    @cached_property
-    def indexes(self) -> RecentResultsCache[Any, Any]:
-        """The cache for the indexes of offerings that recent decisions have built."""
-        return RecentResultsCache()
 
     @cached_property
     def _edited_catalogs(self) -> RecentResultsCache[tuple[InstanceType, ...], InstanceTypeCatalog]:
@@ -114,7 +117,7 @@ class InstanceTypeCatalog(tuple[InstanceType, ...]):  # noqa: SLOT001 - cached_p
         returned, so that its cached results are reused.
         """
         edited_types = tuple(types)
-        catalog = self if edited_types == self else self._edited_catalogs.get(edited_types, InstanceTypeCatalog)
+        if edited_types == self:
+            return self
         # Share one cache of indexes, so that edited catalogs do not multiply the memory that indexes take.
-        catalog.indexes = self.indexes
-        return catalog
+        return self._edited_catalogs.get(edited_types, lambda key: InstanceTypeCatalog(key, indexes=self.indexes))

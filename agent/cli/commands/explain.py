@@ -8,13 +8,13 @@ An explanation has up to two parts:
 
 Each part is printed even if the other is not available. So a pod that was deleted an hour ago is still explained.
 
-In this module, ``kind`` is one of the values of ``_KIND_BY_SPELLING``, and the ``name`` of a namespaced object is
-``namespace/name``.
+In this module, the ``name`` of a namespaced object is ``namespace/name``.
 """
 
 import os
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
 
@@ -57,39 +57,40 @@ Examples:
   joinery explain provreq/ml/train-1
   joinery explain pod/scan-worker-0 -f examples/worker-scalable.yaml -f examples/five-scan-workers.yaml
 """
-_KIND_BY_SPELLING = {
-    "pod": "pod",
-    "pods": "pod",
-    "po": "pod",
-    **dict.fromkeys(("deployment", "deployments", "deploy", "deployment.apps", "deployments.apps"), "Deployment"),
-    **dict.fromkeys(("statefulset", "statefulsets", "sts", "statefulset.apps", "statefulsets.apps"), "StatefulSet"),
-    **dict.fromkeys(("job", "jobs", "job.batch", "jobs.batch"), "Job"),
-    **dict.fromkeys(("cronjob", "cronjobs", "cj", "cronjob.batch", "cronjobs.batch"), "CronJob"),
-    "node": "node",
-    "nodes": "node",
-    "no": "node",
-    "nodeclaim": "node",
-    "nodeclaims": "node",
-    "nodeclaim.karpenter.sh": "node",
-    "nodeclaims.karpenter.sh": "node",
-    "nodepool": "nodepool",
-    "nodepools": "nodepool",
-    "nodepool.karpenter.sh": "nodepool",
-    "nodepools.karpenter.sh": "nodepool",
-    "provreq": "request",
-    "provreqs": "request",
-    "provisioningrequest": "request",
-    "provisioningrequests": "request",
-    "provisioningrequest.autoscaling.x-k8s.io": "request",
-    "provisioningrequests.autoscaling.x-k8s.io": "request",
-}
-"""The spellings that kubectl accepts, in lower case. A NodeClaim stands for its node.
 
-Workloads map to their Kubernetes kind, because it is compared with the kinds in the snapshot and in the record.
-"""
-_WORKLOAD_KINDS = frozenset({"Deployment", "StatefulSet", "Job", "CronJob"})
-_KINDS_WITH_HISTORY = frozenset({"pod", "node", *_WORKLOAD_KINDS})
-_NAMESPACED_KINDS = frozenset({"pod", "request", *_WORKLOAD_KINDS})
+
+class _Kind(StrEnum):
+    """A kind that can be explained. The value is its name in messages, and in the snapshot and the record."""
+
+    POD = "pod"
+    DEPLOYMENT = "Deployment"
+    STATEFUL_SET = "StatefulSet"
+    JOB = "Job"
+    CRON_JOB = "CronJob"
+    NODE = "node"
+    NODEPOOL = "NodePool"
+    REQUEST = "ProvisioningRequest"
+
+
+_KIND_BY_SPELLING = {
+    **dict.fromkeys(("pod", "pods", "po"), _Kind.POD),
+    **dict.fromkeys(("deployment", "deployments", "deploy", "deployment.apps", "deployments.apps"), _Kind.DEPLOYMENT),
+    **dict.fromkeys(
+        ("statefulset", "statefulsets", "sts", "statefulset.apps", "statefulsets.apps"), _Kind.STATEFUL_SET
+    ),
+    **dict.fromkeys(("job", "jobs", "job.batch", "jobs.batch"), _Kind.JOB),
+    **dict.fromkeys(("cronjob", "cronjobs", "cj", "cronjob.batch", "cronjobs.batch"), _Kind.CRON_JOB),
+    **dict.fromkeys(("node", "nodes", "no"), _Kind.NODE),
+    **dict.fromkeys(("nodeclaim", "nodeclaims", "nodeclaim.karpenter.sh", "nodeclaims.karpenter.sh"), _Kind.NODE),
+    **dict.fromkeys(("nodepool", "nodepools", "nodepool.karpenter.sh", "nodepools.karpenter.sh"), _Kind.NODEPOOL),
+    **dict.fromkeys(("provreq", "provreqs", "provisioningrequest", "provisioningrequests"), _Kind.REQUEST),
+    "provisioningrequest.autoscaling.x-k8s.io": _Kind.REQUEST,
+    "provisioningrequests.autoscaling.x-k8s.io": _Kind.REQUEST,
+}
+"""The spellings that kubectl accepts, in lower case. A NodeClaim stands for its node."""
+_WORKLOAD_KINDS = frozenset({_Kind.DEPLOYMENT, _Kind.STATEFUL_SET, _Kind.JOB, _Kind.CRON_JOB})
+_KINDS_WITH_HISTORY = frozenset({_Kind.POD, _Kind.NODE, *_WORKLOAD_KINDS})
+_NAMESPACED_KINDS = frozenset({_Kind.POD, _Kind.REQUEST, *_WORKLOAD_KINDS})
 _TARGET_FORMS = (
     "pod/NAME, pod/NAMESPACE/NAME, deployment/NAME, statefulset/NAME, node/NAME, nodepool/NAME or provreq/NAME"
 )
@@ -99,12 +100,12 @@ _MAX_SUGGESTIONS = 5
 """The most names that a "did you mean" hint lists."""
 
 
-class ObjectArgument(click.ParamType[tuple[str, str]]):
+class ObjectArgument(click.ParamType[tuple[_Kind, str]]):
     """An argument of the form ``KIND/NAME``, ``KIND/NAMESPACE/NAME`` for a namespaced kind, or a node's name."""
 
     name = "target"
 
-    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, str]:
+    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> tuple[_Kind, str]:
         """Split the argument into (kind, name), where the name may include its namespace.
 
         Fails with a usage error if the argument is malformed.
@@ -112,7 +113,7 @@ class ObjectArgument(click.ParamType[tuple[str, str]]):
         spelling, *name_parts = value.split("/")
         kind = _KIND_BY_SPELLING.get(spelling.lower())
         if spelling and kind is None and not name_parts:
-            return "node", value
+            return _Kind.NODE, value
         allowed_part_counts = {1, 2} if kind in _NAMESPACED_KINDS else {1}
         if kind is None or not all(name_parts) or len(name_parts) not in allowed_part_counts:
             self.fail(f'"{value}" is not {_TARGET_FORMS}', param, ctx)
@@ -155,10 +156,7 @@ def explain(
 
     Exit codes: 0 explained, 1 faults in the input or no such object, 64 wrong usage.
     """
-    argument = target if name is None else f"{target}/{name}"
-    kind, name = ObjectArgument().convert(argument, None, click.get_current_context())
-    if kind in _NAMESPACED_KINDS:
-        name = _qualified_name(name, namespace)
+    kind, object_name = _parse_target(target if name is None else f"{target}/{name}", namespace)
     history = (
         _read_history(plan_input, record, folder or default_git_directory()) if kind in _KINDS_WITH_HISTORY else None
     )
@@ -168,7 +166,7 @@ def explain(
     except click.ClickException:
         # The past is needed most when something is down, so print it before the error.
         if history is not None and output == "text":
-            recorded_past = _past_of(history, kind, name, snapshot=None)
+            recorded_past = _past_of(history, kind, object_name, snapshot=None)
             if recorded_past.events:
                 click.echo(_past_text(recorded_past), nl=False)
         raise
@@ -176,17 +174,27 @@ def explain(
     past = None
     if history is not None:
         history.now = result.snapshot.now  # a saved snapshot is explained as of its own time
-        past = _past_of(history, kind, name, result.snapshot)
-    relevant_result = msgspec.structs.replace(result, plan=_relevant_plan(result, kind, name))
-    plan_options.print_notes(plan_input, relevant_result, shows_prices=bool(result.snapshot.pools) or kind == "node")
+        past = _past_of(history, kind, object_name, result.snapshot)
+    relevant_result = msgspec.structs.replace(result, plan=_relevant_plan(result, kind, object_name))
+    plan_options.print_notes(
+        plan_input, relevant_result, shows_prices=bool(result.snapshot.pools) or kind is _Kind.NODE
+    )
 
     try:
-        explanation = _explain_present(plan_input, result, kind, name)
+        explanation = _explain_present(plan_input, result, kind, object_name)
     except _Absent as absent:
         if past is None or not past.events:
-            raise _absence_error(absent, history, result.snapshot, is_bare_name=name == target) from None
+            raise _absence_error(absent, history, result.snapshot, is_bare_name=object_name == target) from None
         explanation = _explain_absence(absent, history)
     _print_explanation(explanation, past, output)
+
+
+def _parse_target(argument: str, namespace: str | None) -> tuple[_Kind, str]:
+    """Return the kind and the name of the object to explain. Raises ``UsageError``."""
+    kind, name = ObjectArgument().convert(argument, None, click.get_current_context())
+    if kind in _NAMESPACED_KINDS:
+        return kind, _qualified_name(name, namespace)
+    return kind, name
 
 
 class _Explanation(NamedTuple):
@@ -200,7 +208,7 @@ class _Explanation(NamedTuple):
 class _Absent(Exception):  # noqa: N818 - a state, not an error
     """The cluster has no such object, or the workload has no pods."""
 
-    kind: str
+    kind: _Kind
     name: str
     existing_names: Sequence[str]
     """The names of the cluster's objects of that kind. They include ``name`` only for a workload without pods."""
@@ -229,31 +237,33 @@ def _print_explanation(explanation: _Explanation, past: ObjectHistory | None, ou
     click.echo(text, nl=False)
 
 
-def _explain_present(plan_input: PlanInput, result: PlanResult, kind: str, name: str) -> _Explanation:
+def _explain_present(plan_input: PlanInput, result: PlanResult, kind: _Kind, name: str) -> _Explanation:
     """Explain the object as it is now. Raises ``_Absent``."""
     width = terminal_width()
-    if kind == "pod":
-        return _explain_single_pod(plan_input, result, name, width)
-    if kind in _WORKLOAD_KINDS:
-        return _explain_workload(plan_input, result, kind, name, width)
-    if kind == "request":
-        return _explain_request(result.snapshot, result.plan, name, width)
-    if kind == "node":
-        return _explain_node_or_claim(result.snapshot, result.plan, name, width)
-    return _explain_nodepool(result.snapshot, result.plan, name, width)
+    match kind:
+        case _Kind.POD:
+            return _explain_single_pod(plan_input, result, name, width)
+        case _Kind.DEPLOYMENT | _Kind.STATEFUL_SET | _Kind.JOB | _Kind.CRON_JOB:
+            return _explain_workload(plan_input, result, kind, name, width)
+        case _Kind.REQUEST:
+            return _explain_request(result.snapshot, result.plan, name, width)
+        case _Kind.NODE:
+            return _explain_node_or_claim(result.snapshot, result.plan, name, width)
+        case _Kind.NODEPOOL:
+            return _explain_nodepool(result.snapshot, result.plan, name, width)
 
 
 def _explain_single_pod(plan_input: PlanInput, result: PlanResult, key: str, width: int | None) -> _Explanation:
     snapshot = result.snapshot
     explained = explain_pod(snapshot, result.plan, PodKey(key))
     if explained is None:
-        raise _Absent("pod", key, [pod.key for pod in snapshot.pods])
+        raise _Absent(_Kind.POD, key, [pod.key for pod in snapshot.pods])
     effects = _disruption_effects(plan_input, snapshot, {key}) if explained.state == "Running" else None
     return _Explanation(rendered.pod_text(explained, width, effects), rendered.pod_json(explained, effects))
 
 
 def _explain_workload(
-    plan_input: PlanInput, result: PlanResult, kind: str, key: str, width: int | None
+    plan_input: PlanInput, result: PlanResult, kind: _Kind, key: str, width: int | None
 ) -> _Explanation:
     """Explain the workload's pod that is worst off, and what disruptions do to its pods."""
     snapshot = result.snapshot
@@ -286,7 +296,7 @@ def _explain_request(snapshot: Snapshot, plan: Plan, key: str, width: int | None
         if progress.request.key == key:
             text = rendered.wrap_long_lines(rendered.request_text(progress, snapshot, plan), width)
             return _Explanation(text, rendered.request_json(progress, snapshot, plan))
-    raise _Absent("ProvisioningRequest", key, [progress.request.key for progress in all_progress])
+    raise _Absent(_Kind.REQUEST, key, [progress.request.key for progress in all_progress])
 
 
 def _explain_node_or_claim(snapshot: Snapshot, plan: Plan, name: str, width: int | None) -> _Explanation:
@@ -294,7 +304,7 @@ def _explain_node_or_claim(snapshot: Snapshot, plan: Plan, name: str, width: int
     if explained is None:
         node_names = [node.name for node in snapshot.nodes]
         claim_names = [claim.name for claim in snapshot.claims]
-        raise _Absent("node", name, [*node_names, *claim_names])
+        raise _Absent(_Kind.NODE, name, [*node_names, *claim_names])
     if explained.state == "Fixed":
         explained = _with_removal_blocker(snapshot, explained)
     return _Explanation(rendered.wrap_long_lines(node_text(explained), width), node_json(explained))
@@ -303,7 +313,7 @@ def _explain_node_or_claim(snapshot: Snapshot, plan: Plan, name: str, width: int
 def _explain_nodepool(snapshot: Snapshot, plan: Plan, name: str, width: int | None) -> _Explanation:
     explained = explain_pool(snapshot, plan, name)
     if explained is None:
-        raise _Absent("NodePool", name, [pool.name for pool in snapshot.pools])
+        raise _Absent(_Kind.NODEPOOL, name, [pool.name for pool in snapshot.pools])
     return _Explanation(rendered.wrap_long_lines(rendered.pool_text(explained), width), rendered.pool_json(explained))
 
 
@@ -313,7 +323,7 @@ def _explain_absence(absent: _Absent, history: RecordedHistory | None) -> _Expla
     message = absent.message
     # A builder is an instance that bakes an AMI. It has no object in the cluster, so without the daemon only the
     # record knows that it runs.
-    if absent.kind == "node" and history is not None and history.has_running_builder(absent.name):
+    if absent.kind is _Kind.NODE and history is not None and history.has_running_builder(absent.name):
         state = "Builder"
         message = f"instance {absent.name} is a builder, not a node"
     document = {"apiVersion": API_VERSION, "kind": "Explanation", "state": state, "message": message}
@@ -345,7 +355,7 @@ def _with_removal_blocker(snapshot: Snapshot, explained: NodeExplanation) -> Nod
     return msgspec.structs.replace(explained, message=f"{explained.message}. {addition}")
 
 
-def _pods_by_workload(snapshot: Snapshot, kind: str) -> dict[str, list[Pod]]:
+def _pods_by_workload(snapshot: Snapshot, kind: _Kind) -> dict[str, list[Pod]]:
     """Return the active pods of each workload of this kind, by ``namespace/name``. A list may be empty."""
     cluster = ClusterState.of(snapshot)
     pods_by_workload: dict[str, list[Pod]] = {}
@@ -387,20 +397,20 @@ def _disruption_effects(
     return next(iter(effects), None)
 
 
-def _relevant_plan(result: PlanResult, kind: str, name: str) -> Plan:
+def _relevant_plan(result: PlanResult, kind: _Kind, name: str) -> Plan:
     """Return the part of the plan that concerns the explained object, so that no note is about another one."""
     plan = result.plan
-    if kind == "request":
+    if kind is _Kind.REQUEST:
         return plan
     pod_keys: set[str] = set()
-    if kind == "pod":
+    if kind is _Kind.POD:
         pod_keys = {name}
     elif kind in _WORKLOAD_KINDS:
         pod_keys = {pod.key for pod in _pods_by_workload(result.snapshot, kind).get(name, ())}
 
     launches = [launch for launch in plan.launches if launch.draft.pool == name or not pod_keys.isdisjoint(launch.pods)]
     placements = [placement for placement in plan.placements if placement.pod in pod_keys]
-    failures = [failure for failure in plan.scheduling_failures if failure.pod in pod_keys or kind == "nodepool"]
+    failures = [failure for failure in plan.scheduling_failures if failure.pod in pod_keys or kind is _Kind.NODEPOOL]
     notices = []
     for notice in plan.notices:
         subject = "/".join(part for part in (notice.namespace, notice.name) if part)
@@ -455,9 +465,9 @@ def _read_history(plan_input: PlanInput, record: Path | None, folder: Path) -> R
     return history
 
 
-def _past_of(history: RecordedHistory, kind: str, name: str, snapshot: Snapshot | None) -> ObjectHistory:
+def _past_of(history: RecordedHistory, kind: _Kind, name: str, snapshot: Snapshot | None) -> ObjectHistory:
     """Return the object's past. If the object still exists, the snapshot helps to find more of it."""
-    if kind == "node":
+    if kind is _Kind.NODE:
         claims = snapshot.claims if snapshot is not None else ()
         claim_names = [claim.name for claim in claims if claim.node_name == name]
         return history.of_node(name, *claim_names)
@@ -495,7 +505,7 @@ def _absence_error(
     if is_bare_name:
         pod_keys: set[str] = {pod.key for pod in snapshot.pods}
         if history is not None:
-            pod_keys.update(history.names("pod"))
+            pod_keys.update(history.names(_Kind.POD))
         if matching_keys := [key for key in pod_keys if key.partition("/")[2] == absent.name]:
             return click.ClickException(f"there is no node {absent.name} (did you mean pod/{min(matching_keys)}?)")
 

@@ -80,9 +80,7 @@ def plan(
     if edits or removed:
         if what != "all" or save is not None:
             raise click.UsageError("--what and --save are for a plan without --with and --without")
-        has_no_effect = _print_effect_of_edits(plan_input, plan_options.ProposedEdits(edits, removed), output)
-        if detailed_exitcode and not has_no_effect:
-            raise click.exceptions.Exit(_EXIT_CODE_CHANGES)
+        _plan_edits(plan_input, plan_options.ProposedEdits(edits, removed), output, detailed_exitcode=detailed_exitcode)
         return
 
     result = plan_options.load_and_plan(plan_input, disrupt=what != "provision")
@@ -115,11 +113,10 @@ def _save_snapshot(snapshot: Snapshot, file: str) -> None:
         raise click.ClickException(f"{file}: cannot be written: {describe_os_error(error)}") from error
 
 
-def _print_effect_of_edits(plan_input: PlanInput, edits: plan_options.ProposedEdits, output: str) -> bool:
-    """Forecast the cluster with and without the edits, and print the difference.
-
-    Returns True if the edits are known to make no difference.
-    """
+def _plan_edits(
+    plan_input: PlanInput, edits: plan_options.ProposedEdits, output: str, *, detailed_exitcode: bool
+) -> None:
+    """Run the command for --with and --without: print how the forecast differs with the edits."""
     from agent.cli.planning.snapshot_input import read_edited_snapshots  # noqa: PLC0415 - slow imports, needed only for edits
     from agent.core.forecast.future_cycles import compare_forecasts, run_forecast  # noqa: PLC0415
     from agent.report.plans import forecast_text  # noqa: PLC0415
@@ -151,7 +148,9 @@ def _print_effect_of_edits(plan_input: PlanInput, edits: plan_options.ProposedEd
         text = forecast_text.render(before, after, changes, colour=use_color, unknown=snapshots.not_looked_up)
         echo(text, nl=False, color=use_color)
     # What the edits select in EC2, such as subnets, is not looked up, so the effect of such an edit is unknown.
-    return changes.is_empty and not snapshots.displaced_pods and not snapshots.not_looked_up
+    may_have_effect = snapshots.not_looked_up or snapshots.displaced_pods or not changes.is_empty
+    if detailed_exitcode and may_have_effect:
+        raise click.exceptions.Exit(_EXIT_CODE_CHANGES)
 
 
 def _should_use_color() -> bool:

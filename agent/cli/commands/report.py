@@ -53,6 +53,7 @@ from agent.report.records.demand_record import RecordedDemand, demand_path, read
 from agent.report.records.dry_run_recorder import read_dry_run_lines
 from agent.report.records.dry_run_totals import DryRunTotals, sum_dry_run
 from agent.report.records.jsonl_file import read_lines
+from agent.report.records.replay_comparison import BeforeAndAfter
 
 _SHIPPED_PRICES_NOTE: Final = (
     "these are the prices that come with Joinery, with spot at the on-demand price, its maximum; without -f, where the "
@@ -69,9 +70,9 @@ class _Comparison(NamedTuple):
     """Without the edits."""
     after: ReplayResult
     """With the edits."""
-    fixed_prices: tuple[int, int]
+    fixed_prices: BeforeAndAfter
     """The total price of the fixed nodes before and after, in nano-dollars per hour."""
-    unpriced_counts: tuple[int, int]
+    unpriced_counts: BeforeAndAfter
     """The number of fixed nodes without a known price, before and after."""
 
 
@@ -375,8 +376,12 @@ def _replay_before_and_after(
     return _Comparison(
         before,
         after,
-        fixed_prices=(_hourly_price(list_prices, demand.fixed), _hourly_price(list_prices, remaining_fixed)),
-        unpriced_counts=(_count_unpriced(list_prices, demand.fixed), _count_unpriced(list_prices, remaining_fixed)),
+        fixed_prices=BeforeAndAfter(
+            _hourly_price(list_prices, demand.fixed), _hourly_price(list_prices, remaining_fixed)
+        ),
+        unpriced_counts=BeforeAndAfter(
+            _count_unpriced(list_prices, demand.fixed), _count_unpriced(list_prices, remaining_fixed)
+        ),
     )
 
 

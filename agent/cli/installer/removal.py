@@ -67,6 +67,7 @@ def uninstall_over_ssh(
     except (*EXPECTED_ERRORS, click.ClickException) as error:
         raise error_with_outcome(error, "Nothing was changed.") from error
 
+    rejection: InstallError | None = None
     try:
         for host in hosts:
             run_script_on(host.destination, "stopping the daemon", STOP_SCRIPT)
@@ -80,16 +81,18 @@ def uninstall_over_ssh(
         except InstallError as error:  # a node was launched in the meantime, or another daemon is running
             for host in hosts:
                 run_script_on(host.destination, "starting the daemon", START_SCRIPT)
-            raise error_with_outcome(error, "Nothing was removed, and the daemons run again.") from error
-        echo("\n".join(result_lines))
-
-        for host in hosts:
-            run_script_on(host.destination, "removing the files", REMOVE_SCRIPT)
-            echo(f"ok  {host.destination} no longer has Joinery")
+            rejection = error
+        else:
+            echo("\n".join(result_lines))
+            for host in hosts:
+                run_script_on(host.destination, "removing the files", REMOVE_SCRIPT)
+                echo(f"ok  {host.destination} no longer has Joinery")
     except EXPECTED_ERRORS as error:
         raise error_with_outcome(
             error, "The removal is not complete. To finish it, run the same command again."
         ) from error
+    if rejection is not None:
+        raise error_with_outcome(rejection, "Nothing was removed, and the daemons run again.") from rejection
     return installed_settings
 
 

@@ -6,6 +6,7 @@ any other value that would move a CSR forward.
 """
 
 from collections import Counter
+from typing import Final
 
 from agent.core.admission import serving_certificates
 from agent.core.admission.client_certificates import (
@@ -20,6 +21,9 @@ from agent.model.actions import ReviewCertificate
 from agent.model.kubernetes import CertificateRequest
 from agent.model.plan import Snapshot
 from agent.model.reasons import Reason
+
+_REVIEW_REASON_CODE: Final = "CertificateApproved"
+"""The code of every review, whatever its verdict will be. Users' programs read reason codes, so it keeps this value."""
 
 
 def plan_csr_reviews(cluster: ClusterState) -> tuple[ReviewCertificate, ...]:
@@ -56,6 +60,6 @@ def _names_expected_to_join(snapshot: Snapshot) -> set[str]:
 
 
 def _review_action(request: CertificateRequest) -> ReviewCertificate:
-    """Return the action that reviews the CSR. Despite its reason code, the verdict is only reached when it runs."""
-    reason = Reason("CertificateApproved", f"{request.username} requests a certificate for {request.common_name}")
+    """Return the action that reviews the CSR. The verdict is reached when the action runs."""
+    reason = Reason(_REVIEW_REASON_CODE, f"{request.username} requests a certificate for {request.common_name}")
     return ReviewCertificate(reason=reason, request=object_ref(request.meta), common_name=request.common_name)

@@ -37,7 +37,7 @@ from agent.core.consolidation.savings import (
     hourly_saving,
     total_price,
 )
-from agent.core.consolidation.underutilized_nodes import ConsolidationStrategy, has_job_pods
+from agent.core.consolidation.underutilized_nodes import ConsolidationStrategy
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
@@ -184,7 +184,7 @@ class ConsolidationSearch(ConsolidationStrategy):
 
     def _might_shrink(self, candidate: Candidate) -> bool:
         """Return whether a cheaper node might do if other nodes took some of the pods. No Job is restarted for that."""
-        if len(candidate.pods) <= 1 or has_job_pods(candidate):
+        if len(candidate.pods) <= 1 or candidate.has_job_pods:
             return False
         if self.utilization(candidate) > _MAX_UTILIZATION_TO_SHRINK:
             return False

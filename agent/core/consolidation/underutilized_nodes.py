@@ -108,7 +108,7 @@ class ConsolidationStrategy(ABC):
         set, only the nodes that run Job pods are tried, and otherwise only the others.
         """
         ranked_names = {candidate.node.name for candidate in ranked}
-        eligible = [candidate for candidate in ranked if has_job_pods(candidate) == with_jobs]
+        eligible = [candidate for candidate in ranked if candidate.has_job_pods == with_jobs]
         to_remove = list(self._within_budgets(eligible))
 
         def plan_for(nodes: Sequence[Candidate]) -> Replacement | None:
@@ -214,10 +214,6 @@ class ConsolidationStrategy(ABC):
                     best_saving = saving
                     best_nodes = candidates[:node_count]
         return best_saving, best_nodes
-
-
-def has_job_pods(candidate: Candidate) -> bool:
-    return candidate.job_rank > -inf  # see ``Candidate.job_rank``
 
 
 def has_few_long_running_pods(candidate: Candidate) -> bool:

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.core.devices.allocation import DeviceInventory
+from agent.core.devices.allocation import ClaimVariant, DeviceInventory
 from agent.core.devices.claims_as_resources import ClaimRegistry
 from agent.core.devices.device_index import DeviceIndex
 from agent.core.devices.pod_claims import PodClaimsIndex
@@ -54,6 +54,14 @@ class _RegisteredNode(NamedTuple):
     claim: NodeClaim
     node: Node
     registered_at: datetime
+
+
+class _DeviceNeed(NamedTuple):
+    """A resource, and the ways in which devices can provide it."""
+
+    resource: str
+    variants: tuple[ClaimVariant, ...]
+    """Empty for a driver's device count, and for a ``DIGEST`` that stands for no known ResourceClaims."""
 
 
 class DriverFailureDetector:
@@ -115,7 +123,8 @@ class DriverFailureDetector:
             if is_recorded:
                 continue
 
-            has_working_node = bool(self._working_nodes(pool, failure.resource))
+            need = self._register_need(failure.resource)
+            has_working_node = any(self._node_provides(other.node, need) for other in self._up_to_date_nodes(pool))
             if has_working_node and cluster.snapshot.now >= failure.failed_at + _SHORT_PAUSE:
                 continue  # the pause would already be over
             pauses[key] = _new_pause(cluster, pool, failure, has_working_node=has_working_node)
@@ -126,7 +135,11 @@ class DriverFailureDetector:
         for key, pause in pauses.items():
             if pause.until <= now:
                 continue
-            working_nodes = self._working_nodes(self._cluster.pools_by_name[pause.pool], resource_of_pause_key(key))
+            pool_nodes = self._up_to_date_nodes(self._cluster.pools_by_name[pause.pool])
+            if not pool_nodes:
+                continue
+            need = self._register_need(resource_of_pause_key(key))
+            working_nodes = [registered for registered in pool_nodes if self._node_provides(registered.node, need)]
             has_recovered = any(working.claim.name == pause.claim for working in working_nodes)
             has_newer_working_node = any(working.registered_at > pause.ended_at for working in working_nodes)
             if has_recovered or has_newer_working_node:
@@ -141,13 +154,16 @@ class DriverFailureDetector:
         expected = self._expected_inventory(claim).free
         tainted_resources = {DEVICE_RESOURCE_PREFIX + device.driver for device in expected if device.taints}
         for resource, _ in claim.requests.extended:
-            # A DeviceTaintRule for all new nodes stops launches by itself. A pause would outlast the rule.
-            if resource in tainted_resources and not self._devices_provide(resource, expected):
-                continue
             comes_from_driver = (
                 resource.startswith(DEVICE_RESOURCE_PREFIX) or resource in self._index.class_by_extended_resource
             )
-            if comes_from_driver and not self._node_provides(node, resource):
+            if not comes_from_driver:
+                continue
+            need = self._register_need(resource)
+            # A DeviceTaintRule for all new nodes stops launches by itself. A pause would outlast the rule.
+            if resource in tainted_resources and not self._devices_provide(need, expected):
+                continue
+            if not self._node_provides(node, need):
                 message = (
                     f"its node {node.name} had no device of {resource.removeprefix(DEVICE_RESOURCE_PREFIX)} after "
                     f"{format_duration(READY_TIMEOUT.total_seconds())}; "
@@ -173,7 +189,8 @@ class DriverFailureDetector:
 
         expected = self._expected_inventory(claim).free
         for pod_key, resource in self._pod_claims.pods_waiting_for_devices(pods_launched_for(claim), node.name):
-            if self._devices_provide(resource, expected) and not self._node_provides(node, resource):
+            need = self._register_need(resource)
+            if self._devices_provide(need, expected) and not self._node_provides(node, need):
                 message = (
                     f"its node {node.name} was bought for pod {pod_key}, but published other devices than expected; "
                     "compare its ResourceSlices with the claim, and correct the claim, the driver or a NodeOverlay"
@@ -185,33 +202,30 @@ class DriverFailureDetector:
         type_name = claim.meta.labels.get(names.INSTANCE_TYPE, "")
         return self._inventories.by_instance_type.get((claim.node_class, type_name), DeviceInventory())
 
-    def _node_provides(self, node: Node, resource: str) -> bool:
-        """Return whether a device plugin or a DRA driver provides the resource on the node, allocated or not."""
-        if node.allocatable.amount(resource):
-            return True
-        return self._devices_provide(resource, self._inventories.published.get(node.name, ()))
-
-    def _devices_provide(self, resource: str, devices: Sequence[Device]) -> bool:
-        """Return whether a node with these devices, all of them free, has any of the resource.
-
-        For a ``paused-DIGEST`` resource, register the ResourceClaims that it stands for, and return whether the devices
-        satisfy them. A ``DIGEST`` that stands for no known ResourceClaims is never provided.
-        """
-        if resource.startswith(DEVICE_RESOURCE_PREFIX):
-            driver = resource.removeprefix(DEVICE_RESOURCE_PREFIX)
-            return any(device.driver == driver and self._index.is_usable(device) for device in devices)
+    def _register_need(self, resource: str) -> _DeviceNeed:
+        """Return what the resource stands for. The claims of a ``paused-DIGEST`` resource are added to the registry."""
         specs = self._pod_claims.specs_by_pause_resource.get(resource)
         variants = self._registry.variants_of(resource) if specs is None else self._registry.register(specs).variants
-        return self._index.fits_any(variants, [DeviceInventory(tuple(devices))])
+        return _DeviceNeed(resource, variants)
 
-    def _working_nodes(self, pool: NodePool, resource: str) -> list[_RegisteredNode]:
-        """Return the pool's up-to-date nodes that have devices for the resource."""
+    def _node_provides(self, node: Node, need: _DeviceNeed) -> bool:
+        """Return whether a device plugin or a DRA driver provides the resource on the node, allocated or not."""
+        if node.allocatable.amount(need.resource):
+            return True
+        return self._devices_provide(need, self._inventories.published.get(node.name, ()))
+
+    def _devices_provide(self, need: _DeviceNeed, devices: Sequence[Device]) -> bool:
+        """Return whether a node with these devices, all of them free, has any of the resource."""
+        if need.resource.startswith(DEVICE_RESOURCE_PREFIX):
+            driver = need.resource.removeprefix(DEVICE_RESOURCE_PREFIX)
+            return any(device.driver == driver and self._index.is_usable(device) for device in devices)
+        return self._index.fits_any(need.variants, [DeviceInventory(tuple(devices))])
+
+    def _up_to_date_nodes(self, pool: NodePool) -> list[_RegisteredNode]:
         return [
             registered
             for registered in self._nodes
-            if registered.claim.pool == pool.name
-            and self._is_up_to_date(registered.claim, pool)
-            and self._node_provides(registered.node, resource)
+            if registered.claim.pool == pool.name and self._is_up_to_date(registered.claim, pool)
         ]
 
     def _is_up_to_date(self, claim: NodeClaim, pool: NodePool) -> bool:

@@ -46,7 +46,7 @@ def recent_moves(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
     This is the next value of ``StoredState.recent_moves``. A period is kept for moveAgainAfterSeconds after its end,
     and for as long as a replacement pod is missing or not Ready.
     """
-    periods = _ended_periods(cluster)
+    periods = _periods_without_further_evictions(cluster)
     for pod, drain_start in pods_being_moved(cluster):
         if not _will_be_recreated(pod):
             continue
@@ -60,15 +60,16 @@ def recent_moves(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
     return {owner_uid: periods[owner_uid] for owner_uid in oldest_first[-_MAX_STORED_CONTROLLERS:]}
 
 
-def _ended_periods(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
+def _periods_without_further_evictions(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
     """Return the stored periods that still matter, as they would be if no more pods had to be evicted."""
     now = cluster.snapshot.now
     retention = timedelta(seconds=cluster.snapshot.settings.move_again_after_seconds)
     periods: dict[str, tuple[datetime, datetime]] = {}
     for owner_uid, (start, end) in cluster.snapshot.configmap.stored.recent_moves.items():
         if end == ONGOING:
-            # A Job may delay its replacement pod, which must still fall within the period.
-            periods[owner_uid] = (start, now.replace(microsecond=0) + MAX_JOB_BACKOFF)
+            # The period ends in the future, because a Job may delay its replacement pod.
+            latest_replacement_at = now.replace(microsecond=0) + MAX_JOB_BACKOFF
+            periods[owner_uid] = (start, latest_replacement_at)
         elif end > now - retention or replicas_of(cluster, owner_uid).lacks_replacement:
             periods[owner_uid] = (start, end)
     return periods

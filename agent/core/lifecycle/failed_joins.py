@@ -13,7 +13,7 @@ and ``notices`` also cover the capacity that EC2 keeps reclaiming early, which `
 """
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from typing import Final, NamedTuple
 
@@ -120,21 +120,18 @@ def _all_avoided_capacity(cluster: ClusterState) -> list[tuple[CapacityError, Re
 
 def _avoided_after_failed_joins(cluster: ClusterState) -> list[tuple[CapacityError, Reason]]:
     """Return the zones and instance types to avoid now, each with the reason of the back-off that ends last."""
-    failures = _stored_failures(cluster)
+    all_failures = _stored_failures(cluster)
+    active = {failed: backoff for failed, backoff in all_failures.items() if backoff.until > cluster.snapshot.now}
 
     # Back-offs that end later overwrite the others.
     backoff_by_capacity: dict[_AvoidedCapacity, Backoff] = {}
-    for failed in sorted(failures, key=lambda failed: (failures[failed].until, failed)):
-        backoff = failures[failed]
-        if backoff.until <= cluster.snapshot.now:
-            continue
+    for failed in sorted(active, key=lambda failed: (active[failed].until, failed)):
+        backoff = active[failed]
         working = [other for other in _working_targets(cluster, backoff) if other.pool == failed.pool]
         zone_works = any(other.zone == failed.zone for other in working)
         type_works = any(other.instance_type == failed.instance_type for other in working)
-        failed_zone_count = sum(
-            other.pool == failed.pool and other.instance_type == failed.instance_type for other in failures
-        )
-        is_type_suspected = zone_works or failed_zone_count > 1 or backoff.tries >= _FAILURES_TO_AVOID_TYPE
+        has_ever_failed_elsewhere = _has_failed_in_another_zone(failed, all_failures)
+        is_type_suspected = zone_works or has_ever_failed_elsewhere or backoff.tries >= _FAILURES_TO_AVOID_TYPE
         if not zone_works:
             backoff_by_capacity[_AvoidedCapacity(failed.pool, zone=failed.zone)] = backoff
         if is_type_suspected and not type_works:
@@ -152,6 +149,13 @@ def _avoided_after_failed_joins(cluster: ClusterState) -> list[tuple[CapacityErr
         )
         errors_and_reasons.append((error, backoff.reason))
     return errors_and_reasons
+
+
+def _has_failed_in_another_zone(failed: _LaunchTarget, failures: Iterable[_LaunchTarget]) -> bool:
+    return any(
+        other.pool == failed.pool and other.instance_type == failed.instance_type and other.zone != failed.zone
+        for other in failures
+    )
 
 
 def _stored_failures(cluster: ClusterState) -> dict[_LaunchTarget, Backoff]:

@@ -48,8 +48,13 @@ def api_fields() -> str:
             continue
         model: Any = getattr(models, type_name)
         fields: dict[str, str | None] = {}
+        if type_name.endswith("ResourceRequirements"):
+            # "requests" comes first, so that it is the suggestion for a misplaced cpu.
+            fields = {"requests": _RESOURCE_LIST, "limits": _RESOURCE_LIST}
         for attribute, attribute_type in model.openapi_types.items():
             field_name = model.attribute_map[attribute]
+            if field_name in fields:
+                continue
             list_match = _LIST_TYPE.fullmatch(attribute_type)
             item_type = list_match[1] if list_match else attribute_type
             is_object = hasattr(models, item_type)
@@ -58,12 +63,6 @@ def api_fields() -> str:
                 unvisited_types.append(item_type)
             else:
                 fields[field_name] = None
-
-        if type_name.endswith("ResourceRequirements"):
-            resource_lists: dict[str, str | None] = dict.fromkeys(("requests", "limits"), _RESOURCE_LIST)
-            # The left operand puts "requests" first, so that it is the suggestion for a misplaced cpu. The right one
-            # sets the types.
-            fields = resource_lists | fields | resource_lists
         table[type_name] = fields
 
     lines = (f" {_json(type_name)}: {_json(table[type_name])}" for type_name in sorted(table))

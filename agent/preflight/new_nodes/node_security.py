@@ -13,7 +13,7 @@ plane's role has the daemon's permissions, which include launching instances. Th
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -63,6 +63,15 @@ class _ApiServer(msgspec.Struct, frozen=True, rename="camel"):
 
 class _ClusterConfiguration(msgspec.Struct, rename="camel"):
     api_server: _ApiServer = _ApiServer()
+
+
+class _ImdsAccess(NamedTuple):
+    """An instance's metadata options, and which role they guard."""
+
+    endpoint: str | None
+    tokens: str | None
+    hop_limit: int
+    has_daemon_role: bool
 
 
 def check_node_restriction(context: CheckContext) -> Iterator[Finding]:
@@ -225,10 +234,13 @@ def check_hop_limits(context: CheckContext) -> Iterator[Finding]:
     if unknown_ids := [instance["InstanceId"] for instance in instances if "MetadataOptions" not in instance]:
         message = f"EC2 does not show the metadata options of {format_name_list(unknown_ids)}"
         problems.append(Finding("hop-limit", "unknown", message))
-    exposure_by_instance = _describe_instance_exposures(context, instances, own_instance_id)
-    problems += _instance_exposure_warnings(context, exposure_by_instance, pods_using_role)
+    access_by_instance = _imds_access_of_workers(context)
+    for instance in instances:
+        if instance["InstanceId"] not in access_by_instance:
+            access_by_instance[instance["InstanceId"]] = _imds_access_of_instance(instance, own_instance_id)
+    problems += _instance_exposure_warnings(context, access_by_instance, pods_using_role)
 
-    checked_count = len(context.class_specs) + len(exposure_by_instance)
+    checked_count = len(context.class_specs) + len(access_by_instance)
     if problems:
         yield from problems
     elif checked_count:
@@ -256,51 +268,42 @@ def _class_exposure_warnings(context: CheckContext, pods_using_role: Sequence[Ru
         yield Finding("hop-limit", "warn", message, fix)
 
 
-def _describe_instance_exposures(
-    context: CheckContext, tagged_instances: Iterable[InstanceTypeDef], own_instance_id: str
-) -> dict[str, str]:
-    """Return, by instance ID, which metadata option exposes the role to all pods and what they gain; "" if none does.
-
-    Besides ``tagged_instances``, this covers the fixed nodes that have the profile of the control plane or of a class.
-    """
-    exposure_by_instance = {}
-    for instance in tagged_instances:
-        instance_id = instance["InstanceId"]
-        options = instance.get("MetadataOptions", {})
-        option = describe_imds_exposure(
-            options.get("HttpEndpoint"), options.get("HttpTokens"), options.get("HttpPutResponseHopLimit", 1)
-        )
-        has_daemon_role = instance_id == own_instance_id or _role_tag(instance) == "control-plane"
-        exposure_by_instance[instance_id] = _add_consequence(option, has_daemon_role=has_daemon_role)
-
-    # For an instance that both loops cover, this second one decides.
+def _imds_access_of_workers(context: CheckContext) -> dict[str, _ImdsAccess]:
+    """Return the access on each fixed node that has the profile of the control plane or of a class, by instance ID."""
     daemon_profiles = {node.instance_profile for node in context.workers if node.is_control_plane}
     class_profiles = {resolved.instance_profile for _, resolved in context.resolved_classes}
     profiles = (daemon_profiles | class_profiles) - {""}
-    for node in context.workers:
-        if node.instance_profile in profiles:
-            option = describe_imds_exposure(node.http_endpoint, node.http_tokens, node.hop_limit)
-            has_daemon_role = node.instance_profile in daemon_profiles
-            exposure_by_instance[node.instance] = _add_consequence(option, has_daemon_role=has_daemon_role)
-    return exposure_by_instance
+    return {
+        node.instance: _ImdsAccess(
+            node.http_endpoint,
+            node.http_tokens,
+            node.hop_limit,
+            has_daemon_role=node.instance_profile in daemon_profiles,
+        )
+        for node in context.workers
+        if node.instance_profile in profiles
+    }
 
 
-def _add_consequence(option: str, *, has_daemon_role: bool) -> str:
-    """Append what pods gain to a result of ``describe_imds_exposure``. An empty result stays empty."""
-    if not option:
-        return ""
-    gain = "has the daemon's AWS rights" if has_daemon_role else "can read the token"
-    return f"{option}: every pod there {gain}"
+def _imds_access_of_instance(instance: InstanceTypeDef, own_instance_id: str) -> _ImdsAccess:
+    options = instance.get("MetadataOptions", {})
+    return _ImdsAccess(
+        options.get("HttpEndpoint"),
+        options.get("HttpTokens"),
+        options.get("HttpPutResponseHopLimit", 1),
+        has_daemon_role=instance["InstanceId"] == own_instance_id or _role_tag(instance) == "control-plane",
+    )
 
 
 def _instance_exposure_warnings(
-    context: CheckContext, exposure_by_instance: Mapping[str, str], pods_using_role: Sequence[RunningPod]
+    context: CheckContext, access_by_instance: Mapping[str, _ImdsAccess], pods_using_role: Sequence[RunningPod]
 ) -> Iterator[Finding]:
     """Yield one warning for each group of instances that are exposed in the same way."""
     ids_by_exposure: dict[str, list[str]] = {}
-    for instance_id, exposure in sorted(exposure_by_instance.items()):
-        if exposure:
-            ids_by_exposure.setdefault(exposure, []).append(instance_id)
+    for instance_id, access in sorted(access_by_instance.items()):
+        if unsafe_option := describe_imds_exposure(access.endpoint, access.tokens, access.hop_limit):
+            gain = "has the daemon's AWS rights" if access.has_daemon_role else "can read the token"
+            ids_by_exposure.setdefault(f"{unsafe_option}: every pod there {gain}", []).append(instance_id)
 
     for exposure, ids in ids_by_exposure.items():
         subject = f"instance {ids[0]} has" if len(ids) == 1 else f"instances {format_name_list(ids)} have"

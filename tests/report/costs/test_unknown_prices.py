@@ -11,7 +11,7 @@ from agent.report.costs import cost_text
 from agent.report.problems.detection import token_renewal_problem
 from agent.report.records.history_record import HistoryLine
 from agent.report.records.period_costs import sum_period_costs
-from agent.report.records.replay_comparison import comparison_table
+from agent.report.records.replay_comparison import BeforeAndAfter, comparison_table
 from agent.report.serving.status_page import build_hourly_cost_curve
 from agent.report.status import status_text
 from agent.report.status_document import (
@@ -80,7 +80,7 @@ def test_replacing_fixed_nodes_without_a_price_is_not_called_more_expensive():
     about = {"launch_count": 0, "eviction_count": 0, "arrivals": (), "pending_count": 0, "price_changes": ()}
     before = ReplayResult(began=NOW - timedelta(days=1), ended=NOW, daily_costs=(), **about)
     after = ReplayResult(began=before.began, ended=NOW, daily_costs=((NOW, 10**9),), **about)
-    text = comparison_table(before, after, (0, 0), (18, 1))
+    text = comparison_table(before, after, BeforeAndAfter(0, 0), BeforeAndAfter(18, 1))
     assert "$1.00+?" in text
     assert text.endswith("The difference in cost is not known, since no price was found for 17 fixed nodes.\n")
 

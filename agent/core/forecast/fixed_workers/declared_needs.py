@@ -7,7 +7,7 @@ step declares all three, from what the command has measured.
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -47,6 +47,19 @@ class FirstContainer(msgspec.Struct, frozen=True):
     limit: int = 0
 
 
+class _UnderestimatedWorkload(NamedTuple):
+    workload: Workload
+    replicas: list[Pod]
+    """With their measured usage, where it is more than the daemon knows."""
+
+
+class _MissingSpread(NamedTuple):
+    workload: Workload
+    spread: TopologySpread
+    other_spreads: list[TopologySpread]
+    """The workload's constraints with other topology keys."""
+
+
 def with_declared_needs(
     edit: EditedCluster, node_names: Collection[str], containers: Mapping[str, FirstContainer]
 ) -> EditedCluster:
@@ -55,15 +68,20 @@ def with_declared_needs(
     The daemon sizes new nodes by what is declared. ``containers`` has each workload's first container, by its UID.
     """
     cluster = ClusterState.of(with_used_memory(edit.snapshot))
-    edited = _with_memory_requests(edit, cluster, node_names, containers)
-    edited = _with_spread_constraints(edited, cluster, node_names)
-    return _with_reserved_memory(edited, cluster, node_names)
+    underestimated_workloads = _find_underestimated_workloads(edit, cluster, node_names, containers)
+    missing_spreads = _find_missing_spreads(edit, cluster, node_names)
+    reserve_bytes_by_class = _needed_reserves(edit, cluster, node_names)
+
+    for workload, replicas in underestimated_workloads:
+        edit = _with_memory_request(edit, workload, containers[workload.meta.uid], replicas)
+    edit = _with_spread_constraints(edit, missing_spreads)
+    return _with_reserved_memory(edit, reserve_bytes_by_class)
 
 
-def _with_memory_requests(
+def _find_underestimated_workloads(
     edit: EditedCluster, cluster: ClusterState, node_names: Collection[str], containers: Mapping[str, FirstContainer]
-) -> EditedCluster:
-    """Raise the memory requests of these nodes' workloads to their measured usage, unless the daemon knows that usage.
+) -> list[_UnderestimatedWorkload]:
+    """Return the workloads on these nodes whose measured memory usage is more than the daemon knows.
 
     A workload that is not measured gets no request. A guess would look like a fact, and silence all warnings about it.
     """
@@ -74,11 +92,11 @@ def _with_memory_requests(
         if pod.owner_uid in editable_workloads and editable_workloads[pod.owner_uid].meta.uid in containers:
             replicas_by_owner[pod.owner_uid].append(underestimated_pods.get(pod.key, pod))
 
-    for owner_uid, replicas in replicas_by_owner.items():
-        if any(pod.key in underestimated_pods and pod.node_name in node_names for pod in replicas):
-            workload = editable_workloads[owner_uid]
-            edit = _with_memory_request(edit, workload, containers[workload.meta.uid], replicas)
-    return edit
+    return [
+        _UnderestimatedWorkload(editable_workloads[owner_uid], replicas)
+        for owner_uid, replicas in replicas_by_owner.items()
+        if any(pod.key in underestimated_pods and pod.node_name in node_names for pod in replicas)
+    ]
 
 
 def _with_memory_request(
@@ -102,20 +120,22 @@ def _with_memory_request(
     return with_workload_change(edit, workload, command, requests=pod_requests)
 
 
-def _with_spread_constraints(edit: EditedCluster, cluster: ClusterState, node_names: Collection[str]) -> EditedCluster:
-    """Add a spread constraint to each workload on these nodes whose replicas are apart without a rule that says so.
+def _find_missing_spreads(
+    edit: EditedCluster, cluster: ClusterState, node_names: Collection[str]
+) -> list[_MissingSpread]:
+    """Return a spread constraint for each workload on these nodes whose replicas are apart without a rule that says so.
 
     A workload that may be autoscaled gets none, because one full node or zone would cap its replicas in all others.
     """
     autoscaled = edit.facts.autoscaled
     if autoscaled is None:
-        return edit  # any workload may be autoscaled
+        return []  # any workload may be autoscaled
     editable_workloads = {
         owner_uid: workload
         for owner_uid, workload in find_editable_workloads(cluster).items()
         if (workload.kind, workload.meta.namespace, workload.meta.name) not in autoscaled
     }
-    needs_zone_labels = False
+    missing_spreads = []
     for topology_key, replicas in workloads_on_several_nodes(cluster):
         pod = replicas[0]
         workload = editable_workloads.get(pod.owner_uid)
@@ -128,9 +148,14 @@ def _with_spread_constraints(edit: EditedCluster, cluster: ClusterState, node_na
         max_skew = len(replicas) - 1
         spread = TopologySpread(topology_key, max_skew, workload.selector, min_domains=2, honor_taints=True)
         other_spreads = [constraint for constraint in pod.spread if constraint.topology_key != topology_key]
+        missing_spreads.append(_MissingSpread(workload, spread, other_spreads))
+    return missing_spreads
+
+
+def _with_spread_constraints(edit: EditedCluster, missing_spreads: Collection[_MissingSpread]) -> EditedCluster:
+    for workload, spread, other_spreads in missing_spreads:
         edit = with_workload_change(edit, workload, _spread_command(workload, spread), spread=(*other_spreads, spread))
-        if topology_key == names.ZONE:
-            needs_zone_labels = True
+    needs_zone_labels = any(missing.spread.topology_key == names.ZONE for missing in missing_spreads)
     return _with_zone_labels(edit) if needs_zone_labels else edit
 
 
@@ -180,10 +205,9 @@ def _with_zone_labels(edit: EditedCluster) -> EditedCluster:
     return replace(edit, snapshot=snapshot, commands=(*label_commands, *edit.commands))
 
 
-def _with_reserved_memory(edit: EditedCluster, cluster: ClusterState, node_names: Collection[str]) -> EditedCluster:
+def _with_reserved_memory(edit: EditedCluster, needed_bytes_by_class: defaultdict[ClassName, int]) -> EditedCluster:
     """Raise each EC2NodeClass's systemReserved memory to what the nodes that it would replace use beyond their pods."""
     snapshot = edit.snapshot
-    needed_bytes_by_class = _needed_reserves(edit, cluster, node_names)
     types_by_class = dict(snapshot.instance_types)
     patches: dict[str, dict[str, Any]] = {}
     for node_class in snapshot.classes:
