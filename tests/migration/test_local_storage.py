@@ -18,7 +18,7 @@ GUIDE = (Path(__file__).parents[2] / "docs" / "start/from-cluster-autoscaler.md"
 SECTION = GUIDE.partition("## Data in emptyDir")[2].partition("\n## ")[0]
 KEEPING_POOL = yaml.safe_load(re.findall(r"```yaml\n(.*?)```", SECTION, re.DOTALL)[0])
 PLAIN_POOL = changed(KEEPING_POOL, ("spec.disruption", {"consolidateAfter": "10m"}))
-ANNOTATION = yaml.safe_load(re.findall(r"put the annotation `(.*?)`", SECTION)[0])
+ANNOTATION = yaml.safe_load(re.findall(r"add the annotation `(.*?)`", SECTION)[0])
 BORN = "2026-01-01T00:00:00Z"
 
 
