@@ -80,17 +80,17 @@ def test_every_example_nodepool_states_its_capacity_type() -> None:
 @pytest.mark.parametrize(
     ("heading", "reason", "berlin", "nodes"),
     [
-        ("Move nothing during office hours", "Drifted", "2027-01-04T07:59", 1),
-        ("Move nothing during office hours", "Drifted", "2027-01-04T08:00", 0),
-        ("Move nothing during office hours", "Underutilized", "2027-01-08T17:59", 0),
-        ("Move nothing during office hours", "Underutilized", "2027-01-08T18:00", 1),
-        ("Move nothing during office hours", "Empty", "2027-01-04T12:00", 1),
-        ("Move nothing during office hours", "Unhealthy", "2027-01-04T12:00", UNLIMITED),
+        ("Block disruption during office hours", "Drifted", "2027-01-04T07:59", 1),
+        ("Block disruption during office hours", "Drifted", "2027-01-04T08:00", 0),
+        ("Block disruption during office hours", "Underutilized", "2027-01-08T17:59", 0),
+        ("Block disruption during office hours", "Underutilized", "2027-01-08T18:00", 1),
+        ("Block disruption during office hours", "Empty", "2027-01-04T12:00", 1),
+        ("Block disruption during office hours", "Unhealthy", "2027-01-04T12:00", UNLIMITED),
         ("Replace nodes only on Sunday night", "Drifted", "2027-01-10T01:59", 0),
         ("Replace nodes only on Sunday night", "Drifted", "2027-01-10T02:00", 1),
         ("Replace nodes only on Sunday night", "Drifted", "2027-01-10T05:59", 1),
         ("Replace nodes only on Sunday night", "Drifted", "2027-01-10T06:00", 0),
-        ("What a window does not hold back", "Drifted", "2027-01-10T03:00", 0),
+        ("Stop consolidation and drift", "Drifted", "2027-01-10T03:00", 0),
     ],
 )
 def test_budget_windows_open_at_the_documented_times(heading: str, reason: str, berlin: str, nodes: int) -> None:
@@ -112,7 +112,7 @@ def test_the_rules_for_databases_keep_them_off_joinerys_nodes_and_off_spot() -> 
     capacity = {"key": "karpenter.sh/capacity-type", "operator": "In", "values": ["spot", "on-demand"]}
     pool = changed(POOL, ("spec.template.spec.requirements", [capacity]))
     assert [one["capacityType"] for one in launches(pool, CLASS, WHOLE["the StatefulSet"])] == ["spot"]
-    assert launches(pool, CLASS, example_under("workloads/data.md", "Keep a database on fixed nodes")) == []
+    assert launches(pool, CLASS, example_under("workloads/data.md", "Run a database on fixed nodes")) == []
     on_ebs = example_under("workloads/data.md", "One replica on EBS")
     assert [one["capacityType"] for one in launches(pool, CLASS, on_ebs)] == ["on-demand"]
 

@@ -1,4 +1,4 @@
-"""Each cell of the table "What keeps a node" in docs/workloads/disruption.md is what Joinery decides."""
+"""Each cell of the table "What blocks node removal" in docs/workloads/disruption.md is what Joinery decides."""
 
 import re
 from datetime import timedelta
@@ -19,26 +19,25 @@ REASONS = ("Underutilized", "Drifted", "Expired", "Unhealthy")
 KEEP = {names.DO_NOT_DISRUPT: "true"}
 WEB = Service(meta("web", namespace="default"), "Service", (Requirement("app", "In", ("web",)),))
 CASES: dict[str, dict[str, Any]] = {
-    "nothing special": {},
-    "data on its own disks, or data that Joinery recognises in an `emptyDir` or in memory": {
-        "pod": {"host_folder": "/srv/db"}
-    },
+    "none of the following": {},
+    "data on its own disks, or detected in an `emptyDir` or in memory": {"pod": {"host_folder": "/srv/db"}},
     "a `Recreate` Deployment's only pod on a shared volume": {
         "pod": {"writes_to_network_volume": True},
         "cluster": {"workloads": {"web": Workload(meta("web"), "Deployment", recreates=True)}},
     },
     "the only ready pod behind a Service, unless it is handed over": {"cluster": {"services": (WEB,)}},
-    "a pod that is annotated `do-not-disrupt`": {"pod_annotations": KEEP},
+    "a pod annotated `do-not-disrupt`": {"pod_annotations": KEEP},
     "a pod whose PodDisruptionBudget allows no eviction": {"cluster": {"pdbs": (guard(),)}},
-    "work that cannot be repeated": {"pod": {"restart_policy": "Never"}},
+    "a Job or CI runner that must finish": {"pod": {"restart_policy": "Never"}},
     "a long-running pod without a controller": {"pod": {"owner_kind": "", "owner_uid": ""}},
     "the annotation `do-not-disrupt` on the node itself": {"node_annotations": KEEP},
-    'a pool whose disruption budget is always `"0"`': {"pool": {"budgets": (DisruptionBudget(nodes="0"),)}},
+    'a NodePool whose disruption budget is always `"0"`': {"pool": {"budgets": (DisruptionBudget(nodes="0"),)}},
 }
 
 
 def rows() -> list[list[str]]:
-    section = Page(ROOT / "docs/workloads/disruption.md").text.partition("## What keeps a node")[2].partition("\n#")[0]
+    page = Page(ROOT / "docs/workloads/disruption.md")
+    section = page.text.partition("## What blocks node removal")[2].partition("\n#")[0]
     without_links = re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", section)
     return [line.strip("| ").split(" | ") for line in without_links.splitlines() if line.startswith("| ")][1:]
 
@@ -56,7 +55,7 @@ def outcome(case: dict[str, Any], reason: str) -> str:
     if reason == "Drifted":
         pool = replace(pool, requirements=(Requirement(names.INSTANCE_TYPE, "NotIn", ("t3.xlarge",)),))
     cluster = world(one._replace(node=replace(one.node, meta=annotated)), pools=(pool,), **case.get("cluster", {}))
-    return "goes" if reason in going(decide(cluster)).values() else "stays"
+    return "allowed" if reason in going(decide(cluster)).values() else "blocked"
 
 
 @pytest.mark.parametrize("row", rows(), ids=lambda row: row[0])
