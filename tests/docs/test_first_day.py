@@ -16,7 +16,7 @@ FIRST_DAY, INSTALL = Page(ROOT / "docs/start/first-day.md"), Page(ROOT / "docs/s
 def test_uninstall_page_lists_everything_that_an_installation_leaves_behind() -> None:
     section = (
         Page(ROOT / "docs/operate/uninstall.md")
-        .text.partition("## What it leaves in the cluster and in AWS")[2]
+        .text.partition("## Resources created in Kubernetes and AWS")[2]
         .partition("\n## ")[0]
     )
     rows = re.findall(r"^\| ([^|]+) \| ([^|]+) \|", section, re.MULTILINE)

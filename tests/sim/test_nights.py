@@ -86,11 +86,11 @@ def the_bill_jumped(night: Night) -> None:
     night.is_well(5)
     # The daemon begins its record some seconds after its start; nobody is woken so soon.
     wait_until("the record begins", history_path(load(str(night.sandbox.settings))).exists)
-    told = _until(lambda: night.asks("the bill jumped"), " bought ")
+    told = _until(lambda: night.asks("Cost increased suddenly"), " bought ")
     assert re.search(r"for \d pods?: default/scan-worker-", told), told
     night.scales(0)
     wait_until("the nodes are gone", lambda: not list_nodeclaims(night.api))
-    assert "it cost $0.00" in _until(lambda: night.asks("the bill jumped"), " removed ")
+    assert "it cost $0.00" in _until(lambda: night.asks("Cost increased suddenly"), " removed ")
 
 
 def the_control_plane_machine_died(night: Night) -> None:
@@ -98,7 +98,7 @@ def the_control_plane_machine_died(night: Night) -> None:
     night.sandbox.daemon.process.kill()
     night.sandbox.daemon.process.wait()
     night.scales(1)
-    told = _until(lambda: night.asks("the daemon or its machine died"), "No daemon has led since ")
+    told = _until(lambda: night.asks("Daemon or its host is down"), "No daemon has led since ")
     assert "start one on a control-plane node: systemctl start joinery" in " ".join(told.lower().split())
     assert "one would launch a node for it" in night.runs("pending")
     night.sandbox.start_daemon()
@@ -113,7 +113,7 @@ def nodes_do_not_join(night: Night) -> None:
         # The two new pods get one machine or two, and a machine that gives up is replaced.
         for claim in list_nodeclaims(night.api):
             if _is_true(claim, "Launched") and not _is_true(claim, "Registered"):
-                return night.asks("nodes do not join", NODECLAIM=claim["metadata"]["name"])
+                return night.asks("Nodes do not join", NODECLAIM=claim["metadata"]["name"])
         return ""
 
     told = _until(log_of_a_joining_machine, "AccessDenied")
@@ -127,7 +127,7 @@ def a_node_is_not_drained(night: Night) -> None:
     night.api.create(BUDGETS, {"apiVersion": "policy/v1", "metadata": {"name": "scan"}, "spec": spec})
     [going, *_] = list_nodeclaims(night.api)
     night.api.delete(api_paths.node_claims(going["metadata"]["name"]))
-    told = _until(lambda: night.asks("a node is not drained"), "cannot be drained")
+    told = _until(lambda: night.asks("Drain does not finish"), "cannot be drained")
     assert "kubectl edit pdb -n default scan" in told
     night.api.merge_patch(f"{BUDGETS}/scan", {"spec": {"maxUnavailable": 1}})
     wait_until(
@@ -145,7 +145,7 @@ def a_backup(night: Night) -> None:
         night.api.merge_patch(path, {"metadata": {"finalizers": None}})
         night.api.delete(path)
     night.sandbox.start_daemon()
-    told = _until(lambda: night.asks("the API server came back from a backup"), "without a NodeClaim")
+    told = _until(lambda: night.asks("etcd was restored from a backup"), "without a NodeClaim")
     assert before <= set(told.split())
     wait_until("it is told", lambda: "wait for your decision" in night.runs("status"))
     night.runs("adopt")
