@@ -162,7 +162,7 @@ test-karpenter: $(STAMP)  ## Run Karpenter's end-to-end suite, whose regression.
 	$(BIN)/python tests/real/cluster/build.py
 	tests/real/machine/alone.sh $(BIN)/python -m tests.real.karpenter $(KARPENTER) $(ARGS)
 
-test-migration: $(STAMP)  ## Play the pages From fixed machines and From Cluster Autoscaler on the sandbox, to the end and back
+test-migration: $(STAMP)  ## Follow the guides for fixed workers and for Cluster Autoscaler in the sandbox, including the rollback
 	$(PYTEST) tests/guides
 
 .PHONY: test-from-fixed
