@@ -34,7 +34,7 @@ class Team:
 
     def __init__(self, cluster, folder, kind, workers, pods, cpu, has_pool):
         self.cluster, self.folder, self.world = cluster, folder, cluster.world
-        self.factor, self.gib = (1, 8) if has_pool else (1.25, 40)
+        self.factor, self.gib = (1, 20) if has_pool else (1.25, 40)
         self.pods, self.commitments = [], {}
         [control_plane] = self.world.server.ask("/_instances", method="GET")
         self.machines = {"control-plane": self.machine(control_plane["type"])}
