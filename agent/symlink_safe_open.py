@@ -31,7 +31,7 @@ def symlink_safe_opener(path: str | os.PathLike[str], flags: int) -> int:
     if not is_untrusted:
         return os.open(path, flags, _DEFAULT_MODE)
 
-    not_regular_error = OSError(errno.EINVAL, "it is a link or a pipe in the folder of another user", os.fspath(path))
+    not_regular_error = OSError(errno.EINVAL, "it is a link or a pipe in another user's directory", os.fspath(path))
     try:
         # Without O_NONBLOCK, opening a pipe waits for its other end. The flag has no effect on a regular file.
         descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, _DEFAULT_MODE)

@@ -225,7 +225,7 @@ def bundled_price_table(region: str) -> PriceTable:
     is_exact = region == bundled.region
     source = bundled.source
     if not is_exact:
-        source = f"{bundled.source}; prices of {bundled.region} stand in for {region}"
+        source = f"{bundled.source}; prices of {bundled.region} are used for {region}"
     return PriceTable(
         region=region,
         date=bundled.date,

@@ -23,7 +23,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: A CapacityBuffer keeps room for pods that do not exist yet, so that they need not wait for machines.
+        description: A CapacityBuffer reserves capacity for future pods, so that they need not wait for new nodes.
         properties:
           apiVersion:
             type: string
@@ -32,14 +32,14 @@ spec:
           metadata:
             type: object
           spec:
-            description: For which pods room is kept.
+            description: The pods to reserve capacity for.
             properties:
               provisioningStrategy:
                 default: buffer.x-k8s.io/active-capacity
-                description: How room is kept; empty means the default. Joinery ignores buffers with any other strategy.
+                description: How capacity is reserved; empty means the default. Joinery ignores buffers with any other strategy.
                 type: string
               podTemplateRef:
-                description: PodTemplate that says what the pods are like. Exactly one of this and scalableRef must be set.
+                description: PodTemplate that describes the pods. Exactly one of this and scalableRef must be set.
                 properties:
                   name:
                     description: Its name.
@@ -49,15 +49,15 @@ spec:
                 - name
                 type: object
               scalableRef:
-                description: Workload for whose pods room is kept.
+                description: Workload to reserve capacity for.
                 properties:
                   apiGroup:
-                    description: Its API group. Not needed for the kinds that Kubernetes has itself.
+                    description: Its API group. Not needed for built-in kinds.
                     type: string
                   kind:
                     description: Deployment, StatefulSet, ReplicaSet, ReplicationController, Job, or any kind with a scale
-                      subresource. Of such a kind at least one pod must exist, which shows what its pods are like, and you
-                      must give the ServiceAccount joinery the right to get that subresource.
+                      subresource. For such a kind, one pod must exist as a template, and the ServiceAccount joinery needs
+                      permission to get that subresource.
                     pattern: ^[\s\S]+$
                     type: string
                   name:
@@ -72,15 +72,14 @@ spec:
                 maximum: 2147483647
                 minimum: 0
                 type: integer
-                description: For how many pods. No room is kept for pods whose requests a ResourceQuota of the namespace would
-                  refuse.
+                description: Number of pods. No capacity is reserved for pods that the namespace's ResourceQuota would reject.
                 format: int32
               percentage:
                 maximum: 2147483647
                 minimum: 0
                 type: integer
-                description: For how many pods, in percent of the workload's replicas (a Job's parallelism), rounded up. If
-                  replicas is set too, the larger number counts.
+                description: Number of pods, as a percentage of the workload's replicas (a Job's parallelism), rounded up.
+                  If replicas is set too, the larger number wins.
                 format: int32
               limits:
                 additionalProperties:
@@ -89,8 +88,8 @@ spec:
                   - type: string
                   pattern: ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                   x-kubernetes-int-or-string: true
-                description: What the pods may request together, by resource. Without replicas and percentage, room is kept
-                  for as many pods as this allows.
+                description: Limits on the pods' total requests. Without replicas and percentage, capacity is reserved for
+                  as many pods as this allows.
                 type: object
             type: object
             x-kubernetes-validations:
@@ -99,7 +98,7 @@ spec:
             - message: podTemplateRef needs replicas or limits
               rule: '!has(self.podTemplateRef) || has(self.replicas) || has(self.limits)'
           status:
-            description: What became of it.
+            description: Observed state.
             properties:
               podTemplateRef:
                 description: PodTemplate in use.
@@ -119,32 +118,32 @@ spec:
                 maximum: 2147483647
                 minimum: 0
                 type: integer
-                description: For how many pods room is kept.
+                description: Number of pods to reserve capacity for.
                 format: int32
               provisioningStrategy:
                 type: string
                 description: Strategy in use.
               conditions:
-                description: 'ReadyForProvisioning: whether the pods are known. Provisioning: whether nodes have room for
-                  all of them.'
+                description: 'ReadyForProvisioning: whether the pods are known. Provisioning: whether nodes have capacity
+                  for all of them.'
                 items:
-                  description: One condition of a status, in the shape that Kubernetes uses everywhere.
+                  description: A standard Kubernetes status condition.
                   properties:
                     type:
-                      description: What the condition is about, such as Ready.
+                      description: Condition type, such as Ready.
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: The condition's status.
                       enum:
                       - 'True'
                       - 'False'
                       - Unknown
                       type: string
                     reason:
-                      description: A keyword for programs.
+                      description: Machine-readable reason.
                       type: string
                     message:
-                      description: An explanation for people.
+                      description: Human-readable explanation.
                       type: string
                     lastTransitionTime:
                       type: string
@@ -152,7 +151,7 @@ spec:
                       format: date-time
                     observedGeneration:
                       type: integer
-                      description: The generation of the spec to which this refers.
+                      description: The spec generation that this condition reflects.
                   required:
                   - type
                   - status

@@ -24,7 +24,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: A ProvisioningRequest asks for room for all pods of a job before the job starts.
+        description: A ProvisioningRequest requests capacity for all pods of a job before the job starts.
         properties:
           apiVersion:
             type: string
@@ -33,15 +33,15 @@ spec:
           metadata:
             type: object
           spec:
-            description: Which pods need room.
+            description: The pods that need capacity.
             properties:
               podSets:
                 description: The pods that start together.
                 items:
-                  description: A number of equal pods.
+                  description: A set of identical pods.
                   properties:
                     podTemplateRef:
-                      description: PodTemplate that says what the pods are like.
+                      description: PodTemplate that describes the pods.
                       properties:
                         name:
                           description: Its name.
@@ -65,8 +65,8 @@ spec:
                 minItems: 1
                 type: array
               provisioningClassName:
-                description: best-effort-atomic-scale-up.autoscaling.x-k8s.io buys all missing nodes or none. check-capacity.autoscaling.x-k8s.io
-                  only looks for room on ready nodes. Joinery ignores any other class.
+                description: best-effort-atomic-scale-up.autoscaling.x-k8s.io launches all missing nodes or none. check-capacity.autoscaling.x-k8s.io
+                  only looks for free capacity on ready nodes. Joinery ignores any other class.
                 maxLength: 253
                 pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*$
                 type: string
@@ -75,8 +75,8 @@ spec:
                   maxLength: 255
                   type: string
                 description: 'ValidUntilSeconds: the request fails if it is not provisioned this many seconds after its creation.
-                  noRetry: "true" lets a request of the class check-capacity fail if there is no room at once. processorInstance:
-                  the request is meant for another autoscaler. Other parameters are ignored.'
+                  noRetry: "true" fails a check-capacity request at once if capacity is lacking. processorInstance: the request
+                  is meant for another autoscaler. Other parameters are ignored.'
                 maxProperties: 100
                 type: object
             required:
@@ -87,29 +87,30 @@ spec:
             - message: spec cannot be changed; create a new request instead
               rule: self == oldSelf
           status:
-            description: How far it is.
+            description: Progress of the request.
             properties:
               conditions:
-                description: 'Accepted: Joinery answers the request. Provisioned: ready nodes have room for all pods; if not,
-                  the message says why. BookingExpired: the room is no longer kept. Failed: a parameter has ended the wait.'
+                description: 'Accepted: Joinery handles the request. Provisioned: ready nodes have capacity for all pods;
+                  if not, the message says why. BookingExpired: the capacity is no longer reserved. Failed: ValidUntilSeconds
+                  or noRetry ended the wait.'
                 items:
-                  description: One condition of a status, in the shape that Kubernetes uses everywhere.
+                  description: A standard Kubernetes status condition.
                   properties:
                     type:
-                      description: What the condition is about, such as Ready.
+                      description: Condition type, such as Ready.
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: The condition's status.
                       enum:
                       - 'True'
                       - 'False'
                       - Unknown
                       type: string
                     reason:
-                      description: A keyword for programs.
+                      description: Machine-readable reason.
                       type: string
                     message:
-                      description: An explanation for people.
+                      description: Human-readable explanation.
                       type: string
                     lastTransitionTime:
                       type: string
@@ -117,7 +118,7 @@ spec:
                       format: date-time
                     observedGeneration:
                       type: integer
-                      description: The generation of the spec to which this refers.
+                      description: The spec generation that this condition reflects.
                   required:
                   - type
                   - status

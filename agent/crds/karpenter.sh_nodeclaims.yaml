@@ -21,7 +21,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: A NodeClaim records one node, from the decision to buy it until its instance is gone.
+        description: A NodeClaim records one node, from the decision to launch it until its instance is terminated.
         properties:
           apiVersion:
             type: string
@@ -30,21 +30,21 @@ spec:
           metadata:
             type: object
           spec:
-            description: What the node must be.
+            description: Requirements for the node.
             properties:
               nodeClassRef:
-                description: The class that says how the node is launched.
+                description: The EC2NodeClass that configures the instance.
                 properties:
                   group:
-                    description: 'API group of the class: karpenter.k8s.aws.'
+                    description: 'API group: karpenter.k8s.aws.'
                     pattern: ^[\s\S]+$
                     type: string
                   kind:
-                    description: 'Kind of the class: EC2NodeClass.'
+                    description: 'Kind: EC2NodeClass.'
                     pattern: ^[\s\S]+$
                     type: string
                   name:
-                    description: Name of the class. If you change it, nodes of the old class have drifted.
+                    description: Name of the EC2NodeClass. Changing it makes existing nodes drift.
                     maxLength: 253
                     pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*$
                     type: string
@@ -59,12 +59,12 @@ spec:
                 - message: group and kind cannot be changed
                   rule: self.group == oldSelf.group && self.kind == oldSelf.kind
               requirements:
-                description: Which node may be bought, by label.
+                description: Which node may be launched, by label.
                 items:
-                  description: One condition on a label of the node; all conditions of the list hold together.
+                  description: A requirement on a node label. All requirements must be met.
                   properties:
                     key:
-                      description: 'The label: one that EC2 types, zones and capacity types have, or a label of your own.'
+                      description: 'Label key: a well-known label, such as the instance type or zone, or your own.'
                       maxLength: 316
                       pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)$
                       type: string
@@ -81,8 +81,8 @@ spec:
                       - Lte
                       type: string
                     values:
-                      description: 'What it is compared with: at least one for In, exactly one integer for Gt, Lt, Gte and
-                        Lte, none for Exists.'
+                      description: 'Values to compare with: at least one for In, exactly one integer for Gt, Lt, Gte and Lte,
+                        none for Exists.'
                       items:
                         maxLength: 63
                         pattern: ^([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)?$
@@ -121,13 +121,13 @@ spec:
                       - type: string
                       pattern: ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                       x-kubernetes-int-or-string: true
-                    description: 'Amount by resource: the requests of the pods that it was bought for, including DaemonSets.'
+                    description: 'Amount by resource: the requests of the pods that it was launched for, including DaemonSets.'
                     type: object
                 type: object
               taints:
                 description: Permanent taints of the node.
                 items:
-                  description: 'A taint of the nodes: pods that do not tolerate it stay away.'
+                  description: A node taint, which repels pods that do not tolerate it.
                   properties:
                     key:
                       description: The taint's key.
@@ -158,7 +158,7 @@ spec:
               startupTaints:
                 description: Taints that something else removes once the node is prepared.
                 items:
-                  description: 'A taint of the nodes: pods that do not tolerate it stay away.'
+                  description: A node taint, which repels pods that do not tolerate it.
                   properties:
                     key:
                       description: The taint's key.
@@ -194,8 +194,8 @@ spec:
               terminationGracePeriod:
                 pattern: ^(([0-9]+(s|m|h))+)$
                 type: string
-                description: How long pods may keep the node once it has to go, as in its NodePool. After that, the remaining
-                  pods are deleted, regardless of PodDisruptionBudgets.
+                description: How long pods may block the node's removal, as in its NodePool. After that, the remaining pods
+                  are deleted, regardless of PodDisruptionBudgets.
             required:
             - nodeClassRef
             - requirements
@@ -204,7 +204,7 @@ spec:
             - message: a NodeClaim's spec cannot be changed
               rule: self == oldSelf
           status:
-            description: What came of it.
+            description: Observed state.
             properties:
               nodeName:
                 type: string
@@ -238,27 +238,27 @@ spec:
                 description: When a pod was last added to or removed from the node. consolidateAfter starts then.
                 format: date-time
               conditions:
-                description: 'Launched, Registered and Initialized, and Ready once all three hold. Drifted and Consolidatable
-                  while they hold. PodStarted once a pod that waited for its node has run. On its way out: DisruptionReason,
-                  Drained, VolumesDetached and InstanceTerminating.'
+                description: 'Launched, Registered and Initialized, then Ready. Drifted and Consolidatable while they apply.
+                  PodStarted once a pod that waited for its node has run. During removal: DisruptionReason, Drained, VolumesDetached
+                  and InstanceTerminating.'
                 items:
-                  description: One condition of a status, in the shape that Kubernetes uses everywhere.
+                  description: A standard Kubernetes status condition.
                   properties:
                     type:
-                      description: What the condition is about, such as Ready.
+                      description: Condition type, such as Ready.
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: The condition's status.
                       enum:
                       - 'True'
                       - 'False'
                       - Unknown
                       type: string
                     reason:
-                      description: A keyword for programs.
+                      description: Machine-readable reason.
                       type: string
                     message:
-                      description: An explanation for people.
+                      description: Human-readable explanation.
                       type: string
                     lastTransitionTime:
                       type: string
@@ -266,7 +266,7 @@ spec:
                       format: date-time
                     observedGeneration:
                       type: integer
-                      description: The generation of the spec to which this refers.
+                      description: The spec generation that this condition reflects.
                   required:
                   - type
                   - status

@@ -23,7 +23,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: A NodeOverlay corrects the prices and capacities of instance types, for example for discounts.
+        description: A NodeOverlay overrides the prices and capacities of instance types, for example for discounts.
         properties:
           apiVersion:
             type: string
@@ -32,17 +32,17 @@ spec:
           metadata:
             type: object
           spec:
-            description: Which types and offerings are meant, and what is true of them.
+            description: The instance types to match, and their overrides.
             properties:
               requirements:
-                description: 'Which instance types, zones, capacity types and pools this applies to, by label. Required, but
-                  may be empty: then it applies to all. A label that neither the type nor the pool has matches only NotIn
-                  and DoesNotExist.'
+                description: 'Which instance types, zones, capacity types and NodePools this applies to, by label. Required,
+                  but may be empty: then it applies to all. A label that neither the type nor the NodePool has matches only
+                  NotIn and DoesNotExist.'
                 items:
-                  description: One condition on a label of the nodes; all conditions of the list hold together.
+                  description: A requirement on a node label. All requirements must be met.
                   properties:
                     key:
-                      description: 'The label: one that EC2 types, zones and capacity types have, or a label of your own.'
+                      description: 'Label key: a well-known label, such as the instance type or zone, or your own.'
                       maxLength: 316
                       pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)$
                       type: string
@@ -59,8 +59,8 @@ spec:
                       - Lte
                       type: string
                     values:
-                      description: 'What it is compared with: at least one for In, exactly one integer for Gt, Lt, Gte and
-                        Lte, none for Exists.'
+                      description: 'Values to compare with: at least one for In, exactly one integer for Gt, Lt, Gte and Lte,
+                        none for Exists.'
                       items:
                         maxLength: 63
                         pattern: ^([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)?$
@@ -104,14 +104,14 @@ spec:
                   pattern: ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                   x-kubernetes-int-or-string: true
                 description: Extended resources that the nodes will have, for example from your own device plugin, or huge
-                  pages. They must apply to all pools that share an EC2NodeClass.
+                  pages. They must apply to all NodePools that share an EC2NodeClass.
                 type: object
               weight:
                 maximum: 10000
                 minimum: 1
                 type: integer
-                description: 'If several overlays apply, the one with the highest weight counts. Unset: 0. Two with the same
-                  weight conflict, and the one whose name comes first in the alphabet has no effect.'
+                description: 'If several overlays apply, the one with the highest weight wins. Unset: 0. Two with the same
+                  weight conflict, and the one whose name sorts first has no effect.'
                 format: int32
             required:
             - requirements
@@ -123,28 +123,28 @@ spec:
               rule: '!has(self.capacity) || self.capacity.all(name, !(name in [''cpu'', ''memory'', ''ephemeral-storage'',
                 ''pods'']))'
           status:
-            description: What is known of it.
+            description: Observed state.
             properties:
               conditions:
-                description: ValidationSucceeded, which names the fault or the overlay that it conflicts with, and Ready.
+                description: ValidationSucceeded, which names the error or the conflicting overlay, and Ready.
                 items:
-                  description: One condition of a status, in the shape that Kubernetes uses everywhere.
+                  description: A standard Kubernetes status condition.
                   properties:
                     type:
-                      description: What the condition is about, such as Ready.
+                      description: Condition type, such as Ready.
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: The condition's status.
                       enum:
                       - 'True'
                       - 'False'
                       - Unknown
                       type: string
                     reason:
-                      description: A keyword for programs.
+                      description: Machine-readable reason.
                       type: string
                     message:
-                      description: An explanation for people.
+                      description: Human-readable explanation.
                       type: string
                     lastTransitionTime:
                       type: string
@@ -152,7 +152,7 @@ spec:
                       format: date-time
                     observedGeneration:
                       type: integer
-                      description: The generation of the spec to which this refers.
+                      description: The spec generation that this condition reflects.
                   required:
                   - type
                   - status

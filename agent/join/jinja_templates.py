@@ -93,7 +93,7 @@ def _template_directories(configured: Path | None) -> list[Path]:
     Raises ``UserDataRenderError`` if the configured directory is missing, or if there is no directory at all.
     """
     if configured is not None and not configured.is_dir():
-        raise UserDataRenderError(f"the folder of userData templates {configured} does not exist")
+        raise UserDataRenderError(f"the userData template directory {configured} does not exist")
     in_installed_package = Path(str(resources.files("agent"))) / _TEMPLATE_DIRECTORY
     in_git_checkout = Path(__file__).resolve().parents[2] / _TEMPLATE_DIRECTORY
     candidates = (configured, in_installed_package, in_git_checkout)

@@ -105,7 +105,7 @@ def single_use_token(api: KubeApi, random: Random, now: datetime) -> Iterator[Bo
     Raises ``JoinError`` if it cannot be deleted.
     """
     token = BootstrapToken.generate(random)
-    manifest = kubeadm_secret_manifest(token, now + _TOKEN_LIFETIME, "For one machine, by joinery join.")
+    manifest = kubeadm_secret_manifest(token, now + _TOKEN_LIFETIME, "Created by joinery join for one node.")
     path = api_paths.secrets(NAMESPACE, secret_name(token.id))
     try:
         # Inside the ``try``, because the Secret may exist even if the response is lost.

@@ -43,7 +43,7 @@ def main(arguments: list[str]) -> int:
         if arguments == ["--write"]:
             path.write_text(script, "utf-8")
         elif not path.exists() or path.read_text("utf-8") != script:
-            sys.stderr.write(f"{path.relative_to(repository_root)} is not what its template gives: make generate\n")
+            sys.stderr.write(f"{path.relative_to(repository_root)} is out of date; run: make generate\n")
             exit_status = 1
     return exit_status
 

@@ -21,7 +21,7 @@ _MESSAGE_BY_ERRNO: Final = {
     errno.EROFS: "the file system is read-only",
     errno.EACCES: "permission denied; run this as root",
     errno.EPERM: "operation not permitted; run this as root",
-    errno.ENOENT: "the folder does not exist",
+    errno.ENOENT: "the directory does not exist",
 }
 
 

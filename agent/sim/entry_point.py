@@ -66,9 +66,9 @@ def serve(directory: Path, *, daemon: bool, fixed: bool, say: Callable[[str], No
 
 def demonstrate(directory: Path, terminal: Terminal) -> bool:
     """Play the demo in a new sandbox, and return whether it ended as it should."""
-    terminal.progress("starting EC2, SSM, SQS, a Kubernetes API, controllers and machines")
+    terminal.progress("starting EC2, SSM, SQS, a Kubernetes API, controllers and instances")
     with Sandbox(directory) as sandbox:
-        terminal.say("simulated: EC2, SSM, SQS, a Kubernetes API, its controllers and the machines, all on 127.0.0.1")
+        terminal.say("simulated: EC2, SSM, SQS, a Kubernetes API, its controllers and the instances, all on 127.0.0.1")
         script = DemoScript(
             example_manifests.load_example("worker-scalable.yaml"), example_manifests.load_example("scan-workers.yaml")
         )
@@ -126,7 +126,7 @@ def _instructions(sandbox: Sandbox, environment_file: Path, examples: Path, *, d
     # Only a bare sandbox needs the AWS command line, for the script that grants Joinery its permissions.
     if bare and shutil.which("aws") is None:
         lines += [_AWS_CLI_MISSING, ""]
-    lines += ["Things to try, on simulated machines:", "", "  kubectl get nodes"]
+    lines += ["Things to try, on simulated instances:", "", "  kubectl get nodes"]
     lines += _MIGRATION_COMMANDS if bare else _example_commands(examples)
     lines += [f"  curl -s {sandbox.ec2.endpoint}/_instances", "", "Ctrl-C stops the sandbox and removes everything."]
     return lines

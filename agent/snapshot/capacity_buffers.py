@@ -144,7 +144,7 @@ def _resolve_buffer(buffer: CapacityBuffer, spec: CapacityBufferSpec, find: Find
     template = mapping_field(template_parent, "template")
     if not template:
         raise UnresolvedBuffer(
-            RESOLUTION_FAILED, f"{reference} has no pod or pod template that shows what its pods are like"
+            RESOLUTION_FAILED, f"{reference} has no pod or pod template to derive its pods' spec from"
         )
 
     try:
@@ -154,7 +154,7 @@ def _resolve_buffer(buffer: CapacityBuffer, spec: CapacityBufferSpec, find: Find
     except (WireDecodeError, QuantityError) as error:
         raise UnresolvedBuffer(RESOLUTION_FAILED, f"{reference}: {error}") from error
     if replicas > MAX_PODS:
-        message = f"it asks for room for {replicas:,} pods, and at most {MAX_PODS:,} are possible"
+        message = f"it requests capacity for {replicas:,} pods, and at most {MAX_PODS:,} are possible"
         raise UnresolvedBuffer(RESOLUTION_FAILED, message)
 
     return replace(

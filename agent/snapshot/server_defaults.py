@@ -168,7 +168,7 @@ def encode_json(obj: Mapping[str, Any]) -> bytes:
     try:
         return msgspec.json.encode(obj)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise WireDecodeError(f"cannot be said in JSON: {error}") from error
+        raise WireDecodeError(f"cannot be represented in JSON: {error}") from error
 
 
 def link_node_claims(

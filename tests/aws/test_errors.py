@@ -100,7 +100,7 @@ def test_a_denial_names_the_action_that_is_missing_and_hides_the_encoded_blob() 
     assert isinstance(error, errors.Denied)
     assert str(error) == (
         "ec2:CreateFleet: not allowed: iam:PassRole on arn:aws:iam::1:role/node (UnauthorizedOperation); "
-        "allow it in the policy of the daemon's role; for a script that grants Joinery's rights: "
+        "allow it in the policy of the daemon's role; for a script that grants Joinery's permissions: "
         "`joinery import node --iam shell >iam.sh`"
     )
 
@@ -142,8 +142,8 @@ def test_denial_without_action_name_includes_aws_message() -> None:
         (NoCredentialsError(), errors.NoCredentials, "instance profile"),
         (EndpointConnectionError(endpoint_url="https://ec2.nowhere"), errors.Retryable, "region in the settings"),
         (ConnectTimeoutError(endpoint_url="https://ec2"), errors.Retryable, "security groups"),
-        (ReadTimeoutError(endpoint_url="https://ec2"), errors.Retryable, "may have carried it out"),
-        (ResponseParserError("<!doctype html>"), errors.Retryable, "CreateFleet: the answer is not from AWS (Resp"),
+        (ReadTimeoutError(endpoint_url="https://ec2"), errors.Retryable, "may have executed the request"),
+        (ResponseParserError("<!doctype html>"), errors.Retryable, "CreateFleet: the response is not from AWS (Resp"),
         (ClientError({}, "CreateFleet"), errors.Retryable, ""),
     ],
 )

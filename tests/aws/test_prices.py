@@ -43,7 +43,7 @@ def test_region_without_bundled_prices_uses_us_east_1_prices_and_says_so() -> No
     home, borrowed = bundled_price_table("us-east-1"), bundled_price_table(REGION)
     assert home.exact
     assert not borrowed.exact
-    assert "us-east-1 stand in for ap-northeast-2" in borrowed.source
+    assert "us-east-1 are used for ap-northeast-2" in borrowed.source
     assert borrowed.price(MEDIUM, Zone(ZONE_A), "on-demand") == home.on_demand[MEDIUM]
     assert borrowed.price(InstanceTypeName("zz.large"), Zone(ZONE_A), "on-demand") is None
 

@@ -36,8 +36,12 @@ def test_the_cause_at_the_end_of_a_long_message_is_read() -> None:
 @pytest.mark.parametrize(
     ("organization", "boundary", "cure"),
     [
-        ([ALL, NO_EC2], [], "(an explicit deny in a service control policy) (UnauthorizedOperation); ask who manages"),
-        ([ONLY_SSM], [], "(no service control policy allows it) (UnauthorizedOperation); ask who manages"),
+        (
+            [ALL, NO_EC2],
+            [],
+            "(an explicit deny in a service control policy) (UnauthorizedOperation); ask your AWS organization's",
+        ),
+        ([ONLY_SSM], [], "(no service control policy allows it) (UnauthorizedOperation); ask your AWS organization's"),
         ([], [ONLY_SSM], "(no permissions boundary allows it) (UnauthorizedOperation); the role's permissions bound"),
     ],
 )

@@ -67,7 +67,7 @@ def test_trial_is_not_offered_if_iam_rejects_credentials(world):
     ("process", "sentence"),
     [
         ("/bin/sh -c 'echo unlock the keyring >&2; exit 1'", "unlock the keyring"),
-        ("/bin/echo A new release is available", "credential_process: it printed no plain JSON"),
+        ("/bin/echo A new release is available", "credential_process: its output is not plain JSON"),
         ("/no/such/vault", "No such file or directory: '/no/such/vault'"),
     ],
 )

@@ -231,7 +231,7 @@ def test_root_does_not_follow_a_link_that_another_user_put_there(
 
 
 def test_missing_directory_is_named(admin: Path, tmp_path: Path) -> None:
-    with pytest.raises(IdentityError, match=r"no/kubeconfig could not be written: the folder does not exist"):
+    with pytest.raises(IdentityError, match=r"no/kubeconfig could not be written: the directory does not exist"):
         ensure_credential(admin, CredentialFiles(tmp_path / "no" / "kubeconfig", tmp_path / "token"), NOW)
 
 

@@ -131,7 +131,7 @@ def requirement(**fields: Json) -> dict[str, Json]:
     return {"key": "example.com/size", "operator": "In", "values": ["1"], **fields}
 
 
-RESTRICTED_TAG = "is restricted: it marks who owns a machine"
+RESTRICTED_TAG = "is restricted: it identifies who owns an instance"
 
 POOL_CASES = (
     pool("spec.weight: must be 1..100", ("spec.weight", 0)),
@@ -224,7 +224,7 @@ POOL_CASES = (
     pool('spec.disruption.consolidateAfter: "soon" is not a duration', ("spec.disruption.consolidateAfter", "soon")),
     pool(
         "spec.template.metadata.labels[karpenter.sh/nodepool]: karpenter.sh/nodepool is restricted: "
-        "it is set for every node of the pool",
+        "Joinery sets it on every node of the NodePool",
         ("spec.template.metadata.labels", {"karpenter.sh/nodepool": "x"}),
     ),
     pool(
@@ -261,7 +261,7 @@ POOL_CASES = (
         (REQUIREMENT, requirement(key="karpenter.k8s.aws/instance-families")),
     ),
     pool(
-        f"{T}.requirements[0].key: karpenter.sh/nodepool is restricted: it is set for every node of the pool",
+        f"{T}.requirements[0].key: karpenter.sh/nodepool is restricted: Joinery sets it on every node of the NodePool",
         (REQUIREMENT, requirement(key="karpenter.sh/nodepool")),
     ),
     pool(f'{T}.requirements[0].operator: unknown operator "Within"', (REQUIREMENT, requirement(operator="Within"))),
@@ -281,7 +281,7 @@ POOL_CASES = (
     pool(f"{T}.requirements[0].minValues: must be 1..50", (REQUIREMENT, requirement(minValues=0))),
     pool(
         f"{T}.requirements[0].values: capacity types are on-demand, spot and reserved; "
-        "at least one of them (or minValues of them) must stay",
+        "allow at least one of them (or minValues of them)",
         (REQUIREMENT, requirement(key="karpenter.sh/capacity-type", values=["sport"])),
         server=False,
     ),
@@ -326,7 +326,7 @@ POOL_CASES = (
         server=False,
     ),
     pool(
-        "metadata.annotations: joinery.sh/time-zone is not a time zone that this system knows (one is Asia/Seoul)",
+        "metadata.annotations: joinery.sh/time-zone is not a time zone that this system knows (example: Asia/Seoul)",
         ("metadata.annotations", {"joinery.sh/time-zone": "Asia/Atlantis"}),
         server=False,
     ),
@@ -367,7 +367,7 @@ CLASS_CASES = (
         ("spec.subnetSelectorTerms", [{"id": "subnet-private"}]),
     ),
     node_class(
-        "spec.securityGroupSelectorTerms[0].name: names do not begin with sg-; write an id as id",
+        "spec.securityGroupSelectorTerms[0].name: a name cannot begin with sg-; use the field id",
         ("spec.securityGroupSelectorTerms", [{"name": "sg-0123456789abcdef0"}]),
     ),
     node_class(
@@ -401,17 +401,17 @@ CLASS_CASES = (
         ("spec.amiSelectorTerms", [{"owner": "self"}]),
     ),
     node_class(
-        "spec.amiSelectorTerms[0]: id cannot stand together with alias, tags, name or owner",
+        "spec.amiSelectorTerms[0]: id cannot be combined with alias, tags, name or owner",
         ("spec.amiSelectorTerms", [{"id": "ami-1", "owner": "self"}]),
     ),
     node_class(
-        "spec.amiSelectorTerms[0]: alias cannot stand together with tags, name or owner",
+        "spec.amiSelectorTerms[0]: alias cannot be combined with tags, name or owner",
         ("spec.amiSelectorTerms", [{"alias": "ubuntu@latest", "name": "n"}]),
     ),
     node_class("spec.subnetSelectorTerms: must have at least 1 entry", ("spec.subnetSelectorTerms", [])),
     node_class("spec.subnetSelectorTerms[0]: needs tags or id", ("spec.subnetSelectorTerms", [{}])),
     node_class(
-        "spec.subnetSelectorTerms[0]: id cannot stand together with tags",
+        "spec.subnetSelectorTerms[0]: id cannot be combined with tags",
         ("spec.subnetSelectorTerms", [{"id": "subnet-1", "tags": {"a": "b"}}]),
     ),
     node_class(
@@ -423,7 +423,7 @@ CLASS_CASES = (
     ),
     node_class("spec.securityGroupSelectorTerms[0]: needs tags, id or name", ("spec.securityGroupSelectorTerms", [{}])),
     node_class(
-        "spec.securityGroupSelectorTerms[0]: name cannot stand together with tags",
+        "spec.securityGroupSelectorTerms[0]: name cannot be combined with tags",
         ("spec.securityGroupSelectorTerms", [{"name": "n", "tags": {"a": "b"}}]),
     ),
     node_class(
@@ -452,7 +452,7 @@ CLASS_CASES = (
     ),
     node_class("spec.tags[]: a tag's key must not be empty", ("spec.tags", {"": "x"})),
     node_class(
-        'spec.tags[aws:team]: "aws:team" is restricted: EC2 keeps tags that begin with aws: for itself',
+        'spec.tags[aws:team]: "aws:team" is restricted: EC2 reserves tags that begin with aws:',
         ("spec.tags", {"aws:team": "x"}),
     ),
     node_class(f"spec.tags.{'k' * 128}: a tag's key may have 127 characters, not 128", ("spec.tags", {"k" * 128: "x"})),
@@ -554,7 +554,7 @@ CLASS_CASES = (
     ),
     node_class(
         "spec.kubelet.registerWithTaints: must not be set: a node registers with the unregistered taint, and gets the "
-        "pool's taints later",
+        "NodePool's taints later",
         ("spec.kubelet", {"registerWithTaints": []}),
         server=False,
     ),

@@ -45,15 +45,15 @@ def test_demo_succeeds_and_narrates_each_step(server: Server, tmp_path: Path) ->
     said = re.sub(r"\n +", " ", said)
     scheduler = "0/3 nodes are available: 1 node(s) didn't match Pod's node affinity/selector, "
     for sentence in (
-        "7 scan workers of 1 CPU and 2 GiB find no node",
+        "7 scan workers of 1 CPU and 2 GiB are unschedulable",
         f"scheduler: {scheduler}2 node(s) had untolerated taint(s).",
-        "joinery buys on-demand t3.xlarge ap-northeast-2a of NodePool worker-scalable ($0.208/h)",
+        "joinery launches on-demand t3.xlarge ap-northeast-2a of NodePool worker-scalable ($0.208/h)",
         "7 of 7 scan workers run, on 3 new nodes",
         "4 pods are left, scattered over nodes for $0.3640 an hour",
         "for $0.2080 an hour instead of $0.3640",
         "4. it ran the script of its EC2NodeClass",
         "a month, without disks and CPU credits",
-        "ok  0 instances of Joinery's are left",
+        "ok  0 of Joinery's instances are left",
     ):
         assert sentence in said
     assert re.search(r"joinery drains: node \S+ (is|has been) empty", said)
@@ -97,7 +97,7 @@ def test_demo_fails_without_ec2_capacity(server: Server, tmp_path: Path) -> None
     ended_well, said = told(tmp_path, server, script(timeout_seconds=6.0), **{"*/*/*": 0})
     assert not ended_well
     assert "still waiting" in said
-    assert "NOT SO  7 of 7 scan workers ran, on nodes that Joinery bought: 0 ran, on no node" in said
+    assert "NOT SO  7 of 7 scan workers ran, on nodes that Joinery launched: 0 ran, on no node" in said
 
 
 def instance(number: int, *, state: str = "running", ours: bool = False, **more: Any) -> ListedInstance:
@@ -141,13 +141,16 @@ def test_expected_final_state_passes_every_check() -> None:
             },
             "no user data held a bootstrap token",
         ),
-        ({"instances": (instance(1), instance(2, ours=True))}, "0 instances of Joinery's"),
+        ({"instances": (instance(1), instance(2, ours=True))}, "0 of Joinery's instances"),
         ({"nodeclaims": ("worker-1",)}, "0 NodeClaims"),
         ({"nodes": frozenset({"auth", "i-2"})}, "0 NodeClaims"),
         ({"pending_pods": ("scan-worker-1",)}, "0 pods are pending"),
-        ({"fixed_after": {}}, "1 fixed nodes are the same"),
-        ({"fixed_after": {"auth": ("uid-other", ("domain",))}}, "1 fixed nodes are the same"),
-        ({"fixed_after": {"auth": ("uid-auth", ("domain", "karpenter.sh/disrupted"))}}, "1 fixed nodes are the same"),
+        ({"fixed_after": {}}, "1 fixed nodes and their taints"),
+        ({"fixed_after": {"auth": ("uid-other", ("domain",))}}, "1 fixed nodes and their taints"),
+        (
+            {"fixed_after": {"auth": ("uid-auth", ("domain", "karpenter.sh/disrupted"))}},
+            "1 fixed nodes and their taints",
+        ),
         (
             {"instances": (instance(1, state="stopped"), instance(2, state="terminated", ours=True))},
             "1 fixed instances run",

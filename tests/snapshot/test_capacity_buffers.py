@@ -98,7 +98,7 @@ def test_percentage_of_workload_replicas_is_rounded_up(spec: dict[str, Any], rep
         (
             {"podTemplateRef": {"name": "small"}, "replicas": 1_000_000},
             "ResolutionFailed",
-            "it asks for room for 1,000,000 pods, and at most 10,000 are possible",
+            "it requests capacity for 1,000,000 pods, and at most 10,000 are possible",
         ),
     ],
 )
@@ -123,4 +123,4 @@ def test_buffer_of_another_autoscaler_is_ignored_with_a_note() -> None:
     )
     read = convert_documents(load_documents(text, "buffers.yaml").documents)
     assert read.buffers == ()
-    assert "it keeps no room" in str(read.notes[0])
+    assert "no capacity is reserved" in str(read.notes[0])

@@ -54,7 +54,7 @@ def _pods_policy(user: str) -> list[Manifest]:
     """Forbid any change to a pod except a nomination and a hand-over."""
     return _policy_and_binding(
         POD_POLICY,
-        "the daemon nominates pods and hands them over, and changes nothing else of them",
+        "the daemon nominates pods and hands them over, and changes nothing else in them",
         user,
         # A patch of pods/status can change labels too, and so which Services and NetworkPolicies select a pod.
         {"resources": ["pods", "pods/status"], "operations": ["UPDATE"]},

@@ -13,8 +13,8 @@ from agent.model.labels import ALLOWED_LABEL_VALUES, INTEGER_LABELS
 _INSTANCE: Final = "karpenter.k8s.aws/instance-"
 SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Place and purchase": {
-        names.CAPACITY_TYPE: ("on-demand", "How the instance is bought. A pool that does not name it buys spot"),
-        names.ZONE: ("us-east-1a", "The availability zone. The class needs a subnet there"),
+        names.CAPACITY_TYPE: ("on-demand", "The purchase option. A NodePool that omits it launches spot"),
+        names.ZONE: ("us-east-1a", "The availability zone. The EC2NodeClass needs a subnet there"),
         names.ZONE_ID: ("use1-az1", "The zone's id, which is the same in all accounts"),
         names.REGION: ("us-east-1", "The cluster's region"),
         names.TENANCY: ("default", "Whether other accounts share the hardware"),
@@ -22,7 +22,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         names.NODECLASS: ("default", "The node's EC2NodeClass"),
     },
     "Instance type": {
-        names.INSTANCE_TYPE: ("m7i.large", "The whole name of the type"),
+        names.INSTANCE_TYPE: ("m7i.large", "The instance type"),
         f"{_INSTANCE}category": ("m", "The letters before the generation"),
         f"{_INSTANCE}generation": ("7", "The number after the category"),
         f"{_INSTANCE}family": ("m7i", "The name before the dot"),
@@ -30,12 +30,12 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         names.ARCH: ("amd64", "The processor's architecture; Graviton is arm64"),
         names.OS: ("linux", "The operating system. Joinery launches only Linux"),
         f"{_INSTANCE}cpu": ("2", "vCPUs"),
-        f"{_INSTANCE}cpu-manufacturer": ("intel", "The processor's maker, such as intel, amd or aws"),
-        f"{_INSTANCE}cpu-sustained-clock-speed-mhz": ("3200", "The processor's clock, in MHz"),
+        f"{_INSTANCE}cpu-manufacturer": ("intel", "The CPU manufacturer, such as intel, amd or aws"),
+        f"{_INSTANCE}cpu-sustained-clock-speed-mhz": ("3200", "The CPU clock speed, in MHz"),
         names.INSTANCE_MEMORY: ("8192", "Memory in MiB, as EC2 lists it. Pods get less"),
-        names.LOCAL_NVME: ("250", "Local NVMe disks together, in GB. Types without such disks lack the label"),
-        f"{_INSTANCE}ebs-bandwidth": ("10000", "The highest bandwidth to EBS, in Mbit/s"),
-        f"{_INSTANCE}network-bandwidth": ("781", "The network's baseline, in Mbit/s"),
+        names.LOCAL_NVME: ("250", "Total local NVMe storage, in GB. Types without such disks lack the label"),
+        f"{_INSTANCE}ebs-bandwidth": ("10000", "Maximum EBS bandwidth, in Mbit/s"),
+        f"{_INSTANCE}network-bandwidth": ("781", "Baseline network bandwidth, in Mbit/s"),
         f"{_INSTANCE}encryption-in-transit-supported": ("true", "Whether EC2 encrypts traffic between such instances"),
         f"{_INSTANCE}capability-flex": ("false", "Whether it is a flex type, such as m7i-flex"),
         f"{_INSTANCE}hypervisor": ("nitro", "The hypervisor. Bare metal has none"),
@@ -43,18 +43,18 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     },
     "GPUs and accelerators": {
         f"{_INSTANCE}gpu-name": ("a10g", "The GPU's model"),
-        f"{_INSTANCE}gpu-manufacturer": ("nvidia", "The GPU's maker"),
+        f"{_INSTANCE}gpu-manufacturer": ("nvidia", "The GPU manufacturer"),
         f"{_INSTANCE}gpu-count": ("1", "GPUs"),
         f"{_INSTANCE}gpu-memory": ("22888", "The memory of one GPU, in MiB"),
         f"{_INSTANCE}accelerator-name": ("inferentia2", "The accelerator's model"),
-        f"{_INSTANCE}accelerator-manufacturer": ("aws", "The accelerator's maker"),
+        f"{_INSTANCE}accelerator-manufacturer": ("aws", "The accelerator manufacturer"),
         f"{_INSTANCE}accelerator-count": ("1", "Accelerators"),
     },
     "Capacity reservations and placement groups": {
         names.RESERVATION: ("cr-0123456789abcdef0", "The capacity reservation that the node is in"),
         names.RESERVATION_TYPE: ("default", "The kind of that reservation"),
         names.RESERVATION_INTERRUPTIBLE: ("false", "Whether EC2 may interrupt that reservation"),
-        names.PLACEMENT_GROUP: ("pg-0123456789abcdef0", "The placement group of the node's class"),
+        names.PLACEMENT_GROUP: ("pg-0123456789abcdef0", "The node's placement group"),
         names.PARTITION: ("1", "The node's partition, if that group has partitions"),
     },
 }
@@ -66,7 +66,7 @@ _INTRODUCTION: Final = """\
 # Labels
 
 A NodePool selects these labels in its `requirements`, and a pod in its `nodeSelector` or node affinity.
-Joinery buys a node that meets both. A pod can also select the labels that you give a pool in
+Joinery launches a node that meets both. A pod can also select the labels that you give a NodePool in
 `spec.template.metadata.labels`.
 
 ```yaml

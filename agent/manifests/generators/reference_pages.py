@@ -109,7 +109,7 @@ def _type_text(field: Schema) -> str:
     if "type" in field:
         type_name = field["type"]
     elif field.get("x-kubernetes-int-or-string"):
-        type_name = "integer or text"
+        type_name = "integer or string"
     else:
         type_name = "any"
 

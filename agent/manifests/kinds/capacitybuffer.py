@@ -37,11 +37,10 @@ class ScalableRef(SpecModel):
     """A workload of the same namespace."""
 
     api_group: str = ""
-    """Its API group. Not needed for the kinds that Kubernetes has itself."""
+    """Its API group. Not needed for built-in kinds."""
     kind: NonEmpty
-    """Deployment, StatefulSet, ReplicaSet, ReplicationController, Job, or any kind with a scale subresource. Of such a
-    kind at least one pod must exist, which shows what its pods are like, and you must give the ServiceAccount joinery
-    the right to get that subresource."""
+    """Deployment, StatefulSet, ReplicaSet, ReplicationController, Job, or any kind with a scale subresource. For such a
+    kind, one pod must exist as a template, and the ServiceAccount joinery needs permission to get that subresource."""
     name: NonEmpty
     """Its name."""
 
@@ -50,19 +49,19 @@ class CapacityBufferSpec(SpecModel):
     """For which pods room is kept, and for how many."""
 
     provisioning_strategy: Annotated[str, AfterValidator(_default_if_empty)] = ACTIVE_CAPACITY_STRATEGY
-    """How room is kept; empty means the default. Joinery ignores buffers with any other strategy."""
+    """How capacity is reserved; empty means the default. Joinery ignores buffers with any other strategy."""
     pod_template_ref: LocalObjectRef | None = None
-    """PodTemplate that says what the pods are like. Exactly one of this and scalableRef must be set."""
+    """PodTemplate that describes the pods. Exactly one of this and scalableRef must be set."""
     scalable_ref: ScalableRef | None = None
-    """Workload for whose pods room is kept."""
+    """Workload to reserve capacity for."""
     replicas: Count | None = Field(None, json_schema_extra={"format": "int32"})
-    """For how many pods. No room is kept for pods whose requests a ResourceQuota of the namespace would refuse."""
+    """Number of pods. No capacity is reserved for pods that the namespace's ResourceQuota would reject."""
     percentage: Count | None = Field(None, json_schema_extra={"format": "int32"})
-    """For how many pods, in percent of the workload's replicas (a Job's parallelism), rounded up. If replicas is set
-    too, the larger number counts."""
+    """Number of pods, as a percentage of the workload's replicas (a Job's parallelism), rounded up. If replicas is set
+    too, the larger number wins."""
     limits: dict[str, Quantity] = Field(default_factory=dict)
-    """What the pods may request together, by resource. Without replicas and percentage, room is kept for as many pods
-    as this allows."""
+    """Limits on the pods' total requests. Without replicas and percentage, capacity is reserved for as many pods as
+    this allows."""
 
     RULES = (
         CrossFieldRule(
@@ -88,15 +87,15 @@ class CapacityBufferStatus(StatusModel):
     pod_template_generation: Integer | None = Field(None, json_schema_extra={"format": "int64"})
     """Its generation."""
     replicas: Count | None = Field(None, json_schema_extra={"format": "int32"})
-    """For how many pods room is kept."""
+    """Number of pods to reserve capacity for."""
     provisioning_strategy: str | None = None
     """Strategy in use."""
     conditions: Conditions = CONDITION_LIST
-    """ReadyForProvisioning: whether the pods are known. Provisioning: whether nodes have room for all of them."""
+    """ReadyForProvisioning: whether the pods are known. Provisioning: whether nodes have capacity for all of them."""
 
 
 class CapacityBufferManifest(SpecModel):
-    """A CapacityBuffer keeps room for pods that do not exist yet, so that they need not wait for machines."""
+    """A CapacityBuffer reserves capacity for future pods, so that they need not wait for new nodes."""
 
     api_version: Literal["autoscaling.x-k8s.io/v1beta1", "autoscaling.x-k8s.io/v1alpha1"]
     """autoscaling.x-k8s.io/v1beta1, or v1alpha1 in a cluster that has the CRD of Cluster Autoscaler."""
@@ -105,6 +104,6 @@ class CapacityBufferManifest(SpecModel):
     metadata: ObjectMeta
     """Name, namespace, labels, annotations."""
     spec: CapacityBufferSpec
-    """For which pods room is kept."""
+    """The pods to reserve capacity for."""
     status: CapacityBufferStatus = CapacityBufferStatus.model_construct()
-    """What became of it."""
+    """Observed state."""

@@ -47,12 +47,12 @@ def parse_closed_windows(text: str) -> tuple[tuple[ClosedWindow, ...], tuple[str
     try:
         first_document = next(parse_documents(text), None)
     except YamlSyntaxError as error:
-        return (), (f"{annotation_path}: {error}; the pool stays open",)
+        return (), (f"{annotation_path}: {error}; the NodePool is not shut down",)
 
     result = validate_object(_Annotation, {"windows": first_document})
     if result.value is None or result.errors:
         errors = tuple(
-            f"{annotation_path}{format_field_path(path[1:])}: {message}; the pool stays open"
+            f"{annotation_path}{format_field_path(path[1:])}: {message}; the NodePool is not shut down"
             for path, message in result.errors
         )
         return (), errors

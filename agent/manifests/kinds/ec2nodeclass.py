@@ -58,13 +58,13 @@ class EC2NodeClassSpec(SpecModel):
     looked up once and pinned in the status. Required for Custom."""
     ami_refresh: Schedule | None = None
     """Joinery's extension: when to switch to the newest matching image, as a cron schedule in UTC. Unset: when the
-    terms change, or with `joinery ami bump`. A time at which no daemon runs is missed."""
+    terms change, or with `joinery ami bump`. Skipped if no daemon is running then."""
     ami_drift_action: Literal["ReplaceNode"] | None = None
     """What happens to a node whose image is no longer selected. It is always replaced, which is Karpenter's default."""
     bake: Boolean | None = None
-    """Joinery's extension: whether the class's images are baked, if the setting bakeImages is on. Unset: only if the
-    class has the distribution's own image, joins by Joinery's script, and can have a node for $1 an hour or less.
-    Changing it replaces no node."""
+    """Joinery's extension: whether to bake images, if the setting bakeImages is on. Unset: only if the EC2NodeClass
+    uses the distribution's own image and Joinery's join script, and allows a node for at most $1 an hour. Changing it
+    replaces no node."""
     subnet_selector_terms: tuple[SubnetSelectorTerm, ...] = Field(min_length=1, max_length=MAX_TERMS)
     """Where nodes are launched. If a zone has several matching subnets, the one with the most free addresses is
     used."""
@@ -94,22 +94,22 @@ class EC2NodeClassSpec(SpecModel):
     systemReserved and evictionHard also affect how many pods are planned for a node. maxPods and the values of
     kubeReserved and systemReserved may be CEL expressions, which are evaluated for each instance type. Their variables
     are instance_type, vcpus, memory_mib, default_enis, ips_per_eni and max_pods. Results are in millicores for cpu, MiB
-    for memory and GiB for ephemeral-storage. A type without a result is not bought. One launch can only choose among
-    types with equal results. Unless the class, the cluster or the machine reserves an amount of memory, if only "0",
-    systemReserved.memory is 512Mi; amiFamily Custom has no such default. The machine's own flags and drop-in files win
-    over these fields."""
+    for memory and GiB for ephemeral-storage. A type without a result is not launched. One launch can only choose among
+    types with equal results. systemReserved.memory defaults to 512Mi unless the EC2NodeClass, cluster or instance
+    reserves memory (even "0"); amiFamily Custom has no such default. The instance's own flags and drop-in files
+    override these fields."""
     block_device_mappings: tuple[BlockDeviceMapping, ...] = Field(default=(), max_length=50)
     """Disks of the nodes. Unset: the image's own, with at least 20 GiB for the kubelet's directory."""
     instance_store_policy: Literal["RAID0"] | None = None
     """RAID0: local disks become one file system for the kubelet and the container runtime. With Custom, your own
     script must mount them. Unset: they are not used."""
     network_interfaces: tuple[NetworkInterface, ...] = Field(default=(), max_length=150)
-    """Network cards of the nodes. Unset: one, and the EFA adapters that pods ask for. List them all for EFA on types
+    """Network cards of the nodes. Unset: one, and the EFA adapters that pods request. List them all for EFA on types
     whose first card cannot take an adapter, such as p6-b300.48xlarge and hpc6id.32xlarge."""
     detailed_monitoring: Boolean | None = None
-    """Whether to have CloudWatch metrics every minute instead of every five, which costs extra. Unset: no."""
+    """Whether CloudWatch collects metrics every minute instead of every five, which costs extra. Unset: no."""
     associate_public_ip_address: Boolean | None = Field(None, alias="associatePublicIPAddress")
-    """Whether nodes get a public address. Unset: as the subnet says."""
+    """Whether nodes get a public address. Unset: the subnet's default."""
     ip_prefix_count: Annotated[Integer, Between(0)] | None = Field(
         None, alias="ipPrefixCount", json_schema_extra={"format": "int32"}
     )
@@ -129,17 +129,17 @@ class EC2NodeClassSpec(SpecModel):
     )
     """The nodes' metadata service."""
     source_dest_check: Boolean | None = None
-    """Joinery's extension: false turns EC2's source/destination check off before a node takes pods, as pod networks
-    without a tunnel need. Unset: it stays on."""
+    """Joinery's extension: false turns EC2's source/destination check off before pods are scheduled. Pod networks
+    without a tunnel need this. Unset: it stays on."""
     key_name: Annotated[NonEmpty, Field(max_length=255)] | None = None
     """Joinery's extension: name of the EC2 key pair for SSH. Unset: none."""
     ecr_credential_provider: Boolean | None = None
-    """Joinery's extension: whether nodes install the program by which the kubelet pulls from ECR with the node's role.
-    Unset: once a pod of the cluster has an image from ECR."""
+    """Joinery's extension: whether nodes install the kubelet's credential provider, to pull from ECR with the node's
+    role. Unset: yes, once any pod uses an ECR image."""
     connection_tracking: ConnectionTracking | None = None
     """Idle timeouts of tracked connections."""
     context: NonEmpty | None = None
-    """Context of CreateFleet requests, which EC2 reserves for uses of its own."""
+    """Context of CreateFleet requests, which EC2 reserves for internal use."""
     cpu_options: CpuOptions | None = None
     """Processor options."""
     enclave_options: EnclaveOptions | None = None
@@ -159,7 +159,7 @@ class EC2NodeClassSpec(SpecModel):
 
 
 class SubnetStatus(StatusModel):
-    """A subnet that the terms found."""
+    """A selected subnet."""
 
     id: str
     """Subnet id."""
@@ -170,7 +170,7 @@ class SubnetStatus(StatusModel):
 
 
 class SecurityGroupStatus(StatusModel):
-    """A security group that the terms found."""
+    """A selected security group."""
 
     id: str
     """Group id."""
@@ -186,11 +186,11 @@ class StatusRequirement(StatusModel):
     operator: Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt", "Gte", "Lte"]
     """How it is compared."""
     values: tuple[str, ...] = ()
-    """What it is compared with."""
+    """Values to compare with."""
 
 
 class AmiStatus(StatusModel):
-    """An image that the class launches: pinned until the pin is moved."""
+    """A pinned image for new nodes."""
 
     id: str
     """Image id."""
@@ -199,11 +199,11 @@ class AmiStatus(StatusModel):
     deprecated: bool | None = None
     """Whether its owner has deprecated it."""
     requirements: tuple[StatusRequirement, ...] = ()
-    """Which types it fits."""
+    """Compatible instance types."""
 
 
 class CapacityReservationStatus(StatusModel):
-    """A reservation that the terms found."""
+    """A selected reservation."""
 
     id: str
     """Reservation id."""
@@ -254,7 +254,7 @@ class EC2NodeClassStatus(StatusModel):
     instance_profile: str | None = None
     """Instance profile in use."""
     observed_generation: Integer | None = OBSERVED_GENERATION
-    """The generation of the spec to which this status refers; -1 until the daemon has written it."""
+    """The spec generation that this status reflects; -1 until the daemon has written it."""
     conditions: Conditions = CONDITION_LIST
     """Ready, AMIsReady, SubnetsReady, SecurityGroupsReady, InstanceProfileReady, CapacityReservationsReady,
     PlacementGroupReady, ValidationSucceeded, Baked, ClusterUsesECR."""
@@ -270,7 +270,7 @@ def _has_valid_target_groups(manifest: EC2NodeClassManifest) -> bool:
 
 
 class EC2NodeClassManifest(SpecModel):
-    """An EC2NodeClass says how machines are made: image, network, disks, role, and how they join."""
+    """An EC2NodeClass configures instances: their image, network, disks, role, and how they join."""
 
     api_version: Literal["karpenter.k8s.aws/v1"]
     """karpenter.k8s.aws/v1."""
@@ -279,9 +279,9 @@ class EC2NodeClassManifest(SpecModel):
     metadata: ObjectMeta
     """Name, labels, annotations."""
     spec: EC2NodeClassSpec
-    """How machines are made."""
+    """Instance configuration."""
     status: EC2NodeClassStatus = EC2NodeClassStatus.model_construct()
-    """What its terms were resolved to."""
+    """The resolved AWS resources."""
 
     RULES = (
         SHORT_NAME_RULE,

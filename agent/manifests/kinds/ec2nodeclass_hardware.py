@@ -59,7 +59,7 @@ class Ebs(SpecModel):
     """An EBS volume. The ranges of iops and throughput depend on the type and are EC2's to check."""
 
     delete_on_termination: Boolean | None = None
-    """Whether to delete the volume with its instance. Unset: yes. While the node has data, it is kept anyway."""
+    """Whether to delete the volume with its instance. Unset: yes. While the node has data, the volume is retained."""
     encrypted: Boolean | None = None
     """Whether to encrypt the volume. Unset: it is encrypted. With false, the image and the account's default decide."""
     iops: Annotated[Integer, Between(1)] | None = Field(None, json_schema_extra={"format": "int64"})
@@ -109,7 +109,7 @@ class BlockDeviceMapping(SpecModel):
     device_name: NonEmpty | None = None
     """Device name, such as /dev/sda1 (Ubuntu, RHEL) or /dev/xvda (Debian, Amazon Linux, Flatcar, Bottlerocket)."""
     ebs: Ebs | None = None
-    """The EBS volume behind it."""
+    """The device's EBS volume."""
     root_volume: Boolean = False
     """Marks the disk that contains the kubelet's directory and therefore determines ephemeral-storage."""
 
@@ -130,11 +130,11 @@ class MetadataOptions(SpecModel):
     """The instance's metadata service (IMDS)."""
 
     http_endpoint: Literal["enabled", "disabled"] = "enabled"
-    """Whether it is on. A node needs it to read its join token."""
+    """Whether it is enabled. A node needs it to read its join token."""
     http_protocol_ipv6: Literal["enabled", "disabled"] = Field("disabled", alias="httpProtocolIPv6")
     """Whether it can be reached by IPv6."""
     http_put_response_hop_limit: Annotated[Integer, Between(1, 64)] = Field(1, json_schema_extra={"format": "int64"})
-    """How many network hops its answers may take. With 1, pods cannot use the node's role."""
+    """Hop limit for its responses. With 1, pods cannot use the node's role."""
     http_tokens: Literal["required", "optional"] = "required"
     """required: IMDSv2 only."""
 
@@ -143,9 +143,9 @@ class NetworkInterface(SpecModel):
     """A network interface of the nodes."""
 
     network_card_index: Annotated[Integer, Between(0)] = Field(json_schema_extra={"format": "int32"})
-    """Which card of the instance."""
+    """Network card index."""
     device_index: Annotated[Integer, Between(0)] = Field(json_schema_extra={"format": "int32"})
-    """Which device of the card."""
+    """Device index on that card."""
     interface_type: Literal["interface", "efa-only"]
     """An ordinary interface, or one for EFA traffic only."""
 
@@ -157,8 +157,8 @@ class ConnectionTracking(SpecModel):
         None, json_schema_extra={"format": "int32"}
     )
     """Seconds for established TCP connections. Unset: 350 on Nitro v6 types (most of the eighth generation) and five
-    days on others, so the type that was cheapest decides whether idle connections survive. Set it if pods keep
-    connections idle, as pools of database connections do."""
+    days on others, so the timeout depends on which type is launched. Set it if pods keep connections idle, as database
+    connection pools do."""
     udp_stream_timeout: Annotated[Integer, Between(60, 180)] | None = Field(None, json_schema_extra={"format": "int32"})
     """Seconds for UDP flows with several packets each way."""
     udp_timeout: Annotated[Integer, Between(30, 60)] | None = Field(None, json_schema_extra={"format": "int32"})
@@ -180,7 +180,7 @@ class EnclaveOptions(SpecModel):
     """Options of Nitro Enclaves."""
 
     enabled: Boolean | None = None
-    """true: instances can run enclaves, and only types that support them are bought. Your image or userData must give
+    """true: instances can run enclaves, and only types that support them are launched. Your image or userData must give
     the enclaves their processors and memory; put that amount into kubelet.systemReserved."""
 
 
@@ -188,4 +188,4 @@ class CpuOptions(SpecModel):
     """Options of the processor."""
 
     nested_virtualization: Literal["enabled", "disabled"] | None = None
-    """enabled: only instance types that can run virtual machines are bought."""
+    """enabled: only instance types that can run virtual machines are launched."""

@@ -71,7 +71,7 @@ def _excludes(field: str, *others: str) -> CrossFieldRule:
         return not (_is_set(term, field) and any(_is_set(term, other) for other in others))
 
     return CrossFieldRule(
-        f"{field} cannot stand together with {_join_with_or(others)}",
+        f"{field} cannot be combined with {_join_with_or(others)}",
         is_valid=is_valid,
         reads=(field, *others),
         cel=f"!has(self.{field}) || !({_cel_has_any(*others)})",
@@ -79,7 +79,7 @@ def _excludes(field: str, *others: str) -> CrossFieldRule:
 
 
 class AmiSelectorTerm(SpecModel):
-    """One way to find images."""
+    """An image selector."""
 
     alias: (
         Annotated[str, Matching(_AMI_ALIAS_PATTERN, 'an image alias such as "ubuntu@latest"', max_length=30)] | None
@@ -106,7 +106,7 @@ class AmiSelectorTerm(SpecModel):
 
 
 class SubnetSelectorTerm(SpecModel):
-    """One way to find subnets."""
+    """A subnet selector."""
 
     tags: Tags = Field(default_factory=dict)
     """Tags that the subnet has; the value * means that the key exists."""
@@ -117,7 +117,7 @@ class SubnetSelectorTerm(SpecModel):
 
 
 class SecurityGroupSelectorTerm(SpecModel):
-    """One way to find security groups."""
+    """A security group selector."""
 
     tags: Tags = Field(default_factory=dict)
     """Tags that the group has; the value * means that the key exists."""
@@ -131,7 +131,7 @@ class SecurityGroupSelectorTerm(SpecModel):
         _excludes("id", "tags", "name"),
         _excludes("name", "tags"),
         CrossFieldRule(
-            "names do not begin with sg-; write an id as id",
+            "a name cannot begin with sg-; use the field id",
             is_valid=lambda term: term.name is None or not term.name.startswith("sg-"),
             reads=("name",),
             at="name",
@@ -141,7 +141,7 @@ class SecurityGroupSelectorTerm(SpecModel):
 
 
 class CapacityReservationSelectorTerm(SpecModel):
-    """One way to find capacity reservations."""
+    """A capacity reservation selector."""
 
     tags: Tags = Field(default_factory=dict)
     """Tags that the reservation has; the value * means that the key exists."""
@@ -197,18 +197,18 @@ def check_instance_tag_key(key: str) -> str:
     if not key:
         raise validation_error("a tag's key must not be empty")
     if key in RESERVED_TAGS or key.startswith(_RESERVED_TAG_PREFIXES):
-        raise validation_error(f'"{key}" is restricted: it marks who owns a machine')
+        raise validation_error(f'"{key}" is restricted: it identifies who owns an instance')
     if key.lower().startswith(_AWS_TAG_PREFIX):
-        raise validation_error(f'"{key}" is restricted: EC2 keeps tags that begin with aws: for itself')
+        raise validation_error(f'"{key}" is restricted: EC2 reserves tags that begin with aws:')
     if len(key) > TAG_KEY_LENGTH:
-        raise validation_error(f"a tag's key may have {TAG_KEY_LENGTH} characters, not {len(key)}")
+        raise validation_error(f"a tag's key may have at most {TAG_KEY_LENGTH} characters, not {len(key)}")
     return reject_placeholder(key)
 
 
 def check_instance_tag_value(value: str) -> str:
     """Return the tag value; raise a validation error if it is too long for EC2 or contains a placeholder."""
     if len(value) > TAG_VALUE_LENGTH:
-        raise validation_error(f"a tag's value may have {TAG_VALUE_LENGTH} characters, not {len(value)}")
+        raise validation_error(f"a tag's value may have at most {TAG_VALUE_LENGTH} characters, not {len(value)}")
     return reject_placeholder(value)
 
 
@@ -219,7 +219,7 @@ _CEL_HAS_NO_RESERVED_PREFIX: Final = " && ".join(
 INSTANCE_TAGS_RULE: Final[dict[str, JsonValue]] = {
     "rule": f"self.all(key, key != '' && !(key in [{_CEL_RESERVED_TAGS}]) && "
     f"{_CEL_HAS_NO_RESERVED_PREFIX} && key.size() <= {TAG_KEY_LENGTH} && self[key].size() <= {TAG_VALUE_LENGTH})",
-    "message": "tags must have keys of 1 to 127 and values of up to 256 characters; those that identify a machine's "
+    "message": "tags must have keys of 1 to 127 and values of up to 256 characters; those that identify an instance's "
     "owner, and EC2's own (aws:), are reserved",
 }
 """The CRD's validation of ``spec.tags``."""

@@ -60,12 +60,12 @@ def parse_headroom(text: str) -> tuple[tuple[Headroom, ...], tuple[str, ...]]:
     try:
         first_document = next(parse_documents(text), None)
     except YamlSyntaxError as error:
-        return (), (f"{annotation_path}: {error}; no room is kept",)
+        return (), (f"{annotation_path}: {error}; no headroom is reserved",)
 
     result = validate_object(_Annotation, {"rooms": first_document})
     if result.value is None or result.errors:
         errors = tuple(
-            f"{annotation_path}{format_field_path(path[1:])}: {message}; no room is kept"
+            f"{annotation_path}{format_field_path(path[1:])}: {message}; no headroom is reserved"
             for path, message in result.errors
         )
         return (), errors

@@ -30,7 +30,9 @@ def class_notes(spec: EC2NodeClassSpec, annotations: Mapping[str, str] | None = 
     """Return the notes on an EC2NodeClass's spec and annotations."""
     notes = []
     if spec.associate_public_ip_address and len(spec.network_interfaces) > 1:
-        notes.append("spec.associatePublicIPAddress: EC2 gives none to instances with several network interfaces")
+        notes.append(
+            "spec.associatePublicIPAddress: EC2 assigns no public IP to instances with several network interfaces"
+        )
     if spec.family not in SUPPORTED:
         notes.append(f"spec.amiFamily: {spec.family} exists only for EKS; such nodes cannot join a kubeadm cluster")
     hop_limit = spec.metadata_options.http_put_response_hop_limit
@@ -38,7 +40,7 @@ def class_notes(spec: EC2NodeClassSpec, annotations: Mapping[str, str] | None = 
         notes.append(f"spec.metadataOptions.httpPutResponseHopLimit: at {hop_limit}, pods can use the node's role")
     notes += [f"spec.userData: {note}" for note in user_data_notes(spec.family, spec.user_data or "")]
     if spec.instance_store_policy is not None and spec.family == "Custom":
-        notes.append("spec.instanceStorePolicy: userData must combine the local disks itself; they are counted on")
+        notes.append("spec.instanceStorePolicy: userData must combine the local disks itself; Joinery plans with them")
     if note := _disk_note(spec):
         notes.append(note)
     if note := _gpu_sharing_note(annotations or {}):
@@ -69,7 +71,7 @@ def _disk_note(spec: EC2NodeClassSpec) -> str:
         return ""
     return (
         f"spec.blockDeviceMappings: none is {' or '.join(devices)}, where images of {spec.family} keep the kubelet's "
-        "directory, so they give pods no more disk space; if your image uses one of them for it, mark that one "
+        "directory, so these disks give pods no more space; if your image keeps it on one of them, mark that disk "
         "rootVolume: true"
     )
 
@@ -115,7 +117,7 @@ def _values_note(requirement: PoolRequirement, path: str) -> str:
         return f"{path}: Windows nodes are not supported"
     if requirement.operator == "In" and requirement.key == names.TENANCY and "dedicated" in requirement.values:
         return (
-            f"{path}: dedicated instances are bought on demand only, and while any runs, AWS charges $2 per hour for "
-            "the region, which no plan or limit counts"
+            f"{path}: dedicated instances are on-demand only, and while any runs, AWS charges $2 per hour for "
+            "the region, which plans and limits do not include"
         )
     return ""

@@ -118,7 +118,7 @@ def _check_if_reserve_expression(value: object) -> object:
 
 def _reject_taints(_value: object) -> None:
     raise validation_error(
-        "must not be set: a node registers with the unregistered taint, and gets the pool's taints later"
+        "must not be set: a node registers with the unregistered taint, and gets the NodePool's taints later"
     )
 
 

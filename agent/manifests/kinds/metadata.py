@@ -60,20 +60,20 @@ class ObjectMeta(SpecModel):
 
 
 class Condition(StatusModel):
-    """One condition of a status, in the shape that Kubernetes uses everywhere."""
+    """A standard Kubernetes status condition."""
 
     type: str
-    """What the condition is about, such as Ready."""
+    """Condition type, such as Ready."""
     status: Literal["True", "False", "Unknown"]
-    """Whether it holds."""
+    """The condition's status."""
     reason: str = ""
-    """A keyword for programs."""
+    """Machine-readable reason."""
     message: str = ""
-    """An explanation for people."""
+    """Human-readable explanation."""
     last_transition_time: str | None = Field(None, json_schema_extra={"format": "date-time"})
     """When the status last changed."""
     observed_generation: Integer | None = None
-    """The generation of the spec to which this refers."""
+    """The spec generation that this condition reflects."""
 
 
 Conditions = tuple[Condition, ...]
@@ -89,11 +89,11 @@ class NodeClassRef(SpecModel):
     """Which EC2NodeClass says how the machines are made."""
 
     group: NonEmpty
-    """API group of the class: karpenter.k8s.aws."""
+    """API group: karpenter.k8s.aws."""
     kind: NonEmpty
-    """Kind of the class: EC2NodeClass."""
+    """Kind: EC2NodeClass."""
     name: ObjectName
-    """Name of the class. If you change it, nodes of the old class have drifted."""
+    """Name of the EC2NodeClass. Changing it makes existing nodes drift."""
 
     RULES = (
         CrossFieldRule(

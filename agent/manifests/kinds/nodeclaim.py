@@ -21,16 +21,16 @@ class ResourceRequests(SpecModel):
     """How much room the node must have."""
 
     requests: dict[str, Quantity] = Field(default_factory=dict)
-    """Amount by resource: the requests of the pods that it was bought for, including DaemonSets."""
+    """Amount by resource: the requests of the pods that it was launched for, including DaemonSets."""
 
 
 class NodeClaimSpec(SpecModel):
-    """What the node must be. It cannot be changed."""
+    """Requirements for the node. It cannot be changed."""
 
     node_class_ref: NodeClassRef
-    """The class that says how the node is launched."""
+    """The EC2NodeClass that configures the instance."""
     requirements: tuple[ClaimRequirement, ...] = Field(max_length=100)
-    """Which node may be bought, by label."""
+    """Which node may be launched, by label."""
     resources: ResourceRequests = Field(default_factory=ResourceRequests)
     """How much capacity it must have."""
     taints: tuple[Taint, ...] = ()
@@ -40,8 +40,8 @@ class NodeClaimSpec(SpecModel):
     expire_after: DurationOrNever = "720h"
     """Age at which the node is replaced. Never: it does not expire."""
     termination_grace_period: Duration | None = None
-    """How long pods may keep the node once it has to go, as in its NodePool. After that, the remaining pods are
-    deleted, regardless of PodDisruptionBudgets."""
+    """How long pods may block the node's removal, as in its NodePool. After that, the remaining pods are deleted,
+    regardless of PodDisruptionBudgets."""
 
     RULES = (DISTINCT_TAINTS_RULE, CrossFieldRule("a NodeClaim's spec cannot be changed", cel="self == oldSelf"))
 
@@ -62,15 +62,15 @@ class NodeClaimStatus(StatusModel):
     last_pod_event_time: str | None = Field(None, json_schema_extra={"format": "date-time"})
     """When a pod was last added to or removed from the node. consolidateAfter starts then."""
     conditions: Conditions = CONDITION_LIST
-    """Launched, Registered and Initialized, and Ready once all three hold. Drifted and Consolidatable while they hold.
+    """Launched, Registered and Initialized, then Ready. Drifted and Consolidatable while they apply.
 
     PodStarted once a pod that waited for its node has run.
-    On its way out: DisruptionReason, Drained, VolumesDetached and InstanceTerminating.
+    During removal: DisruptionReason, Drained, VolumesDetached and InstanceTerminating.
     """
 
 
 class NodeClaimManifest(SpecModel):
-    """A NodeClaim records one node, from the decision to buy it until its instance is gone."""
+    """A NodeClaim records one node, from the decision to launch it until its instance is terminated."""
 
     api_version: Literal["karpenter.sh/v1"]
     """karpenter.sh/v1."""
@@ -79,6 +79,6 @@ class NodeClaimManifest(SpecModel):
     metadata: ObjectMeta
     """Name, labels, annotations."""
     spec: NodeClaimSpec
-    """What the node must be."""
+    """Requirements for the node."""
     status: NodeClaimStatus = NodeClaimStatus.model_construct()
-    """What came of it."""
+    """Observed state."""

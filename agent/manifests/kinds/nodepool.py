@@ -50,13 +50,13 @@ BudgetReason = Literal["Underutilized", "Empty", "Drifted", "Unhealthy"]
 
 
 class Budget(SpecModel):
-    """How many nodes may be in disruption at once, always or within a window."""
+    """How many nodes may be disrupted at once, always or within a window."""
 
     nodes: Annotated[str, Matching(_BUDGET_NODES_PATTERN, "a number of nodes or a percentage of 0%..100%")] = "10%"
     """A count such as "5", or a percentage such as "10%", which rounds up. "0" forbids disruption."""
     schedule: Schedule | None = None
-    """When the window opens: five cron fields or a macro such as @daily, in UTC unless the pool's annotation
-    joinery.sh/time-zone says otherwise. Unset: the budget always applies."""
+    """When the window opens: five cron fields or a macro such as @daily, in UTC unless the NodePool has the annotation
+    joinery.sh/time-zone. Unset: the budget always applies."""
     duration: BudgetDuration | None = None
     """How long the window stays open each time, in hours and minutes."""
     reasons: Annotated[tuple[BudgetReason, ...], Field(max_length=50)] | None = None
@@ -76,15 +76,15 @@ class Disruption(SpecModel):
     """When nodes may be removed or replaced to save money, and how many at once."""
 
     consolidate_after: DurationOrNever = "0s"
-    """How long no pod may have been added to or removed from a node before it is considered. Never turns
-    consolidation off."""
+    """How long a node's set of pods must be unchanged before Joinery may consolidate it. Never turns consolidation
+    off."""
     consolidation_policy: Literal["WhenEmpty", "WhenEmptyOrUnderutilized", "Balanced"] = "WhenEmptyOrUnderutilized"
-    """WhenEmpty: remove nodes without pods. WhenEmptyOrUnderutilized: also move pods to cheaper nodes. Balanced: the
-    same, but only for larger savings."""
+    """WhenEmpty: remove nodes without pods. WhenEmptyOrUnderutilized: also reschedule pods to cheaper nodes. Balanced:
+    the same, but only for larger savings."""
     budgets: tuple[Budget, ...] = Field(
         default_factory=lambda: (Budget(),), max_length=50, json_schema_extra={"default": [{"nodes": "10%"}]}
     )
-    """Limits on voluntary disruption. If several apply, the smallest counts. An empty list means no limit."""
+    """Limits on voluntary disruption. If several apply, the strictest wins. An empty list means no limit."""
 
 
 class TemplateMetadata(SpecModel):
@@ -107,20 +107,20 @@ class TemplateSpec(SpecModel):
     """What every node of the pool is."""
 
     node_class_ref: NodeClassRef
-    """The class that says how nodes are launched."""
+    """The EC2NodeClass that configures the instances."""
     requirements: tuple[PoolRequirement, ...] = Field(max_length=100)
-    """Which nodes may be bought, by label. Required, but may be empty."""
+    """Which nodes may be launched, by label. Required, but may be empty."""
     taints: tuple[Taint, ...] = Field(default=(), max_length=100)
     """Permanent taints of the nodes."""
     startup_taints: tuple[Taint, ...] = Field(default=(), max_length=100)
     """Taints that something else removes once the node is prepared. Pods are planned as if they were already gone."""
     expire_after: DurationOrNever = "720h"
-    """Age at which a node is replaced, so that images and kubelets stay up to date. It waits for the maintenance
-    windows of Drifted, but for no other budget. Never: nodes do not expire. An edit makes the existing nodes drift,
-    and they keep the old value."""
+    """Age at which a node is replaced, so that images and kubelets stay up to date. Expiration respects the maintenance
+    windows for Drifted, but no other budget. Never: nodes do not expire. An edit makes the existing nodes drift, and
+    they keep the old value."""
     termination_grace_period: Duration | None = None
-    """How long pods may keep a node that has to go, counted from its drift or expiry, or else from the start of its
-    drain. After that, the remaining pods are deleted, regardless of PodDisruptionBudgets. Data still keeps the node.
+    """How long pods may block a node's removal, counted from its drift or expiration, or else from the start of its
+    drain. After that, the remaining pods are deleted, regardless of PodDisruptionBudgets. Data still blocks removal.
     Unset: no limit. An edit makes the existing nodes drift, and they keep the old value."""
 
     RULES = (DISTINCT_TAINTS_RULE,)
@@ -132,7 +132,7 @@ class Template(SpecModel):
     metadata: TemplateMetadata = Field(default_factory=TemplateMetadata)
     """Labels and annotations of the nodes."""
     spec: TemplateSpec
-    """Everything else."""
+    """Spec of the nodes."""
 
 
 class NodePoolSpec(SpecModel):
@@ -145,12 +145,12 @@ class NodePoolSpec(SpecModel):
     )
     """When its nodes may be disrupted."""
     limits: dict[str, Quantity] = Field(default_factory=dict)
-    """The most that the pool's nodes may have in total, by resource: cpu, memory, nodes or any other. Unset: only the
-    settings maxNodes and maxPricePerHour apply."""
+    """Limits on the NodePool's total resources: cpu, memory, nodes or any other. Unset: only the settings maxNodes and
+    maxPricePerHour apply."""
     weight: Annotated[Integer, Between(1, 100)] | None = Field(None, json_schema_extra={"format": "int32"})
-    """If several pools suit a pod, the one with the highest weight is used first. Unset: 0."""
+    """If several NodePools suit a pod, the one with the highest weight is used first. Unset: 0."""
     replicas: Annotated[Integer, Between(0)] | None = Field(None, json_schema_extra={"format": "int64"})
-    """Makes the pool static: it always has this many nodes, whether pods need them or not."""
+    """Makes the NodePool static: it always has this many nodes, whether pods need them or not."""
 
     RULES = (
         CrossFieldRule(
@@ -178,13 +178,13 @@ class NodePoolStatus(StatusModel):
     """What is known of the pool; written by the daemon."""
 
     resources: dict[str, Quantity] = Field(default_factory=dict)
-    """Total capacity of the pool's nodes."""
+    """Total capacity of the NodePool's nodes."""
     nodes: Integer = Field(0, json_schema_extra={"format": "int64", "default": 0})
-    """How many nodes the pool has."""
+    """Number of nodes in the NodePool."""
     observed_generation: Integer | None = OBSERVED_GENERATION
-    """The generation of the spec to which this status refers; -1 until the daemon has written it."""
+    """The spec generation that this status reflects; -1 until the daemon has written it."""
     node_class_observed_generation: Integer | None = Field(None, json_schema_extra={"format": "int64"})
-    """The generation of the class to which the conditions refer."""
+    """The EC2NodeClass generation that the conditions reflect."""
     conditions: Conditions = CONDITION_LIST
     """Ready, ValidationSucceeded, NodeClassReady, NodeRegistrationHealthy."""
 
@@ -195,7 +195,7 @@ def _has_valid_time_zone(pool: NodePoolManifest) -> bool:
 
 
 class NodePoolManifest(SpecModel):
-    """A NodePool says which nodes may be bought for pods, within which limits, and when they may be disrupted."""
+    """A NodePool defines which nodes Joinery may launch, within which limits, and when it may disrupt them."""
 
     api_version: Literal["karpenter.sh/v1"]
     """karpenter.sh/v1."""
@@ -204,14 +204,14 @@ class NodePoolManifest(SpecModel):
     metadata: ObjectMeta
     """Name, labels, annotations."""
     spec: NodePoolSpec
-    """What it may buy and when its nodes may go."""
+    """Which nodes to launch and when to remove them."""
     status: NodePoolStatus = NodePoolStatus.model_construct()
-    """What is known of it."""
+    """Observed state."""
 
     RULES = (
         SHORT_NAME_RULE,
         CrossFieldRule(
-            f"{names.TIME_ZONE} is not a time zone that this system knows (one is Asia/Seoul)",
+            f"{names.TIME_ZONE} is not a time zone that this system knows (example: Asia/Seoul)",
             is_valid=_has_valid_time_zone,
             reads=("metadata",),
             at="metadata.annotations",

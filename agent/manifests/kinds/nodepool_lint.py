@@ -118,7 +118,7 @@ def pool_omissions(spec: NodePoolSpec) -> Iterator[str]:
     is_static = spec.replicas is not None  # its size is fixed, so it needs no limits
     if not spec.limits and not is_static:
         yield (
-            "spec.limits: there are none, so only the settings maxNodes and maxPricePerHour cap what this pool buys; "
+            "spec.limits: not set, so only the settings maxNodes and maxPricePerHour limit this NodePool; "
             "add some, such as limits: {cpu: 100}"
         )
 
@@ -131,13 +131,13 @@ def pool_omissions(spec: NodePoolSpec) -> Iterator[str]:
     )
     if names.ARCH not in constrained_keys and not implies_architecture:
         yield (
-            "spec.template.spec.requirements: no architecture is named, so arm64 nodes may be bought, on which images "
-            f"built for amd64 alone do not start; add {{key: {names.ARCH}, operator: In, values: [amd64]}}, or both"
+            "spec.template.spec.requirements: no architecture is set, so Joinery may launch arm64 nodes, on which "
+            f"amd64-only images do not start; add {{key: {names.ARCH}, operator: In, values: [amd64]}}, or both"
         )
     if names.CAPACITY_TYPE not in constrained_keys:
         yield (
-            "spec.template.spec.requirements: no capacity type is named, so spot instances are bought, which EC2 can "
-            f"take back at any time; add {{key: {names.CAPACITY_TYPE}, operator: In, values: [on-demand]}}, or spot"
+            "spec.template.spec.requirements: no capacity type is set, so Joinery launches spot instances, which EC2 "
+            f"can reclaim at any time; add {{key: {names.CAPACITY_TYPE}, operator: In, values: [on-demand]}}, or spot"
         )
 
 

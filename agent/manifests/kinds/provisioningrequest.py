@@ -24,10 +24,10 @@ class PodTemplateRef(SpecModel):
 
 
 class PodSet(SpecModel):
-    """A number of equal pods."""
+    """A set of identical pods."""
 
     pod_template_ref: PodTemplateRef
-    """PodTemplate that says what the pods are like."""
+    """PodTemplate that describes the pods."""
     count: Annotated[Integer, Between(1, 2**31 - 1)] = Field(json_schema_extra={"format": "int32"})
     """How many pods."""
 
@@ -38,14 +38,14 @@ class ProvisioningRequestSpec(SpecModel):
     pod_sets: Annotated[tuple[PodSet, ...], Field(min_length=1, max_length=32)]
     """The pods that start together."""
     provisioning_class_name: ObjectName
-    """best-effort-atomic-scale-up.autoscaling.x-k8s.io buys all missing nodes or none.
-    check-capacity.autoscaling.x-k8s.io only looks for room on ready nodes. Joinery ignores any other class."""
+    """best-effort-atomic-scale-up.autoscaling.x-k8s.io launches all missing nodes or none.
+    check-capacity.autoscaling.x-k8s.io only looks for free capacity on ready nodes. Joinery ignores any other class."""
     parameters: Annotated[dict[str, Annotated[str, Field(max_length=255)]], Field(max_length=100)] = Field(
         default_factory=dict
     )
     """ValidUntilSeconds: the request fails if it is not provisioned this many seconds after its creation. noRetry:
-    "true" lets a request of the class check-capacity fail if there is no room at once. processorInstance: the request
-    is meant for another autoscaler. Other parameters are ignored."""
+    "true" fails a check-capacity request at once if capacity is lacking. processorInstance: the request is meant for
+    another autoscaler. Other parameters are ignored."""
 
     RULES = (CrossFieldRule("spec cannot be changed; create a new request instead", cel="self == oldSelf"),)
 
@@ -54,14 +54,15 @@ class ProvisioningRequestStatus(StatusModel):
     """How far the request is; written by the daemon."""
 
     conditions: Conditions = CONDITION_LIST
-    """Accepted: Joinery answers the request. Provisioned: ready nodes have room for all pods; if not, the message says
-    why. BookingExpired: the room is no longer kept. Failed: a parameter has ended the wait."""
+    """Accepted: Joinery handles the request. Provisioned: ready nodes have capacity for all pods; if not, the message
+    says why. BookingExpired: the capacity is no longer reserved. Failed: ValidUntilSeconds or noRetry ended the
+    wait."""
     provisioning_class_details: dict[str, str] = Field(default_factory=dict)
     """Values that a class passes on to the job. Joinery writes none."""
 
 
 class ProvisioningRequestManifest(SpecModel):
-    """A ProvisioningRequest asks for room for all pods of a job before the job starts."""
+    """A ProvisioningRequest requests capacity for all pods of a job before the job starts."""
 
     api_version: Literal["autoscaling.x-k8s.io/v1"]
     """autoscaling.x-k8s.io/v1."""
@@ -70,6 +71,6 @@ class ProvisioningRequestManifest(SpecModel):
     metadata: ObjectMeta
     """Name, namespace, labels, annotations."""
     spec: ProvisioningRequestSpec
-    """Which pods need room."""
+    """The pods that need capacity."""
     status: ProvisioningRequestStatus = ProvisioningRequestStatus.model_construct()
-    """How far it is."""
+    """Progress of the request."""

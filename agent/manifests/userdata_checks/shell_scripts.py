@@ -46,7 +46,7 @@ def find_interpreter_problem(family: str, script: str) -> str:
     program, *arguments = words
     directory, slash, interpreter = program.rpartition("/")
     if not slash or not directory.startswith("/"):
-        return f"the interpreter {program} needs its whole path, such as #!/bin/bash"
+        return f"the interpreter {program} needs its full path, such as #!/bin/bash"
 
     if interpreter == "env":
         # env runs its first argument that is neither an option nor the assignment of a variable.
@@ -97,7 +97,9 @@ def find_unfinished_here_document(script: str) -> str:
     """Return an error message for the first here-document that never ends, or "" if all do."""
     for number, word, text in here_documents(script):
         if text is None:
-            return f"the here-document <<{word} of line {number} has no end: a line that has {word} and nothing else"
+            return (
+                f"the here-document <<{word} of line {number} is not closed by a line that has {word} and nothing else"
+            )
     return ""
 
 

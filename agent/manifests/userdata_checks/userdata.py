@@ -147,10 +147,10 @@ def user_data_notes(family: str, text: str) -> Iterator[str]:
     if not may_control_join:
         return
     if has_token(content):
-        fix = "remove it" if is_bottlerocket else "write $BOOTSTRAP_TOKEN, which each machine gets anew"
-        yield f"it contains a join token, which expires after 24 hours unless it was made to stay; {fix}"
+        fix = "remove it" if is_bottlerocket else "write $BOOTSTRAP_TOKEN, which each instance reads at boot"
+        yield f"it contains a join token, which expires after 24 hours by default; {fix}"
     if script_sets_host_name(content) or config_sets_host_name(text):
-        yield "it renames the machine, but nodes are known by their instance ID (setting nodeName); leave out the name"
+        yield "it changes the hostname, but nodes are named by instance ID (setting nodeName); leave out the name"
 
 
 def _find_eks_program(text: str) -> str | None:

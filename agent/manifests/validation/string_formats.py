@@ -202,7 +202,7 @@ Duration = Annotated[str, GoDuration(DURATION, "a duration", unit="s")]
 DurationOrNever = Annotated[str, GoDuration(f"{DURATION}|Never", "a duration", unit="s")]
 BudgetDuration = Annotated[str, GoDuration("([0-9]+(h|m))+(0s)?", "a duration in hours and minutes", unit="m")]
 """The length of a time window, such as a disruption budget's. Seconds are not allowed, except for Go's trailing 0s."""
-NonEmpty = Annotated[str, Matching("[\\s\\S]+", "a text")]
+NonEmpty = Annotated[str, Matching("[\\s\\S]+", "a string")]
 """Any non-empty string. Like every ``Matching``, it also rejects placeholders."""
 LabelValue = Annotated[str, Matching(f"{NAME_PART}?", "a label value", max_length=63)]
 LabelKey = Annotated[str, Matching(f"({DNS_SUBDOMAIN}/)?{NAME_PART}", "a label key", max_length=316)]

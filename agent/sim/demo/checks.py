@@ -77,7 +77,7 @@ def evaluate_checks(observed: DemoObservations) -> tuple[Check, ...]:
 def _check_workers_ran(observed: DemoObservations, launched_ids: set[str]) -> Check:
     ran_on_launched_nodes = bool(observed.worker_nodes) and observed.worker_nodes <= launched_ids
     return Check(
-        f"{observed.worker_count} of {observed.worker_count} scan workers ran, on nodes that Joinery bought",
+        f"{observed.worker_count} of {observed.worker_count} scan workers ran, on nodes that Joinery launched",
         passed=observed.running_worker_count == observed.worker_count and ran_on_launched_nodes,
         found=f"{observed.running_worker_count} ran, on {', '.join(sorted(observed.worker_nodes)) or 'no node'}",
     )
@@ -102,9 +102,9 @@ def _contains_token(user_data: str) -> bool:
 def _check_instances_terminated(launched: list[ListedInstance]) -> Check:
     alive_ids = [instance.id for instance in launched if instance.alive]
     return Check(
-        "0 instances of Joinery's are left",
+        "0 of Joinery's instances are left",
         passed=bool(launched) and not alive_ids,
-        found=", ".join(alive_ids) or "none was bought",
+        found=", ".join(alive_ids) or "none was launched",
     )
 
 
@@ -121,7 +121,7 @@ def _check_fixed_nodes_unchanged(observed: DemoObservations) -> Check:
     before = observed.fixed_before
     changed_names = sorted(name for name in before if observed.fixed_after.get(name) != before[name])
     return Check(
-        f"{len(before)} fixed nodes are the same, with the same taints",
+        f"{len(before)} fixed nodes and their taints are unchanged",
         passed=bool(before) and not changed_names,
         found=", ".join(changed_names) or "there were none",
     )

@@ -56,7 +56,7 @@ class DaemonLogFollower:
             summaries.append(f"{event.get('event')} {detail}".strip())
         if not summaries:
             return ""
-        return "; joinery said last: " + " | ".join(summaries)
+        return "; last log events: " + " | ".join(summaries)
 
     def _handle_event(self, event: LogEvent) -> None:
         match event.get("event"):
@@ -64,7 +64,7 @@ class DaemonLogFollower:
                 self._handle_action(event)
             case "launch":
                 reason = self._launch_reasons_by_nodeclaim.get(str(event["claim"]), "")
-                self._terminal.say(f"joinery buys {event['offering']}: {reason}", "money")
+                self._terminal.say(f"joinery launches {event['offering']}: {reason}", "money")
             case "disruption.blocked":
                 self._blockers_by_node[str(event["node"])] = str(event["why"])
             case "notice" if event["level"] == "info":

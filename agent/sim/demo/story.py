@@ -113,22 +113,24 @@ class DemoRunner:
     def _show_fixed_nodes(self) -> None:
         """Wait for the fixed nodes to join, record their state, and print a table of them with their prices."""
         count = len(self._fixed_names)
-        self._wait(f"{count} fixed machines join", until=lambda: self._sandbox.ready_fixed_count() == count)
+        self._wait(f"{count} fixed nodes join", until=lambda: self._sandbox.ready_fixed_count() == count)
         self._sandbox.create_demo_workloads()
         self._wait("the team's services start", until=self._sandbox.are_demo_pods_ready)
         self._fixed_nodes_before = self._fixed_node_fingerprints()
 
-        self._terminal.say(f"a small team's cluster: {count} fixed nodes, tainted domain=<name> but for two workers")
+        self._terminal.say(f"a small team's cluster: {count} fixed nodes, tainted domain=<name> except for two workers")
         self._terminal.table(self._fixed_node_rows())
         hourly_price = sum(_on_demand_price(spec.instance_type) for spec in self._sandbox.fixed)
-        self._terminal.note(f"together {format_dollars(hourly_price)} an hour, queue or no queue")
+        self._terminal.note(f"together {format_dollars(hourly_price)} an hour, even when the queue is empty")
 
     def _start_daemon_and_pool(self) -> None:
         """Start the daemon, apply the NodePool, and wait until the pool is ready and a bootstrap token is published."""
-        self._terminal.command("joinery run", "the real daemon: its own process, its own rights, AWS and API over HTTP")
+        self._terminal.command(
+            "joinery run", "the real daemon: its own process, its own permissions, AWS and API over HTTP"
+        )
         self._sandbox.start_daemon()
 
-        self._terminal.command("kubectl apply -f examples/worker-scalable.yaml", "what it may buy")
+        self._terminal.command("kubectl apply -f examples/worker-scalable.yaml", "what it may launch")
         create_objects(self._sandbox.api, self._script.pool_manifests)
         pool_name = self._script.node_pool_name
         self._wait(f"NodePool {pool_name} gets ready", until=self._is_pool_ready)
@@ -137,7 +139,7 @@ class DemoRunner:
         self._terminal.say(f"NodePool {pool_name} is ready; it may grow to {limits_text or 'any size'}")
 
         self._wait("a bootstrap token is published", until=lambda: bool(self._daemon_log.events("token.rotated")))
-        self._terminal.say("a bootstrap token for new machines is in SSM Parameter Store")
+        self._terminal.say("a bootstrap token for new instances is in SSM Parameter Store")
 
     def _scale_up(self) -> None:
         """Create the scan workers, wait until they run on new nodes, and print those nodes and their prices."""
@@ -145,14 +147,14 @@ class DemoRunner:
         self._terminal.command("kubectl apply -f examples/scan-workers.yaml", "the queue fills")
         create_objects(self._sandbox.api, self._script.workload_manifests)
         self._wait("the scheduler looks for nodes", until=lambda: len(self._unschedulable_workers()) == worker_count)
-        self._terminal.say(f"{worker_count} scan workers of 1 CPU and 2 GiB find no node")
+        self._terminal.say(f"{worker_count} scan workers of 1 CPU and 2 GiB are unschedulable")
         self._show_scheduler_message()
 
-        self._wait("joinery collects pending pods for a second, then buys", until=self._are_all_nodeclaims_launched)
+        self._wait("joinery collects pending pods for a second, then launches", until=self._are_all_nodeclaims_launched)
         self._wait(
-            "machines boot and join: ",
+            "instances boot and join: ",
             until=lambda: len(self._ready_workers()) == worker_count,
-            progress=lambda: f"machines boot and join: {self._describe_boot_progress()}",
+            progress=lambda: f"instances boot and join: {self._describe_boot_progress()}",
         )
         self._peak_worker_nodes = [str(pod["spec"]["nodeName"]) for pod in self._ready_workers()]
 
@@ -178,7 +180,7 @@ class DemoRunner:
         self._terminal.say(f"{replicas} pods are left, scattered over nodes for {format_dollars(price_before)} an hour")
 
         self._allow_immediate_consolidation()
-        self._wait("pods move to cheaper nodes", until=lambda: self._is_consolidated(replicas, price_before))
+        self._wait("pods are rescheduled to cheaper nodes", until=lambda: self._is_consolidated(replicas, price_before))
         price_after = self._current_hourly_price()
         node_count = len({str(pod["spec"]["nodeName"]) for pod in self._ready_workers()})
         nodes_text = "one node" if node_count == 1 else f"{node_count} nodes"
@@ -193,7 +195,7 @@ class DemoRunner:
         patch = {"spec": {"disruption": {"consolidateAfter": "0s"}}}
         patch_json = msgspec.json.encode(patch).decode()
         self._terminal.command(
-            f"kubectl patch nodepool {pool_name} --type merge -p '{patch_json}'", "move pods without a wait"
+            f"kubectl patch nodepool {pool_name} --type merge -p '{patch_json}'", "consolidate without waiting"
         )
         self._sandbox.api.merge_patch(f"{_NODE_POOLS_PATH}/{pool_name}", patch)
 
@@ -203,8 +205,8 @@ class DemoRunner:
         self._sandbox.api.merge_patch(_DEPLOYMENT_PATH, {"spec": {"replicas": 0}})
         self._wait("pods end", until=lambda: not self._workers())
         self._terminal.say("no pod is left")
-        self._wait("nodes to go", until=self._are_all_nodes_removed, progress=self._describe_scale_down_progress)
-        self._terminal.say("drained, terminated, forgotten: the cluster is as it was", "good")
+        self._wait("nodes are removed", until=self._are_all_nodes_removed, progress=self._describe_scale_down_progress)
+        self._terminal.say("nodes drained, terminated and deleted: the cluster is as it was", "good")
 
     def _show_bill(self) -> None:
         """Print each launched instance's cost, the total, and what the nodes of the peak would cost in a month."""
@@ -215,7 +217,7 @@ class DemoRunner:
         self._terminal.table(self._bill_rows(now))
         total_cost = self._bill.cost_nano(now)
         self._terminal.note(
-            f"this queue: {format_dollars(total_cost)} (EC2 bills by the second, a minute at least)", "money"
+            f"this queue: {format_dollars(total_cost)} (EC2 bills by the second, one minute minimum)", "money"
         )
 
         peak_price = self._bill.hourly_nano(self._peak_worker_nodes)
@@ -224,12 +226,13 @@ class DemoRunner:
         per_hour = format_dollars(peak_price)
         per_month = format_dollars(peak_price * HOURS_PER_MONTH, digits=2)
         self._terminal.note(
-            f"the same nodes kept: {per_hour} an hour, {per_month} a month, without disks and CPU credits", "money"
+            f"the same nodes, always on: {per_hour} an hour, {per_month} a month, without disks and CPU credits",
+            "money",
         )
 
     def _run_checks(self) -> bool:
         """Print the final checks, and return whether all of them passed."""
-        self._terminal.heading("Is all as it should be?")
+        self._terminal.heading("Final checks")
         results = evaluate_checks(self._collect_observations())
         for check in results:
             verdict = self._terminal.paint("ok", "good") if check.passed else self._terminal.paint("NOT SO", "bad")
@@ -268,7 +271,7 @@ class DemoRunner:
     def _update_bill(self) -> None:
         newly_ended = self._bill.update(self._launched_instances(), time.monotonic())
         for entry in newly_ended:
-            self._terminal.say(f"{entry.instance.id} ({entry.instance.type}) shuts down; EC2 bills it no more")
+            self._terminal.say(f"{entry.instance.id} ({entry.instance.type}) shuts down; EC2 stops billing it")
 
     def _describe_read_error(self) -> str:
         """Return the last read error of the sandbox's controllers as a suffix for a message, or "" if there is none."""

@@ -124,4 +124,4 @@ def _split_into_spans(line: str) -> Iterator[_Span]:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(render_svg(sys.stdin.read(), "make demo: a queue fills, nodes are bought, join, and go again"))
+    sys.stdout.write(render_svg(sys.stdin.read(), "make demo: a queue fills, nodes launch, join and are removed"))

@@ -217,7 +217,7 @@ class DocumentReader:
 
             own_pods = selected_pods(workload.selection(), existing_pods) if is_scaled else []
             if len(own_pods) > workload.replicas:
-                message = f"counts with the {len(own_pods)} pods that the files have, not {workload.replicas}"
+                message = f"planned with the {len(own_pods)} pods in the files, not {workload.replicas}"
                 self._add_note(document, message)
             if len(own_pods) >= workload.replicas:
                 continue
@@ -225,7 +225,7 @@ class DocumentReader:
             if document.kind == "CronJob":
                 if workload.is_from_cluster and not is_scaled:
                     continue  # the cluster's Jobs show what is running
-                self._add_note(document, "counts as if it ran now")
+                self._add_note(document, "planned as if it ran now")
             self._generate_missing_pods(source, own_pods, shares_name=kinds_per_key[source.key] > 1)
 
     def _generate_missing_pods(self, source: _PodSource, own_pods: Sequence[Pod], *, shares_name: bool) -> None:
@@ -361,7 +361,7 @@ class DocumentReader:
     def misspelled_field_notes(self) -> Iterator[ManifestNote]:
         """Yield notes on misspelled or misplaced fields, which a plan ignores. Equal mistakes share a note."""
         for mistake, (first_name, *other_names) in self._object_names_by_mistake.items():
-            suffix = f"; so in {len(other_names)} more" if other_names else ""
+            suffix = f"; also in {len(other_names)} more" if other_names else ""
             yield ManifestNote(mistake.source, mistake.kind, first_name, mistake.path, mistake.message + suffix)
 
     def sidecar_notes(self) -> Iterator[ManifestNote]:
@@ -369,9 +369,9 @@ class DocumentReader:
         for injector, workload_count in sorted(self._workloads_per_injector.items()):
             if injector == injected_sidecars.ISTIO:
                 requests = " and ".join(injected_sidecars.ISTIO_DEFAULT_REQUESTS.values())
-                effect = f"each counts with {requests}, unless an annotation sets that"
+                effect = f"each is planned with {requests}, unless an annotation overrides that"
             else:
-                effect = "the plan lacks what they request"
+                effect = "the plan omits their requests"
             message = f"{injector} adds sidecars to the pods of {pluralize(workload_count, 'workload')}; {effect}"
             yield ManifestNote(source="", kind="", name="", path="", message=message)
 

@@ -122,7 +122,7 @@ def _read_autoscalers(documents: Sequence[YamlDocument]) -> tuple[dict[_Workload
             autoscalers[target] = _Autoscaler(document, target, minimum, maximum)
         else:
             field_names = f"{fields.minimum.name} and {fields.maximum.name}"
-            message = f"ignored: {field_names} must be whole numbers, and the first not the greater"
+            message = f"ignored: {field_names} must be whole numbers, and the first must not exceed the second"
             notes.append(_note_on(document, message))
     return autoscalers, notes
 
@@ -132,7 +132,7 @@ def _summary_note(workload_count: int, *, peak: bool) -> ManifestNote:
         how_counted = "at its maximum"
     else:
         how_counted = "with the replicas in its file, within its autoscaler's bounds; --peak shows what the maxima cost"
-    message = f"of {pluralize(workload_count, 'autoscaled workload')}, each counts {how_counted}"
+    message = f"of {pluralize(workload_count, 'autoscaled workload')}, each is planned {how_counted}"
     return ManifestNote(source="", kind="", name="", path="", message=message)
 
 

@@ -16,7 +16,7 @@ from agent.model.reasons import pluralize
 
 UNREAD_KIND_REASON: Final = "a plan does not read this kind"
 """The reason for ignoring an object that is simply of another kind. Callers compare reasons with this constant."""
-_CREATES_PODS: Final = "the plan lacks the pods that {} to make; add them as Deployments or StatefulSets"
+_CREATES_PODS: Final = "the plan omits the pods that {} to create; add them as Deployments or StatefulSets"
 """The reason for an object that seems to create pods. ``_describe_reason`` fills in the subject."""
 RENDER_COMMANDS: Final = {
     ("argoproj.io", "Application"): "argocd app manifests NAME",

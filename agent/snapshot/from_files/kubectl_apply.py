@@ -190,7 +190,7 @@ def _after_node_deletion(document: YamlDocument) -> _NodeDeletionOutcome:
     if not is_reschedulable(pod):
         return _NodeDeletionOutcome()
     if not pod.owner_kind:
-        message = "is lost: no controller would create it anew"
+        message = "is lost: no controller would recreate it"
         return _NodeDeletionOutcome(notes=(ManifestNote(document.source, "Pod", document.name, "", message),))
 
     metadata = {key: value for key, value in document.obj["metadata"].items() if key != "deletionTimestamp"}
@@ -288,10 +288,10 @@ def _assumption_notes(old: Mapping[str, Any], edit: YamlDocument) -> Iterator[Ma
         return
     for field, resources in _EC2_SELECTORS.items():
         if _spec_changed(old, edit.obj, field):
-            message = f"only EC2 knows which {resources} these are, so today's count"
+            message = f"only EC2 knows which {resources} match, so the plan assumes the current ones"
             yield ManifestNote(edit.source, edit.kind, edit.name, f"spec.{field}", message)
     if _spec_changed(old, edit.obj, *_AMI_FIELDS):
-        message = "its images count as other ones than today's"
+        message = "the plan assumes that its images differ from the current ones"
         yield ManifestNote(edit.source, edit.kind, edit.name, "spec.amiSelectorTerms", message)
 
 

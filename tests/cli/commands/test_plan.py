@@ -201,7 +201,7 @@ def test_default_daemon_limits_are_reported_but_not_applied(tmp_path: Path) -> N
 
 def test_price_source_is_noted_for_bundled_prices_but_not_for_given_catalog(tmp_path: Path) -> None:
     said = run(*WORKERS).stderr
-    assert "prices of us-east-1 stand in for ap-northeast-2" in said
+    assert "prices of us-east-1 are used for ap-northeast-2" in said
     assert "2026-07; not exact" in said
     assert "exact for on-demand" in run(*mistaken("business-hours-budgets.yaml")).stderr
     assert "prices" not in run(*world(tmp_path, pool(), pod("a"))).stderr
@@ -326,8 +326,8 @@ def test_misspelled_kubernetes_field_is_noted_once_for_all_pods() -> None:
     resources = "spec.template.spec.containers[].resources.request"
     assert done.exit_code == 0
     assert [line for line in done.stderr.splitlines() if "unknown field" in line] == [
-        "note: -: Pod/a: spec.nodeSelecter: unknown field (did you mean spec.nodeSelector?); so in 2 more",
-        f"note: -: Pod/a: {terms}Executon: unknown field (did you mean {terms}Execution?); so in 2 more",
+        "note: -: Pod/a: spec.nodeSelecter: unknown field (did you mean spec.nodeSelector?); also in 2 more",
+        f"note: -: Pod/a: {terms}Executon: unknown field (did you mean {terms}Execution?); also in 2 more",
         "note: -: Deployment/d: spec.replica: unknown field (did you mean spec.replicas?)",
         f"note: -: Deployment/d: {resources}: unknown field (did you mean {resources}s?)",
         (
@@ -371,7 +371,7 @@ def test_kind_from_karpenter_before_0_32_error_names_its_replacement() -> None:
         1,
         (
             '-: Provisioner/a: kind: unknown kind "Provisioner" '
-            "(of Karpenter before 0.32; NodePool of karpenter.sh/v1 stands in its place)\n"
+            "(of Karpenter before 0.32; NodePool of karpenter.sh/v1 replaces it)\n"
         ),
     )
 

@@ -95,6 +95,6 @@ def test_note_about_stored_pool_is_printed_only_by_plan(server: InstallServer, t
     noted["spec"]["template"]["spec"]["requirements"].append(dedicated)
     fill(server, noted, pod("p"))
 
-    assert run(server, tmp_path, "plan").stderr.count("dedicated instances are bought") == 1
+    assert run(server, tmp_path, "plan").stderr.count("dedicated instances are on-demand only") == 1
     for words in (("explain", "pod/p"), ("status",), ("nodes",)):
         assert "dedicated instances" not in run(server, tmp_path, *words).stderr

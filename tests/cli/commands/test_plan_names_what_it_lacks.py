@@ -40,7 +40,7 @@ def test_a_workload_that_has_pods_in_the_files_is_scaled(tmp_path: Path, kind: s
     given = [*GENERAL, *files(tmp_path, scaled, about | {"spec": bounds}, *pods)]
     done = run(*given, *option, "-o", "json")
     assert sum(len(action["pods"]) for action in json.loads(done.stdout)["actions"]) == more
-    assert "counts with the 2 pods that the files have, not 1" in run(*given, "--replicas", "web=1").stderr
+    assert "planned with the 2 pods in the files, not 1" in run(*given, "--replicas", "web=1").stderr
 
 
 def test_unread_subdirectories_are_noted(tmp_path: Path) -> None:

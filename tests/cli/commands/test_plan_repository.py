@@ -103,7 +103,7 @@ def test_istios_sidecar_counts_where_it_is_injected(tmp_path: Path, objects: lis
 
 def test_a_sidecar_of_unknown_size_is_named(tmp_path: Path) -> None:
     _, notes = planned(tmp_path, [web(annotations={"linkerd.io/inject": "enabled"})])
-    assert notes == ["note: Linkerd adds sidecars to the pods of 1 workload; the plan lacks what they request"]
+    assert notes == ["note: Linkerd adds sidecars to the pods of 1 workload; the plan omits their requests"]
 
 
 def test_last_copy_of_object_in_two_overlays_wins(tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ def test_ignored_kinds_share_one_note_and_those_that_make_pods_another(tmp_path:
     _, (plain, with_pods) = planned(tmp_path, [], *files)
     assert plain == "note: ConfigMap (2), NetworkPolicy (1): 3 objects ignored: a plan does not read these kinds"
     assert with_pods.startswith(
-        "note: Elasticsearch (1), RedisFailover (1): 2 objects ignored: the plan lacks the pods"
+        "note: Elasticsearch (1), RedisFailover (1): 2 objects ignored: the plan omits the pods"
     )
 
 

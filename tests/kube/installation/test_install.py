@@ -429,7 +429,7 @@ def test_every_object_of_the_installation_has_a_path() -> None:
         f"/apis/rbac.authorization.k8s.io/v1/namespaces/{namespace}/roles/joinery"
         for namespace in ("joinery-system", "kube-system", "kube-public")
     ]
-    with pytest.raises(ValueError, match="v1 Pod is no kind"):
+    with pytest.raises(ValueError, match="v1 Pod is not a kind"):
         kind_of({"apiVersion": "v1", "kind": "Pod"})
 
 

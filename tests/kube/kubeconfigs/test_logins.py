@@ -74,13 +74,17 @@ REFUSED = {
     "does not begin with https://": config(f"token: {TOKEN}", "{server: 'cluster.invalid:6443'}"),
     "client-key cannot be read": config(f"client-certificate-data: AAAA\n    client-key: {TOKEN}"),
     "certificates or keys is damaged": config("client-certificate-data: AAAA\n    client-key-data: AAAA"),
-    "sh has failed with exit code 3": plugin(f"{answer(token=TOKEN)}; exit 3"),
+    "sh failed with exit code 3": plugin(f"{answer(token=TOKEN)}; exit 3"),
     "cannot be started: no such file.*; Get it": plugin("", command="no-such-login", installHint="Get\nit"),
-    "something else than an ExecCredential": plugin(f"echo A new release; {answer(token=TOKEN)}"),
+    "did not print an ExecCredential": plugin(f"echo A new release; {answer(token=TOKEN)}"),
     "neither a token nor a certificate": plugin(answer(clientKeyData=TOKEN)),
     "and not with v2": plugin(answer(token=TOKEN), apiVersion="v2"),
-    "auth-provider azure gives no token": config(f"auth-provider: {{name: azure, config: {{access-token: {TOKEN}}}}}"),
-    "auth-provider oidc gives no token": config(f"auth-provider: {{name: oidc, config: {{id-token: {id_token(1)}}}}}"),
+    "auth-provider azure returned no token": config(
+        f"auth-provider: {{name: azure, config: {{access-token: {TOKEN}}}}}"
+    ),
+    "auth-provider oidc returned no token": config(
+        f"auth-provider: {{name: oidc, config: {{id-token: {id_token(1)}}}}}"
+    ),
 }
 
 
@@ -133,7 +137,7 @@ def test_a_plugin_runs_again_for_an_expired_token_and_its_failure_stops_the_requ
     script.write_text(answer(token="old", expirationTimestamp="2020-01-01T00:00:00Z"))
     access = connection.load(written(tmp_path, plugin(f". '{script}'")))
     script.write_text("exit 1")
-    with pytest.raises(KubeError, match="has failed"):
+    with pytest.raises(KubeError, match="failed with exit code"):
         access.authorization()
     script.write_text(answer(token="new", expirationTimestamp="2100-01-01T00:00:00Z"))
     assert access.authorization() == "Bearer new"

@@ -30,4 +30,4 @@ def test_entries_are_read_with_their_window() -> None:
 def test_invalid_entry_is_reported_with_its_path_and_no_headroom_is_reserved(text: str, told: str) -> None:
     rooms, wrong = parse_headroom(text)
     assert rooms == ()
-    assert [line.startswith(told) and line.endswith("; no room is kept") for line in wrong] == [True], wrong
+    assert [line.startswith(told) and line.endswith("; no headroom is reserved") for line in wrong] == [True], wrong

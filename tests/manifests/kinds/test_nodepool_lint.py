@@ -92,15 +92,15 @@ def test_small_values_in_the_right_unit_pass(right: dict[str, Any]) -> None:
 def test_check_warns_of_a_pool_without_limits_or_architecture() -> None:
     done = check(changed(POOL, (REQUIREMENT, requirement("category", "In", "m"))))
     assert done.exit_code == 0
-    assert "spec.limits: there are none" in done.stderr
-    assert "no architecture is named" in done.stderr
+    assert "spec.limits: not set" in done.stderr
+    assert "no architecture is set" in done.stderr
     assert check(changed(POOL, (REQUIREMENT, requirement("family", "In", "m7i")), ("spec.replicas", 2))).stderr == ""
 
 
 def test_check_warns_that_a_nodepool_without_a_capacity_type_launches_spot() -> None:
     done = check(changed(LIMITED, ("spec.template.spec.requirements", [requirement("family", "In", "m7i")])))
     assert done.exit_code == 0
-    assert "no capacity type is named, so spot instances are bought" in " ".join(done.stderr.split())
+    assert "no capacity type is set, so Joinery launches spot instances" in " ".join(done.stderr.split())
 
 
 @pytest.mark.parametrize(

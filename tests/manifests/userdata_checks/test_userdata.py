@@ -34,14 +34,17 @@ def settings(text: str) -> dict[str, object]:
         ("[kubernetes]\nmax-pods = 5\n", "not kubernetes (did you mean [settings.kubernetes]?)"),
         (
             "[settings.kubernets]\nmax-pods = 5\n",
-            "settings.kubernets is no setting (did you mean settings.kubernetes?)",
+            "settings.kubernets is not a setting (did you mean settings.kubernetes?)",
         ),
         ("[settings.kubernetes]\nmaxPods = 5\n", "(did you mean settings.kubernetes.max-pods?)"),
         ("[settings]\nmax-pods = 5\n", "(did you mean settings.kubernetes.max-pods?)"),
         ("[settings.kubernetes.sysctl]\na = '1'\n", "(did you mean settings.kernel.sysctl?)"),
         ('[settings.kubernetes]\nmax-pods = "many"\n', "settings.kubernetes.max-pods must be an integer"),
-        ('[settings.kubernetes]\nnode-labels = ["a=b"]\n', "settings.kubernetes.node-labels must be a table of texts"),
-        ("[settings.kernel]\nsysctl = 1\n", "settings.kernel.sysctl must be a table of texts"),
+        (
+            '[settings.kubernetes]\nnode-labels = ["a=b"]\n',
+            "settings.kubernetes.node-labels must be a table of strings",
+        ),
+        ("[settings.kernel]\nsysctl = 1\n", "settings.kernel.sysctl must be a table of strings"),
         ("[settings]\nkubernetes = 1\n", "settings.kubernetes must be a table"),
     ],
 )
@@ -118,7 +121,7 @@ def test_only_nodeclasses_that_may_be_invalid_get_the_full_check(changes: dict[s
         ("#!/usr/bin/python", "have no python; write #!/usr/bin/env python3"),
         ("#!/usr/bin/env -S zsh -e", "have no zsh; write #!/usr/bin/env bash"),
         ("#!/usr/local/bin/bash", "have no interpreter /usr/local/bin/bash; write #!/bin/bash"),
-        ("#!bin/bash", "bin/bash needs its whole path"),
+        ("#!bin/bash", "bin/bash needs its full path"),
         ("#!", "names no interpreter"),
     ],
 )
@@ -145,7 +148,7 @@ def test_interpreters_that_the_image_has_are_accepted(first: str) -> None:
     ],
 )
 def test_unterminated_here_document_is_reported_with_its_line(script: str, number: int) -> None:
-    with pytest.raises(InvalidUserData, match=rf"of line {number} has no end"):
+    with pytest.raises(InvalidUserData, match=rf"of line {number} is not closed"):
         read_user_data("Ubuntu", "#!/bin/bash\n" + script)
 
 
@@ -188,7 +191,7 @@ def test_hardcoded_join_token_is_reported_with_what_to_write_instead(script: str
 )
 def test_script_that_joins_under_another_node_name_is_reported(script: str) -> None:
     [note] = user_data_notes("Ubuntu", f"#!/bin/bash\n{script}\n")
-    assert "renames the machine" in note
+    assert "changes the hostname" in note
 
 
 def test_token_and_host_name_are_found_in_a_compressed_mime_archive() -> None:
@@ -197,14 +200,14 @@ def test_token_and_host_name_are_found_in_a_compressed_mime_archive() -> None:
     packed = base64.b64encode(gzip.compress(build_mime_archive(parts).encode())).decode()
     token, name = user_data_notes("Ubuntu", packed)
     assert "$BOOTSTRAP_TOKEN" in token
-    assert "renames the machine" in name
+    assert "changes the hostname" in name
 
 
 def test_bottlerocket_settings_with_their_own_token_or_node_name_are_reported() -> None:
     text = f'[settings.kubernetes]\nbootstrap-token = "{TOKEN}"\nhostname-override = "worker-1"\n'
     token, name = user_data_notes("Bottlerocket", text)
     assert token.endswith("remove it")
-    assert "renames the machine" in name
+    assert "changes the hostname" in name
 
 
 @pytest.mark.parametrize(

@@ -147,7 +147,7 @@ def test_denial_of_a_dependent_action_suggests_the_statement_for_that_action(sit
 
 def test_no_statement_is_suggested_for_an_explicit_deny_or_missing_credentials(site: CheckContext) -> None:
     message = "User: x is not authorized to perform: ec2:RunInstances with an explicit deny in a service control policy"
-    assert "ask who manages your AWS organization" in fix_for(denied(message), site)
+    assert "ask your AWS organization's administrator" in fix_for(denied(message), site)
     assert fix_for(NoCredentials("none", operation="ec2:RunInstances"), site) == ""
 
 

@@ -44,9 +44,9 @@ def test_nothing_is_read_through_a_link_or_from_a_pipe(link: Path, state: Path) 
     os.mkfifo(state / "pipe")
 
     for path in (link, state / "pipe"):
-        with pytest.raises(KubeError, match="in the folder of another user"):
+        with pytest.raises(KubeError, match="in another user's directory"):
             TokenFile(path)()
-        with pytest.raises(OSError, match="in the folder of another user"):
+        with pytest.raises(OSError, match="in another user's directory"):
             read_lines(path, Line)
 
 

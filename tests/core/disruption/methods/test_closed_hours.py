@@ -73,8 +73,8 @@ def test_unhealthy_node_is_removed_at_closing_time_unless_do_not_disrupt_is_set(
         ("", (), ""),
         ('- {schedule: "at night", duration: 11h}', (), "schedule"),
         ('- {schedule: "0 20 * * *"}', (), "duration"),
-        ("{", (), "the pool stays open"),
-        ("20:00", (), "the pool stays open"),
+        ("{", (), "the NodePool is not shut down"),
+        ("20:00", (), "the NodePool is not shut down"),
     ],
 )
 def test_closed_annotation_is_parsed_and_invalid_value_leaves_pool_open(
@@ -83,7 +83,7 @@ def test_closed_annotation_is_parsed_and_invalid_value_leaves_pool_open(
     found, faults = parse_closed_windows(text)
     assert found == windows
     assert bool(faults) is bool(fault)
-    assert all(fault in one and "the pool stays open" in one for one in faults)
+    assert all(fault in one and "the NodePool is not shut down" in one for one in faults)
 
 
 def test_node_is_not_removed_if_pdb_forbids_its_replicas_being_down_until_pool_opens() -> None:
