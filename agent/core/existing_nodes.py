@@ -100,18 +100,18 @@ def reconcile_existing(cluster: ClusterState, barrier: ExceptionBarrier) -> Exis
     events: tuple[RecordPodEvent, ...] = ()
     pod_digests = snapshot.in_process_state.pods
     shrink_at = snapshot.in_process_state.shrink_at
-    with barrier.guard("pods that came and went"):
+    with barrier.guard("pod events"):
         shrink_at = shrink_times(cluster)
         events, pod_digests = detect_pod_events(cluster, shrink_at)
 
     in_process_state = snapshot.in_process_state
-    with barrier.guard("the memory"):
+    with barrier.guard("the in-process state"):
         in_process_state = replace(
             next_in_process_state(cluster, claim_results, sweep, pod_digests), shrink_at=shrink_at
         )
 
     prices: dict[ClaimName, int] = {}
-    with barrier.guard("the price"):
+    with barrier.guard("node prices"):
         prices = _claim_prices(cluster)
 
     joined_claims = [cluster.claims_by_name[name] for name, result in claim_results.items() if result.joined]
@@ -147,12 +147,12 @@ def _deferred_writes(
     with barrier.guard("protected mode"):
         pools_with_new_node = frozenset(claim.pool for claim in joined_claims if claim.pool is not None)
         actions += protected_mode.plan_protected_mode(cluster, in_process_state.join_failures, pools_with_new_node)
-    with barrier.guard("deleted pools"):
+    with barrier.guard("deleted NodePools"):
         actions += unblock_pool_deletions(cluster)
     # In a hand-over, a single replica's replacement pod is started before the old pod is evicted.
-    with barrier.guard("cancelled hand-overs"):
+    with barrier.guard("canceled hand-overs"):
         actions += single_replica_hand_over.cancellations(cluster)
-    with barrier.guard("pods that go back"):
+    with barrier.guard("pod rollbacks"):
         actions += single_replica_rollback.actions(cluster, {event.claim.name for event in events})
     with barrier.guard("tests of the pod network"):
         actions += network_test.label_writes(cluster)
@@ -169,15 +169,15 @@ def _cluster_warnings(cluster: ClusterState, barrier: ExceptionBarrier) -> list[
         notices += orphaned_instances.untagged_node_notices(cluster)
     with barrier.guard("earlier clusters"):
         notices += instances_of_deleted_clusters.notices(cluster.snapshot)
-    with barrier.guard("disks that are left"):
+    with barrier.guard("leftover disks"):
         notices += retained_volumes.notices(cluster.snapshot)
     with barrier.guard("unused data"):
         notices += local_data_tracking.data_warnings(cluster)
-    with barrier.guard("pods that went back"):
+    with barrier.guard("pods that were rolled back"):
         notices += single_replica_rollback.notices(cluster)
     with barrier.guard("data on spot"):
         notices += local_data_tracking.data_on_spot_warnings(cluster)
-    with barrier.guard("faults of manifests"):
+    with barrier.guard("errors in manifests"):
         notices += nodepool_status.notices(cluster)
     with barrier.guard("target groups"):
         notices += target_group_membership.notices(cluster)
@@ -197,9 +197,9 @@ def _next_stored_state(
     stored = replace(cluster.snapshot.configmap.stored, instances=sweep.awaiting_decision)
     with barrier.guard("offerings at risk"):
         stored = replace(stored, at_risk=rebalance_recommendations.recommendations_to_save(cluster.snapshot))
-    with barrier.guard("pods that have moved"):
+    with barrier.guard("rescheduled pods"):
         stored = replace(stored, recent_moves=recent_moves(cluster))
-    with barrier.guard("what moves must restore"):
+    with barrier.guard("replica counts before drains"):
         stored = replace(stored, replicas_before_drain=ready_counts_before_moves(cluster, stored.recent_moves))
     return stored
 
@@ -241,7 +241,7 @@ def add_drains(
                 result = drain_fixed_worker(cluster, drains, node)
         record(node, result)
 
-    with barrier.guard("deleted pools"):
+    with barrier.guard("deleted NodePools"):
         pool_warnings = tuple(deleted_pools.notices(cluster, drains.by_node.values()))
         results.append(ReconcileResult(notices=pool_warnings))
 

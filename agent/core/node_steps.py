@@ -43,7 +43,7 @@ def reconcile_claim(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult:
     if is_stopped and live_node is not None:
         blocker = _blocker_of_stopped_instance(cluster, claim, live_node)
         if blocker is not None:
-            message = f"the instance of node {live_node.name} is stopped. Start it again: it is not replaced"
+            message = f"the instance of node {live_node.name} is stopped. Start it again: Joinery does not replace it"
             warning = _warn_node_not_removed(live_node, message, blocker)
             return replace(warning, actions=dead_nodes.evict_stateless_pods(cluster, claim))
 
@@ -57,7 +57,7 @@ def reconcile_claim(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult:
     if health_problems and live_node is not None:
         blocker = find_data_blocker(cluster, live_node)
         if blocker is not None:
-            message = f"{health_problems[0].message}. Fix its machine: it is not replaced"
+            message = f"{health_problems[0].message}. Fix its instance: Joinery does not replace it"
             return _warn_node_not_removed(live_node, message, blocker)
 
     # The instance failed an EC2 status check but is not being replaced, so its pods without data must run elsewhere.
@@ -74,7 +74,7 @@ def _blocker_of_stopped_instance(cluster: ClusterState, claim: NodeClaim, node: 
     repair_blocker = do_not_repair_blocker(claim, node)
     if repair_blocker is None:
         return None
-    message = f"{repair_blocker.message}; to give it up: {delete_node_command('nodeclaim', claim.name)}"
+    message = f"{repair_blocker.message}; to remove the node anyway: {delete_node_command('nodeclaim', claim.name)}"
     return replace(repair_blocker, message=message)
 
 
@@ -114,11 +114,11 @@ def _blocked_deletion_message(cluster: ClusterState, claim: NodeClaim, node: Nod
     is_pool_deleted = claim.pool is not None and cluster.pool_of(claim) is None
     if is_pool_deleted and node.meta.deleted_at is None:
         # A GitOps tool may have pruned the pool by mistake. Discarding the data would then be the wrong fix.
-        advice = "if that was a mistake, apply the pool and its EC2NodeClass again"
-        return f"NodePool {claim.pool} was deleted; {advice}. Its node {node.name} stays{stopped_suffix}"
+        advice = "if that was a mistake, apply the NodePool and its EC2NodeClass again"
+        return f"NodePool {claim.pool} was deleted; {advice}. Its node {node.name} is not removed{stopped_suffix}"
 
     deleted_object = "its NodeClaim" if node.meta.deleted_at is None else "it"
-    return f"node {node.name} stays although {deleted_object} is deleted{stopped_suffix}"
+    return f"node {node.name} is not removed although {deleted_object} is deleted{stopped_suffix}"
 
 
 def drain_fixed_worker(cluster: ClusterState, drains: DrainPlanner, node: Node) -> ReconcileResult:
@@ -127,7 +127,7 @@ def drain_fixed_worker(cluster: ClusterState, drains: DrainPlanner, node: Node) 
     if blocker is None:
         return fixed_workers.next_step(cluster, drains, node)
 
-    warning = _warn_node_not_removed(node, f"node {node.name} is not emptied", blocker)
+    warning = _warn_node_not_removed(node, f"node {node.name} is not drained", blocker)
     if fixed_workers.is_drained_fixed_worker(node):
         return warning  # It was already reported as safe to terminate, so it stays cordoned.
     return replace(warning, cordon_request=request_uncordon(warning.notices[0].reason))

@@ -74,12 +74,12 @@ def assemble_plan(
 
     in_process_state = _with_observations(existing.in_process_state, observed, cluster, barrier)
     backoffs = existing.stored_state.backoffs | provisioned.backoffs | disrupted.backoffs | unbound.new_backoffs
-    with barrier.guard("moves that failed"):
+    with barrier.guard("failed rescheduling"):
         backoffs |= backoffs_for_failed_moves(cluster, in_process_state.evicted_requests)
     with barrier.guard("pods that ran out of memory"):
         backoffs |= consolidation_backoffs(cluster) | leak_records(cluster.snapshot)
     scheduling_failures = scheduled.failures
-    with barrier.guard("refusals of pods that leak"):
+    with barrier.guard("unschedulable pods that leak memory"):
         scheduling_failures = failures_with_leak_advice(cluster.snapshot, provisioned.pods, scheduling_failures)
     with barrier.guard("replacements that stayed empty"):
         backoffs |= backoffs_for_unused_replacements(cluster)
@@ -134,7 +134,7 @@ def _actions_in_order(
 ) -> list[Action]:
     """Return the actions in this order: cordons, steps of existing nodes, launches, disruptions, statuses."""
     cordon_requests = {**existing.cordon_requests, **disrupted.cordon_requests}
-    with barrier.guard("pods that go back"):
+    with barrier.guard("pod rollbacks"):
         cordon_requests[CordonReason.ROLLBACK] = single_replica_rollback.rollback_cordons(cluster)
     actions: list[Action] = []
     with barrier.guard("cordons"):
@@ -142,7 +142,7 @@ def _actions_in_order(
     actions += existing.actions
 
     launches = disrupted.scheduled.launches
-    with barrier.guard("turns of launches"):
+    with barrier.guard("the launch order"):
         launches = with_launch_order(launches, provisioned.pods)
     with barrier.guard("offerings of launches"):
         actions += with_fleet_overrides(cluster, launches)
@@ -189,7 +189,7 @@ def _with_failures_from_bugs(
     reason_by_pod: dict[PodKey, Reason] = {}
     for bug in bugs:
         if bug.error == PlanInvalid.__name__:
-            problem = "what was decided for it contradicts itself"
+            problem = "the plan for this pod is inconsistent"
         else:
             problem = f"the code for {bug.part} has failed"
         reason = Reason("PlanFault", f"{problem}, which is a bug in Joinery ({bug.message})")
@@ -206,7 +206,9 @@ def _pause_notices(snapshot: Snapshot) -> tuple[Notice, ...]:
     """Return a notice if Joinery is paused, so that users see why their pods wait. Otherwise return nothing."""
     if not snapshot.configmap.paused:
         return ()
-    message = "paused: no more nodes are launched or disrupted until `joinery resume`; what is under way is finished"
+    message = (
+        "paused: no more nodes are launched or disrupted until `joinery resume`; operations in progress will finish"
+    )
     return (Notice("Namespace", names.NAMESPACE, Reason("Paused", message), namespace=names.NAMESPACE),)
 
 

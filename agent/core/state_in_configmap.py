@@ -141,7 +141,7 @@ def plan_state_write(plan: Plan) -> tuple[WriteHolds, ...]:
     if plan.in_process_state.is_peak_memory_unwritten:
         peaks = _to_json(peaks_to_store(plan.in_process_state.peak_memory)) or "{}"
     action = WriteHolds(
-        Reason("StatusChanged", "what waits for a time or for a decision has changed"),
+        Reason("StatusChanged", "the stored back-offs or pending decisions have changed"),
         plan.stored.instances,
         _to_json(plan.stored.backoffs),
         _to_json(plan.stored.at_risk),

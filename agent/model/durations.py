@@ -46,7 +46,7 @@ def parse_duration(text: str) -> int:
         raise DurationError(f'"{text}" is not a duration')
     nanoseconds = int(sum(Decimal(number) * _NANOSECONDS_PER_UNIT[unit] for number, unit in parts))
     if nanoseconds > _MAX_NANOSECONDS:
-        raise DurationError(f'"{text}" is longer than a duration can be')
+        raise DurationError(f'"{text}" exceeds the maximum duration')
     return -(-nanoseconds // 10**9)  # integer division that rounds up
 
 

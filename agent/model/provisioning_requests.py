@@ -17,7 +17,7 @@ ATOMIC: Final = "best-effort-atomic-scale-up.autoscaling.x-k8s.io"
 """The provisioning class that launches the missing nodes, either all of them or none."""
 CHECK_CAPACITY: Final = "check-capacity.autoscaling.x-k8s.io"
 """The provisioning class that only checks for free capacity on the existing nodes."""
-ACCEPTED: Final = Condition("Accepted", "True", "AcceptedByJoinery", "Joinery answers this request")
+ACCEPTED: Final = Condition("Accepted", "True", "AcceptedByJoinery", "Joinery handles this request")
 """Joinery's Accepted condition. Its reason distinguishes it from that of another autoscaler."""
 BOOKING_DURATION: Final = timedelta(minutes=10)
 """How long the capacity of a provisioned request is reserved for its pods, as in Cluster Autoscaler."""

@@ -166,9 +166,7 @@ POOL_CASES = (
     pool(f"{T}.nodeClassRef.kind: must not be empty", (f"{T}.nodeClassRef.kind", "")),
     pool(f'{T}.expireAfter: "30 days" is not a duration', (f"{T}.expireAfter", "30 days")),
     pool(f'{T}.expireAfter: "1d" is not a duration (write 24h)', (f"{T}.expireAfter", "1d")),
-    pool(
-        f'{T}.expireAfter: "9999999h" is longer than a duration can be', (f"{T}.expireAfter", "9999999h"), server=False
-    ),
+    pool(f'{T}.expireAfter: "9999999h" exceeds the maximum duration', (f"{T}.expireAfter", "9999999h"), server=False),
     pool(
         f"{T}.nodeClassRef.apiVersion: unknown field (it is group, without a version, since karpenter.sh/v1)",
         (f"{T}.nodeClassRef.apiVersion", "karpenter.k8s.aws/v1beta1"),

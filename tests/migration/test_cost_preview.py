@@ -172,7 +172,7 @@ def test_first_step_moves_no_application_to_a_control_plane_node(cluster: Cluste
     found = first_step(tmp_path)
 
     assert found["canGo"] == []
-    assert "could move to the control-plane node a" in found["keptBy"]["b"]
+    assert "could move to the control plane node a" in found["keptBy"]["b"]
     assert script_of(tmp_path, "control-plane").endswith("joinery replace b")
 
 
@@ -413,7 +413,7 @@ def test_cost_and_replace_name_pods_that_use_more_than_they_request(cluster: Clu
     where = ("--kubeconfig", str(tmp_path / "admin.conf"), "--settings", str(tmp_path / "none"))
     replaced = CliRunner().invoke(root, ["replace", "--dry-run", "a", *where], catch_exceptions=False)
     assert f"warn: {which}" in replaced.stderr
-    assert "it counts for 1280Mi of memory by its measured use, and requests 256Mi" in replaced.stdout
+    assert "it counts as 1280Mi of memory based on its measured usage, and requests 256Mi" in replaced.stdout
 
 
 def test_replace_names_a_single_stateful_set_and_its_data_in_an_empty_dir(cluster: Cluster, tmp_path: Path) -> None:

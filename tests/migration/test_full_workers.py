@@ -194,7 +194,7 @@ def test_cost_and_replace_agree_once_the_full_worker_is_tainted(beside_full):
     assert "Only requests can keep pods off full workers, because the daemon has not" in beside_full.joinery("cost")[1]
 
     beside_full.taint("attic")
-    tainted = "ode attic is full by the memory that pods use, and tainted joinery.sh/memory-full"
+    tainted = "ode attic is full, based on the memory usage of pods, and tainted joinery.sh/memory-full"
     code, said = beside_full.joinery("replace", "--dry-run", "barn")
     assert (code, tainted in said) == (0, True)
     assert "give them the requests that this lists: joinery workloads" in said.lower()
@@ -215,13 +215,13 @@ def test_replace_neither_awaits_nor_promises_a_lasting_taint_for_one_of_two_work
     team.worker("cellar")
     team.taint("attic")
     _, said = team.joinery("replace", "--dry-run", "barn")
-    assert "unless Joinery has a node beside it, node attic then goes without the taint" in said
+    assert "unless Joinery also has a node, node attic is then left untainted" in said
 
 
 def test_before_installation_cost_assumes_that_a_full_worker_will_be_tainted(beside_full):
     _, said = beside_full.joinery("cost")
     assert "without changing a workload" in said
-    assert "Node attic is full by the memory that pods use, and will be tainted" in said
+    assert "Node attic is full, based on the memory usage of pods, and will be tainted" in said
 
 
 def test_replace_waits_for_a_taint_that_is_about_to_come(beside_full):
@@ -244,10 +244,10 @@ def test_worker_missing_from_metrics_server_is_reported_by_check_cost_and_replac
     assert not has_metrics(team.api)
     [(level, said)] = team.check()
     assert level == "warn"
-    assert said.startswith("metrics-server has no figures for node attic, so")
+    assert said.startswith("metrics-server has no metrics for node attic, so")
     assert "port 10250" in said
     _, said = team.joinery("cost", "-v")
-    assert "metrics-server has no figures for nodes attic, new" in said
+    assert "metrics-server has no metrics for nodes attic, new" in said
     assert "This assumes" not in said
     team.install(leads=True)
     code, said = team.joinery("replace", "--dry-run", "barn")

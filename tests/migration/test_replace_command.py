@@ -222,7 +222,7 @@ def test_replace_reports_that_the_quota_blocks_the_new_node(tmp_path):
         with subprocess.Popen(command, env=sandbox.environment, stdout=subprocess.PIPE, text=True) as running:
             said = next((line for line in running.stdout if "has no other place" in line), "")
             running.kill()
-        assert "the account's vCPU quota is full (VcpuLimitExceeded)" in said
+        assert "the account's vCPU quota is used up (VcpuLimitExceeded)" in said
         assert "spec.limits" not in said
 
 

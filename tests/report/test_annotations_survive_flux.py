@@ -88,5 +88,5 @@ def test_every_documented_command_survives_flux():
 
 def test_a_stored_message_without_the_option_still_shows_its_command():
     command = "kubectl annotate deployment -n shop cart joinery.sh/disposable=true"
-    [step] = UserMessage.of(f"it has data; to give that up: `{command}` (this destroys /data)").steps
+    [step] = UserMessage.of(f"it has data; to allow the loss of this data: `{command}` (this destroys /data)").steps
     assert (step.command, step.destroys) == (command, "/data")

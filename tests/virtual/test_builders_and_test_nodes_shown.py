@@ -37,12 +37,12 @@ def test_a_bake_is_labeled_in_the_status_on_the_page_in_the_history_and_in_expla
                     pages[node.node_pool] = draw(fleet).words
 
     assert "2 nodes and 1 builder" in pages[BUILDERS]
-    assert "amd64 nodes start from the plain image" in pages[TEST_NODES]
+    assert "amd64 nodes start from the base image" in pages[TEST_NODES]
     assert all(" is a builder" in line or " is a test node" in line for line in explanations)
 
     launches = [change for change in reversed(history.changes()) if change.action == "bought"]
     assert [change.node_pool for change in launches] == [BUILDERS, TEST_NODES, TEST_NODES]
-    assert "which starts from the plain image ami-" in launches[1].reason
+    assert "which starts from the base image ami-" in launches[1].reason
     assert "which tests the baked image ami-" in launches[2].reason
     table = history_table(history.entries, launches[0].at)
     assert (table.count(BUILDERS), table.count(TEST_NODES)) == (2, 4)

@@ -84,7 +84,7 @@ def test_pruned_pool_causes_no_outage_and_readopts_its_nodes_when_reapplied(temp
         s.run(2 * MINUTE)
         [trouble] = troubles(s)
         assert trouble.message.startswith(f"NodePool {POOL} was deleted, but keeps 3 nodes for $210 a month")
-        assert "apply the pool and its EC2NodeClass again" in trouble.message
+        assert "apply the NodePool and its EC2NodeClass again" in trouble.message
         s.run(HOUR)
         assert (closed_nodes(s), troubles(s)) == (set(), [trouble])
 
@@ -102,7 +102,7 @@ def test_pruned_pool_is_reported_even_if_data_blocks_removal_of_all_its_nodes():
         manifests = prune(s)
         s.run(2 * MINUTE)
         [trouble] = troubles(s)
-        assert trouble.message.startswith(f"NodePool {POOL} was deleted; if that was a mistake, apply the pool and")
+        assert trouble.message.startswith(f"NodePool {POOL} was deleted; if that was a mistake, apply the NodePool and")
         apply(s, manifests)
         s.run(2 * MINUTE)
         assert (set(s.nodes()), troubles(s), s.outages(since)) == (nodes, [], {})

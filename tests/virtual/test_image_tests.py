@@ -112,9 +112,9 @@ def test_nodeclass_without_startup_timing_gets_a_base_image_test_node_for_compar
         (hanging, "did not join within 5m"),
         (never_ready, "it is not ready"),
         (powering_off, "did not become a working node"),
-        (slow, "baking does not pay"),
-        (as_fast, "baking does not pay"),
-        (refused, "EC2 refused to launch image"),
+        (slow, "baking does not save enough time"),
+        (as_fast, "baking does not save enough time"),
+        (refused, "EC2 rejected the launch of image"),
     ],
 )
 def test_bad_image_is_never_used_and_is_not_reported_as_a_problem(fault, said):
@@ -183,7 +183,7 @@ def test_image_is_rejected_if_real_nodes_boot_slowly_from_it():
         slow(world)
         assert [new_node_image(world) != "ami-1" for _ in range(3)] == [True, True, False]
         until(world, "ImageRejected")
-        assert "baking does not pay" in condition(world)["message"]
+        assert "baking does not save enough time" in condition(world)["message"]
 
 
 def test_image_remains_in_use_if_nodes_from_both_images_are_slow():
@@ -442,7 +442,7 @@ def test_image_test_node_is_terminated_for_a_pod_if_the_quota_cannot_be_read():
         until_tested(world)
         began = world.fibers.now
         assert (new_node_image(world), world.fibers.now - began < 100) == ("ami-1", True)
-        assert "made room" in condition(world)["message"]
+        assert "was removed to free capacity" in condition(world)["message"]
 
 
 def without_rights(world):

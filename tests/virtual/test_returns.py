@@ -81,7 +81,7 @@ def test_database_with_missing_image_is_rolled_back_within_minutes_with_one_warn
         assert len(cluster.world.cloud.instances) == launched
         assert not cordoned(cluster)
         [message] = cluster.chat.lines
-        assert f"node {cluster.old} stays" in message
+        assert f"node {cluster.old} is not removed" in message
         assert "bitnami/postgresql:16" in message
 
 

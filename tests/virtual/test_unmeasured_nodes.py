@@ -47,7 +47,7 @@ def it():
 def test_unmeasured_node_is_posted_once_across_an_outage_and_then_as_resolved(it):
     it.leave_out(it.node)
     it.run(10)
-    title = f"metrics-server has no figures for node {it.node}"
+    title = f"metrics-server has no metrics for node {it.node}"
     assert it.titles() == [title]
     assert "port 10250" in it.cluster.chat.lines[0]
     assert status_and_headline(it.cluster.world.processes[-1].status()) == (False, title)

@@ -44,7 +44,7 @@ Base workers wait that long for a new control plane.
 """
 _MAX_CLOCK_SKEW: Final = timedelta(minutes=5)
 """How far the time of an AWS signature may be from the CSR's creation. AWS itself accepts up to 15 minutes."""
-_CLOCK_ADVICE: Final = "its clock must follow 169.254.169.123, for example by chrony"
+_CLOCK_ADVICE: Final = "its clock must be synchronized with 169.254.169.123, for example by chrony"
 
 _BOOTSTRAP_USER_PREFIX: Final = "system:bootstrap:"
 _NODE_USER_PREFIX: Final = "system:node:"
@@ -105,7 +105,7 @@ def review(request: CertificateRequest, evidence: CsrEvidence) -> CsrVerdict:
     instance = evidence.machine
     if instance is None:
         if _age(request, evidence.now) <= timedelta(seconds=EC2_VISIBILITY_SECONDS):
-            return defer(f"EC2 does not know {node_name} yet; asking again")
+            return defer(f"EC2 does not list {node_name} yet; retrying")
         return deny(request, f"EC2 has no instance {node_name} with this cluster's tag")
 
     expected_name = node_name_of(instance, evidence.node_name)
@@ -155,7 +155,7 @@ def defer(message: str) -> CsrVerdict:
 
 
 def _approve(node_name: str, instance: Instance) -> CsrVerdict:
-    origin = f"launched for NodeClaim {instance.claim}" if instance.claim else "as a base machine of this cluster"
+    origin = f"launched for NodeClaim {instance.claim}" if instance.claim else "as a fixed node of this cluster"
     grounds = f"it is {instance.state} in EC2, {origin}, and has no certificate yet"
     return CsrVerdict("approve", Reason("CertificateApproved", f"instance {node_name} may join: {grounds}"))
 
@@ -213,7 +213,7 @@ def _why_unreadable(request: CertificateRequest) -> str:
 def _why_wrong_signer(request: CertificateRequest) -> str:
     if request.signer == CLIENT_SIGNER:
         return ""
-    return f"it is addressed to the signer {request.signer}, but joining takes {CLIENT_SIGNER}"
+    return f"it is addressed to the signer {request.signer}, but joining requires {CLIENT_SIGNER}"
 
 
 def _why_wrong_usages(request: CertificateRequest) -> str:
@@ -278,7 +278,7 @@ def _why_not_worker(instance: Instance, cluster: ClusterIdentity) -> str:
     role = instance.tags.get(names.TAG_ROLE, "")
     cluster_uid = instance.tags.get(names.TAG_CLUSTER_UID, "")
     if role == _ROLE_TAG_CONTROL_PLANE:
-        return f"{instance.id} is a control-plane machine, which never joins with this token"
+        return f"{instance.id} is a control plane instance, which never joins with this token"
     if instance.bake:  # a temporary instance from which Joinery builds an AMI
         return f"{instance.id} is the builder of a baked image, which never joins"
     if instance.tags.get(names.TAG_CLUSTER) != cluster.name:
@@ -289,7 +289,7 @@ def _why_not_worker(instance: Instance, cluster: ClusterIdentity) -> str:
             f"({names.TAG_CLUSTER_UID}={cluster_uid})"
         )
     if not instance.is_ours(cluster.name, cluster.uid) and role != _ROLE_TAG_BASE:
-        return f"instance {instance.id} was launched neither by Joinery nor by Terraform as a base machine"
+        return f"instance {instance.id} was launched neither by Joinery nor by Terraform as a fixed node"
     if instance.state not in {"running", "pending"}:
         return f"instance {instance.id} is {instance.state} in EC2"
     return ""
@@ -307,7 +307,7 @@ def _why_not_newly_booted(request: CertificateRequest, instance: Instance, evide
     if evidence.attested or uptime <= timedelta(seconds=_JOIN_WINDOW_SECONDS):
         return ""
     return (
-        f"instance {instance.id} was started more than {format_duration(_JOIN_WINDOW_SECONDS)} before it, "
+        f"instance {instance.id} was started more than {format_duration(_JOIN_WINDOW_SECONDS)} before the request, "
         "and the token alone admits only instances that are booting; replace the instance, or use: `joinery join`"
     )
 
@@ -349,7 +349,7 @@ def _why_superseded(request: CertificateRequest, evidence: CsrEvidence) -> str:
     age = _age(request, evidence.now)
     for rival in _rivals(request, evidence):
         if _uses_joinery_token(rival, evidence.token_ids) and _age(rival, evidence.now) < age:
-            return f"the machine has asked again since, by {rival.meta.name}"
+            return f"the instance has since sent a newer request, {rival.meta.name}"
     return ""
 
 
@@ -420,7 +420,7 @@ def why_caller_invalid(caller: str, expected: str) -> str:
     ``caller`` is the AWS identity that signed. ``expected`` is the instance's identity, or "" if it has no role.
     """
     if not expected:
-        return "the instance has no role, with which it could prove who it is"
+        return "the instance has no IAM role to prove its identity"
     if caller != expected:
         return f"it was signed by {caller}, not by the instance itself, {expected}"
     return ""

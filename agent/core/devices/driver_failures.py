@@ -192,7 +192,7 @@ class DriverFailureDetector:
             need = self._register_need(resource)
             if self._devices_provide(need, expected) and not self._node_provides(node, need):
                 message = (
-                    f"its node {node.name} was bought for pod {pod_key}, but published other devices than expected; "
+                    f"its node {node.name} was launched for pod {pod_key}, but published other devices than expected; "
                     "compare its ResourceSlices with the claim, and correct the claim, the driver or a NodeOverlay"
                 )
                 yield DriverFailure(claim, resource, registered_at, message)
@@ -273,7 +273,7 @@ def _new_pause(cluster: ClusterState, pool: NodePool, failure: DriverFailure, *,
         until = failure.failed_at + _INDEFINITE_PAUSE
         until_text = "the NodePool or its EC2NodeClass is changed"
     message = (
-        f"{failure.message}. It buys no more nodes for such devices until {until_text}, "
+        f"{failure.message}. It launches no more nodes for such devices until {until_text}, "
         "or until that node is gone and you run `joinery resume`"
     )
     kind = BackoffKind.MISSING_DEVICES

@@ -95,7 +95,7 @@ def _why_selector_fails(selector: str, devices: Sequence[Device], matches: Match
     predictable_names = _predictable_names(devices)
     for failure in failures:
         if failure.missing and failure.missing not in predictable_names:
-            return f"it selects devices by {failure.missing}: no new node can promise that"
+            return f"it selects devices by {failure.missing}: Joinery cannot predict that for a new node"
 
     selector_on_one_line = " ".join(selector.split())
     for failure in failures:

@@ -30,7 +30,7 @@ def _describe_image_test(cluster: ClusterState, claim: NodeClaim) -> str:
     node_class = cluster.node_classes_by_name.get(claim.node_class)
     if node_class is not None:
         if any(base_image.id == image_id for base_image in node_class.images):
-            return f"starts from the plain image {image_id}, to compare its start time with the baked image"
+            return f"starts from the base image {image_id}, to compare its start time with the baked image"
         records = read_bake_records(node_class.meta.annotations).values()
         if any(record.image == image_id for record in records):
             return f"tests the baked image {image_id}"

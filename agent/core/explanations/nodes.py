@@ -204,7 +204,8 @@ def _workloads_losing_data(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[
         if has_data_to_lose(cluster, pod):
             workload = workload_name(cluster, pod)
             message = (
-                f"it has {sign_of_data(cluster, pod)}; to give that up: {mark_disposable_commands(cluster, [pod])}"
+                f"it has {sign_of_data(cluster, pod)}; to allow the loss of this data: "
+                f"{mark_disposable_commands(cluster, [pod])}"
             )
             by_workload[workload] = WorkloadImpact(workload, message)
     return tuple(by_workload[workload] for workload in sorted(by_workload))
@@ -214,7 +215,7 @@ def _explain_fixed_node(plan: Plan, node: Node) -> NodeExplanation:
     """Return the explanation for a node that Joinery did not launch."""
     labels = node.meta.labels
     if names.REPLACE_LABEL in labels:
-        message = "it is emptied by joinery replace, but its machine is yours to give back"
+        message = "joinery replace drains it, but you must terminate its instance yourself"
         notices = [notice for notice in plan.notices if notice.kind == "Node" and notice.name == node.name]
         if notices:
             message += f"; {notices[0].reason}"
@@ -252,7 +253,7 @@ def _node_status(
     if (removal := _removal_status(plan, claim, is_paused=is_joinery_paused(cluster.snapshot))) is not None:
         return removal
     if launch_error := cluster.launch_error(claim.name):
-        return _Status("Starting", f"EC2 has refused to launch it: {launch_error}")
+        return _Status("Starting", f"EC2 has rejected its launch: {launch_error}")
 
     state: State = "Stays" if claim.is_true("Initialized") else "Starting"
     if claim.is_test_node:
@@ -267,7 +268,7 @@ def _node_status(
         message = f"pod {pod.key} is moving here, because all replicas of its Deployment run on node {pod.node_name}"
         return _Status(state, message)
     if state == "Starting":
-        return _Status(state, "it has not taken pods yet")
+        return _Status(state, "it is not in use yet")
 
     if message := _why_pods_need_node(claim, placements, candidate):
         return _Status("Stays", message)
@@ -300,7 +301,7 @@ def _removal_status(plan: Plan, claim: NodeClaim, *, is_paused: bool) -> _Status
         if is_paused and not stored_message and action.reason.code in _REASONS_STOPPED_BY_PAUSE:
             return _Status("Stays", f"{_PAUSED_MESSAGE}. After that, it is removed: {action.reason.message}")
         if isinstance(action, DisruptNode) and action.waits_for:
-            return _Status("Goes", f"{action.reason.message}; its replacement comes first")
+            return _Status("Goes", f"{action.reason.message}; its replacement is launched first")
         return _Status("Goes", action.reason.message)
 
     if stored_message:
@@ -313,7 +314,7 @@ def _why_pods_need_node(claim: NodeClaim, placements: Sequence[Placement], candi
     if not placements:
         return ""
     if request := claim.meta.annotations.get(names.BOOKED_FOR):
-        return f"it is booked for ProvisioningRequest {request}, and cordoned until its pods come"
+        return f"it is booked for ProvisioningRequest {request}, and cordoned until its pods are created"
     has_only_headroom = candidate is not None and len(placements) <= len(candidate.headroom)
     if has_only_headroom:
         return ""  # headroom can be rescheduled

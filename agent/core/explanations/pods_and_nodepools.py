@@ -211,15 +211,15 @@ def _pod_state(
         return "Running", f"is on node {pod.node_name}"
 
     if pod.is_daemonset_pod or pod.is_mirror:
-        return "NotPending", f"belongs to a {pod.owner_kind}, for whose pods no nodes are bought"
+        return "NotPending", f"belongs to a {pod.owner_kind}, for whose pods no nodes are launched"
     if pod.meta.deleted_at is not None:
-        return "NotPending", "is being deleted, so no node is bought for it"
+        return "NotPending", "is being deleted, so no node is launched for it"
     if not is_pending(pod):
         cause = "the scheduler has not reported that it finds no node for it (PodScheduled is not Unschedulable)"
         return "NotPending", f"{cause}: it is being scheduled, or has a scheduling gate"
     if find_preemptors(snapshot, (pod,)):
-        return "NotPending", f"the scheduler is making room for it on node {pod.nominated_node} by preemption"
-    return "Waiting", "no launch is planned at the moment, and no node has room for it"
+        return "NotPending", f"the scheduler is preempting other pods for it on node {pod.nominated_node}"
+    return "Waiting", "no launch is planned at the moment, and no node has capacity for it"
 
 
 def _refine_message(cluster: ClusterState, pod: Pod, placement: Placement | None, message: str) -> str:
@@ -230,11 +230,11 @@ def _refine_message(cluster: ClusterState, pod: Pod, placement: Placement | None
     """
     if placement is not None:
         if objection := scheduler_objections(cluster, (placement,)).get(pod.key):
-            message = f'is not bound yet, and the scheduler last said "{objection}"'
+            message = f'is not bound yet, and the scheduler last reported "{objection}"'
         if separated_pods(cluster, (placement,)):
             return f"is moving from node {pod.node_name}, because all replicas of its Deployment run there"
     if is_released(pod) and is_separating(cluster, pod):
-        message += " until its replacement serves on another node, because all its replicas ran on this one"
+        message += " until its replacement pod is ready on another node, because all its replicas ran on this one"
     return message
 
 

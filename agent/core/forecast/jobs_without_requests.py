@@ -37,7 +37,7 @@ def warn_of_unsized_jobs(
     more = f" and {unlisted_count} more" if unlisted_count > 0 else ""
     yield (
         f"the pods of {listed}{more} request no memory or too little, so no node is "
-        "bought for a run; give them requests, or their namespace a LimitRange"
+        "launched for a run; give them requests, or their namespace a LimitRange"
     )
 
 

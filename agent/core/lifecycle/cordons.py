@@ -102,7 +102,7 @@ def _winning_request(
 ) -> tuple[CordonReason, CordonRequest]:
     """Return the first request for the node that does not uncordon it, with its purpose; or else one that does."""
     current_purpose = cordon_reason_of(node, claim)
-    uncordon_request = request_uncordon(Reason("Opened", f"nothing keeps node {node.name} closed any longer"))
+    uncordon_request = request_uncordon(Reason("Opened", f"node {node.name} no longer needs to be cordoned"))
     for purpose in CordonReason:  # the order of the enum's members is their precedence
         if purpose is current_purpose and purpose not in requests and not _is_purpose_over(node, claim, purpose):
             return purpose, UNCHANGED  # the rule that cordoned the node did not run

@@ -58,7 +58,7 @@ def describe(pool_name: str, record: Backoff) -> str:
     last_attempts = singular if record.tries == 1 else f"{record.tries} {plural}"
     return (
         f"the last {last_attempts} of NodePool {pool_name} failed: {record.reason.message}; "
-        f"to test a new node, which ends this problem if it works: `joinery try {shell_quote(pool_name)}`"
+        f"to test a new node, which clears this problem if it works: `joinery try {shell_quote(pool_name)}`"
     )
 
 

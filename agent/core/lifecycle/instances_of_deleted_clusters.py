@@ -48,7 +48,7 @@ def describe_leftover_instances(snapshot: Snapshot) -> list[LeftoverInstances]:
         )
         instance_ids = sorted(instance.id for instance in instances)
         advice = (
-            f"if that cluster still exists, add {uid} to the setting otherClusters; if it is gone: "
+            f"if that cluster still exists, add {uid} to the setting otherClusters; if it no longer exists: "
             f"{terminate_instances(snapshot.cluster.region, *instance_ids)}"
         )
         messages.append(LeftoverInstances(problem, advice))
@@ -73,7 +73,7 @@ def _describe_cost(snapshot: Snapshot, instances: list[Instance]) -> str:
     offerings = (f"{instance.instance_type}/{instance.zone}/{instance.capacity_type}" for instance in running)
     prices_nano_usd = [snapshot.running_prices.get(offering, 0) for offering in offerings]
     if not all(prices_nano_usd):
-        return "at a price that is not known"
+        return "at an unknown price"
     # `fallback_price_region` names another region if this region's prices are not known.
-    caveat = f" by the prices of {snapshot.fallback_price_region}" if snapshot.fallback_price_region else ""
+    caveat = f" at the prices of {snapshot.fallback_price_region}" if snapshot.fallback_price_region else ""
     return f"for ${sum(prices_nano_usd) / _NANO_USD_PER_USD:.4f}/h{caveat}"

@@ -107,8 +107,8 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
         message = (
             f"node {node.name} was launched for Kubernetes {pool.meta.annotations[names.KUBERNETES_VERSION]}, but has "
             f"kubelet {node.kubelet_version}, so only nodes with an even older kubelet are replaced; the package "
-            f"source lacks that release, or the image or the userData of EC2NodeClass {pool.node_class} brings another "
-            f"one, so fix that; {bake_advice}to try again: `joinery upgrade-nodes {shell_quote(pool_name)}`"
+            f"source lacks that release, or the image or the userData of EC2NodeClass {pool.node_class} installs "
+            f"another one, so fix that; {bake_advice}to try again: `joinery upgrade-nodes {shell_quote(pool_name)}`"
         )
         yield Notice("NodePool", pool_name, Reason("UpgradeFailed", message), uid=pool.meta.uid)
 

@@ -80,7 +80,7 @@ def detect_pod_events(
             next_states[claim.uid] = seen_digest
         else:
             next_states[claim.uid] = f"{seen_digest} {event_at.isoformat()}"
-            reason = Reason("StatusChanged", f"{len(pods)} pods are counting on node {node.name}")
+            reason = Reason("StatusChanged", f"the pods of node {node.name} have changed ({len(pods)} now)")
             actions.append(RecordPodEvent(reason=reason, claim=object_ref(claim.meta), at=event_at))
     return tuple(actions), next_states
 

@@ -375,7 +375,7 @@ def _early_end_reason(cluster: ClusterState, claim: NodeClaim) -> Reason:
         outcome = "has stopped" if instance.alive else "was terminated"
         return Reason("InstanceGone", f"instance {instance_id} {outcome}{instance.state_reason_suffix}")
     if claim.interruption is not None:
-        return Reason("Interrupted", f"EC2 gave notice that it takes instance {instance_id} back")
+        return Reason("Interrupted", f"EC2 gave notice that it will reclaim instance {instance_id}")
     if not claim.is_true("Registered"):
         return Reason("RegistrationTimeout", f"instance {instance_id} did not join")
 
@@ -385,13 +385,13 @@ def _early_end_reason(cluster: ClusterState, claim: NodeClaim) -> Reason:
     if initialized_at is None or ended_at is None:
         return Reason("Unhealthy", f"node {node_name} joined, but did not become ready for pods")
     lifetime = format_duration((ended_at - initialized_at).total_seconds())
-    return Reason("NodeDeleted", f"node {node_name} was gone {lifetime} after it was ready")
+    return Reason("NodeDeleted", f"node {node_name} disappeared {lifetime} after it was ready")
 
 
 def _reason_for_delayed_pod(backoff: Backoff) -> Reason:
     nodes = "the last node" if backoff.tries == 1 else f"each of the last {backoff.tries} nodes"
-    brief = f"{nodes} for such pods ended early or could not take them, most recently because {backoff.reason}"
-    retry = f"the next is bought at {backoff.until:%H:%M:%S} UTC"
+    brief = f"{nodes} for such pods was lost early or could not run them, most recently because {backoff.reason}"
+    retry = f"the next launch is at {backoff.until:%H:%M:%S} UTC"
     if backoff.tries > 1:  # the first delay is over before a user could type the command
-        retry += ", or at once after `joinery resume`"
+        retry += ", or immediately after `joinery resume`"
     return Reason("BackOff", f"{brief}; {retry}", brief=brief)

@@ -150,7 +150,7 @@ def _missing_resource_reason(cluster: ClusterState, claim: NodeClaim, node: Node
                 "DRADriverPoolsNotPublished", f"has no ResourceSlice of {resource.removeprefix(DEVICE_RESOURCE_PREFIX)}"
             )
         if resource.startswith(ALLOCATION_RESOURCE_PREFIX):
-            return Reason("DevicesMissing", "has other devices than the pods claim for which it was bought")
+            return Reason("DevicesMissing", "lacks the devices claimed by the pods for which it was launched")
         return Reason("ResourceNotRegistered", f"reports no {resource}")
     return None
 

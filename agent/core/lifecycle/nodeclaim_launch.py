@@ -61,13 +61,15 @@ def launch_step(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult:
     if instance is not None and instance.alive:
         return _record_launch_step(cluster, claim, instance)
     if names.ADOPTED_INSTANCE in claim.meta.annotations:
-        message = f"instance {claim.meta.annotations[names.ADOPTED_INSTANCE]}, which was to be adopted, is gone"
+        message = (
+            f"instance {claim.meta.annotations[names.ADOPTED_INSTANCE]}, which was to be adopted, no longer exists"
+        )
         return delete_step(claim, "InstanceGone", message)
 
     stored_request = stored_launch_request_of(claim)
     if stored_request is not None and stored_request.tags.get(names.TAG_CLAIM_UID, claim.uid) != claim.uid:
         # Velero restores a NodeClaim with its annotations, a new UID and no status. Nobody has planned this launch.
-        return delete_step(claim, "InstanceGone", "it is a copy of another NodeClaim, as from a backup")
+        return delete_step(claim, "InstanceGone", "it is a copy of another NodeClaim, for example from a backup")
 
     timeout_seconds = snapshot.settings.launch_timeout_seconds
     deadline = deadline_after(claim.meta.created_at, timeout_seconds)
@@ -112,7 +114,7 @@ def _resend_step(
         if error.message and error.until > snapshot.now and error.blocks(request):
             return delete_step(claim, "LaunchFailed", f"EC2 keeps failing to launch it ({error.message})")
 
-    message = f"the answer to attempt {request.attempt} was lost, so the same request is sent again"
+    message = f"the response to attempt {request.attempt} was lost, so the same request is sent again"
     action = ContinueLaunch(
         reason=Reason("LaunchResumed", message),
         claim=object_ref(claim.meta),
@@ -178,9 +180,11 @@ def _no_offering_step(cluster: ClusterState, claim: NodeClaim) -> ReconcileResul
     """Return the step that deletes a NodeClaim for which no offering is left, quoting EC2's last error."""
     last_error = cluster.snapshot.in_process_state.answers.get(claim.uid)
     if last_error is not None and not last_error.capacity:
-        return delete_step(claim, "LaunchFailed", f"EC2 refuses every offering of this claim ({last_error.message})")
+        return delete_step(
+            claim, "LaunchFailed", f"EC2 rejects every offering of this NodeClaim ({last_error.message})"
+        )
     cause = f"{last_error.code}: {last_error.message}" if last_error is not None else "no instance type is available"
-    return delete_step(claim, "InsufficientCapacity", f"EC2 has no capacity left for this claim ({cause})")
+    return delete_step(claim, "InsufficientCapacity", f"EC2 has no capacity left for this NodeClaim ({cause})")
 
 
 def _has_ready_false(node_class: NodeClass) -> bool:

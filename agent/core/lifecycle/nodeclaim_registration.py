@@ -121,8 +121,9 @@ def _taints_after_registration(claim: NodeClaim, node: Node) -> tuple[Taint, ...
 def _impostor_notice(claim: NodeClaim, node: Node) -> Notice:
     reason = Reason(
         "NodeImpersonation",
-        f"node {node.name} states the provider id of claim {claim.name} ({claim.provider_id}) but is not its instance; "
-        "it is not registered; if its machine is not yours, delete the Node, and revoke the token that this lists: "
-        "`joinery token list`",
+        f"node {node.name} has the provider ID of NodeClaim {claim.name} ({claim.provider_id}) but is not its "
+        "instance; "
+        "it is not registered; if you do not own its host, delete the Node, and revoke the token that this command "
+        "lists: `joinery token list`",
     )
     return Notice("Node", node.name, reason, uid=node.meta.uid)

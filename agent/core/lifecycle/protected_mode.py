@@ -90,7 +90,7 @@ def plan_protected_mode(
         current = protected_mode_of(cluster, pool)
         has_joined = pool.name in joined_pools
         if names.PROTECTED_MODE in pool.meta.annotations and (has_joined or current is None):
-            cause = "a node joined" if has_joined else "the pool or its EC2NodeClass was changed"
+            cause = "a node joined" if has_joined else "the NodePool or its EC2NodeClass was changed"
             reason = Reason("ProtectedMode", f"NodePool {pool.name} launches nodes again: {cause}")
             actions.append(SetProtectedMode(reason=reason, pool=object_ref(pool.meta), until=None))
             continue

@@ -173,9 +173,9 @@ def _unaffected_instance_types(cluster: ClusterState, daemonset: DaemonSet, pool
 def _overfill_reason(daemonset: DaemonSet, claim: NodeClaim, node: Node) -> Reason:
     unplanned_keys = _selected_label_keys(daemonset.template) - _planned_labels(claim).keys()
     message = (
-        f"DaemonSet {daemonset.meta.namespace}/{daemonset.meta.name} took room on node {node.name} that was planned "
-        f"for pods, so it is now counted on the new nodes of NodePool {claim.pool}. It selects nodes by "
-        f"{', '.join(sorted(unplanned_keys)) or 'a label'}, which the pool does not set; if all its nodes have that, "
-        "add it to spec.template.metadata.labels"
+        f"DaemonSet {daemonset.meta.namespace}/{daemonset.meta.name} used capacity on node {node.name} that was "
+        f"planned for pods, so it is now counted on the new nodes of NodePool {claim.pool}. It selects nodes by "
+        f"{', '.join(sorted(unplanned_keys)) or 'a label'}, which the NodePool does not set; if all its nodes have "
+        "that label, add it to spec.template.metadata.labels"
     )
     return Reason(_KIND.code, message)

@@ -48,7 +48,7 @@ def has_just_become_ready(node: Node, now: datetime) -> bool:
 
 def describe_missing_metrics(node_names: Sequence[str]) -> str:
     """Return a short message that says that these nodes have no metrics."""
-    return f"metrics-server has no figures for {format_node_names(node_names)}"
+    return f"metrics-server has no metrics for {format_node_names(node_names)}"
 
 
 def explain_missing_metrics(node_names: Sequence[str], requests: Iterable[CertificateRequest]) -> str:
@@ -65,7 +65,7 @@ def explain_missing_metrics(node_names: Sequence[str], requests: Iterable[Certif
         csr_names = [csr_by_node[name] for name in nodes_with_csr[:_MAX_NODES_IN_MESSAGE]]
         causes.append(
             f"nobody has approved the request for a serving certificate of {format_node_names(nodes_with_csr)}; "
-            f"check that it has only its machine's names and addresses: "
+            f"check that it has only its instance's names and addresses: "
             f"`kubectl describe csr {shell_quote(*csr_names)}`; "
             f"then approve it: `kubectl certificate approve {shell_quote(*csr_names)}`"
         )

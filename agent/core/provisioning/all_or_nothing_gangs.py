@@ -139,7 +139,7 @@ def _find_overtaking_gangs(
 
     first_gang = partial_gangs[0]
     code = next(reason.code for _, reason in incomplete[first_gang] if reason.code in _CONTESTED_CODES)
-    message = f"what can be launched goes first to gang {first_gang.name}, which has some of its nodes"
+    message = f"new nodes go first to gang {first_gang.name}, which already has some of its nodes"
     reasons = (("", Reason(code, message)),)
     return {gang: reasons for gang in gangs if not gang.claims and gang.count_placed(competing_pods) > 0}
 
@@ -289,7 +289,7 @@ def _with_fitting_count(reason: Reason, fitting_count: int, gang: Gang) -> Reaso
     """Return the reason with a prefix such as "room for 5 of 8, then", or unchanged if none of the gang's pods fit."""
     if not fitting_count:
         return reason
-    prefix = f"room for {fitting_count} of {gang.needed}, then"
+    prefix = f"capacity for {fitting_count} of {gang.needed}, then"
     brief = reason.brief or reason.message
     # The figures in a limit's full message count the gang's nodes as used, although they are not launched.
     message = brief if reason.code == "LimitExceeded" else reason.message
@@ -316,5 +316,5 @@ def _reason_for_whole_gang(reason: Reason, gang: Gang) -> Reason:
     if reason.code == GANG_INCOMPLETE:
         return reason  # it comes from ``next_backoff``, and names the gang already
     prefix = f"waits with {pluralize(len(gang.pods) - 1, 'other')}" if len(gang.pods) > 1 else "waits"
-    message = f"{prefix}: {reason}; gang {gang.name} starts as one"
+    message = f"{prefix}: {reason}; the pods of gang {gang.name} must start together"
     return Reason(reason.code, message, quoted=reason, mismatch=reason.mismatch)

@@ -39,7 +39,7 @@ def plan_cleanup(cycle: BakingCycle, needed_test_claims: set[str], needed_bakes:
     unused_since = {image_id: previously_unused.get(image_id, cycle.now) for image_id in unused_ids}
     for image_id in unused_ids:
         if not cycle.wait_until(unused_since[image_id] + _DEREGISTER_AFTER):
-            reason = Reason("Unused", f"no class and no node needs the baked image {image_id}")
+            reason = Reason("Unused", f"no EC2NodeClass or node needs the baked image {image_id}")
             cycle.actions.append(actions.DeregisterImage(reason, image_id))
     _delete_orphaned_ebs_snapshots(cycle)
     return unused_since
@@ -93,7 +93,7 @@ def _delete_orphaned_ebs_snapshots(cycle: BakingCycle) -> None:
         if ebs_snapshot.id in used_ids or ebs_snapshot.bake in bakes_with_unknown_snapshots:
             continue
         if not cycle.wait_until(ebs_snapshot.created_at + _MIN_EBS_SNAPSHOT_AGE):
-            reason = Reason("Unused", f"the baked image of snapshot {ebs_snapshot.id} is gone")
+            reason = Reason("Unused", f"the baked image of snapshot {ebs_snapshot.id} no longer exists")
             cycle.actions.append(actions.DeleteSnapshot(reason, ebs_snapshot.id))
 
 

@@ -230,7 +230,7 @@ def _test_launch_in_pool(
         return Reason("LimitExceeded", f"NodePool {pool.name} is at its limit")
     allowed = suitable & usage.mask_within_limits(offerings)
     if suitable and (forbidden := usage.why_forbidden(offerings, pool.name, allowed or suitable)):
-        return Reason(forbidden.code, f"a limit of NodePool {pool.name} or of the settings leaves no room")
+        return Reason(forbidden.code, f"a limit of NodePool {pool.name} or of the settings does not allow another node")
 
     if allowed:
         # Allow fallbacks, because EC2 may lack the cheapest offering for days, as is common for spot.

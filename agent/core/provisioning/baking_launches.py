@@ -68,7 +68,7 @@ def _choose_builder_offerings(
     """Return the offerings for a builder within the limits and quotas, cheapest first, or why there are none."""
     settings = cycle.cluster.snapshot.settings
     # A cluster may be at a limit for weeks, so the limits are checked before the slower choice of a builder.
-    at_cluster_limit = Reason("Braked", "maxNodes or maxPricePerHour leaves no room for a builder")
+    at_cluster_limit = Reason("Braked", "maxNodes or maxPricePerHour does not allow a builder")
     if cycle.pods_hit_cluster_limit or cycle.usage.node_count >= settings.max_nodes:
         return at_cluster_limit
 
@@ -138,7 +138,7 @@ def launch_test_node(
     if blocker := _why_baking_is_blocked(cycle, node_class, recipe, is_requested=record.is_asked):
         return blocker
     if cycle.pods_hit_cluster_limit:
-        return Reason("Braked", "a limit keeps pods waiting, and leaves no room for a test node")
+        return Reason("Braked", "pods are pending because of a limit, so no test node is launched")
 
     max_price = None if _has_opted_in(cycle, node_class) else baking_instances.MAX_TEST_NODE_PRICE
     expires_at = cycle.now + image_tests.time_limit(cycle.cluster, record) + image_tests.TEST_NODE_EXPIRY_MARGIN
@@ -178,17 +178,17 @@ def _why_baking_is_blocked(
 
     cheapest = baking_instances.cheapest_test_node(cycle.cluster, node_class, recipe.base_image)
     if cheapest is None:
-        return Reason("NotSuited", "its pools allow only reserved capacity, which a test node would take from pods")
+        return Reason("NotSuited", "its NodePools allow only reserved capacity, which a test node would take from pods")
     instance_type, offering = cheapest
     if offering.price_nano_usd > baking_instances.MAX_TEST_NODE_PRICE and not _has_opted_in(cycle, node_class):
-        cause = f"each image needs a test node for some minutes, at ${offering.price_nano_usd / 1e9:.2f}/h"
-        return Reason("NotSuited", f"{cause}; set spec.bake: true to bake it all the same")
+        cause = f"each image needs a test node for a few minutes, at ${offering.price_nano_usd / 1e9:.2f}/h"
+        return Reason("NotSuited", f"{cause}; set spec.bake: true to bake it anyway")
 
     launch_times = sorted(instance.launched_at for instance in _baking_instances_of(cycle, node_class))
     if len(launch_times) >= _MAX_INSTANCES_PER_HOUR:
         next_allowed_at = launch_times[-_MAX_INSTANCES_PER_HOUR] + timedelta(hours=1)
         if cycle.wait_until(next_allowed_at):
-            message = f"the class has had {_MAX_INSTANCES_PER_HOUR} builders and test nodes in the last hour"
+            message = f"the EC2NodeClass has had {_MAX_INSTANCES_PER_HOUR} builders and test nodes in the last hour"
             return Reason("Braked", message)
     return _why_quota_blocks(cycle, node_class, instance_type, offering.capacity_type, is_requested=is_requested)
 
@@ -199,11 +199,11 @@ def _why_quota_blocks(
     """Return why EC2's vCPU quota forbids such an instance for baking, or None if it does not."""
     if quota_errors := image_bakes.active_quota_errors(cycle.cluster, instance_type, capacity_type):
         cycle.wait_until(max(error.until for error in quota_errors))
-        return Reason("Braked", "EC2's quota of vCPUs is used up")
+        return Reason("Braked", "EC2's vCPU quota is used up")
     if is_requested:
         return None  # with `joinery bake`, even the vCPUs that are otherwise left to pods may be used
     cause = baking_instances.why_quota_is_tight(cycle.cluster, node_class.name, instance_type, capacity_type)
-    return Reason("TightQuota", f"{cause}; to bake all the same: `joinery bake`") if cause else None
+    return Reason("TightQuota", f"{cause}; to bake anyway: `joinery bake`") if cause else None
 
 
 def _may_launch(cycle: BakingCycle, node_class: NodeClass) -> bool:

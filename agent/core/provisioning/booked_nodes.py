@@ -85,8 +85,8 @@ def _has_rivals(request_key: str, pending_pods: Iterable[Pod]) -> bool:
 
 
 def _uncordon_action(request_key: str, nodes: list[BookedNode], *, is_active: bool, has_rivals: bool) -> OpenNodes:
-    cause = "its pods have come" if is_active else "it wants no more room"
-    reason = Reason("BookingEnded", f"nodes of ProvisioningRequest {request_key} are opened, because {cause}")
+    cause = "its pods have been created" if is_active else "it no longer needs capacity"
+    reason = Reason("BookingEnded", f"nodes of ProvisioningRequest {request_key} are uncordoned, because {cause}")
     if has_rivals:
         # One node at a time. Otherwise kube-scheduler could clear the nominations of the request's pods, and give
         # their capacity to the rivals.

@@ -95,16 +95,16 @@ def _provisioning_condition(pod_count: int, fitting_count: int, failure_message:
         failure_message: Why no node can be launched for the others, or "" if nodes are being launched.
     """
     if not pod_count:
-        return Condition("Provisioning", "False", "BufferEmpty", "it asks for room for no pod")
+        return Condition("Provisioning", "False", "BufferEmpty", "it requests capacity for 0 pods")
     pods_text = pluralize(pod_count, "pod")
     if fitting_count == pod_count:
-        return Condition("Provisioning", "True", "FitsExistingCapacity", f"there is room for {pods_text}")
+        return Condition("Provisioning", "True", "FitsExistingCapacity", f"there is capacity for {pods_text}")
 
     if failure_message:
-        outlook = f"no node can be bought for the rest: {failure_message}"
+        outlook = f"no node can be launched for the rest: {failure_message}"
     else:
-        outlook = "the rest gets new nodes"
-    message = f"there is room for {fitting_count} of {pods_text}; {outlook}"
+        outlook = "new nodes are launched for the rest"
+    message = f"there is capacity for {fitting_count} of {pods_text}; {outlook}"
     return Condition("Provisioning", "False", "RequiresNewCapacity", message)
 
 

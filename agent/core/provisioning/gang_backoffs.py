@@ -127,11 +127,11 @@ def next_backoff(cluster: ClusterState, gang: Gang, reasons: PoolReasons) -> Bac
         relevant_reasons = [reason for _, reason in reasons]
     causes = [reason.brief or reason.message for reason in relevant_reasons]
     if (pod := _find_expendable_pod(cluster, gang)) is not None:
-        causes.append(f"expendable pod {pod.key} took room there, which the gang's scheduler has not freed")
+        causes.append(f"expendable pod {pod.key} uses capacity there, which the gang's scheduler has not freed")
 
     message = (
-        f"gang {gang.name} could not start on the nodes that it got ({'; '.join(causes)}). They are given back, and it "
-        f"is tried again at {retry_at:%H:%M} UTC, or at once after `joinery resume`"
+        f"gang {gang.name} could not start on its nodes ({'; '.join(causes)}). Joinery removes them, and "
+        f"retries at {retry_at:%H:%M} UTC, or immediately after `joinery resume`"
     )
     first_pod_key = next(iter(gang.pods))
     return backoffs.after_failure(

@@ -103,9 +103,9 @@ def why_incompatible(offerings: OfferingIndex, pool: NodePool, group: PodGroup) 
     message = _explain_pod_constraints(offerings, pool, pool_mask, group)
     other_alternative_count = len(without_redundant_alternatives(group.alternatives)) - 1
     if other_alternative_count == 1:
-        message += "; the other alternative of its node affinity leaves none either"
+        message += "; the other alternative of its node affinity matches no type either"
     elif other_alternative_count > 1:
-        message += "; the other alternatives of its node affinity leave none either"
+        message += "; the other alternatives of its node affinity match no type either"
     return Reason("FailedScheduling", f"NodePool {pool.name}: {message}")
 
 
@@ -126,9 +126,9 @@ def explain_no_types(offerings: OfferingIndex, pool_name: PoolName) -> str:
     remaining = class_offerings.mask_where(lambda _: True)
     available_count = class_offerings.count_types(remaining)
     if available_count < len(template.types):
-        chain.append(f"{available_count} that can be bought")
+        chain.append(f"{available_count} that can be launched")
         if not remaining:
-            return f"{' → '.join(chain)}; none of them can be bought at the moment"
+            return f"{' → '.join(chain)}; none of them can be launched at the moment"
 
     applied: list[_Constraint] = []
     for constraint in _pool_constraints(class_offerings, template.pool):
@@ -139,7 +139,7 @@ def explain_no_types(offerings: OfferingIndex, pool_name: PoolName) -> str:
             return f"{' → '.join(chain)}; {_advice_for_pool(class_offerings, template.pool, constraint, applied)}"
         remaining = narrowed
         applied.append(constraint)
-    return f"{' → '.join(chain)} → 0 with room for the DaemonSets that would run there; allow larger types"
+    return f"{' → '.join(chain)} → 0 with capacity for the DaemonSets that would run there; allow larger types"
 
 
 def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask: int, group: PodGroup) -> str:
@@ -148,7 +148,7 @@ def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask
     pool_type_count = offerings.count_types(pool_mask)
     chain = [_describe_type_count(class_type_count)]
     if pool_type_count < class_type_count:
-        chain.append(f"{pool_type_count} of the pool")
+        chain.append(f"{pool_type_count} allowed by the NodePool")
 
     remaining = pool_mask
     applied: list[_Constraint] = []
@@ -166,7 +166,7 @@ def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask
             return f"{' → '.join(chain)}; {advice}"
         remaining = narrowed
         applied.append(constraint)
-    return f"{' → '.join(chain)}; each of its constraints leaves some types, but all together leave none"
+    return f"{' → '.join(chain)}; each of its constraints matches some types, but no type matches them all"
 
 
 def _why_devices_are_missing(offerings: OfferingIndex, pool: NodePool, pool_mask: int, group: PodGroup) -> str:
@@ -281,11 +281,11 @@ def _advice_for_pool(
         return advice
     if not constraint.mask:
         known_values = _list_if_few(class_offerings.label_values(ALL_OFFERINGS, constraint.key))
-        hint = f"; there are {known_values}" if known_values is not None else ""
-        return f"no type has that{hint}; change the NodePool's requirement"
+        hint = f"; the known values are {known_values}" if known_values is not None else ""
+        return f"no type matches this requirement{hint}; change the NodePool's requirement"
     conflict = _find_conflict(constraint, applied)
     if conflict is None:
-        return "each requirement leaves some types, but all together leave none; change one of them"
+        return "each requirement matches some types, but no type matches them all; change one of them"
     return f"no type has both {conflict.text} and {constraint.text}; change one of the NodePool's requirements"
 
 
@@ -297,8 +297,8 @@ def _advice_for_missing_reservation(
     asks_for_reservation = key in names.RESERVATION_LABELS or (key == names.CAPACITY_TYPE and values.allows("reserved"))
     if not asks_for_reservation or class_offerings.mask_matching(Requirements({key: values})):
         return ""
-    cause = f"EC2NodeClass {pool.node_class} finds no such capacity reservation now"
-    return f"{cause}; if one has yet to begin, pods wait for it"
+    cause = f"EC2NodeClass {pool.node_class} currently matches no such capacity reservation"
+    return f"{cause}; if one starts later, pods wait for it"
 
 
 def _advice_for_conflict(offerings: OfferingIndex, later: _Constraint, earlier: _Constraint, group: PodGroup) -> str:
@@ -316,11 +316,11 @@ def _advice_for_conflict(offerings: OfferingIndex, later: _Constraint, earlier: 
     if resource.startswith(TOO_MANY_DEVICES_PREFIX):
         return _TOO_MANY_DEVICES_ADVICE
     if resource.startswith(ALLOCATION_RESOURCE_PREFIX):
-        return f"those with {earlier.text} have no such devices: change the claim, or allow other types"
+        return f"types with {earlier.text} have no such devices: change the claim, or allow other types"
 
     maximum = _describe_max_free(offerings, earlier.mask, later.resource_index, group)
     alternative = "" if describe_volume(group, earlier.key) else f", or remove {earlier.text}"
-    return f"those with {earlier.text} have at most {maximum}: ask for less{alternative}"
+    return f"types with {earlier.text} have at most {maximum}: request less{alternative}"
 
 
 def _advice_for_request(
@@ -342,17 +342,20 @@ def _advice_for_request(
 
     if pool_requirement is not None:
         amount_text = "none" if lacks_resource else f"at most {maximum}{note}"
-        return f"those with the NodePool's {pool_requirement} have {amount_text}: ask for less, or relax the NodePool"
+        return f"types with the NodePool's {pool_requirement} have {amount_text}: request less, or relax the NodePool"
     if lacks_resource and not class_offerings.max_free_capacity(class_offerings.usable_mask, resource_index):
-        return f"no instance type is known to have {resource}; if some have it, say so in a NodeOverlay (spec.capacity)"
+        return (
+            f"no instance type is known to have {resource}; if some have it, "
+            "declare it in a NodeOverlay (spec.capacity)"
+        )
     if lacks_resource:
-        return "none of these have any: remove it from the pod, or allow types that have some"
+        return "none of these types has this resource: remove the request from the pod, or allow types that have it"
 
     if resource == EPHEMERAL_STORAGE:
         alternative = _advice_for_storage(offerings, pool, remaining, amount)
     else:
         alternative = "allow larger types"
-    return f"the most that these have is {maximum}{note}: ask for less, or {alternative}"
+    return f"these types have at most {maximum}{note}: request less, or {alternative}"
 
 
 def _advice_for_missing_device(resource: str, pool_requirement: str | None) -> str:
@@ -391,7 +394,7 @@ def _advice_for_storage(offerings: OfferingIndex, pool: NodePool, remaining: int
     local_disk_sizes_gb = (int(size) for size in offerings.label_values(remaining, names.LOCAL_NVME) if size.isdigit())
     largest_gb = max(local_disk_sizes_gb, default=0)
     if largest_gb * _USABLE_BYTES_PER_GB < requested_bytes:
-        return f"map a larger root disk in blockDeviceMappings of {class_text}"
+        return f"set a larger root disk in blockDeviceMappings of {class_text}"
     return (
         f"set instanceStorePolicy: RAID0 in {class_text}, so that pods use the local disks of these types "
         f"(up to {largest_gb} GB), which cost nothing extra"
@@ -410,8 +413,8 @@ def _advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: _Con
     pool_requirements = _pool_requirements(pool)
     if _lacks_zone_ids(class_offerings, key, pool_requirements):
         return (
-            f"only the status of EC2NodeClass {pool.node_class} says which zone has which id, and it is missing: use "
-            f"only names or only ids, or add it: `kubectl get ec2nodeclass {shell_quote(pool.node_class)} -o yaml`"
+            f"only the status of EC2NodeClass {pool.node_class} maps zone names to IDs, and it is missing: use "
+            f"only names or only IDs, or add it: `kubectl get ec2nodeclass {shell_quote(pool.node_class)} -o yaml`"
         )
     if not pool_requirements.get(key).intersects(values):
         pool_text = _describe_requirement(key, pool_requirements.get(key))
@@ -421,15 +424,17 @@ def _advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: _Con
 
     matching = class_offerings.mask_matching(Requirements({key: values}))
     if (excluding := _excluding_pool_requirement(class_offerings, pool, matching)) is not None:
-        return f"no type has both that and the NodePool's {excluding}; remove it from the pod, or relax the NodePool"
+        return (
+            f"no type has both this label and the NodePool's {excluding}; remove it from the pod, or relax the NodePool"
+        )
 
     pool_values = offerings.label_values(offerings.mask_of_pool(pool.name), key)
     is_custom_label = not pool_values and not class_offerings.label_values(ALL_OFFERINGS, key)
     if is_custom_label:
-        return f"remove it from the pod, or set {key} in the NodePool's spec.template.metadata.labels"
+        return f"remove this requirement from the pod, or set {key} in the NodePool's spec.template.metadata.labels"
     known_values = _list_if_few(pool_values)
     hint = f" (its types have {known_values})" if known_values is not None else ""
-    return f"remove it from the pod, or let the NodePool have nodes with {constraint.text}{hint}"
+    return f"remove this requirement from the pod, or let the NodePool launch nodes with {constraint.text}{hint}"
 
 
 def _advice_for_special_label(key: str, values: ValueSet, group: PodGroup) -> str:
@@ -437,17 +442,20 @@ def _advice_for_special_label(key: str, values: ValueSet, group: PodGroup) -> st
     if key == names.OS and values.only_value == "windows":
         return "it is a Windows pod, and Joinery launches only Linux nodes"
     if key in {names.CONTROL_PLANE, "node-role.kubernetes.io/master"}:
-        return "it wants a control-plane node, and Joinery launches none; make room there, or remove that from the pod"
+        return "it requires a control plane node, and Joinery launches none; free up capacity there, or change the pod"
     if key == _LEGACY_NODEPOOL_LABEL:
-        return f"since Karpenter 0.32 that label is called {names.NODEPOOL}; write that in the pod"
+        return f"since Karpenter 0.32 that label is called {names.NODEPOOL}; use that name in the pod"
     if volume := describe_volume(group, key):
         if NODE_NAME_LABEL.search(key):
-            return f"{volume} is on a node that is there already, and no new one is that node"
-        return f"{volume} can only be used there; let the NodePool, and the subnets of its EC2NodeClass, have that"
+            return f"{volume} is tied to an existing node, so a new node cannot use it"
+        return (
+            f"{volume} can only be used there; allow that location in the NodePool and in the subnets of its "
+            "EC2NodeClass"
+        )
     if key == names.HOSTNAME:
-        return "the name of a new node is not known in advance; remove it from the pod"
+        return "the name of a new node is not known in advance; remove this requirement from the pod"
     if key == names.NODEPOOL:
-        return "the pod asks for another NodePool"
+        return "the pod selects another NodePool"
     return ""
 
 
@@ -482,7 +490,7 @@ def _describe_request(resource: str, amount: int) -> str:
     if resource.startswith(DEVICE_RESOURCE_PREFIX):
         return f"{pluralize(amount, 'free device')} of {resource.removeprefix(DEVICE_RESOURCE_PREFIX)}"
     if resource == PODS:
-        return "room for a pod"
+        return "capacity for a pod"
     return f"{resource} ≥ {format_amount(resource, amount)} free for pods"
 
 
@@ -507,7 +515,7 @@ def _describe_max_free(offerings: OfferingIndex, mask: int, resource_index: int,
 
 def _describe_reserved_memory(instance_type: InstanceType) -> str:
     reserved = format_rounded(MEMORY, instance_type.overhead.memory_bytes)
-    return f"a node keeps {reserved} for its system (see kubelet.systemReserved of the EC2NodeClass)"
+    return f"a node reserves {reserved} for its system (see kubelet.systemReserved of the EC2NodeClass)"
 
 
 def _describe_type_count(type_count: int) -> str:

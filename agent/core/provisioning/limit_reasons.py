@@ -37,7 +37,7 @@ def explain_price_cap(inputs: SchedulingInput, total_price: int, node_price: int
         message += f" (${_usd(terminating_price)}/h of it for nodes that are being removed)"
     # What is set aside is mentioned only if the node would fit without it.
     if current_price + node_price <= price_cap:
-        message += f", ${_usd(set_aside)}/h is set aside until EC2 has chosen the types of new nodes"
+        message += f", ${_usd(set_aside)}/h is reserved until EC2 has chosen the types of new nodes"
     message += f", and the cheapest suitable one costs ${_usd(node_price)}/h more"
     return Reason("MaxPricePerHour", f"{message}, which exceeds maxPricePerHour ${_usd(price_cap)}")
 
@@ -64,7 +64,7 @@ def explain_pool_limit(
     remark = " (a planned node counts as the largest type that it may become)" if has_planned_node else ""
     message = (
         f"NodePool {pool.name} uses {name} {used_text} of its limit {limit}{remark}, "
-        f"and the rest is not even enough for {smallest_type.name}; raise spec.limits or remove nodes"
+        f"and the remainder is too small even for {smallest_type.name}; raise spec.limits or remove nodes"
     )
     all_limits = ", ".join(f"{key}: {format_amount(key, amount)}" for key, amount in sorted(limits.items()))
     return Reason("LimitExceeded", message, brief=f"NodePool {pool.name} is at its limit ({all_limits})")

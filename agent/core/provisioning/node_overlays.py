@@ -286,7 +286,7 @@ def _pool_labels_by_class(types_by_class: _TypesByClass, pools: Iterable[NodePoo
 def _conflict_message(other: NodeOverlay, price_or_resource: str, type_name: InstanceTypeName) -> str:
     return (
         f"it conflicts with NodeOverlay {other.meta.name}, which has the same weight, over the {price_or_resource} of "
-        f"{type_name}; give one of them more weight. Until then, this one has no effect"
+        f"{type_name}; give one of them a higher weight. Until then, this one has no effect"
     )
 
 
@@ -297,6 +297,6 @@ def _partial_class_message(
     selected = sorted(str(pool) for pool in selected_pools)
     others = sorted(str(pool) for pool in all_pools if str(pool) not in selected)
     return (
-        f"it gives a capacity to nodes of NodePool {', '.join(selected)} but not of {', '.join(others)}, which share "
-        f"EC2NodeClass {class_name}; give them separate classes. Until then, it has no effect"
+        f"it sets spec.capacity for nodes of NodePool {', '.join(selected)} but not of {', '.join(others)}, which "
+        f"share EC2NodeClass {class_name}; give them separate EC2NodeClasses. Until then, it has no effect"
     )

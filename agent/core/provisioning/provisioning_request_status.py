@@ -129,7 +129,7 @@ def _inactive_progress(request: ProvisioningRequest, now: datetime) -> RequestPr
             return RequestProgress(request, state, Reason(condition.reason, condition.message), is_decided=False)
 
     if request.is_handled_elsewhere:
-        message = "another autoscaler has answered it; Joinery answers a request that is created anew"
+        message = "another autoscaler has handled it; recreate the request if Joinery should handle it"
         return RequestProgress(request, "Ignored", Reason("OtherAutoscaler", message), is_decided=False)
     if not request.is_accepted:
         return RequestProgress(
@@ -149,8 +149,8 @@ def _expired_progress(request: ProvisioningRequest) -> RequestProgress:
     """Return the progress of a request whose deadline has just passed."""
     if request.is_true("Provisioned"):
         message = (
-            f"not all of its pods came within {format_duration(BOOKING_DURATION.total_seconds())}, "
-            "so the room is no longer kept"
+            f"not all of its pods were scheduled within {format_duration(BOOKING_DURATION.total_seconds())}, "
+            "so the capacity is no longer reserved"
         )
         return RequestProgress(request, "BookingExpired", Reason("CapacityReservationTimeExpired", message))
 
@@ -168,8 +168,8 @@ def _provisioned_progress(active: ActiveRequest, now: datetime) -> RequestProgre
             request, "BookingExpired", Reason("CapacityBookingConsumed", "all of its pods have a node")
         )
     message = (
-        f"its room is kept until {request.deadline or now:%H:%M:%S} UTC; "
-        f"{active.bound_count} of {pluralize(request.count, 'pod')} are there"
+        f"its capacity is reserved until {request.deadline or now:%H:%M:%S} UTC; "
+        f"{active.bound_count} of {pluralize(request.count, 'pod')} are scheduled"
     )
     return RequestProgress(request, "Provisioned", Reason("Booked", message), is_decided=False)
 
@@ -191,7 +191,7 @@ def _unprovisioned_progress(
     ]
     if not keys_without_ready_node:
         code = "CapacityIsProvisioned" if request.provisioning_class == ATOMIC else "CapacityIsFound"
-        return RequestProgress(request, "Provisioned", Reason(code, f"ready nodes have room for its {pods_text}"))
+        return RequestProgress(request, "Provisioned", Reason(code, f"ready nodes have capacity for its {pods_text}"))
 
     for key in keys_without_ready_node:
         if key in failure_by_pod:
@@ -202,7 +202,7 @@ def _unprovisioned_progress(
         starting_nodes = {(placement.node, placement.claim, placement.launch) for placement in placements}
         fitting_count = request.count - len(keys_without_ready_node)
         nodes_text = pluralize(len(starting_nodes), "node")
-        message = f"there is room for {fitting_count} of {pods_text}; waiting for {nodes_text} to start"
+        message = f"there is capacity for {fitting_count} of {pods_text}; waiting for {nodes_text} to start"
         return RequestProgress(request, "Provisioning", Reason(_NODES_STARTING, message))
 
     # Some pods have neither a placement nor a failure, so this cycle did not try to find a node for them.

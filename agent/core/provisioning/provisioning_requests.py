@@ -396,5 +396,8 @@ def _no_capacity_reason(active: ActiveRequest, fitting_count: int, failures: Ite
             _, reason = failure.reasons[0]
             return Reason(CAPACITY_NOT_FOUND, reason.message)
     pods_text = pluralize(len(active.unbound_keys), "pod")
-    message = f"the ready nodes have room for {fitting_count} of {pods_text}, and this class buys no nodes"
+    message = (
+        f"the ready nodes have capacity for {fitting_count} of {pods_text}, "
+        "and this provisioning class launches no nodes"
+    )
     return Reason(CAPACITY_NOT_FOUND, message)

@@ -40,7 +40,7 @@ def build_result(run: SchedulingRun, known_failures: Mapping[PodKey, Reason]) ->
 
     reason_by_pod = dict(known_failures)
     for key, cause in stuck_pods.items():
-        reason_by_pod[key] = Reason("FailedScheduling", f"{cause}; it is placed after others")
+        reason_by_pod[key] = Reason("FailedScheduling", f"{cause}; other pods are placed first")
     # A failure has one reason for each NodePool. The name "" marks a reason that applies to all pools.
     failures = [SchedulingFailure(key, (("", reason),)) for key, reason in reason_by_pod.items()]
     failures += explained_failures

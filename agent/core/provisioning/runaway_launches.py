@@ -194,8 +194,8 @@ def _count_tainted_node(
     """Return the record of an undeclared taint, with one more node counted than in the ``previous`` record."""
     message = (
         f"the taint {format_taint(repelled.taint)} kept pods off their new node {repelled.node.name}, "
-        "which costs a second node. If the taint goes away by itself, add it to the NodePool's startupTaints; "
-        "if it stays, to its taints"
+        "which costs a second node. If the taint is temporary, add it to the NodePool's startupTaints; "
+        "if it is permanent, to its taints"
     )
     kind = BackoffKind.UNDECLARED_TAINT
     joined_at = repelled.node.meta.created_at or cluster.snapshot.now
@@ -209,8 +209,9 @@ def _runaway_reason(attempts: list[_RepelledPod]) -> Reason:
     descriptions = sorted(f"{attempt.node.name} has {format_taint(attempt.taint)}" for attempt in attempts)
     examples = ", ".join(descriptions[:_MAX_LISTED_NODES])
     message = (
-        f"{len(attempts)} nodes were bought for it, but taints keep it off them ({examples}), so no more are bought. "
-        "Find out what sets the taint. If it goes away by itself, add it to the NodePool's startupTaints; otherwise "
-        "tolerate or remove it. To try new nodes all the same: `joinery resume`"
+        f"{len(attempts)} nodes were launched for it, but taints keep it off them ({examples}), "
+        "so no more are launched. "
+        "Find out what sets the taint. If it is temporary, add it to the NodePool's startupTaints; otherwise "
+        "tolerate or remove it. To try new nodes anyway: `joinery resume`"
     )
     return Reason("FailedScheduling", message)

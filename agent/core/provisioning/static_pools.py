@@ -96,7 +96,7 @@ def _count_replicas(inputs: SchedulingInput, pool: NodePool) -> int:
 
 def _node_limit_reason(pool: NodePool) -> Reason:
     limit = pluralize(pool.limits[NODE_COUNT_LIMIT], "node")
-    return Reason("LimitExceeded", f"NodePool {pool.name} may have {limit}, those on their way out included")
+    return Reason("LimitExceeded", f"NodePool {pool.name} may have {limit}, including those being removed")
 
 
 def _launch_replicas(
@@ -111,7 +111,7 @@ def _launch_replicas(
     replicas_text = f"NodePool {pool.name} keeps {pool.replicas} node{'' if pool.replicas == 1 else 's'}"
     available = offerings.usable_mask & ~offerings.mask_of_capacity_errors(inputs.current_capacity_errors)
     if not offerings.usable_mask:
-        message = f"{replicas_text}, but none can be bought: {explain_no_types(offerings, pool.name)}"
+        message = f"{replicas_text}, but none can be launched: {explain_no_types(offerings, pool.name)}"
         return [], Reason("NoCompatibleInstanceTypes", message)
     if not available:
         return [], explain_capacity_errors(inputs, offerings, pool.name, offerings.usable_mask)

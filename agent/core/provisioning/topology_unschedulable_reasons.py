@@ -48,7 +48,10 @@ def explain_topology_failure(
     ]
     if host_affinities:
         selector_text = selectors.describe(host_affinities[0])
-        return f"its affinity by {names.HOSTNAME} to pods with {selector_text}: no node with one has room for it"
+        return (
+            f"its affinity by {names.HOSTNAME} to pods with {selector_text}: "
+            "no node with such a pod has capacity for it"
+        )
 
     if not rules.keys:
         return None
@@ -136,7 +139,7 @@ def _describe_domains_without_pods(key_index: int, pod_counts: DomainCounts, loc
     domains = {location[key_index] or _NO_DOMAIN for location in locations}
     empty_domains = {domain for domain in domains if not pod_counts.get(domain)}
     if empty_domains == domains:
-        return "where it could go"
+        return "where it could run"
     named_domains = empty_domains - {_NO_DOMAIN}
     return f"in {_join_domains(named_domains)}" if named_domains else ""
 
@@ -169,9 +172,11 @@ def _describe_exceeded_spreads(rules: TopologyRules, location: NodeDomains) -> I
         if len(pod_counts) < rule.min_domains:
             # With fewer domains than minDomains, Kubernetes takes the minimum to be 0.
             yield (
-                f"{prefix}, and there are {len(pod_counts)} domains of the {rule.min_domains} that minDomains asks for"
+                f"{prefix}, and there are {len(pod_counts)} domains of the {rule.min_domains} that minDomains requires"
             )
         else:
             emptiest_domains = sorted(name for name, pod_count in pod_counts.items() if pod_count == min_pod_count)
             listed = ", ".join(emptiest_domains[:_MAX_LISTED_DOMAINS])
-            yield f"{prefix} and {listed} has {min_pod_count}, where no node has room for it and none can be bought"
+            yield (
+                f"{prefix} and {listed} has {min_pod_count}, where no node has capacity for it and none can be launched"
+            )

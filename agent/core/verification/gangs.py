@@ -42,7 +42,7 @@ def check_gangs_can_start(gangs: Iterable[Gang], result: SchedulingResult) -> No
             continue
         schedulable_count = gang.count_placed(schedulable_pods)
         if schedulable_count < gang.needed:
-            message = f"nodes are bought for gang {gang.name}, but only for {schedulable_count} of {gang.needed}"
+            message = f"nodes are launched for gang {gang.name}, but only for {schedulable_count} of {gang.needed}"
             raise PlanInvalid(message, gang.pods)
 
 

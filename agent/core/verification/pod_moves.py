@@ -55,7 +55,7 @@ def check_pods_rescheduled(
         else:
             is_stranded = placement.node in removed_nodes
         if is_stranded and needs_replacement_capacity(cluster, pod):
-            raise PlanInvalid(f"pod {pod.key} has no place once node {pod.node_name} has gone", [pod.key])
+            raise PlanInvalid(f"pod {pod.key} has no target node once node {pod.node_name} is removed", [pod.key])
     _check_attach_limits(cluster, placements, moving_pods)
 
 
@@ -85,7 +85,7 @@ def _check_attach_limits(
         for driver, limit in csi_node.limits.items():
             volume_count = len(volumes_by_driver[driver])
             if volume_count > limit:
-                message = f"node {node_name} would have {volume_count} volumes and attaches {limit}"
+                message = f"node {node_name} would have {volume_count} volumes but can attach only {limit}"
                 raise PlanInvalid(message, [pod.key for pod in arriving_pods])
 
 
@@ -126,7 +126,7 @@ def check_replacements_cheaper(cluster: ClusterState, current_price: int, launch
     if worst_case_price >= current_price:
         current_usd = current_price / 1e9
         worst_case_usd = worst_case_price / 1e9
-        message = f"what comes instead of nodes for ${current_usd:.4f}/h could cost ${worst_case_usd:.4f}/h"
+        message = f"the replacements for nodes that cost ${current_usd:.4f}/h could cost ${worst_case_usd:.4f}/h"
         raise PlanInvalid(message, pods)
 
 

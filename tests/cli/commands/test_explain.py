@@ -60,7 +60,10 @@ def test_unschedulable_pod_shows_plan_reasons_with_type_counts(tmp_path: Path) -
     assert run("pod/p", *arguments).stdout.splitlines() == [
         "pod default/p: no node is bought for it",
         "  x default: 1 type → 0 with kubernetes.io/arch=arm64",
-        f"    Remove it from the pod, or let the NodePool have nodes with {names.ARCH}=arm64 (its types have amd64).",
+        (
+            "    Remove this requirement from the pod, "
+            f"or let the NodePool launch nodes with {names.ARCH}=arm64 (its types have amd64)."
+        ),
     ]
 
 
@@ -81,7 +84,7 @@ def test_pod_in_cluster_without_pools_shows_that_no_nodepool_exists(tmp_path: Pa
     assert lines == [
         "pod default/p: no node is bought for it",
         "  x there is no NodePool",
-        "    Create one that says what may be bought.",
+        "    Create one that defines which nodes to launch.",
     ]
 
 
@@ -214,7 +217,7 @@ FIXED = {
     ("about", "spec", "said"),
     [
         ({}, {}, "Nor can it go as things are: pod default/p has no controller"),
-        (OWNED, {"nodeSelector": {"disk": "ssd"}}, "Nor can it go as things are: pod default/p would have no place"),
+        (OWNED, {"nodeSelector": {"disk": "ssd"}}, "Nor can it go as things are: pod default/p would be unschedulable"),
         (OWNED, {}, "To see whether it can safely go to save money: `joinery cost -v`"),
     ],
 )

@@ -38,10 +38,10 @@ def joinery(*arguments: str) -> Result:
 
 def test_the_plan_of_the_example_names_the_request_and_no_placeholder() -> None:
     text = joinery("plan", *EXAMPLE).stdout
-    assert text.count("room for 1 pod of ProvisioningRequest default/train") == 8
+    assert text.count("capacity for 1 pod of ProvisioningRequest default/train") == 8
     assert "waiting for 8 nodes to start" in text
     refused, closing = joinery("plan", *EXAMPLE, "--set", "maxNodes=2").stdout.splitlines()
-    assert refused.startswith("  x refuse  ProvisioningRequest default/train  room for 4 of 8, then ")
+    assert refused.startswith("  x refuse  ProvisioningRequest default/train  capacity for 4 of 8, then ")
     assert closing.startswith("Plan: 0 to launch")
 
 
@@ -66,7 +66,10 @@ def test_a_request_is_explained() -> None:
         (("spec.parameters", {"ValidUntilSeconds": "1h"}), 'must be a number of seconds, not "1h"'),
         (("spec.parameters", {"processorInstance": "theirs"}), "Ignored, it is meant for another autoscaler"),
         (("spec.provisioningClassName", "queued-provisioning.gke.io"), "Ignored, it is meant for another autoscaler"),
-        (("spec.provisioningClassName", "check-capacity.autoscaling.x-k8s.io"), "Waiting, the ready nodes have room"),
+        (
+            ("spec.provisioningClassName", "check-capacity.autoscaling.x-k8s.io"),
+            "Waiting, the ready nodes have capacity",
+        ),
         (("status", {"conditions": [{"type": "Accepted", "status": "True"}]}), "Ignored, another autoscaler has answ"),
     ],
 )
@@ -102,6 +105,8 @@ def fleet_of(asked: Snapshot) -> StatusDocument:
 def test_status_shows_booked_nodes_and_request_that_needs_user_action() -> None:
     booked = fleet_of(provisioned())
     assert {node.phase for node in booked.nodes} == {"Booked"}
-    assert "Provisioned, its room is kept until 12:10:00 UTC" in status_text.format_status(booked, status_text.Screen())
+    assert "Provisioned, its capacity is reserved until 12:10:00 UTC" in status_text.format_status(
+        booked, status_text.Screen()
+    )
     too_large = fleet_of(build.snapshot(requests=(request(cpu="64"),)))
     assert "ProvisioningRequest default/train cannot get nodes" in status_and_headline(too_large)[1]

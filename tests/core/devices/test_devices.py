@@ -89,7 +89,10 @@ def test_claim_launches_cheapest_type_that_satisfies_it(tmp_path: Path, devices:
 @pytest.mark.parametrize(
     ("wanted", "why"),
     [
-        (request(f"{ATTRIBUTES}.uuid == 'GPU-1'"), "selects devices by uuid: no new node can promise that"),
+        (
+            request(f"{ATTRIBUTES}.uuid == 'GPU-1'"),
+            "selects devices by uuid: Joinery cannot predict that for a new node",
+        ),
         (request(f"{ATTRIBUTES}.driverVersion.major() >= 580"), "selects devices by driverVersion"),
         (request(f"{ATTRIBUTES}.?driverVersion.orValue(semver('1.0.0')).major() < 500"), "by driverVersion"),
         (request(f"!has({ATTRIBUTES}.uuid)"), "selects devices by uuid"),

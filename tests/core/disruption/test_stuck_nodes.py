@@ -70,7 +70,7 @@ def test_node_needing_more_replacements_than_launch_rate_waits_for_full_minute_a
     plan = decide(world(large, pools=SMALLER, settings=limits, in_process_state=InProcessState(launches=launched)))
     assert (len(going(plan)), len(plan.launches)) == ((1, 2) if goes else (0, 0))
     assert ("maxNodes" in kept(plan)) == (max_nodes == 3)
-    assert ("launchesPerMinute allows only 2 new nodes in a minute" in kept(plan)) == bool(launched)
+    assert ("launchesPerMinute allows only 2 new nodes per minute" in kept(plan)) == bool(launched)
 
 
 def test_expired_node_with_disposable_volume_is_removed_and_plan_reports_data_loss() -> None:

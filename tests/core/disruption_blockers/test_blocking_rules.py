@@ -149,7 +149,7 @@ def test_do_not_disrupt_set_as_a_label_is_reported_before_any_eviction(key: str)
     fresh = (msgspec.structs.replace(ANY, consolidate_after_seconds=12 * 3600),)
     found = [n for n in decide(world(own(1, *labelled), pools=fresh)).notices if n.reason.code == "MarkIgnored"]
     assert [(n.kind, n.namespace, n.name) for n in found] == [("Pod", "default", "a")]
-    assert f"the label {key} does not keep it" in found[0].reason.message
+    assert f"the label {key} does not protect it" in found[0].reason.message
     assert 'the annotation karpenter.sh/do-not-disrupt: "true" does (the same is so of 1 other pod' in str(
         found[0].reason
     )

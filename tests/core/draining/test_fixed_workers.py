@@ -42,7 +42,7 @@ def test_labeling_a_node_as_drained_records_its_current_instance_and_no_earlier_
         pytest.param(worker(), ("i-2",), False, id="another instance"),
         pytest.param(worker(ready="True"), ("i-1",), False, id="its kubelet reports"),
         pytest.param(worker(unschedulable=False), ("i-1",), False, id="uncordoned"),
-        pytest.param(worker(""), ("i-1",), False, id="not emptied"),
+        pytest.param(worker(""), ("i-1",), False, id="not drained"),
         pytest.param(worker(recorded="", provider_id="aws:///a/i-1"), ("i-1",), False, id="not recorded"),
     ],
 )

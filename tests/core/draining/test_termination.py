@@ -308,7 +308,7 @@ def test_notice_names_the_pdb_that_blocks_a_drain_and_until_when() -> None:
     assert told(after(60, held, pdbs=(full,))) == (
         f"node {ID} waits: PodDisruptionBudget default/web (minAvailable 1, 1 Ready) prevents the eviction of pod "
         "default/web-1; it can be evicted once more replicas are Ready; to let it go now: `kubectl delete pod "
-        "-n default web-1` (this destroys what the pod has in its memory and its emptyDirs)"
+        "-n default web-1` (this destroys the data in the pod's memory and emptyDirs)"
     )
     assert [[n.warning for n in decide(after(s, held, pdbs=(full,))).notices] for s in (599, 600)] == [[False], [True]]
     never = budget(max_unavailable=PodCount(0), blocks=True)

@@ -215,7 +215,7 @@ def test_pod_too_large_for_any_new_node_is_unschedulable_and_reason_shows_use_an
     cluster = world(worker, configmap=stored(5120), pools=(ONLY_MEDIUM,), claims=(), instances=())
     plan = decide(cluster)
     assert not plan.launches
-    assert "it counts for 5Gi of memory by its measured use, and requests 512Mi" in str(
+    assert "it counts as 5Gi of memory based on its measured usage, and requests 512Mi" in str(
         plan.scheduling_failures[0].reasons[0][1]
     )
 
@@ -252,7 +252,7 @@ def test_a_saved_snapshot_repeats_the_decision_and_its_explanation():
     assert decide(again) == decide(cluster)
     assert bought(decide(again)) == ["t3.large", "t3.medium"]
     explained = explain_pod(again, decide(again), "default/web-v1-0")
-    assert explained.used_memory == "it counts for 6Gi of memory by its measured use, and requests none"
+    assert explained.used_memory == "it counts as 6Gi of memory based on its measured usage, and requests none"
 
 
 def troubles(cluster):

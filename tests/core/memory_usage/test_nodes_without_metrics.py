@@ -85,4 +85,4 @@ def test_each_node_is_named_with_its_own_cause():
 
 
 def test_message_names_three_nodes_and_counts_the_rest():
-    assert describe_missing_metrics(list("abcde")) == "metrics-server has no figures for nodes a, b, c and 2 more"
+    assert describe_missing_metrics(list("abcde")) == "metrics-server has no metrics for nodes a, b, c and 2 more"

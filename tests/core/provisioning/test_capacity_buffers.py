@@ -55,7 +55,7 @@ def test_unchanged_status_is_not_written_again() -> None:
 def test_buffer_status_says_why_no_node_can_be_launched() -> None:
     closed = pool(limits={"nodes": 0})
     found = status(decide(snapshot(pools=(closed,), buffers=(SPARE,))))
-    assert "there is room for 0 of 3 pods; no node can be bought for the rest: " in found.conditions[1].message
+    assert "there is capacity for 0 of 3 pods; no node can be launched for the rest: " in found.conditions[1].message
 
 
 def test_real_pods_take_precedence_over_buffer_pods() -> None:

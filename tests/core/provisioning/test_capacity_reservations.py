@@ -161,7 +161,7 @@ def test_unschedulable_reason_mentions_reservations_that_have_not_started(asks: 
     required = (Requirement(key, "In", (value,)),) if asks == "the pool" else ()
     waiting = pod(node_selector={key: value} if asks == "the pod" else {})
     [refusal] = decide(asked(MEDIUM, pods=(waiting,), pools=(pool(requirements=required),))).scheduling_failures
-    assert "if one has yet to begin, pods wait for it" in refusal.reasons[0][1].message
+    assert "if one starts later, pods wait for it" in refusal.reasons[0][1].message
 
 
 def test_type_without_an_on_demand_price_can_be_launched_in_a_capacity_block() -> None:
@@ -301,7 +301,7 @@ def test_verifier_rejects_a_reserved_launch_that_allows_other_capacity_types() -
     loose = tuple(r for r in answer.launches[0].draft.requirements if r.key != names.CAPACITY_TYPE)
     draft = msgspec.structs.replace(answer.launches[0].draft, requirements=loose)
     launches = (msgspec.structs.replace(answer.launches[0], draft=draft), *answer.launches[1:])
-    with pytest.raises(PlanInvalid, match="not of one capacity reservation"):
+    with pytest.raises(PlanInvalid, match="not limited to one capacity reservation"):
         verify(given, msgspec.structs.replace(answer, launches=launches))
 
 

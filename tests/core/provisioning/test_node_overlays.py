@@ -190,7 +190,7 @@ def test_capacity_overlay_for_only_some_pools_of_a_nodeclass_is_ignored_and_repo
     plan = planned(only, pools=(pool(), pool("others")))
     (notice,) = [n for n in plan.notices if n.kind == "NodeOverlay"]
     assert (notice.name, notice.reason.code) == ("only", "NodeOverlayNotReady")
-    assert "to nodes of NodePool workers but not of others, which share EC2NodeClass default" in notice.reason.message
+    assert "for nodes of NodePool workers but not of others, which share EC2NodeClass default" in notice.reason.message
     apart = msgspec.structs.replace(pool("others"), node_class=ClassName("else"))
     assert [n for n in planned(only, pools=(pool(), apart)).notices if n.kind == "NodeOverlay"] == []
 

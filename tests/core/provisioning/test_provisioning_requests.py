@@ -82,7 +82,7 @@ def test_request_is_provisioned_only_when_its_last_node_is_ready() -> None:
     assert [launch.draft.annotations[names.BOOKED_FOR] for launch in decide(asked).launches] == ["default/train"] * 4
     most = decide(with_nodes(asked, ready=3))
     assert written(most) == {"train": ("Provisioned", "False", "NodesStarting")}
-    assert message(most) == "there is room for 3 of 4 pods; waiting for 1 node to start"
+    assert message(most) == "there is capacity for 3 of 4 pods; waiting for 1 node to start"
     assert (most.launches, disrupted(most), opened(most)) == ((), [], [])
     every = decide(with_nodes(asked))
     assert written(every) == {"train": ("Provisioned", "True", "CapacityIsProvisioned")}
@@ -105,7 +105,7 @@ def test_unchanged_condition_is_not_written_again() -> None:
 def test_at_a_limit_nothing_is_launched_and_the_request_does_not_fail() -> None:
     plan = decide(snapshot(requests=(request(count=8),), pools=(pool(limits={"nodes": 4}),)))
     assert (plan.launches, written(plan)) == ((), {"train": ("Provisioned", "False", "CapacityIsNotFound")})
-    assert message(plan).startswith("room for 4 of 8, then NodePool workers is at its limit")
+    assert message(plan).startswith("capacity for 4 of 8, then NodePool workers is at its limit")
     assert "gang" not in message(plan)
 
 

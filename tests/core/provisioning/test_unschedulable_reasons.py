@@ -61,8 +61,8 @@ def requiring(*requirements: tuple[str, Operator, tuple[str, ...]], **labels: st
 
 def test_a_label_that_no_type_has_is_named_alone() -> None:
     assert why(pod(node_selector={names.ARCH: "s390x"})) == (
-        "3 types → 0 with kubernetes.io/arch=s390x; remove it from the pod, "
-        "or let the NodePool have nodes with kubernetes.io/arch=s390x (its types have amd64, arm64)"
+        "3 types → 0 with kubernetes.io/arch=s390x; remove this requirement from the pod, "
+        "or let the NodePool launch nodes with kubernetes.io/arch=s390x (its types have amd64, arm64)"
     )
 
 
@@ -70,7 +70,8 @@ def test_pool_requirement_for_an_ec2_label_that_no_type_has_is_reported() -> Non
     for label in ("placement-group-id", "nitro-sandbox"):
         asked = requiring((f"karpenter.k8s.aws/{label}", "In", ("pg-1",)))
         assert (
-            why(pod(), asked) == f"3 types → 0 with {label}=pg-1; no type has that; change the NodePool's requirement"
+            why(pod(), asked)
+            == f"3 types → 0 with {label}=pg-1; no type matches this requirement; change the NodePool's requirement"
         )
 
 
@@ -85,21 +86,21 @@ def test_two_labels_that_no_type_has_both_are_named_as_a_pair() -> None:
 def test_request_that_no_type_fits_is_reported_with_the_largest_available_amount() -> None:
     wanted = Resources(1000, GIB, 1, 0, ((GPU, 2),))
     assert why(pod(requests=wanted)) == (
-        "3 types → 0 with nvidia.com/gpu ≥ 2 free for pods; the most that these have is 1: "
-        "ask for less, or allow larger types"
+        "3 types → 0 with nvidia.com/gpu ≥ 2 free for pods; these types have at most 1: "
+        "request less, or allow larger types"
     )
 
 
 def test_largest_memory_is_reported_in_the_unit_of_the_request() -> None:
     in_gi, in_mi = (why(pod(requests=Resources(1000, 900 * GIB + more, 1))) for more in (0, 1 << 20))
-    gi, mi = (float(said.split("have is ")[1].split(unit)[0]) for said, unit in ((in_gi, "Gi"), (in_mi, "Mi")))
+    gi, mi = (float(said.split("have at most ")[1].split(unit)[0]) for said, unit in ((in_gi, "Gi"), (in_mi, "Mi")))
     assert 0 <= mi / 1024 - gi < 0.1
 
 
 def test_advice_for_ephemeral_storage_is_a_larger_root_disk_and_not_larger_types() -> None:
     wanted = Resources(1000, GIB, 1, 500 * GIB)
     assert why(pod(requests=wanted)).endswith(
-        "ask for less, or map a larger root disk in blockDeviceMappings of EC2NodeClass default"
+        "request less, or set a larger root disk in blockDeviceMappings of EC2NodeClass default"
     )
 
 
@@ -108,20 +109,22 @@ def test_request_and_label_that_exclude_each_other_are_named_as_a_pair() -> None
     assert why(pod(requests=wanted, node_selector={names.ZONE: ZONE_A})) == (
         "3 types → 2 with topology.kubernetes.io/zone=ap-northeast-2a → 0 with nvidia.com/gpu ≥ 1 free for pods; "
         "those with topology.kubernetes.io/zone=ap-northeast-2a have at most 0: "
-        "ask for less, or remove topology.kubernetes.io/zone=ap-northeast-2a"
+        "request less, or remove topology.kubernetes.io/zone=ap-northeast-2a"
     )
 
 
 def test_provisioner_name_label_gets_the_advice_to_use_the_nodepool_label() -> None:
     asked = pod(node_selector={"karpenter.sh/provisioner-name": "default"})
-    assert why(asked).endswith("since Karpenter 0.32 that label is called karpenter.sh/nodepool; write that in the pod")
+    assert why(asked).endswith(
+        "since Karpenter 0.32 that label is called karpenter.sh/nodepool; use that name in the pod"
+    )
 
 
 def test_advice_does_not_suggest_removing_a_volumes_requirement_from_the_pod() -> None:
     there = {"volume_terms": ((Requirement(names.ZONE, "In", (ZONE_C,)),),), "claims": ("data",)}
     data = "its volume (PersistentVolumeClaim data)"
     assert why(pod(**there), requiring((names.ZONE, "In", (ZONE_A,)))).endswith(
-        f"; {data} can only be used there; let the NodePool, and the subnets of its EC2NodeClass, have that"
+        f"; {data} can only be used there; allow that location in the NodePool and in the subnets of its EC2NodeClass"
     )
     assert why(pod(**there, node_selector={names.ARCH: "arm64"})).endswith(
         f"; {data} needs topology.kubernetes.io/zone={ZONE_C}: remove kubernetes.io/arch=arm64 from the pod"
@@ -129,7 +132,9 @@ def test_advice_does_not_suggest_removing_a_volumes_requirement_from_the_pod() -
     kept = {"volume_terms": ((Requirement(names.HOSTNAME, "In", ("i-1",)),),), "claims": ("data",)}
     asked = SchedulingInput(now=NOW, pods=(pod(**kept),), pools=(pool(),), classes=(node_class(),), instance_types={})
     [(_, reason)] = schedule(asked).failures[0].reasons
-    assert reason.message.startswith(f"{data} was on node i-1, which is gone; to give its data up for a new volume")
+    assert reason.message.startswith(
+        f"{data} was on node i-1, which no longer exists; to discard its data and get a new volume"
+    )
 
 
 def test_affinity_rules_are_named_only_where_they_prevent_scheduling() -> None:
@@ -138,7 +143,7 @@ def test_affinity_rules_are_named_only_where_they_prevent_scheduling() -> None:
     (sentence,) = {neighbours.why(neighbours.planned(*apart, *app(1, "last", labels={"app": "web"})))}
     assert sentence.startswith(f"anti-affinity of other pods by {zone} keeps it out of ")
     alone = neighbours.planned(*app(1, "alone", affinity=(term(),), anti_affinity=(term(app="nobody"),)))
-    assert neighbours.why(alone) == f"its affinity by {zone} to pods with app=web: none is where it could go"
+    assert neighbours.why(alone) == f"its affinity by {zone} to pods with app=web: none is where it could run"
     both = app(3, affinity=(term(),), anti_affinity=(term(app="db"),))
     there, bound = neighbours.fixed("n", ZONE_A), (neighbours.running("n"), neighbours.running("n", "db"))
     kept_out = neighbours.planned(*both, nodes=(there,), bound=bound)
@@ -153,7 +158,7 @@ def test_affinity_rules_are_named_only_where_they_prevent_scheduling() -> None:
 def test_pool_requirement_that_no_type_meets_is_reported_with_the_available_values() -> None:
     assert why(pod(), requiring((names.ZONE, "In", (ZONE_A,)), (names.ARCH, "In", ("x86_64",)))) == (
         "3 types → 2 with topology.kubernetes.io/zone=ap-northeast-2a → 0 with kubernetes.io/arch=x86_64; "
-        "no type has that; there are amd64, arm64; change the NodePool's requirement"
+        "no type matches this requirement; the known values are amd64, arm64; change the NodePool's requirement"
     )
 
 
@@ -168,7 +173,7 @@ def test_two_requirements_of_a_pool_that_no_type_meets_together_are_named_as_a_p
 def test_types_that_cannot_be_launched_are_reported_as_unavailable() -> None:
     small = instance_type("small", 2, 4, 0.05)
     gone = tuple(msgspec.structs.replace(offering, available=False) for offering in small.offerings)
-    none = "1 type → 0 that can be bought; none of them can be bought at the moment"
+    none = "1 type → 0 that can be launched; none of them can be launched at the moment"
     assert why(pod(), types=(msgspec.structs.replace(small, offerings=gone),)) == none
     assert why(pod(), types=(msgspec.structs.replace(small, overhead=Resources(9000)),)) == none
 
@@ -176,23 +181,23 @@ def test_types_that_cannot_be_launched_are_reported_as_unavailable() -> None:
 def test_daemonsets_that_fit_no_type_are_reported_as_the_reason() -> None:
     agent = DaemonSet(Meta("agent", namespace="kube-system"), pod(requests=Resources(64_000, GIB, 1)))
     assert why(pod(), daemonsets=(agent,)) == (
-        "3 types → 0 with room for the DaemonSets that would run there; allow larger types"
+        "3 types → 0 with capacity for the DaemonSets that would run there; allow larger types"
     )
 
 
 def test_conflict_between_pod_and_pool_is_reported_with_the_pools_requirement() -> None:
     amd = requiring((names.ARCH, "In", ("amd64",)))
     assert why(pod(node_selector={names.ARCH: "arm64"}), amd) == (
-        "3 types → 2 of the pool → 0 with kubernetes.io/arch=arm64; the NodePool has kubernetes.io/arch=amd64; "
-        "remove kubernetes.io/arch=arm64 from the pod, or allow it in the NodePool"
+        "3 types → 2 allowed by the NodePool → 0 with kubernetes.io/arch=arm64; the NodePool has "
+        "kubernetes.io/arch=amd64; remove kubernetes.io/arch=arm64 from the pod, or allow it in the NodePool"
     )
     assert why(pod(node_selector={names.INSTANCE_TYPE: "arm"}), amd) == (
-        "3 types → 2 of the pool → 0 with node.kubernetes.io/instance-type=arm; no type has both that and the "
-        "NodePool's kubernetes.io/arch=amd64; remove it from the pod, or relax the NodePool"
+        "3 types → 2 allowed by the NodePool → 0 with node.kubernetes.io/instance-type=arm; no type has both this "
+        "label and the NodePool's kubernetes.io/arch=amd64; remove it from the pod, or relax the NodePool"
     )
     assert why(pod(requests=Resources(1000, GIB, 1, 0, ((GPU, 1),))), requiring((names.ZONE, "In", (ZONE_A,)))) == (
-        "3 types → 2 of the pool → 0 with nvidia.com/gpu ≥ 1 free for pods; those with the NodePool's "
-        "topology.kubernetes.io/zone=ap-northeast-2a have none: ask for less, or relax the NodePool"
+        "3 types → 2 allowed by the NodePool → 0 with nvidia.com/gpu ≥ 1 free for pods; types with the NodePool's "
+        "topology.kubernetes.io/zone=ap-northeast-2a have none: request less, or relax the NodePool"
     )
 
 
@@ -202,19 +207,20 @@ def test_custom_nodepool_and_hostname_labels_have_their_own_advice() -> None:
         "0 with team=b; the NodePool has team=a; remove team=b from the pod, or allow it in the NodePool"
     )
     assert why(pod(node_selector={"disk": "ssd"})).endswith(
-        "0 with disk=ssd; remove it from the pod, or set disk in the NodePool's spec.template.metadata.labels"
+        "0 with disk=ssd; remove this requirement from the pod, "
+        "or set disk in the NodePool's spec.template.metadata.labels"
     )
-    assert why(pod(node_selector={names.NODEPOOL: "other"})).endswith("=other; the pod asks for another NodePool")
+    assert why(pod(node_selector={names.NODEPOOL: "other"})).endswith("=other; the pod selects another NodePool")
     assert why(pod(node_selector={names.HOSTNAME: "ip-1"})).endswith(
-        "=ip-1; the name of a new node is not known in advance; remove it from the pod"
+        "=ip-1; the name of a new node is not known in advance; remove this requirement from the pod"
     )
 
 
 def test_reason_says_that_the_other_node_affinity_terms_match_no_type_either() -> None:
     terms = tuple((Requirement(names.ARCH, "In", (arch,)),) for arch in ("s390x", "ppc64le", "riscv64"))
-    assert why(pod(affinity_terms=terms)).endswith("; the other alternatives of its node affinity leave none either")
+    assert why(pod(affinity_terms=terms)).endswith("; the other alternatives of its node affinity match no type either")
     assert why(pod(affinity_terms=terms[:2])).endswith(
-        "; the other alternative of its node affinity leaves none either"
+        "; the other alternative of its node affinity matches no type either"
     )
 
 
@@ -222,7 +228,7 @@ def test_resource_that_no_type_has_gets_the_advice_to_use_a_node_overlay() -> No
     assert why(pod(requests=Resources(1000, GIB, 1, 0, (("example.com/fpga", 1),)))) == (
         "3 types → 0 with example.com/fpga ≥ 1 free for pods; "
         "no instance type is known to have example.com/fpga; "
-        "if some have it, say so in a NodeOverlay (spec.capacity)"
+        "if some have it, declare it in a NodeOverlay (spec.capacity)"
     )
 
 
@@ -237,7 +243,7 @@ def test_limit_reason_names_the_planned_usage_and_the_smallest_type_that_fits_th
     )
     packed = schedule(asked)
     told = {refusal.pod: refusal.reasons[0][1].message for refusal in packed.failures}
-    refused = "NodePool workers uses cpu 2 of its limit 9, and the rest is not even enough for gpu"
+    refused = "NodePool workers uses cpu 2 of its limit 9, and the remainder is too small even for gpu"
     assert told == {
         "default/big-1": f"{refused}; raise spec.limits or remove nodes",
         "default/big-2": f"{refused}; raise spec.limits or remove nodes",

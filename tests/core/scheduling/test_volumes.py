@@ -83,11 +83,11 @@ def test_pod_with_missing_pvc_is_unschedulable() -> None:
         ({"volume_claims": (unbound("data", deleted_at=NOW),)}, "is being deleted"),
         (
             {"volume_claims": (bound("data", "gone"),)},
-            "the PersistentVolume gone of its claim default/data does not exist",
+            "the PersistentVolume gone of its PersistentVolumeClaim default/data does not exist",
         ),
         (
             {"volume_claims": (bound("data", "pv"),), "volumes": (volume("pv", deleted_at=NOW),)},
-            "the PersistentVolume pv of its claim default/data is being deleted",
+            "the PersistentVolume pv of its PersistentVolumeClaim default/data is being deleted",
         ),
         (
             {"volume_claims": (bound("data", "pv", is_binding=True),), "volumes": (volume("pv"),)},
@@ -105,14 +105,14 @@ def test_pod_with_missing_pvc_is_unschedulable() -> None:
         ),
         (
             {"volume_claims": (unbound("data"),), "storage_classes": (late(late=False),)},
-            "StorageClass gp3 binds at once; the claim's Events",
+            "StorageClass gp3 binds immediately; the PVC's Events",
         ),
         (
             {
                 "volume_claims": (unbound("data", "local"),),
                 "storage_classes": (late("local", provisioner="kubernetes.io/no-provisioner"),),
             },
-            "which nothing creates, and no free one is suitable; a new node would not bring one",
+            "which has no provisioner, and no free one is suitable; a new node would not help",
         ),
     ],
 )

@@ -98,4 +98,4 @@ def test_launch_without_a_fixed_zone_cannot_take_pods_with_a_zone_spread() -> No
 
     assert binding_order(world, opened(lambda values: values))[1] == {}
     _, stuck = binding_order(world, opened(lambda _: (str(ZONE_A), str(ZONE_B), str(ZONE_C))))
-    assert any("no certain" in why for why in stuck.values())
+    assert any("no known" in why for why in stuck.values())

@@ -24,7 +24,7 @@ def test_every_pod_of_a_removed_node_needs_a_target_node_that_is_not_removed() -
     cluster, going = ClusterState.of(world(KEPT, GONE)), {GONE.node.name}
     check_pods_rescheduled(cluster, going, sent(Placement(GONE.pods[0].key, node=KEPT.node.name)))
     for wrong in ((), (Placement(GONE.pods[0].key, node=GONE.node.name),)):
-        with pytest.raises(PlanInvalid, match=r"pod default/b has no place once node \S+ has gone") as found:
+        with pytest.raises(PlanInvalid, match=r"pod default/b has no target node once node \S+ is removed") as found:
             check_pods_rescheduled(cluster, going, sent(*wrong))
         assert found.value.pods == (GONE.pods[0].key,)
 
@@ -33,7 +33,7 @@ def test_target_node_gets_no_more_volumes_than_it_can_attach() -> None:
     there, gone = own(1, database("a"), database("b")), own(2, database("c"))
     moved = sent(Placement(gone.pods[0].key, node=there.node.name))
     check_pods_rescheduled(ClusterState.of(disks(there, gone, limit=3, attached=True)), {gone.node.name}, moved)
-    with pytest.raises(PlanInvalid, match="would have 3 volumes and attaches 2"):
+    with pytest.raises(PlanInvalid, match="would have 3 volumes but can attach only 2"):
         check_pods_rescheduled(ClusterState.of(disks(there, gone, limit=2, attached=True)), {gone.node.name}, moved)
 
 

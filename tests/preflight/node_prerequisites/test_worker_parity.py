@@ -69,7 +69,9 @@ def test_container_whose_memory_limit_exceeds_its_node_is_reported(cluster: Clus
         resources = {"requests": {"memory": "1Gi"}, "limits": {"memory": limit}}
         cluster.run(Running(pod=name, more={"containers": [{"name": "app", "image": "app", "resources": resources}]}))
     [finding] = check_memory_limits(cluster.site())
-    assert finding.message == "container app of pod kube-system/java has a memory limit of 4Gi, and its machine has 2Gi"
+    assert (
+        finding.message == "container app of pod kube-system/java has a memory limit of 4Gi, and its instance has 2Gi"
+    )
 
 
 def test_private_registry_is_reported_until_the_script_configures_it(cluster: Cluster) -> None:

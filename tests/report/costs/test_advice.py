@@ -86,7 +86,7 @@ def test_moving_pods_into_a_nodepool_with_closing_hours_is_listed_as_a_drawback(
     team.pools["workers"] = replace(team.pools["workers"], closed=(ClosedWindow("0 0 29 2 *", 3600),))
 
     [clause] = team.report(price=4 * MEDIUM).advice.first.removal.drawbacks
-    assert clause.startswith("pods run in NodePool workers, and may be down at its closing time")
+    assert clause.startswith("pods run in NodePool workers, and may be down during its scheduled shutdown")
 
 
 def test_no_step_evicts_a_pod_with_empty_dir_data_from_a_joinery_node():

@@ -40,4 +40,4 @@ def test_errors_and_notes_of_a_nodepool_are_reported() -> None:
     said = told(pool(faults=("spec.weight: must be 1..100",), notes=("spec.x: means nothing here",)))
     assert "  fault: spec.weight: must be 1..100" in said
     assert "  note: spec.x: means nothing here" in said
-    assert "  x workers: NodePool workers has faults: spec.weight: must be 1..100" in said
+    assert "  x workers: NodePool workers has errors: spec.weight: must be 1..100" in said

@@ -79,7 +79,7 @@ def test_node_being_disrupted_says_so_and_the_next_nodes_wait_for_it() -> None:
 @pytest.mark.parametrize(
     ("changed", "state", "message"),
     [
-        ({"of": {"conditions": conditions("Launched", at=NOW)}}, "Starting", "it has not taken pods yet"),
+        ({"of": {"conditions": conditions("Launched", at=NOW)}}, "Starting", "it is not in use yet"),
         (
             {"pools": ()},
             "Stays",

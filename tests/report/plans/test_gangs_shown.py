@@ -20,16 +20,18 @@ def shown(asked: Snapshot) -> tuple[str, str]:
 
 
 def test_gang_at_a_limit_is_shown_with_the_available_capacity() -> None:
-    sentence = "waits with 7 others: room for 5 of 8, then NodePool workers is at its limit (nodes: 5)"
+    sentence = "waits with 7 others: capacity for 5 of 8, then NodePool workers is at its limit (nodes: 5)"
     assert all(sentence in text for text in shown(limited(5, *gang("a", 8))))
 
 
 def test_partially_provisioned_gang_is_shown_until_its_next_attempt() -> None:
     paused = half(configmap=StateConfigMap(stored=decide(half()).stored))
     sentence = (
-        "Gang default/a could not start on the nodes that it got (room for 2 of 4, then NodePool workers: EC2 has no "
-        "capacity for any suitable type (no capacity)). They are given back, and it is tried again at 12:03 UTC"
+        "Gang default/a could not start on its nodes (capacity for 2 of 4, then NodePool workers: EC2 has no "
+        "capacity for any suitable type (no capacity)). Joinery removes them, and retries at 12:03 UTC"
     )
     assert all(sentence in text for text in shown(paused))
     later = replace(paused, now=paused.now + timedelta(minutes=3), claims=(), nodes=(), instances=())
-    assert not any("given back" in text for asked in (later, replace(paused, pods=())) for text in shown(asked))
+    assert not any(
+        "Joinery removes them" in text for asked in (later, replace(paused, pods=())) for text in shown(asked)
+    )

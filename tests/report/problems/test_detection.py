@@ -197,7 +197,7 @@ def test_a_full_quota_is_called_a_quota_with_where_to_raise_it() -> None:
     [waiting] = drawn(snapshot(pods=(pod(),), in_process_state=InProcessState(capacity_errors=(full,))))[2].pending_pods
 
     assert "no capacity" not in waiting.message
-    assert 'quota is full (VcpuLimitExceeded); raise "Running On-Demand Standard instances"' in waiting.message
+    assert 'quota is used up (VcpuLimitExceeded); raise "Running On-Demand Standard instances"' in waiting.message
 
 
 def test_ec2_is_not_reported_unreadable_before_the_first_poll() -> None:

@@ -113,7 +113,7 @@ def test_a_spot_interruption_is_no_reason_why_an_on_demand_pool_gets_no_node() -
     interruption = CapacityError("spot", NOW + 3 * MINUTE, "t3.large", code="Interrupted")
     cluster = snapshot(pods=(pod(),), in_process_state=InProcessState(capacity_errors=(shortage, interruption)))
     [pending] = status(cluster).pending_pods
-    assert pending.message.endswith("(InsufficientInstanceCapacity); they are tried again after 12:01:00 UTC")
+    assert pending.message.endswith("(InsufficientInstanceCapacity); Joinery retries them after 12:01:00 UTC")
 
 
 def test_the_short_wait_for_the_replacement_of_a_young_spot_node_is_not_in_the_headline_unless_it_recurs() -> None:

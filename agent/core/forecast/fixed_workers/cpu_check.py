@@ -131,13 +131,15 @@ class _CpuCheck:
 def _cause_and_advice(t2_nodes: Collection[NodeName], launch_by_node: Mapping[NodeName, Launch]) -> str:
     """Return the end of the message about a CPU shortage."""
     if not t2_nodes:
-        return "which leaves too little for a busy hour; give them CPU requests, so that Joinery buys enough"
+        return (
+            "which leaves too little for a busy hour; give them CPU requests, so that Joinery launches enough capacity"
+        )
     # Requests would not help, because a T2 node offers all its CPUs to kube-scheduler.
     pools = sorted({launch_by_node[name].draft.pool for name in t2_nodes if name in launch_by_node})
     if pools:
-        advice = f"let NodePool {', '.join(pools)} buy T3 instead"
+        advice = f"let NodePool {', '.join(pools)} launch T3 instead"
     else:
-        advice = f"replace {', '.join(sorted(t2_nodes))} too, through a NodePool that buys T3"
+        advice = f"replace {', '.join(sorted(t2_nodes))} too, through a NodePool that launches T3"
     return f"because a T2 instance gives only its baseline once its CPU credits are spent; {advice}"
 
 

@@ -96,7 +96,7 @@ def describe_full_workers(snapshot: Snapshot, measured: MeasuredUsage, removed_n
         return ""
     worker_names = format_node_names([node.name for node in workers])
     verb = "is" if len(workers) == 1 else "are"
-    opening = f"{worker_names} {verb} full by the memory that pods use"
+    opening = f"{worker_names} {verb} full, based on the memory usage of pods"
 
     are_all_tainted = all(node.has_memory_full_taint for node in workers)
     if measured.why_untainted and not are_all_tainted:
@@ -105,7 +105,7 @@ def describe_full_workers(snapshot: Snapshot, measured: MeasuredUsage, removed_n
     message = f"{opening}, and {tense}tainted {names.MEMORY_FULL_TAINT} to keep further pods away"
     if exempt := sorted(_exempt_workers(counted_snapshot, removed_nodes)):
         message += (
-            f"; unless Joinery has a node beside it, {format_node_names(exempt)} then goes without the taint, "
-            "which would gather all replicas on the only other worker"
+            f"; unless Joinery also has a node, {format_node_names(exempt)} is then left untainted, "
+            "because the taint would put all replicas on the only other worker"
         )
     return message

@@ -67,9 +67,9 @@ KeepReason = tuple[KeepCause, str]
 def why_never_removable(cluster: ClusterState, node: Node, facts: FixedWorkerFacts) -> KeepReason | None:
     """Return why a fixed node must be kept however much capacity there is for its pods, or None if nothing says so."""
     if cluster.is_control_plane(node):
-        return KeepCause.CONTROL_PLANE, "it is a control-plane node"
+        return KeepCause.CONTROL_PLANE, "it is a control plane node"
     if is_drained_fixed_worker(node):
-        return KeepCause.ALREADY_DRAINED, "it is emptied already, and only its machine is left to give back"
+        return KeepCause.ALREADY_DRAINED, "it is already drained, and only its instance remains to be terminated"
 
     server_message = facts.server_messages.get(node.name)
     data_message = _describe_data(cluster, node) or facts.data.get(node.name)
@@ -104,7 +104,7 @@ def _describe_move_to_control_plane(cluster: ClusterState, node: Node) -> str:
         for pod in filter(is_reschedulable, cluster.pods_by_node.get(node.name, ())):
             is_meant_for_control_plane = tolerates(pod.tolerations, (Taint(names.CONTROL_PLANE, "NoSchedule"),))
             if not is_meant_for_control_plane and pod_fits_node(cluster, pod, control_plane):
-                return f"pod {pod.key} could move to the control-plane node {control_plane.name}, which has no taint"
+                return f"pod {pod.key} could move to the control plane node {control_plane.name}, which has no taint"
     return ""
 
 

@@ -45,10 +45,10 @@ from agent.model.names import ClassName
 from agent.model.plan import Placement, Snapshot
 from agent.model.reasons import Reason, SchedulingFailure
 
-_EC2_UNREADABLE: Final = "EC2 cannot be read, so it is not known what Joinery could buy; to see why: `joinery check`"
+_EC2_UNREADABLE: Final = "EC2 cannot be read, so it is not known what Joinery could launch; to see why: `joinery check`"
 _TYPES_UNKNOWN: Final = "the instance types of EC2NodeClass {} are not known yet; to see why: `joinery check`"
 _NO_PARTICULAR_POOL: Final = ""
-_UNDECIDED: Final = "no place was decided for it"
+_UNDECIDED: Final = "no target node was chosen for it"
 
 
 class UnmovablePod(msgspec.Struct, frozen=True):
@@ -267,7 +267,9 @@ def _closing_time_warning(snapshot: Snapshot, placements: Sequence[Placement], l
     closing_pools = ", ".join(sorted(pool.name for pool in snapshot.pools if pool.closed and pool.name in target_pools))
     if not closing_pools:
         return ""
-    return f"pods run in NodePool {closing_pools}, and may be down at its closing time ({names.CLOSED_WINDOWS})"
+    return (
+        f"pods run in NodePool {closing_pools}, and may be down during its scheduled shutdown ({names.CLOSED_WINDOWS})"
+    )
 
 
 def _workloads_losing_spread(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[str, ...]:
@@ -328,7 +330,7 @@ def _why_unmovable(cluster: ClusterState, pod: Pod) -> str:
     # The drain waits for a pod that runs to completion, so only a long-running one would be lost.
     would_be_lost = not pod.owner_kind and not is_annotated_safe_to_evict(pod.meta) and pod.restart_policy == "Always"
     if would_be_lost:
-        return f'has no controller that would create it anew; to lose it, annotate it {names.SAFE_TO_EVICT}: "true"'
+        return f'has no controller that would recreate it; to allow its loss, annotate it {names.SAFE_TO_EVICT}: "true"'
     return ""
 
 
@@ -338,7 +340,7 @@ def _why_not_evictable(cluster: ClusterState, pod: Pod) -> str:
         return f"is annotated {annotation}"
     pdb_names = sorted(pdb.meta.name for pdb in find_pdbs_of(cluster, pod))
     if len(pdb_names) == 1:
-        return f"has a PodDisruptionBudget that never lets a pod go ({pdb_names[0]})"
+        return f"has a PodDisruptionBudget that never allows an eviction ({pdb_names[0]})"
     if pdb_names:
         # The Eviction API rejects a pod that several PDBs select, whatever they allow.
         return f"has several PodDisruptionBudgets ({', '.join(pdb_names)})"

@@ -17,7 +17,7 @@ from agent.model.kubernetes import Node, Pod
 from agent.model.plan import Snapshot
 from agent.model.user_messages import shell_quote
 
-_SPOT_DESCRIPTION: Final = "a spot instance, which EC2 can take back at any time"
+_SPOT_DESCRIPTION: Final = "a spot instance, which EC2 can reclaim at any time"
 _T2_DESCRIPTION: Final = "a T2 instance, which EC2 slows down once its CPU credits are spent"
 
 
@@ -73,7 +73,7 @@ def _warnings_for(
     planned_pods = [pod for pod in pods if pod.key in pool_by_pod]
     if planned_pods:
         pool = pool_by_pod[planned_pods[0].key]
-        yield f"{_name_pods(planned_pods)} would run on {description}, bought by NodePool {pool}"
+        yield f"{_name_pods(planned_pods)} would run on {description}, launched by NodePool {pool}"
 
     # kube-scheduler chooses among the existing nodes, so every node that fits counts, whatever the plan says.
     fitting_pods = [pod for pod in pods if _fits_on_any(cluster, pod, nodes)]

@@ -30,7 +30,7 @@ def test_closed_pool_removes_all_nodes_and_pending_pods_report_reopening_time() 
     assert (len(going(plan)), plan.launches) == (4, ())
     told = {refusal.pod: refusal.reasons[0][1].message for refusal in plan.scheduling_failures}
     assert told.keys() == {"default/new", *(f"default/p{n}" for n in range(1, 5))}
-    assert "NodePool workers is closed until 2026-11-25 19:55 UTC (joinery.sh/closed)" in told["default/new"]
+    assert "NodePool workers is shut down until 2026-11-25 19:55 UTC (joinery.sh/closed)" in told["default/new"]
 
 
 def test_closed_pool_launches_again_five_minutes_before_window_ends() -> None:

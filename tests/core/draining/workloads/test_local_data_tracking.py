@@ -101,7 +101,7 @@ def test_on_demand_preference_is_not_named_as_an_unschedulable_reason():
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ({"claims": ("rows",)}, f"its volume ties it to node {HOME}, where other pods take its room; delete one"),
+        ({"claims": ("rows",)}, f"its volume ties it to node {HOME}, where other pods use its capacity; delete one"),
         ({"node_selector": {names.HOSTNAME: HOME}}, "give this pod a higher PriorityClass"),
         ({"claims": ("rows",), "cpu": "3"}, "too small for it; lower its requests"),
     ],

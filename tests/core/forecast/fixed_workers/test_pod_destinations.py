@@ -48,13 +48,15 @@ def test_pods_without_a_controller_or_protected_from_eviction_are_listed():
     )
     found = forecast_replacement(snapshot(nodes=(old("old-1"),), pods=pods), {"old-1"})
     assert {kept.pod.meta.name: kept.message.partition(";")[0] for kept in found.unmovable} == {
-        "bare": "has no controller that would create it anew",
+        "bare": "has no controller that would recreate it",
         "kept": f"is annotated {names.SAFE_TO_EVICT}",
     }
     bound = forecast_replacement(
         snapshot(nodes=(old("old-1"),), pods=(pod("web", node="old-1"),), pdbs=(never,)), {"old-1"}
     )
-    assert [kept.message for kept in bound.unmovable] == ["has a PodDisruptionBudget that never lets a pod go (never)"]
+    assert [kept.message for kept in bound.unmovable] == [
+        "has a PodDisruptionBudget that never allows an eviction (never)"
+    ]
 
 
 def test_forecast_does_not_modify_the_snapshot():
@@ -95,7 +97,7 @@ def test_data_that_may_be_on_a_node_causes_a_caution():
 def test_local_data_is_reported_with_the_command_that_marks_it_as_disposable():
     world = snapshot(nodes=(old("old-1"),), pods=(pod("db", node="old-1", host_folder="/srv/db"),))
     [why] = forecast_replacement(world, {"old-1"}).data_blockers.values()
-    assert why.startswith("pod default/db writes to /srv/db on its disk; to give that up: ")
+    assert why.startswith("pod default/db writes to /srv/db on its disk; to allow the loss of this data: ")
     assert (
         ": `kubectl annotate pod -n default db joinery.sh/disposable=true --field-manager=joinery` (this destroys "
         in why

@@ -51,7 +51,7 @@ def test_without_a_pool_a_worker_is_removable_only_if_its_pods_fit_on_the_others
     result = found({"a": MEDIUM, "b": LARGE}, [fixed("a"), fixed("b")], pods, pools=())
     assert (result.nodes, result.saving, result.launches) == (("b",), LARGE, ())
     assert result.keep_reasons == {
-        "a": (KeepCause.PODS, "pods would fit on no node that stays, and there is no NodePool")
+        "a": (KeepCause.PODS, "pods would fit on no remaining node, and there is no NodePool")
     }
 
 
@@ -61,10 +61,10 @@ def test_each_worker_that_is_not_removable_has_a_reason() -> None:
     result = found({"control": LARGE, "unknown": 0, "bare": LARGE, "db": LARGE}, nodes, pods)
     assert (result.nodes, result.saving) == ((), 0)
     assert {name: why.partition(";")[0] for name, (_, why) in result.keep_reasons.items()} == {
-        "control": "it is a control-plane node",
+        "control": "it is a control plane node",
         "unknown": "its price is not known",
-        "bare": "pod default/bare has no controller that would create it anew",
-        "db": "pod default/db would have no place",
+        "bare": "pod default/bare has no controller that would recreate it",
+        "db": "pod default/db would be unschedulable",
     }
 
 

@@ -56,12 +56,12 @@ def test_remaining_t2_counts_its_baseline_cpu_and_the_advice_is_to_replace_it_to
     seen = cluster(FOUR_T2)
     clause = lack(seen, "bcd", 150)
     assert clause.startswith("pods that use 1.2 vCPUs now would share 0.6, because a T2 instance")
-    assert clause.endswith("replace a too, through a NodePool that buys T3")
+    assert clause.endswith("replace a too, through a NodePool that launches T3")
     assert not lack(seen, "abcd", 150)
 
 
 def test_a_new_t2_counts_for_its_baseline_and_the_advice_names_its_pool():
-    assert lack(cluster(FOUR_T2, "t2.large"), "abcd", 150).endswith("let NodePool workers buy T3 instead")
+    assert lack(cluster(FOUR_T2, "t2.large"), "abcd", 150).endswith("let NodePool workers launch T3 instead")
 
 
 def test_pods_that_stay_below_the_baseline_may_share_a_t2():
@@ -93,7 +93,7 @@ def test_a_cordon_or_a_taint_keeps_pods_off_a_spot_worker(closed):
 
 def test_a_new_spot_node_is_announced_only_for_pods_that_are_not_on_spot_now():
     [clause] = forecast_replacement(cluster({"a": "m5.large"}, sells_spot=True), ["a"]).drawbacks
-    assert clause.endswith("a spot instance, which EC2 can take back at any time, bought by NodePool workers")
+    assert clause.endswith("a spot instance, which EC2 can reclaim at any time, launched by NodePool workers")
     assert not forecast_replacement(cluster({"a": "m5.large"}, spot=["a"], sells_spot=True), ["a"]).drawbacks
 
 
@@ -124,4 +124,4 @@ def test_a_t2_control_plane_that_only_coredns_tolerates_is_not_blamed():
     dns = pod("a-dns", node="b", owner_kind="ReplicaSet", tolerations=(Toleration(names.CONTROL_PLANE, "Exists"),))
     seen = replace(seen, pods=(dns, *seen.pods))
     assert not forecast_replacement(seen, ["b"]).drawbacks
-    assert lack(seen, "b", 600).endswith("give them CPU requests, so that Joinery buys enough")
+    assert lack(seen, "b", 600).endswith("give them CPU requests, so that Joinery launches enough capacity")
