@@ -130,18 +130,18 @@ def import_group(
         manifests.append(class_manifest(variant_name, class_spec, target_groups))
         if class_spec != node_class.spec:
             notes.append(
-                f"new nodes reserve {SYSTEM_RESERVED_MEMORY} for their system; a pod that fills a node needs a larger "
-                "type"
+                f"new nodes reserve {SYSTEM_RESERVED_MEMORY} for the system; a pod that fills a node needs a larger "
+                "instance type"
             )
     if len(variants) > 1:
         notes.append(
-            f"the group uses {len(variants)} launch templates or images, which became as many NodePools; each "
-            "may grow to the size of the whole group"
+            f"the group uses {len(variants)} launch templates or images, and each became a NodePool; each may grow to "
+            "the size of the whole group"
         )
 
     if network_ids := _subnet_and_security_group_ids(manifests):
         notes.append(
-            "Joinery's IAM policy wants a tag on what it launches into: "
+            "Joinery's IAM policy requires a tag on the subnets and security groups: "
             f"`aws ec2 create-tags --resources {shell_quote(*network_ids)} --tags "
             "Key=karpenter.sh/discovery,Value=CLUSTER`"
         )
@@ -173,10 +173,11 @@ def _target_groups_to_join(
     if target_groups:
         caveat = ""
         if bound_target_groups is None:
-            caveat = "; take out of the annotation those that a TargetGroupBinding fills"
+            caveat = "; remove from the annotation those that a TargetGroupBinding manages"
         notes.append(
-            f"the class lets its nodes join the load balancer's target groups ({', '.join(target_groups)}), for which "
-            f"the daemon needs rights{caveat}; to print those once it is applied: `joinery import node --iam shell`"
+            f"the EC2NodeClass registers its nodes in the load balancer's target groups ({', '.join(target_groups)}), "
+            f"for which the daemon needs permissions{caveat}; to print the permissions after you apply the "
+            "EC2NodeClass: `joinery import node --iam shell`"
         )
     return target_groups
 
@@ -274,7 +275,7 @@ def _disruption_settings(group: Description, tags: Mapping[str, Description], no
     if suspended_processes(group) & {"ReplaceUnhealthy", "HealthCheck"}:
         # A list of budgets replaces the default one, so that has to be repeated.
         disruption["budgets"] = [{"nodes": "10%"}, {"nodes": "0", "reasons": ["Unhealthy"]}]
-        notes.append("the group does not replace unhealthy instances, so a budget of 0 keeps Joinery from doing it")
+        notes.append("the group does not replace unhealthy instances, so a disruption budget of 0 disables node repair")
     return disruption
 
 
@@ -291,7 +292,10 @@ def _instance_type_requirements(
         override["InstanceRequirements"] for override in overrides if override.get("InstanceRequirements")
     ]
     if len(attribute_sets) > 1:
-        notes.append("the group has several sets of attributes; the NodePool has the first, so make one for each other")
+        notes.append(
+            "the group has several sets of attributes; the NodePool uses the first, so create a NodePool for each of "
+            "the others"
+        )
 
     attributes = None
     if attribute_sets:
@@ -301,15 +305,13 @@ def _instance_type_requirements(
     if attributes:
         requirements, unsupported_attributes = requirements_from_attributes(attributes)
         if unsupported_attributes:
-            notes.append(
-                f"of the attributes of its instances, these have no label: {', '.join(unsupported_attributes)}"
-            )
+            notes.append(f"these instance attributes have no matching label: {', '.join(unsupported_attributes)}")
         return requirements + _architecture_requirements(node_class)
 
     if not instance_types and template.get("InstanceType"):
         instance_types = [str(template["InstanceType"])]
     if not instance_types:
-        notes.append("the group names no instance type, so any may be bought")
+        notes.append("the group names no instance type, so any type may be launched")
         return _architecture_requirements(node_class)
 
     type_architectures = architectures_of(instance_types)
@@ -335,14 +337,14 @@ def _capacity_shares(group: Description, node_class: ImportedNodeClass, notes: l
     max_size = int(group.get("MaxSize") or 0)
     distribution = (group.get("MixedInstancesPolicy") or {}).get("InstancesDistribution")
     if node_class.is_dedicated and (node_class.capacity_types == ("spot",) or distribution):
-        notes.append("Joinery buys Dedicated Instances only on demand, never as spot instances")
+        notes.append("Joinery launches Dedicated Instances only on demand, never as spot instances")
         return [_CapacityShare("", ("on-demand",), max_size)]
     if distribution is None or node_class.capacity_types:
         return [_CapacityShare("", node_class.capacity_types or ("on-demand",), max_size)]
 
     strategies = f"{distribution.get('OnDemandAllocationStrategy')} {distribution.get('SpotAllocationStrategy')}"
     if "prioritized" in strategies:  # also as part of capacity-optimized-prioritized
-        notes.append("the group prefers its instance types in their order; Joinery buys the cheapest that fits")
+        notes.append("the group prefers its instance types in their order; Joinery launches the cheapest that fits")
     base_size = int(distribution.get("OnDemandBaseCapacity") or 0)
     stated_percentage = distribution.get("OnDemandPercentageAboveBaseCapacity")
     on_demand_percentage = _ALL_ON_DEMAND_PERCENTAGE if stated_percentage is None else int(stated_percentage)
@@ -353,8 +355,8 @@ def _capacity_shares(group: Description, node_class: ImportedNodeClass, notes: l
     types_above_base = ("on-demand", "spot") if on_demand_percentage else ("spot",)
     if on_demand_percentage:
         notes.append(
-            f"the share of on-demand instances ({on_demand_percentage} %) has no field: Joinery buys what is "
-            "cheaper, which is nearly always spot; for a fixed part, make a second NodePool with on-demand alone"
+            f"the share of on-demand instances ({on_demand_percentage} %) is not carried over: Joinery launches what "
+            "is cheaper, which is nearly always spot; for a fixed share, create a second NodePool with only on-demand"
         )
     if not base_size:
         return [_CapacityShare("", types_above_base, max_size)]
@@ -378,7 +380,7 @@ def _limits(
     if min(weights) == max(weights):
         return {"nodes": int(share.size // weights[0])}
     notes.append(
-        "instance types have weights, which a NodePool does not; its limit counts nodes of the greatest weight"
+        "instance types have weights, which a NodePool does not support; its limit counts nodes of the greatest weight"
     )
     return {"nodes": max(1, int(share.size // max(weights)))}
 
@@ -399,14 +401,14 @@ def _consolidate_after(tags: Mapping[str, Description], notes: list[str]) -> str
     """
     options = {key: str(tag.get("Value")) for key, tag in node_template_tags(tags, "autoscaling-options/")}
     if unsupported_options := sorted(options.keys() - {"scaledownunneededtime"}):
-        notes.append(f"Cluster Autoscaler's options {', '.join(unsupported_options)} have no counterpart")
+        notes.append(f"Cluster Autoscaler's options {', '.join(unsupported_options)} have no equivalent")
 
     unneeded_time = options.get("scaledownunneededtime", _DEFAULT_UNNEEDED_TIME)
     duration = re.sub(r"(?<![0-9])0[hms]", "", unneeded_time)  # drops the parts that are zero: 10m0s becomes 10m
     if re.fullmatch(r"([0-9]+[hms])+", duration):  # such as 1h30m
         return duration
     notes.append(
-        f"how long a node must be unneeded is {unneeded_time!r}, which is no duration; {_DEFAULT_UNNEEDED_TIME} is used"
+        f"the scale-down unneeded time {unneeded_time!r} is not a valid duration; {_DEFAULT_UNNEEDED_TIME} is used"
     )
     return _DEFAULT_UNNEEDED_TIME
 

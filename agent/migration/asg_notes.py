@@ -66,18 +66,18 @@ def _size_notes(group: Description) -> Iterator[str]:
     min_size = int(group.get("MinSize") or 0)
     max_size = int(group.get("MaxSize") or 0)
     if not max_size:
-        yield "the group's maximum size is 0, so the NodePool buys nothing until you raise its limits"
+        yield "the group's maximum size is 0, so the NodePool launches nothing until you raise its limits"
     elif min_size:
         if min_size == max_size:
             advice = f"For a fixed size, set spec.replicas: {min_size}"
         else:
-            advice = f"To keep room, annotate the NodePool with {names.HEADROOM}"
+            advice = f"To keep free capacity, annotate the NodePool with {names.HEADROOM}"
         instances = pluralize(min_size, "instance")
         yield f"the group keeps at least {instances} (minSize); Joinery removes nodes that no pod needs. {advice}"
     if group.get("WarmPoolConfiguration"):
         yield (
             f"the group has a warm pool; Joinery keeps no stopped instances. The annotation {names.HEADROOM} keeps "
-            "room on running nodes, at their full price; to let new nodes join sooner: `joinery ami bake`"
+            "free capacity on running nodes, at their full price; to let new nodes join sooner: `joinery ami bake`"
         )
 
 
@@ -89,9 +89,12 @@ def _attachment_notes(group_name: str, descriptions: AwsDescriptions) -> Iterato
     for action in descriptions.attachments_of("ScheduledUpdateGroupActions", group_name):
         yield (
             f"the scheduled action {action.get('ScheduledActionName')} is not carried over; the annotations "
-            f"{names.HEADROOM} and {names.CLOSED_WINDOWS} have schedules"
+            f"{names.HEADROOM} and {names.CLOSED_WINDOWS} support schedules"
         )
     for policy in descriptions.attachments_of("ScalingPolicies", group_name):
-        yield f"the scaling policy {policy.get('PolicyName')} is not carried over; Joinery buys nodes for pending pods"
+        yield (
+            f"the scaling policy {policy.get('PolicyName')} is not carried over; Joinery launches nodes for pending "
+            "pods"
+        )
     if subcommands := descriptions.missing_subcommands():
-        yield f"what else is attached to the group is not known; see aws autoscaling {', '.join(subcommands)}"
+        yield f"the group may have other attachments that were not read; see aws autoscaling {', '.join(subcommands)}"

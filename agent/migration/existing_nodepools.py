@@ -54,13 +54,14 @@ def manifests_to_add(
         if equivalent_pool := _find_equivalent_pool(pool, stored_pools, equivalent_class):
             if equivalent_pool not in changed_pools:
                 notes.append(
-                    f"NodePool {equivalent_pool} already makes nodes {_description(pool)}, and is left as it is"
+                    f"NodePool {equivalent_pool} already launches nodes {_description(pool)}, and is not changed"
                 )
             continue
         if covering_pools := _pools_that_cover_workers(pool, stored_pools):
             if set(covering_pools).isdisjoint(changed_pools):
                 notes.append(
-                    f"NodePools {', '.join(covering_pools)} already make nodes {_description(pool)}, and are left so"
+                    f"NodePools {', '.join(covering_pools)} already launch nodes {_description(pool)}, and are not "
+                    "changed"
                 )
             continue
 

@@ -119,8 +119,8 @@ def pool_taints(
 
     if startup_keys := [key for key, _ in taints_by_key_and_effect if is_startup_taint(key)]:
         notes.append(
-            f"startupTaints has {', '.join(startup_keys)}. A node takes no pods until something removes them, so "
-            "delete those that nothing in your cluster does"
+            f"startupTaints has {', '.join(startup_keys)}. A node accepts no pods until these taints are removed, so "
+            "delete any that nothing in your cluster removes"
         )
     return list(taints_by_key_and_effect.values())
 

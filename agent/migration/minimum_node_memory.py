@@ -40,10 +40,9 @@ class MemoryFloor(msgspec.Struct, frozen=True):
         if is_raised_for_unmeasured_pods:
             return (
                 f"Nodes have at least {self.mib / 1024:g} GiB, like the workers, because "
-                f"{describe_missing_requests(self.unmeasured)} and Joinery cannot measure what is used. Once "
-                f"kubectl top nodes has figures for all nodes, or all pods have requests, "
-                f"lower this value to {self.measured_mib - 1}. "
-                "See docs/workloads/memory.md."
+                f"{describe_missing_requests(self.unmeasured)} and Joinery cannot measure their usage. Once kubectl "
+                "top nodes shows usage for all nodes, or all pods have requests, lower this value to "
+                f"{self.measured_mib - 1}. See docs/workloads/memory.md."
             )
         return (
             f"Nodes have at least {self.mib / 1024:g} GiB, because pods that use more than they request soon fill a "

@@ -207,8 +207,8 @@ def _convert_user_data(template: Description, notes: list[str]) -> ImportedUserD
         imported = import_user_data(str(template.get("UserData") or ""))
     except InvalidUserData as error:
         notes.append(
-            f"{_without_excerpts(str(error))}. It is left out: add its labels and taints to the NodePool, and write "
-            "again what else it does besides joining"
+            f"{_without_excerpts(str(error))}. It is left out: add its labels and taints to the NodePool, and rewrite "
+            "whatever it does besides joining"
         )
         return ImportedUserData("", KubeletOptions())
     notes += imported.notes
@@ -229,11 +229,11 @@ def _image_fields(
     """Return ``amiFamily`` and ``amiSelectorTerms``. Raises ``MissingDescription`` for an unsupported system."""
     unsupported_name = unsupported_system(image_id, image)
     if unsupported_name == AMAZON_LINUX_2:
-        notes.append(f"{unsupported_name} is not supported, so new nodes get a plain Amazon Linux 2023")
+        notes.append(f"{unsupported_name} is not supported, so new nodes get the base image of Amazon Linux 2023")
         return {"amiFamily": "AL2023", "amiSelectorTerms": [{"alias": f"al2023@{LATEST}"}]}
     if unsupported_name:
         raise MissingDescription(
-            f"image {image_id} is one of {unsupported_name}, which is not supported; start from examples/general.yaml"
+            f"image {image_id} runs {unsupported_name}, which is not supported; start from examples/general.yaml"
         )
 
     fields: dict[str, Any] = {"amiFamily": platform.family}
@@ -241,7 +241,7 @@ def _image_fields(
         parameter = image_id.removeprefix(_SSM_IMAGE_PREFIX)
         fields["amiSelectorTerms"] = [{"ssmParameter": parameter}]
         if not _AWS_PUBLIC_PARAMETER.match(parameter):
-            notes.append(f"Joinery's IAM policy only reads AWS's own images; allow it ssm:GetParameter on {parameter}")
+            notes.append(f"Joinery's IAM policy only reads AWS's own images; grant it ssm:GetParameter on {parameter}")
     elif image_id:
         fields["amiSelectorTerms"] = [{"id": image_id}]
     else:
@@ -267,7 +267,7 @@ def _block_device_mappings(template: Description, image: Description | None, not
         if not ebs:
             is_instance_store = mapping.get("VirtualName") is not None
             if not is_instance_store:  # then it is a NoDevice entry
-                notes.append(f"the disk {device} of the image is switched off, which an EC2NodeClass cannot do")
+                notes.append(f"the disk {device} of the image is disabled, which an EC2NodeClass cannot do")
             continue
 
         disk = _rename_fields(ebs, _EBS_FIELD_NAMES)
@@ -276,8 +276,8 @@ def _block_device_mappings(template: Description, image: Description | None, not
             disk["volumeSize"] = f"{size_gib}Gi"
         elif "snapshotID" not in disk:
             notes.append(
-                f"the size of disk {device} is the image's, which is not known here; add a "
-                "blockDeviceMapping with volumeSize, or the disk stays as the image has it"
+                f"the size of disk {device} comes from the image, and is not known; add a blockDeviceMapping with "
+                "volumeSize, or the disk keeps the image's settings"
             )
             continue
         if ebs.get("DeleteOnTermination") is False:
@@ -293,7 +293,7 @@ def _security_group_terms(template: Description, notes: list[str]) -> list[dict[
     terms = [{"id": group_id} for group_id in dict.fromkeys(group_ids)]
     terms += [{"name": group_name} for group_name in template.get("SecurityGroups") or ()]
     if not terms:
-        notes.append("the launch template names no security group, which means the VPC's own: default")
+        notes.append("the launch template names no security group, so the VPC's default group is used")
         return [{"name": "default"}]
     return terms
 
@@ -310,7 +310,8 @@ def _instance_profile(template: Description, notes: list[str]) -> str:
         )
         return _PROFILE_PLACEHOLDER
     notes.append(
-        f"the role of instance profile {name} also has to read the join token (docs/operate/security.md, The node)"
+        f"the role of instance profile {name} also needs permission to read the join token (docs/operate/security.md, "
+        "The node)"
     )
     return name
 
@@ -333,10 +334,12 @@ def _instance_option_fields(template: Description, notes: list[str]) -> dict[str
 def _metadata_fields(options: Description, notes: list[str]) -> dict[str, Any]:
     metadata_options = _rename_fields(options, _METADATA_FIELD_NAMES)
     if options.get("InstanceMetadataTags") == "enabled":
-        notes.append("tags are not in the instance metadata of new nodes; scripts that read them there must ask EC2")
+        notes.append(
+            "tags are not in the instance metadata of new nodes; scripts that read them there must call the EC2 API"
+        )
     if "httpTokens" not in metadata_options:  # an EC2NodeClass then requires tokens
         notes.append(
-            "nodes answer IMDSv2 only; if anything on them still uses IMDSv1, set metadataOptions.httpTokens: optional"
+            "nodes allow IMDSv2 only; if anything on them still uses IMDSv1, set metadataOptions.httpTokens: optional"
         )
     return {"metadataOptions": metadata_options} if metadata_options else {}
 
@@ -367,7 +370,7 @@ def _cpu_fields(template: Description, notes: list[str]) -> dict[str, Any]:
     if cpu_options.get("AmdSevSnp") == "enabled":
         notes.append("AMD SEV-SNP is not carried over; the memory of new nodes is not encrypted with it")
     if cpu_options.get("CoreCount") or cpu_options.get("ThreadsPerCore") == 1:
-        notes.append("the number of cores and threads is not carried over; instances have all of their type")
+        notes.append("the number of cores and threads is not carried over; instances get their type's default")
 
     if cpu_options.get("NestedVirtualization") == "enabled":
         return {"cpuOptions": {"nestedVirtualization": "enabled"}}
@@ -393,7 +396,7 @@ def _network_fields(interfaces: list[Description], notes: list[str]) -> dict[str
     has_own_subnet = any(other.get("SubnetId") for other in others)
     has_own_groups = any(other.get("Groups") not in (None, first.get("Groups")) for other in others)
     if has_own_subnet or has_own_groups:
-        notes.append("further network interfaces get the subnet and security groups of the first, not their own")
+        notes.append("additional network interfaces get the subnet and security groups of the first, not their own")
     for name, value in first.items():
         if name not in _HANDLED_INTERFACE_FIELDS and value not in (None, "", False, 0, [], {}):
             notes.append(f"the network interface sets {name}, which is not carried over")
@@ -430,7 +433,7 @@ def _tags(template: Description, group_tags: Mapping[str, str], notes: list[str]
         if _DROPPED_TAGS.match(key):
             continue
         if TOKEN.search(value):
-            notes.append(f"the tag {key} holds a join token, and is left out")
+            notes.append(f"the tag {key} contains a join token, and is left out")
             continue
         try:
             class_tags[check_instance_tag_key(key)] = value
@@ -442,8 +445,8 @@ def _tags(template: Description, group_tags: Mapping[str, str], notes: list[str]
 
     if cluster_tag_keys := sorted(key for key in all_tags if key.startswith("kubernetes.io/cluster")):
         notes.append(
-            f"the tag {cluster_tag_keys[0]} is not in the class; new nodes get it as long as the control plane or "
-            "another node that Joinery did not launch has it"
+            f"the tag {cluster_tag_keys[0]} is not in the EC2NodeClass; new nodes get it as long as the control plane "
+            "or another node that Joinery did not launch has it"
         )
     return class_tags
 
@@ -475,8 +478,8 @@ def note_spot_price(price: object, notes: list[str]) -> None:
     """Add a note that a maximum spot price cannot be carried over, if one is set."""
     if price:
         notes.append(
-            f"the highest price for spot instances (${price} per hour) has no field; spot is never bought for "
-            "more than the on-demand price"
+            f"the maximum spot price (${price} per hour) is not carried over; spot instances never cost more than the "
+            "on-demand price"
         )
 
 

@@ -30,7 +30,7 @@ def confirm_instance(
             continue
         has_same_id = (other_node.provider_id or "").rpartition("/")[2] == instance_id  # aws:///ZONE/INSTANCE_ID
         if has_same_id or addresses.intersection(other_node.addresses):
-            raise UnconfirmedInstance(f"node {other_node.name} claims instance {instance_id} too")
+            raise UnconfirmedInstance(f"node {other_node.name} also appears to run on instance {instance_id}")
     if not addresses.intersection(node.addresses):
         raise UnconfirmedInstance(f"instance {instance_id} has none of this node's addresses")
     return instance
@@ -45,12 +45,12 @@ def _describe_instance(instance_id: str, session: AwsSession | None) -> dict[str
             ec2 = session.client("ec2")
             response = ec2.describe_instances(Filters=[{"Name": "instance-id", "Values": [instance_id]}])
     except AwsError as error:
-        raise UnconfirmedInstance(f"EC2 cannot be asked about instance {instance_id}: {error}") from error
+        raise UnconfirmedInstance(f"EC2 could not describe instance {instance_id}: {error}") from error
 
     for reservation in response["Reservations"]:
         for instance in reservation.get("Instances", ()):  # the filter matches at most one
             if instance["State"]["Name"] in {"shutting-down", "terminated"}:
-                raise UnconfirmedInstance(f"instance {instance_id} is terminated already")
+                raise UnconfirmedInstance(f"instance {instance_id} is already terminated")
             return cast(dict[str, Any], instance)
     raise UnconfirmedInstance(f"EC2 lists no instance {instance_id} in {session.region}")
 

@@ -76,7 +76,7 @@ def describe_software_difference(new: NodeSoftware, workers: Sequence[NodeSoftwa
         other_versions = sorted(worker_versions - {"", new_version})
         if new_version and other_versions:
             phrases.append(f"{name} {new_version} instead of {' or '.join(other_versions)}{caveat}")
-    return f"unlike workers of yours, new nodes get {', and '.join(phrases)}" if phrases else ""
+    return f"unlike your existing workers, new nodes get {', and '.join(phrases)}" if phrases else ""
 
 
 def read_worker_software(api: KubeApi, node_names: Collection[str] = ()) -> list[NodeSoftware]:

@@ -101,7 +101,9 @@ def read_worker_inventory(api: KubeApi, session: AwsSession, chosen_names: Seque
         try:
             memberships_by_target = read_memberships(session, vpcs, bound_target_groups(api))
         except Denied as error:
-            notes.append(f"new nodes join no load balancer, because those of the workers cannot be read: {error}")
+            notes.append(
+                f"new nodes join no load balancer, because the workers' load balancers cannot be read: {error}"
+            )
     contents = _read_contents(api)
     volumes = _read_volumes(session, [instances[name]["InstanceId"] for name in worker_names])
 
@@ -259,7 +261,7 @@ def _read_contents(api: KubeApi) -> _NodeContents:
         contents.pods[pod.node_name].append(pod)
         for pvc_name in pod.claims:
             if (pod.meta.namespace, pvc_name) in pvcs_with_data:
-                description = f"pod {pod.key} keeps data in PersistentVolumeClaim {pvc_name}"
+                description = f"pod {pod.key} stores data in PersistentVolumeClaim {pvc_name}"
                 contents.data_attached.setdefault(pod.node_name, description)
     return contents
 

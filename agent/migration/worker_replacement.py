@@ -190,7 +190,7 @@ class WorkerReplacement:
     def _set_cordon(self, node_name: str, state: CordonState) -> None:
         """Cordon or uncordon a node, unless it is in that state already. The same write removes ``REPLACE_LABEL``."""
         path = api_paths.nodes(node_name)
-        request = CordonRequest(state, Reason(REPLACED, "a person has run joinery replace"))
+        request = CordonRequest(state, Reason(REPLACED, "a user ran joinery replace"))
         while True:
             node = wire.node(self._api.get(path))
             action = build_cordon_write(node, None, CordonReason.REPLACE, request, utc_now())
@@ -285,11 +285,13 @@ def _require_labeled_node(cluster: ClusterState, name: str, node: Node | None) -
         return node
     # The daemon removes the label when it rolls back a single replica that cannot start elsewhere.
     rollback_message = single_replica_rollback.describe_rollback(cluster, node) if node is not None else ""
-    raise DrainHalted(rollback_message or f"node {name} is gone, or no longer has the label {names.REPLACE_LABEL}")
+    raise DrainHalted(
+        rollback_message or f"node {name} no longer exists, or no longer has the label {names.REPLACE_LABEL}"
+    )
 
 
 def _halt_if_replacement_pod_stalls(cluster: ClusterState, now: datetime) -> None:
     """Raise ``DrainHalted`` if the replacement of an evicted pod is overdue."""
     for due_at, notice in stalled_move_warnings(cluster, with_pending=True):
         if due_at <= now:
-            raise DrainHalted(f"{notice.reason.message}. Keep the machines")
+            raise DrainHalted(f"{notice.reason.message}. Do not terminate the instances")

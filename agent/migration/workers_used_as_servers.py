@@ -95,10 +95,12 @@ def read_address_uses(api: KubeApi, snapshot: Snapshot, node_names: Collection[s
         if is_traffic:
             uses.traffic[node_name] = message
         else:
-            command = mark_disposable("--overwrite", "node", node_name, destroys="all data on the node, once it goes")
+            command = mark_disposable(
+                "--overwrite", "node", node_name, destroys="all data on the node, once it is removed"
+            )
             uses.servers[node_name] = (
-                f"{message}, so a server such as a database may run on the machine itself; if all that is on it may be "
-                f"lost: {command}"
+                f"{message}, so a server such as a database may run directly on the instance; to allow the loss of "
+                f"all its data: {command}"
             )
     return uses
 

@@ -36,22 +36,22 @@ def check_notification_urls(context: CheckContext) -> Iterator[Finding]:
 
     if _WEBHOOK not in configured_settings:
         if _HEARTBEAT in configured_settings:
-            consequence = "only a daemon that is down is noticed"
+            consequence = "you are notified only if the daemon is down"
         else:
             consequence = "nobody is notified when something fails"
         message = f"{consequence}, unless Prometheus alerts on the daemon's metrics"
         fix = f"set webhookUrl to a webhook of your chat, {where_to_set}"
         yield Finding(CHECK, "warn", message, fix, FindingSummary(f"{consequence}; set webhookUrl"))
     elif _HEARTBEAT not in configured_settings:
-        message = "problems are posted to webhookUrl, but nobody is notified if the machine dies or loses its network"
+        message = "problems are posted to webhookUrl, but nobody is notified if the host fails or loses its network"
         fix = f"set heartbeatUrl to a monitor that expects requests, {where_to_set}"
-        summary = FindingSummary("nobody is notified if the machine dies; set heartbeatUrl")
+        summary = FindingSummary("nobody is notified if the host fails; set heartbeatUrl")
         yield Finding(CHECK, "warn", message, fix, summary)
     elif not urls:  # both are withheld
-        yield Finding(CHECK, "ok", "webhookUrl and heartbeatUrl are set on the daemon's machine")
+        yield Finding(CHECK, "ok", "webhookUrl and heartbeatUrl are set on the daemon's host")
     elif all(webhook.host_of(url) for url in urls.values()):  # an invalid URL was reported above
         chat_host, monitor_host = map(webhook.host_of, urls.values())
-        message = f"problems go to {chat_host} and a heartbeat to {monitor_host}; --send-test tries both"
+        message = f"problems are sent to {chat_host} and a heartbeat to {monitor_host}; --send-test tests both"
         yield Finding(CHECK, "ok", message)
 
 

@@ -64,10 +64,10 @@ def check_api_server(context: CheckContext) -> Iterator[Finding]:
     versions = control_plane_versions(context.api)
     oldest_version = versions[0]
     if parse_minor_version(oldest_version) < OLDEST_SUPPORTED_MINOR:
-        message = f"{context.api.server} is {', '.join(versions)}"
+        message = f"{context.api.server} runs {', '.join(versions)}"
         yield Finding("api-server", "fail", message, f"upgrade to 1.{OLDEST_SUPPORTED_MINOR} or newer")
     else:
-        yield Finding("api-server", "ok", f"{context.api.server} answers, {', '.join(versions)}")
+        yield Finding("api-server", "ok", f"{context.api.server} responds, {', '.join(versions)}")
 
 
 def check_api_certificate(context: CheckContext) -> Iterator[Finding]:
@@ -78,7 +78,9 @@ def check_api_certificate(context: CheckContext) -> Iterator[Finding]:
     if problem := certificate_expiry_problem(certificate.ends_at, context.clock()):
         yield Finding.of("certificate", problem)
     else:
-        yield Finding("certificate", "ok", f"the API server's certificate lasts until {certificate.ends_at:%Y-%m-%d}")
+        yield Finding(
+            "certificate", "ok", f"the API server's certificate is valid until {certificate.ends_at:%Y-%m-%d}"
+        )
 
 
 def check_crds(context: CheckContext) -> Iterator[Finding]:
@@ -99,7 +101,7 @@ def check_crds(context: CheckContext) -> Iterator[Finding]:
             continue  # ``check_rbac`` reports it
 
     if missing_kinds == ["ProvisioningRequest"]:
-        message = "the cluster has no ProvisioningRequest of autoscaling.x-k8s.io/v1, so Kueue cannot ask for nodes"
+        message = "the cluster has no ProvisioningRequest of autoscaling.x-k8s.io/v1, so Kueue cannot request nodes"
         yield Finding("crds", "warn", message, _INSTALL_COMMAND)
     elif missing_kinds:
         yield Finding("crds", "fail", f"the cluster has no {', '.join(missing_kinds)}", _INSTALL_COMMAND)
@@ -140,7 +142,7 @@ def check_rbac(context: CheckContext) -> Iterator[Finding]:
         more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
         yield Finding("rights", "fail", f"the daemon may not {missing[0].describe()}{more}", _INSTALL_COMMAND)
     else:
-        yield Finding("rights", "ok", f"the daemon has all {len(permissions)} rights that it needs in the cluster")
+        yield Finding("rights", "ok", f"the daemon has all {len(permissions)} permissions that it needs in the cluster")
 
 
 def _expand_rule(namespace: str, rule: RbacRule) -> Iterator[_Permission]:
@@ -163,7 +165,7 @@ def check_secrets_policy(context: CheckContext) -> Iterator[Finding]:
         message = f"the policy {POD_POLICY} is not installed, so the daemon can change the labels of any pod"
         yield Finding("secrets", "warn", message, _INSTALL_COMMAND)
     else:
-        message = f"the policy {SECRETS_POLICY} lets the daemon write no Secrets but bootstrap tokens"
+        message = f"the policy {SECRETS_POLICY} lets the daemon write no Secrets except bootstrap tokens"
         yield Finding("secrets", "ok", message)
 
 
@@ -174,7 +176,7 @@ def check_credential(context: CheckContext) -> Iterator[Finding]:
     """
     path = token_file(context.kubeconfig)
     if path is None:
-        message = f"{context.kubeconfig} names no token file, so it is not the daemon's own"
+        message = f"{context.kubeconfig} names no token file, so it is not the daemon's kubeconfig"
         yield Finding("credential", "unknown", message)
         return
     try:
@@ -204,7 +206,7 @@ def check_daemon(context: CheckContext) -> Iterator[Finding]:
     if problem:
         yield Finding("daemon", "warn", f"{problem}, so no node is launched, joined or removed", START_DAEMON_ADVICE)
     else:
-        yield Finding("daemon", "ok", "a daemon leads")
+        yield Finding("daemon", "ok", "a daemon is the leader")
 
 
 def check_other_autoscalers(context: CheckContext) -> Iterator[Finding]:
@@ -214,10 +216,10 @@ def check_other_autoscalers(context: CheckContext) -> Iterator[Finding]:
     """
     karpenter = describe_running_karpenter(context.api, context.clock())
     if karpenter is not None:
-        message = f"Karpenter is running ({karpenter}); the daemon does not start beside it"
+        message = f"Karpenter is running ({karpenter}); the daemon does not start while Karpenter runs"
         yield Finding("neighbours", "fail", message, "scale its Deployment to 0")
     if any(context.list_objects(api_paths.pods(), selector) for selector in _CLUSTER_AUTOSCALER_SELECTORS):
-        message = "Cluster Autoscaler is running; it buys nodes for the same pods"
+        message = "Cluster Autoscaler is running; it launches nodes for the same pods"
         yield Finding("neighbours", "warn", message, "separate its pods with taints, or scale it to 0")
     elif karpenter is None:
         yield Finding("neighbours", "ok", "neither Karpenter nor Cluster Autoscaler is running")
@@ -250,15 +252,15 @@ def check_cloud_provider(context: CheckContext) -> Iterator[Finding]:
         full_classes = [name for name, spec in context.class_specs.items() if len(spec.tags) > MAX_NODECLASS_TAGS]
         if full_classes:
             classes = format_node_classes(full_classes)
-            message = f"your machines have the tag {tag}, for which the tags of {classes} leave no room"
+            message = f"your instances have the tag {tag}, but {classes} has too many tags to add it"
             yield Finding(check, "warn", message, f"keep at most {MAX_NODECLASS_TAGS} in spec.tags")
         else:
-            message = f"{controller_state}; new nodes get the tag {tag}, as your machines have it; {naming}"
+            message = f"{controller_state}; new nodes get the tag {tag}, like your instances; {naming}"
             yield Finding(check, "ok", message)
     elif context.facts.cloud_provider:
         message = (
-            f"{controller_state}, but no machine of the cluster has its tag, "
-            "so new nodes are in none of its load balancers"
+            f"{controller_state}, but no instance of the cluster has its tag, so new nodes are in none of its load "
+            "balancers"
         )
         yield Finding(check, "warn", message, "tag the control plane's instances kubernetes.io/cluster/NAME=owned")
     else:

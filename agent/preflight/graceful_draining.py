@@ -72,7 +72,7 @@ def check_single_replicas(context: CheckContext) -> Iterator[Finding]:
     warnings = [*_downtime_warnings(assessments), *_data_loss_warnings(assessments)]
     yield from warnings
     if not warnings:
-        yield Finding(REPLICAS, "ok", "no move takes a Service down, or loses data that Joinery can see")
+        yield Finding(REPLICAS, "ok", "no eviction takes a Service down, or destroys data that Joinery can detect")
     yield from _consolidation_notes(assessments)
 
 
@@ -89,12 +89,12 @@ def _data_loss_warnings(assessments: list[WorkloadAssessment]) -> Iterator[Findi
     if not with_data:
         return
     message = (
-        f"{join_workload_names(with_data)} may hold data that a move would lose, "
-        "which keeps nodes from updates and savings"
+        f"{join_workload_names(with_data)} may have data that eviction would destroy, which blocks node updates and "
+        "consolidation"
     )
-    fix = "to see why, and how to give the data up: `joinery workloads`"
+    fix = "to see why, and how to mark the data as disposable: `joinery workloads`"
     workloads = ", ".join(sorted(assessment.workload.key for assessment in with_data))
-    summary = f"a move may lose data of {workloads}, so their nodes are neither updated nor removed"
+    summary = f"eviction may destroy data of {workloads}, so their nodes are neither updated nor removed"
     yield Finding(REPLICAS, "warn", message, fix, FindingSummary(summary, "`joinery workloads`"))
 
 
@@ -106,13 +106,15 @@ def _consolidation_notes(assessments: list[WorkloadAssessment]) -> Iterator[Find
 
     parts = []
     if without_probe := workloads_with(DowntimeCause.NO_PROBE):
-        parts.append(f"without a readiness probe, consolidation does not move {format_name_list(without_probe)}")
+        parts.append(f"without a readiness probe, consolidation does not evict {format_name_list(without_probe)}")
     if without_service := workloads_with(DowntimeCause.NO_SERVICE):
         parts.append(f"consolidation may restart {format_name_list(without_service)}")
     if parts:
         message = "; ".join(parts)
         command = "`joinery workloads -v`"
-        yield NoteFinding(REPLICAS, "ok", message, f"to see what helps: {command}", FindingSummary(message, command))
+        yield NoteFinding(
+            REPLICAS, "ok", message, f"to see recommendations: {command}", FindingSummary(message, command)
+        )
 
 
 def check_target_groups(context: CheckContext) -> Iterator[Finding]:
@@ -136,7 +138,7 @@ def _check_target_group(
     except NoCredentials:
         raise  # a subclass of ``Denied``, but no policy would fix it
     except Denied as error:
-        fix = f"add to this machine's role: `{format_allow_statement(READ_ACTIONS, ['*'])}`"
+        fix = f"add to this host's role: `{format_allow_statement(READ_ACTIONS, ['*'])}`"
         problem = _GroupProblem(f"cannot be read: {error}", fix)
 
     if problem is not None:
@@ -152,7 +154,7 @@ def _find_group_problem(context: CheckContext, arn: str, subnets: tuple[Subnet, 
     group = target_groups.describe(arn)
     target_groups.targets(arn)  # only tests the permission, which the daemon needs
     if group["TargetType"] != "instance":
-        return _GroupProblem(f"takes targets of the type {group['TargetType']}", "name a group of the type instance")
+        return _GroupProblem(f"has the target type {group['TargetType']}", "use a group with the target type instance")
 
     if subnets:
         with translate_errors("ec2:DescribeSubnets"):
@@ -160,14 +162,14 @@ def _find_group_problem(context: CheckContext, arn: str, subnets: tuple[Subnet, 
         other_vpcs = {subnet["VpcId"] for subnet in response["Subnets"]} - {group["VpcId"]}
         if other_vpcs:
             description = f"is in {group['VpcId']}, but its nodes are in {format_name_list(other_vpcs)}"
-            return _GroupProblem(description, "name a group of their VPC")
+            return _GroupProblem(description, "use a group in the nodes' VPC")
 
     if not group.get("LoadBalancerArns"):
         return _GroupProblem("belongs to no load balancer, so its nodes get no requests", "add it to a listener")
     unserved_zones = {subnet.zone for subnet in subnets} - target_groups.zones(group["LoadBalancerArns"])
     if unserved_zones:
         description = f"gets no requests in {format_name_list(unserved_zones)}, where its load balancer has no subnet"
-        return _GroupProblem(description, "add that zone to the load balancer, or take it out of the class")
+        return _GroupProblem(description, "add that zone to the load balancer, or remove it from the EC2NodeClass")
     return None
 
 
@@ -176,13 +178,13 @@ def _check_registration_permissions(context: CheckContext, arn: str, subject: st
     try:
         denied = [action for action in WRITE_ACTIONS if not is_allowed(context, caller_role_arn(context), action, arn)]
     except AwsError as error:
-        message = f"{subject} suits its nodes; the right to register them is not known: {error}"
+        message = f"{subject} suits its nodes; the permission to register them could not be checked: {error}"
         return Finding(GROUPS, "unknown", message)
     if denied:
         statement = format_allow_statement(WRITE_ACTIONS, [arn])
-        fix = f"add it to target_group_arns in Terraform, or add to this machine's role: `{statement}`"
+        fix = f"add it to target_group_arns in Terraform, or add to this host's role: `{statement}`"
         return Finding(GROUPS, "fail", f"{subject}: {denied[0]} is not allowed", fix)
-    return Finding(GROUPS, "ok", f"{subject} takes its nodes")
+    return Finding(GROUPS, "ok", f"{subject} accepts its nodes")
 
 
 def _check_attributes(context: CheckContext, arn: str, subject: str) -> Iterator[Finding]:
@@ -196,10 +198,12 @@ def _check_attributes(context: CheckContext, arn: str, subject: str) -> Iterator
 
     try:
         if _lacks_cross_zone_balancing(context, arn):
-            message = f"{subject} has no cross-zone load balancing, so requests fail when a zone's last node goes"
+            message = f"{subject} has no cross-zone load balancing, so requests fail when a zone's last node is removed"
             yield Finding(GROUPS, "warn", message, command_to_enable(_CROSS_ZONE_ATTRIBUTE))
         if _lacks_connection_termination(context, arn):
-            message = f"{subject} keeps a deregistered node's connections open, so they hang when its machine ends"
+            message = (
+                f"{subject} keeps a deregistered node's connections open, so they hang when its instance is terminated"
+            )
             yield Finding(GROUPS, "warn", message, command_to_enable(_CONNECTION_TERMINATION_ATTRIBUTE))
     except AwsError as error:
         message = f"whether {subject} has cross-zone load balancing and connection termination is not known: {error}"

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 _MIN_FREE_ADDRESSES: Final = 16
 """A subnet with fewer free IP addresses gets a warning. Each node takes one, and load balancers take some more."""
-_NO_POOL_SUMMARY = FindingSummary("there is no NodePool, so nothing is bought", "`joinery import node`")
+_NO_POOL_SUMMARY = FindingSummary("there is no NodePool, so no node is launched", "`joinery import node`")
 
 
 def check_node_classes(context: CheckContext) -> Iterator[Finding]:
@@ -48,7 +48,7 @@ def check_node_classes(context: CheckContext) -> Iterator[Finding]:
         # If there is no pool either, use the same summary as ``check_node_pools``, so that only one line is printed.
         summary = None if context.pools else _NO_POOL_SUMMARY
         yield Finding(
-            "nodeclass", "warn", "there is no EC2NodeClass, so nothing can be bought", FIRST_POOL_ADVICE, summary
+            "nodeclass", "warn", "there is no EC2NodeClass, so no node can be launched", FIRST_POOL_ADVICE, summary
         )
     for manifest, resolved in context.resolved_classes:
         yield from _check_node_class(manifest, resolved)
@@ -68,7 +68,7 @@ def _check_node_class(manifest: ParsedNodeClass, resolved: ResolvedClass) -> Ite
     for subnet in resolved.subnets:
         if subnet.free_addresses < _MIN_FREE_ADDRESSES:
             message = f"subnet {subnet.id} of {name} has only {_format_free_addresses(subnet.free_addresses)}"
-            yield Finding("nodeclass", "warn", message, "add more or larger subnets to the class")
+            yield Finding("nodeclass", "warn", message, "add more or larger subnets to the EC2NodeClass")
 
 
 def _describe_resources(resolved: ResolvedClass) -> str:
@@ -146,7 +146,7 @@ def check_baking_permissions(context: CheckContext) -> Iterator[Finding]:
     except NoCredentials:
         raise  # a subclass of ``Denied``, but no policy would fix it
     except Denied as error:
-        fix = f"add to this machine's role: `{baking_statements(context)}`"
+        fix = f"add to this host's role: `{baking_statements(context)}`"
         yield Finding("baking", "warn", f"no image is baked, so nodes start more slowly: {error}", fix)
         return
 
@@ -160,7 +160,7 @@ def check_baking_permissions(context: CheckContext) -> Iterator[Finding]:
 
     not_baked = [(name, condition) for name, condition in conditions if condition.reason in NOT_BAKED_REASONS]
     for name, condition in not_baked:
-        image_kind = "an older baked" if condition.status == "True" else "the plain"
+        image_kind = "an older baked" if condition.status == "True" else "the base"
         cause = NOT_BAKED_REASONS[condition.reason]
         summary = FindingSummary(f"EC2NodeClass {name} starts from {image_kind} image: {cause}")
         yield NoteFinding("baking", "ok", f"EC2NodeClass {name}: {condition.message}", brief=summary)
@@ -182,7 +182,7 @@ def check_node_pools(context: CheckContext) -> Iterator[Finding]:
     """Yield one finding for each NodePool, and warn if there is none."""
     if not context.pools:
         yield Finding(
-            "nodepool", "warn", "there is no NodePool, so nothing is bought", FIRST_POOL_ADVICE, _NO_POOL_SUMMARY
+            "nodepool", "warn", "there is no NodePool, so no node is launched", FIRST_POOL_ADVICE, _NO_POOL_SUMMARY
         )
     class_names = {manifest.meta.name for manifest in context.classes}
     for pool in context.pools:
@@ -201,9 +201,9 @@ def _check_pool(pool: NodePool, class_names: set[str], *, has_price_cap: bool) -
     if not pool.limits:
         price_cap = ", maxPricePerHour" if has_price_cap else ""
         global_limits = f"maxNodes{price_cap} and launchesPerMinute"
-        message = f"{pool.name}: has no limits; only {global_limits} restrict what it buys"
+        message = f"{pool.name}: has no limits; only {global_limits} restrict what it launches"
         return Finding("nodepool", "warn", message, "set spec.limits")
-    return Finding("nodepool", "ok", f"{pool.name}: may buy within its limits")
+    return Finding("nodepool", "ok", f"{pool.name}: may launch nodes within its limits")
 
 
 def check_failed_joins(context: CheckContext) -> Iterator[Finding]:

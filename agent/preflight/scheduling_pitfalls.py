@@ -74,8 +74,9 @@ def check_daemonset_tolerations(context: CheckContext) -> Iterator[Finding]:
     daemonsets = {pod.workload for pod in pods if not tolerates(pod.model.tolerations, (JOB_NODE_TAINT,))}
     if daemonsets:
         message = (
-            f"the pods of DaemonSet {', '.join(sorted(daemonsets))} do not tolerate the taint of the nodes of Jobs; "
-            "they keep running, but can set off the alerts KubeDaemonSetMisScheduled and KubeDaemonSetRolloutStuck"
+            f"the pods of DaemonSet {', '.join(sorted(daemonsets))} do not tolerate the taint of nodes dedicated to "
+            "Jobs; they keep running, but can trigger the alerts KubeDaemonSetMisScheduled and "
+            "KubeDaemonSetRolloutStuck"
         )
         yield Finding("taints", "warn", message, f"add the toleration {{key: {JOB_NODE_TAINT.key}, operator: Exists}}")
 
@@ -87,7 +88,7 @@ def check_default_spread(context: CheckContext) -> Iterator[Finding]:
     """
     constraints = context.settings.default_spread_constraints
     if constraints is not None:
-        yield Finding("scheduler", "ok", f"Joinery counts {pluralize(len(constraints), 'default spread constraint')}")
+        yield Finding("scheduler", "ok", f"Joinery applies {pluralize(len(constraints), 'default spread constraint')}")
         return
 
     scheduler_pods = context.list_objects(api_paths.pods("kube-system"), "component=kube-scheduler")
@@ -126,7 +127,7 @@ def check_requests(context: CheckContext) -> Iterator[Finding]:
     fix = "give them resources.requests.memory; to see how much: `kubectl top pods -A`"
     key_set = set(pod_keys)
     workloads = format_name_list(pod.workload for pod in context.pods if pod.model.key in key_set)
-    summary = FindingSummary(f"without memory requests, {workloads} may get far too small nodes")
+    summary = FindingSummary(f"without memory requests, {workloads} may get nodes that are far too small")
     yield Finding("requests", "warn", message, fix, summary)
 
 
@@ -145,10 +146,10 @@ def check_labels_meant_as_annotations(context: CheckContext) -> Iterator[Finding
             has_warned = True
             first_name = _qualified_name(unprotected[0])
             more = f" and of {len(unprotected) - 1} more" if len(unprotected) > 1 else ""
-            message = f"the label {key} of {kind} {first_name}{more} does not keep it from being evicted or removed"
+            message = f"the label {key} of {kind} {first_name}{more} does not prevent eviction or removal"
             yield Finding("marks", "warn", message, f'use the annotation {names.DO_NOT_DISRUPT}: "true"')
     if not has_warned:
-        yield Finding("marks", "ok", "no pod or node has a label in place of an annotation that would keep it")
+        yield Finding("marks", "ok", "no pod or node has a label in place of an annotation that would protect it")
 
 
 def _qualified_name(metadata: dict[str, str]) -> str:

@@ -36,8 +36,8 @@ def check_zone_labels(context: CheckContext) -> Iterator[Finding]:
             continue
         example_pod = min(pod.model.key for pod in context.pods if _spreads_by(pod.model, label))
         message = (
-            f"pod {example_pod} spreads by the label {label}, which is missing on {format_name_list(unlabeled_nodes)}; "
-            "such pods avoid those nodes, and Joinery may buy others beside them"
+            f"pod {example_pod} spreads by the label {label}, which is missing on "
+            f"{format_name_list(unlabeled_nodes)}; such pods avoid those nodes, so Joinery may launch additional nodes"
         )
         yield Finding(CHECK, "warn", message, _labeling_advice(context, unlabeled_nodes))
 
@@ -51,7 +51,7 @@ def _labeling_advice(context: CheckContext, nodes: list[str]) -> str:
     zone_by_node = {worker.node: worker.zone for worker in context.workers if worker.node in nodes and worker.zone}
     steps = []
     if nodes_without_zone := [node for node in nodes if node not in zone_by_node]:
-        steps.append(f"label {format_name_list(nodes_without_zone)} by hand, because EC2 does not tell the zone")
+        steps.append(f"label {format_name_list(nodes_without_zone)} manually, because EC2 does not report the zone")
 
     commands = []
     for zone in sorted(set(zone_by_node.values())):

@@ -204,7 +204,7 @@ def test_imported_manifests_pass_check_and_launch_the_same_instances_as_the_grou
 def test_unsuitable_input_files_are_rejected_with_a_message(tmp_path):
     run = CliRunner().invoke
     for text, words in (
-        ("{}", "save the whole answer"),
+        ("{}", "save the whole response"),
         ("[", "line 2"),
         ('{"AutoScalingGroups": []}', "no Auto Scaling group owl"),
     ):

@@ -99,9 +99,9 @@ def test_cost_names_host_ports_elastic_ips_and_target_groups_that_point_at_a_wor
 
     assert said.endswith("joinery replace a b")
     for caution in (
-        "a: pod default/ingress-1 answers at this machine's own address, on port 443",
-        f"a: what arrives at its Elastic IP address {elastic['PublicIp']}",
-        "a: it is in target group by-address, which has its targets by address",
+        "a: pod default/ingress-1 listens on this node's own address, on port 443",
+        f"a: traffic to its Elastic IP address {elastic['PublicIp']}",
+        "a: it is in target group by-address, which has IP address targets",
         "a: it is in target group other-port on port 30080",
     ):
         assert f" {caution}" in said
@@ -237,7 +237,7 @@ def test_termination_commands_first_deregister_the_instance_from_its_target_grou
     assert list(map(str, deregistration_commands(["a", "b"], cluster.api, aws))) == [
         f"`aws elbv2 deregister-targets {which}`",
         f"`aws elbv2 wait target-deregistered {which}`",
-        f"Only the way back needs: `aws elbv2 register-targets {which}`",
+        f"Only for rollback: `aws elbv2 register-targets {which}`",
     ]
     assert deregistration_commands(["b"], cluster.api, aws) == []
     assert "of metal could not be looked up" in deregistration_commands(["b", "metal"], cluster.api, aws)[0]
@@ -332,7 +332,7 @@ def test_bill_includes_disks_and_addresses_and_a_database_blocks_removal_of_its_
 
     assert (found["workers"]["disksPerHour"] - before["disksPerHour"]) * 730 == pytest.approx(9.12, abs=0.01)
     assert found["workers"]["addressesPerHour"] - before["addressesPerHour"] == pytest.approx(0.005)
-    assert found["fixedNodes"]["keptBy"]["db"] == "pod default/db-0 keeps data in PersistentVolumeClaim db"
+    assert found["fixedNodes"]["keptBy"]["db"] == "pod default/db-0 stores data in PersistentVolumeClaim db"
     assert cost(tmp_path, "--region", REGION, "--step", "first").stdout.endswith("\njoinery replace a b\n")
 
 
@@ -368,7 +368,7 @@ def test_without_aws_credentials_cost_uses_node_labels_or_reports_unknown_prices
     assert said.startswith(f"2 workers in {REGION} cost $121 a month, without disks and addresses, which are not known")
     assert "These are list prices of us-east-1." in said
     assert "instead  $0.042/h  $30.37/month  1 t3.medium" in said
-    assert "what points at these machines in EC2 is not known" in said
+    assert "Joinery could not check what sends traffic to these instances" in said
 
 
 def test_workers_in_the_default_region_are_found_without_describe_regions_permission(cluster: Cluster) -> None:

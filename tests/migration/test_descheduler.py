@@ -131,7 +131,7 @@ def duplicates(**params):
 def test_policy_that_undoes_bin_packing_gets_a_non_blocking_warning_until_edited(cluster, before, place, after):
     cluster.install(before)
     [finding] = cluster.findings()
-    assert (finding.level, "undoes Joinery's packing" in finding.message) == ("warn", True)
+    assert (finding.level, "undoes Joinery's bin packing" in finding.message) == ("warn", True)
     assert re.search(f"{place}[^;]*, set nodeFit: true", finding.fix)
     assert find_descheduler_conflicts(cluster.api) == []
     cluster.install(after)
@@ -146,7 +146,7 @@ def test_the_charts_default_policy_gets_both_edits_at_once(cluster):
 def test_policy_with_included_taints_is_advised_to_shorten_them_not_to_add_excluded_taints(cluster):
     cluster.install(profiles(includedTaints=["dedicated", OURS[1]]))
     [finding] = cluster.findings()
-    assert f"take {OURS[1]} out of includedTaints" in finding.fix
+    assert f"remove {OURS[1]} from includedTaints" in finding.fix
     assert "excludedTaints" not in finding.fix
 
 

@@ -132,7 +132,7 @@ def test_each_node_gets_its_instance_id_or_a_warning_if_the_daemon_cannot_read_e
         [instance] = (one.id for one in sandbox.ec2.listed() if one.tags[names.TAG_NAME] == OLD)
         assert re.findall(r"--instance-ids (\S+)", said) == [instance]
         assert re.findall(r"instance of node (\S+) is not known", said) == ["metal-1", "metal-2"]
-        assert said.count("remove it there, or it is made again") == 1
+        assert said.count("remove it there, or it is recreated") == 1
 
 
 def test_rejected_replace_suggests_undo_of_an_earlier_run_and_undo_fails_on_a_not_ready_node(tmp_path):
@@ -193,7 +193,9 @@ def test_node_is_not_reported_empty_until_its_replacement_pod_runs(tmp_path):
         command = [*JOINERY_COMMAND, "replace", node, *where]
         done = subprocess.run(command, env=sandbox.environment, capture_output=True, text=True, check=False)
         assert done.returncode == 1
-        assert re.search(r"no more pods of ReplicaSet default/web are moved[\s\S]*Keep the machines", done.stdout)
+        assert re.search(
+            r"no more pods of ReplicaSet default/web are moved[\s\S]*Do not terminate the instances", done.stdout
+        )
         assert (
             json.loads(sandbox.api.get(api_paths.nodes(node)))["metadata"]["labels"][names.REPLACE_LABEL]
             != names.REPLACE_DRAINED

@@ -154,7 +154,7 @@ def test_a_disk_keeps_its_type_and_speed(cluster: Cluster, tmp_path: Path, kind:
         ("ami-000000000debian12", "Debian GNU/Linux 12 (bookworm)", "Debian", "debian@12", ""),
         ("ami-0000000000al2023x", "Amazon Linux 2023.9.20261101", "AL2023", "al2023@latest", ""),
         ("own", "Ubuntu 24.04.1 LTS", "Ubuntu", "", ""),
-        ("gone", "Amazon Linux 2023.5.20240916", "AL2023", "al2023@latest", "is gone"),
+        ("gone", "Amazon Linux 2023.5.20240916", "AL2023", "al2023@latest", "no longer exists"),
         ("own", "Amazon Linux 2", "AL2023", "al2023@latest", "Amazon Linux 2 is not supported, so new nodes get"),
         ("gone", "Ubuntu 20.04.6 LTS", "Ubuntu", "ubuntu@latest", "so new nodes get Ubuntu 24.04"),
     ],
@@ -216,14 +216,14 @@ def test_workers_that_hold_data_get_no_pool_unless_they_are_named(cluster: Clust
         "local": "the data of PersistentVolumeClaim kube-system/unused (volume unused) is on its disk",
         "folder": "pod kube-system/folder writes to /srv/pg on its disk",
         "claimed": "the data of PersistentVolumeClaim kube-system/by-path (volume by-path) is on its disk",
-        "set-aside": "pod kube-system/set-aside keeps data in PersistentVolumeClaim db",
+        "set-aside": "pod kube-system/set-aside stores data in PersistentVolumeClaim db",
         "disk": "its disk /dev/sdf outlives the instance",
     }.items():
         assert f"\n    {node}: {why}\n" in done.stderr
     assert done.stderr.count("no NodePool") == 1
     named = import_node(tmp_path, "node/set-aside")
     assert list(manifests(named, "NodePool")) == ["db"]
-    assert "note: set-aside: it holds data: pod kube-system/set-aside keeps" in named.stderr
+    assert "note: set-aside: it has data: pod kube-system/set-aside keeps" in named.stderr
 
 
 def bind(cluster: Cluster, arn: str) -> None:
@@ -342,7 +342,7 @@ def test_a_second_import_changes_no_pool_and_no_class(cluster: Cluster, tmp_path
     add_worker(cluster, "queue", {"domain": "queue"})
     after_an_edit = import_node(tmp_path)
     assert apply(cluster, after_an_edit) == ["NodePool/queue", "EC2NodeClass/workers-2"]
-    assert "NodePool db already makes nodes like redis, and is left as it is" in after_an_edit.stderr
+    assert "NodePool db already launches nodes like redis, and is not changed" in after_an_edit.stderr
     assert import_node(tmp_path).stdout == ""
 
 
@@ -373,7 +373,7 @@ def test_a_small_root_disk_grows_only_in_a_new_class(cluster: Cluster, tmp_path:
     [pool], [node_class] = manifests(done, "NodePool").values(), manifests(done, "EC2NodeClass").values()
     disks = node_class["spec"]["blockDeviceMappings"]
     assert [one["ebs"]["volumeSize"] for one in disks] == ["40Gi", "10Gi"]
-    assert "a, b: a new class gets a disk of 40 GiB" in done.stderr
+    assert "a, b: a new EC2NodeClass gets a disk of 40 GiB" in done.stderr
 
     disks[0]["ebs"]["volumeSize"] = "20Gi"  # as 0.8.0 wrote it, with a pool for each worker
     cluster.api.create(api_paths.node_classes(), node_class)

@@ -175,7 +175,7 @@ def test_no_command_names_an_instance_that_does_not_belong_to_the_node(cluster, 
 
     cluster.world.server.ask("/_faults", {"action": "DescribeInstances", "code": "AuthFailure", "times": -1})
     said = last_step(tmp_path, "honest")
-    assert "EC2 cannot be asked" in said
+    assert "EC2 could not describe" in said
     assert all(caution in said for caution in ("load balancer", "Auto Scaling", "Terraform"))
     assert "aws " not in said
 
@@ -204,7 +204,7 @@ def test_one_command_terminates_all_instances_after_their_spot_requests_are_canc
         f"aws ec2 cancel-spot-instance-requests --region {REGION} --spot-instance-request-ids sir-1",
         f"aws ec2 terminate-instances --region {REGION} --instance-ids i-0abc i-0def",
     ]
-    assert lines[0] == "By the nodes' addresses, i-0abc is a. See that this is so."
+    assert lines[0] == "Matched by IP address: i-0abc is a. Verify this first."
     assert "terraform apply" in " ".join(map(str, lines))
 
 

@@ -14,9 +14,9 @@ CHAT, MONITOR = "webhookUrl=http://127.0.0.1:1/secret", "heartbeatUrl=http://127
     ("given", "level", "words"),
     [
         ((), "warn", "nobody is notified when something fails"),
-        ((MONITOR,), "warn", "only a daemon that is down"),
-        ((CHAT,), "warn", "nobody is notified if the machine dies"),
-        ((CHAT, MONITOR), "ok", "problems go to 127.0.0.1"),
+        ((MONITOR,), "warn", "only if the daemon is down"),
+        ((CHAT,), "warn", "nobody is notified if the host fails"),
+        ((CHAT, MONITOR), "ok", "problems are sent to 127.0.0.1"),
         (("webhookUrl=chat/secret", MONITOR), "fail", "webhookUrl is not a URL"),
     ],
 )

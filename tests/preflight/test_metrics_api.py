@@ -18,8 +18,8 @@ OWNER = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "u
     ("requests", "status", "expected"),
     [
         ({}, 404, [("warn", "the cluster has no metrics API")]),
-        ({"cpu": "1"}, 503, [("warn", "metrics-server does not answer")]),
-        ({}, 200, [("ok", "the metrics API answers, which tells what pods without requests use")]),
+        ({"cpu": "1"}, 503, [("warn", "metrics-server does not respond")]),
+        ({}, 200, [("ok", "the metrics API responds, so Joinery can measure pods without requests")]),
         ({"memory": "1Gi"}, 404, []),
     ],
 )

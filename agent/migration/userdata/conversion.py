@@ -71,17 +71,17 @@ _BOTTLEROCKET_FLAG_TABLES: Final = {
 _NOTE_BY_PATTERN: Final = {
     # apt-get install -y kubelet, also across continued lines
     r"\b(apt|apt-get|dnf|yum)\b(.|\\\n)*\binstall\b(.|\\\n)*\bkubelet\b": (
-        "userData installs Kubernetes itself, so change it when you upgrade the cluster. If that is all that it is "
-        "for, delete it: Joinery then installs containerd and the cluster's own version"
+        "userData installs Kubernetes itself, so change it when you upgrade the cluster. If it does nothing else, "
+        "delete it: Joinery then installs containerd and the cluster's own version"
     ),
     # mdadm --create, followed anywhere by /var/lib/kubelet
     r"(?s)\bmdadm\b.*--create.*/var/lib/(kubelet|containerd)": (
-        "userData puts the kubelet's directory on local disks, which plans do not know; replace that by "
+        "userData puts the kubelet's directory on local disks, which Joinery does not account for; replace that with "
         "instanceStorePolicy: RAID0"
     ),
     r"(?m)^#include": "userData includes files from elsewhere, which were not read; they must not join the node",
     # reboot or shutdown -r outside a comment, or cloud-init's power_state
-    r"(?m)^[^#\n]*\b(reboot|shutdown +-r)\b|^power_state:": "userData may reboot; that must follow the join",
+    r"(?m)^[^#\n]*\b(reboot|shutdown +-r)\b|^power_state:": "userData may reboot; any reboot must come after the join",
 }
 """Maps a pattern to the note that is added if the new userData matches it."""
 
@@ -187,18 +187,20 @@ def _review_notes(
     """Yield the notes on what the user should check in the new userData as a whole."""
     if other_distribution:
         yield (
-            f"userData joins nodes to {other_distribution}, but Joinery joins them with kubeadm: a cluster that is not "
-            "made by kubeadm cannot use these nodes"
+            f"userData joins nodes to {other_distribution}, but Joinery joins them with kubeadm: a cluster that was "
+            "not created by kubeadm cannot use these nodes"
         )
     elif has_user_data and not rewriter.has_found_join:
-        yield "nothing in userData is known to join a node; remove what does, since Joinery joins nodes itself"
+        yield (
+            "no join command was recognized in userData; if it has one, remove it, because Joinery joins nodes itself"
+        )
     for pattern, note in _NOTE_BY_PATTERN.items():
         if re.search(pattern, searchable_text):
             yield note
     if has_user_data and rewriter.kubelet.has_remaining_flags:
         yield (
             "userData still gives the kubelet labels or settings that are now in the manifests too; remove them from "
-            "userData before you change them there, because its flags and drop-in files win"
+            "userData before you change them there, because its flags and drop-in files take precedence"
         )
 
 
@@ -209,7 +211,10 @@ def _kubelet_notes(kubelet: KubeletOptions) -> Iterator[str]:
     if "control-plane" in kubelet.join_flags:
         yield "userData joins control-plane nodes, but Joinery launches only workers; keep this group"
     if "discovery-file" in kubelet.join_flags:
-        yield "userData joined with a discovery file; by token it needs anonymous access to the ConfigMap cluster-info"
+        yield (
+            "userData joined with a discovery file; joining with a token needs anonymous access to the ConfigMap "
+            "cluster-info"
+        )
 
 
 def _secret_notes(redacted_sources: Iterable[UserDataSource], new_text: str) -> Iterator[str]:
@@ -223,8 +228,8 @@ def _secret_notes(redacted_sources: Iterable[UserDataSource], new_text: str) -> 
                 locations.append(source.location(line_number))
     location_list = f" ({'; '.join(locations)})" if locations else ""
     yield (
-        f"userData contained secrets{location_list}, which are not printed. "
-        f"Replace each {REMOVED_SECRET}, best by a command that fetches the secret at boot"
+        f"userData contained secrets{location_list}, which are not printed. Replace each {REMOVED_SECRET}, preferably "
+        "with a command that fetches the secret at boot"
     )
 
 

@@ -66,11 +66,11 @@ _REASON_BY_FORBIDDEN_COMMAND: Final = {
     # hostnamectl set-hostname NAME, or hostname NAME, but not hostname -f
     re.compile(r"hostnamectl .*\b(set-)?hostname \S|hostname (-[bF] )?[^-]"): NODE_NAME_REASON,
     re.compile(r"kubeadm .*\breset\b"): "it would delete the certificate that the node may already have",
-    re.compile(r"cfn-signal\b"): "new machines belong to no CloudFormation stack",
+    re.compile(r"cfn-signal\b"): "new instances belong to no CloudFormation stack",
     # aws autoscaling complete-lifecycle-action
     re.compile(
         r"aws .*\b(complete-lifecycle-action|record-lifecycle-action-heartbeat|set-instance-(health|protection))"
-    ): ("new machines belong to no Auto Scaling group"),
+    ): "new instances belong to no Auto Scaling group",
 }
 """Each pattern matches the start of a command that must not run."""
 _WRITES_HOST_NAME: Final = re.compile(r"(>|\btee( -a)?) *[\"']?/etc/hostname\b")
@@ -190,7 +190,7 @@ class JoinRewriter:
 
         if not script.is_readable:
             self.notes.append(
-                f"{source.location()}: parts of this script are not understood; read all of it in the result"
+                f"{source.location()}: parts of this script could not be parsed; review the whole script in the output"
             )
         return apply_edits(source.text, edits)
 
@@ -207,7 +207,7 @@ class JoinRewriter:
             self._record_other_distribution(source.location(), distribution)
             return _EMPTIED_FILE
         if is_configuration and "JoinConfiguration" in source.text:
-            self.notes.append(f"{source.location()}: the JoinConfiguration is emptied; the manifests take its place")
+            self.notes.append(f"{source.location()}: the JoinConfiguration is emptied; the manifests replace it")
             return _EMPTIED_FILE
 
         if unit_join := _JOIN_IN_SYSTEMD_UNIT.search(source.text):
@@ -216,7 +216,7 @@ class JoinRewriter:
         elif source.gets_token and has_join_command(source.text):  # such as a Python script
             self.has_found_join = True
             self.notes.append(
-                f"{source.location()}: this is no shell script; make its kubeadm join use $BOOTSTRAP_TOKEN"
+                f"{source.location()}: this is not a shell script; make its kubeadm join use $BOOTSTRAP_TOKEN"
             )
         return _JOIN_IN_SYSTEMD_UNIT.sub(r"\1/bin/true", source.text)
 
@@ -288,7 +288,7 @@ class JoinRewriter:
             description = "kubeadm join with a fresh token"
         else:
             replacement = "true"
-            description = "true: the node joins when the scripts have ended"
+            description = "true: the node joins after the scripts finish"
             if self._mentions_kubeadm:
                 self.needs_join_script = True
         self.notes.append(
@@ -414,7 +414,7 @@ class JoinRewriter:
     def _record_other_distribution(self, location: str, name: str) -> None:
         """Record that another distribution's setup was removed. The note does not quote it, as it may have secrets."""
         self.has_found_join = True
-        self.notes.append(f"{location}: taken out, because it sets up {name}")
+        self.notes.append(f"{location}: removed, because it sets up {name}")
 
     def _record_disabled_join(self, location: str) -> None:
         """Record that a ``kubeadm join`` was disabled, because it is outside the scripts that get the token."""
@@ -422,7 +422,8 @@ class JoinRewriter:
         self.needs_join_script = True
         self.notes.append(
             f"{location}: kubeadm join is replaced by true, because only scripts that Joinery runs get a token. The "
-            "node joins when these have ended, so move what must follow the join to the end of the last one"
+            "node joins after these scripts finish, so move anything that must follow the join to the end of the "
+            "last script"
         )
 
 

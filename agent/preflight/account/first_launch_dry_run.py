@@ -113,7 +113,7 @@ def _interpret_dry_run_error(context: CheckContext, action: str, error: AwsError
         return Finding(CHECK, "ok", f"{action} is allowed")
     # This comes before ``Denied``, because a restriction of the account applies whoever the caller is.
     if error.code == FREE_PLAN or error.code in ACCOUNT_RESTRICTIONS:
-        return Finding(CHECK, "fail", f"{action} would be refused: {error}")
+        return Finding(CHECK, "fail", f"{action} would be rejected: {error}")
     if isinstance(error, Denied):
         if not context.is_daemon:
             return Finding(CHECK, "unknown", f"with your credentials, not the daemon's: {action} is not allowed")
@@ -121,9 +121,9 @@ def _interpret_dry_run_error(context: CheckContext, action: str, error: AwsError
     if isinstance(error, CapacityUnavailable):
         return Finding(CHECK, "ok", f"{action} is allowed (EC2 adds: {error})")
     if isinstance(error, Retryable | Throttled):
-        return Finding(CHECK, "unknown", f"could not be tried: {error}", "run the check again")
+        return Finding(CHECK, "unknown", f"could not be tested: {error}", "run the check again")
     level: Level = "fail" if isinstance(error, Invalid) else "warn"
-    return Finding(CHECK, level, f"{action} would be refused: {error}", "check the class that it names")
+    return Finding(CHECK, level, f"{action} would be rejected: {error}", "check this EC2NodeClass")
 
 
 def _pool_candidates(
@@ -147,7 +147,10 @@ def _no_instance_type_finding(context: CheckContext, pool: NodePool) -> Finding:
         message = f"{pool.name}: the account's Free plan has no instance type that meets the NodePool's requirements"
         fix = "allow m7i-flex.large, or upgrade the account to the Paid plan"
     else:
-        message = f"{pool.name}: no instance type that EC2 has in the class's zones meets the NodePool's requirements"
+        message = (
+            f"{pool.name}: no instance type that EC2 offers in the EC2NodeClass's zones meets the NodePool's "
+            "requirements"
+        )
         fix = f"to see what it allows: `joinery types --live --pool {shell_quote(pool.name)}`"
     return Finding(CHECK, "fail", message, fix)
 
@@ -233,8 +236,10 @@ def _dry_run_create_fleet(
     # When IAM denies the use of a template that does not exist, its message has * instead of the ID.
     is_made_up_template_denied = not templates and "launch-template/*" in finding.message
     if _MADE_UP_TEMPLATE_ID in finding.message or is_made_up_template_denied:
-        message = f"{class_name}: ec2:CreateFleet can only be tried in part before the first launch has made a template"
-        return UntestedFinding(CHECK, "unknown", message, "to launch one machine: `joinery try NODEPOOL`")
+        message = (
+            f"{class_name}: ec2:CreateFleet cannot be fully tested until the first launch creates a launch template"
+        )
+        return UntestedFinding(CHECK, "unknown", message, "to launch one instance: `joinery try NODEPOOL`")
     return msgspec.structs.replace(finding, message=f"{class_name}: {finding.message}")
 
 
@@ -275,7 +280,7 @@ def _check_ipv6_subnets(context: CheckContext, resolved: ResolvedClass, class_na
         if not has_ipv6:
             subnet_id = subnet["SubnetId"]
             message = f"{class_name}: subnet {subnet_id} has no IPv6 addresses, which nodes of this cluster need"
-            fix = "associate an IPv6 CIDR block with it, or take it out of subnetSelectorTerms"
+            fix = "associate an IPv6 CIDR block with it, or remove it from subnetSelectorTerms"
             yield Finding(CHECK, "fail", message, fix)
 
 
@@ -287,9 +292,9 @@ def _kms_key_findings(class_name: str, spec: EC2NodeClassSpec) -> Iterator[Findi
     disks = (mapping.ebs for mapping in spec.block_device_mappings if mapping.ebs is not None)
     keys = {disk.kms_key_id for disk in disks if disk.kms_key_id}
     for key in sorted(keys):
-        message = f"{class_name}: this cannot check whether disks may be encrypted with {key}"
+        message = f"{class_name}: Joinery cannot check whether disks may be encrypted with {key}"
         fix = (
-            "see docs/operate/security.md, Encrypted disks; without those rights, instances terminate at once "
+            "see docs/operate/security.md, Encrypted disks; without those permissions, instances terminate at once "
             "(Client.InternalError)"
         )
         yield Finding(CHECK, "unknown", message, fix)

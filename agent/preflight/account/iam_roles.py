@@ -79,7 +79,9 @@ def check_pod_roles(context: CheckContext) -> Iterator[Finding]:
 
     if class_names := [name for name, spec in context.class_specs.items() if _user_data_needs_imdsv1(spec)]:
         classes = format_node_classes(class_names)
-        message = f"the userData of {classes} asks the metadata service without a token, which the class requires"
+        message = (
+            f"the userData of {classes} calls the metadata service without a token, but the EC2NodeClass requires one"
+        )
         fix = "use IMDSv2 in the script, or set spec.metadataOptions.httpTokens: optional"
         yield Finding("pod-role", "warn", message, fix)
 
@@ -107,17 +109,20 @@ def _check_pods_keep_role(context: CheckContext) -> Iterator[Finding]:
                 f"{workloads} can move from nodes with profile {format_name_list(current_profiles)} "
                 f"to those of {format_node_classes([name])}, which have {resolved.instance_profile}"
             )
-            yield Finding("pod-role", "unknown", message, "see that its role has the rights that these pods use")
+            yield Finding(
+                "pod-role", "unknown", message, "make sure that the new role has the permissions that these pods use"
+            )
 
     # Some pod networks need more hops, so never advise fewer than the pods have now.
     hop_limit = max([_HOP_LIMIT_FOR_PODS, *(worker.hop_limit for worker in current_workers)])
-    on_workers = ", which your workers give them" if current_workers else ""
+    on_workers = ", which they get on your workers" if current_workers else ""
     for workloads, class_names in blocking_classes_by_workloads.items():
         classes = format_node_classes(class_names)
-        message = f"pods of {workloads} seem to need their node's role{on_workers}, and {classes} keeps pods from it"
+        message = f"pods of {workloads} seem to need their node's role{on_workers}, and {classes} blocks access to it"
         fix = (
             "give them AWS credentials of their own; or keep them off these nodes with a nodeSelector; or set "
-            f"spec.metadataOptions.httpPutResponseHopLimit: {hop_limit} and give the class's role their rights"
+            f"spec.metadataOptions.httpPutResponseHopLimit: {hop_limit} and grant their permissions to the "
+            "EC2NodeClass's role"
         )
         yield Finding("pod-role", "warn", message, fix)
 
@@ -133,21 +138,22 @@ def check_shared_role(context: CheckContext) -> Iterator[Finding]:
     """Warn if workers or classes have the control plane's role, and get the daemon's permissions with it."""
     for shared in context.shared_roles:
         sharing = _describe_sharing(shared)
-        fix = f"let the daemon's policy name the control plane's instances; {PRINT_POLICY_ADVICE}"
+        fix = f"restrict the daemon's policy to the control plane's instances; {PRINT_POLICY_ADVICE}"
         try:
             applies_to_any_instance = may_write_token(context, shared.role, ANY_INSTANCE)
         except AwsError:
             # A policy that names the instances also lets them run simulations. So this error is itself suspicious.
-            this_instance = (
-                f", and among them this one, {context.caller_instance_id}" if context.caller_instance_id else ""
-            )
+            this_instance = f", including this one, {context.caller_instance_id}" if context.caller_instance_id else ""
             doubt = (
                 f"IAM does not confirm that the daemon's policy names only the control plane's instances{this_instance}"
             )
             yield Finding("shared-role", "warn", f"{sharing}, and {doubt}", fix)
             continue
         if applies_to_any_instance:
-            danger = "whoever can use it there has the daemon's rights, to buy machines and to replace the token"
+            danger = (
+                "anyone who can use the role there has the daemon's permissions to launch instances and replace the "
+                "token"
+            )
             yield Finding("shared-role", "warn", f"{sharing}: {danger}", f"{fix}; no other policy may allow these")
 
 
@@ -159,4 +165,4 @@ def _describe_sharing(shared: SharedRole) -> str:
     if shared.classes:
         other_users.append(format_node_classes(shared.classes))
     role_name = shared.role.rpartition("/")[2]
-    return f"the control plane's role {role_name} is also that of {' and of '.join(other_users)}"
+    return f"the control plane's role {role_name} is also used by {' and by '.join(other_users)}"

@@ -47,9 +47,11 @@ def check_node_roles(context: CheckContext) -> Iterator[Finding]:
     if context.classes and not context.node_roles:
         yield Finding("node-role", "unknown", "no EC2NodeClass has a role; see nodeclass")
     for class_name, role in context.node_roles.items():
-        yield _check_parameter_access(context, "node-role", f"machines of {class_name} ({role})", role, _READ_PARAMETER)
+        yield _check_parameter_access(
+            context, "node-role", f"instances of {class_name} ({role})", role, _READ_PARAMETER
+        )
     if context.settings.kms_key_id and context.node_roles:
-        message = f"this cannot check whether they may decrypt with {context.settings.kms_key_id}"
+        message = f"Joinery cannot check whether nodes may decrypt with {context.settings.kms_key_id}"
         fix = "compare its key policy with docs/operate/security.md: kms:Decrypt"
         yield Finding("node-role", "unknown", message, fix)
 
@@ -58,7 +60,7 @@ def check_token_permissions(context: CheckContext) -> Iterator[Finding]:
     """Check that the daemon's IAM role may write the join parameters. Nothing is written."""
     if context.is_daemon:
         role = caller_role_arn(context)
-        yield _check_parameter_access(context, "token-rights", f"this machine ({role})", role, _WRITE_PARAMETER)
+        yield _check_parameter_access(context, "token-rights", f"this host ({role})", role, _WRITE_PARAMETER)
         return
     for role in context.daemon_roles or ():
         yield _check_parameter_access(context, "token-rights", f"the control plane ({role})", role, _WRITE_PARAMETER)
@@ -69,11 +71,11 @@ def check_caller(context: CheckContext) -> Iterator[Finding]:
     if context.is_daemon:
         return
     check = "daemon-rights"
-    message = f"AWS is asked as {context.caller['Arn']}, not with the control plane's role"
+    message = f"AWS is called as {context.caller['Arn']}, not with the control plane's role"
     yield Finding(check, "unknown", message, _RUN_AS_DAEMON_ADVICE, _OTHER_CREDENTIALS_SUMMARY)
 
     if not any(node.instance_profile for node in context.workers if node.is_control_plane):
-        message = "the control plane has no instance profile, and so no rights of its own"
+        message = "the control plane has no instance profile, so it has no AWS permissions of its own"
         yield Finding(check, "warn", message, PRINT_POLICY_ADVICE)
     for role in context.daemon_roles or ():
         denied_actions = [action for action in _BASIC_DAEMON_ACTIONS if not is_allowed(context, role, action, "*")]
@@ -95,7 +97,7 @@ def check_control_plane_instances(context: CheckContext) -> Iterator[Finding]:
         lacks_allow = error.denial is not None and not error.denial.advice
         if not lacks_allow or not context.caller_instance_id:
             raise
-        message = f"the daemon's policy is missing, or does not name this machine, {context.caller_instance_id}"
+        message = f"the daemon's policy is missing, or does not name this instance, {context.caller_instance_id}"
         yield Finding("daemon-rights", "fail", message, f"{PRINT_POLICY_ADVICE}, with your own credentials")
         return
 
@@ -104,7 +106,7 @@ def check_control_plane_instances(context: CheckContext) -> Iterator[Finding]:
             for node in shared.control_plane:
                 if not may_write_token(context, shared.role, node.instance):
                     problem = f"the daemon's policy does not name {node.node} ({node.instance})"
-                    message = f"{problem}, so a daemon there can do nothing"
+                    message = f"{problem}, so the daemon cannot work there"
                     yield Finding("daemon-rights", "fail", message, PRINT_POLICY_ADVICE)
 
 

@@ -38,7 +38,7 @@ def check_interruptions(context: CheckContext) -> Iterator[Finding]:
         try:
             poll(context.session, context.clock())  # only tests the permission
         except Denied as error:
-            fix = f"add to this machine's role: `{format_allow_statement(error.operation, ['*'])}`"
+            fix = f"add to this host's role: `{format_allow_statement(error.operation, ['*'])}`"
             yield Finding(CHECK, "warn", str(error), fix)
 
 
@@ -53,13 +53,13 @@ def _check_queue(context: CheckContext, name_or_url: str) -> Finding:
         raise  # these errors are not about the queue
     except AwsError as error:
         if isinstance(error, Denied):
-            fix = f"add to this machine's role: `{_queue_statement(context, name_or_url)}`"
+            fix = f"add to this host's role: `{_queue_statement(context, name_or_url)}`"
         elif isinstance(error, Gone):
             fix = "correct interruptionQueue, or create the queue: interruption_queue = true in Terraform"
         else:
             fix = "interruptionQueue must be the name or URL of a queue in the cluster's region"
         return Finding(CHECK, "fail", f"the queue {name_or_url} cannot be read: {error}", fix)
-    return Finding(CHECK, "ok", f"notices are read from the queue {name_or_url}")
+    return Finding(CHECK, "ok", f"interruption notices are read from the queue {name_or_url}")
 
 
 def _queue_statement(context: CheckContext, name_or_url: str) -> str:

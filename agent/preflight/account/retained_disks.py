@@ -23,8 +23,8 @@ CHECK: Final = "disks"
 _RETAIN_ACTION: Final = "ec2:ModifyInstanceAttribute"
 _LIST_ACTION: Final = "ec2:DescribeVolumes"
 _CONSEQUENCE_IF_DENIED: Final = {
-    _RETAIN_ACTION: "a disk with data ends with its instance, as after a spot interruption",
-    _LIST_ACTION: "nobody is told of a disk that is left and costs money",
+    _RETAIN_ACTION: "a disk with data is deleted with its instance, as in a spot interruption",
+    _LIST_ACTION: "leftover disks cost money and are not reported",
 }
 
 type _Permissions = dict[str, bool]
@@ -34,13 +34,13 @@ type _Permissions = dict[str, bool]
 def check_disk_permissions(context: CheckContext) -> Iterator[Finding]:
     """Yield a finding for each of the two permissions that is missing or unknown, or else a single "ok"."""
     permissions = _try_permissions(context) if context.is_daemon else _simulate_permissions(context)
-    fix = f"apply today's Terraform modules, or apply the daemon's policy again; {PRINT_POLICY_ADVICE}"
+    fix = f"apply the current Terraform modules, or apply the daemon's policy again; {PRINT_POLICY_ADVICE}"
     # Both warnings get the same summary, so that only one line is printed without `-v`.
     consequences = ", and ".join(
         consequence for action, consequence in _CONSEQUENCE_IF_DENIED.items() if permissions.get(action) is False
     )
     summary = FindingSummary(
-        f"the daemon's policy lacks rights, so {consequences}", "`joinery import node --iam shell`"
+        f"the daemon's policy lacks permissions, so {consequences}", "`joinery import node --iam shell`"
     )
 
     for action, consequence in _CONSEQUENCE_IF_DENIED.items():
@@ -49,7 +49,7 @@ def check_disk_permissions(context: CheckContext) -> Iterator[Finding]:
         elif not permissions[action]:
             yield Finding(CHECK, "warn", f"the daemon may not call {action}, so {consequence}", fix, summary)
     if permissions.get(_RETAIN_ACTION) and permissions.get(_LIST_ACTION):
-        yield Finding(CHECK, "ok", "the daemon may keep disks with data, and list those that are left")
+        yield Finding(CHECK, "ok", "the daemon may retain disks with data, and list the retained disks")
 
 
 def check_retained_disks(context: CheckContext) -> Iterator[Finding]:

@@ -25,8 +25,8 @@ def check_cap(context: CheckContext) -> Iterator[Finding]:
     if max_price is None:
         price_limit = "at any price, since maxPricePerHour is unset"
     else:
-        price_limit = f"for at most {usd(max_price)}/h together, without disks, traffic and CPU credits"
-    yield Finding("cap", "ok", f"Joinery may have {context.settings.max_nodes} nodes, {price_limit}")
+        price_limit = f"for at most {usd(max_price)}/h in total, excluding disks, traffic and CPU credits"
+    yield Finding("cap", "ok", f"Joinery may run up to {context.settings.max_nodes} nodes, {price_limit}")
 
 
 def check_prices(context: CheckContext) -> Iterator[Finding]:
@@ -54,7 +54,9 @@ def _unreadable_prices_finding(context: CheckContext, error: AwsError) -> Findin
     fix = fix_for(error, context) if isinstance(error, Denied) else "let the control plane reach the Price List API"
     if not context.is_daemon:
         return Finding("prices", "unknown", f"with your credentials, not the daemon's: {error}")
-    return Finding("prices", "warn", f"costs and maxPricePerHour go by prices of {date_or_region}: {error}", fix)
+    return Finding(
+        "prices", "warn", f"costs and maxPricePerHour use the bundled prices of {date_or_region}: {error}", fix
+    )
 
 
 def check_earlier_clusters(context: CheckContext) -> Iterator[Finding]:
@@ -67,4 +69,4 @@ def check_earlier_clusters(context: CheckContext) -> Iterator[Finding]:
     for message, fix in leftovers:
         yield Finding("leftovers", "warn", message, fix)
     if not leftovers:
-        yield Finding("leftovers", "ok", "no instance is left of an earlier cluster of this name")
+        yield Finding("leftovers", "ok", "no instances remain from an earlier cluster with this name")

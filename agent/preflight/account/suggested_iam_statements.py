@@ -39,8 +39,8 @@ def fix_for(error: Denied, context: CheckContext) -> str:
     if denial.advice:  # advice for when no Allow would help, as with an explicit Deny or a permissions boundary
         return denial.advice
     if not context.is_daemon:
-        return "your own credentials lack that, which says nothing of the daemon's"
-    return f"add to this machine's role: `{statements_for(denial.action, context, denial.resource)}`"
+        return "your own credentials lack this permission, but the daemon may have it"
+    return f"add to this host's role: `{statements_for(denial.action, context, denial.resource)}`"
 
 
 def statements_for(action: str, context: CheckContext, resource: str = "") -> str:

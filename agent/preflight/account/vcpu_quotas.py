@@ -54,16 +54,16 @@ def compare_quota(capacity_type: str, quota: int, pools: Sequence[NodePool], use
     limits_millicores = [pool.limits[CPU] for pool in pools if CPU in pool.limits]
     limit_vcpus = sum(limits_millicores) // 1000
     usage = f", of which {used} are in use" if used else ""
-    message = f"{quota} vCPUs of {capacity_type} instances{usage}; pools are limited to {limit_vcpus}"
+    message = f"{quota} vCPUs of {capacity_type} instances{usage}; NodePools are limited to {limit_vcpus}"
     if len(limits_millicores) < len(pools):
         message += ", and some have no limit"
 
     name = quota_name(_STANDARD_INSTANCE_TYPE, capacity_type)
     fix = f'raise "{name}" in the AWS console, under Service Quotas, Amazon EC2'
     if quota - used < _SMALLEST_INSTANCE_VCPUS:
-        return Finding("quota", "fail", f"there is no room for another node; the quota is {message}", fix)
+        return Finding("quota", "fail", f"another node would exceed the quota; the quota is {message}", fix)
     if limit_vcpus > quota:
-        return Finding("quota", "warn", message, f"{fix}, or lower the pools' limits")
+        return Finding("quota", "warn", message, f"{fix}, or lower the NodePools' limits")
     return Finding("quota", "ok", message)
 
 

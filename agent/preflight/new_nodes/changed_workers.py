@@ -223,7 +223,7 @@ def _describe_differences(
     parts = [f"{subject} {' and '.join(traits)}, which new nodes lack" for subject, traits in traits_by_subject.items()]
     if lost:
         lost_traits = " and ".join(_describe_trait(trait) for trait in lost)
-        parts.append(f"new nodes get {lost_traits}, which none of the pool's workers has")
+        parts.append(f"new nodes get {lost_traits}, which none of the NodePool's workers has")
     return "; ".join(parts)
 
 
@@ -248,18 +248,18 @@ def _advice(
         else:
             replaces_entry = trait.kind == "profile" or has_other_value  # a class has only one profile
             suffix = ", in place of the old one" if replaces_entry else ""
-            edits.append(f"put {_format_as_yaml(trait, new_nodes)} into {location}{suffix}")
+            edits.append(f"add {_format_as_yaml(trait, new_nodes)} to {location}{suffix}")
     for trait in lost:
-        edits.append(f"take {_describe_trait(trait)} out of {_describe_location(trait, pool, sibling_pools)}")
+        edits.append(f"remove {_describe_trait(trait)} from {_describe_location(trait, pool, sibling_pools)}")
     if any(trait.kind in _KINDS_IN_IAM_POLICY for trait in gained):
-        edits.append("then update the daemon's rights: `joinery install && sh joinery/iam.sh`")
+        edits.append("then update the daemon's permissions: `joinery install && sh joinery/iam.sh`")
 
     # Every edit makes the existing nodes drift, except adding a subnet.
     causes_drift = bool(lost) or any(trait.kind != "subnet" for trait in gained)
     drift_warning = ", which replaces its nodes" if causes_drift else ""
     return (
-        f"to follow in your pools.yaml, {'; '.join(edits)}; apply the file{drift_warning}: {APPLY_POOLS}; if the "
-        f"difference is meant, give NodePool {pool.name} this annotation instead, and no node is replaced: "
+        f"to match the workers in your pools.yaml, {'; '.join(edits)}; apply the file{drift_warning}: {APPLY_POOLS}; "
+        f"if the difference is intended, give NodePool {pool.name} this annotation instead, and no node is replaced: "
         f"{names.WORKER_TRAITS}: '{format_traits_annotation(worker_traits)}'"
     )
 
@@ -271,7 +271,7 @@ def _describe_location(trait: WorkerTrait, pool: NodePool, sibling_pools: Sequen
     else:
         owner = f"EC2NodeClass {pool.node_class}"
         if sibling_pools:
-            owner += f" (also of {', '.join(sibling_pools)})"
+            owner += f" (also used by {', '.join(sibling_pools)})"
     return f"{_WORDING_BY_KIND[trait.kind].manifest_path} of {owner}"
 
 

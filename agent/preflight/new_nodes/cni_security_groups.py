@@ -188,8 +188,8 @@ def _check_direction(
     else:
         return None
     message = (
-        f"security groups block the pod network's tunnel from {sender.description} to {receiver.description}, "
-        "so their pods would look ready without reaching each other"
+        f"security groups block the pod network's tunnel from {sender.description} to {receiver.description}, so "
+        "their pods would be Ready but unable to reach each other"
     )
     return Finding(_CHECK, "warn", message, fix)
 

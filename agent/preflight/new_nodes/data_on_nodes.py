@@ -29,8 +29,8 @@ from agent.preflight.pod_inspection import RunningPod
 
 _CHECK: Final = "node-data"
 _HOST_PATH_ADVICE: Final = (
-    f"tie each to the node that has its data, by {names.HOSTNAME}; if a pod's own hostPath may be lost, annotate "
-    f'its workload {names.DISPOSABLE}: "true"'
+    f"pin each workload to the node that has its data, with {names.HOSTNAME}; if a pod's own hostPath may be lost, "
+    f'annotate its workload {names.DISPOSABLE}: "true"'
 )
 
 
@@ -54,10 +54,10 @@ def _check_storage_systems(context: CheckContext) -> Iterator[Finding]:
 
         message = (
             f"{storage.name} may put the only copy of a volume on a node of NodePool "
-            f"{format_name_list(affected_pools)}, so none of them is ever removed"
+            f"{format_name_list(affected_pools)}, so these nodes are never removed"
         )
         fix = (
-            f'{storage.keep_off_advice}; then add the annotation {names.DISPOSABLE}: "true" to the pools\' '
+            f'{storage.keep_off_advice}; then add the annotation {names.DISPOSABLE}: "true" to the NodePools\' '
             "spec.template.metadata"
         )
         yield Finding(_CHECK, "warn", message, fix)
@@ -74,12 +74,12 @@ def _check_host_paths(context: CheckContext) -> Iterator[Finding]:
         return
     workloads = format_name_list(pod.workload for pod in pods)
     message = (
-        f"pods of {workloads} keep data in a hostPath, and nothing ties them to its "
-        "node. On a node of Joinery's they would start without their files, and keep that node for ever"
+        f"pods of {workloads} store data in a hostPath, but are not pinned to its node. On a Joinery node they would "
+        "start without their files, and block that node's removal forever"
     )
     summary = (
-        f"pods of {workloads} would lack their hostPath files on a new node, which then stays for ever; "
-        "set a nodeSelector"
+        f"pods of {workloads} would lack their hostPath files on a new node, which is then never removed; set a "
+        "nodeSelector"
     )
     yield Finding(_CHECK, "warn", message, _node_selector_advice(context, pods), FindingSummary(summary))
 

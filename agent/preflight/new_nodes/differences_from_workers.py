@@ -57,7 +57,7 @@ def check_reservations(context: CheckContext) -> Iterator[Finding]:
     message = f"{format_node_classes(class_names)} reserves no memory for the system, so a full node may hang"
     # With amiFamily Custom, the user's own script configures the kubelet.
     if custom_classes := [name for name in class_names if context.class_specs[name].family == "Custom"]:
-        message += f". The userData of {', '.join(custom_classes)} must also give the reserve to the kubelet"
+        message += f". The userData of {', '.join(custom_classes)} must also pass the reservation to the kubelet"
     fix = f'set spec.kubelet.systemReserved: {{"memory": "{SYSTEM_MEMORY_MIB}Mi"}}, which replaces its nodes'
     yield Finding("reserved", "warn", message, fix)
 
@@ -87,8 +87,8 @@ def _compare_reservations_with_workers(
         return None
 
     message = (
-        f"your workers keep {worker_cpu_milli}m of CPU and {worker_memory_mib}Mi from pods, "
-        f"and {format_node_classes(class_names)} does not"
+        f"your workers reserve {worker_cpu_milli}m of CPU and {worker_memory_mib}Mi of memory, but "
+        f"{format_node_classes(class_names)} reserves less"
     )
     # The kubelet adds its eviction threshold to what is reserved.
     advised_memory_mib = max(SYSTEM_MEMORY_MIB, worker_memory_mib - _DEFAULT_EVICTION_MIB)
@@ -125,7 +125,9 @@ def check_registries(context: CheckContext) -> Iterator[Finding]:
         unconfigured = format_name_list(registry for registry in registries if registry not in script)
         if not unconfigured:
             continue
-        message = f"pods pull from {unconfigured}, and {format_node_classes([name])} has no CA or plain HTTP for that"
+        message = (
+            f"pods pull from {unconfigured}, and {format_node_classes([name])} configures no CA or plain HTTP for it"
+        )
         fix = (
             "if the workers' containerd has one, write /etc/containerd/certs.d/REGISTRY/hosts.toml in "
             "spec.userData; to see whether it is needed: `joinery try NODEPOOL --pull IMAGE`"
@@ -171,10 +173,10 @@ def check_security_groups(context: CheckContext) -> Iterator[Finding]:
         tagged_count = len(tagged_ids.intersection(group_ids))
         if tagged_count != 1:
             message = (
-                f"{tagged_count} of the {len(group_ids)} security groups of {format_node_classes([name])} "
-                f"have the tag {CLUSTER_TAG_PREFIX}NAME, so with such a node no Service gets a load balancer"
+                f"{tagged_count} of the {len(group_ids)} security groups of {format_node_classes([name])} have the "
+                f"tag {CLUSTER_TAG_PREFIX}NAME, so no Service gets a load balancer while such a node exists"
             )
-            yield Finding("security-groups", "warn", message, "let exactly one of them have that tag")
+            yield Finding("security-groups", "warn", message, "put that tag on exactly one of them")
 
 
 def _has_load_balancer_controller(context: CheckContext) -> bool:

@@ -51,7 +51,7 @@ def check_ecr(context: CheckContext) -> Iterator[Finding]:
     if custom_classes:
         classes = format_node_classes(custom_classes)
         message = f"{usage_prefix}Joinery cannot install the credential provider on nodes of {classes}"
-        fix = "see that their image has it; to pull an image: `joinery try NODEPOOL`"
+        fix = "make sure that their AMI has it; to test a pull: `joinery try NODEPOOL`"
         yield Finding("ecr", "unknown", message, fix)
 
     roles = {role for name, role in context.node_roles.items() if name in specs}
@@ -78,7 +78,7 @@ def _check_pull_permissions(context: CheckContext, role: str, class_names: list[
                 denied_actions.append(action)
     except AwsError as error:
         message = f"whether nodes of {classes} may pull from ECR could not be checked: {error}"
-        return Finding("ecr", "unknown", message, f"to pull an image: `joinery try NODEPOOL`; if that fails, {fix}")
+        return Finding("ecr", "unknown", message, f"to test a pull: `joinery try NODEPOOL`; if that fails, {fix}")
 
     if denied_actions:
         message = f"nodes of {classes} cannot pull from ECR with their role: {denied_actions[0]} is not allowed"

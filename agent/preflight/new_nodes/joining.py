@@ -64,7 +64,7 @@ def check_discovery(context: CheckContext) -> Iterator[Finding]:
         with context.api.anonymous() as anonymous_api:
             anonymous_api.get(api_paths.config_maps("kube-public", "cluster-info"))
     except NotFound:
-        message = "the ConfigMap kube-public/cluster-info is missing: no machine can join"
+        message = "the ConfigMap kube-public/cluster-info is missing: no instance can join"
         yield Finding("discovery", "fail", message, "on a control-plane node: kubeadm init phase bootstrap-token")
     except Denied as error:
         yield _anonymous_access_denied_finding(context, error)
@@ -81,7 +81,7 @@ def _anonymous_access_denied_finding(context: CheckContext, error: Denied) -> Fi
         name for name, spec in context.class_specs.items() if calls_kubeadm_join(whole_text(spec.user_data or ""))
     ]
     if not class_names:
-        return Finding("discovery", "ok", "nodes can join although the API server refuses anonymous requests")
+        return Finding("discovery", "ok", "nodes can join although the API server rejects anonymous requests")
     message = (
         f"the userData of EC2NodeClass {', '.join(class_names)} calls kubeadm join, which cannot read "
         f"kube-public/cluster-info without credentials (HTTP {error.status})"
@@ -104,7 +104,7 @@ def check_endpoint(context: CheckContext) -> Iterator[Finding]:
     host = host.strip("[]")  # an IPv6 address is in brackets
     if _is_loopback(host) and not _is_sandbox(context):
         fix = "set apiServerEndpoint, or kubeadm's controlPlaneEndpoint, to an address that nodes can reach"
-        yield Finding("endpoint", "fail", f"nodes would join at {facts.endpoint}, which is their own address", fix)
+        yield Finding("endpoint", "fail", f"nodes would join at {facts.endpoint}, which is a loopback address", fix)
         return
     if facts.endpoint_address:  # set only if the endpoint's name is in this host's /etc/hosts
         yield from _hosts_file_findings(context)
@@ -118,7 +118,7 @@ def check_endpoint(context: CheckContext) -> Iterator[Finding]:
         yield Finding("endpoint", "fail", f"{facts.endpoint}: {error.verify_message}", fix)
     except OSError as error:
         fix = "open the port from the nodes' security group, or set apiServerEndpoint"
-        yield Finding("endpoint", "fail", f"{facts.endpoint} cannot be reached from this machine: {error}", fix)
+        yield Finding("endpoint", "fail", f"{facts.endpoint} cannot be reached from this host: {error}", fix)
     else:
         yield Finding("endpoint", "ok", f"nodes join at {facts.endpoint}, whose certificate is signed by the pinned CA")
 
@@ -129,13 +129,13 @@ def _hosts_file_findings(context: CheckContext) -> Iterator[Finding]:
     Joinery's join script normally adds that line, but the families Bottlerocket and Custom do not get it.
     """
     facts = context.facts
-    local_entry = f"this machine has {facts.host} in /etc/hosts, as {facts.endpoint_address}"
+    local_entry = f"this host has {facts.host} in /etc/hosts, as {facts.endpoint_address}"
     class_names = [name for name, spec in context.class_specs.items() if spec.family in {"Bottlerocket", "Custom"}]
     if not facts.hosts_line:  # the address is of no use elsewhere, such as a loopback address
-        fix = "unless DNS knows the name, give it this machine's private address there"
-        yield Finding("endpoint", "warn", f"{local_entry}, which is of no use to new nodes", fix)
+        fix = "unless DNS knows the name, map it to this host's private address in /etc/hosts"
+        yield Finding("endpoint", "warn", f"{local_entry}, which new nodes cannot use", fix)
     elif class_names:
-        fix = f"unless DNS knows the name, let its userData add: {facts.hosts_line}"
+        fix = f"unless DNS knows the name, add this line in its userData: {facts.hosts_line}"
         yield Finding("endpoint", "warn", f"{local_entry}, and nodes of {format_node_classes(class_names)} do not", fix)
 
 
@@ -162,7 +162,7 @@ def check_aws_identity(context: CheckContext) -> Iterator[Finding]:
         return
     skew_seconds = abs((context.clock() - parsedate_to_datetime(date_header)).total_seconds())
     if skew_seconds > _MAX_CLOCK_SKEW_SECONDS:
-        message = f"this machine's clock is {skew_seconds:.0f} s off AWS's"
+        message = f"this host's clock differs from AWS's by {skew_seconds:.0f} s"
         fix = "synchronize it with 169.254.169.123 (Amazon Time Sync), for example with chrony"
         yield Finding("aws", "warn", message, fix)
 
@@ -189,7 +189,7 @@ def check_published_token(context: CheckContext) -> Iterator[Finding]:
     if published_token.is_rotation_due(state):
         statements = statements_for("ssm:PutParameter", context)
         fix = f"start the daemon, or run: `joinery token rotate`; if that is denied: `{statements}`"
-        yield Finding("token", "warn", f"{message}; it should have been replaced by now", fix)
+        yield Finding("token", "warn", f"{message}; it should have been rotated by now", fix)
     else:
         yield Finding("token", "ok", message)
     yield _check_published_facts(context, ssm, policy.facts_parameter)
@@ -203,7 +203,7 @@ def _check_published_facts(context: CheckContext, ssm: Ssm, parameter_name: str)
         return Finding("token", "fail", message, "to write both: `joinery token rotate`")
     # The facts depend on this setting, whose value is not known on another computer than the daemon's host.
     if "apiServerEndpoint" in (context.withheld or ()):
-        return UntestedFinding("token", "unknown", f"only the daemon's machine knows the endpoint in {parameter_name}")
+        return UntestedFinding("token", "unknown", f"only the daemon's host knows the endpoint in {parameter_name}")
     if parameter.value != context.facts.text():
         message = f"{parameter_name} does not match the cluster"
         return Finding("token", "warn", message, "start the daemon, or run: `joinery token rotate`")

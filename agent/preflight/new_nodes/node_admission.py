@@ -29,7 +29,7 @@ def check_admission(context: CheckContext) -> Iterator[Finding]:
     """Report what the ``admission`` setting protects against. For ``attested``, also check that it works."""
     mode = context.settings.admission
     if mode == "token":
-        yield Finding(CHECK, "warn", "whoever has the token can join under any name", "set admission: attested")
+        yield Finding(CHECK, "warn", "anyone who has the token can join under any name", "set admission: attested")
     elif mode == "verified":
         message = "a stolen token can be used for instances that are just booting; admission: attested prevents that"
         yield Finding(CHECK, "ok", message)
@@ -46,10 +46,10 @@ def _check_attestation(context: CheckContext) -> Iterator[Finding]:
         raise  # this error does not mean that STS is unreachable
     except AwsError as error:
         fix = (
-            f"create the VPC endpoint com.amazonaws.{context.settings.region}.sts, "
-            "or set admission: verified until there is a way to STS"
+            f"create the VPC endpoint com.amazonaws.{context.settings.region}.sts, or set admission: verified until "
+            "STS is reachable"
         )
-        yield Finding(CHECK, "fail", f"no machine can join, since STS does not answer: {error}", fix)
+        yield Finding(CHECK, "fail", f"no instance can join, because STS does not respond: {error}", fix)
         return
 
     yield from _check_sts_endpoint(context, verifier)
@@ -62,8 +62,8 @@ def _coverage_finding(without_proof: list[str], *, attested_only: bool) -> Findi
     """Return the finding on who proves their identity. ``without_proof`` describes the exceptions."""
     if not without_proof:
         if attested_only:
-            return Finding(CHECK, "ok", "only machines that prove which instance they are can join")
-        message = "all machines prove which instance they are; with attestedOnly: true no other can join"
+            return Finding(CHECK, "ok", "only instances that prove their identity can join")
+        message = "all instances prove their identity; set attestedOnly: true to require that"
         return Finding(CHECK, "ok", message)
 
     exceptions = ", ".join(without_proof[:_MAX_NAMES_SHOWN])
@@ -71,15 +71,15 @@ def _coverage_finding(without_proof: list[str], *, attested_only: bool) -> Findi
         exceptions += f" and {len(without_proof) - _MAX_NAMES_SHOWN} more"
     if attested_only:
         fix = "set attestedOnly: false while you need them"
-        return Finding(CHECK, "fail", f"attestedOnly keeps out {exceptions}", fix)
-    return Finding(CHECK, "ok", f"machines prove which instance they are, except {exceptions}")
+        return Finding(CHECK, "fail", f"attestedOnly rejects {exceptions}", fix)
+    return Finding(CHECK, "ok", f"instances prove their identity, except {exceptions}")
 
 
 def _check_sts_endpoint(context: CheckContext, verifier: CallerVerifier) -> Iterator[Finding]:
     """Warn if the AWS client is configured for a special STS endpoint, which the verification cannot use."""
     configured_url = context.session.client("sts").meta.endpoint_url.rstrip("/")
     if configured_url not in {verifier.url.rstrip("/"), "https://sts.amazonaws.com"}:
-        message = f"proofs go to {verifier.host}, which machines sign, and not to {configured_url}"
+        message = f"identity proofs are sent to {verifier.host}, for which instances sign them, not to {configured_url}"
         fix = "if only FIPS or dual-stack endpoints may be used, set admission: verified"
         yield Finding(CHECK, "warn", message, fix)
 
@@ -93,9 +93,9 @@ def _check_profile_roles(context: CheckContext, verifier: CallerVerifier) -> Ite
     for profile in sorted(profiles):
         role = verifier.roles.of(profile)
         if role.name is None and profile not in context.settings.profile_roles:
-            problem = f"machines with instance profile {profile} are admitted only if their role has the same name"
+            problem = f"instances with instance profile {profile} are admitted only if their role has the same name"
             fix = f"name the role in the settings: profileRoles: {{{profile}: ROLE}}"
-            yield Finding(CHECK, "warn", f"{problem}, since IAM does not answer: {role.last_error}", fix)
+            yield Finding(CHECK, "warn", f"{problem}, because the IAM lookup failed: {role.last_error}", fix)
 
 
 def _classes_without_proof(context: CheckContext) -> Iterator[str]:

@@ -23,12 +23,12 @@ def check_workers(context: CheckContext) -> Iterator[Finding]:
     # ``context.workers`` has only those fixed nodes whose instance was found in EC2.
     if fixed_node_count and not context.workers:
         message = (
-            f"EC2 shows no instance for the cluster's {pluralize(fixed_node_count, 'node')}, "
-            "so the classes are not compared with them"
+            f"EC2 shows no instance for the cluster's {pluralize(fixed_node_count, 'node')}, so EC2NodeClasses are "
+            "not compared with them"
         )
-        yield Finding("workers", "unknown", message, "see that the setting region is theirs")
+        yield Finding("workers", "unknown", message, "make sure that the region setting matches their region")
     else:
-        message = f"the classes are compared with {pluralize(len(context.workers), 'node')} of your own"
+        message = f"EC2NodeClasses are compared with {pluralize(len(context.workers), 'fixed node')}"
         yield Finding("workers", "ok", message)
     yield from _check_ssh_keys(context)
 
@@ -52,7 +52,7 @@ def check_kubelet_fields(context: CheckContext) -> Iterator[Finding]:
         if first_minor_by_field:
             fields = ", ".join(f"{field} (from 1.{minor})" for field, minor in first_minor_by_field.items())
             message = f"{format_node_classes([name])}: a kubelet of {context.facts.minor} ignores {fields}"
-            yield Finding("kubelet-fields", "warn", message, "take that out of spec.kubelet, or upgrade Kubernetes")
+            yield Finding("kubelet-fields", "warn", message, "remove that from spec.kubelet, or upgrade Kubernetes")
 
 
 def check_other_approver(context: CheckContext) -> Iterator[Finding]:
@@ -68,7 +68,9 @@ def check_other_approver(context: CheckContext) -> Iterator[Finding]:
             f"{format_name_list(approvers)} denies the serving certificate of a node whose name it does not expect "
             f"or cannot resolve; kubectl logs and exec then fail on nodes of {format_node_classes(class_names)}"
         )
-        yield Finding("approver", "warn", message, "give it the variable SKIP_DENY_STEP=true, so that it only approves")
+        yield Finding(
+            "approver", "warn", message, "set its environment variable SKIP_DENY_STEP=true, so that it only approves"
+        )
 
 
 def _is_approver_that_denies(pod: RunningPod) -> bool:

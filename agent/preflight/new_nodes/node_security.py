@@ -103,7 +103,7 @@ def _check_api_server_flags(source: str, flags: Mapping[str, str], minor_version
         return Finding(check, "warn", message, "add NodeRestriction to the API server's --enable-admission-plugins")
     if "authorization-config" in flags:
         message = f"according to {source}, NodeRestriction is on, and a file lists the authorizers"
-        return Finding(check, "unknown", message, f"see that {flags['authorization-config']} has the type Node")
+        return Finding(check, "unknown", message, f"make sure that {flags['authorization-config']} lists the type Node")
     authorizers = flags.get("authorization-mode", "AlwaysAllow").split(",")  # the API server's own default
     if "Node" not in authorizers or "AlwaysAllow" in authorizers:
         message = f"according to {source}, the Node authorizer does not limit what kubelets read"
@@ -174,7 +174,7 @@ def check_trust_policies(context: CheckContext) -> Iterator[Finding]:
                     f"role {role['RoleName']} can also be assumed by {', '.join(principals)}, "
                     "who can then read the token and join as any instance that has this role and no Node yet"
                 )
-                yield Finding(check, "warn", message, "let its trust policy name only the service ec2.amazonaws.com")
+                yield Finding(check, "warn", message, "restrict its trust policy to the service ec2.amazonaws.com")
             else:
                 yield Finding(check, "ok", f"only EC2 may assume role {role['RoleName']}")
 
@@ -245,8 +245,8 @@ def check_hop_limits(context: CheckContext) -> Iterator[Finding]:
         yield from problems
     elif checked_count:
         message = (
-            "only pods with hostNetwork can use an instance's role "
-            f"(classes and fixed machines checked: {checked_count})"
+            "only pods with hostNetwork can use an instance's role (EC2NodeClasses and fixed instances checked: "
+            f"{checked_count})"
         )
         yield Finding("hop-limit", "ok", message)
     else:
@@ -302,7 +302,7 @@ def _instance_exposure_warnings(
     ids_by_exposure: dict[str, list[str]] = {}
     for instance_id, access in sorted(access_by_instance.items()):
         if unsafe_option := describe_imds_exposure(access.endpoint, access.tokens, access.hop_limit):
-            gain = "has the daemon's AWS rights" if access.has_daemon_role else "can read the token"
+            gain = "has the daemon's AWS permissions" if access.has_daemon_role else "can read the token"
             ids_by_exposure.setdefault(f"{unsafe_option}: every pod there {gain}", []).append(instance_id)
 
     for exposure, ids in ids_by_exposure.items():
@@ -318,7 +318,7 @@ def _instance_advice(context: CheckContext, instance_ids: Sequence[str], pods_us
     ebs_workers = [node for node in find_workers_where_driver_needs_imds(context) if node.instance in instance_ids]
     if ebs_workers:
         patch_command = format_node_patch_command(context, ebs_workers)
-        return f"leave it until the EBS driver can do without the metadata service: {patch_command}"
+        return f"do not change it until the EBS driver no longer needs the metadata service: {patch_command}"
 
     node_by_instance = {node.instance: node.node for node in context.workers}
     node_names = {node_by_instance.get(instance_id) for instance_id in instance_ids}
@@ -338,7 +338,7 @@ def _instance_advice(context: CheckContext, instance_ids: Sequence[str], pods_us
 
 def _credentials_first_advice(pods_using_role: Sequence[RunningPod]) -> str:
     workloads = format_name_list(pod.workload for pod in pods_using_role)
-    return f"leave it until the pods of {workloads} have hostNetwork or AWS credentials of their own"
+    return f"do not change it until the pods of {workloads} have hostNetwork or AWS credentials of their own"
 
 
 def _list_possible_aws_callers(pods: Iterable[RunningPod]) -> str:

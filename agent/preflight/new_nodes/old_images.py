@@ -55,4 +55,4 @@ def check_image_ages(context: CheckContext, now: datetime | None = None) -> Iter
 def _describe_age(months_by_class: dict[str, int]) -> str:
     """Return one message for all these classes, with the age that all of them have reached."""
     classes = format_node_classes(months_by_class)
-    return f"the image of {classes} is {min(months_by_class.values())} months old, and so is its kernel"
+    return f"the AMI of {classes}, including its kernel, is {min(months_by_class.values())} months old"

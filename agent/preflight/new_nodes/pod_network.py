@@ -95,7 +95,7 @@ def check_source_dest_check(context: CheckContext) -> Iterator[Finding]:
 def _dropped_packets_warning(context: CheckContext, direct_routing: str, class_names: list[str]) -> Finding:
     """Return the warning for classes that leave the source/destination check on despite direct routing."""
     if any(not worker.source_dest_check for worker in context.workers):
-        comparison = "which your workers have off"
+        comparison = "but off on your workers"
     elif context.workers:
         comparison = "as it is on your workers"
     else:
@@ -126,16 +126,16 @@ def _check_permission_to_turn_off(context: CheckContext, class_names: list[str])
     instance_id = iam_simulation.ANY_INSTANCE
     instance_arn = f"arn:{context.partition}:ec2:{context.settings.region}:{context.account}:instance/{instance_id}"
     classes = format_node_classes(class_names)
-    consequence = f"nodes of {classes} take no pods until the daemon has turned their source/destination check off"
+    consequence = f"nodes of {classes} accept no pods until the daemon has turned their source/destination check off"
     try:
         role = iam_simulation.caller_role_arn(context)
         is_allowed = iam_simulation.is_allowed(context, role, _MODIFY_INSTANCE, instance_arn, condition_values)
     except AwsError as error:
-        message = f"{consequence}; whether it may could not be checked: {error}"
+        message = f"{consequence}; its permission to do so could not be checked: {error}"
         return Finding(_SOURCE_CHECK, "unknown", message, "`joinery try NODEPOOL`")
     if is_allowed:
         return Finding(_SOURCE_CHECK, "ok", f"the daemon may turn the source/destination check off for {classes}")
-    fix = f"add to this machine's role: `{statements_for(_MODIFY_INSTANCE, context)}`"
+    fix = f"add to this host's role: `{statements_for(_MODIFY_INSTANCE, context)}`"
     return Finding(_SOURCE_CHECK, "fail", f"{consequence}, and {_MODIFY_INSTANCE} is not allowed", fix)
 
 
@@ -240,8 +240,8 @@ def check_vpc_addresses(context: CheckContext) -> Iterator[Finding]:
     class_names = [name for name, spec in context.class_specs.items() if _has_unprepared_image(spec)]
     if class_names:
         message = (
-            f"the plain images of {format_node_classes(class_names)} are not prepared for {network}: "
-            "their pods can lose the network on nodes that look ready"
+            f"the base images of {format_node_classes(class_names)} are not prepared for {network}: their pods can "
+            "lose connectivity on nodes that are Ready"
         )
         fix = (
             "select an image of your own that is prepared for it; "
@@ -269,8 +269,8 @@ def check_pod_addresses(context: CheckContext) -> Iterator[Finding]:
     if class_names:
         max_pods = context.facts.kubelet.get("maxPods") or DEFAULT_MAX_PODS
         message = (
-            f"nodes of {format_node_classes(class_names)} take {max_pods} pods, "
-            "but the Amazon VPC CNI has addresses for fewer on small instance types, such as 17 on a t3.medium"
+            f"nodes of {format_node_classes(class_names)} accept {max_pods} pods, but the Amazon VPC CNI has "
+            "addresses for fewer on small instance types, such as 17 on a t3.medium"
         )
         yield Finding("pod-addresses", "warn", message, f'set spec.kubelet.maxPods: "{_MAX_PODS_EXPRESSION}"')
 
@@ -295,7 +295,7 @@ def check_local_api_address(context: CheckContext) -> Iterator[Finding]:
 
     expectation = f"kube-proxy looks for the API server at {facts.local_api_address}"
     if forwarded_by_user:
-        message = f"{expectation}, which is left to the userData of {format_node_classes(forwarded_by_user)}"
+        message = f"{expectation}, which the userData of {format_node_classes(forwarded_by_user)} must serve"
         yield Finding(check, "unknown", message, "`joinery try NODEPOOL`")
     if forwarded_by_joinery:
         classes = format_node_classes(forwarded_by_joinery)

@@ -84,7 +84,7 @@ def _check_client(context: CheckContext, client: _StorageClient, dependents: lis
 
     for (level, fix), class_names in classes_by_result.items():
         classes = format_node_classes(class_names)
-        message = f"{dependents[0]} needs an {client.name} client on its node, and {classes} sets up none"
+        message = f"{dependents[0]} needs an {client.name} client on its node, and {classes} does not install one"
         yield Finding("storage", level, message, fix)
 
 

@@ -77,7 +77,9 @@ def test_only_the_subnets_of_the_workers_and_of_stored_classes_are_allowed(clust
     assert allowed() == [ZONE_A, ZONE_C]
     cluster.change_class({"subnetSelectorTerms": [{"tags": {"no": "such"}}]})
     assert allowed() == [ZONE_A]
-    assert f"the policies have no rights for EC2NodeClass {CLASS}: " in import_node(tmp_path, "--iam", "shell").stderr
+    assert (
+        f"the policies have no permissions for EC2NodeClass {CLASS}: " in import_node(tmp_path, "--iam", "shell").stderr
+    )
 
 
 def test_permissions_for_unused_features_are_not_granted(cluster: Cluster, tmp_path: Path) -> None:

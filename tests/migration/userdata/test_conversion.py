@@ -189,9 +189,9 @@ def test_labels_taints_and_settings_are_imported_from_anywhere_in_user_data(user
     ("body", "words"),
     [
         ('echo "--node-labels=zone=$(cat /z)" >>/etc/default/kubelet', ("line 2", "`zone=$(cat /z)`", "known at boot")),
-        ("echo --register-with-taints=gpu:Never >>/etc/default/kubelet", ("line 2", "`gpu:Never`", "will take pods")),
+        ("echo --register-with-taints=gpu:Never >>/etc/default/kubelet", ("line 2", "`gpu:Never`", "will accept pods")),
         ("A=a\n[ -e /gpu ] && A=b\necho --node-labels=t=$A >f", ("line 4", "`t=$A`")),
-        ("if [ -e /gpu ]; then\n echo --register-with-taints=gpu:NoSchedule >f\nfi", ("line 3", "under a condition")),
+        ("if [ -e /gpu ]; then\n echo --register-with-taints=gpu:NoSchedule >f\nfi", ("line 3", "runs conditionally")),
         ("echo --max-pods=$N >f", ("line 2", "--max-pods=$N")),
         ("echo --kube-reserved=gpu=1 >f", ("line 2", "kubeReserved", "cannot be read")),
         ("yq -i '.maxPods = 200' /var/lib/kubelet/config.yaml", ("line 2", "yq -i", "not understood")),
@@ -203,7 +203,7 @@ def test_labels_taints_and_settings_are_imported_from_anywhere_in_user_data(user
         ("NODE_LABELS=a=b /opt/bootstrap", ("line 2", "NODE_LABELS=a=b", "not understood")),
         ("kubectl label node $(hostname) zone=$ZONE", ("line 2", "zone=$ZONE")),
         (f"{JOIN} --control-plane", ("control-plane nodes",)),
-        (f"{JOIN}\nif then ((", ("not understood",)),
+        (f"{JOIN}\nif then ((", ("could not be parsed",)),
     ],
 )
 def test_unrecognized_content_is_quoted_with_its_location(body: str, words: tuple[str, ...]) -> None:

@@ -46,7 +46,7 @@ def _pool(name: str, cpu_milli: int | None, capacity_type: str = "on-demand") ->
 def test_nodepool_limits_above_the_account_quota_are_reported() -> None:
     found = compare_quota("on-demand", 32, [_pool("a", 20_000), _pool("b", 13_000)])
     assert found.level == "warn"
-    assert found.message == "32 vCPUs of on-demand instances; pools are limited to 33"
+    assert found.message == "32 vCPUs of on-demand instances; NodePools are limited to 33"
     assert "Service Quotas" in found.fix
 
 
@@ -59,7 +59,7 @@ def test_quota_too_full_for_one_more_node_is_reported() -> None:
     found = compare_quota("on-demand", 5, [_pool("a", 2_000)], used=4)
     assert (found.level, *found.message.split("; ")[:2]) == (
         "fail",
-        "there is no room for another node",
+        "another node would exceed the quota",
         "the quota is 5 vCPUs of on-demand instances, of which 4 are in use",
     )
     assert compare_quota("on-demand", 6, [_pool("a", 2_000)], used=4).level == "ok"

@@ -67,7 +67,7 @@ def test_new_group_label_and_taint_are_reported_with_an_edit_until_the_nodepool_
         assert f"{{id: {group}}} into spec.securityGroupSelectorTerms of EC2NodeClass workers" in said
         assert "tier: '1' into spec.template.metadata.labels of NodePool workers" in said
         assert "{key: db, value: 'true', effect: NoSchedule} into spec.template.spec.taints" in said
-        assert "already makes" not in said
+        assert "already launches" not in said
     groups = [{"id": one} for one in (team.cluster.world.group, group)]
     team.api.merge_patch(CLASS, {"spec": {"securityGroupSelectorTerms": groups}})
     team.api.merge_patch(
@@ -96,7 +96,7 @@ def test_removed_label_is_reported_once_no_worker_has_it_but_not_for_deleted_wor
     team.label("a", team=None)
     assert not team.told()
     team.label("b", team=None)
-    assert "take the label team=shop out of spec.template.metadata.labels" in team.told()
+    assert "remove the label team=shop from spec.template.metadata.labels" in team.told()
 
     for node in "ab":
         team.api.delete(api_paths.nodes(node))

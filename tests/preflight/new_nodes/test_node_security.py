@@ -143,5 +143,5 @@ def test_control_plane_whose_pods_have_the_daemons_permissions_is_reported(
 
     [found] = node_security.check_hop_limits(with_class(site))
 
-    assert found.message == f"instance {name} has the hop limit 2: every pod there has the daemon's AWS rights"
+    assert found.message == f"instance {name} has the hop limit 2: every pod there has the daemon's AWS permissions"
     assert f"--instance-id {name}" in found.fix

@@ -23,7 +23,7 @@ def test_a_pinned_image_is_named_with_the_command_once_it_is_three_months_old(si
 
     assert not found(site, 0)
     [finding] = found(site, 60)
-    assert finding.message == "the image of EC2NodeClass default is 4 months old, and so is its kernel"
+    assert finding.message == "the AMI of EC2NodeClass default, including its kernel, is 4 months old"
     assert finding.fix.endswith("`joinery ami bump default`")
 
 

@@ -48,7 +48,7 @@ def test_what_the_workers_reserve_is_named_until_the_class_reserves_it(cluster: 
         assert not found(cluster, "reserved"), "only what all of them keep"
         cluster.api.merge_patch(api_paths.status(api_paths.nodes(name)), {"status": status})
     [finding] = found(cluster, "reserved")
-    assert finding.message.startswith("your workers keep 300m of CPU and 1500Mi from pods")
+    assert finding.message.startswith("your workers reserve 300m of CPU and 1500Mi of memory")
     cluster.change_class({"kubelet": {"systemReserved": json.loads(finding.fix.partition(": ")[2])}})
     assert not found(cluster, "reserved")
 
@@ -141,7 +141,7 @@ def test_warning_is_one_line_with_its_consequence_and_only_verbose_shows_the_fix
     show_findings(findings, verbose=False)
     line, *_, last = capsys.readouterr().out.splitlines()
     assert line.startswith("warn: requests: without memory requests, ")
-    assert line.endswith("kube-system/argocd may get far too small nodes")
+    assert line.endswith("kube-system/argocd may get nodes that are far too small")
     assert "-v shows" in last
 
     show_findings(findings, verbose=True)
@@ -219,7 +219,7 @@ def test_loopback_api_endpoint_fails_the_check_unless_ec2_is_on_loopback_too(
     assert [finding.level for finding in check_endpoint(site)] == ["ok"]
     monkeypatch.setenv("AWS_ENDPOINT_URL", "https://ec2.invalid")  # the check only reads this address
     [finding] = check_endpoint(dataclasses.replace(site, session=AwsSession(REGION)))
-    assert (finding.level, "which is their own address" in finding.message) == ("fail", True)
+    assert (finding.level, "which is a loopback address" in finding.message) == ("fail", True)
 
 
 def test_backup_job_with_a_host_path_is_reported_unless_pinned_to_a_node(cluster: Cluster) -> None:
@@ -233,7 +233,7 @@ def test_backup_job_with_a_host_path_is_reported_unless_pinned_to_a_node(cluster
         )
         cluster.api.merge_patch(api_paths.status(api_paths.pods("default", name)), {"status": {"phase": "Succeeded"}})
     [finding] = found(cluster, "node-data")
-    assert finding.message.startswith("pods of default/free keep data in a hostPath")
+    assert finding.message.startswith("pods of default/free store data in a hostPath")
 
 
 def test_fixed_nodes_without_a_zone_are_named_once_a_pod_spreads_by_zone(cluster: Cluster) -> None:

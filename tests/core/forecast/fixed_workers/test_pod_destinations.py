@@ -90,8 +90,8 @@ def test_data_that_may_be_on_a_node_causes_a_caution():
         volume_claims=(PersistentVolumeClaim(meta("data", namespace="default"), "disk", phase="Bound"),),
     )
     guarded, unused, _ = find_removal_warnings(world, {"old-1"}, (), None)
-    assert guarded.startswith("old-1: PodDisruptionBudget default/manager may guard the only copy of a volume")
-    assert unused.endswith("has the data of PersistentVolumeClaim default/data; look for /mnt/data on these")
+    assert guarded.startswith("old-1: PodDisruptionBudget default/manager may protect the only copy of a volume")
+    assert unused.endswith("has the data of PersistentVolumeClaim default/data; look for /mnt/data on these nodes")
 
 
 def test_local_data_is_reported_with_the_command_that_marks_it_as_disposable():
