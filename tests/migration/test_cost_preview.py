@@ -433,7 +433,7 @@ def test_replace_names_a_single_stateful_set_and_its_data_in_an_empty_dir(cluste
     held = CliRunner().invoke(root, ["replace", "--dry-run", "a", *where], catch_exceptions=False)
     assert held.stdout.startswith("node a: no pod moves\nnothing was changed\n")
     cluster.api.merge_patch(api_paths.nodes("a"), {"metadata": {"labels": {names.REPLACE_LABEL: ""}}})
-    assert "data of StatefulSet default/queue, at its next move" in dry_replace(tmp_path, "a")
+    assert "data of StatefulSet default/queue, at its next eviction" in dry_replace(tmp_path, "a")
     cluster.api.merge_patch(api_paths.nodes("a"), {"metadata": {"labels": {names.REPLACE_LABEL: None}}})
     cluster.api.merge_patch(api_paths.pods("default", "queue-0"), GIVEN_UP)
     assert "a move would interrupt StatefulSet default/queue" in dry_replace(tmp_path, "a")

@@ -64,7 +64,7 @@ def test_node_with_operator_pods_is_drained_and_undo_uncordons_it(tmp_path, has_
         said = sandbox.joinery("replace", OLD, "--settings", str(sandbox.settings))
         assert f"node {OLD} is empty" in said
         assert has_daemon or f"pod default/web evicted from node {OLD}\n" in said
-        told = f"evicted from node {OLD} (Replaced): joinery replace empties node {OLD}".encode()
+        told = f"evicted from node {OLD} (Replaced): joinery replace drains node {OLD}".encode()
         wait_until("two Events", lambda: sandbox.api.get(api_paths.core_events("default")).count(told) == 2)
         assert pods_on(sandbox, OLD).keys() == {"instance-manager"}
         node = json.loads(sandbox.api.get(api_paths.nodes(OLD)))
@@ -194,7 +194,7 @@ def test_node_is_not_reported_empty_until_its_replacement_pod_runs(tmp_path):
         done = subprocess.run(command, env=sandbox.environment, capture_output=True, text=True, check=False)
         assert done.returncode == 1
         assert re.search(
-            r"no more pods of ReplicaSet default/web are moved[\s\S]*Do not terminate the instances", done.stdout
+            r"no more pods of ReplicaSet default/web are evicted[\s\S]*Do not terminate the instances", done.stdout
         )
         assert (
             json.loads(sandbox.api.get(api_paths.nodes(node)))["metadata"]["labels"][names.REPLACE_LABEL]
@@ -222,7 +222,7 @@ def test_replace_reports_that_the_quota_blocks_the_new_node(tmp_path):
         where = ("--settings", str(sandbox.settings), "--kubeconfig", str(sandbox.kubeconfig))
         command = [*JOINERY_COMMAND, "replace", OLD, *where]
         with subprocess.Popen(command, env=sandbox.environment, stdout=subprocess.PIPE, text=True) as running:
-            said = next((line for line in running.stdout if "has no other place" in line), "")
+            said = next((line for line in running.stdout if "has no other node to run on" in line), "")
             running.kill()
         assert "the account's vCPU quota is used up (VcpuLimitExceeded)" in said
         assert "spec.limits" not in said

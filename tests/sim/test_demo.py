@@ -59,7 +59,7 @@ def test_demo_succeeds_and_narrates_each_step(server: Server, tmp_path: Path) ->
     assert re.search(r"joinery drains: node \S+ (is|has been) empty", said)
     # Which of the two happens depends on the node that may be disrupted first.
     small_nodes_go = "fit on the remaining nodes, which saves" in said and "they run on one node" in said
-    largest_is_replaced = "replaced by 1 new node for $0.0520/h" in said and "they run on 3 nodes" in said
+    largest_is_replaced = "replaced by 1 new node at $0.0520/h" in said and "they run on 3 nodes" in said
     assert small_nodes_go or largest_is_replaced, said
     assert "phase=" not in said
     assert " waits: " not in said
@@ -88,7 +88,7 @@ class LargeNodeFirst(DemoRunner):
 def test_demo_also_succeeds_if_the_large_node_is_replaced(server: Server, tmp_path: Path) -> None:
     ended_well, said = told(tmp_path, server, script(), LargeNodeFirst)
     assert ended_well, said
-    assert "a node for $0.2080/h is replaced by 1 new node for $0.0520/h" in said
+    assert "a node at $0.2080/h is replaced by 1 new node at $0.0520/h" in said
     assert "they run on 3 nodes for $0.2080 an hour instead of $0.3640" in said
 
 

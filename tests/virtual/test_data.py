@@ -308,7 +308,7 @@ def test_data_lost_to_ec2_is_reported_once_per_node_and_scratch_space_never(has_
         troubles = problems_needing_attention(team.world.processes[-1].status())
         told = sorted(played.nodes[one.name] for one in troubles if one.code == "DataLost")
         assert told == sorted(name for name in played.nodes.values() if name in named(IN_PODS, ON_DISKS))
-        assert "what Deployment default/redis kept without a volume is lost" in played.told()
+        assert "the data that Deployment default/redis kept outside a volume is lost" in played.told()
         assert len(cloud.left_disks) == sum(app.replicas for app, _ in ON_DISKS)
 
 

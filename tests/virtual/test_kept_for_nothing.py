@@ -70,7 +70,9 @@ def test_repair_is_announced_only_if_disruption_budgets_allow_it(team, budget, i
     team.run(45 * MINUTE)
 
     first = team.chat.lines[0]
-    assert (node not in team.nodes()) == ("repair is due" in first) == ("lets no node go" not in first) == is_repaired
+    assert (
+        (node not in team.nodes()) == ("repair is due" in first) == ("allows no disruption" not in first) == is_repaired
+    )
 
 
 def test_repair_is_not_announced_if_the_circuit_breaker_will_block_it(team):
@@ -97,4 +99,4 @@ def test_consolidation_is_not_repeated_after_scheduler_rejects_the_target_node(t
 
     [node] = team.nodes()
     assert len(team.evictions(0)) == len(team.nodes_of("web")) == 2
-    assert "refused by the scheduler" in team.what_keeps(node)
+    assert "unschedulable despite free capacity" in team.what_keeps(node)

@@ -353,7 +353,7 @@ def printed(team: Site, case: Case) -> set[tuple[tuple[str, frozenset[SuggestedE
         assert "default/app" in staying.by_cause[case.cause]
         advice = {key: one.message for one, keys in staying.by_advice.items() for key in keys}
         sources.append({key.removeprefix("default/"): clause for key, clause in advice.items()})
-        first_hold = team.what_keeps(*team.nodes()).partition("something else keeps the node too")[0]
+        first_hold = team.what_keeps(*team.nodes()).partition("something else also blocks removal")[0]
         sources.append({"app": first_hold.partition("to let consolidation move the pod, ")[2]})
     offers = set()
     for source in sources:

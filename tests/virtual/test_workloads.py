@@ -157,7 +157,7 @@ def test_allow_downtime_does_not_evict_a_pod_with_data_until_it_is_marked_dispos
         make_old(team)
         team.annotate_pool({names.ALLOW_DOWNTIME: "true"})
         assert (answer(team).on_consolidation.outcome, observed(team, saving)) == (STAYS, STAYS)
-        assert "may hold data" in team.what_keeps(*team.nodes())
+        assert "may have data" in team.what_keeps(*team.nodes())
 
         [pod] = team.controllers.pods_of("app")
         team.cluster.change(path_of(PODS, pod), {"metadata": {"annotations": DISPOSABLE}})

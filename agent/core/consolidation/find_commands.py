@@ -347,10 +347,10 @@ class ConsolidationSearch(ConsolidationStrategy):
         """Return the part of the message that says whether the node's pods fit elsewhere. It ends in a conjunction."""
         if candidate.claim.name in self._drainable_claims:
             return "its pods would fit on other nodes, but"
-        other_nodes = "the nodes that may take pods now" if self._inputs.excluded_nodes else "the other nodes"
+        other_nodes = "the nodes that accept pods now" if self._inputs.excluded_nodes else "the other nodes"
         if replica := self._first_barred_replica([candidate]):
-            return f"{other_nodes} have no room for its pods or have the other replicas of pod {replica}, and"
-        return f"{other_nodes} have no room for its pods, and"
+            return f"{other_nodes} lack free capacity for its pods or run the other replicas of pod {replica}, and"
+        return f"{other_nodes} lack free capacity for its pods, and"
 
     def _describe_objection(self, candidate: Candidate) -> str:
         """Return the objection recorded for the node. If it was never tried, return what the estimates say."""
@@ -375,7 +375,7 @@ class ConsolidationSearch(ConsolidationStrategy):
             return objection
         return (
             f"saving ${saving / 1e9:.4f}/h was not tried, "
-            f"because the {_MAX_SINGLE_NODE_TRIES} most promising nodes had to stay"
+            f"because the {_MAX_SINGLE_NODE_TRIES} most promising nodes could not be removed"
         )
 
 
@@ -390,7 +390,7 @@ def _restriction_message(candidate: Candidate, forgone_command: ConsolidationCom
     if replica:
         purpose = f"so that the replicas of pod {replica} stay on two nodes"
     else:
-        purpose = "for what pods prefer and have now"
+        purpose = "so that pods' scheduling preferences are still met"
     return (
         f"it costs ${candidate.price / 1e9:.4f}/h and is kept {purpose}; "
         f"without {removed}, ${saved_dollars:.4f}/h would be saved"

@@ -124,7 +124,7 @@ def _node_warning(
     node = candidate.node
     if dead_node is not None and dead_node.warn_at <= cluster.snapshot.now:
         cause = dead_node.data_blocker.message
-        message = f"node {node.name} is not ready. Fix its machine: it is not replaced, because {cause}"
+        message = f"node {node.name} is not ready. Fix its instance: the node is not replaced, because {cause}"
     else:
         message = _urgent_message(cluster, candidate, blocked)
     if message:
@@ -162,7 +162,7 @@ def _urgent_message(cluster: ClusterState, candidate: Candidate, blocked: Sequen
         if deadline is not None:
             when = f" before {deadline.astimezone(UTC):%Y-%m-%d %H:%M} UTC, when EC2 may stop it with all its pods"
         cause = _describe_with_fix(cluster, candidate, entry)
-        return f"node {entry.node} should go ({entry.reason}){when}, but {cause}"
+        return f"node {entry.node} should be removed ({entry.reason}){when}, but {cause}"
     return ""
 
 
@@ -237,7 +237,7 @@ def _stalled_warning(cluster: ClusterState, candidate: Candidate, blocked: Seque
     if not causes:
         return None
 
-    state = f"is {due.reason} since {due.since.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+    state = f"has been {due.reason} since {due.since.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
     message = f"node {node.name} {state}, but {_describe_with_fix(cluster, candidate, causes[0])}"
     return _with_silencing_advice(Notice("Node", node.name, Reason("NodeKept", message), uid=node.meta.uid), due.reason)
 
@@ -363,11 +363,12 @@ def _describe_with_fix(cluster: ClusterState, candidate: Candidate, cause: Block
     object_kind, _, key = cause.blocker.partition(" ")
     namespace, _, name = key.partition("/")
     if cause.kind == BlockerKind.NO_CONTROLLER:
-        sentences.append(f"Delete it, or let it be evicted: {allow_eviction(namespace, name)}")
+        sentences.append(f"Delete the pod, or allow its eviction: {allow_eviction(namespace, name)}")
     elif cause.kind == BlockerKind.PDB and any(len(find_pdbs_of(cluster, pod)) > 1 for pod in candidate.pods):
         # The Eviction API rejects every pod that more than one PodDisruptionBudget selects.
         sentences.append(
-            f"Let only one budget select each pod. To list them: `kubectl get pdb -n {shell_quote(namespace)}`"
+            "Select each pod with only one PodDisruptionBudget. To list them: "
+            f"`kubectl get pdb -n {shell_quote(namespace)}`"
         )
     elif cause.kind == BlockerKind.PDB and object_kind == "PodDisruptionBudget":
         sentences += [_pdb_fix(cluster, pdb) for pdb in cluster.pdbs_by_namespace.get(namespace, ()) if pdb.key == key]
@@ -383,7 +384,7 @@ def _pdb_fix(cluster: ClusterState, pdb: PodDisruptionBudget) -> str:
     edits = edits_to_unblock_pdb(cluster, pdb)
     verb = "edit" if SuggestedEdit.RELAX_PDB in edits else "describe"
     command = f"kubectl {verb} pdb -n {shell_quote(pdb.meta.namespace, pdb.meta.name)}"
-    return f"To let the pod go, {format_fixes([edits])}: `{command}`"
+    return f"To allow the eviction, {format_fixes([edits])}: `{command}`"
 
 
 def _with_silencing_advice(warning: Notice, disruption_reason: ReasonCode) -> Notice:
@@ -398,7 +399,7 @@ def _with_silencing_advice(warning: Notice, disruption_reason: ReasonCode) -> No
 
 def silencing_advice(*node_names: str) -> str:
     """Return a sentence with the command that annotates the nodes do-not-disrupt, which ends their warnings."""
-    return f"To end only this warning: {protect_nodes(*node_names)}"
+    return f"To only silence this warning: {protect_nodes(*node_names)}"
 
 
 def _waste_warning(
@@ -414,7 +415,7 @@ def _waste_warning(
     title = (
         f"NodePool {pool.name} wastes about {format_monthly_price(wasted_per_hour)} on {pluralize(len(nodes), 'node')}"
     )
-    parts = [title, f"its kept nodes cost {format_monthly_price(sum(node.price for node in nodes))} in all"]
+    parts = [title, f"its blocked nodes cost {format_monthly_price(sum(node.price for node in nodes))} in total"]
 
     workloads = find_blocking_workloads(cluster, nodes[:_MAX_NODES_ANALYZED])
     parts += workloads.describe()
@@ -425,7 +426,7 @@ def _waste_warning(
     # Some blockers are not in the list of workloads, such as a volume that no pod uses. Show the worst node's.
     for candidate, blocker in blocked_nodes:
         if blocker.cause is None or blocker.kind is BlockerKind.WORK:
-            parts.append(f"node {candidate.node.name} stays: {blocker.message}")
+            parts.append(f"node {candidate.node.name} is not removed: {blocker.message}")
             break
 
     if waste.is_from_jobs:

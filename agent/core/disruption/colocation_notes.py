@@ -99,7 +99,10 @@ def _common_service(cluster: ClusterState, replicas: ColocatedReplicas) -> Servi
 def _build_note(cluster: ClusterState, replicas: ColocatedReplicas, service: Service, blocker: str) -> ColocationNote:
     service_name = f"{service.meta.namespace}/{service.meta.name}"
     title = describe_colocation(cluster, replicas)
-    parts = [f"{title}, so Service {service_name} is down if that node fails", f"Joinery moves none because {blocker}"]
+    parts = [
+        f"{title}, so Service {service_name} is down if that node fails",
+        f"Joinery does not separate them because {blocker}",
+    ]
     # A spread constraint would leave a replica Pending, or take it away from its data.
     if not any(_is_tied_to_node(cluster, pod) for pod in replicas.pods):
         parts.append(_spread_advice(cluster, replicas, service))

@@ -72,7 +72,7 @@ def _message(
     claims = [claim for claim, _ in blocked_nodes]
     prices = [price_of(cluster, claim) for claim in claims]
     cost = f", at ${sum(prices) / 1e9:.4f}/h" if all(prices) else ""  # an unknown price is 0
-    parts = [f"NodePool {pool.name} keeps {pluralize(len(claims), 'node')} while it is closed{cost}"]
+    parts = [f"NodePool {pool.name} keeps {pluralize(len(claims), 'node')} during its scheduled shutdown{cost}"]
 
     suspected_pods: list[Pod] = []
     for claim in claims:
@@ -85,11 +85,11 @@ def _message(
     already_described = {f"Pod {pod.key}" for pod in suspected_pods}
     for claim, blocker in blocked_nodes:
         if blocker.source not in already_described:
-            parts.append(f"node {claim.node_name} stays, because {blocker.message}")
+            parts.append(f"node {claim.node_name} is not removed, because {blocker.message}")
             break
 
     node_names = [str(claim.node_name) for claim in claims[:_MAX_NAMES_IN_MESSAGE]]
-    return f"{'; '.join(parts)}. To end only this warning: {protect_nodes(*node_names)}"
+    return f"{'; '.join(parts)}. To only silence this warning: {protect_nodes(*node_names)}"
 
 
 def _describe_suspected_data(cluster: ClusterState, pool: NodePool, pods: Sequence[Pod]) -> list[str]:
@@ -99,9 +99,9 @@ def _describe_suspected_data(cluster: ClusterState, pool: NodePool, pods: Sequen
     omitted = len(pod_by_workload) - len(shown)
     more = f" and {omitted} more" if omitted else ""
     workload_commands = mark_disposable_commands(cluster, (pod_by_workload[workload] for workload in shown))
-    pool_command = mark_disposable("nodepool", pool.name, destroys="their memory and files, at their next move")
+    pool_command = mark_disposable("nodepool", pool.name, destroys="their memory and files, at their next eviction")
     return [
-        f"{', '.join(map(str, shown))}{more} may hold data that a move would lose",
-        f"to give that up: {workload_commands}",
-        f"or, for all pods of the pool: {pool_command}",
+        f"{', '.join(map(str, shown))}{more} may have data that eviction would destroy",
+        f"to allow the loss of this data: {workload_commands}",
+        f"or, for all pods of the NodePool: {pool_command}",
     ]

@@ -66,7 +66,7 @@ def _is_exempt(cluster: ClusterState, node: Node, pod: Pod) -> bool:
 
 def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, node: Node) -> ReconcileResult:
     """Return this cycle's actions and cordon request for a node with data whose NodeClaim is deleted."""
-    not_drained = Reason(_REASON_CODE, f"node {node.name} is not drained, because data keeps it")
+    not_drained = Reason(_REASON_CODE, f"node {node.name} is not drained, because data blocks its removal")
     is_ordinary_drain_running = claim.condition("Drained") is not None and not is_drain_suspended(claim)
     if is_ordinary_drain_running:
         return suspend_drain_step(claim, not_drained, _REASON_CODE)

@@ -355,7 +355,7 @@ def _describe_lost_data(cluster: ClusterState, candidate: Candidate) -> str:
     # A volume that no user has marked as disposable is the greater loss.
     volume = min(volumes, key=lambda volume: volume.is_disposable)
     data = "disposable data" if volume.is_disposable else "data"
-    return f"; the {data} of {volume.owner} is lost with it"
+    return f"; the {data} of {volume.owner} is lost with the node"
 
 
 def _describe_work(cluster: ClusterState, candidate: Candidate, reason: ReasonCode) -> str:
@@ -377,11 +377,11 @@ def _describe_work(cluster: ClusterState, candidate: Candidate, reason: ReasonCo
         disruption.skips_graceful_drain or disruption.is_reclaimed or policy_of(reason).urgency is Urgency.REPAIR
     )
     if cannot_wait:
-        return f"; this cannot wait for work that cannot be repeated, such as pod {first_pod}"
+        return f"; the drain cannot wait for work that cannot be rerun, such as pod {first_pod}"
     limit = ""
     if (grace_seconds := candidate.claim.termination_grace_seconds) is not None:
         limit = f", for at most {format_duration(grace_seconds)} (terminationGracePeriod)"
-    return f"; work that cannot be repeated, such as pod {first_pod}, may finish first{limit}"
+    return f"; work that cannot be rerun, such as pod {first_pod}, may finish first{limit}"
 
 
 def pods_needing_no_node(cluster: ClusterState, node_name: NodeName) -> tuple[PodKey, ...]:

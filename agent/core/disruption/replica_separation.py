@@ -266,7 +266,7 @@ def _launch_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: 
             return Separation(_AwaitSecondNode(Placement(pod.key, claim=claim.name)))
         # The launch is over, and there is still no second node. Do not launch another at once.
         if backoffs.is_new_failure(last_failure, claim, None):
-            return back_off(f"NodeClaim {claim.name} was launched for one of them, and could not take it")
+            return back_off(f"NodeClaim {claim.name} was launched for one of them, but could not run it")
     if last_failure is not None and snapshot.now < last_failure.until:
         return Separation(next_at=last_failure.until)
 
@@ -298,7 +298,7 @@ def describe_backoff(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     owner_uid = replicas.youngest.owner_uid
     attempt = backoffs.find_active(snapshot, BackoffKind.SEPARATION, owner_uid)
     if attempt is not None and not _is_being_released(cluster, replicas):
-        return f"its last attempt has not kept them apart, and the next is due at {attempt.until:%Y-%m-%d %H:%M} UTC"
+        return f"its last attempt did not separate them, and the next is due at {attempt.until:%Y-%m-%d %H:%M} UTC"
     failure = backoffs.find_active(snapshot, BackoffKind.SECOND_NODE, owner_uid)
     return failure.reason.message if failure is not None else ""
 

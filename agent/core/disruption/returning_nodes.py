@@ -76,7 +76,7 @@ def return_to_pool(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult |
     if cause is None:
         return None
 
-    reason = Reason("Adopted", f"node {node.name} stays, because {_describe(cause, pool)}")
+    reason = Reason("Adopted", f"node {node.name} is not removed, because {_describe(cause, pool)}")
     match _find_stage(cluster, claim, node, instance, cause):
         case _Stage.NOT_ELIGIBLE:
             return None
@@ -103,7 +103,7 @@ def _cancel_drain(cluster: ClusterState, claim: NodeClaim, node: Node) -> StampC
     The return begins only after that. Otherwise the drain would resume as soon as its pod can be evicted again.
     """
     if can_undo_deletion(cluster, claim) and (why_cancelled := why_cancel_drain(cluster, claim)):
-        reason = Reason("DisruptionBlocked", f"node {node.name} stays after all: {why_cancelled}")
+        reason = Reason("DisruptionBlocked", f"node {node.name} is no longer being removed: {why_cancelled}")
         return StampClaim(reason, object_ref(claim.meta), {names.UNDO_DELETION: UNDONE_BY_JOINERY})
     return None
 

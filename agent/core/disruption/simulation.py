@@ -257,7 +257,7 @@ def _stuck_static_nodes(
 def _stuck_by_pod(old_node: Candidate, pod: PodKey, failure: SchedulingFailure | None) -> NoPlacement:
     """Return the obstacle for a node whose pod gets no other node. ``failure`` is None if launches are suspended."""
     if failure is None:
-        message = f"its pod {pod} needs a new node first, and none is bought at the moment"
+        message = f"its pod {pod} needs a new node first, and launches are currently suspended"
         return NoPlacement(
             DisruptionBlocker(f"Pod {pod}", message, kind=BlockerKind.NO_TARGET_NODE), may_be_temporary=True
         )
@@ -266,7 +266,7 @@ def _stuck_by_pod(old_node: Candidate, pod: PodKey, failure: SchedulingFailure |
     own_pool_reason = reason_by_pool.get(old_node.pool.name)
     _, first_reason = failure.reasons[0]
     shown_reason = own_pool_reason or first_reason
-    message = f"its pod {pod} has no place afterwards: {shown_reason.message}"
+    message = f"its pod {pod} would have no node to run on: {shown_reason.message}"
 
     lacks_capacity = any(reason.code in CAPACITY_SHORTAGE_CODES for reason in reason_by_pool.values())
     # Of the unavailable pools, only the pod's own is known to suit it.
@@ -281,11 +281,11 @@ def _stuck_by_displaced_or_bare_pods(
     """Yield all nodes if their pods displace another planned pod, and otherwise those with a pod without controller."""
     for candidate in nodes:
         if displaced:
-            message = f"its pods would take the place that is kept for pod {displaced[0].pod}"
+            message = f"its pods would use the capacity that is reserved for pod {displaced[0].pod}"
             blocker = DisruptionBlocker(f"Pod {displaced[0].pod}", message, kind=BlockerKind.NO_TARGET_NODE)
             yield candidate, NoPlacement(blocker, may_be_temporary=True)
         elif pod := first_bare_pod(candidate.pods):
-            message = f"its pod {pod.key} is lost: it has no controller that would create it anew"
+            message = f"its pod {pod.key} would be lost: it has no controller to recreate it"
             blocker = DisruptionBlocker(f"Pod {pod.key}", message, kind=BlockerKind.NO_CONTROLLER)
             yield candidate, NoPlacement(blocker, may_be_temporary=False, is_permanent=True)
 
@@ -307,7 +307,10 @@ def _endless_drains(
         # The replacement does not exist yet, so the old node's size stands in for it.
         competitor = next((pod for pod in pending_pods if pod.requests.fits_in(candidate.node.allocatable)), None)
         if competitor is not None and any(is_serving_replica(cluster, pod) for pod in candidate.pods):
-            message = f"pod {competitor.key} waits at the pool's limit, and would take the room on its replacement"
+            message = (
+                f"pod {competitor.key} is pending at the NodePool's limit, "
+                "and would use the replacement node's capacity"
+            )
             yield candidate, DisruptionBlocker(f"Pod {competitor.key}", message, kind=BlockerKind.NO_REPLACEMENT)
 
 

@@ -87,12 +87,14 @@ class TerminateFirst(DisruptionMethod):
                 if not _has_pool_recovered(plan, candidate, method) or not _needs_own_slot(plan, candidate, method):
                     continue
                 if drain_obstacle := _why_drain_would_hang(plan, candidate, method):
-                    _reword_blocker(plan, candidate, method, f"{limit}, and it cannot go first: {drain_obstacle}")
+                    _reword_blocker(
+                        plan, candidate, method, f"{limit}, and it cannot be removed first: {drain_obstacle}"
+                    )
                     continue
 
                 tries_left[pool_name] = 0  # only one node of a pool at a time
                 cause = method.why_disrupt(cluster, candidate)
-                message = f"{cause}; it goes before its replacement is launched, because {limit}"
+                message = f"{cause}; it is removed before its replacement is launched, because {limit}"
                 _terminate(plan, candidate, Reason(method.reason, message))
 
 
@@ -127,7 +129,7 @@ def _describe_limit(cluster: ClusterState, candidate: Candidate) -> str | None:
     if not is_at_max_nodes and snapshot.settings.max_price_nano_usd is None:
         return None
     setting = "maxNodes" if is_at_max_nodes else "maxPricePerHour"
-    return f"{setting} allows no further node"
+    return f"{setting} allows no more nodes"
 
 
 def _has_other_blocker(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod) -> bool:
@@ -256,13 +258,15 @@ def _why_drain_would_hang(plan: DisruptionPlanBuilder, candidate: Candidate, met
     pending_pods = (pod for pod in candidate.pods if pod.key in simulation.unschedulable_pods)
     if violation := find_violated_pdb(cluster, pending_pods):
         pdb, unavailable_pods = violation
-        return f"PodDisruptionBudget {pdb.key} does not let {pluralize(len(unavailable_pods), 'pod')} be away at once"
+        return (
+            f"PodDisruptionBudget {pdb.key} does not allow {pluralize(len(unavailable_pods), 'pod')} to be down at once"
+        )
     return ""
 
 
 def _reword_blocker(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod, message: str) -> None:
     """Replace the message that the method has recorded for the blocked node, and add what the user can do."""
-    advice = "make room for a second node, with limits.nodes or in the reservation"
+    advice = "allow one more node, in limits.nodes or in the reservation"
     for index, entry in enumerate(plan.blocked):
         if entry.node == candidate.node.name and entry.reason == method.reason:
             plan.blocked[index] = msgspec.structs.replace(entry, message=f"{message}; {advice}")

@@ -83,22 +83,22 @@ def _taint_for_disruption(node: Node, finishing: _FinishingNode) -> _TaintChange
     awaited_pods = finishing.candidate.pods_to_wait_for
     if not awaited_pods or _is_tainted_for(node, finishing.reason):
         return None
-    message = f"node {node.name} takes no new pods, and {describe_unfinished_work(awaited_pods)}"
+    message = f"node {node.name} accepts no new pods, and {describe_unfinished_work(awaited_pods)}"
     return _TaintChange(finishing.reason, Reason(finishing.reason, message))
 
 
 def _taint_for_jobs_only(node: Node) -> _TaintChange | None:
     if has_job_node_taint(node):
         return None
-    reason = Reason("StatusChanged", f"node {node.name} runs only Jobs, so servers are kept off it")
+    reason = Reason("StatusChanged", f"node {node.name} runs only Jobs, so long-running pods are kept off it")
     return _TaintChange(names.FINISHING_JOBS_ONLY, reason)
 
 
 def _remove_taint(node: Node) -> _TaintChange | None:
     if has_job_node_taint(node):
-        return _TaintChange(_REMOVE_TAINT, Reason("StatusChanged", f"node {node.name} takes new pods again"))
+        return _TaintChange(_REMOVE_TAINT, Reason("StatusChanged", f"node {node.name} accepts new pods again"))
     if finishing_reason(node):
-        reason = Reason("DisruptionBlocked", f"node {node.name} stays for now, and takes new pods again")
+        reason = Reason("DisruptionBlocked", f"node {node.name} is not removed for now, and accepts new pods again")
         return _TaintChange(_REMOVE_TAINT, reason)
     return None
 
@@ -237,7 +237,7 @@ def _report_awaited_pods(
 
 def _waiting_entry(candidate: Candidate, reason: ReasonCode, deadline_entry: BlockedNode | None) -> BlockedNode:
     """Return the plan's entry for a tainted node. ``deadline_entry`` says when the wait ends, if it has a deadline."""
-    message = f"it {describe_unfinished_work(candidate.pods_to_wait_for)}; until then it takes no new pods"
+    message = f"it {describe_unfinished_work(candidate.pods_to_wait_for)}; until then it accepts no new pods"
     until = None
     if deadline_entry is not None:
         until = deadline_entry.until

@@ -59,7 +59,7 @@ def blocked_by_replica_shortage(cluster: ClusterState, candidate: Candidate) -> 
         shortage = replicas_of(cluster, pod.owner_uid).shortage_message
         if shortage and is_serving_replica(cluster, pod):
             return DisruptionBlocker(
-                f"Pod {pod.key}", f"pod {pod.key} cannot be spared: {shortage}", BlockerKind.REPLICAS
+                f"Pod {pod.key}", f"pod {pod.key} cannot be evicted now: {shortage}", BlockerKind.REPLICAS
             )
     return None
 
@@ -74,7 +74,7 @@ def blocked_by_unready_replacement(cluster: ClusterState, candidate: Candidate) 
         return None
     for pod in candidate.pods:
         if is_serving_replica(cluster, pod) and replicas_of(cluster, pod.owner_uid).size == 1:
-            message = f"pod {pod.key} has no second replica, and the moved pod {unready_pod.key} is not ready"
+            message = f"pod {pod.key} has no second replica, and the replacement pod {unready_pod.key} is not ready"
             return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.REPLICAS)
     return None
 
@@ -111,7 +111,10 @@ def _why_tied_to_other_pods(cluster: ClusterState, pod: Pod) -> str:
         replicas = replicas_of(cluster, pod.owner_uid)
         are_all_on_this_node = replicas.count_by_node.keys() <= {pod.node_name}
         if replicas.size > 1 and are_all_on_this_node:
-            explanation = "and all other replicas tolerate the node's taints, so that their successors would come back"
+            explanation = (
+                "and all other replicas tolerate the node's taints, "
+                "so their replacement pods could be scheduled there again"
+            )
     return explanation if explanation and is_serving_replica(cluster, pod) else ""
 
 
@@ -137,7 +140,7 @@ def blocked_by_returning_pods(cluster: ClusterState, *candidates: Candidate) -> 
         return None
     _pdb, protected_pods = violation
     pod = protected_pods[0]
-    message = f"pod {pod.key} and its replicas would come back during a drain; limit their tolerations"
+    message = f"pod {pod.key} and its replicas would be rescheduled on a draining node; limit their tolerations"
     return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.TIED_REPLICAS, cause=DowntimeCause.TIED)
 
 

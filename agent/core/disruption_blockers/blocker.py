@@ -12,7 +12,7 @@ import msgspec
 from agent.core.draining.workloads.downtime_causes import DowntimeCause
 from agent.model.reasons import BlockedNode, ReasonCode
 
-ALSO_BLOCKED_BY: Final = "something else keeps the node too"
+ALSO_BLOCKED_BY: Final = "something else also blocks removal"
 
 
 class BlockerKind(StrEnum):

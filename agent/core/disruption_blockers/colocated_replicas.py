@@ -219,7 +219,7 @@ def _node_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
         return "that node is cordoned, not Ready or being removed"
     pools = _governing_pools(cluster, replicas)
     if not pools:
-        return "no NodePool is meant for them"
+        return "no NodePool matches them"
     for pool in pools:
         # The blocking rules need a NodeClaim, so a fixed worker gets an empty one.
         claim = cluster.claim_of(node.name) or NodeClaim(Meta(node.name), pool.node_class)

@@ -74,8 +74,8 @@ def blocked_by_pod_data(cluster: ClusterState, candidate: Candidate) -> Disrupti
     first_owner, *other_owners = dict.fromkeys(owners)  # without duplicates
     others = f", and so may {', '.join(map(str, other_owners))}" if other_owners else ""
     message = (
-        f"{first_owner} may hold data that a move would lose (it has {sign_of_data(cluster, pod)}){others}"
-        f"{_describe_monthly_price(candidate)}; copy that to a volume or, to give it up: "
+        f"{first_owner} may have data that eviction would destroy (it has {sign_of_data(cluster, pod)}){others}"
+        f"{_describe_monthly_price(candidate)}; copy the data to a volume or, to allow its loss: "
         f"{mark_disposable_commands(cluster, pods)}"
     )
     is_in_empty_dir = data_location_of(cluster, pod) is DataLocation.EMPTY_DIR

@@ -96,7 +96,7 @@ def blocked_by_futile_repairs(cluster: ClusterState, candidate: Candidate) -> Di
     message = (
         f"the {repairs.tries} nodes before it were replaced for the same problem, which did not help. Fix its cause or "
         f"add the condition to repairIgnoredConditions; the next repair is after {next_repair}, an edit of the "
-        "NodePool or its class, or `joinery resume`"
+        "NodePool or its EC2NodeClass, or `joinery resume`"
     )
     return DisruptionBlocker(f"Node {candidate.node.name}", message, BlockerKind.BACKOFF, repairs.until)
 
@@ -137,7 +137,7 @@ def blocked_by_consolidate_after(cluster: ClusterState, candidate: Candidate) ->
     # A node that was tainted to let its pods finish does not have to wait for consolidateAfter again.
     if now >= until or candidate.is_finishing:
         return None
-    message = f"consolidateAfter of NodePool {pool.name} keeps it until {format_time(until, now)}"
+    message = f"consolidateAfter of NodePool {pool.name} blocks its removal until {format_time(until, now)}"
     return DisruptionBlocker(f"NodePool {pool.name}", message, BlockerKind.CONSOLIDATE_AFTER, until)
 
 
@@ -153,5 +153,5 @@ def blocked_by_cordon(cluster: ClusterState, candidate: Candidate) -> Disruption
     until = candidate.idle_since + _REBOOT_TIMEOUT
     if now >= until:
         return None
-    message = f"somebody has cordoned it, perhaps for a reboot; it has until {format_time(until, now)} to come back"
+    message = f"someone else cordoned it, perhaps for a reboot; Joinery waits until {format_time(until, now)}"
     return DisruptionBlocker(f"Node {node.name}", message, BlockerKind.CORDON, until)

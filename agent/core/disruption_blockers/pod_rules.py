@@ -44,7 +44,7 @@ def blocked_by_bare_pod(cluster: ClusterState, candidate: Candidate) -> Disrupti
     pod = first_bare_pod(pod for pod in bare_pods if single_replica_hand_over.separation_wait(cluster, pod) is None)
     if pod is None:
         return None
-    message = f"pod {pod.key} has no controller, so nothing would bring it back"
+    message = f"pod {pod.key} has no controller, so it would not be recreated"
     return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.NO_CONTROLLER, cause=DowntimeCause.NO_CONTROLLER)
 
 
@@ -115,7 +115,8 @@ def blocked_by_unrepeatable_work(cluster: ClusterState, candidate: Candidate) ->
         return None
     advice = endless_work_advice(candidate.must_finish_pods, cluster.snapshot.now)
     message = (
-        f"it {describe_unfinished_work(candidate.must_finish_pods)}: an eviction would end that work for good{advice}"
+        f"it {describe_unfinished_work(candidate.must_finish_pods)}: "
+        f"an eviction would abort that work permanently{advice}"
     )
     return DisruptionBlocker(
         f"Pod {candidate.must_finish_pods[0].key}", message, BlockerKind.WORK, cause=DowntimeCause.RUNS_ONCE
@@ -127,7 +128,7 @@ def blocked_by_long_job(cluster: ClusterState, candidate: Candidate) -> Disrupti
     if not candidate.long_job_pods:
         return None
     advice = endless_work_advice(candidate.long_job_pods, cluster.snapshot.now)
-    message = f"it {describe_unfinished_work(candidate.long_job_pods)}: an eviction would throw its work away{advice}"
+    message = f"it {describe_unfinished_work(candidate.long_job_pods)}: an eviction would discard the progress{advice}"
     return DisruptionBlocker(
         f"Pod {candidate.long_job_pods[0].key}", message, BlockerKind.WORK, cause=DowntimeCause.RETRIED
     )
@@ -145,7 +146,7 @@ def blocked_by_gang(_cluster: ClusterState, candidate: Candidate) -> DisruptionB
         if gang_nodes and pod not in never_evicted:
             message = (
                 f"pod {pod.key} belongs to gang {gang}, which runs on {len(gang_nodes)} nodes; "
-                "moving it would restart all of the gang"
+                "moving it would restart the whole gang"
             )
             return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.GANG, cause=DowntimeCause.GANG)
     return None
@@ -160,7 +161,7 @@ def blocked_by_terminating_pods(cluster: ClusterState, candidate: Candidate) -> 
         if pod.meta.deleted_at is None or pod.is_tied_to_node:
             continue
         if must_stop_before_termination(pod, cluster.snapshot.now):
-            message = f"pod {pod.key} is still ending"
+            message = f"pod {pod.key} is still terminating"
             until = pod.meta.deleted_at + STUCK_AFTER
             return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.TERMINATING_POD, until)
     return None
@@ -176,7 +177,7 @@ def blocked_by_recent_move(cluster: ClusterState, candidate: Candidate) -> Disru
         if backoff := backoffs.find_active(snapshot, backoffs.BackoffKind.MOVE, pod.owner_uid):
             return DisruptionBlocker(f"Pod {pod.key}", backoff.reason.message, BlockerKind.BACKOFF, backoff.until)
         if backoff := backoffs.find_active(snapshot, backoffs.BackoffKind.OUT_OF_MEMORY, pod.owner_uid):
-            message = f"{backoff.reason.message}, and rests until {format_time(backoff.until, snapshot.now)}"
+            message = f"{backoff.reason.message}, and is not moved until {format_time(backoff.until, snapshot.now)}"
             return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.RECENT_MOVE, backoff.until)
         if movable_at := movable_again_at(cluster, pod):
             recently_moved.append((movable_at, pod.key))
@@ -186,7 +187,7 @@ def blocked_by_recent_move(cluster: ClusterState, candidate: Candidate) -> Disru
     until, pod_key = max(recently_moved)
     # The message speaks of the workload, because the pod may also be a replica that was added during the move.
     message = (
-        f"pod {pod_key} stays until {format_time(until, snapshot.now)} (moveAgainAfterSeconds), "
+        f"pod {pod_key} is not moved until {format_time(until, snapshot.now)} (moveAgainAfterSeconds), "
         "because its workload has just moved"
     )
     return DisruptionBlocker(f"Pod {pod_key}", message, BlockerKind.RECENT_MOVE, until)

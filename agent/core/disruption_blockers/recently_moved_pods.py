@@ -137,7 +137,7 @@ def backoffs_for_failed_moves(cluster: ClusterState, evicted: Mapping[str, tuple
         previous = backoffs.find_last(snapshot, BackoffKind.MOVE, pod.owner_uid)
         until = backoffs.end_after_failure(snapshot.now, BackoffKind.MOVE, previous)
         message = (
-            f"when such a pod was last moved, its successor {pod.key} {cause}; "
+            f"when such a pod was last moved, its replacement {pod.key} {cause}; "
             f"consolidation does not move such pods before {until:%Y-%m-%d}, or `joinery resume`"
         )
         reason = Reason(BackoffKind.MOVE.code, message)
@@ -153,11 +153,11 @@ def _why_move_failed(cluster: ClusterState, pod: Pod, evicted: Mapping[str, tupl
         _seen_at, old_requests = evicted[owner_uid]
         # This happens if the old pod had been resized in place, and the new one has the template's larger requests.
         if not pod.own_requests.fits_in(old_requests):
-            return "asked for more and found no room"
+            return "requested more resources and did not fit"
     was_moved = owner_uid in snapshot.configmap.stored.recent_moves
     is_replacement = was_moved and replicas_of(cluster, owner_uid).is_replacement(pod)
     if is_replacement and backoffs.find_active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key):
-        return "was refused by the scheduler although there was room"
+        return "was unschedulable despite free capacity"
     return ""
 
 
@@ -181,7 +181,7 @@ def backoffs_for_unused_replacements(cluster: ClusterState) -> Backoffs:
         else:
             until = backoffs.end_after_failure(snapshot.now, BackoffKind.MOVE, previous)
         message = (
-            f"when such a pod was last moved, kube-scheduler did not put its successor {pod.key} on its new node; "
+            f"when such a pod was last moved, kube-scheduler did not put its replacement {pod.key} on its new node; "
             f"consolidation does not move such pods before {until:%Y-%m-%d %H:%M} UTC, or `joinery resume`"
         )
         reason = Reason(BackoffKind.MOVE.code, message)

@@ -38,7 +38,7 @@ def find_stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node_name: str
         command = allow_eviction(bare_pod.meta.namespace, bare_pod.meta.name)
         return StrandedPod(
             bare_pod.key,
-            explanation="is lost with the node: it has no controller that would create it anew",
+            explanation="is lost with the node: it has no controller to recreate it",
             advice=f"let a Deployment, StatefulSet or Job create it, or, if it may be lost: {command}",
         )
 
@@ -46,7 +46,9 @@ def find_stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node_name: str
         pods = storage_of(cluster).with_volume_needs(pods)[0]  # fills in the pods' ``volume_terms``
     for pod in pods:
         if cause := why_tied_to_node(pod, node_name):
-            return StrandedPod(pod.key, f"has no place afterwards: {cause}", _advice_for_pinned_pod(pod, node_name))
+            return StrandedPod(
+                pod.key, f"would have no node to run on: {cause}", _advice_for_pinned_pod(pod, node_name)
+            )
     return None
 
 
@@ -111,7 +113,7 @@ def why_tied_to_node(pod: Pod, node_name: str) -> str:
 def _advice_for_pinned_pod(pod: Pod, node_name: str) -> str:
     if _is_tied_by_volume(pod, node_name):
         return volume_advice(pod)
-    return "remove that from the pod's nodeSelector or affinity"
+    return "remove that label from the pod's nodeSelector or affinity"
 
 
 def _is_tied_by_volume(pod: Pod, node_name: str) -> bool:

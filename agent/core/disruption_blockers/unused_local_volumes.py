@@ -93,7 +93,7 @@ def describe_reserved_capacity(cluster: ClusterState, pods: Iterable[Pod], pvcs:
         for pvc_key, node in pvc_by_node.values():
             if node.name != pod.node_name and pod_fits_node(cluster, pod, node):
                 return (
-                    f"pod {pod.key} would fit on node {node.name}, whose room is kept for "
-                    f"PersistentVolumeClaim {pvc_key} until a pod uses that again or it is deleted"
+                    f"pod {pod.key} would fit on node {node.name}, whose capacity is reserved for "
+                    f"PersistentVolumeClaim {pvc_key} until the PVC is used again or deleted"
                 )
     return ""

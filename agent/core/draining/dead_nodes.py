@@ -34,7 +34,7 @@ def evict_stateless_pods(cluster: ClusterState, claim: NodeClaim) -> tuple[Actio
     if not (is_stopped or has_failed_status_check) or cluster.snapshot.configmap.paused:
         return ()
 
-    reason = Reason("NodeKept", f"node {node.name} is dead and stays, but this pod needs nothing of it")
+    reason = Reason("NodeKept", f"node {node.name} has failed and is not removed, but this pod does not depend on it")
     actions: list[Action] = []
     for pod in cluster.pods_by_node.get(node.name, ()):
         if not _can_run_elsewhere(cluster, node, pod):

@@ -27,7 +27,7 @@ def disk_retention_action(cluster: ClusterState, claim: NodeClaim) -> KeepDisks 
     if not has_data_on_disks(cluster, claim, node):
         if not retained_volume_ids:
             return None
-        reason = Reason("DisksReleased", f"the disks of node {node.name} hold no data any more")
+        reason = Reason("DisksReleased", f"the disks of node {node.name} no longer hold data")
         return ReleaseDisks(reason, object_ref(claim.meta), instance.id, retained_volume_ids)
 
     if not instance.delete_on_termination_volumes:

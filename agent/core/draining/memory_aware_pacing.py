@@ -76,7 +76,7 @@ class MemoryPacer:
         admitted_pods = [pod for pod in pods if pod not in deferred_pods]
         message = (
             f"pod {deferred_pods[0].key} uses more memory than it requests, "
-            "and follows once the pods before it have nodes"
+            "and is evicted once the pods before it are rescheduled"
         )
         return admitted_pods, [DrainBlocker(message, next_at=now + SCHEDULED_WITHIN)]
 

@@ -71,7 +71,7 @@ def leak_records(snapshot: Snapshot) -> Backoffs:
 
 def describe_leak(workload: str) -> str:
     """Return the message fragment that says why the workload counts as leaking."""
-    return f"{workload} outgrows node after node, as a leak or a heap that is sized by the node does"
+    return f"{workload} keeps outgrowing its nodes, which suggests a memory leak or a heap sized by the node"
 
 
 def failures_with_leak_advice(

@@ -86,19 +86,19 @@ def _eviction_blockers(cluster: ClusterState, drain: Drain, pods_to_evict: Seque
 def _spared_pod_blocker(cluster: ClusterState, pod: Pod) -> DrainBlocker:
     """Return the blocker for a pod that runs until EC2 terminates its instance, to protect its data."""
     if why_eviction_is_unsafe(cluster, pod):
-        cause = "its successor must not write to their volume before it has ended"
+        cause = "its replacement must not write to their volume before it has stopped"
     else:
-        cause = "its database's primary is about to end, and a standby that left might miss the last writes"
+        cause = "its database's primary is about to stop, and an evicted standby might miss the last writes"
     return DrainBlocker(f"pod {pod.key} keeps running, because {cause}")
 
 
 def _returned_pod_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker:
     """Return the blocker for a pod that has arrived on the node in spite of the drain's taint and cordon."""
-    message = f"pod {pod.key} has come back"
+    message = f"pod {pod.key} was scheduled on the draining node"
     if tolerates_drain_taint(pod):
         return DrainBlocker(f"{message}; limit its tolerations", overdue_at=drain.began_at + wait_timeout(cluster))
     # Its template names the node, so waiting cannot help.
-    advice = "take nodeName out of its template, or name it in nodePods"
+    advice = "remove nodeName from its template, or list it in nodePods"
     return DrainBlocker(f"{message}; {advice}", overdue_at=drain.began_at)
 
 
@@ -111,7 +111,7 @@ def _describe_protection(pod: Pod, until: datetime) -> str:
     period = "for as long as it runs" if _is_forever(until) else f"until {format_time(until)}"
     annotation = find_pod_protection(pod) or names.DO_NOT_DISRUPT
     removal_command = annotate("pod", "-n", pod.meta.namespace, pod.meta.name, f"{annotation}-")
-    return f"pod {pod.key} is protected by {annotation} {period}; to let it go now: {removal_command}"
+    return f"pod {pod.key} is protected by {annotation} {period}; to allow its eviction now: {removal_command}"
 
 
 def _longhorn_blocker(cluster: ClusterState, drain: Drain, pods_to_evict: Sequence[Pod]) -> DrainBlocker | None:
@@ -132,10 +132,10 @@ def _longhorn_blocker(cluster: ClusterState, drain: Drain, pods_to_evict: Sequen
         pdb = longhorn_replicas.instance_manager_pdbs(cluster, node.name)[0]
         message = (
             f"Longhorn has not deleted its PodDisruptionBudget {pdb.key}; "
-            "look at the node's replicas and attached volumes in Longhorn"
+            "check the node's replicas and attached volumes in Longhorn"
         )
     if is_deleted_by_user:
-        message += f"; or give its data up: {mark_node_disposable(node.name)}"
+        message += f"; or mark its data as disposable: {mark_node_disposable(node.name)}"
 
     # If a volume has a single replica, waiting for a rebuild is in vain, so warn sooner.
     if longhorn_replicas.has_single_replica(cluster, node.name):
@@ -188,7 +188,7 @@ def _describe_pdb(cluster: ClusterState, pdb: PodDisruptionBudget, blocked_pods:
     first_pod, *other_pods = blocked_pods
     subject = f"PodDisruptionBudget {namespace}/{name} ({rule}, {ready_count} Ready)"
     more = f" and {len(other_pods)} more" if other_pods else ""
-    advice = f"{outlook}; to let it go now: {delete_pod(namespace, first_pod.meta.name)}"
+    advice = f"{outlook}; to delete the pod now: {delete_pod(namespace, first_pod.meta.name)}"
     return f"{subject} prevents the eviction of pod {first_pod.key}{more}; {advice}"
 
 

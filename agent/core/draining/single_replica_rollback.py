@@ -214,7 +214,7 @@ def _cancel_drain(cluster: ClusterState, rollback: ReplicaRollback) -> Action:
     """Return the action that ends the old node's drain, and records why and when."""
     pod, old_node = rollback
     cause = f"pod {pod.key} could not start on node {pod.node_name}; the kubelet said {quote_output(pod.waiting)}"
-    reason = Reason(MOVE_UNDONE, f"node {old_node.name} stays, because {cause}")
+    reason = Reason(MOVE_UNDONE, f"node {old_node.name} is not removed, because {cause}")
     annotations = {names.REPLICA_RETURN_REASON: cause, names.REPLICA_RETURNED_AT: rfc3339(cluster.snapshot.now)}
     claim = cluster.claim_of(old_node.name)
     if claim is None:
@@ -242,7 +242,7 @@ def _failed_node(cluster: ClusterState, rollback: ReplicaRollback) -> Node | Non
 
 def _rollback_reason(rollback: ReplicaRollback) -> Reason:
     pod, old_node = rollback
-    message = f"pod {pod.key} cannot start on node {pod.node_name}, and goes back to node {old_node.name}"
+    message = f"pod {pod.key} cannot start on node {pod.node_name}, and is rolled back to node {old_node.name}"
     return Reason(MOVE_UNDONE, message)
 
 
@@ -289,7 +289,7 @@ def _is_long_empty(cluster: ClusterState, claim: NodeClaim, node: Node) -> bool:
 def describe_rollback(cluster: ClusterState, node: Node) -> str:
     """Return a message if the node is not removed because a pod was rolled back to it, else ""."""
     cause = _annotated_meta(cluster, node).annotations.get(names.REPLICA_RETURN_REASON)
-    return f"node {node.name} stays and takes its pod back, because {cause}" if cause else ""
+    return f"node {node.name} is retained for its pod's rollback, because {cause}" if cause else ""
 
 
 def notices(cluster: ClusterState) -> Iterator[Notice]:
@@ -302,11 +302,11 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
         if claim is None:
             retry = (
                 f"`joinery replace {shell_quote(node.name)}`; "
-                f"or keep the node for good: `joinery replace --undo {shell_quote(node.name)}`"
+                f"or keep the node permanently: `joinery replace --undo {shell_quote(node.name)}`"
             )
         elif claim.meta.deleted_at is None:
             retry = str(annotate("nodeclaim", claim.name, f"{names.DO_NOT_DISRUPT}-"))
         else:
             continue  # the node is about to get a new NodeClaim, whose name the command needs
-        reason = Reason(MOVE_UNDONE, f"{message}; put that right, and try again: {retry}")
+        reason = Reason(MOVE_UNDONE, f"{message}; fix the cause, and retry: {retry}")
         yield Notice("Node", node.name, reason, uid=node.meta.uid)

@@ -87,6 +87,8 @@ def notices(cluster: ClusterState) -> tuple[Notice, ...]:
         for arn in node_class.target_groups:
             if arn in groups and groups[arn].fault:
                 message = f"target group {group_name(arn)} cannot be read: {groups[arn].fault}"
-                reason = Reason("TargetGroupUnreadable", f"{message}; to test its ARN and the rights: `joinery check`")
+                reason = Reason(
+                    "TargetGroupUnreadable", f"{message}; to test its ARN and the permissions: `joinery check`"
+                )
                 warnings.append(Notice("EC2NodeClass", node_class.name, reason, uid=node_class.meta.uid))
     return tuple(warnings)

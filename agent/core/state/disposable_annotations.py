@@ -119,7 +119,7 @@ class DisposableAnnotations:
 
         ``data_location``, such as a path, is used in the warning about what the command allows to be lost.
         """
-        loss = f"{data_location} of {owner}, at its next move"
+        loss = f"{data_location} of {owner}, at its next eviction"
         is_editable = owner.kind == "Pod" or self._watched_workloads.get(owner, False)
         if is_editable:
             return mark_disposable(owner.kind.lower(), "-n", owner.namespace, owner.name, destroys=loss)

@@ -264,7 +264,7 @@ class NodeDisruption(msgspec.Struct, frozen=True):
         cordoned_at = cordon_time_for(node, None, CordonReason.DRAIN) if node.unschedulable else None
         return cls(
             claim=None,
-            reason=Reason(REPLACED, f"joinery replace empties node {node.name}"),
+            reason=Reason(REPLACED, f"joinery replace drains node {node.name}"),
             drain_started_at=cordoned_at,
             skips_graceful_drain=node.ready != "True",
             cordoned_at=cordoned_at,

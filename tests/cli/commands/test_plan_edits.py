@@ -125,7 +125,9 @@ def test_pods_that_limits_leave_without_a_node_are_named(cluster: list[str], tmp
 def test_nodes_of_deleted_pool_are_not_removed_if_pods_fit_nowhere_else(cluster: list[str], tmp_path: Path) -> None:
     found = changed(cluster, tmp_path, options=("--without", "nodepool/default"))
     assert gone(found) == set()
-    assert [kept["message"] for kept in found["blocked"]] == [f"pod default/web-{n} has no other place" for n in NODES]
+    assert [kept["message"] for kept in found["blocked"]] == [
+        f"pod default/web-{n} has no other node to run on" for n in NODES
+    ]
     assert found["unschedulable"] == [], "they go on running"
 
 

@@ -142,7 +142,7 @@ def saving_remedy(*objects):
 
 def test_advice_to_allow_downtime_says_what_consolidation_then_erases():
     remedy = saving_remedy(workload("passwords", "StatefulSet"), service("passwords"))
-    assert re.search(f"erase what these keep outside a persistent volume.*{names.ALLOW_DOWNTIME}", remedy)
+    assert re.search(f"erase their data outside a persistent volume.*{names.ALLOW_DOWNTIME}", remedy)
 
 
 def test_data_store_needs_only_disposable_annotation_unless_it_lacks_probe():

@@ -54,8 +54,8 @@ def plan_for(*, kind="ReplicaSet", replicas=1, services=(SERVICE,), pool=STAGING
 def test_data_blocks_consolidation_and_advice_does_not_endanger_it(workload, pool):
     plan = plan_for(pool=pool, **workload)
     assert going(plan) == {}
-    assert "may hold data" in kept(plan)
-    assert names.ALLOW_DOWNTIME not in kept(plan).partition("something else keeps the node too")[0]
+    assert "may have data" in kept(plan)
+    assert names.ALLOW_DOWNTIME not in kept(plan).partition("something else also blocks removal")[0]
     assert "two replicas" not in kept(plan)
 
 

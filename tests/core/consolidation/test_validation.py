@@ -51,10 +51,10 @@ def test_plan_lists_consolidatable_nodes_while_search_has_no_result() -> None:
 def test_earlier_reason_not_to_consolidate_is_reported_only_while_node_is_a_candidate() -> None:
     full = world(own(1, running("a", cpu="1900m", memory="6Gi")))
     said = found(full)
-    assert "the other nodes have no room for its pods" in kept(later(full, said))
+    assert "the other nodes lack free capacity for its pods" in kept(later(full, said))
     about = meta("a", namespace="default", annotations={names.DO_NOT_DISRUPT: "true"})
     held = later(world(own(1, running("a", cpu="1900m", memory="6Gi", meta=about))), said)
-    assert "have no room" not in kept(held)
+    assert "lack free capacity" not in kept(held)
 
 
 def test_node_that_gained_a_pod_since_search_is_not_removed() -> None:

@@ -74,7 +74,7 @@ def test_status_shows_the_memory_taint():
 )
 def test_status_and_workloads_give_reason_and_suggest_spread_constraint(snapshot, why, command):
     (note,) = notes(snapshot)
-    assert f"Joinery moves none because {why}" in note
+    assert f"Joinery does not separate them because {why}" in note
     assert f"`kubectl patch {command} web -n default -p " in note
     assert "may add a node to the bill" in note
     assert workload_notes(ClusterState.of(snapshot), has_all_namespaces=True) == [note]
@@ -92,7 +92,7 @@ def test_status_names_a_limit_and_an_attempt_that_has_failed():
     attempted = after_one_decision(cluster(home(has_move_taint=True), other()))
     assert notes(attempted) == []
     (note,) = notes(cluster(configmap=attempted.configmap, now=NOW + MINUTE))
-    assert "its last attempt has not kept them apart" in note
+    assert "its last attempt did not separate them" in note
 
 
 @pytest.mark.parametrize(

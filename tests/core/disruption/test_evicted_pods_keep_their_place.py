@@ -54,7 +54,7 @@ def test_consolidation_waits_three_minutes_for_replacement_of_evicted_single_rep
     waiting = decide(world(node, configmap=after_move(1, seconds_ago=170)))
 
     assert not going(waiting)
-    assert "an evicted pod's successor" in kept(waiting)
+    assert "an evicted pod's replacement" in kept(waiting)
     assert going(decide(world(node, configmap=after_move(1, seconds_ago=180))))
 
 

@@ -42,4 +42,4 @@ def test_a_node_with_headroom_is_not_empty_and_explain_says_why(keeper: dict[str
     found = explain_node(asked, plan, "workers-1")
     assert not going(plan)
     assert found is not None
-    assert "it keeps room for" in next(cause.message for cause in found.causes if cause.reason == "Empty")
+    assert "it reserves capacity for" in next(cause.message for cause in found.causes if cause.reason == "Empty")

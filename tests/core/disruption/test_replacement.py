@@ -82,7 +82,7 @@ def test_consolidation_waits_for_terminating_pod_to_free_its_capacity() -> None:
     plan = decide(world(*pair))
     assert plan.launches == ()
     assert not any(isinstance(x, DisruptNode) for x in plan.actions)
-    assert "pod default/big is still ending" in plan.blocked[0].message
+    assert "pod default/big is still terminating" in plan.blocked[0].message
     free = decide(world(own(1, small("a"), kind="t3.medium"), own(2, small("b"), kind="t3.medium")))
     assert len([x for x in free.actions if isinstance(x, DisruptNode)]) == 1
 

@@ -211,7 +211,7 @@ def test_consolidate_after_is_measured_from_the_last_pod_event() -> None:
     plan = decide(world(*fresh, pools=waits))
     assert going(plan) == {}
     assert plan.next_at == NOW + timedelta(seconds=1)
-    assert "consolidateAfter of NodePool workers keeps it until 12:00:01 UTC" in kept(plan)
+    assert "consolidateAfter of NodePool workers blocks its removal until 12:00:01 UTC" in kept(plan)
     never = (msgspec.structs.replace(ANY, consolidate_after_seconds=None),)
     assert gone(*half, own(3), pools=never) == {}
 

@@ -33,8 +33,8 @@ def told(plan: Plan) -> str:
 def test_a_drifted_node_that_cannot_be_replaced_leaves_the_budget_to_empty_ones() -> None:
     plan = decide(world(bound(1, annotations=OLD), own(2, annotations=HASHED), pools=ONE))
     assert going(plan) == {"workers-2": "Empty"}
-    assert "Drifted Pod default/p1: its pod default/p1 has no place afterwards" in kept(plan)
-    assert "already going" not in kept(plan)
+    assert "Drifted Pod default/p1: its pod default/p1 would have no node to run on" in kept(plan)
+    assert "already being removed" not in kept(plan)
 
 
 @pytest.mark.parametrize("stuck", [1, 3, 9])
@@ -43,7 +43,7 @@ def test_irreplaceable_drifted_nodes_do_not_block_other_drifted_nodes(stuck: int
     plan = decide(world(*first, own(20, full("a"), annotations=OLD), own(21, full("b"), annotations=OLD), pools=ONE))
     assert going(plan) == {"workers-20": "Drifted"}
     assert len(plan.launches) == 1
-    assert "and 1 is already going or not ready" in kept(plan)
+    assert "and 1 is already being removed or not ready" in kept(plan)
 
 
 def test_one_drifted_node_is_replaced_if_limits_allow_only_one_launch() -> None:
@@ -52,7 +52,7 @@ def test_one_drifted_node_is_replaced_if_limits_allow_only_one_launch() -> None:
     assert (len(going(plan)), len(plan.launches)) == (1, 1)
     none = decide(world(*old, settings=DecisionSettings(max_nodes=8)))
     assert going(none) == {}
-    assert "has no place afterwards" in kept(none)
+    assert "would have no node to run on" in kept(none)
 
 
 SMALLER = (msgspec.structs.replace(ANY, requirements=(Requirement(names.INSTANCE_TYPE, "In", ("t3.large",)),)),)
@@ -89,7 +89,7 @@ def test_interrupted_node_is_removed_and_its_unplaceable_pod_is_reported_unsched
     plan = decide(world(bound(1, interruption=NOW)))
     assert going(plan) == {"workers-1": "Interrupted"}
     assert [refusal.pod for refusal in plan.scheduling_failures] == ["default/p1"]
-    assert "no place" not in told(plan), "that sentence is stored, and outlasts the lack of a place"
+    assert "no node to run on" not in told(plan), "that sentence is stored, and outlasts the lack of a place"
 
 
 UNREADY = (node_class(conditions=(Condition("Ready", "False", "NoImages", "no image"),)),)

@@ -91,7 +91,7 @@ def test_run_to_completion_pods_block_removal_unless_low_priority_or_safe_to_evi
 
 def test_plan_explain_and_status_say_when_node_will_be_removed() -> None:
     asked = world(own(1, runner("a"), runner("b"), kind="t3.xlarge", **tainted()))
-    plan, said = decide(asked), "goes when 2 pods have finished (default/a and 1 more)"
+    plan, said = decide(asked), "can be removed when 2 pods have finished (default/a and 1 more)"
     found, (shown,) = explain_node(asked, plan, "workers-1"), drawn(asked)[2].nodes
     assert (going(plan), taints(plan), plan.launches) == ({}, {}, ())
     assert found is not None
@@ -150,7 +150,7 @@ def test_taint_is_lifted_when_node_will_not_be_removed_after_all(changed: Any) -
 def test_taint_is_lifted_when_node_is_no_longer_underutilized() -> None:
     plan = decide(world(own(1, runner(), kind="t3.medium", **tainted())))
     assert taints(plan) == {"workers-1": ""}
-    assert "pod default/runner cannot be repeated" in kept(plan)
+    assert "pod default/runner cannot be rerun" in kept(plan)
 
 
 def test_drift_and_closed_hours_wait_for_jobs_and_drifted_nodes_are_tainted_within_budget() -> None:
@@ -180,7 +180,7 @@ def spot_notice() -> dict[str, Any]:
 
 def test_spot_interruption_reports_that_it_cannot_wait_for_jobs() -> None:
     (action,) = (a for a in decide(world(own(1, runner(), **spot_notice()))).actions if isinstance(a, DisruptNode))
-    assert "this cannot wait for work that cannot be repeated, such as pod default/runner" in action.reason.message
+    assert "the drain cannot wait for work that cannot be rerun, such as pod default/runner" in action.reason.message
 
 
 def evicted(plan: Plan) -> set[str]:
@@ -192,7 +192,7 @@ def test_drain_evicts_only_non_job_pods_and_launches_capacity_only_for_them(why:
     plan = decide(world(draining(why, runner(), small("web"))))
     assert evicted(plan) == {"web"}
     assert [launch.pods for launch in plan.launches] == [("default/web",)]
-    assert any("goes when 1 pod has finished" in n.reason.message and not n.warning for n in plan.notices)
+    assert any("can be removed when 1 pod has finished" in n.reason.message and not n.warning for n in plan.notices)
 
 
 def test_drain_waits_for_job_after_manual_deletion_and_until_its_grace_period_after_spot_notice() -> None:

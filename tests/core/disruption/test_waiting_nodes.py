@@ -142,7 +142,7 @@ def test_deleted_target_node_causes_backoff_only_if_launched_as_the_replacement(
     created = replace(new.claim.meta, created_at=NOW - timedelta(seconds=age))
     plan = decide(world(old, new._replace(claim=replace(new.claim, meta=created))))
     [undone] = (action for action in plan.actions if isinstance(action, a.UndisruptNode))
-    assert undone.reason.message == f"node {old.node.name} stays: NodeClaim workers-2 is being deleted"
+    assert undone.reason.message == f"node {old.node.name} is not removed: NodeClaim workers-2 is being deleted"
     assert ("replacement/workers-1" in plan.stored.backoffs) == backs_off
 
 
@@ -180,7 +180,7 @@ def test_a_node_whose_work_may_last_until_its_maintenance_takes_no_new_pods(days
     plan = working_before_maintenance(days_left, days_run)
     assert [one.reason.code for one in plan.actions if isinstance(one, a.SetFinishing)] == ["Maintenance"]
     [blocked] = plan.blocked
-    assert "it takes no new pods; EC2's deadline lets its drain begin at" in blocked.message
+    assert "it accepts no new pods; EC2's deadline lets its drain begin at" in blocked.message
 
 
 def test_data_blocks_drain_after_pool_deletion_but_not_after_nodeclaim_deletion():

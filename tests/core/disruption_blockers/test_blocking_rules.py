@@ -75,9 +75,7 @@ def test_pod_without_a_controller_blocks_all_voluntary_disruption() -> None:
     for about in ({}, {"annotations": DRIFTED}, {"annotations": DRIFTED, "termination_grace_seconds": 60}):
         plan = decide(world(own(1, alone, **about), FULL))
         assert going(plan) == {}
-        assert "Pod default/by-hand: pod default/by-hand has no controller, so nothing would bring it back" in kept(
-            plan
-        )
+        assert "Pod default/by-hand: pod default/by-hand has no controller, so it would not be recreated" in kept(plan)
     done = own(1, alone)
     done = done._replace(pods=tuple(msgspec.structs.replace(p, phase="Succeeded") for p in done.pods))
     assert gone(done, FULL) == {"workers-1": "Empty"}
@@ -89,7 +87,7 @@ def test_no_capacity_is_launched_for_a_pod_without_a_controller() -> None:
     heavy = running("by-hand", cpu="1900m", memory="6Gi", owner_kind="")
     plan = decide(world(own(1, heavy, interruption=NOW)))
     assert (going(plan), plan.launches, plan.placements) == ({"workers-1": "Interrupted"}, (), ())
-    assert "its pod default/by-hand is lost: it has no controller" in told(plan)
+    assert "its pod default/by-hand would be lost: it has no controller" in told(plan)
     leaving = own(1, heavy, meta=meta("workers-1", deleted_at=NOW, labels=own(1).claim.meta.labels))
     assert decide(world(leaving)).launches == ()
 
@@ -150,7 +148,7 @@ def test_do_not_disrupt_set_as_a_label_is_reported_before_any_eviction(key: str)
     found = [n for n in decide(world(own(1, *labelled), pools=fresh)).notices if n.reason.code == "MarkIgnored"]
     assert [(n.kind, n.namespace, n.name) for n in found] == [("Pod", "default", "a")]
     assert f"the label {key} does not protect it" in found[0].reason.message
-    assert 'the annotation karpenter.sh/do-not-disrupt: "true" does (the same is so of 1 other pod' in str(
+    assert 'the annotation karpenter.sh/do-not-disrupt: "true" does (this also applies to 1 other pod' in str(
         found[0].reason
     )
     both = meta("a", namespace="default", labels={key: value}, annotations={key: value})
@@ -177,7 +175,7 @@ def test_node_that_uses_up_a_disruption_budget_for_15_minutes_is_named() -> None
         for stuck in (own(1, meta=about), own(1, ready="False", ready_since=since)):
             drifted = own(2, running("web"), annotations={names.NODEPOOL_HASH: "0", names.NODEPOOL_HASH_VERSION: "v"})
             said = kept(decide(world(stuck, drifted, pools=one)))
-            assert "and 1 is already going or not ready" in said
+            assert "and 1 is already being removed or not ready" in said
             assert (f"why: `joinery explain node/{stuck.node.name}`" in said) is named
 
 

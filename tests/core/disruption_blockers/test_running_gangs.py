@@ -51,7 +51,7 @@ def test_gang_on_two_nodes_is_not_consolidated_and_explain_says_why() -> None:
     assert explained is not None
     assert explained.message == (
         "not consolidated: pod default/a belongs to gang default/train, which runs on 2 nodes; "
-        "moving it would restart all of the gang"
+        "moving it would restart the whole gang"
     )
 
 
@@ -94,14 +94,20 @@ def test_gang_nodes_are_disrupted_together_and_each_waits_for_all_replacements(c
 def test_no_gang_node_is_disrupted_if_only_some_can_be_replaced(cause: dict[str, Any]) -> None:
     plan = decide(world(*workers(3, **cause), settings=DecisionSettings(max_nodes=5)))
     assert (going(plan), plan.launches) == ({}, ())
-    assert "3 nodes of gang default/train go together, so that it restarts only once, and its pod" in kept(plan)
+    assert (
+        "3 nodes of gang default/train are removed together, so that the gang restarts only once, and its pod"
+        in kept(plan)
+    )
 
 
 def test_disruption_budget_too_small_for_a_gang_blocks_it_but_not_other_nodes() -> None:
     web = own(9, small("web"), annotations=DRIFTED)
     plan = decide(world(*workers(3, annotations=DRIFTED), web, **with_budget("2")))
     assert going(plan) == {"workers-9": "Drifted"}
-    assert "restarts only once, and a disruption budget of NodePool workers (nodes: 2) lets 2 nodes go" in kept(plan)
+    assert (
+        "restarts only once, and a disruption budget of NodePool workers (nodes: 2) allows 2 nodes at a time"
+        in kept(plan)
+    )
 
 
 def test_do_not_disrupt_pod_blocks_all_drifted_nodes_of_its_gang() -> None:

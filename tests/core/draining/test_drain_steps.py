@@ -60,7 +60,10 @@ def does(plan, kind):
 
 
 def is_called_off(plan):
-    return any(isinstance(action, StampClaim) and "stays after all" in action.reason.message for action in plan.actions)
+    return any(
+        isinstance(action, StampClaim) and "is no longer being removed" in action.reason.message
+        for action in plan.actions
+    )
 
 
 @pytest.mark.parametrize("reason", ["Closed", "Drifted"])
@@ -79,7 +82,7 @@ def test_hand_over_at_closing_time_evicts_the_old_pod_once_it_is_unready(reason,
 @pytest.mark.parametrize("reason", ["Closed", "Drifted"])
 def test_instance_drained_at_closing_time_is_not_retained_for_rollback(reason):
     plan = plan_of(reason, [], [web("b", created=NOW)], served=1)
-    is_way_back = any("it is the way back" in notice.reason.message for notice in plan.notices)
+    is_way_back = any("it is retained for the rollback" in notice.reason.message for notice in plan.notices)
     assert is_way_back is (reason != "Closed")
 
 

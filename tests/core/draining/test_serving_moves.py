@@ -149,8 +149,9 @@ def test_next_replica_is_evicted_once_the_replacement_pod_gets_traffic():
     assert evicted(state(web("d", NEW, ready=None, created=1), seconds=20)) == []
     waiting = state(web("d", NEW, ready=20), seconds=34)
     assert (evicted(waiting), decide(waiting).next_at) == ([], at(35))
-    assert "Draining: node i-00000000000000001 waits: pod default/b stays until enough other replicas serve" in told(
-        waiting
+    assert (
+        "Draining: node i-00000000000000001 waits: pod default/b is not evicted until enough other replicas serve"
+        in told(waiting)
     )
     assert evicted(state(web("d", NEW, ready=20), seconds=35)) == ["b"]
 
@@ -236,7 +237,7 @@ def test_consolidation_does_not_evict_a_pod_that_became_the_only_replica_mid_dra
     assert evicted(world(web("a"), **about)) == []
     assert done(world(web("a"), seconds=599, **about), a.StampClaim) == []
     [called_off] = done(world(web("a"), seconds=600, **about), a.StampClaim)
-    assert "stays after all: a move would take Service web down" in called_off.reason.message
+    assert "is no longer being removed: eviction would take Service web down" in called_off.reason.message
     frugal = annotated(pool(consolidate_after_seconds=None), **{names.ALLOW_DOWNTIME: "true"})
     assert evicted(world(web("a"), pools=(frugal,), **about)) == ["a"]
 
@@ -402,7 +403,7 @@ def test_drain_halts_with_one_warning_if_a_replacement_pod_never_becomes_ready(s
     assert (evicted(state(599)), warnings(state(599))) == ([], [])
     assert evicted(state(7 * 86_400)) == []
     [said] = warnings(state(700))
-    assert said.startswith("MoveHalted: no more pods of Deployment default/web are moved")
+    assert said.startswith("MoveHalted: no more pods of Deployment default/web are evicted")
 
 
 def test_no_further_node_is_disrupted_while_a_replacement_pod_is_not_ready():
@@ -444,7 +445,7 @@ def test_pod_waits_for_a_new_node_unless_a_user_deleted_its_node_and_none_can_la
     full = {"settings": DecisionSettings(max_nodes=1), "seconds": 600}
     assert (evicted(state("")), len(decide(state("")).launches)) == ([], 1)
     assert (evicted(state("", **full)), evicted(state("Drifted", **full))) == (["a", "b"], [])
-    assert "pod default/a has no other place" in warnings(state("Drifted", **full))[0]
+    assert "pod default/a has no other node to run on" in warnings(state("Drifted", **full))[0]
 
 
 @pytest.mark.parametrize(("of_pool", "leaving"), [("workers", []), ("other", ["a"])])
@@ -640,7 +641,7 @@ def test_explain_names_the_hand_over_setting_only_where_it_is_missing():
 @pytest.mark.parametrize(
     ("fields", "said"),
     [
-        ({}, "pod default/a serves until its successor does"),
+        ({}, "pod default/a serves until its replacement does"),
         ({"instances": None}, "pod default/a has been handed over"),
     ],
     ids=["daemon", "no daemon"],
@@ -655,7 +656,7 @@ def test_status_names_a_handed_over_pod_once(fields, said):
 def test_handed_over_pod_runs_until_its_replacement_pod_gets_traffic():
     waiting = single(released(), web("b", NEW, ready=None, created=0), seconds=100)
     assert done(waiting) == []
-    assert "waits: pod default/a serves until its successor does" in told(waiting)
+    assert "waits: pod default/a serves until its replacement does" in told(waiting)
     assert evicted(single(released(), web("b", NEW, ready=100), seconds=114)) == []
     assert evicted(single(released(), web("b", NEW, ready=100), seconds=115, settings=DecisionSettings())) == ["a"]
 
@@ -792,7 +793,7 @@ def test_drain_evicts_local_traffic_pods_then_deregisters_then_evicts_daemonsets
 def test_node_is_not_deregistered_until_load_balancers_have_found_its_replacement():
     claims = (annotated(going(OLD), **{names.REPLACED_BY: '["workers-3"]'}), running(NEW, since=0))
     assert done(balanced(claims=claims, seconds=179)) == []
-    assert "while they find its replacement" in told(balanced(claims=claims, seconds=179))
+    assert "until they detect its replacement" in told(balanced(claims=claims, seconds=179))
     assert kinds_of(balanced(claims=claims, seconds=180)) == [a.CordonNode]
 
 
@@ -854,7 +855,7 @@ def test_unreadable_target_group_causes_a_warning_and_no_new_registration():
     found = grouped(joined=ARN, seen={ARN: TargetGroup(fault="denied")})
     assert changes(found) == []
     assert [str(n.reason) for n in decide(found).notices if n.warning and n.kind == "EC2NodeClass"] == [
-        "target group web cannot be read: denied; to test its ARN and the rights: `joinery check`"
+        "target group web cannot be read: denied; to test its ARN and the permissions: `joinery check`"
     ]
 
 
@@ -933,5 +934,5 @@ def test_replacement_node_counts_as_ready_only_once_it_is_in_its_target_groups()
     assert state("") == []
     assert [type(x) for x in state(ARN)] == [a.DisruptNode]
     assert [str(x.reason) for x in state("", 600)] == [
-        f"node {OLD.id} stays: NodeClaim workers-3 did not join its target groups"
+        f"node {OLD.id} is not removed: NodeClaim workers-3 did not join its target groups"
     ]

@@ -184,7 +184,7 @@ def beside_a_volume(*database, kind="t3.medium", **fields):
 def test_consolidation_does_not_use_capacity_reserved_for_an_absent_pod_with_a_volume():
     assert going(beside_a_volume(small("db-0", claims=("data-db-0",)))) == GOES
     assert going(beside_a_volume()) == {}
-    assert "whose room is kept for PersistentVolumeClaim default/data-db-0" in kept(beside_a_volume())
+    assert "whose capacity is reserved for PersistentVolumeClaim default/data-db-0" in kept(beside_a_volume())
 
 
 @pytest.mark.parametrize(

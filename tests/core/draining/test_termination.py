@@ -307,7 +307,7 @@ def test_notice_names_the_pdb_that_blocks_a_drain_and_until_when() -> None:
     assert told(world(held, pdbs=(full,))) == "", "an evicted pod that starts elsewhere makes room"
     assert told(after(60, held, pdbs=(full,))) == (
         f"node {ID} waits: PodDisruptionBudget default/web (minAvailable 1, 1 Ready) prevents the eviction of pod "
-        "default/web-1; it can be evicted once more replicas are Ready; to let it go now: `kubectl delete pod "
+        "default/web-1; it can be evicted once more replicas are Ready; to delete the pod now: `kubectl delete pod "
         "-n default web-1` (this destroys the data in the pod's memory and emptyDirs)"
     )
     assert [[n.warning for n in decide(after(s, held, pdbs=(full,))).notices] for s in (599, 600)] == [[False], [True]]
@@ -315,7 +315,7 @@ def test_notice_names_the_pdb_that_blocks_a_drain_and_until_when() -> None:
     found = told(world(held, pdbs=(never,), claims=(until(600),)))
     assert "maxUnavailable 0, 1 Ready" in found
     assert "it never allows an eviction" in found
-    assert found.endswith("the pods that remain are deleted from 2026-11-25 12:09:30 UTC on, regardless of budgets")
+    assert found.endswith("remaining pods are deleted starting at 2026-11-25 12:09:30 UTC, regardless of budgets")
 
 
 def test_notice_names_a_pod_that_is_slow_to_terminate() -> None:

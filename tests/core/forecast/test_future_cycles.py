@@ -192,7 +192,7 @@ def test_forecast_of_each_kind_of_edit_matches_the_result_of_applying_it(cluster
     )
     # Something happens in each pool but the removed one, whose node stays for a pod that has no other place.
     assert {event["nodePool"] for event in events} == EDITS.keys() - {"removed"}
-    assert "has no other place" in json.dumps(answers[-1])
+    assert "has no other node to run on" in json.dumps(answers[-1])
     assert "removed" not in expected.waiting
 
     for kind in EDITS:

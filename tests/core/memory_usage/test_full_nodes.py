@@ -200,9 +200,9 @@ def test_oom_killed_pod_is_evicted_only_once_its_old_node_is_tainted():
 @pytest.mark.parametrize(
     ("fields", "why"),
     [
-        ({"empty_dir": "data", "owner_kind": "StatefulSet"}, "a move may lose its data"),
+        ({"empty_dir": "data", "owner_kind": "StatefulSet"}, "eviction may destroy its data"),
         ({"host_folder": "/srv/db", "owner_kind": "StatefulSet"}, "its data is on its node's disk"),
-        ({"restart_policy": "OnFailure"}, "nothing would create it again"),
+        ({"restart_policy": "OnFailure"}, "nothing would recreate it"),
     ],
 )
 def test_oom_killed_pod_that_is_unsafe_to_evict_is_not_evicted_and_gets_no_node(fields, why):
@@ -260,7 +260,7 @@ def test_pod_that_outgrows_node_after_node_gets_the_advice_to_set_a_limit(second
         return world(evicted_pods=(gone,), now=at)
 
     cluster = through(after(1, 3000, NOW - timedelta(hours=5)), after(2, second_mib, NOW))
-    assert ("default/web outgrows node after node" in message(cluster)) == is_told
+    assert ("default/web keeps outgrowing its nodes" in message(cluster)) == is_told
 
 
 @pytest.mark.parametrize(

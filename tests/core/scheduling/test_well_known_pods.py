@@ -191,7 +191,7 @@ def test_blocked_node_that_just_expired_gets_a_warning_if_it_drifted_days_ago():
     drifted = (*conditions(*READY, at=WEEKS_AGO), *conditions("Drifted", at=WEEKS_AGO))
     there = own(1, labels={"openebs.io/nodename": NODE}, conditions=drifted, **SITUATIONS["expiry"])
     (notice,) = decide(world(there, **OPENEBS)).notices
-    assert f"is Drifted since {WEEKS_AGO:%Y-%m-%d}" in notice.reason.message
+    assert f"has been Drifted since {WEEKS_AGO:%Y-%m-%d}" in notice.reason.message
 
 
 def test_node_with_storage_replicas_is_unblocked_by_the_annotation_that_the_plan_suggests():

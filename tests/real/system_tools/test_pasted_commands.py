@@ -107,4 +107,4 @@ def test_each_disposable_command_marks_one_workload_and_follows_its_mount_path(
     for name, path in STORES.items():
         mark = shlex.join(("kubectl", "--context", CONTEXT, "annotate", "deployment", "-n", "default", name))
         assert f"{mark} {names.DISPOSABLE}=true --field-manager=joinery" in commands_on(screens[screen])
-        assert f"destroys {path} of Deployment default/{name}, at its next move: {mark}" in words
+        assert f"destroys {path} of Deployment default/{name}, at its next eviction: {mark}" in words

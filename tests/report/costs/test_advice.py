@@ -412,7 +412,9 @@ def test_savings_blocked_by_suspected_data_are_shown_and_the_printed_command_unb
     first, second = (shlex.split(line) for line in lines if line.lstrip().startswith("kubectl "))
     (*lead, cart, mark, _), (*_, sessions, _, _) = first, second
     assert lead == ["kubectl", "annotate", "deployment", "-n", "shop"]
-    assert "of Deployment shop/cart, at its next move:" in lines[[*map(str.strip, lines)].index(shlex.join(first)) - 1]
+    assert (
+        "of Deployment shop/cart, at its next eviction:" in lines[[*map(str.strip, lines)].index(shlex.join(first)) - 1]
+    )
     for uid, one in team.workloads.items():
         if one.meta.name in {cart, sessions}:
             team.workloads[uid] = replace(one, meta=replace(one.meta, annotations=dict([mark.split("=")])))

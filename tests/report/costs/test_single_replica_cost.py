@@ -42,12 +42,12 @@ def test_waste_is_what_a_smaller_node_would_save_and_the_fixes_are_listed() -> N
     assert format_paragraph(find_single_replica_cost(cluster([single()]))) == [
         "Pods that consolidation may not move keep 1 node for $152 a month; about $114 is wasted on average.",
         (
-            "  default/db (single): it has one replica, and only a Deployment can start its new pod first, "
-            "so only the last resort below frees its node"
+            "  default/db (single): it has one replica, and only a Deployment can start the replacement pod first, "
+            "so only the last resort below unblocks its node"
         ),
         (
-            "As a last resort, accept that consolidation interrupts all the pool's single replicas, "
-            "and erases what these keep outside a persistent volume: "
+            "As a last resort, accept that consolidation interrupts all the NodePool's single replicas, "
+            "and erases their data outside persistent volumes: "
             "`kubectl annotate nodepool workers joinery.sh/allow-downtime=true --field-manager=joinery`"
         ),
     ]
@@ -124,7 +124,7 @@ def test_nodes_over_half_full_are_waste_if_their_pods_fit_on_the_others() -> Non
             f"only together with the last resort below, {SuggestedEdit.COPY_OR_MARK_DISPOSABLE}",
             False,
         ),
-        ({"annotations": {names.DO_NOT_DISRUPT: "true"}}, "no edit of its own frees its node", False),
+        ({"annotations": {names.DO_NOT_DISRUPT: "true"}}, "editing it is not enough", False),
     ],
 )
 def test_marking_a_data_store_disposable_is_advised_only_if_its_node_becomes_removable(
@@ -139,7 +139,7 @@ def test_marking_a_data_store_disposable_is_advised_only_if_its_node_becomes_rem
 
 def test_host_path_blocker_says_that_something_else_also_blocks_the_node() -> None:
     [blocked] = decide(oversized(kind="StatefulSet", host_folder="/srv/db")).blocked
-    assert "something else keeps the node too: a move would take Service db down" in blocked.message
+    assert "something else also blocks removal: eviction would take Service db down" in blocked.message
 
 
 def test_of_two_removal_candidates_the_warning_names_the_one_that_an_edit_unblocks() -> None:

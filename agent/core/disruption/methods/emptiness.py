@@ -133,7 +133,7 @@ def why_never_consolidated(candidate: Candidate) -> str:
     if not headroom_pods:
         return ""
     more = f" and {len(headroom_pods) - 1} more" if len(headroom_pods) > 1 else ""
-    return f"it keeps room for {min(headroom_pods)}{more}"
+    return f"it reserves capacity for {min(headroom_pods)}{more}"
 
 
 def _end_of_wait_at_limit(plan: DisruptionPlanBuilder, candidate: Candidate) -> datetime | None:

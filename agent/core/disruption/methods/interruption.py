@@ -31,7 +31,9 @@ class MaintenanceMethod(DisruptionMethod):
         starts_at = maintenance_at(candidate.claim)
         if starts_at is None or starts_at <= cluster.snapshot.now:
             return None
-        return f"EC2 has scheduled maintenance of node {candidate.node.name}, from {starts_at:%Y-%m-%d %H:%M} UTC on"
+        return (
+            f"EC2 has scheduled maintenance of node {candidate.node.name}, starting at {starts_at:%Y-%m-%d %H:%M} UTC"
+        )
 
 
 class RebalanceMethod(ForcefulMethod):
@@ -44,7 +46,7 @@ class RebalanceMethod(ForcefulMethod):
         del cluster
         if names.REBALANCE not in candidate.claim.meta.annotations:
             return None
-        return f"EC2 recommends replacing node {candidate.node.name}, which it may soon take back"
+        return f"EC2 recommends replacing node {candidate.node.name}, which it may soon reclaim"
 
 
 class InterruptionMethod(ForcefulMethod):

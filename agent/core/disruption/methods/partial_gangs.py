@@ -85,7 +85,7 @@ def _removal(cluster: ClusterState, claim: NodeClaim, gang: str) -> DisruptNode:
     subject = f"node {node.name}" if node is not None else f"NodeClaim {claim.name}"
     return DisruptNode(
         reason=Reason(
-            GANG_INCOMPLETE, f"{subject} was bought for gang {gang}, which cannot start on the nodes that it got"
+            GANG_INCOMPLETE, f"{subject} was launched for gang {gang}, which cannot start on the nodes that it got"
         ),
         claim=object_ref(claim.meta),
         node=object_ref(node.meta) if node is not None else None,

@@ -223,7 +223,9 @@ def _disabled_repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
 
     for pool_name, node_names in dead_nodes_by_pool.items():
         subject = f"node {node_names[0]} is" if len(node_names) == 1 else f"nodes {', '.join(node_names)} are"
-        message = f"{subject} not ready, and the settings turn repair off; to replace a node, delete its NodeClaim"
+        message = (
+            f"{subject} not ready, and repair is disabled in the settings; to replace a node, delete its NodeClaim"
+        )
         yield Notice(
             "NodePool", pool_name, Reason("NodeRepairBlocked", message), uid=cluster.pools_by_name[pool_name].meta.uid
         )
@@ -238,5 +240,5 @@ def _hidden_problem_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
             continue
         message = f"node {node.name} {problems[0]}"
         if node_health.has_do_not_repair(candidate.claim, node):
-            message += f"; {names.DO_NOT_REPAIR} keeps it"
+            message += f"; {names.DO_NOT_REPAIR} blocks its repair"
         yield Notice("Node", node.name, Reason("NodeUnhealthy", message), uid=node.meta.uid)

@@ -38,7 +38,7 @@ class DowntimeCause(Enum):
     # A single replica that is not handed over
     NO_PROBE = (
         "no-probe",
-        "it has no readiness probe, so its successor would get requests before it listens",
+        "it has no readiness probe, so its replacement would get requests before it listens",
         SuggestedEdit.ADD_PROBE,
     )
     OLD_POD = "old-pod", "it is more than a day old, and may have state in its memory", SuggestedEdit.ALLOW_HAND_OVER
@@ -76,7 +76,7 @@ class DowntimeCause(Enum):
     )
     NOT_A_DEPLOYMENT = (
         "single",
-        "it has one replica, and only a Deployment can start its new pod first",
+        "it has one replica, and only a Deployment can start the replacement pod first",
         MAINTENANCE_WINDOW_ADVICE,
     )
     OPTED_OUT = (
@@ -84,7 +84,7 @@ class DowntimeCause(Enum):
         f'it has one replica, which is annotated {names.HAND_OVER}: "false"',
         MAINTENANCE_WINDOW_ADVICE,
     )
-    AFFINITY = "affinity", "it has one replica, whose place depends on other pods", SuggestedEdit.RELAX_AFFINITY
+    AFFINITY = "affinity", "it has one replica, whose placement depends on other pods", SuggestedEdit.RELAX_AFFINITY
     HASH_SELECTOR = (
         "selector",
         f"a Service or a PodDisruptionBudget selects its only pod by {names.POD_TEMPLATE_HASH}",
@@ -93,7 +93,7 @@ class DowntimeCause(Enum):
     UNREADY = "unready", "its only pod is not ready, or a hand-over of it has failed", ""
     ONLY_SERVING_REPLICA = (
         "primary",
-        "a Service has only one of its pods, and is down while that moves",
+        "a Service has only one of its pods, and is down while that pod is rescheduled",
         MAINTENANCE_WINDOW_ADVICE,
     )
 
@@ -104,26 +104,26 @@ class DowntimeCause(Enum):
         "its operator's PodDisruptionBudget allows no eviction",
         SuggestedEdit.ADD_DATABASE_INSTANCE,
     )
-    SWITCHOVER = "switchover", "its operator is asked for a switchover, and the node stays if none comes", ""
+    SWITCHOVER = "switchover", "its operator is asked for a switchover, and the node is not removed without one", ""
     SEVERAL_PDBS = "two-budgets", "it has several PodDisruptionBudgets", SuggestedEdit.USE_ONE_PDB
 
     # A pod that is bound to its node, or cannot be evicted safely by itself
     NODE_DISK = "node-disk", "its data is on its node's disk", SuggestedEdit.NETWORK_VOLUME
-    LOCAL_VOLUME = "local-volume", "its disposable volume ends with its node, and its claim must then be deleted", ""
+    LOCAL_VOLUME = "local-volume", "its disposable volume is lost with its node, and its PVC must then be deleted", ""
     PINNED = "pinned", "it may run only on one node", SuggestedEdit.UNPIN
     OVERLAP = (
         "overlap",
         "its strategy is Recreate, but an eviction would run it twice on a shared volume",
         SuggestedEdit.MAY_OVERLAP,
     )
-    NO_CONTROLLER = "bare-pod", "no controller would create it again", SuggestedEdit.ADD_CONTROLLER
+    NO_CONTROLLER = "bare-pod", "no controller would recreate it", SuggestedEdit.ADD_CONTROLLER
     DO_NOT_DISRUPT = "annotation", "an annotation such as do-not-disrupt protects it", ""
-    TIED = "tied", "a shared volume, an affinity or their tolerations let its pods leave a node only together", ""
+    TIED = "tied", "a shared volume, an affinity or their tolerations allow its pods to be evicted only together", ""
     GANG = "gang", "its pods are a gang, which restarts as a whole", ""
 
     # Settings of the NodePool or the daemon
-    DEADLINE = "deadline", "its pool's terminationGracePeriod ends its protection", ""
-    EXPENDABLE = "expendable", "no node is bought or kept for it, and it may not run again", ""
+    DEADLINE = "deadline", "its NodePool's terminationGracePeriod ends its protection", ""
+    EXPENDABLE = "expendable", "no node is launched or kept for it, and it may not run again", ""
     HAND_OVER_SECONDS_ZERO = (
         "all-at-once",
         "the setting handOverSeconds is 0, so its pods are evicted without a wait",
@@ -136,13 +136,13 @@ class DowntimeCause(Enum):
     RETRIED = (
         "retries",
         "its Job runs it again; consolidation waits for it after ten minutes, unless the Job ignores evictions",
-        f'if it must not begin again, annotate its pod template {names.DO_NOT_DISRUPT}: "true"',
+        f'if it must not start over, annotate its pod template {names.DO_NOT_DISRUPT}: "true"',
     )
 
     # Workloads that have no downtime at present
     YOUNG_POD = (
         "new-pod",
-        "after a day it keeps its node, since it may have state in its memory",
+        "after a day it blocks node removal, since it may have state in its memory",
         f'{SuggestedEdit.ALLOW_HAND_OVER}; if it does, "false" stops consolidation from moving it',
     )
     REPLACEMENT_STARTS_FIRST = "", "its new pod is ready before the old one stops", ""

@@ -26,19 +26,19 @@ class SuggestedEdit(StrEnum):
     SECOND_REPLICA = "if it keeps no state, run two replicas"
     ENABLE_HAND_OVER = "set handOver: true (from Kubernetes 1.30 on), run joinery install and restart the daemon"
     GRANT_POD_PATCH = "let the daemon patch pods (from Kubernetes 1.30 on) by running joinery install"
-    RELAX_AFFINITY = "make its pod affinity and its rules about zones preferences, if it can do without them"
+    RELAX_AFFINITY = "turn its pod affinity and zone rules into preferences, if it can do without them"
     CHANGE_SELECTOR = f"select it by other labels than {names.POD_TEMPLATE_HASH}"
 
     # To save its data, or to accept a loss of data or downtime
     MARK_DISPOSABLE = "if its data may be lost, mark it as disposable"
     COPY_OR_MARK_DISPOSABLE = f"copy its data to a network volume or, {MARK_DISPOSABLE}"
     ALLOW_DOWNTIME = (
-        "if consolidation may interrupt all single replicas of its NodePool and erase what these keep outside a "
-        f'persistent volume, annotate the pool {names.ALLOW_DOWNTIME}: "true"'
+        "if consolidation may interrupt all single replicas of its NodePool and erase their data outside a "
+        f'persistent volume, annotate the NodePool {names.ALLOW_DOWNTIME}: "true"'
     )
-    NETWORK_VOLUME = "copy its data to a network volume, and delete the local claim and its PersistentVolume"
+    NETWORK_VOLUME = "copy its data to a network volume, and delete the local PVC and its PersistentVolume"
     COPY_DIRECTORY_OR_MARK_DISPOSABLE = (
-        "copy its data to a network volume (the old folder then keeps the node until you give it up, as joinery "
+        "copy its data to a network volume (the old directory then blocks removal until you allow its loss, as joinery "
         f"explain node shows) or, {MARK_DISPOSABLE}"
     )
 
@@ -51,11 +51,13 @@ class SuggestedEdit(StrEnum):
     ADD_CONTROLLER = f"let a Deployment create it or, {MARK_SAFE_TO_EVICT}"
 
     # To make a PodDisruptionBudget allow an eviction
-    MAKE_PODS_READY = "see that all pods of its PodDisruptionBudget exist and are ready"
+    MAKE_PODS_READY = "make sure that all pods of its PodDisruptionBudget exist and are ready"
     RELAX_PDB = "if it can spare a pod for a while, give its PodDisruptionBudget maxUnavailable: 1 instead"
-    USE_ONE_PDB = "let only one budget select each pod, and let that allow an eviction"
-    DISABLE_OPERATOR_PDB = "if it may be down for a while, turn its budget off in the operator's own resource"
-    ADD_DATABASE_INSTANCE = f"add an instance or, {DISABLE_OPERATOR_PDB}"
+    USE_ONE_PDB = "select each pod with only one PodDisruptionBudget, which must allow an eviction"
+    DISABLE_OPERATOR_PDB = (
+        "if it may be down for a while, disable its PodDisruptionBudget in the operator's own resource"
+    )
+    ADD_DATABASE_INSTANCE = f"add a database instance or, {DISABLE_OPERATOR_PDB}"
 
 
 SuggestedFix = tuple[SuggestedEdit, ...]

@@ -94,7 +94,7 @@ def test_node_is_not_removed_if_pdb_forbids_its_replicas_being_down_until_pool_o
 
     assert going(plan_for(1)) == {}
     assert [one.message for one in plan_for(1).blocked if one.reason == "Closed"] == [
-        f"PodDisruptionBudget {guard().key} does not allow 2 pods to be down until the pool opens"
+        f"PodDisruptionBudget {guard().key} does not allow 2 pods to be down until the NodePool's shutdown ends"
     ]
     assert going(plan_for(2)) == {"workers-1": "Closed"}
     assert going(plan_for(1, termination_grace_seconds=600)) == {"workers-1": "Closed"}
@@ -120,7 +120,9 @@ def test_node_blocked_by_pdb_gives_warning_if_its_pool_is_closed_for_long(window
     plan = decide(world(both, pdbs=(budget,), pools=closed(window)))
     told = [notice.reason.message for notice in plan.notices if notice.reason.code == "NodeKept"]
     assert going(plan) == {}
-    assert [f"should go (Closed), but PodDisruptionBudget {budget.key}" in one for one in told] == [True] * is_told
+    assert [f"should be removed (Closed), but PodDisruptionBudget {budget.key}" in one for one in told] == [
+        True
+    ] * is_told
 
 
 def test_pdb_that_starting_replica_will_unblock_gives_no_warning() -> None:
@@ -239,7 +241,7 @@ def test_database_node_is_removed_after_its_clients_node(kind, client):
 def test_database_node_is_not_removed_until_run_to_completion_pods_finish(kind):
     plan = decide(world(own(1, *DATABASES[kind]), own(2, dump()), own(3, BLOG), pools=closed()))
     assert going(plan) == {"workers-3": "Closed"}
-    assert "may be the database of pod default/dump, and stays until that has finished" in kept(plan)
+    assert "may be the database of pod default/dump, and is not evicted until that pod has finished" in kept(plan)
     assert going(decide(world(own(1, *DATABASES[kind]), pools=closed()))) == {"workers-1": "Closed"}
 
 

@@ -117,7 +117,10 @@ def test_node_whose_pods_fit_nowhere_else_is_not_repaired_and_warning_is_reporte
     plan = decide(world(sick(), pools=POOLS, in_process_state=sold_out))
     assert going(plan) == {}
     (warning,) = warned(plan)
-    assert "StorageReady=False since 2026-11-25 11:00:00 UTC, but its pod default/p1 has no place" in warning
+    assert (
+        "StorageReady=False since 2026-11-25 11:00:00 UTC, but its pod default/p1 would have no node to run on"
+        in warning
+    )
 
 
 @pytest.mark.parametrize(
@@ -148,7 +151,7 @@ def test_a_node_that_is_being_replaced_uses_the_budget_up() -> None:
     pools = (pool(budgets=(DisruptionBudget(reasons=("Unhealthy",)),)),)
     plan = decide(world(marked(sick(1), deleted_at=NOW), sick(2), *healthy(8), pools=pools))
     assert (going(plan), warned(plan)) == ({}, [])
-    assert kept(plan).endswith("lets 1 node go at a time, and 1 is already going")
+    assert kept(plan).endswith("allows 1 node at a time, and 1 is already being removed")
 
 
 def test_repair_takes_priority_over_drift() -> None:

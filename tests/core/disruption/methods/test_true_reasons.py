@@ -42,7 +42,7 @@ def test_spot_to_spot_needs_15_cheaper_types_or_half_of_the_pools_types(cheaper:
     assert bool(going(plan)) is not bool(needed)
     if needed:
         assert f"only {cheaper} cheaper instance type" in kept(plan)
-        assert f"a spot node is replaced by spot only if there are {needed}" in kept(plan)
+        assert f"spot-to-spot consolidation needs at least {needed}" in kept(plan)
 
 
 def test_reason_names_disabled_spot_to_spot_setting() -> None:
@@ -82,10 +82,10 @@ def test_reason_says_no_cheaper_nodes_if_there_are_none() -> None:
     ("asked", "said"),
     [
         (spot_market(20, 0), "Consolidation saves $0.080/h with its next step."),
-        (spot_market(8, 40), "only 8 cheaper instance types would do"),
+        (spot_market(8, 40), "only 8 cheaper instance types would fit"),
         (
             replace(spot_market(20, 0), pools=(replace(SPOT, budgets=(DisruptionBudget(nodes="0"),)),)),
-            "lets no node go",
+            "allows no disruption",
         ),
         (replace(spot_market(20, 0), pools=(replace(SPOT, consolidation_policy="WhenEmpty"),)), "is WhenEmpty"),
     ],

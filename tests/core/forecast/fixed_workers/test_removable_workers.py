@@ -119,7 +119,7 @@ def test_worker_with_data_is_not_removable_and_only_guessed_data_gets_the_dispos
             (
                 "pod default/queue-0 seems to keep data in the emptyDir data; if that is only a cache: "
                 "`kubectl annotate pod -n default queue-0 joinery.sh/disposable=true --field-manager=joinery` "
-                "(this destroys data of Pod default/queue-0, at its next move)"
+                "(this destroys data of Pod default/queue-0, at its next eviction)"
             ),
         ),
     }
