@@ -64,12 +64,12 @@ def main() -> None:
 
 @main.command("trial")
 @click.argument("region")
-@click.option("--yes", is_flag=True, help="Do not ask.")
-@click.option("--kubernetes", default=DEFAULT_KUBERNETES_VERSION, show_default=True, help="The cluster's version.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--kubernetes", default=DEFAULT_KUBERNETES_VERSION, show_default=True, help="The Kubernetes version.")
 @click.option(
     "--wheel", type=click.Path(exists=True, dir_okay=False, path_type=Path), default=_DEFAULT_WHEEL, help="Joinery."
 )
-@click.option("--into", type=_DIRECTORY, default=CLONE / "aws-trials", help="Where the trial gets its folder.")
+@click.option("--into", type=_DIRECTORY, default=CLONE / "aws-trials", help="Where to create the trial's directory.")
 def run_trial(region: str, yes: bool, kubernetes: str, wheel: Path, into: Path) -> None:
     """Create a small cluster, test Joinery on it, and remove it."""
     with _without_tracebacks(), _open_session(region) as session:
@@ -82,7 +82,7 @@ def run_trial(region: str, yes: bool, kubernetes: str, wheel: Path, into: Path) 
         click.echo(
             f"{estimate.text}\n\n"
             "The trial removes all of it, also after a failure or Ctrl-C. If this computer sleeps or your login\n"
-            "expires, the machines shut down by themselves within two hours. Their disks and the NAT gateway\n"
+            "expires, the instances shut themselves down within two hours. Their disks and the NAT gateway\n"
             f"then cost ${24 * IDLE_USD_PER_HOUR:.2f} a day until you run:\n\n  {removal_command(directory)}\n"
         )
         if not yes and not click.confirm("Begin?"):

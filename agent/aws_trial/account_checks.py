@@ -82,7 +82,7 @@ def _check_iam(session: AwsSession) -> None:
             session.client("iam").list_roles(MaxItems=1)
     except NoCredentials as error:
         raise TrialError(
-            f"IAM refuses your keys ({error.code}), as it does a user's temporary keys without MFA. "
+            f"IAM rejects your keys ({error.code}), as it does for an IAM user's temporary keys without MFA. "
             "Use a role or MFA; with aws-vault, you can also add --no-session"
         ) from error
 
@@ -113,7 +113,7 @@ def _check_quota(session: AwsSession) -> str:
     if quota - used_vcpus < _NEEDED_VCPUS:
         desired_quota = max(_SUGGESTED_VCPU_QUOTA, used_vcpus + _NEEDED_VCPUS)
         raise TrialError(
-            f"the account's quota is {description}. Ask for more in the Service Quotas console, or run: "
+            f"the account's quota is {description}. Request more in the Service Quotas console, or run: "
             f"`aws service-quotas request-service-quota-increase --region {shell_quote(session.region)} "
             f"--service-code ec2 --quota-code {shell_quote(quota_code)} --desired-value "
             f"{shell_quote(str(desired_quota))}`"

@@ -81,8 +81,8 @@ def require_lasting_keys() -> None:
     if minutes_left < _MIN_KEY_LIFETIME_MINUTES:
         raise TrialError(
             f"your AWS keys have {max(minutes_left, 0)} min left, "
-            f"and the trial needs {_MIN_KEY_LIFETIME_MINUTES} to be sure of its "
-            "removal. Nothing was created. If you have exported them, use the login itself: "
+            f"and the trial needs {_MIN_KEY_LIFETIME_MINUTES} to be sure that it can "
+            "clean up. Nothing was created. If you have exported them, use the login itself: "
             "`unset AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN AWS_CREDENTIAL_EXPIRATION`. "
             "A role with MFA needs a duration_seconds of at least 3600."
         )

@@ -84,7 +84,7 @@ class ConsoleReader:
         for instance in instances:
             is_fixed = names.TAG_ROLE in instance.tags
             if is_fixed and instance.state not in {"pending", "running"}:
-                raise TrialError(f"the {_display_name(instance)} no longer runs")
+                raise TrialError(f"the {_display_name(instance)} is no longer running")
 
     def _handle_console(self, instance_name: str, text: str) -> None:
         """Handle those of Joinery's lines in a console's whole output that are new since the last call."""

@@ -19,7 +19,7 @@ def describe(error: Exception) -> str:
             "An exported AWS_ACCESS_KEY_ID overrides both, so renew or unset it"
         )
     if isinstance(error, AwsError) and error.denial is not None:
-        return f"your credentials may not call {error.denial.action}"
+        return f"your credentials have no permission to call {error.denial.action}"
     if isinstance(error, AwsError) and error.__cause__ is not None:
         return str(error.__cause__)  # botocore's original message
     if isinstance(error, TrialError | AwsError | OSError):

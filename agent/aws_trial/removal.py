@@ -46,13 +46,13 @@ class TrialTeardown:
                 time.sleep(seconds)
                 leftovers = self._remove_once()
         except NoCredentials as error:
-            raise TrialError(f"what is left is not known, because {describe(error)}") from error
+            raise TrialError(f"cannot check which resources remain, because {describe(error)}") from error
         if leftovers:
             raise TrialError(f"left: {', '.join(leftovers)}")
 
         # Only now, because another attempt would need Terraform's state.
         self._terraform.delete_files()
-        return "AWS lists nothing of this trial any more"
+        return "AWS lists no remaining resources of this trial"
 
     def _remove_once(self) -> list[str]:
         """Try each part of the removal, and return a description of each thing that is, or may be, left."""
@@ -64,7 +64,7 @@ class TrialTeardown:
             return [f"possibly everything ({describe(error)})"]
         if account != self._trial.account:
             # Another account has nothing of the trial, which would look like success.
-            raise TrialError("these credentials belong to another account than the trial; nothing was removed")
+            raise TrialError("these credentials belong to a different account than the trial; nothing was removed")
 
         # Instances come first: they cost most, and Terraform cannot delete a subnet that Joinery's nodes use.
         self._report.progress("terminating the trial's instances")
@@ -87,7 +87,7 @@ class TrialTeardown:
                 delete_resource(self._session, kind, resource_id)
 
     def _find_leftovers(self) -> list[str]:
-        self._report.progress("asking AWS what is left")
+        self._report.progress("checking for remaining resources")
         leftovers = _describe_leftovers("instance", lambda: [instance.id for instance in self._list_instances()])
         for kind in KINDS_IN_DELETION_ORDER:
             list_ids = partial(list_resources, self._session, kind, self._trial.name)

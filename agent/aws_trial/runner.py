@@ -104,7 +104,7 @@ class TrialRun:
 
     def _create(self, session: AwsSession, wheel: Path) -> str:
         self._terraform.create(session, wheel, self._stop_signals)
-        return "Terraform has created the network, the roles and two machines"
+        return "Terraform has created the network, the roles and two instances"
 
     def _wait_for_boot(self, consoles: ConsoleReader) -> str:
         def has_booted() -> bool:

@@ -50,7 +50,7 @@ def load_trial(directory: Path) -> TrialState:
         content = (directory / STATE_FILE).read_bytes()
         return msgspec.json.decode(content, type=_TerraformVariables).trial
     except (OSError, msgspec.DecodeError) as error:
-        raise TrialError(f"{directory} is not the folder of a trial: {error}") from error
+        raise TrialError(f"{directory} is not the directory of a trial: {error}") from error
 
 
 def removal_command(directory: Path) -> str:

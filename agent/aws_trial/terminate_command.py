@@ -51,7 +51,7 @@ def _require_no_control_plane(session: AwsSession, cluster: str, cluster_descrip
     running_ids = [instance.id for instance in control_plane if instance.state in {"pending", "running"}]
     if not running_ids:
         return
-    delete_pools = kubectl("delete", "nodepools.karpenter.sh", "--all", destroys="the pools")
+    delete_pools = kubectl("delete", "nodepools.karpenter.sh", "--all", destroys="the NodePools")
     raise TrialError(
         f"{cluster_description} still has a control plane, which would launch new nodes. "
         f"To remove them, run on {running_ids[0]}: {delete_pools}, and then: "
@@ -74,7 +74,9 @@ def _confirm_and_terminate(session: AwsSession, tags: dict[str, str], cluster_de
         for instance in find_instances():
             click.echo(f"  {instance.id}  {instance.state}  {instance.vpc}  {instance.tags.get(names.TAG_NAME, '')}")
         click.echo("Answer no if the cluster still exists. A stopped or hand-made control plane is not detected.")
-        if click.confirm("Terminate them without a drain, and lose the data on all disks that Joinery has not kept?"):
+        if click.confirm(
+            "Terminate them without a drain, and lose the data on all disks that Joinery has not retained?"
+        ):
             terminate_all(session, find_instances, report_waiting)
 
 
@@ -91,7 +93,7 @@ def _delete_baked_images(session: AwsSession, cluster: str) -> None:
         return
 
     click.echo(f"Baked images and their snapshots: {', '.join(resource_id for _, resource_id in resources)}")
-    if click.confirm("They cost some cents a month. Delete them?"):
+    if click.confirm("They cost a few cents a month. Delete them?"):
         for kind, resource_id in resources:
             delete_resource(session, kind, resource_id)
 

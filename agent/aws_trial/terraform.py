@@ -102,7 +102,7 @@ class Terraform:
 
         self._report.print(_error_excerpt(log))
         if exit_status is None:
-            problem = f"did not end within {_COMMAND_TIMEOUT_SECONDS // 60} minutes"
+            problem = f"did not finish within {_COMMAND_TIMEOUT_SECONDS // 60} minutes"
         else:
             problem = "has failed"
         raise TrialError(f"terraform {subcommand} {problem}")

@@ -50,7 +50,9 @@ def cheapest_launch(snapshot: Snapshot, pool: NodePool) -> Launch:
     offerings = OfferingIndex((template,), BASE_RESOURCES, build_daemonset_pods(inputs.daemonsets, inputs.bound))
     usage = LimitTracker.of(inputs)
     if not offerings.usable_mask:
-        raise TrialSetupError(f"NodePool {pool.name} can buy nothing: {explain_no_types(offerings, pool.name)}")
+        raise TrialSetupError(
+            f"NodePool {pool.name} cannot launch any instance: {explain_no_types(offerings, pool.name)}"
+        )
 
     rejected_by_ec2 = offerings.mask_of_capacity_errors(inputs.current_capacity_errors)
     unusable_reservations = usage.reservations.blocked_mask(offerings)
@@ -75,6 +77,6 @@ def _explain_no_capacity(pool: NodePool, capacity_errors: Sequence[CapacityError
     latest = max(pool_errors, key=lambda error: error.until, default=None)
     if latest is None:
         return f"the capacity reservations of NodePool {pool.name} are full"
-    summary = f"EC2 has lately refused everything that NodePool {pool.name} allows"
+    summary = f"EC2 has recently rejected every launch that NodePool {pool.name} allows"
     detail = latest.message or latest.code or "no capacity"
     return f"{summary} ({detail}); try again after {latest.until:%H:%M:%S} UTC"

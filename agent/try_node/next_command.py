@@ -29,13 +29,13 @@ def suggest_next_command(snapshot: Snapshot, pool: NodePool, *, checks_passed: b
     """
     # Protected mode restricts a pool's launches after its nodes have failed to join.
     if protected_mode_of(ClusterState.of(snapshot), pool) is not None:
-        return f"It is still in protected mode. Next, to end that: `joinery resume {shell_quote(pool.name)}`"
+        return f"The NodePool is still in protected mode. Next, to end it: `joinery resume {shell_quote(pool.name)}`"
     if not checks_passed:
-        return "Next, once you have mended what has failed above: `joinery check`"
+        return "Next, once you have fixed the failures above: `joinery check`"
 
     has_fixed_workers = any(names.CONTROL_PLANE not in node.meta.labels for node in fixed_nodes(snapshot))
     if not has_fixed_workers:
-        return "Next, to see its nodes come and go: `joinery status`"
+        return "Next, to watch its nodes: `joinery status`"
 
     first_pool_created_at = min(any_pool.meta.created_at or snapshot.now for any_pool in snapshot.pools)
     peaks_known_at = first_pool_created_at + MEASURING_PERIOD

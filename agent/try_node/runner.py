@@ -158,12 +158,14 @@ class NodeTrial:
         ``CLEANUP_TIMEOUT_SECONDS``. The result has a ``failure`` if the instance may still be running.
         """
         if not self._claim_may_exist:
-            return CleanupResult("nothing was bought")
+            return CleanupResult("no instance was launched")
         started_at = time.monotonic()
         while True:
             has_leader = self._delete_pods_and_claim()
             if has_leader and self.observed.claim is None:
-                return CleanupResult("nothing was bought")  # the API server responds, and has never shown the NodeClaim
+                return CleanupResult(
+                    "no instance was launched"
+                )  # the API server responds, and has never shown the NodeClaim
 
             waited_seconds = time.monotonic() - started_at
             try:
@@ -172,7 +174,9 @@ class NodeTrial:
             except AwsError as error:
                 # Without EC2, only the NodeClaim's disappearance shows that no instance is left.
                 if self._is_claim_finalized():
-                    return self._terminated() if self.observed.instance_id else CleanupResult("nothing was bought")
+                    return (
+                        self._terminated() if self.observed.instance_id else CleanupResult("no instance was launched")
+                    )
                 if waited_seconds > CLEANUP_TIMEOUT_SECONDS:
                     return self._still_running(str(error))
             time.sleep(POLL_SECONDS)
@@ -370,12 +374,12 @@ class NodeTrial:
         claim = self.observed.claim
         is_overdue = waited_seconds > CLEANUP_TIMEOUT_SECONDS
         if claim is None:
-            return self._still_running("the API server does not answer") if is_overdue else None
+            return self._still_running("the API server does not respond") if is_overdue else None
 
         instances = self._ec2.instances_of_claim(claim.uid)
         if instances:
             self._launched_at = instances[0].launched_at
-        claim_note = "" if has_leader else "; the NodeClaim stays until a daemon removes it"
+        claim_note = "" if has_leader else "; the NodeClaim remains until a daemon removes it"
 
         if running := [instance for instance in instances if instance.alive]:
             self._verified_instance_id = running[0].id
@@ -393,11 +397,15 @@ class NodeTrial:
         # calls EC2, so a deleted NodeClaim without that annotation will never have an instance.
         may_have_launched = names.LAUNCH_INTENT in claim.meta.annotations or not self.observed.claim_gone
         if self._is_claim_finalized() or not may_have_launched:
-            return self._terminated() if self.observed.instance_id else CleanupResult(f"nothing was bought{claim_note}")
+            return (
+                self._terminated()
+                if self.observed.instance_id
+                else CleanupResult(f"no instance was launched{claim_note}")
+            )
         if waited_seconds <= EC2_VISIBILITY_DELAY.total_seconds():
             return None
         if self.observed.instance_id:
-            return self._still_running("EC2 does not show it to these credentials")
+            return self._still_running("it is not visible to these AWS credentials")
         return CleanupResult(f"EC2 shows no instance of NodeClaim {claim.name}{claim_note}")
 
     def _find_other_workloads_pod(self) -> str:
@@ -431,7 +439,10 @@ class NodeTrial:
             method = f"yourself: {terminate_instances(self._ec2.region, instance_id)}"
         else:
             subject = f"an instance named {self._draft.name}"
-            method = "in EC2's console"
-        advice = f"see that it ends. A running daemon keeps trying, and lists it: `joinery nodes`; or end it {method}"
+            method = "in the EC2 console"
+        advice = (
+            f"make sure that it is terminated. A running daemon keeps trying, and lists it: `joinery nodes`; "
+            f"or terminate it {method}"
+        )
         message = f"{subject} may still be running: {cause}"
         return CleanupResult(message, StepFailure(message, advice))

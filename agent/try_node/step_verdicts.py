@@ -53,20 +53,20 @@ _WAITING_REASONS_AFTER_PULL: Final = frozenset(
 _SIGNATURE_ERROR: Final = re.compile(r"(signing key|signature) of a package source")
 """Matches the boot script's message when a package repository's signature is rejected."""
 
-_CHECK_ADVICE: Final = "look for missing rights and full quotas: `joinery check`"
+_CHECK_ADVICE: Final = "look for missing permissions and exhausted quotas: `joinery check`"
 _JOURNAL_ADVICE: Final = "to see what the daemon did: `journalctl -u joinery`"
 _INTERNET_ADVICE: Final = (
-    "check that the subnet reaches the package sources, by a NAT gateway or a public address, or set packageMirror or "
+    "check that the subnet reaches the package sources through a NAT gateway or a public IP, or set packageMirror or "
     "httpsProxy in the settings"
 )
 _JOIN_ADVICE: Final = (
-    "check that nodes resolve the API server's name and may reach its port, then run: `joinery check`, and: "
+    "check that nodes resolve the API server's name and can reach its port, then run: `joinery check`, and: "
     "`joinery token verify`"
 )
-_AMI_ADVICE: Final = "check that amiFamily of the EC2NodeClass is that of its image"
+_AMI_ADVICE: Final = "check that the EC2NodeClass's amiFamily matches its image"
 _SIGNATURE_ADVICE: Final = (
-    "renew the key where your image or script names it, or set packageKey in the settings; Debian 13 refuses the "
-    "signatures of old minors, which debian@12 takes"
+    "renew the key in your image or script, or set packageKey in the settings; Debian 13 rejects the "
+    "signatures of old Kubernetes versions, which debian@12 accepts"
 )
 _ADVICE_BY_PHASE: Final = {
     "identity": "check metadataOptions of the EC2NodeClass: the script needs the metadata service",
@@ -82,7 +82,7 @@ _ADVICE_BY_PHASE: Final = {
     "certificate": f"{_JOIN_ADVICE}; nodes must also reach SSM",
     "user-script": "fix spec.userData of the EC2NodeClass; the console above has the end of its output",
     "join": _JOIN_ADVICE,
-    "joined": "check that the node is named as nodeName in the settings says, and look at the Events of the nodes",
+    "joined": "check that the node's name follows the nodeName setting, and look at the Events of the nodes",
 }
 """Advice for a boot script that has failed or hangs, by its last phase. Any other phase gets ``_AMI_ADVICE``."""
 
@@ -227,27 +227,27 @@ def success_message(step: str, state: ObservedState) -> str:
     kubelet_version = state.node.get("status", {}).get("nodeInfo", {}).get("kubeletVersion")
     version_note = f", with kubelet {kubelet_version}" if kubelet_version else ""
     taint_note = (
-        f"; the trial's taint keeps {targets.untolerating_daemonset_count} more off"
+        f"; the test node's taint excludes {targets.untolerating_daemonset_count} more"
         if targets.untolerating_daemonset_count
         else ""
     )
-    subnet_note = "in its subnet" if targets.is_peer_in_subnet else "though none in its subnet was found to try"
+    subnet_note = "in its subnet" if targets.is_peer_in_subnet else "though no node in its subnet was found to test"
 
     if step == "peer" and not targets.peer:
-        return "not tried: the cluster has no other node"
+        return "not tested: the cluster has no other node"
     if step == "pull" and not targets.image:
-        return "not tried: no pod has an image for this node that needs no secret; name one with --pull"
+        return "not tested: no pod has an image for this node that needs no secret; specify one with --pull"
     messages = {
         "request": f"EC2 has launched {state.instance_id} from {claim.image_id if claim is not None else ''}",
-        "boot": "the machine has started",
-        "packages": "the machine is prepared for the join",
+        "boot": "the instance has started",
+        "packages": "the instance is prepared to join",
         "join": f"node {claim.node_name if claim is not None else ''} is registered",
         "ready": f"the node is Ready{version_note}",
         "pod": "a pod runs on it",
         "daemonsets": f"{pluralize(len(targets.daemonsets), 'DaemonSet')} ready on it{taint_note}",
         "service": "the pod reaches the API server at the address of its Service",
         "dns": "the pod finds the API server by name, and reaches it",
-        "peer": f"the pod talks with one on node {targets.peer}, {subnet_note}",
+        "peer": f"the pod communicates with one on node {targets.peer}, {subnet_note}",
         "pull": f"the node pulls {targets.image}",
     }
     return messages[step]
@@ -268,7 +268,7 @@ def explain_failure(step: str, state: ObservedState) -> StepFailure:
     if state.claim_gone:
         cause = "the NodeClaim was deleted"
         if has_interruption_notice:
-            cause = "EC2 has given notice that it takes the instance back"
+            cause = "EC2 has sent an interruption notice for the instance"
         return StepFailure(cause, f"try again; {_JOURNAL_ADVICE}")
 
     if step == "ready":
@@ -299,14 +299,16 @@ def _explain_not_launched(state: ObservedState) -> StepFailure:
     for advice in (*ACCOUNT_RESTRICTIONS.values(), POLICY_ADVICE):
         if advice in message:
             without_advice = message.replace(f"; {advice}", "")
-            return StepFailure(f"EC2 has refused the launch: {without_advice}", advice)
+            return StepFailure(f"EC2 rejected the launch: {without_advice}", advice)
     if any(code in message for code in QUOTA_CODES):
-        advice = "request a higher quota in Service Quotas, or end other instances; to see the quotas: `joinery check`"
-        return StepFailure(f"the account's quota has no room for the machine: {message}", advice)
+        advice = (
+            "request a higher quota in Service Quotas, or terminate other instances; to see quotas: `joinery check`"
+        )
+        return StepFailure(f"the instance would exceed the account's quota: {message}", advice)
     if event.get("reason") == "InsufficientCapacityError":
-        advice = f"try again, which takes the next cheapest machine; if that goes on, {_CHECK_ADVICE}"
-        return StepFailure(f"EC2 has no such machine for this account now: {message}", advice)
-    return StepFailure(f"EC2 has refused the launch: {message}", _CHECK_ADVICE)
+        advice = f"try again, which uses the next cheapest instance; if it keeps failing, {_CHECK_ADVICE}"
+        return StepFailure(f"EC2 cannot provide this instance to this account now: {message}", advice)
+    return StepFailure(f"EC2 rejected the launch: {message}", _CHECK_ADVICE)
 
 
 def _explain_not_joined(state: ObservedState) -> StepFailure:
@@ -331,7 +333,7 @@ def _explain_not_joined(state: ObservedState) -> StepFailure:
     if is_kms_key_error(state.instance_end):  # EC2 probably could not use a disk's KMS key, so nothing has booted
         return StepFailure(f"instance {state.instance_id} {state.instance_end}", KMS_KEY_ADVICE)
     if state.instance_pending:
-        advice = "try again, or give it longer with --timeout boot=10m"
+        advice = "try again, or wait longer with --timeout boot=10m"
         return StepFailure(f"EC2 has not started instance {state.instance_id} yet; it is still pending", advice)
     if state.console_error:
         return StepFailure(
@@ -369,25 +371,25 @@ def _explain_node_not_ready(state: ObservedState) -> StepFailure:
 
     if _lacks_internal_ip(state):
         cause = "the node has no address, so kubectl logs and exec cannot reach its pods"
-        return StepFailure(cause, "see that --node-ip in the image and in spec.userData is the machine's own")
-    return StepFailure("the node does not report all resources that its DaemonSets ask for", "check its device plugins")
+        return StepFailure(cause, "check that --node-ip in the image and in spec.userData is the instance's own IP")
+    return StepFailure("the node does not report all resources that its DaemonSets request", "check its device plugins")
 
 
 def _explain_pod_not_started(state: ObservedState) -> StepFailure:
     """Return the failure for a pod that the API server has rejected, or for a test pod that has not started."""
     if state.pod_error:
-        advice = "let pods into Joinery's namespace, or name an image that your policies allow with --image"
-        return StepFailure(f"the API server has refused the pod: {state.pod_error}", advice)
+        advice = "allow pods in Joinery's namespace, or specify an image that your policies allow with --image"
+        return StepFailure(f"the API server rejected the pod: {state.pod_error}", advice)
 
     waiting_states = _waiting_states(_container_statuses(state.pod))
     messages = [waiting.get("message") for waiting in waiting_states]
     messages.append(state.pod.get("status", {}).get("message"))
     messages.append(state.latest_warning("Pod").get("message"))
-    cause = _first_nonempty(messages) or "the kubelet has not said why"
+    cause = _first_nonempty(messages) or "the kubelet reports no reason"
 
     has_image_error = any("Image" in waiting.get("reason", "") for waiting in waiting_states)  # such as ErrImagePull
     if has_image_error:
-        advice = "check that nodes reach the registry, or name a busybox image that they can pull with --image"
+        advice = "check that nodes reach the registry, or specify a busybox image that they can pull with --image"
     else:
         advice = "check the pod network, and that containerd and the kubelet of the image use the same cgroup driver"
     return StepFailure(f"the pod has not started: {cause}", advice)
@@ -404,7 +406,7 @@ def _explain_daemonset_not_ready(state: ObservedState) -> StepFailure:
 
     namespace, _, name = qualified_name.partition("/")
     advice = (
-        "compare the class with your workers: `joinery check`; look at the DaemonSet: "
+        "compare the EC2NodeClass with your workers: `joinery check`; look at the DaemonSet: "
         f"`kubectl describe ds -n {shell_quote(namespace)} {shell_quote(name)}`"
     )
     return StepFailure(f"DaemonSet {qualified_name} is not ready on the node{others}: {cause}", advice)
@@ -429,8 +431,8 @@ def _explain_peer_failure(state: ObservedState) -> StepFailure:
     """Return the failure for a peer pod that has not started, or does not reach the test pod."""
     targets = state.targets or ProbeTargets()
     if not any(_is_running(status) for status in _container_statuses(state.peer_pod)):
-        cause = _kubelet_explanation(state.peer_pod) or "the kubelet has not said why"
-        advice = "this is no fault of the new node; see that the other one has room for a pod and can pull --image"
+        cause = _kubelet_explanation(state.peer_pod) or "the kubelet reports no reason"
+        advice = "the new node is not the cause; check that the other node has capacity for a pod and can pull --image"
         return StepFailure(f"the pod on node {targets.peer} has not started: {cause}", advice)
 
     probe_error = _last_probe_error(state, container="peer")
@@ -443,10 +445,10 @@ def _explain_peer_failure(state: ObservedState) -> StepFailure:
 def _explain_image_not_pulled(state: ObservedState) -> StepFailure:
     image = (state.targets or ProbeTargets()).image
     if is_ecr_image(image):
-        advice = "check spec.ecrCredentialProvider and the rights of the nodes' role; see: `joinery check`"
+        advice = "check spec.ecrCredentialProvider and the permissions of the nodes' role; see: `joinery check`"
     else:
-        advice = "check that nodes reach its registry, or name another image with --pull"
-    cause = _kubelet_explanation(state.pull_pod) or "it takes long"
+        advice = "check that nodes reach its registry, or specify another image with --pull"
+    cause = _kubelet_explanation(state.pull_pod) or "the pull is taking too long"
     return StepFailure(f"the node has not pulled {image}: {cause}", advice)
 
 
@@ -488,7 +490,7 @@ def _has_pulled(pod: Manifest) -> bool:
 
 def _last_probe_error(state: ObservedState, container: str) -> str:
     """Return the output of the container's last failed startup probe, which the kubelet reports in an Event."""
-    message: str = state.latest_warning("Pod", container).get("message", "no answer")
+    message: str = state.latest_warning("Pod", container).get("message", "no response")
     return message.removeprefix("Startup probe failed: ").strip()
 
 

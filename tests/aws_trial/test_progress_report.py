@@ -45,7 +45,7 @@ def test_stopped_control_plane_aborts_the_wait(world, tmp_path):
     consoles.read()
     world.server.ask("/_instances", {"do": "stop", "id": instance})
 
-    with pytest.raises(TrialError, match="the control plane no longer runs"):
+    with pytest.raises(TrialError, match="the control plane is no longer running"):
         consoles.read()
 
 

@@ -130,14 +130,14 @@ def test_resources_that_cannot_be_deleted_or_listed_are_reported(world, tmp_path
 
 
 def test_removal_fails_in_account_other_than_the_trials(world, tmp_path):
-    with pytest.raises(TrialError, match="another account"):
+    with pytest.raises(TrialError, match="a different account"):
         remove(world, tmp_path, replace(TRIAL, account="111122223333"))
 
 
 def test_trial_state_that_names_non_trial_cluster_is_rejected(tmp_path):
     save_trial(tmp_path, replace(TRIAL, name="production"))
 
-    with pytest.raises(TrialError, match="not the folder of a trial"):
+    with pytest.raises(TrialError, match="not the directory of a trial"):
         load_trial(tmp_path)
 
 

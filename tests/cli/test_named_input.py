@@ -45,7 +45,10 @@ def test_with_kubeconfig_only_that_clusters_daemon_is_used(
         done = CliRunner().invoke(root, [*command.split(), "--settings", str(settings), "--kubeconfig", kubeconfig])
     finally:
         server.close()
-    assert ("$0.294/h" in done.stdout, "is of another cluster" in done.stderr) == (uid == "ours", uid != "ours")
+    assert ("$0.294/h" in done.stdout, "is of another cluster" in done.stderr) == (
+        uid == "ours",
+        uid != "ours",
+    )
 
 
 def test_unusable_kubeconfig_fails_instead_of_falling_back_to_daemon(address: str, tmp_path: Path) -> None:

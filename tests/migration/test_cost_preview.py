@@ -220,11 +220,11 @@ def test_worker_with_a_database_is_removed_in_no_step_until_marked_as_disposable
 
     assert found["fixedNodes"]["keptFor"]["a"] == "Server"
     assert not [step["name"] for step in found["steps"] if "a" in step["canGo"] or step["name"] == "addresses"]
-    assert "fail: node a stays as it is" in refusal
+    assert "fail: node a cannot be replaced" in refusal
     [(node, key, value)] = re.findall(r"kubectl annotate --overwrite node (\S+) (\S+)=(\S+)", refusal)
     cluster.api.merge_patch(api_paths.nodes(node), {"metadata": {"annotations": {key: value}}})
     assert "a" in first_step(tmp_path)["canGo"]
-    assert "stays as it is" not in dry_replace(tmp_path, "a")
+    assert "cannot be replaced" not in dry_replace(tmp_path, "a")
 
 
 def test_termination_commands_first_deregister_the_instance_from_its_target_group(cluster: Cluster) -> None:
@@ -305,7 +305,7 @@ def test_cost_uses_the_minimum_node_memory_that_import_writes_and_explains(clust
     comment = " ".join(blind.stdout.replace("#", "").split())
     assert "because 1 pod requests no memory (default/prometheus-1)" in comment
     assert "lower this value to 4095." in comment
-    assert "no smaller nodes than the workers" in " ".join(blind.stderr.split())
+    assert "no nodes smaller than the workers" in " ".join(blind.stderr.split())
 
     serve_metrics(cluster, {"prometheus-1": "300Mi"})
     assert floor(import_node(tmp_path)) == "4095"
@@ -359,7 +359,7 @@ def test_without_aws_credentials_cost_uses_node_labels_or_reports_unknown_prices
     assert "$" not in unlabelled.stdout
     where = ("--kubeconfig", str(tmp_path / "admin.conf"), "--settings", str(tmp_path / "none"))
     step = " ".join(CliRunner().invoke(root, ["cost", "--step", "first", *where]).stderr.split())
-    assert "not known what the step first would save. The price of 2 workers is not known." in step
+    assert "cannot calculate what the step first would save. The price of 2 workers is not known." in step
 
     for name in ("a", "b"):
         labels = {names.INSTANCE_TYPE: "t3.large", names.ZONE: f"{REGION}a"}
@@ -428,7 +428,7 @@ def test_replace_names_a_single_stateful_set_and_its_data_in_an_empty_dir(cluste
         api_paths.pods("default"), {"metadata": {"name": "queue-0", "ownerReferences": [owner]}, "spec": spec}
     )
 
-    assert "node a stays as it is" in dry_replace(tmp_path, "a")
+    assert "node a cannot be replaced" in dry_replace(tmp_path, "a")
     where = ("--kubeconfig", str(tmp_path / "admin.conf"), "--settings", str(tmp_path / "none"))
     held = CliRunner().invoke(root, ["replace", "--dry-run", "a", *where], catch_exceptions=False)
     assert held.stdout.startswith("node a: no pod moves\nnothing was changed\n")
@@ -464,7 +464,7 @@ def test_cost_and_replace_protect_nodes_needed_by_scaled_workloads_or_local_only
     warned = " ".join(dry_replace(tmp_path, "a").split())
     for workload in ("Deployment default/worker", "ScaledJob default/tasks"):
         assert f"warn: {workload} could run its next pod only on a " in warned
-    assert "imagePullPolicy: Never" in dry_replace(tmp_path, "b").partition("node b stays as it is")[2]
+    assert "imagePullPolicy: Never" in dry_replace(tmp_path, "b").partition("node b cannot be replaced")[2]
 
 
 def test_host_path_files_left_by_a_pod_block_removal_of_the_worker(cluster: Cluster, tmp_path: Path) -> None:
@@ -473,7 +473,7 @@ def test_host_path_files_left_by_a_pod_block_removal_of_the_worker(cluster: Clus
     assert "default/wiki has left hostPath files" in first_step(tmp_path)["keptBy"]["a"]
     assert "default/wiki has left hostPath files" in dry_replace(tmp_path, "a")
     cluster.api.merge_patch(api_paths.nodes("a"), GIVEN_UP)
-    assert "stays as it is" not in dry_replace(tmp_path, "a")
+    assert "cannot be replaced" not in dry_replace(tmp_path, "a")
 
 
 def test_readiness_probe_edit_is_offered_before_joinery_is_installed(cluster: Cluster, tmp_path: Path) -> None:
@@ -506,7 +506,7 @@ def test_without_nodepools_the_last_line_says_how_to_create_them(cluster, tmp_pa
     monkeypatch.chdir(tmp_path)
     (tmp_path / "joinery").mkdir()
     (tmp_path / "joinery" / "pools.yaml").touch()
-    assert re.fullmatch(r"Next, .* rights in AWS:\n  kubectl .*apply -f joinery/pools.yaml", last_line())
+    assert re.fullmatch(r"Next, .* AWS permissions:\n  kubectl .*apply -f joinery/pools.yaml", last_line())
     cluster.api.delete(CRD.path("nodepools.karpenter.sh"))
     assert re.fullmatch(r"Next:\n  joinery install .*USER@CONTROL-PLANE --cluster NAME", last_line())
 

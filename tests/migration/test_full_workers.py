@@ -174,7 +174,7 @@ def test_replace_is_rejected_if_another_worker_is_full_and_will_not_be_tainted(b
     beside_full.install(leads=leads)
     code, said = beside_full.joinery("replace", "--dry-run", "barn")
     assert code == 1
-    assert "node barn stays as it is" in said
+    assert "node barn cannot be replaced" in said
     assert f"no taint keeps them off full workers: {why}" in said
 
 
@@ -197,7 +197,7 @@ def test_cost_and_replace_agree_once_the_full_worker_is_tainted(beside_full):
     tainted = "ode attic is full, based on the memory usage of pods, and tainted joinery.sh/memory-full"
     code, said = beside_full.joinery("replace", "--dry-run", "barn")
     assert (code, tainted in said) == (0, True)
-    assert "give them the requests that this lists: joinery workloads" in said.lower()
+    assert "set the requests that this command recommends: joinery workloads" in said.lower()
     beside_full.taint("barn")
     _, script = beside_full.joinery("cost", "--step", "first")
     assert tainted in script

@@ -283,7 +283,7 @@ def test_unreadable_commitments_are_reported_once_and_the_others_still_count(tea
 
     ec2 = shop.world.session.client("ec2")
     ec2.terminate_instances(InstanceIds=[one["id"] for one in shop.world.server.ask("/_instances", method="GET")])
-    assert "cannot be read, because these AWS credentials see none of the cluster's machines" in shop.said("cost")
+    assert "cannot be read, because these AWS credentials see none of the cluster's instances" in shop.said("cost")
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,7 @@ def test_replace_is_rejected_if_the_pods_would_run_out_of_memory_elsewhere(serve
 
     said = " ".join(done.stderr.split())
     assert done.exit_code == 1
-    assert "node a stays as it is" in said
+    assert "node a cannot be replaced" in said
     assert "default/prometheus: it counts as 2560Mi of memory based on its measured usage, and requests none" in said
     with KubeApi.from_kubeconfig(str(tmp_path / "admin.conf")) as api:
         assert not list_items(api, api_paths.nodes(), {"labelSelector": names.REPLACE_LABEL})
@@ -76,5 +76,5 @@ def test_memory_usage_that_fits_or_is_unreadable_only_causes_a_warning(server: A
 
     serve_kubelets(server, "5.24288e+08")
     fitting = replace(tmp_path, "--dry-run", "a")
-    assert "uses more memory than it requests, which the daemon does not know" in " ".join(fitting.stderr.split())
+    assert "uses more memory than it requests, but the daemon does not know that" in " ".join(fitting.stderr.split())
     assert (unread.exit_code, fitting.exit_code) == (0, 0)

@@ -42,7 +42,7 @@ def test_try_does_not_blame_the_token_when_the_api_server_times_out() -> None:
     failure = step_verdicts.explain_failure(
         "join", step_verdicts.ObservedState(LAUNCHED, console=f"{CERTIFICATE}URLError timed out\n")
     )
-    assert failure.advice.startswith("check that nodes resolve the API server's name and may reach its port")
+    assert failure.advice.startswith("check that nodes resolve the API server's name and can reach its port")
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ def test_try_confirms_launches_cheapest_instance_shows_each_step_and_terminates_
     [bought] = sandbox.ec2.instances()[before:]
     assert bought["type"] == "t3.medium"
     assert f"of t3.medium on-demand in {bought['zone']} at $0.0520/h." in run.said.splitlines()[-3]
-    assert run.said.endswith("Next, to see its nodes come and go:\n  joinery status\n")
+    assert run.said.endswith("Next, to watch its nodes:\n  joinery status\n")
     assert_nothing_is_left(sandbox)
 
 
@@ -122,7 +122,7 @@ def test_when_the_daemon_dies_the_command_terminates_the_instance_itself(sandbox
     said = run.fails_at("boot")
 
     assert "no daemon has led" in said
-    assert "is terminated, by this command; the NodeClaim stays until a daemon removes it" in said
+    assert "is terminated, by this command; the NodeClaim remains until a daemon removes it" in said
     assert not sandbox.ec2.alive()
     again = trying(sandbox, tmp_path, POOL, "--yes")
     assert again.end() == 1

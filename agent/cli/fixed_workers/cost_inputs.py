@@ -112,7 +112,7 @@ def read_cost_inputs(
             )
             containers = read_first_containers(api, snapshot, workloads)
     except KubeError as error:
-        show_notes([f"what the workers hold and use is not known: {error}"])
+        show_notes([f"cannot read the workers' data and resource usage: {error}"])
         return cost_inputs_from_snapshot(snapshot, prices)
 
     tools = {uid: detect_deploying_tool(manifest["metadata"]) for uid, manifest in workloads.items()}
@@ -131,7 +131,7 @@ def cost_inputs_from_snapshot(snapshot: Snapshot, prices: Mapping[str, int]) -> 
     data_by_node: dict[str, str] = {}
     for pod in snapshot.pods:
         if pod.claims and pod.node_name in tainted_nodes and is_reschedulable(pod):
-            data_by_node[str(pod.node_name)] = f"pod {pod.key} keeps data in PersistentVolumeClaim {pod.claims[0]}"
+            data_by_node[str(pod.node_name)] = f"pod {pod.key} stores data in PersistentVolumeClaim {pod.claims[0]}"
 
     measured = MeasuredUsage.of(snapshot.used_memory, {})
     measured = msgspec.structs.replace(measured, why_untainted=why_untainted(snapshot, measured))
@@ -210,9 +210,7 @@ def _try_read_address_uses(api: KubeApi, snapshot: Snapshot, nodes: Collection[s
     try:
         return read_address_uses(api, snapshot, nodes)
     except KubeError as error:
-        show_notes(
-            [f"it is not known whether pods use a server on a worker, which joinery replace would keep: {error}"]
-        )
+        show_notes([f"cannot check whether pods use a server on a worker, which would block joinery replace: {error}"])
         return AddressUses({}, {})
 
 
@@ -222,7 +220,7 @@ def _try_read_autoscaled(api: KubeApi) -> frozenset[tuple[str, str, str]] | None
         return read_autoscaled(api)
     except KubeError as error:
         show_notes(
-            [f"no spread rule is proposed, because one could throttle an autoscaler, and those are not known: {error}"]
+            [f"no spread rule is proposed, because it could throttle an autoscaler, and those cannot be read: {error}"]
         )
         return None
 

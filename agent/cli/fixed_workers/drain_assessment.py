@@ -91,12 +91,12 @@ def _without_blocked_nodes(
     if blockers:
         for priced_node in status_of(snapshot).nodes:
             if priced_node.price_per_hour:
-                cost_by_node[priced_node.name] = f", for {format_monthly(priced_node.price_per_hour)} a month"
+                cost_by_node[priced_node.name] = f", and costs {format_monthly(priced_node.price_per_hour)} a month"
 
     cluster = ClusterState.of(snapshot)
     message_by_node: dict[str, UserMessage] = {}
     for name, reason in blockers:
-        title = f"node {name} stays as it is{cost_by_node.get(name, '')}"
+        title = f"node {name} cannot be replaced{cost_by_node.get(name, '')}"
         message = UserMessage.of(reason, title=title, level="fail")
         message = _with_all_disposable_commands(cluster, names.NodeName(name), message)
         if name in message_by_node:
@@ -134,7 +134,7 @@ def _with_all_disposable_commands(
         return message
 
     # Each step says whose data is lost, so the message's own explanation is replaced by a short one.
-    explanation = "Copy its pods' data to network volumes, or give it up."
+    explanation = "Copy its pods' data to network volumes, or mark it as disposable."
     all_steps = tuple(step_by_command[command] for command in sorted(step_by_command))
     return msgspec.structs.replace(message, why=explanation, steps=all_steps)
 
@@ -162,12 +162,14 @@ def _nodes_blocked_by_memory(
     steps = [
         Instruction(f"pod {pod.key}: {describe_effective_request(pod)}") for pod in pods_at_risk[:_MAX_PODS_IN_MESSAGE]
     ]
-    steps.append(Instruction("Give the workloads the requests that this lists:", "joinery workloads"))
+    steps.append(Instruction("Set the requests that this command recommends:", "joinery workloads"))
     cause, alternative_fix = _memory_risk_cause_and_fix(snapshot, usage, has_metrics_api=has_metrics_api)
     steps.append(alternative_fix)
 
     node_list = ", ".join(names_of(untouched_nodes))
-    title = f"node {node_list} stays as it is" if len(untouched_nodes) == 1 else f"nodes {node_list} stay as they are"
+    title = (
+        f"node {node_list} cannot be replaced" if len(untouched_nodes) == 1 else f"nodes {node_list} cannot be replaced"
+    )
     reason = f"{pluralize(len(pods_at_risk), 'pod')} could run out of memory, because {cause}"
     message = UserMessage.of(reason, title=title, level="fail")
     print_messages([msgspec.structs.replace(message, steps=tuple(steps))], err=True)
@@ -181,7 +183,7 @@ def _memory_risk_cause_and_fix(
     knows_use_but_cannot_taint = bool(snapshot.used_memory and usage.why_untainted)
     if not snapshot.settings.count_used_memory or knows_use_but_cannot_taint:
         fix = Instruction(
-            "Or let the daemon taint full workers; see docs/workloads/memory.md. To see what it lacks:",
+            "Or let the daemon taint full workers; see docs/workloads/memory.md. To see what is missing:",
             "joinery check",
         )
         return f"no taint keeps them off full workers: {usage.why_untainted}", fix
@@ -190,9 +192,9 @@ def _memory_risk_cause_and_fix(
         fix = Instruction("Or wait a minute for the daemon's next reading. If that does not help:", "joinery check")
     else:
         fix = Instruction(
-            "Or install metrics-server, so that the daemon counts their use; see docs/workloads/memory.md."
+            "Or install metrics-server, so that the daemon knows their usage; see docs/workloads/memory.md."
         )
-    return "the daemon does not know what is used", fix
+    return "the daemon does not know the actual memory usage", fix
 
 
 def status_of(snapshot: Snapshot) -> StatusDocument:

@@ -61,12 +61,12 @@ def _memory_request_warnings(snapshot: Snapshot, node_names: Collection[str], us
 
     without_request = [pod.key for pod in pods_without_memory_request(pods) if pod.key not in unknown_to_daemon]
     if without_request:
-        yield f"{describe_missing_requests(without_request)}, so no room is bought for that; give them requests first"
+        yield f"{describe_missing_requests(without_request)}, so new nodes are not sized for it; set requests first"
 
-    advice = "give them the requests that this lists: `joinery workloads`"
+    advice = "set the requests that this command recommends: `joinery workloads`"
     with_unknown_excess = [pod.key for pod in pods if pod.key in unknown_to_daemon]
     if with_unknown_excess:
-        problem = f"{describe_low_requests(with_unknown_excess)}, which the daemon does not know"
+        problem = f"{describe_low_requests(with_unknown_excess)}, but the daemon does not know that"
         yield f"{problem}; let metrics-server measure them, or {advice}"
 
     with_known_excess = [pod.key for pod in pods if pod.unrequested_memory_bytes and pod.key not in unknown_to_daemon]
@@ -99,4 +99,4 @@ def _workload_warnings(
     """Yield a warning for each way in which moving these nodes' pods harms a workload, during the move or after it."""
     yield from workloads_table.downtime_warnings(assess_workloads(snapshot, lambda pod: pod.node_name in node_names))
     for drawback in prediction.drawbacks:
-        yield f"after the move, {drawback}"
+        yield f"after rescheduling, {drawback}"

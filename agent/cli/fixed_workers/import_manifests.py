@@ -45,11 +45,11 @@ from agent.preflight.unapplied_manifests import ClusterWithManifests, stored_man
 from agent.settings import Settings, SettingsError, parse
 
 _CREDENTIALS_ADVICE: Final = (
-    "This command needs your own AWS credentials, with the rights to read EC2 and instance profiles; the daemon's role "
+    "This command needs your own AWS credentials, with permission to read EC2 and instance profiles; the daemon's role "
     "is not enough. Set AWS_PROFILE, or run it on your own computer"
 )
 _COMMENT_WIDTH: Final = 100
-_NO_WORKER: Final = "there is no worker from which to make a NodePool that the cluster lacks"
+_NO_WORKER: Final = "there is no worker from which to generate a new NodePool"
 
 
 def load_import_settings(
@@ -143,7 +143,7 @@ class WorkerImport:
         if pools_with_high_floor := [name for name, floor in floors.items() if floor.mib > floor.measured_mib]:
             # A comment in the YAML says this too, but a user who pipes the manifests into kubectl never sees it.
             self.notes.append(
-                f"NodePool {', '.join(pools_with_high_floor)} buys no smaller nodes than the workers, because pods "
+                f"NodePool {', '.join(pools_with_high_floor)} launches no nodes smaller than the workers, because pods "
                 f"request no memory and {self._no_metrics_reason}; see docs/workloads/memory.md"
             )
 
@@ -164,7 +164,7 @@ class WorkerImport:
         class_needs = list(context.class_needs(self.notes))
         if not class_needs:
             raise MissingDescription(
-                "there is no worker from which to make a NodePool, and no EC2NodeClass that could launch"
+                "there is no worker from which to generate a NodePool, and no EC2NodeClass that can launch nodes"
             )
         roles = roles_with_policies(context.session, self.settings, class_needs, self._inventory)
         self.notes += shared_role_warnings(roles)
@@ -204,7 +204,7 @@ def print_import(node_names: Sequence[str], iam_format: str | None, settings: Se
         if not iam_format:
             click.echo(importer.render_manifests(), nl=False)
             importer.notes.append(
-                f"once it is applied, try a pool: `joinery try {shell_quote(importer.new_pool_names[0])}`"
+                f"once it is applied, test a NodePool: `joinery try {shell_quote(importer.new_pool_names[0])}`"
             )
             return
 
@@ -228,7 +228,9 @@ def _skipped_workers_message(data_by_node: Mapping[str, str]) -> UserMessage:
     """Return one message for all workers that get no NodePool because they store data."""
     steps = [Instruction(f"{node}: {data}") for node, data in data_by_node.items()]
     first_node = next(iter(data_by_node))
-    steps.append(Instruction("To get one anyway, name the node:", f"joinery import node {shell_quote(first_node)}"))
+    steps.append(
+        Instruction("To generate one anyway, specify the node:", f"joinery import node {shell_quote(first_node)}")
+    )
     return UserMessage(f"no NodePool for {pluralize(len(data_by_node), 'worker')} with data", steps=tuple(steps))
 
 

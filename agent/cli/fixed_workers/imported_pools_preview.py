@@ -87,7 +87,7 @@ def preview_imported_pools(
                 return _preview_from_aws(snapshot, api, session)
             except (AwsError, NoRegion) as error:
                 cause = short_reason(error)
-                show_notes([f"this goes by the nodes' labels and the prices that come with Joinery, because {cause}"])
+                show_notes([f"using the nodes' labels and Joinery's built-in prices, because {cause}"])
             api = stack.enter_context(KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)))
             return _preview_from_labels(snapshot, api, region)
     except (kube.KubeError, SettingsError) as error:
@@ -98,18 +98,14 @@ def _preview_from_aws(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> 
     """Return a preview from what AWS allows to be read. Raises ``AwsError`` or ``NoRegion`` if it finds no instance."""
     workers = read_workers(api, session)
     if not workers:
-        raise NoRegion(f"no instance in {session.region} is a node of the cluster; see to --region and AWS_PROFILE")
+        raise NoRegion(f"no instance in {session.region} is a node of the cluster; check --region and AWS_PROFILE")
 
     live = None
     try:
         live = read_live_types(session)
-        show_notes(
-            f"prices that come with Joinery stand in for those that cannot be read: {cause}" for cause in live.faults
-        )
+        show_notes(f"using Joinery's built-in prices for those that cannot be read: {cause}" for cause in live.faults)
     except AwsError as error:
-        show_notes(
-            [f"this goes by the instance types and prices that come with Joinery, because {short_reason(error)}"]
-        )
+        show_notes([f"using Joinery's built-in instance types and prices, because {short_reason(error)}"])
     instances = to_fixed_instances(workers, live)
 
     try:
@@ -128,7 +124,7 @@ def _preview_from_labels(snapshot: Snapshot, api: KubeApi, region: str) -> Impor
     region = region or infer_region_from_names(list_items(api, api_paths.nodes()), api.server)
     if not region:
         show_notes(
-            [f"the region is not known, so prices are those of {load_bundled_catalog().region}; name it with --region"]
+            [f"the region is not known, so prices are those of {load_bundled_catalog().region}; set it with --region"]
         )
     zone_labels = (node.meta.labels.get(names.ZONE) for node in snapshot.nodes)
     zones = {Zone(label) for label in zone_labels if label}
@@ -148,7 +144,7 @@ def _build_preview(
         kubelet = read_kubelet_settings(api)
     except kube.Denied as error:
         kubelet = KubeletSettings()
-        show_notes([f"new nodes count without what their kubelets would reserve: {error}"])
+        show_notes([f"ignoring what the kubelets of new nodes would reserve: {error}"])
     uses_metrics = snapshot.settings.count_used_memory and has_metrics(api)
     imported = import_workers(
         workers, _PLACEHOLDER_INSTANCE_PROFILE, cluster_reserves=kubelet.reserves_memory, has_metrics=uses_metrics

@@ -47,7 +47,7 @@ from agent.model.plan import Snapshot
 from agent.report.records.dry_run_totals import fixed_nodes
 from agent.settings import SettingsError
 
-NO_METRICS: Final = "no metrics API tells what they use"
+NO_METRICS: Final = "no metrics API reports their usage"
 """The reason why pods' memory usage is unknown, worded to fit into a longer message."""
 
 
@@ -77,7 +77,7 @@ def list_idle_workloads(api: KubeApi) -> list[IdleWorkload]:
     try:
         workloads.extend(read_idle_workloads(api))
     except KubeError as error:
-        show_notes([f"it is not known whether a workload without pods needs one of these nodes: {error}"])
+        show_notes([f"cannot check whether a workload without pods needs one of these nodes: {error}"])
     return workloads
 
 
@@ -122,11 +122,11 @@ def measure_pod_usage(
     from_kubelets = measure_pods_via_kubelets(api, unmeasured, reason)
     note = ""
     if not from_kubelets.pods or from_kubelets.note:
-        note = f"{reason}, and a kubelet does not answer, so some use is not known; to see why: `joinery check`"
+        note = f"{reason}, and a kubelet does not respond, so some usage is unknown; to see why: `joinery check`"
     elif missing := [node.name for node in unmeasured if _should_have_metrics(node, snapshot.now)]:
         # This command has the numbers now, but the daemon uses only the metrics API.
         note = (
-            f"{describe_missing_metrics(missing)}, so the daemon does not know the use there; "
+            f"{describe_missing_metrics(missing)}, so the daemon does not know the usage there; "
             "to see why: `joinery check`"
         )
     return PodUsageReading(
@@ -149,7 +149,7 @@ def measure_cluster_usage(api: KubeApi, snapshot: Snapshot) -> tuple[MeasuredUsa
     except NotFound:
         pass  # the metrics API serves pods, but not nodes
     except KubeError as error:
-        show_notes([f"what the nodes' own systems use is not known: {error}"])
+        show_notes([f"cannot read the memory usage of the nodes' system processes: {error}"])
 
     bytes_by_pod = usage.pods | snapshot.used_memory
     return MeasuredUsage.of(bytes_by_pod, bytes_by_node, usage.cpu), usage.has_metrics_api

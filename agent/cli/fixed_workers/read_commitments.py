@@ -56,7 +56,7 @@ def read_account(
             finds_no_node = running.keys().isdisjoint(instance_ids.values())
             if finds_no_node and any(node.capacity_type == "on-demand" for node in status.nodes):
                 return _unreadable_account(
-                    "these AWS credentials see none of the cluster's machines; see to AWS_PROFILE"
+                    "these AWS credentials see none of the cluster's instances; check AWS_PROFILE"
                 )
             account = _read_commitments(session)
     except (AwsError, KubeError, SettingsError, NoRegion) as error:
@@ -175,7 +175,7 @@ def invoice_warnings(
     node_names = {node.name for node in nodes_to_remove}
     status = build_status_document(snapshot, Plan(snapshot.now), bundled_price_table(snapshot.cluster.region))
     account = read_account(snapshot, status, settings_file, kubeconfig)
-    show_notes([f"these machines may be paid for already: {account.unread}"] if account.unread else [])
+    show_notes([f"these instances may already be paid for: {account.unread}"] if account.unread else [])
 
     change = FleetChange(node_names, forecast.launches, forecast.placements)
     old_prices_usd = [node.price_per_hour for node in status.nodes if node.name in node_names]
@@ -189,8 +189,8 @@ def invoice_warnings(
         effect = replace(effect, saving=0)  # with a price missing, the saving is not known, and is not mentioned
     elif warnings:
         warnings.append(
-            f"giving the machines back {effect_of_commitments_text.describe_saving_over_time(effect)}; "
-            "that leaves out their disks"
+            f"terminating the instances {effect_of_commitments_text.describe_saving_over_time(effect)}; "
+            "this excludes their disks"
         )
     if effect_of_commitments_text.has_notable_credits(effect):
         warnings.append(effect_of_commitments_text.describe_credits(effect))

@@ -76,9 +76,11 @@ class DaemonHost:
         with _as_click_exception():
             host = _choose_host(git_directory, kubeconfig)
         if host is None:
-            raise click.ClickException(f"this needs the daemon's files, and no host of {git_directory}/ gives them")
+            raise click.ClickException(
+                f"this command needs the daemon's files, but no host in {git_directory}/ provides them"
+            )
         self._destination, self._settings = host
-        print_note(f"note: this comes from {self._destination}, of cluster {self._settings.cluster_name}")
+        print_note(f"note: this data comes from {self._destination}, in cluster {self._settings.cluster_name}")
 
     def with_fetched_records(self, *, only_history: bool = False) -> Settings:
         """Download the daemon's records, and return its settings with the path changed to that of the copies.
@@ -102,7 +104,7 @@ class DaemonHost:
             _extract_files(facts.get("records", b""), file_names, local_directory)
         except (tarfile.TarError, EOFError) as error:
             raise click.ClickException(
-                f"{self._destination} has not sent its records: {quote_output(output)}"
+                f"{self._destination} did not send its records: {quote_output(output)}"
             ) from error
         return self._settings.model_copy(update={"observe_record": str(local_directory / dry_run_record.name)})
 
@@ -117,7 +119,7 @@ class DaemonHost:
         with _as_click_exception():
             facts, output = collect_facts(self._destination, _RUN_SCRIPT, *arguments)
         if "status" not in facts:
-            raise click.ClickException(f"{self._destination} has not sent the command's result: {quote_output(output)}")
+            raise click.ClickException(f"{self._destination} did not send the command's result: {quote_output(output)}")
         if stdout := facts.get("out"):
             click.echo(stdout.decode(errors="replace"))
         if stderr := facts.get("err"):

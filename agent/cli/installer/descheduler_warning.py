@@ -20,7 +20,7 @@ def warn_about_deschedulers(api: KubeApi, daemon_namespace: str) -> None:
         all_conflicts = [*find_descheduler_conflicts(api, daemon_namespace), *find_packing_conflicts(api)]
     except KubeError as error:
         print_messages(
-            [UserMessage.of(f"it is not known whether a descheduler runs: {error}", level="unknown")], err=True
+            [UserMessage.of(f"cannot check whether a descheduler is running: {error}", level="unknown")], err=True
         )
         return
     warnings = (UserMessage.of(conflict.message, advice=conflict.fix, level="warn") for conflict in all_conflicts)

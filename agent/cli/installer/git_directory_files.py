@@ -43,7 +43,7 @@ folder_option = click.option(
     "--folder",
     default=default_git_directory,
     type=click.Path(file_okay=False, path_type=Path),
-    help=f"The folder for Git, which names the hosts.  [default: {_DEFAULT_DIRECTORY}]",
+    help=f"The Git directory, which lists the hosts.  [default: {_DEFAULT_DIRECTORY}]",
 )
 
 
@@ -57,8 +57,8 @@ def check_same_cluster(directory: Path, cluster_uid: str) -> None:
     """Raise ``ClickException`` if the directory's settings were written for another cluster."""
     if _is_for_other_cluster(directory, cluster_uid):
         raise click.ClickException(
-            f"{directory / SETTINGS_FILE} is of another cluster than your kubeconfig. Choose another context, or use "
-            "--folder; or, if you have rebuilt that cluster, delete the file's line with cluster-uid"
+            f"{directory / SETTINGS_FILE} belongs to a different cluster than your kubeconfig. Switch "
+            "the context, or use --folder. If you have rebuilt that cluster, delete the file's cluster-uid line"
         )
 
 

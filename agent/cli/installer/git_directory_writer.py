@@ -73,8 +73,8 @@ class GitDirectory:
         only_adds_hosts = old_hosts < new_hosts
         if old_hosts != new_hosts and (covers_all_nodes or only_adds_hosts):
             text = "".join(f"{destination}\n" for destination in destinations)
-            text += "# These are the control-plane nodes, as for ssh.\n"
-            description = "the control-plane nodes, so that nobody has to name them again"
+            text += "# The SSH destinations of the control plane nodes.\n"
+            description = "the SSH destinations of the control plane nodes, for later commands"
             self._write_unless_edited(HOSTS_FILE, text, description, notes)
 
     def write_pools(self, importer: WorkerImport) -> None:
@@ -91,7 +91,8 @@ class GitDirectory:
         if not importer.new_pool_names:
             importer.add_worker_notes()
             raise InstallError(
-                f"no worker gives a NodePool; write {self.path / POOLS_FILE} after examples/general.yaml"
+                f"no NodePool can be generated from your workers; write {self.path / POOLS_FILE} based on "
+                "examples/general.yaml"
             )
         text = importer.render_manifests()
         self.write(
@@ -101,12 +102,12 @@ class GitDirectory:
     def _write_stored_pools(self, manifests: Sequence[Manifest], notes: list[str]) -> None:
         """Copy the cluster's NodePools and EC2NodeClasses into pools.yaml, or append to ``notes`` why not."""
         if any(_is_managed_by_flux(manifest) for manifest in manifests):
-            notes.append(f"{POOLS_FILE} is not written, because Flux applies your pools from another file")
+            notes.append(f"{POOLS_FILE} is not written, because Flux applies your NodePools from another file")
         elif any(manifest.get("spec", {}).get("userData") for manifest in manifests):
-            notes.append(f"{POOLS_FILE} is not written, because the userData of your classes may hold secrets")
+            notes.append(f"{POOLS_FILE} is not written, because your EC2NodeClasses' userData may contain secrets")
         else:
             text = "---\n".join(dump_manifest(_without_generated_fields(manifest)) for manifest in manifests)
-            self.write(POOLS_FILE, text, "the NodePools and classes that the cluster has")
+            self.write(POOLS_FILE, text, "the cluster's current NodePools and EC2NodeClasses")
 
     def write_policies(self, importer: WorkerImport) -> None:
         """Write iam.sh and iam.tf, with the policies that the EC2NodeClasses in pools.yaml and in the cluster need."""
@@ -147,7 +148,7 @@ class GitDirectory:
             old_body, _, _ = old_text.rpartition(_CHECKSUM_PREFIX)
             was_edited = _with_checksum(old_body) != old_text
             if was_edited:
-                notes.append(f"{path} was edited, and is kept; to get a new one, move it away")
+                notes.append(f"{path} was edited, so it is not updated; to regenerate it, move it away")
                 return
         self.write(name, _with_checksum(content + footer), description)
 

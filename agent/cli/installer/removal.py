@@ -92,7 +92,7 @@ def uninstall_over_ssh(
             error, "The removal is not complete. To finish it, run the same command again."
         ) from error
     if rejection is not None:
-        raise error_with_outcome(rejection, "Nothing was removed, and the daemons run again.") from rejection
+        raise error_with_outcome(rejection, "Nothing was removed, and the daemons are running again.") from rejection
     return installed_settings
 
 
@@ -112,13 +112,13 @@ def _describe_removal(
 ) -> Iterator[str]:
     """Yield the lines that the user sees before confirming."""
     if settings:
-        yield f"Cluster {settings.cluster_name} in {settings.region} loses Joinery:"
+        yield f"Joinery will be removed from cluster {settings.cluster_name} in {settings.region}:"
     else:
-        yield "Joinery is removed:"
+        yield "Joinery will be removed:"
     for host in control_plane.hosts:
         yield f"  {host.destination} (node {host.node}): the service, its settings and secrets, and its history"
     yield "  the cluster: Joinery's namespace and roles"
     for crd in delete_crds:
         yield f"  the cluster: {crd}, with all of its objects"
     for node in control_plane.omitted_nodes:
-        yield f"Control-plane node {node} is left out. If it has Joinery, name it too."
+        yield f"Control plane node {node} is not included. If it has Joinery, specify it too."

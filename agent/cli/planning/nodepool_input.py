@@ -44,7 +44,7 @@ def _select_pool(pools: dict[PoolName, NodePool], name: str | None) -> NodePool:
     pool_names = ", ".join(sorted(pools))
     if name is None:
         if len(pools) != 1:
-            raise click.UsageError(f"choose one of the pools with --pool: {pool_names or 'there is none'}")
+            raise click.UsageError(f"choose a NodePool with --pool: {pool_names or 'there is none'}")
         return next(iter(pools.values()))
     pool = pools.get(PoolName(name))
     if pool is None:
@@ -79,4 +79,4 @@ def _documents_from_cluster(kubeconfig: str | None) -> list[YamlDocument]:
         with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
             return list(read_cluster_documents(api))
     except KubeError as error:
-        raise click.ClickException(f"{error}; to read the pool from a file, use -f") from error
+        raise click.ClickException(f"{error}; to read the NodePool from a file, use -f") from error

@@ -72,9 +72,7 @@ def _data_source_notes(daemon_error: str, loaded: LoadedSnapshot) -> list[str]:
     notes += loaded.notes
     if loaded.bundled_types is not None:
         bundled = load_bundled_catalog()
-        notes.append(
-            f"prices are list prices of {bundled.region} of {bundled.date}, and spot counts at the on-demand price"
-        )
+        notes.append(f"prices are list prices of {bundled.region} of {bundled.date}, and spot is priced as on-demand")
     return notes
 
 

@@ -77,7 +77,7 @@ def test_replicas_option_with_kind_and_name_overrides_one_with_name_only() -> No
     [
         (["-f", "-", "--replicas", "wbe=3"], "--replicas wbe: no workload in the files has that name"),
         (["-f", "-", "--replicas", "web=many"], '"web=many" is not NAME=N, such as web=5'),
-        (["--replicas", "web=3"], "--replicas is about workloads in files: add -f"),
+        (["--replicas", "web=3"], "--replicas applies only to workloads in files: add -f"),
     ],
 )
 def test_invalid_replicas_option_is_usage_error(arguments: list[str], why: str) -> None:

@@ -52,7 +52,7 @@ def test_an_edit_that_leaves_a_pool_without_its_class_is_named(server: InstallSe
     fill(server, pod("p"))
     pool_file = tmp_path / "pool.json"
     pool_file.write_text(json.dumps(pool("new")))
-    missing = "NodePool new buys nothing while its EC2NodeClass default is missing"
+    missing = "NodePool new cannot launch nodes, because its EC2NodeClass default is neither"
 
     assert missing in run(server, tmp_path, "plan", "--with", str(pool_file)).stderr
     with_class = run(server, tmp_path, "plan", "--with", str(ROOT / "examples/general.yaml"))

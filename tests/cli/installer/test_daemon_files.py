@@ -32,7 +32,7 @@ def test_records_fetched_from_leader_give_same_output_as_on_its_host(joinery, re
 
     for words, name in ((("history", *SINCE), "history"), (replay, "demand")):
         there = joinery(*words, "--record", str(records / f"{name}.jsonl"))
-        assert joinery(*words) == f"note: this comes from cp2, of cluster team\n{there}"
+        assert joinery(*words) == f"note: this data comes from cp2, of cluster team\n{there}"
     assert "$" in joinery("cost", *SINCE)
     joinery(*replay, "--publish")
     assert "with pools.yaml" in (records / "replayed.json").read_text()
@@ -54,7 +54,7 @@ def test_no_record_of_another_cluster_is_shown(joinery, hosts):
     assert "but staging in cp1:" in joinery("history", status=1)
 
     SETTINGS.write_text(SETTINGS.read_text().replace("cluster-uid: ", "cluster-uid: other"))
-    assert "is of another cluster than your kubeconfig" in joinery("history", status=1)
+    assert "belongs to a different cluster than your kubeconfig" in joinery("history", status=1)
     assert "elsewhere/hosts does not name its machines" in joinery("history", "--folder", "elsewhere", status=1)
 
 

@@ -33,8 +33,8 @@ def files(hosts):
 
 def test_nothing_is_stopped_without_consent_or_while_joinery_has_a_node(joinery, hosts, sandbox):
     before = files(hosts)
-    assert "no terminal at which to ask" in joinery("uninstall", status=1)
-    assert "worker is not among the control-plane" in joinery("uninstall", "cp1", "worker", "--yes", status=1)
+    assert "without a terminal" in joinery("uninstall", status=1)
+    assert "worker is not one of the control plane" in joinery("uninstall", "cp1", "worker", "--yes", status=1)
     reference = {"group": names.AWS_GROUP, "kind": "EC2NodeClass", "name": "workers"}
     claim = {"metadata": {"name": "one"}, "spec": {"nodeClassRef": reference, "requirements": []}}
     sandbox.api.create(api_paths.node_claims(), {"apiVersion": "karpenter.sh/v1", "kind": "NodeClaim", **claim})
@@ -96,5 +96,5 @@ def test_uninstall_cleans_hosts_and_cluster_and_lists_only_own_aws_leftovers(joi
     assert "joinery-node-other" not in said
     assert TOKEN in joinery("uninstall", "--yes"), "it can be repeated"
     without_aws = joinery("uninstall", "--yes", AWS_ACCESS_KEY_ID=None, AWS_SECRET_ACCESS_KEY=None)
-    assert "It is not known what is left in AWS" in without_aws
+    assert "Cannot check what remains in AWS" in without_aws
     assert without_aws.count(f"--region {NEW['region']}") == 2, "another region would answer that nothing is left"

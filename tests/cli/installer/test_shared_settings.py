@@ -25,7 +25,7 @@ def installed(values, public):
 def test_webhook_or_heartbeat_url_is_rejected_in_git(tmp_path, name):
     (path := tmp_path / "agent.yaml").write_text(f"{name}: {URL}\n")
 
-    with pytest.raises(InstallError, match=f"must hold no secret. Move {name}"):
+    with pytest.raises(InstallError, match=f"must not contain secrets. Move {name}"):
         shared_settings.read_from_git(path)
 
 

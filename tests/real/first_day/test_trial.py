@@ -106,7 +106,7 @@ def test_a_whole_trial_passes_and_leaves_the_account_as_it_was(account, tmp_path
     assert trial.finish() == 0
     assert trial.steps("ok") == ["create", "boot", *STEPS, "remove"]
     assert re.search(
-        r"from a pending pod to a running one in \d+ s on the baked image, and \d+ s on the plain one", trial.report
+        r"from a pending pod to a running one in \d+ s on the baked image, and \d+ s on the base image", trial.report
     )
     assert account.inventory() == before
     from_baked_image = [bool(machine.builder) for machine in account.machines.values()]

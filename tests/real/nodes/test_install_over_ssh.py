@@ -84,11 +84,11 @@ def name_wrong_hosts(cluster: Cluster, laptop: Laptop):
     laptop.allow_login(cluster.machines["worker-1"], "worker")
     install = "joinery install --cluster team --yes ubuntu@cp1"
 
-    assert "belongs to another cluster" in refused(laptop, f"{install} ubuntu@staging")
-    assert "is no control-plane node" in refused(laptop, f"{install} ubuntu@worker")
+    assert "belongs to a different cluster" in refused(laptop, f"{install} ubuntu@staging")
+    assert "is not a control plane node" in refused(laptop, f"{install} ubuntu@worker")
     staging.run("rm /etc/sudoers.d/ubuntu")
     assert "may not use sudo without a password" in refused(laptop, f"{install} ubuntu@staging")
-    assert f"node {SECOND} is left out" in laptop.type(f"{install} --dry-run")
+    assert f"node {SECOND} is not included" in laptop.type(f"{install} --dry-run")
 
     for machine in (cluster.control_plane, staging):
         machine.run("test ! -e /opt/joinery -a ! -e /etc/joinery")
@@ -157,7 +157,7 @@ def stop_purchases_on_a_host(laptop: Laptop, nodes):
     assert "maxNodes was edited in ubuntu@cp2" in refused(laptop, "joinery install --yes")
 
     assert settings_of(nodes[1])["maxNodes"] == 0
-    assert "undoes an edit on this host" in laptop.type("joinery install", answer="y")
+    assert "overwrites an edit on this host" in laptop.type("joinery install", answer="y")
     assert "maxNodes" not in settings_of(nodes[1])
 
 
@@ -192,4 +192,4 @@ def remove_joinery(cluster: Cluster, laptop: Laptop, nodes):
         assert not host.run("grep joinery /etc/passwd /etc/group || systemctl list-units --all -q 'joinery*'")
     assert not cluster.run("kubectl get clusterroles,clusterrolebindings -o name | grep joinery || true")
     laptop.type(" && ".join(line for line in printed if line.startswith("aws ")))
-    assert laptop.type("joinery uninstall --yes").endswith("Nothing of Joinery's is left in AWS.\n")
+    assert laptop.type("joinery uninstall --yes").endswith("No Joinery resources remain in AWS.\n")
