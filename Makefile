@@ -26,9 +26,9 @@ describe = printf '%s\n' '$1'; for target in $2; do grep "^$$target:.*\#\# " Mak
   awk -F ':.*\#\# ' '{printf "  make %-19s %s\n", $$1, $$2}'; echo
 
 help:
-	@$(call describe,To begin with; these need only Python 3.14 or uv:,setup demo check test-quick test generate)
-	@$(call describe,More that need only Python:,test-slow test-virtual test-migration test-from-fixed hours picture bundle wheel clean)
-	@$(call describe,With other programs; no root:,test-system test-browser test-cluster test-oldest test-newest test-lowest test-release test-terraform test-providers story bench lock)
+	@$(call describe,To get started; these need only Python 3.14 or uv:,setup demo check test-quick test generate)
+	@$(call describe,Other targets that need only Python:,test-slow test-virtual test-migration test-from-fixed hours picture bundle wheel clean)
+	@$(call describe,These need other programs but not root:,test-system test-browser test-cluster test-oldest test-newest test-lowest test-release test-terraform test-providers story bench lock)
 	@$(call describe,As root:,nodes test-nodes test-nodes-long test-first-day test-first-day-long test-systemd test-roots test-machine test-control-plane test-karpenter bench-start)
 	@$(call describe,With an AWS account:,aws-trial aws-trial-remove aws-terminate)
 
@@ -51,7 +51,7 @@ picture: $(STAMP)  ## Draw docs/images/demo.svg from the demo's output
 	$(BIN)/python -m agent.sim.demo.svg_recording <docs/images/demo.ansi >docs/images/demo.svg
 	rm docs/images/demo.ansi
 
-bundle:  ## Make one archive that installs Joinery on a control-plane node (ARGS=--offline: with Python and all packages)
+bundle:  ## Build an archive that installs Joinery on a control plane node (ARGS=--offline: with Python and all packages)
 	@.ci/bundle $(ARGS)
 
 # required NAME,EXAMPLE: the value of a variable as one word for the shell. Stops if it is unset.
@@ -65,7 +65,7 @@ wheel: $(SMALL)  ## Build the wheel that Terraform uploads, in dist/
 aws-trial: wheel  ## Create a cluster in your AWS account in REGION=…, test Joinery, and remove it all (asks first; about 30 cents)
 	@$(AWS_TRIAL) trial $(call required,REGION,REGION=us-east-1) $(ARGS)
 
-aws-trial-remove: $(SMALL)  ## Remove what is left of TRIAL=aws-trials/…
+aws-trial-remove: $(SMALL)  ## Remove the remaining AWS resources of TRIAL=aws-trials/…
 	@$(AWS_TRIAL) remove $(call required,TRIAL,TRIAL=aws-trials/NAME)
 
 aws-terminate: $(SMALL)  ## Terminate Joinery's instances of CLUSTER=… in REGION=…, if its control plane is gone (asks first)
@@ -80,13 +80,13 @@ check: $(STAMP)  ## Check formatting, lint, types, layers and generated files
 	$(BIN)/python -m agent.report.rights_and_metrics_docs --check
 	$(BIN)/python -m agent.join.terraform_userdata --check
 
-test-quick: $(STAMP)  ## Test the decision and what is stored, and play short stories; no servers or generated cases (two to four minutes)
+test-quick: $(STAMP)  ## Test the decision logic, stored formats and short scenarios; no servers or generated cases (two to four minutes)
 	$(PYTEST) -q -n auto --dist worksteal -m "not hypothesis and not linux and not slow" $(QUICK:%=tests/%) $(SHORT)
 
-test: $(STAMP)  ## Run the test suite, with the demo's story from end to end (needs Linux; five to ten minutes)
+test: $(STAMP)  ## Run the test suite, including the demo end to end (needs Linux; five to ten minutes)
 	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 -m "not slow" $(NEAR) $(SHORT)
 
-test-slow: $(STAMP)  ## Run the tests that start many processes or play long stories (about twelve minutes)
+test-slow: $(STAMP)  ## Run the tests that start many processes or long scenarios (about twelve minutes)
 	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 -m "slow and not release" $(NEAR)
 
 test-cluster: $(STAMP)  ## Test with a real control plane of Kubernetes 1.34 (needs Go and micromamba)
@@ -96,7 +96,7 @@ test-cluster: $(STAMP)  ## Test with a real control plane of Kubernetes 1.34 (ne
 
 .PHONY: test-oldest test-newest test-lowest test-release
 test-oldest: export JOINERY_TEST_KUBERNETES := 1.29.4
-test-oldest: $(STAMP)  ## Install, buy, admit and drain on Kubernetes 1.29 (needs Go and micromamba)
+test-oldest: $(STAMP)  ## Test installation, launch, admission and drain on Kubernetes 1.29 (needs Go and micromamba)
 	$(BIN)/python tests/real/cluster/build.py
 	$(PYTEST) tests/real/cluster/test_oldest.py tests/real/cluster/test_kubelet_config.py
 
@@ -125,11 +125,11 @@ NODES := $(BIN)/python -m tests.real.nodes
 nodes: $(STAMP)  ## Start a kubeadm cluster with real containers and Joinery, until Ctrl-C (needs root and cgroup v1)
 	@$(NODES)
 
-test-nodes: $(STAMP)  ## Play the README's way on such a cluster (about eight minutes)
+test-nodes: $(STAMP)  ## Follow the README's steps on a kubeadm cluster with real containers (about eight minutes)
 	$(NODES) --laptop $(PYTEST) -s $(patsubst %,tests/real/nodes/test_%.py,isolation readme)
 
 STORIES ?= memory full_worker replicas broken_userdata moves deploys spot spot_baked trouble maintenance updates data deleted_pool network overlap recovery upgrade install_over_ssh
-test-nodes-long: $(STAMP)  ## Count failed requests there during moves, deploys, spot notices, upgrades and reboots (two hours; STORIES=moves: only those)
+test-nodes-long: $(STAMP)  ## Count failed requests on such a cluster during evictions, deploys, spot notices, upgrades and reboots (two hours; STORIES=moves: only those)
 	$(NODES) --upgrade --flannel --metrics-server --laptop --cloud-image $(PYTEST) -s -v $(STORIES:%=tests/real/nodes/test_%.py)
 
 test-system: $(STAMP)  ## Test with sshd, zsh, fish, shellcheck, promtool and systemd's tools
@@ -138,7 +138,7 @@ test-system: $(STAMP)  ## Test with sshd, zsh, fish, shellcheck, promtool and sy
 test-browser: $(STAMP)  ## Test the status page in Chromium (needs chromium and chromedriver; two minutes)
 	$(PYTEST) tests/real/browser
 
-test-virtual: $(STAMP)  ## Kill the daemon at each of its writes, and play random histories, in virtual time (about ten minutes)
+test-virtual: $(STAMP)  ## Kill the daemon at each of its writes, and run random scenarios, in virtual time (about ten minutes)
 	$(PYTEST) -n logical --dist worksteal --durations 15 -m "not release" tests/virtual
 
 test-systemd: $(STAMP)  ## Run the units under a real systemd (needs root and cgroup v2)
@@ -158,7 +158,7 @@ test-control-plane: $(STAMP) wheel  ## Boot Ubuntu in QEMU with the userData tha
 	tests/real/machine/alone.sh $(PYTEST) -s tests/real/machine/test_control_plane.py
 
 .PHONY: test-karpenter
-test-karpenter: $(STAMP)  ## Run Karpenter's end-to-end suite, whose regression.test is in KARPENTER=FOLDER (needs root)
+test-karpenter: $(STAMP)  ## Run Karpenter's end-to-end suite, whose regression.test is in KARPENTER=DIRECTORY (needs root)
 	$(BIN)/python tests/real/cluster/build.py
 	tests/real/machine/alone.sh $(BIN)/python -m tests.real.karpenter $(KARPENTER) $(ARGS)
 
@@ -166,7 +166,7 @@ test-migration: $(STAMP)  ## Follow the guides for fixed workers and for Cluster
 	$(PYTEST) tests/guides
 
 .PHONY: test-from-fixed
-test-from-fixed: $(STAMP)  ## Play only the first of them
+test-from-fixed: $(STAMP)  ## Follow only the guide for fixed workers
 	$(PYTEST) tests/guides/test_from_fixed_machines.py
 
 TERRAFORM = folder=$$(tests/real/terraform/fetch.sh) && PATH=$$folder/bin:$$PATH TERRAFORM_MIRROR=$$folder/plugins
@@ -175,19 +175,19 @@ test-terraform: $(STAMP)  ## Test the Terraform modules, and apply them to the s
 	$(TERRAFORM) $(PYTEST) tests/real/terraform
 
 .PHONY: test-first-day test-first-day-long
-test-first-day: $(STAMP) wheel  ## Run aws-trial on real nodes in the simulated AWS, whole and interrupted (needs root, cgroup v1 and Go)
+test-first-day: $(STAMP) wheel  ## Run aws-trial on real nodes in the simulated AWS, both to completion and interrupted (needs root, cgroup v1 and Go)
 	$(BIN)/python -m tests.real.first_day.prepare
 	$(NODES) --flannel $(PYTEST) -s -v tests/real/first_day/test_trial.py $(ARGS)
 
-test-first-day-long: $(STAMP) wheel  ## There, let Terraform make three control-plane machines, and kill the leader's during a launch
+test-first-day-long: $(STAMP) wheel  ## In the simulated AWS, create three control plane nodes with Terraform, and kill the leader's during a launch
 	$(BIN)/python -m tests.real.first_day.prepare
 	$(NODES) --flannel $(PYTEST) -s -v tests/real/first_day/test_three_machines.py
 
 .PHONY: test-providers
-test-providers: $(STAMP)  ## The quick part of that: the modules work with versions 5 and 6 of the AWS provider
+test-providers: $(STAMP)  ## Test that the Terraform modules work with versions 5 and 6 of the AWS provider
 	$(TERRAFORM) $(PYTEST) tests/real/terraform/test_providers.py
 
-story: $(STAMP)  ## Run the demo's story on a real control plane
+story: $(STAMP)  ## Run the demo scenario on a real control plane
 	$(BIN)/python tests/real/cluster/build.py
 	$(PYTEST) -s -q tests/real/cluster/test_story.py
 
@@ -196,10 +196,10 @@ bench: $(STAMP)  ## Measure everything in benchmarks/README.md
 	$(BIN)/python -m benchmarks
 
 .PHONY: bench-start
-bench-start: $(STAMP)  ## Time the way from a pending pod to a running one on real nodes (needs root and cgroup v1; ROUNDS=3)
+bench-start: $(STAMP)  ## Measure the time from a pending pod to a running one on real nodes (needs root and cgroup v1; ROUNDS=3)
 	$(NODES) --cloud-image $(BIN)/python -m benchmarks.starting $(ROUNDS)
 
-hours: $(STAMP)  ## Play 10,000 hours of clusters with failures from SEED on, and all triples of the table of departures (about 2 hours)
+hours: $(STAMP)  ## Simulate 10,000 cluster hours with failures, starting at SEED, and all triples of the disruption table (about 2 hours)
 	$(BIN)/python -m benchmarks.hours 10000 $(or $(SEED),1); histories=$$?; \
 	$(BIN)/python -m tests.virtual.departures --meet 3 && exit $$histories
 
@@ -210,7 +210,7 @@ generate: $(STAMP)  ## Write the CRDs, the manual's generated pages and Terrafor
 
 UV_COMPILE := uv pip compile -q --universal --python-version 3.14 --generate-hashes --no-emit-index-url --no-emit-find-links --no-header
 
-lock:  ## Update the locks of packages (needs uv)
+lock:  ## Update the package lock files (needs uv)
 	$(UV_COMPILE) --extra test --extra check pyproject.toml -o requirements.lock
 	$(UV_COMPILE) --constraint requirements.lock pyproject.toml -o requirements-runtime.lock
 	$(UV_COMPILE) --constraint requirements.lock --extra sandbox pyproject.toml -o requirements-sandbox.lock

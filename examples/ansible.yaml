@@ -1,5 +1,5 @@
-# Nodes that play your Ansible roles before they join. Use it in place of the EC2NodeClass of general.yaml, or copy its
-# userData into the class that `joinery import node` has written.
+# Nodes that run your Ansible roles before they join. Use it in place of the EC2NodeClass of general.yaml, or copy its
+# userData into the EC2NodeClass that `joinery import node` has written.
 apiVersion: karpenter.k8s.aws/v1
 kind: EC2NodeClass
 metadata:
@@ -17,7 +17,7 @@ spec:
   kubelet:
     systemReserved: {memory: 512Mi}
   # node.yml is a play for `hosts: all`, without the roles that install Kubernetes and join. If a task fails, the node is
-  # given up. userData is no place for a secret: for a private repository, read a deploy key from Parameter Store.
+  # removed. Do not put secrets in userData. For a private repository, read a deploy key from Parameter Store.
   userData: |
     #!/bin/bash
     set -euo pipefail

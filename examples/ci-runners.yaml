@@ -1,7 +1,7 @@
-# A pool for CI runners and other pods that end. It uses the EC2NodeClass of general.yaml.
+# A NodePool for CI runners and other pods that run to completion. It uses the EC2NodeClass of general.yaml.
 #
-# What it trades: a node lives as long as its slowest pod, so small nodes that go after a minute cost less. But more
-# pods wait for a boot, and each new node pulls its images again. Runners need the toleration and the selector below:
+# The trade-off: a node runs until its slowest pod finishes, so it is cheaper to use small nodes and remove them after
+# a minute. But more pods wait for a node to boot, and each new node pulls its images again. Runners need these fields:
 #
 #   tolerations: [{key: workload, value: ci, effect: NoSchedule}]
 #   nodeSelector: {workload: ci}

@@ -1,4 +1,4 @@
-# Five workers of one core and 2 GiB each for worker-scalable.yaml, to try a plan with: they tolerate its taint.
+# Five pods of one CPU and 2 GiB each, for trying `joinery plan`. They tolerate the taint of worker-scalable.yaml.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

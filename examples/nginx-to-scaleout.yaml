@@ -1,5 +1,5 @@
-# Fifteen web servers that tolerate nothing: worker-scalable.yaml refuses them for its taint, side-project-spot.yaml takes
-# them, so the image must exist for arm64.
+# Fifteen web servers without tolerations. The taint of worker-scalable.yaml excludes them. They can run on the nodes of
+# side-project-spot.yaml, so the image must exist for arm64.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -1,4 +1,4 @@
-# Room for eight pods that must start together, in the pool of worker-scalable.yaml. See docs/nodes/gpu.md.
+# Capacity for eight pods that must start together, in the NodePool of worker-scalable.yaml. See docs/nodes/gpu.md.
 apiVersion: v1
 kind: PodTemplate
 metadata:

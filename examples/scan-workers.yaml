@@ -1,4 +1,4 @@
-# Work for worker-scalable.yaml: what a queue's scaler leaves pending when the queue fills.
+# A workload for worker-scalable.yaml: the pods that a queue's autoscaler creates when the queue fills.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

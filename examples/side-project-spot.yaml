@@ -1,5 +1,5 @@
-# One zone, Graviton, spot where there is any: a cluster on a small budget.
-# The alias means Amazon's plain Amazon Linux 2023 image of the pool's architecture, not an EKS-optimised one.
+# For a cluster on a small budget: one zone, Graviton, and spot instances when available.
+# The alias selects the standard Amazon Linux 2023 image for the NodePool's architecture, not an EKS-optimized one.
 apiVersion: karpenter.k8s.aws/v1
 kind: EC2NodeClass
 metadata:

@@ -1,7 +1,7 @@
-# A pool beside fixed workers: on-demand t3 in two zones, tainted for one kind of work, given back when unneeded.
-# The images are Ubuntu's own: with no term named, the newest LTS that Joinery's template supports is resolved once and
-# pinned in the class's status. userData is a plain script of your own; Joinery prepares the machine before it runs and
-# fetches the three variables at boot, so that the token is not in it.
+# A NodePool next to fixed workers: on-demand t3 nodes in two zones, tainted for one workload, and removed when unneeded.
+# Without amiSelectorTerms, Joinery looks up the newest official Ubuntu LTS image that it supports, and pins it in the
+# EC2NodeClass's status. userData is your own script. Joinery prepares the instance before the script runs, and fetches
+# the three variables at boot, so that userData does not contain the token.
 apiVersion: karpenter.sh/v1
 kind: NodePool
 metadata:
@@ -38,7 +38,7 @@ spec:
     cpu: 20
     memory: 40Gi
   disruption:
-    consolidationPolicy: WhenEmptyOrUnderutilized  # with WhenEmpty, a burst's last pods keep its node: docs/nodes/scheduling.md
+    consolidationPolicy: WhenEmptyOrUnderutilized  # with WhenEmpty, a burst's last pods block node removal: docs/nodes/scheduling.md
     consolidateAfter: 30s
     budgets:
     - nodes: "10%"

@@ -1,4 +1,4 @@
-# The three types of worker-scalable.yaml at their on-demand prices in Seoul, where the demo plays, for `joinery plan --catalog`.
+# The instance types of worker-scalable.yaml at their on-demand prices in Seoul, the demo's region, for `joinery plan --catalog`.
 # `joinery catalog save --live FILE` writes such a file with all types and prices of your own region.
 apiVersion: joinery.sh/v1alpha1
 kind: InstanceTypeCatalog
