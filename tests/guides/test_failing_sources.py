@@ -65,7 +65,9 @@ class Team(Migration):
         environment = self._environment() | {"KUBECONFIG": self.kubeconfig}
         done = subprocess.run([*JOINERY_COMMAND, *words], env=environment, capture_output=True, text=True, check=False)
         assert "Traceback" not in done.stderr, done.stderr
-        figures = re.findall(r"\$[0-9.]+|\bt3\.\w+|can go: .*|\d+ pods? to move|\d+ failed", done.stdout)
+        figures = re.findall(
+            r"\$[0-9.]+|\bt3\.\w+|Removable fixed nodes: .*|are removable: .*|\d+ pods? to move|\d+ failed", done.stdout
+        )
         return (done.returncode, *figures), done.stdout + done.stderr
 
     def restart_daemon(self) -> None:
@@ -116,7 +118,7 @@ def test_no_figure_changes_without_naming_the_failed_source(tmp_path: Path) -> N
                     if figures != usual[command][0] and not re.search(LACKS[source], new, re.IGNORECASE):
                         silent.append((source, command, said))
                     if source == "EC2" and command == "cost -v":
-                        assert "Cannot tell whether these can go" in said
+                        assert "Cannot tell whether these are removable" in said
                     if source == "EC2" and command.startswith("replace"):
                         assert (figures[0], "terminate-instances" in said) == (1, False)
             if source == "Pricing":

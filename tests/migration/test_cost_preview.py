@@ -159,9 +159,9 @@ def test_spot_savings_after_redirecting_traffic_are_shown_if_addresses_block_all
 
     [redirected], [with_spot] = re.findall(r"\$(\d+) +addresses", alone), re.findall(r"\$(\d+) +spot", afterwards)
     assert int(with_spot) > int(redirected)
-    assert "waits an estimated 60 seconds for a machine" in afterwards
+    assert "waits an estimated 60 seconds for a new node" in afterwards
     script = script_of(tmp_path, "spot")
-    assert "First move what arrives at these machines' own addresses" in script
+    assert "First redirect traffic away from these workers' own addresses" in script
     assert "on port 8081" in script
 
 
@@ -260,7 +260,7 @@ def test_cost_warns_if_a_removed_worker_is_the_last_healthy_target_of_a_target_g
 
     said = unwrapped(cost(tmp_path, "--region", REGION))
 
-    assert "Fixed nodes that can go: a\n" in said
+    assert "Removable fixed nodes: a\n" in said
     assert "no new node" in said
     assert "\n  a: target group web has no other healthy target" in said
     assert "target group shared" not in said
@@ -365,7 +365,7 @@ def test_without_aws_credentials_cost_uses_node_labels_or_reports_unknown_prices
         labels = {names.INSTANCE_TYPE: "t3.large", names.ZONE: f"{REGION}a"}
         cluster.api.merge_patch(api_paths.nodes(name), {"metadata": {"labels": labels}})
     said = cost(tmp_path).stdout
-    assert said.startswith(f"2 workers in {REGION} cost $121 a month, without disks and addresses, which are not known")
+    assert said.startswith(f"2 workers in {REGION} cost $121 a month, excluding disks and IP addresses (cost unknown)")
     assert "These are list prices of us-east-1." in said
     assert "instead  $0.042/h  $30.37/month  1 t3.medium" in said
     assert "Joinery could not check what sends traffic to these instances" in said
@@ -436,7 +436,7 @@ def test_replace_names_a_single_stateful_set_and_its_data_in_an_empty_dir(cluste
     assert "data of StatefulSet default/queue, at its next eviction" in dry_replace(tmp_path, "a")
     cluster.api.merge_patch(api_paths.nodes("a"), {"metadata": {"labels": {names.REPLACE_LABEL: None}}})
     cluster.api.merge_patch(api_paths.pods("default", "queue-0"), GIVEN_UP)
-    assert "a move would interrupt StatefulSet default/queue" in dry_replace(tmp_path, "a")
+    assert "eviction would cause downtime for StatefulSet default/queue" in dry_replace(tmp_path, "a")
 
 
 def test_cost_and_replace_protect_nodes_needed_by_scaled_workloads_or_local_only_images(
@@ -494,7 +494,7 @@ def test_readiness_probe_edit_is_offered_before_joinery_is_installed(cluster: Cl
     cluster.api.create("/api/v1/namespaces/default/services", {"metadata": {"name": "shop"}, "spec": service})
 
     screen = cost(tmp_path, "--region", REGION).stdout
-    assert "To free nodes, add a readiness probe for 1 server" in screen
+    assert "To unblock consolidation, add a readiness probe for 1 workload" in screen
     assert len(re.findall(r"^ +joinery cost .*--step workloads >workloads.sh$", screen, re.MULTILINE)) == 1
     assert '{"name":"main","readinessProbe":{"tcpSocket":{"port":3000}}}' in script_of(tmp_path, "workloads")
 

@@ -191,7 +191,10 @@ def test_cost_and_replace_agree_once_the_full_worker_is_tainted(beside_full):
     beside_full.install(leads=True)
     code, script = beside_full.joinery("cost", "--step", "first")
     assert (code, "joinery replace" in script) == (1, False)
-    assert "Only requests can keep pods off full workers, because the daemon has not" in beside_full.joinery("cost")[1]
+    assert (
+        "Only memory requests can keep pods off full workers, because the daemon has not"
+        in beside_full.joinery("cost")[1]
+    )
 
     beside_full.taint("attic")
     tainted = "ode attic is full, based on the memory usage of pods, and tainted joinery.sh/memory-full"

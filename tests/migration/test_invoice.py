@@ -224,7 +224,7 @@ def test_cost_script_and_replace_report_unused_commitments_and_their_end_date(te
         found = re.search(rf"{RISES} a month until 2027-02-01, then {RISES}, and from 2028-03-01 saves \$(\d+)", said)
         assert list(map(int, found.groups())) == [about(rise), about(then), about(last)]
     for said in (script, replacing):
-        assert "you pay for Reserved Instances 4 m5.xlarge (soon) until 2027-02-01, and 100% would go unused" in said
+        assert "you pay for Reserved Instances 4 m5.xlarge (soon) until 2027-02-01, and 100% would be unused" in said
 
 
 def test_commitment_taken_over_by_other_instances_reduces_no_savings_unless_they_are_drained(team):
@@ -250,7 +250,7 @@ def test_drained_worker_is_found_in_ec2_without_settings_or_labels(team):
     shop.world.session.client("ec2").terminate_instances(InstanceIds=[instance])
     screen = shop.said("cost")
     assert "kubectl delete node old" in screen
-    assert "That takes AWS credentials" not in screen
+    assert "Joinery needs AWS credentials" not in screen
 
 
 def test_cost_and_replace_agree_on_commitment_coverage_of_a_drained_worker(team):
@@ -289,7 +289,7 @@ def test_unreadable_commitments_are_reported_once_and_the_others_still_count(tea
 @pytest.mark.parametrize(
     ("use", "vcpus", "words"),
     [
-        ("900m", 0.9, r"cost \$(\d+) more a month at the pods' present CPU use, which would raise"),
+        ("900m", 0.9, r"cost \$(\d+) more a month at the pods' current CPU usage, which would raise"),
         (None, 0.9, r"cost up to \$(\d+) more a month if pods use the CPU that they request, which would raise"),
         ("20m", 0.02, None),
     ],

@@ -24,7 +24,7 @@ from agent.report.plans.cpu_credits import CpuCreditCost, CpuUsageBasis
 from agent.report.status_document import HOURS_PER_MONTH
 
 _ASSUMPTION_BY_BASIS = {
-    CpuUsageBasis.MEASURED: "at the pods' present CPU use",
+    CpuUsageBasis.MEASURED: "at the pods' current CPU usage",
     CpuUsageBasis.REQUESTS: "if pods use the CPU that they request",
     CpuUsageBasis.FULL_LOAD: "at full load",
 }
@@ -37,17 +37,17 @@ def _monthly(nano_usd: int) -> str:
 def describe_counted_commitments(account: AccountCommitments) -> str:
     """Return a sentence that says which commitments the savings take into account, and which they do not."""
     if account.unread:
-        return f"If these machines are paid for already, your invoice falls less or even rises: {account.unread}."
+        return f"If commitments already cover these instances, you save less or even pay more: {account.unread}."
     if account.commitments:
-        return "Savings count this account's Reserved Instances and Savings Plans, not those of other accounts."
-    return "This account has no Reserved Instances or Savings Plans here. Those of other accounts are not seen."
+        return "Savings reflect this account's Reserved Instances and Savings Plans, not those of other accounts."
+    return "This account has no Reserved Instances or Savings Plans here. Joinery cannot see those of other accounts."
 
 
 def describe_saving_over_time(effect: InvoiceEffect) -> str:
     """Return the saving over time, without a subject: ``saves $15 a month until 2029-06-01, then saves $540``."""
     current = _saving_phrase(effect.saving, " a month")
     if not effect.later:
-        return f"{current} while your commitments run"
+        return f"{current} while your commitments last"
 
     first_day, next_saving = effect.later[0]
     text = f"{current} until {first_day}, then {_saving_phrase(next_saving)}"
@@ -68,7 +68,7 @@ def _saving_phrase(saving: int, period: str = "") -> str:
 def headline_end(effect: InvoiceEffect) -> str:
     """Return what follows "Save $15 a month" if commitments alter the saving: ``until 2029-06-01, then $540,``."""
     if not effect.later:
-        return "while your commitments run,"
+        return "while your commitments last,"
 
     first_day, next_saving = effect.later[0]
     next_amount = _monthly(next_saving) if next_saving > 0 else "nothing"
@@ -87,7 +87,7 @@ def describe_unused_commitments(effect: InvoiceEffect) -> Iterator[str]:
         kind, amount, _scope = describe_commitment(commitment)
         yield (
             f"you pay for {kind} {amount} ({commitment.id}) until {format_end_date(commitment)}, and "
-            f"{percent(1 - unused.after)} would go unused instead of {percent(1 - unused.before)}"
+            f"{percent(1 - unused.after)} would be unused instead of {percent(1 - unused.before)}"
         )
 
 

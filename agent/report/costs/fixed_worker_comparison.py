@@ -45,7 +45,7 @@ def format_comparison(
         f"  {label}  {format_rate(abs(old_price - new_price))}",
     ]
     if fleet.money.prices_of:
-        lines.append(f"  These are prices of {fleet.money.prices_of}; those of your region are not known.")
+        lines.append(f"  These are prices of {fleet.money.prices_of}; your region's prices are unknown.")
     return lines
 
 

@@ -12,6 +12,8 @@ from agent.model.pod_wait_times import ESTIMATED_WAIT_SECONDS
 from agent.model.reasons import format_duration, pluralize
 from agent.report.status_document import StatusDocument
 
+_WAIT_FOR_NODE = "Pods that fit nowhere wait for a new node."
+
 
 def describe_node_wait(fleet: StatusDocument) -> str:
     """Return a sentence that says how long a pod waits for a new node.
@@ -21,16 +23,12 @@ def describe_node_wait(fleet: StatusDocument) -> str:
     startups = [node.startup for node in fleet.nodes if node.startup is not None]
     seconds = [startup.ready_seconds for startup in startups if startup.ready_seconds is not None]
     if seconds:
-        return (
-            f"A pod without room waits for a machine. Here, those have taken {format_duration(median_high(seconds))}."
-        )
+        return f"{_WAIT_FOR_NODE} Node startup here has taken {format_duration(median_high(seconds))}."
     if fleet.waits is not None and fleet.waits.waited:
-        return (
-            f"A pod without room waits for a machine. Here, that has taken {format_duration(fleet.waits.mean_seconds)}."
-        )
+        return f"{_WAIT_FOR_NODE} Waits here have averaged {format_duration(fleet.waits.mean_seconds)}."
     if fleet.saved is not None:
         return ""
-    return f"With Joinery, a pod without room waits an estimated {ESTIMATED_WAIT_SECONDS} seconds for a machine."
+    return f"With Joinery, pods that fit nowhere wait an estimated {ESTIMATED_WAIT_SECONDS} seconds for a new node."
 
 
 def baking_proposal(snapshot: Snapshot, fleet: StatusDocument) -> list[str]:
@@ -47,4 +45,4 @@ def baking_proposal(snapshot: Snapshot, fleet: StatusDocument) -> list[str]:
 
     waited = f"{pluralize(fleet.waits.waited, 'pod')} waited {format_duration(fleet.waits.total_seconds)}"
     how = "set bakeImages: true, as docs/nodes/images.md describes"
-    return [f"In the last day, {waited} for nodes. Baked images shorten such waits, for some cents a month: {how}."]
+    return [f"In the last day, {waited} for nodes. Baked images shorten such waits, for a few cents a month: {how}."]

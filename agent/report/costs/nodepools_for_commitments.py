@@ -90,7 +90,7 @@ def coverage(
     unused_share = 1 - commitment.used
 
     if isinstance(commitment, ReservedInstances) and (commitment.platform, commitment.tenancy) != (LINUX, "default"):
-        return Coverage(commitment, paid_pool, unusable="it is not for Linux on shared hosts")
+        return Coverage(commitment, paid_pool, unusable="it is not for Linux with default tenancy")
     if not allowed_types:
         return Coverage(commitment, paid_pool, unusable=f"NodePool {pool.name} allows no instance that it covers")
     if not unused_share:
@@ -144,7 +144,7 @@ def _limit_comment(covered: Coverage, share: float) -> str:
     vcpus = pluralize(int(covered.vcpus * share), "vCPU")
     return (
         f"# {share:.0%} of {if_partly_used}{kind} {amount} ({commitment.id}): "
-        f"{vcpus}. Take them off the limit on {format_end_date(commitment)}.\n"
+        f"{vcpus}. Subtract them from the CPU limit on {format_end_date(commitment)}.\n"
     )
 
 
@@ -213,4 +213,4 @@ def describe_commitment(commitment: Commitment) -> tuple[str, str, str]:
 
 def format_end_date(commitment: Commitment) -> str:
     """Return the day on which a commitment ends, for use in a sentence."""
-    return f"{commitment.ends_at:%Y-%m-%d}" if commitment.ends_at is not None else "an unknown day"
+    return f"{commitment.ends_at:%Y-%m-%d}" if commitment.ends_at is not None else "an unknown date"

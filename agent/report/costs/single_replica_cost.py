@@ -164,7 +164,7 @@ def format_paragraph(kept: SingleReplicaCost, *, is_verbose: bool = False) -> li
     waste = format_monthly(nano_usd_to_dollars(kept.saving))
     wasted = f"about {waste} is wasted on average" if kept.is_estimate else f"{waste} is wasted"
     nodes = pluralize(len(kept.nodes), "node")
-    paragraph = [f"Pods that consolidation may not move keep {nodes} for {price} a month; {wasted}."]
+    paragraph = [f"Pods block consolidation of {nodes} costing {price} a month; {wasted}."]
 
     workloads = kept.blocking_workloads
     paragraph += [f"  {advice}" for advice in workloads.describe(names_all=is_verbose)]
@@ -172,7 +172,7 @@ def format_paragraph(kept: SingleReplicaCost, *, is_verbose: bool = False) -> li
         paragraph.append(f"As a last resort, {ACCEPT_DOWNTIME}: {workloads.downtime_command}")
 
     if is_verbose or not workloads.by_cause:
-        paragraph.append("The kept nodes:")
+        paragraph.append("Blocked nodes:")
         paragraph += [_node_line(blocked) for blocked in kept.nodes]
     return paragraph
 

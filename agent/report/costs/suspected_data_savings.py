@@ -104,7 +104,7 @@ def find_blocking_data(edit: EditedCluster, unblocked: EditedCluster, nodes: Col
         workload = topmost_owner(pod, edit.snapshot.workloads)
         is_restarted_by_edit = workload is not None and workload.meta.uid in unblocked.changed_workload_uids
         if pod.node_name in nodes or is_restarted_by_edit:
-            sign_by_owner[owner] = f"the folder {pod.host_folder}" if pod.host_folder else sign_of_data(cluster, pod)
+            sign_by_owner[owner] = f"the directory {pod.host_folder}" if pod.host_folder else sign_of_data(cluster, pod)
         elif pod.node_name not in blocked_only_by_data:
             continue
         command_by_owner[owner] = mark_disposable_command(cluster, pod)

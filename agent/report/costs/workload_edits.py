@@ -35,7 +35,7 @@ Manifest = Mapping[str, Any]
 # The script undoes an edit with a reverse patch. If the patch has changed nothing, `kubectl rollout undo` would go back
 # to an earlier release.
 EDIT_FUNCTION: Final = """\
-# Patch a Deployment and wait for its new pod. If that does not become ready, the old pod goes on serving,
+# Patch a Deployment and wait for its new pod. If that does not become ready, the old pod keeps serving,
 #   and the patch is undone. The arguments are the namespace, the name, the patch and its reverse.
 failed=
 edit() {
@@ -51,22 +51,22 @@ _EDIT_FUNCTION_NAME: Final = "edit"
 REPORT_FAILURES: Final = '[ -z "$failed" ] || { echo "These edits have failed:$failed" >&2; false; }'
 """The script's last line. It makes the script fail if any edit has failed."""
 _RESTART_WARNING: Final = (
-    "An edit replaces a workload's pod, and so empties its memory and its files. Copy each edit into your manifests: "
-    "Kubernetes refuses a later probe of another kind unless the same change removes this one."
+    "An edit replaces a workload's pod, which loses its in-memory state and local files. Copy each edit into your "
+    "manifests: Kubernetes rejects a later probe of another type unless the same change removes this one."
 )
 _HAND_OVER_OFF_WARNING: Final = (
     "The setting handOver is off, so these edits save nothing yet. From Kubernetes 1.30 on, set handOver: true, "
     "run joinery install and restart the daemon."
 )
 _PROBES_INTRODUCTION: Final = (
-    "These Deployments have no readiness probe, so each keeps whichever node it runs on. With a probe, consolidation "
-    "may hand a pod over on its first day. Where you add a probe by hand, first make sure that the pod listens on its "
-    "port."
+    "These Deployments have no readiness probe, so each blocks consolidation of its node. With a probe, "
+    "consolidation may hand a pod over on its first day. Before you add a probe by hand, make sure that the pod "
+    "listens on its port."
 )
 _OPT_INS_INTRODUCTION: Final = (
-    "These Deployments keep a node because their pods are more than a day old. The annotation lets consolidation "
-    "replace the pods at any age. DELETE THE LINES OF ANY THAT KEEPS DATA in its memory or its files: Joinery cannot "
-    "see that."
+    "These Deployments block consolidation because their pods are more than a day old. The annotation lets "
+    "consolidation replace the pods at any age. DELETE THE LINES OF ANY DEPLOYMENT THAT KEEPS DATA in memory or in "
+    "local files: Joinery cannot detect that data."
 )
 
 
@@ -110,11 +110,11 @@ def format_recommendation(needs: NeededEdits) -> str:
     """Return the sentence with which `joinery cost` recommends this step, or "" if no workload needs an edit."""
     workloads_by_edit = {"a readiness probe": needs.probe, "an annotation": needs.opt_in}
     edits = [
-        f"{edit} for {pluralize(len(workloads), 'server')}"
+        f"{edit} for {pluralize(len(workloads), 'workload')}"
         for edit, workloads in workloads_by_edit.items()
         if workloads
     ]
-    return f"To free nodes, add {' and '.join(edits)}" if edits else ""
+    return f"To unblock consolidation, add {' and '.join(edits)}" if edits else ""
 
 
 def script(
@@ -169,11 +169,11 @@ def _probe_lines(
     # A pod may have injected containers, which a patch of the template must not name.
     containers = _field(deployment, "spec.template.spec.containers")
     if any(container.get("readinessProbe") for container in containers):
-        return _comment(f"{workload.key} has a probe in its template already, but has not rolled that out.")
+        return _comment(f"{workload.key} already has a probe in its template, but it is not rolled out yet.")
     if not pod.lacks_probe:
         # The pod has a probe, but only in an injected sidecar. A service mesh's proxy may accept connections on every
         # port, so a TCP probe would prove nothing: https://github.com/linkerd/linkerd2/issues/7777
-        return _comment(f"{workload.key} needs an HTTP probe of your own: a TCP probe may reach only its sidecar.")
+        return _comment(f"{workload.key} needs a custom HTTP probe: a TCP probe may reach only its sidecar.")
 
     service_ports: list[Manifest] = []
     for service in services_with_users(cluster, pod):
@@ -181,7 +181,7 @@ def _probe_lines(
         service_ports += _field(service_manifest, "spec.ports")
     listener = next(_listeners(containers, service_ports), None)
     if listener is None:
-        return _comment(f"{workload.key} needs a probe of your own: no Service names a TCP port on which it serves.")
+        return _comment(f"{workload.key} needs a custom probe: no Service names a TCP port on which it serves.")
 
     container_name, port = listener
     edit = _Edit(
@@ -197,7 +197,7 @@ def _opt_in_lines(cluster: ClusterState, assessment: WorkloadAssessment, deploym
     """Return the command that annotates a workload, or a comment that says why there is none."""
     old_value = _field(deployment, "spec.template.metadata.annotations").get(names.HAND_OVER)
     if old_value == "true":
-        return _comment(f"{assessment.workload.key} has the annotation already, but has not rolled that out.")
+        return _comment(f"{assessment.workload.key} already has the annotation, but it is not rolled out yet.")
     edit = _Edit(
         patch={"metadata": {"annotations": {names.HAND_OVER: "true"}}},
         undo_patch={"metadata": {"annotations": {names.HAND_OVER: old_value}}},
@@ -250,7 +250,7 @@ def _edit_lines(cluster: ClusterState, assessment: WorkloadAssessment, deploymen
 
     reasons = []
     if manager:
-        reasons.append(f"belongs to {manager}")
+        reasons.append(f"is managed by {manager}")
     if has_downtime:
         reasons.append("stops its only pod first in a rollout")
     first_action = "set maxUnavailable to 0 and " if has_downtime else ""

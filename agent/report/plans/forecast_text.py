@@ -54,10 +54,10 @@ def render(
 
     lines = _with_time_headings(difference.added, table_lines[:prevented_start])
     if prevented_rows:
-        lines.append("Without the edits, and not with them:")
+        lines.append("Prevented by the edits:")
         lines += _with_time_headings(difference.dropped, table_lines[prevented_start:final_start])
     if final_rows:
-        lines += ["In the end:", *table_lines[final_start:]]
+        lines += ["At the end of the forecast:", *table_lines[final_start:]]
 
     # If something was not looked up, an empty difference does not prove that the edits change nothing.
     if not unknown or not difference.is_empty:
@@ -142,15 +142,15 @@ def _summary(before: Forecast, after: Forecast, difference: ForecastDifference) 
     blocked_nodes = {blocked.node for blocked in difference.blocked}
     problems = ""
     if blocked_nodes:
-        problems += f"Nodes that should go and stay: {len(blocked_nodes)}. "
+        problems += f"Nodes whose removal is blocked: {len(blocked_nodes)}. "
     if difference.scheduling_failures:
-        problems += f"Pods that get no node: {len(difference.scheduling_failures)}. "
+        problems += f"Unschedulable pods: {len(difference.scheduling_failures)}. "
 
     # ``has_settled`` is false if the simulation was cut off while the cluster was still changing.
-    when = "in the end" if after.has_settled else "after the last decision that was looked at, and it goes on changing"
+    when = "in the end" if after.has_settled else "when the forecast stopped (still changing)"
     price_change = format_hourly_price(price_with - price_without, sign=True)
     return (
         f"The edits launch {pluralize(launch_count, 'node')} and disrupt {disruption_count}. "
-        f"Pods that move: {len(after.evicted_pods)} with them, {len(before.evicted_pods)} without. {problems}"
+        f"Evicted pods: {len(after.evicted_pods)} with the edits, {len(before.evicted_pods)} without. {problems}"
         f"{format_hourly_price(price_with)} {when}, {format_hourly_price(price_without)} without them ({price_change})."
     )

@@ -73,7 +73,9 @@ def list_instance_types(
     for instance_type in types:
         reason = _why_not_launchable(instance_type, type_label_keys, pool, node_class)
         if node_class is not None and instance_type.name in unable:
-            reason = f"it cannot do what EC2NodeClass {node_class.name} asks for (connectionTracking or cpuOptions)"
+            reason = (
+                f"it lacks a feature that EC2NodeClass {node_class.name} requires (connectionTracking or cpuOptions)"
+            )
 
         if not reason and pool is not None:
             offerings = _allowed_offerings(_requirements_by_key(pool), _reachable_offerings(instance_type, node_class))
@@ -123,20 +125,20 @@ def _why_pool_excludes(
             continue
         may_be_absent = allowed_values.absent
         if key not in labels.by_key and not may_be_absent:
-            return f"the pool requires {_requirements_text(requirements)}, but it has no such label"
+            return f"the NodePool requires {_requirements_text(requirements)}, but it has no such label"
         if not labels.get(key).intersects(allowed_values):
             actual_values = ", ".join(sorted(labels.get(key).listed_values()))
-            return f"the pool requires {_requirements_text(requirements)}, but it is {actual_values}"
+            return f"the NodePool requires {_requirements_text(requirements)}, but it is {actual_values}"
 
     if not _allowed_offerings(requirements_by_key, offerings):
         required = _requirements_text(_offering_requirements(requirements_by_key))
-        return f"it is not offered as the pool requires: {required}"
+        return f"it has no offering that meets the NodePool's requirements: {required}"
     for resource, limit in pool.limits.items():
         if instance_type.capacity.amount(resource) > limit:
-            return f"one node of it would exceed spec.limits.{resource} of the pool"
+            return f"one such node would exceed the NodePool's spec.limits.{resource}"
     if is_too_small(pool, instance_type):
         min_gib = MIN_NODE_MEMORY_MIB // 1024
-        return f"it has less than {min_gib} GiB, and NodePool {pool.name} does not ask for such a size"
+        return f"it has less than {min_gib} GiB of memory, and NodePool {pool.name} does not explicitly allow that"
     return ""
 
 
@@ -203,7 +205,7 @@ def text(types: Sequence[ListedType], *, wide: bool = False) -> str:
     headings = ["NAME", "ARCH", "CPU", "MEMORY", "PODS", "ON-DEMAND", "SPOT", "ZONES"]
     if wide:
         headings += ["DEVICES", "LOCAL-DISK", "NETWORK"]
-    headings.append("OUT BECAUSE" if any(entry.why_excluded for entry in types) else "")
+    headings.append("EXCLUDED BECAUSE" if any(entry.why_excluded for entry in types) else "")
 
     rows = [headings]
     for entry in types:

@@ -43,9 +43,9 @@ def bundled_price_notes(shipped: BundledInstanceTypes, pools: Iterable[NodePool]
         "spot at the on-demand price, its maximum; to use others: --catalog"
     )
     if shipped.assumed:
-        yield f"no zones are named, so {', '.join(shipped.zones)} are assumed"
+        yield f"no zones are specified, so {', '.join(shipped.zones)} are assumed"
     elif not all(_names_zones(pool) for pool in pools):
-        yield f"for pools that name no zones, those named elsewhere are used: {', '.join(shipped.zones)}"
+        yield f"NodePools that specify no zones use the zones specified elsewhere: {', '.join(shipped.zones)}"
 
 
 def _names_zones(pool: NodePool) -> bool:
@@ -59,7 +59,7 @@ def notes(snapshot: Snapshot, plan: Plan, daemon_limits: DecisionSettings) -> It
     those that the daemon would apply.
     """
     if is_joinery_paused(snapshot):
-        yield "Joinery is paused: none of this happens until joinery resume"
+        yield "Joinery is paused: none of this happens until you run joinery resume"
     for bug in plan.internal_errors:
         yield f"{bug.part}: {bug.message}, which is a bug in Joinery; this part is left out of the plan"
     yield from _object_notes(snapshot, plan)
@@ -69,8 +69,9 @@ def notes(snapshot: Snapshot, plan: Plan, daemon_limits: DecisionSettings) -> It
     yield from _blocking_setting_notes(plan)
     if _skips_cheaper_small_type(snapshot, plan.launches):
         yield (
-            f"cheaper machines with less than {MIN_NODE_MEMORY_MIB // 1024} GiB are not used, because the kubelet and "
-            f"DaemonSets need room too; to allow them, add a requirement on {names.INSTANCE_MEMORY} to the NodePool"
+            f"cheaper instance types with less than {MIN_NODE_MEMORY_MIB // 1024} GiB are not used, because the "
+            "kubelet and DaemonSets need memory too; "
+            f"to allow them, add a requirement on {names.INSTANCE_MEMORY} to the NodePool"
         )
     yield from burstable_notes(snapshot, plan.launches)
     yield from _daemon_limit_notes(snapshot, len(plan.launches), daemon_limits)
@@ -88,7 +89,7 @@ def _object_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
     for buffer in snapshot.buffers:
         if buffer.fault is not None:
             name = f"{buffer.meta.namespace}/{buffer.meta.name}"
-            yield f"CapacityBuffer {name} keeps no room: {buffer.fault.message}"
+            yield f"CapacityBuffer {name} reserves no capacity: {buffer.fault.message}"
 
 
 def _pod_memory_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
@@ -101,7 +102,7 @@ def _pod_memory_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
     if above_request:
         worst_pod = min(above_request, key=lambda pod: (-pod.unrequested_memory_bytes, pod.key))
         other_count = len(above_request) - 1
-        others = f"; measured use also counts for {pluralize(other_count, 'other pod')}" if other_count else ""
+        others = f"; measured usage also applies to {pluralize(other_count, 'other pod')}" if other_count else ""
         yield f"pod {worst_pod.key}: {describe_effective_request(worst_pod)}{others}"
 
     if without_request := pods_without_memory_request(placed_pods):
@@ -131,7 +132,7 @@ def _blocking_setting_notes(plan: Plan) -> Iterator[str]:
         codes.update(reason.code for _pool, reason in failure.reasons)
     for code in sorted(codes & _SETTING_BY_REASON_CODE.keys()):
         setting = _SETTING_BY_REASON_CODE[code]
-        yield f"the setting {setting} holds launches back; to plan with another value: --set {setting}=VALUE"
+        yield f"the setting {setting} blocks launches; to plan with another value: --set {setting}=VALUE"
 
 
 def burstable_notes(snapshot: Snapshot, launches: Iterable[Launch]) -> Iterator[str]:
@@ -144,7 +145,7 @@ def burstable_notes(snapshot: Snapshot, launches: Iterable[Launch]) -> Iterator[
         name = launch.instance_type
         family, _, size = name.partition(".")
         if has_unknown_credits(name):
-            yield f"{name} is burstable: Joinery knows neither its baseline nor the price of more CPU"
+            yield f"{name} is burstable: Joinery knows neither its CPU baseline nor the price of extra CPU"
 
         baseline_percent = t2_baseline_percent(name) or BASELINE_PERCENT_BY_SIZE.get(size)
         class_types = snapshot.instance_types.get(launch.draft.node_class, ())
@@ -154,13 +155,13 @@ def burstable_notes(snapshot: Snapshot, launches: Iterable[Launch]) -> Iterator[
 
         # By default a t2 is throttled when its credits are spent, while the later families pay for more.
         if family == "t2":
-            yield f"{name} is burstable: once its credits are spent, it gives only {baseline_percent:g}% of its CPUs"
+            yield f"{name} is burstable: without CPU credits, it is throttled to {baseline_percent:g}% of its CPUs"
         elif family in SURPLUS_NANO_USD:
             vcpus_above_baseline = instance_type.capacity.cpu_milli / 1000 * (1 - baseline_percent / 100)
             full_load_price = launch.price_nano_usd + round(vcpus_above_baseline * SURPLUS_NANO_USD[family])
             yield (
-                f"{launch.capacity_type} {name} is burstable: {format_hourly_price(launch.price_nano_usd)} holds up to "
-                f"{baseline_percent:g}% average use of its CPUs; "
+                f"{launch.capacity_type} {name} is burstable: {format_hourly_price(launch.price_nano_usd)} covers "
+                f"up to {baseline_percent:g}% average CPU usage; "
                 f"at full load it costs {format_hourly_price(full_load_price)}"
             )
 
@@ -202,7 +203,7 @@ def _static_pool_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
         if notice.kind == "NodePool" and notice.name in static_pools:
             subject = f"NodePool {notice.name}"
             message = notice.reason.message
-            yield message if subject in message else f"{subject} gets fewer nodes than it keeps: {message}"
+            yield message if subject in message else f"{subject} gets fewer nodes than its spec.replicas: {message}"
 
 
 def _daemon_limit_notes(snapshot: Snapshot, launch_count: int, limits: DecisionSettings) -> Iterator[str]:

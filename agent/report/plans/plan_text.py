@@ -45,7 +45,7 @@ _MAX_DECIMALS: Final = 9
 """The decimals needed for one nano-dollar, the smallest price."""
 _REQUEST_VERBS: Final = {
     "Waiting": ("!", "wait"),
-    "Refused": ("x", "refuse"),
+    "Refused": ("x", "reject"),
     "Provisioning": ("=", "book"),
     "Provisioned": ("=", "book"),
     "BookingExpired": ("=", "release"),
@@ -91,7 +91,9 @@ def render(snapshot: Snapshot, plan: Plan, *, colour: bool = False) -> str:
     lines = [*table(rows, colour=colour), _summary(plan)]
     extra_cost = cost_of_preferences(snapshot, plan)
     if extra_cost is not None:
-        lines.append(f"keeping preferences costs {format_hourly_price(extra_cost)} more than ignoring them")
+        lines.append(
+            f"respecting scheduling preferences costs {format_hourly_price(extra_cost)} more than ignoring them"
+        )
     return "\n".join(lines) + "\n"
 
 
@@ -203,7 +205,7 @@ def _builder_rows(plan: Plan) -> list[Row]:
     """Return a row for each builder, which is a temporary instance from which Joinery makes an AMI."""
     rows = []
     for builder in builder_launches(plan):
-        reason = f"at most that price; {builder.reason.message}"
+        reason = f"maximum price; {builder.reason.message}"
         rows.append(
             Row("+", "builder", describe_builder(builder), format_hourly_price(builder.price_nano_usd), reason=reason)
         )
@@ -229,7 +231,7 @@ def _placement_rows(plan: Plan) -> list[Row]:
         elif placement.claim is not None:
             pods_by_target[f"NodeClaim {placement.claim}"].append(placement.pod)
     return [
-        Row("=", "use", target, reason=f"has room for {describe_pods(pods, plan.placeholders, 'pod')}")
+        Row("=", "use", target, reason=f"has free capacity for {describe_pods(pods, plan.placeholders, 'pod')}")
         for target, pods in sorted(pods_by_target.items())
     ]
 
@@ -266,7 +268,7 @@ def _blocked_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
         if blocked.node not in summarized_nodes
     ]
     if summarized_nodes:
-        reason = "no cheaper place for their pods is worth a move; for one of them: `joinery explain node/NAME`"
+        reason = "rescheduling their pods would not save enough; for details on one node: `joinery explain node/NAME`"
         rows.append(Row("!", "keep", f"{len(summarized_nodes)} nodes", reason=reason))
     return rows
 
@@ -292,7 +294,7 @@ def unschedulable_rows(failures: Iterable[SchedulingFailure]) -> list[Row]:
     rows = []
     for pools_and_messages, pods in pods_by_reasons.items():
         for pool, message in pools_and_messages:
-            rows.append(Row("x", "refuse", _pods_text(pods), pool=_pool_cell(pool), reason=message))
+            rows.append(Row("x", "unschedulable", _pods_text(pods), pool=_pool_cell(pool), reason=message))
     return rows
 
 
@@ -332,9 +334,9 @@ def _summary(plan: Plan) -> str:
     counts = [
         f"{len(plan.launches)} to launch",
         f"{len(disruptions(plan))} to disrupt",
-        f"{len({blocked.node for blocked in plan.blocked})} kept",
+        f"{len({blocked.node for blocked in plan.blocked})} blocked",
         f"{pluralize(on_existing_nodes, 'pod')} {verb} on existing nodes",
-        f"{pluralize(len(plan.scheduling_failures), 'pod')} refused",
+        f"{pluralize(len(plan.scheduling_failures), 'pod')} unschedulable",
     ]
     before = plan.price.before
     after = plan.price.after
@@ -356,7 +358,7 @@ def _lower_bound_text(plan: Plan) -> str:
     if plan.price.after > 2 * lower_bound:
         return ""
     excess_percent = 100 * (plan.price.after / lower_bound - 1)
-    if_optimal = ": no cheaper nodes would do" if plan.price.after == lower_bound else ""
+    if_optimal = ": no cheaper nodes would fit the pods" if plan.price.after == lower_bound else ""
     return f", {excess_percent:.1f}% above the lower bound of {format_hourly_price(lower_bound)}{if_optimal}"
 
 

@@ -26,13 +26,13 @@ WIDTH: Final = 100
 """The greatest width of running text, in characters."""
 _HEADINGS: Final = ("PODS", "CONSOLIDATION", "DRIFT", "DATA", "WHY")
 _MIN_NAME_WIDTH: Final = 24
-_UNSEEN_DATA: Final = f'unknown: a move empties its memory and files. {DO_NOT_DISRUPT}: "true" keeps it in place.'
+_UNSEEN_DATA: Final = f'unknown: eviction erases its memory and files. {DO_NOT_DISRUPT}: "true" prevents eviction.'
 _OUTCOME_EXPLANATIONS: Final = {
-    PodOutcome.RESTARTED: "it is down until its new pod has started",
-    PodOutcome.STAYS: "it keeps its node, which you go on paying for",
-    PodOutcome.FINISHES: "its node waits until it has ended",
-    PodOutcome.HANDED_OVER: "its new pod serves before the old one stops",
-    PodOutcome.IN_TURN: "its pods move one after the other",
+    PodOutcome.RESTARTED: "it is down until its replacement pod has started",
+    PodOutcome.STAYS: "it blocks the removal of its node, which still costs money",
+    PodOutcome.FINISHES: "Joinery waits for the pod to complete",
+    PodOutcome.HANDED_OVER: "its replacement pod serves before the old pod stops",
+    PodOutcome.IN_TURN: "its replicas are evicted gradually",
 }
 
 
@@ -115,7 +115,7 @@ def _legend(assessments: Sequence[WorkloadAssessment], width: int) -> Iterator[s
                 if first_word == entry.word:
                     text += f" {as_sentence(entry.advice)}"
                 else:
-                    text += f' See "{first_word}" for what helps.'
+                    text += f' See "{first_word}" for the fix.'
             label = f"  {entry.word:14}"
             yield from wrap_message(text, width, label, " " * len(label))
 
@@ -147,7 +147,7 @@ def _cause_entries(assessments: Sequence[WorkloadAssessment]) -> list[_LegendEnt
         if cause not in advice_by_cause:
             advice_by_cause[cause] = assessment.effect.advice
         elif advice_by_cause[cause] != assessment.effect.advice:
-            advice_by_cause[cause] = "what helps depends on the workload, and is shown by -v without -o wide"
+            advice_by_cause[cause] = "the fix depends on the workload; to see it, use -v without -o wide"
     return [_LegendEntry(cause.code, cause.explanation, advice) for cause, advice in advice_by_cause.items()]
 
 
@@ -183,7 +183,10 @@ def paragraph(assessment: WorkloadAssessment, width: int | None) -> list[str]:
     evidence = f" It has {assessment.sign_of_data}." if assessment.sign_of_data else ""
 
     if assessment.mark_disposable_command and is_same_effect and drift.outcome is PodOutcome.STAYS:
-        text = f"It keeps its node, because {drift.cause.explanation}.{evidence} Give real data a network volume."
+        text = (
+            f"It blocks node removal, because {drift.cause.explanation}.{evidence} "
+            "Put data that you need on a network volume."
+        )
         return [
             *wrap_message(text, width),
             *wrap_message(f"If it is only a cache: {assessment.mark_disposable_command}", width),
@@ -200,7 +203,7 @@ def paragraph(assessment: WorkloadAssessment, width: int | None) -> list[str]:
         "data": _data_text(assessment, evidence),
     }
 
-    lines = ["On a node of Joinery's, a move does this to it:"]
+    lines = ["Effects of disruption, if it runs on one of Joinery's nodes:"]
     for label, text in text_by_label.items():
         prefix = f"  {label:15}"
         lines += wrap_message(text, width, prefix, " " * len(prefix))
@@ -234,7 +237,7 @@ def group_downtime(assessments: Iterable[WorkloadAssessment]) -> Iterator[Downti
     interrupted = (assessment for assessment in assessments if assessment.has_downtime)
     for effect, group in _by_drift_effect(interrupted).items():
         yield DowntimeGroup(
-            f"a move would interrupt {join_workload_names(group)}: {effect.cause.explanation}", effect.advice
+            f"eviction would cause downtime for {join_workload_names(group)}: {effect.cause.explanation}", effect.advice
         )
 
 
@@ -247,7 +250,7 @@ def blocker_warnings(assessments: Iterable[WorkloadAssessment]) -> Iterator[str]
     """Yield a line for each cause for which workloads block the replacement of their nodes."""
     blocking = (assessment for assessment in assessments if assessment.on_drift.outcome is PodOutcome.STAYS)
     for effect, group in _by_drift_effect(blocking).items():
-        problem = f"a node stays for {join_workload_names(group)}: {effect.cause.explanation}"
+        problem = f"node removal is blocked by {join_workload_names(group)}: {effect.cause.explanation}"
         yield _join_fragments(problem, effect.advice, _disposable_advice(group))
 
 
@@ -267,7 +270,7 @@ def _disposable_advice(assessments: Iterable[WorkloadAssessment]) -> str:
     commands = " and ".join(
         str(assessment.mark_disposable_command) for assessment in assessments if assessment.mark_disposable_command
     )
-    return f"to mark it: {commands}" if commands else ""
+    return f"to mark the data as disposable: {commands}" if commands else ""
 
 
 def join_workload_names(assessments: Iterable[WorkloadAssessment]) -> str:

@@ -36,7 +36,7 @@ def test_pending_pod_shows_its_new_node_and_result_of_each_pool(tmp_path: Path) 
     assert done.stdout.splitlines() == [
         "pod default/p: gets a new node: spot m5.large eu-west-1b of NodePool default ($0.041/h)",
         "",
-        "For this pod alone, with no room on existing nodes, each pool would do this:",
+        "For this pod alone, if existing nodes were full, each NodePool would do this:",
         "  x gpu (weight 5): has the taint gpu:NoSchedule, which the pod does not tolerate",
         "  + default: spot m5.large eu-west-1b of NodePool default ($0.041/h)",
     ]
@@ -45,7 +45,7 @@ def test_pending_pod_shows_its_new_node_and_result_of_each_pool(tmp_path: Path) 
 def test_unschedulable_pod_shows_plan_reasons_with_type_counts(tmp_path: Path) -> None:
     arguments = world(tmp_path, pool(), pod("p", nodeSelector={"kubernetes.io/arch": "arm64"}))
     body = explained("pod/default/p", *arguments)
-    assert (body["state"], body["message"]) == ("Refused", "no node is bought for it")
+    assert (body["state"], body["message"]) == ("Refused", "Joinery is not launching a node for it")
     assert body["reasons"] == planned(arguments)["unschedulable"][0]["reasons"]
     assert "1 type → 0 with kubernetes.io/arch=arm64" in body["reasons"][0]["message"]
     assert body["nodePools"] == [
@@ -58,7 +58,7 @@ def test_unschedulable_pod_shows_plan_reasons_with_type_counts(tmp_path: Path) -
         }
     ]
     assert run("pod/p", *arguments).stdout.splitlines() == [
-        "pod default/p: no node is bought for it",
+        "pod default/p: Joinery is not launching a node for it",
         "  x default: 1 type → 0 with kubernetes.io/arch=arm64",
         (
             "    Remove this requirement from the pod, "
@@ -76,13 +76,13 @@ def test_pools_with_same_reason_are_grouped_and_tainted_pools_are_only_listed(tm
     lines = run("pod/p", *world(tmp_path, *others, pool("web"), pool("workers"), arm)).stdout.splitlines()
 
     assert lines[1] == "  x web, workers: 1 type → 0 with kubernetes.io/arch=arm64"
-    assert lines[3:] == ["  x 3 other pools have taints that the pod does not tolerate", "    auth, batch, chat"]
+    assert lines[3:] == ["  x 3 other NodePools have taints that the pod does not tolerate", "    auth, batch, chat"]
 
 
 def test_pod_in_cluster_without_pools_shows_that_no_nodepool_exists(tmp_path: Path) -> None:
     lines = run("pod/p", *world(tmp_path, pod("p"))).stdout.splitlines()
     assert lines == [
-        "pod default/p: no node is bought for it",
+        "pod default/p: Joinery is not launching a node for it",
         "  x there is no NodePool",
         "    Create one that defines which nodes to launch.",
     ]
@@ -117,7 +117,7 @@ def test_a_pool_in_another_time_zone_shows_its_own_time(tmp_path: Path) -> None:
     arguments = [*world(tmp_path, korean), "--now", "2026-11-25T12:00:00Z"]
     lines = run("nodepool/default", *arguments).stdout.splitlines()
     assert "Disruption budgets (times in Asia/Seoul):" in lines
-    assert "  0: nodes: 0, 0 9 * * * for 8h: closed now" in lines
+    assert "  0: nodes: 0, 0 9 * * * for 8h: inactive now" in lines
     assert "     Thu 2026-11-26 09:00 to Thu 2026-11-26 17:00" in lines
     body = explained("nodepool/default", *arguments)
     assert body["budgets"][0]["windows"][0] == {"start": "2026-11-26T00:00:00Z", "end": "2026-11-26T08:00:00Z"}
@@ -272,7 +272,7 @@ def test_schedules_work_in_year_1_and_time_at_end_of_year_9999_is_rejected(tmp_p
     scheduled = pool(disruption={"budgets": [{"nodes": "0", "schedule": "0 9 * * mon-fri", "duration": "8h"}]})
     arguments = world(tmp_path, scheduled)
     first = run("nodepool/default", *arguments, "--now", "0001-01-01T00:00:00Z")
-    assert "0: nodes: 0, 0 9 * * mon-fri for 8h: closed now" in first.stdout
+    assert "0: nodes: 0, 0 9 * * mon-fri for 8h: inactive now" in first.stdout
     last = run("nodepool/default", *arguments, "--now", "9999-12-31T23:59:59Z")
     assert (last.exit_code, last.stdout) == (2, "")
     assert '"9999-12-31T23:59:59Z" is not a time such as 2026-11-20T12:00:00Z' in last.stderr

@@ -184,7 +184,7 @@ def test_max_nodes_setting_limits_launches_and_is_named() -> None:
     done = run(*WORKERS, "--set", "maxNodes=1")
     assert "Plan: 1 to launch" in done.stdout
     assert "maxNodes" in done.stdout
-    assert "note: the setting maxNodes holds launches back" in done.stderr
+    assert "note: the setting maxNodes blocks launches" in done.stderr
 
 
 def test_default_daemon_limits_are_reported_but_not_applied(tmp_path: Path) -> None:
@@ -261,7 +261,7 @@ def test_zone_of_a_volume_is_used_for_pools_that_name_no_zones(tmp_path: Path) -
     files = world(tmp_path, pool(), volume, bound, db)[:2]
     (bought,) = launches(planned(files))
     assert bought["zone"] == "ap-northeast-2c"
-    note = "note: for pools that name no zones, those named elsewhere are used: ap-northeast-2c"
+    note = "note: NodePools that specify no zones use the zones specified elsewhere: ap-northeast-2c"
     assert note in run(*files).stderr.splitlines()
 
 
@@ -606,7 +606,9 @@ def test_capacity_buffer_with_missing_pod_template_is_noted(tmp_path: Path) -> N
     }
     done = run(*world(tmp_path, pool(), buffer))
     assert done.exit_code == 0
-    assert "note: CapacityBuffer default/spare keeps no room: there is no PodTemplate default/small" in done.stderr
+    assert (
+        "note: CapacityBuffer default/spare reserves no capacity: there is no PodTemplate default/small" in done.stderr
+    )
 
 
 def test_plan_from_files_imports_no_aws_or_http_client() -> None:

@@ -145,8 +145,8 @@ def test_node_with_data_in_deleted_pool_is_not_removed_and_still_costs_money(
     assert found["unschedulable"] == []
     assert found["pricePerHour"]["with"] > 0
     text = run(*arguments, "--without", "nodepool/default").stdout
-    assert "Nodes that should go and stay: 2." in text
-    assert "get no node" not in text
+    assert "Nodes whose removal is blocked: 2." in text
+    assert "Unschedulable pods" not in text
 
 
 def test_without_option_fails_for_unknown_object(cluster: list[str]) -> None:
@@ -178,7 +178,7 @@ def test_removing_fixed_node_reports_rescheduled_pods_and_lost_bare_pod(tmp_path
     arguments = world(tmp_path, pool(), *fixed, running("web", "old"), agent, pod("bare", nodeName="old"))
     done = run(*arguments, "--without", "node/old", "--detailed-exitcode")
     assert done.exit_code == 2
-    assert "The edits launch 0 nodes and disrupt 0. Pods that move: 1 with them, 0 without." in done.stdout
+    assert "The edits launch 0 nodes and disrupt 0. Evicted pods: 1 with the edits, 0 without." in done.stdout
     assert "Pod/bare: is lost" in done.stderr
     assert "joinery replace --dry-run old" in done.stderr
 

@@ -46,7 +46,7 @@ def test_printed_pool_is_filled_to_its_share_before_other_pools_launch(world, tm
     instances = [reserved("ri-1", "m5.xlarge", 6), reserved("ri-2", "m5.2xlarge", 1)]
     done = prices(world, "-f", GENERAL, "--share", "50%", instances=instances)
     assert (
-        "# 50% of Reserved Instances 6 m5.xlarge (ri-1): 12 vCPUs. Take them off the limit on 2028-03-01."
+        "# 50% of Reserved Instances 6 m5.xlarge (ri-1): 12 vCPUs. Subtract them from the CPU limit on 2028-03-01."
         in done.stdout
     )
     paid, pods = tmp_path / "paid.yaml", tmp_path / "pods.yaml"
@@ -90,8 +90,8 @@ def test_each_commitment_kind_gets_its_limit_and_unusable_ones_are_noted(world):
     assert 25 <= found.pop("general-paid-compute-plan")["cpu"] <= 40
     assert found == {"general-paid-c5-xlarge-2a": {"cpu": 8}, "general-paid-m5-plan": {"cpu": 30}}
     assert done.stderr.splitlines() == [
-        "note: windows is left out: it is not for Linux on shared hosts",
-        "note: dedicated is left out: it is not for Linux on shared hosts",
+        "note: windows is left out: it is not for Linux with default tenancy",
+        "note: dedicated is left out: it is not for Linux with default tenancy",
         "note: arm is left out: NodePool general allows no instance that it covers",
         "note: elsewhere is left out: it has no rates for this region",
     ]

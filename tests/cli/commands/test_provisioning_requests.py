@@ -41,14 +41,14 @@ def test_the_plan_of_the_example_names_the_request_and_no_placeholder() -> None:
     assert text.count("capacity for 1 pod of ProvisioningRequest default/train") == 8
     assert "waiting for 8 nodes to start" in text
     refused, closing = joinery("plan", *EXAMPLE, "--set", "maxNodes=2").stdout.splitlines()
-    assert refused.startswith("  x refuse  ProvisioningRequest default/train  capacity for 4 of 8, then ")
+    assert refused.startswith("  x reject  ProvisioningRequest default/train  capacity for 4 of 8, then ")
     assert closing.startswith("Plan: 0 to launch")
 
 
 def test_forecast_of_added_request_launches_its_nodes_and_converges() -> None:
     text = joinery("plan", *EXAMPLE[:2], "--with", EXAMPLE[3]).stdout
     assert "The edits launch 8 nodes and disrupt 0." in text
-    assert "goes on changing" not in text
+    assert "still changing" not in text
 
 
 def test_a_request_is_explained() -> None:

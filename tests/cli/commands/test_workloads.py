@@ -80,13 +80,13 @@ def test_verbose_output_groups_workloads_by_disruption_effect_worst_first():
     text = of_files([*CHART, controller, *guarded_cache], "-v").stdout
     assert list(sections(text).items()) == [
         ("Has downtime under consolidation and drift", ["worker"]),
-        ("Has downtime under drift, and keeps its node under consolidation", ["dns", "db"]),
-        ("Keeps its node under consolidation and drift", ["controller", "tsdb", "cache", "queue", "guarded"]),
-        ("Moves without downtime under drift, and keeps its node under consolidation", ["plain"]),
-        ("Moves without downtime, but under consolidation on its first day only", ["api"]),
+        ("Has downtime under drift, and blocks removal under consolidation", ["dns", "db"]),
+        ("Blocks removal under consolidation and drift", ["controller", "tsdb", "cache", "queue", "guarded"]),
+        ("Moves without downtime under drift, and blocks removal under consolidation", ["plain"]),
+        ("Moves without downtime, but under consolidation only on its first day", ["api"]),
         ("Moves without downtime under consolidation and drift", ["web"]),
-        ("Begins again under consolidation and drift", ["import"]),
-        ("Runs to its end under consolidation and drift", ["migrate"]),
+        ("Restarts under consolidation and drift", ["import"]),
+        ("Runs to completion under consolidation and drift", ["migrate"]),
     ]
     words = " ".join(text.split())
     assert re.search(r"default/queue Why: [^/]* It has an image of redis", words)
@@ -98,13 +98,13 @@ def test_default_output_lists_only_workloads_at_risk_and_counts_the_rest():
     unsaved = [workload("passwords", "StatefulSet"), service("passwords")]
     result = of_files([*CHART, workload("controller", pod=FILES), *unsaved])
     assert list(sections(result.stdout).items()) == [
-        ("Seems to have data, so its node is neither updated nor removed", ["controller", "tsdb", "queue"]),
+        ("May have data, which blocks node updates and removal", ["controller", "tsdb", "queue"]),
         ("Has downtime under consolidation and drift", ["worker"]),
         ("Has downtime under drift", ["db", "dns", "passwords"]),
     ]
     text = " ".join(result.stdout.split())
     assert "default/passwords Why: It is a StatefulSet without a volume" in text
-    assert "Of the others, 2 move without downtime, 2 keep their nodes, 2 are Jobs." in text
+    assert "Of the others, 2 move without downtime, 2 block consolidation, 2 are Jobs." in text
     assert not re.search(r"free its node|probe|hand-over|allow-downtime", text)
     assert f"kubectl annotate statefulset -n default tsdb {names.DISPOSABLE}=true --field-manager=joinery" in map(
         str.strip, result.stdout.splitlines()
@@ -399,7 +399,7 @@ def test_explain_and_upgrade_dry_run_agree_with_workloads_command(shop):
         in shop.joinery("explain", "pod/shop/queue-a-0").stdout
     )
     warnings = shop.joinery("upgrade-nodes", "--dry-run").stderr
-    assert "a node stays for Deployment shop/queue" in warnings
+    assert "node removal is blocked by Deployment shop/queue" in warnings
     assert f"kubectl annotate deployment -n shop queue {names.DISPOSABLE}=true" in warnings
-    assert "a node stays for Cluster shop/pg" in warnings
+    assert "node removal is blocked by Cluster shop/pg" in warnings
     assert "maxUnavailable" not in warnings

@@ -168,18 +168,18 @@ def test_explain_shows_each_step_and_what_ended_it() -> None:
     assert text.endswith(
         "It was ready 35s after its NodeClaim was created, from a baked image:\n"
         "  request      2s  until EC2 launched the instance\n"
-        "  boot        15s  until its userData began\n"
+        "  boot        15s  until its userData started\n"
         "  userData     8s  until it called kubeadm join\n"
-        "  join         3s  until its Node existed\n"
+        "  join         3s  until its Node was created\n"
         "  Ready        7s  until it was ready for pods\n"
-        "  first pod    7s  until a pod that had waited for it ran\n"
+        "  first pod    7s  until a waiting pod ran on it\n"
     )
     assert body["startup"] == {"steps": STEPS, "readySeconds": 35, "baked": True}
 
 
 def test_explain_says_why_steps_are_merged_and_nothing_about_an_unknown_image() -> None:
     text, body = explained(started(labels={}))
-    assert "  boot+userData+join   26s  until its Node existed\n" in text
+    assert "  boot+userData+join   26s  until its Node was created\n" in text
     assert "counted together" in text
     assert "image" not in text
     assert body["startup"]["baked"] is None

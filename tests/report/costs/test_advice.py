@@ -45,7 +45,7 @@ def test_steps_that_save_money_are_listed_largest_first_each_with_its_edit():
     *_, operation = patches(report, "families")["workers"]
     assert operation == {"op": "replace", "path": "/spec/template/spec/requirements/0/values", "value": ["t3", "t3a"]}
     assert step_script.commands(report, steps(report)["families"])[-1].line == "joinery replace a"
-    assert "Their savings overlap." in "\n".join(screen_of(report))
+    assert "The savings overlap." in "\n".join(screen_of(report))
 
 
 def test_bill_and_first_step_are_printed_before_later_steps_are_computed():
@@ -113,7 +113,7 @@ def test_no_savings_are_predicted_for_nodes_that_joinery_would_not_replace():
 
     assert steps(held)["spot"].saving == steps(own_report(pods[0]))["spot"].saving < steps(free)["spot"].saving
     assert steps(held)["close"].saving == steps(free)["close"].saving, "closing takes single replicas down"
-    assert "for 2 nodes that Joinery may not replace" in "\n".join(screen_of(held))
+    assert "blocked for 2 nodes, so no cheaper node is counted" in "\n".join(screen_of(held))
     for never in ({"consolidation_policy": "WhenEmpty"}, {"consolidate_after_seconds": None}):
         assert steps(own_report(*pods, of_pool=never)).keys() == {"first", "close"}
     assert steps(own_report(*pods, of_pool={"budgets": (DisruptionBudget(nodes="0"),)})).keys() == {"first"}
@@ -264,7 +264,7 @@ def test_the_details_say_that_the_bill_leaves_out_the_control_plane():
     lines = screen_of(team.report(), is_verbose=True)
 
     assert lines[0].startswith("1 worker in ap-northeast-2 costs $38 a month")
-    assert lines[2] == "This leaves out the control plane ($38), which the status counts."
+    assert lines[2] == "This excludes the control plane ($38), which the status includes."
 
 
 def test_free_capacity_on_joinery_nodes_counts_for_fixed_workers_pods_or_consolidation_not_both():
@@ -356,7 +356,7 @@ def test_cost_shows_what_metrics_server_would_save_through_a_lower_minimum_node_
 
     lines = screen_of(team.report(price=2 * MEDIUM, **facts))
 
-    assert "No fixed worker can safely go and save money as things are." in lines
+    assert "No fixed worker can currently be removed safely to save money." in lines
     assert "With metrics-server, you would save about $38 a month." in lines
     assert [line for line in lines if "install github.com/kubernetes-sigs/metrics-server" in line]
 
@@ -405,9 +405,9 @@ def test_savings_blocked_by_suspected_data_are_shown_and_the_printed_command_unb
     report = team.report(**facts)
     lines = screen_of(report)
 
-    assert "Save $304 a month by moving these workloads, which may hold data." in lines
+    assert "Save $304 a month by evicting these workloads, which may have data." in lines
     assert not [line for line in lines if "No fixed worker" in line or "shop/db" in line]
-    assert lines[-2:] == ["Next, once you have decided on that data:", "  joinery cost"]
+    assert lines[-2:] == ["Next, after you decide about that data:", "  joinery cost"]
     assert names.DISPOSABLE not in json.dumps(advice_json.document(report)["steps"]), "no script gives data up"
     first, second = (shlex.split(line) for line in lines if line.lstrip().startswith("kubectl "))
     (*lead, cart, mark, _), (*_, sessions, _, _) = first, second
@@ -441,8 +441,8 @@ def test_suspected_data_is_also_shown_for_the_worker_that_remains_for_other_pods
     report = team.report()
     text = " ".join(screen_of(report))
 
-    needed, spare = re.findall(r"On \w(, which may go if one of those stays)?:.*?-n shop (\w+) ", text)
-    assert (needed[0], spare[0]) == ("", ", which may go if one of those stays")
+    needed, spare = re.findall(r"On \w(, which may be removable if you keep a worker above)?:.*?-n shop (\w+) ", text)
+    assert (needed[0], spare[0]) == ("", ", which may be removable if you keep a worker above")
     assert {needed[1], spare[1]} == {"cart", "sessions"}
     assert list(advice_json.document(report)["heldBackByData"]["workloads"]) == [f"Deployment shop/{needed[1]}"]
 
@@ -450,7 +450,7 @@ def test_suspected_data_is_also_shown_for_the_worker_that_remains_for_other_pods
 def test_before_installation_the_next_step_is_deciding_on_data_unless_a_worker_is_removable():
     team, facts = two_caches(), {"price": 4 * MEDIUM, "data": {"c": "its disk outlives the instance"}}
     preview = {"is_preview": True, "setup_hint": "Next: `joinery install`"}
-    assert screen_of(replace(team.report(**facts), **preview))[-2] == "Next, once you have decided on that data:"
+    assert screen_of(replace(team.report(**facts), **preview))[-2] == "Next, after you decide about that data:"
     team.worker("empty")
     assert screen_of(replace(team.report(**facts), **preview))[-1] == "  joinery install"
 
@@ -474,9 +474,13 @@ def test_the_screen_and_the_script_name_what_is_interrupted_and_which_edits_a_to
 
     screen, script = screen_of(report), "\n".join(step_script.script(report, report.advice.first))
 
-    assert "  Edited, and so restarted: shop/api (Flux), shop/plain, shop/web (Helm)" in screen
-    assert "  Down while they move: shop/db" in screen
+    assert "  Restarted by the edits: shop/api (Flux), shop/plain, shop/web (Helm)" in screen
+    assert "  Down while rescheduled: shop/db" in screen
     assert [line for line in screen if "joinery " in line] == ["  joinery cost --step first >first.sh"]
-    for words in ("# Helm owns shop/web.", "# Flux owns shop/api, and may undo", "# Down while they move: shop/db"):
+    for words in (
+        "# Helm manages shop/web.",
+        "# Flux manages shop/api, and may undo",
+        "# Down while rescheduled: shop/db",
+    ):
         assert words in script
     assert script.endswith("\njoinery replace a c")

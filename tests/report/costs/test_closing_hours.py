@@ -71,8 +71,8 @@ def test_a_pool_keeps_its_own_time_zone():
 def test_the_screen_and_the_script_show_the_time_zone():
     report, step = step_that_changes_pools("close")
 
-    assert "close at night (Asia/Seoul)" in "\n".join(screen_of(report))
-    sentence = "# NodePool workers is open from 08:00 to 20:00 on weekdays, in the time zone Asia/Seoul."
+    assert "shut down at night (Asia/Seoul)" in "\n".join(screen_of(report))
+    sentence = "# NodePool workers runs from 08:00 to 20:00 on weekdays, in the time zone Asia/Seoul."
     assert sentence in step_script.script(report, step)
 
 

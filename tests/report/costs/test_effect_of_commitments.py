@@ -45,7 +45,7 @@ def test_a_step_that_removes_no_fixed_worker_names_the_commitment_of_joinerys_ow
     [spot] = step.replaced.after
     assert paid.effect(steps(paid)["spot"]).saving == -spot.price_nano_usd
     assert paid.effect(steps(paid)["close"]).saving == 0
-    assert "Each of these steps" not in said(screen_of(paid))
+    assert "Each step alone" not in said(screen_of(paid))
     assert "you pay for Reserved Instances 1 t3.xlarge (ri) until 2029-06-01" in said(step_script.script(paid, step))
 
 
@@ -123,9 +123,9 @@ def test_without_prices_no_conclusion_is_shown_even_if_data_blocks_a_worker():
     unpriced = said(screen_of(team.report(price=0, data={"a": "it has a second disk"})))
     priced = said(screen_of(two_workers().report(MEDIUM, data=dict.fromkeys("ab", "it has a second disk"))))
 
-    assert "No fixed worker can safely go" in priced
-    assert "No fixed worker can safely go" not in unpriced
-    assert "The price of 2 workers is not known. That takes AWS credentials" in unpriced
+    assert "No fixed worker can currently be removed safely" in priced
+    assert "No fixed worker can currently be removed safely" not in unpriced
+    assert "The price of 2 workers is not known. Joinery needs AWS credentials" in unpriced
 
 
 def paid_for(team, *commitments, **facts):

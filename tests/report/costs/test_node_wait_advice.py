@@ -23,8 +23,8 @@ def test_before_the_first_node_cost_and_the_manual_give_the_same_estimate(page):
 
 def test_after_the_first_node_cost_shows_the_measured_startup_time_or_none():
     nodes = tuple(FleetNode("a", "Ready", startup=NodeStartup(ready_seconds=took)) for took in (41, 43, 600, None))
-    assert describe_node_wait(replace(WAITED, nodes=nodes)).endswith("have taken 43s.")
-    assert describe_node_wait(WAITED).endswith("has taken 1m15s.")
+    assert describe_node_wait(replace(WAITED, nodes=nodes)).endswith("has taken 43s.")
+    assert describe_node_wait(WAITED).endswith("have averaged 1m15s.")
     assert not describe_node_wait(StatusDocument(NOW, saved=SavingsSinceBaseline(1, 3600, NOW, 2, 0)))
 
 

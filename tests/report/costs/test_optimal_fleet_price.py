@@ -31,7 +31,7 @@ def test_fresh_packing_reports_possible_savings_and_the_lower_bound() -> None:
     assert (packing.nodes, packing.now, packing.fresh) == (1, 208_000_000, 52_000_000)
     assert 0 < packing.lower_bound <= packing.fresh
     text = cost_text.format_current_cost(drawn(seen)[2], packing)
-    assert "No nodes could do it for less than $0.052/h (proven)." in text
+    assert "The proven minimum for their pods is $0.052/h." in text
     assert "On 1 new node, the same pods would cost $0.052/h, which is $0.156/h or $113.88/month less (75%)." in text
 
 

@@ -40,7 +40,7 @@ def cluster(*pods_by_node, **fields):
 
 def test_waste_is_what_a_smaller_node_would_save_and_the_fixes_are_listed() -> None:
     assert format_paragraph(find_single_replica_cost(cluster([single()]))) == [
-        "Pods that consolidation may not move keep 1 node for $152 a month; about $114 is wasted on average.",
+        "Pods block consolidation of 1 node costing $152 a month; about $114 is wasted on average.",
         (
             "  default/db (single): it has one replica, and only a Deployment can start the replacement pod first, "
             "so only the last resort below unblocks its node"

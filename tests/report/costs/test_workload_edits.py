@@ -61,12 +61,12 @@ def test_probe_uses_the_port_that_clients_connect_to(snapshot, ports, container,
 
 @pytest.mark.parametrize("ports", [[], [{"port": 53, "protocol": "UDP"}], [{"port": 80, "targetPort": "injected"}]])
 def test_no_port_is_guessed(snapshot, ports):
-    assert printed(snapshot, ports)[-1].startswith("# default/web needs a probe of your own")
+    assert printed(snapshot, ports)[-1].startswith("# default/web needs a custom probe")
 
 
 def test_operator_owned_deployment_and_newly_added_probe_are_not_edited(snapshot):
     owned = {uid: replace(one, owner_uid=one.owner_uid or "operator") for uid, one in snapshot.workloads.items()}
-    assert "belongs to an operator" in comments(printed(replace(snapshot, workloads=owned), [{"port": 80}]))
+    assert "is managed by an operator" in comments(printed(replace(snapshot, workloads=owned), [{"port": 80}]))
     probed = [{"name": "app", "readinessProbe": {"httpGet": {"port": 80}}}]
     assert patches(printed(snapshot, [{"port": 80}], probed)) == {}
 
@@ -90,7 +90,7 @@ def test_workload_deployed_by_a_tool_is_not_patched_and_gets_lines_for_its_sourc
     [web] = find_needed_edits(snapshot, ()).probe
     lines = printed(snapshot, [{"port": 3000}], metadata=metadata, needs=NeededEdits([web], [web]))
     assert all(line.startswith("#") for line in lines if line)
-    said, lead = comments(lines), f"default/web belongs to {tool}. In its source, add to"
+    said, lead = comments(lines), f"default/web is managed by {tool}. In its source, add to"
     assert f"{lead} its container app: readinessProbe: {{tcpSocket: {{port: 3000}}}}" in said
     assert f'{lead} the annotations of its pod template: {names.HAND_OVER}: "true"' in said
 
@@ -106,7 +106,7 @@ def test_no_rollout_is_started_that_stops_the_only_pod_first(snapshot, allowed, 
 def test_a_server_behind_an_injected_proxy_gets_no_tcp_probe(snapshot):
     [web] = find_needed_edits(snapshot, ()).probe
     meshed = replace(web, pods=(replace(web.pods[0], lacks_probe=False),))
-    assert "needs an HTTP probe" in printed(snapshot, [{"port": 80}], needs=NeededEdits([meshed], []))[-1]
+    assert "needs a custom HTTP probe" in printed(snapshot, [{"port": 80}], needs=NeededEdits([meshed], []))[-1]
 
 
 def test_script_says_when_hand_over_is_off(snapshot):

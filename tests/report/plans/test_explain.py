@@ -27,9 +27,9 @@ def test_invalid_time_zone_blocks_disruption_and_is_reported() -> None:
 
 def test_budget_whose_schedule_is_always_active_gets_a_warning() -> None:
     said = told(pool(budgets=(DisruptionBudget("0", "*/5 * * * *", 3600 + 1800, ("Empty", "Drifted")),)))
-    assert "  0: nodes: 0 for Empty, Drifted, */5 * * * * for 1h30m: open now" in said
+    assert "  0: nodes: 0 for Empty, Drifted, */5 * * * * for 1h30m: active now" in said
     assert "     long ago to no end" in said
-    assert "warning: the schedule starts again before the 1h30m have passed, so this budget never closes" in said
+    assert "warning: the schedule starts again before the 1h30m have passed, so this budget is always active" in said
 
 
 def test_nodepool_without_budgets_allows_unlimited_disruptions() -> None:
@@ -38,6 +38,6 @@ def test_nodepool_without_budgets_allows_unlimited_disruptions() -> None:
 
 def test_errors_and_notes_of_a_nodepool_are_reported() -> None:
     said = told(pool(faults=("spec.weight: must be 1..100",), notes=("spec.x: means nothing here",)))
-    assert "  fault: spec.weight: must be 1..100" in said
+    assert "  error: spec.weight: must be 1..100" in said
     assert "  note: spec.x: means nothing here" in said
     assert "  x workers: NodePool workers has errors: spec.weight: must be 1..100" in said

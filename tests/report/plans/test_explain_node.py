@@ -51,8 +51,8 @@ def test_savings_too_small_for_consolidation_are_shown_in_dollars() -> None:
     found = explained(world(own(1, running("a", cpu="1900m", memory="3Gi"), kind="t3.medium")))
     assert causes(found)["Underutilized"][1].startswith("it costs $0.0520/h, the other nodes have no room")
     text = node_text(found)
-    assert text.startswith(f"node {found.node} stays: not consolidated: it costs $0.0520/h")
-    assert "  on-demand t3.medium ap-northeast-2a, NodePool workers, $0.0520/h, 1 pod would have to move\n" in text
+    assert text.startswith(f"node {found.node} is not removed: not consolidated: it costs $0.0520/h")
+    assert "  on-demand t3.medium ap-northeast-2a, NodePool workers, $0.0520/h, 1 pod to reschedule\n" in text
     assert "  x Empty: no, default/a would need another node\n" in text
     assert "  x Drifted: no, it matches its NodePool and EC2NodeClass\n" in text
 
@@ -119,7 +119,7 @@ def test_terminating_node_says_since_when_and_why() -> None:
 def test_a_node_that_joinery_did_not_launch_is_left_alone() -> None:
     fixed = node(machine(9), meta=meta("database"))
     found = explained(msgspec.structs.replace(world(own(1)), nodes=(own(1).node, fixed)), "database")
-    assert node_text(found).startswith("node database stays: Joinery did not launch it")
+    assert node_text(found).startswith("node database is not removed: Joinery did not launch it")
 
 
 def test_json_output_contains_the_same_explanation() -> None:

@@ -13,12 +13,12 @@ from tests.report.example_plans import EXAMPLES, pod, run, written
 @pytest.mark.parametrize(
     ("name", "cpu", "price", "said"),
     [
-        ("t3.medium", 2, 0.0416, "$0.042/h holds up to 20% average use of its CPUs; at full load it costs $0.122/h"),
-        ("t3a.xlarge", 4, 0.1504, "$0.150/h holds up to 40% average use of its CPUs; at full load it costs $0.270/h"),
-        ("t4g.large", 2, 0.0672, "$0.067/h holds up to 30% average use of its CPUs; at full load it costs $0.123/h"),
-        ("t2.xlarge", 4, 0.1856, "once its credits are spent, it gives only 22.5% of its CPUs"),
-        ("t8i.medium", 2, 0.05, "Joinery knows neither its baseline nor the price of more CPU"),
-        ("t9g.large", 2, 0.08, "Joinery knows neither its baseline nor the price of more CPU"),
+        ("t3.medium", 2, 0.0416, "$0.042/h covers up to 20% average CPU usage; at full load it costs $0.122/h"),
+        ("t3a.xlarge", 4, 0.1504, "$0.150/h covers up to 40% average CPU usage; at full load it costs $0.270/h"),
+        ("t4g.large", 2, 0.0672, "$0.067/h covers up to 30% average CPU usage; at full load it costs $0.123/h"),
+        ("t2.xlarge", 4, 0.1856, "without CPU credits, it is throttled to 22.5% of its CPUs"),
+        ("t8i.medium", 2, 0.05, "Joinery knows neither its CPU baseline nor the price of extra CPU"),
+        ("t9g.large", 2, 0.08, "Joinery knows neither its CPU baseline nor the price of extra CPU"),
         ("m5.large", 2, 0.096, None),
         ("trn1.2xlarge", 8, 1.34, None),
     ],

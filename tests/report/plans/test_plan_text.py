@@ -22,7 +22,7 @@ def test_each_launch_disruption_and_unschedulable_pod_has_a_line_before_the_summ
         ["+", "launch"],
         ["+", "launch"],
         ["-", "disrupt"],
-        ["x", "refuse"],
+        ["x", "unschedulable"],
     ]
     assert "spot m5.large eu-west-1b" in lines[0]
     assert "$0.041/h pool default 1 pending pod: default/a" in lines[0]
@@ -30,9 +30,9 @@ def test_each_launch_disruption_and_unschedulable_pod_has_a_line_before_the_summ
     assert "-$0.107/h pool default node i-1 is empty" in lines[2]
     assert "default/lost-0 (+2)" in lines[3]
     assert lines[-1] == (
-        "Plan: 2 to launch, 1 to disrupt, 0 kept, 0 pods fit on existing nodes, 3 pods refused. "
+        "Plan: 2 to launch, 1 to disrupt, 0 blocked, 0 pods fit on existing nodes, 3 pods unschedulable. "
         "Joinery's nodes cost $0.107/h now, $0.082/h afterwards (-$0.025/h), "
-        "0.0% above the lower bound of $0.082/h: no cheaper nodes would do."
+        "0.0% above the lower bound of $0.082/h: no cheaper nodes would fit the pods."
     )
 
 
@@ -42,7 +42,7 @@ def test_blocked_nodes_show_their_blocker_and_reused_nodes_show_their_pods(tmp_p
     shown = run(*world(tmp_path, pool(), claim("a", "aws:///eu-west-1a/i-1"), held)).stdout
     assert "! keep  i-1  pool default  Empty, but node i-1 is annotated karpenter.sh/do-not-disrupt" in shown
     used = run(*world(tmp_path, pool(), claim("a", "aws:///eu-west-1a/i-1"), held, pod("web"))).stdout
-    assert "= use  node i-1  has room for 1 pod: default/web" in used
+    assert "= use  node i-1  has free capacity for 1 pod: default/web" in used
     assert "1 pod fits on existing nodes" in used
 
 
@@ -76,8 +76,8 @@ def test_static_nodepool_that_gets_fewer_nodes_than_its_replicas_is_reported(tmp
     )
     held = run(*world(tmp_path, pool(replicas=2)), "--set", "maxNodes=1")
     assert (
-        "note: NodePool default gets fewer nodes than it keeps: Joinery has as many nodes as maxNodes allows (1)"
-        in held.stderr
+        "note: NodePool default gets fewer nodes than its spec.replicas: "
+        "Joinery has as many nodes as maxNodes allows (1)" in held.stderr
     )
     assert "fewer nodes" not in run(*world(tmp_path, pool(replicas=2))).stderr
 
@@ -107,6 +107,9 @@ def _shy(name: str) -> dict[str, Any]:
 
 def test_cost_of_scheduling_preferences_is_reported_when_it_is_high(tmp_path: Path) -> None:
     asked = world(tmp_path, pool(), _shy("a"), _shy("b"))
-    assert run(*asked).stdout.splitlines()[-1] == "keeping preferences costs $0.041/h more than ignoring them"
+    assert (
+        run(*asked).stdout.splitlines()[-1]
+        == "respecting scheduling preferences costs $0.041/h more than ignoring them"
+    )
     assert "preferences" not in run(*asked, "--set", "preferencePolicy=Ignore").stdout
     assert "preferences" not in run(*world(tmp_path, pool(), _shy("a"))).stdout

@@ -84,14 +84,15 @@ def test_a_period_names_what_has_changed_most_and_not_what_costs_most():
         "  Job ml/train     +$40.00  from $0.00 to $40.00\n  the fixed nodes  -$22.00  from $48.00 to $26.00\n\n"
         in day(entries)
     )
-    assert "Nothing has changed much" in day(hours(-24, 24, usual=9))
+    assert "No cost changed much" in day(hours(-24, 24, usual=9))
 
 
 @pytest.mark.parametrize("earlier", [hours(-2, 0, usual=9), [replace(one, causes=None) for one in hours(-24, 0)]])
 def test_a_period_that_is_hardly_recorded_or_by_an_earlier_release_is_not_compared(earlier):
     text = day([*earlier, *hours(0, 24, usual=9)])
     assert (
-        "too little of the period before to compare. Joinery's nodes ran mostly for:\n  Job ml/usual  $216.00" in text
+        "too little of the previous period for a comparison. Joinery's nodes ran mostly for:\n  Job ml/usual  $216.00"
+        in text
     )
 
 

@@ -232,7 +232,7 @@ def test_text_says_how_much_of_the_period_was_not_recorded() -> None:
     text = cost_text.format_past_cost(found)
     assert "workers  spot      $3.00" in text
     assert "idle       33%    $1.00" in text
-    assert "This host's record lacks 3h of this time, which is not counted" in text
+    assert "This host's history lacks 3h of this time, which is not counted" in text
 
 
 def test_a_clock_that_stepped_back_adds_nothing() -> None:
@@ -311,7 +311,7 @@ def test_prices_of_another_region_are_recorded_and_shown_as_estimates(tmp_path: 
     assert "about $0.104/h  about $0.800/h" in output
     assert "cost $0.800/h (at prices of us-east-1) at first and $1.00/h at last" in output
     period = sum_period_costs(read_lines(tmp_path / "h", HistoryLine)[0], None, NOW + HOUR / 2)
-    assert "For 10m of this time, nodes count at prices of us-east-1." in cost_text.format_past_cost(period)
+    assert "For 10m of this time, the cost uses prices of us-east-1." in cost_text.format_past_cost(period)
     chart = build_hourly_cost_curve(history.entries, NOW + HOUR / 2)
     assert (chart.least, chart.most) == (1, 1)
 

@@ -94,4 +94,4 @@ def test_cost_says_whether_consolidation_will_achieve_the_possible_savings(asked
     seen = replace(asked, consolidate=False, now=NOW + timedelta(seconds=1))
     text = cost_text.format_current_cost(drawn(seen)[2], fresh_packing(seen, decide(seen)))
     assert said in text
-    assert ("saves none of this at present" in text) is not said.startswith("Consolidation")
+    assert ("currently saves none of this" in text) is not said.startswith("Consolidation")
