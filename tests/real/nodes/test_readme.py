@@ -73,7 +73,10 @@ def deploy_services(cluster: Cluster):
     cluster.apply(queue, service("queue", REDIS_PORT))
     cluster.wait("the queue's place", lambda: cluster.nodes_of("queue"))
     server = nginx(probe=True) | {"resources": {"requests": {"cpu": "600m", "memory": "300Mi"}}}
-    cluster.apply(workload("web", 2, server), service("web"))
+    web = workload("web", 2, server)
+    # Otherwise Joinery would launch a second node to separate the replicas, and no saving would be left.
+    web["spec"]["template"]["metadata"]["annotations"] = {names.HAND_OVER: "false"}
+    cluster.apply(web, service("web"))
     cluster.wait_for_pods()
     assert cluster.nodes_of("web") == {"worker-2"}
 
