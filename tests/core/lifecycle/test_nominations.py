@@ -26,7 +26,7 @@ def test_no_node_is_launched_for_a_pod_nominated_by_preemption() -> None:
     assert plan.launches == ()
     explained = explain_pod(asked, plan, PodKey("default/web"))
     assert explained is not None
-    assert "by preemption" in explained.message
+    assert "preempting other pods" in explained.message
 
 
 @pytest.mark.parametrize(

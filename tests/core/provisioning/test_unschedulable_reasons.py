@@ -108,7 +108,7 @@ def test_request_and_label_that_exclude_each_other_are_named_as_a_pair() -> None
     wanted = Resources(1000, GIB, 1, 0, ((GPU, 1),))
     assert why(pod(requests=wanted, node_selector={names.ZONE: ZONE_A})) == (
         "3 types → 2 with topology.kubernetes.io/zone=ap-northeast-2a → 0 with nvidia.com/gpu ≥ 1 free for pods; "
-        "those with topology.kubernetes.io/zone=ap-northeast-2a have at most 0: "
+        "types with topology.kubernetes.io/zone=ap-northeast-2a have at most 0: "
         "request less, or remove topology.kubernetes.io/zone=ap-northeast-2a"
     )
 

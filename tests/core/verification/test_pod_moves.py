@@ -43,7 +43,7 @@ def test_replacement_must_be_cheaper_whichever_offering_ec2_picks() -> None:
     check_replacements_cheaper(cluster, 450_000_000, [launch])
     anywhere = tuple(r for r in launch.draft.requirements if r.key != names.ZONE)
     draft = msgspec.structs.replace(launch.draft, requirements=anywhere)
-    with pytest.raises(PlanInvalid, match=r"for \$0.4500/h could cost \$0.9000/h"):
+    with pytest.raises(PlanInvalid, match=r"that cost \$0.4500/h could cost \$0.9000/h"):
         check_replacements_cheaper(cluster, 450_000_000, [msgspec.structs.replace(launch, draft=draft)])
     with pytest.raises(PlanInvalid, match="launch 0 has no instance type left"):
         check_replacements_cheaper(cluster, 450_000_000, [msgspec.structs.replace(launch, instance_types=())])

@@ -45,7 +45,7 @@ def test_consecutive_closed_windows_merge_in_pool_time_zone() -> None:
     zone = meta("workers", annotations={names.TIME_ZONE: "Asia/Seoul"})
     pools = closed(ClosedWindow("0 20 * * *", 3600 * 4), ClosedWindow("0 0 * * *", 3600 * 6), meta=zone)
     (refusal,) = decide(world(pods=(pod("new"),), pools=pools)).scheduling_failures
-    assert "closed until 2026-11-25 20:55 UTC" in refusal.reasons[0][1].message
+    assert "shut down until 2026-11-25 20:55 UTC" in refusal.reasons[0][1].message
 
 
 def test_pod_annotations_and_pdbs_block_closed_pool_node_unless_it_has_a_deadline() -> None:
