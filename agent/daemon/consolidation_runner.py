@@ -93,10 +93,10 @@ def _describe_failure(return_code: int, stderr: str) -> str:
     last_line = lines[-1] if lines else ""
     # Native code aborts when an allocation fails, and the kernel's OOM killer sends SIGKILL.
     if last_line.startswith("MemoryError") or -return_code in {signal.SIGABRT, signal.SIGKILL}:
-        return f"memory ran out: it needs more than {MEMORY_MIB} MiB, or there was less"
+        return f"memory ran out: it needs more than {MEMORY_MIB} MiB, or less was available"
     if return_code < 0:
         return f"its process was killed by signal {-return_code}"
-    return last_line or f"its process ended with {return_code}"
+    return last_line or f"its process exited with code {return_code}"
 
 
 class ConsolidationRunner:
@@ -184,7 +184,7 @@ class ConsolidationRunner:
         notices = plan.notices
         if self._failure:
             message = (
-                f"nodes in use are not consolidated at present: the search for them failed, because {self._failure}"
+                f"nodes in use are currently not consolidated: the consolidation search failed, because {self._failure}"
             )
             reason = Reason("PlanFault", message)
             notices = (*notices, Notice("Namespace", NAMESPACE, reason, namespace=NAMESPACE))

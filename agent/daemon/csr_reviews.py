@@ -284,9 +284,9 @@ class AdmissionHealth:
         """Return why instances with this instance profile and userData would be denied, or "" if they can join."""
         if not self._can_prove_identity(user_data):
             if self._attested_only:
-                return "its machines cannot prove which instance they are, and attestedOnly is set"
+                return "its instances cannot prove their identity, and attestedOnly is set"
             return ""  # they are exempt from the proof, so they need neither STS nor IAM
         if self._sts_error:
-            return f"no machine can be admitted while STS does not answer: {self._sts_error}"
+            return f"no instance can join while STS does not respond: {self._sts_error}"
         role_problem = self._verifier.why_waiting_for_iam(profile)
-        return f"its machines cannot be admitted: {role_problem}" if role_problem else ""
+        return f"its instances cannot join: {role_problem}" if role_problem else ""

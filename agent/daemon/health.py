@@ -82,7 +82,7 @@ class HealthMonitor:
 
         setback_seconds = self._max_wall_offset - self._read_wall_offset()
         if setback_seconds > _MAX_CLOCK_SETBACK_SECONDS:
-            return f"this machine's clock was set back by {setback_seconds:.0f} s"
+            return f"this host's clock was set back by {setback_seconds:.0f} s"
         return ""
 
     def exit_error_if_stuck(self) -> DaemonStuck | None:
@@ -123,7 +123,10 @@ class HealthMonitor:
 
 
 def problems_from_errors(errors: Mapping[str, str]) -> Iterator[Problem]:
-    """Yield a problem for each failing job or watch. ``errors`` maps names like "the job token" to error messages."""
+    """Yield a problem for each failing job or watch. ``errors`` maps names like "the job token" to error messages.
+
+    The webhook's state stores these names, so rewording one would post its problem again after an upgrade.
+    """
     for name, error in sorted(errors.items()):
         title = f"{name} fails"
         message = f"{title}: {error}; the daemon keeps trying; see on {socket.gethostname()}: `journalctl -u joinery`"

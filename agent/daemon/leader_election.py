@@ -88,7 +88,7 @@ class LeaderElector:
 
         pause_seconds = self._lease.pause_seconds()
         if self._lease.held() and (successor := self._lease.successor()):
-            log.warning("lease.yielded", successor=successor, why="this daemon cannot do its work, and that one can")
+            log.warning("lease.yielded", successor=successor, why="this daemon is unhealthy, and a standby is healthy")
             self._lease.release()
             pause_seconds = self._lease.duration_seconds  # gives the successor time to acquire the Lease
 

@@ -389,7 +389,7 @@ class NodeClassCache:
         if manifest.spec is None or not resolved.ready:
             return _Rendering()
         if self.facts is None:
-            message = "the cluster's join facts (kube-public/cluster-info) have not been read yet"
+            message = "the cluster's join configuration (kube-public/cluster-info) has not been read yet"
             return _Rendering(failure=Condition("ValidationSucceeded", "Unknown", "JoinFactsUnknown", message))
 
         name = ClassName(manifest.meta.name)

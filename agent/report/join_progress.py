@@ -35,23 +35,23 @@ MAX_CONSOLE_LINES: Final = 40
 
 PHASE_DESCRIPTIONS: Final = {
     "begin": "its script has started",
-    "facts": "it is reading the join facts from Parameter Store",
+    "facts": "it is reading the join configuration from Parameter Store",
     "identity": "it is asking the metadata service for its identity",
     "reset": "an earlier join is being undone",
     "system": "swap, kernel modules and sysctls are being set",
     "ecr": "the credential provider for ECR is being downloaded",
-    "source": "the package source of Kubernetes is being set up",
+    "source": "the Kubernetes package repository is being set up",
     "packages": "containerd, kubelet and kubeadm are being installed",
     "containerd": "containerd is being configured",
     "images": "container images are being pulled",
-    "trim": "the image's boot is being shortened",
+    "trim": "the image is being tuned to boot faster",
     "clean": "its identity and logs are being removed",
-    "baked": "it is prepared, and powers off",
-    "certificate": "it reads the bootstrap token, asks for its certificate with it, and waits for Joinery's approval",
+    "baked": "it is prepared, and is powering off",
+    "certificate": "it reads the bootstrap token, uses it to request its certificate, and waits for Joinery's approval",
     "token": "it is reading the bootstrap token from Parameter Store",
     "user-script": "the script of the EC2NodeClass is running",
     "join": "kubeadm join is running; it may be waiting for its certificate to be approved",
-    "joined": "it has joined; if the node is not Ready, look at the pod network and the kubelet",
+    "joined": "it has joined; if the node is not Ready, check the pod network and the kubelet",
 }
 """What the instance is doing in each phase of the script."""
 
@@ -91,7 +91,7 @@ def parse_console_output(output: str) -> JoinProgress:
             return _progress_at_phase(lines, index, phase_match, shut_down=shut_down)
 
     state = "has shut down before it ran" if shut_down else "is still booting"
-    summary = f"Joinery's script has not printed anything; the machine {state}, or its userData is not Joinery's"
+    summary = f"Joinery's script has not printed anything; the instance {state}, or its userData is not Joinery's"
     return JoinProgress(summary, lines=tuple(lines[-MAX_CONSOLE_LINES:]), shut_down=shut_down)
 
 
@@ -120,7 +120,7 @@ def _progress_at_phase(
     if phase == "certificate" and _TOKEN_ERROR.search(wait_message):
         # The script reads the token in this phase too, and cannot request a certificate without it.
         _, _, error = wait_message.partition(": ")
-        status = f"cannot read the bootstrap token from Parameter Store, so it has asked for nothing: {error}"
+        status = f"cannot read the bootstrap token from Parameter Store, so it has not requested a certificate: {error}"
         return JoinProgress(
             f"it {status}", phase="token", failed=failed, lines=last_lines, predicate=status, shut_down=shut_down
         )

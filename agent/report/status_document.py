@@ -503,7 +503,7 @@ def remaining_setup_steps(fleet: StatusDocument) -> list[Problem]:
     denial = next(_unreadable_source_problems(fleet), None)
     if denial is None:
         return steps
-    title = "the daemon has no rights in AWS yet"
+    title = "the daemon has no AWS permissions yet"
     permissions_step = Problem("Daemon", "rights", denial.code, f"{title}: {denial.message}", title, handled=True)
     return [permissions_step, *steps]
 
@@ -523,17 +523,17 @@ def _is_awaiting_permissions(fleet: StatusDocument) -> bool:
 
 def find_stalled_daemon_problem(daemon: DaemonStatus) -> Problem | None:
     """Return the problem that the daemon is stuck or lacks the data for a decision; None if it is making decisions."""
-    consequence = "it launches and removes no node"
+    consequence = "it does not launch or remove nodes"
     if daemon.stuck:
         code = "LoopStuck"
         title = f"the daemon is stuck: {daemon.stuck}"
-        consequence = "it is about to exit; if systemd runs it, it starts again"
+        consequence = "it is about to exit; if it runs under systemd, it is restarted"
     elif daemon.cycle_age_seconds > STUCK_SECONDS:
         code = "LoopStuck"
         title = f"the daemon has not finished a cycle for {daemon.cycle_age_seconds:.0f} s"
     elif daemon.waiting:
         code = "CannotDecide"
-        title = f"the daemon cannot decide anything: {daemon.waiting}"
+        title = f"the daemon cannot make decisions: {daemon.waiting}"
     else:
         return None
     on_host = f" on {daemon.host}" if daemon.host else ""
@@ -553,7 +553,7 @@ def status_and_headline(fleet: StatusDocument) -> tuple[bool, str]:
 
     if len(titles) > MAX_LISTED_PROBLEMS:
         shown = titles[: MAX_LISTED_PROBLEMS - 1]
-        titles = [*shown, f"{len(titles) - len(shown)} more things need attention"]
+        titles = [*shown, f"{len(titles) - len(shown)} more problems need attention"]
     headline = "; ".join(titles)
 
     # Users copy names such as i-0123 and maxNodes, so their case must not change.

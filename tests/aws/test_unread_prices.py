@@ -20,7 +20,7 @@ def test_denied_price_request_is_retried_within_two_minutes(world: World) -> Non
     world.server.fault("GetProducts", code="AccessDeniedException", status=400, times=-1)
     market.refresh()
     [trouble] = (one for one in market.problems() if "on-demand prices cannot be read" in one.message)
-    assert "go by those of us-east-1" in trouble.message
+    assert "are based on the prices of us-east-1" in trouble.message
     assert not market.prices().exact
 
     world.server.ask("/_faults", method="DELETE")
@@ -64,4 +64,6 @@ def test_slow_or_invalid_price_response_does_not_block_launches(world: World, mo
             assert market.ready()
             Proxy.answers.set()
             refreshed.result()
-    assert any("the answer is not what AWS sends" in one.message and not one.handled for one in market.problems())
+    assert any(
+        "the response does not look like one from AWS" in one.message and not one.handled for one in market.problems()
+    )

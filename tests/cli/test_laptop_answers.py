@@ -52,7 +52,11 @@ class Computer:
         }
         # This laptop has no folder that names the hosts, and so no way to the record.
         explained = self.run(f"explain deployment/{workload}").stdout
-        return self.status(), re.split(r"\n(?:From the daemon's record|Nothing is recorded)", explained)[0], figures
+        return (
+            self.status(),
+            re.split(r"\n(?:History recorded by the daemon|The daemon has recorded nothing)", explained)[0],
+            figures,
+        )
 
 
 @pytest.fixture
@@ -162,7 +166,7 @@ def test_laptop_output_matches_daemon_host_or_says_what_is_unknown(sandbox):
     wait_until("the pod", lambda: b'"phase":"Running"' in sandbox.api.get(api_paths.pods("default")), timeout=PATIENCE)
     (head, nodes), _, cost = agreed(lambda one: one.answers("web"), plane, laptop)
     assert head.startswith("All is well.  team, ap-northeast-2\n")
-    assert "Saved so far: nothing. The machines have cost $88 a month more than the fixed ones" in head
+    assert "Saved so far: nothing. The instances have cost $88 a month more than the fixed nodes" in head
     assert ("m5.large", "$0.120") in [node[1:] for node in nodes]
     assert cost["savedPerHour"] == pytest.approx(-0.12)
     assert agreed(Computer.status, plane, without_aws)[1] == nodes
@@ -170,19 +174,23 @@ def test_laptop_output_matches_daemon_host_or_says_what_is_unknown(sandbox):
     # EC2 refuses.
     sandbox.ec2.fault("CreateFleet", code="UnauthorizedOperation", status=403, times=-1)
     deploy(sandbox, "batch", pool)
-    wait_until("the refusal", lambda: is_published("EC2 refuses", '"default/batch-'), timeout=PATIENCE)
+    wait_until("the refusal", lambda: is_published("EC2 rejects", '"default/batch-'), timeout=PATIENCE)
     (head, _), why, _ = agreed(lambda one: one.answers("batch"), plane, laptop)
-    assert head.startswith("EC2 refuses to launch nodes")
+    assert head.startswith("EC2 rejects node launches")
     assert "UnauthorizedOperation" in why
-    assert "the daemon reports “EC2 refuses to launch nodes" in laptop.run("cost").stderr
+    assert "the daemon reports “EC2 rejects node launches" in laptop.run("cost").stderr
 
     # The daemon has died, and its last word is still in the cluster.
     sandbox.daemon.stop(9)
-    wait_until("the Lease's end", lambda: laptop.status()[0].startswith("No daemon has led since"), timeout=PATIENCE)
+    wait_until(
+        "the Lease's end",
+        lambda: laptop.status()[0].startswith("No daemon has been the leader since"),
+        timeout=PATIENCE,
+    )
     (head, last_nodes), _, last_cost = agreed(lambda one: one.answers("batch"), plane, laptop)
     assert "Saved so far" not in head
     assert set(nodes) <= set(last_nodes)
     assert (last_cost["workers"], last_cost["savedPerHour"]) == (cost["workers"], None)
     for command in ("cost", "explain deployment/batch"):
-        assert "are not known here, because no daemon has led since" in laptop.run(command).stderr
+        assert "are not known here, because no daemon has been the leader since" in laptop.run(command).stderr
     assert "prices of ap-northeast-2 are not known" in without_aws.run("cost").stderr

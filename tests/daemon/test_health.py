@@ -115,7 +115,7 @@ def test_each_attempt_at_a_call_to_aws_that_times_out_is_progress(monkeypatch):
 
 
 def test_only_a_clock_that_is_set_far_back_needs_a_restart(time, health):
-    for step, why in ((-60, ""), (3600, ""), (0, "this machine's clock was set back by 3600 s")):
+    for step, why in ((-60, ""), (3600, ""), (0, "this host's clock was set back by 3600 s")):
         time.step = timedelta(seconds=step)
         cycle(time, health, 10)
         assert health.why_stuck() == why

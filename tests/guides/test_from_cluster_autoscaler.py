@@ -16,7 +16,7 @@ def hand_over(there: Migration) -> None:
     assert "userData" not in manifests  # theirs does nothing but join
     there.apply(re.sub(r"limits: \{nodes: 5\}", "limits: {nodes: 1}", manifests))
     there.sandbox.start_daemon()
-    there.wait("a daemon that leads", lambda: "No daemon has led" not in there.joinery("status"))
+    there.wait("a daemon that leads", lambda: "No daemon has been the leader" not in there.joinery("status"))
     for name in ZONES:
         there.limit(name, 5)
         there.type(

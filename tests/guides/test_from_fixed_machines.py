@@ -309,7 +309,7 @@ def test_guide_and_a_second_step_each_lower_the_cost_of_the_readme_example_as_pr
     screen, second_invoice = team.enter("joinery cost"), team.monthly_invoice()
     assert workers_bill(screen) == pytest.approx(workers_bill(at_first) - monthly, abs=1)
     assert first_invoice - second_invoice == pytest.approx(monthly, rel=0.1)
-    assert f"At this moment they cost ${saving * HOURS_PER_MONTH:,.0f} a month less" in " ".join(screen.split())
+    assert f"They now cost ${saving * HOURS_PER_MONTH:,.0f} a month less" in " ".join(screen.split())
     assert "/h" not in screen, "one total, and no bounds"
 
     # A second step, whose pods may take the room that the first one has left on Joinery's nodes.

@@ -166,7 +166,7 @@ def beside_full(team):
 @pytest.mark.parametrize(
     ("leads", "why"),
     [
-        (False, "no daemon has led this cluster yet"),
+        (False, "no daemon has been the leader yet"),
         (True, "the daemon has not tainted node attic"),
     ],
 )

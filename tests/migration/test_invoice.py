@@ -243,7 +243,7 @@ def test_drained_worker_is_found_in_ec2_without_settings_or_labels(team):
     shop = team(workers=1, pods=1, types=["m5.xlarge"])
     instance = shop.empty("old", labels={})
 
-    assert "1 emptied machine still runs, for $140 a month" in shop.said("cost")
+    assert "1 drained instance still runs, costing $140 a month" in shop.said("cost")
     given_back = shop.said("replace", "--dry-run", "old")
     assert f"aws ec2 terminate-instances --region {REGION} --instance-ids {instance}" in given_back
 

@@ -34,7 +34,7 @@ def test_a_wait_begins_when_the_pool_opens(tmp_path):
         assert "joinery_pods_longest_pending_seconds 0.0" in metrics
         assert 'joinery_pods_pending{state="refused"} 0.0' in metrics
         assert fleet.waits.waited == 0
-        assert "1 pending pod, until a closed pool opens" in status_text.format_status(fleet, status_text.Screen())
+        assert "1 pending pod, until a closed NodePool opens" in status_text.format_status(fleet, status_text.Screen())
     for minutes, seconds in ((177, 0), (194, 900)):
         metrics, fleet = look(minutes)
         assert f"joinery_pods_longest_pending_seconds {seconds}.0" in metrics

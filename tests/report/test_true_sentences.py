@@ -34,7 +34,7 @@ def test_try_blames_the_token_and_not_the_approval_when_the_node_may_not_read_it
     failure = step_verdicts.explain_failure(
         "join", step_verdicts.ObservedState(LAUNCHED, console=f"{CERTIFICATE}{answer}\n{end}")
     )
-    assert failure.cause.endswith(f"from Parameter Store, so it has asked for nothing: {answer}")
+    assert failure.cause.endswith(f"from Parameter Store, so it has not requested a certificate: {answer}")
     assert failure.advice.startswith("check that the nodes' role may read the token")
 
 

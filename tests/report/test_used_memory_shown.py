@@ -43,7 +43,7 @@ def test_total_excludes_unmeasured_nodes_and_says_so():
     )
     assert re.search(r"memory requested +1Gi of 12Gi +8%\nmemory used +3Gi of 8Gi +38%\n", text)
     assert "3Gi of 8Gi (38%)" in html
-    assert all("memory leaves out 1 node without figures" in one for one in (text, html))
+    assert all("memory excludes 1 node without metrics" in one for one in (text, html))
     document = json.loads(msgspec.json.encode(fleet))
     assert document["usedMemory"] == {"used": 3 * GIB, "allocatable": 8 * GIB, "unmeasuredNodes": 1}
     assert [node["usedMemory"] for node in document["nodes"]] == [3 * GIB, None, 0]

@@ -375,9 +375,9 @@ def play(failure):
             it.served(1)
             failure(it)
             if failure in TOLD:
-                it.wait(16, lambda: any(line.startswith("Over after") for line in chat.lines))
+                it.wait(16, lambda: any(line.startswith("Resolved after") for line in chat.lines))
             it.wait(1 if failure in TOLD else 4)
-            said = [(TOLD.get(failure, "") in line, line.startswith("Over after")) for line in chat.lines]
+            said = [(TOLD.get(failure, "") in line, line.startswith("Resolved after")) for line in chat.lines]
             is_right = [*said[:1], *(is_over for _, is_over in said[1:])] == [(True, False), True] * (failure in TOLD)
             fault = ""
         except (AssertionError, KubeError, OSError) as error:

@@ -121,7 +121,7 @@ def test_when_the_daemon_dies_the_command_terminates_the_instance_itself(sandbox
 
     said = run.fails_at("boot")
 
-    assert "no daemon has led" in said
+    assert "no daemon has been the leader" in said
     assert "is terminated, by this command; the NodeClaim remains until a daemon removes it" in said
     assert not sandbox.ec2.alive()
     again = trying(sandbox, tmp_path, POOL, "--yes")

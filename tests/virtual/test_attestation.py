@@ -32,7 +32,7 @@ def test_nothing_is_launched_while_sts_is_unreachable_and_pod_runs_once_it_recov
         world.components.deploy("scan", 1)
         world.run(600)
         assert not world.fleet()
-        assert any("STS does not answer" in trouble.message for trouble in daemon.status().trouble)
+        assert any("STS does not respond" in trouble.message for trouble in daemon.status().trouble)
 
         daemon.network.mishap = lambda _: None
         world.run(180)

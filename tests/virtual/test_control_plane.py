@@ -35,4 +35,4 @@ def test_dead_control_plane_node_is_posted_once_and_resolved_but_a_reboot_is_not
 
         report(world, "True")
         story.wait(7)
-        assert [line.startswith("Over after") for line in chat.lines] == [False, True]
+        assert [line.startswith("Resolved after") for line in chat.lines] == [False, True]

@@ -83,7 +83,7 @@ def test_forgotten_drained_fixed_workers_get_one_warning_even_across_daemon_rest
         team.world.processes[-1].kill()
     team.world.run(2 * HOUR)
 
-    assert team.titles() == ["3 emptied machines seem forgotten, for $456 a month"]
+    assert team.titles() == ["3 drained instances seem forgotten, costing $456 a month"]
     assert f"`joinery replace {' '.join(sorted(one.id for one in team.machines))}`" in team.chat.lines[0]
 
 

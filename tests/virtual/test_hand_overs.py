@@ -67,7 +67,7 @@ def test_missing_permission_to_patch_pods_blocks_consolidation_and_is_reported()
         cluster.run(HOUR)
         assert list(cluster.nodes().values()) == ["m5.xlarge"]
         [message] = cluster.chat.lines
-        assert "may not patch pods" in message
+        assert "lacks permission to patch pods" in message
         assert "`joinery install`" in message
 
         cluster.cluster.may_patch_pods = True

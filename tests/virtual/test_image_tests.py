@@ -95,9 +95,9 @@ def test_status_shows_the_image_in_use_and_startup_times_of_both_images():
         prepare(world)
         new_node_image(world)
         until(world, "Baking")
-        assert re.search(r"amd64 nodes start from the plain image \(baked not timed yet, plain 5\ds\)", said())
+        assert re.search(r"amd64 nodes start from the base image \(baked not timed yet, base 5\ds\)", said())
         until(world, "Baked")
-        assert re.search(rf"start from baked image {new_node_image(world)} \(baked 3\ds, plain 5\ds\)", said())
+        assert re.search(rf"start from baked image {new_node_image(world)} \(baked 3\ds, base 5\ds\)", said())
 
 
 def test_nodeclass_without_startup_timing_gets_a_base_image_test_node_for_comparison():

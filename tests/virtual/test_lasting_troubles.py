@@ -63,7 +63,7 @@ def test_unschedulable_pod_and_reached_limit_are_always_shown_while_pods_keep_ar
                 assert all(f'joinery_trouble{{code="{code}"}}'.encode() in metrics.text() for code in codes(team))
 
         assert queue(team, 600, look, most=15) > 300
-        assert not any("Over after" in line for line in team.chat.lines)
+        assert not any("Resolved after" in line for line in team.chat.lines)
 
         team.remove(GIANT)
         team.world.pool(limits={"cpu": 48})
@@ -90,7 +90,7 @@ def test_pause_does_not_resolve_problems_of_unschedulable_pod_or_blocked_node():
         pause(team, True)
         team.run(12 * MINUTE)
         assert codes(team) == {"Paused", "PodsRefused", "NodeKept"}
-        assert not any("Over after" in line for line in team.chat.lines)
+        assert not any("Resolved after" in line for line in team.chat.lines)
 
         team.remove(GIANT)
         team.run(MINUTE)

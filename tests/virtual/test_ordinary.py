@@ -209,7 +209,7 @@ def test_single_replica_can_be_rolled_back_to_its_old_node():
         assert list(cluster.nodes()) == cluster.nodes_of("postgres") == [old]
         assert names.EXCLUDE_FROM_LOAD_BALANCERS not in cluster.cluster.get(f"/{NODES}/{old}")["metadata"]["labels"]
         assert claim not in map(name_of, cluster.world.claims())
-        assert cluster.chat.lines[-1].startswith("Over after")
+        assert cluster.chat.lines[-1].startswith("Resolved after")
         assert not cluster.failures()
 
 
@@ -242,7 +242,7 @@ def test_old_node_is_retained_when_a_user_restarts_the_failing_pod():
         cluster.cluster.answer("DELETE", path_of(PODS, pod), b"{}")
         cluster.run(HOUR)
         assert old in cluster.nodes()
-        assert not cluster.chat.lines[-1].startswith("Over after")
+        assert not cluster.chat.lines[-1].startswith("Resolved after")
 
 
 def test_database_is_not_evicted_while_another_pod_of_its_node_fails_on_the_new_node():

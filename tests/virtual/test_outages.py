@@ -133,8 +133,8 @@ def test_data_lost_to_spot_interruption_is_posted_and_never_posted_as_resolved(t
 
         warning, loss, disk = chat.lines
         assert warning.startswith("data is on a spot instance")
-        assert loss.startswith(f"node {watched.instance.id} has ended with data")
-        assert "is left, and costs money" in disk
+        assert loss.startswith(f"node {watched.instance.id} was lost with its data")
+        assert "was left behind, and still costs money" in disk
         assert "DataLost" not in str(watched.reporting.published()[2].trouble)
 
 

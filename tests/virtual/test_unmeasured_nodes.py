@@ -60,7 +60,7 @@ def test_unmeasured_node_is_posted_once_across_an_outage_and_then_as_resolved(it
 
     it.leave_out(None)
     it.run(14)
-    assert [one.startswith("Over after") for one in it.titles()] == [False, True]
+    assert [one.startswith("Resolved after") for one in it.titles()] == [False, True]
 
 
 def test_missed_scrape_metrics_server_restart_and_new_node_are_not_reported(it):
@@ -85,7 +85,7 @@ def test_missed_scrape_metrics_server_restart_and_new_node_are_not_reported(it):
 def test_missing_metrics_permission_is_reported_with_its_fix(it):
     it.kubelets.may_read_metrics = False
     it.run(14)
-    assert it.titles() == ["the daemon may not read what pods use"]
+    assert it.titles() == ["the daemon lacks permission to read pod metrics"]
     assert "`joinery install`" in it.cluster.chat.lines[0]
     it.kubelets.may_read_metrics = True
     it.run(6)

@@ -249,7 +249,7 @@ def test_a_protected_container_is_not_moved_and_gets_no_node():
         cluster.run(30 * MINUTE)
         assert (launches(cluster), cluster.evictions(0)) == (1, [])
         said = [one.message for one in cluster.world.processes[-1].status().trouble]
-        assert any("is not moved: an annotation or a PodDisruptionBudget protects it" in one for one in said)
+        assert any("is not rescheduled: an annotation or a PodDisruptionBudget protects it" in one for one in said)
 
 
 def test_no_container_is_moved_off_a_node_that_must_not_be_disrupted():
@@ -265,7 +265,7 @@ def test_limit_that_blocks_a_larger_node_is_reported():
         cluster.run(30 * MINUTE)
         assert (launches(cluster), cluster.evictions(0)) == (1, [])
         said = [one.message for one in cluster.world.processes[-1].status().trouble]
-        assert any("no node can be bought for pod default/prometheus-0: " in one for one in said)
+        assert any("no node can be launched for pod default/prometheus-0: " in one for one in said)
 
 
 def test_pod_is_rescheduled_to_its_larger_node_even_if_daemon_crashes_after_the_launch():
@@ -288,7 +288,7 @@ def test_large_nodes_of_a_leaking_deploy_are_removed_after_the_fix_even_if_daemo
         cluster.deploy("web")
         cluster.run(20 * MINUTE)
         assert "t3.xlarge" in types(cluster)
-        assert "by now it costs $" in cluster.chat.lines[-1].lower()
+        assert "it now costs $" in cluster.chat.lines[-1].lower()
         assert "request to" not in cluster.chat.lines[-1]
         cluster.deploy("web")
         cluster.run(10 * MINUTE)

@@ -84,7 +84,7 @@ def _read_tainted_nodes(api: KubeApi) -> set[str]:
 
 
 def _no_leader_message(api: KubeApi, settings_file: str) -> str:
-    """Return a message such as "no daemon has led since 12:00 UTC", or "" if one leads. A dry run does not lead.
+    """Return a message such as "no daemon has been the leader yet", or "" if one leads. A dry run does not lead.
 
     Also returns "" if the user may not read the Lease. The callers then judge by the nodes' taints alone.
     """

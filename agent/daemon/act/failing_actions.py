@@ -167,7 +167,7 @@ def _as_problem(failure: _Failure, other_count: int, now: datetime) -> Problem:
 
 def _advice(error: Exception) -> str:
     if isinstance(error, AwsError):
-        return "it keeps trying; to test its rights in AWS: `joinery check`"
+        return "it keeps trying; to test its AWS permissions: `joinery check`"
     if isinstance(error, KubeError):
-        return "it keeps trying; fix what the answer names, or test its rights with joinery check"
-    return "if that names nothing to fix, it is a bug in Joinery; for the details: `journalctl -u joinery`"
+        return "it keeps trying; fix the cause in that error, or test its permissions with joinery check"
+    return "if the error shows nothing to fix, it is a bug in Joinery; for the details: `journalctl -u joinery`"

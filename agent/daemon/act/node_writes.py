@@ -470,7 +470,7 @@ def _keep_node_for_pod(context: EffectContext, node_name: str, new_pod: Pod) -> 
     if not isinstance(node, Node):
         return
     lift_disrupted_taint(context, node)
-    message = f"pod {new_pod.key} was scheduled on node {node_name} in the meantime, so the node stays"
+    message = f"pod {new_pod.key} was scheduled on node {node_name} in the meantime, so the node is not removed"
     context.events.publish("Node", node_name, Reason("DisruptionBlocked", message), uid=node.meta.uid)
 
 

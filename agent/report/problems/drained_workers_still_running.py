@@ -82,11 +82,11 @@ def _running_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: 
         state = _singular_or_plural(nodes, "still runs", "still run")
     else:
         state = _singular_or_plural(nodes, "seems", "seem") + " forgotten"
-    title = f"{pluralize(len(nodes), 'emptied machine')} {state}, {_describe_monthly_cost(nodes, prices)}"
+    title = f"{pluralize(len(nodes), 'drained instance')} {state}, {_describe_monthly_cost(nodes, prices)}"
     pronoun = _singular_or_plural(nodes, "it", "them")
     message = (
-        f"{title}; the bill falls only when you terminate {pronoun}; {_termination_advice(nodes)}; "
-        f"to keep {pronoun} as your way back, without a warning: "
+        f"{title}; you pay until you terminate {pronoun}; {_termination_advice(nodes)}; "
+        f"to keep {pronoun} for rollback, without a warning: "
         f"{protect_nodes(*_names_for_command(nodes))}"
     )
     return Problem("Cluster", snapshot.cluster.name, "MachinesEmptied", message, title, handled=are_all_recent)
@@ -94,19 +94,20 @@ def _running_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: 
 
 def _retained_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: _HourlyPrices) -> Problem:
     cost = _describe_monthly_cost(nodes, prices)
-    title = f"you keep {pluralize(len(nodes), 'emptied machine')} as your way back, {cost}"
+    verb = _singular_or_plural(nodes, "is", "are")
+    title = f"{pluralize(len(nodes), 'drained instance')} {verb} retained for rollback, {cost}"
     message = f"{title}; {_termination_advice(nodes)}"
     return Problem("Cluster", snapshot.cluster.name, "MachinesKept", message, title, handled=True)
 
 
 def _stopped_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: _HourlyPrices) -> Problem:
     verb = _singular_or_plural(nodes, "seems", "seem")
-    title = f"{pluralize(len(nodes), 'emptied machine')} {verb} to be stopped or terminated"
+    title = f"{pluralize(len(nodes), 'drained instance')} {verb} to be stopped or terminated"
     has_price = any(prices[node.name] for node in nodes)
-    cost_caveat = "; the cluster's cost counts a machine until its Node is deleted" if has_price else ""
+    cost_caveat = "; the cluster's cost includes an instance until its Node is deleted" if has_price else ""
     they_are = _singular_or_plural(nodes, "it is", "they are")
     message = (
-        f"{title}; a stopped machine still costs its disks{cost_caveat}; "
+        f"{title}; you still pay for a stopped instance's disks{cost_caveat}; "
         f"once {they_are} terminated: `kubectl delete node {shell_quote(*_names_for_command(nodes))}`"
     )
     return Problem("Cluster", snapshot.cluster.name, "MachinesOff", message, title, handled=True)
@@ -120,18 +121,18 @@ def find_uncordoned_worker_problems(snapshot: Snapshot) -> Iterator[Problem]:
             message = (
                 f"{title}; it was uncordoned after Joinery had drained it, so pods can run there again; "
                 f"to drain it again: `joinery replace {shell_quote(node.name)}`; "
-                f"to keep it, and end this warning: `joinery replace --undo {shell_quote(node.name)}`"
+                f"to keep it, and clear this warning: `joinery replace --undo {shell_quote(node.name)}`"
             )
             yield Problem("Node", node.name, "WorkerUncordoned", message, title)
 
 
 def _describe_monthly_cost(nodes: Sequence[Node], prices: _HourlyPrices) -> str:
-    """Return a phrase such as "for $140 a month". The cost covers the instances, but not their disks."""
+    """Return a phrase such as "costing $140 a month". The cost covers the instances, but not their disks."""
     known_prices = [price for node in nodes if (price := prices[node.name])]
     if not known_prices:
-        return "at a price that is not known"
+        return "at an unknown price"
     more_than = "more than " if len(known_prices) < len(nodes) else ""
-    return f"for {more_than}${sum(known_prices) * HOURS_PER_MONTH:,.0f} a month"
+    return f"costing {more_than}${sum(known_prices) * HOURS_PER_MONTH:,.0f} a month"
 
 
 def _termination_advice(nodes: Sequence[Node]) -> str:
@@ -139,7 +140,7 @@ def _termination_advice(nodes: Sequence[Node]) -> str:
     if len(nodes) > MAX_NODES_IN_COMMAND:
         covered = f"the first {MAX_NODES_IN_COMMAND}"
     return (
-        f"to print the commands that give {covered} back: `joinery replace {shell_quote(*_names_for_command(nodes))}`"
+        f"to print the commands that terminate {covered}: `joinery replace {shell_quote(*_names_for_command(nodes))}`"
     )
 
 

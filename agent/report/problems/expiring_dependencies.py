@@ -28,7 +28,7 @@ def certificate_expiry_problem(expires_at: datetime, now: datetime) -> Problem |
 
 def selector_not_found_problem(node_class: str, missing_ids: Sequence[str]) -> Problem:
     """Return the problem that an EC2NodeClass selects subnets or security groups by IDs that EC2 does not find."""
-    title = f"EC2NodeClass {node_class} names {', '.join(missing_ids)}, which EC2 does not find"
+    title = f"EC2NodeClass {node_class} names {', '.join(missing_ids)}, which EC2 cannot find"
     message = (
         f"{title}; its nodes are launched with its other subnets and security groups; to correct its selector terms, "
         f"{advise_editing_manifest('EC2NodeClass', node_class)}"

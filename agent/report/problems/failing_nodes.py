@@ -58,7 +58,7 @@ def _disk_or_pid_eviction_problems(cluster: ClusterState, plan: Plan) -> Iterato
 
     first_at = min(eviction.at for eviction in evictions)
     is_repeated = latest.at - first_at >= EVICTION_BURST
-    verb = "are evicted again and again" if is_repeated else "were evicted"
+    verb = "are repeatedly evicted" if is_repeated else "were evicted"
     node_names = {eviction.node for eviction in evictions}
     title = f"pods {verb} on {format_node_and_others(latest.node, len(node_names) - 1)}"
     details = (
@@ -75,7 +75,7 @@ def _eviction_advice(cluster: ClusterState, eviction: KubeletEviction) -> str:
     # A fixed worker is a node that Joinery did not launch, so it has no EC2NodeClass.
     is_fixed_worker = any(node.name == eviction.node and node.is_fixed for node in cluster.snapshot.nodes)
     if is_fixed_worker:
-        return "give its machine a larger disk, or limit what the pods write"
+        return "give its instance a larger disk, or limit what the pods write"
     return "give the nodes a larger disk (blockDeviceMappings of the EC2NodeClass), or limit what the pods write"
 
 
@@ -116,11 +116,11 @@ def _target_node_name(pod: Pod) -> str:
 def _daemonset_problem(cluster: ClusterState, pod: Pod, node_name: str, other_node_count: int) -> Problem:
     daemonset = daemonset_name(cluster, pod)
     namespace = pod.meta.namespace
-    title = f"DaemonSet {namespace}/{daemonset} has no room on {format_node_and_others(node_name, other_node_count)}"
+    title = f"DaemonSet {namespace}/{daemonset} does not fit on {format_node_and_others(node_name, other_node_count)}"
     details = (
-        f"the scheduler says of {pod.key}: {quote_output(pod.unschedulable_message)}; new nodes get room for it, but "
-        "full ones are not replaced for it; give it a priorityClassName above that of other pods, which then make "
-        f"room and get a new node: `kubectl edit daemonset -n {shell_quote(namespace)} {shell_quote(daemonset)}`"
+        f"the scheduler says of {pod.key}: {quote_output(pod.unschedulable_message)}; new nodes are sized for it, but "
+        "full ones are not replaced for it; give it a priorityClassName above that of other pods, which are then "
+        f"preempted and get a new node: `kubectl edit daemonset -n {shell_quote(namespace)} {shell_quote(daemonset)}`"
     )
     return build_node_problem(cluster, node_name, title, details, topic=f"no room/{namespace}/{daemonset}")
 

@@ -25,20 +25,20 @@ def unmeasured_nodes_problem(node_names: Sequence[str], csrs: Iterable[Certifica
 
 def metrics_denied_problem() -> Problem:
     """Return the problem that the daemon lacks the RBAC permission to read the metrics API."""
-    title = "the daemon may not read what pods use"
+    title = "the daemon lacks permission to read pod metrics"
     message = (
         f"{title}; the API server denies it the metrics API, so pods may use more memory than Joinery plans for them; "
-        "to grant the right: `joinery install`"
+        "to grant the permission: `joinery install`"
     )
     return Problem("Cluster", "metrics", "MetricsDenied", message, title)
 
 
 def metrics_unreadable_problem(error: str) -> Problem:
     """Return the problem that requests to the metrics API fail."""
-    title = "metrics-server does not answer"
+    title = "metrics-server does not respond"
     message = (
-        f"{title}: {quote_output(error)}; pods count for their requests and their known peaks meanwhile; to see why: "
-        "`kubectl describe apiservice v1beta1.metrics.k8s.io`"
+        f"{title}: {quote_output(error)}; meanwhile, Joinery uses the pods' requests and known peak usage; "
+        "to see why: `kubectl describe apiservice v1beta1.metrics.k8s.io`"
     )
     # `handled` raises no alert. A NodePool that has no nodes outside its opening hours stops metrics-server too.
     return Problem("Cluster", "metrics", "MetricsUnreadable", message, title, handled=True)

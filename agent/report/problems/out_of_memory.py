@@ -80,8 +80,8 @@ def find_out_of_memory_problems(cluster: ClusterState, plan: Plan) -> Iterator[P
         parts.append("to see all workloads that use more than they request: `joinery workloads`")
     else:
         parts.append(
-            f"nothing has measured what {latest.workload_key or latest.pod} used, so give it a memory request that "
-            "covers its use; to see what pods use now: `joinery workloads`"
+            f"the usage of {latest.workload_key or latest.pod} was not measured, so give it a memory request that "
+            "covers its usage; to see what pods use now: `joinery workloads`"
         )
 
     node_names = {victim.node for victim in victims}
@@ -184,7 +184,7 @@ def _request_advice(culprit: _PodMemory, recommendation: LowRequest | None) -> s
     elif culprit.workload.startswith("DaemonSet ") and not culprit.limit_bytes:
         return (
             f"a pod of {culprit.workload} used {used_mib}Mi and requests {request}; set a memory limit, because a "
-            "request of that size would take the room on every node"
+            "request of that size would reserve that memory on every node"
         )
     or_more = "" if culprit.is_exact else " or more, since that was only the last reading before the kill"
     return (
@@ -196,15 +196,15 @@ def _request_advice(culprit: _PodMemory, recommendation: LowRequest | None) -> s
 def _leak_advice(culprit: _PodMemory, prices: Mapping[ClaimName, float]) -> str:
     """Return a description of a memory leak, its cost and its fix. No request is advised, as none would be enough."""
     per_hour = sum(prices.values())
-    nodes = pluralize(len(prices), "bought node")
+    nodes = pluralize(len(prices), "launched node")
     if not prices:
-        cost = "no node is bought for it now"
+        cost = "no node is currently launched for it"
     elif not per_hour:
-        cost = f"by now it has {nodes}, at a price that is not known"
+        cost = f"it now has {nodes}, at an unknown price"
     else:
         more_than = "" if all(prices.values()) else "more than "
         per_month = per_hour * HOURS_PER_MONTH
-        cost = f"by now it costs {more_than}{usd(per_hour)} an hour, or ${per_month:,.0f} a month, for {nodes}"
+        cost = f"it now costs {more_than}{usd(per_hour)} an hour, or ${per_month:,.0f} a month, for {nodes}"
     return f"{describe_leak(culprit.workload)}; one of its pods used {culprit.used_bytes // MIB}Mi; {cost}; {LEAK_FIX}"
 
 
@@ -247,7 +247,7 @@ def _describe_response(snapshot: Snapshot, plan: Plan, victim: KubeletEviction) 
         cluster = ClusterState.of(replace(snapshot, in_process_state=plan.in_process_state))
         for pod in cluster.pods_by_node.get(NodeName(victim.node), ()):
             if pod.key == victim.pod and (cause := why_not_movable(cluster, pod)):
-                yield f"pod {victim.pod} is not moved: {cause}"
+                yield f"pod {victim.pod} is not rescheduled: {cause}"
 
 
 def _describe_reservation(plan: Plan, pod: Pod) -> str:
@@ -255,9 +255,9 @@ def _describe_reservation(plan: Plan, pod: Pod) -> str:
     for failure in plan.scheduling_failures:
         if failure.pod == pod.key and failure.reasons:
             _, reason = failure.reasons[0]  # that of the NodePool which comes closest
-            return f"no node can be bought for pod {pod.key}: {reason.brief or reason.message}"
+            return f"no node can be launched for pod {pod.key}: {reason.brief or reason.message}"
     for placement in plan.placements:
         if placement.pod == pod.key:
             target = f"node {placement.node}" if placement.node else "a new node"
-            return f"Joinery keeps room for pod {pod.key} on {target}"
+            return f"Joinery reserves capacity for pod {pod.key} on {target}"
     return ""

@@ -250,19 +250,16 @@ def _cause_and_advice(cluster: ClusterState, failing: _FailingPod) -> str:
     pool_name = pool_name_of_node(cluster, failing.node_name)
     if pool_name and pool_name != pool_name_of_node(cluster, failing.working_node):
         return (
-            f"{cause}; give the nodes of NodePool {pool_name} what that node has (architecture, sysctls, rights, "
+            f"{cause}; give the nodes of NodePool {pool_name} what that node has (architecture, sysctls, permissions, "
             "security groups), or keep the pod off them with a nodeSelector"
         )
-    return (
-        f"{cause}; fix the node, or move its pods to others: "
-        f"`kubectl drain --ignore-daemonsets {shell_quote(failing.node_name)}`"
-    )
+    return f"{cause}; fix the node, or drain it: `kubectl drain --ignore-daemonsets {shell_quote(failing.node_name)}`"
 
 
 def _image_pull_advice(failing: _FailingPod) -> str:
     cache_caveat = ""
     if failing.working_node:
-        cache_caveat = f"the same pod works on node {failing.working_node}, which may only have kept the image; "
+        cache_caveat = f"the same pod works on node {failing.working_node}, which may have the image cached; "
     if failing.pod.waiting.startswith(_IMAGE_NEVER_PULLED):
         return f"{cache_caveat}put the image in a registry, and remove imagePullPolicy: Never"
     return (

@@ -107,7 +107,7 @@ def _control_plane_problem(cluster: ClusterState, node: Node) -> Problem:
     message = (
         f"{title}; this has lasted {_format_unready_time(cluster, node)}, and leaves "
         f"{ready_count} of {pluralize(len(control_plane), 'control-plane node')} ready; "
-        "Joinery does not repair it, so restart or replace its machine; "
+        "Joinery does not repair it, so restart or replace its instance; "
         f"to see its last report: `kubectl describe node {shell_quote(node.name)}`"
     )
     return Problem("Node", node.name, "ControlPlaneNotReady", message, title)
@@ -142,7 +142,7 @@ def _stuck_pods(cluster: ClusterState, node: Node, unready_for: timedelta) -> li
 
 def _state_and_advice(cluster: ClusterState, node: Node, stuck_pods: Sequence[Pod]) -> str:
     """Return how long the node has been unready, which pods are stuck on it, and what the user can do."""
-    cause = "its kubelet does not report" if node.ready == "Unknown" else "its kubelet reports a fault"
+    cause = "its kubelet does not report" if node.ready == "Unknown" else "its kubelet reports an error"
     state = f"the node has not been ready for {_format_unready_time(cluster, node)} ({cause})"
     if stuck_pods:
         example = min(stuck_pods, key=lambda pod: (not pod.claims, pod.key))  # preferably one with a PVC
@@ -155,9 +155,9 @@ def _state_and_advice(cluster: ClusterState, node: Node, stuck_pods: Sequence[Po
         command = (
             f"`kubectl taint node {shell_quote(node.name)} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`"
         )
-        parts.append(f"to free its pods, only once the machine is surely off: {command}")
+        parts.append(f"to release its pods, only if you are sure that the instance is off: {command}")
     elif claim is None:
-        parts.append(f"only if the machine is gone for good: `kubectl delete node {shell_quote(node.name)}`")
+        parts.append(f"only if the instance is permanently gone: `kubectl delete node {shell_quote(node.name)}`")
     elif find_data_blocker(cluster, node) is None:  # nothing, such as local data, blocks the node's removal
         if outlook := _repair_outlook(cluster, claim, node):
             parts.append(outlook)
@@ -169,10 +169,10 @@ def _reboot_advice(cluster: ClusterState, node: Node) -> str:
     instance_id = cluster.instance_id_of_node(node.name)
     # A kubelet on a cloned disk may report another node's instance, and the command would reboot that one.
     if not instance_id or cluster.once(_count_nodes_by_instance)[instance_id] != 1:
-        return "restart its machine"
+        return "restart its instance"
     region = cluster.snapshot.cluster.region
     command = f"`aws ec2 reboot-instances --region {shell_quote(region)} --instance-ids {shell_quote(instance_id)}`"
-    return f"to restart its machine: {command}"
+    return f"to restart its instance: {command}"
 
 
 def _count_nodes_by_instance(cluster: ClusterState) -> Counter[str | None]:

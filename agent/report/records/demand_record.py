@@ -90,7 +90,7 @@ class DemandRecorder:
     """Writes the demand record. Used by one thread."""
 
     def __init__(self, path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
-        self._file = JsonlFile[DemandLine](path, "what pods ask for", max_bytes)
+        self._file = JsonlFile[DemandLine](path, "pod requests", max_bytes)
         self._full_state_at: datetime | None = None
         """When the full state was last written. None if the next line must have it."""
         self._next_pod_number = 0

@@ -23,7 +23,7 @@ class DryRunRecorder:
 
     def __init__(self, publisher: Publisher, path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
         self._publisher = publisher
-        self._file = JsonlFile[DryRunLine](path, "what was observed", max_bytes)
+        self._file = JsonlFile[DryRunLine](path, "the dry run's decisions", max_bytes)
         self._last_written: DryRunLine | None = None
 
     def publish(self, snapshot: Snapshot, plan: Plan, started: tuple[Action, ...]) -> None:

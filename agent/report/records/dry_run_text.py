@@ -61,9 +61,11 @@ def _launch_lines(periods: tuple[DryRunPeriod, ...]) -> list[str]:
     There is one line, with its cost, for each combination of instance type, capacity type and pool.
     """
     if not periods:
-        return ["It would not have bought anything."]
+        return ["Joinery would not have launched any nodes."]
     nodes = pluralize(len(periods), "node")
-    lines = [f"It would have bought {nodes} for {_total_time(periods)} in total, at a cost of {_total_cost(periods)}:"]
+    lines = [
+        f"Joinery would have launched {nodes} for {_total_time(periods)} in total, at a cost of {_total_cost(periods)}:"
+    ]
 
     groups: defaultdict[tuple[str, str, str], list[DryRunPeriod]] = defaultdict(list)
     for period in periods:
@@ -76,15 +78,15 @@ def _launch_lines(periods: tuple[DryRunPeriod, ...]) -> list[str]:
         price_nano_usd = group[0].what.price_nano_usd
         peak_nano_usd_per_hour += _peak_node_count(group) * price_nano_usd
         ongoing_count = sum(1 for period in group if period.lasts)
-        ongoing_note = f"; {ongoing_count} still wanted" if ongoing_count else ""
+        ongoing_note = f"; {ongoing_count} still needed" if ongoing_count else ""
         lines.append(
-            f"  {len(group)} x {instance_type} {capacity_type} of pool {pool} "
+            f"  {len(group)} x {instance_type} {capacity_type} in NodePool {pool} "
             f"at ${nano_usd_to_dollars(price_nano_usd):.4f}/h: "
             f"{_total_time(group)}, {_total_cost(group)}{ongoing_note}"
         )
 
     peak_per_month = nano_usd_to_dollars(peak_nano_usd_per_hour) * HOURS_PER_MONTH
-    lines.append(f"  Running the highest number of each all the time would cost ${peak_per_month:.2f} a month.")
+    lines.append(f"  Running the peak number of each type all the time would cost ${peak_per_month:.2f} a month.")
     lines.append("  Booting, consolidateAfter and draining add a few minutes for each node.")
     return lines
 
@@ -105,8 +107,8 @@ def _peak_node_count(periods: list[DryRunPeriod]) -> int:
 def _removal_lines(periods: tuple[DryRunPeriod, ...]) -> list[str]:
     """Return lines that list the nodes that would have been removed, and what keeping them cost."""
     if not periods:
-        return ["It would not have removed any nodes."]
-    lines = [f"It would have removed {pluralize(len(periods), 'node')}, which cost {_total_cost(periods)} since:"]
+        return ["Joinery would not have removed any nodes."]
+    lines = [f"Joinery would have removed {pluralize(len(periods), 'node')}, which cost {_total_cost(periods)} since:"]
     for period in periods:
         removal = period.what
         assert isinstance(removal, DryRunRemoval)

@@ -59,7 +59,7 @@ def format_headroom_lines(baseline: ReplayResult, proposals: Sequence[HeadroomPr
     yield format_replay_heading(baseline)
     if not baseline.arrivals:
         yield (
-            f"  No new pod came after the first {format_duration(WARM_UP.total_seconds())}, so no headroom is proposed."
+            f"  No pod arrived after the first {format_duration(WARM_UP.total_seconds())}, so no headroom is proposed."
         )
         return
 
@@ -74,7 +74,7 @@ def format_headroom_lines(baseline: ReplayResult, proposals: Sequence[HeadroomPr
         yield f"  {pods} got no node at all, which headroom does not change; see `joinery pending`."
 
     if not proposals:
-        yield "No pool's pods often wait for a boot, so no headroom is proposed."
+        yield "No NodePool's pods often wait for a new node, so no headroom is proposed."
         return
     for proposal in proposals:
         yield ""
@@ -84,7 +84,7 @@ def format_headroom_lines(baseline: ReplayResult, proposals: Sequence[HeadroomPr
 
     covers_about_a_week = baseline.ended - baseline.began >= 6 * DAY
     if not covers_about_a_week:
-        yield "\nThe prices assume that the whole month is like this time. A week (--since 168h) gives a better answer."
+        yield "\nThe costs assume that the whole month is like this period. A week (--since 168h) is more accurate."
 
 
 def _trial_table(baseline: ReplayResult, proposal: HeadroomProposal) -> Iterator[str]:
@@ -93,8 +93,8 @@ def _trial_table(baseline: ReplayResult, proposal: HeadroomProposal) -> Iterator
     subject = "More headroom" if proposal.pool.headroom else "Headroom"
     yield f"{subject} in NodePool {proposal.pool.name}{window}:"
 
-    rows = [("ROOM FOR", "PODS THAT WAIT", "WAITING IN ALL", "A MONTH", "BILL")]
-    rows.append(("as it is", *_wait_cells(baseline), "", ""))
+    rows = [("HEADROOM", "PODS THAT WAIT", "TOTAL WAIT", "PER MONTH", "BILL")]
+    rows.append(("current", *_wait_cells(baseline), "", ""))
     for trial in proposal.trials:
         extra_cost = f"+{_monthly_cost(trial)}"
         rows.append(
@@ -125,8 +125,8 @@ def _advice_lines(proposal: HeadroomProposal) -> Iterator[str]:
 
     price = f"for about {_monthly_cost(best)} a month" if best.monthly_nano_usd > 0 else "at no extra cost"
     size = _size_text(best.headroom)
-    yield f"Room for {size} would have avoided {percent(best.avoided_share)} of this pool's waiting, {price}."
-    yield f"To keep it, put this into NodePool {proposal.pool.name}:\n"
+    yield f"Headroom for {size} would have cut this NodePool's wait time by {percent(best.avoided_share)}, {price}."
+    yield f"To reserve it, add this to NodePool {proposal.pool.name}:\n"
     yield f"metadata:\n  annotations:\n    {names.HEADROOM}: |"
     for line in format_headroom_annotation(proposal.pool, best.headroom).splitlines():
         yield f"      {line}"

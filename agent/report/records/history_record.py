@@ -148,7 +148,7 @@ class HistoryRecorder:
 
         The costs of lines that are dated well after ``now`` are skipped.
         """
-        self._file = JsonlFile[HistoryLine](path, "what the fleet has cost", max_bytes)
+        self._file = JsonlFile[HistoryLine](path, "the cost history", max_bytes)
         self._unwritten: deque[HistoryLine] = deque(maxlen=_MAX_UNWRITTEN_ENTRIES)
         self.wait_counter = WaitCounter()
         """The pods' waits for a node that are not in any entry yet."""
@@ -577,4 +577,4 @@ def _launch_reason(
         return f"replaces {', '.join(replaced_nodes)}"
     if pods := pods_launched_for(claim):
         return f"for {describe_pods(pods, placeholders, 'pod')}"
-    return "its NodePool always keeps this many nodes"
+    return "its NodePool has a fixed number of replicas"

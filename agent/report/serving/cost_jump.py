@@ -82,7 +82,7 @@ def detect_cost_jump(
     title = f"the cluster costs {usd(current_cost)}/h, up from {usd(earlier.per_hour)}/h {when}"
     if cause:
         title += f": {_describe_nodes_of(cause, new_node_prices)}"
-    message = f"{title}; to see what was bought: `joinery history`; to stop buying: `joinery pause`"
+    message = f"{title}; to see what was launched: `joinery history`; to stop launches: `joinery pause`"
     _, name_without_kind = split_cause(cause)
     yield Problem("Workload", name_without_kind, "CostJump", message, title=title, topic="cost")
 
@@ -206,4 +206,4 @@ def _describe_nodes_of(cause: Cause, new_node_prices: Iterable[Mapping[Cause, fl
     for prices_of_node in new_node_prices:
         if price := grouped_by_namespace(prices_of_node, named={cause}).get(cause):
             prices.append(price)
-    return f"{usd(sum(prices))}/h on {pluralize(len(prices), 'node')} bought for {cause_name(cause)}"
+    return f"{usd(sum(prices))}/h on {pluralize(len(prices), 'node')} launched for {cause_name(cause)}"

@@ -35,11 +35,11 @@ async function refresh() {
     answer = await fetch(location.pathname, { signal: AbortSignal.timeout(TIMEOUT_MS) });
     text = await answer.text();
   } catch {
-    return markOld("The daemon does not answer, or the tunnel to it is down.");
+    return markOld("The daemon does not respond, or the tunnel to it is down.");
   }
   const page = new DOMParser().parseFromString(text, "text/html");
   const said = page.getElementById("headline");
-  if (!answer.ok || !said) return markOld(said?.textContent ?? `The answer was ${answer.status}: ${text.slice(0, 100)}`);
+  if (!answer.ok || !said) return markOld(said?.textContent ?? `The response was ${answer.status}: ${text.slice(0, 100)}`);
   if (frameOf(page) !== frameOf(document)) return location.reload(); // Joinery has been upgraded
   patchChildren(document.body, page.body);
   document.title = page.title;

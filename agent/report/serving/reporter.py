@@ -265,7 +265,7 @@ class Reporter:
         )
 
     def no_leader_message(self) -> str:
-        """Return a message such as "no daemon has led since 12:00 UTC" if the cluster has no leader.
+        """Return a message such as "no daemon has been the leader since 12:00 UTC" if there is no leader.
 
         Returns "" if some daemon is the leader, or if the Lease has not been read yet.
         """

@@ -250,7 +250,7 @@ def _remarks_on_reserved_capacity(cluster: ClusterState, plan: Plan) -> dict[str
         targets_and_pods += [(claim.node_name, pod_key) for pod_key in pods_launched_for(claim)]
     targets_and_pods += [(placement.node, placement.pod) for placement in plan.placements]
     return {
-        target: f"it keeps room for pod {pod_key} of node {source_node_by_pod[pod_key]}"
+        target: f"it has capacity reserved for pod {pod_key} of node {source_node_by_pod[pod_key]}"
         for target, pod_key in targets_and_pods
         if target is not None and target not in disrupted_nodes and pod_key in source_node_by_pod
     }
@@ -318,10 +318,10 @@ def _claim_reason(cluster: ClusterState, claim: NodeClaim, phase: str, removal_r
         is_test_over = claim.is_test_node and disruption.reason.code == DELETED
         reason = "its test has ended" if is_test_over else disruption.reason.message
     if phase == "Launching" and (error := cluster.launch_error(claim.name)):
-        reason = f"EC2 has refused to launch it: {error}"
+        reason = f"EC2 has rejected its launch: {error}"
     if phase == "Replacing":
         replacements = " and ".join(replacement_names_of(claim))
-        reason = f"goes once {replacements} can take its pods: {reason}"
+        reason = f"is removed once {replacements} can run its pods: {reason}"
 
     if claim.is_test_node:
         # A test node gets no remark. What blocks its removal is Joinery's own annotation, which no user has to remove.

@@ -38,7 +38,7 @@ _OTHER_MISMATCH: Final = ""
 """Stands for a reason that is no mismatch, or whose mismatch has no phrase of its own."""
 _MISMATCH_PHRASES: Final = {
     _OTHER_MISMATCH: ("cannot launch a node for it now", "cannot launch a node for it now"),
-    "types": ("has no type that suits it", "have no type that suits it"),
+    "types": ("has no suitable instance type", "have no suitable instance type"),
     "static": ("is static", "are static"),
     "taints": ("has a taint that it does not tolerate", "have taints that it does not tolerate"),
     "labels": ("lacks the labels that it selects", "lack the labels that it selects"),
@@ -159,7 +159,7 @@ def _pod_state(decisions: _Decisions, pod: Pod) -> _PodState:
     if not is_pending(pod):
         return _PodState("Waiting", "it is being scheduled, or has a scheduling gate")
     if pod.key in decisions.preempting_pods:
-        return _PodState("Placed", f"the scheduler is making room for it on node {pod.nominated_node} by preemption")
+        return _PodState("Placed", f"the scheduler is preempting pods on node {pod.nominated_node} for it")
     return _PodState("Waiting", _why_undecided(decisions))
 
 
@@ -167,7 +167,7 @@ def _state_on_existing_node(decisions: _Decisions, pod: Pod, node_name: str) -> 
     if objection := decisions.scheduler_objections.get(pod.key):
         message = f'fits on node {node_name}, but is not bound yet; the scheduler last said "{objection}"'
     else:
-        message = f"fits on node {node_name}; the scheduler will put it there"
+        message = f"fits on node {node_name}; the scheduler will bind it"
     return _PodState("Placed", message)
 
 
@@ -176,7 +176,7 @@ def _state_on_new_node(decisions: _Decisions, placement: Placement) -> _PodState
     if placement.launch is not None:
         return _PodState("Launching", f"gets a new node: {decisions.launch_descriptions[placement.launch]}")
     if error := decisions.cluster.launch_error(placement.claim):
-        return _PodState("Waiting", f"fits on {placement.claim}, which EC2 has refused to launch: {error}")
+        return _PodState("Waiting", f"fits on {placement.claim}, whose launch EC2 has rejected: {error}")
     phase = decisions.phase_by_claim.get(placement.claim or "", "launching")
     return _PodState("Placed", f"fits on {placement.claim}, which is {phase}")
 
@@ -184,9 +184,9 @@ def _state_on_new_node(decisions: _Decisions, placement: Placement) -> _PodState
 def _state_without_leader(decisions: _Decisions, placement: Placement) -> _PodState:
     """Return the state of a pod that would get a new node if a daemon were carrying out the plan."""
     if placement.launch is not None:
-        outlook = f"one would launch a node for it: {decisions.launch_descriptions[placement.launch]}"
+        outlook = f"a leader would launch a node for it: {decisions.launch_descriptions[placement.launch]}"
     else:
-        outlook = f"one would let {placement.claim} join, on which it fits"
+        outlook = f"it fits on {placement.claim}, which needs a leader to join"
     return _PodState("Waiting", f"{decisions.no_leader_message}; {outlook}")
 
 
@@ -207,7 +207,7 @@ def _drains_before_launch(cluster: ClusterState) -> list[_DrainBeforeLaunch]:
         if claim is None or claim.pool is None or disruption.drain_started_at is None:
             continue
         if limit := why_replacement_needs_slot(claim, cluster.pool_of(claim)):
-            message = f"{limit}, so node {node.name} has to end before its replacement is launched"
+            message = f"{limit}, so node {node.name} must be terminated before its replacement is launched"
             drains.append(_DrainBeforeLaunch(claim.pool, disruption.drain_started_at, message))
     return drains
 
@@ -231,15 +231,15 @@ def _why_undecided(decisions: _Decisions) -> str:
     """Return a message on why the plan has no decision for a pending pod."""
     snapshot = decisions.cluster.snapshot
     if decisions.no_leader_message:
-        return f"{decisions.no_leader_message}, so nothing is bought for it"
+        return f"{decisions.no_leader_message}, so no node is launched for it"
     if snapshot.configmap.paused:
         return "Joinery is paused; to continue: `joinery resume`"
     if snapshot.instances is None:
         has_queried_ec2 = snapshot.instances_listed_at is not None
         if has_queried_ec2:
-            return "nothing is bought while EC2 cannot be queried"
-        return "it waits for EC2's first answer"
-    return "it is waiting a few seconds for other pods, so that nodes are bought for all of them together"
+            return "no node is launched while EC2 cannot be queried"
+        return "Joinery is waiting for EC2's first response"
+    return "Joinery is waiting a few seconds for more pods, to launch nodes for all of them together"
 
 
 def describe_scheduling_failure(failure: SchedulingFailure) -> str:
@@ -265,7 +265,7 @@ def describe_scheduling_failure(failure: SchedulingFailure) -> str:
     other_pools = []
     for mismatch, pool_count in pool_count_by_mismatch.items():
         singular, plural = _MISMATCH_PHRASES[mismatch]
-        other_pools.append(f"{pluralize(pool_count, 'other pool')} {plural if pool_count > 1 else singular}")
+        other_pools.append(f"{pluralize(pool_count, 'other NodePool')} {plural if pool_count > 1 else singular}")
     parts = (_with_pool_names(closest_message, closest_pools), ", ".join(other_pools))
     return "; ".join(part for part in parts if part)
 

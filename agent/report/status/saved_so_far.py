@@ -17,18 +17,18 @@ def describe_savings_so_far(fleet: StatusDocument) -> Iterator[str]:
         return
 
     average_saving = _dollars_per_month(saved.per_hour)
-    baseline = f"the fixed ones of {saved.fixed_at:%Y-%m-%d}"
+    baseline = f"the fixed nodes of {saved.fixed_at:%Y-%m-%d}"
     period = f"on average over {format_short_duration(saved.seconds)}"
     if average_saving > 0:
-        text = f"Saved so far: ${average_saving:,} a month on machines, {period}, against {baseline}."
+        text = f"Saved so far: ${average_saving:,} a month on instances, {period}, compared with {baseline}."
     else:
-        text = f"Saved so far: nothing. The machines have cost {_comparison(average_saving)} {baseline}, {period}."
+        text = f"Saved so far: nothing. The instances have cost {_comparison(average_saving)} {baseline}, {period}."
 
     # The current saving is added because the average takes weeks to show that an instance has been terminated.
     current_saving = _dollars_per_month(saved.fixed_per_hour - fleet.money.per_hour)
     are_costs_comparable = saved.fixed_unpriced_nodes == fleet.money.unpriced_nodes and not fleet.money.estimated_nodes
     if current_saving != average_saving and are_costs_comparable:
-        text += f" At this moment they cost {_comparison(current_saving)} those."
+        text += f" They now cost {_comparison(current_saving)} those."
     yield text
 
 

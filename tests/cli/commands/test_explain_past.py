@@ -42,7 +42,7 @@ LINES = [
     ),
 ]
 EVICTION = "  11-25 12:10:00  pod shop/cart-a evicted from node ip-1 (Interrupted): EC2 takes it"
-SHORTAGE = "  11-25 12:10:30  Deployment shop/cart was short for 30s, with 1 of 2 pods ready at the worst"
+SHORTAGE = "  11-25 12:10:30  Deployment shop/cart had reduced availability for 30s (minimum: 1 of 2 pods ready)"
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def test_deleted_pod_shows_its_wait_eviction_and_replica_shortage(explain):
     assert explain("pod/shop/cart-a").splitlines() == [
         "pod shop/cart-a is gone.",
         "",
-        "From the daemon's record, since 2026-11-25 12:00 UTC:",
+        "History recorded by the daemon since 2026-11-25 12:00 UTC:",
         "  11-25 12:00:00  pod shop/cart-a waited 48s for a node",
         EVICTION,
         SHORTAGE,
@@ -78,7 +78,7 @@ def test_deleted_pod_shows_its_wait_eviction_and_replica_shortage(explain):
 
 def test_replacement_pod_shows_preceding_eviction_and_other_replica_does_not(explain):
     assert f"{EVICTION}\n  11-25 12:10:01  pod shop/cart-b was created\n{SHORTAGE}" in explain("pod/shop/cart-b")
-    assert "Nothing is recorded of it since 2026-11-25 12:00 UTC." in explain("pod/shop/cart-c")
+    assert "The daemon has recorded nothing about it since 2026-11-25 12:00 UTC." in explain("pod/shop/cart-c")
 
 
 def test_workload_shows_current_state_and_history(explain):
@@ -106,7 +106,7 @@ def test_history_is_shown_even_if_current_state_cannot_be_read(explain, tmp_path
 
 @pytest.mark.parametrize("record", RELEASED, ids=lambda path: path.parent.name)
 def test_record_of_earlier_release_is_read_and_missing_history_is_reported_as_unknown(explain, record):
-    assert "is not known, because an earlier release wrote the record" in explain("pod/shop/cart-c", record=record)
+    assert "are unknown, because an earlier release wrote the record" in explain("pod/shop/cart-c", record=record)
 
 
 def record_of(tmp_path, *entries):

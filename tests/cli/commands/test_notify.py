@@ -67,13 +67,13 @@ def test_expired_lease_is_notified_once_and_resolved_when_another_daemon_leads(
     for _ in range(2):
         assert run(settings, "notify").exit_code == 0
     [down] = chat.lines
-    assert down.startswith("no daemon has led since ")
+    assert down.startswith("no daemon has been the leader since ")
     assert down.endswith("\n  `systemctl start joinery`")
     renew(server, 0)
     run(settings, "notify")
     later(settings, 5)
     run(settings, "notify")
-    assert [line.startswith("Over after ") for line in chat.lines] == [False, True]
+    assert [line.startswith("Resolved after ") for line in chat.lines] == [False, True]
 
 
 def test_notification_is_sent_after_api_server_denies_two_requests(
@@ -85,7 +85,7 @@ def test_notification_is_sent_after_api_server_denies_two_requests(
     assert chat.lines == []
     later(settings, 5)
     run(settings, "notify")
-    assert ["cannot tell whether a daemon leads" in line for line in chat.lines] == [True]
+    assert ["cannot tell whether there is a leader" in line for line in chat.lines] == [True]
 
 
 @pytest.mark.parametrize(("more", "why"), [("", "Signal KILL."), ("maxNodes: [\n", " is not valid.")])
@@ -112,4 +112,4 @@ def test_check_sends_a_test_message_and_a_heartbeat_and_keeps_the_urls_secret(se
     chat.status = 404
     done = run(settings, "check", "--send-test", "-o", "json")
     assert [finding["level"] for finding in json.loads(done.stdout)["findings"]] == ["fail", "ok"]
-    assert (done.exit_code, "it answered 404" in done.output, "secret" in done.output) == (1, True, False)
+    assert (done.exit_code, "it responded with HTTP 404" in done.output, "secret" in done.output) == (1, True, False)

@@ -60,7 +60,7 @@ def test_replay_compares_history_with_and_without_pool_edit(record: str, tmp_pat
 def test_edits_without_cost_effect_are_not_reported_as_cheaper(record: str, tmp_path: Path) -> None:
     same = written(tmp_path, "same.json", pool())
     done = CliRunner().invoke(report, ["--record", record, "-f", same, "--with", same])
-    assert done.stdout.splitlines()[-1] == "The edits do not change what it costs."
+    assert done.stdout.splitlines()[-1] == "The edits do not change the cost."
 
 
 def test_publish_saves_replay_summary_for_status_page(record: str, tmp_path: Path) -> None:
@@ -103,9 +103,9 @@ def test_busy_record_is_replayed_only_for_last_whole_days_unless_since_is_given(
 
     quick, whole = (CliRunner().invoke(report, [*given, *more]) for more in ((), ("--since", NOW.isoformat())))
 
-    assert quick.stdout.startswith("The pods of 2.0 days, from ")
+    assert quick.stdout.startswith("Replay of 2.0 days of pods, from ")
     assert f"the record begins on {NOW:%Y-%m-%d}; an earlier --since" in quick.stderr
-    assert whole.stdout.startswith("The pods of 4.0 days, from ")
+    assert whole.stdout.startswith("Replay of 4.0 days of pods, from ")
     assert "--since" not in whole.stderr
 
 

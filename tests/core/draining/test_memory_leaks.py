@@ -43,9 +43,7 @@ def test_the_message_names_the_cost_of_the_leaks_node_and_advises_a_limit_but_no
     (trouble,) = told(cluster)
     hourly = price_of(ClusterState.of(cluster), cluster.claims[1]) / 1e9
     assert trouble.title.endswith(f"probably from a leak in {WEB}")
-    assert (
-        f"by now it costs ${hourly:.3f} an hour, or ${hourly * 730:.0f} a month, for 1 bought node" in trouble.message
-    )
+    assert f"it now costs ${hourly:.3f} an hour, or ${hourly * 730:.0f} a month, for 1 launched node" in trouble.message
     assert trouble.wasted_per_hour == hourly > 0
     assert "set a memory limit" in trouble.message
     assert "request to" not in trouble.message
@@ -54,7 +52,7 @@ def test_the_message_names_the_cost_of_the_leaks_node_and_advises_a_limit_but_no
 def test_unknown_price_is_not_reported_as_zero():
     cluster = leaking()
     (trouble,) = (one for one in told(replace(cluster, instance_types={})) if WEB in one.title)
-    assert "at a price that is not known" in trouble.message
+    assert "at an unknown price" in trouble.message
 
 
 def test_small_evicted_pod_is_not_reported_as_a_leak_although_it_has_grown():

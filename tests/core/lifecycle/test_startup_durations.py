@@ -207,7 +207,7 @@ def test_status_shows_the_median_of_the_nodes_that_have_become_ready() -> None:
 
 def test_headline_does_not_capitalize_the_name_of_a_slow_node() -> None:
     slow = started(4, ends=first(2))
-    assert format_status(drawn(cluster(slow))[2], Screen()).startswith(f"{slow[1].name} takes long")
+    assert format_status(drawn(cluster(slow))[2], Screen()).startswith(f"{slow[1].name} is slow to join")
 
 
 def test_median_does_not_mix_merged_steps_of_old_nodes_with_the_steps_of_new_ones() -> None:

@@ -327,4 +327,4 @@ def test_other_pod_is_blamed_if_the_oom_killed_pod_was_within_its_request():
 
 def test_message_says_so_if_the_memory_use_was_never_measured():
     (message,) = troubles(world(own(1, killed())))
-    assert "nothing has measured what StatefulSet default/db used" in message
+    assert "the usage of StatefulSet default/db was not measured" in message

@@ -59,7 +59,7 @@ def test_ids_that_match_nothing_are_named_while_the_class_launches_with_the_othe
             cluster.change_class(terms)
             classes = cluster.classes()
 
-            titles = [f"EC2NodeClass default names {named}, which EC2 does not find"] * bool(named)
+            titles = [f"EC2NodeClass default names {named}, which EC2 cannot find"] * bool(named)
             assert [trouble.title for trouble in classes.problems()] == titles
             assert [finding.message.partition(";")[0] for finding in problems(cluster, "nodeclass")] == titles
             assert classes.models()[0].ready

@@ -72,7 +72,7 @@ def deploy_beside_bought_node(cluster: Cluster):
     """Here the taint stays, and gathers the replicas."""
     cluster.run(f"kubectl cordon {OTHER_WORKER}")
     cluster.apply(workload("api", 1, nginx(), nodeSelector={names.NODEPOOL: "workers"}))
-    cluster.wait("a bought node", lambda: cluster.nodes_of("api"))
+    cluster.wait("a launched node", lambda: cluster.nodes_of("api"))
     cluster.wait_for_pods()
     assert tainted(cluster) == {FULL_WORKER}
     assert deploy(cluster) == len(SITES) * [cluster.bought()]

@@ -149,4 +149,4 @@ def test_the_scrape_of_kube_prometheus_stack_finds_the_control_plane_nodes_only(
 
 def test_new_dashboard_shows_data_in_its_main_panels(prometheus: str) -> None:
     shown = [title for title, expression in PANELS.items() if ask(prometheus, expression)]
-    assert {"Cost per hour A", "Idle A", "Nodes A", "Cost by pool A", "Requested of allocatable A"} <= set(shown)
+    assert {"Cost per hour A", "Idle A", "Nodes A", "Cost by NodePool A", "Requested of allocatable A"} <= set(shown)

@@ -383,7 +383,7 @@ def test_drained_worker_is_reported_and_excluded_from_new_savings():
     assert not any("old" in step.removal.nodes for step in steps(report).values())
     assert report.advice.first.saving == MEDIUM
     lines = screen_of(report)
-    assert any(line.startswith("1 emptied machine still runs, for $38 a month.") for line in lines)
+    assert any(line.startswith("1 drained instance still runs, costing $38 a month.") for line in lines)
     assert [line for line in lines if "joinery " in line] == ["  joinery replace old"]
     assert "You would then have 1 worker." in screen_of(report, is_verbose=True)
 

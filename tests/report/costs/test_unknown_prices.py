@@ -95,7 +95,7 @@ def test_missing_permissions_of_a_new_installation_are_a_next_step_not_an_alert(
     fleet = without_rights(snapshot(pools=(), classes=(), instance_types={}))
     assert (problems_needing_attention(fleet), status_and_headline(fleet)) == (
         (),
-        (True, "The daemon has no rights in AWS yet"),
+        (True, "The daemon has no AWS permissions yet"),
     )
     for text in (status_text.format_status(fleet, status_text.Screen()), draw(fleet).words):
         assert text.count("not allowed") == 1

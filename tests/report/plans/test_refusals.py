@@ -22,7 +22,7 @@ def test_the_pool_that_the_pod_tolerates_comes_first_and_json_has_all():
     found = refused(pod(cpu="900"), *TAINTED, pool("workers"))
     cause, _, rest = found.message.rpartition("; ")
     assert cause.startswith("NodePool workers: ")
-    assert rest == "3 other pools have taints that it does not tolerate"
+    assert rest == "3 other NodePools have taints that it does not tolerate"
     assert [one.node_pool for one in found.reasons] == ["workers", *DOMAINS]
     assert "domain=auth:NoSchedule" in found.reasons[1].message
 
@@ -31,7 +31,7 @@ def test_pod_that_selects_a_nodepool_is_shown_the_taint_that_it_does_not_tolerat
     found = refused(pod(node_selector={"domain": "chat"}), *TAINTED, pool("workers"))
     assert found.message == (
         "NodePool chat has the taint domain=chat:NoSchedule, which the pod does not tolerate; "
-        "1 other pool lacks the labels that it selects, 2 other pools have taints that it does not tolerate"
+        "1 other NodePool lacks the labels that it selects, 2 other NodePools have taints that it does not tolerate"
     )
 
 

@@ -54,7 +54,7 @@ def test_spot_shortage_with_on_demand_fallback_is_a_note_not_a_problem() -> None
 
 
 @pytest.mark.parametrize(
-    ("minutes", "said"), [(2, "All is well"), (6, "workers-3 takes long to join")], ids=["usual", "long"]
+    ("minutes", "said"), [(2, "All is well"), (6, "workers-3 is slow to join")], ids=["usual", "long"]
 )
 def test_a_node_that_has_been_joining_for_longer_than_nodes_take_is_named(minutes: float, said: str) -> None:
     instance = machine(3, claim="workers-3")
@@ -63,7 +63,7 @@ def test_a_node_that_has_been_joining_for_longer_than_nodes_take_is_named(minute
     assert headline(seen) == said
     if minutes > 5:
         assert (
-            drawn(seen)[2].trouble[0].message.endswith("joining for 6m; to see how far it is: `joinery logs workers-3`")
+            drawn(seen)[2].trouble[0].message.endswith("joining for 6m; to see its progress: `joinery logs workers-3`")
         )
 
 
@@ -71,14 +71,14 @@ def test_launch_rejected_by_ec2_is_reported_with_ec2s_message() -> None:
     wanted = claim("workers-4", meta=meta("workers-4", labels=LABELS, created_at=NOW - 2 * MINUTE))
     answer = LastLaunchError(1, "UnauthorizedOperation", "not allowed: ec2:RunInstances", False, NOW, NOW + MINUTE)
     seen = snapshot(claims=(wanted,), in_process_state=InProcessState(answers={ClaimUid(wanted.uid): answer}))
-    assert headline(seen) == "EC2 refuses to launch nodes"
-    assert "refused to launch workers-4 for 2m: not allowed: ec2:RunInstances" in drawn(seen)[2].trouble[0].message
+    assert headline(seen) == "EC2 rejects node launches"
+    assert "rejected workers-4's launch for 2m: not allowed: ec2:RunInstances" in drawn(seen)[2].trouble[0].message
 
 
 def test_not_ready_nodeclass_is_reported_for_its_nodepool_and_not_again_for_its_pods() -> None:
     why = Condition("Ready", "False", "NodeClassNotReady", "EC2NodeClass default: no subnet has the tag", NOW)
     broken = msgspec.structs.replace(pool(), conditions=(why,))
-    assert headline(snapshot(pools=(broken,), pods=(pod(),))) == "NodePool workers launches nothing"
+    assert headline(snapshot(pools=(broken,), pods=(pod(),))) == "NodePool workers cannot launch nodes"
 
 
 def test_several_problems_are_listed_worst_first_and_once_per_kind() -> None:
@@ -92,19 +92,20 @@ def test_several_problems_are_listed_worst_first_and_once_per_kind() -> None:
         settings=DecisionSettings(max_price_nano_usd=1),
     )
     assert headline(seen) == (
-        "Nodes of NodePool workers do not join; workers-3 takes long to join; maxPricePerHour is reached"
+        "Nodes of NodePool workers fail to join; workers-3 is slow to join; maxPricePerHour is reached"
     )
     fleet = drawn(seen)[2]
-    late = sort_by_severity((*fleet.trouble, no_leader_problem("no daemon has led since 11:57 UTC")))
+    late = sort_by_severity((*fleet.trouble, no_leader_problem("no daemon has been the leader since 11:57 UTC")))
     assert status_and_headline(StatusDocument(NOW, trouble=late))[1] == (
-        "No daemon has led since 11:57 UTC; nodes of NodePool workers do not join; 2 more things need attention"
+        "No daemon has been the leader since 11:57 UTC; nodes of NodePool workers fail to join; "
+        "2 more problems need attention"
     )
 
 
 def test_nodes_that_fail_to_serve_a_pod_are_reported_from_the_second_attempt() -> None:
     gone = Reason("InstanceGone", "instance i-1 was terminated (Client.InternalError)")
     once = Backoff(1, NOW, NOW + MINUTE, gone, PodKey("default/web"), pool=PoolName("workers"))
-    for tries, said in ((1, "All is well"), (2, "New nodes for pod default/web do not serve it")):
+    for tries, said in ((1, "All is well"), (2, "New nodes fail to run pod default/web")):
         plan = Plan(NOW, stored=StoredState(backoffs={"default/web": msgspec.structs.replace(once, tries=tries)}))
         fleet = build_status_document(snapshot(pods=(pod("web"),)), plan, PriceTable("", "", "", exact=True))
         assert status_and_headline(msgspec.structs.replace(fleet, daemon=DaemonStatus("1")))[1] == said
@@ -117,7 +118,7 @@ def test_nodes_that_fail_to_serve_a_pod_are_reported_from_the_second_attempt() -
 def test_a_failed_join_is_in_the_headline_also_when_no_pod_is_pending() -> None:
     failed = failed_instance()
     seen = snapshot(claims=(failed_claim(failed),), instances=(failed,))
-    assert headline(seen) == "Nodes of NodePool workers do not join"
+    assert headline(seen) == "Nodes of NodePool workers fail to join"
 
 
 def test_a_node_that_never_became_ready_is_in_the_headline_also_when_no_pod_is_pending() -> None:
@@ -137,7 +138,7 @@ def test_a_warning_of_the_plan_needs_attention_whatever_its_code_and_other_notic
 def test_a_limit_is_spelt_as_in_the_settings_and_says_how_to_raise_it() -> None:
     seen = snapshot(pods=(pod(),), settings=DecisionSettings(max_price_nano_usd=1))
     assert headline(seen) == "maxPricePerHour is reached"
-    assert "to raise it: change maxPricePerHour in the settings" in drawn(seen)[2].trouble[0].message
+    assert "to raise the limit: change maxPricePerHour in the settings" in drawn(seen)[2].trouble[0].message
 
 
 def test_pods_with_the_same_reason_are_one_row_and_one_problem() -> None:
@@ -157,7 +158,7 @@ def test_pods_with_the_same_reason_are_one_row_and_one_problem() -> None:
 def test_quota_error_is_not_reported_as_insufficient_capacity() -> None:
     full = CapacityError("spot", NOW + 3 * MINUTE, "t3.large", "a", code="VcpuLimitExceeded")
     [trouble] = drawn(snapshot(in_process_state=InProcessState(capacity_errors=(full,))))[2].trouble
-    assert trouble.message.startswith("the account's quota has no room for spot t3.large a")
+    assert trouble.message.startswith("the account's quota is too low for spot t3.large a")
 
 
 def test_advice_is_not_a_problem() -> None:
@@ -170,15 +171,17 @@ def test_advice_is_not_a_problem() -> None:
 def test_token_overdue_for_rotation_is_reported() -> None:
     assert not [*find_token_expiry_problems(NOW + 61 * MINUTE, NOW), *find_token_expiry_problems(None, NOW)]
     [trouble] = find_token_expiry_problems(NOW + 20 * MINUTE, NOW)
-    assert "expires at 12:20 UTC, and nobody has renewed it; to see why: `joinery token rotate`" in trouble.message
+    assert "expires at 12:20 UTC, and has not been renewed; to see why: `joinery token rotate`" in trouble.message
 
 
 def test_a_lease_says_since_when_nobody_leads() -> None:
     led = LeaseSpec("cp-1_7", 15, NOW)
     assert describe_missing_leader(led, NOW + timedelta(seconds=14)) == ""
-    assert describe_missing_leader(led, NOW + 3 * MINUTE) == "no daemon has led since 12:00 UTC"
-    assert describe_missing_leader(LeaseSpec("", 1, NOW), NOW) == "no daemon has led since 12:00 UTC", "it was stopped"
-    assert describe_missing_leader(LeaseSpec(), NOW) == "no daemon has led this cluster yet"
+    assert describe_missing_leader(led, NOW + 3 * MINUTE) == "no daemon has been the leader since 12:00 UTC"
+    assert describe_missing_leader(LeaseSpec("", 1, NOW), NOW) == "no daemon has been the leader since 12:00 UTC", (
+        "it was stopped"
+    )
+    assert describe_missing_leader(LeaseSpec(), NOW) == "no daemon has been the leader yet"
 
 
 def test_drain_blocker_is_reported_once() -> None:
@@ -208,7 +211,7 @@ def test_ec2_is_not_reported_unreadable_before_the_first_poll() -> None:
 def test_without_a_pool_the_status_gives_the_next_step_and_alarms_nobody() -> None:
     fleet = drawn(snapshot(pools=()))[2]
 
-    assert status_and_headline(fleet) == (True, "There is no NodePool, so nothing is bought")
+    assert status_and_headline(fleet) == (True, "There is no NodePool, so no nodes are launched")
     assert "      joinery import node" in status_text.format_status(fleet, Screen(80)).splitlines()
 
 

@@ -44,35 +44,35 @@ def told(fleet):
 
 def test_status_and_page_show_cost_of_drained_workers_and_how_to_terminate_them():
     fleet = fleet_of(emptied("a", days=0), emptied("b", days=1.9))
-    assert told(fleet) == {"2 emptied machines still run, for $76 a month": False}
+    assert told(fleet) == {"2 drained instances still run, costing $76 a month": False}
     assert (fleet.money.emptied_nodes, fleet.money.emptied_per_hour) == (2, 0.104)
     for text in (
         status_text.format_status(fleet, status_text.Screen(80)),
         render_status_page(fleet, status_and_headline(fleet), (), {}, None),
     ):
-        assert [str(text).count(words) for words in ("for $76 a month", "joinery replace a b")] == [1, 1]
+        assert [str(text).count(words) for words in ("costing $76 a month", "joinery replace a b")] == [1, 1]
 
 
 def test_after_two_days_one_warning_names_all_drained_workers():
     fleet = fleet_of(emptied("a", days=2), emptied("b", days=1))
-    assert told(fleet) == {"2 emptied machines seem forgotten, for $76 a month": True}
+    assert told(fleet) == {"2 drained instances seem forgotten, costing $76 a month": True}
 
 
 def test_the_two_days_begin_when_a_slow_drain_ends():
     fleet = fleet_of(emptied(days=5, marks={names.DRAINED_AT: ago(1)}))
-    assert told(fleet) == {"1 emptied machine still runs, for $38 a month": False}
+    assert told(fleet) == {"1 drained instance still runs, costing $38 a month": False}
 
 
 def test_worker_retained_for_rollback_shows_its_price_and_others_still_warn():
     assert told(fleet_of(emptied("a", marks=KEPT), emptied("b"))) == {
-        "you keep 1 emptied machine as your way back, for $38 a month": False,
-        "1 emptied machine seems forgotten, for $38 a month": True,
+        "1 drained instance is retained for rollback, costing $38 a month": False,
+        "1 drained instance seems forgotten, costing $38 a month": True,
     }
 
 
 @pytest.mark.parametrize(
     ("kinds", "cost"),
-    [(["x9.new"], "at a price that is not known"), (["x9.new", "t3.medium"], "more than $38 a month")],
+    [(["x9.new"], "at an unknown price"), (["x9.new", "t3.medium"], "more than $38 a month")],
 )
 def test_a_price_that_is_not_known_does_not_count_as_zero(kinds, cost):
     [title] = told(fleet_of(*(emptied(kind, kind=kind) for kind in kinds)))
@@ -81,7 +81,7 @@ def test_a_price_that_is_not_known_does_not_count_as_zero(kinds, cost):
 
 def test_stopped_instance_is_not_reported_as_running():
     fleet = fleet_of(emptied(ready="Unknown"))
-    assert told(fleet) == {"1 emptied machine seems to be stopped or terminated": False}
+    assert told(fleet) == {"1 drained instance seems to be stopped or terminated": False}
     assert fleet.money.emptied_nodes == 0
     assert "kubectl delete node old" in status_text.format_status(fleet, status_text.Screen())
 
@@ -90,14 +90,14 @@ def test_terminated_instance_is_not_reported_as_running_although_its_node_is_sti
     node, machine = emptied(marks={names.DRAINED_INSTANCE: "i-1"}), FixedInstance("i-2", "t3.medium", ZONE_A)
 
     assert told(fleet_of(node, fixed_instances={"control-plane": machine})) == {
-        "1 emptied machine seems to be stopped or terminated": False
+        "1 drained instance seems to be stopped or terminated": False
     }
     assert fleet_of(node).money.emptied_nodes == 1, "if EC2 has not answered, the kubelet tells"
 
 
 def test_instance_running_without_its_kubelet_still_counts_as_a_cost():
     fleet = fleet_of(emptied(ready="Unknown"), fixed_instances={"old": FixedInstance("i-1", "t3.medium", ZONE_A)})
-    assert told(fleet) == {"1 emptied machine seems forgotten, for $38 a month": True}
+    assert told(fleet) == {"1 drained instance seems forgotten, costing $38 a month": True}
 
 
 def test_termination_is_not_suggested_for_a_node_that_is_still_draining():

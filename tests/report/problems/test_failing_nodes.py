@@ -19,5 +19,5 @@ def test_no_reboot_is_advised_for_an_instance_that_two_nodes_report(others_insta
 
     [trouble] = find_node_problems(ClusterState.of(seen), Plan(NOW))
 
-    assert "restart its machine" in trouble.message
+    assert "restart its instance" in trouble.message
     assert ("--instance-ids i-0abc" in trouble.message) == is_named

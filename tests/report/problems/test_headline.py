@@ -67,7 +67,7 @@ def test_interrupted_node_is_in_the_headline_only_while_its_pods_have_no_target_
     else:
         assert status_and_headline(fleet) == (
             False,
-            f"EC2 interrupts node {one.node.name}, and pod default/web has no other place",
+            f"EC2 is interrupting node {one.node.name}, and pod default/web has nowhere else to run",
         )
         assert "EC2 has no capacity" in problems_needing_attention(fleet)[0].message
 
@@ -78,7 +78,7 @@ REFUSED = CapacityError("", NOW + MINUTE, code="UnauthorizedOperation", pool="wo
 def test_ec2_rejection_is_a_problem_only_while_a_pod_is_pending() -> None:
     memory = InProcessState(capacity_errors=(REFUSED,))
     assert status_and_headline(status(world(in_process_state=memory, pods=(pod(),))))[1].startswith(
-        "EC2 refuses to launch nodes"
+        "EC2 rejects node launches"
     )
     assert status_and_headline(status(world(in_process_state=memory))) == (True, "All is well")
 
@@ -129,4 +129,4 @@ def test_the_short_wait_for_the_replacement_of_a_young_spot_node_is_not_in_the_h
         headlines.append(status_and_headline(fleet)[1])
         configmap = StateConfigMap(stored=plan.stored)
     assert headlines[0] == "All is well"
-    assert "pod default/web has no other place" in headlines[1]
+    assert "pod default/web has nowhere else to run" in headlines[1]

@@ -59,7 +59,7 @@ def words(history):
 
 def test_page_shows_the_savings_and_baseline_workers_before_and_after_a_restart(tmp_path):
     for history in (recorded(tmp_path / "h", MOVED), HistoryRecorder(tmp_path / "h")):
-        assert "$23.80 saved in that time, against keeping the 18 fixed machines of 2026-11-23 at $1.00" in words(
+        assert "$23.80 saved in that time, compared with keeping the 18 fixed nodes of 2026-11-23 at $1.00" in words(
             history
         )
         assert "an hour; without disks, CPU credits, Reserved Instances and Savings Plans" in words(history)
@@ -115,7 +115,7 @@ def test_a_record_of_0_7_0_gives_its_baseline(tmp_path):
     assert saved(HistoryRecorder(tmp_path / "h")) == pytest.approx(SAVED)
 
 
-AVERAGE = "Saved so far: $355 a month on machines, on average over 2d, against the fixed ones of 2026-11-23."
+AVERAGE = "Saved so far: $355 a month on instances, on average over 2d, compared with the fixed nodes of 2026-11-23."
 
 
 def test_the_average_is_there_a_minute_after_the_first_node_although_nothing_changes(tmp_path):
@@ -136,8 +136,8 @@ def test_the_average_begins_with_the_first_node_and_outlasts_a_restart(tmp_path)
 @pytest.mark.parametrize(
     ("now", "moment"),
     [
-        (AFTER, " At this moment they cost $365 a month less than those."),
-        (costs(5, 0.3, 2), " At this moment they cost $949 a month more than those."),
+        (AFTER, " They now cost $365 a month less than those."),
+        (costs(5, 0.3, 2), " They now cost $949 a month more than those."),
         (costs(5, 0.3, unpriced=2), ""),
     ],
 )
@@ -154,5 +154,5 @@ def test_a_higher_cost_is_no_saving(per_hour, words):
 
     [said] = describe_savings_so_far(fleet)
 
-    assert said.startswith(f"Saved so far: nothing. The machines have cost {words} the fixed ones of ")
+    assert said.startswith(f"Saved so far: nothing. The instances have cost {words} the fixed nodes of ")
     assert said.endswith("on average over 2h.")

@@ -87,7 +87,7 @@ def test_the_history_says_when_why_for_whom_and_for_how_much(tmp_path: Path) -> 
     assert lines[1].split() == [
         *("11-25", "11:50:00", "bought", "workers-1", "i-00000000000000001", "workers", "on-demand", "t3.large"),
         *("$0.104/h", "$0.104/h"),
-        *["its", "NodePool", "always", "keeps", "this", "many", "nodes"],
+        *["its", "NodePool", "has", "a", "fixed", "number", "of", "replicas"],
     ]
     assert lines[2].endswith("$0.104/h  $0.00/h   its NodeClaim was deleted; it cost $0.208 in 2h")
     assert lines[5] == "11-25 12:00:00  1h50m  nothing was recorded on this host"
@@ -175,16 +175,16 @@ def test_recorder_requests_an_update_only_on_changes_and_every_ten_minutes(tmp_p
 
 @pytest.mark.linux
 def test_full_disk_is_reported_once(capsys: pytest.CaptureFixture[str]) -> None:
-    record = JsonlFile[HistoryLine](Path("/dev/full"), "what the fleet has cost", 1000)
+    record = JsonlFile[HistoryLine](Path("/dev/full"), "the cost history", 1000)
     assert [record.append(said(n, 1)) for n in range(2)] == [False, False]
-    assert capsys.readouterr().out.count("what the fleet has cost cannot be recorded: /dev/full: no space left") == 1
+    assert capsys.readouterr().out.count("the cost history cannot be recorded: /dev/full: no space left") == 1
 
 
 def test_a_record_that_cannot_be_written_stops_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     history = HistoryRecorder(tmp_path / "missing" / "h")
     assert len(look(history, with_node(), 0)) == 1
     look(history, snapshot(), 1)
-    assert capsys.readouterr().out.count("what the fleet has cost cannot be recorded") == 1
+    assert capsys.readouterr().out.count("the cost history cannot be recorded") == 1
     assert len(history.changes()) == 2, "the page still has them"
 
 

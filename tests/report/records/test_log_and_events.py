@@ -104,7 +104,7 @@ def test_pending_pod_gets_an_event_naming_its_node_and_a_running_pod_does_not() 
     placements = (Placement(PodKey("default/web"), node="i-1"), Placement(PodKey("default/moves"), node="i-1"))
     seen = snapshot(pods=(pod(), pod("moves", node="i-2")))
     [event] = publish(CycleLogger(Events()), seen, Plan(now=NOW, placements=placements))  # type: ignore[arg-type]
-    assert (event["on"], event["message"]) == ("Pod/web", "node i-1 has room for it")
+    assert (event["on"], event["message"]) == ("Pod/web", "node i-1 has free capacity for it")
 
 
 def test_failed_scheduling_event_has_the_pod_uid_and_groups_nodepools_by_reason() -> None:
@@ -119,7 +119,7 @@ def test_reasons_that_differ_from_the_first_are_only_counted() -> None:
     reasons = (("a", Reason("MaxNodes", "x")), ("b", Reason("MaxNodes", "y")), ("c", Reason("MaxNodes", "z")))
     assert (
         describe_scheduling_failure(SchedulingFailure(PodKey("n/p"), reasons))
-        == "a: x; 2 other pools cannot launch a node for it now"
+        == "a: x; 2 other NodePools cannot launch a node for it now"
     )
 
 

@@ -54,7 +54,7 @@ def test_headline_names_the_workload_that_caused_expensive_launches_not_the_larg
     bought = (2, keys(train[:1])), (2, keys(train[1:])), (0.4, keys(scan))
     fleet = jumps(5.7, [entry(125, 9), entry(65, 1.3)], {}, *bought, pods=[*train, *scan, pod("huge", cpu="64")])
     rise = "The cluster costs $5.70/h, up from $1.30/h an hour ago"
-    assert status_and_headline(fleet) == (False, f"{rise}: $4.00/h on 2 nodes bought for Deployment default/train")
+    assert status_and_headline(fleet) == (False, f"{rise}: $4.00/h on 2 nodes launched for Deployment default/train")
     assert fleet.trouble[0].name == "default/train"
 
 
@@ -62,13 +62,13 @@ def test_a_workload_that_has_ended_is_still_named():
     scan = replicas("scan", 3)
     recorded = {"workers-2": {"Job ml/train": 1}}
     fleet = jumps(20, [entry(61, 1)], {}, (18, ["ml/train-x"]), (1, keys(scan)), pods=scan, recorded=recorded)
-    assert status_and_headline(fleet)[1].endswith(": $18.00/h on 1 node bought for Job ml/train")
+    assert status_and_headline(fleet)[1].endswith(": $18.00/h on 1 node launched for Job ml/train")
 
 
 def test_headroom_is_named_as_the_cause_of_a_jump():
     sale = CapacityBuffer(meta("sale", namespace="default"), pod(), replicas=1)
     fleet = jumps(20, [entry(61, 1)], {}, (19, ["default/capacity-buffer-sale-0"]), buffers=(sale,))
-    assert status_and_headline(fleet)[1].endswith("bought for the headroom of CapacityBuffer default/sale")
+    assert status_and_headline(fleet)[1].endswith("launched for the headroom of CapacityBuffer default/sale")
 
 
 def test_no_pod_is_blamed_for_an_instance_that_joinery_did_not_launch():
@@ -155,7 +155,7 @@ def test_a_workload_that_explains_a_small_part_of_the_rise_is_not_named():
 def test_many_small_pods_that_explain_the_rise_together_are_named_by_their_namespace():
     builds = [pod(meta=meta(f"build{number}", namespace="ci"), owner_kind="") for number in range(4)]
     fleet = jumps(9, [entry(61, 1)], {}, *((2, [build.key]) for build in builds), pods=builds[:2])
-    assert status_and_headline(fleet)[1].endswith(": $8.00/h on 4 nodes bought for various workloads in namespace ci")
+    assert status_and_headline(fleet)[1].endswith(": $8.00/h on 4 nodes launched for various workloads in namespace ci")
 
 
 def test_a_workload_whose_node_was_only_replaced_is_not_named():

@@ -34,8 +34,8 @@ def test_a_standby_says_that_nobody_leads_and_promises_nothing(tmp_path: Path) -
             reporting.poll_lease()
             found = reporting.published()
         assert found is not None
-        assert status_and_headline(found[2])[1] == "No daemon has led since 2026-01-02 17:57 UTC"
-        assert found[2].pending_pods[0].message.startswith("no daemon has led since ")
+        assert status_and_headline(found[2])[1] == "No daemon has been the leader since 2026-01-02 17:57 UTC"
+        assert found[2].pending_pods[0].message.startswith("no daemon has been the leader since ")
         assert found[2].daemon is not None
         assert found[2].daemon.leader == "", "it does not lead any more"
     finally:
@@ -121,7 +121,7 @@ def test_daemon_that_cannot_decide_retains_its_problems_and_alerts_only_about_th
             times.append(NOW + timedelta(minutes=minutes))
             reporting.post_problems()
     assert codes(reporting) == ["CannotDecide", "PodsRefused"]
-    assert ["cannot decide" in " ".join(chat.lines), "giant" in " ".join(chat.lines)] == [True, False]
+    assert ["cannot make decisions" in " ".join(chat.lines), "giant" in " ".join(chat.lines)] == [True, False]
 
 
 @pytest.mark.parametrize("waiting", ["", "the API server has not reported on pods for 60 s"])

@@ -29,8 +29,8 @@ def test_the_page_answers_the_questions_in_the_order_in_which_they_are_asked() -
     assert shown.open == []
     parts = [
         "Pod default/huge cannot get a node",
-        "Money",
-        "Node pools",
+        "Cost",
+        "NodePools",
         "1 pending pod",
         "4 nodes",
         "Plan of the last cycle",
@@ -108,10 +108,10 @@ def test_last_weeks_are_shown_as_a_chart_with_a_table() -> None:
     hours = with_cost_added({}, day - DAY, NOW, (PoolCost("workers", "spot", 4, 1, 0),))
     shown = draw(drawn()[2], hours, ReplaySummary("with spot.yaml", day, day + DAY, (DailyCost(day, 24, 9),), 38, 2))
     assert "$60.00 for all nodes in 2 days, at list price" in shown.words
-    assert "$9.00 instead of $24.00: 24 hours played again with spot.yaml; pods wait 38 s longer" in shown.words
+    assert "$9.00 instead of $24.00: 24 hours replayed with spot.yaml; pods wait 38 s longer" in shown.words
     assert "but 2 pods would have got no node" in shown.words
     assert "2026-11-24 4.0 $24.00 $0.00 $9.00" in shown.words
-    assert "drawn here once Joinery has seen two days" in draw(drawn()[2]).words
+    assert "appear here once Joinery has recorded two days" in draw(drawn()[2]).words
 
 
 def test_small_requests_are_exact_commands_are_code_and_a_change_names_its_node() -> None:
@@ -160,7 +160,7 @@ def test_terminating_node_counts_in_the_totals_while_it_has_pods() -> None:
     kept = drawn(world(pods=(*seen.pods, pod("redis", cpu="500m", node=seen.nodes[1].name))))[2]
     assert (drawn(seen)[2].resources["cpu"].requested, kept.resources["cpu"].requested) == (1, 1.5)
     assert kept.pools[0].resources["cpu"].requested == 1.5
-    assert "1 (1 coming) (1 leaving)" in draw(kept).words
+    assert "1 (1 starting) (1 being removed)" in draw(kept).words
 
 
 def test_monthly_rate_is_shown_directly_after_the_hourly_cost() -> None:

@@ -52,7 +52,7 @@ def test_a_node_that_waits_for_its_replacement_is_not_draining() -> None:
     )
     node = by_name(drawn(seen)[2])[old.claim.name]
     assert node.phase == "Replacing"
-    assert node.reason.startswith("goes once workers-7 can take its pods: its NodePool has changed")
+    assert node.reason.startswith("is removed once workers-7 can run its pods: its NodePool has changed")
 
 
 def test_launch_of_replacement_node_is_described_as_a_replacement() -> None:
@@ -165,7 +165,7 @@ def test_failed_join_needs_attention_and_has_a_command_but_capacity_error_is_han
     assert told["JoinFailed"].startswith(f"the last join of NodePool workers failed: instance {failed.id} did not join")
     assert f"to see why: `joinery logs {failed.id}`" in told["JoinFailed"]
     assert told["InsufficientCapacity"].startswith("EC2 has no capacity for spot t3.large a")
-    assert status_and_headline(fleet) == (False, "Nodes of NodePool workers do not join"), (
+    assert status_and_headline(fleet) == (False, "Nodes of NodePool workers fail to join"), (
         "of capacity the daemon sees to itself"
     )
     assert {t.code for t in fleet.trouble if not t.handled} == {"JoinFailed"}
@@ -176,7 +176,7 @@ def test_reached_limit_is_one_problem_for_all_waiting_pods() -> None:
     _, _, fleet = drawn(snapshot(pods=pods, settings=DecisionSettings(max_price_nano_usd=1)))
     [trouble] = fleet.trouble
     assert trouble.code == "MaxPricePerHour"
-    assert trouble.message.startswith("3 pods are waiting: ")
+    assert trouble.message.startswith("3 pods are pending: ")
 
 
 def test_instance_without_nodeclaim_is_listed_as_orphaned_with_its_cost() -> None:

@@ -21,8 +21,8 @@ def test_status_shows_problem_once_then_cost_then_usage_bars_then_node_rows() ->
     money = lines.index("") + 1
     assert lines[money - 2].strip() == "joinery explain pod/default/huge"
     assert lines[money] == "$0.294/h  $214.62/month  94% idle  spot saves $0.070/h"
-    assert lines[money + 1] == "$0.242/h of that is for nodes that Joinery bought"
-    assert lines[money + 2] == "list prices, for machines only"
+    assert lines[money + 1] == "$0.242/h of that is for nodes that Joinery launched"
+    assert lines[money + 2] == "list prices, for instances only"
     assert re.fullmatch(r"cpu requested +1 of 6 +17%  █{4}░{20}", lines[money + 3])
     assert next(line for line in lines if line.startswith("NAME")).split() == [
         "NAME",
@@ -43,7 +43,7 @@ def test_several_pending_pods_are_counted() -> None:
     text = status_text.format_status(
         msgspec.structs.replace(fleet, pending_pods=(*fleet.pending_pods, other)), TERMINAL
     )
-    assert "2 pending pods, 2 of them refused" in text
+    assert "2 pending pods, 2 of them unschedulable" in text
 
 
 def test_lines_fit_an_eighty_column_terminal() -> None:
@@ -92,7 +92,7 @@ def test_control_characters_in_cluster_text_are_replaced() -> None:
 def test_status_says_if_daemon_is_on_standby_in_dry_run_or_stalled() -> None:
     _, _, fleet = drawn()
     standby = msgspec.structs.replace(fleet, daemon=DaemonStatus("1", leading=False, leader="cp-2_17"))
-    assert "; this daemon is on standby, cp-2_17 is leading." in status_text.format_status(standby, Screen())
+    assert "; this daemon is on standby, cp-2_17 is the leader." in status_text.format_status(standby, Screen())
     observer = msgspec.structs.replace(fleet, daemon=DaemonStatus("1", dry_run=True))
     assert "only observing (--dry-run)" in status_text.format_status(observer, Screen())
     stuck = msgspec.structs.replace(fleet, daemon=DaemonStatus("1", cycle_age_seconds=90))
