@@ -90,7 +90,7 @@ def test_pods_that_need_no_node_say_why() -> None:
     )
     assert [state for state, _ in told] == ["Running", "Finished", *["NotPending"] * 4]
     for (_, sentence), word in zip(
-        told, ("on node fixed", "Succeeded", "scheduling gate", "DaemonSet", "deleted", "preemption"), strict=True
+        told, ("on node fixed", "Succeeded", "scheduling gate", "DaemonSet", "deleted", "preempting"), strict=True
     ):
         assert word in sentence
 
