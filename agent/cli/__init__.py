@@ -31,73 +31,79 @@ from agent import __version__
 USAGE_EXIT_CODE: Final = 64
 """EX_USAGE of sysexits.h. Click's default, 2, is what Joinery's commands return if there is something to do."""
 SECTIONS: Final = {
-    "What most people need": {
+    "Common commands": {
         "cost": (
             "cost",
-            "Show what the cluster costs, what it could safely save, and with --since who raised the bill.",
+            "Show cluster cost and safe savings, or with --since what increased the cost.",
         ),
-        "workloads": ("workloads", "List what consolidation and drift do to each workload, and the edits that help."),
-        "import": ("import_asg", "Write manifests for what runs today."),
-        "check": ("check", "Check the installation, or with -f the manifests or settings in files."),
-        "try": ("try_node", "Buy a NodePool's cheapest machine, see that it joins and runs a pod, and give it back."),
+        "workloads": ("workloads", "Show how consolidation and drift affect each workload, and recommend changes."),
+        "import": ("import_asg", "Generate manifests for what is currently running."),
+        "check": ("check", "Check the installation, or with -f validate manifest or settings files."),
+        "try": (
+            "try_node",
+            "Test a NodePool: launch its cheapest instance, verify that it joins and runs a pod, and terminate it.",
+        ),
         "replace": (
             "replace",
-            "Move the pods off nodes, and replace the machines or say how to give them back.",
+            "Drain nodes, then replace their instances or show how to terminate them.",
         ),
-        "status": ("status", "Show the cluster's cost, its use and its nodes, including those being launched."),
+        "status": ("status", "Show cluster cost, utilization and nodes, including nodes being launched."),
         "explain": (
             "explain",
-            "Explain why a pod waits or was moved, why a node stays or went, or what a NodePool buys.",
+            "Explain why a pod is pending or was evicted, why a node is kept or removed, or what a NodePool launches.",
         ),
         "plan": ("plan", "Show which nodes would be launched and disrupted now, and why."),
         "history": (
             "history",
-            "List the nodes that were bought and removed, when and why, and what the cluster cost from then on.",
+            "List node launches and removals, with the time, the reason and the resulting cluster cost.",
         ),
-        "pause": ("pause", "Stop launching and disrupting nodes until `joinery resume`."),
+        "pause": ("pause", "Stop launching and disrupting nodes until you run `joinery resume`."),
     },
-    "See what is running": {
-        "nodes": ("status", "List the nodes, including those being launched or removed."),
-        "pools": ("status", "List the NodePools with their cost, limits and disruption budgets."),
-        "pending": ("status", "List the pods that have no node, and why."),
+    "Inspect the cluster": {
+        "nodes": ("status", "List nodes, including those being launched or removed."),
+        "pools": ("status", "List NodePools with their cost, limits and disruption budgets."),
+        "pending": ("status", "List unscheduled pods and the reason for each."),
     },
-    "Look ahead": {
+    "Plan capacity and cost": {
         "report": (
             "report",
-            "Show how long pods waited for nodes and what headroom would cost, or what a dry run would have bought.",
+            "Show how long pods waited for nodes and what headroom would cost, or what a dry run would have launched.",
         ),
-        "types": ("types_and_catalog", "List instance types with what they offer to pods, prices and zones."),
-        "prices": ("prices", "List Reserved Instances and Savings Plans, and print NodePools that use them up first."),
-        "catalog": ("types_and_catalog", "Save instance types for `joinery plan --catalog FILE`."),
+        "types": ("types_and_catalog", "List instance types with their allocatable resources, prices and zones."),
+        "prices": ("prices", "List Reserved Instances and Savings Plans, and generate NodePools that use them first."),
+        "catalog": ("types_and_catalog", "Save instance types to a file for `joinery plan --catalog FILE`."),
     },
-    "Intervene": {
+    "Maintain and recover": {
         "resume": (
             "pause",
-            "End `joinery pause`, and every wait or refusal that follows from failed nodes or pods.",
+            "Undo `joinery pause`, and clear all back-offs and blocks caused by failed nodes or pods.",
         ),
-        "adopt": ("orphaned_instances", "Keep Joinery's instances that have lost their NodeClaims."),
-        "sweep": ("orphaned_instances", "List Joinery's instances that have lost their NodeClaims, or terminate them."),
-        "ami": ("ami", "Manage the images that nodes are launched from."),
-        "bake": ("bake", "Bake the images of the EC2NodeClasses named, or of all, now, and show the progress."),
+        "adopt": ("orphaned_instances", "Keep orphaned instances (launched by Joinery, but without a NodeClaim)."),
+        "sweep": (
+            "orphaned_instances",
+            "List or terminate orphaned instances (launched by Joinery, but without a NodeClaim).",
+        ),
+        "ami": ("ami", "Manage the AMIs that nodes are launched from."),
+        "bake": ("bake", "Bake images now for the specified EC2NodeClasses (default: all), and show progress."),
         "upgrade-nodes": (
             "upgrade_nodes",
-            "Replace nodes that joined before the control plane was upgraded, of the pools named or of all.",
+            "Replace nodes that joined before the control plane was upgraded, in the given NodePools (default: all).",
         ),
     },
-    "Join machines": {
-        "join": ("join", "Join an existing machine to the cluster."),
-        "logs": ("logs", "Show how far a machine got in joining the cluster, and the end of its log."),
-        "token": ("token", "Show, check and rotate the bootstrap token that new nodes join with."),
-        "userdata": ("userdata", "Show the userData that turns an instance into a node."),
+    "Join nodes": {
+        "join": ("join", "Join an existing instance to the cluster."),
+        "logs": ("logs", "Show an instance's progress in joining the cluster, and its last log lines."),
+        "token": ("token", "Show, check and rotate the bootstrap token that new nodes use to join."),
+        "userdata": ("userdata", "Show the userData that bootstraps an instance as a node."),
     },
     "Install and run": {
-        "install": ("install", "Install or upgrade Joinery on the control-plane nodes, or change its settings."),
+        "install": ("install", "Install or upgrade Joinery on the control plane nodes, or change its settings."),
         "run": ("run", "Run the autoscaler until SIGTERM or Ctrl-C."),
-        "uninstall": ("install", "Remove Joinery from the control-plane nodes and from the cluster."),
+        "uninstall": ("install", "Remove Joinery from the control plane nodes and from the cluster."),
     },
-    "Try it on this machine": {
-        "demo": ("sandbox", "Show nodes being launched for a queue and removed again, in about a minute."),
-        "sandbox": ("sandbox", "Run a whole cluster on this machine until Ctrl-C."),
+    "Try Joinery locally": {
+        "demo": ("sandbox", "Run a one-minute demo that launches nodes for a queue and removes them again."),
+        "sandbox": ("sandbox", "Run a simulated cluster locally until Ctrl-C."),
     },
 }
 """The commands of each section of `--help`, as ``name: (module in agent.cli.commands, summary)``.
@@ -263,7 +269,7 @@ def _open_devnull() -> TextIO:
 @click.group(
     cls=LazyCommandGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-    epilog="Messages name pages of the manual. On a control-plane node, these are in /opt/joinery/docs.",
+    epilog="Messages refer to pages of the manual. On control plane nodes, the manual is in /opt/joinery/docs.",
 )
 @click.version_option(__version__, prog_name="joinery")
 def root() -> None:
@@ -284,7 +290,7 @@ def main() -> None:
     except click.UsageError as error:
         error.show()
         if error.ctx is not None and _forgot_filename_option(error.ctx.command, error.message):
-            click.echo("Files are named with -f.", err=True)
+            click.echo("Use -f to specify files.", err=True)
         sys.exit(USAGE_EXIT_CODE)
     except click.ClickException as error:
         error.show()
@@ -297,7 +303,7 @@ def main() -> None:
         error.__traceback__ = None
         error.__context__ = None
         gc.collect()
-        sys.exit("Error: the input does not fit into the memory; name fewer objects, or use JSON instead of YAML")
+        sys.exit("Error: the input does not fit in memory; pass fewer objects, or use JSON instead of YAML")
 
     # Skip the garbage collection at exit, which would take a tenth of the time of `joinery status`.
     gc.freeze()

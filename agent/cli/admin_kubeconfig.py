@@ -17,7 +17,7 @@ kubeconfig_option = cluster_options(
     default_path=lambda _arguments: find_admin_kubeconfig(None),
 )
 reader_kubeconfig_option = cluster_options(
-    "A kubeconfig that may read the cluster. Only that cluster's daemon is asked.",
+    "A kubeconfig with read access to the cluster. Only that cluster's daemon is queried.",
     default_path=lambda _arguments: find_admin_kubeconfig(None),
 )
 
@@ -36,6 +36,6 @@ def find_admin_kubeconfig(explicit_path: str | None, default_paths: Sequence[str
         if os.access(path, os.F_OK):
             return str(path)
     raise KubeError(
-        f"no kubeconfig: $KUBECONFIG is not set, and there is neither {' nor '.join(default_paths)}; name one with "
+        f"no kubeconfig: $KUBECONFIG is not set, and there is neither {' nor '.join(default_paths)}; specify one with "
         "--kubeconfig"
     )

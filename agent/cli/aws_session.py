@@ -21,7 +21,7 @@ def aws_session(settings: Settings) -> AwsSession:
 def short_reason(error: Exception) -> str:
     """Return a phrase that describes the error, without the advice in its message, which is meant for the daemon."""
     if isinstance(error, NoCredentials):
-        return "there are no AWS credentials that work"
+        return "there are no valid AWS credentials"
     if isinstance(error, Denied) and error.denial is not None:
         return f"{error.denial.action} is not allowed"
     return str(error)

@@ -67,7 +67,7 @@ def wait_until_ready(api: KubeApi, settings: Settings, pool_name: str) -> None:
                 raise TrialSetupError(f"{pending_evaluation}; see: `joinery status`")
             return  # go on to the preflight checks, which test the access to AWS
         if waited_seconds > _ANNOUNCE_WAIT_AFTER_SECONDS and not has_announced_wait:
-            print_note(f"Waiting, because {wait_reason}. With new rights or a new pool, that takes up to a minute.")
+            print_note(f"Waiting, because {wait_reason}. New permissions or NodePools take up to a minute.")
             has_announced_wait = True
         time.sleep(1)
 
@@ -119,9 +119,9 @@ def _pending_aws_access(status: LeaderStatus | None, waited_seconds: float) -> s
     daemon = status.fleet.daemon
     has_read_errors = daemon is not None and bool(daemon.faults)
     if not status.reads_ec2 or has_read_errors:
-        return "the daemon cannot read all that it needs"
+        return "the daemon cannot read everything that it needs"
     if any(problem.code == "TokenNotRenewed" for problem in status.fleet.trouble):
-        return "the daemon has not stored the token that machines join with"
+        return "the daemon has not stored the bootstrap token for new nodes"
     return ""
 
 
@@ -139,8 +139,8 @@ def check_installation(
 
     failure_count = sum(finding.level == "fail" for finding in findings)
     warning_count = sum(finding.level == "warn" for finding in findings)
-    failed_checks = pluralize(failure_count, "check") if failure_count else "no check"
-    summary = f"{failed_checks} of the installation failed"
+    failed_checks = pluralize(failure_count, "installation check") if failure_count else "no installation check"
+    summary = f"{failed_checks} failed"
     if warning_count:
         summary += f", and there {'is' if warning_count == 1 else 'are'} {pluralize(warning_count, 'warning')}"
     print_messages([UserMessage.of("", title=summary, advice="`joinery check`" if warning_count else "")])
@@ -163,4 +163,4 @@ def trial_snapshot(settings_path: str, kubeconfig: str | None, pool_name: str) -
     for pool in snapshot.pools:
         if pool.name == pool_name:
             return snapshot, pool
-    raise TrialSetupError(f"NodePool {pool_name} is gone")
+    raise TrialSetupError(f"NodePool {pool_name} no longer exists")

@@ -13,7 +13,7 @@ from agent.cli.options import SETTINGS
 from agent.kube.kubeconfigs.context import context_of
 from agent.report.serving.status_client import DaemonUnreachable, query_daemon, read_listen_address
 
-NO_DAEMON_HERE = "this is not the daemon's machine"
+NO_DAEMON_HERE = "this is not the daemon's host"
 _LOCAL_ADMIN_KUBECONFIG = "/etc/kubernetes/admin.conf"
 """kubeadm's kubeconfig on a control-plane node. It belongs to the same cluster as the daemon on that node."""
 
@@ -37,7 +37,7 @@ def request_from_daemon(url_path: str, settings_path: str, kubeconfig: str | Non
         kubeconfig = kubeconfig or os.environ.get("KUBECONFIG")
 
     if address is None and settings_path != SETTINGS and not _is_readable_file(settings_path):
-        raise DaemonUnreachable(f"there is no readable file {settings_path}, so no daemon is asked")
+        raise DaemonUnreachable(f"there is no readable file {settings_path}, so no daemon is queried")
     # Another computer may have a tunnel at the default address. That is tried only if no kubeconfig was chosen.
     if is_other_computer and kubeconfig:
         raise DaemonUnreachable(NO_DAEMON_HERE)
@@ -64,7 +64,7 @@ def _check_same_cluster(address: str, kubeconfig: str) -> None:
     description = f"context {context} of {kubeconfig}" if context else kubeconfig
     daemon_cluster_uid = query_daemon(address, "/api/v1/cluster").decode(errors="replace")
     if daemon_cluster_uid != _cluster_uid(kubeconfig, description):
-        raise DaemonUnreachable(f"the daemon at {address} is of another cluster than {description}")
+        raise DaemonUnreachable(f"the daemon at {address} belongs to a different cluster than {description}")
 
 
 @cache
@@ -82,5 +82,5 @@ def _cluster_uid(kubeconfig: str, description: str) -> str:
             return uid_of_cluster(api)
     except KubeError as error:
         raise DaemonUnreachable(
-            f"the daemon may be of another cluster than {description}, which cannot be asked"
+            f"the daemon may belong to a different cluster than {description}, which cannot be queried"
         ) from error

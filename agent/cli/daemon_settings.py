@@ -78,8 +78,8 @@ def _fetch_recorded_settings(kubeconfig: str | None) -> RecordedSettings:
         leader_status = read_published_status(api, recorded.settings.namespace).status
 
     if leader_status is not None and leader_status.settings_digest != recorded.digest:
-        mismatch = "the daemon runs with other settings than the cluster's copy, by which this command goes"
-        print_note(f"note: {mismatch}; to make them the same: {_INSTALL_COMMAND}")
+        mismatch = "the daemon's settings differ from the cluster's copy, which this command uses"
+        print_note(f"note: {mismatch}; to synchronize them: {_INSTALL_COMMAND}")
     return recorded
 
 
@@ -113,7 +113,7 @@ def build_empty_snapshot(api: KubeApi, path: str) -> tuple[Snapshot, str]:
         why_unknown = "Joinery is not installed"
     except Denied:
         is_granted = None
-        why_unknown = "you may not read Joinery's ClusterRole"
+        why_unknown = "you lack permission to read Joinery's ClusterRole"
     # If unknown, assume what install.sh would choose: hand-overs if the cluster has ValidatingAdmissionPolicies.
     may_hand_over = serves_admission_policies(api) if is_granted is None else is_granted
 
@@ -131,7 +131,7 @@ def build_empty_snapshot(api: KubeApi, path: str) -> tuple[Snapshot, str]:
     if is_granted is None:
         note = f"{why_unknown}, so this assumes a new installation's settings, {hand_overs}"
     else:
-        note = f"{path} cannot be read here, so this assumes default settings, {hand_overs} as the daemon's rights show"
+        note = f"{path} cannot be read here, so this assumes default settings, {hand_overs} (inferred from RBAC)"
     return Snapshot(utc_now(), ClusterIdentity("", ""), DecisionSettings(hand_over=may_hand_over)), note
 
 

@@ -46,7 +46,7 @@ def expand_directories(
     paths = tuple(files)
     all_paths = (*paths, *other_files)
     if "" in all_paths:
-        raise click.UsageError("the name of a file is empty")
+        raise click.UsageError("a file name is empty")
     if all_paths.count(STDIN) > 1:
         raise click.UsageError("standard input (-) can be read only once; put one of the two into a file")
 
@@ -69,7 +69,7 @@ def _expand_directory(argument: str, is_also_wanted: Callable[[str], bool]) -> l
     skipped_directories = [path.name for path in subdirectories if any(map(_is_yaml_or_json, path.rglob("*")))]
     if skipped_directories:
         listed = _shortened_list(skipped_directories)
-        print_note(f"note: {argument}: the manifests in its subfolders are not read ({listed}); name each with -f")
+        print_note(f"note: {argument}: the manifests in subdirectories are not read ({listed}); pass each with -f")
 
     manifests = []
     skipped_files = []
@@ -134,7 +134,7 @@ def read_documents(file: str) -> ParsedFile:
         click.ClickException: the file is missing or cannot be read.
     """
     if file != STDIN and Path(file).is_dir():
-        raise click.ClickException(f"{file}: is a folder without manifests ({', '.join(_SUFFIXES)})")
+        raise click.ClickException(f"{file}: is a directory without manifests ({', '.join(_SUFFIXES)})")
     return load_documents(read_text(file), file)
 
 

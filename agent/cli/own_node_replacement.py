@@ -50,9 +50,9 @@ def request_replacement(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node],
         claim = cluster.claim_of(node.name)
         rejection = _rejection_reason(cluster, claim, node)
         if rejection:
-            rejections.append(UserMessage.of(rejection, title=f"node {node.name} stays as it is", level="fail"))
+            rejections.append(UserMessage.of(rejection, title=f"node {node.name} cannot be replaced", level="fail"))
         elif claim is not None and claim.is_being_removed:
-            echo(f"node {node.name} is being replaced already")
+            echo(f"node {node.name} is already being replaced")
         elif claim is not None:
             claims_by_node[node.name] = claim
 
@@ -64,12 +64,12 @@ def request_replacement(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node],
     for name, claim in claims_by_node.items():
         if not dry_run:
             _annotate(api, claim, {names.REPLACE_REQUESTED: "true"}, uid=claim.uid)
-        delay = f"; that waits, because {delays_by_node[name]}" if name in delays_by_node else ""
-        echo(f"node {name} {'would be' if dry_run else 'will be'} replaced like a drifted one, and terminated{delay}")
+        delay = f"; this is delayed, because {delays_by_node[name]}" if name in delays_by_node else ""
+        echo(f"node {name} {'would be' if dry_run else 'will be'} replaced like a drifted node and terminated{delay}")
 
     if claims_by_node and not dry_run:
         node_names = list(claims_by_node)
-        echo(f"To call that off: `joinery replace --undo {shell_quote(*node_names)}`")
+        echo(f"To cancel: `joinery replace --undo {shell_quote(*node_names)}`")
         echo(f"Next: `joinery explain node/{shell_quote(node_names[0])}`")
     return not rejections
 
@@ -115,9 +115,9 @@ def undo_replacement(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node]) ->
     for node in nodes:
         claim = cluster.claim_of(node.name)
         if claim is not None and _withdraw_request(api, claim):
-            echo(f"the request to replace node {node.name} is taken back; pods that have moved stay where they are")
+            echo(f"the request to replace node {node.name} is canceled; evicted pods are not moved back")
         else:
-            echo(f"nobody has asked to replace node {node.name}")
+            echo(f"there is no request to replace node {node.name}")
 
 
 def _withdraw_request(api: KubeApi, claim: NodeClaim) -> bool:

@@ -76,7 +76,7 @@ def show_findings(findings: Sequence[preflight.Finding], *, verbose: bool) -> No
     print_messages(_as_messages(shown, verbose=verbose))
 
     failure_count = sum(finding.level == "fail" for finding in findings)
-    hint = "" if verbose else "; -v shows reasons and remedies"
+    hint = "" if verbose else "; -v shows reasons and fixes"
     click.echo(f"{len(findings)} checks, {failure_count} failed{hint}")
 
 
@@ -105,9 +105,9 @@ def _empty_setting_warnings(path: str) -> Iterator[preflight.Finding]:
     """Yield a warning for each key in the settings file that has no value."""
     for name in keys_without_value(path):
         if name == "maxPricePerHour":
-            consequence = "no amount of dollars limits what Joinery buys"
+            consequence = "Joinery has no spending limit"
         else:
-            consequence = "it counts as unset"
+            consequence = "it is treated as unset"
         yield preflight.Finding(
             "settings", "warn", f"{name} is empty in {path}, so {consequence}", "give it a value, or remove the line"
         )

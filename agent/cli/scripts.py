@@ -33,7 +33,7 @@ def read_cluster_uid(kubeconfig: str | None) -> str:
         with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
             return uid_of_cluster(api)
     except KubeError as error:
-        raise click.ClickException(f"this cluster cannot be told from others: {error}") from error
+        raise click.ClickException(f"the cluster's identity cannot be read: {error}") from error
 
 
 def _preamble(cluster_uid: str) -> Iterator[str]:
@@ -48,7 +48,7 @@ def _preamble(cluster_uid: str) -> Iterator[str]:
 
     # The check also covers what no option shows, such as $KUBECONFIG or a later change of the current context.
     get_uid = kubectl("get", "namespace", "kube-system", "-o", "jsonpath={.metadata.uid}")
-    error_message = "This script is for another cluster than the one that kubectl reaches. Nothing was changed."
+    error_message = "This script is for a different cluster than the one that kubectl uses. Nothing was changed."
     yield f'[ "$({get_uid.line})" = {shlex.quote(cluster_uid)} ] ||\n  {{ echo "{error_message}" >&2; exit 1; }}'
 
 

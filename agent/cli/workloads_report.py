@@ -61,7 +61,7 @@ from agent.wire import WireDecodeError
 
 _DEFAULT_WIDTH: Final = 80
 _ASSUMED_EBS_NOTE: Final = (
-    "a volume whose StorageClass is not in the files counts as EBS; a local one would keep its node"
+    "a volume whose StorageClass is not in the files is assumed to be EBS; a local one would block node removal"
 )
 _HELM_OUTPUT_HINT: Final = (
     "if this is Helm's output, use helm template, and keep its warnings out: no --dry-run, no 2>&1"
@@ -96,7 +96,7 @@ def print_workloads(
     forecasts = assess_workloads(snapshot, lambda pod: not namespace or pod.meta.namespace == namespace)
     notes += _forecast_caveats(snapshot, forecasts, is_brief=is_brief)
     if not is_brief or not forecasts:
-        notes.append("no move is shown for DaemonSets, static pods and workloads without pods")
+        notes.append("DaemonSets, static pods and workloads without pods are not listed")
         if files and any(forecast.data is DataLocation.VOLUME for forecast in forecasts):
             notes.append(_ASSUMED_EBS_NOTE)
 
@@ -108,7 +108,7 @@ def print_workloads(
     memory_sections = [low_request_text.section(low_memory_requests, width)] if low_memory_requests else []
     if not forecasts:
         scope = f" in namespace {namespace}" if namespace else ""
-        sections = [Section("", [f"No workload{scope} has a pod that could move."]), *memory_sections]
+        sections = [Section("", [f"No workload{scope} has a pod that could be rescheduled."]), *memory_sections]
     elif output == "wide":
         sections = [Section("", workloads_table.table(forecasts, terminal_width())), *memory_sections]
     elif is_verbose:
@@ -174,7 +174,7 @@ def _read_cluster(
     notes = [assumed_settings_note] if assumed_settings_note else []
     if forbidden_kinds:
         kinds = ", ".join(forbidden_kinds)
-        notes.append(f"you may not list {kinds}, so local volumes and the pools' rules may be missing")
+        notes.append(f"you cannot list {kinds}, so local volumes and NodePool rules may be missing")
     return snapshot, idle_workloads, [*notes, *memory_notes]
 
 
@@ -198,7 +198,7 @@ def _with_memory_use(
     if usage.note and snapshot.pods:
         notes.append(usage.brief if is_brief and usage.brief else usage.note)
     if usage.pods and not configmap.peak_memory:
-        notes.append("the memory that pods use was read once, just now, so run this at a busy hour")
+        notes.append("pod memory usage was sampled only once, just now, so run this at peak load")
     return replace(snapshot, used_memory=usage.pods, configmap=configmap), notes
 
 
@@ -241,7 +241,7 @@ def _notes_on_file_limits(documents: Sequence[YamlDocument], snapshot: Snapshot)
     pod_keys = _pods_with_unknown_volumes(snapshot)
     if pod_keys:
         yield (
-            f"the files lack the volumes of {format_name_list(pod_keys)}, so data on a node's disk is not seen; "
+            f"the files lack the volumes of {format_name_list(pod_keys)}, so data on a node's disk is not detected; "
             "use this command without -f"
         )
 
@@ -254,9 +254,9 @@ def _notes_on_file_limits(documents: Sequence[YamlDocument], snapshot: Snapshot)
     # An object without a namespace is put into "default", so that combination is harmless.
     namespaces.discard("default")
     if "" in namespaces and len(namespaces) > 1:
-        yield "some objects name no namespace, so a Service may seem to lack its pods; name theirs with -n"
+        yield "some objects have no namespace, so a Service may seem to have no pods; set their namespace with -n"
 
-    yield "files do not show the memory that pods use, operators' pods, injected sidecars, or other files' objects"
+    yield "files do not show memory usage, pods created by operators, injected sidecars, or objects in other files"
 
 
 def _pods_with_unknown_volumes(snapshot: Snapshot) -> list[PodKey]:
@@ -282,8 +282,8 @@ def _forecast_caveats(snapshot: Snapshot, forecasts: Sequence[WorkloadAssessment
         if workload_count:
             yield (
                 "Joinery never drains a fixed node by itself, "
-                f"so the answer for {pluralize(workload_count, 'workload')} "
-                "holds only after a move to its own nodes"
+                f"so the result for {pluralize(workload_count, 'workload')} "
+                "applies only after a move to Joinery's nodes"
             )
 
     unready_workloads = []

@@ -17,7 +17,7 @@ def test_an_administrators_kubeconfig_is_found_where_kubectl_or_kubeadm_keeps_it
         find_admin_kubeconfig(None, places)
     assert str(caught.value) == (
         f"no kubeconfig: $KUBECONFIG is not set, and there is neither {places[0]} nor {places[1]}; "
-        "name one with --kubeconfig"
+        "specify one with --kubeconfig"
     )
     for place in reversed(places):
         Path(place).touch()

@@ -115,7 +115,7 @@ def test_import_try_check_logs_and_ami_bump_work_from_laptop(sandbox, tmp_path):
 
     assert trial.end(3 * PATIENCE) == 0
     assert trial.rows("ok") == WHOLE
-    assert re.search(r"no check of the installation failed, and there are \d warnings\s+joinery check\n", trial.said)
+    assert re.search(r"no installation check failed, and there are \d warnings\s+joinery check\n", trial.said)
     assert "nobody is notified" not in trial.said
     assert "nobody is notified" in laptop.run("check").stdout
     assert "m5.large on-demand in ap-northeast-2" in trial.said
@@ -128,7 +128,7 @@ def test_import_try_check_logs_and_ami_bump_work_from_laptop(sandbox, tmp_path):
     levels = {one["check"]: one["level"] for one in json.loads(laptop.run("check -o json").stdout)["findings"]}
     assert [levels[name] for name in ("rights", "daemon", "token", "credential")] == ["ok", "ok", "ok", "unknown"]
     for command in ("history", "report --since 7d", "cost --since 24h", "check --send-test", "token list"):
-        assert "joinery/hosts does not name its machines" in laptop.run(command, code=1).stderr
+        assert "joinery/hosts lists no hosts" in laptop.run(command, code=1).stderr
 
     # The rights of 0.10.0, which the administrator's own must not hide.
     path = f"/apis/rbac.authorization.k8s.io/v1/namespaces/{names.NAMESPACE}/roles/joinery"

@@ -52,4 +52,4 @@ def test_file_argument_without_f_option_gets_hint(command: str) -> None:
         [sys.executable, "-m", "agent", command, "pool.yaml"], capture_output=True, text=True, check=False
     )
     assert done.returncode == 64
-    assert done.stderr.endswith("(pool.yaml)\nFiles are named with -f.\n")
+    assert done.stderr.endswith("(pool.yaml)\nUse -f to specify files.\n")

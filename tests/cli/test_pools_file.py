@@ -153,10 +153,10 @@ def test_symlink_is_kept_and_its_target_is_edited(script_for, path, tmp_path):
 @pytest.mark.parametrize(
     ("content", "cause"),
     [
-        (TEXT.replace('"on-demand"', '"${CAPACITY_TYPE}"').encode(), "has other values there than the cluster"),
+        (TEXT.replace('"on-demand"', '"${CAPACITY_TYPE}"').encode(), "their values differ from the cluster's"),
         (CLASS.encode(), "it lacks the fields to change"),
         (TEXT.encode("utf-16"), "it is not UTF-8"),
-        (TEXT.replace("    name: workers", "\tname: workers").encode(), "it is not a valid file of manifests"),
+        (TEXT.replace("    name: workers", "\tname: workers").encode(), "it is not a valid manifest file"),
         (TEXT.replace('["on-demand"]}', '&types ["on-demand"]}\n            other: *types').encode(), "anchors"),
     ],
 )

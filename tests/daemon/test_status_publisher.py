@@ -155,7 +155,7 @@ def test_a_damaged_status_counts_as_missing_and_is_written_again(leader, text):
     leader.publish()
     write_status(leader.api, names.NAMESPACE, text)
 
-    assert "is damaged" in leader.heard().why_unknown
+    assert "is corrupt" in leader.heard().why_unknown
     assert leader.publish()
     assert leader.heard().status is not None
 
@@ -234,5 +234,5 @@ def test_a_daemon_with_other_settings_or_of_another_release_is_named(leader):
     leader.publish(daemon=DaemonStatus("9.0.0"))
 
     notes = leader.joinery("status").stderr
-    assert "the daemon runs with other settings than the cluster's copy" in notes
-    assert f"the daemon is Joinery 9.0.0, and this command {__version__}" in notes
+    assert "the daemon's settings differ from the cluster's copy" in notes
+    assert f"the daemon is Joinery 9.0.0, but this command is {__version__}" in notes

@@ -35,7 +35,7 @@ COMMANDS = (
 )
 LACKS = {
     "EC2": r"EC2 cannot be|ec2:DescribeInstances",
-    "Pricing": r"prices of us-east-1|prices are those of us-east-1|pricing:GetProducts",
+    "Pricing": r"prices of us-east-1|prices are those of us-east-1|prices from us-east-1|pricing:GetProducts",
     "IAM": r"iam:(GetInstanceProfile|SimulatePrincipalPolicy)",
     "the daemon": r"no daemon|that come with Joinery|built-in",
     "a right in the cluster": r"persistentvolumes|may not |no permission to",

@@ -43,11 +43,11 @@ def test_guide_migrates_two_auto_scaling_groups_without_violating_a_pdb(tmp_path
             assert ahead.endswith(f"nothing was changed\nNext:\n  joinery replace {' '.join(nodes)}\n")
             assert not any(there.nodes()[name]["spec"].get("unschedulable") for name in nodes)
             if zone == ZONES["workers-c"]:
-                told = there.interrupted("replace", *nodes, after="is empty")
-                assert told.endswith(f"The daemon goes on. Next:\n  joinery replace {' '.join(nodes)}\n")
+                told = there.interrupted("replace", *nodes, after="is drained")
+                assert told.endswith(f"The daemon continues the drain. Next:\n  joinery replace {' '.join(nodes)}\n")
                 assert not any(there.nodes()[name]["spec"].get("unschedulable") is None for name in nodes)
             said = there.joinery("replace", *nodes)
-            assert [f"node {name} is empty" in said for name in nodes] == [True] * SIZE
+            assert [f"node {name} is drained" in said for name in nodes] == [True] * SIZE
             give_back(there, said)
         there.wait("the end of the old Nodes", lambda: not set(old) & there.nodes().keys())
         there.wait("all pods", lambda: all(there.ready(name) == count for name, count in WANTED.items()))

@@ -282,8 +282,8 @@ def test_guide_and_a_second_step_each_lower_the_cost_of_the_readme_example_as_pr
     step, script = EMPTY
     ahead, _ = team.play([f"joinery replace --dry-run {' '.join(OLD)}", step])
     assert re.search(r"instead .* 1 m5\.large", ahead), "without the edits, the replicas come together"
-    assert "at list prices, for machines only" in ahead
-    assert "Edits of workloads may take more nodes" in ahead
+    assert "at list prices, for instances only" in ahead
+    assert "Workload edits may require more nodes" in ahead
     assert ahead.count("terraform apply") == 1
     assert (team.is_at_rest(0), team.bill()) == (True, before)
 

@@ -192,7 +192,7 @@ def test_imported_manifests_pass_check_and_launch_the_same_instances_as_the_grou
     assert done.exit_code == 0, done.output
     (made / "out.yaml").write_text(done.stdout)
     checked = run(root, ["check", "-f", str(made)])
-    assert checked.stdout == "4 objects, no faults\n"
+    assert checked.stdout == "4 objects, no errors\n"
     (made / "pod.yaml").write_text(POD)
     plan = run(root, ["plan", "-f", str(made)])
     assert "+ launch  on-demand m5.large eu-west-1a" in plan.stdout

@@ -354,7 +354,7 @@ def test_without_aws_credentials_cost_uses_node_labels_or_reports_unknown_prices
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
 
     unlabelled = cost(tmp_path)
-    assert "because there are no AWS credentials that work" in unlabelled.stderr
+    assert "because there are no valid AWS credentials" in unlabelled.stderr
     assert unlabelled.stdout.startswith("The price of 2 workers is not known.")
     assert "$" not in unlabelled.stdout
     where = ("--kubeconfig", str(tmp_path / "admin.conf"), "--settings", str(tmp_path / "none"))

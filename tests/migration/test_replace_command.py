@@ -62,7 +62,7 @@ def test_node_with_operator_pods_is_drained_and_undo_uncordons_it(tmp_path, has_
             wait_until("a leader", lambda: daemon.events("lease.leading"))
 
         said = sandbox.joinery("replace", OLD, "--settings", str(sandbox.settings))
-        assert f"node {OLD} is empty" in said
+        assert f"node {OLD} is drained" in said
         assert has_daemon or f"pod default/web evicted from node {OLD}\n" in said
         told = f"evicted from node {OLD} (Replaced): joinery replace drains node {OLD}".encode()
         wait_until("two Events", lambda: sandbox.api.get(api_paths.core_events("default")).count(told) == 2)
@@ -145,7 +145,7 @@ def test_rejected_replace_suggests_undo_of_an_earlier_run_and_undo_fails_on_a_no
         spec = {"nodeName": OLD, "containers": [{"name": "main", "image": "main"}]}
         sandbox.api.create(api_paths.pods("default"), about | {"spec": spec})
 
-        with pytest.raises(SandboxFailed, match=f"no place.*\n  joinery replace --undo {OLD}"):
+        with pytest.raises(SandboxFailed, match=f"would be unschedulable.*\n  joinery replace --undo {OLD}"):
             sandbox.joinery("replace", OLD, *settings)
         with pytest.raises(SandboxFailed, match=f"node {OLD} is uncordoned, but not ready"):
             sandbox.joinery("replace", "--undo", OLD, *settings)
@@ -245,7 +245,7 @@ def test_conflicting_descheduler_stops_replace_and_is_reported_by_the_daemon_unt
 
         edited = {"data": {"policy.yaml": yaml.safe_dump(profiles(excludedTaints=OURS))}}
         sandbox.api.merge_patch(api_paths.config_maps("kube-system", "descheduler"), edited)
-        assert f"node {OLD} is empty" in sandbox.joinery("replace", OLD, *settings)
+        assert f"node {OLD} is drained" in sandbox.joinery("replace", OLD, *settings)
 
 
 def test_one_of_joinerys_own_nodes_is_replaced_too(tmp_path):
@@ -264,6 +264,6 @@ def test_one_of_joinerys_own_nodes_is_replaced_too(tmp_path):
         wait_until("a node", lambda: initialized() and has_snapshot(sandbox, b'"Initialized"'))
         [old] = initialized()
         assert "nothing was changed" in sandbox.joinery("replace", "--dry-run", old, *settings)
-        assert "nobody has asked" in sandbox.joinery("replace", "--undo", old, *settings)
+        assert "there is no request to replace" in sandbox.joinery("replace", "--undo", old, *settings)
         assert f"node {old} will be replaced" in sandbox.joinery("replace", old, *settings)
         wait_until("another node", lambda: set(initialized()) - {old})

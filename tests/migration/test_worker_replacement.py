@@ -144,7 +144,7 @@ def last_step(folder, *nodes):
     where = ("--kubeconfig", str(folder / "admin.conf"), "--settings", str(folder / "none"))
     done = CliRunner().invoke(root, ["replace", "--dry-run", *nodes, *where], catch_exceptions=False)
     assert f"kubectl delete node {' '.join(nodes)}" in done.stdout, done.output
-    return done.stdout[done.stdout.index("you give their machines back") :]
+    return done.stdout[done.stdout.index("terminate the instances yourself") :]
 
 
 def report_instance(cluster, node, instance):

@@ -53,7 +53,7 @@ def test_try_confirms_launches_cheapest_instance_shows_each_step_and_terminates_
     before = len(sandbox.ec2.instances())
     keyboard, terminal = pty.openpty()
     run = trying(sandbox, tmp_path, POOL, stdin=terminal)
-    run.until("Buy it? [y/N]")
+    run.until("Launch it? [y/N]")
     assert not list_nodeclaims(sandbox.api)
     os.write(keyboard, b"y\n")
 
@@ -71,8 +71,8 @@ def test_try_confirms_launches_cheapest_instance_shows_each_step_and_terminates_
 @pytest.mark.parametrize(
     ("words", "sentence"),
     [
-        ((POOL,), "there is no terminal at which to ask whether to buy it; add --yes. Nothing was bought"),
-        (("workers", "--yes"), f"there is no NodePool workers; there are: {POOL}. Nothing was bought"),
+        ((POOL,), "there is no terminal for confirming the launch; add --yes. Nothing was launched"),
+        (("workers", "--yes"), f"there is no NodePool workers; there are: {POOL}. Nothing was launched"),
     ],
 )
 def test_nothing_is_launched_without_confirmation_or_for_an_unknown_pool(
@@ -126,7 +126,7 @@ def test_when_the_daemon_dies_the_command_terminates_the_instance_itself(sandbox
     assert not sandbox.ec2.alive()
     again = trying(sandbox, tmp_path, POOL, "--yes")
     assert again.end() == 1
-    assert "\n  systemctl start joinery\nNothing was bought" in again.said
+    assert "\n  systemctl start joinery\nNothing was launched" in again.said
     sandbox.start_daemon()
     assert_nothing_is_left(sandbox)
 

@@ -46,7 +46,7 @@ def test_a_bake_is_labeled_in_the_status_on_the_page_in_the_history_and_in_expla
     assert "which tests the baked image ami-" in launches[2].reason
     table = history_table(history.entries, launches[0].at)
     assert (table.count(BUILDERS), table.count(TEST_NODES)) == (2, 4)
-    assert "2 nodes bought, 2 removed" in table
+    assert "2 nodes launched, 2 removed" in table
 
     recorded, _ = RecordedHistory.read(tmp_path / "history.jsonl")
     for launch, noun in zip(launches, ("builder", "test node", "test node"), strict=True):

@@ -58,7 +58,7 @@ def test_replacing_a_node_with_data_is_rejected_and_leaves_no_request(capsys):
     with serving(App("db", 1, 250, 512, "StatefulSet", storage="local-path")) as (s, node, laptop):
         assert not laptop.run(own_node_replacement.request_replacement, dry_run=False)
         assert not any(names.REPLACE_REQUESTED in claim["metadata"]["annotations"] for claim in s.world.claims())
-    assert f"node {node} stays as it is" in capsys.readouterr().err
+    assert f"node {node} cannot be replaced" in capsys.readouterr().err
 
 
 def test_disruption_budget_of_zero_delays_the_replacement_and_is_reported(capsys):
@@ -68,7 +68,7 @@ def test_disruption_budget_of_zero_delays_the_replacement_and_is_reported(capsys
         assert laptop.run(own_node_replacement.request_replacement, dry_run=False)
         s.run(10 * MINUTE)
         assert list(s.nodes()) == [node]
-    assert "that waits, because" in capsys.readouterr().out
+    assert "this is delayed, because" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("closure", ["taint", "cordon"], ids=["waiting for its replacement", "draining"])

@@ -58,7 +58,7 @@ class _BumpResult(Enum):
 
 @click.command(name="bake")
 @click.option(
-    "--family", default="Ubuntu", show_default=True, help="Operating system of the plain image, as in amiFamily."
+    "--family", default="Ubuntu", show_default=True, help="Operating system of the base image, as in amiFamily."
 )
 @click.option(
     "--kubernetes-version",
@@ -72,19 +72,19 @@ class _BumpResult(Enum):
     multiple=True,
     help="A container image to pull in advance, such as the pod network's. May be repeated.",
 )
-@click.option("--poweroff", is_flag=True, help="Shut the machine down at the end, which gives a clean image.")
+@click.option("--poweroff", is_flag=True, help="Shut down the instance at the end, for a clean image.")
 @settings_option
 @daemon_kubeconfig_option
 def bake(
     family: str, version: str | None, images: tuple[str, ...], poweroff: bool, settings: str, kubeconfig: str | None
 ) -> None:
-    """Print a script that prepares a machine to become a node image.
+    """Print a script that prepares an instance for creating a node AMI.
 
-    Run the script as root, or as userData, on a machine launched from the plain image. Then create an image of that
-    machine and select it in spec.amiSelectorTerms, with the same amiFamily. With --kubernetes-version, no cluster is
+    Run the script as root, or as userData, on an instance launched from the base image. Then create an AMI from that
+    instance and select it in spec.amiSelectorTerms, with the same amiFamily. With --kubernetes-version, no cluster is
     needed.
 
-    Exit codes: 0 the script was printed, 1 it could not be rendered, 64 wrong usage.
+    Exit codes: 0 the script was printed, 1 it could not be rendered, 64 usage error.
     """
     if version is not None and not _FULL_VERSION.fullmatch(version):
         raise click.BadParameter("must be a full version, such as 1.36.3", param_hint="--kubernetes-version")
@@ -110,11 +110,11 @@ def bake(
 @settings_option
 @kubeconfig_option
 def bump(classes: tuple[str, ...], dry_run: bool, settings: str, kubeconfig: str | None) -> None:
-    """Pin the newest images of the named EC2NodeClasses, or of all of them.
+    """Pin the newest AMIs of the specified EC2NodeClasses (default: all).
 
-    New nodes use them from now on. Nodes with older images have drifted and are replaced as fast as the disruption
-    budgets of their pools allow. It names the workloads that this interrupts, and those that keep their nodes.
-    It counts the nodes that it leaves out, such as fixed ones.
+    New nodes use these AMIs from now on. Nodes with older AMIs drift, and Joinery replaces them within their NodePools'
+    disruption budgets. The command lists the workloads that would have downtime or that block replacement, and counts
+    the nodes that it does not update, such as fixed nodes.
     """
     try:
         loaded_settings = load_settings(settings, kubeconfig)
@@ -145,7 +145,7 @@ def bump(classes: tuple[str, ...], dry_run: bool, settings: str, kubeconfig: str
 
 @click.group(name="ami", cls=FullSummaryGroup)
 def ami() -> None:
-    """Manage the images that nodes are launched from."""
+    """Manage the AMIs that nodes are launched from."""
 
 
 ami.add_command(bake)
@@ -171,11 +171,11 @@ def _bump_class(api: KubeApi, images: ImageFinder, node_class: ParsedNodeClass, 
     """Pin the class's newest AMIs in its status, and print the outcome. With ``dry_run``, only print."""
     name = node_class.meta.name
     if node_class.spec is None:
-        click.echo(f"ec2nodeclass/{name}: skipped, because it has faults: {'; '.join(node_class.faults)}", err=True)
+        click.echo(f"ec2nodeclass/{name}: skipped, because it is invalid: {'; '.join(node_class.faults)}", err=True)
         return _BumpResult.SKIPPED
     newest_images = images.resolve(node_class.spec, ())
     if not newest_images:
-        click.echo(f"ec2nodeclass/{name}: skipped, because no image matches its terms", err=True)
+        click.echo(f"ec2nodeclass/{name}: skipped, because no image matches its amiSelectorTerms", err=True)
         return _BumpResult.SKIPPED
 
     if {image.id for image in newest_images} == {image.id for image in node_class.pinned}:
@@ -207,11 +207,11 @@ def _describe_nodes_left_out(api: KubeApi, current_classes: Collection[str]) -> 
     # A fixed node is one that Joinery did not launch, so it has no NodePool.
     fixed_count = sum(NODEPOOL not in labels for labels in node_labels)
     if fixed_count:
-        yield f"left out: {pluralize(fixed_count, 'fixed node')}, which Joinery does not update"
+        yield f"not included: {pluralize(fixed_count, 'fixed node')}, which Joinery does not update"
 
     other_count = sum(NODEPOOL in labels and labels.get(NODECLASS) not in current_classes for labels in node_labels)
     if other_count:
-        yield f"left out: {pluralize(other_count, 'node')} of other or skipped EC2NodeClasses"
+        yield f"not included: {pluralize(other_count, 'node')} of other or skipped EC2NodeClasses"
 
     drifted_count = 0
     for claim in list_items(api, api_paths.node_claims()):
@@ -220,7 +220,7 @@ def _describe_nodes_left_out(api: KubeApi, current_classes: Collection[str]) -> 
             if condition.get("reason") == "AMIDrift" and condition.get("status") == "True":
                 drifted_count += 1
     if drifted_count:
-        yield f"not replaced yet: {pluralize(drifted_count, 'node')} whose image was outdated before"
+        yield f"not replaced yet: {pluralize(drifted_count, 'node')} whose image was already outdated"
 
 
 def _describe_images(images: Sequence[Image]) -> str:

@@ -70,18 +70,20 @@ class _Progress(NamedTuple):
 @click.command(name="bake")
 @click.argument("classes", metavar="[EC2NODECLASS]...", nargs=-1)
 @click.option("--again", is_flag=True, help="Bake even if the image is up to date.")
-@click.option("--no-wait", is_flag=True, help="Only ask for the bakes; do not wait for them.")
+@click.option("--no-wait", is_flag=True, help="Request the bakes, but do not wait for them.")
 @settings_option
 @kubeconfig_option
 def bake(classes: tuple[str, ...], again: bool, no_wait: bool, settings: str, kubeconfig: str | None) -> None:
-    """Bake the images of the EC2NodeClasses named, or of all, now, and show the progress.
+    """Bake images now for the specified EC2NodeClasses (default: all), and show progress.
 
-    The daemon does the work, and goes on if you interrupt this command. It needs the setting bakeImages. Each bake runs
-    a small on-demand instance for some minutes, and then a test node. No node is replaced. Unasked, the daemon begins a
-    class's first bake only when a node of the class has become ready, and leaves the last 16 vCPUs of a quota to pods;
-    this command waits for neither.
+    A baked image is an AMI with the node software preinstalled. The daemon bakes it, and continues if you interrupt
+    this command. The setting bakeImages must be true. Each bake runs a small on-demand instance for a few minutes, and
+    then a test node. No node is replaced.
 
-    Exit codes: 0 the images are in use, 1 a bake failed, gained nothing or could not begin, 64 wrong usage.
+    An automatic first bake waits until a node of the EC2NodeClass is ready, and automatic bakes leave the last 16 vCPUs
+    of a quota for pods. This command skips both conditions.
+
+    Exit codes: 0 the images are in use, 1 a bake failed, saved no time or could not start, 64 usage error.
     """
     try:
         with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
@@ -90,7 +92,7 @@ def bake(classes: tuple[str, ...], again: bool, no_wait: bool, settings: str, ku
             all_succeeded = True
             if no_wait:
                 for name in requests.id_by_class:
-                    echo(f"{name}: to be baked; follow it with: `joinery bake {shell_quote(name)}`")
+                    echo(f"{name}: bake requested; to follow the progress: `joinery bake {shell_quote(name)}`")
             else:
                 all_succeeded = _follow_bakes(api, requests.id_by_class, find_daemon_namespace(api, settings))
     except KubeError as error:
@@ -171,7 +173,7 @@ def _baked_condition(node_class: ParsedNodeClass) -> Condition:
     if BAKED_CONDITION in conditions:
         return conditions[BAKED_CONDITION]
     # The daemon sets no such condition while baking is turned off.
-    advice = "the daemon does not bake; set `bakeImages: true` in its settings and restart it"
+    advice = "baking is disabled; set `bakeImages: true` in the daemon's settings and restart it"
     return Condition(BAKED_CONDITION, "False", "Disabled", advice)
 
 

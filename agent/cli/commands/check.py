@@ -36,14 +36,14 @@ from agent.snapshot.from_files.ignored_kinds import UNREAD_KIND_REASON
     "files",
     multiple=True,
     metavar="FILE",
-    help="Check this file or folder instead of the installation; - is standard input. May be repeated.",
+    help="Check this file or directory instead of the installation; - is standard input. May be repeated.",
 )
 @settings_option
 @folder_option
 @daemon_kubeconfig_option
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
 @click.option("--send-test", is_flag=True, help="Only post a test message to webhookUrl and request heartbeatUrl.")
-@click.option("-v", "--verbose", is_flag=True, help="Print every check, with its reasons and remedies.")
+@click.option("-v", "--verbose", is_flag=True, help="Print every check, with its reasons and fixes.")
 def check(
     *,
     files: tuple[str, ...],
@@ -54,15 +54,15 @@ def check(
     send_test: bool,
     verbose: bool,
 ) -> None:
-    """Check the installation, or with -f the manifests or settings in files.
+    """Check the installation, or with -f validate manifest or settings files.
 
-    What only the daemon's machine or its AWS credentials can show is unknown elsewhere. Nothing is changed; calls to
-    EC2 use DryRun. Faults in files go to standard error as FILE: KIND/NAME: path: message.
+    Checks that need the daemon's host or its AWS credentials are reported as unknown on other computers. Nothing is
+    changed: calls to EC2 use DryRun. Errors in files are printed to standard error as FILE: KIND/NAME: path: message.
 
-    Exit codes: 0 no faults, 1 faults, 64 wrong usage.
+    Exit codes: 0 no errors, 1 errors found, 64 usage error.
     """
     if files and send_test:
-        raise click.UsageError("--send-test checks no files; leave out -f")
+        raise click.UsageError("--send-test does not check files; omit -f")
     if files:
         _check_files(expand_directories(files, also_include=_is_settings_file), settings, output)
     elif send_test and (host := daemon_host(settings, folder, kubeconfig)) is not None:
@@ -86,7 +86,7 @@ def _check_files(files: tuple[str, ...], settings_path: str, output: str) -> Non
         if (settings := _settings_in(file)) is not None:
             errors += _settings_errors(name, settings)
             empty_keys = [key for key, value in settings.items() if value is None]
-            notes += [ManifestNote(name, "", "", key, "is empty, so it counts as unset") for key in empty_keys]
+            notes += [ManifestNote(name, "", "", key, "is empty, so it is treated as unset") for key in empty_keys]
             object_count += 1
             continue
 
@@ -119,7 +119,7 @@ def _print_result(errors: list[ManifestError], notes: list[ManifestNote], object
         }
         click.echo(encode_indented_json(body).decode())
     elif not errors:
-        click.echo(f"{pluralize(object_count, 'object')}, no faults")
+        click.echo(f"{pluralize(object_count, 'object')}, no errors")
 
 
 def _uses_attested_admission(files: list[ParsedFile], settings_path: str) -> bool:

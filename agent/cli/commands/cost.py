@@ -23,7 +23,7 @@ from agent.report.costs.advice import STEPS, WORKLOADS
     "--since",
     type=Since(),
     metavar="TIME|DURATION",
-    help="Show what the cluster has cost since then, such as 24h or 30d, and what has changed most.",
+    help="Show the cluster's cost since this time, such as 24h or 30d, and the largest changes.",
 )
 @settings_option
 @record_option
@@ -32,11 +32,11 @@ from agent.report.costs.advice import STEPS, WORKLOADS
     "--address", metavar="HOST:PORT", help="Address of the daemon's status page.  [default: from the settings]"
 )
 @reader_kubeconfig_option
+@click.option("--region", default="", metavar="REGION", help="AWS region.  [default: from the settings, or detected]")
 @click.option(
-    "--region", default="", metavar="REGION", help="AWS region.  [default: from the settings, or it is found]"
+    "--step", type=click.Choice(STEPS), help="Print the script for one savings step, for you to review and run."
 )
-@click.option("--step", type=click.Choice(STEPS), help="Print the commands of one step, to read and then run.")
-@click.option("-v", "--verbose", is_flag=True, help="Show the cost by pool, and why each fixed node stays.")
+@click.option("-v", "--verbose", is_flag=True, help="Show the cost by NodePool, and why each fixed node is kept.")
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
 def cost(
     *,
@@ -51,15 +51,17 @@ def cost(
     verbose: bool,
     output: str,
 ) -> None:
-    """Show what the cluster costs, what it could safely save, and with --since who raised the bill.
+    """Show cluster cost and safe savings, or with --since what increased the cost.
 
-    Asks the daemon, or reads the cluster if no daemon answers. It writes nothing, and needs nothing installed: a
-    cluster without NodePools counts with those of `joinery import node`. --since adds up the daemon's record.
+    Queries the daemon, or reads the cluster if no daemon responds. The command changes nothing, and works before
+    Joinery is installed. If the cluster has no NodePools, it assumes those that `joinery import node` would generate.
+    --since totals the costs that the daemon has recorded.
 
-    Savings count this account's Reserved Instances and Savings Plans. -v also shows how long pods have waited for
-    nodes.
+    Savings take this account's Reserved Instances and Savings Plans into account. -v also shows how long pods have
+    waited for nodes.
 
-    Exit codes: 0 shown, 1 neither answers, the step saves nothing, or there is no record of that time, 64 wrong usage.
+    Exit codes: 0 success, 1 neither the daemon nor the cluster responds, the step saves nothing, or there is no record
+    of that period, 64 usage error.
     """
     if step is not None and (since is not None or output == "json"):
         raise click.UsageError("--step prints a script, and cannot be used with --since or -o json")
@@ -89,7 +91,7 @@ def _print_past_cost(
     entries = read_history(record, settings_path, folder, kubeconfig)
     costs = sum_period_costs(entries, since, datetime.now(UTC))
     if costs is None:
-        raise click.ClickException("the record has no entries for that time")
+        raise click.ClickException("the record has no entries for that period")
     if output == "json":
         click.echo(cost_text.past_document(costs))
     else:

@@ -131,7 +131,7 @@ class ObjectArgument(click.ParamType[tuple[_Kind, str]]):
 @click.option(
     "--folder",
     type=click.Path(file_okay=False, path_type=Path),
-    help="The folder for Git, which names the hosts that have the record.  [default: joinery]",
+    help="The Git directory that lists the hosts with the daemon's history.  [default: joinery]",
 )
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
 def explain(
@@ -144,17 +144,17 @@ def explain(
     folder: Path | None,
     output: str,
 ) -> None:
-    """Explain why a pod waits or was moved, why a node stays or went, or what a NodePool buys.
+    """Explain why a pod is pending or was evicted, why a node is kept or removed, or what a NodePool launches.
 
     TARGET is pod/NAME, pod/NAMESPACE/NAME, deployment/NAME, statefulset/NAME, job/NAME, cronjob/NAME, node/NAME,
-    nodepool/NAME, or provreq/NAME for a ProvisioningRequest. As for kubectl, a space may stand for the first slash.
-    A name alone is that of a node. For a workload, the pod that is worst off is explained.
+    nodepool/NAME, or provreq/NAME for a ProvisioningRequest. As with kubectl, you can use a space instead of the first
+    slash. A name without a kind refers to a node. For a workload, the pod in the worst state is explained.
 
-    For a pod, a workload or a node, also one that is gone, it then tells what Joinery did to it, when and why, and
-    how long the workload waited or was short of pods. That comes from the daemon's record, which another computer
-    fetches over SSH.
+    For a pod, workload or node, even a deleted one, the command also shows what Joinery did to it, when and why, and
+    how long the workload was pending or had reduced availability. This comes from the daemon's history, which is
+    fetched over SSH if you are on another computer.
 
-    Exit codes: 0 explained, 1 faults in the input or no such object, 64 wrong usage.
+    Exit codes: 0 success, 1 invalid input or no such object, 64 usage error.
     """
     kind, object_name = _parse_target(target if name is None else f"{target}/{name}", namespace)
     history = (
@@ -215,7 +215,7 @@ class _Absent(Exception):  # noqa: N818 - a state, not an error
 
     @property
     def message(self) -> str:
-        state = "has no pods" if self.name in self.existing_names else "is gone"
+        state = "has no pods" if self.name in self.existing_names else "no longer exists"
         return f"{self.kind} {self.name} {state}"
 
 
@@ -349,9 +349,9 @@ def _with_removal_blocker(snapshot: Snapshot, explained: NodeExplanation) -> Nod
     )
     cause, blocker = search_result.keep_reasons.get(explained.node, (KeepCause.UNKNOWN, ""))
     if cause in {KeepCause.UNKNOWN, KeepCause.CPU}:  # only `joinery cost` measures CPU use
-        addition = "To see whether it can safely go to save money: `joinery cost -v`"
+        addition = "To see whether you can safely remove it to save money: `joinery cost -v`"
     else:
-        addition = f"Nor can it go as things are: {blocker}"
+        addition = f"You cannot safely remove it now either: {blocker}"
     return msgspec.structs.replace(explained, message=f"{explained.message}. {addition}")
 
 
@@ -459,7 +459,7 @@ def _read_history(plan_input: PlanInput, record: Path | None, folder: Path) -> R
     except (click.ClickException, DaemonUnreachable) as error:
         if record is not None:
             raise
-        print_note(f"note: its past is not known here: {error}")
+        print_note(f"note: its history is not available here: {error}")
         return None
     record_files.note_damaged_lines(path, damaged_line_count)
     return history
@@ -553,5 +553,5 @@ def _qualified_name(name: str, namespace: str | None) -> str:
     if not slash:
         return f"{namespace or 'default'}/{name}"
     if namespace is not None and namespace != namespace_in_name:
-        raise click.UsageError(f"{name} names the namespace {namespace_in_name}, but --namespace says {namespace}")
+        raise click.UsageError(f"{name} specifies the namespace {namespace_in_name}, but --namespace is {namespace}")
     return name

@@ -41,7 +41,7 @@ _USD_DECIMALS = 9
 
 @click.command(name="history")
 @click.option(
-    "--since", type=Since(), metavar="TIME|DURATION", help="Leave out everything before then.  [default: 24h]"
+    "--since", type=Since(), metavar="TIME|DURATION", help="Omit everything before this time.  [default: 24h]"
 )
 @settings_option
 @record_option
@@ -51,12 +51,12 @@ _USD_DECIMALS = 9
 def history(
     *, since: datetime | None, settings: str, record: Path | None, folder: Path, kubeconfig: str | None, output: str
 ) -> None:
-    """List the nodes that were bought and removed, when and why, and what the cluster cost from then on.
+    """List node launches and removals, with the time, the reason and the resulting cluster cost.
 
-    Then follow the problems, and the gaps in the record. It reads the record that the daemon keeps on its
-    machine, which goes back about a month. On another computer, it fetches that over SSH.
+    A second table lists problems and gaps in the history. The daemon keeps about a month of history on its host. On
+    another computer, the command fetches the history over SSH.
 
-    Exit codes: 0 shown, 1 there is no record of that time, 64 wrong usage.
+    Exit codes: 0 success, 1 there is no record of that period, 64 usage error.
     """
     now = datetime.now(UTC)
     period_start = since or now - timedelta(days=1)
@@ -67,14 +67,14 @@ def history(
     earlier_entries = [entry for entry in all_entries if entry.at < period_start]
     entries = earlier_entries[-1:] + [entry for entry in all_entries if entry.at >= period_start]
     if not entries:
-        raise click.ClickException("the record has no entries for that time")
+        raise click.ClickException("the record has no entries for that period")
 
     if output == "json":
         click.echo(history_json(entries, period_start))
     else:
         click.echo(history_table(entries, period_start), nl=False)
         if any(entry.pods for entry in entries):
-            echo("To see what was done to a pod, and why: `joinery explain pod/NAMESPACE/NAME`")
+            echo("To see what Joinery did to a pod, and why: `joinery explain pod/NAMESPACE/NAME`")
 
 
 def read_history(record: Path | None, settings_path: str, folder: Path, kubeconfig: str | None) -> list[HistoryLine]:
@@ -206,7 +206,7 @@ def _change_row(change: NodeChange, entry: HistoryLine) -> tuple[str, ...]:
 
 
 def _incident_row(incident: Incident) -> tuple[str, str, str]:
-    length = format_duration((incident.ended - incident.began).total_seconds()) if incident.ended else "not over"
+    length = format_duration((incident.ended - incident.began).total_seconds()) if incident.ended else "ongoing"
     # A daemon may have run for a while after its last line.
     if incident.title == _RESTART_TITLE:
         length = f"up to {length}"
@@ -225,14 +225,14 @@ def _reason_text(change: NodeChange) -> str:
     )
     text = f"{change.reason}; it {cost} {lifetime}"
     if change.pods:
-        text += f"; {pluralize(len(change.pods), 'pod')} had to leave: {format_first_and_count(change.pods)}"
+        text += f"; {pluralize(len(change.pods), 'pod')} displaced: {format_first_and_count(change.pods)}"
     return text
 
 
 def _summary_line(entries: Sequence[HistoryLine], changes: Sequence[NodeChange]) -> str:
     launch_count = sum(change.action == "bought" for change in changes)
-    totals = f"{pluralize(launch_count, 'node')} bought, {len(changes) - launch_count} removed"
-    return f"{totals}. The cluster cost {_cost_text(entries[0])} at first and {_cost_text(entries[-1])} at last."
+    totals = f"{pluralize(launch_count, 'node')} launched, {len(changes) - launch_count} removed"
+    return f"{totals}. The cluster cost {_cost_text(entries[0])} at the start and {_cost_text(entries[-1])} at the end."
 
 
 def _cost_text(entry: HistoryLine) -> str:

@@ -24,9 +24,9 @@ Examples:
 @click.option(
     "--iam",
     type=click.Choice(["shell", "terraform"]),
-    help="Print instead the IAM policies for these classes and those in the cluster, as commands or as Terraform.",
+    help="Instead, print the IAM policies for the imported and existing EC2NodeClasses, as commands or Terraform.",
 )
-@click.option("--cluster", metavar="NAME", help="The setting clusterName.  [default: from the settings]")
+@click.option("--cluster", metavar="NAME", help="Value of the setting clusterName.  [default: from the settings]")
 @click.option("--region", metavar="REGION", help="AWS region.  [default: from the settings]")
 @settings_option
 @kubeconfig_option
@@ -39,13 +39,14 @@ def node(
     settings: str,
     kubeconfig: str | None,
 ) -> None:
-    """Print the NodePools and EC2NodeClasses that make more nodes like your workers.
+    """Print NodePools and EC2NodeClasses that launch nodes like your existing workers.
 
-    Workers that are alike share a NodePool. Those that hold data get none, unless they are named. Applying the result
-    changes no pool or class that exists. What is left to do goes to standard error, also the edit of a pool whose
-    workers have changed. It needs an administrator's kubeconfig and your own AWS credentials.
+    Similar workers share a NodePool. Workers that store data are skipped, unless you name them. Applying the output
+    does not change existing NodePools or EC2NodeClasses. Remaining steps are printed to standard error, including the
+    edits for a NodePool whose workers have changed. The command needs an administrator's kubeconfig and your own AWS
+    credentials.
 
-    Exit codes: 0 printed, 1 there is no such worker, nothing is new, or something cannot be read, 64 wrong usage.
+    Exit codes: 0 success, 1 there is no such worker, nothing is new, or something cannot be read, 64 usage error.
     """
     from agent.cli.fixed_workers import import_manifests  # noqa: PLC0415 - its imports would slow down `joinery import --help`
 

@@ -56,13 +56,13 @@ class JoinOptions(msgspec.Struct, frozen=True):
 @click.argument("host", type=SshAddressType(), metavar=ADDRESS_METAVAR)
 @click.option("--user", help="User to log in as.  [default: as for ssh]")
 @ssh_options
-@click.option("--node-name", help="Name of the node.  [default: the machine's host name]")
+@click.option("--node-name", help="Name of the node.  [default: the instance's host name]")
 @click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", help="Label of the node. May be repeated.")
 @click.option(
     "--taint", "taints", multiple=True, metavar="KEY=VALUE:EFFECT", help="Taint of the node. May be repeated."
 )
-@click.option("--reset", is_flag=True, help="First undo an earlier join of this machine (kubeadm reset).")
-@click.option("--dry-run", is_flag=True, help="Print the script, and change neither the machine nor the cluster.")
+@click.option("--reset", is_flag=True, help="First undo an earlier join of this instance (kubeadm reset).")
+@click.option("--dry-run", is_flag=True, help="Print the script, and change neither the instance nor the cluster.")
 @settings_option
 @kubeconfig_option
 def join(
@@ -78,9 +78,9 @@ def join(
     settings: str,
     kubeconfig: str | None,
 ) -> None:
-    """Join an existing machine to the cluster. Joinery never drains or terminates it.
+    """Join an existing instance to the cluster. Joinery never drains or terminates it.
 
-    Exit codes: 0 the machine is a Ready node, 1 it is not, 64 wrong usage.
+    Exit codes: 0 the instance is a Ready node, 1 it is not, 64 usage error.
     """
     options = JoinOptions(_parse_node(node_name, labels, taints), reset)
     address = msgspec.structs.replace(host, user=user or host.user)
@@ -112,7 +112,7 @@ def _join_host(
     host_state = inspect_host(connection)
     target = options.script_values(host_state.hostname)
     if host_state.control_plane:
-        raise AlreadyJoined(f"{connection.address} is a control-plane machine, so it is left alone")
+        raise AlreadyJoined(f"{connection.address} is a control plane node, so it is not changed")
 
     node_ready = is_node_ready(api, target.name)  # None if there is no such node
     if host_state.joined and not options.reset:
@@ -148,7 +148,7 @@ def _report_earlier_join(connection: SshConnection, node_name: str, node_ready: 
     problem = "this cluster has no such node" if node_ready is None else "its node is not Ready"
     raise AlreadyJoined(
         f"{connection.address} has joined before (/etc/kubernetes/kubelet.conf exists), but {problem} ({node_name}); "
-        "to see why, on the machine: `journalctl -u kubelet`. To undo that join and join again, use --reset; kubeadm "
+        "to see why, on the host: `journalctl -u kubelet`. To undo that join and join again, use --reset; kubeadm "
         "reset stops its pods"
     )
 

@@ -46,7 +46,7 @@ _COMMAND_BY_LOG = {
     "address",
     type=SshAddressType(),
     metavar=ADDRESS_METAVAR,
-    help="Read the logs on the machine itself, over SSH.",
+    help="Read the logs from the instance over SSH.",
 )
 @ssh_options
 @settings_option
@@ -59,12 +59,12 @@ def logs(
     settings: str,
     kubeconfig: str | None,
 ) -> None:
-    """Show how far a machine got in joining the cluster, and the end of its log.
+    """Show an instance's progress in joining the cluster, and its last log lines.
 
-    Reads EC2's console output. With --ssh it reads the logs of the join script, cloud-init and the kubelet on the
-    machine. Tokens are left out.
+    Reads the EC2 console output. With --ssh, reads the logs of the join script, cloud-init and the kubelet from the
+    instance. Tokens are redacted.
 
-    Exit codes: 0 shown, 1 the log cannot be read, 64 wrong usage.
+    Exit codes: 0 success, 1 the log cannot be read, 64 usage error.
     """
     with _as_click_errors():
         if address is not None:
@@ -109,8 +109,7 @@ def _instance_id_of(api: KubeApi, name: str) -> str:
                 )
             return printable(provider_id.rpartition("/")[2])
     raise click.ClickException(
-        f"there is no NodeClaim or Node {name}; if the instance has neither, name the instance itself: "
-        "`joinery logs i-…`"
+        f"there is no NodeClaim or Node {name}; if the instance has neither, specify its ID: `joinery logs i-…`"
     )
 
 

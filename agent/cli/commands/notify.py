@@ -30,21 +30,21 @@ from agent.settings import Settings, SettingsError, load, load_valid_lines
 
 @click.command(name="notify")
 @settings_option
-@click.option("--stopped", is_flag=True, help="The daemon has just ended, for the reason in $SERVICE_RESULT.")
+@click.option("--stopped", is_flag=True, help="The daemon has just stopped, for the reason in $SERVICE_RESULT.")
 def notify(settings: str, stopped: bool) -> None:
-    """Post to the webhook if no daemon leads, or if this machine's daemon keeps failing.
+    """Post to the webhook if no daemon is the leader, or if this host's daemon keeps failing.
 
-    systemd runs this every five minutes, and whenever the daemon ends. Like the daemon, it posts once, after three
+    systemd runs this every five minutes, and whenever the daemon stops. Like the daemon, it posts once, after three
     minutes. To send a test message: joinery check --send-test
 
-    Exit codes: 0 nothing was due or it was posted, 1 it could not be posted, 64 wrong usage.
+    Exit codes: 0 nothing was due or the message was posted, 1 posting failed, 64 usage error.
     """
     service_result = os.environ.get("SERVICE_RESULT", "success")
     if stopped and service_result == "success":
         return
     loaded_settings, settings_error = _read_settings(settings)
     if loaded_settings.webhook_url is None:
-        click.echo("nobody is notified, because the settings have no webhookUrl")
+        click.echo("no notification is sent, because webhookUrl is not set")
         return
     # The webhook's HTTP client takes its proxy from the environment.
     os.environ.update(render_options(loaded_settings).proxies.environment(None))
@@ -70,7 +70,7 @@ def notify(settings: str, stopped: bool) -> None:
     for problem in problems:
         click.echo(problem.message)
     if webhook.failure:
-        raise click.ClickException(f"nothing could be posted to webhookUrl: {webhook.failure}")
+        raise click.ClickException(f"posting to webhookUrl failed: {webhook.failure}")
 
 
 def _read_settings(path: str) -> tuple[Settings, str]:

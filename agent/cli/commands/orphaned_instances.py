@@ -42,9 +42,9 @@ _PERMISSION_DURATION = timedelta(minutes=10)
 @settings_option
 @kubeconfig_option
 def adopt(settings: str, kubeconfig: str | None) -> None:
-    """Keep Joinery's instances that have lost their NodeClaims.
+    """Keep orphaned instances (launched by Joinery, but without a NodeClaim).
 
-    The daemon rebuilds the NodeClaims from the instances' tags within the next ten minutes.
+    The daemon recreates the NodeClaims from the instances' tags within the next ten minutes.
     """
     with _connect(settings, kubeconfig) as (loaded_settings, api):
         orphans = _find_orphans(api, loaded_settings)
@@ -53,7 +53,7 @@ def adopt(settings: str, kubeconfig: str | None) -> None:
             update_state_configmap(
                 api, {"adoptUntil": _permission_expiry(), "sweepUntil": None}, loaded_settings.namespace
             )
-            echo("the daemon may write their NodeClaims for the next ten minutes")
+            echo("the daemon is allowed to recreate their NodeClaims for the next ten minutes")
             echo("an instance that has no Node is kept, and joins again when you reboot it")
             note_if_no_leader(api, loaded_settings.namespace)
 
@@ -63,7 +63,7 @@ def adopt(settings: str, kubeconfig: str | None) -> None:
 @settings_option
 @kubeconfig_option
 def sweep(yes: bool, settings: str, kubeconfig: str | None) -> None:
-    """List Joinery's instances that have lost their NodeClaims, or terminate them.
+    """List or terminate orphaned instances (launched by Joinery, but without a NodeClaim).
 
     With --yes, the daemon terminates them within the next ten minutes.
     """
@@ -74,7 +74,7 @@ def sweep(yes: bool, settings: str, kubeconfig: str | None) -> None:
             update_state_configmap(
                 api, {"sweepUntil": _permission_expiry(), "adoptUntil": None}, loaded_settings.namespace
             )
-            echo("the daemon may terminate them for the next ten minutes")
+            echo("the daemon is allowed to terminate them for the next ten minutes")
             note_if_no_leader(api, loaded_settings.namespace)
         elif orphans:
             echo(f"to terminate them: {SWEEP_COMMAND}; to keep them: `joinery adopt`")
@@ -104,7 +104,7 @@ def _find_orphans(api: KubeApi, settings: Settings) -> tuple[Instance, ...]:
         instances = Ec2(session, cluster.name, cluster.uid).list_instances()
         snapshot = Snapshot(utc_now(), cluster, settings.for_decisions, claims=tuple(claims), instances=instances)
         for problem, advice in price_instances_of_earlier_clusters(session, snapshot):
-            echo(f"{problem}; this command leaves them alone\n{advice}\n\nin this cluster:")
+            echo(f"{problem}; this command does not change them\n{advice}\n\nin this cluster:")
     return find_orphans(ClusterState.of(snapshot))
 
 

@@ -71,15 +71,14 @@ def plan(
 ) -> None:
     """Show which nodes would be launched and disrupted now, and why.
 
-    Nothing is changed. With --with or --without, show what an edit would change, from now until nothing more
-    happens.
+    Nothing is changed. With --with or --without, the command simulates the effect of an edit until the cluster is
+    stable.
 
-    Exit codes: 0 planned, 1 faults in the input, 64 wrong usage; with --detailed-exitcode, 2 if there is something to
-    do.
+    Exit codes: 0 success, 1 invalid input, 64 usage error; with --detailed-exitcode, 2 if there is something to do.
     """
     if edits or removed:
         if what != "all" or save is not None:
-            raise click.UsageError("--what and --save are for a plan without --with and --without")
+            raise click.UsageError("--what and --save cannot be used with --with or --without")
         _plan_edits(plan_input, plan_options.ProposedEdits(edits, removed), output, detailed_exitcode=detailed_exitcode)
         return
 
@@ -136,7 +135,7 @@ def _plan_edits(
     removed_fixed_nodes = [node.name for node in fixed_nodes(snapshots.before) if ("node", node.name) in edits.removed]
     if removed_fixed_nodes:
         command = f"`joinery replace --dry-run {shell_quote(*removed_fixed_nodes)}`"
-        plan_options.show_notes([f"fixed nodes are not in these prices; for theirs: {command}"])
+        plan_options.show_notes([f"these prices exclude fixed nodes; to see their cost: {command}"])
 
     changes = compare_forecasts(before, after)
     if output == "json":

@@ -50,7 +50,7 @@ def _parse_share(_context: click.Context, _parameter: click.Parameter, text: str
     "--share",
     metavar="PERCENT",
     callback=_parse_share,
-    help="Print manifests that use this part, such as 50%, of what running instances leave of each commitment.",
+    help="Print manifests that use this share, such as 50%, of the unused part of each commitment.",
 )
 @click.option(
     "--pool", metavar="NODEPOOL", help="The NodePool to copy, from -f or the cluster.  [default: the only one]"
@@ -68,20 +68,21 @@ def prices(
     settings: str,
     kubeconfig: str | None,
 ) -> None:
-    """List Reserved Instances and Savings Plans, and print NodePools that use them up first.
+    """List Reserved Instances and Savings Plans, and generate NodePools that use them first.
 
-    Nothing is changed. It needs an administrator's AWS credentials; the daemon's role is not enough.
+    Nothing is changed. The command needs an administrator's AWS credentials, because the daemon's role lacks the
+    permissions.
 
-    Exit codes: 0 listed or printed, 1 AWS refused or no commitment suits the NodePool, 64 wrong usage.
+    Exit codes: 0 success, 1 an AWS request failed or the NodePool cannot use any commitment, 64 usage error.
     """
     if share is None and (pool or files):
         raise click.UsageError("add --share, the part of the commitments that this cluster may use, such as 50%")
     region = CatalogOptions(live=True, region=region, settings=settings).resolve_region()
     if region is None:
-        raise click.UsageError("name a region with --region, or in a settings file")
+        raise click.UsageError("specify a region with --region, or in a settings file")
     template = read_chosen_pool(pool, files, kubeconfig) if share is not None else None
     if template is not None and template.pool.replicas is not None:
-        raise click.ClickException(f"NodePool {template.pool.name} is static; choose one that buys nodes for pods")
+        raise click.ClickException(f"NodePool {template.pool.name} is static; choose one that launches nodes for pods")
 
     try:
         with closing(AwsSession(region)) as session:
@@ -106,11 +107,13 @@ def _print_commitments(account_commitments: list[Commitment], region: str) -> No
     else:
         echo(f"This account has no active Reserved Instances in {region}, and no Savings Plans for EC2.\n", nl=False)
 
-    show_notes(["commitments that other accounts of your organization bought are not visible here"])
+    show_notes(["commitments of other accounts in your organization are not visible here"])
     if account_commitments:
-        show_notes([f"in use is what this account's running instances in {region} take, other than Joinery's"])
+        show_notes([f"IN USE counts this account's running instances in {region}, except Joinery's"])
     if any(commitment.used < 1 for commitment in account_commitments):  # `used` is a fraction
-        show_notes(["to print NodePools that use up the rest first: `joinery prices --pool NODEPOOL --share PERCENT`"])
+        show_notes(
+            ["to print NodePools that use the remainder first: `joinery prices --pool NODEPOOL --share PERCENT`"]
+        )
 
 
 def _print_manifests(
@@ -131,7 +134,7 @@ def _print_manifests(
         rates = rates_of_plan(commitment) if isinstance(commitment, SavingsPlan) else {}
         coverages.append(nodepools_for_commitments.coverage(commitment, pool, instance_types, rates))
     show_notes(
-        f"{coverage.commitment.id} is left out: {coverage.unusable}" for coverage in coverages if coverage.unusable
+        f"{coverage.commitment.id} is skipped: {coverage.unusable}" for coverage in coverages if coverage.unusable
     )
 
     documents = list(nodepools_for_commitments.manifests(template.document.obj, coverages, share))
@@ -140,5 +143,5 @@ def _print_manifests(
     # The copies have the highest weight that is allowed, so they cannot outrank a pool that has it too.
     max_weight = nodepools_for_commitments.MAX_POOL_WEIGHT
     if pool.weight >= max_weight:
-        show_notes([f"lower the weight of NodePool {pool.name} below {max_weight}, so that these come first"])
+        show_notes([f"lower the weight of NodePool {pool.name} below {max_weight}, so that these take priority"])
     click.echo("---\n".join(documents), nl=False)

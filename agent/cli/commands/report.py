@@ -56,8 +56,8 @@ from agent.report.records.jsonl_file import read_lines
 from agent.report.records.replay_comparison import BeforeAndAfter
 
 _SHIPPED_PRICES_NOTE: Final = (
-    "these are the prices that come with Joinery, with spot at the on-demand price, its maximum; without -f, where the "
-    "daemon runs, they are the daemon's"
+    "these are Joinery's bundled prices, with spot at its maximum, the on-demand price; for the daemon's prices, run "
+    "this on its host without -f"
 )
 _DEFAULT_PERIOD: Final = timedelta(days=7)
 """How far back the waits and the headroom proposal look without --since."""
@@ -77,13 +77,13 @@ class _Comparison(NamedTuple):
 
 
 @click.command(name="report")
-@click.option("--since", type=Since(), metavar="TIME|DURATION", help="Leave out everything before then, such as 24h.")
+@click.option("--since", type=Since(), metavar="TIME|DURATION", help="Omit everything before this time, such as 24h.")
 @settings_option
 @click.option(
     "--record",
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="The record to read.  [default: from the settings]",
+    help="The record file to read.  [default: from the settings]",
 )
 @folder_option
 @click.option(
@@ -91,7 +91,7 @@ class _Comparison(NamedTuple):
     "edits",
     multiple=True,
     metavar="FILE",
-    help="Show what that time would have cost with these manifests. May be repeated; - is standard input.",
+    help="Show what the period would have cost with these manifests. May be repeated; - is standard input.",
 )
 @click.option(
     "--without",
@@ -99,12 +99,12 @@ class _Comparison(NamedTuple):
     multiple=True,
     metavar="KIND/NAME",
     callback=parse_object_references,
-    help="Show what it would have cost without this object, such as nodepool/spot. May be repeated.",
+    help="Show what the period would have cost without this object, such as nodepool/spot. May be repeated.",
 )
 @click.option(
     "--replace-fixed",
     is_flag=True,
-    help="Show what it would have cost without the fixed nodes, except control planes.",
+    help="Show what the period would have cost without the fixed workers.",
 )
 @click.option(
     "-f",
@@ -112,10 +112,10 @@ class _Comparison(NamedTuple):
     "files",
     multiple=True,
     metavar="FILE",
-    help="NodePools and EC2NodeClasses to begin with.  [default: the live cluster]",
+    help="NodePools and EC2NodeClasses to use as the baseline.  [default: the live cluster]",
 )
 @click.option(
-    "--publish", is_flag=True, help="Show the answer on the daemon's status page too, in place of the last one there."
+    "--publish", is_flag=True, help="Also show the result on the daemon's status page, replacing the previous one."
 )
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
 def report(
@@ -130,21 +130,22 @@ def report(
     publish: bool,
     output: str,
 ) -> None:
-    """Show how long pods waited for nodes and what headroom would cost, or what a dry run would have bought.
+    """Show how long pods waited for nodes and what headroom would cost, or what a dry run would have launched.
 
-    Where pods often wait, it plays the last week again with a few sizes of headroom, and proposes one. It changes
-    nothing. After `joinery run --dry-run`, it first shows what that would have bought and removed.
+    If pods often wait, the command replays the last week with several sizes of headroom (spare capacity), and
+    recommends one. It changes nothing. After `joinery run --dry-run`, it first shows what the dry run would have
+    launched and removed.
 
-    With --with, --without or --replace-fixed: what the pods of that time would have cost with other manifests. Every
-    daemon keeps the record that this needs.
+    With --with, --without or --replace-fixed, it shows what the same pods would have cost with other manifests. Every
+    daemon records the data that this needs.
 
-    Without --since, it plays only as many of the last days as take about half a minute, and names them.
+    Without --since, it replays only as many recent days as it can in about 30 seconds, and shows which.
 
-    Exit codes: 0 shown, 1 there is no record of that time, 64 wrong usage.
+    Exit codes: 0 success, 1 there is no record of that period, 64 usage error.
     """
     has_edits = bool(edits or removed or replace_fixed)
     if publish and not has_edits:
-        raise click.UsageError("--publish is for --with, --without and --replace-fixed")
+        raise click.UsageError("--publish requires --with, --without or --replace-fixed")
     if record is None:
         loaded_settings = settings_with_records(settings, folder, None)
         demand_file = demand_path(loaded_settings)
@@ -171,7 +172,7 @@ def report(
         # On another computer, the record is only a local copy, so the summary must be sent to the daemon's host.
         if record is None and (host := daemon_host(settings, folder, None)) is not None:
             host.upload(summary_file)
-        click.echo("note: the status page shows this now", err=True)
+        click.echo("note: the status page now shows this result", err=True)
 
 
 def _read_records(
@@ -199,7 +200,7 @@ def _read_records(
     if dry_run is None and demand is None:
         if demand_error is not None:
             raise demand_error
-        raise click.ClickException(f"{demand_file} has no entries for that time")
+        raise click.ClickException(f"{demand_file} has no entries for that period")
     return dry_run, demand
 
 
@@ -283,7 +284,7 @@ def _headroom_proposals(
         # A replay starts without nodes, so its waits during WARM_UP do not count. A shorter replay would show nothing.
         if affordable_start > max(start, demand.ended - WARM_UP):
             plan_options.show_notes(
-                ["so many pods take long to replay; for a proposal of headroom: `joinery report --since 24h`"]
+                ["replaying this many pods is slow; to get a headroom proposal: `joinery report --since 24h`"]
             )
             return None
         start = affordable_start
@@ -293,7 +294,7 @@ def _headroom_proposals(
     with progress() as show_progress:
 
         def replay_from(moment: datetime) -> ReplayResult:
-            show_progress("playing the pods again")
+            show_progress("replaying pod history")
             return replay_with_warm_up(
                 snapshot, _pods_alive_after(demand, moment), moment, demand.ended, demand.start_times
             )
@@ -342,7 +343,7 @@ def _replay_before_and_after(
     except OSError as error:
         raise unreadable_record_error(demand_file, error) from error
     if demand is None:
-        raise click.ClickException(f"{demand_file} has no entries for that time")
+        raise click.ClickException(f"{demand_file} has no entries for that period")
     note_damaged_lines(demand_file, demand.unreadable_lines)
     current_snapshot, edited_snapshot = _snapshots_before_and_after(demand, edits, files)
 
@@ -352,7 +353,7 @@ def _replay_before_and_after(
         affordable_start = choose_quick_period_start(demand.lifetimes, start, demand.ended)
         start = max(start, min(affordable_start, demand.ended - WARM_UP))
     if start > demand.began:
-        note = f"the record begins on {demand.began:%Y-%m-%d}; an earlier --since plays more of it, and takes longer"
+        note = f"the record begins on {demand.began:%Y-%m-%d}; an earlier --since replays more of it, and takes longer"
         plan_options.show_notes([note])
 
     list_prices = bundled_price_table(current_snapshot.cluster.region).on_demand
@@ -366,7 +367,7 @@ def _replay_before_and_after(
 
         def run_replay(snapshot: Snapshot, label: str) -> ReplayResult:
             def show_percent(percent: int) -> None:
-                show_progress(f"playing the pods again {label}: {percent} %")
+                show_progress(f"replaying pod history {label}: {percent} %")
 
             return replay(snapshot, lifetimes, start, demand.ended, show_percent, start_times=demand.start_times)
 
@@ -421,4 +422,4 @@ def _save_for_status_page(demand_file: Path, description: str, comparison: _Comp
             replay_comparison.summarize_replays(description, *comparison), demand_file
         )
     except FileError as error:
-        raise click.ClickException(f"the status page does not show it: {error}") from error
+        raise click.ClickException(f"the result cannot be published to the status page: {error}") from error

@@ -36,7 +36,7 @@ from agent.settings import Settings, SettingsError, keys_without_value, load
 def run(settings: str, kubeconfig: str | None, dry_run: bool, once: bool) -> None:
     """Run the autoscaler until SIGTERM or Ctrl-C.
 
-    Exit codes: 0 stopped by a signal, 1 it could not start or a part of it failed, 64 wrong usage.
+    Exit codes: 0 stopped by a signal, 1 it could not start or a part of it failed, 64 usage error.
     """
     try:
         loaded_settings = load(settings)

@@ -32,19 +32,19 @@ _SANDBOX_MODULES: Final = ("moto", "flask", "flask_cors")
 @click.command(name="sandbox")
 @click.option("--no-daemon", is_flag=True, help="Do not start the daemon; the output says how to start your own.")
 @click.option("--no-fixed-nodes", is_flag=True, help="Start with an empty cluster instead of eighteen fixed nodes.")
-@click.option("--bare", is_flag=True, help="Rehearse a first saving: oversized workers, and no rights in AWS yet.")
+@click.option("--bare", is_flag=True, help="Practice a first setup: oversized workers, and no AWS permissions yet.")
 def sandbox(no_daemon: bool, no_fixed_nodes: bool, bare: bool) -> None:
-    """Run a whole cluster on this machine until Ctrl-C.
+    """Run a simulated cluster locally until Ctrl-C.
 
-    EC2, the Kubernetes API and the machines are simulated; the daemon is the real one.
+    EC2, the Kubernetes API and the instances are simulated. The daemon is the real one.
 
-    It listens only on 127.0.0.1, needs no root and leaves nothing behind. You may kill the daemon: the rest keeps
-    running.
+    The sandbox listens only on 127.0.0.1, does not need root and leaves no files behind. If you kill the daemon, the
+    rest keeps running.
 
-    Exit codes: 0 stopped by Ctrl-C or SIGTERM, 1 it could not start or a part of it failed, 64 wrong usage.
+    Exit codes: 0 stopped by Ctrl-C or SIGTERM, 1 it could not start or a part of it failed, 64 usage error.
     """
     if bare and no_fixed_nodes:
-        raise click.UsageError("--bare needs the fixed nodes, from which joinery import node reads")
+        raise click.UsageError("--bare needs the fixed nodes, because joinery import node reads them")
     _require_sandbox_packages()
     isolate_this_process()
     click.echo("starting; this takes a few seconds ...")
@@ -60,16 +60,16 @@ def sandbox(no_daemon: bool, no_fixed_nodes: bool, bare: bool) -> None:
 
 @click.command(name="demo")
 def demo() -> None:
-    """Show nodes being launched for a queue and removed again, in about a minute.
+    """Run a one-minute demo that launches nodes for a queue and removes them again.
 
-    Runs on the sandbox: no AWS account, no cluster, no root.
+    The demo runs in the sandbox, so it needs no AWS account, cluster or root access.
 
-    Exit codes: 0 the cluster ended as it began, 1 it did not, or something could not start, 64 wrong usage.
+    Exit codes: 0 the cluster returned to its initial state, 1 it did not, or something could not start, 64 usage error.
     """
     _require_sandbox_packages()
     isolate_this_process()
     terminal = Terminal()
-    terminal.line(terminal.paint("Joinery on this machine alone: no AWS, no cluster, no root.", "bold"))
+    terminal.line(terminal.paint("Joinery on this computer only: no AWS, no cluster, no root.", "bold"))
     terminal.line()
     simulator = _import_simulator()
     with temporary_directory() as directory:

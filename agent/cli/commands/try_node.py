@@ -104,14 +104,14 @@ def _parse_timeouts(_context: click.Context, _parameter: click.Parameter, values
 
 @click.command(name="try")
 @click.argument("name", metavar="NODEPOOL")
-@click.option("-y", "--yes", is_flag=True, help="Buy the machine without asking.")
+@click.option("-y", "--yes", is_flag=True, help="Launch the instance without asking.")
 @click.option(
     "--timeout",
     "given",
     multiple=True,
     metavar="[STEP=]DURATION",
     callback=_parse_timeouts,
-    help="How long a step, or each one, may take, such as ready=10m. May be repeated.",
+    help="Timeout for one step, such as ready=10m, or for every step. May be repeated.",
 )
 @click.option(
     "--image", default=PROBE_IMAGE, metavar="IMAGE", help="A busybox image for the pod.  [default: Kubernetes' own]"
@@ -122,12 +122,13 @@ def _parse_timeouts(_context: click.Context, _parameter: click.Parameter, values
 def try_(
     *, name: str, yes: bool, given: dict[str, int], image: str, pull: str | None, settings: str, kubeconfig: str | None
 ) -> None:
-    """Buy a NodePool's cheapest machine, see that it joins and runs a pod, and give it back.
+    """Test a NodePool: launch its cheapest instance, verify that it joins and runs a pod, and terminate it.
 
-    Waits for the pool to be ready, and checks the installation. Then it shows each step with its seconds, and what it
-    cost. If a step fails, it says why and what to do, and writes a file for a bug report.
+    The command waits until the NodePool is ready, and checks the installation. It then shows each step with its
+    duration, and the cost of the test. If a step fails, it shows the cause and the fix, and writes a file for a bug
+    report.
 
-    Exit codes: 0 all steps worked, 1 one did not or nothing may be bought, 64 wrong usage, 130 interrupted.
+    Exit codes: 0 all steps passed, 1 a step failed or no instance can be launched, 64 usage error, 130 interrupted.
     """
     pool_name = name.rpartition("/")[2]  # also accept nodepool/NAME
     try:
@@ -161,7 +162,7 @@ def try_(
             report_node_software = partial(_report_node_software, api, loaded_settings, snapshot, pool)
             exit_code = _run_trial(trial, timeouts, launch, snapshot, pool, report_node_software)
     except (AwsError, KubeError, SettingsError, TrialSetupError) as error:
-        lines = f"{error}. Nothing was bought".split("\n")
+        lines = f"{error}. Nothing was launched".split("\n")
         raise click.ClickException("\n".join(printable(line) for line in lines)) from error
 
     if exit_code == 0:
@@ -188,7 +189,7 @@ def _resolve_timeouts(settings: Settings, overrides: Mapping[str, int]) -> tuple
 def _announce(launch: Launch, max_lifetime: timedelta) -> None:
     """Print which instance the trial would launch, and the most that it can cost."""
     _print_wrapped(
-        f"The test buys one {_describe_offering(launch)} for a few minutes. That costs at most "
+        f"The test launches one {_describe_offering(launch)} for a few minutes. That costs at most "
         f"{_format_cost(launch, max_lifetime.total_seconds())}, plus disk and traffic."
     )
 
@@ -199,9 +200,9 @@ def _confirm() -> None:
     Raises ``TrialSetupError`` if there is no terminal to ask at.
     """
     if not sys.stdin.isatty():
-        raise TrialSetupError("there is no terminal at which to ask whether to buy it; add --yes")
-    if not click.confirm("Buy it?"):
-        echo("Nothing was bought.")
+        raise TrialSetupError("there is no terminal for confirming the launch; add --yes")
+    if not click.confirm("Launch it?"):
+        echo("Nothing was launched.")
         raise click.exceptions.Exit(1)
 
 
@@ -209,7 +210,7 @@ def _require_same_offering(agreed: Launch, launch: Launch) -> Launch:
     """Return ``launch`` if it has the same offering and price as ``agreed``. Otherwise raise ``TrialSetupError``."""
     if _describe_offering(launch) != _describe_offering(agreed):
         raise TrialSetupError(
-            f"meanwhile the cheapest machine has become {_describe_offering(launch)}; run the command again"
+            f"the cheapest instance has changed to {_describe_offering(launch)}; run the command again"
         )
     return launch
 
@@ -237,7 +238,7 @@ def _run_trial(
                 _print_outcome(outcome)
             was_interrupted = len(outcomes) < len(STEPS) and not any(outcome.failure for outcome in outcomes)
             if was_interrupted:
-                _print_line("\ninterrupted; the machine is given back first")
+                _print_line("\ninterrupted; terminating the instance first")
         finally:
             observed = copy(trial.observed)  # the state before the cleanup, for the bug report
             finished_at = time.monotonic()
@@ -277,7 +278,7 @@ def _report_node_software(api: KubeApi, settings: Settings, snapshot: Snapshot, 
         node_class = next(candidate for candidate in snapshot.classes if candidate.name == pool.node_class)
         remember_trial(api, settings.namespace, node_class, software)
     except KubeError as error:
-        _print_wrapped(f"Note: its kernel and containerd may not be compared with your workers': {error}")
+        _print_wrapped(f"Note: the comparison of its kernel and containerd with your workers' may be missing: {error}")
 
 
 def _print_failures(failures: Mapping[str, StepFailure], console: str) -> None:
@@ -288,7 +289,7 @@ def _print_failures(failures: Mapping[str, StepFailure], console: str) -> None:
     width = _width()
     console_lines = join_progress.parse_console_output(console).excerpt(width, _CONSOLE_LINES)
     if console_lines:
-        _print_line("\n".join(["", "From the machine's console:", *console_lines]))
+        _print_line("\n".join(["", "From the instance's console:", *console_lines]))
     for step, failure in failures.items():
         _print_line("")
         if console_lines:

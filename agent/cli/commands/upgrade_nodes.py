@@ -62,15 +62,15 @@ class _List(msgspec.Struct):
 @click.command(name="upgrade-nodes")
 @click.argument("pools", metavar="[NODEPOOL]...", nargs=-1)
 @click.option(
-    "--dry-run", is_flag=True, help="Say what would be replaced and which workloads that harms; change nothing."
+    "--dry-run", is_flag=True, help="Show which nodes would be replaced and the impact on workloads; change nothing."
 )
 @settings_option
 @kubeconfig_option
 def upgrade_nodes(pools: tuple[str, ...], dry_run: bool, settings: str, kubeconfig: str | None) -> None:
-    """Replace nodes that joined before the control plane was upgraded, of the pools named or of all.
+    """Replace nodes that joined before the control plane was upgraded, in the given NodePools (default: all).
 
-    They drift: new ones come first, and no more go at once than the budgets of their pools allow. Fixed nodes and
-    those of other pools are only counted.
+    The nodes are marked as drifted. Joinery launches their replacements first, and stays within each NodePool's
+    disruption budgets. Fixed nodes and nodes of other NodePools are counted, but not replaced.
     """
     try:
         with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
@@ -122,7 +122,7 @@ def _target_version(api: KubeApi) -> str:
         raise click.ClickException(f"the API server's version, {versions[0]}, cannot be read")
     if release_of(versions[-1]) != target_version:
         message = f"the control plane runs {' and '.join(versions)}, and nodes join with the lowest"
-        print_note(f"{message}; run this again once all of it is upgraded")
+        print_note(f"{message}; run this again once the whole control plane is upgraded")
     return target_version
 
 
@@ -149,7 +149,7 @@ def _print_nodes_left_out(
     other_pools = versions_by_pool.keys() - {_NO_POOL, *selected_pools}
     old_count = sum(len(_older_nodes(versions_by_pool[name], target_version)) for name in other_pools)
     if old_count:
-        echo(f"left out: {pluralize(old_count, 'older node')} of other NodePools")
+        echo(f"not included: {pluralize(old_count, 'older node')} of other NodePools")
 
 
 def _retry_failed_upgrades(api: KubeApi, old_nodes: set[str], target_version: str) -> None:
@@ -174,7 +174,7 @@ def _list_objects(api: KubeApi, path: str) -> list[_Object]:
 
 
 def _describe_fixed_nodes(old_nodes: Mapping[str, str], total: int, target_version: str) -> str:
-    heading = f"left out: {pluralize(total, 'fixed node')}"
+    heading = f"not included: {pluralize(total, 'fixed node')}"
     if not old_nodes:
         return f"{heading}, none older than v{target_version}"
     old_versions = _distinct_versions(old_nodes)

@@ -34,14 +34,14 @@ _KIND = "EC2NodeClass"
 
 @click.group(name="userdata", cls=FullSummaryGroup)
 def userdata() -> None:
-    """Show the userData that turns an instance into a node."""
+    """Show the userData that bootstraps an instance as a node."""
 
 
 @userdata.command(name="render")
 @click.argument("name", metavar="[NODECLASS]", required=False)
 @click.option("-f", "--filename", metavar="FILE", help="Read the EC2NodeClass from this manifest.")
 @click.option(
-    "--facts", "facts_file", metavar="FILE", help="Read the join facts from this JSON file instead of the cluster."
+    "--facts", "facts_file", metavar="FILE", help="Read the join parameters from this JSON file, not from the cluster."
 )
 @click.option("--script", is_flag=True, help="Print only Joinery's script, as it runs once it is unpacked.")
 @settings_option
@@ -57,13 +57,13 @@ def render_command(
 ) -> None:
     """Print the userData of an EC2NodeClass, byte for byte. It contains no token.
 
-    For cloud-init it is mostly gzip, which a terminal gets unpacked.
-    The class comes from the cluster, or from a file with -f. With --facts as well, no cluster is needed.
+    For cloud-init, the userData is mostly gzip data, which is decompressed if the output is a terminal. The
+    EC2NodeClass is read from the cluster, or from a file with -f. With both -f and --facts, no cluster is needed.
 
-    Exit codes: 0 printed, 1 it could not be rendered, 64 wrong usage.
+    Exit codes: 0 success, 1 it could not be rendered, 64 usage error.
     """
     if name is None and filename is None:
-        raise click.UsageError("name an EC2NodeClass in the cluster, or a manifest with -f")
+        raise click.UsageError("specify an EC2NodeClass in the cluster, or a manifest with -f")
     with _as_click_errors():
         if filename is not None and facts_file is not None:
             facts = parse_facts(read_text(facts_file))

@@ -23,32 +23,34 @@ Examples:
     "files",
     multiple=True,
     metavar="FILE",
-    help="File or folder of manifests; - is standard input. May be repeated.  [default: the live cluster]",
+    help="File or directory of manifests; - is standard input. May be repeated.  [default: the live cluster]",
 )
 @click.option(
     "-n",
     "--namespace",
     metavar="NAME",
-    help="Show only this namespace. Manifests that name none are put into it.  [default: all]",
+    help="Show only this namespace. Also used for manifests without a namespace.  [default: all]",
 )
 @settings_option
 @reader_kubeconfig_option
-@click.option("-v", "--verbose", is_flag=True, help="Show every workload, with the edits that free its node.")
+@click.option("-v", "--verbose", is_flag=True, help="Show every workload, with the edits that unblock its node.")
 @click.option("-o", "--output", type=click.Choice(["text", "wide", "json"]), default="text", show_default=True)
 def workloads(
     *, files: tuple[str, ...], namespace: str | None, settings: str, kubeconfig: str | None, verbose: bool, output: str
 ) -> None:
-    """List what consolidation and drift do to each workload, and the edits that help.
+    """Show how consolidation and drift affect each workload, and recommend changes.
 
-    Consolidation moves pods to cheaper nodes. Drift moves them to new ones, for example after you have changed the
-    nodes' image. Joinery never drains a fixed node by itself, so for a pod there the answer holds once it has moved.
+    Consolidation reschedules pods onto cheaper nodes. Drift reschedules them onto new nodes, for example after you
+    change the AMI. Joinery never drains a fixed node by itself, so for a pod on a fixed node, the result applies after
+    the pod has moved to one of Joinery's nodes.
 
-    It names the workloads with data or with downtime, and counts the others. -v shows them all, and -o wide
-    shows them as a table. It only reads the cluster, and needs neither AWS nor an installed Joinery.
+    The command lists the workloads that have data or would have downtime, and counts the others. -v shows all
+    workloads, and -o wide shows them as a table. It only reads the cluster, and needs neither AWS access nor a Joinery
+    installation.
 
     It also lists the workloads that use more memory than they request.
 
-    Exit codes: 0 shown, 1 the cluster or the files cannot be read, 64 wrong usage.
+    Exit codes: 0 success, 1 the cluster or the files cannot be read, 64 usage error.
     """
     from agent.cli.workloads_report import print_workloads  # noqa: PLC0415 - its imports would slow down --help
 

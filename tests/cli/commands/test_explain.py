@@ -216,9 +216,13 @@ FIXED = {
 @pytest.mark.parametrize(
     ("about", "spec", "said"),
     [
-        ({}, {}, "Nor can it go as things are: pod default/p has no controller"),
-        (OWNED, {"nodeSelector": {"disk": "ssd"}}, "Nor can it go as things are: pod default/p would be unschedulable"),
-        (OWNED, {}, "To see whether it can safely go to save money: `joinery cost -v`"),
+        ({}, {}, "You cannot safely remove it now either: pod default/p has no controller"),
+        (
+            OWNED,
+            {"nodeSelector": {"disk": "ssd"}},
+            "You cannot safely remove it now either: pod default/p would be unschedulable",
+        ),
+        (OWNED, {}, "To see whether you can safely remove it to save money: `joinery cost -v`"),
     ],
 )
 def test_fixed_node_shows_what_blocks_its_removal(
@@ -251,7 +255,7 @@ def test_namespace_can_be_given_in_target_or_option(tmp_path: Path) -> None:
         assert run(*target, *arguments).stdout.startswith("pod shop/p: gets a new node")
     both = run("pod/shop/p", "-n", "web", *arguments)
     assert (both.exit_code, both.stdout) == (2, "")
-    assert "shop/p names the namespace shop, but --namespace says web" in both.stderr
+    assert "shop/p specifies the namespace shop, but --namespace is web" in both.stderr
 
 
 @pytest.mark.parametrize("target", ["nodepool/default", "NodePool/default", "nodepools.karpenter.sh/default"])

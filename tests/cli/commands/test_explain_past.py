@@ -65,7 +65,7 @@ def explain(tmp_path):
 
 def test_deleted_pod_shows_its_wait_eviction_and_replica_shortage(explain):
     assert explain("pod/shop/cart-a").splitlines() == [
-        "pod shop/cart-a is gone.",
+        "pod shop/cart-a no longer exists.",
         "",
         "History recorded by the daemon since 2026-11-25 12:00 UTC:",
         "  11-25 12:00:00  pod shop/cart-a waited 48s for a node",

@@ -447,7 +447,7 @@ def test_unreadable_files_are_reported_together(tmp_path: Path) -> None:
     done = run("-f", str(tmp_path), "-f", str(tmp_path / "none"), "--catalog", str(tmp_path / "neither"))
     assert done.exit_code == 1
     assert [line.rpartition(": ")[2] for line in done.stderr.splitlines()] == [
-        "is a folder without manifests (.yaml, .yml, .json)",
+        "is a directory without manifests (.yaml, .yml, .json)",
         "no such file or directory",
         "no such file or directory",
     ]
@@ -467,8 +467,8 @@ def test_directory_expands_to_its_top_level_manifests(tmp_path: Path) -> None:
     [
         (["-f", "-", "-f", "-"], "standard input (-) can be read only once; put one of the two into a file"),
         (["-f", "-", "--catalog", "-"], "standard input (-) can be read only once; put one of the two into a file"),
-        (["-f", ""], "the name of a file is empty"),
-        (["-f", "-", "--catalog", ""], "the name of a file is empty"),
+        (["-f", ""], "a file name is empty"),
+        (["-f", "-", "--catalog", ""], "a file name is empty"),
     ],
 )
 def test_empty_file_name_or_repeated_stdin_is_usage_error(started: Start, arguments: list[str], line: str) -> None:

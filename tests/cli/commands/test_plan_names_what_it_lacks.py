@@ -48,9 +48,9 @@ def test_unread_subdirectories_are_noted(tmp_path: Path) -> None:
         (tmp_path / folder).mkdir(parents=True)
     written(tmp_path / "apps/web", "web.json", workload())
     written(tmp_path / ".git", "config.json", {})
-    assert "the manifests in its subfolders are not read (apps)" in run("-f", str(tmp_path)).stderr
+    assert "the manifests in subdirectories are not read (apps)" in run("-f", str(tmp_path)).stderr
     written(tmp_path, "pool.json", pool())
-    assert "the manifests in its subfolders are not read (apps)" in run("-f", str(tmp_path)).stderr
+    assert "the manifests in subdirectories are not read (apps)" in run("-f", str(tmp_path)).stderr
 
 
 def test_assumed_nodeclass_is_noted(tmp_path: Path) -> None:

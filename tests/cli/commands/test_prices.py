@@ -90,10 +90,10 @@ def test_each_commitment_kind_gets_its_limit_and_unusable_ones_are_noted(world):
     assert 25 <= found.pop("general-paid-compute-plan")["cpu"] <= 40
     assert found == {"general-paid-c5-xlarge-2a": {"cpu": 8}, "general-paid-m5-plan": {"cpu": 30}}
     assert done.stderr.splitlines() == [
-        "note: windows is left out: it is not for Linux with default tenancy",
-        "note: dedicated is left out: it is not for Linux with default tenancy",
-        "note: arm is left out: NodePool general allows no instance that it covers",
-        "note: elsewhere is left out: it has no rates for this region",
+        "note: windows is skipped: it is not for Linux with default tenancy",
+        "note: dedicated is skipped: it is not for Linux with default tenancy",
+        "note: arm is skipped: NodePool general allows no instance that it covers",
+        "note: elsewhere is skipped: it has no rates for this region",
     ]
 
 
@@ -131,7 +131,7 @@ def test_reserved_instances_used_up_by_fixed_instances_produce_no_pool(world):
     assert (in_use(listed), "--share" in listed.stderr) == ({"ri-1": "100%"}, False)
     done = prices(world, "-f", GENERAL, "--share", "100%", instances=instances)
     assert (done.exit_code, done.stdout) == (1, "")
-    assert "ri-1 is left out: running instances use all of it" in done.stderr
+    assert "ri-1 is skipped: running instances use all of it" in done.stderr
 
 
 def test_pool_limit_excludes_usage_by_other_sizes_but_not_by_joinerys_own_nodes(world):

@@ -75,7 +75,7 @@ def test_missing_record_file_is_reported(tmp_path: Path) -> None:
     done = CliRunner().invoke(report, ["--record", str(tmp_path / "none"), "--without", "nodepool/default"])
     assert done.exit_code == 1
     assert (
-        "none: no such file or directory; the daemon writes this file on its own machine, soon after it starts"
+        "none: no such file or directory; the daemon writes this file on its own host, soon after it starts"
         in done.output
     )
 

@@ -222,7 +222,7 @@ def test_unknown_operator_pods_and_missing_namespace_are_noted():
     objects = [database, workload("api"), service("api", namespace="shop")]
     notes = " ".join(of_files(objects).stderr.split())
     assert "the pods of Cluster pg are not known" in notes
-    assert "name theirs with -n" in notes
+    assert "set their namespace with -n" in notes
     assert rows(of_files(objects, "-n", "shop", "-o", "json"))["api"][0] == "handed over"
 
 
@@ -366,7 +366,7 @@ def test_on_laptop_hand_over_is_inferred_from_daemon_rbac_permissions(shop, rule
 
 def test_forbidden_volume_list_is_noted_but_forbidden_service_list_fails(shop):
     shop.fail("GET", "persistentvolumes", 403, "Forbidden")
-    assert "you may not list persistentvolumes" in shop.joinery("workloads").stderr
+    assert "you cannot list persistentvolumes" in shop.joinery("workloads").stderr
     shop.fail("GET", "services", 403, "Forbidden")
     refused = shop.joinery("workloads")
     assert refused.exit_code == 1

@@ -52,7 +52,7 @@ def test_only_requests_below_usage_get_advice_capped_by_limit_and_node_size(shop
     # A command stays on one line, so that it can be pasted.
     too_long = [line.strip() for line in result.stdout.splitlines() if len(line) > 80]
     assert too_long == ["kubectl annotate deployment -n shop queue joinery.sh/disposable=true --field-manager=joinery"]
-    assert "at a busy hour" in " ".join(result.stderr.split())
+    assert "at peak load" in " ".join(result.stderr.split())
     assert shop.writes() == []
 
 

@@ -55,7 +55,7 @@ def test_no_record_of_another_cluster_is_shown(joinery, hosts):
 
     SETTINGS.write_text(SETTINGS.read_text().replace("cluster-uid: ", "cluster-uid: other"))
     assert "belongs to a different cluster than your kubeconfig" in joinery("history", status=1)
-    assert "elsewhere/hosts does not name its machines" in joinery("history", "--folder", "elsewhere", status=1)
+    assert "elsewhere/hosts lists no hosts" in joinery("history", "--folder", "elsewhere", status=1)
 
 
 def test_token_command_runs_on_daemon_host_and_keeps_stdout_and_stderr_separate(install, joinery, hosts, sandbox):
@@ -80,6 +80,6 @@ def test_explain_fetches_history_or_reports_that_it_cannot(joinery, records):
 
     said = joinery("explain", claim)
 
-    assert f"node {claim} is gone" in said
+    assert f"node {claim} no longer exists" in said
     assert " bought (" in said
-    assert "its past is not known here" in joinery("explain", claim, "--folder", "elsewhere", status=1)
+    assert "its history is not available here" in joinery("explain", claim, "--folder", "elsewhere", status=1)

@@ -51,7 +51,7 @@ def test_imported_manifests_pass_check_or_the_remaining_work_is_listed(
         done = import_node(tmp_path)
 
         offline = CliRunner().invoke(root, ["check", "-f", "-"], input=done.stdout)
-        assert offline.stdout == "2 objects, no faults\n", offline.stderr
+        assert offline.stdout == "2 objects, no errors\n", offline.stderr
         cluster.api.create(api_paths.node_pools(), manifests(done, "NodePool")["workers"])
         cluster.api.create(api_paths.node_classes(), manifests(done, "EC2NodeClass")["workers"])
         assert [resolved.ready for _, resolved in cluster.site().resolved_classes] == [True]

@@ -172,7 +172,7 @@ def buy_a_node(cluster: Cluster, laptop: Laptop):
     laptop.type("joinery cost --since 1h && joinery report", user="bob")
     laptop.type("sed -i 's/{cpu: [0-9]*}/{cpu: 4}/' joinery/pools.yaml", user="bob")
     assert "in NodePool workers." in laptop.type("joinery install --dry-run", user="bob")
-    assert "shows this now" in laptop.type("joinery report --with joinery/pools.yaml --publish", user="bob")
+    assert "now shows this result" in laptop.type("joinery report --with joinery/pools.yaml --publish", user="bob")
 
 
 def remove_joinery(cluster: Cluster, laptop: Laptop, nodes):

@@ -139,7 +139,7 @@ def follow_cost(cluster: Cluster):
 
     cluster.run("cat >/run/first.sh", script)
     said = cluster.show("sh /run/first.sh 2>&1")
-    assert all(f"node {name} is empty" in said for name in WORKERS)
+    assert all(f"node {name} is drained" in said for name in WORKERS)
     assert bought_gib(cluster) == 8
 
 
@@ -188,7 +188,7 @@ def follow_cost_beside_full_worker(cluster: Cluster):
     assert "--requests=memory" not in script
     cluster.run("cat >/run/first.sh", script)
     said = cluster.show("sh /run/first.sh 2>&1")
-    assert f"node {ROOMY_WORKER} is empty" in said
+    assert f"node {ROOMY_WORKER} is drained" in said
     [taint] = cluster.get("nodes")[FULL_WORKER]["spec"]["taints"]
     assert (taint["key"], taint["effect"]) == (names.MEMORY_FULL_TAINT, "PreferNoSchedule")
 

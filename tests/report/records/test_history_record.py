@@ -91,7 +91,7 @@ def test_the_history_says_when_why_for_whom_and_for_how_much(tmp_path: Path) -> 
     ]
     assert lines[2].endswith("$0.104/h  $0.00/h   its NodeClaim was deleted; it cost $0.208 in 2h")
     assert lines[5] == "11-25 12:00:00  1h50m  nothing was recorded on this host"
-    assert lines[-1] == "1 node bought, 1 removed. The cluster cost $0.104/h at first and $0.00/h at last."
+    assert lines[-1] == "1 node launched, 1 removed. The cluster cost $0.104/h at the start and $0.00/h at the end."
     body = json.loads(CliRunner().invoke(command, [*asked, "-o", "json"]).stdout)
     assert [(c["action"], c["cost"], c["clusterPerHour"]) for c in body["changes"]] == [
         ("bought", 0, 0.104),
@@ -111,9 +111,9 @@ def test_history_includes_past_problems_and_each_restart(tmp_path: Path) -> None
     assert said.partition("PROBLEM\n")[2].splitlines() == [
         "11-25 12:00:00  4m        EC2 cannot be read",
         "11-25 12:04:00  up to 3m  the daemon on this host did not run",
-        "11-25 12:07:00  not over  EC2 cannot be read",
+        "11-25 12:07:00  ongoing   EC2 cannot be read",
         "",
-        "1 node bought, 0 removed. The cluster cost an unknown amount at first and $0.104/h at last.",
+        "1 node launched, 0 removed. The cluster cost an unknown amount at the start and $0.104/h at the end.",
     ]
 
 
@@ -276,7 +276,7 @@ def test_lines_from_a_clock_that_was_ahead_hide_no_later_line_from_a_restarted_d
 def test_lines_from_a_clock_that_was_ahead_are_neither_a_gap_nor_the_last_cost(tmp_path: Path) -> None:
     record = write(tmp_path / "h", with_future_lines(3, hours_ahead=100 * 365 * 24))
     output = CliRunner().invoke(command, ["--record", str(record), "--since", "2026-11-25T00:00:00Z"]).stdout
-    assert output == "0 nodes bought, 0 removed. The cluster cost $6.00/h at first and $6.00/h at last.\n"
+    assert output == "0 nodes launched, 0 removed. The cluster cost $6.00/h at the start and $6.00/h at the end.\n"
 
 
 def test_a_daemon_goes_on_recording_after_its_clock_has_been_set_back(tmp_path: Path) -> None:
@@ -309,7 +309,7 @@ def test_prices_of_another_region_are_recorded_and_shown_as_estimates(tmp_path: 
 
     output = CliRunner().invoke(command, ["--record", str(tmp_path / "h"), "--since", "2026-11-25T00:00:00Z"]).stdout
     assert "about $0.104/h  about $0.800/h" in output
-    assert "cost $0.800/h (at prices of us-east-1) at first and $1.00/h at last" in output
+    assert "cost $0.800/h (at prices of us-east-1) at the start and $1.00/h at the end" in output
     period = sum_period_costs(read_lines(tmp_path / "h", HistoryLine)[0], None, NOW + HOUR / 2)
     assert "For 10m of this time, the cost uses prices of us-east-1." in cost_text.format_past_cost(period)
     chart = build_hourly_cost_curve(history.entries, NOW + HOUR / 2)
