@@ -453,8 +453,12 @@ CLASS_CASES = (
         'spec.tags[aws:team]: "aws:team" is restricted: EC2 reserves tags that begin with aws:',
         ("spec.tags", {"aws:team": "x"}),
     ),
-    node_class(f"spec.tags.{'k' * 128}: a tag's key may have 127 characters, not 128", ("spec.tags", {"k" * 128: "x"})),
-    node_class("spec.tags.team: a tag's value may have 256 characters, not 257", ("spec.tags", {"team": "x" * 257})),
+    node_class(
+        f"spec.tags.{'k' * 128}: a tag's key may have at most 127 characters, not 128", ("spec.tags", {"k" * 128: "x"})
+    ),
+    node_class(
+        "spec.tags.team: a tag's value may have at most 256 characters, not 257", ("spec.tags", {"team": "x" * 257})
+    ),
     node_class(
         "spec.blockDeviceMappings: only one disk can be the rootVolume",
         ("spec.blockDeviceMappings", [{"rootVolume": True}, {"rootVolume": True}]),

@@ -335,7 +335,9 @@ def test_uninstall_says_how_to_use_a_drained_node_again(server: InstallServer, a
     )
     server.store("/api/v1/nodes/other", {"metadata": {"name": "other"}})
 
-    with pytest.raises(InstallError, match=r"have room .*`joinery replace --undo old`\. .*`kubectl delete nodepools"):
+    with pytest.raises(
+        InstallError, match=r"have capacity .*`joinery replace --undo old`\. .*`kubectl delete nodepools"
+    ):
         uninstall(api)
 
     del server.objects[path]

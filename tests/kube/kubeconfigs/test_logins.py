@@ -78,7 +78,7 @@ REFUSED = {
     "cannot be started: no such file.*; Get it": plugin("", command="no-such-login", installHint="Get\nit"),
     "did not print an ExecCredential": plugin(f"echo A new release; {answer(token=TOKEN)}"),
     "neither a token nor a certificate": plugin(answer(clientKeyData=TOKEN)),
-    "and not with v2": plugin(answer(token=TOKEN), apiVersion="v2"),
+    "instead of v2": plugin(answer(token=TOKEN), apiVersion="v2"),
     "auth-provider azure returned no token": config(
         f"auth-provider: {{name: azure, config: {{access-token: {TOKEN}}}}}"
     ),
