@@ -66,7 +66,9 @@ class Team(Migration):
         done = subprocess.run([*JOINERY_COMMAND, *words], env=environment, capture_output=True, text=True, check=False)
         assert "Traceback" not in done.stderr, done.stderr
         figures = re.findall(
-            r"\$[0-9.]+|\bt3\.\w+|Removable fixed nodes: .*|are removable: .*|\d+ pods? to move|\d+ failed", done.stdout
+            r"\$[0-9.]+|\bt3\.\w+|Removable fixed nodes: .*|are removable: .*|"
+            r"\d+ pods? to (?:move|reschedule)|\d+ failed",
+            done.stdout,
         )
         return (done.returncode, *figures), done.stdout + done.stderr
 

@@ -1,6 +1,7 @@
 """examples/general.yaml can be planned before any EC2NodeClass exists, and then applied unchanged."""
 
 import json
+import re
 
 import pytest
 import yaml
@@ -32,7 +33,10 @@ def test_example_pool_is_planned_at_regional_prices_and_then_runs_a_pod(server, 
         create_objects(sandbox.api, [WEB])
         sandbox.start_daemon()
         pool, node_class = example_manifests.load_example("general.yaml")
-        wait_until("the daemon knows the prices", lambda: "come with Joinery" not in planned(pool, node_class)[1])
+        wait_until(
+            "the daemon knows the prices",
+            lambda: not re.search("come with Joinery|built-in prices", planned(pool, node_class)[1]),
+        )
         for capacity_type in ("spot", "on-demand"):
             pool["spec"]["template"]["spec"]["requirements"][0]["values"] = [capacity_type]
             [launch], notes = planned(pool, node_class)

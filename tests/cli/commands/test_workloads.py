@@ -105,7 +105,7 @@ def test_default_output_lists_only_workloads_at_risk_and_counts_the_rest():
     text = " ".join(result.stdout.split())
     assert "default/passwords Why: It is a StatefulSet without a volume" in text
     assert "Of the others, 2 move without downtime, 2 block consolidation, 2 are Jobs." in text
-    assert not re.search(r"free its node|probe|hand-over|allow-downtime", text)
+    assert not re.search(r"unblock its node|probe|hand-over|allow-downtime", text)
     assert f"kubectl annotate statefulset -n default tsdb {names.DISPOSABLE}=true --field-manager=joinery" in map(
         str.strip, result.stdout.splitlines()
     )

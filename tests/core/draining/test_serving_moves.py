@@ -633,6 +633,7 @@ def test_explain_names_the_hand_over_setting_only_where_it_is_missing():
 
     assert "default/web: it has one replica, and the setting handOver is off" in text(settings=DecisionSettings())
     assert "interrupts" not in text()
+    assert "causes downtime" not in text()
     worker = text(settings=DecisionSettings(), services=())
     assert "default/web: it has one replica and no Service" in worker
     assert "handOver" not in worker
