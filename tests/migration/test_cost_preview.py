@@ -159,7 +159,7 @@ def test_spot_savings_after_redirecting_traffic_are_shown_if_addresses_block_all
 
     [redirected], [with_spot] = re.findall(r"\$(\d+) +addresses", alone), re.findall(r"\$(\d+) +spot", afterwards)
     assert int(with_spot) > int(redirected)
-    assert "waits an estimated 60 seconds for a new node" in afterwards
+    assert "wait an estimated 60 seconds for a new node" in afterwards
     script = script_of(tmp_path, "spot")
     assert "First redirect traffic away from these workers' own addresses" in script
     assert "on port 8081" in script

@@ -223,7 +223,7 @@ def test_workers_that_hold_data_get_no_pool_unless_they_are_named(cluster: Clust
     assert done.stderr.count("no NodePool") == 1
     named = import_node(tmp_path, "node/set-aside")
     assert list(manifests(named, "NodePool")) == ["db"]
-    assert "note: set-aside: it has data: pod kube-system/set-aside keeps" in named.stderr
+    assert "note: set-aside: it has data: pod kube-system/set-aside stores" in named.stderr
 
 
 def bind(cluster: Cluster, arn: str) -> None:

@@ -165,7 +165,11 @@ def test_no_command_names_an_instance_that_does_not_belong_to_the_node(cluster, 
     assert f"terminate-instances --region {REGION} --instance-ids {instances['honest']}" in last_step(
         tmp_path, "honest"
     )
-    for node, why in {"cloned": "node other claims", "stray": "none of this node's addresses", "earlier": ""}.items():
+    for node, why in {
+        "cloned": "node other also appears to run on",
+        "stray": "none of this node's addresses",
+        "earlier": "",
+    }.items():
         said = last_step(tmp_path, node)
         assert why in said
         assert "aws " not in said

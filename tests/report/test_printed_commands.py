@@ -25,7 +25,7 @@ MARKED = re.compile(rf"`({PROGRAM}[^`]*)(`?)")
 WHOLE_LINE = re.compile(rf"^ *({PROGRAM}.*)", re.MULTILINE)
 """A line of a script or of an example, which needs no mark."""
 PROSE = re.compile(
-    r"joinery (buys|drains|collects|replace (drains|says)|run was|run exited|prices needs)|kubectl label node$"
+    r"joinery (launches|drains|collects|replace (drains|says)|run was|run exited|prices needs)|kubectl label node$"
 )
 """Sentences that only begin like a command."""
 

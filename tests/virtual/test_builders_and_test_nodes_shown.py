@@ -51,7 +51,7 @@ def test_a_bake_is_labeled_in_the_status_on_the_page_in_the_history_and_in_expla
     recorded, _ = RecordedHistory.read(tmp_path / "history.jsonl")
     for launch, noun in zip(launches, ("builder", "test node", "test node"), strict=True):
         bought, removed = recorded.of_node(launch.instance).events
-        assert bought.message.startswith(f"{noun} {launch.instance} bought")
+        assert bought.message.startswith(f"{noun} {launch.instance} launched")
         assert removed.message.startswith(f"{noun} {launch.instance} removed")
 
     period = sum_period_costs(history.entries, None, snapshot.now)

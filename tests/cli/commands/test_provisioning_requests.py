@@ -70,7 +70,10 @@ def test_a_request_is_explained() -> None:
             ("spec.provisioningClassName", "check-capacity.autoscaling.x-k8s.io"),
             "Waiting, the ready nodes have capacity",
         ),
-        (("status", {"conditions": [{"type": "Accepted", "status": "True"}]}), "Ignored, another autoscaler has answ"),
+        (
+            ("status", {"conditions": [{"type": "Accepted", "status": "True"}]}),
+            "Ignored, another autoscaler has handled it",
+        ),
     ],
 )
 def test_a_request_that_gets_no_nodes_says_why(tmp_path: Path, edit: tuple[str, Any], said: str) -> None:

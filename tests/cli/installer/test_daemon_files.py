@@ -32,7 +32,7 @@ def test_records_fetched_from_leader_give_same_output_as_on_its_host(joinery, re
 
     for words, name in ((("history", *SINCE), "history"), (replay, "demand")):
         there = joinery(*words, "--record", str(records / f"{name}.jsonl"))
-        assert joinery(*words) == f"note: this data comes from cp2, of cluster team\n{there}"
+        assert joinery(*words) == f"note: this data comes from cp2, in cluster team\n{there}"
     assert "$" in joinery("cost", *SINCE)
     joinery(*replay, "--publish")
     assert "with pools.yaml" in (records / "replayed.json").read_text()
@@ -81,5 +81,5 @@ def test_explain_fetches_history_or_reports_that_it_cannot(joinery, records):
     said = joinery("explain", claim)
 
     assert f"node {claim} no longer exists" in said
-    assert " bought (" in said
+    assert " launched (" in said
     assert "its history is not available here" in joinery("explain", claim, "--folder", "elsewhere", status=1)

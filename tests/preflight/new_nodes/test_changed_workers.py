@@ -64,9 +64,9 @@ def test_new_group_label_and_taint_are_reported_with_an_edit_until_the_nodepool_
 
     for said in (team.told(), " ".join(imported.split())):
         assert f"b has the security group {group} and the label tier=1 and the taint db=true:NoSchedule" in said
-        assert f"{{id: {group}}} into spec.securityGroupSelectorTerms of EC2NodeClass workers" in said
-        assert "tier: '1' into spec.template.metadata.labels of NodePool workers" in said
-        assert "{key: db, value: 'true', effect: NoSchedule} into spec.template.spec.taints" in said
+        assert f"{{id: {group}}} to spec.securityGroupSelectorTerms of EC2NodeClass workers" in said
+        assert "tier: '1' to spec.template.metadata.labels of NodePool workers" in said
+        assert "{key: db, value: 'true', effect: NoSchedule} to spec.template.spec.taints" in said
         assert "already launches" not in said
     groups = [{"id": one} for one in (team.cluster.world.group, group)]
     team.api.merge_patch(CLASS, {"spec": {"securityGroupSelectorTerms": groups}})
@@ -86,8 +86,8 @@ def test_changed_role_subnet_and_disks_of_a_rebuilt_worker_are_reported(team):
 
     said = team.told()
 
-    assert "instanceProfile: other into spec of EC2NodeClass workers, in place of the old one" in said
-    assert f"{{id: {world.subnets[ZONE_C]}}} into spec.subnetSelectorTerms" in said
+    assert "instanceProfile: other to spec of EC2NodeClass workers, in place of the old one" in said
+    assert f"{{id: {world.subnets[ZONE_C]}}} to spec.subnetSelectorTerms" in said
     assert "set volumeSize: 200Gi for /dev/sda1 in spec.blockDeviceMappings" in said
     assert "sh joinery/iam.sh" in said
 

@@ -49,7 +49,7 @@ def test_blocking_scheduled_budget_is_named_with_its_node_count() -> None:
 
 def test_savings_too_small_for_consolidation_are_shown_in_dollars() -> None:
     found = explained(world(own(1, running("a", cpu="1900m", memory="3Gi"), kind="t3.medium")))
-    assert causes(found)["Underutilized"][1].startswith("it costs $0.0520/h, the other nodes have no room")
+    assert causes(found)["Underutilized"][1].startswith("it costs $0.0520/h, the other nodes lack free capacity")
     text = node_text(found)
     assert text.startswith(f"node {found.node} is not removed: not consolidated: it costs $0.0520/h")
     assert "  on-demand t3.medium ap-northeast-2a, NodePool workers, $0.0520/h, 1 pod to reschedule\n" in text

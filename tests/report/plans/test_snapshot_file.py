@@ -75,7 +75,7 @@ def test_a_plan_is_saved_and_replayed_to_the_same_bytes(tmp_path: Path) -> None:
     [
         (["--snapshot", "none"], 1, "none: cannot be read: no such file or directory"),
         (["--snapshot", str(Path(__file__))], 1, "is not a snapshot that this version can read"),
-        (["--snapshot", "x", *WORKERS, "--set", "maxNodes=1"], 2, "leave out -f, --set"),
+        (["--snapshot", "x", *WORKERS, "--set", "maxNodes=1"], 2, "omit -f, --set"),
         ([*WORKERS, "--save", "/none/x"], 1, "/none/x: cannot be written: no such file or directory"),
     ],
 )
