@@ -277,7 +277,7 @@ def test_unreadable_commitments_are_reported_once_and_the_others_still_count(tea
 
         script = shop.said("cost", "--step", "first")
 
-        assert script.count(f"even rises: {unread} cannot be read, because") == 1
+        assert script.count(f"even pay more: {unread} cannot be read, because") == 1
         assert action in script
         assert re.findall(r"\((ri|sp)\) until", script) == [counted]
 

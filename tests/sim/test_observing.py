@@ -65,6 +65,6 @@ def test_dry_run_writes_only_its_record_and_report_shows_what_it_would_have_laun
         said = sandbox.joinery("report", *settings)
         found = json.loads(sandbox.joinery("report", *settings, "-o", "json"))
     assert re.search(r"Joinery would have launched \d+ nodes? for", said), said
-    assert "of pool worker-scalable" in said
+    assert "in NodePool worker-scalable" in said
     assert float(found["fixedCost"]) > 0
     assert found["removed"] == []
