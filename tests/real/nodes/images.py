@@ -18,8 +18,10 @@ from agent.try_node.probe_pods import PROBE_IMAGE as BUSYBOX
 from tests.real.machine import packages
 
 KUBERNETES, OLDER_KUBERNETES = "1.34.3", "1.33.4"
-PREVIOUS_RELEASE = "b58ee012"
+PREVIOUS_RELEASE = "9a71c851"
 """The commit of the release from which an upgrade of Joinery is tested."""
+LAST_RELEASE_ON_SYSTEM_PYTHON = "b58ee012"
+"""The commit of 0.12.0. Later releases bring their own Python."""
 ETCD_TAG = "3.5.16-0"
 APP, NGINX = "registry.test/app:1", "registry.test/nginx:1"
 """Both are Debian with bash, nginx and Redis. The second is stopped by SIGQUIT, as nginx's own image is."""
@@ -182,12 +184,12 @@ def apt_repository(folder: Path, version: str) -> None:
     packages.index(folder)
 
 
-def _download_wheels(folder: Path, python: str, *locks: Path) -> None:
+def _download_wheels(folder: Path, *locks: Path) -> None:
     """Download the packages of these locks into `wheels`. `venv` has pip, which uv's lacks."""
     _run(
         folder,
         f"""'{sys.executable}' -m venv venv
-        venv/bin/python -m pip download {_FOR_MACHINES} --python-version {python} --no-deps --require-hashes \
+        venv/bin/python -m pip download {_FOR_MACHINES} --python-version {PYTHON} --no-deps --require-hashes \
           {" ".join(f"-r '{lock}'" for lock in locks)} -d wheels""",
     )
 
@@ -222,12 +224,20 @@ def python_downloads(url: str) -> str:
     return json.dumps({f"cpython-{version}-linux-x86_64-gnu": entry})
 
 
-@cached(_download_wheels, python_archive, python_downloads, PYTHON, *(lock.read_text() for lock in _LOCKS))
-def python_packages(folder: Path) -> None:
+def _download_install_files(folder: Path, *locks: Path) -> None:
     """Put all that install.sh downloads into `wheels`. Machines with ``PACKAGE_SOURCES`` find it in /shared/wheels."""
-    _download_wheels(folder, PYTHON, *_LOCKS)
+    _download_wheels(folder, *locks)
     shutil.copy(python_archive() / "python.tar.gz", folder / "wheels")
     (folder / "wheels/pythons.json").write_text(python_downloads("file:///shared/wheels/python.tar.gz"))
+
+
+_INSTALL_RECIPES = (_download_install_files, _download_wheels, python_archive, python_downloads, PYTHON)
+
+
+@cached(*_INSTALL_RECIPES, *(lock.read_text() for lock in _LOCKS))
+def python_packages(folder: Path) -> None:
+    """Provide the `wheels` of this tree."""
+    _download_install_files(folder, *_LOCKS)
 
 
 @cached(debian)
@@ -294,9 +304,16 @@ def make_bundle(target: Path, tree: Path = ROOT) -> None:
     shutil.copy(tree / said.split()[0], target)
 
 
-@cached(PREVIOUS_RELEASE, make_bundle, _download_wheels)
-def previous_release(folder: Path) -> None:
-    """Make the previous release's `bundle.tar.gz` from the history of this clone, and download its `wheels`."""
-    _run(folder, f"git -C '{ROOT}' archive --prefix tree/ {PREVIOUS_RELEASE} | tar -x")
+@cached(make_bundle)
+def release_bundle(folder: Path, commit: str) -> None:
+    """Unpack a release from the history of this clone into `tree`, and make its `bundle.tar.gz`."""
+    _run(folder, f"git -C '{ROOT}' archive --prefix tree/ {commit} | tar -x")
     make_bundle(folder / "bundle.tar.gz", folder / "tree")
-    _download_wheels(folder, "3.11", folder / "tree/requirements-runtime.lock")  # it runs on Debian's Python
+
+
+@cached(PREVIOUS_RELEASE, release_bundle, *_INSTALL_RECIPES)
+def previous_release(folder: Path) -> None:
+    """Provide the previous release's `bundle.tar.gz` and its `wheels`."""
+    release = release_bundle(PREVIOUS_RELEASE)
+    shutil.copy(release / "bundle.tar.gz", folder)
+    _download_install_files(folder, *(release / "tree" / lock.name for lock in _LOCKS))

@@ -30,7 +30,7 @@ def test_a_change_of_release_replaces_no_node_and_finishes_a_drain_that_has_begu
             assert daemons_python(cluster).startswith("/opt/joinery/python/")
             assert_at_rest(cluster, node)
             go_back(cluster, previous)
-            assert daemons_python(cluster).startswith("/usr/bin/")
+            assert daemons_python(cluster).startswith("/opt/joinery/python/")
             assert_at_rest(cluster, node)
         assert not traffic.new.failed
         assert not traffic.kept.failed

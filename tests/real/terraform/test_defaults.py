@@ -21,6 +21,7 @@ RELEASES = {
     "0.10.0": "dd1932d6",
     "0.11.0": "061676ee",
     "0.12.0": "b58ee012",
+    "0.13.0": "9a71c851",
 }
 COMPUTED_TAG = {"tags": {"Applied": "${timestamp()}"}}
 COMPUTED_NAME = {"cluster": "team-${terraform_data.suffix.output}"}
