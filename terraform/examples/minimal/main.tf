@@ -2,7 +2,7 @@
 # Joinery launches more nodes when pods need them.
 #
 #   terraform init
-#   terraform apply -var local_wheel=../../../dist/joinery_agent-0.13.0-py3-none-any.whl
+#   terraform apply -var local_wheel=../../../dist/joinery_agent-0.14.0-py3-none-any.whl
 
 terraform {
   required_version = ">= 1.9.0, < 2.0.0"

@@ -9,7 +9,7 @@ zones              = ["ap-northeast-2a", "ap-northeast-2c"]
 # need a third zone above.
 control_plane_machines = 1
 
-wheel        = "https://example.com/joinery_agent-0.13.0-py3-none-any.whl"
+wheel        = "https://example.com/joinery_agent-0.14.0-py3-none-any.whl"
 wheel_sha256 = "0000000000000000000000000000000000000000000000000000000000000000"
 
 base_workers = {
