@@ -86,7 +86,7 @@ def the_bill_jumped(night: Night) -> None:
     night.is_well(5)
     # The daemon begins its record some seconds after its start; nobody is woken so soon.
     wait_until("the record begins", history_path(load(str(night.sandbox.settings))).exists)
-    told = _until(lambda: night.asks("Cost increased suddenly"), " bought ")
+    told = _until(lambda: night.asks("Cost increased suddenly"), " launched ")
     assert re.search(r"for \d pods?: default/scan-worker-", told), told
     night.scales(0)
     wait_until("the nodes are gone", lambda: not list_nodeclaims(night.api))

@@ -194,7 +194,7 @@ def _change_row(change: NodeChange, entry: HistoryLine) -> tuple[str, ...]:
     )
     return (
         f"{change.at:%m-%d %H:%M:%S}",
-        change.action,
+        "removed" if _is_removal(change) else "launched",
         "-" if change.is_builder else change.node,  # a builder has no NodeClaim
         change.instance or "-",
         change.node_pool,

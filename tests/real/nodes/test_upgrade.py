@@ -46,7 +46,7 @@ def test_a_change_of_release_replaces_no_node_and_finishes_a_drain_that_has_begu
             cluster.wait_until_gone(node)
         assert not traffic.new.failed["three-prepared"]
         assert_at_rest(cluster, sites.node())
-        assert cluster.show("joinery history").count(" bought ") == 2
+        assert cluster.show("joinery history").count(" launched ") == 2
         assert "PlanFault" not in cluster.run("journalctl -u joinery")
 
 

@@ -121,7 +121,7 @@ def test_small_requests_are_exact_commands_are_code_and_a_change_names_its_node(
     )
     change = NodeChange(NOW, "bought", "workers-7", "workers", "t3.large", "spot", 1, "", instance="i-0777")
     shown = draw(msgspec.structs.replace(fleet, pending_pods=pods, changes=(change,)))
-    for words in ("0.01 CPU", "0.25 CPU", "see joinery plan , not ` this", "bought i-0777 t3.large spot"):
+    for words in ("0.01 CPU", "0.25 CPU", "see joinery plan , not ` this", "launched i-0777 t3.large spot"):
         assert words in shown.words
 
 
