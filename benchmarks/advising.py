@@ -30,14 +30,14 @@ def measure() -> Iterator[Row]:
                 what = f"joinery cost, {workers} workers + {_fill(box, workers):,} pods"
                 environment = box.environment | {"KUBECONFIG": str(box.kubeconfig)}
                 pairs = [[run(tree, ["cost"], environment) for tree in (previous, ROOT)] for _ in range(runs)]
-            yield Row(f"{what}: until the bill", tuple(now.lines[0][0] for _, now in pairs), "s")
-            yield Row(f"{what}: until the first saving", tuple(_saving(now)[0] for _, now in pairs), "s")
+            yield Row(f"{what}: until the cost is printed", tuple(now.lines[0][0] for _, now in pairs), "s")
+            yield Row(f"{what}: until the first saving is printed", tuple(_saving(now)[0] for _, now in pairs), "s")
             yield Row(f"{what}: until the end", tuple(now.seconds for _, now in pairs), "s")
             yield Row(f"{what}: the previous release", tuple(then.seconds for then, _ in pairs), "s")
             shares = tuple(_saving(now)[0] / then.seconds for then, now in pairs)
-            yield Row(f"{what}: the first saving against that", shares, RATIO)
+            yield Row(f"{what}: first saving, relative to the previous release", shares, RATIO)
             differing = tuple(float(_saving(then)[1] != _saving(now)[1]) for then, now in pairs)
-            yield Row(f"{what}: another saving", differing, "runs", 0, digits=0)
+            yield Row(f"{what}: first saving differs between the releases", differing, "runs", 0, digits=0)
 
 
 def _saving(done: Run) -> tuple[float, str]:

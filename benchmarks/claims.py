@@ -32,9 +32,9 @@ def measure() -> Iterator[Row]:
     """Yield the processor time of counting the devices and deciding. Only the first run loads the CEL library."""
     for nodes in (0, FULL_NODES):
         snapshot, objects = _world(nodes)
-        beside = f"{nodes} nodes with four taken GPUs + " if nodes else ""
+        beside = f"{nodes} nodes with four allocated GPUs + " if nodes else ""
         took = tuple(_seconds(snapshot, objects) for _ in range(RUNS))
-        yield Row(f"decide, {beside}{PODS:,} pods that claim one GPU each: processor time", took, "s", 1.0)
+        yield Row(f"decide, {beside}{PODS:,} pods that claim one GPU each: CPU time", took, "s", 1.0)
 
 
 def memory(bench: Bench) -> Iterator[Row]:
@@ -43,7 +43,9 @@ def memory(bench: Bench) -> Iterator[Row]:
     bench.stack.apply(*wanted, written.gpu_slice("bench-0", "g5.xlarge"))
     with Daemon(bench) as daemon:
         daemon.settle()
-        yield Row(f"resident when settled, {bench.size}, one with a claim", (daemon.resident_mb(),), "MB", digits=0)
+        yield Row(
+            f"steady resident memory, {bench.size}, one with a ResourceClaim", (daemon.resident_mb(),), "MB", digits=0
+        )
     bench.stack.control_plane.kubectl("delete", "pod", "train", "--force")
 
 

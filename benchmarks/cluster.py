@@ -84,7 +84,7 @@ class Bench:
             range(self.pods, pods),
         )
         self.nodes, self.pods = nodes, pods
-        print(f"  {self.size} made in {time.monotonic() - began:.0f} s", flush=True)
+        print(f"  {self.size} created in {time.monotonic() - began:.0f} s", flush=True)
 
     def beat(self, seconds: float) -> None:
         """The nodes' status, as kubelets write it when nothing changes: each node's once in five minutes."""
@@ -167,7 +167,7 @@ class Daemon:
     def settle(self) -> None:
         """Waits until the class is ready, a token is published and ten seconds of rest have passed."""
         stack = self._bench.stack
-        stack.wait("a ready class", lambda: _ready(stack.listed("ec2nodeclasses.karpenter.k8s.aws")[0]), 60)
+        stack.wait("a ready EC2NodeClass", lambda: _ready(stack.listed("ec2nodeclasses.karpenter.k8s.aws")[0]), 60)
         stack.wait("a live token", lambda: bool(self._bench.tokens()), 60)
         time.sleep(10)
 

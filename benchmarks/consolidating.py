@@ -1,10 +1,10 @@
-"""Consolidation after a scale-down: how long one decision takes, and what the fleet costs when it has come to rest.
+"""Consolidation after a scale-down: how long one decision takes, and what the nodes cost once the cluster is stable.
 
-Nodes are of random types, or bought by Joinery. They are filled with small services, of which 40 % have ended. Each
-decision is carried out at once, and the budget says how many nodes may go with it. A fresh packing buys nodes for the
-same pods as if there were none.
+Nodes are of random types, or chosen by Joinery. They are filled with small services, of which 40 % have ended. Each
+decision is carried out at once, and the budget says how many nodes it may remove. A fresh packing launches nodes for
+the same pods as if there were none.
 
-"A pod comes" is one decision about that cluster with one more pod. The daemon looks for consolidation in a second
+"One new pod" is one decision about that cluster with one more pod. The daemon looks for consolidation in a second
 process.
 """
 
@@ -51,7 +51,7 @@ class Case(NamedTuple):
     @property
     def name(self) -> str:
         """As the table has it."""
-        kind = "nodes as Joinery buys them" if self.is_bought_well else f"{self.nodes:,} nodes of random types"
+        kind = "nodes that Joinery chose" if self.is_bought_well else f"{self.nodes:,} nodes of random types"
         return f"consolidate {kind}, budget {self.budget}"
 
 
@@ -79,12 +79,12 @@ def measure() -> Iterator[Row]:
         fresh = decide(_unplaced(fleet)).price.after
         dearer = 100 * (_price(fleet) / fresh - 1)
         what = f"{case.name}, {len(fleet.pods):,} pods"
-        yield Row(f"{what}: processor time of the slowest decision", (max(took),), "s", SECONDS)
+        yield Row(f"{what}: CPU time of the slowest decision", (max(took),), "s", SECONDS)
         # Where nodes were bought for these pods, a few percent are not worth moving them.
         most = None if case.is_bought_well else DEARER_PERCENT
-        yield Row(f"{what}: price at rest over a fresh packing", (dearer,), "%", most, 1)
-        yield Row(f"{what}: saved of the price before", (100 * (1 - _price(fleet) / before),), "%", digits=0)
-        yield Row(f"{what}: moves for each pod until then", (moved / len(fleet.pods),), "moves", MOVES)
+        yield Row(f"{what}: final price above a fresh packing", (dearer,), "%", most, 1)
+        yield Row(f"{what}: saving on the initial price", (100 * (1 - _price(fleet) / before),), "%", digits=0)
+        yield Row(f"{what}: evictions per pod", (moved / len(fleet.pods),), "evictions", MOVES)
 
 
 def waiting() -> Iterator[Row]:
@@ -102,11 +102,11 @@ def waiting() -> Iterator[Row]:
     answer = msgspec.msgpack.decode(search.result(), type=ConsolidationResult)
     taken = [_seconds(msgspec.structs.replace(cycle, consolidated=answer)) for _ in range(3)]
     inside = [_seconds(msgspec.structs.replace(cycle, consolidate=True)) for _ in range(3)]
-    what = f"a pod comes to {BESIDE.nodes:,} nodes with {len(fleet.pods):,} pods: decided after"
+    what = f"one new pod, {BESIDE.nodes:,} nodes with {len(fleet.pods):,} pods: decision time"
     yield Row(what, tuple(alone), "s")
-    yield Row(f"{what}, while consolidation is looked for", tuple(beside), "s")
-    yield Row(f"{what}, when {len(answer.claims_to_remove)} nodes are found to go", tuple(taken), "s")
-    yield Row(f"{what}, if the same process looked for them", tuple(inside), "s")
+    yield Row(f"{what}, during a consolidation search", tuple(beside), "s")
+    yield Row(f"{what}, when {len(answer.claims_to_remove)} nodes are selected for removal", tuple(taken), "s")
+    yield Row(f"{what}, with the search in the same process", tuple(inside), "s")
 
 
 def _seconds(fleet: Snapshot) -> float:

@@ -200,8 +200,8 @@ def play(name: str, changes: list[Change], prepare: Callable[[World], None] = la
         lost = 0 if sites else sum(at - started.get(pod, at) for pod, at in evicted)
         waits = sorted(at - created[pod] for pod, at in started.items())
         return [
-            Row(f"{name}: the bill", (bill,), "$"),
-            Row(f"{name}: its lower bound", (_lower_bound(world, changes),), "$"),
+            Row(f"{name}: cost", (bill,), "$"),
+            Row(f"{name}: lower bound of the cost", (_lower_bound(world, changes),), "$"),
             *stopwatch.rows(name),
             Row(f"{name}: 95 % of the pods run within", (waits[len(waits) * 95 // 100],), "s", digits=0),
             Row(f"{name}: evictions", (len(evicted),), "pods", digits=0),

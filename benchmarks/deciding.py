@@ -2,9 +2,9 @@
 
 A time covers one decision, from parsed objects to the verified plan. A mix is measured on three seeds.
 
-* "Memory at its highest" is what one decision allocates beyond its snapshot.
-* "Price over the lower bound" compares the plan with the bound that it proves itself.
-* "Longer for impossible ones" is the delay for 10,000 good pods if 1,000 others, all different, fit on no type.
+* "Peak memory" is what one decision allocates beyond its snapshot.
+* "Price above the lower bound" compares the plan with the bound that it proves itself.
+* "Extra time" is the delay for 10,000 schedulable pods if 1,000 others, all different, fit on no instance type.
 * "In gangs" divides the processor time for 100 gangs of 100 equal pods by that for the same pods without gangs. With
   "half fit", the pool's CPU limit is half of what they request.
 * "858 types" has every current amd64 type, pods of at most 128 shapes, and the limits of the default settings.
@@ -63,7 +63,7 @@ def measure() -> Iterator[Row]:
     yield from _growth()
     for name in ("micro", "vpa", "diverse"):
         peak = _peak_mib(mixes.snapshot(name, POD_COUNT))
-        yield Row(f"decide, {POD_COUNT:,} pods, {name}: memory at its highest", (peak,), "MiB", MEMORY_MIB, 0)
+        yield Row(f"decide, {POD_COUNT:,} pods, {name}: peak memory", (peak,), "MiB", MEMORY_MIB, 0)
     yield _impossible()
     yield from _gangs()
     yield _every_type(POD_COUNT, 0)
@@ -86,7 +86,7 @@ def _gangs() -> Iterator[Row]:
     for name, plain, bound in cases:
         decide(plain)
         ratios = tuple(_cpu_seconds(replace(plain, pods=in_gangs)) / _cpu_seconds(plain) for _ in range(RUNS))
-        what = f"decide, {POD_COUNT:,} pods in {GANG_COUNT} gangs, {name}: time against no gangs"
+        what = f"decide, {POD_COUNT:,} pods in {GANG_COUNT} gangs, {name}: time relative to no gangs"
         yield Row(what, ratios, "times", bound)
 
 
@@ -114,7 +114,7 @@ def time_title(mix: mixes.Mix) -> str:
 
 def price_title(mix: mixes.Mix) -> str:
     """Return the title of the row with the price for a mix."""
-    return f"decide, {mix.count:,} pods, {mix.name}: price over the lower bound (Karpenter {mix.go_gap_percent:.0f} %)"
+    return f"decide, {mix.count:,} pods, {mix.name}: price above the lower bound (Karpenter {mix.go_gap_percent:.0f} %)"
 
 
 def _growth() -> Iterator[Row]:
@@ -128,7 +128,7 @@ def _impossible() -> Row:
     good = mixes.snapshot("micro", POD_COUNT)
     whole = mixes.with_impossible(good, IMPOSSIBLE)
     longer = tuple(max(0.0, _seconds(whole) - _seconds(good)) for _ in range(RUNS))
-    what = f"decide, {POD_COUNT:,} pods, micro: longer for {IMPOSSIBLE:,} different impossible ones"
+    what = f"decide, {POD_COUNT:,} pods, micro: extra time for {IMPOSSIBLE:,} distinct unschedulable pods"
     return Row(what, longer, "s", DELAY_SECONDS)
 
 

@@ -33,8 +33,8 @@ def measure() -> Iterator[Row]:
             record.write_bytes(msgspec.json.Encoder().encode_lines(month(nodes)))
             seconds = tuple(run(ROOT, arguments, os.environ).seconds for _ in range(3))
             title = f"joinery explain, {DAYS} days with {nodes * PODS_OF_NODE:,} evictions each"
-            yield Row(f"{title}: processor time", seconds, "s", 1, 2)
-            yield Row(f"{title}: the record", (record.stat().st_size / 2**20,), "MiB", digits=1)
+            yield Row(f"{title}: CPU time", seconds, "s", 1, 2)
+            yield Row(f"{title}: size of the record", (record.stat().st_size / 2**20,), "MiB", digits=1)
 
 
 def month(nodes_a_day: int) -> Iterator[HistoryLine]:

@@ -48,23 +48,23 @@ def compare(story: str, seed: int, folder: Path) -> Iterator[str]:
     began = time.process_time()
     before = replay_with_warm_up(world, record.lifetimes, record.began, record.ended, record.start_times)
     proposals = list(propose_headroom(world, record.lifetimes, before))
-    yield f"\n{story}: the proposal took {time.process_time() - began:.1f} s of processor time"
+    yield f"\n{story}: the recommendation took {time.process_time() - began:.1f} s of CPU time"
     yield from headroom_text.format_headroom_lines(before, proposals)
-    yield f"\npredicted as it is:      ${before.nano_usd / 1e9:.2f}; {before.wait_stats}"
-    yield f"played as it is:         ${bill:.2f}; {waits}"
+    yield f"\npredicted without headroom: ${before.nano_usd / 1e9:.2f}; {before.wait_stats}"
+    yield f"simulated without headroom: ${bill:.2f}; {waits}"
     for proposal in proposals:
         if (best := proposal.best) is not None:
             annotations = {names.HEADROOM: headroom_text.format_headroom_annotation(proposal.pool, best.headroom)}
             bill, waits, _ = play(story, seed, folder / "after.jsonl", annotations)
-            yield f"predicted with headroom: ${best.result.nano_usd / 1e9:.2f}; {best.result.wait_stats}"
-            yield f"played with headroom:    ${bill:.2f}; {waits}"
+            yield f"predicted with headroom:    ${best.result.nano_usd / 1e9:.2f}; {best.result.wait_stats}"
+            yield f"simulated with headroom:    ${bill:.2f}; {waits}"
 
 
 def main() -> None:
     """Print the comparison for each story."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.headroom", description=__doc__)
     parser.add_argument("stories", nargs="*", default=["shop"], help=f"{', '.join(STORIES)}, or a CSV file")
-    parser.add_argument("--seed", type=int, default=1, help="another seed draws another calendar")
+    parser.add_argument("--seed", type=int, default=1, help="the seed of the generated load")
     options = parser.parse_args()
     print(machine())
     for story in options.stories:

@@ -32,16 +32,16 @@ def main(hours: str = "10000", first_seed: str = "1", table: str = "build/pairs.
     with pinned_pool() as pool:
         for seed, one, seconds in pool.map(_play, seeds):
             played, busy = played + one.hours, busy + seconds
-            counts.update({"histories": 1, **one.counts, "histories that broke a promise": bool(one.violations)})
+            counts.update({"histories": 1, **one.counts, "histories that violated a guarantee": bool(one.violations)})
             pairs.update(itertools.product(one.features, repeat=2))
             violations = {(violation.invariant, violation.sentence): violation for violation in one.violations}
             for promise, sentence in results.add(seed, list(violations)):
                 first.setdefault(promise, (seed, violations[promise, sentence]))
     _write_table(pairs, Path(table))
     met = [pairs[pair] for pair in itertools.combinations(DRAWN, 2)]
-    print(f"\n{machine()}\n\n{played:9,.0f} hours\n{played / busy * 3600:9,.0f} hours in an hour of one core")
+    print(f"\n{machine()}\n\n{played:9,.0f} hours\n{played / busy * 3600:9,.0f} hours per hour of CPU time")
     print(*(f"{number:9,d} {what}" for what, number in counts.items()), sep="\n")
-    print(f"{sum(map(bool, met)):9,d} of {len(met):,d} pairs of features have met; see {table}", flush=True)
+    print(f"{sum(map(bool, met)):9,d} of {len(met):,d} feature pairs were covered; see {table}", flush=True)
     for seed, violation in first.values():
         print(f"\n{shrunk_test(draw(seed), violation)}", flush=True)
     return results.finish()

@@ -30,12 +30,12 @@ def measure(bench: Bench) -> Iterator[Row]:
             now = time.time()
             written = bench.writes(now - SECONDS, now)
             others += sum(n for what, n in written.items() if what != EXPECTED)
-            print(f"  written in {SECONDS} s of rest: {dict(written)}", flush=True)
+            print(f"  writes in {SECONDS} idle seconds: {dict(written)}", flush=True)
         spent, began = daemon.cpu_seconds, time.monotonic()
         bench.beat(SECONDS)
         beaten = (daemon.cpu_seconds - spent) / (time.monotonic() - began) * 100
     yield Row(f"idle, {bench.size}: share of a core", tuple(quiet), CORE_SHARE, 1)
-    yield Row(f"idle, {bench.size}: writes but of the Lease", (others,), "writes", 0, 0)
+    yield Row(f"idle, {bench.size}: writes other than the Lease", (others,), "writes", 0, 0)
     yield Row(f"with kubelets' status heartbeats, {bench.size}: share of a core", (beaten,), "%")
 
 

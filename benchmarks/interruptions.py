@@ -52,12 +52,12 @@ def measure() -> Iterator[Row]:
         session.close()
         daemon = _daemon(sandbox, notices)
         try:
-            wait_until("a daemon that leads", lambda: daemon.events("lease.leading"), timeout=LONGEST_SECONDS)
-            yield Row("notice of interruption to taint", tuple(_tainted(sandbox, notices, [m]) for m in alone), "s", 5)
+            wait_until("the daemon to become leader", lambda: daemon.events("lease.leading"), timeout=LONGEST_SECONDS)
+            yield Row("interruption notice to taint", tuple(_tainted(sandbox, notices, [m]) for m in alone), "s", 5)
             before = cpu_seconds(daemon.process.pid)
             yield Row(f"{AT_ONCE} notices at once to the last taint", (_tainted(sandbox, notices, many),), "s", 10)
             spent = cpu_seconds(daemon.process.pid) - before
-            yield Row(f"{AT_ONCE} notices at once: the daemon's processor time until then", (spent,), "s")
+            yield Row(f"{AT_ONCE} notices at once: the daemon's CPU time until then", (spent,), "s")
         finally:
             daemon.stop()
 

@@ -21,7 +21,7 @@ def measure(bench: Bench) -> Iterator[Row]:
     with Daemon(bench) as daemon:
         daemon.settle()
         took = tuple(buy_and_give_back(bench, n) for n in range(RUNS))
-    yield Row(f"pod created to CreateFleet less the batch window, {bench.size}", took, "s", 0.5)
+    yield Row(f"pod created to CreateFleet minus the batch window, {bench.size}", took, "s", 0.5)
 
 
 def buy_and_give_back(bench: Bench, number: int) -> float:

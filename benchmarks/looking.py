@@ -24,7 +24,7 @@ def measure() -> Iterator[Row]:
     answer = msgspec.json.encode(_fleet())
     server = StatusServer("127.0.0.1:0", {"/api/v1/status": lambda: HttpResponse(answer, JSON)})
     if not server.start():
-        raise RuntimeError("no port on loopback can be had")
+        raise RuntimeError("no free port on loopback")
     try:
         with tempfile.TemporaryDirectory(prefix="joinery-bench-") as folder:
             _run(server.address, folder)  # compiles the modules

@@ -22,7 +22,10 @@ def waiting() -> Iterator[Row]:
     """Time a drifted node's life after its replacement is ready, in virtual time and with the default waits."""
     for name, (replicas, service) in CASES.items():
         yield Row(
-            f"old node after its replacement is ready, {name}", (_overlap(name, replicas, service),), "s", digits=0
+            f"old node's lifetime after its replacement is Ready, {name}",
+            (_overlap(name, replicas, service),),
+            "s",
+            digits=0,
         )
 
 

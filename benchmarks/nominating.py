@@ -46,9 +46,9 @@ def measure() -> Iterator[Row]:
         what = f"{COUNT} pods planned on {len(outcome.planned)} nodes"
         yield from _waits(what, outcome)
         over = 100 * (len(outcome.bought) / len(outcome.planned) - 1)
-        yield Row(f"{what}: more nodes bought than planned", (over,), "%", OVER_PERCENT, digits=1)
+        yield Row(f"{what}: more nodes launched than planned", (over,), "%", OVER_PERCENT, digits=1)
         yield Row(f"{what}: price of the plan", (_price(outcome.planned),), "$/h", digits=3)
-        yield Row(f"{what}: price of what was bought", (_price(outcome.bought),), "$/h", digits=3)
+        yield Row(f"{what}: price of the launched nodes", (_price(outcome.bought),), "$/h", digits=3)
         yield Row(f"{what}: price after consolidation", (_price(_consolidated(stack)),), "$/h", digits=3)
 
 
@@ -80,7 +80,7 @@ def repeated() -> Iterator[Row]:
             outcomes.append(run_pods(stack, one_each(EIGHTEEN)))
             clear(stack)
     what = "18 pods planned on 6 nodes"
-    yield Row(f"{what}: bought in the end", tuple(len(one.bought) for one in outcomes), "nodes", digits=0)
+    yield Row(f"{what}: launched in total", tuple(len(one.bought) for one in outcomes), "nodes", digits=0)
     yield Row(f"{what}: bound as planned", tuple(one.as_planned for one in outcomes), "pods", digits=0)
     yield Row(
         f"{what}: from Ready to bound, longest", tuple(max(one.waits.values()) for one in outcomes), "s", digits=0

@@ -4,7 +4,7 @@ Beside it, commands that people expect to answer at once.
 
 The modules are compiled beforehand, as in an installation. Processor time is the user and system time of the process.
 
-"Beyond the decision" is the command's time less that of the decision: roughly the start, reading, indexing and writing.
+"Time excluding the decision" is roughly that of the process start, reading, indexing and writing.
 10,000 pods get 1.5 s for that: the second that a small plan may take, and half a second for their 4 MB of JSON.
 """
 
@@ -80,11 +80,11 @@ def measure() -> Iterator[Row]:
             for what, arguments in _at_once(Path(folder)).items()
         }
     what = f"joinery plan, {POD_COUNT:,} pods, micro"
-    yield Row(f"{what}: beyond the decision", tuple(run.seconds - decided for run in runs), "s", BEYOND_SECONDS)
-    yield Row(f"{what}: resident at its highest", tuple(run.peak_mib for run in runs), "MiB", MEMORY_MIB, 0)
+    yield Row(f"{what}: time excluding the decision", tuple(run.seconds - decided for run in runs), "s", BEYOND_SECONDS)
+    yield Row(f"{what}: peak resident memory", tuple(run.peak_mib for run in runs), "MiB", MEMORY_MIB, 0)
     yield Row(f"joinery plan, {SMALL_NODES} nodes + {SMALL_PENDING} pending pods", took, "s", SMALL_SECONDS)
     for command, seconds in at_once.items():
-        yield Row(f"{command}: processor time", seconds, "s", PROCESSOR_SECONDS)
+        yield Row(f"{command}: CPU time", seconds, "s", PROCESSOR_SECONDS)
 
 
 def _at_once(folder: Path) -> dict[str, tuple[str, ...]]:
@@ -97,7 +97,7 @@ def _at_once(folder: Path) -> dict[str, tuple[str, ...]]:
         "joinery types": ("types",),
         "joinery check, a small file": ("check", *pool),
         "joinery plan, two small files": ("plan", *pool, *pods),
-        "joinery plan, their snapshot": ("plan", "--snapshot", snapshot),
+        "joinery plan, the same input as a snapshot": ("plan", "--snapshot", snapshot),
     }
 
 

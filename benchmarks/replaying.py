@@ -38,7 +38,7 @@ def measure() -> Iterator[Row]:
         began = time.thread_time()
         played(stays, policy, REPLAYED_DAYS)
         took = time.thread_time() - began
-        yield Row(f"replay, {REPLAYED_DAYS} days of {PER_DAY:,} pods, {policy}: processor time", (took,), "s", most, 1)
+        yield Row(f"replay, {REPLAYED_DAYS} days of {PER_DAY:,} pods, {policy}: CPU time", (took,), "s", most, 1)
     yield proposal()
     memory, disk = record(month(DAYS, PER_DAY))
     yield Row(f"record of {DAYS} days of {PER_DAY:,} pods: in the daemon's memory", (memory,), "MiB", MEMORY_MIB)
@@ -50,7 +50,7 @@ def proposal() -> Row:
     stays, pools = web_week(), cluster(POLICIES[1], consolidate_after_seconds=600)
     began = time.thread_time()
     [found] = propose_headroom(pools, stays, replay_with_warm_up(pools, stays, NOW, NOW + timedelta(days=7)))
-    what = f"proposal, a week of {len(stays):,} pods, {len(found.trials)} sizes of headroom: processor time"
+    what = f"headroom recommendation, a week of {len(stays):,} pods, {len(found.trials)} sizes: CPU time"
     return Row(what, (time.thread_time() - began,), "s", SECONDS, 1)
 
 

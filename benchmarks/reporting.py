@@ -43,9 +43,9 @@ def measure() -> Iterator[Row]:
                 arguments = ["report", "--record", str(record), "-f", str(pool), "-o", "json", *more]
                 then, now = (run(tree, arguments, os.environ) for tree in (previous, ROOT))
                 title = f"joinery {command}, {DAYS} days of {what}"
-                yield Row(f"{title}: processor time", (now.seconds,), "s", SECONDS, 1)
-                yield Row(f"{title}: the previous release's", (then.seconds,), "s", digits=1)
-                yield Row(f"{title}: against that", (now.seconds / then.seconds,), RATIO)
+                yield Row(f"{title}: CPU time", (now.seconds,), "s", SECONDS, 1)
+                yield Row(f"{title}: CPU time of the previous release", (then.seconds,), "s", digits=1)
+                yield Row(f"{title}: relative to the previous release", (now.seconds / then.seconds,), RATIO)
                 yield Row(f"{title}: replayed", (_hours(now),), "hours", digits=1)
                 yield Row(f"{title}: replayed by the previous release", (_hours(then),), "hours", digits=1)
 

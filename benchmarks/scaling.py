@@ -1,7 +1,7 @@
 """How `joinery plan` and the daemon's decision grow from 500 to 5,000 nodes, in a cluster that is in use.
 
-"Against 500 nodes" divides the processor time or memory for 5,000 nodes by that for 500. "Reading the metrics API" is
-the decoding of its answer, and "counting" is the part of a cycle that applies the peaks.
+"Relative to 500 nodes" divides the CPU time or memory for 5,000 nodes by that for 500. "Reading the metrics API" is
+the decoding of its answer, and "applying memory usage" is the part of a cycle that applies the peaks.
 """
 
 import gc
@@ -45,13 +45,13 @@ def measure() -> Iterator[Row]:
         plans = [[run_process(command, folder) for command in commands] for _ in range(RUNS)]
     cycles = [[cycle_seconds(snapshot) for snapshot in snapshots] for _ in range(RUNS)]
     size = f"{LARGE:,} nodes + {len(snapshots[1].pods):,} pods"
-    against = f"against {SMALL} nodes"
+    against = f"relative to {SMALL} nodes"
     times = tuple(large.processor_seconds / small.processor_seconds for small, large in plans)
     memory = tuple(large.peak_mib / small.peak_mib for small, large in plans)
-    yield Row(f"joinery plan, {size}: processor time", tuple(large.processor_seconds for _, large in plans), "s")
+    yield Row(f"joinery plan, {size}: CPU time", tuple(large.processor_seconds for _, large in plans), "s")
     yield Row(f"joinery plan, {size}: time {against}", times, "times", PLAN_TIMES, 1)
     yield Row(f"joinery plan, {size}: memory {against}", memory, "times", PLAN_TIMES, 1)
-    yield Row(f"a cycle with drains, {size}: processor time", tuple(large for _, large in cycles), "s")
+    yield Row(f"a cycle with drains, {size}: CPU time", tuple(large for _, large in cycles), "s")
     ratios = tuple(large / small for small, large in cycles)
     yield Row(f"a cycle with drains, {size}: time {against}", ratios, "times", CYCLE_TIMES, 1)
 
@@ -63,9 +63,9 @@ def workloads() -> Iterator[Row]:
         files = [write_objects(folder, nodes) for nodes in (SMALL, LARGE)]
         small, large = (run_process(("-m", "agent", "workloads", "-f", str(file)), folder) for file in files)
     what = f"joinery workloads, {LARGE:,} nodes"
-    yield Row(f"{what}: processor time", (large.processor_seconds,), "s")
+    yield Row(f"{what}: CPU time", (large.processor_seconds,), "s")
     ratio = large.processor_seconds / small.processor_seconds
-    yield Row(f"{what}: time against {SMALL} nodes", (ratio,), "times", PLAN_TIMES, 1)
+    yield Row(f"{what}: time relative to {SMALL} nodes", (ratio,), "times", PLAN_TIMES, 1)
 
 
 def used_memory() -> Iterator[Row]:
@@ -78,12 +78,16 @@ def used_memory() -> Iterator[Row]:
         measured.append(replace(used, in_process_state=with_used_memory(used).in_process_state))
     size = f"{LARGE:,} nodes + {len(plain[1].pods):,} pods"
     yield Row(f"a cycle without metrics, {size}", tuple(cycle_seconds(plain[1]) for _ in range(RUNS)), "s")
-    steps = {"reading the metrics API": _reading_seconds, "counting": _counting_seconds, "a cycle": cycle_seconds}
+    steps = {
+        "reading the metrics API": _reading_seconds,
+        "applying memory usage": _counting_seconds,
+        "a cycle": cycle_seconds,
+    }
     for what, seconds in steps.items():
         runs = [[seconds(snapshot) for snapshot in measured] for _ in range(RUNS)]
-        yield Row(f"{what}, {size}: processor time", tuple(large for _, large in runs), "s")
+        yield Row(f"{what}, {size}: CPU time", tuple(large for _, large in runs), "s")
         ratios = tuple(large / small for small, large in runs)
-        yield Row(f"{what}, {size}: time against {SMALL} nodes", ratios, "times", CYCLE_TIMES, 1)
+        yield Row(f"{what}, {size}: time relative to {SMALL} nodes", ratios, "times", CYCLE_TIMES, 1)
 
 
 def _reading_seconds(snapshot: Snapshot) -> float:

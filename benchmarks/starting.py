@@ -1,7 +1,7 @@
 """From a pending pod to a running one, on real nodes that install real packages and pull from a real registry.
 
 The previous release and this tree take turns on one cluster, each with the settings that its installer writes. This
-tree also buys nodes of a class that is not baked. EC2's launch and the kernel's boot take no time here.
+tree also launches nodes from a base image. EC2's launch and the kernel's boot take no time here.
 `make bench-start` runs it.
 """
 
@@ -27,11 +27,11 @@ from tests.real.nodes.cluster import Cluster
 from tests.real.nodes.commands import say
 from tests.real.nodes.manifests import node_class, node_pool, workload
 
-PREVIOUS, PLAIN, BAKED = "previous release", "plain image", "baked image"
+PREVIOUS, PLAIN, BAKED = "previous release", "base image", "baked image"
 BOUNDS = {PLAIN: 0.75, BAKED: 0.33}
 """For the time from systemd's start until the pod is bound, as a share of the previous release's."""
 STEPS = {
-    "script starts": "^console .*phase=identity",
+    "userData starts": "^console .*phase=identity",
     "packages installed": "^console .*phase=containerd",
     "node registered": "^nodes {node} ",
     "node ready": "^nodes {node} Ready",
@@ -66,7 +66,7 @@ def main() -> int:
     rows = [Row(f"pod bound, {way}", tuple(bound[way]), "s", digits=1) for way in runs]
     for way, limit in BOUNDS.items():
         shares = tuple(now / before for now, before in zip(bound[way], bound[PREVIOUS], strict=True))
-        rows.append(Row(f"{way}, beside the previous release", shares, RATIO, limit))
+        rows.append(Row(f"{way}, relative to the previous release", shares, RATIO, limit))
     print(f"\n{machine()}\n\n{_medians(runs)}\n\n{table(rows)}\n\nEach node's timeline is in {TIMELINES}")
     return 1 if any(row.fails for row in rows) else 0
 
@@ -109,7 +109,7 @@ def _add_pools(cluster: Cluster) -> None:
 
 def _start_a_pod(cluster: Cluster, pool: str, name: str) -> Run:
     """Time the way of one pod to a new node of the pool, save its timeline under this name, and remove the node."""
-    cluster.wait("the end of all bought machines", lambda: not cluster.bought(), pause=0.5)
+    cluster.wait("the termination of all launched instances", lambda: not cluster.bought(), pause=0.5)
     shop = pulled("shop", resources={"requests": {"cpu": "1", "memory": "1Gi"}})
     timeline: Timeline = []
     with ExitStack() as stack:
@@ -119,14 +119,14 @@ def _start_a_pod(cluster: Cluster, pool: str, name: str) -> Run:
         cluster.wait("the watches", lambda: _first(timeline, "^pods ") and _first(timeline, "^nodes "), pause=0.5)
         cluster.apply(workload("shop", 1, shop, nodeSelector={names.NODEPOOL: pool}))
         [bought] = cluster.wait("the launch", cluster.bought, pause=0.5)
-        node = cluster.wait("the machine", lambda: cluster.machines.get(bought), pause=0.1)
+        node = cluster.wait("the instance", lambda: cluster.machines.get(bought), pause=0.1)
         stack.enter_context(_noting(timeline, "console", "tail", "-F", "-s", "0.05", node.folder / "ec2/console"))
         steps = {step: pattern.format(node=node.id) for step, pattern in STEPS.items()}
         cluster.wait("the pod", lambda: _first(timeline, steps["pod running"]), pause=0.2)
     assert bool(node.builder) == (pool == "baked"), f"{node.id} has started from the wrong image"
     run = {"pod pending to launch": _first(timeline, "^nodeclaims .*aws:") - _first(timeline, "^pods default shop")}
     run |= {step: _first(timeline, pattern) - node.systemd_started_at for step, pattern in steps.items()}
-    run["the node's processor time"] = node.processor_seconds
+    run["the node's CPU time"] = node.processor_seconds
     say(f"{name}: " + ", ".join(f"{what} {seconds:.1f}" for what, seconds in run.items()))
     for line in node.run("journalctl -q -o short-unix").splitlines():
         if logged := re.match(r"(\d+\.\d+) \S+ (.*)", line):
@@ -162,7 +162,7 @@ def _first(timeline: Timeline, pattern: str) -> float | None:
 
 def _medians(runs: dict[str, list[Run]]) -> str:
     """Return a Markdown table with a column for each way."""
-    rows = [["seconds, the median", *runs], ["---"] * (len(runs) + 1)]
+    rows = [["median seconds", *runs], ["---"] * (len(runs) + 1)]
     rows += (
         [what, *(f"{statistics.median(run[what] for run in way):.1f}" for way in runs.values())]
         for what in runs[BAKED][0]

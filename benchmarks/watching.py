@@ -49,8 +49,8 @@ class Stopwatch:
         """Return the waits as rows of a table."""
         waits = self.waits()
         return [
-            Row(f"{name}: new pods", (waits.pods,), "in all", digits=0),
-            Row(f"{name}: those that waited for a node", (waits.waited,), "in all", digits=0),
+            Row(f"{name}: new pods", (waits.pods,), "in total", digits=0),
+            Row(f"{name}: pods that waited for a node", (waits.waited,), "in total", digits=0),
             Row(f"{name}: their average wait", (waits.mean_seconds,), "s", digits=0),
             Row(f"{name}: the longest wait", (waits.longest_seconds,), "s", digits=0),
         ]
@@ -84,7 +84,7 @@ class BakingBill:
         }
         return [
             Row(f"{name}: nodes from a baked image", (100 * baked / len(for_pods),), "%", digits=0),
-            Row(f"{name}: bakes", (len(world.images.builders),), "in all", digits=0),
+            Row(f"{name}: image builds", (len(world.images.builders),), "in total", digits=0),
             *(
                 Row(f"{name}: {what}", (100 * paid / weeks,), "cents a week", digits=1)
                 for what, paid in dollars.items()

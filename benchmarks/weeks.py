@@ -1,6 +1,6 @@
-"""The bills and waits of small clusters over weeks, beside fixed machines: `python -m benchmarks.weeks`.
+"""The bills and waits of small clusters over weeks, compared with fixed workers: `python -m benchmarks.weeks`.
 
-Plays the stories of tests/virtual/ordinary through the real daemon in virtual time. It also replays their
+Runs the scenarios of tests/virtual/ordinary through the real daemon in virtual time. It also replays their
 record as `joinery report --with` does, and gives the error of that.
 """
 
@@ -39,7 +39,7 @@ CHARTS = {
 }
 """The stories in which pods use memory. Each is played for one week, with three seeds."""
 MOST_EVICTIONS = 3
-"""The bound of one workload's evictions for memory in a week."""
+"""The bound of one workload's memory evictions in a week."""
 
 
 class Recording(Recorder):
@@ -122,21 +122,23 @@ def play(story: str, count: int, seed: int, *, hand_over: bool, bakes: bool) -> 
         restarts = Counter(name for name, app in cluster.apps.items() if app.kind == "StatefulSet" and is_updated)
         harm = (cluster.outages(0) - restarts).total() + cluster.work.ends["lost"] + len(cluster.failures())
         return [
-            Row(f"{story}: the bill of week 1", bills[:1], "$", most_first),
-            *(Row(f"{story}: the bill of week {n}", (bill,), "$", most_later) for n, bill in enumerate(bills[1:], 2)),
-            Row(f"{story}: on fixed machines", (_fixed_week(cluster, recording.peak),), "$"),
-            Row(f"{story}: the last week above the first", (100 * (bills[-1] / bills[0] - 1),), "%", most_growth),
+            Row(f"{story}: cost of week 1", bills[:1], "$", most_first),
+            *(Row(f"{story}: cost of week {n}", (bill,), "$", most_later) for n, bill in enumerate(bills[1:], 2)),
+            Row(f"{story}: cost on fixed workers", (_fixed_week(cluster, recording.peak),), "$"),
+            Row(f"{story}: cost growth, first to last week", (100 * (bills[-1] / bills[0] - 1),), "%", most_growth),
             *stopwatch.rows(story),
             *baking.rows(story, count),
-            Row(f"{story}: outages, lost Jobs and errors", (harm,), "in all", 0, digits=0),
+            Row(f"{story}: outages, lost Jobs and errors", (harm,), "in total", 0, digits=0),
             Row(f"{story}: evictions", (len(evictions) / count,), "a week", digits=0),
             Row(f"{story}: a Service's replicas on one node", (cluster.hours_on_one_node(),), "hours", most_hours, 1),
             Row(f"{story}: outdated nodes", (outdated,), "at the end", digits=0),
-            Row(f"{story}: disks that are left", (len(cluster.world.cloud.left_disks),), "at the end", 0, digits=0),
-            Row(f"{story}: messages", (len(cluster.chat.lines),), "in all", digits=0),
+            Row(f"{story}: leftover disks", (len(cluster.world.cloud.left_disks),), "at the end", 0, digits=0),
+            Row(f"{story}: notifications", (len(cluster.chat.lines),), "in total", digits=0),
             Row(f"{story}: error of the replay", (100 * error,), "%", digits=1),
-            Row(f"{story}: that error either way", (100 * abs(error),), "%", MOST_REPLAY_ERROR_PERCENT, digits=1),
-            Row(f"{story}: processor time of the replay", (replay_seconds,), "s", digits=1),
+            Row(
+                f"{story}: absolute error of the replay", (100 * abs(error),), "%", MOST_REPLAY_ERROR_PERCENT, digits=1
+            ),
+            Row(f"{story}: CPU time of the replay", (replay_seconds,), "s", digits=1),
         ]
 
 
@@ -151,13 +153,25 @@ def play_charts(story: str, seed: int) -> list[Row]:
         # The story with one fixed worker and a later chart may need two evictions to learn that chart's size.
         most_in_all = None if story in {"charts-by-requests", "charts-beside-a-worker"} else 2
         return [
-            Row(f"{name}: the bill", (played.bill(),), "$"),
-            Row(f"{name}: on fixed machines", (played.fixed_bill(),), "$"),
-            Row(f"{name}: evictions for memory", (evictions.total(),), "a week", most_in_all, digits=0),
-            Row(f"{name}: the most of one workload", (max(evictions.values(), default=0),), "a week", most, digits=0),
+            Row(f"{name}: cost", (played.bill(),), "$"),
+            Row(f"{name}: cost on fixed workers", (played.fixed_bill(),), "$"),
+            Row(f"{name}: memory evictions", (evictions.total(),), "a week", most_in_all, digits=0),
+            Row(
+                f"{name}: most evictions of one workload",
+                (max(evictions.values(), default=0),),
+                "a week",
+                most,
+                digits=0,
+            ),
             Row(f"{name}: a Service's replicas on one node", (cluster.hours_on_one_node(),), "hours", digits=1),
-            Row(f"{name}: messages", (len(cluster.chat.lines),), "in all", digits=0),
-            Row(f"{name}: errors and workers left", (len(cluster.failures() + played.workers()),), "in all", 0, 0),
+            Row(f"{name}: notifications", (len(cluster.chat.lines),), "in total", digits=0),
+            Row(
+                f"{name}: errors and remaining fixed workers",
+                (len(cluster.failures() + played.workers()),),
+                "in total",
+                0,
+                0,
+            ),
         ]
 
 
@@ -185,9 +199,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.weeks", description=__doc__)
     parser.add_argument("--story", action="append", choices=(*STORIES, *CHARTS), help="by default, all")
     parser.add_argument("--weeks", type=int, choices=range(1, 9), default=3)
-    parser.add_argument("--seed", type=int, default=1, help="another seed draws another calendar")
-    parser.add_argument("--no-hand-over", action="store_true", help="as before Kubernetes 1.30")
-    parser.add_argument("--no-baking", action="store_true", help="with bakeImages: false; not for the charts")
+    parser.add_argument("--seed", type=int, default=1, help="the seed of the generated load")
+    parser.add_argument("--no-hand-over", action="store_true", help="disable hand-overs, as before Kubernetes 1.30")
+    parser.add_argument(
+        "--no-baking", action="store_true", help="with bakeImages: false; ignored by the charts scenarios"
+    )
     options = parser.parse_args()
     rows = measure(
         options.story or (*STORIES, *CHARTS),
