@@ -26,13 +26,13 @@ variable "region" {
 }
 
 variable "zone" {
-  description = "Availability Zone of the machines. Null: the region's first, which some accounts do not have."
+  description = "Availability Zone of the instances. If null, the region's first zone, which some accounts cannot use."
   type        = string
   default     = null
 }
 
 variable "wheel" {
-  description = "Instead of local_wheel: an https:// URL of the wheel, or a path in the control plane's image."
+  description = "Alternative to local_wheel: an https:// URL of Joinery's wheel, or its path in the control plane's AMI."
   type        = string
   default     = null
 
@@ -43,13 +43,13 @@ variable "wheel" {
 }
 
 variable "local_wheel" {
-  description = "Path of Joinery's wheel on this machine. Terraform uploads it to a private bucket."
+  description = "Local path of Joinery's wheel (Python package). Terraform uploads it to a private S3 bucket."
   type        = string
   default     = ""
 }
 
 variable "apply_pool" {
-  description = "Whether the new cluster applies the first NodePool by itself."
+  description = "Whether to apply the first NodePool automatically when the cluster is created."
   type        = bool
   default     = true
 }
@@ -83,7 +83,7 @@ module "cluster" {
 }
 
 output "agent_yaml" {
-  description = "/etc/joinery/agent.yaml."
+  description = "Contents of /etc/joinery/agent.yaml, Joinery's settings."
   value       = module.cluster.agent_yaml
 }
 
@@ -98,6 +98,6 @@ output "endpoint" {
 }
 
 output "control_plane_instance_ids" {
-  description = "The control plane's machines."
+  description = "IDs of the control plane instances."
   value       = module.cluster.control_plane_instance_ids
 }

@@ -1,5 +1,5 @@
 output "agent_yaml" {
-  description = "/etc/joinery/agent.yaml."
+  description = "Contents of /etc/joinery/agent.yaml, Joinery's settings."
   value       = module.cluster.agent_yaml
 }
 
@@ -14,11 +14,11 @@ output "endpoint" {
 }
 
 output "control_plane_instance_ids" {
-  description = "The control plane's machines."
+  description = "IDs of the control plane instances."
   value       = module.cluster.control_plane_instance_ids
 }
 
 output "base_worker_instance_ids" {
-  description = "The fixed workers by name."
+  description = "Instance IDs of the fixed workers, by name."
   value       = module.cluster.base_worker_instance_ids
 }

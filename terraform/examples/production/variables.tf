@@ -9,7 +9,7 @@ variable "cluster" {
 }
 
 variable "kubernetes_version" {
-  description = "Version of the cluster when it is made."
+  description = "Kubernetes version with which the cluster is created."
   type        = string
 }
 
@@ -19,13 +19,13 @@ variable "zones" {
 }
 
 variable "control_plane_machines" {
-  description = "1 or 3."
+  description = "Number of control plane instances: 1 or 3."
   type        = number
   default     = 3
 }
 
 variable "base_workers" {
-  description = "Fixed workers by name; see the module base-workers."
+  description = "Groups of fixed workers (nodes that Joinery does not launch), by name. See the base-workers module."
   type = map(object({
     instance_type = string
     machines      = optional(number, 1)
@@ -37,17 +37,17 @@ variable "base_workers" {
 }
 
 variable "wheel" {
-  description = "Where the control plane gets Joinery: an https:// URL, or a path in its image."
+  description = "Location of Joinery's wheel: an https:// URL, or a path in the control plane's AMI."
   type        = string
 }
 
 variable "wheel_sha256" {
-  description = "Checksum of the wheel."
+  description = "SHA-256 checksum of the wheel."
   type        = string
 }
 
 variable "termination_protection" {
-  description = "Whether AWS refuses to delete the control plane. Apply false before you replace a machine or destroy the cluster."
+  description = "Whether the control plane is protected from termination. Set it to false and apply before you replace an instance or destroy the cluster."
   type        = bool
   default     = true
 }

@@ -79,7 +79,7 @@ resource "aws_instance" "this" {
     # ignore_changes would otherwise hide that the instance's zone or subnet was removed from the list.
     postcondition {
       condition     = length(var.zones) == 0 ? contains(var.subnet_ids, self.subnet_id) : contains(var.zones, self.availability_zone)
-      error_message = "The zone or subnet of ${each.key} is no longer listed. List it again, or give up the machine and its disk with -replace."
+      error_message = "The zone or subnet of ${each.key} is no longer listed. List it again, or replace the instance with -replace, which deletes its disk."
     }
   }
 }

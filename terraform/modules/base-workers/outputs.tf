@@ -1,4 +1,4 @@
 output "instance_ids" {
-  description = "The machines by name."
+  description = "Instance IDs of the fixed workers, by name."
   value       = { for name, instance in aws_instance.this : name => instance.id }
 }

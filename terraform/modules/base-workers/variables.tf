@@ -1,5 +1,5 @@
 variable "cluster" {
-  description = "The cluster's name: value of the tag joinery.sh/cluster and part of the parameters' names."
+  description = "Cluster name. Used as the value of the joinery.sh/cluster tag, and in SSM parameter names."
   type        = string
 
   validation {
@@ -9,17 +9,17 @@ variable "cluster" {
 }
 
 variable "instance_profile" {
-  description = "Name of the instance profile; output of the module iam."
+  description = "Name of the instance profile, from the iam module."
   type        = string
 }
 
 variable "security_group_ids" {
-  description = "Security groups of the machines."
+  description = "IDs of the instances' security groups."
   type        = list(string)
 }
 
 variable "architecture" {
-  description = "amd64 or arm64; must fit the instance types."
+  description = "CPU architecture: amd64 or arm64. It must match the instance types."
   type        = string
   default     = "amd64"
 
@@ -30,13 +30,13 @@ variable "architecture" {
 }
 
 variable "image_id" {
-  description = "An image of Ubuntu 24.04 or 22.04. Null: the newest 24.04 of Canonical's. A newer one never replaces machines."
+  description = "ID of an Ubuntu 24.04 or 22.04 AMI. If null, Canonical's latest 24.04 AMI. A newer AMI never replaces existing instances."
   type        = string
   default     = null
 
   validation {
     condition     = var.image_id == null || can(regex("^ami-[0-9a-f]{8,17}$", var.image_id))
-    error_message = "image_id must be the id of an image, such as ami-0123456789abcdef0."
+    error_message = "image_id must be an AMI ID, such as ami-0123456789abcdef0."
   }
 }
 
@@ -47,13 +47,13 @@ variable "key_name" {
 }
 
 variable "zones" {
-  description = "The zone of each of subnet_ids; optional. With it, a plan notices that a machine's subnet goes even before the new subnets have IDs."
+  description = "Availability Zone of each subnet in subnet_ids. Optional. It lets a plan detect that an instance's subnet would be removed, even before the new subnets have IDs."
   type        = list(string)
   default     = []
 }
 
 variable "subnet_ids" {
-  description = "Subnets for the machines. A group without zones of its own is spread over all of them."
+  description = "Subnets for the instances. A group that does not set subnet is spread over all of them."
   type        = list(string)
 
   validation {
@@ -63,12 +63,12 @@ variable "subnet_ids" {
 }
 
 variable "facts_parameter" {
-  description = "Name of the parameter with the join facts; output of the module ssm."
+  description = "Name of the SSM parameter with the public information that nodes need to join, from the ssm module."
   type        = string
 }
 
 variable "groups" {
-  description = "Fixed workers by name: type, how many, labels, taints such as domain=auth:NoSchedule, size of the root volume, and the position of one subnet when they must be in one zone. Labels, taints and subnet count only for new machines."
+  description = "Groups of fixed workers (nodes that Joinery does not launch), by name. machines: number of instances. taints: such as domain=auth:NoSchedule. volume_gib: root volume size. subnet: an index into subnet_ids, to keep the group in one zone. Changes to labels, taints and subnet apply only to new instances."
   type = map(object({
     instance_type = string
     machines      = optional(number, 1)
@@ -81,7 +81,7 @@ variable "groups" {
 
   validation {
     condition     = alltrue([for name in keys(var.groups) : can(regex("^[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?$", name))])
-    error_message = "The names of groups must be lower-case letters, digits and dashes, at most 32."
+    error_message = "Group names must have at most 32 lowercase letters, digits and dashes."
   }
 
   validation {
@@ -105,7 +105,7 @@ variable "groups" {
     condition = alltrue(flatten([for group in values(var.groups) : [
       for key, value in group.labels : can(regex("^[A-Za-z0-9./_-]+$", key)) && can(regex("^([A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?)?$", value))
     ]]))
-    error_message = "labels must be keys and values as Kubernetes takes them."
+    error_message = "labels must be valid Kubernetes label keys and values."
   }
 
   # The kubelet's own rule: in Kubernetes' label domains, a node may set only node.kubernetes.io and
@@ -114,29 +114,29 @@ variable "groups" {
     condition = alltrue(flatten([for group in values(var.groups) : [
       for key in keys(group.labels) : !can(regex("(^|\\.)(kubernetes|k8s)\\.io/", key)) || can(regex("(^|\\.)(node|kubelet)\\.kubernetes\\.io/", key))
     ]]))
-    error_message = "labels must not be in kubernetes.io or k8s.io, such as node-role.kubernetes.io/worker: a kubelet with such a label does not start. Use kubectl label."
+    error_message = "labels must not use the kubernetes.io or k8s.io domains, such as node-role.kubernetes.io/worker, because a kubelet with such a label does not start. Add them with kubectl label instead."
   }
 }
 
 variable "termination_protection" {
-  description = "Refuse to terminate the machines until it is false again."
+  description = "Whether the instances are protected from termination."
   type        = bool
   default     = false
 }
 
 variable "tags" {
-  description = "Tags for everything that is made here."
+  description = "Tags for all resources that this module creates."
   type        = map(string)
   default     = {}
 
   validation {
     condition     = alltrue([for key in keys(var.tags) : !startswith(key, "joinery.sh/")])
-    error_message = "tags must not begin with joinery.sh/: admission believes those, so they are set here and nowhere else."
+    error_message = "tags must not begin with joinery.sh/. That prefix is reserved, because Joinery trusts those tags when it admits a node."
   }
 }
 
 variable "before_setup" {
-  description = "A bash script that each machine runs first, once, as root. It prints to the EC2 console, and is part of the userData, so keep secrets out."
+  description = "A bash script that runs once as root on each instance, before the rest of the setup. Its output goes to the EC2 console. Do not include secrets, because the script is part of the userData."
   type        = string
   default     = ""
 }

@@ -163,6 +163,6 @@ data "aws_ebs_volumes" "left" {
 check "no_disk_is_left" {
   assert {
     condition     = length(data.aws_ebs_volumes.left.ids) == 0
-    error_message = "These disks have outlived Joinery's instances and may hold data: ${join(", ", data.aws_ebs_volumes.left.ids)}. Each GiB costs about $0.08 a month, also after terraform destroy. To read or delete them, see docs/operate/disks.md."
+    error_message = "These EBS volumes remain from Joinery's terminated instances and may contain data: ${join(", ", data.aws_ebs_volumes.left.ids)}. Each GiB costs about $0.08 a month, even after terraform destroy. To read or delete them, see docs/operate/disks.md."
   }
 }

@@ -4,17 +4,17 @@ output "endpoint" {
 }
 
 output "control_plane_instance_ids" {
-  description = "The control plane's machines."
+  description = "IDs of the control plane instances."
   value       = module.control_plane.instance_ids
 }
 
 output "base_worker_instance_ids" {
-  description = "The fixed workers by name."
+  description = "Instance IDs of the fixed workers, by name."
   value       = module.base_workers.instance_ids
 }
 
 output "agent_yaml" {
-  description = "/etc/joinery/agent.yaml. Machines get it at their first boot; make a later change on each control-plane machine too, and restart joinery. A copy over that file would remove its webhookUrl and heartbeatUrl."
+  description = "Contents of /etc/joinery/agent.yaml, Joinery's settings. Instances receive this file only at first boot. Make later changes on each control plane node too, and restart joinery. Overwriting the file would remove its webhookUrl and heartbeatUrl."
   value       = module.manifests.agent_yaml
 }
 
@@ -24,7 +24,7 @@ output "manifests_yaml" {
 }
 
 output "interruption_queue" {
-  description = "Name of the queue of interruption notices; null when there is none."
+  description = "Name of the SQS queue for interruption notices, or null if there is none."
   value       = one(module.interruption[*].queue_name)
 }
 

@@ -1,5 +1,5 @@
 variable "cluster" {
-  description = "The cluster's name: value of the tag joinery.sh/cluster and part of the parameters' names."
+  description = "Cluster name. Used as the value of the joinery.sh/cluster tag, and in SSM parameter names."
   type        = string
 
   validation {
@@ -9,12 +9,12 @@ variable "cluster" {
 }
 
 variable "kubernetes_version" {
-  description = "Version that a new control-plane machine installs, such as 1.35.3. Keep it at the cluster's version."
+  description = "Kubernetes version that a new control plane instance installs, such as 1.35.3. Keep it equal to the cluster's version."
   type        = string
 }
 
 variable "network" {
-  description = "vpc_id and subnet_ids of an existing network, or cidr and zones of one to make; who may reach the API server. See the module network."
+  description = "Either vpc_id and subnet_ids of an existing VPC, or cidr and zones of a new one. api_cidrs lists who may reach the API server. See the network module."
   type = object({
     vpc_id        = optional(string)
     subnet_ids    = optional(list(string), [])
@@ -29,7 +29,7 @@ variable "network" {
 }
 
 variable "control_plane" {
-  description = "Machines, type and addresses of the control plane. See the module control-plane."
+  description = "Instance count, instance type and addresses of the control plane. See the control-plane module."
   type = object({
     machines               = optional(number, 1)
     instance_type          = optional(string, "t3.xlarge")
@@ -44,7 +44,7 @@ variable "control_plane" {
 }
 
 variable "pod_network" {
-  description = "flannel, calico or cilium, with version, source and sha256 where the defaults do not fit. See the module control-plane."
+  description = "The pod network: flannel, calico or cilium. Set version, source and sha256 to override the defaults. See the control-plane module."
   type = object({
     name    = optional(string, "flannel")
     version = optional(string)
@@ -55,7 +55,7 @@ variable "pod_network" {
 }
 
 variable "base_workers" {
-  description = "Fixed workers by name. See the module base-workers."
+  description = "Groups of fixed workers (nodes that Joinery does not launch), by name. See the base-workers module."
   type = map(object({
     instance_type = string
     machines      = optional(number, 1)
@@ -68,7 +68,7 @@ variable "base_workers" {
 }
 
 variable "joinery" {
-  description = "Where the machines get Joinery (local_wheel: a file that Terraform uploads; or wheel: a URL or a path in their image, with its sha256), further settings of agent.yaml, and the first NodePool, which a new cluster applies by itself with apply_pool. Wheel and settings reach only new machines. See the modules control-plane and manifests."
+  description = "How to install Joinery. local_wheel: a file that Terraform uploads. wheel: alternatively, a URL or a path in the AMI, with its sha256. settings: additional settings for agent.yaml. pool: the first NodePool. apply_pool: whether to apply that NodePool when the cluster is created. Changes to the wheel and the settings apply only to new instances. See the control-plane and manifests modules."
   type = object({
     wheel       = optional(string, "")
     sha256      = optional(string, "")
@@ -86,12 +86,12 @@ variable "joinery" {
 
   validation {
     condition     = !var.joinery.apply_pool || var.joinery.wheel != "" || var.joinery.local_wheel != ""
-    error_message = "joinery.apply_pool needs wheel or local_wheel, because a cluster without Joinery knows no NodePools."
+    error_message = "joinery.apply_pool needs wheel or local_wheel, because a cluster without Joinery has no NodePool CRD."
   }
 }
 
 variable "image" {
-  description = "Architecture and image of the fixed machines, and the key pair for SSH."
+  description = "Architecture, AMI and SSH key pair of the control plane and the fixed workers."
   type = object({
     architecture = optional(string, "amd64")
     id           = optional(string)
@@ -101,19 +101,19 @@ variable "image" {
 }
 
 variable "create_kms_key" {
-  description = "A KMS key of the cluster's own for the token."
+  description = "Whether to create a dedicated KMS key that encrypts the bootstrap token."
   type        = bool
   default     = false
 }
 
 variable "interruption_queue" {
-  description = "Make the queue of interruption notices, and let Joinery read it. Without it, Joinery asks EC2 for spot notices every 30 seconds."
+  description = "Whether to create an SQS queue for interruption notices, and let Joinery read it. Without the queue, Joinery polls EC2 for spot interruptions every 30 seconds."
   type        = bool
   default     = false
 }
 
 variable "access" {
-  description = "Rights beside those that joining needs. See the module iam."
+  description = "IAM permissions in addition to those that nodes need to join. See the iam module."
   type = object({
     pull_from_ecr          = optional(bool, true)
     session_manager        = optional(bool, false)
@@ -127,18 +127,18 @@ variable "access" {
 }
 
 variable "tags" {
-  description = "Tags for everything that is made here."
+  description = "Tags for all resources that this module creates."
   type        = map(string)
   default     = {}
 
   validation {
     condition     = alltrue([for key in keys(var.tags) : !startswith(key, "joinery.sh/")])
-    error_message = "tags must not begin with joinery.sh/: admission believes those, so they are set here and nowhere else."
+    error_message = "tags must not begin with joinery.sh/. That prefix is reserved, because Joinery trusts those tags when it admits a node."
   }
 }
 
 variable "scripts" {
-  description = "Bash scripts that run once, as root, and print to the EC2 console. before_setup: first, on each fixed machine. after_init: last, on the machine that creates the cluster. They are part of the userData, so keep secrets out."
+  description = "Bash scripts that run once as root, and print to the EC2 console. before_setup runs first on each control plane instance and fixed worker. after_init runs last on the instance that creates the cluster. Do not include secrets, because the scripts are part of the userData."
   type = object({
     before_setup = optional(string, "")
     after_init   = optional(string, "")

@@ -117,13 +117,13 @@ resource "aws_instance" "this" {
     # ignore_changes would otherwise hide that the instance's zone or subnet was removed from the list.
     postcondition {
       condition     = length(var.zones) == 0 ? contains(var.subnet_ids, self.subnet_id) : contains(var.zones, self.availability_zone)
-      error_message = "The zone or subnet of control-plane machine ${count.index} is no longer listed. List it again, or give up the machine and its disk with -replace."
+      error_message = "The zone or subnet of control plane instance ${count.index} is no longer listed. List it again, or replace the instance with -replace, which deletes its disk."
     }
 
     # 21848 is the length of 16384 bytes in base64.
     precondition {
       condition     = length(local.userdata[count.index]) <= 21848
-      error_message = "The userData of the control plane is longer than the 16384 bytes that EC2 takes; shorten scripts, joinery.settings, the first pool or certificate_names."
+      error_message = "The control plane's userData exceeds EC2's limit of 16384 bytes. Shorten scripts, joinery.settings, the first NodePool or certificate_names."
     }
   }
 }
@@ -144,7 +144,7 @@ resource "terraform_data" "settings_of_future_machines" {
 check "etcd_survives_a_zone" {
   assert {
     condition     = length(distinct(aws_instance.this[*].availability_zone)) == var.machines
-    error_message = "One zone holds the majority of etcd's members, so its loss stops the control plane. List three zones. Existing machines stay where they are until you replace them; see docs/start/terraform.md."
+    error_message = "One zone holds the majority of etcd's members, so an outage of that zone stops the control plane. List three zones. Existing instances stay in their zones until you replace them; see docs/start/terraform.md."
   }
 }
 

@@ -4,11 +4,11 @@ output "endpoint" {
 }
 
 output "instance_ids" {
-  description = "The machines."
+  description = "IDs of the control plane instances."
   value       = aws_instance.this[*].id
 }
 
 output "userdata" {
-  description = "What the first machine runs, compressed and in base64."
+  description = "userData of the first instance, compressed and base64-encoded."
   value       = local.userdata[0]
 }

@@ -1,5 +1,5 @@
 variable "cluster" {
-  description = "The cluster's name: value of the tag joinery.sh/cluster and part of the parameters' names."
+  description = "Cluster name. Used as the value of the joinery.sh/cluster tag, and in SSM parameter names."
   type        = string
 
   validation {
@@ -9,22 +9,22 @@ variable "cluster" {
 }
 
 variable "instance_profile" {
-  description = "Name of the instance profile; output of the module iam."
+  description = "Name of the instance profile, from the iam module."
   type        = string
 }
 
 variable "security_group_ids" {
-  description = "Security groups of the machines."
+  description = "IDs of the instances' security groups."
   type        = list(string)
 }
 
 variable "prefix" {
-  description = "Path of the parameters; output of the module ssm."
+  description = "Path prefix of the SSM parameters, from the ssm module."
   type        = string
 }
 
 variable "architecture" {
-  description = "amd64 or arm64; must fit the instance types."
+  description = "CPU architecture: amd64 or arm64. It must match the instance types."
   type        = string
   default     = "amd64"
 
@@ -35,13 +35,13 @@ variable "architecture" {
 }
 
 variable "image_id" {
-  description = "An image of Ubuntu 24.04 or 22.04. Null: the newest 24.04 of Canonical's. A newer one never replaces machines."
+  description = "ID of an Ubuntu 24.04 or 22.04 AMI. If null, Canonical's latest 24.04 AMI. A newer AMI never replaces existing instances."
   type        = string
   default     = null
 
   validation {
     condition     = var.image_id == null || can(regex("^ami-[0-9a-f]{8,17}$", var.image_id))
-    error_message = "image_id must be the id of an image, such as ami-0123456789abcdef0."
+    error_message = "image_id must be an AMI ID, such as ami-0123456789abcdef0."
   }
 }
 
@@ -52,13 +52,13 @@ variable "key_name" {
 }
 
 variable "zones" {
-  description = "The zone of each of subnet_ids; optional. With it, a plan notices that a machine's subnet goes even before the new subnets have IDs."
+  description = "Availability Zone of each subnet in subnet_ids. Optional. It lets a plan detect that an instance's subnet would be removed, even before the new subnets have IDs."
   type        = list(string)
   default     = []
 }
 
 variable "subnet_ids" {
-  description = "Subnets for the machines; several machines go round them."
+  description = "Subnets for the instances, assigned in round-robin order."
   type        = list(string)
 
   validation {
@@ -68,29 +68,29 @@ variable "subnet_ids" {
 }
 
 variable "machines" {
-  description = "1, or 3 behind a network load balancer. Choose at the creation, because a running control plane cannot get the load balancer."
+  description = "Number of control plane instances: 1, or 3 behind a Network Load Balancer. Choose before you create the cluster, because you cannot add the load balancer later."
   type        = number
   default     = 1
 
   validation {
     condition     = contains([1, 3], var.machines)
-    error_message = "machines must be 1 or 3: etcd gains nothing from two."
+    error_message = "machines must be 1 or 3, because etcd with two members tolerates no failure."
   }
 }
 
 variable "vpc_id" {
-  description = "The VPC, for the load balancer of three machines."
+  description = "ID of the VPC. Used for the load balancer of a three-instance control plane."
   type        = string
 }
 
 variable "private_ip" {
-  description = "Address of a single machine, free in the first subnet. It is the API endpoint, so that a machine in its place takes it over. Null for three machines."
+  description = "Private IP address of a single control plane instance. It must be unused in the first subnet. It is the API endpoint, so a replacement instance reuses it. Null for three instances."
   type        = string
   default     = null
 
   validation {
     condition     = (var.machines == 1) == (var.private_ip != null)
-    error_message = "private_ip must be given for one machine, and only then: three are reached by their load balancer. In an existing network choose a free address of the first subnet."
+    error_message = "private_ip is required for one instance, and must be null for three, which use a load balancer. In an existing VPC, choose an unused address in the first subnet."
   }
 
   validation {
@@ -100,13 +100,13 @@ variable "private_ip" {
 }
 
 variable "instance_type" {
-  description = "Type of the machines."
+  description = "Instance type of the control plane."
   type        = string
   default     = "t3.xlarge"
 }
 
 variable "volume_gib" {
-  description = "Size of the root volumes, in GiB; etcd is on them."
+  description = "Size of each root volume, in GiB. etcd stores its data there."
   type        = number
   default     = 40
 
@@ -117,17 +117,17 @@ variable "volume_gib" {
 }
 
 variable "kubernetes_version" {
-  description = "Version that a new control-plane machine installs, such as 1.35.3. Keep it at the cluster's version. Upgrades are kubeadm's."
+  description = "Kubernetes version that a new control plane instance installs, such as 1.35.3. Keep it equal to the cluster's version. Changing it does not upgrade the cluster; use kubeadm for that."
   type        = string
 
   validation {
     condition     = can(regex("^1\\.(3[1-9]|[4-9][0-9])\\.[0-9]+$", var.kubernetes_version))
-    error_message = "kubernetes_version must be a whole version of 1.31 or newer without a v, such as 1.35.3."
+    error_message = "kubernetes_version must be a full version without a leading v, such as 1.35.3, and 1.31 or newer."
   }
 }
 
 variable "pod_cidr" {
-  description = "Addresses of pods."
+  description = "CIDR range for pod IP addresses."
   type        = string
   default     = "10.244.0.0/16"
 
@@ -138,7 +138,7 @@ variable "pod_cidr" {
 }
 
 variable "service_cidr" {
-  description = "Addresses of Services."
+  description = "CIDR range for Service IP addresses."
   type        = string
   default     = "10.96.0.0/12"
 
@@ -149,7 +149,7 @@ variable "service_cidr" {
 }
 
 variable "certificate_names" {
-  description = "Further names and addresses of the API server, for its certificate."
+  description = "Additional DNS names and IP addresses for the API server's certificate."
   type        = list(string)
   default     = []
 }
@@ -159,7 +159,7 @@ variable "certificate_names" {
 # They need the check off on every node, but a launch template has no such field, so Joinery's nodes would drop that
 # traffic.
 variable "pod_network" {
-  description = "name: flannel, calico or cilium. version, source (URL or path on the machine) and sha256 of what is installed, where the defaults do not fit."
+  description = "The pod network. name: flannel, calico or cilium. Set version, source (a URL, or a path on the instance) and sha256 to override the defaults."
   type = object({
     name    = optional(string, "flannel")
     version = optional(string)
@@ -175,17 +175,17 @@ variable "pod_network" {
 
   validation {
     condition     = can(regex("^([0-9a-f]{64})?$", var.pod_network.sha256))
-    error_message = "pod_network.sha256 must be 64 hexadecimal digits, or empty for no check."
+    error_message = "pod_network.sha256 must be 64 hexadecimal digits, or empty to skip the check."
   }
 
   validation {
     condition     = can(regex("^(https://|/)", coalesce(var.pod_network.source, "/")))
-    error_message = "pod_network.source must begin with https://, or be a path on the machine's image."
+    error_message = "pod_network.source must begin with https://, or be a path in the AMI."
   }
 }
 
 variable "joinery" {
-  description = "wheel: where the machines get Joinery, an https:// URL or a path in their image; empty leaves it out. sha256 of it. wheel_in_s3: the URL is of a private object in this region, which the machines' role may read. settings: text of agent.yaml. manifests: YAML that is applied once, when the cluster is created."
+  description = "How to install Joinery. wheel: an https:// URL or a path in the AMI; if empty, Joinery is not installed. sha256: the wheel's checksum. wheel_in_s3: true if the URL is a private S3 object in this region that the instances' role may read. settings: the contents of agent.yaml. manifests: YAML that is applied once, when the cluster is created."
   type = object({
     wheel       = optional(string, "")
     sha256      = optional(string, "")
@@ -197,50 +197,50 @@ variable "joinery" {
 
   validation {
     condition     = can(regex("^((https://|/)[^ ?]*/?joinery_agent-[^/ ?]+\\.whl(\\?[^ ]*)?)?$", var.joinery.wheel))
-    error_message = "joinery.wheel must be an https:// URL or a path of joinery_agent-VERSION-py3-none-any.whl, or be empty; a URL may be signed."
+    error_message = "joinery.wheel must be empty, or the https:// URL or path of joinery_agent-VERSION-py3-none-any.whl. The URL may be presigned."
   }
 
   validation {
     condition     = can(regex("^([0-9a-f]{64})?$", var.joinery.sha256))
-    error_message = "joinery.sha256 must be 64 hexadecimal digits, or empty for no check."
+    error_message = "joinery.sha256 must be 64 hexadecimal digits, or empty to skip the check."
   }
 
   validation {
     condition     = var.joinery.wheel == "" || var.joinery.settings != ""
-    error_message = "joinery.settings must be given with joinery.wheel; output agent_yaml of the module manifests."
+    error_message = "joinery.wheel requires joinery.settings. Use the agent_yaml output of the manifests module."
   }
 
   validation {
     condition     = !can(regex("(webhook|heartbeat)Url", var.joinery.settings))
-    error_message = "webhookUrl and heartbeatUrl are secrets, and would be in the plan, the state and userData. Take them out of joinery.settings, which changes no running machine, and keep them in /etc/joinery/agent.yaml on the control plane."
+    error_message = "webhookUrl and heartbeatUrl are secrets, and would be exposed in the plan, the state and userData. Remove them from joinery.settings, which does not affect running instances. Set them in /etc/joinery/agent.yaml on the control plane instead."
   }
 }
 
 variable "kms_key_arn" {
-  description = "Key of the ticket for further machines; null for the account's own."
+  description = "ARN of the KMS key that encrypts the secret with which additional control plane instances join. If null, the account's default key for Parameter Store."
   type        = string
   default     = null
 }
 
 variable "termination_protection" {
-  description = "Refuse to terminate the machines and to delete the load balancer until it is false again."
+  description = "Whether the instances are protected from termination, and the load balancer from deletion."
   type        = bool
   default     = true
 }
 
 variable "tags" {
-  description = "Tags for everything that is made here."
+  description = "Tags for all resources that this module creates."
   type        = map(string)
   default     = {}
 
   validation {
     condition     = alltrue([for key in keys(var.tags) : !startswith(key, "joinery.sh/")])
-    error_message = "tags must not begin with joinery.sh/: admission believes those, so they are set here and nowhere else."
+    error_message = "tags must not begin with joinery.sh/. That prefix is reserved, because Joinery trusts those tags when it admits a node."
   }
 }
 
 variable "scripts" {
-  description = "Bash scripts that run once, as root, and print to the EC2 console. before_setup: first, on each machine. after_init: last, on the machine that creates the cluster. They are part of the userData, so keep secrets out."
+  description = "Bash scripts that run once as root, and print to the EC2 console. before_setup runs first on each instance. after_init runs last on the instance that creates the cluster. Do not include secrets, because the scripts are part of the userData."
   type = object({
     before_setup = optional(string, "")
     after_init   = optional(string, "")

@@ -4,7 +4,7 @@ output "instance_profiles" {
 }
 
 output "policies" {
-  description = "The documents, by role and name, to look at."
+  description = "The IAM policy documents, by role and name, for review."
   value       = local.policies
 }
 

@@ -1,5 +1,5 @@
 variable "cluster" {
-  description = "The cluster's name: value of the tag joinery.sh/cluster and part of the parameters' names."
+  description = "Cluster name. Used as the value of the joinery.sh/cluster tag, and in SSM parameter names."
   type        = string
 
   validation {
@@ -9,12 +9,12 @@ variable "cluster" {
 }
 
 variable "prefix" {
-  description = "Path of the parameters, without a slash at its end; output of the module ssm."
+  description = "Path prefix of the SSM parameters, without a trailing slash, from the ssm module."
   type        = string
 
   validation {
     condition     = can(regex("^/[A-Za-z0-9._/-]+[A-Za-z0-9._-]$", var.prefix)) && !startswith(var.prefix, "/aws")
-    error_message = "prefix must be a path such as /joinery/team, without a slash at its end."
+    error_message = "prefix must be a path such as /joinery/team, without a trailing slash."
   }
 }
 
@@ -24,54 +24,54 @@ variable "discovery_tag" {
 }
 
 variable "kms_key_arn" {
-  description = "Key of the token; null for the account's own, which needs no right."
+  description = "ARN of the KMS key that encrypts the bootstrap token. If null, the account's default key for Parameter Store, which needs no permission."
   type        = string
   default     = null
 }
 
 variable "use_kms_key" {
-  description = "Whether kms_key_arn is given. Apart from it, since a key that is yet to be made has no ARN when Terraform plans."
+  description = "Whether kms_key_arn is set. This is a separate variable because a new key's ARN is unknown at plan time."
   type        = bool
   default     = false
 }
 
 variable "queue_arn" {
-  description = "The queue of interruptions; null for none."
+  description = "ARN of the SQS queue for interruption notices, or null for none."
   type        = string
   default     = null
 }
 
 variable "use_queue" {
-  description = "Whether queue_arn is given."
+  description = "Whether queue_arn is set."
   type        = bool
   default     = false
 }
 
 variable "pull_from_ecr" {
-  description = "Whether machines may pull images from the registries of ECR."
+  description = "Whether nodes may pull images from ECR."
   type        = bool
   default     = true
 }
 
 variable "session_manager" {
-  description = "Whether people may open a shell on the machines with Session Manager instead of SSH."
+  description = "Whether users may open a shell on the instances with Session Manager instead of SSH."
   type        = bool
   default     = false
 }
 
 variable "disk_kms_key_arns" {
-  description = "Your own KMS keys that disks of Joinery's machines are encrypted with: those that EC2NodeClasses name, and the account's default for EBS if it is one."
+  description = "ARNs of the customer managed KMS keys that encrypt the volumes of Joinery's instances. Include the keys named in EC2NodeClasses, and the account's default EBS key if it is customer managed."
   type        = list(string)
   default     = []
 
   validation {
     condition     = alltrue([for arn in var.disk_kms_key_arns : can(regex("^arn:[a-z-]+:kms:[a-z0-9-]+:[0-9]{12}:key/", arn))])
-    error_message = "disk_kms_key_arns must be ARNs of keys; an alias or an id says nothing to IAM."
+    error_message = "disk_kms_key_arns must be key ARNs. IAM policies cannot match a key by its alias or ID."
   }
 }
 
 variable "target_group_arns" {
-  description = "The target groups that EC2NodeClasses name in joinery.sh/target-groups. Joinery may change the targets of these, and of no other."
+  description = "ARNs of the target groups that EC2NodeClasses name in joinery.sh/target-groups. Joinery may register and deregister targets only in these groups."
   type        = list(string)
   default     = []
 
@@ -82,7 +82,7 @@ variable "target_group_arns" {
 }
 
 variable "additional_policy_arns" {
-  description = "Further policies, by name, for all three roles. Pods on the host network have these rights too."
+  description = "ARNs of additional policies, by name, to attach to all three roles. Pods on the host network also get these permissions."
   type        = map(string)
   default     = {}
 }
@@ -94,18 +94,18 @@ variable "permissions_boundary" {
 }
 
 variable "create_spot_role" {
-  description = "Make the account's service-linked role for spot. Once for each account; true fails where it exists."
+  description = "Whether to create the service-linked role for EC2 Spot. An account needs it only once, and the apply fails if the role already exists."
   type        = bool
   default     = false
 }
 
 variable "tags" {
-  description = "Tags for everything that is made here."
+  description = "Tags for all resources that this module creates."
   type        = map(string)
   default     = {}
 
   validation {
     condition     = alltrue([for key in keys(var.tags) : !startswith(key, "joinery.sh/")])
-    error_message = "tags must not begin with joinery.sh/: admission believes those, so they are set here and nowhere else."
+    error_message = "tags must not begin with joinery.sh/. That prefix is reserved, because Joinery trusts those tags when it admits a node."
   }
 }

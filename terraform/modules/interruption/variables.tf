@@ -1,5 +1,5 @@
 variable "cluster" {
-  description = "The cluster's name: value of the tag joinery.sh/cluster and part of the parameters' names."
+  description = "Cluster name. Used as the value of the joinery.sh/cluster tag, and in SSM parameter names."
   type        = string
 
   validation {
@@ -9,12 +9,12 @@ variable "cluster" {
 }
 
 variable "tags" {
-  description = "Tags for everything that is made here."
+  description = "Tags for all resources that this module creates."
   type        = map(string)
   default     = {}
 
   validation {
     condition     = alltrue([for key in keys(var.tags) : !startswith(key, "joinery.sh/")])
-    error_message = "tags must not begin with joinery.sh/: admission believes those, so they are set here and nowhere else."
+    error_message = "tags must not begin with joinery.sh/. That prefix is reserved, because Joinery trusts those tags when it admits a node."
   }
 }

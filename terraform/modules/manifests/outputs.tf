@@ -1,5 +1,5 @@
 output "agent_yaml" {
-  description = "/etc/joinery/agent.yaml."
+  description = "Contents of /etc/joinery/agent.yaml, Joinery's settings."
   value       = yamlencode(local.settings)
 }
 

@@ -98,7 +98,7 @@ resource "aws_subnet" "private" {
 
     postcondition {
       condition     = self.cidr_block == local.private_cidrs[each.key]
-      error_message = "${each.key} has another position in zones, which would replace its subnets. Keep the order, and add new zones at the end."
+      error_message = "${each.key} has changed its position in zones, which would replace its subnets. Keep the order, and add new zones at the end."
     }
   }
 }

@@ -1,10 +1,10 @@
 output "vpc_id" {
-  description = "The VPC."
+  description = "ID of the VPC."
   value       = local.vpc_id
 }
 
 output "subnet_ids" {
-  description = "Subnets of the machines, in the order of the zones."
+  description = "IDs of the instances' subnets, in the order of the zones."
   value       = local.subnet_ids
 
   # Instances refer to this output, so they wait for the routes and security group rules that they need at boot.
@@ -21,17 +21,17 @@ output "subnet_ids" {
 }
 
 output "zones" {
-  description = "The zone of each of subnet_ids; empty in an existing network."
+  description = "Availability Zone of each subnet in subnet_ids. Empty for an existing VPC."
   value       = local.zones
 }
 
 output "first_address" {
-  description = "An address that a single control-plane machine may have; null in an existing network."
+  description = "A private IP address for a single control plane instance. Null for an existing VPC."
   value       = local.creates_vpc ? cidrhost(local.private_cidrs[var.zones[0]], 10) : null
 }
 
 output "nodes_security_group_id" {
-  description = "Security group of all workers, Joinery's too."
+  description = "Security group of all workers, including those that Joinery launches."
   value       = aws_security_group.nodes.id
 }
 

@@ -1,5 +1,5 @@
 variable "cluster" {
-  description = "The cluster's name: value of the tag joinery.sh/cluster and part of the parameters' names."
+  description = "Cluster name. Used as the value of the joinery.sh/cluster tag, and in SSM parameter names."
   type        = string
 
   validation {
@@ -9,30 +9,30 @@ variable "cluster" {
 }
 
 variable "vpc_id" {
-  description = "An existing VPC to use. Null makes one."
+  description = "ID of an existing VPC. If null, the module creates one."
   type        = string
   default     = null
 }
 
 variable "subnet_ids" {
-  description = "Subnets of the existing VPC for all machines, one or more. They need a way out to the internet, such as a NAT."
+  description = "One or more subnets of the existing VPC, for all instances. They need outbound internet access, such as through a NAT gateway."
   type        = list(string)
   default     = []
 
   validation {
     condition     = (var.vpc_id == null) == (length(var.subnet_ids) == 0)
-    error_message = "vpc_id and subnet_ids go together: give both for an existing network, or neither to make one."
+    error_message = "Set both vpc_id and subnet_ids to use an existing VPC, or neither to create one."
   }
 }
 
 variable "tag_subnets" {
-  description = "Put the discovery tag on the existing subnets. False when somebody else tags them."
+  description = "Whether to add the karpenter.sh/discovery tag to the existing subnets. Set it to false if you manage their tags elsewhere."
   type        = bool
   default     = true
 }
 
 variable "cidr" {
-  description = "Addresses of the VPC that is made."
+  description = "CIDR range of the new VPC."
   type        = string
   default     = "10.42.0.0/16"
 
@@ -43,41 +43,41 @@ variable "cidr" {
 }
 
 variable "zones" {
-  description = "Availability Zones of the VPC that is made, such as [\"ap-northeast-2a\", \"ap-northeast-2c\"]. Add new ones at the end."
+  description = "Availability Zones of the new VPC, such as [\"ap-northeast-2a\", \"ap-northeast-2c\"]. Add new zones at the end."
   type        = list(string)
   default     = []
 
   validation {
     condition     = var.vpc_id != null || (length(var.zones) >= 1 && length(var.zones) <= 4 && length(distinct(var.zones)) == length(var.zones))
-    error_message = "zones must name one to four different Availability Zones when a VPC is made."
+    error_message = "zones must name one to four different Availability Zones for a new VPC."
   }
 }
 
 variable "nat_per_zone" {
-  description = "A NAT gateway in each zone. False saves money and lets all zones depend on the first one."
+  description = "Whether to create a NAT gateway in each zone. False costs less, but all zones then depend on the first zone's gateway."
   type        = bool
   default     = false
 }
 
 variable "s3_endpoint" {
-  description = "A gateway endpoint for S3 in the VPC that is made. It is free, and takes ECR's layers off the NAT gateway. Null leaves it to defaults_version."
+  description = "Whether to create an S3 gateway endpoint in the new VPC. It is free, and lets ECR image layers bypass the NAT gateway. If null, defaults_version decides."
   type        = bool
   default     = null
 
   validation {
     condition     = var.s3_endpoint != true || var.vpc_id == null
-    error_message = "s3_endpoint is only for a VPC that is made here. In an existing one, add the endpoint beside its route tables."
+    error_message = "s3_endpoint applies only to a VPC that this module creates. For an existing VPC, add the endpoint where you manage its route tables."
   }
 }
 
 variable "defaults_version" {
-  description = "Output of the module ssm. From 4 on, a VPC that is made has the endpoint for S3."
+  description = "Version of the defaults, from the ssm module. With 4 or higher, a new VPC has an S3 endpoint."
   type        = number
   default     = 1
 }
 
 variable "api_cidrs" {
-  description = "Addresses beside the nodes' own that may reach the API server, port 6443."
+  description = "CIDR ranges that may reach the API server on port 6443, in addition to the nodes."
   type        = list(string)
   default     = []
 
@@ -88,12 +88,12 @@ variable "api_cidrs" {
 
   validation {
     condition     = !contains(var.api_cidrs, "0.0.0.0/0")
-    error_message = "api_cidrs must not be the whole internet; name the ranges that people come from."
+    error_message = "api_cidrs must not allow the whole internet. List the ranges that your users connect from."
   }
 }
 
 variable "pod_network" {
-  description = "flannel, calico or cilium: which ports the nodes open to the control plane and the reverse."
+  description = "The pod network: flannel, calico or cilium. It determines which ports are open between the workers and the control plane."
   type        = string
   default     = "flannel"
 
@@ -104,18 +104,18 @@ variable "pod_network" {
 }
 
 variable "discovery_tag" {
-  description = "Value of the tag karpenter.sh/discovery on subnets and security group, by which EC2NodeClasses find them. Null: the cluster's name."
+  description = "Value of the karpenter.sh/discovery tag, by which EC2NodeClasses select the subnets and the security group. If null, the cluster name."
   type        = string
   default     = null
 }
 
 variable "tags" {
-  description = "Tags for everything that is made here."
+  description = "Tags for all resources that this module creates."
   type        = map(string)
   default     = {}
 
   validation {
     condition     = alltrue([for key in keys(var.tags) : !startswith(key, "joinery.sh/")])
-    error_message = "tags must not begin with joinery.sh/: admission believes those, so they are set here and nowhere else."
+    error_message = "tags must not begin with joinery.sh/. That prefix is reserved, because Joinery trusts those tags when it admits a node."
   }
 }

@@ -1,5 +1,5 @@
 output "prefix" {
-  description = "Path of the parameters."
+  description = "Path prefix of the SSM parameters."
   value       = local.prefix
 
   # Instances refer to this output, so they wait for the parameters that they read at their first boot.
@@ -7,17 +7,17 @@ output "prefix" {
 }
 
 output "facts_parameter" {
-  description = "Name of the parameter with the join facts."
+  description = "Name of the SSM parameter with the public information that nodes need to join."
   value       = aws_ssm_parameter.join_facts.name
 }
 
 output "kms_key_arn" {
-  description = "Key of the token; null for the account's own."
+  description = "ARN of the KMS key that encrypts the bootstrap token. If null, the account's default key for Parameter Store."
   value       = var.create_kms_key ? aws_kms_key.this[0].arn : var.kms_key_arn
 }
 
 output "defaults_version" {
-  description = "Version of the defaults with which the cluster was created, for the modules manifests and network."
+  description = "Version of the defaults with which the cluster was created. Pass it to the manifests and network modules."
 
   # A `count` depends on this, so it must be known during every plan. A new cluster's tags may be unknown, but its
   # description is known, and names the newest version. An older cluster has its version in the tag, or else has version

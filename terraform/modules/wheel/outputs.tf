@@ -1,5 +1,5 @@
 output "url" {
-  description = "The wheel's URL, for requests that are signed with the role."
+  description = "URL of the wheel. Requests must be signed with the control plane's role."
   value       = "https://${aws_s3_bucket.this.bucket_regional_domain_name}/${aws_s3_object.this.key}"
 
   # Instances refer to this output, so they wait for the permission that they need at their first boot.
@@ -7,6 +7,6 @@ output "url" {
 }
 
 output "sha256" {
-  description = "The wheel's checksum."
+  description = "SHA-256 checksum of the wheel."
   value       = local.sha256
 }

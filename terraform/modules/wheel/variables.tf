@@ -1,10 +1,10 @@
 variable "cluster" {
-  description = "The cluster's name: value of the tag joinery.sh/cluster and part of the bucket's name."
+  description = "Cluster name. Used as the value of the joinery.sh/cluster tag, and in the bucket name."
   type        = string
 }
 
 variable "file" {
-  description = "Path of the wheel on the machine that runs Terraform."
+  description = "Local path of Joinery's wheel (Python package)."
   type        = string
 
   validation {
@@ -14,7 +14,7 @@ variable "file" {
 }
 
 variable "role" {
-  description = "Name of the control plane's role, which gets the right to read the wheel."
+  description = "Name of the control plane's IAM role, which gets permission to read the wheel."
   type        = string
 }
 
