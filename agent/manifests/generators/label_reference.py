@@ -12,8 +12,8 @@ from agent.model.labels import ALLOWED_LABEL_VALUES, INTEGER_LABELS
 
 _INSTANCE: Final = "karpenter.k8s.aws/instance-"
 SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
-    "Place and purchase": {
-        names.CAPACITY_TYPE: ("on-demand", "The purchase option. A NodePool that omits it launches spot"),
+    "Capacity type and location": {
+        names.CAPACITY_TYPE: ("on-demand", "The purchase option. A NodePool that omits it launches Spot"),
         names.ZONE: ("us-east-1a", "The availability zone. The EC2NodeClass needs a subnet there"),
         names.ZONE_ID: ("use1-az1", "The zone's id, which is the same in all accounts"),
         names.REGION: ("us-east-1", "The cluster's region"),
@@ -65,9 +65,9 @@ _INTRODUCTION: Final = """\
 
 # Labels
 
-A NodePool selects these labels in its `requirements`, and a pod in its `nodeSelector` or node affinity.
-Joinery launches a node that meets both. A pod can also select the labels that you give a NodePool in
-`spec.template.metadata.labels`.
+Joinery sets these labels on the nodes that it launches. Use them in a NodePool's `requirements`, or a pod's
+`nodeSelector` or node affinity, to choose instances. For example, this NodePool allows only recent On-Demand instances
+of the categories c, m and r:
 
 ```yaml
 # In the NodePool
@@ -81,7 +81,7 @@ spec:
 ```
 
 Put numbers, `true` and `false` in quotes. Integers can be compared with `Gt` and `Lt`, and in a NodePool also with
-`Gte` and `Lte`.
+`Gte` and `Lte`. Pods can also select your own labels from a NodePool's `spec.template.metadata.labels`.
 """
 
 
@@ -89,12 +89,12 @@ def labels_page() -> str:
     """Return the page as Markdown."""
     lines = [_INTRODUCTION]
     for heading, labels in SECTIONS.items():
-        lines += [f"## {heading}", "", "| label | example | meaning |", "|---|---|---|"]
+        lines += [f"## {heading}", "", "| Label | Example | Description |", "|---|---|---|"]
         for key, (example, meaning) in labels.items():
             lines.append(f"| `{key}` | `{example}` | {meaning}.{_describe_values(key)} |")
         lines.append("")
 
-    lines += ["## Other names", "", "| label | is read as |", "|---|---|"]
+    lines += ["## Label aliases", "", "| Alias | Equivalent label |", "|---|---|"]
     lines += [f"| `{alias}` | `{key}` |" for alias, key in ALIASES.items()]
     return "\n".join([*lines, ""])
 

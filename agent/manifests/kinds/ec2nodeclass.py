@@ -54,7 +54,7 @@ class EC2NodeClassSpec(SpecModel):
     """Operating system of the nodes. Ubuntu, Debian, RHEL and Flatcar are Joinery's extensions. Not needed with an
     alias."""
     ami_selector_terms: tuple[AmiSelectorTerm, ...] = Field(default=(), max_length=MAX_TERMS)
-    """Which images to use; for each architecture, the newest match. Unset: the newest image of the family, which is
+    """Selects images. Each architecture uses the newest match. Unset: the newest image of the family, which is
     looked up once and pinned in the status. Required for Custom."""
     ami_refresh: Schedule | None = None
     """Joinery's extension: when to switch to the newest matching image, as a cron schedule in UTC. Unset: when the
@@ -62,9 +62,9 @@ class EC2NodeClassSpec(SpecModel):
     ami_drift_action: Literal["ReplaceNode"] | None = None
     """What happens to a node whose image is no longer selected. It is always replaced, which is Karpenter's default."""
     bake: Boolean | None = None
-    """Joinery's extension: whether to bake images, if the setting bakeImages is on. Unset: only if the EC2NodeClass
-    uses the distribution's own image and Joinery's join script, and allows a node for at most $1 an hour. Changing it
-    replaces no node."""
+    """Joinery's extension: whether to build images with preinstalled packages, so that nodes start faster. Requires the
+    setting bakeImages. Unset: yes, if the EC2NodeClass uses the distribution's image and Joinery's join script, and
+    allows a node for at most $1 an hour. Changing it replaces no node."""
     subnet_selector_terms: tuple[SubnetSelectorTerm, ...] = Field(min_length=1, max_length=MAX_TERMS)
     """Where nodes are launched. If a zone has several matching subnets, the one with the most free addresses is
     used."""
@@ -81,23 +81,15 @@ class EC2NodeClassSpec(SpecModel):
     instance_profile: InstanceProfileName | None = None
     """Name of the nodes' instance profile. Exactly one of this and role must be set."""
     user_data: str | None = None
-    """Your own script or configuration, in addition to Joinery's standard script. Your script runs before the node
-    joins, with CLUSTER_ENDPOINT, BOOTSTRAP_TOKEN and CA_CERT_HASH in its environment. If it calls kubeadm join, Joinery
-    leaves out its own join. With apt or dnf, your script must then install containerd, the kubelet and kubeadm, unless
-    the image has them. With Custom, Joinery adds neither its script nor these variables. EC2 allows 16 KiB in total."""
+    """Your own script or configuration, which runs before the node joins, in addition to Joinery's script. If it calls
+    kubeadm join, or amiFamily is Custom, you set up the node yourself. EC2 allows 16 KiB for both scripts together."""
     tags: dict[InstanceTagKey, InstanceTagValue] = Field(
         default_factory=dict, max_length=40, json_schema_extra={"x-kubernetes-validations": [INSTANCE_TAGS_RULE]}
     )
     """Additional tags for instances, volumes and launch templates."""
     kubelet: Kubelet = Field(default_factory=dict)
-    """Fields of KubeletConfiguration v1beta1, which override the cluster's own. maxPods, podsPerCore, kubeReserved,
-    systemReserved and evictionHard also affect how many pods are planned for a node. maxPods and the values of
-    kubeReserved and systemReserved may be CEL expressions, which are evaluated for each instance type. Their variables
-    are instance_type, vcpus, memory_mib, default_enis, ips_per_eni and max_pods. Results are in millicores for cpu, MiB
-    for memory and GiB for ephemeral-storage. A type without a result is not launched. One launch can only choose among
-    types with equal results. systemReserved.memory defaults to 512Mi unless the EC2NodeClass, cluster or instance
-    reserves memory (even "0"); amiFamily Custom has no such default. The instance's own flags and drop-in files
-    override these fields."""
+    """Fields of KubeletConfiguration v1beta1, which override the cluster's own. Joinery uses maxPods, podsPerCore,
+    kubeReserved, systemReserved and evictionHard to calculate how many pods fit on a node."""
     block_device_mappings: tuple[BlockDeviceMapping, ...] = Field(default=(), max_length=50)
     """Disks of the nodes. Unset: the image's own, with at least 20 GiB for the kubelet's directory."""
     instance_store_policy: Literal["RAID0"] | None = None
@@ -113,8 +105,7 @@ class EC2NodeClassSpec(SpecModel):
     ip_prefix_count: Annotated[Integer, Between(0)] | None = Field(
         None, alias="ipPrefixCount", json_schema_extra={"format": "int32"}
     )
-    """IPv4 prefixes for the first network card. Ignored where nodes have an IPv6 address: EC2 does not launch an
-    interface with both an IPv6 address and IPv6 prefixes, and the AWS VPC CNI asks for its prefix itself."""
+    """IPv4 prefixes for the first network card. Ignored where nodes have an IPv6 address."""
     metadata_options: MetadataOptions = Field(
         default=MetadataOptions.model_construct(),
         # The CRD's default. It must repeat the defaults of the fields of MetadataOptions.

@@ -76,8 +76,8 @@ class Disruption(SpecModel):
     """When nodes may be removed or replaced to save money, and how many at once."""
 
     consolidate_after: DurationOrNever = "0s"
-    """How long a node's set of pods must be unchanged before Joinery may consolidate it. Never turns consolidation
-    off."""
+    """How long a node's set of pods must be unchanged before Joinery may consolidate it. The value Never disables
+    consolidation."""
     consolidation_policy: Literal["WhenEmpty", "WhenEmptyOrUnderutilized", "Balanced"] = "WhenEmptyOrUnderutilized"
     """WhenEmpty: remove nodes without pods. WhenEmptyOrUnderutilized: also reschedule pods to cheaper nodes. Balanced:
     the same, but only for larger savings."""
@@ -116,8 +116,8 @@ class TemplateSpec(SpecModel):
     """Taints that something else removes once the node is prepared. Pods are planned as if they were already gone."""
     expire_after: DurationOrNever = "720h"
     """Age at which a node is replaced, so that images and kubelets stay up to date. Expiration respects the maintenance
-    windows for Drifted, but no other budget. Never: nodes do not expire. An edit makes the existing nodes drift, and
-    they keep the old value."""
+    windows for Drifted, but no other budget. With Never, nodes do not expire. An edit makes the existing nodes drift,
+    and they keep the old value."""
     termination_grace_period: Duration | None = None
     """How long pods may block a node's removal, counted from its drift or expiration, or else from the start of its
     drain. After that, the remaining pods are deleted, regardless of PodDisruptionBudgets. Data still blocks removal.
