@@ -592,3 +592,15 @@ def test_daemon_crash_during_a_bake_delays_pods_no_more_than_without_baking(effe
     baked, at = wait_after_a_death(effect)
     plain, _ = wait_after_a_death(effect, at, bakeImages=False)
     assert baked - plain <= ROUND_TRIPS
+
+
+def test_startup_taint_that_stays_only_on_test_nodes_is_not_reported_as_a_problem():
+    """The EBS driver's DaemonSet with ``tolerateAllTaints: false`` does not run on a test node, so its taint stays."""
+    startup_taint = {"key": "ebs.csi.aws.com/agent-not-ready", "effect": "NoExecute"}
+    with baking() as world:
+        world.template(startupTaints=[startup_taint])
+        until(world, "Untested")
+        world.run(120)
+        [test_node] = world.images.test_nodes()
+        assert not test_node.is_baked
+        assert world.processes[-1].status().trouble == ()

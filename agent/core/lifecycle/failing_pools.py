@@ -13,6 +13,7 @@ A failure is not recorded if it says nothing about the next node:
 * It was launched before the last edit.
 * It was the test node of a baked image (an AMI that Joinery built), which is then simply not used.
 * It was the test node of `joinery try`, whose user sees the result.
+* It was a test node that joined. Its taint may have kept off a DaemonSet that it needed in order to become ready.
 """
 
 import hashlib
@@ -98,9 +99,9 @@ def _next_record(
     for failure in sorted(failures, key=lambda failure: (failure.ended_at, failure.claim.name)):
         claim = failure.claim
         has_joined = claim.is_true("Registered")
-        # Of all test nodes, only one from the class's own image shows what real nodes would do.
+        # A test node shows what real nodes would do only if it has the class's own image, and only until it joins.
         is_test_of_base_image = claim.tested_image in {image.id for image in node_class.images}
-        if claim.is_test_node and not is_test_of_base_image:
+        if claim.is_test_node and (has_joined or not is_test_of_base_image):
             continue
         if _is_outdated(cluster, pool, claim):
             continue
