@@ -101,9 +101,8 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
         # A baked image is an AMI that Joinery has built with the kubelet installed, so it has to be rebuilt too.
         bake_advice = ""
         if _is_from_baked_image(cluster, node):
-            bake_advice = (
-                f"then bake a new image, and wait until it is in use: `joinery bake {shell_quote(pool.node_class)}`; "
-            )
+            bake_command = f"joinery bake --again {shell_quote(pool.node_class)}"
+            bake_advice = f"then bake a new image, and wait until it is in use: `{bake_command}`; "
         message = (
             f"node {node.name} was launched for Kubernetes {pool.meta.annotations[names.KUBERNETES_VERSION]}, but has "
             f"kubelet {node.kubelet_version}, so only nodes with an even older kubelet are replaced; the package "

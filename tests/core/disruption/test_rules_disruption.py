@@ -543,6 +543,18 @@ def test_if_new_nodes_lack_the_patch_release_only_nodes_that_are_older_than_all_
     assert result == (["v1.35.4", "v1.36.0"], ["UpgradeFailed"])
 
 
+def test_the_advice_for_an_old_kubelet_from_a_baked_image_forces_a_new_bake() -> None:
+    """Without --again, `joinery bake` answers that the image is up to date, and bakes nothing."""
+    annotations = {names.KUBERNETES_VERSION: "1.36.10"}
+    new_node = own(1, kubelet_version="v1.36.9", annotations=annotations)
+    tags = new_node.machine.tags | {names.TAG_BAKED_FROM: "ami-baked=ami-1"}
+    new_node = new_node._replace(machine=msgspec.structs.replace(new_node.machine, image_id="ami-baked", tags=tags))
+    upgraded_pool = msgspec.structs.replace(ANY, meta=meta("workers", annotations=annotations))
+    plan = decide(world(new_node, pools=(upgraded_pool,), join_version="v1.36.10"))
+    [message] = [notice.reason.message for notice in plan.notices if notice.reason.code == "UpgradeFailed"]
+    assert "`joinery bake --again default`" in message
+
+
 def test_names_of_replacements_are_new_each_time() -> None:
     plan = decide(world(*(own(n, running(f"a{n}", cpu="1500m", memory="2Gi")) for n in range(1, 5)), pods=(pod(),)))
     drafted = [ClaimName(launch.draft.name) for launch in plan.launches]
