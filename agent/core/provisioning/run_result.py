@@ -22,6 +22,7 @@ from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.requirements import Requirements
 from agent.core.verification import binding_order
 from agent.model.actions import Launch
+from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 from agent.model.plan import Placement
 from agent.model.reasons import Reason, SchedulingFailure
@@ -152,14 +153,27 @@ def _explain_waiting_pods(run: SchedulingRun) -> Iterator[SchedulingFailure]:
     placer = run.placer
     explainer = UnschedulableExplainer(run.inputs, run.offering_indexes, run.limits)
     all_domains = run.all_domains()
+    pod_by_key = {pod.key: pod for pod in run.inputs.pods} if any(placer.waiting.values()) else {}
     for group_index, keys in placer.waiting.items():
         if not keys:
             continue
+        group = placer.groups[group_index]
         topology_reason = explain_topology_failure(placer, group_index, all_domains, run.selectors)
-        reasons = explainer.explain(placer.groups[group_index], topology_reason)
+        reasons_by_details: dict[object, tuple[tuple[str, Reason], ...]] = {}
         for key in keys:
+            pod = pod_by_key[key]
+            details = _quoted_details(pod)
+            if details not in reasons_by_details:
+                reasons_by_details[details] = explainer.explain(group.with_example(pod), topology_reason)
+            reasons = reasons_by_details[details]
             excluded_pools = run.inputs.excluded_pools.get(key)
             yield SchedulingFailure(key, _with_excluded_pools(reasons, excluded_pools) if excluded_pools else reasons)
+
+
+def _quoted_details(pod: Pod) -> object:
+    """Return a hashable value with what explanations quote of a pod, and in which the pods of a group can differ."""
+    pvcs = (pod.meta.namespace, pod.claims) if pod.volume_terms else None
+    return pod.unrequested_memory_bytes, pvcs
 
 
 def _with_excluded_pools(

@@ -220,6 +220,16 @@ def test_pod_too_large_for_any_new_node_is_unschedulable_and_reason_shows_use_an
     )
 
 
+@pytest.mark.parametrize("other", ["api-v1-0", "zoo-v1-0"])
+@pytest.mark.parametrize("other_request", ["5Gi", "6Gi"])
+def test_unschedulable_reason_quotes_measured_memory_only_for_the_pod_that_uses_it(other, other_request):
+    worker = own(1, replica("web-v1-0", "512Mi"), replica(other, other_request), labels={names.REPLACE_LABEL: ""})
+    plan = decide(world(worker, configmap=stored(5120), pools=(ONLY_MEDIUM,), claims=(), instances=()))
+    messages = {failure.pod: failure.reasons[0][1].message for failure in plan.scheduling_failures}
+    assert "counts as 5Gi of memory based on its measured usage, and requests 512Mi" in messages["default/web-v1-0"]
+    assert "measured" not in messages[f"default/{other}"]
+
+
 def test_check_for_colocated_replicas_uses_requests_like_kube_scheduler_does():
     def web(name):
         return replica(name, meta=meta(name, namespace="default", labels={"app": "web"}, created_at=OLD))

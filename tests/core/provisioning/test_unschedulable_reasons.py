@@ -12,7 +12,7 @@ from agent.model.kubernetes import DaemonSet, Meta, NodePool, Pod
 from agent.model.names import ClassName
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Operator, Requirement
-from tests.build import GIB, NOW, ZONE_A, ZONE_C, instance_type, node_class, pod, pool
+from tests.build import GIB, NOW, ZONE_A, ZONE_C, instance_type, meta, node_class, pod, pool
 from tests.core.scheduling import neighbours
 from tests.core.scheduling.neighbours import app, spread, term
 
@@ -135,6 +135,21 @@ def test_advice_does_not_suggest_removing_a_volumes_requirement_from_the_pod() -
     assert reason.message.startswith(
         f"{data} was on node i-1, which no longer exists; to discard its data and get a new volume"
     )
+
+
+def test_pods_whose_volumes_were_on_the_same_node_are_each_told_to_delete_their_own_pvc() -> None:
+    on_lost_node = ((Requirement(names.HOSTNAME, "In", ("i-1",)),),)
+    pvcs = {"default/db": "data-db", "default/queue": "data", "shop/queue": "data"}
+    pods = []
+    for key, pvc in pvcs.items():
+        namespace, name = key.split("/")
+        pods.append(pod(meta=meta(name, namespace=namespace), volume_terms=on_lost_node, claims=(pvc,)))
+    asked = SchedulingInput(now=NOW, pods=tuple(pods), pools=(pool(),), classes=(node_class(),), instance_types={})
+
+    messages = {failure.pod: failure.reasons[0][1].message for failure in schedule(asked).failures}
+
+    for key, pvc in pvcs.items():
+        assert f"kubectl delete pvc -n {key.partition('/')[0]} {pvc} " in messages[key].replace("`", " ")
 
 
 def test_affinity_rules_are_named_only_where_they_prevent_scheduling() -> None:
