@@ -142,7 +142,7 @@ class ObjectWriter:
         before = self.get_existing(target)
         preconditions = options.get("preconditions") or {}
         check_preconditions(resource, before, preconditions.get("uid"), preconditions.get("resourceVersion"))
-        if request.is_dry_run:
+        if is_dry_run_deletion(options, request):
             return DeletionResult(before, is_removed=True)
 
         obj = before.copy()
@@ -220,6 +220,11 @@ class ObjectWriter:
             return self.remove(resource, stored, user)
         self.effects.after_write(resource, stored, user)
         return self._store.get(resource.collection, key_of(obj)) or stored
+
+
+def is_dry_run_deletion(options: Object, request: ApiRequest) -> bool:
+    """Return whether the query string or the DeleteOptions ask for a dry run. kubectl uses the DeleteOptions."""
+    return request.is_dry_run or bool(options.get("dryRun"))
 
 
 def check_preconditions(resource: Resource, stored: StoredObject, uid: str | None, version: str | None) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from agent.model.times import rfc3339
 from agent.sim.apiserver.http_messages import ApiRequest, AuthenticatedUser, Clock, RequestTarget
-from agent.sim.apiserver.object_writes import ObjectWriter, check_preconditions
+from agent.sim.apiserver.object_writes import ObjectWriter, check_preconditions, is_dry_run_deletion
 from agent.sim.apiserver.resources import BY_KIND, POD, Object
 from agent.sim.apiserver.selectors import label_selector_matches
 from agent.sim.apiserver.status_errors import StatusError, bad_request, conflict, internal_error
@@ -45,7 +45,7 @@ class PodSubresources:
         if not _is_exempt_from_pdbs(pod.object):
             pdb = self._pdb_of(pod.object)
             if pdb is not None:
-                self._charge_pdb(pdb, pod.object, request)
+                self._charge_pdb(pdb, pod.object, is_dry_run=is_dry_run_deletion(options, request))
         self._writer.delete(target, options, user, request)
         return success_status(target)
 
@@ -91,7 +91,7 @@ class PodSubresources:
             )
         return pdbs[0] if pdbs else None
 
-    def _charge_pdb(self, stored_pdb: StoredObject, pod: Object, request: ApiRequest) -> None:
+    def _charge_pdb(self, stored_pdb: StoredObject, pod: Object, *, is_dry_run: bool) -> None:
         """Use up one of the PDB's allowed disruptions, unless the pod is unready and may be evicted anyway.
 
         Raises StatusError (429) if none is left or the PDB's status is out of date. A dry run only checks.
@@ -110,7 +110,7 @@ class PodSubresources:
             current = status.get("currentHealthy", 0)
             cause = f"The disruption budget {name} needs {desired} healthy pods and has {current} currently"
             raise _pdb_violation_error(cause)
-        if request.is_dry_run:
+        if is_dry_run:
             return
 
         # Record the eviction at once, so that a second one cannot use the same allowance before the controller runs.
