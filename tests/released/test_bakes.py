@@ -1,8 +1,12 @@
-"""Bake records that 13fb79b and 0.12.0 stored on an EC2NodeClass can still be read."""
+"""Bake records that 13fb79b, 0.12.0 and 0.13.0 stored on an EC2NodeClass can still be read."""
 
+import json
 from datetime import UTC, datetime
+from pathlib import Path
 
-from agent.model.baking import BakeRecord, read_bake_records
+import msgspec
+
+from agent.model.baking import BASE_IMAGE, BakeRecord, read_bake_records
 
 STORED = (
     '{"amd64":{"at":"2026-12-26T08:00:00Z","bake":"0123-4567-20261226075000","failure":"no node","generation":3,'
@@ -26,3 +30,15 @@ def test_an_image_that_was_under_suspicion_is_no_longer_proven():
     ).values()
 
     assert (proven.proven_image, suspected.proven_image, suspected.suspicion) == ("ami-2", "", None)
+
+
+def test_tested_image_remains_proven_and_retains_its_start_times():
+    _, node_class, *_ = json.loads((Path(__file__).parent / "9a71c851/manifests.json").read_text())["items"]
+    annotations = node_class["metadata"]["annotations"]
+
+    records = read_bake_records(annotations)
+
+    assert msgspec.json.encode(records).decode() == annotations["joinery.sh/bakes"]
+    record = records["amd64"]
+    assert (record.proven_image, record.test) == ("ami-b0000005", "worker-scalable-fptjw-bake-test")
+    assert (record.median_start_seconds("ami-b0000005"), record.median_start_seconds(BASE_IMAGE)) == (47, 102)

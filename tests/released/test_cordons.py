@@ -1,4 +1,4 @@
-"""Nodes that 0.12.0 cordoned remain cordoned after an upgrade, and are uncordoned once the reason is gone."""
+"""Nodes that an earlier release cordoned remain cordoned after an upgrade, until the reason is gone."""
 
 from datetime import timedelta
 from pathlib import Path
@@ -28,3 +28,15 @@ def test_worker_cordoned_for_a_returning_pod_is_uncordoned_afterwards():
     [opening] = cordons(replace(saved, now=saved.now + timedelta(hours=1)))
     assert (opening.node.name, opening.is_cordoned) == (closed.name, False)
     assert opening.annotations[names.LEGACY_CORDONED_FOR_RETURN] is None
+
+
+def test_node_cordoned_for_a_drain_is_uncordoned_once_nothing_drains_it():
+    saved = snapshot_file.decode((SAVED.with_name("9a71c851") / "snapshot.json").read_bytes())
+    [cordoned] = (node for node in saved.nodes if node.unschedulable)
+    assert cordoned.meta.annotations[names.CORDON_REASON] == "drain"
+    assert cordons(saved) == []
+
+    claims = tuple(replace(claim, meta=replace(claim.meta, deleted_at=None)) for claim in saved.claims)
+    [uncordon] = cordons(replace(saved, claims=claims))
+    assert (uncordon.node.name, uncordon.is_cordoned) == (cordoned.name, False)
+    assert uncordon.annotations[names.CORDON_REASON] is None

@@ -106,7 +106,10 @@ def test_history_is_shown_even_if_current_state_cannot_be_read(explain, tmp_path
 
 @pytest.mark.parametrize("record", RELEASED, ids=lambda path: path.parent.name)
 def test_record_of_earlier_release_is_read_and_missing_history_is_reported_as_unknown(explain, record):
-    assert "are unknown, because an earlier release wrote the record" in explain("pod/shop/cart-c", record=record)
+    records_pods = record.parent.name == "9a71c851"  # 0.13.0 was the first release that did
+    said = explain("pod/shop/cart-c", record=record)
+    assert "History recorded by the daemon" in said or "The daemon has recorded nothing about it" in said
+    assert ("are unknown, because an earlier release wrote the record" in said) is not records_pods
 
 
 def record_of(tmp_path, *entries):

@@ -92,6 +92,20 @@ def test_flux_applies_the_pools_and_a_manifest_that_a_user_adds_later(repository
     assert flux_build(repository, "joinery") == {"NodePool", "EC2NodeClass", "NodeOverlay"}
 
 
+def test_rollback_steps_restore_the_directory_that_0_13_0_reads(repository):
+    """The changelog says to delete three lines. The earlier installer then writes its .sourceignore again."""
+    upgrade(repository)
+    settings_file = repository / "joinery/agent.yaml"
+    lines = settings_file.read_text().splitlines(keepends=True)
+    settings_file.write_text("".join(line for line in lines if not line.startswith(("apiVersion", "kind", "items"))))
+
+    released = (FOLDER_OF_0_13_0 / "agent.yaml").read_text()
+    assert settings_file.read_text().startswith(released)
+    assert yaml.safe_load(settings_file.read_text()) == yaml.safe_load(released)
+    for name in ("pools.yaml", "hosts"):
+        assert (repository / "joinery" / name).read_bytes() == (FOLDER_OF_0_13_0 / name).read_bytes()
+
+
 def test_an_edited_sourceignore_is_kept(repository):
     ignore_file = repository / "joinery/.sourceignore"
     edited = ignore_file.read_text() + "/draft.yaml\n"
