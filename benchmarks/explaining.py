@@ -51,7 +51,7 @@ def month(nodes_a_day: int) -> Iterator[HistoryLine]:
         news = (
             {"changes": (bought,), "waited": (WorkloadWait(at, WORKLOADS[0], 1, {pods[0].key: 50}),)},
             {
-                "changes": (msgspec.structs.replace(bought, action="removed", reason=why, bought_at=at),),
+                "changes": (msgspec.structs.replace(bought, action="removed", reason=why, launched_at=at),),
                 "pods": (PodChange(EVICTED, node, "Drifted", why, claim, pods),),
                 "shortages": tuple(ReplicaShortage(at, pod.workload, 9, 1, 2, at) for pod in pods),
             },

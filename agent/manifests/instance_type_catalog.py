@@ -71,7 +71,7 @@ class CatalogOffering(SpecModel):
     price: Dollars
     """US dollars per hour."""
     available: Boolean = True
-    """Whether it can be bought now."""
+    """Whether it can be launched now."""
     requirements: tuple[ManifestRequirement, ...] = ()
     """Labels that only this offering has; of a reserved one karpenter.k8s.aws/capacity-reservation-id."""
     reservation_capacity: Annotated[Integer, Between(0, _MAX_RESERVATION_CAPACITY)] | None = None

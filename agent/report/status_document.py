@@ -391,11 +391,11 @@ class NodeChange(_Part, frozen=True):
     reason: str
     pods: tuple[str, ...] = ()
     """Some of the pods that it was launched for, as ``namespace/name``."""
-    bought_at: datetime | None = None
+    launched_at: datetime | None = msgspec.field(default=None, name="boughtAt")
     """For a removed node, when it was launched."""
     instance: str = ""
     """The ID of its instance, which is its node's name by default."""
-    bought_for: dict[str, float] = {}
+    launched_for: dict[str, float] = msgspec.field(default_factory=dict, name="boughtFor")
     """What it was launched for, as fractions of its price, such as ``{"Deployment shop/cart": 1}``."""
     node_name: str = ""
     """For a removed node, the name of its Node, if it had one."""
@@ -410,7 +410,7 @@ class NodeChange(_Part, frozen=True):
     @property
     def cost(self) -> float:
         """The cost of a removed node over its whole life, at its launch price. It is 0 if this change is a launch."""
-        lifetime = self.at - self.bought_at if self.bought_at is not None else timedelta(0)
+        lifetime = self.at - self.launched_at if self.launched_at is not None else timedelta(0)
         return self.price_per_hour * lifetime.total_seconds() / 3600
 
 

@@ -120,7 +120,7 @@ def _evicted_pods_by_claim(entries: Sequence[HistoryLine]) -> dict[str, list[str
 
 
 def _is_removal(change: NodeChange) -> bool:
-    return change.bought_at is not None  # only a removal records when its node was launched
+    return change.launched_at is not None  # only a removal records when its node was launched
 
 
 class Incident(msgspec.Struct, frozen=True):
@@ -215,9 +215,9 @@ def _incident_row(incident: Incident) -> tuple[str, str, str]:
 
 def _reason_text(change: NodeChange) -> str:
     """Return the reason for a change. For a removal, add the node's total cost, its lifetime and its evicted pods."""
-    if change.bought_at is None:  # a launch
+    if change.launched_at is None:  # a launch
         return change.reason
-    lifetime = format_duration((change.at - change.bought_at).total_seconds())
+    lifetime = format_duration((change.at - change.launched_at).total_seconds())
     cost = (
         f"cost {format_estimate_prefix(change.is_estimate)}{usd(change.cost)} in"
         if change.price_per_hour

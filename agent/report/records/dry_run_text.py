@@ -23,7 +23,7 @@ def format_dry_run_text(totals: DryRunTotals) -> str:
     lines = [
         *_observed_time_lines(totals),
         "",
-        *_launch_lines(totals.bought),
+        *_launch_lines(totals.launched),
         *_removal_lines(totals.removed),
         *_fixed_node_lines(totals),
     ]
@@ -124,7 +124,7 @@ def build_dry_run_json(totals: DryRunTotals) -> Json:
         "from": rfc3339(totals.began),
         "to": rfc3339(totals.ended),
         "seenSeconds": totals.seen_seconds,
-        "bought": [_period_json(period) for period in totals.bought],
+        "bought": [_period_json(period) for period in totals.launched],
         "removed": [_period_json(period) for period in totals.removed],
         "fixedCost": nano_usd_to_dollars(totals.fixed_nano_usd),
         "unpricedTypes": totals.unpriced,

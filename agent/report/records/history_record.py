@@ -212,7 +212,7 @@ class HistoryRecorder:
     def launch_shares_by_claim(self) -> dict[str, Shares]:
         """Return what each running node was launched for, by NodeClaim: the fraction of its price for each cause."""
         running_nodes = self._running_nodes.copy()  # another thread may be changing it
-        return {name: launch.bought_for for name, launch in running_nodes.items()}
+        return {name: launch.launched_for for name, launch in running_nodes.items()}
 
     def waits(self) -> PodWaitStats:
         """Return the pods' waits for a node during the last day, including those that have not ended."""
@@ -391,7 +391,7 @@ class HistoryRecorder:
                 at=snapshot.now,
                 action="removed",
                 reason=_removal_reason(launch, own_reason, condition_message),
-                bought_at=launch.at,
+                launched_at=launch.at,
                 pods=(),
                 node_name=self._node_names.pop(claim_name, ""),
             )
@@ -413,7 +413,7 @@ class HistoryRecorder:
             if launch.is_builder and instance_id not in builders:
                 del self._running_nodes[instance_id]
                 removal = msgspec.structs.replace(
-                    launch, at=snapshot.now, action="removed", reason="its bake has ended", bought_at=launch.at
+                    launch, at=snapshot.now, action="removed", reason="its bake has ended", launched_at=launch.at
                 )
                 changes.append(removal)
         return changes
@@ -524,7 +524,7 @@ def _launch_change(
         price_per_hour=node.price_per_hour or 0,
         reason=_launch_reason(snapshot, claim, planned_reason, placeholders),
         pods=tuple(real_pods[:_MAX_PODS_PER_LAUNCH]),
-        bought_for=price_shares,
+        launched_for=price_shares,
         instance=(claim.provider_id or "").rpartition("/")[2],
         is_estimate=bool(snapshot.fallback_price_region),
     )

@@ -63,7 +63,7 @@ class PeriodCosts(msgspec.Struct, frozen=True, rename="camel"):
     pools: dict[str, dict[str, float]]
     """The cost by NodePool and capacity type. Nodes that Joinery did not launch have an empty pool name."""
     namespaces: dict[str, float]
-    bought: int
+    launched: int = msgspec.field(name="bought")
     """The number of nodes that were launched."""
     removed: int
     waits: PodWaitStats | None = None
@@ -124,7 +124,7 @@ def sum_period_costs(entries: Sequence[HistoryLine], since: datetime | None, unt
         spot_saved=totals.spot_saved,
         pools={pool: dict(by_capacity_type) for pool, by_capacity_type in totals.pools.items()},
         namespaces=_highest_first(totals.namespaces),
-        bought=sum(1 for change in node_changes if change.action == "bought"),
+        launched=sum(1 for change in node_changes if change.action == "bought"),
         removed=sum(1 for change in node_changes if change.action == "removed"),
         waits=waits,
         waits_since=waits_since,

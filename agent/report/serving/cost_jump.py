@@ -119,7 +119,7 @@ def _cost_of_initial_launches(entries: Sequence[HistoryLine], until: datetime) -
         if entry.at > until:
             continue
         for change in entry.changes:
-            launched_at = change.bought_at or change.at  # only a removal has `bought_at`
+            launched_at = change.launched_at or change.at  # only a removal has `launched_at`
             if launched_at >= daemon_started_at:
                 cost_changes.append(change.price_per_hour if change.action == "bought" else -change.price_per_hour)
     return sum(cost_changes)
@@ -184,9 +184,9 @@ def _rise_by_cause(
     # Subtract the older nodes that were removed meanwhile, so that a mere replacement adds nothing.
     for entry in entries:
         for change in entry.changes:
-            removes_older_node = change.bought_at is not None and change.bought_at < since <= change.at
+            removes_older_node = change.launched_at is not None and change.launched_at < since <= change.at
             if removes_older_node:
-                for cause, share in change.bought_for.items():
+                for cause, share in change.launched_for.items():
                     rises[cause] -= share * change.price_per_hour
     return rises
 

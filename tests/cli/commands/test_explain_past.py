@@ -26,7 +26,7 @@ def at(seconds):
 
 
 BOUGHT = NodeChange(
-    at(5), "bought", "a-1", "a", "c5.large", "spot", 0.036, "for cart", instance="i-1", bought_for={CART: 1}
+    at(5), "bought", "a-1", "a", "c5.large", "spot", 0.036, "for cart", instance="i-1", launched_for={CART: 1}
 )
 EVICTED = PodChange(
     "evicted", "ip-1", "Interrupted", "EC2 takes it", "a-1", (ChangedPod(at(600), CART, "shop/cart-a"),)
@@ -38,7 +38,7 @@ LINES = [
     HistoryLine(at(610), pods=(replace(EVICTED, action="ended"),)),
     HistoryLine(at(700), shortages=(ReplicaShortage(at(600), CART, 30, 1, 2, at(630)),)),
     HistoryLine(
-        at(1005), changes=(replace(BOUGHT, at=at(1005), action="removed", reason="EC2 takes it", bought_at=at(5)),)
+        at(1005), changes=(replace(BOUGHT, at=at(1005), action="removed", reason="EC2 takes it", launched_at=at(5)),)
     ),
 ]
 EVICTION = "  11-25 12:10:00  pod shop/cart-a evicted from node ip-1 (Interrupted): EC2 takes it"
@@ -160,6 +160,6 @@ def test_entry_with_future_timestamp_is_not_a_gap_and_hides_no_events(explain, t
 
 
 def test_running_builder_known_only_from_record_is_not_reported_as_gone(explain, tmp_path):
-    builder = replace(BOUGHT, node="i-9", instance="i-9", node_pool="(builders)", bought_for={})
+    builder = replace(BOUGHT, node="i-9", instance="i-9", node_pool="(builders)", launched_for={})
     text = explain("i-9", record=record_of(tmp_path, HistoryLine(NOW, changes=(builder,))))
     assert text.startswith("instance i-9 is a builder, not a node.\n")

@@ -69,7 +69,7 @@ def test_a_past_period_says_for_how_long_it_lacks_prices():
 
 def test_the_history_shows_no_amount():
     gone = NodeChange(
-        NOW, "removed", "workers-1", "workers", "t3.large", "spot", 0, "empty", bought_at=NOW - 9 * MINUTE
+        NOW, "removed", "workers-1", "workers", "t3.large", "spot", 0, "empty", launched_at=NOW - 9 * MINUTE
     )
     text = history_table([entry(0, 0, 18, changes=(gone,))], NOW - MINUTE)
     assert "it ran for 9m" in text

@@ -166,7 +166,7 @@ def record_launch_after_its_pods_are_gone(folder, *, is_own_launch, reason=None)
 
 def test_a_launch_keeps_its_cause_although_its_pods_are_gone_before_it_is_recorded(tmp_path):
     change = record_launch_after_its_pods_are_gone(tmp_path, is_own_launch=True)
-    assert (change.bought_for, change.reason) == ({"Deployment ml/train": 1}, "for 1 pod: ml/train-1")
+    assert (change.launched_for, change.reason) == ({"Deployment ml/train": 1}, "for 1 pod: ml/train-1")
 
 
 def test_a_launch_keeps_any_other_reason_that_the_plan_gave(tmp_path):
@@ -175,4 +175,4 @@ def test_a_launch_keeps_any_other_reason_that_the_plan_gave(tmp_path):
 
 
 def test_another_daemons_launch_for_pods_that_are_gone_counts_for_their_namespace(tmp_path):
-    assert record_launch_after_its_pods_are_gone(tmp_path, is_own_launch=False).bought_for == {"Others ml/*": 1}
+    assert record_launch_after_its_pods_are_gone(tmp_path, is_own_launch=False).launched_for == {"Others ml/*": 1}

@@ -160,8 +160,8 @@ def test_many_small_pods_that_explain_the_rise_together_are_named_by_their_names
 
 def test_a_workload_whose_node_was_only_replaced_is_not_named():
     web = {"Deployment default/web": 1}
-    removal = NodeChange(NOW - MINUTE, "removed", "old", "workers", "t3.large", "spot", 4, "drifted", bought_for=web)
-    entries = [entry(61, 5), replace(entry(1, 12), changes=(replace(removal, bought_at=NOW - 600 * MINUTE),))]
+    removal = NodeChange(NOW - MINUTE, "removed", "old", "workers", "t3.large", "spot", 4, "drifted", launched_for=web)
+    entries = [entry(61, 5), replace(entry(1, 12), changes=(replace(removal, launched_at=NOW - 600 * MINUTE),))]
     fleet = jumps(12, entries, {}, (4, []), recorded={"workers-2": web})
     assert status_and_headline(fleet)[1] == "The cluster costs $12.00/h, up from $5.00/h an hour ago"
 
