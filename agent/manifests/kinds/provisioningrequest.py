@@ -33,7 +33,7 @@ class PodSet(SpecModel):
 
 
 class ProvisioningRequestSpec(SpecModel):
-    """Which pods need room, and whether nodes are bought for them."""
+    """Which pods need capacity, and whether nodes are launched for them."""
 
     pod_sets: Annotated[tuple[PodSet, ...], Field(min_length=1, max_length=32)]
     """The pods that start together."""
