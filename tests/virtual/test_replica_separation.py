@@ -132,3 +132,30 @@ def test_a_cluster_with_one_worker_scales_back_to_it_after_each_burst(service):
             cluster.scale("burst", 0)
             cluster.run(HOUR)
         assert (cluster.nodes(), cluster.outages(began)["web"], cluster.failures()) == ({}, 0, [])
+
+
+@pytest.mark.parametrize("burst", ["a rollout of two Deployments", "a peak of both", "a rollout during a peak"])
+def test_a_cluster_with_one_worker_scales_back_to_it_after_a_burst_that_created_new_replicas(burst):
+    with site("m5", sizes=["large"], handOver=True) as cluster:
+        worker = cluster.add_fixed_worker("m5.large")
+        cluster.install(WEB, App("api", 1, 740 if burst == "a rollout during a peak" else 900, 128))
+        cluster.run(20 * MINUTE)
+        began = cluster.now
+        if burst == "a rollout of two Deployments":
+            cluster.deploy("web")
+            cluster.deploy("api")
+        elif burst == "a peak of both":
+            cluster.scale("web", 3)
+            cluster.scale("api", 3)
+        else:
+            cluster.scale("api", 3)
+            cluster.run(40)
+            cluster.deploy("web")
+        cluster.run(9 * MINUTE)
+        assert len(set(cluster.nodes_of("web"))) == 2
+
+        cluster.scale("web", 2)
+        cluster.scale("api", 1)
+        cluster.run(HOUR)
+        assert (cluster.nodes(), cluster.nodes_of("web")) == ({}, [worker, worker])
+        assert (cluster.outages(began)["web"], cluster.failures()) == (0, [])

@@ -31,11 +31,11 @@ from agent.core.disruption import second_nodes
 from agent.core.disruption_blockers.colocated_replicas import (
     ColocatedReplicas,
     colocated_replicas,
+    former_only_worker,
     has_two_serving_workers,
     only_worker_record_name,
     pods_sharing_one_node,
     separation_blocker,
-    was_only_worker,
 )
 from agent.core.draining import single_replica_hand_over as hand_over
 from agent.core.draining.pod_destinations import PodPlacements
@@ -241,10 +241,10 @@ def backoffs_after_release(cluster: ClusterState, replicas: ColocatedReplicas, r
     last_attempt = backoffs.find_last(cluster.snapshot, BackoffKind.SEPARATION, pod.owner_uid)
     attempt = backoffs.after_failure(cluster, BackoffKind.SEPARATION, last_attempt, reason)
     records = backoffs.by_stored_key(BackoffKind.SEPARATION, {pod.owner_uid: attempt})
-    if was_only_worker(cluster, replicas):
+    if only_worker := former_only_worker(cluster, replicas):
         # The second node may exist only for a burst. This record lets consolidation bring the replicas back together
         # afterwards (``replica_spread``). Otherwise the moved replica would keep that node running forever.
-        key = BackoffKind.ONLY_WORKER.key(only_worker_record_name(cluster, pod, replicas.node))
+        key = BackoffKind.ONLY_WORKER.key(only_worker_record_name(cluster, pod, only_worker))
         records[key] = backoffs.after_failure(cluster, BackoffKind.ONLY_WORKER, None, reason)
     return records
 

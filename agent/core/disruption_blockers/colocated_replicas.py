@@ -11,7 +11,7 @@ A serving worker is a node outside the control plane that runs a ready pod behin
 that Joinery did not launch.
 """
 
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Final
 
@@ -35,6 +35,8 @@ from agent.model.names import ClassName
 
 _SETTLING_TIME: Final = timedelta(minutes=5)
 """How long all replicas must have been ready. Until then, a rollout or an autoscaler may well separate them."""
+_MAX_BURST_TIME: Final = timedelta(days=1)
+"""A worker that is younger than this may have been launched only for a rollout or a peak."""
 _DISRUPTION_REASON: Final = "Underutilized"
 """The reason under which disruption budgets and blocking rules judge a move: that of consolidation."""
 ONE_WORKER: Final = "no second worker runs pods behind Services"
@@ -153,22 +155,29 @@ def has_two_serving_workers(cluster: ClusterState) -> bool:
     return len(cluster.once(first_serving_workers, 2)) > 1
 
 
-def was_only_worker(cluster: ClusterState, replicas: ColocatedReplicas) -> bool:
-    """Return whether the replicas' node was the only serving worker at their ``settled_at``.
+def former_only_worker(cluster: ClusterState, replicas: ColocatedReplicas) -> Node | None:
+    """Return the worker that served alone until the others joined, or None if those are not just there for a burst.
 
-    If so, the other serving workers may have been launched only for a burst.
+    The others may be there for a burst if they joined recently, or after the replicas had settled. The replicas' age
+    alone does not tell, because the rollout or the peak that needs more nodes often creates new replicas too.
     """
-    for node in cluster.snapshot.nodes:
-        existed_before = node.meta.created_at is None or node.meta.created_at <= replicas.settled_at
-        if existed_before and node.name != replicas.node.name and _is_serving_worker(cluster, node):
-            return False
-    return True
+    workers = first_serving_workers(cluster, len(cluster.snapshot.nodes))
+    if len(workers) <= 1:
+        return None
+    first, second, *_ = sorted(workers, key=_joined_at)
+    has_served_alone = _joined_at(second) - _joined_at(first) > _SETTLING_TIME
+    may_be_burst = _joined_at(second) > min(replicas.settled_at, cluster.snapshot.now - _MAX_BURST_TIME)
+    return first if has_served_alone and may_be_burst else None
+
+
+def _joined_at(node: Node) -> datetime:
+    return node.meta.created_at or datetime.min.replace(tzinfo=UTC)
 
 
 def only_worker_record_name(cluster: ClusterState, pod: Pod, node: Node) -> str:
     """Return the name of the ``BackoffKind.ONLY_WORKER`` record for this node and the pod's workload.
 
-    That record says that a replica was moved off the formerly only worker, so consolidation may move it back.
+    That record says that the replicas were separated during a burst, so consolidation may gather them on this node.
     """
     return f"{node.name}/{workload_of(cluster, pod.owner_uid)}"
 
