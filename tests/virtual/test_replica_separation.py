@@ -159,3 +159,17 @@ def test_a_cluster_with_one_worker_scales_back_to_it_after_a_burst_that_created_
         cluster.run(HOUR)
         assert (cluster.nodes(), cluster.nodes_of("web")) == ({}, [worker, worker])
         assert (cluster.outages(began)["web"], cluster.failures()) == (0, [])
+
+
+def test_a_cluster_with_one_worker_scales_back_to_it_if_the_pool_removes_only_empty_nodes():
+    with site("m5", sizes=["large", "xlarge"], handOver=True) as cluster:
+        cluster.world.pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "5m"})
+        cluster.add_fixed_worker("m5.large")
+        cluster.install(WEB, App("burst", 0, 800, 128))
+        cluster.run(20 * MINUTE)
+        cluster.scale("burst", 8)
+        cluster.run(20 * MINUTE)
+        assert cluster.nodes()
+        cluster.scale("burst", 0)
+        cluster.run(20 * MINUTE)
+        assert (cluster.nodes(), cluster.failures()) == ({}, [])

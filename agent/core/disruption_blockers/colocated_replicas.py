@@ -161,13 +161,17 @@ def former_only_worker(cluster: ClusterState, replicas: ColocatedReplicas) -> No
     The others may be there for a burst if they joined recently, or after the replicas had settled. The replicas' age
     alone does not tell, because the rollout or the peak that needs more nodes often creates new replicas too.
     """
-    workers = first_serving_workers(cluster, len(cluster.snapshot.nodes))
+    workers = cluster.once(_serving_workers_oldest_first)
     if len(workers) <= 1:
         return None
-    first, second, *_ = sorted(workers, key=_joined_at)
+    first, second = workers[:2]
     has_served_alone = _joined_at(second) - _joined_at(first) > _SETTLING_TIME
     may_be_burst = _joined_at(second) > min(replicas.settled_at, cluster.snapshot.now - _MAX_BURST_TIME)
     return first if has_served_alone and may_be_burst else None
+
+
+def _serving_workers_oldest_first(cluster: ClusterState) -> list[Node]:
+    return sorted((node for node in cluster.snapshot.nodes if _is_serving_worker(cluster, node)), key=_joined_at)
 
 
 def _joined_at(node: Node) -> datetime:
@@ -254,6 +258,18 @@ def _budget_blocker(cluster: ClusterState, pool: NodePool, node: Node) -> str:
     return "" if allowed_count else message
 
 
+def _burst_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
+    """Return a message if a moved replica could keep a node after a burst, since nothing would move it back, or ""."""
+    pool_names = {pool.name for pool in cluster.snapshot.pools if pool.consolidation_policy == "WhenEmpty"}
+    if not pool_names or former_only_worker(cluster, replicas) is None:
+        return ""
+    for node in cluster.once(_serving_workers_oldest_first)[1:]:
+        is_recent = _joined_at(node) > cluster.snapshot.now - _MAX_BURST_TIME
+        if is_recent and node.meta.labels.get(names.NODEPOOL) in pool_names:
+            return f"a replica could keep the new node {node.name} running, whose consolidationPolicy is WhenEmpty"
+    return ""
+
+
 def separation_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     """Return why Joinery does not try to separate the replicas now, or "" if it may."""
     if is_downtime_allowed(cluster, replicas):
@@ -264,4 +280,4 @@ def separation_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> st
         return ONE_WORKER
     if cluster.snapshot.configmap.paused:
         return "it is paused"
-    return _node_blocker(cluster, replicas)
+    return _node_blocker(cluster, replicas) or _burst_blocker(cluster, replicas)

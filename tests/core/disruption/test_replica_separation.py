@@ -7,10 +7,12 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.core.disruption import replica_separation
+from agent.core.disruption.colocation_notes import status_notes
 from agent.core.explanations.nodes import explain_node
 from agent.core.explanations.pods_and_nodepools import explain_pod
 from agent.core.forecast.future_cycles import run_forecast
 from agent.core.state.backoffs import BackoffKind, of_kind
+from agent.core.state.cluster import ClusterState
 from agent.model import actions as a
 from agent.model import names
 from agent.model.kubernetes import DisruptionBudget, Taint
@@ -304,11 +306,15 @@ def test_consolidation_leaves_both_nodes_alone_during_the_hand_over():
 # After a burst.
 
 
+def joined(worker, at):
+    return worker._replace(node=replace(worker.node, meta=replace(worker.node.meta, created_at=at)))
+
+
 def after_burst(*staying, joined_at):
     """Return the cluster an hour after a move to the second node, from which all pods but the ``staying`` have gone."""
-    second = other()
-    second = second._replace(node=replace(second.node, meta=replace(second.node.meta, created_at=joined_at)))
-    plan = decide(as_fixed(cluster(home(has_move_taint=True), second)))
+    pool = replace(ANY, consolidate_after_seconds=24 * 3600)
+    plan = decide(as_fixed(cluster(home(has_move_taint=True), joined(other(), joined_at), pools=(pool,))))
+    assert any(isinstance(action, a.HandOverPod) for action in plan.actions)
     nodes = home(replica("web-0")), own(2, replica("web-2"), *staying)
     return later(as_fixed(cluster(*nodes, pools=(ANY,))), 60 * MINUTE, plan)
 
@@ -325,6 +331,14 @@ def test_replicas_stay_apart_while_the_burst_needs_a_second_worker():
     bursting = after_burst(replica("api-0", cpu="850m"), replica("api-1", cpu="850m"), joined_at=NOW - 2 * MINUTE)
     plan = decide(with_deployments(bursting, api=2))
     assert not any((placement.pod, placement.node) == ("default/web-2", HOME) for placement in plan.placements)
+
+
+def test_replicas_wait_a_day_for_a_second_worker_that_is_removed_only_when_empty():
+    snapshot = as_fixed(cluster(home(), joined(other(), NOW - 2 * MINUTE)))
+    assert steps(snapshot) == []
+    [note] = status_notes(ClusterState.of(snapshot))
+    assert "consolidationPolicy is WhenEmpty" in note.message
+    assert steps(replace(snapshot, now=NOW + timedelta(days=1))) == ["taint"]
 
 
 # What users are told.
