@@ -104,7 +104,8 @@ def _build_note(cluster: ClusterState, replicas: ColocatedReplicas, service: Ser
         f"Joinery does not separate them because {blocker}",
     ]
     # A spread constraint would leave a replica Pending, or take it away from its data.
-    if not any(_is_tied_to_node(cluster, pod) for pod in replicas.pods):
+    is_tied = any(_is_tied_to_node(cluster, pod) for pod in replicas.pods)
+    if not is_tied and not colocation.fixed_worker_directory(cluster, replicas):
         parts.append(_spread_advice(cluster, replicas, service))
     return ColocationNote(service_name, title, "; ".join(parts))
 

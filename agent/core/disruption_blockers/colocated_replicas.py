@@ -220,7 +220,20 @@ def workload_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
         if first_cause is not None:
             cause, _rule = first_cause
             return _MESSAGE_BY_CAUSE.get(cause, cause.explanation)
+    if directory := fixed_worker_directory(cluster, replicas):
+        return f"they use {directory} on that node, and another node may lack those files"
     return ""
+
+
+def fixed_worker_directory(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
+    """Return a hostPath directory that the replicas use on a fixed worker, unless it is disposable, or else "".
+
+    Somebody may have copied its files there by hand. On another node, a replica would be Ready and serve nothing.
+    """
+    pod = replicas.youngest
+    if not replicas.node.is_fixed or cluster.disposable.covers(pod):
+        return ""
+    return pod.host_folder or pod.read_only_host_path
 
 
 def _node_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:

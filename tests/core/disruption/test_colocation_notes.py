@@ -23,6 +23,7 @@ from tests.core.disruption.replica_separation_helpers import (
     HOME,
     MINUTE,
     POOL,
+    as_fixed,
     cluster,
     full_other,
     home,
@@ -112,6 +113,13 @@ def test_there_is_no_note_if_nobody_has_to_act(snapshot):
 
 def test_no_constraint_is_advised_for_replicas_with_data_on_their_node():
     (note,) = notes(stateful_set(host_folder="/srv/data"))
+    assert "topology spread" not in note
+
+
+def test_no_constraint_is_advised_for_replicas_that_read_a_directory_of_their_fixed_worker():
+    readers = (replica(f"web-{number}", read_only_host_path="/srv/www") for number in range(2))
+    (note,) = notes(as_fixed(cluster(home(*readers), other())))
+    assert "because they use /srv/www on that node" in note
     assert "topology spread" not in note
 
 

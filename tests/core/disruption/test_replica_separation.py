@@ -95,6 +95,10 @@ BLOCKED = {
     "scaling up": with_deployments(cluster(), web=3),
     "a StatefulSet": cluster(both(owner_kind="StatefulSet", owner_uid="db"), other()),
     "data": cluster(both(host_folder="/srv/uploads"), other()),
+    "a directory that they read on a fixed worker": as_fixed(cluster(both(read_only_host_path="/srv/www"), other())),
+    "a directory on a fixed worker, with safe-to-evict": as_fixed(
+        cluster(both(host_folder="/srv/www", annotations={names.SAFE_TO_EVICT: "true"}), other())
+    ),
     "a volume": cluster(both(claims=("uploads",)), other()),
     "do-not-disrupt on the older pod": cluster(
         home(replica("web-0", annotations=PROTECTED), replica("web-1")), other()
@@ -131,6 +135,12 @@ def test_percentage_budget_of_empty_pool_does_not_block_separation_on_fixed_work
     snapshot = cluster(pools=(replace(POOL, budgets=(DisruptionBudget(nodes="10%"),)),))
     workers = tuple(replace(node, meta=meta(node.name, labels={names.HOSTNAME: node.name})) for node in snapshot.nodes)
     assert steps(replace(snapshot, nodes=workers, claims=(), instances=())) == ["taint"]
+
+
+def test_directory_that_is_read_on_a_launched_node_or_marked_as_disposable_permits_separation():
+    assert steps(cluster(both(read_only_host_path="/srv/www"), other())) == ["taint"]
+    disposable = both(read_only_host_path="/srv/www", annotations={names.DISPOSABLE: "true"})
+    assert steps(as_fixed(cluster(disposable, other()))) == ["taint"]
 
 
 def test_pdb_that_allows_a_disruption_permits_separation():
