@@ -23,6 +23,8 @@ _HERE_DOCUMENT_START: Final = re.compile(
 _IN_COMMAND_STRING: Final = re.compile(r"""\s-c\s+("(?!\$\()[^"]*|'[^']*)$""")
 """The open quote of ``bash -c "cat <<EOF``: such a here-document ends with the string at the latest."""
 _COMMENT: Final = re.compile(r"(^|\s)#.*")
+_DATA_FILE: Final = re.compile(r"(?<![\w./-])[\w./-]+\.(?:log|out|ya?ml|json|conf|cfg|done)\b")
+"""The path of a file that is not a program, such as /var/log/kubeadm-join.log."""
 TOKEN: Final = re.compile(r"(?<![\w.-])(?=[a-z.]*[0-9])[a-z0-9]{6}\.[a-z0-9]{16}(?![\w.-])")
 """A bootstrap token (kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens), but not part of a host name."""
 REMOVED_SECRET: Final = "REMOVED_SECRET"  # noqa: S105 - a placeholder, not a secret
@@ -117,15 +119,17 @@ def _delimiters(line: str) -> Iterator[tuple[str, bool]]:
 def calls_kubeadm_join(text: str) -> bool:
     """Return whether the text seems to call ``kubeadm join``, outside comment lines.
 
-    It is enough that the word "join" follows "kubeadm" on one line, which may be continued by backslashes.
+    It is enough that the word "join" follows "kubeadm" on one line, which may be continued by backslashes. So
+    a script named kubeadm-join.sh counts, but the name of a log or a configuration file does not.
     """
-    return re.search(r"\bkubeadm\b([^\n]|\\\n)*\bjoin\b", _without_comment_lines(text), re.IGNORECASE) is not None
+    code = _DATA_FILE.sub("", _without_comment_lines(text))
+    return re.search(r"\bkubeadm\b([^\n]|\\\n)*\bjoin\b", code, re.IGNORECASE) is not None
 
 
 def has_join_command(text: str) -> bool:
     """Return whether the text contains the command ``kubeadm join`` outside comment lines.
 
-    This is stricter than ``calls_kubeadm_join``: a file name such as kubeadm-join.yaml does not count.
+    This is stricter than ``calls_kubeadm_join``: a script's name such as kubeadm-join.sh does not count.
     """
     command = r"\bkubeadm(?![\w./-])([^\n]|\\\n)*(?<![\w./-])join(?![\w./-])"
     return re.search(command, _without_comment_lines(text), re.IGNORECASE) is not None
