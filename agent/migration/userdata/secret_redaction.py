@@ -90,6 +90,8 @@ _URL_CREDENTIALS: Final = tuple(
     for pattern in (
         # user:SECRET@host, also without a user or a scheme; but not host:8080/a@b or image:tag@sha256:...
         r"""(?<![^\s"'=/])[\w.%${}-]{0,100}:(?!//|\d+/)(?P<value>[^\s"',]{1,300})@(?!sha\d+:)(?=[\w$\[])""",
+        # After a scheme, the user may be an email address or DOMAIN\name, and the secret may have commas or be quoted.
+        r"""://[^\s"'/:]{0,100}:["']?(?P<value>[^\s"'/]{1,300})["']?@(?!sha\d+:)""",
         # https://SECRET@host, if the user is long or has other characters than a name; but not ssh://user@host
         r"""(?<!ssh)://(?P<value>(?=[a-z_-]{0,15}[^a-z_@-]|[^@]{16})[^\s"'/:@]{8,300}):?@""",
     )
