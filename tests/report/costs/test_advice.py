@@ -162,6 +162,35 @@ def test_share_step_puts_no_workload_on_t_instances_that_did_not_use_them_before
     assert parse_node_pool(manifest).taints == shared.snapshot.pools[-1].taints
 
 
+def team_with_dedicated_workers():
+    team = Team()
+    for name in ("auth", "chat"):
+        team.worker(name, is_tainted=True)
+        team.run(name, name)
+    return team
+
+
+@pytest.mark.parametrize("taints", [(), (Taint("ci", "NoSchedule", "untrusted"),)])
+def test_share_step_adds_its_own_nodepool_if_the_user_has_one_named_shared(taints):
+    team = team_with_dedicated_workers()
+    team.pools["shared"] = pool("shared", taints=taints, requirements=LIKE_WORKERS)
+
+    edit = steps(team.report())["share"].edit
+
+    assert [manifest["metadata"]["name"] for manifest in edit.manifests] == ["shared-2"]
+    assert {toleration.key for one in edit.snapshot.pods for toleration in one.tolerations} == {"domain"}
+
+
+@pytest.mark.parametrize("users_pools", [[], ["shared"]])
+def test_share_step_reuses_the_nodepool_that_it_has_added_before(users_pools):
+    team = team_with_dedicated_workers()
+    team.pools |= {name: pool(name, requirements=LIKE_WORKERS) for name in users_pools}
+    added = steps(team.report())["share"].edit.snapshot.pools[-1]
+    team.pools[added.name] = added
+
+    assert not steps(team.report())["share"].edit.manifests
+
+
 def test_a_single_replica_with_data_in_an_empty_dir_is_neither_moved_nor_restarted():
     team = Team()
     for name in "abc":

@@ -62,8 +62,9 @@ def with_shared_nodes(edit: EditedCluster) -> EditedCluster:
     if not dedicated_pools:
         return edit
 
-    edited = _with_shared_pool(edit, dedicated_pools)
-    shared_pool = next(pool for pool in edited.snapshot.pools if pool.name == _SHARED_POOL_NAME)
+    pool_name = _shared_pool_name(edit.snapshot.pools)
+    edited = _with_shared_pool(edit, pool_name, dedicated_pools)
+    shared_pool = next(pool for pool in edited.snapshot.pools if pool.name == pool_name)
     taints = _distinct_taints(nodes, shared_pool)
     pod_by_owner = {pod.owner_uid: pod for pod in pods if pod.owner_uid in editable_workloads}
     for owner_uid, pod in pod_by_owner.items():
@@ -107,9 +108,26 @@ def _distinct_taints(nodes: Iterable[Node], pool: NodePool) -> list[Taint]:
     return list(dict.fromkeys(taints))
 
 
-def _with_shared_pool(edit: EditedCluster, pools: list[NodePool]) -> EditedCluster:
+def _shared_pool_name(pools: Sequence[NodePool]) -> str:
+    """Return "shared", or a name such as "shared-2" if the user has a pool of that name for another purpose."""
+    taken_names = {pool.name for pool in pools if not _seems_added_by_this_step(pool, pools)}
+    name = _SHARED_POOL_NAME
+    number = 1
+    while name in taken_names:
+        number += 1
+        name = f"{_SHARED_POOL_NAME}-{number}"
+    return name
+
+
+def _seems_added_by_this_step(pool: NodePool, pools: Iterable[NodePool]) -> bool:
+    """Return whether the pool has another pool's taints and no labels, like one from ``_with_shared_pool``."""
+    has_copied_taints = any(other is not pool and other.taints == pool.taints for other in pools)
+    return bool(pool.taints) and has_copied_taints and not pool.labels
+
+
+def _with_shared_pool(edit: EditedCluster, name: str, pools: list[NodePool]) -> EditedCluster:
     """Add a pool that can stand in for all of ``pools`` and is tried before them, unless it exists already."""
-    if any(pool.name == _SHARED_POOL_NAME for pool in edit.snapshot.pools):
+    if any(pool.name == name for pool in edit.snapshot.pools):
         return edit
     # The new pool copies the largest one. It gets the pods of every pool, so it may allow spot only if they all do.
     template_pool = max(pools, key=lambda pool: (not _allows_spot(pool), pool.limits.get("cpu", 0), pool.name))
@@ -124,7 +142,7 @@ def _with_shared_pool(edit: EditedCluster, pools: list[NodePool]) -> EditedClust
         requirements += filter(_is_memory_floor, pool.requirements)
 
     shared_pool = NodePool(
-        Meta(_SHARED_POOL_NAME),
+        Meta(name),
         template_pool.node_class,
         min(_MAX_POOL_WEIGHT, highest_weight + 1),
         taints=template_pool.taints,
@@ -152,7 +170,7 @@ def _shared_pool_manifest(pool: NodePool) -> dict[str, Any]:
     spec = {"weight": pool.weight, "template": {"spec": template}, "disruption": disruption}
     if pool.limits:
         spec["limits"] = {"cpu": format_amount("cpu", pool.limits["cpu"])}
-    return {"apiVersion": "karpenter.sh/v1", "kind": "NodePool", "metadata": {"name": _SHARED_POOL_NAME}, "spec": spec}
+    return {"apiVersion": "karpenter.sh/v1", "kind": "NodePool", "metadata": {"name": pool.name}, "spec": spec}
 
 
 def _allows_spot(pool: NodePool) -> bool:
