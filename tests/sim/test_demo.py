@@ -61,6 +61,10 @@ def test_demo_succeeds_and_narrates_each_step(server: Server, tmp_path: Path) ->
     small_nodes_go = "fit on the remaining nodes, which saves" in said and "they run on one node" in said
     largest_is_replaced = "replaced by 1 new node at $0.0520/h" in said and "they run on 3 nodes" in said
     assert small_nodes_go or largest_is_replaced, said
+    bill_rows = re.findall(r"(\d+) s +\$([\d.]+)/h +\$([\d.]+)", said)
+    assert bill_rows, said
+    for seconds, price, cost in bill_rows:
+        assert int(seconds) * float(price) / 3600 == pytest.approx(float(cost), rel=0.02)
     assert "phase=" not in said
     assert " waits: " not in said
     assert " # " not in said
@@ -183,6 +187,7 @@ def test_instance_is_billed_per_second_with_a_one_minute_minimum() -> None:
     assert bill.entries["i-1"].cost_nano(7200.0) == minute
     assert bill.entries["i-2"].cost_nano(7200.0) == round(2 * 0.052e9)
     assert bill.cost_nano(30.0) == 2 * minute
+    assert [entry.billed_seconds(7200.0) for entry in bill.entries.values()] == [60, 7200]
 
 
 def test_hourly_price_of_original_nodes_excludes_their_replacement() -> None:

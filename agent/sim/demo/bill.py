@@ -35,10 +35,10 @@ class BilledInstance(msgspec.Struct):
     def has_ended(self) -> bool:
         return self.ended_at is not None
 
-    def runtime_seconds(self, now: float) -> float:
-        """Return how long the instance ran, or has run until ``now``. This may be less than the billed minimum."""
+    def billed_seconds(self, now: float) -> float:
+        """Return how long the instance ran, or has run until ``now``, but at least EC2's minimum."""
         until = now if self.ended_at is None else self.ended_at
-        return until - self.started_at
+        return max(_MIN_BILLED_SECONDS, until - self.started_at)
 
     @property
     def hourly_nano(self) -> int:
@@ -47,8 +47,7 @@ class BilledInstance(msgspec.Struct):
 
     def cost_nano(self, now: float) -> int:
         """Return the instance's cost so far, in nano-dollars."""
-        billed_seconds = max(_MIN_BILLED_SECONDS, self.runtime_seconds(now))
-        return round(self.hourly_nano * billed_seconds / _SECONDS_PER_HOUR)
+        return round(self.hourly_nano * self.billed_seconds(now) / _SECONDS_PER_HOUR)
 
 
 class Bill:

@@ -425,10 +425,10 @@ class DemoRunner:
         """Return a header, and a row for each launched instance with its cost until ``now``, a monotonic time."""
         rows: list[tuple[str, ...]] = [("TYPE", "INSTANCE", "PAID FOR", "PRICE", "COST")]
         for entry in self._bill.entries.values():
-            runtime_text = f"{entry.runtime_seconds(now):.0f} s"
+            billed_text = f"{entry.billed_seconds(now):.0f} s"
             price_text = f"{format_dollars(entry.hourly_nano)}/h"
             cost_text = format_dollars(entry.cost_nano(now), digits=5)
-            rows.append((entry.instance.type, entry.instance.id, runtime_text, price_text, cost_text))
+            rows.append((entry.instance.type, entry.instance.id, billed_text, price_text, cost_text))
         return rows
 
 
