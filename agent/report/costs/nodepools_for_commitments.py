@@ -36,7 +36,11 @@ Commitment = ReservedInstances | SavingsPlan
 MAX_POOL_WEIGHT: Final = 100
 """The highest weight that a NodePool may have."""
 _SIZE_FLEXIBLE_FAMILIES: Final = re.compile(r"[cmrixzd][0-9]")
-"""The families whose regional Reserved Instances cover every size, in proportion to its vCPUs."""
+"""The families whose regional Reserved Instances cover every size, in proportion to its vCPUs.
+
+Those of T instances cover every size too (see ``commitment_usage``). But t3.nano to t3.large all have 2 vCPUs, so a CPU
+limit cannot count them, and their prepaid pool allows only the reserved size.
+"""
 
 
 class PaidPool(msgspec.Struct, frozen=True):
@@ -92,7 +96,7 @@ def coverage(
     if isinstance(commitment, ReservedInstances) and (commitment.platform, commitment.tenancy) != (LINUX, "default"):
         return Coverage(commitment, paid_pool, unusable="it is not for Linux with default tenancy")
     if not allowed_types:
-        return Coverage(commitment, paid_pool, unusable=f"NodePool {pool.name} allows no instance that it covers")
+        return Coverage(commitment, paid_pool, unusable=_why_not_allowed(commitment, pool))
     if not unused_share:
         return Coverage(commitment, paid_pool, unusable="running instances use all of it")
 
@@ -106,6 +110,17 @@ def coverage(
     if not rates_per_vcpu:
         return Coverage(commitment, paid_pool, unusable="it has no rates for this region")
     return Coverage(commitment, paid_pool, unused_share * commitment.commitment_nano_usd / median(rates_per_vcpu))
+
+
+def _why_not_allowed(commitment: Commitment, pool: NodePool) -> str:
+    """Return why a prepaid copy of this NodePool could launch nothing."""
+    if (
+        isinstance(commitment, ReservedInstances)
+        and not commitment.zone
+        and not _SIZE_FLEXIBLE_FAMILIES.match(commitment.instance_type)
+    ):
+        return f"NodePool {pool.name} does not allow {commitment.instance_type}"  # other sizes may be covered
+    return f"NodePool {pool.name} allows no instance that it covers"
 
 
 def _allowed_types(pool: NodePool, paid_pool: PaidPool, types: Sequence[InstanceType]) -> list[InstanceType]:

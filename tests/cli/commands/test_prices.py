@@ -97,6 +97,21 @@ def test_each_commitment_kind_gets_its_limit_and_unusable_ones_are_noted(world):
     ]
 
 
+def test_a_pool_for_reserved_t_instances_has_only_their_size(world, tmp_path):
+    """They cover every size, but t3.small and t3.large both have 2 vCPUs, so a CPU limit could not count them."""
+    [manifest] = (one for one in yaml.safe_load_all(Path(GENERAL).read_text()) if one["kind"] == "NodePool")
+    sizes = {"key": "node.kubernetes.io/instance-type", "operator": "In", "values": ["t3.medium", "t3.large"]}
+    manifest["spec"]["template"]["spec"]["requirements"] = [sizes]
+    file = tmp_path / "pools.yaml"
+    file.write_text(yaml.safe_dump(manifest))
+    instances = [reserved("medium", "t3.medium", 3), reserved("small", "t3.small", 2)]
+
+    done = prices(world, "-f", str(file), "--share", "100%", instances=instances)
+
+    assert limits(done.stdout) == {"general-paid-t3-medium": {"cpu": 6}}
+    assert "note: small is skipped: NodePool general does not allow t3.small\n" in done.stderr
+
+
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [
