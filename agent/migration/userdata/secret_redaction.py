@@ -31,11 +31,18 @@ REMOVED: Final = "REMOVED"
 # Where a secret may begin.
 
 _NAME: Final = r"(?P<name>[\w.-]++)"
+_SEPARATOR: Final = (
+    r" ?=> ?"
+    r"|[ \t]++=(?!=)[ \t]*+"  # but not the comparison ==
+    r"|=(?:[ \t]++(?=\S++$))?"  # in a shell, "NAME= command argument" has an empty value
+    r"""|[ \t]*+:(?:[ \t]++|(?=\\?["']))"""
+)
+"""Matches what stands between a name and its value."""
 _BEFORE_NAMED_VALUE: Final = tuple(
     re.compile(pattern, re.IGNORECASE | re.MULTILINE)
     for pattern in (
         # NAME=value, name: value, "name": "value" and 'name' => 'value', but not a label or a path such as a.io/name
-        rf"""(?<![\w./$-])(?<!\$\{{){_NAME}\\?["']?(?: ?=> ?| += +|=|: +|:(?=\\?["']))""",
+        rf"""(?<![\w./$-])(?<!\$\{{){_NAME}\\?["']?(?:{_SEPARATOR})""",
         rf"\$\{{{_NAME}:?[-=]",  # ${NAME:-value}
         r"(?<![\w-])(?P<name>--?[a-z][\w-]++)(?:[ \t]|\\\n)++(?!-)",  # --name value
         rf"\bset +{_NAME} +",  # aws configure set name value
