@@ -301,7 +301,9 @@ def _transform_cloud_config(text: str, transform: _Transform) -> tuple[str, str]
         else:
             config["runcmd"] = source_lists["runcmd"]
 
-    if config == old_config:
+    # The parsed configuration lacks the comments, which may have secrets too.
+    has_no_secrets = transform.rewrite_settings({"text": text}) == {"text": text}
+    if config == old_config and has_no_secrets:
         return text, script  # with its comments and formatting
     return _format_cloud_config(config, is_jinja=is_jinja), script
 

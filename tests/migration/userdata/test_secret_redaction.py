@@ -224,6 +224,12 @@ runcmd:
         assert public in imported.text
 
 
+def test_a_secret_in_a_comment_of_an_otherwise_unchanged_cloud_config_is_removed():
+    imported = import_user_data(f"#cloud-config\n# password: {WEAK}\npackages: [jq]\n")
+
+    assert imported.text == "#cloud-config\npackages: [jq]\n"
+
+
 def test_an_ignition_configuration_keeps_its_checksums():
     script = f"#!/bin/sh\necho '{SHA256}  a' | sha256sum -c\n"
     files = [
