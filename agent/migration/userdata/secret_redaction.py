@@ -146,9 +146,11 @@ _SECRET_BY_FORM: Final = re.compile(
     r"|\\?\$(?:1|2[aby]|5|6|y|apr1)\\?\$[\w./$=\\]{20,}",  # a password's hash, as in /etc/shadow: $6$salt$hash
     re.DOTALL,
 )
+_PUBLIC_SSH_KEY: Final = re.compile(r"\b(?:ssh-(?:rsa|ed25519|dss)|nistp\d{3})(?:@openssh\.com)? +AAAA[\w+/]+")
+"""Matches ``ssh-ed25519 AAAA...``."""
 _PUBLIC_KEY: Final = (
     rf"-----BEGIN [A-Z ]{{0,20}}(?:CERTIFICATE|PUBLIC KEY)[A-Z ]{{0,10}}-----{_PEM_BODY}-----END"
-    r"|\b(?:ssh-(?:rsa|ed25519|dss)|nistp\d{3})(?:@openssh\.com)? +AAAA[\w+/]+"  # ssh-ed25519 AAAA...
+    rf"|{_PUBLIC_SSH_KEY.pattern}"
 )
 _BASE64: Final = r"(?<![\w+/])[A-Za-z0-9+/]{24,}(?:\n[A-Za-z0-9+/]{24,})*(?:\n[A-Za-z0-9+/]+=+|=*)"
 """Matches at least 24 characters of base64, which may be wrapped over several lines."""
@@ -324,7 +326,7 @@ def _secret_literal_at(text: str, position: int) -> tuple[int, int] | None:
     if before_default is not None:  # in "${PASSWORD:-hunter2}", the secret is the default
         start = _skip_quote(text, before_default.end())
     is_quoted = text.endswith(("'", '"'), position, start)
-    if _HARMLESS_VALUE_START.match(text, start):
+    if _HARMLESS_VALUE_START.match(text, start) or _PUBLIC_SSH_KEY.match(text, start):
         return None
     if not is_quoted and _SYNTAX_START.match(text, start):
         return None

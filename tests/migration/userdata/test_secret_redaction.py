@@ -190,6 +190,7 @@ def test_nearly_every_random_key_without_a_name_is_removed(alphabet):
         "git clone ssh://git@git.example/a.git && git clone git@git.example:team/a.git",
         "mkdir -p /opt/a && mysql -u app -p app && ssh -p 2222 a",
         f"echo 'ssh-ed25519 AAAAC3NzaC1lZDI1NTE5{BINARY[:48]} ops@a' >>authorized_keys",
+        f'SSH_KEY="ssh-ed25519 AAAAC3NzaC1lZDI1NTE5{BINARY[:48]} ops@a"',
         f"cat >ca.crt <<EOF\n{CERTIFICATE}EOF",
         f"certificate-authority-data: {encoded(CERTIFICATE)}",
         f"echo {encoded('net.ipv4.ip_forward = 1\\n')} | base64 -d >/etc/sysctl.d/a.conf",
