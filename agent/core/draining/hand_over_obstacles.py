@@ -3,6 +3,9 @@
 In a hand-over (``single_replica_hand_over``), a Deployment's only pod serves until its replacement is ready, so the two
 run side by side for a moment. Not every workload allows that. An "obstacle" is a reason why the pod is evicted instead.
 Consolidation is optional, so it has more obstacles than other drains.
+
+The checks form three layers, and each includes the one before: ``_obstacles_to_second_pod``, ``obstacles``, and
+``consolidation_obstacles``. A new check applies to all later layers.
 """
 
 from collections.abc import Iterable, Iterator
@@ -24,7 +27,7 @@ MAX_AGE_FOR_CONSOLIDATION: Final = timedelta(days=1)
 _AVOIDED_BY_SECOND_REPLICA: Final = frozenset(
     {DowntimeCause.HAND_OVER_OFF, DowntimeCause.NO_PROBE, DowntimeCause.OLD_POD}
 )
-"""A second replica is advised only for a pod that has no other obstacles. With any other, it may be unsafe."""
+"""A second replica is advised only if all the pod's obstacles are among these. With any other, it may be unsafe."""
 
 
 def first_obstacle(cluster: ClusterState, pod: Pod) -> DowntimeCause | None:
@@ -74,7 +77,7 @@ def _obstacles_to_second_pod(cluster: ClusterState, pod: Pod, deployment: Worklo
     if is_expendable(cluster.snapshot, pod):
         yield DowntimeCause.EXPENDABLE  # its priority is so low that no node is launched for its replacement
 
-    # The release removes this label, so a Service or a PodDisruptionBudget that selects by it would lose the pod.
+    # A hand-over removes the old pod's label pod-template-hash, so a Service or a PDB that selects by it loses the pod.
     selectors = [service.selector for service in services_of(cluster, pod)]
     selectors += [pdb.selector or () for pdb in find_pdbs_of(cluster, pod)]
     for selector in selectors:
@@ -130,26 +133,26 @@ def lacks_probe(cluster: ClusterState, pod: Pod) -> bool:
 def fixes_for_obstacles(causes: Iterable[DowntimeCause]) -> list[SuggestedFix]:
     """Return the alternative fixes that let a pod with these obstacles move without an outage.
 
-    Each fix is a tuple of edits that are needed together. The list is empty if no edit removes one of the obstacles.
-    PodDisruptionBudgets are ignored, because they get their own advice. So a fix may have no edits.
+    Each fix is a tuple of edits that are needed together. The result is ``[]`` if some obstacle has no edit. It is
+    ``[()]`` if there is nothing to edit, as when the only obstacle is a PodDisruptionBudget, which gets its own advice.
     """
-    own_causes = [cause for cause in causes if cause not in PDB_CAUSES]
-    if not all(cause.edit for cause in own_causes):
+    non_pdb_causes = [cause for cause in causes if cause not in PDB_CAUSES]
+    if not all(cause.edit for cause in non_pdb_causes):
         return []
-    edits = dict.fromkeys(cause.edit for cause in own_causes if cause.edit)  # without duplicates, in order
+    edits = dict.fromkeys(cause.edit for cause in non_pdb_causes if cause.edit)  # without duplicates, in order
     if SuggestedEdit.ADD_PROBE in edits or SuggestedEdit.RELAX_AFFINITY in edits:
         edits.pop(SuggestedEdit.ALLOW_HAND_OVER, None)  # editing the template creates a new pod, which is young enough
     if SuggestedEdit.ENABLE_HAND_OVER in edits:
         edits.pop(SuggestedEdit.GRANT_POD_PATCH, None)  # both run `joinery install`
 
     fix = tuple(edits)
-    if DowntimeCause.HAND_OVER_OFF in own_causes and _AVOIDED_BY_SECOND_REPLICA.issuperset(own_causes):
+    if DowntimeCause.HAND_OVER_OFF in non_pdb_causes and _AVOIDED_BY_SECOND_REPLICA.issuperset(non_pdb_causes):
         return [(SuggestedEdit.SECOND_REPLICA,), fix]
     return [fix]
 
 
 def deployment_of(cluster: ClusterState, pod: Pod) -> Workload | None:
-    """Return the Deployment of a pod that has not been released, or None if it has another kind of owner."""
+    """Return the Deployment of the pod's ReplicaSet, or None. A pod that is being handed over has no ReplicaSet."""
     workloads = cluster.snapshot.workloads
     replica_set = workloads.get(pod.owner_uid)
     owner = workloads.get(replica_set.owner_uid) if replica_set is not None else None

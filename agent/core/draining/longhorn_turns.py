@@ -5,7 +5,8 @@ volume's replicas are drained at once, as when they expire together, none of the
 because the volume is healthy.
 
 So one of these nodes is uncordoned, which lets the others finish. Its taint still keeps pods off. The nodes take turns,
-because the first choice may not be the one that helps.
+because the first choice may not be the one that helps. ``termination`` asks ``has_turn`` in each cycle. Nothing is
+stored: the turn follows from the time.
 """
 
 from datetime import timedelta
@@ -34,7 +35,7 @@ def _node_to_uncordon(cluster: ClusterState, drains: DrainPlanner) -> NodeName |
         return None
     newest_began_at = max(drain.began_at for drain in stuck_drains)
     elapsed = max(cluster.snapshot.now - newest_began_at, timedelta())
-    # Turn 1 begins after 1 FIRST_TURN, turn 2 after 2, turn 3 after 4, and so on.
+    # In multiples of FIRST_TURN, turn 1 lasts from 1 to 2, turn 2 from 2 to 4, turn 3 from 4 to 8, and so on.
     turn = (elapsed // FIRST_TURN).bit_length()
     if turn == 0:
         return None
@@ -49,6 +50,7 @@ def _waits_only_for_longhorn(cluster: ClusterState, drain: Drain) -> bool:
         return False
     if drain.pods_to_move or drain.finishing_pods:
         return False
+    # A partly retained node is kept for its data anyway.
     if drain.node.name in cluster.partly_retained_nodes or not may_have_last_replica(cluster, drain.node.name):
         return False
     # A node that stays in its load balancers still waits for more than Longhorn.

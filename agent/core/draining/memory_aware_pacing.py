@@ -38,6 +38,7 @@ class MemoryPacer:
     """
 
     def __init__(self, cluster: ClusterState, planned: tuple[Placement, ...], placements: PodPlacements) -> None:
+        """``planned`` is the scheduler's result, and ``placements`` the same result sorted into cases."""
         self._cluster = cluster
         self._placements = placements
 
@@ -46,15 +47,17 @@ class MemoryPacer:
 
         target_nodes = self._possible_target_nodes(pods)
         untainted_targets = (node for node in target_nodes.values() if not node.has_memory_full_taint)
+        # If all targets are tainted, the limit is 0, and pods move one at a time.
         self._limit_bytes = min((free_bytes(cluster, node) for node in untainted_targets), default=0)
 
         outdated_nodes = full_node_taints.nodes_with_outdated_taint(cluster, planned) if target_nodes else ()
-        self._awaits_taints = any(node.name in target_nodes for node in outdated_nodes)
+        self._has_outdated_target_taint = any(node.name in target_nodes for node in outdated_nodes)
 
     def admit(self, drain: Drain, pods: Sequence[Pod]) -> tuple[list[Pod], list[DrainBlocker]]:
         """Return those of the pods that may be evicted now, and a list with one blocker if others have to wait.
 
-        The returned pods count as in transit from now on. Those with the most unrequested memory get priority.
+        The admitted pods count as in transit in later calls, so call this once for each drain. Those with the most
+        unrequested memory get priority.
         """
         now = self._cluster.snapshot.now
         if drain.disruption.skips_graceful_drain or drain.disruption.is_reclaimed or now >= self._pacing_ends_at(drain):
@@ -66,7 +69,7 @@ class MemoryPacer:
             bytes_with_pod = self._bytes_in_transit + pod.requests.memory_bytes
             # With nothing in transit, a pod of any size may move, so that the drain makes progress.
             exceeds_limit = self._bytes_in_transit != 0 and bytes_with_pod > self._limit_bytes
-            if self._awaits_taints or exceeds_limit:
+            if self._has_outdated_target_taint or exceeds_limit:
                 deferred_pods.append(pod)
             else:
                 self._bytes_in_transit = bytes_with_pod

@@ -4,7 +4,8 @@ When the kubelet evicts a pod for its memory, Joinery normally finds it a larger
 larger request or a higher NodePool limit would only raise the bill. A workload counts as leaking once it has outgrown
 node after node. That ends when it gets a memory limit or a sufficient request, or is otherwise found to be fixed.
 
-A "victim" (``KubeletEviction``) is the record of a pod that was evicted or killed for lack of memory.
+A "victim" (``KubeletEviction``) is the record of a pod that was evicted or killed for lack of memory. Workloads
+are identified by their ``workload_key``, such as "Deployment shop/web".
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -23,7 +24,7 @@ from agent.model.plan import Backoff, KubeletEviction, Snapshot
 from agent.model.reasons import Reason, SchedulingFailure
 
 LEAK_BACKOFF: Final = BackoffKind.MEMORY_LEAK
-"""The kind of back-off record as which a leak is stored."""
+"""A leak is stored as a back-off record, although it delays nothing. Its ``first_delay`` is the record's lifetime."""
 MIN_SHARE_OF_NODE: Final = 0.5
 """The share of its node that a victim must have used. A smaller one may only be the neighbor of a pod that grows."""
 LEAK_FIX: Final = "roll it back or set a memory limit; if its pods need that much, set their request as well"
@@ -37,6 +38,7 @@ def find_leaks(snapshot: Snapshot) -> dict[str, datetime]:
     victims_of = memory_evictions_by_workload(snapshot)
     for workload, victims in victims_of.items():
         latest_victim = victims[-1]
+        # A stored leak is renewed by any node that it fills. A new one must also have outgrown an earlier node.
         if _has_filled_node(snapshot, latest_victim) and (workload in filled_node_at or outgrows_nodes(victims)):
             filled_node_at[workload] = latest_victim.at
     if not filled_node_at:
@@ -79,7 +81,7 @@ def failures_with_leak_advice(
 ) -> tuple[SchedulingFailure, ...]:
     """Return these pods' scheduling failures, with advice to fix a leak instead of any advice to give it more memory.
 
-    That includes other pods at a limit which also stops a leak, because the leak would take whatever is added.
+    If a limit stops both a leaking and a healthy pod, both get that advice: the leak would use up a higher limit.
     """
     if not failures:
         return ()

@@ -4,7 +4,7 @@
 long as others need it: DaemonSet pods while they carry traffic, a database until its clients have stopped, and an
 admission webhook until the other pods are recreated. ``drain_steps`` then asks whether each of these pods has to wait.
 
-A pod is "stranded" if it will be evicted although it has no target node.
+A pod is "left pending" (``Drain.will_leave_pending``) if it will be evicted although it has no target node.
 """
 
 from collections.abc import Sequence
@@ -35,30 +35,30 @@ MOST_CONSTRAINED_FIRST_FOR = timedelta(minutes=1)
 def due_pods(cluster: ClusterState, drain: Drain) -> list[Pod]:
     """Return the pods that are next in the eviction order. They may still have blockers.
 
-    Pods with a target node come first, then those without one, and last those that only serve this node. The last two
-    kinds also wait while a load balancer sends requests to the node. A deadline makes more pods due.
+    Pods that are rescheduled come first, then those that are left pending, and last those that only serve this node.
+    The last two kinds also wait while a load balancer sends requests to the node. A deadline makes more pods due.
     """
     gets_requests = load_balancer_draining.termination_blocker(cluster, drain) is not None
-    stranded_pods = [pod for pod in drain.pods_to_move if drain.will_leave_pending(pod)]
-    has_pods_with_target = len(stranded_pods) < len(drain.pods_to_move)
+    left_pending = [pod for pod in drain.pods_to_move if drain.will_leave_pending(pod)]
+    has_pods_to_reschedule = len(left_pending) < len(drain.pods_to_move)
 
     candidates = [pod for pod in drain.pods_to_wait_for if pod not in drain.spared_pods]
-    if gets_requests or stranded_pods or drain.spared_pods:
+    if gets_requests or left_pending or drain.spared_pods:
         # DaemonSets and other per-node pods carry the traffic, and support the pods that run until the end.
         candidates = [pod for pod in candidates if not pod.is_tied_to_node]
-    if gets_requests or has_pods_with_target:
-        # A pod without a target node is down from its eviction on, so it serves until nothing else delays the drain.
-        candidates = [pod for pod in candidates if pod not in stranded_pods]
+    if gets_requests or has_pods_to_reschedule:
+        # A pod that is left pending is down from its eviction on, so it serves until nothing else delays the drain.
+        candidates = [pod for pod in candidates if pod not in left_pending]
 
     due = _first_within_tier(cluster, drain, eviction_order.next_eviction_tier(candidates, drain.finishing_pods))
     # The EBS driver's controller is a critical pod, and would come last. But volumes wait until it has moved.
-    due += [pod for pod in candidates if is_ebs_controller(pod) and pod not in due and pod not in stranded_pods]
+    due += [pod for pod in candidates if is_ebs_controller(pod) and pod not in due and pod not in left_pending]
     if drain.disruption.deadline is not None:
         # Replicas need time to be evicted one by one, which a slow pod of a lower tier could use up.
         non_databases = (pod for pod in candidates if not workload_replicas.is_single_database(cluster, pod))
         due += [pod for pod in non_databases if pod not in due and workload_replicas.is_serving_replica(cluster, pod)]
         due += [pod for pod in drain.pods_to_move if pod not in due and is_out_of_time(cluster, drain, pod)]
-    return [pod for pod in due if pod not in drain.spared_pods]
+    return [pod for pod in due if pod not in drain.spared_pods]  # ``pods_to_move`` may have added spared pods
 
 
 def _first_within_tier(cluster: ClusterState, drain: Drain, tier: Sequence[Pod]) -> list[Pod]:
@@ -71,7 +71,7 @@ def _first_within_tier(cluster: ClusterState, drain: Drain, tier: Sequence[Pod])
     # A single-replica database runs until its possible clients have stopped, so that their last writes reach it.
     clients = [pod for pod in pods if not workload_replicas.is_single_database(cluster, pod)]
     if not clients:
-        # Every single replica with a volume counts as a database, even a blog. Tell them apart by a stricter test.
+        # ``is_single_database`` accepts any single replica with a volume, even a blog. ``is_database`` is stricter.
         clients = [pod for pod in pods if not is_database(pod)]
     has_no_database = len(clients) == len(pods)
     if has_no_database or all(_would_block_database_forever(cluster, drain, pod) for pod in clients):
@@ -87,7 +87,7 @@ def _would_block_database_forever(cluster: ClusterState, drain: Drain, client: P
 
 
 def most_constrained_first(cluster: ClusterState, drain: Drain, unblocked_pods: Sequence[Pod]) -> list[Pod]:
-    """Return the pods to evict now. A pod that fits on many nodes waits for those that fit on fewer."""
+    """Return the pods to evict now. A pod that fits on many nodes waits, so as not to take another's only node."""
     now = cluster.snapshot.now
     pods = [pod for pod in unblocked_pods if eviction_order.is_evictable(drain, pod, now)]
     if drain.disruption.skips_graceful_drain or now - drain.began_at >= MOST_CONSTRAINED_FIRST_FOR:
@@ -102,7 +102,10 @@ def most_constrained_first(cluster: ClusterState, drain: Drain, unblocked_pods: 
 
 
 def is_pod_protected(cluster: ClusterState, pod: Pod) -> bool:
-    """Return whether an annotation forbids the pod's eviction, or a PDB does although all replicas are ready."""
+    """Return whether an annotation forbids the pod's eviction, or a PDB does although all replicas are ready.
+
+    A PDB that only waits for a replacement pod does not count, because that wait ends by itself.
+    """
     if protected_until(pod, cluster.snapshot.now) is not None:
         return True
     if not is_active(pod):

@@ -5,7 +5,7 @@ the instance is terminated. A PDB's status goes on counting such a pod as health
 would allow one disruption too many meanwhile.
 
 This module counts these dying pods against their PDBs. Evictions of the PDB's other pods wait for them, and so does the
-termination of another node that would exceed the PDB.
+termination of another node that would exceed the PDB. ``DrainPlanner`` calls ``find_dying_pods`` once in a cycle.
 """
 
 from collections import defaultdict
@@ -40,6 +40,7 @@ class DyingPods(NamedTuple):
 
 def find_dying_pods(cluster: ClusterState, drains: Iterable[Drain]) -> DyingPods:
     """Return the dying pods, and decide which of the drained nodes must wait before they are terminated."""
+    # Pods can outlive their Node object, and their PDBs may still count them.
     gone_nodes = cluster.pods_by_node.keys() - {node.name for node in cluster.snapshot.nodes}
     urgent_nodes: list[NodeName] = []
     deferrable_nodes: list[NodeName] = []
@@ -56,7 +57,8 @@ def find_dying_pods(cluster: ClusterState, drains: Iterable[Drain]) -> DyingPods
         for pdb_key, pods in _serving_pods_by_pdb(cluster, node_name).items():
             dying_by_pdb[pdb_key] += pods
 
-    # Each of the other nodes is terminated only if its PDBs can spare its pods too.
+    # Each of the other nodes is terminated only if its PDBs can spare its pods too. Its pods then count against the
+    # nodes after it. Sorting makes each cycle choose the same nodes.
     node_blockers: dict[NodeName, DrainBlocker] = {}
     for node_name in sorted(deferrable_nodes):
         serving_by_pdb = _serving_pods_by_pdb(cluster, node_name)

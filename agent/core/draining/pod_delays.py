@@ -2,7 +2,7 @@
 
 The drain's other rules return a blocker (``DrainBlocker``) to postpone an eviction. The blockers here postpone nothing.
 They only describe a wait that happens anyway, as for a PodDisruptionBudget (PDB), so that ``delay_warnings`` can report
-it. A blocker's ``overdue_at`` says when that report becomes a warning.
+it. A blocker's ``overdue_at`` says when that report becomes a warning: at once for ``drain.began_at``, never for None.
 """
 
 from collections.abc import Iterator, Sequence
@@ -38,16 +38,16 @@ from agent.model.scheduling_constraints import PodCount
 from agent.model.user_messages import quote_output, shell_quote
 
 
-def blockers_in_pods(cluster: ClusterState, drain: Drain, due: Sequence[Pod]) -> Iterator[DrainBlocker]:
-    """Yield the blockers that lie in the node's pods. A notice names the first overdue one, or else the first.
+def blockers_in_pods(cluster: ClusterState, drain: Drain, unblocked_pods: Sequence[Pod]) -> Iterator[DrainBlocker]:
+    """Yield the delays that the node's pods cause. A notice names the first overdue one, or else the first.
 
-    ``due`` are the pods that are next to be evicted.
+    ``unblocked_pods`` are next to be evicted, and none of the drain's other rules postpones them.
     """
     now = cluster.snapshot.now
     for pod in drain.spared_pods:
         yield _spared_pod_blocker(cluster, pod)
 
-    pods_to_evict = [pod for pod in due if pod.meta.deleted_at is None and pod not in drain.finishing_pods]
+    pods_to_evict = [pod for pod in unblocked_pods if pod.meta.deleted_at is None and pod not in drain.finishing_pods]
     yield from _eviction_blockers(cluster, drain, pods_to_evict)
 
     if drain.finishing_pods:
@@ -84,7 +84,10 @@ def _eviction_blockers(cluster: ClusterState, drain: Drain, pods_to_evict: Seque
 
 
 def _spared_pod_blocker(cluster: ClusterState, pod: Pod) -> DrainBlocker:
-    """Return the blocker for a pod that runs until EC2 terminates its instance, to protect its data."""
+    """Return the blocker for a pod that runs until EC2 terminates its instance, to protect its data.
+
+    ``DrainPlanner.by_node`` spares two kinds of pods. A third kind would need its own cause here.
+    """
     if why_eviction_is_unsafe(cluster, pod):
         cause = "its replacement must not write to their volume before it has stopped"
     else:

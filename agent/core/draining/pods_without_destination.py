@@ -25,8 +25,12 @@ from agent.model.names import NodeName
 
 
 def nodes_leaving_pods_pending(cluster: ClusterState, drains: Sequence[Drain]) -> set[NodeName]:
-    """Return the nodes whose stranded pods are evicted. That applies to all stranded pods of a node, or to none."""
-    # The pods of a dead node wait for nothing anyway. A node whose data can still be copied is not removed early.
+    """Return the nodes whose stranded pods are evicted. That applies to all stranded pods of a node, or to none.
+
+    The first attempt assumes that all drains evict at once. Only if no node passes it may a single node go first.
+    """
+    # A dead node (``skips_graceful_drain``) evicts its pods without this permission. A node whose data can still be
+    # copied is not removed early.
     candidates = [
         drain
         for drain in drains
@@ -67,6 +71,7 @@ def _node_to_free_cap_first(
     That happens when the user has ordered the removal of several nodes, or has renamed their NodePool. Removing one
     allows a launch, while the replicas on the other draining nodes keep serving.
     """
+    # Unlike in the first attempt, replicas on other draining nodes count, unless those nodes may be gone soon.
     nodes_that_cannot_wait = {
         drain.node.name for drain in drains if drain.disruption.skips_graceful_drain or drain.disruption.deadline
     }

@@ -56,7 +56,8 @@ def why_eviction_is_unsafe(cluster: ClusterState, pod: Pod) -> str:
 def pods_left_to_ec2(cluster: ClusterState, drain: Drain) -> list[Pod]:
     """Return the pods that the drain leaves running until EC2 terminates their instance.
 
-    Such a pod normally blocks its node's disruption. Nothing can block an interruption, so the drain has to skip it.
+    A pod whose eviction is unsafe normally blocks its node's disruption. But nothing can block an EC2 interruption, so
+    the drain skips the pod. If the instance outlives its deadline by ``TERMINATED_WITHIN``, the drain takes over again.
     """
     disruption = drain.disruption
     if disruption.claim is None or disruption.claim.interruption is None or disruption.skips_graceful_drain:
@@ -73,7 +74,7 @@ def _allows_two_writers(cluster: ClusterState, pvc_key: str) -> bool:
     if pvc is None or pvc.single_pod or pvc.traits.access_modes == ("ReadOnlyMany",):
         return False
     volume = storage.volumes.get(pvc.volume)
-    if volume is None:
+    if volume is None:  # the PVC is not bound, or the snapshot lacks its volume
         return "ReadWriteMany" in pvc.traits.access_modes
     if _is_bound_to_one_host(volume):
         return False
@@ -93,4 +94,5 @@ def _is_bound_to_one_host(volume: PersistentVolume) -> bool:
 
 
 def _attached_volumes(cluster: ClusterState) -> set[str]:
+    """Return the names of the PersistentVolumes that have a VolumeAttachment."""
     return {attachment.volume for attachment in cluster.snapshot.attachments}

@@ -11,6 +11,10 @@ still runs, because ``failing_replacement_pods`` delays its termination. A rollb
 
 Only a pod whose containers have never run is rolled back, so no other version of its program can have changed its data.
 The old node may be Joinery's, or a fixed worker: one that Joinery did not launch, and that `joinery replace` drains.
+
+Only the ``ROLLBACK_ANNOTATIONS`` record a rollback. They are absent before step 1, younger than ``ROLLBACK_TIMEOUT`` in
+steps 2 and 3, and stay until ``_clean_up`` ends step 4. Between an eviction and the next pod, ``current_rollbacks`` has
+no pod to return, so ``_awaits_recreated_pod`` covers that gap.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -40,6 +44,7 @@ from agent.model.times import rfc3339
 from agent.model.user_messages import quote_output, shell_quote
 
 MOVE_UNDONE: Final = "MoveUndone"
+"""The reason code of a rollback's actions and warnings."""
 ROLLBACK_TIMEOUT: Final = timedelta(minutes=15)
 """How long a rollback is tried. kube-scheduler may avoid the old node for a reason that Joinery does not see."""
 MIN_EMPTY_TIME: Final = timedelta(minutes=15)
@@ -167,7 +172,8 @@ def _annotated_meta(cluster: ClusterState, node: Node) -> Meta:
 def actions(cluster: ClusterState, changed_claims: Collection[str]) -> Iterator[Action]:
     """Yield the next action of each rollback, and remove the annotations that earlier ones have left.
 
-    ``changed_claims`` names the NodeClaims whose nodes have just gained or lost a pod.
+    ``changed_claims`` names the NodeClaims whose nodes have just gained or lost a pod. Their ``last_pod_event_at`` does
+    not show that yet, so they do not count as long empty.
     """
     rollbacks = cluster.once(current_rollbacks)
     if rollbacks and not is_any_rollback_in_progress(cluster):
@@ -194,10 +200,10 @@ def rollback_cordons(cluster: ClusterState) -> dict[str, CordonRequest]:
     cordon_requests: dict[str, CordonRequest] = {}
     for node in cluster.snapshot.nodes:
         if node.unschedulable and cordon_reason_of(node, cluster.claim_of(node.name)) is CordonReason.ROLLBACK:
-            cordon_requests[node.name] = UNCHANGED
+            cordon_requests[node.name] = UNCHANGED  # keep the cordon
     for rollback in rollbacks:
         if not cluster.once(_awaits_recreated_pod):
-            # Another node's pod may have failed on the old node. That cordon would keep this pod from going back.
+            # An earlier rollback may have cordoned this old node, because its own pod failed there. Lift that cordon.
             cordon_requests.pop(rollback.old_node.name, None)
         failed_node = _failed_node(cluster, rollback)
         if failed_node is not None and not failed_node.unschedulable:
@@ -266,8 +272,8 @@ def _clean_up(cluster: ClusterState, node: Node, changed_claims: Collection[str]
             yield RelabelNode(reason, None, object_ref(node.meta), removed_annotations=ROLLBACK_ANNOTATIONS)
         return
 
-    # An empty value clears an annotation.
     has_user_removed_protection = claim.meta.annotations.get(_protecting_annotation(claim)) != "true"
+    # In a ``StampClaim``, an empty value clears an annotation.
     if has_user_removed_protection:
         yield StampClaim(reason, object_ref(claim.meta), dict.fromkeys(ROLLBACK_ANNOTATIONS, ""))
     elif claim.name not in changed_claims and _is_long_empty(cluster, claim, node):
