@@ -6,6 +6,8 @@ its value. Nothing is evicted or launched in the meantime. If the reason ends, t
 
 The same taint, with a special value, also keeps long-running pods off nodes that run only Jobs. ``job_node_taints``
 chooses those nodes, and this module writes both kinds.
+
+``disrupt`` calls this module after the disruption methods have run, because it reads the blockers that they recorded.
 """
 
 from collections import Counter, defaultdict
@@ -61,6 +63,7 @@ def taint_and_report_finishing_nodes(
     """
     is_paused = plan.cluster.snapshot.configmap.paused
     waiting_methods = [method for method in methods if method.waits_for_jobs]
+    # This must precede ``_report_awaited_pods``, which replaces the entries that ``_blocked_indefinitely`` reads.
     finishing = {} if is_paused else _nodes_to_taint(plan, waiting_methods)
     _report_awaited_pods(plan, finishing.values(), {method.reason for method in waiting_methods})
     reserved_for_jobs = set() if is_paused else nodes_to_reserve_for_jobs(plan)
@@ -104,8 +107,9 @@ def _remove_taint(node: Node) -> _TaintChange | None:
 
 
 def _is_tainted_for(node: Node, reason: ReasonCode) -> bool:
-    """Return whether the node has the taint with this reason, and the annotation with its time where that is needed."""
-    # Earlier releases set the taint without the annotation.
+    """Return whether the node has the taint with this reason, so that nothing has to be written."""
+    # Except for consolidation, the taint's time decides which pods are awaited (``arrived_after_finishing_taint``).
+    # Earlier releases did not record that time, so their taints are written again.
     lacks_time = not policy_of(reason).is_consolidation and names.FINISHING_SINCE not in node.meta.annotations
     return finishing_reason(node) == reason and not lacks_time
 
@@ -124,10 +128,12 @@ def _nodes_to_taint(
         pending_pods = pending_by_pool.get(pool.name, ())
         for method in methods:
             # All nodes of a pool drift at once, so only as many are tainted for that as may be disrupted at a time.
+            # For other reasons, only a budget of zero prevents the taint.
             budget_used = tainted_counts[pool.name, method.reason] if method.reason == DriftMethod.reason else 0
             if method.is_voluntary and plan.budgets.size(pool, method.reason) <= budget_used:
                 continue
-            # If the pool cannot launch nodes for its pending pods, they need this node's capacity.
+            # Pods for which the pool cannot launch a node need the existing nodes. Consolidation then taints none of
+            # them. Other reasons skip only the nodes on which such a pod fits.
             if pending_pods and (
                 policy_of(method.reason).is_consolidation or _could_take_any(plan, candidate, pending_pods)
             ):
@@ -140,7 +146,7 @@ def _nodes_to_taint(
 
 
 def _blocked_indefinitely(plan: DisruptionPlanBuilder) -> set[tuple[str, ReasonCode]]:
-    """Return (node name, reason) for each blocker that has no end time, and is not just the node's turn in its pool."""
+    """Return (node name, reason) for each blocker without an end time, except those of the pool, such as a budget."""
     entries = (*plan.blocked, *plan.consolidation.unconsolidatable)
     return {(e.node, e.reason) for e in entries if e.until is None and e.kind not in POOL_LEVEL_KINDS}
 
@@ -202,19 +208,20 @@ def _is_disrupted_later(
     # A PodDisruptionBudget that an operator lifts after a cordon does not count as a blocker here.
     all_blockers = find_blockers(cluster, candidate, method.reason)
     blocker = next((b for b in all_blockers if not should_try_switchover(cluster, candidate, b, method.reason)), None)
+    # Only the first blocker counts, so the rules that follow ``WORK`` in ``blocking_rules.RULES`` prevent no taint.
     if blocker is not None and blocker.kind is BlockerKind.WORK:
         if not policy_of(method.reason).is_consolidation:
             return True
         # Only the consolidation search knows whether the node is worth removing, and it does not run in every cycle.
         return candidate.claim.name in plan.consolidation.finishing or may_keep_taint
 
-    # No pod has to finish first. An existing taint stays while the node only waits for its turn.
-    only_waits = blocker is None or blocker.is_temporary or blocker.kind is BlockerKind.REPLICAS
-    return may_keep_taint and only_waits
+    # Unfinished work is not the first blocker, so no taint is added. An existing one stays if the wait will end.
+    is_unblocked_soon = blocker is None or blocker.is_temporary or blocker.kind is BlockerKind.REPLICAS
+    return may_keep_taint and is_unblocked_soon
 
 
 def _report_awaited_pods(
-    plan: DisruptionPlanBuilder, finishing: Iterable[_FinishingNode], waiting_reasons: Collection[ReasonCode]
+    plan: DisruptionPlanBuilder, finishing: Iterable[_FinishingNode], reasons_that_wait: Collection[ReasonCode]
 ) -> None:
     """Replace the plan's entries about each tainted node by a single one, which names the pods that it waits for."""
     # `disrupt._soonest_first` has sorted `plan.blocked`, so that a blocker's earliest deadline comes first.
@@ -229,7 +236,7 @@ def _report_awaited_pods(
             name = candidate.node.name
             new_entries[name] = _waiting_entry(candidate, reason, deadline_entries.get(name))
 
-    unchanged = [e for e in plan.blocked if e.node not in new_entries or e.reason not in waiting_reasons]
+    unchanged = [e for e in plan.blocked if e.node not in new_entries or e.reason not in reasons_that_wait]
     plan.blocked = [*new_entries.values(), *unchanged]
     unconsolidatable = tuple(entry for entry in plan.consolidation.unconsolidatable if entry.node not in new_entries)
     plan.consolidation = msgspec.structs.replace(plan.consolidation, unconsolidatable=unconsolidatable)

@@ -1,6 +1,6 @@
 """Postpones the warning about a halted move if a closed NodePool may be the cause.
 
-A move is *halted* when a pod was evicted and its replacement does not become ready. That normally needs the user's
+A move is *halted*, or stalled, when an evicted pod's replacement does not become ready. That normally needs the user's
 attention. But a pool can be closed at night (the annotation ``joinery.sh/closed``), and its pods are then pending.
 Suppose that an application has moved to a node outside the pool at closing time, while its database waits for the
 morning. The application is unready, yet nothing is wrong. So the timeout for the warning starts only when the pool has
@@ -26,7 +26,7 @@ def halted_move_warnings(cluster: ClusterState) -> Iterator[tuple[datetime, Noti
     """Yield the time at which each halted move's warning is due, with the warning. That may be the next morning."""
     for due_at, warning in stalled_move_warnings(cluster):
         due_times = [due_at]
-        pod = cluster.once(_pods_possibly_waiting_for_others).get(warning.uid)
+        pod = cluster.once(_pods_possibly_waiting_for_others).get(warning.uid)  # the warning is attached to a pod
         if pod is not None:
             due_times += [time + wait_timeout(cluster) for time in _recovery_times(cluster, pod)]
         yield max(due_times), warning
@@ -40,9 +40,9 @@ def _pods_possibly_waiting_for_others(cluster: ClusterState) -> dict[str, Pod]:
 def _recovery_times(cluster: ClusterState, pod: Pod) -> Iterator[datetime]:
     """Yield when each pool is back in service, for the pools that suit the pod and were closed as it turned unready."""
     now = cluster.snapshot.now
-    unready_since = pod.ready_since or pod.meta.created_at or now
+    unready_since = pod.ready_since or pod.meta.created_at or now  # ``ready_since`` is the last change, either way
     for pool in cluster.snapshot.pools:
-        opens_at = launches_resume_at(pool, min(unready_since, now))
+        opens_at = launches_resume_at(pool, min(unready_since, now))  # None if the pool was open then
         # A pool can also be closed for good, which must not suppress the warning.
         if opens_at is None or opens_at - unready_since > LONG_WEEKEND or not may_run_in(pod, pool):
             continue

@@ -31,7 +31,7 @@ from agent.model.kubernetes import Pod
 
 def blocked_by_only_replica(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
     """Block a node with a pod whose eviction would take its Service down."""
-    blocking_pods = []
+    blocking_pods: list[Pod] = []
     first_cause: DowntimeCause | None = None
     for pod in candidate.pods:
         cause = single_replica_blockers.why_not_consolidated(cluster, pod, candidate.pool)
@@ -81,6 +81,7 @@ def blocked_by_unready_replacement(cluster: ClusterState, candidate: Candidate) 
 
 def blocked_by_separation(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
     """Block the old and the new node of a replica that is being handed over because all replicas shared one node."""
+    # The old pod of a hand-over is *released*: it has been taken out of its ReplicaSet, and still runs.
     if not cluster.once(single_replica_hand_over.released_pods):
         return None
     for pod in candidate.pods:
@@ -106,7 +107,7 @@ def blocked_by_tied_replicas(cluster: ClusterState, candidate: Candidate) -> Dis
 def _why_tied_to_other_pods(cluster: ClusterState, pod: Pod) -> str:
     """Return why a replica can only be evicted together with others, or "". The text follows the pod's name."""
     explanation = why_tied_together(cluster, pod)
-    # With a PDB, ``blocked_by_returning_pods`` covers this case.
+    # Replicas that may return to the draining node are tied too. With a PDB, ``blocked_by_returning_pods`` decides.
     if not explanation and tolerates_drain_taint(pod) and not find_pdbs_of(cluster, pod):
         replicas = replicas_of(cluster, pod.owner_uid)
         are_all_on_this_node = replicas.count_by_node.keys() <= {pod.node_name}
@@ -130,7 +131,7 @@ def blocked_by_returning_pods(cluster: ClusterState, *candidates: Candidate) -> 
         tolerating_pods += [pod for pod in candidate.pods if tolerates_drain_taint(pod)]
     if not tolerating_pods or not cluster.pdbs_by_namespace:
         return None
-    # ``Candidate.pods`` may be only some of the node's pods, so add them all. A pod that is listed twice counts once.
+    # With ``Candidate.only_pod``, the first loop saw just that pod, so add the others. A pod listed twice counts once.
     for candidate in candidates:
         pods_on_node = pods_needing_new_node(cluster, cluster.pods_by_node.get(candidate.node.name, ()))
         tolerating_pods += [pod for pod in pods_on_node if tolerates_drain_taint(pod)]
@@ -145,7 +146,7 @@ def blocked_by_returning_pods(cluster: ClusterState, *candidates: Candidate) -> 
 
 
 def _tolerating_pods_on_draining_nodes(cluster: ClusterState) -> dict[str, list[Pod]]:
-    """Return, by PDB, the pods on nodes that are being removed whose replacements may come back to those nodes."""
+    """Return, by PDB key, the pods on nodes that are being removed whose replacements may come back to those nodes."""
     tolerating_pods = []
     for _disruption, node in cluster.disruptions():
         for pod in cluster.pods_by_node.get(node.name, ()):
@@ -194,8 +195,8 @@ def blocked_by_load_balancer_reach(cluster: ClusterState, candidate: Candidate) 
         for node, explanation in unreached_nodes:
             has_replica = node.name in replicas.count_by_node
             is_schedulable = node.ready == "True" and not node.unschedulable
-            is_repelled = has_replica and keeps_replicas_apart(pod)
-            may_get_replacement = is_schedulable and not is_repelled and pod_fits_node(cluster, pod, node)
+            is_kept_off_by_replica = has_replica and keeps_replicas_apart(pod)
+            may_get_replacement = is_schedulable and not is_kept_off_by_replica and pod_fits_node(cluster, pod, node)
             if may_get_replacement or (has_replica and is_only_reached_replica):
                 message = (
                     f"replicas of pod {pod.key} can run on node {node.name}, where they get no requests, because that "
@@ -207,4 +208,5 @@ def blocked_by_load_balancer_reach(cluster: ClusterState, candidate: Candidate) 
 
 def keeps_replicas_apart(pod: Pod) -> bool:
     """Return whether a host port or a required anti-affinity may keep the pod's replicas on separate nodes."""
+    # Only a preferred term has a weight.
     return bool(pod.host_ports) or any(not term.weight for term in pod.anti_affinity)

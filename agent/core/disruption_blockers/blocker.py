@@ -16,7 +16,10 @@ ALSO_BLOCKED_BY: Final = "something else also blocks removal"
 
 
 class BlockerKind(StrEnum):
-    """The kind of a blocker. Code must decide by this, and never by the blocker's message."""
+    """The kind of a blocker. Code must decide by this, and never by the blocker's message.
+
+    Plans carry the values as strings (``BlockedNode.kind``). Add a new kind to the two sets below if they apply to it.
+    """
 
     ANNOTATION = "Annotation"
     """The Node or its NodeClaim has an annotation such as do-not-disrupt."""
@@ -31,6 +34,7 @@ class BlockerKind(StrEnum):
     """A pod has an annotation such as do-not-disrupt."""
     PDB = "PodDisruptionBudget"
     GANG = "Gang"
+    """The node belongs to a gang, which is a group of pods that must start together."""
     CONSOLIDATE_AFTER = "ConsolidateAfter"
     RECENT_MOVE = "RecentMove"
     CORDON = "Cordon"
@@ -38,6 +42,7 @@ class BlockerKind(StrEnum):
     """A pod has to run to completion first."""
     TERMINATING_POD = "EndingPod"
     ONLY_REPLICA = "OnlyReplica"
+    """An eviction would stop the only replica of a Service or a StatefulSet."""
     REPLICAS = "Replicas"
     """A workload cannot spare a pod at the moment."""
     TIED_REPLICAS = "TiedReplicas"
@@ -46,6 +51,7 @@ class BlockerKind(StrEnum):
     """An eviction would let two pods write to one volume."""
     POOL_BUDGET = "DisruptionBudget"
     EMPTY_FIRST = "EmptyNodesFirst"
+    """Consolidation waits until an empty node has been removed."""
     TOO_MANY_UNHEALTHY = "TooManyUnhealthy"
     NO_REPLACEMENT = "NoReplacement"
     """No replacement node can be launched."""

@@ -5,7 +5,8 @@ of each workload for which ``separation_blocker`` finds nothing. Reports show th
 
 The replica is moved by a hand-over: its replacement pod starts before the old pod stops. Not every workload allows
 that (``workload_blocker``). The move is also optional, so it obeys the same annotations and disruption budgets as
-consolidation (``_node_blocker``). A blocker is a message that completes "Joinery moves none because …".
+consolidation (``_node_blocker``). Here, a blocker is not a ``DisruptionBlocker`` but a message that completes
+"Joinery moves none because …", in which "it" is Joinery and "they" are the replicas.
 
 A serving worker is a node outside the control plane that runs a ready pod behind a Service. A fixed worker is a node
 that Joinery did not launch.
@@ -207,16 +208,16 @@ def is_downtime_allowed(cluster: ClusterState, replicas: ColocatedReplicas) -> b
 def workload_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     """Return why the pods or the settings rule out a hand-over on any node, or "" if they do not."""
     for cause in hand_over_obstacles.obstacles(cluster, replicas.youngest):
-        # Here, this cause only means that the pod is not a single replica. That matters only to a drain.
+        # A drain hands over only single replicas, and gives any other pod this cause. A separation has no such limit.
         if cause is not DowntimeCause.ONLY_SERVING_REPLICA:
             return _MESSAGE_BY_CAUSE.get(cause, cause.explanation)
     if replicas.youngest.preferred_affinity:
         return _MESSAGE_BY_CAUSE[DowntimeCause.AFFINITY]
 
-    empty_pool = NodePool(Meta(""), ClassName(""))
+    dummy_pool = NodePool(Meta(""), ClassName(""))
     # The ReplicaSet chooses which pod it deletes at the end, so each of them must be movable.
     for pod in replicas.pods:
-        first_cause = next(blocking_causes_of(cluster, pod, empty_pool, _DISRUPTION_REASON), None)
+        first_cause = next(blocking_causes_of(cluster, pod, dummy_pool, _DISRUPTION_REASON), None)
         if first_cause is not None:
             cause, _rule = first_cause
             return _MESSAGE_BY_CAUSE.get(cause, cause.explanation)
@@ -247,7 +248,7 @@ def _node_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     if not pools:
         return "no NodePool matches them"
     for pool in pools:
-        # The blocking rules need a NodeClaim, so a fixed worker gets an empty one.
+        # The blocking rules need a NodeClaim, so a fixed worker gets a dummy.
         claim = cluster.claim_of(node.name) or NodeClaim(Meta(node.name), pool.node_class)
         candidate = as_candidate(cluster, claim, node, pool, only_pod=replicas.youngest)
         blocker = blocked_by_annotation(cluster, candidate) or blocked_by_load_balancer_reach(cluster, candidate)
@@ -264,7 +265,8 @@ def _budget_blocker(cluster: ClusterState, pool: NodePool, node: Node) -> str:
         # This shared tracker does not count the disruptions that the current plan adds.
         allowed_count, message = cluster.once(BudgetTracker).allowed(pool, _DISRUPTION_REASON)
     else:
-        # A fixed worker is not one of the pool's nodes, so only a budget of zero stops its pods from moving.
+        # A fixed worker is not one of the pool's nodes, so only a budget of zero stops its pods from moving. With
+        # ``total=1``, any other percentage rounds up to one node.
         allowed_count, message = allowed_disruptions(
             pool, _DISRUPTION_REASON, cluster.snapshot.now, total=1, used_count=0
         )

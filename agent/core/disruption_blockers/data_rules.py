@@ -6,6 +6,11 @@ to which reasons for disruption it applies.
 *Disposable* data is data that the user has allowed Joinery to lose. A *node pod* is one that an operator or a storage
 driver runs for its node, such as Longhorn's instance manager. In a *switchover*, Joinery cordons the node so that the
 operator lifts that pod's PodDisruptionBudget (PDB).
+
+Choose the blocker's kind with care. ``NODE_POD_PDB`` may end once the node is cordoned or drained, so Joinery may do
+both despite it (``switchovers``, ``blocking_rules``). ``DATA`` allows neither.
+
+If ``Candidate.only_pod`` is set, the question is whether that one pod would block whichever node it ran on.
 """
 
 from typing import Final
@@ -43,7 +48,7 @@ def blocked_by_data_on_disks(cluster: ClusterState, candidate: Candidate) -> Dis
     volumes = cluster.local_volumes.get(candidate.node.name, ())
     protected_volume = next((volume for volume in volumes if not volume.is_disposable), None)
     if protected_volume is None and not candidate.only_pod:
-        return None
+        return None  # for a real node, only its volumes decide; its pods merely supply the ``cause``
 
     # ``only_pod`` would put its data on any node, even if its present one has none.
     pods = (candidate.only_pod,) if candidate.only_pod else candidate.pods

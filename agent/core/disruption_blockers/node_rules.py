@@ -75,7 +75,7 @@ def blocked_by_failed_replacement(cluster: ClusterState, candidate: Candidate) -
 
 
 def _have_replacements_become_ready(cluster: ClusterState, claim: NodeClaim) -> bool:
-    """Return whether the NodeClaim has replacements, and all of them can take over after all."""
+    """Return whether the NodeClaim has replacements, and all have become ready despite the back-off."""
     replacement_names = replacement_names_of(claim)
     if not replacement_names:
         return False
@@ -105,7 +105,8 @@ def blocked_by_unready_class(cluster: ClusterState, candidate: Candidate) -> Dis
     """Block a drifted node with pods while its NodePool's EC2NodeClass cannot launch nodes.
 
     Otherwise an edit with a typo would crowd the pods onto other drifted nodes, and remove nodes that cannot be
-    launched again. After a correct edit, the pods would be evicted twice, because resolving a class takes a moment.
+    launched again. Even after a correct edit, the class takes a moment to resolve. Pods that moved to other drifted
+    nodes in that moment would be evicted twice.
     """
     if not candidate.pods:
         return None
@@ -130,7 +131,7 @@ def blocked_by_consolidate_after(cluster: ClusterState, candidate: Candidate) ->
         message = f"NodePool {pool.name} has consolidateAfter: Never"
         return DisruptionBlocker(f"NodePool {pool.name}", message, BlockerKind.CONSOLIDATE_AFTER)
     if candidate.idle_since is None:
-        return None
+        return None  # callers of ``as_candidate`` skip this wait by leaving the time out
 
     now = cluster.snapshot.now
     until = candidate.idle_since + timedelta(seconds=pool.consolidate_after_seconds)

@@ -1,6 +1,9 @@
 """Says when a node's removal can wait no longer, so that blockers such as a PodDisruptionBudget are overridden.
 
 The deadline comes from terminationGracePeriod or from EC2. The disruption begins ``time_to_drain`` before it.
+
+Example: a node with a terminationGracePeriod of 24 hours drifts on Monday at 09:00. Its deadline is Tuesday at 09:00,
+so a PodDisruptionBudget blocks it until shortly before 08:00.
 """
 
 from datetime import datetime, timedelta
@@ -33,7 +36,7 @@ def blocker_override_deadline(cluster: ClusterState, candidate: Candidate, reaso
         if now + grace_period > reopens_at:
             return None  # the pool's closed hours end before the grace period would
     if policy.grace_period_start is None:
-        return now  # the drain may begin at once, and gets the whole period
+        return now  # the period counts from the drain's start, so these rules are overridden at once
 
     period_start = policy.grace_period_start(candidate.claim) or now
     # A pod that has to finish, and that started after the node became due, gets the whole period too.

@@ -1,8 +1,8 @@
 """Computes how many evictions a PodDisruptionBudget (PDB) allows, as Kubernetes' disruption controller does.
 
-In a cluster, that controller writes the number into the PDB's status. This module is for input without a cluster, which
-has only the PDB and its pods. The controllers' desired replica counts are unknown then, so the existing pods are taken
-as the expected ones.
+In a cluster, that controller writes the number into the PDB's status. This module is for forecasts, and for input
+without a cluster. It sees only the PDB and its pods, not the controllers' desired replica counts. So the existing pods
+are taken as the expected ones.
 
 See https://kubernetes.io/docs/tasks/run-application/configure-pdb
 """

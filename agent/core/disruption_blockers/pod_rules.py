@@ -55,7 +55,7 @@ def blocked_by_protected_pod(cluster: ClusterState, candidate: Candidate) -> Dis
         protection_end = protected_until(pod, now)
         if protection_end is None or pod in candidate.must_finish_pods:
             continue
-        annotation = find_pod_protection(pod) or names.DO_NOT_DISRUPT
+        annotation = find_pod_protection(pod) or names.DO_NOT_DISRUPT  # the first finds only permanent protections
         message = f'pod {pod.key} is annotated {annotation}: "{pod.meta.annotations.get(annotation)}"'
         is_permanent = protection_end == datetime.max.replace(tzinfo=now.tzinfo)
         if not is_permanent:
@@ -79,7 +79,11 @@ def blocked_by_pdb(cluster: ClusterState, candidate: Candidate) -> DisruptionBlo
 
 
 def pdb_blocker_of(cluster: ClusterState, candidate: Candidate, pod: Pod) -> DisruptionBlocker | None:
-    """Return a blocker if a PDB would reject this pod's eviction, else None."""
+    """Return a blocker if a PDB would reject this pod's eviction, else None.
+
+    Its ``until`` is set only after a failed switchover, which is a cordon that was meant to make an operator lift the
+    PDB. That is when the back-off ends, and not the PDB.
+    """
     if not is_active(pod):
         return None
     created_at = pod.meta.created_at
@@ -162,7 +166,7 @@ def blocked_by_terminating_pods(cluster: ClusterState, candidate: Candidate) -> 
             continue
         if must_stop_before_termination(pod, cluster.snapshot.now):
             message = f"pod {pod.key} is still terminating"
-            until = pod.meta.deleted_at + STUCK_AFTER
+            until = pod.meta.deleted_at + STUCK_AFTER  # a pod's ``deleted_at`` is the end of its grace period
             return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.TERMINATING_POD, until)
     return None
 

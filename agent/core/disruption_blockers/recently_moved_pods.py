@@ -9,6 +9,9 @@ restrains that in two ways:
   restarts.
 * If a move did not go as planned, the next one would fail in the same way. So the controller gets a back-off, during
   which consolidation does not move its pods.
+
+Each cycle stores the results of ``recent_moves`` and of the two ``backoffs_for_…`` functions. Later cycles enforce them
+in ``pod_rules.blocked_by_recent_move``. Drains also read the periods, to recognize replacement pods.
 """
 
 from collections.abc import Iterator, Mapping
@@ -28,6 +31,13 @@ from agent.model.names import NodeName
 from agent.model.reasons import Reason
 from agent.model.resources import ZERO, Resources
 
+type _OwnerUid = str
+"""The UID of a pod's controller."""
+type _Period = tuple[datetime, datetime]
+"""Start and end. The end is ``ONGOING`` during the evictions, and then ``MAX_JOB_BACKOFF`` after the last one."""
+type _EvictedPods = tuple[datetime, Resources]
+"""When a controller's pods were last seen on a draining node, and their largest requests."""
+
 ONGOING: Final = datetime(MAXYEAR - 1, 1, 1, tzinfo=UTC)
 """Stands for the end of a period while the controller still has pods on a node that is being drained.
 
@@ -40,12 +50,13 @@ _MAX_STORED_CONTROLLERS: Final = 2000
 # Pods that have just been moved
 
 
-def recent_moves(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
-    """Return the start and end of each controller's recent period of evictions, by controller UID.
+def recent_moves(cluster: ClusterState) -> dict[_OwnerUid, _Period]:
+    """Return each controller's recent period of evictions.
 
     This is the next value of ``StoredState.recent_moves``. A period is kept for moveAgainAfterSeconds after its end,
     and for as long as a replacement pod is missing or not Ready.
     """
+    # First end all periods, and then reopen those whose controller still has a pod to move.
     periods = _periods_without_further_evictions(cluster)
     for pod, drain_start in pods_being_moved(cluster):
         if not _will_be_recreated(pod):
@@ -60,11 +71,11 @@ def recent_moves(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
     return {owner_uid: periods[owner_uid] for owner_uid in oldest_first[-_MAX_STORED_CONTROLLERS:]}
 
 
-def _periods_without_further_evictions(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
+def _periods_without_further_evictions(cluster: ClusterState) -> dict[_OwnerUid, _Period]:
     """Return the stored periods that still matter, as they would be if no more pods had to be evicted."""
     now = cluster.snapshot.now
     retention = timedelta(seconds=cluster.snapshot.settings.move_again_after_seconds)
-    periods: dict[str, tuple[datetime, datetime]] = {}
+    periods: dict[_OwnerUid, _Period] = {}
     for owner_uid, (start, end) in cluster.snapshot.configmap.stored.recent_moves.items():
         if end == ONGOING:
             # The period ends in the future, because a Job may delay its replacement pod.
@@ -97,8 +108,8 @@ def _will_be_recreated(pod: Pod) -> bool:
 # Moves after which the replacement pod stays Pending
 
 
-def evicted_requests(cluster: ClusterState) -> dict[str, tuple[datetime, Resources]]:
-    """Return, by controller UID, when its pods were last seen on a draining node, and their largest requests.
+def evicted_requests(cluster: ClusterState) -> dict[_OwnerUid, _EvictedPods]:
+    """Return the requests of the pods that are being evicted, or were evicted recently.
 
     This is the next value of ``InProcessState.evicted_requests``. ``backoffs_for_failed_moves`` compares the
     replacement pods with it.
@@ -121,7 +132,7 @@ def evicted_requests(cluster: ClusterState) -> dict[str, tuple[datetime, Resourc
     return evicted
 
 
-def backoffs_for_failed_moves(cluster: ClusterState, evicted: Mapping[str, tuple[datetime, Resources]]) -> Backoffs:
+def backoffs_for_failed_moves(cluster: ClusterState, evicted: Mapping[_OwnerUid, _EvictedPods]) -> Backoffs:
     """Return a new back-off for each controller whose replacement pod cannot use the capacity planned for it.
 
     ``evicted`` is the result of ``evicted_requests``.
@@ -145,7 +156,7 @@ def backoffs_for_failed_moves(cluster: ClusterState, evicted: Mapping[str, tuple
     return backoffs.by_stored_key(BackoffKind.MOVE, new_backoffs)
 
 
-def _why_move_failed(cluster: ClusterState, pod: Pod, evicted: Mapping[str, tuple[datetime, Resources]]) -> str:
+def _why_move_failed(cluster: ClusterState, pod: Pod, evicted: Mapping[_OwnerUid, _EvictedPods]) -> str:
     """Return why a pending replacement pod cannot use its planned capacity, or "" if this is no such pod."""
     snapshot = cluster.snapshot
     owner_uid = pod.owner_uid
@@ -156,6 +167,7 @@ def _why_move_failed(cluster: ClusterState, pod: Pod, evicted: Mapping[str, tupl
             return "requested more resources and did not fit"
     was_moved = owner_uid in snapshot.configmap.stored.recent_moves
     is_replacement = was_moved and replicas_of(cluster, owner_uid).is_replacement(pod)
+    # This back-off belongs to the single pod, so its key is not the controller's UID.
     if is_replacement and backoffs.find_active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key):
         return "was unschedulable despite free capacity"
     return ""

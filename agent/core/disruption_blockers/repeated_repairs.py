@@ -2,7 +2,7 @@
 
 Joinery repairs an unhealthy node by replacing it. If the cause is the image or a workload, each replacement becomes
 unhealthy too, and that would go on forever. So repairs are counted for each NodePool and node condition, and
-``blocking_rules`` pauses them after ``MAX_FUTILE_REPAIRS``.
+``node_rules.blocked_by_futile_repairs`` pauses them after ``MAX_FUTILE_REPAIRS``.
 
 The count is stored as a back-off, which survives a restart of the daemon. In it, ``tries`` is the count, ``claim`` is
 the NodeClaim that was repaired last, and ``ended_at`` is when that repair began.

@@ -1,6 +1,7 @@
 """Decides whether to try a *switchover*: cordoning a node so that an operator lifts its PodDisruptionBudget (PDB).
 
-A database operator then moves its primary away, and Longhorn its replicas.
+A database operator then moves its primary away (``BlockerKind.PDB``). Longhorn moves its replicas (``NODE_POD_PDB``),
+which the PDB of a *node pod* protects: a pod that an operator or a storage driver runs for one node.
 ``disruption.cordon_for_database_operators`` requests the cordon.
 """
 
@@ -27,10 +28,10 @@ def should_try_switchover(
 
     failed_switchover = backoffs.find_active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name)
     if failed_switchover is not None:
-        # Try again only if the node has drifted or expired since. A failed attempt for consolidation must not delay an
-        # update of the node.
-        get_due_time = policy_of(reason).grace_period_start
-        due_at = get_due_time(candidate.claim) if get_due_time is not None else None
+        # Try again only for a node pod, and only if the node has drifted or expired since. A failed attempt for
+        # consolidation must not delay an update of the node.
+        due_time_of = policy_of(reason).grace_period_start
+        due_at = due_time_of(candidate.claim) if due_time_of is not None else None
         has_become_due_since = due_at is not None and failed_switchover.ended_at < due_at <= cluster.snapshot.now
         return is_node_pod_pdb and has_become_due_since
 

@@ -2,6 +2,7 @@
 
 There are two kinds. A *bare* pod has no controller, so nothing would create it again. A *pinned* pod would be created
 again, but can run on no other node, because it selects this node by hostname or has a volume there.
+A pod of either kind is *stranded*. Only ``find_stranded_pod`` looks volumes up; ``pinned_pods`` goes by hostname alone.
 """
 
 from collections.abc import Iterable
@@ -42,7 +43,7 @@ def find_stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node_name: str
             advice=f"let a Deployment, StatefulSet or Job create it, or, if it may be lost: {command}",
         )
 
-    if any(pod.claims for pod in pods):
+    if any(pod.claims for pod in pods):  # PersistentVolumeClaims
         pods = storage_of(cluster).with_volume_needs(pods)[0]  # fills in the pods' ``volume_terms``
     for pod in pods:
         if cause := why_tied_to_node(pod, node_name):
@@ -98,25 +99,26 @@ def _first_hostname_in_affinity(pod: Pod) -> str:
 
 
 def why_tied_to_node(pod: Pod, node_name: str) -> str:
-    """Return why the pod can run only on this node, or "" if it can run elsewhere.
+    """Return why the pod is pinned to this node, or "" if it can run elsewhere.
 
-    Its volumes are considered only if ``Pod.volume_terms`` has been filled in.
+    Its volumes are considered only if ``Pod.volume_terms`` has been filled in. This is unrelated to
+    ``Pod.is_tied_to_node``, which marks pods that only serve their node, such as a DaemonSet's.
     """
-    if _is_tied_by_volume(pod, node_name):
+    if _is_pinned_by_volume(pod, node_name):
         return f"its volume is on node {node_name}"
-    is_tied_by_selector = pod.node_selector.get(names.HOSTNAME) == node_name
-    if is_tied_by_selector or _terms_allow_only(pod.affinity_terms, node_name):
+    is_pinned_by_selector = pod.node_selector.get(names.HOSTNAME) == node_name
+    if is_pinned_by_selector or _terms_allow_only(pod.affinity_terms, node_name):
         return f"it may run only on node {node_name}, by its label {names.HOSTNAME}"
     return ""
 
 
 def _advice_for_pinned_pod(pod: Pod, node_name: str) -> str:
-    if _is_tied_by_volume(pod, node_name):
+    if _is_pinned_by_volume(pod, node_name):
         return volume_advice(pod)
     return "remove that label from the pod's nodeSelector or affinity"
 
 
-def _is_tied_by_volume(pod: Pod, node_name: str) -> bool:
+def _is_pinned_by_volume(pod: Pod, node_name: str) -> bool:
     return _terms_allow_only(pod.volume_terms, node_name)
 
 

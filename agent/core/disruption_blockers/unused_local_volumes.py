@@ -5,8 +5,8 @@ node with that volume. If consolidation moved other pods there meanwhile, the da
 
 So consolidation never plans to use the free capacity of a node with an unused PersistentVolumeClaim (PVC). But
 kube-scheduler may still put an evicted pod there. Therefore, if the PVC belongs to a workload that is scaled to zero,
-consolidation also evicts no pods that could leave too little capacity for it. Other unused PVCs may be abandoned, and
-must not stop consolidation in that way.
+consolidation also evicts no pods that could leave too little capacity for it (``pvcs_at_risk``). Other unused PVCs may
+be abandoned, and must not stop consolidation in that way.
 """
 
 import re
@@ -57,7 +57,7 @@ def pvcs_at_risk(cluster: ClusterState, pods: Sequence[Pod]) -> list[UnusedPvc]:
 
 def _spare_capacity_beside_pvcs(cluster: ClusterState) -> list[tuple[UnusedPvc, Resources]]:
     """Return, for each node with PVCs of stopped workloads, one such PVC and what stays free if they all return."""
-    pvc_by_node: dict[str, UnusedPvc] = {}
+    pvc_by_node: dict[str, UnusedPvc] = {}  # any of a node's PVCs will do: it only locates the node and fills a message
     # By node name, and then by workload UID, so that a workload with several PVCs on a node counts once.
     requests_by_node: dict[str, dict[str, Resources]] = {}
     for pvc in cluster.once(find_unused_pvcs):

@@ -49,6 +49,7 @@ def _is_primary(cluster: ClusterState, pod: Pod) -> bool:
 def _has_unsafe_standby(cluster: ClusterState, primary: Pod, disrupted_nodes: set[NodeName]) -> bool:
     """Return whether one of the primary's standbys is missing, unready, or on a node that is being removed."""
     database = replicas_of(cluster, primary.owner_uid)
+    # The primary is never counted as safe, because its own node is among the ``disrupted_nodes``.
     safe_count = sum(pod.ready and is_active(pod) and pod.node_name not in disrupted_nodes for pod in database.pods)
     standby_count = database.size - 1
     return safe_count < standby_count

@@ -32,7 +32,8 @@ _ALL_NAMESPACES: Final = None
 def is_database(pod: Pod) -> bool:
     """Return whether the pod is treated as a database.
 
-    That is any pod of a StatefulSet, and a pod with a PVC that has a data store's image or port, or an unusual owner.
+    That is any pod of a StatefulSet, and a pod with a PVC and a data store's image or port, or an unusual owner.
+    ``next_evictions`` and ``closed_hours`` also use this, to stop databases after other pods.
     """
     if pod.restart_policy != "Always":
         return False  # a dump often runs the database's own image
@@ -103,6 +104,7 @@ def _work_by_namespace(cluster: ClusterState, pool_name: PoolName) -> dict[str |
         if namespace in work_by_namespace:
             continue
         created_at = pod.meta.created_at or now
+        # Example: if the pool closed at 20:00, work that was created from 20:15 on is late.
         is_late_work = _had_closed_by(pool, created_at - LATE_WORK_WITHIN, opens_at)
         if not is_late_work:
             work_by_namespace[namespace] = pod

@@ -19,7 +19,7 @@ from agent.model.reasons import Reason
 def evict_stateless_pods(cluster: ClusterState, claim: NodeClaim) -> tuple[Action, ...]:
     """Return the actions that take the stateless pods off the NodeClaim's node, if EC2 confirms that it is dead.
 
-    Call this only for a node whose removal is blocked.
+    Call this only for a node that Joinery is not going to remove now, as ``node_steps`` does.
     """
     node = cluster.node_of(claim)
     instance = cluster.instance_of_claim(claim)
@@ -37,7 +37,7 @@ def evict_stateless_pods(cluster: ClusterState, claim: NodeClaim) -> tuple[Actio
     reason = Reason("NodeKept", f"node {node.name} has failed and is not removed, but this pod does not depend on it")
     actions: list[Action] = []
     for pod in cluster.pods_by_node.get(node.name, ()):
-        if not _can_run_elsewhere(cluster, node, pod):
+        if not _is_stateless_and_evictable(cluster, node, pod):
             continue
         if pod.meta.deleted_at is None:
             actions.append(EvictPod(reason, object_ref(pod.meta), node.name, claim.name))
@@ -48,7 +48,7 @@ def evict_stateless_pods(cluster: ClusterState, claim: NodeClaim) -> tuple[Actio
     return tuple(actions)
 
 
-def _can_run_elsewhere(cluster: ClusterState, node: Node, pod: Pod) -> bool:
+def _is_stateless_and_evictable(cluster: ClusterState, node: Node, pod: Pod) -> bool:
     """Return whether the pod may be evicted, and would get a replacement that needs nothing of this node."""
     if not pod.owner_kind or not is_reschedulable(pod) or must_finish(cluster.snapshot, pod):
         return False
@@ -57,5 +57,6 @@ def _can_run_elsewhere(cluster: ClusterState, node: Node, pod: Pod) -> bool:
     created_at = pod.meta.created_at
     if created_at is not None and node.ready_since is not None and created_at >= node.ready_since:
         return False  # it was scheduled to the node when that was already dead, so its replacement might be too
-    # A pod that lists its hosts by name may have no other. A complement allows all hosts but some.
+    # A pod that lists its hosts by name may have no other. So one of its alternative node requirements must be a
+    # ``complement``, which allows every host that it does not list.
     return any(requirements.get(names.HOSTNAME).complement for requirements in required_node_alternatives(pod))

@@ -5,7 +5,8 @@ pods at once would cause needless outages. So a pod waits as in any drain (for a
 load balancers) until just enough time is left for it to shut down. This also applies to a two-minute spot notice.
 
 Example: with a deadline at 12:02:00, a web server with a grace period of 30 seconds is evicted at 12:01:25 at the
-latest. The other five seconds are for the eviction itself.
+latest. The other five seconds are for the eviction itself. A background worker, which no Service selects, also leaves
+time for the node's single-replica databases. If those need 40 seconds, a worker is evicted up to 40 seconds earlier.
 
 Known limit: pods without a target node are stopped together with DaemonSet pods. So a log shipper can miss their last
 lines, unless it tolerates all NoSchedule taints.
@@ -31,7 +32,7 @@ def forced_eviction_time(cluster: ClusterState, drain: Drain, pod: Pod) -> datet
     if deadline is None or pod.is_tied_to_node:
         return None
     drain_duration = deadline - drain.began_at
-    is_reclaimed = drain.disruption.is_reclaimed
+    is_reclaimed = drain.disruption.is_reclaimed  # EC2 takes the instance within minutes, as after a spot notice
     lead_time = _time_to_stop(cluster, pod, drain_duration, is_reclaimed)
 
     is_background_worker = not (services_of(cluster, pod) or is_single_database(cluster, pod))
@@ -39,8 +40,9 @@ def forced_eviction_time(cluster: ClusterState, drain: Drain, pod: Pod) -> datet
         # It stops before the node's databases do, so that its last writes reach them. No request fails because of that.
         database_time = cluster.once(_time_to_stop_databases, drain.node.name, drain_duration, is_reclaimed)
         if not is_reclaimed:
-            # Keep half of the spare time, so that workers can still be evicted one by one. CloudNativePG's half hour
-            # would use it all: stopDelay in https://github.com/cloudnative-pg/cloudnative-pg/releases/tag/v1.21.0.
+            # The databases get at most half of the spare time, so that workers can still be evicted one by one.
+            # CloudNativePG's grace period of half an hour would use it all: see stopDelay in
+            # https://github.com/cloudnative-pg/cloudnative-pg/releases/tag/v1.21.0.
             spare_time = max(drain_duration - lead_time, timedelta())
             database_time = min(database_time, spare_time / 2)
         lead_time += database_time
@@ -72,7 +74,7 @@ def _time_to_stop(cluster: ClusterState, pod: Pod, drain_duration: timedelta, is
     """Return how much of the drain's time is reserved for the pod's shutdown."""
     grace_period = timedelta(seconds=pod.termination_grace_seconds or 0)
     if grace_period <= drain_duration + EVICTED_WITHIN:
-        return shutdown_time(pod)
+        return shutdown_time(pod)  # the usual case: its grace period fits into the drain
     if is_reclaimed and not services_of(cluster, pod):
         return shutdown_time(pod)  # a spot notice is too short to share, so a background worker gets all of it
     # Many charts set a grace period of minutes or days, and stop within seconds. Reserve only half of the drain, so
