@@ -60,7 +60,7 @@ class ExistingResult(msgspec.Struct, frozen=True):
     deferred_writes: tuple[Action, ...]
     """Writes that can wait until launches and disruptions have begun, such as statuses."""
     pod_events: tuple[RecordPodEvent, ...]
-    """Updates of lastPodEventTime, for the nodes that have gained or lost pods."""
+    """Updates of lastPodEventTime, for the nodes that have gained or lost pods. Also in ``deferred_writes``."""
     notices: tuple[Notice, ...]
     stored_state: StoredState
     in_process_state: InProcessState
@@ -69,6 +69,7 @@ class ExistingResult(msgspec.Struct, frozen=True):
     recheck_times: tuple[datetime | None, ...]
     """When each NodeClaim or drain needs another decision, even if nothing else changes. None: it does not."""
     cordon_requests: CordonRequests = {}
+    """What the drains request for each node. Empty until ``add_drains``."""
 
 
 def reconcile_existing(cluster: ClusterState, barrier: ExceptionBarrier) -> ExistingResult:
@@ -97,12 +98,14 @@ def reconcile_existing(cluster: ClusterState, barrier: ExceptionBarrier) -> Exis
     with barrier.guard("certificate requests"):
         actions += plan_csr_reviews(cluster)
 
-    events: tuple[RecordPodEvent, ...] = ()
+    # A node's digest changes with its pods. ``shrink_at`` is, for each node that is far too large for its Jobs, the
+    # time from which new Jobs no longer restart consolidateAfter.
+    pod_events: tuple[RecordPodEvent, ...] = ()
     pod_digests = snapshot.in_process_state.pods
     shrink_at = snapshot.in_process_state.shrink_at
     with barrier.guard("pod events"):
         shrink_at = shrink_times(cluster)
-        events, pod_digests = detect_pod_events(cluster, shrink_at)
+        pod_events, pod_digests = detect_pod_events(cluster, shrink_at)
 
     in_process_state = snapshot.in_process_state
     with barrier.guard("the in-process state"):
@@ -117,8 +120,8 @@ def reconcile_existing(cluster: ClusterState, barrier: ExceptionBarrier) -> Exis
     joined_claims = [cluster.claims_by_name[name] for name, result in claim_results.items() if result.joined]
     return ExistingResult(
         actions=tuple(actions),
-        deferred_writes=_deferred_writes(cluster, in_process_state, joined_claims, events, barrier),
-        pod_events=events,
+        deferred_writes=_deferred_writes(cluster, in_process_state, joined_claims, pod_events, barrier),
+        pod_events=pod_events,
         notices=(*notices, *sweep.notices, *_cluster_warnings(cluster, barrier)),
         stored_state=_next_stored_state(cluster, sweep, barrier),
         in_process_state=in_process_state,
@@ -136,7 +139,7 @@ def _deferred_writes(
     cluster: ClusterState,
     in_process_state: InProcessState,
     joined_claims: Iterable[NodeClaim],
-    events: Sequence[RecordPodEvent],
+    pod_events: Sequence[RecordPodEvent],
     barrier: ExceptionBarrier,
 ) -> tuple[Action, ...]:
     """Return the writes that no launch needs to wait for. The nodes of ``joined_claims`` register in this cycle."""
@@ -153,10 +156,10 @@ def _deferred_writes(
     with barrier.guard("canceled hand-overs"):
         actions += single_replica_hand_over.cancellations(cluster)
     with barrier.guard("pod rollbacks"):
-        actions += single_replica_rollback.actions(cluster, {event.claim.name for event in events})
+        actions += single_replica_rollback.actions(cluster, {event.claim.name for event in pod_events})
     with barrier.guard("tests of the pod network"):
         actions += network_test.label_writes(cluster)
-    actions += events
+    actions += pod_events
     with barrier.guard("statuses of NodePools"):
         actions += nodepool_status.status_writes(cluster, in_process_state.recent_joins)
     return tuple(actions)
@@ -199,6 +202,7 @@ def _next_stored_state(
         stored = replace(stored, at_risk=rebalance_recommendations.recommendations_to_save(cluster.snapshot))
     with barrier.guard("rescheduled pods"):
         stored = replace(stored, recent_moves=recent_moves(cluster))
+    # This needs the new ``recent_moves``: a controller that is missing there gets no count.
     with barrier.guard("replica counts before drains"):
         stored = replace(stored, replicas_before_drain=ready_counts_before_moves(cluster, stored.recent_moves))
     return stored
@@ -213,7 +217,7 @@ def add_drains(
     """
     drains = DrainPlanner(cluster, scheduled)
     results: list[ReconcileResult] = []
-    cordon_requests: dict[str, CordonRequest] = {}
+    cordon_requests: dict[str, CordonRequest] = {}  # by node name
 
     def record(node: Node | None, result: ReconcileResult) -> None:
         results.append(result)
@@ -223,7 +227,7 @@ def add_drains(
         if node.name not in cordon_requests or cordon_requests[node.name].state < result.cordon_request.state:
             cordon_requests[node.name] = result.cordon_request
 
-    # A drain that is busy or raises is still recorded. A node without any cordon request would be uncordoned.
+    # A drain that is busy or raises gets ``no_change``, which keeps its cordon. With no request, it would lose that.
     no_change = ReconcileResult()
     for claim in cluster.snapshot.claims:
         if claim.meta.deleted_at is None:

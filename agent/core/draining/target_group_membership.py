@@ -1,8 +1,8 @@
 """Registers Joinery's instances in the ELB target groups that their EC2NodeClass names, and deregisters them.
 
 An Auto Scaling group does this for its instances, so a cluster that moves to Joinery needs a substitute. Each cycle
-compares three things for every NodeClaim: the groups that its EC2NodeClass names, those that are recorded on the
-NodeClaim, and those in which AWS lists the instance.
+compares three things for every NodeClaim: the groups that its EC2NodeClass names, those that ``SetTargetGroups`` has
+recorded in the NodeClaim's annotation joinery.sh/target-groups, and those in which AWS lists the instance.
 
 ``load_balancer_draining`` decides when a draining node may leave its groups. It then gets the exclusion label.
 """
@@ -30,7 +30,7 @@ def target_group_changes(cluster: ClusterState) -> tuple[SetTargetGroups, ...]:
 def _change_for(cluster: ClusterState, claim: NodeClaim, groups: Mapping[str, TargetGroup]) -> SetTargetGroups | None:
     """Return the action that updates the target groups of the NodeClaim's instance, or None if nothing changes.
 
-    ``groups`` are the target groups that have been read from AWS, by ARN.
+    ``groups`` are the target groups that have been read from AWS, by ARN. One that is absent has not been read yet.
     """
     desired_arns = cluster.target_groups_of(claim)
     recorded_arns = target_groups_in(claim.meta)
@@ -51,7 +51,7 @@ def _change_for(cluster: ClusterState, claim: NodeClaim, groups: Mapping[str, Ta
     to_join: list[str] = []
     to_leave: list[str] = []
     if is_terminating:
-        # A group's last target is not deregistered before this. It would now get requests until its health checks fail.
+        # A group's last target stays registered until now. If left in, it gets requests until its health checks fail.
         to_leave += recorded_arns
     elif is_excluded(node):
         to_leave += recorded_arns
@@ -62,6 +62,7 @@ def _change_for(cluster: ClusterState, claim: NodeClaim, groups: Mapping[str, Ta
         # another healthy target, without waiting for the other groups.
         to_leave += [arn for arn in recorded_arns if arn in groups and has_other_target(cluster, node, groups[arn])]
     else:
+        # Registering again restores a lost record, and also a registration that someone else has removed.
         unregistered_arns = set(readable_arns) - set(registered_arns)
         missing_arns = [arn for arn in desired_arns if arn not in recorded_arns or arn in unregistered_arns]
         to_join += [arn for arn in missing_arns if arn not in groups or not groups[arn].is_gone]

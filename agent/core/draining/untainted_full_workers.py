@@ -5,7 +5,9 @@ kube-scheduler's spreading of replicas. With two fixed workers (nodes that Joine
 tainted, all new replicas would land on the other. Without Joinery they would have been kept apart.
 
 So where some pods would have exactly one untainted node to choose from, one full worker gets no taint. There is no
-exemption for pods that can use a node of Joinery's: it was sized for pods that would otherwise overfill the worker.
+exemption for pods that can use a node of Joinery's, which was sized for pods that would otherwise overfill the worker.
+
+Here, a node is *tainted* if it is in ``full_nodes`` and not exempt, whether or not the Node has the taint yet.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -28,6 +30,9 @@ from agent.model.names import NodeName
 MEMORY_FULL_TAINT: Final = Taint(names.MEMORY_FULL_TAINT, "PreferNoSchedule")
 EXEMPTION_HYSTERESIS: Final = 0.1
 """How much more free memory a tainted worker needs to take over an exemption, as a share of the exempt one's memory."""
+
+type _NodeGroup = list[Node]
+"""The fixed workers, full or not, that one of the ``_sample_replicas`` may use. A worker can be in several groups."""
 
 
 class _SchedulableNodes(NamedTuple):
@@ -60,16 +65,16 @@ def workers_exempt_from_taint(
 
 def _scarce_node_groups(
     cluster: ClusterState, full_nodes: Collection[NodeName], draining_nodes: Collection[str]
-) -> list[list[Node]]:
-    """Return the fixed nodes that a kind of replica may use, for each kind that has fewer than two untainted ones."""
+) -> list[_NodeGroup]:
+    """Return a group for each sample replica that has at most one untainted worker, and no node of Joinery's."""
     fixed_nodes = cluster.once(_schedulable_nodes).fixed
     full_workers = [node for node in fixed_nodes if node.name in full_nodes and node.name not in draining_nodes]
     if not full_workers:
         return []
 
-    node_groups: list[list[Node]] = []
+    node_groups: list[_NodeGroup] = []
     for sample_index, pod in enumerate(cluster.once(_sample_replicas)):
-        # One more than are draining is enough to find one that is not, if there is any.
+        # Only one node that is not draining is needed. If 2 nodes are draining, any 3 include such a node.
         launched_nodes = cluster.once(_launched_nodes_for, sample_index, len(draining_nodes) + 1)
         if any(name not in draining_nodes for name in launched_nodes):
             continue
@@ -85,7 +90,7 @@ def _scarce_node_groups(
 
 def _next_exemption(
     cluster: ClusterState,
-    node_groups: Sequence[Sequence[Node]],
+    node_groups: Sequence[_NodeGroup],
     full_nodes: Collection[NodeName],
     exempt_nodes: Collection[NodeName],
     moving_pods: Sequence[Pod],
@@ -111,7 +116,7 @@ def _has_memory_for(cluster: ClusterState, node: Node, moving_pods: Iterable[Pod
 
 
 def _free_bytes_with_hysteresis(cluster: ClusterState, node: Node) -> float:
-    """Return the node's free bytes, with a bonus if it has no taint now, so that similar workers do not swap it."""
+    """Return the node's free bytes, with a bonus if the Node has no taint, so that an exemption does not flap."""
     bonus = 0 if node.has_memory_full_taint else EXEMPTION_HYSTERESIS * usable_memory_bytes(node)
     return free_bytes(cluster, node) + bonus
 
@@ -166,6 +171,7 @@ def _launched_nodes_for(cluster: ClusterState, sample_index: int, limit: int) ->
 
 def is_candidate_node(cluster: ClusterState, pod: Pod, node: Node) -> bool:
     """Return whether the node suits the pod, and no PreferNoSchedule taint other than Joinery's steers the pod away."""
+    # ``Node.taints`` never has Joinery's own PreferNoSchedule taints (``names.SOFT_TAINTS``).
     is_steered_away = first_untolerated_taint(pod.tolerations, node.taints, soft=True) is not None
     return not is_steered_away and node_allows_pod(cluster, pod, node)
 

@@ -56,7 +56,7 @@ class DisruptionCause(msgspec.Struct, frozen=True):
     message: str
     """What blocks the disruption, or why the reason does not apply."""
     blocker: str = ""
-    """The object that blocks the disruption, as kind and name, or "" if there is none."""
+    """The object that blocks the disruption, such as "Pod shop/db-0", or "" if there is none."""
 
 
 class WorkloadImpact(msgspec.Struct, frozen=True):
@@ -125,7 +125,7 @@ def _explain_managed_node(cluster: ClusterState, plan: Plan, claim: NodeClaim, n
     candidate = _find_candidate(cluster, plan, claim)
     state, message = _node_status(cluster, plan, claim, node, candidate)
     causes: tuple[DisruptionCause, ...] = ()
-    if not message:
+    if not message:  # ``_DEPENDS_ON_REASONS``; every other status must have a message
         if candidate is not None:
             causes = tuple(_disruption_causes(cluster, plan, candidate))
         message = _summarize_causes(causes)
@@ -176,6 +176,7 @@ def _stranded_pod_advice(
     stranded = find_stranded_pod(cluster, pods, node.name)
     if stranded is None:
         return ""
+    # This must match the ``source`` that the rules give a ``DisruptionBlocker``.
     is_blocker = any(cause.blocker == f"Pod {stranded.pod}" for cause in causes)
     if state in {"Goes", "Leaving"} or is_blocker:
         return f"; what would help pod {stranded.pod}: {stranded.advice}"
@@ -281,7 +282,8 @@ def _node_status(
 
 def _removal_status(plan: Plan, claim: NodeClaim, *, is_paused: bool) -> _Status | None:
     """Return the status if the node is being removed or this plan removes it. Otherwise return None."""
-    # A NodeClaim whose disruption has begun has the reason stored on it.
+    # The reason is stored on a NodeClaim when its disruption begins. Until the NodeClaim is deleted too, the node
+    # waits for its replacement.
     stored_reason = read_disruption_reason(claim)
     stored_message = stored_reason.message if stored_reason is not None else ""
 
@@ -315,6 +317,7 @@ def _why_pods_need_node(claim: NodeClaim, placements: Sequence[Placement], candi
         return ""
     if request := claim.meta.annotations.get(names.BOOKED_FOR):
         return f"it is booked for ProvisioningRequest {request}, and cordoned until its pods are created"
+    # ``candidate.headroom`` is the part of these placements that only reserves capacity, so the counts can be compared.
     has_only_headroom = candidate is not None and len(placements) <= len(candidate.headroom)
     if has_only_headroom:
         return ""  # headroom can be rescheduled
@@ -323,7 +326,10 @@ def _why_pods_need_node(claim: NodeClaim, placements: Sequence[Placement], candi
 
 
 def _why_no_candidate(cluster: ClusterState, claim: NodeClaim, node: Node | None) -> str:
-    """Return why disruption does not consider an initialized node that the plan gives no pod."""
+    """Return why disruption does not consider an initialized node that the plan gives no pod.
+
+    The cases repeat the conditions of ``find_candidates``. One that is missing here gets the last message.
+    """
     pool = cluster.pools_by_name.get(claim.pool) if claim.pool is not None else None
     if pool is None:
         return (

@@ -234,6 +234,7 @@ def _refine_message(cluster: ClusterState, pod: Pod, placement: Placement | None
         if separated_pods(cluster, (placement,)):
             return f"is moving from node {pod.node_name}, because all replicas of its Deployment run there"
     if is_released(pod) and is_separating(cluster, pod):
+        # This continues "is on node a".
         message += " until its replacement pod is ready on another node, because all its replicas ran on this one"
     return message
 
@@ -263,6 +264,7 @@ def _launch_options(
 
 def _blame_other_workload(reason: Reason, leak_reason: Reason | None) -> Reason:
     """Return ``leak_reason`` instead of ``reason`` if the pool is at a limit because another workload leaks memory."""
+    # A leak reason with a ``mismatch`` says that the leaking pod suits no instance type, which affects no other pod.
     if reason.code in LIMIT_CODES and leak_reason is not None and not leak_reason.mismatch:
         return leak_reason
     return reason
@@ -288,7 +290,10 @@ def _leak_reasons(plan: Plan) -> dict[str, Reason]:
 
 
 def _as_full_node(state_node: StateNode) -> StateNode:
-    """Return copies of the node and its NodeClaim that take no pods but still count against limits."""
+    """Return copies of the node and its NodeClaim that take no pods but still count against limits.
+
+    A launched NodeClaim counts with its ``capacity``, which is left as it is.
+    """
     node = state_node.node
     if node is not None:
         node = msgspec.structs.replace(node, allocatable=ZERO)

@@ -3,6 +3,9 @@
 In the predicted cluster, disrupted nodes are gone, launched nodes are ready, and pods run where the plan put them.
 Everything is assumed to succeed: EC2 has the capacity, instances join, and pods shut down in time. An evicted pod keeps
 its name, and stands for the pod that its controller would create.
+
+The caller is ``future_cycles``. Whatever ``simulate_plan`` does not replace carries over to the next snapshot. So if a
+new kind of action affects later decisions, simulate it here, or each simulated cycle plans that action again.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -57,6 +60,7 @@ class BlockedDeletions(NamedTuple):
 def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
     """Return the cluster as expected at ``now``, with the plan and everything already in progress completed."""
     cluster = ClusterState.of(snapshot)
+    # Both become ready: ``started`` has the NodeClaims that exist already, and ``launched`` those of this plan.
     started = _finish_starting_claims(cluster, now)
     launched = {launch.id: predict_launched_node(cluster, launch, now) for launch in plan.launches}
 
@@ -92,6 +96,7 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
         target_groups=None,  # All nodes then count as registered with their load balancers.
         configmap=replace(snapshot.configmap, stored=plan.stored),
         # Earlier lookups in EC2 do not apply to simulated instances.
+        # ``unwritten`` is stored state on its way to the ConfigMap. If set, it would override ``stored``.
         in_process_state=replace(plan.in_process_state, empty_lookups={}, unwritten=None),
     )
 
@@ -202,7 +207,7 @@ def _finish_starting_claims(cluster: ClusterState, now: datetime) -> dict[ClaimN
 def _cheapest_offering(cluster: ClusterState, claim: NodeClaim) -> tuple[InstanceType, Offering] | None:
     """Return the cheapest offering that suits the NodeClaim, with its instance type, or None if none does."""
     requirements = Requirements.of(claim.requirements) & Requirements.from_labels(claim.meta.labels)
-    choices = []
+    choices: list[tuple[InstanceType, Offering]] = []
     for instance_type in cluster.snapshot.instance_types.get(claim.node_class, ()):
         is_type_allowed = requirements.get(names.INSTANCE_TYPE).allows(instance_type.name)
         if is_type_allowed and claim.requests.fits_in(instance_type.allocatable):
@@ -242,6 +247,7 @@ def _simulate_launch(claim: NodeClaim, instance_type: InstanceType, offering: Of
     node_name = NodeName(claim.node_name or provider_id.rpartition("/")[2])
 
     requirements = (*instance_type.requirements, *offering.requirements, *claim.requirements)
+    # Later sources win: the requirements, the NodeClaim's labels, and then what was actually launched.
     labels = {requirement.key: requirement.values[0] for requirement in requirements if _has_single_value(requirement)}
     labels |= claim.meta.labels
     labels |= {names.INSTANCE_TYPE: str(instance_type.name), **offering.labels}
@@ -291,7 +297,7 @@ def _pods_after_plan(
     target_nodes: Mapping[PodKey, NodeName],
 ) -> tuple[Pod, ...]:
     """Return the pods after the plan. A removed node loses all its pods, a partly drained one those with a target."""
-    result = []
+    result: list[Pod] = []
     for pod in pods:
         target_node = target_nodes.get(pod.key)
         has_target = target_node is not None

@@ -59,10 +59,11 @@ def find_unready_replacement(cluster: ClusterState) -> Pod | None:
 def unplanned_replacement_deadlines(cluster: ClusterState) -> dict[str, datetime]:
     """Return until when to wait for replacement pods that are about to take capacity which still looks free.
 
-    The key is the node that a single replica was evicted from. All other workloads share the key "".
+    The key is the node that a single replica was evicted from. All other workloads share the key "". If several
+    workloads have the same key, the time is that of any one of them.
     """
     records = cluster.snapshot.configmap.stored.replicas_before_drain
-    wait_until_by_node = {}
+    wait_until_by_node: dict[str, datetime] = {}
     for owner_uid, wait_until in _owners_with_unplanned_replacement(cluster):
         old_node = records[owner_uid].node if owner_uid in records else ""
         wait_until_by_node[old_node] = wait_until
@@ -92,11 +93,11 @@ def _owners_with_unplanned_replacement(cluster: ClusterState) -> Iterator[tuple[
         if not replicas.has_unplanned_replacement:
             continue
         if replicas.pods:
-            # The period of a stuck move never ends, so count from the workload's last change too.
+            # While a drain is stuck, ``end`` stays far in the future. So count from the workload's last change too.
             wait_until = min(end, last_change(replicas, start) + wait_timeout(cluster))
         elif replicas.desired_count is None:
-            wait_until = operator_timeout_at(end)
+            wait_until = operator_timeout_at(end)  # only its pods would show whether an operator wants any
         else:
-            wait_until = end
+            wait_until = end  # the controller is known to want a pod
         if cluster.snapshot.now < wait_until:
             yield owner_uid, wait_until

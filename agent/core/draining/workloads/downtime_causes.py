@@ -33,6 +33,9 @@ class DowntimeCause(Enum):
       ``edit``.
 
     A pod may have several causes. So users are shown ``MoveEffect.advice``, which covers them all.
+
+    The order of the members matters: reports list causes in it, and ``effects_on_workloads`` breaks ties by it. No two
+    members may have the same value, or Enum makes one an alias of the other.
     """
 
     # A single replica that is not handed over
@@ -47,6 +50,7 @@ class DowntimeCause(Enum):
         "it has one replica, and the setting handOver is off",
         SuggestedEdit.ENABLE_HAND_OVER,
     )
+    # Like HAND_OVER_OFF, for a pod that shows a ``sign_of_data``, and so must not be advised to run a second replica.
     HAND_OVER_OFF_WITH_DATA = (
         "opted-in",
         "its annotation allows a hand-over, but the setting handOver is off",
@@ -175,6 +179,7 @@ def find_pdb_cause(cluster: ClusterState, pod: Pod) -> DowntimeCause | None:
 def edits_to_unblock_pdb(cluster: ClusterState, pdb: PodDisruptionBudget) -> SuggestedFix:
     """Return the edits after which a PDB that blocks evictions allows one."""
     # A maxUnavailable above zero blocks only because pods are unavailable, so the PDB itself needs no change.
+    # ``pdb.blocks`` means that its spec never allows an eviction, as with maxUnavailable: 0.
     if pdb.max_unavailable is not None and not pdb.blocks:
         return (SuggestedEdit.MAKE_PODS_READY,)
     if cluster.once(_has_unready_pod, pdb.key):
@@ -196,5 +201,6 @@ def belongs_to_operator(cluster: ClusterState, pdb: PodDisruptionBudget) -> bool
         return False
     primary = pods[0]
     if primary.owner_kind == "StatefulSet":
+        # A PDB that selects one of several members singles out the primary.
         return len(replicas_of(cluster, primary.owner_uid).pods) > 1
     return primary.owner_kind not in _BUILT_IN_OWNER_KINDS

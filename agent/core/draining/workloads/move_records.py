@@ -2,6 +2,12 @@
 
 Evicting a controller's pods is called a *move*. The move is complete once that many pods are Ready again. The records
 are stored in ``StoredState.replicas_before_drain``, and ``workload_replicas`` compares the current pods with them.
+
+A controller has a record only while it is in ``StoredState.recent_moves``. Each cycle, the record is:
+
+* counted again, while the controller has Ready pods that are being moved;
+* otherwise reset to ``_MOVE_COMPLETE``, once the move's period has ended and no replacement is missing or not Ready;
+* otherwise kept as it is.
 """
 
 from collections.abc import Iterator, Mapping
@@ -40,6 +46,8 @@ def pods_being_moved(cluster: ClusterState) -> Iterator[tuple[Pod, datetime]]:
 def ready_counts_before_moves(cluster: ClusterState, moves: Mapping[str, Period]) -> dict[str, ReplicasBeforeDrain]:
     """Return what each move has to restore, by controller UID: the next ``StoredState.replicas_before_drain``.
 
+    ``moves`` is the next ``StoredState.recent_moves``.
+
     A record is reset only when enough pods are Ready again. So a workload whose replacement pods are never created,
     because of a full quota or a dead operator, does not seem to have been scaled down.
     """
@@ -71,7 +79,7 @@ def _record_during_drain(
 
     # A single replica can be rolled back to its old node if its replacement fails. That does not apply to a pod for
     # which Joinery provides no capacity, such as an expendable one, whose replacement may never run.
-    pod = leaving[0]
+    pod = leaving[0]  # all have the same controller, and the node is recorded only for a single replica
     can_roll_back = ready_count == 1 and needs_replacement_capacity(cluster, pod) and not pod.gang
     old_node = (pod.node_name or "") if can_roll_back else ""
     return ReplicasBeforeDrain(ready_count, old_node, is_operator=pod.owner_kind not in {"ReplicaSet", "StatefulSet"})

@@ -24,7 +24,10 @@ from agent.model.reasons import Reason
 from agent.model.userdata_paths import digest_of_path
 
 _RECORD_KIND: Final = BackoffKind.MISSING_DIRECTORY
-"""Records are stored as back-offs, which survive a restart of the daemon. Their subject is ``WORKER/READER``."""
+"""Records are stored as back-offs, which survive a restart of the daemon.
+
+A record's key within this kind, its *subject*, is ``WORKER/READER``: a node's name and ``str(DirectoryReader)``.
+"""
 
 
 class DirectoryReader(NamedTuple):
@@ -44,12 +47,12 @@ def with_missing_directories(cluster: ClusterState, current: Backoffs) -> Backof
     A rollout can remove the last pod from those workers. Only the record then shows that the files are there. It is
     dropped once no pod of the workload lacks the directory.
     """
-    misplaced_readers = cluster.once(_misplaced_pods)
-    stored_forms = {str(reader) for reader in misplaced_readers}
+    misplaced_readers = cluster.once(_misplaced_pod_by_reader)
+    misplaced_reader_names = {str(reader) for reader in misplaced_readers}
     updated = dict(current)
     for subject in backoffs.of_kind(current, _RECORD_KIND):
-        _worker_name, _, stored_reader = subject.partition("/")
-        if stored_reader not in stored_forms:
+        _worker_name, _, reader_name = subject.partition("/")
+        if reader_name not in misplaced_reader_names:
             del updated[_RECORD_KIND.key(subject)]
 
     for reader in misplaced_readers:
@@ -65,7 +68,7 @@ def missing_directory_warnings(cluster: ClusterState) -> Iterator[Notice]:
     records = backoffs.of_kind(backoffs.stored_in(cluster.snapshot), _RECORD_KIND)
     if not records:
         return
-    for reader, pod in cluster.once(_misplaced_pods).items():
+    for reader, pod in cluster.once(_misplaced_pod_by_reader).items():
         workers = [node for node in cluster.snapshot.nodes if f"{node.name}/{reader}" in records]
         if workers:
             yield _missing_directory_warning(cluster, reader, pod, workers)
@@ -132,7 +135,7 @@ def _reading_pods(cluster: ClusterState) -> list[tuple[Pod, Node, DirectoryReade
     if not pods:
         return []
     nodes_by_name = {node.name: node for node in cluster.snapshot.nodes}
-    reading_pods = []
+    reading_pods: list[tuple[Pod, Node, DirectoryReader]] = []
     for pod in sorted(pods, key=lambda pod: pod.key):
         reader = reader_of(cluster, pod)
         if reader is not None and pod.node_name in nodes_by_name:
@@ -140,11 +143,12 @@ def _reading_pods(cluster: ClusterState) -> list[tuple[Pod, Node, DirectoryReade
     return reading_pods
 
 
-def _misplaced_pods(cluster: ClusterState) -> dict[DirectoryReader, Pod]:
+def _misplaced_pod_by_reader(cluster: ClusterState) -> dict[DirectoryReader, Pod]:
     """Return, for each reader, one pod that runs on a node whose EC2NodeClass does not create the directory."""
     misplaced_pods: dict[DirectoryReader, Pod] = {}
     for pod, node, reader in cluster.once(_reading_pods):
         pool_name = node.meta.labels.get(names.NODEPOOL)
+        # A fixed worker has no pool, so it never counts as lacking the directory.
         lacks_directory = pool_name in cluster.once(pools_without_directory, reader.directory)
         if lacks_directory and not pod.is_finished:
             misplaced_pods.setdefault(reader, pod)

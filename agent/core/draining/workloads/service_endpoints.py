@@ -87,6 +87,7 @@ def takes_requests_at(cluster: ClusterState, pod: Pod, old_node: Node) -> dateti
     if pod.ready_since is None:
         return snapshot.now
 
+    # All delays count from when the pod became Ready, so the longest one decides.
     controller = snapshot.workloads.get(pod.owner_uid)
     delay_seconds = controller.min_ready_seconds if controller is not None else 0
     if services_of(cluster, pod):
@@ -97,11 +98,14 @@ def takes_requests_at(cluster: ClusterState, pod: Pod, old_node: Node) -> dateti
 
 
 def _is_reached_like_old_node(cluster: ClusterState, pod: Pod, old_node: Node) -> bool:
-    """Return whether the pod's node is in every load balancer that reaches the pod's replicas on ``old_node``."""
+    """Return whether the pod's node is in every load balancer that reaches the pod's replicas on ``old_node``.
+
+    The node must be a healthy target now. ``nodes_out_of_reach`` looks ahead, so it accepts a registered one.
+    """
     if pod.node_name != old_node.name and is_cut_off_from_load_balancers(cluster, pod):
         return False
-    has_exclusion_label = pod.node_name in cluster.once(_nodes_excluded_by_others)
-    if has_exclusion_label and _is_reached_by_service_load_balancer(cluster, pod, old_node):
+    is_excluded_by_others = pod.node_name in cluster.once(_nodes_excluded_by_others)
+    if is_excluded_by_others and _is_reached_by_service_load_balancer(cluster, pod, old_node):
         return False
 
     instance_id = cluster.instance_id_of_node(pod.node_name)
