@@ -13,8 +13,9 @@ checks that proof after ``review`` has approved, with the functions at the end o
 Only CSRs made with Joinery's tokens are decided. All others (kubeadm's, manual joins, renewals) are left alone. A CSR
 is not denied for its age: an instance that sent one while the daemon was down is still waiting.
 
-A *base* worker is one that Joinery's Terraform module launched, rather than Joinery itself. Functions that are named
-``_why_…`` return a reason to deny the CSR, or "" if their check passes.
+A *base* worker ("fixed node" in messages) is one that Joinery's Terraform module launched, rather than Joinery itself.
+A *rival* of a CSR asks for the same name with another key. Functions that are named ``_why_…`` return a reason to deny
+the CSR, or "" if their check passes.
 """
 
 import re
@@ -86,9 +87,12 @@ class CsrEvidence(msgspec.Struct, frozen=True):
     approved: frozenset[str] = frozenset()
     """UIDs of CSRs that this process has tried to approve. If the response was lost, they may still look undecided."""
     attested: bool = False
-    """Whether the instance has to prove that it sent the CSR. The caller checks that proof after the review."""
+    """Whether the instance has yet to prove that it sent the CSR (see ``requires_attestation``).
+
+    It relaxes two checks, so the caller must check that proof before it acts on an approval.
+    """
     node_name: str = "instance-id"
-    """The setting ``nodeName``: "instance-id" or "private-dns"."""
+    """Not a name, but how nodes are named: the setting ``nodeName``, "instance-id" or "private-dns"."""
 
 
 # The review
@@ -126,7 +130,8 @@ def review_without_aws(request: CertificateRequest, evidence: CsrEvidence) -> Cs
     """Run the checks that need no call to AWS. Return a verdict that denies or ignores the CSR, or None.
 
     None means that the CSR has passed so far, and that its instance must be checked next. The daemon calls this first,
-    so that a flood of invalid CSRs cannot use up the account's quota of EC2 calls.
+    so that a flood of invalid CSRs cannot use up the account's quota of EC2 calls. It has not set ``evidence.machine``
+    and ``evidence.attested`` by then, so a check that reads them belongs in ``review``.
     """
     if not needs_review(request, evidence.token_ids):
         return CsrVerdict("ignore")
@@ -174,7 +179,7 @@ def needs_review(request: CertificateRequest, token_ids: frozenset[str]) -> bool
     """Return whether Joinery has to approve or deny this CSR."""
     if request.decided or request.issued:
         return False
-    # For any other signer, the daemon has no permission even to deny the CSR.
+    # A token's CSR for the serving signer is reviewed only to be denied. For other signers, the daemon may not deny.
     return request.signer in {CLIENT_SIGNER, SERVING_SIGNER} and _uses_joinery_token(request, token_ids)
 
 
@@ -191,7 +196,7 @@ def creation_order(request: CertificateRequest) -> tuple[float, int, str]:
     """Return a key that sorts CSRs by creation time. The sender of a CSR cannot influence it."""
     created_at = request.meta.created_at
     timestamp = created_at.timestamp() if created_at is not None else 0.0
-    # Creation times have whole seconds, so the resource version breaks ties. Its length first sorts it as a number.
+    # Creation times have whole seconds, so the resource version breaks ties. The length puts "9" before "10".
     version = request.meta.resource_version
     return timestamp, len(version), version
 
@@ -269,6 +274,7 @@ def is_worker(instance: Instance, cluster: ClusterIdentity) -> bool:
 
 
 def _why_invalid_node_name(node_name: str, evidence: CsrEvidence) -> str:
+    """Check the form of an instance ID. A private DNS name passes, and ``review`` compares it with the instance's."""
     if evidence.node_name != "instance-id" or INSTANCE_ID_PATTERN.fullmatch(node_name):
         return ""
     return f"{node_name} is not an EC2 instance ID, but nodes that join with this token are named after their instance"
@@ -316,7 +322,7 @@ def _why_not_newly_booted(request: CertificateRequest, instance: Instance, evide
 
 
 def _rivals(request: CertificateRequest, evidence: CsrEvidence) -> list[CertificateRequest]:
-    """Return the CSR's *rivals*: the other CSRs for a client certificate with the same name, but a different key.
+    """Return the other CSRs for a client certificate with the same name, but a different key.
 
     CSRs with the same key are harmless, because their certificate admits nobody new.
     """
@@ -354,6 +360,7 @@ def _why_superseded(request: CertificateRequest, evidence: CsrEvidence) -> str:
 
 
 def _has_approved_rival(request: CertificateRequest, evidence: CsrEvidence) -> bool:
+    """Return whether a rival is waiting to be signed. If one is signed, ``_why_already_admitted`` has denied before."""
     for rival in _rivals(request, evidence):
         if rival.decided:
             is_approved = not rival.is_denied_or_failed

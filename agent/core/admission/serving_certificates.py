@@ -126,7 +126,7 @@ def _why_not_approvable(request: CertificateRequest, instance: Instance) -> str:
 
 
 def _as_san(address: str) -> str:
-    """Return an IP address or DNS name as a subject alternative name (SAN), such as ``IPAddress:10.0.0.1``."""
+    """Return an IP address or DNS name in the form of ``CertificateRequest.sans``, such as ``IPAddress:10.0.0.1``."""
     try:
         return f"IPAddress:{ipaddress.ip_address(address)}"
     except ValueError:
@@ -134,5 +134,5 @@ def _as_san(address: str) -> str:
 
 
 def _format_sans(sans: Iterable[str]) -> str:
-    """Return the SANs as a list for a message, without prefixes such as ``DNSName:``."""
+    """Return subject alternative names (SANs) as a list for a message, without prefixes such as ``DNSName:``."""
     return ", ".join(san.partition(":")[2] for san in sans)

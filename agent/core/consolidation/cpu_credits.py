@@ -60,11 +60,13 @@ class CpuCreditEstimator:
     """Estimates what the pods of the nodes to remove would pay in CPU credits on their target nodes.
 
     The usage of pods without a CPU request has to be guessed. They may be using all the CPU that their current node's
-    price includes and that nobody has requested, so a new node must be able to pay for that much.
+    price includes and that nobody has requested. On a new node, that guess counts in full. On an existing T instance,
+    it counts only up to ``_ASSUMED_CPU_MILLI`` per pod.
     """
 
-    def __init__(self, t_instances: Mapping[NodeName, NodeCpuLoad], to_remove: Sequence[Candidate]) -> None:
-        self._t_instances = t_instances
+    def __init__(self, load_by_t_node: Mapping[NodeName, NodeCpuLoad], to_remove: Sequence[Candidate]) -> None:
+        self._load_by_t_node = load_by_t_node
+        """The result of ``t_instance_loads``: the existing T instances, before any pod has moved."""
         self._to_remove = to_remove
         self._guessed_milli: dict[PodKey, float] = {}
         """For each pod without a CPU request, an equal share of its node's spare millicores."""
@@ -76,7 +78,7 @@ class CpuCreditEstimator:
 
     def _spare_milli(self, candidate: Candidate) -> float:
         """Return the millicores that the node's price includes and its pods do not request."""
-        load = self._t_instances.get(candidate.node.name)
+        load = self._load_by_t_node.get(candidate.node.name)
         if load is not None:
             return max(0, baseline_milli(load.instance_type) - load.requested_milli)
         requested_milli = sum(pod.requests.cpu_milli for pod in candidate.pods)
@@ -91,16 +93,17 @@ class CpuCreditEstimator:
         """Return how much more the credits cost after the consolidation, in nano-dollars per hour. Never negative."""
         arriving_milli = self._milli_arriving_on_t_instances(placements)
 
+        # Add the credits of new nodes and the increase on target nodes, then subtract those of the removed nodes.
         cost_change = sum(
             surplus_credit_price(launch.instance_type, self._milli_on_new_node(launch)) for launch in launches
         )
         for node_name, added_milli in arriving_milli.items():
-            instance_type, current_milli = self._t_instances[node_name]
+            instance_type, current_milli = self._load_by_t_node[node_name]
             cost_before = surplus_credit_price(instance_type, current_milli)
             cost_after = surplus_credit_price(instance_type, current_milli + added_milli)
             cost_change += cost_after - cost_before
         for candidate in self._to_remove:
-            load = self._t_instances.get(candidate.node.name)
+            load = self._load_by_t_node.get(candidate.node.name)
             if load is not None:
                 cost_change -= surplus_credit_price(load.instance_type, load.requested_milli)
         return max(0, cost_change)
@@ -118,7 +121,7 @@ class CpuCreditEstimator:
 
         arriving_milli: Counter[NodeName] = Counter()
         for placement in placements:
-            if placement.node and placement.node in self._t_instances and placement.pod in milli_by_pod:
+            if placement.node and placement.node in self._load_by_t_node and placement.pod in milli_by_pod:
                 arriving_milli[NodeName(placement.node)] += round(milli_by_pod[placement.pod])
         return arriving_milli
 

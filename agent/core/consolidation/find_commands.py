@@ -8,8 +8,11 @@ The result is a *command*, as in Karpenter: the nodes to remove, and their repla
 * Replicas on several nodes must not end up on one.
 * The saving must survive the cost of CPU credits on T instances.
 
-An *objection* is a message for users that says why a set of nodes cannot be consolidated. Prices and savings are in
-nano-dollars per hour. ``Candidate.disruption_cost`` is not money, but measures how disruptive a node's drain is.
+An *objection* is a message for users that says why a set of nodes cannot be consolidated. A *rejection* is an objection
+to a replacement that the scheduler did find. Prices and savings are in nano-dollars per hour. Of a ``Candidate``:
+
+* ``disruption_cost`` is not money, but measures how disruptive the node's drain is: 1, plus about 1 per pod.
+* ``job_rank`` sorts nodes with Job pods last, and ``disturbance`` breaks ties in favor of small and young pods.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -123,9 +126,9 @@ class ConsolidationSearch(ConsolidationStrategy):
             self._pod_groups[candidate.claim.name] = [group_by_pod[pod.key] for pod in candidate.pods]
 
         self.rejected_claims: set[ClaimName] = set()
-        """The nodes whose removal was rejected by validation or because of CPU credits."""
+        """The nodes that were tried alone and rejected. The caller may search again without them as candidates."""
         self._objections: dict[ClaimName, str] = {}
-        """The objections to the nodes that were tried alone."""
+        """The latest objection to each node that was tried alone, for ``explain_unconsolidated``."""
 
     def _restrict_pods(self, pods: Iterable[Pod]) -> tuple[Pod, ...]:
         """Return the pods with their met preferences as requirements, and barred from their other replicas' node."""
@@ -155,7 +158,7 @@ class ConsolidationSearch(ConsolidationStrategy):
 
     @cached_property
     def _drainable_claims(self) -> set[ClaimName]:
-        """The nodes whose pods fit on other nodes."""
+        """The NodeClaims of the nodes whose pods fit on other nodes. The first use runs ``simulate_drains``."""
         return {candidate.claim.name for candidate in self._drainable_nodes}
 
     def _try_single_nodes(self) -> ConsolidationCommand | None:
@@ -225,7 +228,8 @@ class ConsolidationSearch(ConsolidationStrategy):
             if self.utilization(candidate) <= 1 / 2 and self._single_node_price(candidate) <= candidate.price / 2
         ]
 
-        # The oversized nodes will be removed, so the drains of the others cannot count on them.
+        # The oversized nodes will be removed, so the drains of the others cannot count on them. Taking them out of the
+        # simulator also makes ``simulate_drains`` skip them, so that none is returned twice.
         oversized_names = {candidate.node.name for candidate in oversized}
         simulator = self._scheduling.placer
         simulator.nodes = [node for node in simulator.nodes if node.name not in oversized_names]
@@ -261,7 +265,7 @@ class ConsolidationSearch(ConsolidationStrategy):
         """
         simulator = self._scheduling.placer
         assert isinstance(simulator, PodMoveSimulator)
-        # The fullest nodes are filled first.
+        # The fullest nodes are filled first. Sort before any drain, because the simulator then caches its node lists.
         simulator.nodes = sorted(
             simulator.nodes, key=lambda node: (node.free.cpu_milli, node.free.memory_bytes, node.name)
         )
@@ -353,7 +357,10 @@ class ConsolidationSearch(ConsolidationStrategy):
         return f"{other_nodes} lack free capacity for its pods, and"
 
     def _describe_objection(self, candidate: Candidate) -> str:
-        """Return the objection recorded for the node. If it was never tried, return what the estimates say."""
+        """Return the objection recorded for the node. If it was never tried, return what the estimates say.
+
+        The estimates repeat the filters of ``_try_single_nodes``, so a new filter there needs a message here.
+        """
         if candidate.claim.name in self._objections:
             return self._objections[candidate.claim.name]
 

@@ -26,6 +26,7 @@ _NO_FREE_CAPACITY: Final = Resources(-1, -1, -1, -1)
 _NO_NEW_NODES: Final = DomainFinder((), [])
 """An empty set of topology domains to launch nodes in, which restricts pods to the existing nodes."""
 _PodsByGroup = dict[int, list[PodKey]]
+"""Pods by ``group_index``."""
 
 
 class _UndoRecord(msgspec.Struct):
@@ -41,10 +42,15 @@ class _UndoRecord(msgspec.Struct):
 
 
 class PodMoveSimulator(PodPlacer):
-    """A simulation of which pods are on which node. Call ``start_from`` once, and then ``try_drain`` for each node."""
+    """A simulation of which pods are on which node. Call ``start_from`` once, and then ``try_drain`` for each node.
+
+    The base class chooses the nodes: ``_place_group`` takes pods out of ``waiting``, and calls ``_put_on_node``. That
+    changes the node's ``free`` and ``host_state``, the topology counters, and ``placed``.
+    """
 
     pods_by_node: defaultdict[str, _PodsByGroup] = msgspec.field(default_factory=lambda: defaultdict(dict))
-    _undo_log: list[_UndoRecord] = []
+    """The movable pods by node name. A pod that an earlier drain has put on a node moves again with that node."""
+    _undo_log: list[_UndoRecord] = []  # msgspec gives each instance its own list
     """The placements that the current call of ``try_drain`` has made."""
     _has_started: bool = False
 
@@ -124,7 +130,7 @@ class PodMoveSimulator(PodPlacer):
 
     def _topology_entries(self, group_index: int, node: ExistingNode) -> tuple[TableEntry, ...]:
         """Return the topology counters in which a pod of this group on this node is counted."""
-        last_level = len(self.groups[group_index].levels) - 1
+        last_level = len(self.groups[group_index].levels) - 1  # the level without preferences
         rules = self.topology_rules(group_index, last_level)
         topology_values = tuple(map(node.domain, rules.keys))
         return rules.entries(topology_values, lambda spread: spread.includes_node(node))

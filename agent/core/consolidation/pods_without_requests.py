@@ -20,9 +20,9 @@ def with_assumed_memory(inputs: SchedulingInput) -> SchedulingInput:
     """Return the scheduler's input in which each pod without a memory request asks for ``ASSUMED_MEMORY_BYTES``.
 
     The placements and launches that this plan has already decided must stay valid, and higher requests could overfill
-    their nodes. So the pods that they involve keep their real requests.
+    their nodes. So the placed pods, the pods on their target nodes, and DaemonSet pods keep their real requests.
     """
-    decided = inputs.decided
+    decided = inputs.decided  # what earlier scheduling runs of this plan have placed and launched
     placed_pods = {placement.pod for placement in decided.placements}
     target_nodes = {placement.node for placement in decided.placements}
     # DaemonSets also run on the nodes that are already planned.

@@ -64,7 +64,10 @@ class ReplacementPlanner(msgspec.Struct, frozen=True):
     ) -> Replacement | Objection:
         """Return a cheaper replacement for the nodes, or an objection.
 
-        The replacement may still save too little (see ``SavingsPolicy.accepts``), and is not validated in that case.
+        ``launch`` allows new nodes. The nodes named in ``excluded_targets`` take no pods.
+
+        The caller must still check the replacement with ``SavingsPolicy.accepts``. One that fails that check is
+        returned too, and without having been validated.
         """
         outcome = self._plan_with_credits(to_remove, launch=launch, excluded_targets=excluded_targets)
         if isinstance(outcome, Objection):
@@ -104,9 +107,10 @@ class ReplacementPlanner(msgspec.Struct, frozen=True):
             message = "with CPU credits, too few instance types or zones would be cheaper"
 
         # The scheduler goes by list prices, so T instances would hide every other saving. Try again without them.
+        # Barring the pods rules out new T instances, and ``excluded_or_t_nodes`` rules out the existing ones.
         barred = [bar_from_t_instances(candidate) for candidate in to_remove]
-        also_t_instances = {*excluded_targets, *self.savings.t_instances}
-        second_try = self.find_replacement(barred, launch=launch, excluded_targets=also_t_instances)
+        excluded_or_t_nodes = {*excluded_targets, *self.savings.t_instances}
+        second_try = self.find_replacement(barred, launch=launch, excluded_targets=excluded_or_t_nodes)
         if isinstance(second_try, Replacement) and self.savings.accepts(to_remove, second_try):
             return second_try
         return Objection(message, is_rejection=True, credits_message=message)
@@ -122,7 +126,7 @@ class ReplacementPlanner(msgspec.Struct, frozen=True):
         credit_cost = estimator.added_cost(replacement.launches, replacement.result.placements)
         launches = tuple(map(estimator.without_costlier_fallbacks, replacement.launches))
         is_unaffected_by_credits = not credit_cost and launches == replacement.launches
-        if not replacement.price or is_unaffected_by_credits:
+        if not replacement.price or is_unaffected_by_credits:  # the price is 0 if nothing is launched
             return replacement
 
         total_ceiling = total_price(to_remove) - credit_cost

@@ -9,8 +9,8 @@ Joinery only evicts pods; kube-scheduler decides where their replacements run. S
 There is one exception. During a burst, Joinery may have moved a replica off a cluster's only worker. That replica may
 return when the burst is over, because the cluster would otherwise pay for a second node forever.
 
-A *serving* pod is a ready replica behind a Service. *Tainted* refers to the PreferNoSchedule taint that Joinery puts on
-a node whose memory is full.
+A *serving* pod is a ready replica behind a Service, and a *serving worker* is a node that runs one. *Tainted* refers to
+the PreferNoSchedule taint that Joinery puts on a node whose memory is full.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -44,7 +44,10 @@ from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
 
 _SPREAD_SCORE_MARGIN: Final = 0.2
-"""kube-scheduler's built-in spreading outweighs at least this difference between the free fractions of two nodes."""
+"""kube-scheduler's built-in spreading outweighs at least this difference between the free fractions of two nodes.
+
+For example, a replica prefers a node that is 40% free to its sibling node that is 55% free.
+"""
 
 
 def find_sibling_nodes(cluster: ClusterState, candidates: Iterable[Candidate]) -> dict[PodKey, Node]:
@@ -68,13 +71,14 @@ def find_sibling_nodes(cluster: ClusterState, candidates: Iterable[Candidate]) -
 
 def _may_return_to_only_worker(cluster: ClusterState, pod: Pod, worker: Node, to_remove: Sequence[Candidate]) -> bool:
     """Return whether Joinery has moved this replica off the worker, which can be the only serving worker again."""
-    # Such a move is recorded as a back-off.
+    # ``disruption.replica_separation`` records such a move as a back-off.
     subject = only_worker_record_name(cluster, pod, worker)
     if backoffs.find_active(cluster.snapshot, BackoffKind.ONLY_WORKER, subject) is None:
         return False
 
     # If a second worker went on serving, the replicas would be separated again at once.
     expected_names = {worker.name} | {candidate.node.name for candidate in to_remove}
+    # Listing one more than expected is enough to find an unexpected one.
     serving_workers = cluster.once(first_serving_workers, len(expected_names) + 1)
     if any(node.name not in expected_names for node in serving_workers):
         return False
@@ -106,17 +110,18 @@ def bar_from_sibling_node(cluster: ClusterState, pod: Pod, sibling_node: Node) -
     if not full_node_names or not pod_fits_node(cluster, pod, sibling_node):
         return _bar_from_nodes(pod, sibling_node)
 
-    # Some full workers are spared the taint, so that pods still have more than one node to choose from.
+    # Some full workers are spared the taint, so that pods still have more than one node to choose from. The pod's own
+    # node is passed as being drained, and so is not among those choices.
     spared_names = frozenset(workers_exempt_from_taint(cluster, full_node_names, {pod.node_name or ""}))
     is_sibling_tainted = sibling_node.name in full_node_names and sibling_node.name not in spared_names
     if is_sibling_tainted:
         return _bar_from_nodes(pod, sibling_node)
 
-    skipped_hostnames: list[str] = []
+    outranked_hostnames: list[str] = []
     for sample_node, hostnames in cluster.once(_tainted_nodes_by_domain, spared_names, required_spreading_keys(pod)):
         if prefers_untainted(pod, sample_node, sibling_node):
-            skipped_hostnames += hostnames
-    return _bar_from_nodes(pod, sibling_node, skipped_hostnames)
+            outranked_hostnames += hostnames
+    return _bar_from_nodes(pod, sibling_node, outranked_hostnames)
 
 
 def _tainted_nodes_by_domain(
@@ -168,6 +173,7 @@ def colocation_risk(cluster: ClusterState, to_remove: Sequence[Candidate], repla
             return message
 
         sibling_node = remaining_nodes[0]
+        # The module's one exception applies only if all the evicted serving pods are planned onto that worker.
         if _may_return_to_only_worker(cluster, pod, sibling_node, to_remove):
             serving_keys = [serving.key for serving in _serving_pods(cluster, to_remove)]
             target_nodes = {placement_by_pod[key].node for key in serving_keys if key in placement_by_pod}
@@ -208,6 +214,7 @@ def _scheduler_prefers_target(
         return True
 
     # Without rules of its own, the pod goes to the emptier node, with a bonus for being away from its replicas.
+    # kube-scheduler does not know measured memory use, hence ``unrequested_capacity_of`` and ``own_requests``.
     if target_node is not None:
         target_allocatable = target_node.allocatable
         target_free = unrequested_capacity_of(cluster, target_node)

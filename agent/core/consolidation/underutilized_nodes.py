@@ -11,8 +11,10 @@ the search aims at the final state before it takes the first step. It has three 
 Each strategy is tried only if the earlier ones find nothing that saves enough. Nodes with Job pods, which would have to
 start again, are tried only if no other node can be removed.
 
-Prices are in nano-dollars per hour. ``Candidate.disruption_cost`` is not money, but measures how disruptive a node's
-drain is.
+Prices are in nano-dollars per hour. Of a ``Candidate``:
+
+* ``disruption_cost`` is not money, but 1 plus about 1 per pod. So dividing by it gives an amount "per pod".
+* ``job_rank`` sorts nodes with Job pods last, and ``disturbance`` breaks ties in favor of small and young pods.
 """
 
 from abc import ABC, abstractmethod
@@ -105,7 +107,7 @@ class ConsolidationStrategy(ABC):
         """Return the first of the ``ranked`` nodes that are worth removing together, with their replacement, or None.
 
         The first try takes as many nodes as the budgets allow. Each further try takes half as many. If ``with_jobs`` is
-        set, only the nodes that run Job pods are tried, and otherwise only the others.
+        set, only the nodes that run Job pods are tried, and otherwise only the others. ``launch`` allows new nodes.
         """
         ranked_names = {candidate.node.name for candidate in ranked}
         eligible = [candidate for candidate in ranked if candidate.has_job_pods == with_jobs]
@@ -160,7 +162,10 @@ class ConsolidationStrategy(ABC):
 
     @cached_property
     def _drainable_nodes(self) -> list[Candidate]:
-        """The nodes whose pods fit on the others. Those with the highest price per pod get the first chance."""
+        """The nodes whose pods fit on the others. Those with the highest price per pod get the first chance.
+
+        This must stay cached, because ``simulate_drains`` can run only once per search.
+        """
         ordered = sorted(
             self.candidates, key=lambda node: (node.job_rank, -node.price / node.disruption_cost, node.disturbance)
         )
@@ -170,7 +175,8 @@ class ConsolidationStrategy(ABC):
     def _mergeable_nodes(self) -> list[Candidate]:
         """The nodes that could be replaced by one cheaper node, either singly or in small groups.
 
-        The nodes are sorted by utilization, and only neighbors in that order are merged.
+        The nodes are sorted by utilization, and only neighbors in that order are merged. The result does not keep the
+        groups apart: they only show which nodes are worth trying, and the scheduler then packs the pods anew.
         """
         wasteful = []
         for candidate in self.candidates:
@@ -217,7 +223,10 @@ class ConsolidationStrategy(ABC):
 
 
 def has_few_long_running_pods(candidate: Candidate) -> bool:
-    """Return whether the long-running pods (restartPolicy Always) need at most a quarter of the node."""
+    """Return whether the long-running pods (restartPolicy Always) need at most a quarter of the node.
+
+    The search does not use this. ``disruption.consolidation_targets`` does.
+    """
     requests = Resources.total(pod.requests for pod in candidate.pods if pod.restart_policy == "Always")
     four_times_requests = Resources.total([requests] * 4)
     return four_times_requests.fits_in(candidate.node.allocatable)

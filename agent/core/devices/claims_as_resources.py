@@ -126,7 +126,9 @@ class ClaimRegistry:
                 preferred, self._index.classes, self._index.inventories, self._index.matches
             )
 
+        # The ``DIGEST`` resource enforces selectors and constraints. It is left out if counting devices is exact.
         if reason or self._would_counts_misjudge_a_node(variants, requests):
+            # The prefix only selects the message that ``instance_type_mismatches`` gives if a type lacks the resource.
             is_over_limit = self._exceeds_device_limit_somewhere(preferred)
             prefix = TOO_MANY_DEVICES_PREFIX if is_over_limit else ALLOCATION_RESOURCE_PREFIX
             resource = digest_resource(variants, prefix)
@@ -160,7 +162,10 @@ class ClaimRegistry:
         return ""
 
     def _preferred_variant(self, variants: Sequence[ClaimVariant]) -> ClaimVariant:
-        """Return the first variant that fits a type that a NodePool allows, else any node or type, else the first."""
+        """Return the first variant that fits an instance type that a NodePool allows.
+
+        Failing that, return the first that fits any node or instance type, and failing that, the first of all.
+        """
         for inventories in (self._index.inventories.launchable, self._index.all_inventories):
             for variant in variants:
                 if self._index.fits_any((variant,), inventories):
@@ -168,7 +173,10 @@ class ClaimRegistry:
         return variants[0]
 
     def _resource_requests(self, variant: ClaimVariant) -> Resources:
-        """Return the resource requests for one allocation of the variant, except for its ``DIGEST`` resource."""
+        """Return the resource requests for one allocation of the variant, except for its ``DIGEST`` resource.
+
+        ``device_supply`` must provide each resource that is requested here, or the pod fits on no node.
+        """
         amounts: Counter[str] = Counter()
         for request in variant.requests:
             device_count = _min_device_count(request)
@@ -269,7 +277,7 @@ def _min_device_count(request: DeviceRequest) -> int:
 
 
 def _common_minimum(amounts_per_device: Sequence[Mapping[str, int]]) -> dict[str, int]:
-    """Return the smallest amount of each name that is positive in all the mappings."""
+    """Return the smallest amount of each name that is positive everywhere: {a: 2, b: 1} and {a: 3} give {a: 2}."""
     all_names: set[str] = set()
     all_names.update(*amounts_per_device)
     minimums = {}

@@ -82,6 +82,7 @@ class DeviceIndex:
             self.shared_capacities.update((device.driver, capacity.name) for capacity in device.capacities)
 
         requests = self._distinct_requests(specs)
+        # From here on, ``driver_of`` is called, which needs the attributes above.
         self._toleration_sets = {request.tolerations for request in requests}
         self._defaulted_capacities = self._capacities_omitted_by(requests)
         """The capacities of shared devices for which some request names no amount, and so consumes the default."""
@@ -132,7 +133,10 @@ class DeviceIndex:
         return not device.taints or any(tolerates(tolerations, device.taints) for tolerations in self._toleration_sets)
 
     def device_counts(self, inventory: DeviceInventory) -> Counter[str]:
-        """Return the amount of each ``devices.joinery.sh/DRIVER``. A shared device counts once for each free share."""
+        """Return the amount of each ``devices.joinery.sh/DRIVER``. A shared device counts once for each free share.
+
+        Do not cache the result, because ``device_supply`` adds to it.
+        """
         consumed = dict(inventory.consumed)
         counts: Counter[str] = Counter()
         for device_index, device in enumerate(inventory.free):
@@ -144,7 +148,8 @@ class DeviceIndex:
         """Return how many more requests a shared device can serve. ``device_index`` is its index in its inventory."""
         shares = MAX_ALLOCATIONS
         for capacity in device.capacities:
-            # If some request names no amount, every share is planned with the size that such a request gets.
+            # If some request names no amount, every share is planned with the size that such a request gets. Otherwise
+            # a share has the smallest allowed size: 16 GiB are 4 shares by a default of 4 GiB, or 16 by a minimum of 1.
             default_size = capacity.total if capacity.default is None else capacity.default
             share_size = default_size if capacity.name in self._defaulted_capacities else capacity.minimum
             if share_size:

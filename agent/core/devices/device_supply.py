@@ -41,7 +41,7 @@ class DeviceSupply:
         return self._cache[inventory]
 
     def _compute_amounts(self, inventory: DeviceInventory) -> dict[str, int]:
-        amounts = self._index.device_counts(inventory)
+        amounts: Counter[str] = self._index.device_counts(inventory)
         for name in self._requested.sizes_by_capacity:
             amounts[CAPACITY_PREFIX + name] += self._guaranteed_capacity(inventory, name)
         amounts.update(self._remaining_counters(inventory))
@@ -49,6 +49,7 @@ class DeviceSupply:
         for resource in self._paused_resources:
             if resource.startswith(PAUSED_PREFIX):
                 amounts[resource] += MORE_THAN_MAX_PODS
+        # An ordinary claim requests 1 of this resource. One with `allocationMode: All` requests all, and so is alone.
         for driver in self._index.drivers_claimed_whole:
             if amounts[DEVICE_RESOURCE_PREFIX + driver]:
                 amounts[all_devices_resource(driver)] += MORE_THAN_MAX_PODS
@@ -59,7 +60,8 @@ class DeviceSupply:
     def _guaranteed_capacity(self, inventory: DeviceInventory, name: str) -> int:
         """Return how much of a capacity the node's devices are sure to provide, in whichever order pods arrive.
 
-        This can be less than the free total, because one request cannot be split across devices.
+        This can be less than the free total, because one request cannot be split across devices. For example, with
+        requests of 4 and 6, one of two devices of 10 may be left with 4 that a request of 6 cannot use. That gives 16.
         """
         request_sizes = self._requested.sizes_by_capacity[name]
         unit = math.gcd(*request_sizes)  # any mix of requests consumes a multiple of this; sizes are never 0
@@ -76,19 +78,19 @@ class DeviceSupply:
                     if capacity.name == name:
                         remaining = max(0, capacity.total - consumed.get((device_index, name), 0))
                         remaining_per_device.append(remaining // unit * unit)
-            elif (device.driver, name) in self._index.shared_capacities:
+            elif (device.driver, name) in self._index.shared_capacities:  # its driver shares other devices
                 unshared_device_count += 1
 
         # At worst, all shared devices but one are left with a remainder that is just too small for the largest request.
-        stranded = max(0, len(remaining_per_device) - 1) * (largest_request - unit)
+        unusable_remainders = max(0, len(remaining_per_device) - 1) * (largest_request - unit)
         on_emptiest_device = max(remaining_per_device, default=0)
-        on_shared_devices = max(sum(remaining_per_device) - stranded, on_emptiest_device)
+        on_shared_devices = max(sum(remaining_per_device) - unusable_remainders, on_emptiest_device)
         # A device that is not shared counts as serving one request of the largest size.
         return on_shared_devices + unshared_device_count * largest_request
 
     def _remaining_counters(self, inventory: DeviceInventory) -> Counter[str]:
         """Return the amount of each requested ``counter-NAME`` resource, summed over the node's physical devices."""
-        totals = {}
+        totals: dict[tuple[str, str], int] = {}  # by (counter set, counter name); each partition repeats the total
         for device in inventory.free:
             for use in device.counters:
                 totals[use.counter_set, use.name] = use.total

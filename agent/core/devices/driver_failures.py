@@ -8,6 +8,8 @@ such node after another. ``missing_drivers`` predicts some of these cases. This 
 
 Either *pauses* the NodePool's launches for those devices, which are identified by one of the ``virtual_resources``. A
 pause is stored as a launch back-off, so it outlasts the node and a restart.
+
+Here, ``claim`` is a NodeClaim, whereas ``ClaimRegistry`` and ``PodClaimsIndex`` hold ResourceClaims.
 """
 
 from collections import defaultdict
@@ -45,8 +47,9 @@ class DriverFailure(NamedTuple):
 
     claim: NodeClaim
     resource: str
-    """The resource for which the node's pool pauses."""
+    """The resource for which the pool pauses: one that counts devices if overdue, a ``paused-DIGEST`` if mismatched."""
     failed_at: datetime
+    """The same in every cycle, which is how a failure is recognized as already recorded."""
     message: str
 
 
@@ -112,6 +115,7 @@ class DriverFailureDetector:
         return pauses
 
     def _add_new_pauses(self, pauses: dict[str, Backoff]) -> None:
+        """Add a pause for each new failure. An ended pause stays in ``pauses``, so its failure does not pause again."""
         cluster = self._cluster
         for failure in (*self._overdue, *self._mismatched):
             pool = cluster.pools_by_name.get(failure.claim.pool) if failure.claim.pool is not None else None
@@ -119,7 +123,7 @@ class DriverFailureDetector:
             if pool is None or not self._is_up_to_date(failure.claim, pool):
                 continue
             key = _pause_key(failure)
-            is_recorded = key in pauses and pauses[key].ended_at >= failure.failed_at
+            is_recorded = key in pauses and pauses[key].ended_at >= failure.failed_at  # `ended_at` is a failure's time
             if is_recorded:
                 continue
 
@@ -281,4 +285,4 @@ def _new_pause(cluster: ClusterState, pool: NodePool, failure: DriverFailure, *,
     backoff = backoffs.after_failure(
         cluster, kind, None, reason, pool=pool, claim=failure.claim.name, failed_at=failure.failed_at
     )
-    return replace(backoff, until=until)
+    return replace(backoff, until=until)  # in place of the back-off's usual delay

@@ -172,6 +172,7 @@ def _overlay_devices(
 ) -> Sequence[Device]:
     """Return what the driver publishes for the ``count`` physical devices that a NodeOverlay declares."""
     for overlay in overlays:
+        # An overlay describes one physical device, so all its entries have the same driver.
         if overlay.devices[0].driver == driver and _applies_to(overlay, instance_type):
             return _repeat_physical_device(overlay.devices, count)
 
@@ -252,6 +253,7 @@ def _as_shared(gpu: Device, sharing_mode: str) -> Device:
         # Without a default, a claim that names no amount consumes all the memory.
         capacities = [replace(memory, minimum=mib, step=mib) for memory in gpu.capacities]
     else:
+        # With "unlimited" or a number of shares, a claim that names no amount consumes no memory.
         capacities = [replace(memory, default=0, step=mib) for memory in gpu.capacities]
 
     if sharing_mode.isdigit():
@@ -278,7 +280,7 @@ def _efa_adapters(type_name: str, count: int) -> Iterator[Device]:
     )
     # The topology can be predicted only for a known layout, and only if all adapters are attached.
     adapters_per_gpu = _EFA_ADAPTERS_PER_GPU.get(type_name, 0)
-    has_known_roots = count == adapters_per_gpu * _GPUS_OF_EFA_TYPES
+    has_known_roots = count == adapters_per_gpu * _GPUS_OF_EFA_TYPES  # for other types, true only without adapters
     has_neuron_groups = type_name == "trn2.48xlarge" and count == _FULL_NEURON_COUNT
 
     for index in range(count):
@@ -309,7 +311,10 @@ def _neuron_devices(type_name: str, count: int) -> Iterator[Device]:
 
 
 def _neuron_group_attributes(index: int) -> list[DeviceAttribute]:
-    """Return the attributes that name the groups of the Neuron device, or EFA adapter, with this index."""
+    """Return the attributes that name the groups of the Neuron device, or EFA adapter, with this index.
+
+    For example, device 5 is in group 1 of the groups of 4, and in group 0 of the groups of 8.
+    """
     return [
         DeviceAttribute(f"resource.aws.com/devicegroup{size}_id", "unknown", index // size)
         for size in _NEURON_GROUP_SIZES
