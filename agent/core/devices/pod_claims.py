@@ -35,7 +35,11 @@ class PodClaims(msgspec.Struct):
 
     pod: Pod
     to_allocate: dict[str, ResourceClaimSpec] = {}
-    """The claims that need devices on whichever node the pod gets. A shared claim has the same key in every pod."""
+    """The claims that need devices on whichever node the pod gets.
+
+    The key is the claim's ``namespace/name``, by which ``pod_requests`` finds the pods that share it. A claim that is
+    not generated yet has the key ``POD_KEY/INDEX``, which no other pod has.
+    """
     node_terms: NodeSelectorTerms = ()
     """The node selector terms of the claims that keep their allocation. Empty means any node."""
     is_allocated: bool = True
@@ -73,7 +77,7 @@ class PodClaimsIndex:
         for pod in filter(is_active, pods):
             for name in {reference.claim for reference in pod.device_claims if not reference.template}:
                 self._pods_by_claim[f"{pod.meta.namespace}/{name}"].append(pod)
-        self._is_permanent_cache: dict[str, bool] = {}
+        self._is_permanent_cache: dict[str, bool] = {}  # by claim key; the answer must not depend on the asking pod
 
         self.by_pod = {pod.key: self.look_up(pod) for pod in pods}
         self._pause_resource_by_pod: dict[PodKey, str] = {}
@@ -103,6 +107,7 @@ class PodClaimsIndex:
                 result.error = _NO_SOURCE_ERROR
                 continue
 
+            # Once Kubernetes has generated a claim from the template, the reference names both.
             claim_key = f"{pod.meta.namespace}/{reference.claim}"
             template_key = f"{pod.meta.namespace}/{reference.template}"
             claim = self._claims.get(claim_key)

@@ -44,7 +44,8 @@ type _SharedClaim = tuple[str, NodeName | _Unplaced]
 class ResourceClaimTranslator:
     """Translates the ResourceClaims of pods into ordinary resource requests and affinities.
 
-    Every translation registers the pod's claims with the ``ClaimRegistry``.
+    Every translation registers the pod's claims with the ``ClaimRegistry``. Nodes later provide only the virtual
+    resources that are registered.
     """
 
     def __init__(self, pod_claims: PodClaimsIndex, registry: ClaimRegistry, paused_resources: frozenset[str]) -> None:
@@ -58,10 +59,11 @@ class ResourceClaimTranslator:
 
         The caller adds the second result to each node's free devices, so that the node's own pods still fit on it.
         """
-        pods = {}
+        pods: dict[PodKey, Pod] = {}
         in_use_by_node: dict[NodeName, Resources] = defaultdict(Resources)
         all_claims = list(self._pod_claims.by_pod.values())
         for indexes in _connected_groups([self._shared_claims_of(claims) for claims in all_claims]):
+            # Most groups are a single pod. The first is the leader, which is bound only if all the others are.
             group = sorted((all_claims[index] for index in indexes), key=_unbound_pods_first)
             demand = self._register_group(group)
             leader, *followers = _colocate([_with_node_terms(claims.pod, claims.node_terms) for claims in group])
@@ -71,7 +73,8 @@ class ResourceClaimTranslator:
 
             if leader.node_name is None:
                 continue
-            # An unsatisfiable demand counts as in use too, because no free device could cover it.
+            # A bound pod whose claims are not allocated yet still needs free devices, so it adds nothing here.
+            # An unsatisfiable demand counts as in use, or the pod would not fit on its own node.
             if demand.unschedulable_reason or all(claims.is_allocated for claims in group):
                 in_use_by_node[leader.node_name] += demand.requests
         return pods, in_use_by_node
@@ -83,7 +86,7 @@ class ResourceClaimTranslator:
         return _with_demand(_with_node_terms(pod, claims.node_terms), demand), demand
 
     def _shared_claims_of(self, claims: PodClaims) -> list[_SharedClaim]:
-        """Return the claims through which the pod may be tied to others. A pod that is never scheduled has none."""
+        """Return the claims that may tie the pod to others. Empty unless it is pending or could be rescheduled."""
         pod = claims.pod
         may_be_rescheduled = pod.node_name is not None and is_active(pod) and not pod.is_daemonset_pod
         if not is_pending(pod) and not may_be_rescheduled:
@@ -127,7 +130,7 @@ def _connected_groups[Key](keys_per_item: Sequence[Collection[Key]]) -> Iterable
 
     For example, ["ab", "x", "c", "bc"] gives the groups {0, 2, 3} and {1}. Groups are ordered by their lowest index.
     """
-    groups: dict[int, list[int]] = {}  # by their lowest index
+    groups: dict[int, list[int]] = {}  # a group's ID is its lowest index
     group_by_key: dict[Key, int] = {}
     for index, keys in enumerate(keys_per_item):
         groups[index] = [index]
@@ -166,7 +169,10 @@ def avoid_missing_devices(pod: Pod, missing_by_pool: Mapping[PoolName, Iterable[
 
 
 def _with_node_terms(pod: Pod, terms: NodeSelectorTerms) -> Pod:
-    """Return the pod with these node selector terms added, and with its claims no longer marked as unsupported."""
+    """Return the pod with these node selector terms added, and with its claims no longer marked as unsupported.
+
+    A pod with claims gets no node while it has that mark, so every translation must call this, even without terms.
+    """
     unsupported = tuple(field for field in pod.unsupported if field != RESOURCE_CLAIMS_FIELD)
     return replace(pod, unsupported=unsupported, affinity_terms=intersect_terms(pod.affinity_terms, terms))
 

@@ -91,7 +91,7 @@ def _why_selector_fails(selector: str, devices: Sequence[Device], matches: Match
     results = [matches(selector, device) for device in devices]
     failures = [result for result in results if isinstance(result, SelectorError)]
 
-    # An attribute that only some devices lack is not the cause. One that none has, such as a UUID, is.
+    # Blame a missing attribute only if it is known for none of the devices, as is the case for a UUID.
     predictable_names = _predictable_names(devices)
     for failure in failures:
         if failure.missing and failure.missing not in predictable_names:
@@ -106,7 +106,7 @@ def _why_selector_fails(selector: str, devices: Sequence[Device], matches: Match
 
 def _predictable_names(devices: Iterable[Device]) -> set[str]:
     """Return the attributes and capacities whose values are known before a launch, without their ``domain/``."""
-    qualified_names = []
+    qualified_names: list[str] = []
     for device in devices:
         qualified_names += [attribute.name for attribute in device.attributes if attribute.kind != "unknown"]
         qualified_names += [capacity.name for capacity in device.capacities]

@@ -9,6 +9,13 @@ Most blockers end by themselves, so a warning for each would be noise. A node ge
 
 Each NodePool also gets one warning if blocked consolidation wastes much money (``blocked_savings``). A *closed* pool is
 one that runs no nodes at certain hours, by the annotation ``joinery.sh/closed``.
+
+A blocker comes in two forms. ``find_blockers`` yields a ``DisruptionBlocker`` for each rule that protects the node.
+``plan.blocked`` has a ``BlockedNode`` for what stopped a disruption method in this cycle, which may also be a budget or
+a lack of capacity. The former's ``source`` is the latter's ``blocker``: the responsible object, "Kind namespace/name".
+
+Reports parse these warnings: all node and waste warnings have the code NodeKept, and only those that are not urgent
+(3, 4 and the waste) have a ``Reason.quoted``.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -71,7 +78,7 @@ _DEAD_AFTER: Final = timedelta(minutes=3)
 _STALLED_AFTER: Final = timedelta(minutes=45)
 """The manual promises a warning within the hour."""
 _POD_STARTUP_TIME: Final = timedelta(minutes=30)
-"""An unready pod that is younger than this may still become ready, and so end a blocker.
+"""An unready pod that is younger than this is *unsettled*: it may still become ready, and so end a blocker.
 
 It is also how long a pool counts as just opened.
 """
@@ -176,7 +183,7 @@ def _is_urgent(cluster: ClusterState, candidate: Candidate, entry: BlockedNode) 
 
     policy = policy_of(entry.reason)
     if not policy.warns_immediately:
-        return False
+        return False  # drift, expiration and consolidation can wait; EC2's maintenance, for example, cannot
     if entry.kind in _KINDS_NEEDING_USER:
         return True
     has_ec2_deadline = policy.ec2_deadline is not None
@@ -251,7 +258,7 @@ def _stalled_at(candidate: Candidate, due: _Due) -> datetime:
 def _due_by_drift_or_expiry(cluster: ClusterState, candidate: Candidate) -> _Due | None:
     """Return the earlier of the node's drift and its expiry, or None if neither has happened."""
     past: list[_Due] = []
-    for reason, policy in POLICIES_BY_REASON.items():
+    for reason, policy in POLICIES_BY_REASON.items():  # only Drifted and Expired have a `grace_period_start`
         since = policy.grace_period_start(candidate.claim) if policy.grace_period_start is not None else None
         if since is not None and since <= cluster.snapshot.now:
             past.append(_Due(reason, since))
@@ -281,7 +288,10 @@ def _runs_only_small_jobs(candidate: Candidate) -> bool:
 
 
 def _is_caused_by_closed_hours(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> bool:
-    """Return whether the node's pool is closed or has just opened, and the cause is a lack of nodes or replicas."""
+    """Return whether the node's pool is closed or has just opened, and the cause is a lack of nodes or replicas.
+
+    Such a lack is expected then, and gets no warning. ``launches_resume_at`` is None for a pool that is open.
+    """
     now = cluster.snapshot.now
     pool = candidate.pool
     is_or_was_closed = launches_resume_at(pool, now) or launches_resume_at(pool, now - _POD_STARTUP_TIME)
@@ -302,7 +312,7 @@ def _is_caused_by_closed_hours(cluster: ClusterState, candidate: Candidate, caus
 
 
 def _needs_user_action(cluster: ClusterState, candidate: Candidate, blocker: DisruptionBlocker) -> bool:
-    """Return whether the blocker will not end by itself, as Jobs, rollouts and other drains do."""
+    """Return whether only a user can end the blocker. Jobs, rollouts and other drains end by themselves."""
     ends_at_grace_period = blocker.until is not None and candidate.claim.termination_grace_seconds is not None
     if blocker.is_temporary or ends_at_grace_period:
         return False
@@ -320,10 +330,10 @@ def _lacks_replicas_indefinitely(cluster: ClusterState, pod: Pod) -> bool:
     replicas = replicas_of(cluster, pod.owner_uid)
     if not replicas.shortage_message or _has_unsettled_pod(cluster, replicas.pods):
         return False
-    return not any(replica.meta.uid in cluster.once(_pods_of_halted_moves) for replica in replicas.pods)
+    return not any(replica.meta.uid in cluster.once(_pods_with_replacement_warning) for replica in replicas.pods)
 
 
-def _pods_of_halted_moves(cluster: ClusterState) -> set[str]:
+def _pods_with_replacement_warning(cluster: ClusterState) -> set[str]:
     """Return the UIDs of the pods that have their own warning, because an evicted pod's replacement is not ready."""
     return {warning.uid for _, warning in stalled_move_warnings(cluster)}
 
@@ -352,7 +362,7 @@ def _has_unsettled_pod(cluster: ClusterState, pods: Iterable[Pod]) -> bool:
 
 
 def _describe_with_fix(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> str:
-    """Return the cause's message with a fix. Nobody has asked to remove the node, so no command destroys its data."""
+    """Return the cause's message with a fix. Never suggest destroying data: no user has asked to remove the node."""
     sentences = [cause.message]
     if cause.kind == BlockerKind.DATA:
         # `find_first_blocker` also names any further blocker, so that the user does not give up data in vain.

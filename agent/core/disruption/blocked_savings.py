@@ -8,6 +8,14 @@ Each pool has a ``BlockedSavings`` record in the process's state, with two avera
 whether to warn, because a daily peak may use the nodes well for some hours, and must neither hide the waste nor end its
 warning. That average lags, so the figure that users see is the average of the last day.
 
+``plan_assembly`` keeps the records for the next cycle. A record goes through these states:
+
+1. No waste: ``nodes`` is empty. Each measurement starts a new record.
+2. Large: a measurement has reached ``_WARNING_THRESHOLD``. ``nodes`` is filled in, and the averages build up.
+3. Reported (``is_reported``): the long average, ``per_hour``, is large too, and covers ``BLOCKED_TOO_LONG``.
+
+From 2 and 3, the record starts anew once ``_is_over``.
+
 All amounts are in nano-dollars per hour.
 """
 
@@ -154,6 +162,7 @@ def _with_large_waste(
 
 def _with_updated_averages(previous: BlockedSavings, current: int, now: datetime) -> BlockedSavings:
     """Return the record with the ``current`` waste added, which counts for the time since the last measurement."""
+    # A moving average: 5 minutes weigh 1/12 in a record that is an hour old, and 1/864 from its third day's end on.
     period = min(now - previous.since, _LONG_AVERAGE_PERIOD)
     weight = min((now - previous.measured_at) / period, 1.0)
     long_average = round(previous.per_hour * (1 - weight) + current * weight)
@@ -169,7 +178,7 @@ def _with_updated_averages(previous: BlockedSavings, current: int, now: datetime
 
 
 def _is_over(cluster: ClusterState, waste: BlockedSavings) -> bool:
-    """Return whether the recorded waste has ended, or there was none."""
+    """Return whether there was no waste, it has long been small, or no reported node is blocked any more."""
     if not waste.nodes or cluster.snapshot.now - waste.large_at >= _LONGEST_DAILY_PEAK:
         return True
     return waste.is_reported and not find_wasteful_nodes(cluster, waste)
@@ -211,7 +220,7 @@ def _estimate(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[Candida
     # If either of two nodes could be removed, the warning should name the one that an edit unblocks without downtime,
     # and not that of a database.
     blocked.sort(key=lambda c: (_needs_downtime(cluster, c), -c.price, _utilization(cluster, c.node)))
-    # Pods move first to the nodes that are the last to be removed.
+    # Pods move first to the nodes that are the last to be removed. `_loads_after_removal` tries `loads` in this order.
     targets = [c for c in nodes if c not in blocked] + blocked[::-1]
     loads = {c: _Load(c.pods, free_capacity_of(cluster, c.node)) for c in targets}
 
@@ -290,6 +299,7 @@ def _may_move(cluster: ClusterState, pod: Pod, old: Node, new: Node, pods_on_new
         node_labels = cluster.once(labels_as_requirements, tuple(labels.items()))
         if all(node_labels.incompatible_key(term) for term in node_affinity(pod)):
             return False
+    # `pod.claims` are PersistentVolumeClaims, whose volumes are assumed to be zonal.
     if pod.claims and old.meta.labels.get(names.ZONE) != new.meta.labels.get(names.ZONE):
         return False
     return not keeps_replicas_apart(pod) or all(other.owner_uid != pod.owner_uid for other in pods_on_new)

@@ -49,7 +49,7 @@ def workload_notes(cluster: ClusterState, *, has_all_namespaces: bool) -> list[s
 
     def why_not_separated(replicas: ColocatedReplicas) -> str:
         blocker = colocation.workload_blocker(cluster, replicas)
-        # The pods of one namespace do not show how many workers run pods behind Services.
+        # Counting the workers that run pods behind Services needs the pods of all namespaces.
         if not blocker and has_all_namespaces and not colocation.has_two_serving_workers(cluster):
             return colocation.ONE_WORKER
         return blocker
@@ -81,7 +81,7 @@ def _is_worth_a_note(cluster: ClusterState, replicas: ColocatedReplicas) -> bool
     is_tainted_control_plane = cluster.is_control_plane(node) and not tolerates((), node.taints)
     if is_tainted_control_plane:
         return False  # kubeadm starts CoreDNS there before any worker has joined
-    # A rollout or an autoscaler may still separate new replicas, and those of a node that is removed move anyway.
+    # A rollout or an autoscaler may still separate new replicas. If the node is being removed, they move anyway.
     has_settled = replicas.settled_at <= cluster.snapshot.now
     if not has_settled or not colocation.is_ready_and_not_disrupted(cluster, node):
         return False
@@ -122,7 +122,7 @@ def _spread_advice(cluster: ClusterState, replicas: ColocatedReplicas, service: 
     """Return the advice to require a topology spread, with its side effects and, if possible, a command."""
     has_data = any(has_data_to_lose(cluster, pod) for pod in replicas.pods)
     restart = "restarts the pods and loses their data" if has_data else "restarts the pods"
-    # The skew suits the present number of replicas. Joinery may launch a node for each further one.
+    # `_spread_command` sets maxSkew for the present number of replicas, so each further one may need its own node.
     cost = "may add a node to the bill, or several if they scale up"
     advice = f"to separate them, require a topology spread over {names.HOSTNAME}, which {restart}, and {cost}"
     workload = topmost_owner(replicas.youngest, cluster.snapshot.workloads)
@@ -136,7 +136,7 @@ def _spread_command(workload: Workload, service: Service, replica_count: int) ->
     """Return the kubectl command that adds a spread constraint to the workload."""
     constraint: dict[str, object] = {
         "topologyKey": names.HOSTNAME,
-        # This skew forbids only that all replicas are on one node. An even spread could need more nodes.
+        # For 3 replicas, this allows 2 + 1 and forbids only 3 + 0. An even spread could need more nodes.
         "maxSkew": replica_count - 1,
         "minDomains": 2,  # without it, a single node has no skew
         "whenUnsatisfiable": "DoNotSchedule",

@@ -3,6 +3,8 @@
 Moving pods to such a node would fail, or would not save money for long: the node is not ready, its capacity is meant
 for something else, or it will soon be removed itself.
 
+``UnderutilizationMethod`` calls this before its search. The *sources* are the nodes that the search may remove.
+
 Sets of names here mix Node names and NodeClaim names, because a NodeClaim has no Node until its instance has joined.
 """
 
@@ -72,9 +74,11 @@ def nodes_removed_soon(plan: DisruptionPlanBuilder, empty_nodes: Iterable[Candid
         name = candidate.node.name
         if expires_soon(cluster, candidate):
             blocker = ExpirationMethod().find_blocker(cluster, candidate)
+            # WORK is a pod that must run to completion, such as a Job's.
             is_unblocked_soon = blocker is None or blocker.is_temporary or blocker.kind is BlockerKind.WORK
             if is_unblocked_soon:
                 node_names.add(name)
+        # With a budget of 0, the node's turn does not come.
         elif name in reason_by_queued_node and plan.budgets.size(candidate.pool, reason_by_queued_node[name]):
             node_names.add(name)
     return frozenset(node_names)
@@ -93,7 +97,7 @@ def _unavailable_nodes(plan: DisruptionPlanBuilder) -> ExcludedTargets:
         elif not claim.is_true("Initialized") or node.ready != "True":
             unavailable |= {claim.name, node.name}
         elif claim.name in plan.gang_blockers:
-            unavailable.add(node.name)
+            unavailable.add(node.name)  # launched for a gang (PodGroup) that still waits for its other nodes
         elif pool is not None and pool.consolidate_after_seconds:
             last_pod_event = idle_since(claim, plan.pod_event_times)
             if last_pod_event is None:
@@ -145,6 +149,7 @@ def _is_about_to_shrink(cluster: ClusterState, consolidation: DisruptionMethod, 
 
 def _fits_beside_headroom(plan: DisruptionPlanBuilder, target: Candidate, sources: Iterable[Candidate]) -> bool:
     """Return whether the target could take all pods of one of the ``sources``, and still provide its headroom."""
+    # `target.headroom` has the keys of placeholder pods. They are not bound here, so their share looks free.
     headroom = _total_requests(pod for pod in plan.pods if pod.key in target.headroom)
     free_capacity = free_capacity_of(plan.cluster, target.node) - headroom
     return any(_total_requests(c.pods).fits_in(free_capacity) for c in sources if c is not target)

@@ -71,7 +71,7 @@ def _message(
     """Return a message with the cost of the nodes, the owners of the data, and the commands that allow its loss."""
     claims = [claim for claim, _ in blocked_nodes]
     prices = [price_of(cluster, claim) for claim in claims]
-    cost = f", at ${sum(prices) / 1e9:.4f}/h" if all(prices) else ""  # an unknown price is 0
+    cost = f", at ${sum(prices) / 1e9:.4f}/h" if all(prices) else ""  # in nano-dollars; 0 is unknown
     parts = [f"NodePool {pool.name} keeps {pluralize(len(claims), 'node')} during its scheduled shutdown{cost}"]
 
     suspected_pods: list[Pod] = []

@@ -7,6 +7,9 @@ their traffic, and new pods would bring data that is destroyed when the deletion
 
 Such a node is therefore cordoned and partly drained: the pods with data are *exempt*. It is uncordoned briefly when one
 of those restarts and needs its disks. Any other pod that arrives meanwhile is evicted afterwards.
+
+Each cycle calls this module twice. ``deleted_nodeclaims.with_retained_nodes`` records the exempt pods in the cluster
+state (``find_partial_drain``), so that the node's ``Drain`` leaves them out. ``node_steps`` then calls ``next_step``.
 """
 
 from typing import Final, NamedTuple
@@ -43,7 +46,7 @@ class PartialDrain(NamedTuple):
 
 
 def find_partial_drain(cluster: ClusterState, claim: NodeClaim, node: Node) -> PartialDrain | None:
-    """Return the partial drain of a node with data, or None if none of its pods is evicted."""
+    """Return the node's partial drain, or None if the Node is not deleted, is down, or has only exempt pods."""
     instance = cluster.instance_of_claim(claim)
     is_working = node.ready == "True" and instance is not None and instance.state == "running"
     if node.meta.deleted_at is None or not is_working:
@@ -67,6 +70,7 @@ def _is_exempt(cluster: ClusterState, node: Node, pod: Pod) -> bool:
 def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, node: Node) -> ReconcileResult:
     """Return this cycle's actions and cordon request for a node with data whose NodeClaim is deleted."""
     not_drained = Reason(_REASON_CODE, f"node {node.name} is not drained, because data blocks its removal")
+    # A drain may have begun before the data blocked it. It is suspended first, and only a later cycle goes on below.
     is_ordinary_drain_running = claim.condition("Drained") is not None and not is_drain_suspended(claim)
     if is_ordinary_drain_running:
         return suspend_drain_step(claim, not_drained, _REASON_CODE)
@@ -104,7 +108,7 @@ def _cordon_state(cluster: ClusterState, node: Node, drain: Drain | None) -> Cor
 
 
 def _has_exempt_pod_needing_load_balancer(cluster: ClusterState, node: Node, drain: Drain) -> bool:
-    """Return whether a pod that outlasts the drain gets its traffic only while its own node is a target."""
+    """Return whether a pod that outlasts the drain gets traffic only while its own node is in the load balancer."""
     for pod in cluster.pods_by_node[node.name]:
         outlasts_drain = is_active(pod) and pod not in drain.pods_to_wait_for
         if outlasts_drain and not pod.is_tied_to_node and is_reached_via_own_node(cluster, pod):

@@ -9,6 +9,8 @@ kube-scheduler prefers the emptiest node, which works against Joinery in three c
 
 The taint is soft, so such a node still takes a pod that fits nowhere else. An empty node is also taken out of its load
 balancers shortly before its consolidateAfter ends, so that its removal need not wait for them.
+
+This runs after all disruption methods. A node that is not chosen again loses its taint and its exclusion.
 """
 
 from datetime import datetime, timedelta
@@ -68,17 +70,17 @@ def _empty_nodes(plan: DisruptionPlanBuilder) -> set[str]:
 
 def _headroom_nodes(plan: DisruptionPlanBuilder) -> set[str]:
     """Return the names of the nodes that provide headroom, and either are empty or could attract an evicted pod."""
-    moving = pods_yet_to_move(plan.cluster)
-    are_pods_moving = bool(moving or plan.actions)
+    moving_pods = pods_yet_to_move(plan.cluster)
+    are_pods_moving = bool(moving_pods or plan.actions)
     # The capacity for a pod that runs out of memory elsewhere counts as headroom, but that pod must be able to use it.
     out_of_memory_pods = {pod.key for pod in crowded_out_pods_to_plan(plan.cluster)}
     node_names: set[str] = set()
     for candidate in plan.candidates:
         if not candidate.headroom:
             continue
-        was_launched_for_moving_pod = not moving.isdisjoint(pods_launched_for(candidate.claim))
+        was_launched_for_moving_pod = not moving_pods.isdisjoint(pods_launched_for(candidate.claim))
         if was_launched_for_moving_pod or not out_of_memory_pods.isdisjoint(candidate.headroom):
-            continue
+            continue  # the taint would turn away the very pod that the capacity is for
         if are_pods_moving or not candidate.pods:
             node_names.add(candidate.node.name)
     return node_names
@@ -119,6 +121,7 @@ def _nodes_to_exclude_from_load_balancers(
     cluster = plan.cluster
     now = cluster.snapshot.now
     lead_time = timedelta(seconds=cluster.snapshot.settings.load_balancer_seconds)
+    # Grows with each exclusion, so that two nodes cannot each count on the other to remain a target.
     departing_targets = set(plan.disrupted)
     exclusion_times: list[datetime] = []
     for candidate in plan.candidates:

@@ -28,7 +28,8 @@ from agent.model.names import INSTANCE_TYPE, ZONE, ClaimName
 def nodes_to_reserve_for_jobs(plan: DisruptionPlanBuilder) -> set[ClaimName]:
     """Return the NodeClaims that should have the taint: they run only Jobs, and a single replica could land there.
 
-    Call this after all disruption methods have run, because it reads ``plan.result`` and ``plan.blocked``.
+    Call this after all disruption methods have run, because it reads ``plan.result`` and ``plan.blocked``. A node that
+    is left out loses the taint, so each ``continue`` below also lifts an existing one.
     """
     cluster = plan.cluster
     nodes_receiving_pods = {placement.node for placement in plan.result.placements}
@@ -47,7 +48,7 @@ def nodes_to_reserve_for_jobs(plan: DisruptionPlanBuilder) -> set[ClaimName]:
         node_kind = (candidate.pool.name, node.meta.labels.get(ZONE), node.meta.labels.get(INSTANCE_TYPE))
         if node_kind not in attracts_single_replica:
             attracts_single_replica[node_kind] = _suits_a_single_replica(cluster, candidate)
-        # An existing taint stays: a single replica is invisible while it restarts, just when it could land here.
+        # An existing taint stays: `_single_replicas` misses a pod while it restarts, just when it could land here.
         needs_taint = attracts_single_replica[node_kind] or has_job_node_taint(node)
         if not needs_taint or _lacks_daemonset_pod(cluster, candidate):
             continue

@@ -21,13 +21,19 @@ from agent.model.reasons import SchedulingFailure
 
 Decision = tuple[ProvisioningResult, DisruptionPlan]
 _EXCESS_SHARES: Final = (0.75, 0.5, 0.25)
-"""The shares of a pod's excess that are tried. Going straight to its request could launch a far too small node."""
+"""The shares of a pod's excess that are tried, largest first. Its plain request could launch a far too small node.
+
+A pod that requests 1 GiB and uses 9 GiB is tried with 7, 5 and 3 GiB.
+"""
 _SIZE_DEPENDENT_CODES: Final = CAPACITY_SHORTAGE_CODES - {"LaunchRate"}
 """The scheduling failures that a smaller pod might avoid. The launch rate only delays a pod."""
 
 
 def decide_with_memory_fallback(cluster: ClusterState, decide: Callable[[ClusterState], Decision]) -> Decision:
-    """Return ``decide(cluster)``, or its result with less excess counted if that gets more pods a node."""
+    """Return ``decide(cluster)``, or its result with less excess counted if that gets more pods a node.
+
+    ``decide`` runs up to five times, and only one result is used, so it must not change ``cluster``.
+    """
     with_full_excess = decide(cluster)
     unschedulable = _unschedulable_pods(cluster, with_full_excess)
     if not unschedulable:
@@ -66,7 +72,7 @@ def _unschedulable_pods(cluster: ClusterState, decision: Decision) -> set[PodKey
         return pod_keys
 
     node_by_pod = {pod.key: pod.node_name for pod in provisioning.pods}
-    # A node without a NodeClaim is drained by `joinery replace`. Like a consolidated one, it can stay.
+    # Left out are consolidated nodes, and those without a NodeClaim, which `joinery replace` drains: both can stay.
     nodes_to_vacate = {
         node.name for removal, node in cluster.disruptions() if removal.claim and not removal.policy.is_consolidation
     }
