@@ -6,6 +6,8 @@ There are two searches, because the two kinds of method treat a stuck node diffe
 
 * ``select_voluntary`` chooses no more nodes than the budgets allow, and never a stuck one.
 * ``select_forceful`` ignores the budgets, and also chooses a stuck node if no new node would ever help it.
+
+Neither disrupts a node or uses up a budget. The caller passes the ``Selection`` on to ``plan.disrupt``.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -56,15 +58,16 @@ def _select_other_or_fewer(
 ) -> Selection:
     """Try the most promising nodes together, and then a few others one by one, until an attempt succeeds."""
     viable, blockers = _screen_without_limits(plan, reason, unblocked)
+    # The nodes that were not stuck in the screening get the budget first.
     promising = plan.budgets.select_within_budgets(sorted(viable, key=lambda c: c.claim.name in blockers), reason)
-    # The first promising node is left out, because halving ends with it.
+    # The first promising node is left out: if all stay stuck, the halving below ends by trying that node alone.
     alternatives = [c for c in viable if c not in promising[:1] and plan.budgets.find_blocker(c.pool, reason) is None]
 
     attempt = _shrink_until_replaceable(plan, reason, promising, excluded_targets)
     blockers |= attempt.blockers
     for candidate in _worth_trying_alone(alternatives):
         if not attempt.blockers:
-            break
+            break  # the last attempt has succeeded, or had no node to try
         attempt = _shrink_until_replaceable(plan, reason, [candidate], excluded_targets)
         blockers |= attempt.blockers
 
@@ -81,11 +84,12 @@ def _screen_without_limits(
 ) -> tuple[list[Candidate], dict[ClaimName, DisruptionBlocker]]:
     """Simulate all nodes without the launch limits. Return (nodes still worth trying, blockers of the stuck nodes).
 
-    A node that is only temporarily stuck is in both: perhaps only all nodes together need too much.
+    The launch limits are maxNodes, maxPricePerHour and launchesPerMinute. A node that is stuck only for lack of
+    capacity is in both results, because it may be replaceable in a smaller set.
     """
     stuck = plan.simulate(nodes, reason, apply_limits=False).stuck
     viable = [c for c in nodes if c.claim.name not in stuck or stuck[c.claim.name].may_be_temporary]
-    return viable, {name: no_placement.blocker for name, no_placement in stuck.items()}
+    return viable, {name: obstacle.blocker for name, obstacle in stuck.items()}
 
 
 def _shrink_until_replaceable(
@@ -102,7 +106,7 @@ def _shrink_until_replaceable(
         not_stuck = [c for c in nodes if c.claim.name not in simulation.stuck]
         nodes = not_stuck or nodes[: len(nodes) // 2]
         if not nodes:
-            blockers = {name: no_placement.blocker for name, no_placement in simulation.stuck.items()}
+            blockers = {name: obstacle.blocker for name, obstacle in simulation.stuck.items()}
             return Selection([], plan.empty_simulation(), blockers)
 
 
@@ -122,7 +126,10 @@ def select_forceful(
     affected: Sequence[Candidate],
     own_blockers: Mapping[ClaimName, DisruptionBlocker],
 ) -> Selection:
-    """Choose every ``affected`` node that does not have to wait for a blocker, for a launch, or for its gang."""
+    """Choose every ``affected`` node that does not have to wait for a blocker, for a launch, or for its gang.
+
+    ``own_blockers`` has the blockers that the caller found without a simulation, such as data on the node.
+    """
     together = _drop_waiting_nodes(cluster, simulate, affected, own_blockers)
     unblocked = [c for c in affected if c.claim.name not in own_blockers]
     if together.chosen or len(unblocked) <= 1:
@@ -132,7 +139,7 @@ def select_forceful(
     for candidate in _worth_trying_alone(c for c in unblocked if not c.gangs):
         alone = _drop_waiting_nodes(cluster, simulate, [candidate], {})
         if alone.chosen:
-            del together.blockers[candidate.claim.name]
+            del together.blockers[candidate.claim.name]  # no node was chosen there, so each has an entry
             return Selection(alone.chosen, alone.simulation, together.blockers)
     return together
 
@@ -143,13 +150,18 @@ def _drop_waiting_nodes(
     nodes: Sequence[Candidate],
     new_blockers: Mapping[ClaimName, DisruptionBlocker],
 ) -> Selection:
-    """Drop the nodes in ``new_blockers``, then those that cannot be replaced, each with the rest of its gang."""
+    """Drop the nodes in ``new_blockers``, then those that cannot be replaced, each with the rest of its gang.
+
+    The remaining nodes are simulated again after each drop, until none has to wait.
+    """
     all_blockers: dict[ClaimName, DisruptionBlocker] = {}
     while True:
         all_blockers |= extend_blockers_to_gangs(cluster, nodes, new_blockers)
         nodes = [c for c in nodes if c.claim.name not in all_blockers]
         simulation = simulate(nodes)
         # If no new node would ever help, waiting is pointless, so the node is disrupted anyway.
-        new_blockers = {name: stuck.blocker for name, stuck in simulation.stuck.items() if not stuck.is_permanent}
+        new_blockers = {
+            name: obstacle.blocker for name, obstacle in simulation.stuck.items() if not obstacle.is_permanent
+        }
         if not new_blockers:
             return Selection(nodes, simulation, all_blockers)

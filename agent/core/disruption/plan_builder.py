@@ -4,6 +4,9 @@ Without that, two methods could count on the same free capacity, or one could mo
 So all methods share one ``DisruptionPlanBuilder`` object. A method calls ``simulate`` to see where the pods of some
 nodes would run, then ``disrupt`` to commit to that result, or ``record_blocker`` to report why a node has to wait.
 
+A few methods add to ``actions`` without ``disrupt``, such as for a NodeClaim that has no node. They must add to
+``disrupted`` themselves, and count the node in ``budgets`` if those apply.
+
 Sets of names here mix Node names and NodeClaim names, because a NodeClaim has no Node until its instance has joined.
 """
 
@@ -84,9 +87,12 @@ class DisruptionPlanBuilder:
         self.disrupted: set[str] = set()
         """The names of the nodes and NodeClaims that this plan disrupts."""
         self.blocked: list[BlockedNode] = []
-        """The nodes that a method would disrupt, each with what prevents it."""
+        """The nodes that a method would disrupt, each with what prevents it. A node can have an entry for each reason.
+
+        Later steps read and rewrite the entries: ``terminate_first``, ``plan_disruption`` and ``waiting_for_jobs``.
+        """
         self.unschedulable_pods: set[PodKey] = set()
-        """The pods that fit nowhere in some simulation. Consolidation's simulations do not count."""
+        """The pods that fit nowhere in some simulation that may launch nodes. Consolidation's do not count."""
         self.recheck_times: list[datetime] = []
         """The times at which the decision may change just because time has passed."""
         if consolidation_resumes_at := cluster.once(consolidation_paused_until):
@@ -115,10 +121,10 @@ class DisruptionPlanBuilder:
         Args:
             candidates: The nodes to remove.
             reason: Why they are removed.
-            launch: Whether new nodes may be launched.
+            launch: Whether new nodes may be launched. While launches are suspended, none is in any case.
             excluded_targets: The names of nodes that must not receive pods.
             apply_limits: Whether the settings maxNodes, maxPricePerHour and launchesPerMinute apply.
-            use_reserved: Whether the pods may move to nodes that are reserved for other pods.
+            use_reserved: Whether the pods may move to ``reserved_nodes``. Forceful methods allow that.
         """
         if not candidates:
             return self.empty_simulation()
@@ -181,7 +187,8 @@ class DisruptionPlanBuilder:
             reason: Why they are disrupted.
             messages: The explanation for each node, by NodeClaim name.
             simulation: The result of ``simulate`` for these nodes. None if nothing is scheduled or launched for them.
-                It replaces ``result``, so no other ``disrupt`` may have come between it and this call.
+                It must be newer than the last call of ``disrupt``: its result replaces ``self.result``, so the
+                placements and launches of a call in between would be lost.
             immediately: Drain the nodes now, and do not verify the new placements. Otherwise a node is drained only
                 when its replacements are ready.
 
@@ -192,6 +199,7 @@ class DisruptionPlanBuilder:
             simulation = self.empty_simulation()
         launches = simulation.replacement.launches
         result = simulation.replacement.result
+        # This comes before any change to the plan, so that an invalid disruption leaves no trace.
         if not immediately:
             check_pods_rescheduled(
                 self.cluster, {c.node.name for c in candidates}, result, simulation.unschedulable_pods
@@ -204,10 +212,13 @@ class DisruptionPlanBuilder:
         for candidate in candidates:
             launch_ids, awaited_claims = matcher.assign(candidate)
             self.disrupted |= {candidate.claim.name, candidate.node.name}
-            losses = _describe_work(self.cluster, candidate, reason) + _describe_lost_data(self.cluster, candidate)
+            message_suffix = _describe_run_once_pods(self.cluster, candidate, reason) + _describe_lost_data(
+                self.cluster, candidate
+            )
+            # If nodes at $3 and $1 are replaced by one at $2, their shares are $1.50 and $0.50.
             share_of_new_price = new_price * candidate.price // old_price
             actions[candidate.claim.name] = DisruptNode(
-                reason=Reason(reason, messages[candidate.claim.name] + losses),
+                reason=Reason(reason, messages[candidate.claim.name] + message_suffix),
                 claim=object_ref(candidate.claim.meta),
                 node=object_ref(candidate.node.meta),
                 pool=candidate.pool.name,
@@ -237,7 +248,8 @@ class DisruptionPlanBuilder:
         if not moving:
             return set()
         moving_pods = [pod for pod in self.cluster.snapshot.pods if pod.key in moving]
-        # The capacity that a terminating pod's replacement needs may still look free, so no placement is reliable then.
+        # A NodeClaim no longer awaits a pod that will reliably go to another node. While a pod is terminating, no
+        # placement is reliable: the capacity that its replacement pod needs may still look free.
         is_any_terminating = any(pod.meta.deleted_at is not None for pod in moving_pods)
         destinations = {} if is_any_terminating else self._reliable_destinations(moving_pods)
 
@@ -358,10 +370,11 @@ def _describe_lost_data(cluster: ClusterState, candidate: Candidate) -> str:
     return f"; the {data} of {volume.owner} is lost with the node"
 
 
-def _describe_work(cluster: ClusterState, candidate: Candidate, reason: ReasonCode) -> str:
+def _describe_run_once_pods(cluster: ClusterState, candidate: Candidate, reason: ReasonCode) -> str:
     """Return a suffix for the disruption's message that says whether the node's run-once pods may finish first.
 
-    Run-once pods, such as CI jobs, lose their work when they are evicted. Returns "" if the node has none.
+    Run-once pods, such as CI jobs, lose their work when they are evicted. If the node has none that must finish, the
+    suffix names a pod that has never started, or is "".
     """
     if not candidate.must_finish_pods:
         for pod in cluster.pods_by_node.get(candidate.node.name, ()):
@@ -400,6 +413,7 @@ def pods_yet_to_move(cluster: ClusterState) -> frozenset[PodKey]:
     keys: set[PodKey] = set()
     for _, node in cluster.disruptions():
         for pod in cluster.pods_by_node.get(node.name, ()):
+            # ``deletion_requested_at`` is ``now`` for a pod that is not terminating, so every such pod counts.
             if is_reschedulable(pod) or deletion_requested_at(pod, now) > now - STUCK_NODE_TIMEOUT:
                 keys.add(pod.key)
     keys.update(pod.key for pod in terminating_without_replacement(cluster))
@@ -418,8 +432,8 @@ def _nominated_nodes(cluster: ClusterState) -> frozenset[str]:
 def _reserved_replacements(cluster: ClusterState, scheduled: SchedulingResult) -> frozenset[str]:
     """Return the names of the nodes and NodeClaims that were launched to replace nodes that are being disrupted.
 
-    Such a node looks empty until the pods arrive, so other pods must not use its capacity. Replacements that have not
-    joined yet and get pods in ``scheduled`` are left out, because their capacity already counts as used.
+    Such a node looks empty until the pods arrive, so other pods must not use its capacity. A replacement that has
+    not joined yet is left out if ``scheduled`` places pods on it, because those pods already use up its capacity.
     """
     moving = set(pods_yet_to_move(cluster))
     for claim in cluster.snapshot.claims:

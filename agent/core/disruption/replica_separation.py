@@ -17,7 +17,9 @@ Steps 3 and 5 are called a hand-over (``single_replica_hand_over``). With it, th
 move, and a taint that no move needs is removed in the next cycle.
 
 Two back-offs, both stored by the ReplicaSet's UID, limit retries: ``BackoffKind.SEPARATION`` starts with each release,
-and ``BackoffKind.SECOND_NODE`` when a launch is impossible or has not helped.
+and ``BackoffKind.SECOND_NODE`` when a launch is impossible or has not helped. A back-off's record outlasts it:
+``find_last`` also returns an expired one. Its ``ended_at`` is when the attempt was made, and ``until`` when the next
+one is allowed.
 """
 
 from collections.abc import Iterable, Iterator
@@ -60,7 +62,7 @@ _MAX_SEARCHES_PER_CYCLE: Final = 3
 _ROTATION_INTERVAL: Final = timedelta(seconds=30)
 """How often other workloads move to the front of the queue."""
 MAX_DELAYED_LAUNCHES: Final = 30
-"""No launch is tried while this many are backing off. Their records would crowd out other back-offs."""
+"""No launch is tried while this many ``SECOND_NODE`` back-offs are active. More would crowd out other back-offs."""
 _RELEASE_RETRY_PERIOD: Final = timedelta(seconds=30)
 """How long a release is retried if the pod's update fails.
 
@@ -110,6 +112,7 @@ class Separation(msgspec.Struct, frozen=True):
     """This cycle's progress in separating the replicas of one Deployment. It is never stored.
 
     ``with_separation`` applies the step's placement and launch, and ``separation_actions`` its taint and release.
+    The placement moves no pod. It makes the rest of the plan treat the second node as needed, and not as empty.
     """
 
     step: _Step | None = None
@@ -168,6 +171,7 @@ def _replicas_to_examine(cluster: ClusterState) -> Iterator[ColocatedReplicas]:
     owner_uids = sorted(uid for uid, pods in pods_by_owner.items() if pods[0].owner_kind == "ReplicaSet")
     if len(owner_uids) > _MAX_SEARCHES_PER_CYCLE:
         # The order rotates, so that workloads which cannot be separated do not keep the others waiting forever.
+        # With 7 workloads, successive turns start at index 0, 3, 6, 2, 5, and so on.
         turn = int(cluster.snapshot.now.timestamp() // _ROTATION_INTERVAL.total_seconds())
         first = turn * _MAX_SEARCHES_PER_CYCLE % len(owner_uids)
         owner_uids = owner_uids[first:] + owner_uids[:first]
@@ -219,6 +223,7 @@ def _next_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: Sc
     if second_node is None:
         return _launch_step(cluster, replicas, scheduled)
     placement = Placement(pod.key, node=second_node.name)
+    # This asks what a drain would ask before an eviction: can the planned node take the pod now?
     is_ready = pod.key in PodPlacements.of(cluster, SchedulingResult(placements=(placement,))).ready_targets
     # An empty node has the idle taint, so kube-scheduler would like it no better than the tainted shared node. The
     # placement makes the daemon remove that taint, so wait until it is gone.

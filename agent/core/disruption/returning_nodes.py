@@ -1,5 +1,8 @@
 """Returns the node of a deleted NodeClaim to its NodePool.
 
+``node_steps`` asks this module first for each deleted NodeClaim, before it drains the node. A node returns if a user
+annotates the NodeClaim with joinery.sh/undo, if Joinery cancels its own drain, or if its deleted NodePool exists again.
+
 A deletion cannot be undone, and a node with a deleted NodeClaim counts as terminating everywhere. So a new NodeClaim
 adopts the instance. The old one stays until the new one owns the node, so that its record of the node's data applies
 throughout. This takes several cycles, each of which finds the ``_Stage`` again from the cluster's state.
@@ -28,7 +31,10 @@ from agent.model.kubernetes import Node, NodeClaim, NodePool
 from agent.model.reasons import Reason
 
 UNDONE_BY_JOINERY: Final = "saving"
-"""The value of the annotation joinery.sh/undo when Joinery itself cancels a disruption. A user writes "true"."""
+"""The value of the annotation joinery.sh/undo when Joinery itself cancels a disruption. A user writes "true".
+
+It is stored on NodeClaims and read by later processes, so do not change it.
+"""
 _NOT_INHERITED: Final = {
     names.BLOCKED_BY_DATA_UNTIL,
     names.LAUNCH_INTENT,
@@ -55,7 +61,7 @@ class _Stage(Enum):
     """The node cannot return, and no new NodeClaim has been requested."""
     NEEDS_NEW_CLAIM = auto()
     NEW_CLAIM_REQUESTED = auto()
-    """The new NodeClaim has no UID yet."""
+    """The new NodeClaim is still being created, so it has no UID yet."""
     NEW_CLAIM_CREATED = auto()
     """The old NodeClaim is released as soon as the new one has registered the node."""
 
@@ -69,7 +75,7 @@ def return_to_pool(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult |
         return None
 
     cause = _annotated_cause(claim)
-    if cause is None and (cancellation := _cancel_drain(cluster, claim, node)) is not None:
+    if cause is None and (cancellation := _record_cancellation(cluster, claim, node)) is not None:
         return ReconcileResult((cancellation,))
     if cause is None and _is_pool_recreated(claim, pool):
         cause = _Cause.POOL_RECREATED
@@ -97,10 +103,11 @@ def _annotated_cause(claim: NodeClaim) -> _Cause | None:
     return _Cause.JOINERY_CANCELLED_DRAIN if undo == UNDONE_BY_JOINERY else None
 
 
-def _cancel_drain(cluster: ClusterState, claim: NodeClaim, node: Node) -> StampClaim | None:
+def _record_cancellation(cluster: ClusterState, claim: NodeClaim, node: Node) -> StampClaim | None:
     """Return the action that records the cancellation of the node's drain, or None if the drain goes on.
 
-    The return begins only after that. Otherwise the drain would resume as soon as its pod can be evicted again.
+    The action only sets the annotation, which a later cycle reads as the ``_Cause``. Without that record, a return that
+    is half done would turn into a drain again as soon as the reason for the cancellation ended.
     """
     if can_undo_deletion(cluster, claim) and (why_cancelled := why_cancel_drain(cluster, claim)):
         reason = Reason("DisruptionBlocked", f"node {node.name} is no longer being removed: {why_cancelled}")
@@ -126,7 +133,7 @@ def _find_stage(cluster: ClusterState, claim: NodeClaim, node: Node, instance: I
     if not can_undo_deletion(cluster, claim):
         return _Stage.NOT_ELIGIBLE
     if cause is _Cause.POOL_RECREATED and node.name not in cluster.retained_nodes:
-        return _Stage.NOT_ELIGIBLE  # its drain goes on
+        return _Stage.NOT_ELIGIBLE  # only a node whose drain is held back returns with its pool
     return _Stage.NEEDS_NEW_CLAIM
 
 
@@ -160,7 +167,7 @@ def _owning_claims(cluster: ClusterState) -> dict[str, NodeClaim]:
     def precedence(claim: NodeClaim) -> tuple[bool, datetime, str]:
         return claim.meta.deleted_at is None, claim.meta.created_at or cluster.snapshot.now, claim.name
 
-    owners = {}
+    owners: dict[str, NodeClaim] = {}
     for claim in sorted(cluster.snapshot.claims, key=precedence):  # the last one for a node wins
         has_finalizer = names.TERMINATION_FINALIZER in claim.meta.finalizers
         if claim.node_name and has_finalizer and cluster.node_of(claim) is not None:

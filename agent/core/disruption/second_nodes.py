@@ -92,7 +92,8 @@ def _is_lasting_target(cluster: ClusterState, pod: Pod, node: Node) -> bool:
     # A test node only tests an image or a configuration, and serves no pods.
     if claim.is_test_node or not claim.is_true("Initialized"):
         return False
-    # A node that runs only Jobs is removed when they end, and a replica would prevent that.
+    # A node that runs only Jobs is removed when they end, and a replica would prevent that. So the node must be empty,
+    # or have a long-running pod.
     restart_policies = {other.restart_policy for other in neighbors if not other.is_tied_to_node}
     return not restart_policies or "Always" in restart_policies
 
@@ -110,7 +111,7 @@ def _repels(pod: Pod, other: Pod) -> bool:
 def claims_launched_for(cluster: ClusterState, replicas: ColocatedReplicas) -> Iterator[NodeClaim]:
     """Yield the recent NodeClaims that were launched to separate these replicas."""
     for claim in cluster.once(recent_claims_by_pod).get(replicas.youngest.key, ()):
-        # An earlier NodeClaim was launched for the pod while that was still Pending.
+        # Skip a NodeClaim from before the replicas were ready: it was launched for the pod while that was Pending.
         if claim.meta.created_at is None or claim.meta.created_at > replicas.ready_since:
             yield claim
 
@@ -154,5 +155,6 @@ def schedule_on_new_node(cluster: ClusterState, pod: Pod) -> SchedulingResult:
     # The size of a new node depends only on the pod and the DaemonSets, so all other pods are left out.
     daemon_pods = tuple(other for other in cluster.bound_pods if other.is_daemonset_pod)
     inputs = build_scheduling_input(replace(cluster, bound_pods=daemon_pods), (pod,))
-    # Existing nodes must not be targets, but must still count against the limits. That is what ``strays`` do.
+    # Existing nodes must not be targets, but must still count against the cluster-wide limits. ``strays`` are
+    # NodeClaims that the scheduler only counts, so all NodeClaims are passed as such.
     return schedule(replace(inputs, nodes=(), strays=inputs.claims_for_cluster_limits))

@@ -51,8 +51,13 @@ _UNLIMITED: Final = 1 << 30
 _MAX_NODES_IN_MESSAGE: Final = 3
 
 
-class NoPlacement(msgspec.Struct, frozen=True):
-    """Why the simulation found that a node cannot be removed."""
+class Obstacle(msgspec.Struct, frozen=True):
+    """Why a node is stuck. The two flags give three cases.
+
+    * ``may_be_temporary``: such as a lack of capacity. ``select_voluntary`` tries the node again in a smaller set.
+    * ``is_permanent``: waiting is pointless, so ``select_forceful`` disrupts the node anyway.
+    * Neither: for example, no NodePool suits a pod. The node waits.
+    """
 
     blocker: DisruptionBlocker
     may_be_temporary: bool
@@ -66,7 +71,7 @@ class RemovalSimulation(msgspec.Struct, frozen=True):
 
     replacement: Replacement
     """The new launches, and the plan's scheduling result with the moved pods."""
-    stuck: dict[ClaimName, NoPlacement] = {}
+    stuck: dict[ClaimName, Obstacle] = {}
     """The nodes that cannot be removed, by NodeClaim name."""
     failures: tuple[SchedulingFailure, ...] = ()
     """Why pods would be unschedulable: those of the removed nodes, and other pods that they would displace."""
@@ -111,7 +116,8 @@ def simulate(
         # Pods without a memory request get an assumed one, so that they do not all seem to fit on one small node.
         return _simulate(cluster, with_assumed_memory(inputs), nodes, reason)
     if _can_be_postponed(reason):
-        # Like consolidation, drift assumes that memory and keeps replicas apart, but only if all pods then fit.
+        # First try with that assumed memory too, and with replicas on different nodes. These are only preferences
+        # here, so both are dropped if a pod then gets no node.
         cautious_inputs = with_assumed_memory(
             replace(inputs, pods=with_replicas_kept_apart(cluster, nodes, inputs.pods))
         )
@@ -130,7 +136,11 @@ def _can_be_postponed(reason: ReasonCode) -> bool:
 def _simulate(
     cluster: ClusterState, inputs: SchedulingInput, nodes: Sequence[Candidate], reason: ReasonCode
 ) -> RemovalSimulation:
-    """Run the scheduler on the pods of the ``nodes``, on top of ``inputs.decided``, and find the stuck nodes."""
+    """Run the scheduler on the pods of the ``nodes``, on top of ``inputs.decided``, and find the stuck nodes.
+
+    A *pinned* pod can run only on its old node. A *displaced* pod is not from these nodes: the plan had already placed
+    it, and now it gets no node.
+    """
     before = inputs.decided
     old_node_of = _old_node_by_pod(cluster, nodes)
 
@@ -146,8 +156,8 @@ def _simulate(
     failures, pinned_pods = _failures_of_moved_pods(pods, old_node_of, after)
     displaced = [failure for failure in after.failures if failure.pod not in old_node_of]
 
-    # Each node reports only its first obstacle. A forceful disruption overrides the permanent ones, such as a pinned
-    # pod, so these come after the obstacles that it has to wait for.
+    # Each node keeps only its first obstacle, so the order matters. A forceful disruption goes ahead if that one is
+    # permanent. So pinned pods come after the node's other pods, whose obstacles they would otherwise hide.
     static_errors = {notice.name: notice.reason.message for notice in static_notices}
     stuck = _stuck_static_nodes(nodes, static_launches, static_errors)
     for key in sorted(failures, key=lambda key: key in pinned_pods):
@@ -160,13 +170,14 @@ def _simulate(
         stuck.setdefault(candidate.claim.name, obstacle)
     if _can_be_postponed(reason):
         for candidate, blocker in _endless_drains(cluster, nodes, before, replacement.launches):
-            stuck.setdefault(candidate.claim.name, NoPlacement(blocker, may_be_temporary=True))
+            stuck.setdefault(candidate.claim.name, Obstacle(blocker, may_be_temporary=True))
 
     launch_count = len(replacement.launches)
     uses_whole_launch_rate = launch_count > 0 and launch_count == inputs.settings.launches_per_minute
     if stuck and uses_whole_launch_rate and _may_be_replaced_in_steps(nodes, reason):
         # Waiting would not help, because no later minute allows more launches. So the rate does not count as an
         # obstacle: provisioning launches the remaining nodes, and the drain evicts each pod once it has a node.
+        # Only ``stuck`` is taken from the second run, so the launches that are returned stay within the rate.
         settings = replace(inputs.settings, launches_per_minute=_UNLIMITED)
         stuck = _simulate(cluster, replace(inputs, settings=settings), nodes, reason).stuck
 
@@ -175,7 +186,7 @@ def _simulate(
 
 
 def _old_node_by_pod(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[PodKey, Candidate]:
-    """Return the present node of each pod that needs a new one. Placeholder pods for headroom (spare capacity) do."""
+    """Return the present node of each pod that needs a new one, including placeholders for spare capacity."""
     old_node_of: dict[PodKey, Candidate] = {}
     for candidate in nodes:
         for pod in candidate.pods:
@@ -237,10 +248,10 @@ def _launch_message(node_names: Sequence[str]) -> str:
 
 def _stuck_static_nodes(
     nodes: Iterable[Candidate], static_launches: Iterable[Launch], errors_by_pool: Mapping[str, str]
-) -> dict[ClaimName, NoPlacement]:
+) -> dict[ClaimName, Obstacle]:
     """Return an obstacle, by NodeClaim name, for each node of a static pool that would get no replacement."""
     launches_left = Counter(launch.draft.pool for launch in static_launches)
-    stuck = {}
+    stuck: dict[ClaimName, Obstacle] = {}
     for candidate in nodes:
         pool = candidate.pool
         if pool.replicas is None:
@@ -250,15 +261,15 @@ def _stuck_static_nodes(
             subject = f"NodePool {pool.name}"
             error = errors_by_pool.get(pool.name, f"{subject} cannot have another node at the moment")
             blocker = DisruptionBlocker(subject, f"nothing can replace it: {error}", kind=BlockerKind.NO_REPLACEMENT)
-            stuck[candidate.claim.name] = NoPlacement(blocker, may_be_temporary=True)
+            stuck[candidate.claim.name] = Obstacle(blocker, may_be_temporary=True)
     return stuck
 
 
-def _stuck_by_pod(old_node: Candidate, pod: PodKey, failure: SchedulingFailure | None) -> NoPlacement:
+def _stuck_by_pod(old_node: Candidate, pod: PodKey, failure: SchedulingFailure | None) -> Obstacle:
     """Return the obstacle for a node whose pod gets no other node. ``failure`` is None if launches are suspended."""
     if failure is None:
         message = f"its pod {pod} needs a new node first, and launches are currently suspended"
-        return NoPlacement(
+        return Obstacle(
             DisruptionBlocker(f"Pod {pod}", message, kind=BlockerKind.NO_TARGET_NODE), may_be_temporary=True
         )
 
@@ -272,22 +283,22 @@ def _stuck_by_pod(old_node: Candidate, pod: PodKey, failure: SchedulingFailure |
     # Of the unavailable pools, only the pod's own is known to suit it.
     is_own_pool_unavailable = own_pool_reason is not None and own_pool_reason.code in _POOL_UNAVAILABLE_CODES
     blocker = DisruptionBlocker(f"Pod {pod}", message, kind=BlockerKind.NO_TARGET_NODE)
-    return NoPlacement(blocker, may_be_temporary=lacks_capacity or is_own_pool_unavailable)
+    return Obstacle(blocker, may_be_temporary=lacks_capacity or is_own_pool_unavailable)
 
 
 def _stuck_by_displaced_or_bare_pods(
     nodes: Sequence[Candidate], displaced: Sequence[SchedulingFailure]
-) -> Iterator[tuple[Candidate, NoPlacement]]:
+) -> Iterator[tuple[Candidate, Obstacle]]:
     """Yield all nodes if their pods displace another planned pod, and otherwise those with a pod without controller."""
     for candidate in nodes:
         if displaced:
             message = f"its pods would use the capacity that is reserved for pod {displaced[0].pod}"
             blocker = DisruptionBlocker(f"Pod {displaced[0].pod}", message, kind=BlockerKind.NO_TARGET_NODE)
-            yield candidate, NoPlacement(blocker, may_be_temporary=True)
+            yield candidate, Obstacle(blocker, may_be_temporary=True)
         elif pod := first_bare_pod(candidate.pods):
             message = f"its pod {pod.key} would be lost: it has no controller to recreate it"
             blocker = DisruptionBlocker(f"Pod {pod.key}", message, kind=BlockerKind.NO_CONTROLLER)
-            yield candidate, NoPlacement(blocker, may_be_temporary=False, is_permanent=True)
+            yield candidate, Obstacle(blocker, may_be_temporary=False, is_permanent=True)
 
 
 def _endless_drains(
@@ -348,7 +359,7 @@ def _can_restore_headroom_later(cluster: ClusterState, failure: SchedulingFailur
     if failure is None or policy_of(reason).is_consolidation:
         return False
     codes = {pool_reason.code for _, pool_reason in failure.reasons}
-    # Another instance may take a freed slot of a capacity reservation, so only terminateFirst accepts that risk.
+    # Another instance may take a freed slot of a capacity reservation. The setting terminateFirst accepts that risk.
     if "ReservationsFull" in codes and cluster.snapshot.settings.terminate_first:
         return True
     return not codes.isdisjoint({*CAP_CODES, "LimitExceeded"})

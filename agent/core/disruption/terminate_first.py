@@ -7,6 +7,9 @@ the node's slot would help. If so, it deletes the node, and a later cycle launch
 
 The node's pods are pending meanwhile. So only one node of a pool is replaced this way at a time, and never for
 consolidation. The setting terminateFirst turns this off.
+
+A node's *slot* is what it uses up of a limit or a reservation. In the functions below, ``method`` is the method that
+could not replace the node, such as drift.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,7 +19,7 @@ from typing import Final
 import msgspec
 
 from agent.core.disruption.methods.method import DisruptionMethod
-from agent.core.disruption.methods.repair import RepairMethod, due_for_repair, pools_too_unhealthy
+from agent.core.disruption.methods.repair import RepairMethod, due_for_repair, tripped_breakers_if_repair_due
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import simulate
 from agent.core.disruption_blockers.candidates import Candidate
@@ -71,7 +74,7 @@ class TerminateFirst(DisruptionMethod):
 
         At most one node of each pool is deleted. Does nothing if the feature is off or launches are suspended.
         """
-        del candidates
+        del candidates  # the nodes come from the other methods' entries in `plan.blocked`
         cluster = plan.cluster
         if not cluster.snapshot.settings.terminate_first or not may_launch(cluster.snapshot):
             return
@@ -105,7 +108,7 @@ def _blocked_nodes(plan: DisruptionPlanBuilder, method: DisruptionMethod) -> lis
     if not isinstance(method, RepairMethod):
         return blocked
     # Repair's circuit breaker applies here too.
-    unrepairable_pools = pools_too_unhealthy(plan.cluster)
+    unrepairable_pools = tripped_breakers_if_repair_due(plan.cluster)
     return [c for c in due_for_repair(plan.cluster, blocked) if c.pool.name not in unrepairable_pools]
 
 
@@ -113,12 +116,13 @@ def _describe_limit(cluster: ClusterState, candidate: Candidate) -> str | None:
     """Return a phrase naming the limit that may block the node's replacement, or None if there is no such limit.
 
     Normally that is a static pool's node limit or a full capacity reservation. For a dead node, it can also be the
-    setting maxNodes or maxPricePerHour.
+    setting maxNodes or maxPricePerHour. This is only a cheap guess, which ``_needs_own_slot`` then tests.
     """
     if limit := why_replacement_needs_slot(candidate.claim, candidate.pool):
         return limit
 
-    # A dead node's pods serve nobody, so they lose nothing by being pending. After a brief outage they would recover.
+    # A dead node's pods serve nobody, so they lose nothing by being pending. A node that is only briefly NotReady
+    # does not count as dead, because its pods may recover.
     snapshot = cluster.snapshot
     node = candidate.node
     is_unready_and_due_for_repair = node.ready != "True" and node.name in cluster.nodes_due_for_repair
@@ -188,7 +192,8 @@ def _is_short_of_nodes(plan: DisruptionPlanBuilder, pool: NodePool, node_count: 
 def _may_have_unreported_slot(cluster: ClusterState, pool_name: PoolName) -> bool:
     """Return whether the pool's capacity reservation may have a free slot that EC2 does not report yet.
 
-    That is assumed for a few minutes after a node of the pool was replaced.
+    That is assumed for a few minutes after a node of the pool was replaced. The signs of that are an instance that EC2
+    still lists as no longer alive, and a NodeClaim that has just been initialized.
     """
     snapshot = cluster.snapshot
     instances = cluster.instances_by_id.values()
@@ -206,6 +211,7 @@ def _reservation_id(candidate: Candidate) -> str | None:
 
 def _needs_own_slot(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod) -> bool:
     """Return whether the node cannot be replaced while it exists, but could be once it is gone."""
+    # ``use_reserved`` is as in the method's own simulation: only a forceful one uses nodes meant for other pods.
     if not plan.simulate([candidate], method.reason, use_reserved=not method.is_voluntary).stuck:
         return False
 
@@ -273,7 +279,10 @@ def _reword_blocker(plan: DisruptionPlanBuilder, candidate: Candidate, method: D
 
 
 def _terminate(plan: DisruptionPlanBuilder, candidate: Candidate, reason: Reason) -> None:
-    """Add the node's deletion to the plan. A later plan launches its replacement, like any missing node."""
+    """Add the node's deletion to the plan. A later plan launches its replacement, like any missing node.
+
+    This bypasses ``plan.disrupt``, because the node's pods get no placement in this plan.
+    """
     claim = candidate.claim
     node = candidate.node
     plan.actions.append(DisruptNode(reason, object_ref(claim.meta), object_ref(node.meta), candidate.pool.name))

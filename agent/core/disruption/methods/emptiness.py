@@ -27,7 +27,8 @@ _POLICIES_THAT_REMOVE_EMPTY_NODES: Final = frozenset({"WhenEmpty", "WhenEmptyOrU
 _MAX_WAIT_AT_LIMIT: Final = timedelta(minutes=10)
 """The longest consolidateAfter while pods are pending because of a limit that the empty node counts against.
 
-It is not zero, because the removal may not help those pods, and other pods would then have to wait for a new node.
+It is not zero, because removing the node may not help the pending pods. Other pods, which could have used the node,
+would then have to wait for a new one.
 """
 _FIRST_SCHEDULING_ATTEMPT_WITHIN: Final = timedelta(seconds=10)
 """How long kube-scheduler may take before it first tries to place a new pod."""
@@ -75,11 +76,13 @@ class EmptinessMethod(DisruptionMethod):
         for candidate in candidates:
             if candidate.claim.name not in messages or candidate.claim.name in awaiting_pods:
                 continue
-            wait_ends_at = _end_of_wait_at_limit(plan, candidate)
+            # An empty node that uses up a limit at which pods are pending need not wait for all of consolidateAfter.
+            wait_ends_at = _end_of_shortened_wait(plan, candidate)
             is_wait_cut_short = False
             if wait_ends_at is not None:
                 plan.recheck_times.append(wait_ends_at)
                 is_wait_cut_short = wait_ends_at <= cluster.snapshot.now and candidate.pool.name in limited_pools
+            # ``is_ready``: nodes that have long been NotReady use up the budget only for other NotReady nodes.
             blocker = (
                 self._own_blocker(plan, candidate, is_wait_cut_short=is_wait_cut_short)
                 or last_target_blocker(cluster, candidate, removed_names)
@@ -97,7 +100,10 @@ class EmptinessMethod(DisruptionMethod):
     def _own_blocker(
         self, plan: DisruptionPlanBuilder, candidate: Candidate, *, is_wait_cut_short: bool
     ) -> DisruptionBlocker | None:
-        """Return the first blocker that does not depend on the other nodes that are removed, or None."""
+        """Return the first blocker that does not depend on the other nodes that are removed, or None.
+
+        With ``is_wait_cut_short``, the rest of the node's consolidateAfter is no blocker.
+        """
         if gang_blocker := plan.gang_blockers.get(candidate.claim.name):
             return gang_blocker
         for blocker in find_blockers(plan.cluster, candidate, self.reason):
@@ -109,7 +115,11 @@ class EmptinessMethod(DisruptionMethod):
 
 
 def empty_nodes_to_be_removed(plan: DisruptionPlanBuilder) -> list[Candidate]:
-    """Return the empty nodes that only wait for their turn in the budget, or for a blocker with a known end."""
+    """Return the empty nodes that only wait for their turn in the budget, or for a blocker with a known end.
+
+    This predicts ``EmptinessMethod.disrupt`` for consolidation, which waits for these nodes and moves no pods to them.
+    A lasting blocker that you add there is needed here too.
+    """
     cluster = plan.cluster
     method = EmptinessMethod()
     skipped_names = plan.disrupted | plan.claims_awaiting_pods() | plan.gang_blockers.keys()
@@ -136,7 +146,7 @@ def why_never_consolidated(candidate: Candidate) -> str:
     return f"it reserves capacity for {min(headroom_pods)}{more}"
 
 
-def _end_of_wait_at_limit(plan: DisruptionPlanBuilder, candidate: Candidate) -> datetime | None:
+def _end_of_shortened_wait(plan: DisruptionPlanBuilder, candidate: Candidate) -> datetime | None:
     """Return when the node will have been empty for ``_MAX_WAIT_AT_LIMIT``. None while no pod is unschedulable."""
     if candidate.idle_since is None or not plan.result.failures:
         return None

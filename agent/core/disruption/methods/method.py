@@ -96,15 +96,23 @@ class DisruptionMethod(ABC):
         return find_first_blocker(cluster, candidate, self.reason)
 
     def excluded_targets(self, cluster: ClusterState, affected: Sequence[Candidate]) -> set[str]:
-        """Return the names of the ``affected`` nodes that must get no pods from the others, even as a last resort."""
+        """Return the names of the ``affected`` nodes that must get no pods from the others, even as a last resort.
+
+        Only the default ``disrupt`` asks this, and not for a group of gang nodes, whose pods avoid all affected nodes.
+        """
         del cluster, affected
         return set()
 
     def disrupt(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
-        """Add to the plan each node that can be disrupted now for this reason, and record what blocks the others."""
+        """Add to the plan each node that can be disrupted now for this reason, and record what blocks the others.
+
+        ``candidates`` is the part of ``plan.candidates`` that is still open to this method. An override must record
+        blockers too: later steps, such as ``terminate_first`` and the warnings, find their nodes in ``plan.blocked``.
+        """
         messages = self._messages_by_claim(plan.cluster, candidates)
         affected = sorted((c for c in candidates if c.claim.name in messages), key=_disruption_order)
         blockers = {c.claim.name: self.find_blocker(plan.cluster, c) for c in affected}
+        # Gangs go first, so they have the first claim on the budgets. This already adds their nodes to the plan.
         blockers |= self._disrupt_gangs(plan, affected, messages, blockers)
         for candidate in affected:
             blocker = blockers[candidate.claim.name]
@@ -178,13 +186,16 @@ class DisruptionMethod(ABC):
     def _select_avoiding_next_in_line(
         self, plan: DisruptionPlanBuilder, unblocked: Sequence[Candidate], excluded_targets: set[str]
     ) -> Selection:
-        """Call ``select_voluntary``. If possible, pods avoid the nodes that only wait for their pool's budget."""
+        """Call ``select_voluntary``. If possible, pods avoid the nodes that only wait for their pool's budget.
+
+        Those nodes are disrupted next, so a pod that moved there would be evicted twice.
+        """
         next_in_line: set[str] = set()
         if len(plan.budgets.select_within_budgets(unblocked, self.reason)) < len(unblocked):
-            next_in_line = {c.node.name for c in unblocked}
+            next_in_line = {c.node.name for c in unblocked}  # the nodes that get chosen take no pods anyway
         selection = select_voluntary(plan, self.reason, unblocked, next_in_line | excluded_targets)
         if next_in_line and selection.blockers and not selection.chosen:
-            # No node can be launched for the pods, so they have to use those nodes, and move again later.
+            # No node can be launched for the pods, so they may use the nodes that are next in line after all.
             return select_voluntary(plan, self.reason, unblocked, excluded_targets)
         return selection
 
@@ -194,7 +205,7 @@ class ForcefulMethod(DisruptionMethod):
 
     @property
     def drains_immediately(self) -> bool:
-        """Whether the drain begins before the replacement is ready. A reason that no pause stops is that urgent."""
+        """Whether the drain begins before the replacement is ready. True only for ``Urgency.FORCED``."""
         return not self.heeds_pause
 
     def disrupt(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
@@ -210,10 +221,10 @@ class ForcefulMethod(DisruptionMethod):
         else:
             chosen, simulation, _ = self._select_or_record_blockers(plan, affected)
 
-        # The message is stored, so it gets only what stays true. The drain reports pods that are unschedulable for now.
-        for name, stuck in simulation.stuck.items():
-            if stuck.is_permanent:
-                messages[name] = f"{messages[name]}; {stuck.blocker.message}"
+        # The message is stored on the NodeClaim, so it names only permanent obstacles. The drain reports the others.
+        for name, obstacle in simulation.stuck.items():
+            if obstacle.is_permanent:
+                messages[name] = f"{messages[name]}; {obstacle.blocker.message}"
         plan.disrupt(chosen, self.reason, messages, simulation, immediately=self.drains_immediately)
 
     def fall_back(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:

@@ -49,7 +49,7 @@ class IncompleteGangMethod(DisruptionMethod):
             # The back-off is still being saved. If a crash lost it, the next process would launch the same nodes again.
             return
 
-        moving = pods_yet_to_move(cluster)
+        moving = pods_yet_to_move(cluster)  # a replacement stays while the disruption that it serves goes on
         needed_names = {placement.node or placement.claim for placement in plan.result.placements}
         needed_names.update(cluster.snapshot.busy)  # these have an action in progress
         for claim in unused_claims(cluster):
@@ -60,6 +60,7 @@ class IncompleteGangMethod(DisruptionMethod):
             node = cluster.node_of(claim)
             own_names: set[str] = {claim.name} if node is None else {claim.name, node.name}
             if needed_names.isdisjoint(own_names) and moving.isdisjoint(intended_pods):
+                # ``plan.disrupt`` takes only candidates, which have a node, so its bookkeeping is repeated here.
                 plan.actions.append(_removal(cluster, claim, gang))
                 plan.disrupted |= own_names
 
@@ -73,6 +74,7 @@ def _pods_of_gangs_in_backoff(plan: DisruptionPlanBuilder) -> dict[PodKey, str]:
     for pod in (*plan.pods, *plan.cluster.bound_pods):
         if not pod.gang:
             continue
+        # A pending pod's gang could not start. A bound pod's gang is running, and could not be moved.
         kind = BackoffKind.GANG if pod.node_name is None else BackoffKind.GANG_REPLACEMENT
         if backoffs.find_active(snapshot, kind, gang_name(pod)):
             gang_by_pod[pod.key] = gang_name(pod)

@@ -32,7 +32,10 @@ from agent.model.plan import Notice
 from agent.model.reasons import BlockedNode, Reason
 
 _MAX_UNHEALTHY_PERCENT: Final = 20
-"""The circuit breaker trips if more than this percentage of a pool's nodes (rounded up) is unhealthy."""
+"""The circuit breaker trips if more than this percentage of a pool's nodes (rounded up) is unhealthy.
+
+A pool of 1 to 5 nodes trips at 2 unhealthy nodes, and one of 6 to 10 at 3. So a single node never trips it.
+"""
 _WARN_AFTER: Final = timedelta(minutes=5)
 """A repair that has been blocked for this long is reported."""
 
@@ -69,7 +72,7 @@ class RepairMethod(DisruptionMethod):
                 plan.recheck_times.append(problem.due_at)
 
         due = due_for_repair(cluster, candidates)
-        pool_blockers = pools_too_unhealthy(cluster)
+        pool_blockers = tripped_breakers_if_repair_due(cluster)
         blockers = {c.claim.name: self.find_blocker(cluster, c) or pool_blockers.get(c.pool.name) for c in due}
         unblocked = [c for c in due if blockers[c.claim.name] is None]
         # Pods avoid every node with a problem, even one that is not due yet: they would have to move again.
@@ -104,7 +107,7 @@ def _due_problems(cluster: ClusterState, node: Node) -> list[node_health.Unhealt
     return node_health.conditions_due_for_repair(node, cluster.snapshot.settings, cluster.snapshot.now)
 
 
-def pools_too_unhealthy(cluster: ClusterState) -> dict[PoolName, DisruptionBlocker]:
+def tripped_breakers_if_repair_due(cluster: ClusterState) -> dict[PoolName, DisruptionBlocker]:
     """Return the cached result of ``tripped_circuit_breakers``, or nothing while no node is due for repair."""
     return cluster.once(tripped_circuit_breakers) if cluster.nodes_due_for_repair else {}
 
@@ -148,17 +151,17 @@ def tripped_circuit_breakers(cluster: ClusterState) -> dict[PoolName, Disruption
 
 
 def repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
-    """Yield the warnings about unhealthy nodes that this plan does not replace."""
+    """Yield the warnings about unhealthy nodes that this plan does not replace. Call it after all methods ran."""
     yield from _blocked_repair_warnings(plan)
     yield from _disabled_repair_warnings(plan)
     yield from _hidden_problem_warnings(plan)
 
 
 def _blocked_repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
-    """Yield one warning for each pool in which a repair is overdue, or whose circuit breaker has tripped."""
+    """Yield one warning for each pool in which a repair has long been blocked, or whose circuit breaker has tripped."""
     cluster = plan.cluster
     blocked_by_node = {entry.node: entry for entry in plan.blocked if entry.reason == RepairMethod.reason}
-    tripped_pools = pools_too_unhealthy(cluster)
+    tripped_pools = tripped_breakers_if_repair_due(cluster)
     repairing_pools = {claim.pool for claim in cluster.snapshot.claims if node_health.is_under_repair(claim)}
     repairing_pools |= {action.pool for action in plan.actions if action.reason.code == RepairMethod.reason}
 
@@ -168,11 +171,14 @@ def _blocked_repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
         blocked = blocked_by_node.get(candidate.node.name)
         if blocked is None or pool.name in warned_pools:
             continue
-        if node_health.has_do_not_repair(candidate.claim, candidate.node) or _has_own_warning(plan, candidate, blocked):
+        if node_health.has_do_not_repair(candidate.claim, candidate.node) or _is_reported_elsewhere(
+            plan, candidate, blocked
+        ):
             continue
         problem = _due_problems(cluster, candidate.node)[0]
-        is_overdue = pool.name not in repairing_pools and cluster.snapshot.now - problem.due_at >= _WARN_AFTER
-        if not is_overdue and pool.name not in tripped_pools:
+        # While another node of the pool is being repaired, this one only waits for its turn.
+        is_long_blocked = pool.name not in repairing_pools and cluster.snapshot.now - problem.due_at >= _WARN_AFTER
+        if not is_long_blocked and pool.name not in tripped_pools:
             continue
 
         warned_pools.add(pool.name)
@@ -182,11 +188,13 @@ def _blocked_repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
         yield Notice("NodePool", pool.name, Reason("NodeRepairBlocked", message), uid=pool.meta.uid)
 
 
-def _has_own_warning(plan: DisruptionPlanBuilder, candidate: Candidate, blocked: BlockedNode) -> bool:
+def _is_reported_elsewhere(plan: DisruptionPlanBuilder, candidate: Candidate, blocked: BlockedNode) -> bool:
     """Return whether another module already warns about what blocks the repair.
 
-    That is so for another node's long drain, a lost instance tag, data on the node, and unschedulable pods.
+    That is so if another node's drain uses up the budget, or the instance has lost a tag. For a node that is not
+    ready, it is also so if it has data, or if its replacement has failed while pods are unschedulable.
     """
+    # ``size`` ignores how much of the budget is in use. If it is 0, the budget itself forbids repairs.
     waits_for_other_drain = (
         blocked.kind == BlockerKind.POOL_BUDGET and plan.budgets.size(candidate.pool, RepairMethod.reason) > 0
     )

@@ -2,7 +2,7 @@
 
 If such a pool has more NodeClaims than replicas, the surplus is removed, even if its pods fit nowhere else. The
 NodeClaims whose removal does the least harm are chosen (``_Rank``). Blocked nodes rank last, so that one protected node
-does not stop the pool from shrinking.
+does not stop the pool from shrinking. Nothing is simulated or launched here.
 """
 
 from collections.abc import Iterator, Sequence
@@ -70,6 +70,7 @@ class StaticScaleDownMethod(DisruptionMethod):
                 plan.record_blocker(node.name if node is not None else claim.name, blocker, self.reason)
                 continue
 
+            # ``plan.disrupt`` takes only candidates, which have a node, so its bookkeeping is repeated here.
             if uses_budget:
                 plan.budgets.count_disruption(pool)
             plan.disrupted.add(claim.name)
@@ -106,7 +107,8 @@ def _surplus_claims(cluster: ClusterState) -> Iterator[tuple[NodePool, NodeClaim
 def _removal_order(cluster: ClusterState, pool: NodePool, claim: NodeClaim) -> tuple[_Rank, float, str]:
     """Return a sort key that puts the NodeClaim whose removal does the least harm first.
 
-    Within a rank, the cost of evicting the pods decides. It counts less for a node that will expire soon anyway.
+    Within a rank, the cost of evicting the pods decides. It counts less for a node that will expire soon anyway:
+    a cost of 8 counts as 2 if a quarter of the node's lifetime is left.
     """
     node = cluster.node_of(claim)
     if node is None:
@@ -123,6 +125,7 @@ def _removal_order(cluster: ClusterState, pool: NodePool, claim: NodeClaim) -> t
 def _rank(cluster: ClusterState, candidate: Candidate) -> _Rank:
     blocker = find_first_blocker(cluster, candidate, StaticScaleDownMethod.reason)
     if blocker is None:
+        # These checks do not block a scale-down. They only make it prefer other nodes.
         protection_checks = (blocked_by_annotation, blocked_by_bare_pod, blocked_by_protected_pod_or_pdb)
         if candidate.must_finish_pods or any(check(cluster, candidate) for check in protection_checks):
             return _Rank.PROTECTED
