@@ -40,19 +40,22 @@ def next_in_process_state(
 
     Args:
         cluster: The cluster, whose snapshot has the current state.
-        claim_results: What this cycle does with each NodeClaim. Busy and deleted NodeClaims are missing.
+        claim_results: What this cycle does with each NodeClaim. Deleted NodeClaims are missing, and so are those
+            with an action still in progress.
         sweep: This cycle's result for orphans, which are instances that Joinery launched but that have no NodeClaim.
-        pod_digests: A digest of the pods on each NodeClaim's node, by which the next cycle detects changes.
+        pod_digests: What ``detect_pod_events`` wants to remember about the pods on each NodeClaim's node.
     """
     snapshot = cluster.snapshot
-    state = with_seen_allocatable(cluster)  # the snapshot's state; fields that are not replaced below carry over
+    # This is the snapshot's state plus the allocatable that nodes report. Fields not replaced below carry over, so an
+    # entry that is not expired here or by the module that owns it stays until the daemon restarts.
+    state = with_seen_allocatable(cluster)
     claim_uids = {claim.uid for claim in snapshot.claims}
 
     # Many cycles see the same list of EC2 instances, which must be counted only once.
     listed_at = snapshot.instances_listed_at if snapshot.instances is not None else None
     is_new_listing = listed_at is not None and (state.lookups_at is None or listed_at > state.lookups_at)
 
-    failed_joins = _failed_joins(cluster, claim_results)
+    failed_joins = _failed_join_uids(cluster, claim_results)
     # A failed NodeClaim appears in several snapshots. It is remembered until it is gone, so that it counts only once.
     new_failures = failed_joins.difference(snapshot.in_process_state.counted_join_failures)
     counted_failures = failed_joins | claim_uids.intersection(state.counted_join_failures)
@@ -60,6 +63,7 @@ def next_in_process_state(
     return msgspec.structs.replace(
         state,
         capacity_errors=tuple(error for error in shorten_quota_errors(cluster) if error.until > snapshot.now),
+        # ``answers`` holds EC2's last launch error, and ``failed_checks`` the time of the last failed status check.
         answers={uid: error for uid, error in state.answers.items() if uid in claim_uids},
         sent_at={uid: time for uid, time in state.sent_at.items() if uid in claim_uids},
         failed_checks={uid: time for uid, time in state.failed_checks.items() if uid in claim_uids},
@@ -102,7 +106,8 @@ def with_action_result(state: InProcessState, result: ActionResult) -> InProcess
 def _count_empty_lookups(cluster: ClusterState) -> dict[ClaimUid, int]:
     """Return, by NodeClaim UID, from how many EC2 listings in a row its instance has been missing.
 
-    A NodeClaim whose instance is listed, or cannot be expected in this listing, has no entry.
+    A NodeClaim whose instance is listed, or cannot be expected in this listing, has no entry. At
+    ``MISSED_LISTINGS_UNTIL_GONE``, the instance counts as gone, so counting too eagerly deletes live NodeClaims.
     """
     snapshot = cluster.snapshot
     counts = {}
@@ -133,7 +138,7 @@ def _is_listing_recent_enough(cluster: ClusterState, claim: NodeClaim) -> bool:
     return listed_at is not None and listed_at - sent_at >= EC2_VISIBILITY_DELAY
 
 
-def _failed_joins(cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult]) -> frozenset[ClaimUid]:
+def _failed_join_uids(cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult]) -> frozenset[ClaimUid]:
     """Return the UIDs of the NodeClaims that are being deleted and whose instance never joined the cluster.
 
     NodeClaims that Joinery disrupted, and the test nodes of `joinery try`, do not count.
@@ -152,7 +157,7 @@ def _failed_joins(cluster: ClusterState, claim_results: dict[ClaimName, Reconcil
 def _count_join_failures(
     cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult], new_failures: frozenset[ClaimUid]
 ) -> dict[PoolName, int]:
-    """Return how many joins in a row have failed in each pool. A successful join resets the count."""
+    """Return how many joins in a row have failed in each pool, for ``protected_mode``. A join resets the count."""
     counts = dict(cluster.snapshot.in_process_state.join_failures)
     for claim in cluster.snapshot.claims:
         if claim.pool is None:
@@ -167,7 +172,7 @@ def _count_join_failures(
 def _join_outcomes(
     cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult], new_failures: frozenset[ClaimUid]
 ) -> dict[PoolName, list[bool]]:
-    """Return this cycle's join outcomes by pool: True for each node that joined, False for each new failure."""
+    """Return this cycle's joins (True) and new failures (False) by pool, for the NodePool's status."""
     outcomes: dict[PoolName, list[bool]] = {}
     for claim in cluster.snapshot.claims:
         has_joined = claim.name in claim_results and claim_results[claim.name].joined

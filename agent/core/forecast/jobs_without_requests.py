@@ -4,7 +4,8 @@ Joinery launches nodes only for pending pods. A pod that requests next to nothin
 and a burst of such pods overloads the existing nodes. Only a request prevents that.
 
 These workloads often have no running pod, so they are looked for in three places: the pod templates of idle workloads
-(such as CronJobs), the pods that exist, and the memory usage recorded for earlier runs.
+(such as CronJobs), the pods that exist, and the memory usage recorded for earlier runs. A workload is *recurring* if it
+may start another run after its pods are gone.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -28,7 +29,7 @@ _MAX_NAMES_IN_MESSAGE: Final = 3
 def warn_of_unsized_jobs(
     cluster: ClusterState, idle_workloads: Sequence[IdleWorkload], nodes_to_remove: Collection[str] | None
 ) -> Iterator[str]:
-    """Yield one warning that names the ``find_unsized_jobs`` and says what to do, or nothing if there are none."""
+    """Yield one warning about the workloads that ``find_unsized_jobs`` returns, or nothing if there are none."""
     workloads = find_unsized_jobs(cluster, idle_workloads, nodes_to_remove)
     if not workloads:
         return
@@ -50,6 +51,7 @@ def find_unsized_jobs(
     None, all count. The recorded usage always counts.
     """
     snapshot = cluster.snapshot
+    # All three must spell a workload as ``str(TopOwner)`` does, or it is listed twice.
     workloads = _unsized_by_template(cluster, idle_workloads, nodes_to_remove)
     workloads |= _unsized_by_pods(snapshot, idle_workloads, nodes_to_remove)
     workloads |= _unsized_by_usage(snapshot, idle_workloads)

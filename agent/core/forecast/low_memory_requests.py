@@ -24,7 +24,7 @@ from agent.model.plan import MemoryPeak, Snapshot
 NON_RECURRING_KINDS: Final = frozenset({"pod", "Job", "ReplicaSet", "Deployment", "StatefulSet", "DaemonSet", "Node"})
 """The kinds of owners that start no further run once their pods are gone. "pod" stands for a pod without an owner."""
 _ALWAYS_IDLE_KINDS: Final = frozenset({"CronJob", "ScaledJob"})
-"""The recurring kinds that are listed among the idle workloads for as long as they exist."""
+"""The recurring kinds that are always among the idle workloads, even during a run. A missing one has been deleted."""
 _WORKLOAD_KEY: Final = re.compile(r"(\S+) ([^\s/]+)/(\S+)")
 """Matches "Kind namespace/name". It must parse what ``workload_key`` returns; other keys are silently skipped."""
 
@@ -39,7 +39,10 @@ class LowRequest(NamedTuple):
     advised_mib: int
     """The recommended request."""
     is_request_known: bool = True
-    """False between runs, if no pod and no template shows the request. It was below the usage in an earlier run."""
+    """False if no pod and no template shows the request. ``requested_bytes`` is then 0.
+
+    All that is known then is that an earlier run used more than it requested.
+    """
 
 
 def find_low_requests(snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload] | None = None) -> list[LowRequest]:
@@ -57,7 +60,7 @@ def find_low_requests(snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload]
 
     results: list[LowRequest] = []
     for key, peaks in peaks_by_workload.items():
-        highest_peak = peaks[0]
+        highest_peak = peaks[0]  # ``updated_peaks`` returns at least one, and the highest first
         if key in running_pods:
             # Take the highest request: during a rollout that raises it, the advice has already been followed.
             pod = max(running_pods[key], key=lambda pod: pod.requested_bytes)
@@ -97,13 +100,14 @@ def _check_request(workload: TopOwner, peak: MemoryPeak, pod: Pod | None) -> Low
 
     ``pod`` is None if nothing shows what the next pod will request.
     """
-    advised_mib = max(peak.used_mib, peak.counted_mib)
+    advised_mib = max(peak.used_mib, peak.counted_mib)  # ``counted_mib`` is what Joinery plans with, margin included
     if pod is None:
         return LowRequest(workload, peak.used_mib, 0, advised_mib, is_request_known=False)
     if pod.limit_bytes:
         # Kubernetes rejects a request that is above the limit.
         advised_mib = min(advised_mib, pod.limit_bytes // MIB)
 
+    # A request that covers the usage is enough, even without the margin. So is one that the limit keeps from rising.
     needed_bytes = min(peak.used_mib, advised_mib) * MIB
     if needed_bytes <= pod.requested_bytes:
         return None

@@ -19,14 +19,17 @@ _MAX_NAMES_IN_MESSAGE = 3
 
 
 def pods_without_memory_request(pods: Iterable[Pod]) -> list[Pod]:
-    """Return the reschedulable pods that request no memory. Those of the workload with most such pods come first."""
+    """Return the reschedulable pods that request no memory. Those of the workload with most such pods come first.
+
+    A pod is left out if Joinery has already raised its ``requests`` to its measured usage.
+    """
     unsized_pods = [pod for pod in pods if not pod.requests.memory_bytes and is_reschedulable(pod)]
     count_by_workload = Counter(_workload_prefix(pod) for pod in unsized_pods)
     return sorted(unsized_pods, key=lambda pod: (-count_by_workload[_workload_prefix(pod)], pod.key))
 
 
 def _workload_prefix(pod: Pod) -> str:
-    """Return the pod's key without its last part, which its replicas share: "shop/web-5d9" for "shop/web-5d9-x7k2p"."""
+    """Return the start of the pod's key that its replicas share: "shop/web-5d9" for "shop/web-5d9-x7k2p"."""
     return pod.key.rpartition("-")[0]
 
 

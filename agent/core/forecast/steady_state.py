@@ -22,7 +22,10 @@ _MAX_SIMULATED_PODS: Final = 100
 
 
 def steady_state(snapshot: Snapshot) -> Snapshot:
-    """Return the snapshot with each workload at its desired number of replicas, and with all pods ready."""
+    """Return the snapshot with each workload at its desired number of replicas, and with all pods ready.
+
+    Pods that no drain would evict, such as those of DaemonSets, are left out.
+    """
     pods = [_running(pod) for pod in _pods_at_desired_replicas(snapshot)]
 
     actual_pods_by_pdb = group_pods_by_pdb(snapshot.pdbs, snapshot.pods)
@@ -32,13 +35,16 @@ def steady_state(snapshot: Snapshot) -> Snapshot:
         actual_pods = actual_pods_by_pdb.get(pdb.key, [])
         steady_pods = steady_pods_by_pdb.get(pdb.key, [])
         is_steady = len(actual_pods) == len(steady_pods) and all(pod.ready and is_active(pod) for pod in actual_pods)
-        # A PodDisruptionBudget's own status is more accurate than our count, as long as it describes the same pods.
+        # The PDB's own status, if it has one (``is_counted``), is more accurate than ours for the same pods.
         pdbs.append(pdb if pdb.is_counted and is_steady else with_pdb_status(pdb, steady_pods))
     return replace(snapshot, pods=tuple(pods), pdbs=tuple(pdbs))
 
 
 def is_evicted_by_drain(pod: Pod) -> bool:
-    """Return whether a drain would evict the pod. If a replacement pod has been started for it, only that counts."""
+    """Return whether a drain would evict the pod.
+
+    A *released* pod was taken out of its ReplicaSet so that a replacement starts early. Only the replacement counts.
+    """
     return is_active(pod) and not pod.is_tied_to_node and not is_released(pod)
 
 
@@ -60,8 +66,8 @@ def _pods_at_desired_replicas(snapshot: Snapshot) -> list[Pod]:
         pods += ready_first[:desired_count]
 
         template = replicas[0]
-        simulated_count = min(desired_count, len(replicas) + _MAX_SIMULATED_PODS)
-        for index in range(len(replicas), simulated_count):
+        total_count = min(desired_count, len(replicas) + _MAX_SIMULATED_PODS)
+        for index in range(len(replicas), total_count):
             meta = replace(template.meta, name=f"{owner_uid}-{index}")
             pods.append(replace(template, meta=meta, node_name=None))
     return pods

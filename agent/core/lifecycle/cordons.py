@@ -3,8 +3,9 @@
 Several rules cordon nodes: a drain, a database switchover, `joinery replace` and others (see ``CordonReason``). If each
 one wrote to the Node itself, it could lift another rule's cordon, or forget to lift its own. So in each cycle, a rule
 only makes a *request* (a ``CordonRequest``) for the nodes that it cares about. This module picks the request that wins,
-and writes the difference. The *cordon annotation* (``names.CORDON_REASON``) records for which purpose the node is
-cordoned, and whether the cordon is Joinery's. It follows that:
+and writes the difference. Each rule is identified by its ``CordonReason``, which is called its *purpose* here, because
+``reason`` is the message of a write. The *cordon annotation* (``names.CORDON_REASON``) records for which purpose the
+node is cordoned, and whether the cordon is Joinery's. It follows that:
 
 * No rule needs code to undo its cordon: a node that no rule wants cordoned is uncordoned.
 * If a rule did not run in this cycle, the nodes that it has cordoned are left as they are.
@@ -123,7 +124,8 @@ def _winning_request(
 def _is_purpose_over(node: Node, claim: NodeClaim | None, purpose: CordonReason) -> bool:
     """Return whether the Node or its NodeClaim shows that the cordon's purpose is over.
 
-    This is for the purposes that are ended by an action and not by a request. For the others it is always False.
+    A cordon whose rule did not run is normally kept. These three purposes are ended by an action and not by a request,
+    so their cordons would otherwise stay forever.
     """
     match purpose:
         case CordonReason.START:
@@ -131,6 +133,7 @@ def _is_purpose_over(node: Node, claim: NodeClaim | None, purpose: CordonReason)
         case CordonReason.BOOKING:
             return claim is None or names.BOOKED_FOR not in claim.meta.annotations
         case CordonReason.REPLACE:
+            # The label passes the node on to the drain. In the other two cases, the command's cordon has been lifted.
             return (
                 names.REPLACE_LABEL in node.meta.labels or not node.unschedulable or is_cordoned_by_other(node, claim)
             )
@@ -157,7 +160,10 @@ def is_in_requested_state(cluster: ClusterState, node: Node, request: CordonRequ
 def build_cordon_write(
     node: Node, claim: NodeClaim | None, purpose: CordonReason, request: CordonRequest, now: datetime
 ) -> CordonNode | None:
-    """Return the one write that puts the node into the requested state, or None if nothing has to change."""
+    """Return the one write that puts the node into the requested state, or None if nothing has to change.
+
+    Code outside the cycle's plan, such as `joinery replace` and the uninstaller, also calls this.
+    """
     if request.state is CordonState.UNCHANGED:
         return None
     should_block_pods = request.state is not CordonState.UNCORDONED
@@ -170,6 +176,7 @@ def build_cordon_write(
     else:
         cordon_annotation = _annotation_after_uncordon(node)
 
+    # From here on, ``labels``, ``annotations`` and ``taints`` are empty or None if the node needs no change to them.
     timestamp = now.isoformat(timespec="seconds")
     labels, exclusion_annotations = _load_balancer_patches(node, request, timestamp)
     desired_annotations = {
@@ -228,7 +235,10 @@ def _cordon_time_patch(
 
 
 def _load_balancer_patches(node: Node, request: CordonRequest, timestamp: str) -> tuple[_Patch, _Patch]:
-    """Return the changes to labels and annotations that exclude the node from load balancers, or include it again."""
+    """Return the changes to labels and annotations that exclude the node from load balancers, or include it again.
+
+    The annotation ``names.EXCLUDED_AT`` marks the label as Joinery's. A label that someone else has set is left alone.
+    """
     if request.state is not CordonState.EXCLUDED:
         if is_excluded_by_drain(node):
             return {names.EXCLUDE_FROM_LOAD_BALANCERS: None}, {names.EXCLUDED_AT: None}

@@ -84,6 +84,7 @@ def with_failed_joins(cluster: ClusterState, current: Backoffs) -> Backoffs:
         pool = cluster.pools_by_name[claim.pool or names.PoolName("")]  # failed_launches() checked that it exists
         updated[key] = backoffs.after_failure(cluster, kind, previous, reason, pool=pool, failed_at=failure.ended_at)
 
+    # This must come last: a failed NodeClaim that still exists would otherwise bring back the removed back-off.
     for subject, backoff in backoffs.of_kind(updated, kind).items():
         if any(working.subject == subject for working in _working_targets(cluster, backoff)):
             del updated[kind.key(subject)]
@@ -123,7 +124,7 @@ def _avoided_after_failed_joins(cluster: ClusterState) -> list[tuple[CapacityErr
     all_failures = _stored_failures(cluster)
     active = {failed: backoff for failed, backoff in all_failures.items() if backoff.until > cluster.snapshot.now}
 
-    # Back-offs that end later overwrite the others.
+    # Back-offs that end later overwrite the others. Expired ones count only as evidence against an instance type.
     backoff_by_capacity: dict[_AvoidedCapacity, Backoff] = {}
     for failed in sorted(active, key=lambda failed: (active[failed].until, failed)):
         backoff = active[failed]
@@ -140,7 +141,7 @@ def _avoided_after_failed_joins(cluster: ClusterState) -> list[tuple[CapacityErr
     errors_and_reasons = []
     for capacity, backoff in sorted(backoff_by_capacity.items()):
         error = CapacityError(
-            capacity_type="",
+            capacity_type="",  # any
             until=backoff.until,
             instance_type=capacity.instance_type,
             zone=capacity.zone,
@@ -171,7 +172,7 @@ def _stored_failures(cluster: ClusterState) -> dict[_LaunchTarget, Backoff]:
 def _working_targets(cluster: ClusterState, backoff: Backoff) -> Iterator[_LaunchTarget]:
     """Yield the target of each node that became ready while the back-off's instance was trying to join, or later."""
     registration_timeout = timedelta(seconds=cluster.snapshot.settings.registration_timeout_seconds)
-    attempt_began_at = backoff.ended_at - registration_timeout
+    attempt_began_at = backoff.ended_at - registration_timeout  # ``ended_at`` is when the instance failed
     for claim in cluster.snapshot.claims:
         if not claim.is_true("Initialized"):
             continue

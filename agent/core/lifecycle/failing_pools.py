@@ -3,8 +3,8 @@
 After a typo in userData, the old nodes keep working, and only the occasional replacement fails. Hours can pass between
 two attempts, and there may be no further one. So the failure is stored in the cluster until a node of the pool joins,
 or until an edit changes what the pool launches. This *record* is a ``Backoff`` only because back-offs are stored across
-restarts; it delays nothing. Its ``joined`` is True if the failed node joined but never became ready, and its
-``revision`` identifies what the pool launched at the time.
+restarts; it delays nothing. Its ``ended_at`` is the time of the last failure, ``joined`` is True if that node joined
+but never became ready, and ``revision`` identifies what the pool launched at the time.
 
 A failure is not recorded if it says nothing about the next node:
 
@@ -69,6 +69,7 @@ def _failures_by_pool(cluster: ClusterState) -> dict[str, list[FailedLaunch]]:
     for claim in cluster.snapshot.claims:
         if claim.pool is None or claim.is_true("Initialized"):
             continue
+        # Unlike ``failed_launches``, this includes test nodes. ``_next_record`` decides which of those count.
         failure = detect_failed_launch(cluster, claim)
         if failure is None or failure.is_ended_by_ec2:
             continue
@@ -110,13 +111,17 @@ def _next_record(
             continue
         if backoffs.is_new_failure(record, claim, failure.ended_at):
             reason = _failure_reason(failure)
+            # ``pool`` is not passed, because then any edit of the pool, even of its limits, would clear the record.
             record = backoffs.after_failure(cluster, _KIND, record, reason, failed_at=failure.ended_at)
             record = replace(record, joined=has_joined, revision=revision)
     return record
 
 
 def _revision(pool: NodePool, node_class: NodeClass) -> str:
-    """Return a digest of what the pool launches. Unlike its generation, that ignores edits of limits or budgets."""
+    """Return a digest of what the pool launches. Unlike its generation, that ignores edits of limits or budgets.
+
+    The digest is stored in the records, so changing how it is computed clears them all.
+    """
     image_ids = sorted(image.id for image in node_class.images)
     inputs = (pool.hash, pool.requirements, node_class.meta.uid, node_class.meta.generation, image_ids)
     return hashlib.sha256(msgspec.json.encode(inputs)).hexdigest()[:12]

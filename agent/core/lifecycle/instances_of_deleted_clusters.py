@@ -29,7 +29,7 @@ class LeftoverInstances(NamedTuple):
 
 def instances_of_other_clusters(snapshot: Snapshot) -> dict[str, list[Instance]]:
     """Return Joinery's live instances that are tagged with this cluster's name but another UID, by that UID."""
-    ignored_uids = {"", snapshot.cluster.uid, *snapshot.settings.other_clusters}
+    ignored_uids = {"", snapshot.cluster.uid, *snapshot.settings.other_clusters}  # "" stands for a missing tag
     instances_by_uid: dict[str, list[Instance]] = {}
     for instance in snapshot.instances or ():
         uid = instance.tags.get(names.TAG_CLUSTER_UID, "")
@@ -70,6 +70,7 @@ def _describe_cost(snapshot: Snapshot, instances: list[Instance]) -> str:
     if not running:
         return "stopped, so that only the disks cost money"
 
+    # The format must be that of ``offering_key``, or no price is found.
     offerings = (f"{instance.instance_type}/{instance.zone}/{instance.capacity_type}" for instance in running)
     prices_nano_usd = [snapshot.running_prices.get(offering, 0) for offering in offerings]
     if not all(prices_nano_usd):

@@ -57,7 +57,10 @@ def requested_version_of(pool: NodePool, join_version: str) -> str:
 
 
 def is_older(version: str, other_version: str) -> bool:
-    """Return whether ``version`` is the older one. False if either cannot be parsed. No 1.36.x is older than 1.36."""
+    """Return whether ``version`` is the older one. False if either cannot be parsed.
+
+    A version without a patch number comes before all its patch releases: 1.36 is older than 1.36.0.
+    """
     numbers = _parse_version(version)
     return bool(numbers) and numbers < _parse_version(other_version)
 
@@ -88,6 +91,7 @@ def _outdated_new_nodes(cluster: ClusterState) -> dict[PoolName, Node]:
             continue
         if launched_for != pool.meta.annotations.get(names.KUBERNETES_VERSION):
             continue  # the node belongs to an earlier upgrade
+        # The pool's first entry must be older than the requested version, and each later one older than the last.
         oldest_version = oldest_nodes[pool.name].kubelet_version if pool.name in oldest_nodes else launched_for
         if is_older(node.kubelet_version, oldest_version):
             oldest_nodes[pool.name] = node

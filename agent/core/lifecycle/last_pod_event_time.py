@@ -61,7 +61,7 @@ def detect_pod_events(
         pods = _relevant_pods(cluster, node, only_long_running=is_due_to_shrink)
         current_digest = _digest(pods)
 
-        previous_state = previous_states.get(claim.uid, current_digest)
+        previous_state = previous_states.get(claim.uid, current_digest)  # so a node that is new to us has no event
         seen_digest, _, unwritten_time = previous_state.partition(" ")
         event_at = datetime.fromisoformat(unwritten_time) if unwritten_time else None
         if claim.name in cluster.snapshot.busy:
@@ -69,7 +69,7 @@ def detect_pod_events(
             next_states[claim.uid] = previous_state
             continue
 
-        # When the node becomes empty, that is always recorded at once.
+        # A throttled change keeps the old digest, so it is detected later. A node that becomes empty is not throttled.
         recorded_at = claim.last_pod_event_at
         is_throttled = bool(pods) and recorded_at is not None and now - recorded_at < _MIN_TIME_BETWEEN_EVENTS
         if seen_digest != current_digest and not is_throttled:
@@ -77,7 +77,7 @@ def detect_pod_events(
             event_at = _round_up_to_second(now)
 
         if event_at is None or (recorded_at is not None and recorded_at >= event_at):
-            next_states[claim.uid] = seen_digest
+            next_states[claim.uid] = seen_digest  # there is no event, or the NodeClaim already shows it
         else:
             next_states[claim.uid] = f"{seen_digest} {event_at.isoformat()}"
             reason = Reason("StatusChanged", f"the pods of node {node.name} have changed ({len(pods)} now)")

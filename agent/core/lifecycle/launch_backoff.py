@@ -11,7 +11,9 @@ Failures are counted per workload, that is, by the UID of the pods' owner, becau
 comes back under another name. A static NodePool (one with ``replicas``) launches without pods, so it has a back-off of
 its own. ``pods_in_backoff`` tells provisioning which pods have to wait.
 
-Whether a NodeClaim is newer than the last failure is decided by the API server's timestamps, not by the daemon's clock.
+In a ``Backoff``, ``ended_at`` is the time of the last failure, and ``until`` the end of the delay. ``joined`` is True
+here only if the failed node was initialized. Whether a NodeClaim is newer than the last failure is decided by the API
+server's timestamps, not by the daemon's clock.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -44,14 +46,20 @@ from agent.model.reasons import Reason, format_duration
 from agent.model.times import earliest_after
 
 _NOT_SERVED: Final = "NotServed"
-"""The reason code for a new node that cannot run the pod that it was launched for."""
+"""The reason code for a *useless* node: a new one that cannot run the pod that it was launched for.
+
+It is stored with the back-off, and ``_backoffs_recovered_by`` tells the two types of failure apart by it.
+"""
 _ANY_REVISION: Final = ""
 """The revision of a pod that has none, and of a back-off that applies to every revision of its workload."""
 _NO_POD: Final = PodKey("")
 """The pod of a static pool's back-off."""
 
 _BackoffId = tuple[BackoffKind, str]
-"""The kind and the subject of a back-off: ``(LAUNCH, workload_id_of(pod))`` or ``(STATIC_POOL, pool name)``."""
+"""The kind and the subject of a back-off: ``(LAUNCH, workload_id_of(pod))`` or ``(STATIC_POOL, pool name)``.
+
+If the pod no longer exists and its owner is unknown, the subject is the pod's key instead.
+"""
 
 
 def updated_backoffs(cluster: ClusterState) -> Backoffs:
@@ -97,7 +105,7 @@ def _backoffs_changed_by_failure(
         if previous is not None and previous.claim == claim.name:
             changed[backoff_id] = _with_latest_cause(cluster, claim, previous)
         elif is_new_failure(previous, claim, _end_time(claim)):
-            backoff = _next_backoff(cluster, kind, claim, previous, pod_key)
+            backoff = _backoff_after_early_end(cluster, kind, claim, previous, pod_key)
             changed[backoff_id] = replace(backoff, revision=_revision(pods_by_key.get(pod_key)))
     return changed
 
@@ -161,7 +169,7 @@ def _backoff_after_useless_node(cluster: ClusterState, claim: NodeClaim, pod: Po
     previous = find_last(cluster.snapshot, BackoffKind.LAUNCH, workload_id_of(pod))
     if previous is not None:
         assert claim.meta.created_at is not None, "an object of the API server"
-        # Nodes that were launched together count as one failure.
+        # Nodes that were launched together count as one failure. For a useless node, ``ended_at`` is when it joined.
         if previous.claim == claim.name or claim.meta.created_at < previous.ended_at:
             return None
 
@@ -186,7 +194,7 @@ def _is_useless(cluster: ClusterState, claim: NodeClaim, node: Node, pod: Pod) -
 
     That is so if the node runs no pod of the same workload, and no pod that was already pending when it joined.
     """
-    pods_on_node = _workload_pods(cluster, claim)
+    pods_on_node = _reschedulable_pods(cluster, claim)
     if pod.placeholder_for is not None:
         # The pod is not real: it stands for headroom (spare capacity), which has served its purpose if any pod uses it.
         return not pods_on_node and not claim.is_being_removed
@@ -275,7 +283,8 @@ def _revision(pod: Pod | None) -> str:
 def _end_time(claim: NodeClaim) -> datetime | None:
     """Return when the NodeClaim was deleted, or else when it was interrupted; None if neither has happened.
 
-    An interruption counts as the end because the replacement is launched at that moment.
+    An interruption counts as the end because the replacement is launched at that moment. Unlike
+    ``FailedLaunch.ended_at``, this time moves on to the deletion, and ``_with_latest_cause`` then updates the back-off.
     """
     return claim.meta.deleted_at or claim.interruption
 
@@ -308,10 +317,10 @@ def _backoffs_recovered_by(
 
 
 def _runs_workload(cluster: ClusterState, claim: NodeClaim, workload_id: str) -> bool:
-    return any(workload_id_of(pod) == workload_id for pod in _workload_pods(cluster, claim))
+    return any(workload_id_of(pod) == workload_id for pod in _reschedulable_pods(cluster, claim))
 
 
-def _workload_pods(cluster: ClusterState, claim: NodeClaim) -> list[Pod]:
+def _reschedulable_pods(cluster: ClusterState, claim: NodeClaim) -> list[Pod]:
     """Return the pods on the NodeClaim's node that would need another node without it."""
     node = cluster.node_of(claim)
     if node is None:
@@ -328,7 +337,7 @@ def _affected_backoffs(
     """
     if claim.is_test_node:
         return {}
-    running_pod_keys = [pod.key for pod in _workload_pods(cluster, claim)]
+    running_pod_keys = [pod.key for pod in _reschedulable_pods(cluster, claim)]
     example_pods: dict[_BackoffId, PodKey] = {}
     for pod_key in (*pods_launched_for(claim), *running_pod_keys):
         # A pod that was lost with the node no longer exists, but its replacement has the same owner and name prefix.
@@ -346,7 +355,7 @@ def _unbound_pods_by_name_stem(cluster: ClusterState) -> dict[str, Pod]:
     return {name_stem(pod.key): pod for pod in cluster.unbound_pods if pod.owner_uid}
 
 
-def _next_backoff(
+def _backoff_after_early_end(
     cluster: ClusterState, kind: BackoffKind, claim: NodeClaim, previous: Backoff | None, pod_key: PodKey
 ) -> Backoff:
     """Return the back-off that follows ``previous`` (None for a first failure) now that this NodeClaim has failed."""

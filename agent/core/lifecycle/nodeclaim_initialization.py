@@ -4,6 +4,8 @@
    can be bound.
 2. ``initialization_step``: the node is marked as initialized once nothing is missing (``initialization_blocker``).
 
+``nodeclaims`` calls the first while the node has the annotation ``names.STARTUP_CORDON``, and then the second.
+
 Each step acts, waits, or deletes the NodeClaim of a node that has taken too long. A NodeClaim is *adopted* if it was
 rebuilt for an instance that was already running.
 """
@@ -35,7 +37,7 @@ def uncordon_step(cluster: ClusterState, claim: NodeClaim, node: Node) -> Reconc
         if lacks_network(cluster, node):
             # kube-scheduler prefers an empty node, and no pod that it bound here could start.
             return _await_network_step(cluster, claim, node)
-        routes_at = routes_due_at(cluster, node)
+        routes_at = routes_due_at(cluster, node)  # Calico delays a new node's routes while a BGP peer is down
         if routes_at is not None:
             return ReconcileResult(next_at=routes_at)
 
@@ -44,7 +46,7 @@ def uncordon_step(cluster: ClusterState, claim: NodeClaim, node: Node) -> Reconc
         return _failed_network_test_step(cluster, claim, test_failure)
     wait_until = network_test.result_due_at(cluster, claim, node)
     if wait_until is None:
-        wait_until = cordoned_until(cluster, claim, node, node.taints)
+        wait_until = cordoned_until(cluster, claim, node, node.taints)  # its pending pods cannot be bound yet
     if wait_until is not None:
         return ReconcileResult(next_at=wait_until)
 
@@ -53,7 +55,10 @@ def uncordon_step(cluster: ClusterState, claim: NodeClaim, node: Node) -> Reconc
 
 
 def _await_network_step(cluster: ClusterState, claim: NodeClaim, node: Node) -> ReconcileResult:
-    """For a new node without a pod network, wait, or delete the NodeClaim after ``STARTUP_TAINT_TIMEOUT``."""
+    """For a new node without a pod network, wait, or delete the NodeClaim after ``STARTUP_TAINT_TIMEOUT``.
+
+    Unlike in ``_await_readiness_step``, a Ready node's NodeClaim is deleted even if node repair is disabled.
+    """
     if node.ready != "True":
         return _await_readiness_step(cluster, claim, node, "is not ready")
     deadline = (claim.changed_at("Registered") or cluster.snapshot.now) + STARTUP_TAINT_TIMEOUT
@@ -94,6 +99,7 @@ def initialization_step(cluster: ClusterState, claim: NodeClaim, node: Node) -> 
     if names.ADOPTED_INSTANCE in claim.meta.annotations and names.INITIALIZED in node.meta.labels:
         return _mark_initialized_step(claim, node, f"node {node.name} was initialized before its NodeClaim was rebuilt")
 
+    # Only running pods count here, because a pod can be bound to a node on which it cannot start.
     if lacks_network(cluster, node) and not _has_running_workload(cluster, node):
         return _await_network_step(cluster, claim, node)
     routes_at = routes_due_at(cluster, node)
@@ -113,7 +119,8 @@ def _mark_initialized_step(claim: NodeClaim, node: Node, message: str) -> Reconc
 def initialization_blocker(cluster: ClusterState, claim: NodeClaim, node: Node) -> Reason | None:
     """Return why a registered node cannot be initialized yet, or None if it can.
 
-    The message has no subject, as in "is not ready". Callers put the node's name in front of it.
+    The message has no subject, as in "is not ready". Callers put the node's name in front of it. The code
+    becomes the reason of the NodeClaim's Ready condition, where ``network_test.recorded_failure_of`` reads it.
     """
     if node.ready != "True":
         return Reason("NodeNotReady", "is not ready")

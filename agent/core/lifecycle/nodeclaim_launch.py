@@ -57,6 +57,7 @@ def launch_step(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult:
     snapshot = cluster.snapshot
     if not claim.uid or snapshot.instances is None:
         return ReconcileResult()  # its creation is not confirmed yet, or EC2 could not be read
+    # This comes before the timeout, so that an instance that was launched while the daemon was down is still used.
     instance = cluster.instance_of_claim(claim)
     if instance is not None and instance.alive:
         return _record_launch_step(cluster, claim, instance)
@@ -90,6 +91,7 @@ def _retry_step(
 ) -> ReconcileResult:
     """Return the step after a launch request that has produced no instance: send it again, wait, or make a new one."""
     snapshot = cluster.snapshot
+    # ``answers`` has EC2's last launch error. A restart loses it, and the stored request is then sent again.
     last_error = snapshot.in_process_state.answers.get(claim.uid)
     if last_error is None or last_error.attempt < request.attempt:  # no response to the latest attempt
         return _resend_step(cluster, claim, request, deadline)
@@ -109,8 +111,8 @@ def _resend_step(
     """
     snapshot = cluster.snapshot
     for error in snapshot.in_process_state.capacity_errors:
-        # Only errors other than a lack of capacity have a message. Since the request must not change, the NodeClaim is
-        # deleted instead. That terminates its instance if there is one, and its pods get another NodeClaim.
+        # An error with a message is not a lack of capacity, and would hit this request again. The request must not
+        # change, so the NodeClaim is deleted. That terminates its instance, if any, and its pods get another NodeClaim.
         if error.message and error.until > snapshot.now and error.blocks(request):
             return delete_step(claim, "LaunchFailed", f"EC2 keeps failing to launch it ({error.message})")
 
@@ -148,7 +150,7 @@ def _new_attempt_step(cluster: ClusterState, claim: NodeClaim, attempt: int) -> 
 
     instance_types = snapshot.instance_types[claim.node_class]
     if names.NODEPOOL_HASH not in claim.meta.annotations:
-        # The requirements of a hand-made NodeClaim are not narrowed down to the types that are large enough.
+        # Joinery's own NodeClaims have that annotation, and list only types that are large enough. Others may not.
         instance_types = tuple(candidate for candidate in instance_types if _is_large_enough(candidate, claim.requests))
     candidates = build_overrides(
         claim.requirements,
@@ -219,7 +221,7 @@ def _is_partition_unknown(cluster: ClusterState, claim: NodeClaim, instance: Ins
 def _record_launch_action(cluster: ClusterState, claim: NodeClaim, instance: Instance) -> RecordLaunch:
     """Return the action that records the instance on the NodeClaim, with its labels, capacity and allocatable."""
     instance_type = cluster.find_instance_type(claim.node_class, instance.instance_type)
-    if instance_type is None:
+    if instance_type is None:  # the class does not list the type, so its size is unknown
         capacity = claim.requests
         allocatable = claim.requests
     else:

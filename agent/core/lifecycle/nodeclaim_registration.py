@@ -49,7 +49,7 @@ def registration_step(cluster: ClusterState, claim: NodeClaim) -> ReconcileResul
             )
             return replace(step, notices=notices)
         return ReconcileResult(notices=notices, next_at=deadline)
-    if cluster.is_control_plane(node):
+    if cluster.is_control_plane(node):  # Joinery launches only workers, so this node is an impostor too
         return ReconcileResult(notices=(*notices, _impostor_notice(claim, node)))
     if node.meta.deleted_at is not None:
         # It cannot be registered, because the API server accepts no new finalizer on an object that is being deleted.
@@ -69,8 +69,8 @@ def registration_step(cluster: ClusterState, claim: NodeClaim) -> ReconcileResul
 def _register_action(cluster: ClusterState, claim: NodeClaim, node: Node) -> RegisterNode:
     """Return the action that copies the NodeClaim's labels, annotations and taints to its newly joined node.
 
-    The action also nominates the pending pods that the node was launched for. If they cannot be bound yet, or if the
-    pod network has yet to start or to be tested, it cordons the node instead.
+    The action also nominates the node for the pending pods that it was launched for. If they cannot be bound yet, or if
+    the pod network has yet to start or to be tested, it cordons the node instead.
     """
     taints = _taints_after_registration(claim, node)
     claim_labels = claim.meta.labels
@@ -104,6 +104,7 @@ def _needs_startup_cordon(cluster: ClusterState, claim: NodeClaim, node: Node, t
     if is_cordoned_by_other:
         return False  # that cordon must not be taken over, and later lifted
     cannot_take_pods = cordoned_until(cluster, claim, node, taints) is not None
+    # ``uncordon_step`` waits for the same things. A new reason to wait is needed in both places.
     awaits_network = lacks_network(cluster, node) or routes_due_at(cluster, node) is not None
     return cannot_take_pods or awaits_network or network_test.has_reference_node(cluster, claim)
 
