@@ -1,4 +1,4 @@
-"""Predicts everything that follows from a cluster's state, or from an edit to its manifests.
+"""Predicts everything that follows from a cluster's state or from an edit, for `joinery plan` and `joinery cost`.
 
 One plan shows only the first step: with a budget of one node, an edit that makes ten nodes drift disrupts just one. So
 ``run_forecast`` makes a decision, simulates its outcome, and decides again, until nothing more happens.
@@ -71,7 +71,7 @@ class Forecast(msgspec.Struct, frozen=True):
     instance_types: tuple[str, ...]
     """The instance type of each NodeClaim at the end, sorted."""
     has_settled: bool
-    """False if the cluster still changes after ``_MAX_DECISIONS`` decisions."""
+    """False if ``_MAX_DECISIONS`` decisions did not reach the end. Reaching the horizon counts as settled."""
     blocked_deletions: tuple[BlockedNode, ...] = ()
     """The nodes that remain although their NodeClaim is deleted: for their data, or for pods with nowhere to go."""
     pods_on_blocked_nodes: frozenset[PodKey] = frozenset()
@@ -101,7 +101,7 @@ def run_forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecas
     has_settled = False
 
     for _ in range(_MAX_DECISIONS):
-        plan = decide(snapshot, tolerant=True)
+        plan = decide(snapshot, tolerant=True)  # a part that raises is recorded in the plan, and skipped
         if first_plan is None:
             first_plan = plan
         new_events = _events_of(ClusterState.of(snapshot), plan)
@@ -142,7 +142,7 @@ def _next_decision_time(snapshot: Snapshot, plan: Plan, events: Sequence[Forecas
 def _events_of(cluster: ClusterState, plan: Plan) -> list[ForecastEvent]:
     """Return the launches and removals of one cycle, including those of NodeClaims that were already deleted."""
     now = cluster.snapshot.now
-    events = []
+    events: list[ForecastEvent] = []
     for action in (*_deleted_claim_disruptions(cluster, plan), *plan.actions):
         if isinstance(action, Launch):
             events.append(
@@ -167,7 +167,7 @@ def _deleted_claim_disruptions(cluster: ClusterState, plan: Plan) -> Iterator[Di
 
 def _evicted_pods(snapshot: Snapshot, events: Iterable[ForecastEvent]) -> set[PodKey]:
     """Return the pods on the nodes that these events remove, except DaemonSet pods and the like."""
-    removed_nodes = set()
+    removed_nodes: set[str] = set()
     for event in events:
         if isinstance(event.action, DisruptNode) and event.action.node is not None:
             removed_nodes.add(event.action.node.name)
@@ -177,8 +177,9 @@ def _evicted_pods(snapshot: Snapshot, events: Iterable[ForecastEvent]) -> set[Po
 def _has_pods_to_bind(snapshot: Snapshot, plan: Plan) -> bool:
     """Return whether the plan places a pod that is worth simulating another cycle for.
 
-    Two kinds of placements on existing nodes do not count. Placeholders, which only reserve capacity, are never bound.
-    Replicas that are only moved away from their other replicas would each take a cycle of their own.
+    Every placement on a node that does not exist yet counts. On an existing node, two kinds of pods do not count:
+    placeholders, which only reserve capacity and are never bound, and replicas that only move away from their other
+    replicas, each of which would take a cycle of its own.
     """
     if not plan.placements:
         return False
@@ -224,7 +225,7 @@ def _unmatched_events(
 ) -> tuple[ForecastEvent, ...]:
     """Return the events that have no equivalent in ``other_events``, each of which can match only once."""
     available_matches = Counter(event.match_key for event in other_events)
-    unmatched = []
+    unmatched: list[ForecastEvent] = []
     for event in events:
         if available_matches[event.match_key]:
             available_matches[event.match_key] -= 1

@@ -6,7 +6,8 @@ slow rather than Pending, so nothing else would report it.
 kube-scheduler may put a pod on any node that suits it, so the check compares totals instead of single nodes. For each
 set of nodes that suits some workload, the pods that can run only there must fit into the idle CPUs of that set.
 
-A T2 instance counts only with its baseline, which is what it delivers once its CPU credits are spent.
+A T2 instance counts only with its baseline, which is what it delivers once its CPU credits are spent. If no CPU usage
+was measured (``measured.cpu`` is empty), only T2 instances can cause a shortage: the forecast has fitted all requests.
 """
 
 from collections import defaultdict
@@ -38,7 +39,7 @@ def describe_cpu_shortage(
         return ""
     check = _CpuCheck(cluster, removed_nodes, forecast, measured)
     if not measured.cpu and not check.t2_workers:
-        return ""  # only the requests are known, and the forecast has capacity for those
+        return ""  # a shortcut: ``describe_shortage`` makes the same check for each set of targets
 
     for target_names, pods in _pods_by_targets(cluster, moving_pods, check.targets.values()).items():
         if message := check.describe_shortage(pods, target_names):
@@ -72,7 +73,7 @@ class _CpuCheck:
         for node in snapshot.nodes:
             if node.name not in removed_nodes and not node.unschedulable and node.ready == "True":
                 self.targets[node.name] = node
-        # CoreDNS tolerates the control plane, which is no reason to blame a T2 instance there.
+        # CoreDNS may run on control-plane nodes. That alone must not make a T2 instance there the cause of a shortage.
         self.t2_workers = {
             name
             for name, node in self.targets.items()
@@ -91,7 +92,7 @@ class _CpuCheck:
         resident_pods: dict[NodeName, list[Pod]] = {}
         for name in target_names:
             resident_pods[name] = [pod for pod in self._cluster.pods_by_node.get(name, ()) if not pod.is_finished]
-        # A new node's DaemonSets are assumed to use what they use on an old one.
+        # A new node's DaemonSets are assumed to use what they use on an arbitrary old node.
         daemon_pods = [pod for pod in self._cluster.pods_by_node.get(old_nodes[0].name, ()) if pod.is_tied_to_node]
         resident_pods |= dict.fromkeys(new_node_names, daemon_pods)
 
@@ -174,7 +175,7 @@ def _pods_by_targets(
 def _needed_milli(pods: Iterable[Pod], measured: MeasuredUsage) -> float:
     """Return the millicores that these pods use, with a safety margin on what exceeds their requests.
 
-    A pod that is not measured is assumed to use its request.
+    A pod that requests 100 and uses 170 needs 100 + 70 / 0.7 = 200. A pod that is not measured needs its request.
     """
     needed = 0.0
     for pod in pods:

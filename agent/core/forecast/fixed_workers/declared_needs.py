@@ -50,7 +50,7 @@ class FirstContainer(msgspec.Struct, frozen=True):
 class _UnderestimatedWorkload(NamedTuple):
     workload: Workload
     replicas: list[Pod]
-    """With their measured usage, where it is more than the daemon knows."""
+    """All its pods. Their ``requests`` include the unrequested memory that the daemon or the command has measured."""
 
 
 class _MissingSpread(NamedTuple):
@@ -65,8 +65,9 @@ def with_declared_needs(
 ) -> EditedCluster:
     """Add the memory requests, spread constraints and reserved memory that make it safe to replace these nodes.
 
-    The daemon sizes new nodes by what is declared. ``containers`` has each workload's first container, by its UID.
+    ``containers`` has each workload's first container, by the workload's UID.
     """
+    # In ``cluster``, unlike in ``edit.snapshot``, the pods' requests include the usage that the daemon knows.
     cluster = ClusterState.of(with_used_memory(edit.snapshot))
     underestimated_workloads = _find_underestimated_workloads(edit, cluster, node_names, containers)
     missing_spreads = _find_missing_spreads(edit, cluster, node_names)
@@ -103,7 +104,7 @@ def _with_memory_request(
     edit: EditedCluster, workload: Workload, container: FirstContainer, replicas: list[Pod]
 ) -> EditedCluster:
     """Raise the container's memory request by a typical replica's ``unrequested_memory_bytes``."""
-    # Each replica counts for at least the workload's peak. One that leaks counts for more, so take the minimum.
+    # Every replica's value covers the workload's peak usage. The minimum ignores a single replica that leaks memory.
     typical_pod = min(replicas, key=lambda pod: pod.unrequested_memory_bytes)
     # Usage is known only for the whole pod, so the first container gets all that is missing.
     request_bytes = container.request + typical_pod.unrequested_memory_bytes
@@ -135,7 +136,7 @@ def _find_missing_spreads(
         for owner_uid, workload in find_editable_workloads(cluster).items()
         if (workload.kind, workload.meta.namespace, workload.meta.name) not in autoscaled
     }
-    missing_spreads = []
+    missing_spreads: list[_MissingSpread] = []
     for topology_key, replicas in workloads_on_several_nodes(cluster):
         pod = replicas[0]
         workload = editable_workloads.get(pod.owner_uid)
@@ -144,7 +145,8 @@ def _find_missing_spreads(
         if not any(replica.node_name in node_names for replica in replicas):
             continue
 
-        # This skew forbids only that all replicas are in one domain. An even spread could need more nodes.
+        # This skew forbids only that all replicas are in one domain: with 4 replicas, it allows 3 + 1 but not 4 + 0.
+        # An even spread could need more nodes. ``_spread_command`` must write the same constraint.
         max_skew = len(replicas) - 1
         spread = TopologySpread(topology_key, max_skew, workload.selector, min_domains=2, honor_taints=True)
         other_spreads = [constraint for constraint in pod.spread if constraint.topology_key != topology_key]
@@ -178,6 +180,7 @@ def _spread_command(workload: Workload, spread: TopologySpread) -> KubectlArgume
     if workload.kind == "Deployment":
         # Otherwise the old pods of a rollout would count too.
         manifest["matchLabelKeys"] = [names.POD_TEMPLATE_HASH]
+    # A strategic patch merges this list by topologyKey, so the workload keeps its ``other_spreads``.
     return patch_command(workload, {"topologySpreadConstraints": [manifest]}, patch_type="strategic")
 
 
@@ -197,7 +200,7 @@ def _with_zone_labels(edit: EditedCluster) -> EditedCluster:
         else:
             nodes.append(node)
 
-    label_commands = []
+    label_commands: list[KubectlArguments] = []
     for zone, node_names in unlabeled_by_zone.items():
         command = add_labels("--overwrite", "node", *node_names, f"{names.ZONE}={zone}")
         label_commands.append(command.words[1:])  # without the word "kubectl"
@@ -212,6 +215,7 @@ def _with_reserved_memory(edit: EditedCluster, needed_bytes_by_class: defaultdic
     patches: dict[str, dict[str, Any]] = {}
     for node_class in snapshot.classes:
         types = types_by_class.get(node_class.name, ())
+        # With CEL expressions, ``system_reserved`` may not hold what the kubelet really reserves.
         if not types or node_class.kubelet.expressions:
             continue
         # One setting serves all types of the class, so it must be enough for the type that reserves least.

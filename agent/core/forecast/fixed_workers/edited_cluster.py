@@ -53,7 +53,10 @@ def is_unremovable_fixed_node(cluster: ClusterState, node: Node, facts: FixedWor
 
 
 def find_editable_workloads(cluster: ClusterState) -> dict[str, Workload]:
-    """Return the Deployments and StatefulSets that can be edited, by the UID of their pods' direct owner."""
+    """Return the Deployments and StatefulSets that can be edited, by the UID of their pods' direct owner.
+
+    Look them up by ``Pod.owner_uid``. A Deployment appears under its own UID and under that of each of its ReplicaSets.
+    """
     workloads = cluster.snapshot.workloads
     uids_with_data: set[str] = set()
     for pod in cluster.bound_pods:
@@ -81,7 +84,10 @@ def with_workload_change(
     command: KubectlArguments,
     **pod_fields: Any,  # noqa: ANN401 - those of a Pod
 ) -> EditedCluster:
-    """Add a command that changes a workload, and simulate its effect by setting ``pod_fields`` on the pods."""
+    """Add a command that changes a workload, and simulate its effect by setting ``pod_fields`` on the pods.
+
+    The two must agree, or the user is promised a saving that the command does not bring.
+    """
     uid = workload.meta.uid
     # A Deployment owns its pods through its ReplicaSets.
     child_uids = {child_uid for child_uid, child in edit.snapshot.workloads.items() if child.owner_uid == uid}

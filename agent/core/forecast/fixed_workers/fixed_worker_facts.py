@@ -1,7 +1,11 @@
 """Holds what `joinery cost` knows about the fixed workers (nodes that Joinery did not launch) beyond the snapshot.
 
 The command collects these facts from EC2, the kubelets and the workloads' manifests. All prices are in nano-dollars per
-hour. Commitments are Reserved Instances and Savings Plans.
+hour. Commitments are Reserved Instances and Savings Plans. Fixed *nodes* are the fixed workers and the control plane.
+Mappings are keyed by node name, unless they say otherwise.
+
+To price an edit, ``cost_reduction_steps`` makes copies with other values of ``running_share``, ``traffic_messages``,
+``may_use_control_plane`` and ``measured``. Those fields may therefore hold assumptions.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -47,8 +51,9 @@ class FixedWorkerFacts(msgspec.Struct, frozen=True):
     idle: Sequence[IdleWorkload] = ()
     """The workloads that have no pods at the moment."""
     lacks_metrics_api: bool = False
+    """Whether countUsedMemory is on, but the cluster has no metrics API from which the daemon could read usage."""
     measured_floors: Mapping[str, int] = {}
-    """For each pool that is yet to be imported, the minimum instance memory in MiB that metrics-server would allow."""
+    """By pool that is yet to be imported: its minimum instance memory in MiB, if metrics-server would lower that."""
     lost_cover: LostCoverageFunction = lambda _nodes, _launches, _open_share: 0
     """The default assumes that there are no commitments."""
 

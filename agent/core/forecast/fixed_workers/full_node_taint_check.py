@@ -4,8 +4,8 @@ A worker is full if its pods use much more memory than they request, and little 
 requests, so it would put evicted pods there. The daemon prevents that with a PreferNoSchedule taint, the memory taint.
 But the daemon may not be running, or may lack metrics, and then draining other workers is not safe.
 
-A "counted" snapshot is one in which the pods' requests have been raised to their usage, as by
-``with_usage_as_requests``. In any other snapshot, no worker looks full.
+In a "counted" snapshot, the pods' requests have been raised to their usage: by ``with_used_memory`` to what the daemon
+knows, or by ``with_usage_as_requests`` to what the command has measured too. In any other, no worker looks full.
 """
 
 from collections.abc import Collection
@@ -34,7 +34,8 @@ def find_full_workers(counted_snapshot: Snapshot) -> list[Node]:
 
 def workers_awaiting_taint(counted_snapshot: Snapshot, removed_nodes: Collection[str] = ()) -> list[Node]:
     """Return the remaining full workers that lack the memory taint, although a daemon would set it now."""
-    # An exempt worker is not waited for. It gets the taint before any pods move that could overfill it.
+    # The daemon taints an exempt worker only when pods are about to move that could overfill it, so do not wait for it.
+    # ``removed_nodes`` is not passed, because the daemon does not know yet that those will be drained.
     exempt_names = _exempt_workers(counted_snapshot)
     untainted = [node for node in find_full_workers(counted_snapshot) if not node.has_memory_full_taint]
     return [node for node in untainted if node.name not in exempt_names and node.name not in removed_nodes]
@@ -56,6 +57,8 @@ def why_untainted(
 ) -> str:
     """Return a message that says why the remaining full workers do not get the memory taint, or "" if they do.
 
+    Callers store the result in ``MeasuredUsage.why_untainted``, where ``describe_full_workers`` and others read it.
+
     Args:
         snapshot: The cluster, with the memory usage that the daemon knows.
         measured: The usage that the command has measured.
@@ -71,14 +74,14 @@ def why_untainted(
         if not snapshot.pools:
             return "there is no NodePool"
 
-    known_to_daemon = {node.name for node in find_full_workers(with_used_memory(snapshot))}
+    full_for_daemon = {node.name for node in find_full_workers(with_used_memory(snapshot))}
     counted_snapshot = with_usage_as_requests(snapshot, measured)
     untainted = [
         node
         for node in find_full_workers(counted_snapshot)
         if not node.has_memory_full_taint and node.name not in removed_nodes
     ]
-    if unmeasured := [node.name for node in untainted if node.name not in known_to_daemon]:
+    if unmeasured := [node.name for node in untainted if node.name not in full_for_daemon]:
         return f"the daemon cannot measure {format_node_names(unmeasured)}"
     if is_preview:
         return ""

@@ -65,7 +65,11 @@ KeepReason = tuple[KeepCause, str]
 
 
 def why_never_removable(cluster: ClusterState, node: Node, facts: FixedWorkerFacts) -> KeepReason | None:
-    """Return why a fixed node must be kept however much capacity there is for its pods, or None if nothing says so."""
+    """Return why a fixed node must be kept however much capacity there is for its pods, or None if nothing says so.
+
+    Only the first reason is returned. ``cost_reduction_steps`` can lift ``TRAFFIC`` and ``UNTAINTED_CONTROL_PLANE``,
+    so if those were checked earlier, they would hide data or a pod that cannot move.
+    """
     if cluster.is_control_plane(node):
         return KeepCause.CONTROL_PLANE, "it is a control plane node"
     if is_drained_fixed_worker(node):

@@ -7,7 +7,7 @@ command may see that a pod needs more memory than the daemon would plan for it. 
   excess that it knows of to ``Pod.requests``; kube-scheduler sees none of it.
 * A worker is *full* if its memory is taken up by excess. The daemon gives it a PreferNoSchedule taint, the *memory
   taint*.
-* A pod is *underestimated* if the daemon knows less than its measured excess, or does not taint full workers.
+* A pod with an excess is *underestimated* if the daemon knows only a part of it, or does not taint full workers.
 """
 
 from collections.abc import Mapping
@@ -44,7 +44,10 @@ class MeasuredUsage(msgspec.Struct, frozen=True):
     cpu: Mapping[PodKey, int] = {}
     """The millicores that each pod uses, where that is known."""
     why_untainted: str = ""
-    """A message that says why full workers do not get the memory taint. Empty if they do."""
+    """Why full workers do not get the memory taint, from ``full_node_taint_check``. Empty if they do.
+
+    This is also a switch: if it is not empty, every reschedulable pod with an excess counts as underestimated.
+    """
 
     @classmethod
     def of(
@@ -55,7 +58,10 @@ class MeasuredUsage(msgspec.Struct, frozen=True):
         return cls(pod_usage, nodes, cpu or {})
 
     def memory_of(self, pod: Pod) -> int:
-        """Return the bytes that a pod uses. If it is not measured, return its request, or else a default."""
+        """Return the bytes that a pod uses. If it is not measured, return its request.
+
+        Without a request either, a DaemonSet's pod or the like counts as 0, and any other as ``ASSUMED_MEMORY_BYTES``.
+        """
         usage = self.pods.get(pod.key)
         if usage is not None:
             return usage.memory_bytes
@@ -68,7 +74,7 @@ class MeasuredUsage(msgspec.Struct, frozen=True):
         pods = [pod for pod in cluster.pods_by_node.get(names.NodeName(node), ()) if not pod.is_finished]
         daemon_bytes = sum(self.memory_of(pod) for pod in pods if pod.is_tied_to_node)
         workload_bytes = sum(self.memory_of(pod) for pod in pods if not pod.is_tied_to_node)
-        # The node may have no metrics, so the usual size of a system is the minimum.
+        # For a node without metrics, ``measured_bytes`` is far too low, and the usual size of a system applies.
         assumed_bytes = MIN_OVERHEAD_BYTES + daemon_bytes
         measured_bytes = self.nodes.get(node, 0) - workload_bytes + _EVICTION_THRESHOLD_BYTES
         return max(assumed_bytes, measured_bytes)

@@ -62,7 +62,7 @@ def launches_for_replicas(
 
 
 def _with_id(launch: Launch, launch_id: int) -> Launch:
-    """Return the launch with this ID and a matching name. Those from separate scheduling runs would collide."""
+    """Return the launch with this ID and a matching name. Separate scheduling runs would repeat IDs and names."""
     draft = replace(launch.draft, name=ClaimName(f"new-{launch_id}"))
     return replace(launch, id=launch_id, draft=draft)
 

@@ -101,7 +101,7 @@ class ReplacementForecast(msgspec.Struct, frozen=True):
 
     @property
     def drawbacks(self) -> tuple[str, ...]:
-        """A message for each drawback of the pods' new nodes."""
+        """The warnings about the pods' new nodes. The blockers that ``with_drawbacks`` also adds are not among them."""
         messages = (*self.instance_warnings, self.closing_time_warning, self.memory_limit_warning)
         return tuple(message for message in messages if message)
 
@@ -130,7 +130,8 @@ def _moving_pods(cluster: ClusterState, node_names: Collection[str]) -> list[Pod
 def predict_placements(cluster: ClusterState, node_names: Collection[str]) -> ReplacementForecast:
     """Return the part of the forecast that says where the pods of these nodes would run, and which would not."""
     snapshot = cluster.snapshot
-    # The decision plans no drain steps for a busy node, and none are needed here.
+    # Marking the nodes as busy makes ``decide`` skip their drain steps, which are not needed here.
+    # Only the replace labels and ``busy`` may differ from the shared state. ``decide`` would miss any other change.
     hypothetical = msgspec.structs.replace(
         with_replace_labels(snapshot, node_names), busy=(*snapshot.busy, *node_names)
     )
@@ -142,6 +143,8 @@ def predict_placements(cluster: ClusterState, node_names: Collection[str]) -> Re
     missing_information = _missing_information(cluster)
     unplaced_pods = (pod for key, pod in moving_pods.items() if key not in ready_targets and key not in awaited_targets)
     failures = {failure.pod: failure for failure in plan.scheduling_failures if failure.pod in moving_pods}
+    # A pod that needs a node and has none must be reported even if the plan has no failure for it. If information is
+    # missing, that replaces the plan's own reason, which may be wrong.
     for pod in unplaced_pods:
         has_reliable_reason = pod.key in failures and not missing_information
         if not has_reliable_reason and needs_replacement_capacity(cluster, pod):
@@ -251,6 +254,7 @@ def _data_blocker(cluster: ClusterState, node: Node) -> str:
     blocker = find_data_blocker(cluster, node)
     if blocker is None:
         return describe_data_left_behind(cluster, node)
+    # Unlike the blocker's message, this one can say how to delete the data.
     volume_message = describe_blocking_data(cluster.local_volumes.get(node.name, ()), removal_requested=True)
     return volume_message or blocker.message
 
@@ -273,8 +277,12 @@ def _closing_time_warning(snapshot: Snapshot, placements: Sequence[Placement], l
 
 
 def _workloads_losing_spread(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[str, ...]:
-    """Return the key of one pod of each workload whose replicas could move from several nodes onto a single one."""
-    # The daemon gives nodes whose memory is full a PreferNoSchedule taint.
+    """Return the key of one pod of each workload whose replicas could move from several nodes onto a single one.
+
+    Unlike ``memory_and_spread_check``, this ignores zones, and does not look for a better placement than the plan's.
+    """
+    # The daemon gives nodes whose memory is full a PreferNoSchedule taint. A replica that is planned for such a node
+    # may then join the other replicas instead, so its planned node is not counted.
     tainted_nodes = nodes_tainted_during_moves(ClusterState.of(with_used_memory(cluster.snapshot)), placements)
     nodes = cluster.once(nodes_by_name)
     target_by_pod = {

@@ -75,7 +75,7 @@ def with_shared_nodes(edit: EditedCluster) -> EditedCluster:
 
 
 def _is_dedicated_to_any(pool: NodePool, pods: Iterable[Pod]) -> bool:
-    """Return whether the pool is tainted, and launches nodes on demand for some of these pods."""
+    """Return whether the pool is tainted, is not static, and can run some of these pods."""
     is_static = pool.replicas is not None
     return bool(pool.taints) and not is_static and any(may_run_in(pod, pool) for pod in pods)
 
@@ -91,8 +91,8 @@ def _can_be_shared(
     if is_unremovable_fixed_node(cluster, node, facts):
         return False
     for pod in filter(is_reschedulable, cluster.pods_by_node.get(node.name, ())):
-        is_tied_to_node = incoming_ports(pod) or pod.claims or pod.requests.extended or pod.device_claims
-        if is_tied_to_node:
+        needs_this_node = incoming_ports(pod) or pod.claims or pod.requests.extended or pod.device_claims
+        if needs_this_node:
             return False
         if _selects_custom_label(pod) and pod.owner_uid not in editable_owners:
             return False
@@ -129,7 +129,8 @@ def _with_shared_pool(edit: EditedCluster, name: str, pools: list[NodePool]) -> 
     """Add a pool that can stand in for all of ``pools`` and is tried before them, unless it exists already."""
     if any(pool.name == name for pool in edit.snapshot.pools):
         return edit
-    # The new pool copies the largest one. It gets the pods of every pool, so it may allow spot only if they all do.
+    # The new pool gets the pods of all these pools, so it may allow spot only if they all do. It therefore copies a
+    # pool without spot if there is one, and among those the one with the highest CPU limit.
     template_pool = max(pools, key=lambda pool: (not _allows_spot(pool), pool.limits.get("cpu", 0), pool.name))
     limits: dict[str, int] = {}
     if all("cpu" in pool.limits for pool in pools):
@@ -158,6 +159,7 @@ def _with_shared_pool(edit: EditedCluster, name: str, pools: list[NodePool]) -> 
 
 
 def _shared_pool_manifest(pool: NodePool) -> dict[str, Any]:
+    """Return the manifest to apply. It must have every setting that ``_with_shared_pool`` gives the simulated pool."""
     template: dict[str, Any] = {
         "nodeClassRef": {"group": names.AWS_GROUP, "kind": "EC2NodeClass", "name": str(pool.node_class)},
         "requirements": match_expressions(pool.requirements),
@@ -191,7 +193,8 @@ def _with_relaxed_placement(
     selector = {key: value for key, value in pod.node_selector.items() if not _is_custom_label(key)}
     terms = tuple(map(_without_custom_labels, pod.affinity_terms))
     if not all(terms):
-        terms = ()  # an emptied term is meant to allow every node, but Kubernetes would match none with it
+        # A term with only custom labels should now allow every node. An empty term matches none, so drop the affinity.
+        terms = ()
 
     spec_patch: dict[str, Any] = {}
     if terms != pod.affinity_terms:
@@ -226,5 +229,5 @@ def _without_custom_labels(requirements: Iterable[Requirement]) -> tuple[Require
 
 
 def _is_custom_label(key: str) -> bool:
-    """Return whether users choose this label's value, unlike a node's zone or architecture. A pool's name counts."""
+    """Return whether users choose this label's value, as they do a NodePool's name, but not a zone or architecture."""
     return normalize_label_key(key) not in LABELS_SET_AT_LAUNCH or key == names.NODEPOOL

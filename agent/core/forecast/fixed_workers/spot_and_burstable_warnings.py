@@ -51,7 +51,7 @@ def instance_warnings(
     yield from _warnings_for(
         _T2_DESCRIPTION,
         cluster,
-        pods=pods,
+        pods=pods,  # unlike for spot, this includes pods that are on a T2 instance already
         launches=[launch for launch in launches if t2_baseline_percent(launch.instance_type)],
         nodes=[node for node in remaining_workers if t2_baseline_percent(instance_type_of(snapshot, node))],
     )

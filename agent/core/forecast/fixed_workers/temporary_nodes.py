@@ -7,7 +7,7 @@ as if the pods could not be scheduled there.
 One snapshot cannot tell when a burst ends, so a node counts as temporary unless there is evidence that it is permanent:
 
 * Its pool never consolidates, or something such as data blocks its removal for good.
-* It is at least a day old, and runs a long-running pod.
+* It is at least a day old, and runs a long-running pod (one with ``restartPolicy: Always``).
 * It is younger, but mostly runs steady pods: long-running pods that replace evicted ones and are not autoscaled.
 """
 
@@ -64,8 +64,8 @@ def _with_requirement(pod: Pod, requirement: Requirement) -> Pod:
     """Return the pod with a further requirement for its node, if it is a pod that can be rescheduled."""
     if not is_reschedulable(pod):
         return pod
-    # Treat it as a requirement of the pod's volumes. As a node affinity, it would also change the topology spread.
-    # A node need only match one term, so each term gets it.
+    # ``volume_terms`` only restrict where the pod can run. A node affinity would also change which nodes count for its
+    # topology spread. A node need only match one term, so each term gets the requirement.
     old_terms = pod.volume_terms or ((),)
     return replace(pod, volume_terms=tuple((*term, requirement) for term in old_terms))
 
@@ -113,10 +113,10 @@ def _steady_pod_keys(cluster: ClusterState, autoscaled: AutoscaledWorkloads) -> 
 
 
 def _name_stems_of_evicted_pods(snapshot: Snapshot) -> set[str]:
-    """Return the name stems of the pods for which a node was launched, if none of that node's pods exists any more.
+    """Return the name stems, such as "shop/web-5d8", of the evicted pods for which nodes were launched.
 
-    That tells a node for evicted pods from one for Pending pods: a Pending pod keeps its identity when it starts,
-    whereas an evicted pod is replaced by a new one. The replacement shares the name stem, such as "shop/web-5d8".
+    A NodeClaim lists the pods that it was launched for. If none of them exists any more, they count as evicted: a
+    Pending pod keeps its identity when it starts, whereas an evicted pod is replaced by a new one with the same stem.
     """
     created_at = {pod.key: pod.meta.created_at or snapshot.now for pod in snapshot.pods}
     stems: set[str] = set()

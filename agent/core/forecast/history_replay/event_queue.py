@@ -51,7 +51,7 @@ class EventQueue:
         self._no_search_before = began
 
     def schedule(self, time: datetime, kind: EventKind, subject: str = "") -> None:
-        """Add an event. For a search, use ``schedule_search``."""
+        """Add an event. One in the past is due at once. For a search, use ``schedule_search``."""
         heappush(self._heap, Event(time, next(self._sequence), kind, subject))
 
     def has_event_before(self, time: datetime) -> bool:
@@ -89,5 +89,5 @@ class EventQueue:
         return True
 
     def pause_searches(self, duration: timedelta) -> None:
-        """Make ``schedule_search`` postpone searches until this long from now."""
+        """Make ``schedule_search`` postpone searches until this long from now. One that is scheduled still runs."""
         self._no_search_before = self.now + duration

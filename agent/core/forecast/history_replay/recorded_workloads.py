@@ -57,11 +57,12 @@ def with_recorded_workloads(snapshot: Snapshot, began: datetime, backoffs: Backo
         meta = Meta(digest, pods[0].meta.namespace, uid=f"deployment/{digest}", created_at=created_at)
         selector = (Requirement(names.RECORDED_WORKLOAD, "In", (digest,)),)
         services.append(Service(meta, "Service", selector))
+        # The arguments after the kind are the selector, the desired replicas and, for a ReplicaSet, its owner's UID.
         workloads[meta.uid] = Workload(meta, "Deployment", (), len(pods))
         for owner_uid, replicas in Counter(pod.owner_uid for pod in pods).items():
             workloads[owner_uid] = Workload(replace(meta, uid=owner_uid), "ReplicaSet", (), replicas, meta.uid)
 
-    # The daemon stores, by owner, a period in which new pods count as moved. For these owners, it is the whole replay.
+    # A pod counts as moved if it was created within its owner's period in ``recent_moves``: here, the whole replay.
     moved_owner_uids = [_MOVED_WITHOUT_WORKLOAD_UID, *(uid for uid in workloads if uid.endswith(MOVED_SUFFIX))]
     move_periods = dict.fromkeys(moved_owner_uids, (began, ONGOING))
     configmap = StateConfigMap(stored=StoredState(recent_moves=move_periods, backoffs=backoffs))
