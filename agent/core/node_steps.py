@@ -2,6 +2,8 @@
 
 ``lifecycle`` and ``draining`` say what would normally happen next. If that would lose data, the user gets a warning
 instead. A *fixed worker* is a node that Joinery did not launch. It has no NodeClaim.
+
+``existing_nodes`` calls one of the three public functions for each NodeClaim, and for each fixed worker to be drained.
 """
 
 from msgspec.structs import replace
@@ -36,10 +38,11 @@ def reconcile_claim(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult:
     """
     instance = cluster.instance_of_claim(claim)
     node = cluster.node_of(claim)
-    # The NodeClaim of a deleted Node is deleted next. ``reconcile_deleted_claim`` then protects the data.
+    # A deleted Node needs no data check here: its NodeClaim is deleted next, and ``reconcile_deleted_claim`` checks.
     live_node = node if node is not None and node.meta.deleted_at is None else None
 
     is_stopped = instance is not None and instance.state == "stopped"
+    # This must come first, because ``nodeclaims`` deletes the NodeClaim of a stopped instance.
     if is_stopped and live_node is not None:
         blocker = _blocker_of_stopped_instance(cluster, claim, live_node)
         if blocker is not None:
@@ -52,6 +55,7 @@ def reconcile_claim(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult:
         nodeclaims.next_test_node_step(cluster, claim) if claim.is_test_node else nodeclaims.next_step(cluster, claim)
     )
 
+    # A deletion for bad health is withheld if the node has data. Deletions for any other reason go ahead.
     deletion_reasons = [action.reason for action in result.actions if isinstance(action, DeleteClaim)]
     health_problems = [reason for reason in deletion_reasons if reason.code == UNHEALTHY]
     if health_problems and live_node is not None:
@@ -88,6 +92,7 @@ def reconcile_deleted_claim(cluster: ClusterState, drains: DrainPlanner, claim: 
     node = cluster.node_of(claim)
     if node is not None and (blocker := find_deletion_blocker(cluster, claim)) is not None:
         message = _blocked_deletion_message(cluster, claim, node)
+        # If the Node object is deleted too, its pods without data are drained meanwhile.
         partial_drain = deleted_nodes_with_data.next_step(cluster, drains, claim, node)
         actions = (
             *annotate_wait_for_data(cluster, claim, is_blocked=True),

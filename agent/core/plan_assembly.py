@@ -51,7 +51,16 @@ def assemble_plan(
     disrupted: DisruptionPlan,
     barrier: ExceptionBarrier,
 ) -> Plan:
-    """Derive what follows from the placements, such as nominations and statuses, and put all results into the plan."""
+    """Derive what follows from the placements, such as nominations and statuses, and put all results into the plan.
+
+    Args:
+        observed: The snapshot as ``decide`` received it, so its stored state is what the ConfigMap really has.
+        cluster: That snapshot as prepared for the decision, and with this plan's NodeClaim deletions applied.
+        existing: The steps of the existing NodeClaims and nodes, including their drains.
+        provisioned: The result of scheduling, before any disruption was added.
+        disrupted: The new disruptions. Its ``scheduled`` is the final scheduling result.
+        barrier: Has the errors of the earlier steps, and gets those of this one.
+    """
     # Pods of disrupted nodes may share a new node with pending pods, so this result has the launches for both.
     scheduled = disrupted.scheduled
 
@@ -70,9 +79,10 @@ def assemble_plan(
     with barrier.guard("nominations"):
         actions = with_nominations(cluster, actions, scheduled.placements)
     with barrier.guard("baked images"):
-        actions = with_baked_images(cluster, baking, actions)
+        actions = with_baked_images(cluster, baking, actions)  # also appends baking's own actions
 
     in_process_state = _with_observations(existing.in_process_state, observed, cluster, barrier)
+    # For an equal key, the later back-off wins. ``|`` makes a new dict, so ``|=`` below changes no step's result.
     backoffs = existing.stored_state.backoffs | provisioned.backoffs | disrupted.backoffs | unbound.new_backoffs
     with barrier.guard("failed rescheduling"):
         backoffs |= backoffs_for_failed_moves(cluster, in_process_state.evicted_requests)
@@ -105,7 +115,7 @@ def assemble_plan(
         baking.next_at,
         launch_backoff.next_backoff_end(cluster, stored_state),
     ]
-    bugs = (*observed.internal_errors, *barrier.bugs)
+    bugs = (*observed.internal_errors, *barrier.bugs)  # after the last guard, or its error would be lost
     return Plan(
         now=observed.now,
         actions=actions,
@@ -168,6 +178,7 @@ def _with_observations(
     state: InProcessState, observed: Snapshot, cluster: ClusterState, barrier: ExceptionBarrier
 ) -> InProcessState:
     """Return the state with the evictions and blocked savings that this snapshot shows, and later ones may not."""
+    # The last cycle's values, in case a block below raises.
     state = replace(
         state,
         evicted_requests=observed.in_process_state.evicted_requests,

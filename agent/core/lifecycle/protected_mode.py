@@ -89,6 +89,7 @@ def plan_protected_mode(
     for pool in cluster.snapshot.pools:
         current = protected_mode_of(cluster, pool)
         has_joined = pool.name in joined_pools
+        # With the annotation present, ``current`` is None after an edit, or if the annotation is unreadable.
         if names.PROTECTED_MODE in pool.meta.annotations and (has_joined or current is None):
             cause = "a node joined" if has_joined else "the NodePool or its EC2NodeClass was changed"
             reason = Reason("ProtectedMode", f"NodePool {pool.name} launches nodes again: {cause}")
@@ -96,15 +97,16 @@ def plan_protected_mode(
             continue
 
         failures = failures_by_pool.get(pool.name, 0)
-        # Only a new failure counts. Otherwise the mode would be back at once after `joinery resume` or an edit.
+        # Only a failure of this cycle counts, and the snapshot still has the last cycle's number. Otherwise the mode
+        # would be back at once after `joinery resume` or an edit.
         if failures <= cluster.snapshot.in_process_state.join_failures.get(pool.name, 0):
             continue
         if current is None or current.trial == _STATIC_POOL_BACKOFF:
             if failures >= JOIN_FAILURES_UNTIL_PROTECTED:
                 actions.append(_protect_until_trial(cluster, pool, trial=1, failures=failures))
         elif current.until <= cluster.snapshot.now:
-            # The trial launch has failed. A failure before `until` is that of an earlier launch, which another process
-            # may have counted already.
+            # The trial launch has failed. A failure before `until` belongs to an earlier launch, which an earlier
+            # daemon process may have counted already, so it does not extend the wait.
             actions.append(_protect_until_trial(cluster, pool, trial=current.trial + 1, failures=failures))
     return tuple(actions)
 

@@ -10,7 +10,12 @@ If Joinery kept counting on those nodes, the pod would stay Pending forever. So 
    the back-off ends, after an hour or more, because the cause may have disappeared.
 
 Whether kube-scheduler has tried again shows only in the message of the pod's PodScheduled condition, so that message is
-remembered and compared.
+remembered and compared. A pod is in one of these states:
+
+* not bindable yet: it has an ``UnboundPlacement`` whose ``since`` is None
+* waiting: ``since`` is set
+* rejected: it has a back-off of the kind SCHEDULER_REFUSES whose ``claim`` is ""
+* rejected on a new node too: that ``claim`` names the NodeClaim that was launched for the pod
 """
 
 import re
@@ -67,7 +72,7 @@ def track_unbound_pods(cluster: ClusterState, placements: Iterable[Placement]) -
     since, and, on a new node, the DaemonSets have started.
     """
     now = cluster.snapshot.now
-    # The name of a node, or of a NodeClaim whose node has not joined yet.
+    # The name of a node, or of a NodeClaim whose node has not joined yet, and which is therefore never schedulable.
     target_by_pod = {
         placement.pod: placement.node or placement.claim or "" for placement in placements if placement.launch is None
     }
@@ -83,14 +88,14 @@ def track_unbound_pods(cluster: ClusterState, placements: Iterable[Placement]) -
     }
 
     waiting: dict[PodKey, UnboundPlacement] = {}
-    rejected: dict[str, Backoff] = {}
+    rejected: dict[str, Backoff] = {}  # by ``_backoff_subject``
     check_times = []
     for pod in cluster.unbound_pods:
         node_name = target_by_pod.get(pod.key)
         if node_name is None or not pod.unschedulable_message or not is_pending(pod):
             continue
         schedulable_since = schedulable_since_by_node.get(node_name)
-        # Its `since` is when the pod's wait began (None: not yet), and its `scheduler_message` is from before that.
+        # ``previous.scheduler_message`` is from before the wait began, so a different message shows a new attempt.
         previous = cluster.snapshot.in_process_state.unbound_placements.get(pod.key)
 
         if schedulable_since is None or (pod.meta.namespace, pod.gang) in incomplete_gangs:
@@ -142,7 +147,8 @@ def _has_scheduler_retried(pod: Pod, outdated_message: str, waited: timedelta) -
     """Return whether kube-scheduler has tried the pod again: its message has changed, or a retry is overdue."""
     if pod.unschedulable_message != outdated_message:
         return True
-    # A new node would have changed a message that counts nodes ("0/3 nodes ..."), so kube-scheduler is probably down.
+    # A retry can also give the same message, so time counts too. But a new node would have changed a message that
+    # counts nodes ("0/3 nodes ..."). If such a message is unchanged, kube-scheduler is probably down.
     return waited >= _SCHEDULER_RETRY_INTERVAL and not _MESSAGE_WITH_NODE_COUNT.match(pod.unschedulable_message)
 
 
@@ -173,7 +179,7 @@ def pods_to_retry(cluster: ClusterState) -> dict[PodKey, LaunchRetry]:
         if workload_id_of(pod) in retried_workloads or pod.gang or not is_pending(pod) or backoff.until <= now:
             continue
         retried_workloads.add(workload_id_of(pod))
-        rejected_at = backoff.ended_at
+        rejected_at = backoff.ended_at  # the time of the failure, not the end of the back-off
         tried_hosts = sorted(
             hostnames[name] for name, since in schedulable_since_by_node.items() if since <= rejected_at
         )

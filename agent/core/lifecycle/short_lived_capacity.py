@@ -33,7 +33,7 @@ def with_early_ends(cluster: ClusterState, current: Backoffs) -> Backoffs:
     same age or younger, has survived for ``MIN_SUCCESSFUL_UPTIME``.
     """
     kind = BackoffKind.EARLY_END
-    updated = _without_recovered_capacity(cluster, current)
+    updated = _without_recovered_capacity(cluster, current)  # so that a failure after a recovery counts as the first
     for failure in failed_launches(cluster):
         claim = failure.claim
         if not failure.is_ended_by_ec2 or names.CAPACITY_TYPE not in claim.meta.labels:
@@ -80,7 +80,7 @@ def capacity_to_avoid(cluster: ClusterState) -> Iterator[tuple[CapacityError, Re
 def _has_survived(cluster: ClusterState, claim: NodeClaim, backoff: Backoff) -> bool:
     """Return whether the node has run for ``MIN_SUCCESSFUL_UPTIME``.
 
-    It must have become ready around the back-off's last failure or later.
+    A node that was already that old at the back-off's last failure (``ended_at``) does not count.
     """
     initialized_at = initialized_since(claim)
     if initialized_at is None or claim.interruption is not None or claim.meta.deleted_at is not None:

@@ -58,11 +58,14 @@ def _pending_pod_indexes(cluster: ClusterState) -> dict[str, int]:
 
 
 def cordoned_until(cluster: ClusterState, claim: NodeClaim, node: Node, taints: tuple[Taint, ...]) -> datetime | None:
-    """Return until when at most a starting node should stay cordoned, or None if it should not be cordoned.
+    """Return the deadline of a starting node's cordon, or None if the node should not be cordoned now.
 
-    It stays cordoned while its pending pods cannot be bound because it is not ready or has a startup taint, or while it
-    lacks a CSI driver that a pending pod needs. ``taints`` is used instead of the node's own taints, so that callers
-    can ask about a node that has yet to get its NodeClaim's taints.
+    Until that deadline, the node stays cordoned in two cases:
+
+    * Pods wait for it, and it is not ready or has a startup taint.
+    * It lacks a CSI driver that a pending pod needs.
+
+    ``taints`` replaces the node's own, so that callers can ask about a node that has yet to get its NodeClaim's taints.
     """
     if names.STARTUP_CORDON in node.meta.annotations and not node.unschedulable:
         return None  # Joinery cordoned it, and a user has uncordoned it
@@ -132,6 +135,7 @@ def _assign_waves(cluster: ClusterState, pods_by_node: Mapping[str, Sequence[Pod
     for name, pods in pods_by_node.items():
         top_priority[name] = max((pod.priority for pod in pods), default=0)
     other_nodes = pods_by_node.keys() - wave_by_node.keys()
+    # For example, nodes with 200, 100 and 50 pods have 0, 200 and 300 pods ahead, so the third begins a new wave.
     pods_ahead = 0
     for name in sorted(other_nodes, key=lambda name: (-top_priority[name], name)):
         wave_by_node[name] = len(independent_nodes) + pods_ahead // _PODS_PER_WAVE
@@ -143,6 +147,7 @@ def _group_by_node_requirements(pods_by_node: Mapping[str, Sequence[Pod]]) -> li
     groups: dict[object, _PodGroup] = {}
     for node_name, pods in pods_by_node.items():
         for pod in pods:
+            # One pod stands for its group in ``node_allows_pod``, so the key needs the fields that this reads.
             key = (pod.tolerations, tuple(pod.node_selector.items()), pod.affinity_terms, pod.volume_terms)
             if key not in groups:
                 # Each pod has its own PVCs. Ignoring them keeps the groups few, and errs toward a shared wave.

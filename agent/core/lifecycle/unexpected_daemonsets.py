@@ -7,6 +7,8 @@ pods, they do not fit, and the next node would be too small again.
 So once such a DaemonSet has overfilled a new node, it is recorded, and from then on it is counted on all new nodes of
 that pool, except for instance types whose nodes are known not to get it. The record is a ``Backoff`` only because
 back-offs are stored across restarts; it delays nothing.
+
+``with_unexpected_daemonsets`` makes the records, and ``expected_daemonsets`` applies them for the scheduler.
 """
 
 from collections.abc import Iterator
@@ -86,6 +88,7 @@ def _stored_records(cluster: ClusterState) -> dict[str, Backoff]:
 
 
 def _record_subject(pool_name: str, daemonset: DaemonSet) -> str:
+    """Return the name under which the record is stored. If its format changes, stored records no longer match."""
     return f"{pool_name}/{daemonset.meta.namespace}/{daemonset.meta.name}"
 
 
@@ -117,6 +120,7 @@ def _overfilling_daemonsets(
         if is_on_node and not _selects(daemonset.template, _planned_labels(claim)):
             unexpected.append(daemonset)
 
+    # ``claim.requests`` is all that was planned for the node, which did not include these DaemonSets.
     needed = claim.requests + Resources.total(requests_by_owner[daemonset.meta.uid] for daemonset in unexpected)
     allocatable = node.allocatable
     everything_fits = (
@@ -142,7 +146,8 @@ def _selects(template: Pod, labels: dict[str, str]) -> bool:
 
 def _with_pools_selected(cluster: ClusterState, daemonset: DaemonSet, pools: list[names.PoolName]) -> DaemonSet:
     """Return a copy of the DaemonSet with one more node affinity term for each pool. The real object is not changed."""
-    # These terms include the node selector, which is cleared below because it would also restrict the new terms.
+    # A node must match the node selector and any one term. So the selector is merged into the existing terms here, and
+    # cleared below; otherwise it would also restrict the new terms.
     terms = [requirements.to_entries() for requirements in required_node_alternatives(daemonset.template)]
     for pool in pools:
         pool_term = [Requirement(names.NODEPOOL, "In", (pool,))]

@@ -35,6 +35,8 @@ def find_full_nodes(cluster: ClusterState) -> set[NodeName]:
 
     1. Much of the node's memory goes to excess, which kube-scheduler cannot see.
     2. Its free memory would not cover the largest excess of any long-running pod in the cluster.
+
+    For example, a 12 GiB node is full if its pods' excess is 5 GiB, 1 GiB is free, and some pod has an excess of 2 GiB.
     """
     pods_with_excess = [pod for pod in cluster.bound_pods if pod.unrequested_memory_bytes]
     if not pods_with_excess:

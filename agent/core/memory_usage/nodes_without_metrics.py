@@ -27,16 +27,16 @@ def unmeasured_nodes(nodes: Iterable[Node], pods: Iterable[Pod], measured: Colle
         return []  # the whole metrics API is missing or down, so no single node is to blame
 
     nodes_with_metrics: set[NodeName | None] = set()
-    nodes_with_gaps: set[NodeName | None] = set()
+    nodes_with_unmeasured_pod: set[NodeName | None] = set()
     for pod in pods:
         if pod.phase != "Running" or pod.node_name in nodes_with_metrics:
             continue
         if pod.key in measured:
             nodes_with_metrics.add(pod.node_name)
         elif not pod.is_crashing:  # a container that waits for its restart has no metrics on any node
-            nodes_with_gaps.add(pod.node_name)
+            nodes_with_unmeasured_pod.add(pod.node_name)
 
-    unmeasured_names = nodes_with_gaps - nodes_with_metrics
+    unmeasured_names = nodes_with_unmeasured_pod - nodes_with_metrics
     unmeasured = [node for node in nodes if node.name in unmeasured_names and node.ready == "True"]
     return sorted(unmeasured, key=lambda node: node.name)
 

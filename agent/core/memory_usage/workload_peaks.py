@@ -54,7 +54,10 @@ _LEAK_FACTOR: Final = 2
 """A leak counts as fixed if its victims used more than this many times what the pods of the next deploy use."""
 
 _Reading = tuple[int, int, float]
-"""One replica's (used bytes, requested bytes, cap in MiB). It is a plain tuple because one is made for every pod."""
+"""One replica's (used bytes, requested bytes, cap in MiB). It is a plain tuple because one is made for every pod.
+
+Readings are compared as tuples, so the used bytes must come first. A cap of ``math.inf`` means none.
+"""
 _NO_READING: Final[_Reading] = (0, 0, 0)
 
 
@@ -126,7 +129,8 @@ def _caps_on_full_node(node_bytes: float, usage: Iterable[tuple[Pod, int]]) -> d
     if not usage_of_large_pods:
         return {}
 
-    # The floor keeps neighbors that request far more than they use from making a pod look small.
+    # For example, if 9 GiB remain for pods that use 6 and 4 GiB, the scale is 0.9, and the caps are about 5.4 and 3.6.
+    # The scale has a minimum, because neighbors that request far more than they use would make a pod look small.
     scale = max(remaining_bytes / sum(usage_of_large_pods.values()), 1 / _MARGIN)
     cap_mib_by_pod = {}
     for pod_key, used_bytes in usage_of_large_pods.items():
@@ -151,6 +155,7 @@ def updated_peaks(
         if peaks.get(key) != stored_peaks:
             peaks[key] = _without_superseded((*peaks.get(key, ()), *stored_peaks))
 
+    # This must follow the merge above, or the ConfigMap would bring the leak's peaks back.
     leaked_mib_by_workload = find_fixed_leaks(snapshot, workloads)
     for key in leaked_mib_by_workload.keys() & peaks.keys():
         peaks[key] = tuple(peak for peak in peaks[key] if peak.used_mib not in leaked_mib_by_workload[key])
@@ -255,7 +260,8 @@ def _median_reading(
     if not readings:
         return _NO_READING
 
-    # A victim and its replacement pod give two readings for one replica. So only the highest readings are considered.
+    # A victim and its replacement pod give two readings for one replica. So the median is that of the ``replica_count``
+    # highest readings. For a single replica that was evicted at 900 MiB and now uses 100, it is 900.
     replica_count = min(_count_replicas(running, victims), len(readings))
     highest_first = sorted(readings.values(), reverse=True)
     return highest_first[replica_count // 2]

@@ -11,6 +11,8 @@ have a placement. The scheduler knows nothing of gangs, so this module calls it 
 4. A gang that has some nodes and cannot get the others backs off, and loses those nodes (``gang_backoffs``).
 
 A gang is *contested* if it is incomplete only because capacity is scarce, so that it might fit without other gangs.
+It is *partial* if it already has some of its nodes (``Gang.claims``). ``PoolReasons`` are (NodePool name, reason)
+pairs, in which the name is "" for a reason that concerns no pool.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -103,6 +105,7 @@ def _schedule_whole_gangs(
     # The loop ends because, once the estimates are used up, each round leaves out at least one more gang.
     while incomplete := _find_incomplete_gangs(remaining_gangs, result):
         incomplete = _find_overtaking_gangs(remaining_gangs, incomplete, result) | incomplete
+        # Leaving out every incomplete gang is wasteful if they only got in each other's way, so some get another run.
         likely_to_fit = _estimate_fitting_gangs(incomplete, result) if estimates_left > 0 else set()
         estimates_left -= 1
         left_out |= {gang: reasons for gang, reasons in incomplete.items() if gang not in likely_to_fit}
@@ -206,7 +209,9 @@ def _retry_one_by_one(
         retries_left -= 1
 
         other_gangs = left_out.keys() - {gang}
+        # ``decided`` keeps all that is placed so far, so the gang gets only what is left.
         retry_inputs = msgspec.structs.replace(_input_for_retry(inputs, other_gangs), decided=result)
+        # First without the two delaying limits, to learn whether the gang fits at all.
         undelayed_result = schedule(
             msgspec.structs.replace(retry_inputs, settings=unlimited_settings, protected_pools={})
         )
@@ -216,6 +221,7 @@ def _retry_one_by_one(
             continue
 
         del left_out[gang]
+        # Then with those limits, if they could change the result.
         may_be_delayed = bool(inputs.protected_pools) or len(undelayed_result.launches) > allowed_launch_count
         result = schedule(retry_inputs) if may_be_delayed else undelayed_result
         delayed = _find_incomplete_gangs([*delayed, gang], result)
@@ -286,7 +292,7 @@ def _find_incomplete_gangs(gangs: Iterable[Gang], result: SchedulingResult) -> d
 
 
 def _with_fitting_count(reason: Reason, fitting_count: int, gang: Gang) -> Reason:
-    """Return the reason with a prefix such as "room for 5 of 8, then", or unchanged if none of the gang's pods fit."""
+    """Return the reason with a prefix such as "capacity for 5 of 8, then", or unchanged if no pod of the gang fits."""
     if not fitting_count:
         return reason
     prefix = f"capacity for {fitting_count} of {gang.needed}, then"
