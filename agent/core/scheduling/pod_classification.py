@@ -5,6 +5,9 @@
 * May it be evicted? See ``may_be_evicted``, and the functions about PodDisruptionBudgets (PDBs).
 * How disruptive is its eviction? See ``eviction_cost``.
 
+The three checks of PDBs differ. ``may_be_evicted`` asks whether a pod can ever be evicted,
+``pdbs_blocking_eviction`` whether it can be now, and ``find_violated_pdb`` whether several pods can be now, together.
+
 A *gang* is a group of pods that their scheduler starts all together or not at all. A pod is *tied to its node* if it
 serves only that node, as DaemonSet pods and static pods do.
 """
@@ -101,7 +104,7 @@ def find_preemptors(snapshot: Snapshot, pods: Iterable[Pod]) -> frozenset[PodKey
     preemptors = []
     for pod in nominated_pods:
         node_name = pod.nominated_node
-        if (pod.key, node_name) in own_nominations:
+        if (pod.key, node_name) in own_nominations:  # no preemption: Joinery has set the field, not kube-scheduler
             continue
         node_accepts_pod = node_name in taints_by_node and tolerates(pod.tolerations, taints_by_node[node_name])
         if not node_accepts_pod:
@@ -176,22 +179,24 @@ def is_reschedulable(pod: Pod) -> bool:
 def needs_replacement_capacity(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether Joinery must find capacity for the pod before it removes the pod's node.
 
-    That is so if the pod will be evicted, and its controller will recreate it. Check ``is_reschedulable`` too.
+    That is so if the pod will be evicted, and its controller will recreate it. DaemonSet pods and finished pods can
+    pass this test, so the caller must rule them out, for example with ``is_reschedulable``.
     """
-    if not pod.owner_kind or is_expendable(cluster.snapshot, pod):
+    if not pod.owner_kind or is_expendable(cluster.snapshot, pod):  # nothing recreates a pod without an owner
         return False
     if must_finish(cluster.snapshot, pod):  # it runs to completion where it is
         return False
     # The user has marked the pod's local volume as disposable, so the volume is lost together with the node.
     if any(volume.is_disposable for volume in local_volumes_of(cluster, pod)):
         return False
-    if pod.node_name in cluster.nodes_due_for_repair:  # a node repair deletes even protected pods, within minutes
+    # A node repair deletes even protected pods within minutes, so ``may_be_evicted`` does not apply.
+    if pod.node_name in cluster.nodes_due_for_repair:
         return not _is_terminating_after_failed_replacement(cluster, pod)
     return may_be_evicted(cluster, pod)
 
 
 def _is_terminating_after_failed_replacement(cluster: ClusterState, pod: Pod) -> bool:
-    """Return whether the pod is terminating on a node that is not being drained yet, and could not be replaced.
+    """Return whether the pod is terminating on a node that is not drained yet, because its replacement failed.
 
     The next attempt at a repair does not wait for capacity for such a pod: if its zone gets no nodes, it would block
     all the node's other pods. A node is launched for it once the drain has begun.
@@ -275,6 +280,7 @@ def standbys_beside_primary(cluster: ClusterState, node: Node) -> list[Pod]:
     # Terminating pods are included. They still need capacity, because the operator recreates them once they are gone.
     pods = [pod for pod in cluster.pods_by_node.get(node.name, ()) if not (pod.is_finished or pod.is_tied_to_node)]
     primaries = [pod for pod in pods if is_active(pod) and pdbs_blocking_eviction(cluster, pod)]
+    # The pods of a Deployment or a Job are not taken for a database's members, even if a PDB blocks one of them.
     database_uids = {pod.owner_uid for pod in primaries if pod.owner_kind not in {"ReplicaSet", "Job"}}
     standbys = (pod for pod in pods if pod.owner_uid in database_uids and pod not in primaries)
     return [pod for pod in standbys if needs_replacement_capacity(cluster, pod)]
@@ -392,6 +398,7 @@ def find_violated_pdb(
     """
     also_evicted = also_evicted or {}
     for pdb_key, counted_pods in pods_counted_by_pdbs(cluster, pods).items():
+        # Every counted pod has this PDB, so any of them serves to look it up.
         pdb = next(pdb for pdb in find_pdbs_of(cluster, counted_pods[0]) if pdb.key == pdb_key)
         lost_pods = [*counted_pods, *also_evicted.get(pdb_key, ())]
         if not pdb_allows_evicting(pdb, lost_pods):
@@ -436,6 +443,7 @@ def eviction_cost(pod: Pod) -> float:
         annotated_cost = 0
     if not -(2**31) <= annotated_cost < 2**31:  # only 32-bit integers are valid
         annotated_cost = 0
+    # 2**27 in the annotation, or 2**25 (about 34 million) of priority, weighs as much as one more pod.
     cost = 1.0 + annotated_cost / 2**27 + pod.priority / 2**25
     return max(-10.0, min(10.0, cost))
 

@@ -24,7 +24,9 @@ _WILDCARD_ADDRESSES: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - co
 
 # Besides a single IP address, a host port is counted in these two scopes. Neither value is a valid address.
 _ANY_ADDRESS_SCOPE: Final = "taken"
+"""Counts every pod that uses the port, whatever its address."""
 _WILDCARD_SCOPE: Final = "every"
+"""Counts only the pods that use the port on a wildcard address."""
 
 
 class PodSelector(msgspec.Struct, frozen=True):
@@ -140,7 +142,8 @@ class SelectorRegistry(msgspec.Struct):
                 own_numbers |= {on_any_address, on_this_address}
                 conflicting_numbers |= {on_this_address, on_wildcard}
 
-        # A cap includes the pod itself.
+        # A cap includes the pod itself. For example, a pod on 10.0.0.1:80 gets a cap of 1 for that address, which it
+        # uses up itself, and a cap of 0 for the wildcard.
         caps = {number: 1 if number in own_numbers else 0 for number in conflicting_numbers}
         return caps, frozenset(own_numbers)
 

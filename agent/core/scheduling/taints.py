@@ -5,6 +5,10 @@ pod off a node. PreferNoSchedule, the *soft* effect, does so only while the pod 
 
 A new node has taints such as not-ready, which its agents (the network plugin or a CSI driver) remove once they run.
 Planning has to ignore those taints. Otherwise Joinery would launch another node for the pods that wait for this one.
+
+* A *startup* taint is one that a well-known agent removes (``is_startup_taint``).
+* The *ephemeral* taints are those, plus the ones that Kubernetes or Joinery removes from a starting node.
+* The *lasting* taints are all others, except those that the NodeClaim lists in ``startupTaints``.
 """
 
 import re

@@ -55,7 +55,7 @@ def arrived_after_finishing_taint(pod: Pod, node: Node) -> bool:
     That taint keeps new pods away while the node's work finishes. Pods that tolerate every taint still arrive. If
     Joinery waited for them too, the node might never be removed.
     """
-    # With this value, the taint keeps only long-running pods away. The node is meant to take further Jobs.
+    # With the value FINISHING_JOBS_ONLY, the node is meant to take further Jobs, so Joinery waits for those too.
     if Taint(names.FINISHING_TAINT, "NoSchedule", names.FINISHING_JOBS_ONLY) in node.taints:
         return False
     tainted_at = parse_time(node.meta.annotations.get(names.FINISHING_SINCE, ""))
@@ -109,4 +109,5 @@ def _would_retry(snapshot: Snapshot, job: Job, pod: Pod) -> bool:
         index_has_retries = index_failures.isdecimal() and int(index_failures) < job.retries_per_index
         if not index_has_retries:
             return False
+    # Each evicted pod uses up one retry: a Job with 3 active pods needs 3 retries left.
     return job.retries >= max(job.active, 1)

@@ -81,7 +81,7 @@ def read_cordon_annotation(node: Node, claim: NodeClaim | None) -> CordonAnnotat
 def _infer_from_old_release(node: Node, claim: NodeClaim | None) -> CordonAnnotation | None:
     """Return the equivalent annotation for a node that Joinery 0.12 or older cordoned, or None for any other node.
 
-    Those releases wrote a different label or annotation for each reason.
+    Those releases wrote a different label or annotation for each reason. If a node has several, the first check wins.
     """
     annotations = node.meta.annotations
     is_draining = claim is not None and claim.condition("Drained") is not None and node.is_disrupted
@@ -103,7 +103,10 @@ def _infer_from_old_release(node: Node, claim: NodeClaim | None) -> CordonAnnota
 
 
 def cordon_reason_of(node: Node, claim: NodeClaim | None) -> CordonReason | None:
-    """Return why Joinery cordoned the node, or None if it did not. A user may have uncordoned the node since."""
+    """Return why Joinery wants the node cordoned, or None if it does not.
+
+    The cordon itself may be somebody else's (``has_cordon``), or a user may have lifted it since.
+    """
     annotation = read_cordon_annotation(node, claim)
     return annotation.reason if annotation is not None else None
 

@@ -58,7 +58,10 @@ class DisposableAnnotations:
         """``namespace`` for each marked Namespace, and ``namespace/name`` for each workload that a Namespace marks."""
 
     def owner_of(self, pod: Pod) -> DataOwner:
-        """Return the pod's workload. A pod without a controller is its own."""
+        """Return the pod's workload. A pod without a controller is its own.
+
+        The result is stored in the records of ``data_records``. If it changes, a pod no longer matches its records.
+        """
         # During a hand-over, the pod is released from its ReplicaSet and serves until its replacement is ready. The
         # ReplicaSet's name is the Deployment's, plus "-HASH".
         if pod.released_from and not pod.owner_uid:
@@ -77,7 +80,7 @@ class DisposableAnnotations:
         deployment = DataOwner(top.namespace, "Deployment", name_without_hash)
         if deployment in self._watched_workloads:
             return deployment
-        return DataOwner(top.namespace, "Workload", name_without_hash)
+        return DataOwner(top.namespace, "Workload", name_without_hash)  # stands for the unknown kind
 
     def covers(self, pod: Pod) -> bool:
         """Return whether the pod, its workload, its Namespace, its Node or that node's NodePool is marked."""
@@ -106,12 +109,10 @@ class DisposableAnnotations:
         return pod.owner_kind in {"ReplicaSet", "StatefulSet"} and pod.owner_uid not in workloads
 
     def can_mark(self, owner: DataOwner) -> bool:
-        """Return whether ``marking_command`` is of use for this workload.
-
-        It is not if the workload is unnamed or deleted.
-        """
+        """Return whether ``marking_command`` works for this workload, which must be named and not be deleted."""
         if not owner.name:
             return False
+        # Only for a watched kind can Joinery tell that the workload is gone.
         return owner.kind not in _WATCHED_KINDS or owner in self._watched_workloads
 
     def marking_command(self, owner: DataOwner, data_location: str) -> Command:
