@@ -1,6 +1,8 @@
 """Removes what baking has left behind: test nodes, builders, baked images and their EBS snapshots.
 
-All of these cost money. ``image_baking`` defines the terms, and says which test nodes and images are still needed.
+All of these cost money. A *bake* is one attempt to make an AMI from the disk of a *builder* instance, and is *open*
+until it has given an image or failed. A *test node* then boots that image. ``image_baking`` calls ``plan_cleanup``
+after it has planned every class, and says which test nodes and images are still needed.
 """
 
 from collections.abc import Iterator
@@ -38,6 +40,7 @@ def plan_cleanup(cycle: BakingCycle, needed_test_claims: set[str], needed_bakes:
     previously_unused = snapshot.in_process_state.unused_images
     unused_since = {image_id: previously_unused.get(image_id, cycle.now) for image_id in unused_ids}
     for image_id in unused_ids:
+        # ``wait_until`` returns False once the time has come. Until then, it asks for another decision at that time.
         if not cycle.wait_until(unused_since[image_id] + _DEREGISTER_AFTER):
             reason = Reason("Unused", f"no EC2NodeClass or node needs the baked image {image_id}")
             cycle.actions.append(actions.DeregisterImage(reason, image_id))
@@ -60,7 +63,7 @@ def _terminate_finished_builders(cycle: BakingCycle) -> None:
         # A node that EC2 rejected for a quota is retried soon if a builder or test node is freeing that quota.
         if image_bakes.quota_errors_caused_by(cycle.cluster, instance):
             cycle.wake_times.append(cycle.now + image_bakes.QUOTA_RETRY_DELAY)
-        if not instance.bake or not instance.alive:
+        if not instance.bake or not instance.alive:  # only a builder has a bake ID
             continue
         is_overdue = cycle.now - instance.launched_at >= image_bakes.bake_timeout(cycle.cluster)
         is_launching = cycle.is_launching_builder(instance.tags.get(names.TAG_CLASS, ""))

@@ -1,6 +1,7 @@
 """Holds the facts and the planned actions that all baking decisions of one cycle share.
 
-``image_baking`` defines the terms. It passes one ``BakingCycle`` to ``baking_launches`` and ``baking_cleanup``.
+A *bake* makes an AMI from the disk of a *builder* instance, and a *test node* then boots that image. ``image_baking``
+creates one ``BakingCycle`` for each decision, and passes it to ``baking_launches`` and ``baking_cleanup``.
 """
 
 from collections.abc import Iterable
@@ -40,6 +41,7 @@ class BakingCycle:
         """The bakes whose end is not stored yet. Their builders are kept, so that a failure's reason is not lost."""
 
         self.actions: list[Action] = []
+        """Also an input: ``baking_launches`` launches nothing after certain actions, so the order of steps matters."""
         self.wake_times: list[datetime] = []
         """The times at which the decisions would change even if nothing else happened."""
 
@@ -62,12 +64,12 @@ class BakingCycle:
 
     @cached_property
     def usage(self) -> LimitTracker:
-        """What counts against the limits, including this cycle's launches for pods."""
+        """What counts against the limits, including this cycle's launches for pods, but not those in ``actions``."""
         return LimitTracker.of(replace(build_scheduling_input(self.cluster, ()), decided=self.scheduled))
 
     def may_block_pods(self, test_claim: NodeClaim) -> bool:
         """Return whether a pod may be waiting because of the test node."""
-        # For kube-scheduler's topology spread, a test node that has joined is an empty domain.
+        # kube-scheduler's topology spread counts a test node as an empty domain, which can keep pods off other nodes.
         has_joined = self.cluster.node_of(test_claim) is not None
         if has_joined and any(_spread_counts_tainted_nodes(pod) for pod in self._placed_pods):
             return True

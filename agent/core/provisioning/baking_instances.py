@@ -160,8 +160,8 @@ def plan_test_node_launch(
 ) -> Launch | Reason:
     """Return the launch of a test node in the pool where it is cheapest, or the first pool's reason if none can.
 
-    ``usage`` is what counts against the limits already. The launch's candidates still name the base image; the caller
-    replaces it with the tested one.
+    ``pools`` must not be empty. ``usage`` is what counts against the limits already. A ``max_price`` of None means any
+    price. The launch's candidates still name the base image; the caller replaces it with the tested one.
     """
     outcomes = list(_test_launch_per_pool(cluster, usage, pools, base_image, max_price))
     launches = [outcome for outcome in outcomes if isinstance(outcome, Launch)]
@@ -217,6 +217,7 @@ def _test_launch_in_pool(
         return not entry.offering.reservation and can_boot_image(base_image, type_labels(entry.type.requirements))
 
     # ``suitable`` and ``allowed`` are bit masks over ``offerings``, whose lowest bit is the cheapest offering.
+    # ``suitable`` could be a test node now, and ``allowed`` is the part of it that is also within the limits.
     suitable = (
         offerings.mask_where(can_be_test_node)
         & offerings.usable_mask
@@ -225,7 +226,8 @@ def _test_launch_in_pool(
     if max_price is not None:
         suitable &= offerings.mask_up_to_price(max_price)
 
-    # ``why_forbidden`` finds this too, but walks through all nodes for the details of its message.
+    # A shortcut for a full pool: ``why_forbidden`` finds that too, but walks through all nodes for its message.
+    # ``baking_launches`` tests for the codes LimitExceeded and LaunchRate, so pass the codes on unchanged.
     if suitable and usage.is_pool_full(offerings, pool.name, suitable):
         return Reason("LimitExceeded", f"NodePool {pool.name} is at its limit")
     allowed = suitable & usage.mask_within_limits(offerings)
@@ -274,8 +276,8 @@ def _used_vcpus(cluster: ClusterState, group: str, capacity_type: str) -> int:
         is_in_group = not instance_type or quota_group(instance_type, capacity_type) == group
         return is_in_group and is_spot == (capacity_type == "spot")
 
-    unmanaged_nodes = [node for node in cluster.snapshot.nodes if cluster.claim_of(node.name) is None]
-    nodes: list[NodeClaim | Node] = [*cluster.snapshot.claims, *unmanaged_nodes]
+    nodes_without_claim = [node for node in cluster.snapshot.nodes if cluster.claim_of(node.name) is None]
+    nodes: list[NodeClaim | Node] = [*cluster.snapshot.claims, *nodes_without_claim]
     used = 0
     for node in nodes:
         labels = node.meta.labels

@@ -1,9 +1,11 @@
 """Plans the launch of a builder or a test node, or says what prevents it.
 
-``image_baking`` defines the terms, and decides when such an instance is needed. ``baking_instances`` chooses its type.
+A *builder* is an instance whose disk becomes a baked image (an AMI), and a *test node* boots that image first.
+``image_baking`` decides when such an instance is needed, and ``baking_instances`` chooses its type.
 This module checks that the launch takes nothing that pods need, such as the rest of a limit or of EC2's quota.
 
 A ``Reason`` that is returned here becomes the reason and message of the EC2NodeClass's condition Baked.
+Its code "Braked" is no typo: it means that the launch is held back, usually by a limit or a quota.
 """
 
 from datetime import timedelta
@@ -30,7 +32,11 @@ _MAX_INSTANCES_PER_HOUR: Final = 8
 def plan_builder(
     cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe, records: dict[str, BakeRecord], cause: str
 ) -> Reason:
-    """Plan a builder's launch if that is allowed now, and return the status. ``cause`` says why it is needed."""
+    """Plan a builder's launch if that is allowed now, and return the status. ``cause`` says why it is needed.
+
+    ``records`` are the class's bake records by architecture. A launch that is only delayed briefly has the same status
+    as one that is planned.
+    """
     architecture = recipe.base_image.architecture
     previous_record = records.get(architecture)
     is_requested = is_bake_requested(node_class, previous_record)
@@ -41,7 +47,7 @@ def plan_builder(
         return offerings
 
     if cycle.usage.check_cluster_limits() is not None:
-        # A cluster-wide limit forbids any launch. If that check has found launchesPerMinute, its end is known.
+        # A cluster-wide limit forbids any launch now. If that limit is launchesPerMinute, decide again when it ends.
         if (allowed_at := cycle.usage.next_launch_at()) is not None:
             cycle.wake_times.append(allowed_at)
     elif _may_launch(cycle, node_class):
@@ -109,13 +115,16 @@ def _new_record(
     previous: BakeRecord | None,
     most_expensive: FleetOverride,
 ) -> BakeRecord:
-    """Return the record of a bake that begins now. It keeps what ``previous`` knows about the earlier images."""
+    """Return the record of a bake that begins now. It keeps what ``previous`` knows about the earlier images.
+
+    Every field that is not listed here is reset, including one that is added to ``BakeRecord`` later.
+    """
     is_requested = is_bake_requested(node_class, previous)
     if previous is None:
         previous = BakeRecord(bake="", at=cycle.now)
     is_retry = bool(previous.failure) and previous.generation == node_class.meta.generation
     return BakeRecord(
-        bake=f"{recipe.id}-{cycle.now:%Y%m%d%H%M%S}",
+        bake=f"{recipe.id}-{cycle.now:%Y%m%d%H%M%S}",  # ``recipe_part_of_bake_id`` parses this
         at=cycle.now,
         offering=(most_expensive.instance_type, most_expensive.zone),
         tries=previous.tries + 1 if is_retry else 1,
@@ -135,6 +144,7 @@ def launch_test_node(
     cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe, record: BakeRecord, image_id: str
 ) -> Reason | None:
     """Plan the launch of a test node. Return what blocks it, or None if it is planned or only delayed briefly."""
+    # ``is_bake_requested`` is False once the bake has begun. ``is_asked`` remembers that `joinery bake` started it.
     if blocker := _why_baking_is_blocked(cycle, node_class, recipe, is_requested=record.is_asked):
         return blocker
     if cycle.pods_hit_cluster_limit:

@@ -6,6 +6,9 @@ they come, each is nominated to its node, and the node is uncordoned.
 kube-scheduler removes a pod's nomination when it tries the pod and fails. So a node first waits briefly for the
 attempts that are still to come. A *rival* is a pending pod that does not belong to the request, and could take an
 uncordoned node.
+
+Until a request's pods exist, the plan places *placeholders* for them. So a node's ``planned_keys`` may be of either
+kind, and its ``arrived_pods`` are the real ones. Requests are keyed by ``namespace/name``.
 """
 
 import re
@@ -27,7 +30,7 @@ from agent.model.reasons import Reason
 REMAINING_PODS_TIMEOUT: Final = timedelta(seconds=10)
 """How long a pod waits for the other pods of its node before that is uncordoned. Some jobs create pods in stages."""
 SCHEDULER_RETRY_TIMEOUT: Final = timedelta(seconds=30)
-"""Up to this age of a pod, its node stays cordoned while kube-scheduler is about to retry it and others are pending."""
+"""If there are rivals, a node waits for kube-scheduler to retry its pod, at most until that pod is this old."""
 _CORDONED_COUNT_PATTERN: Final = re.compile(r"\b([0-9]{1,9}) node\(s\) were unschedulable")
 """Matches the number of cordoned nodes in kube-scheduler's message about a pod."""
 
@@ -59,7 +62,7 @@ def plan_uncordons(cluster: ClusterState, placements: Sequence[Placement]) -> tu
         # A node is due at once if its request has ended, or if it is uncordoned but its NodeClaim is still booked.
         if request_key in active_by_key and node.unschedulable:
             is_ready_for_pods = active_by_key[request_key].request.is_true("Provisioned") and node.name in ready_names
-            is_unneeded = not planned_keys and request_key in fully_placed_requests
+            is_unneeded = not planned_keys and request_key in fully_placed_requests  # all its pods fit elsewhere
             awaits_first_pod = not arrived_pods and not is_unneeded
             if not is_ready_for_pods or awaits_first_pod:
                 continue
@@ -81,6 +84,7 @@ def plan_uncordons(cluster: ClusterState, placements: Sequence[Placement]) -> tu
 
 
 def _has_rivals(request_key: str, pending_pods: Iterable[Pod]) -> bool:
+    # A pod that names a request has that name as its gang.
     return any(gang_name(pod) != request_key for pod in pending_pods)
 
 

@@ -47,6 +47,7 @@ def plan_status_updates(cluster: ClusterState, scheduled: SchedulingResult) -> t
 
     actions = []
     for buffer in cluster.snapshot.buffers:
+        # The placeholders are made again only for their keys, so the priority does not matter.
         pod_keys = [pod.key for pod in create_buffer_placeholders(buffer, priority=0)]
         fitting_count = sum(key in on_existing_nodes for key in pod_keys)
         failure_message = next((str(reason_by_pod[key]) for key in pod_keys if key in reason_by_pod), "")
@@ -65,7 +66,7 @@ def _buffer_status(buffer: CapacityBuffer, provisioning: Condition) -> BufferSta
     and says whether its pods fit. Both are False if the buffer has an error (``buffer.fault``).
     """
     ready = Condition("ReadyForProvisioning", "True", "Resolved", "its pods are known")
-    if buffer.quota:
+    if buffer.quota:  # the name of a ResourceQuota that has lowered ``buffer.replicas``
         quota_message = f"ResourceQuota {buffer.quota} allows only {pluralize(buffer.replicas, 'more pod')}"
         message = f"{provisioning.message}; {quota_message}" if buffer.replicas else quota_message
         provisioning = msgspec.structs.replace(provisioning, message=message)

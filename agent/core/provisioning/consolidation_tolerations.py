@@ -24,7 +24,8 @@ def with_consolidation_tolerations(cluster: ClusterState, pods: tuple[Pod, ...])
     tolerations_for_servers = _consolidation_tolerations(tainted_nodes)
     if not tolerations_for_servers:
         return pods
-    # Small Jobs whose runs overlap would otherwise block the removal of a large node forever.
+    # Jobs get no toleration from an oversized node, or small ones whose runs overlap would block its removal forever.
+    # A toleration names a reason and not a node, so another node with the same reason still lets them onto both.
     nodes_for_jobs = [node for node in tainted_nodes if not _is_oversized_and_blocked_by_new_jobs(cluster, node)]
     tolerations_for_jobs = _consolidation_tolerations(nodes_for_jobs)
 
@@ -50,7 +51,10 @@ def _consolidation_tolerations(nodes: Collection[Node]) -> tuple[Toleration, ...
 
 
 def _is_oversized_and_blocked_by_new_jobs(cluster: ClusterState, node: Node) -> bool:
-    """Return whether the node is overdue for replacement by a smaller one, and all its Jobs came after that was due."""
+    """Return whether the node's ``shrink_at`` has passed, and all its unfinished Job pods were created after it.
+
+    ``disruption.oversized_job_nodes`` sets that time for a node that is far too large for its recent Jobs.
+    """
     claim = cluster.claim_of(node.name)
     shrink_at = cluster.snapshot.in_process_state.shrink_at.get(claim.uid) if claim is not None else None
     if shrink_at is None or shrink_at > cluster.snapshot.now:

@@ -61,14 +61,14 @@ def _may_use_job_node(cluster: ClusterState, pod: Pod) -> bool:
     if is_stateless_replica and cluster.once(_are_all_job_nodes_small):
         return True  # a new node would hardly be smaller, as when a rollout follows its migration Job
 
-    cutoff = cluster.snapshot.now - _MAX_WAIT_FOR_NEW_NODE
-    if pod.meta.created_at is None or pod.meta.created_at <= cutoff:
-        return True
+    recent_since = cluster.snapshot.now - _MAX_WAIT_FOR_NEW_NODE
+    if pod.meta.created_at is None or pod.meta.created_at <= recent_since:
+        return True  # it has waited long enough
 
     # A workload without a ready pod is down and cannot wait, unless it has just been created.
     workload = cluster.snapshot.workloads.get(workload_of(cluster, pod.owner_uid))
     workload_created_at = workload.meta.created_at if workload is not None else None
-    is_new_workload = workload_created_at is not None and workload_created_at > cutoff
+    is_new_workload = workload_created_at is not None and workload_created_at > recent_since
     return not is_new_workload and not replicas_of(cluster, pod.owner_uid).ready_count
 
 

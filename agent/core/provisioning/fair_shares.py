@@ -73,7 +73,8 @@ def with_launch_order(launches: Sequence[Launch], pods: Iterable[Pod]) -> tuple[
 
     A tier waits for EC2's responses to the earlier ones, so the early tiers get what is left of a quota. Higher
     priorities come first, then the workloads that need fewer nodes. Workloads that need about equally many share a
-    tier, and alternate in it.
+    tier, and alternate in it. For example, if workloads a, b and c of equal priority need 1, 2 and 3 nodes, tier 0 is
+    a1, and tier 1 is b1 and c1, then b2 and c2, then c3.
     """
     if len(launches) <= 1:
         return tuple(launches)

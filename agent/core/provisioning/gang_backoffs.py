@@ -3,6 +3,10 @@
 A *gang* is a group of pods that their scheduler starts together (see ``all_or_nothing_gangs``). A gang that has only
 some of its nodes keeps them while it may get the others soon. Otherwise it backs off, and
 ``disruption.methods.partial_gangs`` removes those nodes.
+
+``all_or_nothing_gangs`` asks ``why_blocked`` before it schedules a gang. If the gang then stays incomplete, it asks
+``must_release_nodes``, and if so stores ``next_backoff``. ``Gang.claims`` are the unused NodeClaims that were launched
+for the gang.
 """
 
 from collections.abc import Iterable, Mapping
@@ -74,7 +78,8 @@ def must_release_nodes(cluster: ClusterState, gang: Gang, reasons: PoolReasons) 
     if not gang.claims or backoffs.find_active(snapshot, BackoffKind.GANG, gang.name) is not None:
         return False
 
-    # A deleted NodeClaim counts against maxNodes and maxPricePerHour only until its instance has terminated.
+    # A deleted NodeClaim counts against maxNodes and maxPricePerHour only until its instance has terminated. That is
+    # soon, unless its drain waits for work to finish.
     will_free_capacity = any(
         claim.meta.deleted_at is not None and not waits_only_for_work(cluster, claim) for claim in snapshot.claims
     )
@@ -100,7 +105,7 @@ def _preemption_deadline(cluster: ClusterState, gang: Gang) -> datetime | None:
     for claim in gang.claims:
         ready_at = claim.changed_at("Initialized") if claim.is_true("Initialized") else None
         ready_times.append(ready_at or cluster.snapshot.now)
-    return max(ready_times) + PREEMPTION_TIMEOUT
+    return max(ready_times) + PREEMPTION_TIMEOUT  # not empty, because the expendable pod is on one of these nodes
 
 
 def _find_expendable_pod(cluster: ClusterState, gang: Gang) -> Pod | None:

@@ -73,7 +73,8 @@ def _without_hosts(pod: Pod, hostnames: tuple[str, ...]) -> Pod:
     """Return a copy of the pod that cannot be scheduled on these hosts."""
     if not hostnames:
         return pod
-    # ``volume_terms`` only restrict where the pod can run. A node affinity would also change its topology spread.
+    # This borrows ``volume_terms``, which only restrict where the pod can run. A node affinity would also change its
+    # topology spread. The terms are alternatives, so each gets the exclusion; ``ANYWHERE`` is one empty term.
     not_on_hosts = Requirement(names.HOSTNAME, "NotIn", hostnames)
     terms = pod.volume_terms or ANYWHERE
     return replace(pod, volume_terms=tuple((*term, not_on_hosts) for term in terms))
@@ -88,7 +89,8 @@ def _with_gang_affinity(snapshot: Snapshot, pod: Pod, zones: Sequence[str]) -> P
     affinity = PodAffinityTerm(topology_key, (same_gang,), (pod.meta.namespace,))
     pod = replace(_with_member_label(pod), affinity=(*pod.affinity, affinity))
 
-    # A gang backs off when it got only some of its nodes. After each such attempt, it prefers the next zone.
+    # A gang backs off when it got only some of its nodes. ``tries`` counts those attempts, so it prefers each zone in
+    # turn. All members read the same back-off, and so prefer the same zone.
     last_backoff = backoffs.find_last(snapshot, backoffs.BackoffKind.GANG, gang_name(pod))
     if last_backoff is None or not zones:
         return pod

@@ -39,7 +39,7 @@ def _can_launch_for_headroom(pool: NodePool, now: datetime) -> bool:
     is_static = pool.replicas is not None
     if is_static or pool.faults or pool.meta.deleted_at is not None:
         return False
-    is_in_closed_hours = launches_resume_at(pool, now) is not None
+    is_in_closed_hours = launches_resume_at(pool, now) is not None  # cron windows in which the pool launches nothing
     return not is_in_closed_hours
 
 
@@ -65,8 +65,8 @@ def _pool_placeholders(pool: NodePool, now: datetime, priority: int) -> Iterator
 def place_on_preemptible_capacity(inputs: SchedulingInput) -> dict[Placement, Resources]:
     """Place headroom, and pods that are to be rescheduled, on the nodes where they could preempt expendable pods.
 
-    Without this, a node would be launched whenever expendable pods have filled the headroom or a replacement node,
-    and the filled node would then be removed as empty.
+    Without this, a node would be launched whenever expendable pods have filled the headroom or a replacement node.
+    The filled node would then be removed as empty, because expendable pods do not count.
 
     Returns each such placement with the part of the pod's requests that preemption does not cover. For example, a
     placeholder of 3 CPUs on a node whose expendable pods use 2 CPUs needs only 1 free CPU there.
@@ -96,7 +96,7 @@ def place_on_preemptible_capacity(inputs: SchedulingInput) -> dict[Placement, Re
             preemptible = preemptible_by_node[placement.node]
             # ``max_with(ZERO)`` raises negative amounts to zero.
             uncovered_requests[placement] = (requests - preemptible).max_with(ZERO)
-            preemptible_by_node[placement.node] = (preemptible - requests).max_with(ZERO)
+            preemptible_by_node[placement.node] = (preemptible - requests).max_with(ZERO)  # what is left for the next
     return uncovered_requests
 
 

@@ -24,7 +24,8 @@ def form_batches(problem: PackingProblem) -> list[list[int]]:
         if problem.mask_fitting(demand):
             demands_by_mask[demand.mask].append(index)
 
-    # A demand whose affinity requires other pods on its node first gets a batch of its own, while those are unplaced.
+    # A demand whose affinity requires other pods on its node gets an extra batch at the front, when those pods are
+    # still unplaced. It also stays in its mask's batch. All demands of a batch have the same mask; callers rely on it.
     batches = []
     for indexes in demands_by_mask.values():
         batches += [[index] for index in indexes if problem.demands[index].host_rule.affinity_selectors]
@@ -40,7 +41,9 @@ def reserved_for_later_batches(
 
     Suppose that 90 pods each need a node of their own in any zone, and that each of three zones has a batch of other
     pods. If the first zone took all 90, the other zones would need further nodes. So each batch gets a share of such
-    pods, in proportion to its own size.
+    pods, in proportion to its own size: with equal batches, the first zone may use 30, and 60 are reserved.
+
+    ``batches`` begins with the batch that is packed next. Both ``remaining_units`` and the result are by demand index.
     """
     demands = problem.demands
     # A pod that needs other pods on its node must be able to get any of them.
@@ -48,24 +51,25 @@ def reserved_for_later_batches(
         return {}
 
     masks = [demands[batch[0]].mask for batch in batches]
-    sizes = []
+    units_per_batch = []
     for batch in batches:
-        sizes.append(sum(remaining_units[index] for index in batch))
+        units_per_batch.append(sum(remaining_units[index] for index in batch))
 
     reserved: dict[int, int] = {}
     for later in range(1, len(batches)):
-        if not sizes[0] or not masks[0] & masks[later]:
+        if not units_per_batch[0] or not masks[0] & masks[later]:
             continue
         capped = [
             index for index in batches[later] if remaining_units[index] and _caps_own_pods(demands[index].host_rule)
         ]
         if not capped:
             continue
-        competing_units = sum(sizes[earlier] for earlier in range(later) if masks[earlier] & masks[later])
-        # Many demands have a single unit, so each one's rounding error is carried over to the next.
+        competing_units = sum(units_per_batch[earlier] for earlier in range(later) if masks[earlier] & masks[later])
+        # Many demands have a single unit, so each one's rounding error is carried over to the next. With a share of a
+        # third, the first of three such demands is usable, which leaves ``share`` at -2/3, and the others are reserved.
         share = 0.0
         for index in capped:
-            share += remaining_units[index] * sizes[0] / competing_units
+            share += remaining_units[index] * units_per_batch[0] / competing_units
             usable = min(remaining_units[index], ceil(share))
             share -= usable
             reserved[index] = remaining_units[index] - usable

@@ -2,6 +2,7 @@
 
 Bin packing is NP-hard, so ``solve_exactly`` only accepts small problems. For the others, ``solve_heuristically`` runs
 several heuristics and keeps the best result. The fewer pods there are, the more heuristics it can afford.
+``provisioning.scheduler`` calls the two in that order.
 
 A *demand* is a set of identical pods, and a *unit* is one of its pods (or several that must share a node). A *mask* is
 a set of offerings, as the bits of an int. Prices are in nano-dollars per hour. See ``problem`` for the data types.
@@ -55,7 +56,8 @@ def solve_heuristically(problem: PackingProblem) -> list[NewNode]:
     max_pods = max(map(problem.count_pods, results))
     results = [nodes for nodes in results if problem.count_pods(nodes) == max_pods]
 
-    # While every result has too many nodes, try again with more expensive, and so larger, nodes.
+    # While every result has too many nodes, try again with more expensive, and so larger, nodes. If the cheapest result
+    # costs 12 and 3 nodes are allowed, the minimum price of a node is 4, then 8, then 16.
     price_per_allowed_node = min(map(problem.total_price, results)) // max(problem.max_nodes, 1)
     is_any_node_allowed = problem.max_nodes > 0  # if not, larger nodes cannot help
     for factor in (1, 2, 4):
@@ -63,6 +65,7 @@ def solve_heuristically(problem: PackingProblem) -> list[NewNode]:
         if is_any_node_allowed and fewest_nodes > problem.max_nodes:
             results.append(pack_greedily(problem, min_node_price=price_per_allowed_node * factor))
 
+    # The number of pods is compared again, because the results that were just added may have fewer.
     def rank(nodes: list[NewNode]) -> tuple[int, int, int, int]:
         excess_nodes = max(0, len(nodes) - problem.max_nodes)
         return (-problem.count_pods(nodes), excess_nodes, problem.total_price(nodes), len(nodes))
@@ -82,7 +85,7 @@ def _run_heuristics(problem: PackingProblem) -> list[list[NewNode]]:
     if not is_large or _is_far_above_lower_bound(problem, quick_result):
         first_pod_choices = _FIRST_PODS_IF_SMALL if is_small else 1
         results.append(pack_greedily(problem, thorough=True, first_pod_choices=first_pod_choices))
-    if is_small or problem.min_values:
+    if is_small or problem.min_values:  # ``min_values`` is not empty if a NodePool has minValues
         results.append(_first_fit(problem))
     if is_small:
         for ceiling in _single_unit_prices(problem)[:_MAX_PRICE_CEILINGS]:
@@ -200,16 +203,16 @@ def solve_exactly(problem: PackingProblem) -> list[NewNode] | None:
 
         best(AAB) = min(node(A) + best(AB), node(AA) + best(B), node(AB) + best(A), node(AAB))
     """
-    all_pods = tuple(demand.count if problem.mask_fitting(demand) else 0 for demand in problem.demands)
+    full_subset = tuple(demand.count if problem.mask_fitting(demand) else 0 for demand in problem.demands)
     has_dependent_pods = any(demand.host_rule.affinity_selectors for demand in problem.demands)
     if problem.min_values or has_dependent_pods:
         return None
-    subset_count = prod(units + 1 for units in all_pods)  # including the empty subset
+    subset_count = prod(units + 1 for units in full_subset)  # including the empty subset
     if not 1 < subset_count <= _MAX_EXACT_SUBSETS:
         return None
 
     # `product` counts upward like an odometer, so each subset comes after all subsets that it contains.
-    unit_ranges = [range(units + 1) for units in all_pods]
+    unit_ranges = [range(units + 1) for units in full_subset]
     subsets = [subset for subset in product(*unit_ranges) if any(subset)]
 
     single_nodes: list[tuple[_Subset, NewNode, int]] = []
@@ -218,7 +221,7 @@ def solve_exactly(problem: PackingProblem) -> list[NewNode] | None:
         if node is not None:
             single_nodes.append((subset, node, problem.total_price([node])))
 
-    no_pods = (0,) * len(all_pods)
+    no_pods = (0,) * len(full_subset)
     best: dict[_Subset, _Solution] = {no_pods: _Solution(0, [])}
     for subset in subsets:
         first_demand = next(index for index, units in enumerate(subset) if units)
@@ -228,9 +231,9 @@ def solve_exactly(problem: PackingProblem) -> list[NewNode] | None:
             if holds_first_pod and all(map(le, contents, subset)):
                 others = best[tuple(map(sub, subset, contents))]
                 candidates.append((others.price + node_price, [*others.nodes, node]))
-        # There is always a candidate, because ``all_pods`` leaves out the pods that fit no node by themselves.
+        # There is always a candidate, because ``full_subset`` leaves out the pods that fit no node by themselves.
         best[subset] = _Solution(*min(candidates, key=_price_and_node_count))
-    return sorted(best[all_pods].nodes, key=lambda node: -problem.total_price([node]))
+    return sorted(best[full_subset].nodes, key=lambda node: -problem.total_price([node]))
 
 
 def _price_and_node_count(candidate: tuple[int, list[NewNode]]) -> tuple[int, int]:

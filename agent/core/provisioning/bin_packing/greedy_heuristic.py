@@ -76,7 +76,7 @@ def pack_greedily(
         for index, units in reserved.items():
             remaining_units[index] -= units
 
-        mask = demands[batch[0]].mask
+        mask = demands[batch[0]].mask  # the same for all demands of a batch
         eligible = [index for index, demand in enumerate(demands) if demand.mask & mask and remaining_units[index]]
         packer = _BatchPacker(problem, remaining_units, eligible, frozenset(batch), thorough, first_pod_choices)
         nodes += packer.pack(mask, min_node_price)
@@ -124,6 +124,13 @@ class _BatchPacker(msgspec.Struct):
 
     In its methods, ``total_requests`` is the sum of the requests of all eligible pods that are still unplaced, and
     ``all_types`` are the types that the batch may use, cheapest first.
+
+    Every so often, a *sort* (``_sort_demands``) rebuilds the queues and chooses ``trial_types``. How that list is used
+    until the next sort depends on the mode:
+
+    * ``caps_force_nodes``: it has the two types around an equal share of the pods, and stays unchanged.
+    * Otherwise, if ``thorough``: it starts with all types, and shrinks to those that gave the best trial nodes.
+    * Otherwise: the LP chooses it anew for every node.
     """
 
     problem: PackingProblem
@@ -154,14 +161,15 @@ class _BatchPacker(msgspec.Struct):
     queues: list[_DemandQueue] = []
     """One for each dimension."""
     trial_types: list[_NodeType] = []
-    """The types worth trying, best first. Between two sorts, ``pack`` adjusts them unless ``caps_force_nodes``."""
+    """The types worth trying for the next node."""
 
     def pack(self, mask: OfferingMask, min_node_price: int) -> Iterator[NewNode]:
         """Yield new nodes from the offerings in ``mask``, and subtract their pods from ``remaining_units``."""
         total_requests = sum_vectors(self._remaining_requests(index) for index in self.eligible_demands)
         all_types = self._node_types(mask, total_requests, min_node_price)
 
-        # Progress is measured at the scale of the last sort, because `self.scale` shrinks with the remaining pods.
+        # ``size`` is the remaining requests as one number. It is measured at the scale of the last sort, because
+        # ``self.scale`` adapts to the remaining pods, so that they would never seem to shrink.
         scale_at_sort = self.scale
         size_at_sort = inf  # forces a sort in the first round, which sets the prices and the queues
         while first_demands := self._first_pod_candidates():
@@ -178,7 +186,7 @@ class _BatchPacker(msgspec.Struct):
 
             trial_nodes = self._trial_nodes(total_requests, all_types, first_demands)
             if not trial_nodes:
-                return
+                return  # the rest of the batch stays in ``remaining_units``
             # Trying all types for every node would be too slow, so until the next sort only the winners are tried.
             if self.thorough and not self.caps_force_nodes:
                 winning_bits = {node.offering_bit for node in trial_nodes[:_MAX_TRIAL_TYPES]}
@@ -377,7 +385,8 @@ class _BatchPacker(msgspec.Struct):
                 continue
             index = self.queues[lagging].demand_indexes[position]
 
-            # Add enough units at once for this resource to catch up with the next one, and to get a little ahead.
+            # Add enough units at once for this resource to catch up with the next one, and to get a little ahead. At a
+            # progress of 0.2 against 0.6, the gap is 0.4 + 0.1 * 0.8 = 0.48. If a unit adds 0.1, five are wanted.
             progress = node.used[lagging] * weights[lagging]
             other_progress = [node.used[other] * weights[other] for other in open_dimensions if other != lagging]
             gap = min(other_progress, default=1.0) - progress + _MAX_LEAD * max(0.0, 1.0 - progress)

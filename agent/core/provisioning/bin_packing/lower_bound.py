@@ -9,7 +9,8 @@ than $0.04 an hour, then pods that request 100 CPUs cannot cost less than $4 an 
 
 Any such unit prices give a valid bound. Those from ``linear_program`` make it tight.
 
-A *demand* is a set of identical pods, and a *mask* is a set of offerings, as the bits of an int.
+A *demand* is ``count`` identical *units*, each of which is a pod or several that must share a node. A *mask* is a set
+of offerings, as the bits of an int.
 """
 
 from collections import defaultdict
@@ -30,7 +31,7 @@ from agent.core.provisioning.bin_packing.offering_index import (
 from agent.core.provisioning.bin_packing.problem import PackingProblem, PodDemand
 
 _INSTEAD_OF_ZERO_VALUE: Final = 1.0
-"""The divisor for an offering whose capacity is worth nothing. It allows any factor, so any positive one is valid."""
+"""Avoids dividing by zero if an offering's capacity is worth nothing. Any positive number keeps the bound valid."""
 _MAX_SPLITTING_MASKS: Final = 12
 """At most this many masks are used to partition the offerings. Each can double the number of linear programs."""
 _ROUNDING_MARGIN: Final = 1e-9
@@ -115,8 +116,8 @@ def _total_charge(
 
     charges = []
     for demand, mask in demands_with_masks:
-        charge_per_pod = min(value_of(demand.requests, price_list) for price_list in price_lists_by_mask[mask])
-        charges.append(charge_per_pod * demand.count)
+        charge_per_unit = min(value_of(demand.requests, price_list) for price_list in price_lists_by_mask[mask])
+        charges.append(charge_per_unit * demand.count)
     return sum(charges)
 
 

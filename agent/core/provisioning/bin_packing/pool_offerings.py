@@ -2,6 +2,9 @@
 
 An *offering* is an instance type in one zone with one capacity type. A *node template* holds a NodePool's requirements,
 labels and instance types. A label's value comes from the offering, or else from the instance type or the template.
+
+A ``ValueSet`` holds the values that a label can have, and ``ABSENT`` means that the node does not have the label.
+``offering_index`` is built from the result of ``offerings_by_price``, whose positions become the bits of its masks.
 """
 
 from collections.abc import Iterator, Sequence
@@ -51,7 +54,8 @@ def _allowed_offerings(template_index: int, template: NodeTemplate) -> Iterator[
     type_requirements = {
         key: values for key, values in requirements if key in template.instance_label_keys or key == names.INSTANCE_TYPE
     }
-    # Thousands of offerings have only a few combinations of zone, capacity type and reservation.
+    # Thousands of offerings have only a few combinations of zone, capacity type and reservation. These three must
+    # determine all of ``OFFERING_LABELS``, or this cache gives wrong answers.
     are_labels_allowed: dict[tuple[str, str, str | None], bool] = {}
 
     for instance_type in template.types:
@@ -109,4 +113,4 @@ def type_label(template: NodeTemplate, instance_type: InstanceType, key: str) ->
     # A label that depends on the instance type, such as the GPU's name, is absent on the types that do not have it.
     if pool_values is None or key in template.instance_label_keys:
         return ABSENT
-    return pool_values
+    return pool_values  # a label that the pool only restricts, such as ``team In [a, b]``
