@@ -3,9 +3,10 @@
 "No instance type fits" does not help a user who has ten constraints. So the constraints are applied one after the
 other, and the message shows how many types each leaves, up to the one that leaves none:
 
-    800 types → 120 of the pool → 0 with cpu ≥ 200 free for pods; the most that these have is 96: ask for less, or ...
+    800 types → 120 allowed by the NodePool → 0 with cpu ≥ 200 free for pods; these types have at most 96: ...
 
-If two constraints leave no type only in combination, the advice names both.
+If two constraints leave no type only in combination, the advice names both. ``unschedulable_reasons`` calls
+``why_incompatible`` for a pending pod, and ``static_pools`` calls ``explain_no_types`` for a missing replica.
 
 An *offering* is an instance type in one zone with one capacity type. A set of offerings is an ``int`` bit mask over an
 ``OfferingIndex``, so ``a & b`` is the intersection of two sets. Two indexes are used, whose masks must not be mixed:
@@ -19,7 +20,13 @@ from typing import Final, NamedTuple
 import msgspec
 
 from agent.core.memory_usage.effective_requests import describe_effective_request
-from agent.core.provisioning.bin_packing.offering_index import ALL_OFFERINGS, OfferingIndex, lowest_bit, union
+from agent.core.provisioning.bin_packing.offering_index import (
+    ALL_OFFERINGS,
+    OfferingIndex,
+    OfferingMask,
+    lowest_bit,
+    union,
+)
 from agent.core.provisioning.bin_packing.pool_offerings import OFFERING_LABELS
 from agent.core.provisioning.node_templates import NodeTemplate, build_node_template
 from agent.core.scheduling.equivalent_pods import PodGroup
@@ -74,7 +81,7 @@ class _Constraint(NamedTuple):
     """The index in ``OfferingIndex.resources``, or None for a requirement on a label."""
 
 
-def suitable_offerings(offerings: OfferingIndex, pool: PoolName, group: PodGroup) -> int:
+def suitable_offerings(offerings: OfferingIndex, pool: PoolName, group: PodGroup) -> OfferingMask:
     """Return the mask of the pool's offerings that suit a pod of the group in taints, labels and size."""
     if group.rules.untolerated_taint(_template_of(offerings, pool).pool.taints) is not None:
         return 0
@@ -142,7 +149,7 @@ def explain_no_types(offerings: OfferingIndex, pool_name: PoolName) -> str:
     return f"{' → '.join(chain)} → 0 with capacity for the DaemonSets that would run there; allow larger types"
 
 
-def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask: int, group: PodGroup) -> str:
+def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask: OfferingMask, group: PodGroup) -> str:
     """Return a message that shows how the pod's constraints narrow the pool's types down to none, with advice."""
     class_type_count = len(_template_of(offerings, pool.name).types)
     pool_type_count = offerings.count_types(pool_mask)
@@ -169,7 +176,7 @@ def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask
     return f"{' → '.join(chain)}; each of its constraints matches some types, but no type matches them all"
 
 
-def _why_devices_are_missing(offerings: OfferingIndex, pool: NodePool, pool_mask: int, group: PodGroup) -> str:
+def _why_devices_are_missing(offerings: OfferingIndex, pool: NodePool, pool_mask: OfferingMask, group: PodGroup) -> str:
     """Return why the pool's nodes would lack the pod's devices, if one of its types would otherwise suit; else ""."""
     missing_devices = [device for device in pool.missing_devices if group.requests.amount(device.resource)]
     if not missing_devices:
@@ -179,7 +186,7 @@ def _why_devices_are_missing(offerings: OfferingIndex, pool: NodePool, pool_mask
     suitable_types = [name for name, mask in offerings.mask_by_type.items() if mask & suitable]
 
     # The cause that rules out the most types is the one to fix.
-    type_count_by_cause = {}
+    type_count_by_cause: dict[str, int] = {}
     for device in missing_devices:
         type_count_by_cause[device.message] = sum(device.affects(name) for name in suitable_types)
     causes = [cause for cause, type_count in type_count_by_cause.items() if type_count]
@@ -201,12 +208,12 @@ def _class_offerings(offerings: OfferingIndex, pool: PoolName) -> OfferingIndex:
     return offerings.once((_class_offerings, pool), lambda: OfferingIndex((unrestricted,), offerings.resources, ()))
 
 
-def _with_matching_labels(offerings: OfferingIndex, group: PodGroup) -> int:
+def _with_matching_labels(offerings: OfferingIndex, group: PodGroup) -> OfferingMask:
     """Return the mask of the offerings that meet any of the pods' alternative node requirements."""
     return union(offerings.mask_matching(requirements) for requirements in group.alternatives)
 
 
-def _with_free_amount(offerings: OfferingIndex, resource_index: int, amount: int) -> int:
+def _with_free_amount(offerings: OfferingIndex, resource_index: int, amount: int) -> OfferingMask:
     """Return the mask of the offerings that have ``amount`` of one resource free for pods."""
     amounts = [0] * len(offerings.resources)
     amounts[resource_index] = amount
@@ -231,8 +238,11 @@ def _pool_constraints(class_offerings: OfferingIndex, pool: NodePool) -> Iterato
             yield _Constraint(_describe_requirement(key, values), mask, key=key)
 
 
-def _pod_constraints(offerings: OfferingIndex, pool_mask: int, group: PodGroup) -> Iterator[_Constraint]:
-    """Yield the pod's requirements on labels, and then its resource requests. Their masks lie within ``pool_mask``."""
+def _pod_constraints(offerings: OfferingIndex, pool_mask: OfferingMask, group: PodGroup) -> Iterator[_Constraint]:
+    """Yield the pod's requirements on labels, and then its resource requests. Their masks lie within ``pool_mask``.
+
+    ``_advice_for_conflict`` relies on that order: if the later of two constraints is on a label, so is the earlier.
+    """
     for key, values in _explained_requirements(group):
         mask = offerings.mask_matching(Requirements({key: values})) & pool_mask
         yield _Constraint(_describe_requirement(key, values), mask, key=key)
@@ -258,7 +268,7 @@ def _find_conflict(constraint: _Constraint, applied: Iterable[_Constraint]) -> _
     return next((other for other in applied if not other.mask & constraint.mask), None)
 
 
-def _excluding_pool_requirement(class_offerings: OfferingIndex, pool: NodePool, mask: int) -> str | None:
+def _excluding_pool_requirement(class_offerings: OfferingIndex, pool: NodePool, mask: OfferingMask) -> str | None:
     """Return the description of a pool requirement that alone excludes every offering in ``mask``, or None."""
     if not mask:
         return None
@@ -311,7 +321,8 @@ def _advice_for_conflict(offerings: OfferingIndex, later: _Constraint, earlier: 
                 return f"{cause}; {volume} needs {of_volume.text}: remove {removable.text} from the pod"
         return f"{cause}; remove one of them from the pod"
 
-    # DRA ResourceClaims are planned as made-up resources with these prefixes. The first extends the second.
+    # DRA ResourceClaims are planned as made-up resources with these prefixes. The order of the checks matters:
+    # TOO_MANY_DEVICES_PREFIX itself starts with ALLOCATION_RESOURCE_PREFIX.
     resource = offerings.resources[later.resource_index]
     if resource.startswith(TOO_MANY_DEVICES_PREFIX):
         return _TOO_MANY_DEVICES_ADVICE
@@ -324,7 +335,7 @@ def _advice_for_conflict(offerings: OfferingIndex, later: _Constraint, earlier: 
 
 
 def _advice_for_request(
-    offerings: OfferingIndex, pool: NodePool, remaining: int, resource_index: int, group: PodGroup
+    offerings: OfferingIndex, pool: NodePool, remaining: OfferingMask, resource_index: int, group: PodGroup
 ) -> str:
     """Return advice for a pod that requests more of a resource than any of the ``remaining`` offerings has."""
     resource = offerings.resources[resource_index]
@@ -377,8 +388,13 @@ def _advice_for_missing_device(resource: str, pool_requirement: str | None) -> s
     return ""
 
 
-def _reserved_memory_note(offerings: OfferingIndex, remaining: int, memory_index: int, requested_bytes: int) -> str:
-    """Return ", since ..." if the pod would fit but for a large amount of reserved memory, or else ""."""
+def _reserved_memory_note(
+    offerings: OfferingIndex, remaining: OfferingMask, memory_index: int, requested_bytes: int
+) -> str:
+    """Return ", since ..." if the pod would fit but for a large amount of reserved memory, or else "".
+
+    Large means at least the default reserve, ``SYSTEM_MEMORY_MIB``. The type with the most free memory is tested.
+    """
     max_free_bytes = offerings.max_free_capacity(remaining, memory_index)
     largest = offerings.mask_fitting(offerings.to_vector(Resources(0, max_free_bytes))) & remaining
     instance_type = offerings.by_price[lowest_bit(largest)].type
@@ -388,7 +404,7 @@ def _reserved_memory_note(offerings: OfferingIndex, remaining: int, memory_index
     return f", since {_describe_reserved_memory(instance_type)}"
 
 
-def _advice_for_storage(offerings: OfferingIndex, pool: NodePool, remaining: int, requested_bytes: int) -> str:
+def _advice_for_storage(offerings: OfferingIndex, pool: NodePool, remaining: OfferingMask, requested_bytes: int) -> str:
     """Return how to get more ephemeral storage: from local disks if they are large enough, or else the root disk."""
     class_text = f"EC2NodeClass {pool.node_class}"
     local_disk_sizes_gb = (int(size) for size in offerings.label_values(remaining, names.LOCAL_NVME) if size.isdigit())
@@ -469,7 +485,7 @@ def _lacks_zone_ids(class_offerings: OfferingIndex, key: str, pool_requirements:
         return False
     zone_ids = class_offerings.label_values(ALL_OFFERINGS, names.ZONE_ID)
     zone_names = class_offerings.label_values(ALL_OFFERINGS, names.ZONE)
-    return zone_ids <= zone_names
+    return zone_ids <= zone_names  # true if there are no IDs, or if the IDs also serve as the names
 
 
 # Parts of messages
@@ -501,7 +517,7 @@ def _describe_requirement(key: str, values: ValueSet) -> str:
     return " and ".join(parts) or f"without {short_key}"
 
 
-def _describe_max_free(offerings: OfferingIndex, mask: int, resource_index: int, group: PodGroup) -> str:
+def _describe_max_free(offerings: OfferingIndex, mask: OfferingMask, resource_index: int, group: PodGroup) -> str:
     """Return the most that any offering in ``mask`` has free of a resource, in Gi if the pods ask in Gi or Ti."""
     resource = offerings.resources[resource_index]
     max_free = offerings.max_free_capacity(mask, resource_index)

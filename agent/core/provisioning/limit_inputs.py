@@ -34,6 +34,7 @@ def recent_launch_times(snapshot: Snapshot) -> tuple[datetime, ...]:
     from_claims = []
     for claim in snapshot.claims:
         created_at = claim.meta.created_at
+        # ``LaunchFactory`` sets this annotation on every launch, even on one without pods.
         if names.LAUNCHED_FOR_PODS not in claim.meta.annotations or created_at is None:
             continue
         if created_at <= now and now - created_at < LAUNCH_RATE_WINDOW:

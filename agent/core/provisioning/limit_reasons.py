@@ -23,21 +23,21 @@ def explain_price_cap(inputs: SchedulingInput, total_price: int, node_price: int
 
     ``total_price`` is what counts against ``price_cap`` already. The price of every NodeClaim must be known.
     """
-    set_aside = 0  # what launches count for beyond their cheapest offering
+    fallback_surcharge = 0  # what launches count for beyond their cheapest offering
     terminating_price = 0
     for claim in inputs.claims_for_cluster_limits:
         prices = possible_prices(claim, inputs)
-        set_aside += max(prices) - min(prices)
+        fallback_surcharge += max(prices) - min(prices)
         if claim.meta.deleted_at is not None:
             terminating_price += min(prices)
-    current_price = total_price - set_aside
+    current_price = total_price - fallback_surcharge
 
     message = f"nodes cost ${_usd(current_price)}/h"
     if terminating_price:
         message += f" (${_usd(terminating_price)}/h of it for nodes that are being removed)"
-    # What is set aside is mentioned only if the node would fit without it.
+    # The surcharge is mentioned only if the node would fit without it.
     if current_price + node_price <= price_cap:
-        message += f", ${_usd(set_aside)}/h is reserved until EC2 has chosen the types of new nodes"
+        message += f", ${_usd(fallback_surcharge)}/h is reserved until EC2 has chosen the types of new nodes"
     message += f", and the cheapest suitable one costs ${_usd(node_price)}/h more"
     return Reason("MaxPricePerHour", f"{message}, which exceeds maxPricePerHour ${_usd(price_cap)}")
 
@@ -53,6 +53,7 @@ def explain_pool_limit(
     limits = pool.limits
     cheapest_type = offerings.by_price[lowest_bit(mask)].type
     limit_of_cheapest = _exceeded_limit(cheapest_type, limits, used) or next(iter(limits))
+    # Which type is "smallest" depends on the limit. That type may fit this limit and exceed another, so look again.
     smallest_type = _smallest_type(offerings, mask, limit_of_cheapest)
     name = _exceeded_limit(smallest_type, limits, used) or limit_of_cheapest
 

@@ -49,6 +49,7 @@ def possible_prices(claim: NodeClaim, inputs: SchedulingInput) -> list[int]:
     """Return the prices that the NodeClaim can have. The list is empty if its price is unknown.
 
     Once it is launched, its labels determine its price. Until then, it may get any offering that it allows.
+    A NodeClaim with an unknown price always has an instance type label, which ``limits`` reads for its message.
     """
     price_labels = {key: value for key, value in claim.meta.labels.items() if key in _PRICE_LABELS}
     requirements = Requirements.of(claim.requirements) & Requirements.from_labels(price_labels)

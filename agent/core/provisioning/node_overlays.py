@@ -72,7 +72,7 @@ def apply_overlays(
         return OverlayResult(dict(types_by_class), ())
 
     resolver = _OverlayResolver(types_by_class, _pool_labels_by_class(types_by_class, pools))
-    checked_overlays = {}
+    checked_overlays: dict[str, NodeOverlay] = {}
     for overlay in by_precedence:
         checked_overlays[overlay.meta.name] = resolver.add(overlay)
 
@@ -87,13 +87,14 @@ def plan_status_updates(cluster: ClusterState) -> tuple[WriteOverlayStatus, ...]
     """Return one status update for each NodeOverlay whose conditions are out of date."""
     actions = []
     for overlay in cluster.snapshot.overlays:
-        # Until all instance types are known, an overlay without errors may still turn out to conflict.
+        # Until all instance types are known, an overlay without errors may still turn out to conflict. ``provision``
+        # is false until prices are loaded and all EC2NodeClasses are resolved.
         is_status_known = overlay.faults or cluster.snapshot.provision
         if not is_status_known or overlay.meta.deleted_at is not None:
             continue
         conditions = _desired_conditions(overlay)
         if _without_transition_times(conditions) <= _without_transition_times(overlay.conditions):
-            continue
+            continue  # the status already has all the desired conditions
         state = "has no effect" if overlay.faults else "is in effect"
         reason = Reason("StatusChanged", f"NodeOverlay {overlay.meta.name} {state}")
         actions.append(WriteOverlayStatus(reason=reason, overlay=object_ref(overlay.meta), conditions=conditions))
@@ -163,7 +164,7 @@ class _OverlayResolver(msgspec.Struct):
         offerings = tuple(repriced)
         has_new_prices = offerings != instance_type.offerings
 
-        new_amounts = {}
+        new_amounts: dict[str, int] = {}
         for resource in sorted({resource for _, _, resource in self._overlay_by_resource}):
             overlay = self._overlay_by_resource.get((class_name, instance_type.name, resource))
             if overlay is not None:
@@ -195,6 +196,7 @@ class _OverlayResolver(msgspec.Struct):
         for pool in self.pool_labels_by_class[class_name]:
             overlay = self._overlay_by_price.get((class_name, instance_type.name, offering_key, pool))
             price = list_price if overlay is None else overlay.adjusted_price(list_price)
+            # The key None is always alone in its class, so it never causes a split, and "None" reaches no requirement.
             pools_by_price[price].append(str(pool))
 
         for price, pools in sorted(pools_by_price.items()):
@@ -209,7 +211,10 @@ class _OverlayResolver(msgspec.Struct):
             )
 
     def _describe_conflict(self, overlay: NodeOverlay, targets: _Targets) -> str:
-        """Return an error message if an overlay of the same weight already sets one of the targets, or else ""."""
+        """Return an error message if an overlay of the same weight already sets one of the targets, or else "".
+
+        Only each target's winner is recorded. So two overlays do not conflict where one of higher weight beats both.
+        """
         for price_key in targets.prices:
             other = self._overlay_by_price.get(price_key)
             if other is not None and other.weight == overlay.weight:

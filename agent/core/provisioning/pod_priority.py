@@ -4,6 +4,8 @@ Karpenter ignores pod priority. Here it matters only when a limit leaves a pod w
 priority has one. Then the pods are scheduled again in *tiers*, highest priority first, and each tier fills the free
 capacity on the nodes of the earlier ones. While there is enough for all, all pods are packed together, which is
 cheaper.
+
+``inputs.decided`` is the result so far. ``schedule`` extends it, so each result includes the earlier launches.
 """
 
 from typing import Final
@@ -39,7 +41,8 @@ def schedule_by_priority(inputs: SchedulingInput) -> SchedulingResult:
     if max(blocked_priorities) > lowest_placed_priority:
         return _schedule_in_tiers(inputs, set(priority_by_pod.values()))
 
-    # The priorities are respected. But if this run added nodes, they may have free capacity for blocked pods.
+    # No blocked pod outranks a placed one, so the result is kept. But if this run added nodes, they may have free
+    # capacity for blocked pods, which is handed out in tiers on top of the result.
     has_new_launches = len(result.launches) != len(inputs.decided.launches)
     if not has_new_launches:
         return result

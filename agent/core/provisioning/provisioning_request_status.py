@@ -32,8 +32,9 @@ from agent.model.provisioning_requests import ACCEPTED, ATOMIC, BOOKING_DURATION
 from agent.model.reasons import Reason, SchedulingFailure, format_duration, pluralize
 
 _NODES_STARTING: Final = "NodesStarting"
+"""This reason and ``CAPACITY_NOT_FOUND`` are stored in the condition, and ``_unchanged_progress`` reads them back."""
 _NOT_ACCEPTED: Final = "NotAccepted"
-"""The reason of a new request. ``_status_write`` accepts such a request, although its progress is not decided."""
+"""The reason of a new request. For it, ``_status_write`` writes Accepted=True, although ``is_decided`` is false."""
 
 State = Literal["Waiting", "Refused", "Provisioning", "Provisioned", "BookingExpired", "Failed", "Ignored"]
 """The state of a request. Provisioned, BookingExpired and Failed are also the types of its conditions.
@@ -42,6 +43,9 @@ State = Literal["Waiting", "Refused", "Provisioning", "Provisioned", "BookingExp
 * Refused: its nodes cannot be launched at present.
 * Provisioning: its nodes are starting.
 * Ignored: it belongs to another autoscaler.
+
+The first three are stored as Provisioned=False, and can turn into each other, or into Provisioned or Failed.
+Provisioned can only become BookingExpired. That and Failed are final.
 """
 
 
@@ -88,14 +92,14 @@ def plan_request_updates(cluster: ClusterState, scheduled: SchedulingResult) -> 
 
 
 def request_progress(
-    cluster: ClusterState, placements: Iterable[Placement], refusals: Iterable[SchedulingFailure]
+    cluster: ClusterState, placements: Iterable[Placement], failures: Iterable[SchedulingFailure]
 ) -> list[RequestProgress]:
     """Return the progress of every request that is not being deleted, given the result of a plan for this cluster."""
     if not cluster.snapshot.requests:
         return []
     active_by_key = {active.request.key: active for active in active_requests(cluster)}
     placement_by_pod = {placement.pod: placement for placement in placements}
-    failure_by_pod = {failure.pod: failure for failure in refusals}
+    failure_by_pod = {failure.pod: failure for failure in failures}
     ready_names = find_ready_node_names(cluster) if active_by_key else frozenset()
 
     progress = []
@@ -115,7 +119,9 @@ def request_progress(
 def _inactive_progress(request: ProvisioningRequest, now: datetime) -> RequestProgress:
     """Return the progress of a request that needs no nodes now.
 
-    Such a request belongs to another autoscaler, has ended, is not accepted yet, or has an invalid pod template.
+    Such a request belongs to another autoscaler, has ended, is not accepted yet, has an invalid pod template
+    (``fault``), or is past its deadline. These cases must cover all that ``active_requests`` leaves out, because
+    whatever remains at the end is reported as expired.
     """
     if not request.provisioning_class:
         return RequestProgress(

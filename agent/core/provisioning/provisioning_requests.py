@@ -10,6 +10,9 @@ form a *gang* with the request's name, so they get all of their nodes or none (`
 A node that is launched for them is *booked*: it stays cordoned until the real pods come
 (``booked_nodes``). A cordon is used because every DaemonSet tolerates it. With a taint, a node might
 lack its device plugin, and never be ready.
+
+``snapshot.builder`` calls ``with_merged_pod_sets`` first. Then ``provisioner`` calls ``active_requests``,
+``with_bookings`` and ``place_on_ready_nodes``, in that order.
 """
 
 from collections import defaultdict
@@ -65,7 +68,8 @@ def active_requests(cluster: ClusterState) -> list[ActiveRequest]:
         return []
     requests.sort(key=lambda request: (request.meta.created_at or snapshot.now, request.key))
 
-    # A pod that names a request has the request's name as its gang. Deleted pods count only if they have a node.
+    # A pod that names a request has the request's name as its gang, so its ``gang_name`` equals ``request.key``.
+    # Deleted pods count only if they have a node.
     pods_by_request: dict[str, list[Pod]] = defaultdict(list)
     for pod in snapshot.pods:
         if pod.gang and (pod.node_name is not None or pod.meta.deleted_at is None):
@@ -163,8 +167,8 @@ def _replace_placeholders(
         pending_keys: The keys of all pods that need a node.
         claim_by_pod: The name of the NodeClaim that was launched or uncordoned for each pod or placeholder.
     """
-    # Placeholders without a booked node sort first. Those of one node stay together, so that the node has all of its
-    # real pods as early as possible.
+    # Placeholders without a booked node sort first. Those of one node stay together, so that the node gets all of its
+    # real pods as early as possible, and can be uncordoned.
     placeholders = sorted(_create_placeholders(request), key=lambda pod: (claim_by_pod.get(pod.key, ""), pod.key))
     # A pod that kube-scheduler has not tried yet replaces no placeholder.
     tried_pods = [pod for pod in real_pods if pod.key in pending_keys or pod.node_name or pod.nominated_node]
@@ -178,7 +182,8 @@ def _replace_placeholders(
         else:
             pods_with_own_node.append(pod)
 
-    # Pods with a node of their own take placeholders from the front, and leave the booked nodes to the others.
+    # Pods with a node of their own take placeholders from the front, and leave the booked nodes to the others. With
+    # the placeholders [unbooked, on node A, on node B], a bound pod replaces the first, and a pending pod gets node B.
     pod_by_placeholder = _match_to_placeholders(pods_with_own_node, placeholders)
     booked_first = [placeholder for placeholder in reversed(placeholders) if placeholder.key not in pod_by_placeholder]
     pod_by_placeholder |= _match_to_placeholders(pods_needing_node, booked_first)
@@ -311,6 +316,7 @@ def place_on_ready_nodes(
     launched. The caller schedules all other pods that got no placement here like any pending pod.
     """
     provisioned = [active for active in requests if active.request.is_true("Provisioned")]
+    # A provisioned check-capacity request is in both lists. Its placeholders never get a new node.
     capacity_checks = [active for active in requests if active.request.provisioning_class != ATOMIC]
     if not provisioned and not capacity_checks:
         return SchedulingResult()
