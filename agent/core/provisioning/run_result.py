@@ -69,6 +69,7 @@ def _launches_and_placements(run: SchedulingRun) -> tuple[list[Launch], Sequence
     Each stuck pod comes with the cause.
     """
     placer = run.placer
+    # Which pods are stuck is known only from a complete draft, so the launches may have to be built twice.
     launches = _build_launches(run, stuck_pods=())
     placement_by_pod = {key: node.placement(key) for key, node in placer.placed.items()}
     for key, launch_id in _launch_id_by_pod(launches).items():
@@ -133,6 +134,7 @@ def _earlier_launches(run: SchedulingRun, stuck_pods: Collection[PodKey]) -> lis
     if not launches:
         return []
     pods_by_launch: defaultdict[int, list[PodKey]] = defaultdict(list)
+    # The placer treats an earlier launch as an existing node. It is kept even without pods, so its id stays valid.
     for key, node in run.placer.placed.items():
         if node.launch is not None and key not in stuck_pods:
             pods_by_launch[node.launch].append(key)
@@ -196,6 +198,7 @@ def _lower_bound(run: SchedulingRun, launches: Iterable[Launch]) -> int:
     launched_pods = _launch_id_by_pod(launches).keys()
     all_domains = run.all_domains()
     bound = 0
+    # Each index has the pools of one weight. Rules between pods are ignored, which can only lower the bound.
     for rank, offerings in enumerate(run.offering_indexes):
         pods_by_group: Counter[int] = Counter()
         for planned in run.planned_nodes:

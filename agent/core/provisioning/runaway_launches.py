@@ -4,8 +4,9 @@ Suppose that an agent taints every new node, and the NodePool does not declare t
 another node is launched for it in each cycle. Karpenter calls this a runaway scale-up. Here, at most two nodes are
 launched for such a pod, and the NodePool gets a warning that names the *undeclared taint*.
 
-``find_blocked_pods`` combines this rule with two similar ones, from ``lifecycle.launch_backoff`` and
-``failing_workloads``.
+The two parts share no state. ``find_blocked_pods`` stops the launches, judging by the nodes that exist now, and adds
+two similar rules from ``lifecycle.launch_backoff`` and ``failing_workloads``. ``find_undeclared_taints`` only warns,
+and stores records, so that a warning can outlast the taint.
 """
 
 from collections import defaultdict
@@ -95,11 +96,12 @@ def find_undeclared_taints(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[
     def join_order(repelled: _RepelledPod) -> tuple[datetime, str]:
         return repelled.node.meta.created_at or now, repelled.claim.name
 
-    for repelled in sorted(_find_repelled_pods(cluster, pods, include_unpromised=True), key=join_order):
+    for repelled in sorted(_find_repelled_pods(cluster, pods, test_all_nodes=True), key=join_order):
         pool = cluster.pools_by_name.get(repelled.claim.pool) if repelled.claim.pool is not None else None
+        # The NodeClaim does not declare the taint, but the user may have added it to the pool since the launch.
         if pool is None or not has_just_joined(repelled.node, now) or _is_declared(repelled.taint, pool):
             continue
-        key = f"{pool.name}/{repelled.taint.key}"
+        key = f"{pool.name}/{repelled.taint.key}"  # stored, so a new format would restart the counts
         record = changed_records.get(key) or stored_records.get(key)
         # A record names the last node that it has counted, so that each node counts once however often it is seen.
         # ``_count_tainted_node`` stores that node's join time as ``ended_at``.
@@ -133,11 +135,11 @@ def _pool_warnings(cluster: ClusterState, records: Mapping[str, Backoff]) -> lis
 
 
 def _find_repelled_pods(
-    cluster: ClusterState, pods: Iterable[Pod], *, include_unpromised: bool = False
+    cluster: ClusterState, pods: Iterable[Pod], *, test_all_nodes: bool = False
 ) -> Iterator[_RepelledPod]:
     """Yield the ``pods`` that cannot run on the node that was launched for them, because of an undeclared taint.
 
-    With ``include_unpromised``, this also checks the nodes that were not launched for particular pods. Such a node is
+    With ``test_all_nodes``, this also checks the nodes that were not launched for particular pods. Such a node is
     tested with the first pod that tolerates its declared taints.
     """
     tainted_nodes = []
@@ -153,7 +155,7 @@ def _find_repelled_pods(
     pod_by_key = {pod.key: pod for pod in pods}
     for claim, node, taints in tainted_nodes:
         keys_to_test = pods_launched_for(claim)
-        if not keys_to_test and include_unpromised:
+        if not keys_to_test and test_all_nodes:
             tolerating_keys = (key for key, pod in pod_by_key.items() if tolerates(pod.tolerations, claim.taints))
             keys_to_test = tuple(islice(tolerating_keys, 1))
         for key in keys_to_test:

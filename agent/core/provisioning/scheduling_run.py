@@ -4,6 +4,7 @@
 
 * A *weight rank* numbers the distinct NodePool weights. 0 is the highest weight.
 * A *mask* is a set of offerings (instance type, zone and capacity type), as the bits of an int.
+* A *selector* is the number that ``SelectorRegistry`` gives a pod selector or a host port.
 * A *host rule* holds a pod's constraints on the other pods of its node, such as anti-affinity and host ports.
 * A plan may have several runs. ``inputs.decided`` is the result of the earlier ones, which this run extends.
 """
@@ -61,7 +62,10 @@ class SchedulingRun(msgspec.Struct):
     limits: LimitTracker
     planned_nodes: list[NodeToLaunch] = []
     blocked_ranks: set[int] = set()
-    """The weight ranks whose pools can launch nothing more in this run."""
+    """The weight ranks whose pools can launch nothing more. All are blocked if ``inputs.may_launch`` is false.
+
+    ``scheduler`` adds to the set, and clears it when it allows more of the ``avoided`` offerings.
+    """
     avoided: tuple[CapacityError, ...] = ()
     """The zones and instance types that the current round leaves out, in addition to EC2's capacity errors."""
 
@@ -112,7 +116,7 @@ def start_scheduling(
             _register_anti_affinity(pod, selectors)
     groups = group_equivalent_pods(pods, preferences)
 
-    offerings = OfferingIndex.of(*_index_inputs(inputs, daemons, groups))
+    offering_indexes = OfferingIndex.of(*_index_inputs(inputs, daemons, groups))
     topology_pods = _register_running_pods(running_pods, {node.name: node for node in nodes}, selectors)
     placer = placer_class(
         groups=groups,
@@ -125,12 +129,14 @@ def start_scheduling(
         inputs=inputs,
         placer=placer,
         selectors=selectors,
-        offering_indexes=offerings,
+        offering_indexes=offering_indexes,
         daemon_rules=daemon_rules,
         limits=LimitTracker.of(inputs),
-        blocked_ranks=set() if inputs.may_launch else set(range(len(offerings))),
+        blocked_ranks=set() if inputs.may_launch else set(range(len(offering_indexes))),
         avoided=inputs.avoided,
     )
+    # Placing a pod adds to the counters, so they come first. Both steps get all nodes, unlike the placer: the pods of a
+    # node that accepts no more still count.
     _init_topology_counts(run, nodes, topology_pods)
     _place_pods_with_target_node(run, pods, nodes)
     return run
@@ -226,6 +232,7 @@ def _init_topology_counts(
             # Spread by host name is part of the host rules instead.
             constraints += [constraint for constraint in level.spread if constraint.key != names.HOSTNAME]
         for constraint in dict.fromkeys(constraints):
+            # This returns the counter that ``topology.spreads`` holds, and creates it on first use.
             spread = topology.spread_counts(constraint, rules.example)
             spread.max_skew = min(spread.max_skew, constraint.spec.max_skew)
 

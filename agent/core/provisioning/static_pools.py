@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, union
+from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, OfferingMask, union
 from agent.core.provisioning.bin_packing.problem import NewNode
 from agent.core.provisioning.instance_type_mismatches import explain_no_types
 from agent.core.provisioning.limit_usage import NODE_COUNT_LIMIT
@@ -147,7 +147,7 @@ def _choose_offerings(
     pool: NodePool,
     usage: LimitTracker,
     offerings: OfferingIndex,
-    available: int,
+    available: OfferingMask,
     desired_count: int,
 ) -> list[AllowedLaunch]:
     """Choose among the ``available`` offerings for up to ``desired_count`` nodes, as far as the limits allow."""
@@ -159,6 +159,7 @@ def _choose_offerings(
     # the others are not enough, for example for minValues.
     for avoided in avoidance_attempts(inputs.avoided):
         preferred = usable & ~offerings.mask_of_capacity_errors(avoided)
+        # Replicas near volumes are only tried before any other is admitted, so that no volume gets two.
         if not allowed_launches:
             nodes_near_volumes = [_empty_node(mask & preferred) for mask in volume_masks if mask & preferred]
             allowed_launches += usage.admit_nodes(offerings, nodes_near_volumes[:desired_count])
@@ -171,19 +172,19 @@ def _choose_offerings(
     return allowed_launches
 
 
-def _empty_node(mask: int) -> NewNode:
+def _empty_node(mask: OfferingMask) -> NewNode:
     """Return a planned node without pods, which may be any of the offerings in ``mask``."""
     no_requests = (0,) * len(BASE_RESOURCES)
-    return NewNode(mask, mask, no_requests)
+    return NewNode(mask, mask, no_requests)  # without pods, ``first_pod_mask`` is the whole mask too
 
 
-def _offerings_near_volumes(inputs: SchedulingInput, pool: NodePool, offerings: OfferingIndex) -> list[int]:
+def _offerings_near_volumes(inputs: SchedulingInput, pool: NodePool, offerings: OfferingIndex) -> list[OfferingMask]:
     """Return masks of the offerings that can reach the volumes of the pods which need a node.
 
     The caller launches one replica for each mask, so that these pods can run. Running pods share a mask if they are on
     the same node, and pending pods if they allow the same offerings. Nodes that this plan removes come first.
     """
-    mask_by_group: dict[str | int, int] = {}
+    mask_by_group: dict[str | OfferingMask, OfferingMask] = {}  # by node name, or by a pending pod's own mask
     pods_with_volumes = (pod for pod in inputs.pods if pod.volume_terms and may_run_in(pod, pool))
     for pod in sorted(pods_with_volumes, key=lambda pod: pod.node_name not in inputs.removed_nodes):
         mask = union(offerings.mask_matching(requirements) for requirements in required_node_alternatives(pod))
@@ -197,6 +198,8 @@ def with_final_nodeclaim(launch: Launch, pool: NodePool) -> Launch:
 
     Most launches are returned unchanged. The exception is an empty replica of a static pool. Its NodeClaim gets no
     resource requests, and only the pool's own requirements and its capacity reservation.
+
+    Call this after scheduling, which may still place pending pods on the replica.
     """
     is_empty_replica = not launch.pods and launch.reason.code == _REPLICA_REASON_CODE
     if not is_empty_replica:
@@ -205,8 +208,8 @@ def with_final_nodeclaim(launch: Launch, pool: NodePool) -> Launch:
     requirements = build_node_template(pool, ()).requirements
     planned = Requirements.of(launch.draft.requirements)
     # A value set is a complement if it allows any value, or all but some.
-    names_reservation = not planned.get(names.RESERVATION).complement
-    if names_reservation:
+    has_reservation = not planned.get(names.RESERVATION).complement
+    if has_reservation:
         requirements &= Requirements({key: planned.get(key) for key in (names.CAPACITY_TYPE, names.RESERVATION)})
     draft = msgspec.structs.replace(launch.draft, requirements=to_spec_requirements(requirements), requests=ZERO)
     return msgspec.structs.replace(launch, draft=draft)

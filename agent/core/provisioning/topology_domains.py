@@ -74,16 +74,19 @@ class DomainFinder(msgspec.Struct):
     best_effort: bool = False
     """Whether the minValues policy is BestEffort."""
 
-    # Each cache is keyed by the arguments of the method that fills it.
+    # Each cache is keyed by the arguments of the method that fills it. None is ever cleared, so the fields above must
+    # not change. Callers get the cached objects themselves, and must not modify them.
     _by_term_cache: dict[tuple[int, PodRules, int, tuple[str, ...]], list[_OfferingsByDomain]] = {}
     _fitting_cache: dict[tuple[int, PodRules, int, tuple[str, ...], OfferingMask], _OfferingsByDomain] = {}
     _split_cache: dict[tuple[int, OfferingMask, tuple[str, ...]], list[_DomainPart]] = {}
     _tolerated_cache: dict[tuple[int, object, bool], OfferingMask] = {}
+    """By weight rank, the pods' tolerations, and whether PreferNoSchedule taints count."""
 
     def launchable_for(self, group: PodGroup, level: int, topology_keys: tuple[str, ...]) -> list[_OfferingsByDomain]:
         """Return, for each weight rank, the domains in which a node can be launched for a pod of the group.
 
         Each domain maps to the offerings of the first node affinity term that has a large enough offering there.
+        Its ``mask`` still includes the offerings that are too small, so that groups of any size can share it.
         """
         domains_by_rank = []
         for rank, offerings in enumerate(self.offering_indexes):
@@ -117,7 +120,7 @@ class DomainFinder(msgspec.Struct):
     def _domains_by_term(
         self, rank: int, rules: PodRules, level: int, topology_keys: tuple[str, ...]
     ) -> list[_OfferingsByDomain]:
-        """Return, for each node affinity term, the domains in which these pods could get a node if they were small."""
+        """Return, for each node affinity term, the domains that have offerings for these pods, ignoring their size."""
         key = (rank, rules, level, topology_keys)
         if key in self._by_term_cache:
             return self._by_term_cache[key]
@@ -212,6 +215,7 @@ class DomainFinder(msgspec.Struct):
         """Return whether a topology spread constraint with this filter would count a new node from these offerings."""
         offerings = self.offering_indexes[domain_offerings.weight_rank]
         mask = domain_offerings.mask
+        # One untolerated pool is enough to fail, whereas one offering that meets the node affinity is enough to pass.
         if node_filter.tolerations and mask & ~_mask_of_tolerated_pools(offerings, node_filter.tolerates):
             return False  # the node might come from a pool that the constraint ignores
         if not node_filter.alternatives:
@@ -265,7 +269,8 @@ def _mask_of_tolerated_pools(offerings: OfferingIndex, tolerates: Callable[[tupl
 def _reference_pod_price(offerings: OfferingIndex, mask: OfferingMask) -> float:
     """Return the lowest price of the reference pod among the offerings in ``mask``, in nano-dollars per hour.
 
-    The price is that pod's share of a node that is filled with such pods.
+    The price is that pod's share of a node that is filled with such pods. The scarcest resource decides: on a node with
+    4 CPUs and 8 GiB free, it is memory, and the share is 1/2.
     """
     requests = offerings.to_vector(_REFERENCE_POD)
     prices = []

@@ -7,6 +7,7 @@ domains that the pod could reach if there were no limits. If the rules forbid al
 
 ``TopologyRules.keys`` lists the topology keys that matter for the pod, and a ``key_index`` is an index into it.
 A *location* (``NodeDomains``) is a tuple with a node's value for each of those keys, or None where it lacks the label.
+A *domain* is one of those values: the location ``("us-east-1a", "spot")`` lies in two domains.
 Rules about the hostname are not among the keys; they are in ``PodGroup.host_rules``.
 
 ``TopologyRules.allows`` decides, and this module only describes. If you add a kind of rule there, describe it here too.
@@ -113,28 +114,30 @@ def _describe_violated_anti_affinities(
     locations: Sequence[NodeDomains],
 ) -> Iterator[str]:
     """Yield a message for each anti-affinity that forbids a location: first the pod's own, then those of other pods."""
-    own_tables = []
+    own_pod_counts = []
     for term in group.required_level.anti_affinity:
         if term.key == names.HOSTNAME:
             continue
         pod_counts = topology.pod_counts[term.key, term.selector]
-        own_tables.append(pod_counts)
+        own_pod_counts.append(pod_counts)
         if occupied_domains := _describe_domains_with_pods(rules.keys.index(term.key), pod_counts, locations):
             selector_text = selectors.describe(term.selector)
             yield f"its anti-affinity by {term.key} to pods with {selector_text}: there is one in {occupied_domains}"
 
-    # ``rules`` shares its tables with ``topology``. They are compared by identity, because two may have equal counts.
+    # ``rules.anti_affinity`` also has the pod's own terms, with the same count objects as ``topology``. Those are
+    # recognized by identity, because two terms may have equal counts.
     for key_index, pod_counts in rules.anti_affinity:
-        if any(pod_counts is table for table in own_tables):
+        if any(pod_counts is own for own in own_pod_counts):
             continue
         if occupied_domains := _describe_domains_with_pods(key_index, pod_counts, locations):
             yield f"anti-affinity of other pods by {rules.keys[key_index]} keeps it out of {occupied_domains}"
 
 
 def _describe_domains_without_pods(key_index: int, pod_counts: DomainCounts, locations: Sequence[NodeDomains]) -> str:
-    """Return the end of the message "none is ...", or "" if no domain that has a name lacks a matching pod.
+    """Return the end of the message "none is ...", which says where no matching pod runs.
 
-    It is "where it could go" if all of the locations lack one, and otherwise a phrase such as "in us-east-1a".
+    That is "where it could run" if no location has such a pod. Otherwise it is a phrase such as "in us-east-1a", or ""
+    if only the nodes without the label lack one.
     """
     domains = {location[key_index] or _NO_DOMAIN for location in locations}
     empty_domains = {domain for domain in domains if not pod_counts.get(domain)}

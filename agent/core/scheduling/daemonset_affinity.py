@@ -29,7 +29,7 @@ def with_daemonset_affinity_resolved(cluster: ClusterState, pods: Iterable[Pod])
 
 def _with_node_affinity(cluster: ClusterState, pod: Pod) -> Pod:
     """Return the pod with its pod affinity replaced, or unchanged if no DaemonSet can satisfy that affinity."""
-    daemonset_alternatives = cluster.once(_nodes_with_matching_daemonset, pod.affinity, pod.meta.namespace)
+    daemonset_alternatives = cluster.once(_daemonset_node_alternatives, pod.affinity, pod.meta.namespace)
     node_terms: list[tuple[Requirement, ...]] = []
     for daemonset_alternative in daemonset_alternatives:
         for pod_alternative in node_affinity(pod):
@@ -44,7 +44,7 @@ def _with_node_affinity(cluster: ClusterState, pod: Pod) -> Pod:
     return replace(pod, affinity=(), affinity_terms=() if allows_any_node else tuple(node_terms))
 
 
-def _nodes_with_matching_daemonset(
+def _daemonset_node_alternatives(
     cluster: ClusterState, terms: tuple[PodAffinityTerm, ...], namespace: str
 ) -> list[Requirements]:
     """Return alternatives for the nodes on which a DaemonSet's pod satisfies all terms. The list may be empty."""

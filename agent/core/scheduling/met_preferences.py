@@ -27,6 +27,7 @@ from agent.model.scheduling_constraints import PodAffinityTerm, Requirement, Top
 _Term = PodAffinityTerm | TopologySpread
 _Labels = Mapping[str, str]
 _PodCounts = defaultdict[tuple[str, int], Counter[str]]
+"""By topology key and selector number, how many matching pods run in each domain."""
 
 
 def require_met_preferences(cluster: ClusterState, pods: Iterable[Pod]) -> dict[PodKey, dict[str, object]]:
@@ -60,8 +61,9 @@ class _PreferenceChecker:
             node.name: normalized_labels(node.meta.labels) | {names.HOSTNAME: node.name}
             for node in cluster.snapshot.nodes
         }
+        # The registry accepts no new selector once it has matched a pod. So all are registered before the counting, and
+        # ``changed_fields`` works only for these pods.
         self.pod_counts = self._count_running_pods(self._register_selectors(pods_with_preferences))
-        """By topology key and selector number, how many matching pods run in each domain."""
         self._domains_cache: dict[str, frozenset[str]] = {}
 
     def _count_running_pods(self, keys_by_selector: Mapping[int, set[str]]) -> _PodCounts:
@@ -98,7 +100,7 @@ class _PreferenceChecker:
                 spreads.append(msgspec.structs.replace(spread, hard=True))
 
         # Several required affinity terms must all select the same pod, whereas each preferred term has its own pods.
-        # So a preferred term can become required only if it is the only one.
+        # So only the met term of the highest weight becomes required, and only if the pod has no required term yet.
         affinity = pod.affinity or tuple(met_affinity[:1])
         return {
             "affinity_terms": node_affinity,
@@ -159,7 +161,7 @@ class _PreferenceChecker:
             pod_selector = PodSelector(term.selector, frozenset({namespace}))
         else:
             pod_selector = self.selectors.resolve_term(term, namespace)
-        return self.selectors.register([pod_selector], ())
+        return self.selectors.register([pod_selector], ())  # no topology keys, because this class counts pods itself
 
 
 def _node_affinity_with_met_preferences(pod: Pod, node_labels: _Labels) -> tuple[tuple[Requirement, ...], ...]:
