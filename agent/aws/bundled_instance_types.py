@@ -100,7 +100,7 @@ class _Table(msgspec.Struct, frozen=True):
 
 
 class BundledCatalog(msgspec.Struct, frozen=True):
-    """The bundled table, converted to the model's types."""
+    """The bundled table, converted to the model's types. All callers share one instance, so do not modify it."""
 
     source: str
     """Where the data comes from, as text for users."""
@@ -178,10 +178,11 @@ def with_running_prices(snapshot: Snapshot, table: PriceTable) -> Snapshot:
     """Return a copy of the cluster's snapshot that has the prices of the offerings that are in use.
 
     An offering is in use if a NodeClaim or an instance has it. Without a spot price, it gets the on-demand price.
-    If the table's prices are borrowed from another region, the snapshot's ``prices_of`` names that region.
+    If the table's prices are borrowed from another region, ``fallback_price_region`` names that region.
     """
     offering_keys = {offering_key(claim.meta.labels) for claim in snapshot.claims}
     for instance in snapshot.instances or ():
+        # The format must be that of ``offering_key``, by which the prices are looked up.
         offering_keys.add(f"{instance.instance_type}/{instance.zone}/{instance.capacity_type}")
 
     prices: dict[str, int] = {}

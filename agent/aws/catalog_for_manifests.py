@@ -45,6 +45,7 @@ class BundledInstanceTypes(msgspec.Struct, frozen=True):
         """
         zones_by_type = dict.fromkeys(self.table.on_demand, self.zones)
         market = self.table.market(zones_by_type)
+        # The table's region may be a fallback or a list of regions; see ``bundled_types_for_zones``.
         market = msgspec.structs.replace(market, region=self.region)
         return types_of_class(load_bundled_catalog().types, market, node_class)
 
@@ -79,7 +80,8 @@ def _placeholder_subnets(market: MarketData) -> tuple[Subnet, ...]:
 
     subnets = []
     for zone in sorted(all_zones):
-        zone_id = zone if _ZONE_ID_SUFFIX.search(zone) else ""  # see ``collect_zones``
+        # ``collect_zones`` returns a zone ID as a zone if it cannot find the zone's name.
+        zone_id = zone if _ZONE_ID_SUFFIX.search(zone) else ""
         subnets.append(Subnet(f"zone-{zone}", zone, zone_id))
     return tuple(subnets)
 
@@ -103,6 +105,7 @@ def bundled_types_for_zones(zones: Iterable[Zone], region: str) -> BundledInstan
     return BundledInstanceTypes(
         zones=chosen_zones,
         region=regions[0] if len(regions) == 1 else "",
+        # Several regions are joined into a label for messages. It equals no region, so the table is inexact.
         table=bundled_price_table(", ".join(regions) or region),
         assumed=not given_zones,
     )

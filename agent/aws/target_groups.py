@@ -32,7 +32,7 @@ class TargetGroups:
         with translate_errors("elasticloadbalancing:DescribeTargetHealth"):
             response = self._session.client("elbv2").describe_target_health(TargetGroupArn=arn)
 
-        # These are sets, because an instance is listed once for each port on which it is registered.
+        # An instance is listed once for each port on which it is registered, so it can be in several of these sets.
         registered = set()
         draining = set()
         healthy = set()
