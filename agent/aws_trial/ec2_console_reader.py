@@ -19,9 +19,12 @@ from agent.aws_trial.step_results import RESULT_PREFIX, StepResult, decode_resul
 from agent.model import names
 
 _JOINERY_LINE: Final = re.compile(r"joinery: ([^\r\n]*)[\r\n]")
-"""It is not anchored, because cloud-init adds a prefix. It needs the line end, or the line is still being written."""
+"""Not anchored, because cloud-init adds a prefix. A line without its end is still being written, so it is skipped."""
 _FIXED_INSTANCE_NAMES: Final = {"control-plane": "control plane", "base": "worker"}
-"""The display names of the two fixed instances, which Terraform launches, by the value of their role tag."""
+"""The display names of the two fixed instances, which Terraform launches, by the value of their role tag.
+
+An ``instance_name`` in this module is a ``_display_name``. ``runner`` passes "control plane" to ``has_shown``.
+"""
 _ATTACHED_LINES: Final = 60
 """How many lines of each console are added to the report of a failed trial."""
 
@@ -41,7 +44,7 @@ class ConsoleReader:
         """How many occurrences of a line have been handled, by instance name and line."""
 
     def has_shown(self, instance_name: str, line: str) -> bool:
-        """Return whether an instance, such as "control plane", has printed this line after ``joinery: ``."""
+        """Return whether an instance, such as "control plane", has printed exactly this line after ``joinery: ``."""
         return (instance_name, line) in self._handled_counts
 
     def read(self) -> None:

@@ -69,9 +69,15 @@ KINDS_IN_DELETION_ORDER: Final = (
     ResourceKind("instance profile", "iam", "ListInstanceProfiles", "InstanceProfileName", "DeleteInstanceProfile"),
     ResourceKind("role", "iam", "ListRoles", "RoleName", "DeleteRole"),
 )
-"""Route tables and security groups are left out: they cannot outlive their VPC."""
+"""A kind comes before the kinds that it uses: a NAT gateway, for example, before its address and its subnet.
+
+Route tables and security groups are left out: they cannot outlive their VPC.
+"""
 _NAME_PREFIXES: Final = {"ssm": "/joinery/{cluster}/", "s3": "joinery-{cluster}-", "iam": "{cluster}-"}
-"""These services list no tags, so a cluster's resources are recognized by name. Every service but EC2 must be here."""
+"""These services list no tags, so a cluster's resources are recognized by name. Every service but EC2 must be here.
+
+A prefix is safe only for a trial, whose name is random: a cluster ``team`` would also match the roles of ``team-b``.
+"""
 
 
 def list_resources(session: AwsSession, kind: ResourceKind, cluster: str, **extra_tags: str) -> list[str]:

@@ -108,7 +108,8 @@ class TrialRun:
 
     def _wait_for_boot(self, consoles: ConsoleReader) -> str:
         def has_booted() -> bool:
-            # The line may have been lost from the console, but any result of a step proves the same.
+            # The control plane's userData prints this line just before it runs the steps. The line may have been lost
+            # from the console, but any result of a step proves the same.
             return consoles.has_shown("control plane", "phase=after-init") or bool(consoles.results)
 
         self._poll_consoles(consoles, "the control plane's setup", _BOOT_TIMEOUT_MINUTES, has_booted)
@@ -153,6 +154,7 @@ class TrialRun:
             return TrialTeardown(session, self._trial, self._terraform, self._report).run()
 
     def _print_summary(self, consoles: ConsoleReader) -> None:
+        # A local result wins, because ``_follow_steps`` may blame an error on a step that has reported "ok".
         results = consoles.results | self._local_results
         self._report.print("")
         for step in ("create", "boot", *STEPS, "remove"):

@@ -99,7 +99,10 @@ def _delete_baked_images(session: AwsSession, cluster: str) -> None:
 
 
 def _list_joinery_instances(session: AwsSession, tags: dict[str, str]) -> list[TrialInstance]:
-    """Return the instances with these tags that Joinery has launched. Those from Terraform have a role tag."""
+    """Return the instances with these tags that Joinery has launched, which all have a cluster UID.
+
+    Those from Terraform have a role tag. Keep this rule in line with ``Instance.is_ours``.
+    """
     return [
         instance
         for instance in list_instances(session, tags)

@@ -3,8 +3,9 @@
 This module has the entry point, ``main``, and the root group. Importing all commands would take about a second, so only
 the one that runs is imported. For the same reason, many modules here import slow dependencies inside functions.
 
-To add a command, write it in ``commands`` and list it in ``SECTIONS``. The other subpackages support groups of commands
-(``planning``, ``installer``, ``fixed_workers``). The modules beside this one are shared helpers, mainly for:
+To add a command, write it in ``commands`` and list it in ``SECTIONS``. Its function must be named like the command, as
+in ``upgrade_nodes`` or ``try_``. The other subpackages support groups of commands (``planning``, ``installer``,
+``fixed_workers``). The modules beside this one are shared helpers, mainly for:
 
 * options: ``options``, ``kubeconfig_options``, ``admin_kubeconfig``, ``ssh_options`` and ``file_arguments``;
 * the daemon's state, also from another computer: ``daemon_client``, ``daemon_settings``, ``published_status``,
@@ -165,7 +166,7 @@ class LazyCommandGroup(click.Group):
         function_name = cmd_name.replace("-", "_")
         if keyword.iskeyword(cmd_name):
             function_name += "_"  # such as ``import_`` and ``try_``
-        # The CEL library depends on rich. If structlog finds it, it loads those 4 MB, although Joinery never uses them.
+        # rich is installed only as a dependency of the CEL library. structlog would import it, and waste 4 MB.
         with _blocking_import("rich"):
             command: click.Command = getattr(importlib.import_module(f"agent.cli.commands.{module}"), function_name)
         return command
@@ -205,7 +206,10 @@ class LazyCommandGroup(click.Group):
             return super().make_context(info_name, _with_command_first(args), parent, **extra)
 
     def invoke(self, ctx: click.Context) -> Any:  # noqa: ANN401 - click's signature
-        """Run the command and flush its output. Commands that an error suggests get the user's cluster options."""
+        """Run the command and flush its output.
+
+        If an error message suggests another command, the user's --context and --kubeconfig are added to that command.
+        """
         with _reporting_write_errors():
             try:
                 result = super().invoke(ctx)
@@ -245,6 +249,7 @@ def _reporting_write_errors() -> Iterator[None]:
     try:
         yield
     except OSError as error:
+        # An error that names a file is about that file, and not about standard output.
         is_output_error = error.errno in OUTPUT_ERRNOS and error.filename is None
         if not is_output_error:
             raise
@@ -285,6 +290,7 @@ def main() -> None:
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")
     gc.disable()  # ``LazyCommandGroup.get_command`` enables it if the command needs it
 
+    # Without standalone mode, click raises its errors instead of exiting, so that a usage error can get its own code.
     try:
         exit_code = root.main(prog_name="joinery", standalone_mode=False)
     except click.UsageError as error:

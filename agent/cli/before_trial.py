@@ -43,7 +43,7 @@ _ANNOUNCE_WAIT_AFTER_SECONDS: Final = 3.0
 def wait_until_ready(api: KubeApi, settings: Settings, pool_name: str) -> None:
     """Wait until the daemon has evaluated the NodePool and its EC2NodeClass, and has working access to AWS.
 
-    The wait also ends if the NodePool turns out not to be ready, because ``cheapest_launch`` reports the reason.
+    The wait also ends if the NodePool turns out not to be ready, because the trial then reports the reason.
 
     Raises:
         TrialSetupError: there is no such NodePool, no daemon leads, or it has not evaluated the NodePool in time.
@@ -81,7 +81,10 @@ def _read_pool(api: KubeApi, name: str) -> NodePool:
 
 
 def _pending_evaluation(api: KubeApi, pool: NodePool) -> str:
-    """Return what the daemon has yet to report as ready or not ready, or "" if there is nothing to wait for."""
+    """Return what the daemon has yet to report as ready or not ready, or "" if there is nothing to wait for.
+
+    The wait is over when the EC2NodeClass's Ready is False, or when it is True and the NodePool's is True or False.
+    """
     # Waiting does not fix an invalid or missing manifest.
     if pool.faults:
         return ""
@@ -153,7 +156,8 @@ def trial_snapshot(settings_path: str, kubeconfig: str | None, pool_name: str) -
     Raises ``TrialSetupError`` if the region's instance types cannot be read, or if the NodePool has been deleted.
     """
     loaded = read_cluster(settings_path, kubeconfig)
-    # The instance types that ship with Joinery are good enough for an estimate, but not for a launch.
+    # If AWS cannot be read, ``read_cluster`` falls back to the instance types that ship with Joinery. Those are good
+    # enough for an estimate, but not for a launch.
     if loaded.bundled_types is not None:
         raise TrialSetupError("; ".join(loaded.notes))
     show_notes([*loaded.notes, *loaded.published.version_note()])

@@ -9,5 +9,7 @@ Conventions in these modules:
   group imports only the module of the command that runs, and looks up the function by the command's name.
 * A command's docstring is its `--help` text.
 * A command's parameter ``settings`` is the *path* of the daemon's settings file.
+* ``echo`` prints messages, and adds the user's --context and --kubeconfig to the commands that they suggest.
+  ``click.echo`` prints text unchanged, so use it for data such as JSON, manifests and scripts.
 * Start-up time matters, so slow imports that only some code paths need are inside functions.
 """

@@ -123,14 +123,14 @@ def bump(classes: tuple[str, ...], dry_run: bool, settings: str, kubeconfig: str
             KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api,
         ):
             lowest_version = control_plane_versions(api)[0]
-            images = ImageFinder(session, f"1.{parse_minor_version(lowest_version)}")
+            image_finder = ImageFinder(session, f"1.{parse_minor_version(lowest_version)}")
             results: dict[str, _BumpResult] = {}
             for node_class in _read_classes(api, classes):
-                results[node_class.meta.name] = _bump_class(api, images, node_class, dry_run=dry_run)
+                results[node_class.meta.name] = _bump_class(api, image_finder, node_class, dry_run=dry_run)
             changed_classes = {name for name, result in results.items() if result is _BumpResult.CHANGED}
-            current_classes = {name for name, result in results.items() if result is not _BumpResult.SKIPPED}
+            classes_with_newest_amis = {name for name, result in results.items() if result is not _BumpResult.SKIPPED}
 
-            for line in _describe_nodes_left_out(api, current_classes):
+            for line in _describe_nodes_left_out(api, classes_with_newest_amis):
                 click.echo(line)
             if changed_classes:
                 warn_about_evictions(api, settings, lambda node: node.meta.labels.get(NODECLASS, "") in changed_classes)
@@ -155,7 +155,7 @@ ami.add_command(bump)
 def _read_classes(api: KubeApi, names: Sequence[str]) -> Iterator[ParsedNodeClass]:
     """Yield the named EC2NodeClasses from the cluster. Without names, yield all classes, sorted by name.
 
-    Raises ``ClickException`` if a named class does not exist.
+    Raises ``ClickException`` on reaching a name that does not exist, after the earlier classes have been yielded.
     """
     if not names:
         node_classes = [parse_node_class(item) for item in list_items(api, api_paths.node_classes())]
@@ -167,13 +167,13 @@ def _read_classes(api: KubeApi, names: Sequence[str]) -> Iterator[ParsedNodeClas
             raise click.ClickException(f"there is no EC2NodeClass {name}") from error
 
 
-def _bump_class(api: KubeApi, images: ImageFinder, node_class: ParsedNodeClass, *, dry_run: bool) -> _BumpResult:
+def _bump_class(api: KubeApi, image_finder: ImageFinder, node_class: ParsedNodeClass, *, dry_run: bool) -> _BumpResult:
     """Pin the class's newest AMIs in its status, and print the outcome. With ``dry_run``, only print."""
     name = node_class.meta.name
     if node_class.spec is None:
         click.echo(f"ec2nodeclass/{name}: skipped, because it is invalid: {'; '.join(node_class.faults)}", err=True)
         return _BumpResult.SKIPPED
-    newest_images = images.resolve(node_class.spec, ())
+    newest_images = image_finder.resolve(node_class.spec, ())  # ignores the pinned images
     if not newest_images:
         click.echo(f"ec2nodeclass/{name}: skipped, because no image matches its amiSelectorTerms", err=True)
         return _BumpResult.SKIPPED
@@ -198,18 +198,17 @@ def _bump_class(api: KubeApi, images: ImageFinder, node_class: ParsedNodeClass, 
     return _BumpResult.CHANGED
 
 
-def _describe_nodes_left_out(api: KubeApi, current_classes: Collection[str]) -> Iterator[str]:
-    """Yield a line for each group of nodes that may still run an old AMI.
-
-    ``current_classes`` are the names of the EC2NodeClasses that now have the newest AMIs.
-    """
+def _describe_nodes_left_out(api: KubeApi, classes_with_newest_amis: Collection[str]) -> Iterator[str]:
+    """Yield a line for each group of nodes that may still run an old AMI."""
     node_labels = [node["metadata"].get("labels") or {} for node in list_items(api, api_paths.nodes())]
     # A fixed node is one that Joinery did not launch, so it has no NodePool.
     fixed_count = sum(NODEPOOL not in labels for labels in node_labels)
     if fixed_count:
         yield f"not included: {pluralize(fixed_count, 'fixed node')}, which Joinery does not update"
 
-    other_count = sum(NODEPOOL in labels and labels.get(NODECLASS) not in current_classes for labels in node_labels)
+    other_count = sum(
+        NODEPOOL in labels and labels.get(NODECLASS) not in classes_with_newest_amis for labels in node_labels
+    )
     if other_count:
         yield f"not included: {pluralize(other_count, 'node')} of other or skipped EC2NodeClasses"
 

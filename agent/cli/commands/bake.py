@@ -35,13 +35,14 @@ POLL_SECONDS: Final = 1.0
 _CONDITION_TIMEOUT_SECONDS: Final = 10.0
 """How long to wait for the daemon to set the condition of a class that is new or has just changed."""
 
-# Groups of the reasons of the condition Baked.
+# Groups of the reasons of the condition Baked. The daemon's come from ``core.provisioning.baking_launches``,
+# ``core.provisioning.image_baking`` and ``daemon.baked_image_cache``. Others come from ``_baked_condition``.
 _NOTHING_TO_BAKE: Final = frozenset({"OptedOut", "NotSuited", "NoNodePool"})
 """The class does not use baked images."""
 _CANNOT_BAKE: Final = _NOTHING_TO_BAKE | {"Disabled", "NotAllowed", "Paused", "Braked", "NoBuilder", "NoNetworkTest"}
-"""No bake starts until somebody changes something."""
+"""No bake starts until somebody changes something. "Braked" means that a limit, such as maxNodes, is in the way."""
 _TEST_STALLED: Final = frozenset({"Untested", "TightQuota", "Outdated"})
-"""The command stops waiting for the test of a new image, and reports a failure."""
+"""A new image will not be tested soon, so the command stops waiting and reports a failure."""
 
 
 class _Outcome(Enum):
@@ -124,7 +125,8 @@ def _request_bakes(api: KubeApi, class_names: Sequence[str], *, again: bool) -> 
             if condition.reason in failure_reasons:
                 has_unbakeable_class = True
         elif condition.reason in IN_PROGRESS_REASONS and not again:
-            # Follow the running bake. A new request ID would start another one.
+            # Follow the running bake. A new request ID would start another one. If nobody has ever requested a bake,
+            # the ID is "", which every record satisfies in ``_bake_progress``.
             pending_requests[name] = node_class.meta.annotations.get(names.BAKE_NOW, "")
         else:
             patch = {"metadata": {"annotations": {names.BAKE_NOW: request_id}}}

@@ -94,7 +94,7 @@ def _check_files(files: tuple[str, ...], settings_path: str, output: str) -> Non
         errors += [*file.errors, *result.errors, *find_unusable_node_classes(file.documents, attested=attested)]
         notes += [*_skipped_notes(file, result), *result.notes]
         object_count += sum(document.model is not None for document in file.documents)
-        is_empty = not (file.documents or file.errors or file.has_list)
+        is_empty = not (file.documents or file.errors or file.has_list)  # a List without items is not a mistake
         if is_empty:
             errors.append(ManifestError(name, "", "", "", "contains no objects"))
 
@@ -129,7 +129,7 @@ def _uses_attested_admission(files: list[ParsedFile], settings_path: str) -> boo
     computer's own, at ``settings_path``.
     """
     candidates = list(files)
-    with suppress(click.ClickException):
+    with suppress(click.ClickException):  # this computer may have no settings file
         candidates.append(read_documents(settings_path))
     for file in candidates:
         if settings := _settings_in(file):
@@ -177,6 +177,7 @@ def _skipped_notes(file: ParsedFile, result: CheckResult) -> list[ManifestNote]:
     invalid_objects = {(error.kind, error.name) for error in result.errors}
     notes = []
     for document in file.documents:
+        # A document has no model if it is invalid, or of a kind that is not checked.
         was_skipped = document.model is None and (document.kind, document.name) not in invalid_objects
         if was_skipped:
             message = f"not checked: {_skip_reason(document)}"

@@ -8,7 +8,8 @@ An explanation has up to two parts:
 
 Each part is printed even if the other is not available. So a pod that was deleted an hour ago is still explained.
 
-In this module, the ``name`` of a namespaced object is ``namespace/name``.
+In this module, the ``name`` or ``key`` of a namespaced object is ``namespace/name``. The record names a workload
+``Kind namespace/name``, such as ``Deployment shop/cart``.
 """
 
 import os
@@ -60,7 +61,10 @@ Examples:
 
 
 class _Kind(StrEnum):
-    """A kind that can be explained. The value is its name in messages, and in the snapshot and the record."""
+    """A kind that can be explained. The value is its name in messages, and in the snapshot and the record.
+
+    To add a kind, also extend ``_KIND_BY_SPELLING``, the sets below it, ``_explain_present`` and ``_relevant_plan``.
+    """
 
     POD = "pod"
     DEPLOYMENT = "Deployment"
@@ -95,7 +99,7 @@ _TARGET_FORMS = (
     "pod/NAME, pod/NAMESPACE/NAME, deployment/NAME, statefulset/NAME, node/NAME, nodepool/NAME or provreq/NAME"
 )
 _HUGE_PRICE = 10**15
-"""A node price above that of any replacement, so that replacing the node always counts as a saving."""
+"""A node price (in nano-dollars) above that of any replacement, so that replacing the node always saves money."""
 _MAX_SUGGESTIONS = 5
 """The most names that a "did you mean" hint lists."""
 
@@ -171,13 +175,14 @@ def explain(
                 click.echo(_past_text(recorded_past), nl=False)
         raise
 
-    past = None
+    past: ObjectHistory | None = None
     if history is not None:
         history.now = result.snapshot.now  # a saved snapshot is explained as of its own time
         past = _past_of(history, kind, object_name, result.snapshot)
-    relevant_result = msgspec.structs.replace(result, plan=_relevant_plan(result, kind, object_name))
+    # Only the notes use the reduced plan. The explanation needs the whole one.
+    result_for_notes = msgspec.structs.replace(result, plan=_relevant_plan(result, kind, object_name))
     plan_options.print_notes(
-        plan_input, relevant_result, shows_prices=bool(result.snapshot.pools) or kind is _Kind.NODE
+        plan_input, result_for_notes, shows_prices=bool(result.snapshot.pools) or kind is _Kind.NODE
     )
 
     try:
@@ -382,7 +387,8 @@ def _disruption_effects(
 ) -> WorkloadAssessment | None:
     """Return what consolidation and drift would do to these pods of one workload.
 
-    Returns None if the pods end with their node anyway, or if the input is files, whose snapshot has no Deployments.
+    Returns None if a drain does not evict the pods, as with a DaemonSet. Also returns None if the input is files,
+    whose snapshot has no Deployments.
     """
     if plan_input.files:
         return None
@@ -394,7 +400,7 @@ def _disruption_effects(
 
         snapshot = with_cluster_hand_over_setting(snapshot, _settings_path(), plan_input.kubeconfig)
     effects = assess_workloads(snapshot, lambda pod: pod.key in pod_keys)
-    return next(iter(effects), None)
+    return next(iter(effects), None)  # there is one entry per workload
 
 
 def _relevant_plan(result: PlanResult, kind: _Kind, name: str) -> Plan:
@@ -433,8 +439,8 @@ def _settings_path() -> str:
 def _read_history(plan_input: PlanInput, record: Path | None, folder: Path) -> RecordedHistory | None:
     """Return the content of the file ``record``, or else of the daemon's history file.
 
-    Returns None if the file is empty, or if the input is not the live cluster and no ``record`` is named. If the
-    daemon's file cannot be read, prints a note and returns None. Raises ``ClickException`` if ``record`` cannot be.
+    Returns None if the file is empty, or if the input is not the live cluster and no ``record`` is named. An unreadable
+    ``record`` raises ``ClickException``. If the daemon's file is unreadable, prints a note and returns None.
     """
     if record is None and (plan_input.files or plan_input.snapshot):
         return None

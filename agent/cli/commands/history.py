@@ -1,9 +1,9 @@
 """`joinery history`: lists which nodes were launched and removed, when, why, for which pods and at what price.
 
-The daemon appends to a history file of JSON lines, "the record". Each line (``HistoryLine``) has the cluster's hourly
-cost from then on, the launches and removals (``NodeChange``) since the previous line, and the titles of the current
-problems. This module turns the lines of a period into two tables, or into JSON: one of the changes, and one of the
-*incidents*, which are the periods with a problem or without a record.
+The daemon appends to a history file of JSON lines, "the record". Each entry (``HistoryLine``) has the cluster's hourly
+cost from then on, the launches and removals (``NodeChange``) since the previous entry, and the titles of the current
+problems (``troubles``). This module turns the entries of a period into two tables, or into JSON: one of the changes,
+and one of the *incidents*, which are the periods with a problem or without a record.
 """
 
 from collections import defaultdict
@@ -63,7 +63,8 @@ def history(
     all_entries = read_history(record, settings, folder, kubeconfig)
     all_entries = _with_evicted_pods(in_time_order(without_future_lines(all_entries, now)))
 
-    # The last entry before the period gives the state at its start.
+    # The last entry before the period gives the state at its start. So the functions below get ``since`` too, to leave
+    # out that entry's changes.
     earlier_entries = [entry for entry in all_entries if entry.at < period_start]
     entries = earlier_entries[-1:] + [entry for entry in all_entries if entry.at >= period_start]
     if not entries:
@@ -99,7 +100,7 @@ def _with_evicted_pods(entries: Sequence[HistoryLine]) -> list[HistoryLine]:
     def with_pods(change: NodeChange) -> NodeChange:
         if not _is_removal(change):
             return change
-        unique_pods = dict.fromkeys(pods_by_claim.get(change.node, ()))
+        unique_pods = dict.fromkeys(pods_by_claim.get(change.node, ()))  # ``node`` is the NodeClaim's name
         return replace(change, pods=tuple(unique_pods))
 
     return [
@@ -207,7 +208,7 @@ def _change_row(change: NodeChange, entry: HistoryLine) -> tuple[str, ...]:
 
 def _incident_row(incident: Incident) -> tuple[str, str, str]:
     length = format_duration((incident.ended - incident.began).total_seconds()) if incident.ended else "ongoing"
-    # A daemon may have run for a while after its last line.
+    # The gap begins at the daemon's last line, but the daemon may have run for a while after writing it.
     if incident.title == _RESTART_TITLE:
         length = f"up to {length}"
     return f"{incident.began:%m-%d %H:%M:%S}", length, incident.title
@@ -230,7 +231,7 @@ def _reason_text(change: NodeChange) -> str:
 
 
 def _summary_line(entries: Sequence[HistoryLine], changes: Sequence[NodeChange]) -> str:
-    launch_count = sum(change.action == "bought" for change in changes)
+    launch_count = sum(change.action == "bought" for change in changes)  # the record's word for a launch
     totals = f"{pluralize(launch_count, 'node')} launched, {len(changes) - launch_count} removed"
     return f"{totals}. The cluster cost {_cost_text(entries[0])} at the start and {_cost_text(entries[-1])} at the end."
 

@@ -120,6 +120,7 @@ def _join_host(
         is_in_this_cluster = host_state.has_joined_cluster(facts)
         _report_earlier_join(connection, target.name, node_ready if is_in_this_cluster else None)
         return
+    # With --reset, a Ready node of this name is assumed to be the host itself, if the host has joined before.
     if node_ready and not host_state.joined:
         raise JoinError(
             f"the cluster already has another Ready node named {target.name}; choose a different name for "

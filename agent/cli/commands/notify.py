@@ -54,9 +54,9 @@ def notify(settings: str, stopped: bool) -> None:
         exit_status = os.environ.get("EXIT_STATUS")
         exit_cause = f"{service_result} {exit_status}" if exit_status else service_result
         problems = [failing_daemon_problem(socket.gethostname(), settings_error or exit_cause)]
-        since = None
+        problem_began_at = None
     else:
-        problems, since = _leader_problems(loaded_settings, now)
+        problems, problem_began_at = _leader_problems(loaded_settings, now)
 
     webhook = Webhook(loaded_settings.webhook_url, history_path(loaded_settings).with_name(STATE_FILE))
     # This command checks only whether the daemon is down, so it must not declare other problems to be over.
@@ -65,7 +65,7 @@ def notify(settings: str, stopped: bool) -> None:
         problems,
         now,
         is_checked=lambda problem: problem.topic == DAEMON_DOWN,
-        since=since,
+        since=problem_began_at,
     )
     for problem in problems:
         click.echo(problem.message)

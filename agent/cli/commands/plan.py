@@ -127,6 +127,7 @@ def _plan_edits(
     # Pods whose node the edits delete have to move too, although no simulated cycle evicts them.
     after = msgspec.structs.replace(after, evicted_pods=after.evicted_pods | snapshots.displaced_pods)
 
+    # The notes, and the plan in the JSON output, are those of the first cycle after the edits.
     first_cycle = plan_options.PlanResult(
         snapshots.after, after.first_plan, snapshots.daemon_limits, snapshots.bundled_types
     )
@@ -146,7 +147,7 @@ def _plan_edits(
         use_color = _should_use_color()
         text = forecast_text.render(before, after, changes, colour=use_color, unknown=snapshots.not_looked_up)
         echo(text, nl=False, color=use_color)
-    # What the edits select in EC2, such as subnets, is not looked up, so the effect of such an edit is unknown.
+    # What the edits select in EC2, such as subnets, is not looked up. Such an edit may have an effect, so it counts.
     may_have_effect = snapshots.not_looked_up or snapshots.displaced_pods or not changes.is_empty
     if detailed_exitcode and may_have_effect:
         raise click.exceptions.Exit(_EXIT_CODE_CHANGES)

@@ -93,7 +93,7 @@ def prices(
                 commitments.list_unmanaged_instances(session) if reserved_instances or savings_plans else []
             )
             account_commitments = with_usage(reserved_instances, savings_plans, other_instances, rates_of_plan)
-            if template is None or share is None:
+            if template is None or share is None:  # both are None, or neither is
                 _print_commitments(account_commitments, region)
             else:
                 _print_manifests(session, account_commitments, template, share, rates_of_plan)
@@ -128,6 +128,7 @@ def _print_manifests(
     """
     pool = template.pool
     node_class = template.node_class or NodeClass(Meta(""), "")  # a class with default settings
+    # The empty argument is the currency, which is not needed here.
     instance_types = OfferedTypes.of(read_live_types(session), node_class, "").types if account_commitments else ()
     coverages = []
     for commitment in account_commitments:
