@@ -18,7 +18,7 @@ from agent.model.ec2 import InstanceType
 _MAX_CACHED_RESULTS: Final = 512
 """``InstanceTypeCatalog.once`` empties its cache when it has more entries than this."""
 _MAX_RECENT_ENTRIES: Final = 3
-"""The size of a ``RecentResultsCache`` cache.
+"""How many results a ``RecentResultsCache`` keeps.
 
 One decision needs up to two sets of indexes, because consolidation assumes other requests for DaemonSets.
 """
@@ -47,7 +47,10 @@ class InstanceTypeCatalog(tuple[InstanceType, ...]):  # noqa: SLOT001 - cached_p
     """The instance types of one EC2NodeClass. It compares equal to a plain tuple of them, and is encoded as one."""
 
     indexes: RecentResultsCache[Any, Any]
-    """The cache for the indexes of offerings that recent decisions have built."""
+    """The ``OfferingIndex`` tuples of recent decisions. Only ``core.provisioning.bin_packing.offering_index`` uses it.
+
+    Edited catalogs share this cache, so its keys must include the instance types, unlike those of ``once``.
+    """
 
     def __new__(cls, types: Iterable[InstanceType] = (), indexes: RecentResultsCache[Any, Any] | None = None) -> Self:
         catalog = super().__new__(cls, types)
@@ -101,7 +104,8 @@ class InstanceTypeCatalog(tuple[InstanceType, ...]):  # noqa: SLOT001 - cached_p
     def once[T](self, key: Hashable, compute: Callable[[], T]) -> T:
         """Return the cached result for an equal key, or else cache and return ``compute()``.
 
-        The key must include every input of ``compute`` other than the instance types.
+        The key must include every input of ``compute`` other than the instance types. All callers share one cache, so
+        the key must also differ from other callers' keys. Later decisions get the same object: do not modify it.
         """
         if len(self._results) > _MAX_CACHED_RESULTS:
             self._results = {}

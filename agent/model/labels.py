@@ -89,7 +89,10 @@ INTEGER_LABELS: Final = frozenset(
     for key in AWS_LABELS
     if key.endswith(("-cpu", "-memory", "-count", "-generation", "-bandwidth", "-local-nvme", "-mhz"))
 )
-"""The labels whose values are integers: memory in MiB, bandwidths in Mbit/s, and local disks in GB."""
+"""The labels whose values are integers: memory in MiB, bandwidths in Mbit/s, and local disks in GB.
+
+They are picked by suffix, so check a new entry of ``AWS_LABELS`` against these and ``_INSTANCE_LABEL_PREFIXES``.
+"""
 
 
 REGION_NAME: Final = re.compile("[a-z]{2}(-[a-z]+)+-[0-9]+")

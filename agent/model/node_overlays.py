@@ -1,7 +1,7 @@
 """NodeOverlays: the user's corrections to the prices and capacities that AWS reports.
 
 For example, an overlay can account for a discount, or declare an extended resource that a device plugin will add to
-nodes. Prices are in nano-dollars (10^-9 USD) per hour.
+nodes. ``core.provisioning.node_overlays`` applies them. Prices are in nano-dollars (10^-9 USD) per hour.
 """
 
 import msgspec
@@ -21,7 +21,7 @@ class NodeOverlay(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     weight: int = 0
     """Where several overlays apply, the one with the highest weight wins."""
     price_nano_usd: int | None = None
-    """Replaces the list price."""
+    """Replaces the list price. Validation allows at most one of the three price fields."""
     price_change_nano_usd: int | None = None
     """Added to the list price. It may be negative."""
     price_change_ppm: int | None = None
@@ -31,17 +31,14 @@ class NodeOverlay(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     faults: tuple[str, ...] = ()
     """One message for each validation error."""
     conflicts: bool = False
-    """Whether the error is a conflict with another overlay of the same weight."""
+    """Whether ``faults`` describes a conflict with another overlay of the same weight."""
     conditions: tuple[Condition, ...] = ()
     """The status conditions as they were last written."""
     devices: tuple[Device, ...] = ()
     """What a DRA driver publishes for each physical device that ``capacity`` counts: one device, or its partitions."""
 
     def adjusted_price(self, list_price: int) -> int:
-        """Apply this overlay to the list price and return the result, which is never negative.
-
-        Prices are in nano-dollars per hour.
-        """
+        """Apply this overlay to the list price and return the result, which is never negative."""
         if self.price_nano_usd is not None:
             return self.price_nano_usd
         absolute_change = self.price_change_nano_usd or 0

@@ -40,7 +40,7 @@ class ProvisioningRequest(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
 
     meta: Meta
     provisioning_class: str = ATOMIC
-    """"" if the request is left to another autoscaler, because of its class or its parameter ``processorInstance``."""
+    """Empty if the request is left to another autoscaler, because of its class or parameter ``processorInstance``."""
     pod_sets: tuple[PodSet, ...] = ()
     valid_seconds: int | None = None
     """The parameter ``ValidUntilSeconds``: the request fails if it is not provisioned this long after its creation."""

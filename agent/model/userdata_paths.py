@@ -25,5 +25,8 @@ def digests_of_paths_in(user_data: str) -> tuple[str, ...]:
 
 
 def digest_of_path(path: str) -> str:
-    """Return a short digest of the path. A trailing slash makes no difference."""
+    """Return a short digest of the path. A trailing slash makes no difference.
+
+    Saved snapshots contain these digests, so with another algorithm their paths would no longer be found.
+    """
     return hashlib.sha256(path.rstrip("/").encode()).hexdigest()[:12]
