@@ -29,6 +29,7 @@ _OWNERS_WITH_ONE_TEMPLATE: Final = frozenset({"CronJob", "ScaledJob"})
 
 class _OnExitCodes(msgspec.Struct, gc=False):
     operator: str | None = None
+    """In or NotIn."""
     values: tuple[int, ...] | None = None
 
 
@@ -102,6 +103,7 @@ def job_model(wire: WireJob) -> Job:
     spec = wire.spec or _Spec()
     status = wire.status or _Status()
     owner = wire.metadata.controller or OwnerReference()
+    # ``core.provisioning.failing_workloads`` compares the checksums of an owner's Jobs, to notice an edit.
     template_hash = ""
     if spec.template is not None and owner.kind in _OWNERS_WITH_ONE_TEMPLATE:
         template_hash = f"{zlib.crc32(spec.template.spec):08x}"

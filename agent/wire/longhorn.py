@@ -33,7 +33,7 @@ class _Replica(msgspec.Struct, gc=False):
     spec: _Spec | None = None
 
     def model(self) -> LonghornReplica:
-        meta = self.metadata.model(keep=frozenset())
+        meta = self.metadata.model(keep=frozenset())  # without annotations
         spec = self.spec or _Spec()
         # A failed replica counts as data too, because it may still be salvaged.
         has_been_used = bool(spec.healthy_at or spec.failed_at)

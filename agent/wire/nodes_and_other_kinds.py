@@ -3,6 +3,9 @@
 Each kind has a ``Wire*`` struct, whose fields are the Kubernetes JSON keys that Joinery uses, and a ``*_model``
 function, which converts that struct to a value of ``agent.model``. ``agent.wire`` pairs them into decoders such as
 ``wire.node``. ``claim_manifest`` goes the other way, and builds the JSON of a new NodeClaim.
+
+``metadata.model(keep=...)`` drops all annotations but those in ``keep``, because they can be large. Without ``keep``,
+as for a NodeClaim, it drops none.
 """
 
 from datetime import datetime
@@ -83,7 +86,7 @@ def node_model(wire: WireNode) -> Node:
         provider_id=ProviderId(spec.provider_id) if spec.provider_id else None,
         unschedulable=bool(spec.unschedulable),
         # Joinery's own PreferNoSchedule taints only steer kube-scheduler. They become flags, so that Joinery's
-        # scheduling ignores them.
+        # scheduling ignores them. A new entry of ``SOFT_TAINTS`` needs a flag here, or decisions cannot see it.
         taints=tuple(taint.model() for taint in node_taints if taint.key not in names.SOFT_TAINTS),
         is_idle=any(taint.key == names.IDLE_TAINT for taint in node_taints),
         has_memory_full_taint=any(taint.key == names.MEMORY_FULL_TAINT for taint in node_taints),
@@ -209,6 +212,7 @@ def claim_manifest(draft: NodeClaimDraft) -> dict[str, object]:
     """Return the manifest of a new NodeClaim.
 
     The NodePool is set as its owner. A finalizer delays its deletion until its instance is terminated.
+    A new field of the spec must also be read back, by ``_NodeClaimSpec`` and ``node_claim_model``.
     """
     metadata: dict[str, object] = {
         "name": draft.name,
@@ -308,11 +312,12 @@ def namespace_model(wire: WireNamespace) -> Namespace:
 
     Its annotations can mark data as *disposable*, which allows Joinery to remove a node although that data is lost.
     One annotation covers the whole namespace. The others each cover one workload, whose name is part of their key.
+    For example, ``disposable.joinery.sh/cart: "true"`` on the namespace shop gives the entry "shop/cart".
     """
     meta = wire.metadata.model(keep=frozenset())
-    enabled_keys = [key for key, value in (wire.metadata.annotations or {}).items() if value == "true"]
-    disposable = [meta.name] if names.DISPOSABLE in enabled_keys else []
-    for key in enabled_keys:
+    keys_set_to_true = [key for key, value in (wire.metadata.annotations or {}).items() if value == "true"]
+    disposable = [meta.name] if names.DISPOSABLE in keys_set_to_true else []
+    for key in keys_set_to_true:
         if key.startswith(names.DISPOSABLE_WORKLOAD_PREFIX):
             workload_name = key.partition("/")[2]
             disposable.append(f"{meta.name}/{workload_name}")

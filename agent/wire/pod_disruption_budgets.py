@@ -63,7 +63,8 @@ def pdb_model(wire: WirePdb) -> PodDisruptionBudget:
     is_status_current = (status.observed_generation or 0) >= meta.generation
     disruptions_allowed = (status.disruptions_allowed or 0) if is_status_current else 0
 
-    # A controller that fails leaves its old counts: failSafe in Kubernetes' pkg/controller/disruption/disruption.go.
+    # When the disruption controller fails, it leaves the old ``currentHealthy`` in the status. See failSafe in
+    # Kubernetes' pkg/controller/disruption/disruption.go.
     sync_failure = _sync_failure(status)
     healthy_pods = None
     if is_status_current and not sync_failure and status.current_healthy is not None:
@@ -77,7 +78,9 @@ def pdb_model(wire: WirePdb) -> PodDisruptionBudget:
         min_available=_parse_pod_count(spec.min_available),
         max_unavailable=_parse_pod_count(spec.max_unavailable),
         disruptions_allowed=disruptions_allowed,
+        # False for a PDB without a status, whose counts ``snapshot.server_defaults`` can then compute.
         is_counted=status.disruptions_allowed is not None,
+        # Unlike ``healthy``, this takes the counts as they are, even if they are out of date.
         is_met=desired_healthy > 0 and (status.current_healthy or 0) >= desired_healthy,
         always_allow_unhealthy=spec.unhealthy_pod_eviction_policy == "AlwaysAllow",
         blocks=spec.max_unavailable in {0, "0", "0%"} or spec.min_available == "100%",

@@ -3,6 +3,9 @@
 The methods of ``WirePodSpec`` cover scheduling constraints, signs of data that would be lost with the node, and memory
 limits. The structs mirror Kubernetes' schema, and their fields are its JSON keys. Every field may be None.
 
+The signs of data are guesses from names, made by ``data_directory_detection`` and ``database_detection``. A false alarm
+blocks the removal of a node, and a miss can lose the data with it.
+
 This code runs for every update of every pod, so it avoids extra function calls and allocations.
 """
 
@@ -144,6 +147,7 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
         """Yield the field path of each hard constraint that Joinery does not support, once each."""
         if self.affinity is not None:
             yield from self.affinity.unsupported_paths(pod)
+        # ``model`` returns None for a constraint whose selector Joinery cannot evaluate.
         if any(spread.is_required and spread.model(pod) is None for spread in self.topology_spread_constraints or ()):
             yield "spec.topologySpreadConstraints[].labelSelector"
         # ``core.devices`` removes this path again when it converts the ResourceClaims to resource requests.
@@ -206,6 +210,7 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
         """Return the first hostPath that the pod may write data to, or "" if there is none."""
         for host_path, mounts in self._non_system_host_paths():
             writable_mounts = [mount for mount in mounts if can_mount_hold_data(mount) and not mount.read_only]
+            # A hostPath that no container mounts is not skipped: its own path decides.
             if mounts and not writable_mounts:
                 continue
             if not is_scratch_host_path(host_path, writable_mounts):
@@ -232,29 +237,31 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
         """Return the emptyDirs that may hold data: a mount path by volume name, or "" for one that is not mounted.
 
         Most emptyDirs are scratch space. So the result is empty unless the pod belongs to a StatefulSet, or the name or
-        path of one emptyDir suggests data. Then the others are listed too, because the annotation with which a user
-        allows the loss of a pod's data covers all of them.
+        path of one emptyDir suggests data. Then those with neutral names are listed too, because the annotation with
+        which a user allows the loss of a pod's data covers all of them.
+
+        An emptyDir is never listed if it is mounted only as scratch, by init containers, or by caching programs.
         """
         if any(volume.persistent_volume_claim is not None for volume in self.volumes or ()):
             return {}  # a pod with a PersistentVolumeClaim is assumed to keep its data there
 
         mount_path_by_name: dict[str, str] = {}
-        has_data = owner_kind == "StatefulSet"
+        has_sign_of_data = owner_kind == "StatefulSet"
         for volume in self.volumes or ():
             if volume.empty_dir is None or volume.empty_dir.medium:  # with a medium, it is in memory and not on disk
                 continue
-            writers = [
+            non_caching_containers = [
                 container
                 for container in self.long_running_containers()
                 if not CACHING_IMAGE.search(container.image or "")
             ]
-            data_mounts = [mount for mount in _mounts_of(volume, writers) if not is_scratch_mount(mount)]
+            data_mounts = [mount for mount in _mounts_of(volume, non_caching_containers) if not is_scratch_mount(mount)]
             if data_mounts:
                 mount_path_by_name[volume.name or ""] = data_mounts[0].mount_path or ""
-                has_data = has_data or any(map(is_named_as_data, data_mounts))
+                has_sign_of_data = has_sign_of_data or any(map(is_named_as_data, data_mounts))
             elif not _mounts_of(volume, self.all_containers()):
                 mount_path_by_name[volume.name or ""] = ""
-        return mount_path_by_name if has_data else {}
+        return mount_path_by_name if has_sign_of_data else {}
 
     def writes_to_network_volume(self) -> bool:
         """Return whether the pod may write to an inline network volume, for which it has no PersistentVolumeClaim."""
@@ -269,7 +276,10 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
     # Memory limits.
 
     def highest_memory_limit(self, requested_bytes: int) -> tuple[str, int] | None:
-        """Return (container name, bytes) of the highest memory limit, or None if none exceeds ``requested_bytes``."""
+        """Return (container name, bytes) of the highest memory limit, or None if none exceeds ``requested_bytes``.
+
+        Only ordinary containers count here, while ``total_memory_limit_bytes`` includes sidecars.
+        """
         highest_bytes = requested_bytes
         container_name = ""
         for container in self.containers or ():
@@ -367,8 +377,9 @@ def convert_resource_claims(
     generated_names = {status.name: status.resource_claim_name for status in statuses or ()}
     claims = []
     for entry in entries:
+        # "" if the status has no entry yet, and None if its entry has no claim's name.
         claim_name = entry.resource_claim_name or generated_names.get(entry.name, "")
-        # A status entry without a claim's name is how Kubernetes says that the claim is not needed.
+        # None is how Kubernetes says that the claim is not needed.
         if claim_name is not None:
             claims.append(PodResourceClaim(claim_name, entry.resource_claim_template_name or "", entry.name or ""))
     return tuple(claims)

@@ -4,6 +4,8 @@ Joinery quotes these messages to explain why a pod fails, so they reach webhooks
 But a termination message is often the end of the container's log. And the error of a hook or of the runtime may quote a
 command, its output or a variable (https://github.com/opencontainers/runc/pull/3850). Any of them may contain a
 password. So only well-known phrases, such as "permission denied", are taken from them.
+
+``containers`` calls the two ``safe_`` functions while a pod is decoded, to build ``Pod.crash`` and ``Pod.waiting``.
 """
 
 import re
@@ -53,7 +55,10 @@ def safe_termination_suffix(message: str) -> str:
 
 
 def safe_waiting_message(reason: str, message: str) -> str:
-    """Return "reason: message" for a waiting container, without any text that may be secret."""
+    """Return "reason: message" for a waiting container, without any text that may be secret.
+
+    Keep the colon: ``core.state.failing_pods`` takes it as the sign of an error, as opposed to an ordinary wait.
+    """
     if reason in _REASONS_WITH_SAFE_MESSAGES:
         without_secrets = _URL_SECRETS.sub("", message[:_MAX_MESSAGE_CHARACTERS])
         return f"{reason}: {without_secrets}"
@@ -62,7 +67,10 @@ def safe_waiting_message(reason: str, message: str) -> str:
 
 
 def without_container_messages(pod: Pod) -> Pod:
-    """Apply this filter to a pod from a saved snapshot. Up to version 0.9.0, snapshots had unfiltered messages."""
+    """Apply this filter to a pod from a saved snapshot. Up to version 0.9.0, snapshots had unfiltered messages.
+
+    Pods from newer snapshots pass through here too, so filtering a message a second time must not change it.
+    """
     # ``crash`` has the form "Error (container app, exit code 1): message", and ``waiting`` has "reason: message".
     crash_summary, _, termination_message = pod.crash.partition("): ")
     waiting_reason, _, waiting_message = pod.waiting.partition(": ")
