@@ -139,7 +139,6 @@ class ParsedCatalog(msgspec.Struct, frozen=True):
     types: tuple[InstanceType, ...] = ()
     """Sorted by name. If there are ``errors``, this has only what could still be read."""
     errors: tuple[ManifestError, ...] = ()
-    """The validation errors."""
 
 
 def parse_catalog(file: ParsedFile, source: str) -> ParsedCatalog:

@@ -5,7 +5,7 @@ those that the chart selects by default:
 https://github.com/prometheus-community/helm-charts/blob/main/charts/kube-prometheus-stack/templates/prometheus/prometheus.yaml
 https://github.com/prometheus-community/helm-charts/blob/main/charts/kube-prometheus-stack/values.yaml
 
-The objects fit the CRDs of charts 51 to 88.
+The objects fit the CRDs of the chart's versions 51 to 88. The scrape's port must be the default one in ``settings.py``.
 """
 
 import json

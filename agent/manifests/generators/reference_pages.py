@@ -22,7 +22,7 @@ _TABLE_END = "<!-- End -->\n"
 
 
 def with_family_table(text: str) -> str:
-    """Return a hand-written page with the table of AMI families between ``_TABLE_BEGIN`` and ``_TABLE_END`` renewed."""
+    """Return a hand-written page with a new table of AMI families. The page must contain both of the markers above."""
     text_before, _, table_and_after = text.partition(_TABLE_BEGIN)
     _, _, text_after = table_and_after.partition(_TABLE_END)
     lines = [
@@ -37,14 +37,14 @@ def with_family_table(text: str) -> str:
 
 def _family_row(family: AmiFamily) -> str:
     """Return the Markdown table row for an AMI family."""
-    source = family.published
-    if source is None:
+    ami_source = family.published
+    if ami_source is None:
         return f"| `{family.name}` | none; choose one | | your own script's | as the image reads it | as in the image |"
 
-    default_version, *other_latest_versions = source.latest
+    default_version, *other_latest_versions = ami_source.latest
     default_image = family.display_name.format(version=default_version)
     other_aliases = ", ".join(
-        f"`{family.alias}@{version}`" for version in (*other_latest_versions, *source.other_versions)
+        f"`{family.alias}@{version}`" for version in (*other_latest_versions, *ami_source.other_versions)
     )
 
     packages: str = family.package_manager

@@ -32,7 +32,7 @@ class _Window(SpecModel):
 
 
 class _Annotation(SpecModel):
-    # The annotation is a bare list, but the validator needs a model. Messages leave this field's name out.
+    # The annotation is a bare list, but the validator needs a model. ``path[1:]`` drops this field's name from errors.
     windows: Annotated[tuple[_Window, ...], Field(max_length=20)]
 
 

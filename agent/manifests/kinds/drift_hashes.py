@@ -5,7 +5,10 @@ that means nothing must not change a hash: lists count as sets, and a default th
 
 For the same reason, a change to this module that alters a hash would replace users' nodes after an upgrade.
 ``HASH_VERSION`` names the algorithm, and hashes of different versions cannot be compared. With ``former=True``, the
-functions compute the previous version (``names.FORMER_HASH_VERSION``), which older nodes still carry.
+functions compute the previous version (``names.FORMER_HASH_VERSION``), which older nodes still carry. tests/released
+compares that version with the hashes that a release has stored.
+
+A new field of the models is hashed automatically. It changes no existing hash if its default is None or empty.
 """
 
 import hashlib
@@ -60,7 +63,8 @@ def class_hash(node_class: EC2NodeClassManifest, userdata_mode: str = "", *, for
     all_fields = node_class.model_dump(mode="json", by_alias=True, include={"spec"})["spec"]
     fields = {name: value for name, value in all_fields.items() if name not in _UNHASHED_CLASS_FIELDS}
 
-    fields["sourceDestCheck"] = "off" if spec.source_dest_check is False else ""  # true is the default
+    # ``_canonical`` drops "", so true is hashed like unset. False needs a word, because the former version drops False.
+    fields["sourceDestCheck"] = "off" if spec.source_dest_check is False else ""
     # The effective family, so that it does not matter whether amiFamily or an alias names it.
     fields["family"] = spec.family
     # As text, because in the kubelet's configuration false, 0 and the order of a list mean something.
@@ -83,6 +87,7 @@ def _canonical(value: object, *, former: bool) -> object:
     """Return the value in the form that is hashed.
 
     Lists are sorted and lose their duplicates. Maps lose the fields that are unset, empty or at their default.
+    The former version takes every false and 0 for a default, and also drops labels and tags with empty values.
     """
     if isinstance(value, list | tuple):
         distinct_items = {_to_json(_canonical(item, former=former)).decode() for item in value}

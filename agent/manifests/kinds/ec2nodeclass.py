@@ -252,6 +252,7 @@ class EC2NodeClassStatus(StatusModel):
 
 
 def _has_valid_userdata_mode(manifest: EC2NodeClassManifest) -> bool:
+    """Check the annotation joinery.sh/userdata. With "jinja", ``spec.userData`` is a template."""
     return manifest.metadata.annotations.get(names.USERDATA_MODE, "") in {"", "jinja"}
 
 

@@ -145,6 +145,7 @@ CLASS_RULES: Final = (
         specific_message=lambda spec: _interpreter_problem(spec.family, spec.ami_selector_terms, spec.user_data),
     ),
     CrossFieldRule(
+        # ``spec.kubelet`` is a plain map with the YAML names, and has no defaults filled in.
         "evictionSoft and evictionSoftGracePeriod must name the same signals",
         is_valid=lambda spec: (
             set(spec.kubelet.get("evictionSoft", ())) == set(spec.kubelet.get("evictionSoftGracePeriod", ()))

@@ -23,7 +23,10 @@ DEFAULT_DISK_GIB: Final = 20
 
 
 def min_root_disk_gib(spec: EC2NodeClassSpec) -> int:
-    """Return the size to which a smaller root disk of the class's images is enlarged, or 0 if it is not enlarged."""
+    """Return the minimum size of the root disk, or 0 if there is none.
+
+    Only a class without ``blockDeviceMappings`` has a minimum, and only if its root disk is the kubelet's disk.
+    """
     has_separate_kubelet_disk = bool(BY_NAME[spec.family].data_device)
     if spec.block_device_mappings or has_separate_kubelet_disk:
         return 0
@@ -63,7 +66,7 @@ def snapshot_gib(image: Image, device: str) -> int:
 
 
 def root_volume_bytes(spec: EC2NodeClassSpec, images: Sequence[Image] = ()) -> int:
-    """Return the size of the file system on the kubelet's disk, or 0 if it is unknown.
+    """Return the size of the file system on the kubelet's disk, even if that is not the root disk; 0 if unknown.
 
     Other disks do not count, because pods do not write to them. ``images`` are the class's AMIs, if they are known.
     """
@@ -73,7 +76,8 @@ def root_volume_bytes(spec: EC2NodeClassSpec, images: Sequence[Image] = ()) -> i
     if not disk_bytes:
         disk_bytes = max(family.disk_gib, min_root_disk_gib(spec)) * _GIB
 
-    # As in the launch template, the disk is at least as large as the images' snapshots.
+    # EC2 rejects a disk that is smaller than its snapshot. ``aws.launch_templates`` therefore enlarges the disk to the
+    # largest snapshot among the images, and this must agree.
     devices = kubelet_devices(spec) if mapping is None else (mapping.device_name or "",)
     for device in devices:
         snapshot_sizes = [snapshot_gib(image, device) for image in images]

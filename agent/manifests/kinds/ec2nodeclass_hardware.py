@@ -29,7 +29,8 @@ TAKE_IOPS: Final = (*TAKE_THROUGHPUT, *NEED_IOPS)
 def integer_range_pattern(limit: int) -> str:
     """Return a regular expression that matches the integers from 1 to ``limit``, without leading zeroes.
 
-    For 64, that is ``([1-9][0-9]{0,0}|[1-5][0-9]{1}|6[0-3]|64)``. A CRD can bound a string such as 40Gi this way.
+    For 64, that is ``([1-9][0-9]{0,0}|[1-5][0-9]{1}|6[0-3]|64)``: 1 to 9, 10 to 59, 60 to 63, and 64 itself.
+    A CRD can bound a string such as 40Gi this way.
     """
     digits = str(limit)
     alternatives = []

@@ -192,7 +192,8 @@ _AWS_TAG_PREFIX: Final = "aws:"
 def check_instance_tag_key(key: str) -> str:
     """Return a key of ``spec.tags`` unchanged. Raises a validation error if it is invalid or reserved.
 
-    ``INSTANCE_TAGS_RULE`` repeats these checks for the API server, from the same constants.
+    ``INSTANCE_TAGS_RULE`` repeats these checks for the API server, from the same constants. Only this function also
+    rejects ``AWS:`` in upper case, and a placeholder that the user was meant to replace.
     """
     if not key:
         raise validation_error("a tag's key must not be empty")
@@ -222,4 +223,4 @@ INSTANCE_TAGS_RULE: Final[dict[str, JsonValue]] = {
     "message": "tags must have keys of 1 to 127 and values of up to 256 characters; those that identify an instance's "
     "owner, and EC2's own (aws:), are reserved",
 }
-"""The CRD's validation of ``spec.tags``."""
+"""The CRD's validation of ``spec.tags``. Its message repeats ``TAG_KEY_LENGTH`` and ``TAG_VALUE_LENGTH``."""

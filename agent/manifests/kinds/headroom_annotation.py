@@ -45,7 +45,7 @@ class HeadroomEntry(SpecModel):
 
 
 class _Annotation(SpecModel):
-    # The annotation is a bare list, but the validator needs a model. Messages leave this field's name out.
+    # The annotation is a bare list, but the validator needs a model. ``path[1:]`` drops this field's name from errors.
     rooms: Annotated[tuple[HeadroomEntry, ...], Field(max_length=20)]
 
 

@@ -99,7 +99,7 @@ def _key_note(requirement: PoolRequirement, path: str) -> str:
     """Return a note if the requirement uses a label of EKS Auto Mode; otherwise ""."""
     key = requirement.key
     canonical_key = canonical_label_key(key)
-    # Only two kinds of keys are translated: Kubernetes' deprecated labels (``ALIASES``), and those of EKS Auto Mode.
+    # A key that was translated, and is not a deprecated label (``ALIASES``), can only be one of EKS Auto Mode.
     if canonical_key == key or key in ALIASES:
         return ""
     return f"{path}: {key} is a label of EKS Auto Mode; Joinery reads it as {canonical_key}, and pods must use that"

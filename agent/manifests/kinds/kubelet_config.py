@@ -108,6 +108,7 @@ def _check_expression(expression: str) -> int:
     return 0
 
 
+# Every string in maxPods is an expression. A reserve can also be a string that is a quantity, such as "1Gi".
 def _check_if_max_pods_expression(value: object) -> object:
     return _check_expression(value) if isinstance(value, str) else value
 
@@ -232,7 +233,10 @@ _FIELDS_ADDED_IN_MINOR: Final = {
     "userNamespaces",
     36: "memoryReservationPolicy tlsCurvePreferences",
 }
-"""The fields that each Kubernetes 1.x added after 1.28 (k8s.io/kubelet, config/v1beta1/types.go)."""
+"""The fields that each Kubernetes 1.x added after 1.28 (k8s.io/kubelet, config/v1beta1/types.go).
+
+This table is only for ``fields_too_new``. A field's type is checked only if it is in ``_FIELDS_BY_TYPE`` too.
+"""
 
 
 def fields_too_new(settings: Mapping[str, Any], minor: int) -> dict[str, int]:
@@ -264,7 +268,7 @@ def kubelet_configuration(settings: Mapping[str, Any]) -> dict[str, Any]:
     is evaluated for an example instance type. For a real launch, the caller has evaluated them already.
     """
     settings = kubelet_expressions.with_values(settings, _example_values(settings))
-    validated = _configuration_model().model_validate(settings)
+    validated = _configuration_model().model_validate(settings)  # would turn a remaining expression into 0
     converted = validated.model_dump(mode="json", by_alias=True, exclude_unset=True)
     return {name: converted[name] for name in settings}  # in the user's order
 
@@ -278,7 +282,8 @@ def _example_values(settings: Mapping[str, Any]) -> KubeletValues:
             expressions, example_type, plain_settings.get("maxPods"), plain_settings.get("podsPerCore")
         )
     except kubelet_expressions.ExpressionError:
-        # An expression fails with this maxPods. Validation has shown that each works on its own, with the default one.
+        # An expression fails with the class's maxPods or podsPerCore. Evaluate each one as validation did: on its own,
+        # with the default maxPods. That cannot fail for a valid class.
         values: KubeletValues = ()
         for expression in expressions:
             values += kubelet_expressions.evaluate_expressions([expression], example_type)

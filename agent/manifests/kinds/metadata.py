@@ -81,8 +81,11 @@ CONDITION_LIST = Field(
     default=(), json_schema_extra={"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["type"]}
 )
 """The field definition for ``status.conditions``. It tells the API server that there is one condition for each type."""
-# Flux skips its comparison of the generations if this field is absent, so its default is one that never matches.
 OBSERVED_GENERATION = Field(default=None, json_schema_extra={"format": "int64", "default": -1})
+"""The field definition for ``status.observedGeneration``.
+
+Flux waits until it equals ``metadata.generation``, but does not wait if it is absent. So the CRD's default is -1.
+"""
 
 
 class NodeClassRef(SpecModel):

@@ -6,6 +6,9 @@ Joinery. An *omission*, such as a NodePool without limits, is always a warning.
 
 Besides NodePools, this checks NodeOverlays' requirements and EC2NodeClasses' kubelet settings. Each finding is a line
 of the form ``path: message``, which callers split at the first ": ".
+
+``yaml_documents`` calls this for files, and the ``*_to_model`` modules for objects in a cluster. The values must have
+passed validation, or parsing an amount raises ``QuantityError``.
 """
 
 import re
@@ -149,7 +152,7 @@ def _resource_mistake(name: str) -> str:
     if name in _KNOWN_RESOURCES or name.startswith("hugepages-"):
         return ""
 
-    # Reduce names such as limits.cpu, maxMemory and GPUs to their stem.
+    # Reduce the name to its stem: limits.cpu to cpu, maxMemory to memory, GPUs to gpu.
     stem = re.sub(r"^(limits|requests)\.|^max-?|s$", "", name.lower())
     suggestion: str | None
     if stem in _RESOURCE_BY_SYNONYM:
